@@ -1,7 +1,10 @@
 //! What is stored under the keys, and what a stored value tells about the write that it comes from.
 
+use std::collections::BTreeSet;
+
 use checker::names::{is_bank, is_list, is_list_set, is_queue, taken_key};
 use checker::value::{ACCOUNTS, Account, LISTS, List, Value, part_key};
+use sagedb::types::elements::{EntryId, GROUP, PENDING};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value as Json, json};
 
@@ -38,17 +41,31 @@ pub(super) fn holding(balance: i64, by: u64) -> Json {
     json!(Holding { balance, by })
 }
 
-/// A job in a list or a stream.
+/// A list, or the entries and notes of a stream.
 #[derive(Deserialize)]
 #[serde(untagged)]
-enum Job {
-    Element(String),
-    Entry(String, Vec<String>),
+enum Queue {
+    List(Vec<String>),
+    Stream(Vec<(String, Vec<String>)>),
 }
 
-/// Whether a pair of a stream is an entry, and not something about its consumers.
-fn is_entry(id: &str) -> bool {
-    id.starts_with(|first: char| first.is_ascii_digit())
+impl Queue {
+    /// The jobs that a worker can still get. An entry that the consumer group has passed is lost
+    /// unless it is pending.
+    fn jobs(self) -> Vec<String> {
+        let pairs = match self {
+            Self::List(jobs) => return jobs,
+            Self::Stream(pairs) => pairs,
+        };
+        let id = |text: &str| EntryId::parse(text.as_bytes(), 0);
+        let group = pairs.iter().find(|(name, _)| name.starts_with(GROUP) && !name.contains('/'));
+        let passed = group.and_then(|(_, words)| id(words.first()?));
+        let pending = pairs.iter().filter_map(|(name, _)| name.strip_prefix(PENDING));
+        let pending: BTreeSet<_> = pending.filter_map(|it| id(it.split_once('#')?.1)).collect();
+        let is_left = |entry| Some(entry) > passed || pending.contains(&entry);
+        let left = pairs.iter().filter(|(name, _)| id(name).is_some_and(is_left));
+        left.filter_map(|(_, fields)| fields.get(1).cloned()).collect()
+    }
 }
 
 /// Reads all accounts of a bank, all lists of a set, or all jobs of a queue.
@@ -82,12 +99,8 @@ pub(super) fn decode(key: &str, reply: &Reply) -> Value {
     }
     if is_queue(key) {
         let jobs = found.flatten().map(|(json, _)| {
-            let jobs: Vec<Job> = serde_json::from_str(json).map_err(|_| json.to_owned())?;
-            let jobs = jobs.iter().filter_map(|job| match job {
-                Job::Element(job) => Some(job),
-                Job::Entry(id, fields) => fields.get(1).filter(|_| is_entry(id)),
-            });
-            jobs.map(|job| job.parse().map_err(|_| job.clone())).collect()
+            let queue: Queue = serde_json::from_str(json).map_err(|_| json.to_owned())?;
+            queue.jobs().into_iter().map(|job| job.parse().map_err(|_| job)).collect()
         });
         let jobs: Result<Vec<Vec<u64>>, String> = jobs.collect();
         return jobs.map_or_else(Value::Foreign, |jobs| Value::List(jobs.concat()));
@@ -124,6 +137,15 @@ mod tests {
     fn decoded(key: &str, json: &str) -> Value {
         let results = vec![OpResult::Read(Some((json.into(), 3))), OpResult::Read(None)];
         decode(key, &Reply { results, ..Reply::default() })
+    }
+
+    #[test]
+    fn an_entry_that_the_consumers_have_passed_is_lost_unless_it_is_pending() {
+        let entries = r#"["1-0",["job","1"]],["2-0",["job","2"]],["3-0",["job","3"]]"#;
+        let notes = r#"["consumer group 1:g",["2-0","2"]],["consumer group 1:g/ann",["9","9"]],
+            ["pending entry 1:g#00000000000000000001-00000000000000000000",["ann","9","1"]]"#;
+        assert_eq!(decoded("queue-1-0", &format!("[{entries}]")), Value::List(vec![1, 2, 3]));
+        assert_eq!(decoded("queue-1-0", &format!("[{entries},{notes}]")), Value::List(vec![1, 3]));
     }
 
     #[test]

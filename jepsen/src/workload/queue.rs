@@ -17,9 +17,9 @@ use crate::workload::keys::Keys;
 const PATIENCE: &str = "0.3";
 /// The consumers of a stream.
 const GROUP: &str = "workers";
-/// Removes the entry of a job that is done.
+/// Removes the entry of a job that is done. Returns 0 unless it was there and pending.
 const FINISH: &str =
-    "redis.call('XACK', KEYS[1], ARGV[1], ARGV[2]) return redis.call('XDEL', KEYS[1], ARGV[2])";
+    "return redis.call('XACK', KEYS[1], ARGV[1], ARGV[2]) * redis.call('XDEL', KEYS[1], ARGV[2])";
 
 #[derive(Clone, Debug)]
 pub(super) struct Queue {
