@@ -3,7 +3,7 @@
 
 mod consumer;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -24,8 +24,10 @@ use crate::types::key::Key;
 use crate::types::limits::TXN_READ_BYTES_MAX;
 use crate::types::txn::OpError;
 
-/// The most notes that one edit removes.
-const REMOVED_MAX: usize = 50_000;
+/// The most notes that one edit removes. With the longest names, they still fit into an edit.
+const REMOVED_MAX: usize = 20_000;
+/// Up to this many groups, the leader counts the entries that each has still to read.
+const COUNTED_GROUPS_MAX: usize = 8;
 
 pub(super) const COMMANDS: &[Command] = &[
     Command::write("xack", -4, Keys::FIRST, |call| {
@@ -90,7 +92,7 @@ fn xclaim(call: &Call<'_>) -> Result<Step, Fault> {
     let (key, group, name) = (call.key(1)?, Group::of(call, 2)?, name(call.word(3)?)?);
     let (shown, min_idle) = (call.word(1)?.clone(), idle_ms(call, 4)?);
     let ids = call.words[5..].iter().map_while(|word| EntryId::parse(word, 0));
-    let ids: Vec<EntryId> = ids.collect();
+    let mut ids: Vec<EntryId> = ids.collect();
     if ids.is_empty() {
         return Err(invalid_id());
     }
@@ -119,6 +121,9 @@ fn xclaim(call: &Call<'_>) -> Result<Step, Fault> {
         }
         at += 1;
     }
+    // `FORCE` would claim a repeated id as a new entry, and the reply would have a copy for each.
+    let mut seen = BTreeSet::new();
+    ids.retain(|id| seen.insert(*id));
     Ok(Step::draft(move |draft| {
         let consumer = Consumer { group: &group, name: &name, key: &key, shown: &shown };
         let (State { last: held, read }, _) = consumer.look(draft)?;
@@ -131,7 +136,7 @@ fn xclaim(call: &Call<'_>) -> Result<Step, Fault> {
         let mut held: BTreeMap<EntryId, Pending> = held.into_iter().map(|it| (it.id, it)).collect();
         let mut claimed = Vec::new();
         for id in &ids {
-            let new = || Pending { id: *id, consumer: Bytes::new(), since: 0, times: 0 };
+            let new = || Pending { id: *id, consumer: Bytes::new(), since: 0, times: 1 };
             let Some(it) = held.remove(id).or_else(|| force.then(new)) else { continue };
             if it.idle_ms(now) >= min_idle {
                 let since = idle.map(|idle| now.saturating_sub(idle)).or(since).unwrap_or(now);
@@ -213,16 +218,13 @@ fn xpending(call: &Call<'_>) -> Result<Step, Fault> {
         let is_wanted = |it: &Pending| {
             it.idle_ms(now) >= min_idle && name.as_ref().is_none_or(|name| *name == it.consumer)
         };
-        let most = if min_idle == 0 && name.is_none() { *count } else { i64::MAX };
-        let pending = consumer.pending(draft, (*from, *to), most)?;
-        let pending = pending.into_iter().filter(is_wanted);
+        let pending = consumer.find_pending(draft, (*from, *to), *count, is_wanted)?;
         let show = |it: Pending| {
             let [idle, times] = [it.idle_ms(now), it.times].map(Reply::count);
             let id = Reply::bulk(it.id.to_string());
             Reply::Array(vec![id, Reply::Bulk(it.consumer), idle, times])
         };
-        let count = usize::try_from(*count).unwrap_or(usize::MAX);
-        Ok(Reply::Array(pending.take(count).map(show).collect()))
+        Ok(Reply::Array(pending.into_iter().map(show).collect()))
     }))
 }
 
@@ -363,7 +365,9 @@ fn xinfo(call: &Call<'_>) -> Result<Step, Fault> {
         }
         let groups = Group::all(&stream);
         if of_groups {
-            let groups = groups.iter().map(|group| show_group(group, &stream, (draft, &key)));
+            let lags = lags(draft, &key, &groups, &stream)?;
+            let groups = groups.iter().zip(lags);
+            let groups = groups.map(|(group, lag)| show_group(group, lag, &stream, (draft, &key)));
             return Ok(Reply::Array(groups.collect::<Result<_, _>>()?));
         }
         let ends = [0, -1].map(|at| draft.part(&key, Kind::Stream, Part::Places(at, at)));
@@ -385,20 +389,37 @@ fn map<const N: usize>(pairs: [(&str, Reply); N]) -> Reply {
     Reply::Map(pairs.map(|(name, value)| (Reply::bulk(name), value)).into())
 }
 
+/// How many entries each group has still to read.
+fn lags(
+    draft: &mut Draft,
+    key: &Key,
+    groups: &[Group],
+    notes: &Elements,
+) -> Result<Vec<u64>, Fault> {
+    let places = groups.iter().map(|group| group.state(notes).unwrap_or_default().last.to_name());
+    if groups.len() <= COUNTED_GROUPS_MAX {
+        let ranks = places.map(|last| part(draft, key, Part::Rank(last)));
+        return ranks.map(|found| found.map(|it| it.count() - it.rank())).collect();
+    }
+    let stream = draft.elements(key, Kind::Stream)?;
+    let ids: Vec<&Short> = stream.members().collect();
+    Ok(places.map(|last| (ids.len() - ids.partition_point(|id| **id <= last)) as u64).collect())
+}
+
 fn show_group(
     group: &Group,
+    lag: u64,
     notes: &Elements,
     (draft, key): (&mut Draft, &Key),
 ) -> Result<Reply, Fault> {
     let State { last, read } = group.state(notes).unwrap_or_default();
-    let up_to_last = draft.part(key, Kind::Stream, Part::Rank(last.to_name()))?;
     Ok(map([
         ("name", Reply::Bulk(group.name.clone())),
         ("consumers", Reply::count(group.consumers(notes).len())),
         ("pending", Reply::count(group.tally(draft, key)?.values().sum::<u64>())),
         ("last-delivered-id", Reply::bulk(last.to_string())),
         ("entries-read", read.map_or(Reply::Nil, Reply::count)),
-        ("lag", Reply::count(up_to_last.count() - up_to_last.rank())),
+        ("lag", Reply::count(lag)),
     ]))
 }
 

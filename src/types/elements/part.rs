@@ -24,7 +24,7 @@ pub enum Part {
     Places(i64, i64),
     /// Members of a sorted set whose scores lie between two limits.
     Scores(Limit, Limit),
-    /// One member of a sorted set with its place, or an entry of a stream.
+    /// One member of a sorted set with its place, or only the place of an entry of a stream.
     Rank(Short),
     /// The fields, entries or notes from one name to another, both included: at most this many of
     /// the first ones, or of the last ones if it is negative.
@@ -88,7 +88,7 @@ impl Elements {
             }
         };
         match (&self.content, part) {
-            (Content::List(_), _) => Vec::new(),
+            (Content::List(_), _) | (Content::Stream(..), Part::Rank(_)) => Vec::new(),
             (_, Part::All | Part::Small) => self.members().cloned().collect(),
             // Each name once, however often it is given.
             (_, Part::Names(names)) => {

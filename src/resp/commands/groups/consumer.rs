@@ -18,6 +18,8 @@ use crate::types::txn::OpError;
 
 /// The most entries that a consumer gets at once.
 pub(super) const READ_MAX: i64 = 10_000;
+/// How many pending entries a search reads at least.
+const PAGE_MIN: i64 = 256;
 /// The longest name of a group or a consumer, in bytes. Each pending entry has both.
 const NAME_BYTES_MAX: usize = 256;
 /// A consumer that gets nothing is noted only this often, in milliseconds. Each note is a write.
@@ -163,7 +165,8 @@ impl Group {
     /// The names of consumers, and when they last asked for entries, and got some.
     pub(super) fn consumers(&self, stream: &Elements) -> Vec<(Bytes, TimestampMs, TimestampMs)> {
         let start = self.consumer(b"");
-        let consumers = stream.notes().filter_map(|(name, value)| {
+        let own = stream.part(&Part::Between(start.clone(), self.name_of(b"\xff"), i64::MAX));
+        let consumers = own.notes().filter_map(|(name, value)| {
             let name = name.strip_prefix(&start[..])?;
             let words = unpack(value);
             let time = |at| number(words.get(at)).unwrap_or(0);
@@ -281,9 +284,8 @@ impl Consumer<'_> {
     ) -> Result<Vec<Reply>, Fault> {
         let (_, seen) = self.look(draft)?;
         let from = after.next().unwrap_or(EntryId::MAX);
-        let mut pending = self.pending(draft, (from, EntryId::MAX), i64::MAX)?;
-        pending.retain(|it| it.consumer == self.name);
-        pending.truncate(usize::try_from(count.min(READ_MAX)).unwrap_or(0));
+        let (ids, is_own) = ((from, EntryId::MAX), |it: &Pending| it.consumer == self.name);
+        let mut pending = self.find_pending(draft, ids, count.min(READ_MAX), is_own)?;
         let found = self.entries(draft, &pending)?;
         for it in &mut pending {
             (it.since, it.times) = (draft.now(), it.times.saturating_add(1));
@@ -306,6 +308,29 @@ impl Consumer<'_> {
         let [from, to] = [from, to].map(|id| self.group.pending(id));
         let notes = part(draft, self.key, Part::Between(from, to, count))?;
         Ok(self.group.all_pending(&notes))
+    }
+
+    /// The first `count` of them that are wanted. It reads pages that get longer, so that a long
+    /// backlog is read only if few are wanted.
+    pub(super) fn find_pending(
+        &self,
+        draft: &mut Draft,
+        (mut from, to): (EntryId, EntryId),
+        count: i64,
+        is_wanted: impl Fn(&Pending) -> bool,
+    ) -> Result<Vec<Pending>, Fault> {
+        let most = usize::try_from(count).unwrap_or(usize::MAX);
+        let (mut found, mut length) = (Vec::new(), count.max(PAGE_MIN));
+        loop {
+            let page = self.pending(draft, (from, to), length)?;
+            let last = page.last().filter(|_| i64::try_from(page.len()) == Ok(length));
+            let next = last.and_then(|last| last.id.next());
+            found.extend(page.into_iter().filter(&is_wanted).take(most - found.len()));
+            match next {
+                Some(next) if found.len() < most => (from, length) = (next, length * 16),
+                _ => return Ok(found),
+            }
+        }
     }
 
     /// Those of these entries that the stream still has.
