@@ -199,8 +199,9 @@ impl<K: Kv> Runner<'_, K> {
             let mut draft = self.empty_draft();
             draft.reservation = reserved.take();
             let access = match () {
-                () if !writes || draft.reservation.is_some() => Access::Any,
-                () if contended.is_empty() => Access::Free,
+                () if draft.reservation.is_some() => Access::Any,
+                () if contended.is_empty() && writes => Access::Free,
+                () if contended.is_empty() => Access::Any,
                 () if contended.len() > TXN_OPS_MAX || !self.caller.may_write(&contended) => {
                     Access::Any
                 }
