@@ -14,6 +14,7 @@ use serde::{Deserialize, Serialize};
 use crate::types::clock::TimestampMs;
 use crate::types::distributed::{Decide, Decided, TxnId, TxnPart, TxnStep};
 use crate::types::effect::Applied;
+use crate::types::elements::Growth;
 use crate::types::error::Decline;
 use crate::types::hash::Token;
 use crate::types::ids::{ClusterId, GroupId, Index, SessionId};
@@ -142,14 +143,15 @@ impl ClientWrite {
         key.into_iter().chain(txn.into_iter().flatten()).chain(part.into_iter().flatten())
     }
 
-    /// Whether the write can give a key a value.
-    pub fn puts(&self) -> bool {
-        match self {
-            Self::Key(write) => write.write.is_put(),
-            Self::Txn(txn) => txn.writes().any(|(_, write)| write.is_put()),
-            Self::Prepare(..) | Self::Decide(_) => self.part().is_some_and(TxnPart::puts),
-            Self::DeleteSpan { .. } | Self::RaiseVersions(_) => false,
-        }
+    /// What the write can add.
+    pub fn growth(&self) -> Growth {
+        let most = match self {
+            Self::Key(write) => Some(write.write.growth()),
+            Self::Txn(txn) => txn.writes().map(|(_, write)| write.growth()).max(),
+            Self::Prepare(..) | Self::Decide(_) => self.part().map(TxnPart::growth),
+            Self::DeleteSpan { .. } | Self::RaiseVersions(_) => None,
+        };
+        most.unwrap_or_default()
     }
 
     /// Whether the write can give a key a value, or its entry may be large.

@@ -28,6 +28,7 @@ use serde::{Deserialize, Deserializer, Serialize};
 use crate::types::bounded::bounded;
 use crate::types::clock::TimestampMs;
 use crate::types::consistency::GroupIndex;
+use crate::types::elements::Growth;
 use crate::types::ids::GroupId;
 use crate::types::item::{Item, Version};
 use crate::types::key::Key;
@@ -88,10 +89,13 @@ impl TxnPart {
         ops.filter_map(|(_, op)| if let Op::Write { key, .. } = op { Some(key) } else { None })
     }
 
-    /// Whether the part can give a key a value.
-    pub fn puts(&self) -> bool {
-        let mut ops = self.then.iter().chain(&self.otherwise);
-        ops.any(|(_, op)| matches!(op, Op::Write { write, .. } if write.is_put()))
+    /// What the part can add.
+    pub fn growth(&self) -> Growth {
+        let ops = self.then.iter().chain(&self.otherwise);
+        let growths = ops.filter_map(|(_, op)| {
+            if let Op::Write { write, .. } = op { Some(write.growth()) } else { None }
+        });
+        growths.max().unwrap_or_default()
     }
 }
 

@@ -28,7 +28,7 @@ use crate::types::limits::ELEMENTS_MAX;
 pub use self::part::Part;
 pub use self::score::{Limit, Score};
 pub use self::short::Short;
-pub use self::step::{Edit, Edited, End, Scoring, Step};
+pub use self::step::{Edit, Edited, End, Growth, Scoring, Step};
 pub use self::stream::{EntryId, GROUP, PENDING, pack, unpack};
 use self::stream::{is_entry, is_note};
 

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::types::bounded::bounded;
 use crate::types::clock::TimestampMs;
-use crate::types::elements::Edit;
+use crate::types::elements::{Edit, Growth};
 use crate::types::item::Version;
 use crate::types::key::Key;
 use crate::types::limits::CONDITION_VERSIONS_MAX;
@@ -128,15 +128,15 @@ impl From<Option<u64>> for Lifetime {
 impl Write {
     /// Whether the write contains a value, so that its entry may be large.
     pub fn carries_value(&self) -> bool {
-        self.is_put() || matches!(self, Self::Publish(_))
+        self.growth() == Growth::Values || matches!(self, Self::Publish(_))
     }
 
-    /// Whether the key can have a new value afterwards.
-    pub fn is_put(&self) -> bool {
+    /// What the write can add.
+    pub fn growth(&self) -> Growth {
         match self {
-            Self::Put { .. } | Self::Restore { .. } | Self::Add { .. } => true,
-            Self::Edit(edit) => edit.adds(),
-            Self::Delete | Self::Touch { .. } | Self::Publish(_) => false,
+            Self::Put { .. } | Self::Restore { .. } | Self::Add { .. } => Growth::Values,
+            Self::Edit(edit) => edit.growth(),
+            Self::Delete | Self::Touch { .. } | Self::Publish(_) => Growth::Nothing,
         }
     }
 }

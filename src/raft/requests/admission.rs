@@ -2,6 +2,7 @@
 
 use crate::raft::replica::Replica;
 use crate::types::command::ClientWrite;
+use crate::types::elements::Growth;
 use crate::types::error::{Error, Space};
 use crate::types::moves::Copied;
 
@@ -16,10 +17,12 @@ impl Replica {
         let disk = &self.storage.reserve;
         let room = if disk.is_used_up() || (disk.refuses_puts() && write.carries_values()) {
             Err(Error::NoRoom(Space::Disk))
-        } else if write.puts() {
-            self.memory_budget.check()
         } else {
-            Ok(())
+            match write.growth() {
+                Growth::Nothing => Ok(()),
+                Growth::Notes => self.memory_budget.check_for_notes(),
+                Growth::Values => self.memory_budget.check(),
+            }
         };
         if room.is_err()
             && let Some(key) = write.keys().next()

@@ -114,6 +114,19 @@ pub struct Scoring {
     pub count_changed: bool,
 }
 
+/// What a write can add, from least to most. This decides whether there is room for it.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
+pub enum Growth {
+    /// Nothing.
+    #[default]
+    Nothing,
+    /// Notes about the consumers of a stream. They get some room when values get none, so that
+    /// consumers can empty a stream or a server that is full.
+    Notes,
+    /// Values or elements.
+    Values,
+}
+
 /// What an edit has done.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Edited {
@@ -170,12 +183,13 @@ impl Edit {
         }
     }
 
-    /// Whether the edit adds data. What consumers do only adds notes, so they can empty a stream
-    /// that is full.
-    pub fn adds(&self) -> bool {
-        let removes =
-            matches!(self.step, Step::Remove(_) | Step::Keep(..) | Step::RemoveEqual { .. });
-        !removes && !self.event().is_empty()
+    /// What the edit can add.
+    pub fn growth(&self) -> Growth {
+        match self.step {
+            Step::Remove(_) | Step::Keep(..) | Step::RemoveEqual { .. } => Growth::Nothing,
+            _ if self.sets_notes() => Growth::Notes,
+            _ => Growth::Values,
+        }
     }
 
     /// The size of all names and values in the edit, in bytes.
@@ -266,7 +280,7 @@ impl Elements {
         if edit.kind != self.kind() || !edit.fits_kind() {
             return Err(OpError::WrongType);
         }
-        let is_entry = edit.kind == Kind::Stream && edit.adds();
+        let is_entry = edit.kind == Kind::Stream && edit.growth() == Growth::Values;
         let most = if is_entry { ENTRIES_BYTES_MAX } else { ELEMENTS_BYTES_MAX };
         if self.bytes.saturating_add(edit.bytes()) <= most {
             return self.carry_out(edit);
