@@ -9,9 +9,12 @@
 //! | `\*` | `*` itself |
 
 use crate::resp::fault::Fault;
+use crate::types::limits::ELEMENTS_BYTES_MAX;
 
 /// The longest pattern, in bytes. Matching takes up to this many steps for each byte of a text.
 const PATTERN_BYTES_MAX: usize = 1024;
+/// The most steps of a [`matcher`]. They suffice to search the longest value for a word.
+const STEPS_MAX: usize = 2 * ELEMENTS_BYTES_MAX;
 
 /// Fails if a pattern is too long.
 pub(super) fn check(pattern: &[u8]) -> Result<(), Fault> {
@@ -23,22 +26,39 @@ pub(super) fn check(pattern: &[u8]) -> Result<(), Fault> {
 
 /// Whether all of `text` matches. Takes at most `text.len() * pattern.len()` steps.
 pub(super) fn matches(pattern: &[u8], text: &[u8]) -> bool {
-    let (mut pattern, mut text) = (pattern, text);
+    matches_within(pattern, text, &mut { usize::MAX }) == Some(true)
+}
+
+/// The same for a command that matches many texts without a pause. It fails once they have taken
+/// [`STEPS_MAX`] together.
+pub(super) fn matcher(pattern: &[u8]) -> impl FnMut(&[u8]) -> Result<bool, Fault> {
+    let mut steps = STEPS_MAX;
+    move |text| {
+        let too_slow = || Fault::error("matching takes too long; use a simpler pattern");
+        matches_within(pattern, text, &mut steps).ok_or_else(too_slow)
+    }
+}
+
+/// Returns `None` if it needs more steps. Each step looks at one byte of the pattern.
+fn matches_within(mut pattern: &[u8], mut text: &[u8], steps: &mut usize) -> Option<bool> {
     // The pattern after the last `*`, and the text where it was tried last.
     let mut tried = None;
     loop {
         if let [b'*', rest @ ..] = pattern {
+            *steps = steps.checked_sub(1)?;
             pattern = rest;
             tried = Some((rest, text));
             continue;
         }
-        let Some((byte, after)) = text.split_first() else { return pattern.is_empty() };
-        if let Some(rest) = match_byte(pattern, *byte) {
+        let Some((byte, after)) = text.split_first() else { return Some(pattern.is_empty()) };
+        let (is_match, rest) = match_byte(pattern, *byte);
+        *steps = steps.checked_sub(pattern.len() - rest.len())?;
+        if is_match {
             (pattern, text) = (rest, after);
             continue;
         }
         // An earlier `*` needs no second try: what follows it has matched as early as possible.
-        let Some((rest, [_, later @ ..])) = tried else { return false };
+        let Some((rest, [_, later @ ..])) = tried else { return Some(false) };
         (pattern, text) = (rest, later);
         tried = Some((rest, later));
     }
@@ -58,9 +78,9 @@ pub(super) fn literal_prefix(mut pattern: &[u8]) -> Vec<u8> {
 }
 
 /// Matches a byte with the first part of a pattern, and returns the rest of the pattern.
-fn match_byte(pattern: &[u8], byte: u8) -> Option<&[u8]> {
-    let (matches, rest) = match pattern {
-        [] => return None,
+fn match_byte(pattern: &[u8], byte: u8) -> (bool, &[u8]) {
+    match pattern {
+        [] => (false, pattern),
         [b'?', rest @ ..] => (true, rest),
         [b'[', b'^', rest @ ..] => {
             let (matches, rest) = match_set(rest, byte);
@@ -68,8 +88,7 @@ fn match_byte(pattern: &[u8], byte: u8) -> Option<&[u8]> {
         }
         [b'[', rest @ ..] => match_set(rest, byte),
         [b'\\', literal, rest @ ..] | [literal, rest @ ..] => (*literal == byte, rest),
-    };
-    matches.then_some(rest)
+    }
 }
 
 /// Whether a set has a byte, and the pattern after its `]`. As in Redis, a set may lack its end.
@@ -102,7 +121,8 @@ mod tests {
             }
             (_, []) => pattern.is_empty(),
             (_, [byte, after @ ..]) => {
-                match_byte(pattern, *byte).is_some_and(|rest| matches_slowly(rest, after))
+                let (is_match, rest) = match_byte(pattern, *byte);
+                is_match && matches_slowly(rest, after)
             }
         }
     }
@@ -138,6 +158,14 @@ mod tests {
             format!("{}b", "a*".repeat(2000)).as_bytes(),
             "a".repeat(4000).as_bytes()
         ));
+    }
+
+    #[test]
+    fn the_texts_of_a_matcher_share_its_steps() {
+        let pattern = format!("*[{}]", "b".repeat(1000));
+        let (mut matcher, text) = (matcher(pattern.as_bytes()), vec![b'a'; STEPS_MAX / 1500]);
+        assert_eq!(matcher(&text), Ok(false));
+        assert!(matcher(&text).is_err());
     }
 
     proptest! {

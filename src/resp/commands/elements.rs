@@ -190,12 +190,14 @@ pub(super) fn scan(
         at += 2;
     }
     Ok(Step::part(call.key(1)?, kind, Part::All, move |elements| {
-        let matches = |name: &Short| pattern.as_ref().is_none_or(|it| glob::matches(it, name));
-        let found = list(&elements).into_iter().filter(|(name, _)| matches(name));
-        let found = found.flat_map(|(name, value)| {
-            [Some(bulk(name)), value.filter(|_| with_values)].into_iter().flatten()
-        });
-        Ok(Reply::Array(vec![Reply::bulk("0"), Reply::Array(found.collect())]))
+        let (mut matcher, mut found) = (pattern.as_deref().map(glob::matcher), Vec::new());
+        for (name, value) in list(&elements) {
+            if matcher.as_mut().map_or(Ok(true), |matches| matches(name))? {
+                found.push(bulk(name));
+                found.extend(value.filter(|_| with_values));
+            }
+        }
+        Ok(Reply::Array(vec![Reply::bulk("0"), Reply::Array(found)]))
     }))
 }
 

@@ -63,9 +63,14 @@ impl Draft {
         let listed = listed.as_ref().ok_or_else(too_many)?;
         let own: BTreeSet<&Key> = self.read.keys().chain(self.changes.keys()).collect();
         let own = own.into_iter().filter(|key| self.state.map.contains_key(*key));
-        let others = listed.iter().filter(|key| !self.has(key)).map(|key| names::name(key).1);
-        let names = own.filter_map(|key| wanted.name_of(key)).chain(others).map(Reply::Bulk);
-        let names: Vec<Reply> = names.collect();
+        let (mut matches, mut names) = (glob::matcher(&wanted.pattern), Vec::new());
+        for (database, name) in own.map(names::name) {
+            if database == wanted.database && matches(&name)? {
+                names.push(Reply::Bulk(name));
+            }
+        }
+        let others = listed.iter().filter(|key| !self.has(key));
+        names.extend(others.map(|key| Reply::Bulk(names::name(key).1)));
         let bytes = self.names_bytes + names.iter().map(Reply::held_bytes).sum::<usize>();
         if bytes > NAMES_BYTES_MAX {
             return Err(too_many());
