@@ -7,6 +7,7 @@
 
 mod in_json;
 mod part;
+mod range;
 mod score;
 mod short;
 mod step;
@@ -26,7 +27,8 @@ use crate::types::bounded::bounded;
 use crate::types::limits::ELEMENTS_MAX;
 
 pub use self::part::Part;
-pub use self::score::{Limit, Score};
+pub use self::range::{Limit, Range};
+pub use self::score::Score;
 pub use self::short::Short;
 pub use self::step::{Edit, Edited, End, Growth, Scoring, Step};
 pub use self::stream::{EntryId, GROUP, PENDING, pack, unpack};
@@ -88,7 +90,7 @@ pub struct Elements {
     left_out: u64,
     /// Whether this part of a stream leaves out notes.
     lacks_notes: bool,
-    /// The place of the member that [`Part::Rank`] names.
+    /// What [`Part::Rank`] or [`Part::Number`] has counted.
     rank: u64,
     /// The size of the content.
     bytes: usize,
@@ -184,7 +186,7 @@ impl Elements {
     }
 
     /// The place of the member that [`Part::Rank`] names, from 0. In a stream, the number of
-    /// entries up to that one.
+    /// entries up to that one. For [`Part::Number`], the number of members in the range.
     pub fn rank(&self) -> u64 {
         self.rank
     }

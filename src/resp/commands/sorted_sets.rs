@@ -12,9 +12,7 @@ use crate::resp::commands::elements::{
 };
 use crate::resp::commands::sets::Combination;
 use crate::resp::commands::sorted_sets::combining::{combine, store, zintercard};
-use crate::resp::commands::sorted_sets::ranges::{
-    By, Names, Order, name_limit, range, score_limit, zrangestore,
-};
+use crate::resp::commands::sorted_sets::ranges::{By, Order, lexical, range, scores, zrangestore};
 use crate::resp::draft::Draft;
 use crate::resp::fault::Fault;
 use crate::resp::reply::{Reply, show_double};
@@ -33,8 +31,7 @@ pub(super) const COMMANDS: &[Command] = &[
         read(call, Part::COUNT, |set| Reply::count(set.count()))
     }),
     Command::read("zcount", 4, Keys::FIRST, |call| {
-        let (min, max) = (score_limit(call, 2)?, score_limit(call, 3)?);
-        read(call, Part::Scores(min, max), |set| Reply::count(set.len()))
+        read(call, Part::Number(scores(call, 2, 3)?), |set| Reply::count(set.rank()))
     }),
     Command::read("zdiff", -3, Keys::NUMBERED, |call| combine(call, Combination::Difference)),
     Command::write("zdiffstore", -4, Keys::STORED, |call| store(call, Combination::Difference)),
@@ -46,10 +43,7 @@ pub(super) const COMMANDS: &[Command] = &[
     Command::read("zintercard", -3, Keys::NUMBERED, zintercard),
     Command::write("zinterstore", -4, Keys::STORED, |call| store(call, Combination::Intersection)),
     Command::read("zlexcount", 4, Keys::FIRST, |call| {
-        let names = Names(name_limit(call, 2)?, name_limit(call, 3)?);
-        read(call, Part::All, move |set| {
-            Reply::count(set.members().filter(|member| names.include(member)).count())
-        })
+        read(call, Part::Number(lexical(call, 2, 3)?), |set| Reply::count(set.rank()))
     }),
     Command::write("zmpop", -4, Keys::NUMBERED, |call| zmpop(call, 1, Duration::ZERO)),
     Command::read("zmscore", -3, Keys::FIRST, |call| {
@@ -78,19 +72,13 @@ pub(super) const COMMANDS: &[Command] = &[
     Command::read("zrank", -3, Keys::FIRST, |call| rank(call, false)),
     Command::write("zrem", -3, Keys::FIRST, |call| remove(call, Part::Names(names(call, 2)))),
     Command::write("zremrangebylex", 4, Keys::FIRST, |call| {
-        let (key, names) = (call.key(1)?, Names(name_limit(call, 2)?, name_limit(call, 3)?));
-        Ok(Step::draft(move |draft| {
-            let set = draft.elements(&key, Kind::Zset)?;
-            let members = set.members().filter(|member| names.include(member)).cloned().collect();
-            let removed = draft.edit(&key, Kind::Zset, Change::Remove(Part::Names(members)))?;
-            Ok(Reply::Integer(removed))
-        }))
+        remove(call, Part::Within(lexical(call, 2, 3)?, i64::MAX))
     }),
     Command::write("zremrangebyrank", 4, Keys::FIRST, |call| {
         remove(call, Part::Places(call.integer(2)?, call.integer(3)?))
     }),
     Command::write("zremrangebyscore", 4, Keys::FIRST, |call| {
-        remove(call, Part::Scores(score_limit(call, 2)?, score_limit(call, 3)?))
+        remove(call, Part::Within(scores(call, 2, 3)?, i64::MAX))
     }),
     Command::read("zrevrange", -4, Keys::FIRST, |call| {
         range(call, Order { reverse: true, ..Order::of(call, 4)? })

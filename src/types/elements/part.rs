@@ -1,13 +1,13 @@
 //! Which elements of a key a read returns, or an edit removes.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::{Bound, Range};
+use std::ops;
 
 use serde::{Deserialize, Serialize};
 
 use crate::types::bounded::bounded;
 use crate::types::elements::{
-    Content, ELEMENT_OVERHEAD_BYTES, Elements, End, Kind, Limit, Short, pack, size_of, unpack,
+    Content, ELEMENT_OVERHEAD_BYTES, Elements, End, Kind, Range, Short, pack, size_of, unpack,
 };
 use crate::types::limits::{ELEMENTS_MAX, SMALL_BYTES_MAX};
 
@@ -22,8 +22,9 @@ pub enum Part {
     /// From one place to another, both included. Negative places count from the end: -1 is the last
     /// element.
     Places(i64, i64),
-    /// Members of a sorted set whose scores lie between two limits.
-    Scores(Limit, Limit),
+    /// Members of a sorted set: at most this many of the first ones in a range, or of the last ones
+    /// if it is negative.
+    Within(Box<Range>, i64),
     /// One member of a sorted set with its place, or only the place of an entry of a stream.
     Rank(Short),
     /// The fields, entries or notes from one name to another, both included: at most this many of
@@ -34,6 +35,8 @@ pub enum Part {
     /// How many notes of a stream have each first word, from one name to another, both included.
     /// The first name and a word together are the name of a note with the number.
     Tally(Short, Short),
+    /// How many members of a sorted set are in a range; see [`Elements::rank`].
+    Number(Box<Range>),
 }
 
 impl Part {
@@ -43,7 +46,8 @@ impl Part {
             Self::Names(names) => names.iter().map(|name| size_of(name, b"")).sum(),
             Self::Rank(name) => size_of(name, b""),
             Self::Between(from, to, _) | Self::Tally(from, to) => size_of(from, to),
-            Self::All | Self::Small | Self::Places(..) | Self::Scores(..) => 0,
+            Self::Within(range, _) | Self::Number(range) => range.bytes(),
+            Self::All | Self::Small | Self::Places(..) => 0,
         }
     }
 
@@ -62,13 +66,24 @@ impl Part {
 }
 
 /// The places that `from` and `to` mean among `len` elements, as for `LRANGE`.
-pub(super) fn places(from: i64, to: i64, len: usize) -> Range<usize> {
+pub(super) fn places(from: i64, to: i64, len: usize) -> ops::Range<usize> {
     let len = i64::try_from(len).unwrap_or(i64::MAX);
     let place = |at: i64| if at < 0 { at.saturating_add(len) } else { at };
     // The place behind the last element.
     let end = place(to).saturating_add(1).clamp(0, len);
     let [start, end] = [place(from).clamp(0, end), end].map(|at| usize::try_from(at).unwrap_or(0));
     start..end
+}
+
+/// Up to `count` of the first names, or of the last ones if it is negative, in their order.
+fn at_end<'a>(names: impl DoubleEndedIterator<Item = &'a Short>, count: i64) -> Vec<Short> {
+    let most = usize::try_from(count.unsigned_abs()).unwrap_or(usize::MAX);
+    if count >= 0 {
+        return names.take(most).cloned().collect();
+    }
+    let mut names: Vec<_> = names.rev().take(most).cloned().collect();
+    names.reverse();
+    names
 }
 
 impl Elements {
@@ -96,30 +111,14 @@ impl Elements {
             }
             (_, Part::Rank(name)) => vec![name.clone()],
             (_, Part::Places(from, to)) => in_places(*from, *to),
-            (Content::Zset(_, order), Part::Scores(min, max)) => {
-                // No member has a name below the empty one.
-                let lowest = if min.inclusive { min.score } else { min.score.next() };
-                let first = (lowest, Short::default());
-                let scored = order.range((Bound::Included(first), Bound::Unbounded));
-                let is_in = |(score, _): &&(_, Short)| {
-                    *score < max.score || (max.inclusive && *score == max.score)
-                };
-                scored.take_while(is_in).map(|(_, member)| member.clone()).collect()
-            }
+            (_, Part::Within(range, count)) => at_end(self.within(range), *count),
             (Content::Hash(_) | Content::Stream(..), Part::Between(from, to, count)) => {
                 let Some(fields) = self.content.map(from).filter(|_| from <= to) else {
                     return Vec::new();
                 };
-                let names = fields.range::<_, Short>(from..=to).map(|(name, _)| name);
-                let most = usize::try_from(count.unsigned_abs()).unwrap_or(usize::MAX);
-                if *count >= 0 {
-                    return names.take(most).cloned().collect();
-                }
-                let mut names: Vec<_> = names.rev().take(most).cloned().collect();
-                names.reverse();
-                names
+                at_end(fields.range::<_, Short>(from..=to).map(|(name, _)| name), *count)
             }
-            (_, Part::Scores(..) | Part::Between(..) | Part::Tally(..)) => Vec::new(),
+            (_, Part::Between(..) | Part::Tally(..) | Part::Number(_)) => Vec::new(),
         }
     }
 
@@ -128,7 +127,7 @@ impl Elements {
         match (&self.content, part) {
             (Content::List(_), _) => 0,
             // Counting an element takes a quarter of the time that copying it takes.
-            (_, Part::Rank(_) | Part::Tally(..)) => self.bytes / 4,
+            (_, Part::Rank(_) | Part::Tally(..) | Part::Number(_)) => self.bytes / 4,
             (_, Part::Places(from, to)) => {
                 let places = places(*from, *to, self.len());
                 places.start.min(self.len() - places.end) * ELEMENT_OVERHEAD_BYTES
@@ -188,6 +187,9 @@ impl Elements {
         {
             let member = (*score, member.clone());
             copy.rank = order.range(..member).count() as u64;
+        }
+        if let Part::Number(range) = part {
+            copy.rank = self.within(range).count() as u64;
         }
         if let Content::Stream(entries, notes) = &self.content {
             if let Some(last) = notes.get(&b""[..]) {

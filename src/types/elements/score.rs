@@ -69,15 +69,6 @@ impl<'de> Deserialize<'de> for Score {
     }
 }
 
-/// One end of a range of scores.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Limit {
-    /// The score.
-    pub score: Score,
-    /// Whether the range has members with this score.
-    pub inclusive: bool,
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use crate::types::bounded::bounded;
 use crate::types::elements::part::{Part, places};
 use crate::types::elements::stream::{GROUP, is_entry};
-use crate::types::elements::{Content, Elements, Kind, Score, Short, size_of};
+use crate::types::elements::{Content, Elements, Kind, Range, Score, Short, size_of};
 use crate::types::limits::{ELEMENTS_BYTES_MAX, ELEMENTS_MAX};
 use crate::types::op_error::OpError;
 
@@ -169,7 +169,10 @@ impl Edit {
             (Kind::Stream, _) => "xtrim",
             (Kind::Zset, Step::Score { scoring: Scoring { add: true, .. }, .. }) => "zincr",
             (Kind::Zset, Step::Score { .. }) => "zadd",
-            (Kind::Zset, Step::Remove(Part::Scores(..))) => "zremrangebyscore",
+            (Kind::Zset, Step::Remove(Part::Within(range, _))) => match **range {
+                Range::Scores(..) => "zremrangebyscore",
+                Range::Names(..) => "zremrangebylex",
+            },
             (Kind::Zset, Step::Remove(Part::Places(..))) => "zremrangebyrank",
             (Kind::Zset, _) => "zrem",
             (Kind::List, Step::Push { at: End::Left, .. }) => "lpush",

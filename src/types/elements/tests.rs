@@ -1,8 +1,10 @@
 //! Elements behave like simple collections, whatever steps change them.
 
 use std::collections::BTreeMap;
+use std::ops::Bound::{self, Excluded, Included, Unbounded};
+use std::ops::RangeBounds;
 
-use proptest::collection::vec;
+use proptest::collection::{btree_map, vec};
 use proptest::prelude::*;
 
 use super::*;
@@ -19,6 +21,11 @@ fn texts<'a>(shorts: impl Iterator<Item = &'a Short>) -> Vec<String> {
 
 fn end() -> impl Strategy<Value = End> {
     prop_oneof![Just(End::Left), Just(End::Right)]
+}
+
+fn name_limit() -> impl Strategy<Value = Bound<Short>> {
+    let name = || "[a-c]{0,2}".prop_map(|text| short(&text));
+    prop_oneof![Just(Unbounded), name().prop_map(Included), name().prop_map(Excluded)]
 }
 
 fn list_step() -> impl Strategy<Value = Step> {
@@ -116,7 +123,6 @@ proptest! {
     fn a_sorted_set_is_ordered_by_score_and_name(
         steps in vec(("[a-e]", -2..3_i32, any::<bool>()), 1..40),
         (from, to) in (-6..6_i64, -6..6_i64),
-        (min, max) in (-3..3_i32, -3..3_i32),
     ) {
         let (mut set, mut model) = (Elements::new(Kind::Zset), BTreeMap::new());
         for (name, score, removes) in steps {
@@ -146,12 +152,39 @@ proptest! {
         let part = set.part(&Part::Places(from, to));
         prop_assert_eq!(texts(part.members()), names(placed.collect()));
         prop_assert_eq!(part.count(), ordered.len() as u64);
-        let limit = |score: i32, inclusive| {
-            Limit { score: Score::new(score.into()).expect("a number"), inclusive }
-        };
-        let part = set.part(&Part::Scores(limit(min, false), limit(max, true)));
-        ordered.retain(|(_, score)| **score > min && **score <= max);
-        prop_assert_eq!(texts(part.members()), names(ordered));
+    }
+
+    #[test]
+    fn a_range_has_the_members_between_its_limits(
+        model in btree_map("[a-c]{0,4}", -2..3_i32, 0..120),
+        (min, max) in ((-3..4_i32, any::<bool>()), (-3..4_i32, any::<bool>())),
+        (from, to) in (name_limit(), name_limit()),
+        count in -40..40_i64,
+    ) {
+        let score = |score: i32| Score::new(score.into()).expect("a number");
+        let mut set = Elements::new(Kind::Zset);
+        let scores = model.iter().map(|(name, it)| (short(name), score(*it))).collect();
+        let step = Step::Score { scores, scoring: Scoring::default() };
+        set.edit(&Edit { kind: Kind::Zset, step }).expect("possible");
+
+        let bound = |(it, inclusive)| if inclusive { Included(it) } else { Excluded(it) };
+        let scored = model.iter().filter(|(_, it)| (bound(min), bound(max)).contains(*it));
+        let mut scored: Vec<_> = scored.collect();
+        scored.sort_by_key(|(name, score)| (**score, *name));
+        let scored: Vec<Short> = scored.into_iter().map(|(name, _)| short(name)).collect();
+        let limits = (from.clone(), to.clone());
+        let named = model.keys().map(|name| short(name)).filter(|name| limits.contains(name));
+        let limit = |(it, inclusive)| Limit { score: score(it), inclusive };
+        for (range, all) in [
+            (Range::Scores(limit(min), limit(max)), scored),
+            (Range::Names(from, to), named.collect()),
+        ] {
+            let range = Box::new(range);
+            prop_assert_eq!(set.part(&Part::Number(range.clone())).rank(), all.len() as u64);
+            let most = usize::try_from(count.abs()).expect("few").min(all.len());
+            let expected = if count < 0 { &all[all.len() - most..] } else { &all[..most] };
+            prop_assert_eq!(set.names(&Part::Within(range, count)), expected);
+        }
     }
 
     #[test]

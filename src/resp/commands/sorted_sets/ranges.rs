@@ -1,5 +1,7 @@
 //! Ranges of sorted sets: by place, by score or by name.
 
+use std::ops::Bound;
+
 use crate::resp::command::Call;
 use crate::resp::commands::elements::bulk;
 use crate::resp::commands::elements::scored;
@@ -8,10 +10,10 @@ use crate::resp::fault::Fault;
 use crate::resp::reply::Reply;
 use crate::resp::step::Step;
 use crate::resp::values::float;
-use crate::types::elements::{Elements, Kind, Limit, Part, Score, Short};
+use crate::types::elements::{Elements, Kind, Limit, Part, Range, Score, Short};
 
 /// A score, with `(` in front if it is excluded.
-pub(super) fn score_limit(call: &Call<'_>, at: usize) -> Result<Limit, Fault> {
+fn score_limit(call: &Call<'_>, at: usize) -> Result<Limit, Fault> {
     let word = call.word(at)?;
     let (score, inclusive) = match word.strip_prefix(b"(") {
         Some(score) => (score, false),
@@ -22,44 +24,25 @@ pub(super) fn score_limit(call: &Call<'_>, at: usize) -> Result<Limit, Fault> {
     Ok(Limit { score, inclusive })
 }
 
-/// One end of a range of names.
-#[derive(Clone, PartialEq)]
-pub(super) enum NameLimit {
-    Lowest,
-    Highest,
-    Included(Short),
-    Excluded(Short),
+/// The scores from the word at one place to that at another.
+pub(super) fn scores(call: &Call<'_>, min: usize, max: usize) -> Result<Box<Range>, Fault> {
+    Ok(Box::new(Range::Scores(score_limit(call, min)?, score_limit(call, max)?)))
 }
 
-pub(super) fn name_limit(call: &Call<'_>, at: usize) -> Result<NameLimit, Fault> {
-    Ok(match &call.word(at)?[..] {
-        b"-" => NameLimit::Lowest,
-        b"+" => NameLimit::Highest,
-        [b'[', name @ ..] => NameLimit::Included(name.into()),
-        [b'(', name @ ..] => NameLimit::Excluded(name.into()),
-        _ => return Err(Fault::error("min or max not valid string range item")),
-    })
-}
-
-#[derive(Clone, PartialEq)]
-pub(super) struct Names(pub(super) NameLimit, pub(super) NameLimit);
-
-impl Names {
-    pub(super) fn include(&self, name: &Short) -> bool {
-        let is_above = match &self.0 {
-            NameLimit::Lowest => true,
-            NameLimit::Highest => false,
-            NameLimit::Included(min) => name >= min,
-            NameLimit::Excluded(min) => name > min,
-        };
-        is_above
-            && match &self.1 {
-                NameLimit::Lowest => false,
-                NameLimit::Highest => true,
-                NameLimit::Included(max) => name <= max,
-                NameLimit::Excluded(max) => name < max,
-            }
-    }
+/// The names from the word at one place to that at another: `-` and `+` for no limit, or a name
+/// with `[` in front if it is included, and `(` if not.
+pub(super) fn lexical(call: &Call<'_>, min: usize, max: usize) -> Result<Box<Range>, Fault> {
+    let limit = |word: &[u8]| match word {
+        b"-" | b"+" => Ok(Bound::Unbounded),
+        [b'[', name @ ..] => Ok(Bound::Included(name.into())),
+        [b'(', name @ ..] => Ok(Bound::Excluded(name.into())),
+        _ => Err(Fault::error("min or max not valid string range item")),
+    };
+    let (min, max) = (&call.word(min)?[..], &call.word(max)?[..]);
+    let (from, to) = (limit(min)?, limit(max)?);
+    // No name is below the empty one.
+    let to = if min == b"+" || max == b"-" { Bound::Excluded(Short::default()) } else { to };
+    Ok(Box::new(Range::Names(from, to)))
 }
 
 /// What the two ends of a range mean.
@@ -109,7 +92,6 @@ impl Order {
 /// The members in a range, in its order.
 struct Selected {
     part: Part,
-    names: Option<Names>,
     order: Order,
 }
 
@@ -128,24 +110,26 @@ impl Selected {
             ));
         }
         let (min, max) = if reverse && by != By::Place { (at + 1, at) } else { (at, at + 1) };
-        let (part, names) = match by {
+        // The members that are skipped are read, too.
+        let count = match limit {
+            Some((skip, count @ 0..)) => count.saturating_add(skip.max(0)),
+            _ => i64::MAX,
+        };
+        let count = if reverse { -count } else { count };
+        let part = match by {
             By::Place => {
                 let (from, to) = (call.integer(min)?, call.integer(max)?);
                 // -1 is the last member, which comes first in reverse order.
-                let part = if reverse { Part::Places(!to, !from) } else { Part::Places(from, to) };
-                (part, None)
+                if reverse { Part::Places(!to, !from) } else { Part::Places(from, to) }
             }
-            By::Score => (Part::Scores(score_limit(call, min)?, score_limit(call, max)?), None),
-            By::Name => (Part::All, Some(Names(name_limit(call, min)?, name_limit(call, max)?))),
+            By::Score => Part::Within(scores(call, min, max)?, count),
+            By::Name => Part::Within(lexical(call, min, max)?, count),
         };
-        Ok(Self { part, names, order })
+        Ok(Self { part, order })
     }
 
     fn members<'a>(&self, set: &'a Elements) -> Vec<(&'a Short, f64)> {
-        let is_in = |(member, _): &(&Short, f64)| {
-            self.names.as_ref().is_none_or(|names| names.include(member))
-        };
-        let mut members: Vec<_> = set.scored().filter(is_in).collect();
+        let mut members: Vec<_> = set.scored().collect();
         if self.order.reverse {
             members.reverse();
         }
@@ -173,7 +157,7 @@ pub(super) fn zrangestore(call: &Call<'_>) -> Result<Step, Fault> {
     let selected = Selected::of(call, 3, Order::of(call, 5)?)?;
     Ok(Step::draft(move |draft| {
         draft.need([&to, &from])?;
-        let set = draft.elements(&from, Kind::Zset)?.part(&selected.part);
+        let set = draft.part(&from, Kind::Zset, selected.part.clone())?;
         let members = selected.members(&set).into_iter();
         place(draft, &to, members.map(|(member, score)| (member.clone(), score)))
     }))
