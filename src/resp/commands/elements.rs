@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use rand::seq::index::sample;
-use rand::{RngExt, rng};
+use rand::{RngExt, random, rng};
 
 use crate::resp::command::Call;
 use crate::resp::fault::Fault;
@@ -213,6 +213,14 @@ pub(super) fn choose(call: &Call<'_>, option: &str) -> Result<(Option<i64>, bool
         return Err(Fault::error("value is out of range"));
     }
     Ok((count, with_values))
+}
+
+/// The elements that [`show_chosen`] needs for this `count`.
+pub(super) fn candidates(count: Option<i64>) -> Part {
+    match count.unwrap_or(1) {
+        count @ 0..=CHOSEN_MAX => Part::Sample { seed: random(), count: count.unsigned_abs() },
+        _ => Part::All,
+    }
 }
 
 /// Chooses among elements at random: one, up to `count` different ones, or, if `count` is negative,

@@ -3,7 +3,9 @@
 use std::collections::BTreeMap;
 
 use crate::resp::command::{Call, Command, Keys};
-use crate::resp::commands::elements::{choose, name, names, optional, scan, show_chosen};
+use crate::resp::commands::elements::{
+    candidates, choose, name, names, optional, scan, show_chosen,
+};
 use crate::resp::commands::strings::add_floats;
 use crate::resp::fault::Fault;
 use crate::resp::reply::Reply;
@@ -57,7 +59,7 @@ pub(super) const COMMANDS: &[Command] = &[
     }),
     Command::read("hrandfield", -2, Keys::FIRST, |call| {
         let (count, with_values) = choose(call, "withvalues")?;
-        read(call, Part::All, move |hash| {
+        read(call, candidates(count), move |hash| {
             let fields: Vec<_> = hash.fields().map(|(name, it)| (bulk(name), bulk(it))).collect();
             show_chosen(&fields, count, with_values)
         })

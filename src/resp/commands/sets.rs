@@ -2,11 +2,12 @@
 
 use std::collections::BTreeSet;
 
-use rand::seq::index::sample;
-use rand::{RngExt, rng};
+use rand::random;
 
 use crate::resp::command::{Call, Command, Keys};
-use crate::resp::commands::elements::{bulk, choose, name, names, numbered, scan, show_chosen};
+use crate::resp::commands::elements::{
+    bulk, candidates, choose, name, names, numbered, pop_count, scan, show_chosen,
+};
 use crate::resp::draft::Draft;
 use crate::resp::fault::Fault;
 use crate::resp::reply::Reply;
@@ -43,7 +44,7 @@ pub(super) const COMMANDS: &[Command] = &[
     Command::write("spop", -2, Keys::FIRST, spop),
     Command::read("srandmember", -2, Keys::FIRST, |call| {
         let (count, _) = choose(call, "")?;
-        read(call, Part::All, move |set| {
+        read(call, candidates(count), move |set| {
             let members: Vec<_> = set.members().map(|member| (bulk(member), Reply::Nil)).collect();
             show_chosen(&members, count, false)
         })
@@ -151,8 +152,10 @@ fn smove(call: &Call<'_>) -> Result<Step, Fault> {
     let (from, to, member) = (call.key(1)?, call.key(2)?, name(call, 3)?);
     Ok(Step::draft(move |draft| {
         draft.need([&from, &to])?;
-        let (source, _) = (draft.elements(&from, Kind::Set)?, draft.elements(&to, Kind::Set)?);
-        if source.get(&member).is_none() {
+        let source = draft.part(&from, Kind::Set, Part::Names(vec![member.clone()]))?;
+        // The other key must be a set, too.
+        draft.part(&to, Kind::Set, Part::COUNT)?;
+        if source.is_empty() {
             return Ok(Reply::Integer(0));
         }
         if from != to {
@@ -166,27 +169,19 @@ fn smove(call: &Call<'_>) -> Result<Step, Fault> {
 
 /// `SPOP key [count]`
 fn spop(call: &Call<'_>) -> Result<Step, Fault> {
-    let key = call.key(1)?;
-    let count = if call.words.len() > 2 { Some(call.integer(2)?) } else { None };
     if call.words.len() > 3 {
         return Err(Fault::syntax());
     }
-    let number = usize::try_from(count.unwrap_or(1));
-    let number = number.map_err(|_| Fault::error("value is out of range, must be positive"))?;
+    let (key, (wanted, count)) = (call.key(1)?, pop_count(call)?);
+    let sample = Part::Sample { seed: random(), count };
     Ok(Step::draft(move |draft| {
-        let set = draft.elements(&key, Kind::Set)?;
-        let all: Vec<&Short> = set.members().collect();
-        let chosen = match count {
-            None if all.is_empty() => return Ok(Reply::Nil),
-            None => vec![rng().random_range(0..all.len())],
-            Some(_) => sample(&mut rng(), all.len(), number.min(all.len())).into_vec(),
-        };
-        let chosen: Vec<Short> = chosen.into_iter().map(|at| all[at].clone()).collect();
+        let chosen = draft.part(&key, Kind::Set, sample.clone())?;
+        let chosen: Vec<Short> = chosen.members().cloned().collect();
         let mut replies: Vec<Reply> = chosen.iter().map(bulk).collect();
         if !chosen.is_empty() {
             draft.edit(&key, Kind::Set, Change::Remove(Part::Names(chosen)))?;
         }
-        Ok(match count {
+        Ok(match wanted {
             None => replies.pop().unwrap_or(Reply::Nil),
             Some(_) => Reply::Set(replies),
         })

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use crate::resp::command::{Call, Command, Keys};
 use crate::resp::commands::elements::{
-    Pop, choose, count_option, name, names, numbered, patience, pop_count, scan, scored,
-    show_chosen,
+    Pop, candidates, choose, count_option, name, names, numbered, patience, pop_count, scan,
+    scored, show_chosen,
 };
 use crate::resp::commands::sets::Combination;
 use crate::resp::commands::sorted_sets::combining::{combine, store, zintercard};
@@ -56,7 +56,7 @@ pub(super) const COMMANDS: &[Command] = &[
     Command::write("zpopmin", -2, Keys::FIRST, |call| zpop(call, End::Left)),
     Command::read("zrandmember", -2, Keys::FIRST, |call| {
         let (count, with_scores) = choose(call, "withscores")?;
-        read(call, Part::All, move |set| {
+        read(call, candidates(count), move |set| {
             let members: Vec<_> = set.scored().map(scored).collect();
             show_chosen(&members, count, with_scores)
         })

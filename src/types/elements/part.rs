@@ -1,9 +1,10 @@
 //! Which elements of a key a read returns, or an edit removes.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops;
+use std::{mem, ops};
 
 use serde::{Deserialize, Serialize};
+use twox_hash::XxHash3_64;
 
 use crate::types::bounded::bounded;
 use crate::types::elements::{
@@ -37,6 +38,13 @@ pub enum Part {
     Tally(Short, Short),
     /// How many members of a sorted set are in a range; see [`Elements::rank`].
     Number(Box<Range>),
+    /// Up to `count` different fields or members, at random.
+    Sample {
+        /// Decides which ones, so that every replica chooses the same.
+        seed: u64,
+        /// How many.
+        count: u64,
+    },
 }
 
 impl Part {
@@ -47,7 +55,7 @@ impl Part {
             Self::Rank(name) => size_of(name, b""),
             Self::Between(from, to, _) | Self::Tally(from, to) => size_of(from, to),
             Self::Within(range, _) | Self::Number(range) => range.bytes(),
-            Self::All | Self::Small | Self::Places(..) => 0,
+            Self::All | Self::Small | Self::Places(..) | Self::Sample { .. } => 0,
         }
     }
 
@@ -73,6 +81,20 @@ pub(super) fn places(from: i64, to: i64, len: usize) -> ops::Range<usize> {
     let end = place(to).saturating_add(1).clamp(0, len);
     let [start, end] = [place(from).clamp(0, end), end].map(|at| usize::try_from(at).unwrap_or(0));
     start..end
+}
+
+/// Up to `count` different places among `len`, each as likely as any other (Bentley and Floyd, "A
+/// sample of brilliance", CACM 30(9), 1987).
+fn sample(seed: u64, count: u64, len: usize) -> BTreeSet<usize> {
+    let mut places = BTreeSet::new();
+    for last in len.saturating_sub(usize::try_from(count).unwrap_or(len))..len {
+        let random = XxHash3_64::oneshot_with_seed(seed, &(last as u64).to_le_bytes());
+        let place = usize::try_from(random % (last as u64 + 1)).unwrap_or(last);
+        if !places.insert(place) {
+            places.insert(last);
+        }
+    }
+    places
 }
 
 /// Up to `count` of the first names, or of the last ones if it is negative, in their order.
@@ -111,6 +133,12 @@ impl Elements {
             }
             (_, Part::Rank(name)) => vec![name.clone()],
             (_, Part::Places(from, to)) => in_places(*from, *to),
+            (_, Part::Sample { seed, count }) => {
+                let (mut members, mut next) = (self.members(), 0);
+                let places = sample(*seed, *count, self.len()).into_iter();
+                let gaps = places.map(|place| place - mem::replace(&mut next, place + 1));
+                gaps.filter_map(|gap| members.nth(gap).cloned()).collect()
+            }
             (_, Part::Within(range, count)) => at_end(self.within(range), *count),
             (Content::Hash(_) | Content::Stream(..), Part::Between(from, to, count)) => {
                 let Some(fields) = self.content.map(from).filter(|_| from <= to) else {
@@ -127,7 +155,9 @@ impl Elements {
         match (&self.content, part) {
             (Content::List(_), _) => 0,
             // Counting an element takes a quarter of the time that copying it takes.
-            (_, Part::Rank(_) | Part::Tally(..) | Part::Number(_)) => self.bytes / 4,
+            (_, Part::Rank(_) | Part::Tally(..) | Part::Number(_) | Part::Sample { .. }) => {
+                self.bytes / 4
+            }
             (_, Part::Places(from, to)) => {
                 let places = places(*from, *to, self.len());
                 places.start.min(self.len() - places.end) * ELEMENT_OVERHEAD_BYTES

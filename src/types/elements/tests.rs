@@ -224,6 +224,24 @@ fn check(elements: &Elements) -> Result<(), TestCaseError> {
 }
 
 #[test]
+fn every_member_is_as_likely_to_be_in_a_sample() {
+    let mut set = Elements::new(Kind::Set);
+    for number in 0..10 {
+        set.set(&short(&number.to_string()), &Short::default());
+    }
+    let mut chosen = BTreeMap::new();
+    for seed in 0..10_000 {
+        let sample = texts(set.part(&Part::Sample { seed, count: 3 }).members());
+        assert_eq!(sample.len(), 3);
+        for member in sample {
+            *chosen.entry(member).or_insert(0) += 1;
+        }
+    }
+    assert!(chosen.values().all(|times| (2_850..3_150).contains(times)), "{chosen:?}");
+    assert_eq!(set.part(&Part::Sample { seed: 1, count: u64::MAX }), set);
+}
+
+#[test]
 fn a_stream_keeps_its_last_id_and_its_groups() {
     let mut stream = Elements::new(Kind::Stream);
     let mut edit = |step| stream.edit(&Edit { kind: Kind::Stream, step }).expect("possible").result;
