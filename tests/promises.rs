@@ -6,6 +6,7 @@
 mod common;
 
 mod addresses;
+mod backlogs;
 mod backup;
 mod bench;
 mod bounded_disk;

@@ -1,0 +1,144 @@
+//! Workers can catch up with a backlog, even if it fills its key or the memory of the server.
+
+use std::collections::HashMap;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::thread;
+
+use redis::{Commands, Connection, FromRedisValue, RedisResult, Value, cmd, pipe};
+
+use crate::common::world::{World, redis};
+
+const MIB: usize = 1024 * 1024;
+
+fn call<T: FromRedisValue>(client: &mut Connection, command: &str) -> RedisResult<T> {
+    let mut words = command.split(' ');
+    cmd(words.next().expect("a name")).arg(words.collect::<Vec<_>>()).query(client)
+}
+
+/// Adds entries with the ids 1, 2, 3 and so on to the stream `jobs`.
+fn add_entries(client: &mut Connection, count: usize) {
+    let mut entries = pipe();
+    for id in 1..=count {
+        entries.cmd("XADD").arg("jobs").arg(id).arg(&["job", "x"]);
+    }
+    entries.exec(client).expect("added");
+}
+
+/// Schedulers ask for the next few jobs that are due, as those of Sidekiq and `BullMQ` do.
+#[tokio::test(flavor = "multi_thread")]
+async fn the_first_due_job_is_found_although_all_would_not_fit_into_a_reply() {
+    let mut world = World::new();
+    let group = world.start_group("group", 1, &[]).await;
+    let coordinator = world.start_coordinator([&group]).await;
+    let mut client = redis(&coordinator.url);
+    let job = |number: usize| format!("{number:02}{}", ".".repeat(MIB));
+    for number in 0..20 {
+        let () = client.zadd("due", job(number), number).expect("added");
+    }
+    for (command, first) in [
+        ("ZRANGEBYSCORE due -inf 100 LIMIT 0 1", 0),
+        ("ZRANGE due 100 -inf BYSCORE REV LIMIT 2 1", 17),
+        ("ZRANGEBYLEX due (01 + LIMIT 0 1", 1),
+        ("EVAL return(redis.call('ZRANGEBYSCORE','due','(0',100,'LIMIT',0,1)) 0", 1),
+    ] {
+        let found: Vec<String> = call(&mut client, command).expect(command);
+        assert!(found == [job(first)], "{command}");
+    }
+    assert_eq!(call(&mut client, "ZCOUNT due -inf (19"), Ok(19));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn pending_entries_are_found_while_producers_add_others() {
+    /// The id, the consumer, the idle time and the number of deliveries.
+    type Pending = (String, String, u64, u64);
+    const PENDING: usize = 2_000;
+    let mut world = World::new();
+    let group = world.start_group("group", 1, &[]).await;
+    let coordinator = world.start_coordinator([&group]).await;
+    let mut client = redis(&coordinator.url);
+    add_entries(&mut client, PENDING);
+    let () = call(&mut client, "XGROUP CREATE jobs workers 0").expect("created");
+    for (consumer, count) in [("ann", PENDING - 1), ("bob", 1)] {
+        let read = format!("XREADGROUP GROUP workers {consumer} COUNT {count} STREAMS jobs >");
+        call::<Value>(&mut client, &read).expect("entries");
+    }
+    let is_done = AtomicBool::new(false);
+    let found = thread::scope(|scope| {
+        for _ in 0..3 {
+            scope.spawn(|| {
+                let mut producer = redis(&coordinator.url);
+                while !is_done.load(Relaxed) {
+                    call::<String>(&mut producer, "XADD jobs * job x").expect("added");
+                }
+            });
+        }
+        let find = |_| call(&mut client, "XPENDING jobs workers - + 10 bob");
+        let found: RedisResult<Vec<Vec<Pending>>> = (0..10).map(find).collect();
+        is_done.store(true, Relaxed);
+        found
+    });
+    for pending in found.expect("a reply") {
+        assert!(matches!(&pending[..], [(id, ..)] if *id == format!("{PENDING}-0")), "{pending:?}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_full_stream_gets_consumers_and_can_be_trimmed() {
+    let mut world = World::new();
+    let group = world.start_group("group", 1, &[]).await;
+    let coordinator = world.start_coordinator([&group]).await;
+    let mut client = redis(&coordinator.url);
+    let mut length = 0;
+    // Shorter and shorter entries leave no room at all.
+    for bytes in (0..=22).rev().map(|power| 1 << power) {
+        let add = format!("XADD jobs * job {}", ".".repeat(bytes));
+        while call::<String>(&mut client, &add).is_ok() {
+            length += 1;
+        }
+    }
+    // Few groups, and many.
+    for number in 0..12 {
+        let () = call(&mut client, &format!("XGROUP CREATE jobs {number:02} 0")).expect("created");
+        if number == 1 {
+            call::<Value>(&mut client, "XREADGROUP GROUP 01 ann COUNT 1 STREAMS jobs >")
+                .expect("an entry");
+        }
+        let groups: Vec<HashMap<String, Value>> =
+            call(&mut client, "XINFO GROUPS jobs").expect("groups");
+        let lags = groups.iter().map(|group| group["lag"].clone());
+        let expected = (0..=number).map(|number| Value::Int(length - i64::from(number == 1)));
+        assert!(lags.eq(expected), "{groups:?}");
+    }
+    let add = format!("XADD jobs MAXLEN ~ 5 * job {}", ".".repeat(MIB));
+    call::<String>(&mut client, &add).expect("added");
+    assert_eq!(call(&mut client, "XLEN jobs"), Ok(5));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn consumers_get_some_memory_when_producers_get_none() {
+    let mut world = World::new();
+    let mut group = world.start_group("group", 1, &[]).await;
+    let coordinator = world.start_coordinator([&group]).await;
+    let mut client = redis(&coordinator.url);
+    let long = |number: usize| format!("{number:0>256}");
+    add_entries(&mut client, 2_000);
+    group.nodes[0].launch.env.push(("SAGE_MAX_MEMORY".into(), "1MiB".into()));
+    group.restart_all().await;
+    group.leader().await;
+    let is_full = |result: RedisResult<Value>| match result {
+        Ok(_) => false,
+        Err(error) if error.code() == Some("OOM") => true,
+        Err(error) => panic!("{error}"),
+    };
+    assert!(is_full(call(&mut client, "XADD jobs * job x")));
+    // Each group takes more than a megabyte.
+    let served = (0..55).take_while(|number| {
+        let name = long(*number);
+        let read = format!("XREADGROUP GROUP {name} {name} STREAMS jobs >");
+        let create = format!("XGROUP CREATE jobs {name} 0");
+        !is_full(call(&mut client, &create)) && !is_full(call(&mut client, &read))
+    });
+    let served = served.count();
+    assert!((1..55).contains(&served), "{served} groups were served");
+    assert_eq!(call(&mut client, &format!("XACK jobs {} 1", long(0))), Ok(1));
+}
