@@ -37,7 +37,7 @@ async fn the_first_due_job_is_found_although_all_would_not_fit_into_a_reply() {
     }
     for (command, first) in [
         ("ZRANGEBYSCORE due -inf 100 LIMIT 0 1", 0),
-        ("ZRANGE due 100 -inf BYSCORE REV LIMIT 2 1", 17),
+        ("ZRANGE due 100 -inf BYSCORE REV LIMIT 18 1", 1),
         ("ZRANGEBYLEX due (01 + LIMIT 0 1", 1),
         ("EVAL return(redis.call('ZRANGEBYSCORE','due','(0',100,'LIMIT',0,1)) 0", 1),
     ] {

@@ -72,13 +72,13 @@ pub(super) const COMMANDS: &[Command] = &[
     Command::read("zrank", -3, Keys::FIRST, |call| rank(call, false)),
     Command::write("zrem", -3, Keys::FIRST, |call| remove(call, Part::Names(names(call, 2)))),
     Command::write("zremrangebylex", 4, Keys::FIRST, |call| {
-        remove(call, Part::Within(lexical(call, 2, 3)?, i64::MAX))
+        remove(call, Part::Within { range: lexical(call, 2, 3)?, skip: 0, count: i64::MAX })
     }),
     Command::write("zremrangebyrank", 4, Keys::FIRST, |call| {
         remove(call, Part::Places(call.integer(2)?, call.integer(3)?))
     }),
     Command::write("zremrangebyscore", 4, Keys::FIRST, |call| {
-        remove(call, Part::Within(scores(call, 2, 3)?, i64::MAX))
+        remove(call, Part::Within { range: scores(call, 2, 3)?, skip: 0, count: i64::MAX })
     }),
     Command::read("zrevrange", -4, Keys::FIRST, |call| {
         range(call, Order { reverse: true, ..Order::of(call, 4)? })

@@ -23,9 +23,15 @@ pub enum Part {
     /// From one place to another, both included. Negative places count from the end: -1 is the last
     /// element.
     Places(i64, i64),
-    /// Members of a sorted set: at most this many of the first ones in a range, or of the last ones
-    /// if it is negative.
-    Within(Box<Range>, i64),
+    /// Members of a sorted set.
+    Within {
+        /// Where they are.
+        range: Box<Range>,
+        /// How many to leave out at the end where `count` begins.
+        skip: u64,
+        /// At most this many of the first ones, or of the last ones if it is negative.
+        count: i64,
+    },
     /// One member of a sorted set with its place, or only the place of an entry of a stream.
     Rank(Short),
     /// The fields, entries or notes from one name to another, both included: at most this many of
@@ -54,7 +60,7 @@ impl Part {
             Self::Names(names) => names.iter().map(|name| size_of(name, b"")).sum(),
             Self::Rank(name) => size_of(name, b""),
             Self::Between(from, to, _) | Self::Tally(from, to) => size_of(from, to),
-            Self::Within(range, _) | Self::Number(range) => range.bytes(),
+            Self::Within { range, .. } | Self::Number(range) => range.bytes(),
             Self::All | Self::Small | Self::Places(..) | Self::Sample { .. } => 0,
         }
     }
@@ -97,13 +103,19 @@ fn sample(seed: u64, count: u64, len: usize) -> BTreeSet<usize> {
     places
 }
 
-/// Up to `count` of the first names, or of the last ones if it is negative, in their order.
-fn at_end<'a>(names: impl DoubleEndedIterator<Item = &'a Short>, count: i64) -> Vec<Short> {
-    let most = usize::try_from(count.unsigned_abs()).unwrap_or(usize::MAX);
+/// Up to `count` of the first names, or of the last ones if it is negative, in their order. `skip`
+/// names at that end are left out.
+fn at_end<'a>(
+    names: impl DoubleEndedIterator<Item = &'a Short>,
+    skip: u64,
+    count: i64,
+) -> Vec<Short> {
+    let [skip, most] =
+        [skip, count.unsigned_abs()].map(|it| usize::try_from(it).unwrap_or(usize::MAX));
     if count >= 0 {
-        return names.take(most).cloned().collect();
+        return names.skip(skip).take(most).cloned().collect();
     }
-    let mut names: Vec<_> = names.rev().take(most).cloned().collect();
+    let mut names: Vec<_> = names.rev().skip(skip).take(most).cloned().collect();
     names.reverse();
     names
 }
@@ -139,12 +151,12 @@ impl Elements {
                 let gaps = places.map(|place| place - mem::replace(&mut next, place + 1));
                 gaps.filter_map(|gap| members.nth(gap).cloned()).collect()
             }
-            (_, Part::Within(range, count)) => at_end(self.within(range), *count),
+            (_, Part::Within { range, skip, count }) => at_end(self.within(range), *skip, *count),
             (Content::Hash(_) | Content::Stream(..), Part::Between(from, to, count)) => {
                 let Some(fields) = self.content.map(from).filter(|_| from <= to) else {
                     return Vec::new();
                 };
-                at_end(fields.range::<_, Short>(from..=to).map(|(name, _)| name), *count)
+                at_end(fields.range::<_, Short>(from..=to).map(|(name, _)| name), 0, *count)
             }
             (_, Part::Between(..) | Part::Tally(..) | Part::Number(_)) => Vec::new(),
         }
@@ -157,6 +169,10 @@ impl Elements {
             // Counting an element takes a quarter of the time that copying it takes.
             (_, Part::Rank(_) | Part::Tally(..) | Part::Number(_) | Part::Sample { .. }) => {
                 self.bytes / 4
+            }
+            (_, Part::Within { skip, .. }) => {
+                let skipped = usize::try_from(*skip).unwrap_or(usize::MAX);
+                skipped.saturating_mul(ELEMENT_OVERHEAD_BYTES).min(self.bytes / 4)
             }
             (_, Part::Places(from, to)) => {
                 let places = places(*from, *to, self.len());

@@ -169,7 +169,7 @@ impl Edit {
             (Kind::Stream, _) => "xtrim",
             (Kind::Zset, Step::Score { scoring: Scoring { add: true, .. }, .. }) => "zincr",
             (Kind::Zset, Step::Score { .. }) => "zadd",
-            (Kind::Zset, Step::Remove(Part::Within(range, _))) => match **range {
+            (Kind::Zset, Step::Remove(Part::Within { range, .. })) => match **range {
                 Range::Scores(..) => "zremrangebyscore",
                 Range::Names(..) => "zremrangebylex",
             },

@@ -159,7 +159,7 @@ proptest! {
         model in btree_map("[a-c]{0,4}", -2..3_i32, 0..120),
         (min, max) in ((-3..4_i32, any::<bool>()), (-3..4_i32, any::<bool>())),
         (from, to) in (name_limit(), name_limit()),
-        count in -40..40_i64,
+        (skip, count) in (0..20_usize, -40..40_i64),
     ) {
         let score = |score: i32| Score::new(score.into()).expect("a number");
         let mut set = Elements::new(Kind::Zset);
@@ -181,9 +181,11 @@ proptest! {
         ] {
             let range = Box::new(range);
             prop_assert_eq!(set.part(&Part::Number(range.clone())).rank(), all.len() as u64);
-            let most = usize::try_from(count.abs()).expect("few").min(all.len());
-            let expected = if count < 0 { &all[all.len() - most..] } else { &all[..most] };
-            prop_assert_eq!(set.names(&Part::Within(range, count)), expected);
+            let skipped = skip.min(all.len());
+            let rest = if count < 0 { &all[..all.len() - skipped] } else { &all[skipped..] };
+            let most = usize::try_from(count.abs()).expect("few").min(rest.len());
+            let expected = if count < 0 { &rest[rest.len() - most..] } else { &rest[..most] };
+            prop_assert_eq!(set.names(&Part::Within { range, skip: skip as u64, count }), expected);
         }
     }
 

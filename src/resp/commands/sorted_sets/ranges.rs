@@ -110,10 +110,10 @@ impl Selected {
             ));
         }
         let (min, max) = if reverse && by != By::Place { (at + 1, at) } else { (at, at + 1) };
-        // The members that are skipped are read, too.
-        let count = match limit {
-            Some((skip, count @ 0..)) => count.saturating_add(skip.max(0)),
-            _ => i64::MAX,
+        let (skip, count) = match limit {
+            None => (0, i64::MAX),
+            Some((..0, _)) => (0, 0),
+            Some((skip, count)) => (skip.unsigned_abs(), if count < 0 { i64::MAX } else { count }),
         };
         let count = if reverse { -count } else { count };
         let part = match by {
@@ -122,21 +122,21 @@ impl Selected {
                 // -1 is the last member, which comes first in reverse order.
                 if reverse { Part::Places(!to, !from) } else { Part::Places(from, to) }
             }
-            By::Score => Part::Within(scores(call, min, max)?, count),
-            By::Name => Part::Within(lexical(call, min, max)?, count),
+            By::Score => Part::Within { range: scores(call, min, max)?, skip, count },
+            By::Name => Part::Within { range: lexical(call, min, max)?, skip, count },
         };
         Ok(Self { part, order })
     }
 
     fn members<'a>(&self, set: &'a Elements) -> Vec<(&'a Short, f64)> {
         let mut members: Vec<_> = set.scored().collect();
+        if self.order.by == By::Name {
+            members.sort_unstable_by_key(|(member, _)| *member);
+        }
         if self.order.reverse {
             members.reverse();
         }
-        let Some((skip, count)) = self.order.limit else { return members };
-        let Ok(skip) = usize::try_from(skip) else { return Vec::new() };
-        let count = usize::try_from(count).unwrap_or(usize::MAX);
-        members.into_iter().skip(skip).take(count).collect()
+        members
     }
 }
 
