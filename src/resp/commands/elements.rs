@@ -4,7 +4,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use bytes::Bytes;
-use rand::seq::index::sample;
+use rand::seq::SliceRandom;
 use rand::{RngExt, random, rng};
 
 use crate::resp::command::Call;
@@ -218,27 +218,29 @@ pub(super) fn choose(call: &Call<'_>, option: &str) -> Result<(Option<i64>, bool
 /// The elements that [`show_chosen`] needs for this `count`.
 pub(super) fn candidates(count: Option<i64>) -> Part {
     match count.unwrap_or(1) {
-        count @ 0..=CHOSEN_MAX => Part::Sample { seed: random(), count: count.unsigned_abs() },
+        count @ ..=CHOSEN_MAX => Part::Sample { seed: random(), count: count.unsigned_abs() },
         _ => Part::All,
     }
 }
 
-/// Chooses among elements at random: one, up to `count` different ones, or, if `count` is negative,
-/// that many, which may repeat.
-pub(super) fn show_chosen(all: &[(Reply, Reply)], count: Option<i64>, with_values: bool) -> Reply {
-    let Some(count) = count else {
-        let chosen = (!all.is_empty()).then(|| &all[rng().random_range(0..all.len())]);
-        return chosen.map_or(Reply::Nil, |(name, _)| name.clone());
-    };
-    let number = usize::try_from(count.unsigned_abs()).unwrap_or(usize::MAX);
-    let chosen: Vec<usize> = if all.is_empty() {
-        Vec::new()
-    } else if count < 0 {
-        (0..number).map(|_| rng().random_range(0..all.len())).collect()
-    } else {
-        sample(&mut rng(), all.len(), number.min(all.len())).into_vec()
-    };
-    let chosen = chosen.into_iter().map(|at| all[at].clone());
+/// Chooses among the `total` elements of a key at random: one, up to `count` different ones, or, if
+/// `count` is negative, that many, which may repeat. `sample` has the [`candidates`].
+pub(super) fn show_chosen(
+    (mut sample, total): (Vec<(Reply, Reply)>, u64),
+    count: Option<i64>,
+    with_values: bool,
+) -> Reply {
+    let Some(count) = count else { return sample.pop().map_or(Reply::Nil, |(name, _)| name) };
+    sample.shuffle(&mut rng());
+    let mut different = 0;
+    let draws = if count < 0 { count.unsigned_abs() } else { count.unsigned_abs().min(total) };
+    let chosen = (0..draws).map_while(|_| {
+        // A draw repeats each earlier element with the probability 1 / `total`.
+        let place = if count < 0 { rng().random_range(0..total.max(1)) } else { different };
+        let place = place.min(different);
+        different = different.max(place + 1);
+        sample.get(usize::try_from(place).ok()?).cloned()
+    });
     if with_values {
         return Reply::Pairs(chosen.collect());
     }

@@ -61,7 +61,7 @@ pub(super) const COMMANDS: &[Command] = &[
         let (count, with_values) = choose(call, "withvalues")?;
         read(call, candidates(count), move |hash| {
             let fields: Vec<_> = hash.fields().map(|(name, it)| (bulk(name), bulk(it))).collect();
-            show_chosen(&fields, count, with_values)
+            show_chosen((fields, hash.count()), count, with_values)
         })
     }),
     Command::read("hscan", -3, Keys::FIRST, |call| {

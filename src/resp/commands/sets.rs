@@ -46,7 +46,7 @@ pub(super) const COMMANDS: &[Command] = &[
         let (count, _) = choose(call, "")?;
         read(call, candidates(count), move |set| {
             let members: Vec<_> = set.members().map(|member| (bulk(member), Reply::Nil)).collect();
-            show_chosen(&members, count, false)
+            show_chosen((members, set.count()), count, false)
         })
     }),
     Command::write("srem", -3, Keys::FIRST, |call| {
@@ -153,8 +153,10 @@ fn smove(call: &Call<'_>) -> Result<Step, Fault> {
     Ok(Step::draft(move |draft| {
         draft.need([&from, &to])?;
         let source = draft.part(&from, Kind::Set, Part::Names(vec![member.clone()]))?;
-        // The other key must be a set, too.
-        draft.part(&to, Kind::Set, Part::COUNT)?;
+        if source.count() > 0 {
+            // The other key must be a set, too.
+            draft.part(&to, Kind::Set, Part::COUNT)?;
+        }
         if source.is_empty() {
             return Ok(Reply::Integer(0));
         }

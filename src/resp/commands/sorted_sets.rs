@@ -58,7 +58,7 @@ pub(super) const COMMANDS: &[Command] = &[
         let (count, with_scores) = choose(call, "withscores")?;
         read(call, candidates(count), move |set| {
             let members: Vec<_> = set.scored().map(scored).collect();
-            show_chosen(&members, count, with_scores)
+            show_chosen((members, set.count()), count, with_scores)
         })
     }),
     Command::read("zrange", -4, Keys::FIRST, |call| range(call, Order::of(call, 4)?)),
