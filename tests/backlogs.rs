@@ -80,6 +80,7 @@ async fn pending_entries_are_found_while_producers_add_others() {
     for pending in found.expect("a reply") {
         assert!(matches!(&pending[..], [(id, ..)] if *id == format!("{PENDING}-0")), "{pending:?}");
     }
+    assert_eq!(call(&mut client, "XGROUP DELCONSUMER jobs workers ann"), Ok(PENDING - 1));
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -26,7 +26,7 @@ use twox_hash::XxHash3_64;
 use crate::types::bounded::bounded;
 use crate::types::limits::ELEMENTS_MAX;
 
-pub use self::part::Part;
+pub use self::part::{Part, PendingFilter};
 pub use self::range::{Limit, Range};
 pub use self::score::Score;
 pub use self::short::Short;

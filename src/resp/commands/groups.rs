@@ -24,8 +24,6 @@ use crate::types::key::Key;
 use crate::types::limits::TXN_READ_BYTES_MAX;
 use crate::types::txn::OpError;
 
-/// The most notes that one edit removes. With the longest names, they still fit into an edit.
-const REMOVED_MAX: usize = 20_000;
 /// Up to this many groups, the leader counts the entries that each has still to read.
 const COUNTED_GROUPS_MAX: usize = 8;
 
@@ -215,10 +213,10 @@ fn xpending(call: &Call<'_>) -> Result<Step, Fault> {
         consumer.look(draft)?;
         let Some((from, to, count, name)) = &range else { return summary(draft, &consumer) };
         let now = draft.now();
-        let is_wanted = |it: &Pending| {
-            it.idle_ms(now) >= min_idle && name.as_ref().is_none_or(|name| *name == it.consumer)
-        };
-        let pending = consumer.find_pending(draft, (*from, *to), *count, is_wanted)?;
+        // Without `IDLE`, an entry counts even if the clock was set back since.
+        let until = if min_idle == 0 { TimestampMs::MAX } else { now.saturating_sub(min_idle) };
+        let wanted = group.got((*from, *to), (name.as_ref(), until), *count);
+        let pending = group.all_pending(&part(draft, &key, wanted)?);
         let show = |it: Pending| {
             let [idle, times] = [it.idle_ms(now), it.times].map(Reply::count);
             let id = Reply::bulk(it.id.to_string());
@@ -298,16 +296,14 @@ fn xgroup(call: &Call<'_>) -> Result<Step, Fault> {
             }
             return Ok(Reply::Integer(1));
         }
-        let range = (EntryId::default(), EntryId::MAX);
-        let pending = consumer.pending(draft, range, i64::MAX)?.into_iter();
-        let pending = pending.filter(|it| it.consumer == name);
-        let mut names: Vec<Short> = pending.map(|it| group.pending(it.id)).collect();
-        let count = names.len();
-        names.push(group.consumer(&name));
-        for names in names.chunks(REMOVED_MAX) {
-            draft.edit(&key, Kind::Stream, Change::Remove(Part::Names(names.to_vec())))?;
-        }
-        Ok(Reply::count(count))
+        let own = group.got(
+            (EntryId::default(), EntryId::MAX),
+            (Some(&name), TimestampMs::MAX),
+            i64::MAX,
+        );
+        let count = draft.edit(&key, Kind::Stream, Change::Remove(own))?;
+        draft.edit(&key, Kind::Stream, Change::Remove(Part::Names(vec![group.consumer(&name)])))?;
+        Ok(Reply::Integer(count))
     }))
 }
 

@@ -51,6 +51,31 @@ pub enum Part {
         /// How many.
         count: u64,
     },
+    /// Some notes about pending entries of a stream.
+    Pending(Box<PendingFilter>),
+}
+
+/// Which notes about pending entries are wanted. The words of such a note are the consumer that has
+/// got the entry, and the time of that.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct PendingFilter {
+    /// The names of the first and the last note.
+    pub names: (Short, Short),
+    /// The consumer; `None` for all.
+    pub consumer: Option<Short>,
+    /// The latest time, in milliseconds.
+    pub until: u64,
+    /// At most this many of the first notes, or of the last ones if it is negative.
+    pub count: i64,
+}
+
+impl PendingFilter {
+    fn wants(&self, note: &[u8]) -> bool {
+        let [consumer, since, ..] = unpack(note)[..] else { return false };
+        let since = || std::str::from_utf8(since).ok()?.parse::<u64>().ok();
+        self.consumer.as_ref().is_none_or(|wanted| wanted[..] == *consumer)
+            && since().unwrap_or(0) <= self.until
+    }
 }
 
 impl Part {
@@ -60,6 +85,10 @@ impl Part {
             Self::Names(names) => names.iter().map(|name| size_of(name, b"")).sum(),
             Self::Rank(name) => size_of(name, b""),
             Self::Between(from, to, _) | Self::Tally(from, to) => size_of(from, to),
+            Self::Pending(filter) => {
+                let consumer = filter.consumer.as_ref().map_or(0, |it| it.len());
+                size_of(&filter.names.0, &filter.names.1) + consumer
+            }
             Self::Within { range, .. } | Self::Number(range) => range.bytes(),
             Self::All | Self::Small | Self::Places(..) | Self::Sample { .. } => 0,
         }
@@ -158,7 +187,16 @@ impl Elements {
                 };
                 at_end(fields.range::<_, Short>(from..=to).map(|(name, _)| name), 0, *count)
             }
-            (_, Part::Between(..) | Part::Tally(..) | Part::Number(_)) => Vec::new(),
+            (Content::Stream(_, notes), Part::Pending(filter)) => {
+                let (from, to) = &filter.names;
+                let notes = (from <= to).then(|| notes.range::<_, Short>(from..=to));
+                let notes = notes.into_iter().flatten();
+                let wanted = notes.filter(|(_, note)| filter.wants(note));
+                at_end(wanted.map(|(name, _)| name), 0, filter.count)
+            }
+            (_, Part::Between(..) | Part::Tally(..) | Part::Number(_) | Part::Pending(_)) => {
+                Vec::new()
+            }
         }
     }
 
@@ -167,9 +205,8 @@ impl Elements {
         match (&self.content, part) {
             (Content::List(_), _) => 0,
             // Counting an element takes a quarter of the time that copying it takes.
-            (_, Part::Rank(_) | Part::Tally(..) | Part::Number(_) | Part::Sample { .. }) => {
-                self.bytes / 4
-            }
+            (_, Part::Rank(_) | Part::Number(_) | Part::Sample { .. }) => self.bytes / 4,
+            (_, Part::Tally(..) | Part::Pending(_)) => self.notes_len() * ELEMENT_OVERHEAD_BYTES,
             (_, Part::Within { skip, .. }) => {
                 let skipped = usize::try_from(*skip).unwrap_or(usize::MAX);
                 skipped.saturating_mul(ELEMENT_OVERHEAD_BYTES).min(self.bytes / 4)

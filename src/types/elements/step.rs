@@ -159,6 +159,7 @@ impl Edit {
             (Kind::Stream, Step::Remove(Part::Between(from, ..))) if !is_entry(from) => {
                 if from.starts_with(GROUP.as_bytes()) { "xgroup-destroy" } else { "" }
             }
+            (Kind::Stream, Step::Remove(Part::Pending(_))) => "",
             (Kind::Hash, Step::Set { .. }) => "hset",
             (Kind::Hash, Step::Add { .. }) => "hincrby",
             (Kind::Hash, _) => "hdel",

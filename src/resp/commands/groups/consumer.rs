@@ -11,15 +11,14 @@ use crate::resp::reply::Reply;
 use crate::resp::values::{entries, entry};
 use crate::types::clock::TimestampMs;
 use crate::types::elements::{
-    Elements, EntryId, GROUP, Kind, PENDING, Part, Short, Step as Change, pack, unpack,
+    Elements, EntryId, GROUP, Kind, PENDING, Part, PendingFilter, Short, Step as Change, pack,
+    unpack,
 };
 use crate::types::key::Key;
 use crate::types::txn::OpError;
 
 /// The most entries that a consumer gets at once.
 pub(super) const READ_MAX: i64 = 10_000;
-/// How many pending entries a search reads at least.
-const PAGE_MIN: i64 = 256;
 /// The longest name of a group or a consumer, in bytes. Each pending entry has both.
 const NAME_BYTES_MAX: usize = 256;
 /// A consumer that gets nothing is noted only this often, in milliseconds. Each note is a write.
@@ -141,6 +140,18 @@ impl Group {
         let [first, last] = [EntryId::default(), EntryId::MAX].map(|id| self.pending(id));
         let pending = Part::Between(first, last, i64::MAX);
         [pending, Part::Between(self.name_of(b""), self.name_of(b"\xff"), i64::MAX)]
+    }
+
+    /// Up to `count` pending entries from one id to another, which a consumer, or any, has got no
+    /// later than `until`.
+    pub(super) fn got(
+        &self,
+        (from, to): (EntryId, EntryId),
+        (consumer, until): (Option<&Bytes>, TimestampMs),
+        count: i64,
+    ) -> Part {
+        let (names, consumer) = ((self.pending(from), self.pending(to)), consumer.map(Short::from));
+        Part::Pending(Box::new(PendingFilter { names, consumer, until, count }))
     }
 
     /// How many pending entries each consumer has.
@@ -284,8 +295,9 @@ impl Consumer<'_> {
     ) -> Result<Vec<Reply>, Fault> {
         let (_, seen) = self.look(draft)?;
         let from = after.next().unwrap_or(EntryId::MAX);
-        let (ids, is_own) = ((from, EntryId::MAX), |it: &Pending| it.consumer == self.name);
-        let mut pending = self.find_pending(draft, ids, count.min(READ_MAX), is_own)?;
+        let own = (Some(self.name), TimestampMs::MAX);
+        let own = self.group.got((from, EntryId::MAX), own, count.min(READ_MAX));
+        let mut pending = self.group.all_pending(&part(draft, self.key, own)?);
         let found = self.entries(draft, &pending)?;
         for it in &mut pending {
             (it.since, it.times) = (draft.now(), it.times.saturating_add(1));
@@ -308,29 +320,6 @@ impl Consumer<'_> {
         let [from, to] = [from, to].map(|id| self.group.pending(id));
         let notes = part(draft, self.key, Part::Between(from, to, count))?;
         Ok(self.group.all_pending(&notes))
-    }
-
-    /// The first `count` of them that are wanted. It reads pages that get longer, so that a long
-    /// backlog is read only if few are wanted.
-    pub(super) fn find_pending(
-        &self,
-        draft: &mut Draft,
-        (mut from, to): (EntryId, EntryId),
-        count: i64,
-        is_wanted: impl Fn(&Pending) -> bool,
-    ) -> Result<Vec<Pending>, Fault> {
-        let most = usize::try_from(count).unwrap_or(usize::MAX);
-        let (mut found, mut length) = (Vec::new(), count.max(PAGE_MIN));
-        loop {
-            let page = self.pending(draft, (from, to), length)?;
-            let last = page.last().filter(|_| i64::try_from(page.len()) == Ok(length));
-            let next = last.and_then(|last| last.id.next());
-            found.extend(page.into_iter().filter(&is_wanted).take(most - found.len()));
-            match next {
-                Some(next) if found.len() < most => (from, length) = (next, length * 16),
-                _ => return Ok(found),
-            }
-        }
     }
 
     /// Those of these entries that the stream still has.
