@@ -251,6 +251,8 @@ pub const EXPIRY_LOOK_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The most operations, and the most conditions, in one transaction or batch.
 pub const TXN_OPS_MAX: usize = 1000;
+/// How long writers wait for the transaction of a client that has reserved their keys.
+pub const RESERVED_MAX: Duration = Duration::from_secs(1);
 /// The most keys of a transaction.
 pub const TXN_KEYS_MAX: usize = 3 * TXN_OPS_MAX;
 /// The most bytes of values that one transaction or batch reads.

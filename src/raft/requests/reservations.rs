@@ -11,7 +11,6 @@
 
 use std::iter;
 use std::sync::Arc;
-use std::time::Duration;
 
 use tokio::time::sleep;
 
@@ -26,11 +25,9 @@ use crate::types::error::Error;
 use crate::types::host;
 use crate::types::ids::Index;
 use crate::types::kv::{Access, Acks, KvReply};
+use crate::types::limits::RESERVED_MAX;
 use crate::types::txn::{Op, OpResult, Txn, TxnOutcome};
 use crate::types::write_id::WriteId;
-
-/// How long others wait for the transaction.
-const RESERVED_MAX: Duration = Duration::from_secs(1);
 
 impl Replica {
     /// Proposes a write once nobody else has reserved its keys. It ends the reservation of its own

@@ -29,7 +29,7 @@ use crate::types::error::Error;
 use crate::types::host;
 use crate::types::key::Key;
 use crate::types::kv::Access;
-use crate::types::limits::TXN_OPS_MAX;
+use crate::types::limits::{RESERVED_MAX, TXN_OPS_MAX};
 use crate::types::txn::{Compare, Op, OpError, OpResult};
 use crate::users::User;
 
@@ -213,7 +213,7 @@ impl<K: Kv> Runner<'_, K> {
                 keys.extend(named(commands));
             }
             keys.append(&mut contended);
-            let first = (keys.clone(), access);
+            let (first, begun) = ((keys.clone(), access), host::now());
             let ended = self.attempt(commands, watched, is_atomic, (&mut draft, first)).await;
             if let Some(reservation) = draft.reservation {
                 self.release(reservation, keys.iter()).await;
@@ -236,7 +236,10 @@ impl<K: Kv> Runner<'_, K> {
                     if now != watched.versions {
                         return Ok(None);
                     }
-                    contended = keys.into_iter().chain(draft.read.into_keys()).collect();
+                    // Writers would wait in vain for commands that outlast their reservation.
+                    if begun.elapsed() < RESERVED_MAX {
+                        contended = keys.into_iter().chain(draft.read.into_keys()).collect();
+                    }
                     if access == Access::Any {
                         sleep(PAUSE_MAX.mul_f64(host::jitter())).await;
                     }
