@@ -110,8 +110,7 @@ async fn a_full_stream_gets_consumers_and_can_be_trimmed() {
         let expected = (0..=number).map(|number| Value::Int(length - i64::from(number == 1)));
         assert!(lags.eq(expected), "{groups:?}");
     }
-    let add = format!("XADD jobs MAXLEN ~ 5 * job {}", ".".repeat(MIB));
-    call::<String>(&mut client, &add).expect("added");
+    call::<String>(&mut client, "XADD jobs MAXLEN ~ 5 * job x").expect("added");
     assert_eq!(call(&mut client, "XLEN jobs"), Ok(5));
 }
 
@@ -132,6 +131,7 @@ async fn consumers_get_some_memory_when_producers_get_none() {
         Err(error) => panic!("{error}"),
     };
     assert!(is_full(call(&mut client, "XADD jobs * job x")));
+    assert!(is_full(call(&mut client, "XGROUP CREATE new workers $ MKSTREAM")));
     // Each group takes more than a megabyte.
     let served = (0..55).take_while(|number| {
         let name = long(*number);

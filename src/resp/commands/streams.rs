@@ -15,9 +15,6 @@ use crate::types::key::Key;
 
 /// `~` allows a stream to be this much longer, so that fewer commands have to remove entries.
 const ROUGHLY: u64 = 100;
-/// `XADD` ignores `~` if its entry is longer than this, in bytes. The stream may have no room for so
-/// many more.
-const ROUGH_BYTES_MAX: usize = 4096;
 
 pub(super) const COMMANDS: &[Command] = &[
     Command::write("xadd", -5, Keys::FIRST, xadd),
@@ -98,7 +95,9 @@ impl Trim {
         let part = match self {
             Self::Newest { count, roughly } => {
                 let excess = (held + added).saturating_sub(count).min(held);
-                if excess == 0 || roughly && excess < ROUGHLY {
+                // A stream of few long entries has no room for a hundred more.
+                let tolerated = if added > 0 { ROUGHLY.min(count / 5) } else { ROUGHLY };
+                if excess == 0 || roughly && excess < tolerated {
                     return Ok(0);
                 }
                 Part::Places(0, i64::try_from(excess - 1).unwrap_or(i64::MAX))
@@ -116,7 +115,7 @@ impl Trim {
 fn xadd(call: &Call<'_>) -> Result<Step, Fault> {
     let key = call.key(1)?;
     let is_first = call.is(2, "nomkstream");
-    let (mut trim, at) = Trim::of(call, if is_first { 3 } else { 2 })?;
+    let (trim, at) = Trim::of(call, if is_first { 3 } else { 2 })?;
     let is_second = !is_first && call.is(at, "nomkstream");
     let (creates, at) = (!is_first && !is_second, at + usize::from(is_second));
     let fields = call.words.get(at + 1..).unwrap_or_default();
@@ -135,9 +134,6 @@ fn xadd(call: &Call<'_>) -> Result<Step, Fault> {
         return Err(Fault::error("The ID specified in XADD must be greater than 0-0"));
     }
     let entry = pack(fields);
-    if let Some(Trim::Newest { roughly, .. }) = &mut trim {
-        *roughly &= entry.len() <= ROUGH_BYTES_MAX;
-    }
     Ok(Step::draft(move |draft| {
         let last = draft.part(&key, Kind::Stream, Part::COUNT)?.last_id();
         if last.is_none() && !creates {

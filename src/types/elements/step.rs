@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::types::bounded::bounded;
 use crate::types::elements::part::{Part, places};
-use crate::types::elements::stream::{GROUP, is_entry};
+use crate::types::elements::stream::{EntryId, GROUP, is_entry};
 use crate::types::elements::{Content, Elements, Kind, Range, Score, Short, size_of};
 use crate::types::limits::{ELEMENTS_BYTES_MAX, ELEMENTS_MAX};
 use crate::types::op_error::OpError;
@@ -191,7 +191,10 @@ impl Edit {
     pub fn growth(&self) -> Growth {
         match self.step {
             Step::Remove(_) | Step::Keep(..) | Step::RemoveEqual { .. } => Growth::Nothing,
-            _ if self.sets_notes() => Growth::Notes,
+            // A stream that has never had an entry is a new key, and has nothing to consume.
+            Step::Set { ref pairs, .. } if self.sets_notes() && !pairs.iter().any(is_first_id) => {
+                Growth::Notes
+            }
             _ => Growth::Values,
         }
     }
@@ -455,6 +458,11 @@ impl Elements {
             _ => Err(OpError::WrongType),
         }
     }
+}
+
+/// Whether a note says that a stream has never had an entry.
+fn is_first_id((name, id): &(Short, Short)) -> bool {
+    name.is_empty() && EntryId::of_name(id) == Some(EntryId::default())
 }
 
 fn number(count: usize) -> i64 {
