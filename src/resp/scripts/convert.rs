@@ -12,9 +12,12 @@ pub(super) fn to_lua(lua: &Lua, reply: &Reply, protocol: Protocol) -> Result<Val
     let is_3 = protocol == Protocol::Resp3;
     let string = |data: &[u8]| Ok(Value::String(lua.create_string(data)?));
     let list = |items: &[Reply]| {
-        let items = items.iter().map(|item| to_lua(lua, item, protocol));
-        let items = items.collect::<Result<Vec<_>>>()?;
-        Ok(Value::Table(lua.create_sequence_from(items)?))
+        let list = lua.create_table_with_capacity(items.len(), 0)?;
+        // One by one, because Lua holds only a few thousand values at a time for us.
+        for (item, place) in items.iter().zip(1..) {
+            list.raw_set(place, to_lua(lua, item, protocol)?)?;
+        }
+        Ok(Value::Table(list))
     };
     let named =
         |name: &str, value: Value| Ok(Value::Table(lua.create_table_from([(name, value)])?));
@@ -28,17 +31,19 @@ pub(super) fn to_lua(lua: &Lua, reply: &Reply, protocol: Protocol) -> Result<Val
         Reply::Boolean(is_true) if is_3 => Ok(Value::Boolean(*is_true)),
         Reply::Boolean(is_true) => Ok(Value::Integer((*is_true).into())),
         Reply::Set(items) if is_3 => {
-            let items = items.iter().map(|item| Ok((to_lua(lua, item, protocol)?, true)));
-            named("set", Value::Table(lua.create_table_from(items.collect::<Result<Vec<_>>>()?)?))
+            let set = lua.create_table()?;
+            items.iter().try_for_each(|item| set.raw_set(to_lua(lua, item, protocol)?, true))?;
+            named("set", Value::Table(set))
         }
         Reply::Array(items) | Reply::Push(items) | Reply::Set(items) | Reply::Several(items) => {
             list(items)
         }
         Reply::Map(pairs) | Reply::Named(pairs) if is_3 => {
-            let pairs = pairs.iter().map(|(name, value)| {
-                Ok((to_lua(lua, name, protocol)?, to_lua(lua, value, protocol)?))
-            });
-            named("map", Value::Table(lua.create_table_from(pairs.collect::<Result<Vec<_>>>()?)?))
+            let map = lua.create_table()?;
+            for (name, value) in pairs {
+                map.raw_set(to_lua(lua, name, protocol)?, to_lua(lua, value, protocol)?)?;
+            }
+            named("map", Value::Table(map))
         }
         Reply::Pairs(pairs) | Reply::Named(pairs) if is_3 == matches!(reply, Reply::Pairs(_)) => {
             let pair =

@@ -51,6 +51,29 @@ fn sent(code: &str, version: Protocol) -> String {
     String::from_utf8_lossy(&out).replace("\r\n", " ").trim_end().into()
 }
 
+#[test]
+fn a_script_can_pass_and_get_thousands_of_elements() {
+    let fill = "local function batch(from)
+            local words = {} for at = 1, 7000 do words[at] = 'w' .. from + at end return unpack(words)
+        end
+        for from = 0, 14000, 7000 do redis.call(command, 'none', batch(from)) end";
+    for (command, read, count) in [
+        ("rpush", "#redis.call('lrange', 'none', 0, -1)", 21_000),
+        ("sadd", "size(redis.call('smembers', 'none').set)", 21_000),
+        ("hset", "size(redis.call('hgetall', 'none').map)", 10_500),
+    ] {
+        let size =
+            "local function size(t) local n = 0 for _ in pairs(t) do n = n + 1 end return n end";
+        let code =
+            format!("local command = '{command}' {size} {fill} redis.setresp(3) return {read}");
+        assert_eq!(
+            try_run(&code, Duration::from_secs(600)),
+            Ok(Reply::Integer(count)),
+            "{command}"
+        );
+    }
+}
+
 /// Taken from Redis 7.2.
 #[test]
 fn values_of_lua_become_replies() {
