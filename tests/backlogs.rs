@@ -143,3 +143,31 @@ async fn consumers_get_some_memory_when_producers_get_none() {
     assert!((1..55).contains(&served), "{served} groups were served");
     assert_eq!(call(&mut client, &format!("XACK jobs {} 1", long(0))), Ok(1));
 }
+
+/// Celery returns the tasks of a worker that has failed like this.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_transaction_changes_long_lists_in_any_groups() {
+    let mut world = World::new();
+    let groups = [world.start_group("a", 1, &[]).await, world.start_group("b", 1, &[]).await];
+    let coordinator = world.start_coordinator(&groups).await;
+    let mut client = redis(&coordinator.url);
+    // One of them is in the group that prepares.
+    let mut lists = HashMap::new();
+    for name in (0..100).map(|number| format!("list-{number}")) {
+        let route = format!("{}/route?key={name}", coordinator.url);
+        let route = world.http.call("GET", &route, "").await.expect(200).json();
+        lists.insert(route["shard"].to_string(), name);
+    }
+    assert_eq!(lists.len(), 2);
+    let mut transaction = pipe();
+    for list in lists.values() {
+        for _ in 0..17 {
+            let () = client.rpush(list, ".".repeat(MIB)).expect("pushed");
+        }
+        transaction.lpush(list, "job").expire(list, 1000);
+    }
+    assert_eq!(transaction.atomic().query(&mut client), Ok((18, true, 18, true)));
+    for list in lists.values() {
+        assert_eq!(client.lpop(list, None), Ok("job".to_owned()));
+    }
+}

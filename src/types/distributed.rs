@@ -28,9 +28,9 @@ use serde::{Deserialize, Deserializer, Serialize};
 use crate::types::bounded::bounded;
 use crate::types::clock::TimestampMs;
 use crate::types::consistency::GroupIndex;
-use crate::types::elements::Growth;
+use crate::types::elements::{Edit, Growth};
 use crate::types::ids::GroupId;
-use crate::types::item::{Item, Version};
+use crate::types::item::{Expiry, Item, Version};
 use crate::types::key::Key;
 use crate::types::limits::{GROUPS_MAX, OLD_TXNS_MAX, TXN_KEYS_MAX, TXN_OPS_MAX};
 use crate::types::txn::{Compare, Failure, Op, OpResult};
@@ -199,11 +199,32 @@ pub struct Prepared {
 /// What the operations of a branch leave. Nothing changes if one of them is not possible.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Changes {
-    /// The items, in the order of their keys.
+    /// What becomes of each key that changes, in the order of the keys.
     #[serde(deserialize_with = "bounded::<_, _, TXN_OPS_MAX>")]
-    pub items: Vec<(Key, Option<Item>)>,
+    pub items: Vec<(Key, Planned)>,
     /// The version floor of the group.
     pub version_floor: Version,
+}
+
+/// What becomes of a locked key.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum Planned {
+    /// It loses its value.
+    Deleted,
+    /// It gets this item, whose value came with the transaction.
+    Set(Item),
+    /// It keeps its value, apart from these edits. So the record of a push is short.
+    Edited {
+        /// The edits, in their order. All of them are possible.
+        #[serde(deserialize_with = "bounded::<_, _, TXN_OPS_MAX>")]
+        edits: Vec<Edit>,
+        /// The time of the item afterwards.
+        ts: TimestampMs,
+        /// Its version.
+        version: Version,
+        /// When it expires.
+        expires: Expiry,
+    },
 }
 
 /// A decision that other groups may need.

@@ -10,15 +10,18 @@ use crate::store::state::State;
 use crate::types::clock::TimestampMs;
 use crate::types::command::ClientWrite;
 use crate::types::distributed::{
-    Branch, BranchResult, Changes, Decide, Decided, Prepared, TxnId, TxnPart, TxnStep, Vote,
+    Branch, BranchResult, Changes, Decide, Decided, Planned, Prepared, TxnId, TxnPart, TxnStep,
+    Vote,
 };
 use crate::types::effect::Effect;
+use crate::types::elements::Edit;
 use crate::types::error::Decline;
 use crate::types::ids::GroupId;
+use crate::types::item::Item;
 use crate::types::key::Key;
-use crate::types::limits::TXN_READ_BYTES_MAX;
 use crate::types::topology::{Claim, WrongShard};
-use crate::types::txn::{Failure, Op, OpError, TxnOutcome, TxnPlace};
+use crate::types::txn::{Failure, Op, OpResult, TxnOutcome, TxnPlace};
+use crate::types::value::Data;
 use crate::types::watch::Change;
 use crate::types::write::Write;
 use crate::types::write_id::SessionWriteId;
@@ -116,37 +119,46 @@ fn draft(
     ts: TimestampMs,
 ) -> (BranchResult, Changes) {
     let mut draft = State { changes: None, ..state.clone() };
-    let mut results = run(&mut draft, (part, branch), room, ts);
-    let mut changes = Changes::default();
-    // The record of the transaction contains all values that have changed. Those of puts came with
-    // the transaction.
+    let results = run(&mut draft, (part, branch), room, ts);
+    let Ok(done) = &results else { return (results, Changes::default()) };
+    // The edits of each written key, or `None` if its old value is gone.
+    let mut written: BTreeMap<&Key, Option<Vec<Edit>>> = BTreeMap::new();
+    for ((_, op), (_, result)) in part.ops(branch).iter().zip(done) {
+        let (Op::Write { key, write, .. }, OpResult::Written(result)) = (op, result) else {
+            continue;
+        };
+        let edits = written.entry(key).or_insert_with(|| Some(Vec::new()));
+        match write {
+            Write::Edit(edit) if result.existed => {
+                if let Some(edits) = edits {
+                    edits.push(Edit::clone(edit));
+                }
+            }
+            Write::Touch { .. } | Write::Publish(_) => {}
+            // The old value may stay.
+            Write::Restore { .. } if result.existed => {}
+            Write::Edit(_)
+            | Write::Put { .. }
+            | Write::Delete
+            | Write::Add { .. }
+            | Write::Restore { .. } => *edits = None,
+        }
+    }
     let about =
         |state: &State, key: &Key| state.map.get(key).map(|item| (item.version, item.expires));
-    let has_changed = |key: &Key| about(state, key) != about(&draft, key);
-    let edited = part.ops(branch).iter().filter_map(|(number, op)| match op {
-        Op::Write { key, write: Write::Edit(_) | Write::Touch { .. }, .. } if has_changed(key) => {
-            Some((key, *number))
-        }
-        _ => None,
-    });
-    let mut left = TXN_READ_BYTES_MAX;
-    for (key, number) in edited.collect::<BTreeMap<_, _>>() {
-        let bytes = draft.map.get(key).map_or(0, |item| item.value.data.len());
-        let Some(rest) = left.checked_sub(bytes) else {
-            let place = Some(TxnPlace::Then(number)).filter(|_| branch == Branch::Then);
-            results = Err(Failure { error: OpError::TooLong, place });
-            break;
+    written.retain(|key, _| about(state, key) != about(&draft, key));
+    let plan = |(key, edits): (&Key, Option<Vec<Edit>>)| {
+        let planned = match (draft.map.get(key), edits) {
+            (None, _) => Planned::Deleted,
+            (Some(item), None) => Planned::Set(item.clone()),
+            (Some(&Item { ts, version, expires, .. }), Some(edits)) => {
+                Planned::Edited { edits, ts, version, expires }
+            }
         };
-        left = rest;
-    }
-    if results.is_ok() {
-        let written = part.ops(branch).iter().filter(|(_, op)| matches!(op, Op::Write { .. }));
-        let keys = written.map(|(_, op)| op.key()).filter(|key| has_changed(key));
-        let keys: BTreeSet<&Key> = keys.collect();
-        let items = keys.into_iter().map(|key| (key.clone(), draft.map.get(key).cloned()));
-        changes = Changes { items: items.collect(), version_floor: draft.version_floor };
-    }
-    (results, changes)
+        (key.clone(), planned)
+    };
+    let items = written.into_iter().map(plan).collect();
+    (results, Changes { items, version_floor: draft.version_floor })
 }
 
 fn run(
@@ -229,9 +241,10 @@ pub(crate) fn finish(state: &mut State, txn: TxnId, decision: Option<Branch>) {
         Some(Branch::Otherwise) => prepared.otherwise,
         None => return,
     };
-    for (key, item) in items {
-        let version = state.map.get(&key).map(|item| item.version);
-        match item {
+    for (key, planned) in items {
+        let old = state.map.get(&key);
+        let version = old.map(|item| item.version);
+        match new_item(old, planned) {
             // A new time to live changes no version, and watchers don't see it.
             Some(item) if version == Some(item.version) => drop(state.insert(&key, item)),
             Some(item) => set(state, &key, item),
@@ -245,5 +258,25 @@ pub(crate) fn finish(state: &mut State, txn: TxnId, decision: Option<Branch>) {
     }
 }
 
+/// The item that a key gets. It was locked, so `old` is still the item that the plan was made for.
+fn new_item(old: Option<&Item>, planned: Planned) -> Option<Item> {
+    match planned {
+        Planned::Deleted => None,
+        Planned::Set(item) => Some(item),
+        Planned::Edited { edits, ts, version, expires } => {
+            let mut value = old?.value.clone();
+            if let Data::Elements(elements) = &mut value.data {
+                for edit in &edits {
+                    // It was possible when the group prepared.
+                    Arc::make_mut(elements).edit(edit).ok();
+                }
+            }
+            Some(Item { value, ts, version, expires })
+        }
+    }
+}
+
+#[cfg(test)]
+mod plans;
 #[cfg(test)]
 mod tests;
