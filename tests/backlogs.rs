@@ -171,3 +171,30 @@ async fn a_transaction_changes_long_lists_in_any_groups() {
         assert_eq!(client.lpop(list, None), Ok("job".to_owned()));
     }
 }
+
+/// `BullMQ` moves up to a thousand due jobs in one script, and rq all of them in one transaction.
+#[tokio::test(flavor = "multi_thread")]
+async fn scripts_and_transactions_handle_thousands_of_jobs_in_any_groups() {
+    const JOBS: usize = 1_500;
+    const PROMOTE: &str = "
+        local due = redis.call('ZRANGE', KEYS[1], 0, -1)
+        for _, job in ipairs(due) do
+            local owner = redis.call('GET', 'job:' .. job)
+            if owner then redis.call('INCR', 'promoted:' .. owner) end
+        end
+        redis.call('DEL', KEYS[1])
+        return redis.call('RPUSH', KEYS[2], unpack(due))";
+    let mut world = World::new();
+    let groups = [world.start_group("a", 1, &[]).await, world.start_group("b", 1, &[]).await];
+    let coordinator = world.start_coordinator(&groups).await;
+    let mut client = redis(&coordinator.url);
+    let mut schedule = pipe();
+    for job in 0..JOBS {
+        schedule.set(format!("job:{job}"), job % 300).zadd("due", job, job);
+    }
+    schedule.atomic().exec(&mut client).expect("scheduled");
+    let promoted = cmd("EVAL").arg(PROMOTE).arg(&["2", "due", "waiting"]).query(&mut client);
+    assert_eq!(promoted, Ok(JOBS));
+    let owners: Vec<String> = (0..300).map(|owner| format!("promoted:{owner}")).collect();
+    assert_eq!(client.mget(owners), Ok(vec![JOBS / 300; 300]));
+}

@@ -142,14 +142,14 @@ async fn commands_that_arrive_together_keep_their_order() {
     pipeline.exec(&mut client).expect("renamed");
 
     // One that is refused does not hinder the next one.
-    let too_many: Vec<(String, u32)> = (0..1001).map(|number| (number.to_string(), 1)).collect();
+    let too_many: Vec<(String, u32)> = (0..50_001).map(|number| (number.to_string(), 1)).collect();
     let mut pipeline = pipe();
     pipeline.mset(&too_many).ignore().cmd("INCRBYFLOAT").arg("sum").arg("1.5").ignore();
     pipeline.exec(&mut client).expect_err("there are too many keys");
     assert_eq!(client.get("sum"), Ok("1.5".to_owned()));
     assert_eq!(client.exists("1"), Ok(false));
 
-    // After `MULTI`, two commands on a key count once. Django's cache sets many values so.
+    // Django's cache sets many values so.
     let values: Vec<(String, u32)> = (0..600).map(|number| (number.to_string(), 1)).collect();
     let mut transaction = pipe();
     transaction.atomic().mset(&values).ignore();

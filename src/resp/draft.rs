@@ -22,9 +22,9 @@ use bytes::Bytes;
 use imbl::{OrdMap, Vector};
 
 pub(super) use self::names::KeyPattern;
-pub(super) use self::writes::bytes_written;
+pub(super) use self::writes::{bytes_written, is_blind};
 use self::writes::{joined, length, shortened};
-use crate::resp::fault::Fault;
+use crate::resp::fault::{Fault, Missing};
 use crate::resp::pubsub::{Broker, Kind, check, publish};
 use crate::resp::reply::Reply;
 use crate::resp::values::{check_length, value_of};
@@ -35,7 +35,7 @@ use crate::types::clock::TimestampMs;
 use crate::types::elements::{Edit, Elements, Kind as ElementsKind, Part, Step};
 use crate::types::item::{Item, Version};
 use crate::types::key::Key;
-use crate::types::limits::{EDIT_BYTES_MAX, TXN_BODY_BYTES_MAX, TXN_OPS_MAX};
+use crate::types::limits::{ATOMIC_OPS_MAX, EDIT_BYTES_MAX, TXN_BODY_BYTES_MAX, TXN_OPS_MAX};
 use crate::types::scan::Span;
 use crate::types::txn::{ABSENT, Compare, Holds, Op, OpError, OpResult, Reservation};
 use crate::types::write::{KeyWritten, Lifetime, Message, Write};
@@ -66,6 +66,10 @@ pub(super) struct Draft {
     names_bytes: usize,
     /// Whether a key was read twice and had changed, so that the draft is useless.
     pub(super) is_torn: bool,
+    /// How often a script waits for keys before it [guesses](Self::guess).
+    pub(super) waits_max: usize,
+    /// The length of the keys that it has guessed, in bytes.
+    guessed_bytes: usize,
     /// The writes of each changed key. Those that follow each other are joined if that is possible.
     changes: OrdMap<Key, Vector<Write>>,
     /// They are sent once the changes are made.
@@ -145,6 +149,8 @@ impl Draft {
             listed: Vec::new(),
             names_bytes: 0,
             is_torn: false,
+            waits_max: usize::MAX,
+            guessed_bytes: 0,
             changes: OrdMap::new(),
             messages: Vec::new(),
             bytes: 0,
@@ -172,6 +178,26 @@ impl Draft {
                 }
             }
         }
+    }
+
+    /// Takes missing keys as absent, if there is room for their names. So a script shows which keys
+    /// it needs without a round trip for each, and they are read at once before it runs again.
+    pub(super) fn guess(&mut self, missing: &Missing) -> bool {
+        let Missing::Reads(ops) = missing else { return false };
+        let fits = self.read.len() < ATOMIC_OPS_MAX && self.guessed_bytes < TXN_BODY_BYTES_MAX;
+        if !fits || ops.iter().any(|op| self.has(op.key())) {
+            return false;
+        }
+        for key in ops.iter().map(Op::key) {
+            self.guessed_bytes += key.as_bytes().len();
+            self.add_key(key.clone(), None);
+        }
+        true
+    }
+
+    /// Whether a script has guessed. Then only the names in `read` are of any use.
+    pub(super) fn has_guessed(&self) -> bool {
+        self.guessed_bytes > 0
     }
 
     fn add_key(&mut self, key: Key, item: Option<Item>) {
@@ -297,7 +323,7 @@ impl Draft {
 
     /// Carries out an operation. One that fails changes nothing.
     pub(super) fn operate(&mut self, op: &Op) -> Result<OpResult, Fault> {
-        let Op::Write { key, only_if, write } = op else {
+        let Op::Write { key, write, .. } = op else {
             self.need([op.key()])?;
             let result = self.carry_out(op)?;
             return Ok(result.unwrap_or_else(OpResult::Failed));
@@ -308,9 +334,7 @@ impl Draft {
         {
             check_length(value.data.len(), self.caller.value_bytes_max)?;
         }
-        let is_blind =
-            matches!(write, Write::Put { lifetime, .. } if *lifetime != Lifetime::Unchanged);
-        if !is_blind || only_if.is_some() {
+        if !is_blind(op) {
             self.need([key])?;
         }
         let result = self.carry_out(op)?;
@@ -341,7 +365,11 @@ impl Draft {
             replace(&mut self.state, key, item);
             return Ok(Ok(OpResult::Written(written)));
         }
-        let writes = self.changes.get(key).into_iter().flatten().chain(write).cloned().collect();
+        let writes = self.changes.get(key).into_iter().flatten().chain(write);
+        let writes: Vec<Write> = writes.cloned().collect();
+        if writes.len() > TXN_OPS_MAX {
+            return Err(vec![Op::Get { key: key.clone() }].into());
+        }
         let asked = Op::Try { key: key.clone(), writes, part: part.clone() };
         match self.tried.iter().find(|(tried, _)| *tried == asked) {
             None => Err(vec![asked].into()),
@@ -408,7 +436,7 @@ impl Draft {
         let op = publish(message.clone());
         self.caller.allow(&op)?;
         self.bytes += bytes_written(&op);
-        if self.messages.len() == TXN_OPS_MAX || self.bytes > TXN_BODY_BYTES_MAX {
+        if self.messages.len() == ATOMIC_OPS_MAX || self.bytes > TXN_BODY_BYTES_MAX {
             return Err(Fault::TooLarge);
         }
         self.messages.push(op);

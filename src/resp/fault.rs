@@ -6,7 +6,7 @@ use crate::resp::reply::Reply;
 use crate::types::code::Code;
 use crate::types::error::{Decline, Error, NotAllowed, Space, WriteOutcome};
 use crate::types::key::KeyError;
-use crate::types::limits::{TXN_BODY_BYTES_MAX, TXN_OPS_MAX};
+use crate::types::limits::{ATOMIC_OPS_MAX, TXN_BODY_BYTES_MAX};
 use crate::types::txn::{Op, OpError};
 
 #[derive(Clone, PartialEq, Debug)]
@@ -83,7 +83,7 @@ impl From<Fault> for Reply {
         match fault {
             Fault::Refused(text) => Self::Error(text),
             Fault::TooLarge => Self::Error(format!(
-                "ERR a transaction can use at most {TXN_OPS_MAX} keys and write {TXN_BODY_BYTES_MAX} bytes"
+                "ERR a transaction can use at most {ATOMIC_OPS_MAX} keys and write {TXN_BODY_BYTES_MAX} bytes"
             )),
             Fault::Unread(_) => Self::Error("ERR what the command needs was not read".into()),
         }

@@ -27,7 +27,7 @@ use crate::types::elements::Part;
 use crate::types::error::{Decline, Error};
 use crate::types::key::Key;
 use crate::types::kv::{Access, KvReply, KvRequest};
-use crate::types::limits::{TXN_BODY_BYTES_MAX, TXN_OPS_MAX, VALUE_BYTES_MAX};
+use crate::types::limits::{ATOMIC_OPS_MAX, TXN_BODY_BYTES_MAX, TXN_OPS_MAX, VALUE_BYTES_MAX};
 use crate::types::txn::{Compare, Op, OpError, OpResult, Txn, TxnOutcome};
 use crate::types::write::KeyWrite;
 
@@ -37,6 +37,10 @@ const TURN_PATIENCE: Duration = Duration::from_secs(1);
 
 /// The longest pause of a client if others have changed what it has read.
 const PAUSE_MAX: Duration = Duration::from_millis(5);
+
+/// The most bytes of keys in the conditions and operations of a transaction. With its values, it
+/// must fit into an entry of the log and a block of a snapshot.
+const KEYS_BYTES_MAX: usize = 8 * 1024 * 1024;
 
 /// A command that is ready to run.
 #[derive(Clone)]
@@ -252,7 +256,11 @@ impl<K: Kv> Runner<'_, K> {
 /// A transaction within the limits.
 fn transaction(compare: Vec<Compare>, then: Vec<Op>) -> Result<Txn, Fault> {
     let bytes = then.iter().map(bytes_written).sum::<usize>();
-    if compare.len().max(then.len()) > TXN_OPS_MAX || bytes > TXN_BODY_BYTES_MAX {
+    let keys = compare.iter().map(|it| &it.key).chain(then.iter().map(Op::key));
+    let is_too_large = compare.len().max(then.len()) > ATOMIC_OPS_MAX
+        || bytes > TXN_BODY_BYTES_MAX
+        || keys.map(|key| key.as_bytes().len()).sum::<usize>() > KEYS_BYTES_MAX;
+    if is_too_large {
         return Err(Fault::TooLarge);
     }
     Ok(Txn::Atomic { compare, then, otherwise: Vec::new() })

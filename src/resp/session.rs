@@ -92,11 +92,10 @@ impl Queue {
         if let Step::Done(reply) = &ready.step {
             self.bytes += reply.held_bytes();
         }
-        if self.commands.len() == TXN_OPS_MAX || self.bytes > QUEUE_BYTES_MAX {
+        if self.bytes > QUEUE_BYTES_MAX {
             self.commands.clear();
-            return Err(Fault::error(format!(
-                "a transaction can have at most {TXN_OPS_MAX} commands and write {TXN_BODY_BYTES_MAX} bytes; send them without MULTI"
-            )));
+            let text = "the transaction has too many or too long commands; send them without MULTI";
+            return Err(Fault::error(text));
         }
         RECEIVED.hold(&mut self.permit, user, self.bytes)?;
         self.commands.push(ready);

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::resp::draft::Draft;
+use crate::resp::draft::{Draft, is_blind};
 use crate::resp::fault::{Fault, Missing};
 use crate::resp::pubsub::{Broker, publish};
 use crate::resp::reply::Reply;
@@ -203,7 +203,7 @@ impl Step {
         draft.attempt(|draft| match self {
             Self::Done(reply) => Ok(reply.clone()),
             Self::Ops(ops, finish) | Self::Txn(ops, finish) => {
-                draft.need(ops.iter().filter(|op| op.only_reads()).map(Op::key))?;
+                draft.need(ops.iter().filter(|op| !is_blind(op)).map(Op::key))?;
                 let list = ops.iter().map(|op| draft.operate(op)).collect::<Result<_, _>>()?;
                 finish(Results { now: draft.now(), list })
             }

@@ -32,7 +32,7 @@ use crate::types::elements::{Edit, Growth};
 use crate::types::ids::GroupId;
 use crate::types::item::{Expiry, Item, Version};
 use crate::types::key::Key;
-use crate::types::limits::{GROUPS_MAX, OLD_TXNS_MAX, TXN_KEYS_MAX, TXN_OPS_MAX};
+use crate::types::limits::{ATOMIC_OPS_MAX, GROUPS_MAX, OLD_TXNS_MAX, TXN_KEYS_MAX};
 use crate::types::txn::{Compare, Failure, Op, OpResult};
 use crate::types::write_id::{IdempotencyKey, SessionWriteId};
 
@@ -50,13 +50,13 @@ pub struct TxnId {
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct TxnPart {
     /// The conditions.
-    #[serde(deserialize_with = "bounded::<_, _, TXN_OPS_MAX>")]
+    #[serde(deserialize_with = "bounded::<_, _, ATOMIC_OPS_MAX>")]
     pub compare: Vec<(u16, Compare)>,
     /// The operations if all conditions of the transaction hold.
-    #[serde(deserialize_with = "bounded::<_, _, TXN_OPS_MAX>")]
+    #[serde(deserialize_with = "bounded::<_, _, ATOMIC_OPS_MAX>")]
     pub then: Vec<(u16, Op)>,
     /// The operations if one does not.
-    #[serde(deserialize_with = "bounded::<_, _, TXN_OPS_MAX>")]
+    #[serde(deserialize_with = "bounded::<_, _, ATOMIC_OPS_MAX>")]
     pub otherwise: Vec<(u16, Op)>,
     /// The most bytes of values that the part may read.
     pub read_bytes_max: u32,
@@ -114,7 +114,7 @@ pub type BranchResult = Result<Vec<(u16, OpResult)>, Failure>;
 fn bounded_results<'de, D: Deserializer<'de>>(deserializer: D) -> Result<BranchResult, D::Error> {
     #[derive(Deserialize)]
     struct Results(
-        #[serde(deserialize_with = "bounded::<_, _, TXN_OPS_MAX>")] Vec<(u16, OpResult)>,
+        #[serde(deserialize_with = "bounded::<_, _, ATOMIC_OPS_MAX>")] Vec<(u16, OpResult)>,
     );
     let results = Result::<Results, Failure>::deserialize(deserializer)?;
     Ok(results.map(|results| results.0))
@@ -185,7 +185,7 @@ pub struct Prepared {
     /// The changes if one does not.
     pub otherwise: Changes,
     /// The keys that the transaction may write.
-    #[serde(deserialize_with = "bounded::<_, _, { 2 * TXN_OPS_MAX }>")]
+    #[serde(deserialize_with = "bounded::<_, _, { 2 * ATOMIC_OPS_MAX }>")]
     pub written: BTreeSet<Key>,
     /// The keys that it only reads.
     #[serde(deserialize_with = "bounded::<_, _, TXN_KEYS_MAX>")]
@@ -200,7 +200,7 @@ pub struct Prepared {
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Changes {
     /// What becomes of each key that changes, in the order of the keys.
-    #[serde(deserialize_with = "bounded::<_, _, TXN_OPS_MAX>")]
+    #[serde(deserialize_with = "bounded::<_, _, ATOMIC_OPS_MAX>")]
     pub items: Vec<(Key, Planned)>,
     /// The version floor of the group.
     pub version_floor: Version,
@@ -216,7 +216,7 @@ pub enum Planned {
     /// It keeps its value, apart from these edits. So the record of a push is short.
     Edited {
         /// The edits, in their order. All of them are possible.
-        #[serde(deserialize_with = "bounded::<_, _, TXN_OPS_MAX>")]
+        #[serde(deserialize_with = "bounded::<_, _, ATOMIC_OPS_MAX>")]
         edits: Vec<Edit>,
         /// The time of the item afterwards.
         ts: TimestampMs,

@@ -249,12 +249,15 @@ pub const EXPIRY_LOOK_INTERVAL: Duration = Duration::from_millis(50);
 
 // Transactions and batches.
 
-/// The most operations, and the most conditions, in one transaction or batch.
+/// The most operations in one batch, and in each list of a transaction over HTTP.
 pub const TXN_OPS_MAX: usize = 1000;
+/// The most operations, and the most conditions, in any transaction. Queue libraries for Redis
+/// handle thousands of jobs in one script, and can't be told to take fewer.
+pub const ATOMIC_OPS_MAX: usize = 50_000;
 /// How long writers wait for the transaction of a client that has reserved their keys.
 pub const RESERVED_MAX: Duration = Duration::from_secs(1);
 /// The most keys of a transaction.
-pub const TXN_KEYS_MAX: usize = 3 * TXN_OPS_MAX;
+pub const TXN_KEYS_MAX: usize = 3 * ATOMIC_OPS_MAX;
 /// The most bytes of values that one transaction or batch reads.
 pub const TXN_READ_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// The longest body of a transaction or batch, and the most bytes that one writes.

@@ -11,7 +11,7 @@ use crate::types::consistency::GroupIndex;
 use crate::types::elements::Part;
 use crate::types::item::{Item, Version};
 use crate::types::key::Key;
-use crate::types::limits::{GROUPS_MAX, TXN_OPS_MAX};
+use crate::types::limits::{ATOMIC_OPS_MAX, GROUPS_MAX, TXN_OPS_MAX};
 use crate::types::value::Value;
 use crate::types::write::{KeyWritten, Write};
 
@@ -30,13 +30,13 @@ pub enum Txn {
     /// Carries out `then` if all of `compare` holds, else `otherwise`: all operations or none.
     Atomic {
         /// The comparisons.
-        #[serde(deserialize_with = "bounded::<_, _, TXN_OPS_MAX>")]
+        #[serde(deserialize_with = "bounded::<_, _, ATOMIC_OPS_MAX>")]
         compare: Vec<Compare>,
         /// The operations if all comparisons hold.
-        #[serde(deserialize_with = "bounded::<_, _, TXN_OPS_MAX>")]
+        #[serde(deserialize_with = "bounded::<_, _, ATOMIC_OPS_MAX>")]
         then: Vec<Op>,
         /// The operations if one does not.
-        #[serde(deserialize_with = "bounded::<_, _, TXN_OPS_MAX>")]
+        #[serde(deserialize_with = "bounded::<_, _, ATOMIC_OPS_MAX>")]
         otherwise: Vec<Op>,
     },
 }
@@ -196,7 +196,7 @@ pub struct TxnOutcome {
     /// Whether all comparisons held; always true for a batch.
     pub succeeded: bool,
     /// The result of each operation, in order.
-    #[serde(deserialize_with = "bounded::<_, _, TXN_OPS_MAX>")]
+    #[serde(deserialize_with = "bounded::<_, _, ATOMIC_OPS_MAX>")]
     pub results: Vec<OpResult>,
     /// The positions of the other groups that have taken part.
     #[serde(deserialize_with = "bounded::<_, _, GROUPS_MAX>")]

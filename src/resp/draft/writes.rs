@@ -23,6 +23,14 @@ pub(super) fn shortened(item: &Item, write: &Write) -> Option<(Option<Item>, Key
     Some((rest, KeyWritten { version, existed: true, expires, value: Some(removed) }))
 }
 
+/// Whether an operation needs to know nothing about its key.
+pub(in crate::resp) fn is_blind(op: &Op) -> bool {
+    let Op::Write { only_if: None, write: Write::Put { lifetime, .. }, .. } = op else {
+        return false;
+    };
+    *lifetime != Lifetime::Unchanged
+}
+
 /// The length of the value that an operation writes.
 pub(in crate::resp) fn bytes_written(op: &Op) -> usize {
     match op {

@@ -18,7 +18,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::api::Kv;
 use crate::planted::{self, Bug};
-use crate::resp::draft::{Draft, KeyPattern, read_small};
+use crate::resp::draft::{Draft, KeyPattern, SCRIPT_TIME_MAX, read_small};
 use crate::resp::fault::{Fault, Missing};
 use crate::resp::reply::Reply;
 use crate::resp::run::{PAUSE_MAX, Ready, Runner, TURN_PATIENCE, Watched, join, partly};
@@ -29,7 +29,7 @@ use crate::types::error::Error;
 use crate::types::host;
 use crate::types::key::Key;
 use crate::types::kv::Access;
-use crate::types::limits::{RESERVED_MAX, TXN_OPS_MAX};
+use crate::types::limits::{ATOMIC_OPS_MAX, RESERVED_MAX, TXN_OPS_MAX};
 use crate::types::txn::{Compare, Op, OpError, OpResult};
 use crate::users::User;
 
@@ -39,10 +39,15 @@ const SHARED_TIME_MIN: Duration = Duration::from_secs(3);
 const TOGETHER_MAX: Duration = Duration::from_millis(50);
 /// How long commands may run before other tasks get their turn.
 const PAUSE_AFTER: Duration = Duration::from_millis(1);
+/// The time that a client must have left to read more keys.
+const FETCH_TIME_MIN: Duration = Duration::from_millis(50);
 /// The most clients whose commands share a transaction.
 const CLIENTS_MAX: usize = 64;
 /// The most operations that a group tries for one key of a draft. Then all its elements are read.
 const TRIES_MAX: usize = 32;
+/// How often a script waits for keys before it [guesses](Draft::guess). Each guess doubles this,
+/// because a script may find its next key only in the last one.
+const WAITS_MAX: usize = 64;
 
 /// The commands of clients that wait for the turn of their keys.
 #[derive(Default)]
@@ -191,29 +196,32 @@ impl<K: Kv> Runner<'_, K> {
     ) -> Result<Option<Vec<Reply>>, Fault> {
         let has_script = commands.iter().any(|command| matches!(command.step, Step::Script(_)));
         let writes = commands.iter().any(|command| command.writes);
-        // The keys of an attempt during which some have changed. If others write them all the time,
-        // no attempt would succeed without a reservation.
-        let mut contended = BTreeSet::new();
-        let mut reserved = watched.reservation;
+        // The keys of an attempt that has failed. The next one reads them at once.
+        let mut known = BTreeSet::new();
+        let (mut reserved, mut may_reserve) = (watched.reservation, true);
+        let mut waits_max = WAITS_MAX;
         loop {
             let mut draft = self.empty_draft();
-            draft.reservation = reserved.take();
-            let access = match () {
-                () if draft.reservation.is_some() => Access::Any,
-                () if contended.is_empty() && writes => Access::Free,
-                () if contended.is_empty() => Access::Any,
-                () if contended.len() > TXN_OPS_MAX || !self.caller.may_write(&contended) => {
-                    Access::Any
-                }
-                () => Access::Reserve(*draft.reservation.insert(random())),
-            };
+            (draft.reservation, draft.waits_max) = (reserved.take(), waits_max);
             let mut keys: BTreeSet<Key> = watched.versions.keys().cloned().collect();
             // Most scripts read their keys, and running them twice takes longer than reading.
             if has_script {
                 keys.extend(named(commands));
             }
-            keys.append(&mut contended);
-            let (first, begun) = ((keys.clone(), access), host::now());
+            let is_first = known.is_empty();
+            // Of many keys, only those that a script has declared are reserved.
+            if keys.union(&known).count() <= TXN_OPS_MAX {
+                keys.append(&mut known);
+            }
+            may_reserve &= keys.len() <= TXN_OPS_MAX;
+            let access = match () {
+                () if draft.reservation.is_some() => Access::Any,
+                () if is_first && writes => Access::Free,
+                () if is_first || !may_reserve || !self.caller.may_write(&keys) => Access::Any,
+                // If others write the keys all the time, no attempt succeeds without this.
+                () => Access::Reserve(*draft.reservation.insert(random())),
+            };
+            let first = (keys.clone(), access, known.clone());
             let ended = self.attempt(commands, watched, is_atomic, (&mut draft, first)).await;
             if let Some(reservation) = draft.reservation {
                 self.release(reservation, keys.iter()).await;
@@ -236,10 +244,14 @@ impl<K: Kv> Runner<'_, K> {
                     if now != watched.versions {
                         return Ok(None);
                     }
-                    // Writers would wait in vain for commands that outlast their reservation.
-                    if begun.elapsed() < RESERVED_MAX {
-                        contended = keys.into_iter().chain(draft.read.into_keys()).collect();
+                    if draft.script_time + RESERVED_MAX < SCRIPT_TIME_MAX {
+                        // Writers would wait in vain for a script that outlasts its reservation,
+                        // and there is no time for another guess.
+                        (may_reserve, waits_max) = (false, usize::MAX);
+                    } else if draft.has_guessed() {
+                        waits_max = waits_max.saturating_mul(2);
                     }
+                    known.extend(keys.into_iter().chain(draft.read.into_keys()));
                     if access == Access::Any {
                         sleep(PAUSE_MAX.mul_f64(host::jitter())).await;
                     }
@@ -261,13 +273,14 @@ impl<K: Kv> Runner<'_, K> {
     }
 
     /// Reads keys, runs commands, and makes the changes. Returns the replies, and the result of
-    /// [`commit`](Self::commit). Returns `None` if a watched key has another version.
+    /// [`commit`](Self::commit). Returns `None` if a watched key has another version. `access` is
+    /// for `keys`, and not for `others`.
     async fn attempt(
         &self,
         commands: &[&Ready],
         watched: &Watched,
         is_atomic: bool,
-        (draft, (keys, access)): (&mut Draft, (BTreeSet<Key>, Access)),
+        (draft, (keys, access, others)): (&mut Draft, (BTreeSet<Key>, Access, BTreeSet<Key>)),
     ) -> Result<Option<(Vec<Reply>, Result<Result<bool, OpError>, Fault>)>, Fault> {
         if !self.read(draft, Vec::new(), keys, access).await? {
             return Ok(Some((Vec::new(), Ok(Ok(false)))));
@@ -275,7 +288,12 @@ impl<K: Kv> Runner<'_, K> {
         if !draft.expect(&watched.versions) {
             return Ok(None);
         }
-        let replies = self.run(commands, draft, is_atomic).await?;
+        self.read(draft, Vec::new(), others, Access::Any).await?;
+        let replies = self.run(commands, draft, is_atomic).await;
+        if draft.has_guessed() {
+            return Ok(Some((Vec::new(), Ok(Ok(false)))));
+        }
+        let replies = replies?;
         let committed = if draft.is_torn { Ok(Ok(false)) } else { self.commit(draft).await };
         Ok(Some((replies, committed)))
     }
@@ -291,6 +309,13 @@ impl<K: Kv> Runner<'_, K> {
         missing: Missing,
         keys: BTreeSet<Key>,
     ) -> Result<(), Fault> {
+        if draft.read.len() >= ATOMIC_OPS_MAX {
+            return Err(Fault::TooLarge);
+        }
+        // Otherwise, the error would blame the group that had no time left to answer.
+        if self.deadline.left() < FETCH_TIME_MIN {
+            return Err(too_long());
+        }
         match missing {
             Missing::Reads(ops) => self.read(draft, ops, keys, Access::Any).await.map(drop),
             Missing::Names(database, pattern) => {
@@ -309,12 +334,13 @@ impl<K: Kv> Runner<'_, K> {
         &self,
         draft: &mut Draft,
         mut ops: Vec<Op>,
-        keys: BTreeSet<Key>,
+        mut keys: BTreeSet<Key>,
         access: Access,
     ) -> Result<bool, Fault> {
-        let keys = keys.into_iter().filter(|key| !draft.has(key));
-        let keys = keys.filter(|key| ops.iter().all(|op| op.key() != key));
-        ops.extend(keys.map(read_small).collect::<Vec<_>>());
+        for op in &ops {
+            keys.remove(op.key());
+        }
+        ops.extend(keys.into_iter().filter(|key| !draft.has(key)).map(read_small));
         for op in &mut ops {
             if draft.tries(op.key()) >= TRIES_MAX {
                 *op = Op::Get { key: op.key().clone() };
@@ -355,11 +381,16 @@ impl<K: Kv> Runner<'_, K> {
                 break;
             }
             if self.deadline.has_passed() {
-                return Err(Error::unavailable("the commands took too long").into());
+                return Err(too_long());
             }
             let reply = if let Step::Script(_) = command.step {
                 let run = |turn: &mut scripts::Turn| {
+                    let mut waits = 0;
                     let mut fetch = |draft: &mut Draft, missing| {
+                        if waits >= draft.waits_max && draft.guess(&missing) {
+                            return Ok(());
+                        }
+                        waits += 1;
                         turn.wait(self.fetch(draft, missing, BTreeSet::new()))?
                     };
                     command.step.run_with(draft, &mut fetch)
@@ -369,6 +400,7 @@ impl<K: Kv> Runner<'_, K> {
                 command.step.run(draft)
             };
             match reply {
+                _ if draft.has_guessed() => break,
                 // Another operation on this key would read all its elements.
                 Err(Fault::Unread(Missing::Reads(ops)))
                     if can_stop && ops.iter().any(|op| draft.tries(op.key()) >= TRIES_MAX) =>
@@ -426,6 +458,10 @@ impl<K: Kv> Runner<'_, K> {
             sent => sent.map(|_| Ok(true)),
         }
     }
+}
+
+fn too_long() -> Fault {
+    Error::unavailable("the commands took too long").into()
 }
 
 /// The keys that commands name.
