@@ -71,7 +71,7 @@ pub(super) struct Draft {
     /// The length of the keys that it has guessed, in bytes.
     guessed_bytes: usize,
     /// The writes of each changed key. Those that follow each other are joined if that is possible.
-    changes: OrdMap<Key, Vector<Write>>,
+    changes: OrdMap<Key, Vector<Arc<Write>>>,
     /// They are sent once the changes are made.
     pub(super) messages: Vec<Op>,
     /// The length of all values and messages.
@@ -213,7 +213,7 @@ impl Draft {
     fn place(&mut self, at: usize) {
         let (key, item) = &self.items[at];
         replace(&mut self.state, key, item.clone());
-        for write in self.changes.get(key).into_iter().flatten() {
+        for write in self.changes.get(key).into_iter().flatten().map(Arc::as_ref) {
             // It was possible before. Otherwise, the key has changed, and the transaction will
             // fail.
             attempt(&mut self.state, &Op::write(key.clone(), write.clone())).ok();
@@ -365,7 +365,7 @@ impl Draft {
             replace(&mut self.state, key, item);
             return Ok(Ok(OpResult::Written(written)));
         }
-        let writes = self.changes.get(key).into_iter().flatten().chain(write);
+        let writes = self.changes.get(key).into_iter().flatten().map(Arc::as_ref).chain(write);
         let writes: Vec<Write> = writes.cloned().collect();
         if writes.len() > TXN_OPS_MAX {
             return Err(vec![Op::Get { key: key.clone() }].into());
@@ -388,22 +388,22 @@ impl Draft {
     /// that is possible.
     fn note(&mut self, key: &Key, write: &Write, written: &KeyWritten) -> Result<(), Fault> {
         let mut writes = self.changes.get(key).cloned().unwrap_or_default();
-        match (write, writes.back_mut()) {
+        match (write, writes.back_mut().map(Arc::make_mut)) {
             (Write::Edit(edit), Some(Write::Edit(last))) => {
                 self.bytes += edit.bytes();
                 if !last.join(edit) {
-                    writes.push_back(write.clone());
+                    writes.push_back(Arc::new(write.clone()));
                 }
             }
             (Write::Edit(_), _) | (_, Some(Write::Edit(_))) => {
                 self.bytes += length(write);
-                writes.push_back(write.clone());
+                writes.push_back(Arc::new(write.clone()));
             }
             (_, earlier) => {
                 let write = joined(earlier.as_deref(), write, written);
                 self.bytes = self.bytes + length(&write) - earlier.map_or(0, |it| length(it));
                 writes.pop_back();
-                writes.push_back(write);
+                writes.push_back(Arc::new(write));
             }
         }
         if self.bytes > TXN_BODY_BYTES_MAX {
@@ -460,7 +460,7 @@ impl Draft {
         let compare = unchanged(&self.read, self.reservation);
         let write = |(key, write): (&Key, &Write)| Op::write(key.clone(), write.clone());
         let changes = self.changes.iter();
-        let writes = changes.flat_map(|(key, writes)| writes.iter().map(move |it| (key, it)));
+        let writes = changes.flat_map(|(key, writes)| writes.iter().map(move |it| (key, &**it)));
         (compare, writes.map(write).collect())
     }
 }
