@@ -2,6 +2,7 @@
 
 mod drafts;
 mod listing;
+mod retry;
 mod watching;
 
 use std::sync::Arc;

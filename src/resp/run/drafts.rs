@@ -18,9 +18,10 @@ use tokio::time::{sleep, timeout};
 
 use crate::api::Kv;
 use crate::planted::{self, Bug};
-use crate::resp::draft::{Draft, KeyPattern, SCRIPT_TIME_MAX, read_small};
+use crate::resp::draft::{Draft, KeyPattern, read_small};
 use crate::resp::fault::{Fault, Missing};
 use crate::resp::reply::Reply;
+use crate::resp::run::retry::Retry;
 use crate::resp::run::{PAUSE_MAX, Ready, Runner, TURN_PATIENCE, Watched, join, partly};
 use crate::resp::scripts;
 use crate::resp::step::Step;
@@ -29,7 +30,7 @@ use crate::types::error::Error;
 use crate::types::host;
 use crate::types::key::Key;
 use crate::types::kv::Access;
-use crate::types::limits::{ATOMIC_OPS_MAX, RESERVED_MAX, TXN_OPS_MAX};
+use crate::types::limits::{ATOMIC_OPS_MAX, TXN_OPS_MAX};
 use crate::types::txn::{Compare, Op, OpError, OpResult};
 use crate::users::User;
 
@@ -45,9 +46,6 @@ const FETCH_TIME_MIN: Duration = Duration::from_millis(50);
 const CLIENTS_MAX: usize = 64;
 /// The most operations that a group tries for one key of a draft. Then all its elements are read.
 const TRIES_MAX: usize = 32;
-/// How often a script waits for keys before it [guesses](Draft::guess). Each guess doubles this,
-/// because a script may find its next key only in the last one.
-const WAITS_MAX: usize = 64;
 
 /// The commands of clients that wait for the turn of their keys.
 #[derive(Default)]
@@ -196,32 +194,25 @@ impl<K: Kv> Runner<'_, K> {
     ) -> Result<Option<Vec<Reply>>, Fault> {
         let has_script = commands.iter().any(|command| matches!(command.step, Step::Script(_)));
         let writes = commands.iter().any(|command| command.writes);
-        // The keys of an attempt that has failed. The next one reads them at once.
-        let mut known = BTreeSet::new();
-        let (mut reserved, mut may_reserve) = (watched.reservation, true);
-        let mut waits_max = WAITS_MAX;
+        let (mut reserved, mut retry) = (watched.reservation, Retry::new());
         loop {
             let mut draft = self.empty_draft();
-            (draft.reservation, draft.waits_max) = (reserved.take(), waits_max);
+            (draft.reservation, draft.waits_max) = (reserved.take(), retry.waits_max);
             let mut keys: BTreeSet<Key> = watched.versions.keys().cloned().collect();
             // Most scripts read their keys, and running them twice takes longer than reading.
             if has_script {
                 keys.extend(named(commands));
             }
-            let is_first = known.is_empty();
-            // Of many keys, only those that a script has declared are reserved.
-            if keys.union(&known).count() <= TXN_OPS_MAX {
-                keys.append(&mut known);
-            }
-            may_reserve &= keys.len() <= TXN_OPS_MAX;
+            let keys = retry.first_keys(keys);
             let access = match () {
                 () if draft.reservation.is_some() => Access::Any,
-                () if is_first && writes => Access::Free,
-                () if is_first || !may_reserve || !self.caller.may_write(&keys) => Access::Any,
-                // If others write the keys all the time, no attempt succeeds without this.
-                () => Access::Reserve(*draft.reservation.insert(random())),
+                () if retry.reserves(&keys) && self.caller.may_write(&keys) => {
+                    Access::Reserve(*draft.reservation.insert(random()))
+                }
+                () if retry.keys.is_empty() && writes => Access::Free,
+                () => Access::Any,
             };
-            let first = (keys.clone(), access, known.clone());
+            let first = (keys.clone(), access, retry.keys.clone());
             let ended = self.attempt(commands, watched, is_atomic, (&mut draft, first)).await;
             if let Some(reservation) = draft.reservation {
                 self.release(reservation, keys.iter()).await;
@@ -230,7 +221,7 @@ impl<K: Kv> Runner<'_, K> {
                 Ok(Some(ended)) => ended,
                 // The reason may be the key of another command.
                 Err(_) if !is_atomic && commands.len() > 1 => {
-                    commands = &commands[..1];
+                    (commands, retry) = (&commands[..1], Retry::new());
                     continue;
                 }
                 Err(fault) if !is_atomic => return Ok(Some(vec![fault.into()])),
@@ -244,25 +235,18 @@ impl<K: Kv> Runner<'_, K> {
                     if now != watched.versions {
                         return Ok(None);
                     }
-                    if draft.script_time + RESERVED_MAX < SCRIPT_TIME_MAX {
-                        // Writers would wait in vain for a script that outlasts its reservation,
-                        // and there is no time for another guess.
-                        (may_reserve, waits_max) = (false, usize::MAX);
-                    } else if draft.has_guessed() {
-                        waits_max = waits_max.saturating_mul(2);
-                    }
-                    known.extend(keys.into_iter().chain(draft.read.into_keys()));
+                    retry.learn(keys, draft);
                     if access == Access::Any {
                         sleep(PAUSE_MAX.mul_f64(host::jitter())).await;
                     }
                 }
                 // One command that is not possible must not hinder the others.
                 Ok(Err(_)) | Err(Fault::TooLarge) if !is_atomic && commands.len() > 1 => {
-                    commands = &commands[..(replies.len() / 2).max(1)];
+                    (commands, retry) = (&commands[..(replies.len() / 2).max(1)], Retry::new());
                 }
                 // A full server refuses only some commands, such as `XADD`, and not `XREADGROUP`.
                 Err(fault) if fault.is_full() && !is_atomic && commands.len() > 1 => {
-                    commands = &commands[..(replies.len() / 2).max(1)];
+                    (commands, retry) = (&commands[..(replies.len() / 2).max(1)], Retry::new());
                 }
                 Ok(Err(error)) if !is_atomic => return Ok(Some(vec![Fault::from(error).into()])),
                 Ok(Err(error)) => return Err(error.into()),
