@@ -44,7 +44,7 @@ pub(in crate::resp) fn bytes_written(op: &Op) -> usize {
 pub(super) fn length(write: &Write) -> usize {
     match write {
         Write::Put { value, .. } => value.data.len(),
-        Write::Publish(message) => message.data.len(),
+        Write::Publish(message) => message.channel.len() + message.data.len(),
         Write::Edit(edit) => edit.bytes(),
         _ => 0,
     }
