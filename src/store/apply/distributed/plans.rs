@@ -4,6 +4,7 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 
 use super::*;
+use crate::store::apply::remove_expired;
 use crate::store::apply::txn::attempt;
 use crate::types::codec;
 use crate::types::elements::{End, Kind, Part, Short, Step};
@@ -62,8 +63,14 @@ proptest! {
         let mut expected = state.clone();
         ops.retain(|op| attempt(&mut expected, op).is_ok());
         let (mut state, txn) = prepared(state, ops);
-        // Keys expire meanwhile.
+        // Only keys without a lock may expire meanwhile.
+        let unlocked: Vec<Key> = state.map.keys().filter(|key| !state.open_txns.locks(key)).cloned().collect();
         state.clock = 5_000;
+        remove_expired(&mut state);
+        for key in &unlocked {
+            state.remove(key);
+            expected.remove(key);
+        }
         finish(&mut state, txn, Some(Branch::Then));
         let live = |state: &State| {
             let items = state.map.clone().into_iter();
