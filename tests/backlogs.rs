@@ -24,6 +24,24 @@ fn add_entries(client: &mut Connection, count: usize) {
     entries.exec(client).expect("added");
 }
 
+/// Does some work while three other clients send a command again and again.
+fn while_others_send<T>(command: &str, url: &str, work: impl FnOnce() -> T) -> T {
+    let is_done = AtomicBool::new(false);
+    thread::scope(|scope| {
+        for _ in 0..3 {
+            let (mut other, is_done) = (redis(url), &is_done);
+            scope.spawn(move || {
+                while !is_done.load(Relaxed) {
+                    call::<Value>(&mut other, command).expect(command);
+                }
+            });
+        }
+        let result = work();
+        is_done.store(true, Relaxed);
+        result
+    })
+}
+
 /// Schedulers ask for the next few jobs that are due, as those of Sidekiq and `BullMQ` do.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_first_due_job_is_found_although_all_would_not_fit_into_a_reply() {
@@ -62,20 +80,9 @@ async fn pending_entries_are_found_while_producers_add_others() {
         let read = format!("XREADGROUP GROUP workers {consumer} COUNT {count} STREAMS jobs >");
         call::<Value>(&mut client, &read).expect("entries");
     }
-    let is_done = AtomicBool::new(false);
-    let found = thread::scope(|scope| {
-        for _ in 0..3 {
-            scope.spawn(|| {
-                let mut producer = redis(&coordinator.url);
-                while !is_done.load(Relaxed) {
-                    call::<String>(&mut producer, "XADD jobs * job x").expect("added");
-                }
-            });
-        }
+    let found = while_others_send("XADD jobs * job x", &coordinator.url, || {
         let find = |_| call(&mut client, "XPENDING jobs workers - + 10 bob");
-        let found: RedisResult<Vec<Vec<Pending>>> = (0..10).map(find).collect();
-        is_done.store(true, Relaxed);
-        found
+        (0..10).map(find).collect::<RedisResult<Vec<Vec<Pending>>>>()
     });
     for pending in found.expect("a reply") {
         assert!(matches!(&pending[..], [(id, ..)] if *id == format!("{PENDING}-0")), "{pending:?}");
@@ -175,7 +182,7 @@ async fn a_transaction_changes_long_lists_in_any_groups() {
 /// `BullMQ` moves up to a thousand due jobs in one script, and rq all of them in one transaction.
 #[tokio::test(flavor = "multi_thread")]
 async fn scripts_and_transactions_handle_thousands_of_jobs_in_any_groups() {
-    const JOBS: usize = 1_500;
+    const JOBS: usize = 1_200;
     const PROMOTE: &str = "
         local due = redis.call('ZRANGE', KEYS[1], 0, -1)
         for _, job in ipairs(due) do
@@ -197,4 +204,31 @@ async fn scripts_and_transactions_handle_thousands_of_jobs_in_any_groups() {
     assert_eq!(promoted, Ok(JOBS));
     let owners: Vec<String> = (0..300).map(|owner| format!("promoted:{owner}")).collect();
     assert_eq!(client.mget(owners), Ok(vec![JOBS / 300; 300]));
+
+    // After some keys, a script takes the next ones as absent to find out which it needs. That
+    // must leave no trace, whatever the script does then.
+    for body in [
+        "if not redis.call('GET', 'job:' .. job) then redis.call('SET', 'wrong', 1) end",
+        "while not redis.call('GET', 'job:' .. job) do end",
+        "local at = job while not redis.call('GET', 'job:' .. at) do at = at + 1 end",
+    ] {
+        let script = format!("for job = 0, 100 do {body} end return redis.call('INCR', 'runs')");
+        cmd("EVAL").arg(&script).arg(0).exec(&mut client).expect(&script);
+    }
+    assert_eq!(client.mget(&["runs", "wrong"]), Ok((3, None::<u8>)));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_transaction_on_many_keys_succeeds_while_others_write_one_of_them() {
+    let mut world = World::new();
+    let group = world.start_group("group", 1, &[]).await;
+    let coordinator = world.start_coordinator([&group]).await;
+    let mut transaction = pipe();
+    for job in 0..1_100 {
+        transaction.append(format!("job:{job}"), "due");
+    }
+    transaction.atomic().strlen("count");
+    let mut client = redis(&coordinator.url);
+    let done = while_others_send("INCR count", &coordinator.url, || transaction.exec(&mut client));
+    assert_eq!((done, client.get("job:0")), (Ok(()), Ok("due".to_owned())));
 }

@@ -11,6 +11,7 @@
 //! Of a long list or another large collection, a draft has only the number of elements. The group
 //! tries each operation on it, and returns the result: see [`Op::Try`].
 
+mod ahead;
 mod names;
 mod writes;
 
@@ -24,7 +25,7 @@ use imbl::{OrdMap, Vector};
 pub(super) use self::names::KeyPattern;
 pub(super) use self::writes::{bytes_written, is_blind};
 use self::writes::{joined, length, shortened};
-use crate::resp::fault::{Fault, Missing};
+use crate::resp::fault::Fault;
 use crate::resp::pubsub::{Broker, Kind, check, publish};
 use crate::resp::reply::Reply;
 use crate::resp::values::{check_length, value_of};
@@ -66,9 +67,9 @@ pub(super) struct Draft {
     names_bytes: usize,
     /// Whether a key was read twice and had changed, so that the draft is useless.
     pub(super) is_torn: bool,
-    /// How often a script waits for keys before it [guesses](Self::guess).
-    pub(super) waits_max: usize,
-    /// The length of the keys that it has guessed, in bytes.
+    /// Keys that the commands may need. They count as read only if they do.
+    ahead: BTreeMap<Key, (TimestampMs, OpResult)>,
+    /// The length of the keys that a script has [guessed](Self::guess), in bytes.
     guessed_bytes: usize,
     /// The writes of each changed key. Those that follow each other are joined if that is possible.
     changes: OrdMap<Key, Vector<Arc<Write>>>,
@@ -149,7 +150,7 @@ impl Draft {
             listed: Vec::new(),
             names_bytes: 0,
             is_torn: false,
-            waits_max: usize::MAX,
+            ahead: BTreeMap::new(),
             guessed_bytes: 0,
             changes: OrdMap::new(),
             messages: Vec::new(),
@@ -178,26 +179,6 @@ impl Draft {
                 }
             }
         }
-    }
-
-    /// Takes missing keys as absent, if there is room for their names. So a script shows which keys
-    /// it needs without a round trip for each, and they are read at once before it runs again.
-    pub(super) fn guess(&mut self, missing: &Missing) -> bool {
-        let Missing::Reads(ops) = missing else { return false };
-        let fits = self.read.len() < ATOMIC_OPS_MAX && self.guessed_bytes < TXN_BODY_BYTES_MAX;
-        if !fits || ops.iter().any(|op| self.has(op.key())) {
-            return false;
-        }
-        for key in ops.iter().map(Op::key) {
-            self.guessed_bytes += key.as_bytes().len();
-            self.add_key(key.clone(), None);
-        }
-        true
-    }
-
-    /// Whether a script has guessed. Then only the names in `read` are of any use.
-    pub(super) fn has_guessed(&self) -> bool {
-        self.guessed_bytes > 0
     }
 
     fn add_key(&mut self, key: Key, item: Option<Item>) {

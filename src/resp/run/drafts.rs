@@ -197,22 +197,25 @@ impl<K: Kv> Runner<'_, K> {
         let (mut reserved, mut retry) = (watched.reservation, Retry::new());
         loop {
             let mut draft = self.empty_draft();
-            (draft.reservation, draft.waits_max) = (reserved.take(), retry.waits_max);
+            draft.reservation = reserved.take();
             let mut keys: BTreeSet<Key> = watched.versions.keys().cloned().collect();
+            for key in &retry.contended {
+                if keys.len() < TXN_OPS_MAX {
+                    keys.insert(key.clone());
+                }
+            }
             // Most scripts read their keys, and running them twice takes longer than reading.
-            if has_script {
+            if has_script && retry.contended.is_empty() {
                 keys.extend(named(commands));
             }
-            let keys = retry.first_keys(keys);
             let access = match () {
                 () if draft.reservation.is_some() => Access::Any,
-                () if retry.reserves(&keys) && self.caller.may_write(&keys) => {
-                    Access::Reserve(*draft.reservation.insert(random()))
-                }
-                () if retry.keys.is_empty() && writes => Access::Free,
-                () => Access::Any,
+                () if retry.contended.is_empty() && writes => Access::Free,
+                () if retry.contended.is_empty() || retry.is_slow => Access::Any,
+                () if !self.caller.may_write(&keys) => Access::Any,
+                () => Access::Reserve(*draft.reservation.insert(random())),
             };
-            let first = (keys.clone(), access, retry.keys.clone());
+            let first = (keys.clone(), access, &retry);
             let ended = self.attempt(commands, watched, is_atomic, (&mut draft, first)).await;
             if let Some(reservation) = draft.reservation {
                 self.release(reservation, keys.iter()).await;
@@ -235,7 +238,7 @@ impl<K: Kv> Runner<'_, K> {
                     if now != watched.versions {
                         return Ok(None);
                     }
-                    retry.learn(keys, draft);
+                    self.learn(&mut retry, keys, &draft).await;
                     if access == Access::Any {
                         sleep(PAUSE_MAX.mul_f64(host::jitter())).await;
                     }
@@ -257,14 +260,13 @@ impl<K: Kv> Runner<'_, K> {
     }
 
     /// Reads keys, runs commands, and makes the changes. Returns the replies, and the result of
-    /// [`commit`](Self::commit). Returns `None` if a watched key has another version. `access` is
-    /// for `keys`, and not for `others`.
+    /// [`commit`](Self::commit). Returns `None` if a watched key has another version.
     async fn attempt(
         &self,
         commands: &[&Ready],
         watched: &Watched,
         is_atomic: bool,
-        (draft, (keys, access, others)): (&mut Draft, (BTreeSet<Key>, Access, BTreeSet<Key>)),
+        (draft, (keys, access, retry)): (&mut Draft, (BTreeSet<Key>, Access, &Retry)),
     ) -> Result<Option<(Vec<Reply>, Result<Result<bool, OpError>, Fault>)>, Fault> {
         if !self.read(draft, Vec::new(), keys, access).await? {
             return Ok(Some((Vec::new(), Ok(Ok(false)))));
@@ -272,8 +274,8 @@ impl<K: Kv> Runner<'_, K> {
         if !draft.expect(&watched.versions) {
             return Ok(None);
         }
-        self.read(draft, Vec::new(), others, Access::Any).await?;
-        let replies = self.run(commands, draft, is_atomic).await;
+        self.read_ahead(retry, draft).await;
+        let replies = self.run(commands, draft, is_atomic, retry.waits_max).await;
         if draft.has_guessed() {
             return Ok(Some((Vec::new(), Ok(Ok(false)))));
         }
@@ -350,12 +352,14 @@ impl<K: Kv> Runner<'_, K> {
         Ok(true)
     }
 
-    /// Runs commands on a draft. If they are not atomic, it stops after some time.
+    /// Runs commands on a draft. If they are not atomic, it stops after some time. A script that
+    /// has waited for keys `waits_max` times [guesses](Draft::guess), if it can run again in time.
     async fn run(
         &self,
         commands: &[&Ready],
         draft: &mut Draft,
         is_atomic: bool,
+        waits_max: usize,
     ) -> Result<Vec<Reply>, Fault> {
         let (begun, mut replies) = (host::now(), Vec::with_capacity(commands.len()));
         let mut last_pause = begun;
@@ -371,8 +375,13 @@ impl<K: Kv> Runner<'_, K> {
                 let run = |turn: &mut scripts::Turn| {
                     let mut waits = 0;
                     let mut fetch = |draft: &mut Draft, missing| {
-                        if waits >= draft.waits_max && draft.guess(&missing) {
+                        let Some(missing) = draft.supply(missing) else { return Ok(()) };
+                        let has_time = 2 * begun.elapsed() < self.deadline.left();
+                        if waits >= waits_max && has_time && draft.guess(&missing) {
                             return Ok(());
+                        }
+                        if !has_time && draft.has_guessed() {
+                            return Err(too_long());
                         }
                         waits += 1;
                         turn.wait(self.fetch(draft, missing, BTreeSet::new()))?
@@ -392,6 +401,7 @@ impl<K: Kv> Runner<'_, K> {
                     break;
                 }
                 Err(Fault::Unread(missing)) => {
+                    let Some(missing) = draft.supply(missing) else { continue };
                     let keys = named(&commands[replies.len()..]).collect();
                     match self.fetch(draft, missing, keys).await {
                         Err(_) if can_stop => break,

@@ -362,6 +362,9 @@ impl Commands<'_> {
                     let fetched = self.limits.wait(|| (self.fetch)(self.draft, missing));
                     // The script must not catch this.
                     fetched.inspect_err(|fault| drop(self.limits.end(fault.clone())))?;
+                    if self.draft.has_guessed() {
+                        self.limits.note_guess();
+                    }
                 }
                 reply => return reply,
             }

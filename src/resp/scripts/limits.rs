@@ -24,6 +24,10 @@ const INSTRUCTIONS: u32 = 100;
 /// The same for steps of our own functions.
 const STEPS: usize = 64 * 1024;
 
+/// How long a script that has guessed may run without asking for another key. A wrong guess may
+/// have led it into an endless loop.
+const GUESS_TIME_MAX: Duration = Duration::from_millis(20);
+
 /// How often scripts were killed. That ends all that run at the time.
 static KILLS: AtomicU64 = AtomicU64::new(0);
 
@@ -36,6 +40,8 @@ pub(super) struct Limits {
     kills: u64,
     begun: Instant,
     time: Duration,
+    /// When the script ends if it has guessed, in the time of [`Self::taken`].
+    guesses_end: Cell<Duration>,
     /// How long the script has waited for keys.
     waited: Cell<Duration>,
     steps: Cell<usize>,
@@ -52,6 +58,7 @@ impl Limits {
             kills: KILLS.load(Relaxed),
             begun: Instant::now(),
             time,
+            guesses_end: Cell::new(time),
             waited: Cell::default(),
             steps: Cell::new(0),
             nested: Cell::new(0),
@@ -70,6 +77,11 @@ impl Limits {
         let result = wait();
         self.waited.set(self.waited.get() + begun.elapsed());
         result
+    }
+
+    /// Notes that the script runs only to show which keys it needs, and has just shown one.
+    pub(super) fn note_guess(&self) {
+        self.guesses_end.set(self.taken() + GUESS_TIME_MAX);
     }
 
     /// Looks at the time while the script runs.
@@ -96,7 +108,7 @@ impl Limits {
         if KILLS.load(Relaxed) != self.kills {
             return Err(self.end(Fault::error("Script killed by user with SCRIPT KILL...")));
         }
-        if self.fault.borrow().is_none() && self.taken() < self.time {
+        if self.fault.borrow().is_none() && self.taken() < self.time.min(self.guesses_end.get()) {
             return Ok(());
         }
         Err(self.end(Fault::error(format!("the script took more than {SCRIPT_TIME_MAX:?}"))))
