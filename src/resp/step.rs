@@ -14,6 +14,7 @@ use crate::types::clock::TimestampMs;
 use crate::types::elements::{Edit, Elements, EntryId, Kind, Part};
 use crate::types::item::Item;
 use crate::types::key::Key;
+use crate::types::limits::ATOMIC_OPS_MAX;
 use crate::types::txn::{Holds, Op, OpError, OpResult};
 use crate::types::write::{KeyWritten, Message, Write};
 
@@ -202,6 +203,9 @@ impl Step {
     ) -> Result<Reply, Fault> {
         draft.attempt(|draft| match self {
             Self::Done(reply) => Ok(reply.clone()),
+            Self::Ops(ops, _) | Self::Txn(ops, _) if ops.len() > ATOMIC_OPS_MAX => {
+                Err(Fault::TooLarge)
+            }
             Self::Ops(ops, finish) | Self::Txn(ops, finish) => {
                 draft.need(ops.iter().filter(|op| !is_blind(op)).map(Op::key))?;
                 let list = ops.iter().map(|op| draft.operate(op)).collect::<Result<_, _>>()?;
