@@ -1,4 +1,4 @@
-//! Workers can catch up with a backlog, even if it fills its key or the memory of the server.
+//! Workers can catch up with a backlog, even if it is large, or fills the memory of the server.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
@@ -88,37 +88,6 @@ async fn pending_entries_are_found_while_producers_add_others() {
         assert!(matches!(&pending[..], [(id, ..)] if *id == format!("{PENDING}-0")), "{pending:?}");
     }
     assert_eq!(call(&mut client, "XGROUP DELCONSUMER jobs workers ann"), Ok(PENDING - 1));
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_full_stream_gets_consumers_and_can_be_trimmed() {
-    let mut world = World::new();
-    let group = world.start_group("group", 1, &[]).await;
-    let coordinator = world.start_coordinator([&group]).await;
-    let mut client = redis(&coordinator.url);
-    let mut length = 0;
-    // Shorter and shorter entries leave no room at all.
-    for bytes in (0..=22).rev().map(|power| 1 << power) {
-        let add = format!("XADD jobs * job {}", ".".repeat(bytes));
-        while call::<String>(&mut client, &add).is_ok() {
-            length += 1;
-        }
-    }
-    // Few groups, and many.
-    for number in 0..12 {
-        let () = call(&mut client, &format!("XGROUP CREATE jobs {number:02} 0")).expect("created");
-        if number == 1 {
-            call::<Value>(&mut client, "XREADGROUP GROUP 01 ann COUNT 1 STREAMS jobs >")
-                .expect("an entry");
-        }
-        let groups: Vec<HashMap<String, Value>> =
-            call(&mut client, "XINFO GROUPS jobs").expect("groups");
-        let lags = groups.iter().map(|group| group["lag"].clone());
-        let expected = (0..=number).map(|number| Value::Int(length - i64::from(number == 1)));
-        assert!(lags.eq(expected), "{groups:?}");
-    }
-    call::<String>(&mut client, "XADD jobs MAXLEN ~ 5 * job x").expect("added");
-    assert_eq!(call(&mut client, "XLEN jobs"), Ok(5));
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -1,5 +1,4 @@
-//! Compares replies with those of Redis 7.0. `replies.txt` has commands and what `redis-cli`
-//! showed.
+//! Commands on drafts. `replies.txt` has commands, and what `redis-cli` showed with Redis 7.0.
 
 use std::fmt::Write;
 use std::sync::Arc;
@@ -12,7 +11,11 @@ use crate::resp::draft::{Caller, Draft};
 use crate::resp::fault::{Fault, Missing};
 use crate::resp::parser::split;
 use crate::resp::reply::Reply;
-use crate::types::txn::OpResult;
+use crate::types::elements::{Edit, Elements, EntryId, Kind, Short, Step, pack};
+use crate::types::item::{Expiry, Item};
+use crate::types::key::Key;
+use crate::types::txn::{OpError, OpResult};
+use crate::types::value::Value;
 
 #[test]
 fn replies_are_those_of_redis() {
@@ -29,6 +32,40 @@ fn replies_are_those_of_redis() {
         seen += 1;
     }
     assert!(seen > 150, "{seen} commands");
+}
+
+#[test]
+fn a_full_stream_gets_consumers_and_can_be_trimmed() {
+    let (mut stream, mut length) = (Elements::new(Kind::Stream), 0);
+    // Shorter and shorter entries leave no room at all.
+    for bytes in (0..=22).rev().map(|power| 1 << power) {
+        let entry = pack(&["job", &".".repeat(bytes)]);
+        loop {
+            let id = EntryId { ms: length + 1, number: 0 }.to_name();
+            let pairs = vec![(id.clone(), entry.clone()), (Short::default(), id)];
+            let step = Step::Set { pairs, only_new: false };
+            let Ok(_) = stream.edit(&Edit { kind: Kind::Stream, step }) else { break };
+            length += 1;
+        }
+    }
+    let item = Item { value: Value::elements(stream), ts: 1, version: 1, expires: Expiry::NEVER };
+    let items = [(Key::new("jobs").expect("a key"), Some(item))];
+    let caller = Caller { user: None, value_bytes_max: 1 << 20, broker: Arc::default() };
+    let mut draft = Draft::new(1_000, items.into_iter(), caller);
+    let mut call = |command: &str| answer(&mut draft, &split(command.as_bytes()).expect("words"));
+    assert_eq!(call("XADD jobs * job x"), Err(OpError::Full.into()));
+    // Few groups, and many. Each begins behind another entry.
+    for number in 0..12 {
+        assert_eq!(call(&format!("XGROUP CREATE jobs {number:02} {number}")), Ok(Reply::OK));
+        let Ok(Reply::Array(groups)) = call("XINFO GROUPS jobs") else { panic!("no groups") };
+        assert_eq!(groups.len() as u64, number + 1);
+        for (group, read) in groups.iter().zip(0..) {
+            let lag = (Reply::bulk("lag"), Reply::count(length - read));
+            assert!(matches!(group, Reply::Map(fields) if fields.contains(&lag)), "{group:?}");
+        }
+    }
+    call("XADD jobs MAXLEN ~ 5 * job x").expect("added");
+    assert_eq!(call("XLEN jobs"), Ok(Reply::Integer(5)));
 }
 
 /// Carries out one command.
