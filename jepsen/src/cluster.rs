@@ -1,9 +1,9 @@
 //! The cluster under attack: real `sage` processes on free ports, with their data in one directory.
 //!
-//! Processes are numbered: the replicas of the first group, of the second and so on, then the
-//! coordinators. All kills and restarts go through here, so that a crash that no fault caused is
-//! noticed.
+//! Processes are numbered as [`Layout`] says. All kills and restarts go through here, so that a
+//! crash that no fault caused is noticed.
 
+mod layout;
 #[path = "../../tests/common/node.rs"]
 mod node;
 #[path = "../../tests/common/ports.rs"]
@@ -21,6 +21,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use checker::names::group_name;
+use futures::future::join_all;
 use rustix::process::Signal;
 use sagedb::types::http::{PATH_HEALTH, PATH_MEMBERS, PATH_READY, PATH_RING, ReplicaStatus, Role};
 use sagedb::types::ids::{NodeId, Term};
@@ -28,16 +29,14 @@ use serde::Deserialize;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::client::{Access, Server, Servers};
-use crate::cluster::node::{Node, url_of};
-use crate::cluster::ports::Ports;
+pub(crate) use crate::cluster::layout::{Layout, Replica};
+use crate::cluster::node::Node;
 use crate::model::setup::Setup;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 /// A paused replica must not delay the search for a leader.
 const LEADER_TIMEOUT: Duration = Duration::from_millis(200);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// Small enough that snapshots are taken and logs purged throughout the run.
-const LOG_FLAGS: [&str; 4] = ["--snapshot-log-size", "262144", "--keep-log-entries", "500"];
 
 /// The programs to test.
 #[derive(Debug)]
@@ -54,43 +53,15 @@ pub(crate) struct Leader {
     pub(crate) process: usize,
 }
 
-/// The port of every process. The proxies need the ports before the cluster starts.
-#[derive(Debug)]
-pub(crate) struct Layout {
-    groups: usize,
-    replicas: usize,
-    deadline: Duration,
-    tls: bool,
-    pub(crate) ports: Vec<u16>,
-    _held: Ports,
-}
-
-impl Layout {
-    pub(crate) fn new(setup: &Setup) -> Self {
-        let mut held = Ports::hold();
-        let count = setup.groups * setup.replicas + setup.coordinators;
-        Self {
-            groups: setup.groups.into(),
-            replicas: setup.replicas.into(),
-            deadline: setup.deadline,
-            tls: setup.tls,
-            ports: (0..count).map(|_| held.take()).collect(),
-            _held: held,
-        }
-    }
-
-    fn group(&self, group: usize) -> Range<usize> {
-        group * self.replicas..(group + 1) * self.replicas
-    }
-}
-
 /// All servers of a run. They are killed when it is dropped.
 #[derive(Debug)]
 pub(crate) struct Cluster {
     http: reqwest::Client,
     access: Access,
     programs: Programs,
-    layout: Layout,
+    pub(crate) layout: Layout,
+    /// The timeout that clients give the servers for each request.
+    deadline: Duration,
     names: Vec<String>,
     urls: Vec<String>,
     state: Mutex<Processes>,
@@ -108,30 +79,16 @@ struct Processes {
 impl Cluster {
     /// Starts every process; `environment` returns variables for each by number and name.
     pub(crate) fn start(
+        setup: &Setup,
         layout: Layout,
         (programs, directory): (Programs, &Path),
         environment: impl Fn(usize, &str) -> Result<Vec<(String, String)>>,
     ) -> Result<Self> {
         let program = &*programs.usual;
-        let mut nodes: Vec<Node> = Vec::new();
-        for group in 0..layout.groups {
-            let ports = &layout.ports[layout.group(group)];
-            let mut flags = LOG_FLAGS.map(String::from).to_vec();
-            flags.extend(["--id".into(), group_name(group)]);
-            for (at, port) in ports.iter().enumerate() {
-                let peers = ports.iter().filter(|peer| *peer != port);
-                let peers: Vec<String> = peers.copied().map(url_of).collect();
-                let name = format!("{}-r{}", group_name(group), at + 1);
-                nodes.push(Node::shard(program, directory, (&name, *port), &peers, &flags));
-            }
-        }
-        let replicas: Vec<String> = nodes.iter().map(|node| node.url.clone()).collect();
-        for (at, port) in layout.ports[nodes.len()..].iter().enumerate() {
-            let name = format!("coordinator-{}", at + 1);
-            nodes.push(Node::coordinator(program, directory, (&name, *port), &replicas));
-        }
+        let mut nodes: Vec<Node> =
+            layout.all().map(|at| layout.process(at, program, directory)).collect();
         let mut access = Access::default();
-        if layout.tls {
+        if setup.tls {
             access = secured::secure(program, directory)?;
             for node in &mut nodes {
                 node.secure(secured::CERTIFICATES, secured::HOST, Some(secured::USERS));
@@ -145,7 +102,8 @@ impl Cluster {
         let http = access.http()?.timeout(REQUEST_TIMEOUT).build()?;
         let state = Processes { nodes, crashed: Vec::new(), may_exit: BTreeSet::new() };
         let state = Mutex::new(state);
-        let cluster = Self { http, access, programs, layout, names, urls, state };
+        let deadline = setup.deadline;
+        let cluster = Self { http, access, programs, layout, deadline, names, urls, state };
         cluster.resume_all()?;
         Ok(cluster)
     }
@@ -159,10 +117,14 @@ impl Cluster {
         Ok(())
     }
 
-    /// Waits until these servers report that requests can succeed.
-    pub(crate) async fn until_ready(&self, servers: Range<usize>, within: Duration) -> Result<()> {
+    /// Waits until these processes report that requests can succeed.
+    pub(crate) async fn until_ready(
+        &self,
+        processes: Range<usize>,
+        within: Duration,
+    ) -> Result<()> {
         let end = Instant::now() + within;
-        for at in servers {
+        for at in processes {
             while let Err(reason) = self.ready(at).await {
                 if let Some(crashed) = self.crashed().first() {
                     bail!("{crashed}");
@@ -186,38 +148,25 @@ impl Cluster {
     }
 
     pub(crate) fn servers(&self) -> Servers {
-        let server = |at: usize| Server { name: self.name(at).into(), url: self.urls[at].clone() };
+        let layout = &self.layout;
+        let coordinator = |at: usize| {
+            Some(Server { name: layout.coordinator_name(at)?.into(), url: self.urls[at].clone() })
+        };
+        let replica = |replica| Server {
+            name: layout.replica_name(replica).into(),
+            url: self.replica_url(replica),
+        };
+        let replicas = (0..layout.groups()).flat_map(|group| layout.replicas_of(group));
         Servers {
-            coordinators: self.coordinators().map(server).collect(),
-            replicas: self.replicas().map(server).collect(),
+            coordinators: layout.all().filter_map(coordinator).collect(),
+            replicas: replicas.map(replica).collect(),
             access: self.access.clone(),
-            deadline: self.layout.deadline,
+            deadline: self.deadline,
         }
     }
 
-    pub(crate) fn groups(&self) -> usize {
-        self.layout.groups
-    }
-
-    /// The replicas of one group.
-    pub(crate) fn group(&self, group: usize) -> Range<usize> {
-        self.layout.group(group)
-    }
-
-    pub(crate) fn group_of(&self, replica: usize) -> usize {
-        replica / self.layout.replicas
-    }
-
-    pub(crate) fn all(&self) -> Range<usize> {
-        0..self.names.len()
-    }
-
-    pub(crate) fn replicas(&self) -> Range<usize> {
-        0..self.layout.groups * self.layout.replicas
-    }
-
-    pub(crate) fn coordinators(&self) -> Range<usize> {
-        self.replicas().end..self.names.len()
+    fn replica_url(&self, Replica { group, process }: Replica) -> String {
+        self.layout.replica_url(&self.urls[process], group)
     }
 
     pub(crate) fn name(&self, at: usize) -> &str {
@@ -225,23 +174,24 @@ impl Cluster {
     }
 
     /// The status of a replica, if it answers.
-    pub(crate) async fn status(&self, at: usize) -> Option<ReplicaStatus> {
-        node::status(&self.http, &self.urls[at]).await
+    async fn status(&self, replica: Replica) -> Option<ReplicaStatus> {
+        node::status(&self.http, &self.replica_url(replica)).await
     }
 
     /// The status of each replica of a group.
     pub(crate) async fn group_status(&self, group: usize) -> Vec<Option<ReplicaStatus>> {
-        futures::future::join_all(self.group(group).map(|at| self.status(at))).await
+        join_all(self.layout.replicas_of(group).map(|replica| self.status(replica))).await
     }
 
     /// The leader of a group. If two replicas claim to lead, the one with the newer term.
     pub(crate) async fn leader(&self, group: usize) -> Option<Leader> {
         let ask = |process| async move {
-            let status = timeout(LEADER_TIMEOUT, self.status(process)).await.ok()??;
+            let status =
+                timeout(LEADER_TIMEOUT, self.status(Replica { group, process })).await.ok()??;
             let leads = status.role == Role::Leader;
             leads.then_some(Leader { term: status.term, node: status.node, process })
         };
-        futures::future::join_all(self.group(group).map(ask)).await.into_iter().flatten().max()
+        join_all(self.layout.group(group).map(ask)).await.into_iter().flatten().max()
     }
 
     /// Waits for a leader newer than `old`.
@@ -255,20 +205,29 @@ impl Cluster {
         }
     }
 
-    /// Asks the coordinators for a change of the members, such as `remove`, and returns whether it
-    /// is complete.
-    pub(crate) async fn change_members(&self, change: &str, replica: usize) -> bool {
-        let group = group_name(self.group_of(replica));
+    /// Asks the coordinators to `add` or `remove` all replicas of a process, and returns whether
+    /// the change is complete.
+    pub(crate) async fn change_members(&self, change: &str, process: usize) -> bool {
         let force = if change == "remove" { "true" } else { "false" };
-        let query = [(change, &*self.urls[replica]), ("group", &group), ("force", force)];
+        let mut query = vec![(change, &*self.urls[process]), ("force", force)];
+        // The URL of a node stands for its replica in each group.
+        let only = self.layout.replicas_in(process).next().filter(|_| !self.layout.has_nodes());
+        let group = only.map(|replica| group_name(replica.group));
+        query.extend(group.as_deref().map(|group| ("group", group)));
         self.change(PATH_MEMBERS, &query).await
+    }
+
+    /// Asks the coordinators to transfer leadership to a replica, and returns whether it leads.
+    pub(crate) async fn transfer_leadership(&self, to: Replica) -> bool {
+        let (url, group) = (self.replica_url(to), group_name(to.group));
+        self.change(PATH_MEMBERS, &[("lead", &url), ("group", &group)]).await
     }
 
     /// Asks the coordinators to `add` a group to the ring or to `remove` it, and returns whether
     /// the change is complete.
     pub(crate) async fn change_ring(&self, change: &str, group: usize) -> bool {
         let of = if change == "add" {
-            self.urls[self.group(group).start].clone()
+            self.replica_url(Replica { group, process: self.layout.group(group).start })
         } else {
             group_name(group)
         };
@@ -282,7 +241,7 @@ impl Cluster {
         struct Change {
             done: bool,
         }
-        for coordinator in self.coordinators() {
+        for coordinator in self.layout.coordinators() {
             let request = self.http.post(format!("{}{path}", self.urls[coordinator])).query(query);
             let Ok(response) = request.send().await else { continue };
             if let Ok(change) = response.json::<Change>().await {
@@ -376,6 +335,11 @@ impl Cluster {
     }
 
     /// The data directory of a replica.
+    pub(crate) fn replica_data(&self, Replica { group, process }: Replica) -> PathBuf {
+        self.layout.replica_data(self.data(process), group)
+    }
+
+    /// The data directory of a process, with all its replicas.
     pub(crate) fn data(&self, at: usize) -> PathBuf {
         self.lock().nodes[at].launch.directory.join(&self.names[at])
     }
@@ -383,7 +347,8 @@ impl Cluster {
     /// The processes that ended although no fault ended them.
     pub(crate) fn crashed(&self) -> Vec<String> {
         let mut state = self.lock();
-        let new: Vec<String> = self.all().filter_map(|at| self.crash(&mut state, at)).collect();
+        let new: Vec<String> =
+            self.layout.all().filter_map(|at| self.crash(&mut state, at)).collect();
         [state.crashed.clone(), new].concat()
     }
 

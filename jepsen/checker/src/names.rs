@@ -13,9 +13,9 @@ pub fn name_of(variant: &impl Serialize) -> String {
     json.as_str().expect("the JSON form of a unit variant is its name").to_string()
 }
 
-/// The first group, number 0, is `g1`.
+/// The first group, number 0, is `shard-1`, as `sage node` names it.
 pub fn group_name(group: usize) -> String {
-    format!("g{}", group + 1)
+    format!("shard-{}", group + 1)
 }
 
 /// Whether a watch with this scope follows a single key.

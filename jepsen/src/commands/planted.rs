@@ -27,7 +27,7 @@ const BUGS: [(&str, &str, &str); 17] = [
     ("ack-before-sync", "--workload ledger --nemesis kill --target all", "lost-write stale-read"),
     ("apply-twice", "--nemesis kill", "applied-twice replicas-differ"),
     // If all three replicas differed, none could tell which is right.
-    ("flip-bit", "--nemesis none --bug-on -r1", "replicas-differ not-linearizable"),
+    ("flip-bit", "--nemesis none --bug-on node-1", "replicas-differ not-linearizable"),
     ("forget-floor", "--nemesis none", "stale-read version-reused"),
     ("forget-vote", "--nemesis kill --target all", "term-went-back"),
     ("ignore-ownership", "--nemesis none --groups 2", "two-owners not-linearizable"),

@@ -7,14 +7,14 @@ use crate::model::setup::Nemesis;
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct Fault {
     pub(crate) nemesis: Nemesis,
-    /// The fault and its victim, such as `kill g1-r2 (leader)`.
+    /// The fault and its victim, such as `kill node-2 (leader)`.
     pub(crate) what: String,
     /// Its start and its end, in nanoseconds since the run started.
     pub(crate) begin: u64,
     pub(crate) end: u64,
     /// The affected group; `None` for all groups.
     pub(crate) group: Option<String>,
-    /// The processes that could not serve meanwhile; `None` if any of the group may have been.
+    /// The servers that could not serve meanwhile; `None` if any of the group may have been.
     pub(crate) down: Option<Vec<String>>,
     pub(crate) effect: Effect,
     /// Whether it affected only the leader of a group.

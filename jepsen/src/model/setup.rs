@@ -20,17 +20,17 @@ pub(crate) enum Nemesis {
     Partition,
     /// Delay or throttle links.
     Slow,
-    /// Kill or pause coordinators.
+    /// Kill or pause the processes of coordinators.
     Coordinator,
     /// Restart the replicas of a group one by one, as an upgrade does.
     Restart,
-    /// Delete the disk of a replica.
+    /// Delete the disk of a node or of a replica.
     Wipe,
     /// Damage bytes on the disk of a stopped replica.
     Corrupt,
     /// Step the clock of a replica, or let it run fast or slow (needs libfaketime).
     Clock,
-    /// Remove replicas from their group and add them again, or let another one lead.
+    /// Remove nodes or replicas and add them again, or let another replica lead.
     Members,
     /// Move all keys out of a group, and back.
     Grow,
@@ -69,12 +69,12 @@ pub(crate) struct Setup {
     #[arg(long, default_value_t = 2, overrides_with = "groups")]
     #[arg(value_parser = value_parser!(u16).range(1..=16))]
     pub(crate) groups: u16,
-    /// Replicas of each group.
+    /// Replicas of each group, which is the number of nodes.
     #[arg(long, default_value_t = 3, value_parser = value_parser!(u16).range(1..=7))]
     pub(crate) replicas: u16,
-    /// Coordinators, shared by the clients.
-    #[arg(long, default_value_t = 2, value_parser = value_parser!(u16).range(1..=8))]
-    pub(crate) coordinators: u16,
+    /// Runs this many `sage coordinator`, and a `sage shard` per replica, instead of `sage node`.
+    #[arg(long, value_parser = value_parser!(u16).range(1..=8))]
+    pub(crate) coordinators: Option<u16>,
     /// Concurrent clients.
     #[arg(long, default_value_t = 20, value_parser = value_parser!(u16).range(1..=1000))]
     pub(crate) clients: u16,
@@ -93,7 +93,7 @@ pub(crate) struct Setup {
     /// Plants this bug in the servers, which must be built with the feature `planted-bugs`.
     #[arg(long, value_name = "NAME")]
     pub(crate) bug: Option<String>,
-    /// Plants the bug only in servers whose name ends in this, such as -r1.
+    /// Plants the bug only in processes whose name ends in this, such as node-1 or -r1.
     #[arg(long, value_name = "SUFFIX", default_value = "", allow_hyphen_values = true)]
     pub(crate) bug_on: String,
 }
@@ -126,12 +126,14 @@ impl Setup {
         let (workload, target) = (name_of(&self.workload), name_of(&self.target));
         let nemesis = self.nemesis_names(",");
         let (duration, deadline) = (self.duration.as_millis(), self.deadline.as_millis());
+        let separate = coordinators.map(|count| format!(" --coordinators {count}"));
+        let separate = separate.unwrap_or_default();
         let tls = if self.tls { " --tls" } else { "" };
         let bug = self.bug.as_ref().map(|bug| format!(" --bug {bug} --bug-on={bug_on}"));
         format!(
             "cargo run --release -p jepsen -- test --workload {workload} --nemesis {nemesis} \
-             --target {target} --groups {groups} --replicas {replicas} \
-             --coordinators {coordinators} --clients {clients} --duration {duration}ms \
+             --target {target} --groups {groups} --replicas {replicas}{separate} \
+             --clients {clients} --duration {duration}ms \
              --deadline {deadline}ms --seed {seed}{tls}{}",
             bug.unwrap_or_default()
         )
@@ -154,7 +156,7 @@ pub(crate) fn setup(workload: Workload) -> Setup {
         target: Target::Any,
         groups: 1,
         replicas: 3,
-        coordinators: 1,
+        coordinators: None,
         clients: 1,
         duration: second,
         deadline: second * 2,

@@ -15,11 +15,12 @@ use crate::nemesis::faketime::{CORRECT, jumps};
 
 const WRONG: Range<Duration> = Duration::from_secs(2)..Duration::from_secs(6);
 
-/// Makes the clock of one replica wrong for a while.
+/// Makes the clock of one process of a group wrong for a while.
 pub(super) async fn skew(context: &Context, mut rng: StdRng) -> Result<()> {
     let cluster = &context.cluster;
-    let victim = rng.random_range(cluster.replicas());
-    let (name, group) = (cluster.name(victim), cluster.group_of(victim));
+    let group = rng.random_range(0..cluster.layout.groups());
+    let victim = rng.random_range(cluster.layout.group(group));
+    let name = cluster.name(victim);
     let time = rng.random_range(WRONG);
     let ahead = rng.random_bool(0.5);
     let Some(clocks) = &context.clocks else {
@@ -40,7 +41,7 @@ pub(super) async fn skew(context: &Context, mut rng: StdRng) -> Result<()> {
         let clock = format!("+0 x{}.{:02}", percent / 100, percent % 100);
         (format!("{name} restarts with clocks at {percent} %"), clock)
     };
-    let fault = context.begin(Nemesis::Clock, Some(group), what);
+    let fault = context.begin(Nemesis::Clock, cluster.layout.affected(group), what);
     let set = |clock: &str| {
         if jumps(victim) {
             return clocks.set(name, clock);
@@ -56,7 +57,7 @@ pub(super) async fn skew(context: &Context, mut rng: StdRng) -> Result<()> {
     let effect = match (loaded, jumps(victim)) {
         (true, _) => Effect::Observed,
         (false, true) => Effect::Skipped,
-        // The replica was restarted, so the fault had an effect.
+        // The process was restarted, so the fault had an effect.
         (false, false) => Effect::Unobserved,
     };
     context.end(fault, effect);

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use checker::names::group_name;
+use futures::future::join_all;
 use rand::RngExt;
 use rand::rngs::StdRng;
 use sagedb::types::http::ReplicaStatus;
@@ -20,7 +21,8 @@ use crate::recorder::Recorder;
 
 /// With `--target leader`, the pause between the recovery of a group and the next fault.
 const RECOVERED_PAUSE: Duration = Duration::from_millis(1_200);
-const WHOLE_MAX: Duration = Duration::from_secs(20);
+/// How long a fault waits for all replicas to be up to date.
+pub(super) const WHOLE_MAX: Duration = Duration::from_secs(20);
 const FAILOVER_MAX: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -34,6 +36,8 @@ pub(crate) struct Context {
     pub(crate) clocks: Option<Clocks>,
     /// True once the attack has ended.
     pub(crate) stop: watch::Receiver<bool>,
+    /// Held while a group is out of the ring, and while a node is out of its groups.
+    pub(crate) ring: Mutex<()>,
     /// One lock for each process, held while a fault strikes it.
     pub(crate) locks: Vec<Arc<Mutex<()>>>,
 }
@@ -59,10 +63,10 @@ impl Context {
         guards
     }
 
-    /// A random replica of the group. It is the leader in 75 % of the cases, or always with
+    /// A random process of the group. It hosts the leader in 75 % of the cases, or always with
     /// `--target leader`.
     pub(super) async fn victim(&self, group: usize, rng: &mut StdRng) -> (usize, Option<Leader>) {
-        let any = rng.random_range(self.cluster.group(group));
+        let any = rng.random_range(self.cluster.layout.group(group));
         let wants_leader = rng.random_bool(0.75) || self.target == Target::Leader;
         let leader = self.cluster.leader(group).await;
         let leader = leader.filter(|leader| wants_leader || leader.process == any);
@@ -84,10 +88,15 @@ impl Context {
         lacks
     }
 
-    /// `g1-r2 (leader)`
-    pub(super) fn describe(&self, replica: usize, leader: Option<Leader>) -> String {
-        let mark = if leader.is_some() { " (leader)" } else { "" };
-        format!("{}{mark}", self.cluster.name(replica))
+    /// `node-2 (leader of shard-1)`
+    pub(super) fn describe(&self, process: usize, group: usize, leader: Option<Leader>) -> String {
+        let mark = leader.map(|_| format!(" (leader of {})", group_name(group)));
+        format!("{}{}", self.cluster.name(process), mark.unwrap_or_default())
+    }
+
+    /// The replicas and coordinators in these processes, for [`Fault::down`].
+    pub(super) fn servers_in(&self, processes: &[usize]) -> Vec<String> {
+        processes.iter().flat_map(|at| self.cluster.layout.servers_in(*at)).collect()
     }
 
     pub(super) fn names(&self, processes: &[usize]) -> Vec<String> {
@@ -170,19 +179,22 @@ impl Context {
     /// failovers can be measured.
     pub(super) async fn until_recovered(&self, group: usize) {
         if self.target == Target::Leader {
-            self.is_whole(group).await;
+            self.are_whole(self.cluster.layout.group(group).start, WHOLE_MAX).await;
             self.stopped_within(RECOVERED_PAUSE).await;
         }
     }
 
-    /// Waits until every replica of the group is up to date. Returns `false` after a timeout.
-    pub(super) async fn is_whole(&self, group: usize) -> bool {
-        timeout(WHOLE_MAX, self.until_whole(group)).await.is_ok() && !self.stopped()
+    /// Waits until all groups with a replica in this process are up to date. Returns `false` after
+    /// a timeout.
+    pub(super) async fn are_whole(&self, process: usize, within: Duration) -> bool {
+        let replicas = self.cluster.layout.replicas_in(process);
+        let all = join_all(replicas.map(|replica| self.until_whole(replica.group)));
+        timeout(within, all).await.is_ok()
     }
 
     /// Waits until every replica votes, follows the same leader and has everything that was in the
     /// leader's log when all followed it for the first time.
-    pub(super) async fn until_whole(&self, group: usize) {
+    async fn until_whole(&self, group: usize) {
         let mut goal = None;
         loop {
             if let Some(leader) = self.leader_of_all(group).await {
@@ -190,7 +202,7 @@ impl Context {
                 let voters = leader.members.iter().filter(|member| member.voter);
                 let up_to_date =
                     voters.filter(|member| member.node == leader.node || member.matched >= goal);
-                if up_to_date.count() == self.cluster.group(group).len() {
+                if up_to_date.count() == self.cluster.layout.group(group).len() {
                     return;
                 }
             }

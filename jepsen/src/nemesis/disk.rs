@@ -2,31 +2,32 @@
 //!
 //! A group may lose one copy of its data, but not two. So only one disk fails at a time, in groups
 //! of three or more, and only while all other replicas are up to date. The next fault waits until
-//! the replica has caught up.
+//! the replica has caught up. The disk of a node holds a replica of each group.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use checker::anomaly::{Anomaly, Kind};
+use checker::names::group_name;
 use rand::RngExt;
 use rand::rngs::StdRng;
-use tokio::time::timeout;
 
+use crate::cluster::Replica;
 use crate::model::fault::{Effect, Fault};
 use crate::model::setup::Nemesis;
-use crate::nemesis::context::Context;
+use crate::nemesis::context::{Context, WHOLE_MAX};
 
 /// Smaller groups have no majority without one of their disks.
 const REPLICAS_MIN: usize = 3;
 const CATCH_UP_MAX: Duration = Duration::from_secs(60);
 
-/// Deletes the disk of a replica, which must rejoin as a new member.
+/// Deletes the disk of a process, whose replicas must rejoin as new members.
 pub(super) async fn wipe(context: &Context, mut rng: StdRng) -> Result<()> {
     let Some((victim, fault)) = begin(context, Nemesis::Wipe, &mut rng).await else {
         return Ok(());
     };
-    let back = start_wiped(context, victim).await?;
+    let back = start_wiped(context, victim.process).await?;
     context.end(fault, if back { Effect::Observed } else { Effect::Unobserved });
     Ok(())
 }
@@ -35,11 +36,11 @@ pub(super) async fn wipe(context: &Context, mut rng: StdRng) -> Result<()> {
 /// its disk with exit status 2; then the disk is deleted, as its message asks for. Any other end is
 /// an anomaly, and the checkers find out if it serves damaged data.
 pub(super) async fn corrupt(context: &Context, mut rng: StdRng) -> Result<()> {
-    let Some((victim, mut fault)) = begin(context, Nemesis::Corrupt, &mut rng).await else {
+    let Some((replica, mut fault)) = begin(context, Nemesis::Corrupt, &mut rng).await else {
         return Ok(());
     };
-    let cluster = &context.cluster;
-    let data = cluster.data(victim);
+    let (cluster, victim) = (&context.cluster, replica.process);
+    let data = cluster.replica_data(replica);
     let Some(damage) = damage(&data, &mut rng)? else {
         cluster.start_one(victim)?;
         caught_up(context, victim).await;
@@ -48,7 +49,7 @@ pub(super) async fn corrupt(context: &Context, mut rng: StdRng) -> Result<()> {
     };
     // An operator deletes this note after checking the disk. With it, the fourth rejoin is refused.
     std::fs::remove_file(data.join("REJOINED")).ok();
-    fault.what = format!("{}: {damage}", fault.what);
+    fault.what = format!("{}: {}: {damage}", fault.what, group_name(replica.group));
     context.recorder.fault_begins(&fault);
     cluster.allow_exit(victim);
     cluster.start_one(victim)?;
@@ -70,25 +71,25 @@ pub(super) async fn corrupt(context: &Context, mut rng: StdRng) -> Result<()> {
     Ok(())
 }
 
-/// Kills a replica whose disk can be spared; otherwise reports a skipped fault.
-async fn begin(context: &Context, nemesis: Nemesis, rng: &mut StdRng) -> Option<(usize, Fault)> {
-    let group = rng.random_range(0..context.cluster.groups());
+/// Kills the process of a replica if its disk can be spared; otherwise reports a skipped fault.
+async fn begin(context: &Context, nemesis: Nemesis, rng: &mut StdRng) -> Option<(Replica, Fault)> {
+    let group = rng.random_range(0..context.cluster.layout.groups());
     let (victim, leader) = context.victim(group, rng).await;
     let verb = if nemesis == Nemesis::Wipe { "wipe" } else { "corrupt" };
-    let what = format!("{verb} {}", context.describe(victim, leader));
-    let large = context.cluster.group(group).len() >= REPLICAS_MIN;
-    if !large || !context.is_whole(group).await {
+    let what = format!("{verb} {}", context.describe(victim, group, leader));
+    let large = context.cluster.layout.group(group).len() >= REPLICAS_MIN;
+    if !large || !context.are_whole(victim, WHOLE_MAX).await || context.stopped() {
         if !context.stopped() {
             context.skip(nemesis, group, format!("{what}: its group needs every disk"));
         }
         return None;
     }
-    let fault = context.begin(nemesis, Some(group), what);
+    let fault = context.begin(nemesis, context.cluster.layout.affected(group), what);
     context.cluster.kill(victim);
-    Some((victim, fault))
+    Some((Replica { group, process: victim }, fault))
 }
 
-/// Starts a replica without its data and returns whether it has caught up in time.
+/// Starts a process without its data and returns whether it has caught up in time.
 async fn start_wiped(context: &Context, victim: usize) -> Result<bool> {
     let data = context.cluster.data(victim);
     std::fs::remove_dir_all(&data).with_context(|| data.display().to_string())?;
@@ -97,8 +98,7 @@ async fn start_wiped(context: &Context, victim: usize) -> Result<bool> {
 }
 
 async fn caught_up(context: &Context, victim: usize) -> bool {
-    let group = context.cluster.group_of(victim);
-    timeout(CATCH_UP_MAX, context.until_whole(group)).await.is_ok()
+    context.are_whole(victim, CATCH_UP_MAX).await
 }
 
 /// Truncates the log or the newest snapshot, or flips a bit in it; `None` if there is nothing.

@@ -1,7 +1,7 @@
-//! Clocks that can be set for each replica, through libfaketime, which intercepts a process's calls
+//! Clocks that can be set for each process, through libfaketime, which intercepts a process's calls
 //! for the time.
 //!
-//! Half of the replicas have a wall clock that can jump while the process runs. The other half must
+//! Half of the processes have a wall clock that can jump while they run. The other half must
 //! restart, and then all their clocks run at another rate, including the monotonic one. A monotonic
 //! clock never jumps.
 
@@ -15,7 +15,7 @@ const DIRECTORIES: [&str; 4] =
     ["/usr/lib/x86_64-linux-gnu", "/usr/lib/aarch64-linux-gnu", "/usr/lib64", "/usr/lib"];
 pub(super) const CORRECT: &str = "+0";
 
-/// Sets the clock of each replica through a file.
+/// Sets the clock of each process through a file.
 #[derive(Clone, Debug)]
 pub(crate) struct Clocks {
     library: PathBuf,
@@ -30,7 +30,7 @@ impl Clocks {
         Some(Self { library, directory: directory.into() })
     }
 
-    /// The variables with which a replica uses its clock file.
+    /// The variables with which a process uses its clock file.
     pub(crate) fn environment(&self, at: usize, name: &str) -> Result<Vec<(String, String)>> {
         self.set(name, CORRECT)?;
         let (library, file) = (self.library.display(), self.file(name));
@@ -56,7 +56,7 @@ impl Clocks {
     }
 }
 
-/// Whether the wall clock of this replica jumps; otherwise all its clocks run at another rate.
-pub(super) fn jumps(replica: usize) -> bool {
-    replica.is_multiple_of(2)
+/// Whether the wall clock of this process jumps; otherwise all its clocks run at another rate.
+pub(super) fn jumps(process: usize) -> bool {
+    process.is_multiple_of(2)
 }

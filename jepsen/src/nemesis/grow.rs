@@ -6,7 +6,6 @@ use anyhow::Result;
 use checker::names::group_name;
 use rand::RngExt;
 use rand::rngs::StdRng;
-use tokio::sync::Mutex;
 
 use crate::model::fault::Effect;
 use crate::model::setup::Nemesis;
@@ -17,17 +16,14 @@ const LEAVE_MAX: Duration = Duration::from_secs(20);
 /// How long the group may take to come back. The final checks need it.
 const RETURN_MAX: Duration = Duration::from_secs(120);
 
-/// One group leaves at a time.
-static CHANGING: Mutex<()> = Mutex::const_new(());
-
 pub(super) async fn change(context: &Context, mut rng: StdRng) -> Result<()> {
-    let group = rng.random_range(0..context.cluster.groups());
+    let group = rng.random_range(0..context.cluster.layout.groups());
     let name = group_name(group);
-    if context.cluster.groups() == 1 {
+    if context.cluster.layout.groups() == 1 {
         context.skip(Nemesis::Grow, group, format!("{name} is the whole ring"));
         return Ok(());
     }
-    let _changing = CHANGING.lock().await;
+    let _ring = context.ring.lock().await;
     let fault = context.begin(Nemesis::Grow, Some(group), format!("take {name} out of the ring"));
     let left = until(LEAVE_MAX, || context.cluster.change_ring("remove", group)).await;
     until(RETURN_MAX, || context.cluster.change_ring("add", group)).await;

@@ -22,9 +22,10 @@ const SLOW: Range<Duration> = Duration::from_secs(1)..Duration::from_secs(5);
 /// Cuts links in one of several shapes, silently or by resets.
 pub(super) async fn partition(context: &Context, mut rng: StdRng) -> Result<()> {
     let cluster = &context.cluster;
-    let group = rng.random_range(0..cluster.groups());
-    let replicas: Vec<usize> = cluster.group(group).collect();
-    let nodes: Vec<usize> = cluster.group(group).chain(cluster.coordinators()).collect();
+    let group = rng.random_range(0..cluster.layout.groups());
+    let replicas: Vec<usize> = cluster.layout.group(group).collect();
+    let nodes = cluster.layout.group_and_coordinators(group);
+    let affected = cluster.layout.affected(group);
     context.until_recovered(group).await;
     let (victim, leader) = context.victim(group, &mut rng).await;
     if context.stopped() || context.lacks_leader(Nemesis::Partition, group, leader) {
@@ -33,7 +34,7 @@ pub(super) async fn partition(context: &Context, mut rng: StdRng) -> Result<()> 
     let (cut, how) =
         if rng.random_bool(0.7) { (Cut::Silent, "silently") } else { (Cut::Reset, "by resets") };
     let choice = if context.target == Target::Leader { 9 } else { rng.random_range(0..10) };
-    let (name, victim_name) = (group_name(group), context.describe(victim, leader));
+    let (name, victim_name) = (scope(affected), context.describe(victim, group, leader));
     let (what, links) = match choice {
         0 | 1 => (format!("halve {name}"), partitions::halves(&mut rng, &nodes)),
         2 => (format!("bridge {name}"), partitions::bridge(&mut rng, &replicas)),
@@ -48,8 +49,8 @@ pub(super) async fn partition(context: &Context, mut rng: StdRng) -> Result<()> 
     let isolates = choice > 5;
     let leader = leader.filter(|_| isolates && replicas.len() > 1);
     let time = rng.random_range(if leader.is_some() { CUT_LEADER } else { CUT });
-    let mut fault = context.begin(Nemesis::Partition, Some(group), format!("{what} {how}"));
-    fault.down = isolates.then(|| context.names(&[victim]));
+    let mut fault = context.begin(Nemesis::Partition, affected, format!("{what} {how}"));
+    fault.down = isolates.then(|| context.servers_in(&[victim]));
     let imposed = context.net.impose(links, Link { cut, ..Link::default() });
     let heal = async {
         context.stopped_within(time).await;
@@ -62,11 +63,17 @@ pub(super) async fn partition(context: &Context, mut rng: StdRng) -> Result<()> 
     Ok(())
 }
 
+/// The name of a group, or of all.
+fn scope(group: Option<usize>) -> String {
+    group.map_or_else(|| "the cluster".into(), group_name)
+}
+
 /// Delays links, evenly or not, or limits their rate.
 pub(super) async fn slow(context: &Context, mut rng: StdRng) -> Result<()> {
     let cluster = &context.cluster;
-    let group = rng.random_range(0..cluster.groups());
-    let nodes: Vec<usize> = cluster.group(group).chain(cluster.coordinators()).collect();
+    let group = rng.random_range(0..cluster.layout.groups());
+    let nodes = cluster.layout.group_and_coordinators(group);
+    let affected = cluster.layout.affected(group);
     let (victim, leader) = context.victim(group, &mut rng).await;
     let time = rng.random_range(SLOW);
     let mut link = Link::default();
@@ -86,14 +93,14 @@ pub(super) async fn slow(context: &Context, mut rng: StdRng) -> Result<()> {
         }
     };
     let (whose, links) = if rng.random_bool(0.4) {
-        (group_name(group), partitions::all_links(&nodes))
+        (scope(affected), partitions::all_links(&nodes))
     } else {
-        (context.describe(victim, leader), partitions::isolate(victim, &nodes))
+        (context.describe(victim, group, leader), partitions::isolate(victim, &nodes))
     };
     if context.stopped() {
         return Ok(());
     }
-    let fault = context.begin(Nemesis::Slow, Some(group), format!("links of {whose} {how}"));
+    let fault = context.begin(Nemesis::Slow, affected, format!("links of {whose} {how}"));
     let imposed = context.net.impose(links, link);
     context.stopped_within(time).await;
     let effect = if imposed.has_slowed() { Effect::Observed } else { Effect::Skipped };

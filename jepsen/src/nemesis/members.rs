@@ -1,4 +1,4 @@
-//! Changes of the members of a group: a replica leaves and comes back as a new member, or
+//! Changes of the members of a group: a replica or a whole node leaves and comes back empty, or
 //! leadership moves to another replica.
 
 use std::time::Duration;
@@ -8,6 +8,7 @@ use checker::names::group_name;
 use rand::RngExt;
 use rand::rngs::StdRng;
 
+use crate::cluster::Replica;
 use crate::model::fault::Effect;
 use crate::model::setup::Nemesis;
 use crate::nemesis::context::{Context, until};
@@ -21,17 +22,19 @@ const RETURN_MAX: Duration = Duration::from_secs(60);
 
 pub(super) async fn change(context: &Context, mut rng: StdRng) -> Result<()> {
     let cluster = &context.cluster;
-    let group = rng.random_range(0..cluster.groups());
+    let group = rng.random_range(0..cluster.layout.groups());
     let (victim, _) = context.victim(group, &mut rng).await;
     if rng.random_bool(LEAD_SHARE) {
-        let next = rng.random_range(cluster.group(group));
+        let next = rng.random_range(cluster.layout.group(group));
         let what = format!("let {} lead {}", cluster.name(next), group_name(group));
         let fault = context.begin(Nemesis::Members, Some(group), what);
-        let done = until(CHANGE_MAX, || cluster.change_members("lead", next)).await;
+        let done =
+            until(CHANGE_MAX, || cluster.transfer_leadership(Replica { group, process: next }))
+                .await;
         context.end(fault, if done { Effect::Observed } else { Effect::Unobserved });
         return Ok(());
     }
-    let size = cluster.group(group).len();
+    let size = cluster.layout.group(group).len();
     if size == 1 {
         context.skip(Nemesis::Members, group, format!("{} has one replica", group_name(group)));
         return Ok(());
@@ -39,13 +42,16 @@ pub(super) async fn change(context: &Context, mut rng: StdRng) -> Result<()> {
     // A group of five may become one of three, and one of five again.
     let count = rng.random_range(1..=((size - 1) / 2).clamp(1, 2));
     let leaving: Vec<usize> =
-        cluster.group(group).cycle().skip_while(|at| *at != victim).take(count).collect();
+        cluster.layout.group(group).cycle().skip_while(|at| *at != victim).take(count).collect();
+    // `sage member` leaves out groups that are not in the ring. Such a group would lose a disk
+    // instead of a member.
+    let _ring = if cluster.layout.has_nodes() { Some(context.ring.lock().await) } else { None };
     let _guards = context.lock(&leaving).await;
     if context.stopped() {
         return Ok(());
     }
     let what = format!("remove {} and add again", context.names(&leaving).join(" "));
-    let fault = context.begin(Nemesis::Members, Some(group), what);
+    let fault = context.begin(Nemesis::Members, cluster.layout.affected(group), what);
     let (mut removed, mut effect) = (Vec::new(), Effect::Unobserved);
     for at in leaving {
         if until(CHANGE_MAX, || cluster.change_members("remove", at)).await {

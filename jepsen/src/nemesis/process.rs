@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use anyhow::Result;
 use checker::anomaly::{Anomaly, Kind};
-use checker::names::group_name;
 use rand::RngExt;
 use rand::rngs::StdRng;
 use rustix::process::Signal;
@@ -22,27 +21,28 @@ const SERVE_MAX: Duration = Duration::from_secs(10);
 const STOP_MAX: Duration = Duration::from_secs(30);
 const READY_MAX: Duration = Duration::from_secs(3);
 
-/// Kills one replica, mostly the leader, or a majority, a group, or all groups.
+/// Kills one process of a group, mostly the leader's, or a majority, the group, or all groups.
 pub(super) async fn kill(context: &Context, mut rng: StdRng) -> Result<()> {
     let cluster = &context.cluster;
-    let group = rng.random_range(0..cluster.groups());
+    let group = rng.random_range(0..cluster.layout.groups());
     let down = rng.random_range(DOWN);
     context.until_recovered(group).await;
     let (victim, leader) = context.victim(group, &mut rng).await;
-    let size = cluster.group(group).len();
+    let size = cluster.layout.group(group).len();
     let choice = match context.target {
         Target::All => 0,
         Target::Leader => 9,
         Target::Any => rng.random_range(0..10),
     };
+    let affected = cluster.layout.affected(group);
     let (struck, victims): (_, Vec<usize>) = match choice {
-        0 => (None, cluster.replicas().collect()),
-        1 => (Some(group), cluster.group(group).collect()),
+        0 => (None, cluster.layout.replica_hosts().collect()),
+        1 => (affected, cluster.layout.group(group).collect()),
         2 => {
-            let majority = cluster.group(group).cycle().skip(victim).take(size / 2 + 1);
-            (Some(group), majority.collect())
+            let majority = cluster.layout.group(group).cycle().skip(victim).take(size / 2 + 1);
+            (affected, majority.collect())
         }
-        _ => (Some(group), vec![victim]),
+        _ => (affected, vec![victim]),
     };
     let strikes_one = choice > 2;
     let _guards = context.lock(&victims).await;
@@ -52,9 +52,9 @@ pub(super) async fn kill(context: &Context, mut rng: StdRng) -> Result<()> {
         return Ok(());
     }
     let names = context.names(&victims);
-    let what = if strikes_one { context.describe(victim, leader) } else { names.join(" ") };
+    let what = if strikes_one { context.describe(victim, group, leader) } else { names.join(" ") };
     let mut fault = context.begin(Nemesis::Kill, struck, format!("kill {what}"));
-    fault.down = Some(names);
+    fault.down = Some(context.servers_in(&victims));
     let killed = victims.iter().filter(|at| cluster.kill(**at)).count();
     let effect = if killed == 0 { Effect::Skipped } else { Effect::Observed };
     let leader = leader.filter(|_| size > 1 && killed > 0);
@@ -69,10 +69,10 @@ pub(super) async fn kill(context: &Context, mut rng: StdRng) -> Result<()> {
     Ok(())
 }
 
-/// Stops a replica with SIGSTOP for longer than an election takes.
+/// Stops a process of a group with SIGSTOP for longer than an election takes.
 pub(super) async fn pause(context: &Context, mut rng: StdRng) -> Result<()> {
     let cluster = &context.cluster;
-    let group = rng.random_range(0..cluster.groups());
+    let group = rng.random_range(0..cluster.layout.groups());
     let time = rng.random_range(PAUSED);
     context.until_recovered(group).await;
     let (victim, leader) = context.victim(group, &mut rng).await;
@@ -82,11 +82,11 @@ pub(super) async fn pause(context: &Context, mut rng: StdRng) -> Result<()> {
     if context.stopped() || context.lacks_leader(Nemesis::Pause, group, leader) {
         return Ok(());
     }
-    let what = format!("pause {}", context.describe(victim, leader));
-    let mut fault = context.begin(Nemesis::Pause, Some(group), what);
-    fault.down = Some(context.names(&[victim]));
+    let what = format!("pause {}", context.describe(victim, group, leader));
+    let mut fault = context.begin(Nemesis::Pause, cluster.layout.affected(group), what);
+    fault.down = Some(context.servers_in(&[victim]));
     let paused = cluster.signal(victim, Signal::STOP);
-    let leader = leader.filter(|_| cluster.group(group).len() > 1 && paused);
+    let leader = leader.filter(|_| cluster.layout.group(group).len() > 1 && paused);
     let resume = async {
         let cut_short = context.stopped_within(time).await;
         cluster.signal(victim, Signal::CONT);
@@ -102,14 +102,14 @@ pub(super) async fn pause(context: &Context, mut rng: StdRng) -> Result<()> {
     Ok(())
 }
 
-/// Kills or pauses one coordinator, sometimes all of them.
+/// Kills or pauses the process of one coordinator, sometimes of all.
 pub(super) async fn coordinator(context: &Context, mut rng: StdRng) -> Result<()> {
     let cluster = &context.cluster;
-    let one = rng.random_range(cluster.coordinators());
+    let one = rng.random_range(cluster.layout.coordinators());
     let all = rng.random_bool(0.15);
     let kills = rng.random_bool(0.6);
     let time = rng.random_range(DOWN);
-    let victims: Vec<usize> = if all { cluster.coordinators().collect() } else { vec![one] };
+    let victims: Vec<usize> = if all { cluster.layout.coordinators().collect() } else { vec![one] };
     let _guards = context.lock(&victims).await;
     if context.stopped() {
         return Ok(());
@@ -117,7 +117,7 @@ pub(super) async fn coordinator(context: &Context, mut rng: StdRng) -> Result<()
     let names = context.names(&victims);
     let what = format!("{} {}", if kills { "kill" } else { "pause" }, names.join(" "));
     let mut fault = context.begin(Nemesis::Coordinator, None, what);
-    fault.down = Some(names);
+    fault.down = Some(context.servers_in(&victims));
     let strike =
         |at: &&usize| if kills { cluster.kill(**at) } else { cluster.signal(**at, Signal::STOP) };
     let struck = victims.iter().filter(strike).count();
@@ -130,13 +130,14 @@ pub(super) async fn coordinator(context: &Context, mut rng: StdRng) -> Result<()
     Ok(())
 }
 
-/// Restarts the replicas of a group, one after the other.
+/// Restarts the processes of a group, one after the other.
 pub(super) async fn restart(context: &Context, mut rng: StdRng) -> Result<()> {
-    let group = rng.random_range(0..context.cluster.groups());
-    let what = format!("restart {} one by one", group_name(group));
-    let fault = context.begin(Nemesis::Restart, Some(group), what);
+    let group = rng.random_range(0..context.cluster.layout.groups());
+    let processes: Vec<usize> = context.cluster.layout.group(group).collect();
+    let what = format!("restart {} one by one", context.names(&processes).join(" "));
+    let fault = context.begin(Nemesis::Restart, context.cluster.layout.affected(group), what);
     let mut effect = Effect::Skipped;
-    for at in context.cluster.group(group) {
+    for at in processes {
         if restart_one(context, at, || ()).await? {
             effect = Effect::Observed;
         }
@@ -148,8 +149,8 @@ pub(super) async fn restart(context: &Context, mut rng: StdRng) -> Result<()> {
 /// Upgrades or downgrades some servers, one after the other.
 pub(super) async fn upgrade(context: &Context, mut rng: StdRng) -> Result<()> {
     let cluster = &context.cluster;
-    let (upgrades, some) = (rng.random(), rng.random_range(1..=cluster.all().len()));
-    let servers = rand::seq::index::sample(&mut rng, cluster.all().len(), some).into_vec();
+    let (upgrades, some) = (rng.random(), rng.random_range(1..=cluster.layout.all().len()));
+    let servers = rand::seq::index::sample(&mut rng, cluster.layout.all().len(), some).into_vec();
     let verb = if upgrades { "upgrade" } else { "downgrade" };
     let what = format!("{verb} {}", context.names(&servers).join(" "));
     let fault = context.begin(Nemesis::Upgrade, None, what);

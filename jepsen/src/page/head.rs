@@ -49,7 +49,11 @@ fn setup(setup: &Setup) -> Markup {
             div { dt { "Workload" } dd { (name_of(&setup.workload)) } }
             div { dt { "Faults" } dd { (setup.nemesis_names(", ")) } }
             div { dt { "Cluster" } dd {
-                (groups) " × " (replicas) " replicas, " (coordinators) " coordinators"
+                @if let Some(coordinators) = coordinators {
+                    (groups) " × " (replicas) " replicas, " (coordinators) " coordinators"
+                } @else {
+                    (replicas) " nodes, " (groups) " groups"
+                }
             } }
             div { dt { "Clients" } dd { (clients) } }
             div { dt { "Duration" } dd { (format!("{:?}", setup.duration)) } }

@@ -45,14 +45,15 @@ pub(super) async fn check(
         anomalies.push(Anomaly::new(Kind::NotRecovered, "cluster", detail, []));
     };
     let start = Instant::now();
-    let served = timeout(SETTLE_MAX, until_served(&servers, PROBES * cluster.groups())).await;
+    let served =
+        timeout(SETTLE_MAX, until_served(&servers, PROBES * cluster.layout.groups())).await;
     let recovered = start.elapsed();
     if served.is_err() || recovered > RECOVER_MAX {
         not_recovered(format!("writes did not succeed for {recovered:?}"));
     }
     let recovered = served.is_ok().then_some(recovered);
     let recovered_ms = recovered.and_then(|time| u64::try_from(time.as_millis()).ok());
-    if let Err(error) = cluster.until_ready(cluster.all(), SETTLE_MAX).await {
+    if let Err(error) = cluster.until_ready(cluster.layout.all(), SETTLE_MAX).await {
         not_recovered(format!("{error:#}"));
         return Ok((recovered_ms, anomalies));
     }
@@ -80,7 +81,7 @@ pub(super) async fn check(
             not_recovered(unreadable);
         }
     }
-    let groups = (0..cluster.groups()).map(|group| converge(cluster, group));
+    let groups = (0..cluster.layout.groups()).map(|group| converge(cluster, group));
     anomalies.extend(join_all(groups).await.into_iter().flatten());
     Ok((recovered_ms, anomalies))
 }

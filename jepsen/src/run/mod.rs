@@ -16,7 +16,7 @@ use checker::anomaly::{Anomaly, Kind};
 use checker::names::name_of;
 use sagedb::types::clock::{Clock, SystemClock};
 use tokio::signal::unix::{SignalKind, signal};
-use tokio::sync::watch;
+use tokio::sync::{Mutex, watch};
 use tokio::task::JoinSet;
 
 use crate::cluster::{Cluster, Layout, Programs};
@@ -95,18 +95,19 @@ impl Run {
         if sets_clocks && clocks.is_none() {
             say("libfaketime is not installed: clocks are left alone");
         }
+        let replica_hosts = layout.replica_hosts();
         let environment = |at: usize, name: &str| -> Result<Vec<(String, String)>> {
             let mut environment = vec![("SAGE_PROXY".to_string(), net.proxy_url(at))];
             if let Some(bug) = setup.bug.clone().filter(|_| name.ends_with(&setup.bug_on)) {
                 environment.push(("SAGE_BUG".to_string(), bug));
             }
-            if let Some(clocks) = clocks.as_ref().filter(|_| !name.starts_with("coordinator")) {
+            if let Some(clocks) = clocks.as_ref().filter(|_| replica_hosts.contains(&at)) {
                 environment.extend(clocks.environment(at, name)?);
             }
             Ok(environment)
         };
-        let cluster = Cluster::start(layout, (programs, &servers), environment)?;
-        let ready = cluster.until_ready(cluster.all(), START_MAX).await;
+        let cluster = Cluster::start(setup, layout, (programs, &servers), environment)?;
+        let ready = cluster.until_ready(cluster.layout.all(), START_MAX).await;
         ready.with_context(|| format!("no cluster, see {}", servers.display()))?;
         let recorder = Recorder::new(setup.nemeses().contains(&Nemesis::Grow));
         let (setup, cluster, recorder) = (setup.clone(), cluster.into(), recorder.into());
@@ -127,7 +128,8 @@ impl Run {
             target: setup.target,
             clocks: self.clocks.clone(),
             stop: stopped,
-            locks: cluster.all().map(|_| Arc::default()).collect(),
+            ring: Mutex::default(),
+            locks: cluster.layout.all().map(|_| Arc::default()).collect(),
         };
         tasks.spawn(nemesis::run(context, setup.nemeses(), setup.seed));
         let watchers = Watchers::start(setup, &servers, recorder)?;

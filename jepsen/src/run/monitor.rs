@@ -79,11 +79,12 @@ pub(super) async fn run(
 ) {
     let mut monitor = Monitor::default();
     while !*stop.borrow() {
-        for group in 0..cluster.groups() {
-            for (at, status) in cluster.group(group).zip(cluster.group_status(group).await) {
+        for group in 0..cluster.layout.groups() {
+            let statuses = cluster.group_status(group).await;
+            for (replica, status) in cluster.layout.replicas_of(group).zip(statuses) {
                 let Some(status) = status else { continue };
                 let report = Report {
-                    replica: cluster.name(at),
+                    replica: &cluster.layout.replica_name(replica),
                     node: status.node,
                     term: status.term,
                     differs: status.differs,

@@ -36,7 +36,7 @@ mod tests {
     #[test]
     fn the_printed_command_repeats_the_run() {
         let default = "test";
-        let other = "test --workload stale --nemesis kill,mix --target leader --groups 1 \
+        let other = "test --workload stale --nemesis kill,mix --target leader --groups 1 --coordinators 2 \
                      --duration 1500ms --deadline 10s --seed 7 --bug flip-bit --bug-on -r1";
         for line in [default, other, "test --bug own-clock"] {
             let setup = Options::parse_from(line.split_whitespace()).setup;

@@ -87,7 +87,7 @@ pub(crate) fn start(
     for client in 0..setup.clients {
         let mut actor = Actor::new(client.into(), setup, servers, recorder)?;
         // Every coordinator has clients of both kinds.
-        let is_second = client / setup.coordinators % 2 == 1;
+        let is_second = usize::from(client) / servers.coordinators.len() % 2 == 1;
         if setup.workload == Workload::Queue || setup.workload == Workload::Register && is_second {
             actor.speak_redis(servers)?;
         }
