@@ -35,8 +35,11 @@ use crate::workload::watched::Watched;
 
 /// The longest pause of a client between two operations.
 const PAUSE_MAX: Duration = Duration::from_millis(8);
-/// Extra pause after a failure, so that a broken cluster is not flooded with requests.
-const BACKOFF: Duration = Duration::from_millis(40);
+/// Extra pause after a failure, so that a broken cluster is not flooded with requests. It doubles
+/// with each further failure: otherwise the refused connections of a node that is down would be
+/// most operations of a run, which then counts as void.
+const BACKOFF_MIN: Duration = Duration::from_millis(40);
+const BACKOFF_MAX: Duration = Duration::from_millis(320);
 
 /// What one client does. Clones share their keys.
 #[derive(Clone, Debug)]
@@ -93,10 +96,16 @@ pub(crate) fn start(
         }
         let (mut script, stop) = (shared.clone(), stop.clone());
         tasks.spawn(async move {
+            let mut backoff = Duration::ZERO;
             while !*stop.borrow() {
                 let succeeded = script.step(&mut actor).await;
+                backoff = if succeeded {
+                    Duration::ZERO
+                } else {
+                    (backoff * 2).clamp(BACKOFF_MIN, BACKOFF_MAX)
+                };
                 let pause = actor.rng.random_range(Duration::ZERO..=PAUSE_MAX);
-                tokio::time::sleep(if succeeded { pause } else { pause + BACKOFF }).await;
+                tokio::time::sleep(pause + backoff).await;
             }
             Ok(())
         });
