@@ -10,6 +10,7 @@
 
 pub mod anomaly;
 mod bank;
+mod credit;
 pub mod event;
 mod lists;
 pub mod names;
@@ -75,7 +76,13 @@ pub fn check(workload: Workload, keys_move: bool, history: &[Event]) -> Checked 
             let anomalies = [lists::check_sets(&keys), of_parts(history, check)].concat();
             Checked { anomalies, unknown: Vec::new() }
         }
-        Workload::Bank => Checked { anomalies: bank::check(&keys), unknown: Vec::new() },
+        Workload::Bank => {
+            let anomalies = keys.iter().flat_map(|(name, operations)| {
+                let check = if names::is_credit_bank(name) { credit::check } else { bank::check };
+                check(name, operations)
+            });
+            Checked { anomalies: anomalies.collect(), unknown: Vec::new() }
+        }
         Workload::Queue => Checked { anomalies: queue::check(&keys), unknown: Vec::new() },
         Workload::Watch => Checked { anomalies: watch::check(history), unknown: Vec::new() },
     };

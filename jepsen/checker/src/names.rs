@@ -6,6 +6,8 @@ use serde::Serialize;
 pub const WATCH_ALL: &str = "watch-*";
 /// What every watched key starts with.
 pub const WATCH_PREFIX: &str = "watch-{";
+/// What the name of every bank that gives credit starts with.
+pub const CREDIT_BANK_PREFIX: &str = "credit-";
 
 /// An enum variant as the command line, the files and the report spell it: `list-append`.
 pub fn name_of(variant: &impl Serialize) -> String {
@@ -26,6 +28,11 @@ pub fn watches_one_key(scope: &str) -> bool {
 /// Whether a key of the history stands for all accounts of a bank.
 pub fn is_bank(key: &str) -> bool {
     key.starts_with("bank-")
+}
+
+/// Whether a key of the history stands for a bank whose accounts start at 0 and may be overdrawn.
+pub fn is_credit_bank(key: &str) -> bool {
+    key.starts_with(CREDIT_BANK_PREFIX)
 }
 
 /// Whether a key of the history stands for a queue and the jobs that were taken from it.

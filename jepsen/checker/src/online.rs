@@ -14,6 +14,7 @@ use std::sync::Arc;
 
 use crate::anomaly::{Anomaly, Kind};
 use crate::event::{Action, Event, NS_PER_MS, Stage};
+use crate::names::is_credit_bank;
 use crate::value::{ACCOUNTS, Account, OPENING_BALANCE, Value};
 
 #[derive(Debug, Default)]
@@ -97,10 +98,11 @@ impl Online {
     }
 
     fn check_sum(&mut self, at: usize, event: &Event, accounts: &[Account]) {
-        let is_open = accounts.iter().any(|account| account.by > 0);
+        let gives_credit = is_credit_bank(&event.key);
+        let is_open = !gives_credit && accounts.iter().any(|account| account.by > 0);
         let expected = if is_open { i128::from(OPENING_BALANCE) * ACCOUNTS as i128 } else { 0 };
         let sum: i128 = accounts.iter().map(|account| i128::from(account.balance)).sum();
-        let overdrawn = accounts.iter().any(|account| account.balance < 0);
+        let overdrawn = !gives_credit && accounts.iter().any(|account| account.balance < 0);
         if sum != expected || overdrawn || accounts.len() != ACCOUNTS {
             let detail = format!("{} add up to {sum}, not to {expected}", event.value);
             self.anomalies.push(Anomaly::new(Kind::BankBroken, &event.key, detail, [at]));

@@ -57,6 +57,10 @@ fn parts(event: &Event) -> Option<Vec<Event>> {
             let put = |put: &Put| part((put.account, Value::Number(*id), put.version));
             puts.iter().map(put).collect()
         }
+        Value::Payment(payment) => {
+            let write = |(account, _)| part((account, Value::Number(payment.id), None));
+            payment.changes().map(write).into()
+        }
         Value::Bank(accounts) => {
             let read =
                 |(at, one): (usize, &Account)| part((at, Value::Number(one.by), Some(one.version)));

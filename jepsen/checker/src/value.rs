@@ -37,6 +37,8 @@ pub enum Value {
         id: u64,
         puts: Vec<Put>,
     },
+    /// A transfer whose balances the server computes. It completes as a [`Value::Transfer`].
+    Payment(Payment),
     /// Every account of a bank at one moment.
     Bank(Vec<Account>),
     /// What one transaction writes to two keys, in this order.
@@ -71,6 +73,23 @@ pub struct Put {
     pub balance: i64,
     /// The account's new version, once acknowledged.
     pub version: Option<u64>,
+}
+
+/// Moves an amount between two accounts of a bank that gives credit.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Payment {
+    /// Unique in the run and never 0.
+    pub id: u64,
+    pub from: usize,
+    pub to: usize,
+    pub amount: i64,
+}
+
+impl Payment {
+    /// Both accounts, each with the change of its balance.
+    pub fn changes(self) -> [(usize, i64); 2] {
+        [(self.from, -self.amount), (self.to, self.amount)]
+    }
 }
 
 /// An account as it was read; all zero if it has no value.
@@ -114,6 +133,7 @@ impl Value {
             Self::Number(number)
             | Self::Cas { to: number, .. }
             | Self::Appends { number, .. }
+            | Self::Payment(Payment { id: number, .. })
             | Self::Transfer { id: number, .. } => *number,
             Self::List(list) => list.last().copied().unwrap_or(0),
             Self::Pair([first, _]) => first.number,
@@ -147,6 +167,9 @@ impl fmt::Display for Value {
             Self::Transfer { id, puts } => {
                 let put = |put: &Put| format!("{} {}", letter(put.account), put.balance);
                 write!(f, "{id}: {}", join(puts, put))
+            }
+            Self::Payment(Payment { id, from, to, amount }) => {
+                write!(f, "{id}: {amount} from {} to {}", letter(*from), letter(*to))
             }
             Self::Bank(accounts) => {
                 write!(f, "{}", join(accounts, |one| format!("{} (by {})", one.balance, one.by)))

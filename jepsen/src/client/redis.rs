@@ -1,14 +1,14 @@
 //! A client that speaks the protocol of Redis, with a library that many programs use.
 //!
 //! It keeps the rules of the HTTP client: a refusal proves that nothing was written, and only
-//! `-ERR the outcome …` and a broken connection leave that open. Replies name no versions, so the
-//! client compares values.
+//! `-ERR the outcome …` and a broken connection leave that open. After a broken connection, the
+//! next call opens another. Replies name no versions, so the client compares values.
 
 use anyhow::Result;
 use redis::aio::MultiplexedConnection;
 use redis::{
     AsyncConnectionConfig, Cmd, IntoConnectionInfo as _, RedisConnectionInfo, ServerError,
-    TlsCertificates, Value,
+    TlsCertificates, Value, cmd,
 };
 use sagedb::types::limits::REQUEST_TIMEOUT_DEFAULT;
 use serde_json::Value as Json;
@@ -47,15 +47,19 @@ impl RedisClient {
 
     pub(crate) async fn send(&mut self, request: &Request) -> Outcome {
         let done = match request {
-            Request::Get { key, .. } => self.call(&[&["GET", key]], false).await.and_then(read),
+            Request::Get { key, .. } => {
+                self.command(cmd("GET").arg(&**key).take(), false).await.and_then(read)
+            }
             Request::Put { key, value, .. } => {
-                self.call(&[&["SET", key, text(value)]], true).await.and_then(|reply| match reply {
+                let set = cmd("SET").arg(&**key).arg(text(value)).take();
+                self.command(set, true).await.and_then(|reply| match reply {
                     Value::Okay => Ok(Reply::default()),
                     other => Err(invalid(&other)),
                 })
             }
             Request::Delete { key, .. } => {
-                self.call(&[&["DEL", key]], true).await.and_then(|reply| match reply {
+                let delete = cmd("DEL").arg(&**key).take();
+                self.command(delete, true).await.and_then(|reply| match reply {
                     Value::Int(count @ 0..=1) => {
                         Ok(Reply { existed: Some(count == 1), ..Reply::default() })
                     }
@@ -64,8 +68,8 @@ impl RedisClient {
             }
             Request::Txn(txn) => self.transact(txn).await,
             Request::Command(words) => {
-                let words: Vec<&str> = words.iter().map(|word| &**word).collect();
-                self.call(&[&words], true).await.and_then(|reply| match reply {
+                self.command(Cmd::new().arg(words).take(), true).await.and_then(|reply| match reply
+                {
                     Value::Okay => Ok(Reply::default()),
                     Value::Int(count) => Ok(Reply { existed: Some(count > 0), ..Reply::default() }),
                     other => read(other),
@@ -78,34 +82,68 @@ impl RedisClient {
     /// Watches the keys of the comparisons, and writes if they have the expected values until then.
     async fn transact(&mut self, txn: &Txn) -> Result<Reply, Outcome> {
         let mismatch = || Ok(Reply { mismatch: true, ..Reply::default() });
-        // Earlier transactions may have ended before `EXEC`.
-        self.call(&[&["UNWATCH"]], false).await?;
+        let (mut keys, mut expected) = (Vec::new(), Vec::new());
         for compare in &txn.compare {
             let Compare::Value { key, value } = compare else {
                 return Err(Outcome::Invalid("Redis clients see no versions".into()));
             };
-            let found = self.call(&[&["WATCH", key], &["GET", key]], false).await?;
-            if found != Value::BulkString(text(value).into()) {
-                return mismatch();
+            keys.push(key.clone());
+            expected.push(Value::BulkString(text(value).into()));
+        }
+        let reads = keys.iter().map(|key| cmd("GET").arg(key).take()).collect();
+        if self.watch(&keys, reads).await? != expected {
+            return mismatch();
+        }
+        let commands = txn.then.iter().map(|op| match op {
+            Op::Get { key } => cmd("GET").arg(key).take(),
+            Op::Put { key, value } => cmd("SET").arg(key).arg(text(value)).take(),
+        });
+        self.exec(commands.collect(), true).await?.map_or_else(mismatch, |_| Ok(Reply::default()))
+    }
+
+    /// Watches keys, and returns the replies to `reads`. If this succeeds, the next call uses the
+    /// same connection.
+    pub(crate) async fn watch(
+        &mut self,
+        keys: &[String],
+        reads: Vec<Cmd>,
+    ) -> Result<Vec<Value>, Outcome> {
+        // An earlier transaction may have ended before its `EXEC`.
+        let watch = vec![cmd("UNWATCH"), cmd("WATCH").arg(keys).take()];
+        match self.call([watch, reads].concat(), false).await {
+            Ok(mut replies) => Ok(replies.split_off(2)),
+            Err(outcome) => {
+                // Keys that are still watched would abort the next transaction.
+                self.connection = None;
+                Err(outcome)
             }
         }
-        let mut commands: Vec<Vec<&str>> = vec![vec!["MULTI"]];
-        commands.extend(txn.then.iter().map(|op| match op {
-            Op::Get { key } => vec!["GET", key],
-            Op::Put { key, value } => vec!["SET", key, text(value)],
-        }));
-        commands.push(vec!["EXEC"]);
-        let commands: Vec<&[&str]> = commands.iter().map(|command| &**command).collect();
-        match self.call(&commands, true).await? {
-            Value::Nil => mismatch(),
-            Value::Array(results) if results.len() == txn.then.len() => Ok(Reply::default()),
+    }
+
+    /// Sends commands between `MULTI` and `EXEC`, and returns a reply for each; `None` if the
+    /// transaction was aborted.
+    pub(crate) async fn exec(
+        &mut self,
+        commands: Vec<Cmd>,
+        writes: bool,
+    ) -> Result<Option<Vec<Value>>, Outcome> {
+        let count = commands.len();
+        let all = [vec![cmd("MULTI")], commands, vec![cmd("EXEC")]].concat();
+        match self.call(all, writes).await?.remove(count + 1) {
+            Value::Nil => Ok(None),
+            Value::Array(replies) if replies.len() == count => Ok(Some(replies)),
             other => Err(invalid(&other)),
         }
     }
 
-    /// Sends commands together, and returns the last reply. `writes` says whether they may have an
-    /// effect if no reply comes.
-    async fn call(&mut self, commands: &[&[&str]], writes: bool) -> Result<Value, Outcome> {
+    /// Sends one command, and returns its reply.
+    pub(crate) async fn command(&mut self, command: Cmd, writes: bool) -> Result<Value, Outcome> {
+        Ok(self.call(vec![command], writes).await?.remove(0))
+    }
+
+    /// Sends commands together, and returns a reply for each, unless one is an error. `writes` says
+    /// whether they may have an effect if no reply comes.
+    async fn call(&mut self, commands: Vec<Cmd>, writes: bool) -> Result<Vec<Value>, Outcome> {
         let mut connection = if let Some(connection) = self.connection.take() {
             connection
         } else {
@@ -114,16 +152,25 @@ impl RedisClient {
         };
         let mut pipeline = redis::pipe();
         pipeline.ignore_errors();
-        for words in commands {
-            pipeline.add_command(Cmd::new().arg(*words).take());
+        for command in commands {
+            pipeline.add_command(command);
         }
         match pipeline.query_async::<Vec<Value>>(&mut connection).await {
-            Ok(mut replies) => {
+            Ok(replies) => {
                 self.connection = Some(connection);
-                match replies.pop() {
-                    Some(Value::ServerError(error)) => Err(refusal(&error, writes)),
-                    Some(reply) if replies.len() + 1 == commands.len() => Ok(reply),
-                    reply => Err(Outcome::Invalid(format!("{replies:?} and {reply:?}"))),
+                let error = replies.iter().enumerate().find_map(|(at, reply)| match reply {
+                    Value::ServerError(error) => Some((at, error)),
+                    _ => None,
+                });
+                match error {
+                    None if replies.len() == pipeline.len() => Ok(replies),
+                    // Only the last command writes: it is `EXEC`, or the only one.
+                    Some((at, error)) if !writes || at + 1 == pipeline.len() => {
+                        Err(refusal(error, writes))
+                    }
+                    Some(_) | None => {
+                        Err(Outcome::Invalid(format!("unexpected replies {replies:?}")))
+                    }
                 }
             }
             Err(error) if !error.is_io_error() || error.is_timeout() => {
@@ -141,8 +188,9 @@ fn refusal(error: &ServerError, writes: bool) -> Outcome {
     let text = format!("{} {details}", error.code());
     match error.code() {
         "LOADING" | "MISCONF" | "OOM" | "NOGROUP" | "BUSYGROUP" => Outcome::Failed(text),
-        "ERR" if writes && details.starts_with("the outcome of the write is unknown") => {
-            Outcome::Unknown(text)
+        "ERR" if details.starts_with("the outcome of the write is unknown") => {
+            // A transaction that only reads gets this error, too, if it times out while it locks.
+            if writes { Outcome::Unknown(text) } else { Outcome::Failed(text) }
         }
         _ => Outcome::Invalid(text),
     }

@@ -12,7 +12,7 @@ use clap::{Parser, Subcommand, ValueEnum};
 use crate::judge::judge;
 use crate::model::recording::Recording;
 use crate::model::results::Verdict;
-use crate::model::setup::Nemesis;
+use crate::model::setup::{Method, Nemesis, Setup};
 use crate::run::options::Options;
 use crate::run::run;
 use crate::run::summary::{say, summary, verdict};
@@ -54,15 +54,14 @@ pub(crate) async fn execute(command: Command) -> Result<Verdict> {
 async fn all(options: Options) -> Result<Verdict> {
     let mut rows = Vec::new();
     let mut worst = Verdict::Valid;
-    for workload in Workload::value_variants() {
+    for workload in workloads(&options.setup) {
         for nemesis in Nemesis::value_variants().iter().filter(|one| **one != Nemesis::None) {
-            let mut options = options.clone();
-            (options.setup.workload, options.setup.nemesis) = (*workload, vec![*nemesis]);
-            let results = run(options).await?;
+            let setup = Setup { nemesis: vec![*nemesis], ..workload.clone() };
+            let results = run(Options { setup, ..options.clone() }).await?;
             let faults: u64 = results.faults.values().map(|figures| figures.observed).sum();
             rows.push(format!(
-                "{:<12} {:<12} {:>8} ok  {faults:>4} faults  longest gap {:>6} ms  {}",
-                name_of(workload),
+                "{:<38} {:<12} {:>8} ok  {faults:>4} faults  longest gap {:>6} ms  {}",
+                workload.workload_options(),
                 name_of(nemesis),
                 results.counts.ok,
                 results.longest_gap_ms,
@@ -73,6 +72,18 @@ async fn all(options: Options) -> Result<Verdict> {
     }
     say(&format!("\n{}", rows.join("\n")));
     Ok(worst)
+}
+
+/// The setup with each workload, and with its variant for Redis clients.
+fn workloads(setup: &Setup) -> Vec<Setup> {
+    let mut setups = Vec::new();
+    for workload in Workload::value_variants() {
+        let usual = Setup { workload: *workload, redis: Vec::new(), ..setup.clone() };
+        let redis = Setup { redis: Method::value_variants().into(), ..usual.clone() };
+        setups.push(usual);
+        setups.extend(redis.has_redis_variant().then_some(redis));
+    }
+    setups
 }
 
 fn check(history: &Path) -> Result<Verdict> {

@@ -5,6 +5,7 @@
 //! breaks: that a server ends or a group does not recover would prove nothing. What each bug
 //! breaks, and how, is described in `src/planted.rs`.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
@@ -22,8 +23,10 @@ use crate::run::{self, run};
 /// found.
 const COMMON: &str = "test --fail-fast --duration 20s --groups 1";
 
+const LISTS_BROKEN: &str = "list-broken lost-write not-serializable";
+
 /// Each bug, the options that expose it, and the anomalies that prove it.
-const BUGS: [(&str, &str, &str); 17] = [
+const BUGS: [(&str, &str, &str); 23] = [
     ("ack-before-sync", "--workload ledger --nemesis kill --target all", "lost-write stale-read"),
     ("apply-twice", "--nemesis kill", "applied-twice replicas-differ"),
     // If all three replicas differed, none could tell which is right.
@@ -58,6 +61,13 @@ const BUGS: [(&str, &str, &str); 17] = [
         "lost-write stale-read not-linearizable replicas-differ",
     ),
     ("torn-txn", "--workload bank --nemesis none", "bank-broken"),
+    // Each method of Redis clients finds a bug of its own, in both workloads.
+    ("torn-txn", "--workload bank --redis multi --nemesis none", "bank-broken version-reused"),
+    ("torn-txn", "--workload list-append --redis multi --nemesis none", LISTS_BROKEN),
+    ("ignore-watch", "--workload bank --redis watch --nemesis none", "bank-broken version-reused"),
+    ("ignore-watch", "--workload list-append --redis watch --nemesis none", LISTS_BROKEN),
+    ("lose-jobs", "--workload bank --redis script --nemesis none", "bank-broken version-reused"),
+    ("lose-jobs", "--workload list-append --redis script --nemesis none", LISTS_BROKEN),
 ];
 
 #[derive(Clone, Debug, Args)]
@@ -83,8 +93,8 @@ pub(crate) struct Options {
 pub(super) async fn find_all(options: Options) -> Result<Verdict> {
     let Options { bugs, sage, within, seed: first_seed, out } = options;
     if let Some(unknown) = bugs.iter().find(|name| BUGS.iter().all(|(bug, ..)| bug != name)) {
-        let known: Vec<&str> = BUGS.iter().map(|(bug, ..)| *bug).collect();
-        bail!("there is no bug {unknown}; there are {}", known.join(", "));
+        let known: BTreeSet<&str> = BUGS.iter().map(|(bug, ..)| *bug).collect();
+        bail!("there is no bug {unknown}; there are {}", Vec::from_iter(known).join(", "));
     }
     let program = program::find(sage.as_deref(), SAGE_PLANTED)?;
     let mut verdict = Verdict::Valid;
@@ -109,7 +119,7 @@ pub(super) async fn find_all(options: Options) -> Result<Verdict> {
             verdict = Verdict::Void;
         }
         let found = found.map_or_else(|| "NOT FOUND".into(), |anomaly| anomaly.to_string());
-        rows.push(format!("{bug:<18} {after:>6.1} s  {found}"));
+        rows.push(format!("{bug:<18} {flags:<54} {after:>6.1} s  {found}"));
     }
     say(&format!("\n{}", rows.join("\n")));
     Ok(verdict)

@@ -76,7 +76,10 @@ pub(super) fn check(run: &Recording) -> (u64, Vec<Anomaly>) {
         let deadline_ms = u64::try_from(deadline.as_millis()).unwrap_or(u64::MAX);
         let took_ms = (whole.1 - whole.0) / NS_PER_MS;
         let early = event.stage == Stage::Info && took_ms < deadline_ms / 2;
-        if calm.1 - calm.0 < CALM && calm != whole && !early {
+        // An operation with `WATCH` is several commands, each with its own deadline. The one that
+        // failed may have run at any time.
+        let others = if is_http { 0 } else { took_ms.saturating_sub(deadline_ms) * NS_PER_MS };
+        if calm.1 - calm.0 < CALM + others && calm != whole && !early {
             excused += 1;
             continue;
         }

@@ -217,6 +217,14 @@ fn a_coordinator_is_excused_while_its_group_can_not_serve() {
 }
 
 #[test]
+fn a_redis_command_is_not_blamed_for_the_time_before_it() {
+    // The group can serve for the first 3 s. A command has 4 s.
+    let faults = [fault(Effect::Observed, (13_000, 19_000))];
+    assert!(gave_up("ERR the outcome", (4_000, Stage::Info), &faults));
+    assert!(!gave_up("ERR the outcome", (7_000, Stage::Info), &faults));
+}
+
+#[test]
 fn a_key_that_moves_is_excused_by_both_of_its_groups() {
     let struck = |group: &str| Fault {
         group: Some(group.into()),

@@ -54,11 +54,27 @@ pub(crate) enum Target {
     All,
 }
 
+/// How a Redis client makes a transaction.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub(crate) enum Method {
+    /// MULTI and EXEC, without conditions.
+    Multi,
+    /// WATCH and reads, then MULTI and EXEC.
+    Watch,
+    /// A script that declares no keys.
+    Script,
+}
+
 #[derive(Clone, PartialEq, Eq, Debug, Args, Serialize, Deserialize)]
 pub(crate) struct Setup {
     /// What the clients do.
     #[arg(long, value_enum, default_value = "register")]
     pub(crate) workload: Workload,
+    /// Runs `bank` or `list-append` over the Redis protocol, with one or several of these methods.
+    #[arg(long, value_enum, value_delimiter = ',', value_name = "METHOD")]
+    #[serde(default)]
+    pub(crate) redis: Vec<Method>,
     /// What breaks the cluster: one or several, separated by commas.
     #[arg(long, value_enum, value_delimiter = ',', default_value = "kill,partition")]
     pub(crate) nemesis: Vec<Nemesis>,
@@ -110,6 +126,18 @@ impl Setup {
         nemeses
     }
 
+    /// Whether `--redis` can be used with the workload.
+    pub(crate) fn has_redis_variant(&self) -> bool {
+        matches!(self.workload, Workload::Bank | Workload::ListAppend)
+    }
+
+    /// `bank`, or `bank --redis multi,watch`.
+    pub(crate) fn workload_options(&self) -> String {
+        let methods: Vec<String> = self.redis.iter().map(name_of).collect();
+        let flag = if methods.is_empty() { "" } else { " --redis " };
+        format!("{}{flag}{}", name_of(&self.workload), methods.join(","))
+    }
+
     /// Whether keys move between groups.
     pub(crate) fn moves_keys(&self) -> bool {
         self.nemeses().contains(&Nemesis::Grow)
@@ -123,7 +151,7 @@ impl Setup {
     /// The command that repeats the run.
     pub(crate) fn command_line(&self) -> String {
         let Self { groups, replicas, coordinators, clients, seed, bug_on, .. } = self;
-        let (workload, target) = (name_of(&self.workload), name_of(&self.target));
+        let (workload, target) = (self.workload_options(), name_of(&self.target));
         let nemesis = self.nemesis_names(",");
         let (duration, deadline) = (self.duration.as_millis(), self.deadline.as_millis());
         let separate = coordinators.map(|count| format!(" --coordinators {count}"));
@@ -152,6 +180,7 @@ pub(crate) fn setup(workload: Workload) -> Setup {
     let second = Duration::from_secs(1);
     Setup {
         workload,
+        redis: Vec::new(),
         nemesis: vec![Nemesis::Kill],
         target: Target::Any,
         groups: 1,

@@ -46,7 +46,7 @@ fn setup(setup: &Setup) -> Markup {
     let Setup { groups, replicas, coordinators, clients, seed, .. } = setup;
     html! {
         dl.setup {
-            div { dt { "Workload" } dd { (name_of(&setup.workload)) } }
+            div { dt { "Workload" } dd { (setup.workload_options()) } }
             div { dt { "Faults" } dd { (setup.nemesis_names(", ")) } }
             div { dt { "Cluster" } dd {
                 @if let Some(coordinators) = coordinators {

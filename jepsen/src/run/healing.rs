@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use checker::anomaly::{Anomaly, Kind};
-use checker::event::{Action, Stage};
+use checker::event::Stage;
 use checker::names::{WATCH_PREFIX, group_name};
 use futures::future::join_all;
 use sagedb::types::http::{ReplicaStatus, Role};
@@ -18,6 +18,7 @@ use crate::client::{Client, Outcome, Request, Server, Servers};
 use crate::cluster::Cluster;
 use crate::model::setup::Setup;
 use crate::recorder::Recorder;
+use crate::workload;
 use crate::workload::actor::Actor;
 
 /// The time from the end of the last fault until all writes must succeed.
@@ -105,7 +106,7 @@ async fn read(mut actor: Actor, keys: Arc<[Arc<str>]>, reader: usize) -> Option<
     for key in keys.iter().skip(reader).step_by(READERS as usize) {
         let end = Instant::now() + READ_MAX;
         loop {
-            let event = actor.read(Action::FinalRead, key).await;
+            let event = workload::final_read(&mut actor, key).await;
             if event.stage == Stage::Ok {
                 break;
             }

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, ensure};
 use checker::anomaly::{Anomaly, Kind};
 use checker::names::name_of;
 use sagedb::types::clock::{Clock, SystemClock};
@@ -39,6 +39,10 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(crate) async fn run(options: Options) -> Result<Results> {
     let Options { setup, fail_fast, .. } = options;
+    ensure!(
+        setup.redis.is_empty() || setup.has_redis_variant(),
+        "--redis needs --workload bank or list-append"
+    );
     let name = if setup.bug.is_some() { SAGE_PLANTED } else { SAGE };
     let program = program::find(options.sage.as_deref(), name)?;
     let other = setup.nemeses().contains(&Nemesis::Upgrade);

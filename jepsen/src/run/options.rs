@@ -38,7 +38,9 @@ mod tests {
         let default = "test";
         let other = "test --workload stale --nemesis kill,mix --target leader --groups 1 --coordinators 2 \
                      --duration 1500ms --deadline 10s --seed 7 --bug flip-bit --bug-on -r1";
-        for line in [default, other, "test --bug own-clock"] {
+        for line in
+            [default, other, "test --bug own-clock", "test --workload bank --redis multi,script"]
+        {
             let setup = Options::parse_from(line.split_whitespace()).setup;
             let command = setup.command_line();
             let (_, arguments) = command.split_once(" -- ").expect("arguments of the harness");

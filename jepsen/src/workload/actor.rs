@@ -14,7 +14,7 @@ use sagedb::types::consistency::Consistency;
 use crate::client::{
     Client, Compare, Op, Outcome, RedisClient, Reply, Request, Server, Servers, Txn,
 };
-use crate::model::setup::Setup;
+use crate::model::setup::{Method, Setup};
 use crate::recorder::Recorder;
 use crate::workload::payload;
 
@@ -32,6 +32,8 @@ pub(crate) struct Actor {
     client: Client,
     /// The client for everything, if this one speaks the protocol of Redis.
     redis: Option<RedisClient>,
+    /// How it makes transactions as a Redis client; empty without `--redis`.
+    pub(super) methods: Vec<Method>,
     coordinator: Server,
     replicas: Vec<Server>,
     /// Whether keys move between groups. The version of a transaction can go back then.
@@ -50,18 +52,23 @@ impl Actor {
     ) -> Result<Self> {
         let coordinator = process as usize % servers.coordinators.len();
         let own = u64::from(process).wrapping_mul(0x9e37_79b9_7f4a_7c15);
-        Ok(Self {
+        let mut actor = Self {
             rng: StdRng::seed_from_u64(setup.seed ^ own),
             process,
             clients: setup.clients.into(),
             number: process.into(),
             client: Client::new(servers)?,
             redis: None,
+            methods: setup.redis.clone(),
             coordinator: servers.coordinators[coordinator].clone(),
             replicas: servers.replicas.clone(),
             keys_move: setup.moves_keys(),
             recorder: Arc::clone(recorder),
-        })
+        };
+        if !actor.methods.is_empty() {
+            actor.speak_redis(servers)?;
+        }
+        Ok(actor)
     }
 
     /// Lets the client speak the protocol of Redis from now on, which only coordinators understand.
@@ -137,32 +144,54 @@ impl Actor {
             Some(redis) => redis.send(&request).await,
             None => self.client.send(&server, &request).await,
         };
-        match outcome {
-            Outcome::Ok(reply) => {
-                event.stage = if reply.mismatch { Stage::Fail } else { Stage::Ok };
-                event.error = reply.mismatch.then(|| "a comparison did not hold".into());
-                event.value = result(&reply).unwrap_or(event.value);
-                let is_txn = matches!(request, Request::Txn(_));
-                // The other transactions concern any groups.
-                let has_group = !is_txn || action == Action::WritePair;
-                let has_version = has_group && !(is_txn && self.keys_move);
-                event.version = reply.version.filter(|_| has_version);
-                // Writes of single lists are few, and count with these transactions.
-                event.group = reply.group.filter(|_| has_group && !is_list(key));
-                (event.existed, event.lag_ms) = (reply.existed, reply.lag_ms);
-            }
-            Outcome::Failed(reason) => {
-                (event.stage, event.error) = (Stage::Fail, Some(reason));
-            }
-            Outcome::Unknown(reason) => {
-                (event.stage, event.error) = (Stage::Info, Some(reason));
-            }
+        let Outcome::Ok(reply) = outcome else { return self.complete_unsuccessful(event, outcome) };
+        event.stage = if reply.mismatch { Stage::Fail } else { Stage::Ok };
+        event.error = reply.mismatch.then(|| "a comparison did not hold".into());
+        event.value = result(&reply).unwrap_or(event.value);
+        let is_txn = matches!(request, Request::Txn(_));
+        // The other transactions concern any groups.
+        let has_group = !is_txn || action == Action::WritePair;
+        let has_version = has_group && !(is_txn && self.keys_move);
+        event.version = reply.version.filter(|_| has_version);
+        // Writes of single lists are few, and count with these transactions.
+        event.group = reply.group.filter(|_| has_group && !is_list(key));
+        (event.existed, event.lag_ms) = (reply.existed, reply.lag_ms);
+        self.complete(event)
+    }
+
+    /// The method for the next transaction.
+    pub(super) fn draw_method(&mut self) -> Method {
+        self.methods[self.rng.random_range(0..self.methods.len())]
+    }
+
+    /// Records the invocation of an operation that the caller executes with the Redis client, and
+    /// then completes.
+    pub(super) fn invoke_redis(
+        &mut self,
+        action: Action,
+        key: &Arc<str>,
+        value: Value,
+    ) -> (Event, &mut RedisClient) {
+        let event = self.invoke(&self.coordinator, action, key, value);
+        (event, self.redis.as_mut().expect("only Redis clients call this"))
+    }
+
+    /// Records the completion of an operation that failed or whose outcome is unknown.
+    pub(super) fn complete_unsuccessful(&mut self, invocation: Event, outcome: Outcome) -> Event {
+        let (stage, reason) = match outcome {
+            Outcome::Ok(reply) => unreachable!("{reply:?} is a success"),
+            Outcome::Failed(reason) => (Stage::Fail, reason),
+            Outcome::Unknown(reason) => (Stage::Info, reason),
             Outcome::Invalid(reason) => {
-                self.report_bad_answer(&server, key, &reason);
-                event.stage = if action.is_write() { Stage::Info } else { Stage::Fail };
-                event.error = Some(reason);
+                self.report_bad_answer(&invocation.node, &invocation.key, &reason);
+                (if invocation.action.is_write() { Stage::Info } else { Stage::Fail }, reason)
             }
-        }
+        };
+        self.complete(Event { stage, error: Some(reason), ..invocation })
+    }
+
+    /// Records the completion of an operation and returns it.
+    pub(super) fn complete(&mut self, event: Event) -> Event {
         if event.stage == Stage::Info {
             self.process += self.clients;
         }
@@ -198,8 +227,8 @@ impl Actor {
         event
     }
 
-    pub(super) fn report_bad_answer(&self, server: &Server, key: &str, reason: &str) {
-        let detail = format!("{}: {reason}", server.name);
+    pub(super) fn report_bad_answer(&self, server: &str, key: &str, reason: &str) {
+        let detail = format!("{server}: {reason}");
         self.recorder.report(Anomaly::new(Kind::BadAnswer, key, detail, []));
     }
 }

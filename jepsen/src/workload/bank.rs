@@ -17,9 +17,9 @@ use crate::workload::actor::Actor;
 use crate::workload::payload::{decode, holding, read_all};
 
 /// The number of banks. Their accounts belong to any groups.
-const BANKS: usize = 12;
+pub(super) const BANKS: usize = 12;
 /// Banks that get half of the operations.
-const HOT: usize = 3;
+pub(super) const HOT: usize = 3;
 
 #[derive(Clone, Debug)]
 pub(super) struct Bank {

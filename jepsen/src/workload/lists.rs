@@ -10,6 +10,7 @@ use std::sync::Arc;
 use checker::event::{Action, Event};
 use checker::value::{Append, LISTS, List, Value, part_key};
 use rand::RngExt;
+use rand::rngs::StdRng;
 
 use crate::client::{Compare, Op, OpResult, Reply, Request, Txn};
 use crate::workload::actor::Actor;
@@ -25,7 +26,7 @@ pub(super) struct Lists {
 
 impl Default for Lists {
     fn default() -> Self {
-        Self { sets: Arc::new(Keys::new("lists", 12, 400)), known: HashMap::new() }
+        Self { sets: sets(), known: HashMap::new() }
     }
 }
 
@@ -47,12 +48,21 @@ impl Lists {
     }
 }
 
+/// The sets of a run.
+pub(super) fn sets() -> Arc<Keys> {
+    Arc::new(Keys::new("lists", 12, 400))
+}
+
+/// The lists of a set that one transaction appends to.
+pub(super) fn draw_lists(rng: &mut StdRng) -> Vec<usize> {
+    let (first, count) = (rng.random_range(0..LISTS), rng.random_range(1..LISTS));
+    (first..first + count).map(|list| list % LISTS).collect()
+}
+
 /// Appends a number to some lists of a set if they are still as `known`; otherwise reads the set.
 async fn append(actor: &mut Actor, set: &Arc<str>, known: Vec<List>) -> Event {
     let number = actor.next_number();
-    let first = actor.rng.random_range(0..LISTS);
-    let count = actor.rng.random_range(1..LISTS);
-    let lists: Vec<usize> = (first..first + count).map(|list| list % LISTS).collect();
+    let lists = draw_lists(&mut actor.rng);
     let compare = |list: &usize| Compare::Version {
         key: part_key(set, *list),
         version: known[*list].version,

@@ -8,6 +8,7 @@ mod ledger;
 mod lists;
 mod payload;
 mod queue;
+mod redis;
 mod register;
 mod watched;
 pub(crate) mod watcher;
@@ -17,7 +18,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 use checker::Workload;
-use checker::event::Action;
+use checker::event::{Action, Event};
 use rand::RngExt;
 use tokio::sync::watch::Receiver;
 use tokio::task::JoinSet;
@@ -30,6 +31,7 @@ use crate::workload::bank::Bank;
 use crate::workload::ledger::Ledger;
 use crate::workload::lists::Lists;
 use crate::workload::queue::Queue;
+use crate::workload::redis::{CreditBanks, RedisLists};
 use crate::workload::register::Register;
 use crate::workload::watched::Watched;
 
@@ -47,17 +49,22 @@ enum Script {
     Register(Register),
     Ledger(Ledger),
     Lists(Lists),
+    RedisLists(RedisLists),
     Bank(Bank),
+    CreditBanks(CreditBanks),
     Watched(Watched),
     Queue(Queue),
 }
 
 impl Script {
     fn new(setup: &Setup) -> Self {
+        let is_redis = !setup.redis.is_empty();
         match setup.workload {
             Workload::Register => Self::Register(Register::default()),
             Workload::Ledger => Self::Ledger(Ledger::new(Action::Read)),
             Workload::Stale => Self::Ledger(Ledger::new(Action::StaleRead)),
+            Workload::ListAppend if is_redis => Self::RedisLists(RedisLists::default()),
+            Workload::Bank if is_redis => Self::CreditBanks(CreditBanks::default()),
             Workload::ListAppend => Self::Lists(Lists::default()),
             Workload::Bank => Self::Bank(Bank::default()),
             Workload::Watch => Self::Watched(Watched::new(setup.groups)),
@@ -71,10 +78,21 @@ impl Script {
             Self::Register(script) => script.step(actor).await,
             Self::Ledger(script) => script.step(actor).await,
             Self::Lists(script) => script.step(actor).await,
+            Self::RedisLists(script) => script.step(actor).await,
             Self::Bank(script) => script.step(actor).await,
+            Self::CreditBanks(script) => script.step(actor).await,
             Self::Watched(script) => script.step(actor).await,
             Self::Queue(script) => script.step(actor).await,
         }
+    }
+}
+
+/// Reads a key of the history after the last write of the run.
+pub(crate) async fn final_read(actor: &mut Actor, key: &Arc<str>) -> Event {
+    if actor.methods.is_empty() {
+        actor.read(Action::FinalRead, key).await
+    } else {
+        redis::read(actor, Action::FinalRead, key).await
     }
 }
 

@@ -298,7 +298,11 @@ impl Watcher {
             | ClientError::Config { .. }
             | ClientError::OutcomeUnknown { .. }
             | ClientError::Protocol { .. } => {
-                self.actor.report_bad_answer(&self.servers[0], &self.scope, &error.to_string());
+                self.actor.report_bad_answer(
+                    &self.servers[0].name,
+                    &self.scope,
+                    &error.to_string(),
+                );
             }
         }
     }

@@ -9,19 +9,14 @@ mod tests;
 
 use std::collections::{HashMap, HashSet};
 
-use crate::Keys;
 use crate::anomaly::{Anomaly, Kind};
 use crate::event::{Operation, Stage};
 use crate::value::{Account, Put, Value, letter};
 
-pub(super) fn check(keys: &Keys<'_>) -> Vec<Anomaly> {
-    keys.iter().flat_map(|(bank, operations)| check_bank(bank, operations)).collect()
-}
-
 /// The transfers of a bank by their number, each with what it writes.
 type Transfers<'a> = HashMap<u64, (&'a Operation<'a>, &'a [Put])>;
 
-fn check_bank(bank: &str, operations: &[Operation<'_>]) -> Vec<Anomaly> {
+pub(super) fn check(bank: &str, operations: &[Operation<'_>]) -> Vec<Anomaly> {
     let transfers: Transfers<'_> = operations
         .iter()
         .filter_map(|operation| match &operation.invocation.value {
