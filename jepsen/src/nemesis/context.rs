@@ -194,15 +194,20 @@ impl Context {
 
     /// Waits until every replica votes, follows the same leader and has everything that was in the
     /// leader's log when all followed it for the first time.
+    ///
+    /// A replica that was replaced must have left the configuration by then. While that is joint,
+    /// the lost disk still counts for one of its majorities.
     async fn until_whole(&self, group: usize) {
+        let size = self.cluster.layout.group(group).len();
         let mut goal = None;
         loop {
-            if let Some(leader) = self.leader_of_all(group).await {
+            let leader = self.leader_of_all(group).await;
+            if let Some(leader) = leader.filter(|leader| leader.members.len() == size) {
                 let goal = *goal.get_or_insert(leader.last_index);
                 let voters = leader.members.iter().filter(|member| member.voter);
                 let up_to_date =
                     voters.filter(|member| member.node == leader.node || member.matched >= goal);
-                if up_to_date.count() == self.cluster.layout.group(group).len() {
+                if up_to_date.count() == size {
                     return;
                 }
             }
