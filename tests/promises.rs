@@ -43,6 +43,7 @@ mod pubsub;
 mod readme;
 mod recipes;
 mod redis;
+mod redis_connections;
 mod rejoining;
 mod ring;
 mod scan;

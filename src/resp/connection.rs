@@ -1,115 +1,343 @@
 //! The socket of a client: commands as they arrive, and replies until the client has read them.
 //!
+//! Many clients send a whole pipeline before they read the first reply. So while the socket takes
+//! no replies, or a command blocks, further commands are read into a backlog. If that is full and
+//! the client still only sends, both sides would wait for ever. Then the connection *sheds* load:
+//! it answers all remaining commands with an error, and is closed afterwards. Closing it at once
+//! would make the client resend the commands that were executed.
+//!
 //! What is large counts as a part of what the process may hold for all clients, over HTTP or not.
 
+use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::io;
 use std::pin::{Pin, pin};
-use std::task::{Poll, ready};
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
 
+use bytes::BytesMut;
+use futures::FutureExt;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, copy, sink};
+use tokio::task::yield_now;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::api::{COUNTED_BYTES_MIN, Permit, RECEIVED, UNSENT};
 use crate::resp::fault::Fault;
-use crate::resp::parser::{Limits, Parser, Words, held_bytes};
+use crate::resp::parser::{Limits, Parser, Rejection, Words, held_bytes};
+use crate::resp::pipelining::{PAUSE, Pipelining};
 use crate::resp::reply::{Protocol, Reply};
 use crate::types::error::Error;
-use crate::types::limits::{BODY_LINGER_BYTES_MAX, LINGER_MAX, REQUEST_TIMEOUT_MAX};
+use crate::types::limits::{
+    BODY_LINGER_BYTES_MAX, LINGER_MAX, REQUEST_TIMEOUT_MAX, SLOW_READER_MAX,
+};
 use crate::users::User;
 
-/// The free space in the buffer for each read, in bytes.
+/// The free space for a read, and the size of each chunk of the backlog, in bytes.
 const READ_BYTES: usize = 16 * 1024;
+/// The most bytes that are read at once, so that their commands can be executed together.
+const READ_AHEAD_BYTES: usize = 256 * 1024;
+/// The most memory of the backlog, in bytes: half of what all clients may hold.
+const BACKLOG_BYTES_MAX: usize = 256 * 1024 * 1024;
+/// A batch takes no further commands once it has this many, or this much memory in bytes.
+const BATCH_COMMANDS_MAX: usize = 1000;
+const BATCH_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// The most bytes of replies that are sent at a time. The last one may be larger.
 const SEND_BYTES: usize = 64 * 1024;
+/// A client with a full backlog that reads nothing for this long is taken to be deadlocked. Some
+/// clients give up after 5 s.
+const DEADLOCK_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a client may send without reading a reply.
+const SEND_ONLY_MAX: Duration = Duration::from_secs(5 * 60);
+
+/// What a client has sent next.
+pub(super) enum Batch {
+    Commands(Vec<Words>),
+    /// This many commands were discarded. Each gets the error as its reply.
+    Refused(Fault, usize),
+    /// The connection must be closed after this error.
+    Fatal(Fault),
+}
 
 pub(super) struct Connection<S> {
     socket: S,
     parser: Parser,
-    /// The most memory of commands that wait while the client doesn't read its replies.
-    ahead_bytes_max: usize,
-    /// The memory of the commands that are carried out.
-    taken_bytes: usize,
+    limits: Limits,
+    /// Bytes that the parser has not seen yet.
+    backlog: VecDeque<BytesMut>,
+    /// What the parser has returned after the last batch.
+    rejection: Option<Rejection>,
+    /// While the connection sheds load: the discarded commands that have no reply yet.
+    shed: Option<usize>,
+    /// The memory of the batch that is being executed.
+    batch_bytes: usize,
     /// The permit for all commands in memory, and when a large one must be complete.
     received: Option<Permit>,
     complete_by: Option<Instant>,
+    pipelining: Pipelining,
+    /// Since when all commands are answered, if nothing has arrived after them.
+    idle_since: Option<Instant>,
+    read_at: Instant,
     /// Replies that were not sent yet, and the bytes of those that are being sent.
     pub(super) replies: Vec<Reply>,
     out: Vec<u8>,
 }
 
+/// What has happened while replies are sent.
+enum Progress {
+    Wrote(usize),
+    Read(usize),
+    Flushed,
+}
+
 impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
-    pub(super) fn new(socket: S) -> Self {
+    pub(super) fn new(socket: S, limits: Limits) -> Self {
         Self {
             socket,
             parser: Parser::default(),
-            ahead_bytes_max: 0,
-            taken_bytes: 0,
+            limits,
+            backlog: VecDeque::new(),
+            rejection: None,
+            shed: None,
+            batch_bytes: 0,
             received: None,
             complete_by: None,
+            pipelining: Pipelining::default(),
+            idle_since: None,
+            read_at: Instant::now(),
             replies: Vec::new(),
             out: Vec::new(),
         }
     }
 
-    /// The next commands that have arrived as a whole, up to a number. After a protocol error, also
-    /// the last reply.
-    pub(super) fn commands(&mut self, limits: Limits, max: usize) -> (Vec<Words>, Option<Reply>) {
-        let (mut commands, mut last_reply) = (Vec::new(), None);
-        self.taken_bytes = 0;
-        while commands.len() < max && self.taken_bytes < limits.bytes && last_reply.is_none() {
-            match self.parser.next(limits) {
+    /// The next commands that have arrived as a whole, or `None` if more bytes must be read. All
+    /// earlier commands must have their replies.
+    pub(super) fn next_batch(&mut self, limits: Limits, user: Option<&User>) -> Option<Batch> {
+        (self.limits, self.batch_bytes) = (limits, 0);
+        let batch = self.parse(user);
+        if batch.is_some() {
+            self.complete_by = None;
+            return batch;
+        }
+        if self.count(user).is_ok() && self.received.is_none() {
+            self.complete_by = None;
+        } else {
+            self.complete_by.get_or_insert_with(|| Instant::now() + REQUEST_TIMEOUT_MAX);
+        }
+        if !self.has_input() {
+            self.idle_since.get_or_insert_with(Instant::now);
+        }
+        None
+    }
+
+    fn parse(&mut self, user: Option<&User>) -> Option<Batch> {
+        if let Some(rejection) = self.rejection.take() {
+            return Some(self.reject(rejection));
+        }
+        if self.is_shedding() {
+            return self.refuse_discarded();
+        }
+        // A login changes the limits of what follows it.
+        let max = if self.limits.is_authenticated { BATCH_COMMANDS_MAX } else { 1 };
+        let mut commands = Vec::new();
+        while commands.len() < max && self.batch_bytes < BATCH_BYTES_MAX {
+            match self.parser.next(self.limits) {
                 Ok(Some(words)) => {
-                    self.taken_bytes += held_bytes(&words);
+                    self.pipelining.record(&words);
+                    self.batch_bytes += held_bytes(&words);
                     commands.push(words);
                 }
-                Ok(None) => break,
-                Err(text) => last_reply = Some(Reply::Error(format!("ERR Protocol error: {text}"))),
+                Err(rejection) if commands.is_empty() => return Some(self.reject(rejection)),
+                Err(rejection) => {
+                    self.rejection = Some(rejection);
+                    break;
+                }
+                Ok(None) => {
+                    if let Err(error) = self.count(user) {
+                        if !commands.is_empty() {
+                            break;
+                        }
+                        if self.parser.held_bytes() >= COUNTED_BYTES_MIN {
+                            self.parser.skip(|| error.into());
+                        }
+                    }
+                    if !self.feed_parser() {
+                        break;
+                    }
+                }
             }
         }
-        self.ahead_bytes_max = limits.bytes;
-        if !commands.is_empty() {
-            self.complete_by = None;
+        (!commands.is_empty()).then_some(Batch::Commands(commands))
+    }
+
+    fn reject(&mut self, rejection: Rejection) -> Batch {
+        self.pipelining.record(&[]);
+        match rejection {
+            Rejection::Skipped(fault) => Batch::Refused(fault, 1),
+            rejection => Batch::Fatal(rejection.into()),
         }
-        (commands, last_reply)
     }
 
-    /// Waits for more bytes. Returns whether there are some.
-    pub(super) async fn read(&mut self) -> io::Result<bool> {
-        self.parser.make_room(READ_BYTES);
-        let read = self.socket.read_buf(&mut self.parser.received);
-        let read = match self.complete_by {
-            Some(complete_by) => timeout_at(complete_by, read).await?,
-            None => read.await,
+    /// Moves a chunk of the backlog to the parser. Returns whether there was one.
+    fn feed_parser(&mut self) -> bool {
+        let chunk = self.backlog.pop_front();
+        if self.backlog.is_empty() {
+            self.backlog.shrink_to(READ_AHEAD_BYTES / READ_BYTES);
+        }
+        chunk.map(|chunk| self.parser.received.extend_from_slice(&chunk)).is_some()
+    }
+
+    /// Whether anything has arrived after the last batch.
+    fn has_input(&self) -> bool {
+        !self.parser.is_empty()
+            || self.backlog.front().is_some_and(|chunk| !chunk.is_empty())
+            || self.rejection.is_some()
+            || self.shed.is_some_and(|commands| commands > 0)
+    }
+
+    /// Waits for more bytes. Returns whether there are some. Can be cancelled at any time.
+    pub(super) async fn read(&mut self, user: Option<&User>) -> io::Result<bool> {
+        let complete_by = self.complete_by;
+        let read = poll_fn(|cx| self.poll_read(cx));
+        let bytes = match complete_by {
+            Some(complete_by) => timeout_at(complete_by, read).await??,
+            None => read.await?,
         };
-        Ok(read? > 0)
+        while bytes >= READ_BYTES
+            && self.backlog_bytes() < READ_AHEAD_BYTES
+            && self.has_capacity(user)
+            && self.try_read()
+        {}
+        Ok(bytes > 0)
     }
 
-    /// Returns when the client has closed the connection. Meanwhile, it reads on.
+    /// Reads more of a command that has begun to arrive. Returns `false` if there is none, or if
+    /// the client pauses.
+    pub(super) async fn read_rest(&mut self) -> bool {
+        self.has_input() && self.read_within_pause().await.is_some_and(|bytes| bytes > 0)
+    }
+
+    /// Whether the client may be told to resend the last command; see
+    /// [`pipelining`](super::pipelining). Can take a [`PAUSE`].
+    pub(super) async fn may_resend(&mut self) -> bool {
+        self.pipelining.is_alone()
+            && !self.is_shedding()
+            && !self.has_input()
+            && self.read_within_pause().await.is_none()
+    }
+
+    /// Returns `None` if the client pauses, and 0 bytes if the connection has ended.
+    async fn read_within_pause(&mut self) -> Option<usize> {
+        let read = timeout_at(self.read_at + PAUSE, poll_fn(|cx| self.poll_read(cx))).await;
+        read.ok().map(|read| read.unwrap_or(0))
+    }
+
+    /// Reads without waiting. Returns whether there were bytes. After an error, the next read or
+    /// write fails, too.
+    fn try_read(&mut self) -> bool {
+        matches!(poll_fn(|cx| self.poll_read(cx)).now_or_never(), Some(Ok(1..)))
+    }
+
+    fn poll_read(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<usize>> {
+        let is_full = |buffer: &BytesMut| buffer.len() >= READ_BYTES;
+        if is_full(self.backlog.back().unwrap_or(&self.parser.received)) {
+            self.backlog.push_back(BytesMut::with_capacity(READ_BYTES));
+        }
+        let buffer = self.backlog.back_mut().unwrap_or_else(|| {
+            self.parser.make_room(READ_BYTES);
+            &mut self.parser.received
+        });
+        let bytes = ready!(pin!(self.socket.read_buf(buffer)).poll(cx))?;
+        self.read_at = Instant::now();
+        if let Some(idle_since) = self.idle_since.take() {
+            self.pipelining.end_burst(self.read_at - idle_since);
+        }
+        Poll::Ready(Ok(bytes))
+    }
+
+    /// Returns when the client has closed the connection. Meanwhile, it reads on. Can be cancelled
+    /// at any time.
     ///
     /// # Errors
-    /// If the client sends more than it may. Otherwise, nobody would notice if it left after that.
+    /// If the connection breaks.
     pub(super) async fn until_closed(&mut self, user: Option<&User>) -> io::Result<()> {
-        while self.parser.held_bytes() < self.ahead_bytes_max && self.count(user).is_ok() {
-            // Only the command that is carried out must end in time, and it may wait.
-            self.complete_by = None;
-            if !self.read().await? {
+        loop {
+            let is_full = !self.has_capacity(user);
+            if poll_fn(|cx| self.poll_read(cx)).await? == 0 {
                 return Ok(());
             }
+            // If the server stopped reading instead, it would not notice that the client has left.
+            if is_full || self.is_shedding() {
+                self.shed_backlog().await?;
+            }
         }
-        Err(io::Error::other("too many commands behind one that waits"))
+    }
+
+    fn backlog_bytes(&self) -> usize {
+        self.backlog.len() * READ_BYTES
+    }
+
+    /// Whether the backlog may grow.
+    fn has_capacity(&mut self, user: Option<&User>) -> bool {
+        let max = if self.limits.is_authenticated { BACKLOG_BYTES_MAX } else { 0 };
+        self.count(user).is_ok() && self.backlog_bytes() < max
     }
 
     /// Counts the commands in memory.
     ///
     /// # Errors
     /// [`Error::Overloaded`] if the clients of the process hold too much.
-    pub(super) fn count(&mut self, user: Option<&User>) -> Result<(), Error> {
-        let bytes = self.taken_bytes + self.parser.held_bytes();
-        RECEIVED.hold(&mut self.received, user, bytes)?;
-        let later = || Instant::now() + REQUEST_TIMEOUT_MAX;
-        self.complete_by = self.received.is_some().then(|| self.complete_by.unwrap_or_else(later));
+    fn count(&mut self, user: Option<&User>) -> Result<(), Error> {
+        let bytes = self.batch_bytes + self.parser.held_bytes() + self.backlog_bytes();
+        RECEIVED.hold(&mut self.received, user, bytes)
+    }
+
+    /// Whether all further commands are refused. The connection must then be closed after their
+    /// replies, because they may include `SELECT` or `EXEC`.
+    pub(super) fn is_shedding(&self) -> bool {
+        self.shed.is_some()
+    }
+
+    /// Discards the backlog, and from now on all commands.
+    async fn shed_backlog(&mut self) -> io::Result<()> {
+        loop {
+            self.discard().map_err(|_| io::Error::other("protocol error in a full backlog"))?;
+            if !self.feed_parser() {
+                return Ok(());
+            }
+            if !self.backlog.is_empty() {
+                yield_now().await;
+            }
+        }
+    }
+
+    /// Discards and counts the commands that the parser has.
+    fn discard(&mut self) -> Result<(), Rejection> {
+        let commands = self.shed.get_or_insert(0);
+        loop {
+            match self.parser.next(self.limits) {
+                Ok(Some(_)) | Err(Rejection::Skipped(_)) => *commands += 1,
+                Ok(None) => break,
+                Err(rejection) => return Err(rejection),
+            }
+        }
+        self.parser.skip(backlog_full);
         Ok(())
+    }
+
+    fn refuse_discarded(&mut self) -> Option<Batch> {
+        loop {
+            if let Err(rejection) = self.discard() {
+                return Some(Batch::Fatal(rejection.into()));
+            }
+            if let Some(left @ 1..) = &mut self.shed {
+                let commands = BATCH_COMMANDS_MAX.min(*left);
+                *left -= commands;
+                return Some(Batch::Refused(backlog_full(), commands));
+            }
+            if !self.feed_parser() {
+                return None;
+            }
+        }
     }
 
     /// Sends the replies that wait.
@@ -118,6 +346,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         protocol: Protocol,
         user: Option<&User>,
     ) -> io::Result<()> {
+        if self.replies.is_empty() {
+            return Ok(());
+        }
+        if !self.has_input() {
+            // What arrives before the replies leave belongs to the same pipeline.
+            self.try_read();
+        }
         let replies = std::mem::take(&mut self.replies);
         let bytes = replies.iter().map(Reply::held_bytes).sum();
         let mut permit = None;
@@ -138,45 +373,87 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         self.send(user).await
     }
 
-    /// Sends the bytes of replies. Meanwhile, it reads on, because many clients send all commands
-    /// of a pipeline before they read the first reply.
+    /// Sends the bytes of replies. While the client doesn't read them, its commands are read.
     async fn send(&mut self, user: Option<&User>) -> io::Result<()> {
-        let mut sent = 0;
-        poll_fn(|cx| {
-            while sent < self.out.len() {
-                let written = Pin::new(&mut self.socket).poll_write(cx, &self.out[sent..])?;
-                let Poll::Ready(written) = written else {
-                    while self.parser.held_bytes() < self.ahead_bytes_max
-                        && self.count(user).is_ok()
-                    {
-                        self.parser.make_room(READ_BYTES);
-                        let read = pin!(self.socket.read_buf(&mut self.parser.received));
-                        if ready!(read.poll(cx))? == 0 {
-                            break;
-                        }
-                    }
-                    return Poll::Pending;
-                };
-                if written == 0 {
-                    return Poll::Ready(Err(io::ErrorKind::WriteZero.into()));
-                }
-                sent += written;
+        let (mut sent, mut wrote_at, mut is_open) = (0, Instant::now(), true);
+        loop {
+            // Most replies fit into the socket at once.
+            let progress = poll_fn(|cx| Poll::Ready(self.poll_progress(cx, sent, false))).await;
+            let progress = if let Poll::Ready(progress) = progress {
+                progress?
+            } else {
+                let active_at = wrote_at.max(self.read_at);
+                let deadline = (active_at + SLOW_READER_MAX).min(wrote_at + SEND_ONLY_MAX);
+                timeout_at(deadline, self.until_progress(sent, is_open, user)).await??
+            };
+            match progress {
+                Progress::Wrote(0) => return Err(io::ErrorKind::WriteZero.into()),
+                Progress::Wrote(bytes) => (sent, wrote_at) = (sent + bytes, Instant::now()),
+                Progress::Read(bytes) => is_open = bytes > 0,
+                Progress::Flushed => break,
             }
-            Pin::new(&mut self.socket).poll_flush(cx)
-        })
-        .await?;
+        }
         self.out.clear();
         // An idle connection keeps no more.
         self.out.shrink_to(COUNTED_BYTES_MIN);
         Ok(())
     }
 
-    /// Closes the connection. Discards what still arrives, so that the client gets to read the last
-    /// reply.
+    /// Waits until the client has read or sent something. `is_open` says whether it can still send.
+    async fn until_progress(
+        &mut self,
+        sent: usize,
+        is_open: bool,
+        user: Option<&User>,
+    ) -> io::Result<Progress> {
+        let is_full = !self.has_capacity(user) && !self.is_shedding();
+        if is_full {
+            let write = poll_fn(|cx| self.poll_progress(cx, sent, false));
+            if let Ok(progress) = timeout(DEADLOCK_TIMEOUT, write).await {
+                return progress;
+            }
+        }
+        let reads = is_open && self.limits.is_authenticated;
+        let progress = poll_fn(|cx| self.poll_progress(cx, sent, reads)).await?;
+        if matches!(progress, Progress::Read(1..)) && (is_full || self.is_shedding()) {
+            self.shed_backlog().await?;
+        }
+        Ok(progress)
+    }
+
+    /// Writes the bytes after the first `sent`. If the socket is full, reads instead if `reads`.
+    fn poll_progress(
+        &mut self,
+        cx: &mut Context<'_>,
+        sent: usize,
+        reads: bool,
+    ) -> Poll<io::Result<Progress>> {
+        let socket = Pin::new(&mut self.socket);
+        let progress = match &self.out[sent..] {
+            [] => socket.poll_flush(cx).map_ok(|()| Progress::Flushed),
+            unsent => socket.poll_write(cx, unsent).map_ok(Progress::Wrote),
+        };
+        if progress.is_pending() && reads {
+            return self.poll_read(cx).map_ok(Progress::Read);
+        }
+        progress
+    }
+
+    /// Closes the connection. Unless the client has been idle for a while, discards what still
+    /// arrives: otherwise, the kernel would reset the connection and drop the last replies.
     pub(super) async fn close(mut self) -> io::Result<()> {
-        self.socket.shutdown().await?;
-        let (mut rest, mut nowhere) = (self.socket.take(BODY_LINGER_BYTES_MAX as u64), sink());
-        timeout(LINGER_MAX, copy(&mut rest, &mut nowhere)).await.ok();
+        let deadline = self.idle_since.unwrap_or_else(Instant::now) + LINGER_MAX;
+        let linger = async {
+            self.socket.shutdown().await?;
+            copy(&mut self.socket.take(BODY_LINGER_BYTES_MAX as u64), &mut sink()).await
+        };
+        timeout_at(deadline, linger).await.ok();
         Ok(())
     }
+}
+
+/// The error of commands that were shed.
+fn backlog_full() -> Fault {
+    let reason = "too much of the pipeline waits in memory; send shorter pipelines, or read replies while sending";
+    Error::unavailable(reason).into()
 }

@@ -9,6 +9,10 @@ use crate::types::key::KeyError;
 use crate::types::limits::{ATOMIC_OPS_MAX, TXN_BODY_BYTES_MAX};
 use crate::types::txn::{Op, OpError};
 
+/// Begins the error of a command that had no effect, and may succeed later. No client library knows
+/// this code, so none resends anything.
+const UNAVAILABLE: &str = "UNAVAILABLE command not executed:";
+
 #[derive(Clone, PartialEq, Debug)]
 pub(super) enum Fault {
     /// The draft lacks something. Clients never see this.
@@ -60,15 +64,28 @@ impl Fault {
         matches!(code(text), Code::OutOfMemoryBudget | Code::DiskFull)
     }
 
+    /// Whether a write may have taken effect.
+    pub(super) fn is_outcome_unknown(&self) -> bool {
+        matches!(self, Self::Refused(text) if code(text) == Code::OutcomeUnknown)
+    }
+
     pub(super) fn not_an_integer() -> Self {
         OpError::NotAnInteger.into()
     }
 }
 
+/// For `-UNAVAILABLE`, the same error as `-LOADING`. On that, clients resend their whole pipeline;
+/// see [`pipelining`](super::pipelining).
+pub(super) fn as_loading(reply: &Reply) -> Option<Reply> {
+    let Reply::Error(text) = reply else { return None };
+    let reason = text.strip_prefix(UNAVAILABLE)?;
+    Some(Reply::Error(format!("LOADING command not executed:{reason}")))
+}
+
 /// The code that an error has in metrics, as over HTTP.
 pub(super) fn code(text: &str) -> Code {
     match text.split(' ').next() {
-        Some("LOADING") => Code::Unavailable,
+        Some("LOADING" | "UNAVAILABLE") => Code::Unavailable,
         Some("MISCONF") => Code::DiskFull,
         Some("NOAUTH" | "WRONGPASS") => Code::Unauthorized,
         Some("NOPERM") => Code::Forbidden,
@@ -127,9 +144,8 @@ impl From<Error> for Fault {
             Error::NotAllowed(NotAllowed::Forbidden { .. }) => "NOPERM",
             Error::NoRoom(Space::Memory { .. }) => "OOM",
             Error::NoRoom(Space::Disk) => "MISCONF",
-            // Some clients repeat a command after this error, so it must not have taken effect.
             error if error.status() == 503 && error.outcome() == WriteOutcome::NotApplied => {
-                "LOADING"
+                UNAVAILABLE
             }
             _ => "ERR",
         };

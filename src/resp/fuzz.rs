@@ -1,10 +1,11 @@
 //! The fuzz target for commands of Redis clients.
 
-use crate::resp::parser::{Limits, Parser, Words};
+use crate::resp::parser::{Limits, Parser, Rejection, Words};
 use crate::types::fuzz::{Decoded, Watch, allowed, round_trip};
 
 /// Large enough for any short input.
-const LIMITS: Limits = Limits { words: 1024, word_bytes: 1024 * 1024, bytes: 1024 * 1024 };
+const LIMITS: Limits =
+    Limits { argument_bytes: 1024 * 1024, bytes: 1024 * 1024, is_authenticated: true };
 
 /// Reads the commands of a connection, up to the first error.
 ///
@@ -14,8 +15,12 @@ pub fn redis(bytes: &[u8], watch: Watch<'_>) -> Option<Decoded> {
     let decode = |bytes: &[u8]| {
         let (mut parser, mut commands) = (Parser::default(), Vec::new());
         parser.received.extend_from_slice(bytes);
-        while let Ok(Some(words)) = parser.next(LIMITS) {
-            commands.push(words);
+        loop {
+            match parser.next(LIMITS) {
+                Ok(Some(words)) => commands.push(words),
+                Err(Rejection::Skipped(_)) => {}
+                Ok(None) | Err(_) => break,
+            }
         }
         (!commands.is_empty()).then_some(commands)
     };

@@ -3,6 +3,7 @@
 //! ```text
 //! parser, reply    the protocol: commands as they arrive, replies as they are sent
 //! connection       the socket of a client, and the memory that it may take
+//! pipelining       whether a client may resend a command that has failed
 //! session          one client: login, database, MULTI; and what commands arrive together
 //! command          a command, and the words of one call
 //! commands/        the table of all commands, by kind
@@ -26,6 +27,7 @@ mod glob;
 mod line;
 mod names;
 mod parser;
+mod pipelining;
 mod pubsub;
 mod reply;
 mod run;
@@ -39,7 +41,7 @@ use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -47,21 +49,23 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_util::sync::CancellationToken;
 
 use crate::api::{Kv, Options};
-use crate::resp::connection::Connection;
+use crate::resp::connection::{Batch, Connection};
 use crate::resp::fault::Fault;
 use crate::resp::line::Line;
 use crate::resp::pubsub::Broker;
-use crate::resp::reply::Reply;
 use crate::resp::run::Jobs;
 use crate::resp::session::{Clients, Cursors, Session};
 use crate::turns::Turns;
 use crate::types::host;
 use crate::types::key::Key;
 
+pub(crate) use self::parser::{INLINE_BYTES_MAX, is_http_request};
+
 /// The version of Redis whose commands the server has.
 const REDIS_VERSION: &str = "7.2.4";
-/// The most commands that are carried out together.
-const PIPELINE_MAX: usize = 1000;
+/// How long a pipeline may continue once its connection should be closed. If it is cut off, its
+/// client may resend what was executed.
+const PIPELINE_DRAIN_MAX: Duration = Duration::from_secs(3);
 
 /// What the connections of a server share.
 pub(crate) struct Server<K> {
@@ -104,7 +108,7 @@ impl<K: Kv> Server<K> {
         })
     }
 
-    /// Serves one client until it leaves, or until `stopping` is cancelled and it has no command in
+    /// Serves one client until it leaves, or until `stopping` is cancelled and it has no pipeline in
     /// flight. After the first command, `admit` says whether there is a place for the client.
     /// `may_be_silent` tells whether the client may be silent for ever.
     pub(crate) async fn serve(
@@ -117,41 +121,55 @@ impl<K: Kv> Server<K> {
     ) -> io::Result<()> {
         let mut admit = Some(pin!(admit));
         let mut session = Session::new(self, address, &stopping, may_be_silent);
-        let mut connection = Connection::new(socket);
+        let mut connection = Connection::new(socket, session.limits());
         let closing = session.closing();
+        let mut close_by = None;
         loop {
-            // A login changes the limits of what follows it.
-            let max = if session.is_known() { PIPELINE_MAX } else { 1 };
-            let (mut commands, mut last_reply) = connection.commands(session.limits(), max);
-            if commands.is_empty() && last_reply.is_none() {
-                if let Err(error) = connection.count(session.user()) {
-                    last_reply = Some(Fault::from(error).into());
-                } else {
-                    connection.replies = tokio::select! {
-                        is_open = connection.read() => {
-                            let was_killed = closing.is_cancelled() && !stopping.is_cancelled();
-                            if is_open? && !was_killed {
-                                continue;
-                            }
-                            return Ok(());
-                        }
-                        messages = session.messages() => messages?,
-                        () = closing.cancelled() => return Ok(()),
-                    };
-                    connection.flush(session.protocol, session.user()).await?;
-                    continue;
+            if stopping.is_cancelled() {
+                if host::now() >= *close_by.get_or_insert(host::now() + PIPELINE_DRAIN_MAX) {
+                    return connection.close().await;
                 }
+            } else if closing.is_cancelled() {
+                // `CLIENT KILL`
+                return Ok(());
             }
+            let Some(batch) = connection.next_batch(session.limits(), session.user()) else {
+                if stopping.is_cancelled() || connection.is_shedding() {
+                    if connection.read_rest().await {
+                        continue;
+                    }
+                    return connection.close().await;
+                }
+                tokio::select! {
+                    is_open = connection.read(session.user()) => if !is_open? {
+                        return Ok(());
+                    },
+                    messages = session.messages() => {
+                        connection.replies = messages?;
+                        connection.flush(session.protocol, session.user()).await?;
+                    }
+                    () = closing.cancelled() => {}
+                }
+                continue;
+            };
+            let mut batch = batch;
             if let Some(admit) = admit.take()
                 && !admit.await
             {
-                commands.clear();
-                last_reply = Some(Reply::Error("ERR max number of clients reached".into()));
+                batch = Batch::Fatal(Fault::error("max number of clients reached"));
             }
-            session.answer(commands, &mut connection).await?;
-            if session.has_quit || last_reply.is_some() {
-                connection.replies.extend(last_reply);
-                connection.flush(session.protocol, session.user()).await?;
+            match batch {
+                Batch::Commands(commands) => session.answer(commands, &mut connection).await?,
+                Batch::Refused(fault, commands) => {
+                    session.refuse((fault, commands), &mut connection).await?;
+                }
+                Batch::Fatal(fault) => {
+                    connection.replies.push(fault.into());
+                    connection.flush(session.protocol, session.user()).await?;
+                    return connection.close().await;
+                }
+            }
+            if session.has_quit {
                 return connection.close().await;
             }
         }

@@ -1,15 +1,26 @@
 //! Reads commands from the bytes of a connection. A command is an array of bulk strings, such as
 //! `*2\r\n$3\r\nGET\r\n$1\r\nk\r\n`, or a line of text, such as `GET k`, as people and health
 //! checks send it (<https://redis.io/docs/latest/develop/reference/protocol-spec/>).
+//!
+//! A well-formed command that exceeds our limits is skipped, and the connection stays usable. If it
+//! were closed, clients would resend their whole pipeline, including what was executed.
 
 use std::slice::Iter;
 
 use bytes::{Buf, Bytes, BytesMut};
 
+use crate::resp::fault::Fault;
+
 /// The longest line before a string: `*` or `$`, and a number.
 const LINE_BYTES_MAX: usize = 32;
-/// The longest command that is a line of text.
-const TEXT_BYTES_MAX: usize = 64 * 1024;
+/// The longest inline command, in bytes.
+pub(crate) const INLINE_BYTES_MAX: usize = 64 * 1024;
+/// A longer array or bulk string is a protocol error, as in Redis.
+const ARRAY_LENGTH_MAX: usize = i32::MAX as usize;
+const BULK_BYTES_MAX: usize = 512 * 1024 * 1024;
+/// The same before authentication, also for inline commands.
+const UNAUTHENTICATED_ARRAY_LENGTH_MAX: usize = 10;
+const UNAUTHENTICATED_BYTES_MAX: usize = 16 * 1024;
 /// The memory that a word counts for besides its bytes: its place, its allocation, and what a
 /// command makes of it, such as an operation on a key.
 const WORD_OVERHEAD_BYTES: usize = 512;
@@ -21,12 +32,37 @@ pub(super) type Words = Vec<Bytes>;
 /// The largest command that a connection may send.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Limits {
-    /// The most words.
-    pub(super) words: usize,
-    /// The longest word, in bytes.
-    pub(super) word_bytes: usize,
-    /// The most memory of all words.
+    /// The longest argument, in bytes.
+    pub(super) argument_bytes: usize,
+    /// The most memory of all arguments, in bytes.
     pub(super) bytes: usize,
+    /// Whether the client has logged in, or doesn't have to. Otherwise, its commands must be short.
+    pub(super) is_authenticated: bool,
+}
+
+/// Why the parser returns no command.
+#[derive(Clone, PartialEq, Debug)]
+pub(super) enum Rejection {
+    /// One command was skipped. The client gets this error instead, and the next command follows.
+    Skipped(Fault),
+    /// The connection must be closed after this error.
+    Protocol(&'static str),
+    /// The same, with a byte where a bulk string should begin.
+    NoBulk(u8),
+    /// The client speaks another protocol. Nothing that follows may be executed: a web page can put
+    /// commands into the body of a request (cross-protocol scripting, CVE-2016-10517).
+    Foreign(&'static str),
+}
+
+impl From<Rejection> for Fault {
+    fn from(rejection: Rejection) -> Self {
+        let text = match rejection {
+            Rejection::Skipped(fault) => return fault,
+            Rejection::Protocol(text) | Rejection::Foreign(text) => text.into(),
+            Rejection::NoBulk(byte) => format!("expected '$', got '{}'", byte.escape_ascii()),
+        };
+        Self::error(format!("Protocol error: {text}"))
+    }
 }
 
 /// The memory that the words of a command take.
@@ -41,89 +77,145 @@ pub(super) struct Parser {
     words: Words,
     /// The words of the command that are missing.
     missing: usize,
-    /// The length of the next word, once it is known, and its bytes so far.
+    /// The bytes of the next argument that are missing, once its length is known, and those so far.
     next: Option<(usize, Vec<u8>)>,
     /// The memory of the words so far.
     bytes: usize,
+    /// The error of a command whose remaining bytes are discarded.
+    skipping: Option<Fault>,
 }
 
 impl Parser {
     /// The next command, if all of it has arrived.
     ///
     /// # Errors
-    /// The text of a protocol error, after which the connection can't be used any more.
-    pub(super) fn next(&mut self, limits: Limits) -> Result<Option<Words>, String> {
-        loop {
-            if self.missing == 0 {
-                // Redis allows empty lines between commands. `redis-cli --pipe` sends one.
-                let is_empty = |byte: &u8| matches!(byte, b'\r' | b'\n');
-                let empty = self.received.iter().take_while(|byte| is_empty(byte)).count();
-                self.received.advance(empty);
-                if self.received.first().is_some_and(|first| *first != b'*') {
-                    match self.text(limits)? {
-                        Some(words) if words.is_empty() => continue,
-                        words => return Ok(words),
-                    }
-                }
-                let Some(count) = self.number(b'*', "multibulk")? else { return Ok(None) };
-                let Ok(count) = usize::try_from(count) else { continue };
-                if count > limits.words {
-                    return Err("invalid multibulk length".into());
-                }
-                self.missing = count;
-                self.words = Vec::with_capacity(count.min(16));
-                continue;
+    /// The parser can continue only after [`Rejection::Skipped`].
+    pub(super) fn next(&mut self, limits: Limits) -> Result<Option<Words>, Rejection> {
+        while self.missing == 0 {
+            // Redis allows empty lines between commands. `redis-cli --pipe` sends one.
+            let is_empty = |byte: &u8| matches!(byte, b'\r' | b'\n');
+            let empty = self.received.iter().take_while(|byte| is_empty(byte)).count();
+            self.received.advance(empty);
+            match self.received.first() {
+                None => return Ok(None),
+                Some(b'*') => {}
+                Some(_) => match self.inline(limits)? {
+                    Some(words) if words.is_empty() => continue,
+                    words => return words.map(check_name).transpose(),
+                },
             }
-            if self.next.is_none() {
-                let Some(length) = self.number(b'$', "bulk")? else { return Ok(None) };
-                let length = usize::try_from(length).ok().filter(|it| *it <= limits.word_bytes);
-                let max = limits.word_bytes;
-                let length = length.ok_or_else(|| {
-                    format!("invalid bulk length: a value can have at most {max} bytes")
-                })?;
-                self.bytes += WORD_OVERHEAD_BYTES + length;
-                if self.bytes > limits.bytes {
-                    return Err(format!("a command takes more than {} bytes", limits.bytes));
-                }
-                self.next = Some((length, Vec::new()));
+            let invalid = "invalid multibulk length";
+            let Some(count) = self.number("too big mbulk count string", invalid)? else {
+                return Ok(None);
+            };
+            let count = usize::try_from(count).unwrap_or(0);
+            if count > ARRAY_LENGTH_MAX {
+                return Err(Rejection::Protocol(invalid));
             }
-            let Some((length, word)) = &mut self.next else { return Ok(None) };
-            let missing = *length - word.len();
-            let part = self.received.len().min(missing);
-            if word.capacity() < word.len() + part {
-                // The memory doubles as the bytes arrive, but never exceeds the length.
-                word.reserve_exact(missing.min(part.max(word.len())));
+            if count > UNAUTHENTICATED_ARRAY_LENGTH_MAX && !limits.is_authenticated {
+                return Err(Rejection::Protocol("unauthenticated multibulk length"));
             }
-            word.extend_from_slice(&self.received[..part]);
-            self.received.advance(part);
-            if word.len() < *length || self.received.len() < 2 {
+            self.missing = count;
+            self.words = Vec::with_capacity(count.min(16));
+        }
+        while self.missing > 0 {
+            if !self.argument(limits)? {
                 return Ok(None);
             }
-            if self.received[..2] != *b"\r\n" {
-                return Err("expected CRLF after a bulk string".into());
-            }
-            self.received.advance(2);
-            self.words.push(std::mem::take(word).into());
-            (self.next, self.missing) = (None, self.missing - 1);
-            if self.missing == 0 {
-                self.bytes = 0;
-                return Ok(Some(std::mem::take(&mut self.words)));
-            }
+            self.missing -= 1;
+        }
+        self.bytes = 0;
+        match self.skipping.take() {
+            Some(fault) => Err(Rejection::Skipped(fault)),
+            None => check_name(std::mem::take(&mut self.words)).map(Some),
         }
     }
 
-    /// The words of a line of text, if all of it has arrived.
-    fn text(&mut self, limits: Limits) -> Result<Option<Words>, String> {
-        let max = TEXT_BYTES_MAX.min(limits.bytes);
-        let start = &self.received[..self.received.len().min(max)];
-        let Some(end) = start.iter().position(|byte| *byte == b'\n') else {
-            let is_long = start.len() == max;
-            return if is_long { Err("too big inline request".into()) } else { Ok(None) };
+    /// Reads on in a bulk string. Returns whether it is complete.
+    fn argument(&mut self, limits: Limits) -> Result<bool, Rejection> {
+        if self.next.is_none() {
+            self.begin_argument(limits)?;
+        }
+        let Some((missing, argument)) = &mut self.next else { return Ok(false) };
+        let arrived = self.received.len().min(*missing);
+        if self.skipping.is_none() {
+            if argument.capacity() < argument.len() + arrived {
+                // The memory doubles as the bytes arrive, but never exceeds the length.
+                argument.reserve_exact(arrived.max(argument.len()).min(*missing));
+            }
+            argument.extend_from_slice(&self.received[..arrived]);
+        }
+        self.received.advance(arrived);
+        *missing -= arrived;
+        if *missing > 0 || self.received.len() < 2 {
+            return Ok(false);
+        }
+        if self.received[..2] != *b"\r\n" {
+            return Err(Rejection::Protocol("expected CRLF after a bulk string"));
+        }
+        self.received.advance(2);
+        if self.skipping.is_none() {
+            self.bytes += WORD_OVERHEAD_BYTES + argument.len();
+            self.words.push(std::mem::take(argument).into());
+        }
+        self.next = None;
+        Ok(true)
+    }
+
+    /// Reads the length of a bulk string, if it has arrived.
+    fn begin_argument(&mut self, limits: Limits) -> Result<(), Rejection> {
+        if let Some(&byte) = self.received.first().filter(|first| **first != b'$') {
+            return Err(Rejection::NoBulk(byte));
+        }
+        let invalid = "invalid bulk length";
+        let Some(length) = self.number("too big bulk count string", invalid)? else {
+            return Ok(());
         };
+        let length = usize::try_from(length).ok().filter(|length| *length <= BULK_BYTES_MAX);
+        let length = length.ok_or(Rejection::Protocol(invalid))?;
+        let bytes = self.bytes + WORD_OVERHEAD_BYTES + length;
+        if bytes > UNAUTHENTICATED_BYTES_MAX && !limits.is_authenticated {
+            return Err(Rejection::Protocol("unauthenticated bulk length"));
+        }
+        let Limits { argument_bytes, bytes: bytes_max, .. } = limits;
+        if length > argument_bytes {
+            self.skip(|| {
+                Fault::error(format!(
+                    "value too large: at most {argument_bytes} bytes are accepted"
+                ))
+            });
+        } else if bytes > bytes_max {
+            self.skip(|| {
+                Fault::error(format!(
+                    "command too large: at most {bytes_max} bytes are accepted, and each argument counts {WORD_OVERHEAD_BYTES} extra; split it"
+                ))
+            });
+        }
+        self.next = Some((length, Vec::new()));
+        Ok(())
+    }
+
+    /// Frees the incomplete command, if there is one, and discards the rest of it as it arrives.
+    pub(super) fn skip(&mut self, why: impl FnOnce() -> Fault) {
+        if self.missing > 0 {
+            self.skipping.get_or_insert_with(why);
+            (self.words, self.bytes) = (Vec::new(), 0);
+            self.next = self.next.take().map(|(missing, _)| (missing, Vec::new()));
+        }
+    }
+
+    /// The arguments of an inline command, if the whole line has arrived.
+    fn inline(&mut self, limits: Limits) -> Result<Option<Words>, Rejection> {
+        let max =
+            if limits.is_authenticated { INLINE_BYTES_MAX } else { UNAUTHENTICATED_BYTES_MAX };
+        let Some(end) = self.line_end(max, "too big inline request")? else { return Ok(None) };
         let line = self.received.split_to(end + 1);
-        let words = split(&line).ok_or("unbalanced quotes in request")?;
-        if words.len() > limits.words {
-            return Err("too many words".into());
+        if is_http_request(&line) {
+            return Err(HTTP);
+        }
+        let words = split(&line).ok_or(Rejection::Protocol("unbalanced quotes in request"))?;
+        if words.len() > UNAUTHENTICATED_ARRAY_LENGTH_MAX && !limits.is_authenticated {
+            return Err(Rejection::Protocol("unauthenticated multibulk length"));
         }
         Ok(Some(words))
     }
@@ -139,29 +231,66 @@ impl Parser {
 
     /// The memory of everything that has arrived and was not returned.
     pub(super) fn held_bytes(&self) -> usize {
-        let missing =
-            self.next.as_ref().map_or(0, |(length, word)| length.saturating_sub(word.capacity()));
-        self.received.len() + self.bytes - missing
+        let argument = self.next.as_ref().map_or(0, |(_, argument)| argument.capacity());
+        self.received.len() + self.bytes + argument
     }
 
-    /// The number of a line that begins with `mark`, if the whole line has arrived.
-    fn number(&mut self, mark: u8, what: &str) -> Result<Option<i64>, String> {
-        let Some(first) = self.received.first() else { return Ok(None) };
-        if *first != mark {
-            let (mark, first) = (char::from(mark), char::from(*first).escape_default());
-            return Err(format!("expected '{mark}', got '{first}'"));
-        }
-        let line = &self.received[..self.received.len().min(LINE_BYTES_MAX)];
-        let Some(end) = line.iter().position(|byte| *byte == b'\n') else {
-            let is_long = line.len() == LINE_BYTES_MAX;
-            return if is_long { Err(format!("too big {what} count string")) } else { Ok(None) };
-        };
-        let digits = line[1..end].strip_suffix(b"\r").and_then(|it| std::str::from_utf8(it).ok());
-        let number = digits.and_then(|digits| digits.parse::<i64>().ok());
-        let number = number.ok_or_else(|| format!("invalid {what} length"))?;
-        self.received.advance(end + 1);
-        Ok(Some(number))
+    /// Whether nothing has arrived but what was returned.
+    pub(super) fn is_empty(&self) -> bool {
+        self.received.is_empty() && self.missing == 0
     }
+
+    /// The number after the first byte of a line, if the whole line has arrived.
+    fn number(
+        &mut self,
+        too_long: &'static str,
+        invalid: &'static str,
+    ) -> Result<Option<i64>, Rejection> {
+        let Some(end) = self.line_end(LINE_BYTES_MAX, too_long)? else { return Ok(None) };
+        let digits = self.received[1..end].strip_suffix(b"\r");
+        let number = digits.and_then(|digits| std::str::from_utf8(digits).ok()?.parse().ok());
+        self.received.advance(end + 1);
+        number.map(Some).ok_or(Rejection::Protocol(invalid))
+    }
+
+    /// The index of the next line feed, which must be among the first `max` bytes.
+    fn line_end(&self, max: usize, too_long: &'static str) -> Result<Option<usize>, Rejection> {
+        match self.received.iter().take(max).position(|byte| *byte == b'\n') {
+            None if self.received.len() >= max => Err(Rejection::Protocol(too_long)),
+            end => Ok(end),
+        }
+    }
+}
+
+const HTTP: Rejection = Rejection::Foreign("an HTTP request on a connection that began as Redis");
+
+/// Rejects lines of other protocols that look like commands.
+fn check_name(words: Words) -> Result<Words, Rejection> {
+    let name = words.first().map_or(&[][..], |name| name);
+    let is_host = name.get(..5).is_some_and(|start| start.eq_ignore_ascii_case(b"host:"));
+    if is_host || name.eq_ignore_ascii_case(b"post") {
+        return Err(HTTP);
+    }
+    if name == b"PROXY" {
+        let text = "the PROXY protocol is not supported; turn it off in the load balancer";
+        return Err(Rejection::Foreign(text));
+    }
+    Ok(words)
+}
+
+/// Whether a line begins an HTTP request (RFC 9112 §3), and so is no inline command. Without its
+/// line feed, the line is the beginning of a very long one.
+pub(crate) fn is_http_request(line: &[u8]) -> bool {
+    const METHODS: [&str; 9] =
+        ["CONNECT", "DELETE", "GET", "HEAD", "OPTIONS", "PATCH", "POST", "PRI", "PUT"];
+    let mut fields = line.split(u8::is_ascii_whitespace).filter(|field| !field.is_empty());
+    let (Some(method), Some(target)) = (fields.next(), fields.next()) else { return false };
+    if !line.ends_with(b"\n") {
+        return target.starts_with(b"/");
+    }
+    let is_known = METHODS.iter().any(|known| known.as_bytes() == method);
+    let has_version = fields.next_back().is_some_and(|last| last.starts_with(b"HTTP/"));
+    has_version && (is_known || target.starts_with(b"/"))
 }
 
 /// The words of a line. One in quotes can have spaces; in double quotes, also `\n` and `\x00`.
@@ -214,88 +343,4 @@ fn escaped(rest: &mut Iter<'_, u8>) -> Option<u8> {
 }
 
 #[cfg(test)]
-mod tests {
-    use proptest::collection::vec;
-    use proptest::prelude::*;
-
-    use super::*;
-    use crate::resp::fuzz::encode;
-
-    const LIMITS: Limits =
-        Limits { words: 8, word_bytes: 40, bytes: 8 * (WORD_OVERHEAD_BYTES + 40) };
-
-    fn read(parser: &mut Parser) -> Result<Vec<Words>, String> {
-        let mut commands = Vec::new();
-        while let Some(words) = parser.next(LIMITS)? {
-            commands.push(words);
-        }
-        Ok(commands)
-    }
-
-    proptest! {
-        #[test]
-        fn commands_are_read_however_their_bytes_arrive(
-            commands in vec(vec(vec(any::<u8>(), 0..12), 1..8), 0..5),
-            cuts in vec(1..30_usize, 1..20),
-        ) {
-            let commands: Vec<Words> =
-                commands.into_iter().map(|words| words.into_iter().map(Bytes::from).collect()).collect();
-            let sent = encode(&commands);
-            let (mut parser, mut arrived, mut rest) = (Parser::default(), Vec::new(), &sent[..]);
-            for cut in cuts.iter().cycle() {
-                let (part, later) = rest.split_at((*cut).min(rest.len()));
-                parser.received.extend_from_slice(part);
-                arrived.extend(read(&mut parser).expect("valid"));
-                rest = later;
-                if rest.is_empty() {
-                    break;
-                }
-            }
-            prop_assert_eq!(arrived, commands);
-        }
-    }
-
-    #[test]
-    fn mistakes_are_named() {
-        for (sent, error) in [
-            ("*9\r\n", "invalid multibulk length"),
-            ("*x\r\n", "invalid multibulk length"),
-            ("*1\r\n+a\r\n", "expected '$', got '+'"),
-            ("*1\r\n$-1\r\n", "invalid bulk length: a value can have at most 40 bytes"),
-            ("*1\r\n$41\r\n", "invalid bulk length: a value can have at most 40 bytes"),
-            ("*1\r\n$1\r\nabc", "expected CRLF after a bulk string"),
-            ("*00000000000000000000000000000000000", "too big multibulk count string"),
-            ("set \"key value\r\n", "unbalanced quotes in request"),
-            ("set \"key\"value\r\n", "unbalanced quotes in request"),
-            ("1 2 3 4 5 6 7 8 9\r\n", "too many words"),
-        ] {
-            let mut parser = Parser { received: sent.into(), ..Parser::default() };
-            assert_eq!(read(&mut parser), Err(error.into()), "{sent}");
-        }
-    }
-
-    #[test]
-    fn a_line_of_text_is_a_command() {
-        for (line, words) in [
-            ("PING\r\n", &["PING"][..]),
-            ("  set  k 'a b'\n", &["set", "k", "a b"]),
-            (r#"set "" "\x41\"\n" 'it\'s'"#, &["set", "", "A\"\n", "it's"]),
-        ] {
-            assert_eq!(
-                split(line.as_bytes()),
-                Some(words.iter().copied().map(Bytes::from).collect())
-            );
-        }
-        let sent = "PING\r\n\r\n  \r\n*1\r\n$4\r\nPING\r\nPING\r\n";
-        let mut parser = Parser { received: sent.into(), ..Parser::default() };
-        assert_eq!(read(&mut parser), Ok(vec![vec![Bytes::from("PING")]; 3]));
-    }
-
-    /// Redis ignores these.
-    #[test]
-    fn a_command_without_words_is_skipped() {
-        let sent = "*0\r\n*-1\r\n\r\n*1\r\n$0\r\n\r\n";
-        let mut parser = Parser { received: sent.into(), ..Parser::default() };
-        assert_eq!(read(&mut parser), Ok(vec![vec![Bytes::new()]]));
-    }
-}
+mod tests;

@@ -312,10 +312,15 @@ pub(super) fn is_too_long(result: &Operated) -> bool {
 /// The results of one command.
 ///
 /// # Errors
-/// The first error. It says if other operations of the command took effect.
+/// The first error. It says if other operations of the command took effect, or may have.
 pub(super) fn join(operated: Vec<Operated>) -> Result<Results, Fault> {
     let is_written = |result: &Operated| matches!(result, Ok((_, OpResult::Written(_))));
     let is_partial = operated.iter().any(is_written);
+    let mut faults = operated.iter().filter_map(|result| result.as_ref().err());
+    if let Some(unknown) = faults.find(|fault| fault.is_outcome_unknown()) {
+        // An earlier error may say that nothing was executed.
+        return Err(unknown.clone());
+    }
     let (mut results, mut room) = (Results::default(), VALUE_BYTES_MAX);
     for result in operated {
         let (now, result) =
@@ -345,7 +350,9 @@ fn current(result: OpResult, now: TimestampMs) -> OpResult {
 fn partly(fault: Fault) -> Fault {
     match fault {
         Fault::Refused(text) => {
-            Fault::error(format!("a part of the command took effect, then: {text}"))
+            let reason = text.split_once(' ').map_or(&*text, |(_code, reason)| reason);
+            let reason = reason.trim_start_matches("command not executed: ");
+            Fault::error(format!("command partially applied: {reason}"))
         }
         fault => fault,
     }

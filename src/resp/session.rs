@@ -2,6 +2,7 @@
 
 mod clients;
 mod database;
+mod login;
 mod pipeline;
 mod pubsub;
 mod record;
@@ -25,21 +26,20 @@ use crate::resp::pubsub::Subscriber;
 use crate::resp::reply::{Protocol, Reply};
 use crate::resp::run::{Ready, Runner, Watched};
 use crate::resp::step::Step;
-use crate::resp::{REDIS_VERSION, Server, commands, names};
+use crate::resp::{Server, commands, names};
 use crate::types::deadline::Deadline;
 use crate::types::key::Key;
 use crate::types::limits::{REQUEST_TIMEOUT_DEFAULT, TXN_BODY_BYTES_MAX, TXN_OPS_MAX};
 use crate::users::User;
 
+use self::clients::ClientInfo;
 pub(super) use self::clients::Clients;
-use self::clients::{ClientInfo, plain};
 pub(super) use self::database::Cursors;
 
-/// The most memory of a command besides its longest word, in bytes, and the most words.
-const COMMAND_BYTES_MAX: usize = 64 * 1024 * 1024;
-const WORDS_MAX: usize = 1024 * 1024;
-/// The same for a client that has not logged in.
-const STRANGER: Limits = Limits { words: 10, word_bytes: 16 * 1024, bytes: 16 * 1024 };
+/// The most memory of a command, in bytes: half of what all clients may hold.
+const COMMAND_BYTES_MAX: usize = 256 * 1024 * 1024;
+/// An argument may have this many bytes, however small `--max-value-size` is.
+const ARGUMENT_BYTES_MIN: usize = 16 * 1024;
 
 /// The most memory of the commands of a transaction, in bytes.
 const QUEUE_BYTES_MAX: usize = 2 * TXN_BODY_BYTES_MAX;
@@ -144,11 +144,11 @@ impl<K: Kv> Session<K> {
 
     /// The largest command that the client may send now.
     pub(super) fn limits(&self) -> Limits {
-        if !self.is_known() {
-            return STRANGER;
+        Limits {
+            argument_bytes: self.server.options.max_value_bytes.max(ARGUMENT_BYTES_MIN),
+            bytes: COMMAND_BYTES_MAX,
+            is_authenticated: self.is_known(),
         }
-        let word_bytes = self.server.options.max_value_bytes.max(STRANGER.word_bytes);
-        Limits { words: WORDS_MAX, word_bytes, bytes: word_bytes + COMMAND_BYTES_MAX }
     }
 
     fn runner(&self) -> Runner<'_, K> {
@@ -214,10 +214,10 @@ impl<K: Kv> Session<K> {
                 rest.join(" ")
             ))
         })?;
+        command.check_arity(words)?;
         if !self.is_known() && !matches!(command.name, "auth" | "hello" | "quit" | "reset") {
             return Err(Fault::Refused("NOAUTH Authentication required.".into()));
         }
-        command.check_arity(words)?;
         if self.only_listens()
             && !command.name.ends_with("subscribe")
             && !matches!(command.name, "ping" | "quit" | "reset")
@@ -254,11 +254,7 @@ impl<K: Kv> Session<K> {
         let call = self.call(words);
         match command.name {
             "acl" => self.acl(&call),
-            "auth" => {
-                let name = if words.len() > 2 { Some(call.word(1)?) } else { None };
-                self.log_in(name, call.word(words.len() - 1)?)?;
-                Ok(Reply::OK)
-            }
+            "auth" => self.auth(&call),
             "client" => self.client(&call),
             "cluster" => Err(Fault::error("This instance has cluster support disabled")),
             "command" => server::command(&call),
@@ -381,54 +377,5 @@ impl<K: Kv> Session<K> {
         if let Some(reservation) = self.watched.reservation.take() {
             self.runner().release(reservation, self.watched.versions.keys()).await;
         }
-    }
-
-    fn log_in(&mut self, name: Option<&Bytes>, token: &Bytes) -> Result<(), Fault> {
-        let Some(users) = &self.server.options.users else {
-            let text = "AUTH <password> called without any password configured for the default user. Are you sure your configuration is correct?";
-            return if name.is_none() { Err(Fault::error(text)) } else { Ok(()) };
-        };
-        let text = |word: &Bytes| String::from_utf8_lossy(word).into_owned();
-        // Clients send the name `default` if they know none.
-        let name = name.map(text).filter(|name| name != "default");
-        self.user = Some(users.log_in(name.as_deref(), &text(token), Some(self.from()))?);
-        Ok(())
-    }
-
-    /// `HELLO [version [AUTH name token] [SETNAME name]]`
-    fn hello(&mut self, call: &Call<'_>) -> Result<Reply, Fault> {
-        let protocol = match call.words.get(1).map(|word| &word[..]) {
-            None => self.protocol,
-            Some(b"2") => Protocol::Resp2,
-            Some(b"3") => Protocol::Resp3,
-            Some(_) => return Err(Fault::Refused("NOPROTO unsupported protocol version".into())),
-        };
-        let mut at = 2;
-        while at < call.words.len() {
-            if call.is(at, "auth") {
-                self.log_in(Some(call.word(at + 1)?), call.word(at + 2)?)?;
-                at += 3;
-            } else if call.is(at, "setname") {
-                self.about.name = plain(call.word(at + 1)?, "Client names")?;
-                at += 2;
-            } else {
-                return Err(Fault::error("Syntax error in HELLO option"));
-            }
-        }
-        if !self.is_known() {
-            return Err(Fault::Refused("NOAUTH HELLO must be called with the client already authenticated, otherwise the HELLO <proto> AUTH <user> <pass> option can be used to authenticate the client and select the RESP protocol version at the same time".into()));
-        }
-        self.protocol = protocol;
-        let number = if protocol == Protocol::Resp3 { 3 } else { 2 };
-        let fields = [
-            ("server", Reply::bulk("redis")),
-            ("version", Reply::bulk(REDIS_VERSION)),
-            ("proto", Reply::Integer(number)),
-            ("id", Reply::count(self.about.id)),
-            ("mode", Reply::bulk("standalone")),
-            ("role", Reply::bulk("master")),
-            ("modules", Reply::Array(Vec::new())),
-        ];
-        Ok(Reply::Map(fields.map(|(name, value)| (Reply::bulk(name), value)).into()))
     }
 }

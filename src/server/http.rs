@@ -189,12 +189,16 @@ async fn serve(
         () = stopping.cancelled() => return,
         () = silent.as_mut() => return,
     };
-    let Opened { socket, is_member, protocol } = match opened {
+    let Opened { socket, first, is_member, protocol } = match opened {
         Ok(opened) => opened,
         Err(error) => return tracing::debug!(%error, "could not open a connection"),
     };
-    let socket =
-        Tracked { socket, connection: Arc::downgrade(&connection), traffic: traffic.clone() };
+    let socket = Tracked {
+        socket,
+        first,
+        connection: Arc::downgrade(&connection),
+        traffic: traffic.clone(),
+    };
     if protocol == Protocol::Redis
         && let Some(redis) = site.redis()
     {
@@ -334,7 +338,7 @@ mod tests {
 
     use super::*;
     use crate::server::ServerOptions;
-    use crate::server::opening::SLOW_READER_MAX;
+    use crate::types::limits::SLOW_READER_MAX;
 
     const HEAD: &[u8] = b"GET / HTTP/1.1\r\nhost: a\r\n";
 

@@ -1,29 +1,30 @@
 //! Opens a connection: TLS, and the protocol that its client speaks.
 
 use std::io;
-use std::time::Duration;
 
-use tokio::io::{AsyncBufReadExt, AsyncWriteExt};
+use bytes::{Bytes, BytesMut};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio_io_timeout::TimeoutStream;
 
+use crate::resp::{INLINE_BYTES_MAX, is_http_request};
 use crate::rpc::Io;
 use crate::tls::Tls;
+use crate::types::limits::SLOW_READER_MAX;
 
 /// The head of the response to a client that speaks HTTP to a port with TLS.
 const PLAIN_REFUSAL: &str =
     "HTTP/1.1 400 Bad Request\r\ncontent-type: application/json\r\nconnection: close\r\n";
 /// The first byte of a TLS connection (RFC 8446 §5.1).
 const TLS_HANDSHAKE: u8 = 22;
-/// The most bytes that show which protocol a client speaks. The first line of an HTTP request may
-/// be longer.
-const FIRST_BYTES_MAX: usize = 256;
-/// A connection is closed after its client has read nothing of a response for this long.
-pub(super) const SLOW_READER_MAX: Duration = Duration::from_secs(30);
+/// The free space in the buffer for each read of the first line, in bytes.
+const READ_BYTES: usize = 1024;
 
-/// A connection that has carried its first byte.
+/// A connection that has shown its protocol.
 pub(super) struct Opened {
     pub(super) socket: Box<dyn Io>,
+    /// The bytes that were read from the socket already.
+    pub(super) first: Bytes,
     /// Whether a process of the cluster may have opened it: with TLS, these show a certificate.
     pub(super) is_member: bool,
     pub(super) protocol: Protocol,
@@ -36,31 +37,45 @@ pub(super) enum Protocol {
     Redis,
 }
 
-/// The protocol of a client that sends these bytes first. A Redis client sends a command, which
-/// begins with `*`, or a line of text that does not begin an HTTP request.
-fn protocol(first: &[u8]) -> Protocol {
+/// The protocol of a client that sends these bytes first, or `None` until more of them arrive. A
+/// Redis client sends an array, which begins with `*`, or a line of text that does not begin an
+/// HTTP request. The HTTP server rejects anything else.
+fn protocol(first: &[u8]) -> Option<Protocol> {
     // A client may send empty lines before a request.
-    let first = first.trim_ascii_start();
-    let line = first.split_inclusive(|byte| *byte == b'\n').next().unwrap_or(b"\n");
-    let is_text = line.ends_with(b"\n") && line.trim_ascii_end().iter().all(|byte| *byte >= b' ');
-    let is_http = line.windows(6).any(|part| part == b" HTTP/");
-    let is_redis = first.starts_with(b"*") || is_text && !is_http;
-    if is_redis { Protocol::Redis } else { Protocol::Http }
+    let line = first.trim_ascii_start().split_inclusive(|byte| *byte == b'\n').next();
+    let line = line.unwrap_or_default();
+    if line.starts_with(b"*") {
+        Some(Protocol::Redis)
+    } else if line.first().is_some_and(u8::is_ascii_control) {
+        Some(Protocol::Http)
+    } else if line.ends_with(b"\n") || first.len() >= INLINE_BYTES_MAX {
+        Some(if is_http_request(line) { Protocol::Http } else { Protocol::Redis })
+    } else {
+        None
+    }
 }
 
-/// Opens TLS if the port has it, and waits for the first bytes.
-pub(super) async fn open(socket: TcpStream, tls: Option<Tls>) -> io::Result<Opened> {
-    let mut first = [0; FIRST_BYTES_MAX];
-    let length = socket.peek(&mut first).await?;
-    let first = &first[..length];
-    let mut socket = TimeoutStream::new(socket);
-    socket.set_write_timeout(Some(SLOW_READER_MAX));
-    let mut socket = Box::pin(socket);
-    let Some(tls) = tls else {
-        return Ok(Opened { socket: Box::new(socket), is_member: true, protocol: protocol(first) });
-    };
-    if !first.starts_with(&[TLS_HANDSHAKE]) {
-        let refusal = match protocol(first) {
+/// Reads until the protocol is known, and returns it with the bytes so far.
+async fn detect(socket: &mut (impl AsyncRead + Unpin)) -> io::Result<(Protocol, Bytes)> {
+    let mut first = BytesMut::new();
+    loop {
+        first.reserve(READ_BYTES);
+        if socket.read_buf(&mut first).await? == 0 {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+        if let Some(protocol) = protocol(&first) {
+            return Ok((protocol, first.freeze()));
+        }
+    }
+}
+
+/// Opens TLS if the port has it, and waits until the client has shown its protocol.
+pub(super) async fn open(mut socket: TcpStream, tls: Option<Tls>) -> io::Result<Opened> {
+    let Some(tls) = tls else { return opened(socket, true).await };
+    let mut first = [0];
+    socket.peek(&mut first).await?;
+    if first != [TLS_HANDSHAKE] {
+        let refusal = match detect(&mut socket).await?.0 {
             Protocol::Redis => b"-ERR this port speaks TLS; use rediss://\r\n".to_vec(),
             Protocol::Http => {
                 let body = r#"{"error":"this port speaks TLS; use https://","code":"bad_request"}"#;
@@ -71,10 +86,23 @@ pub(super) async fn open(socket: TcpStream, tls: Option<Tls>) -> io::Result<Open
         socket.write_all(&refusal).await?;
         return Err(io::Error::other("the client sent no TLS"));
     }
-    let mut socket = tls.accept(socket).await?;
+    let socket = tls.accept(socket).await?;
     let is_member = socket.get_ref().1.peer_certificates().is_some();
-    let protocol = protocol(socket.fill_buf().await?);
-    Ok(Opened { socket: Box::new(socket), is_member, protocol })
+    opened(socket, is_member).await
+}
+
+async fn opened(mut socket: impl Io, is_member: bool) -> io::Result<Opened> {
+    let (protocol, first) = detect(&mut socket).await?;
+    let socket: Box<dyn Io> = match protocol {
+        Protocol::Http => {
+            let mut socket = TimeoutStream::new(socket);
+            socket.set_write_timeout(Some(SLOW_READER_MAX));
+            Box::new(Box::pin(socket))
+        }
+        // Its timeout is another one: a client doesn't read while it sends a pipeline.
+        Protocol::Redis => Box::new(socket),
+    };
+    Ok(Opened { socket, first, is_member, protocol })
 }
 
 #[cfg(test)]
@@ -82,13 +110,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_first_line_tells_the_protocol() {
-        for redis in ["*1\r\n$4\r\nPING\r\n", "*", "PING\r\n", "GET k\n", "\r\n"] {
-            assert_eq!(protocol(redis.as_bytes()), Protocol::Redis, "{redis:?}");
-        }
-        let tls = "\u{16}\u{3}\u{1}\n\0";
-        for http in [tls, "GET / HTTP/1.1\r\n", "\r\nGET / HTTP/1.0\r\n", "GET /kv?key=", "P"] {
-            assert_eq!(protocol(http.as_bytes()), Protocol::Http, "{http:?}");
+    fn the_first_line_tells_the_protocol_wherever_it_is_split() {
+        let long = "x".repeat(INLINE_BYTES_MAX);
+        for (expected, sent) in [
+            (Protocol::Redis, "*1\r\n$4\r\nPING\r\n"),
+            (Protocol::Redis, "\r\nPING\r\n"),
+            (Protocol::Redis, "GET\t/k\n"),
+            (Protocol::Redis, "SET k HTTP/1.1\r\n"),
+            (Protocol::Redis, "SET k \"GET / HTTP/1.1\"\r\n"),
+            (Protocol::Redis, &format!("GET /{}\r\n", &long[..1000])),
+            (Protocol::Redis, &format!("SET k {long}")),
+            (Protocol::Http, "\u{16}\u{3}\u{1}\n\0"),
+            (Protocol::Http, "\r\n\r\n\0\r\nQUIT\n"),
+            (Protocol::Http, "GET / HTTP/1.1\r\n"),
+            (Protocol::Http, "\r\nPROPFIND /a b HTTP/1.0\n"),
+            (Protocol::Http, "OPTIONS * HTTP/1.1\r\n"),
+            (Protocol::Http, &format!("GET /kv?key={long}")),
+        ] {
+            let sent = sent.as_bytes();
+            let mut ends = (0..sent.len().min(2000)).chain([sent.len()]);
+            let detected = ends.find_map(|end| protocol(&sent[..end]));
+            assert_eq!(detected, Some(expected), "{:.40}", sent.escape_ascii().to_string());
         }
     }
 }

@@ -5,6 +5,7 @@ use std::pin::Pin;
 use std::sync::Weak;
 use std::task::{Context, Poll, ready};
 
+use bytes::Bytes;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -54,6 +55,8 @@ impl Measured for Traffic {
 #[derive(Debug)]
 pub(super) struct Tracked<S> {
     pub(super) socket: S,
+    /// Bytes that were taken from the socket, and are read first.
+    pub(super) first: Bytes,
     /// An upgraded connection keeps this socket, but leaves its place.
     pub(super) connection: Weak<Connection>,
     pub(super) traffic: Traffic,
@@ -66,7 +69,13 @@ impl<S: AsyncRead + Unpin> AsyncRead for Tracked<S> {
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let before = buf.filled().len();
-        let polled = Pin::new(&mut self.socket).poll_read(cx, buf);
+        let polled = if self.first.is_empty() {
+            Pin::new(&mut self.socket).poll_read(cx, buf)
+        } else {
+            let length = self.first.len().min(buf.remaining());
+            buf.put_slice(&self.first.split_to(length));
+            Poll::Ready(Ok(()))
+        };
         let received = buf.filled().len() - before;
         self.traffic.received_bytes.inc_by(received as u64);
         polled

@@ -74,6 +74,8 @@ pub const REQUEST_TIMEOUT_DEFAULT: Duration = Duration::from_secs(4);
 pub const REQUEST_TIMEOUT_MAX: Duration = Duration::from_secs(60);
 /// The most client requests in flight in one replica. Further ones get `503`.
 pub const REQUESTS_IN_FLIGHT_MAX: usize = 16 * 1024;
+/// A connection is closed after its client has read nothing of a response for this long.
+pub const SLOW_READER_MAX: Duration = Duration::from_secs(30);
 /// The most bytes of a refused body that the server reads and discards, so that the client gets to
 /// read the refusal.
 pub const BODY_LINGER_BYTES_MAX: usize = VALUE_BYTES_MAX;

@@ -187,7 +187,9 @@ fn refusal(error: &ServerError, writes: bool) -> Outcome {
     let details = error.details().unwrap_or_default();
     let text = format!("{} {details}", error.code());
     match error.code() {
-        "LOADING" | "MISCONF" | "OOM" | "NOGROUP" | "BUSYGROUP" => Outcome::Failed(text),
+        "LOADING" | "UNAVAILABLE" | "MISCONF" | "OOM" | "NOGROUP" | "BUSYGROUP" => {
+            Outcome::Failed(text)
+        }
         "ERR" if details.starts_with("the outcome of the write is unknown") => {
             // A transaction that only reads gets this error, too, if it times out while it locks.
             if writes { Outcome::Unknown(text) } else { Outcome::Failed(text) }

@@ -134,10 +134,11 @@ fn hash_part(key: &str) -> Vec<u8> {
 /// does not count.
 fn gave_up(event: &Event) -> bool {
     let error = event.error.as_deref().unwrap_or_default();
-    let starts_with = |codes: [&str; 2]| codes.iter().any(|code| error.starts_with(code));
+    let starts_with = |codes: &[&str]| codes.iter().any(|code| error.starts_with(code));
     // The codes of HTTP and of Redis.
-    let unavailable = starts_with(["503 ", "LOADING "]) && !error.contains("overloaded");
-    event.node.starts_with("coordinator") && (starts_with(["504 ", "ERR "]) || unavailable)
+    let unavailable =
+        starts_with(&["503 ", "LOADING ", "UNAVAILABLE "]) && !error.contains("overloaded");
+    event.node.starts_with("coordinator") && (starts_with(&["504 ", "ERR "]) || unavailable)
 }
 
 /// When `group` could not be expected to answer `coordinator`, sorted. It has a majority with

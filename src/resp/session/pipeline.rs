@@ -12,6 +12,7 @@ use crate::api::{COUNTED_BYTES_MIN, Kv};
 use crate::resp::command::Command;
 use crate::resp::commands::find;
 use crate::resp::connection::Connection;
+use crate::resp::fault::{self, Fault};
 use crate::resp::parser::Words;
 use crate::resp::reply::Reply;
 use crate::resp::run::{Ready, is_too_long, join};
@@ -20,7 +21,7 @@ use crate::resp::step::{Finish, Step};
 use crate::types::deadline::Deadline;
 use crate::types::host;
 use crate::types::key::Key;
-use crate::types::limits::REQUEST_TIMEOUT_DEFAULT;
+use crate::types::limits::{REQUEST_TIMEOUT_DEFAULT, TXN_OPS_MAX};
 use crate::types::txn::Op;
 use crate::types::write::Write;
 
@@ -110,6 +111,9 @@ impl<K: Kv> Session<K> {
         }
         self.deadline = Deadline::after(REQUEST_TIMEOUT_DEFAULT);
         for words in &commands {
+            if self.has_quit {
+                break;
+            }
             let prepared = self.prepare(words);
             if self.queue.is_none() && matches!(&prepared, Ok((_, Some(ready))) if ready.writes) {
                 // Otherwise, the client would wait for itself.
@@ -167,15 +171,35 @@ impl<K: Kv> Session<K> {
         self.flush(connection).await
     }
 
+    /// Replies with an error to a number of commands that are not executed.
+    pub(in crate::resp) async fn refuse<S: AsyncRead + AsyncWrite + Unpin>(
+        &mut self,
+        (fault, commands): (Fault, usize),
+        connection: &mut Connection<S>,
+    ) -> io::Result<()> {
+        if let Some(queue) = &mut self.queue {
+            queue.is_broken = true;
+        }
+        for _ in 0..commands {
+            self.reply(&[], host::now(), fault.clone().into(), connection).await?;
+        }
+        self.flush(connection).await
+    }
+
     /// Adds a reply to those that wait, unless the client wants none.
     async fn reply<S: AsyncRead + AsyncWrite + Unpin>(
         &mut self,
         words: &[Bytes],
         begun: Instant,
-        reply: Reply,
+        mut reply: Reply,
         connection: &mut Connection<S>,
     ) -> io::Result<()> {
         self.record(words, begun, &reply);
+        if let Some(loading) = fault::as_loading(&reply)
+            && connection.may_resend().await
+        {
+            reply = loading;
+        }
         // Clients always get the confirmations of subscriptions.
         if self.unanswered > 0 && !matches!(reply, Reply::Several(_)) {
             self.unanswered -= 1;
@@ -212,9 +236,15 @@ impl<K: Kv> Session<K> {
         if steps.is_empty() {
             return Ok(());
         }
-        self.renew_deadline();
         let (begun, writes) = (host::now(), matches!(ops.first(), Some(Op::Write { .. })));
-        let mut results = self.runner().operate(ops).await.into_iter();
+        let (mut results, mut ops) = (Vec::with_capacity(ops.len()), ops.into_iter());
+        // A command with very many keys may take as long as it makes progress.
+        while ops.len() > 0 {
+            self.renew_deadline();
+            results.extend(self.runner().operate(ops.by_ref().take(TXN_OPS_MAX).collect()).await);
+        }
+        drop(ops);
+        let mut results = results.into_iter();
         for (words, ops, finish) in steps {
             let mut own: Vec<_> = results.by_ref().take(ops.len()).collect();
             if own.iter().any(is_too_long) {
