@@ -11,6 +11,7 @@ mod listener;
 mod node;
 mod open_files;
 mod opening;
+mod refusal;
 mod site;
 mod traffic;
 

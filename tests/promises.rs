@@ -44,6 +44,7 @@ mod readme;
 mod recipes;
 mod redis;
 mod redis_connections;
+mod redis_outages;
 mod rejoining;
 mod ring;
 mod scan;

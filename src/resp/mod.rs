@@ -4,6 +4,7 @@
 //! parser, reply    the protocol: commands as they arrive, replies as they are sent
 //! connection       the socket of a client, and the memory that it may take
 //! pipelining       whether a client may resend a command that has failed
+//! isolation        whether this node reaches no quorum, and sends its clients elsewhere
 //! session          one client: login, database, MULTI; and what commands arrive together
 //! command          a command, and the words of one call
 //! commands/        the table of all commands, by kind
@@ -24,6 +25,7 @@ mod fault;
 #[cfg(any(test, feature = "fuzzing"))]
 pub(crate) mod fuzz;
 mod glob;
+mod isolation;
 mod line;
 mod names;
 mod parser;
@@ -38,7 +40,6 @@ mod values;
 
 use std::io;
 use std::net::SocketAddr;
-use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::{Duration, Instant};
@@ -51,8 +52,10 @@ use tokio_util::sync::CancellationToken;
 use crate::api::{Kv, Options};
 use crate::resp::connection::{Batch, Connection};
 use crate::resp::fault::Fault;
+use crate::resp::isolation::Isolation;
 use crate::resp::line::Line;
 use crate::resp::pubsub::Broker;
+use crate::resp::reply::Reply;
 use crate::resp::run::Jobs;
 use crate::resp::session::{Clients, Cursors, Session};
 use crate::turns::Turns;
@@ -85,6 +88,7 @@ pub(crate) struct Server<K> {
     last_client: AtomicU64,
     commands: AtomicU64,
     broker: Arc<Broker>,
+    isolation: Isolation,
     /// What `WAIT` has returned, and when it was counted.
     copies: Mutex<Option<(Instant, usize)>>,
 }
@@ -104,45 +108,91 @@ impl<K: Kv> Server<K> {
             last_client: AtomicU64::new(0),
             commands: AtomicU64::new(0),
             broker: Arc::default(),
+            isolation: Isolation::default(),
             copies: Mutex::default(),
         })
     }
 
-    /// Serves one client until it leaves, or until `stopping` is cancelled and it has no pipeline in
-    /// flight. After the first command, `admit` says whether there is a place for the client.
-    /// `may_be_silent` tells whether the client may be silent for ever.
+    /// Disconnects all clients whenever this node becomes isolated. Never returns.
+    pub(crate) async fn monitor_quorum(&self) {
+        self.isolation.monitor(&*self.kv).await;
+    }
+
+    fn is_isolated(&self) -> bool {
+        self.isolation.is_isolated(&*self.kv)
+    }
+
+    /// Serves one client until it leaves. If `stopping` is cancelled or this node becomes isolated,
+    /// the connection is closed once it has no pipeline in flight.
+    ///
+    /// After the first command, `admit` says whether there is a place for the client. `refuse`
+    /// waits until the port refuses connections. `may_be_silent` tells whether the client may be
+    /// silent for ever.
     pub(crate) async fn serve(
         self: Arc<Self>,
         socket: impl AsyncRead + AsyncWrite + Unpin,
         address: SocketAddr,
-        admit: impl Future<Output = bool>,
+        (admit, refuse): (impl Future<Output = bool>, impl Future<Output = ()>),
         stopping: CancellationToken,
         may_be_silent: Arc<AtomicBool>,
     ) -> io::Result<()> {
-        let mut admit = Some(pin!(admit));
-        let mut session = Session::new(self, address, &stopping, may_be_silent);
+        let (isolated, draining) = (self.isolation.next(), stopping.child_token());
+        let mut session = Session::new(Arc::clone(&self), address, &draining, may_be_silent);
         let mut connection = Connection::new(socket, session.limits());
-        let closing = session.closing();
-        let mut close_by = None;
-        loop {
-            if stopping.is_cancelled() {
+        let ending = {
+            let answering = self.answer(&mut session, &mut connection, admit, &draining);
+            let mut answering = std::pin::pin!(answering);
+            tokio::select! {
+                biased;
+                ending = answering.as_mut() => ending?,
+                () = isolated.cancelled() => {
+                    draining.cancel();
+                    answering.await?
+                }
+            }
+        };
+        let last_reply = match ending {
+            Ending::Drop => return Ok(()),
+            Ending::Close(last_reply) => last_reply,
+            Ending::SendAway(last_reply) => {
+                refuse.await;
+                last_reply
+            }
+        };
+        connection.replies.extend(last_reply);
+        connection.flush(session.protocol, session.user()).await?;
+        drop(session);
+        connection.close().await
+    }
+
+    /// Answers commands until the connection must end.
+    async fn answer<S: AsyncRead + AsyncWrite + Unpin>(
+        &self,
+        session: &mut Session<K>,
+        connection: &mut Connection<S>,
+        admit: impl Future<Output = bool>,
+        draining: &CancellationToken,
+    ) -> io::Result<Ending> {
+        let (mut admit, closing, mut close_by) = (Some(admit), session.closing(), None);
+        while !session.has_quit {
+            if draining.is_cancelled() {
                 if host::now() >= *close_by.get_or_insert(host::now() + PIPELINE_DRAIN_MAX) {
-                    return connection.close().await;
+                    break;
                 }
             } else if closing.is_cancelled() {
                 // `CLIENT KILL`
-                return Ok(());
+                return Ok(Ending::Drop);
             }
             let Some(batch) = connection.next_batch(session.limits(), session.user()) else {
-                if stopping.is_cancelled() || connection.is_shedding() {
+                if draining.is_cancelled() || connection.is_shedding() {
                     if connection.read_rest().await {
                         continue;
                     }
-                    return connection.close().await;
+                    break;
                 }
                 tokio::select! {
                     is_open = connection.read(session.user()) => if !is_open? {
-                        return Ok(());
+                        return Ok(Ending::Drop);
                     },
                     messages = session.messages() => {
                         connection.replies = messages?;
@@ -152,26 +202,44 @@ impl<K: Kv> Server<K> {
                 }
                 continue;
             };
-            let mut batch = batch;
             if let Some(admit) = admit.take()
                 && !admit.await
             {
-                batch = Batch::Fatal(Fault::error("max number of clients reached"));
+                let full = Fault::error("max number of clients reached");
+                return Ok(Ending::Close(Some(full.into())));
             }
             match batch {
-                Batch::Commands(commands) => session.answer(commands, &mut connection).await?,
+                Batch::Commands(commands)
+                    if !self.is_isolated() || isolation::only_inspect(&commands) =>
+                {
+                    session.answer(commands, connection).await?;
+                }
+                // Earlier commands of the pipeline may have taken effect.
+                Batch::Commands(commands) if draining.is_cancelled() => {
+                    session.refuse((isolation::error(), commands.len()), connection).await?;
+                }
+                // This connection has changed nothing. Clients resend commands without a reply.
+                Batch::Commands(commands) => {
+                    let loading = fault::as_loading(&isolation::error().into());
+                    let reply = loading.filter(|_| isolation::is_health_check(&commands));
+                    return Ok(Ending::SendAway(reply));
+                }
                 Batch::Refused(fault, commands) => {
-                    session.refuse((fault, commands), &mut connection).await?;
+                    session.refuse((fault, commands), connection).await?;
                 }
-                Batch::Fatal(fault) => {
-                    connection.replies.push(fault.into());
-                    connection.flush(session.protocol, session.user()).await?;
-                    return connection.close().await;
-                }
-            }
-            if session.has_quit {
-                return connection.close().await;
+                Batch::Fatal(fault) => return Ok(Ending::Close(Some(fault.into()))),
             }
         }
+        Ok(Ending::Close(None))
     }
+}
+
+/// How a connection ends, and with which last reply.
+enum Ending {
+    /// At once.
+    Drop,
+    /// So that the client can read all replies.
+    Close(Option<Reply>),
+    /// The same, but only when the port refuses its next connection.
+    SendAway(Option<Reply>),
 }

@@ -33,6 +33,7 @@ use crate::rpc::{Io, is_upgrade};
 use crate::server::connections::{Connection, Connections, SILENCE_MAX};
 use crate::server::listener::Listener;
 use crate::server::opening::{Opened, Protocol, open};
+use crate::server::refusal::Schedule;
 use crate::server::site::{Redis, Site};
 use crate::server::traffic::{Tracked, Traffic};
 use crate::tls::Tls;
@@ -91,6 +92,10 @@ impl Http {
             let draining = traffic.draining.clone();
             connections.spawn(draining.run_until_cancelled_owned(tls.watch_expiry()));
         }
+        if let Some(redis) = site.redis() {
+            let monitor = async move { redis.monitor_quorum().await };
+            connections.spawn(traffic.draining.clone().run_until_cancelled_owned(monitor));
+        }
         let accepting =
             accept(listener, site, traffic.clone(), stopping.clone(), connections.clone());
         connections.spawn(accepting);
@@ -119,13 +124,14 @@ impl Http {
 }
 
 async fn accept(
-    Listener { socket: listener, tls, users, is_local }: Listener,
+    Listener { socket: mut listener, tls, users, is_local }: Listener,
     site: Site,
     traffic: Traffic,
     stopping: CancellationToken,
     tasks: TaskTracker,
 ) {
     let connections = Connections::of_process();
+    let mut refusals = Schedule::default();
     loop {
         let accepted = async {
             let accepted = listener.accept().await?;
@@ -133,6 +139,13 @@ async fn accept(
         };
         let accepted = tokio::select! {
             accepted = accepted => accepted,
+            () = traffic.refusal.due(&refusals) => {
+                listener = match traffic.refusal.refuse(listener, &mut refusals).await {
+                    Ok(listener) => listener,
+                    Err(error) => return tracing::error!(%error, "the port no longer listens"),
+                };
+                continue;
+            }
             () = traffic.draining.cancelled() => return,
         };
         match accepted {
@@ -202,7 +215,7 @@ async fn serve(
     if protocol == Protocol::Redis
         && let Some(redis) = site.redis()
     {
-        return Box::pin(serve_redis(redis, socket, address, &connection, traffic.draining)).await;
+        return Box::pin(serve_redis(redis, socket, address, &connection, &traffic)).await;
     }
     let remote = match (is_member, is_local) {
         (false, _) => Remote::Client,
@@ -254,16 +267,19 @@ async fn serve_redis(
     socket: impl Io,
     address: SocketAddr,
     connection: &Connection,
-    draining: CancellationToken,
+    traffic: &Traffic,
 ) {
     let admit = async {
         connection.request();
         connection.become_client_if_free() || connection.become_client().await
     };
     let _counted = connection.counted_as_redis();
-    let idle = draining.child_token();
-    let serving =
-        redis.serve(socket, address, admit, idle.clone(), Arc::clone(&connection.may_be_silent));
+    let idle = traffic.draining.child_token();
+    let refuse = async {
+        traffic.draining.run_until_cancelled(traffic.refusal.request()).await;
+    };
+    let may_be_silent = Arc::clone(&connection.may_be_silent);
+    let serving = redis.serve(socket, address, (admit, refuse), idle.clone(), may_be_silent);
     let mut serving = pin!(serving);
     let ended = tokio::select! {
         ended = serving.as_mut() => ended,

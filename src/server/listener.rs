@@ -17,7 +17,7 @@ use crate::users::Users;
 
 /// The most connections that wait to be accepted: all clients at once. Linux shortens the queue to
 /// `net.core.somaxconn`. A client that finds no place in it tries again after a second.
-const ACCEPT_QUEUE_MAX: i32 = 16 * 1024;
+pub(super) const ACCEPT_QUEUE_MAX: i32 = 16 * 1024;
 
 /// A port on which nothing is served yet.
 pub(super) struct Listener {

@@ -12,6 +12,7 @@ use tokio_util::task::TaskTracker;
 
 use crate::metrics::{Counter, Measured, Report};
 use crate::server::connections::{Connection, Connections};
+use crate::server::refusal::Refusal;
 use crate::tls::Tls;
 
 /// The traffic of one server. Clones share it.
@@ -24,6 +25,7 @@ pub(super) struct Traffic {
     /// Cancelled when the server stops: it accepts no more connections, and its responses ask
     /// clients to close theirs.
     pub(super) draining: CancellationToken,
+    pub(super) refusal: Refusal,
     pub(super) tls: Option<Tls>,
 }
 

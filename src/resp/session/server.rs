@@ -87,8 +87,10 @@ impl<K: Kv> Session<K> {
         };
         let uptime = self.server.started.elapsed().as_secs();
         let days = uptime / (24 * 60 * 60);
-        // Some clients wait for this before they subscribe.
-        let is_loading = uptime < LOADING_SECS_MAX && self.server.kv.ready().reason.is_some();
+        let is_isolated = self.server.is_isolated();
+        // Some clients wait for this before they subscribe. They must not wait at an isolated node.
+        let is_loading =
+            uptime < LOADING_SECS_MAX && !is_isolated && self.server.kv.ready().reason.is_some();
         let sections = [
             (
                 "Server",
@@ -115,7 +117,10 @@ impl<K: Kv> Session<K> {
             ),
             ("Persistence", format!("loading:{}\r\naof_enabled:1\r\n", u8::from(is_loading))),
             ("Replication", "role:master\r\nconnected_slaves:0\r\n".into()),
-            ("Cluster", "cluster_enabled:0\r\n".into()),
+            (
+                "Cluster",
+                format!("cluster_enabled:0\r\nsagedb_isolated:{}\r\n", u8::from(is_isolated)),
+            ),
         ];
         let is_wanted = |name: &str| {
             let all = ["all", "default", "everything"];

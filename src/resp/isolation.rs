@@ -1,0 +1,86 @@
+//! Notices that this node reaches no quorum, so that its Redis clients can be sent to other nodes.
+//!
+//! A node is *isolated* once it has known no leader of any group for [`ISOLATED_AFTER`]. A replica
+//! names a leader only while that has a quorum. If just some groups are down, the node keeps its
+//! clients: the other nodes can most likely do no better.
+
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::time::{Instant, sleep};
+use tokio_util::sync::CancellationToken;
+
+use crate::api::Kv;
+use crate::resp::fault::Fault;
+use crate::resp::parser::Words;
+use crate::types::error::Error;
+
+/// Longer than an election.
+const ISOLATED_AFTER: Duration = Duration::from_secs(3);
+const CHECK_INTERVAL: Duration = Duration::from_millis(100);
+/// The commands that an isolated node still executes, for operators. Not `PING`: health checks
+/// send it.
+const INSPECTION: &[&str] =
+    &["acl", "auth", "client", "command", "config", "hello", "info", "quit", "select"];
+
+#[derive(Debug, Default)]
+pub(super) struct Isolation(Mutex<State>);
+
+#[derive(Debug, Default)]
+struct State {
+    is_isolated: bool,
+    next: CancellationToken,
+}
+
+impl Isolation {
+    /// Keeps the state up to date. Never returns.
+    pub(super) async fn monitor(&self, kv: &impl Kv) {
+        let mut reached_at = Instant::now();
+        loop {
+            sleep(CHECK_INTERVAL).await;
+            if kv.ready().ready {
+                reached_at = Instant::now();
+            }
+            let is_isolated = reached_at.elapsed() >= ISOLATED_AFTER;
+            let mut state = self.0.lock();
+            match (std::mem::replace(&mut state.is_isolated, is_isolated), is_isolated) {
+                (false, true) => {
+                    tracing::info!("no quorum is reachable; disconnecting Redis clients");
+                    std::mem::take(&mut state.next).cancel();
+                }
+                (true, false) => tracing::info!("a quorum is reachable; serving Redis clients"),
+                (false, false) | (true, true) => {}
+            }
+        }
+    }
+
+    /// Whether the node is isolated. That ends as soon as `/ready` can succeed.
+    pub(super) fn is_isolated(&self, kv: &impl Kv) -> bool {
+        let was_isolated = self.0.lock().is_isolated;
+        was_isolated && !kv.ready().ready
+    }
+
+    /// A token that is cancelled when the next isolation begins.
+    pub(super) fn next(&self) -> CancellationToken {
+        self.0.lock().next.clone()
+    }
+}
+
+/// Whether an isolated node executes these commands.
+pub(super) fn only_inspect(commands: &[Words]) -> bool {
+    commands.iter().all(|command| INSPECTION.iter().any(|name| is(command, name)))
+}
+
+/// Whether these commands are a health check, which should learn why it fails.
+pub(super) fn is_health_check(commands: &[Words]) -> bool {
+    matches!(commands, [command] if is(command, "ping"))
+}
+
+fn is(command: &Words, name: &str) -> bool {
+    command.first().is_some_and(|first| first.eq_ignore_ascii_case(name.as_bytes()))
+}
+
+/// The error of commands at an isolated node.
+pub(super) fn error() -> Fault {
+    Error::unavailable("this node reaches no quorum; connect to another node").into()
+}
