@@ -179,7 +179,8 @@ impl HistoryEvent {
 pub struct WatchRequest {
     /// The watched keys.
     pub span: Span,
-    /// The position of the first change to return.
+    /// The position of the first change to return. [`ChangePosition::END`] asks for the end of the
+    /// log, once the open transactions on the watched keys have finished.
     pub from: ChangePosition,
     /// How long to wait if there is no change, in milliseconds.
     pub wait_ms: u32,
@@ -280,6 +281,9 @@ pub enum Since {
     Resume(Resume),
     /// After these positions of the groups, as in `X-Sage-Index`.
     Indexes(Vec<GroupIndex>),
+    /// After every change that has been acknowledged. Unlike the default, this waits for
+    /// cross-shard transactions that were acknowledged before all their groups had applied them.
+    Acknowledged,
 }
 
 /// The version of the encoding of a [`Resume`].

@@ -42,6 +42,7 @@ use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use futures::future::try_join_all;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
@@ -57,7 +58,7 @@ use crate::types::limits::{
 use crate::types::scan::Span;
 use crate::types::topology::{Epoch, WrongShard};
 use crate::types::watch::{
-    ChangePosition, Resume, Scope, Since, Watch, WatchBatch, WatchRequest, WatchedGroup,
+    ChangePosition, Filter, Resume, Scope, Since, Watch, WatchBatch, WatchRequest, WatchedGroup,
 };
 use crate::watch::tail::Tail;
 
@@ -139,16 +140,22 @@ impl Hub {
         deadline: Deadline,
     ) -> Result<Watcher, Error> {
         let Followed { scope, groups } = followed;
-        let ends = async || {
-            let ends = groups.iter().map(|group| self.end(group, scope, deadline));
+        let ends = async |span: Span| {
+            let ends = groups.iter().map(|group| self.end(group, scope, span.clone(), deadline));
             try_join_all(ends).await
         };
         let places = match watch.since {
-            None => ends().await?,
+            None => ends(no_keys()).await?.into_iter().map(|end| end.place).collect(),
+            Some(Since::Acknowledged) => {
+                let mut ends = ends(span_of(&watch.filters)).await?;
+                // The watcher follows a group without keys as soon as keys move there.
+                ends.retain(|end| scope != Scope::Ring || !end.is_over);
+                ends.into_iter().map(|end| end.place).collect()
+            }
             Some(Since::Indexes(indexes)) => {
                 // Checks that these groups still own the keys. Only the owners know what has
                 // changed.
-                ends().await?;
+                ends(no_keys()).await?;
                 self.check(places(&groups, &indexes)?, deadline).await?
             }
             Some(Since::Resume(resume)) => {
@@ -159,19 +166,20 @@ impl Hub {
         Ok(Watcher::new(self, watch.filters, scope, &places))
     }
 
-    /// The end of a group's changes.
+    /// The end of a group's changes, after the open transactions on the keys of `span`.
     async fn end(
         &self,
         group: &WatchedGroup,
         scope: Scope,
+        span: Span,
         deadline: Deadline,
-    ) -> Result<Place, Error> {
-        let batch = self.source.read(group.id, at_end(), deadline).await?;
+    ) -> Result<End, Error> {
+        let batch = self.source.read(group.id, WatchRequest { span, ..at_end() }, deadline).await?;
         // If keys move now, both groups could miss their changes.
         if scope != Scope::Group && batch.owner_since != group.owner_since {
             return Err(WrongShard { epoch: self.source.epoch(), successor: None }.into());
         }
-        Ok((group.clone(), batch.next))
+        Ok(End { place: (group.clone(), batch.next), is_over: batch.is_over })
     }
 
     /// The positions of an earlier watch; `None` if they say nothing about a group.
@@ -215,8 +223,7 @@ impl Hub {
             if position.is_some() && self.feed(group.id).tail.has_all_since(from) {
                 return Ok(Ok((group, from)));
             }
-            let nothing = Span { from: bytes::Bytes::new(), to: Some(bytes::Bytes::new()) };
-            let request = WatchRequest { span: nothing, from, ..at_end() };
+            let request = WatchRequest { from, ..at_end() };
             match self.source.read_old(group.id, request, deadline).await {
                 Ok(_) => Ok(Ok((group, from))),
                 Err(Error::Compacted { oldest }) => {
@@ -258,6 +265,22 @@ impl Hub {
 /// A group, and the position of the next change in it.
 type Place = (WatchedGroup, ChangePosition);
 
+/// The end of a group's log.
+struct End {
+    place: Place,
+    /// Whether the group owns no keys.
+    is_over: bool,
+}
+
+/// A span that contains the keys of all filters, and maybe others.
+fn span_of(filters: &[Filter]) -> Span {
+    filters.iter().map(Filter::span).reduce(Span::around).unwrap_or_default()
+}
+
+fn no_keys() -> Span {
+    Span { from: Bytes::new(), to: Some(Bytes::new()) }
+}
+
 /// The positions after these entries; `None` if they say nothing about a group.
 fn places(
     groups: &[WatchedGroup],
@@ -285,6 +308,6 @@ fn index(group: Arc<str>, position: ChangePosition) -> GroupIndex {
 /// Asks for the current end of a group's changes.
 fn at_end() -> WatchRequest {
     let bytes = u32::try_from(WATCH_BATCH_BYTES_MAX).unwrap_or(u32::MAX);
-    let (span, from) = (Span::default(), ChangePosition::END);
+    let (span, from) = (no_keys(), ChangePosition::END);
     WatchRequest { span, from, wait_ms: 0, bytes, anyone: false }
 }

@@ -22,6 +22,7 @@ use crate::types::limits::{
     WATCH_LINGER, WATCH_LOOK_EVENTS, WATCH_PAUSE, WATCH_SILENCE_MAX, WATCH_STEP_BYTES,
     WATCH_TAIL_BYTES_MAX, WATCH_WAIT,
 };
+use crate::types::scan::Span;
 use crate::types::watch::{ChangePosition, Event, Filter, KeysMoved, WatchBatch, WatchRequest};
 use crate::watch::{Feed, Hub, at_end};
 
@@ -389,8 +390,11 @@ impl Hub {
         let (mut from, mut answered) = (ChangePosition::END, Instant::now());
         while !tail.stop_if_idle() {
             let starts = from == ChangePosition::END;
-            let wait_ms = if starts { 0 } else { wait_ms };
-            let request = WatchRequest { from, wait_ms, ..at_end() };
+            let request = if starts {
+                at_end()
+            } else {
+                WatchRequest { span: Span::default(), from, wait_ms, ..at_end() }
+            };
             match self.source.read(feed.group, request, Deadline::after(WATCH_TIMEOUT)).await {
                 Ok(batch) => {
                     (from, answered) = (batch.next, Instant::now());

@@ -19,7 +19,7 @@
 //! A watcher of `user:1` alone has one cursor, in north. At entry 43, it moves to entry 13 of
 //! south.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -36,12 +36,11 @@ use crate::types::limits::{
     WATCH_STEP_BYTES,
 };
 use crate::types::ranges::contains;
-use crate::types::scan::Span;
 use crate::types::watch::{
     ChangePosition, Filter, KeysMoved, Resume, Scope, WatchBatch, WatchRequest,
 };
 use crate::watch::tail::{Entry, SharedEvent, TailRead, matches};
-use crate::watch::{Feed, Hub, Place, at_end, index};
+use crate::watch::{Feed, Hub, Place, at_end, index, span_of};
 
 /// How often a watcher checks whether a group without keys has left the ring.
 const LEAVE_PAUSE: Duration = Duration::from_secs(1);
@@ -52,7 +51,8 @@ pub(crate) enum Notification {
         event: Arc<SharedEvent>,
         resume: Resume,
     },
-    /// The current position. Nothing has changed for a while, or a group has left the ring.
+    /// The current position. Nothing has changed for a while, a group has left the ring, or the
+    /// watcher has reached its [target](Watcher::set_target).
     Progress(Resume),
 }
 
@@ -78,6 +78,10 @@ pub struct Watcher {
     retry_at: Option<Instant>,
     /// Whether the only group had left the ring when progress was last reported.
     has_left: bool,
+    /// The positions of [`Watcher::set_target`], until the watcher has reported that it is there.
+    target: Vec<(GroupId, ChangePosition)>,
+    /// The last position in each group that the watcher has stopped following.
+    former: BTreeMap<GroupId, ChangePosition>,
 }
 
 #[derive(Debug)]
@@ -113,6 +117,8 @@ impl Watcher {
             due: Instant::now() + WATCH_PROGRESS_INTERVAL,
             retry_at: None,
             has_left: false,
+            target: Vec::new(),
+            former: BTreeMap::new(),
         }
     }
 
@@ -127,6 +133,21 @@ impl Watcher {
         let name = |group| self.hub.source.name(group);
         let position = |cursor: &Cursor| index(name(cursor.feed.group), cursor.next);
         self.cursors.iter().map(position).collect()
+    }
+
+    /// Makes the watcher advance to the position of a newer watcher of the same keys without delay.
+    /// It returns a notification when it gets there, even if no key has changed.
+    pub(crate) fn set_target(&mut self, target: Resume) {
+        self.target = target.places;
+    }
+
+    /// Whether all changes before the target have been returned.
+    pub(crate) fn has_reached_target(&self) -> bool {
+        self.target.iter().all(|(group, target)| {
+            let cursor = self.cursors.iter().find(|cursor| cursor.feed.group == *group);
+            let position = cursor.map(|cursor| &cursor.next).or_else(|| self.former.get(group));
+            position.is_some_and(|position| position >= target)
+        })
     }
 
     /// Waits for the next notification. Can be cancelled and called again at any time.
@@ -160,6 +181,10 @@ impl Watcher {
             if !self.buffer.is_empty() {
                 continue;
             }
+            if !self.target.is_empty() && self.has_reached_target() {
+                self.target.clear();
+                return Ok(Notification::Progress(self.resume()));
+            }
             if self.follows_empty_group() {
                 self.retry_at.get_or_insert_with(|| Instant::now() + LEAVE_PAUSE);
             }
@@ -192,6 +217,7 @@ impl Watcher {
         if self.cursors.iter().all(is_complete) {
             let has_left = |cursor: &mut Cursor| in_ring(cursor).is_none();
             for left in self.cursors.extract_if(.., has_left) {
+                self.former.insert(left.feed.group, left.next);
                 left.leave(&self.filters);
             }
         }
@@ -230,6 +256,7 @@ impl Watcher {
             {
                 let cursor = self.hub.cursor(*target, at(*completed));
                 let left = std::mem::replace(&mut self.cursors[number], cursor);
+                self.former.insert(left.feed.group, next);
                 left.leave(&self.filters);
                 return Ok(true);
             }
@@ -286,7 +313,14 @@ impl Watcher {
         match tail.read(entry, &self.filters, cursor.next) {
             TailRead::Changes { events, next, more, is_over } => {
                 cursor.is_over = is_over;
+                let group = cursor.feed.group;
+                let is_short =
+                    self.target.iter().any(|(id, target)| *id == group && next < *target);
                 self.fill(number, events.into(), next);
+                if is_short && !more && self.buffer.is_empty() {
+                    // The tail learns of entries without changes only when its long poll ends.
+                    return Box::pin(self.catch_up(number)).await;
+                }
                 Ok(more)
             }
             TailRead::Moved(moved, next) => self.pass(number, &moved, next),
@@ -312,12 +346,12 @@ impl Watcher {
         }
     }
 
-    /// Reads changes from the group that its tail no longer has.
+    /// Reads changes from the group that its tail does not have.
     async fn catch_up(&mut self, number: usize) -> Result<bool, String> {
         let (hub, cursor) = (Arc::clone(&self.hub), &mut self.cursors[number]);
         let bytes = u32::try_from(WATCH_STEP_BYTES).unwrap_or(u32::MAX);
         // The span may contain other keys, which are left out below.
-        let span = self.filters.iter().map(Filter::span).reduce(Span::around).unwrap_or_default();
+        let span = span_of(&self.filters);
         let request = WatchRequest { span, from: cursor.next, bytes, ..at_end() };
         let feed = Arc::clone(&cursor.feed);
         let permit = feed.catch_ups.acquire().await;

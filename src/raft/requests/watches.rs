@@ -40,7 +40,7 @@ impl Replica {
             return Ok(batch);
         }
         self.confirm_by_round(deadline).await?;
-        self.changes_since(request, &batch)
+        self.changes_since(request, &batch, deadline).await
     }
 
     /// Confirms an answer without changes on a follower. `index` is the last entry that the leader
@@ -53,7 +53,7 @@ impl Replica {
         deadline: Deadline,
     ) -> Result<WatchBatch, Error> {
         self.wait_applied(index, deadline).await?;
-        self.changes_since(request, nothing)
+        self.changes_since(request, nothing, deadline).await
     }
 
     /// Returns the changes that `request` asks for. Waits for some, but does not confirm that there
@@ -70,12 +70,19 @@ impl Replica {
     }
 
     /// The changes since an answer without changes.
-    fn changes_since(
+    async fn changes_since(
         &self,
         request: &WatchRequest,
         nothing: &WatchBatch,
+        deadline: Deadline,
     ) -> Result<WatchBatch, Error> {
         let at_end = request.from == ChangePosition::END;
+        if at_end && !request.span.is_empty() {
+            // Another group may have committed and acknowledged them.
+            let open = self.state.read(|state| state.open_txns.clone());
+            let locked = open.locked().filter(|key| request.span.holds(key));
+            self.wait_for_txns(locked, deadline).await?;
+        }
         let from = if at_end { ChangePosition::END } else { nothing.next };
         let batch = self.changes.get(&WatchRequest { from, ..request.clone() });
         let batch = self.check_batch(batch)?;

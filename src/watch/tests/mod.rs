@@ -1,5 +1,7 @@
 //! Watchers of groups in memory, which forget changes and stop answering.
 
+mod targets;
+
 use std::time::Duration;
 
 use proptest::collection::vec;
@@ -84,7 +86,9 @@ impl Groups {
         let batch =
             |events, next| WatchBatch { events, next, owner_since, ..WatchBatch::default() };
         let from = match ask.from {
-            ChangePosition::END => return Ok(batch(Vec::new(), end)),
+            ChangePosition::END => {
+                return Ok(WatchBatch { is_over: log.is_empty, ..batch(Vec::new(), end) });
+            }
             from => from,
         };
         let oldest = if all { log.oldest.1 } else { log.oldest.0 };
