@@ -26,7 +26,7 @@ pub(super) use self::names::KeyPattern;
 pub(super) use self::writes::{bytes_written, is_blind};
 use self::writes::{joined, length, shortened};
 use crate::resp::fault::Fault;
-use crate::resp::pubsub::{Broker, Kind, check, publish};
+use crate::resp::pubsub::{Broker, check_publish, publish};
 use crate::resp::reply::Reply;
 use crate::resp::values::{check_length, value_of};
 use crate::resp::values::{data, elements};
@@ -124,7 +124,7 @@ impl Caller {
         }
         match op {
             Op::Write { write: Write::Publish(message), .. } => {
-                check(self.user.as_deref(), Right::Write, Kind::Channel, &message.channel)
+                check_publish(self.user.as_deref(), message)
             }
             Op::Write { key, .. } => self.check(Right::Write, key),
             Op::Get { key } | Op::GetPart { key, .. } | Op::Try { key, .. } => {
@@ -421,7 +421,7 @@ impl Draft {
             return Err(Fault::TooLarge);
         }
         self.messages.push(op);
-        Ok(Reply::count(self.caller.broker.receivers(message)))
+        Ok(Reply::count(self.caller.broker.receivers_now(message)))
     }
 
     /// Whether the keys of `watched` still had these versions when they were read. If so, they must

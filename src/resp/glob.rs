@@ -7,14 +7,264 @@
 //! | `[a-cx]` | one of these bytes |
 //! | `[^a-cx]` | any other byte |
 //! | `\*` | `*` itself |
+//!
+//! Matching never backtracks. What precedes the first `*` and what follows the last one have fixed
+//! positions in the text. One pass over the remaining text finds the segments between them. The
+//! work is counted in [`Steps`], so that loops over many texts or patterns can yield. A regular
+//! expression would take much longer to compile, and has a worst case of pattern × text.
+
+use std::iter::from_fn;
+
+use bytes::Bytes;
+use memchr::memmem;
+use tokio::task::yield_now;
 
 use crate::resp::fault::Fault;
 use crate::types::limits::ELEMENTS_BYTES_MAX;
 
-/// The longest pattern, in bytes. Matching takes up to this many steps for each byte of a text.
+/// The longest pattern, in bytes.
 const PATTERN_BYTES_MAX: usize = 1024;
-/// The most steps of a [`matcher`]. They suffice to search the longest value for a word.
-const STEPS_MAX: usize = 2 * ELEMENTS_BYTES_MAX;
+/// The steps that any attempt to match counts for.
+const OVERHEAD_STEPS: usize = 32;
+/// The steps after which a task lets other tasks run.
+const SLICE_STEPS: usize = 256 * 1024;
+/// The most steps of a command that can't yield. They suffice to search the largest collection for
+/// a literal.
+const UNINTERRUPTED_STEPS_MAX: usize = 2 * ELEMENTS_BYTES_MAX;
+/// The states of an [`Automaton`] that one step advances.
+const LANE_BITS: usize = u64::BITS as usize;
+
+/// A compiled pattern.
+#[derive(Debug)]
+pub(super) struct Pattern {
+    source: Bytes,
+    prefix: Bytes,
+    /// What precedes the first `*`.
+    head: Anchored,
+    /// What lies between the first and the last `*`, and what follows. `None` without a `*`.
+    rest: Option<(Middle, Anchored)>,
+}
+
+/// A part of a pattern without `*`, at either end.
+#[derive(Debug)]
+struct Anchored {
+    source: Bytes,
+    /// The length of every text that it matches.
+    length: usize,
+}
+
+/// Segments that must occur in order. The earliest occurrence of each is the best one, because it
+/// leaves the most text to the others.
+#[derive(Debug)]
+enum Middle {
+    Literals(Vec<Vec<u8>>),
+    Automaton(Automaton),
+}
+
+/// The bit-parallel Shift-And automaton (Baeza-Yates and Gonnet, 1992). Bit `n` of its state is set
+/// if the text so far ends with a match of the tokens up to `n`.
+#[derive(Debug)]
+struct Automaton {
+    /// For each of the 256 bytes, the tokens that match it.
+    table: Vec<u64>,
+    /// The tokens before a `*`. Their bits stay set.
+    sticky: Vec<u64>,
+    /// The number of the last token.
+    last: usize,
+}
+
+/// The steps that a task has spent on patterns since it last yielded.
+#[derive(Debug, Default)]
+pub(super) struct Steps(usize);
+
+impl Steps {
+    /// Whether the task should let other tasks run.
+    pub(super) fn should_yield(&self) -> bool {
+        self.0 >= SLICE_STEPS
+    }
+
+    /// Lets other tasks run if this one has used up its time slice.
+    pub(super) async fn pace(&mut self) {
+        if self.should_yield() {
+            self.0 = 0;
+            yield_now().await;
+        }
+    }
+
+    /// For commands that can't yield: fails after [`UNINTERRUPTED_STEPS_MAX`].
+    pub(super) fn check(&self) -> Result<(), Fault> {
+        if self.0 > UNINTERRUPTED_STEPS_MAX {
+            return Err(Fault::error("matching takes too long; use a simpler pattern"));
+        }
+        Ok(())
+    }
+
+    /// Counts other work in the same loop.
+    pub(super) fn add(&mut self, steps: usize) {
+        self.0 = self.0.saturating_add(steps);
+    }
+}
+
+impl Pattern {
+    /// Compiles a pattern, and counts the work.
+    ///
+    /// # Errors
+    /// If it is longer than [`PATTERN_BYTES_MAX`].
+    pub(super) fn new(source: &[u8], steps: &mut Steps) -> Result<Self, Fault> {
+        check(source)?;
+        steps.add(OVERHEAD_STEPS + source.len());
+        let source = Bytes::copy_from_slice(source);
+        let tokens: Vec<&[u8]> = tokens(&source).collect();
+        let anchored = |start: usize, tokens: &[&[u8]]| {
+            let bytes: usize = tokens.iter().map(|token| token.len()).sum();
+            Anchored { source: source.slice(start..start + bytes), length: tokens.len() }
+        };
+        let mut segments = tokens.split(|token| *token == b"*");
+        let head = anchored(0, segments.next().unwrap_or_default());
+        let rest = segments.next_back().map(|tail| {
+            let start = source.len() - tail.iter().map(|token| token.len()).sum::<usize>();
+            let segments: Vec<_> = segments.filter(|segment| !segment.is_empty()).collect();
+            (Middle::new(&segments, steps), anchored(start, tail))
+        });
+        Ok(Self { prefix: literal_prefix(&source).into(), source, head, rest })
+    }
+
+    /// The pattern as it was given.
+    pub(super) fn source(&self) -> &Bytes {
+        &self.source
+    }
+
+    /// The bytes with which every match begins.
+    pub(super) fn prefix(&self) -> &Bytes {
+        &self.prefix
+    }
+
+    /// Whether all of `text` matches. Adds at most [`Pattern::steps_max`] to `steps`.
+    pub(super) fn matches(&self, text: &[u8], steps: &mut Steps) -> bool {
+        steps.add(OVERHEAD_STEPS);
+        let Some((middle, tail)) = &self.rest else {
+            return text.len() == self.head.length && self.head.matches(text, steps);
+        };
+        if text.len() < self.head.length + tail.length {
+            return false;
+        }
+        let (start, text) = text.split_at(self.head.length);
+        let (text, end) = text.split_at(text.len() - tail.length);
+        self.head.matches(start, steps) && tail.matches(end, steps) && {
+            steps.add(middle.steps(text.len()));
+            middle.occurs_in(text)
+        }
+    }
+
+    /// The most steps for a text of this many bytes.
+    pub(super) fn steps_max(&self, text_bytes: usize) -> usize {
+        let rest = self.rest.as_ref();
+        let rest = rest.map_or(0, |(middle, tail)| middle.steps(text_bytes) + tail.source.len());
+        OVERHEAD_STEPS + self.head.source.len() + rest
+    }
+
+    /// The memory that the pattern has allocated, in bytes.
+    pub(super) fn held_bytes(&self) -> usize {
+        let middle = self.rest.as_ref().map_or(0, |(middle, _)| match middle {
+            Middle::Literals(all) => {
+                size_of_val(&all[..]) + all.iter().map(Vec::len).sum::<usize>()
+            }
+            Middle::Automaton(automaton) => size_of_val(&automaton.table[..]),
+        });
+        self.source.len() + self.prefix.len() + middle
+    }
+}
+
+impl PartialEq for Pattern {
+    fn eq(&self, other: &Self) -> bool {
+        self.source == other.source
+    }
+}
+
+impl Anchored {
+    /// Whether a text of the right length matches.
+    fn matches(&self, text: &[u8], steps: &mut Steps) -> bool {
+        let mut rest = &self.source[..];
+        let matches = text.iter().all(|byte| {
+            let is_match;
+            (is_match, rest) = match_byte(rest, *byte);
+            is_match
+        });
+        steps.add(self.source.len() - rest.len());
+        matches
+    }
+}
+
+impl Middle {
+    fn new(segments: &[&[&[u8]]], steps: &mut Steps) -> Self {
+        let literal = |segment: &&[&[u8]]| segment.iter().map(|token| literal(token)).collect();
+        match segments.iter().map(literal).collect() {
+            Some(literals) => Self::Literals(literals),
+            None => Self::Automaton(Automaton::new(segments, steps)),
+        }
+    }
+
+    fn occurs_in(&self, text: &[u8]) -> bool {
+        match self {
+            Self::Literals(literals) => {
+                let rest = literals.iter().try_fold(text, |text, literal| {
+                    Some(&text[memmem::find(text, literal)? + literal.len()..])
+                });
+                rest.is_some()
+            }
+            Self::Automaton(automaton) => automaton.accepts(text),
+        }
+    }
+
+    /// The most steps of [`Middle::occurs_in`].
+    fn steps(&self, text_bytes: usize) -> usize {
+        match self {
+            Self::Literals(literals) if literals.is_empty() => 0,
+            Self::Literals(literals) => literals.len() * OVERHEAD_STEPS + text_bytes,
+            Self::Automaton(automaton) => (automaton.sticky.len() + 1) * text_bytes,
+        }
+    }
+}
+
+impl Automaton {
+    /// Needs at least one token.
+    fn new(segments: &[&[&[u8]]], steps: &mut Steps) -> Self {
+        let count: usize = segments.iter().map(|segment| segment.len()).sum();
+        let lanes = count.div_ceil(LANE_BITS);
+        let (mut table, mut sticky, mut number) = (vec![0; 256 * lanes], vec![0; lanes], 0);
+        for segment in segments {
+            for (at, token) in segment.iter().enumerate() {
+                let (lane, bit) = (number / LANE_BITS, 1 << (number % LANE_BITS));
+                let bytes = literal(token).map_or(0..=u8::MAX, |byte| byte..=byte);
+                steps.add(bytes.len() * token.len());
+                for byte in bytes.filter(|byte| match_byte(token, *byte).0) {
+                    table[usize::from(byte) * lanes + lane] |= bit;
+                }
+                if at + 1 == segment.len() {
+                    sticky[lane] |= bit;
+                }
+                number += 1;
+            }
+        }
+        Self { table, sticky, last: count - 1 }
+    }
+
+    fn accepts(&self, text: &[u8]) -> bool {
+        let lanes = self.sticky.len();
+        let mut state = [0_u64; PATTERN_BYTES_MAX / LANE_BITS];
+        text.iter().any(|byte| {
+            let row = &self.table[usize::from(*byte) * lanes..][..lanes];
+            // A match may begin at any byte.
+            let mut carry = 1;
+            for ((bits, matching), sticky) in state.iter_mut().zip(row).zip(&self.sticky) {
+                let advanced = *bits << 1 | carry;
+                carry = *bits >> (LANE_BITS - 1);
+                *bits = advanced & matching | *bits & sticky;
+            }
+            state[lanes - 1] >> (self.last % LANE_BITS) == 1
+        })
+    }
+}
 
 /// Fails if a pattern is too long.
 pub(super) fn check(pattern: &[u8]) -> Result<(), Fault> {
@@ -24,57 +274,25 @@ pub(super) fn check(pattern: &[u8]) -> Result<(), Fault> {
     Err(Fault::error(format!("a pattern can have at most {PATTERN_BYTES_MAX} bytes")))
 }
 
-/// Whether all of `text` matches. Takes at most `text.len() * pattern.len()` steps.
-pub(super) fn matches(pattern: &[u8], text: &[u8]) -> bool {
-    matches_within(pattern, text, &mut { usize::MAX }) == Some(true)
-}
-
-/// The same for a command that matches many texts without a pause. It fails once they have taken
-/// [`STEPS_MAX`] together.
-pub(super) fn matcher(pattern: &[u8]) -> impl FnMut(&[u8]) -> Result<bool, Fault> {
-    let mut steps = STEPS_MAX;
-    move |text| {
-        let too_slow = || Fault::error("matching takes too long; use a simpler pattern");
-        matches_within(pattern, text, &mut steps).ok_or_else(too_slow)
-    }
-}
-
-/// Returns `None` if it needs more steps. Each step looks at one byte of the pattern.
-fn matches_within(mut pattern: &[u8], mut text: &[u8], steps: &mut usize) -> Option<bool> {
-    // The pattern after the last `*`, and the text where it was tried last.
-    let mut tried = None;
-    loop {
-        if let [b'*', rest @ ..] = pattern {
-            *steps = steps.checked_sub(1)?;
-            pattern = rest;
-            tried = Some((rest, text));
-            continue;
-        }
-        let Some((byte, after)) = text.split_first() else { return Some(pattern.is_empty()) };
-        let (is_match, rest) = match_byte(pattern, *byte);
-        *steps = steps.checked_sub(pattern.len() - rest.len())?;
-        if is_match {
-            (pattern, text) = (rest, after);
-            continue;
-        }
-        // An earlier `*` needs no second try: what follows it has matched as early as possible.
-        let Some((rest, [_, later @ ..])) = tried else { return Some(false) };
-        (pattern, text) = (rest, later);
-        tried = Some((rest, later));
-    }
-}
-
 /// The bytes with which every match begins.
-pub(super) fn literal_prefix(mut pattern: &[u8]) -> Vec<u8> {
-    let mut prefix = Vec::new();
-    while let [b'\\', byte, rest @ ..] | [byte, rest @ ..] = pattern {
-        if pattern[0] != b'\\' && b"*?[".contains(byte) {
-            break;
-        }
-        prefix.push(*byte);
-        pattern = rest;
+pub(super) fn literal_prefix(pattern: &[u8]) -> Vec<u8> {
+    tokens(pattern).map_while(literal).collect()
+}
+
+/// Splits a pattern into `*` and the parts that match one byte.
+fn tokens(mut pattern: &[u8]) -> impl Iterator<Item = &[u8]> {
+    from_fn(move || {
+        let (_, rest) = match_byte(pattern, 0);
+        pattern.split_off(..pattern.len() - rest.len()).filter(|token| !token.is_empty())
+    })
+}
+
+/// The byte that a token stands for, unless it is a wildcard.
+fn literal(token: &[u8]) -> Option<u8> {
+    match token {
+        [b'*' | b'?' | b'[', ..] => None,
+        token => token.last().copied(),
     }
-    prefix
 }
 
 /// Matches a byte with the first part of a pattern, and returns the rest of the pattern.
@@ -108,81 +326,4 @@ fn match_set(mut set: &[u8], byte: u8) -> (bool, &[u8]) {
 }
 
 #[cfg(test)]
-mod tests {
-    use proptest::prelude::*;
-
-    use super::*;
-
-    /// The definition, which takes exponential time.
-    fn matches_slowly(pattern: &[u8], text: &[u8]) -> bool {
-        match (pattern, text) {
-            ([b'*', rest @ ..], _) => {
-                (0..=text.len()).any(|skipped| matches_slowly(rest, &text[skipped..]))
-            }
-            (_, []) => pattern.is_empty(),
-            (_, [byte, after @ ..]) => {
-                let (is_match, rest) = match_byte(pattern, *byte);
-                is_match && matches_slowly(rest, after)
-            }
-        }
-    }
-
-    #[test]
-    fn patterns_match_as_in_redis() {
-        for (pattern, yes, no) in [
-            ("", &[""][..], &["a"][..]),
-            ("*", &["", "a", "a*b"], &[]),
-            ("h?llo", &["hello", "h?llo"], &["hllo", "heello", "hello "]),
-            ("h*llo", &["hllo", "heeeello", "hllollo"], &["hll", "ahllo"]),
-            ("h[ae]llo", &["hello", "hallo"], &["hillo", "hllo", "h[llo"]),
-            ("h[^e]llo", &["hallo", "h^llo"], &["hello", "hllo"]),
-            ("h[c-a]llo", &["hallo", "hbllo"], &["hdllo", "h-llo"]),
-            (r"[\]\-x]", &["]", "-", "x"], &[r"\", "a"]),
-            (r"\*\\", &[r"*\"], &[r"a\", r"\*\\"]),
-            (r"a\", &[r"a\"], &["a"]),
-            ("[ab", &["a", "b"], &["[", "c", "ab"]),
-        ] {
-            for text in yes {
-                assert!(matches(pattern.as_bytes(), text.as_bytes()), "{pattern} {text}");
-            }
-            for text in no {
-                assert!(!matches(pattern.as_bytes(), text.as_bytes()), "{pattern} {text}");
-            }
-        }
-    }
-
-    #[test]
-    fn many_stars_take_no_exponential_time() {
-        assert!(!matches("a*".repeat(2000).as_bytes(), "a".repeat(1999).as_bytes()));
-        assert!(!matches(
-            format!("{}b", "a*".repeat(2000)).as_bytes(),
-            "a".repeat(4000).as_bytes()
-        ));
-    }
-
-    #[test]
-    fn the_texts_of_a_matcher_share_its_steps() {
-        let pattern = format!("*[{}]", "b".repeat(1000));
-        let (mut matcher, text) = (matcher(pattern.as_bytes()), vec![b'a'; STEPS_MAX / 1500]);
-        assert_eq!(matcher(&text), Ok(false));
-        assert!(matcher(&text).is_err());
-    }
-
-    proptest! {
-        #[test]
-        fn a_star_matches_any_bytes(pattern in r"[ab*?\[\]\\^-]{0,8}", text in r"[ab*\[\\]{0,8}") {
-            let (pattern, text) = (pattern.as_bytes(), text.as_bytes());
-            let is_match = matches(pattern, text);
-            prop_assert_eq!(is_match, matches_slowly(pattern, text));
-            prop_assert!(!is_match || text.starts_with(&literal_prefix(pattern)));
-        }
-
-        #[test]
-        fn an_escaped_text_matches_only_itself(text in any::<Vec<u8>>(), other in any::<Vec<u8>>()) {
-            let pattern: Vec<u8> = text.iter().flat_map(|byte| [b'\\', *byte]).collect();
-            prop_assert!(matches(&pattern, &text));
-            prop_assert_eq!(matches(&pattern, &other), text == other);
-            prop_assert_eq!(literal_prefix(&pattern), text);
-        }
-    }
-}
+mod tests;

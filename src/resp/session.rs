@@ -5,6 +5,7 @@ mod database;
 mod login;
 mod pipeline;
 mod pubsub;
+mod pushes;
 mod record;
 mod server;
 mod waiting;
@@ -13,6 +14,7 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::time::Instant;
 
 use bytes::Bytes;
 use tokio_util::sync::CancellationToken;
@@ -28,6 +30,7 @@ use crate::resp::run::{Ready, Runner, Watched};
 use crate::resp::step::Step;
 use crate::resp::{Server, commands, names};
 use crate::types::deadline::Deadline;
+use crate::types::host;
 use crate::types::key::Key;
 use crate::types::limits::{REQUEST_TIMEOUT_DEFAULT, TXN_BODY_BYTES_MAX, TXN_OPS_MAX};
 use crate::users::User;
@@ -57,7 +60,7 @@ pub(super) struct Session<K> {
     database: u8,
     /// What `CLIENT LIST` shows; see [`Session::about`].
     about: ClientInfo,
-    subscriber: Subscriber,
+    subscriber: Arc<Subscriber>,
     /// The commands since `MULTI`.
     queue: Option<Queue>,
     watched: Watched,
@@ -67,6 +70,8 @@ pub(super) struct Session<K> {
     /// When the current command must have ended. Once one has not ended in time, those that arrived
     /// with it are refused, because the client may have given up.
     deadline: Deadline,
+    /// When the connection last let other tasks run.
+    yielded: Instant,
     /// How many of the next replies the client doesn't want; see `CLIENT REPLY`.
     unanswered: u64,
     /// Whether the connection ends after the replies so far.
@@ -122,7 +127,7 @@ impl<K: Kv> Session<K> {
 
     fn with(server: Arc<Server<K>>, about: ClientInfo) -> Self {
         Self {
-            subscriber: Subscriber::new(&server.broker),
+            subscriber: Arc::new(Subscriber::new(&server.broker)),
             server,
             protocol: Protocol::default(),
             user: None,
@@ -132,6 +137,7 @@ impl<K: Kv> Session<K> {
             watched: Watched::default(),
             lost: BTreeSet::new(),
             deadline: Deadline::after(REQUEST_TIMEOUT_DEFAULT),
+            yielded: host::now(),
             unanswered: 0,
             has_quit: false,
         }
@@ -282,7 +288,7 @@ impl<K: Kv> Session<K> {
                 Ok(Reply::OK)
             }
             "ping" => self.ping(words),
-            "pubsub" => self.show_subscriptions(&call),
+            "pubsub" => self.show_subscriptions(&call).await,
             "quit" => {
                 self.has_quit = true;
                 Ok(Reply::OK)

@@ -7,7 +7,6 @@ use bytes::Bytes;
 
 use crate::resp::draft::{Draft, is_blind};
 use crate::resp::fault::{Fault, Missing};
-use crate::resp::pubsub::{Broker, publish};
 use crate::resp::reply::Reply;
 use crate::resp::values::{elements, entries};
 use crate::types::clock::TimestampMs;
@@ -178,16 +177,6 @@ impl Step {
             Self::Await(wait) => wait.patience,
             _ => Duration::ZERO,
         }
-    }
-
-    /// The same step as an operation, if it sends a message.
-    pub(super) fn with_message(self, broker: &Arc<Broker>) -> Self {
-        let Self::Publish(message) = self else { return self };
-        let (op, broker) = (publish(message.clone()), Arc::clone(broker));
-        Self::ops(vec![op], move |results| {
-            results.written()?;
-            Ok(Reply::count(broker.receivers(&message)))
-        })
     }
 
     /// Carries out the step on a draft. If it fails, it changes nothing.

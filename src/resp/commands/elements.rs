@@ -9,7 +9,7 @@ use rand::{RngExt, random, rng};
 
 use crate::resp::command::Call;
 use crate::resp::fault::Fault;
-use crate::resp::glob;
+use crate::resp::glob::{self, Pattern, Steps};
 use crate::resp::reply::Reply;
 use crate::resp::step::{First, Step};
 use crate::resp::values::{elements, float};
@@ -190,9 +190,11 @@ pub(super) fn scan(
         at += 2;
     }
     Ok(Step::part(call.key(1)?, kind, Part::All, move |elements| {
-        let (mut matcher, mut found) = (pattern.as_deref().map(glob::matcher), Vec::new());
+        let (mut steps, mut found) = (Steps::default(), Vec::new());
+        let pattern = pattern.as_ref().map(|it| Pattern::new(it, &mut steps)).transpose()?;
         for (name, value) in list(&elements) {
-            if matcher.as_mut().map_or(Ok(true), |matches| matches(name))? {
+            steps.check()?;
+            if pattern.as_ref().is_none_or(|pattern| pattern.matches(name, &mut steps)) {
                 found.push(bulk(name));
                 found.extend(value.filter(|_| with_values));
             }

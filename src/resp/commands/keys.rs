@@ -19,7 +19,7 @@ pub(super) const COMMANDS: &[Command] = &[
     Command::write("del", -2, Keys::ALL, delete),
     Command::read("exists", -2, Keys::ALL, exists),
     Command::read("keys", 2, Keys::NONE, |call| {
-        let pattern = KeyPattern::new(call.database, call.word(1)?.clone())?;
+        let pattern = KeyPattern::new(call.database, call.word(1)?)?;
         // There may be millions.
         Ok(Step::Script(Arc::new(move |draft, _| Ok(Reply::Array(draft.names(&pattern)?)))))
     }),

@@ -1,13 +1,15 @@
 //! `KEYS` on a draft.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use bytes::Bytes;
 
 use crate::resp::draft::Draft;
 use crate::resp::fault::{Fault, Missing};
+use crate::resp::glob::{Pattern, Steps};
+use crate::resp::names;
 use crate::resp::reply::Reply;
-use crate::resp::{glob, names};
 use crate::types::key::Key;
 use crate::types::scan::Span;
 use crate::users::Right;
@@ -19,26 +21,26 @@ const NAMES_BYTES_MAX: usize = 64 * 1024 * 1024;
 #[derive(Clone, PartialEq, Debug)]
 pub(in crate::resp) struct KeyPattern {
     database: u8,
-    pattern: Bytes,
+    pattern: Arc<Pattern>,
 }
 
 impl KeyPattern {
     /// # Errors
     /// If the pattern is too long.
-    pub(in crate::resp) fn new(database: u8, pattern: Bytes) -> Result<Self, Fault> {
-        glob::check(&pattern)?;
-        Ok(Self { database, pattern })
+    pub(in crate::resp) fn new(database: u8, pattern: &[u8]) -> Result<Self, Fault> {
+        Ok(Self { database, pattern: Arc::new(Pattern::new(pattern, &mut Steps::default())?) })
     }
 
     /// Where the keys are.
     pub(in crate::resp) fn spans(&self) -> Vec<Span> {
-        names::spans(self.database, &glob::literal_prefix(&self.pattern))
+        names::spans(self.database, self.pattern.prefix())
     }
 
     /// The name of a key, if it matches.
-    pub(in crate::resp) fn name_of(&self, key: &Key) -> Option<Bytes> {
+    pub(in crate::resp) fn name_of(&self, key: &Key, steps: &mut Steps) -> Option<Bytes> {
         let (database, name) = names::name(key);
-        (database == self.database && glob::matches(&self.pattern, &name)).then_some(name)
+        steps.add(name.len());
+        (database == self.database && self.pattern.matches(&name, steps)).then_some(name)
     }
 }
 
@@ -57,17 +59,16 @@ impl Draft {
         wanted.spans().iter().try_for_each(|span| self.caller.check_span(Right::Read, span))?;
         let listed = self.listed.iter().find(|(listed, _)| listed == wanted);
         let (_, listed) = listed.ok_or_else(|| {
-            Fault::Unread(Missing::Names(wanted.database, wanted.pattern.clone()))
+            Fault::Unread(Missing::Names(wanted.database, wanted.pattern.source().clone()))
         })?;
         let too_many = || Fault::error("too many keys match; use SCAN");
         let listed = listed.as_ref().ok_or_else(too_many)?;
         let own: BTreeSet<&Key> = self.read.keys().chain(self.changes.keys()).collect();
         let own = own.into_iter().filter(|key| self.state.map.contains_key(*key));
-        let (mut matches, mut names) = (glob::matcher(&wanted.pattern), Vec::new());
-        for (database, name) in own.map(names::name) {
-            if database == wanted.database && matches(&name)? {
-                names.push(Reply::Bulk(name));
-            }
+        let (mut steps, mut names) = (Steps::default(), Vec::new());
+        for key in own {
+            steps.check()?;
+            names.extend(wanted.name_of(key, &mut steps).map(Reply::Bulk));
         }
         let others = listed.iter().filter(|key| !self.has(key));
         names.extend(others.map(|key| Reply::Bulk(names::name(key).1)));

@@ -1,25 +1,30 @@
 //! Follows what subscribers need: the messages of all publishers, and the changes of keys.
 
+use std::pin::pin;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use tokio::sync::{Mutex, mpsc, oneshot};
+use tokio::task::coop::consume_budget;
 use tokio::time::timeout_at;
 
 use crate::api::Kv;
 use crate::resp::fault::Fault;
-use crate::resp::names;
-use crate::resp::pubsub::{Broker, Kind, Name};
+use crate::resp::pubsub::inbox::{Delivery, Inbox};
+use crate::resp::pubsub::index::Index;
+use crate::resp::pubsub::{Broker, EVENTS, Kind};
+use crate::resp::{glob, names};
 use crate::types::deadline::Deadline;
 use crate::types::error::Error;
 use crate::types::limits::REQUEST_TIMEOUT_DEFAULT;
-use crate::types::watch::{Change, Event, Filter, Watch};
+use crate::types::watch::{Change, Event, Filter, Since, Watch};
 use crate::types::write::Message;
 use crate::watch::{Notification, Watcher};
 
-/// The channels of keyspace events begin with this.
-const EVENTS: &[u8] = b"__key";
 /// The classes of keyspace events in Redis. `A` stands for the first ones.
 const CLASSES: [&str; 2] = ["g$lshzxetd", "KEmn"];
+/// The most clients that share a round of barriers. Others wait for the next one.
+const WAITERS_MAX: usize = 4096;
 
 /// Where messages come from.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -28,100 +33,203 @@ pub(in crate::resp) enum Source {
     Keys,
 }
 
+impl Source {
+    pub(in crate::resp) const ALL: [Self; 2] = [Self::Publishers, Self::Keys];
+
+    /// A watcher at the end of the source.
+    async fn watch<K: Kv>(self, kv: &K, deadline: Deadline) -> Result<Watcher, Error> {
+        let filter = match self {
+            Self::Publishers => Filter::Key(names::messages()),
+            Self::Keys => Filter::Prefix(String::new()),
+        };
+        kv.watch(Watch { filters: vec![filter], since: Some(Since::Acknowledged) }, deadline).await
+    }
+}
+
+/// The queue of barriers of the task that follows a source, while there is one. The task starts and
+/// ends under this lock.
+pub(super) type Relay = Mutex<Option<mpsc::Sender<Waiter>>>;
+/// A client that waits for a barrier.
+type Waiter = oneshot::Sender<Result<(), Error>>;
+
+/// Why a relay ends.
+enum Stop {
+    Unneeded,
+    Failed(String),
+}
+
 impl Broker {
-    /// Follows the sources that are needed. Every message that is acknowledged after this returns
-    /// reaches its subscribers.
+    /// Follows a source if a subscription needs it. Every message that is published after this
+    /// returns reaches its subscribers.
+    ///
+    /// # Errors
+    /// If a group does not answer by the deadline.
     pub(in crate::resp) async fn follow<K: Kv>(
         self: &Arc<Self>,
-        kv: &K,
-        is_needed: impl Fn(Source) -> bool,
+        kv: &Arc<K>,
+        source: Source,
+        deadline: Deadline,
     ) -> Result<(), Fault> {
-        let deadline = Deadline::after(REQUEST_TIMEOUT_DEFAULT);
         let follow = async {
-            for source in [Source::Publishers, Source::Keys] {
-                let mut is_followed = self.followed[source as usize].lock().await;
-                if *is_followed || !is_needed(source) {
-                    continue;
-                }
-                let filter = match source {
-                    Source::Publishers => Filter::Key(names::messages()),
-                    Source::Keys => Filter::Prefix(String::new()),
-                };
-                let watch = Watch { filters: vec![filter], since: None };
-                let watcher = kv.watch(watch, deadline).await?;
-                *is_followed = true;
-                tokio::spawn(Arc::clone(self).relay(source, watcher));
+            let mut relay = self.relays[source as usize].lock().await;
+            if relay.is_none() && self.needs(source) {
+                let watcher = source.watch(&**kv, deadline).await?;
+                let (barriers, queue) = mpsc::channel(WAITERS_MAX);
+                *relay = Some(barriers);
+                tokio::spawn(Arc::clone(self).relay(Arc::clone(kv), source, watcher, queue));
             }
             Ok(())
         };
-        let late = |_| Err(Error::unavailable("a group has not answered in time").into());
-        timeout_at(deadline.instant().into(), follow).await.unwrap_or_else(late)
+        Ok(within(deadline, follow).await?)
     }
 
-    /// Whether a subscription gets messages from a source.
-    pub(in crate::resp) fn is_served(&self, source: Source, kind: Kind, name: &[u8]) -> bool {
-        match source {
-            Source::Publishers => true,
-            Source::Keys if kind == Kind::Sharded => false,
-            Source::Keys => {
-                name.starts_with(EVENTS) || kind == Kind::Pattern && !self.events.lock().is_empty()
+    /// Waits until every message of a source that was acknowledged before this call is in the
+    /// inboxes. It costs a linearizable read in each group of the source, shared by all callers.
+    ///
+    /// # Errors
+    /// If a group does not answer by the deadline.
+    pub(in crate::resp) async fn barrier(
+        &self,
+        source: Source,
+        deadline: Deadline,
+    ) -> Result<(), Fault> {
+        let barrier = async {
+            let (waiter, passed) = oneshot::channel();
+            let relay = self.relays[source as usize].lock().await.clone();
+            if let Some(barriers) = relay {
+                barriers.send(waiter).await.ok();
+                // A relay that ends has no subscribers, or disconnects them. The next one starts
+                // at the end of the log.
+                return passed.await.unwrap_or(Ok(()));
             }
-        }
-    }
-
-    /// Whether any subscription gets messages from a source.
-    pub(in crate::resp) fn needs(&self, source: Source) -> bool {
-        let subscriptions = self.subscriptions.lock();
-        let has = |kind, prefix: &'static [u8]| {
-            let mut names = subscriptions.range((kind, prefix.into())..);
-            let first = names.next().map(|(name, _)| name);
-            first.is_some_and(|(other, name)| *other == kind && name.starts_with(prefix))
+            Ok(())
         };
-        match source {
-            Source::Publishers => !subscriptions.is_empty(),
-            Source::Keys => {
-                has(Kind::Channel, EVENTS)
-                    || has(Kind::Pattern, EVENTS)
-                    || has(Kind::Pattern, b"") && !self.events.lock().is_empty()
+        Ok(within(deadline, barrier).await?)
+    }
+
+    /// Whether a subscription to any of these names gets messages from a source.
+    pub(in crate::resp) fn serves(&self, source: Source, kind: Kind, names: &[Bytes]) -> bool {
+        match (source, kind) {
+            (Source::Publishers, _) => true,
+            (Source::Keys, Kind::Sharded) => false,
+            (Source::Keys, Kind::Channel) => names.iter().any(|name| name.starts_with(EVENTS)),
+            (Source::Keys, Kind::Pattern) => {
+                let is_of_events = |name: &Bytes| {
+                    // Each byte may be escaped.
+                    let start = &name[..name.len().min(2 * EVENTS.len())];
+                    glob::literal_prefix(start).starts_with(EVENTS)
+                };
+                self.all_patterns_get_events() || names.iter().any(is_of_events)
             }
         }
     }
 
-    /// Hands over messages while somebody needs them.
-    async fn relay(self: Arc<Self>, source: Source, mut watcher: Watcher) {
+    pub(super) fn all_patterns_get_events(&self) -> bool {
+        !self.events.lock().is_empty()
+    }
+
+    /// The inboxes of the clients that get messages from a source.
+    fn served<'a>(
+        &self,
+        index: &'a Index,
+        source: Source,
+    ) -> Box<dyn Iterator<Item = &'a Arc<Inbox>> + 'a> {
+        match source {
+            Source::Publishers => Box::new(index.all()),
+            Source::Keys => Box::new(index.of_events(self.all_patterns_get_events())),
+        }
+    }
+
+    fn needs(&self, source: Source) -> bool {
+        self.served(&self.index.lock(), source).next().is_some()
+    }
+
+    /// Delivers messages while a subscription needs them.
+    async fn relay<K: Kv>(
+        self: Arc<Self>,
+        kv: Arc<K>,
+        source: Source,
+        mut watcher: Watcher,
+        mut queue: mpsc::Receiver<Waiter>,
+    ) {
+        let mut waiters = Vec::new();
         loop {
-            let next = watcher.next().await;
-            if let Ok(Notification::Change { event, .. }) = &next {
-                match (source, &event.change) {
-                    (Source::Publishers, Change::Message(message)) => {
-                        self.deliver(message, |_| true);
-                    }
-                    (Source::Publishers, _) => {}
-                    (Source::Keys, _) => self.report(event),
-                }
-            }
-            if next.is_ok() && self.needs(source) {
-                continue;
-            }
-            // Whoever subscribes now waits for this lock, and then follows the source again.
-            let mut is_followed = self.followed[source as usize].lock().await;
-            match next {
-                Ok(_) if self.needs(source) => continue,
-                Ok(_) => {}
-                Err(reason) => {
+            let round = self.round(&*kv, source, &mut watcher, &mut queue, &mut waiters);
+            let Err(stop) = round.await else { continue };
+            // A client that subscribes now waits for this lock, and then starts another relay.
+            let mut relay = self.relays[source as usize].lock().await;
+            match stop {
+                Stop::Unneeded if self.needs(source) => continue,
+                Stop::Unneeded => {}
+                Stop::Failed(reason) => {
                     tracing::warn!(reason, "disconnecting subscribers, who could miss messages");
-                    for ((kind, name), inboxes) in &*self.subscriptions.lock() {
-                        if self.is_served(source, *kind, name) {
-                            for inbox in inboxes {
-                                inbox.end("it could miss messages");
-                            }
-                        }
+                    for inbox in self.served(&self.index.lock(), source) {
+                        inbox.end(&self.used_bytes, "it could miss messages");
                     }
                 }
             }
-            *is_followed = false;
+            *relay = None;
             return;
         }
+    }
+
+    /// Delivers messages until clients ask for a barrier, and then up to the end of the log. One
+    /// round serves all that asked before it began, like a round of `ReadIndex`.
+    async fn round<K: Kv>(
+        &self,
+        kv: &K,
+        source: Source,
+        watcher: &mut Watcher,
+        queue: &mut mpsc::Receiver<Waiter>,
+        waiters: &mut Vec<Waiter>,
+    ) -> Result<(), Stop> {
+        if waiters.is_empty() {
+            self.deliver_during(source, watcher, queue.recv_many(waiters, WAITERS_MAX)).await?;
+        }
+        let deadline = Deadline::after(REQUEST_TIMEOUT_DEFAULT);
+        let end = self.deliver_during(source, watcher, source.watch(kv, deadline)).await?;
+        let mut result = end.map(|end| watcher.set_target(end.resume()));
+        while result.is_ok() && !watcher.has_reached_target() {
+            self.deliver_next(source, watcher).await?;
+            if deadline.has_passed() {
+                result = Err(timed_out());
+            }
+        }
+        for waiter in waiters.drain(..) {
+            waiter.send(result.clone()).ok();
+        }
+        Ok(())
+    }
+
+    async fn deliver_during<T>(
+        &self,
+        source: Source,
+        watcher: &mut Watcher,
+        event: impl Future<Output = T>,
+    ) -> Result<T, Stop> {
+        let mut event = pin!(event);
+        loop {
+            tokio::select! {
+                biased;
+                event = &mut event => return Ok(event),
+                delivered = self.deliver_next(source, watcher) => delivered?,
+            }
+        }
+    }
+
+    /// Waits for a notification, and delivers its messages. Can be cancelled at any time.
+    async fn deliver_next(&self, source: Source, watcher: &mut Watcher) -> Result<(), Stop> {
+        consume_budget().await;
+        if let Notification::Change { event, .. } = watcher.next().await.map_err(Stop::Failed)? {
+            match (source, &event.change) {
+                (Source::Publishers, Change::Message(message)) => {
+                    self.deliver(Delivery::published(message.clone()));
+                }
+                (Source::Publishers, _) => {}
+                (Source::Keys, _) => self.report(&event),
+            }
+        }
+        if self.needs(source) { Ok(()) } else { Err(Stop::Unneeded) }
     }
 
     /// Sends the events of a change.
@@ -147,9 +255,11 @@ impl Broker {
             ('K', by_key.into(), Bytes::copy_from_slice(change.as_bytes())),
             ('E', by_event.into(), key),
         ] {
-            let is_chosen = events.contains(kind) && events.contains([class, 'A']);
-            let is_for = |(_, name): &Name| is_chosen || name.starts_with(EVENTS);
-            self.deliver(&Message { channel, data, is_sharded: false }, is_for);
+            self.deliver(Delivery {
+                message: Message { channel, data, is_sharded: false },
+                key: Some(event.key.clone()),
+                is_for_all_patterns: events.contains(kind) && events.contains([class, 'A']),
+            });
         }
     }
 
@@ -161,7 +271,12 @@ impl Broker {
     /// Sets `notify-keyspace-events`: the classes of events that a pattern such as `*` matches.
     /// Subscriptions that begin with `__key` get all events in any case, because a client may set
     /// this at one node and subscribe at another.
-    pub(in crate::resp) fn set_events(&self, classes: &[u8]) -> Result<(), Fault> {
+    pub(in crate::resp) async fn set_events<K: Kv>(
+        self: &Arc<Self>,
+        kv: &Arc<K>,
+        classes: &[u8],
+        deadline: Deadline,
+    ) -> Result<(), Fault> {
         let ([all, others], classes) = (CLASSES, String::from_utf8_lossy(classes));
         if !classes.chars().all(|it| it == 'A' || all.contains(it) || others.contains(it)) {
             let text = "Invalid event class character. Use 'Ag$lshzxeKEtmdn'.";
@@ -169,7 +284,20 @@ impl Broker {
         }
         let chosen = |from: &str| -> String { from.matches(|it| classes.contains(it)).collect() };
         let has_all = classes.contains('A') || chosen(all) == all;
+        // Earlier changes get the earlier setting.
+        self.barrier(Source::Keys, deadline).await?;
         *self.events.lock() = if has_all { "A".into() } else { chosen(all) } + &chosen(others);
-        Ok(())
+        self.follow(kv, Source::Keys, deadline).await
     }
+}
+
+async fn within(
+    deadline: Deadline,
+    request: impl Future<Output = Result<(), Error>>,
+) -> Result<(), Error> {
+    timeout_at(deadline.instant().into(), request).await.unwrap_or_else(|_| Err(timed_out()))
+}
+
+fn timed_out() -> Error {
+    Error::unavailable("a group has not answered in time")
 }

@@ -1,182 +1,243 @@
-//! One subscribed client, and the messages that wait for it.
-//!
-//! The connection takes messages when the client has read those before. If too many wait, the
-//! client is disconnected, as in Redis.
+//! The subscriptions of one client. They turn the messages in its inbox into pushes, in the
+//! client's own task and a bounded amount of work at a time.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
+use std::ops::Bound;
 use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use tokio::sync::Notify;
+use tokio::task::yield_now;
 
-use crate::api::Permit;
+use crate::api::{Permit, Pool};
 use crate::resp::fault::Fault;
-use crate::resp::pubsub::{Broker, Kind};
+use crate::resp::glob::{Pattern, Steps};
+use crate::resp::pubsub::inbox::{Delivery, Inbox, OVERHEAD_BYTES, Sequence};
+use crate::resp::pubsub::rights::may_receive;
+use crate::resp::pubsub::{Broker, EVENTS, Kind, Source};
 use crate::resp::reply::Reply;
-
-/// The memory for all subscriptions and waiting messages of a process, in bytes.
-const BYTES_MAX: usize = 256 * 1024 * 1024;
-/// A client gets this part of what is free, so that slow clients leave some to the others.
-const SHARE: usize = 8;
-/// The memory that a subscription or a message counts for besides its text, in bytes.
-const OVERHEAD_BYTES: usize = 256;
-/// The most bytes of messages that a connection takes at a time. The last one may be larger.
-const STEP_BYTES: usize = 256 * 1024;
-
-/// The messages that wait for a client.
-#[derive(Debug, Default)]
-pub(super) struct Inbox {
-    state: Mutex<State>,
-    wake: Notify,
-}
-
-#[derive(Debug, Default)]
-struct State {
-    /// Each with its memory.
-    messages: VecDeque<(Reply, usize)>,
-    /// The memory of the messages and of the client's subscriptions.
-    bytes: usize,
-    /// Why the client must be disconnected.
-    ended: Option<&'static str>,
-}
-
-impl State {
-    fn has_room(&self, broker: &Broker, bytes: usize) -> bool {
-        let free = BYTES_MAX.saturating_sub(broker.used_bytes.load(Relaxed));
-        self.bytes + bytes <= free / SHARE
-    }
-
-    fn take(&mut self, broker: &Broker, bytes: usize) {
-        self.bytes += bytes;
-        broker.used_bytes.fetch_add(bytes, Relaxed);
-    }
-
-    fn release(&mut self, broker: &Broker, bytes: usize) {
-        self.bytes -= bytes;
-        broker.used_bytes.fetch_sub(bytes, Relaxed);
-    }
-
-    /// Removes the first messages, up to a number of bytes.
-    fn pop(&mut self, broker: &Broker, bytes_max: usize) -> Vec<Reply> {
-        let (mut popped, mut sum) = (Vec::new(), 0);
-        while sum < bytes_max
-            && let Some((message, bytes)) = self.messages.pop_front()
-        {
-            sum += bytes;
-            popped.push(message);
-        }
-        self.release(broker, sum);
-        popped
-    }
-}
-
-impl Inbox {
-    pub(super) fn push(&self, broker: &Broker, message: &Reply, bytes: usize) {
-        let (mut state, bytes) = (self.state.lock(), bytes + OVERHEAD_BYTES);
-        if state.messages.is_empty() || state.has_room(broker, bytes) {
-            state.take(broker, bytes);
-            state.messages.push_back((message.clone(), bytes));
-        } else {
-            state.ended = Some("it reads messages too slowly");
-            state.pop(broker, usize::MAX);
-        }
-        self.wake.notify_one();
-    }
-
-    /// Disconnects the client.
-    pub(super) fn end(&self, reason: &'static str) {
-        self.state.lock().ended = Some(reason);
-        self.wake.notify_one();
-    }
-}
+use crate::users::User;
 
 /// The subscriptions of a client. They end when this is dropped.
 pub(in crate::resp) struct Subscriber {
     broker: Arc<Broker>,
     inbox: Arc<Inbox>,
-    /// The names of each [`Kind`].
-    names: [BTreeSet<Bytes>; 3],
-    /// A place among the watches of the process, for a client with subscriptions.
-    pub(in crate::resp) place: Option<Permit>,
+    state: Mutex<State>,
 }
+
+#[derive(Default)]
+struct State {
+    channels: BTreeSet<Bytes>,
+    sharded: BTreeSet<Bytes>,
+    patterns: BTreeMap<Bytes, Arc<Pattern>>,
+    /// How many patterns have a literal prefix that begins with [`EVENTS`].
+    event_patterns: usize,
+    /// The last pattern that was tried on the oldest message, if that was interrupted.
+    resume_after: Option<Bytes>,
+    /// A client with subscriptions counts as one of the watches of the process.
+    permit: Option<Permit>,
+}
+
+/// The messages that were in a client's inbox at one time.
+#[derive(Clone, Copy)]
+pub(in crate::resp) struct Backlog(Sequence);
 
 impl Subscriber {
     pub(in crate::resp) fn new(broker: &Arc<Broker>) -> Self {
-        let (broker, inbox) = (Arc::clone(broker), Arc::default());
-        Self { broker, inbox, names: Default::default(), place: None }
+        Self { broker: Arc::clone(broker), inbox: Arc::default(), state: Mutex::default() }
     }
 
     /// The number of subscriptions, as clients are told. `SSUBSCRIBE` has a number of its own.
     pub(in crate::resp) fn count(&self, kind: Kind) -> usize {
-        let [channels, patterns, sharded] = self.names.each_ref().map(BTreeSet::len);
-        if kind == Kind::Sharded { sharded } else { channels + patterns }
+        let state = self.state.lock();
+        match kind {
+            Kind::Channel | Kind::Pattern => state.channels.len() + state.patterns.len(),
+            Kind::Sharded => state.sharded.len(),
+        }
     }
 
     pub(in crate::resp) fn is_empty(&self) -> bool {
-        self.names.iter().all(BTreeSet::is_empty)
+        self.state.lock().is_empty()
     }
 
     pub(in crate::resp) fn names(&self, kind: Kind) -> Vec<Bytes> {
-        self.names[kind as usize].iter().cloned().collect()
+        let mut state = self.state.lock();
+        match state.channels(kind) {
+            Some(channels) => channels.iter().cloned().collect(),
+            None => state.patterns.keys().cloned().collect(),
+        }
+    }
+
+    /// Whether any subscription of the client gets messages from a source.
+    pub(in crate::resp) fn needs(&self, source: Source) -> bool {
+        let state = self.state.lock();
+        match source {
+            Source::Publishers => !state.is_empty(),
+            Source::Keys => {
+                let channel = state.channels.range(Bytes::from(EVENTS)..).next();
+                channel.is_some_and(|channel| channel.starts_with(EVENTS))
+                    || state.event_patterns > 0
+                    || !state.patterns.is_empty() && self.broker.all_patterns_get_events()
+            }
+        }
     }
 
     /// Adds a subscription. Returns whether the client did not have it.
-    pub(in crate::resp) fn add(&mut self, kind: Kind, name: &Bytes) -> Result<bool, Fault> {
-        if self.names[kind as usize].contains(name) {
-            return Ok(false);
-        }
-        let name = name.clone();
-        let (mut state, bytes) = (self.inbox.state.lock(), name.len() + OVERHEAD_BYTES);
-        if !state.has_room(&self.broker, bytes) {
-            return Err(Fault::error("too many subscriptions"));
-        }
-        state.take(&self.broker, bytes);
-        drop(state);
-        let mut subscriptions = self.broker.subscriptions.lock();
-        let inboxes = subscriptions.entry((kind, name.clone())).or_default();
-        inboxes.push(Arc::clone(&self.inbox));
-        Ok(self.names[kind as usize].insert(name))
-    }
-
-    pub(in crate::resp) fn remove(&mut self, kind: Kind, name: &Bytes) {
-        if !self.names[kind as usize].remove(name) {
-            return;
-        }
-        let mut subscriptions = self.broker.subscriptions.lock();
-        let name = (kind, name.clone());
-        if let Some(inboxes) = subscriptions.get_mut(&name) {
-            inboxes.retain(|inbox| !Arc::ptr_eq(inbox, &self.inbox));
-            if inboxes.is_empty() {
-                subscriptions.remove(&name);
+    ///
+    /// # Errors
+    /// If `watches` has no permit for a first one, or the client or the process has too many.
+    pub(in crate::resp) fn add(
+        &self,
+        (kind, name): (Kind, &Bytes),
+        (user, watches): (Option<&User>, &Pool),
+        steps: &mut Steps,
+    ) -> Result<bool, Fault> {
+        let (mut state, memory) = (self.state.lock(), &self.broker.used_bytes);
+        let permit = state.is_empty().then(|| watches.take_for(user, 1)).transpose()?;
+        let reserve = |bytes| {
+            let is_reserved = self.inbox.reserve(memory, bytes + OVERHEAD_BYTES);
+            if is_reserved { Ok(()) } else { Err(Fault::error("too many subscriptions")) }
+        };
+        steps.add(name.len() + OVERHEAD_BYTES);
+        if let Some(channels) = state.channels(kind) {
+            if channels.contains(name) {
+                return Ok(false);
             }
+            reserve(name.len())?;
+            self.broker.index.lock().add_channel(kind, name, &self.inbox);
+            channels.insert(name.clone());
+        } else {
+            if state.patterns.contains_key(name) {
+                return Ok(false);
+            }
+            let pattern = Pattern::new(name, steps)?;
+            let bytes = pattern.held_bytes();
+            reserve(bytes)?;
+            let added = self.broker.index.lock().add_pattern(pattern, user, &self.inbox);
+            let pattern =
+                added.inspect_err(|_| self.inbox.release(memory, bytes + OVERHEAD_BYTES))?;
+            state.event_patterns += usize::from(pattern.prefix().starts_with(EVENTS));
+            state.patterns.insert(pattern.source().clone(), pattern);
         }
-        self.inbox.state.lock().release(&self.broker, name.1.len() + OVERHEAD_BYTES);
+        state.permit = state.permit.take().or(permit);
+        Ok(true)
     }
 
-    /// All messages that wait.
-    pub(in crate::resp) fn waiting(&self) -> Vec<Reply> {
-        self.inbox.state.lock().pop(&self.broker, usize::MAX)
+    pub(in crate::resp) fn remove(&self, kind: Kind, name: &Bytes) {
+        let mut state = self.state.lock();
+        let bytes = if let Some(channels) = state.channels(kind) {
+            if !channels.remove(name) {
+                return;
+            }
+            self.broker.index.lock().remove_channel(kind, name, &self.inbox);
+            name.len()
+        } else {
+            let Some(pattern) = state.patterns.remove(name) else { return };
+            self.broker.index.lock().remove_pattern(&pattern, &self.inbox);
+            state.event_patterns -= usize::from(pattern.prefix().starts_with(EVENTS));
+            pattern.held_bytes()
+        };
+        self.inbox.release(&self.broker.used_bytes, bytes + OVERHEAD_BYTES);
+        if state.is_empty() {
+            state.permit = None;
+        }
     }
 
-    /// Waits for messages. Can be cancelled and called again at any time.
+    /// The messages that wait now.
+    pub(in crate::resp) fn backlog(&self) -> Backlog {
+        Backlog(self.inbox.newest())
+    }
+
+    /// The next pushes for a backlog that `user` may read; none at its end. Can be cancelled and
+    /// called again at any time.
     ///
     /// # Errors
     /// If the client must be disconnected.
-    pub(in crate::resp) async fn next(&self) -> io::Result<Vec<Reply>> {
-        let take = || {
-            let mut state = self.inbox.state.lock();
-            state.ended.map_or_else(|| Ok(state.pop(&self.broker, STEP_BYTES)), Err)
-        };
-        loop {
-            let messages = take().map_err(io::Error::other)?;
-            if !messages.is_empty() {
-                return Ok(messages);
+    pub(in crate::resp) async fn take(
+        &self,
+        Backlog(last): Backlog,
+        user: Option<&User>,
+    ) -> io::Result<Vec<Reply>> {
+        let (mut pushes, mut steps) = (Vec::new(), Steps::default());
+        while let Some(delivery) = self.inbox.front(last)? {
+            steps.add(OVERHEAD_BYTES);
+            if !may_receive(user, &delivery)
+                || self.state.lock().expand(&delivery, &mut pushes, &mut steps)
+            {
+                self.state.lock().resume_after = None;
+                self.inbox.pop(&self.broker.used_bytes);
             }
-            self.inbox.wake.notified().await;
+            if steps.should_yield() {
+                if !pushes.is_empty() {
+                    break;
+                }
+                steps = Steps::default();
+                yield_now().await;
+            }
         }
+        Ok(pushes)
+    }
+
+    /// Waits for pushes that `user` may read. Can be cancelled and called again at any time.
+    ///
+    /// # Errors
+    /// If the client must be disconnected.
+    pub(in crate::resp) async fn next(&self, user: Option<&User>) -> io::Result<Vec<Reply>> {
+        loop {
+            let pushes = self.take(self.backlog(), user).await?;
+            if !pushes.is_empty() {
+                return Ok(pushes);
+            }
+            self.inbox.changed().await;
+        }
+    }
+}
+
+impl State {
+    fn is_empty(&self) -> bool {
+        self.channels.is_empty() && self.sharded.is_empty() && self.patterns.is_empty()
+    }
+
+    /// `None` for patterns.
+    fn channels(&mut self, kind: Kind) -> Option<&mut BTreeSet<Bytes>> {
+        match kind {
+            Kind::Channel => Some(&mut self.channels),
+            Kind::Sharded => Some(&mut self.sharded),
+            Kind::Pattern => None,
+        }
+    }
+
+    /// Adds a push for each subscription that gets a message. Returns whether that is complete;
+    /// otherwise the next call continues. Each byte of a push counts as a step, which bounds the
+    /// memory of `pushes`.
+    fn expand(&mut self, delivery: &Delivery, pushes: &mut Vec<Reply>, steps: &mut Steps) -> bool {
+        let message = &delivery.message;
+        let mut push = |mut head: Vec<Reply>, steps: &mut Steps| {
+            head.extend([&message.channel, &message.data].map(|text| Reply::Bulk(text.clone())));
+            pushes.push(Reply::Push(head));
+            steps.add(delivery.bytes());
+        };
+        let (name, channels) = if message.is_sharded {
+            ("smessage", &self.sharded)
+        } else {
+            ("message", &self.channels)
+        };
+        if self.resume_after.is_none() && channels.contains(&message.channel) {
+            push(vec![Reply::bulk(name)], steps);
+        }
+        let start = self.resume_after.take().map_or(Bound::Unbounded, Bound::Excluded);
+        for (name, pattern) in self.patterns.range((start, Bound::Unbounded)) {
+            steps.add(1);
+            if delivery.is_for(pattern.prefix()) && pattern.matches(&message.channel, steps) {
+                push(vec![Reply::bulk("pmessage"), Reply::Bulk(name.clone())], steps);
+            }
+            if steps.should_yield() {
+                self.resume_after = Some(name.clone());
+                return false;
+            }
+        }
+        true
     }
 }
 
@@ -185,34 +246,6 @@ impl Drop for Subscriber {
         for kind in [Kind::Channel, Kind::Pattern, Kind::Sharded] {
             self.names(kind).iter().for_each(|name| self.remove(kind, name));
         }
-        self.waiting();
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::types::write::Message;
-
-    fn subscriber(broker: &Arc<Broker>) -> Subscriber {
-        let mut subscriber = Subscriber::new(broker);
-        subscriber.add(Kind::Channel, &"news".into()).expect("a subscription");
-        subscriber
-    }
-
-    #[tokio::test]
-    async fn a_slow_client_is_disconnected_and_leaves_the_memory_to_others() {
-        let broker = Arc::new(Broker::default());
-        let (slow, quick) = (subscriber(&broker), subscriber(&broker));
-        let data = Bytes::from(vec![0; 1024 * 1024]);
-        let message = Message { channel: "news".into(), data, is_sharded: false };
-        for _ in 0..BYTES_MAX / message.data.len() {
-            broker.deliver(&message, |_| true);
-            assert_eq!(quick.next().await.expect("connected").len(), 1);
-        }
-        assert!(slow.next().await.is_err());
-        drop((slow, quick));
-        assert_eq!(broker.used_bytes.load(Relaxed), 0);
-        assert!(broker.subscriptions.lock().is_empty());
+        self.inbox.end(&self.broker.used_bytes, "it has left");
     }
 }

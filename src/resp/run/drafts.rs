@@ -305,7 +305,7 @@ impl<K: Kv> Runner<'_, K> {
         match missing {
             Missing::Reads(ops) => self.read(draft, ops, keys, Access::Any).await.map(drop),
             Missing::Names(database, pattern) => {
-                let pattern = KeyPattern::new(database, pattern)?;
+                let pattern = KeyPattern::new(database, &pattern)?;
                 let found = self.list(&pattern, draft.room_for_names()).await?;
                 draft.add_names(pattern, found);
                 Ok(())

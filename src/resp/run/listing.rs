@@ -1,10 +1,9 @@
 //! Lists and counts the keys of a database.
 
-use tokio::task::coop::consume_budget;
-
 use crate::api::Kv;
 use crate::resp::draft::KeyPattern;
 use crate::resp::fault::Fault;
+use crate::resp::glob::Steps;
 use crate::resp::reply::Reply;
 use crate::resp::run::Runner;
 use crate::types::consistency::Consistency;
@@ -58,14 +57,13 @@ impl<K: Kv> Runner<'_, K> {
         pattern: &KeyPattern,
         mut room: usize,
     ) -> Result<Option<Vec<Key>>, Fault> {
-        let (mut matching, mut last) = (Vec::new(), None);
+        let (mut matching, mut last, mut steps) = (Vec::new(), None, Steps::default());
         loop {
             let (keys, more) = self.page(pattern.spans(), last.as_ref(), SCAN_LIMIT_MAX).await?;
             last = keys.last().cloned();
             for key in keys {
-                // A long pattern takes its time.
-                consume_budget().await;
-                if let Some(name) = pattern.name_of(&key) {
+                steps.pace().await;
+                if let Some(name) = pattern.name_of(&key, &mut steps) {
                     let left = room.checked_sub(Reply::Bulk(name).held_bytes());
                     let Some(left) = left else { return Ok(None) };
                     room = left;

@@ -3,13 +3,13 @@
 use std::collections::{HashMap, VecDeque};
 
 use bytes::Bytes;
-use tokio::task::coop::consume_budget;
 
 use crate::api::Kv;
 use crate::resp::command::Call;
 use crate::resp::commands::keys::type_of;
 use crate::resp::draft::KeyPattern;
 use crate::resp::fault::Fault;
+use crate::resp::glob::Steps;
 use crate::resp::names;
 use crate::resp::reply::Reply;
 use crate::resp::run::join;
@@ -96,7 +96,7 @@ impl<K: Kv> Session<K> {
                 Some(last.ok_or_else(|| Fault::error(unknown))?)
             }
         };
-        let wanted = KeyPattern::new(self.database, pattern)?;
+        let wanted = KeyPattern::new(self.database, &pattern)?;
         let limit = u32::try_from(count).unwrap_or(u32::MAX).min(SCAN_LIMIT_MAX);
         let (mut keys, more) = self.runner().page(wanted.spans(), last.as_ref(), limit).await?;
         let last = keys.last().filter(|_| more).cloned();
@@ -111,11 +111,10 @@ impl<K: Kv> Session<K> {
             let mut is_kind = items.map(is_kind).collect::<Result<Vec<bool>, Fault>>()?.into_iter();
             keys.retain(|_| is_kind.next() == Some(true));
         }
-        let mut names = Vec::new();
+        let (mut names, mut steps) = (Vec::new(), Steps::default());
         for key in &keys {
-            // A long pattern takes its time.
-            consume_budget().await;
-            names.extend(wanted.name_of(key).map(Reply::Bulk));
+            steps.pace().await;
+            names.extend(wanted.name_of(key, &mut steps).map(Reply::Bulk));
         }
         Ok(Reply::Array(vec![Reply::bulk(cursor.to_string()), Reply::Array(names)]))
     }

@@ -2,11 +2,13 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
-use std::time::Instant;
+use std::pin::pin;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::task::coop::consume_budget;
+use tokio::task::yield_now;
 
 use crate::api::{COUNTED_BYTES_MIN, Kv};
 use crate::resp::command::Command;
@@ -17,6 +19,8 @@ use crate::resp::parser::Words;
 use crate::resp::reply::Reply;
 use crate::resp::run::{Ready, is_too_long, join};
 use crate::resp::session::Session;
+use crate::resp::session::pubsub::{Barriers, Boundary};
+use crate::resp::session::pushes::Pushes;
 use crate::resp::step::{Finish, Step};
 use crate::types::deadline::Deadline;
 use crate::types::host;
@@ -27,6 +31,8 @@ use crate::types::write::Write;
 
 /// The most commands of a pipeline that share a transaction.
 const OTHERS_MAX: usize = 64;
+/// After this time, a connection lets other tasks run before it executes more commands.
+const TIME_SLICE: Duration = Duration::from_millis(10);
 
 /// Commands that have arrived together and are carried out together.
 #[derive(Default)]
@@ -97,29 +103,24 @@ impl<K: Kv> Session<K> {
         commands: Vec<Words>,
         connection: &mut Connection<S>,
     ) -> io::Result<()> {
-        let mut pipeline = Pipeline::default();
-        if self.is_subscribed() {
-            self.check_rights()?;
-        }
-        if let (Some(users), Some(user)) = (&self.server.options.users, &self.user) {
-            // The user may have other rights by now, or none.
-            self.user = users.current_state(user);
-        }
-        if let Some(command) = commands.last().and_then(|words| find(words.first()?)) {
-            (self.about.command, self.about.active) = (command.name, host::now());
-            self.show();
-        }
-        self.deadline = Deadline::after(REQUEST_TIMEOUT_DEFAULT);
+        let (mut pipeline, mut barriers) = (Pipeline::default(), Barriers::default());
+        self.begin_batch(&commands, connection).await?;
         for words in &commands {
             if self.has_quit {
                 break;
             }
             let prepared = self.prepare(words);
+            let boundary =
+                prepared.as_ref().ok().and_then(|(command, _)| Boundary::of(command.name));
+            if boundary.is_none() {
+                // The command may publish or change keys.
+                barriers = Barriers::default();
+            }
             if self.queue.is_none() && matches!(&prepared, Ok((_, Some(ready))) if ready.writes) {
                 // Otherwise, the client would wait for itself.
                 self.release().await;
             }
-            let prepared = match prepared {
+            let mut prepared = match prepared {
                 Ok((_, Some(ready))) if self.queue.is_none() && ready.step.can_wait() => {
                     self.send(&mut pipeline, connection).await?;
                     self.flush(connection).await?;
@@ -132,7 +133,7 @@ impl<K: Kv> Session<K> {
                     continue;
                 }
                 Ok((_, Some(mut ready))) if self.queue.is_none() => {
-                    ready.step = ready.step.with_message(&self.server.broker);
+                    ready.step = self.publish(ready.step).await;
                     if !pipeline.takes(&ready.step) {
                         self.send(&mut pipeline, connection).await?;
                     }
@@ -142,6 +143,11 @@ impl<K: Kv> Session<K> {
                 prepared => prepared,
             };
             self.send(&mut pipeline, connection).await?;
+            self.renew_deadline();
+            if let Some(boundary) = boundary {
+                let caught_up = self.catch_up((boundary, &words[1..]), &mut barriers, connection);
+                prepared = caught_up.await?.and(prepared);
+            }
             if let Ok((Command { name: "hello" | "reset", .. }, _)) = &prepared {
                 // The earlier replies have the earlier version of the protocol.
                 self.flush(connection).await?;
@@ -153,7 +159,11 @@ impl<K: Kv> Session<K> {
             let reply = match prepared {
                 Ok((_, Some(ready))) => self.enqueue(ready, words),
                 Ok((command, None)) => {
-                    let reply = Box::pin(self.manage(command, words)).await;
+                    // No message of a new subscription may precede its confirmation.
+                    let pushes = if boundary.is_some() { Pushes::default() } else { self.pushes() };
+                    let reply = pushes
+                        .during(Box::pin(self.manage(command, words)).as_mut(), connection)
+                        .await?;
                     self.show();
                     reply
                 }
@@ -186,6 +196,29 @@ impl<K: Kv> Session<K> {
         self.flush(connection).await
     }
 
+    /// Brings the session up to date before it executes commands that arrived together.
+    async fn begin_batch<S: AsyncRead + AsyncWrite + Unpin>(
+        &mut self,
+        commands: &[Words],
+        connection: &mut Connection<S>,
+    ) -> io::Result<()> {
+        if self.is_subscribed() {
+            self.check_rights()?;
+            // A client that always has commands to send gets its messages, too.
+            self.send_backlog(connection).await?;
+        }
+        if let (Some(users), Some(user)) = (&self.server.options.users, &self.user) {
+            // The user may have other rights by now, or none.
+            self.user = users.current_state(user);
+        }
+        if let Some(command) = commands.last().and_then(|words| find(words.first()?)) {
+            (self.about.command, self.about.active) = (command.name, host::now());
+            self.show();
+        }
+        (self.deadline, self.yielded) = (Deadline::after(REQUEST_TIMEOUT_DEFAULT), host::now());
+        Ok(())
+    }
+
     /// Adds a reply to those that wait, unless the client wants none.
     async fn reply<S: AsyncRead + AsyncWrite + Unpin>(
         &mut self,
@@ -199,6 +232,11 @@ impl<K: Kv> Session<K> {
             && connection.may_resend().await
         {
             reply = loading;
+        }
+        // A pipeline of commands that compute for long, such as `HSCAN`, must not stop other tasks.
+        if self.yielded.elapsed() > TIME_SLICE {
+            yield_now().await;
+            self.yielded = host::now();
         }
         // Clients always get the confirmations of subscriptions.
         if self.unanswered > 0 && !matches!(reply, Reply::Several(_)) {
@@ -241,7 +279,8 @@ impl<K: Kv> Session<K> {
         // A command with very many keys may take as long as it makes progress.
         while ops.len() > 0 {
             self.renew_deadline();
-            results.extend(self.runner().operate(ops.by_ref().take(TXN_OPS_MAX).collect()).await);
+            let (runner, chunk) = (self.runner(), ops.by_ref().take(TXN_OPS_MAX).collect());
+            results.extend(self.pushes().during(pin!(runner.operate(chunk)), connection).await?);
         }
         drop(ops);
         let mut results = results.into_iter();
@@ -274,7 +313,11 @@ impl<K: Kv> Session<K> {
         while !rest.is_empty() {
             self.renew_deadline();
             let begun = host::now();
-            let replies = match Box::pin(self.runner().exec(rest, None)).await {
+            let replies = self
+                .pushes()
+                .during(Box::pin(self.runner().exec(rest, None)).as_mut(), connection)
+                .await?;
+            let replies = match replies {
                 Ok(replies) => replies.unwrap_or_default(),
                 Err(fault) => vec![fault.into(); rest.len()],
             };

@@ -1,17 +1,56 @@
 //! Subscriptions of a client, and `PUBSUB`, which shows those of all clients of this node.
 
 use std::io;
+use std::time::Duration;
 
 use bytes::Bytes;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::task::coop::consume_budget;
+use tokio::task::yield_now;
 
 use crate::api::Kv;
 use crate::resp::command::Call;
+use crate::resp::connection::Connection;
 use crate::resp::fault::Fault;
-use crate::resp::glob;
-use crate::resp::pubsub::{Kind, check};
+use crate::resp::glob::{Pattern, Steps};
+use crate::resp::pubsub::{Kind, Source, check_publish, check_subscribe, check_visible, publish};
 use crate::resp::reply::{Protocol, Reply};
 use crate::resp::session::Session;
-use crate::users::Right;
+use crate::resp::session::pushes::check_rights;
+use crate::resp::step::Step;
+use crate::types::deadline::Deadline;
+use crate::types::limits::REQUEST_TIMEOUT_DEFAULT;
+
+/// How long the `PING` of a subscriber waits for earlier messages. Health checks must not fail
+/// while a leader is replaced.
+const PING_WAIT_MAX: Duration = Duration::from_secs(1);
+
+/// A command whose reply follows all messages that were acknowledged before it.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Boundary {
+    Subscribe(Kind),
+    /// Ends some subscriptions or all.
+    Unsubscribe,
+    Ping,
+}
+
+impl Boundary {
+    pub(super) fn of(command: &str) -> Option<Self> {
+        match command {
+            "subscribe" | "psubscribe" | "ssubscribe" => Some(Self::Subscribe(kind_of(command))),
+            "unsubscribe" | "punsubscribe" | "sunsubscribe" | "quit" | "reset" => {
+                Some(Self::Unsubscribe)
+            }
+            "ping" => Some(Self::Ping),
+            _ => None,
+        }
+    }
+}
+
+/// The sources whose barrier has passed. Consecutive [`Boundary`] commands that arrived together
+/// share these barriers.
+#[derive(Default)]
+pub(super) struct Barriers([bool; 2]);
 
 impl<K: Kv> Session<K> {
     /// Whether the client has subscriptions, so that its connection may be silent for ever.
@@ -30,118 +69,194 @@ impl<K: Kv> Session<K> {
     /// # Errors
     /// If the client must be disconnected.
     pub(in crate::resp) async fn messages(&self) -> io::Result<Vec<Reply>> {
-        let messages = self.subscriber.next().await?;
+        let messages = self.subscriber.next(self.user()).await?;
         self.check_rights()?;
         Ok(messages)
+    }
+
+    /// Sends the messages that are in the client's inbox now.
+    ///
+    /// # Errors
+    /// If the client must be disconnected.
+    pub(super) async fn send_backlog<S: AsyncRead + AsyncWrite + Unpin>(
+        &self,
+        connection: &mut Connection<S>,
+    ) -> io::Result<()> {
+        let backlog = self.subscriber.backlog();
+        loop {
+            let messages = self.subscriber.take(backlog, self.user()).await?;
+            if messages.is_empty() {
+                return Ok(());
+            }
+            self.check_rights()?;
+            connection.replies.extend(messages);
+            connection.flush(self.protocol, self.user()).await?;
+            yield_now().await;
+        }
+    }
+
+    /// Sends all messages that were acknowledged before a command, ahead of its reply.
+    ///
+    /// # Errors
+    /// `Ok(Err(error))` if a subscription can't begin now. `Err` if the client must be
+    /// disconnected, also if it could miss the last messages of a subscription.
+    pub(super) async fn catch_up<S: AsyncRead + AsyncWrite + Unpin>(
+        &self,
+        (boundary, names): (Boundary, &[Bytes]),
+        Barriers(passed): &mut Barriers,
+        connection: &mut Connection<S>,
+    ) -> io::Result<Result<(), Fault>> {
+        let broker = &self.server.broker;
+        let deadline = match boundary {
+            Boundary::Subscribe(_) => self.deadline,
+            Boundary::Unsubscribe => Deadline::after(REQUEST_TIMEOUT_DEFAULT),
+            Boundary::Ping => self.deadline.at_most(PING_WAIT_MAX),
+        };
+        for (source, has_passed) in Source::ALL.into_iter().zip(passed) {
+            let is_needed = match boundary {
+                Boundary::Subscribe(kind) => broker.serves(source, kind, names),
+                Boundary::Unsubscribe | Boundary::Ping => self.subscriber.needs(source),
+            };
+            if *has_passed || !is_needed {
+                continue;
+            }
+            match (broker.barrier(source, deadline).await, boundary) {
+                (Ok(()), _) => *has_passed = true,
+                (Err(error), Boundary::Subscribe(_)) => return Ok(Err(error)),
+                (Err(_), Boundary::Unsubscribe) => {
+                    return Err(io::Error::other("it could miss messages"));
+                }
+                (Err(_), Boundary::Ping) => {}
+            }
+        }
+        self.send_backlog(connection).await.map(Ok)
     }
 
     /// Fails if the user has other rights than at the last command, or none: a client that waits
     /// must not get anything that it may not read any more.
     pub(super) fn check_rights(&self) -> io::Result<()> {
-        match (&self.server.options.users, &self.user) {
-            (Some(users), Some(user)) if !users.has(user) => {
-                Err(io::Error::other("the rights of the user have changed"))
-            }
-            _ => Ok(()),
-        }
+        check_rights(self.server.options.users.as_deref(), self.user())
     }
 
-    /// Carries out a command about subscriptions.
-    pub(super) async fn listen(&mut self, name: &str, words: &[Bytes]) -> Result<Reply, Fault> {
-        let kind = match name {
-            "psubscribe" | "punsubscribe" => Kind::Pattern,
-            "ssubscribe" | "sunsubscribe" => Kind::Sharded,
-            _ => Kind::Channel,
-        };
-        let reply = if name.ends_with("unsubscribe") {
-            Ok(self.unsubscribe(kind, name, &words[1..]))
-        } else {
-            self.subscribe(kind, name, &words[1..]).await
-        };
-        if !self.is_subscribed() {
-            self.subscriber.place = None;
+    /// The same step as an operation, if it is a `PUBLISH`.
+    pub(super) async fn publish(&self, step: Step) -> Step {
+        let Step::Publish(message) = step else { return step };
+        if let Err(error) = check_publish(self.user(), &message) {
+            return Step::ops(Vec::new(), move |_| Err(error.clone()));
+        }
+        let receivers = self.server.broker.receivers(&message).await;
+        Step::ops(vec![publish(message)], move |results| {
+            results.written()?;
+            Ok(Reply::count(receivers))
+        })
+    }
+
+    /// Executes a command about subscriptions, after [`Session::catch_up`].
+    pub(super) async fn listen(&self, command: &str, words: &[Bytes]) -> Result<Reply, Fault> {
+        if command.ends_with("unsubscribe") {
+            return Ok(self.unsubscribe(command, &words[1..]).await);
+        }
+        let (kind, mut added) = (kind_of(command), Vec::new());
+        let reply = self.subscribe(command, &words[1..], &mut added).await;
+        if reply.is_err() {
+            for name in added {
+                self.subscriber.remove(kind, name);
+            }
         }
         reply
     }
 
-    async fn subscribe(
-        &mut self,
-        kind: Kind,
+    /// Collects the new subscriptions in `added`, also if it fails.
+    async fn subscribe<'a>(
+        &self,
         command: &str,
-        names: &[Bytes],
+        names: &'a [Bytes],
+        added: &mut Vec<&'a Bytes>,
     ) -> Result<Reply, Fault> {
-        let (server, user) = (&self.server, self.user.as_deref());
-        names.iter().try_for_each(|name| check(user, Right::Read, kind, name))?;
-        if !self.is_subscribed() {
-            let place = server.options.watches.take_for(user, 1)?;
-            self.subscriber.place = Some(place);
+        let (server, user, kind) = (&self.server, self.user(), kind_of(command));
+        let (mut replies, mut steps) = (Vec::new(), Steps::default());
+        for name in names {
+            check_subscribe(user, kind, name)?;
+            let is_new =
+                self.subscriber.add((kind, name), (user, &server.options.watches), &mut steps)?;
+            added.extend(is_new.then_some(name));
+            replies.push(confirm(command, Reply::Bulk(name.clone()), self.subscriber.count(kind)));
+            steps.pace().await;
         }
-        let (mut replies, mut new) = (Vec::with_capacity(names.len()), Vec::new());
-        let added = names.iter().try_for_each(|name| {
-            new.extend(self.subscriber.add(kind, name)?.then_some(name));
-            let count = self.subscriber.count(kind);
-            replies.push(confirm(command, Reply::Bulk(name.clone()), count));
-            Ok(())
-        });
-        let followed = match added {
-            Ok(()) => {
-                let broker = &server.broker;
-                let needs = |source| names.iter().any(|name| broker.is_served(source, kind, name));
-                broker.follow(&*server.kv, needs).await
-            }
-            refused => refused,
-        };
-        if followed.is_err() {
-            for name in new {
-                self.subscriber.remove(kind, name);
+        for source in Source::ALL {
+            if server.broker.serves(source, kind, names) {
+                server.broker.follow(&server.kv, source, self.deadline).await?;
             }
         }
-        followed.map(|()| Reply::Several(replies))
+        Ok(Reply::Several(replies))
     }
 
-    fn unsubscribe(&mut self, kind: Kind, command: &str, names: &[Bytes]) -> Reply {
-        let all = self.subscriber.names(kind);
-        let names = if names.is_empty() { &all } else { names };
-        let end = |name: &Bytes| {
+    async fn unsubscribe(&self, command: &str, names: &[Bytes]) -> Reply {
+        let kind = kind_of(command);
+        let names = if names.is_empty() { &self.subscriber.names(kind) } else { names };
+        let mut replies = Vec::new();
+        for name in names {
             self.subscriber.remove(kind, name);
-            confirm(command, Reply::Bulk(name.clone()), self.subscriber.count(kind))
-        };
-        let mut confirmations: Vec<Reply> = names.iter().map(end).collect();
-        if names.is_empty() {
-            confirmations.push(confirm(command, Reply::Nil, self.subscriber.count(kind)));
+            replies.push(confirm(command, Reply::Bulk(name.clone()), self.subscriber.count(kind)));
+            consume_budget().await;
         }
-        // After its confirmation, a subscription brings no more messages.
-        let mut replies = self.subscriber.waiting();
-        replies.append(&mut confirmations);
+        if names.is_empty() {
+            replies.push(confirm(command, Reply::Nil, self.subscriber.count(kind)));
+        }
         Reply::Several(replies)
     }
 
-    /// `PUBSUB`
-    pub(super) fn show_subscriptions(&self, call: &Call<'_>) -> Result<Reply, Fault> {
-        let broker = &self.server.broker;
-        let channels = |kind| {
-            let (user, mut names) = (self.user(), broker.names(kind));
-            let pattern = call.words.get(2).map_or(&b"*"[..], |pattern| pattern);
-            glob::check(pattern)?;
-            names.retain(|name| {
-                glob::matches(pattern, name) && check(user, Right::Read, kind, name).is_ok()
-            });
+    /// `PUBSUB`. It shows only what concerns keys that the user may read.
+    pub(super) async fn show_subscriptions(&self, call: &Call<'_>) -> Result<Reply, Fault> {
+        let pattern = call.words.get(2).map_or(&b"*"[..], |pattern| pattern);
+        let channels = async |kind| {
+            let names = self.visible_names(kind, pattern).await?;
             Ok(Reply::Array(names.into_iter().map(Reply::Bulk).collect()))
         };
-        let counts = |kind| {
-            let counts = call.words[2..].iter().flat_map(|name| {
-                [Reply::Bulk(name.clone()), Reply::count(broker.subscribers(kind, name))]
-            });
-            Ok(Reply::Array(counts.collect()))
+        let counts = async |kind| {
+            let mut counts = Vec::new();
+            for name in &call.words[2..] {
+                check_visible(self.user(), kind, name)?;
+                let count = self.server.broker.subscribers(kind, name);
+                counts.extend([Reply::Bulk(name.clone()), Reply::count(count)]);
+                consume_budget().await;
+            }
+            Ok(Reply::Array(counts))
         };
         match () {
-            () if call.is(1, "channels") => channels(Kind::Channel),
-            () if call.is(1, "shardchannels") => channels(Kind::Sharded),
-            () if call.is(1, "numsub") => counts(Kind::Channel),
-            () if call.is(1, "shardnumsub") => counts(Kind::Sharded),
-            () if call.is(1, "numpat") => Ok(Reply::count(broker.names(Kind::Pattern).len())),
+            () if call.is(1, "channels") => channels(Kind::Channel).await,
+            () if call.is(1, "shardchannels") => channels(Kind::Sharded).await,
+            () if call.is(1, "numsub") => counts(Kind::Channel).await,
+            () if call.is(1, "shardnumsub") => counts(Kind::Sharded).await,
+            () if call.is(1, "numpat") => {
+                Ok(Reply::count(self.visible_names(Kind::Pattern, b"*").await?.len()))
+            }
             () => Err(Fault::error("unknown subcommand. Try CHANNELS, NUMSUB or NUMPAT.")),
         }
+    }
+
+    /// The channels or patterns with subscribers that match a pattern, if the user may see them.
+    async fn visible_names(&self, kind: Kind, pattern: &[u8]) -> Result<Vec<Bytes>, Fault> {
+        let (mut visible, mut steps) = (Vec::new(), Steps::default());
+        let pattern = Pattern::new(pattern, &mut steps)?;
+        for name in self.server.broker.names(kind) {
+            steps.add(name.len());
+            if check_visible(self.user(), kind, &name).is_ok() && pattern.matches(&name, &mut steps)
+            {
+                visible.push(name);
+            }
+            steps.pace().await;
+        }
+        Ok(visible)
+    }
+}
+
+/// What the arguments of a command about subscriptions name.
+fn kind_of(command: &str) -> Kind {
+    match command {
+        "psubscribe" | "punsubscribe" => Kind::Pattern,
+        "ssubscribe" | "sunsubscribe" => Kind::Sharded,
+        _ => Kind::Channel,
     }
 }
 

@@ -1,6 +1,6 @@
 //! Commands that tell something about the server or the connection.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
@@ -10,9 +10,10 @@ use crate::api::Kv;
 use crate::metrics::resident_memory;
 use crate::resp::command::{Call, Command, Keys};
 use crate::resp::fault::Fault;
+use crate::resp::glob::{Pattern, Steps};
 use crate::resp::reply::Reply;
 use crate::resp::session::Session;
-use crate::resp::{REDIS_VERSION, commands, glob, scripts};
+use crate::resp::{REDIS_VERSION, commands, scripts};
 use crate::types::host;
 use crate::types::status::Role;
 
@@ -138,23 +139,25 @@ impl<K: Kv> Session<K> {
         let broker = &self.server.broker;
         match () {
             () if call.is(1, "get") => {
-                call.words[2..].iter().try_for_each(|pattern| glob::check(pattern))?;
-                let known = PARAMETERS.iter().filter(|(name, _)| {
-                    call.words[2..].iter().any(|pattern| {
-                        glob::matches(&pattern.to_ascii_lowercase(), name.as_bytes())
-                    })
-                });
+                let (mut known, mut steps) = (BTreeSet::new(), Steps::default());
+                for pattern in &call.words[2..] {
+                    let pattern = Pattern::new(&pattern.to_ascii_lowercase(), &mut steps)?;
+                    for parameter @ (name, _) in PARAMETERS {
+                        if pattern.matches(name.as_bytes(), &mut steps) {
+                            known.insert(parameter);
+                        }
+                    }
+                    steps.pace().await;
+                }
                 let pair = |(name, value): &(&str, &str)| {
                     let value = if *name == EVENTS { broker.events() } else { (*value).to_owned() };
                     (Reply::bulk(*name), Reply::bulk(value))
                 };
-                Ok(Reply::Map(known.map(pair).collect()))
+                Ok(Reply::Map(known.into_iter().map(pair).collect()))
             }
             () if call.is(1, "set") && call.is(2, EVENTS) => {
                 self.runner().caller.check_admin()?;
-                broker.set_events(call.word(3)?)?;
-                // Patterns may need keyspace events now.
-                broker.follow(&*self.server.kv, |source| broker.needs(source)).await?;
+                broker.set_events(&self.server.kv, call.word(3)?, self.deadline).await?;
                 Ok(Reply::OK)
             }
             () if call.is(1, "set") && is_set(&call.words[2..]) => Ok(Reply::OK),
@@ -176,7 +179,11 @@ fn is_set(words: &[Bytes]) -> bool {
     let is_same = |(other, held): &(&str, &str)| {
         name.eq_ignore_ascii_case(other.as_bytes()) && value == held.as_bytes()
     };
-    PARAMETERS.iter().any(is_same) || TUNING.iter().any(|pattern| glob::matches(pattern, name))
+    let mut steps = Steps::default();
+    let is_tuning = |pattern: &&[u8]| {
+        Pattern::new(pattern, &mut steps).is_ok_and(|pattern| pattern.matches(name, &mut steps))
+    };
+    PARAMETERS.iter().any(is_same) || TUNING.iter().any(is_tuning)
 }
 
 /// `COMMAND`. Without `COMMAND DOCS`, `redis-cli` shows the help that it brings along.
@@ -191,9 +198,10 @@ pub(super) fn command(call: &Call<'_>) -> Result<Reply, Fault> {
                 [_, _, pattern] if call.is(2, "filterby") && call.is(3, "pattern") => pattern,
                 _ => return Err(Fault::syntax()),
             };
-            glob::check(pattern)?;
+            let mut steps = Steps::default();
+            let pattern = Pattern::new(pattern, &mut steps)?;
             let names = commands::all().map(|command| command.name);
-            let shown = names.filter(|name| glob::matches(pattern, name.as_bytes()));
+            let shown = names.filter(|name| pattern.matches(name.as_bytes(), &mut steps));
             Ok(Reply::Array(shown.map(Reply::bulk).collect()))
         }
         () if call.is(1, "info") => {

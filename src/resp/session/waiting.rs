@@ -1,6 +1,7 @@
 //! Commands that wait until a key has changed, such as `BLPOP` and `XREAD`.
 
 use std::collections::BTreeSet;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 use std::{io, slice};
@@ -252,7 +253,7 @@ impl<K: Kv> Session<K> {
         Ok(Ok(true))
     }
 
-    /// Waits for an event.
+    /// Waits for an event. Meanwhile, a RESP3 subscriber gets its messages.
     ///
     /// # Errors
     /// If the client leaves first, or must be disconnected.
@@ -261,17 +262,20 @@ impl<K: Kv> Session<K> {
         event: impl Future<Output = T>,
         connection: &mut Connection<S>,
     ) -> io::Result<T> {
-        let closing = self.closing();
-        let event = tokio::select! {
-            biased;
-            left = connection.until_closed(self.user()) => {
-                left?;
-                return Err(io::ErrorKind::ConnectionAborted.into());
-            }
-            () = closing.cancelled() => return Err(io::ErrorKind::ConnectionAborted.into()),
-            event = event => event,
-        };
-        self.check_rights()?;
-        Ok(event)
+        let (closing, mut event) = (self.closing(), pin!(event));
+        loop {
+            let messages = tokio::select! {
+                biased;
+                left = connection.until_closed(self.user()) => {
+                    left?;
+                    return Err(io::ErrorKind::ConnectionAborted.into());
+                }
+                () = closing.cancelled() => return Err(io::ErrorKind::ConnectionAborted.into()),
+                event = &mut event => return self.check_rights().map(|()| event),
+                messages = self.messages() => messages?,
+            };
+            connection.replies.extend(messages);
+            connection.flush(self.protocol, self.user()).await?;
+        }
     }
 }

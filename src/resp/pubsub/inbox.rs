@@ -1,0 +1,161 @@
+//! The messages that wait for one client. If too many wait, the client is disconnected, as in
+//! Redis.
+
+use std::collections::VecDeque;
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+
+use crate::resp::pubsub::EVENTS;
+use crate::types::key::Key;
+use crate::types::write::Message;
+
+/// The memory for all subscriptions and waiting messages of a process, in bytes.
+pub(super) const BYTES_MAX: usize = 256 * 1024 * 1024;
+/// A client gets this part of what is free, so that slow clients leave some to the others.
+const SHARE: usize = 8;
+/// The memory that a subscription or a message counts for besides its text, in bytes.
+pub(super) const OVERHEAD_BYTES: usize = 256;
+
+/// A message on its way to the subscribers of this process.
+#[derive(Debug)]
+pub(super) struct Delivery {
+    pub(super) message: Message,
+    /// The key that has changed, if this is a keyspace event.
+    pub(super) key: Option<Key>,
+    /// False for an event that `notify-keyspace-events` doesn't select.
+    pub(super) is_for_all_patterns: bool,
+}
+
+impl Delivery {
+    pub(super) fn published(message: Message) -> Self {
+        Self { message, key: None, is_for_all_patterns: true }
+    }
+
+    /// Whether patterns with this literal prefix get the message if they match.
+    pub(super) fn is_for(&self, prefix: &[u8]) -> bool {
+        !self.message.is_sharded && (self.is_for_all_patterns || prefix.starts_with(EVENTS))
+    }
+
+    /// The memory that the message counts for, in bytes.
+    pub(super) fn bytes(&self) -> usize {
+        self.message.channel.len() + self.message.data.len() + OVERHEAD_BYTES
+    }
+}
+
+/// The number of a message among all that this process has delivered, from 1.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
+pub(super) struct Sequence(pub(super) u64);
+
+/// The messages that wait for a client. `used` is the memory of all inboxes of the process.
+#[derive(Debug, Default)]
+pub(super) struct Inbox {
+    state: Mutex<State>,
+    wake: Notify,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    messages: VecDeque<(Sequence, Arc<Delivery>)>,
+    /// The last message that was queued.
+    newest: Sequence,
+    /// The memory of the messages and of the client's subscriptions.
+    bytes: usize,
+    /// Why the client must be disconnected.
+    ended: Option<&'static str>,
+}
+
+impl State {
+    fn fits(&self, used: &AtomicUsize, bytes: usize) -> bool {
+        self.bytes + bytes <= BYTES_MAX.saturating_sub(used.load(Relaxed)) / SHARE
+    }
+
+    fn take(&mut self, used: &AtomicUsize, bytes: usize) {
+        self.bytes += bytes;
+        used.fetch_add(bytes, Relaxed);
+    }
+
+    fn release(&mut self, used: &AtomicUsize, bytes: usize) {
+        self.bytes -= bytes;
+        used.fetch_sub(bytes, Relaxed);
+    }
+
+    fn end(&mut self, used: &AtomicUsize, reason: &'static str) {
+        self.ended.get_or_insert(reason);
+        let bytes = self.messages.drain(..).map(|(_, message)| message.bytes()).sum();
+        self.release(used, bytes);
+    }
+}
+
+impl Inbox {
+    /// Queues a message once, however many subscriptions of the client may want it.
+    pub(super) fn push(&self, used: &AtomicUsize, sequence: Sequence, message: &Arc<Delivery>) {
+        let mut state = self.state.lock();
+        if state.newest == sequence || state.ended.is_some() {
+            return;
+        }
+        state.newest = sequence;
+        if state.messages.is_empty() || state.fits(used, message.bytes()) {
+            state.take(used, message.bytes());
+            state.messages.push_back((sequence, Arc::clone(message)));
+        } else {
+            state.end(used, "it reads messages too slowly");
+        }
+        self.wake.notify_one();
+    }
+
+    /// The last message that was queued.
+    pub(super) fn newest(&self) -> Sequence {
+        self.state.lock().newest
+    }
+
+    /// The oldest message, unless it is newer than `last`.
+    ///
+    /// # Errors
+    /// If the client must be disconnected.
+    pub(super) fn front(&self, last: Sequence) -> io::Result<Option<Arc<Delivery>>> {
+        let state = self.state.lock();
+        if let Some(reason) = state.ended {
+            return Err(io::Error::other(reason));
+        }
+        let front = state.messages.front().filter(|(sequence, _)| *sequence <= last);
+        Ok(front.map(|(_, message)| Arc::clone(message)))
+    }
+
+    /// Removes the oldest message.
+    pub(super) fn pop(&self, used: &AtomicUsize) {
+        let mut state = self.state.lock();
+        if let Some((_, message)) = state.messages.pop_front() {
+            state.release(used, message.bytes());
+        }
+    }
+
+    /// Waits until a message may have arrived, or the client must be disconnected.
+    pub(super) async fn changed(&self) {
+        self.wake.notified().await;
+    }
+
+    /// Counts the memory of a subscription. Returns whether the client may have that much more.
+    pub(super) fn reserve(&self, used: &AtomicUsize, bytes: usize) -> bool {
+        let mut state = self.state.lock();
+        let fits = state.fits(used, bytes);
+        if fits {
+            state.take(used, bytes);
+        }
+        fits
+    }
+
+    /// Undoes [`Inbox::reserve`].
+    pub(super) fn release(&self, used: &AtomicUsize, bytes: usize) {
+        self.state.lock().release(used, bytes);
+    }
+
+    /// Drops the messages, and disconnects the client.
+    pub(super) fn end(&self, used: &AtomicUsize, reason: &'static str) {
+        self.state.lock().end(used, reason);
+        self.wake.notify_one();
+    }
+}

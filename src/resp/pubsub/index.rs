@@ -1,0 +1,220 @@
+//! The subscriptions of all clients of a process, by channel and by the literal prefix of patterns.
+
+use std::collections::BTreeMap;
+use std::iter::from_fn;
+use std::ops::Bound;
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use crate::api::{Permit, Pool};
+use crate::resp::fault::Fault;
+use crate::resp::glob::Pattern;
+use crate::resp::pubsub::inbox::{Delivery, Inbox, Sequence};
+use crate::resp::pubsub::rights::CHANNEL_BYTES_MAX;
+use crate::resp::pubsub::{EVENTS, Kind};
+use crate::types::write::Message;
+use crate::users::User;
+
+/// The most steps that all distinct patterns of a process take together on the longest channel.
+/// `PUBLISH` matches them to count the receivers. One user gets half.
+const PATTERN_STEPS_MAX: usize = 32 * 1024 * 1024;
+/// The indexed bytes of a literal prefix. This bounds the lookups for one message.
+const PREFIX_BYTES_MAX: usize = 128;
+
+#[derive(Debug)]
+pub(super) struct Index {
+    channels: BTreeMap<(Kind, Bytes), Inboxes>,
+    prefixes: BTreeMap<Bytes, Bucket>,
+    /// A permit for each of [`PATTERN_STEPS_MAX`].
+    pattern_steps: Pool,
+    last: Sequence,
+}
+
+/// The patterns with the same literal prefix.
+#[derive(Debug, Default)]
+struct Bucket {
+    patterns: BTreeMap<Bytes, SharedPattern>,
+    inboxes: Inboxes,
+}
+
+#[derive(Debug)]
+struct SharedPattern {
+    pattern: Arc<Pattern>,
+    subscribers: usize,
+    _steps: Permit,
+}
+
+/// A multiset of inboxes, by address.
+#[derive(Debug, Default)]
+struct Inboxes(BTreeMap<usize, (Arc<Inbox>, usize)>);
+
+impl Default for Index {
+    fn default() -> Self {
+        Self {
+            channels: BTreeMap::new(),
+            prefixes: BTreeMap::new(),
+            pattern_steps: Pool::new("the capacity for patterns", PATTERN_STEPS_MAX),
+            last: Sequence::default(),
+        }
+    }
+}
+
+impl Index {
+    pub(super) fn add_channel(&mut self, kind: Kind, channel: &Bytes, inbox: &Arc<Inbox>) {
+        self.channels.entry((kind, channel.clone())).or_default().insert(inbox);
+    }
+
+    pub(super) fn remove_channel(&mut self, kind: Kind, channel: &Bytes, inbox: &Arc<Inbox>) {
+        let name = (kind, channel.clone());
+        if self.channels.get_mut(&name).is_some_and(|inboxes| inboxes.remove(inbox)) {
+            self.channels.remove(&name);
+        }
+    }
+
+    /// Adds a subscription. Returns the copy of the pattern that its subscribers share.
+    ///
+    /// # Errors
+    /// If the patterns of the process or of the user would take too long to match.
+    pub(super) fn add_pattern(
+        &mut self,
+        pattern: Pattern,
+        user: Option<&User>,
+        inbox: &Arc<Inbox>,
+    ) -> Result<Arc<Pattern>, Fault> {
+        let bucket = self.prefixes.get_mut(&indexed_prefix(&pattern));
+        let pattern =
+            if let Some(shared) = bucket.and_then(|it| it.patterns.get_mut(pattern.source())) {
+                shared.subscribers += 1;
+                Arc::clone(&shared.pattern)
+            } else {
+                let steps = self.pattern_steps.take_for(user, pattern.steps_max(CHANNEL_BYTES_MAX));
+                let steps = steps.map_err(|_| {
+                    Fault::error("too many patterns at this node; use fewer, or only one * in each")
+                })?;
+                let pattern = Arc::new(pattern);
+                let shared =
+                    SharedPattern { pattern: Arc::clone(&pattern), subscribers: 1, _steps: steps };
+                self.bucket(&pattern).patterns.insert(pattern.source().clone(), shared);
+                pattern
+            };
+        self.bucket(&pattern).inboxes.insert(inbox);
+        Ok(pattern)
+    }
+
+    pub(super) fn remove_pattern(&mut self, pattern: &Pattern, inbox: &Arc<Inbox>) {
+        let bucket = self.bucket(pattern);
+        if let Some(shared) = bucket.patterns.get_mut(pattern.source()) {
+            shared.subscribers -= 1;
+            if shared.subscribers == 0 {
+                bucket.patterns.remove(pattern.source());
+            }
+        }
+        if bucket.inboxes.remove(inbox) {
+            self.prefixes.remove(&indexed_prefix(pattern));
+        }
+    }
+
+    fn bucket(&mut self, pattern: &Pattern) -> &mut Bucket {
+        self.prefixes.entry(indexed_prefix(pattern)).or_default()
+    }
+
+    /// The channels or patterns with subscribers.
+    pub(super) fn names(&self, kind: Kind) -> Vec<Bytes> {
+        if kind == Kind::Pattern {
+            return self.prefixes.values().flat_map(|it| it.patterns.keys()).cloned().collect();
+        }
+        let channels = self.channels.keys().filter(|(other, _)| *other == kind);
+        channels.map(|(_, channel)| channel.clone()).collect()
+    }
+
+    /// The number of clients that have subscribed to a channel.
+    pub(super) fn subscribers(&self, kind: Kind, channel: &Bytes) -> usize {
+        self.channels.get(&(kind, channel.clone())).map_or(0, |inboxes| inboxes.0.len())
+    }
+
+    /// The number of subscribers of a message's channel, and the patterns that may match it, each
+    /// with its number of subscribers.
+    pub(super) fn candidates(&self, message: &Message) -> (usize, Vec<(Arc<Pattern>, usize)>) {
+        let buckets = self.buckets(&message.channel).filter(|_| !message.is_sharded);
+        let patterns = buckets.flat_map(|(_, bucket)| bucket.patterns.values());
+        let patterns = patterns.map(|shared| (Arc::clone(&shared.pattern), shared.subscribers));
+        (self.subscribers(Kind::of(message), &message.channel), patterns.collect())
+    }
+
+    pub(super) fn next_sequence(&mut self) -> Sequence {
+        self.last.0 += 1;
+        self.last
+    }
+
+    /// The inboxes of the clients that may want a message, with repetitions.
+    pub(super) fn inboxes(&self, delivery: &Delivery) -> impl Iterator<Item = &Arc<Inbox>> {
+        let message = &delivery.message;
+        let channel = self.channels.get(&(Kind::of(message), message.channel.clone()));
+        let buckets = self.buckets(&message.channel).filter(|(prefix, _)| delivery.is_for(prefix));
+        channel.into_iter().chain(buckets.map(|(_, it)| &it.inboxes)).flat_map(Inboxes::iter)
+    }
+
+    /// The inboxes of all clients, with repetitions.
+    pub(super) fn all(&self) -> impl Iterator<Item = &Arc<Inbox>> {
+        let patterns = self.prefixes.values().map(|bucket| &bucket.inboxes);
+        self.channels.values().chain(patterns).flat_map(Inboxes::iter)
+    }
+
+    /// The inboxes of the clients that get keyspace events, with repetitions.
+    pub(super) fn of_events(&self, all_patterns: bool) -> impl Iterator<Item = &Arc<Inbox>> {
+        let channels = self.channels.range((Kind::Channel, Bytes::from(EVENTS))..);
+        let channels = channels
+            .take_while(|((kind, name), _)| *kind == Kind::Channel && name.starts_with(EVENTS));
+        let start = if all_patterns { &[] } else { EVENTS };
+        let buckets = self.prefixes.range(Bytes::from(start)..);
+        let buckets = buckets.take_while(move |(prefix, _)| prefix.starts_with(start));
+        let channels = channels.map(|(_, inboxes)| inboxes);
+        channels.chain(buckets.map(|(_, bucket)| &bucket.inboxes)).flat_map(Inboxes::iter)
+    }
+
+    /// The buckets whose prefix a channel begins with, the longest first.
+    fn buckets(&self, channel: &[u8]) -> impl Iterator<Item = (&Bytes, &Bucket)> {
+        let mut bound = Bound::Included(channel);
+        from_fn(move || {
+            loop {
+                let mut before = self.prefixes.range::<[u8], _>((Bound::Unbounded, bound));
+                let (prefix, bucket) = before.next_back()?;
+                let common = prefix.iter().zip(channel).take_while(|(one, other)| one == other);
+                let common = &channel[..common.count()];
+                if common.len() == prefix.len() {
+                    bound = Bound::Excluded(common);
+                    return Some((prefix, bucket));
+                }
+                // Any longer prefix of the channel would sort after this one.
+                bound = Bound::Included(common);
+            }
+        })
+    }
+}
+
+fn indexed_prefix(pattern: &Pattern) -> Bytes {
+    pattern.prefix().slice(..pattern.prefix().len().min(PREFIX_BYTES_MAX))
+}
+
+impl Inboxes {
+    fn insert(&mut self, inbox: &Arc<Inbox>) {
+        self.0.entry(Arc::as_ptr(inbox).addr()).or_insert_with(|| (Arc::clone(inbox), 0)).1 += 1;
+    }
+
+    /// Removes an inbox once. Returns whether the set is empty now.
+    fn remove(&mut self, inbox: &Arc<Inbox>) -> bool {
+        let address = Arc::as_ptr(inbox).addr();
+        if let Some((_, count)) = self.0.get_mut(&address) {
+            *count -= 1;
+            if *count == 0 {
+                self.0.remove(&address);
+            }
+        }
+        self.0.is_empty()
+    }
+
+    fn iter(&self) -> impl Iterator<Item = &Arc<Inbox>> {
+        self.0.values().map(|(inbox, _)| inbox)
+    }
+}

@@ -1,0 +1,186 @@
+//! Subscribers of one broker: memory, patterns and rights.
+
+use std::sync::atomic::Ordering::Relaxed;
+
+use futures::FutureExt;
+use proptest::collection::{btree_set, vec};
+use proptest::prelude::*;
+
+use super::inbox::{BYTES_MAX, Delivery};
+use super::*;
+use crate::api::Pool;
+use crate::resp::fault::Fault;
+use crate::resp::glob::Pattern;
+use crate::resp::reply::Reply;
+use crate::users::{Grant, Right, User};
+
+fn message(channel: &str, data: &str) -> Message {
+    Message { channel: channel.to_owned().into(), data: data.to_owned().into(), is_sharded: false }
+}
+
+fn user(prefix: &str, right: Right) -> User {
+    let grants = vec![Grant { prefix: prefix.into(), right }];
+    User { grants, ..User::new(format!("of {prefix}")).0 }
+}
+
+fn add(
+    subscriber: &Subscriber,
+    user: Option<&User>,
+    kind: Kind,
+    name: &str,
+) -> Result<bool, Fault> {
+    let (name, watches) = (name.to_owned().into(), Pool::new("watches", 1));
+    subscriber.add((kind, &name), (user, &watches), &mut Steps::default())
+}
+
+fn subscriber(broker: &Arc<Broker>, kind: Kind, names: &[impl AsRef<str>]) -> Subscriber {
+    let subscriber = Subscriber::new(broker);
+    for name in names {
+        add(&subscriber, None, kind, name.as_ref()).expect("a subscription");
+    }
+    subscriber
+}
+
+/// All pushes that wait, and how often the task has yielded for them.
+fn drain(subscriber: &Subscriber) -> (Vec<Reply>, usize) {
+    let (mut pushes, mut yields) = (Vec::new(), 0);
+    loop {
+        // Cancels the call at each yield.
+        match subscriber.take(subscriber.backlog(), None).now_or_never() {
+            None => yields += 1,
+            Some(Ok(more)) if more.is_empty() => return (pushes, yields),
+            Some(more) => pushes.extend(more.expect("connected")),
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_slow_client_is_disconnected_and_leaves_the_memory_to_others() {
+    let broker = Arc::new(Broker::default());
+    let [slow, quick] = [(); 2].map(|()| subscriber(&broker, Kind::Channel, &["news"]));
+    let message = message("news", &"x".repeat(1024 * 1024));
+    for _ in 0..BYTES_MAX / message.data.len() {
+        broker.deliver(Delivery::published(message.clone()));
+        assert_eq!(quick.next(None).await.expect("connected").len(), 1);
+    }
+    assert!(slow.next(None).await.is_err());
+    drop((slow, quick));
+    assert_eq!(broker.used_bytes.load(Relaxed), 0);
+}
+
+#[test]
+fn expensive_patterns_are_matched_by_their_own_client_in_slices() {
+    let broker = Arc::new(Broker::default());
+    let mut patterns: Vec<_> = (0..100).map(|at| format!("*{}b{at}*", "a?".repeat(400))).collect();
+    patterns.extend(["*".into(), "a*".into()]);
+    let channel = "a".repeat(4096);
+    let expensive = subscriber(&broker, Kind::Pattern, &patterns);
+    add(&expensive, None, Kind::Channel, &channel).expect("a subscription");
+    let other = subscriber(&broker, Kind::Pattern, &["a*"]);
+    let message = message(&channel, "text");
+    broker.deliver(Delivery::published(message.clone()));
+    let (pushes, yields) = drain(&other);
+    assert_eq!((pushes.len(), yields), (1, 0));
+    let (pushes, yields) = drain(&expensive);
+    assert!(pushes.len() == 3 && yields > 10, "{} pushes, {yields} yields", pushes.len());
+    assert_eq!(broker.receivers(&message).now_or_never(), None, "the publisher yields, too");
+}
+
+#[test]
+fn the_patterns_of_a_user_are_bounded_and_leave_capacity_to_others() {
+    let broker = Arc::new(Broker::default());
+    let [greedy, other] = [(); 2].map(|()| Subscriber::new(&broker));
+    let [ann, bob] = ["a", "b"].map(|prefix| user(prefix, Right::Read));
+    let pattern = |at: usize| format!("*{}{at}*", "a?".repeat(400));
+    let refused =
+        (0..1000).find(|at| add(&greedy, Some(&ann), Kind::Pattern, &pattern(*at)).is_err());
+    let refused = refused.expect("a limit");
+    assert_eq!(add(&other, Some(&bob), Kind::Pattern, &pattern(refused + 1)), Ok(true));
+    greedy.remove(Kind::Pattern, &pattern(0).into());
+    assert_eq!(add(&greedy, Some(&ann), Kind::Pattern, &pattern(refused)), Ok(true));
+    drop((greedy, other));
+    assert_eq!(broker.used_bytes.load(Relaxed), 0);
+}
+
+#[test]
+fn a_subscription_needs_the_right_on_the_keys_that_it_names() {
+    use Kind::{Channel, Pattern};
+    for (prefix, kind, name, may_subscribe, is_visible) in [
+        ("shop:", Channel, "shop:news", true, true),
+        ("shop:", Channel, "news", false, false),
+        ("shop:", Pattern, "shop:*", true, true),
+        ("shop:", Pattern, "*", false, false),
+        ("shop:", Channel, "__keyspace@0__:shop:1", true, true),
+        ("shop:", Channel, "__keyspace@1__:shop:1", false, false),
+        ("shop:", Channel, "__keyspace@0__:secret", false, false),
+        ("shop:", Pattern, "__keyspace@0__:shop:*", true, true),
+        ("shop:", Pattern, "__keyspace@0__:secret*", false, false),
+        ("shop:", Pattern, "__keyspace@0__:*", true, false),
+        ("shop:", Pattern, "__keyspace@*__:shop:*", true, false),
+        ("shop:", Channel, "__keyevent@0__:expired", true, false),
+        ("_", Channel, "__keyspace@0__:secret", false, false),
+        ("_", Channel, "__keyspace@00__:secret", false, false),
+        ("_", Pattern, "__key*", true, false),
+        ("", Channel, "__keyevent@0__:expired", true, true),
+    ] {
+        let user = user(prefix, Right::Read);
+        let rights = [check_subscribe, check_visible];
+        let rights = rights.map(|check| check(Some(&user), kind, name.as_bytes()).is_ok());
+        assert_eq!(rights, [may_subscribe, is_visible], "{prefix} {name}");
+    }
+}
+
+#[test]
+fn a_message_needs_the_right_on_the_key_that_it_is_about() {
+    for (prefix, channel, data, is_allowed) in [
+        ("shop:", "shop:news", "secret", true),
+        ("shop:", "news", "shop:1", false),
+        ("shop:", "__keyspace@0__:shop:1", "set", true),
+        ("shop:", "__keyevent@0__:set", "shop:1", true),
+        ("shop:", "__keyevent@0__:set", "secret", false),
+        ("shop:", "__keyevent@1__:set", "shop:1", false),
+        ("_", "__keyspace@0__:secret", "set", false),
+        ("_", "__keyevent@0__:set", "secret", false),
+        ("_", "__keyspace@x__:secret", "set", false),
+        ("", "__keyspace@x__:secret", "set", true),
+    ] {
+        let message = message(channel, data);
+        let (reader, writer) = (user(prefix, Right::Read), user(prefix, Right::Write));
+        assert!(check_publish(Some(&reader), &message).is_err());
+        assert_eq!(check_publish(Some(&writer), &message).is_ok(), is_allowed, "{message:?}");
+        let delivery = Delivery::published(message);
+        assert_eq!(rights::may_receive(Some(&reader), &delivery), is_allowed, "{delivery:?}");
+    }
+}
+
+proptest! {
+    #[test]
+    fn each_matching_pattern_gets_a_message_once(
+        clients in vec(btree_set(r"[abc]{0,3}[ab*?]{0,3}", 0..8), 1..4),
+        channel in "[abc]{0,4}",
+        common in prop_oneof![Just(0), 126..130_usize],
+    ) {
+        let (broker, common) = (Arc::new(Broker::default()), "a".repeat(common));
+        let message = message(&(common.clone() + &channel), "text");
+        let subscribe = |patterns: &std::collections::BTreeSet<String>| {
+            let patterns: Vec<_> = patterns.iter().map(|it| common.clone() + it).collect();
+            (subscriber(&broker, Kind::Pattern, &patterns), patterns)
+        };
+        let clients: Vec<_> = clients.iter().map(subscribe).collect();
+        broker.deliver(Delivery::published(message.clone()));
+        let (mut all, steps) = (0, &mut Steps::default());
+        for (subscriber, patterns) in &clients {
+            let matching = patterns.iter().filter(|pattern| {
+                let pattern = Pattern::new(pattern.as_bytes(), steps).expect("a short pattern");
+                pattern.matches(&message.channel, steps)
+            });
+            let count = matching.count();
+            prop_assert_eq!(drain(subscriber).0.len(), count);
+            all += count;
+        }
+        prop_assert_eq!(broker.receivers_now(&message), all);
+        drop(clients);
+        prop_assert!(broker.names(Kind::Pattern).is_empty());
+        prop_assert_eq!(broker.index.lock().all().count(), 0);
+    }
+}

@@ -1,0 +1,97 @@
+//! Sends messages to a RESP3 subscriber while one of its commands runs.
+
+use std::io;
+use std::pin::{Pin, pin};
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::sync::Notify;
+use tokio::time::timeout;
+
+use crate::api::Kv;
+use crate::resp::connection::Connection;
+use crate::resp::pubsub::Subscriber;
+use crate::resp::reply::Protocol;
+use crate::resp::session::Session;
+use crate::users::{User, Users};
+
+/// How long messages wait for the reply of a command that doesn't block. As in Redis, a client
+/// then gets the reply to its own `PUBLISH` before the message, unless that is very slow.
+const PUSH_DELAY_MAX: Duration = Duration::from_millis(500);
+
+/// What it takes to send messages, without a borrow of the session. Empty without subscriptions.
+#[derive(Default)]
+pub(super) struct Pushes(Option<Recipient>);
+
+struct Recipient {
+    subscriber: Arc<Subscriber>,
+    user: Option<Arc<User>>,
+    users: Option<Arc<Users>>,
+}
+
+impl<K: Kv> Session<K> {
+    pub(super) fn pushes(&self) -> Pushes {
+        Pushes((self.protocol == Protocol::Resp3 && self.is_subscribed()).then(|| Recipient {
+            subscriber: Arc::clone(&self.subscriber),
+            user: self.user.clone(),
+            users: self.server.options.users.clone(),
+        }))
+    }
+}
+
+impl Pushes {
+    /// Runs a command to its end, and sends messages if it takes long. A client that reads slowly
+    /// does not hold up the command, for whose locks others may wait.
+    ///
+    /// # Errors
+    /// If the client must be disconnected.
+    pub(super) async fn during<S: AsyncRead + AsyncWrite + Unpin, T>(
+        self,
+        command: Pin<&mut impl Future<Output = T>>,
+        connection: &mut Connection<S>,
+    ) -> io::Result<T> {
+        let Some(recipient) = self.0 else { return Ok(command.await) };
+        let done = Notify::new();
+        let command = async {
+            let output = command.await;
+            done.notify_one();
+            output
+        };
+        let (output, sent) = tokio::join!(command, Box::pin(recipient.send(&done, connection)));
+        sent.map(|()| output)
+    }
+}
+
+impl Recipient {
+    async fn send<S: AsyncRead + AsyncWrite + Unpin>(
+        &self,
+        done: &Notify,
+        connection: &mut Connection<S>,
+    ) -> io::Result<()> {
+        let (mut done, user) = (pin!(done.notified()), self.user.as_deref());
+        if timeout(PUSH_DELAY_MAX, &mut done).await.is_ok() {
+            return Ok(());
+        }
+        loop {
+            let messages = tokio::select! {
+                biased;
+                () = &mut done => return Ok(()),
+                messages = self.subscriber.next(user) => messages?,
+            };
+            check_rights(self.users.as_deref(), user)?;
+            connection.replies.extend(messages);
+            connection.flush(Protocol::Resp3, user).await?;
+        }
+    }
+}
+
+/// Fails if a user no longer has the same token and rights.
+pub(super) fn check_rights(users: Option<&Users>, user: Option<&User>) -> io::Result<()> {
+    match (users, user) {
+        (Some(users), Some(user)) if !users.has(user) => {
+            Err(io::Error::other("the rights of the user have changed"))
+        }
+        _ => Ok(()),
+    }
+}
