@@ -47,16 +47,17 @@ async fn every_command_of_the_readme_works_after_those_before_it() {
         }
         let command = move_ports(&line, first).replace("cargo run --release -- ", "sage ");
         let words: Vec<&str> = command.trim_end_matches(" &").split_whitespace().collect();
-        if let ["sage", kind @ ("dev" | "node"), ..] = words[..] {
-            let own = words.iter().position(|word| *word == "--advertise").map(|at| words[at + 1]);
-            let port = own.map_or(first, port_of);
+        if let ["sage", kind @ ("dev" | "node" | "shard" | "coordinator"), ..] = words[..] {
+            let flag = |name| words.iter().position(|word| *word == name).map(|at| words[at + 1]);
+            let port = flag("--port").map(|port| port.parse().expect("a port"));
+            let port = port.or(flag("--advertise").map(port_of)).unwrap_or(first);
             // `sage dev` uses its default port in the README.
             let default = ["--port".to_owned(), port.to_string()];
             let mut server = world.server(port, &words[1..]);
             server.launch.args.extend(default.into_iter().filter(|_| kind == "dev"));
             server.start().expect("sage can be started");
             servers.push(server);
-            if kind == "dev" {
+            if matches!(kind, "dev" | "coordinator") {
                 world.until_ready(&url_of(port)).await;
             }
             continue;
@@ -71,7 +72,42 @@ async fn every_command_of_the_readme_works_after_those_before_it() {
         assert!(!printed.contains("\"error\""), "{command}: {printed}");
         run += 1;
     }
-    assert!(run >= 10 && servers.len() == 4, "{run} commands, {} servers", servers.len());
+    assert!(run >= 10 && servers.len() == 8, "{run} commands, {} servers", servers.len());
+}
+
+/// The quick start of the SageDB for Node.js, whose interface this one keeps.
+#[tokio::test]
+async fn the_original_quick_start_works() {
+    let mut world = World::new();
+    let first = world.port();
+    let shards = "--shards http://127.0.0.1:4101,http://127.0.0.1:4102,http://127.0.0.1:4103";
+    let start = async |port: u16, line: &str| {
+        let line = move_ports(line, first);
+        let mut server =
+            world.server(first + port - PORTS.start, &line.split(' ').collect::<Vec<_>>());
+        world.start(&mut server).await;
+        server
+    };
+    let _servers = [
+        start(4101, "shard --port 4101 --data data1").await,
+        start(4102, "shard --port 4102 --data data2").await,
+        start(4103, "shard --port 4103 --data data3").await,
+        start(4000, &format!("coordinator --port 4000 {shards} --vnodes 100")).await,
+    ];
+    let json = r#"-H 'Content-Type: application/json' -d '{"name":"Ann"}'"#;
+    for (options, path, expected) in [
+        ("-X PUT -d hello", "kv?key=text", r#""ok":true"#),
+        ("", "kv?key=text", r#""found":true,"value":"hello""#),
+        (&format!("-X PUT {json}"), "kv?key=user:1", r#""ok":true"#),
+        ("", "kv?key=user:1", r#""found":true,"value":{"name":"Ann"}"#),
+        ("-X DELETE", "kv?key=text", r#""ok":true"#),
+        ("", "kv?key=text", r#""found":false"#),
+        ("", "route?key=user:1", r#""url":"http://127.0.0.1:"#),
+    ] {
+        let command = move_ports(&format!("curl {options} 'http://127.0.0.1:4000/{path}'"), first);
+        let printed = world.shell("", &command).await.exited(0);
+        assert!(printed.contains(expected), "{command}: {printed}");
+    }
 }
 
 #[tokio::test]

@@ -183,3 +183,25 @@ async fn a_group_that_holds_keys_of_another_is_not_claimed() {
     })
     .await;
 }
+
+#[tokio::test]
+async fn vnodes_shape_a_new_ring_and_another_number_gets_a_warning() {
+    let mut world = World::new();
+    let group = world.start_group("red", 1, &[]).await;
+    for (flags, warns) in [(&["--vnodes=7"][..], false), (&[], false), (&["--vnodes=100"], true)] {
+        let mut coordinator = world.coordinator(group.urls());
+        coordinator.launch.args.extend(flags.iter().map(ToString::to_string));
+        world.start(&mut coordinator).await;
+        assert_eq!(world.http.json(&format!("{}/cluster", coordinator.url)).await["vnodes"], 7);
+        let log = until("the ring is in the log", async || {
+            let log = std::fs::read_to_string(coordinator.launch.log()).expect("a log");
+            if log.contains("serving the ring") { Ok(log) } else { Err(log) }
+        });
+        let log = log.await;
+        assert_eq!(
+            log.contains("is ignored: the ring exists with 7 virtual nodes"),
+            warns,
+            "{log}"
+        );
+    }
+}

@@ -13,7 +13,7 @@ use crate::cli::replica_args::ReplicaArgs;
 use crate::cli::server_args::{ServerArgs, SlowRequestArgs};
 use crate::logs;
 use crate::server::{self, CoordinatorOptions, ReplicaOptions, ServerOptions, with_node};
-use crate::types::limits::{GROUPS_MAX, MEMBERS_MAX, VNODES_DEFAULT, WATCH_HISTORY_BYTES_DEFAULT};
+use crate::types::limits::{GROUPS_MAX, MEMBERS_MAX, VNODES_MAX, WATCH_HISTORY_BYTES_DEFAULT};
 use crate::types::units::parse_bytes;
 
 /// Run a whole cluster in one process, with durable data
@@ -116,7 +116,7 @@ fn greet(urls: &[String]) {
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Example: three groups with one replica each
-  sage coordinator --port 4000 \\
+  sage coordinator --port 4000 --vnodes 100 \\
     --shards http://127.0.0.1:4101,http://127.0.0.1:4102,http://127.0.0.1:4103")]
 pub(super) struct CoordinatorArgs {
     /// The port to listen on; 0 for any free port
@@ -132,6 +132,10 @@ pub(super) struct CoordinatorArgs {
         required = true
     )]
     shards: Vec<String>,
+    /// The virtual nodes of each group in a new ring, 100 by default. An existing ring keeps its
+    /// number
+    #[arg(long, env = "SAGE_VNODES", value_name = "N", value_parser = value_parser!(u32).range(1..=i64::from(VNODES_MAX)))]
+    vnodes: Option<u32>,
     #[command(flatten)]
     pub(super) server: ServerArgs,
 }
@@ -151,7 +155,7 @@ impl CoordinatorArgs {
         let server = self.server.options(self.port, &shards.iter().collect::<Vec<_>>())?;
         let coordinator = Some(CoordinatorOptions {
             shards,
-            vnodes: VNODES_DEFAULT,
+            vnodes: self.vnodes,
             zone: self.server.zone,
             joining: Vec::new(),
         });
@@ -273,7 +277,7 @@ mod tests {
     fn a_coordinator_needs_shards_and_nothing_else() {
         let options = coordinator("--shards http://a:1,http://b:2/").expect("valid flags");
         let coordinator = options.coordinator.expect("a coordinator");
-        assert_eq!((options.port, coordinator.vnodes), (4000, 100));
+        assert_eq!((options.port, coordinator.vnodes), (4000, None));
         assert_eq!(coordinator.shards, ["http://a:1", "http://b:2"]);
     }
 
@@ -334,6 +338,7 @@ mod tests {
                 ("--shards=", "at least one group"),
                 ("--shards a:1", "not an http URL"),
                 ("--shards http://a:1,", "--shards: "),
+                ("--shards http://a:1 --vnodes 0", "0 is not in 1..=4096"),
             ],
         );
         let replicas = (1..=15).map(|port| format!("http://a:{port}")).collect::<Vec<_>>();

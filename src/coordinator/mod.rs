@@ -83,8 +83,8 @@ pub(crate) use self::topology::next_topology;
 pub struct CoordinatorOptions {
     /// The URLs of members, `http://host:port`: at least one of each group.
     pub shards: Vec<String>,
-    /// The tokens of each group, if this coordinator creates the ring.
-    pub vnodes: u32,
+    /// The tokens of each group if this coordinator creates the ring; `None` for the default.
+    pub vnodes: Option<u32>,
     /// The zone of the machine. Stale reads prefer replicas there.
     pub zone: Option<String>,
     /// The URL of a replica of each group that this coordinator adds to the ring, if the group has

@@ -7,7 +7,6 @@ use std::path::Path;
 use crate::coordinator::CoordinatorOptions;
 use crate::raft::ReplicaOptions;
 use crate::server::ServerOptions;
-use crate::types::limits::VNODES_DEFAULT;
 
 /// Adds the replicas and the coordinator of a node to its server. `node` has the settings of all
 /// replicas, but its URL, the URLs of its peers and its directory are those of whole nodes.
@@ -38,7 +37,7 @@ pub(crate) fn with_node(
         replicas.iter().flat_map(|replica| [&replica.url].into_iter().chain(&replica.peers));
     let mut coordinator = CoordinatorOptions {
         shards: members.cloned().collect(),
-        vnodes: VNODES_DEFAULT,
+        vnodes: None,
         zone: node.zone.clone(),
         joining: Vec::new(),
     };

@@ -158,8 +158,12 @@ impl Node {
                 steps.spawn(process::shard(options, environment, outside));
             }
             Role::Coordinator { shards, vnodes } => {
-                let options =
-                    CoordinatorOptions { shards, vnodes, zone: None, joining: Vec::new() };
+                let options = CoordinatorOptions {
+                    shards,
+                    vnodes: Some(vnodes),
+                    zone: None,
+                    joining: Vec::new(),
+                };
                 steps.spawn(process::coordinator(options, dialer, outside));
             }
         }

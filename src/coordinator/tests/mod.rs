@@ -19,7 +19,6 @@ use crate::types::host::{self, Entered, Host};
 use crate::types::ids::{GroupId, NodeId};
 use crate::types::key::Key;
 use crate::types::kv::{KvReply, KvRequest};
-use crate::types::limits::VNODES_DEFAULT;
 use crate::types::topology::{Group, Member, Topology};
 use crate::types::value::Value;
 use crate::types::write::KeyWrite;
@@ -51,8 +50,7 @@ async fn cluster(count: u64, replicas: u64) -> (Entered, Net, Coordinator<Net>) 
 }
 
 fn start(net: &Net, shards: Vec<String>) -> Coordinator<Net> {
-    let options =
-        CoordinatorOptions { shards, vnodes: VNODES_DEFAULT, zone: None, joining: Vec::new() };
+    let options = CoordinatorOptions { shards, vnodes: None, zone: None, joining: Vec::new() };
     Coordinator::over(net.clone(), options, CancellationToken::new())
 }
 

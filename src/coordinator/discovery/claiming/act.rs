@@ -75,6 +75,12 @@ impl<P: Peers> Claimer<P> {
     /// Serves a ring that is active.
     fn adopt(&self, topology: &Topology, view: &mut ClaimView, reports: &Reports) {
         let Topology { cluster, epoch, vnodes, .. } = *topology;
+        if let Some(given) = view.vnodes.filter(|given| view.served.is_none() && *given != vnodes) {
+            tracing::warn!(
+                "--vnodes {given} is ignored: the ring exists with {vnodes} virtual nodes per group, \
+                 which can't change; remove the flag, or restore a backup into a new cluster"
+            );
+        }
         view.served = Some(topology.clone());
         let previous = self.dispatcher.ring.active().ok();
         let active = RingSnapshot::new(topology.clone(), reports, previous.as_deref());

@@ -7,6 +7,7 @@ use crate::coordinator::reports::Reports;
 use crate::coordinator::topology;
 use crate::types::command::{Action, Outcome, Refusal};
 use crate::types::ids::ClusterId;
+use crate::types::limits::VNODES_DEFAULT;
 use crate::types::peer::Identity;
 use crate::types::topology::{Group, Topology};
 
@@ -230,7 +231,8 @@ fn begin(view: &ClaimView, reports: &Reports) -> ClaimStep {
         let urls = group.members.iter().map(|member| member.url.clone()).collect();
         members.push(Group { id: *id, name: name.clone(), urls, leaving: false });
     }
-    match (topology::draft(members, view.new_cluster, view.vnodes), &view.refused) {
+    let vnodes = view.vnodes.unwrap_or(VNODES_DEFAULT);
+    match (topology::draft(members, view.new_cluster, vnodes), &view.refused) {
         (Err(reason), _) => ClaimStep::Refuse(reason),
         (Ok(_), Some(refused)) => ClaimStep::Wait(refused.reason.clone()),
         (Ok(topology), None) => claim(&topology, reports, |_| true),

@@ -13,8 +13,8 @@ pub(crate) struct ClaimView {
     pub(crate) given: Vec<String>,
     /// The URLs of replicas in this process.
     pub(crate) own: Vec<String>,
-    /// The tokens of each group in a new ring.
-    pub(crate) vnodes: u32,
+    /// The tokens of each group in a new ring, if `--vnodes` has chosen them.
+    pub(crate) vnodes: Option<u32>,
     /// The last answer from each URL, or why there was none.
     pub(crate) answers: BTreeMap<String, Result<Identity, String>>,
     /// The topology that this coordinator serves.

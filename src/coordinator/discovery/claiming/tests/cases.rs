@@ -45,7 +45,8 @@ fn claimed(group: u64, topology: &Topology, confirmed: bool) -> Identity {
 /// A view of these answers. All URLs are given.
 fn view(answers: impl IntoIterator<Item = Identity>) -> ClaimView {
     let answers = answers.into_iter().map(|answer| (answer.member.url.clone(), Ok(answer)));
-    let mut view = ClaimView { vnodes: 2, new_cluster: ClusterId(99), ..ClaimView::default() };
+    let mut view =
+        ClaimView { vnodes: Some(2), new_cluster: ClusterId(99), ..ClaimView::default() };
     view.answers = answers.collect();
     view.given = view.answers.keys().cloned().collect();
     view

@@ -142,7 +142,7 @@ impl World {
         let mut view = ClaimView {
             given: coordinator.given.iter().map(|&group| member(group).url).collect(),
             own: Vec::new(),
-            vnodes: 1,
+            vnodes: Some(1),
             answers,
             served: coordinator.served.map(|cluster| self.claim(cluster).topology),
             refused: coordinator.refused.map(refused),
