@@ -1,11 +1,13 @@
 //! A rate limiter that is a script counts exactly, whatever nodes its clients ask. It may use keys
-//! that it didn't declare, in any groups, and find them by their names.
+//! that it didn't declare, in any groups, and find them by their names. Every node knows a script
+//! that was loaded.
 
 use std::thread;
 
-use redis::{Commands, Connection, Script, pipe};
+use redis::{Commands, Connection, Script, cmd, pipe};
 
 use crate::common::node::url_of;
+use crate::common::until::until;
 use crate::common::world::{World, port_of, redis};
 
 const LIMIT: i64 = 100;
@@ -81,4 +83,61 @@ async fn scripts_and_transactions_find_keys_with_their_own_changes() {
     let (mut found,): (Vec<String>,) = transaction.query(&mut client).expect("keys");
     found.sort_unstable();
     assert_eq!(found, ["job:19", "job:new"]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_loaded_script_is_found_at_every_node_until_it_is_flushed() {
+    let mut world = World::new();
+    let (groups, first) = world.cluster([1, 1]).await;
+    let second = world.start_coordinator(&groups).await;
+    let (mut one, mut other) = (redis(&first.url), redis(&second.url));
+    let sha: String = cmd("SCRIPT").arg("LOAD").arg("return 7").query(&mut one).expect("a hash");
+    let call = cmd("EVALSHA").arg(&sha).arg(0).clone();
+
+    // It is no key of any database.
+    assert_eq!(cmd("DBSIZE").query(&mut one), Ok(0));
+    assert_eq!(one.keys("*"), Ok(Vec::<String>::new()));
+    cmd("FLUSHALL").exec(&mut one).expect("flushed");
+    assert_eq!(pipe().atomic().add_command(call.clone()).query(&mut other), Ok((7,)));
+
+    let mut others = pipe();
+    for number in 0..1100 {
+        others.cmd("EVAL").arg(format!("return -{number}")).arg(0).ignore();
+    }
+    others.exec(&mut one).expect("replies");
+    assert_eq!(cmd("SCRIPT").arg("EXISTS").arg(&sha).query(&mut one), Ok([1]));
+    assert_eq!(call.query(&mut one), Ok(7));
+
+    cmd("SCRIPT").arg("FLUSH").exec(&mut one).expect("flushed");
+    let is_gone = |node: &mut Connection| match call.query::<i64>(node) {
+        Err(error) if error.code() == Some("NOSCRIPT") => Ok(()),
+        reply => Err(format!("{reply:?}")),
+    };
+    assert_eq!(is_gone(&mut one), Ok(()));
+    until("the other node has noticed", async || is_gone(&mut other)).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn users_who_may_only_read_store_scripts_within_a_quota() {
+    let mut world = World::new();
+    let token = world.sage("", &["user", "add", "reader", "--prefix", "a:"]).await.exited(0);
+    let group = world.start_group("red", 1, &[]).await;
+    let mut nodes = [world.coordinator(group.urls()), world.coordinator(group.urls())];
+    for node in &mut nodes {
+        node.launch.args.extend(["--users", "users.json"].map(String::from));
+        world.start(node).await;
+    }
+    let [mut one, mut other] = nodes.each_ref().map(|node| redis(&node.url));
+    for client in [&mut one, &mut other] {
+        cmd("AUTH").arg(token.trim()).exec(client).expect("a login");
+    }
+    let mut is_stored = Vec::new();
+    for number in 0..18 {
+        let text = format!("return {number} --{}", "x".repeat(1_000_000));
+        let sha: String = cmd("SCRIPT").arg("LOAD").arg(text).query(&mut one).expect("a hash");
+        let call = cmd("EVALSHA_RO").arg(&sha).arg(0).clone();
+        assert_eq!(call.query(&mut one), Ok(number));
+        is_stored.push(call.exec(&mut other).is_ok());
+    }
+    assert_eq!(is_stored, [&[true; 16][..], &[false; 2]].concat());
 }

@@ -9,9 +9,12 @@
 //! - U+10FF01 to U+10FF0F, in front, stand for databases 1 to 15.
 //! - U+10FF00 stands for the empty key.
 //! - U+10FF10 is the key of messages (see [`pubsub`](crate::resp::pubsub)). It never has a value.
+//! - U+10FF11, in front, marks the scripts of `SCRIPT LOAD`. They belong to no database.
 //!
 //! So that names stay unique, a client's own character from this range is written byte by byte,
 //! too.
+
+use std::ops::RangeInclusive;
 
 use bytes::Bytes;
 
@@ -23,6 +26,9 @@ use crate::types::scan::Span;
 
 /// The number of databases.
 const DATABASES: u8 = 16;
+/// The number of the character in front of the keys of scripts.
+const SCRIPTS: u8 = 0x11;
+
 /// The database that a word names.
 pub(super) fn database(word: &[u8]) -> Result<u8, Fault> {
     let number = integer(word).ok_or_else(Fault::not_an_integer)?;
@@ -42,6 +48,27 @@ pub(super) fn key(database: u8, name: &[u8]) -> Result<Key, KeyError> {
 /// The key of all messages.
 pub(super) fn messages() -> Key {
     Key::new("\u{10FF10}").expect("a short text is a key")
+}
+
+/// The key of a stored script, or of a fact about all of them.
+pub(super) fn script(name: &str) -> Result<Key, KeyError> {
+    Key::new(format!("{}{name}", escape(SCRIPTS)))
+}
+
+/// All keys of [`script`].
+pub(super) fn scripts() -> Span {
+    Span::of_prefix(escape(SCRIPTS).to_string().as_bytes())
+}
+
+/// The keys of all databases.
+pub(super) fn all_databases() -> Vec<Span> {
+    all_except(SCRIPTS..=SCRIPTS)
+}
+
+/// All keys that don't begin with one of these characters.
+fn all_except(numbers: RangeInclusive<u8>) -> Vec<Span> {
+    let [first, after] = [*numbers.start(), numbers.end() + 1].map(|it| escape(it).to_string());
+    vec![Span::new("", &first), Span::new(&after, "")]
 }
 
 fn is_plain(text: &str) -> bool {
@@ -84,8 +111,7 @@ pub(super) fn spans(database: u8, name: &[u8]) -> Vec<Span> {
     if database > 0 || !whole.is_empty() {
         return vec![all];
     }
-    let (first, last) = (escape(1).to_string(), escape(DATABASES).to_string());
-    vec![Span::new("", &first), Span::new(&last, "")]
+    all_except(1..=SCRIPTS)
 }
 
 #[cfg(test)]

@@ -7,6 +7,7 @@ mod pipeline;
 mod pubsub;
 mod pushes;
 mod record;
+mod scripts;
 mod server;
 mod waiting;
 
@@ -50,7 +51,7 @@ const QUEUE_BYTES_MAX: usize = 2 * TXN_BODY_BYTES_MAX;
 /// Commands that are carried out at once after `MULTI`, instead of being queued.
 const TRANSACTION: &[&str] = &["discard", "exec", "multi", "quit", "reset", "watch"];
 /// Commands on the connection whose replies a transaction can contain.
-const ANSWERED: &[&str] = &["client", "command", "config", "info", "ping", "select"];
+const ANSWERED: &[&str] = &["client", "command", "config", "info", "ping", "script", "select"];
 
 /// The state of one connection.
 pub(super) struct Session<K> {
@@ -301,6 +302,7 @@ impl<K: Kv> Session<K> {
                 Ok(Reply::Status("RESET".into()))
             }
             "scan" => self.scan(&call).await,
+            "script" => self.script(&call).await,
             "select" => {
                 self.database = names::database(call.word(1)?)?;
                 Ok(Reply::OK)

@@ -69,6 +69,7 @@ const SESSION: &[Command] = &[
     Command::session("randomkey", 1),
     Command::session("reset", 1),
     Command::session("scan", -2),
+    Command::session("script", -2),
     Command::session("select", 2),
     Command::session("ssubscribe", -2),
     Command::session("subscribe", -2),

@@ -2,13 +2,10 @@
 
 use std::sync::Arc;
 
-use bytes::Bytes;
-
 use crate::resp::command::{Call, Command, Keys};
 use crate::resp::commands;
 use crate::resp::fault::Fault;
-use crate::resp::reply::Reply;
-use crate::resp::scripts::{self, Arguments, Script};
+use crate::resp::scripts::{self, Arguments, CACHE, Origin, Script};
 use crate::resp::step::Step;
 use crate::types::host;
 
@@ -17,27 +14,35 @@ pub(super) const COMMANDS: &[Command] = &[
     Command::read("eval_ro", -3, Keys::COUNTED, |call| eval(call, true)),
     Command::write("evalsha", -3, Keys::COUNTED, |call| eval_known(call, false)),
     Command::read("evalsha_ro", -3, Keys::COUNTED, |call| eval_known(call, true)),
-    Command::read("script", -2, Keys::NONE, script),
 ];
 
 /// `EVAL text count key… argument…`
 fn eval(call: &Call<'_>, read_only: bool) -> Result<Step, Fault> {
     let arguments = arguments(call, read_only)?;
-    let script = Arc::new(Script::new(call.word(1)?.clone())?);
+    let script = Arc::new(Script::new(call.word(1)?)?);
+    // The cached one is compiled already.
+    let script = cached(&script.sha).unwrap_or(script);
     Ok(Step::Script(Arc::new(move |draft, fetch| {
-        let reply = scripts::run(&script, &arguments, draft, fetch)?;
-        scripts::CACHE.lock().add(Arc::clone(&script));
-        Ok(reply)
+        script.bytecode()?;
+        CACHE.lock().add(&script, Origin::Client);
+        scripts::run(&script, &arguments, draft, fetch)
     })))
 }
 
-/// `EVALSHA hash count key… argument…`, where the hash is of a script that was sent before
+/// `EVALSHA hash count key… argument…`. The session has put a stored script into the cache.
 fn eval_known(call: &Call<'_>, read_only: bool) -> Result<Step, Fault> {
-    let (arguments, sha) = (arguments(call, read_only)?, call.word(1)?.clone());
+    let arguments = arguments(call, read_only)?;
+    let sha = scripts::parse_sha(call.word(1)?).unwrap_or_default();
+    // The cache may evict it before the command executes. Or an `EVAL` of the same pipeline may add it.
+    let known = cached(&sha);
     Ok(Step::Script(Arc::new(move |draft, fetch| {
-        let script = scripts::find(&sha)?;
+        let script = known.clone().or_else(|| cached(&sha)).ok_or_else(scripts::no_script)?;
         scripts::run(&script, &arguments, draft, fetch)
     })))
+}
+
+fn cached(sha: &str) -> Option<Arc<Script>> {
+    CACHE.lock().find(sha).map(|(script, _)| script)
 }
 
 fn arguments(call: &Call<'_>, read_only: bool) -> Result<Arguments, Fault> {
@@ -48,44 +53,4 @@ fn arguments(call: &Call<'_>, read_only: bool) -> Result<Arguments, Fault> {
     let (keys, others) = words.ok_or_else(|| Fault::error(text))?;
     let (keys, others, database) = (keys.to_vec(), others.to_vec(), call.database);
     Ok(Arguments { find: commands::find, keys, others, database, read_only, seed: host::random() })
-}
-
-/// `SCRIPT LOAD | EXISTS | FLUSH | KILL | SHOW`
-fn script(call: &Call<'_>) -> Result<Step, Fault> {
-    let words = call.words.to_vec();
-    match () {
-        () if call.is(1, "load") && words.len() == 3 => {
-            let script = Arc::new(Script::new(words[2].clone())?);
-            Ok(Step::Script(Arc::new(move |_, _| {
-                scripts::check(&script)?;
-                scripts::CACHE.lock().add(Arc::clone(&script));
-                Ok(Reply::bulk(script.sha.clone()))
-            })))
-        }
-        () if call.is(1, "exists") && words.len() > 2 => Ok(Step::draft(move |_| {
-            let exists = |sha: &Bytes| Reply::Integer(scripts::find(sha).is_ok().into());
-            Ok(Reply::Array(words[2..].iter().map(exists).collect()))
-        })),
-        () if call.is(1, "show") && words.len() == 3 => {
-            Ok(Step::draft(move |_| Ok(Reply::Bulk(scripts::find(&words[2])?.text.clone()))))
-        }
-        () if call.is(1, "flush") && words.len() <= 3 => Ok(Step::draft(|draft| {
-            draft.caller.check_admin()?;
-            *scripts::CACHE.lock() = scripts::Cache::default();
-            Ok(Reply::OK)
-        })),
-        () if call.is(1, "kill") => Ok(Step::draft(|draft| {
-            draft.caller.check_admin()?;
-            if scripts::is_running() {
-                scripts::kill();
-                return Ok(Reply::OK);
-            }
-            Err(Fault::Refused("NOTBUSY No scripts in execution right now.".into()))
-        })),
-        () => {
-            let name = words[1].escape_ascii();
-            let text = "unknown subcommand or wrong number of arguments for";
-            Err(Fault::error(format!("{text} '{name}'")))
-        }
-    }
 }

@@ -247,6 +247,9 @@ impl Broker {
             Change::Expire => ('x', "expired"),
             Change::Message(_) => return,
         };
+        if names::scripts().holds(&event.key) {
+            return;
+        }
         let (database, key) = names::name(&event.key);
         let by_key = [format!("__keyspace@{database}__:").as_bytes(), &key].concat();
         let by_event = format!("__keyevent@{database}__:{change}");

@@ -1,7 +1,7 @@
 //! Replies as values of Lua, and back.
 
 use bytes::Bytes;
-use mlua::{Lua, Result, Table, Value};
+use mlua::{Lua, LuaString, Result, Table, Value};
 
 use crate::resp::fault::Fault;
 use crate::resp::reply::{Protocol, Reply, show_double};
@@ -9,14 +9,13 @@ use crate::resp::scripts::limits::{DEPTH_MAX, Limits, MEMORY_MAX};
 
 /// What a command returns to a script that has chosen this version of the protocol.
 pub(super) fn to_lua(lua: &Lua, reply: &Reply, protocol: Protocol) -> Result<Value> {
+    // A reply may contain the same long string many times.
+    Limits::of(lua).check()?;
     let is_3 = protocol == Protocol::Resp3;
     let string = |data: &[u8]| Ok(Value::String(lua.create_string(data)?));
     let list = |items: &[Reply]| {
         let list = lua.create_table_with_capacity(items.len(), 0)?;
-        // One by one, because Lua holds only a few thousand values at a time for us.
-        for (item, place) in items.iter().zip(1..) {
-            list.raw_set(place, to_lua(lua, item, protocol)?)?;
-        }
+        items.iter().try_for_each(|item| list.raw_push(to_lua(lua, item, protocol)?))?;
         Ok(Value::Table(list))
     };
     let named =
@@ -59,16 +58,20 @@ pub(super) fn to_lua(lua: &Lua, reply: &Reply, protocol: Protocol) -> Result<Val
     }
 }
 
-/// Makes the reply of a script from the value that it has returned.
-pub(super) struct Answer<'a> {
-    pub(super) protocol: Protocol,
-    pub(super) limits: &'a Limits,
-    /// The bytes of the reply so far.
-    pub(super) bytes: usize,
+/// The reply of a script that has returned `value`, and has chosen this version of the protocol.
+pub(super) fn to_reply(lua: &Lua, value: &Value, protocol: Protocol) -> Result<Reply> {
+    Answer { protocol, limits: &Limits::of(lua), bytes: 0 }.reply(value, 0)
+}
+
+struct Answer<'a> {
+    protocol: Protocol,
+    limits: &'a Limits,
+    /// The memory of the reply so far, in bytes.
+    bytes: usize,
 }
 
 impl Answer<'_> {
-    pub(super) fn reply(&mut self, value: &Value, depth: usize) -> Result<Reply> {
+    fn reply(&mut self, value: &Value, depth: usize) -> Result<Reply> {
         self.add(size_of::<Reply>())?;
         Ok(match value {
             Value::String(text) => Reply::Bulk(self.bytes(text)?),
@@ -87,10 +90,10 @@ impl Answer<'_> {
 
     fn table(&mut self, table: &Table, depth: usize) -> Result<Reply> {
         if let Value::String(text) = table.raw_get("err")? {
-            return Ok(Reply::Error(text.to_string_lossy()));
+            return Ok(Reply::Error(self.line(&text)?));
         }
         if let Value::String(text) = table.raw_get("ok")? {
-            return Ok(Reply::Status(text.to_string_lossy().replace(['\r', '\n'], " ").into()));
+            return Ok(Reply::Status(self.line(&text)?.into()));
         }
         match table.raw_get("double")? {
             Value::Number(number) => return Ok(Reply::Double(number)),
@@ -109,33 +112,57 @@ impl Answer<'_> {
                 let (name, value) = pair?;
                 Ok((self.reply(&name, depth)?, self.reply(&value, depth)?))
             });
-            return Ok(Reply::Map(pairs.collect::<Result<_>>()?));
+            return Ok(Reply::Map(compact(pairs.collect::<Result<_>>()?)));
         }
         if let Value::Table(set) = table.raw_get("set")? {
             let items = set.pairs::<Value, Value>().map(|pair| self.reply(&pair?.0, depth));
-            return Ok(Reply::Set(items.collect::<Result<_>>()?));
+            return Ok(Reply::Set(compact(items.collect::<Result<_>>()?)));
         }
         let mut items = Vec::new();
         loop {
             match table.raw_get(items.len() + 1)? {
-                Value::Nil => return Ok(Reply::Array(items)),
+                Value::Nil => return Ok(Reply::Array(compact(items))),
                 item => items.push(self.reply(&item, depth)?),
             }
         }
     }
 
-    fn bytes(&mut self, text: &mlua::LuaString) -> Result<Bytes> {
+    /// The text of a status or an error.
+    fn line(&mut self, text: &LuaString) -> Result<String> {
+        // A byte that is not UTF-8 becomes a character of three bytes.
+        self.add(3 * text.as_bytes().len())?;
+        Ok(text.to_string_lossy().replace(['\r', '\n'], " "))
+    }
+
+    fn bytes(&mut self, text: &LuaString) -> Result<Bytes> {
         let text = text.as_bytes();
         self.add(text.len())?;
         Ok(Bytes::copy_from_slice(&text))
     }
 
     fn add(&mut self, bytes: usize) -> Result<()> {
-        self.limits.step(1)?;
+        self.limits.check()?;
         self.bytes += bytes;
         if self.bytes <= MEMORY_MAX {
             return Ok(());
         }
-        Err(self.limits.end(Fault::error("the reply of the script is too long")))
+        Err(self.limits.abort(Fault::error("the reply of the script is too long")))
     }
+}
+
+/// Frees the spare capacity, which [`Answer::add`] doesn't count.
+fn compact<T>(mut items: Vec<T>) -> Vec<T> {
+    items.shrink_to_fit();
+    items
+}
+
+/// The greatest index of a table and the number of its values, if all its keys are indexes.
+pub(super) fn array_length(table: &Table) -> Result<Option<(u64, u64)>> {
+    let (mut length, mut items) = (0, 0);
+    for pair in table.pairs::<Value, Value>() {
+        let index = pair?.0.as_integer().and_then(|index| u64::try_from(index).ok());
+        let Some(index @ 1..) = index else { return Ok(None) };
+        (length, items) = (index.max(length), items + 1);
+    }
+    Ok(Some((length, items)))
 }

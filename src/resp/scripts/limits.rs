@@ -1,34 +1,28 @@
-//! What a script may use up. A script can catch its errors, but not the end of its time.
+//! The time and memory of one script. Exceeding either aborts it, whatever errors it catches.
 
-use std::cell::{Cell, RefCell};
-use std::rc::Rc;
+use std::cell::{Cell, OnceCell};
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
-use mlua::debug::Debug;
-use mlua::{Error, HookTriggers, Lua, Result, VmState};
+use mlua::{AppDataRef, Error, Lua, LuaString, MultiValue, Result, Value};
 
 use crate::resp::draft::SCRIPT_TIME_MAX;
 use crate::resp::fault::Fault;
 
-/// The most memory of a script, in bytes.
+/// The most memory of a script, in bytes: its Lua values, and the buffers of the library function
+/// that it is calling. Its reply may have the same size.
 pub(super) const MEMORY_MAX: usize = 64 * 1024 * 1024;
-/// The most tables or arrays inside each other in what a script sends or decodes.
+/// The deepest nesting of tables in what a script returns, encodes or decodes.
 pub(super) const DEPTH_MAX: usize = 100;
-/// The most functions such as `gsub` inside each other that call the script. Each takes much more
-/// of the stack than Lua's own.
-const NESTED_MAX: usize = 16;
-/// The number of Lua's instructions after which the time is looked at.
-const INSTRUCTIONS: u32 = 100;
-/// The same for steps of our own functions.
-const STEPS: usize = 64 * 1024;
+/// The most arguments or results of one call of a library function.
+pub(super) const VALUES_MAX: usize = 64 * 1024;
 
 /// How long a script that has guessed may run without asking for another key. A wrong guess may
 /// have led it into an endless loop.
 const GUESS_TIME_MAX: Duration = Duration::from_millis(20);
 
-/// How often scripts were killed. That ends all that run at the time.
+/// The number of `SCRIPT KILL` commands so far. Each aborts all scripts that are running.
 static KILLS: AtomicU64 = AtomicU64::new(0);
 
 pub(in crate::resp) fn kill() {
@@ -44,11 +38,8 @@ pub(super) struct Limits {
     guesses_end: Cell<Duration>,
     /// How long the script has waited for keys.
     waited: Cell<Duration>,
-    steps: Cell<usize>,
-    /// How many of our own functions are waiting for functions of the script.
-    nested: Cell<usize>,
-    /// Why the script has ended before its time.
-    fault: RefCell<Option<Fault>>,
+    /// Why the script was aborted.
+    fault: OnceCell<Fault>,
 }
 
 impl Limits {
@@ -60,10 +51,13 @@ impl Limits {
             time,
             guesses_end: Cell::new(time),
             waited: Cell::default(),
-            steps: Cell::new(0),
-            nested: Cell::new(0),
-            fault: RefCell::new(None),
+            fault: OnceCell::new(),
         }
+    }
+
+    /// The limits of the script that a VM is running.
+    pub(super) fn of(lua: &Lua) -> AppDataRef<'_, Self> {
+        lua.app_data_ref().expect("a VM gets limits before it runs a script")
     }
 
     /// The time since the script has started, without that for which it has waited.
@@ -84,51 +78,94 @@ impl Limits {
         self.guesses_end.set(self.taken() + GUESS_TIME_MAX);
     }
 
-    /// Looks at the time while the script runs.
-    pub(super) fn watch(self: &Rc<Self>, lua: &Lua) -> Result<()> {
-        lua.set_memory_limit(MEMORY_MAX)?;
-        let limits = Rc::clone(self);
-        let hook = move |_: &Lua, _: &Debug<'_>| limits.check().map(|()| VmState::Continue);
-        lua.set_global_hook(HookTriggers::new().every_nth_instruction(INSTRUCTIONS), hook)
+    /// Aborts the script. Returns the error to raise in it.
+    pub(super) fn abort(&self, fault: Fault) -> Error {
+        self.fault.get_or_init(|| fault);
+        Error::runtime("the script was aborted")
     }
 
-    /// Ends the script, whatever it catches.
-    pub(super) fn end(&self, fault: Fault) -> Error {
-        self.fault.borrow_mut().get_or_insert(fault);
-        Error::runtime("the script has ended")
+    /// Aborts the script, because it needs more than [`MEMORY_MAX`].
+    pub(super) fn out_of_memory(&self) -> Error {
+        let text = format!("the script needs more than {} MiB of memory", MEMORY_MAX >> 20);
+        self.abort(Fault::error(text))
     }
 
-    /// Why the script was ended, if it was.
+    /// Why the script was aborted, if it was.
     pub(super) fn fault(&self) -> Option<Fault> {
-        self.fault.borrow().clone()
+        self.fault.get().cloned()
     }
 
-    /// Fails if the script has ended.
+    /// Fails if the script was aborted or has no time left. The watchdog can't interrupt a Rust
+    /// function, so each one that walks over values calls this for every value.
     pub(super) fn check(&self) -> Result<()> {
         if KILLS.load(Relaxed) != self.kills {
-            return Err(self.end(Fault::error("Script killed by user with SCRIPT KILL...")));
+            return Err(self.abort(Fault::error("Script killed by user with SCRIPT KILL...")));
         }
-        if self.fault.borrow().is_none() && self.taken() < self.time.min(self.guesses_end.get()) {
+        if self.fault.get().is_none() && self.taken() < self.time.min(self.guesses_end.get()) {
             return Ok(());
         }
-        Err(self.end(Fault::error(format!("the script took more than {SCRIPT_TIME_MAX:?}"))))
+        Err(self.abort(Fault::error(format!("the script took more than {SCRIPT_TIME_MAX:?}"))))
     }
 
-    /// Calls a function that may call the script.
-    pub(super) fn nest<T>(&self, call: impl FnOnce() -> Result<T>) -> Result<T> {
-        if self.nested.get() == NESTED_MAX {
-            return Err(Error::runtime("stack overflow"));
+    /// Like [`Self::check`], but also fails unless the script has `bytes` to spare. A Rust function
+    /// calls this before its buffers grow to that size.
+    pub(super) fn reserve(&self, lua: &Lua, bytes: usize) -> Result<()> {
+        self.check()?;
+        let fits = || lua.used_memory().saturating_add(bytes) <= MEMORY_MAX;
+        if !fits() {
+            lua.gc_collect()?;
         }
-        self.nested.set(self.nested.get() + 1);
-        let result = call();
-        self.nested.set(self.nested.get() - 1);
-        result
+        if fits() { Ok(()) } else { Err(self.out_of_memory()) }
+    }
+}
+
+/// A string that a library function builds. It counts against the memory of the script.
+pub(super) struct Buffer<'a> {
+    lua: &'a Lua,
+    limits: AppDataRef<'a, Limits>,
+    bytes: Vec<u8>,
+}
+
+impl<'a> Buffer<'a> {
+    pub(super) fn new(lua: &'a Lua) -> Self {
+        Self { lua, limits: Limits::of(lua), bytes: Vec::new() }
     }
 
-    /// Counts steps of a function that Lua can't interrupt.
-    pub(super) fn step(&self, count: usize) -> Result<()> {
-        let steps = self.steps.get().saturating_add(count);
-        self.steps.set(steps % STEPS);
-        if steps < STEPS { Ok(()) } else { self.check() }
+    pub(super) fn len(&self) -> usize {
+        self.bytes.len()
     }
+
+    pub(super) fn limits(&self) -> &Limits {
+        &self.limits
+    }
+
+    /// The bytes so far, with capacity for `more`.
+    pub(super) fn grow(&mut self, more: usize) -> Result<&mut Vec<u8>> {
+        let needed = self.bytes.len().saturating_add(more);
+        if needed > self.bytes.capacity() {
+            let capacity = needed.max(self.bytes.len() + self.bytes.len() / 4).max(256);
+            self.limits.reserve(self.lua, capacity)?;
+            self.bytes.reserve_exact(capacity - self.bytes.len());
+        }
+        Ok(&mut self.bytes)
+    }
+
+    pub(super) fn push(&mut self, bytes: &[u8]) -> Result<()> {
+        self.grow(bytes.len()).map(|buffer| buffer.extend_from_slice(bytes))
+    }
+
+    /// Copies the string into the VM.
+    pub(super) fn finish(self) -> Result<LuaString> {
+        self.limits.reserve(self.lua, self.bytes.capacity() + self.bytes.len())?;
+        self.lua.create_string(&self.bytes)
+    }
+}
+
+/// Adds a result of a library function, unless it has too many.
+pub(super) fn push_result(results: &mut MultiValue, result: Value) -> Result<()> {
+    if results.len() == VALUES_MAX {
+        return Err(Error::runtime("too many results"));
+    }
+    results.push_back(result);
+    Ok(())
 }

@@ -5,30 +5,35 @@
 //! changes. A script may use keys that it didn't declare, in any groups. If the draft lacks some,
 //! the script waits until they are read.
 //!
-//! As in Redis, a script that fails keeps the changes that it has made before. One that needs too
-//! much time is ended, and makes none.
+//! As in Redis, a script that raises an error keeps its earlier writes. One that exceeds its time
+//! or memory is aborted, and changes nothing. The interpreter is Luau; `docs/decisions/scripts.md`
+//! says why.
 //!
 //! ```text
-//! prelude.lua   the globals of a script
-//! interpreter   runs one script: globals, commands, errors
-//! convert       replies as values of Lua, and back
+//! script        the text of a script, and its bytecode
+//! compiler      bounds the work of Luau's compiler
+//! cache         the scripts that this process knows by their hashes
+//! interpreter   runs one script, and the commands that it calls
+//! vm            Luau VMs, which are reused
+//! sandbox.lua   the globals of scripts
 //! limits        time and memory
-//! cache         the scripts that clients have sent
-//! strings, patterns, json, msgpack, bits, structs   libraries
+//! convert       replies as values of Lua, and back
+//! json, msgpack, bits, structs   Redis's libraries
 //! ```
 
 mod bits;
 mod cache;
+mod compiler;
 mod convert;
 mod interpreter;
 mod json;
 mod limits;
 mod msgpack;
-mod patterns;
-mod strings;
+mod script;
 mod structs;
 #[cfg(test)]
 mod tests;
+mod vm;
 
 use std::sync::LazyLock;
 use std::thread::available_parallelism;
@@ -42,9 +47,10 @@ use crate::resp::fault::Fault;
 use crate::types::deadline::Deadline;
 use crate::types::error::Error;
 
-pub(super) use self::cache::{CACHE, Cache, Script, find};
-pub(super) use self::interpreter::{Arguments, check, run};
+pub(super) use self::cache::{CACHE, Cache, Origin};
+pub(super) use self::interpreter::{Arguments, run};
 pub(super) use self::limits::kill;
+pub(super) use self::script::{Script, no_script, parse_sha};
 
 /// The most scripts that have begun. Each has a thread of its own.
 const BEGUN_MAX: usize = 256;

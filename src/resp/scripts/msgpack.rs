@@ -10,17 +10,19 @@ use rmp::encode::{
     write_str_len,
 };
 
-use crate::resp::scripts::json::array_length;
-use crate::resp::scripts::limits::{DEPTH_MAX, MEMORY_MAX};
+use crate::resp::scripts::convert::array_length;
+use crate::resp::scripts::limits::{Buffer, DEPTH_MAX, Limits, push_result};
 
 /// Tables inside more tables than this become `nil`, as in Redis.
 const PACKED_DEPTH_MAX: usize = 16;
+/// The longest number, or header of a string or table, in bytes.
+const HEADER_BYTES_MAX: usize = 9;
 
 pub(super) fn library(lua: &Lua) -> Result<Table> {
     let pack = |lua: &Lua, values: MultiValue| {
-        let mut out = Vec::new();
-        values.iter().try_for_each(|value| pack(&mut out, value, 0))?;
-        lua.create_string(out)
+        let mut buffer = Buffer::new(lua);
+        values.iter().try_for_each(|value| pack(&mut buffer, value, 0))?;
+        buffer.finish()
     };
     let unpack = |lua: &Lua, data: LuaString| Ok(unpack(lua, &data.as_bytes(), 0, None)?.1);
     let unpack_one =
@@ -36,10 +38,9 @@ pub(super) fn library(lua: &Lua) -> Result<Table> {
     ])
 }
 
-fn pack(out: &mut Vec<u8>, value: &Value, depth: usize) -> Result<()> {
-    if out.len() > MEMORY_MAX {
-        return Err(Error::runtime("not enough memory"));
-    }
+fn pack(buffer: &mut Buffer<'_>, value: &Value, depth: usize) -> Result<()> {
+    buffer.limits().check()?;
+    let out = buffer.grow(HEADER_BYTES_MAX)?;
     let length = |length: u64| u32::try_from(length).map_err(Error::runtime);
     match value {
         Value::Boolean(value) => write_bool(out, *value).map_err(Error::runtime)?,
@@ -56,13 +57,13 @@ fn pack(out: &mut Vec<u8>, value: &Value, depth: usize) -> Result<()> {
         Value::String(text) => {
             let text = text.as_bytes();
             write_str_len(out, length(text.len() as u64)?).map_err(Error::runtime)?;
-            out.extend_from_slice(&text);
+            buffer.push(&text)?;
         }
         Value::Table(table) if depth < PACKED_DEPTH_MAX => match array_length(table)? {
             Some((items, count)) if items == count => {
                 write_array_len(out, length(items)?).map_err(Error::runtime)?;
                 for at in 1..=items {
-                    pack(out, &table.raw_get(at)?, depth + 1)?;
+                    pack(buffer, &table.raw_get(at)?, depth + 1)?;
                 }
             }
             _ => {
@@ -70,8 +71,8 @@ fn pack(out: &mut Vec<u8>, value: &Value, depth: usize) -> Result<()> {
                 write_map_len(out, length(count as u64)?).map_err(Error::runtime)?;
                 for pair in table.pairs::<Value, Value>() {
                     let (name, value) = pair?;
-                    pack(out, &name, depth + 1)?;
-                    pack(out, &value, depth + 1)?;
+                    pack(buffer, &name, depth + 1)?;
+                    pack(buffer, &value, depth + 1)?;
                 }
             }
         },
@@ -105,12 +106,13 @@ fn unpack(
 ) -> Result<(usize, MultiValue)> {
     let (mut rest, mut values) = (&data[start..], MultiValue::new());
     while !rest.is_empty() && limit.is_none_or(|limit| values.len() < limit) {
-        values.push_back(value(lua, &mut rest, 0)?);
+        push_result(&mut values, value(lua, &mut rest, 0)?)?;
     }
     Ok((data.len() - rest.len(), values))
 }
 
 fn value(lua: &Lua, data: &mut &[u8], depth: usize) -> Result<Value> {
+    Limits::of(lua).check()?;
     let missing = || Error::runtime("Missing bytes in input.");
     let bad = |_| Error::runtime("Bad data format in input.");
     let marker = Marker::from_u8(*data.first().ok_or_else(missing)?);

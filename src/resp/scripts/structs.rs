@@ -2,7 +2,7 @@
 
 use mlua::{Error, Lua, LuaString, MultiValue, Result, Table, Value};
 
-use crate::resp::scripts::limits::MEMORY_MAX;
+use crate::resp::scripts::limits::{Buffer, Limits, MEMORY_MAX, push_result};
 
 /// The longest integer, in bytes, as in Redis.
 const INTEGER_BYTES_MAX: usize = 32;
@@ -110,12 +110,12 @@ fn size(format: &[u8]) -> Result<usize> {
 
 fn pack(lua: &Lua, (format, values): (LuaString, MultiValue)) -> Result<LuaString> {
     let format = format.as_bytes();
-    let (mut format, mut values, mut out) = (Format::new(&format), values.into_iter(), Vec::new());
-    while let Some((gap, field)) = format.next(out.len())? {
+    let (mut format, mut values) = (Format::new(&format), values.into_iter());
+    let mut buffer = Buffer::new(lua);
+    while let Some((gap, field)) = format.next(buffer.len())? {
+        buffer.limits().check()?;
+        let out = buffer.grow(gap + INTEGER_BYTES_MAX)?;
         out.resize(out.len() + gap, 0);
-        if out.len() > MEMORY_MAX {
-            return Err(Error::runtime("not enough memory"));
-        }
         if field.letter == b'x' {
             out.push(0);
             continue;
@@ -127,6 +127,7 @@ fn pack(lua: &Lua, (format, values): (LuaString, MultiValue)) -> Result<LuaStrin
                 let text = text.as_bytes();
                 let size = if field.size == 0 { text.len() } else { field.size };
                 let text = text.get(..size).ok_or_else(|| Error::runtime("string too short"))?;
+                let out = buffer.grow(size + 1)?;
                 out.extend_from_slice(text);
                 out.extend((field.letter == b's').then_some(0));
             }
@@ -149,7 +150,7 @@ fn pack(lua: &Lua, (format, values): (LuaString, MultiValue)) -> Result<LuaStrin
             }
         }
     }
-    lua.create_string(out)
+    buffer.finish()
 }
 
 /// Returns the values, and where the next one begins.
@@ -158,13 +159,14 @@ fn unpack(
     (format, data, first): (LuaString, LuaString, Option<usize>),
 ) -> Result<MultiValue> {
     let (format, data) = (format.as_bytes(), data.as_bytes());
-    let (mut format, mut values) = (Format::new(&format), Vec::new());
+    let (mut format, mut values) = (Format::new(&format), MultiValue::new());
     let mut at = first.unwrap_or(1).saturating_sub(1);
     let short = || Error::runtime("data string too short");
     while let Some((gap, mut field)) = format.next(at)? {
+        Limits::of(lua).check()?;
         at = at.saturating_add(gap);
         if field.letter == b'c' && field.size == 0 {
-            let size = values.pop().as_ref().and_then(Value::as_usize);
+            let size = values.pop_back().as_ref().and_then(Value::as_usize);
             let text = "format 'c0' needs a previous size";
             field.size = size.ok_or_else(|| Error::runtime(text))?;
         }
@@ -172,28 +174,29 @@ fn unpack(
         if field.letter == b's' {
             let end = memchr::memchr(0, rest);
             let end = end.ok_or_else(|| Error::runtime("unfinished string in data"))?;
-            values.push(Value::String(lua.create_string(&rest[..end])?));
+            push_result(&mut values, Value::String(lua.create_string(&rest[..end])?))?;
             at += end + 1;
             continue;
         }
         let bytes = rest.get(..field.size).ok_or_else(short)?;
         at += field.size;
-        match field.letter {
-            b'x' => {}
-            b'c' => values.push(Value::String(lua.create_string(bytes)?)),
+        let value = match field.letter {
+            b'x' => continue,
+            b'c' => Value::String(lua.create_string(bytes)?),
             b'f' => {
                 let bytes = field.order(bytes.try_into().map_err(Error::runtime)?);
-                values.push(Value::Number(f32::from_le_bytes(bytes).into()));
+                Value::Number(f32::from_le_bytes(bytes).into())
             }
             b'd' => {
                 let bytes = field.order(bytes.try_into().map_err(Error::runtime)?);
-                values.push(Value::Number(f64::from_le_bytes(bytes)));
+                Value::Number(f64::from_le_bytes(bytes))
             }
-            letter => values.push(integer(bytes, field.is_big_endian, letter)),
-        }
+            letter => integer(bytes, field.is_big_endian, letter),
+        };
+        push_result(&mut values, value)?;
     }
-    values.push(Value::Integer(i64::try_from(at + 1).unwrap_or(i64::MAX)));
-    Ok(MultiValue::from(values))
+    values.push_back(Value::Integer(i64::try_from(at + 1).unwrap_or(i64::MAX)));
+    Ok(values)
 }
 
 /// An integer of any size. Small letters have a sign.

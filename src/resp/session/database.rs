@@ -23,7 +23,7 @@ use crate::types::host;
 use crate::types::item::Item;
 use crate::types::key::Key;
 use crate::types::limits::{REQUEST_TIMEOUT_DEFAULT, REQUEST_TIMEOUT_MAX, SCAN_LIMIT_MAX};
-use crate::types::scan::{Found, Span, Want};
+use crate::types::scan::{Found, Want};
 use crate::types::txn::Op;
 use crate::users::Right;
 
@@ -136,8 +136,11 @@ impl<K: Kv> Session<K> {
         if call.words.len() > 2 || call.words.len() == 2 && !is_known {
             return Err(Fault::syntax());
         }
-        let all = vec![Span::default()];
-        let spans = if name == "flushall" { all } else { names::spans(self.database, b"") };
+        let spans = if name == "flushall" {
+            names::all_databases()
+        } else {
+            names::spans(self.database, b"")
+        };
         for (number, span) in spans.into_iter().enumerate() {
             if let Some(user) = &self.user {
                 user.check_span(Right::Admin, &span)?;

@@ -109,7 +109,7 @@ impl<K: Kv> Session<K> {
             if self.has_quit {
                 break;
             }
-            let prepared = self.prepare(words);
+            let prepared = self.fetch_script(words).await.and_then(|()| self.prepare(words));
             let boundary =
                 prepared.as_ref().ok().and_then(|(command, _)| Boundary::of(command.name));
             if boundary.is_none() {

@@ -1,19 +1,18 @@
-//! Scripts on drafts: conversions, libraries and limits.
+//! What scripts compute: conversions, libraries, errors and isolation.
 
-use std::rc::Rc;
+mod generator;
+mod hostile;
+
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
-use mlua::{Function, Lua, MultiValue};
-use proptest::prelude::*;
 
 use crate::resp::commands;
 use crate::resp::draft::{Caller, Draft, SCRIPT_TIME_MAX};
 use crate::resp::fault::{Fault, Missing};
 use crate::resp::reply::{Protocol, Reply};
-use crate::resp::scripts::limits::Limits;
-use crate::resp::scripts::{Arguments, Script, cache, run, strings};
+use crate::resp::scripts::{Arguments, Script, run, script};
 use crate::resp::values::value_of;
 use crate::types::item::{Expiry, Item};
 use crate::types::key::Key;
@@ -21,7 +20,7 @@ use crate::types::txn::OpResult;
 
 /// Runs a script on a draft with the keys `n` (10), `text` (abc) and `none`.
 fn try_run(code: &str, time: Duration) -> Result<Reply, Fault> {
-    let script = Script::new(Bytes::copy_from_slice(code.as_bytes()))?;
+    let script = Script::new(code.as_bytes())?;
     let [keys, others] = [["n"], ["1.5"]].map(|words| words.map(Bytes::from).to_vec());
     let arguments =
         Arguments { find: commands::find, keys, others, database: 0, read_only: false, seed: 0 };
@@ -157,15 +156,15 @@ fn errors_name_the_line() {
         ("error({err = 'MY error'})", "MY error script: SHA, on @user_script:1."),
         (
             "cjson.decode('[')",
-            "ERR user_script:1: EOF while parsing a list at line 1 column 1 script: SHA, on @user_script:1.",
+            "ERR Expected value but found T_END at character 2 script: SHA, on @user_script:1.",
         ),
         (
             "return nil .. 'a'",
-            "ERR user_script:1: attempt to concatenate a nil value script: SHA, on @user_script:1.",
+            "ERR user_script:1: attempt to concatenate nil with string script: SHA, on @user_script:1.",
         ),
         (
             "syntax error",
-            "ERR Error compiling script (new function): user_script:1: '=' expected near 'error'",
+            "ERR Error compiling script (new function): user_script:1: Incomplete statement: expected assignment or a function call",
         ),
         (
             "#!lua flags=no-writes\nredis.call('set', 'n', 1)",
@@ -174,79 +173,17 @@ fn errors_name_the_line() {
         ("#!js\n", "ERR Unexpected engine in script shebang: js"),
         ("#!lua flags=fast\n", "ERR Unexpected flag in script shebang: fast"),
     ] {
-        let sha = cache::sha1(code.as_bytes());
+        let sha = script::sha1(code.as_bytes());
         let reply = try_run(code, SCRIPT_TIME_MAX).unwrap_or_else(Reply::from);
         assert_eq!(reply, Reply::Error(expected.replace("SHA", &sha)), "{code}");
     }
 }
 
-/// None of these may take much longer or more memory than it is allowed to, or end the process.
-#[test]
-fn hostile_scripts_end() {
-    for code in [
-        "while true do end",
-        "while true do pcall(function() while true do end end) end",
-        "local function f() pcall(f) f() end f()",
-        "xpcall(function() while true do end end, function() while true do end end)",
-        "while true do redis.call('get', 'n') end",
-        "while true do redis.pcall('set', 'n', ('x'):rep(1000000)) end",
-        "return ('a'):rep(5000):find(('a?'):rep(150) .. ('a'):rep(5000) .. 'b')",
-        "return ('a'):rep(100000):find('.-.-.-.-b')",
-        "return ('a'):rep(100000):gsub('.-.-.-.-b', '')",
-        "for _ in ('a'):rep(100000):gmatch('.-.-.-.-b') do end",
-        "return (''):rep(1e15) .. ('x'):rep(1e15)",
-        "local s = 'x' while true do s = s .. s end",
-        "local t = {} for i = 1, 1e9 do t[i] = {} end",
-        "local t = {} for i = 1, 1e9 do table.insert(t, 1, i) end",
-        "local t = {} for i = 1, 1000 do t[i] = ('x'):rep(1000000) end return t",
-        "local s, t = ('x'):rep(1000000), {} for i = 1, 1000 do t[i] = s end return t",
-        "local t = {} for i = 1, 100 do t = {t, t} end return t",
-        "local t = {} for i = 1, 90 do t = {t, t} end return cjson.encode(t)",
-        "local t = {} t[1] = t return cjson.encode(t)",
-        "local t = {} t.a = t t.b = t return #cmsgpack.pack(t)",
-        "return cjson.decode(('['):rep(1000000))",
-        "return cmsgpack.unpack(('\\145'):rep(1000000))",
-        "return cmsgpack.unpack('\\221\\255\\255\\255\\255')",
-        "return struct.pack('i99999999999999999999', 1)",
-        "return struct.pack('!1048576i', 1)",
-        "return struct.unpack('c99999999999999999999', 'x')",
-        "return ('x'):gsub('', ('x'):rep(1000000)):gsub('', ('x'):rep(1000000))",
-        "return string.format('%99999d', 1)",
-        "local function f() return f() end return f()",
-        "local function f() return 1 + f() end return f()",
-        "local function f(x) return (x:gsub('.', f)) end return f('x')",
-        "local function f() pcall(f) return (('x'):gsub('x', f)) end return f()",
-        "local f f = setmetatable({}, {__index = function() return ('x'):gsub('x', f) end}) return f.x",
-        "local t = {} t = setmetatable(t, {__tostring = function() return tostring(t) end}) return tostring(t)",
-        "local t = {3, 2, 1} local function f() table.sort(t, f) return true end return f()",
-        "local t = setmetatable({}, {__index = function(t, k) return t[k] end}) return t.x",
-        "local t = {} for i = 1, 200 do t = setmetatable({}, {__index = t}) end return t.x",
-        "return loadstring('return ' .. ('('):rep(100000) .. '1' .. (')'):rep(100000))",
-        "return loadstring('\\27Lua')()",
-        "return loadstring(string.dump(function() end))()",
-        "return redis.call('mget', unpack((function() local t = {} for i = 1, 7000 do t[i] = 'n' end return t end)()))",
-        "return table.concat({}, ',', 1, 1e9)",
-        "return unpack({}, 1, 1e8)",
-        "return table.sort({3, 2, 1, 5, 4}, function() while true do end end)",
-        "while true do redis.setresp(3) redis.log(1, 'x') end",
-        "return unpack({}, 0, 2147483647)",
-        "return unpack({}, -2147483648, 2147483647)",
-        "table.insert({}, -2147483647, 1)",
-        "table.insert({}, 2147483648, 1)",
-        "local s, t = ('x'):rep(2e7), {} for i = 1, 1e5 do t[i] = s end table.sort(t)",
-        "local s, t = ('x'):rep(3e7), {} for i = 1, 5000 do t[i] = s end redis.call('del', unpack(t))",
-        "local s, t = ('x'):rep(3e7), {} for i = 1, 5000 do t[i] = s end redis.log(1, unpack(t))",
-    ] {
-        let begun = Instant::now();
-        drop(try_run(code, Duration::from_millis(100)));
-        // One instruction of Lua can compare or copy all memory of a script.
-        assert!(begun.elapsed() < Duration::from_secs(20), "{code}");
-    }
-}
-
 #[test]
 fn a_script_can_not_reach_outside() {
-    for name in ["io", "debug", "package", "require", "dofile", "loadfile", "load", "setfenv"] {
+    let names =
+        "io debug package require dofile loadfile load getfenv setfenv newproxy print buffer";
+    for name in names.split(' ') {
         let sent = sent(&format!("return {name}"), Protocol::Resp2);
         assert!(sent.contains("nonexistent global variable"), "{name}: {sent}");
     }
@@ -258,6 +195,14 @@ fn a_script_can_not_reach_outside() {
         "setmetatable(_G, {})",
         "getmetatable(_G).__index = {}",
         "cjson.encode = 1",
+        "string.rep = 1",
+        "rawset(_G, 'x', 1)",
+        "rawset(math, 'pi', 3)",
+        "table.insert(table, 1)",
+        "getmetatable('').__index = {}",
+        "getmetatable('').__index.len = 1",
+        "setmetatable(string, {})",
+        "loadstring('x = 1')()",
     ] {
         let sent = sent(code, Protocol::Resp2);
         assert!(sent.contains("Attempt to modify a readonly table"), "{code}: {sent}");
@@ -302,39 +247,70 @@ fn libraries_do_what_they_do_in_redis() {
     }
 }
 
-proptest! {
-    #[test]
-    fn searches_find_what_those_of_lua_find(
-        text in "[ab1 ()]{0,8}",
-        pattern in r"(\^?)([ab.]|%[adsw1b]|\[\^?[ab%d-]{0,3}\]|%f\[a\]|%b\(\)|\(|\)|\(\)|[*+?-]){0,6}\$?",
-        replacement in "([xy]|%[0-2%]){0,3}",
-        first in -9..9_i64,
-    ) {
-        let results = |is_own: bool| {
-            let lua = Lua::new();
-            if is_own {
-                let string = lua.globals().get("string").expect("a table");
-                let limits = Rc::new(Limits::new(SCRIPT_TIME_MAX));
-                strings::replace(&lua, &string, &limits).expect("memory");
-            }
-            let code = "local s, p, r, i = ...
-                local all = {}
-                for _, name in ipairs {'find', 'match'} do
-                    local ok, a, b, c, d = pcall(string[name], s, p, i)
-                    for _, it in ipairs {ok, a, b, c, d} do
-                        all[#all + 1] = ok and tostring(it) or 'error'
-                    end
-                end
-                all[#all + 1] = tostring(pcall(function()
-                    for a, b in s:gmatch(p) do all[#all + 1] = tostring(a) .. tostring(b) end
-                end))
-                local ok, text, count = pcall(string.gsub, s, p, r)
-                return table.concat(all, ','), ok and text, ok and count";
-            let function: Function = lua.load(code).into_function().expect("valid");
-            let arguments = (text.as_str(), pattern.as_str(), replacement.as_str(), first);
-            let results: MultiValue = function.call(arguments).expect("no error");
-            format!("{:?}", results.iter().map(mlua::Value::to_string).collect::<Vec<_>>())
-        };
-        prop_assert_eq!(results(true), results(false));
+/// The expected values are those of Redis 8.
+#[test]
+fn scripts_for_lua_5_1_compute_what_they_do_in_redis() {
+    for (code, expected) in [
+        (r"return cjson.decode(cjson.encode('caf\233')) == 'caf\233'", ":1"),
+        (r"return cjson.decode(cjson.encode({['\255\0'] = '\1\254'}))['\255\0']:byte(2)", ":254"),
+        (r"return cjson.decode('\34a\9b\34')", "$3 a\tb"),
+        (r#"return cjson.decode([["\u00e9\ud83d\ude00\/"]])"#, "$7 é😀/"),
+        (r#"return (pcall(cjson.decode, [["\ud83d"]]))"#, "$-1"),
+        ("return cjson.decode(' [0x1f, -2e1, +3] ')", "*3 :31 :-20 :3"),
+        ("return cjson.decode('1e999') == math.huge", ":1"),
+        ("return {(pcall(cjson.decode, '[1,]')), (pcall(cjson.decode, '1 2'))}", "*2 $-1 $-1"),
+        (
+            "return cjson.encode({0.1 + 0.2, 1e15, 1e-5, -0.5, 2^53})",
+            "$41 [0.3,1e+15,1e-05,-0.5,9.007199254741e+15]",
+        ),
+        (
+            "return {tostring(0.1 + 0.2), tostring(1e15), tostring(3), tostring(nil)}",
+            "*4 $3 0.3 $5 1e+15 $1 3 $3 nil",
+        ),
+        ("return 'job:' .. 1700000000000 .. ':' .. 1.5", "$21 job:1700000000000:1.5"),
+        ("return {('a.b'):gsub('%.', '%-%%')}", "*2 $4 a-%b :1"),
+        ("return {('x' .. ('ab'):rep(20)):find(('ab'):rep(10), -25, true)}", "*2 :18 :37"),
+        ("return {(('ab'):rep(20)):find(('ba'):rep(10))}", "*2 :2 :21"),
+        ("return {('a+b'):find('+', 1, true), ('k:12'):match('(%a):(%d+)')}", "*3 :2 $1 k $2 12"),
+        ("local t = {3, 1, 2} table.sort(t) return t", "*3 :1 :2 :3"),
+        (
+            "local t = {3, 1, 2} table.sort(t, function(a, b) return a > b end) return t",
+            "*3 :3 :2 :1",
+        ),
+        (
+            "return {table.getn({1, 2}), table.foreachi({5}, math.max), math.mod(7, 4)}",
+            "*3 :2 :5 :3",
+        ),
+        ("return string.format('%d %5.2f %s', 3.7, 1, 'x')", "$9 3  1.00 x"),
+        ("return loadstring('return ARGV[1]')()", "$3 1.5"),
+        ("return {xpcall(function() redis.call('incr', 'text') end, type)}", "*2 $-1 $5 table"),
+        ("redis.call('set', 'n', 1e300) return redis.call('get', 'n')", "$6 1e+300"),
+        ("local continue, type, export = 1, 2, 3 return continue + type + export", ":6"),
+    ] {
+        assert_eq!(sent(code, Protocol::Resp2), expected, "{code}");
     }
+}
+
+#[test]
+fn a_script_leaves_nothing_to_the_next_one() {
+    let observe = "return {math.random(1e9), #KEYS, KEYS[1], #ARGV, cjson.encode({{1}}),
+        pcall(cjson.encode, {[100] = 1}) or 0, type(redis.call('get', 'none'))}";
+    let before = sent(observe, Protocol::Resp2);
+    let change = "math.randomseed(5) KEYS[1] = 'x' ARGV[2] = 'y' redis.setresp(3)
+        cjson.encode_max_depth(1) cjson.encode_sparse_array(true) return 1";
+    // Other tests may take the VM between the two.
+    for _ in 0..20 {
+        assert_eq!(sent(change, Protocol::Resp2), ":1");
+        assert_eq!(sent(observe, Protocol::Resp2), before);
+    }
+    let writable = "local seen, count = {}, 0
+        local function visit(value)
+            if getmetatable(value) then visit(getmetatable(value)) end
+            if type(value) ~= 'table' or seen[value] or value == KEYS or value == ARGV then return end
+            seen[value] = true
+            count = count + (pcall(rawset, value, 'x', 1) and 1 or 0)
+            for _, field in pairs(value) do visit(field) end
+        end
+        visit(_G) return {count, seen[getmetatable('')]}";
+    assert_eq!(sent(writable, Protocol::Resp2), "*2 :0 :1");
 }

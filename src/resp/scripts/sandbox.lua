@@ -1,0 +1,252 @@
+-- Builds the globals of scripts, once for each VM. They are those of Redis's Lua 5.1, and read-only.
+-- Returns them, and the function that runs a script.
+--
+-- The watchdog interrupts Lua code and pattern matching, but no other library function. So every
+-- function here must return after a few passes over the script's memory at most. Those that could
+-- take longer are wrapped below, and Luau's additions to Lua 5.1 are left out.
+local host = ...
+local find, format, gsub = string.find, string.format, string.gsub
+
+local function pick(library, names)
+    local picked = {}
+    for name in string.gmatch(names, "%S+") do
+        picked[name] = assert(library[name], name)
+    end
+    return picked
+end
+
+local globals = pick(_G, [[
+    assert error getmetatable ipairs next pairs rawequal rawget rawset select setmetatable tonumber
+    type unpack]])
+globals._G, globals._VERSION = globals, "Lua 5.1"
+globals.math = pick(math, [[
+    abs acos asin atan atan2 ceil cos cosh deg exp floor fmod frexp huge ldexp log log10 max min modf
+    pi pow rad sin sinh sqrt tan tanh]])
+globals.string = pick(string, "byte char format len lower rep reverse sub upper")
+globals.table = pick(table, "concat getn insert maxn remove")
+globals.os = pick(os, "clock")
+for name, value in pairs(pick(host, "bit cjson cmsgpack loadstring redis struct")) do
+    globals[name] = value
+end
+globals.math.random, globals.math.randomseed = host.random, host.randomseed
+globals.math.mod = math.fmod
+
+function globals.tostring(...)
+    -- Luau would write up to 17 digits.
+    return if type((...)) == "number" then format("%.14g", ...) else tostring(...)
+end
+
+---- Functions with any number of arguments
+
+-- All arguments may be the same long string, which the function would parse or copy each time.
+local function bounded(call)
+    return function(...)
+        local count = select("#", ...)
+        if count > host.VALUES_MAX then
+            error("too many arguments", 2)
+        elseif count > 8 then
+            local bytes = 0
+            for _, argument in { ... } do
+                bytes += if type(argument) == "string" then #argument else 0
+            end
+            if bytes > host.MEMORY_MAX then
+                error("the arguments are too long", 2)
+            end
+        end
+        return call(...)
+    end
+end
+
+for library, name in string.gmatch([[
+    math.max math.min string.char string.format bit.band bit.bor bit.bxor cmsgpack.pack struct.pack
+    redis.log]], "(%w+)%.(%w+)") do
+    globals[library][name] = bounded(globals[library][name])
+end
+
+---- Functions that call other functions in a loop. Each call must execute Lua code.
+
+local function is_less(a, b)
+    return a < b
+end
+
+function globals.table.sort(values, compare)
+    table.sort(values, if compare == nil then is_less else function(a, b)
+        return compare(a, b)
+    end)
+end
+
+function globals.table.foreach(values, call)
+    for key, value in pairs(values) do
+        local result = call(key, value)
+        if result ~= nil then
+            return result
+        end
+    end
+end
+
+function globals.table.foreachi(values, call)
+    for index = 1, #values do
+        local result = call(index, values[index])
+        if result ~= nil then
+            return result
+        end
+    end
+end
+
+---- Searches. Two loops in them take the product of the lengths of text and pattern.
+
+local SHORT_PATTERN_BYTES, SEARCH_STEPS_MAX = 16, 2 ^ 30
+
+local function is_long(text, pattern)
+    return type(pattern) == "string" and #pattern > SHORT_PATTERN_BYTES and type(text) == "string"
+end
+
+-- The first loop repeats a set, such as `[a-z]*`.
+local function check_sets(text, pattern)
+    if is_long(text, pattern) and #text * #pattern > SEARCH_STEPS_MAX and find(pattern, "[", 1, true) then
+        error("pattern too complex", 3)
+    end
+end
+
+-- The second one searches for a plain string.
+function globals.string.find(text, pattern, first, is_plain)
+    if is_plain or is_long(text, pattern) and not find(pattern, "[%^%$%*%+%?%.%(%[%%%-]") then
+        return (if is_long(text, pattern) then host.find else find)(text, pattern, first, true)
+    end
+    check_sets(text, pattern)
+    return find(text, pattern, first)
+end
+
+function globals.string.match(text, pattern, first)
+    check_sets(text, pattern)
+    return string.match(text, pattern, first)
+end
+
+function globals.string.gmatch(text, pattern)
+    check_sets(text, pattern)
+    return string.gmatch(text, pattern)
+end
+globals.string.gfind = globals.string.gmatch
+
+function globals.string.gsub(text, pattern, replacement, most)
+    check_sets(text, pattern)
+    if type(replacement) == "string" and find(replacement, "%%[^%d%%]") then
+        -- Lua 5.1 ignores a needless `%`, and Luau refuses it.
+        replacement = gsub(replacement, "%%(%D)", function(escaped)
+            return if escaped == "%" then "%%" else escaped
+        end)
+    end
+    return gsub(text, pattern, replacement, most)
+end
+
+---- Errors. `host.caught` raises its own if the script has exceeded a limit.
+
+local function unwrap(is_ok, ...)
+    if is_ok then
+        return true, ...
+    end
+    local problem = host.caught((...))
+    local text = type(problem) == "table" and rawget(problem, "err")
+    return false, if type(text) == "string" then text else problem
+end
+
+function globals.pcall(...)
+    return unwrap(pcall(...))
+end
+
+function globals.xpcall(call, handle)
+    local function finish(is_ok, ...)
+        if is_ok then
+            return true, ...
+        end
+        return false, (handle(host.caught((...))))
+    end
+    return finish(pcall(call))
+end
+
+-- An error that ends a script, with the line that raised it.
+local function locate(problem)
+    problem = host.caught(problem)
+    if type(problem) ~= "table" then
+        problem = "ERR " .. globals.tostring(problem)
+    else
+        problem = rawget(problem, "err")
+    end
+    local located = { err = if type(problem) == "string" then problem else "ERR unknown error" }
+    for level = 2, 8 do
+        if debug.info(level, "s") == "user_script" then
+            located.line = debug.info(level, "l")
+            break
+        end
+    end
+    return located
+end
+
+---- The library `redis`
+
+local redis = globals.redis
+globals.server = redis
+
+-- Executes a command of the current script.
+local execute
+
+redis.pcall = bounded(function(...)
+    return execute(...)
+end)
+
+redis.call = bounded(function(...)
+    local reply = execute(...)
+    if type(reply) == "table" and reply.err then
+        error(reply)
+    end
+    return reply
+end)
+
+function redis.error_reply(text)
+    if type(text) ~= "string" then
+        return { err = "ERR wrong number or type of arguments" }
+    end
+    text = gsub(text, "^%-", "")
+    return { err = find(text, " ", 1, true) and text or text == "" and "ERR" or "ERR " .. text }
+end
+
+function redis.status_reply(text)
+    if type(text) ~= "string" then
+        return { err = "ERR wrong number or type of arguments" }
+    end
+    return { ok = text }
+end
+
+-- Each write is on the disks of a majority, whatever a script chooses.
+function redis.set_repl() end
+function redis.replicate_commands()
+    return true
+end
+redis.REPL_NONE, redis.REPL_AOF, redis.REPL_SLAVE, redis.REPL_REPLICA, redis.REPL_ALL = 0, 1, 2, 2, 3
+redis.LOG_DEBUG, redis.LOG_VERBOSE, redis.LOG_NOTICE, redis.LOG_WARNING = 0, 1, 2, 3
+
+---- No script can change a table that the next script sees.
+
+local function freeze(value)
+    if type(value) == "table" and not table.isfrozen(value) then
+        table.freeze(value)
+        freeze(getmetatable(value))
+        for _, field in pairs(value) do
+            freeze(field)
+        end
+    end
+end
+
+setmetatable(globals, {
+    __index = function(_, name)
+        error(`Script attempted to access nonexistent global variable '{name}'`, 2)
+    end,
+})
+getmetatable("").__index = globals.string
+freeze(getmetatable(""))
+freeze(globals)
+
+return globals, function(script, commands)
+    execute = commands
+    return xpcall(script, locate)
+end
