@@ -204,12 +204,14 @@ impl<K: Kv> Session<K> {
     ) -> io::Result<()> {
         if self.is_subscribed() {
             self.check_rights()?;
-            // A client that always has commands to send gets its messages, too.
-            self.send_backlog(connection).await?;
         }
         if let (Some(users), Some(user)) = (&self.server.options.users, &self.user) {
             // The user may have other rights by now, or none.
             self.user = users.current_state(user);
+        }
+        if self.is_subscribed() {
+            // A client that always has commands to send gets its messages, too.
+            self.send_backlog(connection).await?;
         }
         if let Some(command) = commands.last().and_then(|words| find(words.first()?)) {
             (self.about.command, self.about.active) = (command.name, host::now());

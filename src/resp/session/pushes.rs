@@ -86,12 +86,10 @@ impl Recipient {
     }
 }
 
-/// Fails if a user no longer has the same token and rights.
+/// Fails if the server has users, and this one is gone or no longer has the same token and rights.
 pub(super) fn check_rights(users: Option<&Users>, user: Option<&User>) -> io::Result<()> {
-    match (users, user) {
-        (Some(users), Some(user)) if !users.has(user) => {
-            Err(io::Error::other("the rights of the user have changed"))
-        }
-        _ => Ok(()),
+    if users.is_none_or(|users| user.is_some_and(|user| users.has(user))) {
+        return Ok(());
     }
+    Err(io::Error::other("the rights of the user have changed"))
 }
