@@ -4,7 +4,8 @@
 use std::collections::VecDeque;
 use std::io;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering::{AcqRel, Relaxed};
 
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -28,11 +29,13 @@ pub(super) struct Delivery {
     pub(super) key: Option<Key>,
     /// False for an event that `notify-keyspace-events` doesn't select.
     pub(super) is_for_all_patterns: bool,
+    /// The number of inboxes that hold it. They share its memory.
+    pub(super) holders: AtomicUsize,
 }
 
 impl Delivery {
     pub(super) fn published(message: Message) -> Self {
-        Self { message, key: None, is_for_all_patterns: true }
+        Self { message, key: None, is_for_all_patterns: true, holders: AtomicUsize::new(0) }
     }
 
     /// Whether patterns with this literal prefix get the message if they match.
@@ -83,10 +86,26 @@ impl State {
         used.fetch_sub(bytes, Relaxed);
     }
 
+    /// A message counts fully for each client, but only once for the process.
+    fn push(&mut self, used: &AtomicUsize, sequence: Sequence, message: &Arc<Delivery>) {
+        let is_first = message.holders.fetch_add(1, AcqRel) == 0;
+        used.fetch_add(if is_first { message.bytes() } else { OVERHEAD_BYTES }, Relaxed);
+        self.bytes += message.bytes();
+        self.messages.push_back((sequence, Arc::clone(message)));
+    }
+
+    fn pop(&mut self, used: &AtomicUsize) {
+        let Some((_, message)) = self.messages.pop_front() else { return };
+        let is_last = message.holders.fetch_sub(1, AcqRel) == 1;
+        used.fetch_sub(if is_last { message.bytes() } else { OVERHEAD_BYTES }, Relaxed);
+        self.bytes -= message.bytes();
+    }
+
     fn end(&mut self, used: &AtomicUsize, reason: &'static str) {
         self.ended.get_or_insert(reason);
-        let bytes = self.messages.drain(..).map(|(_, message)| message.bytes()).sum();
-        self.release(used, bytes);
+        while !self.messages.is_empty() {
+            self.pop(used);
+        }
     }
 }
 
@@ -99,8 +118,7 @@ impl Inbox {
         }
         state.newest = sequence;
         if state.messages.is_empty() || state.fits(used, message.bytes()) {
-            state.take(used, message.bytes());
-            state.messages.push_back((sequence, Arc::clone(message)));
+            state.push(used, sequence, message);
         } else {
             state.end(used, "it reads messages too slowly");
         }
@@ -127,10 +145,7 @@ impl Inbox {
 
     /// Removes the oldest message.
     pub(super) fn pop(&self, used: &AtomicUsize) {
-        let mut state = self.state.lock();
-        if let Some((_, message)) = state.messages.pop_front() {
-            state.release(used, message.bytes());
-        }
+        self.state.lock().pop(used);
     }
 
     /// Waits until a message may have arrived, or the client must be disconnected.
@@ -157,5 +172,28 @@ impl Inbox {
     pub(super) fn end(&self, used: &AtomicUsize, reason: &'static str) {
         self.state.lock().end(used, reason);
         self.wake.notify_one();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn large_messages_to_many_clients_disconnect_none() {
+        let (used, inboxes) = (AtomicUsize::new(0), [(); 300].map(|()| Inbox::default()));
+        let data = vec![0; 1024 * 1024].into();
+        let message = Message { channel: "news".into(), data, is_sharded: false };
+        for sequence in [1, 2].map(Sequence) {
+            let delivery = Arc::new(Delivery::published(message.clone()));
+            for inbox in &inboxes {
+                inbox.push(&used, sequence, &delivery);
+            }
+        }
+        for inbox in &inboxes {
+            assert!(inbox.front(Sequence(2)).is_ok());
+            inbox.end(&used, "it has left");
+        }
+        assert_eq!(used.load(Relaxed), 0);
     }
 }

@@ -262,6 +262,7 @@ impl Broker {
                 message: Message { channel, data, is_sharded: false },
                 key: Some(event.key.clone()),
                 is_for_all_patterns: events.contains(kind) && events.contains([class, 'A']),
+                holders: 0.into(),
             });
         }
     }
