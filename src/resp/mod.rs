@@ -174,6 +174,7 @@ impl<K: Kv> Server<K> {
         draining: &CancellationToken,
     ) -> io::Result<Ending> {
         let (mut admit, closing, mut close_by) = (Some(admit), session.closing(), None);
+        let mut may_have_written = false;
         while !session.has_quit {
             if draining.is_cancelled() {
                 if host::now() >= *close_by.get_or_insert(host::now() + PIPELINE_DRAIN_MAX) {
@@ -212,17 +213,21 @@ impl<K: Kv> Server<K> {
                 Batch::Commands(commands)
                     if !self.is_isolated() || isolation::only_inspect(&commands) =>
                 {
+                    may_have_written = may_have_written || !isolation::only_inspect(&commands);
                     session.answer(commands, connection).await?;
                 }
                 // Earlier commands of the pipeline may have taken effect.
-                Batch::Commands(commands) if draining.is_cancelled() => {
+                Batch::Commands(commands) if may_have_written || draining.is_cancelled() => {
+                    draining.cancel();
                     session.refuse((isolation::error(), commands.len()), connection).await?;
                 }
                 // This connection has changed nothing. Clients resend commands without a reply.
                 Batch::Commands(commands) => {
                     let loading = fault::as_loading(&isolation::error().into());
                     let reply = loading.filter(|_| isolation::is_health_check(&commands));
-                    return Ok(Ending::SendAway(reply));
+                    // An unauthenticated client must not close the port for others.
+                    let ending = if session.is_known() { Ending::SendAway } else { Ending::Close };
+                    return Ok(ending(reply));
                 }
                 Batch::Refused(fault, commands) => {
                     session.refuse((fault, commands), connection).await?;
