@@ -60,8 +60,13 @@ proptest! {
         for op in &before {
             attempt(&mut state, op).ok();
         }
-        let mut expected = state.clone();
-        ops.retain(|op| attempt(&mut expected, op).is_ok());
+        let (mut trial, mut expected) = (state.clone(), state.clone());
+        ops.retain(|op| attempt(&mut trial, op).is_ok());
+        // `Prepare` first removes its expired keys, which raises the versions of new ones.
+        for op in &ops {
+            expire_if_due(&mut expected, op.key());
+        }
+        prop_assert!(ops.iter().all(|op| attempt(&mut expected, op).is_ok()));
         let (mut state, txn) = prepared(state, ops);
         // Only keys without a lock may expire meanwhile.
         let unlocked: Vec<Key> = state.map.keys().filter(|key| !state.open_txns.locks(key)).cloned().collect();
