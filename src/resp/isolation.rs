@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 use crate::api::Kv;
@@ -35,13 +35,12 @@ struct State {
 impl Isolation {
     /// Keeps the state up to date. Never returns.
     pub(super) async fn monitor(&self, kv: &impl Kv) {
-        let mut reached_at = Instant::now();
+        // Counts checks, not elapsed time: a process that gets no CPU learns nothing meanwhile.
+        let mut unreached = Duration::ZERO;
         loop {
             sleep(CHECK_INTERVAL).await;
-            if kv.ready().ready {
-                reached_at = Instant::now();
-            }
-            let is_isolated = reached_at.elapsed() >= ISOLATED_AFTER;
+            unreached = if kv.ready().ready { Duration::ZERO } else { unreached + CHECK_INTERVAL };
+            let is_isolated = unreached >= ISOLATED_AFTER;
             let mut state = self.0.lock();
             match (std::mem::replace(&mut state.is_isolated, is_isolated), is_isolated) {
                 (false, true) => {

@@ -6,9 +6,9 @@
 //!
 //! 1. A *burst* is everything that arrives until the server has answered all of it, outside a
 //!    transaction. The commands of a burst are a pipeline.
-//! 2. A pipeline that needs several packets can arrive as several bursts. So two bursts count as one
-//!    pipeline if they don't fit into one packet, and less than [`PAUSE`] is between them. A burst
-//!    that is one transaction is always complete.
+//! 2. A pipeline that needs several packets can arrive as several bursts. So two bursts count as
+//!    one pipeline if they don't fit into one packet, and less than [`PAUSE`] is between them. A
+//!    burst that is one transaction is always complete.
 //! 3. For the same reason, the server waits for a [`PAUSE`] before it replies with `-LOADING`.
 
 use std::time::Duration;
