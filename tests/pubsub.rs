@@ -1,61 +1,12 @@
 //! Messages between Redis clients of different nodes: none is lost, repeated or out of order.
 
-use std::io::{Read, Write};
-use std::net::TcpStream;
-use std::sync::Arc;
-
-use redis::{Commands, Msg, Parser, Value};
+use redis::{Commands, Msg};
 use rustix::process::Signal;
-use rustls::{ClientConnection, StreamOwned};
-use sagedb::tls::trusting;
 
+use crate::common::resp::{connect, log_in, until_secure};
 use crate::common::until::{PATIENCE, until};
-use crate::common::world::{World, port_of, redis};
+use crate::common::world::{World, redis};
 use crate::tls::certificates;
-
-/// A client that shows replies and pushes in the order in which they arrive.
-struct Client<S>(S, Parser);
-
-fn connect(url: &str) -> Client<TcpStream> {
-    let socket = TcpStream::connect(("127.0.0.1", port_of(url))).expect("a connection");
-    socket.set_read_timeout(Some(PATIENCE)).expect("a timeout");
-    Client(socket, Parser::new())
-}
-
-impl<S: Read + Write> Client<S> {
-    fn send(&mut self, line: &str) {
-        let mut command = redis::Cmd::new();
-        command.arg(line.split(' ').collect::<Vec<_>>());
-        self.0.write_all(&command.get_packed_command()).expect("sent");
-    }
-
-    /// The next reply or push as a line of text, or `closed`.
-    fn next(&mut self) -> String {
-        fn show(value: &Value) -> String {
-            let list = |items: &[Value]| items.iter().map(show).collect::<Vec<_>>().join(" ");
-            match value {
-                Value::Array(items) => list(items),
-                Value::Push { kind, data } => format!("{kind} {}", list(data)),
-                Value::BulkString(text) => String::from_utf8_lossy(text).into_owned(),
-                Value::SimpleString(text) => text.clone(),
-                Value::Int(number) => number.to_string(),
-                Value::Okay => "OK".into(),
-                Value::ServerError(error) => error.code().into(),
-                other => format!("{other:?}"),
-            }
-        }
-        match self.1.parse_value(&mut self.0) {
-            Ok(value) => show(&value),
-            Err(error) if error.is_timeout() => panic!("nothing has arrived"),
-            Err(_) => "closed".into(),
-        }
-    }
-
-    fn call(&mut self, line: &str) -> String {
-        self.send(line);
-        self.next()
-    }
-}
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn messages_reach_other_nodes_in_order_while_leaders_are_killed() {
@@ -210,22 +161,8 @@ async fn users_get_and_forge_only_the_events_of_their_own_keys() {
         server.secure("certs", "a", Some("users.json"));
         server.start().expect("the server can be started");
     }
-    let authority = world.directory().join("certs/ca.pem");
-    until("the server is ready", async || {
-        let env = [("SAGE_TLS_CA", "certs/ca.pem"), ("SAGE_TOKEN", tokens[0].as_str())];
-        let put = world.sage_with(&node.url, &["put", "k", "v"], &env).await;
-        if put.code == Some(0) { Ok(()) } else { Err(format!("{put:?}")) }
-    })
-    .await;
-    let config = Arc::new(trusting(Some(&authority)).expect("an authority"));
-    let log_in = |user: usize| {
-        let tls =
-            ClientConnection::new(Arc::clone(&config), "127.0.0.1".try_into().expect("a name"));
-        let socket = StreamOwned::new(tls.expect("TLS"), connect(&node.url).0);
-        let mut client = Client(socket, Parser::new());
-        client.call(&format!("HELLO 3 AUTH default {}", tokens[user]));
-        client
-    };
+    until_secure(&world, &node.url).await;
+    let log_in = |user: usize| log_in(&world, &node.url, &tokens[user]);
     let [mut root, mut shop, mut spy] = [0, 1, 2].map(log_in);
 
     assert_eq!(spy.call("PSUBSCRIBE __key*"), "psubscribe __key* 1");

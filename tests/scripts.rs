@@ -7,8 +7,10 @@ use std::thread;
 use redis::{Commands, Connection, Script, cmd, pipe};
 
 use crate::common::node::url_of;
+use crate::common::resp::{log_in, until_secure};
 use crate::common::until::until;
 use crate::common::world::{World, port_of, redis};
+use crate::tls::certificates;
 
 const LIMIT: i64 = 100;
 /// For each of 3 nodes.
@@ -121,23 +123,23 @@ async fn a_loaded_script_is_found_at_every_node_until_it_is_flushed() {
 async fn users_who_may_only_read_store_scripts_within_a_quota() {
     let mut world = World::new();
     let token = world.sage("", &["user", "add", "reader", "--prefix", "a:"]).await.exited(0);
-    let group = world.start_group("red", 1, &[]).await;
+    certificates(&world, "certs", "a").await;
+    let mut group = world.group("red", 1, &[]);
     let mut nodes = [world.coordinator(group.urls()), world.coordinator(group.urls())];
-    for node in &mut nodes {
-        node.launch.args.extend(["--users", "users.json"].map(String::from));
-        world.start(node).await;
+    for server in group.nodes.iter_mut().chain(&mut nodes) {
+        server.secure("certs", "a", Some("users.json"));
+        server.start().expect("the server can be started");
     }
-    let [mut one, mut other] = nodes.each_ref().map(|node| redis(&node.url));
-    for client in [&mut one, &mut other] {
-        cmd("AUTH").arg(token.trim()).exec(client).expect("a login");
+    for node in &nodes {
+        until_secure(&world, &node.url).await;
     }
+    let [mut one, mut other] = nodes.each_ref().map(|node| log_in(&world, &node.url, token.trim()));
     let mut is_stored = Vec::new();
     for number in 0..18 {
-        let text = format!("return {number} --{}", "x".repeat(1_000_000));
-        let sha: String = cmd("SCRIPT").arg("LOAD").arg(text).query(&mut one).expect("a hash");
-        let call = cmd("EVALSHA_RO").arg(&sha).arg(0).clone();
-        assert_eq!(call.query(&mut one), Ok(number));
-        is_stored.push(call.exec(&mut other).is_ok());
+        let sha = one.call(&format!("SCRIPT LOAD return({number})--{}", "x".repeat(1_000_000)));
+        let call = format!("EVALSHA_RO {sha} 0");
+        assert_eq!(one.call(&call), number.to_string());
+        is_stored.push(other.call(&call) != "NOSCRIPT");
     }
     assert_eq!(is_stored, [&[true; 16][..], &[false; 2]].concat());
 }

@@ -13,5 +13,6 @@ pub(crate) mod metrics;
 pub(crate) mod node;
 pub(crate) mod ports;
 pub(crate) mod process;
+pub(crate) mod resp;
 pub(crate) mod until;
 pub(crate) mod world;

@@ -33,7 +33,7 @@ fn eval(call: &Call<'_>, read_only: bool) -> Result<Step, Fault> {
 fn eval_known(call: &Call<'_>, read_only: bool) -> Result<Step, Fault> {
     let arguments = arguments(call, read_only)?;
     let sha = scripts::parse_sha(call.word(1)?).unwrap_or_default();
-    // The cache may evict it before the command executes. Or an `EVAL` of the same pipeline may add it.
+    // The cache may evict it before the command executes, or an earlier `EVAL` may still add it.
     let known = cached(&sha);
     Ok(Step::Script(Arc::new(move |draft, fetch| {
         let script = known.clone().or_else(|| cached(&sha)).ok_or_else(scripts::no_script)?;

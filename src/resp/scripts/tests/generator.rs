@@ -1,9 +1,9 @@
 //! Generates hostile Lua from a seed.
 //!
 //! Random bytes would hardly get past the parser. So scripts follow a grammar, call every function
-//! that the sandbox offers, and pass extreme numbers, long strings, odd tables and metamethods. Most
-//! statements are in a `pcall`, so that an error doesn't end the script. Some scripts are mutated
-//! afterwards, for the parser.
+//! that the sandbox offers, and pass extreme numbers, long strings, odd tables and metamethods.
+//! Most statements are in a `pcall`, so that an error doesn't end the script. Some scripts are
+//! mutated afterwards, for the parser.
 
 use std::sync::LazyLock;
 

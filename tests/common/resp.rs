@@ -1,0 +1,78 @@
+//! A Redis client that shows replies and pushes in their order, with or without TLS.
+
+use std::io::{Read, Write};
+use std::net::TcpStream;
+use std::sync::Arc;
+
+use redis::{Parser, Value};
+use rustls::{ClientConnection, StreamOwned};
+use sagedb::tls::trusting;
+
+use super::until::{PATIENCE, until};
+use super::world::{World, port_of};
+
+/// The authority of servers with TLS, in the directory of a test.
+const AUTHORITY: &str = "certs/ca.pem";
+
+/// A client that shows replies and pushes in the order in which they arrive.
+pub(crate) struct Client<S>(S, Parser);
+
+pub(crate) fn connect(url: &str) -> Client<TcpStream> {
+    let socket = TcpStream::connect(("127.0.0.1", port_of(url))).expect("a connection");
+    socket.set_read_timeout(Some(PATIENCE)).expect("a timeout");
+    Client(socket, Parser::new())
+}
+
+impl<S: Read + Write> Client<S> {
+    pub(crate) fn send(&mut self, line: &str) {
+        let mut command = redis::Cmd::new();
+        command.arg(line.split(' ').collect::<Vec<_>>());
+        self.0.write_all(&command.get_packed_command()).expect("sent");
+    }
+
+    /// The next reply or push as a line of text, or `closed`.
+    pub(crate) fn next(&mut self) -> String {
+        fn show(value: &Value) -> String {
+            let list = |items: &[Value]| items.iter().map(show).collect::<Vec<_>>().join(" ");
+            match value {
+                Value::Array(items) => list(items),
+                Value::Push { kind, data } => format!("{kind} {}", list(data)),
+                Value::BulkString(text) => String::from_utf8_lossy(text).into_owned(),
+                Value::SimpleString(text) => text.clone(),
+                Value::Int(number) => number.to_string(),
+                Value::Okay => "OK".into(),
+                Value::ServerError(error) => error.code().into(),
+                other => format!("{other:?}"),
+            }
+        }
+        match self.1.parse_value(&mut self.0) {
+            Ok(value) => show(&value),
+            Err(error) if error.is_timeout() => panic!("nothing has arrived"),
+            Err(_) => "closed".into(),
+        }
+    }
+
+    pub(crate) fn call(&mut self, line: &str) -> String {
+        self.send(line);
+        self.next()
+    }
+}
+
+/// Waits until a server with TLS is ready.
+pub(crate) async fn until_secure(world: &World, url: &str) {
+    let probe = format!("curl -sSf --cacert {AUTHORITY} {url}/ready");
+    until("the server is ready", async || {
+        let ended = world.shell(url, &probe).await;
+        if ended.code == Some(0) { Ok(()) } else { Err(format!("{ended:?}")) }
+    })
+    .await;
+}
+
+/// A client of a server with TLS and users. It speaks RESP3.
+pub(crate) fn log_in(world: &World, url: &str, token: &str) -> Client<impl Read + Write + use<>> {
+    let config = trusting(Some(&world.directory().join(AUTHORITY))).expect("an authority");
+    let tls = ClientConnection::new(Arc::new(config), "127.0.0.1".try_into().expect("a name"));
+    let mut client = Client(StreamOwned::new(tls.expect("TLS"), connect(url).0), Parser::new());
+    client.call(&format!("HELLO 3 AUTH default {token}"));
+    client
+}
