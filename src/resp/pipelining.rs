@@ -23,6 +23,7 @@ const PACKET_BYTES: usize = 1200;
 const FRAMING_BYTES: usize = 8;
 
 /// What a client has sent lately.
+#[expect(clippy::struct_excessive_bools, reason = "two facts about the last command")]
 #[derive(Debug, Default)]
 pub(super) struct Pipelining {
     current: Burst,

@@ -150,14 +150,14 @@ pub(super) fn protocol(lua: &Lua) -> Protocol {
 fn host(lua: &Lua) -> Result<Table> {
     let redis = lua.create_table_from([
         ("log", lua.create_function(log)?),
-        ("setresp", lua.create_function(set_protocol)?),
+        ("setresp", lua.create_function(|lua, version| set_protocol(lua, &version))?),
         ("sha1hex", lua.create_function(sha1_hex)?),
     ])?;
     redis.raw_set("REDIS_VERSION", REDIS_VERSION)?;
     redis.raw_set("REDIS_VERSION_NUM", 0x0007_0204)?;
     let host = lua.create_table_from([
         ("caught", lua.create_function(caught)?),
-        ("find", lua.create_function(find)?),
+        ("find", lua.create_function(|_, (text, pattern, at)| Ok(find(&text, &pattern, at)))?),
         ("loadstring", lua.create_function(load_string)?),
         ("random", lua.create_function(random)?),
         ("randomseed", lua.create_function(seed)?),
@@ -207,10 +207,7 @@ pub(super) fn error_text(error: &Error) -> String {
 }
 
 /// `string.find(text, pattern, first, true)`, in linear time.
-fn find(
-    _: &Lua,
-    (text, pattern, first): (LuaString, LuaString, Option<f64>),
-) -> Result<Variadic<Option<usize>>> {
+fn find(text: &LuaString, pattern: &LuaString, first: Option<f64>) -> Variadic<Option<usize>> {
     let (text, pattern) = (text.as_bytes(), pattern.as_bytes());
     #[expect(clippy::cast_possible_truncation, reason = "as in Lua")]
     let first = first.map_or(1, |first| first as isize);
@@ -218,10 +215,10 @@ fn find(
         Ok(first) => first.saturating_sub(1).min(text.len()),
         Err(_) => text.len().saturating_add_signed(first),
     };
-    Ok(match memmem::find(&text[start..], &pattern) {
+    match memmem::find(&text[start..], &pattern) {
         Some(at) => Variadic::from_iter([Some(start + at + 1), Some(start + at + pattern.len())]),
         None => Variadic::from_iter([None]),
-    })
+    }
 }
 
 /// `loadstring(text, name)`. It never accepts bytecode, which Luau doesn't verify.
@@ -254,6 +251,7 @@ fn random(lua: &Lua, (first, last): (Option<f64>, Option<f64>)) -> Result<f64> {
 }
 
 /// `math.randomseed`
+#[expect(clippy::unnecessary_wraps, reason = "mlua calls it")]
 fn seed(lua: &Lua, seed: f64) -> Result<()> {
     if let Some(mut rng) = lua.app_data_mut() {
         *rng = SmallRng::seed_from_u64(seed.to_bits());
@@ -262,7 +260,7 @@ fn seed(lua: &Lua, seed: f64) -> Result<()> {
 }
 
 /// `redis.setresp`
-fn set_protocol(lua: &Lua, version: Value) -> Result<()> {
+fn set_protocol(lua: &Lua, version: &Value) -> Result<()> {
     let chosen = match version.as_integer() {
         Some(2) => Protocol::Resp2,
         Some(3) => Protocol::Resp3,

@@ -169,12 +169,7 @@ impl<K: Kv> Session<K> {
                 }
                 Err(fault) => Err(fault),
             };
-            let reply = reply.unwrap_or_else(|fault| {
-                if let Some(queue) = &mut self.queue {
-                    queue.is_broken = true;
-                }
-                fault.into()
-            });
+            let reply = reply.unwrap_or_else(|fault| self.reject(fault));
             self.reply(words, begun, reply, connection).await?;
         }
         self.send(&mut pipeline, connection).await?;
@@ -187,13 +182,19 @@ impl<K: Kv> Session<K> {
         (fault, commands): (Fault, usize),
         connection: &mut Connection<S>,
     ) -> io::Result<()> {
+        let reply = self.reject(fault);
+        for _ in 0..commands {
+            self.reply(&[], host::now(), reply.clone(), connection).await?;
+        }
+        self.flush(connection).await
+    }
+
+    /// The reply to a command that has failed. After `MULTI`, it also makes `EXEC` fail.
+    fn reject(&mut self, fault: Fault) -> Reply {
         if let Some(queue) = &mut self.queue {
             queue.is_broken = true;
         }
-        for _ in 0..commands {
-            self.reply(&[], host::now(), fault.clone().into(), connection).await?;
-        }
-        self.flush(connection).await
+        fault.into()
     }
 
     /// Brings the session up to date before it executes commands that arrived together.
