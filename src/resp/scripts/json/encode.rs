@@ -5,12 +5,16 @@ use mlua::{Error, Lua, LuaString, Result, Table, Value};
 use crate::resp::scripts::convert::array_length;
 use crate::resp::scripts::limits::{Buffer, DEPTH_MAX};
 
+pub(super) const DIGITS_MAX: u8 = 14;
+
 /// What a script can choose, for itself.
 #[expect(clippy::struct_excessive_bools, reason = "the library has these settings")]
 #[derive(Clone, Copy)]
 pub(in crate::resp::scripts) struct Settings {
     pub(super) encode_depth: usize,
     pub(super) decode_depth: usize,
+    /// The significant digits of numbers, from 1 to [`DIGITS_MAX`].
+    pub(super) digits: u8,
     /// Whether NaN and infinity become `null`, and do not fail.
     pub(super) invalid_numbers: bool,
     /// Whether an array with many gaps becomes an object, and does not fail.
@@ -20,7 +24,13 @@ pub(in crate::resp::scripts) struct Settings {
 impl Default for Settings {
     fn default() -> Self {
         let (encode_depth, decode_depth) = (DEPTH_MAX, DEPTH_MAX);
-        Self { encode_depth, decode_depth, invalid_numbers: false, sparse_arrays: false }
+        Self {
+            encode_depth,
+            decode_depth,
+            digits: DIGITS_MAX,
+            invalid_numbers: false,
+            sparse_arrays: false,
+        }
     }
 }
 
@@ -90,7 +100,7 @@ impl Encoder<'_> {
 
     fn number(&mut self, number: f64) -> Result<()> {
         match (number.is_finite(), self.settings.invalid_numbers) {
-            (true, _) => self.out.push(significant(number).as_bytes()),
+            (true, _) => self.out.push(significant(number, self.settings.digits).as_bytes()),
             (false, true) => self.out.push(b"null"),
             (false, false) => Err(refusal("number", "must not be NaN or Inf")),
         }
@@ -121,12 +131,12 @@ fn refusal(what: &str, why: &str) -> Error {
     Error::runtime(format!("Cannot serialise {what}: {why}"))
 }
 
-/// A finite number with 14 significant digits, as C's `%.14g` writes it.
-fn significant(number: f64) -> String {
-    let text = format!("{number:.13e}");
+/// A finite number with at most `count` significant digits, as C's `%g` writes it.
+fn significant(number: f64, count: u8) -> String {
+    let text = format!("{number:.*e}", usize::from(count - 1));
     let (digits, exponent) = text.split_once('e').expect("the format has an exponent");
     let exponent: i32 = exponent.parse().expect("the exponent is a number");
-    if (-4..14).contains(&exponent) {
+    if (-4..i32::from(count)).contains(&exponent) {
         return text.parse().unwrap_or(number).to_string();
     }
     format!("{}e{exponent:+03}", digits.trim_end_matches('0').trim_end_matches('.'))

@@ -20,7 +20,11 @@ pub(super) fn library(lua: &Lua) -> Result<Table> {
         decode::decode(lua, &text.as_bytes(), settings(lua).decode_depth)
     };
     cjson.raw_set("decode", lua.create_function(decode)?)?;
-    let choices: [(&str, Choose); 6] = [
+    let choices: [(&str, Choose); 7] = [
+        ("encode_number_precision", |it, value| {
+            let digits = value.as_integer().and_then(|digits| u8::try_from(digits).ok());
+            it.digits = digits.map_or(it.digits, |digits| digits.clamp(1, encode::DIGITS_MAX));
+        }),
         ("encode_max_depth", |it, value| it.encode_depth = depth(value, it.encode_depth)),
         ("decode_max_depth", |it, value| it.decode_depth = depth(value, it.decode_depth)),
         ("encode_invalid_numbers", |it, value| it.invalid_numbers = is_true(value)),

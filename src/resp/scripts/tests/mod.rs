@@ -257,6 +257,7 @@ fn scripts_for_lua_5_1_compute_what_they_do_in_redis() {
         (r#"return cjson.decode([["\u00e9\ud83d\ude00\/"]])"#, "$7 é😀/"),
         (r#"return (pcall(cjson.decode, [["\ud83d"]]))"#, "$-1"),
         ("return cjson.decode(' [0x1f, -2e1, +3] ')", "*3 :31 :-20 :3"),
+        ("cjson.encode_number_precision(3) return cjson.encode({1/3, 1e3})", "$13 [0.333,1e+03]"),
         ("return cjson.decode('1e999') == math.huge", ":1"),
         ("return {(pcall(cjson.decode, '[1,]')), (pcall(cjson.decode, '1 2'))}", "*2 $-1 $-1"),
         (
