@@ -15,6 +15,7 @@ use crate::resp::scripts::script::Script;
 use crate::resp::scripts::vm::{Outcome, Vm, error_text, protocol};
 use crate::resp::step::Fetch;
 use crate::types::error::Error;
+use crate::types::limits::TXN_BODY_BYTES_MAX;
 
 /// Bounds the memory of all scripts that wait for keys. A script takes one permit for each full
 /// [`PERMIT_BYTES`], so that small ones need none.
@@ -96,9 +97,15 @@ impl Commands<'_, '_> {
     /// `redis.pcall`
     fn call(&mut self, lua: &Lua, values: MultiValue) -> mlua::Result<Value> {
         let length = |value: &Value| value.as_string().map_or(0, |text| text.as_bytes().len());
-        Limits::of(lua).reserve(lua, values.iter().map(length).sum())?;
-        let reply = self.execute(lua, values).unwrap_or_else(Reply::from);
-        to_lua(lua, &reply, protocol(lua))
+        let bytes: usize = values.iter().map(length).sum();
+        // A command copies its arguments several times before it finds that they are too long.
+        let reply = if bytes > TXN_BODY_BYTES_MAX {
+            Err(Fault::TooLarge)
+        } else {
+            Limits::of(lua).reserve(lua, 2 * bytes)?;
+            self.execute(lua, values)
+        };
+        to_lua(lua, &reply.unwrap_or_else(Reply::from), protocol(lua))
     }
 
     fn execute(&mut self, lua: &Lua, values: MultiValue) -> Result<Reply, Fault> {

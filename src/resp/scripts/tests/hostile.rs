@@ -122,6 +122,8 @@ const HOSTILE: &[&str] = &[
 /// These follow [`LARGE`].
 const WITH_LARGE: &[&str] = &[
     "redis.call('del', unpack(t))",
+    "for i = 1, 9 do redis.pcall('zadd', 'z', 1, s) end",
+    "s = s:sub(1, 1.6e7) for i = 1, 9 do redis.pcall('zadd', 'z', i, s) end",
     "redis.log(1, unpack(t))",
     "return math.max(unpack(t))",
     "return string.char(unpack(t))",
