@@ -421,7 +421,7 @@ impl Draft {
             return Err(Fault::TooLarge);
         }
         self.messages.push(op);
-        Ok(Reply::count(self.caller.broker.receivers_now(message)))
+        Ok(Reply::count(self.caller.broker.receivers(message)))
     }
 
     /// Whether the keys of `watched` still had these versions when they were read. If so, they must

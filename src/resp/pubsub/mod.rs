@@ -76,23 +76,8 @@ pub(super) struct Broker {
 }
 
 impl Broker {
-    /// How many subscriptions of this process a message reaches now. Yields while it matches
-    /// patterns.
-    pub(super) async fn receivers(&self, message: &Message) -> usize {
-        let (mut count, patterns) = self.index.lock().candidates(message);
-        let mut steps = Steps::default();
-        for (pattern, subscribers) in patterns {
-            if pattern.matches(&message.channel, &mut steps) {
-                count += subscribers;
-            }
-            steps.pace().await;
-        }
-        count
-    }
-
-    /// The same for transactions and scripts, which can't yield within a command. The index bounds
-    /// the work.
-    pub(super) fn receivers_now(&self, message: &Message) -> usize {
+    /// How many subscriptions of this process a message reaches now. The index bounds the work.
+    pub(super) fn receivers(&self, message: &Message) -> usize {
         let (count, mut patterns) = self.index.lock().candidates(message);
         patterns.retain(|(pattern, _)| pattern.matches(&message.channel, &mut Steps::default()));
         count + patterns.iter().map(|(_, subscribers)| subscribers).sum::<usize>()

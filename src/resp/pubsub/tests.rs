@@ -83,7 +83,6 @@ fn expensive_patterns_are_matched_by_their_own_client_in_slices() {
     assert_eq!((pushes.len(), yields), (1, 0));
     let (pushes, yields) = drain(&expensive);
     assert!(pushes.len() == 3 && yields > 10, "{} pushes, {yields} yields", pushes.len());
-    assert_eq!(broker.receivers(&message).now_or_never(), None, "the publisher yields, too");
 }
 
 #[test]
@@ -178,7 +177,7 @@ proptest! {
             prop_assert_eq!(drain(subscriber).0.len(), count);
             all += count;
         }
-        prop_assert_eq!(broker.receivers_now(&message), all);
+        prop_assert_eq!(broker.receivers(&message), all);
         drop(clients);
         prop_assert!(broker.names(Kind::Pattern).is_empty());
         prop_assert_eq!(broker.index.lock().all().count(), 0);

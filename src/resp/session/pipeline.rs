@@ -133,7 +133,7 @@ impl<K: Kv> Session<K> {
                     continue;
                 }
                 Ok((_, Some(mut ready))) if self.queue.is_none() => {
-                    ready.step = self.publish(ready.step).await;
+                    ready.step = self.publish(ready.step);
                     if !pipeline.takes(&ready.step) {
                         self.send(&mut pipeline, connection).await?;
                     }

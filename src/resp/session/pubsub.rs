@@ -1,6 +1,7 @@
 //! Subscriptions of a client, and `PUBSUB`, which shows those of all clients of this node.
 
 use std::io;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -139,15 +140,15 @@ impl<K: Kv> Session<K> {
     }
 
     /// The same step as an operation, if it is a `PUBLISH`.
-    pub(super) async fn publish(&self, step: Step) -> Step {
+    pub(super) fn publish(&self, step: Step) -> Step {
         let Step::Publish(message) = step else { return step };
         if let Err(error) = check_publish(self.user(), &message) {
             return Step::ops(Vec::new(), move |_| Err(error.clone()));
         }
-        let receivers = self.server.broker.receivers(&message).await;
-        Step::ops(vec![publish(message)], move |results| {
+        let broker = Arc::clone(&self.server.broker);
+        Step::ops(vec![publish(message.clone())], move |results| {
             results.written()?;
-            Ok(Reply::count(receivers))
+            Ok(Reply::count(broker.receivers(&message)))
         })
     }
 
