@@ -452,7 +452,7 @@ impl Client {
         if let Some(value) = body {
             let content_type = match value.kind {
                 ValueKind::Text => CONTENT_TEXT,
-                ValueKind::Json | ValueKind::Elements => CONTENT_JSON,
+                ValueKind::Json | ValueKind::Collection => CONTENT_JSON,
                 ValueKind::Bytes => CONTENT_BYTES,
             };
             builder = builder.header(CONTENT_TYPE, content_type).body(value.content());

@@ -9,26 +9,30 @@
 //! 2. [`coordinator`] hashes the key to a group and sends the request to the group's leader.
 //!    [`retry`] decides when it is sent again, and where.
 //! 3. [`rpc`] carries it to the replica, on one connection for all requests.
-//! 4. `raft::requests` admits the write, stamps it with the leader's clock, and proposes it to
-//!    Raft.
+//! 4. The leader's `executor` runs the write as a function on the key space ([`keyspace`]), and
+//!    proposes its effects to Raft, in a batch with those of other writes.
 //! 5. `raft::replication` sends the entry to the followers, and [`store::wal`] writes it to disk,
-//!    on the leader and on each follower. One sync covers a batch of entries.
-//! 6. When a majority has the entry on disk, [`store::apply`] applies it to the map, and the leader
-//!    replies.
+//!    on the leader and on each follower.
+//! 6. When a majority has the entry on disk, [`store::apply`] applies the effects to the map, and
+//!    the leader replies.
 //!
 //! A `GET` takes steps 1 to 3. Then the leader confirms that it still leads (`ReadIndex`) and reads
-//! its map. Nothing is logged.
+//! its map. Nothing is logged. Commands of Redis clients enter through `resp` instead of [`api`].
 //!
-//! A module imports only from those before it: types; turns, protocol, tls, users; rpc, store,
-//! client, watch; retry, raft, bench; api; forwarding, coordinator; server; cli. `tests/tidy.rs`
-//! checks this. [`planted`] contains bugs that can be switched on to test the tests, and `sim` runs
-//! whole clusters in one thread on virtual time.
+//! A module imports only from those before it: types; protocol, tls, users; rpc, store; scripts,
+//! executor; client, watch; retry, raft, bench; api; forwarding, coordinator; resp; server; cli.
+//! `tests/tidy.rs` checks this. [`planted`] contains bugs that can be switched on to test the
+//! tests, and `sim` runs whole clusters in one thread on virtual time.
+
+// Proving `Send` for a future that holds nested persistent maps takes more than the default.
+#![recursion_limit = "256"]
 
 pub mod api;
 pub mod bench;
 pub mod cli;
 pub mod client;
 pub mod coordinator;
+mod executor;
 mod forwarding;
 #[cfg(any(test, feature = "fuzzing"))]
 #[doc(hidden)]
@@ -41,12 +45,12 @@ mod raft;
 mod resp;
 mod retry;
 pub mod rpc;
+mod scripts;
 mod server;
 #[cfg(test)]
 mod sim;
 pub mod store;
 pub mod tls;
-mod turns;
 pub mod types;
 mod users;
 pub mod watch;

@@ -136,11 +136,31 @@ bugs! {
     /// everywhere or nowhere. Visible when groups join or leave the ring under load: the new owner
     /// lacks acknowledged writes.
     MoveLocked = "move-locked",
-    /// A command that reads before it writes does not notice that others have written meanwhile.
-    /// So `LMOVE` moves the element that it has read, but removes the one that is there now.
-    /// Breaks: an element is in one list at a time. Visible when several Redis clients take jobs
-    /// from a queue: some get the same job, and others are lost.
+    /// The executor starts each batch on the applied state, without the batches in flight, and
+    /// replicas accept it. Breaks: a command sees all earlier writes. Visible when several Redis
+    /// clients take jobs from a queue: some get the same job, and others are lost.
     LoseJobs = "lose-jobs",
+    /// A batch is applied to another state than the one that it was computed on. Breaks: effects
+    /// are serializable. Visible when leaders change under load: writes are lost.
+    IgnoreParent = "ignore-parent",
+    /// A write without effects is answered before its batch is applied. Breaks: no reply shows an
+    /// uncommitted or outdated state. Visible when leaders fail or are cut off.
+    EarlyReply = "early-reply",
+    /// A write without effects is not remembered. Breaks: a write takes effect once. Visible when a
+    /// delayed duplicate of a pop that has returned nil takes an element.
+    ForgetNoOp = "forget-no-op",
+    /// Requests that only read run on the executor's tip. Breaks: no reply shows an uncommitted
+    /// state. Visible when leaders fail or are cut off: a read returns a write that is then lost.
+    ReadTip = "read-tip",
+    /// The time of commands has whole milliseconds. Breaks: the time rises with each command.
+    /// Visible when two scripts get the same `TIME`.
+    RepeatTime = "repeat-time",
+    /// A request that aborts keeps its writes. Breaks: an abort leaves nothing behind. Visible when
+    /// a script writes and then meets a key of another group: its restart repeats the writes.
+    KeepAborted = "keep-aborted",
+    /// A transaction whose lease has ended continues with a new one. Breaks: a transaction takes
+    /// effect as a whole. Visible when leaders change during a cross-shard script.
+    IgnoreLease = "ignore-lease",
     /// `EXEC` does not notice that a watched key has changed. Breaks: `WATCH` finds every write.
     /// Visible when Redis clients compare and set the same keys: an acknowledged write is lost.
     IgnoreWatch = "ignore-watch",

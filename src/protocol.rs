@@ -25,7 +25,7 @@
 //! [`ReplicaStatus`]: crate::types::http::ReplicaStatus
 
 use crate::planted::{self, Bug};
-use crate::types::command::{Action, ClientWrite};
+use crate::types::command::Action;
 use crate::types::kv::KvRequest;
 use crate::types::members::MemberChange;
 use crate::types::peer::{Request, Versions};
@@ -66,10 +66,11 @@ pub(crate) fn version_of_request(request: &Request) -> u8 {
             request:
                 KvRequest::Get { .. }
                 | KvRequest::GetAll { .. }
-                | KvRequest::Peek { .. }
+                | KvRequest::CrossShard(_)
                 | KvRequest::Write { .. },
             ..
         }
+        | Request::Step { .. }
         | Request::Propose { .. }
         | Request::Status
         | Request::Vote(_)
@@ -98,16 +99,8 @@ pub(crate) fn version_of_action(action: &Action) -> u8 {
         | Action::Release { .. }
         | Action::OpenSession { .. }
         | Action::Expire
-        | Action::Write {
-            write:
-                ClientWrite::Key(_)
-                | ClientWrite::Txn(_)
-                | ClientWrite::Prepare(..)
-                | ClientWrite::Decide(_)
-                | ClientWrite::DeleteSpan { .. }
-                | ClientWrite::RaiseVersions(_),
-            ..
-        }
+        | Action::Commit(_)
+        | Action::Prepare(..)
         | Action::RaiseLevel(_)
         | Action::Move(_)
         | Action::EndTxn(_) => 1,

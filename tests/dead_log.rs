@@ -46,10 +46,10 @@ async fn stop(mut server: Child) {
 async fn a_server_works_although_its_log_is_on_a_full_disk_or_its_reader_has_ended() {
     let mut world = World::new();
     let full = OpenOptions::new().write(true).open("/dev/full").expect("Linux has /dev/full");
-    for (name, stderr) in [("full", full.into()), ("ended", Stdio::piped())] {
+    let (_, ended) = std::io::pipe().expect("a pipe");
+    for (name, stderr) in [("full", full.into()), ("ended", ended.into())] {
         let group = world.group(name, 1, &["--max-memory", "1MiB"]);
-        let mut server = start(&group, stderr).await;
-        drop(server.stderr.take());
+        let server = start(&group, stderr).await;
         refuse(&group).await;
         until_lines_are_lost(&world.http, group.url(0)).await;
         stop(server).await;

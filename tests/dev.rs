@@ -32,7 +32,7 @@ async fn ctrl_c_stops_it_and_a_second_start_finds_the_data() {
     let cluster = world.http.json(&format!("{}/cluster", node.url)).await;
     let groups = cluster["groups"].as_array().expect("groups").iter();
     let members: Vec<_> = groups.map(|group| group["members"].as_array().map(Vec::len)).collect();
-    assert_eq!(members, [Some(3); 3], "{cluster}");
+    assert_eq!(members, [Some(3)], "one group is the default: {cluster}");
     for key in 0..20 {
         world.http.put(&node.url, &key.to_string(), "kept").await.expect(200);
     }
@@ -98,7 +98,10 @@ async fn it_refuses_a_size_that_leaves_out_data() {
         node.kill();
     }
     for (size, left_out) in [
-        (["--shards", "1", "--nodes", "2"], "dev-data/node-2/shard-2: start with the values"),
+        (
+            ["--shards", "1", "--nodes", "2"],
+            "shard-2: start with the values that this data had (--shards 2)",
+        ),
         (["--shards", "2", "--nodes", "1"], "dev-data/node-2/shard-1, "),
     ] {
         let smaller = world.dev(&size);

@@ -190,6 +190,10 @@ async fn a_replica_without_space_for_a_snapshot_goes_on_and_takes_it_later() {
     group.start_all();
     group.until_ready().await;
     let url = group.url(0).to_owned();
+    let long_keys: Vec<String> = (0..100).map(|key| format!("{key:04000}")).collect();
+    for key in &long_keys {
+        world.http.put(&url, key, "v").await.expect(200);
+    }
     // LZ4 does not compress it.
     let value = Alphanumeric.sample_string(&mut rand::rng(), 1 << 20);
     for key in 0..40 {
@@ -197,7 +201,7 @@ async fn a_replica_without_space_for_a_snapshot_goes_on_and_takes_it_later() {
     }
     let snapshot = async || group.status(0).await.map(|status| status.snapshot_index);
     let before = until("a snapshot has all keys", async || match snapshot().await? {
-        Some(index) if index >= 40 => Ok(index),
+        Some(index) if index >= 140 => Ok(index),
         other => Err(format!("{other:?}")),
     })
     .await;
@@ -208,17 +212,17 @@ async fn a_replica_without_space_for_a_snapshot_goes_on_and_takes_it_later() {
     file.set_len(bytes - FREE).expect("a file can be shortened");
     drop(file);
     until_full(&world.http, &url).await;
-    // Deletes make the log long enough for several snapshots, while the replica checks its length
+    // Deletes make the log long enough for several snapshots. Then the replica checks its length
     // several times.
-    let ops: Vec<String> =
-        (0..1000).map(|key| format!(r#"{{"op":"delete","key":"none{key}"}}"#)).collect();
-    let body = format!(r#"{{"ops":[{}]}}"#, ops.join(","));
-    let delete = async || world.http.call("POST", &format!("{url}/batch"), body.clone()).await;
+    let delete = async |key: &str| world.http.delete(&url, key).await;
     // The replica may have measured the disk while the file was longer.
-    until("deletes succeed", async || delete().await.check(200)).await;
+    until("deletes succeed", async || delete("none").await.check(200)).await;
+    for key in &long_keys {
+        delete(key).await.expect(200);
+    }
     let begun = Instant::now();
     while begun.elapsed() < Duration::from_secs(1) {
-        delete().await.expect(200);
+        delete("none").await.expect(200);
     }
     world.http.get(&url, "k0").await.expect(200);
 

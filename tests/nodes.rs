@@ -38,7 +38,7 @@ pub(crate) fn node(world: &World, host: u8, port: u16, join: &str, flags: &[&str
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn three_commands_make_a_cluster_that_survives_any_of_them() {
     let mut world = World::new();
-    let mut nodes = nodes(&mut world, 3, &[]).await;
+    let mut nodes = nodes(&mut world, 3, &["--shards", "3"]).await;
     until("each node leads one group", async || {
         let cluster = world.http.json(&format!("{}/cluster", nodes[0].url)).await;
         let groups = cluster["groups"].as_array().expect("groups");

@@ -103,8 +103,7 @@ async fn a_dump_shows_entries_and_damage() {
     let group = killed(&mut world, 3).await;
     let segment = files(&group.data(0), "wal", "log").remove(0);
     let dump = world.sage("", &["dump", "wal", text(&segment)]).await.exited(0);
-    let put =
-        r#"{"key":"k2","condition":null,"write":{"Put":{"value":{"kind":"text","value":"value 2"}"#;
+    let put = r#"{"key":"k2","op":{"Put":{"value":{"kind":"text","value":"value 2"}"#;
     for words in ["segment 1, written by n", put, "vote  term 1"] {
         assert!(dump.contains(words), "{words}: {dump}");
     }

@@ -20,6 +20,8 @@ mod dev;
 #[cfg(feature = "planted-bugs")]
 mod differing_replica;
 mod exactly_once;
+mod execution;
+mod execution_limits;
 mod expiry;
 mod failover;
 mod fencing;

@@ -50,7 +50,7 @@ async fn subscribers_learn_which_keys_change_and_expire() {
     writer.set::<_, _, ()>("k", "v").expect("written");
     writer.del::<_, ()>("k").expect("deleted");
     writer.pset_ex::<_, _, ()>("k", "v", 50).expect("written");
-    for event in ["set", "del", "set", "expired"] {
+    for event in ["set", "del", "set", "expire", "expired"] {
         let message: Msg = subscriber.get_message().expect("a message");
         assert_eq!(message.get_channel_name(), format!("__keyevent@0__:{event}"));
         assert_eq!(message.get_payload(), Ok("k".to_owned()));

@@ -54,7 +54,8 @@ async fn every_command_of_the_readme_works_after_those_before_it() {
             // `sage dev` uses its default port in the README.
             let default = ["--port".to_owned(), port.to_string()];
             let mut server = world.server(port, &words[1..]);
-            server.launch.args.extend(default.into_iter().filter(|_| kind == "dev"));
+            let needs_port = kind == "dev" && flag("--port").is_none();
+            server.launch.args.extend(default.into_iter().filter(|_| needs_port));
             server.start().expect("sage can be started");
             servers.push(server);
             if matches!(kind, "dev" | "coordinator") {
@@ -72,7 +73,7 @@ async fn every_command_of_the_readme_works_after_those_before_it() {
         assert!(!printed.contains("\"error\""), "{command}: {printed}");
         run += 1;
     }
-    assert!(run >= 10 && servers.len() == 8, "{run} commands, {} servers", servers.len());
+    assert!(run >= 10 && servers.len() == 9, "{run} commands, {} servers", servers.len());
 }
 
 /// The quick start of the SageDB for Node.js, whose interface this one keeps.

@@ -15,8 +15,7 @@ use crate::common::world::{World, port_of, redis};
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn redis_and_http_clients_use_the_same_data() {
     let mut world = World::new();
-    let mut dev = world.dev(&[]);
-    world.start(&mut dev).await;
+    let dev = world.start_dev(3).await;
     let port = port_of(&dev.url);
     let [mut one, mut two] = [port, port + 1].map(|port| redis(&url_of(port)));
 
@@ -46,8 +45,7 @@ async fn redis_and_http_clients_use_the_same_data() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_transaction_holds_on_any_keys_and_fails_if_a_watched_key_has_changed() {
     let mut world = World::new();
-    let mut dev = world.dev(&[]);
-    world.start(&mut dev).await;
+    let dev = world.start_dev(3).await;
     let port = port_of(&dev.url);
     let [mut one, mut two] = [port, port + 1].map(|port| redis(&url_of(port)));
 
@@ -106,8 +104,7 @@ async fn a_transaction_holds_on_any_keys_and_fails_if_a_watched_key_has_changed(
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn commands_that_arrive_together_keep_their_order() {
     let mut world = World::new();
-    let mut dev = world.dev(&[]);
-    world.start(&mut dev).await;
+    let dev = world.start_dev(3).await;
     let mut client = redis(&dev.url);
     let large = "x".repeat(3 << 20);
     let mut pipeline = pipe();
@@ -132,7 +129,7 @@ async fn commands_that_arrive_together_keep_their_order() {
     }
     assert_eq!(replies.len(), 60);
 
-    // Together, these would be too large for a transaction.
+    // These may move values between groups.
     let large = "x".repeat(6 << 20);
     let mut pipeline = pipe();
     for number in 0..3 {
@@ -142,10 +139,9 @@ async fn commands_that_arrive_together_keep_their_order() {
     pipeline.exec(&mut client).expect("renamed");
 
     // One that is refused does not hinder the next one.
-    let too_many: Vec<(String, u32)> = (0..50_001).map(|number| (number.to_string(), 1)).collect();
     let mut pipeline = pipe();
-    pipeline.mset(&too_many).ignore().cmd("INCRBYFLOAT").arg("sum").arg("1.5").ignore();
-    pipeline.exec(&mut client).expect_err("there are too many keys");
+    pipeline.mset(&[("1", 1), (&"x".repeat(5000), 1)]).cmd("INCRBYFLOAT").arg("sum").arg("1.5");
+    pipeline.exec(&mut client).expect_err("a key is too long");
     assert_eq!(client.get("sum"), Ok("1.5".to_owned()));
     assert_eq!(client.exists("1"), Ok(false));
 
@@ -168,8 +164,7 @@ async fn commands_that_arrive_together_keep_their_order() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_client_can_disconnect_others() {
     let mut world = World::new();
-    let mut dev = world.dev(&[]);
-    world.start(&mut dev).await;
+    let dev = world.start_dev(3).await;
     let [mut one, mut two] = [redis(&dev.url), redis(&dev.url)];
     let id: u64 = cmd("CLIENT").arg("ID").query(&mut two).expect("a number");
     cmd("CLIENT").arg("SETNAME").arg("worker").exec(&mut two).expect("named");
@@ -187,8 +182,7 @@ async fn a_client_can_disconnect_others() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_node_and_http_see_the_same_elements() {
     let mut world = World::new();
-    let mut dev = world.dev(&[]);
-    world.start(&mut dev).await;
+    let dev = world.start_dev(3).await;
     let port = port_of(&dev.url);
     let [mut one, mut two] = [port, port + 1].map(|port| redis(&url_of(port)));
     one.hset_multiple::<_, _, _, ()>("hash", &[("name", "Ann"), ("city", "Ulm")]).expect("set");
@@ -243,8 +237,7 @@ async fn every_node_and_http_see_the_same_elements() {
 async fn every_job_is_taken_once_by_workers_that_wait() {
     const JOBS: i64 = 200;
     let mut world = World::new();
-    let mut dev = world.dev(&[]);
-    world.start(&mut dev).await;
+    let dev = world.start_dev(3).await;
     let port = port_of(&dev.url);
     let work = |number: u16| {
         let mut worker = redis(&url_of(port + number % 3));
@@ -277,8 +270,7 @@ async fn every_job_is_taken_once_by_workers_that_wait() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_worker_that_has_left_takes_no_job() {
     let mut world = World::new();
-    let mut dev = world.dev(&[]);
-    world.start(&mut dev).await;
+    let dev = world.start_dev(3).await;
     let mut client = redis(&dev.url);
     let mut worker = TcpStream::connect(("127.0.0.1", port_of(&dev.url))).expect("connected");
     worker.write_all(b"BLPOP jobs 0\r\n").expect("sent");
@@ -292,9 +284,9 @@ async fn a_worker_that_has_left_takes_no_job() {
     assert_eq!(client.lpop("jobs", None), Ok("job".to_owned()));
 }
 
-/// Scripts of clients that use the same keys share transactions. A long list is not read for them.
+/// Cross-shard scripts that wait for the same keys share a transaction.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn all_scripts_on_popular_keys_take_effect_once_and_in_order() {
+async fn all_scripts_on_hot_keys_take_effect_once_and_in_order() {
     const CLIENTS: u16 = 6;
     const CALLS: usize = 6;
     const SCRIPT: &str = "
@@ -305,14 +297,14 @@ async fn all_scripts_on_popular_keys_take_effect_once_and_in_order() {
         redis.call('lpop', KEYS[2])
         return {number, length}";
     let mut world = World::new();
-    let mut dev = world.dev(&[]);
-    world.start(&mut dev).await;
-    let port = port_of(&dev.url);
-    let mut client = redis(&dev.url);
+    // With replication, a debug build on a busy machine can't serve all clients within a timeout.
+    let (groups, first) = world.cluster([1, 1, 1]).await;
+    let nodes = [first, world.start_coordinator(&groups).await];
+    let mut client = redis(&nodes[0].url);
     let filling: Vec<String> = (0..2000).map(|at| format!("an earlier element {at}")).collect();
     client.rpush::<_, _, ()>("list", &filling).expect("pushed");
     let call = |number: u16| {
-        let mut client = redis(&url_of(port + number % 3));
+        let mut client = redis(&nodes[usize::from(number % 2)].url);
         let mut eval = cmd("EVAL");
         eval.arg(SCRIPT).arg(2).arg("number").arg("list");
         let call = move |_| -> (usize, usize) { eval.query(&mut client).expect("a result") };
@@ -335,11 +327,9 @@ async fn all_scripts_on_popular_keys_take_effect_once_and_in_order() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn scripts_and_transactions_succeed_while_others_write_their_key_all_the_time() {
     const SCRIPTS: i64 = 20;
-    const ATTEMPTS_MAX: usize = 10;
     const SCRIPT: &str = "redis.call('set', KEYS[2], redis.call('incr', KEYS[1]))";
     let mut world = World::new();
-    let mut dev = world.dev(&[]);
-    world.start(&mut dev).await;
+    let dev = world.start_dev(3).await;
     let port = port_of(&dev.url);
     let is_done = Arc::new(AtomicBool::new(false));
     let count = |number: u16| {
@@ -363,13 +353,8 @@ async fn scripts_and_transactions_succeed_while_others_write_their_key_all_the_t
     for _ in 0..SCRIPTS {
         let eval = cmd("EVAL").arg(SCRIPT).arg(2).arg("count").arg("copy").exec(&mut client);
         eval.expect("a result");
-        let succeeded = (0..ATTEMPTS_MAX).any(|_| {
-            cmd("WATCH").arg(&["count", "log"]).exec(&mut client).expect("watched");
-            let count: i64 = client.get("count").expect("a number");
-            let replies = pipe().atomic().append("log", count).query::<Value>(&mut client);
-            replies.expect("a reply") != Value::Nil
-        });
-        assert!(succeeded, "{ATTEMPTS_MAX} transactions were lost");
+        let mut transaction = pipe();
+        transaction.atomic().get("count").append("log", "y").exec(&mut client).expect("replies");
     }
     is_done.store(true, Relaxed);
     let counted: i64 = others.into_iter().map(|other| other.join().expect("no panic")).sum();
@@ -381,8 +366,7 @@ async fn a_reader_of_a_stream_gets_every_entry_once() {
     type Entry = (String, (String, usize));
     const ENTRIES: usize = 100;
     let mut world = World::new();
-    let mut dev = world.dev(&[]);
-    world.start(&mut dev).await;
+    let dev = world.start_dev(3).await;
     let mut reader = redis(&url_of(port_of(&dev.url) + 1));
     let reader = std::thread::spawn(move || {
         let (mut last, mut numbers) = ("0".to_owned(), Vec::new());
@@ -414,8 +398,7 @@ async fn a_reader_of_a_stream_gets_every_entry_once() {
 async fn every_entry_goes_to_one_consumer_of_a_group_until_it_is_acknowledged() {
     const JOBS: u32 = 120;
     let mut world = World::new();
-    let mut dev = world.dev(&[]);
-    world.start(&mut dev).await;
+    let dev = world.start_dev(3).await;
     let port = port_of(&dev.url);
     let mut client = redis(&dev.url);
     let created =

@@ -24,6 +24,7 @@ async fn only_a_command_outside_a_pipeline_is_answered_with_loading() {
         0
     };
     let (up, down): (u32, u32) = (key_of("red").await, key_of("green").await);
+    redis(url).set::<_, _, ()>(up, "deleted below").expect("written");
     green.kill_all();
 
     let cases: [(String, &[&str]); 5] = [

@@ -36,8 +36,7 @@ fn requests(mut node: Connection, client: &str) -> Vec<i64> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_limiter_counts_exactly_on_all_nodes() {
     let mut world = World::new();
-    let mut dev = world.dev(&[]);
-    world.start(&mut dev).await;
+    let dev = world.start_dev(3).await;
     let port = port_of(&dev.url);
     let connect = |node: u16| redis(&url_of(port + node));
     let clients = (0..3 * CLIENTS).map(|client| {
@@ -64,8 +63,7 @@ async fn a_limiter_counts_exactly_on_all_nodes() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn scripts_and_transactions_find_keys_with_their_own_changes() {
     let mut world = World::new();
-    let mut dev = world.dev(&[]);
-    world.start(&mut dev).await;
+    let dev = world.start_dev(3).await;
     let mut client = redis(&dev.url);
     let jobs = (0..20).map(|number| (format!("job:{number}"), number));
     let () = client.mset(&jobs.collect::<Vec<_>>()).expect("set");

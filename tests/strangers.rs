@@ -192,7 +192,7 @@ fn connections(default: usize) -> usize {
 }
 
 /// The most memory that a process has used, in kB.
-fn memory_kb(node: &Node) -> u64 {
+pub(crate) fn memory_kb(node: &Node) -> u64 {
     let pid = node.process.as_ref().expect("it runs").child.id();
     let status = fs::read_to_string(format!("/proc/{pid}/status")).expect("it runs");
     let peak = status.lines().find_map(|line| line.strip_prefix("VmHWM:"));

@@ -7,7 +7,6 @@ use std::path::{Path, PathBuf};
 /// The modules of `src/`. Each imports only from those before it.
 const ROOMS: &[&str] = &[
     "types",
-    "turns",
     "logs",
     "metrics",
     "planted",
@@ -16,6 +15,8 @@ const ROOMS: &[&str] = &[
     "users",
     "rpc",
     "store",
+    "scripts",
+    "executor",
     "client",
     "watch",
     "retry",
@@ -37,6 +38,7 @@ const HOMES: &[(&str, &[&str])] = &[
     ("prometheus_client", &["metrics"]),
     ("axum", &["api", "server"]),
     ("sled", &["store"]),
+    ("mlua", &["scripts"]),
     ("reqwest", &["client", "rpc"]),
     ("clap", &["cli"]),
     ("rcgen", &["cli"]),
@@ -71,8 +73,16 @@ fn sources(directory: impl AsRef<Path>) -> Vec<PathBuf> {
 
 #[test]
 fn every_file_keeps_the_rules() {
-    let directories =
-        ["src", "tests", "examples", "jepsen", "fuzz/src", "fuzz/fuzz_targets", "benches"];
+    let directories = [
+        "src",
+        "crates",
+        "tests",
+        "examples",
+        "jepsen",
+        "fuzz/src",
+        "fuzz/fuzz_targets",
+        "benches",
+    ];
     let files = directories.iter().flat_map(sources);
     let files = files.filter(|path| !path.components().any(|part| part.as_os_str() == "target"));
     let faults: Vec<String> = files.flat_map(|path| faults(&path, &read(&path))).collect();
@@ -167,7 +177,9 @@ fn uses(code: &str, path: &str) -> bool {
 /// parent module and its own children are exempt, and so are tests.
 #[test]
 fn modules_do_not_import_each_other_in_circles() {
-    for root in ["src", "jepsen/src", "jepsen/checker/src", "benches/compare/src"] {
+    let tools =
+        ["jepsen/src", "jepsen/checker/src", "jepsen/differential/src", "benches/compare/src"];
+    for root in ["src"].into_iter().chain(tools) {
         let files = sources(root).into_iter().map(|path| {
             let module = path.strip_prefix(root).expect("in the root").with_extension("");
             let names = module.iter().map(|name| name.to_string_lossy().into_owned());
@@ -317,6 +329,8 @@ fn tests(code: &str) -> HashSet<&str> {
     let mut is_test = false;
     for line in code.lines().map(str::trim) {
         is_test |= line == "#[test]" || line.starts_with("#[tokio::test");
+        // A macro runs these with one group and with three.
+        is_test |= line.starts_with("async fn ") && line.ends_with("(groups: usize) {");
         if let Some((_, rest)) = line.split_once("fn ") {
             tests.extend(rest.split('(').next().filter(|_| is_test));
             is_test = false;

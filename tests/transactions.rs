@@ -204,21 +204,26 @@ async fn a_killed_coordinator_leaves_no_key_locked() {
     let keys = one_key_each(http, &first.url, &[&red, &green]).await;
     let red_decides = http.get(url, &keys[0]).await.position().0 == "red";
     let mut decides = if red_decides { red } else { green };
-    // The other group has prepared, and waits for a decision.
-    decides.signal(0, Signal::STOP);
     let transfer = json!({"then": [incr(&keys[0], -1), incr(&keys[1], 1)]}).to_string();
     let transfer = http.client.post(format!("{}/txn", first.url)).body(transfer);
-    let transfer = tokio::spawn(fetch(transfer));
-    until("the key is locked", async || {
-        http.get(url, &format!("{}&timeout=50ms", keys[1])).await.check(503)
+    let transfers = tokio::spawn(async move {
+        while fetch(transfer.try_clone().expect("the body is no stream")).await.is_ok() {}
+    });
+    // Only a prepared transaction blocks readers.
+    until("the other group has prepared, and waits for a decision", async || {
+        decides.signal(0, Signal::STOP);
+        let got = http.get(url, &format!("{}&timeout=300ms", keys[1])).await.check(503);
+        if got.is_err() {
+            decides.signal(0, Signal::CONT);
+        }
+        got
     })
     .await;
     first.kill();
-    transfer.await.expect("no panic").expect_err("the coordinator is dead");
+    transfers.await.expect("no panic");
     decides.signal(0, Signal::CONT);
-    // Each request waits for at most four seconds.
     let balances = values(http, url, &keys).await;
-    assert!([[100, 100], [99, 101]].iter().any(|both| balances == both), "{balances:?}");
+    assert_eq!(balances.iter().filter_map(Json::as_i64).sum::<i64>(), 200, "{balances:?}");
     for key in &keys {
         http.call("POST", &format!("{url}/kv/incr?key={key}"), "").await.expect(200);
     }

@@ -1,7 +1,8 @@
 //! Applying entries to the state, and reading it, with few and many keys.
 //!
 //! The group is one of three and checks that it owns each key. No snapshot shares the state, so no
-//! node of the map is copied. Not measured: the lock, the watch history and the checkpoints.
+//! node of the map is copied. Not measured: the executor, the lock, the watch history and the
+//! checkpoints.
 
 use std::hint::black_box;
 use std::time::{Duration, Instant};
@@ -11,12 +12,13 @@ use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 use sagedb::store::apply::apply;
 use sagedb::store::state::State;
-use sagedb::types::command::{Action, ClientWrite};
+use sagedb::types::command::Action;
 use sagedb::types::ids::SessionId;
 use sagedb::types::key::Key;
 use sagedb::types::log::Entry;
-use sagedb::types::write::KeyWrite;
-use sagedb::types::write_id::{SessionWriteId, WriteId};
+use sagedb::types::output::{Applied, Output};
+use sagedb::types::write::KeyWritten;
+use sagedb::types::write_id::SessionWriteId;
 
 use crate::data;
 
@@ -84,13 +86,16 @@ impl Machine {
         self.named += u64::from(named);
         let first = self.state.next_index();
         let entry = |slot| {
-            let (key, value) = (self.random_key(), data::value(slot));
-            let write_id = named.then(|| {
-                let number = u32::try_from(slot).expect("few slots");
-                WriteId::Session(SessionWriteId { session: SESSION, slot: number, seq: self.named })
+            let (index, ts) = (first + slot, data::TS);
+            let mut commit = data::put(self.random_key(), data::value(slot), index);
+            commit.session = named.then(|| {
+                let slot = u32::try_from(slot).expect("few slots");
+                let (expires, value, score) = (None, None, None);
+                let written = KeyWritten { version: index, existed: true, expires, value, score };
+                let applied = Applied { index, ts, result: Ok(Output::Written(written)) };
+                (SessionWriteId { session: SESSION, slot, seq: self.named }, applied)
             });
-            let write = ClientWrite::Key(KeyWrite::put(key, value));
-            data::entry(first + slot, Action::Write { write, write_id })
+            data::entry(index, Action::Commit(commit.into()))
         };
         (0..batch).map(entry).collect()
     }

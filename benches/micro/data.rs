@@ -5,27 +5,29 @@ use std::fs;
 use std::path::Path;
 use std::sync::Arc;
 
+use keyspace::Effect;
+use keyspace::effect::EffectOp;
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
 use rand::seq::SliceRandom;
 use sagedb::coordinator::ring::Ring;
 use sagedb::store::apply::apply;
 use sagedb::store::state::State;
-use sagedb::types::command::{Action, Command};
+use sagedb::types::command::{Action, Batch, Command, Commit};
 use sagedb::types::hash::Token;
 use sagedb::types::ids::{ClusterId, GroupId, Index, LogId, NodeId};
+use sagedb::types::item::{Expiry, Version};
 use sagedb::types::key::Key;
 use sagedb::types::limits::VNODES_DEFAULT;
 use sagedb::types::log::{Entry, Membership, Payload, StoredMembership};
 use sagedb::types::topology::{Claim, Group, Topology};
 use sagedb::types::value::{Value, ValueKind};
-use sagedb::types::write::KeyWrite;
 use tempfile::TempDir;
 
 /// The size of a value.
 const VALUE_BYTES: usize = 100;
 /// The timestamp of all entries, in milliseconds.
-const TS: u64 = 1_755_248_123_456;
+pub(crate) const TS: u64 = 1_755_248_123_456;
 /// The type of a file system in memory, from `statfs`.
 const TMPFS: u64 = 0x0102_1994;
 
@@ -49,16 +51,23 @@ pub(crate) fn document(number: u64) -> Value {
     Value::new(ValueKind::Json, text.into()).expect("valid JSON")
 }
 
-/// The entry at `index`.
+/// The entry at `index`, with one command. Its batch leaves the head of the state as it is.
 pub(crate) fn entry(index: Index, action: Action) -> Entry {
     let id = LogId { term: 3, leader: NodeId(1), index };
-    Entry { id, payload: Payload::Command(Command { ts: TS, offset_ms: 0, action }) }
+    let commands = vec![Command { ts: TS, offset_ms: 0, action }];
+    Entry { id, payload: Payload::Batch(Batch { index, commands, ..Batch::default() }) }
+}
+
+/// What a put without a write id leaves in the log.
+pub(crate) fn put(key: Key, value: Value, version: Version) -> Commit {
+    let op = EffectOp::Put { value, expires: Expiry::NEVER };
+    Commit { effects: vec![Effect { key, op, version, event: None }], ..Commit::default() }
 }
 
 /// Entries from index `first` on, each with one put.
 pub(crate) fn puts(first: Index, count: u64) -> Vec<Entry> {
-    let put = |index| KeyWrite::put(key(index), value(index)).into();
-    (first..first + count).map(|index| entry(index, put(index))).collect()
+    let action = |index| Action::Commit(put(key(index), value(index), 1).into());
+    (first..first + count).map(|index| entry(index, action(index))).collect()
 }
 
 /// The names of groups.
@@ -99,8 +108,8 @@ pub(crate) fn state(count: usize, value: fn(u64) -> Value) -> (State, Vec<u64>) 
         ..State::default()
     };
     for number in &numbers {
-        let put = KeyWrite::put(key(*number), value(*number)).into();
-        let entry = entry(state.next_index(), put);
+        let action = Action::Commit(put(key(*number), value(*number), 1).into());
+        let entry = entry(state.next_index(), action);
         apply(&mut state, &entry);
     }
     (state, numbers)

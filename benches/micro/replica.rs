@@ -9,13 +9,13 @@ use sagedb::rpc::{FrameReceiver, FrameSender, Service};
 use sagedb::types::command::ClientWrite;
 use sagedb::types::consistency::GroupIndex;
 use sagedb::types::deadline::Deadline;
-use sagedb::types::effect::Effect;
 use sagedb::types::error::Error;
 use sagedb::types::http::{ReadyBody, ReplicaStatus};
 use sagedb::types::ids::NodeId;
 use sagedb::types::item::{Expiry, Item};
-use sagedb::types::kv::{Access, Acks, Batched, KvReply, KvRequest, Read};
+use sagedb::types::kv::{Acks, Batched, KvReply, KvRequest, Read};
 use sagedb::types::members::{GroupChange, MemberBody, MemberChange};
+use sagedb::types::output::Output;
 use sagedb::types::peer::{Hello, Reply, Request};
 use sagedb::types::scan::{Deleted, Scan, Scanned, Span};
 use sagedb::types::txn::Op;
@@ -52,9 +52,9 @@ impl Replica {
     fn new() -> Self {
         let at = GroupIndex { group: "shard-1".into(), index: 1_234_567 };
         let (ts, version) = (1_755_248_123_456, 17);
-        let key = KeyWritten { version, existed: true, expires: None, value: None };
-        let (effect, acks) = (Effect::Written(key), Acks { acks: 2, quorum: 2 });
-        let written = KvReply::Written { at: at.clone(), ts, effect, acks };
+        let key = KeyWritten { version, existed: true, expires: None, value: None, score: None };
+        let (output, acks) = (Output::Written(key), Acks { acks: 2, quorum: 2 });
+        let written = KvReply::Written { at: at.clone(), ts, output, acks };
         let item = Item { value: data::value(0), ts, version, expires: Expiry::NEVER };
         Self { written, read: Read { at, now: 0, item: Some(item), lag_ms: None } }
     }
@@ -81,15 +81,6 @@ impl Kv for Replica {
         &self,
         _ops: Vec<Op>,
         _once: Option<WriteId>,
-        _deadline: Deadline,
-    ) -> Result<Batched, Error> {
-        Err(not_here())
-    }
-
-    async fn peek(
-        &self,
-        _ops: Vec<Op>,
-        _access: Access,
         _deadline: Deadline,
     ) -> Result<Batched, Error> {
         Err(not_here())

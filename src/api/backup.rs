@@ -3,7 +3,7 @@
 //! Each group sends its keys from one frozen state, and this process puts their lines into one
 //! stream. The keys of one group are in order; those of several groups alternate.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeSet, VecDeque};
 use std::future::Future;
 use std::io;
 use std::sync::{Arc, LazyLock};
@@ -37,13 +37,13 @@ use crate::types::clock::{Clock, SystemClock};
 use crate::types::command::ClientWrite;
 use crate::types::consistency::GroupIndex;
 use crate::types::deadline::Deadline;
-use crate::types::distributed::{Branch, TxnId};
+use crate::types::distributed::TxnId;
 use crate::types::error::{Error, WriteOutcome};
 use crate::types::hash::Checksum;
 use crate::types::http::{CONTENT_LINES, RestoredBody};
 use crate::types::item::Version;
 use crate::types::limits::{
-    ELEMENTS_BYTES_MAX, RESTORED_VERSION_MAX, ROUTE_PAUSE_MAX, STALL_TIMEOUT, TXN_BODY_BYTES_MAX,
+    COLLECTION_BYTES_MAX, RESTORED_VERSION_MAX, ROUTE_PAUSE_MAX, STALL_TIMEOUT, TXN_BODY_BYTES_MAX,
     TXN_OPS_MAX,
 };
 use crate::types::scan::Span;
@@ -129,11 +129,11 @@ impl GroupBackup {
         let mut frozen: Vec<FrozenTxns> = vec![first.ask(&(), deadline).await?];
         let others = others.iter_mut().map(|group| group.ask(&(), deadline));
         frozen.extend(try_join_all(others).await?);
-        let decided: BTreeMap<TxnId, Branch> =
+        let decided: BTreeSet<TxnId> =
             frozen.iter().flat_map(|group| group.decided.clone()).collect();
         let started = groups.into_iter().zip(frozen).map(async |(mut group, frozen)| {
             let prepared = frozen.prepared.into_iter();
-            let decisions = prepared.filter_map(|txn| Some((txn, *decided.get(&txn)?)));
+            let decisions = prepared.filter(|txn| decided.contains(txn));
             let start = group.ask(&Decisions(decisions.collect()), deadline).await?;
             Ok(Self { start, stream: group.0 })
         });
@@ -319,7 +319,7 @@ pub(super) async fn restore<K: Kv>(api: Arc<Api<K>>, call: Call) -> Result<Respo
     let _permit = api.requests.take(1)?;
     let max_value_bytes = api.options.max_value_bytes;
     // JSON may need six bytes for one byte of a text, as in `\u0000`.
-    let max = 6 * max_value_bytes.max(ELEMENTS_BYTES_MAX) + HEAD_BYTES_MAX;
+    let max = 6 * max_value_bytes.max(COLLECTION_BYTES_MAX) + HEAD_BYTES_MAX;
     let read = body::read(call.request.into_body(), max, &RECEIVED, deadline).await?;
     let Parsed { ops, versions } = parse(&read.data, merge, max_value_bytes)?;
     let kv = api.allow(|user| {

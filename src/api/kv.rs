@@ -17,8 +17,6 @@ use crate::api::{Kv, body};
 use crate::types::command::ClientWrite;
 use crate::types::consistency::GroupIndex;
 use crate::types::deadline::Deadline;
-use crate::types::effect::Effect;
-use crate::types::elements::{Edit, End, Kind, Part, Score, Scoring, Short, Step};
 use crate::types::error::{Decline, Error};
 use crate::types::escaped;
 use crate::types::http::{
@@ -29,11 +27,13 @@ use crate::types::item::Item;
 use crate::types::key::Key;
 use crate::types::kv::{KvReply, KvRequest};
 use crate::types::limits::SCAN_LIMIT_MAX;
-use crate::types::txn::{Op, OpError, OpResult, Txn};
+use crate::types::output::Output;
+use crate::types::txn::{Op, OpResult, Txn};
 use crate::types::value::{Value, ValueKind};
 use crate::types::write::{Condition, KeyWrite, Write};
 use crate::types::write_id::WriteId;
 use crate::users::Right;
+use keyspace::collections::Score;
 
 /// A write of one key, without the change itself.
 struct KeyWriteRequest<'a, K> {
@@ -66,13 +66,8 @@ impl<'a, K: Kv> KeyWriteRequest<'a, K> {
 
     /// Adds to the score of a member of a sorted set.
     async fn add_to_score(self, member: &str, by: Score) -> Result<Response, Error> {
-        let member = Short::from(&escaped::to_bytes(member)[..]);
-        let scoring = Scoring { add: true, ..Scoring::default() };
-        let step = Step::Score { scores: vec![(member, by)], scoring };
-        let edit = Write::Edit(Box::new(Edit { kind: Kind::Zset, step }));
-        let (at, mut body) = self.call(edit, false).await?;
-        let score = body.value.take().and_then(Score::of_result);
-        body.score = score.and_then(|score| serde_json::Number::from_f64(score.get()));
+        let member = escaped::to_bytes(member).into();
+        let (at, body) = self.call(Write::AddScore { member, by }, false).await?;
         Ok(written(&at, &body))
     }
 
@@ -81,7 +76,7 @@ impl<'a, K: Kv> KeyWriteRequest<'a, K> {
         let write = ClientWrite::Key(KeyWrite { key, condition, write });
         let request = KvRequest::Write { write, write_id };
         let reply = ask(deadline, |deadline| kv.call(&request, deadline)).await?;
-        let KvReply::Written { at, ts, effect: Effect::Written(key), acks } = reply else {
+        let KvReply::Written { at, ts, output: Output::Written(key), acks } = reply else {
             return Err(unexpected(&reply));
         };
         Ok((at, write_body(ts, acks, key, deletes)))
@@ -174,23 +169,17 @@ async fn top<K: Kv>(
         return Err(invalid("top", &format!("out of range; 1 to {SCAN_LIMIT_MAX}")));
     }
     let _permit = api.requests.take(1)?;
-    let part = Part::end(End::Right, count.into());
-    let request = Txn::Batch { ops: vec![Op::GetPart { key, part }] }.into();
+    let request = Txn::Batch { ops: vec![Op::Top { key, count }] }.into();
     let reply = ask(deadline, |deadline| kv.call(&request, deadline)).await?;
-    let KvReply::Written { at, effect: Effect::Txn(outcome), .. } = &reply else {
+    let KvReply::Written { at, output: Output::Txn(outcome), .. } = &reply else {
         return Err(unexpected(&reply));
     };
     let mut response = match &outcome.results[..] {
-        [OpResult::Read(Some(item))] if !item.is_expired(outcome.now) => {
-            let set = item.value.as_elements().filter(|elements| elements.kind() == Kind::Zset);
-            let ranking =
-                set.ok_or(Decline::Impossible(OpError::WrongType.into()).at(at.clone()))?;
-            let value = Value { kind: ValueKind::Json, data: ranking.ranking().into() };
-            let mut response = plain(
-                StatusCode::OK,
-                CONTENT_JSON,
-                GetBody::render(&Item { value, ..item.clone() }),
-            );
+        [OpResult::Failed(error)] => {
+            return Err(Decline::Impossible((*error).into()).at(at.clone()));
+        }
+        [OpResult::Read(Some(item))] => {
+            let mut response = plain(StatusCode::OK, CONTENT_JSON, GetBody::render(item));
             set_etag(response.headers_mut(), item.version);
             response
         }
@@ -208,14 +197,14 @@ fn invalid(name: &str, reason: &str) -> Error {
 fn raw_value(item: &Item) -> Response {
     let content_type = match item.value.kind {
         ValueKind::Text => CONTENT_TEXT,
-        ValueKind::Json | ValueKind::Elements => CONTENT_JSON,
+        ValueKind::Json | ValueKind::Collection => CONTENT_JSON,
         ValueKind::Bytes => CONTENT_BYTES,
     };
     let mut response = plain(StatusCode::OK, content_type, item.value.content());
     let headers = response.headers_mut();
     headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
     headers.insert(&HEADER_TS, item.ts.into());
-    if let Some(elements) = item.value.as_elements() {
+    if let Some(elements) = item.value.as_collection() {
         headers.insert(&HEADER_TYPE, HeaderValue::from_static(elements.kind().name()));
     }
     response

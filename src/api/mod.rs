@@ -56,6 +56,9 @@ mod upgrade;
 mod watch;
 
 use std::future::Future;
+use std::sync::Arc;
+
+use keyspace::reply::Reply;
 
 use crate::metrics::Measured;
 use crate::types::command::ClientWrite;
@@ -63,8 +66,9 @@ use crate::types::deadline::Deadline;
 use crate::types::error::Error;
 use crate::types::http::{ClusterBody, ReadyBody, ReplicaStatus, RouteBody};
 use crate::types::key::Key;
-use crate::types::kv::{Access, Batched, KvReply, KvRequest};
+use crate::types::kv::{Batched, KvReply, KvRequest};
 use crate::types::members::{GroupChange, MemberBody, MemberChange};
+use crate::types::redis::{Client, Unit};
 use crate::types::ring::{RingBody, RingChange};
 use crate::types::scan::{Deleted, Scan, Scanned, Span};
 use crate::types::txn::Op;
@@ -113,15 +117,6 @@ pub trait Kv: Measured + Send + Sync + 'static {
         deadline: Deadline,
     ) -> impl Future<Output = Result<Batched, Error>> + Send;
 
-    /// Reads keys of any groups. Only a transaction that compares their versions may rely on the
-    /// results, because they can be old.
-    fn peek(
-        &self,
-        ops: Vec<Op>,
-        access: Access,
-        deadline: Deadline,
-    ) -> impl Future<Output = Result<Batched, Error>> + Send;
-
     /// Starts to watch keys. The watcher gets every change that is acknowledged after this returns.
     fn watch(
         &self,
@@ -160,6 +155,19 @@ pub trait Kv: Measured + Send + Sync + 'static {
         group: Option<String>,
         deadline: Deadline,
     ) -> impl Future<Output = Result<Vec<GroupChange>, Error>> + Send;
+}
+
+/// A store that executes the commands of Redis clients.
+pub trait RedisKv: Kv {
+    /// Executes the first unit, and perhaps others. Returns the reply of each unit, or `None` if it
+    /// was not executed; the list may be shorter than `units`. A unit is never executed before an
+    /// earlier one with the same key.
+    fn execute(
+        &self,
+        client: &Arc<Client>,
+        units: &[Unit],
+        deadline: Deadline,
+    ) -> impl Future<Output = Vec<Option<Reply>>> + Send;
 }
 
 /// What only a replica can answer.

@@ -57,7 +57,7 @@ pub(super) fn to_json(body: &impl Serialize) -> Vec<u8> {
 
 /// The body of a successful write. `deletes` shows whether the key had a value before.
 pub(super) fn write_body(ts: TimestampMs, acks: Acks, key: KeyWritten, deletes: bool) -> WriteBody {
-    let KeyWritten { version, existed, expires, value } = key;
+    let KeyWritten { version, existed, expires, value, score } = key;
     let Acks { acks, quorum } = acks;
     let existed = deletes.then_some(existed);
     WriteBody {
@@ -68,7 +68,7 @@ pub(super) fn write_body(ts: TimestampMs, acks: Acks, key: KeyWritten, deletes: 
         version,
         expires,
         value,
-        score: None,
+        score: score.and_then(|score| serde_json::Number::from_f64(score.get())),
         existed,
         index: None,
     }

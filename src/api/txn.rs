@@ -17,15 +17,14 @@ use crate::api::response::{plain, set_index, to_json, write_body};
 use crate::api::sender::idempotency_key;
 use crate::api::state::{Api, ask};
 use crate::api::{Kv, body};
-use crate::types::code::Code;
 use crate::types::command::ClientWrite;
 use crate::types::consistency::GroupIndex;
 use crate::types::deadline::Deadline;
-use crate::types::effect::Effect;
 use crate::types::error::{Decline, Error};
 use crate::types::http::{CONTENT_JSON, GetBody};
 use crate::types::kv::{BatchedOp, KvReply, KvRequest};
 use crate::types::limits::TXN_BODY_BYTES_MAX;
+use crate::types::output::Output;
 use crate::types::txn::{Op, OpResult, Txn};
 use crate::types::txn_body::{BatchBody, Object, TxnBody};
 use crate::types::write::Write;
@@ -69,7 +68,7 @@ pub(super) async fn txn<K: Kv>(api: Arc<Api<K>>, call: Call) -> Result<Response,
     let request = KvRequest::Write { write: ClientWrite::Txn(txn), write_id: parsed.write_id };
     let reply = ask(parsed.deadline, |deadline| kv.call(&request, deadline)).await;
     let reply = reply.map_err(|error| settle(error, writes))?;
-    let KvReply::Written { at, ts, effect: Effect::Txn(outcome), acks } = reply else {
+    let KvReply::Written { at, ts, output: Output::Txn(outcome), acks } = reply else {
         return Err(unexpected(&reply));
     };
     let succeeded = outcome.succeeded;
@@ -98,9 +97,7 @@ pub(super) async fn batch<K: Kv>(api: Arc<Api<K>>, call: Call) -> Result<Respons
 /// Whether a user may carry out the operations of a batch.
 pub(super) fn check_ops(user: &User, ops: &[Op]) -> Result<(), Error> {
     ops.iter().try_for_each(|op| match op {
-        Op::Get { key } | Op::GetPart { key, .. } | Op::Try { key, .. } => {
-            user.check_key(Right::Read, key)
-        }
+        Op::Get { key } | Op::Top { key, .. } => user.check_key(Right::Read, key),
         Op::Write { key, .. } => user.check_key(Right::Write, key),
     })
 }
@@ -125,7 +122,7 @@ enum OpKind {
 impl OpKind {
     fn of(ops: &[Op]) -> Vec<Self> {
         let kind = |op: &Op| match op {
-            Op::Get { .. } | Op::GetPart { .. } | Op::Try { .. } => Self::Read,
+            Op::Get { .. } | Op::Top { .. } => Self::Read,
             Op::Write { write: Write::Delete, .. } => Self::Delete,
             Op::Write { .. } => Self::Write,
         };
@@ -144,12 +141,6 @@ fn render(kinds: Vec<OpKind>, results: impl Iterator<Item = Result<BatchedOp, Er
                 OpResult::Read(None) => (404, GetBody::NOT_FOUND.into()),
                 OpResult::Written(key) => {
                     (200, to_json(&write_body(ts, acks, key, kind == OpKind::Delete)))
-                }
-                // Only operations of Redis clients have conditions, or are tried.
-                OpResult::Tried(_) | OpResult::Unmet => {
-                    let code = Code::VersionMismatch;
-                    let error = error_body(code.as_str(), "the condition does not hold", None);
-                    (code.status(), to_json(&error))
                 }
                 OpResult::Failed(error) => {
                     let why = Decline::Impossible(error.into());

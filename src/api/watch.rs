@@ -137,7 +137,9 @@ fn render(notification: &Notification) -> Vec<Bytes> {
     match notification {
         Notification::Progress(resume) => vec![position(resume)],
         // Only Redis clients get messages.
-        Notification::Change { event, .. } if matches!(event.change, Change::Message(_)) => {
+        Notification::Change { event, .. }
+            if matches!(event.change, Change::Message(_) | Change::Notice) =>
+        {
             Vec::new()
         }
         Notification::Change { event, resume } => {
@@ -154,8 +156,8 @@ fn render(notification: &Notification) -> Vec<Bytes> {
 fn data(event: &Event) -> Bytes {
     let (value, expires) = match &event.change {
         Change::Put { value, expires } => (Some(value.clone()), *expires),
-        Change::Edit { expires, .. } => (None, *expires),
-        Change::Delete | Change::Expire | Change::Message(_) => (None, None),
+        Change::Collection { expires } => (None, *expires),
+        Change::Delete | Change::Expire | Change::Message(_) | Change::Notice => (None, None),
     };
     let Event { ts, version, .. } = *event;
     let item = Listed { key: event.key.clone(), value, ts, version, expires };

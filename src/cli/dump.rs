@@ -13,7 +13,7 @@ use crate::cli::output::{Format, escaped, print_json, print_line, show_bytes};
 use crate::store::disk::Real;
 use crate::store::snapshot::{self, Part};
 use crate::store::wal::{Piece, Pieces, Record};
-use crate::types::command::{Action, ClientWrite, Command};
+use crate::types::command::{Action, Command};
 use crate::types::limits::WAL_SEGMENT_BYTES_MAX;
 use crate::types::log::Payload;
 
@@ -105,21 +105,15 @@ fn line(record: &Record) -> String {
 }
 
 fn payload(payload: &Payload) -> String {
-    let Payload::Command(Command { ts, action, .. }) = payload else { return short(payload) };
-    let Action::Write { write, write_id } = action else {
-        return format!("at {ts}  {}", short(action));
-    };
-    let write = match write {
-        ClientWrite::Key(write) => short(write),
-        // JSON would show the limits as lists of numbers.
-        ClientWrite::DeleteSpan { span, limit, .. } => format!("delete {limit} keys of {span:?}"),
-        ClientWrite::Txn(_)
-        | ClientWrite::Prepare(..)
-        | ClientWrite::Decide(_)
-        | ClientWrite::RaiseVersions(_) => short(write),
-    };
-    let write_id = write_id.as_ref().map(|write_id| format!("  once {}", short(write_id)));
-    format!("at {ts}  {write}{}", write_id.unwrap_or_default())
+    let Payload::Batch(batch) = payload else { return short(payload) };
+    let commands = batch.commands.iter().map(|Command { ts, action, .. }| {
+        let Action::Commit(commit) = action else { return format!("at {ts}  {}", short(action)) };
+        let once = commit.keyed.as_ref().map(|keyed| short(&keyed.0.key));
+        let once = once.or_else(|| commit.session.as_ref().map(|(write, _)| short(write)));
+        let once = once.map(|id| format!("  once {id}")).unwrap_or_default();
+        format!("at {ts}  {}{once}", short(&commit.effects))
+    });
+    commands.collect::<Vec<_>>().join("; ")
 }
 
 /// The beginning of a record or value as JSON, which is usually all of it.

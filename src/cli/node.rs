@@ -41,9 +41,9 @@ pub(super) struct NodeArgs {
     /// The port to listen on. By default the one in --advertise
     #[arg(long, env = "SAGE_PORT", value_parser = value_parser!(u16).range(1..))]
     port: Option<u16>,
-    /// The number of groups, the same for all nodes. A higher one later brings new groups, which
-    /// `sage ring add` adds to the ring
-    #[arg(long, value_name = "N", default_value_t = 3, value_parser = value_parser!(u32).range(1..=GROUPS_MAX as i64))]
+    /// The number of groups, the same for all nodes. Several groups use more cores, but make
+    /// transactions slower. A higher number later brings new groups for `sage ring add`
+    #[arg(long, value_name = "N", default_value_t = 1, value_parser = value_parser!(u32).range(1..=GROUPS_MAX as i64))]
     shards: u32,
     /// A node of an existing cluster. The groups of the new nodes join its ring
     #[arg(long, value_name = "HOST:PORT", requires = "join")]
@@ -103,9 +103,15 @@ pub(super) fn check_data(
     });
     let mut left_out: Vec<String> = left_out.map(|path| path.display().to_string()).collect();
     left_out.sort();
+    // The name of a group's directory ends with its number.
+    let number = |path: &str| path.rsplit('-').next()?.parse::<u32>().ok();
+    let started = replicas.iter().filter_map(|it| number(it.data.to_str()?)).max();
+    let needed =
+        left_out.iter().filter_map(|path| number(path)).max().filter(|n| Some(*n) > started);
+    let needed = needed.map_or_else(String::new, |groups| format!(" (--shards {groups})"));
     ensure!(
         left_out.is_empty(),
-        "{flags} leave out {}: start with the values that this data had, or move away the \
+        "{flags} leave out {}: start with the values that this data had{needed}, or move away the \
          directories of replicas that were never used",
         left_out.join(", ")
     );

@@ -164,7 +164,7 @@ fn write_item(item: &Listed, format: Format, line: &mut Vec<u8>) {
         if let Some(value) = &item.value {
             line.push(b'\t');
             match value.kind {
-                ValueKind::Text | ValueKind::Json | ValueKind::Elements => {
+                ValueKind::Text | ValueKind::Json | ValueKind::Collection => {
                     line.extend_from_slice(&visible(&value.content()));
                 }
                 ValueKind::Bytes => line.extend(BASE64_STANDARD.encode(&**value.data).into_bytes()),

@@ -86,7 +86,7 @@ lock was not free in time, and with 125 if it was lost while the command ran. 1 
 | `put`, `incr`, `del` | the condition did not hold; nothing was changed |
 | `touch` | the key has no value, or the condition did not hold |
 | `txn` | the conditions did not hold; nothing was written |
-| `batch` | an operation needed a value that does not exist; the others were carried out |
+| `batch` | an operation needed a value that does not exist; the others were executed |
 | `get` | the key has no value |
 | `scan` | there are no keys |
 | `status` | a group has no leader |

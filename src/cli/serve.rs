@@ -19,14 +19,17 @@ use crate::types::units::parse_bytes;
 /// Run a whole cluster in one process, with durable data
 #[derive(Args, Debug)]
 #[command(after_help = "\
-Example: start three groups of three replicas, then store and read a value
+Example: start one group of three replicas, then store and read a value
   sage dev
   curl -X PUT 'http://127.0.0.1:4000/kv?key=greeting' -d hello
   curl 'http://127.0.0.1:4000/kv?key=greeting'
-  redis-cli -p 4000 get greeting")]
+  redis-cli -p 4000 get greeting
+Example: three groups, and which of them has a key
+  sage dev --shards 3 --data sage-data-3
+  curl 'http://127.0.0.1:4000/route?key=greeting'")]
 pub(super) struct DevArgs {
     /// The number of groups
-    #[arg(long, value_name = "N", default_value_t = 3, value_parser = value_parser!(u32).range(1..=GROUPS_MAX as i64))]
+    #[arg(long, value_name = "N", default_value_t = 1, value_parser = value_parser!(u32).range(1..=GROUPS_MAX as i64))]
     shards: u32,
     /// The number of nodes, each with a replica of every group
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = value_parser!(u16).range(1..=MEMBERS_MAX as i64))]
@@ -267,7 +270,7 @@ mod tests {
         assert_eq!(ports, [4000, 4001, 4002]);
         let replicas = &nodes[1].replicas;
         let max_memory = args::max_memory(None).expect("valid");
-        assert_eq!((replicas.len(), replicas[0].max_memory), (3, max_memory));
+        assert_eq!((replicas.len(), replicas[0].max_memory), (1, max_memory));
         assert_eq!(replicas[0].data, PathBuf::from("./sage-data/node-2/shard-1"));
         let alone = dev("--max-memory 64MiB --port 65535 --nodes 1").expect("the last port");
         assert_eq!(alone[0].replicas[0].max_memory, Some(64 << 20));

@@ -9,10 +9,14 @@ use tokio::time::interval;
 use crate::cli::args::RemoteArgs;
 use crate::cli::output::{Format, complain, or_dash, print_line, redraw, show_bytes, table};
 use crate::client::{Client, ClientError};
-use crate::types::http::{ClusterBody, Problem, ReplicaStatus, Role, RouteBody, Severity};
+use crate::types::http::{
+    ClusterBody, Problem, ReplicaStatus, Role, RouteBody, Severity, Transactions,
+};
 
 /// The pause between two states that `--watch` shows.
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
+/// From this share of cross-shard transactions on, hash tags are recommended.
+const CROSS_SHARD_HINT_PERCENT: u64 = 10;
 
 const COLUMNS: [&str; 9] =
     ["GROUP", "REPLICA", "ROLE", "TERM", "APPLIED", "LAG", "KEYS", "BYTES", "MEMORY"];
@@ -20,7 +24,8 @@ const COLUMNS: [&str; 9] =
 /// Show groups, leaders and replicas
 ///
 /// Ask a coordinator for the whole cluster, or a replica for its own group. Exits with 1 if a group
-/// has no leader.
+/// has no leader. With several groups, it also shows the share of cross-shard transactions at the
+/// coordinator that is asked.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Example: keep an eye on the cluster, and ask one replica
@@ -117,10 +122,27 @@ fn show_cluster(body: &ClusterBody) -> String {
             rows.push(vec![group.name.clone(), "-".into(), "no leader known".into()]);
         }
     }
-    let ClusterBody { cluster, epoch, vnodes, problems, groups } = body;
-    let ring = format!("cluster {cluster}, epoch {epoch}, {} groups", groups.len());
+    let ClusterBody { cluster, epoch, vnodes, transactions, problems, groups } = body;
+    let size = match groups.len() {
+        1 => "1 group\n".to_owned(),
+        count => format!("{count} groups, {vnodes} vnodes each\n{}", show_share(*transactions)),
+    };
     let problems: String = problems.iter().map(show_problem).collect();
-    format!("{ring}, {vnodes} vnodes each\n\n{problems}{}", table(&rows))
+    format!("cluster {cluster}, epoch {epoch}, {size}\n{problems}{}", table(&rows))
+}
+
+/// The share of cross-shard transactions, and a hint if it is high.
+fn show_share(Transactions { single_shard, cross_shard }: Transactions) -> String {
+    let all = single_shard.saturating_add(cross_shard);
+    let Some(percent) = cross_shard.saturating_mul(100).checked_div(all) else {
+        return String::new();
+    };
+    let hint = if percent < CROSS_SHARD_HINT_PERCENT {
+        ""
+    } else {
+        "These are slow. Give keys that are used together the same hash tag, as in {user1}:cart.\n"
+    };
+    format!("cross-shard transactions at this node: {percent}% ({cross_shard} of {all})\n{hint}")
 }
 
 fn show_problem(problem: &Problem) -> String {
@@ -211,5 +233,19 @@ impl RouteArgs {
             table(&rows.map(|(name, value)| vec![name.to_owned(), value.clone()]))
         })?;
         Ok(ExitCode::SUCCESS)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_high_share_of_cross_shard_transactions_gets_a_hint() {
+        let show =
+            |single_shard, cross_shard| show_share(Transactions { single_shard, cross_shard });
+        assert_eq!(show(0, 0), "");
+        assert_eq!(show(91, 9), "cross-shard transactions at this node: 9% (9 of 100)\n");
+        assert!(show(90, 10).contains("hash tag"));
     }
 }

@@ -22,7 +22,7 @@ use crate::types::value::{Value, ValueError, ValueKind};
 use crate::types::write::Condition;
 
 /// Why a command failed that can't print its result.
-const NOT_SHOWN: &str = "the request was carried out, but its result can't be shown";
+const NOT_SHOWN: &str = "the request was executed, but its result can't be shown";
 
 /// What the commands that write one key have in common.
 #[derive(Args, Debug)]

@@ -44,7 +44,6 @@ use crate::types::key::Key;
 use crate::types::kv::{KvReply, KvRequest};
 use crate::types::limits::{ANSWER_PATIENCE, ROUTE_PAUSE_MAX};
 use crate::types::peer::{Identity, Reply, Request};
-use crate::types::txn::Op;
 use crate::types::write_id::WriteId;
 
 /// How long a request waits for a newer ring at first, while nobody owns its key. It doubles.
@@ -59,6 +58,14 @@ pub(super) struct Dispatcher<P> {
     pub(super) ring: PublishedRing,
     /// Requests that were sent to a group again.
     pub(super) retries: Counter,
+    pub(super) requests: Requests,
+}
+
+/// Commands, scripts and transactions of clients, by the number of their groups.
+#[derive(Debug, Default)]
+pub(super) struct Requests {
+    pub(super) single: Counter,
+    pub(super) cross_shard: Counter,
 }
 
 /// A request to a group.
@@ -72,7 +79,12 @@ pub(super) struct Call<'a, T> {
 
 impl<P: Peers> Dispatcher<P> {
     pub(super) fn new(peers: P) -> Self {
-        Self { peers, ring: PublishedRing::default(), retries: Counter::default() }
+        Self {
+            peers,
+            ring: PublishedRing::default(),
+            retries: Counter::default(),
+            requests: Requests::default(),
+        }
     }
 
     /// Has the group that owns the keys of a request read or write them. If the keys move
@@ -122,7 +134,7 @@ impl<P: Peers> Dispatcher<P> {
             KvRequest::Write { .. }
             | KvRequest::Get { .. }
             | KvRequest::GetAll { .. }
-            | KvRequest::Peek { .. } => {
+            | KvRequest::CrossShard(_) => {
                 return self.send(group, request, deadline).await;
             }
         };
@@ -312,17 +324,14 @@ fn owner<'a>(active: &'a RingSnapshot, request: &KvRequest) -> Result<&'a Arc<Gr
     };
     let write = match request {
         KvRequest::Get { key, .. } => return Ok(owner(key)),
-        KvRequest::Peek { ops, .. } => return of_all(&mut ops.iter().map(Op::key)),
         KvRequest::Write { write, .. } => write,
         // Sent to a group directly.
-        KvRequest::GetAll { .. } => return Err(Error::MissingKey),
+        KvRequest::GetAll { .. } | KvRequest::CrossShard(_) => return Err(Error::MissingKey),
     };
     match write {
         ClientWrite::Key(write) => Ok(owner(&write.key)),
         ClientWrite::Txn(txn) => of_all(&mut txn.keys()),
-        ClientWrite::DeleteSpan { .. }
-        | ClientWrite::Prepare(..)
-        | ClientWrite::Decide(_)
-        | ClientWrite::RaiseVersions(_) => Err(Error::MissingKey),
+        ClientWrite::Redis(pipeline) => Ok(owner(&pipeline.route)),
+        ClientWrite::DeleteSpan { .. } | ClientWrite::RaiseVersions(_) => Err(Error::MissingKey),
     }
 }

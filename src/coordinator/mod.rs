@@ -45,14 +45,16 @@ mod tests;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use keyspace::reply::Reply;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::api::{CoordinatorApi, GroupBackup, Kv};
+use crate::api::{CoordinatorApi, GroupBackup, Kv, RedisKv};
 use crate::coordinator::discovery::Discovery;
-use crate::coordinator::dispatch::Dispatcher;
+use crate::coordinator::dispatch::{Dispatcher, Requests};
 use crate::coordinator::operations::{changing, cluster_status, members};
 use crate::coordinator::peers::Connections;
+use crate::coordinator::requests::redis::Router;
 use crate::coordinator::requests::{backup, batch, scan, transact, watch, write_all};
 use crate::metrics::{Measured, Report};
 use crate::rpc::Dialer;
@@ -62,9 +64,10 @@ use crate::types::error::Error;
 use crate::types::hash::Token;
 use crate::types::http::{ClusterBody, ReadyBody, RouteBody};
 use crate::types::key::Key;
-use crate::types::kv::{Access, Batched, KvReply, KvRequest};
-use crate::types::limits::{GROUPS_MAX, ROUTE_MARGIN};
+use crate::types::kv::{Batched, KvReply, KvRequest};
+use crate::types::limits::ROUTE_MARGIN;
 use crate::types::members::{GroupChange, MemberBody, MemberChange};
+use crate::types::redis::{Client, Unit};
 use crate::types::ring::{RingBody, RingChange};
 use crate::types::scan::{Deleted, Scan, Scanned, Span};
 #[cfg(test)]
@@ -96,6 +99,7 @@ pub struct CoordinatorOptions {
 #[derive(Debug)]
 pub(crate) struct Coordinator<P = Connections> {
     dispatcher: Arc<Dispatcher<P>>,
+    router: Router<P>,
     watchers: Arc<Hub>,
     _tasks: [AbortOnDropHandle<()>; 2],
 }
@@ -124,7 +128,12 @@ impl<P: Peers> Coordinator<P> {
         let discovery = Discovery::new(Arc::clone(&dispatcher), options);
         let watchers = Hub::new(watch::Groups::new(&dispatcher), shutdown.clone());
         let tasks = [tokio::spawn(discovery.run(shutdown)), tokio::spawn(joining)];
-        Self { dispatcher, watchers, _tasks: tasks.map(AbortOnDropHandle::new) }
+        Self {
+            router: Router::new(&dispatcher),
+            dispatcher,
+            watchers,
+            _tasks: tasks.map(AbortOnDropHandle::new),
+        }
     }
 
     /// Looks at the topology that is served, if there is one.
@@ -160,6 +169,11 @@ impl<P: Peers> Measured for Coordinator<P> {
         report.process("coordinator");
         let help = "Requests that were sent to a group again";
         report.add("sage_retries_total", help, self.dispatcher.retries.clone());
+        let Requests { single, cross_shard } = &self.dispatcher.requests;
+        let help = "Commands, scripts and transactions that one group has executed";
+        report.add("sage_single_shard_transactions_total", help, single.clone());
+        let help = "Commands, scripts and transactions that have needed two-phase commit";
+        report.add("sage_cross_shard_transactions_total", help, cross_shard.clone());
         let Ok(active) = self.dispatcher.ring.active() else { return };
         report.gauge("sage_ring_epoch", "Epoch of the ring", active.topology.epoch);
         report.gauge("sage_ring_groups", "Groups in the ring", active.groups.len());
@@ -182,9 +196,13 @@ impl<P: Peers> Kv for Coordinator<P> {
             ) => {
                 let transact =
                     transact::transact(&self.dispatcher, txn, write_id.as_ref(), deadline);
+                self.dispatcher.requests.cross_shard.inc();
                 Box::pin(transact).await
             }
-            (result, _) => result,
+            (result, _) => {
+                self.dispatcher.requests.single.inc();
+                result
+            }
         }
     }
 
@@ -194,24 +212,7 @@ impl<P: Peers> Kv for Coordinator<P> {
         write_id: Option<WriteId>,
         deadline: Deadline,
     ) -> Result<Batched, Error> {
-        let request = |ops| {
-            let write = ClientWrite::Txn(Txn::Batch { ops });
-            KvRequest::Write { write, write_id: write_id.clone() }
-        };
-        batch::batch(self, (ops, GROUPS_MAX), request, deadline).await
-    }
-
-    async fn peek(
-        &self,
-        ops: Vec<Op>,
-        access: Access,
-        deadline: Deadline,
-    ) -> Result<Batched, Error> {
-        let request = |ops| KvRequest::Peek { ops, access };
-        // All clients reserve the keys of the groups in the same order. So no two of them wait for
-        // each other.
-        let at_once = if let Access::Reserve(_) = access { 1 } else { GROUPS_MAX };
-        batch::batch(self, (ops, at_once), request, deadline).await
+        batch::batch(self, ops, write_id, deadline).await
     }
 
     async fn scan(&self, scan: Scan, deadline: Deadline) -> Result<Scanned, Error> {
@@ -254,6 +255,17 @@ impl<P: Peers> Kv for Coordinator<P> {
     ) -> Result<Vec<GroupChange>, Error> {
         let deadline = deadline.earlier_by(ROUTE_MARGIN);
         members::change(&self.dispatcher, &change, group.as_deref(), deadline).await
+    }
+}
+
+impl<P: Peers> RedisKv for Coordinator<P> {
+    async fn execute(
+        &self,
+        client: &Arc<Client>,
+        units: &[Unit],
+        deadline: Deadline,
+    ) -> Vec<Option<Reply>> {
+        self.router.execute(client, units, deadline.earlier_by(ROUTE_MARGIN)).await
     }
 }
 

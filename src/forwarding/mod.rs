@@ -20,14 +20,14 @@ use crate::rpc::{Caller, Dialer, Service, Target};
 use crate::types::command::ClientWrite;
 use crate::types::consistency::{Consistency, GroupIndex};
 use crate::types::deadline::{Deadline, whole_ms};
-use crate::types::effect::Effect;
 use crate::types::error::Error;
 use crate::types::http::{ReadyBody, ReplicaStatus, Role};
 use crate::types::ids::Index;
 use crate::types::key::Key;
-use crate::types::kv::{Access, Batched, BatchedOp, KvReply, KvRequest, Read};
+use crate::types::kv::{Batched, BatchedOp, KvReply, KvRequest, Read};
 use crate::types::limits::ROUTE_MARGIN;
 use crate::types::members::{GroupChange, MemberBody, MemberChange};
+use crate::types::output::Output;
 use crate::types::peer::{Lane, Reply, Request};
 use crate::types::scan::{Deleted, Scan, Scanned, Span};
 use crate::types::topology::Member;
@@ -195,15 +195,6 @@ impl Kv for ForwardingReplica {
         batched(self.call(&KvRequest::Write { write, write_id }, deadline).await?)
     }
 
-    async fn peek(
-        &self,
-        ops: Vec<Op>,
-        access: Access,
-        deadline: Deadline,
-    ) -> Result<Batched, Error> {
-        batched(self.call(&KvRequest::Peek { ops, access }, deadline).await?)
-    }
-
     async fn watch(&self, watch: Watch, deadline: Deadline) -> Result<Watcher, Error> {
         let groups = vec![self.group.replica.watched(&watch.filters)?];
         let followed = Followed { scope: Scope::Group, groups };
@@ -234,7 +225,7 @@ impl Kv for ForwardingReplica {
         let mut deleted = 0;
         loop {
             match self.call(&request, deadline).await {
-                Ok(KvReply::Written { at, effect: Effect::Deleted { keys, more }, .. }) => {
+                Ok(KvReply::Written { at, output: Output::Deleted { keys, more }, .. }) => {
                     deleted += u64::from(keys);
                     if !more {
                         return Ok(Deleted { at: vec![at], keys: deleted });
@@ -310,7 +301,7 @@ impl ReplicaApi for ForwardingReplica {
 /// The results of several operations in one group.
 fn batched(reply: KvReply) -> Result<Batched, Error> {
     match reply {
-        KvReply::Written { at, ts, effect: Effect::Txn(outcome), acks } => Ok(Batched {
+        KvReply::Written { at, ts, output: Output::Txn(outcome), acks } => Ok(Batched {
             at: vec![at],
             results: BatchedOp::split(outcome, ts, acks).map(Ok).collect(),
         }),

@@ -16,9 +16,10 @@ use super::*;
 use crate::resp::fuzz::redis_seeds;
 use crate::rpc::fuzz::frame_seeds;
 use crate::store::snapshot::fuzz::snapshot_seeds;
+use crate::store::testing::entry;
 use crate::store::wal::fuzz::wal_seeds;
 use crate::types::codec;
-use crate::types::command::{Action, Command};
+use crate::types::command::Action;
 use crate::types::consistency::GroupIndex;
 use crate::types::hash::{HashRange, Token};
 use crate::types::ids::{ClusterId, GroupId, LogId, NodeId, StateHash, Vote};
@@ -145,13 +146,15 @@ fn claim(groups: usize, urls: usize, ranges: usize) -> Payload {
     action(Action::Claim(Box::new(Claim { topology, owned, owner_since: 0 })))
 }
 
-fn versions(count: usize) -> Payload {
-    let (key, condition) = (Key::new("k").unwrap(), Condition::Version(vec![0; count]));
-    action(KeyWrite { key, condition: Some(condition), write: Write::Delete }.into())
+fn action(action: Action) -> Payload {
+    entry(NOWHERE, 0, action).payload
 }
 
-fn action(action: Action) -> Payload {
-    Payload::Command(Command { ts: 0, offset_ms: 0, action })
+/// A request that deletes a key if it has one of this many versions.
+fn versions(count: usize) -> Vec<u8> {
+    let (key, condition) = (Key::new("k").unwrap(), Some(Condition::Version(vec![0; count])));
+    let request = KeyWrite { key, condition, write: Write::Delete }.into();
+    message(0, &Request::Kv { request, timeout_ms: 0, id: None })
 }
 
 fn checkpoints(count: usize) -> Vec<u8> {
@@ -181,6 +184,7 @@ fn lists_are_accepted_up_to_their_limit_and_take_limited_memory() {
             append(vec![Payload::Blank; APPEND_ENTRIES_MAX + more]),
             checkpoints(CHECKPOINTS_MAX + more),
             part(SCAN_PART_KEYS_MAX + more),
+            versions(CONDITION_VERSIONS_MAX + more),
         ];
         for payload in [
             membership(VOTER_SETS_MAX + more, 1, 1),
@@ -189,7 +193,6 @@ fn lists_are_accepted_up_to_their_limit_and_take_limited_memory() {
             claim(GROUPS_MAX + more, 1, 1),
             claim(1, MEMBERS_MAX + more, 1),
             claim(1, 1, RANGES_MAX + more),
-            versions(CONDITION_VERSIONS_MAX + more),
         ] {
             let bytes = codec::encode(&payload).len();
             messages.push(append(vec![payload; APPEND_ENTRIES_MAX.min(1 + (1 << 20) / bytes)]));
@@ -237,7 +240,7 @@ fn messages() -> Vec<(String, Vec<u8>, String)> {
 #[test]
 fn messages_of_all_versions_keep_their_encoding() {
     // `Reply::Identity` and `Reply::Status` are JSON, which may get new fields.
-    let may_grow: [&[u8]; 2] = [&[1, 0], &[1, 4]];
+    let may_grow: [&[u8]; 2] = [&[1, 0], &[1, 5]];
     for (target, bytes, value) in messages() {
         let decode = if target == "peer" { peer } else { command };
         let (now, encoding) = decode(&bytes, &counting).expect(&value);

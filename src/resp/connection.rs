@@ -22,15 +22,15 @@ use tokio::task::yield_now;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::api::{COUNTED_BYTES_MIN, Permit, RECEIVED, UNSENT};
-use crate::resp::fault::Fault;
 use crate::resp::parser::{Limits, Parser, Rejection, Words, held_bytes};
 use crate::resp::pipelining::{PAUSE, Pipelining};
-use crate::resp::reply::{Protocol, Reply};
 use crate::types::error::Error;
 use crate::types::limits::{
     BODY_LINGER_BYTES_MAX, LINGER_MAX, REQUEST_TIMEOUT_MAX, SLOW_READER_MAX,
 };
 use crate::users::User;
+use keyspace::error::CommandError;
+use keyspace::reply::{Protocol, Reply};
 
 /// The free space for a read, and the size of each chunk of the backlog, in bytes.
 const READ_BYTES: usize = 16 * 1024;
@@ -53,9 +53,9 @@ const SEND_ONLY_MAX: Duration = Duration::from_secs(5 * 60);
 pub(super) enum Batch {
     Commands(Vec<Words>),
     /// This many commands were discarded. Each gets the error as its reply.
-    Refused(Fault, usize),
+    Refused(CommandError, usize),
     /// The connection must be closed after this error.
-    Fatal(Fault),
+    Fatal(CommandError),
 }
 
 pub(super) struct Connection<S> {
@@ -172,7 +172,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
     fn reject(&mut self, rejection: Rejection) -> Batch {
         self.pipelining.record(&[]);
         match rejection {
-            Rejection::Skipped(fault) => Batch::Refused(fault, 1),
+            Rejection::Skipped(error) => Batch::Refused(error, 1),
             rejection => Batch::Fatal(rejection.into()),
         }
     }
@@ -207,6 +207,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             && self.has_capacity(user)
             && self.try_read()
         {}
+        // Otherwise a fast sender keeps this thread parsing for 128 reads, Tokio's whole budget.
+        if self.backlog_bytes() >= READ_AHEAD_BYTES {
+            yield_now().await;
+        }
         Ok(bytes > 0)
     }
 
@@ -363,7 +367,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
                     return Err(io::Error::other("there is no memory for messages to the client"));
                 }
                 // The command may have written something.
-                reply = Fault::from(Error::outcome_unknown(error.to_string())).into();
+                reply = CommandError::from(Error::outcome_unknown(error.to_string())).into();
             }
             reply.write(protocol, &mut self.out);
             if self.out.len() >= SEND_BYTES {
@@ -453,7 +457,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
 }
 
 /// The error of commands that were shed.
-fn backlog_full() -> Fault {
+fn backlog_full() -> CommandError {
     let reason = "too much of the pipeline waits in memory; send shorter pipelines, or read replies while sending";
     Error::unavailable(reason).into()
 }

@@ -11,9 +11,9 @@ use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 use crate::api::Kv;
-use crate::resp::fault::Fault;
 use crate::resp::parser::Words;
 use crate::types::error::Error;
+use keyspace::error::CommandError;
 
 /// Longer than an election.
 const ISOLATED_AFTER: Duration = Duration::from_secs(3);
@@ -80,6 +80,6 @@ fn is(command: &Words, name: &str) -> bool {
 }
 
 /// The error of commands at an isolated node.
-pub(super) fn error() -> Fault {
+pub(super) fn error() -> CommandError {
     Error::unavailable("this node reaches no quorum; connect to another node").into()
 }

@@ -1,42 +1,29 @@
 //! Redis clients: the commands of Redis, on the port that serves HTTP.
 //!
 //! ```text
-//! parser, reply    the protocol: commands as they arrive, replies as they are sent
+//! parser           commands as they arrive
 //! connection       the socket of a client, and the memory that it may take
 //! pipelining       whether a client may resend a command that has failed
 //! isolation        whether this node reaches no quorum, and sends its clients elsewhere
 //! session          one client: login, database, MULTI; and what commands arrive together
-//! command          a command, and the words of one call
-//! commands/        the table of all commands, by kind
-//! step, draft      what a command does: operations on keys, or a function on a copy of them
-//! run              carries out steps on a `Kv`
-//! line             clients that wait for elements
+//! wait_queue       clients that wait for elements
 //! pubsub           hands messages to subscribers
-//! scripts/         commands in Lua
-//! names, values    keys and values of Redis as those of SageDB
-//! fault            errors and their texts
 //! ```
+//!
+//! Commands on keys are functions in the crate [`keyspace`], which the leaders execute.
 
-mod command;
-mod commands;
+mod call;
 mod connection;
-mod draft;
-mod fault;
+mod errors;
 #[cfg(any(test, feature = "fuzzing"))]
 pub(crate) mod fuzz;
-mod glob;
 mod isolation;
-mod line;
-mod names;
+mod pace;
 mod parser;
 mod pipelining;
 mod pubsub;
-mod reply;
-mod run;
-mod scripts;
 mod session;
-mod step;
-mod values;
+mod wait_queue;
 
 use std::io;
 use std::net::SocketAddr;
@@ -49,23 +36,20 @@ use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_util::sync::CancellationToken;
 
-use crate::api::{Kv, Options};
+use crate::api::{Options, RedisKv};
 use crate::resp::connection::{Batch, Connection};
-use crate::resp::fault::Fault;
 use crate::resp::isolation::Isolation;
-use crate::resp::line::Line;
 use crate::resp::pubsub::Broker;
-use crate::resp::reply::Reply;
-use crate::resp::run::Jobs;
-use crate::resp::session::{Clients, Cursors, Session};
-use crate::turns::Turns;
+use crate::resp::session::{Clients, Session};
+use crate::resp::wait_queue::WaitQueue;
+use crate::scripts::{self, Cache};
 use crate::types::host;
 use crate::types::key::Key;
+use keyspace::error::CommandError;
+use keyspace::reply::Reply;
 
 pub(crate) use self::parser::{INLINE_BYTES_MAX, is_http_request};
 
-/// The version of Redis whose commands the server has.
-const REDIS_VERSION: &str = "7.2.4";
 /// How long a pipeline may continue once its connection should be closed. If it is cut off, its
 /// client may resend what was executed.
 const PIPELINE_DRAIN_MAX: Duration = Duration::from_secs(3);
@@ -75,14 +59,10 @@ pub(crate) struct Server<K> {
     kv: Arc<K>,
     options: Options,
     started: Instant,
-    /// For commands that read a key before they change it.
-    turns: Turns,
-    jobs: Jobs,
-    /// Clients that wait for an element of a sorted set, and those of a list.
-    lines: [Line; 2],
-    /// Those that wait for an entry of a stream, by their consumer groups.
-    readers: Line<(Key, Bytes)>,
-    cursors: Mutex<Cursors>,
+    /// Blocked clients, by key and by what they compete for there.
+    waiting: WaitQueue<(Key, Bytes)>,
+    /// The scripts that clients can call by their hashes.
+    scripts: Mutex<Cache>,
     clients: Clients,
     /// The number of clients so far, and of their commands.
     last_client: AtomicU64,
@@ -93,24 +73,23 @@ pub(crate) struct Server<K> {
     copies: Mutex<Option<(Instant, usize)>>,
 }
 
-impl<K: Kv> Server<K> {
+impl<K: RedisKv> Server<K> {
     pub(crate) fn new(kv: Arc<K>, options: Options) -> Arc<Self> {
-        Arc::new(Self {
+        let server = Arc::new(Self {
             kv,
             options,
             started: host::now(),
-            turns: Turns::default(),
-            jobs: Jobs::default(),
-            lines: Default::default(),
-            readers: Line::default(),
-            cursors: Mutex::default(),
+            waiting: WaitQueue::default(),
+            scripts: Mutex::default(),
             clients: Clients::default(),
             last_client: AtomicU64::new(0),
             commands: AtomicU64::new(0),
             broker: Arc::default(),
             isolation: Isolation::default(),
             copies: Mutex::default(),
-        })
+        });
+        scripts::register(Arc::<Self>::downgrade(&server));
+        server
     }
 
     /// Disconnects all clients whenever this node becomes isolated. Never returns.
@@ -192,6 +171,7 @@ impl<K: Kv> Server<K> {
                     break;
                 }
                 tokio::select! {
+                    biased;
                     is_open = connection.read(session.user()) => if !is_open? {
                         return Ok(Ending::Drop);
                     },
@@ -206,7 +186,7 @@ impl<K: Kv> Server<K> {
             if let Some(admit) = admit.take()
                 && !admit.await
             {
-                let full = Fault::error("max number of clients reached");
+                let full = CommandError::error("max number of clients reached");
                 return Ok(Ending::Close(Some(full.into())));
             }
             match batch {
@@ -223,16 +203,16 @@ impl<K: Kv> Server<K> {
                 }
                 // This connection has changed nothing. Clients resend commands without a reply.
                 Batch::Commands(commands) => {
-                    let loading = fault::as_loading(&isolation::error().into());
+                    let loading = errors::as_loading(&isolation::error().into());
                     let reply = loading.filter(|_| isolation::is_health_check(&commands));
                     // An unauthenticated client must not close the port for others.
                     let ending = if session.is_known() { Ending::SendAway } else { Ending::Close };
                     return Ok(ending(reply));
                 }
-                Batch::Refused(fault, commands) => {
-                    session.refuse((fault, commands), connection).await?;
+                Batch::Refused(error, commands) => {
+                    session.refuse((error, commands), connection).await?;
                 }
-                Batch::Fatal(fault) => return Ok(Ending::Close(Some(fault.into()))),
+                Batch::Fatal(error) => return Ok(Ending::Close(Some(error.into()))),
             }
         }
         Ok(Ending::Close(None))

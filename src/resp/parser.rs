@@ -9,7 +9,7 @@ use std::slice::Iter;
 
 use bytes::{Buf, Bytes, BytesMut};
 
-use crate::resp::fault::Fault;
+use keyspace::error::CommandError;
 
 /// The longest line before a string: `*` or `$`, and a number.
 const LINE_BYTES_MAX: usize = 32;
@@ -44,7 +44,7 @@ pub(super) struct Limits {
 #[derive(Clone, PartialEq, Debug)]
 pub(super) enum Rejection {
     /// One command was skipped. The client gets this error instead, and the next command follows.
-    Skipped(Fault),
+    Skipped(CommandError),
     /// The connection must be closed after this error.
     Protocol(&'static str),
     /// The same, with a byte where a bulk string should begin.
@@ -54,10 +54,10 @@ pub(super) enum Rejection {
     Foreign(&'static str),
 }
 
-impl From<Rejection> for Fault {
+impl From<Rejection> for CommandError {
     fn from(rejection: Rejection) -> Self {
         let text = match rejection {
-            Rejection::Skipped(fault) => return fault,
+            Rejection::Skipped(error) => return error,
             Rejection::Protocol(text) | Rejection::Foreign(text) => text.into(),
             Rejection::NoBulk(byte) => format!("expected '$', got '{}'", byte.escape_ascii()),
         };
@@ -82,7 +82,7 @@ pub(super) struct Parser {
     /// The memory of the words so far.
     bytes: usize,
     /// The error of a command whose remaining bytes are discarded.
-    skipping: Option<Fault>,
+    skipping: Option<CommandError>,
 }
 
 impl Parser {
@@ -126,7 +126,7 @@ impl Parser {
         }
         self.bytes = 0;
         match self.skipping.take() {
-            Some(fault) => Err(Rejection::Skipped(fault)),
+            Some(error) => Err(Rejection::Skipped(error)),
             None => check_name(std::mem::take(&mut self.words)).map(Some),
         }
     }
@@ -180,13 +180,13 @@ impl Parser {
         let Limits { argument_bytes, bytes: bytes_max, .. } = limits;
         if length > argument_bytes {
             self.skip(|| {
-                Fault::error(format!(
+                CommandError::error(format!(
                     "value too large: at most {argument_bytes} bytes are accepted"
                 ))
             });
         } else if bytes > bytes_max {
             self.skip(|| {
-                Fault::error(format!(
+                CommandError::error(format!(
                     "command too large: at most {bytes_max} bytes are accepted, and each argument counts {WORD_OVERHEAD_BYTES} extra; split it"
                 ))
             });
@@ -196,7 +196,7 @@ impl Parser {
     }
 
     /// Frees the incomplete command, if there is one, and discards the rest of it as it arrives.
-    pub(super) fn skip(&mut self, why: impl FnOnce() -> Fault) {
+    pub(super) fn skip(&mut self, why: impl FnOnce() -> CommandError) {
         if self.missing > 0 {
             self.skipping.get_or_insert_with(why);
             (self.words, self.bytes) = (Vec::new(), 0);

@@ -91,9 +91,11 @@ impl RequestKind {
     pub(crate) fn of(request: &KvRequest) -> Self {
         match request {
             KvRequest::Get { consistency, .. } => Self::read(*consistency),
-            KvRequest::GetAll { .. } | KvRequest::Peek { .. } => Self::LeaderRead,
+            KvRequest::GetAll { .. } => Self::LeaderRead,
             KvRequest::Write { write, .. } if write.only_reads() => Self::LeaderRead,
-            KvRequest::Write { write_id: Some(_), .. } => Self::IdempotentWrite,
+            KvRequest::Write { write_id: Some(_), .. } | KvRequest::CrossShard(_) => {
+                Self::IdempotentWrite
+            }
             KvRequest::Write { write_id: None, .. } => Self::Write,
         }
     }

@@ -16,14 +16,15 @@ use parking_lot::{Mutex, MutexGuard};
 use crate::rpc::{CallError, Caller, Dialer, Target};
 use crate::sim::history::{self, History, Kind};
 use crate::sim::net::{self, Net, Place};
+use crate::sim::random::{below, one_of};
 use crate::types::consistency::Consistency;
 use crate::types::deadline::Deadline;
-use crate::types::effect::Effect;
 use crate::types::error::{Error, WriteOutcome};
 use crate::types::host;
 use crate::types::item::Item;
 use crate::types::key::Key;
 use crate::types::kv::{KvReply, KvRequest};
+use crate::types::output::Output;
 use crate::types::peer::{Reply, Request};
 use crate::types::txn::{Compare, Holds, Op, OpResult, Txn};
 use crate::types::value::Value;
@@ -284,15 +285,6 @@ impl Clients {
     }
 }
 
-fn one_of(places: &Range<Place>) -> Place {
-    places.start + below(places.len())
-}
-
-fn below(bound: usize) -> usize {
-    let bound = bound.max(1) as u64;
-    usize::try_from(host::random() % bound).unwrap_or_default()
-}
-
 /// A write under the condition that a key has not changed since the event.
 fn conditional(event: &Event) -> Option<Kind> {
     let from = event.value.number();
@@ -321,9 +313,7 @@ fn request(id: u32, ops: &[(usize, Kind)]) -> KvRequest {
         return Txn::Atomic { compare, then, otherwise: Vec::new() }.into();
     }
     match then.remove(0) {
-        Op::Get { key } | Op::GetPart { key, .. } | Op::Try { key, .. } => {
-            KvRequest::get(key, Consistency::Linearizable)
-        }
+        Op::Get { key } | Op::Top { key, .. } => KvRequest::get(key, Consistency::Linearizable),
         Op::Write { key, write, .. } => {
             let version = ops.iter().find_map(|(_, kind)| match kind {
                 Kind::PutIf { version, .. } => Some(*version),
@@ -339,11 +329,11 @@ fn request(id: u32, ops: &[(usize, Kind)]) -> KvRequest {
 fn results(reply: KvReply) -> Vec<OpResult> {
     match reply {
         KvReply::Read(read) => vec![OpResult::Read(read.item)],
-        KvReply::Written { effect: Effect::Written(written), .. } => {
+        KvReply::Written { output: Output::Written(written), .. } => {
             vec![OpResult::Written(written)]
         }
-        KvReply::Written { effect: Effect::Txn(outcome), .. } => outcome.results.clone(),
-        KvReply::Written { effect, .. } => panic!("no client asks for this: {effect:?}"),
+        KvReply::Written { output: Output::Txn(outcome), .. } => outcome.results.clone(),
+        KvReply::Written { output, .. } => panic!("no client asks for this: {output:?}"),
         KvReply::ReadAll(_) => panic!("no client asks for this"),
     }
 }
@@ -359,7 +349,6 @@ fn note(event: &mut Event, result: OpResult) {
             event.version = item.as_ref().map(|item| item.version);
             event.value = item.as_ref().map_or(Seen::Number(0), written_by);
         }
-        OpResult::Unmet | OpResult::Tried(..) => panic!("no client asks for this"),
         OpResult::Failed(error) => panic!("no operation of a client can fail: {error}"),
     }
 }

@@ -30,9 +30,13 @@ enum Kind {
     Isolate,
     /// The node can either send or receive.
     IsolateOneWay,
+    /// A leader loses its followers, but clients and coordinators still reach it.
+    CutOffLeader,
     Link,
     Reset,
     SlowLinks,
+    /// Replicas get delayed duplicates of writes and of the messages of transactions.
+    Duplicates,
     SlowDisk,
     Skew,
     /// The wall clock is set to a wrong time, and corrected a little later.
@@ -43,7 +47,7 @@ enum Kind {
     HealNetwork,
 }
 
-const KINDS: [Kind; 18] = [
+const KINDS: [Kind; 20] = [
     Kind::Kill,
     Kind::KillAll,
     Kind::Stop,
@@ -53,9 +57,11 @@ const KINDS: [Kind; 18] = [
     Kind::Pause,
     Kind::Isolate,
     Kind::IsolateOneWay,
+    Kind::CutOffLeader,
     Kind::Link,
     Kind::Reset,
     Kind::SlowLinks,
+    Kind::Duplicates,
     Kind::SlowDisk,
     Kind::Skew,
     Kind::ClockStep,
@@ -164,6 +170,7 @@ impl Faults {
                     net.block(if deaf { other } else { at }, if deaf { at } else { other }, true);
                 }
             }
+            Kind::CutOffLeader => cut_off_leader(nodes[at].group(), net, nodes),
             Kind::Link => {
                 if let Some(other) = self.one_of(&others) {
                     net.block(at, other, true);
@@ -174,14 +181,8 @@ impl Faults {
                     net.reset(at, other);
                 }
             }
-            Kind::SlowLinks => {
-                let min = self.rng.random_range(1..100);
-                let delay = Delay { min, max: min + self.rng.random_range(1..200) };
-                for other in others {
-                    net.slow(at, other, delay);
-                    net.slow(other, at, delay);
-                }
-            }
+            Kind::SlowLinks => self.slow_links(at, &others, net),
+            Kind::Duplicates => net.duplicate(self.rng.random_range(0..40)),
             Kind::SlowDisk => {
                 let lag = [0, 5, 50, 400][self.rng.random_range(0..4)];
                 nodes[at].slow_disk(Duration::from_millis(lag));
@@ -194,6 +195,15 @@ impl Faults {
             Kind::Wipe => self.wipe(at, now, net, nodes),
             Kind::Damage => self.damage(at, now, nodes),
             Kind::HealNetwork => net.heal(),
+        }
+    }
+
+    fn slow_links(&mut self, at: Place, others: &[Place], net: &Net) {
+        let min = self.rng.random_range(1..100);
+        let delay = Delay { min, max: min + self.rng.random_range(1..200) };
+        for other in others {
+            net.slow(at, *other, delay);
+            net.slow(*other, at, delay);
         }
     }
 
@@ -252,6 +262,7 @@ impl Faults {
     pub(in crate::sim) fn stop(&mut self, net: &Net, nodes: &mut [Node]) {
         self.undo_until(u64::MAX, net, nodes);
         net.heal();
+        net.duplicate(0);
         for node in nodes {
             node.slow_disk(Duration::ZERO);
             node.skew(1.0, 0);
@@ -289,6 +300,17 @@ impl Faults {
                 Undo::SetClock(at) => nodes[at].step_clock(0),
             }
         }
+    }
+}
+
+fn cut_off_leader(group: Option<usize>, net: &Net, nodes: &[Node]) {
+    let members = || nodes.iter().filter(|node| node.group() == group);
+    let Some(leader) = members().find(|node| node.inspect(None).is_some_and(|it| it.leads)) else {
+        return;
+    };
+    for follower in members().filter(|node| node.place != leader.place) {
+        net.block(leader.place, follower.place, true);
+        net.block(follower.place, leader.place, true);
     }
 }
 

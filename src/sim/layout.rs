@@ -8,13 +8,13 @@ use rand::rngs::StdRng;
 use crate::sim::net::{self, Place};
 use crate::sim::node::Role;
 
-/// The number of coordinators. Half of the runs have none.
-const COORDINATORS: [usize; 6] = [0, 0, 0, 1, 1, 2];
+/// The number of coordinators. A third of the runs have none, and so no Redis clients.
+const COORDINATORS: [usize; 6] = [0, 0, 1, 1, 2, 2];
 /// The number of replicas in a single group without coordinators.
 const ALONE: [&[usize]; 6] = [&[1], &[3], &[3], &[3], &[3], &[5]];
 /// The number of replicas in each group with coordinators. It is small to keep runs short.
-const BEHIND: [&[usize]; 8] =
-    [&[3], &[1, 1], &[1, 3], &[3, 3], &[3, 3], &[1, 1, 1], &[1, 3, 1], &[5, 1]];
+const BEHIND: [&[usize]; 11] =
+    [&[1], &[3], &[3], &[3], &[1, 1], &[1, 3], &[3, 3], &[3, 3], &[1, 1, 1], &[1, 3, 1], &[5, 1]];
 /// The most vnodes of a group. They are few, so that the groups' shares differ.
 const VNODES_MAX: u32 = 12;
 

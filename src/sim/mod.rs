@@ -9,14 +9,15 @@
 //! net         connections that behave like TCP: delayed, blocked or reset
 //! faults      what goes wrong, and when
 //! clients     requests                   history    their results, for the harness's checker
+//! redis       Redis clients, and the checks of their replies
 //! operator    changes the members of groups
 //! invariants  checks the replicas        trace      all events, as lines and as one hash
 //! ```
 //!
 //! Only the environment of a process is simulated: its disk, clocks, randomness, threads and
 //! network (`types::host`, `raft::Environment`). Raft, the log, snapshots, connections and
-//! coordinators are the real code. There is no HTTP, so clients send their requests to coordinators
-//! over `rpc`, and metadata is kept in memory instead of `sled`.
+//! coordinators are the real code. Redis clients speak RESP. There is no HTTP, so the other clients
+//! send their requests over `rpc`. Metadata is kept in memory instead of `sled`.
 //!
 //! The same seed gives the same run on every machine, which [`Report::hash`] proves. So a failure
 //! can be repeated. This module is compiled only for tests.
@@ -31,6 +32,8 @@ mod net;
 mod node;
 mod operator;
 mod process;
+mod random;
+mod redis;
 mod seat;
 mod tests;
 mod trace;
@@ -50,6 +53,7 @@ use crate::sim::net::Net;
 use crate::sim::node::{End, Node};
 use crate::sim::operator::Operator;
 use crate::sim::process::Ended;
+use crate::sim::redis::RedisClients;
 
 /// After the last fault, the cluster must recover within this time, in milliseconds.
 const HEALING_MS_MAX: u64 = 60_000;
@@ -69,10 +73,10 @@ struct Report {
     trace: Vec<String>,
     /// The violations of promises and invariants.
     violations: Vec<String>,
-    /// The layout of the cluster.
-    cluster: String,
     /// The number of requests that succeeded.
     answered: usize,
+    /// The same for Redis clients.
+    redis_answered: u32,
 }
 
 /// One run.
@@ -82,13 +86,13 @@ struct Run {
     nodes: Vec<Node>,
     steps: Steps,
     clients: Arc<Clients>,
+    redis: Arc<RedisClients>,
     operator: Arc<Operator>,
     faults: Faults,
     /// One for each group.
     invariants: Vec<Invariants>,
     rings: Rings,
     owners: Owners,
-    layout: Layout,
     violations: Vec<String>,
 }
 
@@ -98,6 +102,7 @@ fn run(seed: u64, faults_ms: u64) -> Report {
     for task in run.clients.tasks() {
         run.steps.spawn(task);
     }
+    run.steps.spawn(Arc::clone(&run.redis).run());
     run.steps.spawn(Arc::clone(&run.operator).work());
     while run.now < faults_ms && run.violations.len() < VIOLATIONS_MAX {
         run.advance(true);
@@ -110,8 +115,8 @@ fn run(seed: u64, faults_ms: u64) -> Report {
 impl Run {
     fn new(seed: u64) -> Self {
         let mut rng = StdRng::seed_from_u64(seed);
-        let net = Net::new(rng.next_u64());
         let layout = Layout::draw(&mut rng);
+        let net = Net::new(rng.next_u64());
         let roles = layout.roles(&mut rng).into_iter().enumerate();
         let mut nodes: Vec<Node> =
             roles.map(|(place, role)| Node::new(&net, place, role, rng.next_u64())).collect();
@@ -120,6 +125,7 @@ impl Run {
         let steps = Steps::new(&Machine::new(rng.next_u64()));
         // The clients and the operator share a place in the network.
         let place = layout.replicas() + layout.coordinators;
+        let redis = RedisClients::new(&net, layout.replicas()..place);
         let operator = Operator::new(&net, place, layout.groups);
         let faults = Faults::new(rng.next_u64());
         net.note(format_args!("{layout}, {faults:?}"));
@@ -131,12 +137,12 @@ impl Run {
             nodes,
             steps,
             clients,
+            redis,
             operator,
             faults,
             invariants,
             rings,
             owners,
-            layout,
             violations,
         }
     }
@@ -192,6 +198,7 @@ impl Run {
             };
             self.violations.extend(checked.err());
         }
+        self.redis.note_moves(self.owners.changes);
     }
 
     /// Ends all faults, and checks that the cluster serves all keys again and that all replicas are
@@ -199,6 +206,7 @@ impl Run {
     fn heal(&mut self) {
         self.net.note(format_args!("all faults end"));
         self.operator.is_done.store(true, Ordering::SeqCst);
+        self.redis.is_ending.store(true, Ordering::SeqCst);
         self.faults.stop(&self.net, &mut self.nodes);
         let until = self.now + HEALING_MS_MAX;
         let served = Arc::new(AtomicBool::new(false));
@@ -208,14 +216,15 @@ impl Run {
             let back = (0..self.invariants.len()).all(|group| self.all_vote(group));
             // The operator's last change may still take a replica out of its group.
             let back = back && self.operator.changes.lock().is_none();
-            if served.load(Ordering::SeqCst) && back {
+            let served = [&*served, &self.redis.has_ended].map(|it| it.load(Ordering::SeqCst));
+            if served == [true; 2] && back {
                 return self.check_expiry();
             }
             if self.now >= until {
-                let what = if served.load(Ordering::SeqCst) {
-                    "not all replicas are back"
-                } else {
-                    "not all keys are served"
+                let what = match served {
+                    [true, true] => "not all replicas are back",
+                    [true, false] => "Redis clients are not served",
+                    [false, _] => "not all keys are served",
                 };
                 let what = format!("healing: {what} after {HEALING_MS_MAX} ms");
                 self.violations.push(what);
@@ -292,20 +301,22 @@ impl Run {
     fn report(self) -> Report {
         let history = self.clients.history();
         let answered = history.answered();
+        let (redis_answered, redis_requests) = self.redis.counts();
         let elected: u64 = self.invariants.iter().map(|group| group.elected).sum();
         let compared: u64 = self.invariants.iter().map(|group| group.compared).sum();
         self.net.note(format_args!(
-            "{answered} of {} requests succeeded, {} faults, {elected} leaders, {} moves, \
-             {compared} states compared",
+            "{answered} of {} requests and {redis_answered} of {redis_requests} Redis requests \
+             succeeded, {} faults, {elected} leaders, {} moves, {compared} states compared",
             history.requests, self.faults.count, self.owners.changes
         ));
         let (hash, trace) = self.net.trace();
         Report {
             hash,
             trace,
-            violations: [&self.violations[..], &history.violations()].concat(),
-            cluster: self.layout.to_string(),
+            violations: [self.violations.clone(), history.violations(), self.redis.violations()]
+                .concat(),
             answered,
+            redis_answered,
         }
     }
 }

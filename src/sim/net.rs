@@ -17,6 +17,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Poll, Waker};
+use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
 use rand::rngs::StdRng;
@@ -42,6 +43,9 @@ pub(in crate::sim) struct Delay {
 /// The delay of a link without faults.
 pub(in crate::sim) const CALM: Delay = Delay { min: 1, max: 3 };
 
+/// Bounds on the delay of a duplicate. Longer ones mostly meet a slot that is used again.
+const DUPLICATE_DELAYS_MS: [u64; 4] = [5, 50, 100, 2000];
+
 /// The network. Clones share it.
 #[derive(Clone)]
 pub(in crate::sim) struct Net(Arc<Mutex<NetState>>);
@@ -56,6 +60,8 @@ struct NetState {
     hosts: BTreeMap<Place, Host>,
     blocked: BTreeSet<(Place, Place)>,
     slow: BTreeMap<(Place, Place), Delay>,
+    /// The percentage of requests that arrive at a replica again, after their reply.
+    duplicates_percent: u32,
 }
 
 /// A host.
@@ -125,6 +131,7 @@ impl Net {
             hosts: BTreeMap::new(),
             blocked: BTreeSet::new(),
             slow: BTreeMap::new(),
+            duplicates_percent: 0,
         };
         Self(Arc::new(Mutex::new(state)))
     }
@@ -213,6 +220,19 @@ impl Net {
     /// Sets the delay of the link from one place to another.
     pub(in crate::sim) fn slow(&self, from: Place, to: Place, delay: Delay) {
         self.lock().slow.insert((from, to), delay);
+    }
+
+    /// Makes this percentage of requests arrive again.
+    pub(in crate::sim) fn duplicate(&self, percent: u32) {
+        self.lock().duplicates_percent = percent;
+    }
+
+    /// The delay after which a request that was just answered arrives again, if it does.
+    pub(in crate::sim) fn duplicate_after(&self) -> Option<Duration> {
+        let NetState { rng, duplicates_percent, .. } = &mut *self.lock();
+        let longest = DUPLICATE_DELAYS_MS[rng.random_range(0..DUPLICATE_DELAYS_MS.len())];
+        let delay = Duration::from_millis(rng.random_range(0..longest));
+        rng.random_ratio(*duplicates_percent, 100).then_some(delay)
     }
 
     /// Ends all faults of links.

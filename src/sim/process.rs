@@ -1,35 +1,42 @@
 //! The processes of a simulated cluster: `sage shard` and `sage coordinator` without HTTP.
 //!
-//! They start and stop as in `server`. Clients send their requests to coordinators over `rpc`
-//! ([`Front`]).
+//! They start and stop as in `server`. Redis clients reach the real server of a coordinator.
+//! Other clients send their requests over `rpc` ([`Front`]).
 
 use std::collections::BTreeMap;
+use std::future::ready;
 use std::io;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
-use tokio::time::timeout_at;
+use tokio::io::{AsyncBufReadExt, BufReader};
+use tokio::time::{sleep, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::api::Kv;
+use crate::api::{Kv, Options};
 use crate::coordinator::{Coordinator, CoordinatorOptions};
 use crate::raft::{Environment, OpenError, Replica, ReplicaOptions, wait_until_replaceable};
-use crate::rpc::{self, Dialer, FrameReceiver, FrameSender, Service};
+use crate::resp;
+use crate::rpc::{self, Dialer, FrameReceiver, FrameSender, Io, Service};
 use crate::sim::net::{Net, Place};
-use crate::types::command::ClientWrite;
+use crate::types::command::{Action, ClientWrite};
 use crate::types::consistency::GroupIndex;
 use crate::types::deadline::Deadline;
-use crate::types::effect::Effect;
 use crate::types::error::Error;
 use crate::types::host;
 use crate::types::ids::NodeId;
 use crate::types::kv::{Acks, KvReply, KvRequest};
 use crate::types::limits::DRAIN_TIMEOUT;
+use crate::types::output::Output;
 use crate::types::peer::{Hello, Reply, Request};
 use crate::types::scan::Span;
 use crate::types::txn::{Op, OpResult, Txn, TxnOutcome};
+
+/// The reply to a request may be delayed by up to this time, until its duplicate arrives.
+const REPLY_DELAY_MAX: Duration = Duration::from_millis(70);
 
 /// Why a process has ended by itself.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -92,7 +99,9 @@ pub(in crate::sim) async fn shard(
         }
     };
     outside.handles().replica = Some(replica.clone());
-    let listener = Listener::open(&outside, Arc::new(replica.clone()));
+    let service = Arc::new(Duplicating { replica: replica.clone(), net: outside.net.clone() });
+    let listener =
+        Listener::open(&outside, move |io, closing| serve(io, Arc::clone(&service), closing));
     let former = replica.clone();
     let mut forming = tokio::spawn(async move { former.form().await });
     let refused = async {
@@ -148,18 +157,90 @@ pub(in crate::sim) async fn coordinator(
     outside: Outside,
 ) {
     let stopping = CancellationToken::new();
-    let front =
-        Arc::new(Front(Coordinator::start(options, dialer, BTreeMap::new(), stopping.clone())));
+    let coordinator =
+        Arc::new(Coordinator::start(options, dialer, BTreeMap::new(), stopping.clone()));
+    let redis = resp::Server::new(Arc::clone(&coordinator), Options::default());
+    let (front, monitored) = (Arc::new(Front(coordinator)), Arc::clone(&redis));
+    tokio::spawn(async move { monitored.monitor_quorum().await });
     outside.handles().coordinator = Some(Arc::clone(&front));
-    let listener = Listener::open(&outside, front);
+    let listener = Listener::open(&outside, move |io, closing| {
+        serve_client(io, Arc::clone(&front), Arc::clone(&redis), closing)
+    });
     outside.stop.cancelled().await;
     listener.close(&outside).await;
     stopping.cancel();
     outside.handles().ended = Some(Ended::Stopped);
 }
 
+/// Serves a connection to a coordinator. Its first bytes tell the protocol.
+async fn serve_client(
+    io: Box<dyn Io>,
+    front: Arc<Front>,
+    redis: Arc<resp::Server<Coordinator>>,
+    closing: CancellationToken,
+) {
+    let mut io = BufReader::new(io);
+    let Some(Ok(first)) = closing.run_until_cancelled(io.fill_buf()).await else { return };
+    if let [b'*', b'0'..=b'9', ..] = first {
+        let (address, port) =
+            (SocketAddr::from((Ipv4Addr::LOCALHOST, 0)), (ready(true), ready(())));
+        drop(redis.serve(io, address, port, closing, Arc::default()).await);
+    } else {
+        serve(Box::new(io), front, closing).await;
+    }
+}
+
+async fn serve<S: Service>(io: Box<dyn Io>, service: Arc<S>, closing: CancellationToken) {
+    let _ended = rpc::serve(io, service, closing).await;
+}
+
+/// A replica that gets some requests again after it has answered them. That happens if a first
+/// attempt is delayed on one connection, and its retry succeeds on another.
+struct Duplicating {
+    replica: Replica,
+    net: Net,
+}
+
+impl Service for Duplicating {
+    fn welcome(&self, hello: &Hello) -> Result<(), String> {
+        self.replica.welcome(hello)
+    }
+
+    async fn call(&self, from: Option<NodeId>, request: Request) -> Reply {
+        let is_retried = matches!(
+            request,
+            Request::Kv {
+                request: KvRequest::Write { write_id: Some(_), .. } | KvRequest::CrossShard(_),
+                ..
+            } | Request::Step { .. }
+                | Request::Propose { action: Action::EndTxn(_), .. }
+        );
+        let duplicate = is_retried.then(|| request.clone());
+        let reply = Service::call(&self.replica, from, request).await;
+        // After a refusal, a sender that knows of no other attempt assumes that there is no effect.
+        if matches!(reply, Reply::Kv(Ok(_)) | Reply::Stepped(Ok(_)) | Reply::Proposed(Ok(_)))
+            && let Some((duplicate, delay)) = duplicate.zip(self.net.duplicate_after())
+        {
+            let replica = self.replica.clone();
+            tokio::spawn(async move {
+                sleep(delay).await;
+                Service::call(&replica, from, duplicate).await
+            });
+            // Until the reply arrives, its sender uses the write's slot for no other write.
+            if delay < REPLY_DELAY_MAX {
+                sleep(delay).await;
+            }
+        }
+        reply
+    }
+
+    async fn stream(&self, hello: Hello, sender: FrameSender, receiver: FrameReceiver) {
+        self.replica.stream(hello, sender, receiver).await;
+    }
+}
+
 /// A coordinator that serves requests over `rpc`.
-pub(in crate::sim) struct Front(pub(in crate::sim) Coordinator);
+pub(in crate::sim) struct Front(pub(in crate::sim) Arc<Coordinator>);
 
 impl Front {
     /// Reads keys from a backup.
@@ -178,8 +259,8 @@ impl Front {
             elsewhere: Vec::new(),
         };
         let at = GroupIndex { group: "all".into(), index: 0 };
-        let effect = Effect::Txn(Arc::new(outcome));
-        Ok(KvReply::Written { at, ts: 0, effect, acks: Acks::default() })
+        let output = Output::Txn(Arc::new(outcome));
+        Ok(KvReply::Written { at, ts: 0, output, acks: Acks::default() })
     }
 }
 
@@ -214,14 +295,17 @@ struct Listener {
 }
 
 impl Listener {
-    fn open<S: Service>(outside: &Outside, service: Arc<S>) -> Self {
+    fn open<F: Future<Output = ()> + Send + 'static>(
+        outside: &Outside,
+        serve: impl Fn(Box<dyn Io>, CancellationToken) -> F + Send + 'static,
+    ) -> Self {
         let listener = Self { closing: CancellationToken::new(), connections: TaskTracker::new() };
         let (net, place) = (outside.net.clone(), outside.place);
         let (closing, connections) = (listener.closing.clone(), listener.connections.clone());
         tokio::spawn(listener.closing.clone().run_until_cancelled_owned(async move {
             loop {
                 let io = net.accept(place).await;
-                connections.spawn(rpc::serve(io, Arc::clone(&service), closing.clone()));
+                connections.spawn(serve(Box::new(io), closing.clone()));
             }
         }));
         listener

@@ -7,8 +7,10 @@ const FAULTS_MS: u64 = 5_000;
 
 #[test]
 fn the_same_seed_gives_the_same_run() {
-    let mut clusters = Vec::new();
-    for seed in [3, 4, 8] {
+    for (groups, coordinators) in [(&[3][..], 0), (&[3], 1), (&[1, 3, 1], 2)] {
+        let layout = Layout { groups, coordinators };
+        let has_layout = |seed: &u64| Layout::draw(&mut StdRng::seed_from_u64(*seed)) == layout;
+        let seed = (1..1000).find(has_layout).expect("a seed has this layout");
         let (one, other) = (run(seed, FAULTS_MS), run(seed, FAULTS_MS));
         let differs = one.trace.iter().zip(&other.trace).position(|(one, other)| one != other);
         if let Some(at) = differs {
@@ -16,10 +18,8 @@ fn the_same_seed_gives_the_same_run() {
         }
         assert_eq!(one.hash, other.hash, "seed {seed}: only the bytes differ");
         assert!(one.answered > 0, "seed {seed}: no request succeeded");
-        clusters.push(one.cluster);
+        assert_eq!(one.redis_answered > 0, coordinators > 0, "seed {seed}: Redis requests");
     }
-    let both = ["groups of [3], 0 coordinators", "groups of [1, 3, 1], 2 coordinators"];
-    assert!(both.iter().all(|of| clusters.iter().any(|one| one == of)), "{clusters:?}");
 }
 
 /// `SAGE_SEEDS=1..2000` chooses other seeds. A single one, such as `7..8`, prints all its events.

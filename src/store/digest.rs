@@ -20,7 +20,7 @@ use crate::types::key::Key;
 use crate::types::value::{Data, ValueKind};
 
 /// The version of the state hash, including the encoding of everything that it covers.
-pub(crate) const VERSION: u32 = 4;
+pub(crate) const VERSION: u32 = 5;
 
 /// A sum of hashes. It does not depend on the order in which they were added and removed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -63,7 +63,7 @@ pub(crate) fn item_hash(key: &Key, item: &Item) -> u64 {
         ValueKind::Text => 0,
         ValueKind::Json => 1,
         ValueKind::Bytes => 2,
-        ValueKind::Elements => 3 + item.value.as_elements().map_or(0, |it| it.kind() as u8),
+        ValueKind::Collection => 3 + item.value.as_collection().map_or(0, |it| it.kind() as u8),
     };
     head[17] = u8::from(item.expires.at().is_some());
     head[18..].copy_from_slice(&item.expires.at().unwrap_or_default().to_le_bytes());
@@ -72,7 +72,7 @@ pub(crate) fn item_hash(key: &Key, item: &Item) -> u64 {
     match &item.value.data {
         Data::Bytes(bytes) => XxHash3_64::oneshot_with_seed(key, bytes),
         // Hashing all elements would take too long.
-        Data::Elements(it) => XxHash3_64::oneshot_with_seed(key, &it.hash().to_le_bytes()),
+        Data::Collection(it) => XxHash3_64::oneshot_with_seed(key, &it.digest().to_le_bytes()),
     }
 }
 
@@ -124,7 +124,7 @@ mod tests {
     #[test]
     fn another_hash_has_another_version() {
         let mut state = State::default();
-        assert_eq!((VERSION, state.hash().to_string().as_str()), (4, "f1465eb4188c41e7"));
+        assert_eq!((VERSION, state.hash().to_string().as_str()), (5, "ba5002d3c3ed6bc7"));
         let voters = vec![[NodeId(1), NodeId(2)].into()];
         let urls = [(NodeId(1), "http://a".into()), (NodeId(3), "http://b".into())].into();
         state.membership = Arc::new(StoredMembership {
@@ -153,6 +153,6 @@ mod tests {
         for (at, value) in [("a", Value::text("text")), ("b", Value::bytes("bytes"))] {
             state.insert(&key(at), item(value, 1_755_248_123_456, 17));
         }
-        assert_eq!((VERSION, state.hash().to_string().as_str()), (4, "0af9242f895cd2fa"));
+        assert_eq!((VERSION, state.hash().to_string().as_str()), (5, "11e83ab178f14fcc"));
     }
 }

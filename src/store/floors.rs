@@ -44,17 +44,24 @@ fn part(key: &Key) -> usize {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::apply::script::state_after;
+    use crate::store::state::State;
+    use crate::store::testing::write;
 
     #[test]
     fn only_a_value_that_came_and_went_changes_the_floor_of_a_key() {
         let job = Key::new("job").expect("a key");
-        let floor = |script: &[&str]| state_after(script).floors.of(&job);
-        let others = ["found 7 users", "put old one", "put old two", "put new one", "delete new"];
-        assert_eq!(floor(&others), floor(&others[..1]));
-        for last in [&["delete job"][..], &["put job two", "delete job"]] {
-            let script = [&others[..], &["put job one"], last].concat();
-            assert!(floor(&script) > floor(&others), "{script:?}");
+        let floor = |writes: &[(&str, Option<&str>)]| {
+            let mut state = State::default();
+            for (key, text) in writes {
+                write(&mut state, key, *text);
+            }
+            state.floors.of(&job)
+        };
+        let others = [("old", Some("1")), ("old", Some("2")), ("new", Some("1")), ("new", None)];
+        assert_eq!(floor(&others), floor(&[]));
+        for last in [&[("job", None)][..], &[("job", Some("2")), ("job", None)]] {
+            let writes = [&others[..], &[("job", Some("1"))], last].concat();
+            assert!(floor(&writes) > floor(&others), "{writes:?}");
         }
     }
 }

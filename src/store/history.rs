@@ -131,7 +131,7 @@ mod tests {
     fn event(key: &str, version: u64) -> Event {
         let value = Value::text("v");
         let change = Change::Put { value, expires: None };
-        Event { key: Key::new(key).expect("a key"), change, ts: 0, version }
+        Event { key: Key::new(key).expect("a key"), change, ts: 0, version, notice: None }
     }
 
     /// All changes from a position on, call by call.

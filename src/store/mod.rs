@@ -35,4 +35,6 @@ pub(crate) mod open_txns;
 mod small_file;
 pub mod snapshot;
 pub mod state;
+#[cfg(test)]
+pub(crate) mod testing;
 pub mod wal;

@@ -4,6 +4,7 @@
 //! changes a locked key, and nobody reads a key that the transaction may write.
 
 use std::ops::Bound;
+use std::sync::Arc;
 
 use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
@@ -24,7 +25,7 @@ const OLD_TXNS_OF_GROUP_MAX: usize = 16;
 /// Open transactions. A clone takes O(1).
 #[derive(Clone, PartialEq, Debug, Default)]
 pub struct OpenTxns {
-    prepared: OrdMap<TxnId, Prepared>,
+    prepared: OrdMap<TxnId, Arc<Prepared>>,
     decided: OrdMap<SessionWriteId, Decided>,
     locks: OrdMap<Key, Lock>,
 }
@@ -42,7 +43,7 @@ enum Lock {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum OpenTxn {
     /// What the group has prepared.
-    Prepared(TxnId, Prepared),
+    Prepared(TxnId, Arc<Prepared>),
     /// What the group has decided.
     Decided(SessionWriteId, Decided),
 }
@@ -54,7 +55,7 @@ impl OpenTxns {
     }
 
     /// Whether there is no room for another transaction.
-    pub(in crate::store) fn is_full(&self) -> bool {
+    pub(crate) fn is_full(&self) -> bool {
         self.prepared.len() + self.decided.len() >= OPEN_TXNS_MAX
     }
 
@@ -73,6 +74,11 @@ impl OpenTxns {
         self.prepared.contains_key(txn)
     }
 
+    /// What the transaction has prepared, if it is open.
+    pub(in crate::store) fn prepared(&self, txn: &TxnId) -> Option<&Prepared> {
+        self.prepared.get(txn).map(|prepared| &**prepared)
+    }
+
     /// The transactions that have locked the key.
     pub(in crate::store) fn holders(&self, key: &Key) -> Vec<TxnId> {
         match self.locks.get(key) {
@@ -88,8 +94,8 @@ impl OpenTxns {
 
     /// The transactions whose coordinator may have died by the time `now`.
     pub(crate) fn old(&self, now: TimestampMs) -> OldTxns {
-        let prepared = self.prepared.iter().filter(|(_, prepared)| prepared.patient_until < now);
-        let decided = self.decided.iter().filter(|(_, decided)| decided.patient_until < now);
+        let prepared = self.prepared.iter().filter(|(_, prepared)| prepared.timeout_at < now);
+        let decided = self.decided.iter().filter(|(_, decided)| decided.timeout_at < now);
         let mut old = OldTxns {
             prepared: Vec::new(),
             decided: decided.map(|(id, it)| (*id, it.clone())).take(OLD_TXNS_MAX).collect(),
@@ -106,7 +112,7 @@ impl OpenTxns {
     }
 
     /// The first locked key of a span, whether it has a value or not.
-    pub(in crate::store) fn first_locked(&self, span: &Span) -> Option<&Key> {
+    pub(crate) fn first_locked(&self, span: &Span) -> Option<&Key> {
         let rest = (Bound::Included(&span.from[..]), Bound::Unbounded);
         let (first, _) = self.locks.range::<_, [u8]>(rest).next()?;
         span.holds(first).then_some(first)
@@ -114,12 +120,9 @@ impl OpenTxns {
 
     /// The open transactions, for a backup. The group is `decides`.
     pub(crate) fn frozen(&self, decides: GroupId) -> FrozenTxns {
-        let named = |(write, it): (&SessionWriteId, &Decided)| {
-            (TxnId { decides, write: *write }, it.branch)
-        };
         FrozenTxns {
             prepared: self.prepared.keys().copied().collect(),
-            decided: self.decided.iter().map(named).collect(),
+            decided: self.decided.keys().map(|write| TxnId { decides, write: *write }).collect(),
         }
     }
 
@@ -129,8 +132,8 @@ impl OpenTxns {
     }
 
     /// Remembers what the group has prepared, and locks the keys.
-    pub(in crate::store) fn prepare(&mut self, txn: TxnId, prepared: Prepared) {
-        for key in &prepared.written {
+    pub(in crate::store) fn prepare(&mut self, txn: TxnId, prepared: Arc<Prepared>) {
+        for key in prepared.written() {
             self.locks.insert(key.clone(), Lock::Write(txn));
         }
         for key in &prepared.read {
@@ -143,9 +146,9 @@ impl OpenTxns {
 
     /// Unlocks the keys of a transaction, and returns what was prepared, unless that has happened
     /// before.
-    pub(in crate::store) fn finish(&mut self, txn: TxnId) -> Option<Prepared> {
+    pub(in crate::store) fn finish(&mut self, txn: TxnId) -> Option<Arc<Prepared>> {
         let prepared = self.prepared.remove(&txn)?;
-        for key in &prepared.written {
+        for key in prepared.written() {
             self.locks.remove(key);
         }
         for key in &prepared.read {
@@ -174,7 +177,8 @@ impl OpenTxns {
 
     /// All records.
     pub(in crate::store) fn records(&self) -> impl Iterator<Item = OpenTxn> + '_ {
-        let prepared = self.prepared.iter().map(|(txn, it)| OpenTxn::Prepared(*txn, it.clone()));
+        let prepared =
+            self.prepared.iter().map(|(txn, it)| OpenTxn::Prepared(*txn, Arc::clone(it)));
         let decided = self.decided.iter().map(|(write, it)| OpenTxn::Decided(*write, it.clone()));
         prepared.chain(decided)
     }
@@ -191,7 +195,7 @@ impl OpenTxns {
         }
         match record {
             OpenTxn::Prepared(txn, prepared) => {
-                let conflicts = prepared.written.iter().any(|key| self.locks(key))
+                let conflicts = prepared.written().any(|key| self.locks(key))
                     || prepared.read.iter().any(|key| self.may_write(key));
                 if conflicts || self.prepared.contains_key(&txn) {
                     return Err("two transactions have locked a key");

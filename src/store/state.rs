@@ -7,9 +7,10 @@
 //! answered from [`State::read`] and [`State::span`] only: these check that the group owns the key
 //! and that the value has not expired.
 
-use std::ops::Bound;
+use std::ops::{Bound, RangeBounds};
 use std::sync::Arc;
 
+use bytes::Bytes;
 use imbl::{OrdMap, OrdSet};
 
 use crate::planted::{self, Bug};
@@ -19,6 +20,7 @@ use crate::store::floors::Floors;
 use crate::store::open_txns::OpenTxns;
 use crate::types::backup::GroupState;
 use crate::types::clock::TimestampMs;
+use crate::types::command::BatchId;
 use crate::types::distributed::TxnId;
 use crate::types::hash::Token;
 use crate::types::ids::{GroupId, Index, LogId, StateHash};
@@ -41,6 +43,8 @@ const ITEM_OVERHEAD_BYTES: u64 = 256;
 pub struct State {
     /// The last entry that was applied.
     pub applied: Option<LogId>,
+    /// The last batch that took effect.
+    pub head: BatchId,
     /// The membership in force.
     pub membership: Arc<StoredMembership>,
     /// The group's identity and name, once founded.
@@ -79,6 +83,15 @@ pub struct State {
 }
 
 impl State {
+    /// A state that has only these items, and is no group's.
+    pub fn of_items(items: impl IntoIterator<Item = (Key, Item)>) -> Self {
+        let mut state = Self::default();
+        for (key, item) in items {
+            state.insert(&key, item);
+        }
+        state
+    }
+
     /// Reports a change to watchers.
     pub(in crate::store) fn report(&mut self, event: impl FnOnce() -> Event) {
         let lost = planted::bug(Bug::LostEvent) && planted::one_of(100);
@@ -162,16 +175,16 @@ impl State {
     }
 
     /// Whether the value of a key depends on an open transaction: one that may write the key, or
-    /// one that has read its value, which has expired since.
-    pub(crate) fn is_undecided(&self, key: &Key) -> bool {
-        let is_due = || self.map.get(key).is_some_and(|item| item.is_expired(self.clock));
+    /// one that has read its value, which has expired by `now`.
+    pub(crate) fn is_undecided(&self, key: &Key, now: TimestampMs) -> bool {
+        let is_due = || self.map.get(key).is_some_and(|item| item.is_expired(now));
         !planted::bug(Bug::IgnoreLocks)
             && (self.open_txns.may_write(key) || self.open_txns.locks(key) && is_due())
     }
 
     /// The open transactions that a reader of the key has to wait for.
     pub(crate) fn txns_before_read(&self, key: &Key) -> Vec<TxnId> {
-        if self.is_undecided(key) { self.open_txns.holders(key) } else { Vec::new() }
+        if self.is_undecided(key, self.clock) { self.open_txns.holders(key) } else { Vec::new() }
     }
 
     /// The number of idempotency keys that the group remembers.
@@ -217,16 +230,16 @@ impl State {
     /// ones that were not removed yet.
     pub fn range<'a>(
         &'a self,
-        span: &'a Span,
-    ) -> impl DoubleEndedIterator<Item = (&'a Key, &'a Item)> + Send {
-        let from = Bound::Included(&span.from[..]);
+        span: &Span,
+    ) -> impl DoubleEndedIterator<Item = (&'a Key, &'a Item)> + Send + use<'a> {
+        let from = Bound::Included(span.from.clone());
         // A span whose end lies before its start is empty.
-        let mut to = span.to.as_ref().map(|to| Bound::Excluded((&to[..]).max(&span.from[..])));
+        let mut to = span.to.as_ref().map(|to| Bound::Excluded(to.max(&span.from).clone()));
         // A new group may have many keys that it does not serve yet.
         if self.owns_nothing() {
-            to = Some(Bound::Excluded(&span.from[..]));
+            to = Some(Bound::Excluded(span.from.clone()));
         }
-        let items = self.map.range::<_, [u8]>((from, to.unwrap_or(Bound::Unbounded)));
+        let items = self.map.range::<_, [u8]>(OwnedBounds(from, to.unwrap_or(Bound::Unbounded)));
         let hidden = self.hidden();
         items.filter(move |(key, _)| hidden.is_none_or(|hidden| !hidden.hide(key)))
     }
@@ -325,6 +338,7 @@ impl State {
     pub fn hash(&self) -> StateHash {
         let Self {
             applied: _,
+            head,
             membership,
             group,
             level,
@@ -344,13 +358,27 @@ impl State {
         } = self;
         let (claim, version_floor) = ((claim, moves), (version_floor, floors));
         let records = (dedup.hash(), open_txns.hash());
-        let rest = (membership, group, level, claim, confirmed, version_floor, clock, records);
+        let rest =
+            (head, membership, group, level, claim, confirmed, version_floor, clock, records);
         StateHash(hash_with_seed(items_hash.get(), &rest))
     }
 
     /// The number of keys that `claim` gives to other groups. Hashes every key.
     pub fn keys_foreign_to(&self, claim: &Claim) -> u64 {
         self.map.keys().filter(|key| !claim.owns(Token::of_key(key))).count() as u64
+    }
+}
+
+/// Bounds that an iterator can outlive the span of.
+struct OwnedBounds(Bound<Bytes>, Bound<Bytes>);
+
+impl RangeBounds<[u8]> for OwnedBounds {
+    fn start_bound(&self) -> Bound<&[u8]> {
+        self.0.as_ref().map(|bytes| &bytes[..])
+    }
+
+    fn end_bound(&self) -> Bound<&[u8]> {
+        self.1.as_ref().map(|bytes| &bytes[..])
     }
 }
 

@@ -12,7 +12,7 @@
 //! | [`Decisions`], when all groups are frozen | [`BackupReply`], and the lines |
 
 use std::borrow::Cow;
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::fmt::Display;
 use std::ops::RangeInclusive;
 
@@ -20,9 +20,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 use utoipa::ToSchema;
 
-use crate::types::bounded::bounded;
 use crate::types::clock::TimestampMs;
-use crate::types::distributed::{Branch, TxnId};
+use crate::types::distributed::TxnId;
 use crate::types::error::Error;
 use crate::types::http::render_times;
 use crate::types::ids::{ClusterId, Index};
@@ -33,6 +32,7 @@ use crate::types::limits::{OPEN_TXNS_MAX, RESTORED_VERSION_MAX, VERSION_MAX};
 use crate::types::scan::Span;
 use crate::types::txn_body::{TypeName, render_value, ttl_ms, value_of};
 use crate::types::write::Restored;
+use keyspace::bounded::bounded;
 
 /// The format of backups.
 pub const BACKUP_FORMAT: &str = "sage-backup/1";
@@ -91,15 +91,15 @@ pub struct FrozenTxns {
     /// Those that the group has prepared.
     #[serde(deserialize_with = "bounded::<_, _, OPEN_TXNS_MAX>")]
     pub prepared: Vec<TxnId>,
-    /// Those that it has decided.
+    /// Those that it has decided to commit.
     #[serde(deserialize_with = "bounded::<_, _, OPEN_TXNS_MAX>")]
-    pub decided: BTreeMap<TxnId, Branch>,
+    pub decided: BTreeSet<TxnId>,
 }
 
-/// Tells a group which of the transactions that it has prepared were decided.
+/// Tells a group which of the transactions that it has prepared were committed.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Decisions(
-    #[serde(deserialize_with = "bounded::<_, _, OPEN_TXNS_MAX>")] pub BTreeMap<TxnId, Branch>,
+    #[serde(deserialize_with = "bounded::<_, _, OPEN_TXNS_MAX>")] pub BTreeSet<TxnId>,
 );
 
 /// The last reply. The lines of the group's keys follow, in messages of any length.

@@ -1,34 +1,74 @@
-//! Commands: what goes through a group's log, and what the state machine makes of it.
+//! What goes through a group's log, and the requests from which the executor makes it.
 //!
-//! The leader turns a request into a [`Command`] and stamps it with its clock. `store::apply` turns
-//! the command into an [`Outcome`], the same one on every replica. A client's mistake is an outcome
-//! and never an error, because every replica applies every committed entry.
+//! The leader's executor turns each [`ClientWrite`] into a [`Commit`], which has only effects. It
+//! logs them in a [`Batch`], together with the steps that change the group itself.
 //!
 //! The encoding of these types is part of the log's format.
 
 use std::collections::BTreeSet;
 use std::fmt;
+use std::sync::Arc;
 
+use keyspace::Effect;
+use keyspace::bounded::bounded;
 use serde::{Deserialize, Serialize};
 
 use crate::types::clock::TimestampMs;
-use crate::types::distributed::{Decide, Decided, TxnId, TxnPart, TxnStep};
-use crate::types::effect::Applied;
-use crate::types::elements::Growth;
+use crate::types::distributed::{Decided, Prepared, TxnId, TxnStep};
 use crate::types::error::Decline;
 use crate::types::hash::Token;
 use crate::types::ids::{ClusterId, GroupId, Index, SessionId};
 use crate::types::item::Version;
 use crate::types::key::Key;
-use crate::types::limits::SPAN_DELETES_MAX;
-use crate::types::moves::MoveStep;
+use crate::types::limits::{BATCH_COMMANDS_MAX, EFFECTS_MAX, SPAN_DELETES_MAX};
+use crate::types::moves::{KeyedWriteId, MoveStep};
+use crate::types::output::Applied;
+use crate::types::redis::Pipeline;
 use crate::types::scan::Span;
 use crate::types::topology::{Claim, Epoch, Topology};
-use crate::types::txn::{Reservation, Txn};
+use crate::types::txn::Txn;
 use crate::types::write::KeyWrite;
-use crate::types::write_id::WriteId;
+use crate::types::write_id::SessionWriteId;
 
-/// Work for the state machine: one entry of the log.
+/// Identifies a batch. An executor counts up from a random number, so no two batches share one.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct BatchId(pub u64);
+
+/// One entry of the log. It is applied only to the state that it was computed on: as the entry
+/// `index`, and directly after the batch `parent`. Anywhere else, it changes nothing.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct Batch {
+    /// The id, which the state remembers as its head.
+    pub id: BatchId,
+    /// The head of the state that it was computed on.
+    pub parent: BatchId,
+    /// The index that the executor expects the entry to get.
+    pub index: Index,
+    /// The commands, in order. Without any, the batch only confirms that its parent is current.
+    #[serde(deserialize_with = "bounded::<_, _, BATCH_COMMANDS_MAX>")]
+    pub commands: Vec<Command>,
+}
+
+impl Batch {
+    /// The number of keys that the batch can change, as far as it shows them.
+    pub fn keys(&self) -> usize {
+        let keys = self.commands.iter().map(|command| match &command.action {
+            Action::Commit(commit) => commit.effects.len().max(1),
+            Action::Prepare(_, prepared) => prepared.effects.len() + prepared.read.len(),
+            Action::Move(MoveStep::Copy { copied, .. }) => copied.items.len().max(1),
+            _ => 1,
+        });
+        keys.sum()
+    }
+}
+
+impl fmt::Display for Batch {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "batch of {} commands", self.commands.len())
+    }
+}
+
+/// One step of the state machine.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Command {
     /// The leader's wall clock when it took the command.
@@ -43,12 +83,6 @@ impl Command {
     /// The group's time when the leader took the command. Keys expire by this time.
     pub fn group_ms(&self) -> TimestampMs {
         self.ts.saturating_add_signed(self.offset_ms)
-    }
-}
-
-impl fmt::Display for Command {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "command@{}", self.ts)
     }
 }
 
@@ -84,13 +118,10 @@ pub enum Action {
     },
     /// Advances the group's time and removes expired keys, a limited number at a time.
     Expire,
-    /// Carries out a client's write.
-    Write {
-        /// The write.
-        write: ClientWrite,
-        /// The id under which the write takes effect once, however often it is sent.
-        write_id: Option<WriteId>,
-    },
+    /// Applies the effects of a client's write.
+    Commit(Arc<Commit>),
+    /// Stores the effects of a cross-shard transaction, and locks its keys.
+    Prepare(TxnId, Arc<Prepared>),
     /// Raises the group's level: the version of the protocol that its log may use.
     RaiseLevel(u8),
     /// Moves hash ranges from one group to another.
@@ -102,12 +133,28 @@ pub enum Action {
     Next(#[serde(deserialize_with = "crate::types::program::next")] Box<Action>),
 }
 
+/// What a client's write leaves in the state. Nothing in it is conditional.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct Commit {
+    /// The changes of keys, in order.
+    #[serde(deserialize_with = "bounded::<_, _, EFFECTS_MAX>")]
+    pub effects: Vec<Effect>,
+    /// Raises the version floor, as if a key with this version had been deleted.
+    pub version_floor: Option<Version>,
+    /// The id of the coordinator's write, and the result that a retry gets.
+    pub session: Option<(SessionWriteId, Applied)>,
+    /// The same for the client's idempotency key.
+    pub keyed: Option<Box<(KeyedWriteId, Applied)>>,
+    /// Makes this the commit of a cross-shard transaction, whose id is that in `session`.
+    pub decided: Option<Decided>,
+}
+
 /// A client's write.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum ClientWrite {
     /// Writes one key.
     Key(KeyWrite),
-    /// Carries out several operations at once.
+    /// Executes several operations atomically.
     Txn(Txn),
     /// Deletes the first keys of a span.
     DeleteSpan {
@@ -122,10 +169,8 @@ pub enum ClientWrite {
     /// Gives keys without a value higher versions than this one when they are written again, as if
     /// a key with this version had been deleted.
     RaiseVersions(Version),
-    /// Locks the keys of a group's part of a transaction, and asks what the part would do.
-    Prepare(TxnId, Box<TxnPart>),
-    /// Decides a transaction over several groups.
-    Decide(Box<Decide>),
+    /// Executes commands of a Redis client.
+    Redis(Arc<Pipeline>),
 }
 
 impl ClientWrite {
@@ -135,32 +180,19 @@ impl ClientWrite {
         Self::DeleteSpan { span, limit, owner_since: None }
     }
 
-    /// The keys that the write names; a key may occur several times.
+    /// The keys that an HTTP write names; a key may occur several times.
     pub fn keys(&self) -> impl Iterator<Item = &Key> {
         let key = if let Self::Key(write) = self { Some(&write.key) } else { None };
         let txn = if let Self::Txn(txn) = self { Some(txn.keys()) } else { None };
-        let part = self.part().map(TxnPart::keys);
-        key.into_iter().chain(txn.into_iter().flatten()).chain(part.into_iter().flatten())
+        key.into_iter().chain(txn.into_iter().flatten())
     }
 
-    /// What the write can add.
-    pub fn growth(&self) -> Growth {
-        let most = match self {
-            Self::Key(write) => Some(write.write.growth()),
-            Self::Txn(txn) => txn.writes().map(|(_, write)| write.growth()).max(),
-            Self::Prepare(..) | Self::Decide(_) => self.part().map(TxnPart::growth),
-            Self::DeleteSpan { .. } | Self::RaiseVersions(_) => None,
-        };
-        most.unwrap_or_default()
-    }
-
-    /// Whether the write can give a key a value, or its entry may be large.
-    pub fn carries_values(&self) -> bool {
+    /// Whether an HTTP write can add data, so that it is refused if memory is full.
+    pub fn grows(&self) -> bool {
         match self {
-            Self::Key(write) => write.write.carries_value(),
-            Self::Txn(txn) => txn.carries_values(),
-            Self::Prepare(..) | Self::Decide(_) => true,
-            Self::DeleteSpan { .. } | Self::RaiseVersions(_) => false,
+            Self::Key(write) => write.write.grows(),
+            Self::Txn(txn) => txn.writes().any(|(_, write)| write.grows()),
+            Self::DeleteSpan { .. } | Self::RaiseVersions(_) | Self::Redis(_) => false,
         }
     }
 
@@ -169,49 +201,22 @@ impl ClientWrite {
         self.keys().map(Token::of_key).collect()
     }
 
-    /// Whether the write changes nothing, whatever the state: a transaction that only reads.
+    /// Whether the write changes nothing, whatever the state.
     pub fn only_reads(&self) -> bool {
         match self {
             Self::Txn(txn) => txn.only_reads(),
-            Self::Key(_)
-            | Self::Prepare(..)
-            | Self::Decide(_)
-            | Self::DeleteSpan { .. }
-            | Self::RaiseVersions(_) => false,
-        }
-    }
-
-    /// The reservation that a transaction uses in this group.
-    pub fn reservation(&self) -> Option<Reservation> {
-        if let Self::Txn(txn) = self {
-            return txn.reservation();
-        }
-        self.part()?.compare.iter().find_map(|(_, compare)| compare.holds.reservation())
-    }
-
-    /// The group's part of a transaction over several groups.
-    pub fn part(&self) -> Option<&TxnPart> {
-        match self {
-            Self::Prepare(_, part) => Some(part),
-            Self::Decide(decide) => Some(&decide.part),
-            Self::Key(_) | Self::Txn(_) | Self::DeleteSpan { .. } | Self::RaiseVersions(_) => None,
+            Self::Redis(pipeline) => pipeline.only_reads,
+            Self::Key(_) | Self::DeleteSpan { .. } | Self::RaiseVersions(_) => false,
         }
     }
 }
 
-impl From<KeyWrite> for Action {
-    /// A write without an id.
-    fn from(write: KeyWrite) -> Self {
-        Self::Write { write: ClientWrite::Key(write), write_id: None }
-    }
-}
-
-/// What the state machine made of a command.
+/// The result of a command, or of a write.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Outcome {
-    /// The command was carried out and has no result. Raft's own entries end like this, too.
+    /// The command was applied and has no result.
     Done,
-    /// A client's write was carried out or declined: by this entry or, if the write had been sent
+    /// A client's write was executed or declined: by this entry or, if the write had been sent
     /// before, by an earlier one.
     Applied(Applied),
     /// The group refused a change of its place in the ring. Nothing changed.
@@ -225,12 +230,8 @@ pub enum Outcome {
     Declined(Decline),
     /// The group holds as many idempotency keys as it may. Nothing changed.
     KeysFull,
-    /// The branch that a transaction takes, and the groups that have to carry it out.
+    /// The transaction has committed, and these groups have to finish it.
     Decided(Decided),
-    /// A transaction has locked a key that the write needs. Nothing changed.
-    Locked,
-    /// The group has as many open transactions as it may. Nothing changed.
-    TxnsFull,
 }
 
 /// Why a group refuses a change of its place in a ring.

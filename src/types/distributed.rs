@@ -1,102 +1,59 @@
-//! Transactions over several groups.
+//! Cross-shard transactions: strict two-phase locking, and two-phase commit.
 //!
-//! `a` is 70 in the group `north`, and `b` is 10 in `south`. A transaction moves 50 from `a` to `b`
-//! if `a` is at least 50. Each line is an entry in the log of one group:
+//! `a` is 70 in the group `north`, and `b` is 10 in `south`. A transaction moves 50 from `a` to
+//! `b`:
 //!
 //! ```text
-//! south 1  Prepare  b would become 60; b is locked
-//! north 1  Decide   a = 20: the transaction has taken effect, and the client gets its answer
-//! south 2  Finish   b = 60; b is unlocked
-//! north 2  Forget   every group has finished, so nobody needs the decision any more
+//! south  Step      locks b, in the leader's memory; b would become 60
+//! north  Step      locks a, in the leader's memory; a would become 20
+//! south  Prepare   logs the lock and the effect on b
+//! north  Decide    logs a = 20: the transaction has committed, and the client gets its reply
+//! south  Finish    logs that b = 60, and unlocks b
+//! north  Forget    every participant has finished, so the decision can go
 //! ```
 //!
-//! The group with the lowest id, here `north`, is the *deciding group*. All other groups prepare
-//! first, one after the other, the one with the highest id first. So a transaction that holds locks
-//! waits only for groups with lower ids, and two transactions never wait for each other.
+//! **Steps** execute on a write set in the leader's memory. Their replies are provisional. A
+//! transaction waits for locks only in its first step in each group, and visits the groups in
+//! descending order of their ids, so there are no deadlocks. If a later step meets a lock, the
+//! transaction starts again, and asks for that key in the beginning.
 //!
-//! Coordinators send the steps. If one dies after `Prepare`, another one sends `Resolve` to
-//! `north`. If `north` has not decided, it never will: `Resolve` uses up the name of `Decide`. Then
-//! `Finish` drops what `south` has prepared.
+//! **A lease** names the locks and the write set. It ends if the leader changes, or after a timeout
+//! if another request waits. `Prepare` and `Decide` name the lease and its number of steps, so a
+//! transaction can't commit without some of its writes.
 //!
-//! `store::apply::distributed` carries out the steps. Its tests check this example, and every order
-//! in which the steps can arrive.
+//! **Recovery.** The *deciding group* logs the decision. If a coordinator dies after `Prepare`,
+//! another one sends `Resolve` there. That aborts an undecided transaction by consuming the write
+//! id of `Decide`, so a late `Decide` is rejected. Then `Finish` discards what was prepared.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
-use serde::{Deserialize, Deserializer, Serialize};
+use keyspace::Effect;
+use keyspace::bounded::bounded;
+use keyspace::error::Abort;
+use keyspace::reply::Reply;
+use serde::{Deserialize, Serialize};
 
-use crate::types::bounded::bounded;
 use crate::types::clock::TimestampMs;
 use crate::types::consistency::GroupIndex;
-use crate::types::elements::{Edit, Growth};
+use crate::types::error::{Decline, Space};
 use crate::types::ids::GroupId;
-use crate::types::item::{Expiry, Item, Version};
+use crate::types::item::Item;
 use crate::types::key::Key;
-use crate::types::limits::{ATOMIC_OPS_MAX, GROUPS_MAX, OLD_TXNS_MAX, TXN_KEYS_MAX};
-use crate::types::txn::{Compare, Failure, Op, OpResult};
+use crate::types::limits::{EFFECTS_MAX, GROUPS_MAX, OLD_TXNS_MAX};
+use crate::types::output::{Acks, Output};
+use crate::types::redis::{Client, Unit};
+use crate::types::scan::Span;
+use crate::types::txn::{Failure, Txn, TxnOutcome};
 use crate::types::write_id::{IdempotencyKey, SessionWriteId};
 
-/// Identifies a transaction: its deciding group, and the name of `Decide` there.
+/// Identifies a transaction.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 pub struct TxnId {
     /// The deciding group.
     pub decides: GroupId,
-    /// The name of `Decide`.
+    /// The write id of `Decide`.
     pub write: SessionWriteId,
-}
-
-/// What a transaction does in one group. The numbers are places in the lists of the whole
-/// transaction.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct TxnPart {
-    /// The conditions.
-    #[serde(deserialize_with = "bounded::<_, _, ATOMIC_OPS_MAX>")]
-    pub compare: Vec<(u16, Compare)>,
-    /// The operations if all conditions of the transaction hold.
-    #[serde(deserialize_with = "bounded::<_, _, ATOMIC_OPS_MAX>")]
-    pub then: Vec<(u16, Op)>,
-    /// The operations if one does not.
-    #[serde(deserialize_with = "bounded::<_, _, ATOMIC_OPS_MAX>")]
-    pub otherwise: Vec<(u16, Op)>,
-    /// The most bytes of values that the part may read.
-    pub read_bytes_max: u32,
-    /// The client's name for the whole transaction.
-    pub key: Option<TxnKey>,
-    /// The time of all values that the transaction writes.
-    pub ts: Option<TimestampMs>,
-    /// After this time, other coordinators may end the transaction.
-    pub patience_ms: u32,
-}
-
-impl TxnPart {
-    /// The keys of all conditions and operations; a key may occur several times.
-    pub fn keys(&self) -> impl Iterator<Item = &Key> {
-        let ops = self.then.iter().chain(&self.otherwise).map(|(_, op)| op.key());
-        self.compare.iter().map(|(_, compare)| &compare.key).chain(ops)
-    }
-
-    /// The operations of a branch.
-    pub fn ops(&self, branch: Branch) -> &[(u16, Op)] {
-        match branch {
-            Branch::Then => &self.then,
-            Branch::Otherwise => &self.otherwise,
-        }
-    }
-
-    /// The keys that the part may write.
-    pub fn written(&self) -> impl Iterator<Item = &Key> {
-        let ops = self.then.iter().chain(&self.otherwise);
-        ops.filter_map(|(_, op)| if let Op::Write { key, .. } = op { Some(key) } else { None })
-    }
-
-    /// What the part can add.
-    pub fn growth(&self) -> Growth {
-        let ops = self.then.iter().chain(&self.otherwise);
-        let growths = ops.filter_map(|(_, op)| {
-            if let Op::Write { write, .. } = op { Some(write.growth()) } else { None }
-        });
-        growths.max().unwrap_or_default()
-    }
 }
 
 /// The idempotency key of a transaction, and the hash of the transaction.
@@ -108,135 +65,217 @@ pub struct TxnKey {
     pub hash: u64,
 }
 
-/// The results of operations, with their places, or why one of them is not possible.
-pub type BranchResult = Result<Vec<(u16, OpResult)>, Failure>;
-
-fn bounded_results<'de, D: Deserializer<'de>>(deserializer: D) -> Result<BranchResult, D::Error> {
-    #[derive(Deserialize)]
-    struct Results(
-        #[serde(deserialize_with = "bounded::<_, _, ATOMIC_OPS_MAX>")] Vec<(u16, OpResult)>,
-    );
-    let results = Result::<Results, Failure>::deserialize(deserializer)?;
-    Ok(results.map(|results| results.0))
+/// What a participant holds for a transaction, as its coordinator knows it.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Lease {
+    /// Drawn by the leader at the first step. A duplicate of that step, executed after the lease
+    /// has ended, draws another.
+    pub id: u64,
+    /// The number of steps so far.
+    pub steps: u32,
 }
 
-/// The result of `Prepare`.
+/// Locks keys of one group, and executes work on the transaction's write set there.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Vote {
-    /// Whether all conditions of the group's part hold.
-    pub holds: bool,
-    /// The results if the conditions of all groups hold.
-    #[serde(deserialize_with = "bounded_results")]
-    pub then: BranchResult,
-    /// The results if one does not.
-    #[serde(deserialize_with = "bounded_results")]
-    pub otherwise: BranchResult,
+pub struct Step {
+    /// The transaction.
+    pub txn: TxnId,
+    /// From the previous reply; `None` in the first step.
+    pub lease: Option<Lease>,
+    /// The keys to lock. The work may use only locked keys.
+    #[serde(deserialize_with = "bounded::<_, _, EFFECTS_MAX>")]
+    pub lock: BTreeSet<Key>,
+    /// Whether the step may wait for other transactions' locks.
+    pub waits: bool,
+    /// The work.
+    pub work: Work,
+    /// Steps with the same number execute at the same time, which stands still during a script.
+    pub instant: u32,
+    /// The time that written items get. The first group chooses it.
+    pub ts: Option<TimestampMs>,
+    /// The client's id for the transaction.
+    pub key: Option<TxnKey>,
+    /// If no step follows for this long, a waiting request ends the lease.
+    pub timeout_ms: u32,
 }
 
-/// Decides a transaction, and carries out the part of the deciding group.
+/// The work of a [`Step`].
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub enum Work {
+    /// None: the step only locks.
+    #[default]
+    Lock,
+    /// Conditions or operations of an HTTP client.
+    Txn(Txn),
+    /// Work of a Redis client.
+    Redis {
+        /// The client.
+        client: Arc<Client>,
+        /// Whether the work may add data although memory is full.
+        allows_oom: bool,
+        /// The work.
+        work: RedisWork,
+    },
+}
+
+/// What a Redis client does in one group.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Decide {
-    /// The part of the deciding group.
-    pub part: TxnPart,
-    /// The other groups, and their votes.
-    #[serde(deserialize_with = "bounded::<_, _, GROUPS_MAX>")]
-    pub votes: Vec<(GroupId, Vote)>,
-    /// The entries with which they have prepared.
-    #[serde(deserialize_with = "bounded::<_, _, GROUPS_MAX>")]
-    pub prepared_at: Vec<GroupIndex>,
+pub enum RedisWork {
+    /// Executes commands whose keys are all here.
+    Units(#[serde(deserialize_with = "bounded::<_, _, EFFECTS_MAX>")] Vec<Unit>),
+    /// Returns the items of keys, for a command that executes in the coordinator.
+    Fetch(#[serde(deserialize_with = "bounded::<_, _, EFFECTS_MAX>")] Vec<Key>),
+    /// Returns this group's keys of a span, for such a command. They are not locked.
+    List(Span),
+    /// Records the effects of such a command. Their versions are assigned again.
+    Record(#[serde(deserialize_with = "bounded::<_, _, EFFECTS_MAX>")] Vec<Effect>),
+}
+
+/// The reply to a [`Step`].
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum StepReply {
+    /// The step was executed. The result counts only if the transaction commits.
+    Executed(Box<Provisional>),
+    /// The transaction must abort. [`Abort::Locked`] means that it can start again.
+    Aborted(Abort),
+    /// The lease has ended. The transaction can start again.
+    Lost,
+    /// The transaction has committed before, under the same idempotency key.
+    Recalled {
+        /// The entry that has committed it.
+        at: GroupIndex,
+        /// The time of its writes.
+        ts: TimestampMs,
+        /// Its result.
+        output: Output,
+        /// The voters that have it.
+        acks: Acks,
+    },
+}
+
+/// The result of a step that was executed.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Provisional {
+    /// For the next message.
+    pub lease: Lease,
+    /// The time that written items get.
+    pub ts: TimestampMs,
+    /// The group's time, in microseconds.
+    pub now_us: u64,
+    /// Whether the write set has effects.
+    pub has_effects: bool,
+    /// The result of the work.
+    pub result: WorkResult,
+}
+
+/// The result of [`Work`].
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum WorkResult {
+    /// Of work without a result.
+    None,
+    /// The work was refused, because it can add data and this is full.
+    Full(Space),
+    /// Of [`Work::Txn`].
+    Txn(Result<TxnOutcome, Failure>),
+    /// Of [`RedisWork::Units`].
+    Replies(#[serde(deserialize_with = "bounded::<_, _, EFFECTS_MAX>")] Vec<Reply>),
+    /// Of [`RedisWork::Fetch`].
+    Items(#[serde(deserialize_with = "bounded::<_, _, EFFECTS_MAX>")] Vec<Option<Item>>),
+    /// Of [`RedisWork::List`].
+    Keys(#[serde(deserialize_with = "bounded::<_, _, EFFECTS_MAX>")] Vec<Key>),
+}
+
+/// Ends the lease of a transaction in one group.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct TxnMessage {
+    /// The transaction.
+    pub txn: TxnId,
+    /// The lease that the coordinator has seen last.
+    pub lease: Lease,
+    /// What becomes of it.
+    pub phase: Phase,
+}
+
+/// What a [`TxnMessage`] asks for. Each fails with `Decline::Abandoned` if the lease has ended.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum Phase {
+    /// Confirms that the replies were current, and unlocks. This commits a transaction that has no
+    /// effects in any group.
+    Validate,
+    /// Logs the locks and the effects.
+    Prepare,
+    /// Commits the transaction, and applies the effects of the deciding group.
+    Decide {
+        /// The groups that have prepared.
+        #[serde(deserialize_with = "bounded::<_, _, GROUPS_MAX>")]
+        groups: Vec<GroupId>,
+        /// The client's idempotency key, and the result that a retry gets. If that is a failure,
+        /// the effects are discarded.
+        keyed: Option<(TxnKey, Result<Output, Decline>)>,
+    },
 }
 
 /// A step that ends a transaction. It may come late, twice or never.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum TxnStep {
-    /// To a group that has prepared: carry out one of the branches, or none, and unlock the keys.
+    /// To a participant: apply or discard the effects, and unlock the keys.
     Finish {
         /// The transaction.
         txn: TxnId,
-        /// The branch.
-        decision: Option<Branch>,
+        /// Its fate.
+        decision: Decision,
     },
     /// To the deciding group: return the decision. If there is none, there never will be.
     Resolve {
-        /// The name of `Decide`.
+        /// The write id of `Decide`.
         write: SessionWriteId,
     },
-    /// To the deciding group: all groups have finished.
+    /// To the deciding group: all participants have finished.
     Forget {
-        /// The name of `Decide`.
+        /// The write id of `Decide`.
         write: SessionWriteId,
     },
 }
 
-/// One of the lists of operations of a transaction.
+/// The fate of a transaction.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum Branch {
-    /// The operations if all conditions hold.
-    Then,
-    /// The operations if one does not.
-    Otherwise,
+pub enum Decision {
+    /// It takes effect in all groups.
+    Commit,
+    /// It takes effect in none.
+    Abort,
 }
 
-/// What a group has prepared.
+/// What a participant has prepared.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Prepared {
-    /// The changes if the conditions of all groups hold.
-    pub then: Changes,
-    /// The changes if one does not.
-    pub otherwise: Changes,
-    /// The keys that the transaction may write.
-    #[serde(deserialize_with = "bounded::<_, _, { 2 * ATOMIC_OPS_MAX }>")]
-    pub written: BTreeSet<Key>,
-    /// The keys that it only reads.
-    #[serde(deserialize_with = "bounded::<_, _, TXN_KEYS_MAX>")]
+    /// The effects, in order. Their keys are locked for writing.
+    #[serde(deserialize_with = "bounded::<_, _, EFFECTS_MAX>")]
+    pub effects: Vec<Effect>,
+    /// The other locked keys.
+    #[serde(deserialize_with = "bounded::<_, _, EFFECTS_MAX>")]
     pub read: BTreeSet<Key>,
-    /// The time of the transaction.
+    /// The time that written items get.
     pub ts: TimestampMs,
     /// After this time, other coordinators may end the transaction.
-    pub patient_until: TimestampMs,
+    pub timeout_at: TimestampMs,
 }
 
-/// What the operations of a branch leave. Nothing changes if one of them is not possible.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct Changes {
-    /// What becomes of each key that changes, in the order of the keys.
-    #[serde(deserialize_with = "bounded::<_, _, ATOMIC_OPS_MAX>")]
-    pub items: Vec<(Key, Planned)>,
-    /// The version floor of the group.
-    pub version_floor: Version,
+impl Prepared {
+    /// The keys that the transaction writes; a key may occur several times.
+    pub fn written(&self) -> impl Iterator<Item = &Key> {
+        self.effects.iter().map(|effect| &effect.key)
+    }
 }
 
-/// What becomes of a locked key.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum Planned {
-    /// It loses its value.
-    Deleted,
-    /// It gets this item, whose value came with the transaction.
-    Set(Item),
-    /// It keeps its value, apart from these edits. So the record of a push is short.
-    Edited {
-        /// The edits, in their order. All of them are possible.
-        #[serde(deserialize_with = "bounded::<_, _, ATOMIC_OPS_MAX>")]
-        edits: Vec<Edit>,
-        /// The time of the item afterwards.
-        ts: TimestampMs,
-        /// Its version.
-        version: Version,
-        /// When it expires.
-        expires: Expiry,
-    },
-}
-
-/// A decision that other groups may need.
+/// The record of a committed transaction whose participants may not have finished.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Decided {
-    /// The branch.
-    pub branch: Branch,
     /// The groups that have prepared.
     #[serde(deserialize_with = "bounded::<_, _, GROUPS_MAX>")]
     pub groups: Vec<GroupId>,
-    /// After this time, other coordinators may have all groups carry it out.
-    pub patient_until: TimestampMs,
+    /// After this time, other coordinators may finish the transaction.
+    pub timeout_at: TimestampMs,
 }
 
 /// Transactions of a group whose coordinator may have died.

@@ -97,7 +97,6 @@ impl Decline {
                 OpError::NotAnInteger
                 | OpError::Overflow
                 | OpError::WrongType
-                | OpError::NoSuchPlace
                 | OpError::NotANumber => Code::NotAnInteger,
                 OpError::TooLong => Code::AnswerTooLarge,
                 OpError::Full => Code::ValueTooLarge,

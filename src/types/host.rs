@@ -42,6 +42,11 @@ pub fn random() -> u64 {
     getrandom::u64().expect("the operating system has randomness")
 }
 
+/// 64 random bits that are cheap to draw, as a seed.
+pub fn seed() -> u64 {
+    if is_simulated() { random() } else { rand::random() }
+}
+
 /// A random number from 0 to 1, for events that should not happen everywhere at the same time.
 pub fn jitter() -> f64 {
     #[cfg(test)]

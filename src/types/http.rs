@@ -20,7 +20,7 @@ use crate::types::value::{Value, ValueKind};
 
 pub use crate::types::status::{
     ClusterBody, DATA_DAMAGED, DISK_REPLACED, GroupBody, MemberStatus, Problem, ReplicaStatus,
-    Role, Severity, Target, TargetLabels, TargetsBody, Unreachable,
+    Role, Severity, Target, TargetLabels, TargetsBody, Transactions, Unreachable,
 };
 
 /// What the process is; the console of a coordinator.

@@ -5,18 +5,21 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use crate::types::bounded::bounded;
 use crate::types::clock::TimestampMs;
 use crate::types::command::ClientWrite;
 use crate::types::consistency::{Consistency, GroupIndex};
-use crate::types::effect::Effect;
+use crate::types::distributed::TxnMessage;
 use crate::types::error::Error;
 use crate::types::item::{Item, Version};
 use crate::types::key::Key;
-use crate::types::limits::{MIN_INDEXES_MAX, TXN_KEYS_MAX, TXN_OPS_MAX};
-use crate::types::txn::{Op, OpResult, Reservation, Txn, TxnOutcome};
+use crate::types::limits::{MIN_INDEXES_MAX, TXN_KEYS_MAX};
+use crate::types::output::Output;
+use crate::types::txn::{OpResult, Txn, TxnOutcome};
 use crate::types::write::{KeyWrite, Write};
 use crate::types::write_id::WriteId;
+use keyspace::bounded::bounded;
+
+pub use crate::types::output::Acks;
 
 /// A request about some keys. A group answers only if it owns all of them.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -46,30 +49,8 @@ pub enum KvRequest {
         #[serde(deserialize_with = "bounded::<_, _, TXN_KEYS_MAX>")]
         keys: Vec<Key>,
     },
-    /// Reads as the leader's state is now. No quorum has confirmed it, so the results are only for
-    /// a transaction that compares the versions of the keys.
-    Peek {
-        /// The reads.
-        #[serde(deserialize_with = "bounded::<_, _, TXN_OPS_MAX>")]
-        ops: Vec<Op>,
-        /// What the read does about reserved keys.
-        access: Access,
-    },
-}
-
-/// What a read for a transaction does about reserved keys. For up to a second, others write them
-/// only after the transaction of the client that has reserved them.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum Access {
-    /// It returns [`OpResult::Unmet`] if others have reserved one.
-    Free,
-    /// It waits for its turn, and reserves them.
-    Reserve(Reservation),
-    /// It reads them nevertheless. The client has reserved other keys already. If it waited, two
-    /// clients could wait for each other.
-    Any,
-    /// It only ends the reservation, and returns [`OpResult::Unmet`].
-    Release(Reservation),
+    /// A message of a cross-shard transaction. It can be sent again.
+    CrossShard(Arc<TxnMessage>),
 }
 
 impl KvRequest {
@@ -81,18 +62,14 @@ impl KvRequest {
                 Write::Put { .. } => "putValue",
                 Write::Delete => "deleteValue",
                 Write::Touch { .. } => "touchValue",
-                Write::Add { .. } => "addToCounter",
                 Write::Restore { .. } => "restore",
-                Write::Publish(_) => "publish",
-                Write::Edit(_) => "transact",
+                Write::Add { .. } | Write::AddScore { .. } => "addToCounter",
             },
             Self::Write { write: ClientWrite::Txn(Txn::Batch { .. }), .. } => "batch",
-            Self::Write {
-                write: ClientWrite::Txn(_) | ClientWrite::Prepare(..) | ClientWrite::Decide(_),
-                ..
-            }
+            Self::Write { write: ClientWrite::Txn(_), .. }
             | Self::GetAll { .. }
-            | Self::Peek { .. } => "transact",
+            | Self::CrossShard(_) => "transact",
+            Self::Write { write: ClientWrite::Redis(_), .. } => "redis",
             Self::Write { write: ClientWrite::DeleteSpan { .. }, .. } => "deleteKeys",
             Self::Write { write: ClientWrite::RaiseVersions(_), .. } => "restore",
         }
@@ -107,7 +84,8 @@ impl KvRequest {
     pub fn is_write(&self) -> bool {
         match self {
             Self::Write { write, .. } => !write.only_reads(),
-            Self::Get { .. } | Self::GetAll { .. } | Self::Peek { .. } => false,
+            Self::CrossShard(_) => true,
+            Self::Get { .. } | Self::GetAll { .. } => false,
         }
     }
 
@@ -115,7 +93,7 @@ impl KvRequest {
     pub fn is_repeatable(&self) -> bool {
         match self {
             Self::Write { write, write_id } => write_id.is_some() || write.only_reads(),
-            Self::Get { .. } | Self::GetAll { .. } | Self::Peek { .. } => true,
+            Self::Get { .. } | Self::GetAll { .. } | Self::CrossShard(_) => true,
         }
     }
 }
@@ -145,7 +123,7 @@ pub enum KvReply {
         /// The leader's wall clock when it took the write; 0 if it only reads.
         ts: TimestampMs,
         /// The result.
-        effect: Effect,
+        output: Output,
         /// The voters that have the write; none if it only reads.
         acks: Acks,
     },
@@ -153,15 +131,6 @@ pub enum KvReply {
     Read(Read),
     /// Several keys were read at one moment.
     ReadAll(ReadAll),
-}
-
-/// How many voters have a write on disk.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct Acks {
-    /// The voters that are known to have it.
-    pub acks: u32,
-    /// The voters that the reply had to wait for: `max(majority, --quorum)`.
-    pub quorum: u32,
 }
 
 /// The result of a read.

@@ -3,12 +3,12 @@
 
 use std::time::Duration;
 
+pub use keyspace::limits::*;
+
 // Keys, values and groups.
 
 /// The longest id of a request (`X-Request-Id`), in bytes.
 pub const REQUEST_ID_BYTES_MAX: usize = 128;
-/// The longest key, in bytes of UTF-8.
-pub const KEY_BYTES_MAX: usize = 4 * 1024;
 /// The greatest version of a key. JSON numbers represent integers exactly up to here.
 pub const VERSION_MAX: u64 = (1 << 53) - 1;
 /// The greatest index, term, segment number or sequence number that decoders accept. Real ones
@@ -18,8 +18,6 @@ pub const COUNTER_MAX: u64 = u64::MAX / 2;
 pub const RESTORED_VERSION_MAX: u64 = VERSION_MAX / 2;
 /// The default of `--max-value-size`, in bytes.
 pub const VALUE_BYTES_DEFAULT: usize = 8 * 1024 * 1024;
-/// The largest `--max-value-size`, in bytes.
-pub const VALUE_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// The longest time to live of a value.
 pub const TTL_MAX: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 /// The most versions in `If-Match` of one request.
@@ -229,18 +227,15 @@ pub const BACKUPS_IN_FLIGHT_MAX: usize = 16;
 /// The longest line, in bytes: a text that is all escapes.
 pub const BACKUP_LINE_BYTES_MAX: usize = 6 * VALUE_BYTES_MAX + 1024 * 1024;
 
-// Elements.
+// The executor.
 
-/// The most bytes that the elements of a key have together, because they are copied as a whole when
-/// the key moves to another group.
-pub const ELEMENTS_BYTES_MAX: usize = VALUE_BYTES_MAX;
-/// The most bytes of names and values in one change of the elements of a key.
-pub const EDIT_BYTES_MAX: usize = 8 * 1024 * 1024;
-/// Commands that use several keys, and scripts, read all elements of a key at once if they have at
-/// most this many bytes.
-pub const SMALL_BYTES_MAX: usize = 16 * 1024;
-/// The most elements in one message. The limit for their bytes is reached before.
-pub const ELEMENTS_MAX: usize = ELEMENTS_BYTES_MAX / 8;
+/// The most commands in one entry of the log.
+pub const BATCH_COMMANDS_MAX: usize = 1024;
+/// The most commands and transactions of Redis clients in one request.
+pub const PIPELINE_UNITS_MAX: usize = 1024;
+/// The longest time that a script, a command or a transaction executes. The rest of a request's
+/// time is for its commit.
+pub const EXECUTION_TIME_MAX: Duration = Duration::from_secs(3);
 
 // Expiry.
 
@@ -251,15 +246,10 @@ pub const EXPIRY_LOOK_INTERVAL: Duration = Duration::from_millis(50);
 
 // Transactions and batches.
 
-/// The most operations in one batch, and in each list of a transaction over HTTP.
+/// The most operations in one batch, and in each list of a transaction.
 pub const TXN_OPS_MAX: usize = 1000;
-/// The most operations, and the most conditions, in any transaction. Queue libraries for Redis
-/// handle thousands of jobs in one script, and can't be told to take fewer.
-pub const ATOMIC_OPS_MAX: usize = 50_000;
-/// How long writers wait for the transaction of a client that has reserved their keys.
-pub const RESERVED_MAX: Duration = Duration::from_secs(1);
-/// The most keys of a transaction.
-pub const TXN_KEYS_MAX: usize = 3 * ATOMIC_OPS_MAX;
+/// The most keys of a transaction over HTTP.
+pub const TXN_KEYS_MAX: usize = 3 * TXN_OPS_MAX;
 /// The most bytes of values that one transaction or batch reads.
 pub const TXN_READ_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// The longest body of a transaction or batch, and the most bytes that one writes.

@@ -6,11 +6,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Deserializer, Serialize};
 
-use crate::types::bounded::bounded;
-use crate::types::command::{Action, ClientWrite, Command};
+use crate::types::command::Batch;
 use crate::types::ids::{LogId, NodeId};
 use crate::types::limits::{NODES_MAX, VOTER_SETS_MAX};
-use crate::types::moves::MoveStep;
+use keyspace::bounded::bounded;
 
 /// One entry of the log.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -24,14 +23,7 @@ pub struct Entry {
 impl Entry {
     /// The number of keys that the entry names, as far as it can name many.
     pub fn keys(&self) -> usize {
-        match &self.payload {
-            Payload::Command(Command { action, .. }) => match action {
-                Action::Write { write: ClientWrite::Txn(txn), .. } => txn.keys().count(),
-                Action::Move(MoveStep::Copy { copied, .. }) => copied.items.len(),
-                _ => 0,
-            },
-            Payload::Blank | Payload::Membership(_) => 0,
-        }
+        if let Payload::Batch(batch) = &self.payload { batch.keys() } else { 0 }
     }
 }
 
@@ -41,7 +33,7 @@ pub enum Payload {
     /// Nothing. A new leader commits a blank entry to learn what is committed (Raft thesis §6.4).
     Blank,
     /// Work for the state machine.
-    Command(Command),
+    Batch(Batch),
     /// A new membership, in force from this entry on (Raft thesis §4.3).
     Membership(Membership),
 }

@@ -36,17 +36,17 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
-use crate::types::bounded::bounded;
 use crate::types::clock::TimestampMs;
-use crate::types::effect::Applied;
 use crate::types::error::Error;
 use crate::types::hash::{HashRange, Token};
 use crate::types::ids::{GroupId, Index};
 use crate::types::item::{Item, Version};
 use crate::types::key::Key;
 use crate::types::limits::{GROUPS_MAX, MOVED_ITEMS_MAX, RANGES_MAX, TXN_KEYS_MAX};
+use crate::types::output::Applied;
 use crate::types::ranges;
 use crate::types::write_id::IdempotencyKey;
+use keyspace::bounded::bounded;
 
 /// A set of hash ranges: see [`ranges`].
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]

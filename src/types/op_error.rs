@@ -23,12 +23,9 @@ pub enum OpError {
     /// The key has a value of another kind.
     #[error("the key holds another kind of value")]
     WrongType,
-    /// The elements of the key would be too long together.
-    #[error("the elements of a key can have at most 64 MiB, and those of a stream 56 MiB")]
+    /// The collection, or all writes of the request together, would be too large.
+    #[error("a collection, and the writes of one request, can have at most 64 MiB")]
     Full,
-    /// The list has no element at this place.
-    #[error("the list has no such place")]
-    NoSuchPlace,
     /// The sum of two infinite scores.
     #[error("the score would not be a number")]
     NotANumber,

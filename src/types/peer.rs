@@ -4,13 +4,14 @@
 //! [`Reply`], many in flight) or one stream: a leader's append messages to one follower, or one
 //! snapshot. `protocol` says how messages can change without a pause for upgrades.
 
+use std::sync::Arc;
+
 use serde::{Deserialize, Serialize};
 
 use crate::types::as_json;
-use crate::types::bounded::bounded;
 use crate::types::clock::TimestampMs;
 use crate::types::command::{Action, Outcome};
-use crate::types::distributed::OldTxns;
+use crate::types::distributed::{OldTxns, Step, StepReply};
 use crate::types::error::Error;
 use crate::types::http::ReplicaStatus;
 use crate::types::ids::{ClusterId, GroupId, Index, LogId, NodeId, RequestId, StateHash, Vote};
@@ -22,6 +23,7 @@ use crate::types::moves::Moves;
 use crate::types::scan::{Part, Scan};
 use crate::types::topology::{Claim, Member};
 use crate::types::watch::{WatchBatch, WatchRequest};
+use keyspace::bounded::bounded;
 
 /// The versions of the protocol that a process supports.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -112,6 +114,13 @@ pub enum Request {
         /// The remaining time, in milliseconds.
         timeout_ms: u32,
     },
+    /// Executes a step of a cross-shard transaction. It can be sent again.
+    Step {
+        /// The step.
+        step: Arc<Step>,
+        /// The remaining time, in milliseconds.
+        timeout_ms: u32,
+    },
     /// Asks for the replica's status.
     Status,
     /// Raft's request for a vote.
@@ -165,6 +174,8 @@ pub enum Reply {
     Kv(Result<KvReply, Error>),
     /// To `Propose`: the entry and its outcome.
     Proposed(Result<(Index, Outcome), Error>),
+    /// To `Step`.
+    Stepped(Result<StepReply, Error>),
     /// To `Status`.
     Status(#[serde(with = "as_json")] Box<ReplicaStatus>),
     /// To `Vote` and `PreVote`.

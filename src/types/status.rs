@@ -3,10 +3,10 @@
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use crate::types::bounded::bounded;
 use crate::types::ids::{ClusterId, GroupId, Index, LogId, NodeId, StateHash, Term};
 use crate::types::limits::NODES_MAX;
 use crate::types::topology::Epoch;
+use keyspace::bounded::bounded;
 
 /// The role of a replica in its group.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
@@ -192,10 +192,22 @@ pub struct ClusterBody {
     pub epoch: Epoch,
     /// The number of vnodes of each group.
     pub vnodes: u32,
+    /// What this coordinator has executed since its start.
+    #[serde(default)]
+    pub transactions: Transactions,
     /// What is wrong, the worst first.
     pub problems: Vec<Problem>,
     /// The groups, sorted by name. The first is the home group.
     pub groups: Vec<GroupBody>,
+}
+
+/// The numbers of commands, scripts and transactions of clients, by how they were executed.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
+pub struct Transactions {
+    /// In one group.
+    pub single_shard: u64,
+    /// Across groups, which is several times slower. Hash tags avoid that.
+    pub cross_shard: u64,
 }
 
 /// Body of `GET /metrics/targets`, in the format of Prometheus's HTTP service discovery.

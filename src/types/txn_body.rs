@@ -11,17 +11,17 @@ use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::value::RawValue;
 use utoipa::ToSchema;
 
-use crate::types::bounded::bounded;
-use crate::types::elements::{Elements, Kind};
 use crate::types::error::Error;
 use crate::types::item::Version;
 use crate::types::json::render_text;
 use crate::types::key::Key;
-use crate::types::limits::{ELEMENTS_BYTES_MAX, TTL_MAX, TXN_OPS_MAX};
+use crate::types::limits::{COLLECTION_BYTES_MAX, TTL_MAX, TXN_OPS_MAX};
 use crate::types::txn::{Compare, Holds, Op, Txn};
 use crate::types::units::parse_duration;
 use crate::types::value::{Value, ValueKind};
 use crate::types::write::{Lifetime, Write};
+use keyspace::bounded::bounded;
+use keyspace::collections::{Collection, Kind};
 
 /// Body of `POST /batch`.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
@@ -97,7 +97,7 @@ impl TypeName {
             Self::Hash => Kind::Hash.name(),
             Self::List => Kind::List.name(),
             Self::Set => Kind::Set.name(),
-            Self::Zset => Kind::Zset.name(),
+            Self::Zset => Kind::SortedSet.name(),
             Self::Stream => Kind::Stream.name(),
         }
     }
@@ -232,7 +232,7 @@ impl TxnBody {
     /// The body for this transaction; `None` as in [`BatchBody::of`].
     pub fn of(compare: &[Compare], then: &[Op], otherwise: &[Op]) -> Option<Self> {
         Some(Self {
-            compare: compare.iter().map(CompareBody::of).collect::<Option<_>>()?,
+            compare: compare.iter().map(CompareBody::of).collect(),
             then: then.iter().map(OpBody::of).collect::<Option<_>>()?,
             otherwise: otherwise.iter().map(OpBody::of).collect::<Option<_>>()?,
         })
@@ -293,11 +293,11 @@ impl OpBody {
         let text = |ttl_ms: u64| format!("{ttl_ms}ms");
         let (key, write) = match op {
             Op::Get { key } => return Some(bare(OpName::Get, key)),
-            Op::Write { key, only_if: None, write } => (key, write),
-            Op::GetPart { .. } | Op::Try { .. } | Op::Write { .. } => return None,
+            Op::Write { key, write } => (key, write),
+            Op::Top { .. } => return None,
         };
         Some(match write {
-            Write::Put { value, lifetime: lifetime @ (Lifetime::Forever | Lifetime::Ms(_)) } => {
+            Write::Put { value, lifetime } => {
                 let (value, kind) = in_json(value);
                 let ttl =
                     if let Lifetime::Ms(ttl_ms) = *lifetime { Some(text(ttl_ms)) } else { None };
@@ -313,11 +313,7 @@ impl OpBody {
             Write::Touch { lifetime: Lifetime::Forever } => {
                 Self { ttl: Some("none".to_owned()), ..bare(OpName::Touch, key) }
             }
-            Write::Put { .. }
-            | Write::Touch { .. }
-            | Write::Edit(_)
-            | Write::Publish(_)
-            | Write::Restore { .. } => return None,
+            Write::AddScore { .. } | Write::Restore { .. } => return None,
         })
     }
 }
@@ -357,23 +353,20 @@ impl CompareBody {
         }
     }
 
-    fn of(compare: &Compare) -> Option<Self> {
+    fn of(compare: &Compare) -> Self {
         let key = compare.key.as_str().to_owned();
         let (version, exists, value, kind, min, max) = Default::default();
         let bare = Self { key, version, exists, value, kind, min, max };
-        Some(match &compare.holds {
+        match &compare.holds {
             Holds::Version(version) => Self { version: Some(*version), ..bare },
             Holds::Exists(exists) => Self { exists: Some(*exists), ..bare },
-            Holds::Expires(_) | Holds::NoElements | Holds::Unchanged(..) | Holds::Reserved(..) => {
-                return None;
-            }
             Holds::Min(min) => Self { min: Some(*min), ..bare },
             Holds::Max(max) => Self { max: Some(*max), ..bare },
             Holds::Value(value) => {
                 let (value, kind) = in_json(value);
                 Self { value: Some(value), kind, ..bare }
             }
-        })
+        }
     }
 }
 
@@ -398,14 +391,14 @@ pub fn value_of(json: &RawValue, kind: Option<TypeName>, max: usize) -> Result<V
         Some(TypeName::Hash) => elements(json, Kind::Hash)?,
         Some(TypeName::List) => elements(json, Kind::List)?,
         Some(TypeName::Set) => elements(json, Kind::Set)?,
-        Some(TypeName::Zset) => elements(json, Kind::Zset)?,
+        Some(TypeName::Zset) => elements(json, Kind::SortedSet)?,
         Some(TypeName::Stream) => elements(json, Kind::Stream)?,
         None => match text() {
             Some(text) => Value::text(text),
             None => checked(json.get().to_owned())?,
         },
     };
-    let max = if value.as_elements().is_some() { ELEMENTS_BYTES_MAX } else { max };
+    let max = if value.as_collection().is_some() { COLLECTION_BYTES_MAX } else { max };
     if value.data.len() > max {
         return Err(Error::ValueTooLarge { max: max as u64 });
     }
@@ -413,12 +406,12 @@ pub fn value_of(json: &RawValue, kind: Option<TypeName>, max: usize) -> Result<V
 }
 
 fn elements(json: &RawValue, kind: Kind) -> Result<Value, Error> {
-    let elements = Elements::parse(kind, json.get());
+    let elements = Collection::parse_json(kind, json.get());
     let elements = elements.map_err(|error| invalid("value", error.to_string()))?;
-    if elements.is_nothing() {
+    if elements.is_absent() {
         return Err(invalid("value", "at least one element"));
     }
-    Ok(Value::elements(elements))
+    Ok(Value::collection(elements))
 }
 
 /// The JSON of a value, and its type if that is a string that is not text.
@@ -448,14 +441,14 @@ pub(in crate::types) fn render_value(value: &Value, json: &mut Vec<u8>) -> Optio
             json.push(b'"');
             Some(TypeName::Bytes)
         }
-        ValueKind::Elements => {
-            let elements = value.as_elements()?;
-            elements.render(json);
+        ValueKind::Collection => {
+            let elements = value.as_collection()?;
+            elements.render_json(json);
             Some(match elements.kind() {
                 Kind::Hash => TypeName::Hash,
                 Kind::List => TypeName::List,
                 Kind::Set => TypeName::Set,
-                Kind::Zset => TypeName::Zset,
+                Kind::SortedSet => TypeName::Zset,
                 Kind::Stream => TypeName::Stream,
             })
         }

@@ -6,14 +6,12 @@
 //! If a key moves to another group, its changes go on in the log of that group. [`KeysMoved`]
 //! connects the two logs.
 
-use std::borrow::Cow;
 use std::sync::Arc;
 
 use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use serde::{Deserialize, Serialize};
 
-use crate::types::bounded::bounded;
 use crate::types::clock::TimestampMs;
 use crate::types::codec;
 use crate::types::consistency::GroupIndex;
@@ -26,7 +24,9 @@ use crate::types::moves::Ranges;
 use crate::types::scan::Span;
 use crate::types::topology::Epoch;
 use crate::types::value::Value;
-use crate::types::write::Message;
+use keyspace::bounded::bounded;
+use keyspace::effect::Message;
+use keyspace::event::KeyEvent;
 
 /// The memory that a change counts for besides its key and value, in bytes.
 pub const EVENT_OVERHEAD_BYTES: usize = 192;
@@ -74,10 +74,10 @@ pub enum Change {
     Expire,
     /// No change: a message to Redis clients.
     Message(Message),
-    /// Some elements are different. The event doesn't contain them.
-    Edit {
-        /// The name that Redis gives the event.
-        event: Cow<'static, str>,
+    /// No new version: only a keyspace event for Redis clients.
+    Notice,
+    /// A collection has changed. The event doesn't contain it.
+    Collection {
         /// When the value expires.
         expires: Option<TimestampMs>,
     },
@@ -87,10 +87,10 @@ impl Change {
     /// The name in the `event:` line of a watch.
     pub fn name(&self) -> &'static str {
         match self {
-            Self::Put { .. } | Self::Edit { .. } => "put",
+            Self::Put { .. } | Self::Collection { .. } => "put",
             Self::Delete => "delete",
             Self::Expire => "expire",
-            Self::Message(_) => "message",
+            Self::Message(_) | Self::Notice => "message",
         }
     }
 }
@@ -106,6 +106,8 @@ pub struct Event {
     pub ts: TimestampMs,
     /// The key's version after the change.
     pub version: Version,
+    /// The keyspace event for Redis clients.
+    pub notice: Option<KeyEvent>,
 }
 
 impl Event {
@@ -113,7 +115,7 @@ impl Event {
     pub fn bytes(&self) -> usize {
         let value = match &self.change {
             Change::Put { value, .. } => value.data.len(),
-            Change::Edit { .. } | Change::Delete | Change::Expire => 0,
+            Change::Collection { .. } | Change::Notice | Change::Delete | Change::Expire => 0,
             Change::Message(message) => message.channel.len() + message.data.len(),
         };
         self.key.as_bytes().len() + value + EVENT_OVERHEAD_BYTES

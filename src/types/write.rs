@@ -3,13 +3,13 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::types::bounded::bounded;
 use crate::types::clock::TimestampMs;
-use crate::types::elements::{Edit, Growth};
 use crate::types::item::Version;
 use crate::types::key::Key;
 use crate::types::limits::CONDITION_VERSIONS_MAX;
 use crate::types::value::Value;
+use keyspace::bounded::bounded;
+use keyspace::collections::Score;
 
 /// A write of one key, as a client asks for it.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -88,21 +88,13 @@ pub enum Write {
         /// Which value counts if the key has one.
         merge: Merge,
     },
-    /// Changes nothing, and hands a message to the watchers of the key.
-    Publish(Message),
-    /// Changes elements.
-    Edit(Box<Edit>),
-}
-
-/// A message to the subscribers of a channel, as Redis clients send them.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Message {
-    /// The name of the channel.
-    pub channel: Bytes,
-    /// The text.
-    pub data: Bytes,
-    /// Whether it is for `SSUBSCRIBE`, whose channels have names of their own.
-    pub is_sharded: bool,
+    /// Adds to the score of a member of a sorted set, or to 0.
+    AddScore {
+        /// The member.
+        member: Bytes,
+        /// The number to add.
+        by: Score,
+    },
 }
 
 /// When a value expires.
@@ -112,10 +104,6 @@ pub enum Lifetime {
     Forever,
     /// This many milliseconds after the write.
     Ms(u64),
-    /// At this time, in the group's time. If it has passed, the key has no value after the write.
-    Until(TimestampMs),
-    /// When the previous value would have expired; never if there was none.
-    Unchanged,
 }
 
 impl From<Option<u64>> for Lifetime {
@@ -126,17 +114,13 @@ impl From<Option<u64>> for Lifetime {
 }
 
 impl Write {
-    /// Whether the write contains a value, so that its entry may be large.
-    pub fn carries_value(&self) -> bool {
-        self.growth() == Growth::Values || matches!(self, Self::Publish(_))
-    }
-
-    /// What the write can add.
-    pub fn growth(&self) -> Growth {
+    /// Whether the write can add data, so that it is refused if memory is full.
+    pub fn grows(&self) -> bool {
         match self {
-            Self::Put { .. } | Self::Restore { .. } | Self::Add { .. } => Growth::Values,
-            Self::Edit(edit) => edit.growth(),
-            Self::Delete | Self::Touch { .. } | Self::Publish(_) => Growth::Nothing,
+            Self::Put { .. } | Self::Restore { .. } | Self::Add { .. } | Self::AddScore { .. } => {
+                true
+            }
+            Self::Delete | Self::Touch { .. } => false,
         }
     }
 }
@@ -177,6 +161,8 @@ pub struct KeyWritten {
     pub existed: bool,
     /// When the value expires, in the group's time.
     pub expires: Option<TimestampMs>,
-    /// The new value of a counter, or the result of an [`Edit`].
+    /// The new value of a counter.
     pub value: Option<i64>,
+    /// The new score after [`Write::AddScore`].
+    pub score: Option<Score>,
 }

@@ -25,8 +25,12 @@ pub(crate) fn connect(url: &str) -> Client<TcpStream> {
 
 impl<S: Read + Write> Client<S> {
     pub(crate) fn send(&mut self, line: &str) {
+        self.send_args(&line.split(' ').collect::<Vec<_>>());
+    }
+
+    fn send_args(&mut self, args: &[&str]) {
         let mut command = redis::Cmd::new();
-        command.arg(line.split(' ').collect::<Vec<_>>());
+        command.arg(args);
         self.0.write_all(&command.get_packed_command()).expect("sent");
     }
 
@@ -54,6 +58,12 @@ impl<S: Read + Write> Client<S> {
 
     pub(crate) fn call(&mut self, line: &str) -> String {
         self.send(line);
+        self.next()
+    }
+
+    /// Calls a script with these declared keys.
+    pub(crate) fn eval(&mut self, script: &str, keys: &[&str]) -> String {
+        self.send_args(&[&["EVAL", script, &keys.len().to_string()], keys].concat());
         self.next()
     }
 }

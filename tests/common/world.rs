@@ -110,6 +110,16 @@ impl World {
         self.server(port, &[&args, flags].concat())
     }
 
+    /// `sage dev` with this many groups. All three nodes are ready.
+    pub(crate) async fn start_dev(&mut self, groups: usize) -> Node {
+        let mut dev = self.dev(&["--shards", &groups.to_string()]);
+        dev.start().expect("the server can be started");
+        for node in 0..3 {
+            self.until_ready(&url_of(port_of(&dev.url) + node)).await;
+        }
+        dev
+    }
+
     /// A group that is not started.
     pub(crate) fn group(&mut self, name: &str, replicas: usize, flags: &[&str]) -> Group {
         let ports: Vec<u16> = (0..replicas).map(|_| self.port()).collect();

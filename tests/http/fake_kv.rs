@@ -11,13 +11,13 @@ use sagedb::rpc::{FrameReceiver, FrameSender, Service};
 use sagedb::types::command::ClientWrite;
 use sagedb::types::consistency::GroupIndex;
 use sagedb::types::deadline::Deadline;
-use sagedb::types::effect::Effect;
 use sagedb::types::error::Error;
 use sagedb::types::http::{ClusterBody, ReadyBody, ReplicaStatus, RouteBody};
 use sagedb::types::ids::NodeId;
 use sagedb::types::key::Key;
-use sagedb::types::kv::{Access, Acks, Batched, KvReply, KvRequest, Read};
+use sagedb::types::kv::{Acks, Batched, KvReply, KvRequest, Read};
 use sagedb::types::members::{GroupChange, MemberBody, MemberChange};
+use sagedb::types::output::Output;
 use sagedb::types::peer::{Hello, Reply, Request};
 use sagedb::types::ring::{RingBody, RingChange};
 use sagedb::types::scan::{Deleted, Found, Scan, Scanned, Span, Want};
@@ -64,9 +64,10 @@ impl Kv for Fake {
         if request.is_write() {
             return Ok(KvReply::Read(Read { at, now: 0, item: None, lag_ms: None }));
         }
-        let key = KeyWritten { version: 1, existed: false, expires: None, value: None };
-        let (effect, acks) = (Effect::Written(key), Acks { acks: 1, quorum: 1 });
-        Ok(KvReply::Written { at, ts: 1, effect, acks })
+        let key =
+            KeyWritten { version: 1, existed: false, expires: None, value: None, score: None };
+        let (output, acks) = (Output::Written(key), Acks { acks: 1, quorum: 1 });
+        Ok(KvReply::Written { at, ts: 1, output, acks })
     }
 
     async fn scan(&self, scan: Scan, _deadline: Deadline) -> Result<Scanned, Error> {
@@ -82,15 +83,6 @@ impl Kv for Fake {
         &self,
         _ops: Vec<Op>,
         _once: Option<WriteId>,
-        _deadline: Deadline,
-    ) -> Result<Batched, Error> {
-        self.fail().await
-    }
-
-    async fn peek(
-        &self,
-        _ops: Vec<Op>,
-        _access: Access,
         _deadline: Deadline,
     ) -> Result<Batched, Error> {
         self.fail().await

@@ -57,7 +57,8 @@ impl Watchdog {
     pub fn new(lua: &Lua, check: fn(&Lua) -> Result<()>) -> Result<Self> {
         lua.set_interrupt(move |lua| check(lua).map(|()| VmState::Continue));
         let (mut callbacks, mut dispatch) = (ptr::null_mut(), None);
-        // SAFETY: `state` is valid and locked during the call. Nothing here fails or uses its stack.
+        // SAFETY: `state` is valid and locked during the call. Nothing here fails or uses its
+        // stack.
         unsafe {
             lua.exec_raw::<()>((), |state| {
                 ffi::lua_singlestep(state, 1);
@@ -91,9 +92,9 @@ impl Drop for Watching<'_> {
 impl Hooks {
     /// Installs both hooks. Pattern matching executes no instructions, but calls `interrupt`.
     fn arm(&self) {
-        // SAFETY: `_lua` keeps the callbacks alive. Luau reads both hooks with plain loads, and lets
-        // any thread set `interrupt`. It tests `debugstep` for null and then calls it, which is as
-        // safe, because only the VM's own thread stores null.
+        // SAFETY: `_lua` keeps the callbacks alive. Luau reads both hooks with plain loads, and
+        // lets any thread set `interrupt`. It tests `debugstep` for null and then calls it, which
+        // is as safe, because only the VM's own thread stores null.
         let [safepoint, instruction] = unsafe { hooks(self.callbacks) };
         safepoint.store(interrupt as *mut (), Relaxed);
         instruction.store(step as *mut (), Relaxed);

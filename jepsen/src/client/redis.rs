@@ -190,9 +190,8 @@ fn refusal(error: &ServerError, writes: bool) -> Outcome {
         "LOADING" | "UNAVAILABLE" | "MISCONF" | "OOM" | "NOGROUP" | "BUSYGROUP" => {
             Outcome::Failed(text)
         }
-        "ERR" if details.starts_with("the outcome of the write is unknown") => {
-            // A transaction that only reads gets this error, too, if it times out while it locks.
-            if writes { Outcome::Unknown(text) } else { Outcome::Failed(text) }
+        "ERR" if writes && details.starts_with("the outcome of the write is unknown") => {
+            Outcome::Unknown(text)
         }
         _ => Outcome::Invalid(text),
     }

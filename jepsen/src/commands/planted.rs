@@ -41,7 +41,7 @@ const BUGS: [(&str, &str, &str); 23] = [
         "--nemesis grow --groups 2",
         "stale-read not-linearizable lost-write two-owners version-reused",
     ),
-    ("lose-jobs", "--workload queue --nemesis none --groups 2", "queue-broken lost-write"),
+    ("lose-jobs", "--workload queue --nemesis none", "queue-broken lost-write"),
     (
         "lost-change",
         "--nemesis grow --groups 2",

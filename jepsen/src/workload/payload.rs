@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 
 use checker::names::{is_bank, is_list, is_list_set, is_queue, taken_key};
 use checker::value::{ACCOUNTS, Account, LISTS, List, Value, part_key};
-use sagedb::types::elements::{EntryId, GROUP, PENDING};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value as Json, json};
 
@@ -57,11 +56,17 @@ impl Queue {
             Self::List(jobs) => return jobs,
             Self::Stream(pairs) => pairs,
         };
-        let id = |text: &str| EntryId::parse(text.as_bytes(), 0);
-        let group = pairs.iter().find(|(name, _)| name.starts_with(GROUP) && !name.contains('/'));
-        let passed = group.and_then(|(_, words)| id(words.first()?));
-        let pending = pairs.iter().filter_map(|(name, _)| name.strip_prefix(PENDING));
-        let pending: BTreeSet<_> = pending.filter_map(|it| id(it.split_once('#')?.1)).collect();
+        let id = |text: &str| {
+            let (ms, sequence) = text.split_once('-')?;
+            ms.parse::<u64>().ok().zip(sequence.parse::<u64>().ok())
+        };
+        // The id at an index of the pairs with a label.
+        let ids = |label, at: usize| {
+            let labelled = pairs.iter().filter(move |(name, _)| name == label);
+            labelled.filter_map(move |(_, fields)| id(fields.get(at)?))
+        };
+        let (passed, pending) =
+            (ids("group", 3).next(), ids("pending", 1).collect::<BTreeSet<_>>());
         let is_left = |entry| Some(entry) > passed || pending.contains(&entry);
         let left = pairs.iter().filter(|(name, _)| id(name).is_some_and(is_left));
         left.filter_map(|(_, fields)| fields.get(1).cloned()).collect()
@@ -142,8 +147,9 @@ mod tests {
     #[test]
     fn an_entry_that_the_consumers_have_passed_is_lost_unless_it_is_pending() {
         let entries = r#"["1-0",["job","1"]],["2-0",["job","2"]],["3-0",["job","3"]]"#;
-        let notes = r#"["consumer group 1:g",["2-0","2"]],["consumer group 1:g/ann",["9","9"]],
-            ["pending entry 1:g#00000000000000000001-00000000000000000000",["ann","9","1"]]"#;
+        let notes = r#"["group",["name","g","last-delivered-id","2-0","entries-read","2"]],
+            ["consumer",["name","ann","seen-time","9","active-time","9"]],
+            ["pending",["id","1-0","delivery-time","9","delivery-count","1"]]"#;
         assert_eq!(decoded("queue-1-0", &format!("[{entries}]")), Value::List(vec![1, 2, 3]));
         assert_eq!(decoded("queue-1-0", &format!("[{entries},{notes}]")), Value::List(vec![1, 3]));
     }

@@ -12,7 +12,7 @@ use crate::coordinator::peers::Peers;
 use crate::retry::Contact;
 use crate::types::deadline::Deadline;
 use crate::types::error::Error;
-use crate::types::http::{ClusterBody, GroupBody, ReplicaStatus, Unreachable};
+use crate::types::http::{ClusterBody, GroupBody, ReplicaStatus, Transactions, Unreachable};
 use crate::types::peer::{Reply, Request};
 
 /// The least time for the replicas. With less, healthy ones might seem to be down.
@@ -37,6 +37,10 @@ pub(crate) async fn cluster<P: Peers>(
         cluster: active.topology.cluster,
         epoch: active.topology.epoch,
         vnodes: active.topology.vnodes,
+        transactions: Transactions {
+            single_shard: dispatcher.requests.single.get(),
+            cross_shard: dispatcher.requests.cross_shard.get(),
+        },
         problems: problems(&groups, &dispatcher.ring.unused()),
         groups,
     })

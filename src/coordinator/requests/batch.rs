@@ -4,26 +4,28 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use futures::{StreamExt, stream};
+use futures::future::join_all;
 
 use crate::api::Kv;
 use crate::coordinator::Coordinator;
 use crate::coordinator::peers::Peers;
+use crate::types::command::ClientWrite;
 use crate::types::consistency::GroupIndex;
 use crate::types::deadline::Deadline;
-use crate::types::effect::Effect;
 use crate::types::error::Error;
 use crate::types::hash::Token;
 use crate::types::ids::{GroupId, Index};
 use crate::types::kv::{Batched, BatchedOp, KvReply, KvRequest};
 use crate::types::limits::TXN_READ_BYTES_MAX;
-use crate::types::txn::{Op, OpError, OpResult};
+use crate::types::output::Output;
+use crate::types::txn::{Op, OpError, OpResult, Txn};
+use crate::types::write_id::WriteId;
 
-/// Sends a `request` with its operations to each group, to this many groups at the same time.
+/// Sends each group a request with its operations.
 pub(crate) async fn batch<P: Peers>(
     coordinator: &Coordinator<P>,
-    (ops, at_once): (Vec<Op>, usize),
-    request: impl Fn(Vec<Op>) -> KvRequest,
+    ops: Vec<Op>,
+    write_id: Option<WriteId>,
     deadline: Deadline,
 ) -> Result<Batched, Error> {
     let unanswered = || Err(Error::outcome_unknown("the group returned no result"));
@@ -47,13 +49,13 @@ pub(crate) async fn batch<P: Peers>(
             ops.push(op);
         }
         let calls = parts.into_values().map(|(numbers, ops)| {
-            let request = request(ops.clone());
+            let write = ClientWrite::Txn(Txn::Batch { ops: ops.clone() });
+            let request = KvRequest::Write { write, write_id: write_id.clone() };
             async move { (numbers, ops, coordinator.call(&request, deadline).await) }
         });
-        let calls = stream::iter(calls).buffered(at_once);
-        for (numbers, ops, result) in calls.collect::<Vec<_>>().await {
+        for (numbers, ops, result) in join_all(calls).await {
             match result {
-                Ok(KvReply::Written { at, ts, effect: Effect::Txn(outcome), acks }) => {
+                Ok(KvReply::Written { at, ts, output: Output::Txn(outcome), acks }) => {
                     note(&at);
                     let ops = BatchedOp::split(outcome, ts, acks);
                     for (number, done) in numbers.into_iter().zip(ops) {

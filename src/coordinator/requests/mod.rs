@@ -3,7 +3,10 @@
 pub(crate) mod backup;
 pub(crate) mod batch;
 mod read_txn;
+pub(crate) mod redis;
 pub(crate) mod scan;
 pub(crate) mod transact;
+mod transaction;
+pub(crate) mod two_phase;
 pub(crate) mod watch;
 pub(crate) mod write_all;

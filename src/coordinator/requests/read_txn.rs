@@ -17,16 +17,19 @@ use crate::coordinator::dispatch::Dispatcher;
 use crate::coordinator::group_view::GroupView;
 use crate::coordinator::peers::Peers;
 use crate::coordinator::ring_snapshot::RingSnapshot;
-use crate::store::apply::txn::{read, state_of};
+use crate::executor::Inputs;
+use crate::executor::read::read;
+use crate::store::state::State;
+use crate::types::command::ClientWrite;
 use crate::types::deadline::Deadline;
-use crate::types::effect::Effect;
-use crate::types::error::Error;
+use crate::types::error::{Decline, Error};
 use crate::types::hash::Token;
 use crate::types::ids::GroupId;
 use crate::types::item::Item;
 use crate::types::key::Key;
 use crate::types::kv::{Acks, KvReply, KvRequest, ReadAll};
 use crate::types::limits::ROUTE_PAUSE_MAX;
+use crate::types::output::Output;
 use crate::types::txn::Txn;
 
 /// The most rounds. Keys that still change are locked instead.
@@ -119,14 +122,15 @@ fn answer(
         now = read.now.max(now);
         read.items
     });
-    let state = state_of(0, keys.zip(items).filter_map(|(key, item)| Some((key, item?))));
+    let state = State::of_items(keys.zip(items).filter_map(|(key, item)| Some((key, item?))));
     let at = positions.remove(0);
-    let mut effect = read(&state, txn, 0).map_err(|why| why.at(at.clone()))?;
-    if let Effect::Txn(outcome) = &mut effect {
+    let result = read(&state, &ClientWrite::Txn(txn.clone()), &Inputs::default());
+    let mut output = result.unwrap_or(Err(Decline::Abandoned)).map_err(|why| why.at(at.clone()))?;
+    if let Output::Txn(outcome) = &mut output {
         let outcome = Arc::make_mut(outcome);
         (outcome.now, outcome.elsewhere) = (now, positions);
     }
-    Ok(KvReply::Written { at, ts: 0, effect, acks: Acks::default() })
+    Ok(KvReply::Written { at, ts: 0, output, acks: Acks::default() })
 }
 
 #[cfg(test)]

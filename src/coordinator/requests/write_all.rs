@@ -16,10 +16,10 @@ use crate::coordinator::ring_snapshot::RingSnapshot;
 use crate::types::command::ClientWrite;
 use crate::types::consistency::GroupIndex;
 use crate::types::deadline::Deadline;
-use crate::types::effect::Effect;
 use crate::types::error::{Error, WriteOutcome};
 use crate::types::kv::{KvReply, KvRequest};
 use crate::types::limits::ROUTE_PAUSE_MAX;
+use crate::types::output::Output;
 use crate::types::scan::Deleted;
 use crate::types::topology::WrongShard;
 
@@ -76,8 +76,7 @@ async fn write_once<P: Peers>(
         }
         ClientWrite::Key(_)
         | ClientWrite::Txn(_)
-        | ClientWrite::Prepare(..)
-        | ClientWrite::Decide(_)
+        | ClientWrite::Redis(_)
         | ClientWrite::RaiseVersions(_) => {
             active.groups.iter().map(|group| (group, write.clone())).collect::<Vec<_>>()
         }
@@ -107,7 +106,7 @@ async fn write_in<P: Peers>(
     let request = KvRequest::Write { write, write_id: None };
     loop {
         match dispatcher.send_to_group(group, &request, deadline).await? {
-            KvReply::Written { at, effect: Effect::Deleted { keys, more }, .. } => {
+            KvReply::Written { at, output: Output::Deleted { keys, more }, .. } => {
                 deleted.fetch_add(u64::from(keys), Ordering::Relaxed);
                 if !more {
                     return Ok(at);

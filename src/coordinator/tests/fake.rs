@@ -6,19 +6,19 @@ use std::sync::Arc;
 use parking_lot::{Mutex, MutexGuard};
 
 use crate::coordinator::peers::Peers;
+use crate::executor::tests::submit;
+use crate::executor::{Inputs, Job};
 use crate::rpc::{CallError, FrameReceiver, FrameSender, Target};
-use crate::store::apply::apply;
 use crate::store::state::State;
-use crate::types::command::{Action, ClientWrite, Command, Outcome};
+use crate::types::command::{Action, ClientWrite, Outcome};
 use crate::types::consistency::{Consistency, GroupIndex};
 use crate::types::deadline::Deadline;
-use crate::types::effect::Applied;
 use crate::types::error::Error;
 use crate::types::http::ReplicaStatus;
-use crate::types::ids::{GroupId, Index, LogId, NodeId};
+use crate::types::ids::{GroupId, Index, NodeId};
 use crate::types::key::Key;
 use crate::types::kv::{Acks, KvReply, KvRequest, Read};
-use crate::types::log::{Entry, Payload};
+use crate::types::output::Applied;
 use crate::types::peer::{Identity, Lane, Reply, Request};
 use crate::types::scan::{Found, Part, Span};
 use crate::types::topology::Member;
@@ -193,7 +193,7 @@ impl Group {
                 _ if !leads => Err(not_leader),
                 KvRequest::Get { key, .. } => self.get(key),
                 KvRequest::Write { write, write_id } => self.write(write.clone(), write_id.clone()),
-                KvRequest::GetAll { .. } | KvRequest::Peek { .. } => {
+                KvRequest::GetAll { .. } | KvRequest::CrossShard(_) => {
                     panic!("unexpected request {request:?}")
                 }
             }),
@@ -229,21 +229,18 @@ impl Group {
 
     fn write(&mut self, write: ClientWrite, write_id: Option<WriteId>) -> Result<KvReply, Error> {
         let Applied { index, ts, result } =
-            match propose(&mut self.state, Action::Write { write, write_id }) {
+            match submit(&mut self.state, &Job::Write(write, write_id), &Inputs::default()) {
                 (_, Outcome::Applied(applied)) => applied,
                 (_, Outcome::NoSession) => return Err(Error::NoSession),
                 (_, other) => panic!("unexpected outcome {other:?}"),
             };
         let (at, acks) = (self.at(index), Acks::default());
-        let effect = result.map_err(|why| why.at(at.clone()))?;
-        Ok(KvReply::Written { at, ts, effect, acks })
+        let output = result.map_err(|why| why.at(at.clone()))?;
+        Ok(KvReply::Written { at, ts, output, acks })
     }
 }
 
 /// Applies the next entry of a group's log.
 pub(crate) fn propose(state: &mut State, action: Action) -> (Index, Outcome) {
-    let index = state.next_index();
-    let id = LogId { term: 1, leader: NodeId(1), index };
-    let payload = Payload::Command(Command { ts: 0, offset_ms: 0, action });
-    (index, apply(state, &Entry { id, payload }))
+    submit(state, &Job::Action(action), &Inputs::default())
 }

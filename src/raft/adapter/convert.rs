@@ -71,7 +71,7 @@ pub(crate) fn raft_stored_membership(
 pub(crate) fn entry(theirs: EntryOf) -> Entry {
     let payload = match theirs.payload {
         EntryPayload::Blank => Payload::Blank,
-        EntryPayload::Normal(command) => Payload::Command(command),
+        EntryPayload::Normal(batch) => Payload::Batch(batch),
         EntryPayload::Membership(config) => Payload::Membership(membership(&config)),
     };
     Entry { id: log_id(&theirs.log_id), payload }
@@ -81,7 +81,7 @@ pub(crate) fn raft_entry(ours: Entry) -> std::io::Result<EntryOf> {
     let payload = match ours.payload {
         Payload::Blank => EntryPayload::Blank,
         Payload::Membership(config) => EntryPayload::Membership(raft_membership(&config)?),
-        Payload::Command(command) => EntryPayload::Normal(command),
+        Payload::Batch(batch) => EntryPayload::Normal(batch),
     };
     Ok(EntryOf { log_id: raft_log_id(&ours.id), payload })
 }

@@ -13,7 +13,7 @@ use futures::{Stream, TryStreamExt};
 use openraft::storage::{
     ApplyResponder, EntryResponder, RaftStateMachine, Snapshot as RaftSnapshot,
 };
-use openraft::{OptionalSend, RaftSnapshotBuilder};
+use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder};
 use parking_lot::Mutex;
 use tokio::time::sleep;
 
@@ -23,18 +23,15 @@ use crate::raft::adapter::type_config::{LogIdOf, SnapshotMetaOf, StoredMembershi
 use crate::raft::shared::change_feed::ChangeFeed;
 use crate::raft::shared::checkpoints::RecentCheckpoints;
 use crate::raft::shared::shared_state::SharedState;
-use crate::store::apply::apply;
+use crate::store::apply::work::{self, INLINE_WORK_MAX};
+use crate::store::apply::{Verdict, apply};
 use crate::store::blocking::{blocking, in_background};
 use crate::store::datadir::free_bytes;
 use crate::store::disk::{self, OpenFile};
 use crate::store::snapshot::{Received, Snapshot, SnapshotError, Snapshots};
 use crate::store::state::State;
-use crate::types::command::{Action, ClientWrite, Outcome};
 #[cfg(test)]
 use crate::types::ids::LogId;
-use crate::types::limits::{EXPIRIES_MAX, SPAN_DELETES_MAX};
-use crate::types::log::{Entry, Payload};
-use crate::types::moves::MoveStep;
 
 /// openraft with the types of this crate.
 pub(crate) type Raft = openraft::Raft<TypeConfig, StateMachine>;
@@ -80,7 +77,7 @@ pub(crate) struct StateMachine {
 }
 
 /// The results of entries, with the responders that pass them on.
-type Results = Vec<(ApplyResponder<TypeConfig>, Outcome)>;
+type Results = Vec<(ApplyResponder<TypeConfig>, Verdict)>;
 type Entries = std::vec::IntoIter<EntryResponder<TypeConfig>>;
 
 impl StateMachine {
@@ -115,7 +112,7 @@ impl StateMachine {
     }
 
     /// Applies the first entries until [`KEYS_PER_LOCK`] keys have changed. Returns the results and
-    /// the number of keys. A panic becomes an error, for programs without the hook that ends the
+    /// the number of keys, which is 0 if the first entry is large. A panic becomes an error, for programs without the hook that ends the
     /// process.
     fn apply_some(&self, entries: &mut Entries) -> io::Result<(Results, usize)> {
         let apply = || self.state.change(|state| self.apply_to(state, entries));
@@ -126,9 +123,29 @@ impl StateMachine {
         Ok(applied)
     }
 
+    /// Applies one large entry to a clone of the state, on another thread.
+    async fn apply_aside(&self, (entry, responder): EntryResponder<TypeConfig>) -> io::Result<()> {
+        let (entry, mut next) = (convert::entry(entry), self.state.frozen());
+        let index = entry.id.index;
+        let (verdict, mut next) = blocking(move || (apply(&mut next, &entry), next)).await?;
+        let changes = next.changes.replace(Vec::new()).unwrap_or_default();
+        self.checkpoints.note(&next);
+        let old = self.state.change(|state| {
+            self.changes.add(vec![(index, changes)]);
+            mem::replace(state, next)
+        });
+        drop(tokio::spawn(in_background(move || drop(old))));
+        if let Some(responder) = responder {
+            responder.send(verdict);
+        }
+        Ok(())
+    }
+
     fn apply_to(&self, state: &mut State, entries: &mut Entries) -> (Results, usize) {
         let (mut results, mut changes, mut keys) = (Vec::new(), Vec::new(), 0);
         while keys < KEYS_PER_LOCK
+            && let Some(work) = entries.as_slice().first().map(|first| keys_of(state, first))
+            && work <= INLINE_WORK_MAX
             && let Some((entry, responder)) = entries.next()
         {
             let entry = convert::entry(entry);
@@ -141,28 +158,16 @@ impl StateMachine {
             self.checkpoints.note(state);
             changes.push((entry.id.index, state.changes.replace(Vec::new()).unwrap_or_default()));
             results.extend(responder.map(|responder| (responder, outcome)));
-            keys += keys_of(&entry);
+            keys += work;
         }
         self.changes.add(changes);
         (results, keys)
     }
 }
 
-/// The number of keys that an entry can change; at least 1.
-fn keys_of(entry: &Entry) -> usize {
-    let Payload::Command(command) = &entry.payload else { return 1 };
-    match &command.action {
-        Action::Write { write: ClientWrite::Txn(txn), .. } => txn.keys().count().max(1),
-        Action::Write { write, .. } if write.part().is_some() => {
-            write.part().map_or(1, |part| part.keys().count())
-        }
-        Action::Write { write: ClientWrite::DeleteSpan { limit, .. }, .. } => {
-            (*limit as usize).clamp(1, SPAN_DELETES_MAX)
-        }
-        Action::Expire => EXPIRIES_MAX,
-        Action::Move(MoveStep::Copy { copied, .. }) => copied.items.len().max(1),
-        _ => 1,
-    }
+/// The work of applying an entry, in keys; at least 1.
+fn keys_of(state: &State, (entry, _): &EntryResponder<TypeConfig>) -> usize {
+    if let EntryPayload::Normal(batch) = &entry.payload { work::of_batch(state, batch) } else { 1 }
 }
 
 impl RaftStateMachine<TypeConfig> for StateMachine {
@@ -191,7 +196,11 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
                 for (responder, outcome) in results {
                     responder.send(outcome);
                 }
-                if keys >= KEYS_PER_LOCK {
+                if keys == 0
+                    && let Some(large) = chunk.next()
+                {
+                    self.apply_aside(large).await?;
+                } else if keys >= KEYS_PER_LOCK {
                     // Readers may have no other thread to run on.
                     tokio::task::yield_now().await;
                 }
@@ -309,13 +318,13 @@ mod tests {
 
     use super::*;
     use crate::store::disk::Real;
-    use crate::types::command::Command;
+    use crate::store::testing;
+    use crate::types::command::Action;
     use crate::types::ids::NodeId;
-    use crate::types::scan::Span;
+    use crate::types::log::Entry;
 
     fn entry(index: u64, action: Action) -> Entry {
-        let id = LogId { term: 1, leader: NodeId(1), index };
-        Entry { id, payload: Payload::Command(Command { ts: 1, offset_ms: 0, action }) }
+        testing::entry(LogId { term: 1, leader: NodeId(1), index }, 1, action)
     }
 
     #[tokio::test]
@@ -326,15 +335,5 @@ mod tests {
         let after_a_hole = convert::raft_entry(entry(7, Action::Expire)).expect("an entry");
         let applied = machine.apply(futures::stream::iter([Ok((after_a_hole, None))])).await;
         assert!(applied.is_err_and(|error| error.to_string().contains("panic")));
-    }
-
-    #[test]
-    fn an_entry_counts_for_the_keys_that_it_can_change() {
-        let delete = |limit| {
-            let write = ClientWrite::DeleteSpan { span: Span::default(), limit, owner_since: None };
-            entry(0, Action::Write { write, write_id: None })
-        };
-        assert_eq!(keys_of(&delete(1000)), 1000);
-        assert_eq!(keys_of(&delete(u32::MAX)), SPAN_DELETES_MAX);
     }
 }

@@ -14,8 +14,8 @@ use openraft::vote::RaftLeaderId;
 use tokio::sync::oneshot;
 
 use crate::logs;
-use crate::raft::shared::batch_window::InFlight;
-use crate::types::command::{Command, Outcome};
+use crate::store::apply::Verdict;
+use crate::types::command::Batch;
 use crate::types::host;
 use crate::types::ids::NodeId;
 
@@ -24,14 +24,14 @@ use crate::types::ids::NodeId;
 pub(crate) struct TypeConfig;
 
 impl RaftTypeConfig for TypeConfig {
-    type D = Command;
-    type R = Outcome;
+    type D = Batch;
+    type R = Verdict;
     type NodeId = NodeId;
     type Node = BasicNode;
     type Term = u64;
     type LeaderId = LeaderId<u64, NodeId>;
     type Vote = Vote<Self::LeaderId>;
-    type Payload = EntryPayload<Command, NodeId, BasicNode>;
+    type Payload = EntryPayload<Batch, NodeId, BasicNode>;
     type Entry = Entry<<Self::LeaderId as RaftLeaderId>::Committed, Self::Payload>;
     #[cfg(not(test))]
     type AsyncRuntime = openraft::impls::TokioRuntime;
@@ -68,15 +68,14 @@ impl Progress {
     }
 }
 
-/// Sends the result of a command to its proposer. openraft keeps the sender until the entry is
+/// Sends the result of a batch to the executor. openraft keeps the sender until the entry is
 /// applied or removed from the log, or until openraft ends, even if the proposer no longer waits.
 pub(crate) struct ResultSender<T> {
     sender: oneshot::Sender<(T, Progress)>,
-    in_flight: Option<InFlight>,
     progress: Progress,
 }
 
-/// When a command reached each step.
+/// When a batch reached each step.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Progress {
     /// It was handed to Raft.
@@ -93,18 +92,12 @@ impl<T> ResultSender<T> {
         let (sender, receiver) = oneshot::channel();
         let now = host::now();
         let progress = Progress { submitted: now, committed: now, applied: now };
-        (Self { sender, in_flight: None, progress }, receiver)
+        (Self { sender, progress }, receiver)
     }
 
-    /// Counts the command as in flight until it has a result, or never will.
-    pub(crate) fn submit(&mut self, in_flight: InFlight) {
-        self.in_flight = Some(in_flight);
-        self.progress.submitted = host::now();
-    }
-
-    /// Whether the proposer still waits for the result.
-    pub(crate) fn is_awaited(&self) -> bool {
-        !self.sender.is_closed()
+    /// The steps so far.
+    pub(crate) fn progress(&self) -> Progress {
+        self.progress
     }
 }
 
@@ -114,8 +107,6 @@ impl<T: OptionalSend + 'static> Responder<TypeConfig, T> for ResultSender<T> {
     }
 
     fn on_complete(self, result: T) {
-        drop(self.in_flight);
-        // The receiver is gone if the client's deadline has passed.
         let progress = Progress { applied: host::now(), ..self.progress };
         drop(self.sender.send((result, progress)));
     }

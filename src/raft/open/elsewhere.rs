@@ -64,7 +64,7 @@ async fn logged_urls(node: NodeId, state: &SharedState, wal: &Wal) -> io::Result
         next = last.id.index + 1;
         urls.extend(entries.iter().filter_map(|entry| match &entry.payload {
             Payload::Membership(membership) => url(membership),
-            Payload::Blank | Payload::Command(_) => None,
+            Payload::Blank | Payload::Batch(_) => None,
         }));
     }
 }

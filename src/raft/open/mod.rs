@@ -24,7 +24,7 @@ use crate::raft::replica::group::Group;
 use crate::raft::replica::options::ReplicaOptions;
 use crate::raft::replica::proposals::{self, Proposal};
 use crate::raft::replica::read_index::{self, ReadWaiter};
-use crate::raft::replica::{Parts, Replica};
+use crate::raft::replica::{Parts, Replica, execution};
 use crate::raft::replication::abandoned_leader::AbandonedLeader;
 use crate::raft::replication::append_stream::Extras;
 use crate::raft::replication::follower_staleness::FollowerStaleness;
@@ -35,14 +35,12 @@ use crate::raft::shared::comparison::Comparison;
 use crate::raft::shared::cpu_pressure;
 use crate::raft::shared::group_time::GroupTime;
 use crate::raft::shared::memory_budget::MemoryBudget;
-use crate::raft::shared::reservations::Reservations;
 use crate::raft::shared::storage::Storage;
 use crate::raft::tasks::scrub::{self, Scrub};
 use crate::raft::tasks::{
     balance, compaction, comparison, defragmentation, disk_space, elections, expiry, leader_disk,
     leader_failure, outage,
 };
-use crate::turns::Turns;
 use crate::types::limits::{BACKUPS_IN_FLIGHT_MAX, REQUESTS_IN_FLIGHT_MAX};
 use crate::types::topology::Member;
 
@@ -108,8 +106,6 @@ impl Replica {
             permits: Semaphore::new(REQUESTS_IN_FLIGHT_MAX),
             backups: Semaphore::new(BACKUPS_IN_FLIGHT_MAX),
             memory_budget: MemoryBudget::new(options.max_memory),
-            turns: Turns::default(),
-            reservations: Reservations::default(),
             opening_txns: RwLock::default(),
             snapshot_receiver: SnapshotReceiver::new(snapshots, timing.stall()),
             snapshot_sends,
@@ -129,13 +125,7 @@ impl Replica {
         commands: mpsc::Receiver<Proposal>,
         waiters: mpsc::Receiver<ReadWaiter>,
     ) {
-        let raft = self.group.raft.clone();
-        let submit = move |command, responder| {
-            let raft = raft.clone();
-            async move { raft.client_write_ff(command, Some(responder)).await.is_ok() }
-        };
-        let in_flight = Arc::clone(&self.counters.proposals);
-        self.spawn(proposals::run(commands, in_flight, cpu_pressure::detector(), submit));
+        self.spawn(execution::run(self.clone(), commands));
         let (replica, patience) = (self.clone(), 2 * self.group.timing.election_timeout_max);
         let round = move |deadline| {
             let replica = replica.clone();

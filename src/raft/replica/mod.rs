@@ -5,6 +5,7 @@
 //! replica that can't go on reports that through [`Replica::failed`], and its process is expected
 //! to end.
 
+pub(crate) mod execution;
 pub(crate) mod group;
 pub(crate) mod metrics;
 pub(crate) mod options;
@@ -34,10 +35,8 @@ use crate::raft::shared::change_feed::ChangeFeed;
 use crate::raft::shared::comparison::Comparison;
 use crate::raft::shared::group_time::GroupTime;
 use crate::raft::shared::memory_budget::MemoryBudget;
-use crate::raft::shared::reservations::Reservations;
 use crate::raft::shared::shared_state::SharedState;
 use crate::raft::shared::storage::Storage;
-use crate::turns::Turns;
 use crate::types::error::Error;
 use crate::types::ids::GroupId;
 use crate::types::limits::DRAIN_TIMEOUT;
@@ -56,7 +55,7 @@ pub(crate) struct Parts {
     pub(crate) comparison: Arc<Comparison>,
     pub(crate) time: Arc<GroupTime>,
 
-    /// Writes on their way to Raft.
+    /// Jobs on their way to the executor.
     pub(crate) proposals: mpsc::Sender<Proposal>,
     /// Reads that wait for the next `ReadIndex` round.
     pub(crate) reads: mpsc::Sender<ReadWaiter>,
@@ -66,9 +65,6 @@ pub(crate) struct Parts {
     /// a connection of a peer.
     pub(crate) backups: Semaphore,
     pub(crate) memory_budget: MemoryBudget,
-    /// Writers that wait for keys that transactions over several groups have locked.
-    pub(crate) turns: Turns,
-    pub(crate) reservations: Reservations,
     /// Steps that open a transaction share this. A move holds it alone while it waits until keys
     /// are free. Otherwise, there might always be a new transaction.
     pub(crate) opening_txns: RwLock<()>,

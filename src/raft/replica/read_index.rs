@@ -50,7 +50,7 @@ pub(crate) async fn run<F>(
     let mut waiting = Vec::new();
     while let Some(first) = queue.recv().await {
         waiting.push(first);
-        window.fill(&mut queue, &mut waiting, &mut is_saturated).await;
+        window.fill(&mut queue, &mut waiting, |_| is_saturated()).await;
         waiting.retain(|waiter| !waiter.confirmed.is_closed());
         let Some(last) = waiting.iter().map(|waiter| waiter.deadline).max() else { continue };
         let confirmed = round(last.at_most(patience)).await;

@@ -1,36 +1,17 @@
 //! Refuses writes that don't fit into memory or on the disk, before they get into the log.
 
 use crate::raft::replica::Replica;
-use crate::types::command::ClientWrite;
-use crate::types::elements::Growth;
 use crate::types::error::{Error, Space};
 use crate::types::moves::Copied;
 
 impl Replica {
-    /// Checks that there is room for a write. Deletes and new times to live need none, but a disk
-    /// can be too full for any entry.
+    /// Checks that the disk has space for any entry. The executor refuses writes that add data much
+    /// earlier.
     ///
     /// # Errors
-    /// [`Error::NoRoom`]. If the group does not own the key, [`Error::WrongShard`] instead, because
-    /// another group may have room. (`store::apply` checks the owner of all other writes.)
-    pub(crate) fn admit(&self, write: &ClientWrite) -> Result<(), Error> {
-        let disk = &self.storage.reserve;
-        let room = if disk.is_used_up() || (disk.refuses_puts() && write.carries_values()) {
-            Err(Error::NoRoom(Space::Disk))
-        } else {
-            match write.growth() {
-                Growth::Nothing => Ok(()),
-                Growth::Notes => self.memory_budget.check_for_notes(),
-                Growth::Values => self.memory_budget.check(),
-            }
-        };
-        if room.is_err()
-            && let Some(key) = write.keys().next()
-        {
-            self.state.read(|state| state.check_owned(key))?;
-            return room;
-        }
-        Ok(())
+    /// [`Error::NoRoom`].
+    pub(crate) fn admit(&self) -> Result<(), Error> {
+        if self.storage.reserve.is_used_up() { Err(Error::NoRoom(Space::Disk)) } else { Ok(()) }
     }
 
     /// Checks that there is room for keys of another group.

@@ -11,6 +11,7 @@ use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 
+use crate::executor::Job;
 use crate::planted::{self, Bug};
 use crate::raft::replica::Replica;
 use crate::raft::requests::reads::position;
@@ -24,6 +25,7 @@ use crate::types::backup::{BackupReply, BackupRequest, BackupStart, Decisions, r
 use crate::types::command::Action;
 use crate::types::consistency::Consistency;
 use crate::types::deadline::Deadline;
+use crate::types::distributed::Decision;
 use crate::types::error::Error;
 use crate::types::limits::{BACKUP_CHUNK_BYTES, CONNECT_TIMEOUT, REQUEST_TIMEOUT_MAX};
 use crate::types::scan::Span;
@@ -118,7 +120,7 @@ impl Replica {
 
         let (end_pause, pause) = oneshot::channel::<()>();
         let pause = (!is_unpaused).then_some(pause);
-        self.propose_before(pause, Action::Expire, deadline).await?;
+        self.ask_executor(Job::Action(Action::Expire), pause, deadline).await?;
         let mut state = State { changes: None, ..self.state.frozen() };
         position(&state)?;
         let open = state.open_txns.frozen(self.group.id().unwrap_or_default());
@@ -131,8 +133,8 @@ impl Replica {
             return Err(Error::unavailable("the group did not pause for long enough; try again"));
         }
         drop(end_pause);
-        for (txn, branch) in decided {
-            finish(&mut state, txn, Some(branch));
+        for txn in decided {
+            finish(&mut state, txn, Decision::Commit);
         }
         let start = BackupStart {
             state: state.group_state(count(&state, span, deadline).await?),

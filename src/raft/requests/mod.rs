@@ -6,7 +6,6 @@ pub(crate) mod copies;
 pub(crate) mod leader_wait;
 pub(crate) mod locks;
 pub(crate) mod reads;
-pub(crate) mod reservations;
 pub(crate) mod scans;
 pub(crate) mod service;
 pub(crate) mod watches;
@@ -33,7 +32,7 @@ impl Replica {
         let _permit = self.permit()?;
         match request {
             KvRequest::Write { write, write_id } => {
-                self.write(write.clone(), write_id.clone(), deadline).await
+                self.write(write, write_id.clone(), deadline).await
             }
             KvRequest::Get { key, consistency, at_least } => {
                 self.read(key, *consistency, at_least, deadline).await.map(KvReply::Read)
@@ -41,9 +40,7 @@ impl Replica {
             KvRequest::GetAll { keys } => {
                 Box::pin(self.read_all(keys, deadline)).await.map(KvReply::ReadAll)
             }
-            KvRequest::Peek { ops, access } => {
-                Box::pin(self.peek(ops.clone(), *access, deadline)).await
-            }
+            KvRequest::CrossShard(message) => Box::pin(self.end_lease(message, deadline)).await,
         }
     }
 

@@ -58,8 +58,13 @@ impl Replica {
         deadline: Deadline,
     ) -> Result<ReadAll, Error> {
         self.make_fresh(Consistency::Linearizable, deadline).await?;
-        let state = self.decided_state(keys.iter().cloned().collect(), deadline).await?;
+        self.wait_for_txns(keys, deadline).await?;
+        let state = self.state.frozen();
         let at = position(&state)?;
+        // There might always be a new transaction, so the coordinator locks the keys instead.
+        if keys.iter().any(|key| state.is_undecided(key, state.clock)) {
+            return Err(Decline::Abandoned.at(at));
+        }
         let mut room = TXN_READ_BYTES_MAX;
         let items = keys.iter().map(|key| {
             let item = state.read(key)?.cloned();

@@ -157,6 +157,11 @@ impl Replica {
                 let deadline = deadline(timeout_ms);
                 Reply::Kv(self.with_leader(deadline, || self.serve(request, deadline)).await)
             }
+            Request::Step { step, timeout_ms } => {
+                let deadline = deadline(timeout_ms);
+                let stepped = self.with_leader(deadline, || self.step(step, deadline));
+                Reply::Stepped(Box::pin(stepped).await)
+            }
             Request::Scan { scan, timeout_ms, .. } => {
                 let deadline = deadline(timeout_ms);
                 let scanned = self.with_leader(deadline, || self.scan(scan, deadline));
@@ -199,11 +204,8 @@ impl Replica {
             Request::TransferLeader(transfer) => {
                 let transfer = convert::raft_transfer(transfer);
                 let handled = Box::pin(self.group.raft.handle_transfer_leader(transfer)).await;
-                reply(
-                    handled.map(|result| {
-                        Reply::TransferLeader(result.map_err(|error| error.to_string()))
-                    }),
-                )
+                let handled = handled.map(|result| result.map_err(|error| error.to_string()));
+                reply(handled.map(Reply::TransferLeader))
             }
         }
     }

@@ -1,65 +1,88 @@
-//! Writes: one command through the log, and the reply to the client.
+//! Writes and steps of transactions, which go to the executor, and requests that only read.
 
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
+use std::thread::available_parallelism;
 
+use keyspace::error::Abort;
+use tokio::sync::Semaphore;
+use tokio::time::timeout_at;
+
+use crate::executor::Job;
+use crate::executor::read::read;
+use crate::planted::{self, Bug};
 use crate::raft::replica::Replica;
+use crate::raft::replica::execution::{blocking_limit, inline_limit};
+use crate::raft::replica::proposals::Answer;
+use crate::raft::requests::locks::until;
 use crate::raft::requests::reads::position;
-use crate::store::apply::txn;
-use crate::store::dedup::PreparedId;
-use crate::store::state::State;
-use crate::types::command::{Action, ClientWrite, Outcome};
+use crate::store::blocking::blocking;
+use crate::types::command::{ClientWrite, Outcome};
 use crate::types::consistency::{Consistency, GroupIndex};
 use crate::types::deadline::Deadline;
-use crate::types::effect::Applied;
+use crate::types::distributed::{Step, StepReply, TxnMessage};
 use crate::types::error::Error;
 use crate::types::ids::Index;
 use crate::types::kv::{Acks, KvReply};
-use crate::types::txn::Txn;
+use crate::types::output::Applied;
 use crate::types::write_id::WriteId;
 
+/// Long reads of all groups in this process leave half of the processors free.
+static LONG_READS: LazyLock<Semaphore> =
+    LazyLock::new(|| Semaphore::new((available_parallelism().map_or(1, usize::from) / 2).max(1)));
+
 impl Replica {
-    /// Carries out a client's write. When this returns, `max(majority, --quorum)` voters have it on
+    /// Executes a client's write. When this returns, `max(majority, --quorum)` voters have it on
     /// disk.
     pub(crate) async fn write(
         &self,
-        write: ClientWrite,
+        write: &ClientWrite,
         write_id: Option<WriteId>,
         deadline: Deadline,
     ) -> Result<KvReply, Error> {
-        if let ClientWrite::Txn(txn) = &write
-            && txn.only_reads()
-        {
-            return Box::pin(self.read_txn(txn, deadline)).await;
+        if write.only_reads() {
+            return self.read_only(write, deadline).await;
         }
-        // Rare steps are boxed, so that their futures don't make the future of every write larger.
-        let mut recalled = self.recall(&write, write_id.as_ref())?;
-        if recalled.is_none() {
-            match self.admit(&write) {
-                Ok(()) => {}
-                // Since the first look, an earlier attempt may have been applied, and the key may
-                // have moved away. So look again.
-                Err(wrong @ Error::WrongShard(_)) => {
-                    recalled = Some(self.recall(&write, write_id.as_ref())?.ok_or(wrong)?);
+        self.admit()?;
+        let (index, outcome) = self.submit(Job::Write(write.clone(), write_id), deadline).await?;
+        self.written(index, outcome, deadline).await
+    }
+
+    /// Executes a step of a cross-shard transaction.
+    pub(crate) async fn step(
+        &self,
+        step: &Arc<Step>,
+        deadline: Deadline,
+    ) -> Result<StepReply, Error> {
+        let _permit = self.permit()?;
+        match self.ask_executor(Job::Step(Arc::clone(step)), None, deadline).await? {
+            Answer::Provisional(reply) => Ok(reply),
+            Answer::Applied(index, outcome, _) => {
+                match self.written(index, outcome, deadline).await? {
+                    KvReply::Written { at, ts, output, acks } => {
+                        Ok(StepReply::Recalled { at, ts, output, acks })
+                    }
+                    KvReply::Read(_) | KvReply::ReadAll(_) => Ok(StepReply::Lost),
                 }
-                Err(error) => return Err(error),
             }
+            Answer::Rejected => Ok(StepReply::Lost),
         }
-        let (index, outcome) = match recalled {
-            Some(outcome) => Box::pin(self.confirm_recalled(outcome, deadline)).await?,
-            None if !self.reservations.turns.is_empty() => {
-                Box::pin(self.propose_unreserved(write, write_id, deadline)).await?
-            }
-            None if write.part().is_some() || self.state.has_open_txns() => {
-                Box::pin(self.propose_unlocked(write, write_id, deadline)).await?
-            }
-            // If a transaction locks the key meanwhile, the coordinator sends the write again.
-            None => self.propose(Action::Write { write, write_id }, deadline).await?,
-        };
+    }
+
+    /// Validates, prepares or decides a cross-shard transaction.
+    pub(super) async fn end_lease(
+        &self,
+        message: &Arc<TxnMessage>,
+        deadline: Deadline,
+    ) -> Result<KvReply, Error> {
+        self.admit()?;
+        let opening = until(deadline, self.opening_txns.read()).await?;
+        let (index, outcome) = self.submit(Job::CrossShard(Arc::clone(message)), deadline).await?;
+        drop(opening);
         self.written(index, outcome, deadline).await
     }
 
     /// The reply to a write with this outcome, once `--quorum` voters have it.
-    pub(super) async fn written(
+    async fn written(
         &self,
         index: Index,
         outcome: Outcome,
@@ -70,68 +93,54 @@ impl Replica {
         let Applied { index, ts, result } =
             applied(outcome, GroupIndex { group: Arc::clone(&group), index })?;
         let at = GroupIndex { group, index };
-        let effect = result.map_err(|why| why.at(at.clone()))?;
+        let output = result.map_err(|why| why.at(at.clone()))?;
         let acks = self.wait_acknowledged(index, deadline).await?;
-        Ok(KvReply::Written { at, ts, effect, acks })
+        Ok(KvReply::Written { at, ts, output, acks })
     }
 
-    /// Answers a transaction that only reads. It does not go through the log.
-    async fn read_txn(&self, only_reads: &Txn, deadline: Deadline) -> Result<KvReply, Error> {
+    /// Answers a request that only reads, from the applied state.
+    async fn read_only(&self, request: &ClientWrite, deadline: Deadline) -> Result<KvReply, Error> {
         self.make_fresh(Consistency::Linearizable, deadline).await?;
-        let mut state = self.state.frozen();
-        if !state.open_txns.is_empty() {
-            state = self.decided_state(only_reads.keys().cloned().collect(), deadline).await?;
+        if planted::bug(Bug::ReadTip) {
+            return Box::pin(self.read_locked(request, deadline)).await;
         }
-        self.read_from(&state, only_reads)
-    }
-
-    /// Carries out a transaction that only reads.
-    pub(super) fn read_from(&self, state: &State, only_reads: &Txn) -> Result<KvReply, Error> {
-        let at = position(state)?;
-        let effect = txn::read(state, only_reads, self.time.now().group_ms())
-            .map_err(|why| why.at(at.clone()))?;
-        self.check_trusted()?;
-        Ok(KvReply::Written { at, ts: 0, effect, acks: Acks::default() })
-    }
-
-    /// The outcome of a write with an id that was carried out before. It needs no other entry,
-    /// which would change nothing and be as long as the first one.
-    ///
-    /// # Errors
-    /// [`Error::Unavailable`] if the key is on its way to this group. Such a write has to wait, and
-    /// should not fill the log meanwhile.
-    fn recall(
-        &self,
-        write: &ClientWrite,
-        write_id: Option<&WriteId>,
-    ) -> Result<Option<Outcome>, Error> {
-        let Some(write_id) = write_id else { return Ok(None) };
-        // The write is hashed before the state is locked.
-        let name = PreparedId::new(write_id, write);
-        self.state.read(|state| match state.dedup.recall(&name) {
-            None if write.keys().next().is_some_and(|key| state.is_copying(key)) => {
-                Err(Error::unavailable("the key is moving to this group"))
+        let state = self.state.frozen();
+        let at = position(&state)?;
+        let result = match read(&state, request, &self.inputs(inline_limit())) {
+            Err(Abort::Timeout) => {
+                let busy = |_| Error::Overloaded { queue: "the queue of long reads".into() };
+                let _permit = timeout_at(deadline.instant().into(), LONG_READS.acquire())
+                    .await
+                    .map_err(busy)?;
+                let (request, inputs) = (request.clone(), self.inputs(blocking_limit()));
+                let result = blocking(move || read(&state, &request, &inputs)).await;
+                result.map_err(|error| Error::unavailable(error.to_string()))?
             }
-            recalled => Ok(recalled),
-        })
+            result => result,
+        };
+        let Ok(result) = result else { return Box::pin(self.read_locked(request, deadline)).await };
+        self.check_trusted()?;
+        let output = result.map_err(|why| why.at(at.clone()))?;
+        Ok(KvReply::Written { at, ts: 0, output, acks: Acks::default() })
     }
 
-    /// Makes sure that a recalled outcome is final: only the leader may report it, from a committed
-    /// state.
-    async fn confirm_recalled(
+    /// Answers a request that only reads, and has met a lock. In the executor's queue, it can't
+    /// starve although there may always be a new transaction.
+    async fn read_locked(
         &self,
-        outcome: Outcome,
+        request: &ClientWrite,
         deadline: Deadline,
-    ) -> Result<(Index, Outcome), Error> {
-        let confirmed = self.make_fresh(Consistency::Linearizable, deadline).await;
-        confirmed.map_err(|error| match error {
-            Error::Unavailable { .. } | Error::NotLeader { leader: None } => {
-                Error::outcome_unknown(format!("the write was sent before, and now: {error}"))
-            }
-            error => error,
-        })?;
-        self.check_trusted()?;
-        Ok((self.state.applied_index().unwrap_or(0), outcome))
+    ) -> Result<KvReply, Error> {
+        let (index, outcome) = self
+            .submit(Job::Write(request.clone(), None), deadline)
+            .await
+            .map_err(|error| match error {
+                Error::OutcomeUnknown { reason } => Error::Unavailable { reason },
+                error => error,
+            })?;
+        let at = GroupIndex { index, ..self.state.read(position)? };
+        let output = applied(outcome, at.clone())?.result.map_err(|why| why.at(at.clone()))?;
+        Ok(KvReply::Written { at, ts: 0, output, acks: Acks::default() })
     }
 }
 
@@ -145,8 +154,6 @@ fn applied(outcome: Outcome, at: GroupIndex) -> Result<Applied, Error> {
         Outcome::KeysFull => {
             Error::Overloaded { queue: "the group's memory of idempotency keys".into() }
         }
-        Outcome::Locked => Error::unavailable("a transaction has locked the key"),
-        Outcome::TxnsFull => Error::Overloaded { queue: "the group's list of transactions".into() },
         // The entry was applied, so nothing may be promised.
         Outcome::Done | Outcome::Decided(_) | Outcome::Refused(_) => {
             Error::outcome_unknown("the state machine gave another result")

@@ -64,12 +64,13 @@ impl BatchWindow {
         }
     }
 
-    /// Adds the queued requests to `batch`, and waits for more if that pays.
+    /// Adds the queued requests to `batch`, and waits for more if that pays. `may_wait` says
+    /// whether the CPU is saturated, and nothing in the batch is urgent.
     pub(crate) async fn fill<T>(
         &mut self,
         queue: &mut mpsc::Receiver<T>,
         batch: &mut Vec<T>,
-        mut is_saturated: impl FnMut() -> bool,
+        mut may_wait: impl FnMut(&[T]) -> bool,
     ) {
         let mut end = None;
         loop {
@@ -81,7 +82,7 @@ impl BatchWindow {
                 if self.backoff == 0 { self.in_flight.load(Ordering::Relaxed) } else { 0 };
             self.concurrent = self.concurrent.max(batch.len() + in_flight);
             let enough = self.concurrent - self.concurrent / 4;
-            if enough <= SMALL || batch.len() >= enough || !is_saturated() {
+            if enough <= SMALL || batch.len() >= enough || !may_wait(batch) {
                 break;
             }
             let end = *end.get_or_insert_with(|| Instant::now() + WAIT_MAX);
@@ -140,7 +141,7 @@ mod tests {
             });
             let started = Instant::now();
             let mut batch = vec![self.queue.recv().await.expect("a request")];
-            self.window.fill(&mut self.queue, &mut batch, || is_saturated).await;
+            self.window.fill(&mut self.queue, &mut batch, |_| is_saturated).await;
             let waited = started.elapsed();
             others.await.expect("no panic");
             (batch.iter().map(|()| self.window.track()).collect(), waited)

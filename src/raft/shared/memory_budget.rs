@@ -24,8 +24,6 @@ const MEMORY_FREE_PERCENT: u64 = 5;
 /// The memory that replaced values may take while a backup or a move still reads an old state, in
 /// bytes.
 const OLD_VALUES_BYTES_MAX: u64 = 32 * 1024 * 1024;
-/// The memory above the limit that consumers of streams may use, in bytes.
-const NOTES_BYTES_MAX: u64 = 64 * 1024 * 1024;
 
 /// The memory limit of the process.
 #[derive(Debug)]
@@ -73,19 +71,7 @@ impl MemoryBudget {
     /// # Errors
     /// [`Error::NoRoom`].
     pub(crate) fn check_for_move(&self) -> Result<(), Error> {
-        self.check_below(memory_for_moves(self.max))
-    }
-
-    /// Checks that there is room for notes about the consumers of a stream.
-    ///
-    /// # Errors
-    /// [`Error::NoRoom`].
-    pub(crate) fn check_for_notes(&self) -> Result<(), Error> {
-        self.check_below(self.max.saturating_add(NOTES_BYTES_MAX))
-    }
-
-    fn check_below(&self, most: u64) -> Result<(), Error> {
-        if Self::used() > most {
+        if Self::used() > memory_for_moves(self.max) {
             return Err(Error::NoRoom(Space::Memory { max: self.max }));
         }
         Ok(())

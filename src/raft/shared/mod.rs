@@ -9,6 +9,5 @@ pub(crate) mod disk_reserve;
 pub(crate) mod group_time;
 pub(crate) mod memory_budget;
 pub(crate) mod pause;
-pub(crate) mod reservations;
 pub(crate) mod shared_state;
 pub(crate) mod storage;

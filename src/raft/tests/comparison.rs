@@ -32,7 +32,8 @@ async fn checkpoints_are_exact_however_many_entries_are_applied_at_once() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let replica = open(alone(dir.path())).await;
     replica.form().await.expect("the group forms");
-    let writes = (0..WRITES).map(|number| put(&replica, number));
+    // Each HTTP write of the same key starts a new entry.
+    let writes = (0..WRITES).map(|_| put(&replica, 0));
     for written in futures::future::join_all(writes).await {
         written.expect("it is written");
     }

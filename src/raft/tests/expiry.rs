@@ -10,10 +10,10 @@ use crate::raft::Replica;
 use crate::types::clock::{Clock, TimestampMs};
 use crate::types::consistency::Consistency;
 use crate::types::deadline::Deadline;
-use crate::types::effect::Effect;
 use crate::types::key::Key;
 use crate::types::kv::{KvReply, KvRequest};
 use crate::types::limits::EXPIRY_LOOK_INTERVAL;
+use crate::types::output::Output;
 use crate::types::value::Value;
 use crate::types::write::{KeyWrite, Lifetime, Write};
 
@@ -84,7 +84,7 @@ async fn put_for(replica: &Replica, key: &str, ttl_ms: u64) -> TimestampMs {
     let write = Write::Put { value: Value::text("v"), lifetime: Lifetime::Ms(ttl_ms) };
     let key = Key::new(key).expect("a key");
     let write = KeyWrite { key, condition: None, write };
-    let KvReply::Written { effect: Effect::Written(written), .. } =
+    let KvReply::Written { output: Output::Written(written), .. } =
         call(replica, write.into()).await
     else {
         panic!("a read")
@@ -132,10 +132,11 @@ async fn an_expired_value_never_comes_back() {
     clocks.boot.store(1, Ordering::SeqCst);
     let replica = open(dir.path(), &clocks).await;
     assert!(!has(&replica, "a").await && has(&replica, "b").await);
-    // The group's time continues from the last time in the log.
+    // The group's time continues from the last time in the log. A new leader skips that
+    // millisecond, because its predecessor may have used any microsecond of it.
     until(async || replica.status().clock_offset_ms > 0).await;
-    assert_eq!(put_for(&replica, "c", 1000).await, 10 * HOUR + 2000);
-    clocks.pass(999);
+    assert_eq!(put_for(&replica, "c", 1000).await, 10 * HOUR + 2001);
+    clocks.pass(1000);
     put_for(&replica, "d", HOUR).await;
     assert!(has(&replica, "c").await);
     clocks.pass(1);

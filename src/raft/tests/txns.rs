@@ -1,19 +1,22 @@
 //! Reads of keys that a transaction over several groups may write.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use super::{alone, open};
 use crate::raft::Replica;
-use crate::types::command::{Action, ClientWrite};
+use crate::types::command::Action;
 use crate::types::consistency::Consistency;
 use crate::types::deadline::Deadline;
-use crate::types::distributed::{Branch, TxnId, TxnPart, TxnStep};
+use crate::types::distributed::{
+    Decision, Phase, Step, StepReply, TxnId, TxnMessage, TxnStep, Work,
+};
 use crate::types::error::Error;
 use crate::types::ids::{GroupId, SessionId};
 use crate::types::item::Item;
 use crate::types::key::Key;
 use crate::types::kv::{KvReply, KvRequest};
-use crate::types::txn::Op;
+use crate::types::txn::{Op, Txn};
 use crate::types::value::Value;
 use crate::types::write::{Lifetime, Write};
 use crate::types::write_id::SessionWriteId;
@@ -34,13 +37,25 @@ async fn reads_wait_for_a_transaction_that_may_have_been_acknowledged() {
     replica.form().await.expect("the group forms");
     let key = Key::new("k").expect("a key");
     let write = Write::Put { value: Value::text("v"), lifetime: Lifetime::Forever };
-    let put = Op::write(key.clone(), write);
-    let part = TxnPart { then: vec![(0, put)], read_bytes_max: 1000, ..TxnPart::default() };
+    let ops = vec![Op::Write { key: key.clone(), write }];
     let write = SessionWriteId { session: SessionId(1), slot: 0, seq: 1 };
     let txn = TxnId { decides: GroupId(1), write };
-    let prepare =
-        KvRequest::Write { write: ClientWrite::Prepare(txn, Box::new(part)), write_id: None };
+    let step = Step {
+        txn,
+        lease: None,
+        lock: [key.clone()].into(),
+        waits: true,
+        work: Work::Txn(Txn::Batch { ops }),
+        instant: 0,
+        ts: None,
+        key: None,
+        timeout_ms: 60_000,
+    };
     let deadline = Deadline::after(Duration::from_secs(10));
+    let reply = replica.step(&Arc::new(step), deadline).await.expect("a reply");
+    let StepReply::Executed(executed) = reply else { panic!("{reply:?}") };
+    let message = TxnMessage { txn, lease: executed.lease, phase: Phase::Prepare };
+    let prepare = KvRequest::CrossShard(Arc::new(message));
     let prepared = replica.serve(&prepare, deadline).await.expect("prepared");
     let KvReply::Written { at, .. } = prepared else { panic!("a read") };
 
@@ -57,7 +72,7 @@ async fn reads_wait_for_a_transaction_that_may_have_been_acknowledged() {
         let found = find(&replica, request).await;
         assert!(matches!(found, Err(Error::Unavailable { .. })), "{request:?}: {found:?}");
     }
-    let finish = TxnStep::Finish { txn, decision: Some(Branch::Then) };
+    let finish = TxnStep::Finish { txn, decision: Decision::Commit };
     replica.propose(Action::EndTxn(finish), deadline).await.expect("finished");
     for request in &waiting {
         let found = find(&replica, request).await.expect("an answer").expect("a value");

@@ -10,7 +10,7 @@ const LIMITS: Limits =
     Limits { argument_bytes: 40, bytes: 8 * (WORD_OVERHEAD_BYTES + 40), is_authenticated: true };
 
 /// The commands that have arrived, with `None` for each that was skipped.
-fn read(parser: &mut Parser) -> Result<Vec<Option<Words>>, Fault> {
+fn read(parser: &mut Parser) -> Result<Vec<Option<Words>>, CommandError> {
     let mut commands = Vec::new();
     loop {
         match parser.next(LIMITS) {
@@ -67,7 +67,7 @@ fn mistakes_are_named() {
         let mut parser = Parser { received: sent.into(), ..Parser::default() };
         assert_eq!(
             read(&mut parser),
-            Err(Fault::error(format!("Protocol error: {error}"))),
+            Err(CommandError::error(format!("Protocol error: {error}"))),
             "{sent}"
         );
     }

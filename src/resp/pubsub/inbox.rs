@@ -12,7 +12,7 @@ use tokio::sync::Notify;
 
 use crate::resp::pubsub::EVENTS;
 use crate::types::key::Key;
-use crate::types::write::Message;
+use keyspace::effect::Message;
 
 /// The memory for all subscriptions and waiting messages of a process, in bytes.
 pub(super) const BYTES_MAX: usize = 256 * 1024 * 1024;

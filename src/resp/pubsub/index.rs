@@ -8,13 +8,13 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use crate::api::{Permit, Pool};
-use crate::resp::fault::Fault;
-use crate::resp::glob::Pattern;
 use crate::resp::pubsub::inbox::{Delivery, Inbox, Sequence};
-use crate::resp::pubsub::rights::CHANNEL_BYTES_MAX;
 use crate::resp::pubsub::{EVENTS, Kind};
-use crate::types::write::Message;
 use crate::users::User;
+use crate::users::channels::CHANNEL_BYTES_MAX;
+use keyspace::effect::Message;
+use keyspace::error::CommandError;
+use keyspace::glob::Pattern;
 
 /// The most steps that all distinct patterns of a process take together on the longest channel.
 /// `PUBLISH` matches them to count the receivers. One user gets half.
@@ -81,7 +81,7 @@ impl Index {
         pattern: Pattern,
         user: Option<&User>,
         inbox: &Arc<Inbox>,
-    ) -> Result<Arc<Pattern>, Fault> {
+    ) -> Result<Arc<Pattern>, CommandError> {
         let bucket = self.prefixes.get_mut(&indexed_prefix(&pattern));
         let pattern =
             if let Some(shared) = bucket.and_then(|it| it.patterns.get_mut(pattern.source())) {
@@ -90,7 +90,9 @@ impl Index {
             } else {
                 let steps = self.pattern_steps.take_for(user, pattern.steps_max(CHANNEL_BYTES_MAX));
                 let steps = steps.map_err(|_| {
-                    Fault::error("too many patterns at this node; use fewer, or only one * in each")
+                    CommandError::error(
+                        "too many patterns at this node; use fewer, or only one * in each",
+                    )
                 })?;
                 let pattern = Arc::new(pattern);
                 let shared =

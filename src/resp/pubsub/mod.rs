@@ -5,7 +5,7 @@
 //!                                  in each process                        patterns, rights
 //! ```
 //!
-//! A message is an entry that changes no key ([`Write::Publish`]). All messages go through the log
+//! A message is an effect that changes no key. All messages go through the log
 //! of one group. So subscribers at all nodes get them in the same order, and none is lost when a
 //! leader fails. Each process with subscribers watches this log once. A second watch, of all keys,
 //! gives the keyspace events while a client has subscribed to them.
@@ -33,19 +33,15 @@ use std::sync::atomic::AtomicUsize;
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use crate::resp::glob::Steps;
-use crate::resp::names;
 use crate::resp::pubsub::index::Index;
 use crate::resp::pubsub::relay::Relay;
-use crate::types::txn::Op;
-use crate::types::write::{Message, Write};
+use crate::users::channels::EVENTS;
+use keyspace::effect::Message;
+use keyspace::glob::Steps;
 
 pub(super) use self::relay::Source;
-pub(super) use self::rights::{check_publish, check_subscribe, check_visible};
+pub(super) use self::rights::{check_subscribe, check_visible};
 pub(super) use self::subscriber::Subscriber;
-
-/// The channels of keyspace events begin with this.
-const EVENTS: &[u8] = b"__key";
 
 /// What a subscription names.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -102,9 +98,4 @@ impl Broker {
             inbox.push(&self.used_bytes, sequence, &delivery);
         }
     }
-}
-
-/// The operation that hands a message to the subscribers at all nodes.
-pub(super) fn publish(message: Message) -> Op {
-    Op::write(names::messages(), Write::Publish(message))
 }

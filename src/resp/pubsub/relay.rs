@@ -9,17 +9,17 @@ use tokio::task::coop::consume_budget;
 use tokio::time::timeout_at;
 
 use crate::api::Kv;
-use crate::resp::fault::Fault;
 use crate::resp::pubsub::inbox::{Delivery, Inbox};
 use crate::resp::pubsub::index::Index;
 use crate::resp::pubsub::{Broker, EVENTS, Kind};
-use crate::resp::{glob, names};
 use crate::types::deadline::Deadline;
 use crate::types::error::Error;
 use crate::types::limits::REQUEST_TIMEOUT_DEFAULT;
 use crate::types::watch::{Change, Event, Filter, Since, Watch};
-use crate::types::write::Message;
 use crate::watch::{Notification, Watcher};
+use keyspace::effect::Message;
+use keyspace::error::CommandError;
+use keyspace::{glob, names};
 
 /// The classes of keyspace events in Redis. `A` stands for the first ones.
 const CLASSES: [&str; 2] = ["g$lshzxetd", "KEmn"];
@@ -69,7 +69,7 @@ impl Broker {
         kv: &Arc<K>,
         source: Source,
         deadline: Deadline,
-    ) -> Result<(), Fault> {
+    ) -> Result<(), CommandError> {
         let follow = async {
             let mut relay = self.relays[source as usize].lock().await;
             if relay.is_none() && self.needs(source) {
@@ -92,7 +92,7 @@ impl Broker {
         &self,
         source: Source,
         deadline: Deadline,
-    ) -> Result<(), Fault> {
+    ) -> Result<(), CommandError> {
         let barrier = async {
             let (waiter, passed) = oneshot::channel();
             let relay = self.relays[source as usize].lock().await.clone();
@@ -234,19 +234,8 @@ impl Broker {
 
     /// Sends the events of a change.
     fn report(&self, event: &Event) {
-        let (class, change) = match &event.change {
-            Change::Put { .. } => ('$', "set"),
-            Change::Edit { event, .. } if event.is_empty() => return,
-            Change::Edit { event, .. } => {
-                // The first letter of the command is the class, but `lset` and `lpush` share it
-                // with `rpop`, for example.
-                let class = event.chars().next().filter(|class| *class != 'r').unwrap_or('l');
-                (class, &**event)
-            }
-            Change::Delete => ('g', "del"),
-            Change::Expire => ('x', "expired"),
-            Change::Message(_) => return,
-        };
+        let Some(notice) = event.notice else { return };
+        let (class, change) = (notice.class(), notice.name());
         if names::scripts().holds(&event.key) {
             return;
         }
@@ -280,11 +269,11 @@ impl Broker {
         kv: &Arc<K>,
         classes: &[u8],
         deadline: Deadline,
-    ) -> Result<(), Fault> {
+    ) -> Result<(), CommandError> {
         let ([all, others], classes) = (CLASSES, String::from_utf8_lossy(classes));
         if !classes.chars().all(|it| it == 'A' || all.contains(it) || others.contains(it)) {
             let text = "Invalid event class character. Use 'Ag$lshzxeKEtmdn'.";
-            return Err(Fault::error(text));
+            return Err(CommandError::error(text));
         }
         let chosen = |from: &str| -> String { from.matches(|it| classes.contains(it)).collect() };
         let has_all = classes.contains('A') || chosen(all) == all;

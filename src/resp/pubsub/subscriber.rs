@@ -11,13 +11,13 @@ use parking_lot::Mutex;
 use tokio::task::yield_now;
 
 use crate::api::{Permit, Pool};
-use crate::resp::fault::Fault;
-use crate::resp::glob::{Pattern, Steps};
 use crate::resp::pubsub::inbox::{Delivery, Inbox, OVERHEAD_BYTES, Sequence};
 use crate::resp::pubsub::rights::may_receive;
 use crate::resp::pubsub::{Broker, EVENTS, Kind, Source};
-use crate::resp::reply::Reply;
 use crate::users::User;
+use keyspace::error::CommandError;
+use keyspace::glob::{Pattern, Steps};
+use keyspace::reply::Reply;
 
 /// The subscriptions of a client. They end when this is dropped.
 pub(in crate::resp) struct Subscriber {
@@ -92,12 +92,12 @@ impl Subscriber {
         (kind, name): (Kind, &Bytes),
         (user, watches): (Option<&User>, &Pool),
         steps: &mut Steps,
-    ) -> Result<bool, Fault> {
+    ) -> Result<bool, CommandError> {
         let (mut state, memory) = (self.state.lock(), &self.broker.used_bytes);
         let permit = state.is_empty().then(|| watches.take_for(user, 1)).transpose()?;
         let reserve = |bytes| {
             let is_reserved = self.inbox.reserve(memory, bytes + OVERHEAD_BYTES);
-            if is_reserved { Ok(()) } else { Err(Fault::error("too many subscriptions")) }
+            if is_reserved { Ok(()) } else { Err(CommandError::error("too many subscriptions")) }
         };
         steps.add(name.len() + OVERHEAD_BYTES);
         if let Some(channels) = state.channels(kind) {

@@ -9,10 +9,11 @@ use proptest::prelude::*;
 use super::inbox::{BYTES_MAX, Delivery};
 use super::*;
 use crate::api::Pool;
-use crate::resp::fault::Fault;
-use crate::resp::glob::Pattern;
-use crate::resp::reply::Reply;
+use crate::users::channels::check_publish;
 use crate::users::{Grant, Right, User};
+use keyspace::error::CommandError;
+use keyspace::glob::Pattern;
+use keyspace::reply::Reply;
 
 fn message(channel: &str, data: &str) -> Message {
     Message { channel: channel.to_owned().into(), data: data.to_owned().into(), is_sharded: false }
@@ -28,7 +29,7 @@ fn add(
     user: Option<&User>,
     kind: Kind,
     name: &str,
-) -> Result<bool, Fault> {
+) -> Result<bool, CommandError> {
     let (name, watches) = (name.to_owned().into(), Pool::new("watches", 1));
     subscriber.add((kind, &name), (user, &watches), &mut Steps::default())
 }

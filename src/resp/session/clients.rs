@@ -11,13 +11,13 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
-use crate::api::Kv;
-use crate::resp::command::Call;
-use crate::resp::fault::Fault;
-use crate::resp::reply::{Protocol, Reply};
+use crate::api::RedisKv;
+use crate::resp::call::Call;
 use crate::resp::session::Session;
 use crate::types::host;
 use crate::users::User;
+use keyspace::error::CommandError;
+use keyspace::reply::{Protocol, Reply};
 
 /// The longest name of a client, in bytes.
 const NAME_BYTES_MAX: usize = 256;
@@ -100,9 +100,9 @@ impl fmt::Display for ClientInfo {
     }
 }
 
-impl<K: Kv> Session<K> {
+impl<K: RedisKv> Session<K> {
     /// `CLIENT`
-    pub(super) fn client(&mut self, call: &Call<'_>) -> Result<Reply, Fault> {
+    pub(super) fn client(&mut self, call: &Call<'_>) -> Result<Reply, CommandError> {
         match () {
             () if call.is(1, "id") => Ok(Reply::count(self.about.id)),
             () if call.is(1, "getname") => {
@@ -110,37 +110,37 @@ impl<K: Kv> Session<K> {
                 Ok(if name.is_empty() { Reply::Nil } else { Reply::Bulk(name) })
             }
             () if call.is(1, "setname") => {
-                self.about.name = plain(call.word(2)?, "Client names")?;
+                self.about.name = plain(call.arg(2)?, "Client names")?;
                 Ok(Reply::OK)
             }
-            () if call.is(1, "setinfo") && call.words.len() != 4 => {
-                Err(Fault::arity("client|setinfo"))
+            () if call.is(1, "setinfo") && call.args.len() != 4 => {
+                Err(CommandError::arity("client|setinfo"))
             }
             () if call.is(1, "setinfo") => {
                 let field = match () {
                     () if call.is(2, "lib-name") => 0,
                     () if call.is(2, "lib-ver") => 1,
                     () => {
-                        let option = call.word(2)?.escape_ascii();
-                        return Err(Fault::error(format!("Unrecognized option '{option}'")));
+                        let option = call.arg(2)?.escape_ascii();
+                        return Err(CommandError::error(format!("Unrecognized option '{option}'")));
                     }
                 };
-                self.about.library[field] = plain(call.word(3)?, "lib-name")?;
+                self.about.library[field] = plain(call.arg(3)?, "lib-name")?;
                 Ok(Reply::OK)
             }
             () if call.is(1, "info") => Ok(Reply::bulk(self.about().to_string())),
             () if call.is(1, "list") => {
-                let filter = match call.words.len() {
+                let filter = match call.args.len() {
                     2 => None,
                     3.. if call.is(2, "id") => {
-                        let ids = (3..call.words.len()).map(|at| call.integer(at));
+                        let ids = (3..call.args.len()).map(|at| call.integer(at));
                         let ids = ids.collect::<Result<Vec<i64>, _>>()?;
                         // No client has a negative number.
                         let ids = ids.into_iter().filter_map(|id| id.try_into().ok());
                         Some(Filter::Ids(ids.collect()))
                     }
                     4 if call.is(2, "type") => Some(Filter::new(call, 2)?),
-                    _ => return Err(Fault::syntax()),
+                    _ => return Err(CommandError::syntax()),
                 };
                 let shown = self.others(filter.as_slice());
                 Ok(Reply::bulk(shown.iter().map(ToString::to_string).collect::<String>()))
@@ -152,7 +152,7 @@ impl<K: Kv> Session<K> {
                     () if call.is(2, "off") => u64::MAX,
                     // This one and the next.
                     () if call.is(2, "skip") => self.unanswered.max(2),
-                    () => return Err(Fault::syntax()),
+                    () => return Err(CommandError::syntax()),
                 };
                 Ok(Reply::OK)
             }
@@ -163,7 +163,7 @@ impl<K: Kv> Session<K> {
 
     /// The connected clients that all filters include. Only administrators see those of others.
     fn others(&self, filters: &[Filter]) -> Vec<ClientInfo> {
-        let sees_all = self.runner().caller.check_admin().is_ok();
+        let sees_all = self.check_admin().is_ok();
         let own = self.about();
         let is_shown = |client: &&ClientInfo| {
             !client.closing.is_cancelled()
@@ -174,19 +174,19 @@ impl<K: Kv> Session<K> {
     }
 
     /// `CLIENT KILL address`, or with filters.
-    fn kill(&mut self, call: &Call<'_>) -> Result<Reply, Fault> {
+    fn kill(&mut self, call: &Call<'_>) -> Result<Reply, CommandError> {
         let (mut filters, mut skips_own) = (Vec::new(), true);
-        match call.words.len() {
-            2 => return Err(Fault::arity("client|kill")),
+        match call.args.len() {
+            2 => return Err(CommandError::arity("client|kill")),
             3 => {
-                (filters, skips_own) = (vec![Filter::Address(call.word(2)?.clone())], false);
+                (filters, skips_own) = (vec![Filter::Address(call.arg(2)?.clone())], false);
             }
             count => {
                 for at in (2..count).step_by(2) {
                     if call.is(at, "skipme") {
                         skips_own = call.is(at + 1, "yes");
                         if !skips_own && !call.is(at + 1, "no") {
-                            return Err(Fault::syntax());
+                            return Err(CommandError::syntax());
                         }
                     } else {
                         filters.push(Filter::new(call, at)?);
@@ -203,8 +203,8 @@ impl<K: Kv> Session<K> {
                 client.closing.cancel();
             }
         }
-        match (call.words.len(), killed.len()) {
-            (3, 0) => Err(Fault::error("No such client")),
+        match (call.args.len(), killed.len()) {
+            (3, 0) => Err(CommandError::error("No such client")),
             (3, _) => Ok(Reply::OK),
             (_, count) => Ok(Reply::count(count)),
         }
@@ -226,12 +226,12 @@ enum Filter {
 
 impl Filter {
     /// The filter that the words from `at` on begin with.
-    fn new(call: &Call<'_>, at: usize) -> Result<Self, Fault> {
-        let value = call.word(at + 1)?;
+    fn new(call: &Call<'_>, at: usize) -> Result<Self, CommandError> {
+        let value = call.arg(at + 1)?;
         let positive = |at, name: &str| {
             let number = call.integer(at).ok().and_then(|number| u64::try_from(number).ok());
             let number = number.filter(|number| *number > 0);
-            number.ok_or_else(|| Fault::error(format!("{name} should be greater than 0")))
+            number.ok_or_else(|| CommandError::error(format!("{name} should be greater than 0")))
         };
         Ok(match () {
             () if call.is(at, "id") => Self::Ids(vec![positive(at + 1, "client-id")?]),
@@ -241,7 +241,7 @@ impl Filter {
                 call.integer(at + 1)?;
                 Self::Age(positive(at + 1, "maxage")?)
             }
-            () if !call.is(at, "type") => return Err(Fault::syntax()),
+            () if !call.is(at, "type") => return Err(CommandError::syntax()),
             () if call.is(at + 1, "normal") => Self::Subscribed(false),
             () if call.is(at + 1, "pubsub") => Self::Subscribed(true),
             () if ["master", "replica", "slave"].iter().any(|it| call.is(at + 1, it)) => {
@@ -249,7 +249,7 @@ impl Filter {
             }
             () => {
                 let kind = value.escape_ascii();
-                return Err(Fault::error(format!("Unknown client type '{kind}'")));
+                return Err(CommandError::error(format!("Unknown client type '{kind}'")));
             }
         })
     }
@@ -267,12 +267,14 @@ impl Filter {
 }
 
 /// A word without spaces or control characters, which would break `CLIENT LIST`.
-pub(super) fn plain(word: &Bytes, what: &str) -> Result<Bytes, Fault> {
+pub(super) fn plain(word: &Bytes, what: &str) -> Result<Bytes, CommandError> {
     if word.len() > NAME_BYTES_MAX {
-        return Err(Fault::error(format!("{what} can have at most {NAME_BYTES_MAX} bytes")));
+        return Err(CommandError::error(format!("{what} can have at most {NAME_BYTES_MAX} bytes")));
     }
     if word.iter().all(u8::is_ascii_graphic) {
         return Ok(word.clone());
     }
-    Err(Fault::error(format!("{what} cannot contain spaces, newlines or special characters.")))
+    Err(CommandError::error(format!(
+        "{what} cannot contain spaces, newlines or special characters."
+    )))
 }

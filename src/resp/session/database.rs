@@ -1,129 +1,97 @@
-//! Commands that concern many keys: `SCAN`, `KEYS`, `DBSIZE`, `FLUSHDB` and their like.
-
-use std::collections::{HashMap, VecDeque};
+//! Commands on all keys of a database, outside of transactions and scripts. They go through the
+//! groups page by page, so they block no writer and have no limit of their own.
 
 use bytes::Bytes;
+use keyspace::args::Args;
+use keyspace::error::{Abort, CommandError};
+use keyspace::glob::Steps;
+use keyspace::names;
+use keyspace::reply::Reply;
+use keyspace::scan::{self, KeyPattern, ScanArgs};
 
-use crate::api::Kv;
-use crate::resp::command::Call;
-use crate::resp::commands::keys::type_of;
-use crate::resp::draft::KeyPattern;
-use crate::resp::fault::Fault;
-use crate::resp::glob::Steps;
-use crate::resp::names;
-use crate::resp::reply::Reply;
-use crate::resp::run::join;
+use crate::api::RedisKv;
+use crate::resp::pace::pace;
 use crate::resp::session::Session;
 use crate::types::command::ClientWrite;
+use crate::types::consistency::Consistency;
 use crate::types::deadline::Deadline;
-use crate::types::elements::Part;
 use crate::types::error::Error;
-use crate::types::hash::Token;
 use crate::types::host;
-use crate::types::item::Item;
 use crate::types::key::Key;
-use crate::types::limits::{REQUEST_TIMEOUT_DEFAULT, REQUEST_TIMEOUT_MAX, SCAN_LIMIT_MAX};
-use crate::types::scan::{Found, Want};
-use crate::types::txn::Op;
+use crate::types::limits::{
+    REPLY_BYTES_MAX, REQUEST_TIMEOUT_DEFAULT, REQUEST_TIMEOUT_MAX, SCAN_LIMIT_MAX,
+    SCAN_PAGE_BYTES_MAX,
+};
+use crate::types::redis::{Invocation, Unit};
+use crate::types::scan::{Found, Scan, Span, Want};
 use crate::users::Right;
 
-/// The most cursors of `SCAN` that a process remembers.
-const CURSORS_MAX: usize = 16 * 1024;
-/// The numbers that every client can hold, also in a JSON number.
-const CURSOR_MASK: u64 = (1 << 53) - 1;
+/// The commands of this file.
+pub(super) const COMMANDS: &[&str] =
+    &["dbsize", "flushall", "flushdb", "keys", "randomkey", "scan"];
 /// `RANDOMKEY` chooses among this many keys.
 const RANDOM_KEYS: u32 = 1000;
 
-/// The positions of unfinished scans. Clients of Redis accept only a number as a cursor, and a
-/// position is a key.
-#[derive(Debug, Default)]
-pub(in crate::resp) struct Cursors {
-    last_keys: HashMap<u64, Key>,
-    oldest: VecDeque<u64>,
-}
-
-impl Cursors {
-    /// A cursor for the keys after `last`.
-    fn remember(&mut self, last: Key) -> u64 {
-        // The same position has the same cursor, so that few suffice for many clients.
-        let cursor = (Token::of_key(&last).0 & CURSOR_MASK).max(1);
-        if self.last_keys.insert(cursor, last).is_some() {
-            self.oldest.retain(|other| *other != cursor);
-        }
-        self.oldest.push_back(cursor);
-        if self.oldest.len() > CURSORS_MAX
-            && let Some(oldest) = self.oldest.pop_front()
-        {
-            self.last_keys.remove(&oldest);
-        }
-        cursor
-    }
-}
-
-impl<K: Kv> Session<K> {
+impl<K: RedisKv> Session<K> {
     /// `RANDOMKEY`
-    pub(super) async fn random_key(&self) -> Result<Reply, Fault> {
-        let (keys, _) =
-            self.runner().page(names::spans(self.database, b""), None, RANDOM_KEYS).await?;
+    pub(super) async fn random_key(&self) -> Result<Reply, CommandError> {
+        let (keys, _) = self.page(names::spans(self.database, b""), None, RANDOM_KEYS).await?;
         let chosen = usize::try_from(host::random()).unwrap_or(0) % keys.len().max(1);
         Ok(keys.get(chosen).map_or(Reply::Nil, |key| Reply::Bulk(names::name(key).1)))
     }
 
+    /// `KEYS pattern`
+    pub(super) async fn keys(&self, pattern: &[u8]) -> Result<Reply, CommandError> {
+        let pattern = KeyPattern::new(self.database, pattern)?;
+        let (mut names, mut bytes, mut last, mut steps) = (Vec::new(), 0, None, Steps::default());
+        loop {
+            let (mut keys, more) =
+                self.page(pattern.spans(), last.as_ref(), SCAN_LIMIT_MAX).await?;
+            for key in &keys {
+                pace(&mut steps).await;
+                let name = pattern.name_of(key, &mut steps).map(Reply::Bulk);
+                bytes += name.as_ref().map_or(0, Reply::held_bytes);
+                names.extend(name);
+            }
+            if bytes > REPLY_BYTES_MAX {
+                return Err(Abort::ReplyLimit.into());
+            }
+            if !more {
+                return Ok(Reply::Array(names));
+            }
+            last = keys.pop();
+        }
+    }
+
     /// `SCAN cursor [MATCH pattern] [COUNT count] [TYPE type]`
-    pub(super) async fn scan(&self, call: &Call<'_>) -> Result<Reply, Fault> {
-        let cursor = std::str::from_utf8(call.word(1)?).ok().and_then(|text| text.parse().ok());
-        let cursor: u64 = cursor.ok_or_else(|| Fault::error("invalid cursor"))?;
-        let (mut pattern, mut count, mut kind, mut at) = (Bytes::from("*"), 10, None, 2);
-        while at < call.words.len() {
-            match () {
-                () if call.is(at, "match") => pattern = call.word(at + 1)?.clone(),
-                () if call.is(at, "type") => kind = Some(call.word(at + 1)?),
-                () if call.is(at, "count") => {
-                    count = call.integer(at + 1)?;
-                    if count < 1 {
-                        return Err(Fault::syntax());
-                    }
-                }
-                () => return Err(Fault::syntax()),
-            }
-            at += 2;
-        }
-        let last = match cursor {
-            0 => None,
-            cursor => {
-                let last = self.server.cursors.lock().last_keys.get(&cursor).cloned();
-                let unknown = "this node doesn't know the cursor (any more); start again with 0";
-                Some(last.ok_or_else(|| Fault::error(unknown))?)
-            }
-        };
-        let wanted = KeyPattern::new(self.database, &pattern)?;
+    pub(super) async fn scan(&self, args: &[Bytes]) -> Result<Reply, CommandError> {
+        let ScanArgs { after, pattern, count, kind } =
+            ScanArgs::parse(&mut Args::new(args, self.database))?;
         let limit = u32::try_from(count).unwrap_or(u32::MAX).min(SCAN_LIMIT_MAX);
-        let (mut keys, more) = self.runner().page(wanted.spans(), last.as_ref(), limit).await?;
-        let last = keys.last().filter(|_| more).cloned();
-        let cursor = last.map_or(0, |last| self.server.cursors.lock().remember(last));
-        if let Some(kind) = kind {
-            let look = |key: &Key| Op::GetPart { key: key.clone(), part: Part::COUNT };
-            let items = join(self.runner().operate(keys.iter().map(look).collect()).await)?.items();
-            let is_kind = |item: Result<Option<Item>, Fault>| {
-                let kind_of = item?.map(|item| type_of(&item));
-                Ok(kind_of.is_some_and(|name| kind.eq_ignore_ascii_case(name.as_bytes())))
-            };
-            let mut is_kind = items.map(is_kind).collect::<Result<Vec<bool>, Fault>>()?.into_iter();
-            keys.retain(|_| is_kind.next() == Some(true));
-        }
+        let (keys, more) = self.page(pattern.spans(), after.as_ref(), limit).await?;
+        let cursor = keys.last().filter(|_| more).cloned().map_or(0, scan::cursor_after);
         let (mut names, mut steps) = (Vec::new(), Steps::default());
         for key in &keys {
-            steps.pace().await;
-            names.extend(wanted.name_of(key, &mut steps).map(Reply::Bulk));
+            pace(&mut steps).await;
+            names.extend(pattern.name_of(key, &mut steps));
         }
+        if let Some(kind) = kind {
+            let look = |name: &Bytes| {
+                Unit::Call(Invocation::new(self.database, vec!["type".into(), name.clone()]))
+            };
+            let mut types =
+                self.execute_all(&names.iter().map(look).collect::<Vec<_>>()).await?.into_iter();
+            names.retain(|_| matches!(types.next(), Some(Reply::Status(it)) if it.as_bytes() == kind && it != "none"));
+        }
+        let names = names.into_iter().map(Reply::Bulk).collect();
         Ok(Reply::Array(vec![Reply::bulk(cursor.to_string()), Reply::Array(names)]))
     }
 
     /// `DBSIZE`
-    pub(super) async fn count(&self) -> Result<Reply, Fault> {
+    pub(super) async fn count(&self) -> Result<Reply, CommandError> {
         let mut all = 0;
         for span in names::spans(self.database, b"") {
-            if let Found::Count(keys) = self.runner().find_in(span, Want::Count).await? {
+            if let Found::Count(keys) = self.find_in(span, Want::Count).await? {
                 all += keys;
             }
         }
@@ -131,16 +99,8 @@ impl<K: Kv> Session<K> {
     }
 
     /// `FLUSHDB [ASYNC | SYNC]`, or the same with `FLUSHALL`
-    pub(super) async fn flush_keys(&mut self, name: &str, call: &Call<'_>) -> Result<Reply, Fault> {
-        let is_known = call.is(1, "async") || call.is(1, "sync");
-        if call.words.len() > 2 || call.words.len() == 2 && !is_known {
-            return Err(Fault::syntax());
-        }
-        let spans = if name == "flushall" {
-            names::all_databases()
-        } else {
-            names::spans(self.database, b"")
-        };
+    pub(super) async fn flush_keys(&mut self, args: &[Bytes]) -> Result<Reply, CommandError> {
+        let spans = scan::flushed_spans(&mut Args::new(args, self.database))?;
         for (number, span) in spans.into_iter().enumerate() {
             if let Some(user) = &self.user {
                 user.check_span(Right::Admin, &span)?;
@@ -156,5 +116,42 @@ impl<K: Kv> Session<K> {
         // This may have taken longer than other commands. Those behind it still have their time.
         self.deadline = Deadline::after(REQUEST_TIMEOUT_DEFAULT);
         Ok(Reply::OK)
+    }
+
+    /// The first keys of these spans after `last`, and whether more may follow.
+    async fn page(
+        &self,
+        spans: Vec<Span>,
+        last: Option<&Key>,
+        limit: u32,
+    ) -> Result<(Vec<Key>, bool), CommandError> {
+        let spans = spans.into_iter().map(|span| match last {
+            Some(last) => span.behind(last, false),
+            None => span,
+        });
+        let mut keys: Vec<Key> = Vec::new();
+        for span in spans.filter(|span| !span.is_empty()) {
+            let left = limit - u32::try_from(keys.len()).unwrap_or(limit);
+            if left == 0 {
+                return Ok((keys, true));
+            }
+            let bytes = u32::try_from(SCAN_PAGE_BYTES_MAX).unwrap_or(u32::MAX);
+            let want = Want::Page { limit: left, bytes, reverse: false, keys_only: true };
+            let Found::Page { items, more } = self.find_in(span, want).await? else {
+                return Err(Error::unavailable("the reply does not match the request").into());
+            };
+            keys.extend(items.into_iter().map(|item| item.key));
+            if more {
+                return Ok((keys, true));
+            }
+        }
+        Ok((keys, false))
+    }
+
+    async fn find_in(&self, span: Span, want: Want) -> Result<Found, CommandError> {
+        self.user().map_or(Ok(()), |user| user.check_span(Right::Read, &span))?;
+        let _permit = self.server.options.scans.take_for(self.user(), 1)?;
+        let request = Scan { span, want, consistency: Consistency::Linearizable };
+        Ok(self.server.kv.scan(request, self.deadline).await?.found)
     }
 }

@@ -2,49 +2,51 @@
 
 use bytes::Bytes;
 
-use crate::api::Kv;
-use crate::resp::REDIS_VERSION;
-use crate::resp::command::Call;
-use crate::resp::fault::Fault;
-use crate::resp::reply::{Protocol, Reply};
+use crate::api::RedisKv;
+use crate::resp::call::Call;
 use crate::resp::session::Session;
 use crate::resp::session::clients::plain;
+use crate::scripts::REDIS_VERSION;
 use crate::types::error::{Error, NotAllowed};
+use keyspace::error::CommandError;
+use keyspace::reply::{Protocol, Reply};
 
 /// The user of a server without users. Clients also send this name if they know none.
 const DEFAULT_USER: &str = "default";
 
-impl<K: Kv> Session<K> {
+impl<K: RedisKv> Session<K> {
     /// `AUTH [name] token`
-    pub(super) fn auth(&mut self, call: &Call<'_>) -> Result<Reply, Fault> {
-        match call.words {
+    pub(super) fn auth(&mut self, call: &Call<'_>) -> Result<Reply, CommandError> {
+        match call.args {
             [_, _] if self.server.options.users.is_none() => {
                 let text = "AUTH <password> called without any password configured for the default user. Are you sure your configuration is correct?";
-                return Err(Fault::error(text));
+                return Err(CommandError::error(text));
             }
             [_, token] => self.log_in(DEFAULT_USER.as_bytes(), token)?,
             [_, name, token] => self.log_in(name, token)?,
-            _ => return Err(Fault::syntax()),
+            _ => return Err(CommandError::syntax()),
         }
         Ok(Reply::OK)
     }
 
     /// `HELLO [version [AUTH name token] [SETNAME name]]`
-    pub(super) fn hello(&mut self, call: &Call<'_>) -> Result<Reply, Fault> {
-        let protocol = match call.words.get(1).map(|_| call.integer(1)) {
+    pub(super) fn hello(&mut self, call: &Call<'_>) -> Result<Reply, CommandError> {
+        let protocol = match call.args.get(1).map(|_| call.integer(1)) {
             None => self.protocol,
             Some(Ok(2)) => Protocol::Resp2,
             Some(Ok(3)) => Protocol::Resp3,
             Some(Ok(_)) => {
-                return Err(Fault::Refused("NOPROTO unsupported protocol version".into()));
+                return Err(CommandError::Refused("NOPROTO unsupported protocol version".into()));
             }
             Some(Err(_)) => {
-                return Err(Fault::error("Protocol version is not an integer or out of range"));
+                return Err(CommandError::error(
+                    "Protocol version is not an integer or out of range",
+                ));
             }
         };
         let is = |option: &Bytes, name: &str| option.eq_ignore_ascii_case(name.as_bytes());
         let (mut login, mut client_name) = (None, None);
-        let mut options = call.words.get(2..).unwrap_or_default();
+        let mut options = call.args.get(2..).unwrap_or_default();
         loop {
             options = match options {
                 [] => break,
@@ -58,7 +60,9 @@ impl<K: Kv> Session<K> {
                 }
                 [option, ..] => {
                     let option = option[..option.len().min(128)].escape_ascii();
-                    return Err(Fault::error(format!("Syntax error in HELLO option '{option}'")));
+                    return Err(CommandError::error(format!(
+                        "Syntax error in HELLO option '{option}'"
+                    )));
                 }
             };
         }
@@ -66,7 +70,7 @@ impl<K: Kv> Session<K> {
             self.log_in(name, token)?;
         }
         if !self.is_known() {
-            return Err(Fault::Refused("NOAUTH HELLO must be called with the client already authenticated, otherwise the HELLO <proto> AUTH <user> <pass> option can be used to authenticate the client and select the RESP protocol version at the same time".into()));
+            return Err(CommandError::Refused("NOAUTH HELLO must be called with the client already authenticated, otherwise the HELLO <proto> AUTH <user> <pass> option can be used to authenticate the client and select the RESP protocol version at the same time".into()));
         }
         if let Some(name) = client_name {
             self.about.name = name;
@@ -85,7 +89,7 @@ impl<K: Kv> Session<K> {
         Ok(Reply::Map(fields.map(|(name, value)| (Reply::bulk(name), value)).into()))
     }
 
-    fn log_in(&mut self, name: &[u8], token: &[u8]) -> Result<(), Fault> {
+    fn log_in(&mut self, name: &[u8], token: &[u8]) -> Result<(), CommandError> {
         let [name, token] = [name, token].map(String::from_utf8_lossy);
         let name = Some(&*name).filter(|name| *name != DEFAULT_USER);
         match (&self.server.options.users, name) {

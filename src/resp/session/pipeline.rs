@@ -1,103 +1,65 @@
-//! Commands that arrive together.
+//! Commands that arrive together. Consecutive ones on keys share a request to the leader.
 
-use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::pin::pin;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use keyspace::command::{Access, Command, Keys, Run};
+use keyspace::commands::find;
+use keyspace::error::CommandError;
+use keyspace::reply::Reply;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::task::coop::consume_budget;
 use tokio::task::yield_now;
 
-use crate::api::{COUNTED_BYTES_MIN, Kv};
-use crate::resp::command::Command;
-use crate::resp::commands::find;
+use crate::api::{COUNTED_BYTES_MIN, RedisKv};
+use crate::executor::read::without_state;
 use crate::resp::connection::Connection;
-use crate::resp::fault::{self, Fault};
+use crate::resp::errors;
 use crate::resp::parser::Words;
-use crate::resp::reply::Reply;
-use crate::resp::run::{Ready, is_too_long, join};
-use crate::resp::session::Session;
 use crate::resp::session::pubsub::{Barriers, Boundary};
 use crate::resp::session::pushes::Pushes;
-use crate::resp::step::{Finish, Step};
+use crate::resp::session::transaction::{Committing, IMMEDIATE};
+use crate::resp::session::{Session, database};
+use crate::types::clock::{Clock, SystemClock};
 use crate::types::deadline::Deadline;
 use crate::types::host;
-use crate::types::key::Key;
-use crate::types::limits::{REQUEST_TIMEOUT_DEFAULT, TXN_OPS_MAX};
-use crate::types::txn::Op;
-use crate::types::write::Write;
+use crate::types::limits::REQUEST_TIMEOUT_DEFAULT;
+use crate::types::redis::{Invocation, Unit};
 
-/// The most commands of a pipeline that share a transaction.
-const OTHERS_MAX: usize = 64;
 /// After this time, a connection lets other tasks run before it executes more commands.
 const TIME_SLICE: Duration = Duration::from_millis(10);
 
-/// Commands that have arrived together and are carried out together.
+/// Commands whose replies are not sent yet.
 #[derive(Default)]
 struct Pipeline<'a> {
-    /// Commands with operations, which are sent at once.
-    steps: Vec<(&'a [Bytes], Vec<Op>, Finish)>,
-    ops: Vec<Op>,
-    /// The keys that were read after a write or touched, and whether they were only read. A group
-    /// may refuse to do that with many large values at once. Then these operations are sent again,
-    /// after the others. So no later one may change their results.
-    unsettled: BTreeMap<Key, bool>,
-    /// Other commands, which share one transaction. Some clients send the commands of a whole
-    /// program over one connection.
-    others: Vec<(&'a [Bytes], Ready)>,
+    commands: Vec<(&'a [Bytes], Pending)>,
+    /// The units of those commands that have one, in order.
+    units: Vec<Unit>,
 }
 
-impl<'a> Pipeline<'a> {
-    /// Whether a command can be carried out with those before it. Reads that come first need no
-    /// entry in the log, so they are sent without writes. Messages may tell of earlier changes, so
-    /// they are sent after them.
-    fn takes(&self, step: &Step) -> bool {
-        let Step::Ops(ops, _) = step else {
-            return self.steps.is_empty() && self.others.len() < OTHERS_MAX;
-        };
-        let kind = |op: &Op| match op {
-            Op::Get { .. } | Op::GetPart { .. } | Op::Try { .. } => 0,
-            Op::Write { write: Write::Publish(_), .. } => 1,
-            Op::Write { .. } => 2,
-        };
-        let has_room = match (self.ops.first().map(kind), ops.first().map(kind)) {
-            (Some(before), Some(next)) => before == next || (before, next) == (2, 0),
-            _ => true,
-        };
-        let may_change = |op: &Op| {
-            let only_read = self.unsettled.get(op.key());
-            only_read.is_some_and(|only_read| !only_read || !op.only_reads())
-        };
-        self.others.is_empty() && has_room && !ops.iter().any(may_change)
-    }
-
-    fn push(&mut self, words: &'a [Bytes], ready: Ready) {
-        let Step::Ops(ops, finish) = ready.step else { return self.others.push((words, ready)) };
-        let follows_write = matches!(self.ops.first(), Some(Op::Write { .. }));
-        for op in &ops {
-            match op {
-                Op::Get { key } | Op::GetPart { key, .. } if follows_write => {
-                    self.unsettled.entry(key.clone()).or_insert(true);
-                }
-                Op::Write { key, write: Write::Touch { .. }, .. } => {
-                    self.unsettled.insert(key.clone(), false);
-                }
-                Op::Write { key, write: Write::Edit(edit), .. } if edit.may_pass_many() => {
-                    self.unsettled.insert(key.clone(), false);
-                }
-                _ => {}
-            }
-        }
-        self.ops.extend(ops.iter().cloned());
-        self.steps.push((words, ops, finish));
-    }
+/// Where the reply to a command comes from.
+enum Pending {
+    Known(Reply),
+    Unit,
+    Exec(Committing),
 }
 
-impl<K: Kv> Session<K> {
-    /// Carries out commands in order, and sends a reply to each. Commands on keys that follow each
-    /// other are carried out together.
+/// What a command needs.
+enum Plan {
+    /// Only its place among the replies.
+    Reply(Reply),
+    Unit(Unit),
+    Exec(Option<Unit>, Committing),
+    /// It may wait for this long.
+    Block(Invocation, Duration),
+    /// It runs here, after all earlier commands.
+    Manage(&'static Command),
+}
+
+impl<K: RedisKv> Session<K> {
+    /// Executes commands in order, and sends a reply to each.
     pub(in crate::resp) async fn answer<S: AsyncRead + AsyncWrite + Unpin>(
         &mut self,
         commands: Vec<Words>,
@@ -105,84 +67,120 @@ impl<K: Kv> Session<K> {
     ) -> io::Result<()> {
         let (mut pipeline, mut barriers) = (Pipeline::default(), Barriers::default());
         self.begin_batch(&commands, connection).await?;
-        for words in &commands {
+        for args in &commands {
             if self.has_quit {
                 break;
             }
-            let prepared = self.fetch_script(words).await.and_then(|()| self.prepare(words));
-            let boundary =
-                prepared.as_ref().ok().and_then(|(command, _)| Boundary::of(command.name));
-            if boundary.is_none() {
+            let plan =
+                self.plan(args).await.unwrap_or_else(|error| Plan::Reply(self.reject(error)));
+            if !matches!(plan, Plan::Manage(command) if Boundary::of(command.name).is_some()) {
                 // The command may publish or change keys.
                 barriers = Barriers::default();
             }
-            if self.queue.is_none() && matches!(&prepared, Ok((_, Some(ready))) if ready.writes) {
-                // Otherwise, the client would wait for itself.
-                self.release().await;
-            }
-            let mut prepared = match prepared {
-                Ok((_, Some(ready))) if self.queue.is_none() && ready.step.can_wait() => {
-                    self.send(&mut pipeline, connection).await?;
-                    self.flush(connection).await?;
-                    let begun = host::now();
-                    let reply = self.wait_for(&ready, connection).await?;
-                    // A client that waits for others is not slow.
-                    let begun = if ready.step.patience().is_zero() { begun } else { host::now() };
-                    let reply = reply.unwrap_or_else(Reply::from);
-                    self.reply(words, begun, reply, connection).await?;
-                    continue;
+            match plan {
+                Plan::Reply(reply) => pipeline.commands.push((args, Pending::Known(reply))),
+                Plan::Unit(unit) => {
+                    pipeline.commands.push((args, Pending::Unit));
+                    pipeline.units.push(unit);
                 }
-                Ok((_, Some(mut ready))) if self.queue.is_none() => {
-                    ready.step = self.publish(ready.step);
-                    if !pipeline.takes(&ready.step) {
+                Plan::Exec(Some(unit), committing) => {
+                    let needs_session = committing.needs_session();
+                    pipeline.commands.push((args, Pending::Exec(committing)));
+                    pipeline.units.push(unit);
+                    if needs_session {
                         self.send(&mut pipeline, connection).await?;
                     }
-                    pipeline.push(words, ready);
-                    continue;
                 }
-                prepared => prepared,
-            };
-            self.send(&mut pipeline, connection).await?;
-            self.renew_deadline();
-            if let Some(boundary) = boundary {
-                let caught_up = self.catch_up((boundary, &words[1..]), &mut barriers, connection);
-                prepared = caught_up.await?.and(prepared);
-            }
-            if let Ok((Command { name: "hello" | "reset", .. }, _)) = &prepared {
-                // The earlier replies have the earlier version of the protocol.
-                self.flush(connection).await?;
-            }
-            // Some commands wait for nothing. A thousand of them must not stop other tasks.
-            consume_budget().await;
-            self.renew_deadline();
-            let begun = host::now();
-            let reply = match prepared {
-                Ok((_, Some(ready))) => self.enqueue(ready, words),
-                Ok((command, None)) => {
-                    // No message of a new subscription may precede its confirmation.
-                    let pushes = if boundary.is_some() { Pushes::default() } else { self.pushes() };
-                    let reply = pushes
-                        .during(Box::pin(self.manage(command, words)).as_mut(), connection)
+                Plan::Exec(None, committing) => {
+                    self.send(&mut pipeline, connection).await?;
+                    let reply = self.complete(committing, Reply::Array(Vec::new())).await;
+                    self.reply(args, host::now(), reply, connection).await?;
+                }
+                Plan::Block(call, timeout) => {
+                    self.send(&mut pipeline, connection).await?;
+                    self.flush(connection).await?;
+                    let reply = Box::pin(self.wait_for(call, timeout, connection)).await?;
+                    // A client that waits for others is not slow.
+                    self.reply(args, host::now(), reply.unwrap_or_else(Reply::from), connection)
                         .await?;
-                    self.show();
-                    reply
                 }
-                Err(fault) => Err(fault),
-            };
-            let reply = reply.unwrap_or_else(|fault| self.reject(fault));
-            self.reply(words, begun, reply, connection).await?;
+                Plan::Manage(command) => {
+                    self.send(&mut pipeline, connection).await?;
+                    Box::pin(self.answer_here(command, args, &mut barriers, connection)).await?;
+                }
+            }
         }
         self.send(&mut pipeline, connection).await?;
         self.flush(connection).await
     }
 
+    async fn plan(&mut self, args: &[Bytes]) -> Result<Plan, CommandError> {
+        let command = self.find(args)?;
+        if self.queue.is_some() && !IMMEDIATE.contains(&command.name) {
+            return self.enqueue(command, args).await.map(Plan::Reply);
+        }
+        let call = match (command.run, command.name) {
+            (Run::Session, "discard") => return self.discard().map(Plan::Reply),
+            (Run::Session, "exec") => {
+                return self.exec().map(|(unit, rest)| Plan::Exec(unit, rest));
+            }
+            (Run::Session, "multi") => return Ok(Plan::Reply(self.multi())),
+            (Run::Session, _) => return Ok(Plan::Manage(command)),
+            (Run::Script, _) => Box::pin(self.script_call(command, args)).await?,
+            (Run::Function(_), _) => Invocation::new(self.database, args.to_vec()),
+        };
+        if command.keys == Keys::NONE && database::COMMANDS.contains(&command.name) {
+            return Ok(Plan::Manage(command));
+        }
+        if command.keys == Keys::NONE && command.access == Access::Read {
+            return Ok(Plan::Reply(without_state(&call, SystemClock.now_ms())));
+        }
+        // If the timeout is invalid, the command returns the right one of its errors.
+        let timeout = command.timeout.and_then(|parse| parse(&mut call.cursor()).ok()?);
+        Ok(match timeout {
+            Some(timeout) => Plan::Block(call, timeout),
+            None => Plan::Unit(Unit::Call(call)),
+        })
+    }
+
+    /// Executes a command about the connection, its node, or all keys.
+    async fn answer_here<S: AsyncRead + AsyncWrite + Unpin>(
+        &mut self,
+        command: &Command,
+        args: &[Bytes],
+        barriers: &mut Barriers,
+        connection: &mut Connection<S>,
+    ) -> io::Result<()> {
+        self.renew_deadline();
+        let (boundary, mut reply) = (Boundary::of(command.name), Ok(Reply::Nil));
+        if let Some(boundary) = boundary {
+            reply = self.catch_up((boundary, &args[1..]), barriers, connection).await?.and(reply);
+        }
+        if matches!(command.name, "hello" | "reset") {
+            // The earlier replies have the earlier version of the protocol.
+            self.flush(connection).await?;
+        }
+        // Some commands wait for nothing. A thousand of them must not stop other tasks.
+        consume_budget().await;
+        self.renew_deadline();
+        let begun = host::now();
+        if reply.is_ok() {
+            // No message of a new subscription may precede its confirmation.
+            let pushes = if boundary.is_some() { Pushes::default() } else { self.pushes() };
+            reply = pushes.during(pin!(self.manage(command, args)), connection).await?;
+            self.show();
+        }
+        let reply = reply.unwrap_or_else(|error| self.reject(error));
+        self.reply(args, begun, reply, connection).await
+    }
+
     /// Replies with an error to a number of commands that are not executed.
     pub(in crate::resp) async fn refuse<S: AsyncRead + AsyncWrite + Unpin>(
         &mut self,
-        (fault, commands): (Fault, usize),
+        (error, commands): (CommandError, usize),
         connection: &mut Connection<S>,
     ) -> io::Result<()> {
-        let reply = self.reject(fault);
+        let reply = self.reject(error);
         for _ in 0..commands {
             self.reply(&[], host::now(), reply.clone(), connection).await?;
         }
@@ -190,11 +188,11 @@ impl<K: Kv> Session<K> {
     }
 
     /// The reply to a command that has failed. After `MULTI`, it also makes `EXEC` fail.
-    fn reject(&mut self, fault: Fault) -> Reply {
+    fn reject(&mut self, error: CommandError) -> Reply {
         if let Some(queue) = &mut self.queue {
             queue.is_broken = true;
         }
-        fault.into()
+        error.into()
     }
 
     /// Brings the session up to date before it executes commands that arrived together.
@@ -231,13 +229,13 @@ impl<K: Kv> Session<K> {
         connection: &mut Connection<S>,
     ) -> io::Result<()> {
         self.record(words, begun, &reply);
-        if let Some(loading) = fault::as_loading(&reply)
+        if let Some(loading) = errors::as_loading(&reply)
             && connection.may_resend().await
         {
             reply = loading;
         }
         // A pipeline of commands that compute for long, such as `HSCAN`, must not stop other tasks.
-        if self.yielded.elapsed() > TIME_SLICE {
+        if host::now() - self.yielded > TIME_SLICE {
             yield_now().await;
             self.yielded = host::now();
         }
@@ -264,72 +262,73 @@ impl<K: Kv> Session<K> {
         Ok(())
     }
 
-    /// Carries out the commands of a pipeline.
+    /// Executes the units of a pipeline, and adds the replies. The next request goes out only when
+    /// the client has taken the large replies of the last one, which bounds their memory.
     async fn send<S: AsyncRead + AsyncWrite + Unpin>(
         &mut self,
         pipeline: &mut Pipeline<'_>,
         connection: &mut Connection<S>,
     ) -> io::Result<()> {
-        let Pipeline { steps, ops, others, .. } = std::mem::take(pipeline);
-        if !others.is_empty() {
-            return self.send_others(others, connection).await;
-        }
-        if steps.is_empty() {
-            return Ok(());
-        }
-        let (begun, writes) = (host::now(), matches!(ops.first(), Some(Op::Write { .. })));
-        let (mut results, mut ops) = (Vec::with_capacity(ops.len()), ops.into_iter());
-        // A command with very many keys may take as long as it makes progress.
-        while ops.len() > 0 {
-            self.renew_deadline();
-            let (runner, chunk) = (self.runner(), ops.by_ref().take(TXN_OPS_MAX).collect());
-            results.extend(self.pushes().during(pin!(runner.operate(chunk)), connection).await?);
-        }
-        drop(ops);
-        let mut results = results.into_iter();
-        for (words, ops, finish) in steps {
-            let mut own: Vec<_> = results.by_ref().take(ops.len()).collect();
-            if own.iter().any(is_too_long) {
-                // This limits the memory of replies that wait.
-                self.flush(connection).await?;
-                own = Box::pin(self.runner().repeat(&ops, own)).await;
+        let Pipeline { commands, units } = std::mem::take(pipeline);
+        let (mut replies, mut next, mut begun) = (vec![None; units.len()], 0, host::now());
+        for (args, pending) in commands {
+            if let Pending::Known(reply) = pending {
+                self.reply(args, begun, reply, connection).await?;
+                continue;
             }
-            let only_reads = ops.iter().all(Op::only_reads);
-            if writes && only_reads && own.iter().any(Result::is_err) {
-                // Reads succeed without the writes before them, if the memory is full, for example.
-                own = Box::pin(self.runner().operate(ops)).await;
+            if replies[next].is_none() {
+                self.renew_deadline();
+                begun = host::now();
+                let executed = self.execute(&units[next..], &mut replies[next..]);
+                self.pushes().during(pin!(executed), connection).await?;
             }
-            let reply = join(own).and_then(&*finish).unwrap_or_else(Reply::from);
-            self.reply(words, begun, reply, connection).await?;
+            let mut reply = replies[next].take().unwrap_or(Reply::Nil);
+            self.count_receivers(&units[next], &mut reply);
+            if let Pending::Exec(committing) = pending {
+                reply = self.complete(committing, reply).await;
+            }
+            next += 1;
+            self.reply(args, begun, reply, connection).await?;
         }
         Ok(())
     }
 
-    /// Carries out commands, as many as possible in one transaction.
-    async fn send_others<S: AsyncRead + AsyncWrite + Unpin>(
-        &mut self,
-        others: Vec<(&[Bytes], Ready)>,
-        connection: &mut Connection<S>,
-    ) -> io::Result<()> {
-        let (mut words, commands): (VecDeque<&[Bytes]>, Vec<Ready>) = others.into_iter().unzip();
-        let mut rest = &commands[..];
-        while !rest.is_empty() {
-            self.renew_deadline();
-            let begun = host::now();
-            let replies = self
-                .pushes()
-                .during(Box::pin(self.runner().exec(rest, None)).as_mut(), connection)
-                .await?;
-            let replies = match replies {
-                Ok(replies) => replies.unwrap_or_default(),
-                Err(fault) => vec![fault.into(); rest.len()],
-            };
-            rest = &rest[replies.len()..];
-            for reply in replies {
-                let words = words.pop_front().unwrap_or_default();
-                self.reply(words, begun, reply, connection).await?;
+    /// Executes the first unit, and perhaps others that have no reply yet.
+    async fn execute(&self, units: &[Unit], replies: &mut [Option<Reply>]) {
+        let count = replies.iter().take_while(|reply| reply.is_none()).count();
+        let executed = self.server.kv.execute(&self.sender(), &units[..count], self.deadline).await;
+        for (slot, reply) in replies.iter_mut().zip(executed) {
+            *slot = reply;
+        }
+    }
+
+    /// Executes units whose replies are short.
+    ///
+    /// # Errors
+    /// The first error reply.
+    pub(super) async fn execute_all(&self, units: &[Unit]) -> Result<Vec<Reply>, CommandError> {
+        let mut replies = vec![None; units.len()];
+        for next in 0..units.len() {
+            if replies[next].is_none() {
+                self.execute(&units[next..], &mut replies[next..]).await;
+            }
+            if let Some(Reply::Error(text)) = &replies[next] {
+                return Err(CommandError::Refused(text.clone()));
             }
         }
-        Ok(())
+        Ok(replies.into_iter().flatten().collect())
+    }
+
+    /// Makes `PUBLISH` return the number of receivers at this node, which the leader doesn't know.
+    fn count_receivers(&self, unit: &Unit, reply: &mut Reply) {
+        let replies = match (unit, reply) {
+            (Unit::Exec(_), Reply::Array(replies)) => &mut replies[..],
+            (_, reply) => std::slice::from_mut(reply),
+        };
+        for (call, reply) in unit.calls().iter().zip(replies) {
+            if let (Reply::Integer(_), Some(message)) = (&*reply, call.message()) {
+                *reply = Reply::count(self.server.broker.receivers(&message));
+            }
+        }
     }
 }

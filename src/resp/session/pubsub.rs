@@ -1,7 +1,6 @@
 //! Subscriptions of a client, and `PUBSUB`, which shows those of all clients of this node.
 
 use std::io;
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -9,18 +8,20 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::task::coop::consume_budget;
 use tokio::task::yield_now;
 
-use crate::api::Kv;
-use crate::resp::command::Call;
+use crate::api::RedisKv;
+use crate::resp::Server;
+use crate::resp::call::Call;
 use crate::resp::connection::Connection;
-use crate::resp::fault::Fault;
-use crate::resp::glob::{Pattern, Steps};
-use crate::resp::pubsub::{Kind, Source, check_publish, check_subscribe, check_visible, publish};
-use crate::resp::reply::{Protocol, Reply};
+use crate::resp::pace::pace;
+use crate::resp::pubsub::{Kind, Source, check_subscribe, check_visible};
 use crate::resp::session::Session;
 use crate::resp::session::pushes::check_rights;
-use crate::resp::step::Step;
 use crate::types::deadline::Deadline;
 use crate::types::limits::REQUEST_TIMEOUT_DEFAULT;
+use crate::users::User;
+use keyspace::error::CommandError;
+use keyspace::glob::{Pattern, Steps};
+use keyspace::reply::{Protocol, Reply};
 
 /// How long the `PING` of a subscriber waits for earlier messages. Health checks must not fail
 /// while a leader is replaced.
@@ -53,7 +54,7 @@ impl Boundary {
 #[derive(Default)]
 pub(super) struct Barriers([bool; 2]);
 
-impl<K: Kv> Session<K> {
+impl<K: RedisKv> Session<K> {
     /// Whether the client has subscriptions, so that its connection may be silent for ever.
     pub(in crate::resp) fn is_subscribed(&self) -> bool {
         !self.subscriber.is_empty()
@@ -106,7 +107,7 @@ impl<K: Kv> Session<K> {
         (boundary, names): (Boundary, &[Bytes]),
         Barriers(passed): &mut Barriers,
         connection: &mut Connection<S>,
-    ) -> io::Result<Result<(), Fault>> {
+    ) -> io::Result<Result<(), CommandError>> {
         let broker = &self.server.broker;
         let deadline = match boundary {
             Boundary::Subscribe(_) => self.deadline,
@@ -139,21 +140,12 @@ impl<K: Kv> Session<K> {
         check_rights(self.server.options.users.as_deref(), self.user())
     }
 
-    /// The same step as an operation, if it is a `PUBLISH`.
-    pub(super) fn publish(&self, step: Step) -> Step {
-        let Step::Publish(message) = step else { return step };
-        if let Err(error) = check_publish(self.user(), &message) {
-            return Step::ops(Vec::new(), move |_| Err(error.clone()));
-        }
-        let broker = Arc::clone(&self.server.broker);
-        Step::ops(vec![publish(message.clone())], move |results| {
-            results.written()?;
-            Ok(Reply::count(broker.receivers(&message)))
-        })
-    }
-
     /// Executes a command about subscriptions, after [`Session::catch_up`].
-    pub(super) async fn listen(&self, command: &str, words: &[Bytes]) -> Result<Reply, Fault> {
+    pub(super) async fn listen(
+        &self,
+        command: &str,
+        words: &[Bytes],
+    ) -> Result<Reply, CommandError> {
         if command.ends_with("unsubscribe") {
             return Ok(self.unsubscribe(command, &words[1..]).await);
         }
@@ -173,7 +165,7 @@ impl<K: Kv> Session<K> {
         command: &str,
         names: &'a [Bytes],
         added: &mut Vec<&'a Bytes>,
-    ) -> Result<Reply, Fault> {
+    ) -> Result<Reply, CommandError> {
         let (server, user, kind) = (&self.server, self.user(), kind_of(command));
         let (mut replies, mut steps) = (Vec::new(), Steps::default());
         for name in names {
@@ -182,7 +174,7 @@ impl<K: Kv> Session<K> {
                 self.subscriber.add((kind, name), (user, &server.options.watches), &mut steps)?;
             added.extend(is_new.then_some(name));
             replies.push(confirm(command, Reply::Bulk(name.clone()), self.subscriber.count(kind)));
-            steps.pace().await;
+            pace(&mut steps).await;
         }
         for source in Source::ALL {
             if server.broker.serves(source, kind, names) {
@@ -206,19 +198,25 @@ impl<K: Kv> Session<K> {
         }
         Reply::Several(replies)
     }
+}
 
+impl<K> Server<K> {
     /// `PUBSUB`. It shows only what concerns keys that the user may read.
-    pub(super) async fn show_subscriptions(&self, call: &Call<'_>) -> Result<Reply, Fault> {
-        let pattern = call.words.get(2).map_or(&b"*"[..], |pattern| pattern);
+    pub(super) async fn show_subscriptions(
+        &self,
+        call: &Call<'_>,
+        user: Option<&User>,
+    ) -> Result<Reply, CommandError> {
+        let pattern = call.args.get(2).map_or(&b"*"[..], |pattern| pattern);
         let channels = async |kind| {
-            let names = self.visible_names(kind, pattern).await?;
+            let names = self.visible_names(user, kind, pattern).await?;
             Ok(Reply::Array(names.into_iter().map(Reply::Bulk).collect()))
         };
         let counts = async |kind| {
             let mut counts = Vec::new();
-            for name in &call.words[2..] {
-                check_visible(self.user(), kind, name)?;
-                let count = self.server.broker.subscribers(kind, name);
+            for name in &call.args[2..] {
+                check_visible(user, kind, name)?;
+                let count = self.broker.subscribers(kind, name);
                 counts.extend([Reply::Bulk(name.clone()), Reply::count(count)]);
                 consume_budget().await;
             }
@@ -230,23 +228,27 @@ impl<K: Kv> Session<K> {
             () if call.is(1, "numsub") => counts(Kind::Channel).await,
             () if call.is(1, "shardnumsub") => counts(Kind::Sharded).await,
             () if call.is(1, "numpat") => {
-                Ok(Reply::count(self.visible_names(Kind::Pattern, b"*").await?.len()))
+                Ok(Reply::count(self.visible_names(user, Kind::Pattern, b"*").await?.len()))
             }
-            () => Err(Fault::error("unknown subcommand. Try CHANNELS, NUMSUB or NUMPAT.")),
+            () => Err(CommandError::error("unknown subcommand. Try CHANNELS, NUMSUB or NUMPAT.")),
         }
     }
 
     /// The channels or patterns with subscribers that match a pattern, if the user may see them.
-    async fn visible_names(&self, kind: Kind, pattern: &[u8]) -> Result<Vec<Bytes>, Fault> {
+    async fn visible_names(
+        &self,
+        user: Option<&User>,
+        kind: Kind,
+        pattern: &[u8],
+    ) -> Result<Vec<Bytes>, CommandError> {
         let (mut visible, mut steps) = (Vec::new(), Steps::default());
         let pattern = Pattern::new(pattern, &mut steps)?;
-        for name in self.server.broker.names(kind) {
+        for name in self.broker.names(kind) {
             steps.add(name.len());
-            if check_visible(self.user(), kind, &name).is_ok() && pattern.matches(&name, &mut steps)
-            {
+            if check_visible(user, kind, &name).is_ok() && pattern.matches(&name, &mut steps) {
                 visible.push(name);
             }
-            steps.pace().await;
+            pace(&mut steps).await;
         }
         Ok(visible)
     }

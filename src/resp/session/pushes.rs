@@ -9,12 +9,12 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::Notify;
 use tokio::time::timeout;
 
-use crate::api::Kv;
+use crate::api::RedisKv;
 use crate::resp::connection::Connection;
 use crate::resp::pubsub::Subscriber;
-use crate::resp::reply::Protocol;
 use crate::resp::session::Session;
 use crate::users::{User, Users};
+use keyspace::reply::Protocol;
 
 /// How long messages wait for the reply of a command that doesn't block. As in Redis, a client
 /// then gets the reply to its own `PUBLISH` before the message, unless that is very slow.
@@ -30,7 +30,7 @@ struct Recipient {
     users: Option<Arc<Users>>,
 }
 
-impl<K: Kv> Session<K> {
+impl<K: RedisKv> Session<K> {
     pub(super) fn pushes(&self) -> Pushes {
         Pushes((self.protocol == Protocol::Resp3 && self.is_subscribed()).then(|| Recipient {
             subscriber: Arc::clone(&self.subscriber),

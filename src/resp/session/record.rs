@@ -7,22 +7,22 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tracing::field::display;
 
-use crate::api::Kv;
+use crate::api::RedisKv;
 use crate::logs::{Limit, REQUESTS, SlowLines};
 use crate::metrics::Operation;
-use crate::resp::commands;
-use crate::resp::fault;
-use crate::resp::reply::Reply;
+use crate::resp::errors;
 use crate::resp::session::Session;
 use crate::types::code::Code;
 use crate::types::host;
+use keyspace::commands;
+use keyspace::reply::Reply;
 
 /// In this time, five refused commands are logged.
 const REFUSALS_WINDOW: Duration = Duration::from_secs(1);
 /// The most bytes of a key that the log repeats.
 const KEY_BYTES_MAX: usize = 512;
 
-impl<K: Kv> Session<K> {
+impl<K: RedisKv> Session<K> {
     /// Notes the reply to a command that has started at `begun`.
     pub(super) fn record(&self, words: &[Bytes], begun: Instant, reply: &Reply) {
         static SLOW: SlowLines = SlowLines::unused();
@@ -32,7 +32,7 @@ impl<K: Kv> Session<K> {
         let operation = Operation::Redis(command.map_or("unknown", |command| command.name));
         let took = host::now() - begun;
         let error = if let Reply::Error(text) = reply { Some(text) } else { None };
-        let code = error.map(|text| fault::code(text));
+        let code = error.map(|text| errors::code(text));
         let (status, counters) = (code.map_or(200, Code::status), &self.server.options.counters);
         counters.requests.observe(operation, status, took);
         if let Some(code) = code {

@@ -9,22 +9,30 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::api::Kv;
-use crate::resp::command::Call;
-use crate::resp::fault::Fault;
-use crate::resp::names;
-use crate::resp::reply::Reply;
-use crate::resp::scripts::{self, CACHE, Cache, Origin, Script};
+use crate::api::RedisKv;
+use crate::resp::call::Call;
+use crate::resp::errors;
 use crate::resp::session::Session;
-use crate::resp::values::{data, value_of};
+use crate::scripts::{self, Cache, Origin, Script};
+use crate::store::blocking::blocking;
+use crate::types::code::Code;
 use crate::types::command::ClientWrite;
 use crate::types::consistency::Consistency;
 use crate::types::deadline::Deadline;
-use crate::types::effect::Effect;
+use crate::types::error::Error;
 use crate::types::host;
 use crate::types::kv::{KvReply, KvRequest};
+use crate::types::output::Output;
+use crate::types::redis::Invocation;
+use crate::types::value::Value;
 use crate::types::write::{KeyWrite, Lifetime, Write};
 use crate::users::Right;
+use keyspace::command::Command;
+use keyspace::error::CommandError;
+use keyspace::names;
+use keyspace::reply::Reply;
+use tokio::sync::Semaphore;
+use tokio::time::timeout_at;
 
 /// How long a node uses its copy of a stored script before it checks that the script still exists.
 const RECHECK_AFTER: Duration = Duration::from_secs(1);
@@ -36,11 +44,11 @@ const READERS_BYTES_MAX: i64 = 16 * 1024 * 1024;
 /// What a stored script takes besides its text, in bytes.
 const SCRIPT_OVERHEAD_BYTES: usize = 512;
 
-impl<K: Kv> Session<K> {
+impl<K: RedisKv> Session<K> {
     /// `SCRIPT LOAD | EXISTS | FLUSH | KILL | SHOW`
-    pub(super) async fn script(&self, call: &Call<'_>) -> Result<Reply, Fault> {
-        let subcommand = call.word(1)?.to_ascii_lowercase();
-        match (&subcommand[..], &call.words[2..]) {
+    pub(super) async fn script(&self, call: &Call<'_>) -> Result<Reply, CommandError> {
+        let subcommand = call.arg(1)?.to_ascii_lowercase();
+        match (&subcommand[..], &call.args[2..]) {
             (b"load", [text]) => self.load_script(text).await,
             (b"exists", hashes @ [_, ..]) => {
                 let mut replies = Vec::new();
@@ -54,19 +62,19 @@ impl<K: Kv> Session<K> {
                 Ok(Reply::Bulk(script.text.clone()))
             }
             (b"flush", [_]) if !call.is(2, "sync") && !call.is(2, "async") => {
-                Err(Fault::error("SCRIPT FLUSH only support SYNC|ASYNC option"))
+                Err(CommandError::error("SCRIPT FLUSH only support SYNC|ASYNC option"))
             }
             (b"flush", [] | [_]) => {
-                self.runner().caller.check_admin()?;
+                self.check_admin()?;
                 let delete = ClientWrite::delete(names::scripts());
                 self.server.kv.write_all(delete, self.deadline).await?;
-                *CACHE.lock() = Cache::default();
+                *self.server.scripts.lock() = Cache::default();
                 Ok(Reply::OK)
             }
             (b"kill", []) => {
-                self.runner().caller.check_admin()?;
+                self.check_admin()?;
                 if !scripts::is_running() {
-                    return Err(Fault::Refused(
+                    return Err(CommandError::Refused(
                         "NOTBUSY No scripts in execution right now.".into(),
                     ));
                 }
@@ -76,36 +84,64 @@ impl<K: Kv> Session<K> {
             _ => {
                 let name = subcommand[..subcommand.len().min(128)].escape_ascii();
                 let text = "unknown subcommand or wrong number of arguments for";
-                Err(Fault::error(format!("{text} '{name}'")))
+                Err(CommandError::error(format!("{text} '{name}'")))
             }
         }
     }
 
-    /// If the command is `EVALSHA`, puts its stored script into the cache.
-    pub(super) async fn fetch_script(&self, words: &[Bytes]) -> Result<(), Fault> {
-        let [name, sha, ..] = words else { return Ok(()) };
-        let is_evalsha = name.get(..7).is_some_and(|name| name.eq_ignore_ascii_case(b"evalsha"));
-        if is_evalsha && self.is_known() {
-            Box::pin(self.find_script(sha)).await?;
-        }
-        Ok(())
+    /// The call of a script as leaders get it: with its hash as the first argument, and its text.
+    pub(super) async fn script_call(
+        &self,
+        command: &Command,
+        args: &[Bytes],
+    ) -> Result<Invocation, CommandError> {
+        let mut call = Invocation::new(self.database, args.to_vec());
+        call.script_arguments()?;
+        let script = if command.name.starts_with("evalsha") {
+            self.find_script(&args[1]).await?.ok_or_else(scripts::no_script)?
+        } else {
+            let known = self.server.scripts.lock().find(&scripts::sha1(&args[1]));
+            match known {
+                Some((script, _)) => script,
+                None => self.compile(&args[1]).await?,
+            }
+        };
+        call.args[1] = Bytes::copy_from_slice(script.sha.as_bytes());
+        Ok(Invocation { script: Some(script.text.clone()), ..call })
+    }
+
+    /// Checks the syntax of a script, and caches it.
+    pub(super) async fn compile(&self, text: &[u8]) -> Result<Arc<Script>, CommandError> {
+        static COMPILING: Semaphore = Semaphore::const_new(1);
+        let script = Arc::new(Script::new(text)?);
+        let busy = |_| Error::unavailable("too many scripts are being compiled");
+        // Simulations share this process, and must not depend on each other.
+        let permits = u32::from(!host::is_simulated());
+        let permit = timeout_at(self.deadline.instant().into(), COMPILING.acquire_many(permits));
+        let _permit = permit.await.map_err(busy)?;
+        let compiled = blocking(move || script.bytecode().map(drop).map(|()| script)).await;
+        let script = compiled.map_err(CommandError::error)??;
+        self.server.scripts.lock().add(&script, Origin::Client);
+        Ok(script)
     }
 
     /// The script with a hash, from the cache or from the cluster.
-    async fn find_script(&self, sha: &[u8]) -> Result<Option<Arc<Script>>, Fault> {
+    async fn find_script(&self, sha: &[u8]) -> Result<Option<Arc<Script>>, CommandError> {
         let Some(sha) = scripts::parse_sha(sha) else { return Ok(None) };
-        let cached = CACHE.lock().find(&sha);
+        let cached = self.server.scripts.lock().find(&sha);
         match cached {
             None => {
                 let stored = self.stored_script(&sha, self.deadline).await?;
-                let cache = |script: &_| CACHE.lock().add(script, Origin::Cluster(host::now()));
+                let cache = |script: &_| {
+                    self.server.scripts.lock().add(script, Origin::Cluster(host::now()));
+                };
                 Ok(stored.inspect(cache))
             }
             Some((script, Origin::Cluster(checked))) if host::now() > checked + RECHECK_AFTER => {
                 // Other clients need not check, too.
-                CACHE.lock().add(&script, Origin::Cluster(host::now()));
+                self.server.scripts.lock().add(&script, Origin::Cluster(host::now()));
                 if let Ok(None) = self.stored_script(&sha, Deadline::after(RECHECK_TIMEOUT)).await {
-                    CACHE.lock().remove(&sha);
+                    self.server.scripts.lock().remove(&sha);
                     return Ok(None);
                 }
                 Ok(Some(script))
@@ -114,29 +150,36 @@ impl<K: Kv> Session<K> {
         }
     }
 
-    async fn stored_script(&self, sha: &str, by: Deadline) -> Result<Option<Arc<Script>>, Fault> {
+    async fn stored_script(
+        &self,
+        sha: &str,
+        by: Deadline,
+    ) -> Result<Option<Arc<Script>>, CommandError> {
         let request = KvRequest::get(names::script(sha)?, Consistency::Linearizable);
         let KvReply::Read(read) = self.server.kv.call(&request, by).await? else { return Ok(None) };
         // An HTTP client with rights on all keys may have written anything there.
-        let script = data(read.item.as_ref()).and_then(|text| Script::new(&text));
-        Ok(script.ok().filter(|script| read.item.is_some() && script.sha == sha).map(Arc::new))
+        let script = read.item.and_then(|item| Script::new(&item.value.data).ok());
+        Ok(script.filter(|script| script.sha == sha).map(Arc::new))
     }
 
-    async fn load_script(&self, text: &[u8]) -> Result<Reply, Fault> {
-        let script = Arc::new(Script::new(text)?);
-        scripts::in_turn(self.deadline, |_| script.bytecode().map(drop)).await??;
+    async fn load_script(&self, text: &[u8]) -> Result<Reply, CommandError> {
+        let script = self.compile(text).await?;
         let origin = match self.store_script(&script).await {
             Ok(origin) => origin,
             // Workers need their scripts to empty a full server.
-            Err(fault) if fault.is_full() => Origin::Client,
-            Err(fault) => return Err(fault),
+            Err(CommandError::Refused(text))
+                if matches!(errors::code(&text), Code::OutOfMemoryBudget | Code::DiskFull) =>
+            {
+                Origin::Client
+            }
+            Err(error) => return Err(error),
         };
-        CACHE.lock().add(&script, origin);
+        self.server.scripts.lock().add(&script, origin);
         Ok(Reply::bulk(script.sha.clone()))
     }
 
     /// Stores a script, unless its user may only read and such users have exhausted their quota.
-    async fn store_script(&self, script: &Script) -> Result<Origin, Fault> {
+    async fn store_script(&self, script: &Script) -> Result<Origin, CommandError> {
         if self.stored_script(&script.sha, self.deadline).await?.is_none() {
             let grants = self.user().map(|user| &user.grants);
             if grants.is_some_and(|grants| grants.iter().all(|grant| grant.right == Right::Read)) {
@@ -147,17 +190,21 @@ impl<K: Kv> Session<K> {
                     return Ok(Origin::Client);
                 }
             }
-            let (value, lifetime) = (value_of(script.text.clone()), Lifetime::Forever);
+            let (value, lifetime) = (Value::string(script.text.clone()), Lifetime::Forever);
             self.write_script_key(&script.sha, Write::Put { value, lifetime }).await?;
         }
         Ok(Origin::Cluster(host::now()))
     }
 
     /// Returns the new value if the key is a counter.
-    async fn write_script_key(&self, name: &str, write: Write) -> Result<Option<i64>, Fault> {
+    async fn write_script_key(
+        &self,
+        name: &str,
+        write: Write,
+    ) -> Result<Option<i64>, CommandError> {
         let request = KeyWrite { key: names::script(name)?, condition: None, write }.into();
         Ok(match self.server.kv.call(&request, self.deadline).await? {
-            KvReply::Written { effect: Effect::Written(written), .. } => written.value,
+            KvReply::Written { output: Output::Written(written), .. } => written.value,
             _ => None,
         })
     }

@@ -1,21 +1,30 @@
 //! Commands that tell something about the server or the connection.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::pin::pin;
 use std::sync::atomic::Ordering::Relaxed;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use futures::FutureExt;
+use tokio::task::coop::unconstrained;
 
-use crate::api::Kv;
+use crate::api::RedisKv;
 use crate::metrics::resident_memory;
-use crate::resp::command::{Call, Command, Keys};
-use crate::resp::fault::Fault;
-use crate::resp::glob::{Pattern, Steps};
-use crate::resp::reply::Reply;
+use crate::resp::Server;
+use crate::resp::call::Call;
+use crate::resp::pace::pace;
 use crate::resp::session::Session;
-use crate::resp::{REDIS_VERSION, commands, scripts};
+use crate::scripts::{Node, REDIS_VERSION};
 use crate::types::host;
 use crate::types::status::Role;
+use crate::users::User;
+use keyspace::command::{Access, Command, Keys};
+use keyspace::commands;
+use keyspace::effect::Message;
+use keyspace::error::{Abort, CommandError};
+use keyspace::glob::{Pattern, Steps};
+use keyspace::reply::Reply;
 
 /// How long the number of copies is used again. To count them, all replicas are asked.
 const COPIES_KNOWN: Duration = Duration::from_secs(10);
@@ -48,9 +57,9 @@ const PARAMETERS: &[(&str, &str)] = &[
     ("timeout", "0"),
 ];
 
-impl<K: Kv> Session<K> {
+impl<K: RedisKv> Session<K> {
     /// `ACL WHOAMI`
-    pub(super) fn acl(&self, call: &Call<'_>) -> Result<Reply, Fault> {
+    pub(super) fn acl(&self, call: &Call<'_>) -> Result<Reply, CommandError> {
         if !call.is(1, "whoami") {
             return Err(call.unknown_subcommand());
         }
@@ -59,7 +68,7 @@ impl<K: Kv> Session<K> {
 
     /// `WAIT replicas timeout`. Returns how many copies each write has, besides that of the leader,
     /// once its client has the reply: the majority of the smallest group.
-    pub(super) async fn copies(&self, call: &Call<'_>) -> Result<Reply, Fault> {
+    pub(super) async fn copies(&self, call: &Call<'_>) -> Result<Reply, CommandError> {
         call.integer(1)?;
         call.integer(2)?;
         let counted = *self.server.copies.lock();
@@ -79,19 +88,59 @@ impl<K: Kv> Session<K> {
         Ok(Reply::count(copies))
     }
 
+    /// `CONFIG`
+    pub(super) async fn config(&self, call: &Call<'_>) -> Result<Reply, CommandError> {
+        let broker = &self.server.broker;
+        match () {
+            () if call.is(1, "get") => {
+                let (mut known, mut steps) = (BTreeSet::new(), Steps::default());
+                for pattern in &call.args[2..] {
+                    let pattern = Pattern::new(&pattern.to_ascii_lowercase(), &mut steps)?;
+                    for parameter @ (name, _) in PARAMETERS {
+                        if pattern.matches(name.as_bytes(), &mut steps) {
+                            known.insert(parameter);
+                        }
+                    }
+                    pace(&mut steps).await;
+                }
+                let pair = |(name, value): &(&str, &str)| {
+                    let value = if *name == EVENTS { broker.events() } else { (*value).to_owned() };
+                    (Reply::bulk(*name), Reply::bulk(value))
+                };
+                Ok(Reply::Map(known.into_iter().map(pair).collect()))
+            }
+            () if call.is(1, "set") && call.is(2, EVENTS) => {
+                self.check_admin()?;
+                broker.set_events(&self.server.kv, call.arg(3)?, self.deadline).await?;
+                Ok(Reply::OK)
+            }
+            () if call.is(1, "set") && is_set(&call.args[2..]) => Ok(Reply::OK),
+            () if call.is(1, "set") => {
+                let name = call.arg(2)?.escape_ascii();
+                Err(CommandError::error(format!(
+                    "CONFIG SET failed (possibly related to argument '{name}') - can't set immutable config; see sage --help"
+                )))
+            }
+            () if call.is(1, "resetstat") => Ok(Reply::OK),
+            () => Err(call.unknown_subcommand()),
+        }
+    }
+}
+
+impl<K: RedisKv> Server<K> {
     /// `INFO`
     pub(super) fn info(&self, call: &Call<'_>) -> String {
         let version = crate::types::program::version();
         let (connected, blocked) = {
-            let clients = self.server.clients.lock();
+            let clients = self.clients.lock();
             (clients.len(), clients.values().filter(|client| client.is_blocked).count())
         };
-        let uptime = self.server.started.elapsed().as_secs();
+        let uptime = self.started.elapsed().as_secs();
         let days = uptime / (24 * 60 * 60);
-        let is_isolated = self.server.is_isolated();
+        let is_isolated = self.is_isolated();
         // Some clients wait for this before they subscribe. They must not wait at an isolated node.
         let is_loading =
-            uptime < LOADING_SECS_MAX && !is_isolated && self.server.kv.ready().reason.is_some();
+            uptime < LOADING_SECS_MAX && !is_isolated && self.kv.ready().reason.is_some();
         let sections = [
             (
                 "Server",
@@ -105,15 +154,15 @@ impl<K: Kv> Session<K> {
                 format!(
                     "used_memory:{}\r\nmaxmemory_policy:noeviction\r\nnumber_of_cached_scripts:{}\r\n",
                     resident_memory().unwrap_or_default(),
-                    scripts::CACHE.lock().len()
+                    self.scripts.lock().len()
                 ),
             ),
             (
                 "Stats",
                 format!(
                     "total_connections_received:{}\r\ntotal_commands_processed:{}\r\n",
-                    self.server.last_client.load(Relaxed),
-                    self.server.commands.load(Relaxed)
+                    self.last_client.load(Relaxed),
+                    self.commands.load(Relaxed)
                 ),
             ),
             ("Persistence", format!("loading:{}\r\naof_enabled:1\r\n", u8::from(is_loading))),
@@ -125,51 +174,39 @@ impl<K: Kv> Session<K> {
         ];
         let is_wanted = |name: &str| {
             let all = ["all", "default", "everything"];
-            call.words.len() == 1
-                || (1..call.words.len())
+            call.args.len() == 1
+                || (1..call.args.len())
                     .any(|at| call.is(at, name) || all.iter().any(|all| call.is(at, all)))
         };
         let sections = sections.iter().filter(|(name, _)| is_wanted(name));
         let sections: Vec<_> = sections.map(|(name, text)| format!("# {name}\r\n{text}")).collect();
         sections.join("\r\n")
     }
+}
 
-    /// `CONFIG`
-    pub(super) async fn config(&self, call: &Call<'_>) -> Result<Reply, Fault> {
-        let broker = &self.server.broker;
-        match () {
-            () if call.is(1, "get") => {
-                let (mut known, mut steps) = (BTreeSet::new(), Steps::default());
-                for pattern in &call.words[2..] {
-                    let pattern = Pattern::new(&pattern.to_ascii_lowercase(), &mut steps)?;
-                    for parameter @ (name, _) in PARAMETERS {
-                        if pattern.matches(name.as_bytes(), &mut steps) {
-                            known.insert(parameter);
-                        }
-                    }
-                    steps.pace().await;
-                }
-                let pair = |(name, value): &(&str, &str)| {
-                    let value = if *name == EVENTS { broker.events() } else { (*value).to_owned() };
-                    (Reply::bulk(*name), Reply::bulk(value))
-                };
-                Ok(Reply::Map(known.into_iter().map(pair).collect()))
-            }
-            () if call.is(1, "set") && call.is(2, EVENTS) => {
-                self.runner().caller.check_admin()?;
-                broker.set_events(&self.server.kv, call.word(3)?, self.deadline).await?;
-                Ok(Reply::OK)
-            }
-            () if call.is(1, "set") && is_set(&call.words[2..]) => Ok(Reply::OK),
-            () if call.is(1, "set") => {
-                let name = call.word(2)?.escape_ascii();
-                Err(Fault::error(format!(
-                    "CONFIG SET failed (possibly related to argument '{name}') - can't set immutable config; see sage --help"
-                )))
-            }
-            () if call.is(1, "resetstat") => Ok(Reply::OK),
-            () => Err(call.unknown_subcommand()),
+impl<K: RedisKv> Node for Server<K> {
+    fn receivers(&self, message: &Message) -> usize {
+        self.broker.receivers(message)
+    }
+
+    fn inspect(
+        &self,
+        args: &[Bytes],
+        user: Option<&User>,
+        deadline: Option<Instant>,
+    ) -> Result<Reply, CommandError> {
+        let call = Call { args };
+        if call.is(0, "info") {
+            return Ok(Reply::bulk(self.info(&call)));
         }
+        // It only yields now and then, and waits for nothing.
+        let mut shown = pin!(unconstrained(self.show_subscriptions(&call, user)));
+        while deadline.is_none_or(|deadline| Instant::now() < deadline) {
+            if let Some(reply) = shown.as_mut().now_or_never() {
+                return reply;
+            }
+        }
+        Err(Abort::Timeout.into())
     }
 }
 
@@ -187,16 +224,16 @@ fn is_set(words: &[Bytes]) -> bool {
 }
 
 /// `COMMAND`. Without `COMMAND DOCS`, `redis-cli` shows the help that it brings along.
-pub(super) fn command(call: &Call<'_>) -> Result<Reply, Fault> {
+pub(super) fn command(call: &Call<'_>) -> Result<Reply, CommandError> {
     let find = |word: &Bytes| commands::find(word);
     match () {
-        () if call.words.len() == 1 => Ok(Reply::Array(commands::all().map(describe).collect())),
+        () if call.args.len() == 1 => Ok(Reply::Array(commands::all().map(describe).collect())),
         () if call.is(1, "count") => Ok(Reply::count(commands::all().len())),
         () if call.is(1, "list") => {
-            let pattern = match &call.words[2..] {
+            let pattern = match &call.args[2..] {
                 [] => &b"*"[..],
                 [_, _, pattern] if call.is(2, "filterby") && call.is(3, "pattern") => pattern,
-                _ => return Err(Fault::syntax()),
+                _ => return Err(CommandError::syntax()),
             };
             let mut steps = Steps::default();
             let pattern = Pattern::new(pattern, &mut steps)?;
@@ -205,20 +242,21 @@ pub(super) fn command(call: &Call<'_>) -> Result<Reply, Fault> {
             Ok(Reply::Array(shown.map(Reply::bulk).collect()))
         }
         () if call.is(1, "info") => {
-            let words = call.words[2..].iter();
+            let words = call.args[2..].iter();
             let found = words.map(|word| find(word).map_or(Reply::NilArray, describe));
             Ok(Reply::Array(found.collect()))
         }
         () if call.is(1, "getkeys") => {
-            let words = &call.words[2..];
+            let words = &call.args[2..];
             let command = words.first().and_then(find);
-            let command = command.ok_or_else(|| Fault::error("Invalid command specified"))?;
-            command
-                .check_arity(words)
-                .map_err(|_| Fault::error("Invalid number of arguments specified for command"))?;
+            let command =
+                command.ok_or_else(|| CommandError::error("Invalid command specified"))?;
+            command.check_arity(words).map_err(|_| {
+                CommandError::error("Invalid number of arguments specified for command")
+            })?;
             let keys: Vec<Reply> = command.keys_of(words).cloned().map(Reply::Bulk).collect();
             if keys.is_empty() && command.keys.2 >= 0 {
-                return Err(Fault::error("The command has no key arguments"));
+                return Err(CommandError::error("The command has no key arguments"));
             }
             Ok(Reply::Array(keys))
         }
@@ -229,7 +267,7 @@ pub(super) fn command(call: &Call<'_>) -> Result<Reply, Fault> {
 /// A command as `COMMAND INFO` shows it.
 fn describe(command: &'static Command) -> Reply {
     let Keys(first, last, step) = command.keys;
-    let kind = if command.writes { "write" } else { "readonly" };
+    let kind = if command.access > Access::Read { "write" } else { "readonly" };
     let movable = (command.keys.2 < 0).then_some("movablekeys");
     let flags = [kind].into_iter().chain(movable).map(|flag| Reply::Status(flag.into()));
     let nothing = || Reply::Array(Vec::new());

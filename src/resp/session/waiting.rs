@@ -1,64 +1,71 @@
-//! Commands that wait until a key has changed, such as `BLPOP` and `XREAD`.
+//! Commands that wait until a key has changed, such as `BLPOP` and `XREAD`: try, wait for a change,
+//! and try again. Each attempt is an ordinary request, so a failover needs no special case.
 
 use std::collections::BTreeSet;
+use std::io;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
-use std::{io, slice};
 
+use bytes::Bytes;
+use futures::FutureExt;
+use keyspace::error::CommandError;
+use keyspace::event::KeyEvent::{Lpop, Lrem, Rpop, Zpopmax, Zpopmin, Zrem};
+use keyspace::reply::Reply;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
 
-use crate::api::{Kv, Permit};
-use crate::resp::Server;
+use crate::api::{Permit, RedisKv};
 use crate::resp::connection::Connection;
-use crate::resp::fault::Fault;
-use crate::resp::line::Place;
-use crate::resp::reply::Reply;
-use crate::resp::run::{Ready, Runner, join};
 use crate::resp::session::Session;
-use crate::resp::step::{Await, First, Follow, Step};
 use crate::types::deadline::Deadline;
-use crate::types::elements::Kind;
 use crate::types::key::Key;
 use crate::types::limits::{REQUEST_TIMEOUT_DEFAULT, WATCH_FILTERS_MAX};
+use crate::types::redis::{Invocation, Unit};
 use crate::types::watch::{Change, Filter, Watch};
 use crate::watch::{Notification, Watcher};
 
+/// The most changes that one attempt covers.
+const SKIPPED_MAX: usize = 1024;
 /// A client that waits for longer may wait for ever.
-const PATIENCE_MAX: Duration = Duration::from_secs(100 * 365 * 24 * 60 * 60);
+const TIMEOUT_MAX: Duration = Duration::from_secs(100 * 365 * 24 * 60 * 60);
 
-impl<K: Kv> Session<K> {
-    /// Carries out a step that may have to wait until a key has changed.
+impl<K: RedisKv> Session<K> {
+    /// Executes a blocking command.
     ///
     /// # Errors
     /// If the client has left, or must be disconnected. Nothing was taken for it then.
     pub(super) async fn wait_for<S: AsyncRead + AsyncWrite + Unpin>(
         &mut self,
-        ready: &Ready,
+        mut call: Invocation,
+        timeout: Duration,
         connection: &mut Connection<S>,
-    ) -> io::Result<Result<Reply, Fault>> {
-        let step = &ready.step;
-        let patience = step.patience();
-        let keys = match step {
-            Step::First(first) => first.steps.len(),
-            Step::Follow(follow) => follow.streams.len(),
-            _ => ready.keys.len(),
-        };
-        if !patience.is_zero() && keys > WATCH_FILTERS_MAX {
+    ) -> io::Result<Result<Reply, CommandError>> {
+        let until = Instant::now() + timeout.min(TIMEOUT_MAX);
+        let mut keys = Vec::new();
+        call.add_keys(&mut keys);
+        if keys.len() > WATCH_FILTERS_MAX {
             let most = format!("a client can wait for at most {WATCH_FILTERS_MAX} keys");
-            return Ok(Err(Fault::error(most)));
+            return Ok(Err(CommandError::error(most)));
         }
-        self.about.is_blocked = !patience.is_zero();
+        self.deadline = Deadline::after(REQUEST_TIMEOUT_DEFAULT);
+        let name = call.command().map_or("", |command| command.name);
+        match name {
+            "blmove" | "brpoplpush" => keys.truncate(1),
+            "xread" => {
+                if let Err(error) = self.pin_last_ids(&mut call, &keys).await {
+                    return Ok(Err(error));
+                }
+            }
+            _ => {}
+        }
+        let unit = Unit::Call(call);
+        if let Some(reply) = self.attempt(&unit).await.transpose() {
+            return Ok(reply);
+        }
+        self.about.is_blocked = true;
         self.show();
-        let until = Instant::now() + patience.min(PATIENCE_MAX);
-        let reply = match step {
-            Step::First(first) => self.find_first((first, ready), until, connection).await,
-            Step::Follow(follow) => self.follow(follow.clone(), until, connection).await,
-            Step::Await(wait) => self.repeat((wait, ready), until, connection).await,
-            _ => Ok(Err(Fault::syntax())),
-        };
+        let reply = self.block((name, &unit), keys.into_iter().collect(), until, connection).await;
         self.about.is_blocked = false;
         self.show();
         // Commands that arrived with this one have not waited yet.
@@ -66,191 +73,94 @@ impl<K: Kv> Session<K> {
         reply
     }
 
-    /// Carries out the first step that finds something. Of the clients of this node, the one that
-    /// has waited longest for a key is served first.
-    async fn find_first<S: AsyncRead + AsyncWrite + Unpin>(
+    /// Replaces each `$` of an `XREAD` by the last id that its stream has now.
+    async fn pin_last_ids(&self, call: &mut Invocation, keys: &[Key]) -> Result<(), CommandError> {
+        let first_id = call.args.len() - keys.len();
+        let (ids, units): (Vec<&mut Bytes>, Vec<Unit>) =
+            (call.args[first_id..].iter_mut().zip(keys))
+                .filter(|(id, _)| **id == "$")
+                .map(|(id, key)| (id, Unit::LastId(key.clone())))
+                .unzip();
+        for (id, reply) in ids.into_iter().zip(self.execute_all(&units).await?) {
+            if let Reply::Bulk(last) = reply {
+                *id = last;
+            }
+        }
+        Ok(())
+    }
+
+    /// Executes the command once; `None` if it has found nothing. Nothing interrupts this, so no
+    /// element is taken without a reply.
+    async fn attempt(&self, unit: &Unit) -> Result<Option<Reply>, CommandError> {
+        let reply = self.execute_all(std::slice::from_ref(unit)).await?.pop();
+        Ok(reply.filter(|reply| !matches!(reply, Reply::Nil | Reply::NilArray)))
+    }
+
+    /// Repeats a command whenever it may succeed. Of the clients of this node that compete for a
+    /// key, only the one that has waited longest watches it. When that one leaves, the next tries.
+    async fn block<S: AsyncRead + AsyncWrite + Unpin>(
         &mut self,
-        (first, ready): (&First, &Ready),
+        (name, unit): (&str, &Unit),
+        keys: BTreeSet<Key>,
         until: Instant,
         connection: &mut Connection<S>,
-    ) -> io::Result<Result<Reply, Fault>> {
+    ) -> io::Result<Result<Reply, CommandError>> {
+        let args = &unit.calls()[0].args;
+        let competes_for: Bytes = match name {
+            // Readers of a stream take nothing from each other.
+            "xread" => format!("client {}", self.about.id).into(),
+            "xreadgroup" => {
+                let group =
+                    args.iter().skip_while(|arg| !arg.eq_ignore_ascii_case(b"group")).nth(1);
+                [b"group ", &group.cloned().unwrap_or_default()[..]].concat().into()
+            }
+            name => if name.starts_with("bz") { "members" } else { "elements" }.into(),
+        };
         let server = Arc::clone(&self.server);
-        let keys: BTreeSet<Key> = first.steps.iter().map(|(key, _)| key.clone()).collect();
-        let (mut place, mut followed) = (None::<Place<'_>>, None);
+        let waiter = server
+            .waiting
+            .join(keys.iter().map(|key| (key.clone(), competes_for.clone())).collect());
+        let mut watch = None;
         loop {
-            if place.is_some() && !first.patience.is_zero() && Instant::now() >= until {
+            if watch.is_some() || !waiter.is_first_of_any() {
+                let woken = async {
+                    tokio::select! {
+                        biased;
+                        is_alive = changed(&mut watch) => is_alive,
+                        () = waiter.moved.notified() => true,
+                    }
+                };
+                match self.unless_left(timeout_at(until, woken), connection).await? {
+                    Ok(true) => {}
+                    Ok(false) => watch = None,
+                    Err(_) => return Ok(Ok(Reply::NilArray)),
+                }
+            }
+            self.deadline = Deadline::after(REQUEST_TIMEOUT_DEFAULT);
+            if watch.is_none() && waiter.is_first_of_any() {
+                match self.unless_left(self.start_watch(&keys), connection).await? {
+                    Ok(started) => watch = Some(started),
+                    Err(error) => return Ok(Err(error)),
+                }
+            }
+            // As in Redis, a client goes on waiting if its key gets another type. A move fails on
+            // its target, and a consumer group is gone.
+            let waits_for_type = !matches!(name, "blmove" | "brpoplpush" | "xreadgroup");
+            match self.attempt(unit).await.transpose() {
+                Some(Err(error)) if waits_for_type && error == CommandError::wrong_type() => {}
+                Some(reply) => return Ok(reply),
+                None => {}
+            }
+            if Instant::now() >= until {
                 return Ok(Ok(Reply::NilArray));
             }
-            self.deadline = Deadline::after(REQUEST_TIMEOUT_DEFAULT);
-            let runner = self.runner();
-            let look = runner.find(first, place.as_ref());
-            let found = if first.patience.is_zero() {
-                look.await
-            } else {
-                self.unless_left(look, connection).await?
-            };
-            match found {
-                // Nothing interrupts this, so no element is taken for a client that has left.
-                Ok(Some(step)) => {
-                    let take = [Ready { step: step.clone(), ..ready.clone() }];
-                    let replies = self.patient_runner().exec(&take, None).await;
-                    match replies.map(|replies| replies.into_iter().flatten().next()) {
-                        // Another client was faster.
-                        Ok(None | Some(Reply::Nil)) => continue,
-                        Ok(Some(reply)) => return Ok(Ok(reply)),
-                        Err(fault) => return Ok(Err(fault)),
-                    }
-                }
-                Ok(None) if first.patience.is_zero() => return Ok(Ok(first.nothing())),
-                Ok(None) => {}
-                Err(fault) => return Ok(Err(fault)),
-            }
-            let Some(place) = &place else {
-                let line = &server.lines[usize::from(first.kind == Kind::List)];
-                place = Some(line.join(keys.clone()));
-                // There may be an element since the first look.
-                continue;
-            };
-            match self.in_line(place, (&keys, &mut followed), until, connection).await? {
-                Ok(true) => {}
-                Ok(false) => return Ok(Ok(Reply::NilArray)),
-                Err(fault) => return Ok(Err(fault)),
-            }
         }
     }
 
-    /// Runs a draft until it has found something.
-    async fn repeat<S: AsyncRead + AsyncWrite + Unpin>(
-        &mut self,
-        (wait, ready): (&Await, &Ready),
-        until: Instant,
-        connection: &mut Connection<S>,
-    ) -> io::Result<Result<Reply, Fault>> {
-        let (server, mut followed) = (Arc::clone(&self.server), None);
-        let keys: BTreeSet<Key> = ready.keys.iter().cloned().collect();
-        let lines = keys.iter().map(|key| (key.clone(), wait.line.clone()));
-        let place = server.readers.join(lines.collect());
-        loop {
-            self.deadline = Deadline::after(REQUEST_TIMEOUT_DEFAULT);
-            let replies = self.runner().exec(slice::from_ref(ready), None).await;
-            match replies.map(|replies| replies.into_iter().flatten().next()) {
-                Ok(None | Some(Reply::NilArray)) if Instant::now() < until => {}
-                Ok(reply) => return Ok(Ok(reply.unwrap_or(Reply::NilArray))),
-                Err(fault) => return Ok(Err(fault)),
-            }
-            match self.in_line(&place, (&keys, &mut followed), until, connection).await? {
-                Ok(true) => {}
-                Ok(false) => return Ok(Ok(Reply::NilArray)),
-                Err(fault) => return Ok(Err(fault)),
-            }
-        }
-    }
-
-    /// Waits until the client should look again: the first one in the line when a key has changed,
-    /// and the others when it is their turn. Returns whether that was before `until`.
-    async fn in_line<S: AsyncRead + AsyncWrite + Unpin, T: Ord + Clone>(
-        &self,
-        place: &Place<'_, T>,
-        (keys, followed): (&BTreeSet<Key>, &mut Option<(Watcher, Permit)>),
-        until: Instant,
-        connection: &mut Connection<S>,
-    ) -> io::Result<Result<bool, Fault>> {
-        if place.is_first_of_any() {
-            return self.until_changed(keys, followed, (until, &place.moved), connection).await;
-        }
-        let moved = timeout_at(until, place.moved.notified());
-        Ok(Ok(self.unless_left(moved, connection).await?.is_ok()))
-    }
-
-    /// A runner for a command that begins now, however long the client has waited.
-    fn patient_runner(&self) -> Runner<'_, K> {
-        Runner { deadline: Deadline::after(REQUEST_TIMEOUT_DEFAULT), ..self.runner() }
-    }
-
-    /// Returns the next entries of streams.
-    async fn follow<S: AsyncRead + AsyncWrite + Unpin>(
-        &mut self,
-        mut follow: Follow,
-        until: Instant,
-        connection: &mut Connection<S>,
-    ) -> io::Result<Result<Reply, Fault>> {
-        let keys: BTreeSet<Key> = follow.streams.iter().map(|(key, ..)| key.clone()).collect();
-        let mut followed = None;
-        loop {
-            self.deadline = Deadline::after(REQUEST_TIMEOUT_DEFAULT);
-            let read = self.runner().operate(follow.reads()).await;
-            let results = match join(read) {
-                Ok(results) => results,
-                Err(fault) => return Ok(Err(fault)),
-            };
-            if follow.streams.iter().all(|(.., after)| after.is_some()) {
-                match follow.show(results) {
-                    Ok(Reply::NilArray) if Instant::now() < until => {}
-                    // The stream may come back.
-                    Err(fault) if followed.is_some() && fault == Fault::wrong_type() => {}
-                    reply => return Ok(reply),
-                }
-            } else if let Err(fault) = follow.know(results) {
-                return Ok(Err(fault));
-            } else if follow.patience.is_zero() {
-                // The other streams may have entries.
-                continue;
-            }
-            let wait = (until, &Notify::new());
-            match self.until_changed(&keys, &mut followed, wait, connection).await? {
-                Ok(true) => {}
-                Ok(false) => return Ok(Ok(Reply::NilArray)),
-                Err(fault) => return Ok(Err(fault)),
-            }
-        }
-    }
-
-    /// Waits until one of the keys may have changed, or `moved` is notified. Returns whether that
-    /// was before `until`.
-    async fn until_changed<S: AsyncRead + AsyncWrite + Unpin>(
-        &self,
-        keys: &BTreeSet<Key>,
-        followed: &mut Option<(Watcher, Permit)>,
-        (until, moved): (Instant, &Notify),
-        connection: &mut Connection<S>,
-    ) -> io::Result<Result<bool, Fault>> {
-        let Some((watcher, _permit)) = followed else {
-            let Server { kv, options, .. } = &*self.server;
-            let permit = match options.watches.take_for(self.user(), keys.len()) {
-                Ok(permit) => permit,
-                Err(error) => return Ok(Err(error.into())),
-            };
-            let watch =
-                Watch { filters: keys.iter().cloned().map(Filter::Key).collect(), since: None };
-            // A key may have changed before the watch began.
-            return Ok(match kv.watch(watch, self.deadline).await {
-                Ok(watcher) => {
-                    *followed = Some((watcher, permit));
-                    Ok(true)
-                }
-                Err(error) => Err(error.into()),
-            });
-        };
-        let event = async {
-            loop {
-                tokio::select! {
-                    event = watcher.next() => match event {
-                        // It only tells how far the watcher is.
-                        Ok(Notification::Progress(..)) => {}
-                        Ok(Notification::Change { event, .. })
-                            if matches!(&event.change, Change::Edit { event, .. } if event.is_empty()) => {}
-                        event => return event.is_ok(),
-                    },
-                    () = moved.notified() => return true,
-                }
-            }
-        };
-        match self.unless_left(timeout_at(until, event), connection).await? {
-            Ok(true) => {}
-            Ok(false) => *followed = None,
-            Err(_) => return Ok(Ok(false)),
-        }
-        Ok(Ok(true))
+    async fn start_watch(&self, keys: &BTreeSet<Key>) -> Result<(Watcher, Permit), CommandError> {
+        let permit = self.server.options.watches.take_for(self.user(), keys.len())?;
+        let watch = Watch { filters: keys.iter().cloned().map(Filter::Key).collect(), since: None };
+        Ok((self.server.kv.watch(watch, self.deadline).await?, permit))
     }
 
     /// Waits for an event. Meanwhile, a RESP3 subscriber gets its messages.
@@ -278,4 +188,27 @@ impl<K: Kv> Session<K> {
             connection.flush(self.protocol, self.user()).await?;
         }
     }
+}
+
+/// Waits for a change that a blocked client may be waiting for, and skips all that follow at once.
+/// Returns `false` if the watch has ended.
+async fn changed(watch: &mut Option<(Watcher, Permit)>) -> bool {
+    let Some((watcher, _)) = watch else { return std::future::pending().await };
+    loop {
+        match watcher.next().await {
+            Ok(Notification::Change { event, .. }) => {
+                let only_takes = matches!(event.change, Change::Collection { .. })
+                    && matches!(
+                        event.notice,
+                        None | Some(Lpop | Lrem | Rpop | Zpopmax | Zpopmin | Zrem)
+                    );
+                if !only_takes {
+                    break;
+                }
+            }
+            Ok(Notification::Progress(_)) => {}
+            Err(_) => return false,
+        }
+    }
+    std::iter::from_fn(|| watcher.next().now_or_never()).take(SKIPPED_MAX).all(|next| next.is_ok())
 }

@@ -13,13 +13,12 @@ use crate::store::disk::platters::{Platters, Step};
 use crate::store::disk::simulated::Simulated;
 use crate::store::snapshot::Snapshots;
 use crate::store::state::State;
+use crate::store::testing::{self, commit, put};
 use crate::store::wal::{Wal, WalOptions};
-use crate::types::command::Command;
 use crate::types::ids::{Index, LogId, NodeId, Term, Vote};
 use crate::types::key::Key;
-use crate::types::log::{Entry, Payload};
+use crate::types::log::Entry;
 use crate::types::value::Value;
-use crate::types::write::KeyWrite;
 
 pub(super) const NODE: NodeId = NodeId(0xa);
 pub(super) const SNAPSHOTS: &str = "/snapshot";
@@ -395,7 +394,6 @@ fn promise(promises: &Promises, disk: &Simulated, change: impl FnOnce(&mut Promi
 pub(super) fn entry(term: Term, index: Index, bytes: usize) -> Entry {
     let value = vec![u8::try_from(index % 251).expect("small"); bytes];
     let key = Key::new(format!("key-{}", index % 5)).expect("a key");
-    let action = KeyWrite::put(key, Value::bytes(value)).into();
-    let payload = Payload::Command(Command { ts: 1000 * term + index, offset_ms: 0, action });
-    Entry { id: LogId { term, leader: NODE, index }, payload }
+    let action = commit(vec![put(key, Value::bytes(value), index + 1)]);
+    testing::entry(LogId { term, leader: NODE, index }, 1000 * term + index, action)
 }

@@ -47,10 +47,13 @@ pub(in crate::store) struct Keys {
 }
 
 impl Keys {
-    /// The outcome of a write; `None` if it is new.
-    pub(super) fn look_up(&self, named: &KeyedWriteId) -> Option<Outcome> {
+    /// The outcome of a write at the time `now`; `None` if it is new.
+    pub(super) fn look_up(&self, named: &KeyedWriteId, now: TimestampMs) -> Option<Outcome> {
         let Some(kept) = self.kept.get(&named.key) else {
-            return (self.kept.len() >= IDEMPOTENCY_KEYS_MAX).then_some(Outcome::KeysFull);
+            let can_purge = |(since, _): &(_, _)| is_old(*since, IDEMPOTENCY_KEPT_MIN, now);
+            let is_full = self.kept.len() >= IDEMPOTENCY_KEYS_MAX
+                && !self.by_age.get_min().is_some_and(can_purge);
+            return is_full.then_some(Outcome::KeysFull);
         };
         if (kept.named.write, kept.named.batch) == (named.write, named.batch) {
             return Some(Outcome::Applied(kept.applied.clone()));

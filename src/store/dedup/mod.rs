@@ -20,8 +20,6 @@ pub(crate) use crate::store::dedup::keys::hash_of_write;
 use crate::store::dedup::sessions::Sessions;
 use crate::types::clock::TimestampMs;
 use crate::types::command::{ClientWrite, Outcome};
-use crate::types::distributed::TxnKey;
-use crate::types::effect::{Applied, Effect};
 use crate::types::error::Decline;
 use crate::types::ids::{Index, SessionId};
 use crate::types::limits::{
@@ -29,7 +27,8 @@ use crate::types::limits::{
     TXN_ANSWERS_BYTES_MAX,
 };
 use crate::types::moves::{KeyedWrite, KeyedWriteId};
-use crate::types::write_id::{IdempotencyKey, SessionWriteId, WriteId};
+use crate::types::output::{Applied, Output};
+use crate::types::write_id::{IdempotencyKey, SessionWriteId};
 
 /// The results that a group remembers.
 #[derive(Clone, PartialEq, Debug, Default)]
@@ -40,33 +39,18 @@ pub struct Dedup {
     pub(in crate::store) keys: Keys,
 }
 
-/// The id of a write, prepared for a lookup. The write is hashed once, however large it is.
-#[derive(Clone, Debug)]
-pub(crate) enum PreparedId {
-    /// The id that a coordinator gave.
-    Session(SessionWriteId),
-    /// The idempotency key of a client.
-    Key(KeyedWriteId),
-}
-
-impl PreparedId {
-    /// The id of `write`.
-    pub(crate) fn new(write_id: &WriteId, write: &ClientWrite) -> Self {
-        let (key, batch) = match write_id {
-            WriteId::Session(id) => return Self::Session(*id),
-            WriteId::Key(key) => (key, None),
-            WriteId::Part { key, batch } => (key, Some(*batch)),
-        };
-        let (key, write_hash) = (key.clone(), hash_of_write(write));
-        Self::Key(KeyedWriteId { key, write: Some(write_hash), tokens: write.tokens(), batch })
-    }
-}
-
-impl PreparedId {
-    /// The name that a client gave a transaction over several groups. `part` is the group's part.
-    pub(crate) fn of_txn(TxnKey { key, hash }: &TxnKey, part: &ClientWrite) -> Self {
-        let (key, write) = (key.clone(), Some(*hash));
-        Self::Key(KeyedWriteId { key, write, tokens: part.tokens(), batch: None })
+/// The id under which the group remembers a write with an idempotency key. `batch` is the hash of
+/// the batch that it is a part of.
+pub(crate) fn keyed_id(
+    key: &IdempotencyKey,
+    batch: Option<u64>,
+    write: &ClientWrite,
+) -> KeyedWriteId {
+    KeyedWriteId {
+        key: key.clone(),
+        write: Some(hash_of_write(write)),
+        tokens: write.tokens(),
+        batch,
     }
 }
 
@@ -90,58 +74,36 @@ pub enum Remembered {
 }
 
 impl Dedup {
-    /// The outcome of a write that must not be carried out: it was carried out before, or its id
-    /// does not allow it. `None` for a new write. Also forgets some of the idempotency keys that
-    /// are too old at the time `now`.
-    pub(in crate::store) fn check(
+    /// The outcome of a coordinator's write that must not be executed: it was executed before, or
+    /// its id does not allow it. `None` for a new write.
+    pub(crate) fn look_up(&self, write: SessionWriteId) -> Option<Outcome> {
+        self.sessions.look_up(write)
+    }
+
+    /// The same for a write with an idempotency key, at the time `now`.
+    pub(crate) fn look_up_key(&self, named: &KeyedWriteId, now: TimestampMs) -> Option<Outcome> {
+        self.keys.look_up(named, now)
+    }
+
+    /// What the group can remember of the result of a coordinator's write.
+    pub(crate) fn bound(&self, applied: &Applied) -> Applied {
+        bound(applied, SESSION_ANSWER_BYTES_MAX, self.sessions.bytes())
+    }
+
+    /// The same for a write with an idempotency key.
+    pub(crate) fn bound_keyed(&self, applied: &Applied) -> Applied {
+        bound(applied, KEY_ANSWER_BYTES_MAX, self.keys.bytes())
+    }
+
+    /// Remembers the result of a write with an idempotency key, and forgets some that are too old.
+    pub(in crate::store) fn remember_key(
         &mut self,
-        name: &PreparedId,
-        now: TimestampMs,
-    ) -> Option<Outcome> {
-        if let PreparedId::Key(..) = name {
-            self.keys.purge(now);
-        }
-        self.look_up(name)
-    }
-
-    /// The outcome that [`Dedup::check`] gives now and in any later state: the write was carried
-    /// out before, or its idempotency key belongs to another write.
-    pub(crate) fn recall(&self, name: &PreparedId) -> Option<Outcome> {
-        let outcome = self.look_up(name);
-        outcome.filter(|outcome| {
-            !matches!(outcome, Outcome::NoSession | Outcome::Superseded | Outcome::KeysFull)
-        })
-    }
-
-    fn look_up(&self, name: &PreparedId) -> Option<Outcome> {
-        match name {
-            PreparedId::Session(id) => self.sessions.look_up(*id),
-            PreparedId::Key(named) => self.keys.look_up(named),
-        }
-    }
-
-    /// Remembers the result of a new write at the time `now`.
-    pub(in crate::store) fn remember(
-        &mut self,
-        name: &PreparedId,
-        mut applied: Applied,
+        named: KeyedWriteId,
+        applied: Applied,
         now: TimestampMs,
     ) {
-        let (max, used) = match name {
-            PreparedId::Session(_) => (SESSION_ANSWER_BYTES_MAX, self.sessions.bytes()),
-            PreparedId::Key(..) => (KEY_ANSWER_BYTES_MAX, self.keys.bytes()),
-        };
-        if applied.bytes() > max.min(TXN_ANSWERS_BYTES_MAX.saturating_sub(used)) {
-            // A transaction can't go on without the vote of a group, so it starts again.
-            let is_vote = matches!(applied.result, Ok(Effect::Voted(_)));
-            applied.result = Err(if is_vote { Decline::Abandoned } else { Decline::AnswerNotKept });
-        }
-        match name {
-            PreparedId::Session(id) => self.sessions.keep(*id, applied, now),
-            PreparedId::Key(named) => {
-                self.keys.add(KeyedWrite { named: named.clone(), since: now, applied });
-            }
-        }
+        self.keys.purge(now);
+        self.keys.add(KeyedWrite { named, since: now, applied });
     }
 
     /// The writes with idempotency keys.
@@ -200,4 +162,19 @@ impl Dedup {
     pub(in crate::store) fn hash(&self) -> (u64, u64) {
         (self.sessions.hash(), self.keys.hash())
     }
+}
+
+/// The result, or only that there was one if it has more than `max` bytes, or doesn't fit beside
+/// the `used` ones.
+fn bound(applied: &Applied, max: u64, used: u64) -> Applied {
+    // The coordinator needs the reason of an abort, which is short, to go on.
+    let is_kept = matches!(applied.result, Ok(Output::Aborted(_)))
+        || applied.bytes() <= max.min(TXN_ANSWERS_BYTES_MAX.saturating_sub(used));
+    let result = match &applied.result {
+        result if is_kept => result.clone(),
+        // The coordinator must still learn how many units were executed.
+        Ok(Output::Replies(replies)) => Ok(Output::RepliesLost(replies.len())),
+        _ => Err(Decline::AnswerNotKept),
+    };
+    Applied { result, ..*applied }
 }

@@ -15,10 +15,10 @@ use super::Remembered;
 use crate::store::digest::{HashSum, hash_of};
 use crate::types::clock::TimestampMs;
 use crate::types::command::Outcome;
-use crate::types::effect::Applied;
 use crate::types::error::Decline;
 use crate::types::ids::{Index, SessionId};
 use crate::types::limits::{SESSION_IDLE_MAX, SESSION_SLOTS_MAX, SESSIONS_MAX};
+use crate::types::output::Applied;
 use crate::types::write_id::SessionWriteId;
 
 const MINUTE_MS: u64 = 60_000;
@@ -93,8 +93,14 @@ impl Sessions {
     }
 
     /// Remembers the result of a new write, in place of the previous one in its slot.
-    pub(super) fn keep(&mut self, write: SessionWriteId, applied: Applied, now: TimestampMs) {
-        let Some(session) = self.open.get_mut(&write.session) else { return };
+    pub(in crate::store) fn keep(
+        &mut self,
+        write: SessionWriteId,
+        applied: Applied,
+        now: TimestampMs,
+    ) {
+        let session = self.open.get_mut(&write.session).filter(|_| write.slot < SESSION_SLOTS_MAX);
+        let Some(session) = session else { return };
         let now_min = now / MINUTE_MS;
         if session.used_min < now_min {
             self.hash.remove(session_hash(write.session, session.used_min));

@@ -1,7 +1,6 @@
 //! The number of results that a group remembers is bounded.
 
 use super::*;
-use crate::types::effect::Effect;
 use crate::types::error::Decline;
 use crate::types::hash::Token;
 use crate::types::key::Key;
@@ -9,12 +8,14 @@ use crate::types::limits::{
     IDEMPOTENCY_KEPT, IDEMPOTENCY_KEPT_MIN, IDEMPOTENCY_KEYS_MAX, IDEMPOTENCY_KEYS_SPARED,
     MOVED_ITEMS_MAX, SESSION_IDLE_MAX, SESSION_SLOTS_MAX, SESSIONS_MAX,
 };
+use crate::types::output::Output;
 use crate::types::value::Value;
 use crate::types::write::{Condition, KeyWrite, KeyWritten, Lifetime, Write};
 
 fn applied(index: u64) -> Applied {
-    let written = KeyWritten { version: index, existed: false, expires: None, value: None };
-    Applied { index, ts: 1, result: Ok(Effect::Written(written)) }
+    let written =
+        KeyWritten { version: index, existed: false, expires: None, value: None, score: None };
+    Applied { index, ts: 1, result: Ok(Output::Written(written)) }
 }
 
 fn outcome(index: u64) -> Outcome {
@@ -88,24 +89,23 @@ fn the_number_of_idempotency_keys_is_bounded_and_old_ones_make_room() {
     for number in 0..IDEMPOTENCY_KEYS_MAX {
         dedup.keys.keep(named(number, 1, number as u64));
     }
-    let new = PreparedId::Key(name(IDEMPOTENCY_KEYS_MAX, 7, None, 0));
+    let new = name(IDEMPOTENCY_KEYS_MAX, 7, None, 0);
     let kept_ms = u64::try_from(IDEMPOTENCY_KEPT_MIN.as_millis()).expect("a short time");
-    assert_eq!(dedup.check(&new, kept_ms), Some(Outcome::KeysFull));
-    assert_eq!(dedup.recall(&new), None, "a later attempt may find room");
-    assert_eq!(dedup.keys.look_up(&name(0, 7, None, 0)), Some(outcome(1)));
+    assert_eq!(dedup.look_up_key(&new, kept_ms), Some(Outcome::KeysFull));
+    assert_eq!(dedup.look_up_key(&name(0, 7, None, 0), 0), Some(outcome(1)));
     assert_eq!(
-        dedup.keys.look_up(&name(0, 8, None, 0)),
+        dedup.look_up_key(&name(0, 8, None, 0), 0),
         Some(Outcome::Declined(Decline::IdempotencyKeyReused))
     );
     assert_eq!(restored(&dedup), dedup);
 
-    assert_eq!(dedup.check(&new, kept_ms + 1), None, "the oldest key is gone");
-    assert_eq!(dedup.keys.look_up(&name(0, 8, None, 0)), None);
+    assert_eq!(dedup.look_up_key(&new, kept_ms + 1), None, "the oldest key can go");
+    dedup.remember_key(new, applied(2), kept_ms + 1);
+    assert!(!dedup.named().contains_key(&key(0)));
     assert_eq!(
-        dedup.keys.look_up(&name(1, 8, None, 0)),
+        dedup.look_up_key(&name(1, 8, None, 0), 0),
         Some(Outcome::Declined(Decline::IdempotencyKeyReused))
     );
-    dedup.keys.keep(named(IDEMPOTENCY_KEYS_MAX, 2, kept_ms + 1));
     assert_eq!(restored(&dedup), dedup);
 }
 
@@ -119,8 +119,8 @@ fn the_newest_keys_stay_however_old_they_look() {
     for _ in 0..20 {
         dedup.keys.purge(u64::MAX);
     }
-    assert_eq!(dedup.keys.look_up(&name(19, 7, None, 0)), None);
-    assert_eq!(dedup.keys.look_up(&name(20, 7, None, 0)), Some(outcome(1)));
+    assert_eq!(dedup.look_up_key(&name(19, 7, None, 0), 0), None);
+    assert_eq!(dedup.look_up_key(&name(20, 7, None, 0), 0), Some(outcome(1)));
     assert_eq!(dedup.count(), IDEMPOTENCY_KEYS_SPARED as u64);
 }
 
@@ -137,8 +137,8 @@ fn old_keys_of_other_groups_leave_room_for_new_ones() {
     for number in 0..parts + 10 {
         assert!(dedup.copy(&part(number, 0), 2, kept_ms + 1, 0), "part {number}");
     }
-    let new = PreparedId::Key(name(usize::MAX, 7, None, 0));
-    assert_eq!(dedup.check(&new, kept_ms + 1), None, "there is room");
+    let new = name(usize::MAX, 7, None, 0);
+    assert_eq!(dedup.look_up_key(&new, kept_ms + 1), None, "there is room");
 
     // Newer ones stay, and what the last part adds can be read again.
     dedup.keys.keep(named(usize::MAX, 1, kept_ms));
@@ -155,20 +155,20 @@ fn a_part_of_a_batch_is_carried_out_once_wherever_its_keys_meet() {
     let mut met = Dedup::default();
     for token in 1..=2 {
         let part = name(0, token, Some(5), token);
-        assert_eq!(met.recall(&PreparedId::Key(part.clone())), None, "nobody has carried it out");
+        assert_eq!(met.look_up_key(&part, 0), None, "nobody has carried it out");
         let write = KeyedWrite { named: part, since: 0, applied: applied(1) };
         // The copy repeats itself.
         assert!(met.copy(&[write.clone(), write], 5, 0, 0));
     }
     for token in 1..=2 {
-        let part = PreparedId::Key(name(0, token, Some(5), token));
-        assert_eq!(met.recall(&part), Some(Outcome::Declined(Decline::Regrouped)));
+        let part = name(0, token, Some(5), token);
+        assert_eq!(met.look_up_key(&part, 0), Some(Outcome::Declined(Decline::Regrouped)));
     }
-    assert_eq!(met.recall(&PreparedId::Key(name(0, 3, Some(5), 3))), None, "a third part");
+    assert_eq!(met.look_up_key(&name(0, 3, Some(5), 3), 0), None, "a third part");
     for (other, what) in [(None, "not a batch"), (Some(6), "another batch")] {
-        let other = PreparedId::Key(name(0, 3, other, 3));
+        let other = name(0, 3, other, 3);
         assert_eq!(
-            met.recall(&other),
+            met.look_up_key(&other, 0),
             Some(Outcome::Declined(Decline::IdempotencyKeyReused)),
             "{what}"
         );
@@ -179,9 +179,9 @@ fn a_part_of_a_batch_is_carried_out_once_wherever_its_keys_meet() {
         since: 0,
         applied: applied(1),
     });
-    let other = PreparedId::Key(name(0, 1, Some(6), 1));
+    let other = name(0, 1, Some(6), 1);
     assert_eq!(
-        same_part.recall(&other),
+        same_part.look_up_key(&other, 0),
         Some(Outcome::Declined(Decline::IdempotencyKeyReused)),
         "another batch"
     );

@@ -14,6 +14,7 @@ use crate::store::floors::Floors;
 use crate::store::state::State;
 use crate::types::clock::TimestampMs;
 use crate::types::codec;
+use crate::types::command::BatchId;
 use crate::types::ids::{GroupId, LogId};
 use crate::types::item::Version;
 use crate::types::limits::{SNAPSHOT_HEADER_BYTES_MAX, VERSION_MAX};
@@ -74,6 +75,8 @@ impl Checksum {
 pub struct Header {
     /// The last entry that was applied.
     pub last: Option<LogId>,
+    /// The last batch that took effect.
+    pub head: BatchId,
     /// The membership as of that entry.
     pub membership: Arc<StoredMembership>,
     /// The group's identity and name.
@@ -108,6 +111,7 @@ impl Header {
     pub(super) fn of(state: &State) -> Self {
         Self {
             last: state.applied,
+            head: state.head,
             membership: Arc::clone(&state.membership),
             group: state.group.clone(),
             level: state.level,
@@ -128,6 +132,7 @@ impl Header {
     pub(super) fn to_state(&self) -> State {
         State {
             applied: self.last,
+            head: self.head,
             membership: Arc::clone(&self.membership),
             group: self.group.clone(),
             level: self.level,

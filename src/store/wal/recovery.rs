@@ -19,7 +19,7 @@ use crate::store::wal::segments::format::{
     find_batches,
 };
 use crate::store::wal::view::{LogView, index_after};
-use crate::types::command::Action;
+use crate::types::command::{Action, Command};
 use crate::types::ids::{GroupId, LogId, NodeId};
 use crate::types::limits::COUNTER_MAX;
 use crate::types::log::{Entry, Payload, StoredMembership};
@@ -304,8 +304,9 @@ impl Recovery {
             return Err(format!("entry {} follows {:?}", entry.id, self.view.last()));
         }
         self.note_membership(&entry);
-        if let Payload::Command(command) = &entry.payload
-            && let Action::CreateGroup { group, name } = &command.action
+        if let Payload::Batch(batch) = &entry.payload
+            && let [Command { action: Action::CreateGroup { group, name }, .. }] =
+                &batch.commands[..]
         {
             self.group.get_or_insert_with(|| (*group, name.as_str().into()));
         }

@@ -200,7 +200,7 @@ mod tests {
     #[test]
     fn entries_stay_in_memory_until_they_are_on_disk() {
         let mut view = LogView::default();
-        view.set_cache_limit(3 * (10 + size_of::<CachedEntry>()));
+        view.set_cache_limit(3 * (10 + size_of::<CachedEntry>() + KEY_OVERHEAD));
         for index in 0..10 {
             view.append(entry(1, index, 0), 10, index + 1);
         }

@@ -57,7 +57,13 @@ impl Log {
 
 fn change(key: &str, version: u64) -> HistoryEvent {
     let change = Change::Put { value: Value::text("v"), expires: None };
-    HistoryEvent::Change(Event { key: Key::new(key).expect("a key"), change, ts: 0, version })
+    HistoryEvent::Change(Event {
+        notice: None,
+        key: Key::new(key).expect("a key"),
+        change,
+        ts: 0,
+        version,
+    })
 }
 
 impl Groups {

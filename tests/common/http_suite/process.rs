@@ -125,7 +125,8 @@ async fn a_coordinator_serves_routes_and_the_cluster(subject: &Subject) {
     let cluster = subject.get("/cluster?timeout=5s").await;
     assert_eq!(cluster.status, 200, "{cluster:?}");
     let body = cluster.json();
-    assert_eq!(names(&body), BTreeSet::from(["cluster", "epoch", "vnodes", "problems", "groups"]));
+    let fields = ["cluster", "epoch", "vnodes", "transactions", "problems", "groups"];
+    assert_eq!(names(&body), BTreeSet::from(fields));
     let shares = body["groups"].as_array().expect("groups").iter();
     let whole: f64 = shares.map(|group| group["share"].as_f64().expect("a share")).sum();
     assert!((whole - 1.0).abs() < 0.001, "{whole}");

@@ -1,23 +1,24 @@
 //! A model of moves: three groups, one key, and a ring that changes its mind.
 //!
-//! The states are real ones, changed by [`apply`], and [`Copying`] reads them. Each group has a
-//! driver that brings it what it should own. A driver can die at any time, and what it has proposed
-//! can arrive late, several times or never. The tests visit every order, up to a number of steps.
+//! The states are real ones, changed by `store::apply`, and [`Copying`] reads them. Each group has
+//! a driver that brings it what it should own. A driver can die at any time, and what it has
+//! proposed can arrive late, several times or never. The tests visit every order, up to a number of
+//! steps.
 
 use std::collections::{BTreeSet, HashSet};
 
+use keyspace::effect::EffectOp;
+
 use super::*;
-use crate::store::apply::{apply, key_write};
 use crate::store::copying::Copying;
+use crate::store::testing::{apply_action, commit, next_effect};
 use crate::types::codec;
-use crate::types::command::{Action, Command, Outcome};
+use crate::types::command::{Action, Outcome};
 use crate::types::ids::{ClusterId, LogId, NodeId};
-use crate::types::item::Version;
+use crate::types::item::{Expiry, Version};
 use crate::types::limits::EXPIRIES_MAX;
-use crate::types::log::{Entry, Payload};
 use crate::types::topology::{Claim, Group, Topology};
 use crate::types::value::Value;
-use crate::types::write::{KeyWrite, Lifetime, Write};
 
 fn everything() -> Ranges {
     Ranges(vec![HashRange { after: Token(u64::MAX), upto: Token(u64::MAX) }])
@@ -25,6 +26,10 @@ fn everything() -> Ranges {
 
 fn key() -> Key {
     Key::new("key").expect("a key")
+}
+
+fn put() -> EffectOp {
+    EffectOp::Put { value: Value::text("v"), expires: Expiry::NEVER }
 }
 
 fn group(at: usize) -> GroupId {
@@ -93,10 +98,8 @@ impl World {
     /// Applies an action to a group. Returns whether it was possible.
     fn apply(&mut self, at: usize, action: Action) -> bool {
         let state = &mut self.groups[at];
-        let id = LogId { term: 1, leader: NodeId(1), index: state.next_index() };
-        let payload = Payload::Command(Command { ts: 1, offset_ms: 0, action });
         let before = state.clone();
-        let outcome = apply(state, &Entry { id, payload });
+        let outcome = apply_action(state, 1, action);
         let is_possible = !matches!(outcome, Outcome::Refused(_));
         if state.hash() == before.hash() {
             // The index would only make the same worlds look different.
@@ -198,10 +201,7 @@ impl World {
                 next.push(dead);
             }
             if self.writes > 0 {
-                for write in [
-                    Write::Put { value: Value::text("v"), lifetime: Lifetime::Forever },
-                    Write::Delete,
-                ] {
+                for write in [put(), EffectOp::Delete] {
                     next.extend(self.write(at, write));
                 }
             }
@@ -219,12 +219,13 @@ impl World {
     }
 
     /// A client's write, if this group accepts it.
-    fn write(&self, at: usize, write: Write) -> Option<Self> {
+    fn write(&self, at: usize, write: EffectOp) -> Option<Self> {
         let mut world = Self { writes: self.writes - 1, ..self.clone() };
-        let deletes = write == Write::Delete;
-        let write = KeyWrite { key: key(), condition: None, write };
-        key_write(&mut self.groups[at].clone(), &write, 1).ok()?;
-        world.apply(at, write.into());
+        let (deletes, state) = (write == EffectOp::Delete, &self.groups[at]);
+        let exists = state.read(&key()).ok()?.is_some();
+        if exists || !deletes {
+            world.apply(at, commit(vec![next_effect(state, "key", write)]));
+        }
         let state = &world.groups[at];
         let version = state.map.get(&key()).map_or(state.version_floor, |item| item.version);
         assert!(version > self.last.0 || deletes, "version {version} after {:?}", self.last);
@@ -308,8 +309,7 @@ fn the_example_in_the_documentation_is_true() {
         assert_eq!(world.groups[at].next_index(), index, "{line}");
         steps += 1;
         if step == "Write" {
-            let put = Write::Put { value: Value::text("v"), lifetime: Lifetime::Forever };
-            world = world.write(at, put).expect("the group serves the key");
+            world = world.write(at, put()).expect("the group serves the key");
             continue;
         }
         match step {
@@ -340,11 +340,9 @@ fn expired_keys_that_are_moving_do_not_hold_up_others() {
         state.insert(&Key::new(format!("k{number}")).expect("a key"), item(1));
     }
     state.insert(&key(), item(2));
-    for index in 0..3 {
+    for _ in 0..3 {
         assert!(state.map.contains_key(&key()), "a limited number of keys at a time");
-        let id = LogId { term: 1, leader: NodeId(1), index };
-        let command = Command { ts: 9, offset_ms: 0, action: Action::Expire };
-        apply(&mut state, &Entry { id, payload: Payload::Command(command) });
+        apply_action(&mut state, 9, Action::Expire);
     }
     assert_eq!((state.map.contains_key(&key()), state.map.len()), (false, others));
 }

@@ -21,15 +21,6 @@ fn a_value_longer_than_a_block_comes_back() {
     assert_eq!(decoded(&encoded(&state)).unwrap(), state);
 }
 
-/// A small state with something in every field.
-fn small() -> State {
-    let script = ["found 7 name", "members 1,2,3", "put a one", "delete a", "claim 1 2 all"];
-    let mut state = crate::store::apply::script::state_after(&script);
-    put(&mut state, "key", b"{\"json\":1}".to_vec());
-    put(&mut state, "other", vec![7; 100]);
-    state
-}
-
 #[test]
 fn every_single_flipped_bit_is_detected() {
     let file = encoded(&small());

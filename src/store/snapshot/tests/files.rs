@@ -194,21 +194,7 @@ fn a_closed_replica_changes_nothing_even_while_it_writes_a_snapshot() {
 #[test]
 fn the_format_changes_only_with_its_version() {
     let fixtures = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/store/snapshot/tests/fixtures");
-    let script = [
-        "level 1",
-        "found 7 users",
-        "members 1,2,3",
-        "put a one",
-        "put b three",
-        "delete a",
-        "claim 5 2 all",
-        "confirm 5",
-        "open 9",
-        "once 9.3.1 put b four",
-        "once key=8e03978e if absent put b five",
-        "put c passing for 1000",
-    ];
-    let state = crate::store::apply::script::state_after(&script);
+    let state = small();
     let path = fixtures.join("v1.snap");
     if std::env::var_os("UPDATE_GOLDEN").is_some() {
         fs::write(&path, encoded(&state)).unwrap();

@@ -3,12 +3,14 @@
 
 mod bytes;
 mod files;
+mod states;
 
 use proptest::prelude::*;
 
+use self::states::small;
+pub(super) use self::states::states;
 use super::*;
 use crate::store::apply::apply;
-use crate::store::apply::tests::history;
 use crate::types::ids::NodeId;
 use crate::types::item::{Expiry, Item};
 use crate::types::key::Key;
@@ -17,17 +19,6 @@ use crate::types::value::Value;
 
 fn log_id(term: Term, index: Index) -> LogId {
     LogId { term, leader: NodeId(9), index }
-}
-
-/// States after random histories.
-pub(super) fn states() -> impl Strategy<Value = State> {
-    history().prop_map(|history| {
-        let mut state = State::default();
-        for entry in &history {
-            apply(&mut state, entry);
-        }
-        state
-    })
 }
 
 fn item(value: Vec<u8>) -> Item {

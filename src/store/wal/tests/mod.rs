@@ -15,13 +15,12 @@ use super::segments::format::{SEGMENT_START, SegmentHeader, batch_at};
 use super::segments::{self, sync_marker};
 use super::{ReadLog, Wal, WalError};
 use crate::store::disk::Real;
-use crate::types::command::Command;
+use crate::store::testing::{self, commit, put};
 use crate::types::ids::{Index, LogId, NodeId, Term, Vote};
 use crate::types::key::Key;
 use crate::types::limits::COUNTER_MAX;
-use crate::types::log::{Entry, Payload};
+use crate::types::log::Entry;
 use crate::types::value::Value;
-use crate::types::write::KeyWrite;
 
 /// Small, so that tests fill many segments.
 const SEGMENT_BYTES: u64 = 3 * 4096;
@@ -35,11 +34,7 @@ pub(super) fn id(term: Term, index: Index) -> LogId {
 /// An entry that puts a value of `bytes` bytes.
 pub(super) fn entry(term: Term, index: Index, bytes: usize) -> Entry {
     let value = Value::bytes(vec![u8::try_from(index % 250 + 1).unwrap(); bytes]);
-    let action = KeyWrite::put(Key::new("key").unwrap(), value).into();
-    Entry {
-        id: id(term, index),
-        payload: Payload::Command(Command { ts: 7, offset_ms: 0, action }),
-    }
+    testing::entry(id(term, index), 7, commit(vec![put(Key::new("key").unwrap(), value, 1)]))
 }
 
 fn vote(term: Term) -> Vote {

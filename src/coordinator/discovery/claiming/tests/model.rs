@@ -14,15 +14,12 @@ use crate::coordinator::discovery::claiming::decide::{
     ClaimStep, ClaimVerdict, Proposal, judge_claim, next_claim_step,
 };
 use crate::coordinator::discovery::claiming::view::{ClaimView, Refused};
-use crate::coordinator::tests::fake::propose;
 use crate::store::state::State;
+use crate::store::testing::{apply_action, write};
 use crate::types::command::{Action, Outcome};
 use crate::types::ids::{ClusterId, GroupId, NodeId};
-use crate::types::key::Key;
 use crate::types::peer::Identity;
 use crate::types::topology::{Claim, Group, Member, Topology};
-use crate::types::value::Value;
-use crate::types::write::KeyWrite;
 
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Default)]
 struct GroupState {
@@ -215,10 +212,9 @@ impl World {
         let mut state = State { claim, confirmed: before.confirmed, ..State::default() };
         if self.refusing.contains(&message.to) {
             // Claims own nothing here, so every key is foreign.
-            let key = Key::new("k").expect("a key");
-            propose(&mut state, KeyWrite::put(key, Value::text("v")).into());
+            write(&mut state, "k", Some("v"));
         }
-        let (_, outcome) = propose(&mut state, self.proposal(message).action);
+        let outcome = apply_action(&mut state, 0, self.proposal(message).action);
         let claim = state.claim.map(|claim| claim.topology.cluster);
         let after = GroupState { claim, confirmed: state.confirmed };
         if after != before {

@@ -1,0 +1,265 @@
+//! Streams: entries in the order of their ids, and the consumer groups that read them.
+//!
+//! The leader chooses all ids, times and counters, and the mutations carry them.
+
+mod encoding;
+mod entry;
+mod group;
+mod json;
+mod summary;
+#[cfg(test)]
+mod tests;
+
+use std::ops::RangeInclusive;
+
+use imbl::OrdMap;
+use serde::{Deserialize, Serialize};
+
+use self::entry::range;
+pub use self::entry::{EntryId, Fields};
+pub use self::group::{
+    Activity, Consumer, ConsumerGroup, Delivery, GroupMutation, PendingEntry, Position,
+};
+use self::summary::{ID_BYTES, NUMBER_BYTES};
+use crate::bounded::bounded;
+use crate::collections::{ELEMENT_OVERHEAD_BYTES, Element, Summary};
+use crate::limits::ELEMENTS_MAX;
+
+/// Entries in the order of their ids, and consumer groups.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(try_from = "encoding::StreamRecord")]
+pub struct Stream {
+    metadata: Metadata,
+    /// No id is 0-0 or above [`Metadata::last_id`].
+    #[serde(serialize_with = "encoding::pairs")]
+    entries: OrdMap<EntryId, Fields>,
+    #[serde(serialize_with = "encoding::pairs")]
+    groups: OrdMap<Element, ConsumerGroup>,
+    #[serde(skip)]
+    entries_summary: Summary,
+    #[serde(skip)]
+    groups_summary: Summary,
+}
+
+/// What a stream remembers of its past entries.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct Metadata {
+    /// A new entry must have a greater id.
+    pub last_id: EntryId,
+    /// The greatest id that `XDEL` has deleted, or 0-0. Trimming doesn't change it.
+    pub max_deleted_id: EntryId,
+    /// The number of entries that were ever added.
+    pub entries_added: u64,
+}
+
+/// A change of a [`Stream`].
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum StreamMutation {
+    /// Appends an entry, whose id is greater than the last id.
+    Add(EntryId, Fields),
+    /// Removes this many of the oldest entries.
+    Trim(usize),
+    /// Deletes entries. They stay pending in their groups.
+    Delete(#[serde(deserialize_with = "bounded::<_, _, ELEMENTS_MAX>")] Vec<EntryId>),
+    /// Replaces the metadata.
+    SetMetadata(Metadata),
+    /// Changes the consumer group with this name, which is created if it doesn't exist.
+    Group(Element, GroupMutation),
+    /// Removes the consumer group with this name.
+    DestroyGroup(Element),
+}
+
+impl Stream {
+    /// The number of entries.
+    pub fn len(&self) -> usize {
+        self.entries.len()
+    }
+
+    /// Whether there are no entries.
+    pub fn is_empty(&self) -> bool {
+        self.entries.is_empty()
+    }
+
+    /// The size of the entries and the consumer groups, in bytes.
+    pub fn bytes(&self) -> usize {
+        self.entries_summary.bytes + self.groups_summary.bytes
+    }
+
+    /// What the stream remembers of its past entries.
+    pub fn metadata(&self) -> Metadata {
+        self.metadata
+    }
+
+    /// The id that `$` stands for. Its entry may have been removed.
+    pub fn last_id(&self) -> EntryId {
+        self.metadata.last_id
+    }
+
+    /// The id of the oldest entry, or 0-0.
+    pub fn first_id(&self) -> EntryId {
+        self.entries.get_min().map_or(EntryId::MIN, |(id, _)| *id)
+    }
+
+    /// The id of the newest entry, or 0-0.
+    pub fn top_id(&self) -> EntryId {
+        self.entries.get_max().map_or(EntryId::MIN, |(id, _)| *id)
+    }
+
+    /// The fields of an entry.
+    pub fn get(&self, id: EntryId) -> Option<&Fields> {
+        self.entries.get(&id)
+    }
+
+    /// The entries with these ids, oldest first.
+    pub fn range(
+        &self,
+        ids: RangeInclusive<EntryId>,
+    ) -> impl DoubleEndedIterator<Item = (EntryId, &Fields)> {
+        range(&self.entries, ids)
+    }
+
+    /// The entries with a greater id, oldest first.
+    pub fn after(&self, id: EntryId) -> impl Iterator<Item = (EntryId, &Fields)> {
+        range(&self.entries, id.successors())
+    }
+
+    /// The consumer group with this name.
+    pub fn group(&self, name: &[u8]) -> Option<&ConsumerGroup> {
+        self.groups.get(name)
+    }
+
+    /// The consumer groups, in the order of their names.
+    pub fn groups(&self) -> impl ExactSizeIterator<Item = (&Element, &ConsumerGroup)> {
+        self.groups.iter()
+    }
+
+    /// The position of a group after it has read `next`, the first entry behind `position`.
+    pub fn advance(&self, position: Position, next: EntryId) -> Position {
+        let counted = self.reliable_count(position).map(|read| read.saturating_add(1));
+        let counted = counted.filter(|_| position.last_delivered >= self.first_id());
+        Position { last_delivered: next, entries_read: counted.or_else(|| self.added_up_to(next)) }
+    }
+
+    /// The number of entries that a group has yet to read, if the counters tell it.
+    pub fn lag(&self, position: Position) -> Option<i64> {
+        let Metadata { max_deleted_id, entries_added, .. } = self.metadata;
+        if entries_added == 0 || self.is_empty() {
+            return Some(0);
+        }
+        if position.last_delivered.max(max_deleted_id) < self.first_id() {
+            return self.len().try_into().ok();
+        }
+        let read =
+            self.reliable_count(position).or_else(|| self.added_up_to(position.last_delivered))?;
+        (i128::from(entries_added) - i128::from(read)).try_into().ok()
+    }
+
+    /// A group's count of read entries, unless entries ahead of the group may have been deleted.
+    fn reliable_count(&self, position: Position) -> Option<u64> {
+        let deleted = self.metadata.max_deleted_id;
+        position
+            .entries_read
+            .filter(|_| deleted == EntryId::MIN || deleted < position.last_delivered)
+    }
+
+    /// How many entries were ever added up to an id. That is known only at the ends of a stream.
+    fn added_up_to(&self, id: EntryId) -> Option<u64> {
+        let Metadata { last_id, max_deleted_id, entries_added } = self.metadata;
+        if entries_added == 0 || id == last_id || (self.is_empty() && id < last_id) {
+            return Some(entries_added);
+        }
+        let first = self.first_id();
+        let is_known =
+            id <= first && max_deleted_id < first && (id == EntryId::MIN || max_deleted_id <= id);
+        is_known.then(|| entries_added.saturating_sub(self.len() as u64) + u64::from(id == first))
+    }
+
+    pub(super) fn summary(&self) -> Summary {
+        let Metadata { last_id: last, max_deleted_id: deleted, entries_added } = self.metadata;
+        let numbers = [last.ms, last.sequence, deleted.ms, deleted.sequence, entries_added];
+        let mut summary = Summary::of_record(&[], numbers);
+        summary.merge(self.entries_summary);
+        summary.merge(self.groups_summary);
+        summary
+    }
+
+    pub(super) fn apply(&mut self, mutation: &StreamMutation) {
+        match mutation {
+            StreamMutation::Add(id, fields) => {
+                if *id > self.metadata.last_id {
+                    self.insert(*id, fields.clone());
+                    self.metadata.last_id = *id;
+                    self.metadata.entries_added = self.metadata.entries_added.saturating_add(1);
+                }
+            }
+            StreamMutation::Trim(count) => self.trim(*count),
+            StreamMutation::Delete(ids) => {
+                for id in ids {
+                    self.remove(*id);
+                    self.metadata.max_deleted_id = self.metadata.max_deleted_id.max(*id);
+                }
+            }
+            StreamMutation::SetMetadata(metadata) => {
+                self.metadata =
+                    Metadata { last_id: metadata.last_id.max(self.top_id()), ..*metadata };
+            }
+            StreamMutation::Group(name, mutation) => {
+                if !self.groups.contains_key(name) {
+                    self.insert_group(name.clone(), ConsumerGroup::default());
+                }
+                if let Some(group) = self.groups.get_mut(name) {
+                    self.groups_summary.unmerge(group.summary(name));
+                    group.apply(mutation, &self.entries);
+                    self.groups_summary.merge(group.summary(name));
+                }
+            }
+            StreamMutation::DestroyGroup(name) => {
+                if let Some(group) = self.groups.remove(name) {
+                    self.groups_summary.unmerge(group.summary(name));
+                }
+            }
+        }
+    }
+
+    /// Removes the oldest entries, or copies the others if those are fewer.
+    fn trim(&mut self, count: usize) {
+        let kept = self.len().saturating_sub(count);
+        if count <= kept {
+            return (0..count).for_each(|_| self.remove(self.first_id()));
+        }
+        self.entries_summary = Summary::default();
+        for (id, fields) in std::mem::take(&mut self.entries).iter().rev().take(kept) {
+            self.insert(*id, fields.clone());
+        }
+    }
+
+    fn insert(&mut self, id: EntryId, fields: Fields) {
+        self.entries_summary.merge(fields.summary(id));
+        self.entries.insert(id, fields);
+    }
+
+    fn remove(&mut self, id: EntryId) {
+        if let Some(fields) = self.entries.remove(&id) {
+            self.entries_summary.unmerge(fields.summary(id));
+        }
+    }
+
+    fn insert_group(&mut self, name: Element, group: ConsumerGroup) {
+        self.groups_summary.merge(group.summary(&name));
+        self.groups.insert(name, group);
+    }
+}
+
+impl StreamMutation {
+    pub(super) fn bytes(&self) -> usize {
+        ELEMENT_OVERHEAD_BYTES
+            + match self {
+                Self::Add(_, fields) => ID_BYTES + fields.bytes(),
+                Self::Trim(_) => NUMBER_BYTES,
+                Self::Delete(ids) => ids.len() * ID_BYTES,
+                Self::SetMetadata(_) => 2 * ID_BYTES + NUMBER_BYTES,
+                Self::Group(name, mutation) => name.len() + mutation.bytes(),
+                Self::DestroyGroup(name) => name.len(),
+            }
+    }
+}

@@ -1,0 +1,129 @@
+//! A stream as JSON: a list of pairs, each with a label and a list of alternating names and values.
+//! All of these are strings. Bytes that are not UTF-8 are [`escaped`].
+//!
+//! ```json
+//! [["1-0",["job","a"]],
+//!  ["3-0",["job","c"]],
+//!  ["stream",["last-generated-id","3-0","max-deleted-entry-id","2-0","entries-added","3"]],
+//!  ["group",["name","workers","last-delivered-id","1-0","entries-read","1"]],
+//!  ["consumer",["name","ann","seen-time","1700000000000","active-time","1700000000000"]],
+//!  ["pending",["id","1-0","delivery-time","1700000000000","delivery-count","1"]]]
+//! ```
+//!
+//! - The entries come first. Their label is their id.
+//! - `stream` is omitted if the entries imply it, that is, if no entry was ever removed.
+//! - Each `group` is followed by its consumers, and each `consumer` by its `pending` entries.
+//! - The names have a fixed order, and are those of `XINFO STREAM FULL`. Times are milliseconds
+//!   since the Unix epoch. An unknown `entries-read` or `active-time` is the empty string.
+//! - Groups and consumers are sorted by name, and pending entries by id. When parsing, only the
+//!   entries may be in any order.
+
+use std::str::FromStr;
+
+use super::encoding::{ConsumerRecord, GroupRecord, StreamRecord};
+use super::{Activity, Delivery, EntryId, Fields, Metadata, Position, Stream};
+use crate::collections::Element;
+use crate::escaped::{self, to_text};
+
+/// The label and the names of a pair that is not an entry.
+type Layout = (&'static str, [&'static str; 3]);
+
+const STREAM: Layout = ("stream", ["last-generated-id", "max-deleted-entry-id", "entries-added"]);
+const GROUP: Layout = ("group", ["name", "last-delivered-id", "entries-read"]);
+const CONSUMER: Layout = ("consumer", ["name", "seen-time", "active-time"]);
+const PENDING: Layout = ("pending", ["id", "delivery-time", "delivery-count"]);
+
+impl Stream {
+    pub(in crate::collections) fn render_json(&self, json: &mut Vec<u8>) {
+        json.push(b'[');
+        for (id, fields) in &self.entries {
+            write(json, &id.to_string(), &fields.items().map(to_text).collect::<Vec<_>>());
+        }
+        let mut trailer = |(label, names): Layout, values: [String; 3]| {
+            write(json, label, [0, 1, 2].map(|at| [names[at], &values[at]]).as_flattened());
+        };
+        let optional = |number: Option<u64>| number.map(|it| it.to_string()).unwrap_or_default();
+        if self.metadata != implied(self.top_id(), self.len()) {
+            let Metadata { last_id, max_deleted_id: deleted, entries_added: added } = self.metadata;
+            trailer(STREAM, [last_id.to_string(), deleted.to_string(), added.to_string()]);
+        }
+        for (name, group) in &self.groups {
+            let Position { last_delivered: id, entries_read } = group.position;
+            trailer(GROUP, [to_text(name).into(), id.to_string(), optional(entries_read)]);
+            for (name, consumer) in group.consumers() {
+                let Activity { seen_time: seen, active_time } = consumer.activity;
+                trailer(CONSUMER, [to_text(name).into(), seen.to_string(), optional(active_time)]);
+                for (id, entry) in group.pending_of(name, EntryId::ALL) {
+                    let Delivery { time, count } = entry.delivery;
+                    trailer(PENDING, [id.to_string(), time.to_string(), count.to_string()]);
+                }
+            }
+        }
+        json.pop_if(|last| *last == b',');
+        json.push(b']');
+    }
+
+    pub(in crate::collections) fn parse_json(json: &str) -> serde_json::Result<Self> {
+        let (mut record, mut metadata) = (StreamRecord::default(), None);
+        for (label, items) in serde_json::from_str::<Vec<(String, Vec<String>)>>(json)? {
+            parse_pair(&label, &items, &mut record, &mut metadata).ok_or_else(|| {
+                let example = r#"an entry is like ["1-0",["field","value"]]"#;
+                serde::de::Error::custom(format!("invalid pair \"{label:.64}\"; {example}"))
+            })?;
+        }
+        record.entries.sort_by_key(|(id, _)| *id);
+        let top_id = record.entries.last().map_or(EntryId::MIN, |(id, _)| *id);
+        record.metadata = metadata.unwrap_or(implied(top_id, record.entries.len()));
+        record.try_into().map_err(serde::de::Error::custom)
+    }
+}
+
+/// The metadata of a stream from which no entry was removed.
+fn implied(last_id: EntryId, entries: usize) -> Metadata {
+    Metadata { last_id, max_deleted_id: EntryId::MIN, entries_added: entries as u64 }
+}
+
+/// Appends a pair and a comma.
+fn write(json: &mut Vec<u8>, label: &str, items: &[impl serde::Serialize]) {
+    serde_json::to_writer(&mut *json, &(label, items)).expect("memory takes any strings");
+    json.push(b',');
+}
+
+/// Adds a pair to a stream. Returns `None` if the pair is invalid.
+fn parse_pair(
+    label: &str,
+    items: &[String],
+    stream: &mut StreamRecord,
+    metadata: &mut Option<Metadata>,
+) -> Option<()> {
+    let values = |layout: Layout| match items {
+        [_, first, _, second, _, third] if label == layout.0 => {
+            items.iter().step_by(2).eq(layout.1).then_some([first, second, third])
+        }
+        _ => None,
+    };
+    let element = |text: &str| Element::from(&escaped::to_bytes(text)[..]);
+    let optional = |text: &str| if text.is_empty() { Some(None) } else { parse(text).map(Some) };
+    if let Some([last, deleted, added]) = values(STREAM) {
+        let (last_id, max_deleted_id) = (parse(last)?, parse(deleted)?);
+        *metadata = Some(Metadata { last_id, max_deleted_id, entries_added: parse(added)? });
+    } else if let Some([name, id, read]) = values(GROUP) {
+        let position = Position { last_delivered: parse(id)?, entries_read: optional(read)? };
+        stream.groups.push((element(name), GroupRecord { position, consumers: Vec::new() }));
+    } else if let Some([name, seen, active]) = values(CONSUMER) {
+        let activity = Activity { seen_time: parse(seen)?, active_time: optional(active)? };
+        let (_, group) = stream.groups.last_mut()?;
+        group.consumers.push((element(name), ConsumerRecord { activity, pending: Vec::new() }));
+    } else if let Some([id, time, count]) = values(PENDING) {
+        let (_, consumer) = stream.groups.last_mut()?.1.consumers.last_mut()?;
+        consumer.pending.push((parse(id)?, Delivery { time: parse(time)?, count: parse(count)? }));
+    } else {
+        let items: Vec<_> = items.iter().map(|item| escaped::to_bytes(item)).collect();
+        stream.entries.push((parse(label)?, Fields::new(&items)?));
+    }
+    Some(())
+}
+
+fn parse<T: FromStr>(text: &str) -> Option<T> {
+    text.parse().ok()
+}

@@ -1,0 +1,113 @@
+//! Any mutations leave a stream that survives both encodings.
+
+use proptest::collection::vec;
+use proptest::prelude::*;
+use proptest::{option, sample};
+
+use super::*;
+
+fn number() -> impl Strategy<Value = u64> {
+    sample::select(&[0, 1, 2, 3, u64::MAX - 1][..])
+}
+
+fn id() -> impl Strategy<Value = EntryId> {
+    (number(), number()).prop_map(|(ms, sequence)| EntryId { ms, sequence })
+}
+
+fn name() -> impl Strategy<Value = Element> {
+    sample::select(vec![&b""[..], b"\"a", &[0xff; 200]]).prop_map(Element::from)
+}
+
+fn group_mutation() -> impl Strategy<Value = GroupMutation> {
+    let position = || {
+        (id(), option::of(number()))
+            .prop_map(|(last_delivered, entries_read)| Position { last_delivered, entries_read })
+    };
+    let activity = || {
+        (number(), option::of(number()))
+            .prop_map(|(seen_time, active_time)| Activity { seen_time, active_time })
+    };
+    let delivery = (number(), number()).prop_map(|(time, count)| Delivery { time, count });
+    prop_oneof![
+        position().prop_map(GroupMutation::SetPosition),
+        (name(), activity(), 0..4_usize, position()).prop_map(
+            |(consumer, activity, pending, position)| {
+                GroupMutation::Deliver { consumer, activity, pending, position }
+            }
+        ),
+        (name(), activity(), vec((id(), delivery), 0..6)).prop_map(
+            |(consumer, activity, claimed)| GroupMutation::SetConsumer {
+                consumer,
+                activity,
+                claimed
+            }
+        ),
+        name().prop_map(GroupMutation::DeleteConsumer),
+        vec(id(), 0..6).prop_map(GroupMutation::Acknowledge),
+    ]
+}
+
+fn mutation() -> impl Strategy<Value = StreamMutation> {
+    prop_oneof![
+        6 => (id(), name(), name()).prop_map(|(id, field, value)| {
+            StreamMutation::Add(id, Fields::new(&[&*field, &*value]).unwrap())
+        }),
+        1 => (0..4_usize).prop_map(StreamMutation::Trim),
+        1 => vec(id(), 0..6).prop_map(StreamMutation::Delete),
+        1 => (id(), id(), number()).prop_map(|(last_id, max_deleted_id, entries_added)| {
+            StreamMutation::SetMetadata(Metadata { last_id, max_deleted_id, entries_added })
+        }),
+        8 => (name(), group_mutation()).prop_map(|(name, it)| StreamMutation::Group(name, it)),
+        1 => name().prop_map(StreamMutation::DestroyGroup),
+    ]
+}
+
+fn json(stream: &Stream) -> String {
+    let mut json = Vec::new();
+    stream.render_json(&mut json);
+    String::from_utf8(json).unwrap()
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(64))]
+
+    #[test]
+    fn a_stream_and_its_summary_survive_encoding(mutations in vec(mutation(), 0..40)) {
+        let mut stream = Stream::default();
+        for mutation in &mutations {
+            prop_assert!(postcard::to_stdvec(mutation).unwrap().len() <= mutation.bytes());
+            let before = stream.clone();
+            stream.apply(mutation);
+            prop_assert_eq!(before == stream, before.summary() == stream.summary());
+            let encoded = postcard::to_stdvec(&stream).unwrap();
+            prop_assert!(encoded.len() <= stream.summary().bytes);
+            prop_assert_eq!(&postcard::from_bytes::<Stream>(&encoded).unwrap(), &stream);
+        }
+        prop_assert_eq!(Stream::parse_json(&json(&stream)).unwrap(), stream);
+    }
+}
+
+#[test]
+fn json_with_only_entries_stays_as_it_is() {
+    for text in ["[]", r#"[["1-0",["a","b"]],["1-1",["c","d","e","f"]]]"#] {
+        assert_eq!(json(&Stream::parse_json(text).unwrap()), text);
+    }
+}
+
+#[test]
+fn inconsistent_json_is_refused() {
+    let group = r#"["group",["name","g","last-delivered-id","0-0","entries-read",""]]"#;
+    let ann = r#"["consumer",["name","ann","seen-time","1","active-time",""]]"#;
+    let pending = r#"["pending",["id","1-0","delivery-time","1","delivery-count","1"]]"#;
+    assert!(Stream::parse_json(&format!("[{group},{ann},{pending}]")).is_ok());
+    for pairs in [
+        r#"["0-0",["a","b"]]"#,
+        r#"["1-0",["a"]]"#,
+        r#"["1-0",["a","b"]],["1-0",["a","b"]]"#,
+        ann,
+        &format!("{group},{group}"),
+        &format!("{group},{ann},{pending},{},{pending}", ann.replace("ann", "bob")),
+    ] {
+        assert!(Stream::parse_json(&format!("[{pairs}]")).is_err(), "{pairs}");
+    }
+}

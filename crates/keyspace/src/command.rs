@@ -1,0 +1,204 @@
+//! One row of the table of commands.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use crate::args::Args;
+use crate::error::{CommandError, Result};
+use crate::keyspace::Keyspace;
+use crate::number::integer;
+use crate::reply::Reply;
+
+/// A command's implementation. Its arguments are positioned after the name, and their number fits
+/// the arity. If it fails, its effects are rolled back.
+pub type Function = fn(&mut Keyspace<'_>, &mut Args<'_>) -> Result<Reply>;
+
+/// Parses how long a blocking command waits: `None` for not at all, [`Duration::MAX`] for ever.
+pub type Timeout = fn(&mut Args<'_>) -> Result<Option<Duration>>;
+
+/// One row of the table of commands.
+#[derive(Clone, Copy, Debug)]
+pub struct Command {
+    /// In lower case.
+    pub name: &'static str,
+    /// The number of arguments, with the name. If it is negative, there may be more.
+    pub arity: i64,
+    /// Which arguments are keys.
+    pub keys: Keys,
+    /// Whether the command writes.
+    pub access: Access,
+    /// Who executes it.
+    pub run: Run,
+    /// Set for a blocking command. Its function never waits: it returns [`Reply::Nil`] or
+    /// [`Reply::NilArray`], and the connection calls it again after one of its keys has changed.
+    pub timeout: Option<Timeout>,
+    /// If there are any, the first argument must name one of them.
+    pub subcommands: &'static [Subcommand],
+}
+
+/// The name, the arity and the access of a subcommand.
+pub type Subcommand = (&'static str, i64, Access);
+
+/// What a command can do to the data.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum Access {
+    /// It has no effects.
+    Read,
+    /// It has effects, and is executed even if memory is full.
+    Write,
+    /// It can add data, so it is refused if memory is full (Redis's flag `denyoom`).
+    Grow,
+}
+
+/// Who executes a command.
+#[derive(Clone, Copy, Debug)]
+pub enum Run {
+    /// A function on the key space. Transactions and scripts can call it.
+    Function(Function),
+    /// The Lua interpreter.
+    Script,
+    /// The client's connection.
+    Session,
+}
+
+/// Which arguments are keys: the first, the last, and the distance between two. A negative last one
+/// counts from the end. All are 0 if no argument is a key.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Keys(pub i64, pub i64, pub i64);
+
+impl Keys {
+    /// No keys.
+    pub const NONE: Self = Self(0, 0, 0);
+    /// The first argument.
+    pub const FIRST: Self = Self(1, 1, 1);
+    /// The first two arguments.
+    pub const TWO: Self = Self(1, 2, 1);
+    /// All arguments.
+    pub const ALL: Self = Self(1, -1, 1);
+    /// Each key is followed by its value.
+    pub const PAIRS: Self = Self(1, -1, 2);
+    /// The second argument is the number of keys, which follow it.
+    pub const COUNTED: Self = Self(0, 0, -1);
+    /// The first argument is the number of keys, which follow it.
+    pub const NUMBERED: Self = Self(0, 0, -2);
+    /// The first half of the arguments after `STREAMS`.
+    pub const STREAMS: Self = Self(0, 0, -4);
+    /// The first argument is a key, the second one the number of other keys, which follow it.
+    pub const STORED: Self = Self(1, 1, -3);
+}
+
+impl Command {
+    /// A command with [`Access::Read`].
+    pub const fn read(name: &'static str, arity: i64, keys: Keys, run: Function) -> Self {
+        Self {
+            name,
+            arity,
+            keys,
+            access: Access::Read,
+            run: Run::Function(run),
+            timeout: None,
+            subcommands: &[],
+        }
+    }
+
+    /// A command with [`Access::Write`].
+    pub const fn write(name: &'static str, arity: i64, keys: Keys, run: Function) -> Self {
+        Self { access: Access::Write, ..Self::read(name, arity, keys, run) }
+    }
+
+    /// A command with [`Access::Grow`].
+    pub const fn grow(name: &'static str, arity: i64, keys: Keys, run: Function) -> Self {
+        Self { access: Access::Grow, ..Self::read(name, arity, keys, run) }
+    }
+
+    /// Makes this a blocking command.
+    #[must_use]
+    pub const fn blocking(self, timeout: Timeout) -> Self {
+        Self { timeout: Some(timeout), ..self }
+    }
+
+    /// Makes this a command with subcommands.
+    #[must_use]
+    pub const fn with(self, subcommands: &'static [Subcommand]) -> Self {
+        Self { subcommands, ..self }
+    }
+
+    /// The subcommand that a call names.
+    pub fn subcommand(&self, args: &[Bytes]) -> Option<&'static Subcommand> {
+        let given = args.get(1)?;
+        self.subcommands.iter().find(|(name, ..)| given.eq_ignore_ascii_case(name.as_bytes()))
+    }
+
+    /// What a call can do to the data.
+    pub fn access_of(&self, args: &[Bytes]) -> Access {
+        self.subcommand(args).map_or(self.access, |(.., access)| *access)
+    }
+
+    pub(crate) const fn script(name: &'static str, access: Access) -> Self {
+        Self {
+            name,
+            arity: -3,
+            keys: Keys::COUNTED,
+            access,
+            run: Run::Script,
+            timeout: None,
+            subcommands: &[],
+        }
+    }
+
+    pub(crate) const fn session(name: &'static str, arity: i64) -> Self {
+        let (keys, access) = (Keys::NONE, Access::Read);
+        Self { name, arity, keys, access, run: Run::Session, timeout: None, subcommands: &[] }
+    }
+
+    /// Fails if a call has too many or too few arguments, or an unknown subcommand.
+    pub fn check_arity(&self, args: &[Bytes]) -> Result<()> {
+        let count = i64::try_from(args.len()).unwrap_or(i64::MAX);
+        let fits = |arity: i64| if arity < 0 { count >= -arity } else { count == arity };
+        match self.subcommand(args) {
+            _ if !fits(self.arity) => Err(CommandError::arity(self.name)),
+            None if !self.subcommands.is_empty() => Err(Args::new(args, 0).unknown_subcommand()),
+            Some((name, arity, _)) if !fits(*arity) => {
+                Err(CommandError::arity(&format!("{}|{name}", self.name)))
+            }
+            Some(_) | None => Ok(()),
+        }
+    }
+
+    /// The keys among the arguments of a call.
+    pub fn keys_of<'a>(&self, args: &'a [Bytes]) -> impl Iterator<Item = &'a Bytes> + use<'a> {
+        let Keys(first, last, step) = self.keys;
+        let end =
+            if last < 0 { i64::try_from(args.len()).unwrap_or(i64::MAX) + last } else { last };
+        let [first, end, step] =
+            [first, end, step.max(1)].map(|it| usize::try_from(it).unwrap_or(0));
+        // The keys whose number is at this index.
+        let numbered = |at: usize| {
+            let count = args.get(at).and_then(|arg| usize::try_from(integer(arg)?).ok());
+            let start = at + 1;
+            start..count.unwrap_or(0).saturating_add(start).min(args.len().max(start))
+        };
+        let (other, range) = match self.keys {
+            Keys::COUNTED => (None, numbered(2)),
+            Keys::NUMBERED => (None, numbered(1)),
+            Keys::STORED => (Some(1), numbered(2)),
+            Keys::STREAMS => {
+                let mut at = 1;
+                while let Some(option) = args.get(at).map(|arg| arg.to_ascii_lowercase()) {
+                    at += match &option[..] {
+                        b"streams" => break,
+                        b"group" => 3,
+                        b"noack" => 1,
+                        _ => 2,
+                    };
+                }
+                let start = (at + 1).min(args.len());
+                (None, start..start + (args.len() - start) / 2)
+            }
+            _ if first == 0 => (None, 0..0),
+            _ => (None, first..end + 1),
+        };
+        other.into_iter().chain(range.step_by(step)).filter_map(|at| args.get(at))
+    }
+}

@@ -1,0 +1,245 @@
+//! Keys, whatever their type.
+
+use crate::args::Args;
+use crate::collections::{Collection, Kind};
+use crate::command::{Command, Keys};
+use crate::error::{CommandError, Result};
+use crate::event::KeyEvent;
+use crate::glob::Steps;
+use crate::key::Key;
+use crate::reply::Reply;
+use crate::scan::{KeyPattern, ScanArgs, cursor_after, flushed_spans};
+use crate::span::Span;
+use crate::{Keyspace, names, number};
+
+/// `RANDOMKEY` chooses among this many keys.
+const RANDOM_KEYS_MAX: usize = 1000;
+/// The longest string for which Redis reports the encoding `embstr`, in bytes.
+const EMBEDDED_BYTES_MAX: usize = 44;
+
+pub(super) const COMMANDS: &[Command] = &[
+    Command::grow("copy", -3, Keys::TWO, copy),
+    Command::read("dbsize", 1, Keys::NONE, dbsize),
+    Command::write("del", -2, Keys::ALL, del),
+    Command::read("exists", -2, Keys::ALL, exists),
+    Command::write("flushall", -1, Keys::NONE, flush),
+    Command::write("flushdb", -1, Keys::NONE, flush),
+    Command::read("keys", 2, Keys::NONE, keys),
+    Command::write("move", 3, Keys::FIRST, move_key),
+    Command::read("object", -2, Keys(2, 2, 1), object),
+    Command::read("randomkey", 1, Keys::NONE, randomkey),
+    Command::write("rename", 3, Keys::TWO, rename),
+    Command::write("renamenx", 3, Keys::TWO, renamenx),
+    Command::read("scan", -2, Keys::NONE, scan),
+    Command::read("touch", -2, Keys::ALL, exists),
+    Command::read("type", 2, Keys::FIRST, |db, args| {
+        Ok(Reply::Status(type_name(db, &args.key()?)?.into()))
+    }),
+    Command::write("unlink", -2, Keys::ALL, del),
+];
+
+fn type_name(db: &Keyspace<'_>, key: &Key) -> Result<&'static str> {
+    Ok(db.item(key)?.map_or("none", |item| item.value.type_name()))
+}
+
+fn del(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
+    let mut deleted = 0;
+    while !args.is_empty() {
+        db.budget.step(0)?;
+        deleted += i64::from(db.delete(&args.key()?, KeyEvent::Del)?);
+    }
+    Ok(Reply::Integer(deleted))
+}
+
+fn exists(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
+    let mut found = 0;
+    while !args.is_empty() {
+        found += i64::from(db.item(&args.key()?)?.is_some());
+    }
+    Ok(Reply::Integer(found))
+}
+
+/// Moves an item. The copy must precede the deletion, but Redis sends the source's event first.
+fn transfer(
+    db: &mut Keyspace<'_>,
+    source: &Key,
+    target: &Key,
+    [from, to]: [KeyEvent; 2],
+) -> Result<()> {
+    db.copy(source, target, None)?;
+    db.delete(source, from)?;
+    db.notify(target, to)
+}
+
+fn rename(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
+    let (source, target) = (args.key()?, args.key()?);
+    db.item(&source)?.ok_or_else(CommandError::no_such_key)?;
+    if source != target {
+        transfer(db, &source, &target, [KeyEvent::RenameFrom, KeyEvent::RenameTo])?;
+    }
+    Ok(Reply::OK)
+}
+
+fn renamenx(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
+    let (source, target) = (args.key()?, args.key()?);
+    db.item(&source)?.ok_or_else(CommandError::no_such_key)?;
+    let is_free = db.item(&target)?.is_none();
+    if is_free {
+        transfer(db, &source, &target, [KeyEvent::RenameFrom, KeyEvent::RenameTo])?;
+    }
+    Ok(Reply::count(is_free))
+}
+
+/// The key that `COPY` or `MOVE` writes.
+fn target_of(source: &Key, database: u8, name: &[u8]) -> Result<Key> {
+    let target = Some(names::key(database, name)?).filter(|target| target != source);
+    target.ok_or_else(|| CommandError::error("source and destination objects are the same"))
+}
+
+/// `MOVE key database`
+fn move_key(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
+    let name = args.bytes()?;
+    let source = args.key_of(name)?;
+    let target = target_of(&source, names::database(args.bytes()?)?, name)?;
+    let moves = db.item(&source)?.is_some() && db.item(&target)?.is_none();
+    if moves {
+        transfer(db, &source, &target, [KeyEvent::MoveFrom, KeyEvent::MoveTo])?;
+    }
+    Ok(Reply::count(moves))
+}
+
+/// `COPY source target [DB database] [REPLACE]`
+fn copy(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
+    let (source, name) = (args.key()?, args.bytes()?);
+    let (mut database, mut replaces) = (args.database, false);
+    while !args.is_empty() {
+        match () {
+            () if args.option("replace") => replaces = true,
+            () if args.option("db") => database = names::database(args.bytes()?)?,
+            () => return Err(CommandError::syntax()),
+        }
+    }
+    let target = target_of(&source, database, name)?;
+    let copies = db.item(&source)?.is_some() && (replaces || db.item(&target)?.is_none());
+    if copies {
+        db.copy(&source, &target, KeyEvent::CopyTo)?;
+    }
+    Ok(Reply::count(copies))
+}
+
+/// `OBJECT ENCODING | REFCOUNT key`
+fn object(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
+    let Some(subcommand) = ["encoding", "refcount"].into_iter().find(|it| args.option(it)) else {
+        return Err(CommandError::error("only OBJECT ENCODING and OBJECT REFCOUNT are supported"));
+    };
+    if args.rest().len() != 1 {
+        return Err(CommandError::arity(&format!("object|{subcommand}")));
+    }
+    let Some(item) = db.item(&args.key()?)? else { return Ok(Reply::Nil) };
+    if subcommand == "refcount" {
+        return Ok(Reply::Integer(1));
+    }
+    Ok(Reply::bulk(match item.value.as_collection().map(Collection::kind) {
+        Some(Kind::Hash | Kind::Set) => "hashtable",
+        Some(Kind::List) => "quicklist",
+        Some(Kind::SortedSet) => "skiplist",
+        Some(Kind::Stream) => "stream",
+        None if item.value.data.len() > EMBEDDED_BYTES_MAX => "raw",
+        None if number::integer(&item.value.data).is_some() => "int",
+        None => "embstr",
+    }))
+}
+
+/// The keys of several spans.
+fn keys_in<'a>(
+    db: &'a Keyspace<'_>,
+    spans: Vec<Span>,
+) -> Result<impl Iterator<Item = Result<&'a Key>>> {
+    let listings: Result<Vec<_>> = spans.into_iter().map(|span| db.keys(span)).collect();
+    Ok(listings?.into_iter().flatten())
+}
+
+/// The name of a key as a reply, if it matches.
+fn matching(db: &Keyspace<'_>, pattern: &KeyPattern, key: &Key) -> Result<Option<Reply>> {
+    db.budget.step(pattern.steps_max(key))?;
+    let name = pattern.name_of(key, &mut Steps::default());
+    name.map(|name| db.budget.reserve(name.len()).map(|()| Reply::Bulk(name))).transpose()
+}
+
+fn keys(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
+    let (pattern, mut found) = (KeyPattern::new(args.database, args.bytes()?)?, Vec::new());
+    for key in keys_in(db, pattern.spans())? {
+        found.extend(matching(db, &pattern, key?)?);
+    }
+    Ok(Reply::Array(found))
+}
+
+fn scan(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
+    let ScanArgs { after, pattern, count, kind } = ScanArgs::parse(args)?;
+    let mut spans = pattern.spans();
+    if let Some(after) = after {
+        let rest = spans.into_iter().map(|span| span.behind(&after, false));
+        spans = rest.filter(|span| !span.is_empty()).collect();
+    }
+    let (mut keys, mut found, mut last) = (keys_in(db, spans)?, Vec::new(), None);
+    for key in keys.by_ref().take(count) {
+        let key = *last.insert(key?);
+        if kind.as_ref().map_or(Ok(true), |kind| type_name(db, key).map(|name| kind == name))? {
+            found.extend(matching(db, &pattern, key)?);
+        }
+    }
+    let cursor = keys.next().transpose()?.and(last).cloned().map_or(0, cursor_after);
+    Ok(Reply::Array(vec![Reply::bulk(cursor.to_string()), Reply::Array(found)]))
+}
+
+fn dbsize(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
+    let keys = keys_in(db, names::spans(args.database, b""))?;
+    keys.map(|key| key.map(|_| 1)).sum::<Result<i64>>().map(Reply::Integer)
+}
+
+fn randomkey(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
+    let keys = keys_in(db, names::spans(args.database, b""))?;
+    let keys: Vec<&Key> = keys.take(RANDOM_KEYS_MAX).collect::<Result<_>>()?;
+    keys.get(db.random(keys.len()))
+        .map_or(Ok(Reply::Nil), |key| db.budget.bulk(&names::name(key).1))
+}
+
+fn flush(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
+    flushed_spans(args)?.into_iter().try_for_each(|span| db.flush(span))?;
+    Ok(Reply::OK)
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::reply::Reply;
+    use crate::testing::TestDb;
+
+    #[test]
+    fn renaming_keeps_the_expiry_and_does_not_log_the_value() {
+        let mut db = TestDb::new();
+        db.run(&format!("SET a {} EX 5", "x".repeat(1000)));
+        assert_eq!(db.run("RENAME a b"), Reply::OK);
+        assert_eq!(db.events(), ["rename_from", "rename_to"]);
+        assert!(db.effects.iter().all(|effect| effect.bytes() < 100));
+        assert_eq!([db.run("TTL a"), db.run("TTL b")], [-2, 5].map(Reply::Integer));
+    }
+
+    #[test]
+    fn a_scan_returns_each_matching_key_of_its_database_once() {
+        let mut db = TestDb::new();
+        for command in ["MSET a1 x b1 x b2 x c1 x d1 x", "ZADD e1 1 x", "MOVE c1 1"] {
+            db.run(command);
+        }
+        let (mut cursor, mut found) = ("0".to_owned(), Vec::new());
+        for _ in 0..3 {
+            let reply = db.run(&format!("SCAN {cursor} COUNT 2 MATCH *1 TYPE String"));
+            let Reply::Array(reply) = reply else { panic!("{reply:?}") };
+            let [Reply::Bulk(next), Reply::Array(names)] = &reply[..] else { panic!("{reply:?}") };
+            cursor = String::from_utf8_lossy(next).into();
+            found.extend_from_slice(names);
+        }
+        assert_eq!((&*cursor, found), ("0", ["a1", "b1", "d1"].map(Reply::bulk).into()));
+        db.run("FLUSHDB");
+        assert_eq!((db.run("DBSIZE"), db.items.len()), (Reply::Integer(0), 1));
+    }
+}

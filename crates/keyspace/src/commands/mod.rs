@@ -1,0 +1,88 @@
+//! The table of commands. Each file has the commands of one type.
+
+mod bits;
+mod common;
+mod expiry;
+mod hashes;
+mod keys;
+mod lists;
+mod server;
+mod sets;
+mod sort;
+mod sorted_sets;
+mod streams;
+mod strings;
+#[cfg(test)]
+mod tests;
+
+use std::collections::HashMap;
+use std::sync::LazyLock;
+
+use crate::command::{Access, Command, Keys};
+
+/// All commands, by name.
+static TABLE: LazyLock<HashMap<&'static str, &'static Command>> = LazyLock::new(|| {
+    let all = [
+        bits::COMMANDS,
+        expiry::COMMANDS,
+        hashes::COMMANDS,
+        keys::COMMANDS,
+        lists::COMMANDS,
+        server::COMMANDS,
+        sets::COMMANDS,
+        sort::COMMANDS,
+        sorted_sets::COMMANDS,
+        streams::COMMANDS,
+        strings::COMMANDS,
+        SESSION,
+    ];
+    all.into_iter().flatten().map(|command| (command.name, command)).collect()
+});
+
+/// The commands that the server executes itself: they concern a connection, its node or Lua.
+const SESSION: &[Command] = &[
+    Command::session("acl", -2),
+    Command::session("auth", -2),
+    Command::session("client", -2),
+    Command::session("cluster", -2),
+    Command::session("command", -1),
+    Command::session("config", -2),
+    Command::session("discard", 1),
+    Command::script("eval", Access::Write),
+    Command::script("eval_ro", Access::Read),
+    Command::script("evalsha", Access::Write),
+    Command::script("evalsha_ro", Access::Read),
+    Command::session("exec", 1),
+    Command::session("hello", -1),
+    Command::session("info", -1),
+    Command::session("multi", 1),
+    Command::session("ping", -1),
+    Command::session("psubscribe", -2),
+    Command::session("pubsub", -2),
+    Command::session("punsubscribe", -1),
+    Command::session("quit", -1),
+    Command::session("reset", 1),
+    Command::session("script", -2),
+    Command::session("select", 2),
+    Command::session("ssubscribe", -2),
+    Command::session("subscribe", -2),
+    Command::session("sunsubscribe", -1),
+    Command::session("unsubscribe", -1),
+    Command::session("unwatch", 1),
+    Command::session("wait", 3),
+    Command { keys: Keys::ALL, ..Command::session("watch", -2) },
+];
+
+/// The command with this name, in any case.
+pub fn find(name: &[u8]) -> Option<&'static Command> {
+    let mut lower = [0; 24];
+    let lower = lower.get_mut(..name.len())?;
+    lower.copy_from_slice(name);
+    lower.make_ascii_lowercase();
+    TABLE.get(std::str::from_utf8(lower).ok()?).copied()
+}
+
+/// All commands, in no order.
+pub fn all() -> impl ExactSizeIterator<Item = &'static Command> {
+    TABLE.values().copied()
+}

@@ -1,0 +1,62 @@
+//! Messages, and the commands about the server whose replies are the same for all clients. Many
+//! programs send some of those when they start, and abort if one fails.
+
+use bytes::Bytes;
+
+use crate::Keyspace;
+use crate::args::Args;
+use crate::command::{Command, Keys};
+use crate::effect::Message;
+use crate::error::{CommandError, Result};
+use crate::reply::Reply;
+
+/// What an item takes besides its key and its value, in bytes.
+const ITEM_BYTES: usize = 256;
+const MICROS_PER_SECOND: u64 = 1_000_000;
+
+pub(super) const COMMANDS: &[Command] = &[
+    Command::read("echo", 2, Keys::NONE, |db, args| db.budget.bulk(args.bytes()?)),
+    // Test suites begin with `FUNCTION FLUSH`.
+    Command::read("function", -2, Keys::NONE, |_, args| {
+        let unsupported = || CommandError::error("functions are not supported; use EVAL");
+        args.option("flush").then_some(Reply::OK).ok_or_else(unsupported)
+    }),
+    // Every acknowledged write is durable.
+    Command::read("lastsave", 1, Keys::NONE, |db, _| Ok(Reply::count(db.now() / 1000))),
+    Command::read("memory", -2, Keys(2, 2, 1), memory),
+    Command::write("publish", 3, Keys::NONE, |db, args| publish(db, args, false)),
+    Command::read("role", 1, Keys::NONE, |_, _| {
+        Ok(Reply::Array(vec![Reply::bulk("master"), Reply::Integer(0), Reply::Array(Vec::new())]))
+    }),
+    Command::write("spublish", 3, Keys::NONE, |db, args| publish(db, args, true)),
+    Command::read("time", 1, Keys::NONE, |db, _| {
+        let now = db.context.now_us;
+        let fields = [now / MICROS_PER_SECOND, now % MICROS_PER_SECOND];
+        Ok(Reply::Array(fields.map(|field| Reply::bulk(field.to_string())).into()))
+    }),
+];
+
+/// `MEMORY USAGE key [SAMPLES count]`
+fn memory(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
+    if !args.option("usage") {
+        return Err(CommandError::error("only MEMORY USAGE is supported; see GET /metrics"));
+    }
+    if args.is_empty() {
+        return Err(CommandError::arity("memory|usage"));
+    }
+    let key = args.key()?;
+    while !args.is_empty() {
+        if !args.option("samples") || args.integer()? < 0 {
+            return Err(CommandError::syntax());
+        }
+    }
+    let Some(item) = db.item(&key)? else { return Ok(Reply::Nil) };
+    Ok(Reply::count(ITEM_BYTES + key.as_bytes().len() + item.value.data.len()))
+}
+
+/// The server replaces the reply with the number of receivers.
+fn publish(db: &mut Keyspace<'_>, args: &mut Args<'_>, is_sharded: bool) -> Result<Reply> {
+    let [channel, data] = [args.bytes()?, args.bytes()?].map(|arg| Bytes::copy_from_slice(arg));
+    db.publish(Message { channel, data, is_sharded })?;
+    Ok(Reply::Integer(0))
+}

@@ -1,0 +1,414 @@
+//! Sorted sets.
+
+mod algebra;
+mod members;
+mod ranges;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use self::algebra::Operator;
+use self::members::{Member, reply, scored};
+use self::ranges::{By, Direction};
+use crate::args::Args;
+use crate::collections::{Element, Score, SortedSet, SortedSetMutation};
+use crate::command::{Command, Keys};
+use crate::error::{CommandError, Result};
+use crate::event::KeyEvent;
+use crate::glob::{Pattern, Steps};
+use crate::key::Key;
+use crate::reply::{Reply, show_double};
+use crate::{Keyspace, number, scan};
+
+pub(super) const COMMANDS: &[Command] = &[
+    Command::write("bzmpop", -5, Keys::COUNTED, |db, args| {
+        MultiPop::parse_blocking(args)?.0.run(db, args)
+    })
+    .blocking(|args| Ok(Some(MultiPop::parse_blocking(args)?.1))),
+    Command::write("bzpopmax", -3, Keys(1, -2, 1), |db, args| bzpop(db, args, End::Max))
+        .blocking(last_timeout),
+    Command::write("bzpopmin", -3, Keys(1, -2, 1), |db, args| bzpop(db, args, End::Min))
+        .blocking(last_timeout),
+    Command::grow("zadd", -4, Keys::FIRST, |db, args| zadd(db, args, false)),
+    Command::read("zcard", 2, Keys::FIRST, |db, args| {
+        Ok(Reply::count(db.get(&args.key()?)?.map_or(0, SortedSet::len)))
+    }),
+    Command::read("zcount", 4, Keys::FIRST, |db, args| ranges::count(db, args, By::Score)),
+    Command::read("zdiff", -3, Keys::NUMBERED, |db, args| algebra::read(db, args, Operator::Diff)),
+    Command::grow("zdiffstore", -4, Keys::STORED, |db, args| {
+        algebra::store(db, args, Operator::Diff)
+    }),
+    Command::grow("zincrby", 4, Keys::FIRST, |db, args| zadd(db, args, true)),
+    Command::read("zinter", -3, Keys::NUMBERED, |db, args| {
+        algebra::read(db, args, Operator::Inter)
+    }),
+    Command::read("zintercard", -3, Keys::NUMBERED, algebra::zintercard),
+    Command::grow("zinterstore", -4, Keys::STORED, |db, args| {
+        algebra::store(db, args, Operator::Inter)
+    }),
+    Command::read("zlexcount", 4, Keys::FIRST, |db, args| ranges::count(db, args, By::Lex)),
+    Command::write("zmpop", -4, Keys::NUMBERED, |db, args| MultiPop::parse(args)?.run(db, args)),
+    Command::read("zmscore", -3, Keys::FIRST, |db, args| {
+        let set = db.get(&args.key()?)?;
+        let scores = args.rest().iter().map(|member| score(db, set, member));
+        scores.collect::<Result<_>>().map(Reply::Array)
+    }),
+    Command::write("zpopmax", -2, Keys::FIRST, |db, args| zpop(db, args, End::Max)),
+    Command::write("zpopmin", -2, Keys::FIRST, |db, args| zpop(db, args, End::Min)),
+    Command::read("zrandmember", -2, Keys::FIRST, zrandmember),
+    Command::read("zrange", -4, Keys::FIRST, |db, args| ranges::read(db, args, None)),
+    Command::read("zrangebylex", -4, Keys::FIRST, |db, args| {
+        ranges::read(db, args, Some((By::Lex, Direction::Ascending)))
+    }),
+    Command::read("zrangebyscore", -4, Keys::FIRST, |db, args| {
+        ranges::read(db, args, Some((By::Score, Direction::Ascending)))
+    }),
+    Command::grow("zrangestore", -5, Keys::TWO, ranges::store),
+    Command::read("zrank", -3, Keys::FIRST, |db, args| zrank(db, args, End::Min)),
+    Command::write("zrem", -3, Keys::FIRST, zrem),
+    Command::write("zremrangebylex", 4, Keys::FIRST, |db, args| ranges::remove(db, args, By::Lex)),
+    Command::write("zremrangebyrank", 4, Keys::FIRST, |db, args| {
+        ranges::remove(db, args, By::Rank)
+    }),
+    Command::write("zremrangebyscore", 4, Keys::FIRST, |db, args| {
+        ranges::remove(db, args, By::Score)
+    }),
+    Command::read("zrevrange", -4, Keys::FIRST, |db, args| {
+        ranges::read(db, args, Some((By::Rank, Direction::Descending)))
+    }),
+    Command::read("zrevrangebylex", -4, Keys::FIRST, |db, args| {
+        ranges::read(db, args, Some((By::Lex, Direction::Descending)))
+    }),
+    Command::read("zrevrangebyscore", -4, Keys::FIRST, |db, args| {
+        ranges::read(db, args, Some((By::Score, Direction::Descending)))
+    }),
+    Command::read("zrevrank", -3, Keys::FIRST, |db, args| zrank(db, args, End::Max)),
+    Command::read("zscan", -3, Keys::FIRST, zscan),
+    Command::read("zscore", 3, Keys::FIRST, |db, args| {
+        score(db, db.get(&args.key()?)?, args.bytes()?)
+    }),
+    Command::read("zunion", -3, Keys::NUMBERED, |db, args| {
+        algebra::read(db, args, Operator::Union)
+    }),
+    Command::grow("zunionstore", -4, Keys::STORED, |db, args| {
+        algebra::store(db, args, Operator::Union)
+    }),
+];
+
+/// One end of a sorted set.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum End {
+    Min,
+    Max,
+}
+
+fn score(db: &Keyspace<'_>, set: Option<&SortedSet>, member: &[u8]) -> Result<Reply> {
+    db.budget.reserve(0)?;
+    Ok(set.and_then(|set| set.score(member)).map_or(Reply::Nil, |it| Reply::Double(it.get())))
+}
+
+/// `ZADD key [NX | XX] [GT | LT] [CH] [INCR] score member...`
+fn zadd(db: &mut Keyspace<'_>, args: &mut Args<'_>, increments: bool) -> Result<Reply> {
+    const FLAGS: [&str; 6] = ["nx", "xx", "gt", "lt", "ch", "incr"];
+    let (key, mut flags) = (args.key()?, [false, false, false, false, false, increments]);
+    while let Some(flag) = FLAGS.iter().position(|name| args.option(name)) {
+        flags[flag] = true;
+    }
+    let [nx, xx, gt, lt, ch, incr] = flags;
+    let (pairs @ [_, ..], []) = args.rest().as_chunks() else { return Err(CommandError::syntax()) };
+    if nx && (xx || gt || lt) || gt && lt {
+        let options = if nx && xx { "XX and NX" } else { "GT, LT, and/or NX" };
+        return Err(CommandError::error(format!(
+            "{options} options at the same time are not compatible"
+        )));
+    }
+    if incr && pairs.len() > 1 {
+        return Err(CommandError::error("INCR option supports a single increment-element pair"));
+    }
+    let parse =
+        |[score, _]: &[Bytes; 2]| number::float(score).ok_or_else(CommandError::not_a_float);
+    let numbers: Vec<f64> = pairs.iter().map(parse).collect::<Result<_>>()?;
+    let set = db.get::<SortedSet>(&key)?;
+    // A member can occur several times.
+    let mut changed = BTreeMap::<&[u8], Score>::new();
+    let (mut count, mut result) = (0, Reply::Nil);
+    for ([_, member], number) in pairs.iter().zip(numbers) {
+        db.budget.step(member.len())?;
+        let old = changed.get(&member[..]).copied().or_else(|| set?.score(member));
+        if if old.is_some() { nx } else { xx } {
+            continue;
+        }
+        let number = old.filter(|_| incr).map_or(number, |old| old.get() + number);
+        let not_a_number = || CommandError::error("resulting score is not a number (NaN)");
+        let new = Score::new(number).ok_or_else(not_a_number)?;
+        if old.is_some_and(|old| gt && new <= old || lt && new >= old) {
+            continue;
+        }
+        result = Reply::Double(number);
+        if old != Some(new) {
+            changed.insert(member, new);
+            count += i64::from(ch || old.is_none());
+        }
+    }
+    if !changed.is_empty() {
+        let members = changed.into_iter().map(|(member, score)| (member.into(), score)).collect();
+        let event = if incr { KeyEvent::Zincr } else { KeyEvent::Zadd };
+        db.mutate(&key, SortedSetMutation::Insert(members), event)?;
+    }
+    Ok(if incr { result } else { Reply::Integer(count) })
+}
+
+fn zrem(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
+    let key = args.key()?;
+    let Some(set) = db.get::<SortedSet>(&key)? else { return Ok(Reply::Integer(0)) };
+    let mut found = BTreeSet::new();
+    for member in args.rest() {
+        db.budget.step(member.len())?;
+        found.extend(set.score(member).map(|_| member));
+    }
+    let count = found.len();
+    if count > 0 {
+        let members = found.into_iter().map(Element::from).collect();
+        db.mutate(&key, SortedSetMutation::Remove(members), KeyEvent::Zrem)?;
+    }
+    Ok(Reply::count(count))
+}
+
+/// `ZRANK key member [WITHSCORE]`
+fn zrank(db: &Keyspace<'_>, args: &mut Args<'_>, from: End) -> Result<Reply> {
+    let (key, member) = (args.key()?, args.bytes()?);
+    if args.rest().len() > 1 {
+        return Err(CommandError::arity(&args.name()));
+    }
+    let with_score = args.option("withscore");
+    args.end()?;
+    let found = db.get::<SortedSet>(&key)?.and_then(|set| Some((set, set.score(member)?)));
+    let Some((set, score)) = found else {
+        return Ok(if with_score { Reply::NilArray } else { Reply::Nil });
+    };
+    // The search starts at both ends.
+    let is_wanted = |(other, its_score): Member<'_>| its_score == score && **other == **member;
+    let mut rank = 0;
+    for (distance, (low, high)) in set.iter().zip(set.iter().rev()).enumerate() {
+        db.budget.step(member.len())?;
+        if is_wanted(low) || is_wanted(high) {
+            let is_near = is_wanted(if from == End::Min { low } else { high });
+            rank = if is_near { distance } else { set.len() - 1 - distance };
+            break;
+        }
+    }
+    let rank = Reply::count(rank);
+    Ok(if with_score { Reply::Array(vec![rank, Reply::Double(score.get())]) } else { rank })
+}
+
+/// Removes up to `count` members, and returns them with their scores.
+fn pop(db: &mut Keyspace<'_>, key: &Key, end: End, count: usize) -> Result<Vec<(Reply, Reply)>> {
+    let Some(set) = db.get::<SortedSet>(key)? else { return Ok(Vec::new()) };
+    let count = count.min(set.len());
+    let (popped, mutation, event) = match end {
+        End::Min => (
+            scored(db, set.iter().take(count))?,
+            SortedSetMutation::PopMin(count),
+            KeyEvent::Zpopmin,
+        ),
+        End::Max => (
+            scored(db, set.iter().rev().take(count))?,
+            SortedSetMutation::PopMax(count),
+            KeyEvent::Zpopmax,
+        ),
+    };
+    if count > 0 {
+        db.mutate(key, mutation, event)?;
+    }
+    Ok(popped)
+}
+
+/// The next argument as a number of at least `min`.
+fn at_least(args: &mut Args<'_>, min: usize, error: &str) -> Result<usize> {
+    let count = number::integer(args.bytes()?).and_then(|count| usize::try_from(count).ok());
+    count.filter(|count| *count >= min).ok_or_else(|| CommandError::error(error))
+}
+
+/// `ZPOPMIN key [count]`
+fn zpop(db: &mut Keyspace<'_>, args: &mut Args<'_>, end: End) -> Result<Reply> {
+    let key = args.key()?;
+    match args.rest().len() {
+        0 => Ok(Reply::Array(pop(db, &key, end, 1)?.pop().map_or(vec![], |(a, b)| vec![a, b]))),
+        1 => {
+            let count = at_least(args, 0, "value is out of range, must be positive")?;
+            pop(db, &key, end, count).map(Reply::Pairs)
+        }
+        _ => Err(CommandError::syntax()),
+    }
+}
+
+fn last_timeout(args: &mut Args<'_>) -> Result<Option<Duration>> {
+    args.take(args.rest().len().saturating_sub(1))?;
+    args.timeout().map(Some)
+}
+
+/// `BZPOPMIN key... timeout`
+fn bzpop(db: &mut Keyspace<'_>, args: &mut Args<'_>, end: End) -> Result<Reply> {
+    let names = args.take(args.rest().len().saturating_sub(1))?;
+    args.timeout()?;
+    for name in names {
+        if let Some((member, score)) = pop(db, &args.key_of(name)?, end, 1)?.pop() {
+            return Ok(Reply::Array(vec![db.budget.bulk(name)?, member, score]));
+        }
+    }
+    Ok(Reply::NilArray)
+}
+
+/// `ZMPOP numkeys key... MIN | MAX [COUNT count]`
+struct MultiPop<'a> {
+    names: &'a [Bytes],
+    end: End,
+    count: usize,
+}
+
+impl<'a> MultiPop<'a> {
+    fn parse(args: &mut Args<'a>) -> Result<Self> {
+        let keys = at_least(args, 1, "numkeys should be greater than 0")?;
+        let names = args.take(keys)?;
+        let end = match () {
+            () if args.option("min") => End::Min,
+            () if args.option("max") => End::Max,
+            () => return Err(CommandError::syntax()),
+        };
+        let has_count = args.option("count");
+        let count =
+            if has_count { at_least(args, 1, "count should be greater than 0")? } else { 1 };
+        args.end().map(|()| Self { names, end, count })
+    }
+
+    /// The timeout of `BZMPOP` comes first, but Redis checks it last.
+    fn parse_blocking(args: &mut Args<'a>) -> Result<(Self, Duration)> {
+        let timeout = args.timeout();
+        Ok((Self::parse(args)?, timeout?))
+    }
+
+    fn run(self, db: &mut Keyspace<'_>, args: &Args<'_>) -> Result<Reply> {
+        for name in self.names {
+            let popped = pop(db, &args.key_of(name)?, self.end, self.count)?;
+            if !popped.is_empty() {
+                let pairs =
+                    popped.into_iter().map(|(member, score)| Reply::Array(vec![member, score]));
+                return Ok(Reply::Array(vec![
+                    db.budget.bulk(name)?,
+                    Reply::Array(pairs.collect()),
+                ]));
+            }
+        }
+        Ok(Reply::NilArray)
+    }
+}
+
+/// `ZRANDMEMBER key [count [WITHSCORES]]`
+fn zrandmember(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
+    let key = args.key()?;
+    if args.is_empty() {
+        let Some(set) = db.get::<SortedSet>(&key)? else { return Ok(Reply::Nil) };
+        return members::nth(db, set, db.random(set.len()))?
+            .map_or(Ok(Reply::Nil), |(member, _)| db.budget.bulk(member));
+    }
+    let count = args.integer()?;
+    if count == i64::MIN {
+        let max = i64::MAX;
+        return Err(CommandError::error(format!(
+            "value is out of range, value must between -{max} and {max}"
+        )));
+    }
+    let with_scores = args.option("withscores");
+    args.end()?;
+    if with_scores && count.abs() > i64::MAX / 2 {
+        return Err(CommandError::error("value is out of range"));
+    }
+    let Some(set) = db.get::<SortedSet>(&key)? else { return Ok(Reply::Array(Vec::new())) };
+    let (length, wanted) = (set.len(), usize::try_from(count.abs()).unwrap_or(usize::MAX));
+    let (mut ranks, mut distinct) = (Vec::new(), BTreeSet::new());
+    if count < 0 {
+        for _ in 0..wanted {
+            db.budget.reserve(0)?;
+            ranks.push(db.random(length));
+        }
+        for rank in &ranks {
+            db.budget.step(0)?;
+            distinct.insert(*rank);
+        }
+    } else {
+        // Floyd's algorithm for a sample without repetition.
+        for top in length.saturating_sub(wanted)..length {
+            db.budget.reserve(0)?;
+            let rank = Some(db.random(top + 1)).filter(|rank| !distinct.contains(rank));
+            distinct.insert(rank.unwrap_or(top));
+        }
+        ranks.extend(&distinct);
+    }
+    let mut chosen = BTreeMap::new();
+    for (rank, member) in set.iter().enumerate().take(distinct.last().map_or(0, |last| last + 1)) {
+        db.budget.step(0)?;
+        chosen.extend(distinct.contains(&rank).then_some((rank, member)));
+    }
+    reply(db, ranks.iter().filter_map(|rank| chosen.get(rank).copied()), with_scores)
+}
+
+/// `ZSCAN key cursor [MATCH pattern] [COUNT count]` returns all members at once.
+fn zscan(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
+    let (key, mut found) = (args.key()?, Vec::new());
+    scan::parse_cursor(args)?;
+    if let Some(set) = db.get::<SortedSet>(&key)? {
+        let (mut pattern, mut steps) = (&b"*"[..], Steps::default());
+        while !args.is_empty() {
+            scan::parse_option(args, &mut pattern, &mut 0)?;
+        }
+        let pattern = Pattern::new(pattern, &mut steps)?;
+        for (member, score) in set.iter() {
+            db.budget.step(pattern.steps_max(member.len()))?;
+            if pattern.matches(member, &mut steps) {
+                found.push(db.budget.bulk(member)?);
+                found.push(db.budget.bulk(show_double(score.get()).as_bytes())?);
+            }
+        }
+    }
+    Ok(Reply::Array(vec![Reply::bulk("0"), Reply::Array(found)]))
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::error::Abort;
+    use crate::reply::Reply;
+    use crate::testing::TestDb;
+
+    #[test]
+    fn removing_many_members_has_a_small_effect() {
+        let mut db = TestDb::new();
+        for number in 0..400 {
+            db.run(&format!("ZADD z {number} m{number}"));
+        }
+        assert_eq!(db.run("ZREVRANK z m300"), Reply::Integer(99));
+        for (command, events, left) in [
+            ("ZREMRANGEBYSCORE z (99 199", &["zremrangebyscore"][..], 300),
+            ("ZREMRANGEBYRANK z -150 -51", &["zremrangebyrank"], 200),
+            ("ZADD z GT 0 m1", &[], 200),
+            ("ZPOPMAX z 1000", &["zpopmax", "del"], 0),
+        ] {
+            db.run(command);
+            assert_eq!((&db.events()[..], db.effects.len()), (events, events.len()));
+            assert!(db.effects.iter().all(|effect| effect.bytes() < 100), "{command}");
+            assert_eq!(db.run("ZCARD z"), Reply::Integer(left));
+        }
+    }
+
+    #[test]
+    fn a_huge_sample_exceeds_the_budget() {
+        let mut db = TestDb::new();
+        db.run("ZADD z 1 a");
+        assert_eq!(
+            db.run("ZRANDMEMBER z -1000000000"),
+            Reply::Error(Abort::ReplyLimit.to_string())
+        );
+        assert_eq!(db.run("ZRANDMEMBER z 1000000000"), Reply::Array(vec![Reply::bulk("a")]));
+    }
+}

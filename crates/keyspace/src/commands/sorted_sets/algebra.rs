@@ -1,0 +1,217 @@
+//! Unions, intersections and differences. An input may also be a set, whose scores are all 1.
+
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
+
+use bytes::Bytes;
+
+use super::members::reply;
+use crate::args::Args;
+use crate::collections::{Collection, Element, Score, Set, SortedSet};
+use crate::error::{CommandError, Result};
+use crate::event::KeyEvent;
+use crate::reply::Reply;
+use crate::{Keyspace, number};
+
+/// How the inputs are combined.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Operator {
+    Union,
+    Inter,
+    Diff,
+}
+
+/// Combines two scores of a member.
+type Aggregate = fn(f64, f64) -> f64;
+
+/// The collection at one key, if any, and the factor of its scores.
+struct Input<'a> {
+    sorted: Option<&'a SortedSet>,
+    plain: Option<&'a Set>,
+    weight: f64,
+}
+
+impl<'a> Input<'a> {
+    fn len(&self) -> usize {
+        self.sorted.map_or(0, SortedSet::len) + self.plain.map_or(0, Set::len)
+    }
+
+    fn iter(&self) -> impl Iterator<Item = (&'a Element, f64)> {
+        let sorted = self.sorted.into_iter().flat_map(SortedSet::iter);
+        let plain = self.plain.into_iter().flat_map(Set::iter).map(|member| (member, 1.0));
+        let all = sorted.map(|(member, score)| (member, score.get())).chain(plain);
+        all.map(|(member, score)| (member, or_zero(score * self.weight)))
+    }
+
+    fn score(&self, db: &Keyspace<'_>, member: &[u8]) -> Result<Option<f64>> {
+        db.budget.step(member.len())?;
+        let plain = self.plain.filter(|set| set.contains(member)).map(|_| 1.0);
+        let score = self.sorted.and_then(|set| set.score(member)).map(Score::get).or(plain);
+        Ok(score.map(|score| score * self.weight))
+    }
+}
+
+/// Redis takes 0 for `inf * 0` and `inf - inf`.
+fn or_zero(number: f64) -> f64 {
+    if number.is_nan() { 0.0 } else { number }
+}
+
+fn sum(one: f64, other: f64) -> f64 {
+    or_zero(one + other)
+}
+
+/// Parses `numkeys key...`, and looks the keys up. There is at least one.
+fn inputs<'a>(db: &'a Keyspace<'_>, args: &mut Args<'_>) -> Result<Vec<Input<'a>>> {
+    let Ok(count @ 1..) = usize::try_from(args.integer()?) else {
+        let name = args.name();
+        return Err(CommandError::error(format!(
+            "at least 1 input key is needed for '{name}' command"
+        )));
+    };
+    let names = args.take(count)?;
+    let input = |name: &Bytes| {
+        let (sorted, plain) = match db.item(&args.key_of(name)?)?.map(|it| it.value.as_collection())
+        {
+            None => (None, None),
+            Some(Some(Collection::SortedSet(set))) => (Some(set), None),
+            Some(Some(Collection::Set(set))) => (None, Some(set)),
+            Some(_) => return Err(CommandError::wrong_type()),
+        };
+        Ok(Input { sorted, plain, weight: 1.0 })
+    };
+    names.iter().map(input).collect()
+}
+
+/// The aggregated score of a member that all `others` contain.
+fn common_score(
+    db: &Keyspace<'_>,
+    others: &[Input<'_>],
+    (member, mut score): (&Element, f64),
+    aggregate: Aggregate,
+) -> Result<Option<f64>> {
+    db.budget.step(member.len())?;
+    for other in others {
+        let Some(other) = other.score(db, member)? else { return Ok(None) };
+        score = aggregate(score, other);
+    }
+    Ok(Some(score))
+}
+
+/// Parses `numkeys key... [WEIGHTS weight...] [AGGREGATE SUM | MIN | MAX] [WITHSCORES]`. Returns
+/// the result, and whether its scores are wanted.
+fn evaluate(
+    db: &Keyspace<'_>,
+    args: &mut Args<'_>,
+    operator: Operator,
+    stores: bool,
+) -> Result<(SortedSet, bool)> {
+    let (mut inputs, mut aggregate, mut with_scores) = (inputs(db, args)?, sum as Aggregate, false);
+    while !args.is_empty() {
+        if operator != Operator::Diff && args.rest().len() > inputs.len() && args.option("weights")
+        {
+            for input in &mut inputs {
+                let invalid = |_| CommandError::error("weight value is not a float");
+                input.weight = args.float().map_err(invalid)?;
+            }
+        } else if operator != Operator::Diff && args.option("aggregate") {
+            aggregate = match () {
+                () if args.option("sum") => sum,
+                () if args.option("min") => f64::min,
+                () if args.option("max") => f64::max,
+                () => return Err(CommandError::syntax()),
+            };
+        } else if !stores && args.option("withscores") {
+            with_scores = true;
+        } else {
+            return Err(CommandError::syntax());
+        }
+    }
+    if operator != Operator::Diff {
+        // The order also decides how sums are rounded.
+        inputs.sort_by_key(Input::len);
+    }
+    Ok((combine(db, &inputs, operator, aggregate)?, with_scores))
+}
+
+fn combine(
+    db: &Keyspace<'_>,
+    inputs: &[Input<'_>],
+    operator: Operator,
+    aggregate: Aggregate,
+) -> Result<SortedSet> {
+    let mut result = SortedSet::default();
+    let mut insert = |member: &Element, score: Option<f64>| {
+        if let Some(score) = score.and_then(Score::new) {
+            result.insert(member, score);
+        }
+        db.budget.step(member.len())
+    };
+    let (first, others) = inputs.split_first().ok_or_else(CommandError::syntax)?;
+    match operator {
+        Operator::Union => {
+            let mut scores = BTreeMap::new();
+            for (member, score) in inputs.iter().flat_map(Input::iter) {
+                db.budget.step(member.len())?;
+                match scores.entry(member) {
+                    Entry::Occupied(mut old) => _ = old.insert(aggregate(*old.get(), score)),
+                    Entry::Vacant(new) => _ = db.budget.reserve(0).map(|()| new.insert(score))?,
+                }
+            }
+            scores.into_iter().try_for_each(|(member, score)| insert(member, Some(score)))?;
+        }
+        Operator::Inter => {
+            for member in first.iter() {
+                insert(member.0, common_score(db, others, member, aggregate)?)?;
+            }
+        }
+        Operator::Diff => {
+            for (member, score) in first.iter() {
+                let found = others.iter().find_map(|other| other.score(db, member).transpose());
+                insert(member, found.transpose()?.is_none().then_some(score))?;
+            }
+        }
+    }
+    Ok(result)
+}
+
+/// `ZUNION`, `ZINTER` and `ZDIFF`
+pub(super) fn read(db: &Keyspace<'_>, args: &mut Args<'_>, operator: Operator) -> Result<Reply> {
+    let (result, with_scores) = evaluate(db, args, operator, false)?;
+    reply(db, result.iter(), with_scores)
+}
+
+/// `ZUNIONSTORE`, `ZINTERSTORE` and `ZDIFFSTORE`
+pub(super) fn store(
+    db: &mut Keyspace<'_>,
+    args: &mut Args<'_>,
+    operator: Operator,
+) -> Result<Reply> {
+    let (target, (result, _)) = (args.key()?, evaluate(db, args, operator, true)?);
+    let count = result.len();
+    let event = match operator {
+        Operator::Union => KeyEvent::Zunionstore,
+        Operator::Inter => KeyEvent::Zinterstore,
+        Operator::Diff => KeyEvent::Zdiffstore,
+    };
+    db.store(&target, result, event)?;
+    Ok(Reply::count(count))
+}
+
+/// `ZINTERCARD numkeys key... [LIMIT limit]`
+pub(super) fn zintercard(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
+    let (mut inputs, mut limit, mut count) = (inputs(db, args)?, 0, 0);
+    while args.option("limit") {
+        let parsed = number::integer(args.bytes()?).filter(|limit| *limit >= 0);
+        limit = parsed.ok_or_else(|| CommandError::error("LIMIT can't be negative"))?;
+    }
+    args.end()?;
+    inputs.sort_by_key(Input::len);
+    let (first, others) = inputs.split_first().ok_or_else(CommandError::syntax)?;
+    for member in first.iter() {
+        count += i64::from(common_score(db, others, member, sum)?.is_some());
+        if count == limit && limit > 0 {
+            break;
+        }
+    }
+    Ok(Reply::Integer(count))
+}

@@ -1,0 +1,34 @@
+//! Streams and their consumer groups.
+
+mod claiming;
+mod common;
+mod entries;
+mod groups;
+mod info;
+mod reading;
+#[cfg(test)]
+mod tests;
+
+use crate::command::{Command, Keys};
+
+/// The key follows a subcommand.
+const SECOND: Keys = Keys(2, 2, 1);
+
+pub(super) const COMMANDS: &[Command] = &[
+    Command::write("xack", -4, Keys::FIRST, groups::xack),
+    Command::grow("xadd", -5, Keys::FIRST, entries::xadd),
+    Command::write("xautoclaim", -6, Keys::FIRST, claiming::xautoclaim),
+    Command::write("xclaim", -6, Keys::FIRST, claiming::xclaim),
+    Command::write("xdel", -3, Keys::FIRST, entries::xdel),
+    Command::write("xgroup", -2, SECOND, groups::xgroup).with(groups::SUBCOMMANDS),
+    Command::read("xinfo", -2, SECOND, info::xinfo).with(info::SUBCOMMANDS),
+    Command::read("xlen", 2, Keys::FIRST, entries::xlen),
+    Command::read("xpending", -3, Keys::FIRST, groups::xpending),
+    Command::read("xrange", -4, Keys::FIRST, entries::xrange::<false>),
+    Command::read("xread", -4, Keys::STREAMS, reading::xread).blocking(reading::xread_timeout),
+    Command::write("xreadgroup", -7, Keys::STREAMS, reading::xreadgroup)
+        .blocking(reading::xreadgroup_timeout),
+    Command::read("xrevrange", -4, Keys::FIRST, entries::xrange::<true>),
+    Command::grow("xsetid", -3, Keys::FIRST, entries::xsetid),
+    Command::write("xtrim", -4, Keys::FIRST, entries::xtrim),
+];

@@ -1,0 +1,258 @@
+//! Adding, listing and removing the entries of a stream.
+//!
+//! Approximate trimming (`~`) is exact here, but removes at most `LIMIT` entries.
+
+use super::common::{self, distinct_ids, entries_reply, id, id_reply, interval, valued};
+use crate::args::Args;
+use crate::collections::stream::{EntryId, Fields};
+use crate::collections::{Stream, StreamMutation};
+use crate::error::{CommandError, Result};
+use crate::event::KeyEvent;
+use crate::key::Key;
+use crate::limits::COLLECTION_BYTES_MAX;
+use crate::reply::Reply;
+use crate::{Keyspace, TimestampMs};
+
+/// `XADD` fills a stream only up to this size, in bytes. The rest is for pending entries, so that
+/// consumers can drain a full stream.
+const STREAM_BYTES_MAX: usize = COLLECTION_BYTES_MAX / 8 * 7;
+
+pub(super) fn xadd(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
+    let key = args.key()?;
+    let (mut trim, mut may_create) = (Trim::default(), true);
+    let requested = loop {
+        db.budget.step(0)?;
+        if args.option("nomkstream") {
+            may_create = false;
+        } else if !trim.parse_option(args)? {
+            break args.bytes().map_or(Ok(NewId::Auto), |arg| NewId::parse(arg))?;
+        }
+    };
+    trim.check()?;
+    args.rest().iter().try_for_each(|item| db.budget.step(item.len()))?;
+    let fields = Fields::new(args.rest()).ok_or_else(|| CommandError::arity("xadd"))?;
+    if requested == NewId::Exact(EntryId::MIN) {
+        return Err(CommandError::error("The ID specified in XADD must be greater than 0-0"));
+    }
+    let last_id = db.get::<Stream>(&key)?.map(Stream::last_id);
+    if last_id.is_none() && !may_create {
+        return Ok(Reply::Nil);
+    }
+    let id = requested.after(last_id.unwrap_or_default(), db.now())?;
+    db.mutate(&key, StreamMutation::Add(id, fields), KeyEvent::Xadd)?;
+    trim.run(db, &key)?;
+    if db.get::<Stream>(&key)?.is_some_and(|stream| stream.bytes() > STREAM_BYTES_MAX) {
+        return Err(CommandError::error(format!(
+            "a stream can have at most {} MiB; trim it with MAXLEN, MINID or XTRIM",
+            STREAM_BYTES_MAX >> 20
+        )));
+    }
+    id_reply(&db.budget, id)
+}
+
+pub(super) fn xtrim(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
+    let key = args.key()?;
+    let mut trim = Trim::default();
+    while trim.parse_option(args)? {
+        db.budget.step(0)?;
+    }
+    args.end()?;
+    if trim.threshold.is_none() && trim.limit.unwrap_or(0) == 0 {
+        return Err(syntax("XTRIM must be called with a trimming strategy"));
+    }
+    trim.check()?;
+    trim.run(db, &key).map(Reply::count)
+}
+
+pub(super) fn xlen(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
+    Ok(Reply::count(db.get(&args.key()?)?.map_or(0, Stream::len)))
+}
+
+pub(super) fn xrange<const REVERSE: bool>(
+    db: &mut Keyspace<'_>,
+    args: &mut Args<'_>,
+) -> Result<Reply> {
+    let (key, first, second) = (args.key()?, args.bytes()?, args.bytes()?);
+    let ids = if REVERSE { interval(second, first) } else { interval(first, second) }?;
+    let mut count = usize::MAX;
+    while args.option("count") {
+        db.budget.step(0)?;
+        count = common::count(args)?;
+    }
+    args.end()?;
+    match db.get::<Stream>(&key)? {
+        None => Ok(Reply::Array(Vec::new())),
+        Some(_) if count == 0 => Ok(Reply::NilArray),
+        Some(stream) if REVERSE => entries_reply(&db.budget, stream.range(ids).rev().take(count)),
+        Some(stream) => entries_reply(&db.budget, stream.range(ids).take(count)),
+    }
+}
+
+pub(super) fn xdel(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
+    let key = args.key()?;
+    let Some(stream) = db.get::<Stream>(&key)? else { return Ok(Reply::Integer(0)) };
+    let mut deleted = Vec::new();
+    for id in distinct_ids(&db.budget, args.rest())? {
+        let fields = stream.get(id);
+        db.budget.step(fields.map_or(0, Fields::bytes))?;
+        deleted.extend(fields.map(|_| id));
+    }
+    let count = deleted.len();
+    if count > 0 {
+        db.mutate(&key, StreamMutation::Delete(deleted), KeyEvent::Xdel)?;
+    }
+    Ok(Reply::count(count))
+}
+
+pub(super) fn xsetid(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
+    let too_small = |what: &str, than: &str| {
+        Err(CommandError::error(format!("The {what} specified in XSETID is smaller than {than}")))
+    };
+    let (key, last_id) = (args.key()?, id(args.bytes()?)?);
+    let (mut entries_added, mut max_deleted_id) = (None, EntryId::MIN);
+    while !args.is_empty() {
+        db.budget.step(0)?;
+        if args.option("entriesadded") {
+            let negative = |_| CommandError::error("entries_added must be positive");
+            entries_added = Some(u64::try_from(args.integer()?).map_err(negative)?);
+        } else if args.option("maxdeletedid") {
+            max_deleted_id = id(args.bytes()?)?;
+            if last_id < max_deleted_id {
+                return too_small("ID", "the provided max_deleted_entry_id");
+            }
+        } else {
+            return Err(CommandError::syntax());
+        }
+    }
+    let stream = db.get::<Stream>(&key)?.ok_or_else(CommandError::no_such_key)?;
+    let mut metadata = stream.metadata();
+    if last_id < metadata.max_deleted_id {
+        return too_small("ID", "current max_deleted_entry_id");
+    }
+    if last_id < stream.top_id() {
+        return too_small("ID", "the target stream top item");
+    }
+    if entries_added.is_some_and(|added| added < stream.len() as u64) {
+        return too_small("entries_added", "the target stream length");
+    }
+    metadata.last_id = last_id;
+    metadata.entries_added = entries_added.unwrap_or(metadata.entries_added);
+    if max_deleted_id != EntryId::MIN {
+        metadata.max_deleted_id = max_deleted_id;
+    }
+    db.mutate(&key, StreamMutation::SetMetadata(metadata), KeyEvent::Xsetid)?;
+    Ok(Reply::OK)
+}
+
+/// The id that `XADD` asks for.
+#[derive(Clone, Copy, PartialEq)]
+enum NewId {
+    /// `*`
+    Auto,
+    /// `ms-*`
+    AutoSequence(u64),
+    Exact(EntryId),
+}
+
+impl NewId {
+    fn parse(arg: &[u8]) -> Result<Self> {
+        match arg.strip_suffix(b"-*") {
+            Some(ms) if !ms.contains(&b'-') => Ok(Self::AutoSequence(id(ms)?.ms)),
+            _ if arg == b"*" => Ok(Self::Auto),
+            _ => id(arg).map(Self::Exact),
+        }
+    }
+
+    /// The id of the entry that follows `last`.
+    fn after(self, last: EntryId, now: TimestampMs) -> Result<EntryId> {
+        let exhausted = "The stream has exhausted the last possible ID, unable to add more items";
+        let next = last.next().ok_or_else(|| CommandError::error(exhausted))?;
+        let id = match self {
+            Self::Auto => next.max(EntryId { ms: now, sequence: 0 }),
+            Self::AutoSequence(ms) if ms == next.ms => next,
+            Self::AutoSequence(ms) => EntryId { ms, sequence: 0 },
+            Self::Exact(id) => id,
+        };
+        let small = "The ID specified in XADD is equal or smaller than the target stream top item";
+        if id > last { Ok(id) } else { Err(CommandError::error(small)) }
+    }
+}
+
+/// The trimming options of `XADD` and `XTRIM`.
+#[derive(Default)]
+struct Trim {
+    threshold: Option<Threshold>,
+    is_approximate: bool,
+    /// The most entries to remove; 0 for any number.
+    limit: Option<usize>,
+}
+
+#[derive(Clone, Copy)]
+enum Threshold {
+    MaxLen(usize),
+    MinId(EntryId),
+}
+
+impl Trim {
+    /// Consumes a trimming option. Returns whether there was one.
+    fn parse_option(&mut self, args: &mut Args<'_>) -> Result<bool> {
+        let count = |args: &mut Args<'_>, name: &str| {
+            let negative = |_| CommandError::error(format!("The {name} argument must be >= 0."));
+            usize::try_from(args.integer()?).map_err(negative)
+        };
+        let is_max_len = valued(args, "maxlen");
+        if is_max_len || valued(args, "minid") {
+            if self.threshold.is_some() {
+                return Err(syntax("MAXLEN and MINID options at the same time are not compatible"));
+            }
+            self.is_approximate = !valued(args, "=") && valued(args, "~");
+            self.threshold = Some(if is_max_len {
+                Threshold::MaxLen(count(args, "MAXLEN")?)
+            } else {
+                Threshold::MinId(id(args.bytes()?)?)
+            });
+        } else if valued(args, "limit") {
+            self.limit = Some(count(args, "LIMIT")?);
+        } else {
+            return Ok(false);
+        }
+        Ok(true)
+    }
+
+    fn check(&self) -> Result<()> {
+        match self.limit {
+            Some(1..) if self.threshold.is_none() => {
+                Err(syntax("LIMIT cannot be used without specifying a trimming strategy"))
+            }
+            Some(_) if !self.is_approximate => {
+                Err(syntax("LIMIT cannot be used without the special ~ option"))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Trims a stream. Returns the number of removed entries.
+    fn run(&self, db: &mut Keyspace<'_>, key: &Key) -> Result<usize> {
+        let Some(threshold) = self.threshold else { return Ok(0) };
+        let Some(stream) = db.get::<Stream>(key)? else { return Ok(0) };
+        let limit = self.limit.filter(|limit| *limit > 0).unwrap_or(usize::MAX);
+        let count = match threshold {
+            Threshold::MaxLen(kept) => stream.len().saturating_sub(kept).min(limit),
+            Threshold::MinId(kept) => {
+                let mut old =
+                    stream.range(EntryId::ALL).take_while(|(id, _)| *id < kept).take(limit);
+                old.try_fold(0, |count, _| db.budget.step(0).map(|()| count + 1))?
+            }
+        };
+        if count > 0 {
+            // The mutation visits the removed entries, or the others if those are fewer.
+            (0..count.min(stream.len() - count)).try_for_each(|_| db.budget.step(0))?;
+            db.mutate(key, StreamMutation::Trim(count), KeyEvent::Xtrim)?;
+        }
+        Ok(count)
+    }
+}
+
+fn syntax(reason: &str) -> CommandError {
+    CommandError::error(format!("syntax error, {reason}"))
+}

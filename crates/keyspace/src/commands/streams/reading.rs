@@ -1,0 +1,225 @@
+//! `XREAD` and `XREADGROUP`. Each makes one attempt; the connection repeats a blocked command.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use super::common::{
+    self, GroupRef, charge_owner, entries_reply, entry_reply, id, id_reply, tuple,
+};
+use crate::Keyspace;
+use crate::args::Args;
+use crate::collections::Stream;
+use crate::collections::stream::{Activity, Delivery, EntryId, GroupMutation};
+use crate::error::{CommandError, Result};
+use crate::reply::Reply;
+
+/// A read that finds nothing updates its consumer's seen time only if that is older than this, in
+/// milliseconds. Otherwise each attempt of an idle consumer would write to the log.
+const SEEN_TIME_STALENESS_MS_MAX: u64 = 1000;
+/// Without `COUNT`, a group delivers at most this many entries of a stream. A whole backlog might
+/// not fit into a reply, so its consumers could never go on.
+const DELIVERED_DEFAULT_MAX: usize = 10_000;
+/// Redis adds a timeout to the current time, in 63 bits of milliseconds.
+const TIMEOUT_MS_MAX: u64 = 9_223_370_000_000_000_000;
+
+#[derive(Default)]
+struct Options<'a> {
+    timeout: Option<Duration>,
+    count: Option<usize>,
+    /// The names of the group and of the consumer.
+    group: Option<(&'a Bytes, &'a Bytes)>,
+    is_no_ack: bool,
+    keys: &'a [Bytes],
+    ids: &'a [Bytes],
+}
+
+impl<'a> Options<'a> {
+    fn parse(args: &mut Args<'a>, is_group_read: bool) -> Result<Self> {
+        let only_in_group = |option: &str| {
+            let text = "option is only supported by XREADGROUP. You called XREAD instead.";
+            is_group_read
+                .then_some(())
+                .ok_or_else(|| CommandError::error(format!("The {option} {text}")))
+        };
+        let mut options = Self::default();
+        while !common::valued(args, "streams") {
+            if common::valued(args, "block") {
+                options.timeout = Some(timeout(args)?);
+            } else if args.option("count") {
+                options.count = Some(common::count(args)?).filter(|count| *count > 0);
+            } else if args.option("group") {
+                options.group = Some((args.bytes()?, args.bytes()?));
+                only_in_group("GROUP")?;
+            } else if args.option("noack") {
+                options.is_no_ack = true;
+                only_in_group("NOACK")?;
+            } else {
+                return Err(CommandError::syntax());
+            }
+        }
+        (options.keys, options.ids) = args.rest().split_at(args.rest().len() / 2);
+        if options.keys.len() != options.ids.len() {
+            let expected = if is_group_read { "ID or '>'" } else { "ID, '+', or '$'" };
+            return Err(CommandError::error(format!(
+                "Unbalanced '{}' list of streams: for each stream key an {expected} must be \
+                 specified.",
+                args.name()
+            )));
+        }
+        Ok(options)
+    }
+}
+
+fn timeout(args: &mut Args<'_>) -> Result<Duration> {
+    let invalid = |_| CommandError::error("timeout is not an integer or out of range");
+    match u64::try_from(args.integer().map_err(invalid)?) {
+        Ok(0) => Ok(Duration::MAX),
+        Ok(ms @ ..=TIMEOUT_MS_MAX) => Ok(Duration::from_millis(ms)),
+        Ok(_) => Err(CommandError::error("timeout is out of range")),
+        Err(_) => Err(CommandError::error("timeout is negative")),
+    }
+}
+
+pub(super) fn xread_timeout(args: &mut Args<'_>) -> Result<Option<Duration>> {
+    Ok(Options::parse(args, false)?.timeout)
+}
+
+/// Reading a consumer's history never blocks.
+pub(super) fn xreadgroup_timeout(args: &mut Args<'_>) -> Result<Option<Duration>> {
+    let options = Options::parse(args, true)?;
+    Ok(options.timeout.filter(|_| options.ids.iter().all(|id| id == ">")))
+}
+
+pub(super) fn xread(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
+    let options = Options::parse(args, false)?;
+    let mut found = Vec::new();
+    for (name, arg) in options.keys.iter().zip(options.ids) {
+        let stream = db.get::<Stream>(&args.key_of(name)?)?;
+        let after = match &arg[..] {
+            b"$" => continue,
+            b"+" => stream.and_then(|stream| stream.top_id().previous()).unwrap_or_default(),
+            b">" => {
+                return Err(CommandError::error(
+                    "The > ID can be specified only when calling XREADGROUP using the GROUP \
+                     <group> <consumer> option.",
+                ));
+            }
+            arg => id(arg)?,
+        };
+        if let Some(stream) = stream.filter(|stream| stream.top_id() > after) {
+            let entries = stream.after(after).take(options.count.unwrap_or(usize::MAX));
+            found.push((db.budget.bulk(name)?, entries_reply(&db.budget, entries)?));
+        }
+    }
+    Ok(if found.is_empty() { Reply::NilArray } else { Reply::Named(found) })
+}
+
+pub(super) fn xreadgroup(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
+    let options = Options::parse(args, true)?;
+    let missing = || CommandError::error("Missing GROUP option for XREADGROUP");
+    let (group, consumer) = options.group.ok_or_else(missing)?;
+    let mut reads = Vec::new();
+    for (name, arg) in options.keys.iter().zip(options.ids) {
+        let target = GroupRef::new(args, name, group)?;
+        if target.find(db)?.is_none() {
+            return Err(target.no_key_or_group(" in XREADGROUP with GROUP option"));
+        }
+        let after = match &arg[..] {
+            // As in Redis, the greatest id and `>` are the same.
+            b">" => EntryId::MAX,
+            [symbol @ (b'$' | b'+')] => return Err(meaningless(char::from(*symbol))),
+            arg => id(arg)?,
+        };
+        db.budget.reserve(name.len())?;
+        reads.push((name, target, after));
+    }
+    let mut found = Vec::new();
+    for (name, target, after) in reads {
+        let activity = target.join(db, consumer)?;
+        let read = GroupRead { target, consumer, activity, options: &options };
+        let entries =
+            if after == EntryId::MAX { read.deliver(db) } else { read.history(db, after) }?;
+        if after != EntryId::MAX || !entries.is_empty() {
+            found.push((db.budget.bulk(name)?, Reply::Array(entries)));
+        }
+    }
+    Ok(if found.is_empty() { Reply::NilArray } else { Reply::Named(found) })
+}
+
+fn meaningless(symbol: char) -> CommandError {
+    CommandError::error(format!(
+        "The {symbol} ID is meaningless in the context of XREADGROUP: you want to read the history \
+         of this consumer by specifying a proper ID, or use the > ID to get new messages. The \
+         {symbol} ID would just return an empty result set."
+    ))
+}
+
+/// An existing consumer reads one stream.
+struct GroupRead<'a> {
+    target: GroupRef<'a>,
+    consumer: &'a [u8],
+    /// The consumer's times before the read.
+    activity: Activity,
+    options: &'a Options<'a>,
+}
+
+impl GroupRead<'_> {
+    /// Delivers entries that the group has not read.
+    fn deliver(&self, db: &mut Keyspace<'_>) -> Result<Vec<Reply>> {
+        let (stream, group) = self.target.get(db)?;
+        let (mut position, mut entries) = (group.position(), Vec::new());
+        let count = self.options.count.unwrap_or(DELIVERED_DEFAULT_MAX);
+        for (id, fields) in stream.after(position.last_delivered).take(count) {
+            db.budget.step(self.consumer.len())?;
+            charge_owner(&db.budget, group, id)?;
+            entries.push(entry_reply(&db.budget, id, fields)?);
+            position = stream.advance(position, id);
+        }
+        if entries.is_empty() {
+            return self.redeliver(db, Vec::new()).map(|()| entries);
+        }
+        let (pending, active_time) = if self.options.is_no_ack {
+            (0, self.activity.active_time)
+        } else {
+            (entries.len(), Some(db.now()))
+        };
+        let (consumer, activity) =
+            (self.consumer.into(), Activity { seen_time: db.now(), active_time });
+        self.target.mutate(
+            db,
+            GroupMutation::Deliver { consumer, activity, pending, position },
+            None,
+        )?;
+        Ok(entries)
+    }
+
+    /// Delivers the consumer's pending entries again. A deleted entry has no fields.
+    fn history(&self, db: &mut Keyspace<'_>, after: EntryId) -> Result<Vec<Reply>> {
+        let ((stream, group), budget) = (self.target.get(db)?, &db.budget);
+        let (mut entries, mut claimed) = (Vec::new(), Vec::new());
+        let count = self.options.count.unwrap_or(usize::MAX);
+        for (id, entry) in group.pending_of(self.consumer, after.successors()).take(count) {
+            budget.step(self.consumer.len())?;
+            entries.push(if let Some(fields) = stream.get(id) {
+                let count = entry.delivery.count.saturating_add(1);
+                claimed.push((id, Delivery { time: db.now(), count }));
+                entry_reply(budget, id, fields)?
+            } else {
+                tuple(budget, [id_reply(budget, id)?, Reply::NilArray])?
+            });
+        }
+        self.redeliver(db, claimed).map(|()| entries)
+    }
+
+    /// Records repeated deliveries, and that the consumer was seen.
+    fn redeliver(&self, db: &mut Keyspace<'_>, claimed: Vec<(EntryId, Delivery)>) -> Result<()> {
+        let staleness = db.now().saturating_sub(self.activity.seen_time);
+        if claimed.is_empty() && staleness <= SEEN_TIME_STALENESS_MS_MAX {
+            return Ok(());
+        }
+        let activity = Activity { seen_time: db.now(), ..self.activity };
+        let consumer = self.consumer.into();
+        self.target.mutate(db, GroupMutation::SetConsumer { consumer, activity, claimed }, None)
+    }
+}

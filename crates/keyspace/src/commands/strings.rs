@@ -1,0 +1,355 @@
+//! Strings and counters.
+
+use std::ops::Range;
+
+use bytes::Bytes;
+
+use crate::args::Args;
+use crate::command::{Command, Keys};
+use crate::commands::expiry::{self, TimeUnit};
+use crate::error::{CommandError, Result};
+use crate::event::KeyEvent;
+use crate::item::{Expiry, Item};
+use crate::key::Key;
+use crate::reply::Reply;
+use crate::value::{Data, Value};
+use crate::{Keyspace, TimestampMs, number};
+
+pub(super) const COMMANDS: &[Command] = &[
+    Command::grow("append", 3, Keys::FIRST, append),
+    Command::grow("decr", 2, Keys::FIRST, |db, args| increment(db, &args.key()?, -1)),
+    Command::grow("decrby", 3, Keys::FIRST, |db, args| {
+        let (key, by) = (args.key()?, args.integer()?.checked_neg());
+        increment(db, &key, by.ok_or_else(|| CommandError::error("decrement would overflow"))?)
+    }),
+    Command::write("delex", -2, Keys::FIRST, delex),
+    Command::read("get", 2, Keys::FIRST, |db, args| get(db, &args.key()?)),
+    Command::write("getdel", 2, Keys::FIRST, getdel),
+    Command::write("getex", -2, Keys::FIRST, getex),
+    Command::read("getrange", 4, Keys::FIRST, getrange),
+    Command::grow("getset", 3, Keys::FIRST, getset),
+    Command::grow("incr", 2, Keys::FIRST, |db, args| increment(db, &args.key()?, 1)),
+    Command::grow("incrby", 3, Keys::FIRST, |db, args| {
+        increment(db, &args.key()?, args.integer()?)
+    }),
+    Command::grow("incrbyfloat", 3, Keys::FIRST, incrbyfloat),
+    Command::read("mget", -2, Keys::ALL, mget),
+    Command::grow("mset", -3, Keys::PAIRS, mset),
+    Command::grow("msetnx", -3, Keys::PAIRS, msetnx),
+    Command::grow("psetex", 4, Keys::FIRST, |db, args| setex(db, args, TimeUnit::Px)),
+    Command::grow("set", -3, Keys::FIRST, set),
+    Command::grow("setex", 4, Keys::FIRST, |db, args| setex(db, args, TimeUnit::Ex)),
+    Command::grow("setnx", 3, Keys::FIRST, msetnx),
+    Command::grow("setrange", 4, Keys::FIRST, setrange),
+    Command::read("strlen", 2, Keys::FIRST, |db, args| {
+        Ok(Reply::count(db.string(&args.key()?)?.map_or(0, Bytes::len)))
+    }),
+    Command::read("substr", 4, Keys::FIRST, getrange),
+];
+
+/// When `SET` or `DELEX` changes its key.
+#[derive(Clone, Copy)]
+enum Condition<'a> {
+    Absent,
+    Present,
+    Equal(&'a Bytes),
+    Different(&'a Bytes),
+}
+
+impl<'a> Condition<'a> {
+    /// Consumes the next option if it is a condition.
+    fn parse(args: &mut Args<'a>) -> Result<Option<Self>> {
+        Ok(Some(match () {
+            () if args.option("nx") => Self::Absent,
+            () if args.option("xx") => Self::Present,
+            () if args.option("ifeq") => Self::Equal(args.bytes()?),
+            () if args.option("ifne") => Self::Different(args.bytes()?),
+            () => return Ok(None),
+        }))
+    }
+
+    fn is_met(self, db: &Keyspace<'_>, key: &Key) -> Result<bool> {
+        Ok(match self {
+            Self::Absent => db.item(key)?.is_none(),
+            Self::Present => db.item(key)?.is_some(),
+            Self::Equal(value) => db.string(key)?.is_some_and(|old| old == value),
+            Self::Different(value) => db.string(key)?.is_none_or(|old| old != value),
+        })
+    }
+}
+
+/// The option of `SET` or `GETEX` that concerns the expiry.
+#[derive(Clone, Copy)]
+enum Ttl<'a> {
+    /// `KEEPTTL` or `PERSIST`.
+    Flag,
+    /// The time is parsed after all options.
+    Time(TimeUnit, &'a Bytes),
+}
+
+impl<'a> Ttl<'a> {
+    /// Parses the next option. It may repeat an `earlier` one, but not contradict it.
+    fn parse(args: &mut Args<'a>, flag: &str, earlier: Option<Self>) -> Result<Self> {
+        let ttl = match TimeUnit::parse(args) {
+            Some(unit) => Self::Time(unit, args.bytes()?),
+            None if args.option(flag) => Self::Flag,
+            None => return Err(CommandError::syntax()),
+        };
+        match (earlier, ttl) {
+            (None, _) | (Some(Self::Flag), Self::Flag) => Ok(ttl),
+            (Some(Self::Time(old, _)), Self::Time(new, _)) if old == new => Ok(ttl),
+            _ => Err(CommandError::syntax()),
+        }
+    }
+}
+
+fn bulk(db: &Keyspace<'_>, value: Option<&Bytes>) -> Result<Reply> {
+    db.budget.reserve(value.map_or(0, Bytes::len))?;
+    Ok(value.cloned().map_or(Reply::Nil, Reply::Bulk))
+}
+
+fn get(db: &Keyspace<'_>, key: &Key) -> Result<Reply> {
+    bulk(db, db.string(key)?)
+}
+
+fn put(db: &mut Keyspace<'_>, key: &Key, value: &[u8], expires: Expiry) -> Result<()> {
+    db.check_length(value.len())?;
+    db.put(key, Value::string(Bytes::copy_from_slice(value)), expires, KeyEvent::Set).map(drop)
+}
+
+/// A time in the past deletes the key.
+fn put_until(db: &mut Keyspace<'_>, key: &Key, value: &[u8], at: TimestampMs) -> Result<()> {
+    if at <= db.now() {
+        return db.delete(key, KeyEvent::Del).map(drop);
+    }
+    put(db, key, value, Some(at).into())?;
+    db.notify(key, KeyEvent::Expire)
+}
+
+/// `SET key value [NX | XX | IFEQ value | IFNE value] [GET] [EX s | PX ms | EXAT s | PXAT ms |
+/// KEEPTTL]`
+fn set(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
+    let (key, value) = (args.key()?, args.bytes()?);
+    let (mut condition, mut ttl, mut returns_old) = (None, None, false);
+    while !args.is_empty() {
+        if let Some(new) = Condition::parse(args)? {
+            let kind = std::mem::discriminant;
+            if condition.replace(new).is_some_and(|old| kind(&old) != kind(&new)) {
+                return Err(CommandError::syntax());
+            }
+        } else if args.option("get") {
+            returns_old = true;
+        } else {
+            ttl = Some(Ttl::parse(args, "keepttl", ttl)?);
+        }
+    }
+    let at = match ttl {
+        Some(Ttl::Time(unit, time)) => Some(unit.positive(db, args, time)?),
+        _ => None,
+    };
+    let old = returns_old.then(|| get(db, &key)).transpose()?;
+    if !condition.map_or(Ok(true), |condition| condition.is_met(db, &key))? {
+        return Ok(old.unwrap_or(Reply::Nil));
+    }
+    match (at, ttl) {
+        (Some(at), _) => put_until(db, &key, value, at)?,
+        (None, Some(_)) => put(db, &key, value, expiry_of(db.item(&key)?))?,
+        (None, None) => put(db, &key, value, Expiry::NEVER)?,
+    }
+    Ok(old.unwrap_or(Reply::OK))
+}
+
+fn expiry_of(item: Option<&Item>) -> Expiry {
+    item.map_or(Expiry::NEVER, |item| item.expires)
+}
+
+fn setex(db: &mut Keyspace<'_>, args: &mut Args<'_>, unit: TimeUnit) -> Result<Reply> {
+    let (key, time, value) = (args.key()?, args.bytes()?, args.bytes()?);
+    put_until(db, &key, value, unit.positive(db, args, time)?)?;
+    Ok(Reply::OK)
+}
+
+fn getset(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
+    let key = args.key()?;
+    let old = get(db, &key)?;
+    put(db, &key, args.bytes()?, Expiry::NEVER)?;
+    Ok(old)
+}
+
+fn getdel(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
+    let key = args.key()?;
+    let old = get(db, &key)?;
+    db.delete(&key, KeyEvent::Del)?;
+    Ok(old)
+}
+
+/// `GETEX key [EX s | PX ms | EXAT s | PXAT ms | PERSIST]`
+fn getex(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
+    let (key, mut ttl) = (args.key()?, None);
+    while !args.is_empty() {
+        ttl = Some(Ttl::parse(args, "persist", ttl)?);
+    }
+    let value = get(db, &key)?;
+    match ttl.filter(|_| value != Reply::Nil) {
+        Some(Ttl::Time(unit, time)) => expiry::expire_at(db, &key, unit.positive(db, args, time)?)?,
+        Some(Ttl::Flag) => _ = expiry::persist(db, &key)?,
+        None => {}
+    }
+    Ok(value)
+}
+
+/// `DELEX key [IFEQ value | IFNE value]`
+fn delex(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
+    let key = args.key()?;
+    if !matches!(args.rest().len(), 0 | 2) {
+        return Err(CommandError::arity("delex"));
+    }
+    let Some(item) = db.item(&key)? else { return Ok(Reply::Integer(0)) };
+    if !args.is_empty() {
+        if item.value.as_collection().is_some() {
+            return Err(CommandError::error(
+                "Key should be of string type if conditions are specified",
+            ));
+        }
+        let Some(condition @ (Condition::Equal(_) | Condition::Different(_))) =
+            Condition::parse(args)?
+        else {
+            return Err(CommandError::error("Invalid condition. Use IFEQ or IFNE"));
+        };
+        if !condition.is_met(db, &key)? {
+            return Ok(Reply::Integer(0));
+        }
+    }
+    db.delete(&key, KeyEvent::Del).map(Reply::count)
+}
+
+fn mget(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
+    let values = args.rest().iter().map(|name| {
+        match db.item(&args.key_of(name)?)?.map(|item| &item.value.data) {
+            Some(Data::Bytes(value)) => bulk(db, Some(value)),
+            _ => bulk(db, None),
+        }
+    });
+    values.collect::<Result<_>>().map(Reply::Array)
+}
+
+fn pairs<'a>(args: &Args<'a>) -> Result<&'a [[Bytes; 2]]> {
+    match args.rest().as_chunks() {
+        (pairs, []) => Ok(pairs),
+        _ => Err(CommandError::arity(&args.name())),
+    }
+}
+
+fn mset(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
+    for [name, value] in pairs(args)? {
+        put(db, &args.key_of(name)?, value, Expiry::NEVER)?;
+    }
+    Ok(Reply::OK)
+}
+
+fn msetnx(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
+    for [name, _] in pairs(args)? {
+        if db.item(&args.key_of(name)?)?.is_some() {
+            return Ok(Reply::Integer(0));
+        }
+    }
+    mset(db, args).map(|_| Reply::Integer(1))
+}
+
+/// The text of a counter, which is 0 if the key is absent, and its expiry.
+fn counter<'a>(db: &'a Keyspace<'_>, key: &Key) -> Result<(&'a [u8], Expiry)> {
+    let Some(item) = db.item(key)? else { return Ok((b"0", Expiry::NEVER)) };
+    let Data::Bytes(text) = &item.value.data else { return Err(CommandError::wrong_type()) };
+    db.budget.step(text.len())?;
+    Ok((text, item.expires))
+}
+
+fn increment(db: &mut Keyspace<'_>, key: &Key, by: i64) -> Result<Reply> {
+    let (old, expires) = counter(db, key)?;
+    let sum = number::integer(old).ok_or_else(CommandError::not_an_integer)?.checked_add(by);
+    let sum = sum.ok_or_else(|| CommandError::error("increment or decrement would overflow"))?;
+    db.put(key, Value::integer(sum), expires, KeyEvent::Incrby)?;
+    Ok(Reply::Integer(sum))
+}
+
+fn incrbyfloat(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
+    let (key, by) = (args.key()?, args.bytes()?);
+    let (old, expires) = counter(db, &key)?;
+    number::float(old).and(number::float(by)).ok_or_else(CommandError::not_a_float)?;
+    let not_finite = || CommandError::error("increment would produce NaN or Infinity");
+    let sum = Bytes::from(number::add_floats(old, by).ok_or_else(not_finite)?);
+    db.put(&key, Value::string(sum.clone()), expires, KeyEvent::Incrbyfloat)?;
+    Ok(Reply::Bulk(sum))
+}
+
+fn append(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
+    let (key, data) = (args.key()?, args.bytes()?);
+    let length = db.string(&key)?.map_or(0, Bytes::len);
+    db.splice(&key, length, data, KeyEvent::Append)?;
+    Ok(Reply::count(length + data.len()))
+}
+
+fn setrange(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
+    let (key, offset, data) = (args.key()?, args.integer()?, args.bytes()?);
+    let offset =
+        usize::try_from(offset).map_err(|_| CommandError::error("offset is out of range"))?;
+    if !data.is_empty() {
+        db.splice(&key, offset, data, KeyEvent::Setrange)?;
+    }
+    Ok(Reply::count(db.string(&key)?.map_or(0, Bytes::len)))
+}
+
+fn getrange(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
+    let (key, start, end) = (args.key()?, args.integer()?, args.integer()?);
+    let value = db.string(&key)?.map_or(&[][..], |value| value);
+    let is_reversed = start < 0 && start > end;
+    db.budget.bulk(if is_reversed { &[] } else { &value[clamp(start, end, value.len())] })
+}
+
+/// The indexes from `start` to `end`, both inclusive. Negative ones count from the end, and stop at
+/// the first index.
+pub(super) fn clamp(start: i64, end: i64, length: usize) -> Range<usize> {
+    let index = |at: i64| {
+        let distance = usize::try_from(at.unsigned_abs()).unwrap_or(usize::MAX);
+        if at < 0 { length.saturating_sub(distance) } else { distance }
+    };
+    let end = index(end).saturating_add(1).min(length);
+    index(start).min(end)..end
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::reply::Reply;
+    use crate::testing::TestDb;
+
+    #[test]
+    fn a_change_of_a_long_string_logs_only_the_changed_bytes() {
+        let mut db = TestDb::new();
+        for (command, event) in [
+            ("SETRANGE k 100000 x", "setrange"),
+            ("APPEND k y", "append"),
+            ("SETBIT k 9 1", "setbit"),
+            ("BITFIELD k SET u8 0 1 INCRBY i64 700001 -5", "setbit"),
+        ] {
+            db.run(command);
+            assert_eq!(db.events(), [event]);
+            assert!(db.effects.iter().all(|effect| effect.bytes() < 100), "{command}");
+        }
+        assert_eq!(db.run("STRLEN k"), Reply::Integer(100_002));
+        assert_eq!((db.run("SETBIT k 9 1"), db.effects.len()), (Reply::Integer(1), 0));
+    }
+
+    #[test]
+    fn a_counter_keeps_its_expiry() {
+        let mut db = TestDb::new();
+        db.run("SET k 1 EX 10");
+        assert_eq!(db.events(), ["set", "expire"]);
+        db.run("APPEND k 0");
+        assert_eq!(db.run("INCR k"), Reply::Integer(11));
+        assert_eq!(db.run("INCRBYFLOAT k 0.1"), Reply::bulk("11.1"));
+        assert_eq!(db.run("TTL k"), Reply::Integer(10));
+        db.context.now_us += 10_000_000;
+        assert_eq!(db.run("INCR k"), Reply::Integer(1));
+        assert_eq!(db.events(), ["expired", "incrby"]);
+    }
+}

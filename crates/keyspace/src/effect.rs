@@ -1,0 +1,153 @@
+//! Effects: the unconditional changes that a request leaves in the log.
+//!
+//! [`Effect::apply`] changes both the leader's write set and the state of every replica, so they
+//! can't disagree. The encoding of these types is part of the log's format.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use crate::TimestampMs;
+use crate::collections::{Collection, Mutation};
+use crate::event::KeyEvent;
+use crate::item::{Expiry, Item, Version};
+use crate::key::Key;
+use crate::limits::{EFFECT_OVERHEAD_BYTES, VALUE_BYTES_MAX};
+use crate::value::{Data, Value};
+
+/// One change of one key.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Effect {
+    /// The key.
+    pub key: Key,
+    /// The change.
+    pub op: EffectOp,
+    /// The key's version afterwards; 0 for a message or a bare event.
+    pub version: Version,
+    /// The keyspace event that subscribers receive.
+    pub event: Option<KeyEvent>,
+}
+
+/// What an [`Effect`] does.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum EffectOp {
+    /// Replaces the value.
+    Put {
+        /// The value.
+        value: Value,
+        /// When it expires.
+        expires: Expiry,
+    },
+    /// Replaces the item with one from a backup, which keeps its time of writing.
+    Restore(Box<Item>),
+    /// Replaces the value and its expiry with those of another key, which are not logged again.
+    CopyFrom(Key),
+    /// Removes the key.
+    Delete,
+    /// Sets when the value expires.
+    SetExpiry(Expiry),
+    /// Overwrites a part of a string, which is created or padded with zeros as needed.
+    Splice {
+        /// The index of the first byte.
+        offset: u32,
+        /// The new bytes.
+        data: Bytes,
+    },
+    /// Changes a collection, which is created if the key doesn't exist.
+    Mutate(Mutation),
+    /// Changes nothing, and hands a message to subscribers.
+    Publish(Box<Message>),
+    /// Changes nothing. The effect has only an event.
+    Notify,
+}
+
+/// A message to the subscribers of a channel.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Message {
+    /// The name of the channel.
+    pub channel: Bytes,
+    /// The payload.
+    pub data: Bytes,
+    /// Whether it is for `SSUBSCRIBE`, whose channels have names of their own.
+    pub is_sharded: bool,
+}
+
+impl EffectOp {
+    /// Whether the key's item stays as it is.
+    pub fn is_signal(&self) -> bool {
+        matches!(self, Self::Publish(_) | Self::Notify)
+    }
+}
+
+impl Effect {
+    /// What the effect counts for in the limit of a request, in bytes. Its encoding is not longer.
+    pub fn bytes(&self) -> usize {
+        let data = match &self.op {
+            EffectOp::Put { value, .. } => value.data.len(),
+            EffectOp::Restore(item) => item.value.data.len(),
+            EffectOp::CopyFrom(source) => source.as_bytes().len(),
+            EffectOp::Splice { data, .. } => data.len(),
+            EffectOp::Mutate(mutation) => mutation.bytes(),
+            EffectOp::Publish(message) => message.channel.len() + message.data.len(),
+            EffectOp::Delete | EffectOp::SetExpiry(_) | EffectOp::Notify => 0,
+        };
+        EFFECT_OVERHEAD_BYTES + self.key.as_bytes().len() + data
+    }
+
+    /// The key whose item [`Effect::apply`] takes: that of the effect, unless it copies another.
+    pub fn input(&self) -> &Key {
+        if let EffectOp::CopyFrom(source) = &self.op { source } else { &self.key }
+    }
+
+    /// The item of the key after a request at time `ts`, given the item of [`Effect::input`].
+    /// It never fails or panics, whatever the item is.
+    pub fn apply(&self, input: Option<Item>, ts: TimestampMs) -> Option<Item> {
+        let version = self.version;
+        let new = |value, expires| Item { value, ts, version, expires };
+        match &self.op {
+            EffectOp::Put { value, expires } => Some(new(value.clone(), *expires)),
+            EffectOp::Restore(item) => Some(Item { version, ..Item::clone(item) }),
+            EffectOp::CopyFrom(_) => input.map(|item| new(item.value, item.expires)),
+            EffectOp::Delete => None,
+            EffectOp::SetExpiry(expires) => {
+                input.map(|item| Item { version, expires: *expires, ..item })
+            }
+            EffectOp::Splice { offset, data } => {
+                let expires = input.as_ref().map_or(Expiry::NEVER, |item| item.expires);
+                let old = input.map(|item| Bytes::clone(&item.value.data)).unwrap_or_default();
+                Some(new(Value::string(splice(&old, *offset as usize, data)), expires))
+            }
+            EffectOp::Mutate(mutation) => {
+                let empty = || Value::collection(Collection::new(mutation.kind()));
+                let mut item = input.unwrap_or_else(|| new(empty(), Expiry::NEVER));
+                self.mutate(&mut item, ts);
+                Some(item)
+            }
+            EffectOp::Publish(_) | EffectOp::Notify => input,
+        }
+    }
+
+    /// Applies an [`EffectOp::Mutate`] in place, so that a collection without other owners is not
+    /// copied.
+    pub fn mutate(&self, item: &mut Item, ts: TimestampMs) {
+        if let (EffectOp::Mutate(mutation), Data::Collection(collection)) =
+            (&self.op, &mut item.value.data)
+        {
+            Arc::make_mut(collection).apply(mutation);
+            (item.version, item.ts) = (self.version, ts);
+        }
+    }
+}
+
+fn splice(old: &[u8], offset: usize, data: &[u8]) -> Vec<u8> {
+    let end = offset + data.len();
+    if end > VALUE_BYTES_MAX {
+        return old.to_vec();
+    }
+    let mut new = Vec::with_capacity(old.len().max(end));
+    new.extend_from_slice(old);
+    new.resize(old.len().max(end), 0);
+    new[offset..end].copy_from_slice(data);
+    new
+}

@@ -1,0 +1,230 @@
+//! The data as a request sees it: its own uncommitted writes on top of a read-only state.
+
+mod listing;
+mod writes;
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use rand::rngs::SmallRng;
+use rand::{RngExt, SeedableRng};
+
+use crate::TimestampMs;
+use crate::args::Args;
+use crate::budget::Budget;
+use crate::collections::CollectionType;
+use crate::command::Function;
+use crate::effect::{Effect, Message};
+use crate::error::{Abort, CommandError, Result};
+use crate::item::{Item, Version};
+use crate::key::Key;
+use crate::reply::Reply;
+use crate::span::Span;
+use crate::value::Data;
+
+/// What a request wants to do with keys.
+#[derive(Clone, Copy, Debug)]
+pub enum Permission<'a> {
+    /// Read a key.
+    Read(&'a Key),
+    /// Write a key.
+    Write(&'a Key),
+    /// List the keys of a span.
+    List(&'a Span),
+    /// Delete all keys of a span.
+    Flush(&'a Span),
+    /// Publish a message.
+    Publish(&'a Message),
+}
+
+/// The state below a [`Keyspace`]. It doesn't change while a request executes.
+pub trait Base {
+    /// Fails if the request may not do this: [`CommandError::Refused`] if its user lacks the right,
+    /// and [`CommandError::Aborted`] if the keys are locked or in another group.
+    fn check(&self, permission: Permission<'_>) -> Result<()>;
+
+    /// The item of a key, also if it has expired.
+    fn item(&self, key: &Key) -> Option<&Item>;
+
+    /// The keys of a span in order, with whether each has expired by `now`.
+    fn keys<'a>(
+        &'a self,
+        span: Span,
+        now: TimestampMs,
+    ) -> Box<dyn Iterator<Item = (&'a Key, bool)> + 'a>;
+
+    /// The highest version of any deleted key. A new key continues above it.
+    fn version_floor(&self) -> Version;
+
+    /// A number that rises when an absent key is created and deleted again.
+    fn floor_of(&self, key: &Key) -> Version;
+
+    /// Whether all effects go to one log, so that one of them can refer to another key.
+    fn has_one_log(&self) -> bool {
+        true
+    }
+}
+
+/// The inputs of a request besides its arguments.
+#[derive(Clone, Copy, Debug)]
+pub struct Context {
+    /// The group's time, in microseconds since the Unix epoch. Keys expire by it.
+    pub now_us: u64,
+    /// The time that written items get.
+    pub ts: TimestampMs,
+    /// Decides the request's random numbers.
+    pub seed: u64,
+    /// The longest string, in bytes (`--max-value-size`).
+    pub value_bytes_max: usize,
+}
+
+/// The uncommitted changes of a request.
+#[derive(Clone, Debug, Default)]
+pub struct WriteSet {
+    /// The new item of each changed key, or the version of its deletion.
+    items: BTreeMap<Key, Result<Item, Version>>,
+    effects: Vec<Effect>,
+    /// The sum of [`Effect::bytes`].
+    bytes: usize,
+    /// The highest version of a deletion in `effects`.
+    version_floor: Version,
+}
+
+impl WriteSet {
+    /// The effects so far, in order.
+    pub fn effects(&self) -> &[Effect] {
+        &self.effects
+    }
+
+    /// The effects, in order.
+    pub fn into_effects(self) -> Vec<Effect> {
+        self.effects
+    }
+
+    /// The size of the effects, in bytes.
+    pub fn bytes(&self) -> usize {
+        self.bytes
+    }
+}
+
+/// A point to which a [`Keyspace`] can roll back.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Savepoint(usize);
+
+/// The data as one request sees it. Expired keys are absent.
+pub struct Keyspace<'a> {
+    /// The inputs of the request.
+    pub context: Context,
+    /// Its remaining time and reply memory.
+    pub budget: Budget,
+    base: &'a dyn Base,
+    writes: WriteSet,
+    random: RefCell<SmallRng>,
+}
+
+impl<'a> Keyspace<'a> {
+    /// Continues `writes` on top of `base`.
+    pub fn new(base: &'a dyn Base, writes: WriteSet, context: Context, budget: Budget) -> Self {
+        let random = RefCell::new(SmallRng::seed_from_u64(context.seed));
+        Self { context, budget, base, writes, random }
+    }
+
+    /// The changes of the request.
+    pub fn finish(self) -> WriteSet {
+        self.writes
+    }
+
+    /// The changes so far.
+    pub fn writes(&self) -> &WriteSet {
+        &self.writes
+    }
+
+    /// Executes one command. If it fails with an error reply, it has no effects.
+    ///
+    /// # Errors
+    /// If the whole request must be rolled back.
+    pub fn call(&mut self, function: Function, mut args: Args<'_>) -> Result<Reply, Abort> {
+        let savepoint = self.savepoint();
+        let reply = self.budget.reserve(0).and_then(|()| function(self, &mut args));
+        reply.or_else(|error| {
+            let reply = error.into_reply()?;
+            self.roll_back(savepoint);
+            Ok(reply)
+        })
+    }
+
+    /// The current point.
+    pub fn savepoint(&self) -> Savepoint {
+        Savepoint(self.writes.effects.len())
+    }
+
+    /// Discards the effects since a savepoint. That is rare, so it replays the earlier ones
+    /// instead of keeping an undo log.
+    pub fn roll_back(&mut self, Savepoint(kept): Savepoint) {
+        if kept == self.writes.effects.len() {
+            return;
+        }
+        for effect in std::mem::take(&mut self.writes).effects.into_iter().take(kept) {
+            self.budget.step(effect.bytes()).ok();
+            self.append(effect);
+        }
+    }
+
+    /// The group's time, in milliseconds.
+    pub fn now(&self) -> TimestampMs {
+        self.context.now_us / 1000
+    }
+
+    /// A random number below `bound`; 0 if `bound` is 0.
+    pub fn random(&self, bound: usize) -> usize {
+        self.random.borrow_mut().random_range(0..bound.max(1))
+    }
+
+    /// The item of a key.
+    pub fn item(&self, key: &Key) -> Result<Option<&Item>> {
+        self.base.check(Permission::Read(key))?;
+        self.budget.step(key.as_bytes().len())?;
+        Ok(self.stored(key).filter(|item| !item.is_expired(self.now())))
+    }
+
+    /// The string at a key.
+    ///
+    /// # Errors
+    /// `WRONGTYPE` if the key holds a collection.
+    pub fn string(&self, key: &Key) -> Result<Option<&Bytes>> {
+        match self.item(key)?.map(|item| &item.value.data) {
+            None => Ok(None),
+            Some(Data::Bytes(bytes)) => Ok(Some(bytes)),
+            Some(Data::Collection(_)) => Err(CommandError::wrong_type()),
+        }
+    }
+
+    /// The collection at a key. Only a stream can be empty.
+    ///
+    /// # Errors
+    /// `WRONGTYPE` if the key holds another type.
+    pub fn get<T: CollectionType>(&self, key: &Key) -> Result<Option<&T>> {
+        let Some(item) = self.item(key)? else { return Ok(None) };
+        item.value.as_collection().and_then(T::of).map(Some).ok_or_else(CommandError::wrong_type)
+    }
+
+    /// For an absent key, a version that its next write will exceed. It rises if the key is created
+    /// and deleted again.
+    pub fn absent_version(&self, key: &Key) -> Version {
+        match (self.writes.items.get(key), self.stored(key)) {
+            (Some(Err(deleted)), _) => *deleted,
+            // The version that removing the expired item will give it.
+            (_, Some(expired)) => expired.version + 1,
+            (_, None) => self.base.floor_of(key),
+        }
+    }
+
+    /// The item of a key, also if it has expired.
+    fn stored(&self, key: &Key) -> Option<&Item> {
+        match self.writes.items.get(key) {
+            Some(written) => written.as_ref().ok(),
+            None => self.base.item(key),
+        }
+    }
+}

@@ -1,0 +1,235 @@
+//! The changes that a request can make. Each records an effect, and returns the key's new version.
+
+use bytes::Bytes;
+
+use crate::collections::{Collection, Mutation};
+use crate::effect::{Effect, EffectOp, Message};
+use crate::error::{Abort, CommandError, Result};
+use crate::event::KeyEvent;
+use crate::item::{Expiry, Item, Version};
+use crate::key::Key;
+use crate::keyspace::{Keyspace, Permission};
+use crate::limits::{COLLECTION_BYTES_MAX, WRITE_BYTES_MAX};
+use crate::names;
+use crate::value::Value;
+
+impl Keyspace<'_> {
+    /// Replaces the value of a key, whatever its type.
+    ///
+    /// # Errors
+    /// If the value is too large.
+    pub fn put(
+        &mut self,
+        key: &Key,
+        value: Value,
+        expires: Expiry,
+        event: impl Into<Option<KeyEvent>>,
+    ) -> Result<Version> {
+        match value.as_collection() {
+            Some(collection) => check_size(collection)?,
+            None => self.check_length(value.data.len())?,
+        }
+        self.record(key, EffectOp::Put { value, expires }, event.into())
+    }
+
+    /// Stores the result of a command such as `SUNIONSTORE`. An empty one deletes the key.
+    pub fn store(
+        &mut self,
+        key: &Key,
+        result: impl Into<Collection>,
+        event: KeyEvent,
+    ) -> Result<()> {
+        let result = result.into();
+        if result.is_absent() {
+            return self.delete(key, KeyEvent::Del).map(drop);
+        }
+        self.put(key, Value::collection(result), Expiry::NEVER, event).map(drop)
+    }
+
+    /// Writes an item of a backup. The key gets its version, or a higher one if it has had that.
+    pub fn restore(&mut self, key: &Key, item: Item) -> Result<Version> {
+        self.record(key, EffectOp::Restore(Box::new(item)), Some(KeyEvent::Set))
+    }
+
+    /// Gives `target` the value and the expiry of `source`, in O(1).
+    ///
+    /// # Errors
+    /// If `source` doesn't exist.
+    pub fn copy(
+        &mut self,
+        source: &Key,
+        target: &Key,
+        event: impl Into<Option<KeyEvent>>,
+    ) -> Result<Version> {
+        let item = self.item(source)?.ok_or_else(CommandError::no_such_key)?;
+        self.budget.rehash(item)?;
+        let op = if self.base.has_one_log() {
+            EffectOp::CopyFrom(source.clone())
+        } else {
+            EffectOp::Put { value: item.value.clone(), expires: item.expires }
+        };
+        self.record(target, op, event.into())
+    }
+
+    /// Deletes a key. Returns whether it existed; if not, there is no event.
+    pub fn delete(&mut self, key: &Key, event: impl Into<Option<KeyEvent>>) -> Result<bool> {
+        let exists = self.begin_write(key)?.is_some();
+        if exists {
+            self.record(key, EffectOp::Delete, event.into())?;
+        }
+        Ok(exists)
+    }
+
+    /// Sets when an existing key expires. Its version rises, so that `WATCH` notices.
+    pub fn set_expiry(&mut self, key: &Key, expires: Expiry, event: KeyEvent) -> Result<Version> {
+        self.budget.rehash(self.item(key)?.ok_or_else(CommandError::no_such_key)?)?;
+        self.record(key, EffectOp::SetExpiry(expires), Some(event))
+    }
+
+    /// Sets when an existing key expires, and keeps its version: the fencing token of a lock.
+    pub fn renew(&mut self, key: &Key, expires: Expiry) -> Result<Version> {
+        let version = self.begin_write(key)?.ok_or_else(CommandError::no_such_key)?;
+        let event =
+            Some(if expires == Expiry::NEVER { KeyEvent::Persist } else { KeyEvent::Expire });
+        self.push(Effect { key: key.clone(), op: EffectOp::SetExpiry(expires), version, event })
+    }
+
+    /// Overwrites a string from `offset` on. It is created or padded with zeros as needed.
+    ///
+    /// # Errors
+    /// If the key holds a collection, or the string would be too long.
+    pub fn splice(
+        &mut self,
+        key: &Key,
+        offset: usize,
+        data: &[u8],
+        event: impl Into<Option<KeyEvent>>,
+    ) -> Result<Version> {
+        let length = self.string(key)?.map_or(0, Bytes::len);
+        let end = offset.saturating_add(data.len());
+        self.check_length(end)?;
+        self.budget.step(length.max(end))?;
+        let offset = u32::try_from(offset).map_err(|_| Abort::WriteLimit)?;
+        self.record(
+            key,
+            EffectOp::Splice { offset, data: Bytes::copy_from_slice(data) },
+            event.into(),
+        )
+    }
+
+    /// Changes a collection. An absent key is created first, and a collection that becomes empty is
+    /// deleted afterwards, with the event `del`. Call it only if something changes.
+    ///
+    /// # Errors
+    /// If the key holds another type, or the collection would be too large.
+    pub fn mutate(
+        &mut self,
+        key: &Key,
+        mutation: impl Into<Mutation>,
+        event: impl Into<Option<KeyEvent>>,
+    ) -> Result<Version> {
+        let mutation = mutation.into();
+        if let Some(item) = self.item(key)?
+            && item.value.as_collection().is_none_or(|held| held.kind() != mutation.kind())
+        {
+            return Err(CommandError::wrong_type());
+        }
+        let version = self.record(key, EffectOp::Mutate(mutation), event.into())?;
+        match self.stored(key).and_then(|item| item.value.as_collection()) {
+            Some(collection) if !collection.is_absent() => check_size(collection).map(|()| version),
+            _ => self.record(key, EffectOp::Delete, Some(KeyEvent::Del)),
+        }
+    }
+
+    /// Emits a keyspace event that belongs to no change of its own.
+    pub fn notify(&mut self, key: &Key, event: KeyEvent) -> Result<()> {
+        self.record(key, EffectOp::Notify, Some(event)).map(drop)
+    }
+
+    /// Publishes a message, atomically with the other effects.
+    pub fn publish(&mut self, message: Message) -> Result<()> {
+        self.base.check(Permission::Publish(&message))?;
+        let op = EffectOp::Publish(Box::new(message));
+        self.push(Effect { key: names::messages(), op, version: 0, event: None }).map(drop)
+    }
+
+    /// Fails if a string would be longer than `--max-value-size`.
+    pub fn check_length(&self, bytes: usize) -> Result<()> {
+        if bytes <= self.context.value_bytes_max {
+            return Ok(());
+        }
+        Err(CommandError::error("string exceeds maximum allowed size (--max-value-size)"))
+    }
+
+    /// Records an effect that a command has had on a copy of its keys. It gets a new version.
+    pub fn replay(&mut self, effect: &Effect) -> Result<()> {
+        match &effect.op {
+            EffectOp::Delete => self.delete(&effect.key, effect.event).map(drop),
+            op => self.record(&effect.key, op.clone(), effect.event).map(drop),
+        }
+    }
+
+    /// Records any change, with the key's next version.
+    fn record(&mut self, key: &Key, op: EffectOp, event: Option<KeyEvent>) -> Result<Version> {
+        let current = self.begin_write(key)?;
+        let floor = self.base.version_floor().max(self.writes.version_floor);
+        let next = current.unwrap_or(floor) + 1;
+        let version = match &op {
+            EffectOp::Restore(item) => item.version.max(next),
+            op if op.is_signal() => 0,
+            _ => next,
+        };
+        self.push(Effect { key: key.clone(), op, version, event })
+    }
+
+    /// Checks that the key may be written, and deletes it if it has expired. Returns its version if
+    /// it exists.
+    fn begin_write(&mut self, key: &Key) -> Result<Option<Version>> {
+        self.base.check(Permission::Write(key))?;
+        let Some(item) = self.stored(key) else { return Ok(None) };
+        if !item.is_expired(self.now()) {
+            return Ok(Some(item.version));
+        }
+        let (version, event) = (item.version + 1, Some(KeyEvent::Expired));
+        self.push(Effect { key: key.clone(), op: EffectOp::Delete, version, event })?;
+        Ok(None)
+    }
+
+    fn push(&mut self, effect: Effect) -> Result<Version> {
+        let (version, bytes) = (effect.version, effect.bytes());
+        if self.writes.bytes + bytes > WRITE_BYTES_MAX {
+            return Err(Abort::WriteLimit.into());
+        }
+        self.budget.step(bytes)?;
+        self.append(effect);
+        Ok(version)
+    }
+
+    /// Applies an effect to the write set.
+    pub(super) fn append(&mut self, effect: Effect) {
+        if !effect.op.is_signal() {
+            let (key, ts) = (&effect.key, self.context.ts);
+            if let (EffectOp::Mutate(_), Some(Ok(item))) =
+                (&effect.op, self.writes.items.get_mut(key))
+            {
+                effect.mutate(item, ts);
+            } else {
+                let item = effect.apply(self.stored(effect.input()).cloned(), ts);
+                if item.is_none() {
+                    self.writes.version_floor = self.writes.version_floor.max(effect.version);
+                }
+                self.writes.items.insert(key.clone(), item.ok_or(effect.version));
+            }
+        }
+        self.writes.bytes += effect.bytes();
+        self.writes.effects.push(effect);
+    }
+}
+
+fn check_size(collection: &Collection) -> Result<()> {
+    if collection.bytes() <= COLLECTION_BYTES_MAX {
+        return Ok(());
+    }
+    let most = COLLECTION_BYTES_MAX >> 20;
+    Err(CommandError::error(format!("a collection can have at most {most} MiB")))
+}

@@ -1,0 +1,44 @@
+//! SageDB's data types, and the Redis commands as plain functions on them.
+//!
+//! ```text
+//! arguments ──▶ command(&mut Keyspace) ──▶ Reply
+//!                 reads: write set, then Base
+//!                 writes: Effects ──▶ the log ──▶ Effect::apply on every replica
+//! ```
+//!
+//! A command sees the data through a [`Keyspace`]. That is a write set on top of a read-only
+//! [`Base`], and it records each change as an [`Effect`]. Only the leader executes commands. The
+//! replicas apply the effects, which are unconditional and know no command.
+//!
+//! This crate does no I/O. Time and randomness are inputs ([`Context`]).
+
+pub mod args;
+pub mod bounded;
+pub mod budget;
+pub mod collections;
+pub mod command;
+pub mod commands;
+pub mod effect;
+pub mod error;
+pub mod escaped;
+pub mod event;
+pub mod glob;
+pub mod item;
+pub mod json;
+pub mod key;
+mod keyspace;
+pub mod limits;
+pub mod names;
+pub mod number;
+pub mod reply;
+pub mod scan;
+pub mod span;
+#[cfg(test)]
+mod testing;
+pub mod value;
+
+pub use crate::effect::Effect;
+pub use crate::keyspace::{Base, Context, Keyspace, Permission, Savepoint, WriteSet};
+
+/// Milliseconds since the Unix epoch.
+pub type TimestampMs = u64;

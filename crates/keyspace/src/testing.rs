@@ -1,0 +1,98 @@
+//! A database without a cluster, for the tests of commands.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+
+use crate::args::Args;
+use crate::budget::Budget;
+use crate::command::{Access, Run};
+use crate::error::Result;
+use crate::item::{Item, Version};
+use crate::key::Key;
+use crate::reply::Reply;
+use crate::span::Span;
+use crate::{Base, Context, Effect, Keyspace, Permission, TimestampMs, WriteSet, commands};
+
+/// A replica that applies the effects of each command, after encoding and decoding them.
+pub(crate) struct TestDb {
+    pub(crate) items: BTreeMap<Key, Item>,
+    pub(crate) context: Context,
+    /// The effects of the last command.
+    pub(crate) effects: Vec<Effect>,
+    version_floor: Version,
+}
+
+impl TestDb {
+    pub(crate) fn new() -> Self {
+        let context =
+            Context { now_us: 1_700_000_000_000_000, ts: 1, seed: 1, value_bytes_max: 8 << 20 };
+        Self { items: BTreeMap::new(), context, effects: Vec::new(), version_floor: 0 }
+    }
+
+    /// Executes a command whose arguments are separated by spaces.
+    pub(crate) fn run(&mut self, command: &str) -> Reply {
+        let args: Vec<_> = command.split(' ').map(|arg| Bytes::from(arg.to_owned())).collect();
+        self.call(&args)
+    }
+
+    pub(crate) fn call(&mut self, args: &[Bytes]) -> Reply {
+        let command = commands::find(&args[0]).expect("a command");
+        let Run::Function(function) = command.run else { panic!("{command:?} is no function") };
+        if let Err(error) = command.check_arity(args) {
+            return error.into();
+        }
+        self.context.seed += 1;
+        let mut db = Keyspace::new(self, WriteSet::default(), self.context, Budget::until(None));
+        let reply = match db.call(function, Args::new(args, 0)) {
+            Ok(reply) => reply,
+            Err(abort) => return Reply::Error(abort.to_string()),
+        };
+        self.effects = db.finish().into_effects();
+        assert!(self.effects.is_empty() || command.access != Access::Read, "{command:?} wrote");
+        for effect in &self.effects {
+            let encoded = postcard::to_stdvec(effect).expect("encoded");
+            assert!(encoded.len() <= effect.bytes(), "{effect:?} is longer than it counts");
+            let effect: Effect = postcard::from_bytes(&encoded).expect("decoded");
+            if let Some(item) = effect.apply(self.items.get(effect.input()).cloned(), 1) {
+                self.items.insert(effect.key, item);
+            } else {
+                self.items.remove(&effect.key);
+                self.version_floor = self.version_floor.max(effect.version);
+            }
+        }
+        reply
+    }
+
+    /// The keyspace events of the last command.
+    pub(crate) fn events(&self) -> Vec<&'static str> {
+        self.effects.iter().filter_map(|effect| Some(effect.event?.name())).collect()
+    }
+}
+
+impl Base for TestDb {
+    fn check(&self, _: Permission<'_>) -> Result<()> {
+        Ok(())
+    }
+
+    fn item(&self, key: &Key) -> Option<&Item> {
+        self.items.get(key)
+    }
+
+    fn keys<'a>(
+        &'a self,
+        span: Span,
+        now: TimestampMs,
+    ) -> Box<dyn Iterator<Item = (&'a Key, bool)> + 'a> {
+        let inside = self.items.iter().filter(move |(key, _)| span.holds(key));
+        Box::new(inside.map(move |(key, item)| (key, item.is_expired(now))))
+    }
+
+    fn version_floor(&self) -> Version {
+        self.version_floor
+    }
+
+    fn floor_of(&self, _: &Key) -> Version {
+        self.version_floor
+    }
+}

@@ -1,0 +1,141 @@
+//! Executes a command such as `SUNIONSTORE` or `RENAME` in the coordinator, on copies of its keys.
+//!
+//! Keys that were not fetched yet count as absent, and are noted. The caller fetches them, under
+//! locks, and executes the command again.
+
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Instant;
+
+use keyspace::budget::Budget;
+use keyspace::command::Run;
+use keyspace::error::{Abort, CommandError};
+use keyspace::reply::Reply;
+use keyspace::{Base, Context, Effect, Keyspace, Permission, WriteSet};
+
+use crate::executor::read::check_rights;
+use crate::types::clock::TimestampMs;
+use crate::types::item::{Item, Version};
+use crate::types::key::Key;
+use crate::types::limits::VALUE_BYTES_MAX;
+use crate::types::redis::{Client, Invocation};
+use crate::types::scan::Span;
+
+/// The most keys that one command can fetch.
+const KEYS_MAX: usize = 256 * 1024;
+
+/// What was fetched so far.
+#[derive(Default)]
+pub(super) struct Gathered {
+    pub(super) items: BTreeMap<Key, Option<Item>>,
+    /// The spans that were listed, and all their keys.
+    pub(super) spans: Vec<Span>,
+    pub(super) listed: BTreeSet<Key>,
+}
+
+/// The result of one try.
+pub(super) enum Try {
+    Done(Reply, Vec<Effect>),
+    NeedsKeys(BTreeSet<Key>),
+    NeedsSpan(Span),
+}
+
+struct Copies<'a> {
+    gathered: &'a Gathered,
+    client: &'a Client,
+    missing: RefCell<BTreeSet<Key>>,
+}
+
+impl Gathered {
+    /// Executes a command at the time `now_us`, with this seed.
+    pub(super) fn execute(
+        &self,
+        (client, call): (&Client, &Invocation),
+        (now_us, seed): (u64, u64),
+        deadline: Option<Instant>,
+    ) -> Result<Try, Abort> {
+        let copies = Copies { gathered: self, client, missing: RefCell::default() };
+        // Each item was alive by the clock of its own group.
+        let expiries = self.items.values().flatten().filter_map(|item| item.expires.at());
+        let now_us =
+            expiries.map(|at| at.saturating_mul(1000).saturating_sub(1)).fold(now_us, u64::min);
+        let context = Context { now_us, ts: 0, seed, value_bytes_max: client.value_bytes_max };
+        let mut db = Keyspace::new(&copies, WriteSet::default(), context, Budget::until(deadline));
+        let reply = match call.command().map(|command| command.run) {
+            Ok(Run::Function(function)) => db.call(function, call.cursor()),
+            Ok(Run::Script | Run::Session) => Ok(CommandError::syntax().into()),
+            Err(error) => error.into_reply(),
+        };
+        let effects = db.finish().into_effects();
+        match (reply, copies.missing.into_inner()) {
+            (Err(Abort::ForeignSpan(span)), _) => Ok(Try::NeedsSpan(span)),
+            (Err(abort), _) => Err(abort),
+            (Ok(reply), missing) if missing.is_empty() => Ok(Try::Done(reply, effects)),
+            (Ok(_), missing) => Ok(Try::NeedsKeys(missing)),
+        }
+    }
+}
+
+/// The reply to a command if none of its keys exists.
+pub(super) fn without_keys(call: &Invocation) -> Reply {
+    let client = Client { user: None, value_bytes_max: VALUE_BYTES_MAX };
+    let mut keys = Vec::new();
+    call.add_keys(&mut keys);
+    let items = keys.into_iter().map(|key| (key, None)).collect();
+    match (Gathered { items, ..Gathered::default() }).execute((&client, call), (0, 0), None) {
+        Ok(Try::Done(reply, _)) => reply,
+        Ok(Try::NeedsKeys(_) | Try::NeedsSpan(_)) => Reply::Nil,
+        Err(abort) => Reply::Error(abort.to_string()),
+    }
+}
+
+impl Base for Copies<'_> {
+    fn check(&self, permission: Permission<'_>) -> Result<(), CommandError> {
+        check_rights(self.client.user.as_ref(), permission)?;
+        match permission {
+            Permission::Read(key) | Permission::Write(key)
+                if !self.gathered.items.contains_key(key) =>
+            {
+                let mut missing = self.missing.borrow_mut();
+                missing.insert(key.clone());
+                if missing.len() + self.gathered.items.len() > KEYS_MAX {
+                    let text =
+                        format!("ERR a command can use at most {KEYS_MAX} keys of several groups");
+                    return Err(Abort::Failed(text).into());
+                }
+                Ok(())
+            }
+            Permission::List(span) if !self.gathered.spans.contains(span) => {
+                Err(Abort::ForeignSpan(span.clone()).into())
+            }
+            _ => Ok(()),
+        }
+    }
+
+    fn item(&self, key: &Key) -> Option<&Item> {
+        self.gathered.items.get(key)?.as_ref()
+    }
+
+    fn keys<'a>(
+        &'a self,
+        span: Span,
+        _: TimestampMs,
+    ) -> Box<dyn Iterator<Item = (&'a Key, bool)> + 'a> {
+        Box::new(
+            self.gathered.listed.iter().filter(move |key| span.holds(key)).map(|key| (key, false)),
+        )
+    }
+
+    // The groups assign the versions.
+    fn version_floor(&self) -> Version {
+        0
+    }
+
+    fn floor_of(&self, _: &Key) -> Version {
+        0
+    }
+
+    fn has_one_log(&self) -> bool {
+        false
+    }
+}

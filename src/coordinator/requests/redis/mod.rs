@@ -1,0 +1,312 @@
+//! Sends the commands of Redis clients to their groups.
+//!
+//! A unit whose keys belong to one group executes on that group's leader, and the units of a
+//! pipeline share a request. Any other unit becomes a cross-shard transaction:
+//!
+//! ```text
+//! merging    commits transactions that wait for the same keys together
+//! program    sends each command of a transaction to its data, under locks
+//! split      a command with keys in several groups, as several commands with one key
+//! gather     or such a command on copies of its keys
+//! ```
+
+mod gather;
+mod merging;
+mod program;
+mod split;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use futures::future::join_all;
+use keyspace::command::Access;
+use keyspace::error::{Abort, CommandError};
+use keyspace::names;
+use keyspace::reply::Reply;
+use parking_lot::Mutex;
+
+use crate::coordinator::dispatch::Dispatcher;
+use crate::coordinator::peers::Peers;
+use crate::coordinator::requests::redis::merging::Merger;
+use crate::coordinator::requests::redis::split::{Merge, Split};
+use crate::coordinator::ring_snapshot::RingSnapshot;
+use crate::types::command::ClientWrite;
+use crate::types::deadline::Deadline;
+use crate::types::error::Error;
+use crate::types::hash::Token;
+use crate::types::host;
+use crate::types::ids::GroupId;
+use crate::types::key::Key;
+use crate::types::kv::{KvReply, KvRequest};
+use crate::types::limits::{PIPELINE_UNITS_MAX, WRITE_BYTES_MAX};
+use crate::types::output::Output;
+use crate::types::redis::{Client, Exec, Invocation, Pipeline, Unit};
+use crate::users::Right;
+
+/// A request takes no further unit with which it would have more bytes.
+const REQUEST_BYTES: usize = 1024 * 1024;
+/// For this long after a script has used a key of another group, it starts as a cross-shard
+/// transaction.
+const CROSS_SHARD_SCRIPT_TIME: Duration = Duration::from_secs(1);
+/// The most such scripts that are remembered.
+const CROSS_SHARD_SCRIPTS_MAX: usize = 1024;
+
+/// The replies to the first units; `None` for one that was not executed.
+type Replies = Vec<Option<Reply>>;
+
+/// Executes the units of all Redis clients of a coordinator.
+#[derive(Debug)]
+pub(crate) struct Router<P> {
+    dispatcher: Arc<Dispatcher<P>>,
+    merger: Arc<Merger<P>>,
+    /// When scripts last turned out to use keys of several groups, by their hashes.
+    cross_shard_scripts: Mutex<BTreeMap<Bytes, Instant>>,
+}
+
+/// Where a unit executes.
+struct Route {
+    /// The group of all its declared keys, and one of them.
+    group: Option<(GroupId, Key)>,
+    /// Whether it uses only those keys, and may overtake units of other groups. A message may not,
+    /// because it may tell of earlier writes.
+    is_independent: bool,
+}
+
+impl<P: Peers> Router<P> {
+    pub(in crate::coordinator) fn new(dispatcher: &Arc<Dispatcher<P>>) -> Self {
+        let (merger, cross_shard_scripts) = (Merger::new(dispatcher), Mutex::default());
+        Self { dispatcher: Arc::clone(dispatcher), merger, cross_shard_scripts }
+    }
+
+    /// See [`RedisKv::execute`](crate::api::RedisKv::execute).
+    pub(crate) async fn execute(
+        &self,
+        client: &Arc<Client>,
+        units: &[Unit],
+        deadline: Deadline,
+    ) -> Replies {
+        let ring = match self.dispatcher.ring.active_by(deadline).await {
+            Ok(ring) => ring,
+            Err(error) => return vec![Some(CommandError::from(error).into()); units.len()],
+        };
+        let mut bytes = 0;
+        let fitting = units.iter().take(PIPELINE_UNITS_MAX).take_while(|unit| {
+            bytes += unit.bytes();
+            bytes <= REQUEST_BYTES
+        });
+        let units = match (fitting.count(), units) {
+            (0, [first, ..]) if first.bytes() <= WRITE_BYTES_MAX => &units[..1],
+            (0, _) => return vec![Some(Reply::Error(Abort::WriteLimit.to_string()))],
+            (count, _) => &units[..count],
+        };
+        if ring.groups.len() == 1 {
+            return self
+                .in_group(client, (names::messages(), units.iter().collect()), deadline)
+                .await;
+        }
+        Box::pin(self.in_ring(&ring, client, units, deadline)).await
+    }
+
+    /// Executes the first units that can go out at once: those of one group, independent ones of
+    /// several groups, or cross-shard ones.
+    async fn in_ring(
+        &self,
+        ring: &RingSnapshot,
+        client: &Arc<Client>,
+        units: &[Unit],
+        deadline: Deadline,
+    ) -> Replies {
+        let mut groups: BTreeMap<GroupId, (Key, Vec<usize>)> = BTreeMap::new();
+        let mut are_independent = true;
+        for (index, unit) in units.iter().enumerate() {
+            let Route { group: Some((group, key)), is_independent } = self.route(ring, unit) else {
+                break;
+            };
+            are_independent &= is_independent;
+            if !are_independent && groups.keys().any(|other| *other != group) {
+                break;
+            }
+            groups.entry(group).or_insert_with(|| (key, Vec::new())).1.push(index);
+        }
+        if groups.is_empty() {
+            return self.cross_shard(ring, client, units, deadline).await;
+        }
+        let mut replies = vec![None; groups.values().map(|(_, indexes)| indexes.len()).sum()];
+        let requests = groups.into_values().map(async |(key, indexes)| {
+            let own = indexes.iter().map(|index| &units[*index]).collect();
+            indexes.into_iter().zip(self.in_group(client, (key, own), deadline).await)
+        });
+        for (index, reply) in join_all(requests).await.into_iter().flatten() {
+            replies[index] = reply;
+        }
+        replies
+    }
+
+    fn route(&self, ring: &RingSnapshot, unit: &Unit) -> Route {
+        let mut keys = unit.keys();
+        let is_independent = !keys.contains(&names::messages())
+            && unit
+                .calls()
+                .iter()
+                .all(|call| call.script.is_none() && !program::has_hidden_keys(call));
+        let key = keys.pop().unwrap_or_else(names::messages);
+        let group_of = |key: &Key| ring.owner(Token::of_key(key)).id;
+        let group = group_of(&key);
+        let is_known_to_cross = |sha| {
+            let crossed = self.cross_shard_scripts.lock().get(sha).copied();
+            crossed.is_some_and(|at| host::now() < at + CROSS_SHARD_SCRIPT_TIME)
+        };
+        let is_local =
+            keys.iter().all(|key| group_of(key) == group) && !scripts(unit).any(is_known_to_cross);
+        Route { group: is_local.then_some((group, key)), is_independent }
+    }
+
+    /// Sends units to the group that owns `route`.
+    async fn in_group(
+        &self,
+        client: &Arc<Client>,
+        (route, units): (Key, Vec<&Unit>),
+        deadline: Deadline,
+    ) -> Replies {
+        let grants = client.user.as_ref().map(|user| &user.grants);
+        let only_reads = grants
+            .is_some_and(|all| all.iter().all(|grant| grant.right == Right::Read))
+            || units.iter().all(|unit| unit.access() == Access::Read);
+        let mut sent: Vec<Unit> = units.iter().map(|unit| without_scripts(unit)).collect();
+        loop {
+            let (count, has_texts) =
+                (sent.len(), sent.first().is_some_and(|it| scripts(it).next().is_some()));
+            let pipeline = Pipeline {
+                client: Arc::clone(client),
+                route: route.clone(),
+                units: sent,
+                only_reads,
+            };
+            let request =
+                KvRequest::Write { write: ClientWrite::Redis(Arc::new(pipeline)), write_id: None };
+            let abort = match self.dispatcher.send_to_owner(&request, deadline).await {
+                Ok(KvReply::Written { output: Output::Replies(replies), .. })
+                    if !replies.is_empty() =>
+                {
+                    self.dispatcher.requests.single.inc_by(replies.len() as u64);
+                    return Arc::unwrap_or_clone(replies)
+                        .into_iter()
+                        .take(count)
+                        .map(Some)
+                        .collect();
+                }
+                Ok(KvReply::Written { output: Output::RepliesLost(executed), .. }) => {
+                    let lost =
+                        CommandError::error("the command took effect, but its reply was lost");
+                    return vec![Some(lost.into()); executed.clamp(1, count)];
+                }
+                Ok(KvReply::Written { output: Output::Aborted(abort), .. }) => *abort,
+                result => {
+                    let other = || Error::outcome_unknown("the reply does not match the request");
+                    return vec![
+                        Some(CommandError::from(result.err().unwrap_or_else(other)).into());
+                        count
+                    ];
+                }
+            };
+            match abort {
+                Abort::UnknownScript if !has_texts => sent = with_scripts(&units),
+                Abort::Foreign(_) | Abort::ForeignSpan(_) => {
+                    self.note_cross_shard(units[0]);
+                    return Box::pin(self.merger.execute(client, vec![units[0].clone()], deadline))
+                        .await;
+                }
+                abort => return vec![Some(Reply::Error(abort.to_string()))],
+            }
+        }
+    }
+
+    fn note_cross_shard(&self, unit: &Unit) {
+        let mut known = self.cross_shard_scripts.lock();
+        for sha in scripts(unit) {
+            if known.len() >= CROSS_SHARD_SCRIPTS_MAX {
+                known.clear();
+            }
+            known.insert(Bytes::copy_from_slice(sha), host::now());
+        }
+    }
+
+    /// Executes the first units, whose keys belong to several groups.
+    async fn cross_shard(
+        &self,
+        ring: &RingSnapshot,
+        client: &Arc<Client>,
+        units: &[Unit],
+        deadline: Deadline,
+    ) -> Replies {
+        let loose = |unit: &Unit| match unit {
+            Unit::Call(call) => split::split(call).filter(|split| !split.needs_transaction),
+            Unit::Exec(_) | Unit::Stamp(_) | Unit::LastId(_) => None,
+        };
+        if let Some(split) = loose(&units[0]) {
+            return vec![Some(self.key_by_key(client, split, deadline).await)];
+        }
+        let atomic = units.iter().take(merging::UNITS_MAX);
+        let atomic = atomic
+            .take_while(|unit| self.route(ring, unit).group.is_none() && loose(unit).is_none());
+        // What is known about a script may have expired meanwhile.
+        self.merger.execute(client, units[..atomic.count().max(1)].to_vec(), deadline).await
+    }
+
+    /// Executes a command such as `MGET` as one command for each key, without a transaction.
+    async fn key_by_key(&self, client: &Arc<Client>, split: Split, deadline: Deadline) -> Reply {
+        let (Split { calls, merge, .. }, mut bytes) = (split, 0);
+        let units: Vec<Unit> = calls.into_iter().map(Unit::Call).collect();
+        let mut replies: Replies = vec![None; units.len()];
+        let mut next = 0;
+        while next < units.len() {
+            let missing =
+                replies[next..].iter().take(PIPELINE_UNITS_MAX).take_while(|it| it.is_none());
+            let end = next + if merge == Merge::First { 1 } else { missing.count() };
+            let executed = Box::pin(self.execute(client, &units[next..end], deadline)).await;
+            bytes += executed.iter().flatten().map(Reply::held_bytes).sum::<usize>();
+            if let Err(abort) = program::check_reply(bytes) {
+                return Reply::Error(abort.to_string());
+            }
+            replies.splice(next..next + executed.len(), executed);
+            if merge == Merge::First
+                && replies[next].as_ref().is_some_and(|it| !split::is_nothing(it))
+            {
+                break;
+            }
+            next += replies[next..].iter().take_while(|reply| reply.is_some()).count();
+        }
+        merge.apply(replies.into_iter().flatten().collect(), units[0].access())
+    }
+}
+
+/// The hashes of the scripts whose texts a unit has.
+fn scripts(unit: &Unit) -> impl Iterator<Item = &Bytes> {
+    unit.calls().iter().filter(|call| call.script.is_some()).filter_map(|call| call.args.get(1))
+}
+
+/// The first units that fit into a request with the texts of their scripts; at least one.
+fn with_scripts(units: &[&Unit]) -> Vec<Unit> {
+    let mut bytes = 0;
+    let fitting = units.iter().take_while(|unit| {
+        let texts = unit.calls().iter().filter_map(|call| call.script.as_ref());
+        bytes += unit.bytes() + texts.map(Bytes::len).sum::<usize>();
+        bytes <= REQUEST_BYTES
+    });
+    units[..fitting.count().max(1)].iter().map(|unit| (*unit).clone()).collect()
+}
+
+/// The unit without the texts of its scripts, which the leader usually knows.
+fn without_scripts(unit: &Unit) -> Unit {
+    let bare = |call: &Invocation| Invocation::new(call.database, call.args.clone());
+    match unit {
+        Unit::Call(call) => Unit::Call(bare(call)),
+        Unit::Exec(exec) if scripts(unit).next().is_some() => {
+            let calls = exec.calls.iter().map(bare).collect();
+            Unit::Exec(Arc::new(Exec { watched: exec.watched.clone(), calls }))
+        }
+        Unit::Exec(_) | Unit::Stamp(_) | Unit::LastId(_) => unit.clone(),
+    }
+}

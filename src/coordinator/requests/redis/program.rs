@@ -1,0 +1,398 @@
+//! Executes Redis commands within a cross-shard transaction: each goes to its data, under locks.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Instant;
+
+use bytes::Bytes;
+use keyspace::Effect;
+use keyspace::command::{Access, Run};
+use keyspace::error::{Abort, CommandError};
+use keyspace::reply::Reply;
+
+use crate::coordinator::peers::Peers;
+use crate::coordinator::requests::redis::gather::{self, Gathered, Try};
+use crate::coordinator::requests::redis::split::{self, Merge, Split};
+use crate::coordinator::requests::transaction::{GroupStep, Stop, Transaction};
+use crate::planted::{self, Bug};
+use crate::scripts::{self, Event, Remote};
+use crate::store::blocking::blocking;
+use crate::types::distributed::{RedisWork, Work, WorkResult};
+use crate::types::host;
+use crate::types::ids::GroupId;
+use crate::types::key::Key;
+use crate::types::limits::{EXECUTION_TIME_MAX, REPLY_BYTES_MAX};
+use crate::types::redis::{Client, Invocation, Unit};
+use crate::types::scan::Span;
+
+/// Whether a command uses keys that it doesn't declare.
+pub(super) fn has_hidden_keys(call: &Invocation) -> bool {
+    const NAMES: &[&str] = &[
+        "copy",
+        "dbsize",
+        "flushall",
+        "flushdb",
+        "keys",
+        "move",
+        "randomkey",
+        "scan",
+        "sort",
+        "sort_ro",
+    ];
+    call.command().is_ok_and(|command| NAMES.contains(&command.name))
+}
+
+/// Fails if replies with this many bytes are too long.
+pub(super) fn check_reply(bytes: usize) -> Result<(), Abort> {
+    if bytes > REPLY_BYTES_MAX { Err(Abort::ReplyLimit) } else { Ok(()) }
+}
+
+/// The commands of one client in one transaction.
+pub(super) struct Program<'a, P> {
+    transaction: &'a mut Transaction<P>,
+    client: &'a Arc<Client>,
+    /// Whether commands may add data although memory is full.
+    allows_oom: bool,
+    /// When execution must end; `None` on virtual time.
+    time_limit: Option<Instant>,
+}
+
+impl<'a, P: Peers> Program<'a, P> {
+    pub(super) fn new(transaction: &'a mut Transaction<P>, client: &'a Arc<Client>) -> Self {
+        let time_limit = (!host::is_simulated()).then(|| Instant::now() + EXECUTION_TIME_MAX);
+        Self { transaction, client, allows_oom: false, time_limit }
+    }
+
+    /// Executes units in order, and returns their replies.
+    pub(super) async fn units(&mut self, mut units: &[&Unit]) -> Result<Vec<Reply>, Stop> {
+        let watched = |unit: &Unit| {
+            if let Unit::Exec(exec) = unit { exec.watched.clone() } else { Vec::new() }
+        };
+        let (mut replies, mut bytes) = (Vec::new(), 0);
+        while let [first, rest @ ..] = units {
+            if let Unit::Stamp(_) | Unit::LastId(_) = first {
+                replies.append(&mut self.scatter(vec![(*first).clone()]).await?);
+                units = rest;
+                continue;
+            }
+            if !self.are_unchanged(watched(first)).await? {
+                replies.push(Reply::NilArray);
+                units = rest;
+                continue;
+            }
+            // The commands of the following units share steps, up to the next `WATCH`.
+            let is_plain = |unit: &&&Unit| !unit.calls().is_empty() && watched(unit).is_empty();
+            let (together, later) = units.split_at(1 + rest.iter().take_while(is_plain).count());
+            let calls: Vec<&Invocation> = together.iter().flat_map(|unit| unit.calls()).collect();
+            let mut results = self.calls(&calls, &mut bytes).await?.into_iter();
+            replies.extend(together.iter().map(|unit| match unit {
+                Unit::Exec(exec) => Reply::Array(results.by_ref().take(exec.calls.len()).collect()),
+                _ => results.next().unwrap_or(Reply::Nil),
+            }));
+            units = later;
+        }
+        Ok(replies)
+    }
+
+    async fn are_unchanged(&mut self, watched: Vec<(Key, Bytes)>) -> Result<bool, Stop> {
+        let (keys, stamps): (Vec<_>, Vec<_>) = watched.into_iter().unzip();
+        let now = self.scatter(keys.into_iter().map(Unit::Stamp).collect()).await?;
+        Ok(now.into_iter().eq(stamps.into_iter().map(Reply::Bulk))
+            || planted::bug(Bug::IgnoreWatch))
+    }
+
+    /// Executes commands in order. Consecutive ones with one group each share a step. Adds the size
+    /// of the replies to `bytes`.
+    async fn calls(
+        &mut self,
+        mut calls: &[&Invocation],
+        bytes: &mut usize,
+    ) -> Result<Vec<Reply>, Stop> {
+        let mut replies = Vec::with_capacity(calls.len());
+        while let Some(first) = calls.first() {
+            let local = calls.iter().take_while(|call| self.is_local(call));
+            let local: Vec<Unit> = local.map(|call| Unit::Call((*call).clone())).collect();
+            let mut more = match first.command().map(|command| command.run) {
+                Ok(Run::Script) => vec![self.script(first).await?],
+                _ if local.is_empty() => vec![self.command(first).await?],
+                _ => self.scatter(local).await?,
+            };
+            *bytes += more.iter().map(Reply::held_bytes).sum::<usize>();
+            check_reply(*bytes).map_err(Stop::Aborted)?;
+            calls = &calls[more.len()..];
+            replies.append(&mut more);
+        }
+        Ok(replies)
+    }
+
+    /// Whether a command uses the keys of only one group.
+    fn is_local(&self, call: &Invocation) -> bool {
+        let mut keys = Vec::new();
+        call.add_keys(&mut keys);
+        let mut groups = keys.iter().map(|key| self.transaction.group_of(key));
+        let first = groups.next();
+        call.script.is_none() && !has_hidden_keys(call) && groups.all(|group| Some(group) == first)
+    }
+
+    /// Executes one command that is not a script.
+    async fn command(&mut self, call: &Invocation) -> Result<Reply, Stop> {
+        if self.is_local(call) {
+            return Ok(self.each([call.clone()]).await?.into_iter().next().unwrap_or(Reply::Nil));
+        }
+        if let Some(split) = split::split(call) {
+            return self.split(split).await;
+        }
+        match call.command().map(|command| command.name) {
+            Ok("blmove" | "brpoplpush" | "lmove" | "rpoplpush") => self.move_element(call).await,
+            Ok("smove") => self.move_member(call).await,
+            _ => self.gather(call).await,
+        }
+    }
+
+    /// Runs a script here, and executes its commands one by one.
+    async fn script(&mut self, call: &Invocation) -> Result<Reply, Stop> {
+        let script = match scripts::find(call) {
+            Ok(script) => script,
+            Err(error) => return error.into_reply().map_err(Stop::Aborted),
+        };
+        self.transaction.instant += 1;
+        // The script must not run before its declared keys are locked, which may take long.
+        self.transaction.step(BTreeMap::new()).await?;
+        let mut remote = Remote::start(script, call, self.client, self.time_limit).await;
+        loop {
+            let (call, allows_oom) = match remote.next().await {
+                Event::Call(call, allows_oom) => (call, allows_oom),
+                Event::Ended(result) => {
+                    self.allows_oom = false;
+                    self.transaction.instant += 1;
+                    return result.map_err(Stop::Aborted);
+                }
+            };
+            self.allows_oom = allows_oom;
+            remote.reply(self.command(&call).await?);
+        }
+    }
+
+    async fn split(&mut self, Split { calls, merge, .. }: Split) -> Result<Reply, Stop> {
+        let access =
+            calls.first().and_then(|it| it.command().ok()).map_or(Access::Read, |it| it.access);
+        if merge == Merge::First {
+            for call in calls {
+                if let [reply] = &self.each([call]).await?[..]
+                    && !split::is_nothing(reply)
+                {
+                    return Ok(reply.clone());
+                }
+            }
+            return Ok(Reply::NilArray);
+        }
+        if access > Access::Read
+            && let Some(error) = self.first_error(&calls).await?
+        {
+            return Ok(error);
+        }
+        let replies =
+            if access > Access::Read { self.all(calls).await? } else { self.each(calls).await? };
+        Ok(merge.apply(replies, Access::Read))
+    }
+
+    /// The error with which one of several `XREADGROUP` would fail after others have had effects.
+    async fn first_error(&mut self, calls: &[Invocation]) -> Result<Option<Reply>, Stop> {
+        let reads = calls.iter().filter(|call| call.args[0].eq_ignore_ascii_case(b"xreadgroup"));
+        let probes = reads.map(|call| {
+            let group = call.args.iter().skip_while(|it| !it.eq_ignore_ascii_case(b"group")).nth(1);
+            let (key, group) = (&call.args[call.args.len() - 2], group.unwrap_or(&call.args[0]));
+            like(call, "xpending", &[key, group, &"-".into(), &"+".into(), &"0".into()])
+        });
+        let replies = self.each(probes.collect::<Vec<_>>()).await?;
+        let failing = calls.iter().zip(replies).find(|(_, reply)| matches!(reply, Reply::Error(_)));
+        Ok(self.each(failing.map(|(call, _)| call.clone())).await?.pop())
+    }
+
+    /// `LMOVE` and its relatives, as a push and a pop.
+    async fn move_element(&mut self, call: &Invocation) -> Result<Reply, Stop> {
+        let nothing = gather::without_keys(call);
+        let ([_, source, target, ends @ ..], false) =
+            (&call.args[..], matches!(nothing, Reply::Error(_)))
+        else {
+            return Ok(nothing);
+        };
+        // `RPOPLPUSH` names no ends.
+        let is_left = |at: usize| {
+            ends.get(at).filter(|_| ends.len() > 1).map(|end| end.eq_ignore_ascii_case(b"left"))
+        };
+        let (index, pop) = if is_left(0) == Some(true) { ("0", "lpop") } else { ("-1", "rpop") };
+        let push = if is_left(1) == Some(false) { "rpush" } else { "lpush" };
+        let looks = [like(call, "lindex", &[source, &index.into()]), like(call, "llen", &[target])];
+        let element = match &self.each(looks).await?[..] {
+            [error @ Reply::Error(_), _] | [Reply::Bulk(_), error @ Reply::Error(_)] => {
+                return Ok(error.clone());
+            }
+            [Reply::Bulk(element), _] => element.clone(),
+            _ => return Ok(nothing),
+        };
+        self.all(vec![like(call, push, &[target, &element]), like(call, pop, &[source])]).await?;
+        Ok(Reply::Bulk(element))
+    }
+
+    /// `SMOVE`, as a removal and an addition.
+    async fn move_member(&mut self, call: &Invocation) -> Result<Reply, Stop> {
+        let [_, source, target, member] = &call.args[..] else {
+            return Ok(CommandError::syntax().into());
+        };
+        let looks = [
+            like(call, "scard", &[source]),
+            like(call, "scard", &[target]),
+            like(call, "sismember", &[source, member]),
+        ];
+        match &self.each(looks).await?[..] {
+            [Reply::Integer(0), ..] => return Ok(Reply::Integer(0)),
+            [error @ Reply::Error(_), ..] | [_, error @ Reply::Error(_), _] => {
+                return Ok(error.clone());
+            }
+            [_, _, Reply::Integer(1)] => {}
+            _ => return Ok(Reply::Integer(0)),
+        }
+        let allows_oom = std::mem::replace(&mut self.allows_oom, true);
+        self.all(vec![
+            like(call, "srem", &[source, member]),
+            like(call, "sadd", &[target, member]),
+        ])
+        .await?;
+        self.allows_oom = allows_oom;
+        Ok(Reply::Integer(1))
+    }
+
+    /// Executes a command on copies of its keys, and sends its effects to their groups.
+    async fn gather(&mut self, call: &Invocation) -> Result<Reply, Stop> {
+        let (mut gathered, seed) = (Gathered::default(), host::seed());
+        loop {
+            let (client, call_copy) = (Arc::clone(self.client), call.clone());
+            let (inputs, limit) = ((self.transaction.now_us, seed), self.time_limit);
+            let executed = blocking(move || {
+                (gathered.execute((&client, &call_copy), inputs, limit), gathered)
+            });
+            let (result, returned) = executed.await.map_err(|_| Stop::unexpected())?;
+            gathered = returned;
+            match result.map_err(Stop::Aborted)? {
+                Try::NeedsKeys(keys) => self.fetch(keys, &mut gathered).await?,
+                Try::NeedsSpan(span) => self.list(span, &mut gathered).await?,
+                Try::Done(reply, effects) => {
+                    let grows = call.grows();
+                    let effects =
+                        self.by_group(effects, |effect: &Effect| vec![effect.key.clone()]);
+                    self.step(effects, RedisWork::Record, self.allows_oom || !grows).await?;
+                    return Ok(reply);
+                }
+            }
+        }
+    }
+
+    async fn fetch(&mut self, keys: BTreeSet<Key>, gathered: &mut Gathered) -> Result<(), Stop> {
+        let groups = self.by_group(keys, |key: &Key| vec![key.clone()]);
+        let mut results = self.step(groups.clone(), RedisWork::Fetch, true).await?;
+        for (group, (_, keys)) in groups {
+            match results.remove(&group) {
+                Some(WorkResult::Items(items)) if items.len() == keys.len() => {
+                    gathered.items.extend(keys.into_iter().zip(items));
+                }
+                _ => return Err(Stop::unexpected()),
+            }
+        }
+        check_reply(gathered.items.values().flatten().map(|item| item.value.data.len()).sum())
+            .map_err(Stop::Aborted)
+    }
+
+    async fn list(&mut self, span: Span, gathered: &mut Gathered) -> Result<(), Stop> {
+        let groups = self.transaction.ring.groups_of(&span).iter();
+        let groups = groups.map(|group| (group.id, (BTreeSet::new(), Vec::<()>::new()))).collect();
+        for result in
+            self.step(groups, |_| RedisWork::List(span.clone()), true).await?.into_values()
+        {
+            if let WorkResult::Keys(keys) = result {
+                gathered.listed.extend(keys);
+            }
+        }
+        gathered.spans.push(span);
+        Ok(())
+    }
+
+    /// Executes the writes that stand for one command. If one fails, the others can't be undone
+    /// alone, so the transaction aborts. Only missing rights and limits cause that.
+    async fn all(&mut self, calls: Vec<Invocation>) -> Result<Vec<Reply>, Stop> {
+        let replies = self.each(calls).await?;
+        match replies.iter().find(|reply| matches!(reply, Reply::Error(_))) {
+            Some(Reply::Error(text)) => Err(Stop::Aborted(Abort::Failed(text.clone()))),
+            _ => Ok(replies),
+        }
+    }
+
+    /// Executes commands that each have the keys of one group.
+    async fn each(
+        &mut self,
+        calls: impl IntoIterator<Item = Invocation>,
+    ) -> Result<Vec<Reply>, Stop> {
+        let units = calls.into_iter().map(Unit::Call).collect();
+        self.scatter(units).await
+    }
+
+    /// Executes units that each have the keys of one group, in one step.
+    async fn scatter(&mut self, units: Vec<Unit>) -> Result<Vec<Reply>, Stop> {
+        let order: Vec<GroupId> = units.iter().map(|unit| self.group_of(&unit.keys())).collect();
+        let groups = self.by_group(units, Unit::keys);
+        let mut replies = BTreeMap::new();
+        for (group, result) in self.step(groups, RedisWork::Units, self.allows_oom).await? {
+            if let WorkResult::Replies(own) = result {
+                replies.insert(group, own.into_iter());
+            }
+        }
+        let replies = order.iter().map(|group| replies.get_mut(group)?.next());
+        replies.collect::<Option<_>>().ok_or_else(Stop::unexpected)
+    }
+
+    /// Work without keys goes to the deciding group.
+    fn group_of(&self, keys: &[Key]) -> GroupId {
+        keys.first().map_or(self.transaction.id.decides, |key| self.transaction.group_of(key))
+    }
+
+    fn by_group<T>(
+        &self,
+        all: impl IntoIterator<Item = T>,
+        keys_of: impl Fn(&T) -> Vec<Key>,
+    ) -> ByGroup<T> {
+        let mut groups = ByGroup::new();
+        for one in all {
+            let keys = keys_of(&one);
+            let (lock, own) = groups.entry(self.group_of(&keys)).or_default();
+            lock.extend(keys.into_iter().filter(|key| self.client.may_lock(key)));
+            own.push(one);
+        }
+        groups
+    }
+
+    async fn step<T>(
+        &mut self,
+        groups: ByGroup<T>,
+        work: impl Fn(Vec<T>) -> RedisWork,
+        allows_oom: bool,
+    ) -> Result<BTreeMap<GroupId, WorkResult>, Stop> {
+        if groups.is_empty() {
+            return Ok(BTreeMap::new());
+        }
+        let steps = groups.into_iter().map(|(group, (lock, own))| {
+            let work = Work::Redis { client: Arc::clone(self.client), allows_oom, work: work(own) };
+            (group, GroupStep { lock, work })
+        });
+        let steps = steps.collect();
+        self.transaction.step(steps).await
+    }
+}
+
+/// The keys to lock in each group, and its share of some work.
+type ByGroup<T> = BTreeMap<GroupId, (BTreeSet<Key>, Vec<T>)>;
+
+/// Another command in the database of `call`.
+fn like(call: &Invocation, name: &'static str, args: &[&Bytes]) -> Invocation {
+    let args = args.iter().map(|arg| (*arg).clone());
+    Invocation::new(call.database, [Bytes::from(name)].into_iter().chain(args).collect())
+}

@@ -1,0 +1,119 @@
+//! A command with keys in several groups, as several commands with one key each. So no value has to
+//! leave its group.
+
+use bytes::Bytes;
+use keyspace::command::Access;
+use keyspace::reply::Reply;
+
+use crate::coordinator::requests::redis::gather;
+use crate::types::redis::{Invocation, UNAVAILABLE};
+
+/// The commands that stand for one.
+pub(super) struct Split {
+    pub(super) calls: Vec<Invocation>,
+    pub(super) merge: Merge,
+    /// Whether they must be atomic even outside of `MULTI` and scripts.
+    pub(super) needs_transaction: bool,
+}
+
+/// How their replies become one.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Merge {
+    Sum,
+    /// Joins arrays, or maps of streams.
+    Concat,
+    /// The first reply that is not nil. The later commands must not be executed.
+    First,
+    Ok,
+}
+
+/// Splits a command, if it treats each key on its own and its arguments are valid.
+pub(super) fn split(call: &Invocation) -> Option<Split> {
+    let (command, args) = (call.command().ok()?, &call.args[..]);
+    let keys: Vec<&Bytes> = command.keys_of(args).collect();
+    let with = |parts: &[&[Bytes]]| Invocation::new(call.database, parts.concat());
+    let each = |before: &[Bytes], after: &[Bytes]| {
+        keys.iter().map(|key| with(&[before, &[(*key).clone()], after])).collect()
+    };
+    let (calls, merge) = match command.name {
+        "del" | "exists" | "touch" | "unlink" => (each(&args[..1], &[]), Merge::Sum),
+        "mget" => (each(&args[..1], &[]), Merge::Concat),
+        "mset" if args.len() % 2 == 1 => {
+            (args[1..].chunks(2).map(|pair| with(&[&args[..1], pair])).collect(), Merge::Ok)
+        }
+        "blpop" | "brpop" | "bzpopmax" | "bzpopmin" => {
+            (each(&args[..1], &args[args.len() - 1..]), Merge::First)
+        }
+        "lmpop" | "zmpop" | "blmpop" | "bzmpop" if is_valid(call) => {
+            let count_at = 1 + usize::from(command.timeout.is_some());
+            let before = [&args[..count_at], &[Bytes::from("1")]].concat();
+            (each(&before, &args[count_at + 1 + keys.len()..]), Merge::First)
+        }
+        "xread" | "xreadgroup" if is_valid(call) => {
+            let (options, streams) = args.split_at(args.len() - 2 * keys.len());
+            // Without the group, `is_valid` has not seen the ids.
+            let is_id = |id: &Bytes| {
+                *id == ">"
+                    || str::from_utf8(id).is_ok_and(|id| {
+                        id.splitn(2, '-')
+                            .all(|part| !part.starts_with('+') && part.parse::<u64>().is_ok())
+                    })
+            };
+            if command.name == "xreadgroup" && !streams[keys.len()..].iter().all(is_id) {
+                return None;
+            }
+            let pairs = streams.iter().zip(&streams[keys.len()..]);
+            (
+                pairs.map(|(key, id)| with(&[options, &[key.clone(), id.clone()]])).collect(),
+                Merge::Concat,
+            )
+        }
+        _ => return None,
+    };
+    Some(Split { calls, merge, needs_transaction: matches!(command.name, "mset" | "xreadgroup") })
+}
+
+/// Whether a command gets as far as looking at its keys.
+fn is_valid(call: &Invocation) -> bool {
+    !matches!(gather::without_keys(call), Reply::Error(text) if !text.starts_with("NOGROUP"))
+}
+
+/// Whether a pop has found nothing.
+pub(super) fn is_nothing(reply: &Reply) -> bool {
+    matches!(reply, Reply::Nil | Reply::NilArray)
+}
+
+impl Merge {
+    /// The reply to the whole command, which has this access.
+    pub(super) fn apply(self, mut replies: Vec<Reply>, access: Access) -> Reply {
+        let errors = replies
+            .iter()
+            .filter_map(|it| if let Reply::Error(text) = it { Some(text) } else { None });
+        // "Not executed" must hold for all keys.
+        if let Some(text) = errors.min_by_key(|text| text.starts_with(UNAVAILABLE)) {
+            let has_written = access > Access::Read && replies.contains(&Reply::Integer(1));
+            let prefix = if has_written { "ERR command partially applied: " } else { "" };
+            return Reply::Error(format!("{prefix}{text}"));
+        }
+        match self {
+            Self::Sum => {
+                Reply::count(replies.iter().filter(|it| **it == Reply::Integer(1)).count())
+            }
+            Self::First => replies.pop().unwrap_or(Reply::NilArray),
+            Self::Ok => Reply::OK,
+            Self::Concat => {
+                replies.into_iter().fold(Reply::NilArray, |all, next| match (all, next) {
+                    (Reply::Array(mut all), Reply::Array(more)) => {
+                        all.extend(more);
+                        Reply::Array(all)
+                    }
+                    (Reply::Named(mut all), Reply::Named(more)) => {
+                        all.extend(more);
+                        Reply::Named(all)
+                    }
+                    (Reply::NilArray, only) | (only, _) => only,
+                })
+            }
+        }
+    }
+}

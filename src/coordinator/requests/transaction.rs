@@ -1,0 +1,345 @@
+//! The coordinator's side of a cross-shard transaction; [`crate::types::distributed`] has the
+//! protocol.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::mem;
+use std::sync::Arc;
+
+use futures::future::join_all;
+use keyspace::error::Abort;
+use keyspace::names;
+
+use crate::coordinator::dispatch::{Call, Dispatcher};
+use crate::coordinator::group_view::GroupView;
+use crate::coordinator::peers::Peers;
+use crate::coordinator::requests::two_phase::{end_txn, finish};
+use crate::coordinator::ring_snapshot::RingSnapshot;
+use crate::coordinator::session::WriteSlot;
+use crate::retry::RequestKind;
+use crate::types::clock::TimestampMs;
+use crate::types::consistency::GroupIndex;
+use crate::types::deadline::Deadline;
+use crate::types::distributed::{
+    Decision, Lease, Phase, Step, StepReply, TxnId, TxnKey, TxnMessage, Work, WorkResult,
+};
+use crate::types::error::{Decline, Error};
+use crate::types::hash::Token;
+use crate::types::ids::GroupId;
+use crate::types::key::Key;
+use crate::types::kv::{KvReply, KvRequest};
+use crate::types::limits::ROUTE_PAUSE_MAX;
+use crate::types::output::Output;
+use crate::types::peer::{Reply, Request};
+
+/// After this time without a message, others may end a transaction, because its coordinator may
+/// have died. The time doubles with each attempt.
+const TIMEOUT_MS_MIN: u32 = 500;
+const TIMEOUT_MS_MAX: u32 = 8000;
+
+/// Why an attempt ends without a commit of its own.
+#[derive(Debug)]
+pub(super) enum Stop {
+    /// A lease has ended, or another coordinator has aborted the transaction.
+    Lost,
+    Aborted(Abort),
+    /// Only with [`Error::OutcomeUnknown`], the transaction may have taken effect.
+    Failed(Error),
+    /// An earlier request with the same idempotency key had this reply.
+    Recalled(KvReply),
+}
+
+impl Stop {
+    pub(super) fn unexpected() -> Self {
+        Error::unavailable("the reply does not match the request").into()
+    }
+}
+
+impl From<Error> for Stop {
+    fn from(error: Error) -> Self {
+        match error {
+            Error::NoSession | Error::Declined { why: Decline::Abandoned, .. } => Self::Lost,
+            error => Self::Failed(error),
+        }
+    }
+}
+
+/// The attempts to commit one transaction.
+pub(super) struct Attempts<'a, P> {
+    dispatcher: &'a Arc<Dispatcher<P>>,
+    /// The keys that an attempt locks in the beginning.
+    keys: BTreeSet<Key>,
+    key: Option<TxnKey>,
+    timeout_ms: u32,
+    deadline: Deadline,
+}
+
+impl<'a, P: Peers> Attempts<'a, P> {
+    pub(super) fn new(
+        dispatcher: &'a Arc<Dispatcher<P>>,
+        keys: BTreeSet<Key>,
+        key: Option<TxnKey>,
+        deadline: Deadline,
+    ) -> Self {
+        Self { dispatcher, keys, key, timeout_ms: TIMEOUT_MS_MIN, deadline }
+    }
+
+    /// Starts an attempt. It sends nothing before its first step.
+    pub(super) async fn begin(&self) -> Result<Transaction<P>, Error> {
+        let (dispatcher, deadline) = (self.dispatcher, self.deadline);
+        let mut ring = dispatcher.ring.active_by(deadline).await?;
+        loop {
+            let mut first: BTreeMap<GroupId, BTreeSet<Key>> = BTreeMap::new();
+            for key in &self.keys {
+                first.entry(ring.owner(Token::of_key(key)).id).or_default().insert(key.clone());
+            }
+            if first.is_empty() {
+                first.insert(ring.owner(Token::of_key(&names::messages())).id, BTreeSet::new());
+            }
+            let mut groups = first.keys().filter_map(|id| ring.group(*id));
+            // Without a leader in one group, the others would lock their keys in vain.
+            if groups.clone().all(|group| group.leader().is_some())
+                && let Some(deciding) = groups.next().cloned()
+            {
+                let slot = dispatcher.slot(&deciding, deadline).await?;
+                return Ok(Transaction {
+                    dispatcher: Arc::clone(dispatcher),
+                    id: TxnId { decides: deciding.id, write: slot.write },
+                    key: self.key.clone(),
+                    timeout_ms: self.timeout_ms,
+                    leases: BTreeMap::new(),
+                    has_effects: false,
+                    ts: None,
+                    instant: 0,
+                    now_us: 0,
+                    ring,
+                    deciding,
+                    slot,
+                    first,
+                    deadline,
+                });
+            }
+            ring = dispatcher.ring.refreshed(&ring, ROUTE_PAUSE_MAX, deadline).await?;
+        }
+    }
+
+    /// Prepares the next attempt after one has stopped.
+    ///
+    /// # Errors
+    /// If another attempt would not help.
+    pub(super) async fn retry(&mut self, stop: Stop) -> Result<(), Stop> {
+        match stop {
+            // On a busy cluster, the transaction may just need more time.
+            Stop::Lost => self.timeout_ms = (2 * self.timeout_ms).min(TIMEOUT_MS_MAX),
+            Stop::Aborted(Abort::Locked(key)) => drop(self.keys.insert(key)),
+            Stop::Failed(Error::WrongShard(_)) => {
+                let ring = &self.dispatcher.ring;
+                ring.refreshed(&ring.active()?, ROUTE_PAUSE_MAX, self.deadline).await?;
+            }
+            Stop::Aborted(_) | Stop::Failed(_) | Stop::Recalled(_) => return Err(stop),
+        }
+        if self.deadline.has_passed() {
+            return Err(Stop::Failed(Error::unavailable(
+                "the transaction was not decided in time",
+            )));
+        }
+        Ok(())
+    }
+}
+
+/// One attempt. It must end with [`Transaction::commit`] or [`Transaction::abort`]; otherwise its
+/// locks last until they time out.
+pub(super) struct Transaction<P> {
+    dispatcher: Arc<Dispatcher<P>>,
+    pub(super) ring: Arc<RingSnapshot>,
+    pub(super) id: TxnId,
+    deciding: Arc<GroupView>,
+    slot: WriteSlot,
+    key: Option<TxnKey>,
+    /// The keys that the first step locks.
+    first: BTreeMap<GroupId, BTreeSet<Key>>,
+    /// The groups that were sent a step, and their leases once they have replied.
+    leases: BTreeMap<GroupId, Option<Lease>>,
+    has_effects: bool,
+    ts: Option<TimestampMs>,
+    /// See [`Step::instant`].
+    pub(super) instant: u32,
+    /// The time of the group that has replied last, in microseconds.
+    pub(super) now_us: u64,
+    timeout_ms: u32,
+    pub(super) deadline: Deadline,
+}
+
+/// What a step does in one group.
+#[derive(Default)]
+pub(super) struct GroupStep {
+    /// The keys that the work uses, unless they are locked already.
+    pub(super) lock: BTreeSet<Key>,
+    pub(super) work: Work,
+}
+
+impl<P: Peers> Transaction<P> {
+    pub(super) fn group_of(&self, key: &Key) -> GroupId {
+        self.ring.owner(Token::of_key(key)).id
+    }
+
+    /// Executes work in some groups. The first step also locks the declared keys, one group after
+    /// the other. Later steps go to their groups at once, and never wait for a lock.
+    pub(super) async fn step(
+        &mut self,
+        mut steps: BTreeMap<GroupId, GroupStep>,
+    ) -> Result<BTreeMap<GroupId, WorkResult>, Stop> {
+        let mut results = BTreeMap::new();
+        for (group, mut lock) in mem::take(&mut self.first).into_iter().rev() {
+            let mut step = steps.remove(&group).unwrap_or_default();
+            step.lock.append(&mut lock);
+            let step = self.message(group, step, true);
+            let reply = self.send_step(group, step).await;
+            results.insert(group, self.accept(group, reply)?);
+        }
+        let steps: Vec<_> =
+            steps.into_iter().map(|(id, step)| (id, self.message(id, step, false))).collect();
+        let this = &*self;
+        let sent =
+            steps.into_iter().map(async |(group, step)| (group, this.send_step(group, step).await));
+        for (group, reply) in join_all(sent).await {
+            results.insert(group, self.accept(group, reply)?);
+        }
+        Ok(results)
+    }
+
+    fn message(
+        &mut self,
+        group: GroupId,
+        GroupStep { lock, work }: GroupStep,
+        waits: bool,
+    ) -> Arc<Step> {
+        let lease = *self.leases.entry(group).or_default();
+        let (txn, ts, key, timeout_ms) = (self.id, self.ts, self.key.clone(), self.timeout_ms);
+        Arc::new(Step { txn, lease, lock, waits, work, instant: self.instant, ts, key, timeout_ms })
+    }
+
+    async fn send_step(&self, group: GroupId, step: Arc<Step>) -> Result<StepReply, Error> {
+        let group = self.ring.group(group).ok_or(Error::CrossShard)?;
+        let request = |timeout_ms| Request::Step { step: Arc::clone(&step), timeout_ms };
+        let read = |reply| if let Reply::Stepped(result) = reply { Some(result) } else { None };
+        // A step changes nothing that lasts, so its fate is never unknown.
+        let call = Call { kind: RequestKind::LeaderRead, request: &request, read };
+        self.dispatcher.send_with_retries(group, &call, self.deadline).await
+    }
+
+    fn accept(
+        &mut self,
+        group: GroupId,
+        reply: Result<StepReply, Error>,
+    ) -> Result<WorkResult, Stop> {
+        let done = match reply? {
+            StepReply::Executed(done) => done,
+            StepReply::Aborted(abort) => return Err(Stop::Aborted(abort)),
+            StepReply::Lost => return Err(Stop::Lost),
+            StepReply::Recalled { at, ts, output, acks } => {
+                return Err(Stop::Recalled(KvReply::Written { at, ts, output, acks }));
+            }
+        };
+        self.leases.insert(group, Some(done.lease));
+        self.ts.get_or_insert(done.ts);
+        (self.has_effects, self.now_us) = (self.has_effects || done.has_effects, done.now_us);
+        match done.result {
+            WorkResult::Full(space) => Err(Error::NoRoom(space).into()),
+            result => Ok(result),
+        }
+    }
+
+    /// Unlocks all keys in the background. That needs no decision, because `Decide` was not sent.
+    pub(super) fn abort(self, stop: Stop) -> Stop {
+        let (groups, Self { dispatcher, id, .. }) = (self.groups(|_| true), self);
+        tokio::spawn(async move { finish(&dispatcher, id, &groups, Decision::Abort).await });
+        stop
+    }
+
+    fn groups(&self, is_wanted: impl Fn(GroupId) -> bool) -> Vec<Arc<GroupView>> {
+        let ids = self.leases.keys().filter(|id| is_wanted(**id));
+        ids.filter_map(|id| self.ring.group(*id).cloned()).collect()
+    }
+
+    /// Commits the transaction. With a `failure`, it discards the effects, and only confirms that
+    /// the failure is current. `output` gets the positions of all groups but the deciding one.
+    pub(super) async fn commit(
+        mut self,
+        failure: Option<Decline>,
+        output: impl FnOnce(Vec<GroupIndex>) -> Output,
+    ) -> Result<KvReply, Stop> {
+        if let Err(stop) = self.step(BTreeMap::new()).await {
+            return Err(self.abort(stop));
+        }
+        let writes = self.has_effects && failure.is_none();
+        let others = self.groups(|id| id != self.id.decides);
+        let phase = if writes { Phase::Prepare } else { Phase::Validate };
+        let ended = join_all(others.iter().map(|group| self.end_lease(group, phase.clone()))).await;
+        let elsewhere = ended.into_iter().map(|reply| match reply.map_err(not_applied)? {
+            KvReply::Written { at, .. } => Ok(at),
+            KvReply::Read(_) | KvReply::ReadAll(_) => Err(Stop::unexpected()),
+        });
+        let result = match elsewhere.collect() {
+            Ok(elsewhere) => failure.map_or_else(|| Ok(output(elsewhere)), Err),
+            Err(stop) => return Err(self.abort(stop)),
+        };
+        let prepared = if writes { others } else { Vec::new() };
+        let reply = if writes || self.key.is_some() {
+            self.decide(prepared, &result).await?
+        } else {
+            self.end_lease(&self.deciding, Phase::Validate).await.map_err(not_applied)?
+        };
+        match (reply, result) {
+            (KvReply::Written { at, ts, acks, output: Output::Done }, Ok(output)) => {
+                Ok(KvReply::Written { at, ts, acks, output })
+            }
+            (KvReply::Written { at, output: Output::Done, .. }, Err(why)) => {
+                Err(Stop::Failed(why.at(at)))
+            }
+            // What the group remembers under the idempotency key.
+            (reply, _) => Ok(reply),
+        }
+    }
+
+    async fn decide(
+        &self,
+        prepared: Vec<Arc<GroupView>>,
+        result: &Result<Output, Decline>,
+    ) -> Result<KvReply, Error> {
+        let groups = prepared.iter().map(|group| group.id).collect();
+        let keyed = self.key.clone().map(|key| (key, result.clone()));
+        let reply = self.end_lease(&self.deciding, Phase::Decide { groups, keyed }).await;
+        if let Err(Error::NoSession) = reply {
+            self.deciding.session.ended(&self.slot);
+        }
+        // With an idempotency key, this may be the reply to an earlier attempt.
+        let is_committed = reply.is_ok() && self.key.is_none();
+        let (dispatcher, deciding, txn) =
+            (Arc::clone(&self.dispatcher), Arc::clone(&self.deciding), self.id);
+        if reply.is_err() {
+            // The deciding group may still have the lease. It has prepared nothing.
+            let (dispatcher, deciding) = (Arc::clone(&dispatcher), [Arc::clone(&deciding)]);
+            tokio::spawn(async move { finish(&dispatcher, txn, &deciding, Decision::Abort).await });
+        }
+        if !prepared.is_empty() {
+            tokio::spawn(async move {
+                end_txn(&dispatcher, &deciding, txn, prepared, is_committed).await;
+            });
+        }
+        reply
+    }
+
+    async fn end_lease(&self, group: &GroupView, phase: Phase) -> Result<KvReply, Error> {
+        let lease = self.leases.get(&group.id).copied().flatten().ok_or(Error::CrossShard)?;
+        let request = KvRequest::CrossShard(Arc::new(TxnMessage { txn: self.id, lease, phase }));
+        self.dispatcher.send(group, &request, self.deadline).await
+    }
+}
+
+/// The error of a transaction that was not decided.
+fn not_applied(error: Error) -> Error {
+    match error {
+        Error::OutcomeUnknown { reason } => Error::Unavailable { reason },
+        error => error,
+    }
+}

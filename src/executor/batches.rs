@@ -1,0 +1,125 @@
+//! Applies commands to the tip, and groups them into entries of the log.
+
+use std::collections::BTreeSet;
+
+use keyspace::Effect;
+
+use crate::store::apply::apply_command;
+use crate::store::state::State;
+use crate::types::command::{Action, Batch, BatchId, Command, Outcome};
+use crate::types::ids::{Index, LogId, NodeId};
+use crate::types::key::Key;
+use crate::types::limits::BATCH_COMMANDS_MAX;
+
+/// A batch takes no command with which it would have more bytes.
+const BATCH_BYTES_MAX: usize = 256 * 1024;
+/// The most memory that the tip may hold on its own, in bytes.
+const DIVERGENCE_BYTES_MAX: usize = 32 * 1024 * 1024;
+/// The memory of the nodes that the tip copies to change one key, in bytes.
+const COPIED_BYTES: usize = 2048;
+
+/// The tip, and the batches that lead to it from the last [`Batches::take`].
+#[derive(Debug, Default)]
+#[cfg_attr(test, derive(Clone))]
+pub(super) struct Batches {
+    tip: State,
+    last_id: BatchId,
+    untaken: Vec<Batch>,
+    /// The size of the last batch, if it takes more commands.
+    open_bytes: Option<usize>,
+    /// The keys that must not change again in that batch. An HTTP response names its entry, and a
+    /// watch that starts there would miss a later change in the same entry.
+    sealed: BTreeSet<Key>,
+    /// About the memory that the tip doesn't share with the applied state, in bytes.
+    divergence_bytes: usize,
+}
+
+impl Batches {
+    pub(super) fn new(random: u64) -> Self {
+        Self { last_id: BatchId(random), ..Self::default() }
+    }
+
+    pub(super) fn tip(&self) -> &State {
+        &self.tip
+    }
+
+    pub(super) fn rebase(&mut self, applied: State) {
+        let tip = State { changes: None, ..applied };
+        *self = Self { tip, last_id: self.last_id, ..Self::default() };
+    }
+
+    pub(super) fn has_diverged(&self) -> bool {
+        self.divergence_bytes > DIVERGENCE_BYTES_MAX
+    }
+
+    /// The index of the open batch. Opens one if there is none.
+    pub(super) fn index(&mut self) -> Index {
+        if self.open_bytes.is_none() {
+            self.last_id.0 = self.last_id.0.wrapping_add(1);
+            let (id, parent, index) = (self.last_id, self.tip.head, self.tip.next_index());
+            self.untaken.push(Batch { id, parent, index, commands: Vec::new() });
+            // Commands use only the index.
+            self.tip.applied = Some(LogId { term: 0, leader: NodeId::default(), index });
+            (self.tip.head, self.open_bytes) = (id, Some(0));
+        }
+        self.tip.next_index() - 1
+    }
+
+    /// The index of the batch that [`Batches::push`] will add a command with these effects to. The
+    /// command has `more_bytes` besides them.
+    pub(super) fn reserve(&mut self, effects: &[Effect], more_bytes: usize) -> Index {
+        let bytes = effects.iter().map(Effect::bytes).sum::<usize>() + more_bytes;
+        let is_full = self
+            .open_bytes
+            .is_some_and(|held| held > 0 && held + bytes > BATCH_BYTES_MAX)
+            || self.untaken.last().is_some_and(|batch| batch.commands.len() == BATCH_COMMANDS_MAX);
+        if is_full || effects.iter().any(|effect| self.sealed.contains(&effect.key)) {
+            self.close();
+        }
+        let index = self.index();
+        self.open_bytes = self.open_bytes.map(|held| held + bytes);
+        self.divergence_bytes += bytes + (1 + effects.len()) * COPIED_BYTES;
+        index
+    }
+
+    /// Applies a command to the tip, and adds it to the batch of [`Batches::reserve`].
+    pub(super) fn push(&mut self, command: Command) -> Outcome {
+        let outcome = apply_command(&mut self.tip, &command);
+        self.untaken.last_mut().expect("a batch is open").commands.push(command);
+        outcome
+    }
+
+    /// Adds a command that is no client's write.
+    pub(super) fn append(&mut self, command: Command) -> (Index, Outcome) {
+        // Moves and claims are identified by the index of their entry.
+        let is_alone = !matches!(
+            command.action,
+            Action::EndTxn(_) | Action::Expire | Action::OpenSession { .. }
+        );
+        if is_alone || !self.sealed.is_empty() {
+            self.close();
+        }
+        let bytes = if is_alone { BATCH_BYTES_MAX } else { 0 };
+        let (index, outcome) = (self.reserve(&[], bytes), self.push(command));
+        if is_alone {
+            self.close();
+        }
+        (index, outcome)
+    }
+
+    /// Makes later changes of these keys go to a later batch.
+    pub(super) fn seal<'a>(&mut self, keys: impl Iterator<Item = &'a Key>) {
+        self.sealed.extend(keys.cloned());
+    }
+
+    /// Makes all later commands go to a later batch.
+    pub(super) fn close(&mut self) {
+        self.open_bytes = None;
+        self.sealed.clear();
+    }
+
+    pub(super) fn take(&mut self) -> Vec<Batch> {
+        self.close();
+        std::mem::take(&mut self.untaken)
+    }
+}

@@ -1,0 +1,229 @@
+//! The writes and transactions of the HTTP API, as functions on the key space.
+
+use keyspace::Keyspace;
+use keyspace::collections::{Element, Score, SortedSet, SortedSetMutation};
+use keyspace::error::{Abort, CommandError};
+use keyspace::event::KeyEvent;
+
+use crate::types::error::Decline;
+use crate::types::item::{Expiry, Item, Version};
+use crate::types::key::Key;
+use crate::types::limits::TXN_READ_BYTES_MAX;
+use crate::types::txn::{
+    Compare, Failure, Holds, Op, OpError, OpResult, Txn, TxnOutcome, TxnPlace,
+};
+use crate::types::value::{Value, ValueKind};
+use crate::types::write::{KeyWrite, KeyWritten, Lifetime, Merge, Restored, Write};
+
+/// Why an operation ends early.
+enum Stop {
+    /// It is not possible.
+    Failed(OpError),
+    /// The whole request is rolled back.
+    Aborted(Abort),
+}
+
+impl From<OpError> for Stop {
+    fn from(error: OpError) -> Self {
+        Self::Failed(error)
+    }
+}
+
+impl From<CommandError> for Stop {
+    fn from(error: CommandError) -> Self {
+        match error {
+            error if error == CommandError::wrong_type() => OpError::WrongType.into(),
+            CommandError::Refused(_) | CommandError::Aborted(Abort::WriteLimit) => {
+                OpError::Full.into()
+            }
+            CommandError::Aborted(abort) => Self::Aborted(abort),
+        }
+    }
+}
+
+/// Runs `work`, and rolls its effects back if it is not possible.
+fn attempt<T>(
+    db: &mut Keyspace<'_>,
+    work: impl FnOnce(&mut Keyspace<'_>) -> Result<T, Stop>,
+) -> Result<Result<T, OpError>, Abort> {
+    let savepoint = db.savepoint();
+    match work(db) {
+        Ok(result) => Ok(Ok(result)),
+        Err(Stop::Failed(error)) => {
+            db.roll_back(savepoint);
+            Ok(Err(error))
+        }
+        Err(Stop::Aborted(abort)) => Err(abort),
+    }
+}
+
+/// Writes one key if its condition holds.
+pub(super) fn key_write(
+    db: &mut Keyspace<'_>,
+    KeyWrite { key, condition, write }: &KeyWrite,
+) -> Result<Result<KeyWritten, Decline>, Abort> {
+    let written = attempt(db, |db| {
+        if let Some(condition) = condition {
+            let version = db.item(key)?.map(|item| item.version);
+            if !condition.holds(version) {
+                return Ok(Err(Decline::VersionMismatch { version }));
+            }
+        }
+        change(db, key, write).map(Ok)
+    })?;
+    Ok(written.unwrap_or_else(|error| Err(Decline::Impossible(error.into()))))
+}
+
+/// Executes a transaction or batch. A transaction that fails has no effects.
+pub(super) fn txn(db: &mut Keyspace<'_>, txn: &Txn) -> Result<Result<TxnOutcome, Failure>, Abort> {
+    let mut unread = TXN_READ_BYTES_MAX;
+    let (mut succeeded, mut results, mut place) = (true, Vec::new(), None);
+    let done = attempt(db, |db| {
+        match txn {
+            Txn::Batch { ops } => {
+                for op in ops {
+                    let result = attempt(db, |db| operation(db, op, &mut unread));
+                    results.push(result.map_err(Stop::Aborted)?.unwrap_or_else(OpResult::Failed));
+                }
+            }
+            Txn::Atomic { compare, then, otherwise } => {
+                for (number, compare) in (0..).zip(compare) {
+                    place = Some(TxnPlace::If(number));
+                    succeeded &= holds(db, compare, &mut unread)?;
+                }
+                for (number, op) in (0..).zip(if succeeded { then } else { otherwise }) {
+                    place = Some(if succeeded {
+                        TxnPlace::Then(number)
+                    } else {
+                        TxnPlace::Else(number)
+                    });
+                    results.push(operation(db, op, &mut unread)?);
+                }
+            }
+        }
+        Ok(())
+    })?;
+    let outcome = TxnOutcome { now: db.now(), succeeded, results, elsewhere: Vec::new() };
+    Ok(done.map(|()| outcome).map_err(|error| Failure { error, place }))
+}
+
+fn holds(
+    db: &Keyspace<'_>,
+    Compare { key, holds }: &Compare,
+    unread: &mut usize,
+) -> Result<bool, Stop> {
+    let item = db.item(key)?;
+    if let (Holds::Value(_), Some(item)) = (holds, item) {
+        charge(db, unread, item)?;
+    }
+    Ok(holds.of(item))
+}
+
+/// Counts a value that the transaction reads or compares.
+fn charge(db: &Keyspace<'_>, unread: &mut usize, item: &Item) -> Result<(), Stop> {
+    *unread = unread.checked_sub(item.value.data.len()).ok_or(OpError::TooLong)?;
+    Ok(db.budget.step(item.value.data.len())?)
+}
+
+fn operation(db: &mut Keyspace<'_>, op: &Op, unread: &mut usize) -> Result<OpResult, Stop> {
+    let item = match op {
+        Op::Write { key, write } => return change(db, key, write).map(OpResult::Written),
+        Op::Get { key } => db.item(key)?.cloned(),
+        Op::Top { key, count } => top(db, key, *count)?,
+    };
+    item.iter().try_for_each(|item| charge(db, unread, item))?;
+    Ok(OpResult::Read(item))
+}
+
+fn top(db: &Keyspace<'_>, key: &Key, count: u32) -> Result<Option<Item>, Stop> {
+    let Some((set, item)) = db.get::<SortedSet>(key)?.zip(db.item(key)?) else { return Ok(None) };
+    let members = || set.iter().rev().take(count as usize);
+    if members().map(|(member, _)| member.len()).sum::<usize>() > TXN_READ_BYTES_MAX {
+        return Err(OpError::TooLong.into());
+    }
+    let value = Value { kind: ValueKind::Json, data: SortedSet::ranking_json(members()).into() };
+    Ok(Some(Item { value, ..*item }))
+}
+
+/// Changes one key.
+fn change(db: &mut Keyspace<'_>, key: &Key, write: &Write) -> Result<KeyWritten, Stop> {
+    let now = db.now();
+    let expiry = |lifetime| match lifetime {
+        Lifetime::Forever => Expiry::NEVER,
+        Lifetime::Ms(ttl_ms) => Expiry::after(now, ttl_ms),
+    };
+    let item = db.item(key)?;
+    let (existed, held_expiry) = (item.is_some(), item.map(|item| item.expires));
+    let written = |version, expires| written(version, existed, expires);
+    Ok(match write {
+        Write::Put { value, lifetime } => {
+            let expires = expiry(*lifetime);
+            written(db.put(key, value.clone(), expires, KeyEvent::Set)?, expires)
+        }
+        Write::Delete => {
+            db.delete(key, KeyEvent::Del)?;
+            written(db.absent_version(key), Expiry::NEVER)
+        }
+        Write::Touch { .. } if !existed => return Err(OpError::NoValue.into()),
+        Write::Touch { lifetime } => written(db.renew(key, expiry(*lifetime))?, expiry(*lifetime)),
+        Write::Add { by, ttl_ms } => {
+            db.string(key)?;
+            let held = item.map_or(Some(0), |item| item.value.as_integer());
+            let sum =
+                held.ok_or(OpError::NotAnInteger)?.checked_add(*by).ok_or(OpError::Overflow)?;
+            let expires = held_expiry.unwrap_or_else(|| expiry((*ttl_ms).into()));
+            let version = db.put(key, Value::integer(sum), expires, KeyEvent::Incrby)?;
+            KeyWritten { value: Some(sum), ..written(version, expires) }
+        }
+        Write::AddScore { member, by } => {
+            let held = db.get::<SortedSet>(key)?.and_then(|set| set.score(member));
+            let sum = Score::new(held.map_or(0.0, Score::get) + by.get());
+            let sum = sum.ok_or(OpError::NotANumber)?;
+            let mutation = SortedSetMutation::Insert(vec![(Element::from(member), sum)]);
+            let version = db.mutate(key, mutation, KeyEvent::Zincr)?;
+            KeyWritten {
+                score: Some(sum),
+                ..written(version, held_expiry.unwrap_or(Expiry::NEVER))
+            }
+        }
+        Write::Restore { restored, merge } => restore(db, key, restored, *merge)?,
+    })
+}
+
+/// Writes a value of a backup, unless the key has another one that counts. A value that is there
+/// already stays, so that a line can be sent again. One that has expired replaces nothing.
+fn restore(
+    db: &mut Keyspace<'_>,
+    key: &Key,
+    restored: &Restored,
+    merge: Merge,
+) -> Result<KeyWritten, Stop> {
+    let ttl = restored.ttl_ms.map(|ttl_ms| Expiry::after(db.now(), ttl_ms));
+    let item = Item {
+        value: restored.value.clone(),
+        ts: restored.ts.unwrap_or(db.context.ts),
+        version: restored.version.unwrap_or_default(),
+        expires: ttl.unwrap_or(restored.expires.into()),
+    };
+    if item.is_expired(db.now()) {
+        return Err(OpError::Expired.into());
+    }
+    if let Some(held) = db.item(key)? {
+        db.budget.step(held.value.data.len())?;
+        let is_same = held.value == item.value && held.expires == item.expires;
+        let counts = match merge {
+            Merge::Cluster => true,
+            Merge::File => false,
+            Merge::Newest => held.ts >= item.ts,
+        };
+        if counts || is_same {
+            return Ok(written(held.version, !is_same, held.expires));
+        }
+    }
+    let expires = item.expires;
+    Ok(written(db.restore(key, item)?, false, expires))
+}
+
+fn written(version: Version, existed: bool, expires: Expiry) -> KeyWritten {
+    KeyWritten { version, existed, expires: expires.at(), value: None, score: None }
+}

@@ -1,0 +1,110 @@
+//! The locks and write sets of cross-shard transactions that have not prepared yet. They are only
+//! in the leader's memory; see [`crate::types::distributed`].
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use keyspace::WriteSet;
+
+use crate::types::clock::TimestampMs;
+use crate::types::distributed::{Lease, StepReply, TxnId};
+use crate::types::ids::Index;
+use crate::types::key::Key;
+use crate::types::limits::{OPEN_TXNS_MAX, REQUEST_TIMEOUT_MAX};
+
+/// What the leader holds for one transaction.
+#[derive(Debug)]
+#[cfg_attr(test, derive(Clone))]
+pub(super) struct Held {
+    pub(super) lease: Lease,
+    pub(super) locked: BTreeSet<Key>,
+    /// The size of the locked keys, in bytes.
+    pub(super) locked_bytes: usize,
+    pub(super) writes: WriteSet,
+    /// The reply to the last step, for a retry.
+    pub(super) last_reply: Option<StepReply>,
+    /// The number of the last step's instant, and its time in microseconds.
+    pub(super) instant: (u32, u64),
+    /// The time that written items get.
+    pub(super) ts: TimestampMs,
+    /// The group's ranges must not change while the lease lasts.
+    pub(super) owner_since: Index,
+    /// When the first locked key expires. Readers don't wait for a lease, so they may see that.
+    /// Then the transaction must not commit.
+    pub(super) first_expiry: TimestampMs,
+    pub(super) timeout_ms: u32,
+    /// The group's time at the last step.
+    pub(super) renewed: TimestampMs,
+}
+
+#[derive(Debug, Default)]
+#[cfg_attr(test, derive(Clone))]
+pub(super) struct Leases {
+    held: BTreeMap<TxnId, Held>,
+    holders: BTreeMap<Key, TxnId>,
+}
+
+impl Leases {
+    pub(super) fn get(&self, txn: &TxnId) -> Option<&Held> {
+        self.held.get(txn)
+    }
+
+    pub(super) fn get_mut(&mut self, txn: &TxnId) -> Option<&mut Held> {
+        self.held.get_mut(txn)
+    }
+
+    pub(super) fn holder(&self, key: &Key) -> Option<&TxnId> {
+        self.holders.get(key)
+    }
+
+    /// The size of all write sets and locks, in bytes.
+    pub(super) fn bytes(&self) -> usize {
+        self.held.values().map(|held| held.writes.bytes() + held.locked_bytes).sum()
+    }
+
+    pub(super) fn locked(&self) -> impl Iterator<Item = &Key> {
+        self.holders.keys()
+    }
+
+    /// Adds a lease without locks, unless there are too many. Ends those that no coordinator can
+    /// still be using.
+    pub(super) fn open(&mut self, txn: TxnId, held: Held) -> bool {
+        let idle_max = u64::try_from(REQUEST_TIMEOUT_MAX.as_millis()).unwrap_or(u64::MAX);
+        let idle =
+            self.held.iter().filter(|(_, it)| it.renewed.saturating_add(idle_max) < held.renewed);
+        for idle in idle.map(|(txn, _)| *txn).collect::<Vec<_>>() {
+            self.remove(&idle);
+        }
+        self.held.len() < OPEN_TXNS_MAX && self.held.insert(txn, held).is_none()
+    }
+
+    /// Locks a key that no transaction has locked, and that expires at this time.
+    pub(super) fn lock(&mut self, txn: TxnId, key: &Key, expires: Option<TimestampMs>) {
+        let Some(held) = self.held.get_mut(&txn) else { return };
+        held.locked.insert(key.clone());
+        held.locked_bytes += key.as_bytes().len() + size_of::<u16>();
+        held.first_expiry = held.first_expiry.min(expires.unwrap_or(TimestampMs::MAX));
+        self.holders.insert(key.clone(), txn);
+    }
+
+    /// Ends a lease, and unlocks its keys.
+    pub(super) fn remove(&mut self, txn: &TxnId) -> Option<Held> {
+        let held = self.held.remove(txn)?;
+        for key in &held.locked {
+            self.holders.remove(key);
+        }
+        Some(held)
+    }
+
+    /// Ends the leases that have timed out by `now` and lock one of these keys.
+    pub(super) fn expire<'a>(&mut self, wanted: impl Iterator<Item = &'a Key>, now: TimestampMs) {
+        for key in wanted {
+            let Some(txn) = self.holder(key).copied() else { continue };
+            if self
+                .get(&txn)
+                .is_some_and(|it| it.renewed.saturating_add(it.timeout_ms.into()) < now)
+            {
+                self.remove(&txn);
+            }
+        }
+    }
+}

@@ -1,0 +1,233 @@
+//! The leader's executor: it runs every write as a plain function on the key space, and logs the
+//! effects (write-behind logging, as in Amazon MemoryDB, SIGMOD 2024, §3.2).
+//!
+//! ```text
+//!             ┌── executes on the tip ──┐                       every replica
+//! Job ──────▶ │ write set ──▶ Commit    │ ── Batch ── Raft ──▶  applies the batch, if it was
+//!             └── applies to the tip ───┘                       computed on this very state
+//! reply ◀──────────────────────── when the batch is applied ────┘
+//! ```
+//!
+//! The **tip** is the applied state plus all batches in flight. It is a clone of the state that
+//! shares everything unchanged, and is replaced by a new clone whenever no batch is in flight.
+//!
+//! # Rules
+//!
+//! 1. Everything that changes the state goes through the executor, in one order.
+//! 2. A [`Batch`] applies only to the state that it was computed on. Otherwise it is rejected, and
+//!    its jobs are executed again.
+//! 3. No reply reaches a client before its batch is applied, even without effects: the tip may be
+//!    uncommitted or outdated. Only the coordinator of a transaction sees provisional replies.
+//! 4. Every write consumes its id, even without effects. Otherwise a delayed duplicate of a pop
+//!    that has returned nil could take an element that no client receives.
+//! 5. Readers never see the tip. They run on the applied state ([`read`]).
+//! 6. Time is an input. It rises by at least a microsecond with each command, also across leaders.
+//! 7. A request that aborts leaves nothing behind, because its effects reach the tip only at its
+//!    end.
+//!
+//! This module does no I/O. `raft::replica::proposals` feeds it, and hands its batches to Raft.
+//! `docs/decisions/executor.md` compares the alternatives.
+
+mod batches;
+mod http;
+mod leases;
+mod participant;
+pub(crate) mod read;
+mod redis;
+#[cfg(test)]
+pub(crate) mod tests;
+mod view;
+mod writes;
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use crate::executor::batches::Batches;
+use crate::executor::leases::Leases;
+use crate::planted::{self, Bug};
+use crate::store::apply::work::{self, INLINE_WORK_MAX};
+use crate::store::state::State;
+use crate::types::clock::TimestampMs;
+use crate::types::command::{Action, Batch, ClientWrite, Command, Outcome};
+use crate::types::distributed::{Step, StepReply, TxnMessage, TxnStep};
+use crate::types::error::{Error, Space};
+use crate::types::ids::Index;
+use crate::types::key::Key;
+use crate::types::write_id::WriteId;
+
+/// Work for the executor.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) enum Job {
+    /// A client's write, and the id under which it takes effect once.
+    Write(ClientWrite, Option<WriteId>),
+    /// A step of a cross-shard transaction.
+    Step(Arc<Step>),
+    /// The end of its lease.
+    CrossShard(Arc<TxnMessage>),
+    /// A change that needs no execution.
+    Action(Action),
+}
+
+/// What a job depends on besides the state.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Inputs {
+    /// The leader's wall clock.
+    pub(crate) wall_ms: TimestampMs,
+    /// The group's time.
+    pub(crate) group_ms: TimestampMs,
+    /// Decides the job's random numbers.
+    pub(crate) seed: u64,
+    /// What is full, so that writes which add data are refused.
+    pub(crate) full: Option<Space>,
+    /// How long the job may execute.
+    pub(crate) limit: TimeLimit,
+}
+
+/// How long a job may execute.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) enum TimeLimit {
+    /// Without a limit, on virtual time.
+    #[default]
+    None,
+    /// On a thread that other tasks need. A job that doesn't finish is [`Executed::Slow`].
+    Inline(Instant),
+    /// On a thread of its own. A job that doesn't finish fails.
+    Blocking(Instant),
+}
+
+impl TimeLimit {
+    fn deadline(self) -> Option<Instant> {
+        match self {
+            Self::None => None,
+            Self::Inline(deadline) | Self::Blocking(deadline) => Some(deadline),
+        }
+    }
+
+    fn is_inline(self) -> bool {
+        matches!(self, Self::Inline(_))
+    }
+}
+
+/// What has become of a job.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) enum Executed {
+    /// It has this outcome once the batch with this index is applied.
+    Logged(Index, Outcome),
+    /// The reply to a step, which counts only if its transaction commits.
+    Provisional(StepReply),
+    /// It was not executed.
+    Refused(Error),
+    /// It was not executed, and must wait until these keys are unlocked.
+    Blocked(Vec<Key>),
+    /// It was not executed, and needs [`TimeLimit::Blocking`].
+    Slow,
+}
+
+/// The executor of one group.
+#[derive(Debug, Default)]
+#[cfg_attr(test, derive(Clone))]
+pub(crate) struct Executor {
+    batches: Batches,
+    leases: Leases,
+    /// The time of the last command, in microseconds.
+    now_us: u64,
+}
+
+impl Executor {
+    /// An executor whose batch ids follow `random`.
+    pub(crate) fn new(random: u64) -> Self {
+        Self { batches: Batches::new(random), ..Self::default() }
+    }
+
+    /// Continues on the applied state. If batches are still in flight, later ones will be rejected.
+    pub(crate) fn rebase(&mut self, applied: State) {
+        if applied.head != self.batches.tip().head {
+            // Leases have read another history, and its leader may have used any microsecond.
+            self.leases = Leases::default();
+            self.now_us = self.now_us.max(applied.clock.saturating_mul(1000).saturating_add(999));
+        }
+        self.batches.rebase(applied);
+    }
+
+    /// Frees the tip. [`Executor::rebase`] must precede the next job.
+    pub(crate) fn release_tip(&mut self) {
+        self.batches.rebase(State { head: self.batches.tip().head, ..State::default() });
+    }
+
+    /// Ends all leases, because this replica no longer leads.
+    pub(crate) fn resign(&mut self) {
+        self.leases = Leases::default();
+    }
+
+    /// Whether the tip differs so much from the state that it was cloned from that the batches in
+    /// flight must be applied first. This bounds its memory, also when commits stall.
+    pub(crate) fn must_rebase(&self) -> bool {
+        self.batches.has_diverged()
+    }
+
+    /// Executes a job on the tip.
+    pub(crate) fn execute(&mut self, job: &Job, inputs: &Inputs) -> Executed {
+        let now_ms = inputs.group_ms.max(self.batches.tip().clock);
+        self.now_us = self.now_us.saturating_add(1).max(now_ms.saturating_mul(1000));
+        if planted::bug(Bug::RepeatTime) {
+            self.now_us -= self.now_us % 1000;
+        }
+        match job {
+            Job::Write(write, write_id) => self.write(write, write_id.as_ref(), inputs),
+            Job::Step(step) => self.step(step, inputs),
+            Job::CrossShard(message) => self.end_lease(message, inputs),
+            Job::Action(action)
+                if inputs.limit.is_inline()
+                    && work::of_action(self.batches.tip(), action) > INLINE_WORK_MAX =>
+            {
+                Executed::Slow
+            }
+            Job::Action(action) => {
+                if let Action::EndTxn(TxnStep::Finish { txn, .. }) = action {
+                    self.leases.remove(txn);
+                }
+                let (index, outcome) =
+                    self.batches.append(self.command(action.clone(), inputs.wall_ms));
+                Executed::Logged(index, outcome)
+            }
+        }
+    }
+
+    /// Ends the current batch, and returns all that are not taken yet.
+    pub(crate) fn take_batches(&mut self) -> Vec<Batch> {
+        self.batches.take()
+    }
+
+    /// Whether a transaction has locked a key, in memory or in the log.
+    pub(crate) fn is_locked(&self, key: &Key) -> bool {
+        self.leases.holder(key).is_some() || self.batches.tip().open_txns.locks(key)
+    }
+
+    /// The keys that a job will lock, if it is a step that may wait for them.
+    pub(crate) fn will_wait_for<'a>(
+        &self,
+        job: &'a Job,
+    ) -> impl Iterator<Item = &'a Key> + use<'a> {
+        let step = if let Job::Step(step) = job { Some(step) } else { None };
+        let step = step.filter(|step| step.waits && self.leases.get(&step.txn).is_none());
+        step.into_iter().flat_map(|step| &step.lock)
+    }
+
+    /// Ends the leases that have timed out at the group's time `now` and lock one of these keys.
+    pub(crate) fn expire_leases<'a>(
+        &mut self,
+        wanted: impl Iterator<Item = &'a Key>,
+        now: TimestampMs,
+    ) {
+        self.leases.expire(wanted, now);
+    }
+
+    /// A command at the current time.
+    fn command(&self, action: Action, ts: TimestampMs) -> Command {
+        Command { ts, offset_ms: self.now_ms().wrapping_sub(ts).cast_signed(), action }
+    }
+
+    fn now_ms(&self) -> TimestampMs {
+        self.now_us / 1000
+    }
+}

@@ -1,0 +1,300 @@
+//! A group's side of a cross-shard transaction; see [`crate::types::distributed`].
+
+use std::collections::BTreeSet;
+use std::mem;
+use std::sync::Arc;
+
+use keyspace::error::{Abort, CommandError};
+use keyspace::{Keyspace, WriteSet};
+
+use crate::executor::leases::Held;
+use crate::executor::redis::Runner;
+use crate::executor::view::{Role, View};
+use crate::executor::writes::Ids;
+use crate::executor::{Executed, Executor, Inputs, http};
+use crate::planted::{self, Bug};
+use crate::store::apply::work::{INLINE_WORK_MAX, of_effects};
+use crate::types::clock::TimestampMs;
+use crate::types::command::{Action, Commit, Outcome};
+use crate::types::distributed::{
+    Decided, Lease, Phase, Prepared, Provisional, RedisWork, Step, StepReply, TxnId, TxnKey,
+    TxnMessage, Work, WorkResult,
+};
+use crate::types::error::{Decline, Error};
+use crate::types::hash::Token;
+use crate::types::ids::GroupId;
+use crate::types::key::Key;
+use crate::types::limits::{EFFECTS_MAX, WRITE_BYTES_MAX};
+use crate::types::moves::KeyedWriteId;
+use crate::types::output::{Applied, Output};
+use crate::types::redis::{Invocation, Unit};
+use crate::types::topology::WrongShard;
+
+/// The bytes of locked keys that a prepared transaction may have on top of the largest write.
+const LOCKED_BYTES_EXTRA: usize = 256 * 1024;
+/// No step is executed while all leases together have more bytes.
+const LEASES_BYTES_MAX: usize = 4 * WRITE_BYTES_MAX;
+
+impl Executor {
+    /// Locks the keys of a step, and executes its work.
+    pub(super) fn step(&mut self, step: &Step, inputs: &Inputs) -> Executed {
+        let (txn, now) = (step.txn, self.now_ms());
+        let lost = Executed::Provisional(StepReply::Lost);
+        let done = step.lease.map_or(0, |lease| lease.steps);
+        match self.leases.get(&txn) {
+            Some(held) if step.lease.is_some_and(|it| it.id != held.lease.id) => return lost,
+            Some(held) if held.lease.steps.checked_sub(1) == Some(done) => {
+                return held.last_reply.clone().map_or(lost, Executed::Provisional);
+            }
+            Some(held) if held.lease.steps != done || !self.is_valid(held) => return lost,
+            None if step.lease.is_some() && !planted::bug(Bug::IgnoreLease) => return lost,
+            Some(_) | None => {}
+        }
+        if inputs.limit.is_inline() && step.lock.len() > INLINE_WORK_MAX {
+            return Executed::Slow;
+        }
+        if self.leases.bytes() > LEASES_BYTES_MAX {
+            return Executed::Refused(too_many());
+        }
+        if let Some(held) = self.leases.get_mut(&txn).filter(|it| it.instant.0 != step.instant) {
+            held.instant = (step.instant, self.now_us);
+        }
+        if let Err(executed) = self.lock(step, inputs) {
+            return executed;
+        }
+        let Some(held) = self.leases.get_mut(&txn) else { return lost };
+        let (client, role) = match &step.work {
+            Work::Redis { client, work: RedisWork::List(_), .. } => (Some(&**client), Role::Lister),
+            Work::Redis { client, .. } => (Some(&**client), Role::Participant(&held.locked)),
+            Work::Lock | Work::Txn(_) => (None, Role::Participant(&held.locked)),
+        };
+        let (ts, now_us, has_few_locks) =
+            (held.ts, held.instant.1, held.locked.len() <= EFFECTS_MAX);
+        let view = View { state: self.batches.tip(), role, client, now_us };
+        let (writes, locked_bytes) = (mem::take(&mut held.writes), held.locked_bytes);
+        let (result, writes, _) = view.run(writes, (held.ts, inputs), |db| {
+            let result = work(db, &step.work, inputs)?;
+            let fits = db.writes().bytes() + locked_bytes <= WRITE_BYTES_MAX + LOCKED_BYTES_EXTRA;
+            if fits && has_few_locks { Ok(result) } else { Err(Abort::WriteLimit) }
+        });
+        let has_effects = !writes.effects().is_empty();
+        (held.writes, held.renewed) = (writes, now);
+        let lease = Lease { steps: done.saturating_add(1), ..held.lease };
+        let reply = match result {
+            Err(Abort::Timeout) if inputs.limit.is_inline() => return Executed::Slow,
+            Err(abort) => StepReply::Aborted(abort),
+            Ok(result) => StepReply::Executed(Box::new(Provisional {
+                lease,
+                ts,
+                now_us,
+                has_effects,
+                result,
+            })),
+        };
+        (held.lease, held.last_reply) = (lease, Some(reply.clone()));
+        Executed::Provisional(reply)
+    }
+
+    /// Locks all keys of a step, or none. Opens the lease if there is none.
+    fn lock(&mut self, step: &Step, inputs: &Inputs) -> Result<(), Executed> {
+        let (txn, now, tip) = (step.txn, self.now_ms(), self.batches.tip());
+        let owned = step.lock.iter().try_for_each(|key| tip.check_owned(key));
+        owned.map_err(|wrong| Executed::Refused(wrong.into()))?;
+        let new = step.lock.iter().filter(|key| self.leases.holder(key) != Some(&txn));
+        let new: Vec<Key> = new.cloned().collect();
+        if let Some(key) = new.iter().find(|key| self.is_locked(key)) {
+            let aborted = Executed::Provisional(StepReply::Aborted(Abort::Locked(key.clone())));
+            return Err(if step.waits { Executed::Blocked(new) } else { aborted });
+        }
+        if self.leases.get(&txn).is_none() {
+            let held = Held {
+                lease: step.lease.unwrap_or(Lease { id: inputs.seed, steps: 0 }),
+                locked: BTreeSet::new(),
+                locked_bytes: 0,
+                writes: WriteSet::default(),
+                last_reply: None,
+                instant: (step.instant, self.now_us),
+                ts: step.ts.unwrap_or(inputs.wall_ms),
+                owner_since: tip.owner_since(),
+                first_expiry: TimestampMs::MAX,
+                timeout_ms: step.timeout_ms,
+                renewed: now,
+            };
+            // An earlier attempt has ended by now, because it had the same locks.
+            let keyed = step.key.as_ref().map(|key| keyed_id(key, &step.lock));
+            if let Some(recalled) = self.recall(&Ids { session: None, keyed }) {
+                return Err(recalled);
+            }
+            if !self.leases.open(txn, held) {
+                return Err(Executed::Refused(too_many()));
+            }
+        }
+        let now = self.leases.get(&txn).map_or(now, |held| held.instant.1 / 1000);
+        for key in &new {
+            let item = self.batches.tip().map.get(key).filter(|item| !item.is_expired(now));
+            self.leases.lock(txn, key, item.and_then(|item| item.expires.at()));
+        }
+        Ok(())
+    }
+
+    /// Whether everything that the transaction has read here is still current.
+    fn is_valid(&self, held: &Held) -> bool {
+        held.owner_since == self.batches.tip().owner_since() && self.now_ms() < held.first_expiry
+    }
+
+    /// Validates, prepares or decides a transaction.
+    pub(super) fn end_lease(&mut self, message: &TxnMessage, inputs: &Inputs) -> Executed {
+        let TxnMessage { txn, lease, phase } = message;
+        let work =
+            |held: &Held| held.locked.len() + of_effects(self.batches.tip(), held.writes.effects());
+        if inputs.limit.is_inline() && self.leases.get(txn).map_or(0, work) > INLINE_WORK_MAX {
+            return Executed::Slow;
+        }
+        let session = matches!(phase, Phase::Decide { .. }).then_some(txn.write);
+        if let Some(recalled) = self.recall(&Ids { session, keyed: None }) {
+            return recalled;
+        }
+        let held =
+            self.leases.remove(txn).filter(|held| held.lease == *lease && self.is_valid(held));
+        let (tip, ids) = (self.batches.tip(), Ids { session, keyed: None });
+        let others = match phase {
+            Phase::Validate => &[][..],
+            Phase::Prepare if tip.open_txns.has_prepared(txn) => {
+                return self.commit(Commit::default(), ids, inputs.wall_ms, Ok(Output::Done));
+            }
+            Phase::Prepare => &[txn.decides],
+            Phase::Decide { groups, .. } => groups,
+        };
+        let checked = self.check_known(others).map_err(Decline::from);
+        let held = match checked.and(held.ok_or(Decline::Abandoned)) {
+            Ok(_) if !others.is_empty() && tip.open_txns.is_full() => {
+                return Executed::Refused(too_many());
+            }
+            Ok(held) => held,
+            Err(why) => return self.commit(Commit::default(), ids, inputs.wall_ms, Err(why)),
+        };
+        match phase {
+            Phase::Validate => self.commit(Commit::default(), ids, held.ts, Ok(Output::Done)),
+            Phase::Prepare => self.prepare(*txn, held),
+            Phase::Decide { groups, keyed } => self.decide(*txn, held, groups, keyed.as_ref()),
+        }
+    }
+
+    /// Checks that the group knows the other groups. So if one of them is missing in a newer ring,
+    /// it has left: see `store::apply::moves::is_locked`.
+    fn check_known(&self, groups: &[GroupId]) -> Result<(), WrongShard> {
+        let Some(claim) = self.batches.tip().claim.as_deref() else { return Ok(()) };
+        if groups.iter().all(|group| claim.topology.group(*group).is_some()) {
+            return Ok(());
+        }
+        Err(WrongShard { epoch: claim.topology.epoch, successor: None })
+    }
+
+    fn prepare(&mut self, txn: TxnId, held: Held) -> Executed {
+        let timeout_at = self.now_ms().saturating_add(held.timeout_ms.into());
+        let (effects, mut read, ts) = (held.writes.into_effects(), held.locked, held.ts);
+        for effect in &effects {
+            read.remove(&effect.key);
+        }
+        let index = self.batches.reserve(&effects, held.locked_bytes);
+        let prepared = Arc::new(Prepared { effects, read, ts, timeout_at });
+        self.batches.push(self.command(Action::Prepare(txn, prepared), ts));
+        Executed::Logged(index, Outcome::Applied(Applied { index, ts, result: Ok(Output::Done) }))
+    }
+
+    fn decide(
+        &mut self,
+        txn: TxnId,
+        held: Held,
+        groups: &[GroupId],
+        keyed: Option<&(TxnKey, Result<Output, Decline>)>,
+    ) -> Executed {
+        let ids = Ids {
+            session: Some(txn.write),
+            keyed: keyed.map(|(key, _)| keyed_id(key, &held.locked)),
+        };
+        if let Some(recalled) = self.recall(&ids) {
+            return recalled;
+        }
+        let timeout_at = self.now_ms().saturating_add(held.timeout_ms.into());
+        let decided = (!groups.is_empty()).then(|| Decided { groups: groups.to_vec(), timeout_at });
+        let result = keyed.map_or(Ok(Output::Done), |(_, result)| result.clone());
+        let effects = if result.is_ok() { held.writes.into_effects() } else { Vec::new() };
+        let executed =
+            self.commit(Commit { effects, decided, ..Commit::default() }, ids, held.ts, result);
+        self.batches.seal(held.locked.iter());
+        executed
+    }
+}
+
+/// The record of a transaction with an idempotency key. It moves with these keys.
+fn keyed_id(TxnKey { key, hash }: &TxnKey, keys: &BTreeSet<Key>) -> KeyedWriteId {
+    let tokens = keys.iter().map(Token::of_key).collect();
+    KeyedWriteId { key: key.clone(), write: Some(*hash), tokens, batch: None }
+}
+
+fn too_many() -> Error {
+    Error::Overloaded { queue: "the group's list of transactions".into() }
+}
+
+fn work(db: &mut Keyspace<'_>, work: &Work, inputs: &Inputs) -> Result<WorkResult, Abort> {
+    let (client, allows_oom, work) = match work {
+        Work::Lock => return Ok(WorkResult::None),
+        Work::Txn(txn) => {
+            let full = inputs.full.filter(|_| txn.writes().any(|(_, write)| write.grows()));
+            return match full {
+                Some(space) => Ok(WorkResult::Full(space)),
+                None => http::txn(db, txn).map(WorkResult::Txn),
+            };
+        }
+        Work::Redis { client, allows_oom, work } => (client, *allows_oom, work),
+    };
+    let grows = match work {
+        RedisWork::Units(units) => units.iter().flat_map(Unit::calls).any(Invocation::grows),
+        RedisWork::Record(_) => true,
+        RedisWork::Fetch(_) | RedisWork::List(_) => false,
+    };
+    if let Some(space) = inputs.full.filter(|_| grows && !allows_oom) {
+        return Ok(WorkResult::Full(space));
+    }
+    let runner = Runner { client, inputs: &Inputs { full: None, ..*inputs } };
+    redis_work(db, work, &runner).map_err(|error| match error {
+        CommandError::Refused(text) => Abort::Failed(text),
+        CommandError::Aborted(abort) => abort,
+    })
+}
+
+fn redis_work(
+    db: &mut Keyspace<'_>,
+    work: &RedisWork,
+    runner: &Runner<'_>,
+) -> Result<WorkResult, CommandError> {
+    Ok(match work {
+        RedisWork::Units(units) => {
+            let replies = units.iter().map(|unit| runner.unit(db, unit));
+            WorkResult::Replies(replies.collect::<Result<_, _>>()?)
+        }
+        RedisWork::Fetch(keys) => {
+            let items = keys.iter().map(|key| {
+                let item = db.item(key)?;
+                db.budget
+                    .reserve(item.map_or(0, |item| item.value.data.len()))
+                    .map(|()| item.cloned())
+            });
+            WorkResult::Items(items.collect::<Result<_, _>>()?)
+        }
+        RedisWork::List(span) => {
+            let keys = db.keys(span.clone())?.map(|key| {
+                let key = key?;
+                db.budget.reserve(key.as_bytes().len() + size_of::<Key>()).map(|()| key.clone())
+            });
+            WorkResult::Keys(keys.collect::<Result<_, _>>()?)
+        }
+        RedisWork::Record(effects) => {
+            for effect in effects {
+                db.replay(effect)?;
+            }
+            WorkResult::None
+        }
+    })
+}

@@ -1,0 +1,164 @@
+//! Pipelines, transactions and scripts of Redis clients, on one key space.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use keyspace::Keyspace;
+use keyspace::collections::Stream;
+use keyspace::command::{Command, Run};
+use keyspace::error::{Abort, CommandError};
+use keyspace::reply::Reply;
+
+use crate::executor::Inputs;
+use crate::planted::{self, Bug};
+use crate::scripts::{self, Environment};
+use crate::types::error::Error;
+use crate::types::key::Key;
+use crate::types::limits::SESSION_ANSWER_BYTES_MAX;
+use crate::types::output::Output;
+use crate::types::redis::{Client, Exec, Invocation, Pipeline, Unit};
+
+/// A pipeline that only reads ends once its replies have this many bytes.
+const READ_REPLY_BYTES: usize = 1024 * 1024;
+
+/// Executes the first units of a pipeline: until one aborts, or the replies are long. The
+/// coordinator sends the others again.
+///
+/// # Errors
+/// If the first unit aborts.
+pub(super) fn pipeline(
+    db: &mut Keyspace<'_>,
+    pipeline: &Pipeline,
+    inputs: &Inputs,
+) -> Result<Output, Abort> {
+    let runner = Runner { client: &pipeline.client, inputs };
+    // The group must be able to remember the replies to writes.
+    let remembered_max = usize::try_from(SESSION_ANSWER_BYTES_MAX).unwrap_or(usize::MAX);
+    let (mut replies, mut bytes) = (Vec::with_capacity(pipeline.units.len()), 0);
+    for unit in &pipeline.units {
+        let savepoint = db.savepoint();
+        db.budget.set_reserved(bytes);
+        let reply = runner.unit(db, unit);
+        bytes += reply.as_ref().map_or(0, Reply::held_bytes);
+        match reply {
+            Err(abort) if replies.is_empty() => return Err(abort),
+            Ok(reply) if replies.is_empty() || pipeline.only_reads || bytes <= remembered_max => {
+                replies.push(reply);
+            }
+            Ok(_) | Err(_) => {
+                db.roll_back(savepoint);
+                break;
+            }
+        }
+        if bytes > if pipeline.only_reads { READ_REPLY_BYTES } else { remembered_max } {
+            break;
+        }
+        db.context.now_us += 1;
+    }
+    Ok(Output::Replies(Arc::new(replies)))
+}
+
+/// Executes the units of one client.
+pub(super) struct Runner<'a> {
+    pub(super) client: &'a Client,
+    pub(super) inputs: &'a Inputs,
+}
+
+impl Runner<'_> {
+    pub(super) fn unit(&self, db: &mut Keyspace<'_>, unit: &Unit) -> Result<Reply, Abort> {
+        let reply = match unit {
+            Unit::Call(call) => return self.call(db, call, self.inputs),
+            Unit::Exec(exec) => self.exec(db, exec),
+            Unit::Stamp(key) => stamp(db, key).map(Reply::Bulk),
+            Unit::LastId(key) => db.get::<Stream>(key).map(|stream| {
+                Reply::bulk(stream.map(Stream::last_id).unwrap_or_default().to_string())
+            }),
+        };
+        reply.or_else(CommandError::into_reply)
+    }
+
+    fn exec(&self, db: &mut Keyspace<'_>, exec: &Exec) -> Result<Reply, CommandError> {
+        if let Some(space) = self.inputs.full.filter(|_| exec.calls.iter().any(Invocation::grows)) {
+            return Err(Error::NoRoom(space).into());
+        }
+        for (key, watched) in &exec.watched {
+            if stamp(db, key)? != watched && !planted::bug(Bug::IgnoreWatch) {
+                return Ok(Reply::NilArray);
+            }
+        }
+        let (mut replies, mut bytes) = (Vec::with_capacity(exec.calls.len()), db.budget.reserved());
+        for call in &exec.calls {
+            let reply = self.call(db, call, self.inputs)?;
+            // Temporary buffers are free again, and a script's reply was not counted yet.
+            db.budget.set_reserved(bytes);
+            db.budget.reserve(reply.held_bytes())?;
+            bytes = db.budget.reserved();
+            replies.push(reply);
+        }
+        Ok(Reply::Array(replies))
+    }
+
+    fn call(
+        &self,
+        db: &mut Keyspace<'_>,
+        call: &Invocation,
+        inputs: &Inputs,
+    ) -> Result<Reply, Abort> {
+        match call.command() {
+            Ok(Command { run: Run::Script, .. }) => self.script(db, call),
+            Ok(command) => function(db, command, call, inputs),
+            Err(error) => error.into_reply(),
+        }
+    }
+
+    fn script(&self, db: &mut Keyspace<'_>, call: &Invocation) -> Result<Reply, Abort> {
+        let script = match scripts::find(call) {
+            Ok(script) => script,
+            Err(error) => return error.into_reply(),
+        };
+        // The compiler can't be interrupted.
+        if self.inputs.limit.is_inline() && !script.is_compiled() {
+            return Err(Abort::Timeout);
+        }
+        let environment = Environment {
+            user: self.client.user.as_ref(),
+            seed: db.random(usize::MAX) as u64,
+            deadline: db.budget.deadline(),
+        };
+        let reserved = db.budget.reserved();
+        scripts::run(&script, call, &environment, &mut |command, call, allows_oom| {
+            // The interpreter limits the memory of the replies that the script keeps.
+            db.budget.set_reserved(reserved);
+            let full = self.inputs.full.filter(|_| !allows_oom);
+            function(db, command, &call, &Inputs { full, ..*self.inputs })
+        })
+    }
+}
+
+/// Executes a command that is a function on the key space.
+fn function(
+    db: &mut Keyspace<'_>,
+    command: &Command,
+    call: &Invocation,
+    inputs: &Inputs,
+) -> Result<Reply, Abort> {
+    match (command.run, inputs.full) {
+        (Run::Function(_), Some(space)) if call.grows() => {
+            CommandError::from(Error::NoRoom(space)).into_reply()
+        }
+        (Run::Function(function), _) => db.call(function, call.cursor()),
+        (Run::Script | Run::Session, _) => {
+            CommandError::error(format!("'{}' can't be used here", command.name)).into_reply()
+        }
+    }
+}
+
+/// Bytes that differ after any change of a key.
+fn stamp(db: &Keyspace<'_>, key: &Key) -> Result<Bytes, CommandError> {
+    let fields = match db.item(key)? {
+        // A renewal over HTTP keeps the version.
+        Some(item) => [item.version, item.expires.at().unwrap_or(u64::MAX)],
+        None => [db.absent_version(key), 0],
+    };
+    Ok(fields.map(u64::to_le_bytes).concat().into())
+}

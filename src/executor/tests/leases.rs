@@ -1,0 +1,169 @@
+//! The leases of one participant; `two_phase` has whole transactions.
+
+use keyspace::error::Abort;
+
+use super::*;
+use crate::types::distributed::{Decision, TxnStep};
+
+const ABANDONED: Result<Output, Decline> = Err(Decline::Abandoned);
+const LOST: Executed = Executed::Provisional(StepReply::Lost);
+const TIMEOUT_MS: u32 = 500;
+
+fn txn(slot: u32) -> TxnId {
+    TxnId { decides: GroupId(1), write: write_id(slot) }
+}
+
+/// A step that locks the keys of a command, and executes it. Only a first step waits.
+fn step(slot: u32, lease: Option<Lease>, command: &str) -> Job {
+    let unit = Unit::Call(call(command));
+    let (txn, lock) = (txn(slot), unit.keys().into_iter().collect());
+    let work =
+        Work::Redis { client: client(), allows_oom: false, work: RedisWork::Units(vec![unit]) };
+    let (waits, timeout_ms) = (lease.is_none(), TIMEOUT_MS);
+    Job::Step(Arc::new(Step {
+        txn,
+        lease,
+        lock,
+        waits,
+        work,
+        instant: 0,
+        ts: None,
+        key: None,
+        timeout_ms,
+    }))
+}
+
+fn lease(executed: Executed) -> Lease {
+    provisional(executed).lease
+}
+
+/// The three ways to end the lease of transaction 0 with a commit.
+fn commits(lease: Lease) -> [Job; 3] {
+    let decide = Phase::Decide { groups: Vec::new(), keyed: None };
+    [Phase::Validate, Phase::Prepare, decide].map(|phase| end_lease(txn(0), lease, phase))
+}
+
+fn assert_can_not_commit(leader: &Leader, lease: Lease) {
+    for job in commits(lease) {
+        let mut leader = leader.clone();
+        let before = leader.state.map.clone();
+        assert_eq!(result(leader.run(&job)), ABANDONED, "{job:?}");
+        assert!(leader.state.open_txns.is_empty() && leader.state.map == before, "{job:?}");
+    }
+}
+
+#[test]
+fn a_repeated_step_returns_its_cached_reply_and_is_not_executed_again() {
+    let mut leader = Leader::new();
+    let first = step(0, None, "INCR n");
+    let one = leader.run(&first);
+    assert_eq!(leader.run(&first), one);
+    let second = step(0, Some(lease(one)), "INCR n");
+    let two = leader.run(&second);
+    assert_eq!(leader.run(&second), two);
+    assert_eq!(leader.run(&first), LOST, "only the last reply is kept");
+    let [.., decide] = commits(lease(two));
+    let decided = leader.run(&decide);
+    assert_eq!(result(decided), Ok(Output::Done));
+    assert_eq!(result(leader.run(&decide)), Ok(Output::Done), "a repeated decision");
+    assert_eq!(leader.read("GET n"), Ok(Reply::bulk("2")));
+}
+
+#[test]
+fn a_lease_ends_with_its_leader() {
+    let mut leader = Leader::new();
+    let held = lease(leader.run(&step(0, None, "SET a 1")));
+    let mut other = leader.successor();
+    assert_can_not_commit(&other, held);
+    assert_eq!(other.run(&step(0, Some(held), "SET a 2")), LOST);
+
+    other.run(&redis("SET a other"));
+    leader.state = other.state;
+    leader.commit();
+    assert_can_not_commit(&leader, held);
+}
+
+#[test]
+fn a_lease_ends_after_its_timeout_only_if_a_request_waits_for_its_keys() {
+    let mut leader = Leader::new();
+    let held = lease(leader.run(&step(0, None, "SET a 1")));
+    let timeout_at = leader.inputs.group_ms + u64::from(TIMEOUT_MS);
+    leader.executor.expire_leases([key("a")].iter(), timeout_at);
+    leader.executor.expire_leases([key("b")].iter(), timeout_at + 1);
+    assert!(leader.executor.is_locked(&key("a")));
+    leader.executor.expire_leases([key("a")].iter(), timeout_at + 1);
+    assert!(!leader.executor.is_locked(&key("a")));
+    assert_can_not_commit(&leader, held);
+}
+
+#[test]
+fn a_transaction_can_not_commit_with_another_number_of_steps() {
+    let mut leader = Leader::new();
+    let one = lease(leader.run(&step(0, None, "SET a 1")));
+    let two = lease(leader.run(&step(0, Some(one), "SET b 1")));
+    assert_can_not_commit(&leader, one);
+    assert_can_not_commit(&leader, Lease { steps: 3, ..two });
+    for job in commits(two) {
+        assert_eq!(result(leader.clone().run(&job)), Ok(Output::Done));
+    }
+}
+
+#[test]
+fn a_late_duplicate_of_the_first_step_does_not_revive_a_lease() {
+    let mut leader = Leader::new();
+    let first = step(0, None, "INCR n");
+    let held = lease(leader.run(&first));
+    let mut leader = leader.successor();
+    leader.run(&redis("SET n 10"));
+    leader.run(&first);
+    assert_eq!(leader.run(&step(0, Some(held), "INCR n")), LOST);
+    assert_can_not_commit(&leader, held);
+}
+
+#[test]
+fn a_locked_key_that_expires_aborts_the_transaction() {
+    let mut leader = Leader::new();
+    leader.run(&redis("SET a 1 PX 100"));
+    let held = lease(leader.run(&step(0, None, "INCR a")));
+    leader.inputs.group_ms += 99;
+    let [_, prepare, _] = commits(held);
+    assert_eq!(result(leader.clone().run(&prepare)), Ok(Output::Done));
+    leader.inputs.group_ms += 1;
+    assert_eq!(reply(leader.run(&redis("GET a"))), Reply::Nil, "readers don't wait for a lease");
+    assert_can_not_commit(&leader, held);
+    assert_eq!(leader.run(&step(0, Some(held), "GET a")), LOST);
+}
+
+#[test]
+fn a_lease_blocks_writers_and_a_prepared_write_blocks_readers_too() {
+    let mut leader = Leader::new();
+    let blocked = Executed::Blocked(vec![key("a")]);
+    let held = lease(leader.run(&step(0, None, "SET a 1")));
+    assert_eq!(leader.run(&redis("SET a 2")), blocked);
+    assert_eq!(leader.run(&step(1, None, "GET a")), blocked);
+    assert_eq!(leader.read("GET a"), Ok(Reply::Nil));
+
+    let [_, prepare, _] = commits(held);
+    for _ in 0..2 {
+        assert_eq!(result(leader.run(&prepare)), Ok(Output::Done));
+        leader = leader.successor();
+    }
+    assert_eq!(leader.run(&redis("SET a 2")), blocked);
+    assert_eq!(leader.read("GET a"), Err(Abort::Locked(key("a"))));
+    for (decision, value) in [(Decision::Commit, Reply::bulk("1")), (Decision::Abort, Reply::Nil)] {
+        let mut leader = leader.clone();
+        leader.run(&Job::Action(Action::EndTxn(TxnStep::Finish { txn: txn(0), decision })));
+        assert_eq!(leader.read("GET a"), Ok(value));
+        assert_eq!(reply(leader.run(&redis("SET a 2"))), Reply::OK);
+    }
+}
+
+#[test]
+fn a_later_step_never_waits_and_locks_all_of_its_keys_or_none() {
+    let mut leader = Leader::new();
+    leader.run(&step(0, None, "SET c 1"));
+    let held = lease(leader.run(&step(1, None, "SET a 1")));
+    let aborted = StepReply::Aborted(Abort::Locked(key("c")));
+    assert_eq!(leader.run(&step(1, Some(held), "MSET b 1 c 1")), Executed::Provisional(aborted));
+    assert!(!leader.executor.is_locked(&key("b")));
+}

@@ -1,0 +1,179 @@
+//! Tests of the executor together with `store::apply`: the helpers.
+
+mod histories;
+mod leases;
+mod replication;
+mod rules;
+mod script;
+mod strategies;
+mod two_phase;
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use keyspace::error::Abort;
+use keyspace::reply::Reply;
+
+use crate::executor::read::read;
+use crate::executor::{Executed, Executor, Inputs, Job};
+use crate::scripts::sha1;
+use crate::store::apply::{Verdict, apply};
+use crate::store::state::State;
+use crate::types::command::{Action, Batch, ClientWrite, Outcome};
+use crate::types::distributed::{
+    Lease, Phase, Provisional, RedisWork, Step, StepReply, TxnId, TxnMessage, Work, WorkResult,
+};
+use crate::types::error::Decline;
+use crate::types::ids::{GroupId, Index, LogId, NodeId, SessionId};
+use crate::types::key::Key;
+use crate::types::log::{Entry, Payload};
+use crate::types::output::Output;
+use crate::types::redis::{Client, Exec, Invocation, Pipeline, Unit};
+use crate::types::write_id::{IdempotencyKey, SessionWriteId, WriteId};
+
+/// The session of [`write_id`], which is open in the group of a [`Leader`].
+const SESSION: SessionId = SessionId(1);
+
+/// An executor, and the applied state of its group.
+#[derive(Clone)]
+struct Leader {
+    executor: Executor,
+    state: State,
+    inputs: Inputs,
+}
+
+impl Leader {
+    fn new() -> Self {
+        let inputs = Inputs { wall_ms: 1000, group_ms: 1000, ..Inputs::default() };
+        let mut leader = Self { executor: Executor::new(0), state: State::default(), inputs };
+        leader.run(&Job::Action(Action::OpenSession { session: SESSION }));
+        leader
+    }
+
+    /// The next leader of the group. It knows only the applied state.
+    fn successor(&self) -> Self {
+        let mut executor = Executor::new(self.state.head.0 + (1 << 32));
+        executor.rebase(self.state.clone());
+        Self { executor, state: self.state.clone(), inputs: self.inputs }
+    }
+
+    /// Executes a job on the tip only.
+    fn execute(&mut self, job: &Job) -> Executed {
+        self.inputs.seed += 1;
+        self.executor.execute(job, &self.inputs)
+    }
+
+    /// Applies all batches, and continues on the result.
+    fn commit(&mut self) {
+        apply_all(&mut self.state, self.executor.take_batches());
+        self.executor.rebase(self.state.clone());
+    }
+
+    fn run(&mut self, job: &Job) -> Executed {
+        let executed = self.execute(job);
+        self.commit();
+        executed
+    }
+
+    /// The reply that a reader gets.
+    fn read(&self, command: &str) -> Result<Reply, Abort> {
+        self.read_unit(Unit::Call(call(command)))
+    }
+
+    fn read_unit(&self, unit: Unit) -> Result<Reply, Abort> {
+        match read(&self.state, &pipeline_of(vec![unit]), &self.inputs)? {
+            Ok(Output::Replies(replies)) => Ok(replies[0].clone()),
+            Ok(Output::Aborted(abort)) => Err(*abort),
+            other => panic!("{other:?}"),
+        }
+    }
+}
+
+fn key(name: &str) -> Key {
+    Key::new(name).expect("a key")
+}
+
+fn write_id(slot: u32) -> SessionWriteId {
+    SessionWriteId { session: SESSION, slot, seq: 1 }
+}
+
+fn client() -> Arc<Client> {
+    Arc::new(Client { user: None, value_bytes_max: 1 << 20 })
+}
+
+/// A command whose arguments are separated by spaces.
+fn call(command: &str) -> Invocation {
+    Invocation::new(0, command.split(' ').map(|arg| Bytes::from(arg.to_owned())).collect())
+}
+
+fn script(code: &'static str) -> Invocation {
+    Invocation { script: Some(code.into()), ..call(&format!("EVAL {} 0", sha1(code.as_bytes()))) }
+}
+
+fn exec(calls: Vec<Invocation>) -> Unit {
+    Unit::Exec(Arc::new(Exec { watched: Vec::new(), calls }))
+}
+
+fn pipeline_of(units: Vec<Unit>) -> ClientWrite {
+    let (client, route) = (client(), key("route"));
+    ClientWrite::Redis(Arc::new(Pipeline { client, route, units, only_reads: false }))
+}
+
+fn pipeline(commands: &[&str]) -> ClientWrite {
+    pipeline_of(commands.iter().map(|command| Unit::Call(call(command))).collect())
+}
+
+/// One command without a write id.
+fn redis(command: &str) -> Job {
+    Job::Write(pipeline(&[command]), None)
+}
+
+fn end_lease(txn: TxnId, lease: Lease, phase: Phase) -> Job {
+    Job::CrossShard(Arc::new(TxnMessage { txn, lease, phase }))
+}
+
+fn result(executed: Executed) -> Result<Output, Decline> {
+    let Executed::Logged(_, Outcome::Applied(applied)) = executed else { panic!("{executed:?}") };
+    applied.result
+}
+
+fn replies(executed: Executed) -> Vec<Reply> {
+    match result(executed) {
+        Ok(Output::Replies(replies)) => Arc::unwrap_or_clone(replies),
+        other => panic!("{other:?}"),
+    }
+}
+
+fn reply(executed: Executed) -> Reply {
+    replies(executed).remove(0)
+}
+
+fn provisional(executed: Executed) -> Provisional {
+    let Executed::Provisional(StepReply::Executed(done)) = executed else { panic!("{executed:?}") };
+    *done
+}
+
+/// Applies a payload as the next entry.
+fn append(state: &mut State, payload: Payload) -> Verdict {
+    let id = LogId { term: 1, leader: NodeId(1), index: state.next_index() };
+    apply(state, &Entry { id, payload })
+}
+
+/// Applies batches that were computed on this state.
+fn apply_all(state: &mut State, batches: Vec<Batch>) {
+    for batch in batches {
+        assert_eq!(append(state, Payload::Batch(batch)), Verdict::Applied);
+    }
+}
+
+/// Executes a job on a new executor, and applies its batch.
+pub(crate) fn submit(state: &mut State, job: &Job, inputs: &Inputs) -> (Index, Outcome) {
+    let mut executor = Executor::new(state.head.0);
+    executor.rebase(state.clone());
+    // A new leader's time would move on to the next millisecond.
+    executor.now_us = 0;
+    let executed = executor.execute(job, inputs);
+    apply_all(state, executor.take_batches());
+    let Executed::Logged(index, outcome) = executed else { panic!("{job:?}: {executed:?}") };
+    (index, outcome)
+}

@@ -1,0 +1,160 @@
+//! A state as one request may use it: its user's rights, the group's ranges, and the locks.
+
+use std::collections::BTreeSet;
+use std::panic::{self, AssertUnwindSafe};
+
+use keyspace::budget::Budget;
+use keyspace::error::{Abort, CommandError};
+use keyspace::{Base, Context, Keyspace, Permission, WriteSet, names};
+
+use crate::executor::Inputs;
+use crate::executor::leases::Leases;
+use crate::planted::{self, Bug};
+use crate::store::state::State;
+use crate::types::clock::TimestampMs;
+use crate::types::item::{Item, Version};
+use crate::types::key::Key;
+use crate::types::limits::VALUE_BYTES_MAX;
+use crate::types::panics;
+use crate::types::redis::Client;
+use crate::types::scan::Span;
+use crate::users::{Right, User, channels};
+
+/// Who uses a state.
+#[derive(Clone, Copy)]
+pub(super) enum Role<'a> {
+    /// A request that only reads, on the applied state.
+    Reader,
+    /// A request in one group, on the tip. Locks in memory exclude only its writes: their
+    /// transactions have not prepared, so a reader is serialized before them.
+    Writer(&'a Leases),
+    /// A cross-shard transaction that has locked these keys.
+    Participant(&'a BTreeSet<Key>),
+    /// A cross-shard transaction that lists this group's share of a span.
+    Lister,
+}
+
+pub(super) struct View<'a> {
+    pub(super) state: &'a State,
+    pub(super) role: Role<'a>,
+    /// `None` for HTTP, where the rights on all keys were checked in advance.
+    pub(super) client: Option<&'a Client>,
+    pub(super) now_us: u64,
+}
+
+impl View<'_> {
+    /// Runs `work` on `writes` above this view. Returns its result, the new write set, and the time
+    /// afterwards. After an abort or a panic, the write set is as before.
+    pub(super) fn run<T>(
+        &self,
+        writes: WriteSet,
+        (ts, inputs): (TimestampMs, &Inputs),
+        work: impl FnOnce(&mut Keyspace<'_>) -> Result<T, Abort>,
+    ) -> (Result<T, Abort>, WriteSet, u64) {
+        let value_bytes_max = self.client.map_or(VALUE_BYTES_MAX, |client| client.value_bytes_max);
+        let context = Context { now_us: self.now_us, ts, seed: inputs.seed, value_bytes_max };
+        let mut db = Keyspace::new(self, writes, context, Budget::until(inputs.limit.deadline()));
+        let savepoint = db.savepoint();
+        let result = panics::contain(|| panic::catch_unwind(AssertUnwindSafe(|| work(&mut db))));
+        let result = result.unwrap_or_else(|_| {
+            Err(Abort::Failed("ERR internal error; see the server's log".into()))
+        });
+        if result.is_err() && !planted::bug(Bug::KeepAborted) {
+            db.roll_back(savepoint);
+        }
+        let now_us = db.context.now_us;
+        (result, db.finish(), now_us)
+    }
+
+    fn check_key(&self, key: &Key, right: Right) -> Result<(), Abort> {
+        let is_locked = match self.role {
+            Role::Participant(locked) if locked.contains(key) => return Ok(()),
+            Role::Participant(_) | Role::Lister => return Err(Abort::Foreign(key.clone())),
+            Role::Reader if right == Right::Read => {
+                self.state.is_undecided(key, self.state.clock) || self.is_expiring(key)
+            }
+            Role::Writer(_) if right == Right::Read => {
+                self.state.is_undecided(key, self.now_us / 1000)
+            }
+            Role::Writer(leases) => self.state.open_txns.locks(key) || leases.holder(key).is_some(),
+            Role::Reader => return Err(Abort::Failed("ERR the request may only read".into())),
+        };
+        if self.state.check_owned(key).is_err() {
+            return Err(Abort::Foreign(key.clone()));
+        }
+        if is_locked { Err(Abort::Locked(key.clone())) } else { Ok(()) }
+    }
+
+    /// Whether a key is due, but the log doesn't say so yet. A renewal may be in flight, so only the
+    /// executor can tell whether the key expires.
+    fn is_expiring(&self, key: &Key) -> bool {
+        let (logged, now) = (self.state.clock, self.now_us / 1000);
+        self.state.by_expiry.get_min().is_some_and(|(first, _)| *first <= now)
+            && self.item(key).is_some_and(|item| item.is_expired(now) && !item.is_expired(logged))
+    }
+
+    fn check_span(&self, span: &Span) -> Result<(), Abort> {
+        let is_only_group =
+            self.state.claim.as_ref().is_none_or(|it| it.topology.groups.len() == 1);
+        let owns_all = is_only_group && !self.state.owns_nothing()
+            || span.tag().is_some_and(|key| self.state.check_owned(&key).is_ok());
+        match self.role {
+            Role::Lister => Ok(()),
+            Role::Reader | Role::Writer(_) if owns_all => {
+                let locked = self.state.open_txns.first_locked(span);
+                locked.map_or(Ok(()), |key| Err(Abort::Locked(key.clone())))
+            }
+            Role::Reader | Role::Writer(_) | Role::Participant(_) => {
+                Err(Abort::ForeignSpan(span.clone()))
+            }
+        }
+    }
+}
+
+/// Fails if a user lacks the right for something.
+pub(crate) fn check_rights(
+    user: Option<&User>,
+    permission: Permission<'_>,
+) -> Result<(), CommandError> {
+    Ok(match (user, permission) {
+        (_, Permission::Publish(message)) => return channels::check_publish(user, message),
+        (None, _) => Ok(()),
+        (Some(user), Permission::Read(key)) => user.check_key(Right::Read, key),
+        (Some(user), Permission::Write(key)) => user.check_key(Right::Write, key),
+        (Some(user), Permission::List(span)) => user.check_span(Right::Read, span),
+        (Some(user), Permission::Flush(span)) => user.check_span(Right::Admin, span),
+    }?)
+}
+
+impl Base for View<'_> {
+    fn check(&self, permission: Permission<'_>) -> Result<(), CommandError> {
+        check_rights(self.client.and_then(|client| client.user.as_ref()), permission)?;
+        Ok(match permission {
+            Permission::Read(key) => self.check_key(key, Right::Read),
+            Permission::Write(key) => self.check_key(key, Right::Write),
+            Permission::List(span) | Permission::Flush(span) => self.check_span(span),
+            Permission::Publish(_) => self.check_key(&names::messages(), Right::Write),
+        }?)
+    }
+
+    fn item(&self, key: &Key) -> Option<&Item> {
+        self.state.map.get(key)
+    }
+
+    fn keys<'a>(
+        &'a self,
+        span: Span,
+        now: TimestampMs,
+    ) -> Box<dyn Iterator<Item = (&'a Key, bool)> + 'a> {
+        let now = if let Role::Reader = self.role { self.state.clock } else { now };
+        Box::new(self.state.range(&span).map(move |(key, item)| (key, item.is_expired(now))))
+    }
+
+    fn version_floor(&self) -> Version {
+        self.state.version_floor
+    }
+
+    fn floor_of(&self, key: &Key) -> Version {
+        self.state.floors.of(key)
+    }
+}

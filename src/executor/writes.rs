@@ -1,0 +1,222 @@
+//! Executes a client's write in one group, and logs its effects and its result.
+
+use std::sync::Arc;
+
+use keyspace::error::{Abort, CommandError};
+use keyspace::{Keyspace, WriteSet};
+
+use crate::executor::view::{Role, View};
+use crate::executor::{Executed, Executor, Inputs, http, redis};
+use crate::planted::{self, Bug};
+use crate::store::apply::work::{INLINE_WORK_MAX, of_effects};
+use crate::store::dedup::keyed_id;
+use crate::store::state::State;
+use crate::types::clock::TimestampMs;
+use crate::types::command::{Action, ClientWrite, Commit, Outcome};
+use crate::types::error::{Decline, Error};
+use crate::types::ids::Index;
+use crate::types::key::Key;
+use crate::types::limits::SPAN_DELETES_MAX;
+use crate::types::moves::KeyedWriteId;
+use crate::types::output::{Applied, Output};
+use crate::types::scan::Span;
+use crate::types::topology::WrongShard;
+use crate::types::write_id::{SessionWriteId, WriteId};
+
+/// The ids under which a write takes effect once.
+#[derive(Default)]
+pub(super) struct Ids {
+    pub(super) session: Option<SessionWriteId>,
+    pub(super) keyed: Option<KeyedWriteId>,
+}
+
+impl Executor {
+    pub(super) fn write(
+        &mut self,
+        write: &ClientWrite,
+        write_id: Option<&WriteId>,
+        inputs: &Inputs,
+    ) -> Executed {
+        let mut ids = Ids::default();
+        match write_id {
+            None => {}
+            Some(WriteId::Session(id)) => ids.session = Some(*id),
+            Some(WriteId::Key(key)) => ids.keyed = Some(keyed_id(key, None, write)),
+            Some(WriteId::Part { key, batch }) => {
+                ids.keyed = Some(keyed_id(key, Some(*batch), write));
+            }
+        }
+        if let Some(recalled) = self.recall(&ids) {
+            return recalled;
+        }
+        let (tip, ts) = (self.batches.tip(), inputs.wall_ms);
+        if let Err(wrong) = check_owned(tip, write) {
+            // Such a write has to wait, and should not fill the log meanwhile.
+            if write_id.is_some() && first_key(write).is_some_and(|key| tip.is_copying(&key)) {
+                return Executed::Refused(Error::unavailable("the key is moving to this group"));
+            }
+            // A session remembers this refusal. Otherwise a duplicate could take effect after the
+            // key has moved here, although the coordinator has sent the write to another group
+            // under another id. Idempotency keys move together with the keys.
+            return self.commit(
+                Commit::default(),
+                Ids { keyed: None, ..ids },
+                ts,
+                Err(wrong.into()),
+            );
+        }
+        if let Some(space) = inputs.full.filter(|_| write.grows()) {
+            return Executed::Refused(Error::NoRoom(space));
+        }
+        let client =
+            if let ClientWrite::Redis(pipeline) = write { Some(&*pipeline.client) } else { None };
+        let view =
+            View { state: tip, role: Role::Writer(&self.leases), client, now_us: self.now_us };
+        let (result, writes, now_us) =
+            view.run(WriteSet::default(), (ts, inputs), |db| self.run(db, write, inputs));
+        self.now_us = now_us;
+        let result = match conclude(result, write, inputs) {
+            Ok(result) => result,
+            Err(Abort::Locked(key)) => return Executed::Blocked(vec![key]),
+            Err(_) => return Executed::Slow,
+        };
+        let effects = writes.into_effects();
+        if inputs.limit.is_inline() && of_effects(tip, &effects) > INLINE_WORK_MAX {
+            return Executed::Slow;
+        }
+        if effects.is_empty() && planted::bug(Bug::ForgetNoOp) {
+            ids = Ids::default();
+        }
+        let version_floor =
+            if let ClientWrite::RaiseVersions(it) = write { Some(*it) } else { None };
+        let executed =
+            self.commit(Commit { effects, version_floor, ..Commit::default() }, ids, ts, result);
+        self.batches.seal(write.keys());
+        if let ClientWrite::DeleteSpan { .. } = write {
+            self.batches.close();
+        }
+        executed
+    }
+
+    fn run(
+        &self,
+        db: &mut Keyspace<'_>,
+        write: &ClientWrite,
+        inputs: &Inputs,
+    ) -> Result<Result<Output, Decline>, Abort> {
+        Ok(match write {
+            ClientWrite::Redis(pipeline) => Ok(redis::pipeline(db, pipeline, inputs)?),
+            ClientWrite::Key(write) => http::key_write(db, write)?.map(Output::Written),
+            ClientWrite::Txn(txn) => {
+                let outcome = http::txn(db, txn)?.map_err(Decline::Impossible);
+                outcome.map(|outcome| Output::Txn(Arc::new(outcome)))
+            }
+            ClientWrite::DeleteSpan { span, limit, .. } => Ok(self.delete_span(db, span, *limit)?),
+            ClientWrite::RaiseVersions(_) => {
+                // A transaction may have chosen a lower version for a new key.
+                let mut locked = self.batches.tip().open_txns.locked().chain(self.leases.locked());
+                if let Some(key) = locked.next() {
+                    return Err(Abort::Locked(key.clone()));
+                }
+                Ok(Output::Deleted { keys: 0, more: false })
+            }
+        })
+    }
+
+    /// Deletes the first keys of a span, up to the first locked one.
+    fn delete_span(&self, db: &mut Keyspace<'_>, span: &Span, limit: u32) -> Result<Output, Abort> {
+        let tip = self.batches.tip();
+        // A prepared transaction may create this key.
+        let mut locked = tip.open_txns.first_locked(span).cloned();
+        let mut keys = tip.range(span).map(|(key, _)| key).peekable();
+        let (mut visited, mut deleted) = (0, 0);
+        while visited < (limit as usize).min(SPAN_DELETES_MAX)
+            && let Some(key) =
+                keys.next_if(|key| locked.as_ref().is_none_or(|locked| *key < locked))
+        {
+            match db.delete(key, None) {
+                // Expired values are removed, too, but not counted.
+                Ok(existed) => (visited, deleted) = (visited + 1, deleted + u32::from(existed)),
+                Err(CommandError::Aborted(Abort::Locked(key))) => locked = Some(key),
+                Err(error) => drop(error.into_reply()?),
+            }
+        }
+        match locked {
+            Some(key) if visited == 0 => Err(Abort::Locked(key)),
+            _ => Ok(Output::Deleted {
+                keys: deleted,
+                more: locked.is_some() || keys.next().is_some(),
+            }),
+        }
+    }
+
+    /// The outcome of a write that must not be executed (again). It counts only once the current
+    /// batch is applied, because the tip may be uncommitted.
+    pub(super) fn recall(&mut self, Ids { session, keyed }: &Ids) -> Option<Executed> {
+        let dedup = &self.batches.tip().dedup;
+        let outcome = session.and_then(|write| dedup.look_up(write));
+        let outcome = outcome.or_else(|| dedup.look_up_key(keyed.as_ref()?, self.now_ms()))?;
+        Some(Executed::Logged(self.batches.index(), outcome))
+    }
+
+    /// Logs a commit, with the result that the group remembers under `ids`.
+    pub(super) fn commit(
+        &mut self,
+        mut commit: Commit,
+        ids: Ids,
+        ts: TimestampMs,
+        result: Result<Output, Decline>,
+    ) -> Executed {
+        let mut applied = Applied { index: Index::default(), ts, result };
+        let result_bytes = usize::try_from(applied.bytes()).unwrap_or(usize::MAX);
+        applied.index = self.batches.reserve(&commit.effects, result_bytes);
+        let dedup = &self.batches.tip().dedup;
+        commit.session = ids.session.map(|write| (write, dedup.bound(&applied)));
+        commit.keyed = ids.keyed.map(|named| Box::new((named, dedup.bound_keyed(&applied))));
+        self.batches.push(self.command(Action::Commit(Arc::new(commit)), ts));
+        Executed::Logged(applied.index, Outcome::Applied(applied))
+    }
+}
+
+/// The key by which a coordinator has routed a write.
+fn first_key(write: &ClientWrite) -> Option<Key> {
+    match write {
+        ClientWrite::Redis(pipeline) => Some(pipeline.route.clone()),
+        _ => write.keys().next().cloned(),
+    }
+}
+
+/// Fails if a write was sent to the wrong group.
+pub(super) fn check_owned(state: &State, write: &ClientWrite) -> Result<(), WrongShard> {
+    match write {
+        ClientWrite::Redis(pipeline) => state.check_owned(&pipeline.route),
+        ClientWrite::DeleteSpan { owner_since: Some(since), .. }
+            if *since != state.owner_since() =>
+        {
+            let epoch = state.claim.as_ref().map_or(0, |claim| claim.topology.epoch);
+            Err(WrongShard { epoch, successor: None })
+        }
+        _ => write.keys().try_for_each(|key| state.check_owned(key)),
+    }
+}
+
+/// The result that the client gets, also after an abort.
+///
+/// # Errors
+/// If the request must be executed again: [`Abort::Locked`], or [`Abort::Timeout`] of an inline
+/// limit.
+pub(super) fn conclude(
+    result: Result<Result<Output, Decline>, Abort>,
+    write: &ClientWrite,
+    inputs: &Inputs,
+) -> Result<Result<Output, Decline>, Abort> {
+    match result {
+        Ok(result) => Ok(result),
+        Err(abort @ Abort::Locked(_)) => Err(abort),
+        Err(Abort::Timeout) if inputs.limit.is_inline() => Err(Abort::Timeout),
+        Err(abort) if matches!(write, ClientWrite::Redis(_)) => {
+            Ok(Ok(Output::Aborted(Box::new(abort))))
+        }
+        Err(_) => Ok(Err(Decline::Abandoned)),
+    }
+}

@@ -1,0 +1,362 @@
+//! The task around the [executor](crate::executor): it feeds it, parks the jobs that meet a lock,
+//! hands the batches to Raft, and releases the answers.
+//!
+//! A round executes all queued jobs, so that they share an entry, a sync and a message to each
+//! follower. On a saturated CPU, it waits a little for more ([`BatchWindow`]). The next round
+//! doesn't wait for the commit.
+//!
+//! Most jobs take microseconds, and run in this task. One that takes longer is rolled back, and
+//! runs again on another thread, so that no heartbeat waits for it.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use std::{iter, mem};
+
+use openraft::errors::ClientWriteError;
+use tokio::sync::{mpsc, oneshot, watch};
+use tokio::task::yield_now;
+use tokio::time::{MissedTickBehavior, interval, timeout};
+
+use crate::executor::{Executed, Executor, Inputs, Job, TimeLimit};
+use crate::planted::{self, Bug};
+use crate::raft::adapter::type_config::{ResultSender, TypeConfig};
+use crate::raft::replica::Replica;
+use crate::raft::replica::proposals::{Answer, Proposal};
+use crate::raft::shared::batch_window::{BatchWindow, InFlight};
+use crate::raft::shared::cpu_pressure;
+use crate::store::apply::Verdict;
+use crate::store::blocking::blocking;
+use crate::types::command::{Action, Batch, Outcome};
+use crate::types::error::{Error, Space};
+use crate::types::host;
+use crate::types::ids::Index;
+use crate::types::key::Key;
+use crate::types::limits::{BATCH_COMMANDS_MAX, EXECUTION_TIME_MAX};
+
+/// How long work may run on a thread of the runtime.
+const INLINE_TIME_MAX: Duration = Duration::from_millis(10);
+/// The longest pause. The process that asked for one may have died.
+const PAUSE_MAX: Duration = Duration::from_millis(250);
+/// The interval at which timeouts are checked, while there are any.
+const TICK: Duration = Duration::from_millis(20);
+
+/// The batches in flight that continue each other.
+#[derive(Clone, Copy, Default)]
+struct Chain {
+    batches: usize,
+    /// Why later batches of the chain can't take effect.
+    broken: Option<Break>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Break {
+    /// A batch was rejected. The others are about to be, and the next chain must follow them.
+    Rejected,
+    /// Raft has refused or dropped a batch. The others may stay in flight for long.
+    Deposed,
+}
+
+/// A job that waits for its batch.
+struct Waiter {
+    index: Index,
+    outcome: Outcome,
+    sender: oneshot::Sender<Result<Answer, Error>>,
+    _in_flight: InFlight,
+}
+
+struct Task {
+    replica: Replica,
+    executor: Executor,
+    window: BatchWindow,
+    chain: watch::Sender<Chain>,
+    /// The jobs of the batches that are not handed to Raft yet.
+    waiters: VecDeque<Waiter>,
+    /// Jobs that wait for keys, in the order of their arrival.
+    parked: VecDeque<(Proposal, BTreeSet<Key>)>,
+    /// The keys that they wait for. A transaction that would lock one waits behind them, so that
+    /// none of them starves.
+    wanted: BTreeSet<Key>,
+    /// Whether leases may have timed out since the last round.
+    has_ticked: bool,
+}
+
+/// Executes jobs until the replica stops.
+pub(crate) async fn run(replica: Replica, mut queue: mpsc::Receiver<Proposal>) {
+    let mut task = Task {
+        executor: Executor::new(host::random()),
+        window: BatchWindow::counting(Arc::clone(&replica.counters.proposals)),
+        chain: watch::Sender::default(),
+        waiters: VecDeque::new(),
+        parked: VecDeque::new(),
+        wanted: BTreeSet::new(),
+        has_ticked: false,
+        replica,
+    };
+    let (mut is_saturated, mut ticks) = (cpu_pressure::detector(), interval(TICK));
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let (mut round, mut is_idle) = (Vec::new(), true);
+    loop {
+        tokio::select! {
+            biased;
+            _ = ticks.tick(), if !is_idle => {
+                task.expire();
+                // If rounds take longer than a tick, the other branch never runs.
+                round.extend(iter::from_fn(|| queue.try_recv().ok()).take(BATCH_COMMANDS_MAX));
+                task.has_ticked = true;
+            }
+            first = queue.recv() => {
+                let Some(first) = first else { return };
+                round.push(first);
+                let may_wait = |round: &[Proposal]| !round.iter().any(holds_locks) && is_saturated();
+                task.window.fill(&mut queue, &mut round, may_wait).await;
+            }
+        }
+        let has_work = !round.is_empty() || !task.parked.is_empty();
+        is_idle = !has_work && (task.chain.borrow().batches == 0 || !task.replica.group.leads());
+        if is_idle {
+            // The tip would keep replaced values alive.
+            task.executor.release_tip();
+            task.chain = watch::Sender::default();
+        } else if has_work && task.round(&mut round).await.is_none() {
+            return;
+        }
+    }
+}
+
+/// Whether other requests may be waiting for the transaction of a job.
+fn holds_locks(proposal: &Proposal) -> bool {
+    matches!(*proposal.job, Job::Step(_) | Job::CrossShard(_) | Job::Action(Action::EndTxn(_)))
+}
+
+impl Task {
+    /// Executes new jobs, and parked ones whose keys are free. Returns `None` if Raft has stopped.
+    async fn round(&mut self, proposals: &mut Vec<Proposal>) -> Option<()> {
+        self.rebase().await;
+        let may_unlock = mem::take(&mut self.has_ticked) || proposals.iter().any(holds_locks);
+        let mut started = host::now();
+        for proposal in proposals.drain(..) {
+            self.pace(&mut started).await?;
+            self.execute(proposal, BTreeSet::new()).await?;
+        }
+        if may_unlock {
+            self.wanted.clear();
+            for (proposal, keys) in mem::take(&mut self.parked) {
+                self.pace(&mut started).await?;
+                self.execute(proposal, keys).await?;
+            }
+        }
+        self.submit().await
+    }
+
+    /// Interrupts a round that has run for long since `started`, or has changed much.
+    async fn pace(&mut self, started: &mut Instant) -> Option<()> {
+        if self.executor.must_rebase() || host::now() - *started > INLINE_TIME_MAX {
+            self.submit().await?;
+            yield_now().await;
+            self.rebase().await;
+            *started = host::now();
+        }
+        Some(())
+    }
+
+    /// Starts a new chain on the applied state, if that is possible or necessary.
+    async fn rebase(&mut self) {
+        let must_end = self.executor.must_rebase();
+        let mut chain = self.chain.subscribe();
+        loop {
+            let Chain { batches, broken } = *chain.borrow_and_update();
+            if batches == 0 || broken == Some(Break::Deposed) || planted::bug(Bug::LoseJobs) {
+                break;
+            }
+            if !must_end && broken.is_none() {
+                return;
+            }
+            // Without a quorum, Raft refuses the next batch, so that its clients need not wait.
+            let is_stalled = timeout(TICK, chain.changed()).await.is_err();
+            let group = &self.replica.group;
+            if is_stalled && group.leader().is_none_or(|leader| leader.node != group.me.node) {
+                break;
+            }
+        }
+        if chain.borrow().broken.is_some() || chain.borrow().batches > 0 {
+            self.chain = watch::Sender::default();
+        }
+        self.executor.rebase(self.replica.state.frozen());
+    }
+
+    /// Executes a job, or parks it. It has waited for `keys` before.
+    async fn execute(&mut self, proposal: Proposal, mut keys: BTreeSet<Key>) -> Option<()> {
+        if proposal.sender.is_closed() {
+            return Some(());
+        }
+        let group = &self.replica.group;
+        let executed = if !group.leads() {
+            self.executor.resign();
+            Executed::Refused(Error::NotLeader { leader: group.leader() })
+        } else if keys.iter().any(|key| self.executor.is_locked(key))
+            || self.executor.will_wait_for(&proposal.job).any(|key| self.wanted.contains(key))
+        {
+            Executed::Blocked(self.executor.will_wait_for(&proposal.job).cloned().collect())
+        } else {
+            self.execute_now(&proposal.job).await?
+        };
+        let answer = match executed {
+            Executed::Logged(index, outcome) if reads_tip(&proposal.job) => {
+                let sender: ResultSender<()> = ResultSender::new().0;
+                Ok(Answer::Applied(index, outcome, sender.progress()))
+            }
+            Executed::Logged(index, outcome) => {
+                let Proposal { sender, pause, .. } = proposal;
+                self.waiters.push_back(Waiter {
+                    index,
+                    outcome,
+                    sender,
+                    _in_flight: self.window.track(),
+                });
+                if let Some(pause) = pause {
+                    self.submit().await?;
+                    timeout(PAUSE_MAX, pause).await.ok();
+                }
+                return Some(());
+            }
+            Executed::Blocked(more) => {
+                keys.extend(more);
+                self.wanted.extend(keys.iter().cloned());
+                self.parked.push_back((proposal, keys));
+                return Some(());
+            }
+            Executed::Provisional(reply) => Ok(Answer::Provisional(reply)),
+            Executed::Refused(error) => Err(error),
+            Executed::Slow => Err(Error::unavailable("the request took too long")),
+        };
+        proposal.sender.send(answer).ok();
+        Some(())
+    }
+
+    async fn execute_now(&mut self, job: &Arc<Job>) -> Option<Executed> {
+        let executed = self.executor.execute(job, &self.replica.inputs(inline_limit()));
+        if !matches!(executed, Executed::Slow) {
+            return Some(executed);
+        }
+        self.submit().await?;
+        let (mut executor, job) = (mem::take(&mut self.executor), Arc::clone(job));
+        let inputs = self.replica.inputs(blocking_limit());
+        let (executed, executor) =
+            blocking(move || (executor.execute(&job, &inputs), executor)).await.ok()?;
+        self.executor = executor;
+        Some(executed)
+    }
+
+    /// Ends the leases that keep parked jobs waiting for too long, and the jobs whose time is over.
+    fn expire(&mut self) {
+        self.executor.expire_leases(self.wanted.iter(), self.replica.time.now().group_ms());
+        for (proposal, keys) in mem::take(&mut self.parked) {
+            if proposal.deadline.left() > 2 * TICK {
+                self.parked.push_back((proposal, keys));
+            } else {
+                let late = Error::unavailable("a transaction has locked the key for too long");
+                proposal.sender.send(Err(late)).ok();
+            }
+        }
+        if self.parked.is_empty() {
+            self.wanted.clear();
+        }
+    }
+
+    /// Hands all batches to Raft. Returns `None` if Raft has stopped.
+    async fn submit(&mut self) -> Option<()> {
+        for batch in self.executor.take_batches() {
+            let count =
+                self.waiters.iter().take_while(|waiter| waiter.index == batch.index).count();
+            let mut waiters: Vec<Waiter> = self.waiters.drain(..count).collect();
+            let (sender, result) = ResultSender::new();
+            if planted::bug(Bug::EarlyReply) && has_no_effects(&batch) {
+                for Waiter { index, outcome, sender: early, .. } in waiters.drain(..) {
+                    early.send(Ok(Answer::Applied(index, outcome, sender.progress()))).ok();
+                }
+            }
+            #[cfg(feature = "planted-bugs")]
+            let batch = self.replica.planted_next(batch);
+            self.chain.send_modify(|chain| chain.batches += 1);
+            self.replica.group.raft.client_write_ff(batch, Some(sender)).await.ok()?;
+            let (replica, chain) = (self.replica.clone(), self.chain.clone());
+            self.replica.spawn(async move {
+                let Ok((result, progress)) = result.await else { return };
+                let verdict =
+                    result.map(|written| written.data).map_err(|error| replica.write_failed(error));
+                // Before the answers, so that the next jobs of their clients find the chain ended.
+                chain.send_modify(|chain| {
+                    chain.batches -= 1;
+                    match verdict {
+                        Ok(Verdict::Applied) => {}
+                        Ok(Verdict::Rejected) => chain.broken = Some(Break::Rejected),
+                        Err(_) => chain.broken = Some(Break::Deposed),
+                    }
+                });
+                for Waiter { index, outcome, sender, .. } in waiters {
+                    let answer = verdict.clone().map(|verdict| match verdict {
+                        Verdict::Applied => Answer::Applied(index, outcome, progress),
+                        Verdict::Rejected => Answer::Rejected,
+                    });
+                    sender.send(answer).ok();
+                }
+            });
+        }
+        Some(())
+    }
+}
+
+/// For [`Bug::ReadTip`].
+fn reads_tip(job: &Job) -> bool {
+    planted::bug(Bug::ReadTip) && matches!(job, Job::Write(write, _) if write.only_reads())
+}
+
+/// For [`Bug::EarlyReply`].
+fn has_no_effects(batch: &Batch) -> bool {
+    batch
+        .commands
+        .iter()
+        .all(|it| matches!(&it.action, Action::Commit(it) if it.effects.is_empty()))
+}
+
+/// The time limit of work that starts now on a thread of the runtime.
+pub(crate) fn inline_limit() -> TimeLimit {
+    if host::is_simulated() {
+        TimeLimit::None
+    } else {
+        TimeLimit::Inline(Instant::now() + INLINE_TIME_MAX)
+    }
+}
+
+/// The time limit of work that starts now on a thread of its own.
+pub(crate) fn blocking_limit() -> TimeLimit {
+    TimeLimit::Blocking(Instant::now() + EXECUTION_TIME_MAX)
+}
+
+impl Replica {
+    /// The inputs of a request that executes now.
+    pub(crate) fn inputs(&self, limit: TimeLimit) -> Inputs {
+        let full = match self.memory_budget.check() {
+            _ if self.storage.reserve.refuses_puts() => Some(Space::Disk),
+            Err(Error::NoRoom(space)) => Some(space),
+            _ => None,
+        };
+        let now = self.time.now();
+        Inputs { wall_ms: now.wall_ms, group_ms: now.group_ms(), seed: host::seed(), full, limit }
+    }
+
+    fn write_failed(&self, error: ClientWriteError<TypeConfig>) -> Error {
+        match error {
+            ClientWriteError::ForwardToLeader(forward) => self.group.not_leader(&forward),
+            ClientWriteError::LogEntryDiscarded(_) => {
+                Error::outcome_unknown("the leader changed during replication")
+            }
+            // Not possible for a batch.
+            ClientWriteError::ChangeMembershipError(_)
+            | ClientWriteError::PreconditionFailed(_) => {
+                Error::outcome_unknown("unexpected reply from raft")
+            }
+        }
+    }
+}

@@ -1,0 +1,27 @@
+//! What the codes of error replies mean. Programs read the first word.
+
+use keyspace::reply::Reply;
+
+use crate::types::code::Code;
+use crate::types::redis::UNAVAILABLE;
+
+/// For `-UNAVAILABLE`, the same error as `-LOADING`. On that, clients resend their whole pipeline;
+/// see [`pipelining`](super::pipelining).
+pub(super) fn as_loading(reply: &Reply) -> Option<Reply> {
+    let Reply::Error(text) = reply else { return None };
+    let reason = text.strip_prefix(UNAVAILABLE)?;
+    Some(Reply::Error(format!("LOADING command not executed:{reason}")))
+}
+
+/// The code that an error has in metrics, as over HTTP.
+pub(super) fn code(text: &str) -> Code {
+    match text.split(' ').next() {
+        Some("LOADING" | "UNAVAILABLE") => Code::Unavailable,
+        Some("MISCONF") => Code::DiskFull,
+        Some("NOAUTH" | "WRONGPASS") => Code::Unauthorized,
+        Some("NOPERM") => Code::Forbidden,
+        Some("OOM") => Code::OutOfMemoryBudget,
+        _ if text.starts_with("ERR the outcome of the write is unknown") => Code::OutcomeUnknown,
+        _ => Code::BadRequest,
+    }
+}

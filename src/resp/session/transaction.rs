@@ -1,0 +1,231 @@
+//! `MULTI`, `EXEC`, `DISCARD` and `WATCH`.
+//!
+//! The connection only queues the commands. At `EXEC`, those on keys go to the leader as one unit.
+//! The others concern the connection or its node, and run here once that unit has committed.
+
+use std::collections::BTreeMap;
+use std::mem;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use keyspace::args::Args;
+use keyspace::command::{Command, Run};
+use keyspace::error::{Abort, CommandError};
+use keyspace::names;
+use keyspace::reply::Reply;
+use tokio::task::coop::consume_budget;
+
+use crate::api::{Permit, RECEIVED, RedisKv};
+use crate::resp::parser::held_bytes;
+use crate::resp::session::{COMMAND_BYTES_MAX, Session};
+use crate::types::key::Key;
+use crate::types::limits::REPLY_BYTES_MAX;
+use crate::types::redis::{Exec, Invocation, UNAVAILABLE, Unit};
+
+/// Commands that are executed at once after `MULTI`, instead of being queued.
+pub(super) const IMMEDIATE: &[&str] = &["discard", "exec", "multi", "quit", "reset", "watch"];
+/// Commands on the connection that a transaction can contain.
+const QUEUED: &[&str] = &[
+    "acl", "client", "command", "config", "info", "ping", "pubsub", "script", "select", "unwatch",
+    "wait",
+];
+/// What a watched key takes besides its name, in bytes.
+const WATCHED_OVERHEAD_BYTES: usize = 128;
+
+/// The commands since `MULTI`.
+#[derive(Default)]
+pub(super) struct Queue {
+    calls: Vec<Invocation>,
+    /// For each queued command, where its reply comes from.
+    sources: Vec<Source>,
+    /// The database of the next command.
+    database: u8,
+    memory: Memory,
+    /// Whether a command was refused, so that `EXEC` must fail.
+    pub(super) is_broken: bool,
+}
+
+/// Where the reply to a queued command comes from.
+pub(super) enum Source {
+    Leader,
+    Session(&'static Command, Vec<Bytes>),
+    Known(Reply),
+}
+
+/// The watched keys and their stamps.
+#[derive(Default)]
+pub(super) struct Watched {
+    stamps: BTreeMap<Key, Bytes>,
+    memory: Memory,
+}
+
+/// Memory that counts against the limit of all requests.
+#[derive(Default)]
+pub(super) struct Memory {
+    bytes: usize,
+    permit: Option<Permit>,
+}
+
+/// A transaction after `EXEC`.
+pub(super) struct Committing {
+    pub(super) sources: Vec<Source>,
+    _memory: Memory,
+}
+
+impl Committing {
+    /// Whether it has commands that change the session, so that later ones must wait for it.
+    pub(super) fn needs_session(&self) -> bool {
+        self.sources.iter().any(|source| matches!(source, Source::Session(..)))
+    }
+}
+
+impl<K: RedisKv> Session<K> {
+    fn hold(&self, memory: &mut Memory, bytes: usize) -> Result<(), CommandError> {
+        if memory.bytes + bytes > COMMAND_BYTES_MAX {
+            return Err(CommandError::error(
+                "the transaction is too large; send its commands without MULTI",
+            ));
+        }
+        RECEIVED.hold(&mut memory.permit, self.user(), memory.bytes + bytes)?;
+        memory.bytes += bytes;
+        Ok(())
+    }
+
+    /// `MULTI`
+    pub(super) fn multi(&mut self) -> Reply {
+        if self.queue.is_some() {
+            return CommandError::error("MULTI calls can not be nested").into();
+        }
+        self.queue = Some(Queue { database: self.database, ..Queue::default() });
+        Reply::OK
+    }
+
+    /// `DISCARD`
+    pub(super) fn discard(&mut self) -> Result<Reply, CommandError> {
+        self.queue.take().ok_or_else(|| CommandError::error("DISCARD without MULTI"))?;
+        self.watched = Watched::default();
+        Ok(Reply::OK)
+    }
+
+    /// Adds a command to the transaction that `MULTI` has begun.
+    pub(super) async fn enqueue(
+        &mut self,
+        command: &'static Command,
+        args: &[Bytes],
+    ) -> Result<Reply, CommandError> {
+        let Some(mut queue) = self.queue.take() else { return Err(CommandError::syntax()) };
+        let queued = self.add(&mut queue, command, args).await;
+        if queued.is_err() || queue.is_broken {
+            queue = Queue { is_broken: true, ..Queue::default() };
+        }
+        self.queue = Some(queue);
+        queued.map(|()| Reply::Status("QUEUED".into()))
+    }
+
+    async fn add(
+        &self,
+        queue: &mut Queue,
+        command: &'static Command,
+        args: &[Bytes],
+    ) -> Result<(), CommandError> {
+        self.hold(&mut queue.memory, held_bytes(args) + size_of::<(Source, Invocation)>())?;
+        let call = match command.run {
+            Run::Function(_) => Ok(Invocation::new(queue.database, args.to_vec())),
+            Run::Script => Box::pin(self.script_call(command, args)).await,
+            Run::Session if QUEUED.contains(&command.name) => {
+                // Later commands of the transaction depend on these. Errors show at `EXEC`.
+                match (command.name, args) {
+                    ("select", [_, name]) => {
+                        queue.database = names::database(name).unwrap_or(queue.database);
+                    }
+                    ("script", [_, load, text]) if load.eq_ignore_ascii_case(b"load") => {
+                        drop(Box::pin(self.compile(text)).await);
+                    }
+                    _ => {}
+                }
+                queue.sources.push(Source::Session(command, args.to_vec()));
+                return Ok(());
+            }
+            Run::Session => {
+                return Err(CommandError::error("Command not allowed inside a transaction"));
+            }
+        };
+        match call {
+            Ok(call) => {
+                queue.calls.push(Invocation { database: queue.database, ..call });
+                queue.sources.push(Source::Leader);
+            }
+            // A script that could not be looked up must not be left out of the transaction.
+            Err(CommandError::Refused(text)) if !text.starts_with(UNAVAILABLE) => {
+                queue.sources.push(Source::Known(Reply::Error(text)));
+            }
+            Err(error) => return Err(error),
+        }
+        Ok(())
+    }
+
+    /// `EXEC`: ends the transaction. Returns its unit, unless it uses no keys.
+    pub(super) fn exec(&mut self) -> Result<(Option<Unit>, Committing), CommandError> {
+        let queue = self.queue.take().ok_or_else(|| CommandError::error("EXEC without MULTI"))?;
+        let watched: Vec<_> = mem::take(&mut self.watched).stamps.into_iter().collect();
+        if queue.is_broken {
+            let text = "EXECABORT Transaction discarded because of previous errors.";
+            return Err(CommandError::Refused(text.into()));
+        }
+        let Queue { calls, sources, memory, .. } = queue;
+        let has_keys = !calls.is_empty() || !watched.is_empty();
+        let unit = has_keys.then(|| Unit::Exec(Arc::new(Exec { watched, calls })));
+        Ok((unit, Committing { sources, _memory: memory }))
+    }
+
+    /// The reply to `EXEC`, from that of its unit.
+    pub(super) async fn complete(&mut self, committing: Committing, reply: Reply) -> Reply {
+        let Reply::Array(executed) = reply else { return reply };
+        if executed.len() == committing.sources.len() {
+            return Reply::Array(executed);
+        }
+        let (mut executed, mut replies, mut bytes) = (executed.into_iter(), Vec::new(), 0);
+        for source in committing.sources {
+            replies.push(match source {
+                Source::Leader => executed.next().unwrap_or(Reply::Nil),
+                Source::Known(reply) => reply,
+                Source::Session(..) if bytes > REPLY_BYTES_MAX => {
+                    CommandError::from(Abort::ReplyLimit).into()
+                }
+                Source::Session(command, args) => {
+                    consume_budget().await;
+                    let reply =
+                        Box::pin(self.manage(command, &args)).await.unwrap_or_else(Reply::from);
+                    bytes += reply.held_bytes();
+                    reply
+                }
+            });
+        }
+        Reply::Array(replies)
+    }
+
+    /// `WATCH key…`
+    pub(super) async fn watch(&mut self, args: &[Bytes]) -> Result<Reply, CommandError> {
+        if self.queue.is_some() {
+            // This error doesn't end the transaction.
+            return Ok(CommandError::error("WATCH inside MULTI is not allowed").into());
+        }
+        let mut keys = Args::new(args, self.database).keys(args.len() - 1)?;
+        // The first stamp counts if a key is watched twice.
+        keys.retain(|key| !self.watched.stamps.contains_key(key));
+        let stamps =
+            self.execute_all(&keys.iter().cloned().map(Unit::Stamp).collect::<Vec<_>>()).await?;
+        let mut memory = mem::take(&mut self.watched.memory);
+        let held = self.hold(
+            &mut memory,
+            keys.iter().map(|key| key.as_bytes().len() + WATCHED_OVERHEAD_BYTES).sum(),
+        );
+        self.watched.memory = memory;
+        held?;
+        for (key, stamp) in keys.into_iter().zip(stamps) {
+            let stamp = if let Reply::Bulk(stamp) = stamp { stamp } else { Bytes::new() };
+            self.watched.stamps.insert(key, stamp);
+        }
+        Ok(Reply::OK)
+    }
+}

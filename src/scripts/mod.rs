@@ -1,0 +1,48 @@
+//! Scripts: `EVAL` and its relatives.
+//!
+//! A script runs on the leader of its group, and calls commands as functions on the key space. If
+//! it uses keys of several groups, it runs in the coordinator, as a cross-shard transaction.
+//!
+//! As in Redis, a script that raises an error keeps its earlier writes. One that exceeds its time
+//! or memory is aborted, and changes nothing. The interpreter is Luau; `docs/decisions/scripts.md`
+//! says why.
+//!
+//! ```text
+//! script        the text of a script, and its bytecode
+//! compiler      bounds the work of Luau's compiler
+//! cache         the scripts that this process knows by their hashes
+//! interpreter   runs one script, and the commands that it calls
+//! remote        runs one on a thread, for a cross-shard transaction
+//! node          what a script can learn about the process that runs it
+//! vm            Luau VMs, which are reused
+//! sandbox.lua   the globals of scripts
+//! limits        time and memory
+//! convert       replies as values of Lua, and back
+//! json, msgpack, bits, structs   Redis's libraries
+//! ```
+
+mod bits;
+mod cache;
+mod compiler;
+mod convert;
+mod interpreter;
+mod json;
+mod limits;
+mod msgpack;
+mod node;
+mod remote;
+mod script;
+mod structs;
+#[cfg(test)]
+mod tests;
+mod vm;
+
+pub(crate) use self::cache::{Cache, Origin, find};
+pub(crate) use self::interpreter::{Environment, run};
+pub(crate) use self::limits::{is_running, kill};
+pub(crate) use self::node::{Node, register};
+pub(crate) use self::remote::{Event, Remote};
+pub(crate) use self::script::{Script, no_script, parse_sha, sha1};
+
+/// The version of Redis whose commands the server has.
+pub(crate) const REDIS_VERSION: &str = "7.2.4";

@@ -1,0 +1,39 @@
+//! What a script can learn about the process that runs it: `INFO`, `PUBSUB`, and the number that
+//! `PUBLISH` returns. As in a Redis Cluster, that need not be the node of its client.
+
+use std::sync::{Arc, Weak};
+use std::time::Instant;
+
+use bytes::Bytes;
+use keyspace::effect::Message;
+use keyspace::error::CommandError;
+use keyspace::reply::Reply;
+use parking_lot::RwLock;
+
+use crate::users::User;
+
+static NODE: RwLock<Option<Weak<dyn Node>>> = RwLock::new(None);
+
+/// The server of Redis clients in this process.
+pub(crate) trait Node: Send + Sync {
+    /// The number of its subscriptions that a message reaches.
+    fn receivers(&self, message: &Message) -> usize;
+
+    /// Executes `INFO` or `PUBSUB`.
+    fn inspect(
+        &self,
+        args: &[Bytes],
+        user: Option<&User>,
+        deadline: Option<Instant>,
+    ) -> Result<Reply, CommandError>;
+}
+
+/// Makes a server known to the scripts of this process.
+pub(crate) fn register(node: Weak<dyn Node>) {
+    *NODE.write() = Some(node);
+}
+
+/// `None` in a process without Redis clients.
+pub(super) fn current() -> Option<Arc<dyn Node>> {
+    NODE.read().as_ref()?.upgrade()
+}

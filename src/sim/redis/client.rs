@@ -1,0 +1,198 @@
+//! The connection of one Redis client. It connects again after a failure, to any coordinator.
+
+use std::fmt::Write as _;
+use std::io;
+use std::ops::Range;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use keyspace::reply::Reply;
+use parking_lot::Mutex;
+use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
+
+use crate::rpc::{Connect, Io};
+use crate::sim::net::{self, Net, Place};
+use crate::sim::random::{one_of, percent};
+use crate::sim::redis::request::{Method, Outcome, Request, numbers};
+
+/// The timeouts of clients. Some give up before the server does, and some wait for its verdict.
+const TIMEOUTS_MS: Range<usize> = 1000..7000;
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+/// The pause before a request is repeated.
+const RETRY_PAUSE: Duration = Duration::from_millis(25);
+/// The percentage of requests before which a client connects again.
+const WANDER_PERCENT: usize = 2;
+
+/// What all Redis clients share.
+pub(super) struct Shared {
+    net: Net,
+    pub(super) coordinators: Range<Place>,
+    /// The number of requests, and of those that succeeded.
+    pub(super) requests: AtomicU32,
+    pub(super) answered: AtomicU32,
+    /// The broken promises that a single reply shows.
+    pub(super) violations: Mutex<Vec<String>>,
+}
+
+impl Shared {
+    pub(super) fn new(net: &Net, coordinators: Range<Place>) -> Self {
+        let (requests, answered, violations) = Default::default();
+        Self { net: net.clone(), coordinators, requests, answered, violations }
+    }
+
+    /// The id of a new request.
+    pub(super) fn next_id(&self) -> u32 {
+        self.requests.fetch_add(1, Ordering::SeqCst) + 1
+    }
+
+    pub(super) fn report(&self, violation: String) {
+        self.violations.lock().push(violation);
+    }
+}
+
+type Stream = BufReader<Box<dyn Io>>;
+
+pub(super) struct Client<'a> {
+    pub(super) shared: &'a Shared,
+    stream: Option<Stream>,
+    /// The coordinator of the connection.
+    node: Place,
+    /// How long the client waits for the replies to one pipeline.
+    pub(super) timeout: Duration,
+}
+
+impl<'a> Client<'a> {
+    pub(super) fn new(shared: &'a Shared) -> Self {
+        let timeout = Duration::from_millis(one_of(&TIMEOUTS_MS) as u64);
+        Self { shared, stream: None, node: 0, timeout }
+    }
+
+    /// A request with a new id.
+    pub(super) fn request(&self, method: Method, commands: Vec<String>) -> Request {
+        Request { id: self.shared.next_id(), method, commands }
+    }
+
+    /// Closes the connection, which ends its `WATCH`.
+    pub(super) fn disconnect(&mut self) {
+        self.stream = None;
+    }
+
+    /// Sends requests as one pipeline, on a new connection if necessary.
+    pub(super) async fn send(&mut self, requests: &[Request]) -> Vec<Outcome> {
+        if self.stream.is_none() || percent(WANDER_PERCENT) {
+            self.node = one_of(&self.shared.coordinators);
+            let Shared { net, coordinators, .. } = self.shared;
+            let (from, url) =
+                (net::From { net: net.clone(), place: coordinators.end }, net::url(self.node));
+            let connected = timeout(CONNECT_TIMEOUT, from.connect(&url)).await;
+            self.stream = connected.ok().and_then(Result::ok).map(BufReader::new);
+        }
+        self.send_connected(requests).await
+    }
+
+    /// Sends requests as one pipeline. They fail if the last connection has ended.
+    pub(super) async fn send_connected(&mut self, requests: &[Request]) -> Vec<Outcome> {
+        let Some(stream) = &mut self.stream else { return vec![Outcome::Failed; requests.len()] };
+        let (net, until) = (&self.shared.net, Instant::now() + self.timeout);
+        for request in requests {
+            net.note(format_args!("{request} at {}", self.node));
+        }
+        let wires: Vec<_> = requests.iter().map(Request::wire).collect();
+        let mut replies = Vec::new();
+        let exchanged = timeout_at(until, exchange(stream, &wires, &mut replies)).await;
+        if !matches!(exchanged, Ok(Ok(()))) {
+            self.disconnect();
+        }
+        let mut replies = replies.into_iter();
+        requests.iter().map(|request| self.outcome(request, replies.next())).collect()
+    }
+
+    /// Sends one request.
+    pub(super) async fn send_one(&mut self, request: Request) -> Outcome {
+        self.send(&[request]).await.remove(0)
+    }
+
+    /// Repeats commands until they succeed, and returns their replies.
+    pub(super) async fn insist(&mut self, method: Method, commands: &[String]) -> Vec<Reply> {
+        loop {
+            let request = self.request(method, commands.to_vec());
+            if let Outcome::Done(replies) = self.send_one(request).await {
+                return replies;
+            }
+            sleep(RETRY_PAUSE).await;
+        }
+    }
+
+    fn outcome(&self, request: &Request, reply: Option<Reply>) -> Outcome {
+        let (Shared { net, answered, .. }, id) = (self.shared, request.id);
+        match &reply {
+            None => net.note(format_args!("r{id} gets no reply")),
+            Some(Reply::Error(text)) => net.note(format_args!("r{id} {text}")),
+            Some(Reply::Array(all)) => {
+                net.note(format_args!("r{id} {:?}", all.iter().map(numbers).collect::<Vec<_>>()));
+            }
+            Some(reply) => net.note(format_args!("r{id} {reply:?}")),
+        }
+        let outcome = reply.map_or(Ok(Outcome::Unknown), |reply| request.outcome(reply));
+        answered.fetch_add(matches!(outcome, Ok(Outcome::Done(_))).into(), Ordering::SeqCst);
+        outcome.unwrap_or_else(|reply| {
+            self.shared.report(format!("bad-answer: {request}: {reply:?}"));
+            Outcome::Unknown
+        })
+    }
+}
+
+/// Writes the commands of all requests, and collects the last reply to each request.
+async fn exchange(
+    stream: &mut Stream,
+    requests: &[Vec<Vec<String>>],
+    replies: &mut Vec<Reply>,
+) -> io::Result<()> {
+    let mut text = String::new();
+    for command in requests.iter().flatten() {
+        write!(text, "*{}\r\n", command.len()).ok();
+        for argument in command {
+            write!(text, "${}\r\n{argument}\r\n", argument.len()).ok();
+        }
+    }
+    stream.write_all(text.as_bytes()).await?;
+    for commands in requests {
+        for _ in 1..commands.len() {
+            read(stream).await?;
+        }
+        replies.push(read(stream).await?);
+    }
+    Ok(())
+}
+
+/// Reads a reply in RESP2.
+fn read(stream: &mut Stream) -> BoxFuture<'_, io::Result<Reply>> {
+    Box::pin(async move {
+        let mut line = String::new();
+        stream.read_line(&mut line).await?;
+        let line = line.strip_suffix("\r\n").ok_or(io::ErrorKind::UnexpectedEof)?;
+        let (kind, rest) = line.split_at(1);
+        Ok(match (kind, rest.parse::<usize>()) {
+            ("+", _) => Reply::Status(rest.to_owned().into()),
+            ("-", _) => Reply::Error(rest.into()),
+            (":", _) => Reply::Integer(rest.parse().expect("an integer")),
+            ("$" | "*", Err(_)) => Reply::Nil,
+            ("$", Ok(length)) => {
+                let mut bytes = vec![0; length + 2];
+                stream.read_exact(&mut bytes).await?;
+                bytes.truncate(length);
+                Reply::Bulk(bytes.into())
+            }
+            ("*", Ok(count)) => {
+                let mut replies = Vec::new();
+                for _ in 0..count {
+                    replies.push(read(stream).await?);
+                }
+                Reply::Array(replies)
+            }
+            _ => panic!("this is not RESP2: {line:?}"),
+        })
+    })
+}

@@ -1,0 +1,102 @@
+//! Redis clients. They speak RESP to the real connection code of coordinators.
+//!
+//! ```text
+//! request   commands as one transaction: alone, in MULTI, or in a script
+//! client    a connection, and the outcomes of requests
+//! lists     appends and reads, which must be strictly serializable
+//! queues    pushes, pops and moves, also blocking ones
+//! time      TIME in scripts
+//! ```
+
+mod client;
+mod lists;
+mod queues;
+mod request;
+mod time;
+
+use std::ops::Range;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use futures::future::join_all;
+use tokio::time::sleep;
+
+use crate::sim::net::{Net, Place};
+use crate::sim::random::below;
+use crate::sim::redis::client::{Client, Shared};
+use crate::sim::redis::lists::Lists;
+use crate::sim::redis::queues::Queues;
+use crate::sim::redis::time::Times;
+
+/// The number of clients.
+const CLIENTS: usize = 5;
+/// The longest pause of a client, in milliseconds.
+const PAUSE_MS_MAX: usize = 25;
+
+/// The Redis clients of a run.
+pub(in crate::sim) struct RedisClients {
+    shared: Shared,
+    lists: Lists,
+    queues: Queues,
+    times: Times,
+    /// Whether the clients send no further requests but their final reads.
+    pub(in crate::sim) is_ending: AtomicBool,
+    /// Whether they have read the final state.
+    pub(in crate::sim) has_ended: AtomicBool,
+}
+
+impl RedisClients {
+    /// Clients of these coordinators. Their own place follows those.
+    pub(in crate::sim) fn new(net: &Net, coordinators: Range<Place>) -> Arc<Self> {
+        Arc::new(Self {
+            shared: Shared::new(net, coordinators),
+            lists: Lists::default(),
+            queues: Queues::default(),
+            times: Times::default(),
+            is_ending: AtomicBool::new(false),
+            has_ended: AtomicBool::new(false),
+        })
+    }
+
+    /// Runs all clients until [`RedisClients::is_ending`], and then reads the final state.
+    pub(in crate::sim) async fn run(self: Arc<Self>) {
+        if !self.shared.coordinators.is_empty() {
+            join_all((0..CLIENTS).map(|_| self.work())).await;
+            let mut client = Client::new(&self.shared);
+            self.lists.read_all(&mut client).await;
+            self.queues.read_all(&mut client).await;
+            queues::check_wake_up(&self.shared).await;
+        }
+        self.has_ended.store(true, Ordering::SeqCst);
+    }
+
+    async fn work(&self) {
+        let mut client = Client::new(&self.shared);
+        while !self.is_ending.load(Ordering::SeqCst) {
+            sleep(Duration::from_millis(below(PAUSE_MS_MAX) as u64)).await;
+            match below(100) {
+                0..45 => self.lists.act(&mut client).await,
+                45..88 => self.queues.act(&mut client).await,
+                _ => self.times.act(&mut client).await,
+            }
+        }
+    }
+
+    /// Notes how often keys have moved between groups so far.
+    pub(in crate::sim) fn note_moves(&self, moves: u64) {
+        self.times.moves.store(moves, Ordering::SeqCst);
+    }
+
+    /// The numbers of successful requests, and of all.
+    pub(in crate::sim) fn counts(&self) -> (u32, u32) {
+        let Shared { answered, requests, .. } = &self.shared;
+        (answered.load(Ordering::SeqCst), requests.load(Ordering::SeqCst))
+    }
+
+    /// The broken promises.
+    pub(in crate::sim) fn violations(&self) -> Vec<String> {
+        let seen = self.shared.violations.lock().clone();
+        [seen, self.lists.violations(), self.queues.violations(), self.times.violations()].concat()
+    }
+}

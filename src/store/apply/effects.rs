@@ -1,0 +1,98 @@
+//! Applies effects to the map, and reports them to watchers.
+
+use std::ops::Bound;
+use std::sync::Arc;
+
+use keyspace::Effect;
+use keyspace::effect::EffectOp;
+use keyspace::event::KeyEvent;
+
+use crate::planted::{self, Bug};
+use crate::store::state::State;
+use crate::types::clock::{Clock, SystemClock, TimestampMs};
+use crate::types::item::Item;
+use crate::types::key::Key;
+use crate::types::limits::EXPIRIES_MAX;
+use crate::types::watch::{Change, Event};
+
+/// Applies one effect of a request at time `ts`.
+pub(super) fn apply(state: &mut State, effect: &Effect, ts: TimestampMs) {
+    let ts = if planted::bug(Bug::OwnClock) { SystemClock.now_ms() } else { ts };
+    let Effect { key, op, version, event } = effect;
+    let (change, ts) = match op {
+        EffectOp::Publish(message) => (Change::Message((**message).clone()), ts),
+        EffectOp::Notify => (Change::Notice, ts),
+        EffectOp::Mutate(_) => {
+            let mutate = |item: &mut Item| {
+                effect.mutate(item, ts);
+                (Change::Collection { expires: item.expires.at() }, ts)
+            };
+            state.edit(key, mutate).unwrap_or_else(|| replace(state, effect, None, ts))
+        }
+        EffectOp::Put { .. } | EffectOp::Restore(_) | EffectOp::Delete => {
+            replace(state, effect, None, ts)
+        }
+        EffectOp::CopyFrom(_) | EffectOp::SetExpiry(_) | EffectOp::Splice { .. } => {
+            replace(state, effect, state.map.get(effect.input()).cloned(), ts)
+        }
+    };
+    state.report(|| Event { key: key.clone(), change, ts, version: *version, notice: *event });
+}
+
+/// Replaces or removes the item of a key. Returns what watchers see, and the time of that.
+fn replace(
+    state: &mut State,
+    effect: &Effect,
+    input: Option<Item>,
+    ts: TimestampMs,
+) -> (Change, TimestampMs) {
+    let Some(mut item) = effect.apply(input, ts) else {
+        state.remove(&effect.key);
+        if !planted::bug(Bug::ForgetFloor) {
+            // A transaction may have chosen the version before other keys raised the floor.
+            let floor = state.floors.of(&effect.key).saturating_add(1).max(effect.version);
+            state.version_floor = state.version_floor.max(floor);
+            state.floors.note(&effect.key, state.version_floor);
+        }
+        let has_expired = effect.event == Some(KeyEvent::Expired);
+        return if has_expired { (Change::Expire, state.clock) } else { (Change::Delete, ts) };
+    };
+    if planted::bug(Bug::FlipBit) && planted::one_of(100) {
+        item.value.data = planted::flip(&item.value.data).into();
+    }
+    let (expires, ts) = (item.expires.at(), item.ts);
+    let change = match item.value.as_collection() {
+        // Watchers would have to keep the whole collection after each change.
+        Some(_) => Change::Collection { expires },
+        None => Change::Put { value: item.value.clone(), expires },
+    };
+    let is_renewed =
+        state.insert(&effect.key, item).is_some_and(|old| old.version == effect.version);
+    (if is_renewed { Change::Notice } else { change }, ts)
+}
+
+/// Removes expired values, the oldest first, a limited number at a time.
+pub(super) fn remove_expired(state: &mut State) {
+    let hidden = state.moves.clone().filter(|moves| moves.is_hiding());
+    let looked = hidden.as_ref().and_then(|moves| moves.expired.as_ref());
+    let from = looked.map_or(Bound::Unbounded, Bound::Excluded);
+    let expired = state.by_expiry.range::<_, (TimestampMs, Key)>((from, Bound::Unbounded));
+    let expired = expired.take_while(|(expires, _)| *expires <= state.clock);
+    let expired = expired.filter(|(_, key)| !state.open_txns.locks(key)).take(EXPIRIES_MAX);
+    let expired: Vec<(TimestampMs, Key)> = expired.cloned().collect();
+    for (_, key) in &expired {
+        if hidden.as_ref().is_none_or(|moves| !moves.hide(key)) {
+            let version = state.map.get(key).map_or(0, |item| item.version + 1);
+            let (key, op, event) = (key.clone(), EffectOp::Delete, Some(KeyEvent::Expired));
+            apply(state, &Effect { key, op, version, event }, state.clock);
+        }
+    }
+    if let Some(mut moves) = hidden {
+        // The next entry goes on from there, or begins anew.
+        let last = expired.into_iter().nth(EXPIRIES_MAX - 1);
+        if moves.expired != last {
+            Arc::make_mut(&mut moves).expired = last;
+            state.moves = Some(moves);
+        }
+    }
+}
