@@ -5,17 +5,21 @@
 //! ```
 //!
 //! builds `sage`, starts the real processes of each target, loads them with the engine of `sage
-//! bench`, and prints a table. `compare grow` measures clients while a group joins and leaves, and
-//! `compare txn` measures transactions. `docs/performance.md` explains the results.
+//! bench`, and prints a table. `compare grow` measures clients while a group joins and leaves,
+//! `compare txn` measures transactions, and `compare apps` what applications send to Redis.
+//! `docs/performance.md` explains the results.
 //!
-//! - `rounds`, `grow` and `txn` are the measurements, and `run` observes clients and servers;
+//! - `rounds`, `grow`, `txn` and `apps` are the measurements, and `run` observes them;
 //! - `sage`, `etcd` and `redis` start a target and its clients, `fleet` has its processes;
+//! - `packets` is the client of `apps`;
 //! - `lab` has what all runs share, and `report` the results.
 
+mod apps;
 mod etcd;
 mod fleet;
 mod grow;
 mod lab;
+mod packets;
 #[path = "../../../tests/common/ports.rs"]
 mod ports;
 #[path = "../../../tests/common/process.rs"]
@@ -34,6 +38,7 @@ use anyhow::{Context, Result, bail};
 use clap::{Parser, Subcommand};
 use tokio::signal::unix::{SignalKind, signal};
 
+use crate::apps::Apps;
 use crate::lab::LabArgs;
 use crate::report::Report;
 use crate::rounds::Comparison;
@@ -66,6 +71,8 @@ enum Command {
     Grow,
     /// Measure transactions on two keys, of one group and of two, beside etcd
     Txn,
+    /// Measure pipelines, queues, transactions and scripts, beside Redis 7.2 or newer
+    Apps(Apps),
 }
 
 fn main() -> ExitCode {
@@ -89,13 +96,14 @@ fn show(line: &str) {
 /// Measures until an error or a signal, and reports what it has until then.
 async fn run(Arguments { command, comparison, lab }: &Arguments) -> Result<()> {
     let (json, lab) = (&lab.json, lab.prepare()?);
-    let mut runs = Vec::new();
+    let (mut runs, mut apps) = (Vec::new(), Vec::new());
     let ended = {
         let measuring = async {
             match command {
                 None => comparison.run(&lab, &mut runs).await,
                 Some(Command::Grow) => grow::grow(&lab, &mut runs).await,
                 Some(Command::Txn) => txn::txn(&lab, &mut runs).await,
+                Some(Command::Apps(arguments)) => arguments.run(&lab, &mut apps).await,
             }
         };
         tokio::select! {
@@ -110,6 +118,7 @@ async fn run(Arguments { command, comparison, lab }: &Arguments) -> Result<()> {
         machine: lab::machine()?,
         versions: lab.versions(),
         runs,
+        apps,
     };
     std::fs::write(json, serde_json::to_vec_pretty(&report)?)
         .with_context(|| json.display().to_string())?;

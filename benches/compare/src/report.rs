@@ -1,6 +1,6 @@
 //! The results: a table of medians for people, and JSON with every run.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::{self, Display, Formatter};
 
 use clap::ValueEnum;
@@ -17,6 +17,17 @@ pub(crate) struct Report {
     pub(crate) machine: String,
     pub(crate) versions: BTreeMap<Target, String>,
     pub(crate) runs: Vec<Run>,
+    /// The results of `compare apps`, which has no `runs`.
+    pub(crate) apps: Vec<AppRun>,
+}
+
+/// The result of one application workload on one setup.
+#[derive(Debug, Serialize)]
+pub(crate) struct AppRun {
+    pub(crate) workload: &'static str,
+    pub(crate) setup: &'static str,
+    pub(crate) ops_per_s: f64,
+    pub(crate) errors: u64,
 }
 
 type Figure = fn(&Run) -> f64;
@@ -33,16 +44,13 @@ const MEDIANS: [(&str, usize, Figure); 6] = [
 
 impl Display for Report {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
+        if !self.apps.is_empty() {
+            return write_apps(f, &self.apps);
+        }
         let headings = MEDIANS.map(|(heading, ..)| heading).join(" | ");
         writeln!(f, "| | | {headings} | slowest ms | errors |")?;
         writeln!(f, "|---|---|{}", "--:|".repeat(MEDIANS.len() + 2))?;
-        let mut cases: Vec<&str> = Vec::new();
-        for run in &self.runs {
-            if !cases.contains(&&*run.case.name) {
-                cases.push(&run.case.name);
-            }
-        }
-        for case in cases {
+        for case in distinct(self.runs.iter().map(|run| &*run.case.name)) {
             for target in Target::value_variants() {
                 let runs =
                     self.runs.iter().filter(|run| (&*run.case.name, run.target) == (case, *target));
@@ -61,6 +69,35 @@ impl Display for Report {
         }
         Ok(())
     }
+}
+
+/// Writes a table with a row for each workload, and a column for each setup.
+fn write_apps(f: &mut Formatter<'_>, runs: &[AppRun]) -> fmt::Result {
+    let mut setups = distinct(runs.iter().map(|run| run.setup));
+    setups.sort_unstable();
+    writeln!(f, "| per second | {} |", setups.join(" | "))?;
+    writeln!(f, "|---|{}", "--:|".repeat(setups.len()))?;
+    for workload in distinct(runs.iter().map(|run| run.workload)) {
+        write!(f, "| {workload} |")?;
+        for &setup in &setups {
+            let own = runs.iter().filter(|run| (run.workload, run.setup) == (workload, setup));
+            if own.clone().next().is_some() {
+                write!(f, " {:.0}", median(own.clone().map(|run| run.ops_per_s)))?;
+            }
+            match own.map(|run| run.errors).sum::<u64>() {
+                0 => write!(f, " |")?,
+                errors => write!(f, " ({errors} errors) |")?,
+            }
+        }
+        writeln!(f)?;
+    }
+    Ok(())
+}
+
+/// Each name once, in the order of its first occurrence.
+fn distinct<'a>(names: impl Iterator<Item = &'a str>) -> Vec<&'a str> {
+    let mut seen = BTreeSet::new();
+    names.filter(|name| seen.insert(*name)).collect()
 }
 
 /// The figure in the middle; the higher one if there are two.

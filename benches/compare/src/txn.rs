@@ -54,7 +54,7 @@ pub(crate) async fn txn(lab: &Lab, runs: &mut Vec<Run>) -> Result<()> {
     let has_etcd = lab.is_installed(Target::Etcd);
     for round in 1..=lab.rounds {
         for groups in [1, 2] {
-            let mut cluster = sage::start(lab, "")?;
+            let mut cluster = sage::start(lab, "--shards 3")?;
             let client = Client::new([format!("http://{}", cluster.addresses[0])])?;
             let tags = async || tags(&client).await;
             let tags = cluster.fleet.until("the groups have formed", tags).await?;
