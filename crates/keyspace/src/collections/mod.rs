@@ -101,11 +101,11 @@ macro_rules! collections {
     ($($kind:ident $mutation:ident,)*) => {
         /// A collection of any type.
         #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-        pub enum Collection { $(#[doc = concat!("A [`", stringify!($kind), "`].")] $kind($kind),)* }
+        pub enum Collection { $(#[doc = concat!("A `", stringify!($kind), "`.")] $kind($kind),)* }
 
         /// A mutation of any type of collection.
         #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-        pub enum Mutation { $(#[doc = concat!("Of a [`", stringify!($kind), "`].")] $kind($mutation),)* }
+        pub enum Mutation { $(#[doc = concat!("Of a `", stringify!($kind), "`.")] $kind($mutation),)* }
 
         impl Collection {
             /// An empty collection.
