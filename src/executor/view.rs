@@ -85,8 +85,8 @@ impl View<'_> {
         if is_locked { Err(Abort::Locked(key.clone())) } else { Ok(()) }
     }
 
-    /// Whether a key is due, but the log doesn't say so yet. A renewal may be in flight, so only the
-    /// executor can tell whether the key expires.
+    /// Whether a key is due, but the log doesn't say so yet. A renewal may be in flight, so only
+    /// the executor can tell whether the key expires.
     fn is_expiring(&self, key: &Key) -> bool {
         let (logged, now) = (self.state.clock, self.now_us / 1000);
         self.state.by_expiry.get_min().is_some_and(|(first, _)| *first <= now)

@@ -112,8 +112,8 @@ impl StateMachine {
     }
 
     /// Applies the first entries until [`KEYS_PER_LOCK`] keys have changed. Returns the results and
-    /// the number of keys, which is 0 if the first entry is large. A panic becomes an error, for programs without the hook that ends the
-    /// process.
+    /// the number of keys, which is 0 if the first entry is large. A panic becomes an error, for
+    /// programs without the hook that ends the process.
     fn apply_some(&self, entries: &mut Entries) -> io::Result<(Results, usize)> {
         let apply = || self.state.change(|state| self.apply_to(state, entries));
         // The lock is poisoned after a panic, so no reader sees a half-changed state.
