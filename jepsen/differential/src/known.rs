@@ -50,6 +50,12 @@ pub(crate) fn excluded(command: &Command) -> bool {
         "BITFIELD" => {
             args.windows(2).any(|pair| pair[0].starts_with(['I', 'U']) && large(&pair[1]))
         }
+        // Numbers are doubles, and those of Redis have a wider range.
+        "INCRBYFLOAT" | "HINCRBYFLOAT" => has("1E400"),
+        // A change of a consumer group counts as a change of its stream.
+        "WATCH" => args[1..].iter().any(|key| key.starts_with('X') || key == "AUTO"),
+        // The counter would overflow in Redis.
+        "XSETID" => after("ENTRIESADDED").any(|count| within(count, 1 << 62, i64::MAX)),
         // Redis 8.8 truncates such an index, and replaces some element.
         "LSET" => arg(2).parse().is_ok_and(|index: i64| i32::try_from(index).is_err()),
         // Redis would build a reply with that many elements.
@@ -143,6 +149,8 @@ fn normalize(command: &Command, mut reply: Reply) -> Reply {
     // The error names the server's own setting for the limit.
     if let Reply::Scalar('-', text) = &mut reply {
         *text = text.replace("--max-value-size", "proto-max-bulk-len");
+        // Conditions on digests are missing.
+        *text = text.replace("IFEQ, IFNE, IFDEQ, or IFDNE", "IFEQ or IFNE");
     }
     match (&*name, &mut reply) {
         // The reply is random or depends on time, so only its shape is compared.

@@ -34,6 +34,8 @@ use keyspace::reply::Reply;
 use tokio::sync::Semaphore;
 use tokio::time::timeout_at;
 
+/// The length of a hash.
+const SHA_BYTES: usize = 40;
 /// How long a node uses its copy of a stored script before it checks that the script still exists.
 const RECHECK_AFTER: Duration = Duration::from_secs(1);
 /// The timeout of that check. After it, the node goes on using its copy.
@@ -96,8 +98,12 @@ impl<K: RedisKv> Session<K> {
         args: &[Bytes],
     ) -> Result<Invocation, CommandError> {
         let mut call = Invocation::new(self.database, args.to_vec());
+        let has_hash = command.name.starts_with("evalsha");
+        if has_hash && args[1].len() != SHA_BYTES {
+            return Err(scripts::no_script());
+        }
         call.script_arguments()?;
-        let script = if command.name.starts_with("evalsha") {
+        let script = if has_hash {
             self.find_script(&args[1]).await?.ok_or_else(scripts::no_script)?
         } else {
             let known = self.server.scripts.lock().find(&scripts::sha1(&args[1]));
