@@ -1,6 +1,7 @@
 //! Adding, listing and removing the entries of a stream.
 //!
-//! Approximate trimming (`~`) is exact here, but removes at most `LIMIT` entries.
+//! Approximate trimming (`~`) removes all entries or a multiple of [`NODE_ENTRIES`], as Redis does
+//! with a stream whose nodes are full.
 
 use super::common::{self, distinct_ids, entries_reply, id, id_reply, interval, valued};
 use crate::args::Args;
@@ -178,6 +179,9 @@ impl NewId {
     }
 }
 
+/// The default of `stream-node-max-entries` in Redis.
+const NODE_ENTRIES: usize = 100;
+
 /// The trimming options of `XADD` and `XTRIM`.
 #[derive(Default)]
 struct Trim {
@@ -244,6 +248,8 @@ impl Trim {
                 old.try_fold(0, |count, _| db.budget.step(0).map(|()| count + 1))?
             }
         };
+        let is_rounded = self.is_approximate && count < stream.len();
+        let count = count - if is_rounded { count % NODE_ENTRIES } else { 0 };
         if count > 0 {
             // The mutation visits the removed entries, or the others if those are fewer.
             (0..count.min(stream.len() - count)).try_for_each(|_| db.budget.step(0))?;

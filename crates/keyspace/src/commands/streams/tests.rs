@@ -15,7 +15,7 @@ fn commands_emit_the_events_of_redis() {
     for (command, events) in [
         ("XGROUP CREATE s g $ MKSTREAM", &["xgroup-create"][..]),
         ("XADD s MAXLEN 1 1 a b", &["xadd"]),
-        ("XADD s MAXLEN ~ 1 2 a b", &["xadd", "xtrim"]),
+        ("XADD s MAXLEN = 1 2 a b", &["xadd", "xtrim"]),
         ("XREADGROUP GROUP g ann STREAMS s >", &["xgroup-createconsumer"]),
         ("XCLAIM s g bob 0 2", &["xgroup-createconsumer"]),
         ("XAUTOCLAIM s g ann 0 -", &[]),
@@ -50,13 +50,13 @@ fn delivering_and_trimming_log_counts_instead_of_entries() {
     for _ in 0..300 {
         db.run("XADD s * a b");
     }
-    assert_eq!(db.run("XTRIM s MAXLEN ~ 0 LIMIT 30"), Reply::Integer(30));
+    assert_eq!(db.run("XTRIM s MAXLEN ~ 0 LIMIT 130"), Reply::Integer(100));
     for command in ["XREADGROUP GROUP g ann STREAMS s >", "XTRIM s MAXLEN ~ 0"] {
         db.run(command);
         assert!(db.effects.iter().map(Effect::bytes).sum::<usize>() < 300, "{command}");
     }
     assert_eq!(db.run("XLEN s"), Reply::Integer(0));
-    assert_eq!(db.run("XGROUP DELCONSUMER s g ann"), Reply::Integer(270));
+    assert_eq!(db.run("XGROUP DELCONSUMER s g ann"), Reply::Integer(200));
 }
 
 #[test]
