@@ -62,7 +62,9 @@ pub(crate) fn excluded(command: &Command) -> bool {
         "SRANDMEMBER" | "HRANDFIELD" | "ZRANDMEMBER" => within(arg(2), -i64::MAX, -1000),
         // A key must not expire during the episode, and `GT` or `LT` must not see a near tie.
         "EXPIRE" | "PEXPIRE" | "SETEX" | "PSETEX" => short(arg(2)),
-        "SET" | "GETEX" => after("EX").chain(after("PX")).any(short),
+        "SET" | "GETEX" if after("EX").chain(after("PX")).any(short) => true,
+        // Redis 8.8 accepts these after a comparison, but not before one.
+        "SET" => (has("IFEQ") || has("IFNE")) && (has("NX") || has("XX")),
         // Whether an entry has been idle for a few milliseconds depends on time.
         "XCLAIM" | "XAUTOCLAIM" => recent(arg(4)),
         "XPENDING" => after("IDLE").any(recent),
