@@ -7,6 +7,7 @@ use openraft::async_runtime::watch::WatchReceiver;
 
 use crate::raft::adapter::convert;
 use crate::raft::replica::Replica;
+use crate::store::state::State;
 use crate::types::ids::{Index, LogId, NodeId, StateHash, Vote};
 use crate::types::log::Entry;
 use crate::types::topology::Claim;
@@ -43,7 +44,10 @@ pub(crate) struct Inspection {
 impl Replica {
     /// The current state. Reuses the hash of `before` if no entry was applied since.
     pub(crate) fn inspect(&self, before: Option<&Inspection>) -> Inspection {
-        let state = self.state.frozen();
+        self.state.read(|state| self.inspect_state(state, before))
+    }
+
+    fn inspect_state(&self, state: &State, before: Option<&Inspection>) -> Inspection {
         let node = self.group.me.node;
         let hashed = before.filter(|before| before.node == node && before.applied == state.applied);
         let metrics = self.group.raft.metrics();
