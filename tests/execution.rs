@@ -38,6 +38,8 @@ with_one_and_three_groups! {
     watch_notices_a_change_that_was_undone,
     keyspace_events_have_the_names_of_redis,
     scripts_and_transactions_can_use_commands_without_keys,
+    a_script_takes_effect_once_wherever_it_calls_commands,
+    concurrent_clients_get_their_own_replies,
 }
 
 /// `sage dev` with one node, ready.
@@ -312,4 +314,63 @@ async fn scripts_and_transactions_can_use_commands_without_keys(groups: usize) {
             }
         }
     }
+}
+
+/// A cross-shard script starts again on a thread if it can't be suspended, or takes long.
+async fn a_script_takes_effect_once_wherever_it_calls_commands(groups: usize) {
+    let mut world = World::new();
+    let dev = dev(&mut world, groups).await;
+    let [counter, other] = pair(&world, &dev.url, "key").await;
+    let (mut client, mut count) = (connect(&dev.url), 0);
+    client.call(&format!("SET {other} 1 EX 1000"));
+    for (middle, reply) in [
+        ("get()", None),
+        ("table.sort({1, 2}, function(a, b) get() return a < b end)", None),
+        ("string.gsub('a', '.', get)", None),
+        ("local _ = setmetatable({}, {__index = get}).field", None),
+        ("for _ in function() get() end do end", None),
+        ("pcall(table.sort, {1, 2}, function(a, b) get() return a < b end)", None),
+        ("loadstring('return 1')()", None),
+        ("local at = os.clock() while os.clock() < at + 0.05 do end", None),
+        ("local large = string.rep('x', 2 ^ 24) get()", None),
+        // Its effects on the cache come before those in the group.
+        ("redis.call('EXPIRE', KEYS[1], 100) redis.call('PERSIST', KEYS[1])", None),
+        ("redis.call('LPUSH', KEYS[1], 'x')", Some("WRONGTYPE")),
+    ] {
+        let script = format!(
+            "local function get() return redis.call('GET', KEYS[2]) end
+             redis.call('INCR', KEYS[1]) {middle} return redis.call('GET', KEYS[1])"
+        );
+        // The first run compiles the script, on a thread.
+        for _ in 0..2 {
+            count += 1;
+            let expected = reply.map_or(count.to_string(), str::to_owned);
+            assert_eq!(client.eval(&script, &[&counter, &other]), expected, "{middle}");
+            assert_eq!(client.call(&format!("GET {counter}")), count.to_string(), "{middle}");
+        }
+    }
+}
+
+/// Clients share requests. Those behind a command that aborts send theirs again.
+async fn concurrent_clients_get_their_own_replies(groups: usize) {
+    let mut world = World::new();
+    let dev = dev(&mut world, groups).await;
+    thread::scope(|scope| {
+        for number in 0..16 {
+            let (mut client, key) = (connect(&dev.url), format!("counter{number}"));
+            scope.spawn(move || {
+                for count in (1..=50).map(|round| (round * number).to_string()) {
+                    // The leader doesn't know this script, so its request aborts.
+                    let script =
+                        format!("return redis.call('INCRBY', KEYS[1], {number}) --{count}");
+                    let reply = if number % 4 == 1 {
+                        client.eval(&script, &[&key])
+                    } else {
+                        client.call(&format!("INCRBY {key} {number}"))
+                    };
+                    assert_eq!([reply, client.call(&format!("GET {key}"))], [&*count; 2]);
+                }
+            });
+        }
+    });
 }

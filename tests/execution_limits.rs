@@ -47,6 +47,15 @@ async fn a_script_that_exceeds_a_limit_changes_nothing(groups: usize) {
     assert!(error.contains("can write at most 64 MiB"), "{error}");
     assert_eq!(cmd("DBSIZE").query(&mut client), Ok(0));
 
+    // With three groups, the coordinator rejects this command without a round trip.
+    let endless = "redis.call('SET', KEYS[2], 'written')
+        while ARGV[1] == 'on' do redis.pcall('LMOVE', KEYS[1], KEYS[2], 'x', 'y') end
+        redis.call('DEL', KEYS[2])";
+    let mut run = |switch| cmd("EVAL").arg(endless).arg(2).arg(&keys).arg(switch).exec(&mut client);
+    assert_eq!(run("off"), Ok(()));
+    run("on").expect_err("a timeout");
+    assert_eq!(cmd("DBSIZE").query(&mut client), Ok(0));
+
     // Whether this exceeds the time depends on the machine.
     let result = cmd("EVAL").arg(MANY_ELEMENTS).arg(2).arg(&keys).exec(&mut client);
     let state: (usize, bool) =

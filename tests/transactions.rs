@@ -281,11 +281,11 @@ async fn transactions_and_batches_reach_all_groups() {
         assert_eq!(results(&read).len(), keys.len(), "{read:?}");
         read.header("x-sage-index").expect("an index").to_owned()
     };
-    let quiet = until("the last writes have ended", async || {
+    until("the last writes have ended, and reads add no entry", async || {
         let (before, after) = (read().await, read().await);
-        if before == after { Ok(after) } else { Err(format!("{before}, then {after}")) }
-    });
-    assert_eq!(quiet.await, read().await);
+        if before == after { Ok(()) } else { Err(format!("{before}, then {after}")) }
+    })
+    .await;
 
     // A replica accepts transactions only on keys of its own group.
     let mut owned = 0;

@@ -22,7 +22,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use tokio::time::{sleep, timeout, timeout_at};
+use parking_lot::Mutex;
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::coordinator::group_view::GroupView;
 use crate::coordinator::peers::Peers;
@@ -59,6 +60,8 @@ pub(super) struct Dispatcher<P> {
     /// Requests that were sent to a group again.
     pub(super) retries: Counter,
     pub(super) requests: Requests,
+    /// See [`Dispatcher::next_tick`].
+    tick: Mutex<Option<Instant>>,
 }
 
 /// Commands, scripts and transactions of clients, by the number of their groups.
@@ -84,7 +87,15 @@ impl<P: Peers> Dispatcher<P> {
             ring: PublishedRing::default(),
             retries: Counter::default(),
             requests: Requests::default(),
+            tick: Mutex::default(),
         }
+    }
+
+    /// A time within `interval` that all callers until then share.
+    pub(super) fn next_tick(&self, interval: Duration) -> Instant {
+        let (mut tick, now) = (self.tick.lock(), Instant::now());
+        let next = tick.filter(|tick| *tick > now).unwrap_or(now + interval);
+        *tick.insert(next)
     }
 
     /// Has the group that owns the keys of a request read or write them. If the keys move

@@ -4,10 +4,11 @@ use std::collections::BTreeSet;
 
 use keyspace::Effect;
 
-use crate::store::apply::apply_command;
+use crate::executor::tip::Tip;
 use crate::store::state::State;
 use crate::types::command::{Action, Batch, BatchId, Command, Outcome};
-use crate::types::ids::{Index, LogId, NodeId};
+use crate::types::ids::Index;
+use crate::types::item::Item;
 use crate::types::key::Key;
 use crate::types::limits::BATCH_COMMANDS_MAX;
 
@@ -15,14 +16,14 @@ use crate::types::limits::BATCH_COMMANDS_MAX;
 const BATCH_BYTES_MAX: usize = 256 * 1024;
 /// The most memory that the tip may hold on its own, in bytes.
 const DIVERGENCE_BYTES_MAX: usize = 32 * 1024 * 1024;
-/// The memory of the nodes that the tip copies to change one key, in bytes.
+/// The most memory of the nodes that the tip copies to change one key, in bytes.
 const COPIED_BYTES: usize = 2048;
 
 /// The tip, and the batches that lead to it from the last [`Batches::take`].
 #[derive(Debug, Default)]
 #[cfg_attr(test, derive(Clone))]
 pub(super) struct Batches {
-    tip: State,
+    pub(super) tip: Tip,
     last_id: BatchId,
     untaken: Vec<Batch>,
     /// The size of the last batch, if it takes more commands.
@@ -39,13 +40,8 @@ impl Batches {
         Self { last_id: BatchId(random), ..Self::default() }
     }
 
-    pub(super) fn tip(&self) -> &State {
-        &self.tip
-    }
-
     pub(super) fn rebase(&mut self, applied: State) {
-        let tip = State { changes: None, ..applied };
-        *self = Self { tip, last_id: self.last_id, ..Self::default() };
+        *self = Self { tip: Tip::new(applied), last_id: self.last_id, ..Self::default() };
     }
 
     pub(super) fn has_diverged(&self) -> bool {
@@ -56,13 +52,11 @@ impl Batches {
     pub(super) fn index(&mut self) -> Index {
         if self.open_bytes.is_none() {
             self.last_id.0 = self.last_id.0.wrapping_add(1);
-            let (id, parent, index) = (self.last_id, self.tip.head, self.tip.next_index());
-            self.untaken.push(Batch { id, parent, index, commands: Vec::new() });
-            // Commands use only the index.
-            self.tip.applied = Some(LogId { term: 0, leader: NodeId::default(), index });
-            (self.tip.head, self.open_bytes) = (id, Some(0));
+            let (parent, index) = self.tip.open(self.last_id);
+            self.untaken.push(Batch { id: self.last_id, parent, index, commands: Vec::new() });
+            self.open_bytes = Some(0);
         }
-        self.tip.next_index() - 1
+        self.tip.index()
     }
 
     /// The index of the batch that [`Batches::push`] will add a command with these effects to. The
@@ -84,9 +78,19 @@ impl Batches {
 
     /// Applies a command to the tip, and adds it to the batch of [`Batches::reserve`].
     pub(super) fn push(&mut self, command: Command) -> Outcome {
-        let outcome = apply_command(&mut self.tip, &command);
+        let outcome = self.tip.apply(&command);
         self.untaken.last_mut().expect("a batch is open").commands.push(command);
         outcome
+    }
+
+    /// The same for a commit whose effects result in these items.
+    pub(super) fn push_commit(
+        &mut self,
+        command: Command,
+        items: impl Iterator<Item = (Key, Option<Item>)>,
+    ) {
+        self.tip.commit(&command, items);
+        self.untaken.last_mut().expect("a batch is open").commands.push(command);
     }
 
     /// Adds a command that is no client's write.

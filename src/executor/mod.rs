@@ -8,8 +8,8 @@
 //! reply ◀──────────────────────── when the batch is applied ────┘
 //! ```
 //!
-//! The **tip** is the applied state plus all batches in flight. It is a clone of the state that
-//! shares everything unchanged, and is replaced by a new clone whenever no batch is in flight.
+//! The [**tip**](tip) is the applied state plus all batches in flight. It shares everything
+//! unchanged with the state, and starts anew whenever no batch is in flight.
 //!
 //! # Rules
 //!
@@ -36,6 +36,7 @@ pub(crate) mod read;
 mod redis;
 #[cfg(test)]
 pub(crate) mod tests;
+mod tip;
 mod view;
 mod writes;
 
@@ -66,6 +67,17 @@ pub(crate) enum Job {
     CrossShard(Arc<TxnMessage>),
     /// A change that needs no execution.
     Action(Action),
+}
+
+impl Job {
+    /// The number of clients that wait for it.
+    pub(crate) fn clients(&self) -> usize {
+        match self {
+            Self::Write(ClientWrite::Redis(pipeline), _) => pipeline.connections.max(1).into(),
+            Self::Action(Action::EndTxn(TxnStep::Forget { .. })) => 0,
+            Self::Write(..) | Self::Step(_) | Self::CrossShard(_) | Self::Action(_) => 1,
+        }
+    }
 }
 
 /// What a job depends on besides the state.
@@ -141,7 +153,7 @@ impl Executor {
 
     /// Continues on the applied state. If batches are still in flight, later ones will be rejected.
     pub(crate) fn rebase(&mut self, applied: State) {
-        if applied.head != self.batches.tip().head {
+        if applied.head != self.state().head {
             // Leases have read another history, and its leader may have used any microsecond.
             self.leases = Leases::default();
             self.now_us = self.now_us.max(applied.clock.saturating_mul(1000).saturating_add(999));
@@ -149,9 +161,20 @@ impl Executor {
         self.batches.rebase(applied);
     }
 
+    /// Continues the batches in flight, with the help of the applied state.
+    pub(crate) fn resume(&mut self, applied: &State) {
+        self.batches.tip.borrow_items(applied);
+    }
+
+    /// Lets the applied state change in place. [`Executor::resume`] or [`Executor::rebase`] must
+    /// precede the next job.
+    pub(crate) fn suspend(&mut self) {
+        self.batches.tip.return_items();
+    }
+
     /// Frees the tip. [`Executor::rebase`] must precede the next job.
     pub(crate) fn release_tip(&mut self) {
-        self.batches.rebase(State { head: self.batches.tip().head, ..State::default() });
+        self.batches.rebase(State { head: self.state().head, ..State::default() });
     }
 
     /// Ends all leases, because this replica no longer leads.
@@ -167,7 +190,7 @@ impl Executor {
 
     /// Executes a job on the tip.
     pub(crate) fn execute(&mut self, job: &Job, inputs: &Inputs) -> Executed {
-        let now_ms = inputs.group_ms.max(self.batches.tip().clock);
+        let now_ms = inputs.group_ms.max(self.state().clock);
         self.now_us = self.now_us.saturating_add(1).max(now_ms.saturating_mul(1000));
         if planted::bug(Bug::RepeatTime) {
             self.now_us -= self.now_us % 1000;
@@ -176,10 +199,7 @@ impl Executor {
             Job::Write(write, write_id) => self.write(write, write_id.as_ref(), inputs),
             Job::Step(step) => self.step(step, inputs),
             Job::CrossShard(message) => self.end_lease(message, inputs),
-            Job::Action(action)
-                if inputs.limit.is_inline()
-                    && work::of_action(self.batches.tip(), action) > INLINE_WORK_MAX =>
-            {
+            Job::Action(action) if self.is_slow(inputs, work::of_action(self.state(), action)) => {
                 Executed::Slow
             }
             Job::Action(action) => {
@@ -200,7 +220,7 @@ impl Executor {
 
     /// Whether a transaction has locked a key, in memory or in the log.
     pub(crate) fn is_locked(&self, key: &Key) -> bool {
-        self.leases.holder(key).is_some() || self.batches.tip().open_txns.locks(key)
+        self.leases.holder(key).is_some() || self.state().open_txns.locks(key)
     }
 
     /// The keys that a job will lock, if it is a step that may wait for them.
@@ -220,6 +240,16 @@ impl Executor {
         now: TimestampMs,
     ) {
         self.leases.expire(wanted, now);
+    }
+
+    /// The tip, without the items in its overlay.
+    fn state(&self) -> &State {
+        self.batches.tip.state()
+    }
+
+    /// Whether merging the overlay, and this much more [work], needs another thread.
+    fn is_slow(&self, inputs: &Inputs, more: usize) -> bool {
+        inputs.limit.is_inline() && self.batches.tip.merge_work() + more > INLINE_WORK_MAX
     }
 
     /// A command at the current time.

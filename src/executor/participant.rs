@@ -13,12 +13,12 @@ use crate::executor::view::{Role, View};
 use crate::executor::writes::Ids;
 use crate::executor::{Executed, Executor, Inputs, http};
 use crate::planted::{self, Bug};
-use crate::store::apply::work::{INLINE_WORK_MAX, of_effects};
+use crate::store::apply::work::INLINE_WORK_MAX;
 use crate::types::clock::TimestampMs;
 use crate::types::command::{Action, Commit, Outcome};
 use crate::types::distributed::{
     Decided, Lease, Phase, Prepared, Provisional, RedisWork, Step, StepReply, TxnId, TxnKey,
-    TxnMessage, Work, WorkResult,
+    TxnMessage, Work, WorkResult, is_cacheable,
 };
 use crate::types::error::{Decline, Error};
 use crate::types::hash::Token;
@@ -70,7 +70,8 @@ impl Executor {
         };
         let (ts, now_us, has_few_locks) =
             (held.ts, held.instant.1, held.locked.len() <= EFFECTS_MAX);
-        let view = View { state: self.batches.tip(), role, client, now_us };
+        let tip = &self.batches.tip;
+        let view = View { state: tip.state(), overlay: tip.overlay(), role, client, now_us };
         let (writes, locked_bytes) = (mem::take(&mut held.writes), held.locked_bytes);
         let (result, writes, _) = view.run(writes, (held.ts, inputs), |db| {
             let result = work(db, &step.work, inputs)?;
@@ -97,7 +98,7 @@ impl Executor {
 
     /// Locks all keys of a step, or none. Opens the lease if there is none.
     fn lock(&mut self, step: &Step, inputs: &Inputs) -> Result<(), Executed> {
-        let (txn, now, tip) = (step.txn, self.now_ms(), self.batches.tip());
+        let (txn, now, tip) = (step.txn, self.now_ms(), self.batches.tip.state());
         let owned = step.lock.iter().try_for_each(|key| tip.check_owned(key));
         owned.map_err(|wrong| Executed::Refused(wrong.into()))?;
         let new = step.lock.iter().filter(|key| self.leases.holder(key) != Some(&txn));
@@ -131,7 +132,7 @@ impl Executor {
         }
         let now = self.leases.get(&txn).map_or(now, |held| held.instant.1 / 1000);
         for key in &new {
-            let item = self.batches.tip().map.get(key).filter(|item| !item.is_expired(now));
+            let item = self.batches.tip.item(key).filter(|item| !item.is_expired(now));
             self.leases.lock(txn, key, item.and_then(|item| item.expires.at()));
         }
         Ok(())
@@ -139,15 +140,17 @@ impl Executor {
 
     /// Whether everything that the transaction has read here is still current.
     fn is_valid(&self, held: &Held) -> bool {
-        held.owner_since == self.batches.tip().owner_since() && self.now_ms() < held.first_expiry
+        held.owner_since == self.state().owner_since() && self.now_ms() < held.first_expiry
     }
 
     /// Validates, prepares or decides a transaction.
     pub(super) fn end_lease(&mut self, message: &TxnMessage, inputs: &Inputs) -> Executed {
         let TxnMessage { txn, lease, phase } = message;
-        let work =
-            |held: &Held| held.locked.len() + of_effects(self.batches.tip(), held.writes.effects());
-        if inputs.limit.is_inline() && self.leases.get(txn).map_or(0, work) > INLINE_WORK_MAX {
+        let work = |held: &Held| held.locked.len() + held.writes.effects().len();
+        let work = self.leases.get(txn).map_or(0, work);
+        if inputs.limit.is_inline() && work > INLINE_WORK_MAX
+            || *phase == Phase::Prepare && self.is_slow(inputs, work)
+        {
             return Executed::Slow;
         }
         let session = matches!(phase, Phase::Decide { .. }).then_some(txn.write);
@@ -156,11 +159,11 @@ impl Executor {
         }
         let held =
             self.leases.remove(txn).filter(|held| held.lease == *lease && self.is_valid(held));
-        let (tip, ids) = (self.batches.tip(), Ids { session, keyed: None });
+        let (tip, ids) = (self.state(), Ids { session, keyed: None });
         let others = match phase {
             Phase::Validate => &[][..],
             Phase::Prepare if tip.open_txns.has_prepared(txn) => {
-                return self.commit(Commit::default(), ids, inputs.wall_ms, Ok(Output::Done));
+                return self.remember(ids, inputs.wall_ms, Ok(Output::Done));
             }
             Phase::Prepare => &[txn.decides],
             Phase::Decide { groups, .. } => groups,
@@ -171,10 +174,10 @@ impl Executor {
                 return Executed::Refused(too_many());
             }
             Ok(held) => held,
-            Err(why) => return self.commit(Commit::default(), ids, inputs.wall_ms, Err(why)),
+            Err(why) => return self.remember(ids, inputs.wall_ms, Err(why)),
         };
         match phase {
-            Phase::Validate => self.commit(Commit::default(), ids, held.ts, Ok(Output::Done)),
+            Phase::Validate => self.remember(ids, held.ts, Ok(Output::Done)),
             Phase::Prepare => self.prepare(*txn, held),
             Phase::Decide { groups, keyed } => self.decide(*txn, held, groups, keyed.as_ref()),
         }
@@ -183,7 +186,7 @@ impl Executor {
     /// Checks that the group knows the other groups. So if one of them is missing in a newer ring,
     /// it has left: see `store::apply::moves::is_locked`.
     fn check_known(&self, groups: &[GroupId]) -> Result<(), WrongShard> {
-        let Some(claim) = self.batches.tip().claim.as_deref() else { return Ok(()) };
+        let Some(claim) = self.state().claim.as_deref() else { return Ok(()) };
         if groups.iter().all(|group| claim.topology.group(*group).is_some()) {
             return Ok(());
         }
@@ -219,9 +222,9 @@ impl Executor {
         let timeout_at = self.now_ms().saturating_add(held.timeout_ms.into());
         let decided = (!groups.is_empty()).then(|| Decided { groups: groups.to_vec(), timeout_at });
         let result = keyed.map_or(Ok(Output::Done), |(_, result)| result.clone());
-        let effects = if result.is_ok() { held.writes.into_effects() } else { Vec::new() };
+        let writes = if result.is_ok() { held.writes } else { WriteSet::default() };
         let executed =
-            self.commit(Commit { effects, decided, ..Commit::default() }, ids, held.ts, result);
+            self.commit(Commit { decided, ..Commit::default() }, writes, ids, held.ts, result);
         self.batches.seal(held.locked.iter());
         executed
     }
@@ -238,7 +241,7 @@ fn too_many() -> Error {
 }
 
 fn work(db: &mut Keyspace<'_>, work: &Work, inputs: &Inputs) -> Result<WorkResult, Abort> {
-    let (client, allows_oom, work) = match work {
+    let (client, allows_oom, deferred, work) = match work {
         Work::Lock => return Ok(WorkResult::None),
         Work::Txn(txn) => {
             let full = inputs.full.filter(|_| txn.writes().any(|(_, write)| write.grows()));
@@ -247,18 +250,21 @@ fn work(db: &mut Keyspace<'_>, work: &Work, inputs: &Inputs) -> Result<WorkResul
                 None => http::txn(db, txn).map(WorkResult::Txn),
             };
         }
-        Work::Redis { client, allows_oom, work } => (client, *allows_oom, work),
+        Work::Redis { client, allows_oom, deferred, work } => (client, *allows_oom, deferred, work),
     };
     let grows = match work {
         RedisWork::Units(units) => units.iter().flat_map(Unit::calls).any(Invocation::grows),
         RedisWork::Record(_) => true,
-        RedisWork::Fetch(_) | RedisWork::List(_) => false,
+        // Commands on a cache could not be refused.
+        RedisWork::Cache(_) if inputs.full.is_some() => return Ok(WorkResult::None),
+        RedisWork::Cache(_) | RedisWork::Fetch(_) | RedisWork::List(_) => false,
     };
     if let Some(space) = inputs.full.filter(|_| grows && !allows_oom) {
         return Ok(WorkResult::Full(space));
     }
     let runner = Runner { client, inputs: &Inputs { full: None, ..*inputs } };
-    redis_work(db, work, &runner).map_err(|error| match error {
+    let recorded = deferred.iter().try_for_each(|effect| db.replay(effect));
+    recorded.and_then(|()| redis_work(db, work, &runner)).map_err(|error| match error {
         CommandError::Refused(text) => Abort::Failed(text),
         CommandError::Aborted(abort) => abort,
     })
@@ -282,6 +288,11 @@ fn redis_work(
                     .map(|()| item.cloned())
             });
             WorkResult::Items(items.collect::<Result<_, _>>()?)
+        }
+        RedisWork::Cache(keys) => {
+            let items = keys.iter().filter_map(|key| Some((key, db.item(key).ok()?)));
+            let items = items.filter(|(_, item)| is_cacheable(*item));
+            WorkResult::Cached(items.map(|(key, item)| (key.clone(), item.cloned())).collect())
         }
         RedisWork::List(span) => {
             let keys = db.keys(span.clone())?.map(|key| {

@@ -7,6 +7,7 @@ use keyspace::command::Run;
 use keyspace::error::Abort;
 use keyspace::reply::Reply;
 
+use crate::executor::tip::Overlay;
 use crate::executor::view::{Role, View};
 use crate::executor::writes::{check_owned, conclude};
 use crate::executor::{Inputs, http, redis};
@@ -36,7 +37,7 @@ pub(crate) fn read(
     let client =
         if let ClientWrite::Redis(pipeline) = request { Some(&*pipeline.client) } else { None };
     let now_us = inputs.group_ms.max(state.clock).saturating_mul(1000);
-    let view = View { state, role: Role::Reader, client, now_us };
+    let view = View { state, overlay: &Overlay::new(), role: Role::Reader, client, now_us };
     let (result, ..) = view.run(WriteSet::default(), (0, inputs), |db| match request {
         ClientWrite::Redis(pipeline) => redis::pipeline(db, pipeline, inputs).map(Ok),
         ClientWrite::Txn(txn) => {
@@ -53,8 +54,13 @@ pub(crate) fn read(
 /// Executes a command that uses no keys, such as `ECHO`, at the time `now`.
 pub(crate) fn without_state(call: &Invocation, now: TimestampMs) -> Reply {
     let state = State::default();
-    let view =
-        View { state: &state, role: Role::Reader, client: None, now_us: now.saturating_mul(1000) };
+    let view = View {
+        state: &state,
+        overlay: &Overlay::new(),
+        role: Role::Reader,
+        client: None,
+        now_us: now.saturating_mul(1000),
+    };
     let (reply, ..) = view.run(WriteSet::default(), (now, &Inputs::default()), |db| {
         match call.command().map(|command| command.run) {
             Ok(Run::Function(function)) => db.call(function, call.cursor()),

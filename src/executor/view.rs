@@ -1,14 +1,16 @@
 //! A state as one request may use it: its user's rights, the group's ranges, and the locks.
 
 use std::collections::BTreeSet;
+use std::ops::Bound;
 use std::panic::{self, AssertUnwindSafe};
 
 use keyspace::budget::Budget;
 use keyspace::error::{Abort, CommandError};
-use keyspace::{Base, Context, Keyspace, Permission, WriteSet, names};
+use keyspace::{Base, Context, Keyspace, Permission, WriteSet, merge_keys, names};
 
 use crate::executor::Inputs;
 use crate::executor::leases::Leases;
+use crate::executor::tip::Overlay;
 use crate::planted::{self, Bug};
 use crate::store::state::State;
 use crate::types::clock::TimestampMs;
@@ -36,6 +38,8 @@ pub(super) enum Role<'a> {
 
 pub(super) struct View<'a> {
     pub(super) state: &'a State,
+    /// Items that replace those of `state`. None is locked by a prepared transaction.
+    pub(super) overlay: &'a Overlay,
     pub(super) role: Role<'a>,
     /// `None` for HTTP, where the rights on all keys were checked in advance.
     pub(super) client: Option<&'a Client>,
@@ -138,7 +142,7 @@ impl Base for View<'_> {
     }
 
     fn item(&self, key: &Key) -> Option<&Item> {
-        self.state.map.get(key)
+        self.overlay.get(key).map_or_else(|| self.state.map.get(key), |(_, item)| item.as_ref())
     }
 
     fn keys<'a>(
@@ -147,7 +151,13 @@ impl Base for View<'_> {
         now: TimestampMs,
     ) -> Box<dyn Iterator<Item = (&'a Key, bool)> + 'a> {
         let now = if let Role::Reader = self.role { self.state.clock } else { now };
-        Box::new(self.state.range(&span).map(move |(key, item)| (key, item.is_expired(now))))
+        let stored = self.state.range(&span).map(move |(key, item)| (key, item.is_expired(now)));
+        let written =
+            self.overlay.range::<[u8], _>((Bound::Included(&span.from[..]), Bound::Unbounded));
+        let written = written.take_while(move |(key, _)| span.holds(key));
+        let is_absent =
+            move |item: &Option<Item>| item.as_ref().is_none_or(|it| it.is_expired(now));
+        Box::new(merge_keys(written.map(move |(key, (_, item))| (key, is_absent(item))), stored))
     }
 
     fn version_floor(&self) -> Version {

@@ -8,7 +8,6 @@ use keyspace::{Keyspace, WriteSet};
 use crate::executor::view::{Role, View};
 use crate::executor::{Executed, Executor, Inputs, http, redis};
 use crate::planted::{self, Bug};
-use crate::store::apply::work::{INLINE_WORK_MAX, of_effects};
 use crate::store::dedup::keyed_id;
 use crate::store::state::State;
 use crate::types::clock::TimestampMs;
@@ -49,7 +48,13 @@ impl Executor {
         if let Some(recalled) = self.recall(&ids) {
             return recalled;
         }
-        let (tip, ts) = (self.batches.tip(), inputs.wall_ms);
+        if let ClientWrite::DeleteSpan { .. } = write {
+            if self.is_slow(inputs, 0) {
+                return Executed::Slow;
+            }
+            self.batches.tip.merge();
+        }
+        let (tip, ts) = (self.state(), inputs.wall_ms);
         if let Err(wrong) = check_owned(tip, write) {
             // Such a write has to wait, and should not fill the log meanwhile.
             if write_id.is_some() && first_key(write).is_some_and(|key| tip.is_copying(&key)) {
@@ -58,20 +63,15 @@ impl Executor {
             // A session remembers this refusal. Otherwise a duplicate could take effect after the
             // key has moved here, although the coordinator has sent the write to another group
             // under another id. Idempotency keys move together with the keys.
-            return self.commit(
-                Commit::default(),
-                Ids { keyed: None, ..ids },
-                ts,
-                Err(wrong.into()),
-            );
+            return self.remember(Ids { keyed: None, ..ids }, ts, Err(wrong.into()));
         }
         if let Some(space) = inputs.full.filter(|_| write.grows()) {
             return Executed::Refused(Error::NoRoom(space));
         }
         let client =
             if let ClientWrite::Redis(pipeline) = write { Some(&*pipeline.client) } else { None };
-        let view =
-            View { state: tip, role: Role::Writer(&self.leases), client, now_us: self.now_us };
+        let (overlay, role) = (self.batches.tip.overlay(), Role::Writer(&self.leases));
+        let view = View { state: tip, overlay, role, client, now_us: self.now_us };
         let (result, writes, now_us) =
             view.run(WriteSet::default(), (ts, inputs), |db| self.run(db, write, inputs));
         self.now_us = now_us;
@@ -80,17 +80,13 @@ impl Executor {
             Err(Abort::Locked(key)) => return Executed::Blocked(vec![key]),
             Err(_) => return Executed::Slow,
         };
-        let effects = writes.into_effects();
-        if inputs.limit.is_inline() && of_effects(tip, &effects) > INLINE_WORK_MAX {
-            return Executed::Slow;
-        }
-        if effects.is_empty() && planted::bug(Bug::ForgetNoOp) {
+        if writes.effects().is_empty() && planted::bug(Bug::ForgetNoOp) {
             ids = Ids::default();
         }
         let version_floor =
             if let ClientWrite::RaiseVersions(it) = write { Some(*it) } else { None };
         let executed =
-            self.commit(Commit { effects, version_floor, ..Commit::default() }, ids, ts, result);
+            self.commit(Commit { version_floor, ..Commit::default() }, writes, ids, ts, result);
         self.batches.seal(write.keys());
         if let ClientWrite::DeleteSpan { .. } = write {
             self.batches.close();
@@ -114,7 +110,7 @@ impl Executor {
             ClientWrite::DeleteSpan { span, limit, .. } => Ok(self.delete_span(db, span, *limit)?),
             ClientWrite::RaiseVersions(_) => {
                 // A transaction may have chosen a lower version for a new key.
-                let mut locked = self.batches.tip().open_txns.locked().chain(self.leases.locked());
+                let mut locked = self.state().open_txns.locked().chain(self.leases.locked());
                 if let Some(key) = locked.next() {
                     return Err(Abort::Locked(key.clone()));
                 }
@@ -125,7 +121,7 @@ impl Executor {
 
     /// Deletes the first keys of a span, up to the first locked one.
     fn delete_span(&self, db: &mut Keyspace<'_>, span: &Span, limit: u32) -> Result<Output, Abort> {
-        let tip = self.batches.tip();
+        let tip = self.state();
         // A prepared transaction may create this key.
         let mut locked = tip.open_txns.first_locked(span).cloned();
         let mut keys = tip.range(span).map(|(key, _)| key).peekable();
@@ -153,27 +149,40 @@ impl Executor {
     /// The outcome of a write that must not be executed (again). It counts only once the current
     /// batch is applied, because the tip may be uncommitted.
     pub(super) fn recall(&mut self, Ids { session, keyed }: &Ids) -> Option<Executed> {
-        let dedup = &self.batches.tip().dedup;
+        let dedup = &self.state().dedup;
         let outcome = session.and_then(|write| dedup.look_up(write));
         let outcome = outcome.or_else(|| dedup.look_up_key(keyed.as_ref()?, self.now_ms()))?;
         Some(Executed::Logged(self.batches.index(), outcome))
     }
 
-    /// Logs a commit, with the result that the group remembers under `ids`.
-    pub(super) fn commit(
+    /// Logs only a result, which the group remembers under `ids`.
+    pub(super) fn remember(
         &mut self,
-        mut commit: Commit,
         ids: Ids,
         ts: TimestampMs,
         result: Result<Output, Decline>,
     ) -> Executed {
+        self.commit(Commit::default(), WriteSet::default(), ids, ts, result)
+    }
+
+    /// Logs a commit with the effects of a write set, and the result to remember under `ids`.
+    pub(super) fn commit(
+        &mut self,
+        commit: Commit,
+        writes: WriteSet,
+        ids: Ids,
+        ts: TimestampMs,
+        result: Result<Output, Decline>,
+    ) -> Executed {
+        let (effects, items) = writes.into_parts();
+        let mut commit = Commit { effects, ..commit };
         let mut applied = Applied { index: Index::default(), ts, result };
         let result_bytes = usize::try_from(applied.bytes()).unwrap_or(usize::MAX);
         applied.index = self.batches.reserve(&commit.effects, result_bytes);
-        let dedup = &self.batches.tip().dedup;
+        let dedup = &self.state().dedup;
         commit.session = ids.session.map(|write| (write, dedup.bound(&applied)));
         commit.keyed = ids.keyed.map(|named| Box::new((named, dedup.bound_keyed(&applied))));
-        self.batches.push(self.command(Action::Commit(Arc::new(commit)), ts));
+        self.batches.push_commit(self.command(Action::Commit(Arc::new(commit)), ts), items);
         Executed::Logged(applied.index, Outcome::Applied(applied))
     }
 }
@@ -210,10 +219,11 @@ pub(super) fn conclude(
     write: &ClientWrite,
     inputs: &Inputs,
 ) -> Result<Result<Output, Decline>, Abort> {
+    let may_wait = !matches!(write, ClientWrite::Redis(pipeline) if pipeline.connections > 1);
     match result {
         Ok(result) => Ok(result),
-        Err(abort @ Abort::Locked(_)) => Err(abort),
-        Err(Abort::Timeout) if inputs.limit.is_inline() => Err(Abort::Timeout),
+        Err(abort @ Abort::Locked(_)) if may_wait => Err(abort),
+        Err(Abort::Timeout) if may_wait && inputs.limit.is_inline() => Err(Abort::Timeout),
         Err(abort) if matches!(write, ClientWrite::Redis(_)) => {
             Ok(Ok(Output::Aborted(Box::new(abort))))
         }

@@ -8,7 +8,7 @@ use keyspace::effect::Message;
 use keyspace::error::{Abort, CommandError};
 use keyspace::reply::{Reply, show_double};
 use keyspace::{commands, names};
-use mlua::{Lua, MultiValue, Value};
+use mlua::{Function, Lua, MultiValue, Value};
 
 use crate::scripts::convert::{to_lua, to_reply};
 use crate::scripts::limits::{Limits, Running};
@@ -42,45 +42,78 @@ pub(crate) fn run(
     environment: &Environment<'_>,
     execute: &mut Execute<'_>,
 ) -> Result<Reply, Abort> {
-    let (arguments, bytecode) =
-        match call.script_arguments().and_then(|it| Ok((it, script.bytecode()?))) {
-            Ok(parsed) => parsed,
+    let (Started { vm, function, running: _running }, mut commands) =
+        match start(script, call, environment) {
+            Ok(started) => started,
             Err(error) => return error.into_reply(),
         };
-    let failed = |error: mlua::Error| Abort::Failed(format!("ERR {}", error_text(&error)));
-    let _running = Running::new();
+    let outcome = vm.run(&function, |lua: &Lua, values| {
+        let reply = match commands.prepare(lua, values, environment.user)? {
+            Prepared::Reply(reply) => reply,
+            Prepared::Call(command, call) => {
+                // The script can't catch an abort.
+                let reply = execute(command, call, commands.allows_oom);
+                commands.finish(reply.map_err(|abort| Limits::of(lua).abort(abort))?)
+            }
+        };
+        to_lua(lua, &reply, protocol(lua))
+    });
+    end(vm, outcome, script)
+}
+
+/// A script that is ready to run.
+pub(super) struct Started {
+    pub(super) vm: Vm,
+    pub(super) function: Function,
+    pub(super) running: Running,
+}
+
+/// Loads a script and its arguments into a VM.
+pub(super) fn start(
+    script: &Script,
+    call: &Invocation,
+    environment: &Environment<'_>,
+) -> Result<(Started, Commands), CommandError> {
+    let (arguments, bytecode) = (call.script_arguments()?, script.bytecode()?);
+    let running = Running::new();
     let mut vm = Vm::start(environment.deadline, environment.seed).map_err(failed)?;
+    let function = vm.pass(arguments).and_then(|()| vm.load(&script.sha, bytecode));
+    let function = function.map_err(|error| aborted(&vm, &error))?;
     let is_read_only =
         script.flags.no_writes || call.command().is_ok_and(|it| it.access == Access::Read);
-    let mut commands = Commands {
-        environment,
+    let commands = Commands {
         database: call.database,
         access: if is_read_only { Access::Read } else { Access::Grow },
         allows_oom: script.flags.allow_oom,
-        execute,
+        last: (Access::Read, None),
     };
-    let reply = vm.load(&script.sha, bytecode).and_then(|function| {
-        let outcome =
-            vm.run(&function, arguments, |lua: &Lua, values| commands.call(lua, values))?;
-        reply(&vm.lua, &outcome, script)
-    });
-    let limits = Limits::of(&vm.lua);
-    if let Err(mlua::Error::MemoryError(_)) = &reply {
-        limits.out_of_memory();
-    }
-    let aborted = limits.aborted();
-    drop(limits);
+    Ok((Started { vm, function, running }, commands))
+}
+
+/// The reply of a script that has ended. Keeps its VM for later scripts, if that is safe.
+pub(super) fn end(vm: Vm, outcome: mlua::Result<Outcome>, script: &Script) -> Result<Reply, Abort> {
+    let reply = outcome.and_then(|outcome| reply(&vm.lua, &outcome, script));
+    let reply = reply.map_err(|error| aborted(&vm, &error));
+    let reply = Limits::of(&vm.lua).aborted().map_or(reply, Err);
     // These aborts are routine, and come from a command, so the VM has unwound in order.
-    let is_reusable = match &aborted {
-        None => reply.is_ok(),
-        Some(abort) => {
-            matches!(abort, Abort::Locked(_) | Abort::Foreign(_) | Abort::ForeignSpan(_))
-        }
-    };
-    if is_reusable {
+    if let Ok(_) | Err(Abort::Locked(_) | Abort::Foreign(_) | Abort::ForeignSpan(_)) = reply {
         vm.release();
     }
-    aborted.map_or_else(|| reply.map_err(failed), Err)
+    reply
+}
+
+/// Why a script has ended with an error of its VM.
+fn aborted(vm: &Vm, error: &mlua::Error) -> Abort {
+    let limits = Limits::of(&vm.lua);
+    if let mlua::Error::MemoryError(_) = error {
+        limits.out_of_memory();
+    }
+    limits.aborted().unwrap_or_else(|| failed(error.clone()))
+}
+
+#[expect(clippy::needless_pass_by_value, reason = "for `map_err`")]
+fn failed(error: mlua::Error) -> Abort {
+    Abort::Failed(format!("ERR {}", error_text(&error)))
 }
 
 fn reply(lua: &Lua, outcome: &Outcome, script: &Script) -> mlua::Result<Reply> {
@@ -96,29 +129,61 @@ fn reply(lua: &Lua, outcome: &Outcome, script: &Script) -> mlua::Result<Reply> {
     })
 }
 
+/// What a call of `redis.pcall` needs.
+pub(super) enum Prepared {
+    /// Nothing: this is its reply.
+    Reply(Reply),
+    /// A command on keys. Its reply must go through [`Commands::finish`].
+    Call(&'static Command, Invocation),
+}
+
 /// The commands that a script calls.
-struct Commands<'a, 'b> {
-    environment: &'a Environment<'a>,
+pub(super) struct Commands {
     database: u8,
     /// The most that a command may do.
     access: Access,
-    allows_oom: bool,
-    execute: &'a mut Execute<'b>,
+    /// See [`Execute`].
+    pub(super) allows_oom: bool,
+    /// What the last command on keys does, and what it publishes.
+    last: (Access, Option<Message>),
 }
 
-impl Commands<'_, '_> {
-    /// `redis.pcall`
-    fn call(&mut self, lua: &Lua, values: MultiValue) -> mlua::Result<Value> {
+impl Commands {
+    /// Checks the arguments of `redis.pcall`.
+    ///
+    /// # Errors
+    /// If the script was aborted. It can't catch that.
+    pub(super) fn prepare(
+        &mut self,
+        lua: &Lua,
+        values: MultiValue,
+        user: Option<&User>,
+    ) -> mlua::Result<Prepared> {
+        let limits = Limits::of(lua);
         let length = |value: &Value| value.as_string().map_or(0, |text| text.as_bytes().len());
         // The arguments are copied here, and again into the effects.
-        Limits::of(lua).reserve(lua, 2 * values.iter().map(length).sum::<usize>())?;
-        let reply = self.execute(values).or_else(CommandError::into_reply);
-        // The script can't catch this.
-        let reply = reply.map_err(|abort| Limits::of(lua).abort(abort))?;
-        to_lua(lua, &reply, protocol(lua))
+        limits.reserve(lua, 2 * values.iter().map(length).sum::<usize>())?;
+        self.parse(values, user, limits.deadline())
+            .or_else(|error| error.into_reply().map(Prepared::Reply))
+            .map_err(|abort| limits.abort(abort))
     }
 
-    fn execute(&mut self, values: MultiValue) -> Result<Reply, CommandError> {
+    /// The reply to the last command on keys, as the script sees it.
+    pub(super) fn finish(&mut self, reply: Reply) -> Reply {
+        if matches!(reply, Reply::Error(_)) {
+            return reply;
+        }
+        let (access, message) = (self.last.0, self.last.1.take());
+        self.allows_oom |= access > Access::Read && message.is_none();
+        message.and_then(|it| Some(node::current()?.receivers(&it))).map_or(reply, Reply::count)
+    }
+
+    fn parse(
+        &mut self,
+        values: MultiValue,
+        user: Option<&User>,
+        deadline: Option<Instant>,
+    ) -> Result<Prepared, CommandError> {
         let args = values.into_iter().map(|value| match value {
             Value::String(text) => Some(Bytes::copy_from_slice(&text.as_bytes())),
             Value::Integer(number) => Some(number.to_string().into()),
@@ -141,7 +206,7 @@ impl Commands<'_, '_> {
         let text = "Wrong number of args calling Redis command from script";
         command.check_arity(&args).map_err(|_| CommandError::error(text))?;
         if !matches!(command.run, Run::Function(_)) {
-            return self.execute_here(command, &args);
+            return self.execute_here(command, &args, user, deadline).map(Prepared::Reply);
         }
         let access = command.access_of(&args);
         if access > self.access {
@@ -149,17 +214,18 @@ impl Commands<'_, '_> {
             return Err(CommandError::error(text));
         }
         let call = Invocation::new(self.database, args);
-        let message: Option<Message> = call.message();
-        let reply = (self.execute)(command, call, self.allows_oom)?;
-        if matches!(reply, Reply::Error(_)) {
-            return Ok(reply);
-        }
-        self.allows_oom |= access > Access::Read && message.is_none();
-        Ok(message.and_then(|it| Some(node::current()?.receivers(&it))).map_or(reply, Reply::count))
+        self.last = (access, call.message());
+        Ok(Prepared::Call(command, call))
     }
 
     /// Executes a command that uses no keys.
-    fn execute_here(&mut self, command: &Command, args: &[Bytes]) -> Result<Reply, CommandError> {
+    fn execute_here(
+        &mut self,
+        command: &Command,
+        args: &[Bytes],
+        user: Option<&User>,
+        deadline: Option<Instant>,
+    ) -> Result<Reply, CommandError> {
         match (command.name, node::current()) {
             // The writes of the script have no copies yet.
             ("wait", _) => Ok(Reply::Integer(0)),
@@ -170,9 +236,7 @@ impl Commands<'_, '_> {
                 self.database = names::database(&args[1])?;
                 Ok(Reply::OK)
             }
-            ("info" | "pubsub", Some(node)) => {
-                node.inspect(args, self.environment.user, self.environment.deadline)
-            }
+            ("info" | "pubsub", Some(node)) => node.inspect(args, user, deadline),
             // This process has no Redis clients, so the script must run in the coordinator.
             ("info" | "pubsub", None) => Err(Abort::Foreign(names::messages()).into()),
             _ => Err(CommandError::error("This Redis command is not allowed from script")),

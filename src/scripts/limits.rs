@@ -68,6 +68,17 @@ impl Limits {
         lua.app_data_ref().expect("a VM gets limits before it runs a script")
     }
 
+    /// Sets when the script that a VM is running times out.
+    pub(super) fn set_deadline(lua: &Lua, deadline: Option<Instant>) {
+        if let Some(mut limits) = lua.app_data_mut::<Self>() {
+            limits.deadline = deadline;
+        }
+    }
+
+    pub(super) fn deadline(&self) -> Option<Instant> {
+        self.deadline
+    }
+
     /// Aborts the script. Returns the error to raise in it.
     pub(super) fn abort(&self, abort: Abort) -> Error {
         self.abort.get_or_init(|| abort);

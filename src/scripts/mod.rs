@@ -12,7 +12,7 @@
 //! compiler      bounds the work of Luau's compiler
 //! cache         the scripts that this process knows by their hashes
 //! interpreter   runs one script, and the commands that it calls
-//! remote        runs one on a thread, for a cross-shard transaction
+//! remote        runs one as a coroutine or on a thread, for a cross-shard transaction
 //! node          what a script can learn about the process that runs it
 //! vm            Luau VMs, which are reused
 //! sandbox.lua   the globals of scripts

@@ -1,89 +1,177 @@
-//! A script on a thread of its own, whose commands an async task executes.
+//! A script whose commands an async task executes, in a cross-shard transaction.
+//!
+//! It runs as a coroutine in that task, because two hand-overs between threads would cost as much
+//! as the command's round trip. Only a script that needs much time or memory, or calls a command
+//! where it can't be suspended, needs a thread of its own.
 
+use std::panic::{self, AssertUnwindSafe};
 use std::sync::Arc;
-use std::thread::{self, Thread};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
-use keyspace::error::Abort;
+use keyspace::error::{Abort, CommandError};
 use keyspace::reply::Reply;
-use tokio::sync::mpsc::error::TryRecvError;
-use tokio::sync::{Semaphore, mpsc};
+use mlua::{Thread, Value};
+use tokio::sync::{Semaphore, SemaphorePermit, mpsc};
 
-use crate::scripts::interpreter::{Environment, run};
+use crate::scripts::convert::to_lua;
+use crate::scripts::interpreter::{Commands, Environment, Prepared, Started, end, run, start};
+use crate::scripts::limits::Limits;
 use crate::scripts::script::Script;
+use crate::scripts::vm::{Resumed, protocol};
+use crate::types::limits::INLINE_TIME_MAX;
 use crate::types::redis::{Client, Invocation};
 use crate::types::{host, panics};
 
-/// Bounds the threads of such scripts, and their memory.
+/// Bounds the memory of such scripts, and their threads.
 static RUNNING: Semaphore = Semaphore::const_new(32);
 
-/// After this time, a simulation checks whether the thread of a script has panicked.
-const PARKED_MAX: Duration = Duration::from_millis(100);
+/// A script with more memory needs a thread: collecting its garbage can't be interrupted. In bytes.
+const INLINE_BYTES_MAX: usize = 8 * 1024 * 1024;
 
 /// What a script does next.
 pub(crate) enum Event {
-    /// It waits for [`Remote::reply`]. The flag is that of
+    /// It waits for the reply to a command. The flag is that of
     /// [`Execute`](super::interpreter::Execute).
     Call(Invocation, bool),
     Ended(Result<Reply, Abort>),
+    /// It was aborted, and must start again with a thread.
+    NeedsThread,
 }
 
-/// A script that is running. Dropping this aborts it at its next command.
-pub(crate) struct Remote {
-    events: mpsc::Receiver<Event>,
-    replies: mpsc::Sender<Reply>,
+/// A script that is running. Dropping this aborts it.
+pub(crate) struct Remote(Runner);
+
+enum Runner {
+    Coroutine(Box<Coroutine>),
+    Thread { events: mpsc::Receiver<Event>, replies: mpsc::Sender<Reply> },
+    Failed(CommandError),
 }
 
 impl Remote {
+    /// Starts a script that must end by `deadline`.
     pub(crate) async fn start(
-        script: Arc<Script>,
-        call: &Invocation,
+        (script, call): (Arc<Script>, &Invocation),
         client: &Arc<Client>,
         deadline: Option<Instant>,
+        needs_thread: bool,
     ) -> Self {
-        let ((sender, events), (replies, mut receiver)) = (mpsc::channel(1), mpsc::channel(1));
-        let (call, client, seed) = (call.clone(), Arc::clone(client), host::seed());
+        let (client, seed) = (Arc::clone(client), host::seed());
         // Simulations share this process, and must not depend on each other.
         let permit = if host::is_simulated() { None } else { RUNNING.acquire().await.ok() };
-        let simulation = host::is_simulated().then(thread::current);
-        let work = move || {
-            let emit = |event| {
-                sender.blocking_send(event).ok();
-                simulation.iter().for_each(Thread::unpark);
-            };
+        // The compiler can't be interrupted. Simulations have no threads, and no scripts for them.
+        if host::is_simulated() || !needs_thread && script.is_compiled() {
+            let environment = Environment { user: client.user.as_ref(), seed, deadline };
+            let started = start(&script, call, &environment);
+            return Self(started.map_or_else(Runner::Failed, |(started, commands)| {
+                let (started, thread) = (Some(started), None);
+                let coroutine = Coroutine {
+                    started,
+                    thread,
+                    commands,
+                    script,
+                    client,
+                    deadline,
+                    _permit: permit,
+                };
+                Runner::Coroutine(Box::new(coroutine))
+            }));
+        }
+        let ((sender, events), (replies, mut receiver)) = (mpsc::channel(1), mpsc::channel(1));
+        let call = call.clone();
+        tokio::task::spawn_blocking(move || {
             let environment = Environment { user: client.user.as_ref(), seed, deadline };
             let mut execute = |_, call, allows_oom| {
-                emit(Event::Call(call, allows_oom));
+                sender.blocking_send(Event::Call(call, allows_oom)).ok();
                 receiver.blocking_recv().ok_or(Abort::Timeout)
             };
             let result = panics::contain(|| run(&script, &call, &environment, &mut execute));
             drop(permit);
-            emit(Event::Ended(result));
-        };
-        if host::is_simulated() {
-            thread::spawn(work);
-        } else {
-            tokio::task::spawn_blocking(work);
-        }
-        Self { events, replies }
+            sender.blocking_send(Event::Ended(result)).ok();
+        });
+        Self(Runner::Thread { events, replies })
     }
 
-    pub(crate) async fn next(&mut self) -> Event {
-        let event = loop {
-            match self.events.try_recv() {
-                // A simulation stands still while the script runs, so that it stays deterministic.
-                Err(TryRecvError::Empty) if host::is_simulated() => {
-                    thread::park_timeout(PARKED_MAX);
-                }
-                Err(_) => break self.events.recv().await,
-                Ok(event) => break Some(event),
+    /// Runs the script until its next event. After [`Event::Call`], it needs the `reply`.
+    pub(crate) async fn resume(&mut self, reply: Option<Reply>) -> Event {
+        let event = match &mut self.0 {
+            Runner::Coroutine(coroutine) => {
+                let resume = AssertUnwindSafe(|| coroutine.resume(reply));
+                panics::contain(|| panic::catch_unwind(resume)).ok().flatten()
             }
+            Runner::Thread { events, replies } => {
+                if let Some(reply) = reply {
+                    replies.try_send(reply).ok();
+                }
+                events.recv().await
+            }
+            Runner::Failed(error) => Some(Event::Ended(error.clone().into_reply())),
         };
         let failed = || Abort::Failed("ERR internal error; see the server's log".into());
         event.unwrap_or_else(|| Event::Ended(Err(failed())))
     }
+}
 
-    pub(crate) fn reply(&self, reply: Reply) {
-        self.replies.try_send(reply).ok();
+struct Coroutine {
+    /// `None` once the script has ended.
+    started: Option<Started>,
+    /// `None` before it has begun.
+    thread: Option<Thread>,
+    commands: Commands,
+    script: Arc<Script>,
+    client: Arc<Client>,
+    deadline: Option<Instant>,
+    _permit: Option<SemaphorePermit<'static>>,
+}
+
+impl Coroutine {
+    fn resume(&mut self, reply: Option<Reply>) -> Option<Event> {
+        let started = self.started.take()?;
+        let slice_end = self.deadline.map(|at| at.min(Instant::now() + INLINE_TIME_MAX));
+        Limits::set_deadline(&started.vm.lua, slice_end);
+        let mut reply = reply.map(|reply| self.commands.finish(reply));
+        let outcome = loop {
+            let prepared = match self.advance(&started, reply.as_ref()) {
+                Ok(Resumed::Called(values)) => {
+                    self.commands.prepare(&started.vm.lua, values, self.client.user.as_ref())
+                }
+                Ok(Resumed::Ended(outcome)) => break Ok(outcome),
+                Err(error) => Err(error),
+            };
+            match prepared {
+                Ok(Prepared::Reply(known)) => reply = Some(known),
+                Ok(Prepared::Call(..)) if started.vm.lua.used_memory() > INLINE_BYTES_MAX => {
+                    return Some(Event::NeedsThread);
+                }
+                Ok(Prepared::Call(_, call)) => {
+                    self.started = Some(started);
+                    return Some(Event::Call(call, self.commands.allows_oom));
+                }
+                Err(error) => break Err(error),
+            }
+        };
+        self.thread = None;
+        Some(match end(started.vm, outcome, &self.script) {
+            Err(Abort::Timeout) if slice_end < self.deadline => Event::NeedsThread,
+            result => Event::Ended(result),
+        })
+    }
+
+    fn advance(&mut self, started: &Started, reply: Option<&Reply>) -> mlua::Result<Resumed> {
+        let (vm, lua) = (&started.vm, &started.vm.lua);
+        let (thread, input) = match (&self.thread, reply) {
+            (Some(thread), Some(reply)) => (thread, to_lua(lua, reply, protocol(lua))?),
+            _ => (&*self.thread.insert(vm.coroutine()?), Value::Function(started.function.clone())),
+        };
+        vm.resume(thread, input)
+    }
+}
+
+impl Drop for Coroutine {
+    /// A transaction that meets a lock is routine, and a suspended script leaves nothing behind.
+    fn drop(&mut self) {
+        self.thread = None;
+        if let Some(Started { vm, .. }) = self.started.take() {
+            vm.release();
+        }
     }
 }

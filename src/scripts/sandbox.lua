@@ -25,7 +25,7 @@ globals.math = pick(math, [[
 globals.string = pick(string, "byte char format len lower rep reverse sub upper")
 globals.table = pick(table, "concat getn insert maxn remove")
 globals.os = pick(os, "clock")
-for name, value in pairs(pick(host, "bit cjson cmsgpack loadstring redis struct")) do
+for name, value in pairs(pick(host, "bit cjson cmsgpack redis struct")) do
     globals[name] = value
 end
 globals.math.random, globals.math.randomseed = host.random, host.randomseed
@@ -190,6 +190,23 @@ globals.server = redis
 -- Executes a command of the current script.
 local execute
 
+-- Hands a command to the host of a coroutine. That is not possible in a metamethod, an iterator, or
+-- a callback of a library function.
+local function suspend(...)
+    if not coroutine.isyieldable() then
+        host.needs_thread()
+    end
+    return coroutine.yield(...)
+end
+
+function globals.loadstring(...)
+    if execute == suspend then
+        -- The compiler can't be interrupted.
+        host.needs_thread()
+    end
+    return host.loadstring(...)
+end
+
 redis.pcall = bounded(function(...)
     return execute(...)
 end)
@@ -247,6 +264,6 @@ freeze(getmetatable(""))
 freeze(globals)
 
 return globals, function(script, commands)
-    execute = commands
+    execute = commands or suspend
     return xpcall(script, locate)
 end

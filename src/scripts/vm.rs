@@ -11,7 +11,8 @@ use bytes::Bytes;
 use memchr::memmem;
 use mlua::chunk::{ChunkMode, Compiler};
 use mlua::{
-    Error, Function, Lua, LuaOptions, LuaString, MultiValue, Result, StdLib, Table, Value, Variadic,
+    Error, FromLuaMulti, Function, IntoLuaMulti, Lua, LuaOptions, LuaString, MultiValue, Result,
+    StdLib, Table, Thread, Value, Variadic,
 };
 use parking_lot::Mutex;
 use rand::rngs::SmallRng;
@@ -23,6 +24,7 @@ use crate::scripts::compiler::compile;
 use crate::scripts::limits::{Limits, MEMORY_MAX, VALUES_MAX};
 use crate::scripts::script::sha1;
 use crate::scripts::{bits, json, msgpack, structs};
+use keyspace::error::Abort;
 use keyspace::reply::Protocol;
 
 /// The most VMs that are kept for later scripts, and the most memory of each, in bytes.
@@ -59,6 +61,13 @@ pub(super) enum Outcome {
     Raised(Table),
 }
 
+/// What a script in a coroutine has done.
+pub(super) enum Resumed {
+    /// It has called `redis.pcall` with these arguments.
+    Called(MultiValue),
+    Ended(Outcome),
+}
+
 impl Vm {
     /// An idle or a new VM for a script that starts now. `seed` decides its random numbers.
     pub(super) fn start(deadline: Option<Instant>, seed: u64) -> Result<Self> {
@@ -72,7 +81,8 @@ impl Vm {
     }
 
     fn new() -> Result<Self> {
-        let libraries = StdLib::DEBUG | StdLib::MATH | StdLib::OS | StdLib::STRING | StdLib::TABLE;
+        let libraries = StdLib::MATH | StdLib::OS | StdLib::STRING | StdLib::TABLE;
+        let libraries = libraries | StdLib::COROUTINE | StdLib::DEBUG;
         let lua = Lua::new_with(libraries, LuaOptions::default())?;
         let sandbox = lua.load(&SANDBOX[..]).set_name("=sandbox").set_mode(ChunkMode::Binary);
         let (globals, run): (Table, Function) = sandbox.call(host(&lua)?)?;
@@ -93,26 +103,52 @@ impl Vm {
         Ok(script)
     }
 
-    /// Runs a script with its `KEYS` and `ARGV`. `execute` is its `redis.pcall`.
+    /// Sets `KEYS` and `ARGV`.
+    pub(super) fn pass(&self, [keys, arguments]: [&[Bytes]; 2]) -> Result<()> {
+        let list = |items: &[Bytes]| {
+            let list = self.lua.create_table_with_capacity(items.len(), 0)?;
+            items.iter().try_for_each(|item| list.raw_push(self.lua.create_string(item)?))?;
+            Ok::<_, Error>(Some(list))
+        };
+        self.set_arguments(list(keys)?, list(arguments)?)
+    }
+
+    /// Runs a script. `execute` is its `redis.pcall`.
     ///
     /// # Errors
     /// If the script was aborted.
     pub(super) fn run(
         &self,
         script: &Function,
-        [keys, arguments]: [&[Bytes]; 2],
         execute: impl FnMut(&Lua, MultiValue) -> Result<Value>,
     ) -> Result<Outcome> {
-        let list = |items: &[Bytes]| {
-            let list = self.lua.create_table_with_capacity(items.len(), 0)?;
-            items.iter().try_for_each(|item| list.raw_push(self.lua.create_string(item)?))?;
-            Ok::<_, Error>(Some(list))
-        };
-        self.set_arguments(list(keys)?, list(arguments)?)?;
         let _watching = self.watchdog.watch();
         let ended =
             self.lua.scope(|scope| self.run.call((script, scope.create_function_mut(execute)?)));
-        match ended? {
+        self.outcome(ended?)
+    }
+
+    /// A coroutine for [`Vm::resume`].
+    pub(super) fn coroutine(&self) -> Result<Thread> {
+        self.lua.create_thread(self.run.clone())
+    }
+
+    /// Runs a script until its next command. The first `input` is the script, and each later one is
+    /// the reply to a command.
+    ///
+    /// # Errors
+    /// If the script was aborted: with [`Abort::Timeout`] also if it can't be suspended.
+    pub(super) fn resume(&self, coroutine: &Thread, input: impl IntoLuaMulti) -> Result<Resumed> {
+        let _watching = self.watchdog.watch();
+        let values: MultiValue = coroutine.resume(input)?;
+        if coroutine.is_resumable() {
+            return Ok(Resumed::Called(values));
+        }
+        self.outcome(FromLuaMulti::from_lua_multi(values, &self.lua)?).map(Resumed::Ended)
+    }
+
+    fn outcome(&self, ended: (bool, Value)) -> Result<Outcome> {
+        match ended {
             (true, value) => Ok(Outcome::Returned(value)),
             (false, Value::Table(error)) => Ok(Outcome::Raised(error)),
             // The error handler has failed, too.
@@ -159,6 +195,10 @@ fn host(lua: &Lua) -> Result<Table> {
         ("caught", lua.create_function(caught)?),
         ("find", lua.create_function(|_, (text, pattern, at)| Ok(find(&text, &pattern, at)))?),
         ("loadstring", lua.create_function(load_string)?),
+        (
+            "needs_thread",
+            lua.create_function(|lua, ()| Err::<(), _>(Limits::of(lua).abort(Abort::Timeout)))?,
+        ),
         ("random", lua.create_function(random)?),
         ("randomseed", lua.create_function(seed)?),
     ])?;

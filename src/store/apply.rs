@@ -3,7 +3,7 @@
 //! The same entries give the same state on every replica. So this code depends on nothing but its
 //! arguments: not on a clock (the leader stamps each command), not on random numbers, not on the
 //! order of a hash map. It decides nothing about clients' writes: the leader's executor has turned
-//! them into effects. It applies them to its own copy of the state with the same code.
+//! them into effects.
 //!
 //! The exceptions are planted bugs, which tests can switch on: `planted::bug` is always false in a
 //! release.
@@ -18,6 +18,7 @@
 
 use std::sync::Arc;
 
+use keyspace::effect::EffectOp;
 use serde::{Deserialize, Serialize};
 
 use crate::planted::{self, Bug};
@@ -25,6 +26,8 @@ use crate::store::state::State;
 use crate::types::clock::TimestampMs;
 use crate::types::command::{Action, Command, Commit, Outcome};
 use crate::types::distributed::{Decision, TxnId, TxnStep};
+use crate::types::item::Item;
+use crate::types::key::Key;
 use crate::types::log::{Entry, Payload, StoredMembership};
 
 mod effects;
@@ -103,12 +106,38 @@ pub fn apply_command(state: &mut State, command: &Command) -> Outcome {
 }
 
 fn apply_commit(state: &mut State, commit: &Commit, ts: TimestampMs) {
-    let Commit { effects, version_floor, session, keyed, decided } = commit;
+    let effects = &commit.effects;
     let is_torn =
         planted::bug(Bug::TornTxn) && effects.len() > 1 && planted::tears(state.next_index());
     for effect in &effects[..effects.len() - usize::from(is_torn)] {
         effects::apply(state, effect, ts);
     }
+    apply_records(state, commit);
+}
+
+/// Applies a commit to everything but the items. The executor keeps those in an overlay, and may
+/// add them later with [`set_item`].
+pub(crate) fn apply_without_items(state: &mut State, command: &Command) {
+    state.clock = state.clock.max(command.group_ms());
+    if let Action::Commit(commit) = &command.action {
+        for deletion in commit.effects.iter().filter(|it| matches!(it.op, EffectOp::Delete)) {
+            effects::raise_floor(state, deletion);
+        }
+        apply_records(state, commit);
+    }
+}
+
+/// Replaces or removes the item of a key; see [`apply_without_items`].
+pub(crate) fn set_item(state: &mut State, key: &Key, item: Option<Item>) {
+    match item {
+        Some(item) => state.insert(key, item),
+        None => state.remove(key),
+    };
+}
+
+/// Applies all parts of a commit but its effects.
+fn apply_records(state: &mut State, commit: &Commit) {
+    let Commit { effects: _, version_floor, session, keyed, decided } = commit;
     if let Some(version) = version_floor {
         state.version_floor = state.version_floor.max(*version);
         state.floors.note_all(state.version_floor);

@@ -161,6 +161,13 @@ impl State {
         self.items_hash.remove(item_hash(key, old));
     }
 
+    /// Replaces all items by those of another state, in O(1).
+    pub(crate) fn share_items(&mut self, other: &Self) {
+        self.map.clone_from(&other.map);
+        self.by_expiry.clone_from(&other.by_expiry);
+        (self.bytes, self.items_hash) = (other.bytes, other.items_hash);
+    }
+
     /// The item of a key that the group owns.
     pub fn read(&self, key: &Key) -> Result<Option<&Item>, WrongShard> {
         self.check_owned(key)?;

@@ -30,6 +30,7 @@ use std::sync::Arc;
 
 use keyspace::Effect;
 use keyspace::bounded::bounded;
+use keyspace::collections::{CollectionType, Stream};
 use keyspace::error::Abort;
 use keyspace::reply::Reply;
 use serde::{Deserialize, Serialize};
@@ -46,6 +47,10 @@ use crate::types::redis::{Client, Unit};
 use crate::types::scan::Span;
 use crate::types::txn::{Failure, Txn, TxnOutcome};
 use crate::types::write_id::{IdempotencyKey, SessionWriteId};
+
+/// The most keys that a transaction caches from one group, and the most bytes of each value.
+pub const CACHED_KEYS_MAX: usize = 256;
+const CACHED_BYTES_MAX: usize = 1024;
 
 /// Identifies a transaction.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
@@ -113,6 +118,9 @@ pub enum Work {
         client: Arc<Client>,
         /// Whether the work may add data although memory is full.
         allows_oom: bool,
+        /// Effects on cached items, which are recorded first.
+        #[serde(deserialize_with = "bounded::<_, _, EFFECTS_MAX>")]
+        deferred: Vec<Effect>,
         /// The work.
         work: RedisWork,
     },
@@ -125,10 +133,21 @@ pub enum RedisWork {
     Units(#[serde(deserialize_with = "bounded::<_, _, EFFECTS_MAX>")] Vec<Unit>),
     /// Returns the items of keys, for a command that executes in the coordinator.
     Fetch(#[serde(deserialize_with = "bounded::<_, _, EFFECTS_MAX>")] Vec<Key>),
+    /// Returns the items of those keys that are [cacheable](is_cacheable).
+    Cache(#[serde(deserialize_with = "bounded::<_, _, CACHED_KEYS_MAX>")] Vec<Key>),
     /// Returns this group's keys of a span, for such a command. They are not locked.
     List(Span),
     /// Records the effects of such a command. Their versions are assigned again.
     Record(#[serde(deserialize_with = "bounded::<_, _, EFFECTS_MAX>")] Vec<Effect>),
+}
+
+/// Whether a coordinator may execute commands on its copy of an item: it is absent, or small and
+/// independent of the group's clock.
+pub fn is_cacheable(item: Option<&Item>) -> bool {
+    item.is_none_or(|item| {
+        let is_stream = item.value.as_collection().and_then(Stream::of).is_some();
+        item.value.data.len() <= CACHED_BYTES_MAX && item.expires.at().is_none() && !is_stream
+    })
 }
 
 /// The reply to a [`Step`].
@@ -181,6 +200,10 @@ pub enum WorkResult {
     Replies(#[serde(deserialize_with = "bounded::<_, _, EFFECTS_MAX>")] Vec<Reply>),
     /// Of [`RedisWork::Fetch`].
     Items(#[serde(deserialize_with = "bounded::<_, _, EFFECTS_MAX>")] Vec<Option<Item>>),
+    /// Of [`RedisWork::Cache`].
+    Cached(
+        #[serde(deserialize_with = "bounded::<_, _, CACHED_KEYS_MAX>")] Vec<(Key, Option<Item>)>,
+    ),
     /// Of [`RedisWork::List`].
     Keys(#[serde(deserialize_with = "bounded::<_, _, EFFECTS_MAX>")] Vec<Key>),
 }

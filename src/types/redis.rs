@@ -49,6 +49,9 @@ pub struct Pipeline {
     pub units: Vec<Unit>,
     /// Whether no unit can have effects, so that the request needs no entry in the log.
     pub only_reads: bool,
+    /// The number of connections that the units come from. If there are several, a unit aborts
+    /// instead of waiting for a lock or for another thread.
+    pub connections: u16,
 }
 
 /// What executes atomically, and has one reply.

@@ -3,6 +3,8 @@
 mod listing;
 mod writes;
 
+pub use self::listing::merge_keys;
+
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 
@@ -100,6 +102,11 @@ impl WriteSet {
     /// The effects, in order.
     pub fn into_effects(self) -> Vec<Effect> {
         self.effects
+    }
+
+    /// The effects in order, and the resulting item of each changed key.
+    pub fn into_parts(self) -> (Vec<Effect>, impl Iterator<Item = (Key, Option<Item>)>) {
+        (self.effects, self.items.into_iter().map(|(key, item)| (key, item.ok())))
     }
 
     /// The size of the effects, in bytes.

@@ -38,7 +38,7 @@ mod testing;
 pub mod value;
 
 pub use crate::effect::Effect;
-pub use crate::keyspace::{Base, Context, Keyspace, Permission, Savepoint, WriteSet};
+pub use crate::keyspace::{Base, Context, Keyspace, Permission, Savepoint, WriteSet, merge_keys};
 
 /// Milliseconds since the Unix epoch.
 pub type TimestampMs = u64;

@@ -67,7 +67,7 @@ impl From<Error> for Stop {
 pub(super) struct Attempts<'a, P> {
     dispatcher: &'a Arc<Dispatcher<P>>,
     /// The keys that an attempt locks in the beginning.
-    keys: BTreeSet<Key>,
+    pub(super) keys: BTreeSet<Key>,
     key: Option<TxnKey>,
     timeout_ms: u32,
     deadline: Deadline,
@@ -114,7 +114,7 @@ impl<'a, P: Peers> Attempts<'a, P> {
                     ring,
                     deciding,
                     slot,
-                    first,
+                    declared: first,
                     deadline,
                 });
             }
@@ -155,8 +155,8 @@ pub(super) struct Transaction<P> {
     deciding: Arc<GroupView>,
     slot: WriteSlot,
     key: Option<TxnKey>,
-    /// The keys that the first step locks.
-    first: BTreeMap<GroupId, BTreeSet<Key>>,
+    /// The declared keys that are not locked yet.
+    pub(super) declared: BTreeMap<GroupId, BTreeSet<Key>>,
     /// The groups that were sent a step, and their leases once they have replied.
     leases: BTreeMap<GroupId, Option<Lease>>,
     has_effects: bool,
@@ -182,19 +182,20 @@ impl<P: Peers> Transaction<P> {
         self.ring.owner(Token::of_key(key)).id
     }
 
-    /// Executes work in some groups. The first step also locks the declared keys, one group after
-    /// the other. Later steps go to their groups at once, and never wait for a lock.
+    /// Executes work in some groups, and locks the declared keys. The first step goes to one group
+    /// after the other. Later steps go to their groups at once, and never wait for a lock.
     pub(super) async fn step(
         &mut self,
         mut steps: BTreeMap<GroupId, GroupStep>,
     ) -> Result<BTreeMap<GroupId, WorkResult>, Stop> {
-        let mut results = BTreeMap::new();
-        for (group, mut lock) in mem::take(&mut self.first).into_iter().rev() {
-            let mut step = steps.remove(&group).unwrap_or_default();
-            step.lock.append(&mut lock);
-            let step = self.message(group, step, true);
-            let reply = self.send_step(group, step).await;
-            results.insert(group, self.accept(group, reply)?);
+        let (mut results, is_first) = (BTreeMap::new(), self.leases.is_empty());
+        for (group, mut lock) in mem::take(&mut self.declared).into_iter().rev() {
+            steps.entry(group).or_default().lock.append(&mut lock);
+            if is_first && let Some(step) = steps.remove(&group) {
+                let step = self.message(group, step, true);
+                let reply = self.send_step(group, step).await;
+                results.insert(group, self.accept(group, reply)?);
+            }
         }
         let steps: Vec<_> =
             steps.into_iter().map(|(id, step)| (id, self.message(id, step, false))).collect();

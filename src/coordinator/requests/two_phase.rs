@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
+use tokio::time::sleep_until;
 
 use crate::coordinator::dispatch::Dispatcher;
 use crate::coordinator::group_view::GroupView;
@@ -21,6 +22,10 @@ use crate::types::ids::Index;
 
 /// The time for each step. If it fails, discovery repeats it.
 const END_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The `Forget`s of this interval are sent together, and share an entry. No client waits for them,
+/// only a group that leaves the ring.
+const FORGET_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Ends a transaction: asks for the decision unless it is known to be a commit, and has all
 /// participants finish.
@@ -66,6 +71,7 @@ async fn commit<P: Peers>(
         forget().await;
     }
     if finish(dispatcher, txn, prepared, Decision::Commit).await {
+        sleep_until(dispatcher.next_tick(FORGET_INTERVAL)).await;
         forget().await;
     }
 }

@@ -17,8 +17,12 @@ fn txn(slot: u32) -> TxnId {
 fn step(slot: u32, lease: Option<Lease>, command: &str) -> Job {
     let unit = Unit::Call(call(command));
     let (txn, lock) = (txn(slot), unit.keys().into_iter().collect());
-    let work =
-        Work::Redis { client: client(), allows_oom: false, work: RedisWork::Units(vec![unit]) };
+    let work = Work::Redis {
+        client: client(),
+        allows_oom: false,
+        deferred: Vec::new(),
+        work: RedisWork::Units(vec![unit]),
+    };
     let (waits, timeout_ms) = (lease.is_none(), TIMEOUT_MS);
     Job::Step(Arc::new(Step {
         txn,
@@ -166,4 +170,17 @@ fn a_later_step_never_waits_and_locks_all_of_its_keys_or_none() {
     let aborted = StepReply::Aborted(Abort::Locked(key("c")));
     assert_eq!(leader.run(&step(1, Some(held), "MSET b 1 c 1")), Executed::Provisional(aborted));
     assert!(!leader.executor.is_locked(&key("b")));
+}
+
+#[test]
+fn a_shared_request_aborts_instead_of_waiting_for_a_lock() {
+    let mut leader = Leader::new();
+    leader.run(&step(0, None, "INCR n"));
+    let own = pipeline(&["INCR n", "INCR m"]);
+    let ClientWrite::Redis(pipeline) = &own else { panic!("{own:?}") };
+    let shared = Arc::new(Pipeline { connections: 2, ..Pipeline::clone(pipeline) });
+    assert_eq!(leader.run(&Job::Write(own, None)), Executed::Blocked(vec![key("n")]));
+    let aborted = Output::Aborted(Box::new(Abort::Locked(key("n"))));
+    assert_eq!(result(leader.run(&Job::Write(ClientWrite::Redis(shared), None))), Ok(aborted));
+    assert_eq!(leader.state.keys(), 0);
 }

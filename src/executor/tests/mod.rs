@@ -116,7 +116,13 @@ fn exec(calls: Vec<Invocation>) -> Unit {
 
 fn pipeline_of(units: Vec<Unit>) -> ClientWrite {
     let (client, route) = (client(), key("route"));
-    ClientWrite::Redis(Arc::new(Pipeline { client, route, units, only_reads: false }))
+    ClientWrite::Redis(Arc::new(Pipeline {
+        client,
+        route,
+        units,
+        only_reads: false,
+        connections: 1,
+    }))
 }
 
 fn pipeline(commands: &[&str]) -> ClientWrite {

@@ -48,8 +48,12 @@ fn reads() -> Vec<Invocation> {
 /// Executes a unit as a participant of a cross-shard transaction that commits.
 fn participate(leader: &mut Leader, unit: Unit) -> Option<Reply> {
     let txn = TxnId { decides: GroupId(1), write: write_id(0) };
-    let work =
-        Work::Redis { client: client(), allows_oom: false, work: RedisWork::Units(vec![unit]) };
+    let work = Work::Redis {
+        client: client(),
+        allows_oom: false,
+        deferred: Vec::new(),
+        work: RedisWork::Units(vec![unit]),
+    };
     let lock = KEYS.map(key).into();
     let step = Step {
         txn,
@@ -82,7 +86,7 @@ proptest! {
     fn a_replica_gets_the_state_of_the_tip_and_what_the_transaction_has_seen(
         transactions in vec((vec(command(), 1..6), 0..4_u64, 0..8_u8), 1..30),
     ) {
-        let mut leader = Leader::new();
+        let (mut leader, mut in_flight) = (Leader::new(), Vec::new());
         for (commands, pause_ms, choice) in transactions {
             leader.inputs.group_ms += pause_ms;
             let unit = exec(commands.iter().map(|it| call(it)).chain(reads()).collect());
@@ -94,12 +98,20 @@ proptest! {
             if choice == 2 {
                 leader.execute(&Job::Action(Action::Expire));
             }
+            if choice != 3 {
+                in_flight.append(&mut leader.executor.take_batches());
+            }
             if choice % 2 == 1 {
+                // Only the older batches are applied.
+                leader.executor.suspend();
+                apply_all(&mut leader.state, in_flight.drain(..in_flight.len() / 2).collect());
+                leader.executor.resume(&leader.state);
                 continue;
             }
-            let encoded = codec::encode(&leader.executor.take_batches());
+            let encoded = codec::encode(&std::mem::take(&mut in_flight));
             apply_all(&mut leader.state, codec::decode(&encoded, encoded.len()).unwrap());
-            let tip = leader.executor.batches.tip();
+            leader.executor.batches.tip.merge();
+            let tip = leader.executor.state();
             prop_assert_eq!(leader.state.hash(), tip.hash());
             prop_assert_eq!(&leader.state.map, &tip.map);
             let recounted = State::of_items(tip.map.clone());

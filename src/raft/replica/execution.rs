@@ -2,8 +2,8 @@
 //! hands the batches to Raft, and releases the answers.
 //!
 //! A round executes all queued jobs, so that they share an entry, a sync and a message to each
-//! follower. On a saturated CPU, it waits a little for more ([`BatchWindow`]). The next round
-//! doesn't wait for the commit.
+//! follower. On a saturated CPU, the entry stays open for a few more rounds ([`BatchWindow`]). The
+//! next round doesn't wait for the commit.
 //!
 //! Most jobs take microseconds, and run in this task. One that takes longer is rolled back, and
 //! runs again on another thread, so that no heartbeat waits for it.
@@ -13,18 +13,20 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use std::{iter, mem};
 
+use futures::future::OptionFuture;
 use openraft::errors::ClientWriteError;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::yield_now;
-use tokio::time::{MissedTickBehavior, interval, timeout};
+use tokio::time::{MissedTickBehavior, interval, sleep_until, timeout};
 
 use crate::executor::{Executed, Executor, Inputs, Job, TimeLimit};
 use crate::planted::{self, Bug};
 use crate::raft::adapter::type_config::{ResultSender, TypeConfig};
 use crate::raft::replica::Replica;
 use crate::raft::replica::proposals::{Answer, Proposal};
-use crate::raft::shared::batch_window::{BatchWindow, InFlight};
+use crate::raft::shared::batch_window::BatchWindow;
 use crate::raft::shared::cpu_pressure;
+use crate::rpc::gather;
 use crate::store::apply::Verdict;
 use crate::store::blocking::blocking;
 use crate::types::command::{Action, Batch, Outcome};
@@ -32,10 +34,8 @@ use crate::types::error::{Error, Space};
 use crate::types::host;
 use crate::types::ids::Index;
 use crate::types::key::Key;
-use crate::types::limits::{BATCH_COMMANDS_MAX, EXECUTION_TIME_MAX};
+use crate::types::limits::{BATCH_COMMANDS_MAX, EXECUTION_TIME_MAX, INLINE_TIME_MAX};
 
-/// How long work may run on a thread of the runtime.
-const INLINE_TIME_MAX: Duration = Duration::from_millis(10);
 /// The longest pause. The process that asked for one may have died.
 const PAUSE_MAX: Duration = Duration::from_millis(250);
 /// The interval at which timeouts are checked, while there are any.
@@ -61,8 +61,9 @@ enum Break {
 struct Waiter {
     index: Index,
     outcome: Outcome,
+    /// See [`Job::clients`].
+    clients: usize,
     sender: oneshot::Sender<Result<Answer, Error>>,
-    _in_flight: InFlight,
 }
 
 struct Task {
@@ -85,7 +86,7 @@ struct Task {
 pub(crate) async fn run(replica: Replica, mut queue: mpsc::Receiver<Proposal>) {
     let mut task = Task {
         executor: Executor::new(host::random()),
-        window: BatchWindow::counting(Arc::clone(&replica.counters.proposals)),
+        window: BatchWindow::for_writes(Arc::clone(&replica.counters.proposals)),
         chain: watch::Sender::default(),
         waiters: VecDeque::new(),
         parked: VecDeque::new(),
@@ -95,31 +96,42 @@ pub(crate) async fn run(replica: Replica, mut queue: mpsc::Receiver<Proposal>) {
     };
     let (mut is_saturated, mut ticks) = (cpu_pressure::detector(), interval(TICK));
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    // The end of the wait, while a batch stays open for more jobs.
+    let mut open_until = None;
     let (mut round, mut is_idle) = (Vec::new(), true);
     loop {
         tokio::select! {
             biased;
-            _ = ticks.tick(), if !is_idle => {
-                task.expire();
-                // If rounds take longer than a tick, the other branch never runs.
-                round.extend(iter::from_fn(|| queue.try_recv().ok()).take(BATCH_COMMANDS_MAX));
-                task.has_ticked = true;
-            }
+            _ = ticks.tick(), if !is_idle => task.expire(),
             first = queue.recv() => {
                 let Some(first) = first else { return };
+                // The reply to a step waits for no batch.
+                if !matches!(*first.job, Job::Step(_)) {
+                    gather(|| queue.len()).await;
+                }
                 round.push(first);
-                let may_wait = |round: &[Proposal]| !round.iter().any(holds_locks) && is_saturated();
-                task.window.fill(&mut queue, &mut round, may_wait).await;
             }
+            Some(()) = OptionFuture::from(open_until.map(sleep_until)) => {}
         }
+        round.extend(iter::from_fn(|| queue.try_recv().ok()).take(BATCH_COMMANDS_MAX));
         let has_work = !round.is_empty() || !task.parked.is_empty();
-        is_idle = !has_work && (task.chain.borrow().batches == 0 || !task.replica.group.leads());
+        if has_work && task.round(&mut round).await.is_none() {
+            return;
+        }
+        // Parked jobs may be waiting for a transaction in the batch.
+        let may_wait = || task.parked.is_empty() && is_saturated();
+        let size = task.waiters.iter().map(|waiter| waiter.clients).sum();
+        let is_open = size > 0 || open_until.is_some();
+        open_until = is_open.then(|| task.window.wait_until(size, may_wait)).flatten();
+        if open_until.is_none() && task.submit().await.is_none() {
+            return;
+        }
+        let is_done = task.chain.borrow().batches == 0 || !task.replica.group.leads();
+        is_idle = !has_work && open_until.is_none() && is_done;
         if is_idle {
             // The tip would keep replaced values alive.
             task.executor.release_tip();
             task.chain = watch::Sender::default();
-        } else if has_work && task.round(&mut round).await.is_none() {
-            return;
         }
     }
 }
@@ -132,7 +144,7 @@ fn holds_locks(proposal: &Proposal) -> bool {
 impl Task {
     /// Executes new jobs, and parked ones whose keys are free. Returns `None` if Raft has stopped.
     async fn round(&mut self, proposals: &mut Vec<Proposal>) -> Option<()> {
-        self.rebase().await;
+        self.rebase().await?;
         let may_unlock = mem::take(&mut self.has_ticked) || proposals.iter().any(holds_locks);
         let mut started = host::now();
         for proposal in proposals.drain(..) {
@@ -146,31 +158,38 @@ impl Task {
                 self.execute(proposal, keys).await?;
             }
         }
-        self.submit().await
+        self.executor.suspend();
+        Some(())
     }
 
     /// Interrupts a round that has run for long since `started`, or has changed much.
     async fn pace(&mut self, started: &mut Instant) -> Option<()> {
         if self.executor.must_rebase() || host::now() - *started > INLINE_TIME_MAX {
             self.submit().await?;
+            self.executor.suspend();
             yield_now().await;
-            self.rebase().await;
+            self.rebase().await?;
             *started = host::now();
         }
         Some(())
     }
 
-    /// Starts a new chain on the applied state, if that is possible or necessary.
-    async fn rebase(&mut self) {
-        let must_end = self.executor.must_rebase();
+    /// Starts a new chain on the applied state if that is possible or necessary, and otherwise
+    /// continues the current one. Returns `None` if Raft has stopped.
+    async fn rebase(&mut self) -> Option<()> {
+        let (must_end, Chain { batches, broken }) =
+            (self.executor.must_rebase(), *self.chain.borrow());
+        let has_batches = batches > 0 && !planted::bug(Bug::LoseJobs) || !self.waiters.is_empty();
+        if has_batches && !must_end && broken.is_none() {
+            self.replica.state.read(|applied| self.executor.resume(applied));
+            return Some(());
+        }
+        self.submit().await?;
         let mut chain = self.chain.subscribe();
         loop {
             let Chain { batches, broken } = *chain.borrow_and_update();
             if batches == 0 || broken == Some(Break::Deposed) || planted::bug(Bug::LoseJobs) {
                 break;
-            }
-            if !must_end && broken.is_none() {
-                return;
             }
             // Without a quorum, Raft refuses the next batch, so that its clients need not wait.
             let is_stalled = timeout(TICK, chain.changed()).await.is_err();
@@ -183,6 +202,7 @@ impl Task {
             self.chain = watch::Sender::default();
         }
         self.executor.rebase(self.replica.state.frozen());
+        Some(())
     }
 
     /// Executes a job, or parks it. It has waited for `keys` before.
@@ -207,13 +227,8 @@ impl Task {
                 Ok(Answer::Applied(index, outcome, sender.progress()))
             }
             Executed::Logged(index, outcome) => {
-                let Proposal { sender, pause, .. } = proposal;
-                self.waiters.push_back(Waiter {
-                    index,
-                    outcome,
-                    sender,
-                    _in_flight: self.window.track(),
-                });
+                let Proposal { job, sender, pause, .. } = proposal;
+                self.waiters.push_back(Waiter { index, outcome, clients: job.clients(), sender });
                 if let Some(pause) = pause {
                     self.submit().await?;
                     timeout(PAUSE_MAX, pause).await.ok();
@@ -250,6 +265,7 @@ impl Task {
 
     /// Ends the leases that keep parked jobs waiting for too long, and the jobs whose time is over.
     fn expire(&mut self) {
+        self.has_ticked = true;
         self.executor.expire_leases(self.wanted.iter(), self.replica.time.now().group_ms());
         for (proposal, keys) in mem::take(&mut self.parked) {
             if proposal.deadline.left() > 2 * TICK {
@@ -270,6 +286,7 @@ impl Task {
             let count =
                 self.waiters.iter().take_while(|waiter| waiter.index == batch.index).count();
             let mut waiters: Vec<Waiter> = self.waiters.drain(..count).collect();
+            let in_flight = self.window.track(waiters.iter().map(|waiter| waiter.clients).sum());
             let (sender, result) = ResultSender::new();
             if planted::bug(Bug::EarlyReply) && has_no_effects(&batch) {
                 for Waiter { index, outcome, sender: early, .. } in waiters.drain(..) {
@@ -294,6 +311,7 @@ impl Task {
                         Err(_) => chain.broken = Some(Break::Deposed),
                     }
                 });
+                drop(in_flight);
                 for Waiter { index, outcome, sender, .. } in waiters {
                     let answer = verdict.clone().map(|verdict| match verdict {
                         Verdict::Applied => Answer::Applied(index, outcome, progress),

@@ -46,11 +46,11 @@ pub(crate) async fn run<F>(
 ) where
     F: Future<Output = Result<Index, Error>>,
 {
-    let mut window = BatchWindow::default();
+    let mut window = BatchWindow::for_reads();
     let mut waiting = Vec::new();
     while let Some(first) = queue.recv().await {
         waiting.push(first);
-        window.fill(&mut queue, &mut waiting, |_| is_saturated()).await;
+        window.fill(&mut queue, &mut waiting, &mut is_saturated).await;
         waiting.retain(|waiter| !waiter.confirmed.is_closed());
         let Some(last) = waiting.iter().map(|waiter| waiter.deadline).max() else { continue };
         let confirmed = round(last.at_most(patience)).await;

@@ -22,7 +22,7 @@ use crate::types::key::Key;
 use crate::types::moves::MoveStep;
 
 /// How long a move may keep new transactions waiting.
-const HAND_OVER_PATIENCE: Duration = Duration::from_millis(250);
+const HAND_OVER_PATIENCE: Duration = Duration::from_millis(300);
 
 impl Replica {
     /// Waits for the open transactions that a reader of these keys would miss.

@@ -10,6 +10,7 @@
 //! pay for requests in flight that take longer than the wait: after a wait without success, only
 //! the size of recent batches counts for a while.
 
+use std::iter;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -19,42 +20,57 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::rpc::gather;
 
-/// A batch never waits to become larger than this.
-const SMALL: usize = 8;
-/// The longest wait for more requests.
-const WAIT_MAX: Duration = Duration::from_millis(3);
+/// When and how long a batch waits.
+#[derive(Clone, Copy)]
+struct Policy {
+    /// A batch never waits to become larger than this.
+    small: usize,
+    /// The longest wait for more requests.
+    wait_max: Duration,
+}
+
+const READS: Policy = Policy { small: 8, wait_max: Duration::from_millis(3) };
+/// An entry costs a sync on each replica, so waiting pays more.
+const WRITES: Policy = Policy { small: 4, wait_max: Duration::from_millis(6) };
 /// For this many batches after a wait without success, requests in flight don't count.
 const BACKOFF_BATCHES: u32 = 64;
 
 /// The recent number of concurrent requests of one kind.
-#[derive(Default)]
 pub(crate) struct BatchWindow {
+    policy: Policy,
     in_flight: Arc<AtomicUsize>,
     /// The highest number of concurrent requests; shrinks by an eighth with each batch.
     concurrent: usize,
     /// The number of batches for which requests in flight don't count.
     backoff: u32,
+    /// When the wait of the current batch ends.
+    end: Option<Instant>,
 }
 
-/// Counts a request as in flight until it is dropped.
-pub(crate) struct InFlight(Arc<AtomicUsize>);
+/// Counts a number of requests as in flight until it is dropped.
+pub(crate) struct InFlight(Arc<AtomicUsize>, usize);
 
 impl Drop for InFlight {
     fn drop(&mut self) {
-        self.0.fetch_sub(1, Ordering::Relaxed);
+        self.0.fetch_sub(self.1, Ordering::Relaxed);
     }
 }
 
 impl BatchWindow {
-    /// A window that counts the requests in flight in `in_flight`.
-    pub(crate) fn counting(in_flight: Arc<AtomicUsize>) -> Self {
-        Self { in_flight, ..Self::default() }
+    /// A window for `ReadIndex` rounds.
+    pub(crate) fn for_reads() -> Self {
+        Self { policy: READS, in_flight: Arc::default(), concurrent: 0, backoff: 0, end: None }
     }
 
-    /// Counts a request as in flight.
-    pub(crate) fn track(&self) -> InFlight {
-        self.in_flight.fetch_add(1, Ordering::Relaxed);
-        InFlight(Arc::clone(&self.in_flight))
+    /// A window for entries of the log. It counts the requests in flight in `in_flight`.
+    pub(crate) fn for_writes(in_flight: Arc<AtomicUsize>) -> Self {
+        Self { policy: WRITES, in_flight, ..Self::for_reads() }
+    }
+
+    /// Counts requests as in flight.
+    pub(crate) fn track(&self, requests: usize) -> InFlight {
+        self.in_flight.fetch_add(requests, Ordering::Relaxed);
+        InFlight(Arc::clone(&self.in_flight), requests)
     }
 
     /// Notes the number of concurrent requests, if the caller knows it better.
@@ -64,39 +80,45 @@ impl BatchWindow {
         }
     }
 
-    /// Adds the queued requests to `batch`, and waits for more if that pays. `may_wait` says
-    /// whether the CPU is saturated, and nothing in the batch is urgent.
+    /// Until when a batch with `size` requests should wait for more. After `None`, it must start.
+    /// `may_wait` says whether the CPU is saturated, and nothing in the batch is urgent.
+    pub(crate) fn wait_until(
+        &mut self,
+        size: usize,
+        may_wait: impl FnOnce() -> bool,
+    ) -> Option<Instant> {
+        let in_flight = if self.backoff == 0 { self.in_flight.load(Ordering::Relaxed) } else { 0 };
+        self.concurrent = self.concurrent.max(size + in_flight);
+        let enough = self.concurrent - self.concurrent / 4;
+        if size > 0 && enough > self.policy.small && size < enough && may_wait() {
+            let now = Instant::now();
+            if now < *self.end.get_or_insert(now + self.policy.wait_max) {
+                return self.end;
+            }
+            (self.concurrent, self.backoff) = (size, BACKOFF_BATCHES + 1);
+        }
+        (self.end, self.backoff) = (None, self.backoff.saturating_sub(1));
+        self.concurrent -= self.concurrent / 8;
+        None
+    }
+
+    /// Adds the queued requests to `batch`, and waits for more if that pays.
     pub(crate) async fn fill<T>(
         &mut self,
         queue: &mut mpsc::Receiver<T>,
         batch: &mut Vec<T>,
-        mut may_wait: impl FnMut(&[T]) -> bool,
+        mut is_saturated: impl FnMut() -> bool,
     ) {
-        let mut end = None;
         loop {
             gather(|| queue.len()).await;
-            while let Ok(next) = queue.try_recv() {
-                batch.push(next);
-            }
-            let in_flight =
-                if self.backoff == 0 { self.in_flight.load(Ordering::Relaxed) } else { 0 };
-            self.concurrent = self.concurrent.max(batch.len() + in_flight);
-            let enough = self.concurrent - self.concurrent / 4;
-            if enough <= SMALL || batch.len() >= enough || !may_wait(batch) {
-                break;
-            }
-            let end = *end.get_or_insert_with(|| Instant::now() + WAIT_MAX);
+            batch.extend(iter::from_fn(|| queue.try_recv().ok()));
+            let Some(end) = self.wait_until(batch.len(), &mut is_saturated) else { return };
             match timeout_at(end, queue.recv()).await {
                 Ok(Some(next)) => batch.push(next),
-                Ok(None) => break,
-                Err(_) => {
-                    (self.concurrent, self.backoff) = (batch.len(), BACKOFF_BATCHES + 1);
-                    break;
-                }
+                Ok(None) => return,
+                Err(_) => {}
             }
         }
-        self.backoff = self.backoff.saturating_sub(1);
-        self.concurrent -= self.concurrent / 8;
     }
 }
 
@@ -107,6 +129,7 @@ mod tests {
     use super::*;
 
     const MS: Duration = Duration::from_millis(1);
+    const WAIT_MAX: Duration = READS.wait_max;
 
     struct Clients {
         window: BatchWindow,
@@ -117,7 +140,7 @@ mod tests {
     impl Clients {
         fn new() -> Self {
             let (sender, queue) = mpsc::channel(64);
-            Self { window: BatchWindow::default(), sender, queue }
+            Self { window: BatchWindow::for_reads(), sender, queue }
         }
 
         /// Sends `first` requests at once and `later` ones after a while. Returns the requests of
@@ -141,15 +164,15 @@ mod tests {
             });
             let started = Instant::now();
             let mut batch = vec![self.queue.recv().await.expect("a request")];
-            self.window.fill(&mut self.queue, &mut batch, |_| is_saturated).await;
+            self.window.fill(&mut self.queue, &mut batch, || is_saturated).await;
             let waited = started.elapsed();
             others.await.expect("no panic");
-            (batch.iter().map(|()| self.window.track()).collect(), waited)
+            (batch.iter().map(|()| self.window.track(1)).collect(), waited)
         }
 
         /// Drops the requests that came too late for a batch, and counts them.
         fn late(&mut self) -> usize {
-            std::iter::from_fn(|| self.queue.try_recv().ok()).count()
+            iter::from_fn(|| self.queue.try_recv().ok()).count()
         }
     }
 

@@ -48,12 +48,7 @@ fn replace(
 ) -> (Change, TimestampMs) {
     let Some(mut item) = effect.apply(input, ts) else {
         state.remove(&effect.key);
-        if !planted::bug(Bug::ForgetFloor) {
-            // A transaction may have chosen the version before other keys raised the floor.
-            let floor = state.floors.of(&effect.key).saturating_add(1).max(effect.version);
-            state.version_floor = state.version_floor.max(floor);
-            state.floors.note(&effect.key, state.version_floor);
-        }
+        raise_floor(state, effect);
         let has_expired = effect.event == Some(KeyEvent::Expired);
         return if has_expired { (Change::Expire, state.clock) } else { (Change::Delete, ts) };
     };
@@ -69,6 +64,16 @@ fn replace(
     let is_renewed =
         state.insert(&effect.key, item).is_some_and(|old| old.version == effect.version);
     (if is_renewed { Change::Notice } else { change }, ts)
+}
+
+/// Makes the next version of a key continue above that of its deletion.
+pub(super) fn raise_floor(state: &mut State, effect: &Effect) {
+    if !planted::bug(Bug::ForgetFloor) {
+        // A transaction may have chosen the version before other keys raised the floor.
+        let floor = state.floors.of(&effect.key).saturating_add(1).max(effect.version);
+        state.version_floor = state.version_floor.max(floor);
+        state.floors.note(&effect.key, state.version_floor);
+    }
 }
 
 /// Removes expired values, the oldest first, a limited number at a time.

@@ -8,6 +8,7 @@ use keyspace::effect::EffectOp;
 use crate::store::state::State;
 use crate::types::command::{Action, Batch};
 use crate::types::distributed::TxnStep;
+use crate::types::item::Item;
 use crate::types::limits::EXPIRIES_MAX;
 use crate::types::moves::MoveStep;
 
@@ -37,7 +38,12 @@ pub(crate) fn of_action(state: &State, action: &Action) -> usize {
     }
 }
 
-pub(crate) fn of_effects(state: &State, effects: &[Effect]) -> usize {
+/// The work of storing or removing an item.
+pub(crate) fn of_item(item: &Item) -> usize {
+    1 + Bytes::len(&item.value.data) / STRING_BYTES_PER_UNIT
+}
+
+fn of_effects(state: &State, effects: &[Effect]) -> usize {
     // The longest string that these effects have written, which a later one may change again.
     let mut longest = 0;
     let works = effects.iter().map(|effect| {

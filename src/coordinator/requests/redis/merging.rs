@@ -2,7 +2,7 @@
 //!
 //! A transaction holds its locks for up to three syncs. On a hot key, that would allow only a few
 //! hundred a second. So this coordinator runs one transaction per key at a time, and the next one
-//! takes along all units that have queued up behind it.
+//! takes along all units that have queued up behind it, until it commits.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::mem;
@@ -50,9 +50,10 @@ struct Queue {
 type Merged = (Vec<Waiter>, BTreeSet<Key>);
 
 impl Queue {
-    /// Takes the transactions that can start now. None overtakes a waiter with the same key.
-    fn take_ready(&mut self) -> Vec<Merged> {
-        let (mut ready, mut blocked): (Vec<Merged>, _) = (Vec::new(), BTreeSet::new());
+    /// Adds waiters to the running transactions in `ready`, and appends those that can start now.
+    /// No waiter overtakes one with the same key.
+    fn take_ready(&mut self, ready: &mut Vec<Merged>) {
+        let mut blocked = BTreeSet::new();
         for waiter in mem::take(&mut self.waiters) {
             let taken = || waiter.keys.iter().filter(|key| self.busy.contains(*key));
             let accepts = |(others, keys): &Merged| {
@@ -79,7 +80,6 @@ impl Queue {
                 self.waiters.push_back(waiter);
             }
         }
-        ready
     }
 }
 
@@ -121,41 +121,45 @@ impl<P: Peers> Merger<P> {
                 sender,
             });
             if !is_blocked {
-                self.start(&mut queue);
+                self.start(&mut queue, Vec::new());
             }
         }
         let stopped = |_| vec![error(Error::outcome_unknown("the coordinator is stopping")); count];
         replies.await.unwrap_or_else(stopped).into_iter().map(Some).collect()
     }
 
-    fn start(self: &Arc<Self>, queue: &mut Queue) {
-        for (waiters, keys) in queue.take_ready() {
+    /// Starts the transactions that are ready. Returns those of `running`, with more waiters.
+    fn start(self: &Arc<Self>, queue: &mut Queue, mut running: Vec<Merged>) -> Vec<Merged> {
+        let count = running.len();
+        queue.take_ready(&mut running);
+        for mut merged in running.split_off(count) {
             let merger = Arc::clone(self);
             tokio::spawn(async move {
-                merger.run(waiters).await;
+                merger.run(&mut merged).await;
                 let mut queue = merger.queue.lock();
-                for key in &keys {
+                for key in &merged.1 {
                     queue.busy.remove(key);
                 }
-                merger.start(&mut queue);
+                merger.start(&mut queue, Vec::new());
             });
         }
+        running
     }
 
     /// Executes all units in one transaction. If that aborts, the culprit is unknown, so each
     /// waiter gets a transaction of its own, for its first unit.
-    async fn run(&self, waiters: Vec<Waiter>) {
-        let (late, waiters): (Vec<_>, Vec<_>) =
-            waiters.into_iter().partition(|it| it.deadline.has_passed());
-        for Waiter { units, sender, .. } in late {
+    async fn run(self: &Arc<Self>, merged: &mut Merged) {
+        for Waiter { units, sender, .. } in merged.0.extract_if(.., |it| it.deadline.has_passed()) {
             let late =
                 error(Error::unavailable("other transactions have kept the keys for too long"));
             sender.send(vec![late; units.len()]).ok();
         }
-        let Some(deadline) = waiters.iter().map(|waiter| waiter.deadline).min() else { return };
-        let units: Vec<&Unit> = waiters.iter().flat_map(|waiter| &waiter.units).collect();
-        let (result, count) =
-            (self.transact(&waiters[0].client, &units, deadline).await, units.len());
+        let take_more = |merged: &mut Merged| {
+            *merged = self.start(&mut self.queue.lock(), vec![mem::take(merged)]).remove(0);
+        };
+        let result = self.transact(merged, take_more).await;
+        let waiters = mem::take(&mut merged.0);
+        let count = waiters.iter().map(|waiter| waiter.units.len()).sum();
         let replies = match result {
             Ok(replies) => replies,
             Err(Stop::Failed(unknown @ Error::OutcomeUnknown { .. })) => {
@@ -163,9 +167,16 @@ impl<P: Peers> Merger<P> {
             }
             Err(stop) if count == 1 => vec![failed(stop)],
             Err(_) => {
-                for Waiter { client, units, deadline, sender, .. } in waiters {
-                    let result = self.transact(&client, &[&units[0]], deadline).await;
-                    sender.send(result.unwrap_or_else(|stop| vec![failed(stop)])).ok();
+                for mut waiter in waiters {
+                    waiter.units.truncate(1);
+                    let mut alone = (vec![waiter], BTreeSet::new());
+                    let result = self.transact(&mut alone, |_| ()).await;
+                    alone
+                        .0
+                        .remove(0)
+                        .sender
+                        .send(result.unwrap_or_else(|stop| vec![failed(stop)]))
+                        .ok();
                 }
                 return;
             }
@@ -176,21 +187,44 @@ impl<P: Peers> Merger<P> {
         }
     }
 
+    /// Commits the units of all waiters, and of those that `take_more` adds during the first
+    /// attempt. Their keys may be locked, so each could otherwise cause another restart.
     async fn transact(
         &self,
-        client: &Arc<Client>,
-        units: &[&Unit],
-        deadline: Deadline,
+        merged: &mut Merged,
+        take_more: impl Fn(&mut Merged),
     ) -> Result<Vec<Reply>, Stop> {
-        let keys =
-            units.iter().flat_map(|unit| unit.keys()).filter(|key| client.may_lock(key)).collect();
-        let mut attempts = Attempts::new(&self.dispatcher, keys, None, deadline);
+        let Some(first) = merged.0.iter().min_by_key(|it| it.deadline) else {
+            return Ok(Vec::new());
+        };
+        let (client, mut needs_threads) = (Arc::clone(&first.client), false);
+        let keys = merged.0.iter().flat_map(|waiter| waiter.keys.iter().cloned()).collect();
+        let mut attempts = Attempts::new(&self.dispatcher, keys, None, first.deadline);
+        let mut is_first = true;
         loop {
             let mut transaction = attempts.begin().await?;
-            let stop = match Program::new(&mut transaction, client).units(units).await {
+            // A newcomer must not make the others wait for a group that they don't need.
+            let is_open = mem::take(&mut is_first)
+                && transaction.ring.groups.iter().all(|group| group.leader().is_some());
+            let mut program = Program::new(&mut transaction, &client, &mut needs_threads);
+            let executed = async {
+                let (mut replies, mut done) = (Vec::new(), 0);
+                while done < merged.0.len() {
+                    let units: Vec<_> = merged.0[done..].iter().flat_map(|it| &it.units).collect();
+                    replies.append(&mut program.units(&units).await?);
+                    done = merged.0.len();
+                    if is_open {
+                        take_more(merged);
+                    }
+                    let keys = merged.0[done..].iter().flat_map(|waiter| &waiter.keys);
+                    program.declare(keys.filter(|key| attempts.keys.insert((*key).clone())));
+                }
+                program.flush().await.map(|()| replies)
+            };
+            let stop = match executed.await {
                 Ok(replies) => match transaction.commit(None, |_| Output::Done).await {
                     Ok(_) => {
-                        self.dispatcher.requests.cross_shard.inc_by(units.len() as u64);
+                        self.dispatcher.requests.cross_shard.inc_by(replies.len() as u64);
                         return Ok(replies);
                     }
                     Err(stop) => stop,

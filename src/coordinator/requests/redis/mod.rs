@@ -1,21 +1,26 @@
 //! Sends the commands of Redis clients to their groups.
 //!
 //! A unit whose keys belong to one group executes on that group's leader, and the units of a
-//! pipeline share a request. Any other unit becomes a cross-shard transaction:
+//! pipeline share a request, also with other clients ([`multiplexing`]). Any other unit becomes a
+//! cross-shard transaction:
 //!
 //! ```text
 //! merging    commits transactions that wait for the same keys together
 //! program    sends each command of a transaction to its data, under locks
+//! cache      the small values that its scripts have locked
 //! split      a command with keys in several groups, as several commands with one key
 //! gather     or such a command on copies of its keys
 //! ```
 
+mod cache;
 mod gather;
 mod merging;
+mod multiplexing;
 mod program;
 mod split;
 
 use std::collections::BTreeMap;
+use std::mem;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -30,16 +35,15 @@ use parking_lot::Mutex;
 use crate::coordinator::dispatch::Dispatcher;
 use crate::coordinator::peers::Peers;
 use crate::coordinator::requests::redis::merging::Merger;
+use crate::coordinator::requests::redis::multiplexing::{Multiplexer, alone};
 use crate::coordinator::requests::redis::split::{Merge, Split};
 use crate::coordinator::ring_snapshot::RingSnapshot;
-use crate::types::command::ClientWrite;
 use crate::types::deadline::Deadline;
 use crate::types::error::Error;
 use crate::types::hash::Token;
 use crate::types::host;
 use crate::types::ids::GroupId;
 use crate::types::key::Key;
-use crate::types::kv::{KvReply, KvRequest};
 use crate::types::limits::{PIPELINE_UNITS_MAX, WRITE_BYTES_MAX};
 use crate::types::output::Output;
 use crate::types::redis::{Client, Exec, Invocation, Pipeline, Unit};
@@ -61,6 +65,7 @@ type Replies = Vec<Option<Reply>>;
 pub(crate) struct Router<P> {
     dispatcher: Arc<Dispatcher<P>>,
     merger: Arc<Merger<P>>,
+    multiplexer: Arc<Multiplexer<P>>,
     /// When scripts last turned out to use keys of several groups, by their hashes.
     cross_shard_scripts: Mutex<BTreeMap<Bytes, Instant>>,
 }
@@ -77,7 +82,12 @@ struct Route {
 impl<P: Peers> Router<P> {
     pub(in crate::coordinator) fn new(dispatcher: &Arc<Dispatcher<P>>) -> Self {
         let (merger, cross_shard_scripts) = (Merger::new(dispatcher), Mutex::default());
-        Self { dispatcher: Arc::clone(dispatcher), merger, cross_shard_scripts }
+        Self {
+            dispatcher: Arc::clone(dispatcher),
+            merger,
+            multiplexer: Multiplexer::new(dispatcher),
+            cross_shard_scripts,
+        }
     }
 
     /// See [`RedisKv::execute`](crate::api::RedisKv::execute).
@@ -101,10 +111,9 @@ impl<P: Peers> Router<P> {
             (0, _) => return vec![Some(Reply::Error(Abort::WriteLimit.to_string()))],
             (count, _) => &units[..count],
         };
-        if ring.groups.len() == 1 {
-            return self
-                .in_group(client, (names::messages(), units.iter().collect()), deadline)
-                .await;
+        if let [group] = &ring.groups[..] {
+            let route = (group.id, names::messages());
+            return self.in_group(client, route, units.iter().collect(), deadline).await;
         }
         Box::pin(self.in_ring(&ring, client, units, deadline)).await
     }
@@ -134,9 +143,9 @@ impl<P: Peers> Router<P> {
             return self.cross_shard(ring, client, units, deadline).await;
         }
         let mut replies = vec![None; groups.values().map(|(_, indexes)| indexes.len()).sum()];
-        let requests = groups.into_values().map(async |(key, indexes)| {
+        let requests = groups.into_iter().map(async |(group, (key, indexes))| {
             let own = indexes.iter().map(|index| &units[*index]).collect();
-            indexes.into_iter().zip(self.in_group(client, (key, own), deadline).await)
+            indexes.into_iter().zip(self.in_group(client, (group, key), own, deadline).await)
         });
         for (index, reply) in join_all(requests).await.into_iter().flatten() {
             replies[index] = reply;
@@ -167,14 +176,16 @@ impl<P: Peers> Router<P> {
     async fn in_group(
         &self,
         client: &Arc<Client>,
-        (route, units): (Key, Vec<&Unit>),
+        (group, route): (GroupId, Key),
+        units: Vec<&Unit>,
         deadline: Deadline,
     ) -> Replies {
         let grants = client.user.as_ref().map(|user| &user.grants);
         let only_reads = grants
             .is_some_and(|all| all.iter().all(|grant| grant.right == Right::Read))
             || units.iter().all(|unit| unit.access() == Access::Read);
-        let mut sent: Vec<Unit> = units.iter().map(|unit| without_scripts(unit)).collect();
+        let bare = || units.iter().map(|unit| without_scripts(unit)).collect();
+        let (mut sent, mut may_share): (Vec<Unit>, _) = (bare(), true);
         loop {
             let (count, has_texts) =
                 (sent.len(), sent.first().is_some_and(|it| scripts(it).next().is_some()));
@@ -183,13 +194,19 @@ impl<P: Peers> Router<P> {
                 route: route.clone(),
                 units: sent,
                 only_reads,
+                connections: 1,
             };
-            let request =
-                KvRequest::Write { write: ClientWrite::Redis(Arc::new(pipeline)), write_id: None };
-            let abort = match self.dispatcher.send_to_owner(&request, deadline).await {
-                Ok(KvReply::Written { output: Output::Replies(replies), .. })
-                    if !replies.is_empty() =>
-                {
+            let result = if mem::take(&mut may_share) {
+                self.multiplexer.send(group, pipeline, deadline).await
+            } else {
+                Some(Box::pin(alone(&self.dispatcher, pipeline, deadline)).await)
+            };
+            let Some(result) = result else {
+                sent = bare();
+                continue;
+            };
+            let abort = match result {
+                Ok(Output::Replies(replies)) if !replies.is_empty() => {
                     self.dispatcher.requests.single.inc_by(replies.len() as u64);
                     return Arc::unwrap_or_clone(replies)
                         .into_iter()
@@ -197,12 +214,12 @@ impl<P: Peers> Router<P> {
                         .map(Some)
                         .collect();
                 }
-                Ok(KvReply::Written { output: Output::RepliesLost(executed), .. }) => {
+                Ok(Output::RepliesLost(executed)) => {
                     let lost =
                         CommandError::error("the command took effect, but its reply was lost");
                     return vec![Some(lost.into()); executed.clamp(1, count)];
                 }
-                Ok(KvReply::Written { output: Output::Aborted(abort), .. }) => *abort,
+                Ok(Output::Aborted(abort)) => *abort,
                 result => {
                     let other = || Error::outcome_unknown("the reply does not match the request");
                     return vec![

@@ -8,22 +8,28 @@ use bytes::Bytes;
 use keyspace::Effect;
 use keyspace::command::{Access, Run};
 use keyspace::error::{Abort, CommandError};
+use keyspace::names;
 use keyspace::reply::Reply;
+use tokio::task::yield_now;
 
 use crate::coordinator::peers::Peers;
+use crate::coordinator::requests::redis::cache::Cache;
 use crate::coordinator::requests::redis::gather::{self, Gathered, Try};
 use crate::coordinator::requests::redis::split::{self, Merge, Split};
 use crate::coordinator::requests::transaction::{GroupStep, Stop, Transaction};
 use crate::planted::{self, Bug};
 use crate::scripts::{self, Event, Remote};
 use crate::store::blocking::blocking;
-use crate::types::distributed::{RedisWork, Work, WorkResult};
+use crate::types::distributed::{CACHED_KEYS_MAX, RedisWork, Work, WorkResult};
 use crate::types::host;
 use crate::types::ids::GroupId;
 use crate::types::key::Key;
-use crate::types::limits::{EXECUTION_TIME_MAX, REPLY_BYTES_MAX};
+use crate::types::limits::{EXECUTION_TIME_MAX, INLINE_TIME_MAX, REPLY_BYTES_MAX};
 use crate::types::redis::{Client, Invocation, Unit};
 use crate::types::scan::Span;
+
+/// Effects on the cache are sent to their groups once they have this many bytes.
+const DEFERRED_BYTES_MAX: usize = 256 * 1024;
 
 /// Whether a command uses keys that it doesn't declare.
 pub(super) fn has_hidden_keys(call: &Invocation) -> bool {
@@ -55,20 +61,56 @@ pub(super) struct Program<'a, P> {
     allows_oom: bool,
     /// When execution must end; `None` on virtual time.
     time_limit: Option<Instant>,
+    /// Whether scripts run on threads of their own. It lasts from one attempt to the next.
+    needs_threads: &'a mut bool,
+    /// When scripts last let other tasks run.
+    yielded: Instant,
+    /// The size of all replies so far.
+    reply_bytes: usize,
+    cache: Cache,
+    /// The effects on the cache that the groups don't have yet.
+    deferred: BTreeMap<GroupId, Vec<Effect>>,
+    /// Their size since the last flush.
+    deferred_bytes: usize,
 }
 
 impl<'a, P: Peers> Program<'a, P> {
-    pub(super) fn new(transaction: &'a mut Transaction<P>, client: &'a Arc<Client>) -> Self {
+    pub(super) fn new(
+        transaction: &'a mut Transaction<P>,
+        client: &'a Arc<Client>,
+        needs_threads: &'a mut bool,
+    ) -> Self {
         let time_limit = (!host::is_simulated()).then(|| Instant::now() + EXECUTION_TIME_MAX);
-        Self { transaction, client, allows_oom: false, time_limit }
+        Self {
+            transaction,
+            client,
+            allows_oom: false,
+            time_limit,
+            needs_threads,
+            yielded: host::now(),
+            reply_bytes: 0,
+            cache: Cache::default(),
+            deferred: BTreeMap::new(),
+            deferred_bytes: 0,
+        }
     }
 
-    /// Executes units in order, and returns their replies.
+    /// Declares more keys, which the next step locks.
+    pub(super) fn declare<'k>(&mut self, keys: impl Iterator<Item = &'k Key>) {
+        for key in keys {
+            let group = self.transaction.group_of(key);
+            self.transaction.declared.entry(group).or_default().insert(key.clone());
+        }
+    }
+
+    /// Executes units in order, and returns their replies. [`Program::flush`] must follow.
     pub(super) async fn units(&mut self, mut units: &[&Unit]) -> Result<Vec<Reply>, Stop> {
         let watched = |unit: &Unit| {
             if let Unit::Exec(exec) = unit { exec.watched.clone() } else { Vec::new() }
         };
-        let (mut replies, mut bytes) = (Vec::new(), 0);
+        // These units may have arrived after the transaction began.
+        self.transaction.instant += 1;
+        let mut replies = Vec::new();
         while let [first, rest @ ..] = units {
             if let Unit::Stamp(_) | Unit::LastId(_) = first {
                 replies.append(&mut self.scatter(vec![(*first).clone()]).await?);
@@ -84,7 +126,7 @@ impl<'a, P: Peers> Program<'a, P> {
             let is_plain = |unit: &&&Unit| !unit.calls().is_empty() && watched(unit).is_empty();
             let (together, later) = units.split_at(1 + rest.iter().take_while(is_plain).count());
             let calls: Vec<&Invocation> = together.iter().flat_map(|unit| unit.calls()).collect();
-            let mut results = self.calls(&calls, &mut bytes).await?.into_iter();
+            let mut results = self.calls(&calls).await?.into_iter();
             replies.extend(together.iter().map(|unit| match unit {
                 Unit::Exec(exec) => Reply::Array(results.by_ref().take(exec.calls.len()).collect()),
                 _ => results.next().unwrap_or(Reply::Nil),
@@ -101,13 +143,8 @@ impl<'a, P: Peers> Program<'a, P> {
             || planted::bug(Bug::IgnoreWatch))
     }
 
-    /// Executes commands in order. Consecutive ones with one group each share a step. Adds the size
-    /// of the replies to `bytes`.
-    async fn calls(
-        &mut self,
-        mut calls: &[&Invocation],
-        bytes: &mut usize,
-    ) -> Result<Vec<Reply>, Stop> {
+    /// Executes commands in order. Consecutive ones with one group each share a step.
+    async fn calls(&mut self, mut calls: &[&Invocation]) -> Result<Vec<Reply>, Stop> {
         let mut replies = Vec::with_capacity(calls.len());
         while let Some(first) = calls.first() {
             let local = calls.iter().take_while(|call| self.is_local(call));
@@ -117,8 +154,8 @@ impl<'a, P: Peers> Program<'a, P> {
                 _ if local.is_empty() => vec![self.command(first).await?],
                 _ => self.scatter(local).await?,
             };
-            *bytes += more.iter().map(Reply::held_bytes).sum::<usize>();
-            check_reply(*bytes).map_err(Stop::Aborted)?;
+            self.reply_bytes += more.iter().map(Reply::held_bytes).sum::<usize>();
+            check_reply(self.reply_bytes).map_err(Stop::Aborted)?;
             calls = &calls[more.len()..];
             replies.append(&mut more);
         }
@@ -157,11 +194,22 @@ impl<'a, P: Peers> Program<'a, P> {
         };
         self.transaction.instant += 1;
         // The script must not run before its declared keys are locked, which may take long.
-        self.transaction.step(BTreeMap::new()).await?;
-        let mut remote = Remote::start(script, call, self.client, self.time_limit).await;
+        self.lock_and_cache().await?;
+        let remote =
+            Remote::start((script, call), self.client, self.time_limit, *self.needs_threads);
+        let (mut remote, mut reply) = (remote.await, None);
         loop {
-            let (call, allows_oom) = match remote.next().await {
+            // Not every command waits for a group.
+            if host::now() - self.yielded > INLINE_TIME_MAX {
+                yield_now().await;
+                self.yielded = host::now();
+            }
+            let (call, allows_oom) = match remote.resume(reply).await {
                 Event::Call(call, allows_oom) => (call, allows_oom),
+                Event::NeedsThread => {
+                    *self.needs_threads = true;
+                    return Err(Stop::Lost);
+                }
                 Event::Ended(result) => {
                     self.allows_oom = false;
                     self.transaction.instant += 1;
@@ -169,8 +217,43 @@ impl<'a, P: Peers> Program<'a, P> {
                 }
             };
             self.allows_oom = allows_oom;
-            remote.reply(self.command(&call).await?);
+            reply = Some(self.cached_command(&call).await?);
         }
+    }
+
+    /// Locks the declared keys, unless that has happened, and caches their small values.
+    async fn lock_and_cache(&mut self) -> Result<(), Stop> {
+        let groups = self.transaction.declared.iter().map(|(group, keys)| {
+            let keys = keys.iter().filter(|key| **key != names::messages()).take(CACHED_KEYS_MAX);
+            (*group, (BTreeSet::new(), keys.cloned().collect()))
+        });
+        for result in self.step(groups.collect(), RedisWork::Cache, true).await?.into_values() {
+            if let WorkResult::Cached(items) = result {
+                self.cache.extend(items);
+            }
+        }
+        Ok(())
+    }
+
+    /// Executes a command of a script, on the cache if possible.
+    async fn cached_command(&mut self, call: &Invocation) -> Result<Reply, Stop> {
+        let cached = (!has_hidden_keys(call)).then(|| self.cache.execute(self.client, call));
+        let Some((reply, effects)) = cached.flatten() else { return self.command(call).await };
+        for effect in effects {
+            self.deferred_bytes += effect.bytes();
+            self.deferred.entry(self.transaction.group_of(&effect.key)).or_default().push(effect);
+        }
+        if self.deferred_bytes > DEFERRED_BYTES_MAX {
+            self.flush().await?;
+        }
+        Ok(reply)
+    }
+
+    /// Sends all effects on the cache to their groups.
+    pub(super) async fn flush(&mut self) -> Result<(), Stop> {
+        let groups = self.deferred.keys().map(|group| (*group, Default::default())).collect();
+        self.deferred_bytes = 0;
+        self.step(groups, RedisWork::Units, true).await.map(drop)
     }
 
     async fn split(&mut self, Split { calls, merge, .. }: Split) -> Result<Reply, Stop> {
@@ -304,6 +387,8 @@ impl<'a, P: Peers> Program<'a, P> {
     }
 
     async fn list(&mut self, span: Span, gathered: &mut Gathered) -> Result<(), Stop> {
+        // A step that lists keys can't write any.
+        self.flush().await?;
         let groups = self.transaction.ring.groups_of(&span).iter();
         let groups = groups.map(|group| (group.id, (BTreeSet::new(), Vec::<()>::new()))).collect();
         for result in
@@ -380,7 +465,10 @@ impl<'a, P: Peers> Program<'a, P> {
             return Ok(BTreeMap::new());
         }
         let steps = groups.into_iter().map(|(group, (lock, own))| {
-            let work = Work::Redis { client: Arc::clone(self.client), allows_oom, work: work(own) };
+            lock.iter().for_each(|key| self.cache.remove(key));
+            let (client, deferred) = (Arc::clone(self.client), self.deferred.remove(&group));
+            let deferred = deferred.unwrap_or_default();
+            let work = Work::Redis { client, allows_oom, deferred, work: work(own) };
             (group, GroupStep { lock, work })
         });
         let steps = steps.collect();

@@ -1,0 +1,67 @@
+//! A write-back cache of the small values that a cross-shard transaction has locked.
+//!
+//! Each command of a script would cost a round trip. But most of them use counters, flags and
+//! settings, which come along with the reply that locks them. No other transaction can change those
+//! meanwhile. The effects on them travel with the next step to their group.
+//!
+//! Values that depend on their group's clock are never cached: streams, and those that expire.
+
+use std::collections::BTreeMap;
+
+use keyspace::Effect;
+use keyspace::reply::Reply;
+
+use crate::coordinator::requests::redis::gather::{Gathered, Try};
+use crate::types::distributed::is_cacheable;
+use crate::types::host;
+use crate::types::item::Item;
+use crate::types::key::Key;
+use crate::types::limits::INLINE_TIME_MAX;
+use crate::types::redis::{Client, Invocation};
+
+#[derive(Default)]
+pub(super) struct Cache(Gathered);
+
+impl Cache {
+    pub(super) fn extend(&mut self, items: Vec<(Key, Option<Item>)>) {
+        self.0.items.extend(items);
+    }
+
+    /// Forgets a key, because a command uses it in its group.
+    pub(super) fn remove(&mut self, key: &Key) {
+        self.0.items.remove(key);
+    }
+
+    /// Executes a command, if all its keys are cached and can stay so. Returns its effects, which
+    /// the caller must send to their groups.
+    pub(super) fn execute(
+        &mut self,
+        client: &Client,
+        call: &Invocation,
+    ) -> Option<(Reply, Vec<Effect>)> {
+        let mut keys = Vec::new();
+        call.add_keys(&mut keys);
+        if keys.is_empty() || !keys.iter().all(|key| self.0.items.contains_key(key)) {
+            return None;
+        }
+        // At time 0, any absolute expiry lies in the future, so its command goes to the group.
+        let deadline = (!host::is_simulated()).then(|| host::now() + INLINE_TIME_MAX);
+        let Ok(Try::Done(reply, effects)) =
+            self.0.execute((client, call), (0, host::seed()), deadline)
+        else {
+            return None;
+        };
+        let mut changed = BTreeMap::new();
+        for effect in &effects {
+            let input =
+                changed.remove(&effect.key).or_else(|| self.0.items.get(&effect.key).cloned());
+            let item = effect.apply(input?, 0);
+            if !is_cacheable(item.as_ref()) {
+                return None;
+            }
+            changed.insert(effect.key.clone(), item);
+        }
+        self.0.items.extend(changed);
+        Some((reply, effects))
+    }
+}

@@ -1,0 +1,210 @@
+//! Sends the commands that different clients have for one group as one request.
+//!
+//! A request costs more than most commands: its write id and remembered result, tasks, timers and
+//! messages. The commands of a shared request must not wait for each other. So the leader stops at
+//! one that meets a lock, takes long or has moved, and each client without a reply sends a request
+//! of its own.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use tokio::sync::oneshot;
+
+use crate::coordinator::dispatch::Dispatcher;
+use crate::coordinator::peers::Peers;
+use crate::rpc::gather;
+use crate::types::command::ClientWrite;
+use crate::types::deadline::Deadline;
+use crate::types::error::Error;
+use crate::types::ids::GroupId;
+use crate::types::kv::{KvReply, KvRequest};
+use crate::types::limits::REQUEST_TIMEOUT_DEFAULT;
+use crate::types::output::Output;
+use crate::types::redis::{Pipeline, Unit};
+
+/// The most units of a shared request, and their most bytes.
+const UNITS_MAX: usize = 256;
+const BYTES_MAX: usize = 64 * 1024;
+
+/// The result for one client; `None` if none of its units was executed.
+type Share = Option<Result<Output, Error>>;
+
+/// A request that still takes units.
+#[derive(Debug)]
+struct Open {
+    pipeline: Pipeline,
+    bytes: usize,
+    deadline: Deadline,
+    /// For each client, the number of its units.
+    senders: Vec<(usize, oneshot::Sender<Share>)>,
+}
+
+#[derive(Debug)]
+pub(super) struct Multiplexer<P> {
+    dispatcher: Arc<Dispatcher<P>>,
+    open: Mutex<BTreeMap<GroupId, Vec<Open>>>,
+    /// Has a clone for each client that waits for a reply.
+    busy: Arc<()>,
+}
+
+impl<P: Peers> Multiplexer<P> {
+    pub(super) fn new(dispatcher: &Arc<Dispatcher<P>>) -> Arc<Self> {
+        let (open, busy) = Default::default();
+        Arc::new(Self { dispatcher: Arc::clone(dispatcher), open, busy })
+    }
+
+    /// Sends the pipeline of one client, if possible together with others for `group`. Returns
+    /// `None` if it was not executed, and must go [`alone`].
+    pub(super) async fn send(
+        self: &Arc<Self>,
+        group: GroupId,
+        pipeline: Pipeline,
+        deadline: Deadline,
+    ) -> Share {
+        let busy = Arc::clone(&self.busy);
+        let bytes = pipeline.units.iter().map(Unit::bytes).sum();
+        // A client with little time left would make the others time out, too.
+        let is_late = deadline.left() < REQUEST_TIMEOUT_DEFAULT * 9 / 10;
+        let is_large = pipeline.units.len() > UNITS_MAX / 2 || bytes > BYTES_MAX / 2;
+        if Arc::strong_count(&busy) == 2 || is_late || is_large {
+            // Boxed, so that the future of each shared request stays small.
+            return Some(Box::pin(alone(&self.dispatcher, pipeline, deadline)).await);
+        }
+        let (sender, share) = oneshot::channel();
+        let senders = vec![(pipeline.units.len(), sender)];
+        if self.add(group, Open { pipeline, bytes, deadline, senders }) {
+            // In a task of its own, because this client may leave.
+            tokio::spawn(Arc::clone(self).flush(group));
+        }
+        let stopped = |_| Some(Err(Error::outcome_unknown("the coordinator is stopping")));
+        share.await.unwrap_or_else(stopped)
+    }
+
+    /// Adds the units of a client to an open request. Returns whether they are the group's first.
+    fn add(&self, group: GroupId, mut new: Open) -> bool {
+        let mut open = self.open.lock();
+        let open = open.entry(group).or_default();
+        let is_first = open.is_empty();
+        let fitting = open.iter_mut().rfind(|Open { pipeline, bytes, .. }| {
+            pipeline.only_reads == new.pipeline.only_reads
+                && pipeline.client == new.pipeline.client
+                && pipeline.units.len() + new.pipeline.units.len() <= UNITS_MAX
+                && bytes + new.bytes <= BYTES_MAX
+        });
+        match fitting {
+            Some(shared) => {
+                shared.pipeline.units.append(&mut new.pipeline.units);
+                shared.pipeline.connections += 1;
+                shared.bytes += new.bytes;
+                shared.deadline = shared.deadline.min(new.deadline);
+                shared.senders.append(&mut new.senders);
+            }
+            None => open.push(new),
+        }
+        is_first
+    }
+
+    /// Sends the open requests of a group, once no other client is about to add to them.
+    async fn flush(self: Arc<Self>, group: GroupId) {
+        let clients = |open: &Vec<Open>| open.iter().map(|it| it.senders.len()).sum();
+        gather(|| self.open.lock().get(&group).map_or(0, clients)).await;
+        for Open { pipeline, deadline, senders, .. } in
+            self.open.lock().remove(&group).into_iter().flatten()
+        {
+            let dispatcher = Arc::clone(&self.dispatcher);
+            tokio::spawn(async move {
+                let result = to_group(&dispatcher, group, pipeline, deadline).await;
+                let (counts, senders): (Vec<_>, Vec<_>) = senders.into_iter().unzip();
+                for (sender, share) in senders.into_iter().zip(split(result, &counts)) {
+                    sender.send(share).ok();
+                }
+            });
+        }
+    }
+}
+
+/// Sends the pipeline of one client. It follows its keys if they move.
+pub(super) async fn alone<P: Peers>(
+    dispatcher: &Dispatcher<P>,
+    pipeline: Pipeline,
+    deadline: Deadline,
+) -> Result<Output, Error> {
+    output(dispatcher.send_to_owner(&request(pipeline), deadline).await?)
+}
+
+/// Sends a shared pipeline. It must not follow the keys of one client to another group.
+async fn to_group<P: Peers>(
+    dispatcher: &Dispatcher<P>,
+    group: GroupId,
+    pipeline: Pipeline,
+    deadline: Deadline,
+) -> Result<Output, Error> {
+    let ring = dispatcher.ring.active()?;
+    let group = ring.group(group).ok_or(Error::CrossShard)?;
+    output(dispatcher.send_to_group(group, &request(pipeline), deadline).await?)
+}
+
+fn request(pipeline: Pipeline) -> KvRequest {
+    KvRequest::Write { write: ClientWrite::Redis(Arc::new(pipeline)), write_id: None }
+}
+
+fn output(reply: KvReply) -> Result<Output, Error> {
+    match reply {
+        KvReply::Written { output, .. } => Ok(output),
+        KvReply::Read(_) | KvReply::ReadAll(_) => {
+            Err(Error::outcome_unknown("the reply does not match the request"))
+        }
+    }
+}
+
+/// Splits the result of a request among clients that have these numbers of units in it.
+fn split(result: Result<Output, Error>, counts: &[usize]) -> Vec<Share> {
+    match result {
+        Err(Error::WrongShard(_) | Error::CrossShard) => vec![None; counts.len()],
+        _ if counts.len() == 1 => vec![Some(result)],
+        Ok(Output::Replies(replies)) => {
+            let mut replies = Arc::unwrap_or_clone(replies).into_iter();
+            let share = |count: &usize| {
+                let own: Vec<_> = replies.by_ref().take(*count).collect();
+                (!own.is_empty()).then(|| Ok(Output::Replies(Arc::new(own))))
+            };
+            counts.iter().map(share).collect()
+        }
+        Ok(Output::RepliesLost(mut executed)) => {
+            let share = |count: &usize| {
+                let own = executed.min(*count);
+                executed -= own;
+                (own > 0).then_some(Ok(Output::RepliesLost(own)))
+            };
+            counts.iter().map(share).collect()
+        }
+        Ok(Output::Aborted(_)) => vec![None; counts.len()],
+        result => vec![Some(result); counts.len()],
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use keyspace::error::Abort;
+    use keyspace::reply::Reply;
+
+    use super::*;
+
+    #[test]
+    fn only_clients_without_any_executed_unit_send_theirs_again() {
+        let replies = |all: &[i64]| {
+            Ok(Output::Replies(Arc::new(all.iter().copied().map(Reply::Integer).collect())))
+        };
+        let (lost, counts) = (|count| Ok(Output::RepliesLost(count)), [1, 3, 2]);
+        let shares = [Some(replies(&[1])), Some(replies(&[2, 3])), None];
+        assert_eq!(split(replies(&[1, 2, 3]), &counts), shares);
+        assert_eq!(split(lost(3), &counts), [Some(lost(1)), Some(lost(2)), None]);
+        let aborted = Ok(Output::Aborted(Box::new(Abort::Timeout)));
+        assert_eq!(split(aborted.clone(), &counts), [None, None, None]);
+        assert_eq!(split(aborted.clone(), &[2]), [Some(aborted)]);
+        assert_eq!(split(Err(Error::CrossShard), &[2]), [None]);
+        let unknown = Err(Error::outcome_unknown("no reply"));
+        assert_eq!(split(unknown.clone(), &counts), vec![Some(unknown); 3]);
+    }
+}

@@ -1,0 +1,118 @@
+//! The state that jobs execute on: the applied state plus all batches in flight.
+//!
+//! A clone of the state would do, but each write would copy a path of the shared map. So commits,
+//! which are nearly all commands, put their items into an *overlay*, and the map below it is
+//! borrowed from the applied state, only while jobs execute. Any other command *merges* the overlay
+//! into the clone, and changes that with the code of [`store::apply`](crate::store::apply). So ring
+//! steps, expiry and two-phase commit need no overlay of their own.
+
+use std::collections::BTreeMap;
+use std::mem;
+
+use crate::store::apply::{apply_command, apply_without_items, set_item, work};
+use crate::store::state::State;
+use crate::types::command::{BatchId, Command, Outcome};
+use crate::types::ids::{Index, LogId, NodeId};
+use crate::types::item::Item;
+use crate::types::key::Key;
+
+/// The newest item of some keys, and the batch that has written it. `None` is a deletion.
+pub(super) type Overlay = BTreeMap<Key, (Index, Option<Item>)>;
+
+#[derive(Debug, Default)]
+#[cfg_attr(test, derive(Clone))]
+pub(super) struct Tip {
+    /// Up to date, except for the items in the overlay.
+    state: State,
+    overlay: Overlay,
+    /// The batch of the last merge, until it is applied. Only then the map can be borrowed again.
+    merged_in: Option<Index>,
+    /// The overlay has no items of batches before this one.
+    oldest: Index,
+}
+
+impl Tip {
+    pub(super) fn new(applied: State) -> Self {
+        Self { state: State { changes: None, ..applied }, ..Self::default() }
+    }
+
+    /// The state below the overlay.
+    pub(super) fn state(&self) -> &State {
+        &self.state
+    }
+
+    pub(super) fn overlay(&self) -> &Overlay {
+        &self.overlay
+    }
+
+    /// The item of a key, also if it has expired.
+    pub(super) fn item(&self, key: &Key) -> Option<&Item> {
+        self.overlay.get(key).map_or_else(|| self.state.map.get(key), |(_, item)| item.as_ref())
+    }
+
+    /// Borrows the map of the applied state, and drops what that has from the overlay. If another
+    /// leader's batches were applied, the tip is garbage, but no batch on top of it can apply.
+    pub(super) fn borrow_items(&mut self, applied: &State) {
+        let next = applied.next_index();
+        if self.merged_in.is_some_and(|index| index >= next) {
+            return;
+        }
+        self.merged_in = None;
+        self.state.share_items(applied);
+        if mem::replace(&mut self.oldest, next) < next {
+            self.overlay.retain(|_, (index, _)| *index >= next);
+        }
+    }
+
+    /// Returns a borrowed map, so that the applied state can change it in place.
+    pub(super) fn return_items(&mut self) {
+        if self.merged_in.is_none() {
+            self.state.share_items(&State::default());
+        }
+    }
+
+    /// Begins a batch. Returns its parent and its index.
+    pub(super) fn open(&mut self, id: BatchId) -> (BatchId, Index) {
+        let index = self.state.next_index();
+        // Commands use only the index.
+        self.state.applied = Some(LogId { term: 0, leader: NodeId::default(), index });
+        (mem::replace(&mut self.state.head, id), index)
+    }
+
+    /// The index of the last batch.
+    pub(super) fn index(&self) -> Index {
+        self.state.next_index().saturating_sub(1)
+    }
+
+    /// Applies a commit whose effects result in these items.
+    pub(super) fn commit(
+        &mut self,
+        command: &Command,
+        items: impl Iterator<Item = (Key, Option<Item>)>,
+    ) {
+        apply_without_items(&mut self.state, command);
+        let index = self.index();
+        self.overlay.extend(items.map(|(key, item)| (key, (index, item))));
+    }
+
+    /// Applies any command.
+    pub(super) fn apply(&mut self, command: &Command) -> Outcome {
+        self.merge();
+        apply_command(&mut self.state, command)
+    }
+
+    /// Moves all items of the overlay into the state.
+    pub(super) fn merge(&mut self) {
+        self.merged_in = Some(self.index());
+        for (key, (_, item)) in mem::take(&mut self.overlay) {
+            set_item(&mut self.state, &key, item);
+        }
+    }
+
+    /// The [work] of a merge.
+    pub(super) fn merge_work(&self) -> usize {
+        let replaced = self.overlay.keys().filter_map(|key| self.state.map.get(key));
+        let written = self.overlay.values().filter_map(|(_, item)| item.as_ref());
+        replaced.chain(written).map(work::of_item).sum()
+    }
+}
