@@ -87,7 +87,7 @@ pub struct WriteSet {
     /// The new item of each changed key, or the version of its deletion.
     items: BTreeMap<Key, Result<Item, Version>>,
     effects: Vec<Effect>,
-    /// The sum of [`Effect::bytes`].
+    /// The sum of [`Effect::bytes`], and the padding of strings.
     bytes: usize,
     /// The highest version of a deletion in `effects`.
     version_floor: Version,

@@ -319,8 +319,11 @@ pub(super) fn clamp(start: i64, end: i64, length: usize) -> Range<usize> {
 
 #[cfg(test)]
 mod tests {
+    use crate::budget::Budget;
+    use crate::key::Key;
     use crate::reply::Reply;
     use crate::testing::TestDb;
+    use crate::{Keyspace, WriteSet};
 
     #[test]
     fn a_change_of_a_long_string_logs_only_the_changed_bytes() {
@@ -337,6 +340,15 @@ mod tests {
         }
         assert_eq!(db.run("STRLEN k"), Reply::Integer(100_002));
         assert_eq!((db.run("SETBIT k 9 1"), db.effects.len()), (Reply::Integer(1), 0));
+    }
+
+    #[test]
+    fn the_padding_of_strings_counts_in_the_write_limit() {
+        let base = TestDb::new();
+        let mut db = Keyspace::new(&base, WriteSet::default(), base.context, Budget::until(None));
+        let mut write =
+            |name: u8| db.splice(&Key::new([name]).expect("a key"), 8_000_000, b"x", None).is_ok();
+        assert!(b"abcdefghaaaa".map(&mut write) == [true; 12] && !write(b'i'));
     }
 
     #[test]

@@ -196,7 +196,7 @@ impl Keyspace<'_> {
     }
 
     fn push(&mut self, effect: Effect) -> Result<Version> {
-        let (version, bytes) = (effect.version, effect.bytes());
+        let (version, bytes) = (effect.version, self.cost(&effect));
         if self.writes.bytes + bytes > WRITE_BYTES_MAX {
             return Err(Abort::WriteLimit.into());
         }
@@ -205,8 +205,17 @@ impl Keyspace<'_> {
         Ok(version)
     }
 
+    /// What an effect counts for in the write limit, in bytes. The zeros that pad a string are not
+    /// logged, but take memory on every replica.
+    fn cost(&self, effect: &Effect) -> usize {
+        let EffectOp::Splice { offset, .. } = effect.op else { return effect.bytes() };
+        let length = self.stored(&effect.key).map_or(0, |item| item.value.data.len());
+        effect.bytes() + (offset as usize).saturating_sub(length)
+    }
+
     /// Applies an effect to the write set.
     pub(super) fn append(&mut self, effect: Effect) {
+        self.writes.bytes += self.cost(&effect);
         if !effect.op.is_signal() {
             let (key, ts) = (&effect.key, self.context.ts);
             if let (EffectOp::Mutate(_), Some(Ok(item))) =
@@ -221,7 +230,6 @@ impl Keyspace<'_> {
                 self.writes.items.insert(key.clone(), item.ok_or(effect.version));
             }
         }
-        self.writes.bytes += effect.bytes();
         self.writes.effects.push(effect);
     }
 }
