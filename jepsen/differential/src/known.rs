@@ -47,6 +47,10 @@ pub(crate) fn excluded(command: &Command) -> bool {
         }
         // Values are limited to 8 MiB, and Redis would allocate up to 512 MiB.
         "SETRANGE" | "SETBIT" => large(arg(2)),
+        // The overflow check of Redis itself overflows, and then saturates upwards.
+        "BITFIELD" if has("SAT") && args.iter().any(|arg| within(arg, i64::MIN, -(1 << 62))) => {
+            true
+        }
         "BITFIELD" => {
             args.windows(2).any(|pair| pair[0].starts_with(['I', 'U']) && large(&pair[1]))
         }
@@ -148,12 +152,7 @@ fn normalize(command: &Command, mut reply: Reply) -> Reply {
     if name.starts_with('Z') || name.starts_with("BZ") {
         normalize_scores(&mut reply, name == "ZSCAN");
     }
-    // The error names the server's own setting for the limit.
-    if let Reply::Scalar('-', text) = &mut reply {
-        *text = text.replace("--max-value-size", "proto-max-bulk-len");
-        // Conditions on digests are missing.
-        *text = text.replace("IFEQ, IFNE, IFDEQ, or IFDNE", "IFEQ or IFNE");
-    }
+    normalize_error(&mut reply);
     match (&*name, &mut reply) {
         // The reply is random or depends on time, so only its shape is compared.
         ("RANDOMKEY", reply) => blank(reply),
@@ -200,8 +199,21 @@ fn normalize(command: &Command, mut reply: Reply) -> Reply {
     reply
 }
 
+fn normalize_error(reply: &mut Reply) {
+    let Reply::Scalar('-', text) = reply else { return };
+    // The error names the server's own setting for the limit.
+    *text = text.replace("--max-value-size", "proto-max-bulk-len");
+    // Conditions on digests are missing.
+    *text = text.replace("IFEQ, IFNE, IFDEQ, or IFDNE", "IFEQ or IFNE");
+    // Luau has its own words for syntax errors.
+    if let Some(at) = text.find("(new function)") {
+        text.truncate(at);
+    }
+}
+
 /// Lua rounds integers near `i64::MAX` to 2^63, and converting that back is undefined in C.
 pub(crate) fn normalize_script_result(reply: &mut Reply) {
+    normalize_error(reply);
     match reply {
         Reply::Scalar(':', text) if text.parse() == Ok(i64::MIN) => *text = i64::MAX.to_string(),
         _ => reply.items_mut().iter_mut().for_each(normalize_script_result),

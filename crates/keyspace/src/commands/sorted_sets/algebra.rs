@@ -29,6 +29,8 @@ struct Input<'a> {
     sorted: Option<&'a SortedSet>,
     plain: Option<&'a Set>,
     weight: f64,
+    /// Whether every member has the score 1, as in a set.
+    is_counted: bool,
 }
 
 impl<'a> Input<'a> {
@@ -40,14 +42,18 @@ impl<'a> Input<'a> {
         let sorted = self.sorted.into_iter().flat_map(SortedSet::iter);
         let plain = self.plain.into_iter().flat_map(Set::iter).map(|member| (member, 1.0));
         let all = sorted.map(|(member, score)| (member, score.get())).chain(plain);
-        all.map(|(member, score)| (member, or_zero(score * self.weight)))
+        all.map(|(member, score)| (member, or_zero(self.weighted(score))))
+    }
+
+    fn weighted(&self, score: f64) -> f64 {
+        if self.is_counted { self.weight } else { score * self.weight }
     }
 
     fn score(&self, db: &Keyspace<'_>, member: &[u8]) -> Result<Option<f64>> {
         db.budget.step(member.len())?;
         let plain = self.plain.filter(|set| set.contains(member)).map(|_| 1.0);
         let score = self.sorted.and_then(|set| set.score(member)).map(Score::get).or(plain);
-        Ok(score.map(|score| score * self.weight))
+        Ok(score.map(|score| self.weighted(score)))
     }
 }
 
@@ -77,7 +83,7 @@ fn inputs<'a>(db: &'a Keyspace<'_>, args: &mut Args<'_>) -> Result<Vec<Input<'a>
             Some(Some(Collection::Set(set))) => (None, Some(set)),
             Some(_) => return Err(CommandError::wrong_type()),
         };
-        Ok(Input { sorted, plain, weight: 1.0 })
+        Ok(Input { sorted, plain, weight: 1.0, is_counted: false })
     };
     names.iter().map(input).collect()
 }
@@ -97,8 +103,8 @@ fn common_score(
     Ok(Some(score))
 }
 
-/// Parses `numkeys key... [WEIGHTS weight...] [AGGREGATE SUM | MIN | MAX] [WITHSCORES]`. Returns
-/// the result, and whether its scores are wanted.
+/// Parses `numkeys key... [WEIGHTS weight...] [AGGREGATE SUM | MIN | MAX | COUNT] [WITHSCORES]`.
+/// Returns the result, and whether its scores are wanted.
 fn evaluate(
     db: &Keyspace<'_>,
     args: &mut Args<'_>,
@@ -114,8 +120,12 @@ fn evaluate(
                 input.weight = args.float().map_err(invalid)?;
             }
         } else if operator != Operator::Diff && args.option("aggregate") {
+            let is_counted = args.option("count");
+            for input in &mut inputs {
+                input.is_counted = is_counted;
+            }
             aggregate = match () {
-                () if args.option("sum") => sum,
+                () if is_counted || args.option("sum") => sum,
                 () if args.option("min") => f64::min,
                 () if args.option("max") => f64::max,
                 () => return Err(CommandError::syntax()),
