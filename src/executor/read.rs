@@ -12,7 +12,6 @@ use crate::executor::view::{Role, View};
 use crate::executor::writes::{check_owned, conclude};
 use crate::executor::{Inputs, http, redis};
 use crate::store::state::State;
-use crate::types::clock::TimestampMs;
 use crate::types::command::ClientWrite;
 use crate::types::error::Decline;
 use crate::types::output::Output;
@@ -51,17 +50,12 @@ pub(crate) fn read(
     conclude(result, request, inputs)
 }
 
-/// Executes a command that uses no keys, such as `ECHO`, at the time `now`.
-pub(crate) fn without_state(call: &Invocation, now: TimestampMs) -> Reply {
+/// Executes a command that uses no keys, such as `ECHO`, at the time `now_us`.
+pub(crate) fn without_state(call: &Invocation, now_us: u64) -> Reply {
     let state = State::default();
-    let view = View {
-        state: &state,
-        overlay: &Overlay::new(),
-        role: Role::Reader,
-        client: None,
-        now_us: now.saturating_mul(1000),
-    };
-    let (reply, ..) = view.run(WriteSet::default(), (now, &Inputs::default()), |db| {
+    let view =
+        View { state: &state, overlay: &Overlay::new(), role: Role::Reader, client: None, now_us };
+    let (reply, ..) = view.run(WriteSet::default(), (0, &Inputs::default()), |db| {
         match call.command().map(|command| command.run) {
             Ok(Run::Function(function)) => db.call(function, call.cursor()),
             _ => Ok(Reply::Nil),

@@ -39,11 +39,18 @@ pub trait Clock: Send + Sync + 'static {
 #[derive(Debug, Clone, Copy, Default)]
 pub struct SystemClock;
 
-impl Clock for SystemClock {
+impl SystemClock {
+    /// The wall clock, in microseconds since the epoch.
     #[expect(clippy::disallowed_methods, reason = "the only place that reads the wall clock")]
-    fn now_ms(&self) -> TimestampMs {
+    pub fn now_us() -> u64 {
         let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        u64::try_from(since_epoch.as_millis()).unwrap_or(u64::MAX)
+        u64::try_from(since_epoch.as_micros()).unwrap_or(u64::MAX)
+    }
+}
+
+impl Clock for SystemClock {
+    fn now_ms(&self) -> TimestampMs {
+        Self::now_us() / 1000
     }
 
     fn steady_ms(&self) -> u64 {

@@ -22,7 +22,7 @@ use crate::resp::session::pubsub::{Barriers, Boundary};
 use crate::resp::session::pushes::Pushes;
 use crate::resp::session::transaction::{Committing, IMMEDIATE};
 use crate::resp::session::{Session, database};
-use crate::types::clock::{Clock, SystemClock};
+use crate::types::clock::SystemClock;
 use crate::types::deadline::Deadline;
 use crate::types::host;
 use crate::types::limits::REQUEST_TIMEOUT_DEFAULT;
@@ -133,7 +133,7 @@ impl<K: RedisKv> Session<K> {
             return Ok(Plan::Manage(command));
         }
         if command.keys == Keys::NONE && command.access == Access::Read {
-            return Ok(Plan::Reply(without_state(&call, SystemClock.now_ms())));
+            return Ok(Plan::Reply(without_state(&call, SystemClock::now_us())));
         }
         // If the timeout is invalid, the command returns the right one of its errors.
         let timeout = command.timeout.and_then(|parse| parse(&mut call.cursor()).ok()?);
