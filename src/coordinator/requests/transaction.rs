@@ -338,7 +338,7 @@ impl<P: Peers> Transaction<P> {
 }
 
 /// The error of a transaction that was not decided.
-fn not_applied(error: Error) -> Error {
+pub(super) fn not_applied(error: Error) -> Error {
     match error {
         Error::OutcomeUnknown { reason } => Error::Unavailable { reason },
         error => error,

@@ -38,16 +38,16 @@ impl Cache {
         &mut self,
         client: &Client,
         call: &Invocation,
+        now_us: u64,
     ) -> Option<(Reply, Vec<Effect>)> {
         let mut keys = Vec::new();
         call.add_keys(&mut keys);
         if keys.is_empty() || !keys.iter().all(|key| self.0.items.contains_key(key)) {
             return None;
         }
-        // At time 0, any absolute expiry lies in the future, so its command goes to the group.
         let deadline = (!host::is_simulated()).then(|| host::now() + INLINE_TIME_MAX);
         let Ok(Try::Done(reply, effects)) =
-            self.0.execute((client, call), (0, host::seed()), deadline)
+            self.0.execute((client, call), (now_us, host::seed()), deadline)
         else {
             return None;
         };

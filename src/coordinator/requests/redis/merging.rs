@@ -15,12 +15,13 @@ use tokio::sync::oneshot;
 
 use crate::coordinator::dispatch::Dispatcher;
 use crate::coordinator::peers::Peers;
+use crate::coordinator::requests::redis::failure;
 use crate::coordinator::requests::redis::program::Program;
 use crate::coordinator::requests::transaction::{Attempts, Stop};
 use crate::types::deadline::Deadline;
 use crate::types::error::Error;
 use crate::types::key::Key;
-use crate::types::limits::WRITE_BYTES_MAX;
+use crate::types::limits::{EXECUTION_TIME_MAX, WRITE_BYTES_MAX};
 use crate::types::output::Output;
 use crate::types::redis::{Client, Unit};
 
@@ -159,13 +160,13 @@ impl<P: Peers> Merger<P> {
         };
         let result = self.transact(merged, take_more).await;
         let waiters = mem::take(&mut merged.0);
-        let count = waiters.iter().map(|waiter| waiter.units.len()).sum();
+        let units = || waiters.iter().flat_map(|waiter| &waiter.units);
         let replies = match result {
             Ok(replies) => replies,
             Err(Stop::Failed(unknown @ Error::OutcomeUnknown { .. })) => {
-                vec![error(unknown); count]
+                units().map(|unit| failure(unit, unknown.clone())).collect()
             }
-            Err(stop) if count == 1 => vec![failed(stop)],
+            Err(stop) if units().count() == 1 => vec![failed(stop)],
             Err(_) => {
                 for mut waiter in waiters {
                     waiter.units.truncate(1);
@@ -229,6 +230,10 @@ impl<P: Peers> Merger<P> {
                     }
                     Err(stop) => stop,
                 },
+                // The cluster was slow, and not the commands.
+                Err(Stop::Aborted(Abort::Timeout)) if program.stalled > EXECUTION_TIME_MAX / 2 => {
+                    transaction.abort(Stop::Lost)
+                }
                 Err(stop) => transaction.abort(stop),
             };
             attempts.retry(stop).await?;

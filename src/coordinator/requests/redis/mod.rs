@@ -37,6 +37,7 @@ use crate::coordinator::peers::Peers;
 use crate::coordinator::requests::redis::merging::Merger;
 use crate::coordinator::requests::redis::multiplexing::{Multiplexer, alone};
 use crate::coordinator::requests::redis::split::{Merge, Split};
+use crate::coordinator::requests::transaction::not_applied;
 use crate::coordinator::ring_snapshot::RingSnapshot;
 use crate::types::deadline::Deadline;
 use crate::types::error::Error;
@@ -222,10 +223,11 @@ impl<P: Peers> Router<P> {
                 Ok(Output::Aborted(abort)) => *abort,
                 result => {
                     let other = || Error::outcome_unknown("the reply does not match the request");
-                    return vec![
-                        Some(CommandError::from(result.err().unwrap_or_else(other)).into());
-                        count
-                    ];
+                    let error = result.err().unwrap_or_else(other);
+                    return units[..count]
+                        .iter()
+                        .map(|it| Some(failure(it, error.clone())))
+                        .collect();
                 }
             };
             match abort {
@@ -297,6 +299,12 @@ impl<P: Peers> Router<P> {
         }
         merge.apply(replies.into_iter().flatten().collect(), units[0].access())
     }
+}
+
+/// The reply to a unit whose request has failed. A read never has an unknown outcome.
+fn failure(unit: &Unit, error: Error) -> Reply {
+    CommandError::from(if unit.access() == Access::Read { not_applied(error) } else { error })
+        .into()
 }
 
 /// The hashes of the scripts whose texts a unit has.

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use keyspace::Effect;
@@ -30,6 +30,9 @@ use crate::types::scan::Span;
 
 /// Effects on the cache are sent to their groups once they have this many bytes.
 const DEFERRED_BYTES_MAX: usize = 256 * 1024;
+
+/// A longer step is taken to wait for a lock, a leader or the network.
+const STEP_TIME_MAX: Duration = Duration::from_millis(100);
 
 /// Whether a command uses keys that it doesn't declare.
 pub(super) fn has_hidden_keys(call: &Invocation) -> bool {
@@ -61,6 +64,8 @@ pub(super) struct Program<'a, P> {
     allows_oom: bool,
     /// When execution must end; `None` on virtual time.
     time_limit: Option<Instant>,
+    /// How much of the time so far was spent waiting instead of executing.
+    pub(super) stalled: Duration,
     /// Whether scripts run on threads of their own. It lasts from one attempt to the next.
     needs_threads: &'a mut bool,
     /// When scripts last let other tasks run.
@@ -86,6 +91,7 @@ impl<'a, P: Peers> Program<'a, P> {
             client,
             allows_oom: false,
             time_limit,
+            stalled: Duration::ZERO,
             needs_threads,
             yielded: host::now(),
             reply_bytes: 0,
@@ -195,9 +201,11 @@ impl<'a, P: Peers> Program<'a, P> {
         self.transaction.instant += 1;
         // The script must not run before its declared keys are locked, which may take long.
         self.lock_and_cache().await?;
+        let queued = host::now();
         let remote =
             Remote::start((script, call), self.client, self.time_limit, *self.needs_threads);
         let (mut remote, mut reply) = (remote.await, None);
+        self.stalled += host::now() - queued;
         loop {
             // Not every command waits for a group.
             if host::now() - self.yielded > INLINE_TIME_MAX {
@@ -237,7 +245,8 @@ impl<'a, P: Peers> Program<'a, P> {
 
     /// Executes a command of a script, on the cache if possible.
     async fn cached_command(&mut self, call: &Invocation) -> Result<Reply, Stop> {
-        let cached = (!has_hidden_keys(call)).then(|| self.cache.execute(self.client, call));
+        let (client, now_us) = (self.client, self.transaction.now_us);
+        let cached = (!has_hidden_keys(call)).then(|| self.cache.execute(client, call, now_us));
         let Some((reply, effects)) = cached.flatten() else { return self.command(call).await };
         for effect in effects {
             self.deferred_bytes += effect.bytes();
@@ -465,14 +474,18 @@ impl<'a, P: Peers> Program<'a, P> {
             return Ok(BTreeMap::new());
         }
         let steps = groups.into_iter().map(|(group, (lock, own))| {
-            lock.iter().for_each(|key| self.cache.remove(key));
+            for key in &lock {
+                self.cache.remove(key);
+            }
             let (client, deferred) = (Arc::clone(self.client), self.deferred.remove(&group));
             let deferred = deferred.unwrap_or_default();
             let work = Work::Redis { client, allows_oom, deferred, work: work(own) };
             (group, GroupStep { lock, work })
         });
-        let steps = steps.collect();
-        self.transaction.step(steps).await
+        let (steps, sent) = (steps.collect(), host::now());
+        let results = self.transaction.step(steps).await?;
+        self.stalled += (host::now() - sent).saturating_sub(STEP_TIME_MAX);
+        Ok(results)
     }
 }
 
