@@ -73,9 +73,9 @@ impl Job {
     /// The number of clients that wait for it.
     pub(crate) fn clients(&self) -> usize {
         match self {
-            Self::Write(ClientWrite::Redis(pipeline), _) => pipeline.connections.max(1).into(),
+            Self::Write(write, _) => write.clients(),
             Self::Action(Action::EndTxn(TxnStep::Forget { .. })) => 0,
-            Self::Write(..) | Self::Step(_) | Self::CrossShard(_) | Self::Action(_) => 1,
+            Self::Step(_) | Self::CrossShard(_) | Self::Action(_) => 1,
         }
     }
 }

@@ -174,6 +174,11 @@ pub enum ClientWrite {
 }
 
 impl ClientWrite {
+    /// The number of clients that wait for it.
+    pub fn clients(&self) -> usize {
+        if let Self::Redis(pipeline) = self { pipeline.connections.max(1).into() } else { 1 }
+    }
+
     /// Deletes as many keys of a span as one entry may.
     pub fn delete(span: Span) -> Self {
         let limit = u32::try_from(SPAN_DELETES_MAX).unwrap_or(u32::MAX);

@@ -6,6 +6,7 @@
 //! ([`BatchWindow`]). The result of a round is the index that the state must have applied. Each
 //! read waits for that on its own.
 
+use std::iter;
 use std::time::Duration;
 
 use openraft::ReadPolicy;
@@ -28,6 +29,8 @@ const EXPIRY_LATE_MS: u64 = 1000;
 /// A read that waits for a round.
 #[derive(Debug)]
 pub(crate) struct ReadWaiter {
+    /// The number of clients that share the read.
+    clients: usize,
     deadline: Deadline,
     confirmed: oneshot::Sender<Result<Index, Error>>,
 }
@@ -47,15 +50,16 @@ pub(crate) async fn run<F>(
     F: Future<Output = Result<Index, Error>>,
 {
     let mut window = BatchWindow::for_reads();
-    let mut waiting = Vec::new();
-    while let Some(first) = queue.recv().await {
-        waiting.push(first);
-        window.fill(&mut queue, &mut waiting, &mut is_saturated).await;
+    let (mut waiting, clients) = (Vec::new(), |waiter: &ReadWaiter| waiter.clients);
+    while !waiting.is_empty() || queue.recv_many(&mut waiting, 1).await > 0 {
+        window.fill(&mut queue, &mut waiting, clients, &mut is_saturated).await;
         waiting.retain(|waiter| !waiter.confirmed.is_closed());
         let Some(last) = waiting.iter().map(|waiter| waiter.deadline).max() else { continue };
         let confirmed = round(last.at_most(patience)).await;
-        window.observe(waiting.len() + queue.len());
-        for waiter in waiting.drain(..) {
+        let served = waiting.len();
+        waiting.extend(iter::from_fn(|| queue.try_recv().ok()));
+        window.observe(waiting.iter().map(clients).sum());
+        for waiter in waiting.drain(..served) {
             // The receiver is gone if the deadline of the read has passed.
             drop(waiter.confirmed.send(confirmed.clone()));
         }
@@ -63,11 +67,15 @@ pub(crate) async fn run<F>(
 }
 
 /// Waits for the next round and returns its result.
-async fn next_round(queue: &mpsc::Sender<ReadWaiter>, deadline: Deadline) -> Result<Index, Error> {
+async fn next_round(
+    queue: &mpsc::Sender<ReadWaiter>,
+    clients: usize,
+    deadline: Deadline,
+) -> Result<Index, Error> {
     let stopped = || Error::unavailable("the replica is stopping");
     let result = async {
         let (confirmed, result) = oneshot::channel();
-        queue.send(ReadWaiter { deadline, confirmed }).await.map_err(|_| stopped())?;
+        queue.send(ReadWaiter { clients, deadline, confirmed }).await.map_err(|_| stopped())?;
         result.await.map_err(|_| stopped())?
     };
     tokio::time::timeout_at(deadline.instant().into(), result).await.map_err(|_| late())?
@@ -80,7 +88,16 @@ fn late() -> Error {
 impl Replica {
     /// Waits until the state includes everything that was committed when this was called.
     pub(crate) async fn confirm_by_round(&self, deadline: Deadline) -> Result<(), Error> {
-        let index = next_round(&self.reads, deadline).await?;
+        self.confirm_for(1, deadline).await
+    }
+
+    /// The same for a read that this many clients share.
+    pub(crate) async fn confirm_for(
+        &self,
+        clients: usize,
+        deadline: Deadline,
+    ) -> Result<(), Error> {
+        let index = next_round(&self.reads, clients, deadline).await?;
         self.wait_applied(index, deadline).await
     }
 
@@ -186,7 +203,7 @@ mod tests {
         let (reads, end, mut starts) = manual_rounds(false);
         let read = || {
             let reads = reads.clone();
-            tokio::spawn(async move { next_round(&reads, soon()).await })
+            tokio::spawn(async move { next_round(&reads, 1, soon()).await })
         };
         let first: Vec<_> = (0..3).map(|_| read()).collect();
         starts.recv().await.expect("a first round");
@@ -212,7 +229,7 @@ mod tests {
         let read = |count| {
             for _ in 0..count {
                 let reads = reads.clone();
-                tokio::spawn(async move { next_round(&reads, soon()).await });
+                tokio::spawn(async move { next_round(&reads, 1, soon()).await });
             }
         };
         let ms = Duration::from_millis(1);
@@ -232,7 +249,7 @@ mod tests {
         let (reads, waiters) = queue();
         let (confirmed, gone) = oneshot::channel();
         drop(gone);
-        reads.send(ReadWaiter { deadline: soon(), confirmed }).await.expect("room");
+        reads.send(ReadWaiter { clients: 1, deadline: soon(), confirmed }).await.expect("room");
         let never = |_| async { panic!("a round for nobody") };
         let ended = tokio::spawn(run(waiters, Duration::from_secs(10), || false, never));
         yield_now().await;
@@ -242,6 +259,6 @@ mod tests {
         let (reads, waiters) = queue();
         drop(waiters);
         let stopping = Error::unavailable("the replica is stopping");
-        assert_eq!(next_round(&reads, soon()).await, Err(stopping));
+        assert_eq!(next_round(&reads, 1, soon()).await, Err(stopping));
     }
 }

@@ -17,7 +17,7 @@ use crate::raft::requests::locks::until;
 use crate::raft::requests::reads::position;
 use crate::store::blocking::blocking;
 use crate::types::command::{ClientWrite, Outcome};
-use crate::types::consistency::{Consistency, GroupIndex};
+use crate::types::consistency::GroupIndex;
 use crate::types::deadline::Deadline;
 use crate::types::distributed::{Step, StepReply, TxnMessage};
 use crate::types::error::Error;
@@ -100,7 +100,9 @@ impl Replica {
 
     /// Answers a request that only reads, from the applied state.
     async fn read_only(&self, request: &ClientWrite, deadline: Deadline) -> Result<KvReply, Error> {
-        self.make_fresh(Consistency::Linearizable, deadline).await?;
+        if !(planted::bug(Bug::SkipReadIndex) && self.group.leads()) {
+            self.confirm_for(request.clients(), deadline).await?;
+        }
         if planted::bug(Bug::ReadTip) {
             return Box::pin(self.read_locked(request, deadline)).await;
         }

@@ -102,17 +102,20 @@ impl BatchWindow {
         None
     }
 
-    /// Adds the queued requests to `batch`, and waits for more if that pays.
+    /// Adds the queued requests to `batch`, and waits for more if that pays. `clients` tells for
+    /// how many clients a request stands.
     pub(crate) async fn fill<T>(
         &mut self,
         queue: &mut mpsc::Receiver<T>,
         batch: &mut Vec<T>,
+        clients: impl Fn(&T) -> usize,
         mut is_saturated: impl FnMut() -> bool,
     ) {
         loop {
             gather(|| queue.len()).await;
             batch.extend(iter::from_fn(|| queue.try_recv().ok()));
-            let Some(end) = self.wait_until(batch.len(), &mut is_saturated) else { return };
+            let size = batch.iter().map(&clients).sum();
+            let Some(end) = self.wait_until(size, &mut is_saturated) else { return };
             match timeout_at(end, queue.recv()).await {
                 Ok(Some(next)) => batch.push(next),
                 Ok(None) => return,
@@ -164,7 +167,7 @@ mod tests {
             });
             let started = Instant::now();
             let mut batch = vec![self.queue.recv().await.expect("a request")];
-            self.window.fill(&mut self.queue, &mut batch, || is_saturated).await;
+            self.window.fill(&mut self.queue, &mut batch, |()| 1, || is_saturated).await;
             let waited = started.elapsed();
             others.await.expect("no panic");
             (batch.iter().map(|()| self.window.track(1)).collect(), waited)
