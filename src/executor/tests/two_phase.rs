@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher, Hash};
 
 use super::*;
+use crate::planted;
 use crate::store::apply::finish;
 use crate::types::distributed::{Decision, TxnKey, TxnStep};
 use crate::types::txn::{Compare, Holds, Op, Txn};
@@ -310,6 +311,7 @@ fn explore(first: World, depth: usize) -> (usize, i64) {
 
 #[test]
 fn a_transaction_takes_effect_in_all_groups_or_in_none_whatever_fails() {
+    planted::plant().expect("SAGE_BUG names a planted bug");
     for (groups, clients, faults, depth, commits) in [
         (2, &[0, 1][..], 2, 13, 2),
         // A client sends its transaction again, through another coordinator.
