@@ -22,7 +22,7 @@ use crate::types::key::Key;
 use crate::types::moves::MoveStep;
 
 /// How long a move may keep new transactions waiting.
-const HAND_OVER_PATIENCE: Duration = Duration::from_millis(300);
+const LOCK_TIMEOUT: Duration = Duration::from_millis(300);
 
 impl Replica {
     /// Waits for the open transactions that a reader of these keys would miss.
@@ -62,7 +62,7 @@ impl Replica {
             self.state.after_txns(is_free).await;
             opening
         };
-        match timeout(HAND_OVER_PATIENCE, free).await {
+        match timeout(LOCK_TIMEOUT, free).await {
             Ok(_opening) => self.propose(Action::Move(step), deadline).await.map(Some),
             Err(_) => Ok(None),
         }
