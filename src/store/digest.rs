@@ -12,7 +12,7 @@
 //! version.
 
 use serde::Serialize;
-use twox_hash::XxHash3_64;
+use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use crate::types::codec;
 use crate::types::item::Item;
@@ -50,7 +50,7 @@ pub(in crate::store) fn hash_of(value: &impl Serialize) -> u64 {
 
 /// The hash of a value's encoding that also depends on `seed`.
 pub(in crate::store) fn hash_with_seed(seed: u64, value: &impl Serialize) -> u64 {
-    XxHash3_64::oneshot_with_seed(seed, &codec::encode(value))
+    xxh3_64_with_seed(&codec::encode(value), seed)
 }
 
 /// The hash of a key and its item. The hash of each part is the seed for the next one, so that no
@@ -67,12 +67,12 @@ pub(crate) fn item_hash(key: &Key, item: &Item) -> u64 {
     };
     head[17] = u8::from(item.expires.at().is_some());
     head[18..].copy_from_slice(&item.expires.at().unwrap_or_default().to_le_bytes());
-    let head = XxHash3_64::oneshot(&head);
-    let key = XxHash3_64::oneshot_with_seed(head, key.as_bytes());
+    let head = xxh3_64(&head);
+    let key = xxh3_64_with_seed(key.as_bytes(), head);
     match &item.value.data {
-        Data::Bytes(bytes) => XxHash3_64::oneshot_with_seed(key, bytes),
+        Data::Bytes(bytes) => xxh3_64_with_seed(bytes, key),
         // Hashing all elements would take too long.
-        Data::Collection(it) => XxHash3_64::oneshot_with_seed(key, &it.digest().to_le_bytes()),
+        Data::Collection(it) => xxh3_64_with_seed(&it.digest().to_le_bytes(), key),
     }
 }
 

@@ -12,7 +12,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use serde::{Deserialize, Deserializer, Serialize};
-use twox_hash::XxHash3_64;
+use xxhash_rust::xxh3::xxh3_64;
 
 use crate::types::codec;
 use crate::types::host;
@@ -102,7 +102,7 @@ impl WriteId {
     #[must_use]
     pub fn for_parts_of(self, ops: &[Op]) -> Self {
         match self {
-            Self::Key(key) => Self::Part { key, batch: XxHash3_64::oneshot(&codec::encode(ops)) },
+            Self::Key(key) => Self::Part { key, batch: xxh3_64(&codec::encode(ops)) },
             write_id @ (Self::Session(_) | Self::Part { .. }) => write_id,
         }
     }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use twox_hash::XxHash3_64;
+use xxhash_rust::xxh3::xxh3_64;
 
 use crate::args::Args;
 use crate::error::{CommandError, Result};
@@ -35,7 +35,7 @@ struct Cursors {
 /// A cursor for the keys after `last`. It is valid only in this process.
 pub fn cursor_after(last: Key) -> u64 {
     // Scans at the same position share a cursor.
-    let cursor = (XxHash3_64::oneshot(last.as_bytes()) & CURSOR_MASK).max(1);
+    let cursor = (xxh3_64(last.as_bytes()) & CURSOR_MASK).max(1);
     let mut cursors = CURSORS.lock();
     if cursors.young.len() == GENERATION_CURSORS_MAX {
         cursors.old = mem::take(&mut cursors.young);

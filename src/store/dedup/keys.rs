@@ -8,7 +8,7 @@
 use std::time::Duration;
 
 use imbl::{OrdMap, OrdSet};
-use twox_hash::XxHash3_64;
+use xxhash_rust::xxh3::xxh3_64;
 
 use super::Remembered;
 use crate::store::digest::{HashSum, hash_of};
@@ -33,7 +33,7 @@ const NAMES_MAX: usize = 2 * IDEMPOTENCY_KEYS_MAX;
 /// The hash that recognises a write: XXH3 of its encoding. The hash is part of the replicated
 /// state, so it must never change.
 pub(crate) fn hash_of_write(write: &ClientWrite) -> u64 {
-    XxHash3_64::oneshot(&codec::encode(write))
+    xxh3_64(&codec::encode(write))
 }
 
 /// The keys that a group remembers.

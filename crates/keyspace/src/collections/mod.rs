@@ -18,7 +18,7 @@ use std::sync::mpsc::{SyncSender, sync_channel};
 use std::{mem, thread};
 
 use serde::{Deserialize, Serialize};
-use twox_hash::XxHash3_64;
+use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 pub use self::element::Element;
 pub use self::hash::{Hash, HashMutation};
@@ -88,7 +88,7 @@ impl Summary {
 }
 
 fn digest(name: &[u8], value: &[u8]) -> u64 {
-    XxHash3_64::oneshot_with_seed(XxHash3_64::oneshot(name), value)
+    xxh3_64_with_seed(value, xxh3_64(name))
 }
 
 /// One of the types in [`Collection`].
