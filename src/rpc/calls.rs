@@ -14,7 +14,7 @@ use tokio::time::timeout_at;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::rpc::CallError;
-use crate::rpc::connection::{FrameReader, FrameWriter, gather, ticks};
+use crate::rpc::connection::{FrameReader, FrameWriter, Gatherer, ticks};
 use crate::rpc::frame::{Kind, PAYLOAD_BYTES_MAX};
 use crate::rpc::pending::{Closed, Pending};
 use crate::types::codec;
@@ -174,12 +174,12 @@ async fn read(
 }
 
 async fn write(writer: &mut FrameWriter, pending: &Pending, queued: &Notify) -> io::Result<()> {
-    let mut batch = Vec::new();
+    let (mut batch, mut gatherer) = (Vec::new(), Gatherer::default());
     loop {
         queued.notified().await;
         // A single caller waits for its reply, so no further call will follow soon.
         if pending.open() > 1 {
-            gather(|| pending.queued()).await;
+            gatherer.gather(|| pending.queued().saturating_sub(1)).await;
         }
         loop {
             pending.take(&mut batch);

@@ -29,6 +29,10 @@ const COPY_BYTES_MAX: usize = 16 * 1024;
 const GATHER_MAX: usize = 4;
 /// [`gather`] stops at this queue length. Larger batches don't fit into the CPU's caches.
 const GATHERED_ENOUGH: usize = 96;
+/// After this many lone items in a row, a [`Gatherer`] yields only for one item in
+/// [`PROBE_INTERVAL`].
+const LONE_ITEMS_MAX: u64 = 64;
+const PROBE_INTERVAL: u64 = 16;
 
 /// Splits a connection into its two directions.
 pub(super) fn split(io: impl Io) -> (FrameReader, FrameWriter) {
@@ -182,6 +186,23 @@ pub(crate) async fn gather(queued: impl Fn() -> usize) {
             break;
         }
         before = now;
+    }
+}
+
+/// Calls [`gather`], unless the queue seems to have a single client. For that client, each yield
+/// would only add a system call to its latency.
+#[derive(Debug, Default)]
+pub(crate) struct Gatherer {
+    lone_items: u64,
+}
+
+impl Gatherer {
+    /// `others` is the number of queued items besides the first.
+    pub(crate) async fn gather(&mut self, others: impl Fn() -> usize) {
+        if self.lone_items < LONE_ITEMS_MAX || self.lone_items.is_multiple_of(PROBE_INTERVAL) {
+            gather(&others).await;
+        }
+        self.lone_items = if others() == 0 { self.lone_items + 1 } else { 0 };
     }
 }
 

@@ -38,7 +38,7 @@ use std::future::Future;
 
 pub use self::caller::Caller;
 pub use self::connection::Io;
-pub(crate) use self::connection::gather;
+pub(crate) use self::connection::{Gatherer, gather};
 pub use self::dial::{Connect, Connecting, Dialer, is_upgrade};
 pub use self::serve::serve;
 pub use self::stream::{FrameReceiver, FrameSender, exchange, from_frame, to_frame};

@@ -19,7 +19,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 use tracing::{debug, error};
 
-use crate::rpc::connection::{self, FrameReader, FrameWriter, gather, ticks};
+use crate::rpc::connection::{self, FrameReader, FrameWriter, Gatherer, ticks};
 use crate::rpc::frame::{Frame, Kind, PAYLOAD_BYTES_MAX};
 use crate::rpc::{Service, handshake, stream};
 use crate::types::codec;
@@ -148,7 +148,7 @@ async fn take<S: Service>(
 
 /// Writes all available replies together, until no more can follow.
 async fn write(mut writer: FrameWriter, mut outgoing: mpsc::Receiver<Outgoing>) -> io::Result<()> {
-    let mut ticks = ticks();
+    let (mut ticks, mut gatherer) = (ticks(), Gatherer::default());
     loop {
         tokio::select! {
             biased;
@@ -167,7 +167,7 @@ async fn write(mut writer: FrameWriter, mut outgoing: mpsc::Receiver<Outgoing>) 
         // Each running call has a sender, and the reader of calls has one. Without running calls,
         // no further reply will follow soon.
         if outgoing.sender_strong_count() > 1 {
-            gather(|| outgoing.len()).await;
+            gatherer.gather(|| outgoing.len()).await;
         }
         while writer.pushed_bytes() < WRITE_BATCH_BYTES
             && let Ok(next) = outgoing.try_recv()

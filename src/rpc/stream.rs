@@ -18,7 +18,7 @@ use tokio::task::yield_now;
 use tokio::time::{sleep, timeout, timeout_at};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use crate::rpc::connection::{FrameReader, FrameWriter, gather};
+use crate::rpc::connection::{FrameReader, FrameWriter, Gatherer};
 use crate::rpc::frame::{Kind, PAYLOAD_BYTES_MAX};
 use crate::types::codec;
 use crate::types::deadline::Deadline;
@@ -158,9 +158,9 @@ impl Outgoing {
     /// Writes until the sender ends the stream (`true`) or is dropped (`false`).
     async fn write(&mut self) -> io::Result<bool> {
         let mut sent = 0;
-        let mut rooms = Vec::new();
+        let (mut rooms, mut gatherer) = (Vec::new(), Gatherer::default());
         while let Some(first) = self.queued.recv().await {
-            gather(|| self.queued.len()).await;
+            gatherer.gather(|| self.queued.len()).await;
             let mut next = Some(first);
             let mut end = None;
             while let Some(item) = next.take() {

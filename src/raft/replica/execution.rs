@@ -26,7 +26,7 @@ use crate::raft::replica::Replica;
 use crate::raft::replica::proposals::{Answer, Proposal};
 use crate::raft::shared::batch_window::BatchWindow;
 use crate::raft::shared::cpu_pressure;
-use crate::rpc::gather;
+use crate::rpc::Gatherer;
 use crate::store::apply::Verdict;
 use crate::store::blocking::blocking;
 use crate::types::command::{Action, Batch, Outcome};
@@ -98,7 +98,7 @@ pub(crate) async fn run(replica: Replica, mut queue: mpsc::Receiver<Proposal>) {
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     // The end of the wait, while a batch stays open for more jobs.
     let mut open_until = None;
-    let (mut round, mut is_idle) = (Vec::new(), true);
+    let (mut round, mut is_idle, mut gatherer) = (Vec::new(), true, Gatherer::default());
     loop {
         tokio::select! {
             biased;
@@ -107,7 +107,7 @@ pub(crate) async fn run(replica: Replica, mut queue: mpsc::Receiver<Proposal>) {
                 let Some(first) = first else { return };
                 // The reply to a step waits for no batch.
                 if !matches!(*first.job, Job::Step(_)) {
-                    gather(|| queue.len()).await;
+                    gatherer.gather(|| queue.len()).await;
                 }
                 round.push(first);
             }

@@ -18,7 +18,7 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout_at};
 
-use crate::rpc::gather;
+use crate::rpc::Gatherer;
 
 /// When and how long a batch waits.
 #[derive(Clone, Copy)]
@@ -45,6 +45,7 @@ pub(crate) struct BatchWindow {
     backoff: u32,
     /// When the wait of the current batch ends.
     end: Option<Instant>,
+    gatherer: Gatherer,
 }
 
 /// Counts a number of requests as in flight until it is dropped.
@@ -59,7 +60,8 @@ impl Drop for InFlight {
 impl BatchWindow {
     /// A window for `ReadIndex` rounds.
     pub(crate) fn for_reads() -> Self {
-        Self { policy: READS, in_flight: Arc::default(), concurrent: 0, backoff: 0, end: None }
+        let (in_flight, gatherer) = Default::default();
+        Self { policy: READS, in_flight, concurrent: 0, backoff: 0, end: None, gatherer }
     }
 
     /// A window for entries of the log. It counts the requests in flight in `in_flight`.
@@ -112,7 +114,8 @@ impl BatchWindow {
         mut is_saturated: impl FnMut() -> bool,
     ) {
         loop {
-            gather(|| queue.len()).await;
+            let others = batch.len().saturating_sub(1);
+            self.gatherer.gather(|| others + queue.len()).await;
             batch.extend(iter::from_fn(|| queue.try_recv().ok()));
             let size = batch.iter().map(&clients).sum();
             let Some(end) = self.wait_until(size, &mut is_saturated) else { return };
