@@ -40,6 +40,7 @@ with_one_and_three_groups! {
     scripts_and_transactions_can_use_commands_without_keys,
     a_script_takes_effect_once_wherever_it_calls_commands,
     concurrent_clients_get_their_own_replies,
+    a_script_notices_the_type_of_a_key_that_it_only_writes,
 }
 
 /// `sage dev` with one node, ready.
@@ -373,4 +374,17 @@ async fn concurrent_clients_get_their_own_replies(groups: usize) {
             });
         }
     });
+}
+
+async fn a_script_notices_the_type_of_a_key_that_it_only_writes(groups: usize) {
+    const STORE: &str = "redis.call('INCR', 'stored') local replies = {}
+        for job = 1, 8 do replies[job] = redis.pcall('HMSET', 'job:' .. job, 'a', job) end
+        replies[9] = redis.call('HGET', 'job:8', 'a') return replies";
+    let mut world = World::new();
+    let node = dev(&mut world, groups).await;
+    let mut client = connect(&node.url);
+    assert_eq!(client.call("MSET job:2 text job:5 text"), "OK");
+    assert_eq!(client.eval(STORE, &[]), "OK WRONGTYPE OK OK WRONGTYPE OK OK OK 8");
+    assert_eq!(client.call("MGET stored job:2 job:5"), "1 text text");
+    assert_eq!(client.call("HGET job:1 a"), "1");
 }

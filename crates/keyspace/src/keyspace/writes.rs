@@ -129,9 +129,7 @@ impl Keyspace<'_> {
         event: impl Into<Option<KeyEvent>>,
     ) -> Result<Version> {
         let mutation = mutation.into();
-        if let Some(item) = self.item(key)?
-            && item.value.as_collection().is_none_or(|held| held.kind() != mutation.kind())
-        {
+        if self.has_other_type(key, &mutation)? {
             return Err(CommandError::wrong_type());
         }
         let version = self.record(key, EffectOp::Mutate(mutation), event.into())?;
@@ -162,11 +160,23 @@ impl Keyspace<'_> {
     }
 
     /// Records an effect that a command has had on a copy of its keys. It gets a new version.
+    ///
+    /// # Errors
+    /// [`Abort::Locked`] if the key has another type than the command assumed, so that the
+    /// transaction starts again and locks the key first.
     pub fn replay(&mut self, effect: &Effect) -> Result<()> {
         match &effect.op {
+            EffectOp::Mutate(mutation) if self.has_other_type(&effect.key, mutation)? => {
+                Err(Abort::Locked(effect.key.clone()).into())
+            }
             EffectOp::Delete => self.delete(&effect.key, effect.event).map(drop),
             op => self.record(&effect.key, op.clone(), effect.event).map(drop),
         }
+    }
+
+    fn has_other_type(&self, key: &Key, mutation: &Mutation) -> Result<bool> {
+        let kind = |item: &Item| item.value.as_collection().map(Collection::kind);
+        Ok(self.item(key)?.is_some_and(|item| kind(item) != Some(mutation.kind())))
     }
 
     /// Records any change, with the key's next version.

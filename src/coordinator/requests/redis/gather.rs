@@ -76,6 +76,23 @@ impl Gathered {
     }
 }
 
+/// Whether a command uses keys that it doesn't declare.
+pub(super) fn has_hidden_keys(call: &Invocation) -> bool {
+    const NAMES: &[&str] = &[
+        "copy",
+        "dbsize",
+        "flushall",
+        "flushdb",
+        "keys",
+        "move",
+        "randomkey",
+        "scan",
+        "sort",
+        "sort_ro",
+    ];
+    call.command().is_ok_and(|command| NAMES.contains(&command.name))
+}
+
 /// The reply to a command if none of its keys exists.
 pub(super) fn without_keys(call: &Invocation) -> Reply {
     let client = Client { user: None, value_bytes_max: VALUE_BYTES_MAX };

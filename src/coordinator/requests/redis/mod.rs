@@ -160,7 +160,7 @@ impl<P: Peers> Router<P> {
             && unit
                 .calls()
                 .iter()
-                .all(|call| call.script.is_none() && !program::has_hidden_keys(call));
+                .all(|call| call.script.is_none() && !gather::has_hidden_keys(call));
         let key = keys.pop().unwrap_or_else(names::messages);
         let group_of = |key: &Key| ring.owner(Token::of_key(key)).id;
         let group = group_of(&key);

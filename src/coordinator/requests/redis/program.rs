@@ -14,7 +14,7 @@ use tokio::task::yield_now;
 
 use crate::coordinator::peers::Peers;
 use crate::coordinator::requests::redis::cache::Cache;
-use crate::coordinator::requests::redis::gather::{self, Gathered, Try};
+use crate::coordinator::requests::redis::gather::{self, Gathered, Try, has_hidden_keys};
 use crate::coordinator::requests::redis::split::{self, Merge, Split};
 use crate::coordinator::requests::transaction::{GroupStep, Stop, Transaction};
 use crate::planted::{self, Bug};
@@ -33,23 +33,6 @@ const DEFERRED_BYTES_MAX: usize = 256 * 1024;
 
 /// A longer step is taken to wait for a lock, a leader or the network.
 const STEP_TIME_MAX: Duration = Duration::from_millis(100);
-
-/// Whether a command uses keys that it doesn't declare.
-pub(super) fn has_hidden_keys(call: &Invocation) -> bool {
-    const NAMES: &[&str] = &[
-        "copy",
-        "dbsize",
-        "flushall",
-        "flushdb",
-        "keys",
-        "move",
-        "randomkey",
-        "scan",
-        "sort",
-        "sort_ro",
-    ];
-    call.command().is_ok_and(|command| NAMES.contains(&command.name))
-}
 
 /// Fails if replies with this many bytes are too long.
 pub(super) fn check_reply(bytes: usize) -> Result<(), Abort> {
@@ -86,6 +69,7 @@ impl<'a, P: Peers> Program<'a, P> {
         needs_threads: &'a mut bool,
     ) -> Self {
         let time_limit = (!host::is_simulated()).then(|| Instant::now() + EXECUTION_TIME_MAX);
+        let cache = Cache::new(transaction.declared.values().flatten().cloned().collect());
         Self {
             transaction,
             client,
@@ -95,7 +79,7 @@ impl<'a, P: Peers> Program<'a, P> {
             needs_threads,
             yielded: host::now(),
             reply_bytes: 0,
-            cache: Cache::default(),
+            cache,
             deferred: BTreeMap::new(),
             deferred_bytes: 0,
         }
@@ -247,7 +231,10 @@ impl<'a, P: Peers> Program<'a, P> {
     async fn cached_command(&mut self, call: &Invocation) -> Result<Reply, Stop> {
         let (client, now_us) = (self.client, self.transaction.now_us);
         let cached = (!has_hidden_keys(call)).then(|| self.cache.execute(client, call, now_us));
-        let Some((reply, effects)) = cached.flatten() else { return self.command(call).await };
+        let blind = || self.allows_oom.then(|| self.cache.write_blindly(client, call, now_us))?;
+        let Some((reply, effects)) = cached.flatten().or_else(blind) else {
+            return self.command(call).await;
+        };
         for effect in effects {
             self.deferred_bytes += effect.bytes();
             self.deferred.entry(self.transaction.group_of(&effect.key)).or_default().push(effect);
@@ -473,12 +460,13 @@ impl<'a, P: Peers> Program<'a, P> {
         if groups.is_empty() {
             return Ok(BTreeMap::new());
         }
-        let steps = groups.into_iter().map(|(group, (lock, own))| {
+        let steps = groups.into_iter().map(|(group, (mut lock, own))| {
             for key in &lock {
                 self.cache.remove(key);
             }
             let (client, deferred) = (Arc::clone(self.client), self.deferred.remove(&group));
             let deferred = deferred.unwrap_or_default();
+            lock.extend(deferred.iter().map(|effect| effect.key.clone()));
             let work = Work::Redis { client, allows_oom, deferred, work: work(own) };
             (group, GroupStep { lock, work })
         });
