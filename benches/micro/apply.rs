@@ -115,7 +115,7 @@ impl Machine {
             let keys: Vec<Key> = (0..left.min(READS_TIMED)).map(|_| self.random_key()).collect();
             let start = Instant::now();
             for key in &keys {
-                let item = self.state.read(key).expect("the group owns the key").cloned();
+                let item = self.state.read(key).expect("the group owns the key");
                 black_box(item);
             }
             taken += start.elapsed();

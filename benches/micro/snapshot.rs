@@ -46,7 +46,7 @@ struct Stored {
 impl Stored {
     fn new() -> Self {
         let (state, _) = data::state(KEYS, data::document);
-        assert!(state.bytes == BYTES, "the documents have {} bytes now", state.bytes);
+        assert!(state.map.bytes() == BYTES, "the documents have {} bytes now", state.map.bytes());
         let dir = data::directory();
         let snapshots = Snapshots::open(Arc::new(Real), &dir.path().join("snapshot"));
         let snapshots = snapshots.expect("a new directory");

@@ -43,8 +43,8 @@ use crate::types::hash::Checksum;
 use crate::types::http::{CONTENT_LINES, RestoredBody};
 use crate::types::item::Version;
 use crate::types::limits::{
-    COLLECTION_BYTES_MAX, RESTORED_VERSION_MAX, ROUTE_PAUSE_MAX, STALL_TIMEOUT, TXN_BODY_BYTES_MAX,
-    TXN_OPS_MAX,
+    RESTORED_VERSION_MAX, ROUTE_PAUSE_MAX, STALL_TIMEOUT, TXN_BODY_BYTES_MAX, TXN_OPS_MAX,
+    WRITE_BYTES_MAX,
 };
 use crate::types::scan::Span;
 use crate::types::txn::{Op, OpError, OpResult};
@@ -319,7 +319,7 @@ pub(super) async fn restore<K: Kv>(api: Arc<Api<K>>, call: Call) -> Result<Respo
     let _permit = api.requests.take(1)?;
     let max_value_bytes = api.options.max_value_bytes;
     // JSON may need six bytes for one byte of a text, as in `\u0000`.
-    let max = 6 * max_value_bytes.max(COLLECTION_BYTES_MAX) + HEAD_BYTES_MAX;
+    let max = 6 * max_value_bytes.max(WRITE_BYTES_MAX) + HEAD_BYTES_MAX;
     let read = body::read(call.request.into_body(), max, &RECEIVED, deadline).await?;
     let Parsed { ops, versions } = parse(&read.data, merge, max_value_bytes)?;
     let kv = api.allow(|user| {

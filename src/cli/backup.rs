@@ -164,9 +164,9 @@ fn save_stopped(data: &Path, file: &Path, prefix: &str) -> anyhow::Result<Saved>
     };
     write(&[serde_json::to_vec(&header)?, b"\n".into()].concat())?;
     let mut line = Vec::new();
-    for (key, item) in state.span(&span) {
+    for stored in state.span(&span) {
         line.clear();
-        render_line(key, item, &mut line);
+        render_line(&stored.key, &stored.item(), &mut line);
         write(&line)?;
     }
     let footer = BackupFooter { keys, sha256: digest.hex() };

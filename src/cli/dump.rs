@@ -5,6 +5,7 @@ use std::process::ExitCode;
 
 use anyhow::Context;
 use clap::{Args, ValueEnum};
+use keyspace::chunk::Chunk;
 use serde::Serialize;
 use serde_json::json;
 
@@ -151,13 +152,14 @@ fn print_part(part: &Part<'_>, format: Format) -> anyhow::Result<()> {
     }
     let (name, mut body) = match part {
         Part::Header(head) => ("head", serde_json::to_value(head)?),
-        Part::Item(key, item) => {
+        Part::Chunk(key, Chunk::Put(item)) => {
             let mut body = serde_json::to_value(&item.value)?;
             body["key"] = json!(key);
             body["ts"] = json!(item.ts);
             body["version"] = json!(item.version);
             ("record", body)
         }
+        Part::Chunk(key, chunk) => ("chunk", json!({"key": key, "chunk": chunk})),
         Part::Remembered(outcome) => ("remembered", serde_json::to_value(outcome)?),
         Part::OpenTxn(txn) => ("open_txn", serde_json::to_value(txn)?),
     };
@@ -173,10 +175,11 @@ fn show_part(part: &Part<'_>) -> String {
             let (keys, bytes) = (head.keys, show_bytes(head.bytes));
             format!("{name} up to {last}: {keys} keys, {bytes}")
         }
-        Part::Item(key, item) => {
+        Part::Chunk(key, Chunk::Put(item)) => {
             let (version, ts, value) = (item.version, item.ts, short(&item.value));
             format!("{key:?}  version {version}, at {ts}, {value}")
         }
+        Part::Chunk(key, chunk) => format!("{key:?}  {}", short(chunk)),
         Part::Remembered(outcome) => format!("remembered  {outcome:?}"),
         Part::OpenTxn(txn) => format!("open txn  {txn:?}"),
     }

@@ -282,10 +282,10 @@ fn redis_work(
         }
         RedisWork::Fetch(keys) => {
             let items = keys.iter().map(|key| {
-                let item = db.item(key)?;
+                let item = db.fetch(key)?;
                 db.budget
-                    .reserve(item.map_or(0, |item| item.value.data.len()))
-                    .map(|()| item.cloned())
+                    .reserve(item.as_ref().map_or(0, |item| item.value.data.len()))
+                    .map(|()| item)
             });
             WorkResult::Items(items.collect::<Result<_, _>>()?)
         }
@@ -297,7 +297,7 @@ fn redis_work(
         RedisWork::List(span) => {
             let keys = db.keys(span.clone())?.map(|key| {
                 let key = key?;
-                db.budget.reserve(key.as_bytes().len() + size_of::<Key>()).map(|()| key.clone())
+                db.budget.reserve(key.as_bytes().len() + size_of::<Key>()).map(|()| key)
             });
             WorkResult::Keys(keys.collect::<Result<_, _>>()?)
         }

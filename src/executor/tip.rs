@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 use std::mem;
 
 use crate::store::apply::{apply_command, apply_without_items, set_item, work};
+use crate::store::map::Map;
 use crate::store::state::State;
 use crate::types::command::{BatchId, Command, Outcome};
 use crate::types::ids::{Index, LogId, NodeId};
@@ -46,8 +47,8 @@ impl Tip {
     }
 
     /// The item of a key, also if it has expired.
-    pub(super) fn item(&self, key: &Key) -> Option<&Item> {
-        self.overlay.get(key).map_or_else(|| self.state.map.get(key), |(_, item)| item.as_ref())
+    pub(super) fn item(&self, key: &Key) -> Option<Item> {
+        self.overlay.get(key).map_or_else(|| self.state.map.get(key), |(_, item)| item.clone())
     }
 
     /// Borrows the map of the applied state, and drops what that has from the overlay. If another
@@ -58,7 +59,7 @@ impl Tip {
             return;
         }
         self.merged_in = None;
-        self.state.share_items(applied);
+        self.state.map.clone_from(&applied.map);
         if mem::replace(&mut self.oldest, next) < next {
             self.overlay.retain(|_, (index, _)| *index >= next);
         }
@@ -67,7 +68,7 @@ impl Tip {
     /// Returns a borrowed map, so that the applied state can change it in place.
     pub(super) fn return_items(&mut self) {
         if self.merged_in.is_none() {
-            self.state.share_items(&State::default());
+            self.state.map = Map::default();
         }
     }
 
@@ -111,7 +112,7 @@ impl Tip {
 
     /// The [work] of a merge.
     pub(super) fn merge_work(&self) -> usize {
-        let replaced = self.overlay.keys().filter_map(|key| self.state.map.get(key));
+        let replaced = self.overlay.keys().filter_map(|key| self.state.map.get_large(key));
         let written = self.overlay.values().filter_map(|(_, item)| item.as_ref());
         replaced.chain(written).map(work::of_item).sum()
     }

@@ -93,8 +93,24 @@ impl View<'_> {
     /// the executor can tell whether the key expires.
     fn is_expiring(&self, key: &Key) -> bool {
         let (logged, now) = (self.state.clock, self.now_us / 1000);
-        self.state.by_expiry.get_min().is_some_and(|(first, _)| *first <= now)
+        now > logged
+            && self.state.map.next_expiry(0).is_some_and(|first| first <= now)
             && self.item(key).is_some_and(|item| item.is_expired(now) && !item.is_expired(logged))
+    }
+
+    /// The time by which listed keys expire. For a reader, only the log decides that.
+    fn listing_time(&self, now: TimestampMs) -> TimestampMs {
+        if let Role::Reader = self.role { self.state.clock } else { now }
+    }
+
+    /// The keys of a span in the overlay, with whether each exists at the time `now`.
+    fn written(&self, span: Span, now: TimestampMs) -> impl Iterator<Item = (&Key, bool)> {
+        let written =
+            self.overlay.range::<[u8], _>((Bound::Included(&span.from[..]), Bound::Unbounded));
+        let written = written.take_while(move |(key, _)| span.holds(key));
+        let visible = written.filter(|(key, _)| names::staging_token(key).is_none());
+        visible
+            .map(move |(key, (_, item))| (key, item.as_ref().is_some_and(|it| !it.is_expired(now))))
     }
 
     fn check_span(&self, span: &Span) -> Result<(), Abort> {
@@ -141,23 +157,29 @@ impl Base for View<'_> {
         }?)
     }
 
-    fn item(&self, key: &Key) -> Option<&Item> {
-        self.overlay.get(key).map_or_else(|| self.state.map.get(key), |(_, item)| item.as_ref())
+    fn item(&self, key: &Key) -> Option<Item> {
+        self.overlay.get(key).map_or_else(|| self.state.map.get(key), |(_, item)| item.clone())
     }
 
-    fn keys<'a>(
-        &'a self,
-        span: Span,
-        now: TimestampMs,
-    ) -> Box<dyn Iterator<Item = (&'a Key, bool)> + 'a> {
-        let now = if let Role::Reader = self.role { self.state.clock } else { now };
-        let stored = self.state.range(&span).map(move |(key, item)| (key, item.is_expired(now)));
-        let written =
-            self.overlay.range::<[u8], _>((Bound::Included(&span.from[..]), Bound::Unbounded));
-        let written = written.take_while(move |(key, _)| span.holds(key));
-        let is_absent =
-            move |item: &Option<Item>| item.as_ref().is_none_or(|it| it.is_expired(now));
-        Box::new(merge_keys(written.map(move |(key, (_, item))| (key, is_absent(item))), stored))
+    fn keys(&self, span: Span, now: TimestampMs) -> Box<dyn Iterator<Item = (Key, bool)> + '_> {
+        let now = self.listing_time(now);
+        let stored =
+            self.state.range(&span).map(move |it| (it.key, it.header.expires.has_passed(now)));
+        let written = self.written(span, now).map(|(key, exists)| (key.clone(), !exists));
+        Box::new(merge_keys(written, stored))
+    }
+
+    fn count(&self, span: &Span, now: TimestampMs) -> Option<usize> {
+        let now = self.listing_time(now);
+        let existed =
+            |key| self.state.map.header(key).is_some_and(|it| !it.expires.has_passed(now));
+        let update = |count, (key, exists)| count + usize::from(exists) - usize::from(existed(key));
+        Some(self.written(span.clone(), now).fold(self.state.count(span, now)?, update))
+    }
+
+    fn key_near(&self, span: &Span, rank: usize) -> Option<Key> {
+        let ranks = self.state.map.ranks(span);
+        self.state.map.range(ranks.start + rank..ranks.end).next().map(|stored| stored.key)
     }
 
     fn version_floor(&self) -> Version {

@@ -124,13 +124,12 @@ impl Executor {
         let tip = self.state();
         // A prepared transaction may create this key.
         let mut locked = tip.open_txns.first_locked(span).cloned();
-        let mut keys = tip.range(span).map(|(key, _)| key).peekable();
+        let mut keys = tip.range(span).map(|stored| stored.key).peekable();
         let (mut visited, mut deleted) = (0, 0);
         while visited < (limit as usize).min(SPAN_DELETES_MAX)
-            && let Some(key) =
-                keys.next_if(|key| locked.as_ref().is_none_or(|locked| *key < locked))
+            && let Some(key) = keys.next_if(|key| locked.as_ref().is_none_or(|locked| key < locked))
         {
-            match db.delete(key, None) {
+            match db.delete(&key, None) {
                 // Expired values are removed, too, but not counted.
                 Ok(existed) => (visited, deleted) = (visited + 1, deleted + u32::from(existed)),
                 Err(CommandError::Aborted(Abort::Locked(key))) => locked = Some(key),

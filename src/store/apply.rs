@@ -130,9 +130,9 @@ pub(crate) fn apply_without_items(state: &mut State, command: &Command) {
 /// Replaces or removes the item of a key; see [`apply_without_items`].
 pub(crate) fn set_item(state: &mut State, key: &Key, item: Option<Item>) {
     match item {
-        Some(item) => state.insert(key, item),
-        None => state.remove(key),
-    };
+        Some(item) => drop(state.map.insert(key, item)),
+        None => state.map.remove(key),
+    }
 }
 
 /// Applies all parts of a commit but its effects.

@@ -3,15 +3,18 @@
 //! place of the current one at any time, which frees the values that were replaced.
 //!
 //! Two states of a group share what has not changed between them, so finding the changes takes time
-//! in proportion to their number.
+//! in proportion to their number. That also holds within a large collection: it travels in
+//! [chunks](keyspace::chunk), and after that only its changes do.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::iter::Peekable;
 use std::ops::Bound;
 
 use imbl::ordmap::DiffItem;
+use keyspace::chunk::{Chunk, Chunks};
 
 use crate::planted::{self, Bug};
-use crate::store::state::{State, size_of};
+use crate::store::state::State;
 use crate::types::clock::TimestampMs;
 use crate::types::hash::Token;
 use crate::types::ids::Index;
@@ -34,10 +37,20 @@ pub(crate) struct Copying {
     /// The most items in the next part of the first pass.
     first_pass_items: usize,
     /// Keys that have changed since they were returned. They follow after the first pass.
-    changed: BTreeMap<Key, Option<Item>>,
+    changed: BTreeMap<Key, Change>,
+    /// The key whose chunks are being returned.
+    current: Option<(Key, Peekable<Chunks>)>,
     named: VecDeque<KeyedWrite>,
     /// The entry that has handed the ranges over. No newer state follows then.
     handed_over: Option<Index>,
+}
+
+#[derive(Clone, Debug)]
+struct Change {
+    /// The large collection that the target has at this key.
+    returned: Option<Item>,
+    /// The chunks from there to the item in the current state.
+    chunks: Chunks,
 }
 
 impl Copying {
@@ -51,6 +64,7 @@ impl Copying {
             first_pass: Some(Bound::Unbounded),
             first_pass_items: FIRST_PASS_ITEMS_MIN,
             changed: BTreeMap::new(),
+            current: None,
             named,
             handed_over: None,
         }
@@ -65,25 +79,27 @@ impl Copying {
             Some(Bound::Unbounded | Bound::Included(_)) => false,
         };
         let is_moved = |key: &Key| is_reached(key) && contains(&self.ranges.0, Token::of_key(key));
-        let changes = self.state.map.diff(&state.map).filter_map(|change| match change {
-            DiffItem::Add(key, item) | DiffItem::Update { new: (key, item), .. } => {
-                is_moved(key).then(|| (key.clone(), Some(item.clone())))
-            }
-            DiffItem::Remove(key, _) => is_moved(key).then(|| (key.clone(), None)),
-        });
-        self.changed.extend(changes);
+        let changed = state.map.changed_since(&self.state.map).into_iter().filter(is_moved);
+        let mut items: BTreeMap<_, _> =
+            changed.map(|key| (key.clone(), state.map.get(&key))).collect();
         if planted::bug(Bug::LostChange) {
-            self.changed.pop_last();
+            items.pop_last();
         }
         if handed_over.is_some() {
             // The target's clock may be behind, so a value that has expired here could come back
             // there. The target gets it as expired, removes it, and reports that to watchers.
-            let expired = state.by_expiry.iter().take_while(|(expires, _)| *expires <= state.clock);
-            let expired = expired.filter(|(_, key)| is_moved(key)).filter_map(|(_, key)| {
-                let item = state.map.get(key)?.clone();
-                Some((key.clone(), Some(Item { expires: Some(0).into(), ..item })))
-            });
-            self.changed.extend(expired);
+            for key in state.map.expired(state.clock).filter(is_moved) {
+                let item = state.map.get(&key).map(|item| Item { expires: Some(0).into(), ..item });
+                items.insert(key, item);
+            }
+        }
+        for (key, item) in items {
+            let returned = match self.changed.remove(&key) {
+                Some(earlier) => earlier.returned,
+                None => self.state.map.get_large(&key).filter(|it| Chunks::can_patch(it)).cloned(),
+            };
+            let chunks = Chunks::new(returned.as_ref(), item);
+            self.changed.insert(key, Change { returned, chunks });
         }
         let named = self.state.dedup.named().diff(state.dedup.named());
         let named = named.filter_map(|change| match change {
@@ -115,15 +131,23 @@ impl Copying {
 
     /// Whether everything in the current state was returned.
     pub(crate) fn is_complete(&self) -> bool {
-        self.first_pass.is_none() && self.changed.is_empty() && self.named.is_empty()
+        self.first_pass.is_none()
+            && self.current.is_none()
+            && self.changed.is_empty()
+            && self.named.is_empty()
     }
 
     /// Whether the changes fit into this many parts, or nearly so.
     pub(crate) fn fits(&self, parts: usize) -> bool {
-        let items: u64 = self.changed.iter().map(|(key, item)| bytes_of(key, item.as_ref())).sum();
-        let bytes = items + self.named.iter().map(KeyedWrite::bytes).sum::<u64>();
+        let changes = self.changed.values().flat_map(|change| change.chunks.clone());
+        // A larger chunk fills a part alone.
+        let chunks = changes.map(|chunk| chunk.bytes().min(MOVED_BYTES_MAX) as u64);
+        let mut total = 0;
+        let is_small = chunks.chain(self.named.iter().map(KeyedWrite::bytes)).all(|bytes| {
+            total += bytes;
+            total <= (parts * MOVED_BYTES_MAX) as u64
+        });
         let count = self.changed.len().max(self.named.len());
-        let is_small = self.changed.len() <= parts || bytes <= (parts * MOVED_BYTES_MAX) as u64;
         self.first_pass.is_none() && count <= parts * MOVED_ITEMS_MAX && is_small
     }
 
@@ -131,19 +155,24 @@ impl Copying {
     /// because each call looks at a limited number of keys.
     pub(crate) fn next_part(&mut self, clock: TimestampMs) -> Copied {
         let mut copied = Copied { clock, handed_over: self.handed_over, ..Copied::default() };
-        let mut bytes = 0;
-        if self.is_first_pass() {
-            (copied.items, bytes) = self.look_further();
-        }
-        while self.first_pass.is_none()
-            && copied.items.len() < MOVED_ITEMS_MAX
-            && let Some(changed) = self.changed.first_entry()
+        let (mut bytes, mut unlooked) = (0, LOOKED_KEYS_MAX);
+        let most = if self.is_first_pass() { self.first_pass_items } else { MOVED_ITEMS_MAX };
+        while let Some((key, mut chunks)) =
+            self.current.take().or_else(|| self.next_key(&mut unlooked))
         {
-            bytes += bytes_of(changed.key(), changed.get().as_ref());
-            if bytes > MOVED_BYTES_MAX as u64 && !copied.items.is_empty() {
+            let size = |chunk: &Chunk| (key.as_bytes().len() + chunk.bytes()) as u64;
+            while let Some(chunk) = chunks.next_if(|chunk| {
+                let fits =
+                    bytes + size(chunk) <= MOVED_BYTES_MAX as u64 && copied.chunks.len() < most;
+                fits || copied.chunks.is_empty()
+            }) {
+                bytes += size(&chunk);
+                copied.chunks.push((key.clone(), chunk));
+            }
+            if chunks.peek().is_some() {
+                self.current = Some((key, chunks));
                 break;
             }
-            copied.items.push(changed.remove_entry());
         }
         // A very large value fills a part alone.
         while copied.named.len() < MOVED_ITEMS_MAX
@@ -160,66 +189,82 @@ impl Copying {
         copied
     }
 
-    /// Returns the next moved keys of the first pass, and their size.
-    fn look_further(&mut self) -> (Vec<(Key, Option<Item>)>, u64) {
-        let from = self.first_pass.take().unwrap_or(Bound::Unbounded);
-        let mut keys = self.state.map.range::<_, Key>((from, Bound::Unbounded)).peekable();
-        let (mut items, mut bytes, mut looked, mut last) = (Vec::new(), 0, 0, None);
-        while looked < LOOKED_KEYS_MAX
-            && items.len() < self.first_pass_items
-            && let Some((key, item)) = keys.next_if(|(key, item)| {
-                items.is_empty() || bytes + size_of(key, &item.value) <= MOVED_BYTES_MAX as u64
-            })
-        {
-            (looked, last) = (looked + 1, Some(key));
-            if contains(&self.ranges.0, Token::of_key(key)) {
-                bytes += size_of(key, &item.value);
-                items.push((key.clone(), Some(item.clone())));
+    /// The next key of the first pass, or after that of the changes. The first pass looks at no
+    /// more than `unlooked` keys.
+    fn next_key(&mut self, unlooked: &mut usize) -> Option<(Key, Peekable<Chunks>)> {
+        if let Some(from) = self.first_pass.clone() {
+            let last = if let Bound::Excluded(last) = &from { Some(last) } else { None };
+            for stored in self.state.map.after(last) {
+                *unlooked = unlooked.checked_sub(1)?;
+                self.first_pass = Some(Bound::Excluded(stored.key.clone()));
+                if contains(&self.ranges.0, Token::of_key(&stored.key)) {
+                    let chunks = Chunks::new(None, Some(stored.item()));
+                    return Some((stored.key, chunks.peekable()));
+                }
             }
+            self.first_pass = None;
         }
-        self.first_pass = keys.peek().and(last).cloned().map(Bound::Excluded);
-        (items, bytes)
+        self.changed.pop_first().map(|(key, change)| (key, change.chunks.peekable()))
     }
-}
-
-fn bytes_of(key: &Key, item: Option<&Item>) -> u64 {
-    item.map_or(0, |item| size_of(key, &item.value))
 }
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
-
+    use keyspace::collections::ListMutation;
+    use keyspace::collections::list::End;
+    use keyspace::effect::EffectOp;
     use proptest::collection::vec;
     use proptest::prelude::*;
 
     use super::*;
+    use crate::store::testing::{apply_action, commit, next_effect, write};
     use crate::types::hash::HashRange;
-    use crate::types::item::Expiry;
-    use crate::types::value::Value;
+
+    fn begin(state: &State) -> Copying {
+        let everything = HashRange { after: Token(0), upto: Token(0) };
+        Copying::new(state.clone(), Ranges(vec![everything]))
+    }
+
+    /// Pushes elements of 10 kB, and pops others.
+    fn churn(state: &mut State, key: &str, pushed: usize, popped: usize) {
+        let element = state.next_index().to_le_bytes().repeat(1250);
+        let push = ListMutation::Push(End::Right, vec![element[..].into(); pushed]);
+        for mutation in [push, ListMutation::pop(End::Left, popped)] {
+            let effect = next_effect(state, key, EffectOp::Mutate(mutation.into()));
+            apply_action(state, 1, commit(vec![effect]));
+        }
+    }
+
+    /// Applies the next part, and returns its size.
+    fn take(copying: &mut Copying, target: &mut BTreeMap<Key, Item>) -> usize {
+        let chunks = copying.next_part(1).chunks;
+        for (key, chunk) in &chunks {
+            let item = chunk.apply(target.remove(key)).expect("the chunks fit");
+            target.extend(item.map(|item| (key.clone(), item)));
+        }
+        chunks.iter().map(|(_, chunk)| chunk.bytes()).sum()
+    }
 
     proptest! {
         #[test]
         fn the_target_gets_every_change_whenever_a_newer_state_follows(
             keys in vec("[a-c]{1,2}", 0..12),
-            steps in vec(("[a-c]{1,2}", 0..3_u8, any::<bool>()), 0..40),
+            steps in vec(("[a-c]{1,2}", 0..6_u8, [0..40_usize, 0..20], any::<bool>()), 0..40),
         ) {
-            let mut state = State::default();
-            let item = |version| Item { value: Value::text("v"), ts: 0, version, expires: Expiry::NEVER };
+            let (mut state, mut target) = (State::default(), BTreeMap::new());
             for key in &keys {
-                state.insert(&Key::new(key).expect("a key"), item(1));
+                write(&mut state, key, Some("v"));
             }
-            let everything = HashRange { after: Token(0), upto: Token(0) };
-            let mut copying = Copying::new(state.clone(), Ranges(vec![everything]));
+            churn(&mut state, "bz", 60, 0);
+            let mut copying = begin(&state);
             copying.first_pass_items = 1;
-            let mut target = BTreeMap::new();
-            let mut take = |copying: &mut Copying| target.extend(copying.next_part(1).items);
-            for (version, (key, change, follows)) in (2..).zip(steps) {
-                let key = Key::new(key).expect("a key");
+            for (key, change, [pushed, popped], follows) in steps {
                 match change {
-                    0 => drop(state.remove(&key)),
-                    1 => drop(state.insert(&key, item(version))),
-                    _ => take(&mut copying),
+                    0 => write(&mut state, &key, None),
+                    1 => write(&mut state, &key, Some("w")),
+                    2 => churn(&mut state, &key, pushed, popped),
+                    3 => churn(&mut state, "bz", pushed, popped),
+                    _ => prop_assert!(take(&mut copying, &mut target) <= MOVED_BYTES_MAX),
                 }
                 if follows {
                     copying.continue_with(state.clone(), None);
@@ -227,10 +272,25 @@ mod tests {
             }
             copying.continue_with(state.clone(), None);
             while !copying.is_complete() {
-                take(&mut copying);
+                take(&mut copying, &mut target);
             }
-            let copied = target.into_iter().filter_map(|(key, item)| Some((key, item?)));
-            prop_assert!(copied.eq(state.map), "the target has other keys");
+            prop_assert!(target.into_iter().eq(state.map.items()), "the target has other keys");
         }
+    }
+
+    #[test]
+    fn only_the_changes_of_a_busy_list_are_sent_again() {
+        let (mut state, mut target) = (State::default(), BTreeMap::new());
+        churn(&mut state, "jobs", 1000, 0);
+        let mut copying = begin(&state);
+        while !copying.is_complete() {
+            take(&mut copying, &mut target);
+            churn(&mut state, "jobs", 0, 5);
+        }
+        churn(&mut state, "jobs", 3, 0);
+        copying.continue_with(state.clone(), None);
+        assert!(copying.fits(1));
+        assert!(take(&mut copying, &mut target) < 31_000 && copying.is_complete());
+        assert!(target.into_iter().eq(state.map.items()));
     }
 }

@@ -20,11 +20,11 @@ use crate::types::key::Key;
 use crate::types::value::{Data, ValueKind};
 
 /// The version of the state hash, including the encoding of everything that it covers.
-pub(crate) const VERSION: u32 = 5;
+pub(crate) const VERSION: u32 = 6;
 
 /// A sum of hashes. It does not depend on the order in which they were added and removed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct HashSum(u64);
+pub(crate) struct HashSum(u64);
 
 impl HashSum {
     /// Adds a hash.
@@ -53,8 +53,8 @@ pub(in crate::store) fn hash_with_seed(seed: u64, value: &impl Serialize) -> u64
     xxh3_64_with_seed(&codec::encode(value), seed)
 }
 
-/// The hash of a key and its item. The hash of each part is the seed for the next one, so that no
-/// byte can move from one part to another.
+/// The hash of a key and its large item. The hash of each part is the seed for the next one, so
+/// that no byte can move from one part to another.
 pub(crate) fn item_hash(key: &Key, item: &Item) -> u64 {
     let mut head = [0; 26];
     head[..8].copy_from_slice(&item.ts.to_le_bytes());
@@ -124,7 +124,7 @@ mod tests {
     #[test]
     fn another_hash_has_another_version() {
         let mut state = State::default();
-        assert_eq!((VERSION, state.hash().to_string().as_str()), (5, "ba5002d3c3ed6bc7"));
+        assert_eq!((VERSION, state.hash().to_string().as_str()), (6, "ba5002d3c3ed6bc7"));
         let voters = vec![[NodeId(1), NodeId(2)].into()];
         let urls = [(NodeId(1), "http://a".into()), (NodeId(3), "http://b".into())].into();
         state.membership = Arc::new(StoredMembership {
@@ -151,8 +151,8 @@ mod tests {
         state.confirmed = true;
         state.version_floor = 1000;
         for (at, value) in [("a", Value::text("text")), ("b", Value::bytes("bytes"))] {
-            state.insert(&key(at), item(value, 1_755_248_123_456, 17));
+            state.map.insert(&key(at), item(value, 1_755_248_123_456, 17));
         }
-        assert_eq!((VERSION, state.hash().to_string().as_str()), (5, "11e83ab178f14fcc"));
+        assert_eq!((VERSION, state.hash().to_string().as_str()), (6, "11e83ab178f14fcc"));
     }
 }

@@ -31,6 +31,7 @@ pub(crate) mod digest;
 pub mod disk;
 pub mod floors;
 pub(crate) mod history;
+pub mod map;
 pub(crate) mod open_txns;
 mod small_file;
 pub mod snapshot;

@@ -3,20 +3,18 @@
 //! Only `store::apply` changes a state; a snapshot replaces it as a whole. A clone takes O(1) and
 //! shares its content, so a snapshot or a long scan works on a frozen clone and delays no write.
 //!
-//! [`State::insert`] and [`State::remove`] keep the counters and hashes up to date. Clients are
-//! answered from [`State::read`] and [`State::span`] only: these check that the group owns the key
-//! and that the value has not expired.
+//! Clients are answered from [`State::read`] and [`State::span`] only: these check that the group
+//! owns the key and that the value has not expired.
 
-use std::ops::{Bound, RangeBounds};
 use std::sync::Arc;
 
-use bytes::Bytes;
-use imbl::{OrdMap, OrdSet};
+use keyspace::names;
 
 use crate::planted::{self, Bug};
 use crate::store::dedup::Dedup;
-use crate::store::digest::{HashSum, hash_with_seed, item_hash};
+use crate::store::digest::hash_with_seed;
 use crate::store::floors::Floors;
+use crate::store::map::{Map, Stored};
 use crate::store::open_txns::OpenTxns;
 use crate::types::backup::GroupState;
 use crate::types::clock::TimestampMs;
@@ -31,12 +29,10 @@ use crate::types::moves::Moves;
 use crate::types::ranges;
 use crate::types::scan::Span;
 use crate::types::topology::{Claim, WrongShard};
-use crate::types::value::Value;
 use crate::types::watch::{Event, HistoryEvent, KeysMoved};
 
-/// The memory that an item takes beyond its key and value, in bytes: its place in the map and the
-/// allocator's overhead.
-const ITEM_OVERHEAD_BYTES: u64 = 256;
+/// The most that an item takes in a snapshot besides its key and value, in bytes.
+const RECORD_OVERHEAD_BYTES: u64 = 48;
 
 /// The state of a group after one entry. A clone takes O(1).
 #[derive(Clone, PartialEq, Debug, Default)]
@@ -69,14 +65,8 @@ pub struct State {
     pub dedup: Dedup,
     /// Transactions that also concern other groups, and the keys that they lock.
     pub open_txns: OpenTxns,
-    /// All keys and their items, including expired ones that were not removed yet.
-    pub map: OrdMap<Key, Item>,
-    /// The keys of items with a time to live, in the order in which they expire.
-    pub by_expiry: OrdSet<(TimestampMs, Key)>,
-    /// The size of all keys and values, in bytes.
-    pub bytes: u64,
-    /// The sum of the items' hashes.
-    pub items_hash: HashSum,
+    /// All keys and their items.
+    pub map: Map,
     /// The changes since the last call that took them, in order, for watchers. `None` where nobody
     /// takes them. Snapshots and hashes leave them out.
     pub changes: Option<Vec<HistoryEvent>>,
@@ -85,11 +75,7 @@ pub struct State {
 impl State {
     /// A state that has only these items, and is no group's.
     pub fn of_items(items: impl IntoIterator<Item = (Key, Item)>) -> Self {
-        let mut state = Self::default();
-        for (key, item) in items {
-            state.insert(&key, item);
-        }
-        state
+        Self { map: items.into_iter().collect(), ..Self::default() }
     }
 
     /// Reports a change to watchers.
@@ -100,7 +86,8 @@ impl State {
         }
         let event = event();
         // Only the group that serves a key reports its changes.
-        let is_hidden = self.hidden().is_some_and(|hidden| hidden.hide(&event.key));
+        let is_hidden = self.hidden().is_some_and(|hidden| hidden.hide(&event.key))
+            || names::staging_token(&event.key).is_some();
         if let Some(changes) = self.changes.as_mut().filter(|_| !is_hidden) {
             changes.push(HistoryEvent::Change(event));
         }
@@ -113,63 +100,8 @@ impl State {
         }
     }
 
-    /// Inserts an item and returns the one that it replaces.
-    pub(in crate::store) fn insert(&mut self, key: &Key, item: Item) -> Option<Item> {
-        self.bytes += size_of(key, &item.value);
-        self.items_hash.add(item_hash(key, &item));
-        if let Some(expires) = item.expires.at() {
-            self.by_expiry.insert((expires, key.clone()));
-        }
-        let old = self.map.insert(key.clone(), item)?;
-        if let Some(expires) = old.expires.at()
-            && self.map.get(key).is_some_and(|new| new.expires != old.expires)
-        {
-            self.by_expiry.remove(&(expires, key.clone()));
-        }
-        self.forget(key, &old);
-        Some(old)
-    }
-
-    /// Changes an item in place, except for the time at which it expires. So an edit of few
-    /// elements copies none of the others.
-    pub(in crate::store) fn edit<T>(
-        &mut self,
-        key: &Key,
-        edit: impl FnOnce(&mut Item) -> T,
-    ) -> Option<T> {
-        let item = self.map.get_mut(key)?;
-        self.bytes -= size_of(key, &item.value);
-        self.items_hash.remove(item_hash(key, item));
-        let edited = edit(item);
-        self.bytes += size_of(key, &item.value);
-        self.items_hash.add(item_hash(key, item));
-        Some(edited)
-    }
-
-    /// Removes an item and returns it.
-    pub(in crate::store) fn remove(&mut self, key: &Key) -> Option<Item> {
-        let old = self.map.remove(key)?;
-        if let Some(expires) = old.expires.at() {
-            self.by_expiry.remove(&(expires, key.clone()));
-        }
-        self.forget(key, &old);
-        Some(old)
-    }
-
-    fn forget(&mut self, key: &Key, old: &Item) {
-        self.bytes -= size_of(key, &old.value);
-        self.items_hash.remove(item_hash(key, old));
-    }
-
-    /// Replaces all items by those of another state, in O(1).
-    pub(crate) fn share_items(&mut self, other: &Self) {
-        self.map.clone_from(&other.map);
-        self.by_expiry.clone_from(&other.by_expiry);
-        (self.bytes, self.items_hash) = (other.bytes, other.items_hash);
-    }
-
     /// The item of a key that the group owns.
-    pub fn read(&self, key: &Key) -> Result<Option<&Item>, WrongShard> {
+    pub fn read(&self, key: &Key) -> Result<Option<Item>, WrongShard> {
         self.check_owned(key)?;
         Ok(self.map.get(key).filter(|item| !item.is_expired(self.clock)))
     }
@@ -177,14 +109,14 @@ impl State {
     /// When the next key expires; `None` if the group owns nothing, because it then expires no
     /// keys.
     pub fn next_expiry(&self) -> Option<TimestampMs> {
-        let mut keys = self.by_expiry.iter().filter(|(_, key)| !self.open_txns.locks(key));
-        keys.next().filter(|_| !self.owns_nothing()).map(|(expires, _)| *expires)
+        let mut keys = self.map.expiries(0).filter(|(_, key)| !self.open_txns.locks(key));
+        keys.next().filter(|_| !self.owns_nothing()).map(|(expires, _)| expires)
     }
 
     /// Whether the value of a key depends on an open transaction: one that may write the key, or
     /// one that has read its value, which has expired by `now`.
     pub(crate) fn is_undecided(&self, key: &Key, now: TimestampMs) -> bool {
-        let is_due = || self.map.get(key).is_some_and(|item| item.is_expired(now));
+        let is_due = || self.map.header(key).is_some_and(|header| header.expires.has_passed(now));
         !planted::bug(Bug::IgnoreLocks)
             && (self.open_txns.may_write(key) || self.open_txns.locks(key) && is_due())
     }
@@ -202,9 +134,7 @@ impl State {
     /// Whether a key can still be read although it expired before the time `now`, because the log
     /// has no entry with such a late time yet.
     pub fn has_overdue(&self, now: TimestampMs) -> bool {
-        let Ok(smallest) = Key::new("\0") else { return false };
-        let next = self.by_expiry.get_next(&(self.clock.saturating_add(1), smallest));
-        next.is_some_and(|(expires, _)| *expires < now)
+        self.map.next_expiry(self.clock.saturating_add(1)).is_some_and(|expires| expires < now)
     }
 
     /// Whether the group copies `key` from another group.
@@ -226,29 +156,38 @@ impl State {
 
     /// The items of a span that the group serves and that have not expired, in the order of their
     /// keys.
-    pub fn span<'a>(
-        &'a self,
-        span: &'a Span,
-    ) -> impl DoubleEndedIterator<Item = (&'a Key, &'a Item)> + Send {
-        self.range(span).filter(|(_, item)| !item.is_expired(self.clock))
+    pub fn span(
+        &self,
+        span: &Span,
+    ) -> impl DoubleEndedIterator<Item = Stored<'_>> + Send + use<'_> {
+        self.range(span).filter(|stored| !stored.header.expires.has_passed(self.clock))
     }
 
     /// The items of a span that the group serves, in the order of their keys, including expired
     /// ones that were not removed yet.
-    pub fn range<'a>(
-        &'a self,
+    pub fn range(
+        &self,
         span: &Span,
-    ) -> impl DoubleEndedIterator<Item = (&'a Key, &'a Item)> + Send + use<'a> {
-        let from = Bound::Included(span.from.clone());
-        // A span whose end lies before its start is empty.
-        let mut to = span.to.as_ref().map(|to| Bound::Excluded(to.max(&span.from).clone()));
+    ) -> impl DoubleEndedIterator<Item = Stored<'_>> + Send + use<'_> {
         // A new group may have many keys that it does not serve yet.
-        if self.owns_nothing() {
-            to = Some(Bound::Excluded(span.from.clone()));
-        }
-        let items = self.map.range::<_, [u8]>(OwnedBounds(from, to.unwrap_or(Bound::Unbounded)));
+        let ranks = if self.owns_nothing() { 0..0 } else { self.map.ranks(span) };
         let hidden = self.hidden();
-        items.filter(move |(key, _)| hidden.is_none_or(|hidden| !hidden.hide(key)))
+        self.map.range(ranks).filter(move |Stored { key, .. }| {
+            hidden.is_none_or(|hidden| !hidden.hide(key)) && names::staging_token(key).is_none()
+        })
+    }
+
+    /// The number of keys in [`State::range`] that have not expired by `now`, unless a move hides
+    /// some. Takes O(log n), and O(n) of the expired keys.
+    pub fn count(&self, span: &Span, now: TimestampMs) -> Option<usize> {
+        if self.is_hiding() || self.owns_nothing() {
+            return None;
+        }
+        let is_staging = |key: &Key| names::staging_token(key).is_some();
+        let expired = self.map.expired(now).filter(|key| span.holds(key) && !is_staging(key));
+        let staging = self.map.range(self.map.ranks(&names::staging_keys().within(span.clone())));
+        let staging = staging.filter(|stored| is_staging(&stored.key));
+        Some(self.map.ranks(span).len() - expired.count() - staging.count())
     }
 
     /// Checks that the group owns `key`. A group without a claim owns every key.
@@ -293,13 +232,6 @@ impl State {
         self.map.len() as u64
     }
 
-    /// The number of keys that have a value, including those that the group does not serve. Takes
-    /// O(n) of the expired keys.
-    pub fn keys_with_value(&self) -> u64 {
-        let expired = self.by_expiry.iter().take_while(|(expires, _)| *expires <= self.clock);
-        self.keys() - expired.count() as u64
-    }
-
     /// What a backup says about this state, of which it has `keys` keys.
     pub fn group_state(&self, keys: u64) -> GroupState {
         GroupState {
@@ -313,26 +245,14 @@ impl State {
     /// The highest version of any key without a value, including those whose value has expired and
     /// was not removed yet. Takes O(n) of the expired keys.
     pub fn highest_floor(&self) -> Version {
-        let expired = self.by_expiry.iter().take_while(|(expires, _)| *expires <= self.clock);
-        let versions = expired.filter_map(|(_, key)| Some(self.map.get(key)?.version + 1));
+        let versions =
+            self.map.expired(self.clock).filter_map(|key| Some(self.map.header(&key)?.version + 1));
         versions.fold(self.version_floor, Version::max)
     }
 
-    /// About the memory that the state takes, in bytes. A snapshot of it is smaller.
-    pub fn memory(&self) -> u64 {
-        self.bytes + self.keys() * ITEM_OVERHEAD_BYTES + self.dedup.memory()
-    }
-
-    /// Moves nodes of the map to other places in memory: those of `count` keys. Returns where the
-    /// next call continues.
-    pub fn move_nodes(&mut self, from: Bound<Key>, count: usize) -> Option<Bound<Key>> {
-        // A node that a clone shares is copied when it changes.
-        let shared = self.map.clone();
-        let mut last = None;
-        for (key, _) in shared.range::<_, Key>((from, Bound::Unbounded)).take(count) {
-            last = self.map.get_mut(key).map(|_| key);
-        }
-        last.cloned().map(Bound::Excluded)
+    /// About the size of a snapshot before compression, in bytes, but no less.
+    pub fn snapshot_bytes_max(&self) -> u64 {
+        self.map.bytes() + self.keys() * RECORD_OVERHEAD_BYTES + self.dedup.memory()
     }
 
     /// The index of the entry to apply next.
@@ -357,41 +277,20 @@ impl State {
             clock,
             dedup,
             open_txns,
-            map: _,
-            by_expiry: _,
-            bytes: _,
-            items_hash,
+            map,
             changes: _,
         } = self;
         let (claim, version_floor) = ((claim, moves), (version_floor, floors));
         let records = (dedup.hash(), open_txns.hash());
         let rest =
             (head, membership, group, level, claim, confirmed, version_floor, clock, records);
-        StateHash(hash_with_seed(items_hash.get(), &rest))
+        StateHash(hash_with_seed(map.hash(), &rest))
     }
 
     /// The number of keys that `claim` gives to other groups. Hashes every key.
     pub fn keys_foreign_to(&self, claim: &Claim) -> u64 {
         self.map.keys().filter(|key| !claim.owns(Token::of_key(key))).count() as u64
     }
-}
-
-/// Bounds that an iterator can outlive the span of.
-struct OwnedBounds(Bound<Bytes>, Bound<Bytes>);
-
-impl RangeBounds<[u8]> for OwnedBounds {
-    fn start_bound(&self) -> Bound<&[u8]> {
-        self.0.as_ref().map(|bytes| &bytes[..])
-    }
-
-    fn end_bound(&self) -> Bound<&[u8]> {
-        self.1.as_ref().map(|bytes| &bytes[..])
-    }
-}
-
-/// The size of a key and its value in [`State::bytes`].
-pub fn size_of(key: &Key, value: &Value) -> u64 {
-    (key.as_bytes().len() + value.data.len()) as u64
 }
 
 #[cfg(test)]
@@ -401,6 +300,7 @@ mod tests {
 
     use super::*;
     use crate::types::item::Expiry;
+    use crate::types::value::Value;
 
     proptest! {
         #[test]
@@ -412,16 +312,16 @@ mod tests {
             let mut state = State::default();
             for key in &keys {
                 let item = Item { value: Value::text("v"), ts: 0, version: 1, expires: Expiry::NEVER };
-                state.insert(&Key::new(key.clone()).expect("a key"), item);
+                state.map.insert(&Key::new(key.clone()).expect("a key"), item);
             }
             let span = Span::new(&start, &end);
             let inside = |key: &&String| **key >= start && (end.is_empty() || **key < end);
             let mut expected: Vec<&String> = keys.iter().filter(inside).collect();
-            let found: Vec<String> = state.span(&span).map(|(key, _)| key.to_string()).collect();
+            let found: Vec<String> = state.span(&span).map(|it| it.key.to_string()).collect();
             prop_assert_eq!(found.iter().collect::<Vec<_>>(), expected.clone());
             prop_assert!(found.is_empty() || !span.is_empty());
             expected.reverse();
-            let found: Vec<String> = state.span(&span).rev().map(|(key, _)| key.to_string()).collect();
+            let found: Vec<String> = state.span(&span).rev().map(|it| it.key.to_string()).collect();
             prop_assert_eq!(found.iter().collect::<Vec<_>>(), expected);
         }
     }

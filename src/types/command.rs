@@ -55,7 +55,7 @@ impl Batch {
         let keys = self.commands.iter().map(|command| match &command.action {
             Action::Commit(commit) => commit.effects.len().max(1),
             Action::Prepare(_, prepared) => prepared.effects.len() + prepared.read.len(),
-            Action::Move(MoveStep::Copy { copied, .. }) => copied.items.len().max(1),
+            Action::Move(MoveStep::Copy { copied, .. }) => copied.chunks.len().max(1),
             _ => 1,
         });
         keys.sum()

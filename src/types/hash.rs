@@ -8,6 +8,7 @@ use std::fmt::{self, Write as _};
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
+use keyspace::names;
 use ring::digest::{Context, Digest, SHA256, digest};
 use serde::{Deserialize, Serialize};
 
@@ -65,7 +66,7 @@ pub struct Token(pub u64);
 impl Token {
     /// The token of a key.
     pub fn of_key(key: &Key) -> Self {
-        Self::of(key.hash_part())
+        names::staging_token(key).map_or_else(|| Self::of(key.hash_part()), Self)
     }
 
     /// The token of vnode `vnode` of the group called `name`.

@@ -428,7 +428,8 @@ mod tests {
             assert_eq!(serde_json::to_string(&parsed).expect("JSON"), rendered);
             assert_eq!((parsed.ts, parsed.version), (Some(1_755_248_123_456), Some(17)));
             let key = Key::new("say \"ключ\"").expect("a key");
-            let listed = [true, false].map(|keys_only| Listed::of(&key, &item, keys_only));
+            let listed = [None, Some(item.value.clone())]
+                .map(|it| Listed::of(key.clone(), item.header(), it));
             for cursor in [None, Some("AQ-_")] {
                 let rendered = PageBody::render(&listed, cursor);
                 let rendered = String::from_utf8(rendered).expect("UTF-8");

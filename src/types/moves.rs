@@ -40,13 +40,14 @@ use crate::types::clock::TimestampMs;
 use crate::types::error::Error;
 use crate::types::hash::{HashRange, Token};
 use crate::types::ids::{GroupId, Index};
-use crate::types::item::{Item, Version};
+use crate::types::item::Version;
 use crate::types::key::Key;
 use crate::types::limits::{GROUPS_MAX, MOVED_ITEMS_MAX, RANGES_MAX, TXN_KEYS_MAX};
 use crate::types::output::Applied;
 use crate::types::ranges;
 use crate::types::write_id::IdempotencyKey;
 use keyspace::bounded::bounded;
+use keyspace::chunk::Chunk;
 
 /// A set of hash ranges: see [`ranges`].
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -104,9 +105,9 @@ pub enum MoveStep {
 /// A part of a copy: what the target changes to get closer to the state of the source.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Copied {
-    /// Keys of the source, with their items if they have a value.
+    /// Keys of the source, with their items or chunks of them.
     #[serde(deserialize_with = "bounded::<_, _, MOVED_ITEMS_MAX>")]
-    pub items: Vec<(Key, Option<Item>)>,
+    pub chunks: Vec<(Key, Chunk)>,
     /// Writes with idempotency keys.
     #[serde(deserialize_with = "bounded::<_, _, MOVED_ITEMS_MAX>")]
     pub named: Vec<KeyedWrite>,
@@ -130,7 +131,12 @@ pub struct LastPart {
 impl Copied {
     /// Whether the part changes nothing.
     pub fn is_empty(&self) -> bool {
-        self.items.is_empty() && self.named.is_empty() && self.last.is_none()
+        self.chunks.is_empty() && self.named.is_empty() && self.last.is_none()
+    }
+
+    /// The number of keys that are complete after this part.
+    pub fn keys(&self) -> u64 {
+        self.chunks.iter().filter(|(_, chunk)| chunk.is_last()).count() as u64
     }
 }
 

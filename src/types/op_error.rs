@@ -23,8 +23,8 @@ pub enum OpError {
     /// The key has a value of another kind.
     #[error("the key holds another kind of value")]
     WrongType,
-    /// The collection, or all writes of the request together, would be too large.
-    #[error("a collection, and the writes of one request, can have at most 64 MiB")]
+    /// The writes of the request would be too large.
+    #[error("the writes of one request can have at most 64 MiB")]
     Full,
     /// The sum of two infinite scores.
     #[error("the score would not be a number")]

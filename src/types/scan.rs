@@ -14,7 +14,7 @@ use crate::types::codec;
 use crate::types::consistency::{Consistency, GroupIndex};
 use crate::types::hash::sha256;
 use crate::types::ids::Index;
-use crate::types::item::{Item, Version};
+use crate::types::item::{ItemHeader, Version};
 use crate::types::key::Key;
 use crate::types::limits::{CURSOR_BYTES_MAX, SCAN_PART_KEYS_MAX};
 use crate::types::value::Value;
@@ -71,10 +71,12 @@ pub struct Listed {
 
 impl Listed {
     /// The item of a page for a key.
-    pub fn of(key: &Key, item: &Item, keys_only: bool) -> Self {
-        let value = (!keys_only).then(|| item.value.clone());
-        let Item { ts, version, expires, .. } = *item;
-        Self { key: key.clone(), value, ts, version, expires: expires.at() }
+    pub fn of(
+        key: Key,
+        ItemHeader { ts, version, expires, .. }: ItemHeader,
+        value: Option<Value>,
+    ) -> Self {
+        Self { key, value, ts, version, expires: expires.at() }
     }
 
     /// The bytes that the item counts for in a page.

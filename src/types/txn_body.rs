@@ -15,7 +15,7 @@ use crate::types::error::Error;
 use crate::types::item::Version;
 use crate::types::json::render_text;
 use crate::types::key::Key;
-use crate::types::limits::{COLLECTION_BYTES_MAX, TTL_MAX, TXN_OPS_MAX};
+use crate::types::limits::{TTL_MAX, TXN_OPS_MAX, WRITE_BYTES_MAX};
 use crate::types::txn::{Compare, Holds, Op, Txn};
 use crate::types::units::parse_duration;
 use crate::types::value::{Value, ValueKind};
@@ -398,7 +398,7 @@ pub fn value_of(json: &RawValue, kind: Option<TypeName>, max: usize) -> Result<V
             None => checked(json.get().to_owned())?,
         },
     };
-    let max = if value.as_collection().is_some() { COLLECTION_BYTES_MAX } else { max };
+    let max = if value.as_collection().is_some() { WRITE_BYTES_MAX } else { max };
     if value.data.len() > max {
         return Err(Error::ValueTooLarge { max: max as u64 });
     }

@@ -1,7 +1,7 @@
 //! Bounds the time and the reply of a request while it executes.
 
 use std::cell::Cell;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 
@@ -54,6 +54,19 @@ impl Budget {
         }
         self.steps.set(0);
         if self.deadline.is_some_and(|deadline| Instant::now() > deadline) {
+            return Err(Abort::Timeout.into());
+        }
+        Ok(())
+    }
+
+    /// Checks that there is time for work that can't be interrupted, and takes about this many
+    /// microseconds.
+    ///
+    /// # Errors
+    /// [`Abort::Timeout`].
+    pub fn afford(&self, micros: usize) -> Result<()> {
+        let ends = || Instant::now() + Duration::from_micros(micros as u64);
+        if micros > STEPS_PER_CHECK && self.deadline.is_some_and(|deadline| ends() > deadline) {
             return Err(Abort::Timeout.into());
         }
         Ok(())

@@ -60,6 +60,15 @@ pub enum EffectOp {
     Publish(Box<Message>),
     /// Changes nothing. The effect has only an event.
     Notify,
+    /// Replaces the item with one from a backup, whose value was staged in another key.
+    RestoreFrom {
+        /// That key.
+        source: Key,
+        /// The time of writing.
+        ts: TimestampMs,
+        /// When the value expires.
+        expires: Expiry,
+    },
 }
 
 /// A message to the subscribers of a channel.
@@ -86,7 +95,9 @@ impl Effect {
         let data = match &self.op {
             EffectOp::Put { value, .. } => value.data.len(),
             EffectOp::Restore(item) => item.value.data.len(),
-            EffectOp::CopyFrom(source) => source.as_bytes().len(),
+            EffectOp::CopyFrom(source) | EffectOp::RestoreFrom { source, .. } => {
+                source.as_bytes().len()
+            }
             EffectOp::Splice { data, .. } => data.len(),
             EffectOp::Mutate(mutation) => mutation.bytes(),
             EffectOp::Publish(message) => message.channel.len() + message.data.len(),
@@ -97,7 +108,10 @@ impl Effect {
 
     /// The key whose item [`Effect::apply`] takes: that of the effect, unless it copies another.
     pub fn input(&self) -> &Key {
-        if let EffectOp::CopyFrom(source) = &self.op { source } else { &self.key }
+        match &self.op {
+            EffectOp::CopyFrom(source) | EffectOp::RestoreFrom { source, .. } => source,
+            _ => &self.key,
+        }
     }
 
     /// The item of the key after a request at time `ts`, given the item of [`Effect::input`].
@@ -109,6 +123,9 @@ impl Effect {
             EffectOp::Put { value, expires } => Some(new(value.clone(), *expires)),
             EffectOp::Restore(item) => Some(Item { version, ..Item::clone(item) }),
             EffectOp::CopyFrom(_) => input.map(|item| new(item.value, item.expires)),
+            &EffectOp::RestoreFrom { ts, expires, .. } => {
+                input.map(|item| Item { ts, version, expires, ..item })
+            }
             EffectOp::Delete => None,
             EffectOp::SetExpiry(expires) => {
                 input.map(|item| Item { version, expires: *expires, ..item })

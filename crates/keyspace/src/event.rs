@@ -79,4 +79,5 @@ events! {
     XgroupDestroy = "xgroup-destroy" 't',
     XgroupSetid = "xgroup-setid" 't',
     Expired = "expired" 'x',
+    Evicted = "evicted" 'e',
 }

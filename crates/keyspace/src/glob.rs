@@ -19,7 +19,7 @@ use bytes::Bytes;
 use memchr::memmem;
 
 use crate::error::CommandError;
-use crate::limits::COLLECTION_BYTES_MAX;
+use crate::limits::VALUE_BYTES_MAX;
 
 /// The longest pattern, in bytes.
 const PATTERN_BYTES_MAX: usize = 1024;
@@ -29,7 +29,7 @@ const OVERHEAD_STEPS: usize = 32;
 const SLICE_STEPS: usize = 256 * 1024;
 /// The most steps of a command that can't yield. They suffice to search the largest collection for
 /// a literal.
-const UNINTERRUPTED_STEPS_MAX: usize = 2 * COLLECTION_BYTES_MAX;
+const UNINTERRUPTED_STEPS_MAX: usize = 2 * VALUE_BYTES_MAX;
 /// The states of an [`Automaton`] that one step advances.
 const LANE_BITS: usize = u64::BITS as usize;
 

@@ -1,18 +1,34 @@
 //! The item that the map holds for a key.
+//!
+//! The map stores a small item in its leaves, in this layout, which exists only in memory:
+//!
+//! ```text
+//! type: u8 │ ts: varint │ version: varint │ expires + 1: varint │ a string, or a leaf of elements
+//! ```
 
 use std::fmt;
 
+use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::TimestampMs;
-use crate::value::Value;
+use crate::collections::{Collection, Kind, content_bytes};
+use crate::tree::Tree;
+use crate::value::{Data, Value, ValueKind};
+use crate::varint::{self, Varint};
+
+/// The largest value that is packed, in bytes.
+pub(crate) const PACKED_BYTES_MAX: usize = 1024;
+/// The types of a packed item, by their numbers. Those of collections follow those of strings.
+const STRING_TYPES: [ValueKind; 3] = [ValueKind::Text, ValueKind::Json, ValueKind::Bytes];
+const COLLECTION_TYPES: [Kind; 4] = [Kind::Hash, Kind::List, Kind::Set, Kind::SortedSet];
 
 /// The version of a key. Every write of the key increases it, deletes included. It stays below
 /// 2^53, so that JSON numbers represent it exactly.
 pub type Version = u64;
 
 /// A value with its metadata.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, Eq, Debug, Serialize, Deserialize)]
 pub struct Item {
     /// The value.
     pub value: Value,
@@ -24,11 +40,91 @@ pub struct Item {
     pub expires: Expiry,
 }
 
+/// The value comes last, because comparing it can take long.
+impl PartialEq for Item {
+    fn eq(&self, other: &Self) -> bool {
+        self.header() == other.header() && self.value == other.value
+    }
+}
+
+/// An item without its value.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct ItemHeader {
+    /// [`Item::ts`]
+    pub ts: TimestampMs,
+    /// [`Item::version`]
+    pub version: Version,
+    /// [`Item::expires`]
+    pub expires: Expiry,
+    /// The size of the value, in bytes.
+    pub bytes: usize,
+}
+
 impl Item {
     /// Whether the value has expired at the time `now`.
     pub fn is_expired(&self, now: TimestampMs) -> bool {
-        self.expires.at().is_some_and(|expires| expires <= now)
+        self.expires.has_passed(now)
     }
+
+    /// The item without its value.
+    pub fn header(&self) -> ItemHeader {
+        let Self { ts, version, expires, .. } = *self;
+        ItemHeader { ts, version, expires, bytes: self.value.data.len() }
+    }
+
+    /// The packed item, if it is small. It is never empty. Equal content gives equal bytes.
+    pub fn pack(&self) -> Option<Vec<u8>> {
+        let bytes = Some(self.value.data.len()).filter(|bytes| *bytes <= PACKED_BYTES_MAX)?;
+        let (number, tree) = match self.value.as_collection() {
+            None => (STRING_TYPES.iter().position(|kind| *kind == self.value.kind)?, None),
+            Some(it) => {
+                let number = COLLECTION_TYPES.iter().position(|kind| *kind == it.kind())?;
+                (STRING_TYPES.len() + number, Some(it.only_tree()?))
+            }
+        };
+        let mut packed = Vec::with_capacity(bytes + 48);
+        for field in [number as u64, self.ts, self.version, self.expires.0.wrapping_add(1)] {
+            packed.extend_from_slice(&Varint::new(field));
+        }
+        match tree {
+            Some(tree) => tree.pack(&mut packed),
+            None => packed.extend_from_slice(&self.value.data),
+        }
+        Some(packed)
+    }
+
+    /// Reverts [`Item::pack`]. The bytes are not checked, so they must not have left the process.
+    pub fn unpack(packed: &[u8]) -> Self {
+        let (ItemHeader { ts, version, expires, .. }, number, content) = split(packed);
+        let value = match number.checked_sub(STRING_TYPES.len()) {
+            None => Value {
+                kind: STRING_TYPES[number],
+                data: Data::Bytes(Bytes::copy_from_slice(content)),
+            },
+            Some(number) => Value::collection(Collection::of_tree(
+                COLLECTION_TYPES[number],
+                Tree::unpack(content),
+            )),
+        };
+        Self { value, ts, version, expires }
+    }
+}
+
+impl ItemHeader {
+    /// The header of what [`Item::pack`] has returned.
+    pub fn unpack(packed: &[u8]) -> Self {
+        split(packed).0
+    }
+}
+
+/// The header, the number of the type, and the content of a packed item.
+fn split(mut packed: &[u8]) -> (ItemHeader, usize, &[u8]) {
+    let mut next = || varint::take(&mut packed).unwrap_or_default();
+    let (number, ts, version, expires) = (next(), next(), next(), Expiry(next().wrapping_sub(1)));
+    let number = usize::try_from(number).unwrap_or_default();
+    let is_string = number < STRING_TYPES.len();
+    let bytes = if is_string { packed.len() } else { content_bytes(Tree::packed_summary(packed)) };
+    (ItemHeader { ts, version, expires, bytes }, number, packed)
 }
 
 /// The time at which a value expires, if it does: an `Option` in 8 bytes instead of 16. It is
@@ -49,6 +145,11 @@ impl Expiry {
     /// The time, if the value expires.
     pub fn at(self) -> Option<TimestampMs> {
         (self != Self::NEVER).then_some(self.0)
+    }
+
+    /// Whether the value has expired at the time `now`.
+    pub fn has_passed(self, now: TimestampMs) -> bool {
+        self.at().is_some_and(|expires| expires <= now)
     }
 }
 
@@ -74,6 +175,7 @@ impl fmt::Debug for Expiry {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::testing::TestDb;
 
     #[test]
     fn an_expiry_is_encoded_as_an_option() {
@@ -89,10 +191,28 @@ mod tests {
         assert_eq!(Expiry::after(7, u64::MAX).at(), Some(TimestampMs::MAX - 1));
     }
 
-    /// A leaf of the map has 16 items with their keys and a header of 32 bytes. It fits into an
-    /// allocation of 1,536 bytes.
     #[test]
-    fn an_item_is_small() {
-        assert_eq!((size_of::<Item>(), size_of::<crate::key::Key>()), (64, 24));
+    fn small_items_of_all_types_are_packed() {
+        let mut db = TestDb::new();
+        for command in [
+            "set a 1 ex 9",
+            "set b text",
+            "setbit c 0 1",
+            "hset d b 1 a 2",
+            "rpush e 1",
+            "sadd f 1",
+        ] {
+            db.run(command);
+        }
+        db.run("zadd g 2 a 1 b");
+        for item in db.items.values() {
+            let packed = item.pack().expect("it is small");
+            assert_eq!(
+                (&Item::unpack(&packed), ItemHeader::unpack(&packed)),
+                (item, item.header())
+            );
+        }
+        db.run("setrange a 1024 x");
+        assert_eq!(db.items.values().filter_map(Item::pack).count(), 6);
     }
 }

@@ -5,10 +5,11 @@ mod writes;
 
 pub use self::listing::merge_keys;
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use elsa::FrozenVec;
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 
@@ -19,11 +20,16 @@ use crate::collections::CollectionType;
 use crate::command::Function;
 use crate::effect::{Effect, Message};
 use crate::error::{Abort, CommandError, Result};
-use crate::item::{Item, Version};
+use crate::item::{Item, PACKED_BYTES_MAX, Version};
 use crate::key::Key;
 use crate::reply::Reply;
 use crate::span::Span;
 use crate::value::Data;
+
+/// The most memory of the items that one command looks at together, in bytes.
+const LOADED_BYTES_MAX: usize = 256 * 1024 * 1024;
+/// What such an item takes besides its key and a packed value, in bytes.
+const LOADED_OVERHEAD_BYTES: usize = 128;
 
 /// What a request wants to do with keys.
 #[derive(Clone, Copy, Debug)]
@@ -47,14 +53,22 @@ pub trait Base {
     fn check(&self, permission: Permission<'_>) -> Result<()>;
 
     /// The item of a key, also if it has expired.
-    fn item(&self, key: &Key) -> Option<&Item>;
+    fn item(&self, key: &Key) -> Option<Item>;
 
     /// The keys of a span in order, with whether each has expired by `now`.
-    fn keys<'a>(
-        &'a self,
-        span: Span,
-        now: TimestampMs,
-    ) -> Box<dyn Iterator<Item = (&'a Key, bool)> + 'a>;
+    fn keys(&self, span: Span, now: TimestampMs) -> Box<dyn Iterator<Item = (Key, bool)> + '_>;
+
+    /// The number of keys of a span that have not expired by `now`, if that is known without
+    /// listing them.
+    fn count(&self, _span: &Span, _now: TimestampMs) -> Option<usize> {
+        None
+    }
+
+    /// A key with about this rank in a span, if it can be found without listing the others. It may
+    /// have expired or been deleted.
+    fn key_near(&self, _span: &Span, _rank: usize) -> Option<Key> {
+        None
+    }
 
     /// The highest version of any deleted key. A new key continues above it.
     fn version_floor(&self) -> Version;
@@ -128,13 +142,17 @@ pub struct Keyspace<'a> {
     base: &'a dyn Base,
     writes: WriteSet,
     random: RefCell<SmallRng>,
+    /// The items of the base that the current command has borrowed. The base stores them packed.
+    loaded: FrozenVec<Box<(Key, Option<Item>)>>,
+    loaded_bytes: Cell<usize>,
 }
 
 impl<'a> Keyspace<'a> {
     /// Continues `writes` on top of `base`.
     pub fn new(base: &'a dyn Base, writes: WriteSet, context: Context, budget: Budget) -> Self {
         let random = RefCell::new(SmallRng::seed_from_u64(context.seed));
-        Self { context, budget, base, writes, random }
+        let (loaded, loaded_bytes) = Default::default();
+        Self { context, budget, base, writes, random, loaded, loaded_bytes }
     }
 
     /// The changes of the request.
@@ -153,6 +171,7 @@ impl<'a> Keyspace<'a> {
     /// If the whole request must be rolled back.
     pub fn call(&mut self, function: Function, mut args: Args<'_>) -> Result<Reply, Abort> {
         let savepoint = self.savepoint();
+        self.unload();
         let reply = self.budget.reserve(0).and_then(|()| function(self, &mut args));
         reply.or_else(|error| {
             let reply = error.into_reply()?;
@@ -190,9 +209,20 @@ impl<'a> Keyspace<'a> {
 
     /// The item of a key.
     pub fn item(&self, key: &Key) -> Result<Option<&Item>> {
-        self.base.check(Permission::Read(key))?;
-        self.budget.step(key.as_bytes().len())?;
+        self.begin_read(key)?;
+        if self.loaded_bytes.get() > LOADED_BYTES_MAX {
+            return Err(Abort::ReplyLimit.into());
+        }
         Ok(self.stored(key).filter(|item| !item.is_expired(self.now())))
+    }
+
+    /// A copy of the item of a key, for commands that look at many keys in turn. Unlike
+    /// [`Keyspace::item`], it holds no memory afterwards.
+    pub fn fetch(&self, key: &Key) -> Result<Option<Item>> {
+        self.begin_read(key)?;
+        let written = self.writes.items.get(key);
+        let item = written.map_or_else(|| self.base.item(key), |written| written.clone().ok());
+        Ok(item.filter(|item| !item.is_expired(self.now())))
     }
 
     /// The string at a key.
@@ -231,7 +261,28 @@ impl<'a> Keyspace<'a> {
     fn stored(&self, key: &Key) -> Option<&Item> {
         match self.writes.items.get(key) {
             Some(written) => written.as_ref().ok(),
-            None => self.base.item(key),
+            None => self.load(key),
         }
+    }
+
+    fn begin_read(&self, key: &Key) -> Result<()> {
+        self.base.check(Permission::Read(key))?;
+        self.budget.step(key.as_bytes().len())
+    }
+
+    /// The item of a key in the base. A command mostly asks for one key several times.
+    fn load(&self, key: &Key) -> Option<&Item> {
+        if let Some((_, item)) = self.loaded.last().filter(|(last, _)| last == key) {
+            return item.as_ref();
+        }
+        let item = self.base.item(key);
+        let copied = item.as_ref().map_or(0, |item| item.value.data.len().min(PACKED_BYTES_MAX));
+        self.loaded_bytes.update(|it| it + key.as_bytes().len() + copied + LOADED_OVERHEAD_BYTES);
+        self.loaded.push_get(Box::new((key.clone(), item))).1.as_ref()
+    }
+
+    fn unload(&mut self) {
+        self.loaded.as_mut().clear();
+        self.loaded_bytes.set(0);
     }
 }

@@ -15,13 +15,16 @@
 pub mod args;
 pub mod bounded;
 pub mod budget;
+pub mod chunk;
 pub mod collections;
 pub mod command;
 pub mod commands;
 pub mod effect;
+mod element;
 pub mod error;
 pub mod escaped;
 pub mod event;
+mod free;
 pub mod glob;
 pub mod item;
 pub mod json;
@@ -35,7 +38,9 @@ pub mod scan;
 pub mod span;
 #[cfg(test)]
 mod testing;
+pub mod tree;
 pub mod value;
+mod varint;
 
 pub use crate::effect::Effect;
 pub use crate::keyspace::{Base, Context, Keyspace, Permission, Savepoint, WriteSet, merge_keys};

@@ -4,10 +4,13 @@
 pub const KEY_BYTES_MAX: usize = 4 * 1024;
 /// The largest `--max-value-size`, in bytes.
 pub const VALUE_BYTES_MAX: usize = 64 * 1024 * 1024;
-/// The largest collection, in bytes, because snapshots and moves copy it as one record.
-pub const COLLECTION_BYTES_MAX: usize = VALUE_BYTES_MAX;
 /// The most elements in one decoded list. A limit in bytes is reached before.
-pub const ELEMENTS_MAX: usize = COLLECTION_BYTES_MAX / 8;
+pub const ELEMENTS_MAX: usize = VALUE_BYTES_MAX / 8;
+/// A larger collection is copied in chunks of this size, in bytes: to a snapshot, or to another
+/// group. A larger element is a chunk of its own.
+pub const CHUNK_BYTES: usize = 128 * 1024;
+/// The same for the pages in which backups and HTTP return a collection.
+pub const PAGE_BYTES: usize = 256 * 1024;
 /// The most bytes that one request writes: the largest value, and its key. It fits into one entry
 /// of the log.
 pub const WRITE_BYTES_MAX: usize = VALUE_BYTES_MAX + 64 * 1024;

@@ -10,6 +10,7 @@
 //! - U+10FF00 stands for the empty key.
 //! - U+10FF10 is the key of messages. It never has a value.
 //! - U+10FF11, in front, marks the scripts of `SCRIPT LOAD`. They belong to no database.
+//! - U+10FF12, in front, marks a [staging key](staging).
 //!
 //! So that names stay unique, a client's own character from this range is written byte by byte,
 //! too.
@@ -28,6 +29,9 @@ use crate::span::Span;
 const DATABASES: u8 = 16;
 /// The number of the character in front of the keys of scripts.
 const SCRIPTS: u8 = 0x11;
+/// The beginning of staging keys, and the number of hex digits after it.
+const STAGING: &str = "\u{10FF12}";
+const STAGING_DIGITS: usize = 48;
 
 /// The database that a word names.
 pub fn database(word: &[u8]) -> Result<u8, CommandError> {
@@ -66,6 +70,31 @@ pub fn script(name: &str) -> Result<Key, KeyError> {
 /// All keys of [`script`].
 pub fn scripts() -> Span {
     Span::of_prefix(escape(SCRIPTS).to_string().as_bytes())
+}
+
+/// The key in which a restore collects the pages of a collection. Clients don't see it. It belongs
+/// to the group that owns `token`, and `id` stands for the collection.
+///
+/// # Panics
+/// Never: it is short.
+pub fn staging(token: u64, id: u128) -> Key {
+    Key::new(format!("{STAGING}{token:016x}{id:032x}")).expect("a short text is a key")
+}
+
+/// The token in a staging key; `None` for any other key.
+pub fn staging_token(key: &Key) -> Option<u64> {
+    let digits = key.as_str().strip_prefix(STAGING).filter(|it| it.len() == STAGING_DIGITS)?;
+    u64::from_str_radix(digits.get(..16)?, 16).ok()
+}
+
+/// A span that contains all staging keys.
+pub fn staging_keys() -> Span {
+    Span::of_prefix(STAGING.as_bytes())
+}
+
+/// Whether a key belongs to SageDB itself, and not to a client.
+pub fn is_internal(key: &Key) -> bool {
+    key.as_str().starts_with(escape(SCRIPTS)) || staging_token(key).is_some()
 }
 
 /// The keys of all databases.

@@ -17,38 +17,52 @@ use crate::key::Key;
 use crate::names;
 use crate::span::Span;
 
-/// The most cursors in each generation of [`Cursors`].
-const GENERATION_CURSORS_MAX: usize = 8 * 1024;
+/// The most cursors in each generation of [`Generations`].
+const GENERATION_CURSORS_MAX: usize = 4 * 1024;
 /// Every client can hold such a number, also as a double.
 const CURSOR_MASK: u64 = (1 << 53) - 1;
 
-static CURSORS: Mutex<Cursors> =
-    Mutex::new(Cursors { young: BTreeMap::new(), old: BTreeMap::new() });
+/// The last keys of unfinished scans, because clients accept only a number as a cursor. A cursor
+/// that was used is kept apart, for retries, so that a fast scan doesn't displace a slow one.
+static UNUSED: Mutex<Generations> = Mutex::new(Generations::EMPTY);
+static USED: Mutex<Generations> = Mutex::new(Generations::EMPTY);
 
-/// The last keys of unfinished scans, because clients accept only a number as a cursor. When the
-/// young generation is full, it replaces the old one.
-struct Cursors {
+/// When the young generation is full, it replaces the old one.
+struct Generations {
     young: BTreeMap<u64, Key>,
     old: BTreeMap<u64, Key>,
 }
 
-/// A cursor for the keys after `last`. It is valid only in this process.
-pub fn cursor_after(last: Key) -> u64 {
-    // Scans at the same position share a cursor.
-    let cursor = (xxh3_64(last.as_bytes()) & CURSOR_MASK).max(1);
-    let mut cursors = CURSORS.lock();
-    if cursors.young.len() == GENERATION_CURSORS_MAX {
-        cursors.old = mem::take(&mut cursors.young);
+impl Generations {
+    const EMPTY: Self = Self { young: BTreeMap::new(), old: BTreeMap::new() };
+
+    fn insert(&mut self, cursor: u64, last: Key) {
+        if self.young.len() == GENERATION_CURSORS_MAX {
+            self.old = mem::take(&mut self.young);
+        }
+        self.young.insert(cursor, last);
     }
-    cursors.young.insert(cursor, last);
+
+    fn remove(&mut self, cursor: u64) -> Option<Key> {
+        [self.young.remove(&cursor), self.old.remove(&cursor)].into_iter().flatten().next()
+    }
+}
+
+/// Returns the cursor for the keys after `last`, and remembers it in this process. It is the same
+/// in every process.
+pub fn save_cursor(last: Key) -> u64 {
+    let cursor = (xxh3_64(last.as_bytes()) & CURSOR_MASK).max(1);
+    UNUSED.lock().insert(cursor, last);
     cursor
 }
 
-fn last_key(cursor: u64) -> Result<Key> {
-    let cursors = CURSORS.lock();
-    let last = cursors.young.get(&cursor).or_else(|| cursors.old.get(&cursor));
-    let unknown = "this node doesn't know the cursor (any more); start again with 0";
-    last.cloned().ok_or_else(|| CommandError::error(unknown))
+/// The last key before a cursor, if this process remembers it.
+pub fn use_cursor(cursor: u64) -> Option<Key> {
+    let unused = UNUSED.lock().remove(cursor);
+    let mut used = USED.lock();
+    let last = unused.or_else(|| used.remove(cursor))?;
+    used.insert(cursor, last.clone());
+    Some(last)
 }
 
 /// The keys of a database whose names match a pattern.
@@ -88,8 +102,9 @@ impl KeyPattern {
 /// `SCAN cursor [MATCH pattern] [COUNT count] [TYPE type]`
 #[derive(Clone, Debug)]
 pub struct ScanArgs {
-    /// The last key that the scan has visited.
-    pub after: Option<Key>,
+    /// Where the scan continues. At a cursor that is no longer known, it starts again: a scan may
+    /// repeat keys, but must not miss any.
+    pub cursor: u64,
     /// Which keys it returns.
     pub pattern: KeyPattern,
     /// How many keys it visits: at least 1, without an upper limit.
@@ -110,14 +125,14 @@ impl ScanArgs {
                 parse_option(args, &mut pattern, &mut count)?;
             }
         }
-        let after = (cursor != 0).then(|| last_key(cursor)).transpose()?;
-        Ok(Self { after, pattern: KeyPattern::new(args.database, pattern)?, count, kind })
+        Ok(Self { cursor, pattern: KeyPattern::new(args.database, pattern)?, count, kind })
     }
 }
 
-/// Parses the cursor of `SCAN` or `ZSCAN`.
+/// Parses the cursor of `SCAN` or a related command.
 pub(crate) fn parse_cursor(args: &mut Args<'_>) -> Result<u64> {
-    let cursor = std::str::from_utf8(args.bytes()?).ok().and_then(|text| text.parse().ok());
+    let text = std::str::from_utf8(args.bytes()?.trim_ascii_start()).ok();
+    let cursor = text.and_then(|text| u64::try_from(text.parse::<i128>().ok()?).ok());
     cursor.ok_or_else(|| CommandError::error("invalid cursor"))
 }
 

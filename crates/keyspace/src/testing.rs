@@ -75,17 +75,13 @@ impl Base for TestDb {
         Ok(())
     }
 
-    fn item(&self, key: &Key) -> Option<&Item> {
-        self.items.get(key)
+    fn item(&self, key: &Key) -> Option<Item> {
+        self.items.get(key).cloned()
     }
 
-    fn keys<'a>(
-        &'a self,
-        span: Span,
-        now: TimestampMs,
-    ) -> Box<dyn Iterator<Item = (&'a Key, bool)> + 'a> {
+    fn keys(&self, span: Span, now: TimestampMs) -> Box<dyn Iterator<Item = (Key, bool)> + '_> {
         let inside = self.items.iter().filter(move |(key, _)| span.holds(key));
-        Box::new(inside.map(move |(key, item)| (key, item.is_expired(now))))
+        Box::new(inside.map(move |(key, item)| (key.clone(), item.is_expired(now))))
     }
 
     fn version_floor(&self) -> Version {

@@ -133,6 +133,12 @@ impl Value {
         Self { kind, data: data.into() }
     }
 
+    /// About the memory that the value takes outside of the map's leaves, in bytes.
+    pub fn memory(&self) -> usize {
+        // The allocator rounds sizes up.
+        self.as_collection().map_or(self.data.len() + self.data.len() / 8, Collection::memory)
+    }
+
     /// The name that `TYPE` returns.
     pub fn type_name(&self) -> &'static str {
         self.as_collection().map_or("string", |collection| collection.kind().name())

@@ -95,7 +95,7 @@ impl Net {
 
     pub(super) fn assert_no_foreign_keys(&self) {
         for group in self.lock().iter() {
-            let is_owned = |key| group.state.check_owned(key).is_ok();
+            let is_owned = |key| group.state.check_owned(&key).is_ok();
             assert!(group.state.map.keys().all(is_owned), "foreign keys in {}", group.name);
         }
     }
@@ -212,7 +212,7 @@ impl Group {
     }
 
     fn get(&self, key: &Key) -> Result<KvReply, Error> {
-        let item = self.state.read(key)?.cloned();
+        let item = self.state.read(key)?;
         Ok(KvReply::Read(Read {
             at: self.at(self.state.next_index() - 1),
             now: 0,

@@ -332,7 +332,9 @@ async fn a_scan_never_mixes_two_rings() {
     let asked = net.asked();
     let later = async {
         until("all are asked again", || net.asked() >= asked + 2).await;
-        net.lock()[1 - from].state.map.extend(map);
+        for (key, item) in map.items() {
+            net.lock()[1 - from].state.map.insert(&key, item);
+        }
         let both = union(&moved, &own(1 - from, Vec::new()));
         own(1 - from, both);
     };

@@ -8,7 +8,6 @@ use proptest::prelude::*;
 
 use super::strategies::{condition, key, write};
 use super::*;
-use crate::store::state::size_of;
 use crate::store::testing::claim;
 use crate::types::clock::TimestampMs;
 use crate::types::ids::ClusterId;
@@ -124,7 +123,7 @@ fn history() -> impl Strategy<Value = Vec<Input>> {
 }
 
 fn bytes_of(state: &State) -> u64 {
-    state.map.iter().map(|(key, item)| size_of(key, &item.value)).sum()
+    state.map.items().map(|(key, item)| (key.as_bytes().len() + item.value.data.len()) as u64).sum()
 }
 
 /// The keys as a client knows them.
@@ -297,9 +296,9 @@ proptest! {
             model.at(state.clock); // a new lifetime may have ended already
             let held: BTreeMap<_, _> = state
                 .span(&Span::default())
-                .map(|(key, item)| (key.clone(), (item.value.clone(), item.ts, item.expires.at())))
+                .map(|it| (it.key.clone(), (it.item().value, it.header.ts, it.header.expires.at())))
                 .collect();
-            prop_assert_eq!(state.keys_with_value(), held.len() as u64);
+            prop_assert!(state.count(&Span::default(), state.clock).is_none_or(|keys| keys == held.len()));
             prop_assert_eq!(&held, &model.values);
         }
     }
@@ -335,8 +334,8 @@ proptest! {
                     Change::Message(_) | Change::Notice => panic!("no client publishes"),
                 };
             }
-            let held = state.map.iter().map(|(key, item)| {
-                (key.clone(), (item.value.clone(), item.ts, item.version))
+            let held = state.map.items().map(|(key, item)| {
+                (key, (item.value, item.ts, item.version))
             });
             prop_assert_eq!(&told, &held.collect());
         }
@@ -348,7 +347,7 @@ proptest! {
         for (index, input) in (0_u64..).zip(&history) {
             let before = state.clone();
             let outcome = run(&mut state, input);
-            prop_assert_eq!(state.bytes, bytes_of(&state));
+            prop_assert_eq!(state.map.bytes(), bytes_of(&state));
             prop_assert_eq!(state.next_index(), index + 1);
             if let Some(claim) = &state.claim {
                 prop_assert_eq!(state.keys_foreign_to(claim), 0);
@@ -400,9 +399,9 @@ fn frozen_clones_of_a_large_state_never_change() {
     frozen.push((state, model));
     assert!(frozen.iter().any(|(state, _)| state.keys() > 2_000));
     for (state, model) in frozen {
-        let held = state.map.iter().map(|(key, item)| (key, &item.value));
-        assert!(held.eq(&model), "as of entry {:?}", state.applied);
-        assert_eq!(state.bytes, bytes_of(&state));
+        let held = state.map.items().map(|(key, item)| (key, item.value));
+        assert!(held.eq(model), "as of entry {:?}", state.applied);
+        assert_eq!(state.map.bytes(), bytes_of(&state));
     }
 }
 

@@ -159,7 +159,7 @@ fn an_aborted_unit_leaves_nothing_and_ends_its_pipeline() {
     assert_eq!(replies(leader.run(&Job::Write(pipeline_of(units), None))), [Reply::OK]);
     let alone = leader.run(&Job::Write(pipeline_of(vec![aborting]), None));
     assert_eq!(result(alone), Ok(Output::Aborted(Box::new(Abort::UnknownScript))));
-    assert_eq!(leader.state.map.keys().collect::<Vec<_>>(), [&key("a")]);
+    assert_eq!(leader.state.map.keys().collect::<Vec<_>>(), [key("a")]);
 }
 
 #[test]

@@ -264,18 +264,9 @@ fn show_item(item: &Item) -> String {
 }
 
 fn show_state(state: &State, out: &mut String) {
-    let State {
-        applied,
-        membership,
-        group,
-        level,
-        claim,
-        confirmed,
-        version_floor,
-        map,
-        bytes,
-        ..
-    } = state;
+    let State { applied, membership, group, level, claim, confirmed, version_floor, map, .. } =
+        state;
+    let bytes = map.bytes();
     let applied = applied.map_or("none".into(), |id| id.to_string());
     writeln!(out, "applied={applied} floor={version_floor} bytes={bytes}").unwrap();
     if let Some(id) = membership.id {
@@ -291,8 +282,8 @@ fn show_state(state: &State, out: &mut String) {
         let Topology { cluster, epoch, .. } = claim.topology;
         writeln!(out, "claim={cluster} epoch={epoch} confirmed={confirmed}").unwrap();
     }
-    for (key, item) in map {
-        writeln!(out, "{key}: {}", show_item(item)).unwrap();
+    for (key, item) in map.items() {
+        writeln!(out, "{key}: {}", show_item(&item)).unwrap();
     }
 }
 
@@ -303,7 +294,7 @@ fn run_command(state: &mut State, line: &str, out: &mut String) {
         ["later", minutes] => state.clock += minutes.parse::<u64>().unwrap() * 60_000,
         ["read", key] => {
             let read = match state.read(&Key::new(key).unwrap()) {
-                Ok(Some(item)) => show_item(item),
+                Ok(Some(item)) => show_item(&item),
                 Ok(None) => "not found".into(),
                 Err(wrong_shard) => wrong_shard.to_string(),
             };

@@ -159,7 +159,7 @@ impl Replica {
             members,
             quorum,
             keys: state.map.len() as u64,
-            bytes: state.bytes,
+            bytes: state.map.bytes(),
             memory: MemoryBudget::used(),
             max_memory: self.options.max_memory,
             disk_full: self.storage.reserve.is_full(),

@@ -19,7 +19,7 @@ impl Replica {
     /// # Errors
     /// [`Error::NoRoom`], except for keys that no group serves until this one does.
     pub(crate) fn check_room(&self, copied: &Copied) -> Result<(), Error> {
-        let grows = copied.items.iter().any(|(_, item)| item.is_some());
+        let grows = copied.chunks.iter().any(|(_, chunk)| chunk.bytes() > 0);
         if !grows || copied.handed_over.is_some() {
             return Ok(());
         }

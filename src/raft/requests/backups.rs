@@ -151,8 +151,8 @@ impl Replica {
 fn render(state: &State, span: &Span, chunks: &mpsc::Sender<Bytes>) {
     let mut lines = Vec::new();
     let mut items = state.span(span).peekable();
-    while let Some((key, item)) = items.next() {
-        render_line(key, item, &mut lines);
+    while let Some(stored) = items.next() {
+        render_line(&stored.key, &stored.item(), &mut lines);
         if lines.len() < BACKUP_CHUNK_BYTES && items.peek().is_some() {
             continue;
         }

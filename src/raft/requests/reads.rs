@@ -67,7 +67,7 @@ impl Replica {
         }
         let mut room = TXN_READ_BYTES_MAX;
         let items = keys.iter().map(|key| {
-            let item = state.read(key)?.cloned();
+            let item = state.read(key)?;
             let bytes = item.as_ref().map_or(0, |item| item.value.data.len());
             let too_long = || Decline::Impossible(OpError::TooLong.into()).at(at.clone());
             room = room.checked_sub(bytes).ok_or_else(too_long)?;
@@ -75,8 +75,8 @@ impl Replica {
         });
         let items = items.collect::<Result<_, Error>>()?;
         // The floor of the state does not include expired values until an entry removes them.
-        let expired = keys.iter().filter_map(|key| state.map.get(key));
-        let expired = expired.filter(|item| item.is_expired(state.clock));
+        let expired = keys.iter().filter_map(|key| state.map.header(key));
+        let expired = expired.filter(|item| item.expires.has_passed(state.clock));
         let version_floor =
             expired.map(|item| item.version + 1).fold(state.version_floor, Version::max);
         self.check_trusted()?;
@@ -145,7 +145,7 @@ impl Replica {
         let lag_ms = if consistency == Consistency::Stale { self.lag_ms() } else { None };
         let (item, at) = self.state.read(|state| {
             let item = state.read(key)?;
-            Ok::<_, Error>((item.cloned(), position(state)?))
+            Ok::<_, Error>((item, position(state)?))
         })?;
         self.check_trusted()?;
         Ok(Read { at, now: self.time.now().group_ms(), item, lag_ms })

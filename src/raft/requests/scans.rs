@@ -6,6 +6,7 @@
 
 use crate::raft::replica::Replica;
 use crate::raft::requests::reads::position;
+use crate::store::map::Stored;
 use crate::store::state::State;
 use crate::types::consistency::Consistency;
 use crate::types::deadline::Deadline;
@@ -33,7 +34,10 @@ impl Replica {
             Want::Count => Found::Count(count(&state, &scan.span, deadline).await?),
             Want::Page { limit, bytes, reverse, keys_only } => {
                 let items = state.span(&scan.span);
-                let listed = |(key, item)| Listed::of(key, item, keys_only);
+                let listed = |it: Stored<'_>| {
+                    let value = (!keys_only).then(|| it.item().value);
+                    Listed::of(it.key, it.header, value)
+                };
                 let limit = (limit as usize).clamp(1, SCAN_PART_KEYS_MAX);
                 let bytes = (bytes as usize).min(SCAN_PAGE_BYTES_MAX);
                 if reverse {
@@ -49,15 +53,15 @@ impl Replica {
 }
 
 pub(crate) async fn count(state: &State, span: &Span, deadline: Deadline) -> Result<u64, Error> {
-    if span.is_everything() && !state.is_hiding() {
-        return Ok(state.keys_with_value());
+    if let Some(keys) = state.count(span, state.clock) {
+        return Ok(keys as u64);
     }
     let (mut items, mut counted) = (state.range(span), 0);
     loop {
         let mut seen = 0;
-        for (_, item) in items.by_ref().take(COUNT_STEP_KEYS) {
+        for stored in items.by_ref().take(COUNT_STEP_KEYS) {
             seen += 1;
-            counted += u64::from(!item.is_expired(state.clock));
+            counted += u64::from(!stored.header.expires.has_passed(state.clock));
         }
         if seen < COUNT_STEP_KEYS {
             return Ok(counted);

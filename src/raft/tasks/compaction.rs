@@ -66,7 +66,7 @@ pub(crate) async fn run(
         let needs_log = group.leads() && sends.need_log(|follower| lag(&group, applied, follower));
         let held = if needs_log { held_bytes(&storage, schedule.bytes) } else { 0 };
         // The next snapshot is about as large as the newest one, or smaller if keys were deleted.
-        let next_bytes = storage.snapshot_bytes().min(state.read(State::memory));
+        let next_bytes = storage.snapshot_bytes().min(state.read(State::snapshot_bytes_max));
         // Repeated until there is a snapshot: openraft ignores the request while it works on
         // another one.
         if schedule.is_due(held)

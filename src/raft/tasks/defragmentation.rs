@@ -2,7 +2,6 @@
 //! left on pages whose other nodes are gone. It happens when many keys were deleted here and there,
 //! or were replaced during a backup.
 
-use std::ops::Bound;
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
@@ -33,14 +32,14 @@ pub(crate) async fn run(state: SharedState) {
         if before == 0 {
             continue;
         }
-        let (used, mut from) = (MemoryBudget::used(), Some(Bound::Unbounded));
+        let (used, mut from) = (MemoryBudget::used(), Some(0));
         // While a task reads a frozen state, the old nodes stay, and each node that moves takes
         // more memory.
         while let Some(next) = from.take()
             && !MemoryBudget::has_grown(used)
         {
             let started = Instant::now();
-            from = state.change(|state| state.move_nodes(next, MOVED_KEYS));
+            from = state.change(|state| state.map.reallocate(next, MOVED_KEYS));
             sleep(pause_after(started)).await;
         }
         sleep(pause).await;

@@ -65,11 +65,12 @@ impl<K: RedisKv> Session<K> {
 
     /// `SCAN cursor [MATCH pattern] [COUNT count] [TYPE type]`
     pub(super) async fn scan(&self, args: &[Bytes]) -> Result<Reply, CommandError> {
-        let ScanArgs { after, pattern, count, kind } =
+        let ScanArgs { cursor, pattern, count, kind } =
             ScanArgs::parse(&mut Args::new(args, self.database))?;
+        let after = scan::use_cursor(cursor);
         let limit = u32::try_from(count).unwrap_or(u32::MAX).min(SCAN_LIMIT_MAX);
         let (keys, more) = self.page(pattern.spans(), after.as_ref(), limit).await?;
-        let cursor = keys.last().filter(|_| more).cloned().map_or(0, scan::cursor_after);
+        let cursor = keys.last().filter(|_| more).cloned().map_or(0, scan::save_cursor);
         let (mut names, mut steps) = (Vec::new(), Steps::default());
         for key in &keys {
             pace(&mut steps).await;

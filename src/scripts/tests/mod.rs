@@ -30,16 +30,17 @@ impl Base for Items {
         Ok(())
     }
 
-    fn item(&self, key: &Key) -> Option<&Item> {
-        self.0.iter().find(|(held, _)| held == key).map(|(_, item)| item)
+    fn item(&self, key: &Key) -> Option<Item> {
+        self.0.iter().find(|(held, _)| held == key).map(|(_, item)| item.clone())
     }
 
-    fn keys<'a>(
-        &'a self,
-        span: Span,
-        _: TimestampMs,
-    ) -> Box<dyn Iterator<Item = (&'a Key, bool)> + 'a> {
-        Box::new(self.0.iter().filter(move |(key, _)| span.holds(key)).map(|(key, _)| (key, false)))
+    fn keys(&self, span: Span, _: TimestampMs) -> Box<dyn Iterator<Item = (Key, bool)> + '_> {
+        Box::new(
+            self.0
+                .iter()
+                .filter(move |(key, _)| span.holds(key))
+                .map(|(key, _)| (key.clone(), false)),
+        )
     }
 
     fn version_floor(&self) -> Version {

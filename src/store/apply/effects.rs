@@ -1,11 +1,10 @@
 //! Applies effects to the map, and reports them to watchers.
 
-use std::ops::Bound;
 use std::sync::Arc;
 
-use keyspace::Effect;
 use keyspace::effect::EffectOp;
 use keyspace::event::KeyEvent;
+use keyspace::{Effect, names};
 
 use crate::planted::{self, Bug};
 use crate::store::state::State;
@@ -27,14 +26,15 @@ pub(super) fn apply(state: &mut State, effect: &Effect, ts: TimestampMs) {
                 effect.mutate(item, ts);
                 (Change::Collection { expires: item.expires.at() }, ts)
             };
-            state.edit(key, mutate).unwrap_or_else(|| replace(state, effect, None, ts))
+            state.map.edit(key, mutate).unwrap_or_else(|| replace(state, effect, None, ts))
         }
         EffectOp::Put { .. } | EffectOp::Restore(_) | EffectOp::Delete => {
             replace(state, effect, None, ts)
         }
-        EffectOp::CopyFrom(_) | EffectOp::SetExpiry(_) | EffectOp::Splice { .. } => {
-            replace(state, effect, state.map.get(effect.input()).cloned(), ts)
-        }
+        EffectOp::CopyFrom(_)
+        | EffectOp::RestoreFrom { .. }
+        | EffectOp::SetExpiry(_)
+        | EffectOp::Splice { .. } => replace(state, effect, state.map.get(effect.input()), ts),
     };
     state.report(|| Event { key: key.clone(), change, ts, version: *version, notice: *event });
 }
@@ -47,7 +47,7 @@ fn replace(
     ts: TimestampMs,
 ) -> (Change, TimestampMs) {
     let Some(mut item) = effect.apply(input, ts) else {
-        state.remove(&effect.key);
+        state.map.remove(&effect.key);
         raise_floor(state, effect);
         let has_expired = effect.event == Some(KeyEvent::Expired);
         return if has_expired { (Change::Expire, state.clock) } else { (Change::Delete, ts) };
@@ -62,13 +62,13 @@ fn replace(
         None => Change::Put { value: item.value.clone(), expires },
     };
     let is_renewed =
-        state.insert(&effect.key, item).is_some_and(|old| old.version == effect.version);
+        state.map.insert(&effect.key, item).is_some_and(|old| old.version == effect.version);
     (if is_renewed { Change::Notice } else { change }, ts)
 }
 
 /// Makes the next version of a key continue above that of its deletion.
 pub(super) fn raise_floor(state: &mut State, effect: &Effect) {
-    if !planted::bug(Bug::ForgetFloor) {
+    if !planted::bug(Bug::ForgetFloor) && names::staging_token(&effect.key).is_none() {
         // A transaction may have chosen the version before other keys raised the floor.
         let floor = state.floors.of(&effect.key).saturating_add(1).max(effect.version);
         state.version_floor = state.version_floor.max(floor);
@@ -80,14 +80,13 @@ pub(super) fn raise_floor(state: &mut State, effect: &Effect) {
 pub(super) fn remove_expired(state: &mut State) {
     let hidden = state.moves.clone().filter(|moves| moves.is_hiding());
     let looked = hidden.as_ref().and_then(|moves| moves.expired.as_ref());
-    let from = looked.map_or(Bound::Unbounded, Bound::Excluded);
-    let expired = state.by_expiry.range::<_, (TimestampMs, Key)>((from, Bound::Unbounded));
+    let expired = state.map.expiries(looked.map_or(0, |last| state.map.expiry_rank_after(last)));
     let expired = expired.take_while(|(expires, _)| *expires <= state.clock);
     let expired = expired.filter(|(_, key)| !state.open_txns.locks(key)).take(EXPIRIES_MAX);
-    let expired: Vec<(TimestampMs, Key)> = expired.cloned().collect();
+    let expired: Vec<(TimestampMs, Key)> = expired.collect();
     for (_, key) in &expired {
         if hidden.as_ref().is_none_or(|moves| !moves.hide(key)) {
-            let version = state.map.get(key).map_or(0, |item| item.version + 1);
+            let version = state.map.header(key).map_or(0, |header| header.version + 1);
             let (key, op, event) = (key.clone(), EffectOp::Delete, Some(KeyEvent::Expired));
             apply(state, &Effect { key, op, version, event }, state.clock);
         }

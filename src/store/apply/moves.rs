@@ -1,9 +1,12 @@
 //! Carries out the steps of moves: see [`crate::types::moves`].
 
-use std::ops::Bound;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use keyspace::chunk::CorruptChunks;
+
 use crate::planted::{self, Bug};
+use crate::store::map::Stored;
 use crate::store::state::State;
 use crate::types::command::Refusal;
 use crate::types::hash::{HashRange, Token};
@@ -120,23 +123,21 @@ fn copy(
         // Values live longer by the time that this part took to arrive, never shorter.
         incoming.ahead_ms = state.clock.wrapping_sub(copied.clock).cast_signed();
     }
-    let is_next = number == incoming.parts;
-    if !is_next || !state.dedup.copy(&copied.named, current(state), state.clock, incoming.ahead_ms)
-    {
+    if number != incoming.parts {
         return None;
     }
-    for (key, item) in &copied.items {
+    let items = assemble(state, copied, incoming.ahead_ms).ok()?;
+    if !state.dedup.copy(&copied.named, current(state), state.clock, incoming.ahead_ms) {
+        return None;
+    }
+    for (key, item) in items {
         match item {
-            Some(item) => {
-                let expires = item.expires.at();
-                let expires = expires.map(|at| at.saturating_add_signed(incoming.ahead_ms));
-                state.insert(key, Item { expires: expires.into(), ..item.clone() });
-            }
-            None => drop(state.remove(key)),
+            Some(item) => drop(state.map.insert(key, item)),
+            None => state.map.remove(key),
         }
     }
     incoming.parts += 1;
-    incoming.keys += copied.items.len() as u64;
+    incoming.keys += copied.keys();
     if let Some(last) = copied.last {
         state.version_floor = state.version_floor.max(last.version_floor);
         state.floors.note_all(state.version_floor);
@@ -154,6 +155,24 @@ fn copy(
         state.report_move(KeysMoved::Arrived { source, first, last });
     }
     Some(())
+}
+
+/// The items that the keys of a part have after it. The group serves none of them before the last
+/// part, so a large collection can arrive in many.
+fn assemble<'a>(
+    state: &State,
+    copied: &'a Copied,
+    ahead_ms: i64,
+) -> Result<BTreeMap<&'a Key, Option<Item>>, CorruptChunks> {
+    let mut items = BTreeMap::new();
+    for (key, chunk) in &copied.chunks {
+        let mut item = chunk.apply(items.remove(key).unwrap_or_else(|| state.map.get(key)))?;
+        if let Some(item) = item.as_mut().filter(|_| chunk.is_last()) {
+            item.expires = item.expires.at().map(|at| at.saturating_add_signed(ahead_ms)).into();
+        }
+        items.insert(key, item);
+    }
+    Ok(items)
 }
 
 fn hand_over(
@@ -222,24 +241,23 @@ pub(super) fn delete_some(state: &mut State) {
     if moves.to_delete.0.is_empty() {
         return;
     }
-    let from = moves.deleted_up_to.as_ref().map_or(Bound::Unbounded, Bound::Excluded);
-    let mut keys = state.map.range::<_, Key>((from, Bound::Unbounded));
+    let mut keys = state.map.after(moves.deleted_up_to.as_ref());
     let (mut away, mut last) = (Vec::new(), None);
-    for (key, _) in keys.by_ref().take(LOOKED_KEYS_MAX) {
-        last = Some(key);
-        if contains(&moves.to_delete.0, Token::of_key(key)) {
-            away.push(key.clone());
+    for Stored { key, .. } in keys.by_ref().take(LOOKED_KEYS_MAX) {
+        if contains(&moves.to_delete.0, Token::of_key(last.insert(key.clone()))) {
+            away.push(key);
             if away.len() == DELETED_KEYS_MAX {
                 break;
             }
         }
     }
-    moves.deleted_up_to = keys.next().and(last).cloned();
+    moves.deleted_up_to = keys.next().and(last);
+    drop(keys);
     if moves.deleted_up_to.is_none() {
         moves.to_delete = Ranges::default();
     }
     for key in &away {
-        state.remove(key);
+        state.map.remove(key);
     }
     keep(state, moves);
 }
@@ -252,8 +270,8 @@ pub fn end_all(state: &mut State) {
     let incoming = moves.incoming.as_ref().map_or(&[][..], |incoming| &incoming.ranges.0);
     let foreign = union(&moves.to_delete.0, incoming);
     let away = state.map.keys().filter(|key| contains(&foreign, Token::of_key(key)));
-    for key in away.cloned().collect::<Vec<Key>>() {
-        state.remove(&key);
+    for key in away.collect::<Vec<Key>>() {
+        state.map.remove(&key);
     }
 }
 

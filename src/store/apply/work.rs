@@ -3,6 +3,8 @@
 
 use bytes::Bytes;
 use keyspace::Effect;
+use keyspace::chunk::Chunk;
+use keyspace::collections::Mutation;
 use keyspace::effect::EffectOp;
 
 use crate::store::state::State;
@@ -16,8 +18,6 @@ use crate::types::moves::MoveStep;
 pub(crate) const INLINE_WORK_MAX: usize = 16 * 1024;
 /// Copying and hashing this many bytes of a string counts as one unit.
 const STRING_BYTES_PER_UNIT: usize = 4096;
-/// The same for elements, which are inserted one by one.
-const ELEMENT_BYTES_PER_UNIT: usize = 64;
 
 /// The work of applying a batch to a state; at least 1.
 pub(crate) fn of_batch(state: &State, batch: &Batch) -> usize {
@@ -33,7 +33,9 @@ pub(crate) fn of_action(state: &State, action: &Action) -> usize {
             prepared.map_or(1, |it| it.read.len() + of_effects(state, &it.effects))
         }
         Action::Expire => EXPIRIES_MAX,
-        Action::Move(MoveStep::Copy { copied, .. }) => copied.items.len(),
+        Action::Move(MoveStep::Copy { copied, .. }) => {
+            copied.chunks.iter().map(|(_, chunk)| of_chunk(chunk)).sum()
+        }
         _ => 1,
     }
 }
@@ -43,19 +45,34 @@ pub(crate) fn of_item(item: &Item) -> usize {
     1 + Bytes::len(&item.value.data) / STRING_BYTES_PER_UNIT
 }
 
+fn of_chunk(chunk: &Chunk) -> usize {
+    match chunk {
+        Chunk::Put(item) => of_item(item),
+        Chunk::Mutate(mutations) => 1 + mutations.iter().map(of_mutation).sum::<usize>(),
+        Chunk::Delete | Chunk::Begin(_) | Chunk::End { .. } => 1,
+    }
+}
+
+fn of_mutation(mutation: &Mutation) -> usize {
+    1 + mutation.work(usize::MAX)
+}
+
 fn of_effects(state: &State, effects: &[Effect]) -> usize {
     // The longest string that these effects have written, which a later one may change again.
     let mut longest = 0;
     let works = effects.iter().map(|effect| {
-        let held = || state.map.get(effect.input()).map_or(0, |item| Bytes::len(&item.value.data));
+        let held =
+            || state.map.get_large(effect.input()).map_or(0, |item| Bytes::len(&item.value.data));
         let bytes = match &effect.op {
-            EffectOp::Mutate(mutation) => return 1 + mutation.bytes() / ELEMENT_BYTES_PER_UNIT,
+            EffectOp::Mutate(mutation) => return of_mutation(mutation),
             EffectOp::Delete | EffectOp::Publish(_) | EffectOp::Notify => return 1,
             EffectOp::Put { .. } | EffectOp::Restore(_) => effect.bytes(),
             EffectOp::Splice { offset, data } => {
                 held().max(longest).max(*offset as usize + data.len())
             }
-            EffectOp::CopyFrom(_) | EffectOp::SetExpiry(_) => held().max(longest),
+            EffectOp::CopyFrom(_) | EffectOp::RestoreFrom { .. } | EffectOp::SetExpiry(_) => {
+                held().max(longest)
+            }
         };
         longest = longest.max(bytes);
         1 + bytes / STRING_BYTES_PER_UNIT

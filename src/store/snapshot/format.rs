@@ -23,7 +23,7 @@ use crate::types::moves::Moves;
 use crate::types::topology::Claim;
 
 const MAGIC: [u8; 8] = *b"SAGESNAP";
-const FORMAT_VERSION: u16 = 1;
+const FORMAT_VERSION: u16 = 2;
 /// The bytes before the encoded header.
 pub(super) const PREFIX_BYTES: usize = 16;
 /// The lengths before a block. An end mark is two lengths of 0.
@@ -121,7 +121,7 @@ impl Header {
             version_floor: state.version_floor,
             floors: state.floors.clone(),
             keys: state.keys(),
-            bytes: state.bytes,
+            bytes: state.map.bytes(),
             clock: state.clock,
             remembered: state.dedup.count(),
             open_txns: state.open_txns.count(),

@@ -2,9 +2,9 @@
 //!
 //! A length is compared with the rest of the file before memory is reserved for it.
 
-use std::collections::VecDeque;
 use std::io::Read;
 
+use keyspace::chunk::Chunk;
 use serde::de::DeserializeOwned;
 
 use crate::store::dedup::Remembered;
@@ -13,16 +13,11 @@ use crate::store::snapshot::codec::unpack;
 use crate::store::snapshot::format::{
     BLOCK_HEAD_BYTES, CHECKSUM_BYTES, Checksum, Header, PREFIX_BYTES, ReadError,
 };
-use crate::store::state::{State, size_of};
+use crate::store::state::State;
 use crate::types::codec::DecodeError;
-use crate::types::item::Item;
+use crate::types::item::ItemHeader;
 use crate::types::key::Key;
 use crate::types::limits::{SNAPSHOT_BLOCK_BYTES_MAX, VERSION_MAX};
-
-/// The number of items that are held back while a file is read. The map splits a full leaf in the
-/// middle, so rising keys would leave each leaf half full. Every second key is inserted later, and
-/// fills the leaf between its neighbours.
-const HELD_BACK: usize = 32;
 
 /// Reads the header of a file of `len` bytes. The rest of the file remains unchecked.
 pub(super) fn read_header(file: impl Read, len: u64) -> Result<Header, ReadError> {
@@ -32,23 +27,14 @@ pub(super) fn read_header(file: impl Read, len: u64) -> Result<Header, ReadError
 /// Reads the whole state in a file of `len` bytes.
 pub(super) fn read_state(file: impl Read, len: u64) -> Result<State, ReadError> {
     let mut state = State::default();
-    let mut refused = Ok(());
-    let mut held_back = VecDeque::with_capacity(HELD_BACK);
-    let mut hold = false;
+    let (mut refused, mut incomplete) = (Ok(()), None);
     visit(file, len, |part| match part {
         Part::Header(header) => state = header.to_state(),
-        Part::Item(key, item) => {
-            hold = !hold;
-            let next = if hold {
-                held_back.push_back((key, item));
-                if held_back.len() > HELD_BACK { held_back.pop_front() } else { None }
-            } else {
-                Some((key, item))
-            };
-            if let Some((key, item)) = next {
-                state.insert(&key, item);
-            }
-        }
+        Part::Chunk(key, chunk) => match chunk.apply(incomplete.take()) {
+            Ok(Some(item)) if chunk.is_last() => drop(state.map.insert(&key, item)),
+            Ok(item) => incomplete = item,
+            Err(_) => refused = Err("the chunks of a collection don't add up"),
+        },
         Part::Remembered(record) => {
             let restored = state.dedup.restore(record);
             refused = refused.and(restored);
@@ -59,9 +45,6 @@ pub(super) fn read_state(file: impl Read, len: u64) -> Result<State, ReadError> 
         }
     })?;
     refused.map_err(|reason| ReadError::Damaged(reason.into()))?;
-    for (key, item) in held_back {
-        state.insert(&key, item);
-    }
     Ok(state)
 }
 
@@ -70,8 +53,8 @@ pub(super) fn read_state(file: impl Read, len: u64) -> Result<State, ReadError> 
 pub enum Part<'a> {
     /// Comes first, once.
     Header(&'a Header),
-    /// A key and its item. Keys rise.
-    Item(Key, Item),
+    /// A key with its item, or with a chunk of it. Keys rise.
+    Chunk(Key, Chunk),
     /// A session or the result of a write. Comes after all items.
     Remembered(Remembered),
     /// An open transaction. Comes last.
@@ -89,7 +72,8 @@ pub(super) fn visit(
     let header = file.header()?;
     visitor(Part::Header(&header));
     let (mut keys, mut bytes, mut remembered, mut open_txns) = (0, 0, 0, 0);
-    let mut last: Option<Key> = None;
+    // The last key, and whether more of its chunks follow.
+    let (mut last, mut is_open): (Option<Key>, _) = (None, false);
     while file.block()? {
         let mut block = &file.block[..];
         while !block.is_empty() {
@@ -103,17 +87,28 @@ pub(super) fn visit(
                 remembered += 1;
                 continue;
             }
-            let (key, item): (Key, Item) = take(&mut block)?;
-            if last.as_ref().is_some_and(|last| *last >= key) {
+            let (key, chunk): (Key, Chunk) = take(&mut block)?;
+            let is_in_order = match chunk {
+                Chunk::Put(_) | Chunk::Begin(_) => !is_open && last.as_ref() < Some(&key),
+                Chunk::Mutate(_) | Chunk::End { .. } => is_open && last.as_ref() == Some(&key),
+                Chunk::Delete => false,
+            };
+            if !is_in_order {
                 return Err(ReadError::Damaged(format!("key {key:?} is out of order")));
             }
-            if item.version > VERSION_MAX {
-                return Err(ReadError::Damaged(format!("the version of key {key:?} is too high")));
+            if let Some(ItemHeader { version, bytes: value, .. }) = chunk.header() {
+                if version > VERSION_MAX {
+                    return Err(ReadError::Damaged(format!(
+                        "the version of key {key:?} is too high"
+                    )));
+                }
+                keys += 1;
+                bytes = (value as u64)
+                    .saturating_add(bytes)
+                    .saturating_add(key.as_bytes().len() as u64);
             }
-            keys += 1;
-            bytes += size_of(&key, &item.value);
-            last = Some(key.clone());
-            visitor(Part::Item(key, item));
+            (last, is_open) = (Some(key.clone()), !chunk.is_last());
+            visitor(Part::Chunk(key, chunk));
         }
     }
     let found = [keys, bytes, remembered, open_txns];

@@ -2,6 +2,7 @@
 
 use std::io::{self, Write};
 
+use keyspace::chunk::Chunks;
 use serde::Serialize;
 
 use crate::store::snapshot::codec::pack;
@@ -14,8 +15,8 @@ use crate::types::limits::{SNAPSHOT_BLOCK_BYTES, SNAPSHOT_BLOCK_BYTES_MAX};
 pub(super) fn write_state(state: &State, out: impl Write) -> io::Result<()> {
     let mut file = Sections::new(out);
     file.section(&[&Header::of(state).encode()])?;
-    for record in &state.map {
-        file.record(&record)?;
+    for (key, item) in state.map.items() {
+        Chunks::new(None, Some(item)).try_for_each(|chunk| file.record(&(&key, chunk)))?;
     }
     for record in state.dedup.remembered() {
         file.record(&record)?;

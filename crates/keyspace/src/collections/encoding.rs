@@ -1,6 +1,5 @@
 //! What the binary and JSON encodings of hashes, lists and sets share.
 
-use serde::ser::SerializeSeq;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::bounded::bounded;
@@ -8,16 +7,31 @@ use crate::collections::{ELEMENT_OVERHEAD_BYTES, Element};
 use crate::escaped;
 use crate::limits::ELEMENTS_MAX;
 
-/// Encodes a list of `len` items.
-pub(super) fn encode<S: Serializer>(
-    len: usize,
-    mut items: impl Iterator<Item: Serialize>,
-    serializer: S,
-) -> Result<S::Ok, S::Error> {
-    let mut list = serializer.serialize_seq(Some(len))?;
-    items.try_for_each(|item| list.serialize_element(&item))?;
-    list.end()
+/// Bytes that are encoded like an [`Element`].
+pub(super) struct Borrowed<'a>(pub(super) &'a [u8]);
+
+impl Serialize for Borrowed<'_> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_bytes(self.0)
+    }
 }
+
+/// A list with these items.
+pub(super) struct Sequence<F>(pub(super) F);
+
+impl<F: Fn() -> I, I: ExactSizeIterator<Item: Serialize>> Serialize for Sequence<F> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_seq(self.0())
+    }
+}
+
+/// A table as it is decoded: whether it has the large encoding, and its items.
+#[derive(Deserialize)]
+#[serde(bound = "T: Deserialize<'de>")]
+pub(super) struct Decoded<T>(
+    pub(super) bool,
+    #[serde(deserialize_with = "decode")] pub(super) Vec<T>,
+);
 
 /// Decodes a list of at most [`ELEMENTS_MAX`] items.
 pub(super) fn decode<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
@@ -32,8 +46,8 @@ pub(super) fn bytes(elements: &[Element]) -> usize {
 }
 
 /// Appends a JSON array of strings. Bytes that are not UTF-8 are [`escaped`].
-pub(super) fn render_array<'a>(elements: impl Iterator<Item = &'a Element>, json: &mut Vec<u8>) {
-    let texts = elements.map(|element| escaped::to_text(element));
+pub(super) fn render_array<'a>(elements: impl Iterator<Item = &'a [u8]>, json: &mut Vec<u8>) {
+    let texts = elements.map(escaped::to_text);
     serde_json::Serializer::new(json).collect_seq(texts).expect("text has a JSON form");
 }
 
@@ -63,7 +77,7 @@ pub(super) mod testing {
     pub(crate) fn assert_round_trips(collection: impl Into<Collection>) {
         let collection = collection.into();
         let encoded = postcard::to_stdvec(&collection).expect("encoded");
-        assert!(encoded.len() <= collection.bytes() + 2);
+        assert!(encoded.len() <= collection.bytes() + 4);
         assert_eq!(postcard::from_bytes::<Collection>(&encoded).expect("decoded"), collection);
         let mut json = Vec::new();
         collection.render_json(&mut json);

@@ -1,20 +1,23 @@
-//! Hashes: fields with values, ordered by the bytes of the fields.
+//! Hashes: fields with values. A small hash keeps the order in which its fields were added.
 
-use std::collections::BTreeMap;
+use std::ops::{Deref, Range};
+use std::{fmt, iter};
 
-use imbl::OrdMap;
-use serde::de::Error;
+use serde::de::{Error, MapAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use crate::collections::{ELEMENT_OVERHEAD_BYTES, Element, Summary, encoding};
+use crate::collections::encoding::{self, Borrowed, Decoded, Sequence};
+use crate::collections::table::Table;
+use crate::collections::{ELEMENT_OVERHEAD_BYTES, Element, PageSpace};
 use crate::escaped;
+use crate::tree::{Record, Summary};
 
-/// A hash.
-#[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Hash {
-    fields: OrdMap<Element, Element>,
-    summary: Summary,
-}
+/// The default of `hash-max-listpack-entries` in Redis.
+const LISTPACK_LEN_MAX: usize = 512;
+
+/// A hash. The order of its fields doesn't count in comparisons.
+#[derive(Clone, PartialEq, Eq, Default)]
+pub struct Hash(pub(super) Table<false>);
 
 /// A change of a [`Hash`](struct@Hash).
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -28,43 +31,66 @@ pub enum HashMutation {
 impl Hash {
     /// The number of fields.
     pub fn len(&self) -> usize {
-        self.fields.len()
+        self.0.len()
     }
 
     /// Whether there are no fields.
     pub fn is_empty(&self) -> bool {
-        self.fields.is_empty()
+        self.len() == 0
     }
 
     /// The value of a field.
-    pub fn get(&self, field: &[u8]) -> Option<&Element> {
-        self.fields.get(field)
+    pub fn get(&self, field: &[u8]) -> Option<&[u8]> {
+        self.0.get(field)
     }
 
-    /// All fields with their values, in the order of the fields.
-    pub fn iter(&self) -> impl DoubleEndedIterator<Item = (&Element, &Element)> {
-        self.fields.iter()
+    /// All fields with their values.
+    pub fn iter(&self) -> impl Iterator<Item = (&[u8], &[u8])> {
+        self.range(0..usize::MAX)
+    }
+
+    /// Those with these ranks in [`Hash::iter`].
+    pub fn range(&self, ranks: Range<usize>) -> impl Iterator<Item = (&[u8], &[u8])> {
+        self.0.range(ranks).map(|record| (record.name, record.value))
+    }
+
+    /// Visits about `count` fields from a cursor on, and returns the next cursor, as `HSCAN` does.
+    pub fn scan<E>(
+        &self,
+        cursor: u64,
+        count: usize,
+        mut visit: impl FnMut(&[u8], &[u8]) -> Result<(), E>,
+    ) -> Result<u64, E> {
+        let mut visit = |record: Record<'_>| visit(record.name, record.value);
+        if self.is_listpack() {
+            return self.0.iter().try_for_each(visit).map(|()| 0);
+        }
+        self.0.scan(cursor, count, &mut visit)
+    }
+
+    pub(super) fn is_listpack(&self) -> bool {
+        self.0.fits_listpack(LISTPACK_LEN_MAX)
     }
 
     pub(super) fn summary(&self) -> Summary {
-        self.summary
+        self.0.summary()
+    }
+
+    pub(super) fn memory(&self) -> usize {
+        self.0.tree().memory()
+    }
+
+    pub(super) fn slice(&self, from: usize, space: &mut PageSpace) -> Self {
+        let pairs = self.range(from..usize::MAX);
+        pairs.take_while(|(field, value)| space.takes(field.len() + value.len())).collect()
     }
 
     pub(super) fn apply(&mut self, mutation: &HashMutation) {
         match mutation {
-            HashMutation::Set(pairs) => {
-                for (field, value) in pairs {
-                    self.set(field, value.clone());
-                }
-            }
-            HashMutation::Remove(fields) => {
-                for field in fields {
-                    if let Some(old) = self.fields.remove(field) {
-                        self.summary.remove(field, &old);
-                    }
-                }
-            }
+            HashMutation::Set(pairs) => pairs.iter().for_each(|it| self.0.set(&it.0, &it.1)),
+            HashMutation::Remove(fields) => fields.iter().for_each(|field| self.0.remove(field)),
         }
+        self.0.shrink();
     }
 
     pub(super) fn render_json(&self, json: &mut Vec<u8>) {
@@ -74,16 +100,26 @@ impl Hash {
     }
 
     pub(super) fn parse_json(json: &str) -> serde_json::Result<Self> {
-        let texts: BTreeMap<String, String> = serde_json::from_str(json)?;
-        let unescape = encoding::unescape;
-        Ok(texts.iter().map(|(field, value)| (unescape(field), unescape(value))).collect())
-    }
+        /// Keeps the order of the fields.
+        struct ObjectVisitor;
 
-    fn set(&mut self, field: &Element, value: Element) {
-        self.summary.add(field, &value);
-        if let Some(old) = self.fields.insert(field.clone(), value) {
-            self.summary.remove(field, &old);
+        impl<'de> Visitor<'de> for ObjectVisitor {
+            type Value = Hash;
+
+            fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                f.write_str("an object of strings")
+            }
+
+            fn visit_map<A: MapAccess<'de>>(self, mut object: A) -> Result<Hash, A::Error> {
+                let pairs = iter::from_fn(|| object.next_entry::<String, String>().transpose());
+                let unescape = escaped::to_bytes;
+                pairs.map(|pair| pair.map(|it| (unescape(&it.0), unescape(&it.1)))).collect()
+            }
         }
+
+        let mut parser = serde_json::Deserializer::from_str(json);
+        let hash = parser.deserialize_map(ObjectVisitor)?;
+        parser.end().map(|()| hash)
     }
 }
 
@@ -99,29 +135,35 @@ impl HashMutation {
     }
 }
 
-impl FromIterator<(Element, Element)> for Hash {
-    fn from_iter<I: IntoIterator<Item = (Element, Element)>>(pairs: I) -> Self {
-        let mut hash = Self::default();
+impl<T: Deref<Target = [u8]>> FromIterator<(T, T)> for Hash {
+    fn from_iter<I: IntoIterator<Item = (T, T)>>(pairs: I) -> Self {
+        let mut table = Table::default();
         for (field, value) in pairs {
-            hash.set(&field, value);
+            table.set(&field, &value);
         }
-        hash
+        table.shrink();
+        Self(table)
+    }
+}
+
+impl fmt::Debug for Hash {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_set().entries(self.0.iter()).finish()
     }
 }
 
 impl Serialize for Hash {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        encoding::encode(self.len(), self.iter(), serializer)
+        let pairs = || self.0.iter().map(|it| (Borrowed(it.name), Borrowed(it.value)));
+        (self.0.is_large(), Sequence(pairs)).serialize(serializer)
     }
 }
 
 impl<'de> Deserialize<'de> for Hash {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        let pairs: Vec<(Element, Element)> = encoding::decode(deserializer)?;
-        if !pairs.is_sorted_by(|one, next| one.0 < next.0) {
-            return Err(D::Error::custom("the fields of a hash are not sorted and distinct"));
-        }
-        Ok(Self::from_iter(pairs))
+        let Decoded::<(Element, Element)>(is_large, pairs) = Decoded::deserialize(deserializer)?;
+        let records = pairs.iter().map(|(name, value)| Record { name, value });
+        Table::decoded(is_large, records).map(Self).map_err(D::Error::custom)
     }
 }
 
@@ -135,25 +177,30 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_hash_equals_its_rebuilt_copy(
+        fn a_small_hash_keeps_the_order_of_insertion(
             all in vec((vec((element(), element()), 0..6), vec(element(), 0..4)), 0..8),
         ) {
-            let (mut hash, mut model) = (Hash::default(), BTreeMap::new());
+            let (mut hash, mut model) = (Hash::default(), Vec::<(Element, Element)>::new());
             for (pairs, removed) in all {
-                model.extend(pairs.clone());
-                model.retain(|field, _| !removed.contains(field));
+                for (field, value) in pairs.clone() {
+                    match model.iter_mut().find(|(other, _)| *other == field) {
+                        Some(pair) => pair.1 = value,
+                        None => model.push((field, value)),
+                    }
+                }
+                model.retain(|(field, _)| !removed.contains(field));
                 hash.apply(&HashMutation::Set(pairs));
                 hash.apply(&HashMutation::Remove(removed));
             }
-            prop_assert!(hash.iter().eq(&model));
+            prop_assert!(hash.iter().eq(model.iter().map(|(field, value)| (&**field, &**value))));
             assert_round_trips(hash);
         }
     }
 
     #[test]
-    fn only_the_canonical_encoding_is_accepted() {
-        for (fields, is_valid) in [(["a", "b"], true), (["b", "a"], false), (["a", "a"], false)] {
-            let encoded = postcard::to_stdvec(&fields.map(|field| (field, "v"))[..]);
+    fn a_repeated_field_is_refused() {
+        for (fields, is_valid) in [(["b", "a"], true), (["a", "a"], false)] {
+            let encoded = postcard::to_stdvec(&(false, &fields.map(|field| (field, "v"))[..]));
             assert_eq!(postcard::from_bytes::<Hash>(&encoded.expect("encoded")).is_ok(), is_valid);
         }
     }

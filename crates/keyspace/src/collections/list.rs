@@ -1,24 +1,20 @@
 //! Lists: elements in the order in which clients have placed them.
-//!
-//! The vector's shape changes only at its ends. To insert or remove in the middle, a mutation pops
-//! the elements up to the index from the nearer end, and pushes them back. That costs no more than
-//! the search for the index did. It avoids imbl's splitting and joining, which unbalances the tree
-//! and has had bugs that panic.
 
-use std::iter;
-use std::ops::Range;
+use std::ops::{Deref, Range};
+use std::{fmt, iter};
 
-use imbl::Vector;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use crate::collections::{ELEMENT_OVERHEAD_BYTES, Element, Summary, encoding};
+use crate::collections::encoding::{self, Borrowed};
+use crate::collections::{ELEMENT_OVERHEAD_BYTES, Element, PageSpace};
+use crate::tree::{Record, Summary, Tree};
 
-/// A list.
-#[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct List {
-    elements: Vector<Element>,
-    summary: Summary,
-}
+/// The default of `list-max-listpack-size` in Redis, in bytes.
+const LISTPACK_BYTES_MAX: usize = 8 * 1024;
+
+/// A list. Its records have no names.
+#[derive(Clone, PartialEq, Eq, Default)]
+pub struct List(pub(super) Tree);
 
 /// One end of a list.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -41,10 +37,16 @@ pub enum ListMutation {
         /// How many at the tail.
         right: usize,
     },
-    /// Replaces the element at an index.
-    Set(usize, Element),
-    /// Inserts an element, which then has this index.
-    Insert(usize, Element),
+    /// Replaces consecutive elements by others.
+    Splice {
+        /// The index of the first one.
+        index: usize,
+        /// How many are removed.
+        removed: usize,
+        /// The new ones.
+        #[serde(deserialize_with = "encoding::decode")]
+        elements: Vec<Element>,
+    },
     /// Removes the elements at these indexes, which ascend.
     Remove(#[serde(deserialize_with = "encoding::decode")] Vec<usize>),
 }
@@ -59,50 +61,70 @@ impl End {
 impl List {
     /// The number of elements.
     pub fn len(&self) -> usize {
-        self.elements.len()
+        self.0.len()
     }
 
     /// Whether there are no elements.
     pub fn is_empty(&self) -> bool {
-        self.elements.is_empty()
+        self.0.is_empty()
     }
 
     /// The element at an index.
-    pub fn get(&self, index: usize) -> Option<&Element> {
-        self.elements.get(index)
+    pub fn get(&self, index: usize) -> Option<&[u8]> {
+        self.0.at(index).map(|record| record.value)
     }
 
     /// All elements, from the head.
-    pub fn iter(&self) -> impl DoubleEndedIterator<Item = &Element> + ExactSizeIterator {
-        self.elements.iter()
+    pub fn iter(&self) -> impl DoubleEndedIterator<Item = &[u8]> + ExactSizeIterator {
+        self.range(0..usize::MAX)
     }
 
     /// The elements in a range of indexes. It doesn't visit those before it.
-    pub fn range(&self, range: Range<usize>) -> impl DoubleEndedIterator<Item = &Element> {
-        (range.start..range.end.min(self.len())).filter_map(|index| self.get(index))
+    pub fn range(
+        &self,
+        indexes: Range<usize>,
+    ) -> impl DoubleEndedIterator<Item = &[u8]> + ExactSizeIterator {
+        self.0.range(indexes).map(|record| record.value)
+    }
+
+    pub(super) fn is_listpack(&self) -> bool {
+        self.summary().bytes + 2 * self.len() <= LISTPACK_BYTES_MAX
     }
 
     pub(super) fn summary(&self) -> Summary {
-        self.summary
+        self.0.summary()
+    }
+
+    pub(super) fn memory(&self) -> usize {
+        self.0.memory()
+    }
+
+    pub(super) fn slice(&self, from: usize, space: &mut PageSpace) -> Self {
+        self.range(from..usize::MAX).take_while(|element| space.takes(element.len())).collect()
     }
 
     pub(super) fn apply(&mut self, mutation: &ListMutation) {
         match mutation {
             ListMutation::Push(end, elements) => {
                 for element in elements {
-                    self.push(*end, element.clone());
+                    self.insert(if *end == End::Left { 0 } else { usize::MAX }, element);
                 }
             }
-            ListMutation::Trim { left, right } => self.trim(*left, *right),
-            ListMutation::Set(index, element) => {
-                if let Some(old) = self.elements.get_mut(*index) {
-                    self.summary.remove(&[], old);
-                    self.summary.add(&[], element);
-                    *old = element.clone();
+            ListMutation::Trim { left, right } => {
+                self.0.remove_range(self.len().saturating_sub(*right)..usize::MAX);
+                self.0.remove_range(0..*left);
+            }
+            ListMutation::Splice { index, removed, elements } => {
+                self.0.remove_range(*index..index.saturating_add(*removed));
+                for (offset, element) in elements.iter().enumerate() {
+                    self.insert(index.saturating_add(offset), element);
                 }
             }
-            ListMutation::Insert(index, element) => self.insert(*index, element),
-            ListMutation::Remove(indexes) => self.remove(indexes),
+            ListMutation::Remove(indexes) => {
+                for index in indexes.iter().rev() {
+                    self.0.remove_range(*index..index.saturating_add(1));
+                }
+            }
         }
     }
 
@@ -114,69 +136,8 @@ impl List {
         encoding::parse_array(json)
     }
 
-    fn push(&mut self, end: End, element: Element) {
-        self.summary.add(&[], &element);
-        self.attach(end, [element]);
-    }
-
-    fn trim(&mut self, left: usize, right: usize) {
-        let kept = left..self.len().saturating_sub(right);
-        if kept.len() < self.len() / 2 {
-            *self = self.range(kept).cloned().collect();
-            return;
-        }
-        for (end, count) in [(End::Left, left), (End::Right, right)] {
-            for _ in 0..count {
-                let Some(element) = self.detach(end) else { break };
-                self.summary.remove(&[], &element);
-            }
-        }
-    }
-
-    fn insert(&mut self, index: usize, element: &Element) {
-        let (end, depth) = self.nearer_end(index..index);
-        let outer: Vec<_> = iter::from_fn(|| self.detach(end)).take(depth).collect();
-        self.push(end, element.clone());
-        self.attach(end, outer.into_iter().rev());
-    }
-
-    fn remove(&mut self, indexes: &[usize]) {
-        let (Some(first), Some(last)) = (indexes.first(), indexes.last()) else { return };
-        let (end, depth) = self.nearer_end(*first..last.saturating_add(1));
-        let mut removed = end.walk(indexes.iter()).peekable();
-        let mut kept = Vec::new();
-        for index in end.walk(0..self.len()).take(depth) {
-            let Some(element) = self.detach(end) else { break };
-            match removed.next_if_eq(&&index) {
-                Some(_) => self.summary.remove(&[], &element),
-                None => kept.push(element),
-            }
-        }
-        self.attach(end, kept.into_iter().rev());
-    }
-
-    /// The end from which the fewest elements cover a range, and their number.
-    fn nearer_end(&self, range: Range<usize>) -> (End, usize) {
-        let from_right = self.len().saturating_sub(range.start);
-        if range.end < from_right { (End::Left, range.end) } else { (End::Right, from_right) }
-    }
-
-    /// Pops an element without updating the summary.
-    fn detach(&mut self, end: End) -> Option<Element> {
-        match end {
-            End::Left => self.elements.pop_front(),
-            End::Right => self.elements.pop_back(),
-        }
-    }
-
-    /// Pushes elements without updating the summary.
-    fn attach(&mut self, end: End, elements: impl IntoIterator<Item = Element>) {
-        for element in elements {
-            match end {
-                End::Left => self.elements.push_front(element),
-                End::Right => self.elements.push_back(element),
-            }
-        }
+    fn insert(&mut self, index: usize, element: &[u8]) {
+        self.0.insert_at(index, Record { name: &[], value: element });
     }
 }
 
@@ -193,33 +154,37 @@ impl ListMutation {
         match self {
             Self::Push(_, elements) => encoding::bytes(elements),
             Self::Trim { .. } => 2 * ELEMENT_OVERHEAD_BYTES,
-            Self::Set(_, element) | Self::Insert(_, element) => {
-                element.len() + 2 * ELEMENT_OVERHEAD_BYTES
-            }
+            Self::Splice { elements, .. } => encoding::bytes(elements) + 2 * ELEMENT_OVERHEAD_BYTES,
             Self::Remove(indexes) => indexes.len() * ELEMENT_OVERHEAD_BYTES,
         }
     }
 }
 
-impl FromIterator<Element> for List {
-    fn from_iter<I: IntoIterator<Item = Element>>(elements: I) -> Self {
+impl<T: Deref<Target = [u8]>> FromIterator<T> for List {
+    fn from_iter<I: IntoIterator<Item = T>>(elements: I) -> Self {
         let mut list = Self::default();
         for element in elements {
-            list.push(End::Right, element);
+            list.insert(usize::MAX, &element);
         }
         list
     }
 }
 
+impl fmt::Debug for List {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_list().entries(self.iter().map(Element::from)).finish()
+    }
+}
+
 impl Serialize for List {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        encoding::encode(self.len(), self.iter(), serializer)
+        serializer.collect_seq(self.iter().map(Borrowed))
     }
 }
 
 impl<'de> Deserialize<'de> for List {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        encoding::decode(deserializer).map(Self::from_iter)
+        encoding::decode::<_, Element>(deserializer).map(Self::from_iter)
     }
 }
 
@@ -244,8 +209,9 @@ mod tests {
             (end(), index()).prop_map(|(end, count)| ListMutation::Push(end, numbers(0..count))),
             (index(), 0..200_usize).prop_map(|(left, right)| ListMutation::Trim { left, right }),
             (end(), index()).prop_map(|(end, count)| ListMutation::pop(end, count)),
-            (index(), element()).prop_map(|(index, new)| ListMutation::Set(index, new)),
-            (index(), element()).prop_map(|(index, new)| ListMutation::Insert(index, new)),
+            (index(), 0..3_usize, vec(element(), 0..3)).prop_map(|(index, removed, elements)| {
+                ListMutation::Splice { index, removed, elements }
+            }),
             btree_set(0..3000_usize, 0..4)
                 .prop_map(|all| ListMutation::Remove(Vec::from_iter(all))),
         ]
@@ -263,9 +229,10 @@ mod tests {
                 model.drain(..left.min(model.len()));
                 model.truncate(model.len().saturating_sub(right));
             }
-            ListMutation::Set(index, new) if index < model.len() => model[index] = new,
-            ListMutation::Set(..) => {}
-            ListMutation::Insert(index, new) => model.insert(index.min(model.len()), new),
+            ListMutation::Splice { index, removed, elements } => {
+                let tail = model.split_off(index.min(model.len()));
+                model.extend(elements.into_iter().chain(tail.into_iter().skip(removed)));
+            }
             ListMutation::Remove(all) => all.iter().rev().for_each(|it| drop(model.remove(*it))),
         }
     }
@@ -278,18 +245,13 @@ mod tests {
             let mut list = List::from_iter(numbers(0..length));
             let mut model = VecDeque::from(numbers(0..length));
             for mutation in all {
-                // Only indexes that exist have a defined result.
-                if matches!(&mutation, ListMutation::Remove(it) if it.last() >= Some(&list.len())) {
-                    list.clone().apply(&mutation);
-                    continue;
-                }
                 let shared = list.clone();
                 list.apply(&mutation);
-                prop_assert!(shared.iter().eq(&model));
+                prop_assert!(shared.iter().eq(model.iter().map(Deref::deref)));
                 apply(&mut model, mutation);
-                prop_assert!(list.range(0..usize::MAX).eq(&model));
+                prop_assert!(list.iter().eq(model.iter().map(Deref::deref)));
             }
-            prop_assert!(list.iter().rev().eq(model.iter().rev()));
+            prop_assert!(list.iter().rev().eq(model.iter().rev().map(Deref::deref)));
             assert_round_trips(list);
         }
     }
@@ -301,7 +263,7 @@ mod tests {
             ListMutation::Remove(vec![most, 1, 1, 0]),
             ListMutation::Remove(vec![2, 0, most]),
             ListMutation::Trim { left: most, right: most },
-            ListMutation::Insert(most, Element::default()),
+            ListMutation::Splice { index: most, removed: most, elements: numbers(0..2) },
         ] {
             for length in [0, 1, 5] {
                 let mut list = List::from_iter(numbers(0..length));

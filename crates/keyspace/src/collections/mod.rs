@@ -1,39 +1,40 @@
 //! Hashes, lists, sets, sorted sets and streams.
 //!
-//! All are persistent data structures: a clone takes O(1) and shares its nodes. A collection
+//! All are stored in [trees](crate::tree): a clone takes O(1) and shares its nodes. A collection
 //! changes only through its mutations. These are unconditional and deterministic, and applying one
 //! never panics, even if it doesn't fit the collection. Their encoding is part of the log's format.
+//!
+//! A collection has no limit, but a message has. So it travels as the mutations of a [`Patch`], or
+//! in [pages](Collection::page).
 
-mod element;
 mod encoding;
 pub mod hash;
 pub mod list;
+mod patch;
 mod score;
 pub mod set;
 pub mod sorted_set;
 pub mod stream;
-
-use std::sync::LazyLock;
-use std::sync::mpsc::{SyncSender, sync_channel};
-use std::{mem, thread};
+mod table;
 
 use serde::{Deserialize, Serialize};
-use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
-pub use self::element::Element;
 pub use self::hash::{Hash, HashMutation};
 pub use self::list::{List, ListMutation};
+pub use self::patch::Patch;
 pub use self::score::Score;
 pub use self::set::{Set, SetMutation};
 pub use self::sorted_set::{SortedSet, SortedSetMutation};
 pub use self::stream::{Stream, StreamMutation};
+use self::table::Table;
+pub use crate::element::Element;
+use crate::limits::PAGE_BYTES;
+use crate::tree::{Summary, Tree};
 
 /// What an element counts for besides its bytes. Its encoding is not longer.
 pub const ELEMENT_OVERHEAD_BYTES: usize = 10;
-/// A larger collection is freed by another thread.
-const FREED_INLINE_BYTES_MAX: usize = 256 * 1024;
-/// The most collections that wait to be freed.
-const FREED_LATER_MAX: usize = 4096;
+/// Applying a mutation takes about a microsecond for this many of its bytes.
+const BYTES_PER_MICROSECOND: usize = 64;
 
 /// The type of a collection.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Hash, Serialize, Deserialize)]
@@ -65,30 +66,15 @@ impl Kind {
     }
 }
 
-/// The size and the digest of a collection, kept up to date with each change. Both depend only on
-/// its content, and not on the mutations that led to it.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct Summary {
-    bytes: usize,
-    digest: u64,
-}
-
-impl Summary {
-    /// Counts an element that consists of these two parts.
-    fn add(&mut self, name: &[u8], value: &[u8]) {
-        self.bytes += name.len() + value.len() + ELEMENT_OVERHEAD_BYTES;
-        self.digest = self.digest.wrapping_add(digest(name, value));
-    }
-
-    /// Reverts [`Summary::add`].
-    fn remove(&mut self, name: &[u8], value: &[u8]) {
-        self.bytes -= name.len() + value.len() + ELEMENT_OVERHEAD_BYTES;
-        self.digest = self.digest.wrapping_sub(digest(name, value));
-    }
-}
-
-fn digest(name: &[u8], value: &[u8]) -> u64 {
-    xxh3_64_with_seed(value, xxh3_64(name))
+/// The place of a page in its collection, counted in [records](Collection::records).
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Page {
+    /// The number of records before the page.
+    pub from: usize,
+    /// The number of records up to its end.
+    pub to: usize,
+    /// The number of all records.
+    pub of: usize,
 }
 
 /// One of the types in [`Collection`].
@@ -122,6 +108,19 @@ macro_rules! collections {
             #[expect(clippy::len_without_is_empty, reason = "see `is_absent`")]
             pub fn len(&self) -> usize {
                 match self { $(Self::$kind(it) => it.len(),)* }
+            }
+
+            /// About the memory that the collection takes, in bytes.
+            pub fn memory(&self) -> usize {
+                size_of::<Self>() + match self { $(Self::$kind(it) => it.memory(),)* }
+            }
+
+            /// The records from `from` on that fit into [`PAGE_BYTES`], but at least one, and their
+            /// number.
+            fn slice(&self, from: usize) -> (Self, usize) {
+                let mut space = PageSpace::default();
+                let slice = match self { $(Self::$kind(it) => it.slice(from, &mut space).into(),)* };
+                (slice, space.records)
             }
 
             fn summary(&self) -> Summary {
@@ -197,35 +196,99 @@ impl Collection {
 
     /// The size of the content, in bytes. Its encoding is not longer, apart from a short header.
     pub fn bytes(&self) -> usize {
-        self.summary().bytes
+        content_bytes(self.summary())
     }
 
     /// A hash of the content, in O(1). It doesn't depend on the order of a list.
     pub fn digest(&self) -> u64 {
         self.summary().digest.wrapping_add(self.len() as u64)
     }
+
+    /// The number of elements. A stream also has a record for each consumer group, consumer and
+    /// pending entry.
+    pub fn records(&self) -> usize {
+        if let Self::Stream(stream) = self { stream.records() } else { self.len() }
+    }
+
+    /// Whether the collection is more than one page.
+    pub fn has_pages(&self) -> bool {
+        self.bytes() > PAGE_BYTES
+    }
+
+    /// The page that starts after `from` records. Applying the [`Patch::of`] each page in turn to
+    /// an empty collection rebuilds this one.
+    pub fn page(&self, from: usize) -> (Self, Page) {
+        let of = self.records();
+        let from = from.min(of);
+        let (slice, count) = self.slice(from);
+        (slice, Page { from, to: from + count, of })
+    }
+
+    /// The name that `OBJECT ENCODING` returns: what Redis would use for this content.
+    pub fn encoding(&self) -> &'static str {
+        match self {
+            Self::Set(set) if set.is_intset() => "intset",
+            Self::Hash(hash) if hash.is_listpack() => "listpack",
+            Self::List(list) if list.is_listpack() => "listpack",
+            Self::Set(set) if set.is_listpack() => "listpack",
+            Self::SortedSet(set) if set.is_listpack() => "listpack",
+            Self::Hash(_) | Self::Set(_) => "hashtable",
+            Self::List(_) => "quicklist",
+            Self::SortedSet(_) => "skiplist",
+            Self::Stream(_) => "stream",
+        }
+    }
+
+    /// The tree that has the whole content, unless this is a stream or has a large encoding.
+    pub(crate) fn only_tree(&self) -> Option<&Tree> {
+        match self {
+            Self::Hash(hash) => (!hash.0.is_large()).then(|| hash.0.tree()),
+            Self::List(list) => Some(&list.0),
+            Self::Set(set) => (!set.0.is_large()).then(|| set.0.tree()),
+            Self::SortedSet(set) => set.only_tree(),
+            Self::Stream(_) => None,
+        }
+    }
+
+    /// Reverts [`Collection::only_tree`].
+    pub(crate) fn of_tree(kind: Kind, tree: Tree) -> Self {
+        match kind {
+            Kind::Hash => Hash(Table::small(tree)).into(),
+            Kind::List => List(tree).into(),
+            Kind::Set => Set(Table::small(tree)).into(),
+            Kind::SortedSet => SortedSet::of_tree(tree).into(),
+            Kind::Stream => Self::new(kind),
+        }
+    }
 }
 
-/// Another thread frees a large collection, because the state may be locked while it is dropped.
-impl Drop for Collection {
-    fn drop(&mut self) {
-        static FREED: LazyLock<SyncSender<Box<dyn Send>>> = LazyLock::new(|| {
-            let (sender, receiver) = sync_channel(FREED_LATER_MAX);
-            let free = || receiver.into_iter().for_each(drop);
-            // Without the thread, the sender drops them.
-            thread::Builder::new().name("free".into()).spawn(free).ok();
-            sender
-        });
-        if self.bytes() > FREED_INLINE_BYTES_MAX {
-            let content: Box<dyn Send> = match self {
-                Self::Hash(it) => Box::new(mem::take(it)),
-                Self::List(it) => Box::new(mem::take(it)),
-                Self::Set(it) => Box::new(mem::take(it)),
-                Self::SortedSet(it) => Box::new(mem::take(it)),
-                Self::Stream(it) => Box::new(mem::take(it)),
-            };
-            // If too many wait, this thread frees it.
-            FREED.try_send(content).ok();
-        }
+impl Mutation {
+    /// About the time that applying this to a collection with `len` elements takes, in
+    /// microseconds.
+    pub fn work(&self, len: usize) -> usize {
+        let removed = if let Self::SortedSet(it) = self { it.removed_range().min(len) } else { 0 };
+        self.bytes() / BYTES_PER_MICROSECOND + removed.min(len - removed)
+    }
+}
+
+/// [`Collection::bytes`] of these records.
+pub(crate) fn content_bytes(summary: Summary) -> usize {
+    summary.bytes + summary.len * ELEMENT_OVERHEAD_BYTES
+}
+
+/// Counts the records that a page takes.
+#[derive(Default)]
+struct PageSpace {
+    records: usize,
+    bytes: usize,
+}
+
+impl PageSpace {
+    /// Whether the page takes another record of this size. After one is refused, all are.
+    fn takes(&mut self, bytes: usize) -> bool {
+        self.bytes += bytes + ELEMENT_OVERHEAD_BYTES;
+        let fits = self.records == 0 || self.bytes <= PAGE_BYTES;
+        self.records += usize::from(fits);
+        fits
     }
 }

@@ -35,10 +35,10 @@ impl Score {
         self.0.to_be_bytes()
     }
 
-    #[cfg(test)]
-    fn from_bytes(bytes: &[u8]) -> Option<Self> {
-        let score = Self(u64::from_be_bytes(bytes.try_into().ok()?));
-        Self::new(score.get()).filter(|same| *same == score)
+    /// Reverts [`Score::to_bytes`] at the start of `bytes`, and returns the rest too.
+    pub(super) fn split_off(bytes: &[u8]) -> (Self, &[u8]) {
+        let (score, rest) = bytes.split_first_chunk().expect("a stored score has eight bytes");
+        (Self(u64::from_be_bytes(*score)), rest)
     }
 }
 
@@ -72,7 +72,7 @@ mod tests {
         assert!(scores.is_sorted());
         let same = |(score, number): (&Score, &f64)| score.get().total_cmp(number).is_eq();
         assert!(scores.iter().zip(&numbers).all(same));
-        assert!(scores.iter().all(|score| Score::from_bytes(&score.to_bytes()) == Some(*score)));
+        assert!(scores.iter().all(|score| Score::split_off(&score.to_bytes()).0 == *score));
         assert_eq!(Score::new(-0.0), Score::new(0.0));
         assert_eq!(Score::new(f64::NAN), None);
     }

@@ -1,17 +1,23 @@
-//! Sets: distinct members, ordered by their bytes.
+//! Sets: distinct members. A small set is ordered by their bytes.
 
-use imbl::OrdSet;
+use std::fmt;
+use std::ops::{Deref, Range};
+
 use serde::de::Error;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use crate::collections::{Element, Summary, encoding};
+use crate::collections::encoding::{self, Borrowed, Decoded, Sequence};
+use crate::collections::table::Table;
+use crate::collections::{Element, PageSpace};
+use crate::number;
+use crate::tree::{Record, Summary};
+
+/// The default of `set-max-listpack-entries` in Redis.
+const LISTPACK_LEN_MAX: usize = 128;
 
 /// A set.
-#[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Set {
-    members: OrdSet<Element>,
-    summary: Summary,
-}
+#[derive(Clone, PartialEq, Eq, Default)]
+pub struct Set(pub(super) Table<true>);
 
 /// A change of a [`Set`].
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -25,39 +31,68 @@ pub enum SetMutation {
 impl Set {
     /// The number of members.
     pub fn len(&self) -> usize {
-        self.members.len()
+        self.0.len()
     }
 
     /// Whether there are no members.
     pub fn is_empty(&self) -> bool {
-        self.members.is_empty()
+        self.len() == 0
     }
 
     /// Whether this is a member.
     pub fn contains(&self, member: &[u8]) -> bool {
-        self.members.contains(member)
+        self.0.get(member).is_some()
     }
 
-    /// All members, in the order of their bytes.
-    pub fn iter(&self) -> impl DoubleEndedIterator<Item = &Element> {
-        self.members.iter()
+    /// All members.
+    pub fn iter(&self) -> impl DoubleEndedIterator<Item = &[u8]> {
+        self.range(0..usize::MAX)
+    }
+
+    /// Those with these ranks in [`Set::iter`].
+    pub fn range(&self, ranks: Range<usize>) -> impl DoubleEndedIterator<Item = &[u8]> {
+        self.0.range(ranks).map(|record| record.name)
+    }
+
+    /// Visits about `count` members from a cursor on, and returns the next cursor, as `SSCAN` does.
+    pub fn scan<E>(
+        &self,
+        cursor: u64,
+        count: usize,
+        mut visit: impl FnMut(&[u8]) -> Result<(), E>,
+    ) -> Result<u64, E> {
+        if self.is_listpack() || self.is_intset() {
+            return self.iter().try_for_each(visit).map(|()| 0);
+        }
+        self.0.scan(cursor, count, &mut |record| visit(record.name))
+    }
+
+    pub(super) fn is_listpack(&self) -> bool {
+        self.0.fits_listpack(LISTPACK_LEN_MAX)
+    }
+
+    pub(super) fn is_intset(&self) -> bool {
+        !self.0.is_large() && self.iter().all(|member| number::integer(member).is_some())
     }
 
     pub(super) fn summary(&self) -> Summary {
-        self.summary
+        self.0.summary()
+    }
+
+    pub(super) fn memory(&self) -> usize {
+        self.0.tree().memory()
+    }
+
+    pub(super) fn slice(&self, from: usize, space: &mut PageSpace) -> Self {
+        self.range(from..usize::MAX).take_while(|member| space.takes(member.len())).collect()
     }
 
     pub(super) fn apply(&mut self, mutation: &SetMutation) {
         match mutation {
-            SetMutation::Add(members) => self.extend(members.iter().cloned()),
-            SetMutation::Remove(members) => {
-                for member in members {
-                    if self.members.remove(member).is_some() {
-                        self.summary.remove(member, &[]);
-                    }
-                }
-            }
+            SetMutation::Add(members) => members.iter().for_each(|member| self.0.set(member, &[])),
+            SetMutation::Remove(members) => members.iter().for_each(|member| self.0.remove(member)),
         }
+        self.0.shrink();
     }
 
     pub(super) fn render_json(&self, json: &mut Vec<u8>) {
@@ -76,38 +111,34 @@ impl SetMutation {
     }
 }
 
-impl Extend<Element> for Set {
-    fn extend<I: IntoIterator<Item = Element>>(&mut self, members: I) {
+impl<T: Deref<Target = [u8]>> FromIterator<T> for Set {
+    fn from_iter<I: IntoIterator<Item = T>>(members: I) -> Self {
+        let mut table = Table::default();
         for member in members {
-            self.summary.add(&member, &[]);
-            if let Some(old) = self.members.insert(member) {
-                self.summary.remove(&old, &[]);
-            }
+            table.set(&member, &[]);
         }
+        Self(table)
     }
 }
 
-impl FromIterator<Element> for Set {
-    fn from_iter<I: IntoIterator<Item = Element>>(members: I) -> Self {
-        let mut set = Self::default();
-        set.extend(members);
-        set
+impl fmt::Debug for Set {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_set().entries(self.iter().map(Element::from)).finish()
     }
 }
 
 impl Serialize for Set {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        encoding::encode(self.len(), self.iter(), serializer)
+        let members = || self.0.iter().map(|record| Borrowed(record.name));
+        (self.0.is_large(), Sequence(members)).serialize(serializer)
     }
 }
 
 impl<'de> Deserialize<'de> for Set {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        let members: Vec<Element> = encoding::decode(deserializer)?;
-        if !members.is_sorted_by(|one, next| one < next) {
-            return Err(D::Error::custom("the members of a set are not sorted and distinct"));
-        }
-        Ok(Self::from_iter(members))
+        let Decoded::<Element>(is_large, members) = Decoded::deserialize(deserializer)?;
+        let records = members.iter().map(|name| Record { name, value: &[] });
+        Table::decoded(is_large, records).map(Self).map_err(D::Error::custom)
     }
 }
 
@@ -133,7 +164,7 @@ mod tests {
                 set.apply(&SetMutation::Add(added));
                 set.apply(&SetMutation::Remove(removed));
             }
-            prop_assert!(set.iter().eq(&model));
+            prop_assert!(set.iter().eq(model.iter().map(Deref::deref)));
             assert_round_trips(set);
         }
     }
@@ -141,7 +172,7 @@ mod tests {
     #[test]
     fn only_the_canonical_encoding_is_accepted() {
         for (members, is_valid) in [(["a", "b"], true), (["b", "a"], false), (["a", "a"], false)] {
-            let encoded = postcard::to_stdvec(&members[..]).expect("encoded");
+            let encoded = postcard::to_stdvec(&(false, &members[..])).expect("encoded");
             assert_eq!(postcard::from_bytes::<Set>(&encoded).is_ok(), is_valid);
         }
     }

@@ -1,105 +1,160 @@
-//! Sorted sets: a map from members to scores, and an index in the order of the scores.
+//! Sorted sets: records named by score and member, so that they sort as Redis sorts them.
+//!
+//! A large set also has an index from members to scores. A small one is searched.
 
 use std::borrow::Cow;
+use std::fmt;
+use std::ops::Range;
 
-use imbl::{OrdMap, OrdSet};
 use serde::de::Error;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use crate::bounded::bounded;
-use crate::collections::{ELEMENT_OVERHEAD_BYTES, Element, Score, Summary};
+use crate::collections::encoding::{self, Borrowed};
+use crate::collections::table::{LISTPACK_VALUE_BYTES_MAX, Table};
+use crate::collections::{ELEMENT_OVERHEAD_BYTES, Element, PageSpace, Score};
 use crate::escaped;
-use crate::limits::ELEMENTS_MAX;
+use crate::tree::{Record, Summary, Tree};
 
-/// A place in the order of a sorted set: by score, then by member.
-pub type Position = (Score, Element);
+/// The most members without an index: the default of `zset-max-listpack-entries` in Redis.
+const SMALL_LEN_MAX: usize = 128;
+/// Their most bytes, with the scores.
+const SMALL_BYTES_MAX: usize = SMALL_LEN_MAX * (LISTPACK_VALUE_BYTES_MAX + size_of::<Score>());
 
 /// Distinct members, each with a score.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Default)]
 pub struct SortedSet {
-    scores: OrdMap<Element, Score>,
-    order: OrdSet<Position>,
-    summary: Summary,
+    pub(super) order: Tree,
+    scores: Option<Table<true>>,
 }
 
 /// A change of a [`SortedSet`].
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum SortedSetMutation {
     /// Adds members, or replaces their scores.
-    Insert(#[serde(deserialize_with = "bounded::<_, _, ELEMENTS_MAX>")] Vec<(Element, Score)>),
+    Insert(#[serde(deserialize_with = "encoding::decode")] Vec<(Element, Score)>),
     /// Removes members.
-    Remove(#[serde(deserialize_with = "bounded::<_, _, ELEMENTS_MAX>")] Vec<Element>),
+    Remove(#[serde(deserialize_with = "encoding::decode")] Vec<Element>),
     /// Removes consecutive members.
     RemoveRange {
-        /// The position of the lowest one.
-        first: Position,
+        /// The rank of the lowest one.
+        first: usize,
         /// Their number.
         count: usize,
     },
-    /// Removes this many of the lowest members.
-    PopMin(usize),
-    /// Removes this many of the highest members.
-    PopMax(usize),
 }
 
 impl SortedSet {
     /// The number of members.
     pub fn len(&self) -> usize {
-        self.scores.len()
+        self.order.len()
     }
 
     /// Whether there are no members.
     pub fn is_empty(&self) -> bool {
-        self.scores.is_empty()
+        self.order.is_empty()
     }
 
     /// The score of a member.
     pub fn score(&self, member: &[u8]) -> Option<Score> {
-        self.scores.get(member).copied()
+        match &self.scores {
+            Some(scores) => scores.get(member).map(|score| Score::split_off(score).0),
+            None => self.iter().find(|(other, _)| *other == member).map(|(_, score)| score),
+        }
+    }
+
+    /// The number of members that sort before this score and member.
+    pub fn rank(&self, score: Score, member: &[u8]) -> usize {
+        self.order.rank(&position(score, member))
     }
 
     /// The members in the order of their scores.
-    pub fn iter(&self) -> impl DoubleEndedIterator<Item = (&Element, Score)> {
-        self.order.iter().map(|(score, member)| (member, *score))
+    pub fn iter(&self) -> impl DoubleEndedIterator<Item = (&[u8], Score)> + ExactSizeIterator {
+        self.range(0..usize::MAX)
     }
 
-    /// The members from `start` up to, but not including, `end`.
+    /// The members with these ranks.
     pub fn range(
         &self,
-        start: Position,
-        end: Position,
-    ) -> impl DoubleEndedIterator<Item = (&Element, Score)> {
-        let range = (start < end).then(|| self.order.range(start..end));
-        range.into_iter().flatten().map(|(score, member)| (member, *score))
+        ranks: Range<usize>,
+    ) -> impl DoubleEndedIterator<Item = (&[u8], Score)> + ExactSizeIterator {
+        self.order.range(ranks).map(scored_member)
+    }
+
+    /// Visits about `count` members from a cursor on, and returns the next cursor, as `ZSCAN` does.
+    pub fn scan<E>(
+        &self,
+        cursor: u64,
+        count: usize,
+        mut visit: impl FnMut(&[u8], Score) -> Result<(), E>,
+    ) -> Result<u64, E> {
+        if self.is_listpack() {
+            return self.iter().try_for_each(|(member, score)| visit(member, score)).map(|()| 0);
+        }
+        let scores = self.scores.clone().unwrap_or_else(|| self.index());
+        scores.scan(cursor, count, &mut |it| visit(it.name, Score::split_off(it.value).0))
     }
 
     /// Adds a member, or replaces its score.
-    pub fn insert(&mut self, member: &Element, score: Score) {
-        if let Some(old) = self.scores.insert(member.clone(), score) {
-            self.order.remove(&(old, member.clone()));
-            self.summary.remove(member, &old.to_bytes());
+    pub fn insert(&mut self, member: &[u8], score: Score) {
+        if let Some(old) = self.score(member) {
+            self.order.remove(&position(old, member));
         }
-        self.order.insert((score, member.clone()));
-        self.summary.add(member, &score.to_bytes());
+        self.order.insert(&position(score, member), &[]);
+        match &mut self.scores {
+            Some(scores) => scores.set(member, &score.to_bytes()),
+            None => self.scores = (!is_small(&self.order)).then(|| self.index()),
+        }
     }
 
     fn remove(&mut self, member: &[u8]) {
-        if let Some((member, score)) = self.scores.remove_with_key(member) {
-            self.summary.remove(&member, &score.to_bytes());
-            self.order.remove(&(score, member));
+        if let Some(score) = self.score(member) {
+            self.order.remove(&position(score, member));
+            self.scores.iter_mut().for_each(|scores| scores.remove(member));
         }
     }
 
-    /// Removes the member that `next` finds, at most `count` times.
-    fn remove_each(&mut self, count: usize, next: impl Fn(&OrdSet<Position>) -> Option<&Position>) {
-        for _ in 0..count {
-            let Some((_, member)) = next(&self.order).cloned() else { return };
-            self.remove(&member);
+    /// Removes members from the index, or rebuilds it from the others if those are fewer.
+    fn remove_range(&mut self, ranks: Range<usize>) {
+        let (len, removed) = (self.len(), self.order.range(ranks.clone()));
+        match &mut self.scores {
+            Some(scores) if removed.len() <= len / 2 => {
+                removed.for_each(|record| scores.remove(scored_member(record).0));
+            }
+            _ => self.scores = None,
         }
+        self.order.remove_range(ranks);
+    }
+
+    fn index(&self) -> Table<true> {
+        Table::large(self.order.iter().map(|record| {
+            let (value, name) = record.name.split_at(size_of::<Score>());
+            Record { name, value }
+        }))
+    }
+
+    pub(super) fn of_tree(order: Tree) -> Self {
+        Self { order, scores: None }
+    }
+
+    pub(super) fn only_tree(&self) -> Option<&Tree> {
+        self.scores.is_none().then_some(&self.order)
+    }
+
+    pub(super) fn is_listpack(&self) -> bool {
+        is_small(&self.order) && self.iter().all(|it| it.0.len() <= LISTPACK_VALUE_BYTES_MAX)
     }
 
     pub(super) fn summary(&self) -> Summary {
-        self.summary
+        self.order.summary()
+    }
+
+    pub(super) fn memory(&self) -> usize {
+        self.order.memory() + self.scores.as_ref().map_or(0, |scores| scores.tree().memory())
+    }
+
+    pub(super) fn slice(&self, from: usize, space: &mut PageSpace) -> Self {
+        let members = self.range(from..usize::MAX);
+        members.take_while(|(member, _)| space.takes(member.len() + size_of::<Score>())).collect()
     }
 
     pub(super) fn apply(&mut self, mutation: &SortedSetMutation) {
@@ -111,15 +166,19 @@ impl SortedSet {
             }
             SortedSetMutation::Remove(members) => members.iter().for_each(|it| self.remove(it)),
             SortedSetMutation::RemoveRange { first, count } => {
-                self.remove_each(*count, |order| order.get_next(first));
+                self.remove_range(*first..first.saturating_add(*count));
             }
-            SortedSetMutation::PopMin(count) => self.remove_each(*count, OrdSet::get_min),
-            SortedSetMutation::PopMax(count) => self.remove_each(*count, OrdSet::get_max),
+        }
+        // Half the limits, so that no series of mutations builds the index again and again.
+        if self.len() <= SMALL_LEN_MAX / 2 && self.summary().bytes <= SMALL_BYTES_MAX / 2 {
+            self.scores = None;
+        } else if self.scores.is_none() && !is_small(&self.order) {
+            self.scores = Some(self.index());
         }
     }
 
     /// Members with their scores as JSON, in the given order: `[["ann",12.5],["bob","-inf"]]`.
-    pub fn ranking_json<'a>(members: impl Iterator<Item = (&'a Element, Score)>) -> Vec<u8> {
+    pub fn ranking_json<'a>(members: impl Iterator<Item = (&'a [u8], Score)>) -> Vec<u8> {
         let mut json = Vec::new();
         render(members, &mut json);
         json
@@ -137,10 +196,24 @@ impl SortedSet {
                 JsonScore::Infinite(text) => text.parse().ok().and_then(Score::new),
             };
             let score = score.ok_or_else(|| Error::custom("a score is not a number"))?;
-            set.insert(&escaped::to_bytes(&member)[..].into(), score);
+            set.insert(&escaped::to_bytes(&member), score);
         }
         Ok(set)
     }
+}
+
+/// The name of a member's record.
+fn position(score: Score, member: &[u8]) -> Vec<u8> {
+    [&score.to_bytes(), member].concat()
+}
+
+pub(super) fn scored_member(record: Record<'_>) -> (&[u8], Score) {
+    let (score, member) = Score::split_off(record.name);
+    (member, score)
+}
+
+fn is_small(order: &Tree) -> bool {
+    order.len() <= SMALL_LEN_MAX && order.summary().bytes <= SMALL_BYTES_MAX
 }
 
 /// JSON has no infinite numbers.
@@ -151,7 +224,7 @@ enum JsonScore {
     Infinite(String),
 }
 
-fn render<'a>(members: impl Iterator<Item = (&'a Element, Score)>, json: &mut Vec<u8>) {
+fn render<'a>(members: impl Iterator<Item = (&'a [u8], Score)>, json: &mut Vec<u8>) {
     let pairs = members.map(|(member, score)| match score.get() {
         score if score.is_finite() => (escaped::to_text(member), JsonScore::Finite(score)),
         score => (escaped::to_text(member), JsonScore::Infinite(score.to_string())),
@@ -159,29 +232,45 @@ fn render<'a>(members: impl Iterator<Item = (&'a Element, Score)>, json: &mut Ve
     serde_json::Serializer::new(json).collect_seq(pairs).expect("pairs have a JSON form");
 }
 
+impl<'a> FromIterator<(&'a [u8], Score)> for SortedSet {
+    fn from_iter<I: IntoIterator<Item = (&'a [u8], Score)>>(members: I) -> Self {
+        let mut set = Self::default();
+        for (member, score) in members {
+            set.insert(member, score);
+        }
+        set
+    }
+}
+
 impl PartialEq for SortedSet {
     fn eq(&self, other: &Self) -> bool {
-        self.summary == other.summary && self.scores == other.scores
+        self.order == other.order
     }
 }
 
 impl Eq for SortedSet {}
 
-/// Pairs of a member and its score, in the order of the members.
+impl fmt::Debug for SortedSet {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_map().entries(self.iter().map(|it| (Element::from(it.0), it.1))).finish()
+    }
+}
+
+/// Pairs of a member and its score, in the order of the scores.
 impl Serialize for SortedSet {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.collect_seq(&self.scores)
+        serializer.collect_seq(self.iter().map(|(member, score)| (Borrowed(member), score)))
     }
 }
 
 impl<'de> Deserialize<'de> for SortedSet {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        let members: Vec<(Element, Score)> = bounded::<_, _, ELEMENTS_MAX>(deserializer)?;
-        if !members.is_sorted_by(|(one, _), (next, _)| one < next) {
-            return Err(Error::custom("the members of a sorted set are not in order"));
+        let members: Vec<(Element, Score)> = encoding::decode(deserializer)?;
+        let members = || members.iter().map(|(member, score)| (&**member, *score));
+        let set: Self = members().collect();
+        if !set.iter().eq(members()) {
+            return Err(Error::custom("the members of a sorted set are repeated or out of order"));
         }
-        let mut set = Self::default();
-        set.apply(&SortedSetMutation::Insert(members));
         Ok(set)
     }
 }
@@ -193,9 +282,13 @@ impl SortedSetMutation {
         match self {
             Self::Insert(members) => members.iter().map(|(member, _)| scored(member)).sum(),
             Self::Remove(members) => members.iter().map(plain).sum(),
-            Self::RemoveRange { first: (_, member), .. } => scored(member) + ELEMENT_OVERHEAD_BYTES,
-            Self::PopMin(_) | Self::PopMax(_) => ELEMENT_OVERHEAD_BYTES,
+            Self::RemoveRange { .. } => 2 * ELEMENT_OVERHEAD_BYTES,
         }
+    }
+
+    /// The number of members that the mutation removes without naming them.
+    pub(super) fn removed_range(&self) -> usize {
+        if let Self::RemoveRange { count, .. } = self { *count } else { 0 }
     }
 }
 
@@ -205,20 +298,19 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+    use crate::collections::content_bytes;
 
     fn mutation() -> impl Strategy<Value = SortedSetMutation> {
-        let member = || vec(126..130_u8, 0..4).prop_map(|bytes| Element::from(&bytes[..]));
+        let member = || vec(126..130_u8, 0..6).prop_map(|bytes| Element::from(&bytes[..]));
         let score = || {
             let numbers = prop_oneof![any::<f64>(), Just(1.0), Just(f64::NEG_INFINITY)];
             numbers.prop_filter_map("a number", Score::new)
         };
         prop_oneof![
-            3 => vec((member(), score()), 0..30).prop_map(SortedSetMutation::Insert),
-            1 => vec(member(), 0..9).prop_map(SortedSetMutation::Remove),
-            1 => ((score(), member()), 0..9_usize)
+            3 => vec((member(), score()), 0..150).prop_map(SortedSetMutation::Insert),
+            1 => vec(member(), 0..90).prop_map(SortedSetMutation::Remove),
+            2 => (0..200_usize, prop_oneof![0..200_usize, Just(usize::MAX)])
                 .prop_map(|(first, count)| SortedSetMutation::RemoveRange { first, count }),
-            1 => (0..9_usize).prop_map(SortedSetMutation::PopMin),
-            1 => prop_oneof![0..9_usize, Just(usize::MAX)].prop_map(SortedSetMutation::PopMax),
         ]
     }
 
@@ -228,9 +320,10 @@ mod tests {
             let mut set = SortedSet::default();
             for mutation in &mutations {
                 set.apply(mutation);
+                prop_assert!(set.scores.as_ref().map_or(is_small(&set.order), |it| *it == set.index()));
             }
             let (encoded, mut json) = (postcard::to_stdvec(&set)?, Vec::new());
-            prop_assert!(encoded.len() <= set.summary.bytes + 1);
+            prop_assert!(encoded.len() <= content_bytes(set.summary()) + 2);
             set.render_json(&mut json);
             let parsed = SortedSet::parse_json(std::str::from_utf8(&json)?)?;
             for rebuilt in [postcard::from_bytes(&encoded)?, parsed] {

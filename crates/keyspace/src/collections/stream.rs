@@ -10,20 +10,26 @@ mod summary;
 #[cfg(test)]
 mod tests;
 
+use std::mem;
 use std::ops::RangeInclusive;
 
 use imbl::OrdMap;
+use imbl::ordmap::DiffItem;
 use serde::{Deserialize, Serialize};
 
-use self::entry::range;
-pub use self::entry::{EntryId, Fields};
+use self::entry::entries_in;
+pub use self::entry::{EntryId, Fields, FieldsRef};
 pub use self::group::{
     Activity, Consumer, ConsumerGroup, Delivery, GroupMutation, PendingEntry, Position,
 };
-use self::summary::{ID_BYTES, NUMBER_BYTES};
+use self::summary::{ID_BYTES, NUMBER_BYTES, summary_of};
 use crate::bounded::bounded;
-use crate::collections::{ELEMENT_OVERHEAD_BYTES, Element, Summary};
+use crate::collections::{ELEMENT_OVERHEAD_BYTES, Element, PageSpace};
 use crate::limits::ELEMENTS_MAX;
+use crate::tree::{Summary, Tree};
+
+/// About the memory of a consumer or a pending entry, in bytes.
+const GROUP_RECORD_BYTES: usize = 128;
 
 /// Entries in the order of their ids, and consumer groups.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -31,12 +37,10 @@ use crate::limits::ELEMENTS_MAX;
 pub struct Stream {
     metadata: Metadata,
     /// No id is 0-0 or above [`Metadata::last_id`].
-    #[serde(serialize_with = "encoding::pairs")]
-    entries: OrdMap<EntryId, Fields>,
+    #[serde(serialize_with = "encoding::entries")]
+    entries: Tree,
     #[serde(serialize_with = "encoding::pairs")]
     groups: OrdMap<Element, ConsumerGroup>,
-    #[serde(skip)]
-    entries_summary: Summary,
     #[serde(skip)]
     groups_summary: Summary,
 }
@@ -67,6 +71,8 @@ pub enum StreamMutation {
     Group(Element, GroupMutation),
     /// Removes the consumer group with this name.
     DestroyGroup(Element),
+    /// Stores entries of a copy. Of the metadata, only the last id can rise.
+    Insert(#[serde(deserialize_with = "bounded::<_, _, ELEMENTS_MAX>")] Vec<(EntryId, Fields)>),
 }
 
 impl Stream {
@@ -78,11 +84,6 @@ impl Stream {
     /// Whether there are no entries.
     pub fn is_empty(&self) -> bool {
         self.entries.is_empty()
-    }
-
-    /// The size of the entries and the consumer groups, in bytes.
-    pub fn bytes(&self) -> usize {
-        self.entries_summary.bytes + self.groups_summary.bytes
     }
 
     /// What the stream remembers of its past entries.
@@ -97,30 +98,31 @@ impl Stream {
 
     /// The id of the oldest entry, or 0-0.
     pub fn first_id(&self) -> EntryId {
-        self.entries.get_min().map_or(EntryId::MIN, |(id, _)| *id)
+        self.entries.at(0).map_or(EntryId::MIN, |first| EntryId::from_name(first.name))
     }
 
     /// The id of the newest entry, or 0-0.
     pub fn top_id(&self) -> EntryId {
-        self.entries.get_max().map_or(EntryId::MIN, |(id, _)| *id)
+        self.entries.iter().next_back().map_or(EntryId::MIN, |top| EntryId::from_name(top.name))
     }
 
     /// The fields of an entry.
-    pub fn get(&self, id: EntryId) -> Option<&Fields> {
-        self.entries.get(&id)
+    pub fn get(&self, id: EntryId) -> Option<FieldsRef<'_>> {
+        self.entries.get(&id.to_name()).map(Fields::stored)
     }
 
     /// The entries with these ids, oldest first.
     pub fn range(
         &self,
         ids: RangeInclusive<EntryId>,
-    ) -> impl DoubleEndedIterator<Item = (EntryId, &Fields)> {
-        range(&self.entries, ids)
+    ) -> impl DoubleEndedIterator<Item = (EntryId, FieldsRef<'_>)> + ExactSizeIterator {
+        let (first, last) = ids.into_inner();
+        entries_in(&self.entries, &(first..=last))
     }
 
     /// The entries with a greater id, oldest first.
-    pub fn after(&self, id: EntryId) -> impl Iterator<Item = (EntryId, &Fields)> {
-        range(&self.entries, id.successors())
+    pub fn after(&self, id: EntryId) -> impl Iterator<Item = (EntryId, FieldsRef<'_>)> {
+        self.range(id.successors())
     }
 
     /// The consumer group with this name.
@@ -177,25 +179,79 @@ impl Stream {
     pub(super) fn summary(&self) -> Summary {
         let Metadata { last_id: last, max_deleted_id: deleted, entries_added } = self.metadata;
         let numbers = [last.ms, last.sequence, deleted.ms, deleted.sequence, entries_added];
-        let mut summary = Summary::of_record(&[], numbers);
-        summary.merge(self.entries_summary);
-        summary.merge(self.groups_summary);
-        summary
+        // An id takes up to two more bytes in the encoding than in the tree.
+        let ids = Summary { bytes: 2 * self.len(), ..Summary::default() };
+        summary_of(&[], numbers) + self.entries.summary() + ids + self.groups_summary
+    }
+
+    pub(super) fn memory(&self) -> usize {
+        self.entries.memory() + self.groups_summary.len * GROUP_RECORD_BYTES
+    }
+
+    pub(super) fn entries(&self) -> &Tree {
+        &self.entries
+    }
+
+    /// The number of entries, groups, consumers and pending entries.
+    pub(super) fn records(&self) -> usize {
+        self.len() + self.groups_summary.len
+    }
+
+    /// The records that a page takes. It also has the metadata, and the group and consumer of each
+    /// pending entry.
+    pub(super) fn slice(&self, from: usize, space: &mut PageSpace) -> Self {
+        let mut slice = Self { metadata: self.metadata, ..Self::default() };
+        for entry in self.entries.range(from..usize::MAX) {
+            if !space.takes(entry.bytes()) {
+                return slice;
+            }
+            slice.entries.insert(entry.name, entry.value);
+        }
+        let mut skipped = from.saturating_sub(self.len());
+        for (name, group) in &self.groups {
+            if let Some(left) = skipped.checked_sub(1 + group.records()) {
+                skipped = left;
+                continue;
+            }
+            if skipped == 0 && !space.takes(name.len() + 2 * ID_BYTES) {
+                break;
+            }
+            let group = group.slice(mem::take(&mut skipped).saturating_sub(1), space);
+            slice.insert_group(name.clone(), group);
+        }
+        slice
+    }
+
+    /// The mutations that give `old` the groups and the metadata of this stream.
+    pub(super) fn changes_since(&self, old: &Self) -> Vec<StreamMutation> {
+        let mut mutations = Vec::new();
+        for change in old.groups.diff(&self.groups) {
+            let (name, changes) = match change {
+                DiffItem::Add(name, new) => (name, new.changes_since(&ConsumerGroup::default())),
+                DiffItem::Update { old, new } => (new.0, new.1.changes_since(old.1)),
+                DiffItem::Remove(name, _) => {
+                    mutations.push(StreamMutation::DestroyGroup(name.clone()));
+                    continue;
+                }
+            };
+            mutations.extend(changes.into_iter().map(|it| StreamMutation::Group(name.clone(), it)));
+        }
+        mutations.push(StreamMutation::SetMetadata(self.metadata));
+        mutations
     }
 
     pub(super) fn apply(&mut self, mutation: &StreamMutation) {
         match mutation {
             StreamMutation::Add(id, fields) => {
                 if *id > self.metadata.last_id {
-                    self.insert(*id, fields.clone());
-                    self.metadata.last_id = *id;
+                    self.insert(*id, fields);
                     self.metadata.entries_added = self.metadata.entries_added.saturating_add(1);
                 }
             }
-            StreamMutation::Trim(count) => self.trim(*count),
+            StreamMutation::Trim(count) => self.entries.remove_range(0..*count),
             StreamMutation::Delete(ids) => {
                 for id in ids {
-                    self.remove(*id);
+                    self.entries.remove(&id.to_name());
                     self.metadata.max_deleted_id = self.metadata.max_deleted_id.max(*id);
                 }
             }
@@ -208,44 +264,31 @@ impl Stream {
                     self.insert_group(name.clone(), ConsumerGroup::default());
                 }
                 if let Some(group) = self.groups.get_mut(name) {
-                    self.groups_summary.unmerge(group.summary(name));
+                    self.groups_summary -= group.summary(name);
                     group.apply(mutation, &self.entries);
-                    self.groups_summary.merge(group.summary(name));
+                    self.groups_summary += group.summary(name);
                 }
             }
             StreamMutation::DestroyGroup(name) => {
                 if let Some(group) = self.groups.remove(name) {
-                    self.groups_summary.unmerge(group.summary(name));
+                    self.groups_summary -= group.summary(name);
+                }
+            }
+            StreamMutation::Insert(entries) => {
+                for (id, fields) in entries.iter().filter(|(id, _)| *id > EntryId::MIN) {
+                    self.insert(*id, fields);
                 }
             }
         }
     }
 
-    /// Removes the oldest entries, or copies the others if those are fewer.
-    fn trim(&mut self, count: usize) {
-        let kept = self.len().saturating_sub(count);
-        if count <= kept {
-            return (0..count).for_each(|_| self.remove(self.first_id()));
-        }
-        self.entries_summary = Summary::default();
-        for (id, fields) in std::mem::take(&mut self.entries).iter().rev().take(kept) {
-            self.insert(*id, fields.clone());
-        }
-    }
-
-    fn insert(&mut self, id: EntryId, fields: Fields) {
-        self.entries_summary.merge(fields.summary(id));
-        self.entries.insert(id, fields);
-    }
-
-    fn remove(&mut self, id: EntryId) {
-        if let Some(fields) = self.entries.remove(&id) {
-            self.entries_summary.unmerge(fields.summary(id));
-        }
+    fn insert(&mut self, id: EntryId, fields: &Fields) {
+        self.entries.insert(&id.to_name(), fields);
+        self.metadata.last_id = self.metadata.last_id.max(id);
     }
 
     fn insert_group(&mut self, name: Element, group: ConsumerGroup) {
-        self.groups_summary.merge(group.summary(&name));
+        self.groups_summary += group.summary(&name);
         self.groups.insert(name, group);
     }
 }
@@ -254,12 +297,15 @@ impl StreamMutation {
     pub(super) fn bytes(&self) -> usize {
         ELEMENT_OVERHEAD_BYTES
             + match self {
-                Self::Add(_, fields) => ID_BYTES + fields.bytes(),
+                Self::Add(_, fields) => ID_BYTES + fields.len(),
                 Self::Trim(_) => NUMBER_BYTES,
                 Self::Delete(ids) => ids.len() * ID_BYTES,
                 Self::SetMetadata(_) => 2 * ID_BYTES + NUMBER_BYTES,
                 Self::Group(name, mutation) => name.len() + mutation.bytes(),
                 Self::DestroyGroup(name) => name.len(),
+                Self::Insert(entries) => {
+                    entries.iter().map(|(_, fields)| ID_BYTES + NUMBER_BYTES + fields.len()).sum()
+                }
             }
     }
 }

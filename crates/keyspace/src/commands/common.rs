@@ -1,16 +1,19 @@
 //! What the commands of several collections share: counts, replies, random samples and scans.
 
 use std::collections::BTreeSet;
+use std::iter;
+use std::ops::Range;
 
 use bytes::Bytes;
 
 use crate::Keyspace;
 use crate::args::Args;
-use crate::collections::{Element, Kind};
+use crate::collections::{CollectionType, Element};
 use crate::error::{CommandError, Result};
 use crate::glob::{Pattern, Steps};
 use crate::number;
 use crate::reply::Reply;
+use crate::scan::{parse_cursor, parse_option};
 
 /// The next argument as an integer of at least `min`. Anything else fails with `error`.
 pub(super) fn at_least(args: &mut Args<'_>, min: usize, error: &str) -> Result<usize> {
@@ -40,8 +43,16 @@ pub(super) fn magnitude(count: i64) -> usize {
     usize::try_from(count.unsigned_abs()).unwrap_or(usize::MAX)
 }
 
+/// The existing indexes from `start` to `stop`, both included.
+pub(super) fn resolve_range(start: i64, stop: i64, len: usize) -> Range<usize> {
+    let start = if start < 0 { len.saturating_sub(magnitude(start)) } else { magnitude(start) };
+    let end = if stop < 0 { len.saturating_sub(magnitude(stop + 1)) } else { magnitude(stop) + 1 };
+    let end = end.min(len);
+    start.min(end)..end
+}
+
 /// An element as a reply, or nil.
-pub(super) fn optional(db: &Keyspace<'_>, element: Option<&Element>) -> Result<Reply> {
+pub(super) fn optional(db: &Keyspace<'_>, element: Option<&[u8]>) -> Result<Reply> {
     match element {
         Some(element) => db.budget.bulk(element),
         None => db.budget.reserve(0).map(|()| Reply::Nil),
@@ -51,7 +62,7 @@ pub(super) fn optional(db: &Keyspace<'_>, element: Option<&Element>) -> Result<R
 /// Elements as replies.
 pub(super) fn bulks<'a>(
     db: &Keyspace<'_>,
-    elements: impl IntoIterator<Item = &'a Element>,
+    elements: impl IntoIterator<Item = &'a [u8]>,
 ) -> Result<Vec<Reply>> {
     elements.into_iter().map(|element| db.budget.bulk(element)).collect()
 }
@@ -75,88 +86,61 @@ pub(super) fn distinct(
 }
 
 /// Chooses uniformly among `len` items: up to `count` distinct ones or, if `count` is negative,
-/// that many with repetitions. It iterates up to the last chosen item.
-pub(super) fn sample<T: Copy>(
+/// that many with repetitions. `at` returns the item with a rank.
+pub(super) fn sample<T>(
     db: &Keyspace<'_>,
-    items: impl Iterator<Item = T>,
     len: usize,
     count: i64,
+    at: impl Fn(usize) -> Option<T>,
 ) -> Result<Vec<T>> {
     let draws = if count < 0 && len > 0 { magnitude(count) } else { magnitude(count).min(len) };
     db.budget.reserve(draws.saturating_mul(size_of::<(usize, T)>()))?;
-    let mut ranks = Vec::new();
+    let pick = |rank| db.budget.step(0).map(|()| at(rank)).transpose();
     if count < 0 {
-        ranks.extend((0..draws).map(|_| db.random(len)));
-        ranks.sort_unstable();
-    } else {
-        // Floyd's algorithm (Bentley, "A sample of brilliance", CACM 1987).
-        let mut distinct = BTreeSet::new();
-        for last in len - draws..len {
-            db.budget.step(0)?;
-            if !distinct.insert(db.random(last + 1)) {
-                distinct.insert(last);
-            }
-        }
-        ranks.extend(distinct);
+        return (0..draws).map(|_| db.random(len)).filter_map(pick).collect();
     }
-    let visited = ranks.last().map_or(0, |last| last + 1);
-    let mut chosen = Vec::new();
-    for (rank, item) in items.take(visited).enumerate() {
+    // Floyd's algorithm (Bentley, "A sample of brilliance", CACM 1987).
+    let mut ranks = BTreeSet::new();
+    for last in len - draws..len {
         db.budget.step(0)?;
-        while ranks.get(chosen.len()) == Some(&rank) {
-            chosen.push(item);
+        if !ranks.insert(db.random(last + 1)) {
+            ranks.insert(last);
         }
     }
-    if count < 0 {
-        for last in 1..chosen.len() {
-            db.budget.step(0)?;
-            chosen.swap(last, db.random(last + 1));
-        }
-    }
-    Ok(chosen)
+    ranks.into_iter().filter_map(pick).collect()
 }
 
-/// Checks the cursor of `HSCAN` or `SSCAN`. One call returns everything, so its value is unused.
-pub(super) fn scan_cursor(args: &mut Args<'_>) -> Result<()> {
-    let text = std::str::from_utf8(args.bytes()?.trim_ascii_start()).ok();
-    let cursor = text.and_then(|text| u64::try_from(text.parse::<i128>().ok()?).ok());
-    cursor.map(drop).ok_or_else(|| CommandError::error("invalid cursor"))
-}
+/// Adds a name and perhaps its value to the reply of a scan, if the name matches.
+pub(super) type Visit<'a> = &'a mut dyn FnMut(&[u8], Option<&[u8]>) -> Result<()>;
 
-/// Parses `[MATCH pattern] [COUNT count] [NOVALUES]`, and replies with the names that match and
-/// their values. Like Redis, it ignores the options if the key doesn't exist.
-pub(super) fn scan<'a>(
+/// `key cursor [MATCH pattern] [COUNT count] [NOVALUES]`. `page` visits the elements, given the
+/// cursor and the count. Like Redis, it ignores the options if the key doesn't exist.
+pub(super) fn scan<T: CollectionType>(
     db: &Keyspace<'_>,
     args: &mut Args<'_>,
-    kind: Kind,
-    items: Option<impl Iterator<Item = (&'a Element, Option<&'a Element>)>>,
+    page: impl FnOnce(&T, u64, usize, Visit<'_>) -> Result<u64>,
 ) -> Result<Reply> {
-    let (mut pattern, mut with_values) = (None, true);
-    while items.is_some() && !args.is_empty() {
-        if args.option("match") {
-            pattern = Some(args.bytes()?);
-        } else if args.option("novalues") {
-            if kind != Kind::Hash {
-                return Err(CommandError::error("NOVALUES option can only be used in HSCAN"));
+    let (key, mut cursor, mut found) = (args.key()?, parse_cursor(args)?, Vec::new());
+    if let Some(collection) = db.get::<T>(&key)? {
+        let (mut pattern, mut count, mut with_values) = (&b"*"[..], 10, true);
+        while !args.is_empty() {
+            if args.name() == "hscan" && args.option("novalues") {
+                with_values = false;
+            } else {
+                parse_option(args, &mut pattern, &mut count)?;
             }
-            with_values = false;
-        } else if !args.option("count") || args.integer()? < 1 {
-            return Err(CommandError::syntax());
         }
-    }
-    let pattern = pattern.map(|text| Pattern::new(text, &mut Steps::default())).transpose()?;
-    let mut found = Vec::new();
-    for (name, value) in items.into_iter().flatten() {
-        if let Some(pattern) = &pattern {
+        let pattern = Pattern::new(pattern, &mut Steps::default())?;
+        cursor = page(collection, cursor, count, &mut |name, value| {
             db.budget.step(pattern.steps_max(name.len()))?;
-            if !pattern.matches(name, &mut Steps::default()) {
-                continue;
+            if pattern.matches(name, &mut Steps::default()) {
+                found
+                    .append(&mut bulks(db, iter::once(name).chain(value.filter(|_| with_values)))?);
             }
-        }
-        found.push(db.budget.bulk(name)?);
-        if let Some(value) = value.filter(|_| with_values) {
-            found.push(db.budget.bulk(value)?);
-        }
+            Ok(())
+        })?;
+    } else {
+        cursor = 0;
     }
-    Ok(Reply::Array(vec![Reply::bulk("0"), Reply::Array(found)]))
+    Ok(Reply::Array(vec![Reply::bulk(cursor.to_string()), Reply::Array(found)]))
 }

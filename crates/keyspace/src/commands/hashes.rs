@@ -4,11 +4,9 @@ use std::collections::BTreeSet;
 
 use crate::Keyspace;
 use crate::args::Args;
-use crate::collections::{Element, Hash, HashMutation, Kind};
+use crate::collections::{Element, Hash, HashMutation};
 use crate::command::{Command, Keys};
-use crate::commands::common::{
-    at_least, bulks, distinct, optional, sample, scan, scan_cursor, signed_count,
-};
+use crate::commands::common::{at_least, bulks, distinct, optional, sample, scan, signed_count};
 use crate::error::{CommandError, Result};
 use crate::event::KeyEvent;
 use crate::key::Key;
@@ -40,7 +38,7 @@ pub(super) const COMMANDS: &[Command] = &[
     Command::grow("hset", -4, Keys::FIRST, hset),
     Command::grow("hsetnx", 4, Keys::FIRST, hsetnx),
     Command::read("hstrlen", 3, Keys::FIRST, |db, args| {
-        Ok(Reply::count(value(db, &args.key()?, args.bytes()?)?.map_or(0, |value| value.len())))
+        Ok(Reply::count(value(db, &args.key()?, args.bytes()?)?.map_or(0, <[u8]>::len)))
     }),
     Command::read("hvals", 2, Keys::FIRST, |db, args| {
         bulks(db, fields(db, &args.key()?)?.map(|(_, value)| value)).map(Reply::Array)
@@ -115,7 +113,7 @@ fn hgetdel(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
 /// `HINCRBY key field increment`
 fn hincrby(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
     let (key, field, increment) = (args.key()?, args.bytes()?, args.integer()?);
-    let old = value(db, &key, field)?.map_or(Some(0), |old| number::integer(old));
+    let old = value(db, &key, field)?.map_or(Some(0), number::integer);
     let old = old.ok_or_else(|| CommandError::error("hash value is not an integer"))?;
     let overflow = || CommandError::error("increment or decrement would overflow");
     let sum = old.checked_add(increment).ok_or_else(overflow)?;
@@ -129,7 +127,7 @@ fn hincrbyfloat(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
     if number::float(increment).ok_or_else(CommandError::not_a_float)?.is_infinite() {
         return Err(CommandError::error("value is NaN or Infinity"));
     }
-    let old = value(db, &key, field)?.map_or(&b"0"[..], |old| old);
+    let old = value(db, &key, field)?.unwrap_or(b"0");
     db.budget.step(old.len())?;
     number::float(old).ok_or_else(|| CommandError::error("hash value is not a float"))?;
     let overflow = || CommandError::error("increment would produce NaN or Infinity");
@@ -147,7 +145,9 @@ fn hrandfield(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
     if with_values && count.is_some_and(|count| count.abs() > i64::MAX / 2) {
         return Err(CommandError::error("value is out of range"));
     }
-    let chosen = sample(db, fields(db, &key)?, length(db, &key)?, count.unwrap_or(1))?;
+    let hash = db.get::<Hash>(&key)?;
+    let at = |rank| hash?.range(rank..rank + 1).next();
+    let chosen = sample(db, hash.map_or(0, Hash::len), count.unwrap_or(1), at)?;
     match count {
         None => optional(db, chosen.first().map(|(field, _)| *field)),
         Some(_) if with_values => pairs(db, chosen).map(Reply::Pairs),
@@ -157,31 +157,29 @@ fn hrandfield(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
 
 /// `HSCAN key cursor [MATCH pattern] [COUNT count] [NOVALUES]`
 fn hscan(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
-    let key = args.key()?;
-    scan_cursor(args)?;
-    let hash = db.get::<Hash>(&key)?;
-    let fields = hash.map(|hash| hash.iter().map(|(field, value)| (field, Some(value))));
-    scan(db, args, Kind::Hash, fields)
+    scan(db, args, |hash: &Hash, cursor, count, visit| {
+        hash.scan(cursor, count, |field, value| visit(field, Some(value)))
+    })
 }
 
 fn length(db: &Keyspace<'_>, key: &Key) -> Result<usize> {
     Ok(db.get(key)?.map_or(0, Hash::len))
 }
 
-fn value<'a>(db: &'a Keyspace<'_>, key: &Key, field: &[u8]) -> Result<Option<&'a Element>> {
+fn value<'a>(db: &'a Keyspace<'_>, key: &Key, field: &[u8]) -> Result<Option<&'a [u8]>> {
     Ok(db.get::<Hash>(key)?.and_then(|hash| hash.get(field)))
 }
 
 fn fields<'a>(
     db: &'a Keyspace<'_>,
     key: &Key,
-) -> Result<impl Iterator<Item = (&'a Element, &'a Element)>> {
+) -> Result<impl Iterator<Item = (&'a [u8], &'a [u8])>> {
     Ok(db.get(key)?.into_iter().flat_map(Hash::iter))
 }
 
 fn pairs<'a>(
     db: &Keyspace<'_>,
-    pairs: impl IntoIterator<Item = (&'a Element, &'a Element)>,
+    pairs: impl IntoIterator<Item = (&'a [u8], &'a [u8])>,
 ) -> Result<Vec<(Reply, Reply)>> {
     let bulk = |element| db.budget.bulk(element);
     pairs.into_iter().map(|(field, value)| Ok((bulk(field)?, bulk(value)?))).collect()

@@ -1,19 +1,16 @@
 //! Keys, whatever their type.
 
 use crate::args::Args;
-use crate::collections::{Collection, Kind};
 use crate::command::{Command, Keys};
 use crate::error::{CommandError, Result};
 use crate::event::KeyEvent;
 use crate::glob::Steps;
 use crate::key::Key;
 use crate::reply::Reply;
-use crate::scan::{KeyPattern, ScanArgs, cursor_after, flushed_spans};
+use crate::scan::{KeyPattern, ScanArgs, flushed_spans, save_cursor, use_cursor};
 use crate::span::Span;
 use crate::{Keyspace, names, number};
 
-/// `RANDOMKEY` chooses among this many keys.
-const RANDOM_KEYS_MAX: usize = 1000;
 /// The longest string for which Redis reports the encoding `embstr`, in bytes.
 const EMBEDDED_BYTES_MAX: usize = 44;
 
@@ -39,7 +36,7 @@ pub(super) const COMMANDS: &[Command] = &[
 ];
 
 fn type_name(db: &Keyspace<'_>, key: &Key) -> Result<&'static str> {
-    Ok(db.item(key)?.map_or("none", |item| item.value.type_name()))
+    Ok(db.fetch(key)?.map_or("none", |item| item.value.type_name()))
 }
 
 fn del(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
@@ -54,7 +51,7 @@ fn del(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
 fn exists(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
     let mut found = 0;
     while !args.is_empty() {
-        found += i64::from(db.item(&args.key()?)?.is_some());
+        found += i64::from(db.fetch(&args.key()?)?.is_some());
     }
     Ok(Reply::Integer(found))
 }
@@ -139,11 +136,8 @@ fn object(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
     if subcommand == "refcount" {
         return Ok(Reply::Integer(1));
     }
-    Ok(Reply::bulk(match item.value.as_collection().map(Collection::kind) {
-        Some(Kind::Hash | Kind::Set) => "hashtable",
-        Some(Kind::List) => "quicklist",
-        Some(Kind::SortedSet) => "skiplist",
-        Some(Kind::Stream) => "stream",
+    Ok(Reply::bulk(match item.value.as_collection() {
+        Some(collection) => collection.encoding(),
         None if item.value.data.len() > EMBEDDED_BYTES_MAX => "raw",
         None if number::integer(&item.value.data).is_some() => "int",
         None => "embstr",
@@ -151,10 +145,7 @@ fn object(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
 }
 
 /// The keys of several spans.
-fn keys_in<'a>(
-    db: &'a Keyspace<'_>,
-    spans: Vec<Span>,
-) -> Result<impl Iterator<Item = Result<&'a Key>>> {
+fn keys_in(db: &Keyspace<'_>, spans: Vec<Span>) -> Result<impl Iterator<Item = Result<Key>>> {
     let listings: Result<Vec<_>> = spans.into_iter().map(|span| db.keys(span)).collect();
     Ok(listings?.into_iter().flatten())
 }
@@ -169,39 +160,46 @@ fn matching(db: &Keyspace<'_>, pattern: &KeyPattern, key: &Key) -> Result<Option
 fn keys(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
     let (pattern, mut found) = (KeyPattern::new(args.database, args.bytes()?)?, Vec::new());
     for key in keys_in(db, pattern.spans())? {
-        found.extend(matching(db, &pattern, key?)?);
+        found.extend(matching(db, &pattern, &key?)?);
     }
     Ok(Reply::Array(found))
 }
 
 fn scan(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
-    let ScanArgs { after, pattern, count, kind } = ScanArgs::parse(args)?;
+    let ScanArgs { cursor, pattern, count, kind } = ScanArgs::parse(args)?;
     let mut spans = pattern.spans();
-    if let Some(after) = after {
+    if let Some(after) = use_cursor(cursor) {
         let rest = spans.into_iter().map(|span| span.behind(&after, false));
         spans = rest.filter(|span| !span.is_empty()).collect();
     }
     let (mut keys, mut found, mut last) = (keys_in(db, spans)?, Vec::new(), None);
     for key in keys.by_ref().take(count) {
-        let key = *last.insert(key?);
+        let key = &*last.insert(key?);
         if kind.as_ref().map_or(Ok(true), |kind| type_name(db, key).map(|name| kind == name))? {
             found.extend(matching(db, &pattern, key)?);
         }
     }
-    let cursor = keys.next().transpose()?.and(last).cloned().map_or(0, cursor_after);
+    let cursor = keys.next().transpose()?.and(last).map_or(0, save_cursor);
     Ok(Reply::Array(vec![Reply::bulk(cursor.to_string()), Reply::Array(found)]))
 }
 
 fn dbsize(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
-    let keys = keys_in(db, names::spans(args.database, b""))?;
-    keys.map(|key| key.map(|_| 1)).sum::<Result<i64>>().map(Reply::Integer)
+    let counts = names::spans(args.database, b"").into_iter().map(|span| db.count(span));
+    counts.sum::<Result<usize>>().map(Reply::count)
 }
 
 fn randomkey(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
-    let keys = keys_in(db, names::spans(args.database, b""))?;
-    let keys: Vec<&Key> = keys.take(RANDOM_KEYS_MAX).collect::<Result<_>>()?;
-    keys.get(db.random(keys.len()))
-        .map_or(Ok(Reply::Nil), |key| db.budget.bulk(&names::name(key).1))
+    let spans = names::spans(args.database, b"");
+    let counts: Vec<_> = spans.iter().map(|span| db.count(span.clone())).collect::<Result<_>>()?;
+    let mut rank = db.random(counts.iter().sum());
+    for (span, count) in spans.into_iter().zip(counts) {
+        if rank < count {
+            let key = db.key_near(span, rank)?;
+            return key.map_or(Ok(Reply::Nil), |key| db.budget.bulk(&names::name(&key).1));
+        }
+        rank -= count;
+    }
+    Ok(Reply::Nil)
 }
 
 fn flush(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {

@@ -3,7 +3,6 @@
 //! A blocking command makes one attempt here. Its timeout parser checks the other arguments too if
 //! Redis checks them first, so that the error is the same whichever function runs first.
 
-use std::ops::Range;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -13,7 +12,9 @@ use crate::args::Args;
 use crate::collections::list::End;
 use crate::collections::{Element, List, ListMutation};
 use crate::command::{Command, Keys};
-use crate::commands::common::{at_least, bulks, magnitude, optional, pop_count, signed_count};
+use crate::commands::common::{
+    at_least, bulks, magnitude, optional, pop_count, resolve_range, signed_count,
+};
 use crate::error::{CommandError, Result};
 use crate::event::KeyEvent;
 use crate::key::Key;
@@ -125,7 +126,8 @@ fn lset(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
     let list = db.get::<List>(&key)?.ok_or_else(CommandError::no_such_key)?;
     let index = resolve_index(args.integer()?, list.len());
     let index = index.ok_or_else(|| CommandError::error("index out of range"))?;
-    db.mutate(&key, ListMutation::Set(index, args.bytes()?.into()), KeyEvent::Lset)?;
+    let elements = vec![args.bytes()?.into()];
+    db.mutate(&key, ListMutation::Splice { index, removed: 1, elements }, KeyEvent::Lset)?;
     Ok(Reply::OK)
 }
 
@@ -141,15 +143,6 @@ fn ltrim(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
     let (key, start, stop) = (args.key()?, args.integer()?, args.integer()?);
     let Some(list) = db.get::<List>(&key)? else { return Ok(Reply::OK) };
     let kept = resolve_range(start, stop, list.len());
-    // The mutation visits the kept or the removed elements, whichever are fewer.
-    let visited = if kept.len() < list.len() / 2 {
-        [kept.clone(), 0..0]
-    } else {
-        [0..kept.start, kept.end..list.len()]
-    };
-    for element in visited.into_iter().flat_map(|range| list.range(range)) {
-        db.budget.step(element.len())?;
-    }
     let trim = ListMutation::Trim { left: kept.start, right: list.len() - kept.end };
     db.mutate(&key, trim, KeyEvent::Ltrim)?;
     Ok(Reply::OK)
@@ -167,8 +160,8 @@ fn linsert(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
     let found = find(db, list, pivot, End::Left, usize::MAX).next().transpose()?;
     let Some(index) = found else { return Ok(Reply::Integer(-1)) };
     let len = list.len();
-    let insert = ListMutation::Insert(index + usize::from(is_after), element.into());
-    db.mutate(&key, insert, KeyEvent::Linsert)?;
+    let (index, elements) = (index + usize::from(is_after), vec![element.into()]);
+    db.mutate(&key, ListMutation::Splice { index, removed: 0, elements }, KeyEvent::Linsert)?;
     Ok(Reply::count(len + 1))
 }
 
@@ -260,7 +253,7 @@ fn transfer(
     (source, from): (&Key, End),
     (target, to): (&Key, End),
 ) -> Result<Reply> {
-    let Some(element) = peek(db, source, from)?.cloned() else { return Ok(Reply::Nil) };
+    let Some(element) = peek(db, source, from)?.map(Element::from) else { return Ok(Reply::Nil) };
     let reply = db.budget.bulk(&element)?;
     add(db, target, to, vec![element])?;
     remove(db, source, from, 1)?;
@@ -298,8 +291,8 @@ fn pop_many(db: &mut Keyspace<'_>, key: &Key, end: End, count: usize) -> Result<
     Ok(Some(Reply::Array(elements)))
 }
 
-fn peek<'a>(db: &'a Keyspace<'_>, key: &Key, end: End) -> Result<Option<&'a Element>> {
-    Ok(db.get::<List>(key)?.and_then(|list| end.walk(list.range(0..usize::MAX)).next()))
+fn peek<'a>(db: &'a Keyspace<'_>, key: &Key, end: End) -> Result<Option<&'a [u8]>> {
+    Ok(db.get::<List>(key)?.and_then(|list| end.walk(list.iter()).next()))
 }
 
 fn add(db: &mut Keyspace<'_>, key: &Key, end: End, elements: Vec<Element>) -> Result<()> {
@@ -325,7 +318,7 @@ fn find(
     depth: usize,
 ) -> impl Iterator<Item = Result<usize>> {
     from.walk(list.iter().enumerate()).take(depth).filter_map(move |(index, element)| {
-        db.budget.step(wanted.len()).map(|()| (**element == *wanted).then_some(index)).transpose()
+        db.budget.step(wanted.len()).map(|()| (element == wanted).then_some(index)).transpose()
     })
 }
 
@@ -343,14 +336,6 @@ fn limit(count: usize) -> usize {
 fn resolve_index(index: i64, len: usize) -> Option<usize> {
     let offset = magnitude(index);
     if index < 0 { len.checked_sub(offset) } else { (offset < len).then_some(offset) }
-}
-
-/// The existing indexes from `start` to `stop`, both included.
-fn resolve_range(start: i64, stop: i64, len: usize) -> Range<usize> {
-    let start = if start < 0 { len.saturating_sub(magnitude(start)) } else { magnitude(start) };
-    let end = if stop < 0 { len.saturating_sub(magnitude(stop + 1)) } else { magnitude(stop) + 1 };
-    let end = end.min(len);
-    start.min(end)..end
 }
 
 #[cfg(test)]

@@ -11,7 +11,7 @@ use crate::error::{CommandError, Result};
 use crate::reply::Reply;
 
 /// What an item takes besides its key and its value, in bytes.
-const ITEM_BYTES: usize = 256;
+const ITEM_BYTES: usize = 8;
 const MICROS_PER_SECOND: u64 = 1_000_000;
 
 pub(super) const COMMANDS: &[Command] = &[
@@ -51,7 +51,8 @@ fn memory(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
         }
     }
     let Some(item) = db.item(&key)? else { return Ok(Reply::Nil) };
-    Ok(Reply::count(ITEM_BYTES + key.as_bytes().len() + item.value.data.len()))
+    let value = item.pack().map_or_else(|| item.value.memory(), |packed| packed.len());
+    Ok(Reply::count(ITEM_BYTES + key.as_bytes().len() + value))
 }
 
 /// The server replaces the reply with the number of receivers.

@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 
 use crate::Keyspace;
 use crate::args::Args;
-use crate::collections::{Element, Kind, Set, SetMutation};
+use crate::collections::{Element, Set, SetMutation};
 use crate::command::{Command, Keys};
 use crate::commands::common::{
-    at_least, bulks, distinct, optional, pop_count, sample, scan, scan_cursor, signed_count,
+    at_least, bulks, distinct, optional, pop_count, sample, scan, signed_count,
 };
 use crate::error::{CommandError, Result};
 use crate::event::KeyEvent;
@@ -46,7 +46,7 @@ pub(super) const COMMANDS: &[Command] = &[
 ];
 
 /// Combines sets. An absent key is `None`.
-type Operation = for<'a> fn(&Keyspace<'_>, &[Option<&'a Set>]) -> Result<Vec<&'a Element>>;
+type Operation = for<'a> fn(&Keyspace<'_>, &[Option<&'a Set>]) -> Result<Vec<&'a [u8]>>;
 
 /// `SADD key member [member ...]`
 fn sadd(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
@@ -102,7 +102,7 @@ fn spop(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
     let count = pop_count(args)?;
     let set = db.get(&key)?;
     let len = set.map_or(0, Set::len);
-    let chosen = sample(db, members(set), len, count.unwrap_or(1).try_into().unwrap_or(i64::MAX))?;
+    let chosen = random_members(db, set, count.unwrap_or(1).try_into().unwrap_or(i64::MAX))?;
     let reply = match count {
         None => optional(db, chosen.first().copied())?,
         Some(_) => Reply::Set(bulks(db, chosen.iter().copied())?),
@@ -114,7 +114,7 @@ fn spop(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
         db.notify(&key, KeyEvent::Spop)?;
         db.delete(&key, KeyEvent::Del)?;
     } else {
-        let removed = chosen.into_iter().cloned().collect();
+        let removed = chosen.into_iter().map(Element::from).collect();
         db.mutate(&key, SetMutation::Remove(removed), KeyEvent::Spop)?;
     }
     Ok(reply)
@@ -126,7 +126,7 @@ fn srandmember(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
     let count = (args.rest().len() == 1).then(|| signed_count(args)).transpose()?;
     args.end()?;
     let set = db.get(&key)?;
-    let chosen = sample(db, members(set), set.map_or(0, Set::len), count.unwrap_or(1))?;
+    let chosen = random_members(db, set, count.unwrap_or(1))?;
     match count {
         None => optional(db, chosen.first().copied()),
         Some(_) => bulks(db, chosen).map(Reply::Array),
@@ -135,10 +135,9 @@ fn srandmember(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
 
 /// `SSCAN key cursor [MATCH pattern] [COUNT count]`
 fn sscan(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
-    let key = args.key()?;
-    scan_cursor(args)?;
-    let members = db.get::<Set>(&key)?.map(|set| set.iter().map(|member| (member, None)));
-    scan(db, args, Kind::Set, members)
+    scan(db, args, |set: &Set, cursor, count, visit| {
+        set.scan(cursor, count, |member| visit(member, None))
+    })
 }
 
 /// `SINTERCARD numkeys key [key ...] [LIMIT limit]`
@@ -172,7 +171,7 @@ fn store(
 ) -> Result<Reply> {
     let target = args.key()?;
     let members = operation(db, &lookup(db, args, args.rest().len())?)?;
-    let copy = |member: &Element| db.budget.step(member.len()).map(|()| member.clone());
+    let copy = |member| db.budget.step(<[u8]>::len(member)).map(|()| member);
     let result: Set = members.into_iter().map(copy).collect::<Result<_>>()?;
     let count = result.len();
     db.store(&target, result, event)?;
@@ -188,7 +187,7 @@ fn lookup<'a>(
     (0..count).map(|_| db.get(&args.key()?)).collect()
 }
 
-fn intersection<'a>(db: &Keyspace<'_>, sets: &[Option<&'a Set>]) -> Result<Vec<&'a Element>> {
+fn intersection<'a>(db: &Keyspace<'_>, sets: &[Option<&'a Set>]) -> Result<Vec<&'a [u8]>> {
     common_members(db, sets, usize::MAX)
 }
 
@@ -197,13 +196,13 @@ fn common_members<'a>(
     db: &Keyspace<'_>,
     sets: &[Option<&'a Set>],
     limit: usize,
-) -> Result<Vec<&'a Element>> {
+) -> Result<Vec<&'a [u8]>> {
     let mut sets = sets.to_vec();
     sets.sort_by_key(|set| set.map_or(0, Set::len));
     filter_first(db, &sets, limit, contains)
 }
 
-fn difference<'a>(db: &Keyspace<'_>, sets: &[Option<&'a Set>]) -> Result<Vec<&'a Element>> {
+fn difference<'a>(db: &Keyspace<'_>, sets: &[Option<&'a Set>]) -> Result<Vec<&'a [u8]>> {
     filter_first(db, sets, usize::MAX, |other, member| !contains(other, member))
 }
 
@@ -213,7 +212,7 @@ fn filter_first<'a>(
     sets: &[Option<&'a Set>],
     limit: usize,
     test: fn(Option<&Set>, &[u8]) -> bool,
-) -> Result<Vec<&'a Element>> {
+) -> Result<Vec<&'a [u8]>> {
     let mut passed = Vec::new();
     let Some((first, others)) = sets.split_first() else { return Ok(passed) };
     'members: for member in members(*first) {
@@ -232,7 +231,7 @@ fn filter_first<'a>(
     Ok(passed)
 }
 
-fn union<'a>(db: &Keyspace<'_>, sets: &[Option<&'a Set>]) -> Result<Vec<&'a Element>> {
+fn union<'a>(db: &Keyspace<'_>, sets: &[Option<&'a Set>]) -> Result<Vec<&'a [u8]>> {
     let mut all = BTreeSet::new();
     for member in sets.iter().copied().flat_map(members) {
         db.budget.step(member.len())?;
@@ -243,7 +242,15 @@ fn union<'a>(db: &Keyspace<'_>, sets: &[Option<&'a Set>]) -> Result<Vec<&'a Elem
     Ok(Vec::from_iter(all))
 }
 
-fn members(set: Option<&Set>) -> impl Iterator<Item = &Element> {
+fn random_members<'a>(
+    db: &Keyspace<'_>,
+    set: Option<&'a Set>,
+    count: i64,
+) -> Result<Vec<&'a [u8]>> {
+    sample(db, set.map_or(0, Set::len), count, |rank| set?.range(rank..rank + 1).next())
+}
+
+fn members(set: Option<&Set>) -> impl Iterator<Item = &[u8]> {
     set.into_iter().flat_map(Set::iter)
 }
 

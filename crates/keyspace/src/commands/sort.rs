@@ -9,7 +9,7 @@ use memchr::{memchr, memmem};
 use crate::Keyspace;
 use crate::args::Args;
 use crate::collections::list::End;
-use crate::collections::{Collection, CollectionType, Element, Hash, List};
+use crate::collections::{Collection, CollectionType, Hash, List};
 use crate::command::{Access, Command, Keys};
 use crate::error::{CommandError, Result};
 use crate::event::KeyEvent;
@@ -41,8 +41,7 @@ fn sort(db: &mut Keyspace<'_>, args: &mut Args<'_>, access: Access) -> Result<Re
         let replies = values.map(|value| Ok(value?.map_or(Reply::Nil, reply)));
         return replies.collect::<Result<_>>().map(Reply::Array);
     };
-    let list: List =
-        values.map(|value| Ok(value?.unwrap_or_default().into())).collect::<Result<_>>()?;
+    let list: List = values.map(|value| Ok(value?.unwrap_or_default())).collect::<Result<_>>()?;
     let count = list.len();
     db.store(target, list, KeyEvent::Sortstore)?;
     Ok(Reply::count(count))
@@ -101,7 +100,7 @@ impl<'a> Options<'a> {
     }
 
     /// The elements within the limit, in their final order.
-    fn select<'d>(&self, db: &'d Keyspace<'_>, key: &Key) -> Result<Vec<&'d Element>> {
+    fn select<'d>(&self, db: &'d Keyspace<'_>, key: &Key) -> Result<Vec<&'d [u8]>> {
         let Some(item) = db.item(key)? else { return Ok(Vec::new()) };
         let elements: Box<dyn DoubleEndedIterator<Item = _>> = match item.value.as_collection() {
             Some(Collection::List(list)) => Box::new(list.iter()),
@@ -114,7 +113,7 @@ impl<'a> Options<'a> {
             _ => return Err(CommandError::wrong_type()),
         };
         let Some(by) = &self.by else { return self.limit(db, self.from.walk(elements)) };
-        let weigh = |element: &'d Element| Ok((self.weigh(db, by.lookup(db, element)?)?, element));
+        let weigh = |element: &'d [u8]| Ok((self.weigh(db, by.lookup(db, element)?)?, element));
         let mut weighted: Vec<_> = elements.map(weigh).collect::<Result<_>>()?;
         weighted.sort_by(|(one, element), (other, other_element)| {
             let mut order = one.partial_cmp(other).unwrap_or(Ordering::Equal);
@@ -196,7 +195,7 @@ impl<'a> Pattern<'a> {
         Ok(match (db.item(&key)?.map(|item| &item.value.data), field) {
             (Some(Data::Bytes(string)), None) => Some(string),
             (Some(Data::Collection(collection)), Some(field)) => {
-                Hash::of(collection).and_then(|hash| hash.get(field)).map(|value| &value[..])
+                Hash::of(collection).and_then(|hash| hash.get(field))
             }
             _ => None,
         })

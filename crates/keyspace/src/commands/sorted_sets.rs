@@ -10,17 +10,17 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use self::algebra::Operator;
-use self::members::{Member, reply, scored};
+use self::members::{reply, scored};
 use self::ranges::{By, Direction};
 use crate::args::Args;
 use crate::collections::{Element, Score, SortedSet, SortedSetMutation};
 use crate::command::{Command, Keys};
+use crate::commands::common::{at_least, optional, sample, scan, signed_count};
 use crate::error::{CommandError, Result};
 use crate::event::KeyEvent;
-use crate::glob::{Pattern, Steps};
 use crate::key::Key;
 use crate::reply::{Reply, show_double};
-use crate::{Keyspace, number, scan};
+use crate::{Keyspace, number};
 
 pub(super) const COMMANDS: &[Command] = &[
     Command::write("bzmpop", -5, Keys::COUNTED, |db, args| {
@@ -188,18 +188,8 @@ fn zrank(db: &Keyspace<'_>, args: &mut Args<'_>, from: End) -> Result<Reply> {
     let Some((set, score)) = found else {
         return Ok(if with_score { Reply::NilArray } else { Reply::Nil });
     };
-    // The search starts at both ends.
-    let is_wanted = |(other, its_score): Member<'_>| its_score == score && **other == **member;
-    let mut rank = 0;
-    for (distance, (low, high)) in set.iter().zip(set.iter().rev()).enumerate() {
-        db.budget.step(member.len())?;
-        if is_wanted(low) || is_wanted(high) {
-            let is_near = is_wanted(if from == End::Min { low } else { high });
-            rank = if is_near { distance } else { set.len() - 1 - distance };
-            break;
-        }
-    }
-    let rank = Reply::count(rank);
+    let rank = set.rank(score, member);
+    let rank = Reply::count(if from == End::Min { rank } else { set.len() - 1 - rank });
     Ok(if with_score { Reply::Array(vec![rank, Reply::Double(score.get())]) } else { rank })
 }
 
@@ -207,28 +197,16 @@ fn zrank(db: &Keyspace<'_>, args: &mut Args<'_>, from: End) -> Result<Reply> {
 fn pop(db: &mut Keyspace<'_>, key: &Key, end: End, count: usize) -> Result<Vec<(Reply, Reply)>> {
     let Some(set) = db.get::<SortedSet>(key)? else { return Ok(Vec::new()) };
     let count = count.min(set.len());
-    let (popped, mutation, event) = match end {
-        End::Min => (
-            scored(db, set.iter().take(count))?,
-            SortedSetMutation::PopMin(count),
-            KeyEvent::Zpopmin,
-        ),
-        End::Max => (
-            scored(db, set.iter().rev().take(count))?,
-            SortedSetMutation::PopMax(count),
-            KeyEvent::Zpopmax,
-        ),
+    let (popped, first, event) = match end {
+        End::Min => (scored(db, set.iter().take(count))?, 0, KeyEvent::Zpopmin),
+        End::Max => {
+            (scored(db, set.iter().rev().take(count))?, set.len() - count, KeyEvent::Zpopmax)
+        }
     };
     if count > 0 {
-        db.mutate(key, mutation, event)?;
+        db.mutate(key, SortedSetMutation::RemoveRange { first, count }, event)?;
     }
     Ok(popped)
-}
-
-/// The next argument as a number of at least `min`.
-fn at_least(args: &mut Args<'_>, min: usize, error: &str) -> Result<usize> {
-    let count = number::integer(args.bytes()?).and_then(|count| usize::try_from(count).ok());
-    count.filter(|count| *count >= min).ok_or_else(|| CommandError::error(error))
 }
 
 /// `ZPOPMIN key [count]`
@@ -308,71 +286,28 @@ impl<'a> MultiPop<'a> {
 /// `ZRANDMEMBER key [count [WITHSCORES]]`
 fn zrandmember(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
     let key = args.key()?;
-    if args.is_empty() {
-        let Some(set) = db.get::<SortedSet>(&key)? else { return Ok(Reply::Nil) };
-        return members::nth(db, set, db.random(set.len()))?
-            .map_or(Ok(Reply::Nil), |(member, _)| db.budget.bulk(member));
-    }
-    let count = args.integer()?;
-    if count == i64::MIN {
-        let max = i64::MAX;
-        return Err(CommandError::error(format!(
-            "value is out of range, value must between -{max} and {max}"
-        )));
-    }
+    let count = (!args.is_empty()).then(|| signed_count(args)).transpose()?;
     let with_scores = args.option("withscores");
     args.end()?;
-    if with_scores && count.abs() > i64::MAX / 2 {
+    if with_scores && count.is_some_and(|count| count.abs() > i64::MAX / 2) {
         return Err(CommandError::error("value is out of range"));
     }
-    let Some(set) = db.get::<SortedSet>(&key)? else { return Ok(Reply::Array(Vec::new())) };
-    let (length, wanted) = (set.len(), usize::try_from(count.abs()).unwrap_or(usize::MAX));
-    let (mut ranks, mut distinct) = (Vec::new(), BTreeSet::new());
-    if count < 0 {
-        for _ in 0..wanted {
-            db.budget.reserve(0)?;
-            ranks.push(db.random(length));
-        }
-        for rank in &ranks {
-            db.budget.step(0)?;
-            distinct.insert(*rank);
-        }
-    } else {
-        // Floyd's algorithm for a sample without repetition.
-        for top in length.saturating_sub(wanted)..length {
-            db.budget.reserve(0)?;
-            let rank = Some(db.random(top + 1)).filter(|rank| !distinct.contains(rank));
-            distinct.insert(rank.unwrap_or(top));
-        }
-        ranks.extend(&distinct);
+    let set = db.get::<SortedSet>(&key)?;
+    let at = |rank| set?.range(rank..rank + 1).next();
+    let chosen = sample(db, set.map_or(0, SortedSet::len), count.unwrap_or(1), at)?;
+    match count {
+        None => optional(db, chosen.first().map(|(member, _)| *member)),
+        Some(_) => reply(db, chosen.into_iter(), with_scores),
     }
-    let mut chosen = BTreeMap::new();
-    for (rank, member) in set.iter().enumerate().take(distinct.last().map_or(0, |last| last + 1)) {
-        db.budget.step(0)?;
-        chosen.extend(distinct.contains(&rank).then_some((rank, member)));
-    }
-    reply(db, ranks.iter().filter_map(|rank| chosen.get(rank).copied()), with_scores)
 }
 
-/// `ZSCAN key cursor [MATCH pattern] [COUNT count]` returns all members at once.
+/// `ZSCAN key cursor [MATCH pattern] [COUNT count]`
 fn zscan(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
-    let (key, mut found) = (args.key()?, Vec::new());
-    scan::parse_cursor(args)?;
-    if let Some(set) = db.get::<SortedSet>(&key)? {
-        let (mut pattern, mut steps) = (&b"*"[..], Steps::default());
-        while !args.is_empty() {
-            scan::parse_option(args, &mut pattern, &mut 0)?;
-        }
-        let pattern = Pattern::new(pattern, &mut steps)?;
-        for (member, score) in set.iter() {
-            db.budget.step(pattern.steps_max(member.len()))?;
-            if pattern.matches(member, &mut steps) {
-                found.push(db.budget.bulk(member)?);
-                found.push(db.budget.bulk(show_double(score.get()).as_bytes())?);
-            }
-        }
-    }
-    Ok(Reply::Array(vec![Reply::bulk("0"), Reply::Array(found)]))
+    scan(db, args, |set: &SortedSet, cursor, count, visit| {
+        set.scan(cursor, count, |member, score| {
+            visit(member, Some(show_double(score.get()).as_bytes()))
+        })
+    })
 }
 
 #[cfg(test)]

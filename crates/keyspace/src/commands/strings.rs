@@ -225,8 +225,8 @@ fn delex(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
 
 fn mget(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
     let values = args.rest().iter().map(|name| {
-        match db.item(&args.key_of(name)?)?.map(|item| &item.value.data) {
-            Some(Data::Bytes(value)) => bulk(db, Some(value)),
+        match db.fetch(&args.key_of(name)?)?.map(|item| item.value.data) {
+            Some(Data::Bytes(value)) => bulk(db, Some(&value)),
             _ => bulk(db, None),
         }
     });
@@ -249,7 +249,7 @@ fn mset(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
 
 fn msetnx(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
     for [name, _] in pairs(args)? {
-        if db.item(&args.key_of(name)?)?.is_some() {
+        if db.fetch(&args.key_of(name)?)?.is_some() {
             return Ok(Reply::Integer(0));
         }
     }

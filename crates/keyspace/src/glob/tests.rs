@@ -71,7 +71,7 @@ fn no_pattern_takes_more_than_a_few_steps_for_each_byte() {
 fn a_command_that_cannot_yield_has_a_limit() {
     let mut steps = Steps::default();
     let pattern = Pattern::new(b"*b*", &mut steps).expect("a short pattern");
-    let text = vec![b'a'; COLLECTION_BYTES_MAX];
+    let text = vec![b'a'; VALUE_BYTES_MAX];
     assert!(!pattern.matches(&text, &mut steps) && steps.check().is_ok());
     assert!(!pattern.matches(&text, &mut steps) && steps.check().is_err());
 }

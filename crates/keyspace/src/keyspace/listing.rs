@@ -3,6 +3,8 @@
 use std::iter;
 use std::ops::Bound;
 
+use bytes::Bytes;
+
 use crate::error::Result;
 use crate::event::KeyEvent;
 use crate::key::Key;
@@ -12,14 +14,10 @@ use crate::span::Span;
 impl Keyspace<'_> {
     /// The keys of a span, in order. Each one, and each expired one that is skipped, charges the
     /// budget.
-    pub fn keys(&self, span: Span) -> Result<impl Iterator<Item = Result<&Key>>> {
+    pub fn keys(&self, span: Span) -> Result<impl Iterator<Item = Result<Key>>> {
         self.base.check(Permission::List(&span))?;
         let now = self.now();
-        let from = (Bound::Included(&span.from[..]), Bound::Unbounded);
-        let (written, inside) = (self.writes.items.range::<[u8], _>(from), span.clone());
-        let written = written.take_while(move |(key, _)| inside.holds(key));
-        let written = written
-            .map(move |(key, item)| (key, item.as_ref().ok().is_none_or(|it| it.is_expired(now))));
+        let written = self.written(span.clone()).map(|(key, exists)| (key.clone(), !exists));
         let merged = merge_keys(written, self.base.keys(span, now));
         Ok(merged.filter_map(|(key, is_absent)| match self.budget.step(key.as_bytes().len()) {
             Ok(()) => (!is_absent).then_some(Ok(key)),
@@ -27,12 +25,44 @@ impl Keyspace<'_> {
         }))
     }
 
+    /// The number of keys in a span.
+    pub fn count(&self, span: Span) -> Result<usize> {
+        self.base.check(Permission::List(&span))?;
+        let Some(mut count) = self.base.count(&span, self.now()) else {
+            return self.keys(span)?.map(|key| key.map(|_| 1)).sum();
+        };
+        for (key, exists) in self.written(span) {
+            self.budget.step(key.as_bytes().len())?;
+            let existed = self.base.item(key).is_some_and(|item| !item.is_expired(self.now()));
+            count = (count + usize::from(exists)).saturating_sub(existed.into());
+        }
+        Ok(count)
+    }
+
+    /// The key with this rank in a span. Beyond a few keys, the rank is approximate.
+    pub fn key_near(&self, span: Span, rank: usize) -> Result<Option<Key>> {
+        const COUNTED_MAX: usize = 64;
+        if let Some(near) = self.base.key_near(&span, rank).filter(|_| rank > COUNTED_MAX) {
+            let rest = Span { from: Bytes::copy_from_slice(near.as_bytes()), ..span.clone() };
+            return self.keys(rest)?.chain(self.keys(span)?).next().transpose();
+        }
+        self.keys(span)?.take(rank + 1).try_fold(None, |_, key| key.map(Some))
+    }
+
+    /// The keys of a span that the request has written, with whether each exists.
+    fn written(&self, span: Span) -> impl Iterator<Item = (&Key, bool)> {
+        let from = (Bound::Included(&span.from[..]), Bound::Unbounded);
+        let (written, now) = (self.writes.items.range::<[u8], _>(from), self.now());
+        let written = written.take_while(move |(key, _)| span.holds(key));
+        written.map(move |(key, item)| (key, item.as_ref().is_ok_and(|it| !it.is_expired(now))))
+    }
+
     /// Deletes all keys of a span, as `FLUSHDB` does.
     pub fn flush(&mut self, span: Span) -> Result<()> {
         self.base.check(Permission::Flush(&span))?;
-        let copy = |key: Result<&Key>| {
+        let copy = |key: Result<Key>| {
             let key = key?;
-            self.budget.reserve(key.as_bytes().len()).map(|()| key.clone())
+            self.budget.reserve(key.as_bytes().len()).map(|()| key)
         };
         let keys: Vec<Key> = self.keys(span)?.map(copy).collect::<Result<_>>()?;
         keys.iter().try_for_each(|key| self.delete(key, None::<KeyEvent>).map(drop))
@@ -40,10 +70,10 @@ impl Keyspace<'_> {
 }
 
 /// Merges two ordered lists of keys. For a key in both, the entry of `upper` counts.
-pub fn merge_keys<'a, T>(
-    upper: impl Iterator<Item = (&'a Key, T)>,
-    lower: impl Iterator<Item = (&'a Key, T)>,
-) -> impl Iterator<Item = (&'a Key, T)> {
+pub fn merge_keys<T>(
+    upper: impl Iterator<Item = (Key, T)>,
+    lower: impl Iterator<Item = (Key, T)>,
+) -> impl Iterator<Item = (Key, T)> {
     let (mut upper, mut lower) = (upper.peekable(), lower.peekable());
     iter::from_fn(move || match (upper.peek(), lower.peek()) {
         (Some((ours, _)), Some((theirs, _))) if theirs < ours => lower.next(),

@@ -2,22 +2,22 @@
 
 use bytes::Bytes;
 
-use crate::collections::{Collection, Mutation};
+use crate::collections::{Collection, Mutation, Patch};
 use crate::effect::{Effect, EffectOp, Message};
 use crate::error::{Abort, CommandError, Result};
 use crate::event::KeyEvent;
 use crate::item::{Expiry, Item, Version};
 use crate::key::Key;
 use crate::keyspace::{Keyspace, Permission};
-use crate::limits::{COLLECTION_BYTES_MAX, WRITE_BYTES_MAX};
-use crate::names;
+use crate::limits::WRITE_BYTES_MAX;
 use crate::value::Value;
+use crate::{TimestampMs, names};
 
 impl Keyspace<'_> {
     /// Replaces the value of a key, whatever its type.
     ///
     /// # Errors
-    /// If the value is too large.
+    /// If a string is too long.
     pub fn put(
         &mut self,
         key: &Key,
@@ -25,9 +25,8 @@ impl Keyspace<'_> {
         expires: Expiry,
         event: impl Into<Option<KeyEvent>>,
     ) -> Result<Version> {
-        match value.as_collection() {
-            Some(collection) => check_size(collection)?,
-            None => self.check_length(value.data.len())?,
+        if value.as_collection().is_none() {
+            self.check_length(value.data.len())?;
         }
         self.record(key, EffectOp::Put { value, expires }, event.into())
     }
@@ -49,6 +48,31 @@ impl Keyspace<'_> {
     /// Writes an item of a backup. The key gets its version, or a higher one if it has had that.
     pub fn restore(&mut self, key: &Key, item: Item) -> Result<Version> {
         self.record(key, EffectOp::Restore(Box::new(item)), Some(KeyEvent::Set))
+    }
+
+    /// Adds a page of a backup to a [staging key](names::staging). Such a key has no version.
+    pub fn stage(&mut self, staging: &Key, page: &Collection, expires: Expiry) -> Result<()> {
+        self.begin_write(staging)?;
+        self.budget.afford(page.len())?;
+        let mutations = Patch::of(page).flatten().map(EffectOp::Mutate);
+        for op in mutations.chain([EffectOp::SetExpiry(expires)]) {
+            self.push(Effect { key: staging.clone(), op, version: 0, event: None })?;
+        }
+        Ok(())
+    }
+
+    /// Moves the value of a staging key to `key`, in O(1). Otherwise like [`Keyspace::restore`].
+    pub fn restore_staged(
+        &mut self,
+        key: &Key,
+        staging: &Key,
+        (ts, version, expires): (TimestampMs, Version, Expiry),
+    ) -> Result<Version> {
+        let version = self.next_version(key)?.max(version);
+        let op = EffectOp::RestoreFrom { source: staging.clone(), ts, expires };
+        self.push(Effect { key: key.clone(), op, version, event: Some(KeyEvent::Set) })?;
+        self.push(Effect { key: staging.clone(), op: EffectOp::Delete, version: 0, event: None })?;
+        Ok(version)
     }
 
     /// Gives `target` the value and the expiry of `source`, in O(1).
@@ -121,7 +145,7 @@ impl Keyspace<'_> {
     /// deleted afterwards, with the event `del`. Call it only if something changes.
     ///
     /// # Errors
-    /// If the key holds another type, or the collection would be too large.
+    /// If the key holds another type.
     pub fn mutate(
         &mut self,
         key: &Key,
@@ -132,9 +156,11 @@ impl Keyspace<'_> {
         if self.has_other_type(key, &mutation)? {
             return Err(CommandError::wrong_type());
         }
+        let held = self.stored(key).and_then(|item| item.value.as_collection());
+        self.budget.afford(mutation.work(held.map_or(0, Collection::len)))?;
         let version = self.record(key, EffectOp::Mutate(mutation), event.into())?;
         match self.stored(key).and_then(|item| item.value.as_collection()) {
-            Some(collection) if !collection.is_absent() => check_size(collection).map(|()| version),
+            Some(collection) if !collection.is_absent() => Ok(version),
             _ => self.record(key, EffectOp::Delete, Some(KeyEvent::Del)),
         }
     }
@@ -181,15 +207,18 @@ impl Keyspace<'_> {
 
     /// Records any change, with the key's next version.
     fn record(&mut self, key: &Key, op: EffectOp, event: Option<KeyEvent>) -> Result<Version> {
-        let current = self.begin_write(key)?;
-        let floor = self.base.version_floor().max(self.writes.version_floor);
-        let next = current.unwrap_or(floor) + 1;
+        let next = self.next_version(key)?;
         let version = match &op {
             EffectOp::Restore(item) => item.version.max(next),
             op if op.is_signal() => 0,
             _ => next,
         };
         self.push(Effect { key: key.clone(), op, version, event })
+    }
+
+    fn next_version(&mut self, key: &Key) -> Result<Version> {
+        let current = self.begin_write(key)?;
+        Ok(current.unwrap_or(self.base.version_floor().max(self.writes.version_floor)) + 1)
     }
 
     /// Checks that the key may be written, and deletes it if it has expired. Returns its version if
@@ -241,13 +270,6 @@ impl Keyspace<'_> {
             }
         }
         self.writes.effects.push(effect);
+        self.unload();
     }
-}
-
-fn check_size(collection: &Collection) -> Result<()> {
-    if collection.bytes() <= COLLECTION_BYTES_MAX {
-        return Ok(());
-    }
-    let most = COLLECTION_BYTES_MAX >> 20;
-    Err(CommandError::error(format!("a collection can have at most {most} MiB")))
 }

@@ -68,7 +68,7 @@ async fn copy_all<P: Peers>(
     let mut handing_over = None;
     loop {
         let part = parts.next().await?;
-        keys += part.copied.items.len() as u64;
+        keys += part.copied.keys();
         if part.copied.handed_over.is_some() {
             handing_over.get_or_insert(asked);
         }

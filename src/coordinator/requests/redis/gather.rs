@@ -129,17 +129,17 @@ impl Base for Copies<'_> {
         }
     }
 
-    fn item(&self, key: &Key) -> Option<&Item> {
-        self.gathered.items.get(key)?.as_ref()
+    fn item(&self, key: &Key) -> Option<Item> {
+        self.gathered.items.get(key)?.clone()
     }
 
-    fn keys<'a>(
-        &'a self,
-        span: Span,
-        _: TimestampMs,
-    ) -> Box<dyn Iterator<Item = (&'a Key, bool)> + 'a> {
+    fn keys(&self, span: Span, _: TimestampMs) -> Box<dyn Iterator<Item = (Key, bool)> + '_> {
         Box::new(
-            self.gathered.listed.iter().filter(move |key| span.holds(key)).map(|key| (key, false)),
+            self.gathered
+                .listed
+                .iter()
+                .filter(move |key| span.holds(key))
+                .map(|key| (key.clone(), false)),
         )
     }
 

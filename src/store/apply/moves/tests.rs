@@ -241,7 +241,10 @@ impl World {
             let Ok(item) = state.read(&key()) else { continue };
             let (version, deleted) = self.last;
             assert_eq!(item.is_none(), deleted, "a write is lost, or a deleted value is back");
-            assert!(item.is_none_or(|item| item.version == version), "{item:?} is not {version}");
+            assert!(
+                item.as_ref().is_none_or(|item| item.version == version),
+                "{item:?} is not {version}"
+            );
         }
         let alone = self.groups.iter().map(|state| {
             let mut state = State { claim: None, ..state.clone() };
@@ -337,14 +340,14 @@ fn expired_keys_that_are_moving_do_not_hold_up_others() {
     let item = |at| Item { value: Value::text("v"), ts: 0, version: 1, expires: Some(at).into() };
     let others = 3 * EXPIRIES_MAX - 1;
     for number in 0..others {
-        state.insert(&Key::new(format!("k{number}")).expect("a key"), item(1));
+        state.map.insert(&Key::new(format!("k{number}")).expect("a key"), item(1));
     }
-    state.insert(&key(), item(2));
+    state.map.insert(&key(), item(2));
     for _ in 0..3 {
-        assert!(state.map.contains_key(&key()), "a limited number of keys at a time");
+        assert!(state.map.get(&key()).is_some(), "a limited number of keys at a time");
         apply_action(&mut state, 9, Action::Expire);
     }
-    assert_eq!((state.map.contains_key(&key()), state.map.len()), (false, others));
+    assert_eq!((state.map.get(&key()).is_some(), state.map.len()), (false, others));
 }
 
 #[test]

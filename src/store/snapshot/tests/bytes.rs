@@ -1,5 +1,8 @@
 //! Damaged files: they are read as they were written, or not at all.
 
+use keyspace::chunk::{Chunk, Chunks};
+use keyspace::collections::{List, ListMutation, Mutation};
+
 use super::write::Sections;
 use super::*;
 use crate::types::limits::{COUNTER_MAX, SNAPSHOT_BLOCK_BYTES, VERSION_MAX};
@@ -103,7 +106,7 @@ fn records_that_can_not_be_are_refused() {
             records.try_for_each(|(key, version)| {
                 // As a key is encoded, but it may be invalid.
                 let key = ::bytes::Bytes::copy_from_slice(key);
-                file.record(&(key, Item { version: *version, ..item(vec![1]) }))
+                file.record(&(key, Chunk::Put(Item { version: *version, ..item(vec![1]) })))
             })
         })
     };
@@ -119,6 +122,31 @@ fn records_that_can_not_be_are_refused() {
     ] {
         let refused = read(records).unwrap_err().to_string();
         assert!(refused.contains(why), "{records:?}: {refused}");
+    }
+}
+
+/// The checksums are right, as after a bug of the writer.
+#[test]
+fn a_collection_with_a_missing_repeated_or_truncated_chunk_is_refused() {
+    let (key, list) = (Key::new("jobs").unwrap(), List::from_iter(vec![&[7; 1000][..]; 500]));
+    let item = Item { value: Value::collection(list.into()), ..item(vec![]) };
+    let state = State::of_items([(key.clone(), item.clone())]);
+    let read = |chunks: &[Chunk]| {
+        let mut records = chunks.iter().map(|chunk| (&key, chunk));
+        forged(&Header::of(&state).encode(), |file| records.try_for_each(|it| file.record(&it)))
+    };
+    let chunks: Vec<_> = Chunks::new(None, Some(item)).collect();
+    assert!(chunks.len() > 4 && read(&chunks).unwrap() == state);
+    for at in 0..chunks.len() {
+        assert!(read(&[&chunks[..at], &chunks[at + 1..]].concat()).is_err(), "without {at}");
+        assert!(read(&[&chunks[..=at], &chunks[at..]].concat()).is_err(), "{at} twice");
+        let mut truncated = chunks.clone();
+        if let Chunk::Mutate(mutations) = &mut truncated[at]
+            && let [Mutation::List(ListMutation::Push(_, elements))] = &mut mutations[..]
+        {
+            elements.pop();
+            assert!(read(&truncated).is_err(), "{at} truncated");
+        }
     }
 }
 

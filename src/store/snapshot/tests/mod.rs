@@ -27,7 +27,7 @@ fn item(value: Vec<u8>) -> Item {
 }
 
 fn put(state: &mut State, key: &str, value: Vec<u8>) {
-    assert!(state.insert(&Key::new(key).unwrap(), item(value)).is_none());
+    assert!(state.map.insert(&Key::new(key).unwrap(), item(value)).is_none());
 }
 
 /// A state as of entry `index`, with this many keys of `value_bytes` bytes each.

@@ -7,7 +7,9 @@ use serde::{Deserialize, Serialize, Serializer};
 use super::{Activity, ConsumerGroup, Delivery, EntryId, Fields, Metadata, Position, Stream};
 use crate::bounded::bounded;
 use crate::collections::Element;
+use crate::collections::encoding::Borrowed;
 use crate::limits::ELEMENTS_MAX;
+use crate::tree::Tree;
 
 #[derive(Default, Deserialize)]
 pub(super) struct StreamRecord {
@@ -40,6 +42,12 @@ pub(super) fn pairs<S: Serializer>(
     serializer.collect_seq(map)
 }
 
+/// For `#[serde(serialize_with)]`: the entries as pairs of an id and its [`Fields`].
+pub(super) fn entries<S: Serializer>(entries: &Tree, serializer: S) -> Result<S::Ok, S::Error> {
+    serializer
+        .collect_seq(entries.iter().map(|it| (EntryId::from_name(it.name), Borrowed(it.value))))
+}
+
 impl Serialize for ConsumerGroup {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let consumers = self.consumers().map(|(name, consumer)| {
@@ -61,7 +69,7 @@ impl TryFrom<StreamRecord> for Stream {
             if id == EntryId::MIN || id > stream.last_id() {
                 return Err("the id of an entry is 0-0, or above the last id of its stream");
             }
-            stream.insert(id, fields);
+            stream.insert(id, &fields);
         }
         for (name, record) in sorted(record.groups)? {
             let mut group = ConsumerGroup::default();

@@ -1,13 +1,14 @@
 //! The id and the fields of a stream's entry.
 
-use std::ops::RangeInclusive;
+use std::ops::{Deref, Range, RangeInclusive};
 use std::str::FromStr;
 use std::{fmt, iter};
 
-use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
 
-use crate::collections::{Element, Summary};
+use crate::collections::Element;
+use crate::tree::Tree;
+use crate::varint::{self, Varint};
 
 /// The id of an entry, such as `1700000000000-3`.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]
@@ -55,6 +56,17 @@ impl EntryId {
     pub fn successors(self) -> RangeInclusive<Self> {
         self.next().map_or(Self::MAX..=Self::MIN, |next| next..=Self::MAX)
     }
+
+    /// The name of the entry's record. Names sort like their ids.
+    pub(super) fn to_name(self) -> Vec<u8> {
+        [&Varint::new(self.ms)[..], &Varint::new(self.sequence)].concat()
+    }
+
+    /// Reverts [`EntryId::to_name`].
+    pub(in crate::collections) fn from_name(mut name: &[u8]) -> Self {
+        let mut next = || varint::take(&mut name).unwrap_or_default();
+        Self { ms: next(), sequence: next() }
+    }
 }
 
 impl fmt::Display for EntryId {
@@ -72,42 +84,38 @@ impl FromStr for EntryId {
 }
 
 /// The fields of an entry, each followed by its value. There is at least one pair. They share one
-/// allocation, in which each has its length before it: four bytes, little-endian.
+/// allocation, in which each has its length before it, as a [`Varint`].
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(try_from = "Element")]
 pub struct Fields(Element);
+
+/// [`Fields`] in a stream.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct FieldsRef<'a>(&'a [u8]);
 
 impl Fields {
     /// Copies alternating fields and values. Returns `None` unless they are one or more pairs.
     pub fn new(items: &[impl AsRef<[u8]>]) -> Option<Self> {
         let items = || items.iter().map(AsRef::as_ref);
-        let mut packed =
-            Vec::with_capacity(items().map(|item| size_of::<u32>() + item.len()).sum());
+        let mut packed = Vec::with_capacity(items().map(|item| 1 + item.len()).sum());
         for item in items() {
-            packed.extend_from_slice(&u32::try_from(item.len()).ok()?.to_le_bytes());
+            packed.extend_from_slice(&Varint::new(item.len() as u64));
             packed.extend_from_slice(item);
         }
         Element::from(&packed[..]).try_into().ok()
     }
 
-    /// The fields, each followed by its value.
-    pub fn items(&self) -> impl Iterator<Item = &[u8]> {
-        let mut rest = &self.0[..];
-        iter::from_fn(move || {
-            let (length, tail) = rest.split_first_chunk()?;
-            let (item, tail) = tail.split_at_checked(u32::from_le_bytes(*length) as usize)?;
-            rest = tail;
-            Some(item)
-        })
+    /// The value of an entry's record.
+    pub(in crate::collections) fn stored(value: &[u8]) -> FieldsRef<'_> {
+        FieldsRef(value)
     }
+}
 
-    /// The size, in bytes.
-    pub fn bytes(&self) -> usize {
-        self.0.len()
-    }
+impl Deref for Fields {
+    type Target = [u8];
 
-    pub(super) fn summary(&self, id: EntryId) -> Summary {
-        Summary::of_record(&self.0, [id.ms, id.sequence])
+    fn deref(&self) -> &[u8] {
+        &self.0
     }
 }
 
@@ -115,19 +123,43 @@ impl TryFrom<Element> for Fields {
     type Error = &'static str;
 
     fn try_from(packed: Element) -> Result<Self, Self::Error> {
-        let fields = Self(packed);
-        let (count, bytes) = fields.items().fold((0_usize, 0), |(count, bytes), item| {
-            (count + 1, bytes + size_of::<u32>() + item.len())
-        });
-        let is_valid = count > 0 && count.is_multiple_of(2) && bytes == fields.bytes();
-        is_valid.then_some(fields).ok_or("an entry needs pairs of a field and a value")
+        let (count, bytes) =
+            FieldsRef(&packed).items().fold((0_usize, 0), |(count, bytes), item| {
+                (count + 1, bytes + Varint::new(item.len() as u64).len() + item.len())
+            });
+        let is_valid = count > 0 && count.is_multiple_of(2) && bytes == packed.len();
+        is_valid.then_some(Self(packed)).ok_or("an entry needs pairs of a field and a value")
     }
 }
 
-/// The part of a map with these ids. The range may be empty.
-pub(super) fn range<V>(
-    map: &OrdMap<EntryId, V>,
-    ids: RangeInclusive<EntryId>,
-) -> impl DoubleEndedIterator<Item = (EntryId, &V)> {
-    (!ids.is_empty()).then(|| map.range(ids)).into_iter().flatten().map(|(id, value)| (*id, value))
+impl<'a> FieldsRef<'a> {
+    /// The fields, each followed by its value.
+    pub fn items(self) -> impl Iterator<Item = &'a [u8]> {
+        let mut rest = self.0;
+        iter::from_fn(move || varint::take_bytes(&mut rest))
+    }
+
+    /// The size, in bytes.
+    pub fn bytes(self) -> usize {
+        self.0.len()
+    }
+
+    pub(in crate::collections) fn to_owned(self) -> Fields {
+        Fields(self.0.into())
+    }
+}
+
+/// The ranks of the entries with these ids.
+fn ranks_of(entries: &Tree, ids: &RangeInclusive<EntryId>) -> Range<usize> {
+    let end = entries.search(&ids.end().to_name()).map_or_else(|rank| rank, |rank| rank + 1);
+    entries.rank(&ids.start().to_name())..end
+}
+
+/// The entries with these ids.
+pub(super) fn entries_in<'a>(
+    entries: &'a Tree,
+    ids: &RangeInclusive<EntryId>,
+) -> impl DoubleEndedIterator<Item = (EntryId, FieldsRef<'a>)> + ExactSizeIterator + use<'a> {
+    let records = entries.range(ranks_of(entries, ids));
+    records.map(|record| (EntryId::from_name(record.name), FieldsRef(record.value)))
 }

@@ -1,17 +1,27 @@
 //! Consumer groups. A group delivers each entry to one of its consumers. The entry is then pending
 //! until it is acknowledged, and another consumer can claim it.
 
+use std::collections::BTreeMap;
+use std::mem;
 use std::ops::RangeInclusive;
 
+use imbl::ordmap::DiffItem;
 use imbl::{OrdMap, OrdSet};
 use serde::{Deserialize, Serialize};
 
-use super::entry::{EntryId, Fields, range};
-use super::summary::{ID_BYTES, NUMBER_BYTES};
+use super::entry::{EntryId, entries_in};
+use super::summary::{ID_BYTES, NUMBER_BYTES, summary_of};
 use crate::TimestampMs;
 use crate::bounded::bounded;
-use crate::collections::{Element, Summary, digest};
-use crate::limits::ELEMENTS_MAX;
+use crate::collections::{Element, PageSpace};
+use crate::free;
+use crate::limits::{CHUNK_BYTES, ELEMENTS_MAX};
+use crate::tree::{Summary, Tree};
+
+/// The most pending entries in one mutation of a patch.
+const CHUNK_ENTRIES_MAX: usize = CHUNK_BYTES / 64;
+/// A group with more consumers and pending entries is freed by another thread.
+const FREED_INLINE_MAX: usize = 4096;
 
 /// Consumers that share the entries of a stream.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -131,7 +141,8 @@ impl ConsumerGroup {
         &self,
         ids: RangeInclusive<EntryId>,
     ) -> impl DoubleEndedIterator<Item = (EntryId, &PendingEntry)> {
-        range(&self.pending, ids)
+        let found = (!ids.is_empty()).then(|| self.pending.range(ids));
+        found.into_iter().flatten().map(|(id, entry)| (*id, entry))
     }
 
     /// The pending entries with these ids that a consumer owns, in order.
@@ -148,16 +159,80 @@ impl ConsumerGroup {
     pub(super) fn summary(&self, name: &[u8]) -> Summary {
         let Position { last_delivered: id, entries_read: read } = self.position;
         let read = read.map_or(0, |read| read.wrapping_add(1));
-        let own = Summary::of_record(name, [id.ms, id.sequence, read, self.summary.digest]);
-        Summary { bytes: own.bytes + self.summary.bytes, ..own }
+        let own = summary_of(name, [id.ms, id.sequence, read, self.summary.digest]);
+        Summary { digest: own.digest, ..own + self.summary }
     }
 
-    pub(super) fn apply(&mut self, mutation: &GroupMutation, entries: &OrdMap<EntryId, Fields>) {
+    /// The mutations that turn `old` into this group.
+    pub(super) fn changes_since(&self, old: &Self) -> Vec<GroupMutation> {
+        let (mut mutations, mut acknowledged) = (Vec::new(), Vec::new());
+        let mut claims = BTreeMap::<&Element, Vec<(EntryId, Delivery)>>::new();
+        for change in old.consumers.diff(&self.consumers) {
+            match change {
+                DiffItem::Remove(name, _) => {
+                    mutations.push(GroupMutation::DeleteConsumer(name.clone()));
+                }
+                DiffItem::Add(name, _) | DiffItem::Update { new: (name, _), .. } => {
+                    claims.insert(name, Vec::new());
+                }
+            }
+        }
+        for change in old.pending.diff(&self.pending) {
+            match change {
+                DiffItem::Remove(id, _) => acknowledged.push(*id),
+                DiffItem::Add(id, entry) | DiffItem::Update { new: (id, entry), .. } => {
+                    claims.entry(&entry.consumer).or_default().push((*id, entry.delivery));
+                }
+            }
+        }
+        let acknowledged = acknowledged.chunks(CHUNK_ENTRIES_MAX);
+        mutations.extend(acknowledged.map(|ids| GroupMutation::Acknowledge(ids.to_vec())));
+        for (name, claimed) in claims {
+            let activity = self.consumer(name).map(|it| it.activity).unwrap_or_default();
+            let chunks =
+                claimed.chunks(CHUNK_ENTRIES_MAX).chain(claimed.is_empty().then_some(&[][..]));
+            mutations.extend(chunks.map(|claimed| GroupMutation::SetConsumer {
+                consumer: name.clone(),
+                activity,
+                claimed: claimed.to_vec(),
+            }));
+        }
+        mutations.push(GroupMutation::SetPosition(self.position));
+        mutations
+    }
+
+    /// The consumers and pending entries that a page takes, after `skipped` of them.
+    pub(super) fn slice(&self, mut skipped: usize, space: &mut PageSpace) -> Self {
+        let mut slice = Self::default();
+        slice.position = self.position;
+        for (name, consumer) in &self.consumers {
+            if let Some(left) = skipped.checked_sub(1 + consumer.pending.len()) {
+                skipped = left;
+                continue;
+            }
+            if skipped == 0 && !space.takes(consumer.activity.summary(name).bytes) {
+                break;
+            }
+            let ids = consumer.pending.iter().skip(mem::take(&mut skipped).saturating_sub(1));
+            let ids = ids.take_while(|_| space.takes(ID_BYTES + 2 * NUMBER_BYTES));
+            let pending = ids.filter_map(|id| Some((*id, self.pending.get(id)?.delivery)));
+            slice.set_consumer(name, consumer.activity, pending);
+        }
+        slice
+    }
+
+    /// The number of consumers and pending entries.
+    pub(super) fn records(&self) -> usize {
+        self.summary.len
+    }
+
+    pub(super) fn apply(&mut self, mutation: &GroupMutation, entries: &Tree) {
         match mutation {
             GroupMutation::SetPosition(position) => self.position = *position,
             GroupMutation::Deliver { consumer, activity, pending, position } => {
                 let delivery = Delivery { time: activity.seen_time, count: 1 };
-                let next = range(entries, self.position.last_delivered.successors()).take(*pending);
+                let next =
+                    entries_in(entries, &self.position.last_delivered.successors()).take(*pending);
                 self.set_consumer(consumer, *activity, next.map(|(id, _)| (id, delivery)));
                 self.position = *position;
             }
@@ -166,7 +241,7 @@ impl ConsumerGroup {
             }
             GroupMutation::DeleteConsumer(name) => {
                 if let Some(consumer) = self.consumers.remove(name) {
-                    self.summary.unmerge(consumer.activity.summary(name));
+                    self.summary -= consumer.activity.summary(name);
                     consumer.pending.iter().for_each(|id| self.acknowledge(*id));
                 }
             }
@@ -184,16 +259,16 @@ impl ConsumerGroup {
         // All pending entries of a consumer share one copy of its name.
         let name = self.consumers.get_key_value(name).map_or(name, |(name, _)| name).clone();
         if let Some(consumer) = self.consumers.get_mut(&name) {
-            self.summary.unmerge(consumer.activity.summary(&name));
+            self.summary -= consumer.activity.summary(&name);
             consumer.activity = activity;
         } else {
             self.consumers.insert(name.clone(), Consumer { activity, pending: OrdSet::new() });
         }
-        self.summary.merge(activity.summary(&name));
+        self.summary += activity.summary(&name);
         for (id, delivery) in claimed {
             self.acknowledge(id);
             let entry = PendingEntry { consumer: name.clone(), delivery };
-            self.summary.merge(entry.summary(id));
+            self.summary += entry.summary(id);
             self.pending.insert(id, entry);
             if let Some(consumer) = self.consumers.get_mut(&name) {
                 consumer.pending.insert(id);
@@ -203,9 +278,17 @@ impl ConsumerGroup {
 
     fn acknowledge(&mut self, id: EntryId) {
         let Some(entry) = self.pending.remove(&id) else { return };
-        self.summary.unmerge(entry.summary(id));
+        self.summary -= entry.summary(id);
         if let Some(consumer) = self.consumers.get_mut(&entry.consumer) {
             consumer.pending.remove(&id);
+        }
+    }
+}
+
+impl Drop for ConsumerGroup {
+    fn drop(&mut self) {
+        if self.records() > FREED_INLINE_MAX {
+            free::later((mem::take(&mut self.consumers), mem::take(&mut self.pending)));
         }
     }
 }
@@ -220,7 +303,7 @@ impl Consumer {
 impl Activity {
     fn summary(self, name: &[u8]) -> Summary {
         let active_time = self.active_time.map_or(0, |time| time.wrapping_add(1));
-        Summary::of_record(name, [self.seen_time, active_time])
+        summary_of(name, [self.seen_time, active_time])
     }
 }
 
@@ -228,8 +311,7 @@ impl PendingEntry {
     /// The owner's name doesn't count for the size, because it is stored and encoded only once.
     fn summary(&self, id: EntryId) -> Summary {
         let numbers = [id.ms, id.sequence, self.delivery.time, self.delivery.count];
-        let digest = digest(&self.consumer, numbers.map(u64::to_le_bytes).as_flattened());
-        Summary { bytes: numbers.len() * NUMBER_BYTES, digest }
+        Summary { bytes: numbers.len() * NUMBER_BYTES, ..summary_of(&self.consumer, numbers) }
     }
 }
 

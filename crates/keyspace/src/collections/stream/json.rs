@@ -36,7 +36,7 @@ const PENDING: Layout = ("pending", ["id", "delivery-time", "delivery-count"]);
 impl Stream {
     pub(in crate::collections) fn render_json(&self, json: &mut Vec<u8>) {
         json.push(b'[');
-        for (id, fields) in &self.entries {
+        for (id, fields) in self.range(EntryId::ALL) {
             write(json, &id.to_string(), &fields.items().map(to_text).collect::<Vec<_>>());
         }
         let mut trailer = |(label, names): Layout, values: [String; 3]| {

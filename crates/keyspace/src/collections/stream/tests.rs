@@ -5,6 +5,7 @@ use proptest::prelude::*;
 use proptest::{option, sample};
 
 use super::*;
+use crate::collections::{Collection, Patch, content_bytes};
 
 fn number() -> impl Strategy<Value = u64> {
     sample::select(&[0, 1, 2, 3, u64::MAX - 1][..])
@@ -80,10 +81,24 @@ proptest! {
             stream.apply(mutation);
             prop_assert_eq!(before == stream, before.summary() == stream.summary());
             let encoded = postcard::to_stdvec(&stream).unwrap();
-            prop_assert!(encoded.len() <= stream.summary().bytes);
+            prop_assert!(encoded.len() <= content_bytes(stream.summary()));
             prop_assert_eq!(&postcard::from_bytes::<Stream>(&encoded).unwrap(), &stream);
         }
         prop_assert_eq!(Stream::parse_json(&json(&stream)).unwrap(), stream);
+    }
+
+    #[test]
+    fn a_patch_turns_any_stream_into_any_other(
+        mutations in [vec(mutation(), 0..30), vec(mutation(), 0..30)],
+        is_derived: bool,
+    ) {
+        let mut old = Stream::default();
+        mutations[0].iter().for_each(|mutation| old.apply(mutation));
+        let mut new = if is_derived { old.clone() } else { Stream::default() };
+        mutations[1].iter().for_each(|mutation| new.apply(mutation));
+        let (mut old, new) = (Collection::from(old), Collection::from(new));
+        Patch::between(&old, &new).unwrap().flatten().for_each(|mutation| old.apply(&mutation));
+        prop_assert_eq!(old, new);
     }
 }
 

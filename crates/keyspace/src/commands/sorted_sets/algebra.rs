@@ -7,7 +7,7 @@ use bytes::Bytes;
 
 use super::members::reply;
 use crate::args::Args;
-use crate::collections::{Collection, Element, Score, Set, SortedSet};
+use crate::collections::{Collection, Score, Set, SortedSet};
 use crate::error::{CommandError, Result};
 use crate::event::KeyEvent;
 use crate::reply::Reply;
@@ -38,7 +38,7 @@ impl<'a> Input<'a> {
         self.sorted.map_or(0, SortedSet::len) + self.plain.map_or(0, Set::len)
     }
 
-    fn iter(&self) -> impl Iterator<Item = (&'a Element, f64)> {
+    fn iter(&self) -> impl Iterator<Item = (&'a [u8], f64)> {
         let sorted = self.sorted.into_iter().flat_map(SortedSet::iter);
         let plain = self.plain.into_iter().flat_map(Set::iter).map(|member| (member, 1.0));
         let all = sorted.map(|(member, score)| (member, score.get())).chain(plain);
@@ -92,7 +92,7 @@ fn inputs<'a>(db: &'a Keyspace<'_>, args: &mut Args<'_>) -> Result<Vec<Input<'a>
 fn common_score(
     db: &Keyspace<'_>,
     others: &[Input<'_>],
-    (member, mut score): (&Element, f64),
+    (member, mut score): (&[u8], f64),
     aggregate: Aggregate,
 ) -> Result<Option<f64>> {
     db.budget.step(member.len())?;
@@ -150,7 +150,7 @@ fn combine(
     aggregate: Aggregate,
 ) -> Result<SortedSet> {
     let mut result = SortedSet::default();
-    let mut insert = |member: &Element, score: Option<f64>| {
+    let mut insert = |member: &[u8], score: Option<f64>| {
         if let Some(score) = score.and_then(Score::new) {
             result.insert(member, score);
         }

@@ -1,13 +1,14 @@
-//! Ranges of sorted sets. Each kind of range is resolved to two positions in the set's order.
+//! Ranges of sorted sets. Each kind of range is resolved to ranks, in O(log n).
 
 use std::iter::from_fn;
+use std::ops;
 
 use bytes::Bytes;
 
-use super::members::{Member, nth, reply};
+use super::members::{Member, reply};
 use crate::args::Args;
-use crate::collections::sorted_set::Position;
 use crate::collections::{Element, Score, SortedSet, SortedSetMutation};
+use crate::commands::common::resolve_range;
 use crate::error::{CommandError, Result};
 use crate::event::KeyEvent;
 use crate::key::Key;
@@ -59,15 +60,13 @@ impl LexLimit {
         }
     }
 
-    fn is_after(&self, member: &Element) -> bool {
-        if let Self::Before(limit) = self { member < limit } else { true }
+    fn is_after(&self, member: &[u8]) -> bool {
+        if let Self::Before(limit) = self { member < &**limit } else { true }
     }
 
-    fn position(&self, score: Score) -> Position {
-        match self {
-            Self::Before(member) => (score, member.clone()),
-            Self::AfterAll => (score.next(), Element::default()),
-        }
+    /// The rank of the limit in a set whose members all have this score.
+    fn rank(&self, set: &SortedSet, score: Score) -> usize {
+        if let Self::Before(member) = self { set.rank(score, member) } else { set.len() }
     }
 }
 
@@ -102,87 +101,61 @@ impl Range {
         }
     }
 
-    /// The start and the exclusive end, unless the range is known to be empty.
+    /// The ranks of the members in the range, counted from the lowest. The end may precede the
+    /// start.
     fn resolve(
         &self,
         db: &Keyspace<'_>,
         set: &SortedSet,
         direction: Direction,
-    ) -> Result<Option<(Position, Position)>> {
-        let (first, last) = match self {
-            Self::Score(start, end) => {
-                return Ok(Some(((*start, Element::default()), (*end, Element::default()))));
-            }
-            Self::Rank(start, stop) => {
-                let length = i64::try_from(set.len()).unwrap_or(i64::MAX);
-                let [start, stop] = [*start, *stop].map(|at| if at < 0 { at + length } else { at });
-                let (start, stop) = (start.max(0), stop.min(length - 1));
-                if start > stop {
-                    return Ok(None);
-                }
-                let [first, last] = match direction {
-                    Direction::Ascending => [start, stop],
-                    Direction::Descending => [length - 1 - stop, length - 1 - start],
-                }
-                .map(|rank| nth(db, set, usize::try_from(rank).unwrap_or(0)));
-                (first?, last?)
-            }
+    ) -> Result<ops::Range<usize>> {
+        // Counted in the direction.
+        let ranks = match self {
+            Self::Score(start, end) => return Ok(set.rank(*start, &[])..set.rank(*end, &[])),
+            Self::Rank(start, stop) => resolve_range(*start, *stop, set.len()),
             Self::Lex(start, end) => match set.iter().next().zip(set.iter().next_back()) {
                 Some(((_, low), (_, high))) if low == high => {
-                    return Ok(Some((start.position(low), end.position(low))));
+                    return Ok(start.rank(set, low)..end.rank(set, low));
                 }
                 Some(((low, _), (high, _))) if end.is_after(low) && !start.is_after(high) => {
                     let (precedes, follows) =
                         (|it: &_| start.is_after(it), |it: &_| !end.is_after(it));
-                    if direction == Direction::Ascending {
-                        first_run(db, set.iter(), precedes, follows)?
-                    } else {
-                        let (last, first) = first_run(db, set.iter().rev(), follows, precedes)?;
-                        (first, last)
+                    match direction {
+                        Direction::Ascending => first_run(db, set.iter(), precedes, follows)?,
+                        Direction::Descending => {
+                            first_run(db, set.iter().rev(), follows, precedes)?
+                        }
                     }
                 }
-                _ => return Ok(None),
+                _ => 0..0,
             },
         };
-        Ok(first
-            .zip(last)
-            .map(|((first, low), (last, high))| ((low, first.clone()), (high, successor(last)))))
-    }
-
-    fn members<'a>(
-        &self,
-        db: &Keyspace<'_>,
-        set: Option<&'a SortedSet>,
-        direction: Direction,
-    ) -> Result<impl Iterator<Item = Member<'a>> + use<'a>> {
-        let positions = set.map(|set| self.resolve(db, set, direction)).transpose()?.flatten();
-        let mut members = set.zip(positions).map(|(set, (start, end))| set.range(start, end));
-        Ok(from_fn(move || match direction {
-            Direction::Ascending => members.as_mut()?.next(),
-            Direction::Descending => members.as_mut()?.next_back(),
-        }))
+        Ok(match direction {
+            Direction::Ascending => ranks,
+            Direction::Descending => set.len() - ranks.end..set.len() - ranks.start,
+        })
     }
 }
 
-/// The ends of a lexicographic range among different scores. Redis leaves that case unspecified;
-/// in a small set it searches linearly, as this does.
+/// The indexes of a lexicographic range among different scores. Redis leaves that case
+/// unspecified; in a small set it searches linearly, as this does.
 fn first_run<'a>(
     db: &Keyspace<'_>,
     members: impl Iterator<Item = Member<'a>>,
-    is_skipped: impl Fn(&Element) -> bool,
-    ends_run: impl Fn(&Element) -> bool,
-) -> Result<(Option<Member<'a>>, Option<Member<'a>>)> {
-    let (mut first, mut last) = (None, None);
-    for member in members {
-        db.budget.step(member.0.len())?;
-        if first.is_some() || !is_skipped(member.0) {
-            if ends_run(member.0) {
-                break;
-            }
-            (first, last) = (first.or(Some(member)), Some(member));
+    is_skipped: impl Fn(&[u8]) -> bool,
+    ends_run: impl Fn(&[u8]) -> bool,
+) -> Result<ops::Range<usize>> {
+    let mut run = 0..0;
+    for (member, _) in members {
+        db.budget.step(member.len())?;
+        if run.is_empty() && is_skipped(member) {
+            run.start += 1;
+        } else if ends_run(member) {
+            break;
         }
+        run.end += 1;
     }
-    Ok((first, last))
+    Ok(run)
 }
 
 /// `min max [BYSCORE | BYLEX] [REV] [LIMIT offset count] [WITHSCORES]`
@@ -240,9 +213,17 @@ impl Query {
         db: &Keyspace<'_>,
         set: Option<&'a SortedSet>,
     ) -> Result<impl Iterator<Item = Member<'a>> + use<'a>> {
-        let mut members = self.range.members(db, set, self.direction)?;
-        members.by_ref().take(self.offset).try_for_each(|_| db.budget.step(0))?;
-        Ok(members.take(self.count))
+        let direction = self.direction;
+        let ranks = set.map(|set| self.range.resolve(db, set, direction)).transpose()?;
+        let mut members = set.zip(ranks).map(|(set, ranks)| match direction {
+            Direction::Ascending => set.range(ranks.start.saturating_add(self.offset)..ranks.end),
+            Direction::Descending => set.range(ranks.start..ranks.end.saturating_sub(self.offset)),
+        });
+        let next = move || match direction {
+            Direction::Ascending => members.as_mut()?.next(),
+            Direction::Descending => members.as_mut()?.next_back(),
+        };
+        Ok(from_fn(next).take(self.count))
     }
 }
 
@@ -269,28 +250,22 @@ pub(super) fn store(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply>
     Ok(Reply::count(count))
 }
 
-/// Parses `min max`, and returns the lowest position in that range and the number of members.
-fn measure(
-    db: &Keyspace<'_>,
-    key: &Key,
-    args: &mut Args<'_>,
-    by: By,
-) -> Result<(Option<Position>, usize)> {
+/// Parses `min max`, and returns the ranks in that range.
+fn ranks(db: &Keyspace<'_>, key: &Key, args: &mut Args<'_>, by: By) -> Result<ops::Range<usize>> {
     let range = Range::parse(by, args.bytes()?, args.bytes()?)?;
-    let mut members = range.members(db, db.get(key)?, Direction::Ascending)?.peekable();
-    let first = members.peek().map(|(member, score)| (*score, Element::clone(member)));
-    Ok((first, members.try_fold(0, |count, _| db.budget.step(0).map(|()| count + 1))?))
+    db.get(key)?.map_or(Ok(0..0), |set| range.resolve(db, set, Direction::Ascending))
 }
 
 /// `ZCOUNT` and `ZLEXCOUNT`
 pub(super) fn count(db: &Keyspace<'_>, args: &mut Args<'_>, by: By) -> Result<Reply> {
-    Ok(Reply::count(measure(db, &args.key()?, args, by)?.1))
+    Ok(Reply::count(ranks(db, &args.key()?, args, by)?.len()))
 }
 
 /// `ZREMRANGEBYRANK`, `ZREMRANGEBYSCORE` and `ZREMRANGEBYLEX`
 pub(super) fn remove(db: &mut Keyspace<'_>, args: &mut Args<'_>, by: By) -> Result<Reply> {
     let key = args.key()?;
-    let (Some(first), count) = measure(db, &key, args, by)? else { return Ok(Reply::Integer(0)) };
+    let ranks = ranks(db, &key, args, by)?;
+    let (first, count @ 1..) = (ranks.start, ranks.len()) else { return Ok(Reply::Integer(0)) };
     let event = match by {
         By::Rank => KeyEvent::Zremrangebyrank,
         By::Score => KeyEvent::Zremrangebyscore,

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use crate::Keyspace;
 use crate::args::Args;
 use crate::budget::Budget;
-use crate::collections::stream::{Activity, ConsumerGroup, EntryId, Fields, GroupMutation};
+use crate::collections::stream::{Activity, ConsumerGroup, EntryId, FieldsRef, GroupMutation};
 use crate::collections::{Stream, StreamMutation};
 use crate::command::Subcommand;
 use crate::error::{CommandError, Result};
@@ -167,14 +167,14 @@ pub(super) fn array(items: impl Iterator<Item = Result<Reply>>) -> Result<Reply>
     items.collect::<Result<_>>().map(Reply::Array)
 }
 
-pub(super) fn entry_reply(budget: &Budget, id: EntryId, fields: &Fields) -> Result<Reply> {
+pub(super) fn entry_reply(budget: &Budget, id: EntryId, fields: FieldsRef<'_>) -> Result<Reply> {
     budget.reserve(0)?;
     tuple(budget, [id_reply(budget, id)?, array(fields.items().map(|item| budget.bulk(item)))?])
 }
 
 pub(super) fn entries_reply<'a>(
     budget: &Budget,
-    entries: impl Iterator<Item = (EntryId, &'a Fields)>,
+    entries: impl Iterator<Item = (EntryId, FieldsRef<'a>)>,
 ) -> Result<Reply> {
     array(entries.map(|(id, fields)| entry_reply(budget, id, fields)))
 }

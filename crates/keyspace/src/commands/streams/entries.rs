@@ -5,18 +5,13 @@
 
 use super::common::{self, distinct_ids, entries_reply, id, id_reply, interval, valued};
 use crate::args::Args;
-use crate::collections::stream::{EntryId, Fields};
+use crate::collections::stream::{EntryId, Fields, FieldsRef};
 use crate::collections::{Stream, StreamMutation};
 use crate::error::{CommandError, Result};
 use crate::event::KeyEvent;
 use crate::key::Key;
-use crate::limits::COLLECTION_BYTES_MAX;
 use crate::reply::Reply;
 use crate::{Keyspace, TimestampMs};
-
-/// `XADD` fills a stream only up to this size, in bytes. The rest is for pending entries, so that
-/// consumers can drain a full stream.
-const STREAM_BYTES_MAX: usize = COLLECTION_BYTES_MAX / 8 * 7;
 
 pub(super) fn xadd(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
     let key = args.key()?;
@@ -42,12 +37,6 @@ pub(super) fn xadd(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> 
     let id = requested.after(last_id.unwrap_or_default(), db.now())?;
     db.mutate(&key, StreamMutation::Add(id, fields), KeyEvent::Xadd)?;
     trim.run(db, &key)?;
-    if db.get::<Stream>(&key)?.is_some_and(|stream| stream.bytes() > STREAM_BYTES_MAX) {
-        return Err(CommandError::error(format!(
-            "a stream can have at most {} MiB; trim it with MAXLEN, MINID or XTRIM",
-            STREAM_BYTES_MAX >> 20
-        )));
-    }
     id_reply(&db.budget, id)
 }
 
@@ -95,7 +84,7 @@ pub(super) fn xdel(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> 
     let mut deleted = Vec::new();
     for id in distinct_ids(&db.budget, args.rest())? {
         let fields = stream.get(id);
-        db.budget.step(fields.map_or(0, Fields::bytes))?;
+        db.budget.step(fields.map_or(0, FieldsRef::bytes))?;
         deleted.extend(fields.map(|_| id));
     }
     let count = deleted.len();
@@ -243,16 +232,12 @@ impl Trim {
         let count = match threshold {
             Threshold::MaxLen(kept) => stream.len().saturating_sub(kept).min(limit),
             Threshold::MinId(kept) => {
-                let mut old =
-                    stream.range(EntryId::ALL).take_while(|(id, _)| *id < kept).take(limit);
-                old.try_fold(0, |count, _| db.budget.step(0).map(|()| count + 1))?
+                (stream.len() - stream.range(kept..=EntryId::MAX).len()).min(limit)
             }
         };
         let is_rounded = self.is_approximate && count < stream.len();
         let count = count - if is_rounded { count % NODE_ENTRIES } else { 0 };
         if count > 0 {
-            // The mutation visits the removed entries, or the others if those are fewer.
-            (0..count.min(stream.len() - count)).try_for_each(|_| db.budget.step(0))?;
             db.mutate(key, StreamMutation::Trim(count), KeyEvent::Xtrim)?;
         }
         Ok(count)

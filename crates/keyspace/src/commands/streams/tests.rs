@@ -60,22 +60,6 @@ fn delivering_and_trimming_log_counts_instead_of_entries() {
 }
 
 #[test]
-fn a_full_stream_refuses_producers_but_not_consumers() {
-    let mut db = TestDb::new();
-    let value = "v".repeat(7 << 20);
-    for _ in 0..7 {
-        assert!(matches!(db.run(&format!("XADD s * f {value}")), Reply::Bulk(_)));
-    }
-    let refused = db.run(&format!("XADD s * f {value}"));
-    assert!(matches!(refused, Reply::Error(text) if text.contains("56 MiB")));
-    assert!(matches!(db.run(&format!("XADD s MAXLEN 7 * f {value}")), Reply::Bulk(_)));
-    assert_eq!(db.run("XGROUP CREATE s g 0"), Reply::OK);
-    assert!(matches!(db.run("XREADGROUP GROUP g ann STREAMS s >"), Reply::Named(_)));
-    let twice = db.run("XREAD STREAMS s s 0 0");
-    assert!(matches!(twice, Reply::Error(text) if text.contains("a reply can have")));
-}
-
-#[test]
 fn only_reads_of_new_entries_block() {
     for (command, expected) in [
         ("XREAD STREAMS s $", None),

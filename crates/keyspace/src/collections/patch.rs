@@ -1,0 +1,129 @@
+//! Patches: the mutations that turn one version of a collection into another, in chunks.
+
+use std::collections::VecDeque;
+
+use crate::collections::list::End;
+use crate::collections::sorted_set::scored_member;
+use crate::collections::stream::{EntryId, Fields};
+use crate::collections::{
+    Collection, Element, HashMutation, ListMutation, Mutation, SetMutation, SortedSetMutation,
+    StreamMutation,
+};
+use crate::limits::CHUNK_BYTES;
+use crate::tree::{Changes, Diff, Record, Tree};
+
+/// The remaining mutations. Each chunk has at most [`CHUNK_BYTES`], or one element. Creating and
+/// iterating a patch takes time in proportion to the changes, if the versions share their nodes.
+#[derive(Clone, Debug)]
+pub struct Patch {
+    new: Collection,
+    diff: Diff,
+    /// The length of a list after the mutations so far.
+    len: usize,
+    /// Those of a stream's consumer groups and metadata. They follow the entries.
+    rest: VecDeque<Mutation>,
+}
+
+impl Patch {
+    /// The mutations that add all records of a collection to another one of its type.
+    pub fn of(new: &Collection) -> Self {
+        Self::new(&Collection::new(new.kind()), new)
+    }
+
+    /// The mutations from `old` to `new`; `None` if they differ in their type or encoding.
+    pub fn between(old: &Collection, new: &Collection) -> Option<Self> {
+        let is_possible = match (old, new) {
+            (Collection::Hash(old), Collection::Hash(new)) => old.0.is_large() && new.0.is_large(),
+            (Collection::Set(old), Collection::Set(new)) => old.0.is_large() && new.0.is_large(),
+            _ => old.kind() == new.kind(),
+        };
+        is_possible.then(|| Self::new(old, new))
+    }
+
+    fn new(old: &Collection, new: &Collection) -> Self {
+        let rest = match (old, new) {
+            (Collection::Stream(old), Collection::Stream(new)) => new.changes_since(old),
+            _ => Vec::new(),
+        };
+        let (diff, rest) = (Diff::new(tree(old), tree(new)), rest.into_iter().map(Mutation::from));
+        Self { new: new.clone(), diff, len: old.len(), rest: rest.collect() }
+    }
+
+    fn next_of_list(&mut self) -> Option<Vec<Mutation>> {
+        let (replaced, records) = self.diff.next_splice(CHUNK_BYTES)?;
+        let elements: Vec<Element> = records.map(|record| record.value.into()).collect();
+        let (index, removed, is_push) =
+            (replaced.start, replaced.len(), replaced.start == self.len);
+        self.len = self.len - removed + elements.len();
+        Some(vec![Mutation::List(if is_push {
+            ListMutation::Push(End::Right, elements)
+        } else {
+            ListMutation::Splice { index, removed, elements }
+        })])
+    }
+
+    fn next_of_tree(&mut self) -> Option<Vec<Mutation>> {
+        if let Collection::List(_) = self.new {
+            return self.next_of_list();
+        }
+        let Changes { removed, written } = self.diff.next_changes(CHUNK_BYTES)?;
+        let is_needed = [!removed.is_empty(), !written.is_empty()];
+        let (removed, written) = (removed.into_iter(), written.into_iter());
+        let name = |prefix: usize| move |record: Record<'_>| Element::from(&record.name[prefix..]);
+        let mutations: [Mutation; 2] = match &self.new {
+            Collection::Hash(hash) => {
+                let name = name(hash.0.prefix_bytes());
+                let pairs = written.map(|record| (name(record), record.value.into())).collect();
+                [HashMutation::Remove(removed.map(name).collect()), HashMutation::Set(pairs)]
+                    .map(Mutation::from)
+            }
+            Collection::Set(set) => {
+                let name = name(set.0.prefix_bytes());
+                let (removed, added) = (removed.map(name).collect(), written.map(name).collect());
+                [SetMutation::Remove(removed), SetMutation::Add(added)].map(Mutation::from)
+            }
+            Collection::SortedSet(set) => {
+                // The record with the new score of a member may be in an earlier chunk.
+                let gone =
+                    removed.map(|it| scored_member(it).0).filter(|it| set.score(it).is_none());
+                let members = written.map(scored_member).map(|it| (it.0.into(), it.1)).collect();
+                let gone = SortedSetMutation::Remove(gone.map(Element::from).collect());
+                [gone, SortedSetMutation::Insert(members)].map(Mutation::from)
+            }
+            Collection::Stream(_) | Collection::List(_) => {
+                let id = |record: Record<'_>| EntryId::from_name(record.name);
+                let entries = written.map(|it| (id(it), Fields::stored(it.value).to_owned()));
+                let deleted = StreamMutation::Delete(removed.map(id).collect());
+                [deleted, StreamMutation::Insert(entries.collect())].map(Mutation::from)
+            }
+        };
+        Some(mutations.into_iter().zip(is_needed).filter_map(|(it, is)| is.then_some(it)).collect())
+    }
+}
+
+impl Iterator for Patch {
+    type Item = Vec<Mutation>;
+
+    fn next(&mut self) -> Option<Vec<Mutation>> {
+        self.next_of_tree().or_else(|| {
+            let mut bytes = 0;
+            let fitting = self.rest.iter().take_while(|mutation| {
+                bytes += mutation.bytes();
+                bytes <= CHUNK_BYTES
+            });
+            let count = fitting.count().max(1);
+            (!self.rest.is_empty()).then(|| self.rest.drain(..count).collect())
+        })
+    }
+}
+
+/// The tree with the elements.
+fn tree(collection: &Collection) -> &Tree {
+    match collection {
+        Collection::Hash(hash) => hash.0.tree(),
+        Collection::List(list) => &list.0,
+        Collection::Set(set) => set.0.tree(),
+        Collection::SortedSet(set) => &set.order,
+        Collection::Stream(stream) => stream.entries(),
+    }
+}

@@ -1,0 +1,230 @@
+//! Distinct names with values: the content of a hash or a set, and the index of a sorted set.
+//!
+//! A *small* table has plain names. A large one is sorted by a hash, which precedes each name. So
+//! the cursor of a scan is a hash: it needs no state, and stays valid whatever changes.
+//!
+//! A large table becomes small again at half the limits, so that no series of mutations converts
+//! it again and again. All replicas have the same encoding, because it is serialized too.
+
+use std::ops::Range;
+
+use siphasher::sip::SipHasher13;
+
+use crate::tree::{Record, Summary, Tree};
+
+/// The most records of a small table, and their most bytes. They include every listpack of Redis.
+const SMALL_LEN_MAX: usize = 512;
+const SMALL_BYTES_MAX: usize = SMALL_LEN_MAX * 2 * LISTPACK_VALUE_BYTES_MAX;
+/// The longest name or value that Redis stores in a listpack, in bytes.
+pub(super) const LISTPACK_VALUE_BYTES_MAX: usize = 64;
+/// The length of a hash. Every client can hold such a cursor, also as a double.
+const HASH_BYTES: usize = 6;
+
+/// While it is small, a table is `SORTED` by name, or else in the order of insertion.
+#[derive(Clone, Default)]
+pub(super) struct Table<const SORTED: bool> {
+    records: Tree,
+    is_large: bool,
+}
+
+impl<const SORTED: bool> Table<SORTED> {
+    /// A small table with these records.
+    pub(super) fn small(records: Tree) -> Self {
+        Self { records, is_large: false }
+    }
+
+    /// A table that has the large encoding until [`Table::shrink`] is called.
+    pub(super) fn large<'a>(records: impl Iterator<Item = Record<'a>>) -> Self {
+        let mut table = Self { records: Tree::default(), is_large: true };
+        records.for_each(|record| table.set(record.name, record.value));
+        table
+    }
+
+    /// The table that has this encoding and iterates over exactly these records, if there is one.
+    pub(super) fn decoded<'a>(
+        is_large: bool,
+        records: impl Iterator<Item = Record<'a>> + Clone,
+    ) -> Result<Self, &'static str> {
+        let mut table = Self { records: Tree::default(), is_large };
+        records.clone().for_each(|record| table.set(record.name, record.value));
+        table.shrink();
+        let is_valid =
+            table.is_large == is_large && table.iter().zip(records.clone()).all(|it| it.0 == it.1);
+        let is_valid = is_valid && table.len() == records.count();
+        is_valid.then_some(table).ok_or("the elements are repeated or out of order")
+    }
+
+    pub(super) fn tree(&self) -> &Tree {
+        &self.records
+    }
+
+    pub(super) fn is_large(&self) -> bool {
+        self.is_large
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.records.len()
+    }
+
+    /// The hashes don't count for the size.
+    pub(super) fn summary(&self) -> Summary {
+        let summary = self.records.summary();
+        Summary { bytes: summary.bytes - summary.len * self.prefix_bytes(), ..summary }
+    }
+
+    /// The length of what precedes each name in [`Table::tree`].
+    pub(super) fn prefix_bytes(&self) -> usize {
+        if self.is_large { HASH_BYTES } else { 0 }
+    }
+
+    pub(super) fn get(&self, name: &[u8]) -> Option<&[u8]> {
+        match (self.is_large, SORTED) {
+            (true, _) => self.records.get(&hashed(name)),
+            (false, true) => self.records.get(name),
+            (false, false) => self.records.iter().find(|it| it.name == name).map(|it| it.value),
+        }
+    }
+
+    pub(super) fn range(
+        &self,
+        ranks: Range<usize>,
+    ) -> impl DoubleEndedIterator<Item = Record<'_>> + ExactSizeIterator {
+        let prefix = self.prefix_bytes();
+        self.records
+            .range(ranks)
+            .map(move |record| Record { name: &record.name[prefix..], ..record })
+    }
+
+    pub(super) fn iter(&self) -> impl DoubleEndedIterator<Item = Record<'_>> + ExactSizeIterator {
+        self.range(0..usize::MAX)
+    }
+
+    pub(super) fn set(&mut self, name: &[u8], value: &[u8]) {
+        match (self.is_large, SORTED) {
+            (true, _) => self.records.insert(&hashed(name), value),
+            (false, true) => self.records.insert(name, value),
+            (false, false) => match self.position(name) {
+                Some(rank) => self.records.replace_at(rank, Record { name, value }),
+                None => self.records.insert_at(usize::MAX, Record { name, value }),
+            },
+        }
+        if !self.is_large && !self.is_within(SMALL_LEN_MAX, SMALL_BYTES_MAX) {
+            *self = Self::large(self.iter());
+        }
+    }
+
+    pub(super) fn remove(&mut self, name: &[u8]) {
+        match (self.is_large, SORTED) {
+            (true, _) => self.records.remove(&hashed(name)),
+            (false, true) => self.records.remove(name),
+            (false, false) => {
+                if let Some(rank) = self.position(name) {
+                    self.records.remove_range(rank..rank + 1);
+                }
+            }
+        }
+    }
+
+    /// Changes to the small encoding if few records are left. It must end each mutation.
+    pub(super) fn shrink(&mut self) {
+        if self.is_large && self.is_within(SMALL_LEN_MAX / 2, SMALL_BYTES_MAX / 2) {
+            let mut records = Tree::default();
+            for record in self.iter() {
+                if SORTED {
+                    records.insert(record.name, record.value);
+                } else {
+                    records.insert_at(usize::MAX, record);
+                }
+            }
+            *self = Self::small(records);
+        }
+    }
+
+    /// Whether Redis would store the records in a listpack with this limit.
+    pub(super) fn fits_listpack(&self, len_max: usize) -> bool {
+        let is_short =
+            |it: Record<'_>| it.name.len().max(it.value.len()) <= LISTPACK_VALUE_BYTES_MAX;
+        !self.is_large && self.len() <= len_max && self.iter().all(is_short)
+    }
+
+    /// Visits about `count` records from a cursor on, and returns the next cursor. Both are 0 at
+    /// the ends. A record that stays during a whole scan is visited exactly once.
+    pub(super) fn scan<E>(
+        &self,
+        cursor: u64,
+        count: usize,
+        visit: &mut impl FnMut(Record<'_>) -> Result<(), E>,
+    ) -> Result<u64, E> {
+        if !self.is_large {
+            return Self::large(self.iter()).scan(cursor, count, visit);
+        }
+        let [0, 0, first @ ..] = cursor.to_be_bytes() else { return Ok(0) };
+        let mut previous = None;
+        for (visited, record) in
+            self.records.range(self.records.rank(&first)..usize::MAX).enumerate()
+        {
+            let (hash, name) = record.name.split_at(HASH_BYTES);
+            if previous.replace(hash).is_some_and(|previous| previous != hash) && visited >= count {
+                return Ok(hash.iter().fold(0, |number, byte| number << 8 | u64::from(*byte)));
+            }
+            visit(Record { name, ..record })?;
+        }
+        Ok(0)
+    }
+
+    fn position(&self, name: &[u8]) -> Option<usize> {
+        self.records.iter().position(|record| record.name == name)
+    }
+
+    fn is_within(&self, len: usize, bytes: usize) -> bool {
+        self.len() <= len && self.summary().bytes <= bytes
+    }
+}
+
+/// The encoding and the order of the records don't count.
+impl<const SORTED: bool> PartialEq for Table<SORTED> {
+    fn eq(&self, other: &Self) -> bool {
+        (self.len(), self.summary().bytes) == (other.len(), other.summary().bytes)
+            && self.iter().all(|record| other.get(record.name) == Some(record.value))
+    }
+}
+
+impl<const SORTED: bool> Eq for Table<SORTED> {}
+
+/// A name behind its hash. With `SipHash`, a client can't construct many names with one hash, which
+/// one call of a scan would have to return together.
+fn hashed(name: &[u8]) -> Vec<u8> {
+    [&SipHasher13::new().hash(name).to_be_bytes()[..HASH_BYTES], name].concat()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use super::*;
+
+    #[test]
+    fn a_scan_visits_each_lasting_record_once_while_the_table_grows_and_shrinks() {
+        let mut table = Table::<false>::default();
+        (0..250).for_each(|number| table.set(format!("lasting{number}").as_bytes(), b""));
+        let (mut cursor, mut visits) = (0, BTreeMap::<Vec<u8>, usize>::new());
+        for call in 0.. {
+            let mut visit = |record: Record<'_>| {
+                *visits.entry(record.name.to_vec()).or_default() += 1;
+                Ok::<_, ()>(())
+            };
+            cursor = table.scan(cursor, 10, &mut visit).unwrap();
+            if cursor == 0 {
+                assert!(call > 25, "{call} calls");
+                break;
+            }
+            for name in (0..400).map(|number| format!("passing{number}").into_bytes()) {
+                if table.get(&name).is_some() { table.remove(&name) } else { table.set(&name, b"") }
+            }
+            table.shrink();
+            assert_eq!(table.is_large(), call % 2 == 0);
+        }
+        visits.retain(|name, _| name.starts_with(b"lasting"));
+        assert_eq!(visits.into_values().collect::<Vec<_>>(), [1; 250]);
+    }
+}

@@ -1,0 +1,263 @@
+//! Leaves: records in one immutable allocation. A change builds a new leaf.
+//!
+//! ```text
+//! leaf    digest: u64 │ bytes: u32 │ count: u16 │ record … │ start: u16 …
+//! record  length of the name: varint │ name │ value
+//! ```
+//!
+//! Numbers are little-endian, and a start counts from the first record. This layout exists only in
+//! memory.
+
+use std::cmp::Ordering;
+use std::ops::{Add, AddAssign, Range, Sub, SubAssign};
+use std::sync::Arc;
+use std::{fmt, iter};
+
+use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
+
+use crate::varint::{self, Varint};
+
+/// The largest leaf with several records, in bytes.
+pub(super) const LEAF_BYTES_MAX: usize = 2048 - 2 * size_of::<usize>();
+/// What a record with a short name takes besides its name and value, in bytes.
+pub(super) const RECORD_OVERHEAD_BYTES: usize = 1 + size_of::<Start>();
+const HEADER_BYTES: usize = 14;
+
+type Start = [u8; 2];
+
+/// A name and a value. Either may be empty.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub struct Record<'a> {
+    /// Decides the order in a sorted tree.
+    pub name: &'a [u8],
+    /// The rest.
+    pub value: &'a [u8],
+}
+
+/// The number, size and digest of some records. None depends on their order.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Summary {
+    /// The number of records.
+    pub len: usize,
+    /// The length of their names and values.
+    pub bytes: usize,
+    /// The sum of their hashes, modulo 2^64.
+    pub digest: u64,
+}
+
+impl Record<'_> {
+    /// The length of the name and the value.
+    pub fn bytes(self) -> usize {
+        self.name.len() + self.value.len()
+    }
+
+    /// The summary of this record alone.
+    pub fn summary(self) -> Summary {
+        let digest = xxh3_64_with_seed(self.value, xxh3_64(self.name));
+        Summary { len: 1, bytes: self.bytes(), digest }
+    }
+}
+
+impl fmt::Debug for Record<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "\"{}\": \"{}\"", self.name.escape_ascii(), self.value.escape_ascii())
+    }
+}
+
+impl Summary {
+    /// Reads the header of a leaf. Without bytes, there are no records.
+    pub(super) fn of_leaf(leaf: &[u8]) -> Self {
+        let Some(&[digest @ .., b0, b1, b2, b3, low, high]) = leaf.first_chunk::<HEADER_BYTES>()
+        else {
+            return Self::default();
+        };
+        let (bytes, len) = (u32::from_le_bytes([b0, b1, b2, b3]), u16::from_le_bytes([low, high]));
+        Self { len: len.into(), bytes: bytes as usize, digest: u64::from_le_bytes(digest) }
+    }
+}
+
+impl Add for Summary {
+    type Output = Self;
+
+    fn add(self, other: Self) -> Self {
+        let digest = self.digest.wrapping_add(other.digest);
+        Self { len: self.len + other.len, bytes: self.bytes + other.bytes, digest }
+    }
+}
+
+impl Sub for Summary {
+    type Output = Self;
+
+    fn sub(self, other: Self) -> Self {
+        let digest = self.digest.wrapping_sub(other.digest);
+        Self { len: self.len - other.len, bytes: self.bytes - other.bytes, digest }
+    }
+}
+
+impl AddAssign for Summary {
+    fn add_assign(&mut self, other: Self) {
+        *self = *self + other;
+    }
+}
+
+impl SubAssign for Summary {
+    fn sub_assign(&mut self, other: Self) {
+        *self = *self - other;
+    }
+}
+
+#[derive(Clone)]
+pub(super) struct Leaf(Arc<[u8]>);
+
+/// Consecutive records of a leaf.
+#[derive(Clone, Copy, Default)]
+struct Run<'a> {
+    records: &'a [u8],
+    starts: &'a [Start],
+}
+
+impl Leaf {
+    pub(super) fn new(record: Record<'_>) -> Self {
+        Self::build(Run::default(), Some(record), Run::default(), record.summary())
+    }
+
+    pub(super) fn from_bytes(bytes: &[u8]) -> Self {
+        Self(bytes.into())
+    }
+
+    pub(super) fn as_bytes(&self) -> &[u8] {
+        &self.0
+    }
+
+    pub(super) fn is_shared(&self) -> bool {
+        Arc::strong_count(&self.0) > 1
+    }
+
+    pub(super) fn summary(&self) -> Summary {
+        Summary::of_leaf(&self.0)
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.summary().len
+    }
+
+    pub(super) fn record(&self, index: usize) -> Record<'_> {
+        let mut value = self.run(index..index + 1).records;
+        let name = varint::take_bytes(&mut value).unwrap_or_default();
+        Record { name, value }
+    }
+
+    /// The index of the record with this name, or else the index that it would get.
+    pub(super) fn search(&self, name: &[u8]) -> Result<usize, usize> {
+        let Run { records, starts } = self.run(0..self.len());
+        starts.binary_search_by(|start| {
+            let found = varint::take_bytes(&mut &records[offset(*start)..]);
+            found.map_or(Ordering::Less, |found| found.cmp(name))
+        })
+    }
+
+    /// Whether the leaf stays within its limit if `record` replaces these records.
+    pub(super) fn fits(&self, replaced: Range<usize>, record: Record<'_>) -> bool {
+        let freed = self.run(replaced.clone()).records.len() + replaced.len() * size_of::<Start>();
+        let added = Varint::new(record.name.len() as u64).len() + record.bytes();
+        self.0.len() - freed + added + size_of::<Start>() <= LEAF_BYTES_MAX
+    }
+
+    /// A copy in which `record`, or nothing, replaces these records.
+    pub(super) fn splice(&self, replaced: Range<usize>, record: Option<Record<'_>>) -> Self {
+        let (before, after) = (self.run(0..replaced.start), self.run(replaced.end..self.len()));
+        let kept = self.summary() - self.summary_of(replaced);
+        Self::build(before, record, after, kept + record.map(Record::summary).unwrap_or_default())
+    }
+
+    /// A leaf with only these records; `None` if that is none.
+    pub(super) fn part(&self, kept: Range<usize>) -> Option<Self> {
+        match kept.len() {
+            0 => None,
+            len if len == self.len() => Some(self.clone()),
+            _ => Some(Self::build(
+                self.run(kept.clone()),
+                None,
+                Run::default(),
+                self.summary_of(kept),
+            )),
+        }
+    }
+
+    /// A leaf with the records of both.
+    pub(super) fn join(&self, next: &Self) -> Self {
+        let summary = self.summary() + next.summary();
+        Self::build(self.run(0..self.len()), None, next.run(0..next.len()), summary)
+    }
+
+    /// Hashes these records, or the others if those are fewer.
+    fn summary_of(&self, indexes: Range<usize>) -> Summary {
+        let sum = |indexes: Range<usize>| {
+            indexes.map(|index| self.record(index).summary()).fold(Summary::default(), Add::add)
+        };
+        if indexes.len() <= self.len() / 2 {
+            return sum(indexes);
+        }
+        self.summary() - sum(0..indexes.start) - sum(indexes.end..self.len())
+    }
+
+    fn run(&self, indexes: Range<usize>) -> Run<'_> {
+        let body = &self.0[HEADER_BYTES..];
+        let (records, starts) = body.split_at(body.len() - self.len() * size_of::<Start>());
+        let (starts, _) = starts.as_chunks();
+        let start = |index: usize| starts.get(index).map_or(records.len(), |start| offset(*start));
+        Run {
+            records: &records[start(indexes.start)..start(indexes.end)],
+            starts: &starts[indexes],
+        }
+    }
+
+    fn build(
+        before: Run<'_>,
+        record: Option<Record<'_>>,
+        after: Run<'_>,
+        summary: Summary,
+    ) -> Self {
+        let length = record.map(|record| Varint::new(record.name.len() as u64));
+        let new = record.zip(length.as_ref()).map(|(it, length)| [length, it.name, it.value]);
+        let [length, name, value] = new.unwrap_or_default();
+        let header = [
+            &summary.digest.to_le_bytes()[..],
+            &u32::try_from(summary.bytes).expect("a record fits into a request").to_le_bytes(),
+            &start(summary.len),
+        ];
+        let records = [before.records, length, name, value, after.records];
+        let records_bytes: usize = records.iter().map(|part| part.len()).sum();
+        let bytes = HEADER_BYTES + records_bytes + summary.len * size_of::<Start>();
+        let mut leaf: Arc<[u8]> = iter::repeat_n(0, bytes).collect();
+        let mut rest = Arc::get_mut(&mut leaf).expect("a new leaf is not shared");
+        for part in header.into_iter().chain(records) {
+            rest.split_off_mut(..part.len()).expect("it was counted").copy_from_slice(part);
+        }
+        let (first, rest) = rest.as_chunks_mut().0.split_at_mut(before.starts.len());
+        let (middle, last) = rest.split_at_mut(usize::from(record.is_some()));
+        before.copy_starts(first, 0);
+        middle.fill_with(|| start(before.records.len()));
+        after.copy_starts(last, records_bytes - after.records.len());
+        Self(leaf)
+    }
+}
+
+impl Run<'_> {
+    /// Writes the starts that the records have if the first one is at `first`.
+    fn copy_starts(self, target: &mut [Start], first: usize) {
+        let Some(old) = self.starts.first() else { return };
+        let shift = u16::from_le_bytes(start(first)).wrapping_sub(u16::from_le_bytes(*old));
+        for (new, old) in target.iter_mut().zip(self.starts) {
+            *new = u16::from_le_bytes(*old).wrapping_add(shift).to_le_bytes();
+        }
+    }
+}
+
+fn offset(start: Start) -> usize {
+    u16::from_le_bytes(start).into()
+}
+
+fn start(offset: usize) -> Start {
+    u16::try_from(offset).expect("only the first record of a leaf can be large").to_le_bytes()
+}

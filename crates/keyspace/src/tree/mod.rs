@@ -1,0 +1,235 @@
+//! A persistent B+ tree of packed records. It holds the keys of a group, and the elements of each
+//! collection.
+//!
+//! ```text
+//!               Branch  [ "" 130 | "user:4" 62 | "user:7" 95 ]     separators, and counts
+//!                          │           │             │
+//! Leaf  ┌──────────────────▼─┐   ┌─────▼─────┐   ┌───▼───────┐     one allocation each,
+//!       │ name value name …  │   │ …         │   │ …         │     of at most 2 KiB
+//!       └────────────────────┘   └───────────┘   └───────────┘
+//! ```
+//!
+//! - **Persistent.** A clone takes O(1), and a change copies only the path to one leaf.
+//! - **Packed.** A record costs 3 bytes besides its name and value. A leaf is immutable, and has
+//!   exactly the size of its records, so a half-empty one wastes nothing. A large record has a leaf
+//!   of its own, and is never copied.
+//! - **Counted.** Access by rank, and the removal of any range, take O(log n).
+//!
+//! A tree is either *sorted* by name, if it is filled by [`Tree::insert`], or a *sequence*, if it
+//! is filled by [`Tree::insert_at`]. Methods that take a name need a sorted tree.
+
+mod diff;
+mod leaf;
+mod node;
+#[cfg(test)]
+mod tests;
+
+use std::fmt;
+use std::ops::Range;
+
+pub use self::diff::{Changes, Diff};
+use self::leaf::Leaf;
+pub use self::leaf::{Record, Summary};
+use self::node::{Node, Target};
+
+/// Records in an order.
+#[derive(Clone, Default)]
+pub struct Tree(Option<Node>);
+
+impl Tree {
+    /// The number of records.
+    pub fn len(&self) -> usize {
+        self.0.as_ref().map_or(0, Node::len)
+    }
+
+    /// Whether there are no records.
+    pub fn is_empty(&self) -> bool {
+        self.0.is_none()
+    }
+
+    /// The number, size and digest of the records, in O(1).
+    pub fn summary(&self) -> Summary {
+        self.0.as_ref().map(Node::summary).unwrap_or_default()
+    }
+
+    /// About the memory that the tree takes, in bytes. Branches and the allocator add an eighth.
+    pub fn memory(&self) -> usize {
+        let Summary { len, bytes, .. } = self.summary();
+        let packed = bytes + len * leaf::RECORD_OVERHEAD_BYTES;
+        packed + packed / 8
+    }
+
+    /// The value of the record with this name.
+    pub fn get(&self, name: &[u8]) -> Option<&[u8]> {
+        let leaf = self.0.as_ref()?.leaf_of(name, |_| {});
+        leaf.search(name).ok().map(|index| leaf.record(index).value)
+    }
+
+    /// The rank of the record with this name, or else the rank that it would get.
+    pub fn search(&self, name: &[u8]) -> Result<usize, usize> {
+        let mut start = 0;
+        let leaf = self.0.as_ref().ok_or(0_usize)?.leaf_of(name, |skipped| start += skipped);
+        leaf.search(name).map(|index| start + index).map_err(|index| start + index)
+    }
+
+    /// The number of records with a smaller name.
+    pub fn rank(&self, name: &[u8]) -> usize {
+        self.search(name).unwrap_or_else(|rank| rank)
+    }
+
+    /// The record with this rank.
+    pub fn at(&self, rank: usize) -> Option<Record<'_>> {
+        self.range(rank..usize::MAX).next()
+    }
+
+    /// All records.
+    pub fn iter(&self) -> Records<'_> {
+        self.range(0..usize::MAX)
+    }
+
+    /// The records with these ranks, as far as they exist.
+    pub fn range(&self, ranks: Range<usize>) -> Records<'_> {
+        Records { root: self.0.as_ref(), ranks: self.clamp(ranks), leaves: [None; 2] }
+    }
+
+    /// Adds a record to a sorted tree, or replaces the one with its name.
+    pub fn insert(&mut self, name: &[u8], value: &[u8]) {
+        self.put(Target::Name, Record { name, value });
+    }
+
+    /// Adds a record to a sequence, at this rank or else at the end.
+    pub fn insert_at(&mut self, rank: usize, record: Record<'_>) {
+        self.put(Target::Before(rank.min(self.len())), record);
+    }
+
+    /// Replaces the record of a sequence with this rank, if it exists.
+    pub fn replace_at(&mut self, rank: usize, record: Record<'_>) {
+        if rank < self.len() {
+            self.put(Target::At(rank), record);
+        }
+    }
+
+    /// Removes the record with this name, if it exists.
+    pub fn remove(&mut self, name: &[u8]) {
+        if let Ok(rank) = self.search(name) {
+            self.remove_range(rank..rank + 1);
+        }
+    }
+
+    /// Removes the records with these ranks, as far as they exist.
+    pub fn remove_range(&mut self, ranks: Range<usize>) {
+        let ranks = self.clamp(ranks);
+        match &mut self.0 {
+            Some(root) if ranks.len() == root.len() => self.0 = None,
+            Some(root) if !ranks.is_empty() => {
+                root.remove(ranks);
+                root.collapse();
+            }
+            _ => {}
+        }
+    }
+
+    /// Moves the leaf with this rank to a new allocation. Returns the rank after that leaf.
+    pub fn reallocate(&mut self, rank: usize) -> Option<usize> {
+        self.0.as_mut().filter(|root| rank < root.len()).map(|root| root.reallocate(rank))
+    }
+
+    /// Appends all records as one leaf. They must fit into one.
+    pub(crate) fn pack(&self, packed: &mut Vec<u8>) {
+        if let Some(root) = &self.0 {
+            packed.extend_from_slice(root.flatten().as_bytes());
+        }
+    }
+
+    /// Reverts [`Tree::pack`]. The bytes are not checked, so they must not have left the process.
+    pub(crate) fn unpack(packed: &[u8]) -> Self {
+        Self((!packed.is_empty()).then(|| Node::Leaf(Leaf::from_bytes(packed))))
+    }
+
+    /// The summary of the tree that [`Tree::unpack`] would return.
+    pub(crate) fn packed_summary(packed: &[u8]) -> Summary {
+        Summary::of_leaf(packed)
+    }
+
+    fn put(&mut self, target: Target, record: Record<'_>) {
+        let Some(root) = &mut self.0 else {
+            self.0 = Some(Node::Leaf(Leaf::new(record)));
+            return;
+        };
+        let siblings = root.put(target, record);
+        root.grow(siblings);
+    }
+
+    fn clamp(&self, ranks: Range<usize>) -> Range<usize> {
+        let end = ranks.end.min(self.len());
+        ranks.start.min(end)..end
+    }
+}
+
+impl<'a> IntoIterator for &'a Tree {
+    type Item = Record<'a>;
+    type IntoIter = Records<'a>;
+
+    fn into_iter(self) -> Records<'a> {
+        self.iter()
+    }
+}
+
+impl PartialEq for Tree {
+    fn eq(&self, other: &Self) -> bool {
+        self.summary() == other.summary() && self.iter().eq(other)
+    }
+}
+
+impl Eq for Tree {}
+
+impl fmt::Debug for Tree {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_list().entries(self).finish()
+    }
+}
+
+/// An iterator over a range of records. Skipping records takes O(1).
+#[derive(Clone)]
+pub struct Records<'a> {
+    root: Option<&'a Node>,
+    ranks: Range<usize>,
+    /// The last leaf that each end has visited, and the rank of its first record.
+    leaves: [Option<(usize, &'a Leaf)>; 2],
+}
+
+impl<'a> Records<'a> {
+    fn visit(&mut self, end: usize, rank: usize) -> Option<Record<'a>> {
+        let (start, leaf) = match self.leaves[end] {
+            Some((start, leaf)) if (start..start + leaf.len()).contains(&rank) => (start, leaf),
+            _ => *self.leaves[end].insert(self.root?.leaf_at(rank)),
+        };
+        Some(leaf.record(rank - start))
+    }
+}
+
+impl<'a> Iterator for Records<'a> {
+    type Item = Record<'a>;
+
+    fn next(&mut self) -> Option<Record<'a>> {
+        self.nth(0)
+    }
+
+    fn nth(&mut self, skipped: usize) -> Option<Record<'a>> {
+        let rank = self.ranks.nth(skipped)?;
+        self.visit(0, rank)
+    }
+
+    fn size_hint(&self) -> (usize, Option<usize>) {
+        self.ranks.size_hint()
+    }
+}
+
+impl DoubleEndedIterator for Records<'_> {
+    fn next_back(&mut self) -> Option<Self::Item> {
+        let rank = self.ranks.next_back()?;
+        self.visit(1, rank)
+    }
+}
+
+impl ExactSizeIterator for Records<'_> {}

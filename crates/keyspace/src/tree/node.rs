@@ -1,0 +1,354 @@
+//! Branches, and how a change splits and merges nodes.
+//!
+//! All leaves have the same depth, and no node is empty. A full leaf is cut where the new record
+//! goes, so that rising or falling names fill the leaves. Small neighbours are merged.
+
+use std::mem;
+use std::ops::{Add, Range};
+use std::sync::Arc;
+
+use super::leaf::{LEAF_BYTES_MAX, Leaf, Record, Summary};
+use crate::element::Element;
+use crate::free;
+
+/// The most children of a branch.
+const CHILDREN_MAX: usize = if cfg!(test) { 4 } else { 32 };
+/// A larger subtree is freed by another thread, in bytes.
+const FREED_INLINE_BYTES_MAX: usize = 256 * 1024;
+
+#[derive(Clone)]
+pub(super) enum Node {
+    Leaf(Leaf),
+    Branch(Arc<Branch>),
+}
+
+#[derive(Clone)]
+pub(super) struct Branch {
+    children: Vec<Child>,
+    summary: Summary,
+}
+
+#[derive(Clone)]
+pub(super) struct Child {
+    /// In a sorted tree, it is above all names of the previous child, and not above any of this
+    /// one. That of the first child has no meaning.
+    separator: Element,
+    /// The number of records below it.
+    pub(super) len: usize,
+    pub(super) node: Node,
+}
+
+/// Where a record goes.
+#[derive(Clone, Copy)]
+pub(super) enum Target {
+    /// To the rank of its name. It replaces a record with the same name.
+    Name,
+    /// Before the record with this rank.
+    Before(usize),
+    /// In place of the record with this rank.
+    At(usize),
+}
+
+impl Node {
+    pub(super) fn summary(&self) -> Summary {
+        match self {
+            Self::Leaf(leaf) => leaf.summary(),
+            Self::Branch(branch) => branch.summary,
+        }
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.summary().len
+    }
+
+    /// None for a leaf.
+    pub(super) fn children(&self) -> &[Child] {
+        if let Self::Branch(branch) = self { &branch.children } else { &[] }
+    }
+
+    /// 0 for a leaf.
+    pub(super) fn height(&self) -> usize {
+        self.children().first().map_or(0, |first| first.node.height() + 1)
+    }
+
+    /// The same for all trees that share this node.
+    pub(super) fn address(&self) -> usize {
+        match self {
+            Self::Leaf(leaf) => leaf.as_bytes().as_ptr().addr(),
+            Self::Branch(branch) => Arc::as_ptr(branch).addr(),
+        }
+    }
+
+    /// The leaf that a name belongs to. `skip` gets the lengths of all subtrees before it.
+    pub(super) fn leaf_of(&self, name: &[u8], mut skip: impl FnMut(usize)) -> &Leaf {
+        match self {
+            Self::Leaf(leaf) => leaf,
+            Self::Branch(branch) => {
+                let index = branch.child_of(name);
+                for child in &branch.children[..index] {
+                    skip(child.len);
+                }
+                branch.children[index].node.leaf_of(name, skip)
+            }
+        }
+    }
+
+    /// The leaf with an existing rank, and the rank of its first record.
+    pub(super) fn leaf_at(&self, rank: usize) -> (usize, &Leaf) {
+        match self {
+            Self::Leaf(leaf) => (0, leaf),
+            Self::Branch(branch) => {
+                let (index, start) = branch.child_at(rank);
+                let (inner, leaf) = branch.children[index].node.leaf_at(rank - start);
+                (start + inner, leaf)
+            }
+        }
+    }
+
+    /// Stores a record. Returns the nodes that must follow this one, if it was split.
+    pub(super) fn put(&mut self, target: Target, record: Record<'_>) -> Vec<Child> {
+        match self {
+            Self::Leaf(leaf) => put_into_leaf(leaf, target, record),
+            Self::Branch(branch) => Arc::make_mut(branch).put(target, record),
+        }
+    }
+
+    /// Removes some of the records, but not all.
+    pub(super) fn remove(&mut self, ranks: Range<usize>) {
+        match self {
+            Self::Leaf(leaf) => *leaf = leaf.splice(ranks, None),
+            Self::Branch(branch) => Arc::make_mut(branch).remove(&ranks),
+        }
+    }
+
+    /// Copies the leaf with an existing rank. Returns the rank after it.
+    pub(super) fn reallocate(&mut self, rank: usize) -> usize {
+        match self {
+            Self::Leaf(leaf) => {
+                *leaf = Leaf::from_bytes(leaf.as_bytes());
+                leaf.len()
+            }
+            Self::Branch(branch) => {
+                let (index, start) = branch.child_at(rank);
+                start + Arc::make_mut(branch).children[index].node.reallocate(rank - start)
+            }
+        }
+    }
+
+    /// All records in one leaf. They must fit.
+    pub(super) fn flatten(&self) -> Leaf {
+        match self {
+            Self::Leaf(leaf) => leaf.clone(),
+            Self::Branch(branch) => {
+                let leaves = branch.children.iter().map(|child| child.node.flatten());
+                leaves.reduce(|all, next| all.join(&next)).expect("a branch has children")
+            }
+        }
+    }
+
+    /// Puts a new root above this one and the nodes that were split off.
+    pub(super) fn grow(&mut self, mut siblings: Vec<Child>) {
+        if !siblings.is_empty() {
+            siblings.insert(0, Child::new(Element::default(), self.clone()));
+            let mut root = Branch::new(siblings);
+            root.merge(0..root.children.len());
+            *self = Self::Branch(Arc::new(root));
+            self.collapse();
+        }
+    }
+
+    /// Replaces a root by its only child.
+    pub(super) fn collapse(&mut self) {
+        while let [only] = self.children() {
+            *self = only.node.clone();
+        }
+    }
+
+    fn is_shared(&self) -> bool {
+        match self {
+            Self::Leaf(leaf) => leaf.is_shared(),
+            Self::Branch(branch) => Arc::strong_count(branch) > 1,
+        }
+    }
+}
+
+fn put_into_leaf(leaf: &mut Leaf, target: Target, record: Record<'_>) -> Vec<Child> {
+    let found = match target {
+        Target::Name => leaf.search(record.name),
+        Target::Before(index) => Err(index),
+        Target::At(index) => Ok(index),
+    };
+    let replaced = found.map_or_else(|index| index..index, |index| index..index + 1);
+    if leaf.fits(replaced.clone(), record) {
+        *leaf = leaf.splice(replaced, Some(record));
+        return Vec::new();
+    }
+    let parts = [
+        leaf.part(0..replaced.start),
+        Some(Leaf::new(record)),
+        leaf.part(replaced.end..leaf.len()),
+    ];
+    let parts: Vec<Leaf> = parts.into_iter().flatten().collect();
+    *leaf = parts[0].clone();
+    let sibling = |pair: &[Leaf]| {
+        let (below, first) = (pair[0].record(pair[0].len() - 1).name, pair[1].record(0).name);
+        let common = below.iter().zip(first).take_while(|(one, other)| one == other).count();
+        Child::new(first[..first.len().min(common + 1)].into(), Node::Leaf(pair[1].clone()))
+    };
+    parts.windows(2).map(sibling).collect()
+}
+
+impl Child {
+    fn new(separator: Element, node: Node) -> Self {
+        Self { separator, len: node.len(), node }
+    }
+
+    /// Appends the records of the next child, if the two fill at most three quarters of a node.
+    fn absorb(&mut self, next: &Self) -> bool {
+        match (&mut self.node, &next.node) {
+            (Node::Leaf(own), Node::Leaf(other))
+                if own.as_bytes().len() + other.as_bytes().len() <= LEAF_BYTES_MAX / 4 * 3 =>
+            {
+                *own = own.join(other);
+            }
+            (Node::Branch(own), Node::Branch(other))
+                if own.children.len() + other.children.len() <= CHILDREN_MAX / 4 * 3 =>
+            {
+                let own = Arc::make_mut(own);
+                let seam = own.children.len();
+                own.children.extend_from_slice(&other.children);
+                own.children[seam].separator = next.separator.clone();
+                own.summary += other.summary;
+                own.merge(seam..seam);
+            }
+            _ => return false,
+        }
+        self.len += next.len;
+        true
+    }
+}
+
+impl Branch {
+    fn new(children: Vec<Child>) -> Self {
+        let summaries = children.iter().map(|child| child.node.summary());
+        Self { summary: summaries.fold(Summary::default(), Add::add), children }
+    }
+
+    /// The index of the child that a name belongs to.
+    fn child_of(&self, name: &[u8]) -> usize {
+        self.children[1..].partition_point(|child| *child.separator <= *name)
+    }
+
+    /// The index of the child with this rank, or else of the last, and the rank of its first record.
+    fn child_at(&self, rank: usize) -> (usize, usize) {
+        let (mut index, mut start) = (0, 0);
+        while index + 1 < self.children.len() && start + self.children[index].len <= rank {
+            (index, start) = (index + 1, start + self.children[index].len);
+        }
+        (index, start)
+    }
+
+    fn put(&mut self, target: Target, record: Record<'_>) -> Vec<Child> {
+        let (index, target) = match target {
+            Target::Name => (self.child_of(record.name), target),
+            Target::Before(rank) => {
+                let (index, start) = self.child_at(rank);
+                (index, Target::Before(rank - start))
+            }
+            Target::At(rank) => {
+                let (index, start) = self.child_at(rank);
+                (index, Target::At(rank - start))
+            }
+        };
+        let siblings = self.edit(index, |child| child.put(target, record));
+        if siblings.is_empty() {
+            return siblings;
+        }
+        let changed = index..index + 1 + siblings.len();
+        self.children.reserve_exact(siblings.len());
+        for (at, sibling) in (index + 1..).zip(siblings) {
+            self.summary += sibling.node.summary();
+            self.children.insert(at, sibling);
+        }
+        self.merge(changed);
+        if self.children.len() <= CHILDREN_MAX {
+            return Vec::new();
+        }
+        let upper = Self::new(self.children.split_off(self.children.len() / 2));
+        self.children.shrink_to_fit();
+        self.summary -= upper.summary;
+        vec![Child::new(upper.children[0].separator.clone(), Node::Branch(Arc::new(upper)))]
+    }
+
+    fn remove(&mut self, ranks: &Range<usize>) {
+        let (first, mut start) = self.child_at(ranks.start);
+        let mut index = first;
+        while start < ranks.end {
+            let len = self.children[index].len;
+            let own = ranks.start.saturating_sub(start)..len.min(ranks.end - start);
+            if own.len() == len {
+                self.summary -= self.children.remove(index).node.summary();
+            } else {
+                self.edit(index, |child| child.remove(own));
+                index += 1;
+            }
+            start += len;
+        }
+        self.merge(first..index);
+    }
+
+    /// Changes a child, and updates the counts.
+    fn edit<T>(&mut self, index: usize, edit: impl FnOnce(&mut Node) -> T) -> T {
+        let child = &mut self.children[index];
+        let others = self.summary - child.node.summary();
+        let result = edit(&mut child.node);
+        let own = child.node.summary();
+        (child.len, self.summary) = (own.len, others + own);
+        result
+    }
+
+    /// Merges these children with their neighbours, where both are small.
+    fn merge(&mut self, changed: Range<usize>) {
+        let (mut next, mut last) = (changed.start.max(1), changed.end);
+        while next <= last && next < self.children.len() {
+            let (before, after) = self.children.split_at_mut(next);
+            if before[next - 1].absorb(&after[0]) {
+                self.children.remove(next);
+                last -= 1;
+            } else {
+                next += 1;
+            }
+        }
+    }
+}
+
+impl Drop for Branch {
+    /// The old version of a changed path shares all but a few children, and is freed here.
+    fn drop(&mut self) {
+        let mut owned = self.children.iter().filter(|child| !child.node.is_shared());
+        if self.summary.bytes + self.summary.len > FREED_INLINE_BYTES_MAX && owned.nth(2).is_some()
+        {
+            free::later(mem::take(&mut self.children));
+        }
+    }
+}
+
+#[cfg(test)]
+impl Node {
+    /// Checks the counts, the depth and the size of all nodes.
+    pub(super) fn assert_valid(&self) {
+        let sum = match self {
+            Self::Leaf(leaf) => {
+                assert!(leaf.len() == 1 || leaf.as_bytes().len() <= LEAF_BYTES_MAX);
+                let records = (0..leaf.len()).map(|index| leaf.record(index).summary());
+                records.fold(Summary::default(), Add::add)
+            }
+            Self::Branch(branch) => Branch::new(branch.children.clone()).summary,
+        };
+        assert!(sum == self.summary() && sum.len > 0 && self.children().len() <= CHILDREN_MAX);
+        for Child { len, node, .. } in self.children() {
+            assert_eq!((*len, node.height() + 1), (node.len(), self.height()));
+            node.assert_valid();
+        }
+    }
+}

@@ -1,0 +1,151 @@
+//! A tree behaves like a map or a vector. In tests, branches are narrow, so that trees are deep.
+
+use std::collections::BTreeMap;
+
+use proptest::collection::vec;
+use proptest::prelude::*;
+
+use super::*;
+
+type Owned = (Vec<u8>, Vec<u8>);
+
+#[derive(Clone, Debug)]
+enum Op {
+    /// The first position, the number of records, and the length of their values.
+    Insert(usize, usize, usize),
+    Replace(usize, usize),
+    Remove(usize, usize),
+    Reallocate(usize),
+}
+
+fn ops() -> impl Strategy<Value = Vec<Op>> {
+    let length = || prop_oneof![4 => 0..9_usize, 4 => 0..600_usize, 1 => Just(70_000)];
+    let (position, count) = (|| 0..400_usize, || prop_oneof![1..3_usize, 1..150_usize]);
+    let op = prop_oneof![
+        4 => (position(), count(), length()).prop_map(|(at, count, length)| {
+            Op::Insert(at, if length > 600 { 1 } else { count }, length)
+        }),
+        2 => (position(), length()).prop_map(|(at, length)| Op::Replace(at, length)),
+        3 => (position(), count()).prop_map(|(at, count)| Op::Remove(at, count)),
+        1 => position().prop_map(Op::Reallocate),
+    ];
+    vec(op, 0..30)
+}
+
+/// Some names are prefixes of others, and some are long.
+fn record(number: usize, length: usize) -> Owned {
+    let padding = if number.is_multiple_of(7) { 300 } else { 0 };
+    (
+        [number.to_string().into_bytes(), vec![0; padding]].concat(),
+        vec![number.to_le_bytes()[0]; length],
+    )
+}
+
+fn owned<'a>(records: impl IntoIterator<Item = Record<'a>>) -> Vec<Owned> {
+    records.into_iter().map(|record| (record.name.to_vec(), record.value.to_vec())).collect()
+}
+
+fn assert_equal(tree: &Tree, model: &[Owned]) {
+    tree.0.iter().for_each(Node::assert_valid);
+    assert!(owned(tree) == model && owned(tree.iter().rev()).iter().eq(model.iter().rev()));
+}
+
+proptest! {
+    #[test]
+    fn a_sorted_tree_behaves_like_a_map(ops in ops(), bytes_max in 0..5000_usize) {
+        let (mut tree, mut model) = (Tree::default(), BTreeMap::new());
+        for op in ops {
+            let (before, mut patched) = (tree.clone(), model.clone());
+            match op {
+                Op::Insert(first, count, length) => {
+                    for (name, value) in (first..first + count).map(|it| record(it, length)) {
+                        tree.insert(&name, &value);
+                        model.insert(name, value);
+                    }
+                }
+                Op::Replace(number, _) => {
+                    tree.remove(&record(number, 0).0);
+                    model.remove(&record(number, 0).0);
+                }
+                Op::Remove(first, count) => {
+                    tree.remove_range(first..first + count);
+                    let mut ranks = 0..;
+                    model.retain(|_, _| !(first..first + count).contains(&ranks.next().unwrap()));
+                }
+                Op::Reallocate(rank) => drop(tree.reallocate(rank)),
+            }
+            assert_equal(&before, &Vec::from_iter(patched.clone()));
+            assert_equal(&tree, &Vec::from_iter(model.clone()));
+            let mut diff = Diff::new(&before, &tree);
+            while let Some(Changes { removed, written }) = diff.next_changes(bytes_max) {
+                for (name, _) in owned(removed) {
+                    prop_assert!(patched.remove(&name).is_some());
+                }
+                for (name, value) in owned(written) {
+                    prop_assert!(patched.insert(name, value.clone()) != Some(value));
+                }
+            }
+            prop_assert!(patched == model);
+        }
+        let names: Vec<_> = model.keys().collect();
+        for (name, _) in (0..550).map(|number| record(number, 0)) {
+            prop_assert_eq!(tree.search(&name), names.binary_search(&&name));
+            prop_assert_eq!(tree.get(&name), model.get(&name).map(Vec::as_slice));
+        }
+    }
+
+    #[test]
+    fn a_sequence_behaves_like_a_vector(ops in ops(), bytes_max in 0..5000_usize) {
+        let (mut tree, mut model) = (Tree::default(), Vec::new());
+        let (mut before, mut patched) = (Tree::default(), Vec::new());
+        for (step, op) in ops.into_iter().enumerate() {
+            let len = model.len();
+            match op {
+                Op::Insert(at, count, length) => {
+                    for (name, value) in (0..count).map(|number| record(number, length)) {
+                        tree.insert_at(at, Record { name: &name, value: &value });
+                        model.insert(at.min(model.len()), (name, value));
+                    }
+                }
+                Op::Replace(at, length) => {
+                    let (name, value) = record(at, length);
+                    tree.replace_at(at, Record { name: &name, value: &value });
+                    model.splice(at.min(len)..len.min(at + 1), (at < len).then_some((name, value)));
+                }
+                Op::Remove(at, count) => {
+                    tree.remove_range(at..at + count);
+                    model.drain(at.min(len)..len.min(at + count));
+                }
+                Op::Reallocate(rank) => drop(tree.reallocate(rank)),
+            }
+            assert_equal(&tree, &model);
+            if step % 3 == 0 {
+                let mut diff = Diff::new(&before, &tree);
+                while let Some((ranks, records)) = diff.next_splice(bytes_max) {
+                    patched.splice(ranks, owned(records));
+                }
+                prop_assert!(patched == model);
+                before = tree.clone();
+            }
+        }
+    }
+}
+
+#[test]
+fn leaves_stay_well_filled_in_any_order() {
+    fn leaves(node: &Node) -> usize {
+        node.children().iter().map(|child| leaves(&child.node)).sum::<usize>().max(1)
+    }
+    const COUNT: u32 = 20_000;
+    let orders: [fn(u32) -> u32; 3] = [|it| it, |it| COUNT - it, |it| it.wrapping_mul(0x9e37_79b9)];
+    for order in orders {
+        let mut tree = Tree::default();
+        (0..COUNT).for_each(|number| tree.insert(&order(number).to_be_bytes(), &[0; 23]));
+        let average = |tree: &Tree| tree.len() * 30 / leaves(tree.0.as_ref().unwrap());
+        assert!(average(&tree) > 1000, "{} bytes", average(&tree));
+        for number in (0..COUNT).filter(|number| number % 50 > 0) {
+            tree.remove(&order(number).to_be_bytes());
+        }
+        assert!(average(&tree) > 400, "{} bytes after removals", average(&tree));
+    }
+}

@@ -1,0 +1,365 @@
+//! The keys of a group with their items, and an index of those that expire.
+//!
+//! A small item is [packed](Item::pack) into the record of its key. For a large one, that record is
+//! empty, and the item is in a second map, where it can change in place. A clone takes O(1).
+
+use std::ops::Range;
+
+use imbl::OrdMap;
+use imbl::ordmap::DiffItem;
+use keyspace::tree::{Diff, Record, Tree};
+
+use crate::store::digest::{HashSum, item_hash};
+use crate::types::clock::TimestampMs;
+use crate::types::item::{Item, ItemHeader};
+use crate::types::key::Key;
+use crate::types::scan::Span;
+
+/// The memory of a large item besides its key and value, in bytes.
+const LARGE_OVERHEAD_BYTES: usize = 192;
+
+/// Keys in the order of their bytes, including expired ones that were not removed yet.
+#[derive(Clone, Debug, Default)]
+pub struct Map {
+    records: Tree,
+    large: OrdMap<Key, Item>,
+    /// Named by the time of expiry, big-endian, and the key.
+    expiries: Tree,
+    bytes: u64,
+    large_hash: HashSum,
+    large_memory: usize,
+}
+
+/// A key in the map. Its value is unpacked only on demand.
+#[derive(Debug)]
+pub struct Stored<'a> {
+    /// The key.
+    pub key: Key,
+    /// Its item without the value.
+    pub header: ItemHeader,
+    packed: &'a [u8],
+    large: Option<&'a Item>,
+}
+
+impl Stored<'_> {
+    /// The item.
+    pub fn item(&self) -> Item {
+        self.large.map_or_else(|| Item::unpack(self.packed), Item::clone)
+    }
+}
+
+impl Map {
+    /// The number of keys.
+    pub fn len(&self) -> usize {
+        self.records.len()
+    }
+
+    /// Whether there are no keys.
+    pub fn is_empty(&self) -> bool {
+        self.records.is_empty()
+    }
+
+    /// The size of all keys and values, in bytes.
+    pub fn bytes(&self) -> u64 {
+        self.bytes
+    }
+
+    /// About the memory that the map takes, in bytes.
+    pub fn memory(&self) -> u64 {
+        (self.records.memory() + self.expiries.memory() + self.large_memory) as u64
+    }
+
+    /// About the memory that removing a key frees, in bytes.
+    pub fn memory_of(stored: &Stored<'_>) -> usize {
+        let copies = 1 + usize::from(stored.header.expires.at().is_some());
+        let large = stored.large.map_or(0, |item| large_memory(&stored.key, item));
+        copies * stored.key.as_bytes().len() + stored.packed.len() + large
+    }
+
+    /// A hash of all keys and items, in O(1).
+    pub(in crate::store) fn hash(&self) -> u64 {
+        self.records.summary().digest.wrapping_add(self.large_hash.get())
+    }
+
+    /// The item of a key.
+    pub fn get(&self, key: &Key) -> Option<Item> {
+        match self.records.get(key.as_bytes())? {
+            [] => self.large.get(key).cloned(),
+            packed => Some(Item::unpack(packed)),
+        }
+    }
+
+    /// The same without the value.
+    pub fn header(&self, key: &Key) -> Option<ItemHeader> {
+        match self.records.get(key.as_bytes())? {
+            [] => self.large.get(key).map(Item::header),
+            packed => Some(ItemHeader::unpack(packed)),
+        }
+    }
+
+    /// The item of a key, unless it is small.
+    pub(crate) fn get_large(&self, key: &Key) -> Option<&Item> {
+        self.large.get(key)
+    }
+
+    /// The ranks of the keys in a span.
+    pub fn ranks(&self, span: &Span) -> Range<usize> {
+        self.records.rank(&span.from)
+            ..span.to.as_ref().map_or(self.len(), |to| self.records.rank(to))
+    }
+
+    /// The keys with these ranks.
+    pub fn range(&self, ranks: Range<usize>) -> impl DoubleEndedIterator<Item = Stored<'_>> + Send {
+        self.records.range(ranks).map(|record| self.stored(record))
+    }
+
+    /// The keys above `last`, or all keys.
+    pub fn after(&self, last: Option<&Key>) -> impl Iterator<Item = Stored<'_>> + use<'_> {
+        self.range(last.map_or(0, |last| rank_after(&self.records, last.as_bytes()))..usize::MAX)
+    }
+
+    /// All keys.
+    pub fn keys(&self) -> impl Iterator<Item = Key> {
+        self.records.iter().map(|record| key_of(record.name))
+    }
+
+    /// All keys with their items.
+    pub fn items(&self) -> impl Iterator<Item = (Key, Item)> {
+        self.after(None).map(|stored| (stored.key.clone(), stored.item()))
+    }
+
+    /// The keys that expire, in the order in which they do, from this rank on.
+    pub fn expiries(&self, from: usize) -> impl ExactSizeIterator<Item = (TimestampMs, Key)> {
+        self.expiries.range(from..usize::MAX).map(|record| {
+            let (expires, key) = split_expiry(record);
+            (expires, key_of(key))
+        })
+    }
+
+    /// The rank in [`Map::expiries`] after a key that expires at this time.
+    pub(in crate::store) fn expiry_rank_after(&self, (expires, key): &(TimestampMs, Key)) -> usize {
+        rank_after(&self.expiries, &expiry_name(*expires, key))
+    }
+
+    /// The first time from `earliest` on at which a key expires.
+    pub fn next_expiry(&self, earliest: TimestampMs) -> Option<TimestampMs> {
+        let rank = if earliest == 0 { 0 } else { self.expiries.rank(&earliest.to_be_bytes()) };
+        self.expiries.at(rank).map(|record| split_expiry(record).0)
+    }
+
+    /// The keys that have expired by `now`, the oldest first.
+    pub fn expired(&self, now: TimestampMs) -> impl Iterator<Item = Key> {
+        self.expiries(0).take_while(move |(expires, _)| *expires <= now).map(|(_, key)| key)
+    }
+
+    /// The keys whose items differ from those in an earlier version, perhaps twice. Takes time in
+    /// proportion to their number.
+    pub(in crate::store) fn changed_since(&self, old: &Self) -> Vec<Key> {
+        let large = old.large.diff(&self.large).map(|change| match change {
+            DiffItem::Add(key, _)
+            | DiffItem::Remove(key, _)
+            | DiffItem::Update { new: (key, _), .. } => key,
+        });
+        let mut keys: Vec<Key> = large.cloned().collect();
+        let mut diff = Diff::new(&old.records, &self.records);
+        while let Some(changes) = diff.next_changes(usize::MAX) {
+            keys.extend(changes.removed.iter().chain(&changes.written).map(|it| key_of(it.name)));
+        }
+        keys
+    }
+
+    /// Stores an item. Returns the header of the one that it replaces.
+    pub(crate) fn insert(&mut self, key: &Key, item: Item) -> Option<ItemHeader> {
+        let old = self.release(key);
+        self.store(key, old, item);
+        old
+    }
+
+    /// Changes an item, except for the time at which it expires. A large collection changes in
+    /// place.
+    pub(in crate::store) fn edit<T>(
+        &mut self,
+        key: &Key,
+        edit: impl FnOnce(&mut Item) -> T,
+    ) -> Option<T> {
+        let packed = self.records.get(key.as_bytes())?;
+        if !packed.is_empty() {
+            let mut item = Item::unpack(packed);
+            let (old, result) = (item.header(), edit(&mut item));
+            self.store(key, Some(old), item);
+            return Some(result);
+        }
+        let item = self.large.get_mut(key)?;
+        self.large_hash.remove(item_hash(key, item));
+        self.large_memory -= large_memory(key, item);
+        self.bytes -= item.value.data.len() as u64;
+        let result = edit(item);
+        self.large_hash.add(item_hash(key, item));
+        self.large_memory += large_memory(key, item);
+        self.bytes += item.value.data.len() as u64;
+        if let Some(small) = item.pack().map(|_| item.clone()) {
+            self.insert(key, small);
+        }
+        Some(result)
+    }
+
+    /// Removes a key.
+    pub(crate) fn remove(&mut self, key: &Key) {
+        if let Some(old) = self.release(key) {
+            self.records.remove(key.as_bytes());
+            self.account(key, Some(old), None);
+        }
+    }
+
+    /// Moves the leaves of about `count` keys to other places in memory, from this rank on. Returns
+    /// where the next call continues.
+    pub(crate) fn reallocate(&mut self, from: usize, count: usize) -> Option<usize> {
+        for tree in [&mut self.records, &mut self.expiries] {
+            let mut next = Some(from);
+            while let Some(rank) = next.filter(|rank| *rank < from + count) {
+                next = tree.reallocate(rank);
+            }
+        }
+        // A node that a clone shares is copied when it changes.
+        let _shared = self.large.clone();
+        for record in self.records.range(from..from + count).filter(|it| it.value.is_empty()) {
+            _ = self.large.get_mut(record.name);
+        }
+        Some(from + count).filter(|next| *next < self.len())
+    }
+
+    /// Returns the header of a key's item, and removes the item if it is large. The caller replaces
+    /// or removes the record.
+    fn release(&mut self, key: &Key) -> Option<ItemHeader> {
+        let packed = self.records.get(key.as_bytes())?;
+        if !packed.is_empty() {
+            return Some(ItemHeader::unpack(packed));
+        }
+        let old = self.large.remove(key)?;
+        self.large_hash.remove(item_hash(key, &old));
+        self.large_memory -= large_memory(key, &old);
+        Some(old.header())
+    }
+
+    fn store(&mut self, key: &Key, old: Option<ItemHeader>, item: Item) {
+        self.account(key, old, Some(item.header()));
+        if let Some(packed) = item.pack() {
+            return self.records.insert(key.as_bytes(), &packed);
+        }
+        if self.records.get(key.as_bytes()) != Some(&[]) {
+            self.records.insert(key.as_bytes(), &[]);
+        }
+        self.large_hash.add(item_hash(key, &item));
+        self.large_memory += large_memory(key, &item);
+        self.large.insert(key.clone(), item);
+    }
+
+    /// Updates the size and the index of expiries.
+    fn account(&mut self, key: &Key, old: Option<ItemHeader>, new: Option<ItemHeader>) {
+        let bytes =
+            |header: Option<ItemHeader>| header.map_or(0, |it| key.as_bytes().len() + it.bytes);
+        self.bytes = self.bytes + bytes(new) as u64 - bytes(old) as u64;
+        let [old, new] = [old, new].map(|header| header?.expires.at());
+        if old != new {
+            old.inspect(|expires| self.expiries.remove(&expiry_name(*expires, key)));
+            new.inspect(|expires| self.expiries.insert(&expiry_name(*expires, key), &[]));
+        }
+    }
+
+    fn stored<'a>(&'a self, Record { name, value: packed }: Record<'a>) -> Stored<'a> {
+        let large = packed.is_empty().then(|| &self.large[name]);
+        let header = large.map_or_else(|| ItemHeader::unpack(packed), Item::header);
+        Stored { key: key_of(name), header, packed, large }
+    }
+}
+
+impl FromIterator<(Key, Item)> for Map {
+    fn from_iter<I: IntoIterator<Item = (Key, Item)>>(items: I) -> Self {
+        let mut map = Self::default();
+        for (key, item) in items {
+            map.insert(&key, item);
+        }
+        map
+    }
+}
+
+/// The memory doesn't count, because it depends on the history.
+impl PartialEq for Map {
+    fn eq(&self, other: &Self) -> bool {
+        (self.bytes, self.large_hash, &self.records, &self.large, &self.expiries)
+            == (other.bytes, other.large_hash, &other.records, &other.large, &other.expiries)
+    }
+}
+
+fn key_of(name: &[u8]) -> Key {
+    Key::new(name).expect("the map has only valid keys")
+}
+
+fn large_memory(key: &Key, item: &Item) -> usize {
+    key.as_bytes().len() + item.value.memory() + LARGE_OVERHEAD_BYTES
+}
+
+fn rank_after(tree: &Tree, name: &[u8]) -> usize {
+    tree.search(name).map_or_else(|rank| rank, |rank| rank + 1)
+}
+
+fn expiry_name(expires: TimestampMs, key: &Key) -> Vec<u8> {
+    [&expires.to_be_bytes(), key.as_bytes()].concat()
+}
+
+fn split_expiry(record: Record<'_>) -> (TimestampMs, &[u8]) {
+    let (expires, key) = record.name.split_first_chunk().expect("a time has eight bytes");
+    (TimestampMs::from_be_bytes(*expires), key)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::{BTreeMap, BTreeSet};
+
+    use keyspace::collections::ListMutation;
+    use keyspace::collections::list::End;
+    use keyspace::effect::{Effect, EffectOp};
+    use proptest::collection::vec;
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::types::value::Value;
+
+    /// Strings and lists on both sides of the size that is packed.
+    fn op() -> impl Strategy<Value = EffectOp> {
+        let expires = || prop::option::of(0..4_u64).prop_map(Into::into);
+        let push = |bytes| ListMutation::Push(End::Right, vec![vec![0; bytes][..].into()]);
+        prop_oneof![
+            2 => (1000..1050_usize, expires())
+                .prop_map(|(bytes, expires)| EffectOp::Put { value: Value::bytes(vec![0; bytes]), expires }),
+            4 => (0..700_usize).prop_map(move |bytes| EffectOp::Mutate(push(bytes).into())),
+            3 => Just(EffectOp::Mutate(ListMutation::pop(End::Left, 1).into())),
+            1 => expires().prop_map(EffectOp::SetExpiry),
+            2 => Just(EffectOp::Delete),
+        ]
+    }
+
+    proptest! {
+        #[test]
+        fn a_map_depends_only_on_its_items(writes in vec(("[a-d]", op()), 0..60)) {
+            let (mut map, mut model) = (Map::default(), BTreeMap::<Key, Item>::new());
+            for (version, (key, op)) in (1..).zip(writes) {
+                let (before, key) = (map.clone(), Key::new(key).unwrap());
+                let effect = Effect { key: key.clone(), op, version, event: None };
+                let item = effect.apply(model.remove(&key), 0);
+                model.extend(item.clone().map(|item| (key.clone(), item)));
+                let is_edited = matches!(effect.op, EffectOp::Mutate(_))
+                    && map.edit(&key, |item| effect.mutate(item, 0)).is_some();
+                match item {
+                    Some(item) if !is_edited => drop(map.insert(&key, item)),
+                    Some(_) => {}
+                    None => map.remove(&key),
+                }
+                prop_assert!(map.items().eq(model.clone()));
+                prop_assert!(map == model.clone().into_iter().collect());
+                let changed: BTreeSet<Key> = map.changed_since(&before).into_iter().collect();
+                prop_assert!(changed.into_iter().eq((map != before).then_some(key)));
+            }
+        }
+    }
+}
