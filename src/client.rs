@@ -32,6 +32,7 @@ mod backup;
 mod error;
 mod members;
 mod proxy;
+mod read;
 mod response;
 mod scan;
 mod txn;
@@ -58,10 +59,7 @@ use crate::types::http::{
     ReplicaStatus, RouteBody, WriteBody,
 };
 use crate::types::ids::Index;
-use crate::types::item::Item;
-use crate::types::limits::{
-    CONNECT_TIMEOUT, MIN_INDEXES_MAX, REQUEST_TIMEOUT_DEFAULT, REQUEST_TIMEOUT_MAX,
-};
+use crate::types::limits::{CONNECT_TIMEOUT, REQUEST_TIMEOUT_DEFAULT, REQUEST_TIMEOUT_MAX};
 use crate::types::url::base_url;
 use crate::types::value::{Value, ValueKind};
 use crate::types::write::Condition;
@@ -305,29 +303,6 @@ impl Client {
         options: &WriteOptions,
     ) -> Result<WriteBody, ClientError> {
         self.send(Request::write(Method::DELETE, PATH_KV, key, options)).await?.written()
-    }
-
-    /// Reads a key. Sees every write that was acknowledged before.
-    pub async fn get(&self, key: &str) -> Result<Option<Item>, ClientError> {
-        self.get_with(key, &ReadOptions::default()).await
-    }
-
-    /// Reads a key, with options.
-    pub async fn get_with(
-        &self,
-        key: &str,
-        options: &ReadOptions,
-    ) -> Result<Option<Item>, ClientError> {
-        let (mut consistency, mut at_least) = (options.consistency, options.at_least.clone());
-        if consistency == Consistency::Stale {
-            self.add_positions(&mut at_least);
-            // Too many groups for one header. A linearizable read needs no positions.
-            if at_least.len() > MIN_INDEXES_MAX {
-                (consistency, at_least) = (Consistency::Linearizable, options.at_least.clone());
-            }
-        }
-        let query = [("key", key), ("raw", "true"), ("consistency", consistency.name())];
-        self.send(Request { at_least, ..Request::get(PATH_KV, query) }).await?.item()
     }
 
     /// Adds the positions that this session has seen.

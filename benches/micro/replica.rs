@@ -56,7 +56,7 @@ impl Replica {
         let (output, acks) = (Output::Written(key), Acks { acks: 2, quorum: 2 });
         let written = KvReply::Written { at: at.clone(), ts, output, acks };
         let item = Item { value: data::value(0), ts, version, expires: Expiry::NEVER };
-        Self { written, read: Read { at, now: 0, item: Some(item), lag_ms: None } }
+        Self { written, read: Read { at, now: 0, item: Some(item), lag_ms: None, page: None } }
     }
 
     fn answer(&self, request: &KvRequest) -> KvReply {

@@ -13,6 +13,7 @@ use axum::http::{Method, StatusCode};
 use axum::response::Response;
 use futures::future::try_join_all;
 use futures::stream::try_unfold;
+use keyspace::collections::Page;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::task::yield_now;
@@ -140,17 +141,18 @@ impl GroupBackup {
         try_join_all(started).await
     }
 
-    /// Reads all keys.
+    /// Reads all keys, and of a large collection the first page.
     #[cfg(test)]
     pub(crate) async fn items(mut self) -> io::Result<Vec<(Key, Item)>> {
-        let mut items = Vec::new();
-        while let Some(lines) = self.stream.1.next().await? {
-            for line in lines.split(|byte| *byte == b'\n').filter(|line| !line.is_empty()) {
-                let (key, saved) = parse_line(line, line.len()).map_err(io::Error::other)?;
-                let (ts, version) = (saved.ts.unwrap_or(0), saved.version.unwrap_or(0));
-                let expires = saved.expires.into();
-                items.push((key, Item { value: saved.value, ts, version, expires }));
-            }
+        let (mut lines, mut items) = (Vec::new(), Vec::new());
+        while let Some(more) = self.stream.1.next().await? {
+            lines.extend_from_slice(&more);
+        }
+        for line in lines.split(|byte| *byte == b'\n').filter(|line| !line.is_empty()) {
+            let (key, saved) = parse_line(line, line.len()).map_err(io::Error::other)?;
+            let (ts, version) = (saved.ts.unwrap_or(0), saved.version.unwrap_or(0));
+            let item = Item { value: saved.value, ts, version, expires: saved.expires.into() };
+            items.extend(saved.page.is_none_or(|page| page.from == 0).then_some((key, item)));
         }
         Ok(items)
     }
@@ -210,8 +212,9 @@ impl File {
             ts: SystemClock.now_ms(),
             groups: groups.iter().map(|group| group.start.state.clone()).collect(),
         };
+        let keys = header.groups.iter().map(|group| group.keys).sum();
         let (groups, digest) = (groups.into(), Some(Checksum::default()));
-        Self { header: Some(header), groups, keys: 0, digest, stopping, _permit: permit }
+        Self { header: Some(header), groups, keys, digest, stopping, _permit: permit }
     }
 
     /// The next part of the file. After an error the client gets no footer, so that it can't take
@@ -221,7 +224,6 @@ impl File {
         let part = if let Some(header) = self.header.take() {
             line(&header)
         } else if let Some(lines) = next_lines(&mut self.groups, &self.stopping).await? {
-            self.keys += lines.split(|byte| *byte == b'\n').count() as u64 - 1;
             // Otherwise, a client that reads fast would keep this thread from other requests.
             yield_now().await;
             lines
@@ -306,6 +308,12 @@ fn parse(lines: &[u8], merge: Merge, max_value_bytes: usize) -> Result<Parsed, E
     Ok(parsed)
 }
 
+/// Whether an operation restores a whole value, or the last page of one.
+fn ends_key(op: &Op) -> bool {
+    let Op::Write { write: Write::Restore { restored, .. }, .. } = op else { return true };
+    restored.page.is_none_or(Page::is_last)
+}
+
 /// An error after which these keys may have been written.
 fn after(restored: &RestoredBody, error: Error) -> Error {
     match restored.restored {
@@ -319,7 +327,7 @@ pub(super) async fn restore<K: Kv>(api: Arc<Api<K>>, call: Call) -> Result<Respo
     let _permit = api.requests.take(1)?;
     let max_value_bytes = api.options.max_value_bytes;
     // JSON may need six bytes for one byte of a text, as in `\u0000`.
-    let max = 6 * max_value_bytes.max(WRITE_BYTES_MAX) + HEAD_BYTES_MAX;
+    let max = 6 * WRITE_BYTES_MAX + HEAD_BYTES_MAX;
     let read = body::read(call.request.into_body(), max, &RECEIVED, deadline).await?;
     let Parsed { ops, versions } = parse(&read.data, merge, max_value_bytes)?;
     let kv = api.allow(|user| {
@@ -332,13 +340,18 @@ pub(super) async fn restore<K: Kv>(api: Arc<Api<K>>, call: Call) -> Result<Respo
     let mut restored = RestoredBody { ok: true, ..RestoredBody::default() };
     let mut at = Vec::new();
     if !ops.is_empty() {
+        let ends_key: Vec<bool> = ops.iter().map(ends_key).collect();
         let batched = ask(deadline, |deadline| kv.batch(ops, None, deadline)).await?;
         at = batched.at;
         let mut failed: Option<Error> = None;
-        for result in batched.results {
+        for (result, ends_key) in batched.results.into_iter().zip(ends_key) {
             match result.map(|done| done.result) {
+                Ok(OpResult::Failed(error)) if error != OpError::Expired => {
+                    failed = failed.or(Some(Error::BadRequest(error.to_string())));
+                }
+                Ok(_) if !ends_key => {}
                 Ok(OpResult::Written(written)) if written.existed => restored.kept += 1,
-                Ok(OpResult::Failed(OpError::Expired)) => restored.expired += 1,
+                Ok(OpResult::Failed(_)) => restored.expired += 1,
                 Ok(_) => restored.restored += 1,
                 // An unknown outcome of one key makes the whole outcome unknown.
                 Err(error) if error.outcome() == WriteOutcome::Unknown => failed = Some(error),

@@ -20,8 +20,8 @@ use crate::types::deadline::Deadline;
 use crate::types::error::{Decline, Error};
 use crate::types::escaped;
 use crate::types::http::{
-    CONTENT_BYTES, CONTENT_JSON, CONTENT_TEXT, GetBody, HEADER_EXPIRES, HEADER_TS, HEADER_TYPE,
-    WriteBody,
+    CONTENT_BYTES, CONTENT_JSON, CONTENT_TEXT, GetBody, HEADER_EXPIRES, HEADER_PAGE, HEADER_TS,
+    HEADER_TYPE, WriteBody,
 };
 use crate::types::item::Item;
 use crate::types::key::Key;
@@ -33,7 +33,7 @@ use crate::types::value::{Value, ValueKind};
 use crate::types::write::{Condition, KeyWrite, Write};
 use crate::types::write_id::WriteId;
 use crate::users::Right;
-use keyspace::collections::Score;
+use keyspace::collections::{Page, Score};
 
 /// A write of one key, without the change itself.
 struct KeyWriteRequest<'a, K> {
@@ -134,7 +134,8 @@ pub(super) async fn get<K: Kv>(api: Arc<Api<K>>, call: Call) -> Result<Response,
     if let Some(count) = query.number("top")? {
         return top(&api, kv, (key, count), query.deadline).await;
     }
-    let get = KvRequest::Get { key, consistency, at_least: min_indexes(headers)? };
+    let from = query.number("from")?.unwrap_or(0);
+    let get = KvRequest::Get { key, consistency, at_least: min_indexes(headers)?, from };
     let _permit = api.requests.take(1)?;
     let reply = ask(query.deadline, |deadline| kv.call(&get, deadline)).await?;
     let KvReply::Read(read) = reply else { return Err(unexpected(&reply)) };
@@ -142,8 +143,8 @@ pub(super) async fn get<K: Kv>(api: Arc<Api<K>>, call: Call) -> Result<Response,
     let mut response = match &read.item {
         None => plain(StatusCode::NOT_FOUND, CONTENT_JSON, GetBody::NOT_FOUND),
         Some(item) if is_known(item) => empty(StatusCode::NOT_MODIFIED),
-        Some(item) if raw => raw_value(item),
-        Some(item) => plain(StatusCode::OK, CONTENT_JSON, GetBody::render(item)),
+        Some(item) if raw => raw_value(item, read.page),
+        Some(item) => plain(StatusCode::OK, CONTENT_JSON, GetBody::render(item, read.page)),
     };
     let headers = response.headers_mut();
     set_index(headers, slice::from_ref(&read.at));
@@ -179,7 +180,7 @@ async fn top<K: Kv>(
             return Err(Decline::Impossible((*error).into()).at(at.clone()));
         }
         [OpResult::Read(Some(item))] => {
-            let mut response = plain(StatusCode::OK, CONTENT_JSON, GetBody::render(item));
+            let mut response = plain(StatusCode::OK, CONTENT_JSON, GetBody::render(item, None));
             set_etag(response.headers_mut(), item.version);
             response
         }
@@ -194,7 +195,7 @@ fn invalid(name: &str, reason: &str) -> Error {
 }
 
 /// The bare value with its content type. Browsers must not guess another.
-fn raw_value(item: &Item) -> Response {
+fn raw_value(item: &Item, page: Option<Page>) -> Response {
     let content_type = match item.value.kind {
         ValueKind::Text => CONTENT_TEXT,
         ValueKind::Json | ValueKind::Collection => CONTENT_JSON,
@@ -206,6 +207,9 @@ fn raw_value(item: &Item) -> Response {
     headers.insert(&HEADER_TS, item.ts.into());
     if let Some(elements) = item.value.as_collection() {
         headers.insert(&HEADER_TYPE, HeaderValue::from_static(elements.kind().name()));
+    }
+    if let Some(Page { from, to, of }) = page {
+        headers.extend(format!("{from}-{to}/{of}").parse().map(|it| (HEADER_PAGE.clone(), it)));
     }
     response
 }

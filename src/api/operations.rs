@@ -132,11 +132,17 @@ pub(super) const GET_VALUE: Operation = Operation {
     description: "`consistency` says how fresh the value must be. With `raw=true` the response is \
                   the bare value with its content type. `If-None-Match` returns `304` if the key \
                   still has one of the given versions. With `top=10`, it contains only the ten \
-                  members of a sorted set with the highest scores, and these first.",
-    query: &["key", "raw", "top", "consistency", "timeout"],
+                  members of a sorted set with the highest scores, and these first. A collection \
+                  of more than 256 KiB comes in pages: send `page.to` as `from` for the next one.",
+    query: &["key", "raw", "from", "top", "consistency", "timeout"],
     headers: &["If-None-Match", "X-Sage-Min-Index"],
     responses: &[
-        (200, "the value", Content::Read, &["ETag", "X-Sage-Ts", "X-Sage-Expires", "X-Sage-Type"]),
+        (
+            200,
+            "the value",
+            Content::Read,
+            &["ETag", "X-Sage-Ts", "X-Sage-Expires", "X-Sage-Type", "X-Sage-Page"],
+        ),
         (
             304,
             "the key still has a version that the client named",

@@ -137,7 +137,7 @@ fn render(kinds: Vec<OpKind>, results: impl Iterator<Item = Result<BatchedOp, Er
         let access = if kind == OpKind::Read { Access::Read } else { Access::Write };
         let (status, json) = match result {
             Ok(BatchedOp { result, ts, acks, now: _ }) => match result {
-                OpResult::Read(Some(item)) => (200, GetBody::render(&item)),
+                OpResult::Read(Some(item)) => (200, GetBody::render(&item, None)),
                 OpResult::Read(None) => (404, GetBody::NOT_FOUND.into()),
                 OpResult::Written(key) => {
                     (200, to_json(&write_body(ts, acks, key, kind == OpKind::Delete)))

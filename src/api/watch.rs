@@ -160,7 +160,7 @@ fn data(event: &Event) -> Bytes {
         Change::Delete | Change::Expire | Change::Message(_) | Change::Notice => (None, None),
     };
     let Event { ts, version, .. } = *event;
-    let item = Listed { key: event.key.clone(), value, ts, version, expires };
+    let item = Listed { key: event.key.clone(), value, ts, version, expires, page: None };
     let mut text = b"data: ".to_vec();
     ItemBody::render_line(&item, &mut text);
     text.extend_from_slice(b"\n\n");

@@ -14,12 +14,12 @@ use serde::Serialize;
 use tokio::time::{Instant, sleep};
 
 use crate::cli::args::{FormArgs, RemoteArgs, one_of};
-use crate::cli::backup_file::{Checker, Chunks, Input, Lines, Output, STDIO};
+use crate::cli::backup_file::{Checker, Chunk, Chunks, Input, Lines, Output, STDIO};
 use crate::cli::interrupted;
 use crate::cli::output::{end_progress, progress_interval, show_bytes, show_progress};
 use crate::client::{Client, ClientError};
 use crate::store::datadir::repair::last_state;
-use crate::types::backup::{BACKUP_FORMAT, BackupFooter, BackupHeader, render_line};
+use crate::types::backup::{BACKUP_FORMAT, BackupFooter, BackupHeader, pages, render_line};
 use crate::types::clock::{Clock, SystemClock};
 use crate::types::code::Code;
 use crate::types::error::WriteOutcome;
@@ -165,9 +165,11 @@ fn save_stopped(data: &Path, file: &Path, prefix: &str) -> anyhow::Result<Saved>
     write(&[serde_json::to_vec(&header)?, b"\n".into()].concat())?;
     let mut line = Vec::new();
     for stored in state.span(&span) {
-        line.clear();
-        render_line(&stored.key, &stored.item(), &mut line);
-        write(&line)?;
+        for page in pages(stored.item()) {
+            line.clear();
+            render_line(&stored.key, page, &mut line);
+            write(&line)?;
+        }
     }
     let footer = BackupFooter { keys, sha256: digest.hex() };
     output.write(&[serde_json::to_vec(&footer)?, b"\n".into()].concat())?;
@@ -351,16 +353,13 @@ async fn write_all(
     restored: &mut RestoredBody,
 ) -> anyhow::Result<()> {
     let (mut chunks, mut progress) = (Chunks::open(input)?, Progress::new());
-    let mut running = FuturesUnordered::new();
+    let (mut running, mut next) = (FuturesUnordered::new(), chunks.next()?);
     loop {
-        // A backup has each key once. In other files, the last line of a key counts.
-        let is_backup = chunks.lines.checker.header.is_some();
-        let in_flight = if is_backup { RESTORES_IN_FLIGHT } else { 1 };
-        if running.len() < in_flight
-            && let Some(chunk) = chunks.next()?
-        {
-            progress.bytes += chunk.len() as u64;
-            running.push(send(client, chunk, merge));
+        let in_flight = |chunk: &Chunk| if chunk.must_wait { 1 } else { RESTORES_IN_FLIGHT };
+        if let Some(Chunk { lines, .. }) = next.take_if(|chunk| running.len() < in_flight(chunk)) {
+            progress.bytes += lines.len() as u64;
+            running.push(send(client, lines.freeze(), merge));
+            next = chunks.next()?;
             continue;
         }
         let Some(sent) = running.next().await else { break };

@@ -1,15 +1,19 @@
 //! The files of `sage backup`: written as a whole or not at all, and checked line by line.
 
+use std::collections::BTreeMap;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, BufRead, BufReader, BufWriter, Read, Seek, Write};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail, ensure};
-use bytes::{Bytes, BytesMut};
+use bytes::BytesMut;
 use tempfile::NamedTempFile;
 
-use crate::types::backup::{BACKUP_FORMAT, BackupFooter, BackupHeader, parse_line};
+use crate::types::backup::{
+    BACKUP_FORMAT, BackupFooter, BackupHeader, is_continuation, parse_line,
+};
 use crate::types::hash::Checksum;
+use crate::types::key::Key;
 use crate::types::limits::{BACKUP_LINE_BYTES_MAX, TXN_OPS_MAX, VALUE_BYTES_MAX};
 use crate::types::write::Restored;
 
@@ -120,7 +124,7 @@ impl Checker {
             return Ok(false);
         }
         self.digest.update(line);
-        self.keys += 1;
+        self.keys += u64::from(!is_continuation(line));
         Ok(true)
     }
 
@@ -179,13 +183,16 @@ pub(super) struct Lines {
     reader: Box<dyn BufRead + Send>,
     line: Vec<u8>,
     number: u64,
+    /// Where the next page of each incomplete collection must start.
+    incomplete: BTreeMap<Key, usize>,
     pub(super) checker: Checker,
 }
 
 impl Lines {
     pub(super) fn open(input: &Input) -> anyhow::Result<Self> {
         let reader = input.open()?;
-        Ok(Self { reader, line: Vec::new(), number: 0, checker: Checker::default() })
+        let (line, incomplete, checker) = Default::default();
+        Ok(Self { reader, line, number: 0, incomplete, checker })
     }
 
     /// The next line of a key and its value; `None` at the end.
@@ -197,6 +204,9 @@ impl Lines {
             (&mut self.reader).take(max + 1).read_until(b'\n', &mut self.line)?;
             if self.line.is_empty() {
                 self.checker.finish()?;
+                if let Some(key) = self.incomplete.keys().next() {
+                    bail!("it is incomplete: the last page of key {key:?} is missing");
+                }
                 return Ok(None);
             }
             if self.line.len() > BACKUP_LINE_BYTES_MAX {
@@ -209,7 +219,12 @@ impl Lines {
             }
             if self.line != b"\n" && self.checker.is_key(&self.line)? {
                 let parsed = parse_line(&self.line, VALUE_BYTES_MAX);
-                let (_, value) = parsed.with_context(|| format!("line {}", self.number))?;
+                let (key, value) = parsed.with_context(|| format!("line {}", self.number))?;
+                let expected = self.incomplete.remove(&key).unwrap_or(0);
+                let is_next = value.page.map_or(0, |page| page.from) == expected;
+                ensure!(is_next, "line {}: a page of key {key:?} is missing", self.number);
+                self.incomplete
+                    .extend(value.page.filter(|it| !it.is_last()).map(|it| (key, it.to)));
                 return Ok(Some((&self.line, value)));
             }
         }
@@ -220,28 +235,40 @@ impl Lines {
 pub(super) struct Chunks {
     pub(super) lines: Lines,
     /// A line that did not fit into the last request.
-    held: BytesMut,
+    held: Chunk,
+}
+
+/// The lines of one request.
+#[derive(Default)]
+pub(super) struct Chunk {
+    pub(super) lines: BytesMut,
+    /// Whether all earlier requests must be complete first. In the files of other programs, the
+    /// last line of a key counts. A backup has each key once, but its pages must arrive in order.
+    pub(super) must_wait: bool,
 }
 
 impl Chunks {
     pub(super) fn open(input: &Input) -> anyhow::Result<Self> {
-        Ok(Self { lines: Lines::open(input)?, held: BytesMut::new() })
+        Ok(Self { lines: Lines::open(input)?, held: Chunk::default() })
     }
 
     /// The lines of the next request; `None` at the end of the file. A long line gets a request of
     /// its own.
-    pub(super) fn next(&mut self) -> anyhow::Result<Option<Bytes>> {
+    pub(super) fn next(&mut self) -> anyhow::Result<Option<Chunk>> {
         let mut chunk = std::mem::take(&mut self.held);
-        let mut keys = usize::from(!chunk.is_empty());
-        while keys < TXN_OPS_MAX && chunk.len() < RESTORE_CHUNK_BYTES {
-            let Some((line, _)) = self.lines.next()? else { break };
-            if keys > 0 && chunk.len() + line.len() > RESTORE_CHUNK_BYTES {
-                self.held.extend_from_slice(line);
+        let mut keys = usize::from(!chunk.lines.is_empty());
+        while keys < TXN_OPS_MAX && chunk.lines.len() < RESTORE_CHUNK_BYTES {
+            let Some((line, value)) = self.lines.next()? else { break };
+            let must_wait = value.page.is_some_and(|page| page.from > 0);
+            if keys > 0 && chunk.lines.len() + line.len() > RESTORE_CHUNK_BYTES {
+                self.held = Chunk { lines: line.into(), must_wait };
                 break;
             }
-            chunk.extend_from_slice(line);
+            chunk.lines.extend_from_slice(line);
+            chunk.must_wait |= must_wait;
             keys += 1;
         }
-        Ok((!chunk.is_empty()).then(|| chunk.freeze()))
+        chunk.must_wait |= self.lines.checker.header.is_none();
+        Ok((!chunk.lines.is_empty()).then_some(chunk))
     }
 }

@@ -52,7 +52,7 @@ impl GetArgs {
             return Ok(ExitCode::FAILURE);
         };
         let mut line = match format {
-            Format::Json => GetBody::render(&item),
+            Format::Json => GetBody::render(&item, None),
             Format::Text => item.value.content().to_vec(),
         };
         // Bytes are printed exactly as they are stored, and so is a text that ends its last line.
@@ -169,6 +169,9 @@ fn write_item(item: &Listed, format: Format, line: &mut Vec<u8>) {
                 }
                 ValueKind::Bytes => line.extend(BASE64_STANDARD.encode(&**value.data).into_bytes()),
             }
+        }
+        if let Some(page) = item.page {
+            line.extend(format!("\t(the first {} of {} elements)", page.to, page.of).into_bytes());
         }
     }
     line.push(b'\n');

@@ -82,7 +82,7 @@ impl Response {
     }
 
     /// The item that a `GET` with `raw=true` returned.
-    pub(super) fn item(self) -> Result<Option<Item>, ClientError> {
+    pub(super) fn item(&self) -> Result<Option<Item>, ClientError> {
         if self.status == 404 {
             return Ok(None);
         }
@@ -119,7 +119,7 @@ impl Response {
         positions.filter_map(|position| position.trim().parse().ok())
     }
 
-    fn header(&self, name: &HeaderName) -> Option<&str> {
+    pub(super) fn header(&self, name: &HeaderName) -> Option<&str> {
         self.headers.get(name).and_then(|value| value.to_str().ok())
     }
 

@@ -124,10 +124,10 @@ impl Client {
 
 /// Parses a listed key. Fails with a reason.
 pub(super) fn parse_item(item: ItemBody) -> Result<Listed, String> {
-    let ItemBody { key, value, kind, ts, version, expires } = item;
+    let ItemBody { key, value, kind, ts, version, expires, page } = item;
     let key = Key::new(key).map_err(|error| error.to_string())?;
     let value = value.map(|json| parse_value(&json, kind)).transpose()?;
-    Ok(Listed { key, value, ts, version, expires })
+    Ok(Listed { key, value, ts, version, expires, page })
 }
 
 /// Parses a value from JSON. Strings without a type become text. Fails with a reason.

@@ -1,11 +1,13 @@
 //! The writes and transactions of the HTTP API, as functions on the key space.
 
-use keyspace::Keyspace;
-use keyspace::collections::{Element, Score, SortedSet, SortedSetMutation};
+use keyspace::collections::{Collection, Element, Page, Score, SortedSet, SortedSetMutation};
 use keyspace::error::{Abort, CommandError};
 use keyspace::event::KeyEvent;
+use keyspace::{Keyspace, names};
 
+use crate::types::codec;
 use crate::types::error::Decline;
+use crate::types::hash::{Token, sha256};
 use crate::types::item::{Expiry, Item, Version};
 use crate::types::key::Key;
 use crate::types::limits::TXN_READ_BYTES_MAX;
@@ -14,6 +16,9 @@ use crate::types::txn::{
 };
 use crate::types::value::{Value, ValueKind};
 use crate::types::write::{KeyWrite, KeyWritten, Lifetime, Merge, Restored, Write};
+
+/// The pages of a restore are deleted if no further one arrives for this long, in milliseconds.
+const STAGING_TTL_MS: u64 = 10 * 60 * 1000;
 
 /// Why an operation ends early.
 enum Stop {
@@ -209,8 +214,13 @@ fn restore(
         return Err(OpError::Expired.into());
     }
     if let Some(held) = db.item(key)? {
-        db.budget.step(held.value.data.len())?;
-        let is_same = held.value == item.value && held.expires == item.expires;
+        db.budget.step(held.value.data.len().min(item.value.data.len()))?;
+        let records = held.value.as_collection().map(Collection::records);
+        let is_same = held.expires == item.expires
+            && match restored.page {
+                Some(page) => (held.ts, records) == (item.ts, Some(page.of)),
+                None => held.value == item.value,
+            };
         let counts = match merge {
             Merge::Cluster => true,
             Merge::File => false,
@@ -221,7 +231,41 @@ fn restore(
         }
     }
     let expires = item.expires;
-    Ok(written(db.restore(key, item)?, false, expires))
+    let version = match restored.page {
+        Some(page) => restore_page(db, key, &item, page)?,
+        None => db.restore(key, item)?,
+    };
+    Ok(written(version, false, expires))
+}
+
+/// Adds a page to those that wait in a staging key. The last one moves them all to `key`, so no
+/// client sees a partial collection. Returns the key's version then, and 0 before.
+fn restore_page(
+    db: &mut Keyspace<'_>,
+    key: &Key,
+    item: &Item,
+    page: Page,
+) -> Result<Version, Stop> {
+    let elements = item.value.as_collection().ok_or(OpError::WrongType)?;
+    let id = sha256(&codec::encode(&(key, item.ts, item.version, elements.kind(), page.of)));
+    let id = u128::from_be_bytes(id.as_ref().first_chunk().copied().unwrap_or_default());
+    let staging = names::staging(Token::of_key(key).0, id);
+    let staged = |db: &Keyspace<'_>| {
+        let held = db.item(&staging)?.and_then(|item| item.value.as_collection());
+        Ok::<_, CommandError>(held.map_or(0, Collection::records))
+    };
+    if staged(db)? == page.from {
+        db.stage(&staging, elements, Expiry::after(db.now(), STAGING_TTL_MS))?;
+        if staged(db)? != page.to {
+            return Err(OpError::MissingPage.into());
+        }
+    } else if staged(db)? < page.to {
+        return Err(OpError::MissingPage.into());
+    }
+    if !page.is_last() {
+        return Ok(0);
+    }
+    Ok(db.restore_staged(key, &staging, (item.ts, item.version, item.expires))?)
 }
 
 fn written(version: Version, existed: bool, expires: Expiry) -> KeyWritten {

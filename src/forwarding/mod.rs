@@ -158,10 +158,11 @@ impl Measured for ForwardingReplica {
 impl Kv for ForwardingReplica {
     async fn call(&self, request: &KvRequest, deadline: Deadline) -> Result<KvReply, Error> {
         let deadline = deadline.earlier_by(ROUTE_MARGIN);
-        if let KvRequest::Get { key, consistency: Consistency::Linearizable, at_least } = request
+        if let KvRequest::Get { key, consistency: Consistency::Linearizable, at_least, from } =
+            request
             && let Some(read) = self.group.read_here(key, at_least, deadline).await
         {
-            return Ok(KvReply::Read(read));
+            return Ok(KvReply::Read(read.paged(*from)));
         }
         let kind = RequestKind::of(request);
         let send = |timeout_ms| Request::Kv {

@@ -164,8 +164,14 @@ fn checkpoints(count: usize) -> Vec<u8> {
 
 /// A reply to a scan with this many keys without values.
 fn part(keys: usize) -> Vec<u8> {
-    let listed =
-        Listed { key: Key::new("k").unwrap(), value: None, ts: 0, version: 0, expires: None };
+    let listed = Listed {
+        key: Key::new("k").unwrap(),
+        value: None,
+        ts: 0,
+        version: 0,
+        expires: None,
+        page: None,
+    };
     let at = GroupIndex { group: "g".into(), index: 0 };
     let found = Found::Page { items: vec![listed; keys], more: true };
     message(1, &Reply::Scanned(Ok(Part { at, owner_since: 0, lag_ms: None, found })))

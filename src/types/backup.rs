@@ -14,8 +14,10 @@
 use std::borrow::Cow;
 use std::collections::BTreeSet;
 use std::fmt::Display;
+use std::iter;
 use std::ops::RangeInclusive;
 
+use keyspace::collections::Page;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 use utoipa::ToSchema;
@@ -23,7 +25,7 @@ use utoipa::ToSchema;
 use crate::types::clock::TimestampMs;
 use crate::types::distributed::TxnId;
 use crate::types::error::Error;
-use crate::types::http::render_times;
+use crate::types::http::{PageSchema, render_page, render_times};
 use crate::types::ids::{ClusterId, Index};
 use crate::types::item::{Item, Version};
 use crate::types::json::render_text;
@@ -70,7 +72,7 @@ pub struct GroupState {
 /// The last line of a backup.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct BackupFooter {
-    /// The number of lines between the first and the last one.
+    /// The number of keys.
     pub keys: u64,
     /// The SHA-256 of all bytes before this line, in hex digits.
     pub sha256: String,
@@ -139,14 +141,40 @@ pub struct BackupLine<'a> {
     expires: Option<TimestampMs>,
     /// The time to live from now on, such as `30s`, instead of `expires`.
     ttl: Option<String>,
+    /// If `value` is a page of a large collection: which one. Its pages come in order.
+    #[schema(value_type = Option<PageSchema>, inline)]
+    page: Option<Page>,
 }
 
-/// Appends the line of a key.
+/// An item, or a page of its collection: the content of one line.
+pub type ItemPage = (Item, Option<Page>);
+
+/// The content of each line of an item.
+pub fn pages(item: Item) -> impl Iterator<Item = ItemPage> {
+    let mut next = Some(0);
+    iter::from_fn(move || {
+        let (value, page) = item.value.clone().page(next?);
+        next = page.filter(|page| !page.is_last()).map(|page| page.to);
+        Some((Item { value, ..item }, page))
+    })
+}
+
+/// Whether a line of [`render_line`] has a further page of a key.
+pub fn is_continuation(line: &[u8]) -> bool {
+    line.strip_prefix(br#"{"page":{"from":"#).is_some_and(|rest| !rest.starts_with(b"0"))
+}
+
+/// Appends a line of a key.
 ///
 /// # Panics
 /// Never: keys and values always have a JSON form.
-pub fn render_line(key: &Key, item: &Item, line: &mut Vec<u8>) {
-    line.extend_from_slice(br#"{"key":"#);
+pub fn render_line(key: &Key, (item, page): ItemPage, line: &mut Vec<u8>) {
+    line.push(b'{');
+    if let Some(page) = page {
+        render_page(page, line);
+        line.push(b',');
+    }
+    line.extend_from_slice(br#""key":"#);
     render_text(key.as_str(), line);
     line.extend_from_slice(br#","value":"#);
     if let Some(kind) = render_value(&item.value, line) {
@@ -163,7 +191,7 @@ pub fn render_line(key: &Key, item: &Item, line: &mut Vec<u8>) {
 pub fn parse_line(line: &[u8], max_value_bytes: usize) -> Result<(Key, Restored), Error> {
     let line: BackupLine<'_> =
         serde_json::from_slice(line).map_err(|error| Error::InvalidJson(error.to_string()))?;
-    let BackupLine { key, value, kind, ts, version, expires, ttl } = line;
+    let BackupLine { key, value, kind, ts, version, expires, ttl, page } = line;
     // Lines of `SageDB` have versions. Their times may be those of a machine without a clock.
     let times = if version.is_some() { 0..=VERSION_MAX } else { FOREIGN_TIMES };
     let checked = |name: &str, time: Option<TimestampMs>| match time {
@@ -181,7 +209,13 @@ pub fn parse_line(line: &[u8], max_value_bytes: usize) -> Result<(Key, Restored)
         version: version.map(|version| version.min(RESTORED_VERSION_MAX)),
         expires: checked("expires", expires)?,
         ttl_ms: ttl.as_deref().map(ttl_ms).transpose()?,
+        page,
     };
+    let is_in_order = |Page { from, to, of }| from < to && to <= of;
+    let can_have_pages = restored.value.as_collection().is_some() && ts.is_some() && ttl.is_none();
+    if page.is_some_and(|page| !is_in_order(page) || !can_have_pages) {
+        return Err(invalid("page", "expected from < to <= of, a collection, a ts and no ttl"));
+    }
     Ok((Key::new(key.as_bytes())?, restored))
 }
 
@@ -224,11 +258,11 @@ mod tests {
             let key = Key::new(key).expect("a key");
             let item = Item { value, ts, version, expires: Expiry::from(expires) };
             let mut line = Vec::new();
-            render_line(&key, &item, &mut line);
+            render_line(&key, (item.clone(), None), &mut line);
             prop_assert_eq!(line.iter().position(|byte| *byte == b'\n'), Some(line.len() - 1));
             let Item { value, .. } = item;
             let version = Some(version.min(RESTORED_VERSION_MAX));
-            let restored = Restored { value, ts: Some(ts), version, expires, ttl_ms: None };
+            let restored = Restored { value, ts: Some(ts), version, expires, ttl_ms: None, page: None };
             prop_assert_eq!(parse_line(&line, 1000), Ok((key, restored)));
         }
     }
@@ -237,6 +271,7 @@ mod tests {
     fn what_is_not_a_line_of_a_backup_is_refused() {
         for (line, reason) in [
             ("{\"key\":\"a\"}", "missing field `value`"),
+            (r#"{"page":{"from":0,"to":1,"of":2},"key":"a","value":1}"#, "a collection"),
             ("{\"key\":\"\",\"value\":1}", "missing key"),
             ("{\"key\":\"a\",\"value\":1,\"ttl\":30}", "a string"),
             ("{\"key\":\"a\",\"value\":1,\"ttl\":\"30\"}", "not a duration"),

@@ -93,7 +93,7 @@ impl Decline {
             Self::VersionMismatch { .. } => Code::VersionMismatch,
             Self::IdempotencyKeyReused => Code::IdempotencyKeyReused,
             Self::Impossible(failure) => match failure.error {
-                OpError::NoValue | OpError::Expired => Code::KeyNotFound,
+                OpError::NoValue | OpError::Expired | OpError::MissingPage => Code::KeyNotFound,
                 OpError::NotAnInteger
                 | OpError::Overflow
                 | OpError::WrongType

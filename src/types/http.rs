@@ -5,6 +5,7 @@
 use std::io::Write;
 
 use http::HeaderName;
+use keyspace::collections::Page;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 use utoipa::ToSchema;
@@ -97,6 +98,8 @@ pub static HEADER_TS: HeaderName = HeaderName::from_static("x-sage-ts");
 pub static HEADER_EXPIRES: HeaderName = HeaderName::from_static("x-sage-expires");
 /// On `raw=true` responses with elements: their kind, such as `hash`.
 pub static HEADER_TYPE: HeaderName = HeaderName::from_static("x-sage-type");
+/// On `raw=true` responses with a page of a collection: `<from>-<to>/<of>`.
+pub static HEADER_PAGE: HeaderName = HeaderName::from_static("x-sage-page");
 
 /// The content type of `/metrics`.
 pub const CONTENT_METRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
@@ -168,6 +171,10 @@ pub struct GetBody {
     /// `bytes` if the value is bytes.
     #[serde(default, rename = "type", skip_serializing_if = "Option::is_none")]
     pub kind: Option<TypeName>,
+    /// If `value` is only a page of a large collection: which one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<PageSchema>, inline)]
+    pub page: Option<Page>,
     /// When the value was written, in milliseconds since the epoch.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ts: Option<u64>,
@@ -188,14 +195,30 @@ impl GetBody {
     ///
     /// # Panics
     /// Never: text always has a JSON form.
-    pub fn render(item: &Item) -> Vec<u8> {
+    pub fn render(item: &Item, page: Option<Page>) -> Vec<u8> {
         let data = &item.value.data;
         let mut body = Vec::with_capacity(data.len() + data.len() / 2 + 128);
         body.extend_from_slice(br#"{"found":true,"value":"#);
-        render_value(&item.value, &mut body);
+        render_value(&item.value, page, &mut body);
         render_times(item.ts, item.version, item.expires.at(), &mut body);
         body
     }
+}
+
+/// The place of a page in its collection, counted in elements.
+#[derive(ToSchema)]
+#[expect(dead_code, reason = "it only describes a `Page`")]
+pub(in crate::types) struct PageSchema {
+    /// The number of elements before the page.
+    from: u64,
+    /// The number of elements up to its end: the `from` of the next page.
+    to: u64,
+    /// The number of all elements.
+    of: u64,
+}
+
+pub(in crate::types) fn render_page(Page { from, to, of }: Page, body: &mut Vec<u8>) {
+    write!(body, r#""page":{{"from":{from},"to":{to},"of":{of}}}"#).expect("a Vec takes all");
 }
 
 pub(in crate::types) fn render_times(
@@ -211,12 +234,16 @@ pub(in crate::types) fn render_times(
     body.push(b'}');
 }
 
-/// Appends the value as JSON, and its type if it is bytes.
-fn render_value(value: &Value, body: &mut Vec<u8>) {
+/// Appends the value as JSON, its type unless that is text or JSON, and its page.
+fn render_value(value: &Value, page: Option<Page>, body: &mut Vec<u8>) {
     if value.kind == ValueKind::Json {
         body.extend_from_slice(&value.data);
     } else if let Some(kind) = txn_body::render_value(value, body) {
         write!(body, r#","type":"{}""#, kind.as_str()).expect("a Vec takes all");
+    }
+    if let Some(page) = page {
+        body.push(b',');
+        render_page(page, body);
     }
 }
 
@@ -232,6 +259,10 @@ pub struct ItemBody {
     /// `bytes` if the value is bytes.
     #[serde(default, rename = "type", skip_serializing_if = "Option::is_none")]
     pub kind: Option<TypeName>,
+    /// If `value` is only a page of a large collection: which one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<PageSchema>, inline)]
+    pub page: Option<Page>,
     /// When the value was written, in milliseconds since the epoch.
     pub ts: u64,
     /// The key's version.
@@ -252,7 +283,7 @@ impl ItemBody {
         render_text(item.key.as_str(), body);
         if let Some(value) = &item.value {
             body.extend_from_slice(br#","value":"#);
-            render_value(value, body);
+            render_value(value, item.page, body);
         }
         render_times(item.ts, item.version, item.expires, body);
     }
@@ -423,7 +454,7 @@ mod tests {
         ];
         for value in values {
             let item = Item { value, ts: 1_755_248_123_456, version: 17, expires: Expiry::NEVER };
-            let rendered = String::from_utf8(GetBody::render(&item)).expect("UTF-8");
+            let rendered = String::from_utf8(GetBody::render(&item, None)).expect("UTF-8");
             let parsed: GetBody = serde_json::from_str(&rendered).expect(&rendered);
             assert_eq!(serde_json::to_string(&parsed).expect("JSON"), rendered);
             assert_eq!((parsed.ts, parsed.version), (Some(1_755_248_123_456), Some(17)));

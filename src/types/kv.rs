@@ -18,6 +18,7 @@ use crate::types::txn::{OpResult, Txn, TxnOutcome};
 use crate::types::write::{KeyWrite, Write};
 use crate::types::write_id::WriteId;
 use keyspace::bounded::bounded;
+use keyspace::collections::Page;
 
 pub use crate::types::output::Acks;
 
@@ -42,6 +43,8 @@ pub enum KvRequest {
         /// groups that don't own the key are ignored.
         #[serde(deserialize_with = "bounded::<_, _, MIN_INDEXES_MAX>")]
         at_least: Vec<GroupIndex>,
+        /// Where the page of a large collection starts.
+        from: usize,
     },
     /// Reads several keys at one moment, for a transaction over several groups.
     GetAll {
@@ -77,7 +80,7 @@ impl KvRequest {
 
     /// A read without positions to reach.
     pub fn get(key: Key, consistency: Consistency) -> Self {
-        Self::Get { key, consistency, at_least: Vec::new() }
+        Self::Get { key, consistency, at_least: Vec::new(), from: 0 }
     }
 
     /// Whether the request can change something, so that its fate can be unknown.
@@ -145,6 +148,19 @@ pub struct Read {
     /// For stale reads: the most that the state may lag behind, in milliseconds. `None` if the
     /// replica has not heard from a leader since it started.
     pub lag_ms: Option<u64>,
+    /// If the item has only a page of its collection, which one.
+    pub page: Option<Page>,
+}
+
+impl Read {
+    /// Reduces a large collection to the page that starts at `from`, so that it fits into a
+    /// message.
+    #[must_use]
+    pub fn paged(self, from: usize) -> Self {
+        let Some(item) = self.item else { return self };
+        let (value, page) = item.value.page(from);
+        Self { item: Some(Item { value, ..item }), page, ..self }
+    }
 }
 
 /// Several keys of a group at one moment.

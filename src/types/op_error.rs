@@ -29,4 +29,7 @@ pub enum OpError {
     /// The sum of two infinite scores.
     #[error("the score would not be a number")]
     NotANumber,
+    /// A page of a backup doesn't continue the earlier ones.
+    #[error("a page of the collection is missing or incomplete; restore it from its first page")]
+    MissingPage,
 }

@@ -19,6 +19,7 @@ use crate::types::key::Key;
 use crate::types::limits::{CURSOR_BYTES_MAX, SCAN_PART_KEYS_MAX};
 use crate::types::value::Value;
 use keyspace::bounded::bounded;
+use keyspace::collections::Page;
 
 pub use keyspace::span::Span;
 
@@ -67,6 +68,8 @@ pub struct Listed {
     pub version: Version,
     /// When the value expires.
     pub expires: Option<TimestampMs>,
+    /// If the value is only the first page of a large collection, where that ends.
+    pub page: Option<Page>,
 }
 
 impl Listed {
@@ -76,7 +79,8 @@ impl Listed {
         ItemHeader { ts, version, expires, .. }: ItemHeader,
         value: Option<Value>,
     ) -> Self {
-        Self { key, value, ts, version, expires: expires.at() }
+        let (value, page) = value.map(|value| value.page(0)).unzip();
+        Self { key, value, ts, version, expires: expires.at(), page: page.flatten() }
     }
 
     /// The bytes that the item counts for in a page.
@@ -264,6 +268,7 @@ mod tests {
             ts: 0,
             version: 1,
             expires: None,
+            page: None,
         };
         let page = |sizes: &[usize], limit, bytes| match Found::page(
             sizes.iter().map(|size| item(*size)),

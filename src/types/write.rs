@@ -9,7 +9,7 @@ use crate::types::key::Key;
 use crate::types::limits::CONDITION_VERSIONS_MAX;
 use crate::types::value::Value;
 use keyspace::bounded::bounded;
-use keyspace::collections::Score;
+use keyspace::collections::{Page, Score};
 
 /// A write of one key, as a client asks for it.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -138,6 +138,8 @@ pub struct Restored {
     pub expires: Option<TimestampMs>,
     /// The time to live from now on, in milliseconds, instead of `expires`.
     pub ttl_ms: Option<u64>,
+    /// If the value is a page of a large collection, which one. The key changes with the last.
+    pub page: Option<Page>,
 }
 
 /// Which value counts if a key has one and a backup has another.

@@ -62,7 +62,7 @@ impl Kv for Fake {
         let Self::Confused = self else { return self.fail().await };
         let at = GroupIndex { group: "fake".into(), index: 1 };
         if request.is_write() {
-            return Ok(KvReply::Read(Read { at, now: 0, item: None, lag_ms: None }));
+            return Ok(KvReply::Read(Read { at, now: 0, item: None, lag_ms: None, page: None }));
         }
         let key =
             KeyWritten { version: 1, existed: false, expires: None, value: None, score: None };
@@ -74,7 +74,7 @@ impl Kv for Fake {
         let Self::Confused = self else { return self.fail().await };
         let found = match scan.want {
             Want::Count => Found::page(std::iter::empty(), 1, 1),
-            Want::Page { .. } => Found::Count(1),
+            _ => Found::Count(1),
         };
         Ok(Scanned { at: Vec::new(), lag_ms: None, found })
     }

@@ -262,7 +262,7 @@ mod tests {
                 let page = Collection::parse_json(page.kind(), str::from_utf8(&json).unwrap());
                 let page = page.unwrap();
                 assert!(to > from && page.bytes() < PAGE_BYTES / 8 * 9);
-                Patch::of(&page).flatten().for_each(|mutation| rebuilt.apply(&mutation));
+                rebuilt.append(&page);
                 assert_eq!(rebuilt.records(), to);
                 from = to;
             }

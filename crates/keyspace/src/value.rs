@@ -15,7 +15,7 @@ use serde::ser::SerializeStruct;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::value::RawValue;
 
-use crate::collections::Collection;
+use crate::collections::{Collection, Page};
 use crate::{json, number};
 
 /// The length of the longest 64-bit integer in decimal: `-9223372036854775808`.
@@ -131,6 +131,18 @@ impl Value {
             Err(_) => ValueKind::Bytes,
         };
         Self { kind, data: data.into() }
+    }
+
+    /// A collection from record `from` on, as far as it fits into a page. The page is `None` if
+    /// this is the whole value.
+    pub fn page(self, from: usize) -> (Self, Option<Page>) {
+        match self.as_collection().filter(|collection| from > 0 || collection.has_pages()) {
+            Some(collection) => {
+                let (slice, page) = collection.page(from);
+                (Self::collection(slice), Some(page).filter(|it| it.from > 0 || !it.is_last()))
+            }
+            None => (self, None),
+        }
     }
 
     /// About the memory that the value takes outside of the map's leaves, in bytes.

@@ -73,6 +73,8 @@ async function readValue(key) {
     version: Number(header("etag").match(/\d+/)[0]),
     written: Number(header("x-sage-ts")),
     expires: Number(header("x-sage-expires") ?? 0),
+    // A large collection comes in pages.
+    page: header("x-sage-page")?.match(/\d+/g).map(Number),
     isStale: response.headers.has("x-sage-lag"),
   };
 }

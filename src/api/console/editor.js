@@ -116,12 +116,12 @@ function excerpt({ type, bytes, text }) {
 }
 
 function showFacts() {
-  const { version, type, bytes, written, expires } = opened;
+  const { version, type, bytes, written, expires, page } = opened;
   const exists = version > 0;
   const names = { json: "JSON", text: "Text", bytes: "Bytes", zset: "Sorted set" };
   const name = names[type] ?? `${type[0].toUpperCase()}${type.slice(1)}`;
   const facts = [
-    ["Type", `${name}, ${formatBytes(bytes.length)}`],
+    ["Type", `${name}, ${page ? `${page[2]} elements` : formatBytes(bytes.length)}`],
     ["Version", String(version)],
     ["Written", DATE.format(written)],
     ["Expires", expires ? `in ${formatSpan(expires - serverNow())}` : "never"],
@@ -143,6 +143,10 @@ function showFacts() {
 }
 
 function note() {
+  if (opened.page) {
+    const [, shown, all] = opened.page;
+    return [`These are the first ${shown} of ${all} elements. Use a Redis client for the others.`];
+  }
   if (field.readOnly) {
     const query = new URLSearchParams({ key: openedKey, raw: true });
     const link = element("a", { href: `kv?${query}`, download: "value" }, "Download it");

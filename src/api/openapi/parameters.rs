@@ -8,7 +8,7 @@ use crate::types::http::{PATH_RING, PATH_TOUCH, PATH_WATCH};
 use crate::types::limits::{
     CONDITION_VERSIONS_MAX, CURSOR_BYTES_MAX, IDEMPOTENCY_KEPT, IDEMPOTENCY_KEY_BYTES_MAX,
     KEY_BYTES_MAX, MIN_INDEXES_MAX, REQUEST_TIMEOUT_DEFAULT, REQUEST_TIMEOUT_MAX,
-    SCAN_LIMIT_DEFAULT, SCAN_LIMIT_MAX, TTL_MAX, WATCH_FILTERS_MAX,
+    SCAN_LIMIT_DEFAULT, SCAN_LIMIT_MAX, TTL_MAX, VERSION_MAX, WATCH_FILTERS_MAX,
 };
 
 const DURATION: &str = "0*[1-9][0-9]*(ms|s|m|h|d)";
@@ -63,6 +63,8 @@ static QUERY: LazyLock<Json> = LazyLock::new(|| {
         "by": [{"type": "number", "default": 1},
             "The number to add; it may be negative. For a counter, an integer of 64 bits."],
         "member": [text(".*"), "A member of a sorted set."],
+        "from": [{"type": "integer", "minimum": 0, "maximum": VERSION_MAX, "default": 0},
+            "How many elements of a collection to skip."],
         "top": [{"type": "integer", "minimum": 1, "maximum": SCAN_LIMIT_MAX},
             "How many members of a sorted set to return, highest scores first."],
         "add": [text(URL), "The node or replica to add."],
@@ -108,6 +110,8 @@ static RESPONSE_HEADERS: LazyLock<Json> = LazyLock::new(|| {
             "For stale reads: the most that the state lags behind, in milliseconds."],
         "X-Sage-Ts": [number,
             "With `raw=true`: the time of the write, in milliseconds since the epoch."],
+        "X-Sage-Page": [text("[0-9]+-[0-9]+/[0-9]+"),
+            "With `raw=true`: `<from>-<to>/<of>` of a page of a large collection."],
         "X-Sage-Type": [text("hash|list|set|zset|stream"),
             "The type of a value that Redis clients have written with elements."],
         "X-Sage-Expires": [number,

@@ -214,6 +214,7 @@ impl Group {
     fn get(&self, key: &Key) -> Result<KvReply, Error> {
         let item = self.state.read(key)?;
         Ok(KvReply::Read(Read {
+            page: None,
             at: self.at(self.state.next_index() - 1),
             now: 0,
             item,

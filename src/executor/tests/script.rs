@@ -82,7 +82,14 @@ fn key_write(words: &[&str]) -> KeyWrite {
             (
                 at,
                 Write::Restore {
-                    restored: Box::new(Restored { value, ts, version, expires, ttl_ms: None }),
+                    restored: Box::new(Restored {
+                        value,
+                        ts,
+                        version,
+                        expires,
+                        ttl_ms: None,
+                        page: None,
+                    }),
                     merge,
                 },
             )

@@ -59,7 +59,7 @@ pub(super) fn restore() -> impl Strategy<Value = Write> {
     let times = (prop::option::of(0..100_u64), prop::option::of(0..200_u64));
     (value(), times, prop::option::of(ttl_ms()), prop::option::of(0..20_u64), merge).prop_map(
         |(value, (ts, expires), ttl_ms, version, merge)| {
-            let restored = Box::new(Restored { value, ts, version, expires, ttl_ms });
+            let restored = Box::new(Restored { value, ts, version, expires, ttl_ms, page: None });
             Write::Restore { restored, merge }
         },
     )

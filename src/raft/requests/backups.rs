@@ -2,9 +2,9 @@
 //! state, so that writes go on meanwhile and don't show. All groups are frozen at one moment: see
 //! `coordinator::requests::backup`.
 
-use std::io;
 use std::pin::pin;
 use std::time::Duration;
+use std::{io, iter};
 
 use bytes::Bytes;
 use tokio::sync::mpsc::error::TrySendError;
@@ -21,7 +21,9 @@ use crate::rpc::{FrameReceiver, FrameSender, exchange, from_frame, to_frame};
 use crate::store::apply::finish;
 use crate::store::blocking::in_background;
 use crate::store::state::State;
-use crate::types::backup::{BackupReply, BackupRequest, BackupStart, Decisions, render_line};
+use crate::types::backup::{
+    BackupReply, BackupRequest, BackupStart, Decisions, pages, render_line,
+};
 use crate::types::command::Action;
 use crate::types::consistency::Consistency;
 use crate::types::deadline::Deadline;
@@ -150,9 +152,10 @@ impl Replica {
 /// other requests.
 fn render(state: &State, span: &Span, chunks: &mpsc::Sender<Bytes>) {
     let mut lines = Vec::new();
-    let mut items = state.span(span).peekable();
-    while let Some(stored) = items.next() {
-        render_line(&stored.key, &stored.item(), &mut lines);
+    let items = state.span(span).flat_map(|it| iter::repeat(it.key.clone()).zip(pages(it.item())));
+    let mut items = items.peekable();
+    while let Some((key, page)) = items.next() {
+        render_line(&key, page, &mut lines);
         if lines.len() < BACKUP_CHUNK_BYTES && items.peek().is_some() {
             continue;
         }

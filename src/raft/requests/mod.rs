@@ -34,8 +34,9 @@ impl Replica {
             KvRequest::Write { write, write_id } => {
                 self.write(write, write_id.clone(), deadline).await
             }
-            KvRequest::Get { key, consistency, at_least } => {
-                self.read(key, *consistency, at_least, deadline).await.map(KvReply::Read)
+            KvRequest::Get { key, consistency, at_least, from } => {
+                let read = self.read(key, *consistency, at_least, deadline).await?;
+                Ok(KvReply::Read(read.paged(*from)))
             }
             KvRequest::GetAll { keys } => {
                 Box::pin(self.read_all(keys, deadline)).await.map(KvReply::ReadAll)

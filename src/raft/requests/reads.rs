@@ -148,7 +148,7 @@ impl Replica {
             Ok::<_, Error>((item, position(state)?))
         })?;
         self.check_trusted()?;
-        Ok(Read { at, now: self.time.now().group_ms(), item, lag_ms })
+        Ok(Read { at, now: self.time.now().group_ms(), item, lag_ms, page: None })
     }
 }
 

@@ -59,7 +59,8 @@ async fn reads_wait_for_a_transaction_that_may_have_been_acknowledged() {
     let prepared = replica.serve(&prepare, deadline).await.expect("prepared");
     let KvReply::Written { at, .. } = prepared else { panic!("a read") };
 
-    let get = |consistency, at_least| KvRequest::Get { key: key.clone(), consistency, at_least };
+    let get =
+        |consistency, at_least| KvRequest::Get { key: key.clone(), consistency, at_least, from: 0 };
     let stale = get(Consistency::Stale, Vec::new());
     assert_eq!(find(&replica, &stale).await, Ok(None));
     let waiting = [

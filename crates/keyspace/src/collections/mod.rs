@@ -77,6 +77,13 @@ pub struct Page {
     pub of: usize,
 }
 
+impl Page {
+    /// Whether no page follows.
+    pub fn is_last(self) -> bool {
+        self.to >= self.of
+    }
+}
+
 /// One of the types in [`Collection`].
 pub trait CollectionType {
     /// The collection, if it has this type.
@@ -215,13 +222,17 @@ impl Collection {
         self.bytes() > PAGE_BYTES
     }
 
-    /// The page that starts after `from` records. Applying the [`Patch::of`] each page in turn to
-    /// an empty collection rebuilds this one.
+    /// The page that starts after `from` records.
     pub fn page(&self, from: usize) -> (Self, Page) {
         let of = self.records();
         let from = from.min(of);
         let (slice, count) = self.slice(from);
         (slice, Page { from, to: from + count, of })
+    }
+
+    /// Adds the next [page](Collection::page) of a collection.
+    pub fn append(&mut self, page: &Self) {
+        Patch::of(page).flatten().for_each(|mutation| self.apply(&mutation));
     }
 
     /// The name that `OBJECT ENCODING` returns: what Redis would use for this content.
