@@ -1,16 +1,53 @@
 //! The latest changes of a group's keys, for watchers: a window that moves with the log.
 //!
 //! The window is in memory only. After a restart it has the changes of the entries that were
-//! applied again, and after a snapshot it starts empty. It is bounded in bytes and drops whole
-//! entries, the oldest first. A request for changes that were dropped is refused, never answered in
+//! applied again, and after a snapshot it starts empty. It is bounded in bytes and drops the
+//! oldest changes first. A request for changes that were dropped is refused, never answered in
 //! part.
+//!
+//! All but the newest changes are encoded in blocks, where a small one takes a tenth of the memory.
 
+use std::borrow::Cow;
 use std::collections::VecDeque;
+use std::mem;
 
+use crate::types::codec;
 use crate::types::ids::Index;
 use crate::types::limits::{WATCH_BATCH_BYTES_MAX, WATCH_BATCH_EVENTS_MAX, WATCH_LOOK_EVENTS};
 use crate::types::scan::Span;
 use crate::types::watch::{ChangePosition, HistoryEvent, WatchBatch};
+
+/// The size of a block, as [`HistoryEvent::bytes`] counts it, unless the window is small.
+const BLOCK_BYTES: usize = 64 * 1024;
+/// A larger event shares its value with the map, so encoding it would take more memory.
+const ENCODED_BYTES_MAX: usize = 1024;
+
+type Events = Vec<(ChangePosition, HistoryEvent)>;
+
+/// Consecutive changes.
+#[derive(Debug)]
+struct Block {
+    last: ChangePosition,
+    bytes: usize,
+    events: BlockEvents,
+}
+
+#[derive(Debug)]
+enum BlockEvents {
+    Plain(Events),
+    Encoded(Box<[u8]>),
+}
+
+impl Block {
+    fn events(&self) -> Cow<'_, [(ChangePosition, HistoryEvent)]> {
+        match &self.events {
+            BlockEvents::Plain(events) => Cow::Borrowed(events),
+            BlockEvents::Encoded(bytes) => {
+                Cow::Owned(codec::decode(bytes, usize::MAX).expect("we have encoded it"))
+            }
+        }
+    }
+}
 
 /// The requested changes were dropped.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -22,7 +59,11 @@ pub(crate) struct Compacted {
 /// The latest changes.
 #[derive(Debug)]
 pub(crate) struct History {
-    events: VecDeque<(ChangePosition, HistoryEvent)>,
+    blocks: VecDeque<Block>,
+    /// The changes after the last block.
+    newest: Events,
+    newest_bytes: usize,
+    /// The size of all changes.
     bytes: usize,
     bytes_max: usize,
     /// The first entry whose changes are complete.
@@ -34,7 +75,8 @@ pub(crate) struct History {
 impl History {
     /// Starts a window of `bytes_max` bytes before entry `next`.
     pub(crate) fn new(bytes_max: usize, next: Index) -> Self {
-        Self { events: VecDeque::new(), bytes: 0, bytes_max, from: next, to: next }
+        let (blocks, newest) = Default::default();
+        Self { blocks, newest, newest_bytes: 0, bytes: 0, bytes_max, from: next, to: next }
     }
 
     /// Drops everything. The next entry is `next`.
@@ -52,27 +94,39 @@ impl History {
         self.from
     }
 
-    /// Drops the oldest entries until the window is within its limit. Call it before new entries
+    /// Drops the oldest blocks until the window is within its limit. Call it before new entries
     /// are recorded, so that the last ones always remain.
     pub(crate) fn trim(&mut self) {
         while self.bytes > self.bytes_max
-            && let Some((ChangePosition { index, .. }, _)) = self.events.front()
+            && let Some(block) = self.blocks.pop_front()
         {
-            let index = *index;
-            while self.events.front().is_some_and(|(position, _)| position.index == index) {
-                self.bytes -= self.events.pop_front().map_or(0, |(_, event)| event.bytes());
-            }
-            self.from = index + 1;
+            self.bytes -= block.bytes;
+            self.from = block.last.index + 1;
         }
     }
 
     /// Records the changes of entry `index`.
     pub(crate) fn record(&mut self, index: Index, events: impl IntoIterator<Item = HistoryEvent>) {
         for (part, event) in (0..).zip(events) {
+            let position = ChangePosition { index, part };
             self.bytes += event.bytes();
-            self.events.push_back((ChangePosition { index, part }, event));
+            self.newest_bytes += event.bytes();
+            self.newest.push((position, event));
+            if self.newest_bytes >= BLOCK_BYTES.min(self.bytes_max / 16) {
+                self.end_block(position);
+            }
         }
         self.to = index + 1;
+    }
+
+    fn end_block(&mut self, last: ChangePosition) {
+        let events = if self.newest.iter().all(|(_, event)| event.bytes() <= ENCODED_BYTES_MAX) {
+            BlockEvents::Encoded(codec::encode(&self.newest).as_slice().into())
+        } else {
+            BlockEvents::Plain(self.newest.clone())
+        };
+        self.newest.clear();
+        self.blocks.push_back(Block { last, bytes: mem::take(&mut self.newest_bytes), events });
     }
 
     /// Returns the changes of a span from a position on, up to `bytes_max` bytes, and the position
@@ -90,27 +144,31 @@ impl History {
             return Err(Compacted { oldest: self.from });
         }
         let end = ChangePosition { index: self.to, part: 0 };
-        let (mut events, mut bytes) = (Vec::new(), 0);
-        let first = self.events.partition_point(|(position, _)| *position < from);
-        for (looked, (position, reported)) in self.events.range(first..).enumerate() {
-            let event = match reported {
-                HistoryEvent::Change(event) => event,
-                HistoryEvent::Moved(moved) if events.is_empty() => {
-                    let (moved, next) = (Some(moved.clone()), position.next());
-                    return Ok(WatchBatch { moved, next, ..WatchBatch::default() });
-                }
-                HistoryEvent::Moved(_) => {
+        let (mut events, mut bytes, mut looked) = (Vec::new(), 0, 0);
+        let first = self.blocks.partition_point(|block| block.last < from);
+        for block in self.blocks.range(first..).map(Block::events).chain([self.newest[..].into()]) {
+            let first = block.partition_point(|(position, _)| *position < from);
+            for (position, reported) in &block[first..] {
+                let event = match reported {
+                    HistoryEvent::Change(event) => event,
+                    HistoryEvent::Moved(moved) if events.is_empty() => {
+                        let (moved, next) = (Some(moved.clone()), position.next());
+                        return Ok(WatchBatch { moved, next, ..WatchBatch::default() });
+                    }
+                    HistoryEvent::Moved(_) => {
+                        return Ok(WatchBatch { events, next: *position, ..WatchBatch::default() });
+                    }
+                };
+                let is_asked = span.holds(&event.key);
+                bytes += if is_asked { event.bytes() } else { 0 };
+                let fits = events.is_empty() || bytes <= bytes_max;
+                if looked == WATCH_LOOK_EVENTS || events.len() == WATCH_BATCH_EVENTS_MAX || !fits {
                     return Ok(WatchBatch { events, next: *position, ..WatchBatch::default() });
                 }
-            };
-            let is_asked = span.holds(&event.key);
-            bytes += if is_asked { event.bytes() } else { 0 };
-            let fits = events.is_empty() || bytes <= bytes_max;
-            if looked == WATCH_LOOK_EVENTS || events.len() == WATCH_BATCH_EVENTS_MAX || !fits {
-                return Ok(WatchBatch { events, next: *position, ..WatchBatch::default() });
-            }
-            if is_asked {
-                events.push((*position, event.clone()));
+                if is_asked {
+                    events.push((*position, event.clone()));
+                }
+                looked += 1;
             }
         }
         let next = if from == ChangePosition::END { end } else { from.max(end) };
@@ -155,7 +213,7 @@ mod tests {
         #[test]
         fn changes_are_complete_and_told_once_or_refused(
             entries in vec(vec("[ab][ab]?", 0..4), 0..40),
-            room in 0..20_usize,
+            room in 0..80_usize,
             index in 0..50_u64,
             part in 0..4_u32,
             prefix in "[ab]?",

@@ -158,7 +158,7 @@ impl KeysMoved {
 }
 
 /// What a group reports to watchers.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum HistoryEvent {
     /// A key has changed.
     Change(Event),

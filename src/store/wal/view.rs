@@ -21,15 +21,16 @@ struct CachedEntry {
 }
 
 impl CachedEntry {
-    /// The memory that the entry takes, in bytes. A small operation takes many times the length of
-    /// its encoding.
+    /// What the entry counts for in the cache, in bytes.
     fn memory(&self) -> usize {
         size_of::<Self>() + self.bytes + self.entry.keys() * KEY_OVERHEAD
     }
 }
 
-/// The memory that an entry takes for each of its keys beside their encoding, in bytes.
-const KEY_OVERHEAD: usize = 160;
+/// What an entry counts for with each of its keys beside their encoding, in bytes. A key takes about
+/// 160. It counts for more, because the cache need only cover a moment's writes, and small ones
+/// would otherwise take more memory here than in the map.
+const KEY_OVERHEAD: usize = 1024;
 
 /// What a log holds.
 #[derive(Debug, Default)]
