@@ -64,7 +64,7 @@ async fn scan<K: Kv>(
             let page = PageBody::render(&items, cursor.as_deref());
             plain(StatusCode::OK, CONTENT_JSON, page)
         }
-        (Want::Count, Found::Page { .. }) | (Want::Page { .. }, Found::Count(_)) => {
+        _ => {
             return Err(Error::unavailable("the reply does not match the request"));
         }
     };

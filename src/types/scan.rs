@@ -13,6 +13,7 @@ use crate::types::clock::TimestampMs;
 use crate::types::codec;
 use crate::types::consistency::{Consistency, GroupIndex};
 use crate::types::hash::sha256;
+use crate::types::host;
 use crate::types::ids::Index;
 use crate::types::item::{ItemHeader, Version};
 use crate::types::key::Key;
@@ -53,6 +54,13 @@ pub enum Want {
         /// Whether to leave out the values.
         keys_only: bool,
     },
+    /// A step of `SCAN`: a page of about this many keys, without values. It ends at the last key of
+    /// some group's part, which that group [saves](keyspace::scan::save_cursor) as a cursor.
+    Step(u32),
+    /// The key of such a cursor, as a [`Found::Sample`].
+    Cursor(u64),
+    /// A random key.
+    Random,
 }
 
 /// One key of a page.
@@ -103,9 +111,17 @@ pub enum Found {
         /// Whether more keys may follow. If so, the page is not empty.
         more: bool,
     },
+    /// A key, and the number of keys that it was chosen from.
+    Sample(Option<Key>, u64),
 }
 
 impl Found {
+    /// Chooses from two samples, so that every key that they were chosen from is equally likely.
+    pub fn either(a: (Option<Key>, u64), b: (Option<Key>, u64)) -> (Option<Key>, u64) {
+        let all = a.1.saturating_add(b.1);
+        (if host::random() % all.max(1) < a.1 { a.0 } else { b.0 }, all)
+    }
+
     /// A page of the first `items`, at most `limit` of them and `bytes` bytes.
     pub fn page(items: impl Iterator<Item = Listed>, limit: usize, bytes: usize) -> Self {
         let (mut page, mut left) = (Vec::new(), bytes);
@@ -276,7 +292,7 @@ mod tests {
             bytes,
         ) {
             Found::Page { items, more } => (items.len(), more),
-            Found::Count(_) => panic!("expected a page"),
+            other => panic!("not a page: {other:?}"),
         };
         assert_eq!(page(&[1, 1, 1], 2, 1000), (2, true));
         assert_eq!(page(&[1, 1], 2, 1000), (2, false));

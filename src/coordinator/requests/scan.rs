@@ -58,8 +58,11 @@ pub(crate) async fn scan<P: Peers>(
 
 /// What each group is asked for.
 fn share(want: Want, groups: usize) -> Want {
-    let Want::Page { limit, bytes, reverse, keys_only } = want else { return want };
     let groups = u32::try_from(groups.max(1)).unwrap_or(u32::MAX);
+    if let Want::Step(keys) = want {
+        return Want::Step(keys.div_ceil(groups));
+    }
+    let Want::Page { limit, bytes, reverse, keys_only } = want else { return want };
     let slack = u32::try_from(SCAN_SLACK_KEYS).unwrap_or(u32::MAX);
     let least = u32::try_from(SCAN_PART_BYTES_MIN).unwrap_or(u32::MAX);
     let even = limit.div_ceil(groups);
@@ -83,15 +86,18 @@ fn read(reply: Reply) -> Option<Result<Part, Error>> {
 fn merge(parts: Vec<Part>, want: Want) -> Result<Scanned, Error> {
     let oldest = |oldest: u64, part: &Part| Some(oldest.max(part.lag_ms?));
     let lag_ms = parts.iter().try_fold(0, oldest);
-    let (mut at, mut pages, mut count) = (Vec::new(), Vec::new(), 0);
+    let (mut at, mut pages, mut count, mut sample) = (Vec::new(), Vec::new(), 0, (None, 0));
     for part in parts {
         at.push(part.at);
         match (want, part.found) {
             (Want::Count, Found::Count(keys)) => count += keys,
-            (Want::Page { .. }, Found::Page { items, more }) => pages.push((items, more)),
-            (Want::Count, Found::Page { .. }) | (Want::Page { .. }, Found::Count(_)) => {
-                return Err(Error::unavailable("the reply of a group does not match the request"));
+            (Want::Page { .. } | Want::Step(_), Found::Page { items, more }) => {
+                pages.push((items, more));
             }
+            (Want::Cursor(_) | Want::Random, Found::Sample(key, keys)) => {
+                sample = Found::either(sample, (key, keys));
+            }
+            _ => return Err(Error::unavailable("the reply of a group does not match the request")),
         }
     }
     let found = match want {
@@ -99,6 +105,8 @@ fn merge(parts: Vec<Part>, want: Want) -> Result<Scanned, Error> {
         Want::Page { limit, bytes, reverse, .. } => {
             merge_pages(pages, (limit as usize, bytes as usize), reverse)
         }
+        Want::Step(_) => merge_pages(pages, (usize::MAX, usize::MAX), false),
+        Want::Cursor(_) | Want::Random => Found::Sample(sample.0, sample.1),
     };
     Ok(Scanned { at, lag_ms, found })
 }
@@ -121,7 +129,7 @@ fn merge_pages(
     }
     match Found::page(items.into_iter(), limit, bytes) {
         Found::Page { items, more } => Found::Page { items, more: more || end.is_some() },
-        count @ Found::Count(_) => count,
+        other => other,
     }
 }
 
@@ -155,7 +163,7 @@ mod tests {
         }
         match Found::page(items.into_iter(), limit as usize, bytes as usize) {
             Found::Page { items, more } => (items, more),
-            Found::Count(_) => panic!("not a page"),
+            other => panic!("not a page: {other:?}"),
         }
     }
 

@@ -62,7 +62,7 @@ pub(crate) async fn transact<P: Peers>(
         };
         match attempts.retry(stop).await {
             Ok(()) => {}
-            Err(Stop::Recalled(reply)) => return Ok(reply),
+            Err(Stop::Recalled(reply)) => return Ok(*reply),
             Err(Stop::Failed(error)) => return Err(error),
             Err(Stop::Aborted(_) | Stop::Lost) => {
                 return Err(Error::unavailable(Decline::Abandoned.to_string()));

@@ -45,7 +45,7 @@ pub(super) enum Stop {
     /// Only with [`Error::OutcomeUnknown`], the transaction may have taken effect.
     Failed(Error),
     /// An earlier request with the same idempotency key had this reply.
-    Recalled(KvReply),
+    Recalled(Box<KvReply>),
 }
 
 impl Stop {
@@ -238,7 +238,7 @@ impl<P: Peers> Transaction<P> {
             StepReply::Aborted(abort) => return Err(Stop::Aborted(abort)),
             StepReply::Lost => return Err(Stop::Lost),
             StepReply::Recalled { at, ts, output, acks } => {
-                return Err(Stop::Recalled(KvReply::Written { at, ts, output, acks }));
+                return Err(Stop::Recalled(Box::new(KvReply::Written { at, ts, output, acks })));
             }
         };
         self.leases.insert(group, Some(done.lease));

@@ -4,6 +4,8 @@
 //! The work of one call is bounded: a page by its keys and bytes, and a count lets others run after
 //! every [`COUNT_STEP_KEYS`] keys.
 
+use keyspace::scan::{save_cursor, use_cursor};
+
 use crate::raft::replica::Replica;
 use crate::raft::requests::reads::position;
 use crate::store::map::Stored;
@@ -11,6 +13,8 @@ use crate::store::state::State;
 use crate::types::consistency::Consistency;
 use crate::types::deadline::Deadline;
 use crate::types::error::Error;
+use crate::types::host;
+use crate::types::key::Key;
 use crate::types::limits::{SCAN_PAGE_BYTES_MAX, SCAN_PART_KEYS_MAX};
 use crate::types::scan::{Found, Listed, Part, Scan, Span, Want};
 
@@ -34,22 +38,56 @@ impl Replica {
             Want::Count => Found::Count(count(&state, &scan.span, deadline).await?),
             Want::Page { limit, bytes, reverse, keys_only } => {
                 let items = state.span(&scan.span);
-                let listed = |it: Stored<'_>| {
-                    let value = (!keys_only).then(|| it.item().value);
-                    Listed::of(it.key, it.header, value)
-                };
-                let limit = (limit as usize).clamp(1, SCAN_PART_KEYS_MAX);
-                let bytes = (bytes as usize).min(SCAN_PAGE_BYTES_MAX);
                 if reverse {
-                    Found::page(items.rev().map(listed), limit, bytes)
+                    page(items.rev(), limit, bytes, keys_only)
                 } else {
-                    Found::page(items.map(listed), limit, bytes)
+                    page(items, limit, bytes, keys_only)
                 }
             }
+            Want::Step(keys) => {
+                let page = page(state.span(&scan.span), keys, u32::MAX, true);
+                if let Found::Page { items, .. } = &page
+                    && let Some(last) = items.last()
+                {
+                    save_cursor(last.key.clone());
+                }
+                page
+            }
+            Want::Cursor(cursor) => sample(use_cursor(cursor), 1),
+            Want::Random => random_key(&state, &scan.span),
         };
         self.check_trusted()?;
         Ok(Part { at, owner_since: state.owner_since(), lag_ms, found })
     }
+}
+
+fn page<'a>(
+    items: impl Iterator<Item = Stored<'a>>,
+    limit: u32,
+    bytes: u32,
+    keys_only: bool,
+) -> Found {
+    let listed = items.map(|it| {
+        let value = (!keys_only).then(|| it.item().value);
+        Listed::of(it.key, it.header, value)
+    });
+    let limit = (limit as usize).clamp(1, SCAN_PART_KEYS_MAX);
+    Found::page(listed, limit, (bytes as usize).min(SCAN_PAGE_BYTES_MAX))
+}
+
+/// The first visible key from a random rank on, around the end of the span if necessary.
+fn random_key(state: &State, span: &Span) -> Found {
+    let ranks = state.map.ranks(span);
+    let offset = usize::try_from(host::random()).unwrap_or(0) % ranks.len().max(1);
+    let chosen = state.map.range(ranks.start + offset..ranks.end).next();
+    let rest = chosen.map(|it| Span { from: Span::of_key(&it.key).from, to: span.to.clone() });
+    let found = rest.and_then(|rest| state.span(&rest).chain(state.span(span)).next());
+    sample(found.map(|it| it.key), ranks.len())
+}
+
+fn sample(key: Option<Key>, keys: usize) -> Found {
+    let keys = if key.is_some() { keys as u64 } else { 0 };
+    Found::Sample(key, keys)
 }
 
 pub(crate) async fn count(state: &State, span: &Span, deadline: Deadline) -> Result<u64, Error> {

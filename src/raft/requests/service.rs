@@ -105,7 +105,7 @@ fn operation(request: &Request) -> Option<&'static str> {
         Request::Kv { request, .. } => request.operation(),
         Request::Scan { scan, .. } => match scan.want {
             Want::Count => "countKeys",
-            Want::Page { .. } => "listKeys",
+            Want::Page { .. } | Want::Step(_) | Want::Cursor(_) | Want::Random => "listKeys",
         },
         _ => return None,
     })

@@ -16,11 +16,9 @@ use crate::types::command::ClientWrite;
 use crate::types::consistency::Consistency;
 use crate::types::deadline::Deadline;
 use crate::types::error::Error;
-use crate::types::host;
 use crate::types::key::Key;
 use crate::types::limits::{
     REPLY_BYTES_MAX, REQUEST_TIMEOUT_DEFAULT, REQUEST_TIMEOUT_MAX, SCAN_LIMIT_MAX,
-    SCAN_PAGE_BYTES_MAX,
 };
 use crate::types::redis::{Invocation, Unit};
 use crate::types::scan::{Found, Scan, Span, Want};
@@ -29,15 +27,17 @@ use crate::users::Right;
 /// The commands of this file.
 pub(super) const COMMANDS: &[&str] =
     &["dbsize", "flushall", "flushdb", "keys", "randomkey", "scan"];
-/// `RANDOMKEY` chooses among this many keys.
-const RANDOM_KEYS: u32 = 1000;
 
 impl<K: RedisKv> Session<K> {
     /// `RANDOMKEY`
     pub(super) async fn random_key(&self) -> Result<Reply, CommandError> {
-        let (keys, _) = self.page(names::spans(self.database, b""), None, RANDOM_KEYS).await?;
-        let chosen = usize::try_from(host::random()).unwrap_or(0) % keys.len().max(1);
-        Ok(keys.get(chosen).map_or(Reply::Nil, |key| Reply::Bulk(names::name(key).1)))
+        let mut sample = (None, 0);
+        for span in names::spans(self.database, b"") {
+            if let Found::Sample(key, keys) = self.find_in(span, Want::Random).await? {
+                sample = Found::either(sample, (key, keys));
+            }
+        }
+        Ok(sample.0.map_or(Reply::Nil, |key| Reply::Bulk(names::name(&key).1)))
     }
 
     /// `KEYS pattern`
@@ -67,7 +67,7 @@ impl<K: RedisKv> Session<K> {
     pub(super) async fn scan(&self, args: &[Bytes]) -> Result<Reply, CommandError> {
         let ScanArgs { cursor, pattern, count, kind } =
             ScanArgs::parse(&mut Args::new(args, self.database))?;
-        let after = scan::use_cursor(cursor);
+        let after = self.find_cursor(cursor, &pattern).await?;
         let limit = u32::try_from(count).unwrap_or(u32::MAX).min(SCAN_LIMIT_MAX);
         let (keys, more) = self.page(pattern.spans(), after.as_ref(), limit).await?;
         let cursor = keys.last().filter(|_| more).cloned().map_or(0, scan::save_cursor);
@@ -119,7 +119,20 @@ impl<K: RedisKv> Session<K> {
         Ok(Reply::OK)
     }
 
-    /// The first keys of these spans after `last`, and whether more may follow.
+    /// The key at which a scan has stopped. If it ran at another node, the leaders know that.
+    async fn find_cursor(
+        &self,
+        cursor: u64,
+        pattern: &KeyPattern,
+    ) -> Result<Option<Key>, CommandError> {
+        let known = scan::use_cursor(cursor);
+        let span = pattern.spans().pop().filter(|_| cursor != 0 && known.is_none());
+        let Some(span) = span else { return Ok(known) };
+        let found = self.find_in(span, Want::Cursor(cursor)).await?;
+        Ok(if let Found::Sample(key, _) = found { key } else { None })
+    }
+
+    /// About the first `limit` keys of these spans after `last`, and whether more may follow.
     async fn page(
         &self,
         spans: Vec<Span>,
@@ -132,13 +145,11 @@ impl<K: RedisKv> Session<K> {
         });
         let mut keys: Vec<Key> = Vec::new();
         for span in spans.filter(|span| !span.is_empty()) {
-            let left = limit - u32::try_from(keys.len()).unwrap_or(limit);
+            let left = limit.saturating_sub(u32::try_from(keys.len()).unwrap_or(limit));
             if left == 0 {
                 return Ok((keys, true));
             }
-            let bytes = u32::try_from(SCAN_PAGE_BYTES_MAX).unwrap_or(u32::MAX);
-            let want = Want::Page { limit: left, bytes, reverse: false, keys_only: true };
-            let Found::Page { items, more } = self.find_in(span, want).await? else {
+            let Found::Page { items, more } = self.find_in(span, Want::Step(left)).await? else {
                 return Err(Error::unavailable("the reply does not match the request").into());
             };
             keys.extend(items.into_iter().map(|item| item.key));
