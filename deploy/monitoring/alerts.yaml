@@ -173,7 +173,7 @@ groups:
             while another replica catches up. Free some space, or use a larger disk (see "Disk").
 
       - alert: SageMemoryNearlyFull
-        expr: sage_memory_bytes / sage_memory_limit_bytes > 0.9
+        expr: sage_memory_bytes / sage_memory_limit_bytes > 0.9 unless sage_memory_evicting == 1
         for: 5m
         labels: {severity: warning}
         annotations:

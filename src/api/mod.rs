@@ -64,6 +64,7 @@ use crate::metrics::Measured;
 use crate::types::command::ClientWrite;
 use crate::types::deadline::Deadline;
 use crate::types::error::Error;
+use crate::types::eviction::MemoryReport;
 use crate::types::http::{ClusterBody, ReadyBody, ReplicaStatus, RouteBody};
 use crate::types::key::Key;
 use crate::types::kv::{Batched, KvReply, KvRequest};
@@ -168,6 +169,9 @@ pub trait RedisKv: Kv {
         units: &[Unit],
         deadline: Deadline,
     ) -> impl Future<Output = Vec<Option<Reply>>> + Send;
+
+    /// The memory limit and the evictions, as the groups have last reported them.
+    fn memory(&self) -> MemoryReport;
 }
 
 /// What only a replica can answer.

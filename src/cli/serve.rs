@@ -13,6 +13,7 @@ use crate::cli::replica_args::ReplicaArgs;
 use crate::cli::server_args::{ServerArgs, SlowRequestArgs};
 use crate::logs;
 use crate::server::{self, CoordinatorOptions, ReplicaOptions, ServerOptions, with_node};
+use crate::types::eviction::MemoryPolicy;
 use crate::types::limits::{GROUPS_MAX, MEMBERS_MAX, VNODES_MAX, WATCH_HISTORY_BYTES_DEFAULT};
 use crate::types::units::parse_bytes;
 
@@ -40,10 +41,18 @@ pub(super) struct DevArgs {
     /// The data directory. It is created if it does not exist
     #[arg(long, env = "SAGE_DATA", value_name = "DIR", default_value = "./sage-data")]
     data: PathBuf,
-    /// The memory limit of all nodes together; 0 for none. Above it, they refuse writes, but serve
-    /// reads and deletes. By default half of the memory
+    /// The memory limit of all nodes together; 0 for none. By default half of the memory
     #[arg(long, env = "SAGE_MAX_MEMORY", value_name = "SIZE", value_parser = parse_bytes)]
     max_memory: Option<u64>,
+    /// What happens at the memory limit
+    #[arg(
+        long,
+        env = "SAGE_MAX_MEMORY_POLICY",
+        value_name = "POLICY",
+        value_enum,
+        default_value_t
+    )]
+    max_memory_policy: MemoryPolicy,
     #[command(flatten)]
     slow: SlowRequestArgs,
 }
@@ -61,7 +70,7 @@ impl DevArgs {
     /// The nodes, which differ in their ports and directories.
     fn options(self) -> anyhow::Result<Vec<ServerOptions>> {
         ensure!(!self.data.as_os_str().is_empty(), "--data must name a directory");
-        let Self { shards, nodes, port, data, max_memory, .. } = self;
+        let Self { shards, nodes, port, data, max_memory, max_memory_policy, .. } = self;
         let Some(last) = port.checked_add(nodes - 1) else {
             bail!("--port {port} leaves no room for {nodes} nodes");
         };
@@ -79,6 +88,7 @@ impl DevArgs {
                 // All nodes are here, so they move together.
                 moved: true,
                 max_memory,
+                memory_policy: max_memory_policy,
                 watch_history,
                 ..ReplicaOptions::default()
             };

@@ -16,6 +16,7 @@ use crate::coordinator::session::Session;
 use crate::retry::{AttemptResult, Candidates, Contact, RequestKind};
 use crate::rpc::{CallError, Target};
 use crate::types::error::Error;
+use crate::types::eviction::MemoryReport;
 use crate::types::ids::GroupId;
 use crate::types::peer::Identity;
 use crate::types::topology::Group;
@@ -37,6 +38,7 @@ pub(super) struct GroupView {
 struct GroupState {
     leader: Option<Contact>,
     members: Vec<MemberState>,
+    memory: MemoryReport,
 }
 
 #[derive(Clone, Debug)]
@@ -68,7 +70,11 @@ impl GroupView {
             id: group.id,
             name: group.name.as_str().into(),
             session: Session::default(),
-            state: Mutex::new(GroupState { leader: None, members }),
+            state: Mutex::new(GroupState {
+                leader: None,
+                members,
+                memory: MemoryReport::default(),
+            }),
             turn: AtomicUsize::new(0),
             doubtful: AtomicBool::new(true),
             leader_changed: Notify::new(),
@@ -96,6 +102,11 @@ impl GroupView {
 
     pub(super) fn leader(&self) -> Option<Contact> {
         self.state.lock().leader.clone()
+    }
+
+    /// What the group has last reported about its memory.
+    pub(super) fn memory(&self) -> MemoryReport {
+        self.state.lock().memory
     }
 
     /// Waits until a member other than `old` leads.
@@ -159,6 +170,7 @@ impl GroupView {
         });
         let members = members.collect();
         state.members = members;
+        state.memory = report.memory;
         state.leader = report.leader.clone().map(Contact::from);
         self.doubtful.store(state.leader.is_none(), Ordering::Relaxed);
         self.leader_changed.notify_waiters();

@@ -61,6 +61,7 @@ use crate::rpc::Dialer;
 use crate::types::command::ClientWrite;
 use crate::types::deadline::Deadline;
 use crate::types::error::Error;
+use crate::types::eviction::MemoryReport;
 use crate::types::hash::Token;
 use crate::types::http::{ClusterBody, ReadyBody, RouteBody};
 use crate::types::key::Key;
@@ -266,6 +267,16 @@ impl<P: Peers> RedisKv for Coordinator<P> {
         deadline: Deadline,
     ) -> Vec<Option<Reply>> {
         self.router.execute(client, units, deadline.earlier_by(ROUTE_MARGIN)).await
+    }
+
+    fn memory(&self) -> MemoryReport {
+        let Ok(active) = self.dispatcher.ring.active() else { return MemoryReport::default() };
+        active
+            .groups
+            .iter()
+            .map(|group| group.memory())
+            .reduce(MemoryReport::and)
+            .unwrap_or_default()
     }
 }
 

@@ -33,6 +33,7 @@ mod http;
 mod leases;
 mod participant;
 pub(crate) mod read;
+pub(crate) mod recency;
 mod redis;
 #[cfg(test)]
 pub(crate) mod tests;
@@ -53,6 +54,7 @@ use crate::types::command::{Action, Batch, ClientWrite, Command, Outcome};
 use crate::types::distributed::{Step, StepReply, TxnMessage, TxnStep};
 use crate::types::error::{Error, Space};
 use crate::types::ids::Index;
+use crate::types::item::Version;
 use crate::types::key::Key;
 use crate::types::write_id::WriteId;
 
@@ -65,6 +67,8 @@ pub(crate) enum Job {
     Step(Arc<Step>),
     /// The end of its lease.
     CrossShard(Arc<TxnMessage>),
+    /// Evicts those of these keys that still have this version and are not locked.
+    Evict(Vec<(Key, Version)>),
     /// A change that needs no execution.
     Action(Action),
 }
@@ -74,7 +78,7 @@ impl Job {
     pub(crate) fn clients(&self) -> usize {
         match self {
             Self::Write(write, _) => write.clients(),
-            Self::Action(Action::EndTxn(TxnStep::Forget { .. })) => 0,
+            Self::Action(Action::EndTxn(TxnStep::Forget { .. })) | Self::Evict(_) => 0,
             Self::Step(_) | Self::CrossShard(_) | Self::Action(_) => 1,
         }
     }
@@ -199,6 +203,7 @@ impl Executor {
             Job::Write(write, write_id) => self.write(write, write_id.as_ref(), inputs),
             Job::Step(step) => self.step(step, inputs),
             Job::CrossShard(message) => self.end_lease(message, inputs),
+            Job::Evict(victims) => self.evict(victims, inputs),
             Job::Action(action) if self.is_slow(inputs, work::of_action(self.state(), action)) => {
                 Executed::Slow
             }

@@ -8,9 +8,9 @@ use keyspace::budget::Budget;
 use keyspace::error::{Abort, CommandError};
 use keyspace::{Base, Context, Keyspace, Permission, WriteSet, merge_keys, names};
 
-use crate::executor::Inputs;
 use crate::executor::leases::Leases;
 use crate::executor::tip::Overlay;
+use crate::executor::{Inputs, recency};
 use crate::planted::{self, Bug};
 use crate::store::state::State;
 use crate::types::clock::TimestampMs;
@@ -158,7 +158,9 @@ impl Base for View<'_> {
     }
 
     fn item(&self, key: &Key) -> Option<Item> {
-        self.overlay.get(key).map_or_else(|| self.state.map.get(key), |(_, item)| item.clone())
+        let written = self.overlay.get(key);
+        let item = written.map_or_else(|| self.state.map.get(key), |(_, item)| item.clone());
+        item.inspect(|_| recency::touch(key, self.now_us / 1000))
     }
 
     fn keys(&self, span: Span, now: TimestampMs) -> Box<dyn Iterator<Item = (Key, bool)> + '_> {

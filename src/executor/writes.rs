@@ -3,10 +3,11 @@
 use std::sync::Arc;
 
 use keyspace::error::{Abort, CommandError};
+use keyspace::event::KeyEvent;
 use keyspace::{Keyspace, WriteSet};
 
 use crate::executor::view::{Role, View};
-use crate::executor::{Executed, Executor, Inputs, http, redis};
+use crate::executor::{Executed, Executor, Inputs, http, recency, redis};
 use crate::planted::{self, Bug};
 use crate::store::dedup::keyed_id;
 use crate::store::state::State;
@@ -14,6 +15,7 @@ use crate::types::clock::TimestampMs;
 use crate::types::command::{Action, ClientWrite, Commit, Outcome};
 use crate::types::error::{Decline, Error};
 use crate::types::ids::Index;
+use crate::types::item::Version;
 use crate::types::key::Key;
 use crate::types::limits::SPAN_DELETES_MAX;
 use crate::types::moves::KeyedWriteId;
@@ -143,6 +145,24 @@ impl Executor {
                 more: locked.is_some() || keys.next().is_some(),
             }),
         }
+    }
+
+    pub(super) fn evict(&mut self, victims: &[(Key, Version)], inputs: &Inputs) -> Executed {
+        let (overlay, role) = (self.batches.tip.overlay(), Role::Writer(&self.leases));
+        let view = View { state: self.state(), overlay, role, client: None, now_us: self.now_us };
+        let (result, writes, _) = view.run(WriteSet::default(), (inputs.wall_ms, inputs), |db| {
+            for (key, version) in victims {
+                // A key that is locked or has moved stays.
+                if matches!(db.item(key), Ok(Some(item)) if item.version == *version)
+                    && db.delete(key, KeyEvent::Evicted).is_ok()
+                {
+                    recency::forget(key);
+                }
+            }
+            Ok(Output::Deleted { keys: 0, more: false })
+        });
+        let result = result.map_err(|_| Decline::Abandoned);
+        self.commit(Commit::default(), writes, Ids::default(), inputs.wall_ms, result)
     }
 
     /// The outcome of a write that must not be executed (again). It counts only once the current

@@ -97,6 +97,12 @@ impl Map {
         }
     }
 
+    /// A key, if the map has it.
+    pub fn find(&self, key: &Key) -> Option<Stored<'_>> {
+        let rank = self.records.search(key.as_bytes()).ok()?;
+        self.records.at(rank).map(|record| self.stored(record))
+    }
+
     /// The item of a key, unless it is small.
     pub(crate) fn get_large(&self, key: &Key) -> Option<&Item> {
         self.large.get(key)

@@ -15,6 +15,7 @@ pub mod consistency;
 pub mod deadline;
 pub mod distributed;
 pub mod error;
+pub mod eviction;
 #[cfg(any(test, feature = "fuzzing"))]
 pub(crate) mod fuzz;
 pub mod hash;

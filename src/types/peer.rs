@@ -13,6 +13,7 @@ use crate::types::clock::TimestampMs;
 use crate::types::command::{Action, Outcome};
 use crate::types::distributed::{OldTxns, Step, StepReply};
 use crate::types::error::Error;
+use crate::types::eviction::MemoryReport;
 use crate::types::http::ReplicaStatus;
 use crate::types::ids::{ClusterId, GroupId, Index, LogId, NodeId, RequestId, StateHash, Vote};
 use crate::types::kv::{KvReply, KvRequest};
@@ -238,6 +239,8 @@ pub struct Identity {
     pub protocol: u8,
     /// The version that its group's log may use.
     pub level: u8,
+    /// Its memory limit.
+    pub memory: MemoryReport,
 }
 
 impl Identity {

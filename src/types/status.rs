@@ -39,6 +39,7 @@ pub struct MemberStatus {
 }
 
 /// Body of `GET /status` and `GET /stats` of a replica.
+#[expect(clippy::struct_excessive_bools, reason = "independent properties")]
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
 pub struct ReplicaStatus {
     /// The identity of its data directory.
@@ -100,6 +101,8 @@ pub struct ReplicaStatus {
     pub memory: u64,
     /// The limit of that memory (`--max-memory`), in bytes.
     pub max_memory: Option<u64>,
+    /// Whether it evicts keys at that limit: `--max-memory-policy` allows it, and it has such keys.
+    pub evicts: bool,
     /// Whether its disk is nearly full. If so, it refuses writes of values while it leads.
     pub disk_full: bool,
     /// The ring that has claimed the group.

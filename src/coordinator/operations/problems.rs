@@ -174,7 +174,7 @@ fn memory(group: &GroupBody) -> Option<Finding> {
     let used = |replica: &ReplicaStatus| {
         Some((replica.memory_percent()?, node_of(&replica.url).to_owned()))
     };
-    let (percent, server) = group.replicas.iter().filter_map(used).max()?;
+    let (percent, server) = group.replicas.iter().filter(|it| !it.evicts).filter_map(used).max()?;
     (percent >= MEMORY_PERCENT_MAX).then(|| {
         (
             Severity::Warning,

@@ -38,8 +38,8 @@ use crate::raft::shared::memory_budget::MemoryBudget;
 use crate::raft::shared::storage::Storage;
 use crate::raft::tasks::scrub::{self, Scrub};
 use crate::raft::tasks::{
-    balance, compaction, comparison, defragmentation, disk_space, elections, expiry, leader_disk,
-    leader_failure, outage,
+    balance, compaction, comparison, defragmentation, disk_space, elections, eviction, expiry,
+    leader_disk, leader_failure, outage,
 };
 use crate::types::limits::{BACKUPS_IN_FLIGHT_MAX, REQUESTS_IN_FLIGHT_MAX};
 use crate::types::topology::Member;
@@ -147,6 +147,7 @@ impl Replica {
         self.spawn(defragmentation::run(state()));
         self.spawn(disk_space::run(storage()));
         self.spawn(elections::run(self.group.raft.clone(), Arc::clone(&counters)));
+        self.spawn(eviction::run(self.clone()));
         self.spawn(expiry::run(self.clone()));
         self.spawn(formation::found(self.clone()));
         self.spawn(formation::stay_voter(self.clone()));

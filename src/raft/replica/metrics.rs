@@ -96,6 +96,10 @@ impl Replica {
         report.gauge::<u64>("sage_memory_limit_bytes", "Limit of that memory", status.max_memory);
         let help = "Keys that were removed because their time to live ended";
         report.add("sage_expired_keys_total", help, self.changes.expired().clone());
+        let help = "Keys that were evicted at the memory limit";
+        report.add("sage_evicted_keys_total", help, self.changes.evicted().clone());
+        let help = "Whether this replica evicts keys at that limit, and so refuses no writes";
+        report.gauge("sage_memory_evicting", help, u64::from(status.evicts));
         let help = "The group's time minus this machine's wall clock";
         report.gauge("sage_clock_offset_seconds", help, seconds(status.clock_offset_ms));
         let help = "How often this machine's wall clock was set";

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use crate::raft::adapter::config::Timing;
+use crate::types::eviction::MemoryPolicy;
 use crate::types::limits::{
     MIN_FREE_DISK_DEFAULT, SCRUB_INTERVAL_DEFAULT, WATCH_HISTORY_BYTES_DEFAULT,
 };
@@ -36,6 +37,8 @@ pub(crate) struct ReplicaOptions {
     /// The memory that keys and values of all replicas in the process may take, in bytes; unlimited
     /// without it.
     pub(crate) max_memory: Option<u64>,
+    /// What happens at that limit.
+    pub(crate) memory_policy: MemoryPolicy,
     /// The space that stays free on the disk, in bytes.
     pub(crate) min_free_disk: u64,
     /// How often the replica reads its files to find damage; zero means never.
@@ -60,6 +63,7 @@ impl Default for ReplicaOptions {
             snapshot_log_bytes: 64 * 1024 * 1024,
             keep_log_entries: 50_000,
             max_memory: None,
+            memory_policy: MemoryPolicy::default(),
             min_free_disk: MIN_FREE_DISK_DEFAULT,
             scrub_interval: SCRUB_INTERVAL_DEFAULT,
             watch_history: WATCH_HISTORY_BYTES_DEFAULT,

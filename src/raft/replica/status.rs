@@ -11,6 +11,7 @@ use crate::raft::adapter::convert;
 use crate::raft::replica::Replica;
 use crate::raft::shared::memory_budget::MemoryBudget;
 use crate::types::error::Error;
+use crate::types::eviction::MemoryReport;
 use crate::types::http::{MemberStatus, ReadyBody, ReplicaStatus, Role};
 use crate::types::ids::{LogId, NodeId, Vote};
 use crate::types::peer::Identity;
@@ -42,6 +43,11 @@ impl Replica {
             zone: self.options.zone.clone(),
             protocol: protocol::versions().newest,
             level: state.level,
+            memory: MemoryReport {
+                max: self.options.max_memory.unwrap_or(0),
+                policy: self.options.memory_policy,
+                evicted_keys: self.changes.evicted().get(),
+            },
         }
     }
 
@@ -162,6 +168,7 @@ impl Replica {
             bytes: state.map.bytes(),
             memory: MemoryBudget::used(),
             max_memory: self.options.max_memory,
+            evicts: self.memory_budget.evicts(),
             disk_full: self.storage.reserve.is_full(),
             cluster: state.claim.as_ref().map(|claim| claim.topology.cluster),
             epoch: state.claim.as_ref().map_or(0, |claim| claim.topology.epoch),

@@ -9,6 +9,7 @@ use std::iter;
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::executor::recency;
 use crate::planted::{self, Bug};
 use crate::raft::replica::Replica;
 use crate::store::state::State;
@@ -65,9 +66,9 @@ impl Replica {
         if keys.iter().any(|key| state.is_undecided(key, state.clock)) {
             return Err(Decline::Abandoned.at(at));
         }
-        let mut room = TXN_READ_BYTES_MAX;
+        let (mut room, now) = (TXN_READ_BYTES_MAX, self.time.now().group_ms());
         let items = keys.iter().map(|key| {
-            let item = state.read(key)?;
+            let item = state.read(key)?.inspect(|_| recency::touch(key, now));
             let bytes = item.as_ref().map_or(0, |item| item.value.data.len());
             let too_long = || Decline::Impossible(OpError::TooLong.into()).at(at.clone());
             room = room.checked_sub(bytes).ok_or_else(too_long)?;
@@ -80,7 +81,7 @@ impl Replica {
         let version_floor =
             expired.map(|item| item.version + 1).fold(state.version_floor, Version::max);
         self.check_trusted()?;
-        Ok(ReadAll { at, now: self.time.now().group_ms(), items, version_floor })
+        Ok(ReadAll { at, now, items, version_floor })
     }
 
     /// Makes sure that the state is fresh enough for this consistency level.
@@ -148,7 +149,9 @@ impl Replica {
             Ok::<_, Error>((item, position(state)?))
         })?;
         self.check_trusted()?;
-        Ok(Read { at, now: self.time.now().group_ms(), item, lag_ms, page: None })
+        let now = self.time.now().group_ms();
+        let item = item.inspect(|_| recency::touch(key, now));
+        Ok(Read { at, now, item, lag_ms, page: None })
     }
 }
 

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use keyspace::event::KeyEvent;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
@@ -20,6 +21,7 @@ struct Feed {
     history: Mutex<History>,
     changed: Notify,
     expired: Counter,
+    evicted: Counter,
 }
 
 impl ChangeFeed {
@@ -27,7 +29,8 @@ impl ChangeFeed {
     pub(crate) fn new(bytes_max: u64, next: Index) -> Self {
         let bytes_max = usize::try_from(bytes_max).unwrap_or(usize::MAX);
         let history = Mutex::new(History::new(bytes_max, next));
-        Self(Arc::new(Feed { history, changed: Notify::new(), expired: Counter::default() }))
+        let (expired, evicted) = Default::default();
+        Self(Arc::new(Feed { history, changed: Notify::new(), expired, evicted }))
     }
 
     /// Adds the changes of entries. Call this before readers can see the new state, so that no
@@ -39,10 +42,14 @@ impl ChangeFeed {
         history.trim();
         for (index, events) in changes {
             any |= !events.is_empty();
-            let is_expiry = |event: &&HistoryEvent| matches!(event, HistoryEvent::Change(it) if it.change == Change::Expire);
-            let expired = events.iter().filter(is_expiry).count();
-            if expired > 0 {
-                self.0.expired.inc_by(expired as u64);
+            for event in &events {
+                match event {
+                    HistoryEvent::Change(it) if it.change == Change::Expire => self.0.expired.inc(),
+                    HistoryEvent::Change(it) if it.notice == Some(KeyEvent::Evicted) => {
+                        self.0.evicted.inc()
+                    }
+                    HistoryEvent::Change(_) | HistoryEvent::Moved(_) => continue,
+                };
             }
             history.record(index, events);
         }
@@ -55,6 +62,11 @@ impl ChangeFeed {
     /// The number of values that have expired.
     pub(crate) fn expired(&self) -> &Counter {
         &self.0.expired
+    }
+
+    /// The number of keys that were evicted.
+    pub(crate) fn evicted(&self) -> &Counter {
+        &self.0.evicted
     }
 
     /// Forgets all changes: a snapshot has replaced the state. Entry `next` comes next.

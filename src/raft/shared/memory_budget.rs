@@ -1,5 +1,5 @@
 //! Keeps this process within `--max-memory`: while it uses more, the leader refuses puts before it
-//! appends them to the log.
+//! appends them to the log, unless it [evicts](crate::raft::tasks::eviction) keys instead.
 //!
 //! All memory on the heap counts: keys and values, old values that a backup still reads, caches,
 //! requests and connections. Only the leader decides, because every replica applies
@@ -15,6 +15,8 @@
 
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
+use tokio::sync::watch;
+
 use crate::types::error::{Error, Space};
 use crate::types::limits::memory_for_moves;
 
@@ -25,6 +27,16 @@ const MEMORY_FREE_PERCENT: u64 = 5;
 /// bytes.
 const OLD_VALUES_BYTES_MAX: u64 = 32 * 1024 * 1024;
 
+/// Whether evicting keys makes room for writes.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Eviction {
+    /// The policy allows evicting no key of this group.
+    Impossible,
+    Possible,
+    /// Writes have outrun it, and must wait.
+    Behind,
+}
+
 /// The memory limit of the process.
 #[derive(Debug)]
 pub(crate) struct MemoryBudget {
@@ -32,12 +44,33 @@ pub(crate) struct MemoryBudget {
     max: u64,
     /// Whether the log says that puts are refused.
     is_exceeded: AtomicBool,
+    eviction: watch::Sender<Eviction>,
 }
 
 impl MemoryBudget {
     /// A limit of `max` bytes.
     pub(crate) fn new(max: Option<u64>) -> Self {
-        Self { max: max.unwrap_or(u64::MAX), is_exceeded: AtomicBool::new(false) }
+        let eviction = watch::Sender::new(Eviction::Impossible);
+        Self { max: max.unwrap_or(u64::MAX), is_exceeded: AtomicBool::new(false), eviction }
+    }
+
+    pub(crate) fn set_eviction(&self, new: Eviction) {
+        self.eviction.send_if_modified(|eviction| std::mem::replace(eviction, new) != new);
+    }
+
+    /// Whether keys are evicted at the limit, so that no write is refused.
+    pub(crate) fn evicts(&self) -> bool {
+        *self.eviction.borrow() != Eviction::Impossible
+    }
+
+    /// Whether writes must wait for [`MemoryBudget::caught_up`].
+    pub(crate) fn is_behind(&self) -> bool {
+        *self.eviction.borrow() == Eviction::Behind
+    }
+
+    /// Waits until eviction has caught up with the writes.
+    pub(crate) async fn caught_up(&self) {
+        self.eviction.subscribe().wait_for(|eviction| *eviction != Eviction::Behind).await.ok();
     }
 
     /// The memory that the process uses, in bytes.
@@ -51,7 +84,7 @@ impl MemoryBudget {
     /// [`Error::NoRoom`].
     pub(crate) fn check(&self) -> Result<(), Error> {
         let (memory, max_memory) = (Self::used(), self.max);
-        if memory > max_memory {
+        if memory > max_memory && !self.evicts() {
             if !self.is_exceeded.swap(true, Relaxed) {
                 tracing::warn!(memory, max_memory, "out of memory budget: refusing puts");
             }
@@ -71,7 +104,7 @@ impl MemoryBudget {
     /// # Errors
     /// [`Error::NoRoom`].
     pub(crate) fn check_for_move(&self) -> Result<(), Error> {
-        if Self::used() > memory_for_moves(self.max) {
+        if Self::used() > if self.evicts() { self.max } else { memory_for_moves(self.max) } {
             return Err(Error::NoRoom(Space::Memory { max: self.max }));
         }
         Ok(())
@@ -85,8 +118,9 @@ impl MemoryBudget {
 
     /// Whether a backup that began when the process used `before` bytes has to end: puts would soon
     /// fail because of the old values that it holds. A full server without writes can still be
-    /// backed up.
+    /// backed up. A cache is always full and busy, so it may exceed its limit by a quarter.
     pub(crate) fn must_end_backup(&self, before: u64) -> bool {
-        Self::used() > self.max.saturating_sub(OLD_VALUES_BYTES_MAX) && Self::has_grown(before)
+        let max = self.max.saturating_add(if self.evicts() { self.max / 4 } else { 0 });
+        Self::used() > max.saturating_sub(OLD_VALUES_BYTES_MAX) && Self::has_grown(before)
     }
 }

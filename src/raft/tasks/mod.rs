@@ -6,6 +6,7 @@ pub(crate) mod comparison;
 pub(crate) mod defragmentation;
 pub(crate) mod disk_space;
 pub(crate) mod elections;
+pub(crate) mod eviction;
 pub(crate) mod expiry;
 pub(crate) mod leader_disk;
 pub(crate) mod leader_failure;

@@ -16,6 +16,7 @@ use crate::resp::call::Call;
 use crate::resp::pace::pace;
 use crate::resp::session::Session;
 use crate::scripts::{Node, REDIS_VERSION};
+use crate::types::eviction::MemoryReport;
 use crate::types::host;
 use crate::types::status::Role;
 use crate::users::User;
@@ -46,13 +47,11 @@ const TUNING: &[&[u8]] = &[
     b"lua-time-limit",
     b"stream-node-max-*",
 ];
-/// The parameters that programs read at their start, and their values.
+/// The constant parameters that programs read at their start, and their values.
 const PARAMETERS: &[(&str, &str)] = &[
     ("appendfsync", "always"),
     ("appendonly", "yes"),
     ("databases", "16"),
-    ("maxmemory-policy", "noeviction"),
-    (EVENTS, ""),
     ("save", ""),
     ("timeout", "0"),
 ];
@@ -90,22 +89,25 @@ impl<K: RedisKv> Session<K> {
 
     /// `CONFIG`
     pub(super) async fn config(&self, call: &Call<'_>) -> Result<Reply, CommandError> {
-        let broker = &self.server.broker;
+        let (broker, memory) = (&self.server.broker, self.server.kv.memory());
+        let constants = PARAMETERS.iter().map(|(name, value)| (*name, (*value).to_owned()));
+        let parameters: Vec<_> = constants
+            .chain([(EVENTS, broker.events()), ("maxmemory", memory.max.to_string())])
+            .chain([("maxmemory-policy", memory.policy.name().to_owned())])
+            .collect();
         match () {
             () if call.is(1, "get") => {
                 let (mut known, mut steps) = (BTreeSet::new(), Steps::default());
                 for pattern in &call.args[2..] {
                     let pattern = Pattern::new(&pattern.to_ascii_lowercase(), &mut steps)?;
-                    for parameter @ (name, _) in PARAMETERS {
-                        if pattern.matches(name.as_bytes(), &mut steps) {
-                            known.insert(parameter);
-                        }
-                    }
+                    let all = parameters.iter();
+                    known.extend(
+                        all.filter(|(name, _)| pattern.matches(name.as_bytes(), &mut steps)),
+                    );
                     pace(&mut steps).await;
                 }
-                let pair = |(name, value): &(&str, &str)| {
-                    let value = if *name == EVENTS { broker.events() } else { (*value).to_owned() };
-                    (Reply::bulk(*name), Reply::bulk(value))
+                let pair = |(name, value): &(&str, String)| {
+                    (Reply::bulk(*name), Reply::bulk(value.as_str()))
                 };
                 Ok(Reply::Map(known.into_iter().map(pair).collect()))
             }
@@ -114,7 +116,7 @@ impl<K: RedisKv> Session<K> {
                 broker.set_events(&self.server.kv, call.arg(3)?, self.deadline).await?;
                 Ok(Reply::OK)
             }
-            () if call.is(1, "set") && is_set(&call.args[2..]) => Ok(Reply::OK),
+            () if call.is(1, "set") && is_set(&parameters, &call.args[2..]) => Ok(Reply::OK),
             () if call.is(1, "set") => {
                 let name = call.arg(2)?.escape_ascii();
                 Err(CommandError::error(format!(
@@ -138,6 +140,7 @@ impl<K: RedisKv> Server<K> {
         let uptime = self.started.elapsed().as_secs();
         let days = uptime / (24 * 60 * 60);
         let is_isolated = self.is_isolated();
+        let MemoryReport { max, policy, evicted_keys } = self.kv.memory();
         // Some clients wait for this before they subscribe. They must not wait at an isolated node.
         let is_loading =
             uptime < LOADING_SECS_MAX && !is_isolated && self.kv.ready().reason.is_some();
@@ -152,15 +155,16 @@ impl<K: RedisKv> Server<K> {
             (
                 "Memory",
                 format!(
-                    "used_memory:{}\r\nmaxmemory_policy:noeviction\r\nnumber_of_cached_scripts:{}\r\n",
+                    "used_memory:{}\r\nmaxmemory:{max}\r\nmaxmemory_policy:{}\r\nnumber_of_cached_scripts:{}\r\n",
                     resident_memory().unwrap_or_default(),
+                    policy.name(),
                     self.scripts.lock().len()
                 ),
             ),
             (
                 "Stats",
                 format!(
-                    "total_connections_received:{}\r\ntotal_commands_processed:{}\r\n",
+                    "total_connections_received:{}\r\ntotal_commands_processed:{}\r\nevicted_keys:{evicted_keys}\r\n",
                     self.last_client.load(Relaxed),
                     self.commands.load(Relaxed)
                 ),
@@ -211,16 +215,16 @@ impl<K: RedisKv> Node for Server<K> {
 }
 
 /// Whether a parameter has this value already, or no meaning here.
-fn is_set(words: &[Bytes]) -> bool {
+fn is_set(parameters: &[(&str, String)], words: &[Bytes]) -> bool {
     let [name, value] = words else { return false };
-    let is_same = |(other, held): &(&str, &str)| {
+    let is_same = |(other, held): &(&str, String)| {
         name.eq_ignore_ascii_case(other.as_bytes()) && value == held.as_bytes()
     };
     let mut steps = Steps::default();
     let is_tuning = |pattern: &&[u8]| {
         Pattern::new(pattern, &mut steps).is_ok_and(|pattern| pattern.matches(name, &mut steps))
     };
-    PARAMETERS.iter().any(is_same) || TUNING.iter().any(is_tuning)
+    parameters.iter().any(is_same) || TUNING.iter().any(is_tuning)
 }
 
 /// `COMMAND`. Without `COMMAND DOCS`, `redis-cli` shows the help that it brings along.

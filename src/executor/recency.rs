@@ -1,0 +1,58 @@
+//! When keys were last read in this process, for LRU eviction.
+//!
+//! A read must not change the replicated state, so the times are in a table of a fixed size, which
+//! forgets the oldest ones. A key that it doesn't have was last used when it was written. Threads
+//! may overwrite each other's entries, which only makes the estimate worse.
+
+use std::sync::OnceLock;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+
+use xxhash_rust::xxh3::xxh3_64;
+
+use crate::types::clock::TimestampMs;
+use crate::types::key::Key;
+
+/// An entry has the time in these bits, and a part of the key's hash in the others.
+const TIME: u64 = (1 << 44) - 1;
+
+/// The entries that a key may have: a set of a set-associative cache.
+type Set = [AtomicU64; 4];
+
+static TABLE: OnceLock<Box<[Set]>> = OnceLock::new();
+
+/// Starts to record reads, in this many bytes. Only the first call has an effect.
+pub(crate) fn enable(bytes: u64) {
+    let sets = usize::try_from(bytes).unwrap_or(0) / size_of::<Set>();
+    TABLE.get_or_init(|| (0..=sets).map(|_| Set::default()).collect());
+}
+
+/// Records a read.
+pub(crate) fn touch(key: &Key, now: TimestampMs) {
+    let Some((set, tag)) = set_of(key) else { return };
+    let oldest = || set.iter().min_by_key(|entry| entry.load(Relaxed) & TIME);
+    if let Some(entry) = find(set, tag).or_else(oldest) {
+        entry.store(tag | now & TIME, Relaxed);
+    }
+}
+
+/// The time of the last read, if it is known.
+pub(crate) fn last_read(key: &Key) -> Option<TimestampMs> {
+    let (set, tag) = set_of(key)?;
+    Some(find(set, tag)?.load(Relaxed) & TIME)
+}
+
+/// Frees the entry of a key.
+pub(super) fn forget(key: &Key) {
+    if let Some(entry) = set_of(key).and_then(|(set, tag)| find(set, tag)) {
+        entry.store(0, Relaxed);
+    }
+}
+
+fn set_of(key: &Key) -> Option<(&'static Set, u64)> {
+    let (table, hash) = (TABLE.get()?, xxh3_64(key.as_bytes()));
+    Some((&table[usize::try_from((hash & TIME) % table.len() as u64).ok()?], hash & !TIME))
+}
+
+fn find(set: &Set, tag: u64) -> Option<&AtomicU64> {
+    set.iter().find(|entry| entry.load(Relaxed) & !TIME == tag)
+}

@@ -1,0 +1,229 @@
+//! Evicts keys, so that the process stays within `--max-memory`. The leader chooses the victims
+//! from a random sample, as Redis does, and logs their deletion. `docs/decisions/eviction.md` has
+//! the reasons.
+//!
+//! The limit is for the whole heap, but evicting until the heap shrinks would empty the cache:
+//! while a snapshot is written, deleted keys stay in memory. So the maps get a budget, the limit
+//! minus the least that everything else has lately needed. The replicas of a process share it.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+
+use futures::future::try_join_all;
+use keyspace::names;
+use parking_lot::Mutex;
+use tokio::time::{Instant, sleep};
+
+use crate::executor::{Job, recency};
+use crate::raft::replica::Replica;
+use crate::raft::shared::memory_budget::{Eviction, MemoryBudget};
+use crate::store::blocking::blocking;
+use crate::store::map::{Map, Stored};
+use crate::store::state::State;
+use crate::types::deadline::Deadline;
+use crate::types::eviction::MemoryPolicy;
+use crate::types::host;
+use crate::types::ids::NodeId;
+use crate::types::item::Version;
+use crate::types::key::Key;
+
+const CHECK_INTERVAL: Duration = Duration::from_millis(20);
+const EVICTION_TIMEOUT: Duration = Duration::from_secs(2);
+/// Memory besides the maps counts once it has been in use for this long.
+const OVERHEAD_WINDOW: Duration = Duration::from_secs(10);
+/// Writes wait while the map is this many bytes too large.
+const EXCESS_BYTES_MAX: u64 = 8 * 1024 * 1024;
+/// The keys that are sampled for each victim, and in all at least.
+const SAMPLES_PER_VICTIM: usize = 8;
+const SAMPLES_MIN: usize = 256;
+/// The most victims of one sample, and of one job.
+const VICTIMS_MAX: usize = 8192;
+const JOB_VICTIMS_MAX: usize = 512;
+
+/// The maps of all replicas in this process.
+static MAPS: Mutex<BTreeMap<NodeId, Usage>> = Mutex::new(BTreeMap::new());
+
+#[derive(Clone, Copy, Debug)]
+struct Usage {
+    bytes: u64,
+    /// Whether the policy allows evicting any of its keys.
+    can_shrink: bool,
+}
+
+/// A replica's place in [`MAPS`].
+struct Registration(NodeId);
+
+impl Registration {
+    /// Records the replica's usage, and returns that of all.
+    fn update(&self, usage: Usage) -> Vec<Usage> {
+        let mut maps = MAPS.lock();
+        maps.insert(self.0, usage);
+        maps.values().copied().collect()
+    }
+}
+
+impl Drop for Registration {
+    fn drop(&mut self) {
+        MAPS.lock().remove(&self.0);
+    }
+}
+
+/// Evicts keys for as long as the replica runs, if it has a limit and a policy that allows it.
+pub(crate) async fn run(replica: Replica) {
+    let policy = replica.options.memory_policy;
+    let Some(max) = replica.options.max_memory.filter(|_| policy != MemoryPolicy::Noeviction)
+    else {
+        return;
+    };
+    let (registration, mut overhead) = (Registration(replica.group.me.node), Minimum::default());
+    loop {
+        let own = replica.state.read(|state| Usage {
+            bytes: state.map.memory(),
+            can_shrink: policy == MemoryPolicy::AllkeysLru || state.map.next_expiry(0).is_some(),
+        });
+        let (all, used) = (registration.update(own), MemoryBudget::used());
+        if used > max / 2 && policy != MemoryPolicy::VolatileTtl {
+            recency::enable(max / 32);
+        }
+        let overhead = overhead.with(used.saturating_sub(all.iter().map(|it| it.bytes).sum()));
+        // A little stays free, so that a group with nothing to evict can still write.
+        let budget = max - max / 64 - overhead.min(max / 2);
+        let excess = own.bytes.saturating_sub(fair_share(&all, budget));
+        let has_evicted = if own.can_shrink && excess > 0 && replica.group.leads() {
+            replica.evict(excess).await
+        } else {
+            let eviction = if own.can_shrink { Eviction::Possible } else { Eviction::Impossible };
+            replica.memory_budget.set_eviction(eviction);
+            false
+        };
+        if !has_evicted || excess < EXCESS_BYTES_MAX / 8 {
+            sleep(CHECK_INTERVAL).await;
+        }
+    }
+}
+
+impl Replica {
+    /// Evicts keys of up to `excess` bytes. Returns whether the jobs were applied.
+    async fn evict(&self, excess: u64) -> bool {
+        let (state, policy) = (self.state.frozen(), self.options.memory_policy);
+        let victims = blocking(move || victims(&state, policy, excess)).await.unwrap_or_default();
+        self.memory_budget.set_eviction(match () {
+            () if victims.is_empty() => Eviction::Impossible,
+            () if excess > EXCESS_BYTES_MAX => Eviction::Behind,
+            () => Eviction::Possible,
+        });
+        let deadline = Deadline::after(EVICTION_TIMEOUT);
+        let submit = |victims: &[_]| self.submit(Job::Evict(victims.to_vec()), deadline);
+        try_join_all(victims.chunks(JOB_VICTIMS_MAX).map(submit)).await.is_ok()
+            && !victims.is_empty()
+    }
+}
+
+/// The most bytes that a map may take so that all fit into `budget` (max-min fairness).
+fn fair_share(maps: &[Usage], budget: u64) -> u64 {
+    let fixed: u64 = maps.iter().filter(|map| !map.can_shrink).map(|map| map.bytes).sum();
+    let mut sizes: Vec<u64> = maps.iter().filter(|map| map.can_shrink).map(|it| it.bytes).collect();
+    sizes.sort_unstable();
+    let mut left = budget.saturating_sub(fixed);
+    for (smaller, size) in sizes.iter().enumerate() {
+        let share = left / (sizes.len() - smaller) as u64;
+        if *size > share {
+            return share;
+        }
+        left -= size;
+    }
+    u64::MAX
+}
+
+/// Keys of about `excess` bytes, or fewer, in the order in which the policy gives them up.
+fn victims(state: &State, policy: MemoryPolicy, excess: u64) -> Vec<(Key, Version)> {
+    let map = &state.map;
+    let average = map.memory() / map.len().max(1) as u64;
+    let wanted = usize::try_from(excess / average.max(1) + 1).unwrap_or(0).min(VICTIMS_MAX);
+    let samples = (wanted * SAMPLES_PER_VICTIM).max(SAMPLES_MIN);
+    let expiring = |(_, key): (_, Key)| map.find(&key);
+    let is_evictable = |Stored { key, header, .. }: &Stored<'_>| {
+        state.check_owned(key).is_ok()
+            && !names::is_internal(key)
+            && !state.open_txns.locks(key)
+            && !header.expires.has_passed(state.clock)
+    };
+    let mut candidates: Vec<Stored<'_>> = match policy {
+        MemoryPolicy::Noeviction => Vec::new(),
+        MemoryPolicy::AllkeysLru => sample(map.len(), samples)
+            .filter_map(|rank| map.range(rank..rank + 1).next().filter(is_evictable))
+            .collect(),
+        MemoryPolicy::VolatileLru => sample(map.expiries(0).len(), samples)
+            .filter_map(|rank| expiring(map.expiries(rank).next()?).filter(is_evictable))
+            .collect(),
+        MemoryPolicy::VolatileTtl => {
+            map.expiries(0).filter_map(expiring).filter(is_evictable).take(wanted).collect()
+        }
+    };
+    if policy != MemoryPolicy::VolatileTtl {
+        candidates.sort_by_cached_key(|it| recency::last_read(&it.key).max(Some(it.header.ts)));
+    }
+    let mut freed = 0;
+    let needed = candidates.into_iter().take(wanted).take_while(|victim| {
+        let is_needed = freed < excess;
+        freed += Map::memory_of(victim) as u64;
+        is_needed
+    });
+    needed.map(|victim| (victim.key, victim.header.version)).collect()
+}
+
+/// Up to `count` different random numbers below `len`, in ascending order.
+fn sample(len: usize, count: usize) -> impl Iterator<Item = usize> {
+    let count = count.min(len);
+    (0..count).map(move |part| {
+        let (from, to) = (part * len / count, (part + 1) * len / count);
+        from + usize::try_from(host::random()).unwrap_or(0) % (to - from)
+    })
+}
+
+/// The least value within [`OVERHEAD_WINDOW`].
+#[derive(Default)]
+struct Minimum {
+    /// Both the times and the values ascend.
+    candidates: VecDeque<(Instant, u64)>,
+}
+
+impl Minimum {
+    fn with(&mut self, value: u64) -> u64 {
+        let now = Instant::now();
+        self.candidates.retain(|(at, other)| *other < value && now - *at < OVERHEAD_WINDOW);
+        self.candidates.push_back((now, value));
+        self.candidates[0].1
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::collection::vec;
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        #[test]
+        fn maps_shrink_to_the_budget_and_no_further(
+            maps in vec((0..1000_u64, any::<bool>()), 1..6), budget in 0..4000_u64,
+        ) {
+            let maps = maps.into_iter().map(|(bytes, can_shrink)| Usage { bytes, can_shrink });
+            let maps: Vec<Usage> = maps.collect();
+            let total = |share: u64| -> u64 {
+                maps.iter().map(|it| if it.can_shrink { it.bytes.min(share) } else { it.bytes }).sum()
+            };
+            let share = fair_share(&maps, budget);
+            prop_assert!(total(share) <= budget.max(total(0)));
+            prop_assert!(share == u64::MAX || total(share + 1) > budget);
+        }
+
+        #[test]
+        fn a_sample_has_different_ranks(len in 0..300_usize, count in 0..300_usize) {
+            let ranks: Vec<usize> = sample(len, count).collect();
+            prop_assert_eq!(ranks.len(), len.min(count));
+            prop_assert!(ranks.is_sorted_by(|a, b| a < b) && ranks.iter().all(|rank| *rank < len));
+        }
+    }
+}

@@ -1,0 +1,54 @@
+//! What a server does at its memory limit.
+
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+/// Which keys a leader deletes to stay within `--max-memory`. The names are those of Redis.
+#[derive(
+    Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema, clap::ValueEnum,
+)]
+#[serde(rename_all = "kebab-case")]
+pub enum MemoryPolicy {
+    /// Refuse writes that add data, and serve reads and deletes
+    #[default]
+    Noeviction,
+    /// Evict the least recently used keys
+    AllkeysLru,
+    /// Evict the least recently used of the keys that expire
+    VolatileLru,
+    /// Evict the keys that expire next
+    VolatileTtl,
+}
+
+impl MemoryPolicy {
+    /// The value of Redis's `maxmemory-policy`.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Noeviction => "noeviction",
+            Self::AllkeysLru => "allkeys-lru",
+            Self::VolatileLru => "volatile-lru",
+            Self::VolatileTtl => "volatile-ttl",
+        }
+    }
+}
+
+/// What Redis clients learn about the memory limit of a group or a cluster.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct MemoryReport {
+    /// `--max-memory`, in bytes; 0 without a limit.
+    pub max: u64,
+    /// `--max-memory-policy`
+    pub policy: MemoryPolicy,
+    /// The evictions that the reporting replicas have applied since they started.
+    pub evicted_keys: u64,
+}
+
+impl MemoryReport {
+    /// The report of two groups: the lower limit with its policy, and all evictions.
+    #[must_use]
+    pub fn and(self, other: Self) -> Self {
+        let lower =
+            if other.max > 0 && !(1..=other.max).contains(&self.max) { other } else { self };
+        Self { evicted_keys: self.evicted_keys.saturating_add(other.evicted_keys), ..lower }
+    }
+}
