@@ -55,7 +55,7 @@ pub enum Want {
         keys_only: bool,
     },
     /// A step of `SCAN`: a page of about this many keys, without values. It ends at the last key of
-    /// some group's part, which that group [saves](keyspace::scan::save_cursor) as a cursor.
+    /// some group's part, which that group [saves](keyspace::scan::share_cursor) as a cursor.
     Step(u32),
     /// The key of such a cursor, as a [`Found::Sample`].
     Cursor(u64),

@@ -26,6 +26,8 @@ const CURSOR_MASK: u64 = (1 << 53) - 1;
 /// that was used is kept apart, for retries, so that a fast scan doesn't displace a slow one.
 static UNUSED: Mutex<Generations> = Mutex::new(Generations::EMPTY);
 static USED: Mutex<Generations> = Mutex::new(Generations::EMPTY);
+/// The cursors that a leader keeps for other nodes. Most are never asked for.
+static SHARED: Mutex<Generations> = Mutex::new(Generations::EMPTY);
 
 /// When the young generation is full, it replaces the old one.
 struct Generations {
@@ -51,14 +53,31 @@ impl Generations {
 /// Returns the cursor for the keys after `last`, and remembers it in this process. It is the same
 /// in every process.
 pub fn save_cursor(last: Key) -> u64 {
-    let cursor = (xxh3_64(last.as_bytes()) & CURSOR_MASK).max(1);
+    let cursor = cursor_after(last.as_bytes());
     UNUSED.lock().insert(cursor, last);
     cursor
+}
+
+/// Remembers that a step of another node's scan over `span` has ended at `last`.
+pub fn share_cursor(span: &Span, last: Key) {
+    let mut shared = SHARED.lock();
+    // The span of a further step begins right after the key of its cursor.
+    if let Some(previous) = span.from.strip_suffix(&[0]).map(cursor_after)
+        && let Some(key) = shared.remove(previous)
+    {
+        USED.lock().insert(previous, key);
+    }
+    shared.insert(cursor_after(last.as_bytes()), last);
+}
+
+fn cursor_after(last: &[u8]) -> u64 {
+    (xxh3_64(last) & CURSOR_MASK).max(1)
 }
 
 /// The last key before a cursor, if this process remembers it.
 pub fn use_cursor(cursor: u64) -> Option<Key> {
     let unused = UNUSED.lock().remove(cursor);
+    let unused = SHARED.lock().remove(cursor).or(unused);
     let mut used = USED.lock();
     let last = unused.or_else(|| used.remove(cursor))?;
     used.insert(cursor, last.clone());

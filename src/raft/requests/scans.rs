@@ -4,7 +4,7 @@
 //! The work of one call is bounded: a page by its keys and bytes, and a count lets others run after
 //! every [`COUNT_STEP_KEYS`] keys.
 
-use keyspace::scan::{save_cursor, use_cursor};
+use keyspace::scan::{share_cursor, use_cursor};
 
 use crate::raft::replica::Replica;
 use crate::raft::requests::reads::position;
@@ -49,7 +49,7 @@ impl Replica {
                 if let Found::Page { items, .. } = &page
                     && let Some(last) = items.last()
                 {
-                    save_cursor(last.key.clone());
+                    share_cursor(&scan.span, last.key.clone());
                 }
                 page
             }
