@@ -213,6 +213,12 @@ fn restore(
     if item.is_expired(db.now()) {
         return Err(OpError::Expired.into());
     }
+    // Only the last page decides which value counts, because the key may change between pages.
+    if let Some(page) = restored.page.filter(|page| !page.is_last()) {
+        stage_page(db, &staging_key(key, &item, page), &item, page)?;
+        return Ok(written(0, false, item.expires));
+    }
+    let staging = restored.page.map(|page| (staging_key(key, &item, page), page));
     if let Some(held) = db.item(key)? {
         db.budget.step(held.value.data.len().min(item.value.data.len()))?;
         let records = held.value.as_collection().map(Collection::records);
@@ -227,45 +233,48 @@ fn restore(
             Merge::Newest => held.ts >= item.ts,
         };
         if counts || is_same {
-            return Ok(written(held.version, !is_same, held.expires));
+            let kept = written(held.version, !is_same, held.expires);
+            if let Some((staging, _)) = &staging {
+                db.delete(staging, None)?;
+            }
+            return Ok(kept);
         }
     }
     let expires = item.expires;
-    let version = match restored.page {
-        Some(page) => restore_page(db, key, &item, page)?,
+    let version = match staging {
+        Some((staging, page)) => {
+            stage_page(db, &staging, &item, page)?;
+            db.restore_staged(key, &staging, (item.ts, item.version, item.expires))?
+        }
         None => db.restore(key, item)?,
     };
     Ok(written(version, false, expires))
 }
 
-/// Adds a page to those that wait in a staging key. The last one moves them all to `key`, so no
-/// client sees a partial collection. Returns the key's version then, and 0 before.
-fn restore_page(
-    db: &mut Keyspace<'_>,
-    key: &Key,
-    item: &Item,
-    page: Page,
-) -> Result<Version, Stop> {
-    let elements = item.value.as_collection().ok_or(OpError::WrongType)?;
-    let id = sha256(&codec::encode(&(key, item.ts, item.version, elements.kind(), page.of)));
+/// Where the pages of a collection wait for the last one, so that no client sees only a part.
+fn staging_key(key: &Key, item: &Item, page: Page) -> Key {
+    let kind = item.value.as_collection().map(Collection::kind);
+    let id = sha256(&codec::encode(&(key, item.ts, item.version, kind, page.of)));
     let id = u128::from_be_bytes(id.as_ref().first_chunk().copied().unwrap_or_default());
-    let staging = names::staging(Token::of_key(key).0, id);
+    names::staging(Token::of_key(key).0, id)
+}
+
+/// Adds a page to a staging key, unless it is there already.
+fn stage_page(db: &mut Keyspace<'_>, staging: &Key, item: &Item, page: Page) -> Result<(), Stop> {
+    let elements = item.value.as_collection().ok_or(OpError::WrongType)?;
     let staged = |db: &Keyspace<'_>| {
-        let held = db.item(&staging)?.and_then(|item| item.value.as_collection());
+        let held = db.item(staging)?.and_then(|item| item.value.as_collection());
         Ok::<_, CommandError>(held.map_or(0, Collection::records))
     };
     if staged(db)? == page.from {
-        db.stage(&staging, elements, Expiry::after(db.now(), STAGING_TTL_MS))?;
+        db.stage(staging, elements, Expiry::after(db.now(), STAGING_TTL_MS))?;
         if staged(db)? != page.to {
             return Err(OpError::MissingPage.into());
         }
     } else if staged(db)? < page.to {
         return Err(OpError::MissingPage.into());
     }
-    if !page.is_last() {
-        return Ok(0);
-    }
-    Ok(db.restore_staged(key, &staging, (item.ts, item.version, item.expires))?)
+    Ok(())
 }
 
 fn written(version: Version, existed: bool, expires: Expiry) -> KeyWritten {
