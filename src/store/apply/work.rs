@@ -4,7 +4,6 @@
 use bytes::Bytes;
 use keyspace::Effect;
 use keyspace::chunk::Chunk;
-use keyspace::collections::Mutation;
 use keyspace::effect::EffectOp;
 
 use crate::store::state::State;
@@ -48,13 +47,9 @@ pub(crate) fn of_item(item: &Item) -> usize {
 fn of_chunk(chunk: &Chunk) -> usize {
     match chunk {
         Chunk::Put(item) => of_item(item),
-        Chunk::Mutate(mutations) => 1 + mutations.iter().map(of_mutation).sum::<usize>(),
+        Chunk::Mutate(mutations) => 1 + mutations.iter().map(|it| 1 + it.work(None)).sum::<usize>(),
         Chunk::Delete | Chunk::Begin(_) | Chunk::End { .. } => 1,
     }
-}
-
-fn of_mutation(mutation: &Mutation) -> usize {
-    1 + mutation.work(usize::MAX)
 }
 
 fn of_effects(state: &State, effects: &[Effect]) -> usize {
@@ -64,7 +59,10 @@ fn of_effects(state: &State, effects: &[Effect]) -> usize {
         let held =
             || state.map.get_large(effect.input()).map_or(0, |item| Bytes::len(&item.value.data));
         let bytes = match &effect.op {
-            EffectOp::Mutate(mutation) => return of_mutation(mutation),
+            EffectOp::Mutate(mutation) => {
+                let held = state.map.get_large(&effect.key);
+                return 1 + mutation.work(held.and_then(|item| item.value.as_collection()));
+            }
             EffectOp::Delete | EffectOp::Publish(_) | EffectOp::Notify => return 1,
             EffectOp::Put { .. } | EffectOp::Restore(_) => effect.bytes(),
             EffectOp::Splice { offset, data } => {

@@ -25,6 +25,7 @@ pub use self::patch::Patch;
 pub use self::score::Score;
 pub use self::set::{Set, SetMutation};
 pub use self::sorted_set::{SortedSet, SortedSetMutation};
+use self::stream::{Consumer, GroupMutation};
 pub use self::stream::{Stream, StreamMutation};
 use self::table::Table;
 pub use crate::element::Element;
@@ -274,11 +275,25 @@ impl Collection {
 }
 
 impl Mutation {
-    /// About the time that applying this to a collection with `len` elements takes, in
-    /// microseconds.
-    pub fn work(&self, len: usize) -> usize {
-        let removed = if let Self::SortedSet(it) = self { it.removed_range().min(len) } else { 0 };
-        self.bytes() / BYTES_PER_MICROSECOND + removed.min(len - removed)
+    /// About the time that applying this to a collection takes, in microseconds. Without the
+    /// collection, it is an estimate from the mutation alone.
+    pub fn work(&self, held: Option<&Collection>) -> usize {
+        let removed = match (self, held) {
+            (Self::SortedSet(mutation), _) => {
+                let len = held.map_or(usize::MAX, Collection::len);
+                let removed = mutation.removed_range().min(len);
+                removed.min(len - removed)
+            }
+            (
+                Self::Stream(StreamMutation::Group(group, GroupMutation::DeleteConsumer(name))),
+                Some(Collection::Stream(stream)),
+            ) => stream
+                .group(group)
+                .and_then(|it| it.consumer(name))
+                .map_or(0, Consumer::pending_count),
+            _ => 0,
+        };
+        self.bytes() / BYTES_PER_MICROSECOND + removed
     }
 }
 

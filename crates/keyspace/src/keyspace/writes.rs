@@ -157,7 +157,7 @@ impl Keyspace<'_> {
             return Err(CommandError::wrong_type());
         }
         let held = self.stored(key).and_then(|item| item.value.as_collection());
-        self.budget.afford(mutation.work(held.map_or(0, Collection::len)))?;
+        self.budget.afford(mutation.work(held))?;
         let version = self.record(key, EffectOp::Mutate(mutation), event.into())?;
         match self.stored(key).and_then(|item| item.value.as_collection()) {
             Some(collection) if !collection.is_absent() => Ok(version),
