@@ -26,6 +26,8 @@ const MEMORY_FREE_PERCENT: u64 = 5;
 /// The memory that replaced values may take while a backup or a move still reads an old state, in
 /// bytes.
 const OLD_VALUES_BYTES_MAX: u64 = 32 * 1024 * 1024;
+/// See [`MemoryBudget::margin`].
+const CACHE_MARGIN_BYTES_MIN: u64 = 128 * 1024 * 1024;
 
 /// Whether evicting keys makes room for writes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -58,9 +60,15 @@ impl MemoryBudget {
         self.eviction.send_if_modified(|eviction| std::mem::replace(eviction, new) != new);
     }
 
-    /// Whether keys are evicted at the limit, so that no write is refused.
+    /// Whether keys are evicted at the limit, instead of refusing writes.
     pub(crate) fn evicts(&self) -> bool {
         *self.eviction.borrow() != Eviction::Impossible
+    }
+
+    /// By how many bytes a cache may exceed the limit before it refuses puts. Evicting frees nothing
+    /// that a snapshot, a backup or a move still reads.
+    fn margin(&self) -> u64 {
+        if self.evicts() { (self.max / 2).max(CACHE_MARGIN_BYTES_MIN) } else { 0 }
     }
 
     /// Whether writes must wait for [`MemoryBudget::caught_up`].
@@ -84,7 +92,7 @@ impl MemoryBudget {
     /// [`Error::NoRoom`].
     pub(crate) fn check(&self) -> Result<(), Error> {
         let (memory, max_memory) = (Self::used(), self.max);
-        if memory > max_memory && !self.evicts() {
+        if memory > max_memory && memory > max_memory.saturating_add(self.margin()) {
             if !self.is_exceeded.swap(true, Relaxed) {
                 tracing::warn!(memory, max_memory, "out of memory budget: refusing puts");
             }
@@ -118,9 +126,9 @@ impl MemoryBudget {
 
     /// Whether a backup that began when the process used `before` bytes has to end: puts would soon
     /// fail because of the old values that it holds. A full server without writes can still be
-    /// backed up. A cache is always full and busy, so it may exceed its limit by a quarter.
+    /// backed up.
     pub(crate) fn must_end_backup(&self, before: u64) -> bool {
-        let max = self.max.saturating_add(if self.evicts() { self.max / 4 } else { 0 });
+        let max = self.max.saturating_add(self.margin());
         Self::used() > max.saturating_sub(OLD_VALUES_BYTES_MAX) && Self::has_grown(before)
     }
 }

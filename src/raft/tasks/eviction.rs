@@ -30,7 +30,7 @@ use crate::types::key::Key;
 const CHECK_INTERVAL: Duration = Duration::from_millis(20);
 const EVICTION_TIMEOUT: Duration = Duration::from_secs(2);
 /// Memory besides the maps counts once it has been in use for this long.
-const OVERHEAD_WINDOW: Duration = Duration::from_secs(10);
+const OVERHEAD_WINDOW: Duration = Duration::from_secs(60);
 /// Writes wait while the map is this many bytes too large.
 const EXCESS_BYTES_MAX: u64 = 8 * 1024 * 1024;
 /// The keys that are sampled for each victim, and in all at least.
