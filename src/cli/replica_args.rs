@@ -41,9 +41,10 @@ pub(super) struct ReplicaArgs {
     /// The longest time without a leader before a follower starts an election
     #[arg(long, env = "SAGE_ELECTION_TIMEOUT_MAX", value_name = "TIME", default_value = "1s", value_parser = parse_duration)]
     election_timeout_max: Duration,
-    /// Take a snapshot whenever the log has grown by this size
-    #[arg(long, env = "SAGE_SNAPSHOT_LOG_SIZE", value_name = "SIZE", default_value = "64MiB", value_parser = parse_bytes)]
-    snapshot_log_size: u64,
+    /// Take a snapshot whenever the log has grown by this size. By default half the size of the
+    /// data, from 64 MiB to 2 GiB
+    #[arg(long, env = "SAGE_SNAPSHOT_LOG_SIZE", value_name = "SIZE", value_parser = parse_bytes)]
+    snapshot_log_size: Option<u64>,
     /// The number of log entries to keep after a snapshot, for slow followers
     #[arg(long, env = "SAGE_KEEP_LOG_ENTRIES", value_name = "N", default_value_t = 50_000)]
     keep_log_entries: u64,
@@ -93,7 +94,7 @@ impl ReplicaArgs {
             self.quorum
         );
         ensure!(
-            self.snapshot_log_size >= SNAPSHOT_LOG_BYTES_MIN,
+            self.snapshot_log_size.is_none_or(|size| size >= SNAPSHOT_LOG_BYTES_MIN),
             "--snapshot-log-size must be at least 64KiB"
         );
         ensure!(!self.data.as_os_str().is_empty(), "--data must name a directory");

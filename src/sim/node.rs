@@ -336,7 +336,7 @@ fn options(place: Place, group: usize, peers: Vec<String>) -> ReplicaOptions {
         url: net::url(place),
         peers,
         default_name: format!("sim-{group}"),
-        snapshot_log_bytes: SNAPSHOT_LOG_BYTES,
+        snapshot_log_bytes: Some(SNAPSHOT_LOG_BYTES),
         keep_log_entries: KEEP_LOG_ENTRIES,
         min_free_disk: 0,
         scrub_interval: Duration::ZERO,

@@ -30,8 +30,8 @@ pub(crate) struct ReplicaOptions {
     pub(crate) quorum: u32,
     /// Heartbeats and elections.
     pub(crate) timing: Timing,
-    /// A snapshot is taken after this many bytes of log.
-    pub(crate) snapshot_log_bytes: u64,
+    /// A snapshot is taken after this many bytes of log; by default, that depends on the state.
+    pub(crate) snapshot_log_bytes: Option<u64>,
     /// The entries that stay in the log behind a snapshot, for followers that lag a little.
     pub(crate) keep_log_entries: u64,
     /// The memory that keys and values of all replicas in the process may take, in bytes; unlimited
@@ -60,7 +60,7 @@ impl Default for ReplicaOptions {
             default_name: String::new(),
             quorum: 1,
             timing: Timing::default(),
-            snapshot_log_bytes: 64 * 1024 * 1024,
+            snapshot_log_bytes: None,
             keep_log_entries: 50_000,
             max_memory: None,
             memory_policy: MemoryPolicy::default(),

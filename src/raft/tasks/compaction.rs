@@ -29,6 +29,10 @@ use crate::types::limits::WAL_SEGMENT_BYTES_DEFAULT;
 /// bytes. A restart reads all of it.
 const LOG_HELD_BYTES_MAX: u64 = 4 * 1024 * 1024 * 1024;
 
+/// The range of [`default_limit`].
+const LOG_BYTES_MIN: u64 = 64 * 1024 * 1024;
+const LOG_BYTES_MAX: u64 = 2 * 1024 * 1024 * 1024;
+
 /// How often the length of the log is checked.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// For a follower that receives a snapshot, the log may become this many times as long as the
@@ -36,20 +40,20 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 const HELD_SHARE: u64 = 2;
 
 /// Takes snapshots and purges the log for as long as the replica runs. A snapshot is due after
-/// `limit` bytes of log.
+/// `given` bytes of log, or else as [`default_limit`] says.
 pub(crate) async fn run(
     group: Arc<Group>,
     storage: Arc<Storage>,
     state: SharedState,
     sends: SnapshotSends,
-    limit: u64,
+    given: Option<u64>,
 ) {
     let Storage { wal, snapshots, .. } = &*storage;
-    let bytes_max = limit.saturating_add(WAL_SEGMENT_BYTES_DEFAULT).saturating_mul(2);
+    let limit = || given.unwrap_or_else(|| state.read(default_limit));
     let mut ticks = tokio::time::interval(CHECK_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
     // The log of the previous process counts, too, once it is applied.
-    let mut schedule = SnapshotSchedule::new(limit, wal.bytes());
+    let mut schedule = SnapshotSchedule::new(limit(), wal.bytes());
     let newest = || snapshots.newest()?.last.map(|id| id.index);
     let mut before = newest();
     let mut seen = wal.bytes_appended();
@@ -61,8 +65,10 @@ pub(crate) async fn run(
         let applied = state.applied_index();
         if newest() != before {
             before = newest();
+            schedule.limit = limit();
             schedule.completed();
         }
+        let bytes_max = schedule.limit.saturating_add(WAL_SEGMENT_BYTES_DEFAULT).saturating_mul(2);
         let needs_log = group.leads() && sends.need_log(|follower| lag(&group, applied, follower));
         let held = if needs_log { held_bytes(&storage, schedule.bytes) } else { 0 };
         // The next snapshot is about as large as the newest one, or smaller if keys were deleted.
@@ -84,6 +90,12 @@ pub(crate) async fn run(
             return;
         }
     }
+}
+
+/// The log between snapshots grows with the state, so that writing snapshots takes a bounded share
+/// of the time (Raft thesis §5.1.3).
+fn default_limit(state: &State) -> u64 {
+    (state.snapshot_bytes_max() / 2).clamp(LOG_BYTES_MIN, LOG_BYTES_MAX)
 }
 
 /// The number of entries that a follower lacks; 0 if the node is no longer a follower.

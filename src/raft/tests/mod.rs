@@ -24,7 +24,7 @@ fn alone(data: &Path) -> ReplicaOptions {
         data: data.into(),
         url: "http://a".into(),
         default_name: "a".into(),
-        snapshot_log_bytes: 1 << 20,
+        snapshot_log_bytes: Some(1 << 20),
         keep_log_entries: 10,
         min_free_disk: 0,
         scrub_interval: Duration::ZERO,
