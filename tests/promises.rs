@@ -19,6 +19,7 @@ mod dead_log;
 mod dev;
 #[cfg(feature = "planted-bugs")]
 mod differing_replica;
+mod eviction;
 mod exactly_once;
 mod execution;
 mod execution_limits;
@@ -30,6 +31,7 @@ mod full_disk;
 mod growing;
 mod http;
 mod job_queue;
+mod large_keys;
 mod locking;
 mod logs;
 mod memory_budget;

@@ -10,8 +10,12 @@ use crate::episode::{Episode, Mode, Step};
 use crate::known;
 use crate::resp::{Command, command};
 
-const FAMILIES: [&str; 7] =
-    ["strings", "keys", "hashes", "lists", "sets", "sorted sets", "streams"];
+const FAMILIES: [&str; 8] =
+    ["strings", "keys", "hashes", "lists", "sets", "sorted sets", "streams", "sizes"];
+/// The numbers of elements at which `SageDB` or Redis changes an encoding, and some beyond.
+const LENGTHS: [u32; 8] = [8, 64, 128, 256, 384, 512, 600, 600];
+/// The same for sizes in bytes: a listpack's element, a packed item, a leaf, a listpack.
+const SIZES: [usize; 6] = [64, 300, 500, 1024, 2048, 8192];
 
 pub(crate) struct Generator {
     rng: StdRng,
@@ -19,6 +23,8 @@ pub(crate) struct Generator {
     table: BTreeMap<&'static str, Vec<&'static str>>,
     /// The milliseconds of the episode's latest `$next` stream id.
     stream_time: u32,
+    /// The number of the current repetition of a token.
+    index: u32,
 }
 
 impl Generator {
@@ -34,7 +40,7 @@ impl Generator {
                 table.entry(family).or_default().push(line);
             }
         }
-        Self { rng: StdRng::seed_from_u64(seed), table, stream_time: 0 }
+        Self { rng: StdRng::seed_from_u64(seed), table, stream_time: 0, index: 0 }
     }
 
     /// Most commands of an episode are of one family, so that they build on each other.
@@ -112,9 +118,13 @@ impl Generator {
             let (times, token) = match token.split_at(1) {
                 ("?", rest) => (u32::from(self.rng.random_bool(0.4)), rest),
                 ("+", rest) => (self.rng.random_range(1..=3), rest),
+                ("@", rest) => (self.pick(&LENGTHS) + self.rng.random_range(0..4) - 2, rest),
                 _ => (1, token),
             };
-            (0..times).for_each(|_| self.expand(token, &mut command));
+            for index in 0..times {
+                self.index = index;
+                self.expand(token, &mut command);
+            }
         }
         command
     }
@@ -127,6 +137,10 @@ impl Generator {
                 "$spaced" => " 1".into(),
                 "$binary" => "\u{ff}\r\n\u{80}".into(),
                 "$long" => "long".repeat(20),
+                "$wide" => "w".repeat(self.pick(&SIZES) + 4 - self.rng.random_range(0..40)),
+                "$each" => format!("n{}", self.index),
+                "$any" => format!("n{}", self.rng.random_range(0..600)),
+                "$rank" => self.rng.random_range(-600..600).to_string(),
                 "$unique" => format!("u{}", self.rng.random::<u64>()),
                 "$seconds" => (self.rng.random_range(1..99_999) * known::TTL_STEP).to_string(),
                 "$next" => {

@@ -6,8 +6,10 @@
 //! lists     appends and reads, which must be strictly serializable
 //! queues    pushes, pops and moves, also blocking ones
 //! time      TIME in scripts
+//! backlog   collections that are larger than a chunk
 //! ```
 
+mod backlog;
 mod client;
 mod lists;
 mod queues;
@@ -23,7 +25,8 @@ use futures::future::join_all;
 use tokio::time::sleep;
 
 use crate::sim::net::{Net, Place};
-use crate::sim::random::below;
+use crate::sim::random::{below, percent};
+use crate::sim::redis::backlog::Backlog;
 use crate::sim::redis::client::{Client, Shared};
 use crate::sim::redis::lists::Lists;
 use crate::sim::redis::queues::Queues;
@@ -33,6 +36,8 @@ use crate::sim::redis::time::Times;
 const CLIENTS: usize = 5;
 /// The longest pause of a client, in milliseconds.
 const PAUSE_MS_MAX: usize = 25;
+/// The percentage of runs with large collections, which make a run slower.
+const BACKLOG_PERCENT: usize = 25;
 
 /// The Redis clients of a run.
 pub(in crate::sim) struct RedisClients {
@@ -40,6 +45,7 @@ pub(in crate::sim) struct RedisClients {
     lists: Lists,
     queues: Queues,
     times: Times,
+    backlog: Backlog,
     /// Whether the clients send no further requests but their final reads.
     pub(in crate::sim) is_ending: AtomicBool,
     /// Whether they have read the final state.
@@ -54,6 +60,7 @@ impl RedisClients {
             lists: Lists::default(),
             queues: Queues::default(),
             times: Times::default(),
+            backlog: Backlog::default(),
             is_ending: AtomicBool::new(false),
             has_ended: AtomicBool::new(false),
         })
@@ -62,8 +69,12 @@ impl RedisClients {
     /// Runs all clients until [`RedisClients::is_ending`], and then reads the final state.
     pub(in crate::sim) async fn run(self: Arc<Self>) {
         if !self.shared.coordinators.is_empty() {
-            join_all((0..CLIENTS).map(|_| self.work())).await;
+            let has_backlog = percent(BACKLOG_PERCENT);
+            join_all((0..CLIENTS).map(|_| self.work(has_backlog))).await;
             let mut client = Client::new(&self.shared);
+            if has_backlog {
+                self.backlog.read_all(&mut client).await;
+            }
             self.lists.read_all(&mut client).await;
             self.queues.read_all(&mut client).await;
             queues::check_wake_up(&self.shared).await;
@@ -71,11 +82,12 @@ impl RedisClients {
         self.has_ended.store(true, Ordering::SeqCst);
     }
 
-    async fn work(&self) {
+    async fn work(&self, has_backlog: bool) {
         let mut client = Client::new(&self.shared);
         while !self.is_ending.load(Ordering::SeqCst) {
             sleep(Duration::from_millis(below(PAUSE_MS_MAX) as u64)).await;
             match below(100) {
+                0..4 if has_backlog => self.backlog.act(&mut client).await,
                 0..45 => self.lists.act(&mut client).await,
                 45..88 => self.queues.act(&mut client).await,
                 _ => self.times.act(&mut client).await,
