@@ -13,7 +13,7 @@ use sagedb::bench::{Connect, Settings, Workload};
 use crate::fleet::run;
 use crate::lab::{Lab, Target};
 use crate::packets::{Packet, Packets};
-use crate::report::AppRun;
+use crate::report::Cell;
 use crate::run::{Case, Cluster};
 use crate::{redis, sage, show};
 
@@ -90,7 +90,7 @@ pub(crate) struct Apps {
 
 impl Apps {
     /// Runs all rounds. If it fails or is dropped, `runs` has the results until then.
-    pub(crate) async fn run(&self, lab: &Lab, runs: &mut Vec<AppRun>) -> Result<()> {
+    pub(crate) async fn run(&self, lab: &Lab, runs: &mut Vec<Cell>) -> Result<()> {
         let is_wanted =
             |name: &str| self.only.is_empty() || self.only.iter().any(|word| name.contains(word));
         let bullmq =
@@ -125,7 +125,7 @@ impl Apps {
 }
 
 /// Waits until the first servers accept writes. Only these get clients.
-async fn ready<C>(cluster: Cluster<C>, servers: usize) -> Result<Cluster<Packets>> {
+pub(crate) async fn ready<C>(cluster: Cluster<C>, servers: usize) -> Result<Cluster<Packets>> {
     let Cluster { target, mut fleet, mut addresses, .. } = cluster;
     addresses.truncate(servers);
     // So many keys reach all groups.
@@ -147,7 +147,7 @@ async fn measure(
     round: usize,
     (setup, cluster): (&'static str, &mut Cluster<Packets>),
     (workload, clients, pipeline, keys, commands): App,
-) -> Result<AppRun> {
+) -> Result<Cell> {
     let (mut packet, value) = (Packet::new(keys), "v".repeat(lab.settings.value_size));
     for operation in 0..pipeline {
         for command in commands.split(' ') {
@@ -165,8 +165,8 @@ async fn measure(
         Settings { clients, keys, threads: 1, prefix: String::new(), ..lab.settings.clone() };
     let case = Case { name: format!("{workload} ({setup}), packets"), round, settings };
     let total = cluster.measure(case, Workload::Put, &lab.stop).await?.report.total;
-    let ops_per_s = total.ops_per_s * f64::from(pipeline);
-    Ok(AppRun { workload, setup, ops_per_s, errors: total.errors })
+    let figure = total.ops_per_s * f64::from(pipeline);
+    Ok(Cell { workload, setup, figure, errors: total.errors })
 }
 
 /// Installs `BullMQ` beside the data, and returns the program that loads it.
@@ -185,12 +185,12 @@ async fn measure_bullmq(
     script: &Path,
     setup: &'static str,
     addresses: &[String],
-) -> Result<Vec<AppRun>> {
+) -> Result<Vec<Cell>> {
     let (milliseconds, addresses) = (lab.settings.duration.as_millis(), addresses.join(" "));
     let arguments = format!("{} {milliseconds} {addresses}", script.display());
     let printed = run(Path::new("node"), &arguments).await?;
     let (rates, errors): ([f64; 2], u64) = serde_json::from_str(&printed)?;
     show(&format!("bullmq ({setup}): {rates:.0?} jobs/s, {errors} errors"));
     let rates = ["bullmq: add", "bullmq: work"].into_iter().zip(rates);
-    Ok(rates.map(|(workload, ops_per_s)| AppRun { workload, setup, ops_per_s, errors }).collect())
+    Ok(rates.map(|(workload, figure)| Cell { workload, setup, figure, errors }).collect())
 }

@@ -62,6 +62,15 @@ impl Fleet {
         self.processes.iter().map(|(_, process)| cpu_us(process.child.id())).sum()
     }
 
+    /// The resident memory of each process, in bytes.
+    pub(crate) fn resident_bytes(&self) -> Result<Vec<u64>> {
+        let resident = |(_, process): &(Launch, Process)| {
+            let stat = procfs::process::Process::new(i32::try_from(process.child.id())?)?.stat()?;
+            Ok(stat.rss * procfs::page_size())
+        };
+        self.processes.iter().map(resident).collect()
+    }
+
     /// Fails with the output of a process if one has ended by itself.
     pub(crate) fn check(&mut self) -> Result<()> {
         for (launch, process) in &mut self.processes {

@@ -6,10 +6,10 @@
 //!
 //! builds `sage`, starts the real processes of each target, loads them with the engine of `sage
 //! bench`, and prints a table. `compare grow` measures clients while a group joins and leaves,
-//! `compare txn` measures transactions, and `compare apps` what applications send to Redis.
-//! `docs/performance.md` explains the results.
+//! `compare txn` measures transactions, `compare apps` what applications send to Redis, and
+//! `compare memory` the memory of their data. `docs/performance.md` explains the results.
 //!
-//! - `rounds`, `grow`, `txn` and `apps` are the measurements, and `run` observes them;
+//! - `rounds`, `grow`, `txn`, `apps` and `memory` are the measurements, and `run` observes them;
 //! - `sage`, `etcd` and `redis` start a target and its clients, `fleet` has its processes;
 //! - `packets` is the client of `apps`;
 //! - `lab` has what all runs share, and `report` the results.
@@ -19,6 +19,7 @@ mod etcd;
 mod fleet;
 mod grow;
 mod lab;
+mod memory;
 mod packets;
 #[path = "../../../tests/common/ports.rs"]
 mod ports;
@@ -73,6 +74,8 @@ enum Command {
     Txn,
     /// Measure pipelines, queues, transactions and scripts, beside Redis 7.2 or newer
     Apps(Apps),
+    /// Measure the memory that keys and collections take, beside Redis
+    Memory,
 }
 
 fn main() -> ExitCode {
@@ -96,14 +99,15 @@ fn show(line: &str) {
 /// Measures until an error or a signal, and reports what it has until then.
 async fn run(Arguments { command, comparison, lab }: &Arguments) -> Result<()> {
     let (json, lab) = (&lab.json, lab.prepare()?);
-    let (mut runs, mut apps) = (Vec::new(), Vec::new());
+    let (mut runs, mut cells) = (Vec::new(), Vec::new());
     let ended = {
         let measuring = async {
             match command {
                 None => comparison.run(&lab, &mut runs).await,
                 Some(Command::Grow) => grow::grow(&lab, &mut runs).await,
                 Some(Command::Txn) => txn::txn(&lab, &mut runs).await,
-                Some(Command::Apps(arguments)) => arguments.run(&lab, &mut apps).await,
+                Some(Command::Apps(arguments)) => arguments.run(&lab, &mut cells).await,
+                Some(Command::Memory) => memory::memory(&lab, &mut cells).await,
             }
         };
         tokio::select! {
@@ -118,7 +122,8 @@ async fn run(Arguments { command, comparison, lab }: &Arguments) -> Result<()> {
         machine: lab::machine()?,
         versions: lab.versions(),
         runs,
-        apps,
+        cells,
+        unit: if let Some(Command::Memory) = command { "MiB" } else { "per second" },
     };
     std::fs::write(json, serde_json::to_vec_pretty(&report)?)
         .with_context(|| json.display().to_string())?;

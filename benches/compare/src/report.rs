@@ -17,16 +17,18 @@ pub(crate) struct Report {
     pub(crate) machine: String,
     pub(crate) versions: BTreeMap<Target, String>,
     pub(crate) runs: Vec<Run>,
-    /// The results of `compare apps`, which has no `runs`.
-    pub(crate) apps: Vec<AppRun>,
+    /// The results of `compare apps` and `compare memory`, which have no `runs`.
+    pub(crate) cells: Vec<Cell>,
+    /// The unit of their figures.
+    pub(crate) unit: &'static str,
 }
 
-/// The result of one application workload on one setup.
+/// The result of one workload on one setup.
 #[derive(Debug, Serialize)]
-pub(crate) struct AppRun {
+pub(crate) struct Cell {
     pub(crate) workload: &'static str,
     pub(crate) setup: &'static str,
-    pub(crate) ops_per_s: f64,
+    pub(crate) figure: f64,
     pub(crate) errors: u64,
 }
 
@@ -44,8 +46,8 @@ const MEDIANS: [(&str, usize, Figure); 6] = [
 
 impl Display for Report {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
-        if !self.apps.is_empty() {
-            return write_apps(f, &self.apps);
+        if !self.cells.is_empty() {
+            return write_cells(f, self.unit, &self.cells);
         }
         let headings = MEDIANS.map(|(heading, ..)| heading).join(" | ");
         writeln!(f, "| | | {headings} | slowest ms | errors |")?;
@@ -72,17 +74,17 @@ impl Display for Report {
 }
 
 /// Writes a table with a row for each workload, and a column for each setup.
-fn write_apps(f: &mut Formatter<'_>, runs: &[AppRun]) -> fmt::Result {
+fn write_cells(f: &mut Formatter<'_>, unit: &str, runs: &[Cell]) -> fmt::Result {
     let mut setups = distinct(runs.iter().map(|run| run.setup));
     setups.sort_unstable();
-    writeln!(f, "| per second | {} |", setups.join(" | "))?;
+    writeln!(f, "| {unit} | {} |", setups.join(" | "))?;
     writeln!(f, "|---|{}", "--:|".repeat(setups.len()))?;
     for workload in distinct(runs.iter().map(|run| run.workload)) {
         write!(f, "| {workload} |")?;
         for &setup in &setups {
             let own = runs.iter().filter(|run| (run.workload, run.setup) == (workload, setup));
             if own.clone().next().is_some() {
-                write!(f, " {:.0}", median(own.clone().map(|run| run.ops_per_s)))?;
+                write!(f, " {:.0}", median(own.clone().map(|run| run.figure)))?;
             }
             match own.map(|run| run.errors).sum::<u64>() {
                 0 => write!(f, " |")?,
