@@ -170,7 +170,7 @@ async fn a_scan_continues_at_any_node_and_returns_each_element_once() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_small_hash_keeps_the_order_of_insertion() {
+async fn small_hashes_and_sets_of_integers_have_the_order_of_redis() {
     let mut world = World::new();
     let (_group, coordinator) = world.cluster([1]).await;
     let mut client = redis(&coordinator.url);
@@ -178,4 +178,6 @@ async fn a_small_hash_keeps_the_order_of_insertion() {
     commands.hset_multiple("h", &[("z", 1), ("a", 1), ("m", 1)]).hdel("h", "a");
     commands.hset("h", "b", 1).hset("h", "z", 2).exec(&mut client).expect("written");
     assert_eq!(client.hkeys("h"), Ok(["z", "m", "b"].map(String::from).to_vec()));
+    let () = client.sadd("s", &[10, 9, -1, 100, 2]).expect("written");
+    assert_eq!(client.smembers("s"), Ok(vec![-1, 2, 9, 10, 100]));
 }

@@ -131,10 +131,13 @@ pub(super) async fn get<K: Kv>(api: Arc<Api<K>>, call: Call) -> Result<Response,
     let (key, raw, consistency) = (query.key()?, query.flag("raw")?, query.consistency()?);
     let known = if_none_match(headers)?;
     let kv = api.allow(|user| user.check_key(Right::Read, &key))?;
+    let from = query.number("from")?.unwrap_or(0);
     if let Some(count) = query.number("top")? {
+        if from > 0 {
+            return Err(invalid("from", "not possible together with top"));
+        }
         return top(&api, kv, (key, count), query.deadline).await;
     }
-    let from = query.number("from")?.unwrap_or(0);
     let get = KvRequest::Get { key, consistency, at_least: min_indexes(headers)?, from };
     let _permit = api.requests.take(1)?;
     let reply = ask(query.deadline, |deadline| kv.call(&get, deadline)).await?;

@@ -12,6 +12,7 @@ use crate::cli::memory;
 use crate::cli::output::Format;
 use crate::client::Client;
 use crate::types::consistency::Consistency;
+use crate::types::eviction::MemoryPolicy;
 use crate::types::limits::{GROUP_NAME_BYTES_MAX, REQUEST_TIMEOUT_MAX, VALUE_BYTES_MAX};
 use crate::types::units::parse_duration;
 use crate::types::url::{base_url, is_loopback, path_of};
@@ -65,6 +66,32 @@ pub(super) struct ConsistencyArgs {
         ("stale", Consistency::Stale, "Whatever the replica that is asked has"),
     ]))]
     pub(super) consistency: Consistency,
+}
+
+/// What happens at the memory limit.
+#[derive(Args, Clone, Copy, Debug)]
+pub(super) struct MemoryPolicyArgs {
+    /// What happens at the memory limit
+    #[arg(long, env = "SAGE_MAX_MEMORY_POLICY", value_name = "POLICY", default_value = "noeviction", value_parser = one_of(&[
+        ("noeviction", MemoryPolicy::Noeviction, "Refuse writes that add data, and serve reads and deletes"),
+        ("allkeys-lru", MemoryPolicy::AllkeysLru, "Evict the least recently used keys"),
+        ("volatile-lru", MemoryPolicy::VolatileLru, "Evict the least recently used of the keys that expire"),
+        ("volatile-ttl", MemoryPolicy::VolatileTtl, "Evict the keys that expire next"),
+    ]))]
+    max_memory_policy: MemoryPolicy,
+}
+
+impl MemoryPolicyArgs {
+    /// The policy for a memory limit.
+    pub(super) fn with(self, max_memory: Option<u64>) -> anyhow::Result<MemoryPolicy> {
+        let policy = self.max_memory_policy;
+        ensure!(
+            max_memory.is_some() || policy == MemoryPolicy::Noeviction,
+            "--max-memory-policy {} needs a limit; set --max-memory",
+            policy.name()
+        );
+        Ok(policy)
+    }
 }
 
 /// The name of a write.

@@ -8,7 +8,6 @@ use clap::Args;
 
 use crate::cli::args;
 use crate::server::{ReplicaOptions, Timing};
-use crate::types::eviction::MemoryPolicy;
 use crate::types::limits::MEMBERS_MAX;
 use crate::types::units::{parse_bytes, parse_duration};
 
@@ -51,15 +50,8 @@ pub(super) struct ReplicaArgs {
     /// The memory limit of the server; 0 for none. By default half of the memory that it may use
     #[arg(long, env = "SAGE_MAX_MEMORY", value_name = "SIZE", value_parser = parse_bytes)]
     max_memory: Option<u64>,
-    /// What happens at the memory limit
-    #[arg(
-        long,
-        env = "SAGE_MAX_MEMORY_POLICY",
-        value_name = "POLICY",
-        value_enum,
-        default_value_t
-    )]
-    max_memory_policy: MemoryPolicy,
+    #[command(flatten)]
+    policy: args::MemoryPolicyArgs,
     /// The disk space to keep free, in addition to the room for a snapshot. With less, the replica
     /// refuses writes
     #[arg(long, env = "SAGE_MIN_FREE_DISK", value_name = "SIZE", default_value = "128MiB", value_parser = parse_bytes)]
@@ -98,6 +90,7 @@ impl ReplicaArgs {
             "--snapshot-log-size must be at least 64KiB"
         );
         ensure!(!self.data.as_os_str().is_empty(), "--data must name a directory");
+        let max_memory = args::max_memory(self.max_memory)?;
         Ok(ReplicaOptions {
             data: self.data,
             url,
@@ -111,8 +104,8 @@ impl ReplicaArgs {
             },
             snapshot_log_bytes: self.snapshot_log_size,
             keep_log_entries: self.keep_log_entries,
-            max_memory: args::max_memory(self.max_memory)?,
-            memory_policy: self.max_memory_policy,
+            max_memory,
+            memory_policy: self.policy.with(max_memory)?,
             min_free_disk: self.min_free_disk,
             scrub_interval: self.scrub_interval,
             watch_history: self.watch_history,

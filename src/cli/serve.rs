@@ -13,7 +13,6 @@ use crate::cli::replica_args::ReplicaArgs;
 use crate::cli::server_args::{ServerArgs, SlowRequestArgs};
 use crate::logs;
 use crate::server::{self, CoordinatorOptions, ReplicaOptions, ServerOptions, with_node};
-use crate::types::eviction::MemoryPolicy;
 use crate::types::limits::{GROUPS_MAX, MEMBERS_MAX, VNODES_MAX, WATCH_HISTORY_BYTES_DEFAULT};
 use crate::types::units::parse_bytes;
 
@@ -44,15 +43,8 @@ pub(super) struct DevArgs {
     /// The memory limit of all nodes together; 0 for none. By default half of the memory
     #[arg(long, env = "SAGE_MAX_MEMORY", value_name = "SIZE", value_parser = parse_bytes)]
     max_memory: Option<u64>,
-    /// What happens at the memory limit
-    #[arg(
-        long,
-        env = "SAGE_MAX_MEMORY_POLICY",
-        value_name = "POLICY",
-        value_enum,
-        default_value_t
-    )]
-    max_memory_policy: MemoryPolicy,
+    #[command(flatten)]
+    policy: args::MemoryPolicyArgs,
     #[command(flatten)]
     slow: SlowRequestArgs,
 }
@@ -70,11 +62,12 @@ impl DevArgs {
     /// The nodes, which differ in their ports and directories.
     fn options(self) -> anyhow::Result<Vec<ServerOptions>> {
         ensure!(!self.data.as_os_str().is_empty(), "--data must name a directory");
-        let Self { shards, nodes, port, data, max_memory, max_memory_policy, .. } = self;
+        let Self { shards, nodes, port, data, max_memory, policy, .. } = self;
         let Some(last) = port.checked_add(nodes - 1) else {
             bail!("--port {port} leaves no room for {nodes} nodes");
         };
         let max_memory = args::max_memory(max_memory)?;
+        let memory_policy = policy.with(max_memory)?;
         // All replicas share one limit, and a machine may be small.
         let watch_history = max_memory.map_or(WATCH_HISTORY_BYTES_DEFAULT, |max| {
             WATCH_HISTORY_BYTES_DEFAULT.min(max / 8 / (u64::from(shards) * u64::from(nodes)))
@@ -88,7 +81,7 @@ impl DevArgs {
                 // All nodes are here, so they move together.
                 moved: true,
                 max_memory,
-                memory_policy: max_memory_policy,
+                memory_policy,
                 watch_history,
                 ..ReplicaOptions::default()
             };

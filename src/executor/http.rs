@@ -5,6 +5,7 @@ use keyspace::error::{Abort, CommandError};
 use keyspace::event::KeyEvent;
 use keyspace::{Keyspace, names};
 
+use crate::executor::recency;
 use crate::types::codec;
 use crate::types::error::Decline;
 use crate::types::hash::{Token, sha256};
@@ -248,6 +249,8 @@ fn restore(
         }
         None => db.restore(key, item)?,
     };
+    // With only its old time, it would be evicted first.
+    recency::touch(key, db.now());
     Ok(written(version, false, expires))
 }
 

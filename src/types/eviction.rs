@@ -4,19 +4,17 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 /// Which keys a leader deletes to stay within `--max-memory`. The names are those of Redis.
-#[derive(
-    Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema, clap::ValueEnum,
-)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum MemoryPolicy {
-    /// Refuse writes that add data, and serve reads and deletes
+    /// Refuse writes that add data, and serve reads and deletes.
     #[default]
     Noeviction,
-    /// Evict the least recently used keys
+    /// Evict the least recently used keys.
     AllkeysLru,
-    /// Evict the least recently used of the keys that expire
+    /// Evict the least recently used of the keys that expire.
     VolatileLru,
-    /// Evict the keys that expire next
+    /// Evict the keys that expire next.
     VolatileTtl,
 }
 

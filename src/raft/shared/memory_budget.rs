@@ -65,8 +65,8 @@ impl MemoryBudget {
         *self.eviction.borrow() != Eviction::Impossible
     }
 
-    /// By how many bytes a cache may exceed the limit before it refuses puts. Evicting frees nothing
-    /// that a snapshot, a backup or a move still reads.
+    /// By how many bytes a cache may exceed the limit before it refuses puts. Evicting frees
+    /// nothing that a snapshot, a backup or a move still reads.
     fn margin(&self) -> u64 {
         if self.evicts() { (self.max / 2).max(CACHE_MARGIN_BYTES_MIN) } else { 0 }
     }

@@ -120,7 +120,7 @@ impl<K: RedisKv> Session<K> {
             () if call.is(1, "set") => {
                 let name = call.arg(2)?.escape_ascii();
                 Err(CommandError::error(format!(
-                    "CONFIG SET failed (possibly related to argument '{name}') - can't set immutable config; see sage --help"
+                    "CONFIG SET failed (possibly related to argument '{name}') - can't set immutable config; see the flags in sage node --help"
                 )))
             }
             () if call.is(1, "resetstat") => Ok(Reply::OK),
@@ -155,7 +155,8 @@ impl<K: RedisKv> Server<K> {
             (
                 "Memory",
                 format!(
-                    "used_memory:{}\r\nmaxmemory:{max}\r\nmaxmemory_policy:{}\r\nnumber_of_cached_scripts:{}\r\n",
+                    "used_memory:{}\r\nused_memory_rss:{}\r\nmaxmemory:{max}\r\nmaxmemory_policy:{}\r\nnumber_of_cached_scripts:{}\r\n",
+                    heap::bytes_in_use(),
                     resident_memory().unwrap_or_default(),
                     policy.name(),
                     self.scripts.lock().len()

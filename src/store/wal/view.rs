@@ -27,9 +27,9 @@ impl CachedEntry {
     }
 }
 
-/// What an entry counts for with each of its keys beside their encoding, in bytes. A key takes about
-/// 160. It counts for more, because the cache need only cover a moment's writes, and small ones
-/// would otherwise take more memory here than in the map.
+/// What an entry counts for with each of its keys beside their encoding, in bytes. A key takes
+/// about 160. It counts for more, because the cache need only cover a moment's writes, and small
+/// ones would otherwise take more memory here than in the map.
 const KEY_OVERHEAD: usize = 1024;
 
 /// What a log holds.

@@ -49,6 +49,14 @@ impl Set {
         self.range(0..usize::MAX)
     }
 
+    /// All members as `SMEMBERS` lists them: a small set of integers in their order, as in Redis.
+    pub fn listed(&self) -> impl Iterator<Item = &[u8]> {
+        let mut integers: Vec<_> = if self.is_intset() { self.iter().collect() } else { vec![] };
+        integers.sort_by_cached_key(|member| number::integer(member));
+        let others = self.range(integers.len()..usize::MAX);
+        integers.into_iter().chain(others)
+    }
+
     /// Those with these ranks in [`Set::iter`].
     pub fn range(&self, ranks: Range<usize>) -> impl DoubleEndedIterator<Item = &[u8]> {
         self.0.range(ranks).map(|record| record.name)
@@ -62,7 +70,7 @@ impl Set {
         mut visit: impl FnMut(&[u8]) -> Result<(), E>,
     ) -> Result<u64, E> {
         if self.is_listpack() || self.is_intset() {
-            return self.iter().try_for_each(visit).map(|()| 0);
+            return self.listed().try_for_each(visit).map(|()| 0);
         }
         self.0.scan(cursor, count, &mut |record| visit(record.name))
     }

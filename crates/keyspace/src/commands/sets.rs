@@ -31,7 +31,7 @@ pub(super) const COMMANDS: &[Command] = &[
         Ok(Reply::count(contains(db.get(&args.key()?)?, args.bytes()?)))
     }),
     Command::read("smembers", 2, Keys::FIRST, |db, args| {
-        bulks(db, members(db.get(&args.key()?)?)).map(Reply::Set)
+        bulks(db, db.get(&args.key()?)?.into_iter().flat_map(Set::listed)).map(Reply::Set)
     }),
     Command::read("smismember", -3, Keys::FIRST, smismember),
     Command::write("smove", 4, Keys::TWO, smove),

@@ -239,7 +239,7 @@ impl Branch {
         self.children[1..].partition_point(|child| *child.separator <= *name)
     }
 
-    /// The index of the child with this rank, or else of the last, and the rank of its first record.
+    /// The index of the child with this rank, or else of the last, and its first rank.
     fn child_at(&self, rank: usize) -> (usize, usize) {
         let (mut index, mut start) = (0, 0);
         while index + 1 < self.children.len() && start + self.children[index].len <= rank {
