@@ -253,14 +253,14 @@ impl Chunks {
     }
 
     /// The lines of the next request; `None` at the end of the file. A long line gets a request of
-    /// its own.
+    /// its own, and so does each page, because other writes wait while its elements are added.
     pub(super) fn next(&mut self) -> anyhow::Result<Option<Chunk>> {
         let mut chunk = std::mem::take(&mut self.held);
         let mut keys = usize::from(!chunk.lines.is_empty());
         while keys < TXN_OPS_MAX && chunk.lines.len() < RESTORE_CHUNK_BYTES {
             let Some((line, value)) = self.lines.next()? else { break };
             let must_wait = value.page.is_some_and(|page| page.from > 0);
-            if keys > 0 && chunk.lines.len() + line.len() > RESTORE_CHUNK_BYTES {
+            if keys > 0 && (must_wait || chunk.lines.len() + line.len() > RESTORE_CHUNK_BYTES) {
                 self.held = Chunk { lines: line.into(), must_wait };
                 break;
             }
