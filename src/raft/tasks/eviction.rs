@@ -29,8 +29,10 @@ use crate::types::key::Key;
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(20);
 const EVICTION_TIMEOUT: Duration = Duration::from_secs(2);
-/// Memory besides the maps counts once it has been in use for this long.
-const OVERHEAD_WINDOW: Duration = Duration::from_secs(60);
+/// Memory besides the maps counts once it has outlasted a snapshot, which is written at least this
+/// fast, and takes up to [`SNAPSHOT_TIME_MIN`] longer.
+const SNAPSHOT_BYTES_PER_SECOND: u64 = 32 * 1024 * 1024;
+const SNAPSHOT_TIME_MIN: Duration = Duration::from_secs(2);
 /// Writes wait while the map is this many bytes too large.
 const EXCESS_BYTES_MAX: u64 = 8 * 1024 * 1024;
 /// The keys that are sampled for each victim, and in all at least.
@@ -75,14 +77,19 @@ pub(crate) async fn run(replica: Replica) {
     else {
         return;
     };
-    let (registration, mut overhead) = (Registration(replica.group.me.node), Minimum::default());
+    let registration = Registration(replica.group.me.node);
+    let window = SNAPSHOT_TIME_MIN + Duration::from_secs(max / SNAPSHOT_BYTES_PER_SECOND);
+    let mut overhead = Minimum { window, candidates: VecDeque::new() };
     loop {
         let own = replica.state.read(|state| Usage {
             bytes: state.map.memory(),
             can_shrink: policy == MemoryPolicy::AllkeysLru || state.map.next_expiry(0).is_some(),
         });
         let (all, used) = (registration.update(own), MemoryBudget::used());
-        if used > max / 2 && policy != MemoryPolicy::VolatileTtl {
+        if used < max / 2 {
+            // The caches for watchers and followers may not have filled yet.
+            overhead.candidates.clear();
+        } else if policy != MemoryPolicy::VolatileTtl {
             recency::enable(max / 32);
         }
         let overhead = overhead.with(used.saturating_sub(all.iter().map(|it| it.bytes).sum()));
@@ -181,9 +188,9 @@ fn sample(len: usize, count: usize) -> impl Iterator<Item = usize> {
     })
 }
 
-/// The least value within [`OVERHEAD_WINDOW`].
-#[derive(Default)]
+/// The least value within a sliding window.
 struct Minimum {
+    window: Duration,
     /// Both the times and the values ascend.
     candidates: VecDeque<(Instant, u64)>,
 }
@@ -191,7 +198,7 @@ struct Minimum {
 impl Minimum {
     fn with(&mut self, value: u64) -> u64 {
         let now = Instant::now();
-        self.candidates.retain(|(at, other)| *other < value && now - *at < OVERHEAD_WINDOW);
+        self.candidates.retain(|(at, other)| *other < value && now - *at < self.window);
         self.candidates.push_back((now, value));
         self.candidates[0].1
     }
