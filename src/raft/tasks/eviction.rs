@@ -20,6 +20,7 @@ use crate::raft::shared::memory_budget::{Eviction, MemoryBudget};
 use crate::store::blocking::blocking;
 use crate::store::map::{Map, Stored};
 use crate::store::state::State;
+use crate::types::clock::TimestampMs;
 use crate::types::deadline::Deadline;
 use crate::types::eviction::MemoryPolicy;
 use crate::types::host;
@@ -80,7 +81,10 @@ pub(crate) async fn run(replica: Replica) {
     let registration = Registration(replica.group.me.node);
     let window = SNAPSHOT_TIME_MIN + Duration::from_secs(max / SNAPSHOT_BYTES_PER_SECOND);
     let mut overhead = Minimum { window, candidates: VecDeque::new() };
+    let mut leads_since = None;
     loop {
+        let since = leads_since.unwrap_or_else(|| replica.time.now().wall_ms);
+        leads_since = replica.group.leads().then_some(since);
         let own = replica.state.read(|state| Usage {
             bytes: state.map.memory(),
             can_shrink: policy == MemoryPolicy::AllkeysLru || state.map.next_expiry(0).is_some(),
@@ -96,8 +100,8 @@ pub(crate) async fn run(replica: Replica) {
         // A little stays free, so that a group with nothing to evict can still write.
         let budget = max - max / 64 - overhead.min(max / 2);
         let excess = own.bytes.saturating_sub(fair_share(&all, budget));
-        let has_evicted = if own.can_shrink && excess > 0 && replica.group.leads() {
-            replica.evict(excess).await
+        let has_evicted = if own.can_shrink && excess > 0 && leads_since.is_some() {
+            replica.evict(excess, since).await
         } else {
             let eviction = if own.can_shrink { Eviction::Possible } else { Eviction::Impossible };
             replica.memory_budget.set_eviction(eviction);
@@ -111,9 +115,11 @@ pub(crate) async fn run(replica: Replica) {
 
 impl Replica {
     /// Evicts keys of up to `excess` bytes. Returns whether the jobs were applied.
-    async fn evict(&self, excess: u64) -> bool {
+    async fn evict(&self, excess: u64, leads_since: TimestampMs) -> bool {
         let (state, policy) = (self.state.frozen(), self.options.memory_policy);
-        let victims = blocking(move || victims(&state, policy, excess)).await.unwrap_or_default();
+        let victims = blocking(move || victims(&state, policy, excess, leads_since))
+            .await
+            .unwrap_or_default();
         self.memory_budget.set_eviction(match () {
             () if victims.is_empty() => Eviction::Impossible,
             () if excess > EXCESS_BYTES_MAX => Eviction::Behind,
@@ -143,7 +149,12 @@ fn fair_share(maps: &[Usage], budget: u64) -> u64 {
 }
 
 /// Keys of about `excess` bytes, or fewer, in the order in which the policy gives them up.
-fn victims(state: &State, policy: MemoryPolicy, excess: u64) -> Vec<(Key, Version)> {
+fn victims(
+    state: &State,
+    policy: MemoryPolicy,
+    excess: u64,
+    leads_since: TimestampMs,
+) -> Vec<(Key, Version)> {
     let map = &state.map;
     let average = map.memory() / map.len().max(1) as u64;
     let wanted = usize::try_from(excess / average.max(1) + 1).unwrap_or(0).min(VICTIMS_MAX);
@@ -168,7 +179,12 @@ fn victims(state: &State, policy: MemoryPolicy, excess: u64) -> Vec<(Key, Versio
         }
     };
     if policy != MemoryPolicy::VolatileTtl {
-        candidates.sort_by_cached_key(|it| recency::last_read(&it.key).max(Some(it.header.ts)));
+        candidates.sort_by_cached_key(|Stored { key, header, .. }| {
+            let used = recency::last_read(key).unwrap_or(0).max(header.ts);
+            // Reads at earlier leaders are unknown. By its last write, a key that has long been
+            // popular would go first.
+            if used < leads_since { host::random() % leads_since } else { used }
+        });
     }
     let mut freed = 0;
     let needed = candidates.into_iter().take(wanted).take_while(|victim| {
