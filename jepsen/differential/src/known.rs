@@ -58,6 +58,10 @@ pub(crate) fn excluded(command: &Command) -> bool {
         "INCRBYFLOAT" | "HINCRBYFLOAT" => has("1E400"),
         // A change of a consumer group counts as a change of its stream.
         "WATCH" => args[1..].iter().any(|key| key.starts_with('X') || key == "AUTO"),
+        // Redis's conversion of 2^63 to an integer is undefined, and depends on the processor.
+        "EVAL" | "EVAL_RO" if arg(1).contains("TONUMBER") => {
+            args.iter().any(|arg| arg.parse().is_ok_and(|number: f64| number >= 2_f64.powi(63)))
+        }
         // The counter would overflow in Redis.
         "XSETID" => after("ENTRIESADDED").any(|count| within(count, 1 << 62, i64::MAX)),
         // Redis 8.8 truncates such an index, and replaces some element.
