@@ -27,6 +27,7 @@ enum Storage {
 impl Deref for Element {
     type Target = [u8];
 
+    #[inline]
     fn deref(&self) -> &[u8] {
         match &self.0 {
             Storage::Inline(length, bytes) => &bytes[..usize::from(*length)],

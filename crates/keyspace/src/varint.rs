@@ -16,6 +16,7 @@ pub(crate) struct Varint {
 }
 
 impl Varint {
+    #[inline]
     pub(crate) fn new(number: u64) -> Self {
         let mut bytes = [0; 9];
         bytes[1..].copy_from_slice(&number.to_be_bytes());
@@ -31,6 +32,7 @@ impl Varint {
 impl Deref for Varint {
     type Target = [u8];
 
+    #[inline]
     fn deref(&self) -> &[u8] {
         &self.bytes[self.start..]
     }

@@ -152,7 +152,7 @@ impl Leaf {
         let Run { records, starts } = self.run(0..self.len());
         starts.binary_search_by(|start| {
             let found = varint::take_bytes(&mut &records[offset(*start)..]);
-            found.map_or(Ordering::Less, |found| found.cmp(name))
+            found.map_or(Ordering::Less, |found| compare(found, name))
         })
     }
 
@@ -201,6 +201,7 @@ impl Leaf {
         self.summary() - sum(0..indexes.start) - sum(indexes.end..self.len())
     }
 
+    #[inline]
     fn run(&self, indexes: Range<usize>) -> Run<'_> {
         let body = &self.0[HEADER_BYTES..];
         let (records, starts) = body.split_at(body.len() - self.len() * size_of::<Start>());
@@ -252,6 +253,21 @@ impl Run<'_> {
             *new = u16::from_le_bytes(*old).wrapping_add(shift).to_le_bytes();
         }
     }
+}
+
+/// The order of two names. They are short, so a call of `memcmp` would take longer.
+#[inline]
+pub(super) fn compare(mut one: &[u8], mut other: &[u8]) -> Ordering {
+    while let Some(((a, one_rest), (b, other_rest))) =
+        one.split_first_chunk().zip(other.split_first_chunk())
+    {
+        if a != b {
+            return u64::from_be_bytes(*a).cmp(&u64::from_be_bytes(*b));
+        }
+        (one, other) = (one_rest, other_rest);
+    }
+    let differing = one.iter().zip(other).find(|(a, b)| a != b);
+    differing.map_or_else(|| one.len().cmp(&other.len()), |(a, b)| a.cmp(b))
 }
 
 fn offset(start: Start) -> usize {

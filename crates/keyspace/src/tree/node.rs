@@ -7,7 +7,7 @@ use std::mem;
 use std::ops::{Add, Range};
 use std::sync::Arc;
 
-use super::leaf::{LEAF_BYTES_MAX, Leaf, Record, Summary};
+use super::leaf::{LEAF_BYTES_MAX, Leaf, Record, Summary, compare};
 use crate::element::Element;
 use crate::free;
 
@@ -236,7 +236,7 @@ impl Branch {
 
     /// The index of the child that a name belongs to.
     fn child_of(&self, name: &[u8]) -> usize {
-        self.children[1..].partition_point(|child| *child.separator <= *name)
+        self.children[1..].partition_point(|child| compare(&child.separator, name).is_le())
     }
 
     /// The index of the child with this rank, or else of the last, and its first rank.
