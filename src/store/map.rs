@@ -176,8 +176,16 @@ impl Map {
 
     /// Stores an item. Returns the header of the one that it replaces.
     pub(crate) fn insert(&mut self, key: &Key, item: Item) -> Option<ItemHeader> {
-        let old = self.release(key);
-        self.store(key, old, item);
+        let (packed, mut replaced) = (item.pack(), None);
+        let record = packed.as_deref().unwrap_or_default();
+        self.records.replace(key.as_bytes(), record, |old| replaced = Some(small_header(old)));
+        let old = replaced.and_then(|small| small.or_else(|| self.remove_large(key)));
+        self.account(key, old, Some(item.header()));
+        if packed.is_none() {
+            self.large_hash.add(item_hash(key, &item));
+            self.large_memory += large_memory(key, &item);
+            self.large.insert(key.clone(), item);
+        }
         old
     }
 
@@ -191,8 +199,8 @@ impl Map {
         let packed = self.records.get(key.as_bytes())?;
         if !packed.is_empty() {
             let mut item = Item::unpack(packed);
-            let (old, result) = (item.header(), edit(&mut item));
-            self.store(key, Some(old), item);
+            let result = edit(&mut item);
+            self.insert(key, item);
             return Some(result);
         }
         let item = self.large.get_mut(key)?;
@@ -211,10 +219,11 @@ impl Map {
 
     /// Removes a key.
     pub(crate) fn remove(&mut self, key: &Key) {
-        if let Some(old) = self.release(key) {
-            self.records.remove(key.as_bytes());
-            self.account(key, Some(old), None);
-        }
+        let Ok(rank) = self.records.search(key.as_bytes()) else { return };
+        let small = self.records.at(rank).and_then(|record| small_header(record.value));
+        let old = small.or_else(|| self.remove_large(key));
+        self.records.remove_range(rank..rank + 1);
+        self.account(key, old, None);
     }
 
     /// Moves the leaves of about `count` keys to other places in memory, from this rank on. Returns
@@ -234,30 +243,12 @@ impl Map {
         Some(from + count).filter(|next| *next < self.len())
     }
 
-    /// Returns the header of a key's item, and removes the item if it is large. The caller replaces
-    /// or removes the record.
-    fn release(&mut self, key: &Key) -> Option<ItemHeader> {
-        let packed = self.records.get(key.as_bytes())?;
-        if !packed.is_empty() {
-            return Some(ItemHeader::unpack(packed));
-        }
+    /// Removes a large item, but not its record.
+    fn remove_large(&mut self, key: &Key) -> Option<ItemHeader> {
         let old = self.large.remove(key)?;
         self.large_hash.remove(item_hash(key, &old));
         self.large_memory -= large_memory(key, &old);
         Some(old.header())
-    }
-
-    fn store(&mut self, key: &Key, old: Option<ItemHeader>, item: Item) {
-        self.account(key, old, Some(item.header()));
-        if let Some(packed) = item.pack() {
-            return self.records.insert(key.as_bytes(), &packed);
-        }
-        if self.records.get(key.as_bytes()) != Some(&[]) {
-            self.records.insert(key.as_bytes(), &[]);
-        }
-        self.large_hash.add(item_hash(key, &item));
-        self.large_memory += large_memory(key, &item);
-        self.large.insert(key.clone(), item);
     }
 
     /// Updates the size and the index of expiries.
@@ -295,6 +286,11 @@ impl PartialEq for Map {
         (self.bytes, self.large_hash, &self.records, &self.large, &self.expiries)
             == (other.bytes, other.large_hash, &other.records, &other.large, &other.expiries)
     }
+}
+
+/// The header in a record, unless its item is large.
+fn small_header(packed: &[u8]) -> Option<ItemHeader> {
+    (!packed.is_empty()).then(|| ItemHeader::unpack(packed))
 }
 
 fn key_of(name: &[u8]) -> Key {

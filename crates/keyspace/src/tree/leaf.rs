@@ -18,10 +18,11 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 use crate::varint::{self, Varint};
 
 /// The largest leaf with several records, in bytes.
-pub(super) const LEAF_BYTES_MAX: usize = 2048 - 2 * size_of::<usize>();
+pub(super) const LEAF_BYTES_MAX: usize = 1024 - 2 * size_of::<usize>();
 /// What a record with a short name takes besides its name and value, in bytes.
 pub(super) const RECORD_OVERHEAD_BYTES: usize = 1 + size_of::<Start>();
 const HEADER_BYTES: usize = 14;
+const CACHE_LINE_BYTES: usize = 64;
 
 type Start = [u8; 2];
 
@@ -149,11 +150,19 @@ impl Leaf {
 
     /// The index of the record with this name, or else the index that it would get.
     pub(super) fn search(&self, name: &[u8]) -> Result<usize, usize> {
+        prefetch(&self.0[..self.0.len().min(LEAF_BYTES_MAX)]);
         let Run { records, starts } = self.run(0..self.len());
-        starts.binary_search_by(|start| {
-            let found = varint::take_bytes(&mut &records[offset(*start)..]);
-            found.map_or(Ordering::Less, |found| compare(found, name))
-        })
+        let (mut low, mut high) = (0, starts.len());
+        while low < high {
+            let middle = low.midpoint(high);
+            let found = varint::take_bytes(&mut &records[offset(starts[middle])..]);
+            match compare(found.unwrap_or_default(), name) {
+                Ordering::Less => low = middle + 1,
+                Ordering::Equal => return Ok(middle),
+                Ordering::Greater => high = middle,
+            }
+        }
+        Err(low)
     }
 
     /// Whether the leaf stays within its limit if `record` replaces these records.
@@ -256,20 +265,38 @@ impl Run<'_> {
 }
 
 /// The order of two names. They are short, so a call of `memcmp` would take longer.
-#[inline]
+#[inline(always)]
+#[expect(clippy::inline_always, reason = "measured")]
 pub(super) fn compare(mut one: &[u8], mut other: &[u8]) -> Ordering {
-    while let Some(((a, one_rest), (b, other_rest))) =
-        one.split_first_chunk().zip(other.split_first_chunk())
+    while let (Some((a, one_rest)), Some((b, other_rest))) =
+        (one.split_first_chunk(), other.split_first_chunk())
     {
+        let (a, b) = (u64::from_be_bytes(*a), u64::from_be_bytes(*b));
         if a != b {
-            return u64::from_be_bytes(*a).cmp(&u64::from_be_bytes(*b));
+            return a.cmp(&b);
         }
         (one, other) = (one_rest, other_rest);
     }
-    let differing = one.iter().zip(other).find(|(a, b)| a != b);
-    differing.map_or_else(|| one.len().cmp(&other.len()), |(a, b)| a.cmp(b))
+    while let ([a, one_rest @ ..], [b, other_rest @ ..]) = (one, other) {
+        if a != b {
+            return a.cmp(b);
+        }
+        (one, other) = (one_rest, other_rest);
+    }
+    one.len().cmp(&other.len())
 }
 
+/// Reads each cache line, so that their misses overlap. Those of a binary search would not.
+#[inline]
+fn prefetch(bytes: &[u8]) {
+    let (mut at, mut sum) = (0, 0);
+    while at < bytes.len() {
+        (at, sum) = (at + CACHE_LINE_BYTES, sum ^ bytes[at]);
+    }
+    std::hint::black_box(sum);
+}
+
+#[inline]
 fn offset(start: Start) -> usize {
     u16::from_le_bytes(start).into()
 }

@@ -5,7 +5,7 @@
 //!               Branch  [ "" 130 | "user:4" 62 | "user:7" 95 ]     separators, and counts
 //!                          │           │             │
 //! Leaf  ┌──────────────────▼─┐   ┌─────▼─────┐   ┌───▼───────┐     one allocation each,
-//!       │ name value name …  │   │ …         │   │ …         │     of at most 2 KiB
+//!       │ name value name …  │   │ …         │   │ …         │     of at most 1 KiB
 //!       └────────────────────┘   └───────────┘   └───────────┘
 //! ```
 //!
@@ -94,18 +94,23 @@ impl Tree {
 
     /// Adds a record to a sorted tree, or replaces the one with its name.
     pub fn insert(&mut self, name: &[u8], value: &[u8]) {
-        self.put(Target::Name, Record { name, value });
+        self.replace(name, value, |_| {});
+    }
+
+    /// The same, and calls `old` with the value that it replaces.
+    pub fn replace(&mut self, name: &[u8], value: &[u8], mut old: impl FnMut(&[u8])) {
+        self.put(Target::Name, Record { name, value }, &mut old);
     }
 
     /// Adds a record to a sequence, at this rank or else at the end.
     pub fn insert_at(&mut self, rank: usize, record: Record<'_>) {
-        self.put(Target::Before(rank.min(self.len())), record);
+        self.put(Target::Before(rank.min(self.len())), record, &mut |_| {});
     }
 
     /// Replaces the record of a sequence with this rank, if it exists.
     pub fn replace_at(&mut self, rank: usize, record: Record<'_>) {
         if rank < self.len() {
-            self.put(Target::At(rank), record);
+            self.put(Target::At(rank), record, &mut |_| {});
         }
     }
 
@@ -151,12 +156,12 @@ impl Tree {
         Summary::of_leaf(packed)
     }
 
-    fn put(&mut self, target: Target, record: Record<'_>) {
+    fn put(&mut self, target: Target, record: Record<'_>, old: node::Replaced<'_>) {
         let Some(root) = &mut self.0 else {
             self.0 = Some(Node::Leaf(Leaf::new(record)));
             return;
         };
-        let siblings = root.put(target, record);
+        let siblings = root.put(target, record, old);
         root.grow(siblings);
     }
 

@@ -38,6 +38,9 @@ pub(super) struct Child {
     pub(super) node: Node,
 }
 
+/// Gets the value that a record replaces.
+pub(super) type Replaced<'a> = &'a mut dyn FnMut(&[u8]);
+
 /// Where a record goes.
 #[derive(Clone, Copy)]
 pub(super) enum Target {
@@ -106,10 +109,15 @@ impl Node {
     }
 
     /// Stores a record. Returns the nodes that must follow this one, if it was split.
-    pub(super) fn put(&mut self, target: Target, record: Record<'_>) -> Vec<Child> {
+    pub(super) fn put(
+        &mut self,
+        target: Target,
+        record: Record<'_>,
+        old: Replaced<'_>,
+    ) -> Vec<Child> {
         match self {
-            Self::Leaf(leaf) => put_into_leaf(leaf, target, record),
-            Self::Branch(branch) => Arc::make_mut(branch).put(target, record),
+            Self::Leaf(leaf) => put_into_leaf(leaf, target, record, old),
+            Self::Branch(branch) => Arc::make_mut(branch).put(target, record, old),
         }
     }
 
@@ -172,12 +180,20 @@ impl Node {
     }
 }
 
-fn put_into_leaf(leaf: &mut Leaf, target: Target, record: Record<'_>) -> Vec<Child> {
+fn put_into_leaf(
+    leaf: &mut Leaf,
+    target: Target,
+    record: Record<'_>,
+    old: Replaced<'_>,
+) -> Vec<Child> {
     let found = match target {
         Target::Name => leaf.search(record.name),
         Target::Before(index) => Err(index),
         Target::At(index) => Ok(index),
     };
+    if let Ok(index) = found {
+        old(leaf.record(index).value);
+    }
     let replaced = found.map_or_else(|index| index..index, |index| index..index + 1);
     if leaf.fits(replaced.clone(), record) {
         *leaf = leaf.splice(replaced, Some(record));
@@ -236,7 +252,16 @@ impl Branch {
 
     /// The index of the child that a name belongs to.
     fn child_of(&self, name: &[u8]) -> usize {
-        self.children[1..].partition_point(|child| compare(&child.separator, name).is_le())
+        let (mut low, mut high) = (1, self.children.len());
+        while low < high {
+            let middle = low.midpoint(high);
+            if compare(&self.children[middle].separator, name).is_le() {
+                low = middle + 1;
+            } else {
+                high = middle;
+            }
+        }
+        low - 1
     }
 
     /// The index of the child with this rank, or else of the last, and its first rank.
@@ -248,7 +273,7 @@ impl Branch {
         (index, start)
     }
 
-    fn put(&mut self, target: Target, record: Record<'_>) -> Vec<Child> {
+    fn put(&mut self, target: Target, record: Record<'_>, old: Replaced<'_>) -> Vec<Child> {
         let (index, target) = match target {
             Target::Name => (self.child_of(record.name), target),
             Target::Before(rank) => {
@@ -260,7 +285,7 @@ impl Branch {
                 (index, Target::At(rank - start))
             }
         };
-        let siblings = self.edit(index, |child| child.put(target, record));
+        let siblings = self.edit(index, |child| child.put(target, record, old));
         if siblings.is_empty() {
             return siblings;
         }
