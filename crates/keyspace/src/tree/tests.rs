@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use proptest::collection::vec;
 use proptest::prelude::*;
 
+use super::leaf::LEAF_BYTES_MAX;
 use super::*;
 
 type Owned = (Vec<u8>, Vec<u8>);
@@ -142,10 +143,10 @@ fn leaves_stay_well_filled_in_any_order() {
         let mut tree = Tree::default();
         (0..COUNT).for_each(|number| tree.insert(&order(number).to_be_bytes(), &[0; 23]));
         let average = |tree: &Tree| tree.len() * 30 / leaves(tree.0.as_ref().unwrap());
-        assert!(average(&tree) > 1000, "{} bytes", average(&tree));
+        assert!(average(&tree) > LEAF_BYTES_MAX / 2, "{} bytes", average(&tree));
         for number in (0..COUNT).filter(|number| number % 50 > 0) {
             tree.remove(&order(number).to_be_bytes());
         }
-        assert!(average(&tree) > 400, "{} bytes after removals", average(&tree));
+        assert!(average(&tree) > LEAF_BYTES_MAX / 5, "{} bytes after removals", average(&tree));
     }
 }
