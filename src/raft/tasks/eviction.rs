@@ -182,7 +182,7 @@ fn victims(
         candidates.sort_by_cached_key(|Stored { key, header, .. }| {
             let used = recency::last_read(key).unwrap_or(0).max(header.ts);
             // Reads at earlier leaders are unknown. By its last write, a key that has long been
-            // popular would go first.
+            // hot would go first.
             if used < leads_since { host::random() % leads_since } else { used }
         });
     }
