@@ -8,6 +8,7 @@
 
 use std::alloc::{GlobalAlloc, Layout};
 use std::cell::Cell;
+use std::mem;
 use std::sync::atomic::{AtomicI64, AtomicUsize, Ordering::Relaxed};
 
 use mimalloc::MiMalloc;
@@ -16,22 +17,19 @@ use mimalloc::MiMalloc;
 #[derive(Clone, Copy, Debug)]
 pub struct Counting;
 
-/// Threads count in different places, so that they don't slow each other down.
-const COUNTERS: usize = 32;
-/// A counter passes this many bytes on to [`TOTAL`].
-const COUNTED_BYTES_MAX: i64 = 64 * 1024;
+/// This many threads count on their own, without an atomic operation for each allocation. What
+/// such a thread has not reported when it ends is lost, so later threads report at once.
+const BUFFERING_THREADS_MAX: usize = 128;
+/// A thread reports to [`TOTAL`] once it has counted this many bytes.
+const BUFFERED_BYTES_MAX: i64 = 16 * 1024;
 
-/// A counter that shares no cache line with others.
-#[repr(align(128))]
-struct Counter(AtomicI64);
-
-static COUNTED: [Counter; COUNTERS] = [const { Counter(AtomicI64::new(0)) }; COUNTERS];
 static TOTAL: AtomicI64 = AtomicI64::new(0);
 static THREADS: AtomicUsize = AtomicUsize::new(0);
 
 thread_local! {
-    /// The counter of this thread. Without a destructor, it can be used in an allocator.
-    static COUNTER: Cell<Option<&'static Counter>> = const { Cell::new(None) };
+    /// The bytes that were not reported, and their limit once it is decided. Without a destructor,
+    /// this can be used in an allocator.
+    static BUFFER: Cell<(i64, Option<i64>)> = const { Cell::new((0, None)) };
 }
 
 /// The bytes in use, give or take 2 MiB; 0 if this is not the allocator of the program.
@@ -40,15 +38,18 @@ pub fn bytes_in_use() -> u64 {
 }
 
 fn count(bytes: i64) {
-    let counter = COUNTER.get().unwrap_or_else(|| {
-        let counter = &COUNTED[THREADS.fetch_add(1, Relaxed) % COUNTERS];
-        COUNTER.set(Some(counter));
-        counter
+    BUFFER.with(|buffer| {
+        let (buffered, limit) = buffer.get();
+        let limit = limit.unwrap_or_else(|| {
+            let buffers = THREADS.fetch_add(1, Relaxed) < BUFFERING_THREADS_MAX;
+            if buffers { BUFFERED_BYTES_MAX } else { 0 }
+        });
+        let mut buffered = buffered.saturating_add(bytes);
+        if !(-limit..=limit).contains(&buffered) {
+            TOTAL.fetch_add(mem::take(&mut buffered), Relaxed);
+        }
+        buffer.set((buffered, Some(limit)));
     });
-    let counted = counter.0.fetch_add(bytes, Relaxed) + bytes;
-    if counted.abs() > COUNTED_BYTES_MAX {
-        TOTAL.fetch_add(counter.0.swap(0, Relaxed), Relaxed);
-    }
 }
 
 /// The size of the block that an allocation gets. mimalloc has four sizes of blocks between two
@@ -97,5 +98,9 @@ mod tests {
         assert!((BYTES..BYTES + BYTES / 8).contains(&held), "{held}");
         std::thread::spawn(move || drop(many)).join().expect("no panic");
         assert!(bytes_in_use() < before + BYTES / 8);
+
+        let allocate = |_| std::thread::spawn(|| vec![1_u8; 8192]).join().expect("no panic");
+        let few_each: Vec<Vec<u8>> = (0..BYTES / 8192).map(allocate).collect();
+        assert!(bytes_in_use() > before + BYTES - BYTES / 8, "{} threads", few_each.len());
     }
 }
