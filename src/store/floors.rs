@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
+use xxhash_rust::xxh3::xxh3_64;
 
-use crate::types::hash::Token;
 use crate::types::item::Version;
 use crate::types::key::Key;
 
@@ -38,7 +38,7 @@ impl Floors {
 }
 
 fn part(key: &Key) -> usize {
-    usize::try_from(Token::of_key(key).0 % PARTS as u64).unwrap_or(0)
+    usize::try_from(xxh3_64(key.as_bytes()) % PARTS as u64).unwrap_or(0)
 }
 
 #[cfg(test)]

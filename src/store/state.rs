@@ -192,7 +192,7 @@ impl State {
 
     /// Checks that the group owns `key`. A group without a claim owns every key.
     pub fn check_owned(&self, key: &Key) -> Result<(), WrongShard> {
-        let Some(claim) = &self.claim else { return Ok(()) };
+        let Some(claim) = self.claim.as_ref().filter(|it| !it.owns_all()) else { return Ok(()) };
         let token = Token::of_key(key);
         if claim.owns(token) || planted::bug(Bug::IgnoreOwnership) {
             return Ok(());

@@ -101,4 +101,9 @@ impl Claim {
     pub fn owns(&self, token: Token) -> bool {
         ranges::contains(&self.owned, token)
     }
+
+    /// Whether the group owns the whole ring, so that no key needs to be hashed.
+    pub fn owns_all(&self) -> bool {
+        matches!(self.owned[..], [only] if only.after == only.upto)
+    }
 }
