@@ -219,10 +219,9 @@ impl Map {
 
     /// Removes a key.
     pub(crate) fn remove(&mut self, key: &Key) {
-        let Ok(rank) = self.records.search(key.as_bytes()) else { return };
-        let small = self.records.at(rank).and_then(|record| small_header(record.value));
-        let old = small.or_else(|| self.remove_large(key));
-        self.records.remove_range(rank..rank + 1);
+        let mut removed = None;
+        self.records.take(key.as_bytes(), |old| removed = Some(small_header(old)));
+        let old = removed.and_then(|small| small.or_else(|| self.remove_large(key)));
         self.account(key, old, None);
     }
 

@@ -1,6 +1,7 @@
 //! A key: 1 to 4096 bytes of UTF-8, ordered by its bytes.
 
 use std::borrow::Borrow;
+use std::cmp::Ordering;
 use std::fmt;
 use std::hash::{Hash, Hasher};
 
@@ -9,10 +10,11 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use smol_str::SmolStr;
 
 use crate::limits::KEY_BYTES_MAX;
+use crate::tree::compare;
 
 /// A valid key. Keys of up to 23 bytes are stored inline, so that a search through the map follows
 /// no pointers. Clones of a longer key share its text.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, PartialEq, Eq)]
 pub struct Key(SmolStr);
 
 /// Why bytes are not a key.
@@ -44,6 +46,7 @@ impl Key {
     }
 
     /// The key's bytes.
+    #[inline]
     pub fn as_bytes(&self) -> &[u8] {
         self.0.as_bytes()
     }
@@ -63,6 +66,19 @@ impl Key {
             rest.iter().position(|&byte| byte == b'}').map(|close| &rest[..close])
         });
         tag.filter(|tag| !tag.is_empty()).unwrap_or(key)
+    }
+}
+
+impl Ord for Key {
+    #[inline]
+    fn cmp(&self, other: &Self) -> Ordering {
+        compare(self.as_bytes(), other.as_bytes())
+    }
+}
+
+impl PartialOrd for Key {
+    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
+        Some(self.cmp(other))
     }
 }
 

@@ -15,13 +15,14 @@ mod strings;
 #[cfg(test)]
 mod tests;
 
-use std::collections::HashMap;
 use std::sync::LazyLock;
+
+use rustc_hash::FxHashMap;
 
 use crate::command::{Access, Command, Keys};
 
 /// All commands, by name.
-static TABLE: LazyLock<HashMap<&'static str, &'static Command>> = LazyLock::new(|| {
+static TABLE: LazyLock<FxHashMap<&'static [u8], &'static Command>> = LazyLock::new(|| {
     let all = [
         bits::COMMANDS,
         expiry::COMMANDS,
@@ -36,7 +37,7 @@ static TABLE: LazyLock<HashMap<&'static str, &'static Command>> = LazyLock::new(
         strings::COMMANDS,
         SESSION,
     ];
-    all.into_iter().flatten().map(|command| (command.name, command)).collect()
+    all.into_iter().flatten().map(|command| (command.name.as_bytes(), command)).collect()
 });
 
 /// The commands that the server executes itself: they concern a connection, its node or Lua.
@@ -77,9 +78,10 @@ const SESSION: &[Command] = &[
 pub fn find(name: &[u8]) -> Option<&'static Command> {
     let mut lower = [0; 24];
     let lower = lower.get_mut(..name.len())?;
-    lower.copy_from_slice(name);
-    lower.make_ascii_lowercase();
-    TABLE.get(std::str::from_utf8(lower).ok()?).copied()
+    for (lower, byte) in lower.iter_mut().zip(name) {
+        *lower = byte.to_ascii_lowercase();
+    }
+    TABLE.get(&*lower).copied()
 }
 
 /// All commands, in no order.

@@ -1,4 +1,4 @@
-//! Leaves: records in one immutable allocation. A change builds a new leaf.
+//! Leaves: records in one allocation of exactly their size. Most changes build a new leaf.
 //!
 //! ```text
 //! leaf    digest: u64 │ bytes: u32 │ count: u16 │ record … │ start: u16 …
@@ -172,6 +172,20 @@ impl Leaf {
         self.0.len() - freed + added + size_of::<Start>() <= LEAF_BYTES_MAX
     }
 
+    /// Overwrites the value of a record, if the leaf is not shared and nothing has to move.
+    pub(super) fn overwrite(&mut self, index: usize, record: Record<'_>) -> bool {
+        let old = self.record(index);
+        if self.is_shared() || old.value.len() != record.value.len() || old.name != record.name {
+            return false;
+        }
+        let digest = (self.summary() - old.summary() + record.summary()).digest.to_le_bytes();
+        let end = HEADER_BYTES + self.run(0..index + 1).records.len();
+        let Some(bytes) = Arc::get_mut(&mut self.0) else { return false };
+        bytes[..digest.len()].copy_from_slice(&digest);
+        bytes[end - record.value.len()..end].copy_from_slice(record.value);
+        true
+    }
+
     /// A copy in which `record`, or nothing, replaces these records.
     pub(super) fn splice(&self, replaced: Range<usize>, record: Option<Record<'_>>) -> Self {
         let (before, after) = (self.run(0..replaced.start), self.run(replaced.end..self.len()));
@@ -267,23 +281,30 @@ impl Run<'_> {
 /// The order of two names. They are short, so a call of `memcmp` would take longer.
 #[inline(always)]
 #[expect(clippy::inline_always, reason = "measured")]
-pub(super) fn compare(mut one: &[u8], mut other: &[u8]) -> Ordering {
-    while let (Some((a, one_rest)), Some((b, other_rest))) =
-        (one.split_first_chunk(), other.split_first_chunk())
-    {
-        let (a, b) = (u64::from_be_bytes(*a), u64::from_be_bytes(*b));
+pub(crate) fn compare(one: &[u8], other: &[u8]) -> Ordering {
+    let len = one.len().min(other.len());
+    let (a, b) = (&one[..len], &other[..len]);
+    for (a, b) in iter::zip(a.as_chunks().0, b.as_chunks().0) {
         if a != b {
-            return a.cmp(&b);
+            return u64::from_be_bytes(*a).cmp(&u64::from_be_bytes(*b));
         }
-        (one, other) = (one_rest, other_rest);
     }
-    while let ([a, one_rest @ ..], [b, other_rest @ ..]) = (one, other) {
-        if a != b {
-            return a.cmp(b);
+    (tail(a), one.len()).cmp(&(tail(b), other.len()))
+}
+
+/// The last eight bytes, or else all of them with some repeated, as a number with their order.
+#[inline]
+fn tail(bytes: &[u8]) -> u64 {
+    match (bytes.last_chunk(), bytes.first_chunk().zip(bytes.last_chunk()), bytes) {
+        (Some(last), ..) => u64::from_be_bytes(*last),
+        (_, Some((first, last)), _) => {
+            u64::from(u32::from_be_bytes(*first)) << 32 | u64::from(u32::from_be_bytes(*last))
         }
-        (one, other) = (one_rest, other_rest);
+        (.., [first, .., last] | [first @ last]) => {
+            u32::from_be_bytes([0, *first, bytes[bytes.len() / 2], *last]).into()
+        }
+        (.., []) => 0,
     }
-    one.len().cmp(&other.len())
 }
 
 /// Reads each cache line, so that their misses overlap. Those of a binary search would not.

@@ -10,15 +10,16 @@
 //! ```
 //!
 //! - **Persistent.** A clone takes O(1), and a change copies only the path to one leaf.
-//! - **Packed.** A record costs 3 bytes besides its name and value. A leaf is immutable, and has
-//!   exactly the size of its records, so a half-empty one wastes nothing. A large record has a leaf
-//!   of its own, and is never copied.
+//! - **Packed.** A record costs 3 bytes besides its name and value. A leaf has exactly the size
+//!   of its records, so a half-empty one wastes nothing. A large record has a leaf of its own, and
+//!   is never copied.
 //! - **Counted.** Access by rank, and the removal of any range, take O(log n).
 //!
 //! A tree is either *sorted* by name, if it is filled by [`Tree::insert`], or a *sequence*, if it
 //! is filled by [`Tree::insert_at`]. Methods that take a name need a sorted tree.
 
 mod diff;
+mod heads;
 mod leaf;
 mod node;
 #[cfg(test)]
@@ -29,6 +30,7 @@ use std::ops::Range;
 
 pub use self::diff::{Changes, Diff};
 use self::leaf::Leaf;
+pub(crate) use self::leaf::compare;
 pub use self::leaf::{Record, Summary};
 use self::node::{Node, Target};
 
@@ -116,8 +118,16 @@ impl Tree {
 
     /// Removes the record with this name, if it exists.
     pub fn remove(&mut self, name: &[u8]) {
-        if let Ok(rank) = self.search(name) {
-            self.remove_range(rank..rank + 1);
+        self.take(name, |_| {});
+    }
+
+    /// The same, and calls `old` with its value.
+    pub fn take(&mut self, name: &[u8], mut old: impl FnMut(&[u8])) {
+        let Some(root) = &mut self.0 else { return };
+        if root.take(name, &mut old) {
+            self.0 = None;
+        } else {
+            root.collapse();
         }
     }
 

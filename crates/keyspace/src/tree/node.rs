@@ -7,6 +7,7 @@ use std::mem;
 use std::ops::{Add, Range};
 use std::sync::Arc;
 
+use super::heads::{Heads, common_prefix};
 use super::leaf::{LEAF_BYTES_MAX, Leaf, Record, Summary, compare};
 use crate::element::Element;
 use crate::free;
@@ -26,6 +27,8 @@ pub(super) enum Node {
 pub(super) struct Branch {
     children: Vec<Child>,
     summary: Summary,
+    /// Of the separators after the first. It must be rebuilt whenever children come or go.
+    heads: Heads<CHILDREN_MAX>,
 }
 
 #[derive(Clone)]
@@ -38,7 +41,7 @@ pub(super) struct Child {
     pub(super) node: Node,
 }
 
-/// Gets the value that a record replaces.
+/// Gets the value that is replaced or removed.
 pub(super) type Replaced<'a> = &'a mut dyn FnMut(&[u8]);
 
 /// Where a record goes.
@@ -129,6 +132,26 @@ impl Node {
         }
     }
 
+    /// Removes the record with this name. If that is the only record, it stays, and the result is
+    /// true: the caller must remove the node.
+    pub(super) fn take(&mut self, name: &[u8], old: Replaced<'_>) -> bool {
+        match self {
+            Self::Branch(branch) if branch.summary.len == 1 => {
+                return Arc::make_mut(branch).children[0].node.take(name, old);
+            }
+            Self::Branch(branch) => Arc::make_mut(branch).take(name, old),
+            Self::Leaf(leaf) => {
+                let Ok(index) = leaf.search(name) else { return false };
+                old(leaf.record(index).value);
+                if leaf.len() == 1 {
+                    return true;
+                }
+                *leaf = leaf.splice(index..index + 1, None);
+            }
+        }
+        false
+    }
+
     /// Copies the leaf with an existing rank. Returns the rank after it.
     pub(super) fn reallocate(&mut self, rank: usize) -> usize {
         match self {
@@ -160,6 +183,7 @@ impl Node {
             siblings.insert(0, Child::new(Element::default(), self.clone()));
             let mut root = Branch::new(siblings);
             root.merge(0..root.children.len());
+            root.reindex();
             *self = Self::Branch(Arc::new(root));
             self.collapse();
         }
@@ -193,6 +217,9 @@ fn put_into_leaf(
     };
     if let Ok(index) = found {
         old(leaf.record(index).value);
+        if leaf.overwrite(index, record) {
+            return Vec::new();
+        }
     }
     let replaced = found.map_or_else(|index| index..index, |index| index..index + 1);
     if leaf.fits(replaced.clone(), record) {
@@ -208,7 +235,7 @@ fn put_into_leaf(
     *leaf = parts[0].clone();
     let sibling = |pair: &[Leaf]| {
         let (below, first) = (pair[0].record(pair[0].len() - 1).name, pair[1].record(0).name);
-        let common = below.iter().zip(first).take_while(|(one, other)| one == other).count();
+        let common = common_prefix(below, first);
         Child::new(first[..first.len().min(common + 1)].into(), Node::Leaf(pair[1].clone()))
     };
     parts.windows(2).map(sibling).collect()
@@ -236,6 +263,7 @@ impl Child {
                 own.children[seam].separator = next.separator.clone();
                 own.summary += other.summary;
                 own.merge(seam..seam);
+                own.reindex();
             }
             _ => return false,
         }
@@ -247,12 +275,18 @@ impl Child {
 impl Branch {
     fn new(children: Vec<Child>) -> Self {
         let summaries = children.iter().map(|child| child.node.summary());
-        Self { summary: summaries.fold(Summary::default(), Add::add), children }
+        let summary = summaries.fold(Summary::default(), Add::add);
+        Self { summary, heads: heads_of(&children), children }
+    }
+
+    fn reindex(&mut self) {
+        self.heads = heads_of(&self.children);
     }
 
     /// The index of the child that a name belongs to.
     fn child_of(&self, name: &[u8]) -> usize {
-        let (mut low, mut high) = (1, self.children.len());
+        let candidates = self.heads.candidates(name);
+        let (mut low, mut high) = (candidates.start + 1, candidates.end + 1);
         while low < high {
             let middle = low.midpoint(high);
             if compare(&self.children[middle].separator, name).is_le() {
@@ -297,17 +331,19 @@ impl Branch {
         }
         self.merge(changed);
         if self.children.len() <= CHILDREN_MAX {
+            self.reindex();
             return Vec::new();
         }
         let upper = Self::new(self.children.split_off(self.children.len() / 2));
         self.children.shrink_to_fit();
         self.summary -= upper.summary;
+        self.reindex();
         vec![Child::new(upper.children[0].separator.clone(), Node::Branch(Arc::new(upper)))]
     }
 
     fn remove(&mut self, ranks: &Range<usize>) {
         let (first, mut start) = self.child_at(ranks.start);
-        let mut index = first;
+        let (mut index, children) = (first, self.children.len());
         while start < ranks.end {
             let len = self.children[index].len;
             let own = ranks.start.saturating_sub(start)..len.min(ranks.end - start);
@@ -320,6 +356,20 @@ impl Branch {
             start += len;
         }
         self.merge(first..index);
+        if self.children.len() != children {
+            self.reindex();
+        }
+    }
+
+    fn take(&mut self, name: &[u8], old: Replaced<'_>) {
+        let (index, children) = (self.child_of(name), self.children.len());
+        if self.edit(index, |child| child.take(name, old)) {
+            self.summary -= self.children.remove(index).node.summary();
+        }
+        self.merge(index..index + 1);
+        if self.children.len() != children {
+            self.reindex();
+        }
     }
 
     /// Changes a child, and updates the counts.
@@ -347,6 +397,10 @@ impl Branch {
     }
 }
 
+fn heads_of(children: &[Child]) -> Heads<CHILDREN_MAX> {
+    Heads::new(children[1..].iter().map(|child| &*child.separator))
+}
+
 impl Drop for Branch {
     /// The old version of a changed path shares all but a few children, and is freed here.
     fn drop(&mut self) {
@@ -368,7 +422,10 @@ impl Node {
                 let records = (0..leaf.len()).map(|index| leaf.record(index).summary());
                 records.fold(Summary::default(), Add::add)
             }
-            Self::Branch(branch) => Branch::new(branch.children.clone()).summary,
+            Self::Branch(branch) => {
+                assert_eq!(branch.heads, heads_of(&branch.children));
+                Branch::new(branch.children.clone()).summary
+            }
         };
         assert!(sum == self.summary() && sum.len > 0 && self.children().len() <= CHILDREN_MAX);
         for Child { len, node, .. } in self.children() {

@@ -53,6 +53,12 @@ fn assert_equal(tree: &Tree, model: &[Owned]) {
 
 proptest! {
     #[test]
+    fn names_are_compared_like_bytes(start in vec(0..2_u8, 0..20), ends in [vec(0..2_u8, 0..9), vec(0..2_u8, 0..9)]) {
+        let [one, other] = ends.map(|end| [&start[..], &end].concat());
+        prop_assert_eq!(compare(&one, &other), one.cmp(&other));
+    }
+
+    #[test]
     fn a_sorted_tree_behaves_like_a_map(ops in ops(), bytes_max in 0..5000_usize) {
         let (mut tree, mut model) = (Tree::default(), BTreeMap::new());
         for op in ops {
@@ -64,9 +70,19 @@ proptest! {
                         model.insert(name, value);
                     }
                 }
-                Op::Replace(number, _) => {
-                    tree.remove(&record(number, 0).0);
-                    model.remove(&record(number, 0).0);
+                Op::Replace(number, length) => {
+                    // The second value overwrites the first in place.
+                    let name = record(number, 0).0;
+                    tree.insert(&name, &vec![1; length]);
+                    tree.insert(&name, &vec![2; length]);
+                    model.insert(name, vec![2; length]);
+                }
+                Op::Remove(first, count) if count % 2 == 0 => {
+                    for (name, _) in (first..first + count).map(|it| record(it, 0)) {
+                        let mut taken = None;
+                        tree.take(&name, |value| taken = Some(value.to_vec()));
+                        prop_assert_eq!(taken, model.remove(&name));
+                    }
                 }
                 Op::Remove(first, count) => {
                     tree.remove_range(first..first + count);
