@@ -23,7 +23,7 @@ use crate::types::moves::Moves;
 use crate::types::topology::Claim;
 
 const MAGIC: [u8; 8] = *b"SAGESNAP";
-const FORMAT_VERSION: u16 = 2;
+const FORMAT_VERSION: u16 = 3;
 /// The bytes before the encoded header.
 pub(super) const PREFIX_BYTES: usize = 16;
 /// The lengths before a block. An end mark is two lengths of 0.

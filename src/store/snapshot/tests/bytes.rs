@@ -180,9 +180,9 @@ fn lengths_are_checked_before_memory_is_reserved() {
 #[test]
 fn a_file_of_another_version_is_not_called_damaged() {
     let mut header = Header::of(&State::default()).encode();
-    header[8] = 3;
+    header[8] = 4;
     let refused = forged(&header, |_| Ok(())).unwrap_err();
-    assert!(matches!(&refused, ReadError::Unsupported(why) if why.contains("format version 3")));
+    assert!(matches!(&refused, ReadError::Unsupported(why) if why.contains("format version 4")));
     let refused = SnapshotError::read(Path::new("file"), refused).to_string();
     assert!(refused.contains("start the version that wrote the data"), "{refused}");
 }
