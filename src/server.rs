@@ -44,6 +44,7 @@ use crate::types::url::path_of;
 pub(crate) use self::node::with_node;
 pub(crate) use crate::coordinator::CoordinatorOptions;
 pub(crate) use crate::raft::{ReplicaOptions, Timing};
+pub(crate) use crate::resp::DiscoveryOptions;
 
 /// Limits the watches of this process, so that other clients find a connection.
 static WATCHES: LazyLock<api::Pool> = LazyLock::new(|| {
@@ -64,6 +65,7 @@ pub(crate) struct ServerOptions {
     /// Whether a server without users and TLS may be addressed by any name.
     pub(crate) any_host: bool,
     pub(crate) max_value_bytes: usize,
+    pub(crate) discovery: DiscoveryOptions,
     /// Each is served at the path of its URL.
     pub(crate) replicas: Vec<ReplicaOptions>,
     /// Served at `/`.
@@ -80,6 +82,7 @@ impl Default for ServerOptions {
             users: None,
             any_host: false,
             max_value_bytes: VALUE_BYTES_DEFAULT,
+            discovery: DiscoveryOptions::default(),
             replicas: Vec::new(),
             coordinator: None,
         }
@@ -152,7 +155,11 @@ impl Server {
                 let mut used = slots.iter().filter(|(url, _)| is_used(url));
                 used.find_map(|(url, slot)| incomplete(url, slot))
             });
-            site.add_redis(resp::Server::new(Arc::clone(&coordinator), api.clone()));
+            site.add_redis(resp::Server::new(
+                Arc::clone(&coordinator),
+                api.clone(),
+                options.discovery,
+            ));
             site.mount("", coordinator_router(Arc::clone(&coordinator), api));
             tracing::info!(port = options.port, "coordinator serves");
             coordinator

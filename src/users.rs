@@ -137,6 +137,13 @@ impl Users {
         users.iter().find(|current| current.token_hashes == user.token_hashes).cloned()
     }
 
+    /// Each user once.
+    pub fn all(&self) -> Vec<Arc<User>> {
+        let mut all = self.current().to_vec();
+        all.dedup_by(|one, other| one.name == other.name);
+        all
+    }
+
     /// Whether a user still has the same token and rights.
     pub fn has(&self, user: &User) -> bool {
         self.current().iter().any(|current| **current == *user)

@@ -72,6 +72,7 @@ use crate::types::members::{GroupChange, MemberBody, MemberChange};
 use crate::types::redis::{Client, Unit};
 use crate::types::ring::{RingBody, RingChange};
 use crate::types::scan::{Deleted, Scan, Scanned, Span};
+use crate::types::statistics::ClusterNode;
 use crate::types::txn::Op;
 use crate::types::watch::Watch;
 use crate::types::write_id::WriteId;
@@ -172,6 +173,9 @@ pub trait RedisKv: Kv {
 
     /// The memory limit and the evictions, as the groups have last reported them.
     fn memory(&self) -> MemoryReport;
+
+    /// The nodes that have replicas, sorted by their URLs. Separate replicas are left out.
+    fn nodes(&self) -> Vec<ClusterNode>;
 }
 
 /// What only a replica can answer.

@@ -9,12 +9,12 @@ use clap::{Args, value_parser};
 
 use crate::cli::args;
 use crate::cli::replica_args::ReplicaArgs;
-use crate::cli::server_args::ServerArgs;
+use crate::cli::server_args::{DiscoveryArgs, ServerArgs};
 use crate::logs;
 use crate::server::{self, ReplicaOptions, ServerOptions, with_node};
 use crate::store::datadir::check::check;
 use crate::types::limits::GROUPS_MAX;
-use crate::types::url::path_of;
+use crate::types::url::{host_and_port, path_of};
 
 /// Run a node of a cluster: a coordinator, and a replica of each group
 ///
@@ -52,6 +52,8 @@ pub(super) struct NodeArgs {
     replica: ReplicaArgs,
     #[command(flatten)]
     pub(super) server: ServerArgs,
+    #[command(flatten)]
+    discovery: DiscoveryArgs,
 }
 
 impl NodeArgs {
@@ -71,7 +73,7 @@ impl NodeArgs {
             None => find_own(&join, self.server.listen)?,
         };
         ensure!(path_of(&own).is_empty(), "{own} has a path; a node is HOST:PORT");
-        let (host, port) = address(&own);
+        let (host, port) = host_and_port(&own);
         // A name may have other addresses here than elsewhere.
         let listen = host.parse().unwrap_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED));
         self.server.listen.get_or_insert(listen);
@@ -80,6 +82,7 @@ impl NodeArgs {
         let into = self.into.as_ref().map(|into| args::url("--into", &place(into))).transpose()?;
         let urls = node.peers.iter().chain([&node.url]).chain(&into).collect::<Vec<_>>();
         let server = self.server.options(self.port.unwrap_or(port), &urls)?;
+        let server = ServerOptions { discovery: self.discovery.options(), ..server };
         let server = with_node(server, &node, self.shards, into.as_ref());
         let flags = format!("--shards {} and --into", self.shards);
         check_data(&flags, &[node.data], &server.replicas)?;
@@ -118,13 +121,6 @@ pub(super) fn check_data(
     Ok(())
 }
 
-/// The host and the port of a checked URL.
-fn address(url: &str) -> (&str, u16) {
-    let (_, place) = url.split_once("://").unwrap_or(("", url));
-    let (host, port) = place.rsplit_once(':').unwrap_or((place, ""));
-    (host.trim_matches(['[', ']']), port.parse().unwrap_or_default())
-}
-
 /// The node that has an address of this machine, or the address to listen on.
 fn find_own(join: &[String], listen: Option<IpAddr>) -> anyhow::Result<String> {
     let is_own = |address: IpAddr| match listen {
@@ -132,10 +128,10 @@ fn find_own(join: &[String], listen: Option<IpAddr>) -> anyhow::Result<String> {
         _ => UdpSocket::bind((address, 0)).is_ok(),
     };
     let mut unknown = None;
-    let own = join.iter().filter(|url| match address(url).to_socket_addrs() {
+    let own = join.iter().filter(|url| match host_and_port(url).to_socket_addrs() {
         Ok(mut addresses) => addresses.any(|address| is_own(address.ip())),
         Err(error) => {
-            unknown.get_or_insert(format!("can't look up {}: {error}", address(url).0));
+            unknown.get_or_insert(format!("can't look up {}: {error}", host_and_port(url).0));
             false
         }
     });

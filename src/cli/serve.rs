@@ -10,7 +10,7 @@ use crate::cli::args;
 use crate::cli::node::check_data;
 use crate::cli::output::print_line;
 use crate::cli::replica_args::ReplicaArgs;
-use crate::cli::server_args::{ServerArgs, SlowRequestArgs};
+use crate::cli::server_args::{DiscoveryArgs, ServerArgs, SlowRequestArgs};
 use crate::logs;
 use crate::server::{self, CoordinatorOptions, ReplicaOptions, ServerOptions, with_node};
 use crate::types::limits::{GROUPS_MAX, MEMBERS_MAX, VNODES_MAX, WATCH_HISTORY_BYTES_DEFAULT};
@@ -47,6 +47,8 @@ pub(super) struct DevArgs {
     policy: args::MemoryPolicyArgs,
     #[command(flatten)]
     slow: SlowRequestArgs,
+    #[command(flatten)]
+    discovery: DiscoveryArgs,
 }
 
 impl DevArgs {
@@ -62,7 +64,7 @@ impl DevArgs {
     /// The nodes, which differ in their ports and directories.
     fn options(self) -> anyhow::Result<Vec<ServerOptions>> {
         ensure!(!self.data.as_os_str().is_empty(), "--data must name a directory");
-        let Self { shards, nodes, port, data, max_memory, policy, .. } = self;
+        let Self { shards, nodes, port, data, max_memory, policy, discovery, .. } = self;
         let Some(last) = port.checked_add(nodes - 1) else {
             bail!("--port {port} leaves no room for {nodes} nodes");
         };
@@ -85,7 +87,11 @@ impl DevArgs {
                 watch_history,
                 ..ReplicaOptions::default()
             };
-            let server = ServerOptions { port: own, ..ServerOptions::default() };
+            let server = ServerOptions {
+                port: own,
+                discovery: discovery.options(),
+                ..ServerOptions::default()
+            };
             with_node(server, &replica, shards, None)
         };
         let servers: Vec<ServerOptions> = (1..).zip(port..=last).map(node).collect();
@@ -144,6 +150,8 @@ pub(super) struct CoordinatorArgs {
     vnodes: Option<u32>,
     #[command(flatten)]
     pub(super) server: ServerArgs,
+    #[command(flatten)]
+    discovery: DiscoveryArgs,
 }
 
 impl CoordinatorArgs {
@@ -165,7 +173,7 @@ impl CoordinatorArgs {
             zone: self.server.zone,
             joining: Vec::new(),
         });
-        Ok(ServerOptions { coordinator, ..server })
+        Ok(ServerOptions { coordinator, discovery: self.discovery.options(), ..server })
     }
 }
 

@@ -8,7 +8,7 @@ use anyhow::ensure;
 use clap::{Args, value_parser};
 
 use crate::cli::args::{self, THREADS_MAX};
-use crate::server::ServerOptions;
+use crate::server::{DiscoveryOptions, ServerOptions};
 use crate::tls::TlsFiles;
 use crate::types::units::{parse_bytes, parse_duration};
 
@@ -18,6 +18,26 @@ pub(super) struct SlowRequestArgs {
     /// Log requests that take at least this long; 0s for none
     #[arg(long, env = "SAGE_SLOW_REQUEST", value_name = "TIME", default_value = "500ms", value_parser = parse_duration)]
     pub(super) slow_request: Duration,
+}
+
+/// How a server presents itself to clients of Redis Cluster and Sentinel.
+#[derive(Args, Debug)]
+pub(super) struct DiscoveryArgs {
+    /// Say `cluster_enabled:1` in INFO, for cluster clients that insist on it. CLUSTER commands
+    /// work without this
+    #[arg(long, env = "SAGE_REDIS_CLUSTER")]
+    redis_cluster: bool,
+    /// The names in SENTINEL MASTERS, where redis-py looks for its master. Other clients may use
+    /// any name
+    #[arg(long, env = "SAGE_SENTINEL_NAMES", value_name = "NAME,NAME", value_delimiter = ',', default_value = "mymaster", value_parser = args::name)]
+    sentinel_names: Vec<String>,
+}
+
+impl DiscoveryArgs {
+    pub(super) fn options(&self) -> DiscoveryOptions {
+        let master_names = self.sentinel_names.clone();
+        DiscoveryOptions { url: None, is_cluster: self.redis_cluster, master_names }
+    }
 }
 
 /// What replicas and coordinators have in common.
@@ -73,8 +93,7 @@ impl ServerArgs {
             users: self.users()?,
             any_host: self.insecure,
             max_value_bytes: args::max_value_bytes(self.max_value_size)?,
-            replicas: Vec::new(),
-            coordinator: None,
+            ..ServerOptions::default()
         })
     }
 

@@ -71,6 +71,7 @@ use crate::types::members::{GroupChange, MemberBody, MemberChange};
 use crate::types::redis::{Client, Unit};
 use crate::types::ring::{RingBody, RingChange};
 use crate::types::scan::{Deleted, Scan, Scanned, Span};
+use crate::types::statistics::ClusterNode;
 #[cfg(test)]
 use crate::types::topology::Topology;
 use crate::types::txn::{Op, Txn};
@@ -277,6 +278,10 @@ impl<P: Peers> RedisKv for Coordinator<P> {
             .map(|group| group.memory())
             .reduce(MemoryReport::and)
             .unwrap_or_default()
+    }
+
+    fn nodes(&self) -> Vec<ClusterNode> {
+        self.dispatcher.ring.active().map(|active| active.nodes()).unwrap_or_default()
     }
 }
 

@@ -1,6 +1,7 @@
 //! The ring that the coordinator serves: which group owns which keys, as far as the groups have
 //! reported it.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use crate::coordinator::group_view::GroupView;
@@ -11,7 +12,9 @@ use crate::types::ids::{GroupId, Index};
 use crate::types::peer::Identity;
 use crate::types::ranges;
 use crate::types::scan::Span;
+use crate::types::statistics::ClusterNode;
 use crate::types::topology::{Epoch, Topology};
+use crate::types::url::node_of;
 
 #[derive(Debug)]
 pub(super) struct RingSnapshot {
@@ -132,6 +135,24 @@ impl RingSnapshot {
 
     pub(super) fn group(&self, id: GroupId) -> Option<&Arc<GroupView>> {
         self.groups.iter().find(|group| group.id == id)
+    }
+
+    /// See [`RedisKv::nodes`](crate::api::RedisKv::nodes).
+    pub(super) fn nodes(&self) -> Vec<ClusterNode> {
+        let leader = self.group(self.topology.home).and_then(|home| home.leader());
+        let mut nodes = BTreeMap::<String, bool>::new();
+        for group in &self.groups {
+            let silent = group.unreachable();
+            for member in group.members().iter().filter(|it| node_of(&it.url) != &*it.url) {
+                let is_up = !silent.iter().any(|url| **url == *member.url);
+                *nodes.entry(node_of(&member.url).to_owned()).or_insert(true) &= is_up;
+            }
+        }
+        let nodes = nodes.into_iter().map(|(url, is_up)| {
+            let leads = leader.as_ref().is_some_and(|leader| node_of(&leader.url) == url);
+            ClusterNode { url, leads, is_up: is_up || leads }
+        });
+        nodes.collect()
     }
 
     /// Names the groups without a known leader, if there are any.

@@ -31,6 +31,7 @@
 mod batches;
 mod http;
 mod leases;
+pub(crate) mod lookups;
 mod participant;
 pub(crate) mod read;
 pub(crate) mod recency;

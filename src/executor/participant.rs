@@ -133,7 +133,7 @@ impl Executor {
         let now = self.leases.get(&txn).map_or(now, |held| held.instant.1 / 1000);
         for key in &new {
             let item = self.batches.tip.item(key).filter(|item| !item.is_expired(now));
-            self.leases.lock(txn, key, item.and_then(|item| item.expires.at()));
+            self.leases.lock(txn, key, item.and_then(|item| item.next_expiry(now)));
         }
         Ok(())
     }

@@ -5,11 +5,11 @@ use std::sync::Arc;
 use bytes::Bytes;
 use keyspace::Keyspace;
 use keyspace::collections::Stream;
-use keyspace::command::{Command, Run};
+use keyspace::command::{Access, Command, Run};
 use keyspace::error::{Abort, CommandError};
 use keyspace::reply::Reply;
 
-use crate::executor::Inputs;
+use crate::executor::{Inputs, lookups};
 use crate::planted::{self, Bug};
 use crate::scripts::{self, Environment};
 use crate::types::error::Error;
@@ -143,10 +143,14 @@ fn function(
     inputs: &Inputs,
 ) -> Result<Reply, Abort> {
     match (command.run, inputs.full) {
-        (Run::Function(_), Some(space)) if call.grows() => {
-            CommandError::from(Error::NoRoom(space)).into_reply()
+        (Run::Function(_), Some(space)) if call.grows() => db.fail(Error::NoRoom(space).into()),
+        (Run::Function(function), _) => {
+            let reply = db.call(function, call.cursor())?;
+            if command.access == Access::Read {
+                lookups::add(db.lookups());
+            }
+            Ok(reply)
         }
-        (Run::Function(function), _) => db.call(function, call.cursor()),
         (Run::Script | Run::Session, _) => {
             CommandError::error(format!("'{}' can't be used here", command.name)).into_reply()
         }

@@ -56,7 +56,9 @@ impl View<'_> {
         work: impl FnOnce(&mut Keyspace<'_>) -> Result<T, Abort>,
     ) -> (Result<T, Abort>, WriteSet, u64) {
         let value_bytes_max = self.client.map_or(VALUE_BYTES_MAX, |client| client.value_bytes_max);
-        let context = Context { now_us: self.now_us, ts, seed: inputs.seed, value_bytes_max };
+        let is_importing = self.client.is_some_and(|client| client.is_importing);
+        let context =
+            Context { now_us: self.now_us, ts, seed: inputs.seed, value_bytes_max, is_importing };
         let mut db = Keyspace::new(self, writes, context, Budget::until(inputs.limit.deadline()));
         let savepoint = db.savepoint();
         let result = panics::contain(|| panic::catch_unwind(AssertUnwindSafe(|| work(&mut db))));
@@ -89,13 +91,15 @@ impl View<'_> {
         if is_locked { Err(Abort::Locked(key.clone())) } else { Ok(()) }
     }
 
-    /// Whether a key is due, but the log doesn't say so yet. A renewal may be in flight, so only
-    /// the executor can tell whether the key expires.
+    /// Whether a key or field is due, but the log doesn't say so yet. A renewal may be in flight,
+    /// so only the executor can tell whether the key expires.
     fn is_expiring(&self, key: &Key) -> bool {
         let (logged, now) = (self.state.clock, self.now_us / 1000);
         now > logged
-            && self.state.map.next_expiry(0).is_some_and(|first| first <= now)
-            && self.item(key).is_some_and(|item| item.is_expired(now) && !item.is_expired(logged))
+            && self.state.map.has_expired(now)
+            && self.item(key).is_some_and(|item| {
+                !item.is_expired(logged) && item.next_expiry(logged).is_some_and(|at| at <= now)
+            })
     }
 
     /// The time by which listed keys expire. For a reader, only the log decides that.

@@ -49,6 +49,7 @@ const TARGETS: &[(&str, Target)] = &[
     ("command", command),
     ("cursor", cursor),
     ("redis", redis),
+    ("rdb", rdb),
 ];
 
 /// Panics if `work` ever holds more than `allowed` bytes.
@@ -276,6 +277,9 @@ fn write_the_corpora() {
         base64::prelude::BASE64_URL_SAFE_NO_PAD.decode(text).unwrap()
     };
     let cursors = ["k", "{user:1}/größe", &"long".repeat(40)].map(cursor);
+    let servers = ["redis-6.2", "redis-7.2", "redis-8.8", "valkey-9.1"];
+    let rdb_file =
+        |server| fs::read(format!("crates/keyspace/src/rdb/fixtures/{server}.rdb")).unwrap();
     // A hello and a welcome are messages, too.
     let handshakes = samples("peer").into_iter().filter(|bytes| matches!(bytes[0], 6 | 9));
     let handshakes = handshakes.map(|mut bytes| {
@@ -291,6 +295,7 @@ fn write_the_corpora() {
         ("command", samples("command")),
         ("cursor", cursors.into()),
         ("redis", redis_seeds()),
+        ("rdb", servers.map(rdb_file).into()),
     ] {
         let dir = corpus(target);
         fs::create_dir_all(&dir).unwrap();

@@ -1,9 +1,14 @@
 //! The arguments of a command about a connection or its node.
 
+use std::fmt::Display;
+
 use bytes::Bytes;
 use keyspace::args::Args;
 use keyspace::error::CommandError;
 use keyspace::number::integer;
+use keyspace::reply::Reply;
+
+use crate::resp::unsupported;
 
 /// The arguments of one call, with the name at index 0.
 #[derive(Clone, Copy, Debug)]
@@ -11,7 +16,22 @@ pub(super) struct Call<'a> {
     pub(super) args: &'a [Bytes],
 }
 
-impl Call<'_> {
+/// A map with these names.
+pub(super) fn map(fields: impl IntoIterator<Item = (&'static str, Reply)>) -> Reply {
+    Reply::Map(fields.into_iter().map(|(name, value)| (Reply::bulk(name), value)).collect())
+}
+
+impl<'a> Call<'a> {
+    /// An argument for an error message.
+    pub(super) fn show(arg: &[u8]) -> impl Display {
+        arg[..arg.len().min(128)].escape_ascii()
+    }
+
+    /// A cursor over the arguments from this index on, none of which is a key.
+    pub(super) fn options(&self, first: usize) -> Args<'a> {
+        Args::new(self.args.get(first - 1..).unwrap_or_default(), 0)
+    }
+
     pub(super) fn arg(&self, at: usize) -> Result<&Bytes, CommandError> {
         self.args.get(at).ok_or_else(CommandError::syntax)
     }
@@ -22,7 +42,8 @@ impl Call<'_> {
 
     /// The error for a first argument that names no subcommand.
     pub(super) fn unknown_subcommand(&self) -> CommandError {
-        Args::new(self.args, 0).unknown_subcommand()
+        unsupported::explain(self.args)
+            .unwrap_or_else(|| Args::new(self.args, 0).unknown_subcommand())
     }
 
     /// Whether the argument at this index is an option with this name.

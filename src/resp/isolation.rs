@@ -21,7 +21,7 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// The commands that an isolated node still executes, for operators. Not `PING`: health checks
 /// send it.
 const INSPECTION: &[&str] =
-    &["acl", "auth", "client", "command", "config", "hello", "info", "quit", "select"];
+    &["acl", "auth", "client", "command", "config", "hello", "info", "quit", "select", "slowlog"];
 
 #[derive(Debug, Default)]
 pub(super) struct Isolation(Mutex<State>);

@@ -7,22 +7,32 @@
 //! isolation        whether this node reaches no quorum, and sends its clients elsewhere
 //! session          one client: login, database, MULTI; and what commands arrive together
 //! wait_queue       clients that wait for elements
-//! pubsub           hands messages to subscribers
+//! pubsub           hands messages to subscribers, and invalidations to clients with caches
+//! libraries        the functions of the cluster
+//! discovery        the nodes, as Sentinel and Redis Cluster describe them
+//! info, activity   statistics, the slow log, and monitors
+//! reference, unsupported   what commands exist
 //! ```
 //!
 //! Commands on keys are functions in the crate [`keyspace`], which the leaders execute.
 
+mod activity;
 mod call;
 mod connection;
+mod discovery;
 mod errors;
 #[cfg(any(test, feature = "fuzzing"))]
 pub(crate) mod fuzz;
+mod info;
 mod isolation;
+mod libraries;
 mod pace;
 mod parser;
 mod pipelining;
 mod pubsub;
+mod reference;
 mod session;
+mod unsupported;
 mod wait_queue;
 
 use std::io;
@@ -37,8 +47,12 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_util::sync::CancellationToken;
 
 use crate::api::{Options, RedisKv};
+use crate::resp::activity::Activity;
 use crate::resp::connection::{Batch, Connection};
+use crate::resp::discovery::Discovery;
+use crate::resp::info::Samples;
 use crate::resp::isolation::Isolation;
+use crate::resp::libraries::Libraries;
 use crate::resp::pubsub::Broker;
 use crate::resp::session::{Clients, Session};
 use crate::resp::wait_queue::WaitQueue;
@@ -48,6 +62,7 @@ use crate::types::key::Key;
 use keyspace::error::CommandError;
 use keyspace::reply::Reply;
 
+pub(crate) use self::discovery::DiscoveryOptions;
 pub(crate) use self::parser::{INLINE_BYTES_MAX, is_http_request};
 
 /// How long a pipeline may continue once its connection should be closed. If it is cut off, its
@@ -63,18 +78,21 @@ pub(crate) struct Server<K> {
     waiting: WaitQueue<(Key, Bytes)>,
     /// The scripts that clients can call by their hashes.
     scripts: Mutex<Cache>,
+    libraries: Libraries,
     clients: Clients,
-    /// The number of clients so far, and of their commands.
+    /// The number of clients so far.
     last_client: AtomicU64,
-    commands: AtomicU64,
+    activity: Activity,
     broker: Arc<Broker>,
     isolation: Isolation,
-    /// What `WAIT` has returned, and when it was counted.
-    copies: Mutex<Option<(Instant, usize)>>,
+    discovery: Discovery,
+    samples: Samples,
+    /// Differs after each start.
+    run_id: String,
 }
 
 impl<K: RedisKv> Server<K> {
-    pub(crate) fn new(kv: Arc<K>, options: Options) -> Arc<Self> {
+    pub(crate) fn new(kv: Arc<K>, options: Options, discovery: DiscoveryOptions) -> Arc<Self> {
         let server = Arc::new(Self {
             kv,
             options,
@@ -83,18 +101,23 @@ impl<K: RedisKv> Server<K> {
             scripts: Mutex::default(),
             clients: Clients::default(),
             last_client: AtomicU64::new(0),
-            commands: AtomicU64::new(0),
+            libraries: Libraries::default(),
+            activity: Activity::default(),
             broker: Arc::default(),
             isolation: Isolation::default(),
-            copies: Mutex::default(),
+            discovery: Discovery::new(discovery),
+            samples: Samples::default(),
+            run_id: scripts::sha1(&host::random().to_le_bytes()),
         });
         scripts::register(Arc::<Self>::downgrade(&server));
         server
     }
 
-    /// Disconnects all clients whenever this node becomes isolated. Never returns.
-    pub(crate) async fn monitor_quorum(&self) {
-        self.isolation.monitor(&*self.kv).await;
+    /// Does the server's periodic work. Never returns.
+    pub(crate) async fn maintain(&self) {
+        let announcing = self.discovery.announce(&*self.kv, &self.broker);
+        let tracking = self.broker.monitor_tracking();
+        tokio::join!(biased; self.isolation.monitor(&*self.kv), announcing, tracking, self.sample());
     }
 
     fn is_isolated(&self) -> bool {
@@ -104,19 +127,20 @@ impl<K: RedisKv> Server<K> {
     /// Serves one client until it leaves. If `stopping` is cancelled or this node becomes isolated,
     /// the connection is closed once it has no pipeline in flight.
     ///
+    /// The addresses are that of the client, and the one at which it has reached this process.
     /// After the first command, `admit` says whether there is a place for the client. `refuse`
     /// waits until the port refuses connections. `may_be_silent` tells whether the client may be
     /// silent for ever.
     pub(crate) async fn serve(
         self: Arc<Self>,
         socket: impl AsyncRead + AsyncWrite + Unpin,
-        address: SocketAddr,
+        addresses: [SocketAddr; 2],
         (admit, refuse): (impl Future<Output = bool>, impl Future<Output = ()>),
         stopping: CancellationToken,
         may_be_silent: Arc<AtomicBool>,
     ) -> io::Result<()> {
         let (isolated, draining) = (self.isolation.next(), stopping.child_token());
-        let mut session = Session::new(Arc::clone(&self), address, &draining, may_be_silent);
+        let mut session = Session::new(Arc::clone(&self), addresses, &draining, may_be_silent);
         let mut connection = Connection::new(socket, session.limits());
         let ending = {
             let answering = self.answer(&mut session, &mut connection, admit, &draining);
@@ -170,9 +194,10 @@ impl<K: RedisKv> Server<K> {
                     }
                     break;
                 }
+                let user = session.shared_user();
                 tokio::select! {
                     biased;
-                    is_open = connection.read(session.user()) => if !is_open? {
+                    is_open = connection.read(user.as_deref()) => if !is_open? {
                         return Ok(Ending::Drop);
                     },
                     messages = session.messages() => {

@@ -1,7 +1,10 @@
 //! One client: who it is, what it has chosen, and the commands that concern its connection.
 
+mod acl;
+mod caching;
 mod clients;
 mod database;
+mod functions;
 mod login;
 mod pipeline;
 mod pubsub;
@@ -22,13 +25,14 @@ use keyspace::command::Command;
 use keyspace::error::CommandError;
 use keyspace::reply::{Protocol, Reply};
 use keyspace::{commands, names};
+use tokio::sync::broadcast;
 use tokio_util::sync::CancellationToken;
 
 use crate::api::RedisKv;
-use crate::resp::Server;
 use crate::resp::call::Call;
 use crate::resp::parser::Limits;
 use crate::resp::pubsub::Subscriber;
+use crate::resp::{Server, reference, unsupported};
 use crate::types::deadline::Deadline;
 use crate::types::host;
 use crate::types::limits::REQUEST_TIMEOUT_DEFAULT;
@@ -36,6 +40,7 @@ use crate::types::redis::Client;
 use crate::types::scan::Span;
 use crate::users::{Right, User};
 
+use self::caching::Caching;
 use self::clients::ClientInfo;
 pub(super) use self::clients::Clients;
 use self::transaction::{Queue, Watched};
@@ -46,6 +51,7 @@ const COMMAND_BYTES_MAX: usize = 256 * 1024 * 1024;
 const ARGUMENT_BYTES_MIN: usize = 16 * 1024;
 
 /// The state of one connection.
+#[expect(clippy::struct_excessive_bools, reason = "independent properties")]
 pub(super) struct Session<K> {
     server: Arc<Server<K>>,
     pub(super) protocol: Protocol,
@@ -57,6 +63,12 @@ pub(super) struct Session<K> {
     /// The commands since `MULTI`.
     queue: Option<Queue>,
     watched: Watched,
+    /// Set while the client has enabled tracking.
+    caching: Option<Caching>,
+    /// After `MONITOR`: the commands of all clients.
+    monitor: Option<broadcast::Receiver<Arc<str>>>,
+    /// See [`Client::is_importing`].
+    is_importing: bool,
     /// When the current command must have ended. Once one has not ended in time, those that arrived
     /// with it are refused, because the client may have given up.
     deadline: Deadline,
@@ -70,6 +82,7 @@ pub(super) struct Session<K> {
 
 impl<K> Drop for Session<K> {
     fn drop(&mut self) {
+        self.stop_tracking();
         self.server.clients.lock().remove(&self.about.id);
     }
 }
@@ -77,12 +90,12 @@ impl<K> Drop for Session<K> {
 impl<K: RedisKv> Session<K> {
     pub(super) fn new(
         server: Arc<Server<K>>,
-        address: SocketAddr,
+        addresses: [SocketAddr; 2],
         stopping: &CancellationToken,
         may_be_silent: Arc<AtomicBool>,
     ) -> Self {
         let id = server.last_client.fetch_add(1, Relaxed) + 1;
-        Self::with(server, ClientInfo::new(id, address, stopping.child_token(), may_be_silent))
+        Self::with(server, ClientInfo::new(id, addresses, stopping.child_token(), may_be_silent))
     }
 
     fn with(server: Arc<Server<K>>, about: ClientInfo) -> Self {
@@ -95,6 +108,9 @@ impl<K: RedisKv> Session<K> {
             about,
             queue: None,
             watched: Watched::default(),
+            caching: None,
+            monitor: None,
+            is_importing: false,
             deadline: Deadline::after(REQUEST_TIMEOUT_DEFAULT),
             yielded: host::now(),
             unanswered: 0,
@@ -119,7 +135,8 @@ impl<K: RedisKv> Session<K> {
     /// The client as leaders see it: without the hashes of its tokens.
     fn sender(&self) -> Arc<Client> {
         let user = self.user().map(|user| User { token_hashes: Vec::new(), ..user.clone() });
-        Arc::new(Client { user, value_bytes_max: self.server.options.max_value_bytes })
+        let value_bytes_max = self.server.options.max_value_bytes;
+        Arc::new(Client { user, value_bytes_max, is_importing: self.is_importing })
     }
 
     /// Fails if the client may not change what all clients of the process share.
@@ -135,13 +152,14 @@ impl<K: RedisKv> Session<K> {
     /// What is known about the client now.
     fn about(&self) -> ClientInfo {
         let (user, database, protocol) = (self.user.clone(), self.database, self.protocol);
-        let is_subscribed = self.is_subscribed();
-        ClientInfo { user, database, protocol, is_subscribed, ..self.about.clone() }
+        let (is_subscribed, is_tracking) = (self.is_subscribed(), self.caching.is_some());
+        ClientInfo { user, database, protocol, is_subscribed, is_tracking, ..self.about.clone() }
     }
 
     /// Lets other clients see what is known about this one.
     fn show(&self) {
-        let may_be_silent = self.is_subscribed() || self.about.is_blocked;
+        let may_be_silent =
+            self.is_subscribed() || self.about.unblock.is_some() || self.monitor.is_some();
         self.about.may_be_silent.store(may_be_silent, Relaxed);
         self.server.clients.lock().insert(self.about.id, self.about());
     }
@@ -155,6 +173,10 @@ impl<K: RedisKv> Session<K> {
         self.user.as_deref()
     }
 
+    pub(super) fn shared_user(&self) -> Option<Arc<User>> {
+        self.user.clone()
+    }
+
     fn renew_deadline(&mut self) {
         if !self.deadline.has_passed() {
             self.deadline = Deadline::after(REQUEST_TIMEOUT_DEFAULT);
@@ -165,6 +187,9 @@ impl<K: RedisKv> Session<K> {
     fn find(&self, words: &[Bytes]) -> Result<&'static Command, CommandError> {
         let name = words.first().map_or(&[][..], |name| name);
         let command = commands::find(name).ok_or_else(|| {
+            if let Some(explained) = unsupported::explain(words) {
+                return explained;
+            }
             let shown = |word: &Bytes| {
                 let word = &word[..word.len().min(128)];
                 format!("'{}'", word.escape_ascii())
@@ -194,19 +219,29 @@ impl<K: RedisKv> Session<K> {
 
     /// Executes a command about the connection, its node, or all keys.
     async fn manage(&mut self, command: &Command, words: &[Bytes]) -> Result<Reply, CommandError> {
-        let call = Call { args: words };
+        let (call, server) = (Call { args: words }, &self.server);
         match command.name {
+            "asking" | "readonly" | "readwrite" => Ok(Reply::OK),
             "acl" => self.acl(&call),
             "auth" => self.auth(&call),
+            "client" if call.is(1, "tracking") => self.set_tracking(&call).await,
             "client" => self.client(&call),
-            "cluster" => Err(CommandError::error("This instance has cluster support disabled")),
-            "command" => server::command(&call),
+            "cluster" => server.discovery.cluster(&*server.kv, self.about.local, &call),
+            "command" => reference::command(&call),
             "config" => self.config(&call).await,
             "dbsize" => self.count().await,
             "flushall" | "flushdb" => self.flush_keys(words).await,
+            "function" => self.function(&call).await,
             "hello" => self.hello(&call),
-            "info" => Ok(Reply::bulk(self.server.info(&call))),
+            "info" => Ok(Reply::bulk(server.info(&call, self.user()).await)),
             "keys" => self.keys(call.arg(1)?).await,
+            "module" if call.is(1, "list") => Ok(Reply::Array(Vec::new())),
+            "module" => Err(call.unknown_subcommand()),
+            "monitor" => {
+                self.check_admin()?;
+                self.monitor.get_or_insert_with(|| server.activity.monitor());
+                Ok(Reply::OK)
+            }
             "ping" => self.ping(words),
             "pubsub" => self.server.show_subscriptions(&call, self.user()).await,
             "quit" => {
@@ -219,17 +254,20 @@ impl<K: RedisKv> Session<K> {
                 *self = Self::with(Arc::clone(&self.server), about);
                 Ok(Reply::Status("RESET".into()))
             }
+            "role" => Ok(server.role().await),
             "scan" => self.scan(words).await,
             "script" => self.script(&call).await,
             "select" => {
                 self.database = names::database(call.arg(1)?)?;
                 Ok(Reply::OK)
             }
+            "sentinel" => server.discovery.sentinel(&*server.kv, self.about.local, &call),
+            "slowlog" => self.slowlog(&call),
             "unwatch" => {
                 self.watched = Watched::default();
                 Ok(Reply::OK)
             }
-            "wait" => self.copies(&call).await,
+            "wait" | "waitaof" => self.wait(&call).await,
             "watch" => self.watch(words).await,
             name => self.listen(name, words).await,
         }

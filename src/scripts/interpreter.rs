@@ -229,6 +229,7 @@ impl Commands {
         match (command.name, node::current()) {
             // The writes of the script have no copies yet.
             ("wait", _) => Ok(Reply::Integer(0)),
+            ("waitaof", _) => Ok(Reply::Array(vec![Reply::Integer(0); 2])),
             ("ping", _) => {
                 Ok(args.get(1).cloned().map_or(Reply::Status("PONG".into()), Reply::Bulk))
             }

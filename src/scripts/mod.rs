@@ -9,6 +9,7 @@
 //!
 //! ```text
 //! script        the text of a script, and its bytecode
+//! library       libraries of functions, as scripts
 //! compiler      bounds the work of Luau's compiler
 //! cache         the scripts that this process knows by their hashes
 //! interpreter   runs one script, and the commands that it calls
@@ -27,6 +28,7 @@ mod compiler;
 mod convert;
 mod interpreter;
 mod json;
+mod library;
 mod limits;
 mod msgpack;
 mod node;
@@ -39,6 +41,7 @@ mod vm;
 
 pub(crate) use self::cache::{Cache, Origin, find};
 pub(crate) use self::interpreter::{Environment, run};
+pub(crate) use self::library::{Function, Library};
 pub(crate) use self::limits::{is_running, kill};
 pub(crate) use self::node::{Node, register};
 pub(crate) use self::remote::{Event, Remote};

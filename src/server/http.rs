@@ -93,7 +93,7 @@ impl Http {
             connections.spawn(draining.run_until_cancelled_owned(tls.watch_expiry()));
         }
         if let Some(redis) = site.redis() {
-            let monitor = async move { redis.monitor_quorum().await };
+            let monitor = async move { redis.maintain().await };
             connections.spawn(traffic.draining.clone().run_until_cancelled_owned(monitor));
         }
         let accepting =
@@ -152,7 +152,8 @@ async fn accept(
             Ok(((socket, address), connection)) => {
                 let (site, traffic) = (site.clone(), traffic.clone());
                 let from = users.as_ref().map(|_| ClientAddress(address.ip().to_canonical()));
-                let accepted = Accepted { socket, tls: tls.clone(), address, from, is_local };
+                let addresses = [address, socket.local_addr().unwrap_or(address)];
+                let accepted = Accepted { socket, tls: tls.clone(), addresses, from, is_local };
                 let serving = serve(accepted, site, traffic, stopping.clone(), connection);
                 tasks.spawn(contained(serving));
             }
@@ -169,7 +170,8 @@ async fn accept(
 struct Accepted {
     socket: TcpStream,
     tls: Option<Tls>,
-    address: SocketAddr,
+    /// That of the client, and ours.
+    addresses: [SocketAddr; 2],
     /// Only a server with users needs it.
     from: Option<ClientAddress>,
     is_local: bool,
@@ -187,7 +189,7 @@ enum Remote {
 }
 
 async fn serve(
-    Accepted { socket, tls, address, from, is_local }: Accepted,
+    Accepted { socket, tls, addresses, from, is_local }: Accepted,
     site: Site,
     traffic: Traffic,
     stopping: CancellationToken,
@@ -215,7 +217,7 @@ async fn serve(
     if protocol == Protocol::Redis
         && let Some(redis) = site.redis()
     {
-        return Box::pin(serve_redis(redis, socket, address, &connection, &traffic)).await;
+        return Box::pin(serve_redis(redis, socket, addresses, &connection, &traffic)).await;
     }
     let remote = match (is_member, is_local) {
         (false, _) => Remote::Client,
@@ -265,7 +267,7 @@ async fn serve(
 async fn serve_redis(
     redis: Arc<Redis>,
     socket: impl Io,
-    address: SocketAddr,
+    addresses: [SocketAddr; 2],
     connection: &Connection,
     traffic: &Traffic,
 ) {
@@ -279,7 +281,7 @@ async fn serve_redis(
         traffic.draining.run_until_cancelled(traffic.refusal.request()).await;
     };
     let may_be_silent = Arc::clone(&connection.may_be_silent);
-    let serving = redis.serve(socket, address, (admit, refuse), idle.clone(), may_be_silent);
+    let serving = redis.serve(socket, addresses, (admit, refuse), idle.clone(), may_be_silent);
     let mut serving = pin!(serving);
     let ended = tokio::select! {
         ended = serving.as_mut() => ended,

@@ -6,7 +6,7 @@ use std::path::Path;
 
 use crate::coordinator::CoordinatorOptions;
 use crate::raft::ReplicaOptions;
-use crate::server::ServerOptions;
+use crate::server::{DiscoveryOptions, ServerOptions};
 
 /// Adds the replicas and the coordinator of a node to its server. `node` has the settings of all
 /// replicas, but its URL, the URLs of its peers and its directory are those of whole nodes.
@@ -47,7 +47,8 @@ pub(crate) fn with_node(
         coordinator.shards.push(replica);
         coordinator.joining = replicas.iter().map(|replica| replica.url.clone()).collect();
     }
-    ServerOptions { replicas, coordinator: Some(coordinator), ..server }
+    let discovery = DiscoveryOptions { url: Some(node.url.clone()), ..server.discovery };
+    ServerOptions { replicas, coordinator: Some(coordinator), discovery, ..server }
 }
 
 /// The name of the groups whose replicas are in this directory. The first node may have been

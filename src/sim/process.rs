@@ -159,9 +159,13 @@ pub(in crate::sim) async fn coordinator(
     let stopping = CancellationToken::new();
     let coordinator =
         Arc::new(Coordinator::start(options, dialer, BTreeMap::new(), stopping.clone()));
-    let redis = resp::Server::new(Arc::clone(&coordinator), Options::default());
+    let redis = resp::Server::new(
+        Arc::clone(&coordinator),
+        Options::default(),
+        resp::DiscoveryOptions::default(),
+    );
     let (front, monitored) = (Arc::new(Front(coordinator)), Arc::clone(&redis));
-    tokio::spawn(async move { monitored.monitor_quorum().await });
+    tokio::spawn(async move { monitored.maintain().await });
     outside.handles().coordinator = Some(Arc::clone(&front));
     let listener = Listener::open(&outside, move |io, closing| {
         serve_client(io, Arc::clone(&front), Arc::clone(&redis), closing)
@@ -184,7 +188,7 @@ async fn serve_client(
     if let [b'*', b'0'..=b'9', ..] = first {
         let (address, port) =
             (SocketAddr::from((Ipv4Addr::LOCALHOST, 0)), (ready(true), ready(())));
-        drop(redis.serve(io, address, port, closing, Arc::default()).await);
+        drop(redis.serve(io, [address; 2], port, closing, Arc::default()).await);
     } else {
         serve(Box::new(io), front, closing).await;
     }

@@ -7,6 +7,7 @@ use std::ops::Range;
 
 use imbl::OrdMap;
 use imbl::ordmap::DiffItem;
+use keyspace::names::{self, DATABASES};
 use keyspace::tree::{Diff, Record, Tree};
 
 use crate::store::digest::{HashSum, item_hash};
@@ -25,6 +26,10 @@ pub struct Map {
     large: OrdMap<Key, Item>,
     /// Named by the time of expiry, big-endian, and the key.
     expiries: Tree,
+    /// The same for the first field of each hash that expires. Such a hash is always large.
+    field_expiries: Tree,
+    /// The number of keys in each database that expire.
+    expiring: [u64; DATABASES as usize],
     bytes: u64,
     large_hash: HashSum,
     large_memory: usize,
@@ -66,7 +71,10 @@ impl Map {
 
     /// About the memory that the map takes, in bytes.
     pub fn memory(&self) -> u64 {
-        (self.records.memory() + self.expiries.memory() + self.large_memory) as u64
+        (self.records.memory()
+            + self.expiries.memory()
+            + self.field_expiries.memory()
+            + self.large_memory) as u64
     }
 
     /// About the memory that removing a key frees, in bytes.
@@ -142,6 +150,22 @@ impl Map {
         })
     }
 
+    /// The hashes with fields that expire, in the order in which their first ones do.
+    pub(crate) fn field_expiries(&self) -> impl Iterator<Item = (TimestampMs, Key)> {
+        self.field_expiries.iter().map(split_expiry).map(|(expires, key)| (expires, key_of(key)))
+    }
+
+    /// Whether any key or field has expired by `now`.
+    pub(crate) fn has_expired(&self, now: TimestampMs) -> bool {
+        let first = [&self.expiries, &self.field_expiries].map(|index| index.at(0));
+        first.into_iter().flatten().any(|record| split_expiry(record).0 <= now)
+    }
+
+    /// The number of keys in a database that expire.
+    pub(crate) fn expiring(&self, database: u8) -> u64 {
+        self.expiring[usize::from(database)]
+    }
+
     /// The rank in [`Map::expiries`] after a key that expires at this time.
     pub(in crate::store) fn expiry_rank_after(&self, (expires, key): &(TimestampMs, Key)) -> usize {
         rank_after(&self.expiries, &expiry_name(*expires, key))
@@ -184,6 +208,7 @@ impl Map {
         if packed.is_none() {
             self.large_hash.add(item_hash(key, &item));
             self.large_memory += large_memory(key, &item);
+            reindex(&mut self.field_expiries, key, None, first_field_expiry(key, &item));
             self.large.insert(key.clone(), item);
         }
         old
@@ -207,7 +232,9 @@ impl Map {
         self.large_hash.remove(item_hash(key, item));
         self.large_memory -= large_memory(key, item);
         self.bytes -= item.value.data.len() as u64;
+        let old_expiry = first_field_expiry(key, item);
         let result = edit(item);
+        reindex(&mut self.field_expiries, key, old_expiry, first_field_expiry(key, item));
         self.large_hash.add(item_hash(key, item));
         self.large_memory += large_memory(key, item);
         self.bytes += item.value.data.len() as u64;
@@ -247,6 +274,7 @@ impl Map {
         let old = self.large.remove(key)?;
         self.large_hash.remove(item_hash(key, &old));
         self.large_memory -= large_memory(key, &old);
+        reindex(&mut self.field_expiries, key, first_field_expiry(key, &old), None);
         Some(old.header())
     }
 
@@ -256,9 +284,12 @@ impl Map {
             |header: Option<ItemHeader>| header.map_or(0, |it| key.as_bytes().len() + it.bytes);
         self.bytes = self.bytes + bytes(new) as u64 - bytes(old) as u64;
         let [old, new] = [old, new].map(|header| header?.expires.at());
-        if old != new {
-            old.inspect(|expires| self.expiries.remove(&expiry_name(*expires, key)));
-            new.inspect(|expires| self.expiries.insert(&expiry_name(*expires, key), &[]));
+        reindex(&mut self.expiries, key, old, new);
+        if let Some(database) =
+            (old.is_some() != new.is_some()).then(|| names::database_of(key)).flatten()
+        {
+            let count = &mut self.expiring[usize::from(database)];
+            *count = *count + u64::from(new.is_some()) - u64::from(old.is_some());
         }
     }
 
@@ -282,8 +313,10 @@ impl FromIterator<(Key, Item)> for Map {
 /// The memory doesn't count, because it depends on the history.
 impl PartialEq for Map {
     fn eq(&self, other: &Self) -> bool {
-        (self.bytes, self.large_hash, &self.records, &self.large, &self.expiries)
-            == (other.bytes, other.large_hash, &other.records, &other.large, &other.expiries)
+        (self.bytes, self.large_hash, &self.records, &self.large)
+            == (other.bytes, other.large_hash, &other.records, &other.large)
+            && (&self.expiries, &self.field_expiries, self.expiring)
+                == (&other.expiries, &other.field_expiries, other.expiring)
     }
 }
 
@@ -302,6 +335,19 @@ fn large_memory(key: &Key, item: &Item) -> usize {
 
 fn rank_after(tree: &Tree, name: &[u8]) -> usize {
     tree.search(name).map_or_else(|rank| rank, |rank| rank + 1)
+}
+
+/// Moves a key in an index of expiries.
+fn reindex(index: &mut Tree, key: &Key, old: Option<TimestampMs>, new: Option<TimestampMs>) {
+    if old != new {
+        old.inspect(|expires| index.remove(&expiry_name(*expires, key)));
+        new.inspect(|expires| index.insert(&expiry_name(*expires, key), &[]));
+    }
+}
+
+/// A staging key keeps all fields, because its pages are counted.
+fn first_field_expiry(key: &Key, item: &Item) -> Option<TimestampMs> {
+    item.value.as_hash()?.next_expiry(None).filter(|_| names::staging_token(key).is_none())
 }
 
 fn expiry_name(expires: TimestampMs, key: &Key) -> Vec<u8> {

@@ -106,11 +106,24 @@ impl State {
         Ok(self.map.get(key).filter(|item| !item.is_expired(self.clock)))
     }
 
-    /// When the next key expires; `None` if the group owns nothing, because it then expires no
-    /// keys.
+    /// When the next key or field expires; `None` if the group owns nothing, because it then
+    /// expires no keys.
     pub fn next_expiry(&self) -> Option<TimestampMs> {
-        let mut keys = self.map.expiries(0).filter(|(_, key)| !self.open_txns.locks(key));
-        keys.next().filter(|_| !self.owns_nothing()).map(|(expires, _)| expires)
+        if self.owns_nothing() {
+            return None;
+        }
+        if self.retains_expired() {
+            return self.map.next_expiry(self.clock.saturating_add(1));
+        }
+        let is_free = |(_, key): &(_, Key)| !self.open_txns.locks(key);
+        let first = [self.map.expiries(0).find(is_free), self.map.field_expiries().find(is_free)];
+        first.into_iter().flatten().map(|(expires, _)| expires).min()
+    }
+
+    /// Whether an import has asked the group to [keep expired values](names::retention).
+    pub(in crate::store) fn retains_expired(&self) -> bool {
+        let span = Span::of_prefix(names::retention("").as_bytes());
+        self.map.range(self.map.ranks(&span)).any(|it| !it.header.expires.has_passed(self.clock))
     }
 
     /// Whether the value of a key depends on an open transaction: one that may write the key, or

@@ -146,7 +146,9 @@ pub enum RedisWork {
 pub fn is_cacheable(item: Option<&Item>) -> bool {
     item.is_none_or(|item| {
         let is_stream = item.value.as_collection().and_then(Stream::of).is_some();
-        item.value.data.len() <= CACHED_BYTES_MAX && item.expires.at().is_none() && !is_stream
+        let has_deadlines = item.value.as_hash().is_some_and(|it| it.next_expiry(None).is_some());
+        let expires = item.expires.at().is_some() || has_deadlines;
+        item.value.data.len() <= CACHED_BYTES_MAX && !expires && !is_stream
     })
 }
 

@@ -1,11 +1,14 @@
-//! The property that every fuzz target checks, and the targets for messages, log entries and
-//! cursors.
+//! The property that every fuzz target checks, and the targets for messages, log entries,
+//! cursors and RDB files.
 
 use std::cell::Cell;
 use std::fmt::Debug;
+use std::io::Read;
+use std::iter;
 
 use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
+use keyspace::rdb::{FileReader, FileWriter};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -63,6 +66,28 @@ pub(crate) fn round_trip<T: PartialEq + Debug + 'static>(
 /// 128 bytes, the size of an entry, for each byte of input. Nested lists can do the same.
 pub(crate) fn allowed(len: usize) -> usize {
     4096 + 256 * len
+}
+
+/// An RDB file. Its checksum is replaced by 0, which stands for none.
+pub fn rdb(bytes: &[u8], watch: Watch<'_>) -> Option<Decoded> {
+    /// LZF expands a byte to at most 88, and a listpack needs two bytes for an element.
+    const BYTES_PER_BYTE: usize = 8192;
+    let decode = |bytes: &[u8]| {
+        let mut reader =
+            FileReader::new(bytes.split_last_chunk::<8>()?.0.chain(&[0; 8][..])).ok()?;
+        let records = iter::from_fn(|| reader.next_record().transpose());
+        records.collect::<Result<Vec<_>, _>>().ok()
+    };
+    let encode = |records: &Vec<_>| {
+        let mut file = Vec::new();
+        let mut writer = FileWriter::new(&mut file);
+        for record in records {
+            writer.write(record, &mut file);
+        }
+        writer.finish(&mut file);
+        file
+    };
+    round_trip(bytes, (watch, (1 << 20) + BYTES_PER_BYTE * bytes.len()), decode, encode)
 }
 
 fn message<T>(bytes: &[u8], watch: Watch<'_>) -> Option<Decoded>

@@ -37,6 +37,7 @@ pub mod ranges;
 pub mod redis;
 pub mod ring;
 pub mod scan;
+pub mod statistics;
 pub mod status;
 pub mod topology;
 pub mod txn;

@@ -27,6 +27,8 @@ pub struct Client {
     pub user: Option<User>,
     /// The longest string, in bytes (`--max-value-size`).
     pub value_bytes_max: usize,
+    /// See [`keyspace::Context::is_importing`].
+    pub is_importing: bool,
 }
 
 impl Client {
@@ -137,8 +139,10 @@ impl Invocation {
         let Ok(command) = self.command() else { return };
         let names = command.keys_of(&self.args);
         keys.extend(names.filter_map(|name| names::key(self.database, name).ok()));
-        if matches!(command.name, "publish" | "spublish") {
-            keys.push(names::messages());
+        match command.name {
+            "publish" | "spublish" => keys.push(names::messages()),
+            "sage.checkpoint" => keys.push(names::checkpoint(&self.args[1])),
+            _ => {}
         }
     }
 }

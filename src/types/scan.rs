@@ -17,7 +17,8 @@ use crate::types::host;
 use crate::types::ids::Index;
 use crate::types::item::{ItemHeader, Version};
 use crate::types::key::Key;
-use crate::types::limits::{CURSOR_BYTES_MAX, SCAN_PART_KEYS_MAX};
+use crate::types::limits::{CURSOR_BYTES_MAX, GROUPS_MAX, SCAN_PART_KEYS_MAX};
+use crate::types::statistics::GroupStatistics;
 use crate::types::value::Value;
 use keyspace::bounded::bounded;
 use keyspace::collections::Page;
@@ -61,6 +62,8 @@ pub enum Want {
     Cursor(u64),
     /// A random key.
     Random,
+    /// The statistics of each group. The span must have all keys.
+    Statistics,
 }
 
 /// One key of a page.
@@ -113,6 +116,8 @@ pub enum Found {
     },
     /// A key, and the number of keys that it was chosen from.
     Sample(Option<Key>, u64),
+    /// The statistics of groups.
+    Statistics(#[serde(deserialize_with = "bounded::<_, _, GROUPS_MAX>")] Vec<GroupStatistics>),
 }
 
 impl Found {

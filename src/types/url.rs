@@ -69,6 +69,14 @@ pub fn path_of(url: &str) -> &str {
     url[place..].find('/').map_or("", |path| &url[place + path..])
 }
 
+/// The host of a checked URL, without brackets, and its port.
+pub fn host_and_port(url: &str) -> (&str, u16) {
+    let place = url.split_once("://").map_or(url, |(_, place)| place);
+    let place = place.split_once('/').map_or(place, |(place, _)| place);
+    let (host, port) = place.rsplit_once(':').unwrap_or((place, ""));
+    (host.trim_matches(['[', ']']), port.parse().unwrap_or_default())
+}
+
 /// The node that a replica belongs to, or the URL itself if that is a node or a separate replica.
 pub fn node_of(url: &str) -> &str {
     url.split_once("/shards/").map_or(url, |(node, _)| node)

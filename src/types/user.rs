@@ -3,6 +3,7 @@
 
 use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
+use keyspace::names;
 use serde::{Deserialize, Serialize};
 
 use crate::types::error::{Error, NotAllowed};
@@ -70,6 +71,14 @@ impl User {
 
     /// Fails if the user has no such right on the key.
     pub fn check_key(&self, right: Right, key: &Key) -> Result<(), Error> {
+        // Functions run with the rights of their callers, and a migration can suspend expiry.
+        let is_protected =
+            || *key == names::functions() || key.as_str().starts_with(names::migration().as_str());
+        let right = if right == Right::Write && names::is_internal(key) && is_protected() {
+            Right::Admin
+        } else {
+            right
+        };
         self.check(right, |prefix| key.as_str().starts_with(prefix), || format!("{key:?}"))
     }
 

@@ -166,7 +166,13 @@ mod tests {
     /// For each type, a command that adds element `#`, and others that change a collection.
     const COMMANDS: [&[&str]; 5] = [
         &["rpush k #@", "lpush k @", "lpop k #", "ltrim k 0 -#", "lset k # x", "lrem k 1 #@"],
-        &["hset k # @", "hset k # x", "hdel k #"],
+        &[
+            "hset k # @",
+            "hset k # x",
+            "hdel k #",
+            "hexpire k # fields 1 #",
+            "hsetex k keepttl fields 1 # y",
+        ],
         &["sadd k #@", "spop k #", "srem k #@"],
         &["zadd k # #@", "zadd k 1 #@", "zadd k 9999 #@", "zpopmin k #", "zremrangebyrank k 9 #"],
         &["xadd k * a @", "xtrim k maxlen #", "xreadgroup group g c# count # streams k >"],
@@ -252,6 +258,7 @@ mod tests {
                 db.run(&format!("xreadgroup group g {command} streams k >"));
             }
             db.run("xgroup create k h $");
+            db.run("hexpire k 9 fields 2 1 9000");
             let value = item(&db).unwrap().value;
             let (whole, mut from) = (value.as_collection().unwrap(), 0);
             let mut rebuilt = Collection::new(whole.kind());

@@ -82,6 +82,8 @@ impl Keys {
     pub const COUNTED: Self = Self(0, 0, -1);
     /// The first argument is the number of keys, which follow it.
     pub const NUMBERED: Self = Self(0, 0, -2);
+    /// The same, and each key is followed by its value.
+    pub const NUMBERED_PAIRS: Self = Self(0, 0, -5);
     /// The first half of the arguments after `STREAMS`.
     pub const STREAMS: Self = Self(0, 0, -4);
     /// The first argument is a key, the second one the number of other keys, which follow it.
@@ -171,7 +173,7 @@ impl Command {
         let Keys(first, last, step) = self.keys;
         let end =
             if last < 0 { i64::try_from(args.len()).unwrap_or(i64::MAX) + last } else { last };
-        let [first, end, step] =
+        let [first, end, mut step] =
             [first, end, step.max(1)].map(|it| usize::try_from(it).unwrap_or(0));
         // The keys whose number is at this index.
         let numbered = |at: usize| {
@@ -182,6 +184,10 @@ impl Command {
         let (other, range) = match self.keys {
             Keys::COUNTED => (None, numbered(2)),
             Keys::NUMBERED => (None, numbered(1)),
+            Keys::NUMBERED_PAIRS => {
+                step = 2;
+                (None, 2..2 + 2 * numbered(1).len())
+            }
             Keys::STORED => (Some(1), numbered(2)),
             Keys::STREAMS => {
                 let mut at = 1;

@@ -80,4 +80,10 @@ events! {
     XgroupSetid = "xgroup-setid" 't',
     Expired = "expired" 'x',
     Evicted = "evicted" 'e',
+    Pfadd = "pfadd" '$',
+    Hexpire = "hexpire" 'h',
+    Hpersist = "hpersist" 'h',
+    Hexpired = "hexpired" 'h',
+    Georadiusstore = "georadiusstore" 'z',
+    Geosearchstore = "geosearchstore" 'z',
 }

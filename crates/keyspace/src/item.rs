@@ -66,6 +66,12 @@ impl Item {
         self.expires.has_passed(now)
     }
 
+    /// The first time after `now` at which the value or one of its fields expires.
+    pub fn next_expiry(&self, now: TimestampMs) -> Option<TimestampMs> {
+        let field = self.value.as_hash().and_then(|hash| hash.next_expiry(Some(now)));
+        self.expires.at().filter(|at| *at > now).into_iter().chain(field).min()
+    }
+
     /// The item without its value.
     pub fn header(&self) -> ItemHeader {
         let Self { ts, version, expires, .. } = *self;

@@ -10,6 +10,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use smol_str::SmolStr;
 
 use crate::limits::KEY_BYTES_MAX;
+use crate::slot;
 use crate::tree::compare;
 
 /// A valid key. Keys of up to 23 bytes are stored inline, so that a search through the map follows
@@ -59,13 +60,7 @@ impl Key {
     /// The part of the key that is hashed: the text between the first `{` and the next `}`, or the
     /// whole key if there is none. So `{user1}:cart` and `{user1}:name` belong to one group.
     pub fn hash_part(&self) -> &[u8] {
-        let key = self.as_bytes();
-        let open = key.iter().position(|&byte| byte == b'{');
-        let tag = open.and_then(|open| {
-            let rest = &key[open + 1..];
-            rest.iter().position(|&byte| byte == b'}').map(|close| &rest[..close])
-        });
-        tag.filter(|tag| !tag.is_empty()).unwrap_or(key)
+        slot::hash_part(self.as_bytes())
     }
 }
 

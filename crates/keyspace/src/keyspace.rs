@@ -7,6 +7,7 @@ pub use self::listing::merge_keys;
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use elsa::FrozenVec;
@@ -16,12 +17,13 @@ use rand::{RngExt, SeedableRng};
 use crate::TimestampMs;
 use crate::args::Args;
 use crate::budget::Budget;
-use crate::collections::CollectionType;
+use crate::collections::{CollectionType, HashMutation, Mutation};
 use crate::command::Function;
 use crate::effect::{Effect, Message};
 use crate::error::{Abort, CommandError, Result};
 use crate::item::{Item, PACKED_BYTES_MAX, Version};
 use crate::key::Key;
+use crate::limits::PAGE_BYTES;
 use crate::reply::Reply;
 use crate::span::Span;
 use crate::value::Data;
@@ -93,6 +95,18 @@ pub struct Context {
     pub seed: u64,
     /// The longest string, in bytes (`--max-value-size`).
     pub value_bytes_max: usize,
+    /// Whether the request replays the writes of another server. Only that server decides when a
+    /// value has expired, and an error in any command aborts the request.
+    pub is_importing: bool,
+}
+
+/// How many of the keys that a command has read exist, and how many don't.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Lookups {
+    /// Those that exist.
+    pub hits: u64,
+    /// The others.
+    pub misses: u64,
 }
 
 /// The uncommitted changes of a request.
@@ -133,7 +147,7 @@ impl WriteSet {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Savepoint(usize);
 
-/// The data as one request sees it. Expired keys are absent.
+/// The data as one request sees it. Expired keys and fields are absent.
 pub struct Keyspace<'a> {
     /// The inputs of the request.
     pub context: Context,
@@ -145,14 +159,18 @@ pub struct Keyspace<'a> {
     /// The items of the base that the current command has borrowed. The base stores them packed.
     loaded: FrozenVec<Box<(Key, Option<Item>)>>,
     loaded_bytes: Cell<usize>,
+    /// The copies of hashes without their expired fields that it has borrowed.
+    trimmed: FrozenVec<Box<Item>>,
+    /// Its lookups, and the key of the last one.
+    lookups: RefCell<(Lookups, Option<Key>)>,
 }
 
 impl<'a> Keyspace<'a> {
     /// Continues `writes` on top of `base`.
     pub fn new(base: &'a dyn Base, writes: WriteSet, context: Context, budget: Budget) -> Self {
         let random = RefCell::new(SmallRng::seed_from_u64(context.seed));
-        let (loaded, loaded_bytes) = Default::default();
-        Self { context, budget, base, writes, random, loaded, loaded_bytes }
+        let (loaded, loaded_bytes, trimmed, lookups) = Default::default();
+        Self { context, budget, base, writes, random, loaded, loaded_bytes, trimmed, lookups }
     }
 
     /// The changes of the request.
@@ -172,12 +190,29 @@ impl<'a> Keyspace<'a> {
     pub fn call(&mut self, function: Function, mut args: Args<'_>) -> Result<Reply, Abort> {
         let savepoint = self.savepoint();
         self.unload();
+        self.lookups.take();
         let reply = self.budget.reserve(0).and_then(|()| function(self, &mut args));
         reply.or_else(|error| {
-            let reply = error.into_reply()?;
+            let reply = self.fail(error)?;
             self.roll_back(savepoint);
             Ok(reply)
         })
+    }
+
+    /// The reply to a command that has failed.
+    ///
+    /// # Errors
+    /// If the whole request must be rolled back.
+    pub fn fail(&self, error: CommandError) -> Result<Reply, Abort> {
+        match error {
+            CommandError::Refused(text) if self.context.is_importing => Err(Abort::Failed(text)),
+            error => error.into_reply(),
+        }
+    }
+
+    /// The lookups of the last command.
+    pub fn lookups(&self) -> Lookups {
+        self.lookups.borrow().0
     }
 
     /// The current point.
@@ -202,6 +237,16 @@ impl<'a> Keyspace<'a> {
         self.context.now_us / 1000
     }
 
+    /// Whether a value that expires at this time has expired.
+    pub fn has_passed(&self, at: TimestampMs) -> bool {
+        at <= self.expiry_time()
+    }
+
+    /// The time by which values expire.
+    fn expiry_time(&self) -> TimestampMs {
+        if self.context.is_importing { 0 } else { self.now() }
+    }
+
     /// A random number below `bound`; 0 if `bound` is 0.
     pub fn random(&self, bound: usize) -> usize {
         self.random.borrow_mut().random_range(0..bound.max(1))
@@ -213,7 +258,13 @@ impl<'a> Keyspace<'a> {
         if self.loaded_bytes.get() > LOADED_BYTES_MAX {
             return Err(Abort::ReplyLimit.into());
         }
-        Ok(self.stored(key).filter(|item| !item.is_expired(self.now())))
+        let mut item = self.stored(key).filter(|item| !item.is_expired(self.expiry_time()));
+        if let Some((stale, count)) = item.and_then(|it| Some((it, self.expired_fields(it)?))) {
+            self.loaded_bytes.update(|it| it + stale.value.data.len().min(PAGE_BYTES));
+            item = self.trim(stale.clone(), count)?.map(|it| self.trimmed.push_get(Box::new(it)));
+        }
+        self.count_lookup(key, item.is_some());
+        Ok(item)
     }
 
     /// A copy of the item of a key, for commands that look at many keys in turn. Unlike
@@ -222,7 +273,12 @@ impl<'a> Keyspace<'a> {
         self.begin_read(key)?;
         let written = self.writes.items.get(key);
         let item = written.map_or_else(|| self.base.item(key), |written| written.clone().ok());
-        Ok(item.filter(|item| !item.is_expired(self.now())))
+        let mut item = item.filter(|item| !item.is_expired(self.expiry_time()));
+        if let Some(count) = item.as_ref().and_then(|item| self.expired_fields(item)) {
+            item = item.map(|stale| self.trim(stale, count)).transpose()?.flatten();
+        }
+        self.count_lookup(key, item.is_some());
+        Ok(item)
     }
 
     /// The string at a key.
@@ -265,6 +321,33 @@ impl<'a> Keyspace<'a> {
         }
     }
 
+    /// The number of expired fields in an item, if it has any.
+    fn expired_fields(&self, item: &Item) -> Option<usize> {
+        Some(item.value.as_hash()?.count_expired(self.expiry_time())).filter(|count| *count > 0)
+    }
+
+    /// The mutation that removes them, if there is time for that.
+    fn field_expiry(&self, count: usize) -> Result<Mutation> {
+        self.budget.afford(count)?;
+        self.budget.step(count.saturating_mul(PACKED_BYTES_MAX))?;
+        Ok(HashMutation::Expire { now: self.expiry_time(), count }.into())
+    }
+
+    /// Removes them from a copy. Returns `None` if no field is left.
+    fn trim(&self, mut item: Item, count: usize) -> Result<Option<Item>> {
+        let Data::Collection(hash) = &mut item.value.data else { return Ok(Some(item)) };
+        Arc::make_mut(hash).apply(&self.field_expiry(count)?);
+        Ok((!hash.is_absent()).then_some(item))
+    }
+
+    fn count_lookup(&self, key: &Key, exists: bool) {
+        let (lookups, last) = &mut *self.lookups.borrow_mut();
+        if last.as_ref() != Some(key) {
+            *last = Some(key.clone());
+            *(if exists { &mut lookups.hits } else { &mut lookups.misses }) += 1;
+        }
+    }
+
     fn begin_read(&self, key: &Key) -> Result<()> {
         self.base.check(Permission::Read(key))?;
         self.budget.step(key.as_bytes().len())
@@ -283,6 +366,7 @@ impl<'a> Keyspace<'a> {
 
     fn unload(&mut self) {
         self.loaded.as_mut().clear();
+        self.trimmed.as_mut().clear();
         self.loaded_bytes.set(0);
     }
 }

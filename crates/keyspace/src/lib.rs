@@ -10,7 +10,7 @@
 //! [`Base`], and it records each change as an [`Effect`]. Only the leader executes commands. The
 //! replicas apply the effects, which are unconditional and know no command.
 //!
-//! This crate does no I/O. Time and randomness are inputs ([`Context`]).
+//! This crate opens no files or sockets. Time and randomness are inputs ([`Context`]).
 
 pub mod args;
 pub mod bounded;
@@ -26,6 +26,7 @@ pub mod escaped;
 pub mod event;
 mod free;
 pub mod glob;
+pub mod hyperloglog;
 pub mod item;
 pub mod json;
 pub mod key;
@@ -33,8 +34,10 @@ mod keyspace;
 pub mod limits;
 pub mod names;
 pub mod number;
+pub mod rdb;
 pub mod reply;
 pub mod scan;
+pub mod slot;
 pub mod span;
 #[cfg(test)]
 mod testing;
@@ -43,7 +46,9 @@ pub mod value;
 mod varint;
 
 pub use crate::effect::Effect;
-pub use crate::keyspace::{Base, Context, Keyspace, Permission, Savepoint, WriteSet, merge_keys};
+pub use crate::keyspace::{
+    Base, Context, Keyspace, Lookups, Permission, Savepoint, WriteSet, merge_keys,
+};
 
 /// Milliseconds since the Unix epoch.
 pub type TimestampMs = u64;

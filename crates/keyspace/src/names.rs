@@ -9,7 +9,8 @@
 //! - U+10FF01 to U+10FF0F, in front, stand for databases 1 to 15.
 //! - U+10FF00 stands for the empty key.
 //! - U+10FF10 is the key of messages. It never has a value.
-//! - U+10FF11, in front, marks the scripts of `SCRIPT LOAD`. They belong to no database.
+//! - U+10FF11, in front, marks keys that belong to no database: scripts, functions, and the state
+//!   of a migration.
 //! - U+10FF12, in front, marks a [staging key](staging).
 //!
 //! So that names stay unique, a client's own character from this range is written byte by byte,
@@ -18,6 +19,7 @@
 use std::ops::RangeInclusive;
 
 use bytes::Bytes;
+use xxhash_rust::xxh3::xxh3_64;
 
 use crate::error::CommandError;
 use crate::escaped::{self, escape, escaped};
@@ -26,9 +28,9 @@ use crate::number::integer;
 use crate::span::Span;
 
 /// The number of databases.
-const DATABASES: u8 = 16;
-/// The number of the character in front of the keys of scripts.
-const SCRIPTS: u8 = 0x11;
+pub const DATABASES: u8 = 16;
+/// The number of the character in front of keys that belong to no database.
+const INTERNAL: u8 = 0x11;
 /// The beginning of staging keys, and the number of hex digits after it.
 const STAGING: &str = "\u{10FF12}";
 const STAGING_DIGITS: usize = 48;
@@ -63,13 +65,50 @@ pub fn messages() -> Key {
 }
 
 /// The key of a stored script, or of a fact about all of them.
-pub fn script(name: &str) -> Result<Key, KeyError> {
-    Key::new(format!("{}{name}", escape(SCRIPTS)))
+pub fn script(name: &str) -> Key {
+    internal(&format!("script:{name:.64}"))
 }
 
 /// All keys of [`script`].
 pub fn scripts() -> Span {
-    Span::of_prefix(escape(SCRIPTS).to_string().as_bytes())
+    Span::of_prefix(script("").as_bytes())
+}
+
+/// The key with all libraries of functions, in the format of `FUNCTION DUMP`.
+pub fn functions() -> Key {
+    internal("functions")
+}
+
+/// The key that says how far the import from a source is.
+pub fn checkpoint(source: &[u8]) -> Key {
+    internal(&format!("migration:source:{:016x}", xxh3_64(source)))
+}
+
+/// While a group has a key that begins like this, it hides expired values but doesn't remove them,
+/// because an import may yet extend their lives.
+pub fn retention(suffix: &str) -> Key {
+    internal(&format!("migration:retain:{suffix:.64}"))
+}
+
+/// The beginning of the keys of [`checkpoint`] and [`retention`].
+pub fn migration() -> Key {
+    internal("migration:")
+}
+
+/// A key that belongs to no database.
+///
+/// # Panics
+/// If the name is too long for a key.
+pub fn internal(name: &str) -> Key {
+    Key::new(format!("{}{name}", escape(INTERNAL))).expect("a short text is a key")
+}
+
+/// The database of a key; `None` for an [internal](is_internal) one.
+pub fn database_of(key: &Key) -> Option<u8> {
+    match key.as_str().chars().next().and_then(escaped) {
+        Some(number @ ..DATABASES) => Some(number),
+        _ => (!is_internal(key)).then_some(0),
+    }
 }
 
 /// The key in which a restore collects the pages of a collection. Clients don't see it. It belongs
@@ -94,12 +133,12 @@ pub fn staging_keys() -> Span {
 
 /// Whether a key belongs to SageDB itself, and not to a client.
 pub fn is_internal(key: &Key) -> bool {
-    key.as_str().starts_with(escape(SCRIPTS)) || staging_token(key).is_some()
+    key.as_str().starts_with(escape(INTERNAL)) || staging_token(key).is_some()
 }
 
 /// The keys of all databases.
 pub fn all_databases() -> Vec<Span> {
-    all_except(SCRIPTS..=SCRIPTS)
+    all_except(INTERNAL..=INTERNAL)
 }
 
 /// All keys that don't begin with one of these characters.
@@ -148,7 +187,7 @@ pub fn spans(database: u8, name: &[u8]) -> Vec<Span> {
     if database > 0 || !whole.is_empty() {
         return vec![all];
     }
-    all_except(1..=SCRIPTS)
+    all_except(1..=INTERNAL)
 }
 
 #[cfg(test)]

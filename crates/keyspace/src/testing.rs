@@ -7,7 +7,7 @@ use bytes::Bytes;
 use crate::args::Args;
 use crate::budget::Budget;
 use crate::command::{Access, Run};
-use crate::error::Result;
+use crate::error::{Abort, Result};
 use crate::item::{Item, Version};
 use crate::key::Key;
 use crate::reply::Reply;
@@ -25,8 +25,13 @@ pub(crate) struct TestDb {
 
 impl TestDb {
     pub(crate) fn new() -> Self {
-        let context =
-            Context { now_us: 1_700_000_000_000_000, ts: 1, seed: 1, value_bytes_max: 8 << 20 };
+        let context = Context {
+            now_us: 1_700_000_000_000_000,
+            ts: 1,
+            seed: 1,
+            value_bytes_max: 8 << 20,
+            is_importing: false,
+        };
         Self { items: BTreeMap::new(), context, effects: Vec::new(), version_floor: 0 }
     }
 
@@ -37,17 +42,18 @@ impl TestDb {
     }
 
     pub(crate) fn call(&mut self, args: &[Bytes]) -> Reply {
+        self.try_call(args).unwrap_or_else(|abort| Reply::Error(abort.to_string()))
+    }
+
+    pub(crate) fn try_call(&mut self, args: &[Bytes]) -> Result<Reply, Abort> {
         let command = commands::find(&args[0]).expect("a command");
         let Run::Function(function) = command.run else { panic!("{command:?} is no function") };
         if let Err(error) = command.check_arity(args) {
-            return error.into();
+            return error.into_reply();
         }
         self.context.seed += 1;
         let mut db = Keyspace::new(self, WriteSet::default(), self.context, Budget::until(None));
-        let reply = match db.call(function, Args::new(args, 0)) {
-            Ok(reply) => reply,
-            Err(abort) => return Reply::Error(abort.to_string()),
-        };
+        let reply = db.call(function, Args::new(args, 0))?;
         self.effects = db.finish().into_effects();
         assert!(self.effects.is_empty() || command.access != Access::Read, "{command:?} wrote");
         for effect in &self.effects {
@@ -61,7 +67,7 @@ impl TestDb {
                 self.version_floor = self.version_floor.max(effect.version);
             }
         }
-        reply
+        Ok(reply)
     }
 
     /// The keyspace events of the last command.

@@ -15,7 +15,7 @@ use serde::ser::SerializeStruct;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::value::RawValue;
 
-use crate::collections::{Collection, Page};
+use crate::collections::{Collection, CollectionType, Hash, Page};
 use crate::{json, number};
 
 /// The length of the longest 64-bit integer in decimal: `-9223372036854775808`.
@@ -119,6 +119,11 @@ impl Value {
     /// The collection, if the value is one.
     pub fn as_collection(&self) -> Option<&Collection> {
         if let Data::Collection(collection) = &self.data { Some(collection) } else { None }
+    }
+
+    /// The hash, if the value is one.
+    pub fn as_hash(&self) -> Option<&Hash> {
+        self.as_collection().and_then(Hash::of)
     }
 
     /// A string of a Redis client. An integer in its canonical form becomes a JSON number, and

@@ -10,8 +10,19 @@ use crate::episode::{Episode, Mode, Step};
 use crate::known;
 use crate::resp::{Command, command};
 
-const FAMILIES: [&str; 8] =
-    ["strings", "keys", "hashes", "lists", "sets", "sorted sets", "streams", "sizes"];
+const FAMILIES: [&str; 11] = [
+    "strings",
+    "keys",
+    "hashes",
+    "field expiry",
+    "cardinality",
+    "geo",
+    "lists",
+    "sets",
+    "sorted sets",
+    "streams",
+    "sizes",
+];
 /// The numbers of elements at which `SageDB` or Redis changes an encoding, and some beyond.
 const LENGTHS: [u32; 8] = [8, 64, 128, 256, 384, 512, 600, 600];
 /// The same for sizes in bytes: a listpack's element, a packed item, a leaf, a listpack.

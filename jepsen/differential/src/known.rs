@@ -164,8 +164,18 @@ fn normalize(command: &Command, mut reply: Reply) -> Reply {
         ("SRANDMEMBER" | "HRANDFIELD" | "ZRANDMEMBER", reply) if !everything => blank(reply),
         // The order of sets, hashes, keys and RESP3 maps is unspecified.
         (
-            "SMEMBERS" | "SINTER" | "SUNION" | "SDIFF" | "SPOP" | "SRANDMEMBER" | "KEYS" | "HKEYS"
-            | "HVALS",
+            "SMEMBERS"
+            | "SINTER"
+            | "SUNION"
+            | "SDIFF"
+            | "SPOP"
+            | "SRANDMEMBER"
+            | "KEYS"
+            | "HKEYS"
+            | "HVALS"
+            | "GEOSEARCH"
+            | "GEORADIUS"
+            | "GEORADIUSBYMEMBER_RO",
             reply,
         ) => sort(reply, 1),
         ("HRANDFIELD" | "ZRANDMEMBER", reply) => {
@@ -229,6 +239,8 @@ pub(crate) fn read_value(key: &str, key_type: &str) -> &'static str {
     match (key, key_type) {
         ("pop", _) => "SCARD KEY",
         ("auto", _) => "XLEN KEY",
+        // A sketch has two encodings.
+        ("p1" | "p2", "string") => "PFCOUNT KEY",
         (_, "hash") => "HGETALL KEY",
         (_, "list") => "LRANGE KEY 0 -1",
         (_, "set") => "SMEMBERS KEY",

@@ -87,6 +87,7 @@ fn merge(parts: Vec<Part>, want: Want) -> Result<Scanned, Error> {
     let oldest = |oldest: u64, part: &Part| Some(oldest.max(part.lag_ms?));
     let lag_ms = parts.iter().try_fold(0, oldest);
     let (mut at, mut pages, mut count, mut sample) = (Vec::new(), Vec::new(), 0, (None, 0));
+    let mut statistics = Vec::new();
     for part in parts {
         at.push(part.at);
         match (want, part.found) {
@@ -97,11 +98,13 @@ fn merge(parts: Vec<Part>, want: Want) -> Result<Scanned, Error> {
             (Want::Cursor(_) | Want::Random, Found::Sample(key, keys)) => {
                 sample = Found::either(sample, (key, keys));
             }
+            (Want::Statistics, Found::Statistics(groups)) => statistics.extend(groups),
             _ => return Err(Error::unavailable("the reply of a group does not match the request")),
         }
     }
     let found = match want {
         Want::Count => Found::Count(count),
+        Want::Statistics => Found::Statistics(statistics),
         Want::Page { limit, bytes, reverse, .. } => {
             merge_pages(pages, (limit as usize, bytes as usize), reverse)
         }

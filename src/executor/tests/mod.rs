@@ -98,7 +98,7 @@ fn write_id(slot: u32) -> SessionWriteId {
 }
 
 fn client() -> Arc<Client> {
-    Arc::new(Client { user: None, value_bytes_max: 1 << 20 })
+    Arc::new(Client { user: None, value_bytes_max: 1 << 20, is_importing: false })
 }
 
 /// A command whose arguments are separated by spaces.

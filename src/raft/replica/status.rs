@@ -3,8 +3,8 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver;
+use openraft::{Instant as _, ServerState};
 
 use crate::protocol;
 use crate::raft::adapter::convert;
@@ -16,6 +16,7 @@ use crate::types::http::{MemberStatus, ReadyBody, ReplicaStatus, Role};
 use crate::types::ids::{LogId, NodeId, Vote};
 use crate::types::peer::Identity;
 use crate::types::program;
+use crate::types::statistics::Follower;
 
 /// A replica that makes no progress for this long is not ready. One that is busy lags by less, and
 /// an election takes less.
@@ -202,6 +203,20 @@ impl Replica {
         let vote = convert::vote(&self.group.raft.server_metrics().borrow_watched().vote);
         let applied = self.state.read(|state| state.applied);
         knows_all_writes(&vote, self.group.me.node, applied.as_ref())
+    }
+
+    /// The other members that have answered this leader within an election timeout.
+    pub(crate) fn connected_followers(&self) -> Vec<Follower> {
+        let (members, metrics) = (self.member_status(), self.group.raft.data_metrics());
+        let metrics = metrics.borrow_watched();
+        let others = members.into_iter().filter(|member| member.node != self.group.me.node);
+        let followers = others.filter_map(|MemberStatus { node, url, matched, .. }| {
+            let silence = metrics.heartbeat.as_ref()?.get(&node)?.as_ref()?.elapsed();
+            let silent_ms = silence.as_millis().try_into().ok()?;
+            let is_connected = silence < self.group.timing.election_timeout_max;
+            is_connected.then_some(Follower { url, matched: matched?, silent_ms })
+        });
+        followers.collect()
     }
 
     fn member_status(&self) -> Vec<MemberStatus> {

@@ -4,8 +4,10 @@
 //! The work of one call is bounded: a page by its keys and bytes, and a count lets others run after
 //! every [`COUNT_STEP_KEYS`] keys.
 
+use keyspace::names::{self, DATABASES};
 use keyspace::scan::{share_cursor, use_cursor};
 
+use crate::executor::lookups;
 use crate::raft::replica::Replica;
 use crate::raft::requests::reads::position;
 use crate::store::map::Stored;
@@ -17,6 +19,7 @@ use crate::types::host;
 use crate::types::key::Key;
 use crate::types::limits::{SCAN_PAGE_BYTES_MAX, SCAN_PART_KEYS_MAX};
 use crate::types::scan::{Found, Listed, Part, Scan, Span, Want};
+use crate::types::statistics::{GroupStatistics, KeyCounts};
 
 /// A count yields to other tasks after this many keys.
 const COUNT_STEP_KEYS: usize = 4096;
@@ -25,7 +28,7 @@ impl Replica {
     /// Lists or counts the keys of a span in this group.
     pub(crate) async fn read_span(&self, scan: &Scan, deadline: Deadline) -> Result<Part, Error> {
         self.make_fresh(scan.consistency, deadline).await?;
-        if scan.consistency != Consistency::Stale {
+        if scan.consistency != Consistency::Stale && scan.want != Want::Statistics {
             let state = self.state.frozen();
             let locked = state.open_txns.locked().filter(|key| scan.span.holds(key));
             self.wait_for_txns(locked, deadline).await?;
@@ -55,9 +58,36 @@ impl Replica {
             }
             Want::Cursor(cursor) => sample(use_cursor(cursor), 1),
             Want::Random => random_key(&state, &scan.span),
+            Want::Statistics => {
+                Found::Statistics(vec![Box::pin(self.statistics(&state, deadline)).await?])
+            }
         };
         self.check_trusted()?;
         Ok(Part { at, owner_since: state.owner_since(), lag_ms, found })
+    }
+
+    async fn statistics(
+        &self,
+        state: &State,
+        deadline: Deadline,
+    ) -> Result<GroupStatistics, Error> {
+        let mut databases = [KeyCounts::default(); DATABASES as usize];
+        for (database, counts) in (0..).zip(&mut databases) {
+            counts.expiring = state.map.expiring(database);
+            for span in names::spans(database, b"") {
+                if !state.map.ranks(&span).is_empty() {
+                    counts.keys += count(state, &span, deadline).await?;
+                }
+            }
+        }
+        Ok(GroupStatistics {
+            databases,
+            expired_keys: self.changes.expired().get(),
+            lookups: lookups::total(),
+            applied: state.next_index().saturating_sub(1),
+            followers: self.connected_followers(),
+            copies: (self.quorum() as usize).saturating_sub(1),
+        })
     }
 }
 

@@ -104,7 +104,7 @@ fn operation(request: &Request) -> Option<&'static str> {
     Some(match request {
         Request::Kv { request, .. } => request.operation(),
         Request::Scan { scan, .. } => match scan.want {
-            Want::Count => "countKeys",
+            Want::Count | Want::Statistics => "countKeys",
             Want::Page { .. } | Want::Step(_) | Want::Cursor(_) | Want::Random => "listKeys",
         },
         _ => return None,

@@ -13,7 +13,7 @@ use crate::types::ids::{LogId, NodeId, Vote};
 use crate::types::peer::{Reply, Request, VoteRequest};
 
 /// The size of the future of each call, in bytes.
-const CALL_BYTES: usize = 2304;
+const CALL_BYTES: usize = 2432;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_future_of_a_call_is_small() {

@@ -23,19 +23,28 @@ pub(super) const OVERHEAD_BYTES: usize = 256;
 
 /// A message on its way to the subscribers of this process.
 #[derive(Debug)]
+#[expect(clippy::struct_excessive_bools, reason = "two independent properties")]
 pub(super) struct Delivery {
     pub(super) message: Message,
     /// The key that has changed, if this is a keyspace event.
     pub(super) key: Option<Key>,
     /// False for an event that `notify-keyspace-events` doesn't select.
     pub(super) is_for_all_patterns: bool,
+    /// Whether it needs no rights.
+    pub(super) is_public: bool,
     /// The number of inboxes that hold it. They share its memory.
     pub(super) holders: AtomicUsize,
 }
 
 impl Delivery {
     pub(super) fn published(message: Message) -> Self {
-        Self { message, key: None, is_for_all_patterns: true, holders: AtomicUsize::new(0) }
+        Self {
+            message,
+            key: None,
+            is_for_all_patterns: true,
+            is_public: false,
+            holders: AtomicUsize::new(0),
+        }
     }
 
     /// Whether patterns with this literal prefix get the message if they match.

@@ -117,6 +117,11 @@ impl Index {
         }
     }
 
+    /// The numbers of channels and of patterns.
+    pub(super) fn counts(&self) -> [usize; 2] {
+        [self.channels.len(), self.prefixes.values().map(|bucket| bucket.patterns.len()).sum()]
+    }
+
     fn bucket(&mut self, pattern: &Pattern) -> &mut Bucket {
         self.prefixes.entry(indexed_prefix(pattern)).or_default()
     }

@@ -8,7 +8,7 @@
 //! A message is an effect that changes no key. All messages go through the log
 //! of one group. So subscribers at all nodes get them in the same order, and none is lost when a
 //! leader fails. Each process with subscribers watches this log once. A second watch, of all keys,
-//! gives the keyspace events while a client has subscribed to them.
+//! gives the keyspace events and the invalidations for [`tracking`], while a client needs them.
 //!
 //! **Subscriptions change at a position in the log.** The relay lags behind the log. So before a
 //! client's subscriptions change, it waits for a [barrier](Broker::barrier): the relay delivers
@@ -26,6 +26,7 @@ mod rights;
 mod subscriber;
 #[cfg(test)]
 mod tests;
+mod tracking;
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
@@ -42,6 +43,12 @@ use keyspace::glob::Steps;
 pub(super) use self::relay::Source;
 pub(super) use self::rights::{check_subscribe, check_visible};
 pub(super) use self::subscriber::Subscriber;
+use self::tracking::Tracking;
+pub(super) use self::tracking::{Invalidations, Pending, Tracker};
+
+/// Channels on which the node itself publishes: that another node leads, and invalidations.
+pub(super) const SWITCH_MASTER: &str = "+switch-master";
+pub(super) const INVALIDATIONS: &str = "__redis__:invalidate";
 
 /// What a subscription names.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -69,6 +76,7 @@ pub(super) struct Broker {
     relays: [Relay; 2],
     /// The keyspace events that all patterns match; see [`Broker::set_events`].
     events: Mutex<String>,
+    pub(super) tracking: Tracking,
 }
 
 impl Broker {
@@ -87,6 +95,17 @@ impl Broker {
     /// The number of clients that have subscribed to a channel.
     pub(super) fn subscribers(&self, kind: Kind, channel: &Bytes) -> usize {
         self.index.lock().subscribers(kind, channel)
+    }
+
+    /// The numbers of channels and of patterns with subscribers.
+    pub(super) fn counts(&self) -> [usize; 2] {
+        self.index.lock().counts()
+    }
+
+    /// Sends a message to all subscribers of this process, whatever their rights.
+    pub(super) fn publish_locally(&self, channel: &'static str, data: Bytes) {
+        let message = Message { channel: channel.into(), data, is_sharded: false };
+        self.deliver(inbox::Delivery { is_public: true, ..inbox::Delivery::published(message) });
     }
 
     /// Queues a message for the clients that may want it.

@@ -2,11 +2,12 @@
 
 use std::pin::pin;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::sync::{Mutex, mpsc, oneshot};
 use tokio::task::coop::consume_budget;
-use tokio::time::timeout_at;
+use tokio::time::{sleep, timeout_at};
 
 use crate::api::Kv;
 use crate::resp::pubsub::inbox::{Delivery, Inbox};
@@ -25,6 +26,10 @@ use keyspace::{glob, names};
 const CLASSES: [&str; 2] = ["g$lshzxetd", "KEmn"];
 /// The most clients that share a round of barriers. Others wait for the next one.
 const WAITERS_MAX: usize = 4096;
+
+/// How often a process with trackers checks that it gets all changes, and how long that may take.
+const TRACKING_CHECK_INTERVAL: Duration = Duration::from_millis(500);
+const TRACKING_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// Where messages come from.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -141,7 +146,27 @@ impl Broker {
     }
 
     fn needs(&self, source: Source) -> bool {
-        self.served(&self.index.lock(), source).next().is_some()
+        let is_subscribed = self.served(&self.index.lock(), source).next().is_some();
+        is_subscribed || source == Source::Keys && self.tracking.is_used()
+    }
+
+    /// Waits until all acknowledged changes have invalidated their keys. If that fails, all caches
+    /// are flushed.
+    pub(in crate::resp) async fn sync_tracking(&self, deadline: Deadline) {
+        if self.barrier(Source::Keys, deadline).await.is_err() {
+            self.tracking.flush(false);
+        }
+    }
+
+    /// Bounds the time for which a cache can be stale if this process is cut off from a group.
+    /// Never returns.
+    pub(in crate::resp) async fn monitor_tracking(&self) {
+        loop {
+            sleep(TRACKING_CHECK_INTERVAL).await;
+            if self.tracking.is_used() {
+                self.sync_tracking(Deadline::after(TRACKING_TIMEOUT)).await;
+            }
+        }
     }
 
     /// Delivers messages while a subscription needs them.
@@ -165,6 +190,9 @@ impl Broker {
                     tracing::warn!(reason, "disconnecting subscribers, who could miss messages");
                     for inbox in self.served(&self.index.lock(), source) {
                         inbox.end(&self.used_bytes, "it could miss messages");
+                    }
+                    if source == Source::Keys {
+                        self.tracking.flush(true);
                     }
                 }
             }
@@ -232,13 +260,14 @@ impl Broker {
         if self.needs(source) { Ok(()) } else { Err(Stop::Unneeded) }
     }
 
-    /// Sends the events of a change.
+    /// Sends the invalidations and the events of a change.
     fn report(&self, event: &Event) {
-        let Some(notice) = event.notice else { return };
-        let (class, change) = (notice.class(), notice.name());
-        if names::scripts().holds(&event.key) {
+        if names::is_internal(&event.key) || matches!(event.change, Change::Message(_)) {
             return;
         }
+        self.tracking.invalidate(&event.key);
+        let Some(notice) = event.notice else { return };
+        let (class, change) = (notice.class(), notice.name());
         let (database, key) = names::name(&event.key);
         let by_key = [format!("__keyspace@{database}__:").as_bytes(), &key].concat();
         let by_event = format!("__keyevent@{database}__:{change}");
@@ -251,6 +280,7 @@ impl Broker {
                 message: Message { channel, data, is_sharded: false },
                 key: Some(event.key.clone()),
                 is_for_all_patterns: events.contains(kind) && events.contains([class, 'A']),
+                is_public: false,
                 holders: 0.into(),
             });
         }

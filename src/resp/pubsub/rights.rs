@@ -6,7 +6,7 @@
 //! keys that its user may read.
 
 use crate::resp::pubsub::inbox::Delivery;
-use crate::resp::pubsub::{EVENTS, Kind};
+use crate::resp::pubsub::{EVENTS, INVALIDATIONS, Kind, SWITCH_MASTER};
 use crate::types::scan::Span;
 use crate::users::channels::{Subject, check_channel, check_message};
 use crate::users::{Right, User};
@@ -28,7 +28,9 @@ pub(in crate::resp) fn check_subscribe(
         }
         Subject::Name(..) => false,
     };
-    if names_no_keys { Ok(()) } else { check_visible(user, kind, name) }
+    let is_public = kind == Kind::Channel
+        && [SWITCH_MASTER, INVALIDATIONS].iter().any(|it| it.as_bytes() == name);
+    if names_no_keys || is_public { Ok(()) } else { check_visible(user, kind, name) }
 }
 
 /// Fails if the user may not know who has subscribed to a name.
@@ -50,7 +52,7 @@ pub(in crate::resp) fn check_visible(
 }
 
 pub(super) fn may_receive(user: Option<&User>, delivery: &Delivery) -> bool {
-    user.is_none_or(|user| match &delivery.key {
+    user.filter(|_| !delivery.is_public).is_none_or(|user| match &delivery.key {
         Some(key) => user.check_key(Right::Read, key).is_ok(),
         None => check_message(user, Right::Read, &delivery.message).is_ok(),
     })

@@ -9,10 +9,12 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
 use crate::api::RedisKv;
 use crate::resp::call::Call;
+use crate::resp::pubsub::Invalidations;
 use crate::resp::session::Session;
 use crate::types::host;
 use crate::users::User;
@@ -31,15 +33,20 @@ pub(in crate::resp) type Clients = Mutex<BTreeMap<u64, ClientInfo>>;
 pub(in crate::resp) struct ClientInfo {
     pub(super) id: u64,
     pub(super) address: SocketAddr,
+    /// The address at which it has reached this process.
+    pub(super) local: SocketAddr,
     pub(super) name: Bytes,
     /// The name and the version of the client's library.
     pub(super) library: [Bytes; 2],
     pub(super) user: Option<Arc<User>>,
     pub(super) database: u8,
     pub(super) protocol: Protocol,
-    pub(super) is_subscribed: bool,
-    /// Whether it waits for an element.
-    pub(super) is_blocked: bool,
+    pub(in crate::resp) is_subscribed: bool,
+    pub(in crate::resp) is_tracking: bool,
+    /// While it waits for an element: ends that with a reply.
+    pub(in crate::resp) unblock: Option<mpsc::Sender<Reply>>,
+    /// Those of its own cache, or of clients that redirect to it.
+    pub(super) invalidations: Arc<Invalidations>,
     /// The last command, and when it came.
     pub(super) command: &'static str,
     pub(super) active: Instant,
@@ -53,7 +60,7 @@ pub(in crate::resp) struct ClientInfo {
 impl ClientInfo {
     pub(super) fn new(
         id: u64,
-        address: SocketAddr,
+        [address, local]: [SocketAddr; 2],
         closing: CancellationToken,
         may_be_silent: Arc<AtomicBool>,
     ) -> Self {
@@ -61,13 +68,16 @@ impl ClientInfo {
         Self {
             id,
             address,
+            local,
             name: Bytes::new(),
             library: <[Bytes; 2]>::default(),
             user: None,
             database: 0,
             protocol: Protocol::default(),
             is_subscribed: false,
-            is_blocked: false,
+            is_tracking: false,
+            unblock: None,
+            invalidations: Arc::default(),
             command: "NULL",
             active: now,
             connected: now,
@@ -83,11 +93,12 @@ impl ClientInfo {
 
 impl fmt::Display for ClientInfo {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { id, address, name, library, database, command, .. } = self;
+        let Self { id, address, local, name, library, database, command, .. } = self;
         let [age, idle] = [self.connected, self.active].map(|since| since.elapsed().as_secs());
         let flags = match () {
-            () if self.is_blocked => 'b',
+            () if self.unblock.is_some() => 'b',
             () if self.is_subscribed => 'P',
+            () if self.is_tracking => 't',
             () => 'N',
         };
         let [name, library, version] =
@@ -95,7 +106,7 @@ impl fmt::Display for ClientInfo {
         let (user, resp) = (self.user_name(), if self.protocol == Protocol::Resp3 { 3 } else { 2 });
         writeln!(
             f,
-            "id={id} addr={address} name={name} age={age} idle={idle} flags={flags} db={database} cmd={command} user={user} lib-name={library} lib-ver={version} resp={resp}"
+            "id={id} addr={address} laddr={local} name={name} age={age} idle={idle} flags={flags} db={database} cmd={command} user={user} lib-name={library} lib-ver={version} resp={resp}"
         )
     }
 }
@@ -129,22 +140,7 @@ impl<K: RedisKv> Session<K> {
                 Ok(Reply::OK)
             }
             () if call.is(1, "info") => Ok(Reply::bulk(self.about().to_string())),
-            () if call.is(1, "list") => {
-                let filter = match call.args.len() {
-                    2 => None,
-                    3.. if call.is(2, "id") => {
-                        let ids = (3..call.args.len()).map(|at| call.integer(at));
-                        let ids = ids.collect::<Result<Vec<i64>, _>>()?;
-                        // No client has a negative number.
-                        let ids = ids.into_iter().filter_map(|id| id.try_into().ok());
-                        Some(Filter::Ids(ids.collect()))
-                    }
-                    4 if call.is(2, "type") => Some(Filter::new(call, 2)?),
-                    _ => return Err(CommandError::syntax()),
-                };
-                let shown = self.others(filter.as_slice());
-                Ok(Reply::bulk(shown.iter().map(ToString::to_string).collect::<String>()))
-            }
+            () if call.is(1, "list") => self.list_clients(call),
             () if call.is(1, "kill") => self.kill(call),
             () if call.is(1, "reply") => {
                 self.unanswered = match () {
@@ -156,9 +152,61 @@ impl<K: RedisKv> Session<K> {
                 };
                 Ok(Reply::OK)
             }
-            () if call.is(1, "no-evict") || call.is(1, "no-touch") => Ok(Reply::OK),
+            () if call.is(1, "unblock") => self.unblock(call),
+            () if call.is(1, "caching") => self.set_caching(call),
+            () if call.is(1, "getredir") => Ok(self.redirection()),
+            () if call.is(1, "trackinginfo") => Ok(self.tracking_info()),
+            () if call.is(1, "import-source") && (call.is(2, "on") || call.is(2, "off")) => {
+                self.check_admin()?;
+                self.is_importing = call.is(2, "on");
+                Ok(Reply::OK)
+            }
+            () if ["capa", "no-evict", "no-touch"].iter().any(|it| call.is(1, it)) => Ok(Reply::OK),
             () => Err(call.unknown_subcommand()),
         }
+    }
+
+    /// `CLIENT LIST [ID id... | TYPE type]`
+    fn list_clients(&self, call: &Call<'_>) -> Result<Reply, CommandError> {
+        let filter = match call.args.len() {
+            2 => None,
+            3.. if call.is(2, "id") => {
+                let ids = (3..call.args.len()).map(|at| call.integer(at));
+                let ids = ids.collect::<Result<Vec<i64>, _>>()?;
+                // No client has a negative number.
+                let ids = ids.into_iter().filter_map(|id| id.try_into().ok());
+                Some(Filter::Ids(ids.collect()))
+            }
+            4 if call.is(2, "type") => Some(Filter::new(call, 2)?),
+            _ => return Err(CommandError::syntax()),
+        };
+        let shown = self.others(filter.as_slice());
+        Ok(Reply::bulk(shown.iter().map(ToString::to_string).collect::<String>()))
+    }
+
+    /// `CLIENT UNBLOCK id [TIMEOUT | ERROR]`
+    fn unblock(&self, call: &Call<'_>) -> Result<Reply, CommandError> {
+        let reply = match call.args.len() {
+            3 => Reply::NilArray,
+            4 if call.is(3, "timeout") => Reply::NilArray,
+            4 if call.is(3, "error") => {
+                Reply::Error("UNBLOCKED client unblocked via CLIENT UNBLOCK".into())
+            }
+            4 => {
+                return Err(CommandError::error(
+                    "CLIENT UNBLOCK reason should be TIMEOUT or ERROR",
+                ));
+            }
+            _ => return Err(CommandError::arity("client|unblock")),
+        };
+        let unblock =
+            self.visible_client(call.integer(2)?.cast_unsigned()).and_then(|it| it.unblock);
+        Ok(Reply::count(unblock.is_some_and(|unblock| unblock.try_send(reply).is_ok())))
+    }
+
+    /// The client with an id, if this one may see it.
+    pub(super) fn visible_client(&self, id: u64) -> Option<ClientInfo> {
+        self.others(&[Filter::Ids(vec![id])]).pop()
     }
 
     /// The connected clients that all filters include. Only administrators see those of others.

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 
 use crate::api::RedisKv;
-use crate::resp::call::Call;
+use crate::resp::call::{Call, map};
 use crate::resp::session::Session;
 use crate::resp::session::clients::plain;
 use crate::scripts::REDIS_VERSION;
@@ -82,18 +82,25 @@ impl<K: RedisKv> Session<K> {
             ("version", Reply::bulk(REDIS_VERSION)),
             ("proto", Reply::Integer(number)),
             ("id", Reply::count(self.about.id)),
-            ("mode", Reply::bulk("standalone")),
+            ("mode", Reply::bulk(self.server.discovery.mode())),
             ("role", Reply::bulk("master")),
             ("modules", Reply::Array(Vec::new())),
         ];
-        Ok(Reply::Map(fields.map(|(name, value)| (Reply::bulk(name), value)).into()))
+        Ok(map(fields))
     }
 
     fn log_in(&mut self, name: &[u8], token: &[u8]) -> Result<(), CommandError> {
         let [name, token] = [name, token].map(String::from_utf8_lossy);
         let name = Some(&*name).filter(|name| *name != DEFAULT_USER);
         match (&self.server.options.users, name) {
-            (Some(users), _) => self.user = Some(users.log_in(name, &token, Some(self.from()))?),
+            (Some(users), _) => {
+                let user = Some(users.log_in(name, &token, Some(self.from()))?);
+                // Monitors and invalidations depend on the rights that they began with.
+                self.has_quit |=
+                    self.user != user && (self.monitor.is_some() || self.caching.is_some());
+                self.is_importing &= self.user == user;
+                self.user = user;
+            }
             // As in Redis, the default user has no password, and so accepts any.
             (None, None) => {}
             (None, Some(_)) => return Err(Error::NotAllowed(NotAllowed::Login).into()),

@@ -16,12 +16,12 @@ use tokio::task::yield_now;
 use crate::api::{COUNTED_BYTES_MIN, RedisKv};
 use crate::executor::read::without_state;
 use crate::resp::connection::Connection;
-use crate::resp::errors;
 use crate::resp::parser::Words;
 use crate::resp::session::pubsub::{Barriers, Boundary};
 use crate::resp::session::pushes::Pushes;
 use crate::resp::session::transaction::{Committing, IMMEDIATE};
 use crate::resp::session::{Session, database};
+use crate::resp::{errors, reference};
 use crate::types::clock::SystemClock;
 use crate::types::deadline::Deadline;
 use crate::types::host;
@@ -58,6 +58,15 @@ enum Plan {
     Manage(&'static Command),
 }
 
+impl Plan {
+    fn unit(&self) -> Option<&Unit> {
+        match self {
+            Self::Unit(unit) | Self::Exec(Some(unit), _) => Some(unit),
+            Self::Reply(_) | Self::Exec(None, _) | Self::Block(..) | Self::Manage(_) => None,
+        }
+    }
+}
+
 impl<K: RedisKv> Session<K> {
     /// Executes commands in order, and sends a reply to each.
     pub(in crate::resp) async fn answer<S: AsyncRead + AsyncWrite + Unpin>(
@@ -77,6 +86,7 @@ impl<K: RedisKv> Session<K> {
                 // The command may publish or change keys.
                 barriers = Barriers::default();
             }
+            self.track(args, plan.unit());
             match plan {
                 Plan::Reply(reply) => pipeline.commands.push((args, Pending::Known(reply))),
                 Plan::Unit(unit) => {
@@ -111,13 +121,22 @@ impl<K: RedisKv> Session<K> {
             }
         }
         self.send(&mut pipeline, connection).await?;
+        if self.caching.is_some() {
+            Box::pin(self.append_invalidations(connection)).await?;
+        }
         self.flush(connection).await
     }
 
     async fn plan(&mut self, args: &[Bytes]) -> Result<Plan, CommandError> {
         let command = self.find(args)?;
+        self.server.activity.show(args, self.database, self.about.address);
         if self.queue.is_some() && !IMMEDIATE.contains(&command.name) {
             return self.enqueue(command, args).await.map(Plan::Reply);
+        }
+        if matches!(args, [_, help] if help.eq_ignore_ascii_case(b"help"))
+            && let Some(help) = reference::help(command).filter(|_| command.subcommands.is_empty())
+        {
+            return Ok(Plan::Reply(help));
         }
         let call = match (command.run, command.name) {
             (Run::Session, "discard") => return self.discard().map(Plan::Reply),
@@ -206,7 +225,12 @@ impl<K: RedisKv> Session<K> {
         }
         if let (Some(users), Some(user)) = (&self.server.options.users, &self.user) {
             // The user may have other rights by now, or none.
-            self.user = users.current_state(user);
+            let user = users.current_state(user);
+            if user != self.user && (self.caching.is_some() || self.monitor.is_some()) {
+                return Err(io::Error::other("the rights of the user have changed"));
+            }
+            self.is_importing &= self.user == user;
+            self.user = user;
         }
         if self.is_subscribed() {
             // A client that always has commands to send gets its messages, too.

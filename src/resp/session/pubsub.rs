@@ -1,10 +1,12 @@
 //! Subscriptions of a client, and `PUBSUB`, which shows those of all clients of this node.
 
 use std::io;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::sync::broadcast;
 use tokio::task::coop::consume_budget;
 use tokio::task::yield_now;
 
@@ -26,6 +28,9 @@ use keyspace::reply::{Protocol, Reply};
 /// How long the `PING` of a subscriber waits for earlier messages. Health checks must not fail
 /// while a leader is replaced.
 const PING_WAIT_MAX: Duration = Duration::from_secs(1);
+
+/// The most lines that a monitor gets at a time.
+const MONITOR_BATCH_MAX: usize = 1024;
 
 /// A command whose reply follows all messages that were acknowledged before it.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -66,12 +71,21 @@ impl<K: RedisKv> Session<K> {
         self.is_subscribed() && self.protocol == Protocol::Resp2
     }
 
-    /// Waits for messages to the client. Can be cancelled and called again at any time.
+    /// Waits for messages, invalidations, or the lines of a monitor. Can be cancelled and called
+    /// again at any time.
     ///
     /// # Errors
     /// If the client must be disconnected.
-    pub(in crate::resp) async fn messages(&self) -> io::Result<Vec<Reply>> {
-        let messages = self.subscriber.next(self.user()).await?;
+    pub(in crate::resp) async fn messages(&mut self) -> io::Result<Vec<Reply>> {
+        let messages = tokio::select! {
+            biased;
+            messages = self.subscriber.next(self.user.as_deref()) => messages?,
+            pending = self.about.invalidations.next() => self.as_push(pending)?.into_iter().collect(),
+            lines = monitored(&mut self.monitor) => {
+                self.check_admin().map_err(|_| io::Error::other("the user has lost a right"))?;
+                lines?
+            }
+        };
         self.check_rights()?;
         Ok(messages)
     }
@@ -252,6 +266,17 @@ impl<K> Server<K> {
         }
         Ok(visible)
     }
+}
+
+/// The next lines for a monitor. Can be cancelled and called again at any time.
+async fn monitored(monitor: &mut Option<broadcast::Receiver<Arc<str>>>) -> io::Result<Vec<Reply>> {
+    let Some(monitor) = monitor else { return std::future::pending().await };
+    let too_slow = || io::Error::other("the monitor reads too slowly");
+    let mut lines = vec![monitor.recv().await.map_err(|_| too_slow())?];
+    for _ in 0..monitor.len().min(MONITOR_BATCH_MAX) {
+        lines.push(monitor.try_recv().map_err(|_| too_slow())?);
+    }
+    Ok(lines.iter().map(|line| Reply::Status(line.to_string().into())).collect())
 }
 
 /// What the arguments of a command about subscriptions name.

@@ -1,6 +1,5 @@
 //! Counts commands, and logs slow and refused ones, as `api::routes` does for HTTP requests.
 
-use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -10,8 +9,10 @@ use tracing::field::display;
 use crate::api::RedisKv;
 use crate::logs::{Limit, REQUESTS, SlowLines};
 use crate::metrics::Operation;
+use crate::resp::activity::Sender;
 use crate::resp::errors;
 use crate::resp::session::Session;
+use crate::resp::session::clients::ClientInfo;
 use crate::types::code::Code;
 use crate::types::host;
 use keyspace::commands;
@@ -27,7 +28,6 @@ impl<K: RedisKv> Session<K> {
     pub(super) fn record(&self, words: &[Bytes], begun: Instant, reply: &Reply) {
         static SLOW: SlowLines = SlowLines::unused();
         static REFUSED: Mutex<Limit> = Mutex::new(Limit::new(REFUSALS_WINDOW));
-        self.server.commands.fetch_add(1, Relaxed);
         let command = words.first().and_then(|name| commands::find(name));
         let operation = Operation::Redis(command.map_or("unknown", |command| command.name));
         let took = host::now() - begun;
@@ -40,6 +40,16 @@ impl<K: RedisKv> Session<K> {
         }
 
         let (user, from) = (self.user().map(|user| &*user.name), display(self.from()));
+        let activity = &self.server.activity;
+        activity.count(command.map(|command| command.name), took, error.map(String::as_str));
+        if command.is_some() && self.is_known() {
+            let ClientInfo { address, name, .. } = &self.about;
+            activity.log_if_slow(
+                words,
+                took,
+                &Sender { address: *address, name, user: user.unwrap_or_default() },
+            );
+        }
         // The other words may be secret.
         let key = || {
             let key = command.and_then(|command| command.keys_of(words).next())?;

@@ -73,16 +73,8 @@ impl<K: RedisKv> Session<K> {
                 *self.server.scripts.lock() = Cache::default();
                 Ok(Reply::OK)
             }
-            (b"kill", []) => {
-                self.check_admin()?;
-                if !scripts::is_running() {
-                    return Err(CommandError::Refused(
-                        "NOTBUSY No scripts in execution right now.".into(),
-                    ));
-                }
-                scripts::kill();
-                Ok(Reply::OK)
-            }
+            (b"kill", []) => self.kill_scripts(),
+            (b"debug", _) => Err(call.unknown_subcommand()),
             _ => {
                 let name = subcommand[..subcommand.len().min(128)].escape_ascii();
                 let text = "unknown subcommand or wrong number of arguments for";
@@ -91,12 +83,25 @@ impl<K: RedisKv> Session<K> {
         }
     }
 
+    /// `SCRIPT KILL`
+    pub(super) fn kill_scripts(&self) -> Result<Reply, CommandError> {
+        self.check_admin()?;
+        if !scripts::is_running() {
+            return Err(CommandError::Refused("NOTBUSY No scripts in execution right now.".into()));
+        }
+        scripts::kill();
+        Ok(Reply::OK)
+    }
+
     /// The call of a script as leaders get it: with its hash as the first argument, and its text.
     pub(super) async fn script_call(
         &self,
         command: &Command,
         args: &[Bytes],
     ) -> Result<Invocation, CommandError> {
+        if command.name.starts_with("fcall") {
+            return self.function_call(command, args).await;
+        }
         let mut call = Invocation::new(self.database, args.to_vec());
         let has_hash = command.name.starts_with("evalsha");
         if has_hash && args[1].len() != SHA_BYTES {
@@ -161,7 +166,7 @@ impl<K: RedisKv> Session<K> {
         sha: &str,
         by: Deadline,
     ) -> Result<Option<Arc<Script>>, CommandError> {
-        let request = KvRequest::get(names::script(sha)?, Consistency::Linearizable);
+        let request = KvRequest::get(names::script(sha), Consistency::Linearizable);
         let KvReply::Read(read) = self.server.kv.call(&request, by).await? else { return Ok(None) };
         // An HTTP client with rights on all keys may have written anything there.
         let script = read.item.and_then(|item| Script::new(&item.value.data).ok());
@@ -208,7 +213,7 @@ impl<K: RedisKv> Session<K> {
         name: &str,
         write: Write,
     ) -> Result<Option<i64>, CommandError> {
-        let request = KeyWrite { key: names::script(name)?, condition: None, write }.into();
+        let request = KeyWrite { key: names::script(name), condition: None, write }.into();
         Ok(match self.server.kv.call(&request, self.deadline).await? {
             KvReply::Written { output: Output::Written(written), .. } => written.value,
             _ => None,

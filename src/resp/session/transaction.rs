@@ -26,8 +26,26 @@ use crate::types::redis::{Exec, Invocation, UNAVAILABLE, Unit};
 pub(super) const IMMEDIATE: &[&str] = &["discard", "exec", "multi", "quit", "reset", "watch"];
 /// Commands on the connection that a transaction can contain.
 const QUEUED: &[&str] = &[
-    "acl", "client", "command", "config", "info", "ping", "pubsub", "script", "select", "unwatch",
+    "acl",
+    "asking",
+    "client",
+    "cluster",
+    "command",
+    "config",
+    "function",
+    "info",
+    "module",
+    "ping",
+    "pubsub",
+    "readonly",
+    "readwrite",
+    "role",
+    "script",
+    "select",
+    "slowlog",
+    "unwatch",
     "wait",
+    "waitaof",
 ];
 /// What a watched key takes besides its name, in bytes.
 const WATCHED_OVERHEAD_BYTES: usize = 128;
@@ -156,7 +174,9 @@ impl<K: RedisKv> Session<K> {
                 queue.sources.push(Source::Leader);
             }
             // A script that could not be looked up must not be left out of the transaction.
-            Err(CommandError::Refused(text)) if !text.starts_with(UNAVAILABLE) => {
+            Err(CommandError::Refused(text))
+                if !text.starts_with(UNAVAILABLE) && !self.is_importing =>
+            {
                 queue.sources.push(Source::Known(Reply::Error(text)));
             }
             Err(error) => return Err(error),
@@ -184,6 +204,7 @@ impl<K: RedisKv> Session<K> {
         if executed.len() == committing.sources.len() {
             return Reply::Array(executed);
         }
+        let (has_unit, mut configures_cache) = (!executed.is_empty(), false);
         let (mut executed, mut replies, mut bytes) = (executed.into_iter(), Vec::new(), 0);
         for source in committing.sources {
             replies.push(match source {
@@ -194,12 +215,17 @@ impl<K: RedisKv> Session<K> {
                 }
                 Source::Session(command, args) => {
                     consume_budget().await;
+                    configures_cache |= command.name == "client" && has_unit;
                     let reply =
                         Box::pin(self.manage(command, &args)).await.unwrap_or_else(Reply::from);
                     bytes += reply.held_bytes();
                     reply
                 }
             });
+        }
+        if configures_cache {
+            // The reads came before `CLIENT TRACKING` or `CACHING`, so they may not be tracked.
+            self.server.broker.tracking.flush_client(self.about.id);
         }
         Reply::Array(replies)
     }

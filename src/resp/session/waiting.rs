@@ -13,9 +13,11 @@ use keyspace::error::CommandError;
 use keyspace::event::KeyEvent::{Lpop, Lrem, Rpop, Zpopmax, Zpopmin, Zrem};
 use keyspace::reply::Reply;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::time::{Instant, timeout_at};
+use tokio::sync::mpsc;
+use tokio::time::{Instant, sleep_until};
 
 use crate::api::{Permit, RedisKv};
+use crate::resp::Server;
 use crate::resp::connection::Connection;
 use crate::resp::session::Session;
 use crate::types::deadline::Deadline;
@@ -23,6 +25,7 @@ use crate::types::key::Key;
 use crate::types::limits::{REQUEST_TIMEOUT_DEFAULT, WATCH_FILTERS_MAX};
 use crate::types::redis::{Invocation, Unit};
 use crate::types::watch::{Change, Filter, Watch};
+use crate::users::User;
 use crate::watch::{Notification, Watcher};
 
 /// The most changes that one attempt covers.
@@ -63,10 +66,12 @@ impl<K: RedisKv> Session<K> {
         if let Some(reply) = self.attempt(&unit).await.transpose() {
             return Ok(reply);
         }
-        self.about.is_blocked = true;
+        let (unblock, unblocked) = mpsc::channel(1);
+        self.about.unblock = Some(unblock);
         self.show();
-        let reply = self.block((name, &unit), keys.into_iter().collect(), until, connection).await;
-        self.about.is_blocked = false;
+        let (keys, end) = (keys.into_iter().collect(), (until, unblocked));
+        let reply = self.block((name, &unit), keys, end, connection).await;
+        self.about.unblock = None;
         self.show();
         // Commands that arrived with this one have not waited yet.
         self.deadline = Deadline::after(REQUEST_TIMEOUT_DEFAULT);
@@ -102,7 +107,7 @@ impl<K: RedisKv> Session<K> {
         &mut self,
         (name, unit): (&str, &Unit),
         keys: BTreeSet<Key>,
-        until: Instant,
+        (until, mut unblocked): (Instant, mpsc::Receiver<Reply>),
         connection: &mut Connection<S>,
     ) -> io::Result<Result<Reply, CommandError>> {
         let args = &unit.calls()[0].args;
@@ -126,19 +131,22 @@ impl<K: RedisKv> Session<K> {
                 let woken = async {
                     tokio::select! {
                         biased;
-                        is_alive = changed(&mut watch) => is_alive,
-                        () = waiter.moved.notified() => true,
+                        Some(reply) = unblocked.recv() => Err(reply),
+                        is_alive = changed(&mut watch) => Ok(is_alive),
+                        () = waiter.moved.notified() => Ok(true),
+                        () = sleep_until(until) => Err(Reply::NilArray),
                     }
                 };
-                match self.unless_left(timeout_at(until, woken), connection).await? {
+                match self.unless_left(woken, connection).await? {
                     Ok(true) => {}
                     Ok(false) => watch = None,
-                    Err(_) => return Ok(Ok(Reply::NilArray)),
+                    Err(reply) => return Ok(Ok(reply)),
                 }
             }
             self.deadline = Deadline::after(REQUEST_TIMEOUT_DEFAULT);
             if watch.is_none() && waiter.is_first_of_any() {
-                match self.unless_left(self.start_watch(&keys), connection).await? {
+                let started = start_watch(&server, self.shared_user(), &keys, self.deadline);
+                match self.unless_left(started, connection).await? {
                     Ok(started) => watch = Some(started),
                     Err(error) => return Ok(Err(error)),
                 }
@@ -157,26 +165,20 @@ impl<K: RedisKv> Session<K> {
         }
     }
 
-    async fn start_watch(&self, keys: &BTreeSet<Key>) -> Result<(Watcher, Permit), CommandError> {
-        let permit = self.server.options.watches.take_for(self.user(), keys.len())?;
-        let watch = Watch { filters: keys.iter().cloned().map(Filter::Key).collect(), since: None };
-        Ok((self.server.kv.watch(watch, self.deadline).await?, permit))
-    }
-
     /// Waits for an event. Meanwhile, a RESP3 subscriber gets its messages.
     ///
     /// # Errors
     /// If the client leaves first, or must be disconnected.
     async fn unless_left<S: AsyncRead + AsyncWrite + Unpin, T>(
-        &self,
+        &mut self,
         event: impl Future<Output = T>,
         connection: &mut Connection<S>,
     ) -> io::Result<T> {
-        let (closing, mut event) = (self.closing(), pin!(event));
+        let (closing, user, mut event) = (self.closing(), self.shared_user(), pin!(event));
         loop {
             let messages = tokio::select! {
                 biased;
-                left = connection.until_closed(self.user()) => {
+                left = connection.until_closed(user.as_deref()) => {
                     left?;
                     return Err(io::ErrorKind::ConnectionAborted.into());
                 }
@@ -186,8 +188,22 @@ impl<K: RedisKv> Session<K> {
             };
             connection.replies.extend(messages);
             connection.flush(self.protocol, self.user()).await?;
+            if self.has_quit {
+                return Err(io::ErrorKind::ConnectionAborted.into());
+            }
         }
     }
+}
+
+async fn start_watch<K: RedisKv>(
+    server: &Server<K>,
+    user: Option<Arc<User>>,
+    keys: &BTreeSet<Key>,
+    deadline: Deadline,
+) -> Result<(Watcher, Permit), CommandError> {
+    let permit = server.options.watches.take_for(user.as_deref(), keys.len())?;
+    let watch = Watch { filters: keys.iter().cloned().map(Filter::Key).collect(), since: None };
+    Ok((server.kv.watch(watch, deadline).await?, permit))
 }
 
 /// Waits for a change that a blocked client may be waiting for, and skips all that follow at once.

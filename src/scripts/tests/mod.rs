@@ -64,7 +64,13 @@ fn try_run(code: &str, time: Duration) -> Result<Reply, Abort> {
         (Key::new(name).expect("a key"), item)
     }));
     let deadline = Some(Instant::now() + time);
-    let context = Context { now_us: 5_000_000, ts: 1, seed: 0, value_bytes_max: 8 << 20 };
+    let context = Context {
+        now_us: 5_000_000,
+        ts: 1,
+        seed: 0,
+        value_bytes_max: 8 << 20,
+        is_importing: false,
+    };
     let mut db = Keyspace::new(&items, WriteSet::default(), context, Budget::until(deadline));
     let environment = Environment { user: None, seed: 0, deadline };
     run(&script, &Invocation::new(0, args.into()), &environment, &mut |command, call, _| {

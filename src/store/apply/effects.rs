@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use keyspace::collections::HashMutation;
 use keyspace::effect::EffectOp;
 use keyspace::event::KeyEvent;
 use keyspace::{Effect, names};
@@ -76,8 +77,40 @@ pub(super) fn raise_floor(state: &mut State, effect: &Effect) {
     }
 }
 
-/// Removes expired values, the oldest first, a limited number at a time.
+/// Removes expired values and fields, the oldest first, a limited number at a time.
 pub(super) fn remove_expired(state: &mut State) {
+    if !state.retains_expired() {
+        remove_expired_keys(state);
+        remove_expired_fields(state);
+    }
+}
+
+fn remove_expired_fields(state: &mut State) {
+    let (now, mut left) = (state.clock, EXPIRIES_MAX);
+    let due = state.map.field_expiries().take_while(|(expires, _)| *expires <= now);
+    let due = due.filter(|(_, key)| !state.open_txns.locks(key)).take(EXPIRIES_MAX);
+    let is_served = |key: &Key| state.moves.as_ref().is_none_or(|moves| !moves.hide(key));
+    for key in due.map(|(_, key)| key).filter(is_served).collect::<Vec<_>>() {
+        let Some(item) = state.map.get_large(&key).filter(|it| !it.is_expired(now)) else {
+            continue;
+        };
+        let Some(hash) = item.value.as_hash().filter(|_| left > 0) else { break };
+        let count = hash.count_expired(now).min(left);
+        let (version, is_last) = (item.version + count as u64, count == hash.len());
+        left -= count;
+        let (op, event) = (
+            EffectOp::Mutate(HashMutation::Expire { now, count }.into()),
+            Some(KeyEvent::Hexpired),
+        );
+        apply(state, &Effect { key: key.clone(), op, version, event }, now);
+        if is_last {
+            let (op, event) = (EffectOp::Delete, Some(KeyEvent::Del));
+            apply(state, &Effect { key, op, version: version + 1, event }, now);
+        }
+    }
+}
+
+fn remove_expired_keys(state: &mut State) {
     let hidden = state.moves.clone().filter(|moves| moves.is_hiding());
     let looked = hidden.as_ref().and_then(|moves| moves.expired.as_ref());
     let expired = state.map.expiries(looked.map_or(0, |last| state.map.expiry_rank_after(last)));

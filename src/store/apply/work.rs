@@ -31,7 +31,7 @@ pub(crate) fn of_action(state: &State, action: &Action) -> usize {
             let prepared = state.open_txns.prepared(txn);
             prepared.map_or(1, |it| it.read.len() + of_effects(state, &it.effects))
         }
-        Action::Expire => EXPIRIES_MAX,
+        Action::Expire => 2 * EXPIRIES_MAX,
         Action::Move(MoveStep::Copy { copied, .. }) => {
             copied.chunks.iter().map(|(_, chunk)| of_chunk(chunk)).sum()
         }

@@ -1,31 +1,70 @@
 //! Hashes: fields with values. A small hash keeps the order in which its fields were added.
+//!
+//! A field can have a deadline. It stays until a [`HashMutation::Expire`] removes it, and the
+//! [`Keyspace`](crate::Keyspace) hides it from its deadline on.
 
+pub(super) mod deadlines;
+
+use std::fmt;
 use std::ops::{Deref, Range};
-use std::{fmt, iter};
 
 use serde::de::{Error, MapAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use crate::collections::encoding::{self, Borrowed, Decoded, Sequence};
+use self::deadlines::{DEADLINE_BYTES, Deadlines};
+use crate::collections::encoding::{self, Borrowed, Sequence};
 use crate::collections::table::Table;
 use crate::collections::{ELEMENT_OVERHEAD_BYTES, Element, PageSpace};
-use crate::escaped;
 use crate::tree::{Record, Summary};
+use crate::{TimestampMs, escaped};
 
 /// The default of `hash-max-listpack-entries` in Redis.
 const LISTPACK_LEN_MAX: usize = 512;
 
 /// A hash. The order of its fields doesn't count in comparisons.
 #[derive(Clone, PartialEq, Eq, Default)]
-pub struct Hash(pub(super) Table<false>);
+pub struct Hash(pub(super) Table<false>, pub(super) Deadlines);
 
 /// A change of a [`Hash`](struct@Hash).
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum HashMutation {
-    /// Sets fields to values, one after the other.
+    /// Sets fields to values, one after the other. They no longer expire.
     Set(#[serde(deserialize_with = "encoding::decode")] Vec<(Element, Element)>),
     /// Removes fields.
     Remove(#[serde(deserialize_with = "encoding::decode")] Vec<Element>),
+    /// Sets fields to values, and keeps their deadlines.
+    Update(#[serde(deserialize_with = "encoding::decode")] Vec<(Element, Element)>),
+    /// Sets when existing fields expire.
+    SetExpiry(#[serde(deserialize_with = "encoding::decode")] Vec<(Element, Option<TimestampMs>)>),
+    /// Removes fields that have expired, the oldest first. The key's version rises by one for each,
+    /// so that it doesn't depend on who removes them, or in how many steps.
+    Expire {
+        /// The time by which they have.
+        now: TimestampMs,
+        /// The most fields.
+        count: usize,
+    },
+}
+
+/// A hash in the binary encoding: its table's encoding and pairs, and its deadlines.
+#[derive(Serialize, Deserialize)]
+enum Encoded<P, D> {
+    Small(P),
+    Large(P),
+    Expiring { is_large: bool, pairs: P, deadlines: D },
+}
+
+/// A list of pairs as it is decoded.
+#[derive(Deserialize)]
+#[serde(bound = "T: Deserialize<'de>")]
+struct Pairs<T>(#[serde(deserialize_with = "encoding::decode")] Vec<(Element, T)>);
+
+/// The value of a field in JSON.
+#[derive(Serialize, Deserialize)]
+#[serde(untagged, deny_unknown_fields, expecting = "expected a string, or a value and expires")]
+enum JsonValue<T> {
+    Lasting(T),
+    Expiring { value: T, expires: TimestampMs },
 }
 
 impl Hash {
@@ -42,6 +81,21 @@ impl Hash {
     /// The value of a field.
     pub fn get(&self, field: &[u8]) -> Option<&[u8]> {
         self.0.get(field)
+    }
+
+    /// When a field expires.
+    pub fn expiry(&self, field: &[u8]) -> Option<TimestampMs> {
+        self.1.get(field)
+    }
+
+    /// The first deadline after a time, or the first of all.
+    pub fn next_expiry(&self, after: Option<TimestampMs>) -> Option<TimestampMs> {
+        self.1.next(after)
+    }
+
+    /// The number of fields that have expired by `now`.
+    pub fn count_expired(&self, now: TimestampMs) -> usize {
+        self.1.count_due(now)
     }
 
     /// All fields with their values.
@@ -73,29 +127,70 @@ impl Hash {
     }
 
     pub(super) fn summary(&self) -> Summary {
-        self.0.summary()
+        self.0.summary() + self.1.summary()
     }
 
     pub(super) fn memory(&self) -> usize {
-        self.0.tree().memory()
+        self.0.tree().memory() + self.1.memory()
     }
 
     pub(super) fn slice(&self, from: usize, space: &mut PageSpace) -> Self {
-        let pairs = self.range(from..usize::MAX);
-        pairs.take_while(|(field, value)| space.takes(field.len() + value.len())).collect()
+        let mut slice = Self::default();
+        for (field, value) in self.range(from..usize::MAX) {
+            let at = self.expiry(field);
+            if !space
+                .takes(field.len() + value.len() + at.map_or(0, |_| field.len() + DEADLINE_BYTES))
+            {
+                break;
+            }
+            slice.insert(field, value, at);
+        }
+        slice
+    }
+
+    /// Sets a field, and when it expires.
+    pub(crate) fn insert(&mut self, field: &[u8], value: &[u8], at: Option<TimestampMs>) {
+        self.0.set(field, value);
+        self.1.set(field, at);
+    }
+
+    fn remove(&mut self, field: &[u8]) {
+        self.0.remove(field);
+        self.1.set(field, None);
     }
 
     pub(super) fn apply(&mut self, mutation: &HashMutation) {
         match mutation {
-            HashMutation::Set(pairs) => pairs.iter().for_each(|it| self.0.set(&it.0, &it.1)),
-            HashMutation::Remove(fields) => fields.iter().for_each(|field| self.0.remove(field)),
+            HashMutation::Set(pairs) => pairs.iter().for_each(|it| self.insert(&it.0, &it.1, None)),
+            HashMutation::Update(pairs) => pairs.iter().for_each(|it| self.0.set(&it.0, &it.1)),
+            HashMutation::Remove(fields) => fields.iter().for_each(|field| self.remove(field)),
+            HashMutation::SetExpiry(fields) => {
+                for (field, at) in fields.iter().filter(|(field, _)| self.0.get(field).is_some()) {
+                    self.1.set(field, *at);
+                }
+            }
+            HashMutation::Expire { now, count } => {
+                for _ in 0..*count {
+                    let Some(field) = self.1.first_due(*now) else { break };
+                    self.remove(&field);
+                }
+            }
         }
         self.0.shrink();
     }
 
+    pub(super) fn has_deadlines(&self) -> bool {
+        !self.1.is_empty()
+    }
+
     pub(super) fn render_json(&self, json: &mut Vec<u8>) {
-        let texts =
-            self.iter().map(|(field, value)| (escaped::to_text(field), escaped::to_text(value)));
+        let texts = self.iter().map(|(field, value)| {
+            let value = match (escaped::to_text(value), self.expiry(field)) {
+                (value, Some(expires)) => JsonValue::Expiring { value, expires },
+                (value, None) => JsonValue::Lasting(value),
+            };
+            (escaped::to_text(field), value)
+        });
         serde_json::Serializer::new(json).collect_map(texts).expect("text has a JSON form");
     }
 
@@ -111,9 +206,16 @@ impl Hash {
             }
 
             fn visit_map<A: MapAccess<'de>>(self, mut object: A) -> Result<Hash, A::Error> {
-                let pairs = iter::from_fn(|| object.next_entry::<String, String>().transpose());
-                let unescape = escaped::to_bytes;
-                pairs.map(|pair| pair.map(|it| (unescape(&it.0), unescape(&it.1)))).collect()
+                let mut hash = Hash::default();
+                while let Some((field, value)) = object.next_entry::<String, JsonValue<String>>()? {
+                    let (value, at) = match value {
+                        JsonValue::Lasting(value) => (value, None),
+                        JsonValue::Expiring { value, expires } => (value, Some(expires)),
+                    };
+                    hash.insert(&escaped::to_bytes(&field), &escaped::to_bytes(&value), at);
+                }
+                hash.0.shrink();
+                Ok(hash)
             }
         }
 
@@ -126,11 +228,13 @@ impl Hash {
 impl HashMutation {
     pub(super) fn bytes(&self) -> usize {
         match self {
-            Self::Set(pairs) => pairs
+            Self::Set(pairs) | Self::Update(pairs) => pairs
                 .iter()
                 .map(|(field, value)| field.len() + value.len() + ELEMENT_OVERHEAD_BYTES)
                 .sum(),
             Self::Remove(fields) => encoding::bytes(fields),
+            Self::SetExpiry(fields) => fields.iter().map(|it| it.0.len() + DEADLINE_BYTES).sum(),
+            Self::Expire { .. } => 2 * ELEMENT_OVERHEAD_BYTES,
         }
     }
 }
@@ -142,28 +246,48 @@ impl<T: Deref<Target = [u8]>> FromIterator<(T, T)> for Hash {
             table.set(&field, &value);
         }
         table.shrink();
-        Self(table)
+        Self(table, Deadlines::default())
     }
 }
 
 impl fmt::Debug for Hash {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_set().entries(self.0.iter()).finish()
+        let deadlines = self.1.iter().map(|(field, at)| (Element::from(field), at));
+        f.debug_set().entries(self.0.iter()).entries(deadlines).finish()
     }
 }
 
 impl Serialize for Hash {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let pairs = || self.0.iter().map(|it| (Borrowed(it.name), Borrowed(it.value)));
-        (self.0.is_large(), Sequence(pairs)).serialize(serializer)
+        let deadlines = Sequence(|| self.1.iter().map(|(field, at)| (Borrowed(field), at)));
+        let encoded = match (self.0.is_large(), Sequence(pairs)) {
+            (is_large, pairs) if self.has_deadlines() => {
+                Encoded::Expiring { is_large, pairs, deadlines }
+            }
+            (false, pairs) => Encoded::Small(pairs),
+            (true, pairs) => Encoded::Large(pairs),
+        };
+        encoded.serialize(serializer)
     }
 }
 
 impl<'de> Deserialize<'de> for Hash {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        let Decoded::<(Element, Element)>(is_large, pairs) = Decoded::deserialize(deserializer)?;
+        let encoded = Encoded::<Pairs<Element>, Pairs<TimestampMs>>::deserialize(deserializer)?;
+        let (is_large, Pairs(pairs), deadlines) = match encoded {
+            Encoded::Small(pairs) => (false, pairs, Vec::new()),
+            Encoded::Large(pairs) => (true, pairs, Vec::new()),
+            Encoded::Expiring { is_large, pairs, deadlines } => (is_large, pairs, deadlines.0),
+        };
         let records = pairs.iter().map(|(name, value)| Record { name, value });
-        Table::decoded(is_large, records).map(Self).map_err(D::Error::custom)
+        let table = Table::decoded(is_large, records).map_err(D::Error::custom)?;
+        let mut hash = Self(table, Deadlines::default());
+        for (field, at) in deadlines {
+            hash.get(&field).ok_or_else(|| D::Error::custom("a deadline has no field"))?;
+            hash.1.set(&field, Some(at));
+        }
+        Ok(hash)
     }
 }
 
@@ -192,6 +316,8 @@ mod tests {
                 hash.apply(&HashMutation::Set(pairs));
                 hash.apply(&HashMutation::Remove(removed));
             }
+            let expiring = model.iter().step_by(2).map(|(field, _)| (field.clone(), Some(u64::MAX)));
+            hash.apply(&HashMutation::SetExpiry(expiring.collect()));
             prop_assert!(hash.iter().eq(model.iter().map(|(field, value)| (&**field, &**value))));
             assert_round_trips(hash);
         }

@@ -19,6 +19,7 @@ mod table;
 
 use serde::{Deserialize, Serialize};
 
+use self::hash::deadlines::Deadlines;
 pub use self::hash::{Hash, HashMutation};
 pub use self::list::{List, ListMutation};
 pub use self::patch::Patch;
@@ -240,6 +241,7 @@ impl Collection {
     pub fn encoding(&self) -> &'static str {
         match self {
             Self::Set(set) if set.is_intset() => "intset",
+            Self::Hash(hash) if hash.is_listpack() && hash.has_deadlines() => "listpackex",
             Self::Hash(hash) if hash.is_listpack() => "listpack",
             Self::List(list) if list.is_listpack() => "listpack",
             Self::Set(set) if set.is_listpack() => "listpack",
@@ -251,10 +253,13 @@ impl Collection {
         }
     }
 
-    /// The tree that has the whole content, unless this is a stream or has a large encoding.
+    /// The tree that has the whole content, unless this is a stream, or has a large encoding or
+    /// deadlines.
     pub(crate) fn only_tree(&self) -> Option<&Tree> {
         match self {
-            Self::Hash(hash) => (!hash.0.is_large()).then(|| hash.0.tree()),
+            Self::Hash(hash) => {
+                (!hash.0.is_large() && !hash.has_deadlines()).then(|| hash.0.tree())
+            }
             Self::List(list) => Some(&list.0),
             Self::Set(set) => (!set.0.is_large()).then(|| set.0.tree()),
             Self::SortedSet(set) => set.only_tree(),
@@ -265,7 +270,7 @@ impl Collection {
     /// Reverts [`Collection::only_tree`].
     pub(crate) fn of_tree(kind: Kind, tree: Tree) -> Self {
         match kind {
-            Kind::Hash => Hash(Table::small(tree)).into(),
+            Kind::Hash => Hash(Table::small(tree), Deadlines::default()).into(),
             Kind::List => List(tree).into(),
             Kind::Set => Set(Table::small(tree)).into(),
             Kind::SortedSet => SortedSet::of_tree(tree).into(),
@@ -279,6 +284,7 @@ impl Mutation {
     /// collection, it is an estimate from the mutation alone.
     pub fn work(&self, held: Option<&Collection>) -> usize {
         let removed = match (self, held) {
+            (Self::Hash(HashMutation::Expire { count, .. }), _) => *count,
             (Self::SortedSet(mutation), _) => {
                 let len = held.map_or(usize::MAX, Collection::len);
                 let removed = mutation.removed_range().min(len);
@@ -293,7 +299,7 @@ impl Mutation {
                 .map_or(0, Consumer::pending_count),
             _ => 0,
         };
-        self.bytes() / BYTES_PER_MICROSECOND + removed
+        (self.bytes() / BYTES_PER_MICROSECOND).saturating_add(removed.min(u32::MAX as usize))
     }
 }
 

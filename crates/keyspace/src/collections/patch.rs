@@ -2,6 +2,7 @@
 
 use std::collections::VecDeque;
 
+use crate::collections::hash::deadlines;
 use crate::collections::list::End;
 use crate::collections::sorted_set::scored_member;
 use crate::collections::stream::{EntryId, Fields};
@@ -18,6 +19,8 @@ use crate::tree::{Changes, Diff, Record, Tree};
 pub struct Patch {
     new: Collection,
     diff: Diff,
+    /// Of the deadlines of a hash. They follow the fields.
+    deadlines: Diff,
     /// The length of a list after the mutations so far.
     len: usize,
     /// Those of a stream's consumer groups and metadata. They follow the entries.
@@ -46,7 +49,21 @@ impl Patch {
             _ => Vec::new(),
         };
         let (diff, rest) = (Diff::new(tree(old), tree(new)), rest.into_iter().map(Mutation::from));
-        Self { new: new.clone(), diff, len: old.len(), rest: rest.collect() }
+        let deadlines = match (old, new) {
+            (Collection::Hash(old), Collection::Hash(new)) => {
+                Diff::new(&old.1.by_field, &new.1.by_field)
+            }
+            _ => Diff::default(),
+        };
+        Self { new: new.clone(), diff, deadlines, len: old.len(), rest: rest.collect() }
+    }
+
+    fn next_of_deadlines(&mut self) -> Option<Vec<Mutation>> {
+        let Changes { removed, written } = self.deadlines.next_changes(CHUNK_BYTES)?;
+        let removed = removed.into_iter().map(|it| (it.name.into(), None));
+        let written =
+            written.into_iter().map(|it| (it.name.into(), Some(deadlines::time(it.value))));
+        Some(vec![HashMutation::SetExpiry(removed.chain(written).collect()).into()])
     }
 
     fn next_of_list(&mut self) -> Option<Vec<Mutation>> {
@@ -74,7 +91,7 @@ impl Patch {
             Collection::Hash(hash) => {
                 let name = name(hash.0.prefix_bytes());
                 let pairs = written.map(|record| (name(record), record.value.into())).collect();
-                [HashMutation::Remove(removed.map(name).collect()), HashMutation::Set(pairs)]
+                [HashMutation::Remove(removed.map(name).collect()), HashMutation::Update(pairs)]
                     .map(Mutation::from)
             }
             Collection::Set(set) => {
@@ -105,7 +122,7 @@ impl Iterator for Patch {
     type Item = Vec<Mutation>;
 
     fn next(&mut self) -> Option<Vec<Mutation>> {
-        self.next_of_tree().or_else(|| {
+        self.next_of_tree().or_else(|| self.next_of_deadlines()).or_else(|| {
             let mut bytes = 0;
             let fitting = self.rest.iter().take_while(|mutation| {
                 bytes += mutation.bytes();

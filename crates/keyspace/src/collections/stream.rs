@@ -165,7 +165,7 @@ impl Stream {
     }
 
     /// How many entries were ever added up to an id. That is known only at the ends of a stream.
-    fn added_up_to(&self, id: EntryId) -> Option<u64> {
+    pub(crate) fn added_up_to(&self, id: EntryId) -> Option<u64> {
         let Metadata { last_id, max_deleted_id, entries_added } = self.metadata;
         if entries_added == 0 || id == last_id || (self.is_empty() && id < last_id) {
             return Some(entries_added);
@@ -240,7 +240,7 @@ impl Stream {
         mutations
     }
 
-    pub(super) fn apply(&mut self, mutation: &StreamMutation) {
+    pub(crate) fn apply(&mut self, mutation: &StreamMutation) {
         match mutation {
             StreamMutation::Add(id, fields) => {
                 if *id > self.metadata.last_id {

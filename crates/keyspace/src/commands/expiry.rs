@@ -48,31 +48,32 @@ impl TimeUnit {
         time: &[u8],
     ) -> Result<TimestampMs> {
         let time = number::integer(time).ok_or_else(CommandError::not_an_integer)?;
-        self.timestamp(db, time).filter(|_| time > 0).ok_or_else(|| invalid_time(args))
+        self.timestamp(db, time).filter(|_| time > 0).ok_or_else(|| Self::invalid(args))
     }
 
     /// `None` if the timestamp needs more than 63 bits. A time before the epoch becomes 0.
-    fn timestamp(self, db: &Keyspace<'_>, time: i64) -> Option<TimestampMs> {
+    pub(super) fn timestamp(self, db: &Keyspace<'_>, time: i64) -> Option<TimestampMs> {
         let at = time.checked_mul(self.millis().into())?.checked_add_unsigned(self.origin(db))?;
         Some(at.try_into().unwrap_or(0))
     }
 
-    fn millis(self) -> u32 {
+    pub(super) fn millis(self) -> u32 {
         if matches!(self, Self::Ex | Self::Exat) { 1000 } else { 1 }
     }
 
-    fn origin(self, db: &Keyspace<'_>) -> TimestampMs {
+    pub(super) fn origin(self, db: &Keyspace<'_>) -> TimestampMs {
         if matches!(self, Self::Ex | Self::Px) { db.now() } else { 0 }
     }
-}
 
-fn invalid_time(args: &Args<'_>) -> CommandError {
-    CommandError::error(format!("invalid expire time in '{}' command", args.name()))
+    /// The error for a time that is out of range.
+    pub(super) fn invalid(args: &Args<'_>) -> CommandError {
+        CommandError::error(format!("invalid expire time in '{}' command", args.name()))
+    }
 }
 
 /// Sets when an existing key expires. A time in the past deletes it.
 pub(super) fn expire_at(db: &mut Keyspace<'_>, key: &Key, at: TimestampMs) -> Result<()> {
-    if at <= db.now() {
+    if db.has_passed(at) {
         return db.delete(key, KeyEvent::Del).map(drop);
     }
     db.set_expiry(key, Some(at).into(), KeyEvent::Expire).map(drop)
@@ -105,7 +106,7 @@ fn expire(db: &mut Keyspace<'_>, args: &mut Args<'_>, unit: TimeUnit) -> Result<
         )));
     }
     let time = number::integer(time).ok_or_else(CommandError::not_an_integer)?;
-    let at = unit.timestamp(db, time).ok_or_else(|| invalid_time(args))?;
+    let at = unit.timestamp(db, time).ok_or_else(|| TimeUnit::invalid(args))?;
     let is_allowed = db.item(&key)?.is_some_and(|item| match item.expires.at() {
         Some(old) => !(nx || gt && at <= old || lt && at >= old),
         None => !(xx || gt),

@@ -1,12 +1,17 @@
 //! The commands of hashes.
 
+mod expiry;
+
 use std::collections::BTreeSet;
+
+use bytes::Bytes;
 
 use crate::Keyspace;
 use crate::args::Args;
 use crate::collections::{Element, Hash, HashMutation};
 use crate::command::{Command, Keys};
 use crate::commands::common::{at_least, bulks, distinct, optional, sample, scan, signed_count};
+use crate::commands::expiry::TimeUnit::{Ex, Exat, Px, Pxat};
 use crate::error::{CommandError, Result};
 use crate::event::KeyEvent;
 use crate::key::Key;
@@ -43,6 +48,17 @@ pub(super) const COMMANDS: &[Command] = &[
     Command::read("hvals", 2, Keys::FIRST, |db, args| {
         bulks(db, fields(db, &args.key()?)?.map(|(_, value)| value)).map(Reply::Array)
     }),
+    Command::write("hexpire", -6, Keys::FIRST, |db, args| expiry::expire(db, args, Ex)),
+    Command::write("hexpireat", -6, Keys::FIRST, |db, args| expiry::expire(db, args, Exat)),
+    Command::write("hpexpire", -6, Keys::FIRST, |db, args| expiry::expire(db, args, Px)),
+    Command::write("hpexpireat", -6, Keys::FIRST, |db, args| expiry::expire(db, args, Pxat)),
+    Command::read("httl", -5, Keys::FIRST, |db, args| expiry::ttl(db, args, Ex)),
+    Command::read("hexpiretime", -5, Keys::FIRST, |db, args| expiry::ttl(db, args, Exat)),
+    Command::read("hpttl", -5, Keys::FIRST, |db, args| expiry::ttl(db, args, Px)),
+    Command::read("hpexpiretime", -5, Keys::FIRST, |db, args| expiry::ttl(db, args, Pxat)),
+    Command::write("hpersist", -5, Keys::FIRST, expiry::persist),
+    Command::write("hgetex", -5, Keys::FIRST, expiry::getex),
+    Command::grow("hsetex", -6, Keys::FIRST, expiry::setex),
 ];
 
 /// `HSET key field value [field value ...]`
@@ -90,16 +106,8 @@ fn hdel(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
 fn hgetdel(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
     let key = args.key()?;
     let hash = db.get::<Hash>(&key)?;
-    if !args.option("fields") {
-        let text = "Mandatory argument FIELDS is missing or not at the right position";
-        return Err(CommandError::error(text));
-    }
-    if at_least(args, 1, "Number of fields must be a positive integer")? != args.rest().len() {
-        let text = "The `numfields` parameter must match the number of arguments";
-        return Err(CommandError::error(text));
-    }
     let (mut values, mut removed) = (Vec::new(), BTreeSet::new());
-    for field in args.rest() {
+    for field in counted_fields(args)? {
         let value = hash.and_then(|hash| hash.get(field)).filter(|_| removed.insert(field));
         values.push(optional(db, value)?);
     }
@@ -162,6 +170,19 @@ fn hscan(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
     })
 }
 
+/// Parses `FIELDS count field...`.
+fn counted_fields<'a>(args: &mut Args<'a>) -> Result<&'a [Bytes]> {
+    if !args.option("fields") {
+        let text = "Mandatory argument FIELDS is missing or not at the right position";
+        return Err(CommandError::error(text));
+    }
+    if at_least(args, 1, "Number of fields must be a positive integer")? != args.rest().len() {
+        let text = "The `numfields` parameter must match the number of arguments";
+        return Err(CommandError::error(text));
+    }
+    Ok(args.rest())
+}
+
 fn length(db: &Keyspace<'_>, key: &Key) -> Result<usize> {
     Ok(db.get(key)?.map_or(0, Hash::len))
 }
@@ -185,8 +206,9 @@ fn pairs<'a>(
     pairs.into_iter().map(|(field, value)| Ok((bulk(field)?, bulk(value)?))).collect()
 }
 
+/// Sets a field, which keeps its deadline.
 fn set(field: &[u8], value: &[u8]) -> HashMutation {
-    HashMutation::Set(vec![(field.into(), value.into())])
+    HashMutation::Update(vec![(field.into(), value.into())])
 }
 
 #[cfg(test)]

@@ -1,10 +1,13 @@
 //! The table of commands. Each file has the commands of one type.
 
 mod bits;
+mod cardinality;
 mod common;
 mod expiry;
+mod geo;
 mod hashes;
 mod keys;
+mod lcs;
 mod lists;
 mod server;
 mod sets;
@@ -14,6 +17,7 @@ mod streams;
 mod strings;
 #[cfg(test)]
 mod tests;
+mod transfer;
 
 use std::sync::LazyLock;
 
@@ -25,7 +29,9 @@ use crate::command::{Access, Command, Keys};
 static TABLE: LazyLock<FxHashMap<&'static [u8], &'static Command>> = LazyLock::new(|| {
     let all = [
         bits::COMMANDS,
+        cardinality::COMMANDS,
         expiry::COMMANDS,
+        geo::COMMANDS,
         hashes::COMMANDS,
         keys::COMMANDS,
         lists::COMMANDS,
@@ -35,6 +41,7 @@ static TABLE: LazyLock<FxHashMap<&'static [u8], &'static Command>> = LazyLock::n
         sorted_sets::COMMANDS,
         streams::COMMANDS,
         strings::COMMANDS,
+        transfer::COMMANDS,
         SESSION,
     ];
     all.into_iter().flatten().map(|command| (command.name.as_bytes(), command)).collect()
@@ -43,6 +50,7 @@ static TABLE: LazyLock<FxHashMap<&'static [u8], &'static Command>> = LazyLock::n
 /// The commands that the server executes itself: they concern a connection, its node or Lua.
 const SESSION: &[Command] = &[
     Command::session("acl", -2),
+    Command::session("asking", 1),
     Command::session("auth", -2),
     Command::session("client", -2),
     Command::session("cluster", -2),
@@ -54,23 +62,34 @@ const SESSION: &[Command] = &[
     Command::script("evalsha", Access::Write),
     Command::script("evalsha_ro", Access::Read),
     Command::session("exec", 1),
+    Command::script("fcall", Access::Write),
+    Command::script("fcall_ro", Access::Read),
+    Command::session("function", -2),
     Command::session("hello", -1),
     Command::session("info", -1),
+    Command::session("module", -2),
+    Command::session("monitor", 1),
     Command::session("multi", 1),
     Command::session("ping", -1),
     Command::session("psubscribe", -2),
     Command::session("pubsub", -2),
     Command::session("punsubscribe", -1),
     Command::session("quit", -1),
+    Command::session("readonly", 1),
+    Command::session("readwrite", 1),
     Command::session("reset", 1),
+    Command::session("role", 1),
     Command::session("script", -2),
     Command::session("select", 2),
+    Command::session("sentinel", -2),
+    Command::session("slowlog", -2),
     Command::session("ssubscribe", -2),
     Command::session("subscribe", -2),
     Command::session("sunsubscribe", -1),
     Command::session("unsubscribe", -1),
     Command::session("unwatch", 1),
     Command::session("wait", 3),
+    Command::session("waitaof", 4),
     Command { keys: Keys::ALL, ..Command::session("watch", -2) },
 ];
 

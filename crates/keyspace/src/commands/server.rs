@@ -16,18 +16,10 @@ const MICROS_PER_SECOND: u64 = 1_000_000;
 
 pub(super) const COMMANDS: &[Command] = &[
     Command::read("echo", 2, Keys::NONE, |db, args| db.budget.bulk(args.bytes()?)),
-    // Test suites begin with `FUNCTION FLUSH`.
-    Command::read("function", -2, Keys::NONE, |_, args| {
-        let unsupported = || CommandError::error("functions are not supported; use EVAL");
-        args.option("flush").then_some(Reply::OK).ok_or_else(unsupported)
-    }),
     // Every acknowledged write is durable.
     Command::read("lastsave", 1, Keys::NONE, |db, _| Ok(Reply::count(db.now() / 1000))),
     Command::read("memory", -2, Keys(2, 2, 1), memory),
     Command::write("publish", 3, Keys::NONE, |db, args| publish(db, args, false)),
-    Command::read("role", 1, Keys::NONE, |_, _| {
-        Ok(Reply::Array(vec![Reply::bulk("master"), Reply::Integer(0), Reply::Array(Vec::new())]))
-    }),
     Command::write("spublish", 3, Keys::NONE, |db, args| publish(db, args, true)),
     Command::read("time", 1, Keys::NONE, |db, _| {
         let now = db.context.now_us;

@@ -110,7 +110,7 @@ fn score(db: &Keyspace<'_>, set: Option<&SortedSet>, member: &[u8]) -> Result<Re
 }
 
 /// `ZADD key [NX | XX] [GT | LT] [CH] [INCR] score member...`
-fn zadd(db: &mut Keyspace<'_>, args: &mut Args<'_>, increments: bool) -> Result<Reply> {
+pub(super) fn zadd(db: &mut Keyspace<'_>, args: &mut Args<'_>, increments: bool) -> Result<Reply> {
     const FLAGS: [&str; 6] = ["nx", "xx", "gt", "lt", "ch", "incr"];
     let (key, mut flags) = (args.key()?, [false, false, false, false, false, increments]);
     while let Some(flag) = FLAGS.iter().position(|name| args.option(name)) {

@@ -6,7 +6,9 @@ use bytes::Bytes;
 
 use crate::args::Args;
 use crate::command::{Command, Keys};
+use crate::commands::common::at_least;
 use crate::commands::expiry::{self, TimeUnit};
+use crate::commands::lcs::lcs;
 use crate::error::{CommandError, Result};
 use crate::event::KeyEvent;
 use crate::item::{Expiry, Item};
@@ -23,6 +25,10 @@ pub(super) const COMMANDS: &[Command] = &[
         increment(db, &key, by.ok_or_else(|| CommandError::error("decrement would overflow"))?)
     }),
     Command::write("delex", -2, Keys::FIRST, delex),
+    Command::write("delifeq", 3, Keys::FIRST, |db, args| {
+        let (key, condition) = (args.key()?, Condition::Equal(args.bytes()?));
+        Ok(Reply::count(condition.is_met(db, &key)? && db.delete(&key, KeyEvent::Del)?))
+    }),
     Command::read("get", 2, Keys::FIRST, |db, args| get(db, &args.key()?)),
     Command::write("getdel", 2, Keys::FIRST, getdel),
     Command::write("getex", -2, Keys::FIRST, getex),
@@ -33,8 +39,10 @@ pub(super) const COMMANDS: &[Command] = &[
         increment(db, &args.key()?, args.integer()?)
     }),
     Command::grow("incrbyfloat", 3, Keys::FIRST, incrbyfloat),
+    Command::read("lcs", -3, Keys::TWO, lcs),
     Command::read("mget", -2, Keys::ALL, mget),
     Command::grow("mset", -3, Keys::PAIRS, mset),
+    Command::grow("msetex", -4, Keys::NUMBERED_PAIRS, msetex),
     Command::grow("msetnx", -3, Keys::PAIRS, msetnx),
     Command::grow("psetex", 4, Keys::FIRST, |db, args| setex(db, args, TimeUnit::Px)),
     Command::grow("set", -3, Keys::FIRST, set),
@@ -88,6 +96,12 @@ enum Ttl<'a> {
 }
 
 impl<'a> Ttl<'a> {
+    /// The timestamp, if the option has a time.
+    fn time(ttl: Option<Self>, db: &Keyspace<'_>, args: &Args<'_>) -> Result<Option<TimestampMs>> {
+        let Some(Self::Time(unit, time)) = ttl else { return Ok(None) };
+        unit.positive(db, args, time).map(Some)
+    }
+
     /// Parses the next option. It may repeat an `earlier` one, but not contradict it.
     fn parse(args: &mut Args<'a>, flag: &str, earlier: Option<Self>) -> Result<Self> {
         let ttl = match TimeUnit::parse(args) {
@@ -119,7 +133,7 @@ fn put(db: &mut Keyspace<'_>, key: &Key, value: &[u8], expires: Expiry) -> Resul
 
 /// A time in the past deletes the key.
 fn put_until(db: &mut Keyspace<'_>, key: &Key, value: &[u8], at: TimestampMs) -> Result<()> {
-    if at <= db.now() {
+    if db.has_passed(at) {
         return db.delete(key, KeyEvent::Del).map(drop);
     }
     put(db, key, value, Some(at).into())?;
@@ -143,20 +157,56 @@ fn set(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
             ttl = Some(Ttl::parse(args, "keepttl", ttl)?);
         }
     }
-    let at = match ttl {
-        Some(Ttl::Time(unit, time)) => Some(unit.positive(db, args, time)?),
-        _ => None,
-    };
+    let at = Ttl::time(ttl, db, args)?;
     let old = returns_old.then(|| get(db, &key)).transpose()?;
     if !condition.map_or(Ok(true), |condition| condition.is_met(db, &key))? {
         return Ok(old.unwrap_or(Reply::Nil));
     }
-    match (at, ttl) {
-        (Some(at), _) => put_until(db, &key, value, at)?,
-        (None, Some(_)) => put(db, &key, value, expiry_of(db.item(&key)?))?,
-        (None, None) => put(db, &key, value, Expiry::NEVER)?,
-    }
+    put_with(db, &key, value, (at, ttl))?;
     Ok(old.unwrap_or(Reply::OK))
+}
+
+/// `MSETEX count key value... [NX | XX] [EX s | PX ms | EXAT s | PXAT ms | KEEPTTL]`
+fn msetex(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
+    let invalid = "invalid numkeys value";
+    let count =
+        i32::try_from(at_least(args, 1, invalid)?).map_err(|_| CommandError::error(invalid))?;
+    let too_few = |_| CommandError::error("wrong number of key-value pairs");
+    let pairs = args.take(2 * count.unsigned_abs() as usize).map_err(too_few)?.as_chunks().0;
+    let (mut must_exist, mut ttl) = (None, None);
+    while !args.is_empty() {
+        match [("nx", false), ("xx", true)].into_iter().find(|(name, _)| args.option(name)) {
+            Some((_, new)) if must_exist.replace(new) == Some(!new) => {
+                return Err(CommandError::syntax());
+            }
+            Some(_) => {}
+            None => ttl = Some(Ttl::parse(args, "keepttl", ttl)?),
+        }
+    }
+    let at = Ttl::time(ttl, db, args)?;
+    for [name, _] in pairs.iter().filter(|_| must_exist.is_some()) {
+        if must_exist != Some(db.fetch(&args.key_of(name)?)?.is_some()) {
+            return Ok(Reply::Integer(0));
+        }
+    }
+    for [name, value] in pairs {
+        put_with(db, &args.key_of(name)?, value, (at, ttl))?;
+    }
+    Ok(Reply::Integer(1))
+}
+
+/// Puts a value that expires at a time, keeps the key's expiry, or doesn't expire.
+fn put_with(
+    db: &mut Keyspace<'_>,
+    key: &Key,
+    value: &[u8],
+    expiry: (Option<TimestampMs>, Option<Ttl<'_>>),
+) -> Result<()> {
+    match expiry {
+        (Some(at), _) => put_until(db, key, value, at),
+        (None, Some(_)) => put(db, key, value, expiry_of(db.item(key)?)),
+        (None, None) => put(db, key, value, Expiry::NEVER),
+    }
 }
 
 fn expiry_of(item: Option<&Item>) -> Expiry {

@@ -16,7 +16,7 @@ impl Keyspace<'_> {
     /// budget.
     pub fn keys(&self, span: Span) -> Result<impl Iterator<Item = Result<Key>>> {
         self.base.check(Permission::List(&span))?;
-        let now = self.now();
+        let now = self.expiry_time();
         let written = self.written(span.clone()).map(|(key, exists)| (key.clone(), !exists));
         let merged = merge_keys(written, self.base.keys(span, now));
         Ok(merged.filter_map(|(key, is_absent)| match self.budget.step(key.as_bytes().len()) {
@@ -28,12 +28,13 @@ impl Keyspace<'_> {
     /// The number of keys in a span.
     pub fn count(&self, span: Span) -> Result<usize> {
         self.base.check(Permission::List(&span))?;
-        let Some(mut count) = self.base.count(&span, self.now()) else {
+        let Some(mut count) = self.base.count(&span, self.expiry_time()) else {
             return self.keys(span)?.map(|key| key.map(|_| 1)).sum();
         };
         for (key, exists) in self.written(span) {
             self.budget.step(key.as_bytes().len())?;
-            let existed = self.base.item(key).is_some_and(|item| !item.is_expired(self.now()));
+            let existed =
+                self.base.item(key).is_some_and(|item| !item.is_expired(self.expiry_time()));
             count = (count + usize::from(exists)).saturating_sub(existed.into());
         }
         Ok(count)
@@ -52,7 +53,7 @@ impl Keyspace<'_> {
     /// The keys of a span that the request has written, with whether each exists.
     fn written(&self, span: Span) -> impl Iterator<Item = (&Key, bool)> {
         let from = (Bound::Included(&span.from[..]), Bound::Unbounded);
-        let (written, now) = (self.writes.items.range::<[u8], _>(from), self.now());
+        let (written, now) = (self.writes.items.range::<[u8], _>(from), self.expiry_time());
         let written = written.take_while(move |(key, _)| span.holds(key));
         written.map(move |(key, item)| (key, item.as_ref().is_ok_and(|it| !it.is_expired(now))))
     }

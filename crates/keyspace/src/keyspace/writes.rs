@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use crate::collections::{Collection, Mutation, Patch};
+use crate::collections::{Collection, HashMutation, Mutation, Patch};
 use crate::effect::{Effect, EffectOp, Message};
 use crate::error::{Abort, CommandError, Result};
 use crate::event::KeyEvent;
@@ -192,6 +192,8 @@ impl Keyspace<'_> {
     /// transaction starts again and locks the key first.
     pub fn replay(&mut self, effect: &Effect) -> Result<()> {
         match &effect.op {
+            // The clock of this group decides that.
+            EffectOp::Mutate(Mutation::Hash(HashMutation::Expire { .. })) => Ok(()),
             EffectOp::Mutate(mutation) if self.has_other_type(&effect.key, mutation)? => {
                 Err(Abort::Locked(effect.key.clone()).into())
             }
@@ -221,15 +223,23 @@ impl Keyspace<'_> {
         Ok(current.unwrap_or(self.base.version_floor().max(self.writes.version_floor)) + 1)
     }
 
-    /// Checks that the key may be written, and deletes it if it has expired. Returns its version if
-    /// it exists.
+    /// Checks that the key may be written, and removes what has expired. Returns its version if it
+    /// exists.
     fn begin_write(&mut self, key: &Key) -> Result<Option<Version>> {
         self.base.check(Permission::Write(key))?;
         let Some(item) = self.stored(key) else { return Ok(None) };
-        if !item.is_expired(self.now()) {
-            return Ok(Some(item.version));
+        let (mut version, mut event) = (item.version + 1, Some(KeyEvent::Expired));
+        if !item.is_expired(self.expiry_time()) {
+            let Some(count) = self.expired_fields(item) else { return Ok(Some(item.version)) };
+            version = item.version + count as u64;
+            let (op, expired) =
+                (EffectOp::Mutate(self.field_expiry(count)?), Some(KeyEvent::Hexpired));
+            self.push(Effect { key: key.clone(), op, version, event: expired })?;
+            if self.stored(key).and_then(|it| it.value.as_hash()).is_some_and(|it| !it.is_empty()) {
+                return Ok(Some(version));
+            }
+            (version, event) = (version + 1, Some(KeyEvent::Del));
         }
-        let (version, event) = (item.version + 1, Some(KeyEvent::Expired));
         self.push(Effect { key: key.clone(), op: EffectOp::Delete, version, event })?;
         Ok(None)
     }

@@ -15,7 +15,7 @@ use crate::element::Element;
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Heads<const N: usize> {
     prefix: Element,
-    heads: [u32; N],
+    words: [u32; N],
     len: usize,
 }
 
@@ -24,12 +24,12 @@ impl<const N: usize> Heads<N> {
         let first = separators.clone().next().unwrap_or_default();
         let last = separators.clone().next_back().unwrap_or_default();
         let common = common_prefix(first, last);
-        let (mut heads, mut len) = ([u32::MAX; N], 0);
-        for (slot, separator) in heads.iter_mut().zip(separators) {
+        let (mut words, mut len) = ([u32::MAX; N], 0);
+        for (slot, separator) in words.iter_mut().zip(separators) {
             // Those of a sequence have no order, and are never searched.
             (*slot, len) = (head(separator.get(common..).unwrap_or_default()), len + 1);
         }
-        Self { prefix: first[..common].into(), heads, len }
+        Self { prefix: first[..common].into(), words, len }
     }
 
     /// The separators that must be compared with a name. Those before them are below the name, and
@@ -43,7 +43,7 @@ impl<const N: usize> Heads<N> {
             Ordering::Equal => {
                 let own = head(rest);
                 let (mut below, mut above) = (0_u32, 0_u32);
-                for other in self.heads {
+                for other in self.words {
                     // Without overflow checks, the loop is vectorized.
                     below = below.wrapping_add(u32::from(other < own));
                     above = above.wrapping_add(u32::from(other > own));

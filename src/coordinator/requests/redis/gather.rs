@@ -55,11 +55,12 @@ impl Gathered {
         deadline: Option<Instant>,
     ) -> Result<Try, Abort> {
         let copies = Copies { gathered: self, client, missing: RefCell::default() };
-        // Each item was alive by the clock of its own group.
-        let expiries = self.items.values().flatten().filter_map(|item| item.expires.at());
+        // Each item and field was alive by the clock of its own group.
+        let expiries = self.items.values().flatten().filter_map(|item| item.next_expiry(0));
         let now_us =
             expiries.map(|at| at.saturating_mul(1000).saturating_sub(1)).fold(now_us, u64::min);
-        let context = Context { now_us, ts: 0, seed, value_bytes_max: client.value_bytes_max };
+        let Client { value_bytes_max, is_importing, .. } = *client;
+        let context = Context { now_us, ts: 0, seed, value_bytes_max, is_importing };
         let mut db = Keyspace::new(&copies, WriteSet::default(), context, Budget::until(deadline));
         let reply = match call.command().map(|command| command.run) {
             Ok(Run::Function(function)) => db.call(function, call.cursor()),
@@ -83,6 +84,8 @@ pub(super) fn has_hidden_keys(call: &Invocation) -> bool {
         "dbsize",
         "flushall",
         "flushdb",
+        "georadius",
+        "georadiusbymember",
         "keys",
         "move",
         "randomkey",
@@ -95,7 +98,7 @@ pub(super) fn has_hidden_keys(call: &Invocation) -> bool {
 
 /// The reply to a command if none of its keys exists.
 pub(super) fn without_keys(call: &Invocation) -> Reply {
-    let client = Client { user: None, value_bytes_max: VALUE_BYTES_MAX };
+    let client = Client { user: None, value_bytes_max: VALUE_BYTES_MAX, is_importing: false };
     let mut keys = Vec::new();
     call.add_keys(&mut keys);
     let items = keys.into_iter().map(|key| (key, None)).collect();

@@ -11,7 +11,9 @@ use crate::tree::Tree;
 use crate::varint::{self, Varint};
 
 /// The id of an entry, such as `1700000000000-3`.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]
+#[derive(
+    Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Serialize, Deserialize,
+)]
 pub struct EntryId {
     /// Usually the time when the entry was added, in milliseconds.
     pub ms: u64,

@@ -24,7 +24,7 @@ pub(super) fn xadd(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> 
             break args.bytes().map_or(Ok(NewId::Auto), |arg| NewId::parse(arg))?;
         }
     };
-    trim.check()?;
+    trim.check(db)?;
     args.rest().iter().try_for_each(|item| db.budget.step(item.len()))?;
     let fields = Fields::new(args.rest()).ok_or_else(|| CommandError::arity("xadd"))?;
     if requested == NewId::Exact(EntryId::MIN) {
@@ -50,7 +50,7 @@ pub(super) fn xtrim(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply>
     if trim.threshold.is_none() && trim.limit.unwrap_or(0) == 0 {
         return Err(syntax("XTRIM must be called with a trimming strategy"));
     }
-    trim.check()?;
+    trim.check(db)?;
     trim.run(db, &key).map(Reply::count)
 }
 
@@ -212,8 +212,10 @@ impl Trim {
         Ok(true)
     }
 
-    fn check(&self) -> Result<()> {
+    fn check(&self, db: &Keyspace<'_>) -> Result<()> {
         match self.limit {
+            // Redis replicates `~` as `=` with the exact threshold, and leaves `LIMIT` in place.
+            _ if db.context.is_importing => Ok(()),
             Some(1..) if self.threshold.is_none() => {
                 Err(syntax("LIMIT cannot be used without specifying a trimming strategy"))
             }
@@ -228,7 +230,8 @@ impl Trim {
     fn run(&self, db: &mut Keyspace<'_>, key: &Key) -> Result<usize> {
         let Some(threshold) = self.threshold else { return Ok(0) };
         let Some(stream) = db.get::<Stream>(key)? else { return Ok(0) };
-        let limit = self.limit.filter(|limit| *limit > 0).unwrap_or(usize::MAX);
+        let limit =
+            self.limit.filter(|limit| *limit > 0 && self.is_approximate).unwrap_or(usize::MAX);
         let count = match threshold {
             Threshold::MaxLen(kept) => stream.len().saturating_sub(kept).min(limit),
             Threshold::MinId(kept) => {

@@ -1,0 +1,101 @@
+//! Geospatial indexes: sorted sets whose scores are the geohashes of [points](point).
+
+mod point;
+mod search;
+
+use bytes::Bytes;
+
+use self::point::Point;
+use self::search::Form;
+use crate::Keyspace;
+use crate::args::Args;
+use crate::collections::SortedSet;
+use crate::command::{Command, Keys};
+use crate::commands::sorted_sets::zadd;
+use crate::error::{CommandError, Result};
+use crate::reply::{Reply, show_double};
+
+pub(super) const COMMANDS: &[Command] = &[
+    Command::grow("geoadd", -5, Keys::FIRST, geoadd),
+    Command::read("geodist", -4, Keys::FIRST, geodist),
+    Command::read("geohash", -2, Keys::FIRST, |db, args| {
+        each(db, args, |point| point.map_or(Reply::Nil, |point| Reply::bulk(point.text())))
+    }),
+    Command::read("geopos", -2, Keys::FIRST, |db, args| {
+        each(db, args, |point| point.map_or(Reply::NilArray, coordinates))
+    }),
+    Command::grow("georadius", -6, Keys::FIRST, |db, args| search::run(db, args, Form::AtPoint)),
+    Command::read("georadius_ro", -6, Keys::FIRST, |db, args| search::run(db, args, Form::AtPoint)),
+    Command::grow("georadiusbymember", -5, Keys::FIRST, |db, args| {
+        search::run(db, args, Form::AtMember)
+    }),
+    Command::read("georadiusbymember_ro", -5, Keys::FIRST, |db, args| {
+        search::run(db, args, Form::AtMember)
+    }),
+    Command::read("geosearch", -7, Keys::FIRST, |db, args| search::run(db, args, Form::Search)),
+    Command::grow("geosearchstore", -8, Keys::TWO, |db, args| search::run(db, args, Form::Store)),
+];
+
+/// `GEOADD key [NX | XX] [CH] longitude latitude member...`
+fn geoadd(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
+    let (_key, mut flags) = (args.bytes()?, [false; 3]);
+    while let Some(flag) = ["nx", "xx", "ch"].iter().position(|name| args.option(name)) {
+        flags[flag] = true;
+    }
+    if !args.rest().len().is_multiple_of(3) || flags[0] && flags[1] {
+        return Err(CommandError::syntax());
+    }
+    let mut translated = args.all[..args.all.len() - args.rest().len()].to_vec();
+    while !args.is_empty() {
+        db.budget.step(0)?;
+        let score = Bytes::from(show_double(parse_point(args)?.score()));
+        translated.extend([score, args.bytes()?.clone()]);
+    }
+    zadd(db, &mut Args::new(&translated, args.database), false)
+}
+
+/// `GEODIST key member member [unit]`
+fn geodist(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
+    let (key, one, other) = (args.key()?, args.bytes()?, args.bytes()?);
+    let unit = if args.rest().len() == 1 { parse_unit(args)? } else { 1.0 };
+    args.end()?;
+    let set = db.get(&key)?;
+    let points = locate(set, one).zip(locate(set, other));
+    Ok(points.map_or(Reply::Nil, |(one, other)| show_distance(one.distance(other) / unit)))
+}
+
+/// `key member...`, with a reply for each member.
+fn each(db: &Keyspace<'_>, args: &mut Args<'_>, show: fn(Option<Point>) -> Reply) -> Result<Reply> {
+    let set = db.get(&args.key()?)?;
+    let replies = args.rest().iter().map(|member| {
+        db.budget.reserve(2 * size_of::<Reply>())?;
+        Ok(show(locate(set, member)))
+    });
+    replies.collect::<Result<_>>().map(Reply::Array)
+}
+
+fn locate(set: Option<&SortedSet>, member: &[u8]) -> Option<Point> {
+    set?.score(member).map(|score| Point::of_score(score.get()))
+}
+
+fn parse_point(args: &mut Args<'_>) -> Result<Point> {
+    let point @ Point { longitude, latitude } =
+        Point { longitude: args.float()?, latitude: args.float()? };
+    let invalid = || format!("invalid longitude,latitude pair {longitude:.6},{latitude:.6}");
+    point.is_valid().then_some(point).ok_or_else(|| CommandError::error(invalid()))
+}
+
+/// The length of a unit, in metres.
+fn parse_unit(args: &mut Args<'_>) -> Result<f64> {
+    let units = [("m", 1.0), ("km", 1000.0), ("ft", 0.3048), ("mi", 1609.34)];
+    let unit = units.into_iter().find_map(|(name, metres)| args.option(name).then_some(metres));
+    unit.ok_or_else(|| CommandError::error("unsupported unit provided. please use M, KM, FT, MI"))
+}
+
+fn coordinates(point: Point) -> Reply {
+    Reply::Array(vec![Reply::Double(point.longitude), Reply::Double(point.latitude)])
+}
+
+fn show_distance(distance: f64) -> Reply {
+    Reply::bulk(format!("{distance:.4}"))
+}

@@ -1,0 +1,225 @@
+//! `GEOSEARCH`, and its older form `GEORADIUS`.
+
+use std::collections::BTreeSet;
+
+use super::point::{Point, Shape};
+use super::{coordinates, locate, parse_point, parse_unit, show_distance};
+use crate::args::Args;
+use crate::collections::{Score, SortedSet};
+use crate::error::{CommandError, Result};
+use crate::event::KeyEvent;
+use crate::key::Key;
+use crate::reply::Reply;
+use crate::{Keyspace, number};
+
+const FLAGS: [&str; 4] = ["withdist", "withhash", "withcoord", "any"];
+
+/// The arguments before the options.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Form {
+    /// `key longitude latitude radius unit`
+    AtPoint,
+    /// `key member radius unit`
+    AtMember,
+    /// `key`
+    Search,
+    /// `target key`
+    Store,
+}
+
+#[derive(Default)]
+struct Search {
+    /// The option that has named the centre, and that point.
+    centre: Option<(&'static str, Point)>,
+    shape: Option<Shape>,
+    /// The unit of distances, in metres.
+    unit: f64,
+    flags: BTreeSet<&'static str>,
+    /// 1 for the nearest members first, and -1 for the farthest.
+    order: Option<f64>,
+    count: Option<usize>,
+    target: Option<Key>,
+    stores_distances: bool,
+}
+
+/// A member within the shape. Its distance is in the unit of the search.
+struct Found<'a> {
+    member: &'a [u8],
+    score: Score,
+    distance: f64,
+}
+
+pub(super) fn run(db: &mut Keyspace<'_>, args: &mut Args<'_>, form: Form) -> Result<Reply> {
+    let target = (form == Form::Store).then(|| args.key()).transpose()?;
+    let set = db.get::<SortedSet>(&args.key()?)?;
+    let mut search = Search { target, ..Search::default() };
+    search.parse(args, form, set)?;
+    let found = search.find(db, set)?;
+    let Some(target) = &search.target else {
+        return found.iter().map(|it| search.show(db, it)).collect::<Result<_>>().map(Reply::Array);
+    };
+    let mut result = SortedSet::default();
+    for Found { member, score, distance } in &found {
+        db.budget.reserve(member.len())?;
+        result.insert(
+            member,
+            Score::new(*distance).filter(|_| search.stores_distances).unwrap_or(*score),
+        );
+    }
+    let count = Reply::count(result.len());
+    let event =
+        if form == Form::Store { KeyEvent::Geosearchstore } else { KeyEvent::Georadiusstore };
+    db.store(target, result, event).map(|()| count)
+}
+
+impl Search {
+    fn parse(&mut self, args: &mut Args<'_>, form: Form, set: Option<&SortedSet>) -> Result<()> {
+        match form {
+            Form::AtMember if set.is_none() => _ = args.take(3)?,
+            Form::AtPoint | Form::AtMember => {
+                let at_point = form == Form::AtPoint;
+                let centre = if at_point { parse_point(args)? } else { member(args, set)? };
+                self.centre = Some(("", centre));
+                self.parse_circle(args)?;
+            }
+            Form::Search | Form::Store => {}
+        }
+        while !args.is_empty() {
+            self.parse_option(args, form, set)?;
+        }
+        let name = String::from_utf8_lossy(&args.all[0]);
+        let is_search = matches!(form, Form::Search | Form::Store);
+        Err(CommandError::error(match () {
+            () if self.target.is_some() && self.has_details() => {
+                let what = if is_search { "GEOSEARCHSTORE" } else { "STORE option in GEORADIUS" };
+                format!("{what} is not compatible with WITHDIST, WITHHASH and WITHCOORD options")
+            }
+            () if is_search && self.centre.is_none() => {
+                format!("exactly one of FROMMEMBER or FROMLONLAT can be specified for {name}")
+            }
+            () if is_search && self.shape.is_none() => {
+                format!("exactly one of BYRADIUS and BYBOX can be specified for {name}")
+            }
+            () if self.flags.contains("any") && self.count.is_none() => {
+                "the ANY argument requires COUNT argument".into()
+            }
+            () => return Ok(()),
+        }))
+    }
+
+    fn parse_option(
+        &mut self,
+        args: &mut Args<'_>,
+        form: Form,
+        set: Option<&SortedSet>,
+    ) -> Result<()> {
+        let (values, is_search) =
+            (args.rest().len() - 1, matches!(form, Form::Search | Form::Store));
+        let option = args.bytes()?.to_ascii_lowercase();
+        let may_store = !is_search && !args.name().ends_with("_ro");
+        let is_free = |name| is_search && self.centre.is_none_or(|(earlier, _)| earlier == name);
+        let is_circle = self.shape.map(|shape| matches!(shape, Shape::Circle { .. }));
+        match (&option[..], values) {
+            (b"asc", _) => self.order = Some(1.0),
+            (b"desc", _) => self.order = Some(-1.0),
+            (b"count", 1..) => {
+                let count = usize::try_from(args.integer()?).ok().filter(|count| *count > 0);
+                self.count = Some(count.ok_or_else(|| CommandError::error("COUNT must be > 0"))?);
+            }
+            (b"store" | b"storedist", 1..) if may_store => {
+                (self.target, self.stores_distances) = (Some(args.key()?), option != b"store");
+            }
+            (b"storedist", _) if form == Form::Store => self.stores_distances = true,
+            (b"frommember", 1..) if is_free("member") => {
+                self.centre = Some(("member", member(args, set)?));
+            }
+            (b"fromlonlat", 2..) if is_free("point") => {
+                self.centre = Some(("point", parse_point(args)?));
+            }
+            (b"byradius", 2..) if is_search && is_circle != Some(false) => {
+                self.parse_circle(args)?;
+            }
+            (b"bybox", 3..) if is_search && is_circle != Some(true) => {
+                let (width, height) = (length(args, "width")?, length(args, "height")?);
+                if width.min(height) < 0.0 {
+                    return Err(CommandError::error("height or width cannot be negative"));
+                }
+                self.unit = parse_unit(args)?;
+                self.shape =
+                    Some(Shape::Rectangle { width: width * self.unit, height: height * self.unit });
+            }
+            _ => {
+                let flag = FLAGS.into_iter().find(|flag| flag.as_bytes() == option);
+                self.flags.insert(flag.ok_or_else(CommandError::syntax)?);
+            }
+        }
+        Ok(())
+    }
+
+    fn parse_circle(&mut self, args: &mut Args<'_>) -> Result<()> {
+        let radius = length(args, "radius")?;
+        if radius < 0.0 {
+            return Err(CommandError::error("radius cannot be negative"));
+        }
+        self.unit = parse_unit(args)?;
+        self.shape = Some(Shape::Circle { radius: radius * self.unit });
+        Ok(())
+    }
+
+    fn has_details(&self) -> bool {
+        self.flags.iter().any(|flag| flag.starts_with("with"))
+    }
+
+    fn find<'a>(&self, db: &Keyspace<'_>, set: Option<&'a SortedSet>) -> Result<Vec<Found<'a>>> {
+        let (Some(set), Some((_, centre)), Some(shape)) = (set, self.centre, self.shape) else {
+            return Ok(Vec::new());
+        };
+        let (mut found, takes_any) = (Vec::new(), self.flags.contains("any"));
+        let rank = |score| Score::new(score).map_or(0, |score| set.rank(score, b""));
+        let candidates =
+            centre.cover(shape).flat_map(|cell| set.range(rank(cell.start)..rank(cell.end)));
+        for (member, score) in candidates {
+            db.budget.step(0)?;
+            let point = Point::of_score(score.get());
+            if centre.reaches(point, shape) {
+                db.budget.reserve(0)?;
+                found.push(Found { member, score, distance: centre.distance(point) / self.unit });
+            }
+            if takes_any && Some(found.len()) == self.count {
+                break;
+            }
+        }
+        if let Some(sign) = self.order.or(self.count.filter(|_| !takes_any).map(|_| 1.0)) {
+            db.budget.afford(found.len() / 8)?;
+            found.sort_by(|one, other| (sign * one.distance).total_cmp(&(sign * other.distance)));
+        }
+        found.truncate(self.count.unwrap_or(usize::MAX));
+        Ok(found)
+    }
+
+    #[expect(clippy::cast_possible_truncation, reason = "a geohash is an integer")]
+    fn show(&self, db: &Keyspace<'_>, found: &Found<'_>) -> Result<Reply> {
+        let (member, score) = (db.budget.bulk(found.member)?, found.score.get());
+        if !self.has_details() {
+            return Ok(member);
+        }
+        db.budget.reserve(6 * size_of::<Reply>())?;
+        let details = [
+            Some(member),
+            self.flags.contains("withdist").then(|| show_distance(found.distance)),
+            self.flags.contains("withhash").then_some(Reply::Integer(score as i64)),
+            self.flags.contains("withcoord").then(|| coordinates(Point::of_score(score))),
+        ];
+        Ok(Reply::Array(details.into_iter().flatten().collect()))
+    }
+}
+
+/// The point of the member that the next argument names. Without a set, nothing is searched.
+fn member(args: &mut Args<'_>, set: Option<&SortedSet>) -> Result<Point> {
+    let point = locate(set, args.bytes()?).or(set.is_none().then(Point::default));
+    point.ok_or_else(|| CommandError::error("could not decode requested zset member"))
+}
+
+fn length(args: &mut Args<'_>, name: &str) -> Result<f64> {
+    number::float(args.bytes()?).ok_or_else(|| CommandError::error(format!("need numeric {name}")))
+}

@@ -1,0 +1,260 @@
+//! When the fields of a hash expire: `HEXPIRE` and its family.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+
+use super::counted_fields;
+use crate::args::Args;
+use crate::collections::{Element, Hash, HashMutation};
+use crate::commands::common::optional;
+use crate::commands::expiry::TimeUnit;
+use crate::error::{CommandError, Result};
+use crate::event::KeyEvent;
+use crate::key::Key;
+use crate::reply::Reply;
+use crate::{Keyspace, TimestampMs, number};
+
+/// The latest time at which a field of Redis can expire.
+const TIME_MAX: TimestampMs = (1 << 46) - 1;
+/// The replies for a field that doesn't exist, and for one that doesn't expire.
+const NO_FIELD: Reply = Reply::Integer(-2);
+const NO_TTL: Reply = Reply::Integer(-1);
+
+/// `HEXPIRE key time [NX | XX | GT | LT] FIELDS count field...`
+pub(super) fn expire(db: &mut Keyspace<'_>, args: &mut Args<'_>, unit: TimeUnit) -> Result<Reply> {
+    let key = args.key()?;
+    let hash = db.get::<Hash>(&key)?;
+    let (at, mut conditions, mut fields) = (time(db, args, unit)?, BTreeSet::new(), None);
+    while !args.is_empty() {
+        if let Some(condition) = ["nx", "xx", "gt", "lt"].into_iter().find(|it| args.option(it)) {
+            conditions.insert(condition);
+        } else if begins_fields(args, fields)? {
+            if args.rest().len() < 2 {
+                let text = "FIELDS requires at least numfields and one field argument";
+                return Err(CommandError::error(text));
+            }
+            fields = Some(take_fields(args, 1, "Parameter `numFields` should be greater than 0")?);
+        }
+    }
+    let fields = fields.ok_or_else(no_fields)?;
+    if conditions.len() > 1 {
+        return Err(CommandError::error("Multiple condition flags specified"));
+    }
+    let (mut changed, mut replies, is_past) = (BTreeSet::new(), Vec::new(), db.has_passed(at));
+    for field in fields {
+        db.budget.reserve(0)?;
+        let is_repeated = changed.contains(field);
+        let hash = hash.filter(|hash| hash.get(field).is_some() && !(is_repeated && is_past));
+        let Some(hash) = hash else {
+            replies.push(NO_FIELD);
+            continue;
+        };
+        let old = if is_repeated { Some(at) } else { hash.expiry(field) };
+        let is_allowed = match conditions.first().copied() {
+            Some("nx") => old.is_none(),
+            Some("xx") => old.is_some(),
+            Some("gt") => old.is_some_and(|old| at > old),
+            Some(_) => old.is_none_or(|old| at < old),
+            None => true,
+        };
+        changed.extend(is_allowed.then_some(field));
+        replies.push(Reply::Integer(if is_allowed { 1 + i64::from(is_past) } else { 0 }));
+    }
+    set_expiry(db, &key, changed, Some(at))?;
+    Ok(Reply::Array(replies))
+}
+
+/// `HTTL key FIELDS count field...`
+pub(super) fn ttl(db: &Keyspace<'_>, args: &mut Args<'_>, unit: TimeUnit) -> Result<Reply> {
+    let hash = db.get::<Hash>(&args.key()?)?;
+    let replies = counted_fields(args)?.iter().map(|field| {
+        db.budget.reserve(0)?;
+        let Some(hash) = hash.filter(|hash| hash.get(field).is_some()) else { return Ok(NO_FIELD) };
+        let left = hash.expiry(field).map(|at| at.saturating_sub(unit.origin(db)));
+        Ok(left.map_or(NO_TTL, |left| Reply::count(left.div_ceil(unit.millis().into()))))
+    });
+    replies.collect::<Result<_>>().map(Reply::Array)
+}
+
+/// `HPERSIST key FIELDS count field...`
+pub(super) fn persist(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
+    let key = args.key()?;
+    let (hash, mut changed, mut replies) = (db.get::<Hash>(&key)?, BTreeSet::new(), Vec::new());
+    for field in counted_fields(args)? {
+        db.budget.reserve(0)?;
+        replies.push(match hash.filter(|hash| hash.get(field).is_some()) {
+            None => NO_FIELD,
+            Some(hash) if hash.expiry(field).is_some() && changed.insert(field) => {
+                Reply::Integer(1)
+            }
+            Some(_) => NO_TTL,
+        });
+    }
+    set_expiry(db, &key, changed, None)?;
+    Ok(Reply::Array(replies))
+}
+
+/// `HGETEX key [EX s | PX ms | EXAT s | PXAT ms | PERSIST] FIELDS count field...`
+pub(super) fn getex(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
+    let key = args.key()?;
+    let hash = db.get::<Hash>(&key)?;
+    let Options { fields, at, flags } = Options::parse(db, args, 1, "PERSIST")?;
+    let (mut changed, mut values) = (BTreeSet::new(), Vec::new());
+    for field in fields {
+        let is_deleted = at.is_some_and(|at| db.has_passed(at)) && changed.contains(field);
+        let value = hash.and_then(|hash| hash.get(field)).filter(|_| !is_deleted);
+        let persists = !flags.is_empty() && hash.is_some_and(|hash| hash.expiry(field).is_some());
+        changed.extend((value.is_some() && (at.is_some() || persists)).then_some(field));
+        values.push(optional(db, value)?);
+    }
+    set_expiry(db, &key, changed, at)?;
+    Ok(Reply::Array(values))
+}
+
+/// `HSETEX key [FNX | FXX] [EX s | PX ms | EXAT s | PXAT ms | KEEPTTL] FIELDS count field value...`
+pub(super) fn setex(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
+    let key = args.key()?;
+    let Options { fields, at, flags } = Options::parse(db, args, 2, "KEEPTTL")?;
+    let (hash, pairs) = (db.get::<Hash>(&key)?, fields.as_chunks().0);
+    for [field, _] in pairs {
+        db.budget.step(field.len())?;
+        let exists = hash.is_some_and(|hash| hash.get(field).is_some());
+        if flags.contains(if exists { "fnx" } else { "fxx" }) {
+            return Ok(Reply::Integer(0));
+        }
+    }
+    let owned = pairs.iter().map(|[field, value]| (field.into(), value.into())).collect();
+    let set = if flags.contains("keepttl") { HashMutation::Update } else { HashMutation::Set };
+    db.mutate(&key, set(owned), KeyEvent::Hset)?;
+    if at.is_some() {
+        set_expiry(db, &key, pairs.iter().map(|[field, _]| field).collect(), at)?;
+    }
+    Ok(Reply::Integer(1))
+}
+
+/// The options of `HGETEX` and `HSETEX`.
+struct Options<'a> {
+    fields: &'a [Bytes],
+    at: Option<TimestampMs>,
+    flags: BTreeSet<&'static str>,
+}
+
+impl<'a> Options<'a> {
+    /// Each field has `width` arguments. `own` is the command's alternative to a time.
+    fn parse(db: &Keyspace<'_>, args: &mut Args<'a>, width: usize, own: &str) -> Result<Self> {
+        let only_one = |names: &str| {
+            CommandError::error(format!("Only one of {names} arguments can be specified"))
+        };
+        let conflict = || only_one(&format!("EX, PX, EXAT, PXAT or {own}"));
+        let (mut fields, mut at) = (None, None);
+        // The flags by their classes: those of a class exclude each other.
+        let mut flags = BTreeMap::new();
+        while !args.is_empty() {
+            let all = [("persist", 0), ("keepttl", 1), ("fnx", 2), ("fxx", 2)];
+            if let Some(unit) = TimeUnit::parse(args) {
+                if at.is_some() || flags.range(..2).next().is_some() {
+                    return Err(conflict());
+                }
+                if args.is_empty() {
+                    return Err(CommandError::error("missing expire time"));
+                }
+                at = Some(time(db, args, unit)?);
+            } else if let Some((flag, class)) = all.into_iter().find(|it| args.option(it.0)) {
+                if flags.insert(class, flag).is_some() || class < 2 && at.is_some() {
+                    return Err(if class < 2 { conflict() } else { only_one("FXX or FNX") });
+                }
+            } else if begins_fields(args, fields)? {
+                if args.is_empty() {
+                    return Err(CommandError::arity(&args.name()));
+                }
+                fields = Some(take_fields(args, width, "invalid number of fields")?);
+            }
+        }
+        let (fields, flags) = (fields.ok_or_else(no_fields)?, flags.into_values().collect());
+        let options = Self { fields, at, flags };
+        if options.flags.iter().any(|flag| (*flag == "persist") != (own == "PERSIST")) {
+            return Err(CommandError::error("unknown argument"));
+        }
+        Ok(options)
+    }
+}
+
+/// Consumes `FIELDS`, and fails on any other argument.
+fn begins_fields(args: &mut Args<'_>, earlier: Option<&[Bytes]>) -> Result<bool> {
+    if !args.option("fields") {
+        let unknown = args.bytes()?;
+        let shown = String::from_utf8_lossy(&unknown[..unknown.len().min(128)]);
+        return Err(CommandError::error(format!("unknown argument: {shown}")));
+    }
+    earlier
+        .map_or(Ok(true), |_| Err(CommandError::error("FIELDS keyword specified multiple times")))
+}
+
+/// Consumes a count, and `width` arguments for each field.
+fn take_fields<'a>(args: &mut Args<'a>, width: usize, invalid: &str) -> Result<&'a [Bytes]> {
+    let count = number::integer(args.bytes()?).filter(|count| i32::try_from(*count).is_ok());
+    let count = count.and_then(|count| usize::try_from(count).ok()).filter(|count| *count > 0);
+    let count = count.ok_or_else(|| CommandError::error(invalid))?;
+    args.take(count * width).map_err(|_| CommandError::error("wrong number of arguments"))
+}
+
+fn no_fields() -> CommandError {
+    CommandError::error("missing FIELDS argument")
+}
+
+fn time(db: &Keyspace<'_>, args: &mut Args<'_>, unit: TimeUnit) -> Result<TimestampMs> {
+    let time = args.integer()?;
+    if time < 0 {
+        return Err(CommandError::error("invalid expire time, must be >= 0"));
+    }
+    unit.timestamp(db, time).filter(|at| *at <= TIME_MAX).ok_or_else(|| TimeUnit::invalid(args))
+}
+
+/// Sets when existing fields expire, if there are any. A time in the past deletes them.
+fn set_expiry(
+    db: &mut Keyspace<'_>,
+    key: &Key,
+    fields: BTreeSet<&Bytes>,
+    at: Option<TimestampMs>,
+) -> Result<()> {
+    if fields.is_empty() {
+        return Ok(());
+    }
+    let fields = fields.into_iter().map(Element::from);
+    if at.is_some_and(|at| db.has_passed(at)) {
+        return db.mutate(key, HashMutation::Remove(fields.collect()), KeyEvent::Hdel).map(drop);
+    }
+    let event = if at.is_some() { KeyEvent::Hexpire } else { KeyEvent::Hpersist };
+    db.mutate(key, HashMutation::SetExpiry(fields.map(|it| (it, at)).collect()), event).map(drop)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::TestDb;
+
+    #[test]
+    fn an_expired_field_is_absent_at_once_and_removed_by_the_next_write() {
+        let mut db = TestDb::new();
+        db.run("hset h a 1 b 2 c 3");
+        db.run("hpexpire h 10 fields 2 a b");
+        db.run("hincrby h a 1");
+        db.run("hset h b 5");
+        db.context.now_us += 10_000;
+        assert_eq!([db.run("hget h a"), db.run("hlen h")], [Reply::Nil, Reply::Integer(2)]);
+        assert_eq!(db.run("hincrby h a 1"), Reply::Integer(1));
+        assert_eq!(db.events(), ["hexpired", "hincrby"]);
+        assert_eq!(db.run("httl h fields 1 a"), Reply::Array(vec![NO_TTL]));
+    }
+
+    #[test]
+    fn a_hash_ends_with_its_last_field() {
+        let mut db = TestDb::new();
+        db.run("hsetex h px 10 fields 1 a 1");
+        db.context.now_us += 10_000;
+        assert_eq!(db.run("exists h"), Reply::Integer(0));
+        assert_eq!(db.run("rpush h a"), Reply::Integer(1));
+        assert_eq!(db.events(), ["hexpired", "del", "rpush"]);
+    }
+}

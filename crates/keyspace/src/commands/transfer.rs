@@ -1,0 +1,114 @@
+//! Commands that move data between servers: `DUMP`, `RESTORE`, and the checkpoint of an import.
+
+use bytes::Bytes;
+
+use crate::args::Args;
+use crate::collections::Patch;
+use crate::command::{Command, Keys};
+use crate::error::{CommandError, Result};
+use crate::event::KeyEvent;
+use crate::item::Expiry;
+use crate::rdb::{self, Problem};
+use crate::reply::Reply;
+use crate::value::Value;
+use crate::{Keyspace, names};
+
+pub(super) const COMMANDS: &[Command] = &[
+    Command::read("dump", 2, Keys::FIRST, dump),
+    Command::grow("restore", -4, Keys::FIRST, restore),
+    Command::grow("restore-asking", -4, Keys::FIRST, restore),
+    Command::grow("sage.checkpoint", 4, Keys::NONE, checkpoint),
+];
+
+fn dump(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
+    let Some(item) = db.item(&args.key()?)? else { return Ok(Reply::Nil) };
+    db.budget.reserve(item.value.data.len())?;
+    db.budget.afford(item.value.data.len() / 256)?;
+    Ok(Reply::Bulk(rdb::dump(&item.value).into()))
+}
+
+/// `RESTORE key ttl payload [REPLACE | APPEND] [ABSTTL] [IDLETIME seconds | FREQ count]`
+///
+/// `APPEND` is our own option. It adds the next [page](crate::collections::Collection::page) of a
+/// collection, so that a large one can arrive in several requests.
+fn restore(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
+    let (key, mut ttl) = (args.key()?, *args);
+    let (payload, mut flags, mut hint) = (&args.take(2)?[1], [false; 3], None);
+    while !args.is_empty() {
+        match ["replace", "append", "absttl"].iter().position(|name| args.option(name)) {
+            Some(flag) => flags[flag] = true,
+            None => hint = Some(parse_hint(args, hint)?),
+        }
+    }
+    let [replaces, appends, is_absolute] = flags;
+    if !replaces && !appends && db.item(&key)?.is_some() {
+        return Err(CommandError::Refused("BUSYKEY Target key name already exists.".into()));
+    }
+    let ttl = u64::try_from(ttl.integer()?);
+    let ttl = ttl.map_err(|_| CommandError::error("Invalid TTL value, must be >= 0"))?;
+    let value = rdb::restore(payload, Some(&db.budget)).map_err(|error| match error.problem {
+        Problem::Aborted(abort) => abort.into(),
+        Problem::Checksum | Problem::Version(_) => {
+            CommandError::error("DUMP payload version or checksum are wrong")
+        }
+        problem @ Problem::Unsupported(_) => CommandError::error(problem),
+        Problem::Io(_) | Problem::Truncated | Problem::Corrupt(_) => bad_format(),
+    })?;
+    if appends {
+        for mutation in Patch::of(value.as_collection().ok_or_else(bad_format)?).flatten() {
+            db.mutate(&key, mutation, None)?;
+        }
+        return Ok(Reply::OK);
+    }
+    let expires = Expiry::after(if is_absolute { 0 } else { db.now() }, ttl);
+    match expires.at().filter(|_| ttl > 0) {
+        Some(at) if db.has_passed(at) => _ = db.delete(&key, KeyEvent::Del)?,
+        at => _ = db.put(&key, value, at.into(), KeyEvent::Restore)?,
+    }
+    Ok(Reply::OK)
+}
+
+/// Parses a hint for eviction, which we don't use. Returns its name.
+fn parse_hint(args: &mut Args<'_>, earlier: Option<&str>) -> Result<&'static str> {
+    let hints = [
+        ("idletime", i64::MAX, "Invalid IDLETIME value, must be >= 0"),
+        ("freq", 255, "Invalid FREQ value, must be >= 0 and <= 255"),
+    ];
+    let hint =
+        hints.into_iter().find(|it| earlier.is_none_or(|name| name == it.0) && args.option(it.0));
+    let (name, max, error) = hint.ok_or_else(CommandError::syntax)?;
+    if (0..=max).contains(&args.integer()?) { Ok(name) } else { Err(CommandError::error(error)) }
+}
+
+fn bad_format() -> CommandError {
+    CommandError::error("Bad data format")
+}
+
+/// `SAGE.CHECKPOINT name expected new`: compares and sets how far an import is. An absent
+/// checkpoint is empty.
+fn checkpoint(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
+    let (key, expected, new) = (names::checkpoint(args.bytes()?), args.bytes()?, args.bytes()?);
+    if db.string(&key)?.map_or(&[][..], |held| held) != expected {
+        return Err(CommandError::Refused("CHECKPOINT the checkpoint has another value".into()));
+    }
+    db.put(&key, Value::string(Bytes::copy_from_slice(new)), Expiry::NEVER, None)?;
+    Ok(Reply::OK)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::TestDb;
+
+    #[test]
+    fn an_import_sees_expired_keys_and_aborts_at_any_error() {
+        let mut db = TestDb::new();
+        db.context.is_importing = true;
+        for command in ["set a 1 pxat 5", "incr a", "persist a", "sage.checkpoint n  1"] {
+            assert!(!matches!(db.run(command), Reply::Error(_)), "{command}");
+        }
+        assert!(db.try_call(&["sage.checkpoint", "n", "", "1"].map(Bytes::from)).is_err());
+        db.context.is_importing = false;
+        assert_eq!(db.run("get a"), Reply::bulk("2"));
+    }
+}

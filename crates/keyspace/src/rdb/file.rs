@@ -1,0 +1,198 @@
+//! The records of an RDB file.
+
+use std::io::Read;
+
+use bytes::Bytes;
+use crc::{Digest, Table};
+
+use super::input::Input;
+use super::{CRC, Error, LIBRARY, Problem, Result, output, values};
+use crate::TimestampMs;
+use crate::names::DATABASES;
+use crate::value::Value;
+
+/// In Redis, the metadata of a module for a key. In Valkey, a migration of slots.
+const METADATA: u8 = 243;
+const SLOT_SIZES: u8 = 244;
+const MODULE_DATA: u8 = 247;
+const IDLE_TIME: u8 = 248;
+const FREQUENCY: u8 = 249;
+const PROPERTY: u8 = 250;
+const DATABASE_SIZES: u8 = 251;
+const EXPIRY_MS: u8 = 252;
+const EXPIRY_SECONDS: u8 = 253;
+const DATABASE: u8 = 254;
+const END: u8 = 255;
+/// The first version whose files end with a checksum.
+const CHECKSUM_VERSION: u16 = 5;
+
+/// What a file contains.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Record {
+    /// A key. Its value may have expired.
+    Key {
+        /// Its database.
+        database: u8,
+        /// Its name.
+        name: Bytes,
+        /// Its value.
+        value: Value,
+        /// When it expires.
+        expires: Option<TimestampMs>,
+    },
+    /// The code of a library of functions.
+    Library(Bytes),
+    /// The name and the value of a property of the file, such as `redis-ver`.
+    Property(Bytes, Bytes),
+}
+
+/// Reads a file, one value at a time. The checksum is at the end, so no record can be trusted
+/// before [`FileReader::next_record`] has returned `None`.
+pub struct FileReader<R> {
+    input: Input<'static, R>,
+    database: u8,
+    /// The key whose value is being read.
+    key: Option<Bytes>,
+}
+
+impl<R: Read> FileReader<R> {
+    /// Whether a file that begins with these bytes is in this format.
+    pub fn recognizes(start: &[u8]) -> bool {
+        start.starts_with(b"REDIS") || start.starts_with(b"VALKEY")
+    }
+
+    /// Reads the header. The reader should be buffered.
+    pub fn new(reader: R) -> Result<Self, Error> {
+        let mut input = Input::new(reader, None);
+        let header = input.array::<9>().and_then(|header| {
+            let digits = header.strip_prefix(b"REDIS").or_else(|| header.strip_prefix(b"VALKEY"));
+            let version = digits.and_then(|digits| str::from_utf8(digits).ok()?.parse().ok());
+            input.set_version(version.ok_or(Problem::Corrupt("the header is not that of RDB"))?)
+        });
+        header.map_err(|problem| input.error(None, problem))?;
+        Ok(Self { input, database: 0, key: None })
+    }
+
+    /// The next record; `None` after the checksum. It must not be called again then.
+    pub fn next_record(&mut self) -> Result<Option<Record>, Error> {
+        self.read().map_err(|problem| self.input.error(self.key.take(), problem))
+    }
+
+    fn read(&mut self) -> Result<Option<Record>> {
+        let (input, mut expires) = (&mut self.input, None);
+        loop {
+            match input.byte()? {
+                END => return self.end().map(|()| None),
+                DATABASE => {
+                    let number = input.number()?;
+                    let known = u8::try_from(number).ok().filter(|number| *number < DATABASES);
+                    self.database =
+                        known.ok_or_else(|| Problem::Unsupported(format!("database {number}")))?;
+                }
+                EXPIRY_SECONDS => {
+                    expires = Some(u64::from(u32::from_le_bytes(input.array()?)) * 1000);
+                }
+                EXPIRY_MS => expires = Some(input.time()?.unwrap_or(0)),
+                DATABASE_SIZES => _ = (input.number()?, input.number()?),
+                SLOT_SIZES => _ = (input.number()?, input.number()?, input.number()?),
+                FREQUENCY => _ = input.byte()?,
+                IDLE_TIME => _ = input.number()?,
+                PROPERTY => {
+                    return Ok(Some(Record::Property(
+                        input.string()?.into(),
+                        input.string()?.into(),
+                    )));
+                }
+                LIBRARY => return Ok(Some(Record::Library(input.string()?.into()))),
+                MODULE_DATA => return Err(values::module(input, "the global data")),
+                METADATA if input.is_valkey() => {
+                    return Err(Problem::Unsupported("an unfinished migration of slots".into()));
+                }
+                METADATA => {
+                    return Err(Problem::Unsupported("a key's metadata of a module".into()));
+                }
+                kind => {
+                    let name = self.key.insert(input.string()?.into()).clone();
+                    let (value, database) = (values::read(input, kind)?, self.database);
+                    self.key = None;
+                    match value {
+                        Some(value) => {
+                            return Ok(Some(Record::Key { database, name, value, expires }));
+                        }
+                        None => expires = None,
+                    }
+                }
+            }
+        }
+    }
+
+    fn end(&mut self) -> Result<()> {
+        if self.input.version >= CHECKSUM_VERSION {
+            let expected = self.input.checksum();
+            // Redis writes 0 with `rdbchecksum no`.
+            if ![0, expected].contains(&u64::from_le_bytes(self.input.array()?)) {
+                return Err(Problem::Checksum);
+            }
+        }
+        match self.input.byte() {
+            Err(Problem::Truncated) => Ok(()),
+            // Such as the commands of an append-only file.
+            other => other.and(Err(Problem::Corrupt("there is more after its end"))),
+        }
+    }
+}
+
+/// Encodes a file, one record at a time.
+pub struct FileWriter {
+    digest: Digest<'static, u64, Table<16>>,
+    database: Option<u8>,
+}
+
+impl FileWriter {
+    /// Appends the header. It has the version of Redis 5, because a server refuses a file with a
+    /// newer version than its own, even if it knows all types in it.
+    pub fn new(out: &mut Vec<u8>) -> Self {
+        const HEADER: &[u8] = b"REDIS0009";
+        let mut digest = CRC.digest();
+        digest.update(HEADER);
+        out.extend(HEADER);
+        Self { digest, database: None }
+    }
+
+    /// Appends a record.
+    pub fn write(&mut self, record: &Record, out: &mut Vec<u8>) {
+        let start = out.len();
+        match record {
+            Record::Key { database, name, value, expires } => {
+                if self.database.replace(*database) != Some(*database) {
+                    out.push(DATABASE);
+                    output::number(*database, out);
+                }
+                if expires.is_some() {
+                    out.push(EXPIRY_MS);
+                    output::time(*expires, out);
+                }
+                out.push(values::kind_of(value).0);
+                output::string(name, out);
+                values::write(value, out);
+            }
+            Record::Library(code) => {
+                out.push(LIBRARY);
+                output::string(code, out);
+            }
+            Record::Property(name, value) => {
+                out.push(PROPERTY);
+                output::string(name, out);
+                output::string(value, out);
+            }
+        }
+        self.digest.update(&out[start..]);
+    }
+
+    /// Appends the end of the file.
+    pub fn finish(mut self, out: &mut Vec<u8>) {
+        self.digest.update(&[END]);
+        out.push(END);
+        out.extend(self.digest.finalize().to_le_bytes());
+    }
+}

@@ -1,0 +1,164 @@
+//! Redis's RDB format: files, and the payloads of `DUMP` and `FUNCTION DUMP`.
+//!
+//! ```text
+//! file      "REDIS0009" or "VALKEY080" │ record … │ 0xFF │ CRC-64
+//! record    an opcode and its data, or: type │ key │ value
+//! payload   type │ value │ version: u16 │ CRC-64
+//! ```
+//!
+//! We read what Redis 2 to 8.8 and Valkey 7 to 9 write, and write the oldest encoding that can hold
+//! a value. `docs/decisions/migration.md` says why this is our own code.
+//!
+//! ```text
+//! input     lengths and strings, with the offset and the checksum
+//! packed    the containers within strings: listpacks, ziplists, intsets and zipmaps
+//! values    the encodings of strings, lists, sets, sorted sets and hashes
+//! stream    those of streams
+//! file      the records of a file
+//! output    lengths and strings, written
+//! ```
+
+mod file;
+mod input;
+mod output;
+mod packed;
+mod stream;
+#[cfg(test)]
+mod tests;
+mod values;
+
+use std::{fmt, io};
+
+use bytes::Bytes;
+use crc::{CRC_64_REDIS, Crc, Table};
+
+pub use self::file::{FileReader, FileWriter, Record};
+use self::input::Input;
+use crate::budget::Budget;
+use crate::error::{Abort, CommandError};
+use crate::value::Value;
+
+static CRC: Crc<u64, Table<16>> = Crc::<u64, Table<16>>::new(&CRC_64_REDIS);
+/// The newest version of Redis's format that we know, and the only one of Valkey's own.
+const REDIS_VERSION_MAX: u16 = 14;
+const VALKEY_VERSION: u16 = 80;
+/// The opcode of a library of functions, and the version that has introduced it.
+const LIBRARY: u8 = 245;
+const LIBRARY_VERSION: u16 = 10;
+
+/// Why bytes can't be read.
+#[derive(Debug, thiserror::Error)]
+pub enum Problem {
+    /// Reading has failed.
+    #[error("{0}")]
+    Io(io::Error),
+    /// The bytes end too early.
+    #[error("it is truncated")]
+    Truncated,
+    /// They break this rule of the format.
+    #[error("it is corrupt: {0}")]
+    Corrupt(&'static str),
+    /// Their checksum is wrong.
+    #[error("it is corrupt: the checksum is wrong")]
+    Checksum,
+    /// They have a version that we don't know.
+    #[error("version {0} of the RDB format is not supported")]
+    Version(u16),
+    /// They have something that `SageDB` can't store.
+    #[error("{0} is not supported")]
+    Unsupported(String),
+    /// The [`Budget`] is used up.
+    #[error("{0}")]
+    Aborted(Abort),
+}
+
+/// A [`Problem`], and where it is.
+#[derive(Debug, thiserror::Error)]
+pub struct Error {
+    /// The number of bytes that were read.
+    pub offset: u64,
+    /// The key whose value was being read.
+    pub key: Option<Bytes>,
+    /// What is wrong.
+    pub problem: Problem,
+}
+
+impl fmt::Display for Error {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if let Some(key) = &self.key {
+            write!(f, "key \"{}\" ", key[..key.len().min(256)].escape_ascii())?;
+        }
+        write!(f, "at offset {}: {}", self.offset, self.problem)
+    }
+}
+
+impl From<CommandError> for Problem {
+    fn from(error: CommandError) -> Self {
+        Self::Aborted(error.into_reply().err().unwrap_or(Abort::Timeout))
+    }
+}
+
+type Result<T, E = Problem> = std::result::Result<T, E>;
+
+/// The payload of `DUMP`.
+pub fn dump(value: &Value) -> Vec<u8> {
+    let (kind, version) = values::kind_of(value);
+    let mut payload = vec![kind];
+    values::write(value, &mut payload);
+    seal(payload, version)
+}
+
+/// Decodes the payload of `DUMP`. Each element is reserved in the budget, if there is one.
+pub fn restore(payload: &[u8], budget: Option<&Budget>) -> Result<Value, Error> {
+    let read = |input: &mut Input<'_, &[u8]>| {
+        let kind = input.byte()?;
+        values::read(input, kind)?.ok_or(Problem::Corrupt("a collection is empty"))
+    };
+    open(payload, budget, read)
+}
+
+/// The payload of `FUNCTION DUMP` for libraries with this code.
+pub fn dump_libraries<'a>(libraries: impl IntoIterator<Item = &'a [u8]>) -> Vec<u8> {
+    let mut payload = Vec::new();
+    for code in libraries {
+        payload.push(LIBRARY);
+        output::string(code, &mut payload);
+    }
+    seal(payload, LIBRARY_VERSION)
+}
+
+/// Decodes the payload of `FUNCTION DUMP`.
+pub fn restore_libraries(payload: &[u8]) -> Result<Vec<Bytes>, Error> {
+    open(payload, Some(&Budget::until(None)), |input| {
+        let mut libraries = Vec::new();
+        while !input.reader.is_empty() {
+            if input.byte()? != LIBRARY {
+                return Err(Problem::Corrupt("a record is not a library"));
+            }
+            libraries.push(input.string()?.into());
+        }
+        Ok(libraries)
+    })
+}
+
+fn seal(mut payload: Vec<u8>, version: u16) -> Vec<u8> {
+    payload.extend(version.to_le_bytes());
+    payload.extend(CRC.checksum(&payload).to_le_bytes());
+    payload
+}
+
+/// Checks the end of a payload, and reads the rest.
+fn open<T>(
+    payload: &[u8],
+    budget: Option<&Budget>,
+    read: impl FnOnce(&mut Input<'_, &[u8]>) -> Result<T>,
+) -> Result<T, Error> {
+    let at_start = |problem| Error { offset: 0, key: None, problem };
+    let sealed =
+        payload.split_last_chunk().filter(|(rest, crc)| CRC.checksum(rest).to_le_bytes() == **crc);
+    let sealed = sealed.and_then(|(rest, _)| rest.split_last_chunk());
+    let (body, version) = sealed.ok_or_else(|| at_start(Problem::Checksum))?;
+    let mut input = Input::new(body, budget);
+    input.set_version(u16::from_le_bytes(*version)).map_err(at_start)?;
+    read(&mut input).map_err(|problem| input.error(None, problem))
+}

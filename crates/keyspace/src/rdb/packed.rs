@@ -1,0 +1,181 @@
+//! The containers in which Redis stores short strings and integers, each within one string.
+
+use std::borrow::Cow;
+use std::iter;
+
+use super::{Problem, Result};
+
+const END: u8 = 0xff;
+
+/// An element. An integer is returned as its text.
+pub(super) type Item<'a> = Cow<'a, [u8]>;
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Container {
+    Listpack,
+    Ziplist,
+    Intset,
+    Zipmap,
+}
+
+impl Container {
+    /// The elements in a container of this type. After an error, nothing follows.
+    pub(super) fn items(self, bytes: &[u8]) -> impl Iterator<Item = Result<Item<'_>>> {
+        let (mut rest, mut count) = (Some(self.body(bytes)), 0);
+        iter::from_fn(move || {
+            let item = rest.take()?.and_then(|(mut body, width)| {
+                if body.is_empty() {
+                    return Some(None);
+                }
+                let item = match self {
+                    Self::Listpack => listpack_item(&mut body),
+                    Self::Ziplist => ziplist_item(&mut body),
+                    Self::Intset => integer(&mut body, width),
+                    Self::Zipmap => zipmap_item(&mut body, count % 2 == 1),
+                }?;
+                (rest, count) = (Some(Some((body, width))), count + 1);
+                Some(Some(item))
+            });
+            item.ok_or(Problem::Corrupt("a packed container is invalid")).transpose()
+        })
+    }
+
+    /// The bytes of all elements and, for an intset, the width of each.
+    fn body(self, bytes: &[u8]) -> Option<(&[u8], usize)> {
+        let field = |at: usize| Some(u32::from_le_bytes(*bytes.get(at..)?.first_chunk()?) as usize);
+        let header = match self {
+            Self::Intset => {
+                let (width, body) =
+                    (field(0).filter(|it| [2, 4, 8].contains(it))?, bytes.get(8..)?);
+                return (field(4)?.checked_mul(width)? == body.len()).then_some((body, width));
+            }
+            Self::Zipmap => 1,
+            _ if field(0)? != bytes.len() => return None,
+            Self::Listpack => 6,
+            Self::Ziplist => 10,
+        };
+        Some((bytes.get(header..)?.strip_suffix(&[END])?, 0))
+    }
+}
+
+/// An encoding, the data, and the length of both for reading backwards.
+fn listpack_item<'a>(rest: &mut &'a [u8]) -> Option<Item<'a>> {
+    let before = rest.len();
+    let item = match *rest.split_off_first()? {
+        small @ ..0x80 => text(small.into()),
+        short @ 0x80..0xc0 => string(rest, (short & 0x3f).into())?,
+        high @ 0xc0..0xe0 => {
+            text((i16::from_be_bytes([high, *rest.split_off_first()?]) << 3 >> 3).into())
+        }
+        high @ 0xe0..0xf0 => {
+            let length = u16::from_be_bytes([high & 0x0f, *rest.split_off_first()?]);
+            string(rest, length.into())?
+        }
+        0xf0 => {
+            let length = u32::from_le_bytes(array(rest)?);
+            string(rest, length)?
+        }
+        width @ 0xf1..=0xf3 => integer(rest, usize::from(width - 0xf1) + 2)?,
+        0xf4 => integer(rest, 8)?,
+        _ => return None,
+    };
+    rest.split_off(..back_length_bytes(before - rest.len())).map(|_| item)
+}
+
+/// The length of the previous element, an encoding, and the data.
+fn ziplist_item<'a>(rest: &mut &'a [u8]) -> Option<Item<'a>> {
+    if *rest.split_off_first()? == 0xfe {
+        rest.split_off(..4)?;
+    }
+    let length = match *rest.split_off_first()? {
+        short @ ..0x40 => short.into(),
+        high @ 0x40..0x80 => u16::from_be_bytes([high & 0x3f, *rest.split_off_first()?]).into(),
+        0x80..0xc0 => u32::from_be_bytes(array(rest)?),
+        0xfe => return integer(rest, 1),
+        0xc0 => return integer(rest, 2),
+        0xf0 => return integer(rest, 3),
+        0xd0 => return integer(rest, 4),
+        0xe0 => return integer(rest, 8),
+        small @ 0xf1..=0xfd => return Some(text((small - 0xf1).into())),
+        _ => return None,
+    };
+    string(rest, length)
+}
+
+/// A length and the data. A value also has unused bytes, whose number precedes its data.
+fn zipmap_item<'a>(rest: &mut &'a [u8], is_value: bool) -> Option<Item<'a>> {
+    let length = match *rest.split_off_first()? {
+        0xfe => u32::from_le_bytes(array(rest)?),
+        short => short.into(),
+    };
+    let unused = if is_value { *rest.split_off_first()? } else { 0 };
+    string(rest, length).filter(|_| rest.split_off(..unused.into()).is_some())
+}
+
+fn array<const N: usize>(rest: &mut &[u8]) -> Option<[u8; N]> {
+    rest.split_off(..N)?.try_into().ok()
+}
+
+fn string<'a>(rest: &mut &'a [u8], length: u32) -> Option<Item<'a>> {
+    rest.split_off(..length as usize).map(Cow::Borrowed)
+}
+
+/// A signed little-endian integer with this many bytes.
+fn integer(rest: &mut &[u8], width: usize) -> Option<Item<'static>> {
+    let mut bytes = [0; 8];
+    bytes[8 - width..].copy_from_slice(rest.split_off(..width)?);
+    Some(text(i64::from_le_bytes(bytes) >> (64 - 8 * width)))
+}
+
+fn text(number: i64) -> Item<'static> {
+    number.to_string().into_bytes().into()
+}
+
+/// The bytes of the length that follows an element of a listpack. Each holds seven bits, but from
+/// two bytes on, Redis changes to the next size one number early.
+fn back_length_bytes(length: usize) -> usize {
+    1 + [128, 16_383, 2_097_151, 268_435_455].iter().filter(|limit| length >= **limit).count()
+}
+
+/// Writes a listpack.
+#[derive(Default)]
+pub(super) struct Listpack {
+    body: Vec<u8>,
+    len: usize,
+}
+
+impl Listpack {
+    pub(super) fn integer(&mut self, number: i64) {
+        match number.to_le_bytes() {
+            [small @ ..0x80, 0, 0, 0, 0, 0, 0, 0] => self.push(&[small], &[]),
+            bytes => self.push(&[0xf4], &bytes),
+        }
+    }
+
+    pub(super) fn string(&mut self, string: &[u8]) {
+        match u32::try_from(string.len()).unwrap_or(u32::MAX).to_le_bytes() {
+            [short @ ..0x40, 0, 0, 0] => self.push(&[0x80 | short], string),
+            [low, high @ ..0x10, 0, 0] => self.push(&[0xe0 | high, low], string),
+            [a, b, c, d] => self.push(&[0xf0, a, b, c, d], string),
+        }
+    }
+
+    fn push(&mut self, encoding: &[u8], data: &[u8]) {
+        let length = encoding.len() + data.len();
+        self.body.extend_from_slice(encoding);
+        self.body.extend_from_slice(data);
+        let digits = back_length_bytes(length);
+        for at in (0..digits).rev() {
+            let digit = (length >> (7 * at)).to_le_bytes()[0] & 0x7f;
+            self.body.push(if at + 1 == digits { digit } else { digit | 0x80 });
+        }
+        self.len += 1;
+    }
+
+    pub(super) fn finish(self) -> Vec<u8> {
+        let bytes = u32::try_from(self.body.len() + 7).unwrap_or(u32::MAX).to_le_bytes();
+        // The greatest number stands for an unknown one.
+        let len = u16::try_from(self.len).unwrap_or(u16::MAX).to_le_bytes();
+        [&bytes[..], &len, &self.body, &[END]].concat()
+    }
+}

@@ -1,0 +1,222 @@
+//! Streams: their entries in listpacks, their metadata, and their consumer groups.
+//!
+//! ```text
+//! node     the id that the others are relative to │ listpack
+//! listpack live entries │ deleted entries │ number of fields │ field … │ 0 │ entry …
+//! entry    flags │ ms │ sequence │ value …, or number of fields │ field, value … │ its length
+//! ```
+
+use std::collections::BTreeMap;
+use std::io::Read;
+
+use super::input::Input;
+use super::packed::{Container, Listpack};
+use super::{Problem, Result, output};
+use crate::collections::stream::{
+    Activity, Delivery, EntryId, Fields, FieldsRef, GroupMutation, Metadata, Position,
+};
+use crate::collections::{Element, Stream, StreamMutation};
+use crate::number;
+
+/// The types of streams. Each later one adds something: counters, the active time of consumers, the
+/// ids of idempotent producers, and released entries.
+pub(super) const TYPES: [u8; 5] = [15, COUNTERS, ACTIVE_TIME, PRODUCERS, RELEASED];
+const COUNTERS: u8 = 19;
+const ACTIVE_TIME: u8 = 21;
+const PRODUCERS: u8 = 26;
+const RELEASED: u8 = 27;
+pub(super) const WRITTEN_TYPE: u8 = ACTIVE_TIME;
+
+/// The flags of an entry.
+const DELETED: i64 = 1;
+const SAME_FIELDS: i64 = 2;
+/// We end a node at this many entries or bytes, as Redis does by default.
+const NODE_LEN: usize = 100;
+const NODE_BYTES: usize = 4096;
+
+const INVALID: Problem = Problem::Corrupt("a stream is invalid");
+
+pub(super) fn read(input: &mut Input<'_, impl Read>, kind: u8) -> Result<Stream> {
+    let mut stream = Stream::default();
+    for _ in 0..input.number()? {
+        let base = raw_id(input.string()?.try_into().map_err(|_| INVALID)?);
+        let node = input.string()?;
+        read_node(input, base, &node, &mut stream)?;
+    }
+    let (len, last_id) = (input.number()?, id(input)?);
+    let mut metadata = Metadata { last_id, max_deleted_id: EntryId::MIN, entries_added: len };
+    if kind >= COUNTERS {
+        (_, metadata.max_deleted_id, metadata.entries_added) =
+            (id(input)?, id(input)?, input.number()?);
+    }
+    if len != stream.len() as u64 || last_id < stream.top_id() {
+        return Err(INVALID);
+    }
+    stream.apply(&StreamMutation::SetMetadata(metadata));
+    for _ in 0..input.number()? {
+        read_group(input, kind, &mut stream)?;
+    }
+    if kind >= PRODUCERS {
+        let (_duration, _limit) = (input.number()?, input.number()?);
+        if input.number()? > 0 {
+            return Err(Problem::Unsupported("a stream with idempotent producers (IDMP)".into()));
+        }
+        let (_added, _duplicates) = (input.number()?, input.number()?);
+    }
+    Ok(stream)
+}
+
+fn read_node(
+    input: &Input<'_, impl Read>,
+    base: EntryId,
+    node: &[u8],
+    stream: &mut Stream,
+) -> Result<()> {
+    let mut items = Container::Listpack.items(node);
+    let mut next = || items.next().unwrap_or(Err(INVALID));
+    let integer = |item: Result<_>| {
+        item.and_then(|it: std::borrow::Cow<'_, _>| number::integer(&it).ok_or(INVALID))
+    };
+    let entries = integer(next())?.saturating_add(integer(next())?);
+    let fields = (0..integer(next())?).map(|_| input.charge(0).and_then(|()| next()));
+    let fields: Vec<_> = fields.collect::<Result<_>>()?;
+    next()?;
+    for _ in 0..entries {
+        let flags = integer(next())?;
+        let ms = base.ms.wrapping_add_signed(integer(next())?);
+        let id = EntryId { ms, sequence: base.sequence.wrapping_add_signed(integer(next())?) };
+        let has_same = flags & SAME_FIELDS != 0;
+        let count = if has_same { fields.len() } else { integer(next())?.try_into().unwrap_or(0) };
+        let mut pairs = Vec::new();
+        for at in 0..count {
+            let field = fields.get(at).filter(|_| has_same).cloned().map_or_else(&mut next, Ok)?;
+            input.charge(field.len())?;
+            pairs.extend([field, next()?]);
+        }
+        next()?;
+        if flags & DELETED == 0 {
+            let fields = Fields::new(&pairs).filter(|_| id > stream.last_id()).ok_or(INVALID)?;
+            stream.apply(&StreamMutation::Add(id, fields));
+        }
+    }
+    items.next().map_or(Ok(()), |_| Err(INVALID))
+}
+
+fn read_group(input: &mut Input<'_, impl Read>, kind: u8, stream: &mut Stream) -> Result<()> {
+    let (name, last_delivered) = (Element::from(&input.string()?[..]), id(input)?);
+    let entries_read = match (kind >= COUNTERS).then(|| input.number()).transpose()? {
+        Some(count) => Some(count).filter(|count| *count != u64::MAX),
+        None => stream.added_up_to(last_delivered),
+    };
+    if stream.group(&name).is_some() {
+        return Err(INVALID);
+    }
+    let mut apply = |mutation| stream.apply(&StreamMutation::Group(name.clone(), mutation));
+    apply(GroupMutation::SetPosition(Position { last_delivered, entries_read }));
+    let mut unowned = BTreeMap::new();
+    for _ in 0..input.number()? {
+        input.charge(0)?;
+        let (id, time) = (raw_id(input.array()?), input.time()?.unwrap_or(0));
+        unowned.insert(id, Delivery { time, count: input.number()? });
+    }
+    for _ in 0..input.number()? {
+        let (consumer, seen) = (Element::from(&input.string()?[..]), input.time()?);
+        let active_time = if kind >= ACTIVE_TIME { input.time()? } else { seen };
+        let claimed = (0..input.number()?)
+            .map(|_| unowned.remove_entry(&raw_id(input.array()?)).ok_or(INVALID))
+            .collect::<Result<_>>()?;
+        let activity = Activity { seen_time: seen.unwrap_or(0), active_time };
+        apply(GroupMutation::SetConsumer { consumer, activity, claimed });
+    }
+    if kind >= RELEASED && input.number()? > 0 {
+        return Err(Problem::Unsupported("a pending entry without a consumer (XNACK)".into()));
+    }
+    unowned.is_empty().then_some(()).ok_or(INVALID)
+}
+
+fn id(input: &mut Input<'_, impl Read>) -> Result<EntryId> {
+    Ok(EntryId { ms: input.number()?, sequence: input.number()? })
+}
+
+fn raw_id(bytes: [u8; 16]) -> EntryId {
+    let [ms, sequence] = [0, 1].map(|half| u64::from_be_bytes(bytes.as_chunks().0[half]));
+    EntryId { ms, sequence }
+}
+
+fn raw(id: EntryId) -> Vec<u8> {
+    [id.ms, id.sequence].map(u64::to_be_bytes).concat()
+}
+
+pub(super) fn write(stream: &Stream, out: &mut Vec<u8>) {
+    let (mut nodes, mut count, mut entries) =
+        (Vec::new(), 0, stream.range(EntryId::ALL).peekable());
+    while entries.peek().is_some() {
+        let (mut node, mut bytes) = (Vec::new(), 0);
+        while let Some(entry) = entries.next_if(|_| node.len() < NODE_LEN && bytes < NODE_BYTES) {
+            bytes += entry.1.bytes();
+            node.push(entry);
+        }
+        output::string(&raw(node[0].0), &mut nodes);
+        output::string(&write_node(&node), &mut nodes);
+        count += 1;
+    }
+    output::number(count, out);
+    out.append(&mut nodes);
+    let write_id =
+        |id: EntryId, out: &mut _| [id.ms, id.sequence].map(|it| output::number(it, out));
+    let Metadata { last_id, max_deleted_id, entries_added } = stream.metadata();
+    output::number(stream.len(), out);
+    for id in [last_id, stream.first_id(), max_deleted_id] {
+        write_id(id, out);
+    }
+    output::number(entries_added, out);
+    output::number(stream.groups().len(), out);
+    for (name, group) in stream.groups() {
+        output::string(name, out);
+        write_id(group.position().last_delivered, out);
+        output::number(group.position().entries_read.unwrap_or(u64::MAX), out);
+        output::number(group.pending_count(), out);
+        for (id, entry) in group.pending(EntryId::ALL) {
+            out.extend(raw(id));
+            output::time(Some(entry.delivery.time), out);
+            output::number(entry.delivery.count, out);
+        }
+        output::number(group.consumers().len(), out);
+        for (name, consumer) in group.consumers() {
+            output::string(name, out);
+            output::time(Some(consumer.activity.seen_time), out);
+            output::time(consumer.activity.active_time, out);
+            output::number(consumer.pending_count(), out);
+            group.pending_of(name, EntryId::ALL).for_each(|(id, _)| out.extend(raw(id)));
+        }
+    }
+}
+
+fn write_node(entries: &[(EntryId, FieldsRef<'_>)]) -> Vec<u8> {
+    let count = |count: usize| i64::try_from(count).unwrap_or(i64::MAX);
+    let (base, fields) = (entries[0].0, entries[0].1.items().step_by(2).collect::<Vec<_>>());
+    let mut node = Listpack::default();
+    for number in [entries.len(), 0, fields.len()] {
+        node.integer(count(number));
+    }
+    for field in &fields {
+        node.string(field);
+    }
+    node.integer(0);
+    for (id, entry) in entries {
+        let has_same = entry.items().step_by(2).eq(fields.iter().copied());
+        let items: Vec<_> =
+            entry.items().skip(has_same.into()).step_by(1 + usize::from(has_same)).collect();
+        node.integer(if has_same { SAME_FIELDS } else { 0 });
+        node.integer(id.ms.wrapping_sub(base.ms).cast_signed());
+        node.integer(id.sequence.wrapping_sub(base.sequence).cast_signed());
+        if !has_same {
+            node.integer(count(items.len() / 2));
+        }
+        for item in &items {
+            node.string(item);
+        }
+        node.integer(count(items.len() + 3 + usize::from(!has_same)));
+    }
+    node.finish()
+}

@@ -1,0 +1,131 @@
+//! `fixtures/` has files that real servers have written after the commands in `commands.txt`.
+
+use std::collections::BTreeMap;
+use std::fs;
+
+use proptest::collection::vec;
+use proptest::prelude::*;
+use proptest::sample::Index;
+
+use super::*;
+use crate::collections::Collection;
+use crate::collections::stream::EntryId;
+use crate::names;
+use crate::reply::Reply;
+use crate::testing::TestDb;
+
+const FIXTURES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/src/rdb/fixtures");
+/// The servers, and whether their hashes have deadlines.
+const SERVERS: [(&str, bool); 4] =
+    [("redis-6.2", false), ("redis-7.2", false), ("redis-8.8", true), ("valkey-9.1", true)];
+
+fn fixture(server: &str) -> Vec<u8> {
+    fs::read(format!("{FIXTURES}/{server}.rdb")).expect("a fixture")
+}
+
+fn read(file: &[u8]) -> Result<Vec<Record>, Error> {
+    let mut reader = FileReader::new(file)?;
+    std::iter::from_fn(|| reader.next_record().transpose()).collect()
+}
+
+/// A value as text, without what depends on the time or the server's version.
+fn content(value: &Value) -> String {
+    match value.as_collection() {
+        Some(Collection::Stream(stream)) => {
+            let groups = stream.groups().map(|(name, group)| {
+                let pending = group
+                    .pending(EntryId::ALL)
+                    .map(|(id, it)| (id, &it.consumer, it.delivery.count));
+                (
+                    name,
+                    group.position().last_delivered,
+                    group.consumers().len(),
+                    pending.collect::<Vec<_>>(),
+                )
+            });
+            let entries = stream.range(EntryId::ALL).collect::<Vec<_>>();
+            format!("{:?}", (stream.last_id(), entries, groups.collect::<Vec<_>>()))
+        }
+        Some(Collection::Hash(hash)) => {
+            let fields = hash.iter().map(|(field, value)| (field, (value, hash.expiry(field))));
+            format!("{:?}", fields.collect::<BTreeMap<_, _>>())
+        }
+        _ => format!("{value:?}"),
+    }
+}
+
+#[test]
+fn the_files_of_real_servers_have_what_their_commands_have_stored() {
+    for (server, has_deadlines) in SERVERS {
+        let mut db = TestDb::new();
+        for command in include_str!("fixtures/commands.txt").lines() {
+            if has_deadlines || !command.starts_with("hpexpireat") {
+                let reply = db.run(&command.replace('@', &"long".repeat(5000)));
+                assert!(!matches!(reply, Reply::Error(_)), "{command}");
+            }
+        }
+        for record in read(&fixture(server)).expect(server) {
+            let Record::Key { database, name, value, expires } = record else { continue };
+            let item = db.items.remove(&names::key(database, &name).expect("a key"));
+            let item = item.unwrap_or_else(|| panic!("{server} has {name:?}"));
+            let is_same = (content(&value), expires) == (content(&item.value), item.expires.at());
+            assert!(is_same, "{server}: {name:?}");
+            assert_eq!(restore(&dump(&item.value), None).expect("valid"), item.value);
+        }
+        assert_eq!(db.items.keys().collect::<Vec<_>>(), Vec::<&crate::key::Key>::new(), "{server}");
+    }
+}
+
+#[test]
+fn a_written_file_has_the_same_records() {
+    let (records, mut file) = (read(&fixture("redis-8.8")).expect("valid"), Vec::new());
+    assert!(records.iter().any(|record| matches!(record, Record::Library(_))));
+    let mut writer = FileWriter::new(&mut file);
+    for record in &records {
+        writer.write(record, &mut file);
+    }
+    writer.finish(&mut file);
+    assert!(read(&file).expect("valid") == records);
+}
+
+#[test]
+fn an_error_names_the_offset_and_the_key() {
+    let module = b"REDIS0011\x07\x03doc\x81\x45\xe2\x52\x38\xdf\x91\x2c\x03";
+    let errors = [&module[..], &module[..12], b"REDIS0099", b"REDIS0011\xfe\x10"];
+    assert_eq!(
+        errors.map(|file| read(file).expect_err("invalid").to_string()),
+        [
+            "key \"doc\" at offset 23: a value of the module type ReJSON-RL is not supported",
+            "at offset 12: it is truncated",
+            "at offset 9: version 99 of the RDB format is not supported",
+            "at offset 11: database 16 is not supported",
+        ]
+    );
+}
+
+proptest! {
+    #[test]
+    fn a_truncated_or_changed_file_is_refused(server in 0..4_usize, at: Index, change in 1..=255_u8) {
+        let mut file = fixture(SERVERS[server].0);
+        // A file of a version before 5 has no checksum, but then has more after its end.
+        let at = at.index(file.len());
+        prop_assert!(read(&file[..at]).is_err());
+        file[at] ^= change;
+        prop_assert!(read(&file).is_err());
+    }
+
+    #[test]
+    fn whatever_is_read_can_be_written(server in 0..4_usize, changes in vec(any::<(Index, u8)>(), 1..4)) {
+        let mut file = fixture(SERVERS[server].0);
+        let len = file.len();
+        for (at, byte) in changes {
+            file[at.index(len)] = byte;
+        }
+        file[len - 8..].fill(0);
+        for record in read(&file).unwrap_or_default() {
+            if let Record::Key { value, .. } = record {
+                prop_assert!(restore(&dump(&value), None).is_ok());
+            }
+        }
+    }
+}

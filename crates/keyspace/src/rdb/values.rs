@@ -1,0 +1,225 @@
+//! The encodings of values, by the numbers of their types.
+
+use std::io::Read;
+use std::iter;
+
+use super::input::Input;
+use super::packed::{Container, Item};
+use super::{Problem, Result, output, stream};
+use crate::collections::list::End;
+use crate::collections::{Collection, Hash, Kind, ListMutation, Score, SetMutation, SortedSet};
+use crate::value::Value;
+use crate::{TimestampMs, number};
+
+const STRING: u8 = 0;
+const LIST: u8 = 1;
+const SET: u8 = 2;
+const SORTED_SET_TEXT: u8 = 3;
+const HASH: u8 = 4;
+const SORTED_SET: u8 = 5;
+const MODULE: [u8; 2] = [6, 7];
+const LIST_OF_ZIPLISTS: u8 = 14;
+const LIST_OF_LISTPACKS: u8 = 18;
+const VALKEY_EXPIRING_HASH: u8 = 22;
+const EXPIRING_HASH: u8 = 24;
+const EXPIRING_HASH_LISTPACK: u8 = 25;
+/// The types whose value is one container.
+const PACKED: [(u8, Kind, Container); 8] = [
+    (9, Kind::Hash, Container::Zipmap),
+    (10, Kind::List, Container::Ziplist),
+    (11, Kind::Set, Container::Intset),
+    (12, Kind::SortedSet, Container::Ziplist),
+    (13, Kind::Hash, Container::Ziplist),
+    (16, Kind::Hash, Container::Listpack),
+    (17, Kind::SortedSet, Container::Listpack),
+    (20, Kind::Set, Container::Listpack),
+];
+/// In a list of listpacks, a node that is one large element.
+const PLAIN_NODE: u64 = 1;
+
+/// Reads a value of a type. Returns `None` for an empty collection, which old versions could write.
+pub(super) fn read(input: &mut Input<'_, impl Read>, kind: u8) -> Result<Option<Value>> {
+    let unknown = || Problem::Unsupported(format!("type {kind} of the RDB format"));
+    let collection = match kind {
+        STRING => return input.string().map(|string| Some(Value::string(string))),
+        _ if MODULE.contains(&kind) => return Err(module(input, "a value")),
+        VALKEY_EXPIRING_HASH if input.is_valkey() => read_hash(input, kind)?,
+        VALKEY_EXPIRING_HASH.. if input.is_valkey() => return Err(unknown()),
+        HASH | EXPIRING_HASH => read_hash(input, kind)?,
+        SORTED_SET | SORTED_SET_TEXT => read_sorted_set(input, kind)?,
+        LIST | SET | LIST_OF_ZIPLISTS | LIST_OF_LISTPACKS => read_elements(input, kind)?,
+        EXPIRING_HASH_LISTPACK => {
+            let (_first_expiry, mut hash) = (input.time()?, Collection::new(Kind::Hash));
+            add_packed(input, Container::Listpack, &mut hash, true).map(|()| hash)?
+        }
+        _ if stream::TYPES.contains(&kind) => stream::read(input, kind)?.into(),
+        _ => {
+            let (_, kind, container) = PACKED.iter().find(|it| it.0 == kind).ok_or_else(unknown)?;
+            let mut collection = Collection::new(*kind);
+            add_packed(input, *container, &mut collection, false).map(|()| collection)?
+        }
+    };
+    Ok((!collection.is_absent()).then(|| Value::collection(collection)))
+}
+
+/// The problem with the data of a module. Its id has nine characters and a version.
+pub(super) fn module(input: &mut Input<'_, impl Read>, what: &str) -> Problem {
+    const DIGITS: &[u8] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
+    let id = match input.number() {
+        Ok(id) => id,
+        Err(problem) => return problem,
+    };
+    let name: String =
+        (0..9).map(|at| char::from(DIGITS[(id >> (58 - 6 * at) & 63) as usize])).collect();
+    Problem::Unsupported(format!("{what} of the module type {name}"))
+}
+
+fn read_elements(input: &mut Input<'_, impl Read>, kind: u8) -> Result<Collection> {
+    let mut collection = Collection::new(if kind == SET { Kind::Set } else { Kind::List });
+    for _ in 0..input.number()? {
+        match kind {
+            LIST_OF_ZIPLISTS => add_packed(input, Container::Ziplist, &mut collection, false)?,
+            LIST_OF_LISTPACKS if input.number()? != PLAIN_NODE => {
+                add_packed(input, Container::Listpack, &mut collection, false)?;
+            }
+            _ => add_element(&mut collection, &input.string()?)?,
+        }
+    }
+    Ok(collection)
+}
+
+fn read_hash(input: &mut Input<'_, impl Read>, kind: u8) -> Result<Collection> {
+    let first = if kind == EXPIRING_HASH { input.time()? } else { None };
+    let mut hash = Hash::default();
+    for _ in 0..input.number()? {
+        // 0 means never, and 1 the first time.
+        let delay = if kind == EXPIRING_HASH { input.number()?.checked_sub(1) } else { None };
+        let (field, value) = (input.string()?, input.string()?);
+        let at = first.zip(delay).map(|(first, delay)| first.saturating_add(delay));
+        add_field(
+            &mut hash,
+            [&field, &value],
+            if kind == VALKEY_EXPIRING_HASH { input.time()? } else { at },
+        )?;
+    }
+    Ok(hash.into())
+}
+
+fn read_sorted_set(input: &mut Input<'_, impl Read>, kind: u8) -> Result<Collection> {
+    let mut set = SortedSet::default();
+    for _ in 0..input.number()? {
+        let member = input.string()?;
+        let score = match (kind == SORTED_SET_TEXT).then(|| input.byte()).transpose()? {
+            None => Some(f64::from_le_bytes(input.array()?)),
+            Some(253) => None,
+            Some(254) => Some(f64::INFINITY),
+            Some(255) => Some(f64::NEG_INFINITY),
+            Some(length) => number::float(&input.bytes(length.into())?),
+        };
+        add_member(&mut set, &member, score)?;
+    }
+    Ok(set.into())
+}
+
+/// Reads a container, and adds its elements. Each field of a hash may be followed by its deadline.
+fn add_packed(
+    input: &mut Input<'_, impl Read>,
+    container: Container,
+    collection: &mut Collection,
+    has_deadlines: bool,
+) -> Result<()> {
+    let bytes = input.string()?;
+    let mut items = container.items(&bytes);
+    while let Some(first) = items.next().transpose()? {
+        input.charge(0)?;
+        let mut next = || -> Result<Item<'_>> {
+            items.next().unwrap_or(Err(Problem::Corrupt("a packed container lacks an element")))
+        };
+        match collection {
+            Collection::Hash(hash) => {
+                let (value, at) = (next()?, has_deadlines.then(next).transpose()?);
+                let at = at.map(|at| number::integer(&at).and_then(|at| u64::try_from(at).ok()));
+                let at =
+                    at.map(|at| at.ok_or(Problem::Corrupt("a time is invalid"))).transpose()?;
+                add_field(hash, [&first, &value], at.filter(|at| *at > 0))?;
+            }
+            Collection::SortedSet(set) => add_member(set, &first, number::float(&next()?))?,
+            _ => add_element(collection, &first)?,
+        }
+    }
+    Ok(())
+}
+
+fn add_element(collection: &mut Collection, element: &[u8]) -> Result<()> {
+    let (before, elements) = (collection.len(), vec![element.into()]);
+    collection.apply(&match collection.kind() {
+        Kind::Set => SetMutation::Add(elements).into(),
+        _ => ListMutation::Push(End::Right, elements).into(),
+    });
+    has_grown(before, collection.len())
+}
+
+fn add_field(hash: &mut Hash, [field, value]: [&[u8]; 2], at: Option<TimestampMs>) -> Result<()> {
+    let before = hash.len();
+    hash.insert(field, value, at);
+    has_grown(before, hash.len())
+}
+
+fn add_member(set: &mut SortedSet, member: &[u8], score: Option<f64>) -> Result<()> {
+    let before = set.len();
+    set.insert(
+        member,
+        score.and_then(Score::new).ok_or(Problem::Corrupt("a score is not a number"))?,
+    );
+    has_grown(before, set.len())
+}
+
+fn has_grown(before: usize, after: usize) -> Result<()> {
+    (after > before).then_some(()).ok_or(Problem::Corrupt("a member or field is repeated"))
+}
+
+/// The type that [`write`] uses for a value, and the version of the format that has it.
+pub(super) fn kind_of(value: &Value) -> (u8, u16) {
+    match value.as_collection() {
+        None => (STRING, 9),
+        Some(Collection::List(_)) => (LIST, 9),
+        Some(Collection::Set(_)) => (SET, 9),
+        Some(Collection::SortedSet(_)) => (SORTED_SET, 9),
+        Some(Collection::Hash(hash)) if hash.next_expiry(None).is_none() => (HASH, 9),
+        Some(Collection::Hash(_)) => (EXPIRING_HASH, 12),
+        Some(Collection::Stream(_)) => (stream::WRITTEN_TYPE, 11),
+    }
+}
+
+pub(super) fn write(value: &Value, out: &mut Vec<u8>) {
+    let Some(collection) = value.as_collection() else { return output::string(&value.data, out) };
+    let first = value.as_hash().and_then(|hash| hash.next_expiry(None));
+    if first.is_some() {
+        output::time(first, out);
+    }
+    if collection.kind() != Kind::Stream {
+        output::number(collection.len(), out);
+    }
+    match collection {
+        Collection::List(list) => list.iter().for_each(|element| output::string(element, out)),
+        Collection::Set(set) => set.iter().for_each(|member| output::string(member, out)),
+        Collection::SortedSet(set) => {
+            for (member, score) in set.iter() {
+                output::string(member, out);
+                out.extend(score.get().to_le_bytes());
+            }
+        }
+        Collection::Hash(hash) => {
+            for (field, value) in hash.iter() {
+                if let Some(first) = first {
+                    output::number(
+                        hash.expiry(field).map_or(0, |at| (at - first).saturating_add(1)),
+                        out,
+                    );
+                }
+                iter::once(field).chain([value]).for_each(|string| output::string(string, out));
+            }
+        }
+        Collection::Stream(stream) => stream::write(stream, out),
+    }
+}

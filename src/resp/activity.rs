@@ -1,0 +1,209 @@
+//! What the Redis clients of this node do: counts for `INFO`, the slow log, and the feed of
+//! `MONITOR`.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::fmt::Write;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicI64, AtomicU64, Ordering::Relaxed};
+use std::time::Duration;
+
+use bytes::Bytes;
+use keyspace::commands;
+use keyspace::reply::Reply;
+use parking_lot::Mutex;
+use rustc_hash::FxHashMap;
+use tokio::sync::broadcast;
+
+use crate::types::clock::SystemClock;
+
+/// The most codes of errors that are counted. Scripts can invent any number of them.
+const ERROR_CODES_MAX: usize = 128;
+/// The slow log keeps this many arguments of a command, and this many bytes of each, as in Redis.
+const SLOW_ARGUMENTS_MAX: usize = 32;
+const SLOW_ARGUMENT_BYTES_MAX: usize = 128;
+/// The highest `slowlog-max-len`.
+pub(super) const SLOW_ENTRIES_MAX: i64 = 10_000;
+/// A monitor that falls behind by more lines is disconnected.
+const MONITOR_LINES_MAX: usize = 8192;
+/// A line shows this many bytes of a command.
+const MONITOR_BYTES_MAX: usize = 2048;
+
+pub(super) struct Activity {
+    commands: FxHashMap<&'static str, Counts>,
+    errors: Mutex<BTreeMap<String, u64>>,
+    /// The newest slow commands first, and the number of all so far.
+    slow: Mutex<(VecDeque<SlowCommand>, u64)>,
+    /// `slowlog-log-slower-than`, in microseconds; negative for none.
+    pub(super) slow_micros: AtomicI64,
+    /// `slowlog-max-len`
+    pub(super) slow_entries: AtomicI64,
+    /// Its buffer exists only once a client has asked for it.
+    monitors: std::sync::OnceLock<broadcast::Sender<Arc<str>>>,
+}
+
+#[derive(Default)]
+struct Counts {
+    calls: AtomicU64,
+    micros: AtomicU64,
+    failures: AtomicU64,
+}
+
+/// Who has sent a command.
+pub(super) struct Sender<'a> {
+    pub(super) address: SocketAddr,
+    pub(super) name: &'a Bytes,
+    pub(super) user: &'a str,
+}
+
+struct SlowCommand {
+    user: String,
+    entry: Reply,
+}
+
+impl Default for Activity {
+    fn default() -> Self {
+        Self {
+            commands: commands::all().map(|command| (command.name, Counts::default())).collect(),
+            errors: Mutex::default(),
+            slow: Mutex::default(),
+            slow_micros: 10_000.into(),
+            slow_entries: 128.into(),
+            monitors: std::sync::OnceLock::new(),
+        }
+    }
+}
+
+impl Activity {
+    /// Counts the reply to a command, which may be unknown.
+    pub(super) fn count(&self, name: Option<&str>, took: Duration, error: Option<&str>) {
+        if let Some(counts) = name.and_then(|name| self.commands.get(name)) {
+            counts.calls.fetch_add(1, Relaxed);
+            counts.micros.fetch_add(took.as_micros().try_into().unwrap_or(0), Relaxed);
+            error.inspect(|_| _ = counts.failures.fetch_add(1, Relaxed));
+        }
+        if let Some(code) = error.and_then(|text| text.split(' ').next()) {
+            let is_plain =
+                code.len() <= 32 && code.bytes().all(|byte| byte.is_ascii_alphanumeric());
+            let mut errors = self.errors.lock();
+            let has_space = errors.len() < ERROR_CODES_MAX || errors.contains_key(code);
+            *errors.entry(if is_plain && has_space { code } else { "ERR" }.into()).or_default() +=
+                1;
+        }
+    }
+
+    /// The number of all commands, and of all errors.
+    pub(super) fn totals(&self) -> [u64; 2] {
+        let calls = self.commands.values().map(|counts| counts.calls.load(Relaxed));
+        [calls.sum(), self.errors.lock().values().sum()]
+    }
+
+    /// The fields of `INFO commandstats`.
+    pub(super) fn command_fields(&self) -> BTreeMap<String, String> {
+        let fields = self.commands.iter().filter_map(|(name, counts)| {
+            let [calls, micros, failures] = [&counts.calls, &counts.micros, &counts.failures].map(|it| it.load(Relaxed));
+            let hundredths = micros.saturating_mul(100).checked_div(calls)?;
+            let mean = format!("{}.{:02}", hundredths / 100, hundredths % 100);
+            let value = format!("calls={calls},usec={micros},usec_per_call={mean},rejected_calls=0,failed_calls={failures}");
+            Some((format!("cmdstat_{name}"), value))
+        });
+        fields.collect()
+    }
+
+    /// The fields of `INFO errorstats`.
+    pub(super) fn error_fields(&self) -> BTreeMap<String, String> {
+        let errors = self.errors.lock();
+        errors
+            .iter()
+            .map(|(code, count)| (format!("errorstat_{code}"), format!("count={count}")))
+            .collect()
+    }
+
+    /// `CONFIG RESETSTAT`
+    pub(super) fn reset(&self) {
+        let counters = self.commands.values().flat_map(|it| [&it.calls, &it.micros, &it.failures]);
+        counters.for_each(|counter| counter.store(0, Relaxed));
+        self.errors.lock().clear();
+    }
+
+    /// Adds a command to the slow log if it has taken long enough.
+    pub(super) fn log_if_slow(&self, args: &[Bytes], took: Duration, sender: &Sender<'_>) {
+        if u128::try_from(self.slow_micros.load(Relaxed))
+            .ok()
+            .is_none_or(|min| took.as_micros() < min)
+        {
+            return;
+        }
+        let kept =
+            if args.len() > SLOW_ARGUMENTS_MAX { SLOW_ARGUMENTS_MAX - 1 } else { args.len() };
+        let shown = redacted(args).take(kept).map(|arg| {
+            let (start, rest) = arg.split_at(arg.len().min(SLOW_ARGUMENT_BYTES_MAX));
+            let more = if rest.is_empty() {
+                String::new()
+            } else {
+                format!("... ({} more bytes)", rest.len())
+            };
+            Reply::Bulk([start, more.as_bytes()].concat().into())
+        });
+        let more = (kept < args.len())
+            .then(|| Reply::bulk(format!("... ({} more arguments)", args.len() - kept)));
+        let shown = Reply::Array(shown.chain(more).collect());
+        let (entries, count) = &mut *self.slow.lock();
+        let entry = Reply::Array(vec![
+            Reply::count(*count),
+            Reply::count(SystemClock::now_us() / 1_000_000),
+            Reply::count(took.as_micros()),
+            shown,
+            Reply::bulk(sender.address.to_string()),
+            Reply::Bulk(sender.name.clone()),
+        ]);
+        *count += 1;
+        entries.push_front(SlowCommand { user: sender.user.into(), entry });
+        entries.truncate(self.slow_entries.load(Relaxed).try_into().unwrap_or(0));
+    }
+
+    /// The slow commands of a user or of all, the newest first.
+    pub(super) fn slow_commands(&self, user: Option<&str>) -> Vec<Reply> {
+        let slow = self.slow.lock();
+        let own = slow.0.iter().filter(|it| user.is_none_or(|user| it.user == user));
+        own.map(|it| it.entry.clone()).collect()
+    }
+
+    /// Forgets them.
+    pub(super) fn reset_slow_commands(&self, user: Option<&str>) {
+        self.slow.lock().0.retain(|it| user.is_some_and(|user| it.user != user));
+    }
+
+    /// A line for each later command.
+    pub(super) fn monitor(&self) -> broadcast::Receiver<Arc<str>> {
+        self.monitors.get_or_init(|| broadcast::channel(MONITOR_LINES_MAX).0).subscribe()
+    }
+
+    /// Shows a command to the monitors, if there are any.
+    pub(super) fn show(&self, args: &[Bytes], database: u8, address: SocketAddr) {
+        let Some(monitors) = self.monitors.get().filter(|it| it.receiver_count() > 0) else {
+            return;
+        };
+        let now = SystemClock::now_us();
+        let mut line = format!("{}.{:06} [{database} {address}]", now / 1_000_000, now % 1_000_000);
+        for arg in redacted(args) {
+            let Some(left) = MONITOR_BYTES_MAX.checked_sub(line.len()) else {
+                line.push_str(" \"...\"");
+                break;
+            };
+            let shown = arg[..arg.len().min(left)].escape_ascii().to_string().replace("\\'", "'");
+            write!(line, " \"{shown}\"").expect("a String accepts any text");
+        }
+        monitors.send(line.into()).ok();
+    }
+}
+
+/// The arguments without tokens, also those of commands that we refuse.
+fn redacted(args: &[Bytes]) -> impl Iterator<Item = &[u8]> {
+    let secret = [("auth", 1), ("hello", 2), ("acl", 2), ("migrate", 1)].into_iter();
+    let mut secret = secret.filter(|(name, _)| {
+        args.first().is_some_and(|it| it.eq_ignore_ascii_case(name.as_bytes()))
+    });
+    let first = secret.next().map_or(usize::MAX, |(_, first)| first);
+    args.iter().enumerate().map(move |(at, arg)| if at < first { &arg[..] } else { b"(redacted)" })
+}

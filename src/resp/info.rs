@@ -1,0 +1,332 @@
+//! `INFO`, `ROLE` and `WAIT`.
+//!
+//! Clients, commands and memory are those of this node. Keys, hits and replicas are those of the
+//! whole cluster, as its leaders report them. What isn't known is left out.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::fmt::Write;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::{Duration, Instant};
+
+use keyspace::error::CommandError;
+use keyspace::names::DATABASES;
+use keyspace::reply::Reply;
+use parking_lot::Mutex;
+use tokio::time::sleep;
+
+use crate::api::RedisKv;
+use crate::metrics::resident_memory;
+use crate::resp::Server;
+use crate::resp::call::Call;
+use crate::scripts::REDIS_VERSION;
+use crate::types::consistency::Consistency;
+use crate::types::deadline::Deadline;
+use crate::types::error::Error;
+use crate::types::eviction::MemoryReport;
+use crate::types::scan::{Found, Scan, Span, Want};
+use crate::types::statistics::{Follower, GroupStatistics};
+use crate::types::url::host_and_port;
+use crate::types::{host, program};
+use crate::users::{Right, User};
+
+/// How long `INFO` and `ROLE` wait for the leaders.
+const STATISTICS_TIMEOUT: Duration = Duration::from_millis(300);
+/// How long `WAIT` relies on the size of the groups.
+const COPIES_KNOWN: Duration = Duration::from_secs(10);
+/// How often `WAIT` asks the leaders again.
+const WAIT_INTERVAL: Duration = Duration::from_millis(2);
+/// How long after its start a server may say that it is loading. After that, a group without a
+/// leader must not keep clients away from the others.
+const LOADING_SECS_MAX: u64 = 60;
+/// The sections that need the leaders, and those that are shown only on request.
+const CLUSTER_SECTIONS: [&str; 3] = ["Stats", "Replication", "Keyspace"];
+const LONG_SECTIONS: [&str; 1] = ["Commandstats"];
+/// The rate of commands is the mean of this many samples.
+const SAMPLES_MAX: usize = 8;
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(250);
+
+type Fields = Vec<(String, String)>;
+
+/// What `INFO` and `WAIT` remember.
+#[derive(Default)]
+pub(super) struct Samples {
+    /// The last statistics of all groups, and their time.
+    groups: Mutex<Option<(Instant, Arc<[GroupStatistics]>)>>,
+    /// The number of commands at some times, the oldest first.
+    commands: Mutex<VecDeque<(Instant, u64)>>,
+}
+
+macro_rules! fields {
+    ($($name:literal: $value:expr),* $(,)?) => {
+        vec![$(($name.to_owned(), $value.to_string())),*]
+    };
+}
+
+impl<K: RedisKv> Server<K> {
+    /// Samples the number of commands. Never returns.
+    pub(super) async fn sample(&self) {
+        loop {
+            sleep(SAMPLE_INTERVAL).await;
+            let mut samples = self.samples.commands.lock();
+            samples.push_back((host::now(), self.activity.totals()[0]));
+            if samples.len() > SAMPLES_MAX {
+                samples.pop_front();
+            }
+        }
+    }
+
+    /// `INFO [section...]`
+    pub(super) async fn info(&self, call: &Call<'_>, user: Option<&User>) -> String {
+        let needs_leaders = CLUSTER_SECTIONS.iter().any(|name| is_wanted(call, name));
+        let groups = if needs_leaders { self.statistics_if_quick().await } else { None };
+        self.show_info(call, user, groups.as_deref())
+    }
+
+    /// `INFO` with these statistics.
+    pub(super) fn show_info(
+        &self,
+        call: &Call<'_>,
+        user: Option<&User>,
+        groups: Option<&[GroupStatistics]>,
+    ) -> String {
+        let may_list =
+            user.is_none_or(|user| user.check_span(Right::Read, &Span::default()).is_ok());
+        let sections: [(&str, &dyn Fn() -> Option<Fields>); 10] = [
+            ("Server", &|| Some(self.server_fields())),
+            ("Clients", &|| Some(self.client_fields())),
+            ("Memory", &|| Some(self.memory_fields())),
+            ("Persistence", &|| {
+                Some(fields!["loading": u8::from(self.is_loading()), "aof_enabled": 1])
+            }),
+            ("Stats", &|| Some(self.stats_fields(groups))),
+            ("Replication", &|| Some(replication_fields(groups))),
+            ("Commandstats", &|| Some(self.activity.command_fields().into_iter().collect())),
+            ("Errorstats", &|| Some(self.activity.error_fields().into_iter().collect())),
+            ("Cluster", &|| {
+                let is_cluster = self.discovery.options.is_cluster;
+                Some(
+                    fields!["cluster_enabled": u8::from(is_cluster), "sagedb_isolated": u8::from(self.is_isolated())],
+                )
+            }),
+            ("Keyspace", &|| groups.filter(|_| may_list).map(keyspace_fields)),
+        ];
+        let mut text = String::new();
+        for (name, fields) in sections.into_iter().filter(|(name, _)| is_wanted(call, name)) {
+            let Some(fields) = fields() else { continue };
+            let lines = fields.into_iter().map(|(name, value)| format!("{name}:{value}\r\n"));
+            let gap = if text.is_empty() { "" } else { "\r\n" };
+            write!(text, "{gap}# {name}\r\n{}", lines.collect::<String>())
+                .expect("a String accepts any text");
+        }
+        text
+    }
+
+    /// `ROLE`. Every node takes writes, so every node is a master.
+    pub(super) async fn role(&self) -> Reply {
+        let groups = self.statistics_if_quick().await;
+        let weakest = groups.as_deref().and_then(weakest);
+        let followers = weakest.iter().flat_map(|group| &group.followers).map(|follower| {
+            let (host, port) = host_and_port(&follower.url);
+            Reply::Array(
+                [host.into(), port.to_string(), follower.matched.to_string()]
+                    .map(Reply::bulk)
+                    .into(),
+            )
+        });
+        let offset = Reply::count(weakest.map_or(0, |group| group.applied));
+        Reply::Array(vec![Reply::bulk("master"), offset, Reply::Array(followers.collect())])
+    }
+
+    /// The number of followers that have all acknowledged writes on disk, in every group. Waits
+    /// until that is `wanted`, or all that are connected, but not beyond `until`.
+    pub(super) async fn copies(
+        &self,
+        wanted: usize,
+        until: Deadline,
+        deadline: Deadline,
+    ) -> Result<usize, CommandError> {
+        let known =
+            self.samples.groups.lock().clone().filter(|(at, _)| at.elapsed() < COPIES_KNOWN);
+        let guaranteed =
+            |groups: &[GroupStatistics]| groups.iter().map(|it| it.copies).min().unwrap_or(0);
+        if let Some(copies) =
+            known.map(|(_, groups)| guaranteed(&groups)).filter(|it| *it >= wanted)
+        {
+            return Ok(copies);
+        }
+        let first = self.statistics(deadline).await?;
+        let mut groups = Arc::clone(&first);
+        loop {
+            let counts = groups.iter().zip(&*first).map(|(now, before)| {
+                now.followers.iter().filter(|it| it.matched >= before.applied).count()
+            });
+            let copies = counts.min().unwrap_or(0).max(guaranteed(&groups));
+            let connected = weakest(&groups).map_or(0, |group| group.followers.len());
+            if copies >= wanted.min(connected) || until.has_passed() {
+                return Ok(copies);
+            }
+            sleep(WAIT_INTERVAL).await;
+            match self.statistics(deadline).await {
+                Ok(next) if next.len() == first.len() => groups = next,
+                Ok(_) | Err(_) => return Ok(copies),
+            }
+        }
+    }
+
+    /// The statistics of the last `INFO`, for scripts, which can't wait.
+    pub(super) fn last_statistics(&self) -> Option<Arc<[GroupStatistics]>> {
+        let last = self.samples.groups.lock().clone();
+        last.filter(|(at, _)| at.elapsed() < COPIES_KNOWN).map(|(_, groups)| groups)
+    }
+
+    async fn statistics_if_quick(&self) -> Option<Arc<[GroupStatistics]>> {
+        if self.kv.ready().reason.is_some() {
+            return None;
+        }
+        self.statistics(Deadline::after(STATISTICS_TIMEOUT)).await.ok()
+    }
+
+    async fn statistics(&self, deadline: Deadline) -> Result<Arc<[GroupStatistics]>, Error> {
+        let scan = Scan {
+            span: Span::default(),
+            want: Want::Statistics,
+            consistency: Consistency::Linearizable,
+        };
+        let Found::Statistics(groups) = self.kv.scan(scan, deadline).await?.found else {
+            return Err(Error::unavailable("the reply does not match the request"));
+        };
+        Ok(Arc::clone(&self.samples.groups.lock().insert((host::now(), groups.into())).1))
+    }
+
+    /// Some clients wait for this before they subscribe. They must not wait at an isolated node.
+    fn is_loading(&self) -> bool {
+        let is_new = self.started.elapsed().as_secs() < LOADING_SECS_MAX;
+        is_new && !self.is_isolated() && self.kv.ready().reason.is_some()
+    }
+
+    fn server_fields(&self) -> Fields {
+        let uptime = self.started.elapsed().as_secs();
+        fields![
+            "redis_version": REDIS_VERSION,
+            "server_name": "sagedb",
+            "sagedb_version": program::version(),
+            "redis_mode": self.discovery.mode(),
+            "os": std::env::consts::OS,
+            "arch_bits": usize::BITS,
+            "process_id": std::process::id(),
+            "run_id": self.run_id,
+            "uptime_in_seconds": uptime,
+            "uptime_in_days": uptime / (24 * 60 * 60),
+        ]
+    }
+
+    fn client_fields(&self) -> Fields {
+        let clients = self.clients.lock();
+        fields![
+            "connected_clients": clients.len(),
+            "blocked_clients": clients.values().filter(|it| it.unblock.is_some()).count(),
+            "pubsub_clients": clients.values().filter(|it| it.is_subscribed).count(),
+            "tracking_clients": clients.values().filter(|it| it.is_tracking).count(),
+        ]
+    }
+
+    fn memory_fields(&self) -> Fields {
+        let MemoryReport { max, policy, .. } = self.kv.memory();
+        let mut fields = Vec::new();
+        for (name, bytes) in [
+            ("used_memory", Some(heap::bytes_in_use())),
+            ("used_memory_rss", resident_memory()),
+            ("maxmemory", Some(max)),
+        ] {
+            fields.extend(bytes.map(|bytes| (name.to_owned(), bytes.to_string())));
+            fields.extend(bytes.map(|bytes| (format!("{name}_human"), human(bytes))));
+        }
+        fields.extend(fields!["maxmemory_policy": policy.name(), "number_of_cached_scripts": self.scripts.lock().len()]);
+        fields
+    }
+
+    fn stats_fields(&self, groups: Option<&[GroupStatistics]>) -> Fields {
+        let [commands, errors] = self.activity.totals();
+        let rate = self.samples.commands.lock().front().and_then(|(at, before)| {
+            (u128::from(commands.saturating_sub(*before)) * 1000)
+                .checked_div(at.elapsed().as_millis())
+        });
+        let [channels, patterns] = self.broker.counts();
+        let mut fields = fields![
+            "total_connections_received": self.last_client.load(Relaxed),
+            "total_commands_processed": commands,
+            "instantaneous_ops_per_sec": rate.unwrap_or(0),
+            "total_error_replies": errors,
+            "pubsub_channels": channels,
+            "pubsub_patterns": patterns,
+            "tracking_total_keys": self.broker.tracking.keys(),
+            "evicted_keys": self.kv.memory().evicted_keys,
+        ];
+        if let Some(groups) = groups {
+            let processes: BTreeMap<_, _> =
+                groups.iter().map(|it| (it.lookups.process, it.lookups)).collect();
+            fields.extend(fields![
+                "expired_keys": sum(groups.iter().map(|it| it.expired_keys)),
+                "keyspace_hits": sum(processes.values().map(|it| it.hits)),
+                "keyspace_misses": sum(processes.values().map(|it| it.misses)),
+            ]);
+        }
+        fields
+    }
+}
+
+fn is_wanted(call: &Call<'_>, section: &str) -> bool {
+    let is_given = |name| (1..call.args.len()).any(|at| call.is(at, name));
+    let wants_default = call.args.len() == 1 || is_given("default");
+    [section, "all", "everything"].into_iter().any(is_given)
+        || wants_default && !LONG_SECTIONS.contains(&section)
+}
+
+fn sum(numbers: impl Iterator<Item = u64>) -> u64 {
+    numbers.fold(0, u64::saturating_add)
+}
+
+/// The group with the fewest connected followers. It stands for the cluster.
+fn weakest(groups: &[GroupStatistics]) -> Option<&GroupStatistics> {
+    groups.iter().min_by_key(|group| group.followers.len())
+}
+
+/// Offsets count the entries of the log.
+fn replication_fields(groups: Option<&[GroupStatistics]>) -> Fields {
+    let mut fields = fields!["role": "master"];
+    if let Some(GroupStatistics { followers, applied, .. }) = groups.and_then(weakest) {
+        fields.extend(fields!["connected_slaves": followers.len()]);
+        for (at, Follower { url, matched, silent_ms }) in followers.iter().enumerate() {
+            let ((host, port), offset, lag) =
+                (host_and_port(url), matched.min(applied), silent_ms / 1000);
+            fields.push((
+                format!("slave{at}"),
+                format!("ip={host},port={port},state=online,offset={offset},lag={lag}"),
+            ));
+        }
+        fields.extend(fields!["master_repl_offset": applied]);
+    }
+    fields
+}
+
+/// Parsers expect `avg_ttl`. As in Redis, 0 means that it isn't known.
+fn keyspace_fields(groups: &[GroupStatistics]) -> Fields {
+    let fields = (0..usize::from(DATABASES)).filter_map(|database| {
+        let counts = || groups.iter().map(|group| group.databases[database]);
+        let (keys, expiring) =
+            (sum(counts().map(|it| it.keys)), sum(counts().map(|it| it.expiring)));
+        let value = format!("keys={keys},expires={},avg_ttl=0", expiring.min(keys));
+        (keys > 0).then(|| (format!("db{database}"), value))
+    });
+    fields.collect()
+}
+
+/// A size as Redis shows it: `1.50M`.
+fn human(bytes: u64) -> String {
+    let unit = (1..=5).rev().find(|unit| bytes >> (10 * unit) > 0);
+    unit.map_or(format!("{bytes}B"), |unit| {
+        let hundredths = (u128::from(bytes) * 100) >> (10 * unit);
+        format!("{}.{:02}{}", hundredths / 100, hundredths % 100, char::from(b"BKMGTP"[unit]))
+    })
+}

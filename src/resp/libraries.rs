@@ -1,0 +1,193 @@
+//! The libraries of functions of a cluster. One key has all of them, so each change is atomic, and
+//! backups include them.
+//!
+//! A node uses its copy for [`LEASE`] after it has begun to read the key. A change that replaces or
+//! removes a library replies only after that time, so no later call finds the old code.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use keyspace::error::CommandError;
+use keyspace::{names, rdb};
+use tokio::sync::{Mutex, Semaphore};
+use tokio::time::{sleep, timeout_at};
+
+use crate::api::Kv;
+use crate::scripts::{Function, Library};
+use crate::store::blocking::blocking;
+use crate::types::consistency::Consistency;
+use crate::types::deadline::Deadline;
+use crate::types::error::{Decline, Error};
+use crate::types::host;
+use crate::types::item::Version;
+use crate::types::kv::{KvReply, KvRequest};
+use crate::types::value::Value;
+use crate::types::write::{Condition, KeyWrite};
+
+const LEASE: Duration = Duration::from_millis(50);
+/// The most code of all libraries together, in bytes.
+const CODE_BYTES_MAX: usize = 4 * 1024 * 1024;
+
+/// Libraries by their names. No two have a function with the same name.
+#[derive(Clone, Default)]
+pub(super) struct Catalog(pub(super) BTreeMap<String, Arc<Library>>);
+
+/// The copy of a node.
+#[derive(Default)]
+pub(super) struct Libraries(Mutex<Cached>);
+
+#[derive(Clone, Default)]
+struct Cached {
+    catalog: Arc<Catalog>,
+    /// `None` if the key doesn't exist.
+    version: Option<Version>,
+    /// When the last read of the key began.
+    read_at: Option<Instant>,
+}
+
+impl Catalog {
+    /// The function with a name in any case, and its library.
+    pub(super) fn find(&self, name: &[u8]) -> Option<(&Library, &Function)> {
+        let name = str::from_utf8(name).ok()?.to_ascii_lowercase();
+        self.0.values().find_map(|library| Some((&**library, library.functions.get(&name)?)))
+    }
+
+    pub(super) fn add(
+        &mut self,
+        library: &Arc<Library>,
+        replaces: bool,
+    ) -> Result<(), CommandError> {
+        if self.0.remove(&library.name).is_some() && !replaces {
+            return Err(CommandError::error(format!("Library '{}' already exists", library.name)));
+        }
+        if let Some((_, taken)) =
+            library.functions.keys().find_map(|name| self.find(name.as_bytes()))
+        {
+            return Err(CommandError::error(format!("Function {} already exists", taken.name)));
+        }
+        self.0.insert(library.name.clone(), Arc::clone(library));
+        Ok(())
+    }
+
+    /// The payload of `FUNCTION DUMP`.
+    pub(super) fn dump(&self) -> Bytes {
+        rdb::dump_libraries(self.0.values().map(|library| &library.code[..])).into()
+    }
+
+    /// Loads libraries, except for those that this catalog has already.
+    pub(super) async fn load(&self, codes: Vec<Bytes>) -> Result<Vec<Arc<Library>>, CommandError> {
+        static LOADING: Semaphore = Semaphore::const_new(1);
+        check_size(codes.iter().map(Bytes::len).sum())?;
+        let mut libraries = Vec::new();
+        for code in codes {
+            if let Some(known) = self.0.values().find(|known| known.code == code) {
+                libraries.push(Arc::clone(known));
+                continue;
+            }
+            let _permit = LOADING.acquire().await;
+            let loaded = blocking(|| Library::load(code)).await.map_err(CommandError::error)?;
+            libraries.push(Arc::new(loaded?));
+        }
+        Ok(libraries)
+    }
+}
+
+impl Libraries {
+    /// The libraries as they were at some time since `since`, or else within the lease.
+    pub(super) async fn current(
+        &self,
+        kv: &impl Kv,
+        since: Option<Instant>,
+        deadline: Deadline,
+    ) -> Result<Arc<Catalog>, CommandError> {
+        Ok(self.read(kv, since, deadline).await?.catalog)
+    }
+
+    /// Changes the libraries. `change` is called again if another client was faster.
+    pub(super) async fn update(
+        &self,
+        kv: &impl Kv,
+        deadline: Deadline,
+        change: impl Fn(&mut Catalog) -> Result<(), CommandError>,
+    ) -> Result<(), CommandError> {
+        loop {
+            let Cached { catalog: old, version, .. } =
+                self.read(kv, Some(host::now()), deadline).await?;
+            let mut new = Catalog::clone(&old);
+            change(&mut new)?;
+            check_size(new.0.values().map(|library| library.code.len()).sum())?;
+            if new.0.is_empty() && version.is_none() {
+                return Ok(());
+            }
+            let key = names::functions();
+            let write = if new.0.is_empty() {
+                KeyWrite::delete(key)
+            } else {
+                KeyWrite::put(key, Value::bytes(new.dump()))
+            };
+            let condition =
+                Some(version.map_or(Condition::Absent, |it| Condition::Version(vec![it])));
+            match kv.call(&KeyWrite { condition, ..write }.into(), deadline).await {
+                Err(Error::Declined { why: Decline::VersionMismatch { .. }, .. }) => continue,
+                written => written?,
+            };
+            let stays =
+                |old: &Arc<Library>| new.0.get(&old.name).is_some_and(|new| new.code == old.code);
+            if !old.0.values().all(stays) {
+                // The margin is for clocks that run at different rates.
+                sleep(LEASE + LEASE / 10).await;
+            }
+            return Ok(());
+        }
+    }
+
+    async fn read(
+        &self,
+        kv: &impl Kv,
+        since: Option<Instant>,
+        deadline: Deadline,
+    ) -> Result<Cached, CommandError> {
+        let called = host::now();
+        let busy = |_| Error::unavailable("the functions could not be read in time");
+        let mut cached =
+            timeout_at(deadline.instant().into(), self.0.lock()).await.map_err(busy)?;
+        if cached.read_at.is_some_and(|at| since.map_or(called < at + LEASE, |since| at > since)) {
+            return Ok(cached.clone());
+        }
+        let (read_at, request) =
+            (host::now(), KvRequest::get(names::functions(), Consistency::Linearizable));
+        let KvReply::Read(read) = kv.call(&request, deadline).await? else {
+            return Err(Error::unavailable("the reply does not match the request").into());
+        };
+        let version = read.item.as_ref().map(|item| item.version);
+        if version != cached.version {
+            // An HTTP client with rights on all keys may have written anything there.
+            let codes = read.item.and_then(|item| rdb::restore_libraries(&item.value.data).ok());
+            let mut catalog = Catalog::default();
+            for code in codes.unwrap_or_default() {
+                match cached
+                    .catalog
+                    .load(vec![code])
+                    .await
+                    .and_then(|it| catalog.add(&it[0], false))
+                {
+                    Ok(()) => {}
+                    Err(error) if error == Library::timeout() => return Err(error),
+                    Err(error) => {
+                        tracing::warn!(?error, "a stored library of functions is invalid");
+                    }
+                }
+            }
+            (cached.catalog, cached.version) = (Arc::new(catalog), version);
+        }
+        cached.read_at = Some(read_at);
+        Ok(cached.clone())
+    }
+}
+
+fn check_size(bytes: usize) -> Result<(), CommandError> {
+    let text = || format!("all libraries together can have at most {} MiB", CODE_BYTES_MAX >> 20);
+    if bytes > CODE_BYTES_MAX { Err(CommandError::error(text())) } else { Ok(()) }
+}

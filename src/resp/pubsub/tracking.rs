@@ -1,0 +1,202 @@
+//! Client-side caching: tells clients when keys that they have read change.
+//!
+//! A key is tracked *before* its read executes, so no later change is missed. Its invalidation is
+//! sent only between the replies of the client's batches, so it follows the reply that it concerns.
+//! An invalidation too many is harmless. So whenever one may have been lost, or a limit is reached,
+//! clients are told to drop their whole caches.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::mem;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use keyspace::names;
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+
+use crate::types::key::Key;
+use crate::users::{Right, User};
+
+/// The most memory of the table of keys, in bytes. Then all clients start with empty caches.
+const TABLE_BYTES_MAX: usize = 64 * 1024 * 1024;
+/// The most memory of the invalidations that wait for one client, in bytes.
+const PENDING_BYTES_MAX: usize = 1024 * 1024;
+/// What a key counts for besides its name, and what each of its readers does, in bytes.
+const KEY_OVERHEAD_BYTES: usize = 96;
+const READER_BYTES: usize = 16;
+
+/// The invalidations that wait for a connection.
+#[derive(Debug, Default)]
+pub(in crate::resp) struct Invalidations {
+    pending: Mutex<Pending>,
+    wake: Notify,
+}
+
+/// What a client must drop.
+#[derive(Debug, Default)]
+#[expect(clippy::struct_excessive_bools, reason = "independent properties")]
+pub(in crate::resp) struct Pending {
+    pub(in crate::resp) names: BTreeSet<Bytes>,
+    /// Everything.
+    pub(in crate::resp) is_flush: bool,
+    /// No further invalidations will come, so the connection must be closed afterwards.
+    pub(in crate::resp) has_ended: bool,
+    bytes: usize,
+}
+
+/// A client that has enabled tracking.
+#[derive(Debug)]
+pub(in crate::resp) struct Tracker {
+    pub(in crate::resp) user: Option<Arc<User>>,
+    /// For `BCAST`: the beginnings of the names whose changes it gets without reading them.
+    pub(in crate::resp) prefixes: Vec<Bytes>,
+    /// Those of its own connection, or of the one that it redirects to.
+    pub(in crate::resp) target: Arc<Invalidations>,
+}
+
+/// The trackers of a process.
+#[derive(Debug, Default)]
+pub(in crate::resp) struct Tracking(Mutex<Table>);
+
+#[derive(Debug, Default)]
+struct Table {
+    /// By the ids of their clients.
+    trackers: BTreeMap<u64, Tracker>,
+    /// The ids of those with prefixes.
+    broadcasts: BTreeSet<u64>,
+    /// Who has read each name since its last change. As in Redis, databases are ignored.
+    readers: HashMap<Bytes, BTreeSet<u64>>,
+    bytes: usize,
+}
+
+impl Invalidations {
+    /// Takes what waits, if anything does.
+    pub(in crate::resp) fn take(&self) -> Option<Pending> {
+        let mut pending = self.pending.lock();
+        (pending.is_flush || !pending.names.is_empty()).then(|| mem::take(&mut *pending))
+    }
+
+    /// Waits for invalidations. Can be cancelled and called again at any time.
+    pub(in crate::resp) async fn next(&self) -> Pending {
+        loop {
+            match self.take() {
+                Some(pending) => return pending,
+                None => self.wake.notified().await,
+            }
+        }
+    }
+
+    /// Adds a name, or with `None` all of them.
+    fn push(&self, name: Option<&Bytes>, has_ended: bool) {
+        let mut pending = self.pending.lock();
+        if let Some(name) = name.filter(|name| pending.names.insert((*name).clone())) {
+            pending.bytes += name.len() + KEY_OVERHEAD_BYTES;
+        }
+        if name.is_none() || pending.is_flush || pending.bytes > PENDING_BYTES_MAX {
+            let has_ended = has_ended || pending.has_ended;
+            *pending = Pending { is_flush: true, has_ended, ..Pending::default() };
+        }
+        self.wake.notify_one();
+    }
+}
+
+impl Tracking {
+    /// Replaces or removes the tracker of a client.
+    pub(in crate::resp) fn set(&self, client: u64, tracker: Option<Tracker>) {
+        let table = &mut *self.0.lock();
+        table.broadcasts.remove(&client);
+        table.trackers.remove(&client);
+        if let Some(tracker) = tracker {
+            table.broadcasts.extend((!tracker.prefixes.is_empty()).then_some(client));
+            table.trackers.insert(client, tracker);
+        }
+        if table.trackers.is_empty() {
+            *table = Table::default();
+        }
+    }
+
+    /// Records that a client is about to read these keys.
+    pub(in crate::resp) fn track<'a>(&self, client: u64, names: impl Iterator<Item = &'a Bytes>) {
+        let table = &mut *self.0.lock();
+        for name in names {
+            if table.bytes > TABLE_BYTES_MAX {
+                table.flush(false);
+            }
+            let readers = table.readers.entry(name.clone()).or_default();
+            table.bytes += if readers.is_empty() { name.len() + KEY_OVERHEAD_BYTES } else { 0 };
+            table.bytes += if readers.insert(client) { READER_BYTES } else { 0 };
+        }
+    }
+
+    /// The number of tracked keys.
+    pub(in crate::resp) fn keys(&self) -> usize {
+        self.0.lock().readers.len()
+    }
+
+    pub(in crate::resp) fn is_used(&self) -> bool {
+        !self.0.lock().trackers.is_empty()
+    }
+
+    /// Has one client drop its cache, if it has one.
+    pub(in crate::resp) fn flush_client(&self, client: u64) {
+        if let Some(tracker) = self.0.lock().trackers.get(&client) {
+            tracker.target.push(None, false);
+        }
+    }
+
+    /// Has all clients drop their caches. If tracking has ended, they are disconnected too.
+    pub(in crate::resp) fn flush(&self, has_ended: bool) {
+        self.0.lock().flush(has_ended);
+    }
+
+    /// Tells the clients that may have cached a key, and may read it.
+    pub(super) fn invalidate(&self, key: &Key) {
+        let table = &mut *self.0.lock();
+        if table.trackers.is_empty() {
+            return;
+        }
+        let name = names::name(key).1;
+        let readers = table.readers.remove(&name).unwrap_or_default();
+        if !readers.is_empty() {
+            table.bytes -= name.len() + KEY_OVERHEAD_BYTES + readers.len() * READER_BYTES;
+        }
+        for id in readers.union(&table.broadcasts) {
+            let Some(Tracker { user, prefixes, target }) = table.trackers.get(id) else { continue };
+            // A reader knows the name already, and may have read it in another database.
+            if readers.contains(id)
+                || prefixes.iter().any(|prefix| name.starts_with(prefix))
+                    && user.as_ref().is_none_or(|user| user.check_key(Right::Read, key).is_ok())
+            {
+                target.push(Some(&name), false);
+            }
+        }
+    }
+}
+
+impl Table {
+    fn flush(&mut self, has_ended: bool) {
+        (self.readers, self.bytes) = (HashMap::new(), 0);
+        self.trackers.values().for_each(|tracker| tracker.target.push(None, has_ended));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_full_table_or_queue_flushes_the_cache() {
+        let (tracking, target) = (Tracking::default(), Arc::new(Invalidations::default()));
+        let tracker =
+            |prefixes| Some(Tracker { user: None, prefixes, target: Arc::clone(&target) });
+        let name = |number: usize| format!("{number:04096}");
+        tracking.set(1, tracker(Vec::new()));
+        let names: Vec<Bytes> = (0..=TABLE_BYTES_MAX / 4096).map(|it| name(it).into()).collect();
+        tracking.track(1, names.iter());
+        assert!(target.take().is_some_and(|pending| pending.is_flush) && tracking.keys() < 1000);
+
+        tracking.set(1, tracker(vec![Bytes::new()]));
+        (0..1000).for_each(|number| tracking.invalidate(&Key::new(name(number)).expect("a key")));
+        assert!(target.take().is_some_and(|pending| pending.is_flush && pending.names.is_empty()));
+    }
+}

@@ -1,0 +1,294 @@
+//! What clients can learn about commands: `COMMAND`, and the `HELP` of those with subcommands.
+//! `reference.txt` has the syntax and the summary of each.
+
+use std::collections::BTreeSet;
+use std::iter::Peekable;
+use std::sync::LazyLock;
+
+use bytes::Bytes;
+use keyspace::command::{Access, Command, Keys, Run};
+use keyspace::commands;
+use keyspace::error::CommandError;
+use keyspace::glob::{Pattern, Steps};
+use keyspace::reply::Reply;
+
+use crate::resp::call::{Call, map};
+
+/// One line of `reference.txt`.
+struct Entry {
+    group: &'static str,
+    /// Such as `get` or `client|list`.
+    name: &'static str,
+    syntax: &'static str,
+    summary: &'static str,
+}
+
+static ENTRIES: LazyLock<Vec<Entry>> = LazyLock::new(|| {
+    let (mut entries, mut group) = (Vec::new(), "");
+    for line in include_str!("reference.txt").lines().filter(|line| !line.starts_with('#')) {
+        let Some((call, summary)) = line.split_once(" -- ") else {
+            group = line.trim_matches(['[', ']']);
+            continue;
+        };
+        let (names, syntax) = call.split_once(' ').unwrap_or((call, ""));
+        entries.extend(names.split(',').map(|name| Entry { group, name, syntax, summary }));
+    }
+    entries
+});
+
+fn entry(name: &str) -> Option<&'static Entry> {
+    ENTRIES.iter().find(|entry| entry.name == name)
+}
+
+fn subcommands(name: &str) -> impl Iterator<Item = &'static Entry> {
+    ENTRIES.iter().filter(move |it| it.name.split_once('|').is_some_and(|(first, _)| first == name))
+}
+
+/// The reply to `HELP`, if the command has subcommands.
+pub(super) fn help(command: &Command) -> Option<Reply> {
+    let lines = subcommands(command.name).flat_map(|Entry { name, syntax, summary, .. }| {
+        let name = name.split('|').next_back().unwrap_or(name).to_uppercase();
+        [format!("{name} {syntax}").trim_end().to_owned(), format!("    {summary}.")]
+    });
+    let head = format!(
+        "{} <subcommand> [<arg> [value] [opt] ...]. Subcommands are:",
+        command.name.to_uppercase()
+    );
+    let lines: Vec<_> =
+        [head].into_iter().chain(lines).map(|line| Reply::Status(line.into())).collect();
+    (lines.len() > 1).then_some(Reply::Array(lines))
+}
+
+/// The categories of `ACL CAT`.
+pub(super) fn categories() -> impl Iterator<Item = &'static str> {
+    commands::all().flat_map(categories_of).collect::<BTreeSet<_>>().into_iter()
+}
+
+/// The commands of a category, if it exists.
+pub(super) fn commands_of(category: &[u8]) -> Option<impl Iterator<Item = &'static str>> {
+    let category = categories().find(|name| category.eq_ignore_ascii_case(name.as_bytes()))?;
+    Some(
+        commands::all()
+            .filter(move |it| categories_of(it).any(|own| own == category))
+            .map(|it| it.name),
+    )
+}
+
+fn categories_of(command: &Command) -> impl Iterator<Item = &'static str> + use<> {
+    let group = entry(command.name).map(|entry| match entry.group {
+        "generic" => "keyspace",
+        "sorted-set" => "sortedset",
+        "transactions" => "transaction",
+        "server" | "cluster" | "sentinel" => "admin",
+        group => group,
+    });
+    let uses_keys = matches!(command.run, Run::Function(_)) && command.keys != Keys::NONE;
+    let access = if command.access > Access::Read { "write" } else { "read" };
+    [group, uses_keys.then_some(access), command.timeout.map(|_| "blocking")].into_iter().flatten()
+}
+
+/// `COMMAND`
+pub(super) fn command(call: &Call<'_>) -> Result<Reply, CommandError> {
+    let Some(subcommand) = call.args.get(1) else {
+        return Ok(Reply::Array(commands::all().map(describe).collect()));
+    };
+    let (names, mut known) = (&call.args[2..], BTreeSet::new());
+    Ok(match (&subcommand.to_ascii_lowercase()[..], names) {
+        (b"count", []) => Reply::count(commands::all().len()),
+        (b"list", _) => list(call)?,
+        (b"info", []) => Reply::Array(commands::all().map(describe).collect()),
+        (b"info", _) if names.len() <= 4 * ENTRIES.len() => Reply::Array(
+            names
+                .iter()
+                .map(|name| commands::find(name).map_or(Reply::NilArray, describe))
+                .collect(),
+        ),
+        (b"docs", []) => {
+            map(commands::all().filter_map(|it| entry(it.name)).map(|it| (it.name, docs(it))))
+        }
+        (b"docs", _) => {
+            let found = names
+                .iter()
+                .filter_map(|name| commands::find(name))
+                .filter(|it| known.insert(it.name));
+            map(found.filter_map(|it| entry(it.name)).map(|it| (it.name, docs(it))))
+        }
+        (b"getkeys", [_, ..]) => Reply::Array(keys(names)?.1),
+        (b"getkeysandflags", [_, ..]) => {
+            let (access, keys) = keys(names)?;
+            let flags = if access > Access::Read { ["RW", "update"] } else { ["RO", "access"] };
+            let flags = Reply::Set(flags.map(|flag| Reply::Status(flag.into())).into());
+            Reply::Array(
+                keys.into_iter().map(|key| Reply::Array(vec![key, flags.clone()])).collect(),
+            )
+        }
+        _ => return Err(call.unknown_subcommand()),
+    })
+}
+
+/// `COMMAND LIST [FILTERBY PATTERN pattern | ACLCAT category | MODULE name]`
+fn list(call: &Call<'_>) -> Result<Reply, CommandError> {
+    let (all, mut steps) = (commands::all().map(|command| command.name), Steps::default());
+    let names: Vec<_> = match &call.args[2..] {
+        [] => all.collect(),
+        [_, _, pattern] if call.is(2, "filterby") && call.is(3, "pattern") => {
+            let pattern = Pattern::new(&pattern.to_ascii_lowercase(), &mut steps)?;
+            all.filter(|name| pattern.matches(name.as_bytes(), &mut steps)).collect()
+        }
+        [_, _, category] if call.is(2, "filterby") && call.is(3, "aclcat") => {
+            commands_of(category).into_iter().flatten().collect()
+        }
+        [_, _, _] if call.is(2, "filterby") && call.is(3, "module") => Vec::new(),
+        _ => return Err(CommandError::syntax()),
+    };
+    Ok(Reply::Array(names.into_iter().map(Reply::bulk).collect()))
+}
+
+/// The access and the keys of a call.
+fn keys(args: &[Bytes]) -> Result<(Access, Vec<Reply>), CommandError> {
+    let command =
+        commands::find(&args[0]).ok_or_else(|| CommandError::error("Invalid command specified"))?;
+    command
+        .check_arity(args)
+        .map_err(|_| CommandError::error("Invalid number of arguments specified for command"))?;
+    let keys: Vec<Reply> = command.keys_of(args).cloned().map(Reply::Bulk).collect();
+    if keys.is_empty() && command.keys.2 >= 0 {
+        return Err(CommandError::error("The command has no key arguments"));
+    }
+    Ok((command.access_of(args), keys))
+}
+
+/// A command as `COMMAND INFO` shows it.
+fn describe(command: &'static Command) -> Reply {
+    let Keys(first, last, step) = command.keys;
+    let flags = [
+        Some(if command.access > Access::Read { "write" } else { "readonly" }),
+        (command.access == Access::Grow).then_some("denyoom"),
+        command.timeout.map(|_| "blocking"),
+        (step < 0).then_some("movablekeys"),
+    ];
+    let nothing = || Reply::Array(Vec::new());
+    Reply::Array(vec![
+        Reply::bulk(command.name),
+        Reply::Integer(command.arity),
+        Reply::Set(flags.into_iter().flatten().map(|flag| Reply::Status(flag.into())).collect()),
+        Reply::Integer(first),
+        Reply::Integer(last),
+        Reply::Integer(if step < 0 { first } else { step }),
+        Reply::Set(
+            categories_of(command).map(|it| Reply::Status(format!("@{it}").into())).collect(),
+        ),
+        nothing(),
+        nothing(),
+        nothing(),
+    ])
+}
+
+/// A command as `COMMAND DOCS` shows it. `redis-cli` makes its help and its hints of this.
+fn docs(entry: &Entry) -> Reply {
+    let spaced = entry.syntax.replace("...", " ... ");
+    let spaced: String = spaced
+        .chars()
+        .map(|it| if "[]<>".contains(it) { format!(" {it} ") } else { it.into() })
+        .collect();
+    let arguments = sequence(&mut spaced.split_whitespace().peekable());
+    let nested: Vec<_> = subcommands(entry.name).map(|it| (it.name, docs(it))).collect();
+    let fields = [
+        Some(("summary", Reply::bulk(format!("{}.", entry.summary)))),
+        Some(("since", Reply::bulk("0.1.0"))),
+        Some(("group", Reply::bulk(entry.group))),
+        (!arguments.is_empty())
+            .then(|| ("arguments", Reply::Array(arguments.iter().map(Argument::reply).collect()))),
+        (!nested.is_empty()).then(|| ("subcommands", map(nested))),
+    ];
+    map(fields.into_iter().flatten())
+}
+
+#[derive(Default)]
+struct Argument<'a> {
+    name: &'a str,
+    kind: &'static str,
+    token: Option<&'a str>,
+    flags: Vec<&'static str>,
+    children: Vec<Self>,
+}
+
+/// Parses arguments up to the end of a bracket or an alternative.
+fn sequence<'a>(words: &mut Peekable<impl Iterator<Item = &'a str>>) -> Vec<Argument<'a>> {
+    let mut arguments = Vec::new();
+    while let Some(word) = words.next_if(|word| !["]", ">", "|"].contains(word)) {
+        let mut argument = match word {
+            "[" | "<" => {
+                let mut alternatives = vec![Argument::of(sequence(words), "block")];
+                while words.next() == Some("|") {
+                    alternatives.push(Argument::of(sequence(words), "block"));
+                }
+                Argument::of(alternatives, "oneof")
+            }
+            _ if word.contains(char::is_lowercase) => Argument {
+                name: word,
+                kind: if word == "key" { "key" } else { "string" },
+                ..Argument::default()
+            },
+            _ => Argument {
+                name: word,
+                kind: "pure-token",
+                token: Some(word),
+                ..Argument::default()
+            },
+        };
+        argument.flags.extend((word == "[").then_some("optional"));
+        argument.flags.extend(words.next_if_eq(&"...").map(|_| "multiple"));
+        arguments.push(argument);
+    }
+    arguments
+}
+
+impl Argument<'_> {
+    /// The only one of these, or else a new one of this kind that has them.
+    fn of(mut children: Vec<Self>, kind: &'static str) -> Self {
+        if children.len() == 1 {
+            return children.remove(0);
+        }
+        Self {
+            name: children.first().map_or("", |first| first.name),
+            kind,
+            children,
+            ..Self::default()
+        }
+    }
+
+    fn reply(&self) -> Reply {
+        let flags = self.flags.iter().map(|flag| Reply::Status((*flag).into()));
+        let fields = [
+            Some(("name", Reply::bulk(self.name.to_lowercase()))),
+            Some(("type", Reply::bulk(self.kind))),
+            self.token.map(|token| ("token", Reply::bulk(token))),
+            (!self.flags.is_empty()).then(|| ("flags", Reply::Set(flags.collect()))),
+            (!self.children.is_empty()).then(|| {
+                ("arguments", Reply::Array(self.children.iter().map(Self::reply).collect()))
+            }),
+        ];
+        map(fields.into_iter().flatten())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_reference_has_exactly_the_commands_of_the_table() {
+        let listed: BTreeSet<_> =
+            ENTRIES.iter().map(|it| it.name).filter(|it| !it.contains('|')).collect();
+        let all: BTreeSet<_> = commands::all().map(|command| command.name).collect();
+        assert_eq!(listed.symmetric_difference(&all).collect::<Vec<_>>(), Vec::<&&str>::new());
+        for Entry { name, syntax, .. } in &*ENTRIES {
+            assert_eq!(
+                syntax.matches(['[', '<']).count(),
+                syntax.matches([']', '>']).count(),
+                "{name}"
+            );
+        }
+    }
+}

@@ -1,0 +1,240 @@
+//! `CLIENT TRACKING` and its relatives. [`tracking`](crate::resp::pubsub) has the table of keys.
+
+use std::io;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use keyspace::command::{Access, Run};
+use keyspace::commands;
+use keyspace::error::CommandError;
+use keyspace::limits::KEY_BYTES_MAX;
+use keyspace::reply::{Protocol, Reply};
+use tokio::io::{AsyncRead, AsyncWrite};
+
+use crate::api::RedisKv;
+use crate::resp::call::{Call, map};
+use crate::resp::connection::Connection;
+use crate::resp::pubsub::{INVALIDATIONS, Pending, Source, Tracker};
+use crate::resp::session::Session;
+use crate::types::redis::Unit;
+
+/// The most prefixes of a client. Each change of a key is compared with all of them.
+const PREFIXES_MAX: usize = 64;
+const FLAGS: [&str; 4] = ["bcast", "optin", "optout", "noloop"];
+
+/// How a client has enabled tracking.
+#[derive(Default)]
+#[expect(clippy::struct_excessive_bools, reason = "two independent properties")]
+pub(super) struct Caching {
+    /// Some of [`FLAGS`].
+    flags: Vec<&'static str>,
+    prefixes: Vec<Bytes>,
+    /// The client that gets the invalidations.
+    redirect: Option<u64>,
+    /// Whether the last command was `CLIENT CACHING`.
+    is_exception: bool,
+    /// Whether the current batch of commands may have changed keys.
+    has_written: bool,
+}
+
+impl Caching {
+    fn has(&self, flag: &str) -> bool {
+        self.flags.contains(&flag)
+    }
+
+    /// Parses the options of `CLIENT TRACKING`.
+    fn parse(call: &Call<'_>) -> Result<Self, CommandError> {
+        let (mut caching, mut args) = (Self::default(), call.options(3));
+        while !args.is_empty() {
+            if let Some(flag) = FLAGS.into_iter().find(|flag| args.option(flag)) {
+                caching.flags.extend((!caching.has(flag)).then_some(flag));
+            } else if args.option("prefix") {
+                caching.prefixes.push(args.bytes()?.clone());
+            } else if !args.option("redirect") {
+                return Err(CommandError::syntax());
+            } else if caching.redirect.replace(args.integer()?.cast_unsigned()).is_some() {
+                return Err(CommandError::error(
+                    "A client can only redirect to a single other client",
+                ));
+            }
+        }
+        Ok(caching)
+    }
+
+    /// Checks new options, which add to the `old` ones.
+    fn check(&self, old: Option<&Self>) -> Result<(), CommandError> {
+        let is_switched = |flag| old.is_some_and(|old| old.has(flag) != self.has(flag));
+        let (opts_in, opts_out) = (self.has("optin"), self.has("optout"));
+        let switch = "before disabling tracking for this client, and then re-enabling it with a different mode.";
+        let prefixes = self.prefixes.len() + old.map_or(0, |old| old.prefixes.len());
+        Err(CommandError::error(match () {
+            () if !self.has("bcast") && !self.prefixes.is_empty() => {
+                "PREFIX option requires BCAST mode to be enabled".into()
+            }
+            () if is_switched("bcast") => format!("You can't switch BCAST mode on/off {switch}"),
+            () if self.has("bcast") && (opts_in || opts_out) => {
+                "OPTIN and OPTOUT are not compatible with BCAST".into()
+            }
+            () if opts_in && opts_out => "You can't use both OPTIN and OPTOUT".into(),
+            () if is_switched("optin") && is_switched("optout") => {
+                format!("You can't switch OPTIN/OPTOUT mode {switch}")
+            }
+            () if prefixes > PREFIXES_MAX
+                || self.prefixes.iter().any(|it| it.len() > KEY_BYTES_MAX) =>
+            {
+                format!("a client can track at most {PREFIXES_MAX} prefixes, each as long as a key")
+            }
+            () => return Ok(()),
+        }))
+    }
+}
+
+impl<K: RedisKv> Session<K> {
+    /// `CLIENT TRACKING ON | OFF [option...]`
+    pub(super) async fn set_tracking(&mut self, call: &Call<'_>) -> Result<Reply, CommandError> {
+        let mut new = Caching::parse(call)?;
+        if call.is(2, "off") {
+            self.stop_tracking();
+            return Ok(Reply::OK);
+        }
+        if !call.is(2, "on") {
+            return Err(CommandError::syntax());
+        }
+        let target = match new.redirect {
+            Some(id) => self.visible_client(id).map(|client| client.invalidations),
+            None => Some(Arc::clone(&self.about.invalidations)),
+        };
+        let missing = || CommandError::error("The client ID you want redirect to does not exist");
+        let target = target.ok_or_else(missing)?;
+        new.check(self.caching.as_ref())?;
+        if new.has("bcast") && new.prefixes.is_empty() {
+            new.prefixes.push(Bytes::new());
+        }
+        new.prefixes.extend(self.caching.take().into_iter().flat_map(|old| old.prefixes));
+        new.prefixes.sort();
+        new.prefixes.dedup();
+        let (server, prefixes) = (Arc::clone(&self.server), new.prefixes.clone());
+        server
+            .broker
+            .tracking
+            .set(self.about.id, Some(Tracker { user: self.user.clone(), prefixes, target }));
+        self.caching = Some(new);
+        let followed = server.broker.follow(&server.kv, Source::Keys, self.deadline).await;
+        followed.inspect_err(|_| self.stop_tracking()).map(|()| Reply::OK)
+    }
+
+    /// `CLIENT CACHING YES | NO`
+    pub(super) fn set_caching(&mut self, call: &Call<'_>) -> Result<Reply, CommandError> {
+        let Some(caching) = &mut self.caching else {
+            let text = "CLIENT CACHING can be called only when the client is in tracking mode with OPTIN or OPTOUT mode enabled";
+            return Err(CommandError::error(text));
+        };
+        let choice = [("YES", "optin"), ("NO", "optout")].into_iter().find(|it| call.is(2, it.0));
+        let (choice, mode) = choice.ok_or_else(CommandError::syntax)?;
+        if !caching.has(mode) {
+            let mode = mode.to_uppercase();
+            return Err(CommandError::error(format!(
+                "CLIENT CACHING {choice} is only valid when tracking is enabled in {mode} mode."
+            )));
+        }
+        caching.is_exception = true;
+        Ok(Reply::OK)
+    }
+
+    /// `CLIENT GETREDIR`
+    pub(super) fn redirection(&self) -> Reply {
+        self.caching
+            .as_ref()
+            .map_or(Reply::Integer(-1), |it| Reply::count(it.redirect.unwrap_or(0)))
+    }
+
+    /// `CLIENT TRACKINGINFO`
+    pub(super) fn tracking_info(&self) -> Reply {
+        let (mut flags, mut prefixes) = (vec!["off"], Vec::new());
+        if let Some(caching) = &self.caching {
+            let exception = if caching.has("optin") { "caching-yes" } else { "caching-no" };
+            let is_broken = caching.redirect.is_some_and(|id| self.visible_client(id).is_none());
+            flags = [&["on"], &caching.flags[..]].concat();
+            flags.extend(caching.is_exception.then_some(exception));
+            flags.extend(is_broken.then_some("broken_redirect"));
+            prefixes.extend(caching.prefixes.iter().cloned().map(Reply::Bulk));
+        }
+        let flags = Reply::Set(flags.into_iter().map(Reply::bulk).collect());
+        map([
+            ("flags", flags),
+            ("redirect", self.redirection()),
+            ("prefixes", Reply::Array(prefixes)),
+        ])
+    }
+
+    /// Tracks the keys that a command is about to read. It must be called for each command.
+    pub(super) fn track(&mut self, args: &[Bytes], unit: Option<&Unit>) {
+        let Some(caching) = &mut self.caching else { return };
+        let call = Call { args };
+        if call.is(0, "client") {
+            return;
+        }
+        // Commands without a unit, such as `FLUSHDB` and `BLPOP`, can write too.
+        let command = args.first().and_then(|name| commands::find(name));
+        caching.has_written |=
+            self.queue.is_none() && command.is_some_and(|it| it.access > Access::Read);
+        // `CLIENT CACHING` counts for a whole transaction.
+        let is_exception = caching.is_exception;
+        caching.is_exception &= self.queue.is_some();
+        let Some(unit) = unit else { return };
+        caching.has_written |= unit.access() > Access::Read;
+        if caching.has("bcast") || caching.has("optin") != is_exception {
+            return;
+        }
+        let reads = unit.calls().iter().filter_map(|call| {
+            let command = call.command().ok()?;
+            let reads = command.access == Access::Read || matches!(command.run, Run::Script);
+            reads.then(|| command.keys_of(&call.args))
+        });
+        self.server.broker.tracking.track(self.about.id, reads.flatten());
+    }
+
+    /// Adds the invalidations that wait to the replies of a batch. They include those of its own
+    /// writes, so that the client reads what it has written.
+    ///
+    /// # Errors
+    /// If the client must be disconnected.
+    pub(super) async fn append_invalidations<S: AsyncRead + AsyncWrite + Unpin>(
+        &mut self,
+        connection: &mut Connection<S>,
+    ) -> io::Result<()> {
+        if self.caching.as_mut().is_some_and(|it| std::mem::take(&mut it.has_written)) {
+            self.server.broker.sync_tracking(self.deadline).await;
+        }
+        if let Some(pending) = self.about.invalidations.take() {
+            connection.replies.extend(self.as_push(pending)?);
+        }
+        Ok(())
+    }
+
+    /// The message for invalidations, if this connection can get one.
+    ///
+    /// # Errors
+    /// If the client must be disconnected.
+    pub(super) fn as_push(&mut self, pending: Pending) -> io::Result<Option<Reply>> {
+        self.check_rights()?;
+        self.has_quit |= pending.has_ended;
+        let names = Reply::Array(pending.names.into_iter().map(Reply::Bulk).collect());
+        let names = if pending.is_flush { Reply::Nil } else { names };
+        Ok(match self.protocol {
+            Protocol::Resp3 => Some(Reply::Push(vec![Reply::bulk("invalidate"), names])),
+            Protocol::Resp2 => {
+                let message = vec![Reply::bulk("message"), Reply::bulk(INVALIDATIONS), names];
+                self.is_subscribed().then_some(Reply::Push(message))
+            }
+        })
+    }
+}
+
+impl<K> Session<K> {
+    pub(super) fn stop_tracking(&mut self) {
+        if self.caching.take().is_some() {
+            self.server.broker.tracking.set(self.about.id, None);
+        }
+    }
+}

@@ -1,0 +1,187 @@
+//! `FUNCTION` and `FCALL`.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use keyspace::command::Command;
+use keyspace::error::CommandError;
+use keyspace::glob::{Pattern, Steps};
+use keyspace::rdb::{self, Problem};
+use keyspace::reply::Reply;
+
+use crate::api::RedisKv;
+use crate::resp::call::{Call, map};
+use crate::resp::libraries::Catalog;
+use crate::resp::session::Session;
+use crate::scripts::Library;
+use crate::types::host;
+use crate::types::redis::Invocation;
+
+impl<K: RedisKv> Session<K> {
+    /// `FUNCTION`
+    pub(super) async fn function(&self, call: &Call<'_>) -> Result<Reply, CommandError> {
+        let subcommand = call.arg(1)?.to_ascii_lowercase();
+        if matches!(&subcommand[..], b"load" | b"restore" | b"delete" | b"flush") {
+            self.check_admin()?;
+        }
+        match (&subcommand[..], &call.args[2..]) {
+            (b"load", [options @ .., code]) => {
+                if let Some(unknown) =
+                    options.iter().find(|it| !it.eq_ignore_ascii_case(b"replace"))
+                {
+                    return Err(CommandError::error(format!(
+                        "Unknown option given: {}",
+                        Call::show(unknown)
+                    )));
+                }
+                let library = self.catalog().await?.load(vec![code.clone()]).await?.remove(0);
+                self.update(|catalog| catalog.add(&library, !options.is_empty())).await?;
+                Ok(Reply::bulk(library.name.clone()))
+            }
+            (b"restore", [_] | [_, _]) => self.restore_libraries(call).await,
+            (b"delete", [name]) => {
+                let (name, missing) =
+                    (String::from_utf8_lossy(name), || CommandError::error("Library not found"));
+                self.update(|catalog| catalog.0.remove(&*name).map(drop).ok_or_else(missing)).await
+            }
+            (b"flush", [_]) if !call.is(2, "sync") && !call.is(2, "async") => {
+                Err(CommandError::error("FUNCTION FLUSH only supports SYNC|ASYNC option"))
+            }
+            (b"flush", [] | [_]) => {
+                self.update(|catalog| {
+                    catalog.0.clear();
+                    Ok(())
+                })
+                .await
+            }
+            (b"dump", []) => Ok(Reply::Bulk(self.catalog().await?.dump())),
+            (b"list", _) => list(&*self.catalog().await?, call),
+            (b"kill", []) => self.kill_scripts(),
+            (b"stats", []) => {
+                let Catalog(libraries) = &*self.catalog().await?;
+                let functions: usize = libraries.values().map(|it| it.functions.len()).sum();
+                let lua = map([
+                    ("libraries_count", Reply::count(libraries.len())),
+                    ("functions_count", Reply::count(functions)),
+                ]);
+                Ok(map([("running_script", Reply::Nil), ("engines", map([("LUA", lua)]))]))
+            }
+            _ => Err(call.unknown_subcommand()),
+        }
+    }
+
+    /// `FCALL` as the call of a script.
+    pub(super) async fn function_call(
+        &self,
+        command: &Command,
+        args: &[Bytes],
+    ) -> Result<Invocation, CommandError> {
+        let mut catalog =
+            self.server.libraries.current(&*self.server.kv, None, self.deadline).await?;
+        if catalog.find(&args[1]).is_none() {
+            // A new library doesn't wait for the lease.
+            catalog = self.catalog().await?;
+        }
+        let (library, function) =
+            catalog.find(&args[1]).ok_or_else(|| CommandError::error("Function not found"))?;
+        let mut call = Invocation::new(self.database, args.to_vec());
+        Call { args }.integer(2).map_err(|_| CommandError::error("Bad number of keys provided"))?;
+        call.script_arguments()?;
+        if command.name == "fcall_ro" && function.writes() {
+            return Err(CommandError::error(
+                "Can not execute a script with write flag using *_ro command.",
+            ));
+        }
+        let script = library.script(function)?;
+        call.args[0] = if function.writes() { "evalsha" } else { "evalsha_ro" }.into();
+        call.args[1] = Bytes::copy_from_slice(script.sha.as_bytes());
+        call.args.push(function.name.clone().into());
+        Ok(Invocation { script: Some(script.text.clone()), ..call })
+    }
+
+    /// `FUNCTION RESTORE payload [FLUSH | APPEND | REPLACE]`
+    async fn restore_libraries(&self, call: &Call<'_>) -> Result<Reply, CommandError> {
+        if call.args.len() > 3 && !["flush", "append", "replace"].iter().any(|it| call.is(3, it)) {
+            return Err(CommandError::error(
+                "Wrong restore policy given, value should be either FLUSH, APPEND or REPLACE.",
+            ));
+        }
+        let codes = rdb::restore_libraries(call.arg(2)?).map_err(|error| match error.problem {
+            Problem::Checksum | Problem::Version(_) => {
+                CommandError::error("DUMP payload version or checksum are wrong")
+            }
+            _ => CommandError::error(format!("invalid payload {error}")),
+        })?;
+        let libraries = self.catalog().await?.load(codes).await?;
+        self.update(|catalog| {
+            let is_replaced = |name: &String| {
+                call.is(3, "replace") && libraries.iter().any(|it| it.name == *name)
+            };
+            catalog.0.retain(|name, _| !call.is(3, "flush") && !is_replaced(name));
+            libraries.iter().try_for_each(|library| catalog.add(library, false))
+        })
+        .await
+    }
+
+    async fn catalog(&self) -> Result<Arc<Catalog>, CommandError> {
+        self.server.libraries.current(&*self.server.kv, Some(host::now()), self.deadline).await
+    }
+
+    async fn update(
+        &self,
+        change: impl Fn(&mut Catalog) -> Result<(), CommandError>,
+    ) -> Result<Reply, CommandError> {
+        self.server
+            .libraries
+            .update(&*self.server.kv, self.deadline, change)
+            .await
+            .map(|()| Reply::OK)
+    }
+}
+
+/// `FUNCTION LIST [LIBRARYNAME pattern] [WITHCODE]`
+fn list(catalog: &Catalog, call: &Call<'_>) -> Result<Reply, CommandError> {
+    let (mut args, mut pattern, mut with_code) = (call.options(2), None, false);
+    while !args.is_empty() {
+        if !with_code && args.option("withcode") {
+            with_code = true;
+        } else if pattern.is_none() && args.option("libraryname") {
+            pattern = Some(
+                args.bytes()
+                    .map_err(|_| CommandError::error("library name argument was not given"))?,
+            );
+        } else {
+            return Err(CommandError::error(format!(
+                "Unknown argument {}",
+                Call::show(args.bytes()?)
+            )));
+        }
+    }
+    let mut steps = Steps::default();
+    let pattern =
+        Pattern::new(&pattern.map_or(b"*".into(), |it| it.to_ascii_lowercase()), &mut steps)?;
+    let shown = catalog
+        .0
+        .values()
+        .filter(|it| pattern.matches(it.name.to_lowercase().as_bytes(), &mut steps));
+    Ok(Reply::Array(shown.map(|library| describe(library, with_code)).collect()))
+}
+
+fn describe(library: &Library, with_code: bool) -> Reply {
+    let functions = library.functions.values().map(|function| {
+        let flags = function.flags.iter().map(|flag| Reply::Status((*flag).into()));
+        map([
+            ("name", Reply::bulk(function.name.clone())),
+            ("description", function.description.clone().map_or(Reply::Nil, Reply::Bulk)),
+            ("flags", Reply::Set(flags.collect())),
+        ])
+    });
+    let fields = [
+        ("library_name", Reply::bulk(library.name.clone())),
+        ("engine", Reply::bulk("LUA")),
+        ("functions", Reply::Array(functions.collect())),
+    ];
+    map(fields
+        .into_iter()
+        .chain(with_code.then(|| ("library_code", Reply::Bulk(library.code.clone())))))
+}
