@@ -20,9 +20,9 @@
 //! its map. Nothing is logged. Commands of Redis clients enter through `resp` instead of [`api`].
 //!
 //! A module imports only from those before it: types; protocol, tls, users; rpc, store; scripts,
-//! executor; client, watch; retry, raft, bench; api; forwarding, coordinator; resp; server; cli.
-//! `tests/tidy.rs` checks this. [`planted`] contains bugs that can be switched on to test the
-//! tests, and `sim` runs whole clusters in one thread on virtual time.
+//! executor; client, watch; retry, raft, bench, migrate; api; forwarding, coordinator; resp;
+//! server; cli. `tests/tidy.rs` checks this. [`planted`] contains bugs that can be switched on to
+//! test the tests, and `sim` runs whole clusters in one thread on virtual time.
 
 // Proving `Send` for a future that holds nested persistent maps takes more than the default.
 #![recursion_limit = "256"]
@@ -39,6 +39,7 @@ mod forwarding;
 pub mod fuzz;
 mod logs;
 pub mod metrics;
+mod migrate;
 pub mod planted;
 mod protocol;
 mod raft;

@@ -156,6 +156,28 @@ pub fn trusting(authority: Option<&Path>) -> Result<ClientConfig, TlsError> {
     Ok(without_resumption(client))
 }
 
+/// The settings of a client of another system. It trusts the authorities in a file, or those of the
+/// operating system. `identity` is the certificate that it shows, and its key.
+pub(crate) fn for_other_systems(
+    authority: Option<&Path>,
+    identity: Option<(&Path, &Path)>,
+) -> Result<ClientConfig, TlsError> {
+    let of_system = || {
+        let mut roots = RootCertStore::empty();
+        roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+        Ok(Arc::new(roots))
+    };
+    let builder = ClientConfig::builder_with_provider(provider())
+        .with_safe_default_protocol_versions()
+        .expect("the provider supports the default versions")
+        .with_root_certificates(authority.map_or_else(of_system, authorities)?);
+    let Some((cert, path)) = identity else { return Ok(builder.with_no_client_auth()) };
+    let key = PrivateKeyDer::from_pem_file(path).map_err(|error| TlsError::new(path, error))?;
+    builder
+        .with_client_auth_cert(certificates(cert)?, key)
+        .map_err(|error| TlsError::new(path, error))
+}
+
 /// Opens TLS on a connection to `host`.
 ///
 /// # Errors

@@ -22,6 +22,7 @@ const ROOMS: &[&str] = &[
     "retry",
     "raft",
     "bench",
+    "migrate",
     "api",
     "forwarding",
     "coordinator",

@@ -11,10 +11,13 @@ use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
 use crate::cli::memory;
 use crate::cli::output::Format;
 use crate::client::Client;
+use crate::migrate::{Endpoint, Target};
+use crate::tls;
 use crate::types::consistency::Consistency;
 use crate::types::eviction::MemoryPolicy;
 use crate::types::limits::{GROUP_NAME_BYTES_MAX, REQUEST_TIMEOUT_MAX, VALUE_BYTES_MAX};
 use crate::types::units::parse_duration;
+use crate::types::url::host_and_port;
 use crate::types::url::{base_url, is_loopback, path_of};
 use crate::types::write_id::IdempotencyKey;
 
@@ -144,6 +147,18 @@ impl RemoteArgs {
             bail!("{url} would send the token in the clear; use https://");
         }
         Ok(token)
+    }
+
+    /// The cluster, for commands that also use the Redis protocol.
+    pub(super) fn target(&self) -> anyhow::Result<Target> {
+        let (client, password) = (self.client()?, self.token()?);
+        let tls = tls::trusting(self.tls_ca.as_deref())?;
+        let endpoints = self.urls()?.into_iter().map(|url| {
+            let ((host, port), tls) =
+                (host_and_port(&url), url.starts_with("https:").then(|| tls.clone()));
+            Endpoint { host: host.to_owned(), port, user: None, password: password.clone(), tls }
+        });
+        Ok(Target { client, endpoints: endpoints.collect() })
     }
 
     pub(super) fn client(&self) -> anyhow::Result<Client> {

@@ -14,19 +14,21 @@ use serde::Serialize;
 use tokio::time::{Instant, sleep};
 
 use crate::cli::args::{FormArgs, RemoteArgs, one_of};
-use crate::cli::backup_file::{Checker, Chunk, Chunks, Input, Lines, Output, STDIO};
+use crate::cli::backup_file::{
+    Checker, Chunk, Chunks, Input, Lines, Output, Renderer, STDIO, is_pipe,
+};
 use crate::cli::interrupted;
 use crate::cli::output::{end_progress, progress_interval, show_bytes, show_progress};
 use crate::client::{Client, ClientError};
+use crate::migrate;
 use crate::store::datadir::repair::last_state;
-use crate::types::backup::{BACKUP_FORMAT, BackupFooter, BackupHeader, pages, render_line};
+use crate::types::backup::{BACKUP_FORMAT, BackupHeader};
 use crate::types::clock::{Clock, SystemClock};
 use crate::types::code::Code;
 use crate::types::error::WriteOutcome;
-use crate::types::hash::Checksum;
 use crate::types::http::RestoredBody;
 use crate::types::item::Version;
-use crate::types::limits::BACKUP_LINE_BYTES_MAX;
+use crate::types::limits::{BACKUP_LINE_BYTES_MAX, VALUE_BYTES_MAX};
 use crate::types::scan::Span;
 use crate::types::write::Merge;
 
@@ -40,7 +42,8 @@ const RESTORE_PATIENCE: Duration = Duration::from_secs(60);
 /// Save all keys to a file while the cluster serves
 ///
 /// The file has all keys as they are at one moment, with versions, times and types. It gets its
-/// name only when it is complete. See `sage restore`.
+/// name only when it is complete. See `sage restore`. If the name ends with .rdb, the file is one
+/// that Redis loads, without versions and times.
 #[derive(Args, Debug)]
 #[command(
     args_conflicts_with_subcommands = true,
@@ -84,7 +87,7 @@ struct VerifyArgs {
     form: FormArgs,
 }
 
-/// Write the keys of a backup, or of another program, to a cluster
+/// Write the keys of a backup, of an RDB file of Redis, or of another program to a cluster
 ///
 /// The cluster may have other groups and replicas than the one that was saved. Keys keep their
 /// versions, times and types. Nothing is written if the file is damaged or incomplete. If the
@@ -97,6 +100,7 @@ struct VerifyArgs {
 Example: fill an empty cluster, also from a compressed file; and write what another program has
   sage restore monday.jsonl
   zstdcat monday.zst | sage restore -
+  sage restore dump.rdb
   echo '{\"key\":\"user:1\",\"value\":{\"name\":\"Ann\"}}' | sage restore - --merge file")]
 pub(super) struct RestoreArgs {
     /// The file, or - for stdin
@@ -118,7 +122,7 @@ fn merges() -> impl clap::builder::TypedValueParser<Value = Merge> {
 
 /// What a command has saved.
 #[derive(Serialize)]
-struct Saved {
+pub(super) struct Saved {
     file: PathBuf,
     keys: u64,
     bytes: u64,
@@ -156,28 +160,15 @@ fn save_stopped(data: &Path, file: &Path, prefix: &str) -> anyhow::Result<Saved>
         ts: SystemClock.now_ms(),
         groups: vec![group],
     };
-    let (mut output, mut digest, mut bytes) = (Output::create(file)?, Checksum::default(), 0);
-    let mut write = |line: &[u8]| {
-        digest.update(line);
-        bytes += line.len() as u64;
-        output.write(line)
-    };
-    write(&[serde_json::to_vec(&header)?, b"\n".into()].concat())?;
-    let mut line = Vec::new();
-    for stored in state.span(&span) {
-        for page in pages(stored.item()) {
-            line.clear();
-            render_line(&stored.key, page, &mut line);
-            write(&line)?;
-        }
-    }
-    let footer = BackupFooter { keys, sha256: digest.hex() };
-    output.write(&[serde_json::to_vec(&footer)?, b"\n".into()].concat())?;
-    output.finish()?;
+    let mut output = Output::create(file)?;
+    let mut lines = Renderer::new(&header, |line| output.write(line))?;
+    state.span(&span).try_for_each(|stored| lines.add(&stored.key, stored.item()))?;
+    lines.finish()?;
+    let bytes = output.finish()?;
     Ok(Saved { file: file.to_owned(), keys, bytes })
 }
 
-async fn save(remote: &RemoteArgs, file: &Path, prefix: &str) -> anyhow::Result<Saved> {
+pub(super) async fn save(remote: &RemoteArgs, file: &Path, prefix: &str) -> anyhow::Result<Saved> {
     let client = remote.client()?;
     let mut attempt = 1;
     loop {
@@ -230,8 +221,7 @@ async fn save_once(client: &Client, file: &Path, prefix: &str) -> anyhow::Result
         progress.show(checker.keys, checker.header.as_ref().map(total));
     }
     checker.finish()?;
-    output.finish()?;
-    Ok(Saved { file: file.to_owned(), keys: checker.keys, bytes: progress.bytes })
+    Ok(Saved { file: file.to_owned(), keys: checker.keys, bytes: output.finish()? })
 }
 
 /// The number of keys in a backup.
@@ -248,8 +238,19 @@ impl VerifyArgs {
             since: String,
             header: BackupHeader,
         }
-        let verified =
-            verify(&Input::new(&self.file)).with_context(|| self.file.display().to_string());
+        let (input, named) = (Input::new(&self.file), || self.file.display().to_string());
+        if !is_pipe(&self.file) && input.is_rdb().with_context(named)? {
+            let mut keys = 0_u64;
+            let count = |_: &_, _| {
+                keys += 1;
+                Ok(())
+            };
+            migrate::import(input.open()?, 0, VALUE_BYTES_MAX, count).with_context(named)?;
+            let verified = serde_json::json!({ "keys": keys });
+            self.form.output.print(&verified, |_| format!("{keys} keys, all intact"))?;
+            return Ok(ExitCode::SUCCESS);
+        }
+        let verified = verify(&input).with_context(named);
         let Content { keys, header, .. } = verified?;
         let header = header.context("it is not a backup: its first line is missing")?;
         let positions = header.groups.iter().map(|group| format!("{}:{}", group.name, group.index));
@@ -295,7 +296,14 @@ impl RestoreArgs {
         let client = self.remote.client()?;
         let named = || self.file.display().to_string();
         // It is read twice, so that a damaged file writes nothing.
-        let input = Input::repeatable(&self.file).with_context(named)?;
+        let mut input = Input::repeatable(&self.file).with_context(named)?;
+        if input.is_rdb().with_context(named)? {
+            let (limit, mut progress) =
+                (self.remote.target()?.value_bytes_max().await?, Progress::new());
+            let converted = input.convert(limit, |keys| progress.show(keys, None));
+            end_progress();
+            input = converted.with_context(named)?;
+        }
         let content = verify(&input).with_context(named)?;
         ensure!(content.header.is_some() || content.keys > 0, "{} has no keys", named());
         if self.merge.is_none() {
@@ -425,21 +433,31 @@ impl Progress {
             return;
         }
         self.shown = Instant::now();
-        show_progress(&progress_line(keys, total, self.bytes, self.begun.elapsed()));
+        show_progress(&progress_line(
+            keys,
+            total,
+            Some(self.bytes).filter(|it| *it > 0),
+            self.begun.elapsed(),
+        ));
     }
 }
 
-fn progress_line(keys: u64, total: Option<u64>, bytes: u64, elapsed: Duration) -> String {
+pub(super) fn progress_line(
+    keys: u64,
+    total: Option<u64>,
+    bytes: Option<u64>,
+    elapsed: Duration,
+) -> String {
     const BAR: usize = 24;
-    let bytes = show_bytes(bytes);
+    let bytes = bytes.map(|bytes| format!(", {}", show_bytes(bytes))).unwrap_or_default();
     let Some(total) = total.filter(|total| *total > 0) else {
-        return format!("{keys} keys, {bytes}");
+        return format!("{keys} keys{bytes}");
     };
     let keys = keys.min(total);
     let done = usize::try_from(keys * BAR as u64 / total).unwrap_or(BAR);
     let left = elapsed.as_secs() * (total - keys) / keys.max(1);
     let bar = format!("{}{}", "#".repeat(done), ".".repeat(BAR - done));
-    format!("[{bar}] {keys} of {total} keys, {bytes}, {left} s left")
+    format!("[{bar}] {keys} of {total} keys{bytes}, {left} s left")
 }
 
 #[cfg(test)]
@@ -448,7 +466,7 @@ mod tests {
 
     #[test]
     fn progress_has_a_bar_and_the_time_left() {
-        let line = |keys, total| progress_line(keys, total, 2048, Duration::from_secs(3));
+        let line = |keys, total| progress_line(keys, total, Some(2048), Duration::from_secs(3));
         assert_eq!(line(5, None), "5 keys, 2.0 KiB");
         assert_eq!(
             line(25, Some(100)),

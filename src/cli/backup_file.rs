@@ -7,12 +7,16 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail, ensure};
 use bytes::BytesMut;
+use keyspace::rdb::FileReader;
 use tempfile::NamedTempFile;
 
+use crate::migrate::{self, Exporter};
 use crate::types::backup::{
-    BACKUP_FORMAT, BackupFooter, BackupHeader, is_continuation, parse_line,
+    BACKUP_FORMAT, BackupFooter, BackupHeader, is_continuation, pages, parse_line, render_line,
 };
+use crate::types::clock::{Clock, SystemClock};
 use crate::types::hash::Checksum;
+use crate::types::item::Item;
 use crate::types::key::Key;
 use crate::types::limits::{BACKUP_LINE_BYTES_MAX, TXN_OPS_MAX, VALUE_BYTES_MAX};
 use crate::types::write::Restored;
@@ -21,6 +25,9 @@ use crate::types::write::Restored;
 const RESTORE_CHUNK_BYTES: usize = 1024 * 1024;
 /// The most bytes that are written between two syncs.
 const SYNC_BYTES: usize = 4 * 1024 * 1024;
+
+const HEADER_START: &[u8] = br#"{"format":"#;
+const FOOTER_START: &[u8] = br#"{"keys":"#;
 
 /// The name of standard input and output.
 pub(super) const STDIO: &str = "-";
@@ -52,12 +59,16 @@ impl Write for Synced {
 pub(super) struct Output {
     file: Option<(NamedTempFile, PathBuf)>,
     writer: BufWriter<Box<dyn Write + Send>>,
+    /// If the name ends with `.rdb`.
+    exporter: Option<Exporter>,
+    bytes: u64,
 }
 
 impl Output {
     pub(super) fn create(path: &Path) -> anyhow::Result<Self> {
         if path == Path::new(STDIO) {
-            return Ok(Self { file: None, writer: BufWriter::new(Box::new(io::stdout())) });
+            let writer = BufWriter::new(Box::new(io::stdout()) as _);
+            return Ok(Self { file: None, writer, exporter: None, bytes: 0 });
         }
         let context = || path.display().to_string();
         // Not the link itself, if it is one.
@@ -73,22 +84,73 @@ impl Output {
             let handle = Synced { file: file.reopen().with_context(context)?, unsynced: 0 };
             (Some((file, target)), Box::new(handle))
         };
-        Ok(Self { file, writer: BufWriter::new(handle) })
+        let exporter = path.extension().is_some_and(|it| it == "rdb").then(Exporter::new);
+        Ok(Self { file, writer: BufWriter::new(handle), exporter, bytes: 0 })
     }
 
-    pub(super) fn write(&mut self, line: &[u8]) -> io::Result<()> {
-        self.writer.write_all(line)
+    /// Writes a line of a backup.
+    pub(super) fn write(&mut self, line: &[u8]) -> anyhow::Result<()> {
+        let is_frame = [HEADER_START, FOOTER_START].iter().any(|start| line.starts_with(start));
+        let converted = match &mut self.exporter {
+            Some(_) if is_frame => return Ok(()),
+            exporter => exporter.as_mut().map(|it| it.push(line)).transpose()?,
+        };
+        self.append(converted.as_deref().unwrap_or(line))
     }
 
-    /// Syncs the file and gives it its name.
-    pub(super) fn finish(mut self) -> anyhow::Result<()> {
+    fn append(&mut self, bytes: &[u8]) -> anyhow::Result<()> {
+        self.bytes += bytes.len() as u64;
+        Ok(self.writer.write_all(bytes)?)
+    }
+
+    /// Syncs the file and gives it its name. Returns its size in bytes.
+    pub(super) fn finish(mut self) -> anyhow::Result<u64> {
+        if let Some(exporter) = self.exporter.take() {
+            self.append(&exporter.finish()?)?;
+        }
         self.writer.flush()?;
         if let Some((file, path)) = self.file {
             let context = || path.display().to_string();
             file.as_file().sync_all().with_context(context)?;
             file.persist(&path).with_context(context)?;
         }
-        Ok(())
+        Ok(self.bytes)
+    }
+}
+
+/// Renders the lines of a backup, with its checksum.
+pub(super) struct Renderer<W> {
+    write: W,
+    digest: Checksum,
+    keys: u64,
+}
+
+impl<W: FnMut(&[u8]) -> anyhow::Result<()>> Renderer<W> {
+    pub(super) fn new(header: &BackupHeader, write: W) -> anyhow::Result<Self> {
+        let mut renderer = Self { write, digest: Checksum::default(), keys: 0 };
+        renderer.line(&[serde_json::to_vec(header)?, b"\n".into()].concat())?;
+        Ok(renderer)
+    }
+
+    fn line(&mut self, line: &[u8]) -> anyhow::Result<()> {
+        self.digest.update(line);
+        (self.write)(line)
+    }
+
+    pub(super) fn add(&mut self, key: &Key, item: Item) -> anyhow::Result<()> {
+        self.keys += 1;
+        pages(item).try_for_each(|page| {
+            let mut line = Vec::new();
+            render_line(key, page, &mut line);
+            self.line(&line)
+        })
+    }
+
+    /// Returns the number of keys.
+    pub(super) fn finish(mut self) -> anyhow::Result<u64> {
+        let footer = BackupFooter { keys: self.keys, sha256: self.digest.hex() };
+        self.line(&[serde_json::to_vec(&footer)?, b"\n".into()].concat())?;
+        Ok(self.keys)
     }
 }
 
@@ -105,7 +167,7 @@ impl Checker {
     /// Whether the next line, which ends with a line break, belongs to a key.
     pub(super) fn is_key(&mut self, line: &[u8]) -> anyhow::Result<bool> {
         ensure!(self.footer.is_none(), "there is more after its last line");
-        if self.header.is_none() && self.keys == 0 && line.starts_with(br#"{"format":"#) {
+        if self.header.is_none() && self.keys == 0 && line.starts_with(HEADER_START) {
             let header: BackupHeader = serde_json::from_slice(line).context("its first line")?;
             let format = &header.format;
             ensure!(format == BACKUP_FORMAT, "its format is {format}, not {BACKUP_FORMAT}");
@@ -113,7 +175,7 @@ impl Checker {
             self.digest.update(line);
             return Ok(false);
         }
-        if self.header.is_some() && line.starts_with(br#"{"keys":"#) {
+        if self.header.is_some() && line.starts_with(FOOTER_START) {
             let footer: BackupFooter = serde_json::from_slice(line).context("its last line")?;
             let sha256 = self.digest.hex();
             ensure!(
@@ -137,7 +199,7 @@ impl Checker {
 }
 
 /// Whether the content can be read only once.
-fn is_pipe(path: &Path) -> bool {
+pub(super) fn is_pipe(path: &Path) -> bool {
     path == Path::new(STDIO) || (path.exists() && !path.is_file())
 }
 
@@ -164,8 +226,33 @@ impl Input {
         Ok(input)
     }
 
+    /// Whether it is an RDB file. A pipe must be [repeatable](Input::repeatable).
+    pub(super) fn is_rdb(&self) -> io::Result<bool> {
+        Ok(FileReader::<File>::recognizes(self.open()?.fill_buf()?))
+    }
+
+    /// Verifies an RDB file, and converts it to a temporary backup. `progress` gets the number of
+    /// keys so far.
+    pub(super) fn convert(
+        &self,
+        value_bytes_max: usize,
+        mut progress: impl FnMut(u64),
+    ) -> anyhow::Result<Self> {
+        let mut copy = BufWriter::new(tempfile::tempfile()?);
+        let (format, ts) = (BACKUP_FORMAT.to_owned(), SystemClock.now_ms());
+        let header = BackupHeader { format, cluster: None, ts, groups: Vec::new() };
+        let mut lines =
+            Renderer::new(&header, |line| copy.write_all(line).context("a temporary file"))?;
+        migrate::import(self.open()?, ts, value_bytes_max, |key, item| {
+            progress(lines.keys);
+            lines.add(key, item)
+        })?;
+        lines.finish()?;
+        Ok(Self { path: self.path.clone(), copy: Some(copy.into_inner()?) })
+    }
+
     /// Reads it from the beginning.
-    fn open(&self) -> io::Result<Box<dyn BufRead + Send>> {
+    pub(super) fn open(&self) -> io::Result<Box<dyn BufRead + Send>> {
         Ok(match &self.copy {
             Some(copy) => {
                 let mut copy = copy.try_clone()?;

@@ -17,6 +17,7 @@ mod dump;
 mod lock;
 mod member;
 mod memory;
+mod migrate;
 mod node;
 mod output;
 mod read;
@@ -115,6 +116,7 @@ enum Command {
     Ring(ring::RingArgs),
     Backup(backup::BackupArgs),
     Restore(backup::RestoreArgs),
+    Migrate(migrate::MigrateArgs),
     Bench(Box<bench::BenchArgs>),
     Cert(cert::CertArgs),
     User(user::UserArgs),
@@ -150,6 +152,7 @@ impl Command {
             Self::Ring(args) => args.run().await,
             Self::Backup(args) => args.run().await,
             Self::Restore(args) => args.run().await,
+            Self::Migrate(args) => Box::pin(args.run()).await,
             Self::Bench(args) => args.run().await,
             Self::Cert(args) => args.run(),
             Self::User(args) => args.run(),

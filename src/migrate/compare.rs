@@ -1,0 +1,149 @@
+//! Compares the RDB files of both sides by the content of their keys, whatever their encodings.
+
+use std::collections::{BTreeSet, HashMap};
+use std::fs::File;
+use std::hash::{Hash, Hasher};
+use std::io::BufReader;
+
+use bytes::Bytes;
+use keyspace::collections::Collection;
+use keyspace::collections::stream::{EntryId, Stream};
+use keyspace::hyperloglog::Sketch;
+use keyspace::rdb::{FileReader, Record};
+use serde::Serialize;
+use xxhash_rust::xxh3::Xxh3Default;
+
+use super::convert::show_key;
+use crate::types::clock::TimestampMs;
+use crate::types::value::Value;
+
+/// Redis 6 may give relative times, so deadlines may differ by this much.
+const TOLERANCE_MS: u64 = 2000;
+const EXAMPLES_MAX: usize = 20;
+
+/// The result of a comparison.
+#[derive(Default, Serialize)]
+pub(crate) struct Comparison {
+    /// The keys that are equal.
+    pub(crate) equal: u64,
+    /// The others, and 1 if the functions differ.
+    pub(crate) different: u64,
+    /// The first differences, in words.
+    pub(crate) examples: Vec<String>,
+}
+
+impl Comparison {
+    fn add(&mut self, difference: impl FnOnce() -> String) {
+        self.different += 1;
+        if self.examples.len() < EXAMPLES_MAX {
+            self.examples.push(difference());
+        }
+    }
+}
+
+#[derive(Default)]
+struct Content {
+    /// The digest and the deadline of each key.
+    keys: HashMap<(u8, Bytes), (u64, Option<TimestampMs>)>,
+    libraries: BTreeSet<Bytes>,
+}
+
+/// Compares two sides. What has expired by `now` is ignored.
+pub(super) fn compare(
+    source: Vec<File>,
+    target: File,
+    now: TimestampMs,
+) -> anyhow::Result<Comparison> {
+    let (source, mut target) = (read(source, now)?, read(vec![target], now)?);
+    let mut comparison = Comparison::default();
+    let lives = |expires: Option<TimestampMs>| expires.is_none_or(|at| at > now + TOLERANCE_MS);
+    for (key, (digest, expires)) in source.keys {
+        let difference = match target.keys.remove(&key) {
+            None if !lives(expires) => continue,
+            None => "is missing in SageDB",
+            Some((other, _)) if other != digest => "has another value",
+            Some((_, other))
+                if other.unwrap_or(u64::MAX).abs_diff(expires.unwrap_or(u64::MAX))
+                    > TOLERANCE_MS =>
+            {
+                "has another expiry"
+            }
+            Some(_) => {
+                comparison.equal += 1;
+                continue;
+            }
+        };
+        comparison.add(|| format!("{} {difference}", show_key(key.0, &key.1)));
+    }
+    for ((database, name), _) in target.keys.into_iter().filter(|(_, it)| lives(it.1)) {
+        comparison.add(|| format!("{} is missing in Redis", show_key(database, &name)));
+    }
+    if source.libraries != target.libraries {
+        comparison.add(|| "the functions differ".into());
+    }
+    Ok(comparison)
+}
+
+fn read(files: Vec<File>, now: TimestampMs) -> anyhow::Result<Content> {
+    let mut content = Content::default();
+    for file in files {
+        let mut reader = FileReader::new(BufReader::new(file))?;
+        while let Some(record) = reader.next_record()? {
+            match record {
+                Record::Key { database, name, value, expires }
+                    if expires.is_none_or(|at| at > now) =>
+                {
+                    content
+                        .keys
+                        .extend(digest(&value, now).map(|it| ((database, name), (it, expires))));
+                }
+                Record::Library(code) => _ = content.libraries.insert(code),
+                _ => {}
+            }
+        }
+    }
+    Ok(content)
+}
+
+fn hash(value: impl Hash) -> u64 {
+    let mut hasher = Xxh3Default::new();
+    value.hash(&mut hasher);
+    hasher.finish()
+}
+
+/// The digest of elements in any order; `None` if there are none.
+fn unordered(elements: impl Iterator<Item = impl Hash>) -> Option<u64> {
+    elements.map(hash).reduce(u64::wrapping_add)
+}
+
+/// `None` for a hash whose fields have all expired.
+fn digest(value: &Value, now: TimestampMs) -> Option<u64> {
+    let content = match value.as_collection() {
+        // A sketch has two encodings, and caches its count.
+        None => Sketch::parse(&value.content())
+            .map_or_else(|_| hash(value.content()), |it| hash(it.registers())),
+        Some(Collection::Hash(fields)) => {
+            let fields = fields.iter().map(|(field, value)| (field, value, fields.expiry(field)));
+            unordered(fields.filter(|field| field.2.is_none_or(|at| at > now)))?
+        }
+        Some(Collection::List(list)) => unordered(list.iter().enumerate())?,
+        Some(Collection::Set(set)) => unordered(set.iter())?,
+        // Some encodings turn -0 into 0.
+        Some(Collection::SortedSet(set)) => {
+            unordered(set.iter().map(|(member, score)| (member, (score.get() + 0.0).to_bits())))?
+        }
+        Some(Collection::Stream(stream)) => stream_digest(stream),
+    };
+    Some(hash((value.type_name(), content)))
+}
+
+/// Leaves out what Redis doesn't replicate exactly: idle times, the number of entries that a group
+/// has read, and consumers that have never got an entry.
+fn stream_digest(stream: &Stream) -> u64 {
+    let entries = stream.range(EntryId::ALL).map(|(id, it)| (id, it.items().collect::<Vec<_>>()));
+    let groups = stream.groups().map(|(name, group)| {
+        let pending = group.pending(EntryId::ALL).map(|(id, it)| (id, &it.consumer[..]));
+        (&name[..], group.position().last_delivered, unordered(pending))
+    });
+    hash((stream.last_id(), unordered(entries), unordered(groups)))
+}

@@ -1,0 +1,220 @@
+//! The second phase: the stream of writes is received, and replayed in batches.
+
+use std::fmt::{self, Display};
+use std::mem;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
+use anyhow::{Context, bail, ensure};
+use bytes::Bytes;
+use keyspace::names;
+use tokio::sync::mpsc::{Receiver, Sender};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::time::sleep;
+
+use super::connection::{Connection, Reader, Writer, is_transient, strings};
+use super::progress::Counters;
+use super::source::{Position, Source, moving};
+use super::target::{Importer, Transaction};
+use super::{BATCH_BYTES, BATCH_COMMANDS, RESTART};
+
+/// The most memory for writes that wait to be applied. Further ones wait in the source.
+const BUFFER_BYTES: u32 = 512 * 1024 * 1024;
+pub(super) const BUFFER_COMMANDS: usize = 2_000_000;
+/// A larger transaction of the source is applied in parts.
+const TRANSACTION_BYTES_MAX: usize = 16 * 1024 * 1024;
+const ACK_INTERVAL: Duration = Duration::from_millis(100);
+const RECONNECT_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Where the replay continues.
+pub(super) struct Checkpoint {
+    pub(super) position: Position,
+    pub(super) database: u8,
+}
+
+impl Checkpoint {
+    pub(super) fn parse(text: &str) -> Option<Self> {
+        let words: Vec<_> = text.split(' ').collect();
+        let ["stream", history, offset, database] = words[..] else { return None };
+        let position = Position { history: history.into(), offset: offset.parse().ok()? };
+        Some(Self { position, database: database.parse().ok()? })
+    }
+}
+
+impl Display for Checkpoint {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "stream {} {} {}", self.position.history, self.position.offset, self.database)
+    }
+}
+
+/// A command of the stream.
+pub(super) struct Received {
+    args: Vec<Bytes>,
+    /// The position after it.
+    position: Position,
+    memory: OwnedSemaphorePermit,
+}
+
+/// Receives the stream from `position` on, across lost connections and failovers. Returns only if
+/// it can't continue.
+pub(super) async fn receive(
+    (source, counters): &(Source, Counters),
+    mut connection: Option<Connection>,
+    mut position: Position,
+    sender: Sender<Received>,
+) -> anyhow::Result<()> {
+    let memory = Arc::new(Semaphore::new(BUFFER_BYTES as usize));
+    loop {
+        let attempt = async {
+            let Connection { mut reader, mut writer } = if let Some(connection) = connection.take()
+            {
+                connection
+            } else {
+                source.locate().await?;
+                source.resume(&mut position).await?.with_context(|| {
+                    format!("it no longer has all writes that SageDB lacks; raise its repl-backlog-size, and {RESTART}")
+                })?
+            };
+            tokio::select! {
+                failed = read(&mut reader, &mut position, &memory, &sender) => failed,
+                failed = acknowledge(&mut writer, counters) => failed,
+            }
+        };
+        match attempt.await {
+            Err(error) if is_transient(&error) => {
+                tracing::warn!("connecting to {} again: {error:#}", source.primary());
+            }
+            ended => return ended.with_context(|| source.primary().to_string()),
+        }
+        sleep(RECONNECT_INTERVAL).await;
+    }
+}
+
+async fn read(
+    reader: &mut Reader,
+    position: &mut Position,
+    memory: &Arc<Semaphore>,
+    sender: &Sender<Received>,
+) -> anyhow::Result<()> {
+    loop {
+        let start = reader.bytes;
+        let args = strings(reader.reply().await?)?;
+        let len = reader.bytes - start;
+        let held = (len + 64 * (args.len() as u64 + 1)).min(BUFFER_BYTES.into());
+        let memory = Arc::clone(memory).acquire_many_owned(held.try_into()?).await?;
+        let slot = sender.reserve().await.ok().context("stopped")?;
+        // This may be cancelled at any await, so none must come between these two steps.
+        position.offset += len;
+        slot.send(Received { args, position: position.clone(), memory });
+    }
+}
+
+/// Reports only what is durable, so that `WAIT` and `SHUTDOWN` at the source wait for it.
+async fn acknowledge(writer: &mut Writer, counters: &Counters) -> anyhow::Result<()> {
+    loop {
+        writer.send(&["REPLCONF", "ACK", &counters.applied.load(Relaxed).to_string()]).await?;
+        sleep(ACK_INTERVAL).await;
+    }
+}
+
+/// Turns the stream into batches.
+struct Replay<'a, 'b> {
+    importer: &'a mut Importer<'b>,
+    counters: &'a Counters,
+    /// After the last command that was taken.
+    at: Checkpoint,
+    /// The commands since the end of the last transaction.
+    open: Vec<(u8, Vec<Bytes>)>,
+    batch: Vec<Transaction>,
+    bytes: usize,
+}
+
+/// Applies the stream. Returns only if that fails.
+pub(super) async fn replay(
+    (source, counters): &(Source, Counters),
+    importer: &mut Importer<'_>,
+    at: Checkpoint,
+    mut received: Receiver<Received>,
+) -> anyhow::Result<()> {
+    let mut replay =
+        Replay { importer, counters, at, open: Vec::new(), batch: Vec::new(), bytes: 0 };
+    let mut is_in_multi = false;
+    while let Some(Received { args, position, memory }) = received.recv().await {
+        let name = args.first().map(|name| name.to_ascii_lowercase()).unwrap_or_default();
+        match &name[..] {
+            b"multi" | b"exec" => is_in_multi = name == b"multi",
+            b"ping" | b"replconf" | b"publish" | b"spublish" => {}
+            b"select" => {
+                let number = args.get(1).cloned().unwrap_or_default();
+                let database = names::database(&number).ok();
+                replay.at.database = database.with_context(|| {
+                    format!("database {} is not supported", number.escape_ascii())
+                })?;
+            }
+            // The streams of a cluster have no common order.
+            b"restore-asking" | b"trimslots" | b"cluster" => {
+                bail!(moving())
+            }
+            b"flushall" | b"flushdb" | b"function" | b"script" => {
+                let is_partial = name.starts_with(b"flush") && !source.slots.is_empty();
+                ensure!(!is_partial, "a primary of the cluster was flushed; {RESTART}");
+                replay.execute(args).await?;
+            }
+            _ => {
+                let is_deletion = matches!(&name[..], b"del" | b"unlink" | b"hdel");
+                counters.writes.fetch_add((!is_deletion).into(), Relaxed);
+                replay.open.push((replay.at.database, args));
+            }
+        }
+        replay.at.position = position;
+        replay.bytes += memory.num_permits();
+        if !is_in_multi || replay.bytes >= TRANSACTION_BYTES_MAX {
+            replay.end_transaction();
+            if received.is_empty()
+                || replay.batch.len() >= BATCH_COMMANDS
+                || replay.bytes >= BATCH_BYTES
+            {
+                replay.apply().await?;
+            }
+        }
+    }
+    Ok(())
+}
+
+impl Replay<'_, '_> {
+    fn end_transaction(&mut self) {
+        let (commands, checkpoint) = (mem::take(&mut self.open), self.at.to_string());
+        self.batch.push(Transaction { commands, checkpoint });
+    }
+
+    async fn apply(&mut self) -> anyhow::Result<()> {
+        self.importer.apply(&mem::take(&mut self.batch)).await?;
+        self.counters.applied.store(self.at.position.offset, Relaxed);
+        self.bytes = 0;
+        Ok(())
+    }
+
+    /// Executes a command alone, right after a checkpoint. It may be executed again after a crash,
+    /// so it is made idempotent.
+    async fn execute(&mut self, mut args: Vec<Bytes>) -> anyhow::Result<()> {
+        self.end_transaction();
+        self.apply().await?;
+        let name =
+            args.iter().take(2).map(|it| it.to_ascii_uppercase()).collect::<Vec<_>>().join(&b' ');
+        match (&name[..], &args[..]) {
+            (b"FUNCTION LOAD", [_, _, _]) => args.insert(2, "REPLACE".into()),
+            (b"FUNCTION RESTORE", [_, _, _, policy @ ..])
+                if !policy.iter().any(|it| it.eq_ignore_ascii_case(b"flush")) =>
+            {
+                args.truncate(3);
+                args.push("REPLACE".into());
+            }
+            _ => {}
+        }
+        match self.importer.execute(self.at.database, &args).await {
+            Err(error) if error.to_string() == "ERR Library not found" => Ok(()),
+            executed => executed.with_context(|| format!("can't apply {}", name.escape_ascii())),
+        }
+    }
+}

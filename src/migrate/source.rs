@@ -1,0 +1,310 @@
+//! The servers that are copied: their snapshots, and the streams of their writes.
+//!
+//! <https://redis.io/docs/latest/operate/oss_and_stack/management/replication/> describes `PSYNC`.
+
+use std::collections::BTreeMap;
+use std::fmt::Write as _;
+use std::fs::File;
+use std::io::{BufWriter, Seek, Write};
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context, bail, ensure};
+use bytes::Bytes;
+use keyspace::names;
+use keyspace::rdb::{self, FileWriter, Record};
+use keyspace::reply::Reply;
+use parking_lot::Mutex;
+use tokio::io::AsyncBufReadExt;
+
+use super::RESTART;
+use super::connection::{
+    Connection, Endpoint, ErrorReply, Reader, array, closed, encode, invalid, string, strings,
+    succeeded,
+};
+use super::convert::show_key;
+use crate::types::clock::{Clock, SystemClock};
+
+/// Redis's default `repl-timeout`. An idle primary sends `PING` every ten seconds.
+const SILENCE_MAX: Duration = Duration::from_secs(60);
+const SCAN_COUNT: &str = "500";
+
+/// A single server, or the primary of some slots of a Redis Cluster.
+pub(super) struct Source {
+    /// The ranges of slots; empty for a single server.
+    pub(super) slots: String,
+    /// All servers that may know the primary. The last known primary is the first.
+    known: Mutex<Vec<Endpoint>>,
+}
+
+/// A place in the stream of writes.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(super) struct Position {
+    /// The replication ID.
+    pub(super) history: Arc<str>,
+    /// The number of bytes before it.
+    pub(super) offset: u64,
+}
+
+/// The data of a source.
+pub(super) struct Snapshot {
+    /// An RDB file without a name. It has not been verified.
+    pub(super) file: File,
+    /// The later writes; `None` if the source forbids `PSYNC`.
+    pub(super) stream: Option<(Connection, Position)>,
+}
+
+pub(super) fn moving() -> String {
+    format!("slots are moving in the cluster; when that is over, {RESTART}")
+}
+
+/// The primary of each set of slots, according to one server.
+async fn primaries(seed: &Endpoint) -> anyhow::Result<BTreeMap<String, Endpoint>> {
+    let mut connection = seed.connect(SILENCE_MAX).await?;
+    if connection.number("cluster", "cluster_enabled").await? != Some(1) {
+        return Ok([(String::new(), seed.clone())].into());
+    }
+    let mut ranges = BTreeMap::new();
+    for range in array(connection.call(&["CLUSTER", "SLOTS"]).await?)? {
+        let range = array(range)?;
+        let [Reply::Integer(first), Reply::Integer(last), Reply::Array(node), ..] = &range[..]
+        else {
+            bail!(invalid());
+        };
+        let (host, port) = match &node[..] {
+            [Reply::Bulk(host), Reply::Integer(port), ..] if !host.is_empty() => {
+                (str::from_utf8(host)?, port)
+            }
+            [_, Reply::Integer(port), ..] => (seed.host.as_str(), port),
+            _ => bail!(invalid()),
+        };
+        ranges.insert((*first, *last), (host.to_owned(), u16::try_from(*port)?));
+    }
+    ensure!(!ranges.is_empty(), "the cluster has no slots");
+    let mut nodes = BTreeMap::<_, String>::new();
+    for ((first, last), node) in ranges {
+        _ = write!(nodes.entry(node).or_default(), "{first}-{last},");
+    }
+    let nodes = nodes.into_iter();
+    Ok(nodes
+        .map(|((host, port), slots)| (slots, Endpoint { host, port, ..seed.clone() }))
+        .collect())
+}
+
+impl Source {
+    /// The server itself, or all primaries of its cluster.
+    pub(super) async fn discover(seed: &Endpoint) -> anyhow::Result<Vec<Self>> {
+        let primaries = primaries(seed).await.context("can't read from Redis")?;
+        let sources = primaries.iter().map(|(slots, primary)| {
+            let known = [primary, seed].into_iter().chain(primaries.values()).cloned().collect();
+            Self { slots: slots.clone(), known: Mutex::new(known) }
+        });
+        Ok(sources.collect())
+    }
+
+    pub(super) fn primary(&self) -> Endpoint {
+        self.known.lock()[0].clone()
+    }
+
+    pub(super) async fn connect(&self) -> anyhow::Result<Connection> {
+        self.primary().connect(SILENCE_MAX).await
+    }
+
+    /// Learns of a failover in a cluster.
+    pub(super) async fn locate(&self) -> anyhow::Result<()> {
+        let known = self.known.lock().clone();
+        for server in known.iter().filter(|_| !self.slots.is_empty()) {
+            if let Ok(mut primaries) = primaries(server).await {
+                let primary = primaries.remove(&self.slots);
+                self.known.lock()[0] = primary.with_context(moving)?;
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// Fails if slots move. A primary reports the keys that leave it as deleted, and we may not
+    /// follow the one that gets them.
+    pub(super) async fn check_slots(&self) -> anyhow::Result<()> {
+        if self.slots.is_empty() {
+            return Ok(());
+        }
+        let nodes = async { string(self.connect().await?.call(&["CLUSTER", "NODES"]).await?) };
+        ensure!(!nodes.await.is_ok_and(|nodes| nodes.windows(3).any(|it| it == b"->-")), moving());
+        self.locate().await
+    }
+
+    /// Asks for the stream from an offset on. Returns the words of the reply.
+    async fn psync(
+        &self,
+        history: &str,
+        offset: &str,
+    ) -> anyhow::Result<(Connection, Vec<String>)> {
+        let mut connection = self.connect().await?;
+        // Without a version, Valkey refuses to send hashes with fields that expire.
+        for words in
+            [&["REPLCONF", "capa", "eof", "capa", "psync2"][..], &["REPLCONF", "version", "9.0.0"]]
+        {
+            connection.writer.send(words).await?;
+            connection.reader.reply().await?;
+        }
+        let Reply::Status(reply) = connection.call(&["PSYNC", history, offset]).await? else {
+            bail!(invalid());
+        };
+        Ok((connection, reply.split(' ').map(str::to_owned).collect()))
+    }
+
+    /// Continues the stream. After a failover, `position` gets the new history. Returns `None` if
+    /// the source doesn't have all writes since then.
+    pub(super) async fn resume(
+        &self,
+        position: &mut Position,
+    ) -> anyhow::Result<Option<Connection>> {
+        let next = (position.offset + 1).to_string();
+        let (connection, reply) = self.psync(&position.history, &next).await?;
+        if reply[0] != "CONTINUE" {
+            return Ok(None);
+        }
+        if let Some(history) = reply.get(1) {
+            position.history = history.as_str().into();
+        }
+        Ok(Some(connection))
+    }
+
+    /// Takes a snapshot. `progress` gets the number of further bytes.
+    pub(super) async fn snapshot(&self, progress: impl Fn(usize)) -> anyhow::Result<Snapshot> {
+        let mut file = BufWriter::new(tempfile::tempfile().context("a temporary file")?);
+        let write = |bytes: &[u8]| {
+            progress(bytes.len());
+            file.write_all(bytes).context("a temporary file; TMPDIR says where")
+        };
+        let stream = match self.psync("?", "-1").await {
+            Ok((mut connection, reply)) => {
+                let [_, history, offset] = &reply[..] else { bail!(invalid()) };
+                let position =
+                    Position { history: history.as_str().into(), offset: offset.parse()? };
+                download(&mut connection.reader, write).await?;
+                Some((connection, position))
+            }
+            Err(error) if is_forbidden(&error) => {
+                tracing::warn!(
+                    "{} refuses PSYNC ({error}). Its keys are read once with SCAN, so writes from \
+                     now on may be missed",
+                    self.primary()
+                );
+                scan(self.connect().await?, write).await?;
+                None
+            }
+            Err(error) => return Err(error),
+        };
+        let mut file = file.into_inner()?;
+        file.rewind()?;
+        Ok(Snapshot { file, stream })
+    }
+}
+
+/// Whether a command is refused on purpose. Hosted services have their own words for that.
+fn is_forbidden(error: &anyhow::Error) -> bool {
+    const WORDS: [&str; 7] = [
+        "noperm",
+        "unknown",
+        "disabled",
+        "not allowed",
+        "supported",
+        "not available",
+        "restricted",
+    ];
+    let reply = error.downcast_ref::<ErrorReply>().map(|it| it.0.to_lowercase());
+    reply.is_some_and(|reply| WORDS.iter().any(|word| reply.contains(word)))
+}
+
+/// Reads the file that follows `+FULLRESYNC`. It has a length in front, or a random mark on both
+/// sides. In that case nothing follows it until we acknowledge.
+async fn download(
+    reader: &mut Reader,
+    mut write: impl FnMut(&[u8]) -> anyhow::Result<()>,
+) -> anyhow::Result<()> {
+    let header = reader.line().await?;
+    let (mark, mut left) = match header.strip_prefix(b"$EOF:") {
+        Some(mark) => (mark, usize::MAX),
+        None => (&[][..], str::from_utf8(header.strip_prefix(b"$").ok_or_else(invalid)?)?.parse()?),
+    };
+    let mut unwritten = Vec::new();
+    while left > 0 && (mark.is_empty() || unwritten != mark) {
+        let chunk = reader.input.fill_buf().await?;
+        ensure!(!chunk.is_empty(), closed());
+        let len = chunk.len().min(left);
+        unwritten.extend_from_slice(&chunk[..len]);
+        reader.input.consume(len);
+        left -= len;
+        let certain = unwritten.len().saturating_sub(mark.len());
+        write(unwritten.drain(..certain).as_slice())?;
+    }
+    Ok(())
+}
+
+/// Builds an RDB file with `SCAN` and `DUMP`. A key may be in it twice.
+async fn scan(
+    mut connection: Connection,
+    mut write: impl FnMut(&[u8]) -> anyhow::Result<()>,
+) -> anyhow::Result<()> {
+    let mut encoded = Vec::new();
+    let mut writer = FileWriter::new(&mut encoded);
+    match connection.call(&["FUNCTION", "DUMP"]).await {
+        Ok(payload) => {
+            for code in rdb::restore_libraries(&string(payload)?)? {
+                writer.write(&Record::Library(code), &mut encoded);
+            }
+        }
+        Err(error) => tracing::warn!("no functions are copied: {error}"),
+    }
+    for (name, _) in connection.info("keyspace").await? {
+        let Some(number) = name.strip_prefix("db") else { continue };
+        let database = names::database(number.as_bytes()).ok();
+        let database = database.with_context(|| format!("database {number} is not supported"))?;
+        if database > 0 {
+            connection.call(&["SELECT", number]).await?;
+        }
+        let mut cursor = Some(Bytes::from("0"));
+        while let Some(next) = cursor {
+            let page = connection.call(&[b"SCAN", &*next, b"COUNT", SCAN_COUNT.as_bytes()]).await?;
+            let [next, keys] = array(page)?.try_into().map_err(|_| invalid())?;
+            for record in dump(&mut connection, database, strings(keys)?).await? {
+                writer.write(&record, &mut encoded);
+            }
+            write(&std::mem::take(&mut encoded))?;
+            cursor = Some(string(next)?).filter(|next| next != "0");
+        }
+    }
+    writer.finish(&mut encoded);
+    write(&encoded)
+}
+
+/// Reads those of some keys that still exist.
+async fn dump(
+    connection: &mut Connection,
+    database: u8,
+    keys: Vec<Bytes>,
+) -> anyhow::Result<Vec<Record>> {
+    // Before version 7, Redis has only relative times.
+    let is_absolute = connection.call(&["PEXPIRETIME", ""]).await.is_ok();
+    let (mut commands, expiry) = (Vec::new(), if is_absolute { "PEXPIRETIME" } else { "PTTL" });
+    for key in &keys {
+        encode(&[b"DUMP", &**key], &mut commands);
+        encode(&[expiry.as_bytes(), key], &mut commands);
+    }
+    let mut replies = connection.pipeline(&commands, 2 * keys.len()).await?.into_iter();
+    let (now, mut records) = (if is_absolute { 0 } else { SystemClock.now_ms() }, Vec::new());
+    for name in keys {
+        let mut next = || succeeded(replies.next().unwrap_or(Reply::Nil));
+        let named = || format!("key {}", show_key(database, &name));
+        if let (Reply::Bulk(payload), Reply::Integer(ttl @ -1..)) =
+            (next().with_context(named)?, next()?)
+        {
+            let value = rdb::restore(&payload, None).with_context(named)?;
+            let expires = u64::try_from(ttl).ok().map(|ttl| now.saturating_add(ttl));
+            records.push(Record::Key { database, name, value, expires });
+        }
+    }
+    Ok(records)
+}

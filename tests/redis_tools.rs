@@ -1,0 +1,118 @@
+//! What tools and client libraries need besides data: discovery, statistics, functions, and
+//! invalidations for their caches.
+
+use redis::{Commands, cmd};
+
+use crate::common::resp::connect;
+use crate::common::until::until;
+use crate::common::world::{World, port_of, redis};
+
+/// The URL of another node of `sage dev`.
+fn node(first: &str, number: u16) -> String {
+    format!("http://127.0.0.1:{}", port_of(first) + number)
+}
+
+async fn until_reply(url: &str, line: &str, expected: &str) {
+    until(line, async || {
+        let reply = connect(url).call(line);
+        if reply.contains(expected) { Ok(()) } else { Err(reply) }
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn sentinel_and_cluster_clients_are_pointed_at_the_leader() {
+    let mut world = World::new();
+    let dev = world.start_dev(1).await;
+    let mut subscriber = connect(&dev.url);
+    assert_eq!(subscriber.call("SUBSCRIBE +switch-master"), "subscribe +switch-master 1");
+    for number in [1, 2] {
+        let leader = node(&dev.url, number);
+        world.sage(&dev.url, &["member", "lead", &leader]).await.exited(0);
+        let address = format!("127.0.0.1 {}", port_of(&leader));
+        for url in [0, 1, 2].map(|number| node(&dev.url, number)) {
+            until_reply(&url, "SENTINEL get-master-addr-by-name shop", &address).await;
+            until_reply(&url, "CLUSTER SLOTS", &format!("0 16383 {address}")).await;
+        }
+    }
+    let end = format!(" 127.0.0.1 {}", port_of(&dev.url) + 2);
+    while !Some(subscriber.next()).is_some_and(|it| it.contains(" shop ") && it.ends_with(&end)) {}
+    assert_eq!(connect(&dev.url).call("CLUSTER KEYSLOT {foo}.bar"), "12182");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn info_counts_the_keys_and_hits_of_all_groups_and_agrees_with_wait() {
+    let mut world = World::new();
+    let dev = world.start_dev(3).await;
+    let (mut client, mut monitor) = (connect(&dev.url), connect(&dev.url));
+    for number in 0..30 {
+        client.call(&format!("SET k{number} v{}", if number < 10 { " EX 1000" } else { "" }));
+    }
+    assert_eq!(monitor.call("MONITOR"), "OK");
+    client.call("CONFIG SET slowlog-log-slower-than 0");
+    for key in ["k1", "k2", "k3", "none"] {
+        client.call(&format!("GET {key}"));
+    }
+    assert_eq!(client.call("INCR k1"), "ERR");
+    assert!(client.call("SLOWLOG GET 1").contains("INCR k1"));
+    while !monitor.next().ends_with(r#""GET" "none""#) {}
+    let info = client.call("INFO everything");
+    for line in [
+        "db0:keys=30,expires=10",
+        "keyspace_hits:3\r",
+        "keyspace_misses:1\r",
+        "cmdstat_set:calls=30,",
+        "errorstat_ERR:count=1\r",
+    ] {
+        assert!(info.contains(line), "{line}: {info}");
+    }
+    until_reply(&dev.url, "INFO replication", "connected_slaves:2\r").await;
+    assert_eq!([client.call("WAIT 2 0"), client.call("WAITAOF 1 2 0")], ["2", "1 2"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_function_is_replaced_at_all_nodes_at_once() {
+    let mut world = World::new();
+    let dev = world.start_dev(3).await;
+    let (mut admin, mut client) = (redis(&dev.url), connect(&node(&dev.url, 1)));
+    for step in [1, 10] {
+        let add = format!("function(keys) return redis.call('INCRBY', keys[1], {step}) end");
+        let code = format!("#!lua name=lib\nredis.register_function('add', {add})");
+        cmd("FUNCTION").arg(("LOAD", "REPLACE", code)).exec(&mut admin).expect("loaded");
+        client.call("FCALL add 1 n");
+    }
+    assert_eq!((admin.get("n"), cmd("DBSIZE").query(&mut admin)), (Ok(11), Ok(1)));
+    assert_eq!(client.call("FCALL_RO add 1 n"), "ERR");
+    cmd("FUNCTION").arg(("DELETE", "lib")).exec(&mut admin).expect("deleted");
+    assert_eq!(client.call("FCALL add 1 n"), "ERR");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_cache_learns_of_writes_and_expiry_and_is_flushed_if_it_could_miss_them() {
+    let mut world = World::new();
+    let mut group = world.start_group("group", 3, &[]).await;
+    let [near, far] =
+        [world.start_coordinator([&group]).await, world.start_coordinator([&group]).await];
+    let (mut cache, mut writer) = (connect(&near.url), connect(&far.url));
+    cache.call("HELLO 3");
+    assert_eq!(cache.call("CLIENT TRACKING ON"), "OK");
+    writer.call("HSET h f v");
+    for change in ["HSET h g v", "HPEXPIRE h 1 FIELDS 1 g", "DEL h"] {
+        while cache.call("HGET h f") != "v" {}
+        writer.call("SET unread 1");
+        writer.call(change);
+        while cache.next() != "invalidate h" {}
+    }
+    group.restart_leader().await;
+    let mut cache = connect(&near.url);
+    cache.call("HELLO 3");
+    until("tracking is on", async || {
+        Some(cache.call("CLIENT TRACKING ON"))
+            .filter(|it| it == "OK")
+            .map(drop)
+            .ok_or_else(String::new)
+    })
+    .await;
+    group.kill_all();
+    assert_eq!(cache.next(), "invalidate nil");
+}
