@@ -135,6 +135,8 @@ async fn a_migration_survives_its_own_crash_and_a_failover_and_applies_each_writ
         .await;
     };
     let (_, mut first) = migrate(&world, "first", &old.url, new);
+    // The first counter may come from the snapshot, but the second one only from the stream.
+    advance().await;
     advance().await;
     first.kill();
     let (_, mut stopped) = migrate(&world, "stopped", &old.url, new);
