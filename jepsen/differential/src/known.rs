@@ -62,6 +62,8 @@ pub(crate) fn excluded(command: &Command) -> bool {
         "EVAL" | "EVAL_RO" if arg(1).contains("TONUMBER") => {
             args.iter().any(|arg| arg.parse().is_ok_and(|number: f64| number >= 2_f64.powi(63)))
         }
+        // Redis emits `expire` before `set` here, unlike for `SET`.
+        "MSETEX" => has("EXAT") || has("PXAT"),
         // The counter would overflow in Redis.
         "XSETID" => after("ENTRIESADDED").any(|count| within(count, 1 << 62, i64::MAX)),
         // Redis 8.8 truncates such an index, and replaces some element.
