@@ -94,7 +94,14 @@ impl Generator {
             let family = if self.rng.random_bool(0.7) { focus } else { self.pick(&FAMILIES) };
             self.command(family)
         });
-        Step { mode, commands: commands.collect() }
+        let mut commands: Vec<_> = commands.collect();
+        if matches!(mode, Mode::Script { eval: "EVAL_RO", .. }) {
+            commands
+                .iter_mut()
+                .filter(|it| known::is_read_only_here(it))
+                .for_each(|it| *it = command("PING"));
+        }
+        Step { mode, commands }
     }
 
     /// A command of the family, sometimes with a missing, extra or wrong argument.

@@ -101,6 +101,11 @@ pub(crate) fn excluded(command: &Command) -> bool {
     }
 }
 
+/// Whether only Redis refuses a command in a read-only script. Its `PFCOUNT` writes a cache.
+pub(crate) fn is_read_only_here(command: &Command) -> bool {
+    name(command) == "PFCOUNT"
+}
+
 /// The outcome of comparing two replies.
 #[derive(PartialEq)]
 pub(crate) enum Verdict {
