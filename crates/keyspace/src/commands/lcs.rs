@@ -56,7 +56,7 @@ pub(super) fn lcs(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
 }
 
 /// The matches, the last one first. The table keeps only a bit for each pair of prefixes: whether
-/// the first of them gives up its last byte.
+/// the first of them loses its last byte.
 fn matches(budget: &Budget, one: &[u8], other: &[u8]) -> Result<Vec<Match>> {
     let row_bytes = other.len().div_ceil(8);
     let table_bytes = one.len().saturating_mul(row_bytes);
