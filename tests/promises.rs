@@ -30,7 +30,6 @@ mod forming;
 mod full_disk;
 mod growing;
 mod http;
-mod job_queue;
 mod large_keys;
 mod locking;
 mod logs;

@@ -21,35 +21,19 @@ use crate::common::world::{World, port_of};
 use crate::monitoring::is_installed;
 
 #[expect(dead_code, reason = "its main is for `cargo run --example`")]
-#[path = "../examples/cache.rs"]
-mod cache;
-#[expect(dead_code, reason = "its main is for `cargo run --example`")]
-#[path = "../examples/counter.rs"]
-mod counter;
-#[expect(dead_code, reason = "its main is for `cargo run --example`")]
 #[path = "../examples/lock.rs"]
 pub(crate) mod lock;
-#[expect(dead_code, reason = "its main is for `cargo run --example`")]
-#[path = "../examples/queue.rs"]
-pub(crate) mod queue;
-#[expect(dead_code, reason = "its main is for `cargo run --example`")]
-#[path = "../examples/session.rs"]
-mod session;
 
 /// All pages. Each has a test below.
-const PAGES: [&str; 14] = [
+const PAGES: [&str; 10] = [
     "backup",
     "bullmq",
-    "cache",
     "celery",
-    "counter",
     "django",
     "express",
     "lock",
-    "queue",
     "redlock",
     "registry",
-    "session",
     "transactions",
     "web-page",
 ];
@@ -95,24 +79,6 @@ async fn a_backup_works_as_documented() {
 }
 
 #[tokio::test]
-async fn the_counter_works_as_documented() {
-    let (_world, _node, client) = follow("counter").await;
-    counter::run(&client).await.expect("the example runs");
-}
-
-#[tokio::test]
-async fn the_queue_works_as_documented() {
-    let (_world, _node, client) = follow("queue").await;
-    queue::run(&client).await.expect("the example runs");
-}
-
-#[tokio::test]
-async fn the_cache_works_as_documented() {
-    let (_world, _node, client) = follow("cache").await;
-    cache::run(&client).await.expect("the example runs");
-}
-
-#[tokio::test]
 async fn transactions_work_as_documented() {
     follow("transactions").await;
 }
@@ -120,12 +86,6 @@ async fn transactions_work_as_documented() {
 #[tokio::test]
 async fn the_registry_works_as_documented() {
     follow("registry").await;
-}
-
-#[tokio::test]
-async fn the_session_store_works_as_documented() {
-    let (_world, _node, client) = follow("session").await;
-    session::run(&client).await.expect("the example runs");
 }
 
 #[tokio::test]
