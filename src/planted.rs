@@ -90,7 +90,7 @@ bugs! {
     HangingDisk = "hanging-disk",
     /// One of a hundred values is applied with one bit of its last digit flipped, on one replica,
     /// and only in memory. Breaks: replicas that apply the same log have the same state. Visible as
-    /// a different hash at the same `applied`, until the other replicas make this one condemn
+    /// a different hash at the same `applied`, until the other replicas make this one quarantine
     /// itself; as `differs` in their `/status`; and as a value that was never written, in stale
     /// reads from this replica and while it leads.
     FlipBit = "flip-bit",

@@ -196,8 +196,8 @@ impl Server {
     pub(crate) async fn stop(self, hand_over: bool) {
         let replicas: Vec<_> = self.replicas.into_iter().filter_map(Hosted::release).collect();
         join_all(replicas.iter().map(async |replica| {
-            if replica.is_condemned() {
-                // A condemned leader would send its wrong state to others.
+            if replica.is_quarantined() {
+                // A quarantined leader would send its wrong state to others.
                 replica.shutdown().await;
             } else if hand_over {
                 replica.group.transfer_leadership().await;

@@ -10,7 +10,7 @@ use crate::common::world::World;
 use crate::http::fake_kv::{Fake, Server};
 
 /// A URL where no server listens.
-const NOBODY: &str = "http://127.0.0.1:1";
+const UNREACHABLE: &str = "http://127.0.0.1:1";
 
 #[tokio::test]
 async fn keys_are_written_read_and_deleted() {
@@ -311,7 +311,7 @@ async fn a_server_error_is_exit_2() {
         (&["put", "k", "v", "-o", "json"], "unavailable"),
         (&["get", "k", "--output=json"], "unavailable"),
         (&["get", "-o", "json"], "failed"),
-        (&["get", "k", "-o", "json", "--url", NOBODY], "unreachable"),
+        (&["get", "k", "-o", "json", "--url", UNREACHABLE], "unreachable"),
     ];
     for (args, code) in cases {
         let ended = world.sage(&server.url, args).await;
@@ -391,7 +391,7 @@ async fn an_invalid_variable_is_named_in_the_error() {
         (&["get", "k", "--timeout", "62s"], ("SAGE_TIMEOUT", "1s"), "--timeout must be"),
     ];
     for (args, variable, words) in cases {
-        world.sage_with(NOBODY, args, &[variable]).await.refused(&[words]);
+        world.sage_with(UNREACHABLE, args, &[variable]).await.refused(&[words]);
     }
 }
 

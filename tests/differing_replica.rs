@@ -18,12 +18,12 @@ async fn start_group(world: &mut World, replicas: usize, flags: &[&str]) -> Grou
     group
 }
 
-/// Waits until the first replica reports that it is condemned.
-async fn until_condemned(group: &Group) {
-    until("the replica is condemned", async || {
+/// Waits until the first replica reports that it is quarantined.
+async fn until_quarantined(group: &Group) {
+    until("the replica is quarantined", async || {
         let reason = group.http.ready(group.url(0)).await.err().unwrap_or_default();
-        let condemned = reason.contains("damaged") && reason.contains("condemned");
-        if condemned { Ok(()) } else { Err(reason) }
+        let quarantined = reason.contains("corrupt") && reason.contains("quarantined");
+        if quarantined { Ok(()) } else { Err(reason) }
     })
     .await;
 }
@@ -39,11 +39,11 @@ async fn a_replica_whose_state_differs_rejoins_with_the_state_of_the_others() {
     let mut group = start_group(&mut world, 3, &["--quorum", "2"]).await;
     let old = group.status(0).await.expect("a status").node;
     let load = Load::start("w", group.urls(), 8);
-    until_condemned(&group).await;
+    until_quarantined(&group).await;
     // It is killed before it can give up its data, and must not return as if nothing had happened.
     group.kill(0);
-    assert!(group.data(0).join("CONDEMNED").exists(), "the verdict was not written to disk");
-    assert!(!group.data(0).join("wal.damaged-1").exists(), "the group may need the data");
+    assert!(group.data(0).join("QUARANTINED").exists(), "the verdict was not written to disk");
+    assert!(!group.data(0).join("wal.corrupt-1").exists(), "the group may need the data");
     // The other replicas exchange their results, so at least one of them knows.
     let witness = until("another replica reports the difference", async || {
         for at in [1, 2] {
@@ -61,10 +61,10 @@ async fn a_replica_whose_state_differs_rejoins_with_the_state_of_the_others() {
 
     group.nodes[0].launch.env.clear();
     group.start(0);
-    until_condemned(&group).await;
+    until_quarantined(&group).await;
     group.until_all_vote().await;
     assert_ne!(group.until_caught_up(0).await.node, old, "the replica has its old identity");
-    assert!(group.data(0).join("wal.damaged-1").exists(), "the old data was deleted");
+    assert!(group.data(0).join("wal.corrupt-1").exists(), "the old data was deleted");
     load.until_more(600).await;
     let written = load.stop().await;
     assert_same_hash(&group).await;
@@ -96,7 +96,7 @@ async fn a_leader_whose_state_differs_steps_down_and_rejoins_without_a_restart()
     let before = group.status(0).await.expect("a status");
     assert_eq!(before.leader, Some(before.node), "the first replica does not lead");
     let load = Load::start("w", group.urls(), 8);
-    until_condemned(&group).await;
+    until_quarantined(&group).await;
     load.until_more(100).await;
     let written = load.stop().await;
     until("the replica is a new member", async || {
@@ -130,6 +130,6 @@ async fn two_differing_replicas_without_a_majority_report_it_and_continue() {
     for at in 0..2 {
         world.http.ready(group.url(at)).await.expect("the replica is ready");
         assert!(group.log(at).contains("TWO REPLICAS DIFFER"), "{}", group.log(at));
-        assert!(!group.data(at).join("CONDEMNED").exists());
+        assert!(!group.data(at).join("QUARANTINED").exists());
     }
 }

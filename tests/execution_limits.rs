@@ -10,7 +10,7 @@ use crate::common::node::Node;
 use crate::common::resp::connect;
 use crate::common::world::{World, redis};
 use crate::execution::{dev, pair, replicated, with_one_and_three_groups};
-use crate::strangers::memory_kb;
+use crate::hostile_clients::memory_kb;
 
 const MIB: usize = 1 << 20;
 /// A request executes for at most 3 s. The rest is for a busy machine.

@@ -93,7 +93,7 @@ impl Drop for Mounted {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_full_disk_damages_nothing_and_puts_succeed_when_it_has_room() {
+async fn a_full_disk_corrupts_nothing_and_puts_succeed_when_it_has_capacity() {
     let mut world = World::new();
     let mut group = world.group("group", 1, &["--min-free-disk", "64MiB"]);
     let Some(_mounted) = Mounted::new(group.data(0), "256m") else {
@@ -117,7 +117,7 @@ async fn a_full_disk_damages_nothing_and_puts_succeed_when_it_has_room() {
     group.kill(0);
     group.start(0);
     assert_eq!(exit_code(&mut group.nodes[0]).await, Some(2));
-    assert!(!group.log(0).contains("damaged"), "{}", group.log(0));
+    assert!(!group.log(0).contains("corrupt"), "{}", group.log(0));
     std::fs::remove_file(rest).expect("the file exists");
     group.start(0);
     group.until_ready().await;
@@ -131,7 +131,7 @@ async fn a_full_disk_damages_nothing_and_puts_succeed_when_it_has_room() {
 
 /// Other programs may use the space that the server keeps free.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_follower_on_a_full_disk_exits_and_catches_up_when_the_disk_has_room() {
+async fn a_follower_on_a_full_disk_exits_and_catches_up_when_the_disk_has_capacity() {
     const FOLLOWER: usize = 2;
     let mut world = World::new();
     let mut group = world.group("group", 3, &["--quorum", "2", "--min-free-disk", "1MiB"]);

@@ -186,7 +186,7 @@ async fn groups_join_and_leave<const N: usize>(replicas: [usize; N], keys: usize
     let everyone = ["red", "green", "blue"][..N].iter().chain([&"yellow"]).copied();
     let everyone: BTreeSet<&str> = everyone.collect();
     // Clients use all CPU time.
-    let patience = Duration::from_millis(60_000 + 2 * keys as u64);
+    let timeout = Duration::from_millis(60_000 + 2 * keys as u64);
     for (change, gone) in [
         (format!("add={}", yellow.url(0)), &[][..]),
         ("remove=red".into(), &["red"]),
@@ -200,7 +200,7 @@ async fn groups_join_and_leave<const N: usize>(replicas: [usize; N], keys: usize
             if ring["done"] == true {
                 break ring["groups"].take();
             }
-            assert!(start.elapsed() < patience, "{ring}");
+            assert!(start.elapsed() < timeout, "{ring}");
         };
         let groups = groups.as_array().expect("groups").iter();
         let mut names: BTreeSet<&str> = gone.iter().copied().collect();

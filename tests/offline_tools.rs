@@ -1,4 +1,4 @@
-//! `sage check`, `dump` and `repair` find damage without a server, and delete the only copy of data
+//! `sage check`, `dump` and `repair` find corruption without a server, and delete the only copy of data
 //! only on a command that names the loss.
 
 use std::path::Path;
@@ -76,7 +76,7 @@ async fn intact_data_is_reported_as_intact_and_not_changed() {
     assert!(before == logs(), "the log was changed");
 
     let repair = ["repair", text(&data), "--lose-after", "1"];
-    world.sage("", &repair).await.refused(&["not damaged"]);
+    world.sage("", &repair).await.refused(&["not corrupt"]);
     world.sage("", &["check", "nowhere"]).await.refused(&["nowhere"]);
     world.sage("", &["check", "."]).await.refused(&["holds no data"]);
     group.start(0);
@@ -86,7 +86,7 @@ async fn intact_data_is_reported_as_intact_and_not_changed() {
 }
 
 #[tokio::test]
-async fn damage_to_the_last_batch_is_not_reported_as_a_torn_write() {
+async fn corruption_to_the_last_batch_is_not_reported_as_a_torn_write() {
     let mut world = World::new();
     let group = killed(&mut world, 3).await;
     let data = group.data(0);
@@ -98,7 +98,7 @@ async fn damage_to_the_last_batch_is_not_reported_as_a_torn_write() {
 }
 
 #[tokio::test]
-async fn a_dump_shows_entries_and_damage() {
+async fn a_dump_shows_entries_and_corruption() {
     let mut world = World::new();
     let group = killed(&mut world, 3).await;
     let segment = files(&group.data(0), "wal", "log").remove(0);
@@ -114,7 +114,7 @@ async fn a_dump_shows_entries_and_damage() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_single_damaged_replica_names_the_loss_and_continues_after_a_repair() {
+async fn a_single_corrupt_replica_names_the_loss_and_continues_after_a_repair() {
     const KEYS: u64 = 40;
     const LOST: u64 = 10;
     let mut world = World::new();
@@ -142,7 +142,7 @@ async fn a_single_damaged_replica_names_the_loss_and_continues_after_a_repair() 
     let (_, command) = error.split_once("sage repair ").expect("a command");
     let command: Vec<&str> = ["repair"].into_iter().chain(command.split_whitespace()).collect();
     world.sage("", &command).await.exited(0);
-    assert!(data.join("old-data/wal").exists(), "the damaged log was deleted");
+    assert!(data.join("old-data/wal").exists(), "the corrupt log was deleted");
     check(&world, &data, 0).await;
 
     group.start(0);
@@ -178,7 +178,7 @@ async fn a_replica_without_its_log_serves_its_snapshot_and_new_writes() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_damaged_snapshot_loses_nothing_while_the_log_is_complete() {
+async fn a_corrupt_snapshot_loses_nothing_while_the_log_is_complete() {
     let mut world = World::new();
     let mut group = killed(&mut world, 0).await;
     group.start(0);
@@ -216,7 +216,7 @@ async fn a_member_of_a_larger_group_is_not_repaired() {
     assert!(!data.join("old-data").exists(), "a refused repair changed the data");
 }
 
-/// The damage hides who was in the group at first, but not that others have joined it since.
+/// The corruption hides who was in the group at first, but not that others have joined it since.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_first_member_of_a_group_that_has_grown_is_not_repaired() {
     let mut world = World::new();

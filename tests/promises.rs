@@ -13,8 +13,8 @@ mod bounded_disk;
 mod cli;
 mod consistency;
 mod console;
+mod corrupt_replica;
 mod crowds;
-mod damaged_replica;
 mod dead_log;
 mod dev;
 #[cfg(feature = "planted-bugs")]
@@ -29,6 +29,7 @@ mod fencing;
 mod forming;
 mod full_disk;
 mod growing;
+mod hostile_clients;
 mod http;
 mod large_keys;
 mod locking;
@@ -59,7 +60,6 @@ mod seats;
 mod self_report;
 mod startup;
 mod stopping;
-mod strangers;
 mod tls;
 mod transactions;
 #[cfg(feature = "planted-bugs")]

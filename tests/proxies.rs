@@ -8,9 +8,13 @@ use crate::common::until::until;
 use crate::common::world::World;
 
 /// A URL where no proxy listens.
-const NOBODY: &str = "http://127.0.0.1:9";
-const EVERYWHERE: [(&str, &str); 4] =
-    [("http_proxy", NOBODY), ("HTTP_PROXY", NOBODY), ("all_proxy", NOBODY), ("ALL_PROXY", NOBODY)];
+const UNREACHABLE: &str = "http://127.0.0.1:9";
+const EVERYWHERE: [(&str, &str); 4] = [
+    ("http_proxy", UNREACHABLE),
+    ("HTTP_PROXY", UNREACHABLE),
+    ("all_proxy", UNREACHABLE),
+    ("ALL_PROXY", UNREACHABLE),
+];
 
 fn set_proxies(node: &mut Node) {
     node.launch.env.extend(EVERYWHERE.map(|(name, proxy)| (name.into(), proxy.into())));
@@ -64,15 +68,16 @@ async fn an_error_of_a_proxy_names_the_proxy() {
     let world = World::new();
     let refusing = refusing_proxy();
     let (url, get) = ("http://sage.invalid:4000", ["get", "k"]);
-    for (name, proxy) in [("http_proxy", NOBODY), ("ALL_PROXY", NOBODY), ("http_proxy", &refusing)]
+    for (name, proxy) in
+        [("http_proxy", UNREACHABLE), ("ALL_PROXY", UNREACHABLE), ("http_proxy", &refusing)]
     {
         let ended = world.sage_with(url, &get, &[(name, proxy)]).await;
         ended.refused(&[url, &format!("through the proxy {proxy}")]);
     }
     // In a CGI program, `HTTP_PROXY` is the `Proxy` header of a client.
-    let cgi = [("REQUEST_METHOD", "GET"), ("HTTP_PROXY", NOBODY)];
+    let cgi = [("REQUEST_METHOD", "GET"), ("HTTP_PROXY", UNREACHABLE)];
     let ended = world.sage_with(url, &get, &cgi).await;
-    assert!(!ended.stderr.contains(NOBODY), "{ended:?}");
+    assert!(!ended.stderr.contains(UNREACHABLE), "{ended:?}");
 }
 
 #[tokio::test]
@@ -80,20 +85,20 @@ async fn servers_use_the_proxy_of_their_flag() {
     let mut world = World::new();
     let group = world.start_group("group", 1, &[]).await;
     let mut coordinator = world.coordinator(group.urls());
-    coordinator.launch.args.extend(["--proxy".into(), NOBODY.into()]);
+    coordinator.launch.args.extend(["--proxy".into(), UNREACHABLE.into()]);
     coordinator.start().expect("the coordinator can be started");
     until("the coordinator logs that it can't reach the proxy", async || {
         let log = std::fs::read_to_string(coordinator.launch.log()).unwrap_or_default();
-        let named = log.contains(&format!("{} (through the proxy {NOBODY})", group.url(0)));
+        let named = log.contains(&format!("{} (through the proxy {UNREACHABLE})", group.url(0)));
         if named { Ok(()) } else { Err(log) }
     })
     .await;
 
-    let mut group = world.group("proxied", 2, &["--proxy", NOBODY]);
+    let mut group = world.group("proxied", 2, &["--proxy", UNREACHABLE]);
     group.start(0);
     until("the replica logs that it can't reach the proxy", async || {
         let log = group.log(0);
-        let named = log.contains(&format!("{} (through the proxy {NOBODY})", group.url(1)));
+        let named = log.contains(&format!("{} (through the proxy {UNREACHABLE})", group.url(1)));
         if named { Ok(()) } else { Err(log) }
     })
     .await;

@@ -4,7 +4,7 @@ use redis::{Commands, Msg};
 use rustix::process::Signal;
 
 use crate::common::resp::{connect, log_in, until_secure};
-use crate::common::until::{PATIENCE, until};
+use crate::common::until::{TIMEOUT, until};
 use crate::common::world::{World, redis};
 use crate::tls::certificates;
 
@@ -15,7 +15,7 @@ async fn messages_reach_other_nodes_in_order_while_leaders_are_killed() {
     let two = world.start_coordinator([&group]).await;
     let (mut listening, mut publisher) = (redis(&one.url), redis(&two.url));
     let mut subscriber = listening.as_pubsub();
-    subscriber.set_read_timeout(Some(PATIENCE)).expect("a timeout");
+    subscriber.set_read_timeout(Some(TIMEOUT)).expect("a timeout");
     subscriber.subscribe("news").expect("subscribed");
     let mut sent: Vec<u32> = Vec::new();
     for number in 0..60 {
@@ -45,7 +45,7 @@ async fn subscribers_learn_which_keys_change_and_expire() {
     let two = world.start_coordinator(&groups).await;
     let (mut listening, mut writer) = (redis(&one.url), redis(&two.url));
     let mut subscriber = listening.as_pubsub();
-    subscriber.set_read_timeout(Some(PATIENCE)).expect("a timeout");
+    subscriber.set_read_timeout(Some(TIMEOUT)).expect("a timeout");
     subscriber.psubscribe("__keyevent@0__:*").expect("subscribed");
     writer.set::<_, _, ()>("k", "v").expect("written");
     writer.del::<_, ()>("k").expect("deleted");

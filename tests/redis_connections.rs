@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use redis::{Commands, cmd};
 
-use crate::common::until::PATIENCE;
+use crate::common::until::TIMEOUT;
 use crate::common::world::{World, redis};
 
 /// A client that shows the protocol as it is.
@@ -16,8 +16,8 @@ impl Raw {
     pub(crate) fn connect(url: &str) -> std::io::Result<Self> {
         let socket = TcpStream::connect(url.trim_start_matches("http://"))?;
         socket.set_nodelay(true)?;
-        socket.set_read_timeout(Some(PATIENCE))?;
-        socket.set_write_timeout(Some(PATIENCE))?;
+        socket.set_read_timeout(Some(TIMEOUT))?;
+        socket.set_write_timeout(Some(TIMEOUT))?;
         Ok(Self(BufReader::new(socket)))
     }
 

@@ -1,4 +1,4 @@
-//! A running replica finds damage to files that nobody reads, and repairs it from memory.
+//! A running replica finds corruption to files that nobody reads, and repairs it from memory.
 
 use sagedb::types::http::ReplicaStatus;
 
@@ -24,7 +24,7 @@ async fn restart_repaired(world: &World, group: &mut Group, at: usize, before: &
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_damaged_segment_is_found_and_replaced_by_a_snapshot() {
+async fn a_corrupt_segment_is_found_and_replaced_by_a_snapshot() {
     let mut world = World::new();
     let mut group = world.start_group("group", 3, &["--scrub-interval", "200ms"]).await;
     // More than a segment, but not enough for a snapshot.
@@ -34,14 +34,14 @@ async fn a_damaged_segment_is_found_and_replaced_by_a_snapshot() {
     }
     let victim = group.follower().await;
     let before = group.until_caught_up(victim).await;
-    assert_eq!(before.purged, None, "the log was purged before the damage");
-    let damaged = files(&group.data(victim), "wal", "log").remove(0);
-    flip(&damaged, 5 << 20);
-    until_logged(&group, victim, "the damaged segment is replaced").await;
-    assert!(group.log(victim).contains("the log is damaged on disk"));
-    until("the damaged segment is deleted", async || {
+    assert_eq!(before.purged, None, "the log was purged before the corruption");
+    let corrupt = files(&group.data(victim), "wal", "log").remove(0);
+    flip(&corrupt, 5 << 20);
+    until_logged(&group, victim, "the corrupt segment is replaced").await;
+    assert!(group.log(victim).contains("the log is corrupt on disk"));
+    until("the corrupt segment is deleted", async || {
         let segments = files(&group.data(victim), "wal", "log");
-        if segments.contains(&damaged) { Err(format!("{segments:?}")) } else { Ok(()) }
+        if segments.contains(&corrupt) { Err(format!("{segments:?}")) } else { Ok(()) }
     })
     .await;
     restart_repaired(&world, &mut group, victim, &before).await;
@@ -52,9 +52,9 @@ async fn a_damaged_segment_is_found_and_replaced_by_a_snapshot() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_damaged_snapshot_is_found_and_written_again() {
+async fn a_corrupt_snapshot_is_found_and_written_again() {
     let mut world = World::new();
-    // The writes below are enough for one snapshot: another one would replace the damaged file.
+    // The writes below are enough for one snapshot: another one would replace the corrupt file.
     let flags = ["--scrub-interval", "200ms", "--snapshot-log-size", "128KiB"];
     let mut group = world.start_group("group", 1, &flags).await;
     let value = "x".repeat(4096);
@@ -65,7 +65,7 @@ async fn a_damaged_snapshot_is_found_and_written_again() {
     let before = group.status(0).await.expect("a status");
     let newest = files(&group.data(0), "snapshot", "snap").pop().expect("a snapshot");
     flip(&newest, 150);
-    until_logged(&group, 0, "the damaged snapshot is replaced").await;
+    until_logged(&group, 0, "the corrupt snapshot is replaced").await;
     restart_repaired(&world, &mut group, 0, &before).await;
     for key in 0..40 {
         let got = world.http.get(group.url(0), &format!("k{key}")).await.expect(200);

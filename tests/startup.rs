@@ -39,7 +39,7 @@ async fn an_unusable_data_directory_is_named_in_the_error() {
 }
 
 #[tokio::test]
-async fn data_that_is_in_use_or_of_another_group_is_refused_and_not_damaged() {
+async fn data_that_is_in_use_or_of_another_group_is_refused_and_not_corrupt() {
     let mut world = World::new();
     let mut group = world.start_group("group", 1, &["--id", "red"]).await;
     let (port, data) = (world.port().to_string(), group.data(0).display().to_string());

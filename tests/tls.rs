@@ -21,7 +21,7 @@ use crate::common::metrics::Metrics;
 use crate::common::node::Node;
 use crate::common::until::until;
 use crate::common::world::{World, port_of, sage};
-use crate::strangers::{self, Authority};
+use crate::hostile_clients::{self, Authority};
 
 /// Makes an authority in a directory, and certificates for some hosts.
 pub(crate) async fn certificates(world: &World, directory: &str, hosts: &str) {
@@ -102,7 +102,7 @@ async fn a_cluster_speaks_tls_with_its_clients_and_among_itself() {
 #[tokio::test]
 async fn a_server_warns_before_its_certificate_expires_and_if_others_can_read_its_key() {
     let (mut world, ours) = (World::new(), Authority::new("ours"));
-    let (node, _) = strangers::start(&mut world, &ours, 20).await;
+    let (node, _) = hostile_clients::start(&mut world, &ours, 20).await;
     let path = |name: &str| world.directory().join("certs").join(name);
     let client = http(Some(&path("ca.pem"))).expect("an authority").build().expect("a client");
     let days_left = async || {
@@ -133,7 +133,7 @@ async fn a_server_warns_before_its_certificate_expires_and_if_others_can_read_it
 #[tokio::test]
 async fn the_status_asks_for_a_new_certificate_if_that_of_a_member_has_expired() {
     let (mut world, ours) = (World::new(), Authority::new("ours"));
-    let (mut replica, _) = strangers::start(&mut world, &ours, 4000).await;
+    let (mut replica, _) = hostile_clients::start(&mut world, &ours, 4000).await;
     let mut coordinator = world.coordinator([&replica.url]);
     coordinator.secure("certs", "a", None);
     coordinator.start().expect("the coordinator can be started");

@@ -151,11 +151,11 @@ groups:
             If this ends within 20 minutes, the group has replaced the wrong replica: test the memory of
             its machine. If it does not, stop writing and copy all data directories (see "Replicas differ").
 
-      - alert: SageDamageFound
-        expr: increase(sage_damage_found_total[1h]) > 0
+      - alert: SageCorruptionFound
+        expr: increase(sage_corruption_found_total[1h]) > 0
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} found a damaged {{ $labels.file }} on its disk"
+          summary: "{{ $labels.instance }} found a corrupt {{ $labels.file }} on its disk"
           description: >-
             The replica replaces the file from memory, so nothing is lost. But the disk returned other
             data than was written: check it, and replace it if this happens again.

@@ -26,7 +26,7 @@ tests:
       - {series: 'sage_raft_leader_changes_total{job="sage",group="red",instance="r1"}', values: 7x99 stale _x2 1x80}
       - {series: 'sage_staleness_seconds{job="sage",group="red",instance="r1"}', values: 0x99 stale _x2 200x1 0x80}
       - {series: 'sage_state_differs{job="sage",group="red",instance="r1"}', values: 0x99 stale _x2 0x80}
-      - {series: 'sage_damage_found_total{job="sage",group="red",instance="r1",file="log"}', values: 1x99 stale _x2 0x80}
+      - {series: 'sage_corruption_found_total{job="sage",group="red",instance="r1",file="log"}', values: 1x99 stale _x2 0x80}
       - {series: 'sage_disk_free_bytes{job="sage",group="red",instance="r1"}', values: 90000000000x180}
       - {series: 'sage_disk_reserve_bytes{job="sage",group="red",instance="r1"}', values: 200000000x180}
       - {series: 'sage_memory_bytes{job="sage",group="red",instance="r1"}', values: 0+1000x180}
@@ -211,13 +211,13 @@ tests:
   # A restart sets the counter back.
   - interval: 1m
     input_series:
-      - {series: 'sage_damage_found_total{job="sage",group="red",instance="r1",file="log"}', values: 3x4 0x4 1x9}
+      - {series: 'sage_corruption_found_total{job="sage",group="red",instance="r1",file="log"}', values: 3x4 0x4 1x9}
     promql_expr_test:
       - {eval_time: 9m, expr: *firing}
       - eval_time: 10m
         expr: *firing
         exp_samples:
-          - labels: ALERTS{alertname="SageDamageFound",alertstate="firing",severity="warning",job="sage",group="red",instance="r1",file="log"}
+          - labels: ALERTS{alertname="SageCorruptionFound",alertstate="firing",severity="warning",job="sage",group="red",instance="r1",file="log"}
             value: 1
 
   # In GiB: the reserve is 1, and 5 are free.

@@ -54,8 +54,8 @@ fn a_run_that_proves_nothing_ends_with_2() {
 
 #[test]
 fn a_file_that_is_no_history_ends_with_2() {
-    let mut damaged = history(1);
-    damaged[3]["event"]["stage"] = json!("begun");
-    assert_check(&damaged, 2, "line 4");
+    let mut corrupt = history(1);
+    corrupt[3]["event"]["stage"] = json!("begun");
+    assert_check(&corrupt, 2, "line 4");
     assert_check(&[], 2, "not the history of a run");
 }

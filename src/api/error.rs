@@ -75,7 +75,7 @@ pub(super) fn invalid(name: &str, reason: impl Into<String>) -> Error {
 }
 
 /// The response to a process without a certificate that asks for the protocol between processes.
-pub(crate) fn refuse_stranger() -> Response {
+pub(crate) fn refuse_unauthenticated() -> Response {
     let error = "only processes with a certificate of the cluster's authority may connect here; \
                  check --tls-cert and --tls-ca of the other process";
     let body = error_body(Code::CertificateRequired.as_str(), error, None);

@@ -82,7 +82,7 @@ pub use backup::GroupBackup;
 pub(crate) use body::drain_unread_body;
 pub use counters::Counters;
 pub(crate) use cross_origin::refuse_page;
-pub(crate) use error::{refuse_connection, refuse_stranger};
+pub(crate) use error::{refuse_connection, refuse_unauthenticated};
 pub use pool::Pool;
 pub(crate) use pool::{COUNTED_BYTES_MIN, Permit, RECEIVED, UNSENT};
 pub(crate) use routes::refusing_router;

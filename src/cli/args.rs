@@ -117,7 +117,7 @@ impl RemoteArgs {
     }
 
     /// How long a command waits for a change that the cluster makes, if nobody responds.
-    pub(super) fn patience(&self) -> Duration {
+    pub(super) fn timeout(&self) -> Duration {
         6 * self.timeout
     }
 

@@ -37,7 +37,7 @@ const BACKUP_ATTEMPTS: u32 = 5;
 /// The requests with lines that are in flight.
 const RESTORES_IN_FLIGHT: usize = 8;
 /// How long a request is sent again while the cluster can't take it.
-const RESTORE_PATIENCE: Duration = Duration::from_secs(60);
+const RESTORE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Save all keys to a file while the cluster serves
 ///
@@ -90,7 +90,7 @@ struct VerifyArgs {
 /// Write the keys of a backup, of an RDB file of Redis, or of another program to a cluster
 ///
 /// The cluster may have other groups and replicas than the one that was saved. Keys keep their
-/// versions, times and types. Nothing is written if the file is damaged or incomplete. If the
+/// versions, times and types. Nothing is written if the file is corrupt or incomplete. If the
 /// command is interrupted, run it again as its error says.
 ///
 /// Other programs write a line of JSON for each key. It needs a `key` and a `value`, and may have a
@@ -295,7 +295,7 @@ impl RestoreArgs {
     pub(super) async fn run(self) -> anyhow::Result<ExitCode> {
         let client = self.remote.client()?;
         let named = || self.file.display().to_string();
-        // It is read twice, so that a damaged file writes nothing.
+        // It is read twice, so that a corrupt file writes nothing.
         let mut input = Input::repeatable(&self.file).with_context(named)?;
         if input.is_rdb().with_context(named)? {
             let (limit, mut progress) =
@@ -404,7 +404,7 @@ async fn send(client: &Client, lines: Bytes, merge: Merge) -> Result<RestoredBod
         match client.restore(lines.clone(), merge).await {
             Err(error)
                 if (error.may_try_another() || error.outcome() == WriteOutcome::Unknown)
-                    && begun.elapsed() < RESTORE_PATIENCE =>
+                    && begun.elapsed() < RESTORE_TIMEOUT =>
             {
                 tracing::debug!(%error, "sending the lines again");
                 sleep(pause).await;

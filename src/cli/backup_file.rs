@@ -180,7 +180,7 @@ impl Checker {
             let sha256 = self.digest.hex();
             ensure!(
                 (footer.keys, &footer.sha256) == (self.keys, &sha256),
-                "it is damaged or was changed: its checksum is wrong"
+                "it is corrupt or was changed: its checksum is wrong"
             );
             self.footer = Some(footer);
             return Ok(false);

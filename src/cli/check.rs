@@ -14,7 +14,7 @@ use crate::types::ids::{Index, LogId};
 /// Verify the data directory of a stopped replica
 ///
 /// Reads every byte of the log and the snapshots, and changes nothing. Exits with 0 if all data is
-/// intact, 1 if some is damaged, and 2 if it can't be checked.
+/// intact, 1 if some is corrupt, and 2 if it can't be checked.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Example: check a backup, or a disk that may have failed
@@ -57,7 +57,7 @@ fn show(report: &Report) -> String {
         let state = if snapshot.ok {
             format!("up to {}, {keys} keys, {bytes}", show_id(snapshot.last))
         } else {
-            format!("{} is damaged", snapshot.file.display())
+            format!("{} is corrupt", snapshot.file.display())
         };
         ("snapshot", state)
     }));
@@ -68,7 +68,7 @@ fn show(report: &Report) -> String {
     text + &if report.ok {
         "ok: every byte of log and snapshots is as it was written\n".into()
     } else {
-        format!("damaged: {}\n", report.cure())
+        format!("corrupt: {}\n", report.cure())
     }
 }
 
@@ -76,10 +76,10 @@ fn show_id(id: Option<LogId>) -> String {
     or_dash(id.map(|id| format!("entry {} of term {}", id.index, id.term)))
 }
 
-/// Accept the loss of damaged data in a group of one
+/// Accept the loss of corrupt data in a group of one
 ///
 /// The replica must not be running. Everything after --lose-after is lost: pass the entry that
-/// `sage check` shows. The damaged files are moved aside, not deleted.
+/// `sage check` shows. The corrupt files are moved aside, not deleted.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Example: the only replica of a group, without a backup
@@ -95,9 +95,9 @@ pub(super) struct RepairArgs {
 
 impl RepairArgs {
     pub(super) async fn run(self) -> anyhow::Result<ExitCode> {
-        let damaged = repair(&self.dir, self.lose_after).await?;
+        let corrupt = repair(&self.dir, self.lose_after).await?;
         print_line(&format!("repaired: everything up to entry {} is kept", self.lose_after))?;
-        print_line(&format!("the damaged data is in {}", damaged.display()))?;
+        print_line(&format!("the corrupt data is in {}", corrupt.display()))?;
         Ok(ExitCode::SUCCESS)
     }
 }

@@ -20,8 +20,8 @@ use crate::types::log::Payload;
 
 /// Show the contents of a data file
 ///
-/// Prints one line for each record, also of a damaged file. Exits with 0 if the file is intact, 1
-/// if it is damaged, and 2 if it can't be read.
+/// Prints one line for each record, also of a corrupt file. Exits with 0 if the file is intact, 1
+/// if it is corrupt, and 2 if it can't be read.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Example: the log and the state of a stopped replica
@@ -137,7 +137,7 @@ fn dump_snapshot(file: &Path, format: Format) -> anyhow::Result<ExitCode> {
     printed?;
     match shown {
         Ok(_) => Ok(ExitCode::SUCCESS),
-        Err(error @ snapshot::SnapshotError::Damaged { .. }) => {
+        Err(error @ snapshot::SnapshotError::Corrupt { .. }) => {
             let body = json!({"part": "unreadable", "why": error.to_string()});
             format.print(&body, |_| format!("UNREADABLE from here on: {error}"))?;
             Ok(ExitCode::FAILURE)

@@ -252,7 +252,7 @@ async fn complete(
     let (mut shown, mut heard) = (String::new(), Instant::now());
     loop {
         let response = client.change_members(change, group).await;
-        let is_late = heard.elapsed() > remote.patience();
+        let is_late = heard.elapsed() > remote.timeout();
         let waiting = match response {
             Ok(body) if body.done => {
                 end_progress();

@@ -3,7 +3,7 @@
 //! Each command is a clap struct that turns its flags into checked options or a request, and prints
 //! the result. Results go to stdout; logs and errors go to stderr, an error as one line. A command
 //! exits with 0 if it succeeded, 1 if the answer is no (no value, a condition that did not hold,
-//! damaged data, no leader), and 2 if its arguments are invalid or it failed. `docs/cli.md` lists
+//! corrupt data, no leader), and 2 if its arguments are invalid or it failed. `docs/cli.md` lists
 //! every flag, variable and exit code.
 
 mod args;
@@ -186,7 +186,7 @@ pub fn run() -> ExitCode {
 /// Ends the process at a panic on any thread, unless the panic is contained.
 fn exit_on_panic() {
     std::panic::set_hook(Box::new(|panic| {
-        // sled's threads panic when its files are damaged. The caller notices and repairs that.
+        // sled's threads panic when its files are corrupt. The caller notices and repairs that.
         let is_sled = std::thread::current().name().is_some_and(|name| name.starts_with("sled-"));
         if is_sled || panics::is_contained() {
             tracing::error!(%panic, "a request or a library failed because of a bug");

@@ -91,7 +91,7 @@ lock was not free in time, and with 125 if it was lost while the command ran. 1 
 | `scan` | there are no keys |
 | `status` | a group has no leader |
 | `migrate --compare` | the two sides differ |
-| `check`, `dump` | the data is damaged |
+| `check`, `dump` | the data is corrupt |
 | `member remove`, `member replace`, `member lead`, `ring remove` | there is no such member or group |
 
 ## Flags

@@ -56,7 +56,7 @@ pub(super) struct ReplicaArgs {
     /// refuses writes
     #[arg(long, env = "SAGE_MIN_FREE_DISK", value_name = "SIZE", default_value = "128MiB", value_parser = parse_bytes)]
     min_free_disk: u64,
-    /// How often to verify the log and the snapshot on disk and repair damage; 0s for never
+    /// How often to verify the log and the snapshot on disk and repair corruption; 0s for never
     #[arg(long, env = "SAGE_SCRUB_INTERVAL", value_name = "TIME", default_value = "6h", value_parser = parse_duration)]
     scrub_interval: Duration,
     /// The size of the change history, from which interrupted watches resume

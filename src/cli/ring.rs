@@ -128,7 +128,7 @@ async fn complete(
             }
             // A server that restarts, or a group without a leader.
             Err(error)
-                if heard.elapsed() < remote.patience()
+                if heard.elapsed() < remote.timeout()
                     && (error.may_try_another() || error.outcome() == WriteOutcome::Unknown) =>
             {
                 error.to_string()

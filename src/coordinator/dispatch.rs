@@ -43,7 +43,7 @@ use crate::types::host;
 use crate::types::ids::{Index, SessionId};
 use crate::types::key::Key;
 use crate::types::kv::{KvReply, KvRequest};
-use crate::types::limits::{ANSWER_PATIENCE, ROUTE_PAUSE_MAX};
+use crate::types::limits::{ANSWER_TIMEOUT, ROUTE_PAUSE_MAX};
 use crate::types::peer::{Identity, Reply, Request};
 use crate::types::write_id::WriteId;
 
@@ -243,7 +243,7 @@ impl<P: Peers> Dispatcher<P> {
         leader: &Contact,
         mut reply: Pin<&mut impl Future<Output = Result<Reply, CallError>>>,
     ) -> Result<Reply, CallError> {
-        if let Ok(reply) = timeout(ANSWER_PATIENCE, &mut reply).await {
+        if let Ok(reply) = timeout(ANSWER_TIMEOUT, &mut reply).await {
             return reply;
         }
         loop {
@@ -255,7 +255,7 @@ impl<P: Peers> Dispatcher<P> {
                 () = group.leader_other_than(leader) => {
                     return Err(CallError::Lost(format!("{} no longer leads", leader.url)));
                 }
-                () = sleep(ANSWER_PATIENCE) => {}
+                () = sleep(ANSWER_TIMEOUT) => {}
             }
         }
     }

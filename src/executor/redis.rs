@@ -79,7 +79,7 @@ impl Runner<'_> {
 
     fn exec(&self, db: &mut Keyspace<'_>, exec: &Exec) -> Result<Reply, CommandError> {
         if let Some(space) = self.inputs.full.filter(|_| exec.calls.iter().any(Invocation::grows)) {
-            return Err(Error::NoRoom(space).into());
+            return Err(Error::NoCapacity(space).into());
         }
         for (key, watched) in &exec.watched {
             if stamp(db, key)? != watched && !planted::bug(Bug::IgnoreWatch) {
@@ -143,7 +143,7 @@ fn function(
     inputs: &Inputs,
 ) -> Result<Reply, Abort> {
     match (command.run, inputs.full) {
-        (Run::Function(_), Some(space)) if call.grows() => db.fail(Error::NoRoom(space).into()),
+        (Run::Function(_), Some(space)) if call.grows() => db.fail(Error::NoCapacity(space).into()),
         (Run::Function(function), _) => {
             let reply = db.call(function, call.cursor())?;
             if command.access == Access::Read {

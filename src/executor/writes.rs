@@ -68,7 +68,7 @@ impl Executor {
             return self.remember(Ids { keyed: None, ..ids }, ts, Err(wrong.into()));
         }
         if let Some(space) = inputs.full.filter(|_| write.grows()) {
-            return Executed::Refused(Error::NoRoom(space));
+            return Executed::Refused(Error::NoCapacity(space));
         }
         let client =
             if let ClientWrite::Redis(pipeline) = write { Some(&*pipeline.client) } else { None };

@@ -37,7 +37,7 @@ use crate::types::write_id::WriteId;
 use crate::watch::{Followed, Hub, Watcher};
 
 /// How long a follower waits for the entries that a read needs before the leader serves the read.
-const FOLLOWER_READ_PATIENCE: Duration = Duration::from_millis(100);
+const FOLLOWER_READ_TIMEOUT: Duration = Duration::from_millis(100);
 
 pub(crate) struct ForwardingReplica {
     group: Arc<GroupClient>,
@@ -86,8 +86,8 @@ impl GroupClient {
             matching(reply.map(&read))
         };
         let pause = async |time| {
-            if self.replica.is_condemned() {
-                return Err(Error::unavailable("this replica is condemned"));
+            if self.replica.is_quarantined() {
+                return Err(Error::unavailable("this replica is quarantined"));
             }
             // The request is sent again, whether the leader has changed or not.
             drop(tokio::time::timeout(time, self.replica.group.leadership_changed()).await);
@@ -141,7 +141,7 @@ impl GroupClient {
         deadline: Deadline,
     ) -> Option<Read> {
         let leader = self.other_leader()?;
-        let deadline = deadline.at_most(FOLLOWER_READ_PATIENCE);
+        let deadline = deadline.at_most(FOLLOWER_READ_TIMEOUT);
         let index = self.read_index(leader, deadline).await.ok()?;
         self.replica.read_at(key, index, at_least, deadline).await.ok()
     }

@@ -340,7 +340,7 @@ fn judge_attempt<T>(kind: RequestKind, result: AttemptResult<T>) -> AttemptVerdi
             | Error::CrossShard
             | Error::NotReached { .. }
             | Error::NoSession
-            | Error::NoRoom(_)
+            | Error::NoCapacity(_)
             | Error::NotAllowed(_)
             | Error::ChangeRefused { .. }) => AttemptVerdict::Done(Err(error)),
         },

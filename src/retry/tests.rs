@@ -154,7 +154,7 @@ fn a_named_write_of_unknown_fate_is_sent_again_until_the_group_has_answered() {
 fn after_a_lost_answer_no_refusal_says_that_a_write_was_not_applied() {
     let refusals = [
         Error::Overloaded { queue: "q".into() },
-        Error::NoRoom(Space::Disk),
+        Error::NoCapacity(Space::Disk),
         Error::unavailable("no quorum"),
         Error::NotLeader { leader: None },
         Error::NoSession,
@@ -219,8 +219,8 @@ fn what_no_other_member_can_change_ends_a_request_at_once() {
         Error::BadRequest("x".into()),
         Error::ValueTooLarge { max: 1 },
         Error::Overloaded { queue: "q".into() },
-        Error::NoRoom(Space::Memory { max: 1 << 20 }),
-        Error::NoRoom(Space::Disk),
+        Error::NoCapacity(Space::Memory { max: 1 << 20 }),
+        Error::NoCapacity(Space::Disk),
     ];
     for error in errors {
         let expected = format!("{}: {error}", error.code());

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use bytes::{Buf, Bytes, BytesMut};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
-use tokio::time::{Instant, MissedTickBehavior, timeout};
+use tokio::time::{Instant, MissedTickBehavior};
 
 use crate::rpc::frame::{self, Frame, Kind};
 use crate::types::limits::{KEEP_ALIVE_INTERVAL, STALL_TIMEOUT};
@@ -43,7 +43,7 @@ pub(super) fn split(io: impl Io) -> (FrameReader, FrameWriter) {
         buffer: BytesMut::new(),
         full: Vec::new(),
         bytes: 0,
-        patience: STALL_TIMEOUT,
+        timeout: STALL_TIMEOUT,
     };
     (reader, writer)
 }
@@ -118,7 +118,7 @@ pub(super) struct FrameWriter {
     /// The length of all of them.
     bytes: usize,
     /// A write fails after this long without progress.
-    pub(super) patience: Duration,
+    pub(super) timeout: Duration,
 }
 
 impl FrameWriter {
@@ -144,18 +144,18 @@ impl FrameWriter {
         self.full.push(self.buffer.split().freeze());
         for mut piece in self.full.drain(..) {
             while piece.has_remaining() {
-                if progress(self.patience, self.io.write_buf(&mut piece)).await? == 0 {
+                if progress(self.timeout, self.io.write_buf(&mut piece)).await? == 0 {
                     return Err(io::ErrorKind::WriteZero.into());
                 }
             }
         }
         self.bytes = 0;
-        progress(self.patience, self.io.flush()).await
+        progress(self.timeout, self.io.flush()).await
     }
 
     /// Closes the writing side of the connection.
     pub(super) async fn close(&mut self) -> io::Result<()> {
-        progress(self.patience, self.io.shutdown()).await
+        progress(self.timeout, self.io.shutdown()).await
     }
 }
 
@@ -207,11 +207,11 @@ impl Gatherer {
 }
 
 async fn progress<T>(
-    patience: Duration,
+    timeout: Duration,
     step: impl Future<Output = io::Result<T>>,
 ) -> io::Result<T> {
-    timeout(patience, step).await.unwrap_or_else(|_| {
-        let text = format!("the peer read nothing for {patience:?}");
+    tokio::time::timeout(timeout, step).await.unwrap_or_else(|_| {
+        let text = format!("the peer read nothing for {timeout:?}");
         Err(io::Error::new(io::ErrorKind::TimedOut, text))
     })
 }

@@ -185,7 +185,7 @@ impl Dialer {
     }
 }
 
-/// Why a process of ours can't serve, such as a replica whose data is damaged.
+/// Why a process of ours can't serve, such as a replica whose data is corrupt.
 async fn refusal(response: Response) -> Option<String> {
     let length = usize::try_from(response.content_length()?).ok()?;
     let body = (length <= HANDSHAKE_BYTES_MAX).then(|| response.json::<ErrorBody>())?;

@@ -25,7 +25,7 @@ use crate::rpc::{Service, handshake, stream};
 use crate::types::codec;
 use crate::types::ids::NodeId;
 use crate::types::limits::{
-    BACKUP_PATIENCE, CALL_BYTES_IN_FLIGHT_MAX, CALLS_IN_FLIGHT_MAX, CONNECT_TIMEOUT, DRAIN_TIMEOUT,
+    BACKUP_TIMEOUT, CALL_BYTES_IN_FLIGHT_MAX, CALLS_IN_FLIGHT_MAX, CONNECT_TIMEOUT, DRAIN_TIMEOUT,
     LINGER_MAX, WRITE_BATCH_BYTES,
 };
 use crate::types::panics::contained;
@@ -72,7 +72,7 @@ async fn serve_stream<S: Service>(
 ) {
     if hello.lane == Lane::Backup {
         // The groups of a backup take turns, as fast as its client reads.
-        writer.patience = BACKUP_PATIENCE;
+        writer.timeout = BACKUP_TIMEOUT;
     }
     let (sender, receiver, writing) = stream::start(reader, writer, Some(shutdown.clone()));
     let overdue = async {
@@ -122,12 +122,12 @@ async fn take<S: Service>(
     let stopping = shutdown.cancelled();
     tokio::pin!(stopping);
     loop {
-        while calls.has_room()
+        while calls.has_capacity()
             && let Some(frame) = reader.buffered()?
         {
             calls.take(frame)?;
         }
-        let has_room = calls.has_room();
+        let has_room = calls.has_capacity();
         tokio::select! {
             biased;
             () = &mut stopping => break,
@@ -207,7 +207,7 @@ struct Calls<S> {
 }
 
 impl<S: Service> Calls<S> {
-    fn has_room(&self) -> bool {
+    fn has_capacity(&self) -> bool {
         self.running.len() < CALLS_IN_FLIGHT_MAX && self.bytes < CALL_BYTES_IN_FLIGHT_MAX
     }
 

@@ -18,7 +18,7 @@ use crate::store::datadir::check::check;
 use crate::store::datadir::meta::Meta;
 use crate::store::datadir::{rejoins, set_aside};
 use crate::types::clock::{Clock, SystemClock};
-use crate::types::http::DATA_DAMAGED;
+use crate::types::http::DATA_CORRUPT;
 use crate::types::limits::{REJOIN_WINDOW, REJOINS_MAX};
 use crate::types::url::path_of;
 
@@ -64,7 +64,7 @@ async fn run(
     loop {
         let replica = match opened {
             Ok(replica) => replica,
-            Err(error) if error.is_damage() => rejoin(&options, &port, &current, error).await?,
+            Err(error) if error.is_corruption() => rejoin(&options, &port, &current, error).await?,
             // The text of the error includes its cause, which would be printed again.
             Err(error) => bail!("{error}"),
         };
@@ -87,14 +87,14 @@ async fn run(
 
         let reason = tokio::select! {
             error = failure(&replica) => return Ok(error),
-            reason = replica.condemned() => reason,
+            reason = replica.quarantined() => reason,
         };
-        let refusal = format!("this replica is condemned: {reason}");
+        let refusal = format!("this replica is quarantined: {reason}");
         port.refuse(&options.url, refusal.clone());
         stopping.cancel();
         replica.shutdown().await;
         *current.lock() = Err(refusal);
-        opened = Err(OpenError::Condemned { path: options.data.clone(), reason });
+        opened = Err(OpenError::Quarantined { path: options.data.clone(), reason });
     }
 }
 
@@ -117,24 +117,24 @@ async fn open(options: &ReplicaOptions, port: &Port) -> Result<Replica, OpenErro
     Replica::open(options.clone(), environment).await
 }
 
-/// Waits until the group can do without the damaged data, sets it aside, and opens an empty replica
+/// Waits until the group can do without the corrupt data, sets it aside, and opens an empty replica
 /// that joins the group.
 async fn rejoin(
     options: &ReplicaOptions,
     port: &Port,
     current: &LocalReplica,
-    damage: OpenError,
+    corruption: OpenError,
 ) -> anyhow::Result<Replica> {
     let (data, now) = (options.data.clone(), SystemClock.now_ms());
     if options.peers.is_empty() {
         // No other replica has the data.
         let checked = spawn_blocking(move || check(&data)).await?;
         let cure = checked.map_or_else(|error| error.to_string(), |report| report.cure());
-        bail!("{damage}; {cure}");
+        bail!("{corruption}; {cure}");
     }
     if spawn_blocking(move || rejoins::too_often(&data, now)).await?? {
         bail!(
-            "{damage}; this replica has rejoined its group {REJOINS_MAX} times within {} hours \
+            "{corruption}; this replica has rejoined its group {REJOINS_MAX} times within {} hours \
              because its data was wrong: replace the disk, or move the replica to another machine, \
              and start with an empty data directory; once the cause is gone, delete {} to let it \
              rejoin here",
@@ -142,8 +142,8 @@ async fn rejoin(
             rejoins::file(&options.data).display()
         );
     }
-    tracing::error!(%damage, "the data is damaged; waiting until the group can do without this replica");
-    let refusal = format!("{DATA_DAMAGED}: {damage}");
+    tracing::error!(%corruption, "the data is corrupt; waiting until the group can do without this replica");
+    let refusal = format!("{DATA_CORRUPT}: {corruption}");
     *current.lock() = Err(refusal.clone());
     port.refuse(&options.url, refusal);
     let ReplicaOptions { url, peers, timing, .. } = options;
@@ -152,6 +152,6 @@ async fn rejoin(
     raft::wait_until_replaceable(url, group, peers, *timing, &port.dialer).await;
     let (data, now) = (options.data.clone(), SystemClock.now_ms());
     let aside = spawn_blocking(move || set_aside(&data, now)).await??;
-    tracing::warn!(?aside, "the damaged data was set aside; rejoining as a new member");
+    tracing::warn!(?aside, "the corrupt data was set aside; rejoining as a new member");
     Ok(open(options, port).await?)
 }

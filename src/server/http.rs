@@ -27,7 +27,7 @@ use tokio_util::task::TaskTracker;
 use tower_service::Service;
 
 use crate::api::{
-    ClientAddress, drain_unread_body, refuse_connection, refuse_page, refuse_stranger,
+    ClientAddress, drain_unread_body, refuse_connection, refuse_page, refuse_unauthenticated,
 };
 use crate::rpc::{Io, is_upgrade};
 use crate::server::connections::{Connection, Connections, SILENCE_MAX};
@@ -329,7 +329,7 @@ async fn respond(
     let mut response = if !has_place && !is_observer {
         refuse_connection(request.method())
     } else if is_peer && remote == Remote::Client {
-        refuse_stranger()
+        refuse_unauthenticated()
     } else if let Some(refusal) = refuse_page(&request, remote == Remote::Local && !is_peer) {
         refusal
     } else {

@@ -2,7 +2,7 @@
 //!
 //! Each run has its own mix, in which some kinds of fault are frequent and others are missing
 //! (swarm testing, Groce et al., ISSTA '12). So rare combinations occur, too. Disks are wiped or
-//! damaged only while the rest of the group has all acknowledged writes.
+//! corrupt only while the rest of the group has all acknowledged writes.
 
 use std::fmt;
 use std::ops::Range;
@@ -13,7 +13,7 @@ use rand::{RngExt, SeedableRng};
 
 use crate::sim::net::{Delay, Net, Place};
 use crate::sim::node::{End, Node};
-use crate::store::disk::platters::Loss;
+use crate::store::disk::media::Loss;
 
 /// The kinds of fault.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -43,7 +43,7 @@ enum Kind {
     ClockStep,
     Wipe,
     /// A bit is flipped, or the end of a file is cut off.
-    Damage,
+    Corruption,
     HealNetwork,
 }
 
@@ -66,7 +66,7 @@ const KINDS: [Kind; 20] = [
     Kind::Skew,
     Kind::ClockStep,
     Kind::Wipe,
-    Kind::Damage,
+    Kind::Corruption,
     Kind::HealNetwork,
 ];
 
@@ -123,15 +123,15 @@ impl Faults {
         self.next = now + self.rng.random_range(20..self.pause_max);
         let kind = self.mix[self.rng.random_range(0..self.mix.len())];
         let at = self.rng.random_range(0..nodes.len());
-        if matches!(kind, Kind::Wipe | Kind::Damage) && nodes[at].group() == changing {
+        if matches!(kind, Kind::Wipe | Kind::Corruption) && nodes[at].group() == changing {
             return;
         }
         self.count += 1;
         net.note(format_args!("fault {kind:?} at {at}"));
-        self.carry_out(kind, at, (now, net, nodes));
+        self.execute(kind, at, (now, net, nodes));
     }
 
-    fn carry_out(&mut self, kind: Kind, at: Place, (now, net, nodes): (u64, &Net, &mut [Node])) {
+    fn execute(&mut self, kind: Kind, at: Place, (now, net, nodes): (u64, &Net, &mut [Node])) {
         // Half of the time, an isolated node is also cut off from the clients.
         let ends = nodes.len() + usize::from(self.rng.random::<bool>());
         let others = (0..ends).filter(|other| *other != at);
@@ -193,7 +193,7 @@ impl Faults {
             }
             Kind::ClockStep => self.step_clock(now, &nodes[at]),
             Kind::Wipe => self.wipe(at, now, net, nodes),
-            Kind::Damage => self.damage(at, now, nodes),
+            Kind::Corruption => self.corrupt(at, now, nodes),
             Kind::HealNetwork => net.heal(),
         }
     }
@@ -228,13 +228,13 @@ impl Faults {
         nodes[at].wipe();
     }
 
-    /// Damages a disk. The rest of the group must have all acknowledged writes.
-    fn damage(&mut self, at: Place, now: u64, nodes: &mut [Node]) {
+    /// Corrupts a disk. The rest of the group must have all acknowledged writes.
+    fn corrupt(&mut self, at: Place, now: u64, nodes: &mut [Node]) {
         if !can_spare_one(nodes[at].group(), nodes) {
             return;
         }
         self.end(now, &mut nodes[at], End::Killed);
-        nodes[at].damage(|bound| self.rng.random_range(0..bound));
+        nodes[at].corrupt(|bound| self.rng.random_range(0..bound));
     }
 
     /// Ends a process. It starts again later.

@@ -3,7 +3,7 @@
 //!
 //! Each process has its own tokio runtime with one thread and paused time, and runs only during
 //! [`Node::step`]. So its clock can have any speed, the process can be paused, and killing it ends
-//! all of its tasks at once. [`Platters`] keeps the content of the disk: after the end of a process
+//! all of its tasks at once. [`Media`] keeps the content of the disk: after the end of a process
 //! everything that it wrote, and after a loss of power everything that was synced and any part of
 //! the rest.
 
@@ -23,7 +23,7 @@ use crate::sim::machine::{Machine, Steps, Wall};
 use crate::sim::net::{self, Net, Place};
 use crate::sim::process::{self, Ended, Handles, Outside};
 use crate::store::datadir::meta::Meta;
-use crate::store::disk::platters::{Loss, Platters};
+use crate::store::disk::media::{Loss, Media};
 use crate::store::disk::simulated::Simulated;
 use crate::store::disk::{Disk, Open};
 use crate::types::clock::Clock;
@@ -78,12 +78,12 @@ pub(in crate::sim) struct Node {
     wall: Arc<Wall>,
     /// The speed of its clock.
     rate: f64,
-    platters: Platters,
+    media: Media,
     meta: Meta,
     /// The file that records how much of the log is synced, as it was when the process started.
     mark: Vec<u8>,
-    /// Whether the disk was damaged since a replica last opened it.
-    damaged: bool,
+    /// Whether the disk was corrupt since a replica last opened it.
+    corrupt: bool,
     process: Option<Process>,
 }
 
@@ -98,10 +98,10 @@ impl Node {
             machine: Machine::new(seed),
             wall: Arc::default(),
             rate: 1.0,
-            platters: empty_disk(),
+            media: empty_disk(),
             meta: Meta::in_memory(),
             mark: Vec::new(),
-            damaged: false,
+            corrupt: false,
             process: None,
         }
     }
@@ -127,7 +127,7 @@ impl Node {
     /// Starts a process with the current content of the disk.
     pub(in crate::sim) fn start(&mut self) {
         self.wall.power_on();
-        let disk = Simulated::on(&self.platters);
+        let disk = Simulated::on(&self.media);
         let off = disk.power();
         self.incarnation += 1;
         self.net.listen(self.place, Arc::clone(&off));
@@ -180,13 +180,13 @@ impl Node {
         }
         process.steps.step(self.rate);
         for step in process.disk.take_steps() {
-            self.platters.take(&step);
+            self.media.take(&step);
         }
         if process.off.load(Ordering::SeqCst) {
             return Some(Ended::NoPower);
         }
         let handles = process.handles.lock();
-        self.damaged &= handles.replica.is_none();
+        self.corrupt &= handles.replica.is_none();
         handles.ended.clone()
     }
 
@@ -200,10 +200,10 @@ impl Node {
         drop(process);
         if let End::PowerLoss(loss) = end {
             self.wall.power_off();
-            // Damage can be told from a crash only by the file that records how much of the log is
+            // Corruption can be told from a crash only by the file that records how much of the log is
             // synced, and that file itself is not synced. So the two faults are not combined.
-            let loss = if self.damaged { Loss::Nothing } else { loss };
-            self.platters = self.platters.after_crash(loss);
+            let loss = if self.corrupt { Loss::Nothing } else { loss };
+            self.media = self.media.after_crash(loss);
         }
     }
 
@@ -217,24 +217,24 @@ impl Node {
     /// Replaces the disk by an empty one.
     pub(in crate::sim) fn wipe(&mut self) {
         assert!(self.process.is_none(), "the machine has no process");
-        self.platters = empty_disk();
+        self.media = empty_disk();
         self.meta = Meta::in_memory();
-        self.damaged = false;
+        self.corrupt = false;
     }
 
     /// Flips a bit of a file, or cuts off its end. `draw` returns a random number below its
-    /// argument. Does nothing if the damage could look like a crash, because the process has not
+    /// argument. Does nothing if the corruption could look like a crash, because the process has not
     /// yet recorded how much of its log is synced.
-    pub(in crate::sim) fn damage(&mut self, mut draw: impl FnMut(usize) -> usize) {
+    pub(in crate::sim) fn corrupt(&mut self, mut draw: impl FnMut(usize) -> usize) {
         assert!(self.process.is_none(), "the machine has no process");
-        let files = self.platters.contents();
+        let files = self.media.contents();
         let used = |bytes: &[u8]| bytes.iter().rposition(|byte| *byte != 0).map_or(0, |at| at + 1);
         // Without its record of the group's time, a replica would use its clock, which may be
         // wrong.
         let files = files.iter().filter(|(path, _)| !path.ends_with("TIME"));
         let files = files.map(|(path, bytes)| (path, used(bytes)));
         let files: Vec<_> = files.filter(|(_, used)| *used > 0).collect();
-        if files.is_empty() || mark(&Simulated::on(&self.platters)) == self.mark {
+        if files.is_empty() || mark(&Simulated::on(&self.media)) == self.mark {
             return;
         }
         let (path, used) = files[draw(files.len())];
@@ -243,11 +243,11 @@ impl Node {
         let (what, name) = (if cut { "cut" } else { "flipped" }, path.display());
         self.net.note(format_args!("{name} of {} is {what} at {at} of {used}", self.place));
         if cut {
-            self.platters.cut(path, at);
+            self.media.cut(path, at);
         } else {
-            self.platters.flip(path, at);
+            self.media.flip(path, at);
         }
-        self.damaged = true;
+        self.corrupt = true;
     }
 
     /// Asks the process to stop regularly.
@@ -321,13 +321,13 @@ fn mark(disk: &Simulated) -> Vec<u8> {
     bytes[..read].to_vec()
 }
 
-fn empty_disk() -> Platters {
+fn empty_disk() -> Media {
     let disk = Simulated::new();
     let made = disk.make_dir(DATA.as_ref()).and_then(|()| disk.sync_dir("/".as_ref()));
     made.expect("an empty disk has room for a directory");
-    let mut platters = Platters::default();
-    disk.take_steps().iter().for_each(|step| platters.take(step));
-    platters
+    let mut media = Media::default();
+    disk.take_steps().iter().for_each(|step| media.take(step));
+    media
 }
 
 fn options(place: Place, group: usize, peers: Vec<String>) -> ReplicaOptions {

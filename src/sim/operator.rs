@@ -24,7 +24,7 @@ use crate::types::topology::Group;
 /// The longest pause between two changes, in milliseconds.
 const PAUSE_MS_MAX: u64 = 6000;
 /// How long the operator waits for a replica to leave or to lead.
-const PATIENCE: Duration = Duration::from_secs(8);
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(8);
 const TIMEOUT: Duration = Duration::from_secs(1);
 /// The pause between two requests for the same change.
 const AGAIN: Duration = Duration::from_millis(100);
@@ -87,13 +87,13 @@ impl Operator {
             let (replica, url) = (group.start + at, net::url(group.start + at));
             if group.len() == 1 || host::random().is_multiple_of(3) {
                 let lead = MemberChange::Lead(url);
-                drop(timeout(PATIENCE, self.complete(&group, &lead)).await);
+                drop(timeout(CHANGE_TIMEOUT, self.complete(&group, &lead)).await);
                 continue;
             }
             *self.changes.lock() = Some(number);
             let voters = |add, remove| MemberChange::Voters { add, remove, force: true };
             let (leave, join) = (voters(None, Some(url.clone())), voters(Some(url), None));
-            let mut left = timeout(PATIENCE, self.complete(&group, &leave)).await == Ok(true);
+            let mut left = timeout(CHANGE_TIMEOUT, self.complete(&group, &leave)).await == Ok(true);
             loop {
                 if left {
                     *self.left.lock() = Some(replica);
@@ -101,12 +101,14 @@ impl Operator {
                         sleep(AGAIN).await;
                     }
                 }
-                left = match timeout(2 * PATIENCE, self.complete(&group, &join)).await {
+                left = match timeout(2 * CHANGE_TIMEOUT, self.complete(&group, &join)).await {
                     Ok(true) => break,
                     // It has left after all.
                     Ok(false) => true,
-                    // A replica with damaged data waits for its operator if it has left.
-                    Err(_) => timeout(PATIENCE, self.complete(&group, &leave)).await == Ok(true),
+                    // A replica with corrupt data waits for its operator if it has left.
+                    Err(_) => {
+                        timeout(CHANGE_TIMEOUT, self.complete(&group, &leave)).await == Ok(true)
+                    }
                 };
             }
             *self.changes.lock() = None;

@@ -45,7 +45,7 @@ pub(in crate::sim) enum Ended {
     NoPower,
     /// The process was asked to stop.
     Stopped,
-    /// Its data is damaged, and its group does not need it. It restarts with an empty disk.
+    /// Its data is corrupt, and its group does not need it. It restarts with an empty disk.
     Replaceable,
     /// It failed.
     ByItself(String),
@@ -85,10 +85,10 @@ pub(in crate::sim) async fn shard(
     let meta = environment.files.meta.clone();
     let replica = match Replica::open(options, environment).await {
         Ok(replica) => replica,
-        Err(damage) if damage.is_damage() && !peers.is_empty() => {
+        Err(corruption) if corruption.is_corruption() && !peers.is_empty() => {
             let group = meta.and_then(|meta| meta.identity().group);
             let replaceable = wait_until_replaceable(&url, group, &peers, timing, &dialer);
-            let ended = wait_damaged(&damage, replaceable, &outside).await;
+            let ended = wait_corrupt(&corruption, replaceable, &outside).await;
             outside.handles().ended = Some(ended);
             return;
         }
@@ -115,7 +115,7 @@ pub(in crate::sim) async fn shard(
         reason = replica.failed() => Some(reason),
         reason = refused => Some(reason),
         // The simulation has no faulty memory.
-        reason = replica.condemned() => Some(format!("it was condemned: {reason}")),
+        reason = replica.quarantined() => Some(format!("it was quarantined: {reason}")),
         () = outside.stop.cancelled() => None,
     };
     if let Some(reason) = reason {
@@ -129,14 +129,14 @@ pub(in crate::sim) async fn shard(
     outside.handles().ended = Some(Ended::Stopped);
 }
 
-/// Refuses all connections until the group no longer needs the damaged replica.
-async fn wait_damaged(
-    damage: &OpenError,
+/// Refuses all connections until the group no longer needs the corrupt replica.
+async fn wait_corrupt(
+    corruption: &OpenError,
     replaceable: impl Future<Output = ()>,
     outside: &Outside,
 ) -> Ended {
     let Outside { net, place, .. } = outside;
-    net.note(format_args!("{place} is damaged: {damage}"));
+    net.note(format_args!("{place} is corrupt: {corruption}"));
     let refusing = async {
         loop {
             drop(net.accept(*place).await);

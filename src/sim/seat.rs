@@ -23,7 +23,7 @@ const LEADER: Place = 1;
 const GROUP: GroupId = GroupId(7);
 const ME: NodeId = NodeId(9);
 /// Much longer than the interval at which a replica asks, in milliseconds.
-const PATIENCE_MS: u64 = 3000;
+const TIMEOUT_MS: u64 = 3000;
 
 /// A leader that records which replica asks to join.
 #[derive(Default)]
@@ -89,9 +89,9 @@ impl World {
         Self { now: 0, net, node, steps, leader }
     }
 
-    /// Advances the time until `look` returns a value, for at most [`PATIENCE_MS`].
+    /// Advances the time until `look` returns a value, for at most [`TIMEOUT_MS`].
     fn until<T>(&mut self, look: impl Fn(&Self) -> Option<T>) -> Option<T> {
-        for _ in 0..PATIENCE_MS {
+        for _ in 0..TIMEOUT_MS {
             self.now += 1;
             self.net.advance(self.now);
             assert_eq!(self.node.step(), None, "the replica runs");
@@ -122,7 +122,7 @@ impl World {
         let answered = Arc::clone(&answer);
         self.steps.spawn(async move {
             let caller = Caller::new(Dialer::over(connect, None).of(Some(ME)), target);
-            let deadline = Deadline::after(Duration::from_millis(PATIENCE_MS));
+            let deadline = Deadline::after(Duration::from_millis(TIMEOUT_MS));
             let reply = caller.call(&Request::Append(append), deadline).await;
             *answered.lock() = reply.ok();
         });

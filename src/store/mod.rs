@@ -1,7 +1,7 @@
 //! What a replica stores: its log on disk, its state in memory, snapshots and its identity.
 //!
 //! ```text
-//! data directory   LOCK, CONDEMNED                 one process at a time       datadir
+//! data directory   LOCK, QUARANTINED                 one process at a time       datadir
 //!                  REJOINED, TIME, meta/           rejoins, clocks, identity   datadir
 //!                  wal/<segment>.log               entries, votes, marks       wal
 //!                  snapshot/<index>-<term>.snap    the state as of one entry   snapshot
@@ -16,7 +16,7 @@
 //! the [`state::State`]. From time to time a clone of the state becomes a snapshot, and the log up
 //! to there is purged. A start reads the newest snapshot and applies the rest of the log again.
 //!
-//! What a method calls durable survives a power loss once the method has returned. Damaged bytes
+//! What a method calls durable survives a power loss once the method has returned. Corrupt bytes
 //! are an error that names the file, never data and never a panic. This module knows neither Raft
 //! nor the network.
 

@@ -50,7 +50,7 @@ pub(in crate::store) fn unseal<const N: usize>(magic: [u8; 8], sealed: &[u8]) ->
 mod tests {
     use super::*;
     use crate::store::crashes::losses;
-    use crate::store::disk::platters::Platters;
+    use crate::store::disk::media::Media;
     use crate::store::disk::simulated::Simulated;
 
     #[test]
@@ -61,9 +61,9 @@ mod tests {
         assert_eq!(unseal::<4>(magic, &sealed), None, "another length");
         assert_eq!(unseal::<3>(*b"sagemark", &sealed), None, "another magic number");
         for at in 0..sealed.len() {
-            let mut damaged = sealed.clone();
-            damaged[at] ^= 1;
-            assert_eq!(unseal::<3>(magic, &damaged), None, "byte {at} is damaged");
+            let mut corrupt = sealed.clone();
+            corrupt[at] ^= 1;
+            assert_eq!(unseal::<3>(magic, &corrupt), None, "byte {at} is corrupt");
             assert_eq!(unseal::<3>(magic, &sealed[..at]), None, "cut to {at} bytes");
         }
     }
@@ -72,23 +72,23 @@ mod tests {
     fn a_crash_leaves_the_old_or_the_new_content() {
         const BYTES: usize = 1500; // Several sectors, so that a write can be torn.
         let (disk, path) = (Simulated::new(), Path::new("/FILE"));
-        let mut platters = Platters::default();
+        let mut media = Media::default();
         for (old, new) in [(None, b'1'), (Some(b'1'), b'2'), (Some(b'2'), b'3')] {
             write(&disk, path, &[new; BYTES]).expect("a good disk");
-            let after = |platters: &Platters, loss| {
-                let content = read(&Simulated::on(&platters.after_crash(loss)), path, u64::MAX);
+            let after = |media: &Media, loss| {
+                let content = read(&Simulated::on(&media.after_crash(loss)), path, u64::MAX);
                 content.expect("a good disk")
             };
             let [old, new] = [old, Some(new)].map(|byte| byte.map(|byte| vec![byte; BYTES]));
             for step in disk.take_steps() {
-                platters.take(&step);
+                media.take(&step);
                 for loss in losses(6) {
-                    let left = after(&platters, loss);
+                    let left = after(&media, loss);
                     assert!(left == old || left == new, "{loss:?} after {step:?}");
                 }
             }
             for loss in losses(6) {
-                assert_eq!(after(&platters, loss), new, "it was durable, and lost by {loss:?}");
+                assert_eq!(after(&media, loss), new, "it was durable, and lost by {loss:?}");
             }
         }
     }

@@ -190,7 +190,7 @@ pub enum Error {
     },
     /// `507`: there is no room for the write. Reads and deletes still work.
     #[error("{0}")]
-    NoRoom(Space),
+    NoCapacity(Space),
     /// The group's state machine declined the request.
     #[error("{why}")]
     Declined {
@@ -305,8 +305,8 @@ impl Error {
             Self::Overloaded { .. } => Code::Overloaded,
             Self::OutcomeUnknown { .. } => Code::OutcomeUnknown,
             Self::Compacted { .. } => Code::Compacted,
-            Self::NoRoom(Space::Memory { .. }) => Code::OutOfMemoryBudget,
-            Self::NoRoom(Space::Disk) => Code::DiskFull,
+            Self::NoCapacity(Space::Memory { .. }) => Code::OutOfMemoryBudget,
+            Self::NoCapacity(Space::Disk) => Code::DiskFull,
             Self::ChangeRefused { .. } => Code::ChangeRefused,
             Self::NotAllowed(NotAllowed::Login) => Code::Unauthorized,
             Self::NotAllowed(NotAllowed::TooManyAttempts) => Code::TooManyAttempts,
@@ -352,7 +352,7 @@ impl Error {
             | Self::NoSession
             | Self::Compacted { .. }
             | Self::NotReached { .. }
-            | Self::NoRoom(_)
+            | Self::NoCapacity(_)
             | Self::NotAllowed(_)
             | Self::ChangeRefused { .. } => WriteOutcome::NotApplied,
         }

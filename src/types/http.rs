@@ -20,7 +20,7 @@ use crate::types::txn_body::{self, TypeName, given};
 use crate::types::value::{Value, ValueKind};
 
 pub use crate::types::status::{
-    ClusterBody, DATA_DAMAGED, DISK_REPLACED, GroupBody, MemberStatus, Problem, ReplicaStatus,
+    ClusterBody, DATA_CORRUPT, DISK_REPLACED, GroupBody, MemberStatus, Problem, ReplicaStatus,
     Role, Severity, Target, TargetLabels, TargetsBody, Transactions, Unreachable,
 };
 

@@ -92,7 +92,7 @@ pub const ROUTE_MARGIN: Duration = Duration::from_millis(20);
 /// The shortest timeout of a stale read at one member before another member is asked.
 pub const READ_ATTEMPT_MIN: Duration = Duration::from_millis(100);
 /// How long a coordinator waits for a leader's reply before it asks the group who leads.
-pub const ANSWER_PATIENCE: Duration = Duration::from_millis(500);
+pub const ANSWER_TIMEOUT: Duration = Duration::from_millis(500);
 
 // Elections.
 
@@ -171,16 +171,16 @@ pub const WAL_BATCH_BYTES: usize = 4 * 1024 * 1024;
 /// The most encoded bytes that wait to be written. One larger request may wait alone.
 pub const WAL_QUEUE_BYTES_MAX: usize = 16 * 1024 * 1024;
 
-// Disks, damage and metadata.
+// Disks, corruption and metadata.
 
 /// The default of `--min-free-disk`, in bytes: room for several log segments.
 pub const MIN_FREE_DISK_DEFAULT: u64 = 128 * 1024 * 1024;
 /// The default of `--scrub-interval`.
 pub const SCRUB_INTERVAL_DEFAULT: Duration = Duration::from_secs(6 * 60 * 60);
-/// The most directories of damaged metadata that are kept for inspection.
-pub const META_DAMAGED_MAX: u32 = 4;
-/// The most damaged logs and snapshots that are kept for inspection: the first and the newest.
-pub const DATA_DAMAGED_MAX: u32 = 2;
+/// The most directories of corrupt metadata that are kept for inspection.
+pub const META_CORRUPT_MAX: u32 = 4;
+/// The most corrupt logs and snapshots that are kept for inspection: the first and the newest.
+pub const DATA_CORRUPT_MAX: u32 = 2;
 /// The most times that a replica discards its data and rejoins within [`REJOIN_WINDOW`].
 pub const REJOINS_MAX: usize = 3;
 /// The period in which rejoins are counted.
@@ -220,7 +220,7 @@ pub const SPAN_DELETES_MAX: usize = 4096;
 /// hash each at once, and other requests wait meanwhile.
 pub const BACKUP_CHUNK_BYTES: usize = 16 * 1024;
 /// How long a group waits until the next part of its backup is read.
-pub const BACKUP_PATIENCE: Duration = Duration::from_secs(10 * 60);
+pub const BACKUP_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 /// The most backups that one replica sends at a time, with moves to other groups. Further backups
 /// get `503`, and further moves wait.
 pub const BACKUPS_IN_FLIGHT_MAX: usize = 16;
@@ -303,7 +303,7 @@ pub const WATCH_BATCH_BYTES_MAX: usize = 1024 * 1024;
 /// A search through the history of changes yields to other tasks after this many.
 pub const WATCH_LOOK_EVENTS: usize = 4096;
 /// How long a group waits for a change before it replies that there is none. Shorter than
-/// [`ANSWER_PATIENCE`], so that coordinators don't suspect the leader.
+/// [`ANSWER_TIMEOUT`], so that coordinators don't suspect the leader.
 pub const WATCH_WAIT: Duration = Duration::from_millis(250);
 /// The pause before a failed watch request to a group is sent again.
 pub const WATCH_PAUSE: Duration = Duration::from_millis(100);

@@ -192,8 +192,8 @@ impl From<Error> for CommandError {
                 return Self::Refused(text.into());
             }
             Error::NotAllowed(NotAllowed::Forbidden { .. }) => "NOPERM",
-            Error::NoRoom(Space::Memory { .. }) => "OOM",
-            Error::NoRoom(Space::Disk) => "MISCONF",
+            Error::NoCapacity(Space::Memory { .. }) => "OOM",
+            Error::NoCapacity(Space::Disk) => "MISCONF",
             error if error.status() == 503 && error.outcome() == WriteOutcome::NotApplied => {
                 UNAVAILABLE
             }

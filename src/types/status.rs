@@ -147,8 +147,8 @@ pub struct GroupBody {
 
 /// Part of the reason if a replica runs at the URL of a member, but with another disk.
 pub const DISK_REPLACED: &str = "its disk was replaced";
-/// Part of the reason if a member runs, but found damage in its data.
-pub const DATA_DAMAGED: &str = "the data of this replica is damaged";
+/// Part of the reason if a member runs, but found corruption in its data.
+pub const DATA_CORRUPT: &str = "the data of this replica is corrupt";
 
 /// A member that did not respond.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]

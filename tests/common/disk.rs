@@ -1,4 +1,4 @@
-//! Damages files of a data directory.
+//! Corrupts files of a data directory.
 
 use std::fs;
 use std::os::unix::fs::FileExt;

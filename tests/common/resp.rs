@@ -8,7 +8,7 @@ use redis::{Parser, Value};
 use rustls::{ClientConnection, StreamOwned};
 use sagedb::tls::trusting;
 
-use super::until::{PATIENCE, until};
+use super::until::{TIMEOUT, until};
 use super::world::{World, port_of};
 
 /// The authority of servers with TLS, in the directory of a test.
@@ -19,7 +19,7 @@ pub(crate) struct Client<S>(S, Parser);
 
 pub(crate) fn connect(url: &str) -> Client<TcpStream> {
     let socket = TcpStream::connect(("127.0.0.1", port_of(url))).expect("a connection");
-    socket.set_read_timeout(Some(PATIENCE)).expect("a timeout");
+    socket.set_read_timeout(Some(TIMEOUT)).expect("a timeout");
     Client(socket, Parser::new())
 }
 

@@ -4,7 +4,7 @@ use std::panic::Location;
 use std::time::{Duration, Instant};
 
 /// The longest wait for anything that must happen, on a slow and busy machine.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
 /// The pause between two probes.
 const PAUSE: Duration = Duration::from_millis(20);
 
@@ -22,7 +22,7 @@ pub(crate) fn until<T>(
                 Ok(found) => return found,
                 Err(seen) => seen,
             };
-            assert!(start.elapsed() < PATIENCE, "{caller}: gave up waiting until {what}: {seen}");
+            assert!(start.elapsed() < TIMEOUT, "{caller}: gave up waiting until {what}: {seen}");
             tokio::time::sleep(PAUSE).await;
         }
     }
@@ -30,5 +30,5 @@ pub(crate) fn until<T>(
 
 /// Waits for a future. Fails if that takes too long.
 pub(crate) async fn in_time<T>(future: impl Future<Output = T>) -> T {
-    tokio::time::timeout(PATIENCE, future).await.expect("the wait ends in time")
+    tokio::time::timeout(TIMEOUT, future).await.expect("the wait ends in time")
 }

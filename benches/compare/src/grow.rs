@@ -17,7 +17,7 @@ const GROUPS: usize = 4;
 /// Requests per second of all clients.
 const RATE: u64 = 1000;
 /// The longest run. It ends with its event.
-const PATIENCE: Duration = Duration::from_secs(3600);
+const TIMEOUT: Duration = Duration::from_secs(3600);
 /// How much longer than its event a run is.
 const TAIL: Duration = Duration::from_millis(500);
 
@@ -60,7 +60,7 @@ async fn rounds<C: Connect>(
     for round in 1..=lab.rounds {
         for name in ["no change", "a group joins", "a group leaves"] {
             let settings =
-                Settings { duration: PATIENCE, rate: Some(RATE), ..lab.settings.clone() };
+                Settings { duration: TIMEOUT, rate: Some(RATE), ..lab.settings.clone() };
             let stop = lab.stop.child_token();
             let event = async {
                 let start = Instant::now();

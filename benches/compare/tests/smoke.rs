@@ -15,7 +15,7 @@ use serde_json::Value;
 
 use crate::process::{Launch, Process};
 
-const PATIENCE: Duration = Duration::from_secs(600);
+const TIMEOUT: Duration = Duration::from_secs(600);
 
 /// How many processes work in a directory.
 fn servers(data: &Path) -> usize {
@@ -47,7 +47,7 @@ async fn every_target_has_results_and_nothing_is_left_after_an_interruption() {
         if done(&mut comparison, &log) {
             return log;
         }
-        assert!(start.elapsed() < PATIENCE, "still waiting until {what}:\n{log}");
+        assert!(start.elapsed() < TIMEOUT, "still waiting until {what}:\n{log}");
         tokio::time::sleep(Duration::from_millis(10)).await;
     };
     until("the second round runs", &mut |comparison, log| {

@@ -1,4 +1,4 @@
-//! Faults of disks: a disk is deleted, or bytes on it are damaged.
+//! Faults of disks: a disk is deleted, or bytes on it are corrupt.
 //!
 //! A group may lose one copy of its data, but not two. So only one disk fails at a time, in groups
 //! of three or more, and only while all other replicas are up to date. The next fault waits until
@@ -32,16 +32,16 @@ pub(super) async fn wipe(context: &Context, mut rng: StdRng) -> Result<()> {
     Ok(())
 }
 
-/// Damages the log or the newest snapshot of a replica. The replica may repair itself, or refuse
+/// Corrupts the log or the newest snapshot of a replica. The replica may repair itself, or refuse
 /// its disk with exit status 2; then the disk is deleted, as its message asks for. Any other end is
-/// an anomaly, and the checkers find out if it serves damaged data.
+/// an anomaly, and the checkers find out if it serves corrupt data.
 pub(super) async fn corrupt(context: &Context, mut rng: StdRng) -> Result<()> {
     let Some((replica, mut fault)) = begin(context, Nemesis::Corrupt, &mut rng).await else {
         return Ok(());
     };
     let (cluster, victim) = (&context.cluster, replica.process);
     let data = cluster.replica_data(replica);
-    let Some(damage) = damage(&data, &mut rng)? else {
+    let Some(corruption) = corrupt_file(&data, &mut rng)? else {
         cluster.start_one(victim)?;
         caught_up(context, victim).await;
         context.end(fault, Effect::Unobserved);
@@ -49,7 +49,7 @@ pub(super) async fn corrupt(context: &Context, mut rng: StdRng) -> Result<()> {
     };
     // An operator deletes this note after checking the disk. With it, the fourth rejoin is refused.
     std::fs::remove_file(data.join("REJOINED")).ok();
-    fault.what = format!("{}: {}: {damage}", fault.what, group_name(replica.group));
+    fault.what = format!("{}: {}: {corruption}", fault.what, group_name(replica.group));
     context.recorder.fault_begins(&fault);
     cluster.allow_exit(victim);
     cluster.start_one(victim)?;
@@ -60,7 +60,8 @@ pub(super) async fn corrupt(context: &Context, mut rng: StdRng) -> Result<()> {
     };
     if let Some(status) = exit {
         if status.code() != Some(2) {
-            let detail = format!("{damage}: it ended with {status} instead of refusing its disk");
+            let detail =
+                format!("{corruption}: it ended with {status} instead of refusing its disk");
             let name = cluster.name(victim);
             context.recorder.report(Anomaly::new(Kind::ServerDied, name, detail, []));
         }
@@ -102,7 +103,7 @@ async fn caught_up(context: &Context, victim: usize) -> bool {
 }
 
 /// Truncates the log or the newest snapshot, or flips a bit in it; `None` if there is nothing.
-fn damage(data: &Path, rng: &mut StdRng) -> Result<Option<String>> {
+fn corrupt_file(data: &Path, rng: &mut StdRng) -> Result<Option<String>> {
     let log = newest(&data.join("wal"), "log");
     let snapshot = newest(&data.join("snapshot"), "snap").filter(|_| rng.random_bool(0.4));
     let Some(file) = snapshot.or(log) else { return Ok(None) };
@@ -113,7 +114,7 @@ fn damage(data: &Path, rng: &mut StdRng) -> Result<Option<String>> {
         return Ok(None);
     }
     let at = rng.random_range(0..length);
-    let damage = if rng.random_bool(0.3) {
+    let corruption = if rng.random_bool(0.3) {
         bytes.truncate(at);
         format!("truncated from {length} to {at} bytes")
     } else {
@@ -122,7 +123,7 @@ fn damage(data: &Path, rng: &mut StdRng) -> Result<Option<String>> {
     };
     std::fs::write(&file, bytes)?;
     let name = file.file_name().unwrap_or_default().to_string_lossy();
-    Ok(Some(format!("{name} {damage}")))
+    Ok(Some(format!("{name} {corruption}")))
 }
 
 /// The file with this extension that comes last by name.

@@ -14,7 +14,7 @@ use crate::workload::actor::Actor;
 use crate::workload::keys::Keys;
 
 /// How long a client waits for a job, in seconds.
-const PATIENCE: &str = "0.3";
+const TIMEOUT: &str = "0.3";
 /// The consumers of a stream.
 const GROUP: &str = "workers";
 /// Removes the entry of a job that is done. Returns 0 unless it was there and pending.
@@ -53,7 +53,7 @@ impl Queue {
             let group = ["XREADGROUP", "GROUP", GROUP, &consumer, "COUNT", "1"];
             words(group.into_iter().chain(["BLOCK", "300", "STREAMS", name, ">"]))
         } else {
-            words(["BLMOVE", name, &taken, "RIGHT", "LEFT", PATIENCE])
+            words(["BLMOVE", name, &taken, "RIGHT", "LEFT", TIMEOUT])
         };
         // What removes the job.
         let mut held = String::new();

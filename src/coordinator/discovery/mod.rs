@@ -10,7 +10,7 @@
 //! | [`Outages`], [`UnusedGroups`] | log what an operator should know |
 //!
 //! While there is no ring, a round asks all known URLs. Later it asks the members of the groups
-//! that are in doubt, and those of all others once in [`ASK_ROUNDS_CALM`] rounds. Nothing is kept
+//! that are in doubt, and those of all others once in [`ASK_ROUNDS_IDLE`] rounds. Nothing is kept
 //! that can't be found again by asking.
 
 mod claiming;
@@ -49,7 +49,7 @@ const ASK_PAUSE_SERVING: Duration = Duration::from_secs(1);
 /// The shortest pause between two rounds, however many requests ask for one.
 const ASK_PAUSE_MIN: Duration = Duration::from_millis(100);
 /// While nothing is wrong, a coordinator asks every member once in this many rounds.
-const ASK_ROUNDS_CALM: usize = 3;
+const ASK_ROUNDS_IDLE: usize = 3;
 
 pub(crate) struct Discovery<P> {
     dispatcher: Arc<Dispatcher<P>>,
@@ -164,7 +164,7 @@ impl<P: Peers> Discovery<P> {
         };
         let number = active.groups.iter().position(|group| Some(group.id) == identity.group);
         number.is_some_and(|number| active.groups[number].is_doubtful())
-            || (self.round + number.unwrap_or(0)).is_multiple_of(ASK_ROUNDS_CALM)
+            || (self.round + number.unwrap_or(0)).is_multiple_of(ASK_ROUNDS_IDLE)
     }
 
     async fn ask(&mut self, urls: &BTreeSet<String>) {

@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 
 use crate::types::http::{
-    DATA_DAMAGED, DISK_REPLACED, GroupBody, Problem, ReplicaStatus, Role, Severity, Unreachable,
+    DATA_CORRUPT, DISK_REPLACED, GroupBody, Problem, ReplicaStatus, Role, Severity, Unreachable,
 };
 use crate::types::url::node_of;
 
@@ -77,7 +77,7 @@ fn redundancy(group: &GroupBody) -> Option<Finding> {
     let (name, voters) = (&group.name, voters(group));
     let missing = group.unreachable.iter().filter(|member| voters.contains(&*member.url));
     let count = |reason: &str| missing.clone().filter(|it| it.reason.contains(reason)).count();
-    let (replaced, damaged) = (count(DISK_REPLACED), count(DATA_DAMAGED));
+    let (replaced, corrupt) = (count(DISK_REPLACED), count(DATA_CORRUPT));
     let missing: Vec<String> = missing.map(show_missing).collect();
     let (all, down) = (voters.len(), missing.len());
     let who = match (down, all) {
@@ -96,8 +96,8 @@ fn redundancy(group: &GroupBody) -> Option<Finding> {
                  again. Save the keys that are left: see \"Most disks are lost\" in \
                  docs/operations.md."
                 .to_owned(),
-            _ if lost > down - replaced - damaged => "Too many replicas have damaged data, so the \
-                 group can't repair itself: see \"A disk is damaged\" in docs/operations.md."
+            _ if lost > down - replaced - corrupt => "Too many replicas have corrupt data, so the \
+                 group can't repair itself: see \"A disk is corrupt\" in docs/operations.md."
                 .to_owned(),
             (1, 1) => "Start it again, or repair its network.".to_owned(),
             _ if lost == down => "Start them again, or repair their network.".to_owned(),
@@ -113,8 +113,8 @@ fn redundancy(group: &GroupBody) -> Option<Finding> {
         0 => "If one more fails, the group is unavailable.".to_owned(),
         _ => format!("The group can lose {spare} more."),
     };
-    let cure = if damaged == down {
-        "You need not do anything: a replica with damaged data joins its group again."
+    let cure = if corrupt == down {
+        "You need not do anything: a replica with corrupt data joins its group again."
     } else {
         "Start it again. If its disk is lost, start it with an empty data directory."
     };
@@ -134,8 +134,8 @@ fn renewal(group: &GroupBody) -> Option<String> {
 }
 
 fn show_missing(member: &Unreachable) -> String {
-    if member.reason.contains(DATA_DAMAGED) {
-        return format!("{} with damaged data", member.url);
+    if member.reason.contains(DATA_CORRUPT) {
+        return format!("{} with corrupt data", member.url);
     }
     let silence = member.silent_ms.filter(|ms| *ms >= 1000);
     let silence = silence.map(|ms| format!(" for {}", show_duration(ms)));
@@ -405,17 +405,17 @@ mod tests {
     }
 
     #[test]
-    fn a_group_repairs_damaged_data_only_if_enough_others_can_start() {
-        let damaged = |count: usize| {
+    fn a_group_repairs_corrupt_data_only_if_enough_others_can_start() {
+        let corrupt = |count: usize| {
             let mut group = group(3, 2);
             for member in group.unreachable.iter_mut().take(count) {
-                member.reason = format!("http://b: {DATA_DAMAGED}: a checksum is wrong");
+                member.reason = format!("http://b: {DATA_CORRUPT}: a checksum is wrong");
             }
             sentences(group).concat()
         };
-        let one = "(http://b with damaged data, http://c for 90 s). Start at least 1 of them again";
-        assert!(damaged(1).contains(one), "{}", damaged(1));
-        assert!(damaged(2).contains("see \"A disk is damaged\""), "{}", damaged(2));
+        let one = "(http://b with corrupt data, http://c for 90 s). Start at least 1 of them again";
+        assert!(corrupt(1).contains(one), "{}", corrupt(1));
+        assert!(corrupt(2).contains("see \"A disk is corrupt\""), "{}", corrupt(2));
     }
 
     #[test]

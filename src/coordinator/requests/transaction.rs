@@ -245,7 +245,7 @@ impl<P: Peers> Transaction<P> {
         self.ts.get_or_insert(done.ts);
         (self.has_effects, self.now_us) = (self.has_effects || done.has_effects, done.now_us);
         match done.result {
-            WorkResult::Full(space) => Err(Error::NoRoom(space).into()),
+            WorkResult::Full(space) => Err(Error::NoCapacity(space).into()),
             result => Ok(result),
         }
     }

@@ -36,7 +36,7 @@ const LOOK_PAUSE: Duration = Duration::from_millis(20);
 /// How long a leader repeats this check while members are silent. A new leader has not heard from
 /// all members yet, and a busy replica may answer late. Clients with several URLs wait little
 /// longer.
-const LOOK_PATIENCE: Duration = Duration::from_millis(600);
+const SILENCE_TIMEOUT: Duration = Duration::from_millis(600);
 /// The timeout of each check.
 const LOOK_TIMEOUT: Duration = Duration::from_millis(300);
 
@@ -105,7 +105,7 @@ impl Replica {
         change: &MemberChange,
     ) -> Result<Result<(GroupView, MemberStep), String>, Error> {
         let refused = |reason| Error::ChangeRefused { reason };
-        let patience = Instant::now() + LOOK_PATIENCE;
+        let deadline = Instant::now() + SILENCE_TIMEOUT;
         loop {
             self.check_formed()?;
             let mut group = self.look_at_group().await;
@@ -113,7 +113,7 @@ impl Replica {
                 return Err(Error::NotLeader { leader: self.group.leader() });
             }
             let is_silent = |member: &Member| !group.responding.contains(&member.node);
-            let may_change = group.members.iter().any(is_silent) && Instant::now() < patience;
+            let may_change = group.members.iter().any(is_silent) && Instant::now() < deadline;
             let mut step = group.next_step(change);
             let adds = matches!(step, MemberStep::Find(_) | MemberStep::Promote(..));
             if adds && self.comparison.is_in_doubt() {

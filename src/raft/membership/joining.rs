@@ -149,7 +149,7 @@ impl Replica {
         }
         let group = Arc::clone(&self.group);
         self.spawn(async move {
-            match group.carry_out(&change).await {
+            match group.execute(&change).await {
                 Ok(()) => tracing::info!(?change, "changed the members"),
                 Err(reason) => tracing::warn!(?change, %reason, "could not change the members"),
             }
@@ -159,7 +159,7 @@ impl Replica {
 }
 
 impl Group {
-    async fn carry_out(&self, change: &MembershipChange) -> Result<(), String> {
+    async fn execute(&self, change: &MembershipChange) -> Result<(), String> {
         let node = |member: &Member| (member.node, BasicNode::new(member.url.clone()));
         match change {
             MembershipChange::Move(moved) => {

@@ -1,7 +1,7 @@
-//! When a replica may discard damaged data and rejoin its group as a new member.
+//! When a replica may discard corrupt data and rejoin its group as a new member.
 //!
 //! Entries that the replica has acknowledged may be lost, so it must not vote or lead under its old
-//! identity. It rejoins like a replica that has lost its disk. But damage can hit several replicas
+//! identity. It rejoins like a replica that has lost its disk. But corruption can hit several replicas
 //! at once, and discarding data removes one of the last copies. So the replica first waits until
 //! the group has shown that it can do without: until there is a leader that counts this replica as
 //! a voter, and that a quorum has followed since the replica was started, when the replica can't
@@ -24,13 +24,13 @@ use crate::types::ids::GroupId;
 use crate::types::limits::CONNECT_TIMEOUT;
 use crate::types::peer::{Reply, Request};
 
-/// The interval at which a replica with damaged data checks whether its group can do without it.
+/// The interval at which a replica with corrupt data checks whether its group can do without it.
 const REJOIN_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Waits until `group` can do without the data of the replica at `url`. `peers` are the URLs of the
 /// other members. There is no timeout: without its group, only an operator can decide.
 ///
-/// The group is `None` if the metadata is damaged, too. Then any group counts that has a vote for
+/// The group is `None` if the metadata is corrupt, too. Then any group counts that has a vote for
 /// the replica.
 pub(crate) async fn wait_until_replaceable(
     url: &str,
@@ -58,7 +58,7 @@ pub(crate) async fn wait_until_replaceable(
         match can_rejoin(url, group, &answers, started.elapsed(), timing) {
             Ok(()) => return,
             Err(waiting) if log.admit(host::now(), &waiting) => {
-                tracing::warn!(%waiting, "the data is damaged");
+                tracing::warn!(%waiting, "the data is corrupt");
             }
             Err(_) => {}
         }

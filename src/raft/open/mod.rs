@@ -126,12 +126,12 @@ impl Replica {
         waiters: mpsc::Receiver<ReadWaiter>,
     ) {
         self.spawn(execution::run(self.clone(), commands));
-        let (replica, patience) = (self.clone(), 2 * self.group.timing.election_timeout_max);
+        let (replica, timeout) = (self.clone(), 2 * self.group.timing.election_timeout_max);
         let round = move |deadline| {
             let replica = replica.clone();
             async move { replica.read_log_index(deadline).await }
         };
-        self.spawn(read_index::run(waiters, patience, cpu_pressure::detector(), round));
+        self.spawn(read_index::run(waiters, timeout, cpu_pressure::detector(), round));
     }
 
     /// Starts the background tasks. Those that propose entries need the whole replica.

@@ -35,8 +35,8 @@ pub(crate) enum OpenError {
     #[error("{path}: {cause}")]
     Parts { path: PathBuf, cause: PartsError },
     /// A majority has found the replica's state to be wrong: see `raft::tasks::comparison`.
-    #[error("{path} was condemned: {reason}")]
-    Condemned { path: PathBuf, reason: String },
+    #[error("{path} was quarantined: {reason}")]
+    Quarantined { path: PathBuf, reason: String },
     /// The replica belongs to another URL. Two processes with one identity could elect two leaders
     /// in one term.
     #[error(
@@ -62,15 +62,15 @@ pub(crate) enum OpenError {
 }
 
 impl OpenError {
-    /// Whether the replica can rejoin its group without this data: the disk has lost or damaged it,
+    /// Whether the replica can rejoin its group without this data: the disk has lost or corrupt it,
     /// or the state was wrong. Other errors need an operator: a disk that can't be read or written,
     /// or files of another version or node.
-    pub(crate) fn is_damage(&self) -> bool {
+    pub(crate) fn is_corruption(&self) -> bool {
         match self {
-            Self::Condemned { .. } => true,
+            Self::Quarantined { .. } => true,
             Self::Parts { cause, .. } => !matches!(cause, PartsError::Mixed { .. }),
-            Self::Wal(WalError::Damaged { why, .. }) => !matches!(why, Why::Malformed(_)),
-            Self::Snapshot(error) => matches!(error, SnapshotError::Damaged { .. }),
+            Self::Wal(WalError::Corrupt { why, .. }) => !matches!(why, Why::Malformed(_)),
+            Self::Snapshot(error) => matches!(error, SnapshotError::Corrupt { .. }),
             Self::Wal(_)
             | Self::DataDir(_)
             | Self::Meta(_)
@@ -108,9 +108,9 @@ fn open(path: &Path, files: Files) -> Result<Recovered, OpenError> {
     } else {
         let directory = DataDir::open(path)?;
         new_data::put_in_place(path)?;
-        // First of all: setting aside a condemned directory may have been interrupted.
-        if let Some(reason) = datadir::condemned(path)? {
-            return Err(OpenError::Condemned { path: path.into(), reason });
+        // First of all: setting aside a quarantined directory may have been interrupted.
+        if let Some(reason) = datadir::quarantined(path)? {
+            return Err(OpenError::Quarantined { path: path.into(), reason });
         }
         let disk: Arc<dyn Disk> = Arc::new(directory.disk.clone());
         (Some(directory), disk, Meta::open(&path.join("meta")).map_err(OpenError::Meta)?)
@@ -130,7 +130,7 @@ fn open(path: &Path, files: Files) -> Result<Recovered, OpenError> {
         applied: state.applied,
         group: state.group.as_ref().map(|(group, _)| *group),
     };
-    if log.damage.is_none() {
+    if log.corruption.is_none() {
         parts.check().map_err(|cause| OpenError::Parts { path: path.into(), cause })?;
     }
     let (group, saved) = (parts.group(), parts.identity.node);
@@ -139,7 +139,7 @@ fn open(path: &Path, files: Files) -> Result<Recovered, OpenError> {
     if saved.is_none() {
         meta.set_node(node).map_err(OpenError::Meta)?;
     }
-    // The metadata may have been damaged. The log and the snapshot contain the group, too.
+    // The metadata may have been corrupt. The log and the snapshot contain the group, too.
     if let Some(group) = group.filter(|group| meta.identity().group != Some(*group)) {
         meta.set_group(group).map_err(OpenError::Meta)?;
     }
@@ -154,7 +154,7 @@ mod tests {
     use crate::types::log::{Entry, Payload};
 
     #[tokio::test]
-    async fn a_damaged_snapshot_is_reported_first_and_leaves_the_log_unchanged() {
+    async fn a_corrupt_snapshot_is_reported_first_and_leaves_the_log_unchanged() {
         let dir = tempfile::tempdir().expect("a temporary directory");
         let data = dir.path().join("data");
         let open = async || recover(data.clone(), Files::real()).await;
@@ -174,7 +174,7 @@ mod tests {
             bytes[at] ^= 4;
             std::fs::write(path, bytes).expect("it can be written");
         };
-        // Damage beyond the headers, which are read first.
+        // Corruption beyond the headers, which are read first.
         let batch = 4096 + 20;
         let footer = std::fs::read(&snapshot).expect("it is there").len() - 1;
         // A file that a successful start removes.
@@ -200,7 +200,7 @@ mod tests {
     /// For any flipped bit, `sage check` reports a problem if and only if a replica refuses to
     /// start.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn a_check_finds_the_damage_that_prevents_a_start() {
+    async fn a_check_finds_the_corruption_that_prevents_a_start() {
         let dir = tempfile::tempdir().expect("a temporary directory");
         let data = dir.path().join("data");
         let open = |data: PathBuf| recover(data, Files::real());
@@ -229,7 +229,7 @@ mod tests {
         let all = places.chain(
             (0..snapshot_bytes.len()).step_by(11).map(|at| (&snapshot, &snapshot_bytes, at)),
         );
-        let (mut damaged, mut whole) = (0, 0);
+        let (mut corrupt, mut whole) = (0, 0);
         for (path, bytes, at) in all {
             let mut flipped = bytes.clone();
             flipped[at] ^= 4;
@@ -244,12 +244,12 @@ mod tests {
                     recovered.wal.close().await.expect("the log closes");
                 }
                 Err(error) => {
-                    damaged += 1;
-                    assert_eq!(error.is_damage(), report.loss.is_some(), "{error}: {report:?}");
+                    corrupt += 1;
+                    assert_eq!(error.is_corruption(), report.loss.is_some(), "{error}: {report:?}");
                 }
             }
             std::fs::write(path, bytes).expect("it can be written");
         }
-        assert!(damaged > 20 && whole > 5, "{damaged} damaged, {whole} whole");
+        assert!(corrupt > 20 && whole > 5, "{corrupt} corrupt, {whole} whole");
     }
 }

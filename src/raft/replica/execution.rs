@@ -357,7 +357,7 @@ impl Replica {
     pub(crate) fn inputs(&self, limit: TimeLimit) -> Inputs {
         let full = match self.memory_budget.check() {
             _ if self.storage.reserve.refuses_puts() => Some(Space::Disk),
-            Err(Error::NoRoom(space)) => Some(space),
+            Err(Error::NoCapacity(space)) => Some(space),
             _ => None,
         };
         let now = self.time.now();

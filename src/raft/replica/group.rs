@@ -142,8 +142,8 @@ impl Group {
                 }
             }
         };
-        let patience = self.timing.election_timeout_max;
-        if tokio::time::timeout(patience, handed_over).await.is_err() {
+        let timeout = self.timing.election_timeout_max;
+        if tokio::time::timeout(timeout, handed_over).await.is_err() {
             tracing::warn!(%successor, "no other replica took over leadership in time");
         }
     }
@@ -178,11 +178,11 @@ impl Group {
 
     /// The other members that have answered this leader within an election timeout.
     pub(crate) fn responding(&self) -> Vec<NodeId> {
-        let patience = self.timing.election_timeout_min;
+        let timeout = self.timing.election_timeout_min;
         let metrics = self.raft.data_metrics();
         let metrics = metrics.borrow_watched();
         let heard = metrics.heartbeat.iter().flatten().filter(|(node, heard)| {
-            let heard = heard.as_ref().is_some_and(|heard| heard.elapsed() < patience);
+            let heard = heard.as_ref().is_some_and(|heard| heard.elapsed() < timeout);
             **node != self.me.node && heard
         });
         heard.map(|(node, _)| *node).collect()

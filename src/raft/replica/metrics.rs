@@ -19,20 +19,20 @@ pub(crate) struct Counters {
     pub(crate) elections: Counter,
     /// New leaders that this replica has seen.
     pub(crate) leader_changes: Counter,
-    damage_found: DamagedFiles,
-    damage_repaired: DamagedFiles,
+    corruption_found: CorruptFiles,
+    corruption_repaired: CorruptFiles,
 }
 
-type DamagedFiles = Family<[(&'static str, &'static str); 1], Counter>;
+type CorruptFiles = Family<[(&'static str, &'static str); 1], Counter>;
 
-/// A kind of file that can be damaged.
+/// A kind of file that can be corrupt.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum DamagedFile {
+pub(crate) enum CorruptFile {
     Log,
     Snapshot,
 }
 
-impl DamagedFile {
+impl CorruptFile {
     const ALL: [Self; 2] = [Self::Log, Self::Snapshot];
 
     fn label(self) -> [(&'static str, &'static str); 1] {
@@ -42,32 +42,33 @@ impl DamagedFile {
 
 impl Default for Counters {
     fn default() -> Self {
-        let (damage_found, damage_repaired) = (DamagedFiles::default(), DamagedFiles::default());
+        let (corruption_found, corruption_repaired) =
+            (CorruptFiles::default(), CorruptFiles::default());
         // A counter that appears with its first event has no increase that an alert could see.
-        for file in DamagedFile::ALL {
-            drop(damage_found.get_or_create(&file.label()));
-            drop(damage_repaired.get_or_create(&file.label()));
+        for file in CorruptFile::ALL {
+            drop(corruption_found.get_or_create(&file.label()));
+            drop(corruption_repaired.get_or_create(&file.label()));
         }
         Self {
             requests: Requests::default(),
             proposals: Arc::default(),
             elections: Counter::default(),
             leader_changes: Counter::default(),
-            damage_found,
-            damage_repaired,
+            corruption_found,
+            corruption_repaired,
         }
     }
 }
 
 impl Counters {
-    /// Notes that a file is damaged.
-    pub(crate) fn damage_found(&self, file: DamagedFile) {
-        self.damage_found.get_or_create(&file.label()).inc();
+    /// Notes that a file is corrupt.
+    pub(crate) fn corruption_found(&self, file: CorruptFile) {
+        self.corruption_found.get_or_create(&file.label()).inc();
     }
 
-    /// Notes that a damaged file was replaced.
-    pub(crate) fn damage_repaired(&self, file: DamagedFile) {
-        self.damage_repaired.get_or_create(&file.label()).inc();
+    /// Notes that a corrupt file was replaced.
+    pub(crate) fn corruption_repaired(&self, file: CorruptFile) {
+        self.corruption_repaired.get_or_create(&file.label()).inc();
     }
 }
 
@@ -166,10 +167,14 @@ impl Replica {
         let help = "Free space below which a leader refuses puts";
         let reserve = self.options.min_free_disk.saturating_add(status.snapshot_bytes);
         report.gauge("sage_disk_reserve_bytes", help, reserve);
-        let help = "Damaged files that regular checks have found";
-        report.add("sage_damage_found_total", help, self.counters.damage_found.clone());
-        let help = "Damaged files that were replaced";
-        report.add("sage_damage_repaired_total", help, self.counters.damage_repaired.clone());
+        let help = "Corrupt files that regular checks have found";
+        report.add("sage_corruption_found_total", help, self.counters.corruption_found.clone());
+        let help = "Corrupt files that were replaced";
+        report.add(
+            "sage_corruption_repaired_total",
+            help,
+            self.counters.corruption_repaired.clone(),
+        );
     }
 }
 

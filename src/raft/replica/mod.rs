@@ -164,22 +164,24 @@ impl Replica {
     }
 
     /// Whether a majority has found this replica's state to be wrong. It serves nothing any more.
-    pub(crate) fn is_condemned(&self) -> bool {
-        self.comparison.condemned_for.get().is_some()
+    pub(crate) fn is_quarantined(&self) -> bool {
+        self.comparison.quarantined_for.get().is_some()
     }
 
-    /// Waits until this replica is condemned, and returns the reason. Then shut it down, set its
+    /// Waits until this replica is quarantined, and returns the reason. Then shut it down, set its
     /// data aside, and open it again as a new member.
-    pub(crate) async fn condemned(&self) -> String {
-        self.comparison.condemned.cancelled().await;
-        self.comparison.condemned_for.get().cloned().unwrap_or_default()
+    pub(crate) async fn quarantined(&self) -> String {
+        self.comparison.quarantined.cancelled().await;
+        self.comparison.quarantined_for.get().cloned().unwrap_or_default()
     }
 
-    /// Fails once this replica is condemned.
+    /// Fails once this replica is quarantined.
     pub(crate) fn check_trusted(&self) -> Result<(), Error> {
-        match self.comparison.condemned_for.get() {
+        match self.comparison.quarantined_for.get() {
             None => Ok(()),
-            Some(reason) => Err(Error::unavailable(format!("this replica is condemned: {reason}"))),
+            Some(reason) => {
+                Err(Error::unavailable(format!("this replica is quarantined: {reason}")))
+            }
         }
     }
 }

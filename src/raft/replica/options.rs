@@ -41,7 +41,7 @@ pub(crate) struct ReplicaOptions {
     pub(crate) memory_policy: MemoryPolicy,
     /// The space that stays free on the disk, in bytes.
     pub(crate) min_free_disk: u64,
-    /// How often the replica reads its files to find damage; zero means never.
+    /// How often the replica reads its files to find corruption; zero means never.
     pub(crate) scrub_interval: Duration,
     /// The changes that are kept for watchers, in bytes.
     pub(crate) watch_history: u64,

@@ -107,8 +107,8 @@ impl Replica {
             let stopped = |_| Error::outcome_unknown("the replica has stopped");
             let answer = timeout_at(until, answer).await.map_err(late)?.map_err(stopped)??;
             // The outcome in a wrong state says nothing about the outcome on the other replicas.
-            if self.is_condemned() {
-                return Err(Error::outcome_unknown("the replica was condemned"));
+            if self.is_quarantined() {
+                return Err(Error::outcome_unknown("the replica was quarantined"));
             }
             if let Answer::Applied(.., progress) = &answer
                 && let Some(left_out) =

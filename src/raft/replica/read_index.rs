@@ -40,10 +40,10 @@ pub(crate) fn queue() -> (mpsc::Sender<ReadWaiter>, mpsc::Receiver<ReadWaiter>) 
     mpsc::channel(REQUESTS_IN_FLIGHT_MAX)
 }
 
-/// Runs rounds while reads wait. No round takes longer than `patience`.
+/// Runs rounds while reads wait. No round takes longer than `timeout`.
 pub(crate) async fn run<F>(
     mut queue: mpsc::Receiver<ReadWaiter>,
-    patience: Duration,
+    timeout: Duration,
     mut is_saturated: impl FnMut() -> bool,
     round: impl Fn(Deadline) -> F,
 ) where
@@ -55,7 +55,7 @@ pub(crate) async fn run<F>(
         window.fill(&mut queue, &mut waiting, clients, &mut is_saturated).await;
         waiting.retain(|waiter| !waiter.confirmed.is_closed());
         let Some(last) = waiting.iter().map(|waiter| waiter.deadline).max() else { continue };
-        let confirmed = round(last.at_most(patience)).await;
+        let confirmed = round(last.at_most(timeout)).await;
         let served = waiting.len();
         waiting.extend(iter::from_fn(|| queue.try_recv().ok()));
         window.observe(waiting.iter().map(clients).sum());

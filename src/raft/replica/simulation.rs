@@ -72,7 +72,7 @@ impl Replica {
         }
     }
 
-    /// The entries of its log from `index` on; none if the simulated disk is damaged.
+    /// The entries of its log from `index` on; none if the simulated disk is corrupt.
     pub(crate) fn entries_from(&self, index: Index) -> Vec<Entry> {
         self.storage.wal.entries_from(index).unwrap_or_default()
     }

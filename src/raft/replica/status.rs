@@ -52,7 +52,7 @@ impl Replica {
         }
     }
 
-    /// Fails while the group has not formed, and once this replica is condemned.
+    /// Fails while the group has not formed, and once this replica is quarantined.
     pub(crate) fn check_formed(&self) -> Result<(), Error> {
         self.check_trusted()?;
         if self.state.group_name().is_some() {
@@ -106,8 +106,8 @@ impl Replica {
             self.group.follower_staleness.age()
         };
         // Heartbeats may be rare.
-        let patience = HANGS_AFTER.max(2 * self.group.timing.election_timeout_max);
-        let age = age.filter(|age| has_leader && *age >= patience)?;
+        let timeout = HANGS_AFTER.max(2 * self.group.timing.election_timeout_max);
+        let age = age.filter(|age| has_leader && *age >= timeout)?;
         Some(format!("it has not followed the group's leader for {} s", age.as_secs()))
     }
 

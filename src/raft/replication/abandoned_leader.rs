@@ -24,13 +24,13 @@ struct Abandoned {
 #[derive(Debug)]
 pub(crate) struct AbandonedLeader {
     /// How long the leader counts as alive after a message.
-    patience: Duration,
+    timeout: Duration,
     newest: Mutex<Option<Abandoned>>,
 }
 
 impl AbandonedLeader {
     pub(crate) fn new(heartbeat: Duration) -> Self {
-        Self { patience: heartbeat * 5 / 2, newest: Mutex::default() }
+        Self { timeout: heartbeat * 5 / 2, newest: Mutex::default() }
     }
 
     /// Abandons the leader that has this vote.
@@ -62,7 +62,7 @@ impl AbandonedLeader {
     fn has_returned(&self, leader: &Vote) -> Option<bool> {
         let newest = self.newest.lock();
         let abandoned = newest.as_ref().filter(|abandoned| abandoned.leader == *leader)?;
-        Some(abandoned.heard.is_some_and(|heard| heard.elapsed() < self.patience))
+        Some(abandoned.heard.is_some_and(|heard| heard.elapsed() < self.timeout))
     }
 }
 
@@ -76,19 +76,19 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn an_abandoned_leader_is_back_after_a_new_message() {
         let vote = |term| Vote { term, node: NodeId(5), committed: true };
-        let (leader, patience) = (vote(3), Duration::from_millis(250));
-        let abandoned = AbandonedLeader::new(patience * 2 / 5);
+        let (leader, timeout) = (vote(3), Duration::from_millis(250));
+        let abandoned = AbandonedLeader::new(timeout * 2 / 5);
         let state = || (abandoned.is_gone(&leader), abandoned.is_back(&leader));
         assert_eq!(state(), (false, false));
         abandoned.abandon(leader);
         abandoned.heard(&leader, Instant::now());
         assert_eq!(state(), (true, false), "the message had arrived before");
-        advance(patience).await;
+        advance(timeout).await;
         abandoned.heard(&vote(4), Instant::now());
         assert_eq!(state(), (true, false), "another leader sent the message");
         abandoned.heard(&leader, Instant::now());
         assert_eq!(state(), (false, true));
-        advance(patience).await;
+        advance(timeout).await;
         assert_eq!(state(), (true, false), "the leader is silent again");
     }
 }

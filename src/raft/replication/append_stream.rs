@@ -43,7 +43,7 @@ struct Sent {
     /// The last entry in the message, or `prev` if it has none.
     last: Option<LogIdOf>,
     /// How long the reply may take.
-    patience: Duration,
+    timeout: Duration,
 }
 
 /// What a leader adds to openraft's messages to one follower.
@@ -131,8 +131,8 @@ impl<S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin> Pipeline<S> {
                 return Ok(None);
             }
             let has_room = self.more && self.sent.len() < APPENDS_IN_FLIGHT_MAX;
-            let patience = self.sent.front().map_or(self.stall, |oldest| oldest.patience);
-            let overdue = self.awaits_reply_since + patience;
+            let timeout = self.sent.front().map_or(self.stall, |oldest| oldest.timeout);
+            let overdue = self.awaits_reply_since + timeout;
             let request = async {
                 self.commits.wait(owed).await;
                 self.requests.next().await
@@ -171,9 +171,9 @@ impl<S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin> Pipeline<S> {
             self.awaits_reply_since = Instant::now();
         }
         let frame = to_frame(&append);
-        let patience = patience(self.stall, frame.len());
-        self.sent.push_back(Sent { prev, last: last.or(prev), patience });
-        tokio::time::timeout(patience, self.sender.send(frame)).await?
+        let timeout = transfer_timeout(self.stall, frame.len());
+        self.sent.push_back(Sent { prev, last: last.or(prev), timeout });
+        tokio::time::timeout(timeout, self.sender.send(frame)).await?
     }
 
     /// The reply to the oldest message in flight, if openraft may count it.
@@ -195,7 +195,7 @@ impl<S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin> Pipeline<S> {
 
 /// How long the reply to a message of this size may take. A message that timed out is sent again,
 /// so a time that is too short for a large value on a slow link would always be too short.
-pub(crate) fn patience(stall: Duration, bytes: usize) -> Duration {
+pub(crate) fn transfer_timeout(stall: Duration, bytes: usize) -> Duration {
     let bytes = u32::try_from(bytes).unwrap_or(u32::MAX);
     stall + Duration::from_secs(1) * bytes / APPEND_BYTES_PER_SECOND_MIN
 }
@@ -252,15 +252,15 @@ mod tests {
     fn sent(last: Option<Index>) -> Sent {
         let leader = NodeId(1);
         let last = last.map(|index| convert::raft_log_id(&LogId { term: 1, leader, index }));
-        Sent { prev: None, last, patience: Duration::ZERO }
+        Sent { prev: None, last, timeout: Duration::ZERO }
     }
 
     #[test]
     fn a_large_message_may_take_longer() {
         let stall = Duration::from_secs(2);
-        assert_eq!(patience(stall, 0), stall);
-        assert_eq!(patience(stall, 8 << 20), stall + Duration::from_secs(64));
-        assert!(patience(stall, usize::MAX) < Duration::from_secs(36_000), "but never for ever");
+        assert_eq!(timeout(stall, 0), stall);
+        assert_eq!(timeout(stall, 8 << 20), stall + Duration::from_secs(64));
+        assert!(timeout(stall, usize::MAX) < Duration::from_secs(36_000), "but never for ever");
     }
 
     /// A leader that was paused may find an old reply just after it has sent an empty request with

@@ -17,7 +17,7 @@ use tokio::sync::mpsc;
 use crate::metrics::Counter;
 use crate::raft::adapter::convert;
 use crate::raft::adapter::state_machine::{Raft, SnapshotData, on_disk};
-use crate::raft::replication::append_stream::patience;
+use crate::raft::replication::append_stream::transfer_timeout;
 use crate::rpc::{FrameReceiver, FrameSender, from_frame, to_frame};
 use crate::store::blocking::blocking;
 use crate::store::disk::OpenFile;
@@ -36,7 +36,7 @@ const CHUNKS_QUEUED_MAX: usize = 8;
 /// The most bytes that can be in flight before a chunk: a connection writes this much at a time.
 const IN_FLIGHT_BYTES: usize = WRITE_BATCH_BYTES + SNAPSHOT_CHUNK_BYTES;
 /// How long the follower may take to install a snapshot, beside the time for its size.
-const INSTALL_PATIENCE: Duration = Duration::from_secs(120);
+const INSTALL_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The followers that the leader has sent a snapshot. Until such a follower has caught up, it needs
 /// the log after the snapshot. Without that log it would need another snapshot, again and again if
@@ -94,7 +94,7 @@ pub(crate) async fn send(
         bytes: snapshot.bytes,
     };
     sender.send(to_frame(&header)).await?;
-    let patience = patience(stall, IN_FLIGHT_BYTES);
+    let timeout = transfer_timeout(stall, IN_FLIGHT_BYTES);
     let mut offset = 0;
     while offset < snapshot.bytes {
         let size = (snapshot.bytes - offset).min(SNAPSHOT_CHUNK_BYTES as u64);
@@ -102,12 +102,12 @@ pub(crate) async fn send(
         let file = Arc::clone(&file);
         let read = move || file.read_exact_at(&mut chunk, offset).map(|()| chunk);
         let chunk = blocking(read).await??;
-        tokio::time::timeout(patience, sender.send(Bytes::from(chunk))).await??;
+        tokio::time::timeout(timeout, sender.send(Bytes::from(chunk))).await??;
         offset += size;
     }
     sender.finish().await?;
     let install = Duration::from_secs(snapshot.bytes / INSTALL_BYTES_PER_SECOND_MIN);
-    let reply = tokio::time::timeout(INSTALL_PATIENCE + install, receiver.next()).await??;
+    let reply = tokio::time::timeout(INSTALL_TIMEOUT + install, receiver.next()).await??;
     let reply = reply.ok_or(io::ErrorKind::UnexpectedEof)?;
     from_frame::<SnapshotReply>(&reply)?.map_err(io::Error::other)
 }
@@ -119,16 +119,16 @@ pub(crate) struct SnapshotReceiver {
     /// Held while a snapshot is received.
     receiving: tokio::sync::Mutex<()>,
     /// How long one chunk may take.
-    patience: Duration,
+    timeout: Duration,
     /// The number of snapshots that were installed.
     pub(crate) installed: Counter,
 }
 
 impl SnapshotReceiver {
     pub(crate) fn new(snapshots: Snapshots, stall: Duration) -> Self {
-        let patience = patience(stall, IN_FLIGHT_BYTES);
+        let timeout = transfer_timeout(stall, IN_FLIGHT_BYTES);
         let (receiving, installed) = (tokio::sync::Mutex::default(), Counter::default());
-        Self { snapshots, receiving, patience, installed }
+        Self { snapshots, receiving, timeout, installed }
     }
 
     /// Serves one stream: receives a file, has Raft install it, and replies.
@@ -189,7 +189,7 @@ impl SnapshotReceiver {
     }
 
     async fn next(&self, receiver: &mut FrameReceiver) -> io::Result<Option<Bytes>> {
-        tokio::time::timeout(self.patience, receiver.next()).await?
+        tokio::time::timeout(self.timeout, receiver.next()).await?
     }
 }
 

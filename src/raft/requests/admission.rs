@@ -9,22 +9,22 @@ impl Replica {
     /// earlier.
     ///
     /// # Errors
-    /// [`Error::NoRoom`].
+    /// [`Error::NoCapacity`].
     pub(crate) fn admit(&self) -> Result<(), Error> {
-        if self.storage.reserve.is_used_up() { Err(Error::NoRoom(Space::Disk)) } else { Ok(()) }
+        if self.storage.reserve.is_used_up() { Err(Error::NoCapacity(Space::Disk)) } else { Ok(()) }
     }
 
     /// Checks that there is room for keys of another group.
     ///
     /// # Errors
-    /// [`Error::NoRoom`], except for keys that no group serves until this one does.
-    pub(crate) fn check_room(&self, copied: &Copied) -> Result<(), Error> {
+    /// [`Error::NoCapacity`], except for keys that no group serves until this one does.
+    pub(crate) fn check_capacity(&self, copied: &Copied) -> Result<(), Error> {
         let grows = copied.chunks.iter().any(|(_, chunk)| chunk.bytes() > 0);
         if !grows || copied.handed_over.is_some() {
             return Ok(());
         }
         if self.storage.reserve.refuses_puts() {
-            return Err(Error::NoRoom(Space::Disk));
+            return Err(Error::NoCapacity(Space::Disk));
         }
         self.memory_budget.check_for_move()
     }

@@ -47,8 +47,8 @@ impl Replica {
         let request = timeout(CONNECT_TIMEOUT, receiver.next()).await??;
         let request = request.ok_or(io::ErrorKind::UnexpectedEof)?;
         let BackupRequest { span, timeout_ms } = from_frame(&request)?;
-        let patience = Duration::from_millis(u64::from(timeout_ms)).min(REQUEST_TIMEOUT_MAX);
-        let deadline = Deadline::after(patience);
+        let timeout = Duration::from_millis(u64::from(timeout_ms)).min(REQUEST_TIMEOUT_MAX);
+        let deadline = Deadline::after(timeout);
         let memory = MemoryBudget::used();
         let permit = self.backups.try_acquire();
         let mut stream = (sender, receiver);

@@ -31,7 +31,7 @@ const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(5);
 const LOCKED_PAUSE: Duration = Duration::from_secs(1);
 /// If a part takes longer, an empty one is sent, so that the coordinator does not stop. After a
 /// long first pass, it can take seconds to find what has changed.
-const PART_PATIENCE: Duration = Duration::from_millis(300);
+const PART_TIMEOUT: Duration = Duration::from_millis(300);
 /// A part that takes longer waits for a slow disk or for clients. A larger one takes little more.
 const SLOW_PART: Duration = Duration::from_millis(12);
 /// How long the coordinator may wait before it asks for the next part: until the target has room.
@@ -81,7 +81,7 @@ impl Replica {
             }
             let mut part = pin!(self.next_part(request, copying, &mut rounds));
             let part = loop {
-                if let Ok(part) = timeout(PART_PATIENCE, &mut part).await {
+                if let Ok(part) = timeout(PART_TIMEOUT, &mut part).await {
                     break part;
                 }
                 let alive = Copied { clock: self.time.now().group_ms(), ..Copied::default() };

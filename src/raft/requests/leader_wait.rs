@@ -28,20 +28,20 @@ impl Replica {
     where
         F: Future<Output = Result<T, Error>>,
     {
-        let mut patience = None;
+        let mut timeout = None;
         loop {
             let result = call().await;
             if !matches!(result, Err(Error::NotLeader { leader: None })) {
                 return result;
             }
-            let patience = *patience.get_or_insert_with(|| {
+            let timeout = *timeout.get_or_insert_with(|| {
                 deadline.earlier_by(LEADER_WAIT_MARGIN).at_most(LEADER_WAIT)
             });
-            if patience.has_passed() {
+            if timeout.has_passed() {
                 return result;
             }
             let known = Box::pin(self.leader_known());
-            let waited = tokio::time::timeout_at(patience.instant().into(), known);
+            let waited = tokio::time::timeout_at(timeout.instant().into(), known);
             if waited.await.is_err() {
                 return result;
             }

@@ -24,7 +24,7 @@ use crate::types::limits::TXN_READ_BYTES_MAX;
 use crate::types::txn::OpError;
 
 /// How long a stale read waits until the replica has reached the positions it asks for.
-const MIN_INDEX_PATIENCE: Duration = Duration::from_secs(1);
+const MIN_INDEX_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Replica {
     /// Reads one key of this group after the positions `at_least` are reached.
@@ -42,12 +42,12 @@ impl Replica {
                 Box::pin(self.wait_for_txns(iter::once(key), deadline)).await?;
             }
         } else if !at_least.is_empty() {
-            let patience = deadline.at_most(MIN_INDEX_PATIENCE.min(deadline.left() / 2));
+            let timeout = deadline.at_most(MIN_INDEX_TIMEOUT.min(deadline.left() / 2));
             if let Some(index) = self.missing(at_least) {
-                self.wait_applied(index, patience).await?;
+                self.wait_applied(index, timeout).await?;
             }
             // The position may be that of a transaction which has not finished in this group.
-            Box::pin(self.wait_for_txns(iter::once(key), patience)).await?;
+            Box::pin(self.wait_for_txns(iter::once(key), timeout)).await?;
         }
         self.look_up(key, consistency)
     }

@@ -225,7 +225,7 @@ impl Replica {
             | Action::Move(_)
             | Action::EndTxn(_) => {
                 if let Action::Move(MoveStep::Copy { copied, .. }) = &action {
-                    self.check_room(copied)?;
+                    self.check_capacity(copied)?;
                 }
                 self.propose(action, deadline).await
             }

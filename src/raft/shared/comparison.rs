@@ -17,10 +17,10 @@ pub(crate) struct Comparison {
     /// This replica's checkpoints.
     pub(crate) checkpoints: RecentCheckpoints,
     results: Mutex<Results>,
-    /// Why this replica is condemned; never reset.
-    pub(crate) condemned_for: OnceLock<String>,
+    /// Why this replica is quarantined; never reset.
+    pub(crate) quarantined_for: OnceLock<String>,
     /// Cancelled when the data directory says so, too.
-    pub(crate) condemned: CancellationToken,
+    pub(crate) quarantined: CancellationToken,
 }
 
 #[derive(Debug, Default)]
@@ -52,7 +52,7 @@ impl Comparison {
     pub(crate) fn is_in_doubt(&self) -> bool {
         let results = self.results.lock();
         let differs = results.differing.values().map(|found| found.mine.id.index).max();
-        self.condemned_for.get().is_some() || differs > results.agreed
+        self.quarantined_for.get().is_some() || differs > results.agreed
     }
 
     /// Notes that a majority agreed with this replica at `index`.

@@ -89,14 +89,14 @@ impl MemoryBudget {
     /// Checks that there is room for a put.
     ///
     /// # Errors
-    /// [`Error::NoRoom`].
+    /// [`Error::NoCapacity`].
     pub(crate) fn check(&self) -> Result<(), Error> {
         let (memory, max_memory) = (Self::used(), self.max);
         if memory > max_memory && memory > max_memory.saturating_add(self.margin()) {
             if !self.is_exceeded.swap(true, Relaxed) {
                 tracing::warn!(memory, max_memory, "out of memory budget: refusing puts");
             }
-            return Err(Error::NoRoom(Space::Memory { max: max_memory }));
+            return Err(Error::NoCapacity(Space::Memory { max: max_memory }));
         }
         if self.is_exceeded.load(Relaxed)
             && memory <= max_memory / 100 * (100 - MEMORY_FREE_PERCENT)
@@ -110,10 +110,10 @@ impl MemoryBudget {
     /// Checks that there is room for the keys in one entry of a move.
     ///
     /// # Errors
-    /// [`Error::NoRoom`].
+    /// [`Error::NoCapacity`].
     pub(crate) fn check_for_move(&self) -> Result<(), Error> {
         if Self::used() > if self.evicts() { self.max } else { memory_for_moves(self.max) } {
-            return Err(Error::NoRoom(Space::Memory { max: self.max }));
+            return Err(Error::NoCapacity(Space::Memory { max: self.max }));
         }
         Ok(())
     }

@@ -4,13 +4,13 @@
 //! Once a second, if there is a new checkpoint, the replica sends its checkpoints to every member
 //! and gets theirs: at most two kilobytes each way. Both sides compare, so both learn of a
 //! difference even if one of them ends right after. At each index, the state that a majority of all
-//! voters has is the right one. A replica with another state condemns **itself**, never another
-//! replica. Without a majority no replica is condemned; the difference is logged as an error and
+//! voters has is the right one. A replica with another state quarantines **itself**, never another
+//! replica. Without a majority no replica is quarantined; the difference is logged as an error and
 //! shown in `/status`.
 //!
-//! A condemned replica serves nothing any more. Before anything else, it records that in its data
+//! A quarantined replica serves nothing any more. Before anything else, it records that in its data
 //! directory, so that a restart does not bring it back. Its process then lets it rejoin as a new
-//! member, like a replica with damaged data (`raft::membership::rejoin`). See
+//! member, like a replica with corrupt data (`raft::membership::rejoin`). See
 //! `docs/decisions/membership.md`.
 
 use std::collections::BTreeMap;
@@ -36,7 +36,7 @@ const COMPARE_INTERVAL: Duration = Duration::from_secs(1);
 /// The timeout of one such comparison.
 const COMPARE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Compares for as long as the replica runs, or until it is condemned.
+/// Compares for as long as the replica runs, or until it is quarantined.
 pub(crate) async fn run(group: Arc<Group>, comparison: Arc<Comparison>, storage: Arc<Storage>) {
     let mut ticks = tokio::time::interval(COMPARE_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -66,7 +66,7 @@ pub(crate) async fn run(group: Arc<Group>, comparison: Arc<Comparison>, storage:
         let verdict = judge_replica((group.me.node, &mine), &answers, &group.voter_sets());
         comparison.agree(verdict.agreed);
         if let Some(found) = verdict.wrong {
-            return condemn(group.me.node, &found, &comparison, &storage).await;
+            return quarantine(group.me.node, &found, &comparison, &storage).await;
         }
     }
 }
@@ -100,14 +100,14 @@ async fn exchange_checkpoints(
 }
 
 /// Takes the replica `node`, which is this one, out of service for good.
-pub(crate) async fn condemn(
+pub(crate) async fn quarantine(
     node: NodeId,
     found: &Difference,
     comparison: &Comparison,
     storage: &Storage,
 ) {
     let reason = format!("a majority of the voters has another state: {found}");
-    if comparison.condemned_for.set(reason.clone()).is_err() {
+    if comparison.quarantined_for.set(reason.clone()).is_err() {
         return;
     }
     tracing::error!(
@@ -118,15 +118,15 @@ pub(crate) async fn condemn(
         "THIS REPLICA IS WRONG: {reason}; it stops serving and rejoins as a new member"
     );
     // Until the reason is on disk, a restart would bring this replica back.
-    while let Err(error) = record_condemned(storage, reason.clone()).await {
-        tracing::error!(%error, "can't record that this replica is condemned; retrying");
+    while let Err(error) = record_quarantined(storage, reason.clone()).await {
+        tracing::error!(%error, "can't record that this replica is quarantined; retrying");
         tokio::time::sleep(COMPARE_INTERVAL).await;
     }
-    comparison.condemned.cancel();
+    comparison.quarantined.cancel();
 }
 
-async fn record_condemned(storage: &Storage, reason: String) -> Result<(), String> {
+async fn record_quarantined(storage: &Storage, reason: String) -> Result<(), String> {
     let Some(path) = storage.path() else { return Ok(()) };
-    let recorded = blocking(move || datadir::condemn(&path, &reason)).await;
+    let recorded = blocking(move || datadir::quarantine(&path, &reason)).await;
     recorded.map_err(|error| error.to_string())?.map_err(|error| error.to_string())
 }

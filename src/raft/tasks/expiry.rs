@@ -18,7 +18,7 @@ use crate::types::limits::EXPIRY_LOOK_INTERVAL;
 
 /// How long the leader waits for the entry that removes expired values before it checks whether it
 /// still leads.
-const EXPIRY_PATIENCE: Duration = Duration::from_secs(1);
+const EXPIRY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Expires keys for as long as the replica runs.
 pub(crate) async fn run(replica: Replica) {
@@ -50,7 +50,7 @@ impl Replica {
             return Duration::from_millis(left).min(EXPIRY_LOOK_INTERVAL);
         }
         let started = Instant::now();
-        match self.propose(Action::Expire, Deadline::after(EXPIRY_PATIENCE)).await {
+        match self.propose(Action::Expire, Deadline::after(EXPIRY_TIMEOUT)).await {
             Ok(_) if has_keys_to_delete => pause_after(started),
             // Expired keys that this group does not serve stay for a while.
             Ok(_) if is_hiding => EXPIRY_LOOK_INTERVAL,

@@ -22,7 +22,7 @@ use crate::raft::replica::group::Group;
 use crate::raft::shared::storage::Storage;
 
 /// A leader transfers leadership after its syncs have been slow for this long without a break.
-const SLOW_DISK_PATIENCE: Duration = Duration::from_secs(2);
+const SLOW_DISK_TIMEOUT: Duration = Duration::from_secs(2);
 /// The interval at which a leader checks its disk.
 const LOOK_INTERVAL: Duration = Duration::from_millis(250);
 /// The interval at which a leader asks the other voters whether their disks have space: usually,
@@ -45,7 +45,7 @@ pub(crate) async fn run(group: Arc<Group>, storage: Arc<Storage>) {
     loop {
         ticks.tick().await;
         let (slow, full) = (storage.wal.slow_for(), storage.reserve.is_full());
-        let is_poor = slow >= SLOW_DISK_PATIENCE || full;
+        let is_poor = slow >= SLOW_DISK_TIMEOUT || full;
         let is_calm = !is_poor && !storage.reserve.refuses_puts();
         if !group.leads() {
             storage.reserve.note_group(false);

@@ -1,8 +1,8 @@
-//! Reads the replica's files regularly, slowly and in the background, and repairs damage.
+//! Reads the replica's files regularly, slowly and in the background, and repairs corruption.
 //!
-//! Most of a log is never read again. Damage would show only after a restart, perhaps when it hits
-//! the last copy. But the state in memory is still intact. So a damaged snapshot is written again,
-//! and a damaged segment of the log is replaced by a snapshot, after which the log is purged.
+//! Most of a log is never read again. Corruption would show only after a restart, perhaps when it hits
+//! the last copy. But the state in memory is still intact. So a corrupt snapshot is written again,
+//! and a corrupt segment of the log is replaced by a snapshot, after which the log is purged.
 //! Entries that are not applied yet can't be replaced like that; the repair waits until they are
 //! applied.
 //!
@@ -19,7 +19,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::raft::adapter::state_machine::Raft;
-use crate::raft::replica::metrics::{Counters, DamagedFile};
+use crate::raft::replica::metrics::{CorruptFile, Counters};
 use crate::raft::shared::shared_state::SharedState;
 use crate::raft::shared::storage::Storage;
 use crate::raft::tasks::compaction;
@@ -27,14 +27,14 @@ use crate::store::snapshot::{Snapshot, SnapshotError};
 use crate::store::wal::Scrubbed;
 use crate::types::ids::Index;
 
-/// The speed at which a replica reads its own files to find damage, in bytes per second.
+/// The speed at which a replica reads its own files to find corruption, in bytes per second.
 const SCRUB_BYTES_PER_SECOND: u64 = 8 * 1024 * 1024;
 
 /// How often a repair checks whether it can go on.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// How long a repair may take in one pass.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Why a pass has ended early.
 enum Ended {
@@ -71,7 +71,7 @@ async fn pass(scrub: &Scrub) -> Result<(), Ended> {
         let wal = scrub.storage.wal.clone();
         let read = move || wal.scrub(after).map_err(|error| Ended::Failed(error.to_string()));
         let Some(segment) = blocking(read).await? else { break };
-        if let Some(why) = &segment.damaged {
+        if let Some(why) = &segment.corrupt {
             replace_segment(scrub, &segment, why).await?;
         }
         after = segment.number;
@@ -81,7 +81,7 @@ async fn pass(scrub: &Scrub) -> Result<(), Ended> {
     let read = move || match snapshots.scrub(|bytes| paced(bytes, &stopping)) {
         Ok(()) => Ok(None),
         Err(_) if stopping.is_cancelled() => Err(Ended::Stopping),
-        Err(error @ (SnapshotError::Damaged { .. } | SnapshotError::Io(_))) => Ok(Some(error)),
+        Err(error @ (SnapshotError::Corrupt { .. } | SnapshotError::Io(_))) => Ok(Some(error)),
         Err(error) => Err(Ended::Failed(error.to_string())),
     };
     match blocking(read).await? {
@@ -113,22 +113,22 @@ async fn blocking<T: Send + 'static>(
     tokio::task::spawn_blocking(work).await.unwrap_or(Err(Ended::Stopping))
 }
 
-/// Takes a snapshot and purges the log, so that the damaged segment is no longer needed.
+/// Takes a snapshot and purges the log, so that the corrupt segment is no longer needed.
 async fn replace_segment(scrub: &Scrub, segment: &Scrubbed, why: &str) -> Result<(), Ended> {
     let Scrubbed { number, last, .. } = *segment;
-    scrub.counters.damage_found(DamagedFile::Log);
-    tracing::error!(segment = number, %why, "the log is damaged on disk; taking a snapshot to replace the damaged segment");
+    scrub.counters.corruption_found(CorruptFile::Log);
+    tracing::error!(segment = number, %why, "the log is corrupt on disk; taking a snapshot to replace the corrupt segment");
     // Written here first: openraft ends the replica if it can't write a snapshot, and the state in
     // memory may be the last copy.
     write_state(scrub).await?;
     let started = Instant::now();
     let mut asked: Option<Index> = None;
-    while started.elapsed() < PATIENCE {
+    while started.elapsed() < TIMEOUT {
         let applied = scrub.state.applied_index();
         let snapshot = scrub.raft.data_metrics().borrow_watched().snapshot;
         if scrub.storage.wal.purged().map(|id| id.index) >= Some(last) {
-            tracing::warn!(segment = number, "the damaged segment is replaced");
-            scrub.counters.damage_repaired(DamagedFile::Log);
+            tracing::warn!(segment = number, "the corrupt segment is replaced");
+            scrub.counters.corruption_repaired(CorruptFile::Log);
             return Ok(());
         }
         if snapshot.is_some_and(|snapshot| snapshot.index >= last) {
@@ -150,12 +150,12 @@ async fn write_state(scrub: &Scrub) -> Result<Snapshot, Ended> {
     blocking(write).await
 }
 
-/// Replaces a damaged snapshot.
+/// Replaces a corrupt snapshot.
 async fn replace_snapshot(scrub: &Scrub, error: &SnapshotError) -> Result<(), Ended> {
-    scrub.counters.damage_found(DamagedFile::Snapshot);
-    tracing::error!(%error, "the snapshot is damaged on disk; writing it again from memory");
+    scrub.counters.corruption_found(CorruptFile::Snapshot);
+    tracing::error!(%error, "the snapshot is corrupt on disk; writing it again from memory");
     let written = write_state(scrub).await?;
-    tracing::warn!(snapshot = %written.path.display(), "the damaged snapshot is replaced");
-    scrub.counters.damage_repaired(DamagedFile::Snapshot);
+    tracing::warn!(snapshot = %written.path.display(), "the corrupt snapshot is replaced");
+    scrub.counters.corruption_repaired(CorruptFile::Snapshot);
     Ok(())
 }

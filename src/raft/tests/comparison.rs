@@ -1,4 +1,4 @@
-//! Checkpoints of a replica's state, and a replica that is condemned.
+//! Checkpoints of a replica's state, and a replica that is quarantined.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::{alone, machine, open};
 use crate::raft::Replica;
 use crate::raft::shared::checkpoints::Difference;
-use crate::raft::tasks::comparison::condemn;
+use crate::raft::tasks::comparison::quarantine;
 use crate::store::apply::apply;
 use crate::store::state::State;
 use crate::types::clock::SystemClock;
@@ -53,22 +53,22 @@ async fn checkpoints_are_exact_however_many_entries_are_applied_at_once() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_condemned_replica_serves_nothing_and_its_directory_says_why() {
+async fn a_quarantined_replica_serves_nothing_and_its_directory_says_why() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let replica = open(alone(dir.path())).await;
     replica.form().await.expect("the group forms");
     put(&replica, 1).await.expect("it is written");
     let mine = replica.comparison.checkpoints.get().taken[0];
     let found = Difference { mine, theirs: Checkpoint { hash: StateHash(1), ..mine } };
-    condemn(replica.group.me.node, &found, &replica.comparison, &replica.storage).await;
-    let reason = replica.condemned().await;
+    quarantine(replica.group.me.node, &found, &replica.comparison, &replica.storage).await;
+    let reason = replica.quarantined().await;
     assert!(reason.contains(&mine.hash.to_string()), "{reason}");
     let refused = put(&replica, 2).await.expect_err("it serves nothing");
-    assert!(matches!(&refused, Error::Unavailable { reason } if reason.contains("condemned")));
+    assert!(matches!(&refused, Error::Unavailable { reason } if reason.contains("quarantined")));
     assert!(!replica.ready().ready);
     replica.shutdown().await;
     // The directory is free although the replica still exists.
     let refused = Replica::open(alone(dir.path()), machine(Arc::new(SystemClock)));
     let refused = refused.await.err().expect("it is not served from");
-    assert!(refused.is_damage() && refused.to_string().contains(&reason), "{refused}");
+    assert!(refused.is_corruption() && refused.to_string().contains(&reason), "{refused}");
 }

@@ -1,7 +1,7 @@
 //! A disk that fails or lies at each step in turn.
 //!
 //! A failed step ends the log, and nothing acknowledged is lost. A write that was dropped or went
-//! elsewhere is damage: it is found when the log is opened or read, and never served.
+//! elsewhere is corruption: it is found when the log is opened or read, and never served.
 
 use std::io::ErrorKind;
 use std::path::Path;
@@ -9,7 +9,7 @@ use std::path::Path;
 use crate::store::crashes::history::{NODE, SNAPSHOTS, Store, entry, try_open};
 use crate::store::crashes::on_one_thread;
 use crate::store::disk::Disk as _;
-use crate::store::disk::platters::{Loss, Platters, Step};
+use crate::store::disk::media::{Loss, Media, Step};
 use crate::store::disk::simulated::{Fault, Simulated};
 use crate::store::state::State;
 use crate::types::ids::{Index, Term, Vote};
@@ -50,10 +50,10 @@ async fn work(disk: &Simulated) -> (Content, bool) {
     ((entries, term), failed)
 }
 
-fn platters(disk: &Simulated) -> Platters {
-    let mut platters = Platters::default();
-    disk.take_steps().iter().for_each(|step| platters.take(step));
-    platters
+fn media(disk: &Simulated) -> Media {
+    let mut media = Media::default();
+    disk.take_steps().iter().for_each(|step| media.take(step));
+    media
 }
 
 /// Works on a disk with this fault at each step in turn.
@@ -86,10 +86,11 @@ fn a_failed_step_ends_the_log_and_loses_nothing_acknowledged() {
         let mut failures = 0;
         for (step, disk, acknowledged, failed) in each_step(Fault::Fail(ErrorKind::Other)).await {
             failures += u32::from(failed);
-            let left = platters(&disk);
+            let left = media(&disk);
             // After a failed sync, pages may be lost although they could be read.
             for loss in [Loss::Everything, Loss::Nothing] {
-                let store = try_open(&Simulated::on(&left.after_crash(loss))).expect("no damage");
+                let store =
+                    try_open(&Simulated::on(&left.after_crash(loss))).expect("no corruption");
                 let (entries, term) = content(&store).await.expect("a good disk");
                 assert!(entries >= acknowledged.0, "step {step}: {entries} entries");
                 assert!(term >= acknowledged.1, "step {step}: voted in {term:?}");
@@ -110,19 +111,19 @@ fn a_restart_does_not_trust_pages_whose_sync_has_failed() {
             if !steps.iter().any(|step| matches!(step, Step::FailedSync(_))) {
                 continue;
             }
-            let mut left = Platters::default();
+            let mut left = Media::default();
             for step in &steps {
                 left.take(step);
             }
             let second = Simulated::on(&left);
-            let store = try_open(&second).expect("no damage");
+            let store = try_open(&second).expect("no corruption");
             let (entries, term) = content(&store).await.expect("a good disk");
             phantoms += u32::from(entries > acknowledged.0);
             append(&store, entries).await.expect("the disk works again");
             store.0.close().await.expect("the disk works again");
             second.take_steps().iter().for_each(|step| left.take(step));
             let third = Simulated::on(&left.after_crash(Loss::Everything));
-            let found = content(&try_open(&third).expect("no damage")).await;
+            let found = content(&try_open(&third).expect("no corruption")).await;
             assert_eq!(found, Ok((entries + 1, term)), "step {step}");
         }
         assert!(phantoms > 3, "only {phantoms} restarts read what was not on disk");
@@ -136,7 +137,7 @@ fn a_dropped_or_misdirected_write_is_noticed() {
         for fault in [Fault::Drop, Fault::Misdirect(512), Fault::Misdirect(5000)] {
             for (step, disk, acknowledged, failed) in each_step(fault).await {
                 assert!(!failed, "the disk reports success");
-                let disk = Simulated::on(&platters(&disk).after_crash(Loss::Nothing));
+                let disk = Simulated::on(&media(&disk).after_crash(Loss::Nothing));
                 let found = match try_open(&disk) {
                     Ok(store) => content(&store).await,
                     Err(error) => Err(error),
@@ -156,7 +157,7 @@ fn a_flipped_bit_anywhere_is_noticed_or_harmless() {
     on_one_thread(async {
         let disk = Simulated::new();
         let (acknowledged, _) = work(&disk).await;
-        let whole = platters(&disk).after_crash(Loss::Nothing);
+        let whole = media(&disk).after_crash(Loss::Nothing);
         let (mut noticed, mut flips) = (0, 0);
         for (path, bytes) in whole.contents() {
             // Some bytes of the long values, and most of the others.
@@ -178,24 +179,24 @@ fn a_flipped_bit_anywhere_is_noticed_or_harmless() {
     });
 }
 
-/// Only the sync marker tells some damage from a torn batch, and it was not synced before.
+/// Only the sync marker tells some corruption from a torn batch, and it was not synced before.
 #[test]
-fn damage_that_was_found_is_found_again_after_a_power_loss() {
+fn corruption_that_was_found_is_found_again_after_a_power_loss() {
     on_one_thread(async {
         let disk = Simulated::new();
         work(&disk).await;
-        let (left, mut found) = (platters(&disk), 0);
+        let (left, mut found) = (media(&disk), 0);
         for (path, bytes) in left.contents() {
             for offset in (0..bytes.len()).filter(|at| bytes[*at] != 0).step_by(41) {
-                let mut damaged = left.clone();
-                damaged.flip(&path, offset);
-                let disk = Simulated::on(&damaged);
+                let mut corrupt = left.clone();
+                corrupt.flip(&path, offset);
+                let disk = Simulated::on(&corrupt);
                 if try_open(&disk).is_ok() {
                     continue;
                 }
                 found += 1;
-                disk.take_steps().iter().for_each(|step| damaged.take(step));
-                let after = Simulated::on(&damaged.after_crash(Loss::Everything));
+                disk.take_steps().iter().for_each(|step| corrupt.take(step));
+                let after = Simulated::on(&corrupt.after_crash(Loss::Everything));
                 assert!(try_open(&after).is_err(), "byte {offset} of {}", path.display());
             }
         }

@@ -9,7 +9,7 @@ use tokio::sync::oneshot;
 
 use crate::store::apply::apply;
 use crate::store::disk::Disk;
-use crate::store::disk::platters::{Platters, Step};
+use crate::store::disk::media::{Media, Step};
 use crate::store::disk::simulated::Simulated;
 use crate::store::snapshot::Snapshots;
 use crate::store::state::State;
@@ -140,19 +140,19 @@ impl History {
     /// All steps, each with the effect of its sync and the promise that holds after it.
     pub(super) fn steps(
         &self,
-        start: &Platters,
+        start: &Media,
     ) -> impl Iterator<Item = (&Step, Option<String>, Promise)> {
-        let mut platters = start.clone();
+        let mut media = start.clone();
         let promises = self.promises.lock().expect("no panic").clone();
         self.steps.iter().enumerate().map(move |(at, step)| {
             let promise_after = |steps: usize| {
                 let until = promises.partition_point(|(from, _)| *from <= steps);
                 until.checked_sub(1).map_or_else(Promise::default, |last| promises[last].1)
             };
-            let effect = platters.effect_of_sync(step);
+            let effect = media.effect_of_sync(step);
             let when = if promise_after(at).opening { "opening, " } else { "" };
             let promise = promise_after(at + 1);
-            platters.take(step);
+            media.take(step);
             (step, effect.map(|effect| format!("{when}{effect}")), promise)
         })
     }

@@ -25,7 +25,7 @@ use std::time::Instant;
 use tokio::runtime::Builder;
 
 use crate::store::crashes::history::{History, Op, Promise, Run, try_open};
-use crate::store::disk::platters::{Loss, Platters};
+use crate::store::disk::media::{Loss, Media};
 use crate::store::disk::simulated::Simulated;
 use crate::types::host::{self, Host};
 use crate::types::ids::Index;
@@ -74,21 +74,21 @@ impl Explored {
 /// Opens the store after a crash at each step of `history`, which began on `start`. Leaves out the
 /// syncs with the effect `left_out`. Returns the first broken promise as an error.
 async fn explore(
-    start: &Platters,
+    start: &Media,
     history: &History,
     losses: &[Loss],
     left_out: Option<&str>,
 ) -> Result<Explored, String> {
-    let (mut platters, mut explored) = (start.clone(), Explored::default());
+    let (mut media, mut explored) = (start.clone(), Explored::default());
     for (at, (step, effect, promise)) in history.steps(start).enumerate() {
         if effect.is_none() || effect.as_deref() != left_out {
-            platters.take(step);
+            media.take(step);
         }
         explored.steps += 1;
         explored.syncs.extend(effect);
         for loss in losses {
             explored.crashes += 1;
-            let disk = Simulated::on(&platters.after_crash(*loss));
+            let disk = Simulated::on(&media.after_crash(*loss));
             let checked = check(&disk, history, promise).await;
             checked.map_err(|broken| format!("after step {at}, losing {loss:?}: {broken}"))?;
         }
@@ -105,20 +105,20 @@ async fn explore_restarts(
     left_out: Option<&str>,
 ) -> Result<Explored, String> {
     const EACH_MAX: usize = 6;
-    let (mut platters, mut explored) = (Platters::default(), Explored::default());
+    let (mut media, mut explored) = (Media::default(), Explored::default());
     let (mut ended, mut before) = (BTreeMap::<String, usize>::new(), Promise::default());
-    for (step, effect, promise) in history.steps(&Platters::default()) {
+    for (step, effect, promise) in history.steps(&Media::default()) {
         if let Some(effect) = effect.clone() {
             let ended = ended.entry(effect).or_default();
             *ended += 1;
             if *ended <= EACH_MAX {
-                let left = loss.map_or_else(|| platters.clone(), |loss| platters.after_crash(loss));
+                let left = loss.map_or_else(|| media.clone(), |loss| media.after_crash(loss));
                 let second = go_on(&left, history, before).await?;
                 explored.add(explore(&left, &second, losses, left_out).await?);
             }
         }
         if effect.is_none() || effect.as_deref() != left_out {
-            platters.take(step);
+            media.take(step);
         }
         before = promise;
     }
@@ -126,7 +126,7 @@ async fn explore_restarts(
 }
 
 /// Opens the store again and continues to work. Its content counts as acknowledged then.
-async fn go_on(left: &Platters, history: &History, promise: Promise) -> Result<History, String> {
+async fn go_on(left: &Media, history: &History, promise: Promise) -> Result<History, String> {
     let disk = Simulated::on(left);
     let run = Run::again(&disk, history, promise).await?;
     Ok(run.all(&[Op::Append(2, 100), Op::Vote, Op::Queue(1, 9000), Op::Snapshot]).await)

@@ -5,7 +5,7 @@ use tokio::runtime::Runtime;
 
 use crate::store::crashes::history::{History, Op, Run, op};
 use crate::store::crashes::{Explored, explore, explore_restarts, losses, on_one_thread};
-use crate::store::disk::platters::{Loss, Platters};
+use crate::store::disk::media::{Loss, Media};
 use crate::store::disk::simulated::Simulated;
 
 /// Every request, several segments, and a batch longer than a segment.
@@ -51,7 +51,7 @@ async fn explore_all(
     (first, later): (&[Loss], &[Loss]),
     left_out: Option<&str>,
 ) -> Result<Explored, String> {
-    let mut all = explore(&Platters::default(), history, first, left_out).await?;
+    let mut all = explore(&Media::default(), history, first, left_out).await?;
     for end in ENDS {
         all.add(explore_restarts(history, end, later, left_out).await?);
     }
@@ -79,7 +79,7 @@ proptest! {
     #[test]
     fn no_history_loses_anything(ops in proptest::collection::vec(op(), 1..16)) {
         let explored = on_one_thread(async {
-            explore(&Platters::default(), &record(&ops).await, &losses(6), None).await
+            explore(&Media::default(), &record(&ops).await, &losses(6), None).await
         });
         prop_assert!(explored.is_ok(), "{:?}", explored);
     }

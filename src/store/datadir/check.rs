@@ -64,7 +64,7 @@ pub(crate) struct Report {
     pub(crate) loss: Option<Loss>,
 }
 
-/// The content of a log, up to the damage if there is any.
+/// The content of a log, up to the corruption if there is any.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
 pub(crate) struct LogReport {
     /// The number of segments.
@@ -117,7 +117,7 @@ pub(crate) fn check(dir: &Path) -> Result<Report, CheckError> {
     }
     let (mut problems, mut notes) = (Vec::new(), Vec::new());
     let identity = Meta::peek(&meta).unwrap_or_else(|error| {
-        notes.push(format!("the metadata is damaged, and a start restores it: {error}"));
+        notes.push(format!("the metadata is corrupt, and a start restores it: {error}"));
         Identity::default()
     });
     let mut snapshots = snapshot::inspect(&Real, &snapshots)?;
@@ -136,11 +136,11 @@ pub(crate) fn check(dir: &Path) -> Result<Report, CheckError> {
     let mut repairable = true;
     if let Some(Err(error)) = &newest {
         problems.push(format!("snapshot: {error}"));
-        repairable &= matches!(error, SnapshotError::Damaged { .. });
+        repairable &= matches!(error, SnapshotError::Corrupt { .. });
     }
-    if let Some(error) = &log.damage {
+    if let Some(error) = &log.corruption {
         problems.push(format!("log: {error}"));
-        repairable &= matches!(error, WalError::Damaged { .. });
+        repairable &= matches!(error, WalError::Corrupt { .. });
     }
     if problems.is_empty()
         && let Err(error) = parts.check()
@@ -148,8 +148,8 @@ pub(crate) fn check(dir: &Path) -> Result<Report, CheckError> {
         repairable = !matches!(error, PartsError::Mixed { .. });
         problems.push(error.to_string());
     }
-    if let Some(reason) = datadir::condemned(dir)? {
-        problems.push(format!("its group condemned the data: {reason}"));
+    if let Some(reason) = datadir::quarantined(dir)? {
+        problems.push(format!("its group quarantined the data: {reason}"));
         repairable = false;
     }
     if log.is_torn() {
@@ -157,7 +157,7 @@ pub(crate) fn check(dir: &Path) -> Result<Report, CheckError> {
                     and a start removes it";
         notes.push(note.into());
     }
-    notes.extend(set_aside(dir).map(|name| format!("{name} holds damaged data")));
+    notes.extend(set_aside(dir).map(|name| format!("{name} holds corrupt data")));
 
     let in_snapshot = header.map(|header| &*header.membership);
     let newest = in_snapshot.into_iter().chain(log.membership()).max_by_key(|it| it.id);
@@ -201,11 +201,11 @@ impl SnapshotReport {
     }
 }
 
-/// The names of the damaged data in a data directory.
+/// The names of the corrupt data in a data directory.
 fn set_aside(dir: &Path) -> impl Iterator<Item = String> {
     let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
     let names = entries.map(|entry| entry.file_name().to_string_lossy().into_owned());
-    let mut names: Vec<String> = names.filter(|name| name.contains(".damaged-")).collect();
+    let mut names: Vec<String> = names.filter(|name| name.contains(".corrupt-")).collect();
     names.sort();
     names.into_iter()
 }
@@ -254,7 +254,7 @@ impl Loss {
         let last = (!entries.is_empty()).then(|| entries.end - 1);
         let keep = if follows { snapshot.max(last) } else { snapshot };
         let after = keep.map_or(0, |keep| keep + 1);
-        let readable = log.beyond_damage.iter().chain((!follows).then_some(&entries));
+        let readable = log.beyond_corruption.iter().chain((!follows).then_some(&entries));
         let readable: Vec<Range<Index>> = readable
             .map(|range| range.start.max(after)..range.end)
             .filter(|range| !range.is_empty())

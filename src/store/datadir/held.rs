@@ -3,7 +3,7 @@
 //!
 //! Each new file is found by its path, but the lock is in the directory that had this path at the
 //! start. If an operator links, renames or deletes directories while the server runs, new files
-//! would go to another directory than the old ones, and both would be damaged. `PostgreSQL` ends in
+//! would go to another directory than the old ones, and both would be corrupt. `PostgreSQL` ends in
 //! this case, too.
 
 use std::fs::{self, File};

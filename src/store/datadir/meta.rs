@@ -1,6 +1,6 @@
 //! The identity of a replica, in `sled`.
 //!
-//! `sled` 0.34 panics on damaged files and may lose writes on them. So it holds only what is safe
+//! `sled` 0.34 panics on corrupt files and may lose writes on them. So it holds only what is safe
 //! to lose (`docs/decisions/storage.md`), and each access opens the database on a thread of its own
 //! and closes it again. Metadata that can't be read is moved aside, and the replica starts without
 //! it: the log has the identity, too.
@@ -15,7 +15,7 @@ use crate::store::datadir;
 use crate::store::disk::{Disk as _, Real, at};
 use crate::store::small_file::{seal, unseal};
 use crate::types::ids::{GroupId, NodeId};
-use crate::types::limits::META_DAMAGED_MAX;
+use crate::types::limits::META_CORRUPT_MAX;
 use crate::types::panics::contain;
 
 /// The cache of a replica's metadata, in bytes.
@@ -43,7 +43,7 @@ pub(crate) struct Meta {
 }
 
 impl Meta {
-    /// Opens the metadata in `dir`. Moves damaged metadata aside.
+    /// Opens the metadata in `dir`. Moves corrupt metadata aside.
     pub(crate) fn open(dir: &Path) -> io::Result<Self> {
         let identity = access_or_replace(dir, None)?;
         Ok(Self { dir: Some(dir.to_path_buf()), identity: Arc::new(Mutex::new(identity)) })
@@ -92,14 +92,14 @@ impl Meta {
     }
 }
 
-/// As [`access`]. Moves damaged files aside and tries once more.
+/// As [`access`]. Moves corrupt files aside and tries once more.
 fn access_or_replace(dir: &Path, new: Option<Identity>) -> io::Result<Identity> {
     use ErrorKind::{PermissionDenied, QuotaExceeded, ReadOnlyFilesystem, StorageFull};
     let harmless = [PermissionDenied, QuotaExceeded, ReadOnlyFilesystem, StorageFull];
     let accessed = match access(dir, new) {
         Err(error) if !harmless.contains(&error.kind()) => {
-            let aside = datadir::move_aside(dir, META_DAMAGED_MAX)?;
-            tracing::warn!(%error, aside = %aside.display(), "damaged metadata was moved aside");
+            let aside = datadir::move_aside(dir, META_CORRUPT_MAX)?;
+            tracing::warn!(%error, aside = %aside.display(), "corrupt metadata was moved aside");
             access(dir, new)
         }
         accessed => accessed,
@@ -121,8 +121,8 @@ fn access(dir: &Path, new: Option<Identity>) -> io::Result<Identity> {
             db.insert(IDENTITY, encode(identity))?;
             db.flush()?;
         }
-        let damaged = || io::Error::new(ErrorKind::InvalidData, "the identity is damaged");
-        let saved = db.get(IDENTITY)?.map(|saved| decode(&saved).ok_or_else(damaged));
+        let corrupt = || io::Error::new(ErrorKind::InvalidData, "the identity is corrupt");
+        let saved = db.get(IDENTITY)?.map(|saved| decode(&saved).ok_or_else(corrupt));
         saved.unwrap_or_else(|| Ok(Identity::default()))
     };
     let identity = thread::scope(|scope| {
@@ -178,9 +178,9 @@ mod tests {
 
     /// `sled` really panics in some of these cases.
     #[test]
-    fn damaged_metadata_never_gives_another_identity_or_ends_the_process() {
+    fn corrupt_metadata_never_gives_another_identity_or_ends_the_process() {
         let dir = tempfile::tempdir().unwrap();
-        let (whole, damaged) = (dir.path().join("whole"), dir.path().join("damaged"));
+        let (whole, corrupt) = (dir.path().join("whole"), dir.path().join("corrupt"));
         set(&whole);
         // Waits until `sled` has closed its files.
         assert_eq!(access(&whole, None).unwrap(), SET);
@@ -193,19 +193,19 @@ mod tests {
                 flipped[at] ^= 1 << (at % 8);
                 let shifted = [&bytes[..at], &bytes[(at + 25).min(bytes.len())..]].concat();
                 for content in [flipped, shifted, bytes[..at].to_vec()] {
-                    fs::create_dir_all(&damaged).unwrap();
+                    fs::create_dir_all(&corrupt).unwrap();
                     for other in ["db", "conf"] {
-                        fs::copy(whole.join(other), damaged.join(other)).unwrap();
+                        fs::copy(whole.join(other), corrupt.join(other)).unwrap();
                     }
-                    fs::write(damaged.join(file), content).unwrap();
-                    match access(&damaged, None) {
+                    fs::write(corrupt.join(file), content).unwrap();
+                    match access(&corrupt, None) {
                         Err(_) => refused += 1,
                         Ok(Identity { node, group }) => {
                             assert!(node.is_none() || node == SET.node, "{file}, byte {at}");
                             assert!(group.is_none() || group == SET.group, "{file}, byte {at}");
                         }
                     }
-                    fs::remove_dir_all(&damaged).unwrap();
+                    fs::remove_dir_all(&corrupt).unwrap();
                 }
             }
         }
@@ -215,6 +215,6 @@ mod tests {
         fs::write(whole.join("db"), [&bytes[..12], &bytes[37..]].concat()).unwrap();
         set(&whole);
         assert_eq!(Meta::open(&whole).unwrap().identity(), SET);
-        assert!(dir.path().join("whole.damaged-1/db").exists());
+        assert!(dir.path().join("whole.corrupt-1/db").exists());
     }
 }

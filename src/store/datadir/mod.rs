@@ -1,6 +1,6 @@
-//! The data directory of a replica: its lock, and how damaged data is set aside.
+//! The data directory of a replica: its lock, and how corrupt data is set aside.
 //!
-//! At most one process has a directory open. Data that was condemned is not served until all of it
+//! At most one process has a directory open. Data that was quarantined is not served until all of it
 //! is set aside.
 
 pub(crate) mod check;
@@ -20,14 +20,14 @@ use crate::store::datadir::held::Held;
 use crate::store::disk::{self, Disk as _, Real, at};
 use crate::store::small_file;
 use crate::types::clock::TimestampMs;
-use crate::types::limits::{DATA_DAMAGED_MAX, META_DAMAGED_MAX};
+use crate::types::limits::{DATA_CORRUPT_MAX, META_CORRUPT_MAX};
 
-/// The longest reason for a condemnation that is read from disk, in bytes.
-const CONDEMNED_NOTE_BYTES_MAX: u64 = 4 * 1024;
+/// The longest reason for a quarantine that is read from disk, in bytes.
+const QUARANTINED_NOTE_BYTES_MAX: u64 = 4 * 1024;
 
 const LOCK_FILE: &str = "LOCK";
-/// Its existence condemns the data. Its content is the reason, for operators.
-const CONDEMNED_FILE: &str = "CONDEMNED";
+/// Its existence quarantines the data. Its content is the reason, for operators.
+const QUARANTINED_FILE: &str = "QUARANTINED";
 
 /// Why a data directory can't be used.
 #[derive(Debug, thiserror::Error)]
@@ -114,25 +114,25 @@ pub(crate) fn free_bytes(dir: &Path) -> io::Result<u64> {
     Ok(stats.f_bavail.saturating_mul(stats.f_frsize))
 }
 
-/// Condemns the data in a directory, durably.
-pub(crate) fn condemn(data: &Path, reason: &str) -> Result<(), DataDirError> {
-    Ok(small_file::write(&Real, &data.join(CONDEMNED_FILE), reason.as_bytes())?)
+/// Quarantines the data in a directory, durably.
+pub(crate) fn quarantine(data: &Path, reason: &str) -> Result<(), DataDirError> {
+    Ok(small_file::write(&Real, &data.join(QUARANTINED_FILE), reason.as_bytes())?)
 }
 
-/// Returns why the data in a directory was condemned, if it was.
-pub(crate) fn condemned(data: &Path) -> Result<Option<String>, DataDirError> {
-    let reason = small_file::read(&Real, &data.join(CONDEMNED_FILE), CONDEMNED_NOTE_BYTES_MAX)?;
+/// Returns why the data in a directory was quarantined, if it was.
+pub(crate) fn quarantined(data: &Path) -> Result<Option<String>, DataDirError> {
+    let reason = small_file::read(&Real, &data.join(QUARANTINED_FILE), QUARANTINED_NOTE_BYTES_MAX)?;
     Ok(reason.map(|reason| String::from_utf8_lossy(&reason).into_owned()))
 }
 
-/// Moves all data of a replica to `<name>.damaged-<n>` beside it, and records the rejoin. Returns
+/// Moves all data of a replica to `<name>.corrupt-<n>` beside it, and records the rejoin. Returns
 /// the new paths. Afterwards the directory is like a new one.
 ///
-/// The data is condemned first, so a start after a crash continues here.
+/// The data is quarantined first, so a start after a crash continues here.
 pub(crate) fn set_aside(data: &Path, now: TimestampMs) -> Result<Vec<PathBuf>, DataDirError> {
     let _locked = DataDir::open(data)?;
-    if condemned(data)?.is_none() {
-        condemn(data, "its data was being set aside")?;
+    if quarantined(data)?.is_none() {
+        quarantine(data, "its data was being set aside")?;
     }
     let mut aside = Vec::new();
     let mut set_aside = |name: &str, max| -> io::Result<()> {
@@ -142,19 +142,19 @@ pub(crate) fn set_aside(data: &Path, now: TimestampMs) -> Result<Vec<PathBuf>, D
         }
         Ok(())
     };
-    set_aside("meta", META_DAMAGED_MAX)?;
-    set_aside("snapshot", DATA_DAMAGED_MAX)?;
-    set_aside("wal", DATA_DAMAGED_MAX)?;
+    set_aside("meta", META_CORRUPT_MAX)?;
+    set_aside("snapshot", DATA_CORRUPT_MAX)?;
+    set_aside("wal", DATA_CORRUPT_MAX)?;
     rejoins::record(data, now)?;
-    set_aside(CONDEMNED_FILE, DATA_DAMAGED_MAX)?;
+    set_aside(QUARANTINED_FILE, DATA_CORRUPT_MAX)?;
     Ok(aside)
 }
 
-/// Renames `path` to the first free `<name>.damaged-<n>` beside it. The last name, number `max`, is
+/// Renames `path` to the first free `<name>.corrupt-<n>` beside it. The last name, number `max`, is
 /// used again, so the first ones and the newest are kept.
 fn move_aside(path: &Path, max: u32) -> io::Result<PathBuf> {
     let name = path.file_name().unwrap_or_default().to_string_lossy();
-    let aside = |n: u32| path.with_file_name(format!("{name}.damaged-{n}"));
+    let aside = |n: u32| path.with_file_name(format!("{name}.corrupt-{n}"));
     let free = (1..=max).map(aside).find(|aside| !aside.exists());
     let to = free.unwrap_or_else(|| aside(max));
     if to.is_dir() {
@@ -195,46 +195,46 @@ mod tests {
     }
 
     #[test]
-    fn data_stays_condemned_until_all_of_it_is_set_aside() {
+    fn data_stays_quarantined_until_all_of_it_is_set_aside() {
         let dir = tempfile::tempdir().unwrap();
         let data = dir.path();
-        assert_eq!(condemned(data).unwrap(), None);
-        condemn(data, "it differed").unwrap();
-        assert_eq!(condemned(data).unwrap().as_deref(), Some("it differed"));
+        assert_eq!(quarantined(data).unwrap(), None);
+        quarantine(data, "it differed").unwrap();
+        assert_eq!(quarantined(data).unwrap().as_deref(), Some("it differed"));
         for name in ["meta", "wal"] {
             fs::create_dir(data.join(name)).unwrap();
             fs::write(data.join(name).join("file"), name).unwrap();
         }
         // A crash interrupts the first attempt.
-        move_aside(&data.join("meta"), DATA_DAMAGED_MAX).unwrap();
-        assert!(condemned(data).unwrap().is_some());
+        move_aside(&data.join("meta"), DATA_CORRUPT_MAX).unwrap();
+        assert!(quarantined(data).unwrap().is_some());
         set_aside(data, 7).unwrap();
-        assert_eq!(condemned(data).unwrap(), None);
+        assert_eq!(quarantined(data).unwrap(), None);
         for name in ["meta", "wal"] {
-            let kept = fs::read_to_string(data.join(format!("{name}.damaged-1/file")));
+            let kept = fs::read_to_string(data.join(format!("{name}.corrupt-1/file")));
             assert_eq!(kept.unwrap(), name);
         }
         // A file that can't be read is no acquittal.
-        fs::create_dir(data.join(CONDEMNED_FILE)).unwrap();
-        assert!(matches!(condemned(data), Err(DataDirError::Io(_))));
+        fs::create_dir(data.join(QUARANTINED_FILE)).unwrap();
+        assert!(matches!(quarantined(data), Err(DataDirError::Io(_))));
     }
 
     #[test]
-    fn the_first_and_the_newest_damaged_data_is_kept() {
+    fn the_first_and_the_newest_corrupt_data_is_kept() {
         let dir = tempfile::tempdir().unwrap();
         for content in ["first", "second", "third", "fourth"] {
             fs::create_dir(dir.path().join("wal")).unwrap();
             fs::write(dir.path().join("wal/file"), content).unwrap();
-            condemn(dir.path(), content).unwrap();
+            quarantine(dir.path(), content).unwrap();
             let aside = set_aside(dir.path(), 7).unwrap();
             assert_eq!(fs::read_to_string(aside[0].join("file")).unwrap(), content);
         }
         for (number, content) in [(1, "first"), (2, "fourth")] {
             let kept = |name: &str| fs::read_to_string(dir.path().join(name)).unwrap();
-            assert_eq!(kept(&format!("wal.damaged-{number}/file")), content);
-            assert_eq!(kept(&format!("CONDEMNED.damaged-{number}")), content);
+            assert_eq!(kept(&format!("wal.corrupt-{number}/file")), content);
+            assert_eq!(kept(&format!("QUARANTINED.corrupt-{number}")), content);
         }
-        assert!(!dir.path().join("wal.damaged-3").exists());
+        assert!(!dir.path().join("wal.corrupt-3").exists());
         assert!(rejoins::too_often(dir.path(), 8).unwrap(), "each rejoin is recorded");
     }
 }

@@ -1,6 +1,6 @@
 //! The file `REJOINED`: when a replica discarded its data to rejoin its group.
 //!
-//! A disk that damages data again and again must not be trusted forever. The file has a line for
+//! A disk that corrupts data again and again must not be trusted forever. The file has a line for
 //! each of the last [`REJOINS_MAX`] rejoins, in milliseconds since the epoch. It outlives the
 //! discarded data; a new disk starts without it. The clock may be wrong, so a time in the future,
 //! or a line that can't be read, counts as a recent rejoin.

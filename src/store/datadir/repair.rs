@@ -1,11 +1,11 @@
-//! Continues without damaged data, for a replica that is the only member of its group. Also reads
+//! Continues without corrupt data, for a replica that is the only member of its group. Also reads
 //! the state of a replica whose group is lost.
 //!
 //! The operator must name the last entry to keep, and so accepts the loss that `sage check` has
 //! shown. A member of a larger group gets its data from the others instead.
 //!
 //! The newest snapshot and the readable part of the log become a new snapshot, which replaces the
-//! damaged data at once.
+//! corrupt data at once.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -28,7 +28,7 @@ pub(crate) enum RepairError {
     #[error(transparent)]
     Check(#[from] CheckError),
     /// There is nothing to repair.
-    #[error("{0} is not damaged; there is nothing to repair")]
+    #[error("{0} is not corrupt; there is nothing to repair")]
     Whole(PathBuf),
     /// The replica is not alone, nothing is left, or the operator has accepted another loss.
     #[error("{problem}; {cure}")]
@@ -76,7 +76,7 @@ pub(crate) fn last_state(dir: &Path) -> Result<(State, Option<ClusterId>), Repai
 }
 
 /// Repairs the data directory `dir` and loses every entry after `lose_after`. Returns where the
-/// damaged data is now.
+/// corrupt data is now.
 pub(crate) async fn repair(dir: &Path, lose_after: Index) -> Result<PathBuf, RepairError> {
     let report = check(dir)?;
     let node = accepted(&report, lose_after)?;

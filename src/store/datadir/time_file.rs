@@ -1,6 +1,6 @@
 //! The file `TIME`: how the group's time relates to the clocks of this machine.
 //!
-//! The next process continues from it, whatever the wall clock shows then. A damaged file counts as
+//! The next process continues from it, whatever the wall clock shows then. A corrupt file counts as
 //! missing; the next process uses the wall clock.
 
 use std::io;
@@ -39,7 +39,7 @@ impl TimeFile {
         Self { disk, path: data.join(FILE) }
     }
 
-    /// Reads the file. Returns `None` if it is missing or damaged.
+    /// Reads the file. Returns `None` if it is missing or corrupt.
     pub(crate) fn read(&self) -> Option<Relation> {
         let content = small_file::read(&*self.disk, &self.path, BYTES + 1).ok()??;
         let value = unseal::<32>(MAGIC, &content)?;

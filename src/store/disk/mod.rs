@@ -11,7 +11,7 @@
 //! Two things do not use this interface: the lock on the data directory, and `sled` in `meta/`.
 
 #[cfg(test)]
-pub mod platters;
+pub mod media;
 mod real;
 #[cfg(test)]
 pub mod simulated;

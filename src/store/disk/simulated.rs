@@ -1,6 +1,6 @@
 //! A disk in memory that records every step, for tests and simulations.
 //!
-//! [`Platters`] turns the steps into what is durable and what a crash may lose. After the end of
+//! [`Media`] turns the steps into what is durable and what a crash may lose. After the end of
 //! only the process, [`Simulated::on`] continues with everything that was written. The disk can
 //! also fail or lie: see [`Fault`].
 
@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use crate::store::disk::platters::{File, FileChange, Names, Node, Platters, Rename, Step};
+use crate::store::disk::media::{File, FileChange, Media, Names, Node, Rename, Step};
 use crate::store::disk::{Disk, DiskFile, Open, OpenFile, parent};
 
 /// What goes wrong with a step.
@@ -50,16 +50,16 @@ impl Simulated {
         Self::default()
     }
 
-    /// Creates the disk that a process finds when it starts on `platters`.
-    pub fn on(platters: &Platters) -> Self {
+    /// Creates the disk that a process finds when it starts on `media`.
+    pub fn on(media: &Media) -> Self {
         let visible = |file: &File| {
             let mut bytes = file.durable.clone();
             file.phantom.iter().chain(&file.pending).for_each(|change| change.apply(&mut bytes));
             bytes
         };
-        let mut names = platters.names.clone();
-        platters.pending.iter().for_each(|rename| rename.apply(&mut names));
-        let files = platters.files.iter().map(visible).collect();
+        let mut names = media.names.clone();
+        media.pending.iter().for_each(|rename| rename.apply(&mut names));
+        let files = media.files.iter().map(visible).collect();
         Self(Arc::new(Mutex::new(DiskState { files, names, ..DiskState::default() })))
     }
 

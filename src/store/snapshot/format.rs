@@ -37,7 +37,7 @@ pub(super) enum ReadError {
     #[error(transparent)]
     Io(io::Error),
     #[error("{0}")]
-    Damaged(String),
+    Corrupt(String),
     /// The file is whole, but another version of sage wrote it.
     #[error("{0}")]
     Unsupported(String),
@@ -46,7 +46,7 @@ pub(super) enum ReadError {
 impl From<io::Error> for ReadError {
     fn from(error: io::Error) -> Self {
         if error.kind() == io::ErrorKind::UnexpectedEof {
-            return Self::Damaged("the file ends early".into());
+            return Self::Corrupt("the file ends early".into());
         }
         Self::Io(error)
     }
@@ -82,7 +82,7 @@ pub struct Header {
     /// The group's identity and name.
     pub group: Option<(GroupId, Arc<str>)>,
     /// The version of the protocol that the log may use. It is in the prefix, so that a header of a
-    /// newer version is never mistaken for a damaged one.
+    /// newer version is never mistaken for a corrupt one.
     #[serde(skip)]
     pub level: u8,
     /// The ring that the group is part of.
@@ -161,13 +161,13 @@ impl Header {
     /// Returns the length of the encoded header behind `prefix`.
     pub(super) fn encoded_len(prefix: &[u8; PREFIX_BYTES]) -> Result<u32, ReadError> {
         if !prefix.starts_with(&MAGIC) {
-            return Err(ReadError::Damaged("it does not begin like a snapshot".into()));
+            return Err(ReadError::Corrupt("it does not begin like a snapshot".into()));
         }
         let len = u32::from_le_bytes([prefix[12], prefix[13], prefix[14], prefix[15]]);
         if len as usize <= SNAPSHOT_HEADER_BYTES_MAX {
             return Ok(len);
         }
-        Err(ReadError::Damaged(format!("a header of {len} bytes is too long")))
+        Err(ReadError::Corrupt(format!("a header of {len} bytes is too long")))
     }
 
     /// Decodes the first section after its checksum was found to be right.
@@ -183,7 +183,7 @@ impl Header {
             .map_err(|error| ReadError::Unsupported(format!("its header is {error}")))?;
         let header = Self { level, ..header };
         if header.version_floor > VERSION_MAX {
-            return Err(ReadError::Damaged("the version floor is too high".into()));
+            return Err(ReadError::Corrupt("the version floor is too high".into()));
         }
         Ok(header)
     }

@@ -4,7 +4,7 @@
 //! durable. So:
 //!
 //! - A file gets its name only when it is complete and synced.
-//! - Only the newest snapshot counts. If it is damaged, that is an error. An older one never
+//! - Only the newest snapshot counts. If it is corrupt, that is an error. An older one never
 //!   replaces it, because the log between the two may be purged.
 //! - Older files are removed when a newer one is durable. A reader that has one open keeps its
 //!   bytes.
@@ -64,11 +64,11 @@ pub enum SnapshotError {
     #[error(transparent)]
     Io(#[from] io::Error),
     /// The bytes are not what was written.
-    #[error("{path}: damaged snapshot: {reason}")]
-    Damaged {
+    #[error("{path}: corrupt snapshot: {reason}")]
+    Corrupt {
         /// The file.
         path: PathBuf,
-        /// The damage.
+        /// The corruption.
         reason: String,
     },
     /// The file is whole, but another version of sage wrote it.
@@ -97,7 +97,7 @@ impl SnapshotError {
         let path = path.to_owned();
         match error {
             ReadError::Io(error) => Self::Io(error),
-            ReadError::Damaged(reason) => Self::Damaged { path, reason },
+            ReadError::Corrupt(reason) => Self::Corrupt { path, reason },
             ReadError::Unsupported(reason) => Self::Unsupported { path, reason },
         }
     }
@@ -290,7 +290,7 @@ fn check_name(path: &Path, named: Position, last: Option<LogId>) -> Result<(), S
         return Ok(());
     }
     let reason = format!("its name says {named:?}, but it holds {last:?}");
-    Err(SnapshotError::Damaged { path: path.to_owned(), reason })
+    Err(SnapshotError::Corrupt { path: path.to_owned(), reason })
 }
 
 fn open_file(disk: &dyn Disk, path: &Path) -> io::Result<(BufReader<FileStream>, u64)> {

@@ -44,7 +44,7 @@ pub(super) fn read_state(file: impl Read, len: u64) -> Result<State, ReadError> 
             refused = refused.and(restored);
         }
     })?;
-    refused.map_err(|reason| ReadError::Damaged(reason.into()))?;
+    refused.map_err(|reason| ReadError::Corrupt(reason.into()))?;
     Ok(state)
 }
 
@@ -94,11 +94,11 @@ pub(super) fn visit(
                 Chunk::Delete => false,
             };
             if !is_in_order {
-                return Err(ReadError::Damaged(format!("key {key:?} is out of order")));
+                return Err(ReadError::Corrupt(format!("key {key:?} is out of order")));
             }
             if let Some(ItemHeader { version, bytes: value, .. }) = chunk.header() {
                 if version > VERSION_MAX {
-                    return Err(ReadError::Damaged(format!(
+                    return Err(ReadError::Corrupt(format!(
                         "the version of key {key:?} is too high"
                     )));
                 }
@@ -117,7 +117,7 @@ pub(super) fn visit(
         return Ok(header);
     }
     let what = "keys, bytes, remembered results and open transactions";
-    Err(ReadError::Damaged(format!("it has {found:?} {what}, its header says {expected:?}")))
+    Err(ReadError::Corrupt(format!("it has {found:?} {what}, its header says {expected:?}")))
 }
 
 /// Takes one record off a block, whose checksum is right.
@@ -160,14 +160,14 @@ impl<R: Read> Sections<R> {
         self.check("a block")?;
         if raw == 0 {
             let is_end = self.left == 0 && packed == 0;
-            let misplaced = || ReadError::Damaged("the file goes on after its end mark".into());
+            let misplaced = || ReadError::Corrupt("the file goes on after its end mark".into());
             return is_end.then_some(false).ok_or_else(misplaced);
         }
         if raw as usize > SNAPSHOT_BLOCK_BYTES_MAX {
-            return Err(ReadError::Damaged(format!("a block of {raw} bytes is too long")));
+            return Err(ReadError::Corrupt(format!("a block of {raw} bytes is too long")));
         }
         let unpacked = unpack(raw as usize, &self.packed, &mut self.block);
-        unpacked.map(|()| true).map_err(ReadError::Damaged)
+        unpacked.map(|()| true).map_err(ReadError::Corrupt)
     }
 
     fn array<const N: usize>(&mut self) -> Result<[u8; N], ReadError> {
@@ -194,12 +194,12 @@ impl<R: Read> Sections<R> {
         if self.checksum.matches(written) {
             return Ok(());
         }
-        Err(ReadError::Damaged(format!("{section} does not match its checksum")))
+        Err(ReadError::Corrupt(format!("{section} does not match its checksum")))
     }
 
     /// Makes sure that the file has `len` more bytes.
     fn reserve(&mut self, len: u64) -> Result<(), ReadError> {
-        let missing = || ReadError::Damaged(format!("{len} bytes are due, {} are left", self.left));
+        let missing = || ReadError::Corrupt(format!("{len} bytes are due, {} are left", self.left));
         self.left = self.left.checked_sub(len).ok_or_else(missing)?;
         Ok(())
     }

@@ -25,7 +25,7 @@ impl Incoming {
     /// Appends the next bytes. Refuses more than were announced.
     pub fn write(&mut self, chunk: &[u8]) -> Result<(), SnapshotError> {
         let missing = self.missing.checked_sub(chunk.len() as u64);
-        self.missing = missing.ok_or_else(|| self.damaged("it is longer than announced"))?;
+        self.missing = missing.ok_or_else(|| self.corrupt("it is longer than announced"))?;
         Ok(self.file.write_all(chunk)?)
     }
 
@@ -33,7 +33,7 @@ impl Incoming {
     pub fn finish(mut self) -> Result<Received, SnapshotError> {
         if self.missing > 0 {
             let missing = format!("{} of {} bytes are missing", self.missing, self.bytes);
-            return Err(self.damaged(&missing));
+            return Err(self.corrupt(&missing));
         }
         self.file.sync()?;
         let content = BufReader::new(FileStream::new(Arc::clone(self.file.file())));
@@ -42,8 +42,8 @@ impl Incoming {
         Ok(Received { state, file: self.file })
     }
 
-    fn damaged(&self, reason: &str) -> SnapshotError {
-        SnapshotError::Damaged { path: self.file.path().to_owned(), reason: reason.to_owned() }
+    fn corrupt(&self, reason: &str) -> SnapshotError {
+        SnapshotError::Corrupt { path: self.file.path().to_owned(), reason: reason.to_owned() }
     }
 }
 

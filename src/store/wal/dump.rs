@@ -1,4 +1,4 @@
-//! Shows the content of one segment file, even if it is damaged.
+//! Shows the content of one segment file, even if it is corrupt.
 
 use serde::Serialize;
 
@@ -67,7 +67,7 @@ impl<'a> Pieces<'a> {
                 let SegmentHeader { number, node, identity } = header;
                 return Piece::Header { number, node, identity: format!("{identity:016x}") };
             }
-            Err(HeaderError::Damaged) => "the segment header can't be read".to_owned(),
+            Err(HeaderError::Corrupt) => "the segment header can't be read".to_owned(),
             Err(HeaderError::Version(version)) => {
                 format!("this version of sage can't read format version {version}")
             }
@@ -95,8 +95,8 @@ impl<'a> Pieces<'a> {
             return None;
         }
         let why = match next {
-            Some(_) => "a batch is damaged or missing, but later ones can be read",
-            None => "remains of a batch, torn by a crash or damaged",
+            Some(_) => "a batch is corrupt or missing, but later ones can be read",
+            None => "remains of a batch, torn by a crash or corrupt",
         };
         let end = next.unwrap_or(self.bytes.len()) as u64;
         Some(Piece::Unreadable { offset: offset as u64, end, why: why.into() })

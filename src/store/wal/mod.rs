@@ -3,7 +3,7 @@
 //! The writer writes all queued requests as one *batch*, syncs once, and then notifies the callers.
 //! Acknowledged data survives a power loss. A batch that was being written at that moment is cut
 //! when the log is opened again. Anything else that is wrong with the files is
-//! [`WalError::Damaged`], never silently repaired or dropped.
+//! [`WalError::Corrupt`], never silently repaired or dropped.
 //!
 //! The first failed write or sync ends the log: every later call returns that error, and
 //! [`Wal::failed`] tells the owner, which ends the process. Nobody knows what is durable after a
@@ -99,7 +99,7 @@ impl fmt::Debug for Wal {
 }
 
 impl Wal {
-    /// Opens and recovers a log: reads all of it, cuts a torn end, and refuses damage. Blocks. The
+    /// Opens and recovers a log: reads all of it, cuts a torn end, and refuses corruption. Blocks. The
     /// caller must hold the lock on the data directory.
     ///
     /// # Panics

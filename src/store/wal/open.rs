@@ -1,6 +1,6 @@
 //! Reads a log from disk, repairs a torn end, and starts the writer.
 //!
-//! [`ReadLog`] changes nothing on disk, so `sage check` uses it, too. A damaged log is not opened.
+//! [`ReadLog`] changes nothing on disk, so `sage check` uses it, too. A corrupt log is not opened.
 
 use std::collections::BTreeMap;
 use std::io::{self, Read};
@@ -29,7 +29,7 @@ use crate::types::log::StoredMembership;
 /// behind are served from disk.
 const WAL_CACHE_BYTES_MAX: usize = 16 * 1024 * 1024;
 
-/// The content of a log on disk, up to the damage if there is any.
+/// The content of a log on disk, up to the corruption if there is any.
 #[derive(Debug)]
 pub struct ReadLog {
     disk: Arc<dyn Disk>,
@@ -40,9 +40,9 @@ pub struct ReadLog {
     /// The size of all segments, in bytes.
     pub bytes: u64,
     /// Why the log can't be opened.
-    pub damage: Option<WalError>,
-    /// The entries behind the damage that can be read.
-    pub beyond_damage: Vec<Range<Index>>,
+    pub corruption: Option<WalError>,
+    /// The entries behind the corruption that can be read.
+    pub beyond_corruption: Vec<Range<Index>>,
 }
 
 impl ReadLog {
@@ -63,8 +63,8 @@ impl ReadLog {
             recovery: Recovery::new(dir),
             segments: 0,
             bytes: 0,
-            damage: None,
-            beyond_damage: Vec::new(),
+            corruption: None,
+            beyond_corruption: Vec::new(),
         };
         log.recovery.view.set_cache_limit(cache_bytes_max);
         let mut bytes = Vec::new();
@@ -73,20 +73,20 @@ impl ReadLog {
             log.segments += 1;
             log.bytes += bytes.len() as u64;
             let mut start = 0;
-            if log.damage.is_none() {
+            if log.corruption.is_none() {
                 let Err(error) = log.recovery.segment(number, &bytes) else { continue };
-                if let WalError::Damaged { segment, offset, .. } = &error
+                if let WalError::Corrupt { segment, offset, .. } = &error
                     && *segment == path
                 {
                     start = *offset;
                 }
-                log.damage = Some(error);
+                log.corruption = Some(error);
             }
-            log.look_beyond_damage(&bytes, start);
+            log.look_beyond_corruption(&bytes, start);
         }
-        if log.damage.is_none() {
+        if log.corruption.is_none() {
             let synced = sync_marker::read(&*log.disk, dir)?;
-            log.damage = log.recovery.finish(synced).err();
+            log.corruption = log.recovery.finish(synced).err();
         }
         Ok(log)
     }
@@ -106,17 +106,18 @@ impl ReadLog {
         self.recovery.group.as_ref()
     }
 
-    /// The last membership in the log, also if it is behind damage.
+    /// The last membership in the log, also if it is behind corruption.
     pub fn membership(&self) -> Option<&StoredMembership> {
         self.recovery.membership.as_ref()
     }
 
     /// Whether the log ends in a batch that was never acknowledged.
     pub fn is_torn(&self) -> bool {
-        self.damage.is_none() && self.recovery.segments.iter().any(|segment| segment.has_remains)
+        self.corruption.is_none()
+            && self.recovery.segments.iter().any(|segment| segment.has_remains)
     }
 
-    /// Opens the log for `node`. If the log is damaged, changes nothing.
+    /// Opens the log for `node`. If the log is corrupt, changes nothing.
     pub fn open(self, node: NodeId, segment_bytes: u64) -> Result<Wal, WalError> {
         self.open_with(node, segment_bytes, WAL_CACHE_BYTES_MAX)
     }
@@ -134,8 +135,8 @@ impl ReadLog {
             2 * START
         );
         let (disk, dir) = (Arc::clone(&self.disk), self.dir.clone());
-        if let Some(error) = self.damage.take() {
-            if let WalError::Damaged { .. } = error {
+        if let Some(error) = self.corruption.take() {
+            if let WalError::Corrupt { .. } = error {
                 sync_marker::sync(&*disk, &dir)?;
             }
             return Err(error);
@@ -149,7 +150,7 @@ impl ReadLog {
     }
 
     /// Notes which entries can be read from `start` on, the newest membership, and the newest vote.
-    fn look_beyond_damage(&mut self, bytes: &[u8], start: u64) {
+    fn look_beyond_corruption(&mut self, bytes: &[u8], start: u64) {
         for piece in Pieces::new(bytes) {
             let records = match piece {
                 Piece::Batch { offset, records, .. } if offset >= start => records,
@@ -179,10 +180,10 @@ impl ReadLog {
     }
 
     fn note_entry(&mut self, index: Index) {
-        match self.beyond_damage.last_mut() {
+        match self.beyond_corruption.last_mut() {
             Some(last) if last.end == index => last.end += 1,
             Some(last) if last.contains(&index) => {}
-            Some(_) | None => self.beyond_damage.push(index..index.saturating_add(1)),
+            Some(_) | None => self.beyond_corruption.push(index..index.saturating_add(1)),
         }
     }
 }

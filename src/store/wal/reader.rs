@@ -121,10 +121,10 @@ fn step(shared: &Shared, found: &mut Found) -> Step {
 
 fn read_batches(mut found: Found, batches: &[Batch]) -> io::Result<Found> {
     for (segment, position, until) in batches {
-        let damaged = || segment.damaged(position.offset);
+        let corrupt = || segment.corrupt(position.offset);
         let bytes = segment.read_batch(position.offset)?;
-        let batch = batch_at(&bytes, 0, segment.identity).ok_or_else(damaged)?;
-        let entries = entries(Records(batch.records)).map_err(|_| damaged())?;
+        let batch = batch_at(&bytes, 0, segment.identity).ok_or_else(corrupt)?;
+        let entries = entries(Records(batch.records)).map_err(|_| corrupt())?;
         for (entry, bytes) in entries.into_values() {
             if entry.id.index == found.next && found.next < *until {
                 found.push(entry, bytes);
@@ -134,7 +134,7 @@ fn read_batches(mut found: Found, batches: &[Batch]) -> io::Result<Found> {
             }
         }
         if found.next != *until {
-            return Err(damaged());
+            return Err(corrupt());
         }
     }
     Ok(found)
@@ -147,8 +147,8 @@ pub struct Scrubbed {
     pub number: u64,
     /// The bytes read.
     pub bytes: u64,
-    /// What is damaged, if anything is.
-    pub damaged: Option<String>,
+    /// What is corrupt, if anything is.
+    pub corrupt: Option<String>,
     /// The log no longer needs the segment once it is purged up to this entry.
     pub last: Index,
 }
@@ -168,16 +168,16 @@ pub(super) fn scrub(shared: &Shared, after: u64) -> io::Result<Option<Scrubbed>>
         let purged = state.view.purged().map_or(0, |purged| purged.index + 1);
         (stored.clone(), last.max(purged))
     };
-    let damaged = match segment.read_uncached(end) {
-        Ok(bytes) => first_damage(&segment, &bytes)
+    let corrupt = match segment.read_uncached(end) {
+        Ok(bytes) => first_corruption(&segment, &bytes)
             .map(|offset| format!("the batch at byte {offset} can't be read")),
         Err(error) => Some(error.to_string()),
     };
-    Ok(Some(Scrubbed { number: segment.number, bytes: end, damaged, last }))
+    Ok(Some(Scrubbed { number: segment.number, bytes: end, corrupt, last }))
 }
 
 /// The offset of the first header or batch that can't be read.
-fn first_damage(segment: &Segment, bytes: &[u8]) -> Option<usize> {
+fn first_corruption(segment: &Segment, bytes: &[u8]) -> Option<usize> {
     let header = SegmentHeader::decode(bytes).ok();
     if header.map(|header| (header.number, header.identity))
         != Some((segment.number, segment.identity))

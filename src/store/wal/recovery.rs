@@ -1,11 +1,11 @@
-//! Decides from the bytes of a log whether it ends cleanly, in a torn batch, or is damaged.
+//! Decides from the bytes of a log whether it ends cleanly, in a torn batch, or is corrupt.
 //!
 //! [`Recovery`] reads the segments from the oldest to the newest. The writer starts a batch only
 //! after the previous one is on disk, so a crash leaves at most the newest batch incomplete. Such a
 //! torn batch was never acknowledged and is cut. If a later batch can still be read, the log is
-//! damaged: that is an error, and nothing is cut.
+//! corrupt: that is an error, and nothing is cut.
 //!
-//! Damage to the last batch looks like a torn one. The sync marker tells the two apart, except
+//! Corruption to the last batch looks like a torn one. The sync marker tells the two apart, except
 //! after a power loss, when the marker may be old.
 
 use std::io;
@@ -32,19 +32,19 @@ pub enum WalError {
     Io(#[from] io::Error),
     /// Acknowledged data can't be read. Nothing on disk was changed.
     #[error(
-        "{segment} is damaged at byte {offset}, batch {sequence}: {why}; the log is good up to {}",
+        "{segment} is corrupt at byte {offset}, batch {sequence}: {why}; the log is good up to {}",
         last_good.map_or("its start".to_owned(), |id| format!("entry {id}"))
     )]
-    Damaged {
+    Corrupt {
         /// The segment.
         segment: PathBuf,
-        /// The offset of the damage, in bytes.
+        /// The offset of the corruption, in bytes.
         offset: u64,
         /// The sequence number of the batch that should be there.
         sequence: u64,
-        /// The last entry before the damage.
+        /// The last entry before the corruption.
         last_good: Option<LogId>,
-        /// The kind of damage.
+        /// The kind of corruption.
         why: Why,
     },
     /// The log belongs to another node.
@@ -70,7 +70,7 @@ pub enum WalError {
     },
 }
 
-/// The kinds of damage to a log.
+/// The kinds of corruption to a log.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum Why {
     /// The header was on disk before the segment got its name.
@@ -139,7 +139,7 @@ pub(super) struct Recovery {
     pub(super) last_batch: Option<u64>,
     /// The group that the log founds, and its name.
     pub(super) group: Option<(GroupId, Arc<str>)>,
-    /// The last membership in the log, also if it is behind damage.
+    /// The last membership in the log, also if it is behind corruption.
     pub(super) membership: Option<StoredMembership>,
 }
 
@@ -151,16 +151,16 @@ impl Recovery {
 
     /// Reads the next segment: the whole file with this number in its name.
     pub(super) fn segment(&mut self, number: u64, bytes: &[u8]) -> Result<(), WalError> {
-        // Can't overflow: a segment with a higher number than `COUNTER_MAX` is damaged.
+        // Can't overflow: a segment with a higher number than `COUNTER_MAX` is corrupt.
         let next = self.segments.last().map_or(number, |before| before.number + 1);
         if next != number {
-            return Err(self.damage(next, 0, Why::SegmentMissing(next)));
+            return Err(self.corruption(next, 0, Why::SegmentMissing(next)));
         }
         let path = || segments::path(&self.dir, number);
         let header = match SegmentHeader::decode(bytes) {
             Ok(header) if header.number == number => header,
-            Ok(header) => return Err(self.damage(number, 0, Why::Renumbered(header.number))),
-            Err(HeaderError::Damaged) => return Err(self.damage(number, 0, Why::Header)),
+            Ok(header) => return Err(self.corruption(number, 0, Why::Renumbered(header.number))),
+            Err(HeaderError::Corrupt) => return Err(self.corruption(number, 0, Why::Header)),
             Err(HeaderError::Version(found)) => {
                 return Err(WalError::Version { segment: path(), found });
             }
@@ -196,7 +196,7 @@ impl Recovery {
                 (Some(end), _) => (end.position.segment, end.position.offset),
                 (None, first) => (first.map_or(1, |first| first.number), 0),
             };
-            return Err(self.damage(segment, offset, Why::EndMissing { synced }));
+            return Err(self.corruption(segment, offset, Why::EndMissing { synced }));
         }
         let (span, number) = (self.view.span(), first.map_or(1, |first| first.number));
         let begins = match self.view.purged() {
@@ -204,7 +204,7 @@ impl Recovery {
             None => number == 1,
         };
         if !begins {
-            return Err(self.damage(number, 0, Why::StartMissing));
+            return Err(self.corruption(number, 0, Why::StartMissing));
         }
         self.end = self.end.or(first.map(|first| End {
             position: BatchPosition { segment: first.number, offset: first.end },
@@ -240,22 +240,22 @@ impl Recovery {
             Some(_) | None => (number, offset as u64),
         };
         let sequence = self.next_sequence(number).unwrap_or(by.saturating_sub(1));
-        self.damaged_batch(sequence, segment, at, Why::Followed { by })
+        self.corrupt_batch(sequence, segment, at, Why::Followed { by })
     }
 
-    fn damage(&self, segment: u64, offset: u64, why: Why) -> WalError {
-        self.damaged_batch(self.end.map_or(1, |end| end.sequence), segment, offset, why)
+    fn corruption(&self, segment: u64, offset: u64, why: Why) -> WalError {
+        self.corrupt_batch(self.end.map_or(1, |end| end.sequence), segment, offset, why)
     }
 
-    fn damaged_batch(&self, sequence: u64, segment: u64, offset: u64, why: Why) -> WalError {
+    fn corrupt_batch(&self, sequence: u64, segment: u64, offset: u64, why: Why) -> WalError {
         let (segment, last_good) = (segments::path(&self.dir, segment), self.view.last());
-        WalError::Damaged { segment, offset, sequence, last_good, why }
+        WalError::Corrupt { segment, offset, sequence, last_good, why }
     }
 
     fn replay(&mut self, batch: &BatchRef<'_>, position: BatchPosition) -> Result<(), WalError> {
         self.apply_all(batch, position).map_err(|why| {
             let BatchPosition { segment, offset } = position;
-            self.damaged_batch(batch.sequence, segment, offset, Why::Malformed(why))
+            self.corrupt_batch(batch.sequence, segment, offset, Why::Malformed(why))
         })?;
         self.last_batch = Some(position.offset);
         let position = BatchPosition { offset: batch.end as u64, ..position };

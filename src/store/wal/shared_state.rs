@@ -74,7 +74,7 @@ pub(super) struct LogState {
     pub(super) bytes_appended: u64,
     queue: Vec<Request>,
     /// The permits of the requests in the queue.
-    queue_room: usize,
+    queue_capacity: usize,
     /// The number of requests queued since the log was opened.
     requests: u64,
     /// The last commit position that was written or queued.
@@ -155,7 +155,7 @@ impl Shared {
             cuts: 0,
             bytes_appended: 0,
             queue: Vec::new(),
-            queue_room: 0,
+            queue_capacity: 0,
             requests: 0,
             committed_queued,
             closing: false,
@@ -213,7 +213,7 @@ impl Shared {
         if let Some(request) = make(&mut state) {
             state.push(request);
             if let Ok(permits) = permits {
-                state.queue_room += room;
+                state.queue_capacity += room;
                 permits.forget();
             }
             self.queued.notify_one();
@@ -233,7 +233,7 @@ impl Shared {
                     state.push_committed();
                 }
                 if !state.queue.is_empty() {
-                    self.room.add_permits(std::mem::take(&mut state.queue_room));
+                    self.room.add_permits(std::mem::take(&mut state.queue_capacity));
                     return Some(std::mem::take(&mut state.queue));
                 }
                 if state.closing {

@@ -262,14 +262,14 @@ async fn a_slow_client_catches_up_with_more_than_the_tail_holds() {
 #[tokio::test(start_paused = true)]
 async fn a_quiet_watch_speaks_long_before_clients_give_up() {
     /// Some HTTP clients give up after a silence of this length.
-    const PATIENCE: Duration = Duration::from_secs(5);
+    const TIMEOUT: Duration = Duration::from_secs(5);
     let hub = Groups::new(1).hub();
     let mut watcher = watch(&hub, &all(), None).await;
     for _ in 0..5 {
         let start = Instant::now();
         let next = watcher.next().await.expect("the watch goes on");
         assert!(matches!(next, Notification::Progress(_)), "{next:?}");
-        assert!(start.elapsed() <= PATIENCE / 2, "after {:?}", start.elapsed());
+        assert!(start.elapsed() <= TIMEOUT / 2, "after {:?}", start.elapsed());
     }
 }
 

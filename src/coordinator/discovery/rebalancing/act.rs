@@ -72,7 +72,7 @@ impl<P: Peers> Rebalancing<P> {
                     if let (Some(source), Some(target), Entry::Vacant(task)) =
                         (view_of(it.source), view_of(it.target), self.moves.entry(it.target))
                     {
-                        let moving = carry_out(dispatcher, source, target, it.ranges.clone());
+                        let moving = execute(dispatcher, source, target, it.ranges.clone());
                         task.insert((it, AbortOnDropHandle::new(tokio::spawn(moving))));
                     }
                 }
@@ -105,7 +105,7 @@ async fn propose<P: Peers>(dispatcher: Arc<Dispatcher<P>>, group: Arc<GroupView>
 }
 
 /// Carries out a move, and has discovery ask its groups again.
-async fn carry_out<P: Peers>(
+async fn execute<P: Peers>(
     dispatcher: Arc<Dispatcher<P>>,
     source: Arc<GroupView>,
     target: Arc<GroupView>,

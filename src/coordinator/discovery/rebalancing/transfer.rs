@@ -23,7 +23,7 @@ use crate::types::peer::Lane;
 /// How long a target may take to accept a part. After that, the move is abandoned.
 const STEP_TIMEOUT: Duration = Duration::from_secs(30);
 /// The pause before a part is sent again to a target without room.
-const ROOM_PAUSE: Duration = Duration::from_secs(1);
+const CAPACITY_PAUSE: Duration = Duration::from_secs(1);
 
 /// What is logged about a completed move.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -144,7 +144,7 @@ impl<P: Peers> Copy<'_, P> {
         let mut is_waiting = false;
         loop {
             match self.propose(part, &part.copied).await {
-                Err(Error::NoRoom(space)) => {
+                Err(Error::NoCapacity(space)) => {
                     if !is_waiting {
                         let (from, to) = (&self.source.name, &self.target.name);
                         tracing::warn!(%from, %to, "the move waits: {space}");
@@ -153,7 +153,7 @@ impl<P: Peers> Copy<'_, P> {
                 }
                 result => return result,
             }
-            sleep(ROOM_PAUSE).await;
+            sleep(CAPACITY_PAUSE).await;
             // Progress without keys: otherwise, other coordinators would abandon the copy.
             self.propose(part, &Copied::default()).await?;
         }

@@ -81,8 +81,8 @@ fn only_a_majority_of_all_voters_decides() {
         // There are no voters yet.
         ((&[(512, 2)], &[&[(512, 1)], &[(512, 1)]], &[]), None, None),
     ];
-    for (at, ((mine, others, sets), agreed, condemned)) in cases.into_iter().enumerate() {
-        assert_eq!(summary(judged(mine, others, sets)), (agreed, condemned), "case {at}");
+    for (at, ((mine, others, sets), agreed, quarantined)) in cases.into_iter().enumerate() {
+        assert_eq!(summary(judged(mine, others, sets)), (agreed, quarantined), "case {at}");
     }
 }
 
@@ -158,10 +158,10 @@ proptest! {
             let voters = said[..size].iter();
             voters.filter(|one| one.get(&index) == Some(&hash)).count() * 2 > size
         };
-        let condemned = said[0].iter().find_map(|(index, own)| {
+        let quarantined = said[0].iter().find_map(|(index, own)| {
             (1..4).find(|hash| hash != own && behind(*index, *hash)).map(|hash| (*index, hash))
         });
         let agreed = said[0].iter().rev().find(|(index, own)| behind(**index, **own));
-        prop_assert_eq!(summary(verdict), (agreed.map(|(index, _)| *index), condemned));
+        prop_assert_eq!(summary(verdict), (agreed.map(|(index, _)| *index), quarantined));
     }
 }

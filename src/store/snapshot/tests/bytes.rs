@@ -1,4 +1,4 @@
-//! Damaged files: they are read as they were written, or not at all.
+//! Corrupt files: they are read as they were written, or not at all.
 
 use keyspace::chunk::{Chunk, Chunks};
 use keyspace::collections::{List, ListMutation, Mutation};
@@ -29,9 +29,9 @@ fn every_single_flipped_bit_is_detected() {
     let file = encoded(&small());
     assert_eq!(decoded(&file).unwrap(), small());
     for (at, bit) in (0..file.len()).flat_map(|at| (0..8).map(move |bit| (at, bit))) {
-        let mut damaged = file.clone();
-        damaged[at] ^= 1 << bit;
-        assert!(decoded(&damaged).is_err(), "bit {bit} of byte {at}");
+        let mut corrupt = file.clone();
+        corrupt[at] ^= 1 << bit;
+        assert!(decoded(&corrupt).is_err(), "bit {bit} of byte {at}");
     }
 }
 
@@ -73,8 +73,8 @@ fn a_missing_repeated_or_moved_block_is_detected() {
         repeated.insert(at, parts[at]);
         let mut moved = parts.clone();
         moved.swap(at, at % (parts.len() - 2) + 1);
-        for damaged in [missing, repeated, moved] {
-            assert!(decoded(&damaged.concat()).is_err(), "block {at}");
+        for corrupt in [missing, repeated, moved] {
+            assert!(decoded(&corrupt.concat()).is_err(), "block {at}");
         }
     }
 }
@@ -178,7 +178,7 @@ fn lengths_are_checked_before_memory_is_reserved() {
 }
 
 #[test]
-fn a_file_of_another_version_is_not_called_damaged() {
+fn a_file_of_another_version_is_not_called_corrupt() {
     let mut header = Header::of(&State::default()).encode();
     header[8] = 4;
     let refused = forged(&header, |_| Ok(())).unwrap_err();

@@ -82,7 +82,7 @@ fn a_start_removes_unfinished_files_and_no_others() {
 }
 
 #[test]
-fn a_damaged_newest_snapshot_is_never_replaced_by_an_older_one() {
+fn a_corrupt_newest_snapshot_is_never_replaced_by_an_older_one() {
     let (dir, snapshots) = opened();
     let old = snapshots.write(&state_at(1, 1, 1)).unwrap();
     let old_bytes = fs::read(&old.path).unwrap();
@@ -96,11 +96,11 @@ fn a_damaged_newest_snapshot_is_never_replaced_by_an_older_one() {
     };
     assert_eq!(read().unwrap(), state_at(2, 5, 20));
     for at in 0..new_bytes.len() {
-        let mut damaged = new_bytes.clone();
-        damaged[at] ^= 0x10;
-        fs::write(&new.path, &damaged).unwrap();
+        let mut corrupt = new_bytes.clone();
+        corrupt[at] ^= 0x10;
+        fs::write(&new.path, &corrupt).unwrap();
         match read() {
-            Err(SnapshotError::Damaged { path, .. }) => assert_eq!(path, new.path),
+            Err(SnapshotError::Corrupt { path, .. }) => assert_eq!(path, new.path),
             other => panic!("byte {at}: {other:?}"),
         }
     }
@@ -127,7 +127,7 @@ fn a_received_snapshot_counts_only_once_it_is_installed() {
 }
 
 #[test]
-fn an_incomplete_or_damaged_snapshot_leaves_nothing_behind() {
+fn an_incomplete_or_corrupt_snapshot_leaves_nothing_behind() {
     let (dir, to) = opened();
     let bytes = encoded(&state_at(20, 30, 100));
     drop(send(&to, &bytes).unwrap());
@@ -137,11 +137,11 @@ fn an_incomplete_or_damaged_snapshot_leaves_nothing_behind() {
     short.write(&bytes[1..]).unwrap();
     assert!(short.finish().unwrap_err().to_string().contains("1 of"));
     let mut long = to.receive(bytes.len() as u64 - 1).unwrap();
-    assert!(matches!(long.write(&bytes), Err(SnapshotError::Damaged { .. })));
+    assert!(matches!(long.write(&bytes), Err(SnapshotError::Corrupt { .. })));
     drop(long);
-    let mut damaged = bytes.clone();
-    damaged[bytes.len() / 2] ^= 1;
-    assert!(matches!(send(&to, &damaged), Err(SnapshotError::Damaged { .. })));
+    let mut corrupt = bytes.clone();
+    corrupt[bytes.len() / 2] ^= 1;
+    assert!(matches!(send(&to, &corrupt), Err(SnapshotError::Corrupt { .. })));
     assert_eq!(names(&dir), [""; 0]);
 }
 

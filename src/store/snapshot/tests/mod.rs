@@ -1,4 +1,4 @@
-//! Tests of snapshots: the helpers. `bytes` has the tests of damaged files, `files` those of the
+//! Tests of snapshots: the helpers. `bytes` has the tests of corrupt files, `files` those of the
 //! directory.
 
 mod bytes;

@@ -48,7 +48,7 @@ pub(crate) struct SegmentHeader {
 /// Why bytes are not the header of a segment.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum HeaderError {
-    Damaged,
+    Corrupt,
     /// The segment has another format version.
     Version(u32),
 }
@@ -69,22 +69,22 @@ impl SegmentHeader {
 
     /// Decodes the header at the start of `bytes`.
     pub(crate) fn decode(bytes: &[u8]) -> Result<Self, HeaderError> {
-        let header = bytes.get(..HEADER_BYTES).ok_or(HeaderError::Damaged)?;
+        let header = bytes.get(..HEADER_BYTES).ok_or(HeaderError::Corrupt)?;
         let crc = crc32c::crc32c(&header[..HEADER_BYTES - 4]);
         let is_intact =
             u32_at(header, HEADER_BYTES - 4).is_some_and(|it| codec::is_intact(it, crc));
         if !is_intact || header[..8] != MAGIC {
-            return Err(HeaderError::Damaged);
+            return Err(HeaderError::Corrupt);
         }
-        let field = |at| u64_at(header, at).ok_or(HeaderError::Damaged);
+        let field = |at| u64_at(header, at).ok_or(HeaderError::Corrupt);
         match u32_at(header, 8) {
             Some(FORMAT_VERSION) => {
                 let (number, node, identity) = (field(16)?, NodeId(field(24)?), field(32)?);
                 let possible = number <= COUNTER_MAX && identity != 0;
-                possible.then_some(Self { number, node, identity }).ok_or(HeaderError::Damaged)
+                possible.then_some(Self { number, node, identity }).ok_or(HeaderError::Corrupt)
             }
             Some(version) => Err(HeaderError::Version(version)),
-            None => Err(HeaderError::Damaged),
+            None => Err(HeaderError::Corrupt),
         }
     }
 }
@@ -261,7 +261,7 @@ pub(crate) fn claimed_len(header: &[u8], identity: u64) -> Option<usize> {
     (u64_at(header, IDENTITY_AT)? == identity && len <= RECORDS_BYTES_MAX).then(|| batch_len(len))
 }
 
-/// Finds the offsets from `start` on where a batch of this segment starts, whole or damaged.
+/// Finds the offsets from `start` on where a batch of this segment starts, whole or corrupt.
 pub(crate) fn find_batches(bytes: &[u8], start: usize, identity: u64) -> Vec<usize> {
     const ZEROS: [u8; 4096] = [0; 4096];
     let mut found = Vec::new();
@@ -279,7 +279,7 @@ pub(crate) fn find_batches(bytes: &[u8], start: usize, identity: u64) -> Vec<usi
     found
 }
 
-/// Returns the batch at `offset`, if it is whole, undamaged and belongs to this segment.
+/// Returns the batch at `offset`, if it is whole, intact and belongs to this segment.
 pub(crate) fn batch_at(bytes: &[u8], offset: usize, identity: u64) -> Option<BatchRef<'_>> {
     let rest = bytes.get(offset..)?;
     let batch = rest.get(..claimed_len(rest, identity)?)?;
@@ -352,14 +352,14 @@ mod tests {
         let bytes = sealed(&[Record::Entry(&entry(1, 1, 11))], 1, 9);
         let page = SegmentHeader { number: 1, node: NodeId(2), identity: 9 }.encode();
         for bit in 0..bytes.len() * 8 {
-            let mut damaged = bytes.clone();
-            damaged[bit / 8] ^= 1 << (bit % 8);
-            assert_eq!(batch_at(&damaged, 0, 9), None, "bit {bit}");
+            let mut corrupt = bytes.clone();
+            corrupt[bit / 8] ^= 1 << (bit % 8);
+            assert_eq!(batch_at(&corrupt, 0, 9), None, "bit {bit}");
         }
         for bit in 0..HEADER_BYTES * 8 {
-            let mut damaged = page.clone();
-            damaged[bit / 8] ^= 1 << (bit % 8);
-            assert_eq!(SegmentHeader::decode(&damaged), Err(HeaderError::Damaged), "bit {bit}");
+            let mut corrupt = page.clone();
+            corrupt[bit / 8] ^= 1 << (bit % 8);
+            assert_eq!(SegmentHeader::decode(&corrupt), Err(HeaderError::Corrupt), "bit {bit}");
         }
     }
 

@@ -1,7 +1,7 @@
 //! Segment files: how one is created, written and read.
 //!
 //! A file gets its name `<number>.log` only after its room is reserved and its header is on disk.
-//! So a segment without a valid header is damaged, never merely unfinished. Unfinished files
+//! So a segment without a valid header is corrupt, never merely unfinished. Unfinished files
 //! end in `.tmp`; recovery ignores them. Every change of a name is synced. No sync is retried.
 
 pub(in crate::store::wal) mod format;
@@ -131,10 +131,10 @@ impl Segment {
     pub(crate) fn read_batch(&self, offset: u64) -> io::Result<Vec<u8>> {
         let mut bytes = vec![0; BATCH_HEADER_BYTES];
         self.file.read_exact_at(&mut bytes, offset)?;
-        let len = format::claimed_len(&bytes, self.identity).ok_or_else(|| self.damaged(offset))?;
+        let len = format::claimed_len(&bytes, self.identity).ok_or_else(|| self.corrupt(offset))?;
         bytes.resize(len, 0);
         self.file.read_exact_at(&mut bytes, offset)?;
-        format::batch_at(&bytes, 0, self.identity).ok_or_else(|| self.damaged(offset))?;
+        format::batch_at(&bytes, 0, self.identity).ok_or_else(|| self.corrupt(offset))?;
         Ok(bytes)
     }
 
@@ -147,9 +147,9 @@ impl Segment {
     }
 
     /// The error for a batch that was good once.
-    pub(crate) fn damaged(&self, offset: u64) -> io::Error {
+    pub(crate) fn corrupt(&self, offset: u64) -> io::Error {
         let path = self.path.display();
-        let what = format!("{path}: the batch at byte {offset} is damaged; check the disk");
+        let what = format!("{path}: the batch at byte {offset} is corrupt; check the disk");
         io::Error::new(ErrorKind::InvalidData, what)
     }
 }

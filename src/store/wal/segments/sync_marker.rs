@@ -1,7 +1,7 @@
 //! The sequence number of a batch that was certainly on disk, in the file `wal/synced`.
 //!
-//! The segments alone can't tell whether the last batch was torn by a crash or damaged after it was
-//! acknowledged. The marker can: a batch up to the marker that can't be read is damaged. Alagappan
+//! The segments alone can't tell whether the last batch was torn by a crash or corrupt after it was
+//! acknowledged. The marker can: a batch up to the marker that can't be read is corrupt. Alagappan
 //! et al., "Protocol-Aware Recovery for Consensus-Based Storage", FAST '18, use the same idea.
 //!
 //! The marker is written after each sync and not synced itself. It survives the end of the process;
@@ -36,15 +36,15 @@ impl SyncMarker {
     }
 }
 
-/// Reads the marker in `dir`. Returns `None` if it is missing or damaged.
+/// Reads the marker in `dir`. Returns `None` if it is missing or corrupt.
 pub(crate) fn read(disk: &dyn Disk, dir: &Path) -> io::Result<Option<u64>> {
     // One byte more than a marker has, since a longer file is not one.
     let content = small_file::read(disk, &path(dir), BYTES + 1)?;
     Ok(content.and_then(|content| unseal(MAGIC, &content)).map(u64::from_le_bytes))
 }
 
-/// Makes the marker in `dir` durable, if there is one. A damaged log needs it: the marker may be
-/// the only proof of the damage.
+/// Makes the marker in `dir` durable, if there is one. A corrupt log needs it: the marker may be
+/// the only proof of the corruption.
 pub(crate) fn sync(disk: &dyn Disk, dir: &Path) -> io::Result<()> {
     match disk.open(&path(dir), Open::Read).and_then(|file| file.sync()) {
         Ok(()) => disk.sync_dir(dir),

@@ -72,7 +72,7 @@ async fn an_entry_that_went_bad_on_disk_is_not_served() {
     assert_eq!(wal.entries(1..5, usize::MAX).await.unwrap().len(), 4);
     let error = wal.entries(1..9, usize::MAX).await.unwrap_err();
     assert_eq!(error.kind(), std::io::ErrorKind::InvalidData);
-    assert!(error.to_string().contains("is damaged"), "{error}");
+    assert!(error.to_string().contains("is corrupt"), "{error}");
 }
 
 #[tokio::test]

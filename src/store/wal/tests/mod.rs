@@ -1,7 +1,7 @@
 //! Tests of the whole log on real files: the helpers. Each file beside this one has one subject.
 
 mod behaviour;
-mod damage;
+mod corruption;
 
 use std::fs;
 use std::ops::Range;

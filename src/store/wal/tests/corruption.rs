@@ -1,4 +1,4 @@
-//! What a log does when its files are torn or damaged.
+//! What a log does when its files are torn or corrupt.
 
 use super::*;
 use crate::store::wal::Why;
@@ -33,7 +33,7 @@ fn recover(files: &[Vec<u8>]) -> Result<Option<LogId>, WalError> {
 }
 
 #[tokio::test]
-async fn a_flipped_bit_before_the_last_batch_is_damage_wherever_it_is() {
+async fn a_flipped_bit_before_the_last_batch_is_corruption_wherever_it_is() {
     let dir = several_segments().await;
     let (files, all) = (files(&dir), batches(dir.path()));
     assert_eq!(recover(&files).unwrap(), Some(id(2, 10)));
@@ -42,10 +42,10 @@ async fn a_flipped_bit_before_the_last_batch_is_damage_wherever_it_is() {
         // Every byte around the entry's long value, and some bytes of the value.
         let outside = |at: &usize| at - batch.range.start < 64 || batch.range.end - at < 16;
         for at in batch.range.clone().filter(|at| outside(at) || at % 7 == 0) {
-            let mut damaged = files.clone();
-            damaged[batch.segment][at] ^= 1 << (at % 8);
-            match recover(&damaged).unwrap_err() {
-                WalError::Damaged { segment, offset, sequence, .. } => {
+            let mut corrupt = files.clone();
+            corrupt[batch.segment][at] ^= 1 << (at % 8);
+            match recover(&corrupt).unwrap_err() {
+                WalError::Corrupt { segment, offset, sequence, .. } => {
                     assert_eq!((sequence, offset), (batch.sequence, batch.range.start as u64));
                     assert_eq!(segment.file_name(), batch.path.file_name(), "byte {at}");
                 }
@@ -61,7 +61,7 @@ async fn a_flipped_bit_before_the_last_batch_is_damage_wherever_it_is() {
 }
 
 #[tokio::test]
-async fn damage_is_reported_and_nothing_is_changed() {
+async fn corruption_is_reported_and_nothing_is_changed() {
     let dir = several_segments().await;
     let batch = batches(dir.path())[3].clone();
     batch.flip(1000);
@@ -69,7 +69,7 @@ async fn damage_is_reported_and_nothing_is_changed() {
     for _ in 0..2 {
         let error = open(dir.path()).unwrap_err();
         let expected = format!(
-            "{} is damaged at byte {}, batch 4: it can't be read, but batch 5 can; the log is good \
+            "{} is corrupt at byte {}, batch 4: it can't be read, but batch 5 can; the log is good \
              up to entry 1/n0000000000000001@2",
             batch.path.display(),
             batch.range.start,
@@ -80,14 +80,14 @@ async fn damage_is_reported_and_nothing_is_changed() {
 }
 
 #[tokio::test]
-async fn a_damaged_or_missing_segment_is_damage() {
+async fn a_corrupt_or_missing_segment_is_corruption() {
     let dir = several_segments().await;
     let paths = segment_paths(dir.path());
     let reason = |number: usize, spoil: &dyn Fn(&Path)| {
         let spoiled = copy(dir.path());
         spoil(&spoiled.path().join("wal").join(paths[number - 1].file_name().unwrap()));
         match open(spoiled.path()).unwrap_err() {
-            WalError::Damaged { why, .. } => why.to_string(),
+            WalError::Corrupt { why, .. } => why.to_string(),
             other => other.to_string(),
         }
     };
@@ -128,7 +128,7 @@ async fn another_format_version_is_refused_with_what_to_do() {
 }
 
 #[test]
-fn numbers_that_no_log_reaches_are_damage_and_never_overflow() {
+fn numbers_that_no_log_reaches_are_corruption_and_never_overflow() {
     let recover = |number: u64, sequence, index| {
         let header = SegmentHeader { number, node: NODE, identity: 9 };
         let (mut records, mut batch) = (Vec::new(), BatchBuilder::default());
@@ -143,10 +143,10 @@ fn numbers_that_no_log_reaches_are_damage_and_never_overflow() {
     for (sequence, index) in [(u64::MAX, 5), (COUNTER_MAX + 1, 5), (7, u64::MAX), (7, u64::MAX - 1)]
     {
         let error = recover(2, sequence, index).unwrap_err();
-        assert!(matches!(error, WalError::Damaged { why: Why::Malformed(_), .. }), "{error}");
+        assert!(matches!(error, WalError::Corrupt { why: Why::Malformed(_), .. }), "{error}");
     }
     for (number, identity) in [(u64::MAX, 9), (COUNTER_MAX + 1, 9), (1, 0)] {
         let header = SegmentHeader { number, node: NODE, identity };
-        assert_eq!(SegmentHeader::decode(&header.encode()), Err(HeaderError::Damaged));
+        assert_eq!(SegmentHeader::decode(&header.encode()), Err(HeaderError::Corrupt));
     }
 }

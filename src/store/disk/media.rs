@@ -124,7 +124,7 @@ pub(super) struct File {
 
 /// The content of a disk.
 #[derive(Clone, Debug, Default)]
-pub struct Platters {
+pub struct Media {
     pub(super) files: Vec<File>,
     pub(super) names: Names,
     pub(super) pending: Vec<Rename>,
@@ -141,7 +141,7 @@ pub enum Loss {
     Torn(u64),
 }
 
-impl Platters {
+impl Media {
     /// Carries out a step.
     pub fn take(&mut self, step: &Step) {
         match step {

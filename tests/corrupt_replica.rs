@@ -1,5 +1,5 @@
-//! A replica whose disk has damaged acknowledged data: it serves nothing wrong, gets everything
-//! from its group again, and keeps the damaged data as long as the group may need it.
+//! A replica whose disk has corrupt acknowledged data: it serves nothing wrong, gets everything
+//! from its group again, and keeps the corrupt data as long as the group may need it.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -18,11 +18,11 @@ use crate::common::world::World;
 use crate::nodes::nodes;
 
 /// Flips a bit in the first batch of the log.
-fn damage_log(data: &Path) {
+fn corrupt_log(data: &Path) {
     flip(&files(data, "wal", "log")[0], 4096 + 40);
 }
 
-fn damage_snapshot(data: &Path) {
+fn corrupt_snapshot(data: &Path) {
     let newest = files(data, "snapshot", "snap").pop().expect("a snapshot");
     flip(&newest, fs::metadata(&newest).expect("the file exists").len() / 2);
 }
@@ -36,13 +36,13 @@ fn delete_log(data: &Path) {
 /// Several election timeouts: a replica that needs nobody's consent would have rejoined by then.
 const WATCHED: Duration = Duration::from_secs(3);
 
-/// Waits until a replica has reported damage for some seconds. It must refuse all requests.
-async fn until_damaged(group: &Group, at: usize) {
+/// Waits until a replica has reported corruption for some seconds. It must refuse all requests.
+async fn until_corrupt(group: &Group, at: usize) {
     let (http, url, start) = (&group.http, group.url(at), Instant::now());
     until("the replica waits for its group", async || {
         let reason = http.ready(url).await.err().unwrap_or_default();
         let log = group.log(at);
-        let waits = reason.contains("damaged") && log.contains("waiting=");
+        let waits = reason.contains("corrupt") && log.contains("waiting=");
         let waits = waits && start.elapsed() > WATCHED;
         if waits { Ok(()) } else { Err(format!("{reason}: {log}")) }
     })
@@ -54,30 +54,30 @@ async fn until_damaged(group: &Group, at: usize) {
     }
     http.call("GET", &format!("{url}/health"), "").await.expect(200);
     assert!(group.data(at).join("wal").exists(), "the data may be the last copy");
-    assert!(!group.data(at).join("wal.damaged-1").exists(), "the data may be the last copy");
+    assert!(!group.data(at).join("wal.corrupt-1").exists(), "the data may be the last copy");
 }
 
-/// Damages the replicas of a group one after the other, under load. Each must return as a new
+/// Corrupts the replicas of a group one after the other, under load. Each must return as a new
 /// member with all data.
-async fn rejoin(flags: &[&str], damages: &[fn(&Path)]) {
+async fn rejoin(flags: &[&str], corruptions: &[fn(&Path)]) {
     let mut world = World::new();
     let flags = [&["--quorum", "2"], flags].concat();
     let mut group = world.start_group("group", 3, &flags).await;
     let load = Load::start("w", group.urls(), 8);
     load.until_more(400).await;
-    for (victim, damage) in damages.iter().enumerate() {
+    for (victim, corruption) in corruptions.iter().enumerate() {
         if flags.contains(&"--snapshot-log-size") {
             group.until_snapshot(victim).await;
         }
         let old = group.status(victim).await.expect("a status").node;
         group.kill(victim);
-        damage(&group.data(victim));
+        corruption(&group.data(victim));
         group.start(victim);
         load.until_more(100).await;
         group.until_all_vote().await;
         let status = group.until_caught_up(victim).await;
         assert_ne!(status.node, old, "the replica has its old identity");
-        assert!(group.data(victim).join("wal.damaged-1").exists(), "the damaged data was deleted");
+        assert!(group.data(victim).join("wal.corrupt-1").exists(), "the corrupt data was deleted");
     }
     let written = load.stop().await;
     group.until_caught_up(0).await;
@@ -86,18 +86,18 @@ async fn rejoin(flags: &[&str], damages: &[fn(&Path)]) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_replica_with_a_damaged_or_missing_log_rejoins_and_gets_everything() {
-    rejoin(&[], &[damage_log, delete_log]).await;
+async fn a_replica_with_a_corrupt_or_missing_log_rejoins_and_gets_everything() {
+    rejoin(&[], &[corrupt_log, delete_log]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_replica_with_a_damaged_snapshot_rejoins_and_gets_everything() {
+async fn a_replica_with_a_corrupt_snapshot_rejoins_and_gets_everything() {
     let purging = ["--snapshot-log-size", "65536", "--keep-log-entries", "50"];
-    rejoin(&purging, &[damage_snapshot]).await;
+    rejoin(&purging, &[corrupt_snapshot]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_replica_that_is_damaged_repeatedly_exits_with_advice() {
+async fn a_replica_that_is_corrupt_repeatedly_exits_with_advice() {
     const REJOINS_MAX: usize = 3;
     let mut world = World::new();
     let mut group = world.start_group("group", 3, &["--quorum", "2"]).await;
@@ -107,17 +107,17 @@ async fn a_replica_that_is_damaged_repeatedly_exits_with_advice() {
     for _ in 0..REJOINS_MAX {
         group.until_caught_up(victim).await;
         group.kill(victim);
-        damage_log(&data);
+        corrupt_log(&data);
         group.start(victim);
         group.until_all_vote().await;
         assert_eq!(group.until_caught_up(victim).await.keys, 1);
     }
-    for kept in ["wal.damaged-1", "wal.damaged-2"] {
-        assert!(data.join(kept).exists(), "the first and the newest damaged log are kept");
+    for kept in ["wal.corrupt-1", "wal.corrupt-2"] {
+        assert!(data.join(kept).exists(), "the first and the newest corrupt log are kept");
     }
 
     group.kill(victim);
-    damage_log(&data);
+    corrupt_log(&data);
     for _ in 0..2 {
         group.start(victim);
         assert_eq!(exit_code(&mut group.nodes[victim]).await, Some(2));
@@ -136,7 +136,7 @@ async fn a_replica_that_is_damaged_repeatedly_exits_with_advice() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn damaged_data_is_kept_until_the_group_does_not_need_it() {
+async fn corrupt_data_is_kept_until_the_group_does_not_need_it() {
     let mut world = World::new();
     let mut group = world.start_group("group", 3, &["--quorum", "2"]).await;
     let load = Load::start("w", group.urls(), 8);
@@ -145,39 +145,39 @@ async fn damaged_data_is_kept_until_the_group_does_not_need_it() {
     let (victim, leader) = (group.follower().await, group.leader().await);
     group.kill(leader);
     group.kill(victim);
-    damage_log(&group.data(victim));
+    corrupt_log(&group.data(victim));
     group.start(victim);
-    until_damaged(&group, victim).await;
+    until_corrupt(&group, victim).await;
     group.start(leader);
     group.until_all_vote().await;
     group.until_caught_up(victim).await;
     written.verify(&world.http, group.url(victim)).await;
 
-    // With all replicas damaged, none gives up its data and no new group forms.
+    // With all replicas corrupt, none gives up its data and no new group forms.
     group.kill_all();
-    (0..3).for_each(|at| damage_log(&group.data(at)));
-    fs::remove_dir_all(group.data(victim).join("wal.damaged-1")).expect("the directory exists");
+    (0..3).for_each(|at| corrupt_log(&group.data(at)));
+    fs::remove_dir_all(group.data(victim).join("wal.corrupt-1")).expect("the directory exists");
     for at in 0..3 {
         fs::remove_file(group.nodes[at].launch.log()).expect("the file exists");
     }
     group.start_all();
     for at in 0..3 {
-        until_damaged(&group, at).await;
+        until_corrupt(&group, at).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nodes_name_the_damaged_replicas_of_a_group_that_can_not_repair_itself() {
+async fn nodes_name_the_corrupt_replicas_of_a_group_that_can_not_repair_itself() {
     let mut world = World::new();
     let mut nodes = nodes(&mut world, 3, &["--shards", "1"]).await;
     world.http.put(&nodes[0].url, "key", "value").await.expect(200);
     nodes[..2].iter_mut().for_each(Node::kill);
     for node in &mut nodes[..2] {
-        damage_log(&world.directory().join(&node.launch.name).join("shard-1"));
+        corrupt_log(&world.directory().join(&node.launch.name).join("shard-1"));
         node.start().expect("the node can be started");
     }
     for node in &nodes[..2] {
-        let expected = format!("{}/shards/shard-1: the data of this replica is damaged", node.url);
+        let expected = format!("{}/shards/shard-1: the data of this replica is corrupt", node.url);
         until("the node names its replica", async || {
             let reason = world.http.ready(&node.url).await.err().unwrap_or_default();
             if reason.contains(&expected) { Ok(()) } else { Err(reason) }
@@ -186,7 +186,7 @@ async fn nodes_name_the_damaged_replicas_of_a_group_that_can_not_repair_itself()
     }
     until("the status says what to do", async || {
         let status = world.sage(&nodes[2].url, &["status"]).await.stdout;
-        let is_named = status.contains("A disk is damaged");
+        let is_named = status.contains("A disk is corrupt");
         if is_named { Ok(()) } else { Err(status) }
     })
     .await;
@@ -194,7 +194,7 @@ async fn nodes_name_the_damaged_replicas_of_a_group_that_can_not_repair_itself()
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "takes a minute; `store::crashes` checks every byte without servers"]
-async fn random_damage_while_another_replica_is_down_loses_nothing() {
+async fn random_corruption_while_another_replica_is_down_loses_nothing() {
     const ROUNDS: u64 = 8;
     let mut world = World::new();
     let flags = ["--quorum", "2", "--snapshot-log-size", "64KiB", "--keep-log-entries", "50"];
@@ -219,7 +219,7 @@ async fn random_damage_while_another_replica_is_down_loses_nothing() {
         let place = format!("round {round}: byte {offset} of {}", file.display());
         let ready = until(&place, async || match world.http.ready(&url).await {
             Ok(()) => Ok(true),
-            Err(reason) if reason.contains("damaged") => Ok(false),
+            Err(reason) if reason.contains("corrupt") => Ok(false),
             Err(reason) => Err(reason),
         })
         .await;

@@ -24,11 +24,11 @@ use crate::common::node::Node;
 use crate::common::until::{in_time, until};
 use crate::common::world::{World, port_of};
 
-/// How many connections strangers open; `SAGE_STRANGERS` sets another number.
+/// How many connections strangers open; `SAGE_HOSTILE_CONNECTIONS` sets another number.
 const CONNECTIONS: usize = 500;
 const AT_A_TIME: usize = 16;
 /// How long a stranger waits for an answer to noise.
-const PATIENCE: Duration = Duration::from_millis(100);
+const TIMEOUT: Duration = Duration::from_millis(100);
 /// What the server may use, in kB. An idle one uses about a tenth of it.
 const MEMORY_KB_MAX: u64 = 400_000;
 
@@ -139,8 +139,8 @@ async fn only_a_valid_certificate_opens_the_protocol_between_processes() {
     }
 }
 
-/// Damages some bytes, or cuts the end off.
-fn damage(rng: &mut StdRng, bytes: &mut Vec<u8>) {
+/// Corrupts some bytes, or cuts the end off.
+fn corrupt(rng: &mut StdRng, bytes: &mut Vec<u8>) {
     for _ in 0..rng.random_range(0..8) {
         let at = rng.random_range(0..bytes.len());
         bytes[at] = rng.random();
@@ -160,34 +160,35 @@ async fn attack(seed: u64, port: u16, config: &ClientConfig, frames: &[Vec<u8>])
         let mut client = ClientConnection::new(Arc::new(config.clone()), name).expect("a client");
         let mut hello = Vec::new();
         client.write_tls(&mut hello).expect("a buffer");
-        damage(&mut rng, &mut hello);
+        corrupt(&mut rng, &mut hello);
         socket.write_all(&hello).await.ok();
-        timeout(PATIENCE, socket.read_to_end(&mut answer)).await.ok();
+        timeout(TIMEOUT, socket.read_to_end(&mut answer)).await.ok();
         return;
     }
     let (certificate, key) = Authority::new("stranger").sign(4000);
     let mut certificate = certificate.der().to_vec();
-    damage(&mut rng, &mut certificate);
+    corrupt(&mut rng, &mut certificate);
     let config = if rng.random() { showing(config, certificate, &key) } else { config.clone() };
-    let Ok(Ok(mut stream)) = timeout(PATIENCE * 10, connect(&config, "127.0.0.1", socket)).await
+    let Ok(Ok(mut stream)) = timeout(TIMEOUT * 10, connect(&config, "127.0.0.1", socket)).await
     else {
         return;
     };
     let mut bytes = UPGRADE.as_bytes().to_vec();
     if rng.random() {
-        damage(&mut rng, &mut bytes);
+        corrupt(&mut rng, &mut bytes);
     }
     for _ in 0..rng.random_range(0..4) {
         bytes.extend(&frames[rng.random_range(0..frames.len())]);
     }
     stream.write_all(&bytes).await.ok();
-    timeout(PATIENCE, stream.read_to_end(&mut answer)).await.ok();
+    timeout(TIMEOUT, stream.read_to_end(&mut answer)).await.ok();
     assert!(!answer.starts_with(b"HTTP/1.1 101"), "seed {seed} has opened the protocol");
 }
 
 /// The number of connections that strangers open.
 fn connections(default: usize) -> usize {
-    let connections = std::env::var("SAGE_STRANGERS").ok().and_then(|text| text.parse().ok());
+    let connections =
+        std::env::var("SAGE_HOSTILE_CONNECTIONS").ok().and_then(|text| text.parse().ok());
     connections.unwrap_or(default)
 }
 
@@ -201,7 +202,7 @@ pub(crate) fn memory_kb(node: &Node) -> u64 {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nothing_that_a_stranger_sends_harms_a_server() {
+async fn no_unauthenticated_input_harms_a_server() {
     let corpus = Path::new(env!("CARGO_MANIFEST_DIR")).join("fuzz/corpus");
     let seeds = ["handshake", "frame", "peer"].map(|kind| corpus.join(kind));
     let files = seeds.iter().flat_map(|seeds| fs::read_dir(seeds).expect("a corpus"));
@@ -267,7 +268,7 @@ async fn nothing_that_a_redis_client_sends_takes_much_memory() {
             std::future::pending::<std::io::Result<()>>().await
         };
         // It reads nothing, and leaves only then.
-        timeout(PATIENCE * 50, sending).await.ok();
+        timeout(TIMEOUT * 50, sending).await.ok();
     });
     let attacks = futures::stream::iter(attacks).buffer_unordered(3 * AT_A_TIME).count();
     let mut served = 0;
@@ -278,7 +279,7 @@ async fn nothing_that_a_redis_client_sends_takes_much_memory() {
             })
             .await;
             served += 1;
-            sleep(PATIENCE).await;
+            sleep(TIMEOUT).await;
         }
     };
     tokio::select! {
