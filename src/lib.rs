@@ -28,6 +28,7 @@
 #![recursion_limit = "256"]
 
 pub mod api;
+pub mod backend;
 pub mod bench;
 pub mod cli;
 pub mod client;

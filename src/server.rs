@@ -26,7 +26,8 @@ use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::api::{self, coordinator_router, refusing_router};
+use crate::api::{coordinator_router, refusing_router};
+use crate::backend;
 use crate::coordinator::{Coordinator, LocalReplica};
 use crate::raft::Replica;
 use crate::resp;
@@ -47,8 +48,8 @@ pub(crate) use crate::raft::{ReplicaOptions, Timing};
 pub(crate) use crate::resp::DiscoveryOptions;
 
 /// Limits the watches of this process, so that other clients find a connection.
-static WATCHES: LazyLock<api::Pool> = LazyLock::new(|| {
-    api::Pool::new("the list of watches", Connections::of_process().clients_max() / 16 * 15)
+static WATCHES: LazyLock<backend::Pool> = LazyLock::new(|| {
+    backend::Pool::new("the list of watches", Connections::of_process().clients_max() / 16 * 15)
 });
 
 /// What a process serves on one port.
@@ -94,7 +95,7 @@ struct Port {
     site: Site,
     dialer: Dialer,
     traffic: Traffic,
-    api: api::Options,
+    api: backend::Options,
 }
 
 impl Port {
@@ -129,13 +130,13 @@ impl Server {
         let slots: BTreeMap<String, LocalReplica> = urls.map(slot).collect();
         let port = Arc::new(Port {
             dialer: listener.dialer(options.proxy.as_deref()),
-            api: api::Options {
+            api: backend::Options {
                 watches: WATCHES.clone(),
                 max_value_bytes: options.max_value_bytes,
                 stopping: stopping.child_token(),
                 server: Arc::new(traffic.clone()),
                 users: listener.users.clone(),
-                ..api::Options::default()
+                ..backend::Options::default()
             },
             traffic: traffic.clone(),
             site: site.clone(),

@@ -18,7 +18,7 @@ use crate::common::node::Node;
 use crate::common::process::Process;
 use crate::common::until::until;
 use crate::common::world::{World, port_of};
-use crate::monitoring::is_installed;
+use crate::operations::monitoring::is_installed;
 
 #[expect(dead_code, reason = "its main is for `cargo run --example`")]
 #[path = "../examples/lock.rs"]

@@ -1,5 +1,17 @@
 //! Redis clients: several of them, with HTTP clients beside them, on different nodes.
 
+pub(crate) mod backlogs;
+pub(crate) mod connections;
+pub(crate) mod eviction;
+pub(crate) mod execution;
+pub(crate) mod execution_limits;
+pub(crate) mod large_keys;
+pub(crate) mod migration;
+pub(crate) mod outages;
+pub(crate) mod pubsub;
+pub(crate) mod scripts;
+pub(crate) mod tools;
+
 use std::io::Write;
 use std::net::TcpStream;
 use std::sync::Arc;

@@ -3,7 +3,8 @@
 use std::sync::Arc;
 
 use axum::Router;
-use sagedb::api::{GroupBackup, Kv, Options, ReplicaApi, Rpc, replica_router};
+use sagedb::api::{Rpc, replica_router};
+use sagedb::backend::{GroupBackup, Kv, Options, ReplicaApi};
 use sagedb::metrics::{Measured, Report};
 use sagedb::rpc::{FrameReceiver, FrameSender, Service};
 use sagedb::types::command::ClientWrite;

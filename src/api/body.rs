@@ -18,7 +18,8 @@ use hyper::body::{Body as HttpBody, Frame, SizeHint};
 use tokio::runtime::Handle;
 use tokio::time::{timeout, timeout_at};
 
-use crate::api::pool::{Permit, Pool};
+use crate::api::sender::acquire;
+use crate::backend::{Permit, Pool};
 use crate::types::deadline::Deadline;
 use crate::types::error::Error;
 use crate::types::limits::BODY_LINGER_BYTES_MAX;
@@ -58,7 +59,7 @@ async fn read_all(mut body: Body, max: usize, budget: &Pool) -> Result<ReadBody,
         return Err(too_large());
     }
     let mut data = Vec::with_capacity(declared.min(RESERVE_BYTES_MAX));
-    let mut permit = budget.take(0)?;
+    let mut permit = acquire(budget, 0)?;
     while let Some(frame) = poll_fn(|cx| Pin::new(&mut body).poll_frame(cx)).await {
         let broken = |error| Error::BadRequest(format!("the body is incomplete: {error}"));
         let Ok(chunk) = frame.map_err(broken)?.into_data() else { continue };

@@ -15,18 +15,19 @@ use parking_lot::Mutex;
 use tracing::field::display;
 
 use crate::api::console::{self, Console};
-use crate::api::counters::Counters;
 use crate::api::error::{Access, refuse};
+use crate::api::handlers::upgrade;
+use crate::api::handlers::upgrade::Rpc;
+use crate::api::handlers::{backup, keys, kv, members, metrics, ring, status, txn, watch};
 use crate::api::headers::request_id;
 use crate::api::operations::{self as op, Operation};
 use crate::api::query::Call;
 use crate::api::sender::{Sender, answer};
-use crate::api::state::{Api, Options};
-use crate::api::upgrade::{self, Rpc};
-use crate::api::{
-    CoordinatorApi, Kv, ReplicaApi, backup, keys, kv, members, metrics, openapi, ring, status, txn,
-    unsent, watch,
-};
+use crate::api::state::Api;
+use crate::api::{openapi, unsent};
+use crate::backend::Counters;
+use crate::backend::Options;
+use crate::backend::{CoordinatorApi, Kv, ReplicaApi};
 use crate::logs::{self, Limit, SlowLines};
 use crate::rpc;
 use crate::types::error::{Error, NotAllowed};

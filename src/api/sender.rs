@@ -11,6 +11,7 @@ use axum::response::Response;
 
 use crate::api::error::invalid;
 use crate::api::headers::single;
+use crate::backend::{Permit, Pool};
 use crate::types::error::Error;
 use crate::types::http::HEADER_IDEMPOTENCY_KEY;
 use crate::types::write_id::{IdempotencyKey, WriteId};
@@ -56,6 +57,11 @@ pub(super) async fn answer<F: Future<Output = Result<Response, Error>>>(
 /// The user of the current request.
 pub(super) fn current_user() -> Option<Arc<User>> {
     USER.try_with(|(user, _)| Arc::clone(user)).ok()
+}
+
+/// Takes permits of a pool for the user of the current request.
+pub(super) fn acquire(pool: &Pool, permits: usize) -> Result<Permit, Error> {
+    pool.take_for(current_user().as_deref(), permits)
 }
 
 /// Logs a change of more than single keys, if there are users.

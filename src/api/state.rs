@@ -6,68 +6,21 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::timeout_at;
-use tokio_util::sync::CancellationToken;
 
-use crate::api::Kv;
-use crate::api::counters::Counters;
-use crate::api::pool::Pool;
 use crate::api::sender::current_user;
+use crate::backend::Kv;
+use crate::backend::Options;
+use crate::backend::Pool;
 use crate::metrics::{Measured, Report};
 use crate::types::deadline::Deadline;
 use crate::types::error::{Error, NotAllowed};
 use crate::types::http::ReadyBody;
-use crate::types::limits::{REQUESTS_IN_FLIGHT_MAX, VALUE_BYTES_DEFAULT};
-use crate::users::{User, Users};
+use crate::types::limits::REQUESTS_IN_FLIGHT_MAX;
+use crate::users::User;
 
 /// The HTTP server's deadline for a store is this much earlier than the client's, so that the
 /// store's own error, which says more, arrives in time.
 const DEADLINE_MARGIN: Duration = Duration::from_millis(50);
-/// The most scans and counts in flight in one process. Further ones get `503`.
-const SCANS_IN_FLIGHT_MAX: usize = 64;
-
-/// The settings of a router.
-#[derive(Clone)]
-pub struct Options {
-    /// The largest value, in bytes.
-    pub max_value_bytes: usize,
-    /// Ends all watches.
-    pub stopping: CancellationToken,
-    /// What the server around the router measures.
-    pub server: Arc<dyn Measured + Send + Sync>,
-    /// The path below which the router is served; empty for `/`.
-    pub base: String,
-    /// Who may do what; without users, everybody may do everything.
-    pub users: Option<Arc<Users>>,
-    /// What the router counts.
-    pub counters: Counters,
-    /// The watches of the process. There must be more connections, for other clients.
-    pub watches: Pool,
-    /// Scans, counts and deletions of spans.
-    pub scans: Pool,
-    /// Why the process is not ready although the backend is.
-    pub incomplete: Arc<dyn Fn() -> Option<String> + Send + Sync>,
-}
-
-impl Default for Options {
-    fn default() -> Self {
-        let (stopping, server) = (CancellationToken::new(), Arc::new(()));
-        let (max_value_bytes, incomplete) = (VALUE_BYTES_DEFAULT, Arc::new(|| None));
-        let (base, counters) = (String::new(), Counters::default());
-        let watches = Pool::new("", usize::MAX);
-        let scans = Pool::new("the list of scans in flight", SCANS_IN_FLIGHT_MAX);
-        Self {
-            max_value_bytes,
-            stopping,
-            server,
-            base,
-            users: None,
-            counters,
-            watches,
-            scans,
-            incomplete,
-        }
-    }
-}
 
 /// The state of one router. `B` is its backend.
 pub(super) struct Api<B> {
@@ -144,17 +97,21 @@ impl<B> Measured for Api<B> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::api::sender::acquire;
+    use crate::types::limits::SCANS_IN_FLIGHT_MAX;
 
     #[test]
     fn one_request_too_many_is_refused_at_once() {
         let api = Api::new(Arc::new(()), Options::default());
-        let permits: Vec<_> = (0..REQUESTS_IN_FLIGHT_MAX).map(|_| api.requests.take(1)).collect();
+        let permits: Vec<_> =
+            (0..REQUESTS_IN_FLIGHT_MAX).map(|_| acquire(&api.requests, 1)).collect();
         assert!(permits.iter().all(Result::is_ok));
-        assert!(matches!(api.requests.take(1), Err(Error::Overloaded { .. })));
+        assert!(matches!(acquire(&api.requests, 1), Err(Error::Overloaded { .. })));
         drop(permits);
-        let scans: Vec<_> = (0..SCANS_IN_FLIGHT_MAX).map(|_| api.options.scans.take(1)).collect();
+        let scans: Vec<_> =
+            (0..SCANS_IN_FLIGHT_MAX).map(|_| acquire(&api.options.scans, 1)).collect();
         assert!(scans.iter().all(Result::is_ok));
-        assert!(matches!(api.options.scans.take(1), Err(Error::Overloaded { .. })));
-        assert!(api.requests.take(1).is_ok(), "scans have a limit of their own");
+        assert!(matches!(acquire(&api.options.scans, 1), Err(Error::Overloaded { .. })));
+        assert!(acquire(&api.requests, 1).is_ok(), "scans have a limit of their own");
     }
 }

@@ -4,7 +4,8 @@
 use axum::body::{Body, Bytes, HttpBody, to_bytes};
 use axum::response::Response;
 
-use crate::api::pool::{COUNTED_BYTES_MIN, Permit, UNSENT};
+use crate::api::sender::acquire;
+use crate::backend::{COUNTED_BYTES_MIN, Permit, UNSENT};
 use crate::types::error::Error;
 
 /// A response body and its share of the limit.
@@ -29,7 +30,7 @@ pub(super) async fn count(response: Response) -> Result<Response, Error> {
         return Ok(response);
     };
     let full = |reason: String| Error::outcome_unknown(reason);
-    let permit = UNSENT.take(bytes).map_err(|error| full(error.to_string()))?;
+    let permit = acquire(&UNSENT, bytes).map_err(|error| full(error.to_string()))?;
     let (head, body) = response.into_parts();
     let data = to_bytes(body, bytes).await.map_err(|error| full(error.to_string()))?;
     let counted = Bytes::from_owner(Counted { data, _permit: permit });

@@ -19,7 +19,7 @@ use clap::{Arg, Command, CommandFactory, FromArgMatches};
 
 use crate::cli::Cli;
 use crate::cli::args::TOKEN;
-use crate::cli::lock::LOCK_VERSION;
+use crate::cli::data::lock::LOCK_VERSION;
 use crate::cli::output::Format;
 use crate::planted;
 

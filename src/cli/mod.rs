@@ -6,29 +6,14 @@
 //! corrupt data, no leader), and 2 if its arguments are invalid or it failed. `docs/cli.md` lists
 //! every flag, variable and exit code.
 
+mod admin;
 mod args;
-mod backup;
-mod backup_file;
-mod bench;
-mod cert;
-mod check;
 mod command_line;
-mod dump;
-mod lock;
-mod member;
+mod data;
 mod memory;
-mod migrate;
-mod node;
 mod output;
-mod read;
 mod reference;
-mod replica_args;
-mod ring;
 mod serve;
-mod server_args;
-mod status;
-mod user;
-mod write;
 
 use std::fs;
 use std::io::{self, IsTerminal};
@@ -44,6 +29,9 @@ use tracing_subscriber::filter::Targets;
 use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
 
+use crate::cli::admin::{cert, check, dump, member, ring, status, user};
+use crate::cli::data::{backup, bench, lock, migrate, read, write};
+use crate::cli::serve::node;
 use crate::logs;
 use crate::planted;
 use crate::types::{panics, program};

@@ -1,5 +1,9 @@
 //! `sage dev`, a cluster in one process, and `sage shard` and `coordinator`, the parts of a node.
 
+pub(super) mod node;
+pub(super) mod replica_args;
+pub(super) mod server_args;
+
 use std::path::PathBuf;
 use std::process::ExitCode;
 
@@ -7,10 +11,10 @@ use anyhow::{bail, ensure};
 use clap::{Args, value_parser};
 
 use crate::cli::args;
-use crate::cli::node::check_data;
 use crate::cli::output::print_line;
-use crate::cli::replica_args::ReplicaArgs;
-use crate::cli::server_args::{DiscoveryArgs, ServerArgs, SlowRequestArgs};
+use crate::cli::serve::node::check_data;
+use crate::cli::serve::replica_args::ReplicaArgs;
+use crate::cli::serve::server_args::{DiscoveryArgs, ServerArgs, SlowRequestArgs};
 use crate::logs;
 use crate::server::{self, CoordinatorOptions, ReplicaOptions, ServerOptions, with_node};
 use crate::types::limits::{GROUPS_MAX, MEMBERS_MAX, VNODES_MAX, WATCH_HISTORY_BYTES_DEFAULT};

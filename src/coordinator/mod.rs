@@ -45,11 +45,11 @@ mod tests;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use keyspace::reply::Reply;
+use keyspace::redis::reply::Reply;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::api::{CoordinatorApi, GroupBackup, Kv, RedisKv};
+use crate::backend::{CoordinatorApi, GroupBackup, Kv, RedisKv};
 use crate::coordinator::discovery::Discovery;
 use crate::coordinator::dispatch::{Dispatcher, Requests};
 use crate::coordinator::operations::{changing, cluster_status, members};

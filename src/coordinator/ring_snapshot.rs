@@ -137,7 +137,7 @@ impl RingSnapshot {
         self.groups.iter().find(|group| group.id == id)
     }
 
-    /// See [`RedisKv::nodes`](crate::api::RedisKv::nodes).
+    /// See [`RedisKv::nodes`](crate::backend::RedisKv::nodes).
     pub(super) fn nodes(&self) -> Vec<ClusterNode> {
         let leader = self.group(self.topology.home).and_then(|home| home.leader());
         let mut nodes = BTreeMap::<String, bool>::new();

@@ -1,9 +1,10 @@
 //! The writes and transactions of the HTTP API, as functions on the key space.
 
+use keyspace::Keyspace;
 use keyspace::collections::{Collection, Element, Page, Score, SortedSet, SortedSetMutation};
-use keyspace::error::{Abort, CommandError};
 use keyspace::event::KeyEvent;
-use keyspace::{Keyspace, names};
+use keyspace::redis::error::{Abort, CommandError};
+use keyspace::redis::names;
 
 use crate::executor::recency;
 use crate::types::codec;

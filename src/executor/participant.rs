@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::mem;
 use std::sync::Arc;
 
-use keyspace::error::{Abort, CommandError};
+use keyspace::redis::error::{Abort, CommandError};
 use keyspace::{Keyspace, WriteSet};
 
 use crate::executor::leases::Held;

@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use keyspace::WriteSet;
 use keyspace::command::Run;
-use keyspace::error::Abort;
-use keyspace::reply::Reply;
+use keyspace::redis::error::Abort;
+use keyspace::redis::reply::Reply;
 
 use crate::executor::tip::Overlay;
 use crate::executor::view::{Role, View};

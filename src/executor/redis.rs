@@ -6,8 +6,8 @@ use bytes::Bytes;
 use keyspace::Keyspace;
 use keyspace::collections::Stream;
 use keyspace::command::{Access, Command, Run};
-use keyspace::error::{Abort, CommandError};
-use keyspace::reply::Reply;
+use keyspace::redis::error::{Abort, CommandError};
+use keyspace::redis::reply::Reply;
 
 use crate::executor::{Inputs, lookups};
 use crate::planted::{self, Bug};

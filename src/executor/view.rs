@@ -4,9 +4,10 @@ use std::collections::BTreeSet;
 use std::ops::Bound;
 use std::panic::{self, AssertUnwindSafe};
 
-use keyspace::budget::Budget;
-use keyspace::error::{Abort, CommandError};
-use keyspace::{Base, Context, Keyspace, Permission, WriteSet, merge_keys, names};
+use keyspace::redis::budget::Budget;
+use keyspace::redis::error::{Abort, CommandError};
+use keyspace::redis::names;
+use keyspace::{Base, Context, Keyspace, Permission, WriteSet, merge_keys};
 
 use crate::executor::leases::Leases;
 use crate::executor::tip::Overlay;

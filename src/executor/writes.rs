@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use keyspace::error::{Abort, CommandError};
 use keyspace::event::KeyEvent;
+use keyspace::redis::error::{Abort, CommandError};
 use keyspace::{Keyspace, WriteSet};
 
 use crate::executor::view::{Role, View};

@@ -10,7 +10,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
-use crate::api::{GroupBackup, Kv, ReplicaApi};
+use crate::backend::{GroupBackup, Kv, ReplicaApi};
 use crate::forwarding::watches::Replicated;
 use crate::logs;
 use crate::metrics::{Counter, Measured, Report};

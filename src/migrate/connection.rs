@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use bytes::Bytes;
-use keyspace::number::integer;
-use keyspace::reply::Reply;
+use keyspace::encoding::number::integer;
+use keyspace::redis::reply::Reply;
 use percent_encoding::percent_decode_str;
 use tokio::io::{
     AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader, ReadHalf,

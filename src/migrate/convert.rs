@@ -6,8 +6,8 @@ use std::io::Read;
 use anyhow::{Context, ensure};
 use bytes::Bytes;
 use keyspace::collections::Collection;
-use keyspace::names;
 use keyspace::rdb::{self, FileReader, FileWriter, Record};
+use keyspace::redis::names;
 
 use crate::types::backup::parse_line;
 use crate::types::clock::TimestampMs;

@@ -7,8 +7,8 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use anyhow::Context;
 use bytes::Bytes;
-use keyspace::names;
 use keyspace::rdb::{self, FileReader, Record};
+use keyspace::redis::names;
 use tokio::sync::mpsc;
 use tokio::task::spawn_blocking;
 

@@ -11,9 +11,9 @@ use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use bytes::Bytes;
-use keyspace::names;
 use keyspace::rdb::{self, FileWriter, Record};
-use keyspace::reply::Reply;
+use keyspace::redis::names;
+use keyspace::redis::reply::Reply;
 use parking_lot::Mutex;
 use tokio::io::AsyncBufReadExt;
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use bytes::Bytes;
-use keyspace::names;
+use keyspace::redis::names;
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 

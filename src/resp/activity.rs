@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use keyspace::commands;
-use keyspace::reply::Reply;
+use keyspace::redis::reply::Reply;
 use parking_lot::Mutex;
 use rustc_hash::FxHashMap;
 use tokio::sync::broadcast;

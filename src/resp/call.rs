@@ -3,10 +3,10 @@
 use std::fmt::Display;
 
 use bytes::Bytes;
-use keyspace::args::Args;
-use keyspace::error::CommandError;
-use keyspace::number::integer;
-use keyspace::reply::Reply;
+use keyspace::encoding::number::integer;
+use keyspace::redis::args::Args;
+use keyspace::redis::error::CommandError;
+use keyspace::redis::reply::Reply;
 
 use crate::resp::unsupported;
 

@@ -8,6 +8,9 @@
 //!
 //! What is large counts as a part of what the process may hold for all clients, over HTTP or not.
 
+pub(super) mod parser;
+pub(super) mod pipelining;
+
 use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::io;
@@ -21,16 +24,16 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, copy, sink};
 use tokio::task::yield_now;
 use tokio::time::{Instant, timeout, timeout_at};
 
-use crate::api::{COUNTED_BYTES_MIN, Permit, RECEIVED, UNSENT};
-use crate::resp::parser::{Limits, Parser, Rejection, Words, held_bytes};
-use crate::resp::pipelining::{PAUSE, Pipelining};
+use crate::backend::{COUNTED_BYTES_MIN, Permit, RECEIVED, UNSENT};
+use crate::resp::connection::parser::{Limits, Parser, Rejection, Words, held_bytes};
+use crate::resp::connection::pipelining::{PAUSE, Pipelining};
 use crate::types::error::Error;
 use crate::types::limits::{
     BODY_LINGER_BYTES_MAX, LINGER_MAX, REQUEST_TIMEOUT_MAX, SLOW_READER_MAX,
 };
 use crate::users::User;
-use keyspace::error::CommandError;
-use keyspace::reply::{Protocol, Reply};
+use keyspace::redis::error::CommandError;
+use keyspace::redis::reply::{Protocol, Reply};
 
 /// The free space for a read, and the size of each chunk of the backlog, in bytes.
 const READ_BYTES: usize = 16 * 1024;

@@ -11,13 +11,13 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use bytes::Bytes;
-use keyspace::error::CommandError;
-use keyspace::reply::Reply;
+use keyspace::redis::error::CommandError;
+use keyspace::redis::reply::Reply;
 use keyspace::slot::{SLOTS, slot_of};
 use parking_lot::Mutex;
 use tokio::time::sleep;
 
-use crate::api::RedisKv;
+use crate::backend::RedisKv;
 use crate::resp::call::{Call, map};
 use crate::resp::pubsub::{Broker, SWITCH_MASTER};
 use crate::scripts::sha1;

@@ -1,6 +1,6 @@
 //! What the codes of error replies mean. Programs read the first word.
 
-use keyspace::reply::Reply;
+use keyspace::redis::reply::Reply;
 
 use crate::types::code::Code;
 use crate::types::redis::UNAVAILABLE;

@@ -1,6 +1,6 @@
 //! The fuzz target for commands of Redis clients.
 
-use crate::resp::parser::{Limits, Parser, Rejection, Words};
+use crate::resp::connection::parser::{Limits, Parser, Rejection, Words};
 use crate::types::fuzz::{Decoded, Watch, allowed, round_trip};
 
 /// Large enough for any short input.

@@ -9,13 +9,13 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
-use keyspace::error::CommandError;
-use keyspace::names::DATABASES;
-use keyspace::reply::Reply;
+use keyspace::redis::error::CommandError;
+use keyspace::redis::names::DATABASES;
+use keyspace::redis::reply::Reply;
 use parking_lot::Mutex;
 use tokio::time::sleep;
 
-use crate::api::RedisKv;
+use crate::backend::RedisKv;
 use crate::metrics::resident_memory;
 use crate::resp::Server;
 use crate::resp::call::Call;

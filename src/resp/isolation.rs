@@ -10,10 +10,10 @@ use parking_lot::Mutex;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
-use crate::api::Kv;
-use crate::resp::parser::Words;
+use crate::backend::Kv;
+use crate::resp::connection::parser::Words;
 use crate::types::error::Error;
-use keyspace::error::CommandError;
+use keyspace::redis::error::CommandError;
 
 /// Longer than an election.
 const ISOLATED_AFTER: Duration = Duration::from_secs(3);

@@ -9,12 +9,13 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use keyspace::error::CommandError;
-use keyspace::{names, rdb};
+use keyspace::rdb;
+use keyspace::redis::error::CommandError;
+use keyspace::redis::names;
 use tokio::sync::{Mutex, Semaphore};
 use tokio::time::{sleep, timeout_at};
 
-use crate::api::Kv;
+use crate::backend::Kv;
 use crate::scripts::{Function, Library};
 use crate::store::blocking::blocking;
 use crate::types::consistency::Consistency;

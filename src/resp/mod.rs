@@ -27,8 +27,6 @@ mod info;
 mod isolation;
 mod libraries;
 mod pace;
-mod parser;
-mod pipelining;
 mod pubsub;
 mod reference;
 mod session;
@@ -46,7 +44,7 @@ use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_util::sync::CancellationToken;
 
-use crate::api::{Options, RedisKv};
+use crate::backend::{Options, RedisKv};
 use crate::resp::activity::Activity;
 use crate::resp::connection::{Batch, Connection};
 use crate::resp::discovery::Discovery;
@@ -59,11 +57,11 @@ use crate::resp::wait_queue::WaitQueue;
 use crate::scripts::{self, Cache};
 use crate::types::host;
 use crate::types::key::Key;
-use keyspace::error::CommandError;
-use keyspace::reply::Reply;
+use keyspace::redis::error::CommandError;
+use keyspace::redis::reply::Reply;
 
+pub(crate) use self::connection::parser::{INLINE_BYTES_MAX, is_http_request};
 pub(crate) use self::discovery::DiscoveryOptions;
-pub(crate) use self::parser::{INLINE_BYTES_MAX, is_http_request};
 
 /// How long a pipeline may continue once its connection should be closed. If it is cut off, its
 /// client may resend what was executed.

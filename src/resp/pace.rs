@@ -1,6 +1,6 @@
 //! Keeps pattern matching from stalling other tasks.
 
-use keyspace::glob::Steps;
+use keyspace::redis::glob::Steps;
 use tokio::task::yield_now;
 
 /// Lets other tasks run if this one has used up its time slice.

@@ -8,9 +8,9 @@ use std::sync::LazyLock;
 use bytes::Bytes;
 use keyspace::command::{Access, Command, Keys, Run};
 use keyspace::commands;
-use keyspace::error::CommandError;
-use keyspace::glob::{Pattern, Steps};
-use keyspace::reply::Reply;
+use keyspace::redis::error::CommandError;
+use keyspace::redis::glob::{Pattern, Steps};
+use keyspace::redis::reply::Reply;
 
 use crate::resp::call::{Call, map};
 

@@ -22,15 +22,16 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use keyspace::command::Command;
-use keyspace::error::CommandError;
-use keyspace::reply::{Protocol, Reply};
-use keyspace::{commands, names};
+use keyspace::commands;
+use keyspace::redis::error::CommandError;
+use keyspace::redis::names;
+use keyspace::redis::reply::{Protocol, Reply};
 use tokio::sync::broadcast;
 use tokio_util::sync::CancellationToken;
 
-use crate::api::RedisKv;
+use crate::backend::RedisKv;
 use crate::resp::call::Call;
-use crate::resp::parser::Limits;
+use crate::resp::connection::parser::Limits;
 use crate::resp::pubsub::Subscriber;
 use crate::resp::{Server, reference, unsupported};
 use crate::types::deadline::Deadline;

@@ -1,7 +1,7 @@
 //! The commands of Redis and Valkey that `SageDB` leaves out, and why. `docs/redis.md` lists them.
 
 use bytes::Bytes;
-use keyspace::error::CommandError;
+use keyspace::redis::error::CommandError;
 
 /// Commands or subcommands, and what to use instead.
 const UNSUPPORTED: &[(&[&str], &str)] = &[

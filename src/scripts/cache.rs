@@ -7,7 +7,7 @@ use std::collections::HashMap;
 use std::sync::{Arc, LazyLock};
 use std::time::Instant;
 
-use keyspace::error::{Abort, CommandError};
+use keyspace::redis::error::{Abort, CommandError};
 use parking_lot::Mutex;
 
 use crate::scripts::script::Script;

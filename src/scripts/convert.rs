@@ -4,8 +4,8 @@ use bytes::Bytes;
 use mlua::{Lua, LuaString, Result, Table, Value};
 
 use crate::scripts::limits::{DEPTH_MAX, Limits, MEMORY_MAX};
-use keyspace::error::Abort;
-use keyspace::reply::{Protocol, Reply, show_double};
+use keyspace::redis::error::Abort;
+use keyspace::redis::reply::{Protocol, Reply, show_double};
 
 /// What a command returns to a script that has chosen this version of the protocol.
 pub(super) fn to_lua(lua: &Lua, reply: &Reply, protocol: Protocol) -> Result<Value> {

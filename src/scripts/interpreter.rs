@@ -4,10 +4,11 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use keyspace::command::{Access, Command, Run};
+use keyspace::commands;
 use keyspace::effect::Message;
-use keyspace::error::{Abort, CommandError};
-use keyspace::reply::{Reply, show_double};
-use keyspace::{commands, names};
+use keyspace::redis::error::{Abort, CommandError};
+use keyspace::redis::names;
+use keyspace::redis::reply::{Reply, show_double};
 use mlua::{Function, Lua, MultiValue, Value};
 
 use crate::scripts::convert::{to_lua, to_reply};

@@ -9,8 +9,8 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use keyspace::error::{Abort, CommandError};
-use keyspace::reply::Reply;
+use keyspace::redis::error::{Abort, CommandError};
+use keyspace::redis::reply::Reply;
 
 use crate::scripts::interpreter::{Environment, run};
 use crate::scripts::script::Script;

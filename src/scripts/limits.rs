@@ -7,7 +7,7 @@ use std::time::Instant;
 
 use mlua::{AppDataRef, Error, Lua, LuaString, MultiValue, Result, Value};
 
-use keyspace::error::Abort;
+use keyspace::redis::error::Abort;
 
 /// The most memory of a script, in bytes: its Lua values, and the buffers of the library function
 /// that it is calling. Its reply may have the same size.

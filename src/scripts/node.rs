@@ -6,8 +6,8 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use keyspace::effect::Message;
-use keyspace::error::CommandError;
-use keyspace::reply::Reply;
+use keyspace::redis::error::CommandError;
+use keyspace::redis::reply::Reply;
 use parking_lot::RwLock;
 
 use crate::users::User;

@@ -8,8 +8,8 @@ use std::panic::{self, AssertUnwindSafe};
 use std::sync::Arc;
 use std::time::Instant;
 
-use keyspace::error::{Abort, CommandError};
-use keyspace::reply::Reply;
+use keyspace::redis::error::{Abort, CommandError};
+use keyspace::redis::reply::Reply;
 use mlua::{Thread, Value};
 use tokio::sync::{Semaphore, SemaphorePermit, mpsc};
 

@@ -7,7 +7,7 @@ use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
 
 use crate::scripts::compiler::compile;
 use crate::types::hash::hex;
-use keyspace::error::CommandError;
+use keyspace::redis::error::CommandError;
 
 /// What the first line of a script declares.
 #[derive(Clone, Copy, Debug, Default)]

@@ -24,8 +24,8 @@ use crate::scripts::compiler::compile;
 use crate::scripts::limits::{Limits, MEMORY_MAX, VALUES_MAX};
 use crate::scripts::script::sha1;
 use crate::scripts::{bits, json, msgpack, structs};
-use keyspace::error::Abort;
-use keyspace::reply::Protocol;
+use keyspace::redis::error::Abort;
+use keyspace::redis::reply::Protocol;
 
 /// The most VMs that are kept for later scripts, and the most memory of each, in bytes.
 const IDLE_MAX: usize = 64;

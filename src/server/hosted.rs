@@ -8,7 +8,8 @@ use std::sync::Arc;
 use anyhow::{anyhow, bail};
 use tokio::task::{JoinHandle, spawn_blocking};
 
-use crate::api::{self, Rpc, replica_router};
+use crate::api::{Rpc, replica_router};
+use crate::backend;
 use crate::coordinator::LocalReplica;
 use crate::forwarding::ForwardingReplica;
 use crate::raft::{self, Environment, OpenError, Replica, ReplicaOptions};
@@ -72,8 +73,8 @@ async fn run(
         let stopping = port.stopping().child_token();
         let base = path_of(&options.url);
         let (stopped, below) = (stopping.clone(), base.to_owned());
-        let counters = api::Counters::default();
-        let api = api::Options { stopping: stopped, base: below, counters, ..port.api.clone() };
+        let counters = backend::Counters::default();
+        let api = backend::Options { stopping: stopped, base: below, counters, ..port.api.clone() };
         let rpc = Rpc {
             service: Arc::new(replica.clone()),
             shutdown: stopping.clone(),

@@ -16,7 +16,7 @@ use tokio::time::{sleep, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::api::{Kv, Options};
+use crate::backend::{Kv, Options};
 use crate::coordinator::{Coordinator, CoordinatorOptions};
 use crate::raft::{Environment, OpenError, Replica, ReplicaOptions, wait_until_replaceable};
 use crate::resp;

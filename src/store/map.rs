@@ -7,7 +7,8 @@ use std::ops::Range;
 
 use imbl::OrdMap;
 use imbl::ordmap::DiffItem;
-use keyspace::names::{self, DATABASES};
+use keyspace::redis::names;
+use keyspace::redis::names::DATABASES;
 use keyspace::tree::{Diff, Record, Tree};
 
 use crate::store::digest::{HashSum, item_hash};

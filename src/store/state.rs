@@ -8,7 +8,7 @@
 
 use std::sync::Arc;
 
-use keyspace::names;
+use keyspace::redis::names;
 
 use crate::planted::{self, Bug};
 use crate::store::dedup::Dedup;

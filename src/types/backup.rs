@@ -34,7 +34,7 @@ use crate::types::limits::{OPEN_TXNS_MAX, RESTORED_VERSION_MAX, VERSION_MAX};
 use crate::types::scan::Span;
 use crate::types::txn_body::{TypeName, render_value, ttl_ms, value_of};
 use crate::types::write::Restored;
-use keyspace::bounded::bounded;
+use keyspace::encoding::bounded::bounded;
 
 /// The format of backups.
 pub const BACKUP_FORMAT: &str = "sage-backup/1";

@@ -10,7 +10,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use keyspace::Effect;
-use keyspace::bounded::bounded;
+use keyspace::encoding::bounded::bounded;
 use serde::{Deserialize, Serialize};
 
 use crate::types::clock::TimestampMs;

@@ -29,10 +29,10 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use keyspace::Effect;
-use keyspace::bounded::bounded;
 use keyspace::collections::{CollectionType, Stream};
-use keyspace::error::Abort;
-use keyspace::reply::Reply;
+use keyspace::encoding::bounded::bounded;
+use keyspace::redis::error::Abort;
+use keyspace::redis::reply::Reply;
 use serde::{Deserialize, Serialize};
 
 use crate::types::clock::TimestampMs;

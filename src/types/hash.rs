@@ -8,7 +8,7 @@ use std::fmt::{self, Write as _};
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
-use keyspace::names;
+use keyspace::redis::names;
 use ring::digest::{Context, Digest, SHA256, digest};
 use serde::{Deserialize, Serialize};
 

@@ -17,8 +17,8 @@ use crate::types::output::Output;
 use crate::types::txn::{OpResult, Txn, TxnOutcome};
 use crate::types::write::{KeyWrite, Write};
 use crate::types::write_id::WriteId;
-use keyspace::bounded::bounded;
 use keyspace::collections::Page;
+use keyspace::encoding::bounded::bounded;
 
 pub use crate::types::output::Acks;
 

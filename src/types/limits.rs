@@ -205,6 +205,8 @@ pub const CLIENT_CONNECTIONS_MAX: usize = 16 * 1024;
 pub const SCAN_LIMIT_DEFAULT: u32 = 100;
 /// The greatest `limit=`, in keys.
 pub const SCAN_LIMIT_MAX: u32 = 10_000;
+/// The most scans and counts in flight in one process. Further ones get `503`.
+pub const SCANS_IN_FLIGHT_MAX: usize = 64;
 /// The most keys that one group returns at a time. Larger pages are collected in several steps.
 pub const SCAN_PART_KEYS_MAX: usize = 8192;
 /// The most bytes of keys and values in one page. One larger item may be returned alone.

@@ -9,7 +9,7 @@ use serde::{Deserialize, Deserializer, Serialize};
 use crate::types::command::Batch;
 use crate::types::ids::{LogId, NodeId};
 use crate::types::limits::{NODES_MAX, VOTER_SETS_MAX};
-use keyspace::bounded::bounded;
+use keyspace::encoding::bounded::bounded;
 
 /// One entry of the log.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]

@@ -49,4 +49,5 @@ pub mod watch;
 pub mod write;
 pub mod write_id;
 
-pub use keyspace::{escaped, item, json, key, value};
+pub use keyspace::encoding::{escaped, json};
+pub use keyspace::{item, key, value};

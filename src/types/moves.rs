@@ -46,8 +46,8 @@ use crate::types::limits::{GROUPS_MAX, MOVED_ITEMS_MAX, RANGES_MAX, TXN_KEYS_MAX
 use crate::types::output::Applied;
 use crate::types::ranges;
 use crate::types::write_id::IdempotencyKey;
-use keyspace::bounded::bounded;
 use keyspace::chunk::Chunk;
+use keyspace::encoding::bounded::bounded;
 
 /// A set of hash ranges: see [`ranges`].
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]

@@ -4,8 +4,8 @@
 
 use std::sync::Arc;
 
-use keyspace::error::Abort;
-use keyspace::reply::Reply;
+use keyspace::redis::error::Abort;
+use keyspace::redis::reply::Reply;
 use serde::{Deserialize, Serialize};
 
 use crate::types::clock::TimestampMs;

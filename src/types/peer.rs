@@ -24,7 +24,7 @@ use crate::types::moves::Moves;
 use crate::types::scan::{Part, Scan};
 use crate::types::topology::{Claim, Member};
 use crate::types::watch::{WatchBatch, WatchRequest};
-use keyspace::bounded::bounded;
+use keyspace::encoding::bounded::bounded;
 
 /// The versions of the protocol that a process supports.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]

@@ -3,12 +3,13 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use keyspace::args::Args;
-use keyspace::bounded::bounded;
 use keyspace::command::{Access, Command};
+use keyspace::commands;
 use keyspace::effect::Message;
-use keyspace::error::{Abort, CommandError};
-use keyspace::{commands, names};
+use keyspace::encoding::bounded::bounded;
+use keyspace::redis::args::Args;
+use keyspace::redis::error::{Abort, CommandError};
+use keyspace::redis::names;
 use serde::{Deserialize, Serialize};
 
 use crate::types::error::{Error, NotAllowed, Space, WriteOutcome};

@@ -20,8 +20,8 @@ use crate::types::key::Key;
 use crate::types::limits::{CURSOR_BYTES_MAX, GROUPS_MAX, SCAN_PART_KEYS_MAX};
 use crate::types::statistics::GroupStatistics;
 use crate::types::value::Value;
-use keyspace::bounded::bounded;
 use keyspace::collections::Page;
+use keyspace::encoding::bounded::bounded;
 
 pub use keyspace::span::Span;
 
@@ -56,7 +56,7 @@ pub enum Want {
         keys_only: bool,
     },
     /// A step of `SCAN`: a page of about this many keys, without values. It ends at the last key of
-    /// some group's part, which that group [saves](keyspace::scan::share_cursor) as a cursor.
+    /// some group's part, which that group [saves](keyspace::redis::scan::share_cursor) as a cursor.
     Step(u32),
     /// The key of such a cursor, as a [`Found::Sample`].
     Cursor(u64),

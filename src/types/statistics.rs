@@ -1,8 +1,8 @@
 //! What Redis clients learn about the groups and nodes of a cluster: for `INFO`, `WAIT`, and
 //! discovery.
 
-use keyspace::bounded::bounded;
-use keyspace::names::DATABASES;
+use keyspace::encoding::bounded::bounded;
+use keyspace::redis::names::DATABASES;
 use serde::{Deserialize, Serialize};
 
 use crate::types::ids::Index;

@@ -6,7 +6,7 @@ use utoipa::ToSchema;
 use crate::types::ids::{ClusterId, GroupId, Index, LogId, NodeId, StateHash, Term};
 use crate::types::limits::NODES_MAX;
 use crate::types::topology::Epoch;
-use keyspace::bounded::bounded;
+use keyspace::encoding::bounded::bounded;
 
 /// The role of a replica in its group.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]

@@ -13,7 +13,7 @@ use crate::types::hash::{HashRange, Token};
 use crate::types::ids::{ClusterId, GroupId, Index, NodeId};
 use crate::types::limits::{GROUPS_MAX, MEMBERS_MAX, RANGES_MAX};
 use crate::types::ranges;
-use keyspace::bounded::bounded;
+use keyspace::encoding::bounded::bounded;
 
 /// The version of the topology. The first is 1; a group without a claim is at epoch 0.
 pub type Epoch = u64;

@@ -12,7 +12,7 @@ use crate::types::key::Key;
 use crate::types::limits::{GROUPS_MAX, TXN_OPS_MAX};
 use crate::types::value::Value;
 use crate::types::write::{KeyWritten, Write};
-use keyspace::bounded::bounded;
+use keyspace::encoding::bounded::bounded;
 
 pub use crate::types::op_error::OpError;
 

@@ -20,8 +20,8 @@ use crate::types::txn::{Compare, Holds, Op, Txn};
 use crate::types::units::parse_duration;
 use crate::types::value::{Value, ValueKind};
 use crate::types::write::{Lifetime, Write};
-use keyspace::bounded::bounded;
 use keyspace::collections::{Collection, Kind};
+use keyspace::encoding::bounded::bounded;
 
 /// Body of `POST /batch`.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]

@@ -3,7 +3,7 @@
 
 use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
-use keyspace::names;
+use keyspace::redis::names;
 use serde::{Deserialize, Serialize};
 
 use crate::types::error::{Error, NotAllowed};

@@ -24,8 +24,8 @@ use crate::types::moves::Ranges;
 use crate::types::scan::Span;
 use crate::types::topology::Epoch;
 use crate::types::value::Value;
-use keyspace::bounded::bounded;
 use keyspace::effect::Message;
+use keyspace::encoding::bounded::bounded;
 use keyspace::event::KeyEvent;
 
 /// The memory that a change counts for besides its key and value, in bytes.

@@ -8,8 +8,8 @@ use crate::types::item::Version;
 use crate::types::key::Key;
 use crate::types::limits::CONDITION_VERSIONS_MAX;
 use crate::types::value::Value;
-use keyspace::bounded::bounded;
 use keyspace::collections::{Page, Score};
+use keyspace::encoding::bounded::bounded;
 
 /// A write of one key, as a client asks for it.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]

@@ -10,8 +10,8 @@
 //! So a user can forge only the events of keys that they may write anyway.
 
 use keyspace::effect::Message;
-use keyspace::error::CommandError;
-use keyspace::names;
+use keyspace::redis::error::CommandError;
+use keyspace::redis::names;
 
 use crate::types::limits::KEY_BYTES_MAX;
 use crate::types::scan::Span;

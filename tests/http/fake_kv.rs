@@ -3,9 +3,8 @@
 use std::future::pending;
 use std::sync::Arc;
 
-use sagedb::api::{
-    CoordinatorApi, GroupBackup, Kv, Options, ReplicaApi, Rpc, coordinator_router, replica_router,
-};
+use sagedb::api::{Rpc, coordinator_router, replica_router};
+use sagedb::backend::{CoordinatorApi, GroupBackup, Kv, Options, ReplicaApi};
 use sagedb::metrics::{Measured, Report};
 use sagedb::rpc::{FrameReceiver, FrameSender, Service};
 use sagedb::types::command::ClientWrite;

@@ -1,5 +1,11 @@
 //! The HTTP API and the Rust client, over real servers and over stores that misbehave.
 
 mod client;
+pub(crate) mod console;
 mod contract;
+pub(crate) mod expiry;
 pub(crate) mod fake_kv;
+pub(crate) mod openapi;
+pub(crate) mod proxies;
+pub(crate) mod scan;
+pub(crate) mod watch;

@@ -14,8 +14,8 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use crate::TimestampMs;
-use crate::bounded::bounded;
 use crate::collections::{Collection, Kind, Mutation, Patch};
+use crate::encoding::bounded::bounded;
 use crate::item::{Expiry, Item, ItemHeader, Version};
 use crate::limits::CHUNK_BYTES;
 use crate::value::{Data, Value};

@@ -4,15 +4,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::args::Args;
-use crate::error::{CommandError, Result};
-use crate::keyspace::Keyspace;
-use crate::number::integer;
-use crate::reply::Reply;
-
-/// A command's implementation. Its arguments are positioned after the name, and their number fits
-/// the arity. If it fails, its effects are rolled back.
-pub type Function = fn(&mut Keyspace<'_>, &mut Args<'_>) -> Result<Reply>;
+use crate::encoding::number::integer;
+use crate::keyspace::Function;
+use crate::redis::args::Args;
+use crate::redis::error::{CommandError, Result};
 
 /// Parses how long a blocking command waits: `None` for not at all, [`Duration::MAX`] for ever.
 pub type Timeout = fn(&mut Args<'_>) -> Result<Option<Duration>>;

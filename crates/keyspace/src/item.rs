@@ -13,9 +13,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::TimestampMs;
 use crate::collections::{Collection, Kind, content_bytes};
+use crate::encoding::varint;
+use crate::encoding::varint::Varint;
 use crate::tree::Tree;
 use crate::value::{Data, Value, ValueKind};
-use crate::varint::{self, Varint};
 
 /// The largest value that is packed, in bytes.
 pub(crate) const PACKED_BYTES_MAX: usize = 1024;

@@ -15,16 +15,15 @@ use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 
 use crate::TimestampMs;
-use crate::args::Args;
-use crate::budget::Budget;
 use crate::collections::{CollectionType, HashMutation, Mutation};
-use crate::command::Function;
 use crate::effect::{Effect, Message};
-use crate::error::{Abort, CommandError, Result};
 use crate::item::{Item, PACKED_BYTES_MAX, Version};
 use crate::key::Key;
 use crate::limits::PAGE_BYTES;
-use crate::reply::Reply;
+use crate::redis::args::Args;
+use crate::redis::budget::Budget;
+use crate::redis::error::{Abort, CommandError, Result};
+use crate::redis::reply::Reply;
 use crate::span::Span;
 use crate::value::Data;
 
@@ -47,6 +46,10 @@ pub enum Permission<'a> {
     /// Publish a message.
     Publish(&'a Message),
 }
+
+/// A command's implementation. Its arguments are positioned after the name, and their number fits
+/// the arity. If it fails, its effects are rolled back.
+pub type Function = fn(&mut Keyspace<'_>, &mut Args<'_>) -> Result<Reply>;
 
 /// The state below a [`Keyspace`]. It doesn't change while a request executes.
 pub trait Base {

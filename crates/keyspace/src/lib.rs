@@ -12,42 +12,32 @@
 //!
 //! This crate opens no files or sockets. Time and randomness are inputs ([`Context`]).
 
-pub mod args;
-pub mod bounded;
-pub mod budget;
 pub mod chunk;
 pub mod collections;
 pub mod command;
 pub mod commands;
 pub mod effect;
 mod element;
-pub mod error;
-pub mod escaped;
+pub mod encoding;
 pub mod event;
 mod free;
-pub mod glob;
 pub mod hyperloglog;
 pub mod item;
-pub mod json;
 pub mod key;
 mod keyspace;
 pub mod limits;
-pub mod names;
-pub mod number;
 pub mod rdb;
-pub mod reply;
-pub mod scan;
+pub mod redis;
 pub mod slot;
 pub mod span;
 #[cfg(test)]
 mod testing;
 pub mod tree;
 pub mod value;
-mod varint;
 
 pub use crate::effect::Effect;
 pub use crate::keyspace::{
-    Base, Context, Keyspace, Lookups, Permission, Savepoint, WriteSet, merge_keys,
+    Base, Context, Function, Keyspace, Lookups, Permission, Savepoint, WriteSet, merge_keys,
 };
 
 /// Milliseconds since the Unix epoch.

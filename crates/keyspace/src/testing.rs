@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use crate::args::Args;
-use crate::budget::Budget;
 use crate::command::{Access, Run};
-use crate::error::{Abort, Result};
 use crate::item::{Item, Version};
 use crate::key::Key;
-use crate::reply::Reply;
+use crate::redis::args::Args;
+use crate::redis::budget::Budget;
+use crate::redis::error::{Abort, Result};
+use crate::redis::reply::Reply;
 use crate::span::Span;
 use crate::{Base, Context, Effect, Keyspace, Permission, TimestampMs, WriteSet, commands};
 

@@ -16,7 +16,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::value::RawValue;
 
 use crate::collections::{Collection, CollectionType, Hash, Page};
-use crate::{json, number};
+use crate::encoding::{json, number};
 
 /// The length of the longest 64-bit integer in decimal: `-9223372036854775808`.
 const INTEGER_BYTES_MAX: usize = 20;

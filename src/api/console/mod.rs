@@ -26,10 +26,10 @@ use axum::http::header::{CONTENT_SECURITY_POLICY, X_CONTENT_TYPE_OPTIONS};
 use axum::http::{HeaderValue, StatusCode};
 use axum::response::Response;
 
+use crate::api::handlers::status::index_body;
 use crate::api::headers::prefers_page;
 use crate::api::query::Call;
 use crate::api::response::{json, plain, set};
-use crate::api::status::index_body;
 use crate::types::error::Error;
 use crate::types::hash::sha256_base64;
 use crate::types::http::{CONTENT_HTML, IndexBody, PATH_CLUSTER};

@@ -13,7 +13,7 @@
 
 use futures::future::try_join_all;
 
-use crate::api::GroupBackup;
+use crate::backend::GroupBackup;
 use crate::coordinator::dispatch::Dispatcher;
 use crate::coordinator::peers::Peers;
 use crate::retry::RequestKind;

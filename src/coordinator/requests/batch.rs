@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use futures::future::join_all;
 
-use crate::api::Kv;
+use crate::backend::Kv;
 use crate::coordinator::Coordinator;
 use crate::coordinator::peers::Peers;
 use crate::types::command::ClientWrite;

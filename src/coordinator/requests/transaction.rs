@@ -6,8 +6,8 @@ use std::mem;
 use std::sync::Arc;
 
 use futures::future::join_all;
-use keyspace::error::Abort;
-use keyspace::names;
+use keyspace::redis::error::Abort;
+use keyspace::redis::names;
 
 use crate::coordinator::dispatch::{Call, Dispatcher};
 use crate::coordinator::group_view::GroupView;

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use tokio_util::sync::CancellationToken;
 
 use self::fake::{Behavior, Net};
-use crate::api::{CoordinatorApi, Kv};
+use crate::backend::{CoordinatorApi, Kv};
 use crate::coordinator::{Coordinator, CoordinatorOptions};
 use crate::types::consistency::Consistency;
 use crate::types::deadline::Deadline;

@@ -1,6 +1,6 @@
 //! The leases of one participant; `two_phase` has whole transactions.
 
-use keyspace::error::Abort;
+use keyspace::redis::error::Abort;
 
 use super::*;
 use crate::types::distributed::{Decision, TxnStep};

@@ -11,8 +11,8 @@ mod two_phase;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use keyspace::error::Abort;
-use keyspace::reply::Reply;
+use keyspace::redis::error::Abort;
+use keyspace::redis::reply::Reply;
 
 use crate::executor::read::read;
 use crate::executor::{Executed, Executor, Inputs, Job};

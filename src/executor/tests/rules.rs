@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use keyspace::error::Abort;
+use keyspace::redis::error::Abort;
 
 use super::*;
 use crate::executor::TimeLimit;

@@ -258,9 +258,12 @@ mod tests {
     #[test]
     fn a_large_message_may_take_longer() {
         let stall = Duration::from_secs(2);
-        assert_eq!(timeout(stall, 0), stall);
-        assert_eq!(timeout(stall, 8 << 20), stall + Duration::from_secs(64));
-        assert!(timeout(stall, usize::MAX) < Duration::from_secs(36_000), "but never for ever");
+        assert_eq!(transfer_timeout(stall, 0), stall);
+        assert_eq!(transfer_timeout(stall, 8 << 20), stall + Duration::from_secs(64));
+        assert!(
+            transfer_timeout(stall, usize::MAX) < Duration::from_secs(36_000),
+            "but never for ever"
+        );
     }
 
     /// A leader that was paused may find an old reply just after it has sent an empty request with

@@ -4,8 +4,9 @@
 //! The work of one call is bounded: a page by its keys and bytes, and a count lets others run after
 //! every [`COUNT_STEP_KEYS`] keys.
 
-use keyspace::names::{self, DATABASES};
-use keyspace::scan::{share_cursor, use_cursor};
+use keyspace::redis::names;
+use keyspace::redis::names::DATABASES;
+use keyspace::redis::scan::{share_cursor, use_cursor};
 
 use crate::executor::lookups;
 use crate::raft::replica::Replica;

@@ -3,7 +3,7 @@
 use std::sync::{Arc, LazyLock};
 use std::thread::available_parallelism;
 
-use keyspace::error::Abort;
+use keyspace::redis::error::Abort;
 use tokio::sync::Semaphore;
 use tokio::time::timeout_at;
 

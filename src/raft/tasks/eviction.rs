@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use futures::future::try_join_all;
-use keyspace::names;
+use keyspace::redis::names;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 

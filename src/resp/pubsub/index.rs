@@ -7,14 +7,14 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use crate::api::{Permit, Pool};
+use crate::backend::{Permit, Pool};
 use crate::resp::pubsub::inbox::{Delivery, Inbox, Sequence};
 use crate::resp::pubsub::{EVENTS, Kind};
 use crate::users::User;
 use crate::users::channels::CHANNEL_BYTES_MAX;
 use keyspace::effect::Message;
-use keyspace::error::CommandError;
-use keyspace::glob::Pattern;
+use keyspace::redis::error::CommandError;
+use keyspace::redis::glob::Pattern;
 
 /// The most steps that all distinct patterns of a process take together on the longest channel.
 /// `PUBLISH` matches them to count the receivers. One user gets half.

@@ -38,7 +38,7 @@ use crate::resp::pubsub::index::Index;
 use crate::resp::pubsub::relay::Relay;
 use crate::users::channels::EVENTS;
 use keyspace::effect::Message;
-use keyspace::glob::Steps;
+use keyspace::redis::glob::Steps;
 
 pub(super) use self::relay::Source;
 pub(super) use self::rights::{check_subscribe, check_visible};

@@ -9,7 +9,7 @@ use tokio::sync::{Mutex, mpsc, oneshot};
 use tokio::task::coop::consume_budget;
 use tokio::time::{sleep, timeout_at};
 
-use crate::api::Kv;
+use crate::backend::Kv;
 use crate::resp::pubsub::inbox::{Delivery, Inbox};
 use crate::resp::pubsub::index::Index;
 use crate::resp::pubsub::{Broker, EVENTS, Kind};
@@ -19,8 +19,8 @@ use crate::types::limits::REQUEST_TIMEOUT_DEFAULT;
 use crate::types::watch::{Change, Event, Filter, Since, Watch};
 use crate::watch::{Notification, Watcher};
 use keyspace::effect::Message;
-use keyspace::error::CommandError;
-use keyspace::{glob, names};
+use keyspace::redis::error::CommandError;
+use keyspace::redis::{glob, names};
 
 /// The classes of keyspace events in Redis. `A` stands for the first ones.
 const CLASSES: [&str; 2] = ["g$lshzxetd", "KEmn"];

@@ -10,8 +10,8 @@ use crate::resp::pubsub::{EVENTS, INVALIDATIONS, Kind, SWITCH_MASTER};
 use crate::types::scan::Span;
 use crate::users::channels::{Subject, check_channel, check_message};
 use crate::users::{Right, User};
-use keyspace::error::CommandError;
-use keyspace::{glob, names};
+use keyspace::redis::error::CommandError;
+use keyspace::redis::{glob, names};
 
 /// Fails if the name is too long, or if the user may not subscribe to it.
 pub(in crate::resp) fn check_subscribe(

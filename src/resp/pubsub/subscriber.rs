@@ -10,14 +10,14 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::task::yield_now;
 
-use crate::api::{Permit, Pool};
+use crate::backend::{Permit, Pool};
 use crate::resp::pubsub::inbox::{Delivery, Inbox, OVERHEAD_BYTES, Sequence};
 use crate::resp::pubsub::rights::may_receive;
 use crate::resp::pubsub::{Broker, EVENTS, Kind, Source};
 use crate::users::User;
-use keyspace::error::CommandError;
-use keyspace::glob::{Pattern, Steps};
-use keyspace::reply::Reply;
+use keyspace::redis::error::CommandError;
+use keyspace::redis::glob::{Pattern, Steps};
+use keyspace::redis::reply::Reply;
 
 /// The subscriptions of a client. They end when this is dropped.
 pub(in crate::resp) struct Subscriber {

@@ -8,12 +8,12 @@ use proptest::prelude::*;
 
 use super::inbox::{BYTES_MAX, Delivery};
 use super::*;
-use crate::api::Pool;
+use crate::backend::Pool;
 use crate::users::channels::check_publish;
 use crate::users::{Grant, Right, User};
-use keyspace::error::CommandError;
-use keyspace::glob::Pattern;
-use keyspace::reply::Reply;
+use keyspace::redis::error::CommandError;
+use keyspace::redis::glob::Pattern;
+use keyspace::redis::reply::Reply;
 
 fn message(channel: &str, data: &str) -> Message {
     Message { channel: channel.to_owned().into(), data: data.to_owned().into(), is_sharded: false }

@@ -10,7 +10,7 @@ use std::mem;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use keyspace::names;
+use keyspace::redis::names;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 

@@ -4,11 +4,12 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use keyspace::command::Access;
-use keyspace::error::CommandError;
-use keyspace::reply::Reply;
-use keyspace::{commands, names};
+use keyspace::commands;
+use keyspace::redis::error::CommandError;
+use keyspace::redis::names;
+use keyspace::redis::reply::Reply;
 
-use crate::api::RedisKv;
+use crate::backend::RedisKv;
 use crate::resp::call::{Call, map};
 use crate::resp::reference;
 use crate::resp::session::Session;

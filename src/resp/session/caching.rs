@@ -6,12 +6,12 @@ use std::sync::Arc;
 use bytes::Bytes;
 use keyspace::command::{Access, Run};
 use keyspace::commands;
-use keyspace::error::CommandError;
 use keyspace::limits::KEY_BYTES_MAX;
-use keyspace::reply::{Protocol, Reply};
+use keyspace::redis::error::CommandError;
+use keyspace::redis::reply::{Protocol, Reply};
 use tokio::io::{AsyncRead, AsyncWrite};
 
-use crate::api::RedisKv;
+use crate::backend::RedisKv;
 use crate::resp::call::{Call, map};
 use crate::resp::connection::Connection;
 use crate::resp::pubsub::{INVALIDATIONS, Pending, Source, Tracker};

@@ -12,14 +12,14 @@ use parking_lot::Mutex;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
-use crate::api::RedisKv;
+use crate::backend::RedisKv;
 use crate::resp::call::Call;
 use crate::resp::pubsub::Invalidations;
 use crate::resp::session::Session;
 use crate::types::host;
 use crate::users::User;
-use keyspace::error::CommandError;
-use keyspace::reply::{Protocol, Reply};
+use keyspace::redis::error::CommandError;
+use keyspace::redis::reply::{Protocol, Reply};
 
 /// The longest name of a client, in bytes.
 const NAME_BYTES_MAX: usize = 256;

@@ -2,14 +2,15 @@
 //! groups page by page, so they block no writer and have no limit of their own.
 
 use bytes::Bytes;
-use keyspace::args::Args;
-use keyspace::error::{Abort, CommandError};
-use keyspace::glob::Steps;
-use keyspace::names;
-use keyspace::reply::Reply;
-use keyspace::scan::{self, KeyPattern, ScanArgs};
+use keyspace::redis::args::Args;
+use keyspace::redis::error::{Abort, CommandError};
+use keyspace::redis::glob::Steps;
+use keyspace::redis::names;
+use keyspace::redis::reply::Reply;
+use keyspace::redis::scan;
+use keyspace::redis::scan::{KeyPattern, ScanArgs};
 
-use crate::api::RedisKv;
+use crate::backend::RedisKv;
 use crate::resp::pace::pace;
 use crate::resp::session::Session;
 use crate::types::command::ClientWrite;

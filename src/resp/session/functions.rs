@@ -4,12 +4,12 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use keyspace::command::Command;
-use keyspace::error::CommandError;
-use keyspace::glob::{Pattern, Steps};
 use keyspace::rdb::{self, Problem};
-use keyspace::reply::Reply;
+use keyspace::redis::error::CommandError;
+use keyspace::redis::glob::{Pattern, Steps};
+use keyspace::redis::reply::Reply;
 
-use crate::api::RedisKv;
+use crate::backend::RedisKv;
 use crate::resp::call::{Call, map};
 use crate::resp::libraries::Catalog;
 use crate::resp::session::Session;

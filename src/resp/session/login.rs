@@ -2,14 +2,14 @@
 
 use bytes::Bytes;
 
-use crate::api::RedisKv;
+use crate::backend::RedisKv;
 use crate::resp::call::{Call, map};
 use crate::resp::session::Session;
 use crate::resp::session::clients::plain;
 use crate::scripts::REDIS_VERSION;
 use crate::types::error::{Error, NotAllowed};
-use keyspace::error::CommandError;
-use keyspace::reply::{Protocol, Reply};
+use keyspace::redis::error::CommandError;
+use keyspace::redis::reply::{Protocol, Reply};
 
 /// The user of a server without users. Clients also send this name if they know none.
 const DEFAULT_USER: &str = "default";

@@ -10,7 +10,7 @@ use tokio::sync::broadcast;
 use tokio::task::coop::consume_budget;
 use tokio::task::yield_now;
 
-use crate::api::RedisKv;
+use crate::backend::RedisKv;
 use crate::resp::Server;
 use crate::resp::call::Call;
 use crate::resp::connection::Connection;
@@ -21,9 +21,9 @@ use crate::resp::session::pushes::check_rights;
 use crate::types::deadline::Deadline;
 use crate::types::limits::REQUEST_TIMEOUT_DEFAULT;
 use crate::users::User;
-use keyspace::error::CommandError;
-use keyspace::glob::{Pattern, Steps};
-use keyspace::reply::{Protocol, Reply};
+use keyspace::redis::error::CommandError;
+use keyspace::redis::glob::{Pattern, Steps};
+use keyspace::redis::reply::{Protocol, Reply};
 
 /// How long the `PING` of a subscriber waits for earlier messages. Health checks must not fail
 /// while a leader is replaced.

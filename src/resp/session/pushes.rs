@@ -9,12 +9,12 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::Notify;
 use tokio::time::timeout;
 
-use crate::api::RedisKv;
+use crate::backend::RedisKv;
 use crate::resp::connection::Connection;
 use crate::resp::pubsub::Subscriber;
 use crate::resp::session::Session;
 use crate::users::{User, Users};
-use keyspace::reply::Protocol;
+use keyspace::redis::reply::Protocol;
 
 /// How long messages wait for the reply of a command that doesn't block. As in Redis, a client
 /// then gets the reply to its own `PUBLISH` before the message, unless that is very slow.

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tracing::field::display;
 
-use crate::api::RedisKv;
+use crate::backend::RedisKv;
 use crate::logs::{Limit, REQUESTS, SlowLines};
 use crate::metrics::Operation;
 use crate::resp::activity::Sender;
@@ -16,7 +16,7 @@ use crate::resp::session::clients::ClientInfo;
 use crate::types::code::Code;
 use crate::types::host;
 use keyspace::commands;
-use keyspace::reply::Reply;
+use keyspace::redis::reply::Reply;
 
 /// In this time, five refused commands are logged.
 const REFUSALS_WINDOW: Duration = Duration::from_secs(1);

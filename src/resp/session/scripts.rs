@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::api::RedisKv;
+use crate::backend::RedisKv;
 use crate::resp::call::Call;
 use crate::resp::errors;
 use crate::resp::session::Session;
@@ -28,9 +28,9 @@ use crate::types::value::Value;
 use crate::types::write::{KeyWrite, Lifetime, Write};
 use crate::users::Right;
 use keyspace::command::Command;
-use keyspace::error::CommandError;
-use keyspace::names;
-use keyspace::reply::Reply;
+use keyspace::redis::error::CommandError;
+use keyspace::redis::names;
+use keyspace::redis::reply::Reply;
 use tokio::sync::Semaphore;
 use tokio::time::timeout_at;
 

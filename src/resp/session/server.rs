@@ -8,13 +8,13 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use futures::FutureExt;
 use keyspace::effect::Message;
-use keyspace::error::{Abort, CommandError};
-use keyspace::glob::{Pattern, Steps};
-use keyspace::number;
-use keyspace::reply::Reply;
+use keyspace::encoding::number;
+use keyspace::redis::error::{Abort, CommandError};
+use keyspace::redis::glob::{Pattern, Steps};
+use keyspace::redis::reply::Reply;
 use tokio::task::coop::unconstrained;
 
-use crate::api::RedisKv;
+use crate::backend::RedisKv;
 use crate::resp::Server;
 use crate::resp::activity::SLOW_ENTRIES_MAX;
 use crate::resp::call::{Call, map};

@@ -8,15 +8,15 @@ use std::mem;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use keyspace::args::Args;
 use keyspace::command::{Command, Run};
-use keyspace::error::{Abort, CommandError};
-use keyspace::names;
-use keyspace::reply::Reply;
+use keyspace::redis::args::Args;
+use keyspace::redis::error::{Abort, CommandError};
+use keyspace::redis::names;
+use keyspace::redis::reply::Reply;
 use tokio::task::coop::consume_budget;
 
-use crate::api::{Permit, RECEIVED, RedisKv};
-use crate::resp::parser::held_bytes;
+use crate::backend::{Permit, RECEIVED, RedisKv};
+use crate::resp::connection::parser::held_bytes;
 use crate::resp::session::{COMMAND_BYTES_MAX, Session};
 use crate::types::key::Key;
 use crate::types::limits::REPLY_BYTES_MAX;

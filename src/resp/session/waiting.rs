@@ -9,14 +9,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::FutureExt;
-use keyspace::error::CommandError;
 use keyspace::event::KeyEvent::{Lpop, Lrem, Rpop, Zpopmax, Zpopmin, Zrem};
-use keyspace::reply::Reply;
+use keyspace::redis::error::CommandError;
+use keyspace::redis::reply::Reply;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until};
 
-use crate::api::{Permit, RedisKv};
+use crate::backend::{Permit, RedisKv};
 use crate::resp::Server;
 use crate::resp::connection::Connection;
 use crate::resp::session::Session;

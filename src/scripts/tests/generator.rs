@@ -12,7 +12,7 @@ use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
 
 use crate::scripts::tests::{TIME_MAX, try_run};
-use keyspace::reply::Reply;
+use keyspace::redis::reply::Reply;
 
 /// Each rule is a letter and its alternatives. In these, `$` and a letter stand for that rule.
 /// Deep in a script, only the first alternative is chosen, which must end the recursion.

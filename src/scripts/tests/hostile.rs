@@ -8,8 +8,8 @@ use std::{env, fs, thread};
 use crate::scripts::compiler::{CODE_BYTES_MAX, TOKENS_MAX, compile};
 use crate::scripts::limits::MEMORY_MAX;
 use crate::scripts::tests::{generator, try_run};
-use keyspace::error::Abort;
-use keyspace::reply::Reply;
+use keyspace::redis::error::Abort;
+use keyspace::redis::reply::Reply;
 
 /// The timeout of each script.
 const TIME: Duration = Duration::from_millis(200);

@@ -6,10 +6,10 @@ mod hostile;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use keyspace::budget::Budget;
 use keyspace::command::Run;
-use keyspace::error::{Abort, CommandError};
-use keyspace::reply::{Protocol, Reply};
+use keyspace::redis::budget::Budget;
+use keyspace::redis::error::{Abort, CommandError};
+use keyspace::redis::reply::{Protocol, Reply};
 use keyspace::{Base, Context, Keyspace, Permission, TimestampMs, WriteSet};
 
 use crate::scripts::{Environment, Script, run, script};

@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use checker::Workload;
 use checker::event::{Action, Event, Stage};
 use checker::value::{Append, LISTS, List, Value, part_key};
-use keyspace::reply::Reply;
+use keyspace::redis::reply::Reply;
 use parking_lot::Mutex;
 
 use crate::sim::random::{below, percent};

@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::Duration;
 
-use keyspace::reply::Reply;
+use keyspace::redis::reply::Reply;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use keyspace::reply::Reply;
+use keyspace::redis::reply::Reply;
 
 use crate::sim::random::{below, percent};
 use crate::types::redis::UNAVAILABLE;

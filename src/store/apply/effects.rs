@@ -2,10 +2,11 @@
 
 use std::sync::Arc;
 
+use keyspace::Effect;
 use keyspace::collections::HashMutation;
 use keyspace::effect::EffectOp;
 use keyspace::event::KeyEvent;
-use keyspace::{Effect, names};
+use keyspace::redis::names;
 
 use crate::planted::{self, Bug};
 use crate::store::state::State;

@@ -2,9 +2,9 @@
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use crate::bounded::bounded;
 use crate::collections::{ELEMENT_OVERHEAD_BYTES, Element};
-use crate::escaped;
+use crate::encoding::bounded::bounded;
+use crate::encoding::escaped;
 use crate::limits::ELEMENTS_MAX;
 
 /// Bytes that are encoded like an [`Element`].

@@ -12,11 +12,12 @@ use serde::de::{Error, MapAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use self::deadlines::{DEADLINE_BYTES, Deadlines};
+use crate::TimestampMs;
 use crate::collections::encoding::{self, Borrowed, Sequence};
 use crate::collections::table::Table;
 use crate::collections::{ELEMENT_OVERHEAD_BYTES, Element, PageSpace};
+use crate::encoding::escaped;
 use crate::tree::{Record, Summary};
-use crate::{TimestampMs, escaped};
 
 /// The default of `hash-max-listpack-entries` in Redis.
 const LISTPACK_LEN_MAX: usize = 512;

@@ -9,7 +9,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use crate::collections::encoding::{self, Borrowed, Decoded, Sequence};
 use crate::collections::table::Table;
 use crate::collections::{Element, PageSpace};
-use crate::number;
+use crate::encoding::number;
 use crate::tree::{Record, Summary};
 
 /// The default of `set-max-listpack-entries` in Redis.

@@ -12,7 +12,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use crate::collections::encoding::{self, Borrowed};
 use crate::collections::table::{LISTPACK_VALUE_BYTES_MAX, Table};
 use crate::collections::{ELEMENT_OVERHEAD_BYTES, Element, PageSpace, Score};
-use crate::escaped;
+use crate::encoding::escaped;
 use crate::tree::{Record, Summary, Tree};
 
 /// The most members without an index: the default of `zset-max-listpack-entries` in Redis.

@@ -23,8 +23,8 @@ pub use self::group::{
     Activity, Consumer, ConsumerGroup, Delivery, GroupMutation, PendingEntry, Position,
 };
 use self::summary::{ID_BYTES, NUMBER_BYTES, summary_of};
-use crate::bounded::bounded;
 use crate::collections::{ELEMENT_OVERHEAD_BYTES, Element, PageSpace};
+use crate::encoding::bounded::bounded;
 use crate::limits::ELEMENTS_MAX;
 use crate::tree::{Summary, Tree};
 

@@ -7,13 +7,13 @@ use std::ops::Range;
 use bytes::Bytes;
 
 use crate::Keyspace;
-use crate::args::Args;
 use crate::collections::{CollectionType, Element};
-use crate::error::{CommandError, Result};
-use crate::glob::{Pattern, Steps};
-use crate::number;
-use crate::reply::Reply;
-use crate::scan::{parse_cursor, parse_option};
+use crate::encoding::number;
+use crate::redis::args::Args;
+use crate::redis::error::{CommandError, Result};
+use crate::redis::glob::{Pattern, Steps};
+use crate::redis::reply::Reply;
+use crate::redis::scan::{parse_cursor, parse_option};
 
 /// The next argument as an integer of at least `min`. Anything else fails with `error`.
 pub(super) fn at_least(args: &mut Args<'_>, min: usize, error: &str) -> Result<usize> {

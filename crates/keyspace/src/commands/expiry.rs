@@ -1,13 +1,14 @@
 //! When keys expire.
 
-use crate::args::Args;
 use crate::command::{Command, Keys};
-use crate::error::{CommandError, Result};
+use crate::encoding::number;
 use crate::event::KeyEvent;
 use crate::item::Expiry;
 use crate::key::Key;
-use crate::reply::Reply;
-use crate::{Keyspace, TimestampMs, number};
+use crate::redis::args::Args;
+use crate::redis::error::{CommandError, Result};
+use crate::redis::reply::Reply;
+use crate::{Keyspace, TimestampMs};
 
 pub(super) const COMMANDS: &[Command] = &[
     Command::write("expire", -3, Keys::FIRST, |db, args| expire(db, args, TimeUnit::Ex)),

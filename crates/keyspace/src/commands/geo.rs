@@ -8,12 +8,12 @@ use bytes::Bytes;
 use self::point::Point;
 use self::search::Form;
 use crate::Keyspace;
-use crate::args::Args;
 use crate::collections::SortedSet;
 use crate::command::{Command, Keys};
 use crate::commands::sorted_sets::zadd;
-use crate::error::{CommandError, Result};
-use crate::reply::{Reply, show_double};
+use crate::redis::args::Args;
+use crate::redis::error::{CommandError, Result};
+use crate::redis::reply::{Reply, show_double};
 
 pub(super) const COMMANDS: &[Command] = &[
     Command::grow("geoadd", -5, Keys::FIRST, geoadd),

@@ -7,16 +7,16 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 
 use crate::Keyspace;
-use crate::args::Args;
 use crate::collections::{Element, Hash, HashMutation};
 use crate::command::{Command, Keys};
 use crate::commands::common::{at_least, bulks, distinct, optional, sample, scan, signed_count};
 use crate::commands::expiry::TimeUnit::{Ex, Exat, Px, Pxat};
-use crate::error::{CommandError, Result};
+use crate::encoding::number;
 use crate::event::KeyEvent;
 use crate::key::Key;
-use crate::number;
-use crate::reply::Reply;
+use crate::redis::args::Args;
+use crate::redis::error::{CommandError, Result};
+use crate::redis::reply::Reply;
 
 pub(super) const COMMANDS: &[Command] = &[
     Command::write("hdel", -3, Keys::FIRST, hdel),

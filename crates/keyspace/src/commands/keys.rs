@@ -1,15 +1,17 @@
 //! Keys, whatever their type.
 
-use crate::args::Args;
+use crate::Keyspace;
 use crate::command::{Command, Keys};
-use crate::error::{CommandError, Result};
+use crate::encoding::number;
 use crate::event::KeyEvent;
-use crate::glob::Steps;
 use crate::key::Key;
-use crate::reply::Reply;
-use crate::scan::{KeyPattern, ScanArgs, flushed_spans, save_cursor, use_cursor};
+use crate::redis::args::Args;
+use crate::redis::error::{CommandError, Result};
+use crate::redis::glob::Steps;
+use crate::redis::names;
+use crate::redis::reply::Reply;
+use crate::redis::scan::{KeyPattern, ScanArgs, flushed_spans, save_cursor, use_cursor};
 use crate::span::Span;
-use crate::{Keyspace, names, number};
 
 /// The longest string for which Redis reports the encoding `embstr`, in bytes.
 const EMBEDDED_BYTES_MAX: usize = 44;
@@ -209,7 +211,7 @@ fn flush(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
 
 #[cfg(test)]
 mod tests {
-    use crate::reply::Reply;
+    use crate::redis::reply::Reply;
     use crate::testing::TestDb;
 
     #[test]

@@ -8,17 +8,17 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use crate::Keyspace;
-use crate::args::Args;
 use crate::collections::list::End;
 use crate::collections::{Element, List, ListMutation};
 use crate::command::{Command, Keys};
 use crate::commands::common::{
     at_least, bulks, magnitude, optional, pop_count, resolve_range, signed_count,
 };
-use crate::error::{CommandError, Result};
 use crate::event::KeyEvent;
 use crate::key::Key;
-use crate::reply::Reply;
+use crate::redis::args::Args;
+use crate::redis::error::{CommandError, Result};
+use crate::redis::reply::Reply;
 
 pub(super) const COMMANDS: &[Command] = &[
     Command::grow("blmove", 6, Keys::TWO, |db, args| {

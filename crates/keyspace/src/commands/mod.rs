@@ -1,13 +1,10 @@
 //! The table of commands. Each file has the commands of one type.
 
-mod bits;
-mod cardinality;
 mod common;
 mod expiry;
 mod geo;
 mod hashes;
 mod keys;
-mod lcs;
 mod lists;
 mod server;
 mod sets;
@@ -28,8 +25,8 @@ use crate::command::{Access, Command, Keys};
 /// All commands, by name.
 static TABLE: LazyLock<FxHashMap<&'static [u8], &'static Command>> = LazyLock::new(|| {
     let all = [
-        bits::COMMANDS,
-        cardinality::COMMANDS,
+        strings::bits::COMMANDS,
+        strings::cardinality::COMMANDS,
         expiry::COMMANDS,
         geo::COMMANDS,
         hashes::COMMANDS,

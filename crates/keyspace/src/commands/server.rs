@@ -4,11 +4,11 @@
 use bytes::Bytes;
 
 use crate::Keyspace;
-use crate::args::Args;
 use crate::command::{Command, Keys};
 use crate::effect::Message;
-use crate::error::{CommandError, Result};
-use crate::reply::Reply;
+use crate::redis::args::Args;
+use crate::redis::error::{CommandError, Result};
+use crate::redis::reply::Reply;
 
 /// What an item takes besides its key and its value, in bytes.
 const ITEM_BYTES: usize = 8;

@@ -3,15 +3,15 @@
 use std::collections::BTreeSet;
 
 use crate::Keyspace;
-use crate::args::Args;
 use crate::collections::{Element, Set, SetMutation};
 use crate::command::{Command, Keys};
 use crate::commands::common::{
     at_least, bulks, distinct, optional, pop_count, sample, scan, signed_count,
 };
-use crate::error::{CommandError, Result};
 use crate::event::KeyEvent;
-use crate::reply::Reply;
+use crate::redis::args::Args;
+use crate::redis::error::{CommandError, Result};
+use crate::redis::reply::Reply;
 
 pub(super) const COMMANDS: &[Command] = &[
     Command::grow("sadd", -3, Keys::FIRST, sadd),
@@ -262,7 +262,7 @@ fn contains(set: Option<&Set>, member: &[u8]) -> bool {
 mod tests {
     use super::*;
     use crate::effect::EffectOp;
-    use crate::error::Abort;
+    use crate::redis::error::Abort;
     use crate::testing::TestDb;
 
     #[test]

@@ -7,17 +7,18 @@ use std::cmp::Ordering;
 use memchr::{memchr, memmem};
 
 use crate::Keyspace;
-use crate::args::Args;
 use crate::collections::list::End;
 use crate::collections::{Collection, CollectionType, Hash, List};
 use crate::command::{Access, Command, Keys};
-use crate::error::{CommandError, Result};
+use crate::encoding::number;
 use crate::event::KeyEvent;
 use crate::key::Key;
 use crate::limits::KEY_BYTES_MAX;
-use crate::reply::Reply;
+use crate::redis::args::Args;
+use crate::redis::error::{CommandError, Result};
+use crate::redis::names;
+use crate::redis::reply::Reply;
 use crate::value::Data;
-use crate::{names, number};
 
 pub(super) const COMMANDS: &[Command] = &[
     Command::grow("sort", -2, Keys::FIRST, |db, args| sort(db, args, Access::Grow)),
@@ -207,7 +208,7 @@ mod tests {
     use bytes::Bytes;
 
     use super::*;
-    use crate::error::Abort;
+    use crate::redis::error::Abort;
     use crate::testing::TestDb;
 
     #[test]

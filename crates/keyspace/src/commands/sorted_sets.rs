@@ -12,15 +12,16 @@ use bytes::Bytes;
 use self::algebra::Operator;
 use self::members::{reply, scored};
 use self::ranges::{By, Direction};
-use crate::args::Args;
+use crate::Keyspace;
 use crate::collections::{Element, Score, SortedSet, SortedSetMutation};
 use crate::command::{Command, Keys};
 use crate::commands::common::{at_least, optional, sample, scan, signed_count};
-use crate::error::{CommandError, Result};
+use crate::encoding::number;
 use crate::event::KeyEvent;
 use crate::key::Key;
-use crate::reply::{Reply, show_double};
-use crate::{Keyspace, number};
+use crate::redis::args::Args;
+use crate::redis::error::{CommandError, Result};
+use crate::redis::reply::{Reply, show_double};
 
 pub(super) const COMMANDS: &[Command] = &[
     Command::write("bzmpop", -5, Keys::COUNTED, |db, args| {
@@ -312,8 +313,8 @@ fn zscan(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
 
 #[cfg(test)]
 mod tests {
-    use crate::error::Abort;
-    use crate::reply::Reply;
+    use crate::redis::error::Abort;
+    use crate::redis::reply::Reply;
     use crate::testing::TestDb;
 
     #[test]

@@ -1,21 +1,26 @@
 //! Strings and counters.
 
+pub(super) mod bits;
+pub(super) mod cardinality;
+pub(super) mod lcs;
+
 use std::ops::Range;
 
 use bytes::Bytes;
 
-use crate::args::Args;
 use crate::command::{Command, Keys};
 use crate::commands::common::at_least;
 use crate::commands::expiry::{self, TimeUnit};
-use crate::commands::lcs::lcs;
-use crate::error::{CommandError, Result};
+use crate::commands::strings::lcs::lcs;
+use crate::encoding::number;
 use crate::event::KeyEvent;
 use crate::item::{Expiry, Item};
 use crate::key::Key;
-use crate::reply::Reply;
+use crate::redis::args::Args;
+use crate::redis::error::{CommandError, Result};
+use crate::redis::reply::Reply;
 use crate::value::{Data, Value};
-use crate::{Keyspace, TimestampMs, number};
+use crate::{Keyspace, TimestampMs};
 
 pub(super) const COMMANDS: &[Command] = &[
     Command::grow("append", 3, Keys::FIRST, append),
@@ -369,9 +374,9 @@ pub(super) fn clamp(start: i64, end: i64, length: usize) -> Range<usize> {
 
 #[cfg(test)]
 mod tests {
-    use crate::budget::Budget;
     use crate::key::Key;
-    use crate::reply::Reply;
+    use crate::redis::budget::Budget;
+    use crate::redis::reply::Reply;
     use crate::testing::TestDb;
     use crate::{Keyspace, WriteSet};
 

@@ -4,7 +4,7 @@ use std::fmt::Write;
 
 use bytes::Bytes;
 
-use crate::reply::Reply;
+use crate::redis::reply::Reply;
 use crate::testing::TestDb;
 
 #[test]

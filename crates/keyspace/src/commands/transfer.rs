@@ -2,16 +2,17 @@
 
 use bytes::Bytes;
 
-use crate::args::Args;
+use crate::Keyspace;
 use crate::collections::Patch;
 use crate::command::{Command, Keys};
-use crate::error::{CommandError, Result};
 use crate::event::KeyEvent;
 use crate::item::Expiry;
 use crate::rdb::{self, Problem};
-use crate::reply::Reply;
+use crate::redis::args::Args;
+use crate::redis::error::{CommandError, Result};
+use crate::redis::names;
+use crate::redis::reply::Reply;
 use crate::value::Value;
-use crate::{Keyspace, names};
 
 pub(super) const COMMANDS: &[Command] = &[
     Command::read("dump", 2, Keys::FIRST, dump),

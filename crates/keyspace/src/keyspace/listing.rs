@@ -5,10 +5,10 @@ use std::ops::Bound;
 
 use bytes::Bytes;
 
-use crate::error::Result;
 use crate::event::KeyEvent;
 use crate::key::Key;
 use crate::keyspace::{Keyspace, Permission};
+use crate::redis::error::Result;
 use crate::span::Span;
 
 impl Keyspace<'_> {

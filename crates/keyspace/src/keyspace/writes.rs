@@ -2,16 +2,17 @@
 
 use bytes::Bytes;
 
+use crate::TimestampMs;
 use crate::collections::{Collection, HashMutation, Mutation, Patch};
 use crate::effect::{Effect, EffectOp, Message};
-use crate::error::{Abort, CommandError, Result};
 use crate::event::KeyEvent;
 use crate::item::{Expiry, Item, Version};
 use crate::key::Key;
 use crate::keyspace::{Keyspace, Permission};
 use crate::limits::WRITE_BYTES_MAX;
+use crate::redis::error::{Abort, CommandError, Result};
+use crate::redis::names;
 use crate::value::Value;
-use crate::{TimestampMs, names};
 
 impl Keyspace<'_> {
     /// Replaces the value of a key, whatever its type.

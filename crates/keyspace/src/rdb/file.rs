@@ -8,7 +8,7 @@ use crc::{Digest, Table};
 use super::input::Input;
 use super::{CRC, Error, LIBRARY, Problem, Result, output, values};
 use crate::TimestampMs;
-use crate::names::DATABASES;
+use crate::redis::names::DATABASES;
 use crate::value::Value;
 
 /// In Redis, the metadata of a module for a key. In Valkey, a migration of slots.

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use crc::{Digest, Table};
 
 use super::{CRC, Error, Problem, REDIS_VERSION_MAX, Result, VALKEY_VERSION};
-use crate::budget::Budget;
+use crate::redis::budget::Budget;
 
 /// The longest string of Redis, in bytes.
 const STRING_BYTES_MAX: u64 = 512 * 1024 * 1024;

@@ -34,8 +34,8 @@ use crc::{CRC_64_REDIS, Crc, Table};
 
 pub use self::file::{FileReader, FileWriter, Record};
 use self::input::Input;
-use crate::budget::Budget;
-use crate::error::{Abort, CommandError};
+use crate::redis::budget::Budget;
+use crate::redis::error::{Abort, CommandError};
 use crate::value::Value;
 
 static CRC: Crc<u64, Table<16>> = Crc::<u64, Table<16>>::new(&CRC_64_REDIS);

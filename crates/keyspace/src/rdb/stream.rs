@@ -16,7 +16,7 @@ use crate::collections::stream::{
     Activity, Delivery, EntryId, Fields, FieldsRef, GroupMutation, Metadata, Position,
 };
 use crate::collections::{Element, Stream, StreamMutation};
-use crate::number;
+use crate::encoding::number;
 
 /// The types of streams. Each later one adds something: counters, the active time of consumers, the
 /// ids of idempotent producers, and released entries.

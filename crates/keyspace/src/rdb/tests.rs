@@ -10,8 +10,8 @@ use proptest::sample::Index;
 use super::*;
 use crate::collections::Collection;
 use crate::collections::stream::EntryId;
-use crate::names;
-use crate::reply::Reply;
+use crate::redis::names;
+use crate::redis::reply::Reply;
 use crate::testing::TestDb;
 
 const FIXTURES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/src/rdb/fixtures");

@@ -6,10 +6,11 @@ use std::iter;
 use super::input::Input;
 use super::packed::{Container, Item};
 use super::{Problem, Result, output, stream};
+use crate::TimestampMs;
 use crate::collections::list::End;
 use crate::collections::{Collection, Hash, Kind, ListMutation, Score, SetMutation, SortedSet};
+use crate::encoding::number;
 use crate::value::Value;
-use crate::{TimestampMs, number};
 
 const STRING: u8 = 0;
 const LIST: u8 = 1;

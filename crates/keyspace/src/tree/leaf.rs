@@ -15,7 +15,8 @@ use std::{fmt, iter};
 
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
-use crate::varint::{self, Varint};
+use crate::encoding::varint;
+use crate::encoding::varint::Varint;
 
 /// The largest leaf with several records, in bytes.
 pub(super) const LEAF_BYTES_MAX: usize = 1024 - 2 * size_of::<usize>();

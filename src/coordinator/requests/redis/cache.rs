@@ -13,7 +13,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use keyspace::Effect;
-use keyspace::reply::Reply;
+use keyspace::redis::reply::Reply;
 
 use crate::coordinator::requests::redis::gather::{Gathered, Try};
 use crate::types::distributed::is_cacheable;

@@ -7,10 +7,10 @@ use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
-use keyspace::budget::Budget;
 use keyspace::command::Run;
-use keyspace::error::{Abort, CommandError};
-use keyspace::reply::Reply;
+use keyspace::redis::budget::Budget;
+use keyspace::redis::error::{Abort, CommandError};
+use keyspace::redis::reply::Reply;
 use keyspace::{Base, Context, Effect, Keyspace, Permission, WriteSet};
 
 use crate::executor::read::check_rights;

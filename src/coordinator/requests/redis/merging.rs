@@ -8,8 +8,8 @@ use std::collections::{BTreeSet, VecDeque};
 use std::mem;
 use std::sync::Arc;
 
-use keyspace::error::{Abort, CommandError};
-use keyspace::reply::Reply;
+use keyspace::redis::error::{Abort, CommandError};
+use keyspace::redis::reply::Reply;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 

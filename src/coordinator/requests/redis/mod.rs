@@ -27,9 +27,9 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use futures::future::join_all;
 use keyspace::command::Access;
-use keyspace::error::{Abort, CommandError};
-use keyspace::names;
-use keyspace::reply::Reply;
+use keyspace::redis::error::{Abort, CommandError};
+use keyspace::redis::names;
+use keyspace::redis::reply::Reply;
 use parking_lot::Mutex;
 
 use crate::coordinator::dispatch::Dispatcher;
@@ -91,7 +91,7 @@ impl<P: Peers> Router<P> {
         }
     }
 
-    /// See [`RedisKv::execute`](crate::api::RedisKv::execute).
+    /// See [`RedisKv::execute`](crate::backend::RedisKv::execute).
     pub(crate) async fn execute(
         &self,
         client: &Arc<Client>,

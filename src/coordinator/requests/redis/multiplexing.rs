@@ -186,8 +186,8 @@ fn split(result: Result<Output, Error>, counts: &[usize]) -> Vec<Share> {
 
 #[cfg(test)]
 mod tests {
-    use keyspace::error::Abort;
-    use keyspace::reply::Reply;
+    use keyspace::redis::error::Abort;
+    use keyspace::redis::reply::Reply;
 
     use super::*;
 

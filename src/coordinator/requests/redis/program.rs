@@ -7,9 +7,9 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use keyspace::Effect;
 use keyspace::command::{Access, Run};
-use keyspace::error::{Abort, CommandError};
-use keyspace::names;
-use keyspace::reply::Reply;
+use keyspace::redis::error::{Abort, CommandError};
+use keyspace::redis::names;
+use keyspace::redis::reply::Reply;
 use tokio::task::yield_now;
 
 use crate::coordinator::peers::Peers;

@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 use keyspace::command::Access;
-use keyspace::reply::Reply;
+use keyspace::redis::reply::Reply;
 
 use crate::coordinator::requests::redis::gather;
 use crate::types::redis::{Invocation, UNAVAILABLE};

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use keyspace::collections::{Element, Mutation, Score, SortedSetMutation};
 use keyspace::effect::EffectOp;
-use keyspace::reply::Reply;
+use keyspace::redis::reply::Reply;
 use proptest::collection::vec;
 use proptest::prelude::*;
 

@@ -5,9 +5,9 @@ use imbl::OrdMap;
 use serde::{Deserialize, Serialize, Serializer};
 
 use super::{Activity, ConsumerGroup, Delivery, EntryId, Fields, Metadata, Position, Stream};
-use crate::bounded::bounded;
 use crate::collections::Element;
 use crate::collections::encoding::Borrowed;
+use crate::encoding::bounded::bounded;
 use crate::limits::ELEMENTS_MAX;
 use crate::tree::Tree;
 

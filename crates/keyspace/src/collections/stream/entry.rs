@@ -7,8 +7,9 @@ use std::{fmt, iter};
 use serde::{Deserialize, Serialize};
 
 use crate::collections::Element;
+use crate::encoding::varint;
+use crate::encoding::varint::Varint;
 use crate::tree::Tree;
-use crate::varint::{self, Varint};
 
 /// The id of an entry, such as `1700000000000-3`.
 #[derive(

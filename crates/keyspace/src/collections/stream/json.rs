@@ -23,7 +23,8 @@ use std::str::FromStr;
 use super::encoding::{ConsumerRecord, GroupRecord, StreamRecord};
 use super::{Activity, Delivery, EntryId, Fields, Metadata, Position, Stream};
 use crate::collections::Element;
-use crate::escaped::{self, to_text};
+use crate::encoding::escaped;
+use crate::encoding::escaped::to_text;
 
 /// The label and the names of a pair that is not an entry.
 type Layout = (&'static str, [&'static str; 3]);

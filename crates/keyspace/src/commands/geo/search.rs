@@ -4,13 +4,14 @@ use std::collections::BTreeSet;
 
 use super::point::{Point, Shape};
 use super::{coordinates, locate, parse_point, parse_unit, show_distance};
-use crate::args::Args;
+use crate::Keyspace;
 use crate::collections::{Score, SortedSet};
-use crate::error::{CommandError, Result};
+use crate::encoding::number;
 use crate::event::KeyEvent;
 use crate::key::Key;
-use crate::reply::Reply;
-use crate::{Keyspace, number};
+use crate::redis::args::Args;
+use crate::redis::error::{CommandError, Result};
+use crate::redis::reply::Reply;
 
 const FLAGS: [&str; 4] = ["withdist", "withhash", "withcoord", "any"];
 

@@ -5,15 +5,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 
 use super::counted_fields;
-use crate::args::Args;
 use crate::collections::{Element, Hash, HashMutation};
 use crate::commands::common::optional;
 use crate::commands::expiry::TimeUnit;
-use crate::error::{CommandError, Result};
+use crate::encoding::number;
 use crate::event::KeyEvent;
 use crate::key::Key;
-use crate::reply::Reply;
-use crate::{Keyspace, TimestampMs, number};
+use crate::redis::args::Args;
+use crate::redis::error::{CommandError, Result};
+use crate::redis::reply::Reply;
+use crate::{Keyspace, TimestampMs};
 
 /// The latest time at which a field of Redis can expire.
 const TIME_MAX: TimestampMs = (1 << 46) - 1;

@@ -6,12 +6,13 @@ use std::collections::btree_map::Entry;
 use bytes::Bytes;
 
 use super::members::reply;
-use crate::args::Args;
+use crate::Keyspace;
 use crate::collections::{Collection, Score, Set, SortedSet};
-use crate::error::{CommandError, Result};
+use crate::encoding::number;
 use crate::event::KeyEvent;
-use crate::reply::Reply;
-use crate::{Keyspace, number};
+use crate::redis::args::Args;
+use crate::redis::error::{CommandError, Result};
+use crate::redis::reply::Reply;
 
 /// How the inputs are combined.
 #[derive(Clone, Copy, PartialEq, Eq)]

@@ -2,8 +2,8 @@
 
 use crate::Keyspace;
 use crate::collections::Score;
-use crate::error::Result;
-use crate::reply::Reply;
+use crate::redis::error::Result;
+use crate::redis::reply::Reply;
 
 /// A member with its score.
 pub(super) type Member<'a> = (&'a [u8], Score);

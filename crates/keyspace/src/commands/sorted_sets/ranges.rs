@@ -6,14 +6,15 @@ use std::ops;
 use bytes::Bytes;
 
 use super::members::{Member, reply};
-use crate::args::Args;
+use crate::Keyspace;
 use crate::collections::{Element, Score, SortedSet, SortedSetMutation};
 use crate::commands::common::resolve_range;
-use crate::error::{CommandError, Result};
+use crate::encoding::number;
 use crate::event::KeyEvent;
 use crate::key::Key;
-use crate::reply::Reply;
-use crate::{Keyspace, number};
+use crate::redis::args::Args;
+use crate::redis::error::{CommandError, Result};
+use crate::redis::reply::Reply;
 
 /// What the limits of a range are.
 #[derive(Clone, Copy, PartialEq, Eq)]

@@ -6,13 +6,13 @@ use super::common::{
     GroupRef, array, charge_owner, entry_reply, id, id_reply, interval_start, shown, unsigned,
     valued,
 };
-use crate::args::Args;
 use crate::collections::Stream;
 use crate::collections::stream::{
     Activity, ConsumerGroup, Delivery, EntryId, GroupMutation, Position,
 };
-use crate::error::{CommandError, Result};
-use crate::reply::Reply;
+use crate::redis::args::Args;
+use crate::redis::error::{CommandError, Result};
+use crate::redis::reply::Reply;
 use crate::{Keyspace, TimestampMs};
 
 /// The default `COUNT` of `XAUTOCLAIM`.

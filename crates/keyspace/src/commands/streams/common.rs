@@ -5,15 +5,15 @@ use std::ops::RangeInclusive;
 use bytes::Bytes;
 
 use crate::Keyspace;
-use crate::args::Args;
-use crate::budget::Budget;
 use crate::collections::stream::{Activity, ConsumerGroup, EntryId, FieldsRef, GroupMutation};
 use crate::collections::{Stream, StreamMutation};
 use crate::command::Subcommand;
-use crate::error::{CommandError, Result};
 use crate::event::KeyEvent;
 use crate::key::Key;
-use crate::reply::Reply;
+use crate::redis::args::Args;
+use crate::redis::budget::Budget;
+use crate::redis::error::{CommandError, Result};
+use crate::redis::reply::Reply;
 
 /// Names a consumer group in a command.
 pub(super) struct GroupRef<'a> {

@@ -4,13 +4,13 @@
 //! with a stream whose nodes are full.
 
 use super::common::{self, distinct_ids, entries_reply, id, id_reply, interval, valued};
-use crate::args::Args;
 use crate::collections::stream::{EntryId, Fields, FieldsRef};
 use crate::collections::{Stream, StreamMutation};
-use crate::error::{CommandError, Result};
 use crate::event::KeyEvent;
 use crate::key::Key;
-use crate::reply::Reply;
+use crate::redis::args::Args;
+use crate::redis::error::{CommandError, Result};
+use crate::redis::reply::Reply;
 use crate::{Keyspace, TimestampMs};
 
 pub(super) fn xadd(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {

@@ -4,15 +4,15 @@ use super::common::{
     self, GroupRef, array, charge_owner, distinct_ids, id_reply, subcommand_syntax, tuple, valued,
 };
 use crate::Keyspace;
-use crate::args::Args;
-use crate::budget::Budget;
 use crate::collections::stream::{ConsumerGroup, EntryId, GroupMutation, Position};
 use crate::collections::{Stream, StreamMutation};
 use crate::command::Access::{Grow, Read, Write};
 use crate::command::Subcommand;
-use crate::error::{CommandError, Result};
 use crate::event::KeyEvent;
-use crate::reply::Reply;
+use crate::redis::args::Args;
+use crate::redis::budget::Budget;
+use crate::redis::error::{CommandError, Result};
+use crate::redis::reply::Reply;
 
 pub(super) const SUBCOMMANDS: &[Subcommand] = &[
     ("create", -5, Grow),

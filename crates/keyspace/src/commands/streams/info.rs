@@ -6,14 +6,14 @@ use super::common::{
     self, GroupRef, array, entries_reply, entry_reply, id_reply, subcommand_syntax, tuple,
 };
 use crate::Keyspace;
-use crate::args::Args;
-use crate::budget::Budget;
 use crate::collections::stream::{Activity, ConsumerGroup, Delivery, EntryId};
 use crate::collections::{Element, Stream};
 use crate::command::Access::Read;
 use crate::command::Subcommand;
-use crate::error::{CommandError, Result};
-use crate::reply::Reply;
+use crate::redis::args::Args;
+use crate::redis::budget::Budget;
+use crate::redis::error::{CommandError, Result};
+use crate::redis::reply::Reply;
 
 pub(super) const SUBCOMMANDS: &[Subcommand] =
     &[("stream", -3, Read), ("groups", 3, Read), ("consumers", 4, Read), ("help", 2, Read)];

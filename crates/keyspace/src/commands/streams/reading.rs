@@ -8,11 +8,11 @@ use super::common::{
     self, GroupRef, charge_owner, entries_reply, entry_reply, id, id_reply, tuple,
 };
 use crate::Keyspace;
-use crate::args::Args;
 use crate::collections::Stream;
 use crate::collections::stream::{Activity, Delivery, EntryId, GroupMutation};
-use crate::error::{CommandError, Result};
-use crate::reply::Reply;
+use crate::redis::args::Args;
+use crate::redis::error::{CommandError, Result};
+use crate::redis::reply::Reply;
 
 /// A read that finds nothing updates its consumer's seen time only if that is older than this, in
 /// milliseconds. Otherwise each attempt of an idle consumer would write to the log.

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::args::Args;
-use crate::reply::Reply;
+use crate::redis::args::Args;
+use crate::redis::reply::Reply;
 use crate::testing::TestDb;
 use crate::{Effect, commands};
 

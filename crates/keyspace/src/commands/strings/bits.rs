@@ -1,0 +1,315 @@
+//! Strings as arrays of bits. Bit 0 is the most significant bit of the first byte.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+use bytes::Bytes;
+
+use crate::Keyspace;
+use crate::command::{Access, Command, Keys};
+use crate::commands::strings::clamp;
+use crate::encoding::number;
+use crate::event::KeyEvent;
+use crate::item::Expiry;
+use crate::key::Key;
+use crate::limits::EFFECT_OVERHEAD_BYTES;
+use crate::redis::args::Args;
+use crate::redis::error::{CommandError, Result};
+use crate::redis::reply::Reply;
+use crate::value::Value;
+
+pub(crate) const COMMANDS: &[Command] = &[
+    Command::read("bitcount", -2, Keys::FIRST, bitcount),
+    Command::grow("bitfield", -2, Keys::FIRST, |db, args| bitfield(db, args, Access::Grow)),
+    Command::read("bitfield_ro", -2, Keys::FIRST, |db, args| bitfield(db, args, Access::Read)),
+    Command::grow("bitop", -4, Keys(2, -1, 1), bitop),
+    Command::read("bitpos", -3, Keys::FIRST, bitpos),
+    Command::read("getbit", 3, Keys::FIRST, |db, args| {
+        let (key, offset) = (args.key()?, bit_offset(number::integer(args.bytes()?))?);
+        Ok(Reply::count(byte_at(string(db, &key)?, offset / 8) & mask(offset) != 0))
+    }),
+    Command::grow("setbit", 4, Keys::FIRST, setbit),
+];
+
+/// An absent key is an empty string.
+fn string<'a>(db: &'a Keyspace<'_>, key: &Key) -> Result<&'a [u8]> {
+    Ok(db.string(key)?.map_or(&[], |value| value))
+}
+
+/// Zeros follow the end of a string.
+fn byte_at(value: &[u8], index: usize) -> u8 {
+    value.get(index).copied().unwrap_or(0)
+}
+
+fn mask(offset: usize) -> u8 {
+    0x80 >> (offset % 8)
+}
+
+/// Redis accepts the offsets within 512 MiB.
+fn bit_offset(offset: Option<i64>) -> Result<usize> {
+    let offset = offset.and_then(|offset| u32::try_from(offset).ok()).map(|it| it as usize);
+    offset.ok_or_else(|| CommandError::error("bit offset is not an integer or out of range"))
+}
+
+fn setbit(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
+    let (key, offset) = (args.key()?, bit_offset(number::integer(args.bytes()?))?);
+    let Some(bit @ 0..=1) = number::integer(args.bytes()?) else {
+        return Err(CommandError::error("bit is not an integer or out of range"));
+    };
+    let value = string(db, &key)?;
+    let old = byte_at(value, offset / 8);
+    let new = if bit == 1 { old | mask(offset) } else { old & !mask(offset) };
+    if new != old || offset / 8 >= value.len() {
+        db.splice(&key, offset / 8, &[new], KeyEvent::Setbit)?;
+    }
+    Ok(Reply::count(old & mask(offset) != 0))
+}
+
+/// Parses the optional last argument `BYTE` or `BIT`, and returns the bits per index.
+fn index_unit(args: &mut Args<'_>) -> Result<usize> {
+    let bits = if args.option("byte") || !args.option("bit") { 8 } else { 1 };
+    args.end().map(|()| bits)
+}
+
+/// The bits from index `start` to index `end`.
+fn bit_range(value: &[u8], start: i64, end: i64, unit: usize) -> Range<usize> {
+    let indexes = clamp(start, end, value.len() * 8 / unit);
+    indexes.start * unit..indexes.end * unit
+}
+
+/// Splits a range of bits into those before its whole bytes, these bytes, and the bits after them.
+fn split(bits: Range<usize>) -> [Range<usize>; 3] {
+    let first = bits.start.next_multiple_of(8).min(bits.end);
+    let last = (bits.end / 8 * 8).max(first);
+    [bits.start..first, first / 8..last / 8, last..bits.end]
+}
+
+/// `BITCOUNT key [start end [BYTE | BIT]]`
+fn bitcount(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
+    let key = args.key()?;
+    let (start, end, unit) = match args.rest().len() {
+        0 => (0, -1, 8),
+        2 | 3 => (args.integer()?, args.integer()?, index_unit(args)?),
+        _ => return Err(CommandError::syntax()),
+    };
+    let value = string(db, &key)?;
+    if start < 0 && start > end {
+        return Ok(Reply::Integer(0));
+    }
+    let [head, bytes, tail] = split(bit_range(value, start, end, unit));
+    db.budget.step(bytes.len())?;
+    let edges = head.chain(tail).filter(|bit| value[bit / 8] & mask(*bit) != 0).count();
+    let (words, rest) = value[bytes].as_chunks();
+    let ones = words.iter().map(|word| u64::from_ne_bytes(*word).count_ones());
+    let ones: u32 = ones.chain(rest.iter().map(|byte| byte.count_ones())).sum();
+    Ok(Reply::count(edges + ones as usize))
+}
+
+/// `BITPOS key bit [start [end [BYTE | BIT]]]`
+fn bitpos(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
+    let (key, bit @ 0..=1) = (args.key()?, args.integer()?) else {
+        return Err(CommandError::error("The bit argument must be 1 or 0."));
+    };
+    let (start, end, unit) = match args.rest().len() {
+        0 => (0, None, 8),
+        1 => (args.integer()?, None, 8),
+        2 | 3 => {
+            let (start, end, unit) = (args.integer()?, args.bytes()?, index_unit(args)?);
+            (start, Some(number::integer(end).ok_or_else(CommandError::not_an_integer)?), unit)
+        }
+        _ => return Err(CommandError::syntax()),
+    };
+    let Some(value) = db.string(&key)? else { return Ok(Reply::Integer(-bit)) };
+    let bits = bit_range(value, start, end.unwrap_or(-1), unit);
+    let padding = (bit == 0 && end.is_none() && !bits.is_empty()).then_some(bits.end);
+    let [head, mut bytes, tail] = split(bits);
+    let skipped = if bit == 0 { u8::MAX } else { 0 };
+    let start = bytes.start;
+    let byte = bytes.find(|index| value[*index] != skipped).map_or(0..0, |at| at * 8..at * 8 + 8);
+    db.budget.step(bytes.start - start)?;
+    let found = head.chain(byte).chain(tail).find(|at| (value[at / 8] ^ skipped) & mask(*at) != 0);
+    Ok(found.or(padding).map_or(Reply::Integer(-1), Reply::count))
+}
+
+/// `BITOP AND | OR | XOR | NOT target source...`
+fn bitop(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
+    let operator = ["and", "or", "xor", "not"].into_iter().find(|name| args.option(name));
+    let (operator, target) = (operator.ok_or_else(CommandError::syntax)?, args.key()?);
+    if operator == "not" && args.rest().len() != 1 {
+        return Err(CommandError::error("BITOP NOT must be called with a single source key."));
+    }
+    let sources = args.rest().iter().map(|name| string(db, &args.key_of(name)?));
+    let sources: Vec<&[u8]> = sources.collect::<Result<_>>()?;
+    let length = sources.iter().map(|source| source.len()).max().unwrap_or(0);
+    let mut result = vec![if matches!(operator, "and" | "not") { u8::MAX } else { 0 }; length];
+    for source in sources {
+        db.budget.step(length)?;
+        let (overlap, rest) = result.split_at_mut(source.len());
+        let pairs = overlap.iter_mut().zip(source);
+        match operator {
+            "and" => {
+                pairs.for_each(|(result, byte)| *result &= byte);
+                rest.fill(0);
+            }
+            "or" => pairs.for_each(|(result, byte)| *result |= byte),
+            _ => pairs.for_each(|(result, byte)| *result ^= byte),
+        }
+    }
+    if length == 0 {
+        db.delete(&target, KeyEvent::Del)?;
+    } else {
+        db.put(&target, Value::string(result), Expiry::NEVER, KeyEvent::Set)?;
+    }
+    Ok(Reply::count(length))
+}
+
+/// An integer within a string.
+struct Field {
+    bits: Range<usize>,
+    is_signed: bool,
+}
+
+#[derive(Clone, Copy)]
+enum Overflow {
+    Wrap,
+    Saturate,
+    Fail,
+}
+
+#[derive(Clone, Copy)]
+enum FieldOp {
+    Get,
+    Set(i64, Overflow),
+    Increment(i64, Overflow),
+}
+
+impl Field {
+    /// Parses a type such as `u8`, and an offset. `#` multiplies the offset by the width.
+    fn parse(args: &mut Args<'_>) -> Result<Self> {
+        let kind = args.bytes()?.split_first();
+        let (is_signed, width) = match kind.map(|(sign, width)| (sign, number::integer(width))) {
+            Some((b'i', Some(width @ 1..=64))) => (true, width),
+            Some((b'u', Some(width @ 1..=63))) => (false, width),
+            _ => {
+                return Err(CommandError::error(
+                    "Invalid bitfield type. Use something like i16 u8. \
+                     Note that u64 is not supported but i64 is.",
+                ));
+            }
+        };
+        let start = bit_offset(match &args.bytes()?[..] {
+            [b'#', index @ ..] => number::integer(index).and_then(|it| it.checked_mul(width)),
+            offset => number::integer(offset),
+        })?;
+        Ok(Self { bits: start..start + bit_offset(Some(width))?, is_signed })
+    }
+
+    /// The value that the field stores for a number.
+    fn fit(&self, number: i128, overflow: Overflow) -> Option<i128> {
+        let values = 1 << self.bits.len();
+        let min = if self.is_signed { -values / 2 } else { 0 };
+        match overflow {
+            Overflow::Wrap => Some((number - min).rem_euclid(values) + min),
+            Overflow::Saturate => Some(number.clamp(min, min + values - 1)),
+            Overflow::Fail => (min..min + values).contains(&number).then_some(number),
+        }
+    }
+}
+
+fn parse_field_ops(args: &mut Args<'_>) -> Result<Vec<(Field, FieldOp)>> {
+    let (mut ops, mut overflow) = (Vec::new(), Overflow::Wrap);
+    while !args.is_empty() {
+        let left = args.rest().len();
+        if left > 2 && args.option("get") {
+            ops.push((Field::parse(args)?, FieldOp::Get));
+        } else if left > 3 && args.option("set") {
+            ops.push((Field::parse(args)?, FieldOp::Set(args.integer()?, overflow)));
+        } else if left > 3 && args.option("incrby") {
+            ops.push((Field::parse(args)?, FieldOp::Increment(args.integer()?, overflow)));
+        } else if left > 1 && args.option("overflow") {
+            overflow = match () {
+                () if args.option("wrap") => Overflow::Wrap,
+                () if args.option("sat") => Overflow::Saturate,
+                () if args.option("fail") => Overflow::Fail,
+                () => return Err(CommandError::error("Invalid OVERFLOW type specified")),
+            };
+        } else {
+            return Err(CommandError::syntax());
+        }
+    }
+    Ok(ops)
+}
+
+/// The bytes that `BITFIELD` has written, on top of the stored string.
+struct Overlay {
+    stored: Bytes,
+    written: BTreeMap<usize, u8>,
+}
+
+impl Overlay {
+    fn byte(&self, index: usize) -> u8 {
+        self.written.get(&index).copied().unwrap_or_else(|| byte_at(&self.stored, index))
+    }
+
+    fn get(&self, field: &Field) -> i128 {
+        let is_set = |bit| self.byte(bit / 8) & mask(bit) != 0;
+        let sign = -i128::from(field.is_signed && is_set(field.bits.start));
+        field.bits.clone().fold(sign, |number, bit| number << 1 | i128::from(is_set(bit)))
+    }
+
+    fn set(&mut self, field: &Field, number: i128) {
+        for (shift, bit) in field.bits.clone().rev().enumerate() {
+            let new = if number >> shift & 1 == 1 { mask(bit) } else { 0 };
+            self.written.insert(bit / 8, self.byte(bit / 8) & !mask(bit) | new);
+        }
+    }
+
+    /// Records one effect for each run of nearby bytes. The last one has the event.
+    fn record(&self, db: &mut Keyspace<'_>, key: &Key, event: Option<KeyEvent>) -> Result<()> {
+        let indexes: Vec<usize> = self.written.keys().copied().collect();
+        let mut runs = indexes.chunk_by(|a, b| b - a <= EFFECT_OVERHEAD_BYTES).peekable();
+        while let Some(run) = runs.next() {
+            let data: Vec<u8> = (run[0]..=run[run.len() - 1]).map(|at| self.byte(at)).collect();
+            db.splice(key, run[0], &data, event.filter(|_| runs.peek().is_none()))?;
+        }
+        Ok(())
+    }
+}
+
+/// `BITFIELD key [GET type offset | SET type offset value | INCRBY type offset increment |
+/// OVERFLOW WRAP | SAT | FAIL]...`
+fn bitfield(db: &mut Keyspace<'_>, args: &mut Args<'_>, access: Access) -> Result<Reply> {
+    let (key, ops) = (args.key()?, parse_field_ops(args)?);
+    let writes = ops.iter().filter(|(_, op)| !matches!(op, FieldOp::Get));
+    let length = writes.map(|(field, _)| field.bits.end.div_ceil(8)).max().unwrap_or(0);
+    if length > 0 && access == Access::Read {
+        return Err(CommandError::error("BITFIELD_RO only supports the GET subcommand"));
+    }
+    let stored = db.string(&key)?.cloned().unwrap_or_default();
+    // The string grows even if all writes fail.
+    let grows = length > stored.len();
+    let written = grows.then(|| (length - 1, 0)).into_iter().collect();
+    let (mut overlay, mut replies, mut event) = (Overlay { stored, written }, Vec::new(), None);
+    for (field, op) in ops {
+        db.budget.reserve(0)?;
+        let old = overlay.get(&field);
+        let new = match op {
+            FieldOp::Get => None,
+            FieldOp::Set(value, overflow) if field.is_signed => field.fit(value.into(), overflow),
+            FieldOp::Set(value, overflow) => field.fit(value.cast_unsigned().into(), overflow),
+            FieldOp::Increment(by, overflow) => field.fit(old + i128::from(by), overflow),
+        };
+        if let Some(new) = new.filter(|new| grows || *new != old) {
+            overlay.set(&field, new);
+            event = Some(KeyEvent::Setbit);
+        }
+        let reply = match op {
+            FieldOp::Get => Some(old),
+            FieldOp::Set(..) => new.and(Some(old)),
+            FieldOp::Increment(..) => new,
+        };
+        replies.push(reply.map_or(Reply::Nil, Reply::count));
+    }
+    overlay.record(db, &key, event)?;
+    Ok(Reply::Array(replies))
+}

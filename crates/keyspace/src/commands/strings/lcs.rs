@@ -1,0 +1,87 @@
+//! `LCS`: the longest common subsequence of two strings, by dynamic programming (Wagner and
+//! Fischer, 1974).
+
+use std::mem;
+
+use crate::Keyspace;
+use crate::redis::args::Args;
+use crate::redis::budget::Budget;
+use crate::redis::error::{CommandError, Result};
+use crate::redis::reply::Reply;
+
+/// Consecutive bytes that both strings have: where they start in each, and their number.
+struct Match {
+    starts: [usize; 2],
+    len: usize,
+}
+
+/// `LCS key key [LEN | IDX] [MINMATCHLEN length] [WITHMATCHLEN]`
+pub(crate) fn lcs(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
+    let mut string = || match db.string(&args.key()?) {
+        Err(error) if error == CommandError::wrong_type() => {
+            Err(CommandError::error("The specified keys must contain string values"))
+        }
+        string => Ok(string?.cloned().unwrap_or_default()),
+    };
+    let (one, other) = (string()?, string()?);
+    let (mut flags, mut len_min) = ([false; 3], 0);
+    while !args.is_empty() {
+        match ["len", "idx", "withmatchlen"].iter().position(|name| args.option(name)) {
+            Some(flag) => flags[flag] = true,
+            None if args.option("minmatchlen") => len_min = args.integer()?.try_into().unwrap_or(0),
+            None => return Err(CommandError::syntax()),
+        }
+    }
+    let [only_len, indexes, with_len] = flags;
+    if only_len && indexes {
+        let text = "If you want both the length and indexes, please just use IDX.";
+        return Err(CommandError::error(text));
+    }
+    let matches = matches(&db.budget, &one, &other)?;
+    let len = Reply::count(matches.iter().map(|it| it.len).sum::<usize>());
+    if only_len {
+        return Ok(len);
+    }
+    if !indexes {
+        let common = matches.iter().rev().flat_map(|it| &one[it.starts[0]..][..it.len]);
+        return db.budget.bulk(&common.copied().collect::<Vec<_>>());
+    }
+    let shown = matches.iter().filter(|it| it.len >= len_min).map(|Match { starts, len }| {
+        db.budget.reserve(8 * size_of::<Reply>())?;
+        let ranges = starts.map(|at| Reply::Array([at, at + len - 1].map(Reply::count).into()));
+        Ok(Reply::Array(ranges.into_iter().chain(with_len.then(|| Reply::count(*len))).collect()))
+    });
+    let shown = Reply::Array(shown.collect::<Result<_>>()?);
+    Ok(Reply::Map(vec![(Reply::bulk("matches"), shown), (Reply::bulk("len"), len)]))
+}
+
+/// The matches, the last one first. The table keeps only a bit for each pair of prefixes: whether
+/// the first of them loses its last byte.
+fn matches(budget: &Budget, one: &[u8], other: &[u8]) -> Result<Vec<Match>> {
+    let row_bytes = other.len().div_ceil(8);
+    let table_bytes = one.len().saturating_mul(row_bytes);
+    budget.reserve(table_bytes.saturating_add(2 * size_of::<u32>() * other.len()))?;
+    let mut shortens_one = vec![0_u8; table_bytes];
+    let [mut above, mut lengths] = [(); 2].map(|()| vec![0_u32; other.len() + 1]);
+    for (row, a) in shortens_one.chunks_mut(row_bytes.max(1)).zip(one) {
+        budget.step(other.len() * 16)?;
+        for (j, b) in other.iter().enumerate() {
+            row[j / 8] |= u8::from(above[j + 1] > lengths[j]) << (j % 8);
+            lengths[j + 1] = if a == b { above[j] + 1 } else { above[j + 1].max(lengths[j]) };
+        }
+        mem::swap(&mut above, &mut lengths);
+    }
+    let (mut matches, mut ends) = (Vec::<Match>::new(), [one.len(), other.len()]);
+    while let [Some(i), Some(j)] = ends.map(|end| end.checked_sub(1)) {
+        if one[i] != other[j] {
+            ends[usize::from(shortens_one[i * row_bytes + j / 8] >> (j % 8) & 1 == 0)] -= 1;
+            continue;
+        }
+        match matches.last_mut().filter(|last| last.starts == ends) {
+            Some(last) => *last = Match { starts: [i, j], len: last.len + 1 },
+            None => matches.push(Match { starts: [i, j], len: 1 }),
+        }
+        ends = [i, j];
+    }
+    Ok(matches)
+}

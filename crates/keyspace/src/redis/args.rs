@@ -1,0 +1,119 @@
+//! A cursor over the arguments of a command.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use crate::encoding::number;
+use crate::key::Key;
+use crate::redis::error::{CommandError, Result};
+use crate::redis::names;
+
+/// The arguments of one call. Each method that parses an argument consumes it, and fails with a
+/// syntax error if none is left.
+#[derive(Clone, Copy, Debug)]
+pub struct Args<'a> {
+    /// All arguments, with the command's name at index 0.
+    pub all: &'a [Bytes],
+    /// The database that the client has selected.
+    pub database: u8,
+    rest: &'a [Bytes],
+}
+
+impl<'a> Args<'a> {
+    /// A cursor behind the command's name.
+    pub fn new(all: &'a [Bytes], database: u8) -> Self {
+        Self { all, database, rest: all.get(1..).unwrap_or_default() }
+    }
+
+    /// The command's name in lower case, for error messages.
+    pub fn name(&self) -> String {
+        self.all
+            .first()
+            .map(|name| String::from_utf8_lossy(name).to_lowercase())
+            .unwrap_or_default()
+    }
+
+    /// The arguments that are left, without consuming them.
+    pub fn rest(&self) -> &'a [Bytes] {
+        self.rest
+    }
+
+    /// Whether all arguments are consumed.
+    pub fn is_empty(&self) -> bool {
+        self.rest.is_empty()
+    }
+
+    /// Fails if arguments are left.
+    pub fn end(&self) -> Result<()> {
+        if self.is_empty() { Ok(()) } else { Err(CommandError::syntax()) }
+    }
+
+    /// The next `count` arguments.
+    pub fn take(&mut self, count: usize) -> Result<&'a [Bytes]> {
+        let (taken, rest) = self.rest.split_at_checked(count).ok_or_else(CommandError::syntax)?;
+        self.rest = rest;
+        Ok(taken)
+    }
+
+    /// The next argument. It may be a slice of a large buffer, so copy what is stored.
+    pub fn bytes(&mut self) -> Result<&'a Bytes> {
+        Ok(&self.take(1)?[0])
+    }
+
+    /// The next argument as a key.
+    pub fn key(&mut self) -> Result<Key> {
+        let name = self.bytes()?;
+        self.key_of(name)
+    }
+
+    /// The key with this name in the selected database.
+    pub fn key_of(&self, name: &[u8]) -> Result<Key> {
+        Ok(names::key(self.database, name)?)
+    }
+
+    /// The next `count` arguments as keys.
+    pub fn keys(&mut self, count: usize) -> Result<Vec<Key>> {
+        self.take(count)?.iter().map(|name| self.key_of(name)).collect()
+    }
+
+    /// The next argument as an integer.
+    pub fn integer(&mut self) -> Result<i64> {
+        number::integer(self.bytes()?).ok_or_else(CommandError::not_an_integer)
+    }
+
+    /// The next argument as a floating-point number, which is never `NaN`.
+    pub fn float(&mut self) -> Result<f64> {
+        number::float(self.bytes()?).ok_or_else(CommandError::not_a_float)
+    }
+
+    /// The next argument as the timeout of `BLPOP` and its relatives, in seconds. 0 becomes
+    /// [`Duration::MAX`].
+    pub fn timeout(&mut self) -> Result<Duration> {
+        /// Redis adds the timeout to the current time, in 63 bits of milliseconds.
+        const MILLISECONDS_MAX: f64 = 9.223_37e18;
+        let not_a_float = || CommandError::error("timeout is not a float or out of range");
+        let millis = (number::float(self.bytes()?).ok_or_else(not_a_float)? * 1000.0).ceil();
+        if millis > MILLISECONDS_MAX {
+            return Err(CommandError::error("timeout is out of range"));
+        }
+        if millis < 0.0 {
+            return Err(CommandError::error("timeout is negative"));
+        }
+        Ok(if millis == 0.0 { Duration::MAX } else { Duration::from_secs_f64(millis / 1000.0) })
+    }
+
+    /// Consumes the next argument if it is this option, in any case.
+    pub fn option(&mut self, name: &str) -> bool {
+        let is_next =
+            self.rest.first().is_some_and(|arg| arg.eq_ignore_ascii_case(name.as_bytes()));
+        is_next && self.take(1).is_ok()
+    }
+
+    /// The error for a first argument that names no subcommand.
+    pub fn unknown_subcommand(&self) -> CommandError {
+        let shown = self.all.get(1).map(|arg| String::from_utf8_lossy(&arg[..arg.len().min(128)]));
+        let (shown, name) = (shown.unwrap_or_default(), self.name().to_uppercase());
+        CommandError::error(format!("unknown subcommand '{shown}'. Try {name} HELP."))
+    }
+}

@@ -1,0 +1,114 @@
+//! Why a command fails. The texts are those of Redis, because programs compare them.
+
+use std::fmt::Display;
+
+use serde::{Deserialize, Serialize};
+
+use crate::key::{Key, KeyError};
+use crate::limits::{REPLY_BYTES_MAX, WRITE_BYTES_MAX};
+use crate::redis::reply::Reply;
+use crate::span::Span;
+
+/// The result of a command.
+pub type Result<T, E = CommandError> = std::result::Result<T, E>;
+
+/// Why a command fails.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum CommandError {
+    /// An error reply, with its code. Only this command fails, and a script can catch the error.
+    Refused(String),
+    /// The whole transaction or script is rolled back. Commands must pass this on.
+    Aborted(Abort),
+}
+
+/// Why a transaction or script is rolled back.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, thiserror::Error)]
+pub enum Abort {
+    /// Another transaction has locked the key. The request waits, and is executed again.
+    #[error("ERR a transaction has locked the key")]
+    Locked(Key),
+    /// The key is in another group. The request becomes a cross-shard transaction.
+    #[error("ERR the key belongs to another group")]
+    Foreign(Key),
+    /// Other groups have keys of the span. The request becomes a cross-shard transaction.
+    #[error("ERR some of the keys belong to other groups")]
+    ForeignSpan(Span),
+    /// The leader has not seen this script. The request is sent again with its text.
+    #[error("NOSCRIPT No matching script. Please use EVAL.")]
+    UnknownScript,
+    /// The time of the [budget](crate::redis::budget) is over.
+    #[error("ERR the command or script took too long, and has changed nothing")]
+    Timeout,
+    /// The effects exceed [`WRITE_BYTES_MAX`].
+    #[error("ERR a request can write at most {} MiB; nothing was changed", WRITE_BYTES_MAX >> 20)]
+    WriteLimit,
+    /// The replies exceed [`REPLY_BYTES_MAX`].
+    #[error("ERR a reply can have at most {} MiB; read less at a time", REPLY_BYTES_MAX >> 20)]
+    ReplyLimit,
+    /// Any other reason, as an error reply with its code.
+    #[error("{0}")]
+    Failed(String),
+}
+
+impl CommandError {
+    /// An error with the usual code, `ERR`.
+    pub fn error(text: impl Display) -> Self {
+        Self::Refused(format!("ERR {text}"))
+    }
+
+    /// An option is unknown, or lacks its value.
+    pub fn syntax() -> Self {
+        Self::error("syntax error")
+    }
+
+    /// A call of `command` has too many or too few arguments.
+    pub fn arity(command: &str) -> Self {
+        Self::error(format!("wrong number of arguments for '{command}' command"))
+    }
+
+    /// The key holds another type.
+    pub fn wrong_type() -> Self {
+        Self::Refused("WRONGTYPE Operation against a key holding the wrong kind of value".into())
+    }
+
+    /// An argument or value is not an integer of 64 bits.
+    pub fn not_an_integer() -> Self {
+        Self::error("value is not an integer or out of range")
+    }
+
+    /// An argument or value is not a floating-point number.
+    pub fn not_a_float() -> Self {
+        Self::error("value is not a valid float")
+    }
+
+    /// The command needs a key that doesn't exist.
+    pub fn no_such_key() -> Self {
+        Self::error("no such key")
+    }
+
+    /// The error reply, or the reason to roll back.
+    pub fn into_reply(self) -> Result<Reply, Abort> {
+        match self {
+            Self::Refused(text) => Ok(Reply::Error(text)),
+            Self::Aborted(abort) => Err(abort),
+        }
+    }
+}
+
+impl From<Abort> for CommandError {
+    fn from(abort: Abort) -> Self {
+        Self::Aborted(abort)
+    }
+}
+
+impl From<KeyError> for CommandError {
+    fn from(error: KeyError) -> Self {
+        Self::error(error)
+    }
+}
+
+impl From<CommandError> for Reply {
+    fn from(error: CommandError) -> Self {
+        error.into_reply().unwrap_or_else(|abort| Self::Error(abort.to_string()))
+    }
+}

@@ -1,0 +1,239 @@
+//! The keys of Redis clients, which are any bytes in one of 16 databases, as keys of SageDB, which
+//! are UTF-8.
+//!
+//! A key of database 0 that is UTF-8 stays as it is. What doesn't fit is written with the last 256
+//! characters of Unicode, U+10FF00 to U+10FFFF, which have no meaning:
+//!
+//! - U+10FF80 to U+10FFFF stand for single bytes that are not part of a character. A prefix of a
+//!   key stays a prefix, unless it ends within a character.
+//! - U+10FF01 to U+10FF0F, in front, stand for databases 1 to 15.
+//! - U+10FF00 stands for the empty key.
+//! - U+10FF10 is the key of messages. It never has a value.
+//! - U+10FF11, in front, marks keys that belong to no database: scripts, functions, and the state
+//!   of a migration.
+//! - U+10FF12, in front, marks a [staging key](staging).
+//!
+//! So that names stay unique, a client's own character from this range is written byte by byte,
+//! too.
+
+use std::ops::RangeInclusive;
+
+use bytes::Bytes;
+use xxhash_rust::xxh3::xxh3_64;
+
+use crate::encoding::escaped;
+use crate::encoding::escaped::{escape, escaped};
+use crate::encoding::number::integer;
+use crate::key::{Key, KeyError};
+use crate::redis::error::CommandError;
+use crate::span::Span;
+
+/// The number of databases.
+pub const DATABASES: u8 = 16;
+/// The number of the character in front of keys that belong to no database.
+const INTERNAL: u8 = 0x11;
+/// The beginning of staging keys, and the number of hex digits after it.
+const STAGING: &str = "\u{10FF12}";
+const STAGING_DIGITS: usize = 48;
+
+/// The database that a word names.
+pub fn database(word: &[u8]) -> Result<u8, CommandError> {
+    let number = integer(word).ok_or_else(CommandError::not_an_integer)?;
+    if i32::try_from(number).is_err() {
+        let (min, max) = (i32::MIN, i32::MAX);
+        let text = format!("value is out of range, value must between {min} and {max}");
+        return Err(CommandError::error(text));
+    }
+    let number = u8::try_from(number).ok().filter(|number| *number < DATABASES);
+    number.ok_or_else(|| CommandError::error("DB index is out of range"))
+}
+
+/// The key for a client's key in a database.
+pub fn key(database: u8, name: &[u8]) -> Result<Key, KeyError> {
+    let text = std::str::from_utf8(name).ok().filter(|text| database == 0 && is_plain(text));
+    match text {
+        Some(text) => Key::new(text),
+        None => Key::new(prefix(database, name) + if name.is_empty() { "\u{10FF00}" } else { "" }),
+    }
+}
+
+/// The key of all messages.
+///
+/// # Panics
+/// Never: it is short.
+pub fn messages() -> Key {
+    Key::new("\u{10FF10}").expect("a short text is a key")
+}
+
+/// The key of a stored script, or of a fact about all of them.
+pub fn script(name: &str) -> Key {
+    internal(&format!("script:{name:.64}"))
+}
+
+/// All keys of [`script`].
+pub fn scripts() -> Span {
+    Span::of_prefix(script("").as_bytes())
+}
+
+/// The key with all libraries of functions, in the format of `FUNCTION DUMP`.
+pub fn functions() -> Key {
+    internal("functions")
+}
+
+/// The key that says how far the import from a source is.
+pub fn checkpoint(source: &[u8]) -> Key {
+    internal(&format!("migration:source:{:016x}", xxh3_64(source)))
+}
+
+/// While a group has a key that begins like this, it hides expired values but doesn't remove them,
+/// because an import may yet extend their lives.
+pub fn retention(suffix: &str) -> Key {
+    internal(&format!("migration:retain:{suffix:.64}"))
+}
+
+/// The beginning of the keys of [`checkpoint`] and [`retention`].
+pub fn migration() -> Key {
+    internal("migration:")
+}
+
+/// A key that belongs to no database.
+///
+/// # Panics
+/// If the name is too long for a key.
+pub fn internal(name: &str) -> Key {
+    Key::new(format!("{}{name}", escape(INTERNAL))).expect("a short text is a key")
+}
+
+/// The database of a key; `None` for an [internal](is_internal) one.
+pub fn database_of(key: &Key) -> Option<u8> {
+    match key.as_str().chars().next().and_then(escaped) {
+        Some(number @ ..DATABASES) => Some(number),
+        _ => (!is_internal(key)).then_some(0),
+    }
+}
+
+/// The key in which a restore collects the pages of a collection. Clients don't see it. It belongs
+/// to the group that owns `token`, and `id` stands for the collection.
+///
+/// # Panics
+/// Never: it is short.
+pub fn staging(token: u64, id: u128) -> Key {
+    Key::new(format!("{STAGING}{token:016x}{id:032x}")).expect("a short text is a key")
+}
+
+/// The token in a staging key; `None` for any other key.
+pub fn staging_token(key: &Key) -> Option<u64> {
+    let digits = key.as_str().strip_prefix(STAGING).filter(|it| it.len() == STAGING_DIGITS)?;
+    u64::from_str_radix(digits.get(..16)?, 16).ok()
+}
+
+/// A span that contains all staging keys.
+pub fn staging_keys() -> Span {
+    Span::of_prefix(STAGING.as_bytes())
+}
+
+/// Whether a key belongs to SageDB itself, and not to a client.
+pub fn is_internal(key: &Key) -> bool {
+    key.as_str().starts_with(escape(INTERNAL)) || staging_token(key).is_some()
+}
+
+/// The keys of all databases.
+pub fn all_databases() -> Vec<Span> {
+    all_except(INTERNAL..=INTERNAL)
+}
+
+/// All keys that don't begin with one of these characters.
+fn all_except(numbers: RangeInclusive<u8>) -> Vec<Span> {
+    let [first, after] = [*numbers.start(), numbers.end() + 1].map(|it| escape(it).to_string());
+    vec![Span::new("", &first), Span::new(&after, "")]
+}
+
+fn is_plain(text: &str) -> bool {
+    !text.is_empty() && !text.contains(|character| escaped(character).is_some())
+}
+
+/// The beginning of all keys in a database whose names begin with `name`.
+fn prefix(database: u8, name: &[u8]) -> String {
+    let mut text = String::with_capacity(name.len() + 4);
+    if database > 0 {
+        text.push(escape(database));
+    }
+    escaped::push(name, &mut text);
+    text
+}
+
+/// The database and the name of a key.
+pub fn name(key: &Key) -> (u8, Bytes) {
+    let text = key.as_str();
+    if is_plain(text) {
+        return (0, Bytes::copy_from_slice(text.as_bytes()));
+    }
+    let (mut database, mut name) = (0, Vec::with_capacity(text.len()));
+    for (at, character) in text.char_indices() {
+        match escaped(character) {
+            None => name.extend_from_slice(character.encode_utf8(&mut [0; 4]).as_bytes()),
+            Some(0) => {}
+            Some(number) if at == 0 && number < DATABASES => database = number,
+            Some(byte) => name.push(byte),
+        }
+    }
+    (database, name.into())
+}
+
+/// The keys of a database whose names may begin with `name`, in one or two spans.
+pub fn spans(database: u8, name: &[u8]) -> Vec<Span> {
+    // The name may end within a character.
+    let whole = name.utf8_chunks().next().map_or("", |chunk| chunk.valid());
+    let all = Span::of_prefix(prefix(database, whole.as_bytes()).as_bytes());
+    if database > 0 || !whole.is_empty() {
+        return vec![all];
+    }
+    all_except(1..=INTERNAL)
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::collection::vec;
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn bytes() -> impl Strategy<Value = Vec<u8>> {
+        let parts = prop_oneof![
+            3 => "[a-c]{0,3}".prop_map(String::into_bytes),
+            1 => any::<char>().prop_map(|character| character.to_string().into_bytes()),
+            1 => any::<u8>().prop_map(|number| escape(number).to_string().into_bytes()),
+            2 => vec(any::<u8>(), 0..3),
+        ];
+        vec(parts, 0..4).prop_map(|parts| parts.concat())
+    }
+
+    proptest! {
+        #[test]
+        fn every_name_has_a_key_of_its_own(database in 0..DATABASES, bytes in bytes()) {
+            let key = key(database, &bytes).expect("a key");
+            prop_assert_eq!(name(&key), (database, Bytes::from(bytes)));
+        }
+
+        #[test]
+        fn a_span_has_exactly_the_keys_of_its_database(
+            database in 0..DATABASES, other in 0..DATABASES, bytes in bytes(), cut in 0..9_usize,
+        ) {
+            let key = key(database, &bytes).expect("a key");
+            let prefix = &bytes[..cut.min(bytes.len())];
+            let holds = |database| {
+                spans(database, prefix).iter().filter(|span| span.holds(&key)).count()
+            };
+            prop_assert_eq!(holds(database), 1);
+            if other != database {
+                prop_assert_eq!(spans(other, b"").iter().filter(|it| it.holds(&key)).count(), 0);
+            }
+        }
+    }
+
+    #[test]
+    fn ordinary_keys_stay_as_they_are() {
+        assert_eq!(key(0, "user:é".as_bytes()).expect("a key").as_str(), "user:é");
+        assert_eq!(key(1, b"a\xff").expect("a key").as_str(), "\u{10FF01}a\u{10FFFF}");
+    }
+}

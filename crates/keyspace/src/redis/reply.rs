@@ -1,0 +1,208 @@
+//! Replies, and how the two versions of the protocol write them.
+
+use std::borrow::Cow;
+use std::io::Write;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use crate::encoding::bounded::nested;
+
+/// The version of the protocol that a connection speaks. `HELLO 3` changes it.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub enum Protocol {
+    /// Version 2.
+    #[default]
+    Resp2,
+    /// Version 3.
+    Resp3,
+}
+
+/// The reply to a command, in either version of the protocol.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+pub enum Reply {
+    /// A status, such as `OK`.
+    Status(Cow<'static, str>),
+    /// An error. Its first word is a code, such as `ERR`.
+    Error(String),
+    /// A number.
+    Integer(i64),
+    /// 1 or 0 in RESP2.
+    Boolean(bool),
+    /// A string.
+    Bulk(Bytes),
+    /// No value.
+    Nil,
+    /// No value where there would be an array. In RESP3, it is the same as [`Reply::Nil`].
+    NilArray,
+    /// A list of replies.
+    Array(#[serde(deserialize_with = "nested")] Vec<Reply>),
+    /// An array with names and values in turns in RESP2.
+    Map(#[serde(deserialize_with = "nested")] Vec<(Reply, Reply)>),
+    /// An array of pairs. In RESP2, their halves are in turns.
+    Pairs(#[serde(deserialize_with = "nested")] Vec<(Reply, Reply)>),
+    /// A map. In RESP2, it is an array of pairs.
+    Named(#[serde(deserialize_with = "nested")] Vec<(Reply, Reply)>),
+    /// An array in RESP2.
+    Set(#[serde(deserialize_with = "nested")] Vec<Reply>),
+    /// A message that is not the reply to a command; an array in RESP2.
+    Push(#[serde(deserialize_with = "nested")] Vec<Reply>),
+    /// Text in RESP2.
+    Double(f64),
+    /// Several replies to one command.
+    Several(#[serde(deserialize_with = "nested")] Vec<Reply>),
+}
+
+/// Only a script can return `NaN`, and nothing compares its reply.
+impl Eq for Reply {}
+
+impl Reply {
+    /// The status `OK`.
+    pub const OK: Self = Self::Status(Cow::Borrowed("OK"));
+
+    /// A string.
+    pub fn bulk(text: impl Into<String>) -> Self {
+        Self::Bulk(text.into().into())
+    }
+
+    /// A length or a number of keys.
+    pub fn count(count: impl TryInto<i64>) -> Self {
+        Self::Integer(count.try_into().unwrap_or(i64::MAX))
+    }
+
+    /// The memory of the reply.
+    pub fn held_bytes(&self) -> usize {
+        size_of::<Self>()
+            + match self {
+                Self::Bulk(data) => data.len(),
+                Self::Array(items)
+                | Self::Set(items)
+                | Self::Push(items)
+                | Self::Several(items) => items.iter().map(Self::held_bytes).sum(),
+                Self::Map(pairs) | Self::Pairs(pairs) | Self::Named(pairs) => {
+                    pairs.iter().map(|(name, value)| name.held_bytes() + value.held_bytes()).sum()
+                }
+                Self::Status(text) => text.len(),
+                Self::Error(text) => text.len(),
+                Self::Integer(_)
+                | Self::Boolean(_)
+                | Self::Nil
+                | Self::NilArray
+                | Self::Double(_) => 0,
+            }
+    }
+
+    /// Appends the reply to `out`.
+    pub fn write(&self, protocol: Protocol, out: &mut Vec<u8>) {
+        let is_3 = protocol == Protocol::Resp3;
+        let aggregate = |mark: char, items: &[Self], out: &mut Vec<u8>| {
+            line(out, if is_3 { mark } else { '*' }, items.len());
+            for item in items {
+                item.write(protocol, out);
+            }
+        };
+        let listed = |mark: char, pairs: &[(Self, Self)], are_arrays: bool, out: &mut Vec<u8>| {
+            line(out, mark, pairs.len());
+            for (first, second) in pairs {
+                if are_arrays {
+                    line(out, '*', 2);
+                }
+                first.write(protocol, out);
+                second.write(protocol, out);
+            }
+        };
+        match self {
+            Self::Status(text) => line(out, '+', text),
+            // A line break would end the reply.
+            Self::Error(text) => line(out, '-', text.replace(['\r', '\n'], " ")),
+            Self::Integer(number) => line(out, ':', number),
+            Self::Boolean(is_true) if is_3 => line(out, '#', if *is_true { 't' } else { 'f' }),
+            Self::Boolean(is_true) => line(out, ':', u8::from(*is_true)),
+            Self::Bulk(data) => bulk(out, data),
+            Self::Nil | Self::NilArray if is_3 => out.extend_from_slice(b"_\r\n"),
+            Self::Nil => out.extend_from_slice(b"$-1\r\n"),
+            Self::NilArray => out.extend_from_slice(b"*-1\r\n"),
+            Self::Array(items) => aggregate('*', items, out),
+            Self::Set(items) => aggregate('~', items, out),
+            Self::Push(items) => aggregate('>', items, out),
+            Self::Map(pairs) | Self::Named(pairs) if is_3 => listed('%', pairs, false, out),
+            Self::Pairs(pairs) if is_3 => listed('*', pairs, true, out),
+            Self::Named(pairs) => listed('*', pairs, true, out),
+            Self::Map(pairs) | Self::Pairs(pairs) => {
+                line(out, '*', 2 * pairs.len());
+                for (first, second) in pairs {
+                    first.write(protocol, out);
+                    second.write(protocol, out);
+                }
+            }
+            Self::Several(replies) => replies.iter().for_each(|reply| reply.write(protocol, out)),
+            Self::Double(number) if is_3 => line(out, ',', show_double(*number)),
+            Self::Double(number) => bulk(out, show_double(*number).as_bytes()),
+        }
+    }
+}
+
+/// The shortest text of a number, with an exponent where Redis has one.
+pub fn show_double(number: f64) -> String {
+    /// Redis shows all digits of an integer up to 2^62.
+    const INTEGER_MAX: f64 = 4_611_686_018_427_387_904.0;
+    if number.fract() == 0.0 && number.abs() <= INTEGER_MAX {
+        return format!("{number:.0}");
+    }
+    let text = format!("{number:e}");
+    let Some((mantissa, exponent)) = text.split_once('e') else { return text.to_lowercase() };
+    let exponent: i32 = exponent.parse().unwrap_or(0);
+    // The power of ten of the last digit.
+    let last = mantissa.bytes().filter(u8::is_ascii_digit).fold(exponent + 1, |power, _| power - 1);
+    if (-6..8).contains(&last) || last < 0 && exponent.abs() < 4 {
+        return number.to_string();
+    }
+    format!("{mantissa}e{exponent:+}")
+}
+
+fn line(out: &mut Vec<u8>, mark: char, rest: impl std::fmt::Display) {
+    write!(out, "{mark}{rest}\r\n").expect("memory takes any text");
+}
+
+fn bulk(out: &mut Vec<u8>, data: &[u8]) {
+    line(out, '$', data.len());
+    out.extend_from_slice(data);
+    out.extend_from_slice(b"\r\n");
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn doubles_have_an_exponent_where_redis_has_one() {
+        let plain = ["-0", "1.5", "0.000001", "0.0012345678", "4611686018427387904", "-inf", "nan"];
+        for text in plain.into_iter().chain(["1e-7", "1.2345e-4", "1e+19", "1.23451234567e+4"]) {
+            assert_eq!(show_double(text.parse().expect("a number")), text);
+        }
+    }
+
+    #[test]
+    fn both_versions_of_the_protocol_are_written() {
+        let bulk = |text: &str| Reply::bulk(text);
+        for (reply, resp2, resp3) in [
+            (Reply::OK, "+OK\r\n", "+OK\r\n"),
+            (Reply::Error("ERR a\r\nb".into()), "-ERR a  b\r\n", "-ERR a  b\r\n"),
+            (Reply::Nil, "$-1\r\n", "_\r\n"),
+            (Reply::NilArray, "*-1\r\n", "_\r\n"),
+            (Reply::Double(1.5), "$3\r\n1.5\r\n", ",1.5\r\n"),
+            (
+                Reply::Map(vec![(bulk("a"), Reply::Integer(-1))]),
+                "*2\r\n$1\r\na\r\n:-1\r\n",
+                "%1\r\n$1\r\na\r\n:-1\r\n",
+            ),
+            (Reply::Push(vec![bulk("")]), "*1\r\n$0\r\n\r\n", ">1\r\n$0\r\n\r\n"),
+        ] {
+            for (protocol, expected) in [(Protocol::Resp2, resp2), (Protocol::Resp3, resp3)] {
+                let mut out = Vec::new();
+                reply.write(protocol, &mut out);
+                assert_eq!(String::from_utf8_lossy(&out), expected, "{reply:?}");
+            }
+        }
+    }
+}

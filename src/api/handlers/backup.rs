@@ -1,0 +1,264 @@
+//! `/backup` and `/restore`: streams all keys as lines of JSON, and writes such lines.
+//!
+//! Each group sends its keys from one frozen state, and this process puts their lines into one
+//! stream. The keys of one group are in order; those of several groups alternate.
+
+use std::collections::VecDeque;
+use std::io;
+use std::sync::{Arc, LazyLock};
+
+use axum::body::{Body, Bytes};
+use axum::http::{Method, StatusCode};
+use axum::response::Response;
+use futures::stream::try_unfold;
+use keyspace::collections::Page;
+use serde::Serialize;
+use tokio::task::yield_now;
+use tokio::time::{sleep, timeout};
+use tokio_util::sync::CancellationToken;
+
+use crate::api::body;
+use crate::api::handlers::txn::check_ops;
+use crate::api::query::Call;
+use crate::api::response::{json, no_body, plain, set_index, to_json};
+use crate::api::sender::{acquire, log_change};
+use crate::api::state::{Api, ask};
+use crate::backend::{GroupBackup, Kv};
+use crate::backend::{Permit, Pool, RECEIVED};
+use crate::types::backup::{BACKUP_FORMAT, BackupFooter, BackupHeader, GroupState, parse_line};
+use crate::types::clock::{Clock, SystemClock};
+use crate::types::command::ClientWrite;
+use crate::types::consistency::GroupIndex;
+use crate::types::deadline::Deadline;
+use crate::types::error::{Error, WriteOutcome};
+use crate::types::hash::Checksum;
+use crate::types::http::{CONTENT_LINES, RestoredBody};
+use crate::types::item::Version;
+use crate::types::limits::{
+    RESTORED_VERSION_MAX, ROUTE_PAUSE_MAX, STALL_TIMEOUT, TXN_BODY_BYTES_MAX, TXN_OPS_MAX,
+    WRITE_BYTES_MAX,
+};
+use crate::types::scan::Span;
+use crate::types::txn::{Op, OpError, OpResult};
+use crate::types::write::{Merge, Write};
+use crate::users::Right;
+
+/// The most backups that this process sends at a time. Further ones get `503`.
+const BACKUPS_MAX: usize = 4;
+/// How often a backup is started, at most.
+const START_ATTEMPTS_MAX: u32 = 4;
+/// The room for the key of a line and its other fields, in bytes.
+const HEAD_BYTES_MAX: usize = 64 * 1024;
+
+static BACKUPS: LazyLock<Pool> =
+    LazyLock::new(|| Pool::new("the list of backups in progress", BACKUPS_MAX));
+
+pub(crate) async fn backup<K: Kv>(api: Arc<Api<K>>, call: Call) -> Result<Response, Error> {
+    let span = Span::of_prefix(call.query.bound("prefix")?.as_bytes());
+    let kv = api.allow(|user| user.check_span(Right::Read, &span))?;
+    let permit = acquire(&BACKUPS, 1)?;
+    let groups = ask(call.query.deadline, |deadline| start(&*kv, &span, deadline)).await?;
+    let states = groups.iter().map(|group| &group.start.state);
+    let at = |state: &GroupState| GroupIndex { group: (*state.name).into(), index: state.index };
+    let at: Vec<GroupIndex> = states.map(at).collect();
+    let body = if call.request.method() == Method::HEAD {
+        no_body()
+    } else {
+        let file = File::new(groups, api.options.stopping.clone(), permit);
+        Body::from_stream(try_unfold(file, File::next))
+    };
+    let mut response = plain(StatusCode::OK, CONTENT_LINES, body);
+    set_index(response.headers_mut(), &at);
+    Ok(response)
+}
+
+/// Starts a backup. Tries again if a leader is replaced meanwhile, or if keys move.
+async fn start<K: Kv>(kv: &K, span: &Span, deadline: Deadline) -> Result<Vec<GroupBackup>, Error> {
+    for _ in 1..START_ATTEMPTS_MAX {
+        match kv.back_up(span.clone(), deadline).await {
+            Err(Error::Unavailable { .. }) if deadline.left() > ROUTE_PAUSE_MAX => {}
+            started => return started,
+        }
+        // Writers go on meanwhile.
+        sleep(ROUTE_PAUSE_MAX).await;
+    }
+    kv.back_up(span.clone(), deadline).await
+}
+
+/// A backup on its way to a client.
+struct File {
+    header: Option<BackupHeader>,
+    groups: VecDeque<GroupBackup>,
+    keys: u64,
+    /// The hash of everything sent so far; `None` after the last line.
+    digest: Option<Checksum>,
+    stopping: CancellationToken,
+    _permit: Permit,
+}
+
+impl File {
+    fn new(groups: Vec<GroupBackup>, stopping: CancellationToken, permit: Permit) -> Self {
+        let header = BackupHeader {
+            format: BACKUP_FORMAT.to_owned(),
+            cluster: groups.first().and_then(|group| group.start.cluster),
+            ts: SystemClock.now_ms(),
+            groups: groups.iter().map(|group| group.start.state.clone()).collect(),
+        };
+        let keys = header.groups.iter().map(|group| group.keys).sum();
+        let (groups, digest) = (groups.into(), Some(Checksum::default()));
+        Self { header: Some(header), groups, keys, digest, stopping, _permit: permit }
+    }
+
+    /// The next part of the file. After an error the client gets no footer, so that it can't take
+    /// the backup for a complete one.
+    async fn next(mut self) -> io::Result<Option<(Bytes, Self)>> {
+        let Some(digest) = &mut self.digest else { return Ok(None) };
+        let part = if let Some(header) = self.header.take() {
+            line(&header)
+        } else if let Some(lines) = next_lines(&mut self.groups, &self.stopping).await? {
+            // Otherwise, a client that reads fast would keep this thread from other requests.
+            yield_now().await;
+            lines
+        } else {
+            let sha256 = digest.hex();
+            self.digest = None;
+            return Ok(Some((line(&BackupFooter { keys: self.keys, sha256 }), self)));
+        };
+        digest.update(&part);
+        Ok(Some((part, self)))
+    }
+}
+
+fn line(body: &impl Serialize) -> Bytes {
+    let mut line = to_json(body);
+    line.push(b'\n');
+    line.into()
+}
+
+/// The next lines of a group. The groups take turns, each with whole lines.
+async fn next_lines(
+    groups: &mut VecDeque<GroupBackup>,
+    stopping: &CancellationToken,
+) -> io::Result<Option<Bytes>> {
+    while let Some(group) = groups.front_mut() {
+        let next = tokio::select! {
+            biased;
+            next = timeout(STALL_TIMEOUT, group.stream.1.next()) => next.unwrap_or_else(|late| Err(late.into())),
+            () = stopping.cancelled() => Err(io::Error::other("this server is stopping")),
+        };
+        match next {
+            Ok(Some(lines)) => {
+                if lines.ends_with(b"\n") {
+                    groups.rotate_left(1);
+                }
+                return Ok(Some(lines));
+            }
+            Ok(None) => drop(groups.pop_front()),
+            Err(error) => {
+                tracing::warn!(%error, group = group.start.state.name, "a backup was interrupted");
+                return Err(error);
+            }
+        }
+    }
+    Ok(None)
+}
+
+/// The highest version of any key that was deleted before a backup with this header.
+fn versions_of(header: &[u8]) -> Result<Version, Error> {
+    let header: BackupHeader =
+        serde_json::from_slice(header).map_err(|error| Error::InvalidJson(error.to_string()))?;
+    let floors = header.groups.iter().map(|group| group.version_floor);
+    Ok(floors.max().unwrap_or_default().min(RESTORED_VERSION_MAX))
+}
+
+/// The lines of a request.
+struct Parsed {
+    ops: Vec<Op>,
+    /// The version in the backup's header, if that is one of the lines.
+    versions: Option<Version>,
+}
+
+fn parse(lines: &[u8], merge: Merge, max_value_bytes: usize) -> Result<Parsed, Error> {
+    let mut parsed = Parsed { ops: Vec::new(), versions: None };
+    for (number, line) in lines.split(|byte| *byte == b'\n').enumerate() {
+        if line.starts_with(br#"{"format":"#) {
+            parsed.versions = Some(versions_of(line)?);
+        } else if !line.is_empty() && !line.starts_with(br#"{"keys":"#) {
+            let (key, restored) = parse_line(line, max_value_bytes)
+                .map_err(|error| Error::BadRequest(format!("line {}: {error}", number + 1)))?;
+            let write = Write::Restore { restored: Box::new(restored), merge };
+            parsed.ops.push(Op::write(key, write));
+        }
+        if parsed.ops.len() > TXN_OPS_MAX {
+            return Err(Error::BadRequest(format!("more than {TXN_OPS_MAX} keys")));
+        }
+    }
+    // All keys of a group share one log entry. A single one may be as large as any value.
+    if parsed.ops.len() > 1 && lines.len() > TXN_BODY_BYTES_MAX {
+        return Err(Error::ValueTooLarge { max: TXN_BODY_BYTES_MAX as u64 });
+    }
+    Ok(parsed)
+}
+
+/// Whether an operation restores a whole value, or the last page of one.
+fn ends_key(op: &Op) -> bool {
+    let Op::Write { write: Write::Restore { restored, .. }, .. } = op else { return true };
+    restored.page.is_none_or(Page::is_last)
+}
+
+/// An error after which these keys may have been written.
+fn after(restored: &RestoredBody, error: Error) -> Error {
+    match restored.restored {
+        0 => error,
+        keys => error.after(&format!("{keys} keys were written")),
+    }
+}
+
+pub(crate) async fn restore<K: Kv>(api: Arc<Api<K>>, call: Call) -> Result<Response, Error> {
+    let (merge, deadline) = (call.query.merge()?, call.query.deadline);
+    let _permit = acquire(&api.requests, 1)?;
+    let max_value_bytes = api.options.max_value_bytes;
+    // JSON may need six bytes for one byte of a text, as in `\u0000`.
+    let max = 6 * WRITE_BYTES_MAX + HEAD_BYTES_MAX;
+    let read = body::read(call.request.into_body(), max, &RECEIVED, deadline).await?;
+    let Parsed { ops, versions } = parse(&read.data, merge, max_value_bytes)?;
+    let kv = api.allow(|user| {
+        if versions.is_some() {
+            // This raises the versions of all keys.
+            user.check_span(Right::Admin, &Span::default())?;
+        }
+        check_ops(user, &ops)
+    })?;
+    let mut restored = RestoredBody { ok: true, ..RestoredBody::default() };
+    let mut at = Vec::new();
+    if !ops.is_empty() {
+        let ends_key: Vec<bool> = ops.iter().map(ends_key).collect();
+        let batched = ask(deadline, |deadline| kv.batch(ops, None, deadline)).await?;
+        at = batched.at;
+        let mut failed: Option<Error> = None;
+        for (result, ends_key) in batched.results.into_iter().zip(ends_key) {
+            match result.map(|done| done.result) {
+                Ok(OpResult::Failed(error)) if error != OpError::Expired => {
+                    failed = failed.or(Some(Error::BadRequest(error.to_string())));
+                }
+                Ok(_) if !ends_key => {}
+                Ok(OpResult::Written(written)) if written.existed => restored.kept += 1,
+                Ok(OpResult::Failed(_)) => restored.expired += 1,
+                Ok(_) => restored.restored += 1,
+                // An unknown outcome of one key makes the whole outcome unknown.
+                Err(error) if error.outcome() == WriteOutcome::Unknown => failed = Some(error),
+                Err(error) => failed = failed.or(Some(error)),
+            }
+        }
+        failed.map_or(Ok(()), |error| Err(after(&restored, error)))?;
+    }
+    // This comes last, because it would raise the versions of the restored keys, too.
+    if let Some(raise) = versions.map(ClientWrite::RaiseVersions) {
+        log_change("many keys", &raise);
+        let raised = ask(deadline, |deadline| kv.write_all(raise, deadline)).await;
+        raised.map_err(|error| after(&restored, error))?;
+    }
+    let mut response = json(StatusCode::OK, &restored);
+    set_index(response.headers_mut(), &at);
+    Ok(response)
+}

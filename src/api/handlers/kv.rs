@@ -1,0 +1,223 @@
+//! `/kv`, `/kv/touch` and `/kv/incr`: reads and writes of one key.
+
+use std::slice;
+use std::sync::Arc;
+
+use axum::http::header::X_CONTENT_TYPE_OPTIONS;
+use axum::http::{HeaderValue, StatusCode};
+use axum::response::Response;
+
+use crate::api::body;
+use crate::api::headers::{condition, if_none_match, min_indexes, value_kind};
+use crate::api::query::Call;
+use crate::api::response::{empty, json, plain, set_etag, set_index, set_lag, write_body};
+use crate::api::sender::{acquire, idempotency_key};
+use crate::api::state::{Api, ask};
+use crate::backend::Kv;
+use crate::backend::{Permit, RECEIVED};
+use crate::types::command::ClientWrite;
+use crate::types::consistency::GroupIndex;
+use crate::types::deadline::Deadline;
+use crate::types::error::{Decline, Error};
+use crate::types::escaped;
+use crate::types::http::{
+    CONTENT_BYTES, CONTENT_JSON, CONTENT_TEXT, GetBody, HEADER_EXPIRES, HEADER_PAGE, HEADER_TS,
+    HEADER_TYPE, WriteBody,
+};
+use crate::types::item::Item;
+use crate::types::key::Key;
+use crate::types::kv::{KvReply, KvRequest};
+use crate::types::limits::SCAN_LIMIT_MAX;
+use crate::types::output::Output;
+use crate::types::txn::{Op, OpResult, Txn};
+use crate::types::value::{Value, ValueKind};
+use crate::types::write::{Condition, KeyWrite, Write};
+use crate::types::write_id::WriteId;
+use crate::users::Right;
+use keyspace::collections::{Page, Score};
+
+/// A write of one key, without the change itself.
+struct KeyWriteRequest<'a, K> {
+    kv: &'a K,
+    key: Key,
+    condition: Option<Condition>,
+    write_id: Option<WriteId>,
+    deadline: Deadline,
+    _permit: Permit,
+}
+
+impl<'a, K: Kv> KeyWriteRequest<'a, K> {
+    fn of(api: &'a Api<K>, call: &Call) -> Result<Self, Error> {
+        let (key, headers) = (call.query.key()?, call.request.headers());
+        Ok(Self {
+            kv: api.allow(|user| user.check_key(Right::Write, &key))?,
+            key,
+            condition: condition(headers)?,
+            write_id: idempotency_key(headers)?,
+            deadline: call.query.deadline,
+            _permit: acquire(&api.requests, 1)?,
+        })
+    }
+
+    async fn write(self, write: Write) -> Result<Response, Error> {
+        let deletes = matches!(write, Write::Delete);
+        let (at, body) = self.call(write, deletes).await?;
+        Ok(written(&at, &body))
+    }
+
+    /// Adds to the score of a member of a sorted set.
+    async fn add_to_score(self, member: &str, by: Score) -> Result<Response, Error> {
+        let member = escaped::to_bytes(member).into();
+        let (at, body) = self.call(Write::AddScore { member, by }, false).await?;
+        Ok(written(&at, &body))
+    }
+
+    async fn call(self, write: Write, deletes: bool) -> Result<(GroupIndex, WriteBody), Error> {
+        let Self { kv, key, condition, write_id, deadline, _permit } = self;
+        let write = ClientWrite::Key(KeyWrite { key, condition, write });
+        let request = KvRequest::Write { write, write_id };
+        let reply = ask(deadline, |deadline| kv.call(&request, deadline)).await?;
+        let KvReply::Written { at, ts, output: Output::Written(key), acks } = reply else {
+            return Err(unexpected(&reply));
+        };
+        Ok((at, write_body(ts, acks, key, deletes)))
+    }
+}
+
+/// The response to a write. A delete leaves no value that an `ETag` could name.
+fn written(at: &GroupIndex, body: &WriteBody) -> Response {
+    let mut response = json(StatusCode::OK, body);
+    set_index(response.headers_mut(), slice::from_ref(at));
+    if body.existed.is_none() {
+        set_etag(response.headers_mut(), body.version);
+    }
+    response
+}
+
+pub(crate) async fn put<K: Kv>(api: Arc<Api<K>>, call: Call) -> Result<Response, Error> {
+    let (ttl_ms, kind) = (call.query.ttl_ms()?, value_kind(call.request.headers())?);
+    let target = KeyWriteRequest::of(&api, &call)?;
+    let max = api.options.max_value_bytes;
+    let body = body::read(call.request.into_body(), max, &RECEIVED, target.deadline).await?;
+    let value = Value::new(kind, body.data)?;
+    target.write(Write::Put { value, lifetime: ttl_ms.into() }).await
+}
+
+pub(crate) async fn touch<K: Kv>(api: Arc<Api<K>>, call: Call) -> Result<Response, Error> {
+    let write = Write::Touch { lifetime: call.query.new_ttl_ms()?.into() };
+    KeyWriteRequest::of(&api, &call)?.write(write).await
+}
+
+pub(crate) async fn incr<K: Kv>(api: Arc<Api<K>>, call: Call) -> Result<Response, Error> {
+    if let Some(member) = call.query.text("member") {
+        if call.query.has("ttl") {
+            return Err(invalid("ttl", "not possible with `member`; use /kv/touch"));
+        }
+        let by = call.query.number("by")?.unwrap_or(1.0);
+        let by = Score::new(by).filter(|by| by.get().is_finite());
+        let by = by.ok_or_else(|| invalid("by", "expected a finite number"))?;
+        return KeyWriteRequest::of(&api, &call)?.add_to_score(member, by).await;
+    }
+    let by = call.query.number("by")?.unwrap_or(1);
+    let write = Write::Add { by, ttl_ms: call.query.ttl_ms()? };
+    KeyWriteRequest::of(&api, &call)?.write(write).await
+}
+
+pub(crate) async fn delete<K: Kv>(api: Arc<Api<K>>, call: Call) -> Result<Response, Error> {
+    KeyWriteRequest::of(&api, &call)?.write(Write::Delete).await
+}
+
+pub(crate) async fn get<K: Kv>(api: Arc<Api<K>>, call: Call) -> Result<Response, Error> {
+    let (query, headers) = (&call.query, call.request.headers());
+    let (key, raw, consistency) = (query.key()?, query.flag("raw")?, query.consistency()?);
+    let known = if_none_match(headers)?;
+    let kv = api.allow(|user| user.check_key(Right::Read, &key))?;
+    let from = query.number("from")?.unwrap_or(0);
+    if let Some(count) = query.number("top")? {
+        if from > 0 {
+            return Err(invalid("from", "not possible together with top"));
+        }
+        return top(&api, kv, (key, count), query.deadline).await;
+    }
+    let get = KvRequest::Get { key, consistency, at_least: min_indexes(headers)?, from };
+    let _permit = acquire(&api.requests, 1)?;
+    let reply = ask(query.deadline, |deadline| kv.call(&get, deadline)).await?;
+    let KvReply::Read(read) = reply else { return Err(unexpected(&reply)) };
+    let is_known = |item: &Item| known.as_ref().is_some_and(|it| it.holds(Some(item.version)));
+    let mut response = match &read.item {
+        None => plain(StatusCode::NOT_FOUND, CONTENT_JSON, GetBody::NOT_FOUND),
+        Some(item) if is_known(item) => empty(StatusCode::NOT_MODIFIED),
+        Some(item) if raw => raw_value(item, read.page),
+        Some(item) => plain(StatusCode::OK, CONTENT_JSON, GetBody::render(item, read.page)),
+    };
+    let headers = response.headers_mut();
+    set_index(headers, slice::from_ref(&read.at));
+    if let Some(item) = &read.item {
+        set_etag(headers, item.version);
+        // A touch changes no version. Other bodies contain the time.
+        if let Some(expires) = item.expires.at().filter(|_| raw || is_known(item)) {
+            headers.insert(&HEADER_EXPIRES, expires.into());
+        }
+    }
+    set_lag(headers, consistency, read.lag_ms);
+    Ok(response)
+}
+
+/// The members of a sorted set with the highest scores.
+async fn top<K: Kv>(
+    api: &Api<K>,
+    kv: &K,
+    (key, count): (Key, u32),
+    deadline: Deadline,
+) -> Result<Response, Error> {
+    if !(1..=SCAN_LIMIT_MAX).contains(&count) {
+        return Err(invalid("top", &format!("out of range; 1 to {SCAN_LIMIT_MAX}")));
+    }
+    let _permit = acquire(&api.requests, 1)?;
+    let request = Txn::Batch { ops: vec![Op::Top { key, count }] }.into();
+    let reply = ask(deadline, |deadline| kv.call(&request, deadline)).await?;
+    let KvReply::Written { at, output: Output::Txn(outcome), .. } = &reply else {
+        return Err(unexpected(&reply));
+    };
+    let mut response = match &outcome.results[..] {
+        [OpResult::Failed(error)] => {
+            return Err(Decline::Impossible((*error).into()).at(at.clone()));
+        }
+        [OpResult::Read(Some(item))] => {
+            let mut response = plain(StatusCode::OK, CONTENT_JSON, GetBody::render(item, None));
+            set_etag(response.headers_mut(), item.version);
+            response
+        }
+        _ => plain(StatusCode::NOT_FOUND, CONTENT_JSON, GetBody::NOT_FOUND),
+    };
+    set_index(response.headers_mut(), slice::from_ref(at));
+    Ok(response)
+}
+
+fn invalid(name: &str, reason: &str) -> Error {
+    Error::InvalidParameter { name: name.into(), reason: reason.into() }
+}
+
+/// The bare value with its content type. Browsers must not guess another.
+fn raw_value(item: &Item, page: Option<Page>) -> Response {
+    let content_type = match item.value.kind {
+        ValueKind::Text => CONTENT_TEXT,
+        ValueKind::Json | ValueKind::Collection => CONTENT_JSON,
+        ValueKind::Bytes => CONTENT_BYTES,
+    };
+    let mut response = plain(StatusCode::OK, content_type, item.value.content());
+    let headers = response.headers_mut();
+    headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
+    headers.insert(&HEADER_TS, item.ts.into());
+    if let Some(elements) = item.value.as_collection() {
+        headers.insert(&HEADER_TYPE, HeaderValue::from_static(elements.kind().name()));
+    }
+    if let Some(Page { from, to, of }) = page {
+        headers.extend(format!("{from}-{to}/{of}").parse().map(|it| (HEADER_PAGE.clone(), it)));
+    }
+    response
+}
+
+pub(crate) fn unexpected(reply: &KvReply) -> Error {
+    Error::outcome_unknown(format!("unexpected reply {reply:?}"))
+}

@@ -1,0 +1,58 @@
+//! `/members`: lists and changes the members of the groups.
+
+use std::sync::Arc;
+
+use axum::http::StatusCode;
+use axum::response::Response;
+
+use crate::api::error::invalid;
+use crate::api::query::{Call, Query};
+use crate::api::response::json;
+use crate::api::sender::{acquire, log_change};
+use crate::api::state::{Api, ask};
+use crate::backend::Kv;
+use crate::types::error::Error;
+use crate::types::members::{ChangeBody, MemberChange, MembersBody};
+use crate::types::scan::Span;
+use crate::types::url::base_url;
+use crate::users::Right;
+
+pub(crate) async fn list<K: Kv>(api: Arc<Api<K>>, call: Call) -> Result<Response, Error> {
+    let _permit = acquire(&api.requests, 1)?;
+    let kv = api.allow(|_any| Ok(()))?;
+    let members = ask(call.query.deadline, |deadline| kv.members(deadline)).await?;
+    Ok(json(StatusCode::OK, &MembersBody { members }))
+}
+
+pub(crate) async fn change<K: Kv>(api: Arc<Api<K>>, call: Call) -> Result<Response, Error> {
+    let change = parse(&call.query)?;
+    let group = call.query.text("group").map(str::to_owned);
+    let kv = api.allow(|user| user.check_span(Right::Admin, &Span::default()))?;
+    let _permit = acquire(&api.requests, 1)?;
+    log_change("the members", &change);
+    let changing = ask(call.query.deadline, |deadline| kv.change_members(change, group, deadline));
+    let groups = changing.await?;
+    let done = groups.iter().all(|group| group.waiting.is_none());
+    Ok(json(StatusCode::OK, &ChangeBody { done, groups }))
+}
+
+fn parse(query: &Query) -> Result<MemberChange, Error> {
+    let url = |name| {
+        let url = query.text(name).map(base_url).transpose();
+        url.map_err(|error| invalid(name, error.to_string()))
+    };
+    let (add, remove, lead) = (url("add")?, url("remove")?, url("lead")?);
+    let force = query.flag("force")?;
+    match (add, remove, lead, query.flag("finalize")?) {
+        (None, None, None, true) => Ok(MemberChange::Finalize),
+        (None, None, Some(leader), false) => Ok(MemberChange::Lead(leader)),
+        (add, remove, None, false) if add != remove => {
+            Ok(MemberChange::Voters { add, remove, force })
+        }
+        _ => Err(Error::BadRequest(
+            "name the replica to add, the one to remove, or both; or the one to lead; or send \
+             finalize=true"
+                .into(),
+        )),
+    }
+}

@@ -1,0 +1,44 @@
+//! `GET /metrics`: what the server, its HTTP API and its store measure; and `GET /metrics/targets`:
+//! where Prometheus finds the metrics of all processes.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use axum::http::StatusCode;
+use axum::response::Response;
+
+use crate::api::query::Call;
+use crate::api::response::{json, plain};
+use crate::api::state::Api;
+use crate::backend::{CoordinatorApi, Kv};
+use crate::metrics::{Measured, Report};
+use crate::types::error::Error;
+use crate::types::http::{CONTENT_METRICS, PATH_METRICS, Target, TargetLabels, TargetsBody};
+use crate::types::url::{node_of, path_of};
+
+pub(crate) async fn metrics<K: Kv>(api: Arc<Api<K>>, _: Call) -> Result<Response, Error> {
+    let (kv, mut report) = (api.allow(|_any| Ok(()))?, Report::default());
+    report.gauge("sage_ready", "Whether requests can succeed", u64::from(kv.ready().ready));
+    api.report(&mut report);
+    api.options.server.report(&mut report);
+    kv.report(&mut report);
+    Ok(plain(StatusCode::OK, CONTENT_METRICS, report.text()))
+}
+
+pub(crate) async fn targets<C: CoordinatorApi>(
+    api: Arc<Api<C>>,
+    _: Call,
+) -> Result<Response, Error> {
+    let replicas = api.allow(|_any| Ok(()))?.replicas()?;
+    let urls: BTreeSet<&str> = replicas.iter().flat_map(|url| [node_of(url), url]).collect();
+    let body = TargetsBody(urls.into_iter().filter_map(target).collect());
+    Ok(json(StatusCode::OK, &body))
+}
+
+fn target(url: &str) -> Option<Target> {
+    let (scheme, instance) = url.split_once("://")?;
+    let host = instance.strip_suffix(path_of(url))?;
+    let path = format!("{}{PATH_METRICS}", path_of(url));
+    let labels = TargetLabels { scheme: scheme.to_owned(), path, instance: instance.to_owned() };
+    Some(Target { targets: [host.to_owned()], labels })
+}

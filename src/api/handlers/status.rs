@@ -1,0 +1,69 @@
+//! `/`, `/health`, `/ready`, `/status`, `/stats`, `/route` and `/cluster`: the state of the process
+//! and its cluster.
+
+use std::sync::Arc;
+
+use axum::http::StatusCode;
+use axum::response::Response;
+
+use crate::api::query::Call;
+use crate::api::response::json;
+use crate::api::sender::acquire;
+use crate::api::state::{Api, ask};
+use crate::backend::{CoordinatorApi, Kv, ReplicaApi};
+use crate::types::error::Error;
+use crate::types::http::{HealthBody, IndexBody, PATH_DOCS, PATH_METRICS, PATH_OPENAPI, ReadyBody};
+use crate::types::program;
+
+/// `/` of a replica.
+pub(crate) async fn index(body: Arc<IndexBody>, _: Call) -> Result<Response, Error> {
+    Ok(json(StatusCode::OK, &*body))
+}
+
+/// The body of `/`, which is served below `base`. `status` is the path that shows the state.
+pub(crate) fn index_body(role: &str, base: &str, status: &str) -> IndexBody {
+    let paths = [status, PATH_METRICS, PATH_DOCS, PATH_OPENAPI];
+    let paths = paths.map(|path| format!("{base}{path}")).to_vec();
+    let version = program::version().into();
+    IndexBody { name: "SageDB".into(), version, role: role.into(), paths }
+}
+
+pub(crate) async fn health(role: Arc<String>, _: Call) -> Result<Response, Error> {
+    let (status, version) = ("ok".into(), program::version().into());
+    Ok(json(StatusCode::OK, &HealthBody { status, role: role.to_string(), version }))
+}
+
+pub(crate) async fn ready<K: Kv>(api: Arc<Api<K>>, _: Call) -> Result<Response, Error> {
+    Ok(readiness(&api.ready()))
+}
+
+/// `/ready` of a process that can't serve, for `reason`.
+pub(crate) async fn not_ready(reason: Arc<String>, _: Call) -> Result<Response, Error> {
+    Ok(readiness(&ReadyBody { ready: false, reason: Some(reason.to_string()) }))
+}
+
+fn readiness(body: &ReadyBody) -> Response {
+    let status = if body.ready { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
+    json(status, body)
+}
+
+pub(crate) async fn status<S: ReplicaApi>(api: Arc<Api<S>>, _: Call) -> Result<Response, Error> {
+    Ok(json(StatusCode::OK, &api.allow(|_any| Ok(()))?.status()))
+}
+
+pub(crate) async fn route<C: CoordinatorApi>(
+    api: Arc<Api<C>>,
+    call: Call,
+) -> Result<Response, Error> {
+    let key = call.query.key()?;
+    Ok(json(StatusCode::OK, &api.allow(|_any| Ok(()))?.route(&key)?))
+}
+
+pub(crate) async fn cluster<C: CoordinatorApi>(
+    api: Arc<Api<C>>,
+    call: Call,
+) -> Result<Response, Error> {
+    let _permit = acquire(&api.requests, 1)?;
+    let kv = api.allow(|_any| Ok(()))?;
+    Ok(json(StatusCode::OK, &ask(call.query.deadline, |deadline| kv.cluster(deadline)).await?))
+}

@@ -1,0 +1,170 @@
+//! `/txn` and `/batch`: several operations in one request.
+//!
+//! The result of each operation looks like the response to the same request on its own, with its
+//! status in the body.
+
+use std::sync::Arc;
+
+use axum::http::StatusCode;
+use axum::response::Response;
+use serde::de::DeserializeOwned;
+
+use crate::api::body;
+use crate::api::error::{Access, describe, error_body};
+use crate::api::handlers::kv::unexpected;
+use crate::api::query::Call;
+use crate::api::response::{plain, set_index, to_json, write_body};
+use crate::api::sender::{acquire, idempotency_key};
+use crate::api::state::{Api, ask};
+use crate::backend::Kv;
+use crate::backend::{Permit, RECEIVED};
+use crate::types::command::ClientWrite;
+use crate::types::consistency::GroupIndex;
+use crate::types::deadline::Deadline;
+use crate::types::error::{Decline, Error};
+use crate::types::http::{CONTENT_JSON, GetBody};
+use crate::types::kv::{BatchedOp, KvReply, KvRequest};
+use crate::types::limits::TXN_BODY_BYTES_MAX;
+use crate::types::output::Output;
+use crate::types::txn::{Op, OpResult, Txn};
+use crate::types::txn_body::{BatchBody, Object, TxnBody};
+use crate::types::write::Write;
+use crate::types::write_id::WriteId;
+use crate::users::{Right, User};
+
+/// A request with operations in its body.
+struct Parsed<T> {
+    body: T,
+    write_id: Option<WriteId>,
+    deadline: Deadline,
+    _permits: [Permit; 2],
+}
+
+async fn parse<T: DeserializeOwned, K>(
+    api: &Api<K>,
+    Call { query, request }: Call,
+) -> Result<Parsed<T>, Error> {
+    let (deadline, write_id) = (query.deadline, idempotency_key(request.headers())?);
+    let permit = acquire(&api.requests, 1)?;
+    let body = request.into_body();
+    let read = body::read(body, TXN_BODY_BYTES_MAX, &RECEIVED, deadline).await?;
+    let parsed: Result<Object<T>, _> = serde_json::from_slice(&read.data);
+    let Object(body) = parsed.map_err(|error| Error::InvalidJson(error.to_string()))?;
+    Ok(Parsed { body, write_id, deadline, _permits: [permit, read.permit] })
+}
+
+pub(crate) async fn txn<K: Kv>(api: Arc<Api<K>>, call: Call) -> Result<Response, Error> {
+    let parsed = parse::<TxnBody, K>(&api, call).await?;
+    let txn = parsed.body.parse(api.options.max_value_bytes)?;
+    let kv = api.allow(|user| {
+        // Comparisons reveal values, as reads do.
+        txn.keys().try_for_each(|key| user.check_key(Right::Read, key))?;
+        txn.writes().try_for_each(|(key, _)| user.check_key(Right::Write, key))
+    })?;
+    let writes = !txn.only_reads();
+    let [then, otherwise] = match &txn {
+        Txn::Atomic { then, otherwise, .. } => [OpKind::of(then), OpKind::of(otherwise)],
+        Txn::Batch { ops } => [OpKind::of(ops), Vec::new()],
+    };
+    let request = KvRequest::Write { write: ClientWrite::Txn(txn), write_id: parsed.write_id };
+    let reply = ask(parsed.deadline, |deadline| kv.call(&request, deadline)).await;
+    let reply = reply.map_err(|error| settle(error, writes))?;
+    let KvReply::Written { at, ts, output: Output::Txn(outcome), acks } = reply else {
+        return Err(unexpected(&reply));
+    };
+    let succeeded = outcome.succeeded;
+    let version = at.index;
+    let positions = [vec![at], outcome.elsewhere.clone()].concat();
+    let kinds = if succeeded { then } else { otherwise };
+    let results = render(kinds, BatchedOp::split(outcome, ts, acks).map(Ok));
+    let start = format!(r#"{{"succeeded":{succeeded},"results":["#);
+    let end = format!(r#"],"version":{version}}}"#);
+    Ok(respond([start.as_bytes(), &results, end.as_bytes()].concat(), &positions))
+}
+
+pub(crate) async fn batch<K: Kv>(api: Arc<Api<K>>, call: Call) -> Result<Response, Error> {
+    let parsed = parse::<BatchBody, K>(&api, call).await?;
+    let ops = parsed.body.parse(api.options.max_value_bytes)?;
+    let kv = api.allow(|user| check_ops(user, &ops))?;
+    let (kinds, write_id) =
+        (OpKind::of(&ops), parsed.write_id.map(|write_id| write_id.for_parts_of(&ops)));
+    let writes = kinds.iter().any(|kind| *kind != OpKind::Read);
+    let reply = ask(parsed.deadline, |deadline| kv.batch(ops, write_id, deadline)).await;
+    let batched = reply.map_err(|error| settle(error, writes))?;
+    let results = render(kinds, batched.results.into_iter());
+    Ok(respond([br#"{"results":["#, &results[..], b"]}"].concat(), &batched.at))
+}
+
+/// Whether a user may carry out the operations of a batch.
+pub(crate) fn check_ops(user: &User, ops: &[Op]) -> Result<(), Error> {
+    ops.iter().try_for_each(|op| match op {
+        Op::Get { key } | Op::Top { key, .. } => user.check_key(Right::Read, key),
+        Op::Write { key, .. } => user.check_key(Right::Write, key),
+    })
+}
+
+/// An operation that only reads has no unknown outcome.
+fn settle(error: Error, writes: bool) -> Error {
+    match error {
+        Error::OutcomeUnknown { reason } if !writes => Error::Unavailable { reason },
+        error => error,
+    }
+}
+
+/// What the result of an operation shows depends on this.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum OpKind {
+    Read,
+    /// A put, a touch or an increment.
+    Write,
+    Delete,
+}
+
+impl OpKind {
+    fn of(ops: &[Op]) -> Vec<Self> {
+        let kind = |op: &Op| match op {
+            Op::Get { .. } | Op::Top { .. } => Self::Read,
+            Op::Write { write: Write::Delete, .. } => Self::Delete,
+            Op::Write { .. } => Self::Write,
+        };
+        ops.iter().map(kind).collect()
+    }
+}
+
+/// The results of operations, separated by commas.
+fn render(kinds: Vec<OpKind>, results: impl Iterator<Item = Result<BatchedOp, Error>>) -> Vec<u8> {
+    let mut rendered = Vec::new();
+    for (kind, result) in kinds.into_iter().zip(results) {
+        let access = if kind == OpKind::Read { Access::Read } else { Access::Write };
+        let (status, json) = match result {
+            Ok(BatchedOp { result, ts, acks, now: _ }) => match result {
+                OpResult::Read(Some(item)) => (200, GetBody::render(&item, None)),
+                OpResult::Read(None) => (404, GetBody::NOT_FOUND.into()),
+                OpResult::Written(key) => {
+                    (200, to_json(&write_body(ts, acks, key, kind == OpKind::Delete)))
+                }
+                OpResult::Failed(error) => {
+                    let why = Decline::Impossible(error.into());
+                    let outcome = (access == Access::Write).then(|| why.outcome());
+                    let body = error_body(why.code().as_str(), why.to_string(), outcome);
+                    (why.code().status(), to_json(&body))
+                }
+            },
+            Err(error) => {
+                let error = settle(error, access == Access::Write);
+                (error.status(), to_json(&describe(&error, access)))
+            }
+        };
+        let separator = if rendered.is_empty() { "" } else { "," };
+        rendered.extend_from_slice(format!(r#"{separator}{{"status":{status},"#).as_bytes());
+        // Each body is an object with at least one field: this continues it.
+        rendered.extend_from_slice(&json[1..]);
+    }
+    rendered
+}
+
+fn respond(body: Vec<u8>, at: &[GroupIndex]) -> Response {
+    let mut response = plain(StatusCode::OK, CONTENT_JSON, body);
+    set_index(response.headers_mut(), at);
+    response
+}

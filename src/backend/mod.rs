@@ -1,0 +1,164 @@
+//! The interface between the two client protocols and the store behind them.
+//!
+//! ```text
+//!      api (HTTP)      resp (Redis)
+//!           └─────┬─────┘
+//!            Kv, RedisKv
+//!           ┌─────┴─────┐
+//!      forwarding    coordinator
+//!     (one replica)  (the whole ring)
+//! ```
+//!
+//! The protocols also share their [`Options`], and the [`Pool`]s that bound requests in flight.
+
+mod backup;
+mod counters;
+mod options;
+mod pool;
+
+use std::future::Future;
+use std::sync::Arc;
+
+use keyspace::redis::reply::Reply;
+
+use crate::metrics::Measured;
+use crate::types::command::ClientWrite;
+use crate::types::deadline::Deadline;
+use crate::types::error::Error;
+use crate::types::eviction::MemoryReport;
+use crate::types::http::{ClusterBody, ReadyBody, ReplicaStatus, RouteBody};
+use crate::types::key::Key;
+use crate::types::kv::{Batched, KvReply, KvRequest};
+use crate::types::members::{GroupChange, MemberBody, MemberChange};
+use crate::types::redis::{Client, Unit};
+use crate::types::ring::{RingBody, RingChange};
+use crate::types::scan::{Deleted, Scan, Scanned, Span};
+use crate::types::statistics::ClusterNode;
+use crate::types::txn::Op;
+use crate::types::watch::Watch;
+use crate::types::write_id::WriteId;
+use crate::watch::Watcher;
+
+pub use backup::GroupBackup;
+pub use counters::Counters;
+pub use options::Options;
+pub use pool::Pool;
+pub(crate) use pool::{COUNTED_BYTES_MIN, Permit, RECEIVED, UNSENT};
+
+/// A key-value store: a replica of one group, or a coordinator over all groups.
+///
+/// Every method returns before its deadline. [`Error::outcome`] tells whether a failed write may
+/// have taken effect.
+pub trait Kv: Measured + Send + Sync + 'static {
+    /// Reads or writes keys of one group, or carries out a transaction on any keys.
+    fn call(
+        &self,
+        request: &KvRequest,
+        deadline: Deadline,
+    ) -> impl Future<Output = Result<KvReply, Error>> + Send;
+
+    /// Lists or counts the keys of a span.
+    fn scan(
+        &self,
+        scan: Scan,
+        deadline: Deadline,
+    ) -> impl Future<Output = Result<Scanned, Error>> + Send;
+
+    /// Carries out operations on keys of any groups. The operations of one group share one log
+    /// entry. Each operation has a result of its own.
+    fn batch(
+        &self,
+        ops: Vec<Op>,
+        write_id: Option<WriteId>,
+        deadline: Deadline,
+    ) -> impl Future<Output = Result<Batched, Error>> + Send;
+
+    /// Starts to watch keys. The watcher gets every change that is acknowledged after this returns.
+    fn watch(
+        &self,
+        watch: Watch,
+        deadline: Deadline,
+    ) -> impl Future<Output = Result<Watcher, Error>> + Send;
+
+    /// Starts to read all keys of a span, each group's from one state.
+    fn back_up(
+        &self,
+        span: Span,
+        deadline: Deadline,
+    ) -> impl Future<Output = Result<Vec<GroupBackup>, Error>> + Send;
+
+    /// Carries out a write without a key, in several steps: the deletion of a span, or
+    /// [`ClientWrite::RaiseVersions`].
+    fn write_all(
+        &self,
+        write: ClientWrite,
+        deadline: Deadline,
+    ) -> impl Future<Output = Result<Deleted, Error>> + Send;
+
+    /// Whether requests can succeed now.
+    fn ready(&self) -> ReadyBody;
+
+    /// The members of all groups that this process knows, sorted by group and URL.
+    fn members(
+        &self,
+        deadline: Deadline,
+    ) -> impl Future<Output = Result<Vec<MemberBody>, Error>> + Send;
+
+    /// Does the next step of a change in each group that it concerns, or only in `group`.
+    fn change_members(
+        &self,
+        change: MemberChange,
+        group: Option<String>,
+        deadline: Deadline,
+    ) -> impl Future<Output = Result<Vec<GroupChange>, Error>> + Send;
+}
+
+/// A store that executes the commands of Redis clients.
+pub trait RedisKv: Kv {
+    /// Executes the first unit, and perhaps others. Returns the reply of each unit, or `None` if it
+    /// was not executed; the list may be shorter than `units`. A unit is never executed before an
+    /// earlier one with the same key.
+    fn execute(
+        &self,
+        client: &Arc<Client>,
+        units: &[Unit],
+        deadline: Deadline,
+    ) -> impl Future<Output = Vec<Option<Reply>>> + Send;
+
+    /// The memory limit and the evictions, as the groups have last reported them.
+    fn memory(&self) -> MemoryReport;
+
+    /// The nodes that have replicas, sorted by their URLs. Separate replicas are left out.
+    fn nodes(&self) -> Vec<ClusterNode>;
+}
+
+/// What only a replica can answer.
+pub trait ReplicaApi: Kv {
+    /// The state of the replica and its group, as far as the replica knows it.
+    fn status(&self) -> ReplicaStatus;
+}
+
+/// What only a coordinator can answer.
+pub trait CoordinatorApi: Kv {
+    /// The group that owns `key`; an error while the coordinator has no ring.
+    fn route(&self, key: &Key) -> Result<RouteBody, Error>;
+
+    /// The URLs of all replicas; an error while the coordinator has no ring.
+    fn replicas(&self) -> Result<Vec<String>, Error>;
+
+    /// The groups of the ring, and how far moves between them are.
+    fn ring(&self, deadline: Deadline) -> impl Future<Output = Result<RingBody, Error>> + Send;
+
+    /// Changes the groups that the ring should have, unless that has happened already.
+    fn change_ring(
+        &self,
+        change: RingChange,
+        deadline: Deadline,
+    ) -> impl Future<Output = Result<RingBody, Error>> + Send;
+
+    /// The topology, and the status of every replica that answers before `deadline`.
+    fn cluster(
+        &self,
+        deadline: Deadline,
+    ) -> impl Future<Output = Result<ClusterBody, Error>> + Send;
+}

@@ -1,0 +1,55 @@
+//! The settings that both client protocols share.
+
+use std::sync::Arc;
+
+use tokio_util::sync::CancellationToken;
+
+use crate::backend::counters::Counters;
+use crate::backend::pool::Pool;
+use crate::metrics::Measured;
+use crate::types::limits::{SCANS_IN_FLIGHT_MAX, VALUE_BYTES_DEFAULT};
+use crate::users::Users;
+
+/// The settings of a router.
+#[derive(Clone)]
+pub struct Options {
+    /// The largest value, in bytes.
+    pub max_value_bytes: usize,
+    /// Ends all watches.
+    pub stopping: CancellationToken,
+    /// What the server around the router measures.
+    pub server: Arc<dyn Measured + Send + Sync>,
+    /// The path below which the router is served; empty for `/`.
+    pub base: String,
+    /// Who may do what; without users, everybody may do everything.
+    pub users: Option<Arc<Users>>,
+    /// What the router counts.
+    pub counters: Counters,
+    /// The watches of the process. There must be more connections, for other clients.
+    pub watches: Pool,
+    /// Scans, counts and deletions of spans.
+    pub scans: Pool,
+    /// Why the process is not ready although the backend is.
+    pub incomplete: Arc<dyn Fn() -> Option<String> + Send + Sync>,
+}
+
+impl Default for Options {
+    fn default() -> Self {
+        let (stopping, server) = (CancellationToken::new(), Arc::new(()));
+        let (max_value_bytes, incomplete) = (VALUE_BYTES_DEFAULT, Arc::new(|| None));
+        let (base, counters) = (String::new(), Counters::default());
+        let watches = Pool::new("", usize::MAX);
+        let scans = Pool::new("the list of scans in flight", SCANS_IN_FLIGHT_MAX);
+        Self {
+            max_value_bytes,
+            stopping,
+            server,
+            base,
+            users: None,
+            counters,
+            watches,
+            scans,
+            incomplete,
+        }
+    }
+}

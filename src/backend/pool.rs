@@ -1,0 +1,145 @@
+//! Limits on what all requests hold together, such as places or memory. One user gets half of it at
+//! most, and so can't shut out the others.
+
+use std::collections::HashMap;
+use std::sync::{Arc, LazyLock};
+
+use parking_lot::Mutex;
+
+use crate::types::error::Error;
+use crate::users::User;
+
+/// Less memory of a request or response doesn't count.
+pub(crate) const COUNTED_BYTES_MIN: usize = 64 * 1024;
+/// The most bytes of requests in one process. Further ones are refused.
+const RECEIVED_BYTES_MAX: usize = 512 * 1024 * 1024;
+/// The most bytes of responses in one process that clients have not read yet.
+const UNSENT_BYTES_MAX: usize = 512 * 1024 * 1024;
+
+/// A permit for each byte of requests in this process.
+pub(crate) static RECEIVED: LazyLock<Pool> =
+    LazyLock::new(|| Pool::new("the memory for requests", RECEIVED_BYTES_MAX));
+/// A permit for each byte of responses in this process that clients have not read yet.
+pub(crate) static UNSENT: LazyLock<Pool> =
+    LazyLock::new(|| Pool::new("the memory for responses", UNSENT_BYTES_MAX));
+
+/// A limited number of permits. Clones share them.
+#[derive(Clone, Debug)]
+pub struct Pool {
+    /// What is full without free permits, for the error.
+    name: &'static str,
+    max: usize,
+    held: Arc<Mutex<Held>>,
+}
+
+#[derive(Debug, Default)]
+struct Held {
+    all: usize,
+    by_user: HashMap<String, usize>,
+}
+
+/// Some permits of a pool, held until this is dropped.
+#[derive(Debug)]
+pub(crate) struct Permit {
+    pool: Pool,
+    permits: usize,
+    user: Option<String>,
+}
+
+impl Pool {
+    /// A pool of `max` permits.
+    pub fn new(name: &'static str, max: usize) -> Self {
+        Self { name, max, held: Arc::default() }
+    }
+
+    /// Takes permits for a user. The first holder gets any number.
+    ///
+    /// # Errors
+    /// [`Error::Overloaded`] if too few are free, or if the user would hold more than half.
+    pub(crate) fn take_for(&self, user: Option<&User>, permits: usize) -> Result<Permit, Error> {
+        let user = user.map(|user| user.name.clone());
+        let mut permit = Permit { pool: self.clone(), permits: 0, user };
+        permit.resize(permits)?;
+        Ok(permit)
+    }
+
+    /// Changes `held` to permits for this many bytes. Less than 64 KiB don't count, so that small
+    /// requests always succeed.
+    ///
+    /// # Errors
+    /// As [`Pool::take_for`].
+    pub(crate) fn hold(
+        &self,
+        held: &mut Option<Permit>,
+        user: Option<&User>,
+        bytes: usize,
+    ) -> Result<(), Error> {
+        if bytes < COUNTED_BYTES_MIN {
+            *held = None;
+        } else if let Some(permit) = held {
+            permit.resize(bytes)?;
+        } else {
+            *held = Some(self.take_for(user, bytes)?);
+        }
+        Ok(())
+    }
+
+    /// The number of permits that are held.
+    pub(crate) fn held(&self) -> usize {
+        self.held.lock().all
+    }
+}
+
+impl Permit {
+    /// Changes the number of permits. If that fails, nothing has changed.
+    ///
+    /// # Errors
+    /// As [`Pool::take_for`].
+    pub(crate) fn resize(&mut self, permits: usize) -> Result<(), Error> {
+        let mut held = self.pool.held.lock();
+        let fits = |others: usize, max: usize| {
+            permits <= self.permits || others == 0 || others.saturating_add(permits) <= max
+        };
+        let others = held.all - self.permits;
+        let by_user = self.user.as_ref().and_then(|user| held.by_user.get(user).copied());
+        let others_by_user = by_user.unwrap_or(0).saturating_sub(self.permits);
+        if !fits(others, self.pool.max) || !fits(others_by_user, self.pool.max / 2) {
+            return Err(Error::Overloaded { queue: self.pool.name.into() });
+        }
+        held.all = others + permits;
+        if let Some(user) = &self.user {
+            if others_by_user + permits == 0 {
+                held.by_user.remove(user);
+            } else {
+                *held.by_user.entry(user.clone()).or_default() = others_by_user + permits;
+            }
+        }
+        self.permits = permits;
+        Ok(())
+    }
+}
+
+impl Drop for Permit {
+    fn drop(&mut self) {
+        self.resize(0).expect("permits can always be returned");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn permits_are_limited_but_the_first_holder_gets_any_number() {
+        let pool = Pool::new("the pool", 10);
+        let large = pool.take_for(None, 11).expect("nobody holds any");
+        assert!(pool.take_for(None, 1).is_err());
+        drop(large);
+        let small = [pool.take_for(None, 9), pool.take_for(None, 1)];
+        assert!(small.iter().all(Result::is_ok) && pool.take_for(None, 1).is_err());
+        let [mut small, other] = small.map(|permit| permit.expect("it fits"));
+        assert!(small.resize(10).is_err() && small.resize(4).is_ok() && pool.held() == 5);
+        drop((small, other));
+        assert_eq!(pool.held(), 0);
+    }
+}

@@ -1,0 +1,9 @@
+//! The commands of operators: members, the ring, users, certificates and data directories.
+
+pub(super) mod cert;
+pub(super) mod check;
+pub(super) mod dump;
+pub(super) mod member;
+pub(super) mod ring;
+pub(super) mod status;
+pub(super) mod user;

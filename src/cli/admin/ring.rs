@@ -1,0 +1,201 @@
+//! `sage ring`: the groups of the ring, and changes of them.
+
+use std::process::ExitCode;
+use std::time::Duration;
+
+use anyhow::Context;
+use clap::{Args, Subcommand};
+use tokio::time::{Instant, sleep};
+
+use crate::cli::admin::status::watch;
+use crate::cli::args::{self, RemoteArgs};
+use crate::cli::output::{Format, complain, end_progress, print_line, show_progress, table};
+use crate::client::{Client, ClientError};
+use crate::types::error::WriteOutcome;
+use crate::types::ring::{RingBody, RingChange, RingMove};
+
+/// The pause between two looks at a change.
+const PAUSE: Duration = Duration::from_millis(500);
+
+/// Grow and shrink the ring of groups while it serves
+///
+/// A group that joins takes its share of the keys from all others. A group that leaves gives its
+/// keys to them. The ring goes on by itself if a command is interrupted.
+#[derive(Args, Debug)]
+#[command(after_help = "\
+Example: a fourth group, whose replicas run already
+  sage ring add http://m4:4101
+  sage ring status --watch")]
+pub(crate) struct RingArgs {
+    #[command(subcommand)]
+    command: RingCommand,
+}
+
+#[derive(Subcommand, Debug)]
+enum RingCommand {
+    Status(StatusArgs),
+    Add(AddArgs),
+    Remove(RemoveArgs),
+}
+
+/// Show what each group owns, and keys that move
+#[derive(Args, Debug)]
+struct StatusArgs {
+    /// Show the state again every second, until Ctrl-C
+    #[arg(long, short)]
+    watch: bool,
+    #[command(flatten)]
+    remote: RemoteArgs,
+}
+
+/// Add groups. They must have formed, and hold no keys
+#[derive(Args, Debug)]
+struct AddArgs {
+    /// The URL of any replica of each new group
+    #[arg(value_name = "URL", required = true, value_delimiter = ',')]
+    urls: Vec<String>,
+    #[command(flatten)]
+    remote: RemoteArgs,
+}
+
+/// Move all keys out of a group, and take it out of the ring
+#[derive(Args, Debug)]
+struct RemoveArgs {
+    /// The name of the group
+    #[arg(value_name = "NAME")]
+    group: String,
+    #[command(flatten)]
+    remote: RemoteArgs,
+}
+
+impl RingArgs {
+    pub(crate) async fn run(self) -> anyhow::Result<ExitCode> {
+        let (change, remote) = match self.command {
+            RingCommand::Status(StatusArgs { watch: watches, remote }) => {
+                let (client, format) = (remote.client()?, remote.form.output);
+                let state = || async { format.render(&client.ring().await?, show) };
+                if watches {
+                    return watch(format, state).await;
+                }
+                print_line(&state().await?)?;
+                return Ok(ExitCode::SUCCESS);
+            }
+            RingCommand::Add(AddArgs { urls, remote }) => {
+                let urls =
+                    urls.iter().map(|url| args::url("URL", url)).collect::<Result<_, _>>()?;
+                (RingChange::Add(urls), remote)
+            }
+            RingCommand::Remove(RemoveArgs { group, remote }) => {
+                (RingChange::Remove(group), remote)
+            }
+        };
+        let (client, format) = (remote.client()?, remote.form.output);
+        if let RingChange::Remove(name) = &change
+            && !client.ring().await?.groups.iter().any(|group| group.name == *name)
+        {
+            complain(&format!("there is no group {name} in the ring"), None, format);
+            return Ok(ExitCode::FAILURE);
+        }
+        let ring = complete(&client, &change, &remote).await?;
+        format.print(&ring, show)?;
+        Ok(ExitCode::SUCCESS)
+    }
+}
+
+/// Orders a change and shows how far it is, until it is complete.
+async fn complete(
+    client: &Client,
+    change: &RingChange,
+    remote: &RemoteArgs,
+) -> anyhow::Result<RingBody> {
+    let (begun, mut heard) = (Instant::now(), Instant::now());
+    // Ordered only once: others may order something else meanwhile.
+    let first = client.change_ring(change).await?;
+    let (epoch, all) = (first.epoch, left(&first));
+    let (mut least, mut shown) = (1.0, String::new());
+    let mut ring = Ok::<_, ClientError>(first);
+    loop {
+        let progress = match ring {
+            Ok(ring) if ring.done && ring.epoch >= epoch => {
+                end_progress();
+                return Ok(ring);
+            }
+            Ok(ring) => {
+                heard = Instant::now();
+                // The number of keys is an estimate, which must not make the progress go back.
+                least = (left(&ring) / all).min(least);
+                progress(&ring, least, begun.elapsed())
+            }
+            // A server that restarts, or a group without a leader.
+            Err(error)
+                if heard.elapsed() < remote.timeout()
+                    && (error.may_try_another() || error.outcome() == WriteOutcome::Unknown) =>
+            {
+                error.to_string()
+            }
+            Err(error) => {
+                end_progress();
+                let hint = "the change goes on in the cluster; see sage ring status";
+                return Err(error).context(hint);
+            }
+        };
+        if progress != shown && remote.form.output == Format::Text {
+            show_progress(&progress);
+            shown = progress;
+        }
+        sleep(PAUSE).await;
+        ring = client.ring().await;
+    }
+}
+
+/// The share of the ring that has still to move.
+fn left(ring: &RingBody) -> f64 {
+    let missing =
+        ring.groups.iter().map(|group| (group.planned - group.share.unwrap_or(0.0)).max(0.0));
+    let copied = ring.moves.iter().map(|it| it.share * part(it.keys, it.total));
+    missing.sum::<f64>() - copied.sum::<f64>()
+}
+
+/// The part that `keys` are of `total`, to the thousandth.
+fn part(keys: u64, total: u64) -> f64 {
+    let thousandths = u128::from(keys) * 1000 / u128::from(total.max(1));
+    f64::from(u32::try_from(thousandths).unwrap_or(1000)) / 1000.0
+}
+
+/// One line about a change, of which this part is left after `elapsed`.
+fn progress(ring: &RingBody, left: f64, elapsed: Duration) -> String {
+    let mut parts = vec![format!("{:.0}% done", (1.0 - left).clamp(0.0, 1.0) * 100.0)];
+    if left > 0.0 && left < 0.99 && ring.waiting.is_none() {
+        let seconds = elapsed.as_secs_f64() * left / (1.0 - left);
+        parts.push(format!("about {seconds:.0} s left"));
+    }
+    parts.extend(ring.moves.iter().map(show_move));
+    parts.extend(show_waiting(ring));
+    parts.join("; ")
+}
+
+fn show_waiting(ring: &RingBody) -> Option<String> {
+    ring.waiting.as_ref().map(|waiting| format!("waiting for {waiting}"))
+}
+
+fn show_move(it: &RingMove) -> String {
+    format!("{} to {}: {} of {} keys", it.from, it.to, it.keys, it.total)
+}
+
+fn show(ring: &RingBody) -> String {
+    let mut rows = vec![["GROUP", "OWNS", "SHOULD OWN", "KEYS", ""].map(str::to_owned).to_vec()];
+    rows.extend(ring.groups.iter().map(|group| {
+        let percent = |share: f64| format!("{:.1}%", share * 100.0);
+        let keys = group.keys.map_or_else(|| "no response".into(), |keys| keys.to_string());
+        let leaving = if group.leaving { "leaving" } else { "" };
+        vec![
+            group.name.clone(),
+            group.share.map_or_else(|| "unknown".into(), percent),
+            percent(group.planned),
+            keys,
+            leaving.to_owned(),
+        ]
+    }));
+    let moves = ring.moves.iter().map(|it| format!("moving from {}", show_move(it)));
+    [table(&rows)].into_iter().chain(moves).chain(show_waiting(ring)).collect::<Vec<_>>().join("\n")
+}

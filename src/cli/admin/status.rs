@@ -1,0 +1,251 @@
+//! `sage status` and `sage route`: the state of the cluster, and where a key is.
+
+use std::process::ExitCode;
+use std::time::Duration;
+
+use clap::Args;
+use tokio::time::interval;
+
+use crate::cli::args::RemoteArgs;
+use crate::cli::output::{Format, complain, or_dash, print_line, redraw, show_bytes, table};
+use crate::client::{Client, ClientError};
+use crate::types::http::{
+    ClusterBody, Problem, ReplicaStatus, Role, RouteBody, Severity, Transactions,
+};
+
+/// The pause between two states that `--watch` shows.
+const WATCH_INTERVAL: Duration = Duration::from_secs(1);
+/// From this share of cross-shard transactions on, hash tags are recommended.
+const CROSS_SHARD_HINT_PERCENT: u64 = 10;
+
+const COLUMNS: [&str; 9] =
+    ["GROUP", "REPLICA", "ROLE", "TERM", "APPLIED", "LAG", "KEYS", "BYTES", "MEMORY"];
+
+/// Show groups, leaders and replicas
+///
+/// Ask a coordinator for the whole cluster, or a replica for its own group. Exits with 1 if a group
+/// has no leader. With several groups, it also shows the share of cross-shard transactions at the
+/// coordinator that is asked.
+#[derive(Args, Debug)]
+#[command(after_help = "\
+Example: keep an eye on the cluster, and ask one replica
+  sage status --watch
+  sage status --url http://127.0.0.1:4101 -o json")]
+pub(crate) struct StatusArgs {
+    /// Show the state again every second, until Ctrl-C
+    #[arg(long, short)]
+    watch: bool,
+    #[command(flatten)]
+    remote: RemoteArgs,
+}
+
+impl StatusArgs {
+    pub(crate) async fn run(self) -> anyhow::Result<ExitCode> {
+        let client = self.remote.client()?;
+        let format = self.remote.form.output;
+        if self.watch {
+            return watch(format, || async { Ok(state(&client, format).await?.0) }).await;
+        }
+        let (text, leaderless) = state(&client, format).await?;
+        print_line(&text)?;
+        if leaderless.is_empty() {
+            return Ok(ExitCode::SUCCESS);
+        }
+        complain(&format!("no leader is known for {}", leaderless.join(", ")), None, format);
+        Ok(ExitCode::FAILURE)
+    }
+}
+
+/// Shows a state every second, until Ctrl-C or until nobody reads it any more.
+pub(crate) async fn watch<F>(format: Format, state: impl Fn() -> F) -> anyhow::Result<ExitCode>
+where
+    F: Future<Output = anyhow::Result<String>>,
+{
+    tokio::select! {
+        ended = redraw_again(format, state) => ended,
+        stopped = tokio::signal::ctrl_c() => Ok(stopped.map(|()| ExitCode::SUCCESS)?),
+    }
+}
+
+async fn redraw_again<F>(format: Format, state: impl Fn() -> F) -> anyhow::Result<ExitCode>
+where
+    F: Future<Output = anyhow::Result<String>>,
+{
+    let mut ticks = interval(WATCH_INTERVAL);
+    loop {
+        ticks.tick().await;
+        let is_read = match state().await {
+            Ok(text) => redraw(&text)?,
+            // The server may come back.
+            Err(error) if format == Format::Text => redraw(&format!("error: {error:#}"))?,
+            Err(error) => {
+                complain(&format!("{error:#}"), error.downcast_ref(), format);
+                true
+            }
+        };
+        if !is_read {
+            return Ok(ExitCode::SUCCESS);
+        }
+    }
+}
+
+/// The state of the cluster or replica, and the groups without a leader.
+async fn state(client: &Client, format: Format) -> anyhow::Result<(String, Vec<String>)> {
+    match client.cluster().await {
+        Ok(cluster) => {
+            let text = format.render(&cluster, show_cluster)?;
+            let groups = cluster.groups.into_iter().filter(|group| group.leader.is_none());
+            Ok((text, groups.map(|group| group.name).collect()))
+        }
+        // A replica has no /cluster.
+        Err(ClientError::Api { status: 404, .. }) => {
+            let status = client.status().await?;
+            let text = format.render(&status, show_replica)?;
+            let name = status.name.unwrap_or_else(|| "this replica".into());
+            Ok((text, if status.leader_url.is_some() { Vec::new() } else { vec![name] }))
+        }
+        Err(error) => Err(error.into()),
+    }
+}
+
+fn show_cluster(body: &ClusterBody) -> String {
+    let mut rows = vec![COLUMNS.map(str::to_owned).to_vec()];
+    for group in &body.groups {
+        for replica in &group.replicas {
+            rows.push(row(&group.name, replica));
+        }
+        for member in &group.unreachable {
+            let state = format!("unreachable: {}", member.reason);
+            rows.push(vec![group.name.clone(), member.url.clone(), state]);
+        }
+        if group.leader.is_none() {
+            rows.push(vec![group.name.clone(), "-".into(), "no leader known".into()]);
+        }
+    }
+    let ClusterBody { cluster, epoch, vnodes, transactions, problems, groups } = body;
+    let size = match groups.len() {
+        1 => "1 group\n".to_owned(),
+        count => format!("{count} groups, {vnodes} vnodes each\n{}", show_share(*transactions)),
+    };
+    let problems: String = problems.iter().map(show_problem).collect();
+    format!("cluster {cluster}, epoch {epoch}, {size}\n{problems}{}", table(&rows))
+}
+
+/// The share of cross-shard transactions, and a hint if it is high.
+fn show_share(Transactions { single_shard, cross_shard }: Transactions) -> String {
+    let all = single_shard.saturating_add(cross_shard);
+    let Some(percent) = cross_shard.saturating_mul(100).checked_div(all) else {
+        return String::new();
+    };
+    let hint = if percent < CROSS_SHARD_HINT_PERCENT {
+        ""
+    } else {
+        "These are slow. Give keys that are used together the same hash tag, as in {user1}:cart.\n"
+    };
+    format!("cross-shard transactions at this node: {percent}% ({cross_shard} of {all})\n{hint}")
+}
+
+fn show_problem(problem: &Problem) -> String {
+    let Problem { severity, text, cure, .. } = problem;
+    let severity = match severity {
+        Severity::Critical => "CRITICAL",
+        Severity::Warning => "WARNING",
+    };
+    format!("{severity}: {text}\n{cure}\n\n")
+}
+
+fn show_replica(status: &ReplicaStatus) -> String {
+    let own = [COLUMNS.map(str::to_owned).to_vec(), row(&or_dash(status.name.as_ref()), status)];
+    let mut members = vec![["MEMBER", "NODE", "VOTES", "MATCHED"].map(str::to_owned).to_vec()];
+    members.extend(status.members.iter().map(|member| {
+        let votes = if member.voter { "yes" } else { "no" };
+        vec![member.url.clone(), member.node.to_string(), votes.into(), or_dash(member.matched)]
+    }));
+    format!("{}\n{}{}", table(&own), table(&members), show_difference(status))
+}
+
+/// A warning if the replica's state differs from that of others.
+fn show_difference(replica: &ReplicaStatus) -> String {
+    replica.differs.map_or_else(String::new, |index| {
+        format!("{} DIFFERS FROM OTHER REPLICAS since index {index}; see its log\n", replica.url)
+    })
+}
+
+fn row(group: &str, replica: &ReplicaStatus) -> Vec<String> {
+    let used = show_bytes(replica.memory);
+    let memory = match replica.max_memory.zip(replica.memory_percent()) {
+        Some((max, percent)) => format!("{used} ({percent}% of {})", show_bytes(max)),
+        None => used,
+    };
+    vec![
+        group.to_owned(),
+        replica.url.clone(),
+        role(replica.role).into(),
+        replica.term.to_string(),
+        or_dash(replica.applied.map(|id| id.index)),
+        or_dash(replica.lag_ms.map(|lag_ms| format!("{lag_ms} ms"))),
+        replica.keys.to_string(),
+        show_bytes(replica.bytes),
+        memory,
+    ]
+}
+
+/// A role in one word.
+pub(crate) fn role(role: Role) -> &'static str {
+    match role {
+        Role::Leader => "leader",
+        Role::Follower => "follower",
+        Role::Candidate => "candidate",
+        Role::Learner => "learner",
+        Role::Forming => "forming",
+    }
+}
+
+/// Show which group has a key
+///
+/// Also shows the leader and the replicas of the group. Needs a coordinator. The key need not
+/// exist.
+#[derive(Args, Debug)]
+#[command(after_help = "\
+Example: two keys with the same tag are in the same group
+  sage route '{user1}:cart'
+  sage route '{user1}:name' -o json")]
+pub(crate) struct RouteArgs {
+    /// The key
+    key: String,
+    #[command(flatten)]
+    remote: RemoteArgs,
+}
+
+impl RouteArgs {
+    pub(crate) async fn run(self) -> anyhow::Result<ExitCode> {
+        let route = self.remote.client()?.route(&self.key).await?;
+        self.remote.form.output.print(&route, |route| {
+            let RouteBody { shard, url, replicas, hash, epoch, .. } = route;
+            let (replicas, epoch) = (replicas.join(" "), epoch.to_string());
+            let rows = [
+                ("shard", shard),
+                ("url", url),
+                ("replicas", &replicas),
+                ("hash", hash),
+                ("epoch", &epoch),
+            ];
+            table(&rows.map(|(name, value)| vec![name.to_owned(), value.clone()]))
+        })?;
+        Ok(ExitCode::SUCCESS)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_high_share_of_cross_shard_transactions_gets_a_hint() {
+        let show =
+            |single_shard, cross_shard| show_share(Transactions { single_shard, cross_shard });
+        assert_eq!(show(0, 0), "");
+        assert_eq!(show(91, 9), "cross-shard transactions at this node: 9% (9 of 100)\n");
+        assert!(show(90, 10).contains("hash tag"));
+    }
+}

@@ -1,0 +1,361 @@
+//! The files of `sage backup`: written as a whole or not at all, and checked line by line.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File, OpenOptions};
+use std::io::{self, BufRead, BufReader, BufWriter, Read, Seek, Write};
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, bail, ensure};
+use bytes::BytesMut;
+use keyspace::rdb::FileReader;
+use tempfile::NamedTempFile;
+
+use crate::migrate::{self, Exporter};
+use crate::types::backup::{
+    BACKUP_FORMAT, BackupFooter, BackupHeader, is_continuation, pages, parse_line, render_line,
+};
+use crate::types::clock::{Clock, SystemClock};
+use crate::types::hash::Checksum;
+use crate::types::item::Item;
+use crate::types::key::Key;
+use crate::types::limits::{BACKUP_LINE_BYTES_MAX, TXN_OPS_MAX, VALUE_BYTES_MAX};
+use crate::types::write::Restored;
+
+/// A request with lines takes no further ones once it has this many bytes.
+const RESTORE_CHUNK_BYTES: usize = 1024 * 1024;
+/// The most bytes that are written between two syncs.
+const SYNC_BYTES: usize = 4 * 1024 * 1024;
+
+const HEADER_START: &[u8] = br#"{"format":"#;
+const FOOTER_START: &[u8] = br#"{"keys":"#;
+
+/// The name of standard input and output.
+pub(crate) const STDIO: &str = "-";
+
+/// A file that is synced again and again. One long sync at the end would delay the writes of a
+/// server on the same disk by as long.
+struct Synced {
+    file: File,
+    unsynced: usize,
+}
+
+impl Write for Synced {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let written = self.file.write(bytes)?;
+        self.unsynced += written;
+        if self.unsynced >= SYNC_BYTES {
+            self.file.sync_data()?;
+            self.unsynced = 0;
+        }
+        Ok(written)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.file.flush()
+    }
+}
+
+/// A file that gets its name when it is complete, or stdout.
+pub(crate) struct Output {
+    file: Option<(NamedTempFile, PathBuf)>,
+    writer: BufWriter<Box<dyn Write + Send>>,
+    /// If the name ends with `.rdb`.
+    exporter: Option<Exporter>,
+    bytes: u64,
+}
+
+impl Output {
+    pub(crate) fn create(path: &Path) -> anyhow::Result<Self> {
+        if path == Path::new(STDIO) {
+            let writer = BufWriter::new(Box::new(io::stdout()) as _);
+            return Ok(Self { file: None, writer, exporter: None, bytes: 0 });
+        }
+        let context = || path.display().to_string();
+        // Not the link itself, if it is one.
+        let target = fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
+        let (file, handle): (_, Box<dyn Write + Send>) = if target.exists() && !target.is_file() {
+            // A pipe or a device must not be replaced by a file.
+            let special = OpenOptions::new().write(true).open(&target).with_context(context)?;
+            (None, Box::new(special))
+        } else {
+            let dir = target.parent().filter(|dir| !dir.as_os_str().is_empty());
+            let file =
+                NamedTempFile::new_in(dir.unwrap_or(Path::new("."))).with_context(context)?;
+            let handle = Synced { file: file.reopen().with_context(context)?, unsynced: 0 };
+            (Some((file, target)), Box::new(handle))
+        };
+        let exporter = path.extension().is_some_and(|it| it == "rdb").then(Exporter::new);
+        Ok(Self { file, writer: BufWriter::new(handle), exporter, bytes: 0 })
+    }
+
+    /// Writes a line of a backup.
+    pub(crate) fn write(&mut self, line: &[u8]) -> anyhow::Result<()> {
+        let is_frame = [HEADER_START, FOOTER_START].iter().any(|start| line.starts_with(start));
+        let converted = match &mut self.exporter {
+            Some(_) if is_frame => return Ok(()),
+            exporter => exporter.as_mut().map(|it| it.push(line)).transpose()?,
+        };
+        self.append(converted.as_deref().unwrap_or(line))
+    }
+
+    fn append(&mut self, bytes: &[u8]) -> anyhow::Result<()> {
+        self.bytes += bytes.len() as u64;
+        Ok(self.writer.write_all(bytes)?)
+    }
+
+    /// Syncs the file and gives it its name. Returns its size in bytes.
+    pub(crate) fn finish(mut self) -> anyhow::Result<u64> {
+        if let Some(exporter) = self.exporter.take() {
+            self.append(&exporter.finish()?)?;
+        }
+        self.writer.flush()?;
+        if let Some((file, path)) = self.file {
+            let context = || path.display().to_string();
+            file.as_file().sync_all().with_context(context)?;
+            file.persist(&path).with_context(context)?;
+        }
+        Ok(self.bytes)
+    }
+}
+
+/// Renders the lines of a backup, with its checksum.
+pub(crate) struct Renderer<W> {
+    write: W,
+    digest: Checksum,
+    keys: u64,
+}
+
+impl<W: FnMut(&[u8]) -> anyhow::Result<()>> Renderer<W> {
+    pub(crate) fn new(header: &BackupHeader, write: W) -> anyhow::Result<Self> {
+        let mut renderer = Self { write, digest: Checksum::default(), keys: 0 };
+        renderer.line(&[serde_json::to_vec(header)?, b"\n".into()].concat())?;
+        Ok(renderer)
+    }
+
+    fn line(&mut self, line: &[u8]) -> anyhow::Result<()> {
+        self.digest.update(line);
+        (self.write)(line)
+    }
+
+    pub(crate) fn add(&mut self, key: &Key, item: Item) -> anyhow::Result<()> {
+        self.keys += 1;
+        pages(item).try_for_each(|page| {
+            let mut line = Vec::new();
+            render_line(key, page, &mut line);
+            self.line(&line)
+        })
+    }
+
+    /// Returns the number of keys.
+    pub(crate) fn finish(mut self) -> anyhow::Result<u64> {
+        let footer = BackupFooter { keys: self.keys, sha256: self.digest.hex() };
+        self.line(&[serde_json::to_vec(&footer)?, b"\n".into()].concat())?;
+        Ok(self.keys)
+    }
+}
+
+/// Checks the lines of a backup, one after the other.
+#[derive(Default)]
+pub(crate) struct Checker {
+    digest: Checksum,
+    pub(crate) header: Option<BackupHeader>,
+    footer: Option<BackupFooter>,
+    pub(crate) keys: u64,
+}
+
+impl Checker {
+    /// Whether the next line, which ends with a line break, belongs to a key.
+    pub(crate) fn is_key(&mut self, line: &[u8]) -> anyhow::Result<bool> {
+        ensure!(self.footer.is_none(), "there is more after its last line");
+        if self.header.is_none() && self.keys == 0 && line.starts_with(HEADER_START) {
+            let header: BackupHeader = serde_json::from_slice(line).context("its first line")?;
+            let format = &header.format;
+            ensure!(format == BACKUP_FORMAT, "its format is {format}, not {BACKUP_FORMAT}");
+            self.header = Some(header);
+            self.digest.update(line);
+            return Ok(false);
+        }
+        if self.header.is_some() && line.starts_with(FOOTER_START) {
+            let footer: BackupFooter = serde_json::from_slice(line).context("its last line")?;
+            let sha256 = self.digest.hex();
+            ensure!(
+                (footer.keys, &footer.sha256) == (self.keys, &sha256),
+                "it is corrupt or was changed: its checksum is wrong"
+            );
+            self.footer = Some(footer);
+            return Ok(false);
+        }
+        self.digest.update(line);
+        self.keys += u64::from(!is_continuation(line));
+        Ok(true)
+    }
+
+    /// Fails if a backup has no last line. Other files need none.
+    pub(crate) fn finish(&self) -> anyhow::Result<()> {
+        let is_complete = self.header.is_none() || self.footer.is_some();
+        ensure!(is_complete, "it is incomplete: it ends after {} keys", self.keys);
+        Ok(())
+    }
+}
+
+/// Whether the content can be read only once.
+pub(crate) fn is_pipe(path: &Path) -> bool {
+    path == Path::new(STDIO) || (path.exists() && !path.is_file())
+}
+
+/// A file or a pipe that is read.
+pub(crate) struct Input {
+    path: PathBuf,
+    /// What a pipe has brought, in a file without a name, which goes with the process.
+    copy: Option<File>,
+}
+
+impl Input {
+    pub(crate) fn new(path: &Path) -> Self {
+        Self { path: path.to_owned(), copy: None }
+    }
+
+    /// An input that can be read again.
+    pub(crate) fn repeatable(path: &Path) -> io::Result<Self> {
+        let mut input = Self::new(path);
+        if is_pipe(path) {
+            let mut copy = tempfile::tempfile()?;
+            io::copy(&mut input.open()?, &mut copy)?;
+            input.copy = Some(copy);
+        }
+        Ok(input)
+    }
+
+    /// Whether it is an RDB file. A pipe must be [repeatable](Input::repeatable).
+    pub(crate) fn is_rdb(&self) -> io::Result<bool> {
+        Ok(FileReader::<File>::recognizes(self.open()?.fill_buf()?))
+    }
+
+    /// Verifies an RDB file, and converts it to a temporary backup. `progress` gets the number of
+    /// keys so far.
+    pub(crate) fn convert(
+        &self,
+        value_bytes_max: usize,
+        mut progress: impl FnMut(u64),
+    ) -> anyhow::Result<Self> {
+        let mut copy = BufWriter::new(tempfile::tempfile()?);
+        let (format, ts) = (BACKUP_FORMAT.to_owned(), SystemClock.now_ms());
+        let header = BackupHeader { format, cluster: None, ts, groups: Vec::new() };
+        let mut lines =
+            Renderer::new(&header, |line| copy.write_all(line).context("a temporary file"))?;
+        migrate::import(self.open()?, ts, value_bytes_max, |key, item| {
+            progress(lines.keys);
+            lines.add(key, item)
+        })?;
+        lines.finish()?;
+        Ok(Self { path: self.path.clone(), copy: Some(copy.into_inner()?) })
+    }
+
+    /// Reads it from the beginning.
+    pub(crate) fn open(&self) -> io::Result<Box<dyn BufRead + Send>> {
+        Ok(match &self.copy {
+            Some(copy) => {
+                let mut copy = copy.try_clone()?;
+                copy.rewind()?;
+                Box::new(BufReader::new(copy))
+            }
+            None if self.path == Path::new(STDIO) => Box::new(BufReader::new(io::stdin())),
+            None => Box::new(BufReader::new(File::open(&self.path)?)),
+        })
+    }
+}
+
+/// The lines of a file or of stdin.
+pub(crate) struct Lines {
+    reader: Box<dyn BufRead + Send>,
+    line: Vec<u8>,
+    number: u64,
+    /// Where the next page of each incomplete collection must start.
+    incomplete: BTreeMap<Key, usize>,
+    pub(crate) checker: Checker,
+}
+
+impl Lines {
+    pub(crate) fn open(input: &Input) -> anyhow::Result<Self> {
+        let reader = input.open()?;
+        let (line, incomplete, checker) = Default::default();
+        Ok(Self { reader, line, number: 0, incomplete, checker })
+    }
+
+    /// The next line of a key and its value; `None` at the end.
+    pub(crate) fn next(&mut self) -> anyhow::Result<Option<(&[u8], Restored)>> {
+        loop {
+            self.line.clear();
+            self.number += 1;
+            let max = BACKUP_LINE_BYTES_MAX as u64;
+            (&mut self.reader).take(max + 1).read_until(b'\n', &mut self.line)?;
+            if self.line.is_empty() {
+                self.checker.finish()?;
+                if let Some(key) = self.incomplete.keys().next() {
+                    bail!("it is incomplete: the last page of key {key:?} is missing");
+                }
+                return Ok(None);
+            }
+            if self.line.len() > BACKUP_LINE_BYTES_MAX {
+                bail!("line {} is longer than any value", self.number);
+            }
+            if !self.line.ends_with(b"\n") {
+                let is_cut = self.checker.header.is_some() && !self.line.ends_with(b"}");
+                ensure!(!is_cut, "it is incomplete: it ends within line {}", self.number);
+                self.line.push(b'\n');
+            }
+            if self.line != b"\n" && self.checker.is_key(&self.line)? {
+                let parsed = parse_line(&self.line, VALUE_BYTES_MAX);
+                let (key, value) = parsed.with_context(|| format!("line {}", self.number))?;
+                let expected = self.incomplete.remove(&key).unwrap_or(0);
+                let is_next = value.page.map_or(0, |page| page.from) == expected;
+                ensure!(is_next, "line {}: a page of key {key:?} is missing", self.number);
+                self.incomplete
+                    .extend(value.page.filter(|it| !it.is_last()).map(|it| (key, it.to)));
+                return Ok(Some((&self.line, value)));
+            }
+        }
+    }
+}
+
+/// The lines of a file, in requests.
+pub(crate) struct Chunks {
+    pub(crate) lines: Lines,
+    /// A line that did not fit into the last request.
+    held: Chunk,
+}
+
+/// The lines of one request.
+#[derive(Default)]
+pub(crate) struct Chunk {
+    pub(crate) lines: BytesMut,
+    /// Whether all earlier requests must be complete first. In the files of other programs, the
+    /// last line of a key counts. A backup has each key once, but its pages must arrive in order.
+    pub(crate) must_wait: bool,
+}
+
+impl Chunks {
+    pub(crate) fn open(input: &Input) -> anyhow::Result<Self> {
+        Ok(Self { lines: Lines::open(input)?, held: Chunk::default() })
+    }
+
+    /// The lines of the next request; `None` at the end of the file. A long line gets a request of
+    /// its own, and so does each page, because other writes wait while its elements are added.
+    pub(crate) fn next(&mut self) -> anyhow::Result<Option<Chunk>> {
+        let mut chunk = std::mem::take(&mut self.held);
+        let mut keys = usize::from(!chunk.lines.is_empty());
+        while keys < TXN_OPS_MAX && chunk.lines.len() < RESTORE_CHUNK_BYTES {
+            let Some((line, value)) = self.lines.next()? else { break };
+            let must_wait = value.page.is_some_and(|page| page.from > 0);
+            if keys > 0 && (must_wait || chunk.lines.len() + line.len() > RESTORE_CHUNK_BYTES) {
+                self.held = Chunk { lines: line.into(), must_wait };
+                break;
+            }
+            chunk.lines.extend_from_slice(line);
+            chunk.must_wait |= must_wait;
+            keys += 1;
+        }
+        chunk.must_wait |= self.lines.checker.header.is_none();
+        Ok((!chunk.lines.is_empty()).then_some(chunk))
+    }
+}

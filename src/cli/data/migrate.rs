@@ -1,0 +1,134 @@
+//! `sage migrate`
+
+use std::env;
+use std::fs::File;
+use std::mem::discriminant;
+use std::path::PathBuf;
+use std::process::ExitCode;
+
+use anyhow::{Context, ensure};
+use clap::Args;
+use tokio::time::Instant;
+
+use crate::cli::args::RemoteArgs;
+use crate::cli::data::backup::{progress_line, save};
+use crate::cli::interrupted;
+use crate::cli::output::{end_progress, progress_interval, remark, show_bytes, show_progress};
+use crate::migrate::{self, Comparison, Endpoint, Migration, Status};
+use crate::tls;
+
+/// Copy a running Redis, Valkey or Redis Cluster, and follow its writes
+///
+/// The cluster must be empty. When the command says that it keeps up, stop the programs that write
+/// to Redis and press Ctrl-C. It applies the last writes and ends. Then start the programs with the
+/// URL of the cluster.
+///
+/// After a crash, run the same command again: no write is applied twice. If Redis forbids PSYNC,
+/// its keys are copied once, so stop the writers first.
+#[derive(Args, Debug)]
+#[command(after_help = "\
+Example: migrate, and then check the result
+  sage migrate redis://old:6379
+  sage migrate redis://old:6379 --compare")]
+#[expect(clippy::struct_excessive_bools, reason = "two flags")]
+pub(crate) struct MigrateArgs {
+    /// `redis://USER:PASSWORD@HOST:PORT`, or `rediss://` for TLS. Any node of a Redis Cluster.
+    /// `SAGE_SOURCE_PASSWORD` can have the password, so that others don't see it
+    source: String,
+    /// Write nothing, but compare all keys and functions. Exits with 1 if they differ. Neither side
+    /// should be written to meanwhile
+    #[arg(long)]
+    compare: bool,
+    /// Delete all keys and functions in the cluster, and copy from the beginning
+    #[arg(long, conflicts_with = "compare")]
+    restart: bool,
+    /// The authority that signed the certificate of Redis, in PEM. By default those of the system
+    #[arg(long, value_name = "FILE")]
+    source_tls_ca: Option<PathBuf>,
+    /// The certificate to show to Redis, in PEM
+    #[arg(long, value_name = "FILE", requires = "source_tls_key")]
+    source_tls_cert: Option<PathBuf>,
+    /// The key of that certificate, in PEM
+    #[arg(long, value_name = "FILE", requires = "source_tls_cert")]
+    source_tls_key: Option<PathBuf>,
+    #[command(flatten)]
+    remote: RemoteArgs,
+}
+
+impl MigrateArgs {
+    pub(crate) async fn run(self) -> anyhow::Result<ExitCode> {
+        let source = self.source()?;
+        if self.compare {
+            return self.compare(&source).await;
+        }
+        let migration = Migration::prepare(&source, self.remote.target()?, self.restart).await?;
+        let copied = migration.run(interrupted(), reporter()).await;
+        end_progress();
+        let copied = copied?;
+        self.remote.form.output.print(&serde_json::json!({ "copied": copied }), |_| {
+            "the migration is complete; later writes to Redis are not copied".to_owned()
+        })?;
+        Ok(ExitCode::SUCCESS)
+    }
+
+    fn source(&self) -> anyhow::Result<Endpoint> {
+        let identity = self.source_tls_cert.as_deref().zip(self.source_tls_key.as_deref());
+        let tls = || Ok(tls::for_other_systems(self.source_tls_ca.as_deref(), identity)?);
+        let mut source = Endpoint::parse(&self.source, tls).context("the URL of Redis")?;
+        let has_files = identity.is_some() || self.source_tls_ca.is_some();
+        ensure!(source.tls.is_some() || !has_files, "for TLS, the URL must begin with rediss://");
+        source.password = source.password.or_else(|| env::var("SAGE_SOURCE_PASSWORD").ok());
+        Ok(source)
+    }
+
+    async fn compare(&self, source: &Endpoint) -> anyhow::Result<ExitCode> {
+        // Fails before Redis makes a snapshot, if the cluster is unreachable.
+        self.remote.client()?.count("").await?;
+        let export = async {
+            let dir = tempfile::tempdir()?;
+            let path = dir.path().join("sage.rdb");
+            save(&self.remote, &path, "").await?;
+            Ok(File::open(path)?)
+        };
+        remark("reading both sides");
+        let comparison = migrate::compare(source, export).await?;
+        self.remote.form.output.print(
+            &comparison,
+            |Comparison { equal, different, examples }| {
+                let verdict = match different {
+                    0 => format!("both sides are equal: {equal} keys"),
+                    _ => format!("different: {different}; equal: {equal}"),
+                };
+                [&examples[..], &[verdict]].concat().join("\n")
+            },
+        )?;
+        Ok(if comparison.different == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    }
+}
+
+/// Shows each new kind of status at once, and its figures from time to time.
+fn reporter() -> impl FnMut(Status) {
+    let (mut last, mut shown, mut begun) = (None, Instant::now(), Instant::now());
+    move |status| {
+        if last.replace(discriminant(&status)) != Some(discriminant(&status)) {
+            begun = Instant::now();
+        } else if shown.elapsed() < progress_interval() {
+            return;
+        }
+        shown = Instant::now();
+        show_progress(&match status {
+            Status::Downloading(bytes) => {
+                format!("reading a snapshot of Redis: {}", show_bytes(bytes))
+            }
+            Status::Copying { copied, keys } => {
+                progress_line(copied, Some(keys), None, begun.elapsed())
+            }
+            Status::Behind(lag) => format!("catching up: {} behind", show_bytes(lag)),
+            Status::Following(lag) => {
+                format!("keeping up, {} behind; stop the writers to switch", show_bytes(lag))
+            }
+            Status::Quiet => "no more writes: it is safe to switch; press Ctrl-C".to_owned(),
+            Status::Unreachable => "Redis doesn't respond".to_owned(),
+        });
+    }
+}

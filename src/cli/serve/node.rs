@@ -1,0 +1,198 @@
+//! `sage node`: one process for each machine of a cluster.
+
+use std::net::{IpAddr, Ipv4Addr, ToSocketAddrs, UdpSocket};
+use std::path::PathBuf;
+use std::process::ExitCode;
+
+use anyhow::{bail, ensure};
+use clap::{Args, value_parser};
+
+use crate::cli::args;
+use crate::cli::serve::replica_args::ReplicaArgs;
+use crate::cli::serve::server_args::{DiscoveryArgs, ServerArgs};
+use crate::logs;
+use crate::server::{self, ReplicaOptions, ServerOptions, with_node};
+use crate::store::datadir::check::check;
+use crate::types::limits::GROUPS_MAX;
+use crate::types::url::{host_and_port, path_of};
+
+/// Run a node of a cluster: a coordinator, and a replica of each group
+///
+/// Start it with the same --join on each machine. Clients can use any node.
+#[derive(Args, Debug)]
+#[command(after_help = "\
+Example: a cluster of three machines; run this on each of them
+  sage node --join m1:4000,m2:4000,m3:4000 --data /var/lib/sage \\
+    --tls-ca ca.pem --tls-cert own.pem --tls-key own.key --users users.json
+Example: two nodes on one machine
+  sage node --join 127.0.0.1:4000,127.0.0.2:4000 --listen 127.0.0.1 --data d1
+  sage node --join 127.0.0.1:4000,127.0.0.2:4000 --listen 127.0.0.2 --data d2
+Example: three more machines for the cluster of m1; run this on each of them
+  sage node --join m4:4000,m5:4000,m6:4000 --into m1:4000 --data /var/lib/sage \\
+    --tls-ca ca.pem --tls-cert own.pem --tls-key own.key --users users.json")]
+pub(crate) struct NodeArgs {
+    /// All nodes of the cluster, including this one. By default there are no others
+    #[arg(long, env = "SAGE_JOIN", value_name = "HOST:PORT,HOST:PORT", value_delimiter = ',')]
+    join: Vec<String>,
+    /// The URL or HOST:PORT at which others reach this node. By default the one in --join that
+    /// belongs to this machine
+    #[arg(long, env = "SAGE_ADVERTISE", value_name = "URL")]
+    advertise: Option<String>,
+    /// The port to listen on. By default the one in --advertise
+    #[arg(long, env = "SAGE_PORT", value_parser = value_parser!(u16).range(1..))]
+    port: Option<u16>,
+    /// The number of groups, the same for all nodes. Several groups use more cores, but make
+    /// transactions slower. A higher number later brings new groups for `sage ring add`
+    #[arg(long, value_name = "N", default_value_t = 1, value_parser = value_parser!(u32).range(1..=GROUPS_MAX as i64))]
+    shards: u32,
+    /// A node of an existing cluster. The groups of the new nodes join its ring
+    #[arg(long, value_name = "HOST:PORT", requires = "join")]
+    into: Option<String>,
+    #[command(flatten)]
+    replica: ReplicaArgs,
+    #[command(flatten)]
+    pub(crate) server: ServerArgs,
+    #[command(flatten)]
+    discovery: DiscoveryArgs,
+}
+
+impl NodeArgs {
+    pub(crate) async fn run(self) -> anyhow::Result<ExitCode> {
+        logs::set_slow_request(self.server.slow.slow_request);
+        server::run(vec![self.options()?], None).await?;
+        Ok(ExitCode::SUCCESS)
+    }
+
+    fn options(mut self) -> anyhow::Result<ServerOptions> {
+        let scheme = self.server.scheme();
+        let place = |text: &String| args::with_scheme(scheme, text);
+        let join = args::urls("--join", &self.join.iter().map(place).collect::<Vec<_>>())?;
+        let own = match &self.advertise {
+            Some(own) => args::url("--advertise", &place(own))?,
+            None if join.is_empty() => self.server.url(self.port.unwrap_or(4000)),
+            None => find_own(&join, self.server.listen)?,
+        };
+        ensure!(path_of(&own).is_empty(), "{own} has a path; a node is HOST:PORT");
+        let (host, port) = host_and_port(&own);
+        // A name may have other addresses here than elsewhere.
+        let listen = host.parse().unwrap_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED));
+        self.server.listen.get_or_insert(listen);
+        let mut node = self.replica.options("--join", own, join)?;
+        node.zone.clone_from(&self.server.zone);
+        let into = self.into.as_ref().map(|into| args::url("--into", &place(into))).transpose()?;
+        let urls = node.peers.iter().chain([&node.url]).chain(&into).collect::<Vec<_>>();
+        let server = self.server.options(self.port.unwrap_or(port), &urls)?;
+        let server = ServerOptions { discovery: self.discovery.options(), ..server };
+        let server = with_node(server, &node, self.shards, into.as_ref());
+        let flags = format!("--shards {} and --into", self.shards);
+        check_data(&flags, &[node.data], &server.replicas)?;
+        Ok(server)
+    }
+}
+
+/// Checks that none of these nodes' directories has data of other replicas than those that start.
+/// `flags` decide which ones do.
+pub(crate) fn check_data(
+    flags: &str,
+    nodes: &[PathBuf],
+    replicas: &[ReplicaOptions],
+) -> anyhow::Result<()> {
+    let entries = nodes.iter().filter_map(|node| std::fs::read_dir(node).ok()).flatten().flatten();
+    let with_data = entries.map(|it| it.path()).filter(|path| path.join("wal").exists());
+    let left_out = with_data.filter(|path| replicas.iter().all(|it| it.data != *path));
+    // A replica that has never joined its group has no entries.
+    let left_out = left_out.filter(|path| {
+        check(path).map_or(true, |it| it.log.last.is_some() || !it.snapshots.is_empty())
+    });
+    let mut left_out: Vec<String> = left_out.map(|path| path.display().to_string()).collect();
+    left_out.sort();
+    // The name of a group's directory ends with its number.
+    let number = |path: &str| path.rsplit('-').next()?.parse::<u32>().ok();
+    let started = replicas.iter().filter_map(|it| number(it.data.to_str()?)).max();
+    let needed =
+        left_out.iter().filter_map(|path| number(path)).max().filter(|n| Some(*n) > started);
+    let needed = needed.map_or_else(String::new, |groups| format!(" (--shards {groups})"));
+    ensure!(
+        left_out.is_empty(),
+        "{flags} leave out {}: start with the values that this data had{needed}, or move away the \
+         directories of replicas that were never used",
+        left_out.join(", ")
+    );
+    Ok(())
+}
+
+/// The node that has an address of this machine, or the address to listen on.
+fn find_own(join: &[String], listen: Option<IpAddr>) -> anyhow::Result<String> {
+    let is_own = |address: IpAddr| match listen {
+        Some(listen) if !listen.is_unspecified() => address == listen,
+        _ => UdpSocket::bind((address, 0)).is_ok(),
+    };
+    let mut unknown = None;
+    let own = join.iter().filter(|url| match host_and_port(url).to_socket_addrs() {
+        Ok(mut addresses) => addresses.any(|address| is_own(address.ip())),
+        Err(error) => {
+            unknown.get_or_insert(format!("can't look up {}: {error}", host_and_port(url).0));
+            false
+        }
+    });
+    match own.collect::<Vec<_>>()[..] {
+        [own] => Ok(own.clone()),
+        [] => bail!(
+            "{}; name this node with --advertise",
+            unknown.unwrap_or_else(|| "--join names no address of this machine".into())
+        ),
+        [one, other, ..] => bail!(
+            "{one} and {other} are both on this machine; say which one this is with --advertise or \
+             --listen"
+        ),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser;
+
+    use super::*;
+    use crate::cli::{Cli, Command};
+
+    fn node(flags: &str) -> Result<ServerOptions, String> {
+        let line = ["sage", "node"].into_iter().chain(flags.split_whitespace());
+        let cli = Cli::try_parse_from(line).map_err(|error| error.to_string())?;
+        let Command::Node(args) = cli.command else { panic!("not a node") };
+        args.options().map_err(|error| format!("{error:#}"))
+    }
+
+    #[test]
+    fn every_node_takes_the_same_list() {
+        let join = "--join 127.0.0.1:4000,127.0.0.2:4000,198.51.100.1:4000";
+        let second = node(&format!("{join} --listen 127.0.0.2 --shards 2")).expect("valid flags");
+        assert_eq!((second.port, second.listen.to_string()), (4000, "127.0.0.2".into()));
+        let urls: Vec<_> = second.replicas.iter().map(|replica| &*replica.url).collect();
+        let expected =
+            ["http://127.0.0.2:4000/shards/shard-1", "http://127.0.0.2:4000/shards/shard-2"];
+        assert_eq!(urls, expected);
+        let peers = &second.replicas[1].peers;
+        let expected =
+            ["http://127.0.0.1:4000/shards/shard-2", "http://198.51.100.1:4000/shards/shard-2"];
+        assert_eq!(*peers, expected);
+        assert_eq!(second.coordinator.expect("a coordinator").shards.len(), 6);
+
+        let found = node("--join 198.51.100.1:4000,127.0.0.1:4001").expect("one is here");
+        assert_eq!((found.port, found.listen.is_loopback()), (4001, true));
+        assert_eq!(node("").expect("a node alone").replicas[0].peers, Vec::<String>::new());
+    }
+
+    #[test]
+    fn a_node_that_does_not_know_itself_is_refused() {
+        for (flags, reason) in [
+            ("--join 127.0.0.1:4000,127.0.0.2:4000", "say which one this is"),
+            ("--join 198.51.100.1:4000,198.51.100.2:4000", "no address of this machine"),
+            ("--join m1", "no port"),
+            ("--join m1:4000 --advertise m1:4000", "--users"),
+            ("--join m1:4000,m2:4000 --advertise m1:4000 --quorum 3", "with --join it has 2"),
+        ] {
+            let error = node(flags).expect_err(flags);
+            assert!(error.contains(reason), "{flags}: {error}");
+        }
+    }
+}

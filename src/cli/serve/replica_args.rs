@@ -1,0 +1,135 @@
+//! The arguments of a replica: its data, how it replicates, and its limits.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use anyhow::ensure;
+use clap::Args;
+
+use crate::cli::args;
+use crate::server::{ReplicaOptions, Timing};
+use crate::types::limits::MEMBERS_MAX;
+use crate::types::units::{parse_bytes, parse_duration};
+
+/// The shortest `--heartbeat`. With a shorter one, a busy machine misses its own heartbeats.
+const HEARTBEAT_MIN: Duration = Duration::from_millis(10);
+/// The longest `--election-timeout-max`.
+const ELECTION_TIMEOUT_MAX: Duration = Duration::from_secs(60);
+/// The smallest `--snapshot-log-size`, in bytes.
+const SNAPSHOT_LOG_BYTES_MIN: u64 = 64 * 1024;
+
+#[derive(Args, Debug)]
+pub(crate) struct ReplicaArgs {
+    /// The data directory. It is created if it does not exist
+    #[arg(long, env = "SAGE_DATA", value_name = "DIR", default_value = "./data")]
+    data: PathBuf,
+    /// Confirm that the replica has moved here with its data directory from another URL. Has no
+    /// effect if it has not
+    #[arg(long)]
+    moved: bool,
+    /// The number of replicas that must have a write on disk before it is acknowledged. Never less
+    /// than a majority
+    #[arg(long, env = "SAGE_QUORUM", value_name = "N", default_value_t = 1)]
+    quorum: u32,
+    /// The time between two heartbeats of the leader
+    #[arg(long, env = "SAGE_HEARTBEAT", value_name = "TIME", default_value = "100ms", value_parser = parse_duration)]
+    heartbeat: Duration,
+    /// The shortest time without a leader before a follower starts an election
+    #[arg(long, env = "SAGE_ELECTION_TIMEOUT_MIN", value_name = "TIME", default_value = "500ms", value_parser = parse_duration)]
+    election_timeout_min: Duration,
+    /// The longest time without a leader before a follower starts an election
+    #[arg(long, env = "SAGE_ELECTION_TIMEOUT_MAX", value_name = "TIME", default_value = "1s", value_parser = parse_duration)]
+    election_timeout_max: Duration,
+    /// Take a snapshot whenever the log has grown by this size. By default half the size of the
+    /// data, from 64 MiB to 2 GiB
+    #[arg(long, env = "SAGE_SNAPSHOT_LOG_SIZE", value_name = "SIZE", value_parser = parse_bytes)]
+    snapshot_log_size: Option<u64>,
+    /// The number of log entries to keep after a snapshot, for slow followers
+    #[arg(long, env = "SAGE_KEEP_LOG_ENTRIES", value_name = "N", default_value_t = 50_000)]
+    keep_log_entries: u64,
+    /// The memory limit of the server; 0 for none. By default half of the memory that it may use
+    #[arg(long, env = "SAGE_MAX_MEMORY", value_name = "SIZE", value_parser = parse_bytes)]
+    max_memory: Option<u64>,
+    #[command(flatten)]
+    policy: args::MemoryPolicyArgs,
+    /// The disk space to keep free, in addition to the room for a snapshot. With less, the replica
+    /// refuses writes
+    #[arg(long, env = "SAGE_MIN_FREE_DISK", value_name = "SIZE", default_value = "128MiB", value_parser = parse_bytes)]
+    min_free_disk: u64,
+    /// How often to verify the log and the snapshot on disk and repair corruption; 0s for never
+    #[arg(long, env = "SAGE_SCRUB_INTERVAL", value_name = "TIME", default_value = "6h", value_parser = parse_duration)]
+    scrub_interval: Duration,
+    /// The size of the change history, from which interrupted watches resume
+    #[arg(long, env = "SAGE_WATCH_HISTORY", value_name = "SIZE", default_value = "32MiB", value_parser = parse_bytes)]
+    watch_history: u64,
+}
+
+impl ReplicaArgs {
+    /// The settings of a replica at `url`. `flag` lists all members of its group.
+    pub(crate) fn options(
+        self,
+        flag: &str,
+        url: String,
+        mut peers: Vec<String>,
+    ) -> anyhow::Result<ReplicaOptions> {
+        self.check_times()?;
+        peers.retain(|peer| *peer != url);
+        let members = peers.len() + 1;
+        ensure!(
+            members <= MEMBERS_MAX,
+            "{flag} makes a group of {members}; at most {MEMBERS_MAX} are possible"
+        );
+        ensure!(self.quorum >= 1, "--quorum must be at least 1");
+        ensure!(
+            self.quorum as usize <= members,
+            "--quorum {} is more than the group has: with {flag} it has {members}",
+            self.quorum
+        );
+        ensure!(
+            self.snapshot_log_size.is_none_or(|size| size >= SNAPSHOT_LOG_BYTES_MIN),
+            "--snapshot-log-size must be at least 64KiB"
+        );
+        ensure!(!self.data.as_os_str().is_empty(), "--data must name a directory");
+        let max_memory = args::max_memory(self.max_memory)?;
+        Ok(ReplicaOptions {
+            data: self.data,
+            url,
+            moved: self.moved,
+            peers,
+            quorum: self.quorum,
+            timing: Timing {
+                heartbeat: self.heartbeat,
+                election_timeout_min: self.election_timeout_min,
+                election_timeout_max: self.election_timeout_max,
+            },
+            snapshot_log_bytes: self.snapshot_log_size,
+            keep_log_entries: self.keep_log_entries,
+            max_memory,
+            memory_policy: self.policy.with(max_memory)?,
+            min_free_disk: self.min_free_disk,
+            scrub_interval: self.scrub_interval,
+            watch_history: self.watch_history,
+            ..ReplicaOptions::default()
+        })
+    }
+
+    fn check_times(&self) -> anyhow::Result<()> {
+        let (min, max) = (self.election_timeout_min, self.election_timeout_max);
+        ensure!(self.heartbeat >= HEARTBEAT_MIN, "--heartbeat must be at least {HEARTBEAT_MIN:?}");
+        ensure!(
+            min >= self.heartbeat.saturating_mul(3),
+            "--election-timeout-min must be at least three times --heartbeat, so that one lost \
+             heartbeat does not start an election"
+        );
+        ensure!(
+            max > min,
+            "--election-timeout-max must be more than --election-timeout-min, so that followers \
+             don't start elections at the same time"
+        );
+        ensure!(
+            max <= ELECTION_TIMEOUT_MAX,
+            "--election-timeout-max must be at most {ELECTION_TIMEOUT_MAX:?}"
+        );
+        Ok(())
+    }
+}

@@ -1,0 +1,146 @@
+//! The arguments that replicas and coordinators have in common.
+
+use std::net::{IpAddr, Ipv4Addr};
+use std::path::PathBuf;
+use std::time::Duration;
+
+use anyhow::ensure;
+use clap::{Args, value_parser};
+
+use crate::cli::args::{self, THREADS_MAX};
+use crate::server::{DiscoveryOptions, ServerOptions};
+use crate::tls::TlsFiles;
+use crate::types::units::{parse_bytes, parse_duration};
+
+/// Which requests a server logs.
+#[derive(Args, Debug)]
+pub(crate) struct SlowRequestArgs {
+    /// Log requests that take at least this long; 0s for none
+    #[arg(long, env = "SAGE_SLOW_REQUEST", value_name = "TIME", default_value = "500ms", value_parser = parse_duration)]
+    pub(crate) slow_request: Duration,
+}
+
+/// How a server presents itself to clients of Redis Cluster and Sentinel.
+#[derive(Args, Debug)]
+pub(crate) struct DiscoveryArgs {
+    /// Say `cluster_enabled:1` in INFO, for cluster clients that insist on it. CLUSTER commands
+    /// work without this
+    #[arg(long, env = "SAGE_REDIS_CLUSTER")]
+    redis_cluster: bool,
+    /// The names in SENTINEL MASTERS, where redis-py looks for its master. Other clients may use
+    /// any name
+    #[arg(long, env = "SAGE_SENTINEL_NAMES", value_name = "NAME,NAME", value_delimiter = ',', default_value = "mymaster", value_parser = args::name)]
+    sentinel_names: Vec<String>,
+}
+
+impl DiscoveryArgs {
+    pub(crate) fn options(&self) -> DiscoveryOptions {
+        let master_names = self.sentinel_names.clone();
+        DiscoveryOptions { url: None, is_cluster: self.redis_cluster, master_names }
+    }
+}
+
+/// What replicas and coordinators have in common.
+#[derive(Args, Debug)]
+pub(crate) struct ServerArgs {
+    /// The address to listen on. By default 127.0.0.1. A node with --join uses its IP address
+    /// there, or all addresses if it has a name there
+    #[arg(long, env = "SAGE_LISTEN", value_name = "ADDR")]
+    pub(crate) listen: Option<IpAddr>,
+    /// Connect to other servers through this HTTP proxy, even on the same machine
+    #[arg(long, env = "SAGE_PROXY", value_name = "URL")]
+    pub(crate) proxy: Option<String>,
+    /// The largest value that is accepted
+    #[arg(long, env = "SAGE_MAX_VALUE_SIZE", value_name = "SIZE", default_value = "8MiB", value_parser = parse_bytes)]
+    pub(crate) max_value_size: u64,
+    /// The number of worker threads. By default half the number of CPUs, but at least one
+    #[arg(long, env = "SAGE_THREADS", value_name = "N", value_parser = value_parser!(u16).range(1..=THREADS_MAX))]
+    pub(crate) threads: Option<u16>,
+    /// The certificate of this server, in PEM. With it, the server and its peers speak only https
+    #[arg(long, env = "SAGE_TLS_CERT", value_name = "FILE", requires_all = ["tls_key", "tls_ca"])]
+    tls_cert: Option<PathBuf>,
+    /// The private key of the certificate, in PEM
+    #[arg(long, env = "SAGE_TLS_KEY", value_name = "FILE", requires = "tls_cert")]
+    tls_key: Option<PathBuf>,
+    /// The authority that signed the certificates of all servers, in PEM. Without --tls-cert, it
+    /// has no effect
+    #[arg(long, env = "SAGE_TLS_CA", value_name = "FILE")]
+    tls_ca: Option<PathBuf>,
+    /// The users and their rights, as made by `sage user`. By default everybody may do everything
+    #[arg(long, env = "SAGE_USERS", value_name = "FILE")]
+    users: Option<PathBuf>,
+    /// The zone of this machine, such as a data centre. Stale reads prefer replicas in the
+    /// same zone, and `sage member` warns if a zone has most of a group
+    #[arg(long, env = "SAGE_ZONE", value_name = "NAME", value_parser = args::name)]
+    pub(crate) zone: Option<String>,
+    /// Serve a network without --users: listen on other addresses than 127.0.0.1, and answer to
+    /// other names than localhost. Everybody on the network can then read and write
+    #[arg(long)]
+    insecure: bool,
+    #[command(flatten)]
+    pub(crate) slow: SlowRequestArgs,
+}
+
+impl ServerArgs {
+    /// The settings of a server that connects to servers at these URLs, or has one of them. It
+    /// serves nothing yet.
+    pub(crate) fn options(&self, port: u16, urls: &[&String]) -> anyhow::Result<ServerOptions> {
+        Ok(ServerOptions {
+            port,
+            listen: self.listen(),
+            proxy: args::proxy(self.proxy.as_deref())?,
+            tls: self.tls(urls)?,
+            users: self.users()?,
+            any_host: self.insecure,
+            max_value_bytes: args::max_value_bytes(self.max_value_size)?,
+            ..ServerOptions::default()
+        })
+    }
+
+    fn listen(&self) -> IpAddr {
+        self.listen.unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST))
+    }
+
+    /// The files for TLS, if it is used. The URLs of all servers must fit.
+    fn tls(&self, urls: &[&String]) -> anyhow::Result<Option<TlsFiles>> {
+        let files = [&self.tls_cert, &self.tls_key, &self.tls_ca].map(Option::clone);
+        let [Some(cert), Some(key), Some(authority)] = files else {
+            let secure = urls.iter().find(|url| url.starts_with("https:"));
+            ensure!(secure.is_none(), "{} needs --tls-cert", secure.map_or("", |url| url));
+            return Ok(None);
+        };
+        let plain = urls.iter().find(|url| url.starts_with("http:"));
+        ensure!(plain.is_none(), "with --tls-cert, {} must be https", plain.map_or("", |url| url));
+        Ok(Some(TlsFiles { cert, key, authority }))
+    }
+
+    /// The file of users. Only this machine may reach a server without one.
+    fn users(&self) -> anyhow::Result<Option<PathBuf>> {
+        ensure!(
+            self.users.is_some() || self.insecure || self.listen().to_canonical().is_loopback(),
+            "--listen {} lets everybody on the network read and write; use --tls-cert and --users, \
+             or --insecure if the network is safe",
+            self.listen()
+        );
+        ensure!(
+            self.users.is_none() || self.tls_cert.is_some(),
+            "--users needs TLS, which protects the tokens: add --tls-cert, --tls-key and --tls-ca"
+        );
+        Ok(self.users.clone())
+    }
+
+    /// How the URLs of all servers begin.
+    pub(crate) fn scheme(&self) -> &'static str {
+        if self.tls_cert.is_some() { "https://" } else { "http://" }
+    }
+
+    /// The URL of a server with these arguments, unless `--advertise` says otherwise.
+    pub(crate) fn url(&self, port: u16) -> String {
+        let scheme = self.scheme();
+        match self.listen() {
+            address if address.is_unspecified() => format!("{scheme}127.0.0.1:{port}"),
+            IpAddr::V4(address) => format!("{scheme}{address}:{port}"),
+            IpAddr::V6(address) => format!("{scheme}[{address}]:{port}"),
+        }
+    }
+}

@@ -1,0 +1,346 @@
+//! Reads commands from the bytes of a connection. A command is an array of bulk strings, such as
+//! `*2\r\n$3\r\nGET\r\n$1\r\nk\r\n`, or a line of text, such as `GET k`, as people and health
+//! checks send it (<https://redis.io/docs/latest/develop/reference/protocol-spec/>).
+//!
+//! A well-formed command that exceeds our limits is skipped, and the connection stays usable. If it
+//! were closed, clients would resend their whole pipeline, including what was executed.
+
+use std::slice::Iter;
+
+use bytes::{Buf, Bytes, BytesMut};
+
+use keyspace::redis::error::CommandError;
+
+/// The longest line before a string: `*` or `$`, and a number.
+const LINE_BYTES_MAX: usize = 32;
+/// The longest inline command, in bytes.
+pub(crate) const INLINE_BYTES_MAX: usize = 64 * 1024;
+/// A longer array or bulk string is a protocol error, as in Redis.
+const ARRAY_LENGTH_MAX: usize = i32::MAX as usize;
+const BULK_BYTES_MAX: usize = 512 * 1024 * 1024;
+/// The same before authentication, also for inline commands.
+const UNAUTHENTICATED_ARRAY_LENGTH_MAX: usize = 10;
+const UNAUTHENTICATED_BYTES_MAX: usize = 16 * 1024;
+/// The memory that a word counts for besides its bytes: its place, its allocation, and what a
+/// command makes of it, such as an operation on a key.
+const WORD_OVERHEAD_BYTES: usize = 512;
+
+/// The words of a command, the first of which is its name. Each has an allocation of its own, so
+/// that a stored value keeps no larger buffer in memory.
+pub(crate) type Words = Vec<Bytes>;
+
+/// The largest command that a connection may send.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Limits {
+    /// The longest argument, in bytes.
+    pub(crate) argument_bytes: usize,
+    /// The most memory of all arguments, in bytes.
+    pub(crate) bytes: usize,
+    /// Whether the client has logged in, or doesn't have to. Otherwise, its commands must be short.
+    pub(crate) is_authenticated: bool,
+}
+
+/// Why the parser returns no command.
+#[derive(Clone, PartialEq, Debug)]
+pub(crate) enum Rejection {
+    /// One command was skipped. The client gets this error instead, and the next command follows.
+    Skipped(CommandError),
+    /// The connection must be closed after this error.
+    Protocol(&'static str),
+    /// The same, with a byte where a bulk string should begin.
+    NoBulk(u8),
+    /// The client speaks another protocol. Nothing that follows may be executed: a web page can put
+    /// commands into the body of a request (cross-protocol scripting, CVE-2016-10517).
+    Foreign(&'static str),
+}
+
+impl From<Rejection> for CommandError {
+    fn from(rejection: Rejection) -> Self {
+        let text = match rejection {
+            Rejection::Skipped(error) => return error,
+            Rejection::Protocol(text) | Rejection::Foreign(text) => text.into(),
+            Rejection::NoBulk(byte) => format!("expected '$', got '{}'", byte.escape_ascii()),
+        };
+        Self::error(format!("Protocol error: {text}"))
+    }
+}
+
+/// The memory that the words of a command take.
+pub(crate) fn held_bytes(words: &[Bytes]) -> usize {
+    words.iter().map(|word| WORD_OVERHEAD_BYTES + word.len()).sum()
+}
+
+/// The bytes that have arrived, and the part of a command that was read from them.
+#[derive(Debug, Default)]
+pub(crate) struct Parser {
+    pub(crate) received: BytesMut,
+    words: Words,
+    /// The words of the command that are missing.
+    missing: usize,
+    /// The bytes of the next argument that are missing, once its length is known, and those so far.
+    next: Option<(usize, Vec<u8>)>,
+    /// The memory of the words so far.
+    bytes: usize,
+    /// The error of a command whose remaining bytes are discarded.
+    skipping: Option<CommandError>,
+}
+
+impl Parser {
+    /// The next command, if all of it has arrived.
+    ///
+    /// # Errors
+    /// The parser can continue only after [`Rejection::Skipped`].
+    pub(crate) fn next(&mut self, limits: Limits) -> Result<Option<Words>, Rejection> {
+        while self.missing == 0 {
+            // Redis allows empty lines between commands. `redis-cli --pipe` sends one.
+            let is_empty = |byte: &u8| matches!(byte, b'\r' | b'\n');
+            let empty = self.received.iter().take_while(|byte| is_empty(byte)).count();
+            self.received.advance(empty);
+            match self.received.first() {
+                None => return Ok(None),
+                Some(b'*') => {}
+                Some(_) => match self.inline(limits)? {
+                    Some(words) if words.is_empty() => continue,
+                    words => return words.map(check_name).transpose(),
+                },
+            }
+            let invalid = "invalid multibulk length";
+            let Some(count) = self.number("too big mbulk count string", invalid)? else {
+                return Ok(None);
+            };
+            let count = usize::try_from(count).unwrap_or(0);
+            if count > ARRAY_LENGTH_MAX {
+                return Err(Rejection::Protocol(invalid));
+            }
+            if count > UNAUTHENTICATED_ARRAY_LENGTH_MAX && !limits.is_authenticated {
+                return Err(Rejection::Protocol("unauthenticated multibulk length"));
+            }
+            self.missing = count;
+            self.words = Vec::with_capacity(count.min(16));
+        }
+        while self.missing > 0 {
+            if !self.argument(limits)? {
+                return Ok(None);
+            }
+            self.missing -= 1;
+        }
+        self.bytes = 0;
+        match self.skipping.take() {
+            Some(error) => Err(Rejection::Skipped(error)),
+            None => check_name(std::mem::take(&mut self.words)).map(Some),
+        }
+    }
+
+    /// Reads on in a bulk string. Returns whether it is complete.
+    fn argument(&mut self, limits: Limits) -> Result<bool, Rejection> {
+        if self.next.is_none() {
+            self.begin_argument(limits)?;
+        }
+        let Some((missing, argument)) = &mut self.next else { return Ok(false) };
+        let arrived = self.received.len().min(*missing);
+        if self.skipping.is_none() {
+            if argument.capacity() < argument.len() + arrived {
+                // The memory doubles as the bytes arrive, but never exceeds the length.
+                argument.reserve_exact(arrived.max(argument.len()).min(*missing));
+            }
+            argument.extend_from_slice(&self.received[..arrived]);
+        }
+        self.received.advance(arrived);
+        *missing -= arrived;
+        if *missing > 0 || self.received.len() < 2 {
+            return Ok(false);
+        }
+        if self.received[..2] != *b"\r\n" {
+            return Err(Rejection::Protocol("expected CRLF after a bulk string"));
+        }
+        self.received.advance(2);
+        if self.skipping.is_none() {
+            self.bytes += WORD_OVERHEAD_BYTES + argument.len();
+            self.words.push(std::mem::take(argument).into());
+        }
+        self.next = None;
+        Ok(true)
+    }
+
+    /// Reads the length of a bulk string, if it has arrived.
+    fn begin_argument(&mut self, limits: Limits) -> Result<(), Rejection> {
+        if let Some(&byte) = self.received.first().filter(|first| **first != b'$') {
+            return Err(Rejection::NoBulk(byte));
+        }
+        let invalid = "invalid bulk length";
+        let Some(length) = self.number("too big bulk count string", invalid)? else {
+            return Ok(());
+        };
+        let length = usize::try_from(length).ok().filter(|length| *length <= BULK_BYTES_MAX);
+        let length = length.ok_or(Rejection::Protocol(invalid))?;
+        let bytes = self.bytes + WORD_OVERHEAD_BYTES + length;
+        if bytes > UNAUTHENTICATED_BYTES_MAX && !limits.is_authenticated {
+            return Err(Rejection::Protocol("unauthenticated bulk length"));
+        }
+        let Limits { argument_bytes, bytes: bytes_max, .. } = limits;
+        if length > argument_bytes {
+            self.skip(|| {
+                CommandError::error(format!(
+                    "value too large: at most {argument_bytes} bytes are accepted"
+                ))
+            });
+        } else if bytes > bytes_max {
+            self.skip(|| {
+                CommandError::error(format!(
+                    "command too large: at most {bytes_max} bytes are accepted, and each argument counts {WORD_OVERHEAD_BYTES} extra; split it"
+                ))
+            });
+        }
+        self.next = Some((length, Vec::new()));
+        Ok(())
+    }
+
+    /// Frees the incomplete command, if there is one, and discards the rest of it as it arrives.
+    pub(crate) fn skip(&mut self, why: impl FnOnce() -> CommandError) {
+        if self.missing > 0 {
+            self.skipping.get_or_insert_with(why);
+            (self.words, self.bytes) = (Vec::new(), 0);
+            self.next = self.next.take().map(|(missing, _)| (missing, Vec::new()));
+        }
+    }
+
+    /// The arguments of an inline command, if the whole line has arrived.
+    fn inline(&mut self, limits: Limits) -> Result<Option<Words>, Rejection> {
+        let max =
+            if limits.is_authenticated { INLINE_BYTES_MAX } else { UNAUTHENTICATED_BYTES_MAX };
+        let Some(end) = self.line_end(max, "too big inline request")? else { return Ok(None) };
+        let line = self.received.split_to(end + 1);
+        if is_http_request(&line) {
+            return Err(HTTP);
+        }
+        let words = split(&line).ok_or(Rejection::Protocol("unbalanced quotes in request"))?;
+        if words.len() > UNAUTHENTICATED_ARRAY_LENGTH_MAX && !limits.is_authenticated {
+            return Err(Rejection::Protocol("unauthenticated multibulk length"));
+        }
+        Ok(Some(words))
+    }
+
+    /// Makes room for more bytes.
+    pub(crate) fn make_room(&mut self, bytes: usize) {
+        self.received.reserve(bytes);
+        // Otherwise, a large buffer would stay for as long as the connection.
+        if self.received.is_empty() && self.received.capacity() > 4 * bytes {
+            self.received = BytesMut::with_capacity(bytes);
+        }
+    }
+
+    /// The memory of everything that has arrived and was not returned.
+    pub(crate) fn held_bytes(&self) -> usize {
+        let argument = self.next.as_ref().map_or(0, |(_, argument)| argument.capacity());
+        self.received.len() + self.bytes + argument
+    }
+
+    /// Whether nothing has arrived but what was returned.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.received.is_empty() && self.missing == 0
+    }
+
+    /// The number after the first byte of a line, if the whole line has arrived.
+    fn number(
+        &mut self,
+        too_long: &'static str,
+        invalid: &'static str,
+    ) -> Result<Option<i64>, Rejection> {
+        let Some(end) = self.line_end(LINE_BYTES_MAX, too_long)? else { return Ok(None) };
+        let digits = self.received[1..end].strip_suffix(b"\r");
+        let number = digits.and_then(|digits| std::str::from_utf8(digits).ok()?.parse().ok());
+        self.received.advance(end + 1);
+        number.map(Some).ok_or(Rejection::Protocol(invalid))
+    }
+
+    /// The index of the next line feed, which must be among the first `max` bytes.
+    fn line_end(&self, max: usize, too_long: &'static str) -> Result<Option<usize>, Rejection> {
+        match self.received.iter().take(max).position(|byte| *byte == b'\n') {
+            None if self.received.len() >= max => Err(Rejection::Protocol(too_long)),
+            end => Ok(end),
+        }
+    }
+}
+
+const HTTP: Rejection = Rejection::Foreign("an HTTP request on a connection that began as Redis");
+
+/// Rejects lines of other protocols that look like commands.
+fn check_name(words: Words) -> Result<Words, Rejection> {
+    let name = words.first().map_or(&[][..], |name| name);
+    let is_host = name.get(..5).is_some_and(|start| start.eq_ignore_ascii_case(b"host:"));
+    if is_host || name.eq_ignore_ascii_case(b"post") {
+        return Err(HTTP);
+    }
+    if name == b"PROXY" {
+        let text = "the PROXY protocol is not supported; turn it off in the load balancer";
+        return Err(Rejection::Foreign(text));
+    }
+    Ok(words)
+}
+
+/// Whether a line begins an HTTP request (RFC 9112 §3), and so is no inline command. Without its
+/// line feed, the line is the beginning of a very long one.
+pub(crate) fn is_http_request(line: &[u8]) -> bool {
+    const METHODS: [&str; 9] =
+        ["CONNECT", "DELETE", "GET", "HEAD", "OPTIONS", "PATCH", "POST", "PRI", "PUT"];
+    let mut fields = line.split(u8::is_ascii_whitespace).filter(|field| !field.is_empty());
+    let (Some(method), Some(target)) = (fields.next(), fields.next()) else { return false };
+    if !line.ends_with(b"\n") {
+        return target.starts_with(b"/");
+    }
+    let is_known = METHODS.iter().any(|known| known.as_bytes() == method);
+    let has_version = fields.next_back().is_some_and(|last| last.starts_with(b"HTTP/"));
+    has_version && (is_known || target.starts_with(b"/"))
+}
+
+/// The words of a line. One in quotes can have spaces; in double quotes, also `\n` and `\x00`.
+/// `None` if a quote has no end, or if a word goes on behind it.
+pub(crate) fn split(line: &[u8]) -> Option<Words> {
+    let (mut words, mut word, mut quote) = (Words::new(), None::<Vec<u8>>, None);
+    let mut rest = line.iter();
+    while let Some(&byte) = rest.next() {
+        let next = rest.as_slice().first();
+        match (quote, byte) {
+            (None, b'"' | b'\'') => {
+                quote = Some(byte);
+                word.get_or_insert_default();
+            }
+            (None, byte) if byte.is_ascii_whitespace() => {
+                words.extend(word.take().map(Bytes::from));
+            }
+            (Some(end), byte) if end == byte => {
+                if next.is_some_and(|next| !next.is_ascii_whitespace()) {
+                    return None;
+                }
+                quote = None;
+            }
+            (Some(b'"'), b'\\') => word.get_or_insert_default().push(escaped(&mut rest)?),
+            (Some(b'\''), b'\\') if next == Some(&b'\'') => {
+                word.get_or_insert_default().extend(rest.next());
+            }
+            (_, byte) => word.get_or_insert_default().push(byte),
+        }
+    }
+    words.extend(word.map(Bytes::from));
+    quote.is_none().then_some(words)
+}
+
+/// The byte that follows a backslash, or that its name stands for.
+fn escaped(rest: &mut Iter<'_, u8>) -> Option<u8> {
+    Some(match rest.next()? {
+        b'n' => b'\n',
+        b'r' => b'\r',
+        b't' => b'\t',
+        b'b' => 8,
+        b'a' => 7,
+        b'x' => {
+            let digits = std::str::from_utf8(rest.as_slice().get(..2)?).ok()?;
+            rest.nth(1);
+            u8::from_str_radix(digits, 16).ok()?
+        }
+        byte => *byte,
+    })
+}
+
+#[cfg(test)]
+mod tests;

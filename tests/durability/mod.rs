@@ -1,0 +1,12 @@
+//! Acknowledged writes survive crashes, corruption and full disks.
+
+pub(crate) mod backup;
+pub(crate) mod bounded_disk;
+pub(crate) mod corrupt_replica;
+pub(crate) mod dead_log;
+#[cfg(feature = "planted-bugs")]
+pub(crate) mod differing_replica;
+pub(crate) mod full_disk;
+pub(crate) mod offline_tools;
+pub(crate) mod rejoining;
+pub(crate) mod scrub;

@@ -1,0 +1,90 @@
+//! What Redis clients are told while groups are down, or their node reaches no quorum.
+
+use std::io::ErrorKind;
+
+use redis::{Commands, cmd};
+
+use crate::cluster::nodes::nodes;
+use crate::common::until::until;
+use crate::common::world::{World, redis};
+use crate::redis::connections::Raw;
+
+/// On `-LOADING`, some clients resend their whole pipeline.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn only_a_command_outside_a_pipeline_is_answered_with_loading() {
+    let mut world = World::new();
+    let ([_red, mut green], coordinator) = world.cluster([1, 1]).await;
+    let url = &coordinator.url;
+    let key_of = async |group: &str| {
+        for key in 0.. {
+            if world.http.json(&format!("{url}/route?key={key}")).await["shard"] == group {
+                return key;
+            }
+        }
+        0
+    };
+    let (up, down): (u32, u32) = (key_of("red").await, key_of("green").await);
+    redis(url).set::<_, _, ()>(up, "deleted below").expect("written");
+    green.kill_all();
+
+    let cases: [(String, &[&str]); 5] = [
+        (format!("INCR {{{up}}}a\r\nINCR {down}\r\n"), &[":1", "-UNAVAILABLE "]),
+        (format!("INCR {down}\r\nINCR {{{up}}}b\r\n"), &["-UNAVAILABLE ", ":1"]),
+        (format!("INCR {down}\r\n"), &["-LOADING "]),
+        (format!("MULTI\r\nINCR {down}\r\nEXEC\r\n"), &["+OK", "+QUEUED", "-LOADING "]),
+        (format!("DEL {down} {up}\r\n"), &["-ERR command partially applied"]),
+    ];
+    let clients = cases.map(|(sent, replies)| (Raw::sending(url, sent), replies));
+    for (mut client, replies) in clients {
+        for reply in replies {
+            client.expect(reply);
+        }
+        // One group works, so the node keeps its clients.
+        client.send("PING\r\n");
+        client.expect("+PONG");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_without_a_quorum_sends_its_redis_clients_elsewhere() {
+    let mut world = World::new();
+    let mut nodes = nodes(&mut world, 3, &["--shards", "1"]).await;
+    let url = nodes[0].url.clone();
+    let mut idle = Raw::sending(&url, "SET k 1\r\n");
+    idle.expect("+OK");
+    let mut subscriber = Raw::sending(&url, "SUBSCRIBE news\r\n");
+    subscriber.expect("*3");
+    let workers: Vec<Raw> = (0..20).map(|_| Raw::sending(&url, "BLPOP jobs 0\r\n")).collect();
+    until("the workers wait", async || {
+        let clients: String = cmd("INFO").arg("clients").query(&mut redis(&url)).expect("a reply");
+        if clients.contains("blocked_clients:20") { Ok(()) } else { Err(clients) }
+    })
+    .await;
+
+    nodes[1].kill();
+    nodes[2].kill();
+    for mut client in workers.into_iter().chain([idle, subscriber]) {
+        client.rest();
+    }
+
+    // Operators can still inspect it.
+    let info: String = cmd("INFO").query(&mut redis(&url)).expect("a reply");
+    assert!(info.contains("sagedb_isolated:1") && info.contains("loading:0"), "{info}");
+    world.http.call("GET", &format!("{url}/metrics"), "").await.expect(200);
+
+    // Only a refused connection makes a client try the next address.
+    until("a client that reconnects is refused", async || {
+        let mut client = Raw::connect(&url).map_err(|error| error.to_string())?;
+        client.send("PING\r\n");
+        client.expect("-LOADING ");
+        match Raw::connect(&url) {
+            Err(error) if error.kind() == ErrorKind::ConnectionRefused => Ok(()),
+            _ => Err("it was accepted".into()),
+        }
+    })
+    .await;
+
+    world.start(&mut nodes[1]).await;
+    world.until_ready(&url).await;
+    assert_eq!(redis(&url).get("k"), Ok(1));
+}

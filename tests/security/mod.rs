@@ -1,0 +1,6 @@
+//! TLS, users, and clients that misbehave.
+
+pub(crate) mod hostile_clients;
+pub(crate) mod overload;
+pub(crate) mod tls;
+pub(crate) mod users;

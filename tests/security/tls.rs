@@ -1,0 +1,226 @@
+//! A cluster with certificates of its own authority: nobody else can read along, or take part.
+
+use std::fs;
+use std::net::SocketAddr;
+use std::os::unix::fs::PermissionsExt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use rustls::ServerConfig;
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use sagedb::client::http;
+use sagedb::tls::trusting;
+use sagedb::types::clock::{Clock, SystemClock};
+use tokio::net::TcpListener;
+use tokio_rustls::TlsAcceptor;
+
+use crate::common::command::run;
+use crate::common::http::Http;
+use crate::common::metrics::Metrics;
+use crate::common::node::Node;
+use crate::common::until::until;
+use crate::common::world::{World, port_of, sage};
+use crate::security::hostile_clients;
+use crate::security::hostile_clients::Authority;
+
+/// Makes an authority in a directory, and certificates for some hosts.
+pub(crate) async fn certificates(world: &World, directory: &str, hosts: &str) {
+    world.sage("", &["cert", "new", directory, "--hosts", hosts]).await.exited(0);
+}
+
+async fn until_ready(world: &World, node: &Node) {
+    until("the server is ready", async || {
+        let args = ["count", "--url", &node.url, "--tls-ca", "certs/ca.pem"];
+        let ended = run(&world.launch("command", sage(), &args)).await;
+        if ended.code == Some(0) { Ok(()) } else { Err(format!("{ended:?}")) }
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_cluster_speaks_tls_with_its_clients_and_among_itself() {
+    let mut world = World::new();
+    let further = ["cert", "new", "certs", "--hosts", "a,b", "--also", "balancer,*.nodes.test"];
+    world.sage("", &further).await.exited(0);
+    certificates(&world, "others", "a").await;
+    let file = |name: &str| world.directory().join(name);
+    let both = ["certs/ca.pem", "others/ca.pem"].map(|name| fs::read(file(name)).expect("a file"));
+    fs::write(file("certs/ca.pem"), both.concat()).expect("a file");
+    let mut group = world.group("red", 3, &[]);
+    let mut coordinator = world.coordinator(group.urls());
+    for node in group.nodes.iter_mut().chain([&mut coordinator]) {
+        node.secure("certs", "a", None);
+    }
+    group.start_all();
+    coordinator.start().expect("the coordinator can be started");
+    until_ready(&world, &coordinator).await;
+
+    let url = coordinator.url.clone();
+    let trusting = [("SAGE_TLS_CA", "certs/ca.pem")];
+    world.sage_with(&url, &["put", "k", "v"], &trusting).await.exited(0);
+    assert_eq!(world.sage_with(&url, &["get", "k"], &trusting).await.exited(0), "v\n");
+    let bench = ["bench", "--duration", "500ms", "--warmup", "0s", "--keys", "10", "--cleanup"];
+    world.sage_with(&url, &bench, &trusting).await.exited(0);
+    assert_eq!(world.sage_with(&url, &["count"], &trusting).await.exited(0), "1\n");
+
+    // Clients can use any name in the certificate.
+    let address = SocketAddr::from(([127, 0, 0, 1], port_of(&url)));
+    for name in ["a", "balancer", "any.nodes.test"] {
+        let client = http(Some(&world.directory().join("certs/ca.pem")));
+        let client =
+            client.expect("an authority").resolve(name, address).build().expect("a client");
+        let url = url.replace("127.0.0.1", name);
+        Http { client }.get(&url, "k").await.expect(200);
+    }
+
+    // A client that trusts nobody, or another authority, sends nothing.
+    world.sage(&url, &["get", "k"]).await.refused(&["--tls-ca"]);
+    let deceived = [("SAGE_TLS_CA", "others/ca.pem")];
+    world.sage_with(&url, &["get", "k"], &deceived).await.refused(&["certificate"]);
+    let plain = url.replace("https://", "http://");
+    world.sage(&plain, &["get", "k"]).await.refused(&["speaks TLS"]);
+
+    // A renewed certificate is used from the next connection on, without a restart, also if it is
+    // of another authority that the servers trust.
+    let renew = |name: &str| {
+        let path = |authority: &str| world.directory().join(format!("{authority}/{name}"));
+        fs::copy(path("others"), path("certs")).expect("the file can be replaced");
+    };
+    renew("a.key");
+    renew("a.pem");
+    assert_eq!(world.sage_with(&url, &["get", "k"], &deceived).await.exited(0), "v\n");
+    let log = fs::read_to_string(coordinator.launch.log()).expect("a log");
+    assert!(log.contains("the certificate was renewed"), "{log}");
+
+    // Then the servers need the old authority no more.
+    renew("ca.pem");
+    coordinator.kill();
+    coordinator.start().expect("the coordinator can be started");
+    until_ready(&world, &coordinator).await;
+}
+
+#[tokio::test]
+async fn a_server_warns_before_its_certificate_expires_and_if_others_can_read_its_key() {
+    let (mut world, ours) = (World::new(), Authority::new("ours"));
+    let (node, _) = hostile_clients::start(&mut world, &ours, 20).await;
+    let path = |name: &str| world.directory().join("certs").join(name);
+    let client = http(Some(&path("ca.pem"))).expect("an authority").build().expect("a client");
+    let days_left = async || {
+        let metrics = Metrics::of(&Http { client: client.clone() }, &node.url).await;
+        let expires = metrics.value("sage_certificate_expires_seconds").expect("a certificate");
+        (expires - Duration::from_millis(SystemClock.now_ms()).as_secs_f64()) / 86400.0
+    };
+    let until_warned = async |times: usize| {
+        until("there is a warning", async || {
+            let log = fs::read_to_string(node.launch.log()).expect("a log");
+            if log.matches("expires soon").count() == times { Ok(log) } else { Err(log) }
+        })
+        .await
+    };
+    let left = days_left().await;
+    assert!((19.9..20.0).contains(&left), "{left} days");
+    let log = until_warned(1).await;
+    assert!(log.contains("chmod go= certs/a.key"), "{log}");
+
+    let (certificate, key) = ours.sign(10);
+    fs::write(path("a.key"), key.serialize_pem()).expect("a file");
+    fs::write(path("a.pem"), certificate.pem()).expect("a file");
+    let left = days_left().await;
+    assert!((9.9..10.0).contains(&left), "{left} days");
+    until_warned(2).await;
+}
+
+#[tokio::test]
+async fn the_status_asks_for_a_new_certificate_if_that_of_a_member_has_expired() {
+    let (mut world, ours) = (World::new(), Authority::new("ours"));
+    let (mut replica, _) = hostile_clients::start(&mut world, &ours, 4000).await;
+    let mut coordinator = world.coordinator([&replica.url]);
+    coordinator.secure("certs", "a", None);
+    coordinator.start().expect("the coordinator can be started");
+    until_ready(&world, &coordinator).await;
+
+    replica.kill();
+    let (certificate, key) = ours.sign(-1);
+    let key = PrivateKeyDer::try_from(key.serialize_der()).expect("a key");
+    show(certificate.der().clone(), key, port_of(&replica.url)).await;
+    until("the status says what to do", async || {
+        let trusting = [("SAGE_TLS_CA", "certs/ca.pem")];
+        let status = world.sage_with(&coordinator.url, &["status"], &trusting).await;
+        let is_named = status.stdout.contains("Renew the certificates");
+        if is_named { Ok(()) } else { Err(format!("{status:?}")) }
+    })
+    .await;
+}
+
+/// Shows a certificate to all clients that connect to a port.
+async fn show(certificate: CertificateDer<'static>, key: PrivateKeyDer<'static>, port: u16) {
+    let client = trusting(None).expect("there is no file to read");
+    let config = ServerConfig::builder_with_provider(Arc::clone(client.crypto_provider()))
+        .with_safe_default_protocol_versions()
+        .expect("the versions of the client")
+        .with_no_client_auth()
+        .with_single_cert(vec![certificate], key)
+        .expect("a certificate");
+    let acceptor = TlsAcceptor::from(Arc::new(config));
+    let listener = TcpListener::bind(("127.0.0.1", port)).await.expect("a port");
+    tokio::spawn(async move {
+        while let Ok((socket, _)) = listener.accept().await {
+            acceptor.accept(socket).await.ok();
+        }
+    });
+}
+
+#[tokio::test]
+async fn a_client_says_what_is_wrong_with_a_self_signed_certificate() {
+    let mut world = World::new();
+    certificates(&world, "certs", "a").await;
+    let path = |name: &str| world.directory().join("certs").join(name);
+    let own = CertificateDer::from_pem_file(path("ca.pem")).expect("a certificate");
+    let key = PrivateKeyDer::from_pem_file(path("ca.key")).expect("a key");
+    let port = world.port();
+    show(own, key, port).await;
+    let (url, trusting) = (format!("https://127.0.0.1:{port}"), [("SAGE_TLS_CA", "certs/ca.pem")]);
+    let ended = world.sage_with(&url, &["get", "k"], &trusting).await;
+    ended.refused(&["self-signed", "sage cert new"]);
+}
+
+#[tokio::test]
+async fn everybody_can_read_certificates_but_only_the_owner_keys() {
+    let world = World::new();
+    certificates(&world, "certs", "a").await;
+    fs::write(world.directory().join("certs/any"), "").expect("a file");
+    let readers = |name: &str| {
+        let file = fs::metadata(world.directory().join("certs").join(name)).expect("a file");
+        file.permissions().mode() & 0o444
+    };
+    assert_eq!([readers("ca.pem"), readers("a.pem")], [readers("any"); 2]);
+    assert_eq!([readers("ca.key"), readers("a.key")], [0o400; 2]);
+}
+
+#[tokio::test]
+async fn a_server_refuses_certificates_that_can_not_work() {
+    let world = World::new();
+    certificates(&world, "certs", "a,b").await;
+    let shard = |flags: &[&str]| {
+        let args = [&["shard", "--port", "1", "--data", "none"], flags].concat();
+        world.launch("server", sage(), &args)
+    };
+    let tls = |cert, key| ["--tls-ca", "certs/ca.pem", "--tls-cert", cert, "--tls-key", key];
+    for (flags, reason) in [
+        (&["--tls-cert", "certs/a.pem"][..], "--tls-key"),
+        (&tls("certs/a.pem", "certs/b.key"), "certs/a.pem"),
+        (&tls("certs/none.pem", "certs/a.key"), "certs/none.pem"),
+        (&tls("certs/ca.pem", "certs/ca.key"), "sage cert new"),
+        (&["--replicas", "https://127.0.0.1:2"], "--tls-cert"),
+    ] {
+        run(&shard(flags)).await.refused(&[reason]);
+    }
+    for host in ["*.nodes", "*", "a.*.nodes.test", "a.", "../a", "https://a", "a:4000", ""] {
+        for hosts in [&["--hosts", host][..], &["--hosts", "a", "--also", host]] {
+            let args = [&["cert", "new", "more"], hosts].concat();
+            world.sage("", &args).await.refused(&[&format!("'{host}'"), "*.example.com"]);
+        }
+    }
+    assert!(!world.directory().join("more").exists(), "nothing was made");
+}
