@@ -6,13 +6,13 @@
 
 use std::time::Duration;
 
-use sagedb::client::{Client, ClientError, WriteOptions};
-use sagedb::types::item::Version;
-use sagedb::types::key::Key;
-use sagedb::types::txn::{Compare, Holds, Op};
-use sagedb::types::value::Value;
-use sagedb::types::write::{Condition, Lifetime, Write};
-use sagedb::types::write_id::IdempotencyKey;
+use sagedb_client::types::item::Version;
+use sagedb_client::types::key::Key;
+use sagedb_client::types::kv::txn::{Compare, Holds, Op};
+use sagedb_client::types::kv::write::{Condition, Lifetime, Write};
+use sagedb_client::types::kv::write_id::IdempotencyKey;
+use sagedb_client::types::value::Value;
+use sagedb_client::{Client, ClientError, WriteOptions};
 
 /// A lock that was acquired. It may have expired since, so the resource has to check the token.
 #[derive(Debug)]

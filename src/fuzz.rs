@@ -11,8 +11,8 @@
 #[cfg(test)]
 mod tests;
 
+pub use crate::protocol::fuzz::{Decoded, Target, Watch, command, cursor, peer, rdb};
 pub use crate::resp::fuzz::redis;
 pub use crate::rpc::fuzz::{frame, handshake};
 pub use crate::store::snapshot::fuzz::snapshot;
 pub use crate::store::wal::fuzz::wal;
-pub use crate::types::fuzz::{Decoded, Target, Watch, command, cursor, peer, rdb};

@@ -31,18 +31,20 @@ pub mod api;
 pub mod backend;
 pub mod bench;
 pub mod cli;
-pub mod client;
 pub mod coordinator;
 mod executor;
 mod forwarding;
 #[cfg(any(test, feature = "fuzzing"))]
 #[doc(hidden)]
 pub mod fuzz;
+pub mod limits;
 mod logs;
 pub mod metrics;
 mod migrate;
+mod panics;
 pub mod planted;
-mod protocol;
+pub mod program;
+pub mod protocol;
 mod raft;
 mod resp;
 mod retry;
@@ -53,6 +55,8 @@ mod server;
 mod sim;
 pub mod store;
 pub mod tls;
-pub mod types;
 mod users;
 pub mod watch;
+
+pub use sagedb_client as client;
+pub use sagedb_types as types;

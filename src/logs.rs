@@ -7,6 +7,8 @@
 mod limit;
 mod request;
 
+pub(crate) mod outage;
+
 use std::io::{self, Write};
 use std::sync::LazyLock;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

@@ -9,7 +9,7 @@ static ALLOCATOR: heap::Counting = heap::Counting;
 
 fn main() -> ExitCode {
     // Here and not in the library, which would be built again after each commit.
-    sagedb::types::program::set_commit(git_version!(
+    sagedb::program::set_commit(git_version!(
         args = ["--always", "--abbrev=7", "--exclude=*", "--dirty=+"],
         fallback = ""
     ));

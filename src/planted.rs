@@ -12,9 +12,9 @@ use std::io;
 use std::sync::{OnceLock, atomic::Ordering};
 use std::time::Duration;
 
-use crate::types::host;
 #[cfg(feature = "planted-bugs")]
-use crate::types::program;
+use crate::program;
+use crate::types::host;
 
 /// The environment variable.
 pub const VARIABLE: &str = "SAGE_BUG";

@@ -29,6 +29,7 @@ use tokio_util::task::AbortOnDropHandle;
 use crate::api::{coordinator_router, refusing_router};
 use crate::backend;
 use crate::coordinator::{Coordinator, LocalReplica};
+use crate::limits::VALUE_BYTES_DEFAULT;
 use crate::raft::Replica;
 use crate::resp;
 use crate::rpc::Dialer;
@@ -39,7 +40,6 @@ use crate::server::listener::Listener;
 use crate::server::site::Site;
 use crate::server::traffic::Traffic;
 use crate::tls::TlsFiles;
-use crate::types::limits::VALUE_BYTES_DEFAULT;
 use crate::types::url::path_of;
 
 pub(crate) use self::node::with_node;

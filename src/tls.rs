@@ -7,16 +7,14 @@
 //! A process reads its certificate and key again when their files have changed. Open connections
 //! stay. It warns before the certificate expires.
 
-use std::fmt::{self, Display};
+use std::fmt;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use parking_lot::Mutex;
-use rustls::client::{ResolvesClientCert, Resumption, verify_server_name};
-use rustls::crypto::CryptoProvider;
-use rustls::crypto::ring::{self, kx_group};
+use rustls::client::{ResolvesClientCert, verify_server_name};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::server::danger::ClientCertVerifier;
@@ -30,6 +28,9 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::sleep;
 use tokio_rustls::{Accept, TlsAcceptor, TlsConnector};
 
+use crate::client::tls::{authorities, certificates, provider, without_resumption};
+
+pub use crate::client::tls::{TlsError, explain, trusting};
 pub use rustls::ClientConfig;
 pub use tokio_rustls::client::TlsStream;
 
@@ -52,31 +53,6 @@ pub(crate) struct TlsFiles {
     pub(crate) key: PathBuf,
     /// The certificates of the authorities to trust.
     pub(crate) authority: PathBuf,
-}
-
-/// A file can't be used.
-#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("{}: {reason}", path.display())]
-pub struct TlsError {
-    path: PathBuf,
-    reason: String,
-}
-
-impl TlsError {
-    fn new(path: &Path, reason: impl Display) -> Self {
-        Self { path: path.to_owned(), reason: explain(reason.to_string()) }
-    }
-}
-
-/// The text of an error, in plain words where rustls has none.
-pub(crate) fn explain(error: String) -> String {
-    if error.contains("CaUsedAsEndEntity") {
-        "the server's certificate is that of an authority, such as a self-signed one from \
-         `openssl req -x509`; make one for the server with `sage cert new`"
-            .into()
-    } else {
-        error
-    }
 }
 
 /// The TLS of one process.
@@ -138,24 +114,6 @@ impl Tls {
     }
 }
 
-/// The settings of a client without a certificate. It trusts the authorities in a file, or no
-/// server at all.
-///
-/// # Errors
-/// The file is missing or invalid.
-///
-/// # Panics
-/// Never: the provider supports the default versions of TLS.
-pub fn trusting(authority: Option<&Path>) -> Result<ClientConfig, TlsError> {
-    let roots = authority.map_or_else(|| Ok(Arc::new(RootCertStore::empty())), authorities)?;
-    let client = ClientConfig::builder_with_provider(provider())
-        .with_safe_default_protocol_versions()
-        .expect("the provider supports the default versions")
-        .with_root_certificates(roots)
-        .with_no_client_auth();
-    Ok(without_resumption(client))
-}
-
 /// The settings of a client of another system. It trusts the authorities in a file, or those of the
 /// operating system. `identity` is the certificate that it shows, and its key.
 pub(crate) fn for_other_systems(
@@ -190,37 +148,6 @@ pub async fn connect<S: AsyncRead + AsyncWrite + Unpin>(
     let name = ServerName::try_from(host.trim_matches(['[', ']']).to_owned());
     let name = name.map_err(std::io::Error::other)?;
     TlsConnector::from(Arc::new(config.clone())).connect(name, socket).await
-}
-
-/// The other provider, aws-lc-rs, resists quantum computers, but takes minutes to build.
-#[expect(deprecated, reason = "see above")]
-fn provider() -> Arc<CryptoProvider> {
-    // P-384 is left out, because its handshakes take ten times as long: many clients that connect
-    // together would delay an election.
-    let kx_groups = vec![kx_group::X25519, kx_group::SECP256R1];
-    Arc::new(CryptoProvider { kx_groups, ..ring::default_provider() })
-}
-
-fn without_resumption(mut client: ClientConfig) -> ClientConfig {
-    client.resumption = Resumption::disabled();
-    client
-}
-
-fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
-    let read = CertificateDer::pem_file_iter(path).and_then(Iterator::collect);
-    let certificates: Vec<_> = read.map_err(|error| TlsError::new(path, error))?;
-    if certificates.is_empty() {
-        return Err(TlsError::new(path, "there is no certificate in it"));
-    }
-    Ok(certificates)
-}
-
-fn authorities(path: &Path) -> Result<Arc<RootCertStore>, TlsError> {
-    let mut roots = RootCertStore::empty();
-    for certificate in certificates(path)? {
-        roots.add(certificate).map_err(|error| TlsError::new(path, error))?;
-    }
-    Ok(Arc::new(roots))
 }
 
 /// The certificate and the key of a process, as they were when their files last changed.

@@ -5,7 +5,6 @@
 //! pay for it.
 
 use std::collections::HashMap;
-use std::fmt;
 use std::fs;
 use std::io::Write;
 use std::net::IpAddr;
@@ -22,11 +21,12 @@ use tempfile::NamedTempFile;
 
 use crate::types::error::{Error, NotAllowed};
 use crate::types::host;
-use crate::types::user::hash;
+use crate::users::rights::hash;
 
-pub(crate) use crate::types::user::{Grant, Right, User};
+pub(crate) use crate::users::rights::{Grant, Right, User};
 
 pub(crate) mod channels;
+pub(crate) mod rights;
 
 /// How often the file is checked for changes.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -35,16 +35,6 @@ const FAILURES_MAX: u32 = 10;
 const FAILURES_WINDOW: Duration = Duration::from_secs(60);
 /// The most addresses whose failures are counted.
 const ADDRESSES_MAX: usize = 4096;
-
-/// The token of a user. Its `Debug` output hides it.
-#[derive(Clone, PartialEq, Eq)]
-pub(crate) struct Token(pub(crate) Arc<str>);
-
-impl fmt::Debug for Token {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Token(..)")
-    }
-}
 
 pub(crate) fn read(path: &Path) -> Result<Vec<User>, String> {
     let text = fs::read(path).map_err(|error| format!("{}: {error}", path.display()))?;
@@ -220,7 +210,7 @@ fn credentials(authorization: &str) -> Option<(Option<String>, String)> {
 mod tests {
     use super::*;
     use crate::types::key::Key;
-    use crate::types::scan::Span;
+    use crate::types::kv::scan::Span;
 
     fn grant(prefix: &str, right: Right) -> Grant {
         Grant { prefix: prefix.into(), right }

@@ -5,19 +5,20 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 /// The modules of `src/`. Each imports only from those before it.
-const ROOMS: &[&str] = &[
-    "types",
+const LAYERS: &[&str] = &[
+    "limits",
+    "program",
+    "panics",
     "logs",
     "metrics",
     "planted",
-    "protocol",
     "tls",
     "users",
+    "protocol",
     "rpc",
     "store",
     "scripts",
     "executor",
-    "client",
     "watch",
     "retry",
     "raft",
@@ -41,21 +42,25 @@ const HOMES: &[(&str, &[&str])] = &[
     ("axum", &["api", "server"]),
     ("sled", &["store"]),
     ("mlua", &["scripts"]),
-    ("reqwest", &["client", "rpc"]),
+    ("reqwest", &["rpc"]),
     ("clap", &["cli"]),
     ("rcgen", &["cli"]),
     ("rustls", &["tls"]),
-    ("utoipa", &["types", "api"]),
+    ("utoipa", &["protocol", "api"]),
 ];
 
 /// The modules of the library that other programs may use.
 const OUTSIDE: &[(&str, &[&str])] = &[
-    ("jepsen", &["client", "types"]),
-    ("examples", &["client", "types"]),
+    ("jepsen", &[]),
+    ("examples", &[]),
     ("fuzz", &["fuzz"]),
-    ("benches/compare", &["bench", "client", "types"]),
+    ("benches/compare", &["bench", "limits"]),
 ];
 
+/// The two client protocols. Neither imports the other.
+const SIBLINGS: [&str; 2] = ["api", "resp"];
+
+const FOLDER_FILES_MAX: usize = 15;
 const FILE_LINES_MAX: usize = 500;
 const COMMENT_COLUMNS_MAX: usize = 100;
 
@@ -87,7 +92,13 @@ fn every_file_keeps_the_rules() {
     ];
     let files = directories.iter().flat_map(sources);
     let files = files.filter(|path| !path.components().any(|part| part.as_os_str() == "target"));
-    let faults: Vec<String> = files.flat_map(|path| faults(&path, &read(&path))).collect();
+    let files: Vec<_> = files.collect();
+    let mut faults: Vec<String> = files.iter().flat_map(|path| faults(path, &read(path))).collect();
+    for folder in files.iter().filter_map(|path| path.parent()).collect::<BTreeSet<_>>() {
+        if files.iter().filter(|path| path.parent() == Some(folder)).count() > FOLDER_FILES_MAX {
+            faults.push(format!("{}: has more than {FOLDER_FILES_MAX} files", folder.display()));
+        }
+    }
     assert!(faults.is_empty(), "\n{}", faults.join("\n"));
 }
 
@@ -96,11 +107,12 @@ fn files_that_break_a_rule_are_found() {
     let long = format!("//! Long.\n{}", "\n".repeat(FILE_LINES_MAX));
     let wide = format!("//! {}", "w".repeat(COMMENT_COLUMNS_MAX));
     for (path, text, fault) in [
-        ("src/types/key.rs", "use std::fmt;", "no module header"),
-        ("src/types/key.rs", &long, "longer than"),
-        ("src/types/key.rs", &wide, "wider than"),
-        ("src/attic/mod.rs", "//! H.", "not in ROOMS"),
-        ("src/types/key.rs", "//! H.\nuse crate::rpc::frame;", "imports `rpc`"),
+        ("src/protocol/log.rs", "use std::fmt;", "no module header"),
+        ("src/protocol/log.rs", &long, "longer than"),
+        ("src/protocol/log.rs", &wide, "wider than"),
+        ("src/attic/mod.rs", "//! H.", "not in LAYERS"),
+        ("src/protocol/log.rs", "//! H.\nuse crate::rpc::frame;", "imports `rpc`"),
+        ("src/resp/info.rs", "//! H.\nuse crate::api::Rpc;", "its sibling"),
         ("src/store/wal/mod.rs", "//! H.\nuse openraft::Vote;", "uses `openraft`"),
         ("jepsen/src/run.rs", "//! H.\nuse sagedb::raft::Replica;", "uses `raft`"),
     ] {
@@ -127,35 +139,38 @@ fn faults(path: &Path, text: &str) -> Vec<String> {
         faults.push(format!("has a comment wider than {COMMENT_COLUMNS_MAX} columns: {line}"));
     }
     let code = code(text);
-    if let Some(room) = path.strip_prefix("src").ok().and_then(room_of) {
-        let below = ROOMS.iter().position(|name| *name == room);
+    if let Some(layer) = path.strip_prefix("src").ok().and_then(layer_of) {
+        let below = LAYERS.iter().position(|name| *name == layer);
         if below.is_none() {
-            faults.push(format!("`{room}` is not in ROOMS"));
+            faults.push(format!("`{layer}` is not in LAYERS"));
         }
-        for above in ROOMS.iter().skip(below.map_or(0, |at| at + 1)) {
+        for above in LAYERS.iter().skip(below.map_or(0, |at| at + 1)) {
             if uses(&code, &format!("crate::{above}")) {
-                faults.push(format!("imports `{above}`, which is above `{room}`"));
+                faults.push(format!("imports `{above}`, which is above `{layer}`"));
             }
         }
+        if layer == SIBLINGS[1] && uses(&code, &format!("crate::{}", SIBLINGS[0])) {
+            faults.push(format!("imports its sibling `{}`", SIBLINGS[0]));
+        }
         for (name, homes) in HOMES {
-            if uses(&code, name) && !homes.contains(&room.as_str()) {
+            if uses(&code, name) && !homes.contains(&layer.as_str()) {
                 faults.push(format!("uses `{name}`, which only {homes:?} may use"));
             }
         }
     }
     for (directory, allowed) in OUTSIDE.iter().filter(|(directory, _)| path.starts_with(directory))
     {
-        for room in ROOMS.iter().filter(|room| !allowed.contains(room)) {
-            if uses(&code, &format!("sagedb::{room}")) {
-                faults.push(format!("uses `{room}`, but {directory} may only use {allowed:?}"));
+        for layer in LAYERS.iter().filter(|layer| !allowed.contains(layer)) {
+            if uses(&code, &format!("sagedb::{layer}")) {
+                faults.push(format!("uses `{layer}`, but {directory} may only use {allowed:?}"));
             }
         }
     }
     faults.iter().map(|fault| format!("{}: {fault}", path.display())).collect()
 }
 
-/// `store/wal/record.rs` is in `store`. `lib.rs` and `main.rs` are in no room.
-fn room_of(path: &Path) -> Option<String> {
+/// `store/wal/record.rs` is in `store`. `lib.rs` and `main.rs` are in no layer.
+fn layer_of(path: &Path) -> Option<String> {
     let first = path.components().next()?.as_os_str().to_str()?;
     let name = first.trim_end_matches(".rs");
     (!matches!(name, "lib" | "main")).then(|| name.to_string())
@@ -181,7 +196,8 @@ fn uses(code: &str, path: &str) -> bool {
 fn modules_do_not_import_each_other_in_circles() {
     let tools =
         ["jepsen/src", "jepsen/checker/src", "jepsen/differential/src", "benches/compare/src"];
-    for root in ["src"].into_iter().chain(tools) {
+    let crates = ["src", "crates/client/src", "crates/keyspace/src", "crates/types/src"];
+    for root in crates.into_iter().chain(tools) {
         let files = sources(root).into_iter().map(|path| {
             let module = path.strip_prefix(root).expect("in the root").with_extension("");
             let names = module.iter().map(|name| name.to_string_lossy().into_owned());
@@ -293,7 +309,7 @@ fn every_promise_has_a_test() {
     let contract = read("docs/contract.md");
     let rows = contract.lines().filter(|line| line.starts_with("| "));
     let rows: Vec<&str> = rows.filter(|row| !row.starts_with("| sentence |")).collect();
-    let code: String = ["src", "tests"].iter().flat_map(sources).map(read).collect();
+    let code: String = ["src", "crates", "tests"].iter().flat_map(sources).map(read).collect();
     let tests = tests(&code);
     let faults: Vec<String> = rows.iter().filter_map(|row| row_fault(row, &tests)).collect();
     assert!(rows.len() > 50, "only {} promises", rows.len());

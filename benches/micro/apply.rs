@@ -10,15 +10,15 @@ use std::time::{Duration, Instant};
 use criterion::{BenchmarkId, Criterion, Throughput};
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
+use sagedb::protocol::command::Action;
+use sagedb::protocol::log::Entry;
+use sagedb::protocol::output::{Applied, Output};
 use sagedb::store::apply::apply;
 use sagedb::store::state::State;
-use sagedb::types::command::Action;
 use sagedb::types::ids::SessionId;
 use sagedb::types::key::Key;
-use sagedb::types::log::Entry;
-use sagedb::types::output::{Applied, Output};
-use sagedb::types::write::KeyWritten;
-use sagedb::types::write_id::SessionWriteId;
+use sagedb::types::kv::write::KeyWritten;
+use sagedb::types::kv::write_id::SessionWriteId;
 
 use crate::data;
 

@@ -4,9 +4,9 @@ use std::hint::black_box;
 
 use criterion::{BenchmarkId, Criterion};
 use sagedb::coordinator::ring::Ring;
-use sagedb::types::hash::Token;
+use sagedb::limits::VNODES_DEFAULT;
 use sagedb::types::key::Key;
-use sagedb::types::limits::VNODES_DEFAULT;
+use sagedb::types::ring::hash::Token;
 
 use crate::data;
 

@@ -9,11 +9,11 @@ use std::time::{Duration, Instant};
 
 use axum::serve::ListenerExt;
 use criterion::{BenchmarkId, Criterion, Throughput};
+use sagedb::limits::REQUEST_TIMEOUT_DEFAULT;
+use sagedb::protocol::peer::{Reply, Request};
 use sagedb::rpc::{Caller, Dialer, Target};
 use sagedb::types::deadline::Deadline;
-use sagedb::types::limits::REQUEST_TIMEOUT_DEFAULT;
-use sagedb::types::peer::{Reply, Request};
-use sagedb::types::write::KeyWrite;
+use sagedb::types::kv::write::KeyWrite;
 use tokio::net::TcpListener;
 use tokio::runtime::Runtime;
 use tokio::task::JoinSet;

@@ -23,8 +23,10 @@ use anyhow::{Context, Result, bail};
 use checker::names::group_name;
 use futures::future::join_all;
 use rustix::process::Signal;
-use sagedb::types::http::{PATH_HEALTH, PATH_MEMBERS, PATH_READY, PATH_RING, ReplicaStatus, Role};
-use sagedb::types::ids::{NodeId, Term};
+use sagedb_client::types::http::{
+    PATH_HEALTH, PATH_MEMBERS, PATH_READY, PATH_RING, ReplicaStatus, Role,
+};
+use sagedb_client::types::ids::{NodeId, Term};
 use serde::Deserialize;
 use tokio::time::{Instant, sleep, timeout};
 

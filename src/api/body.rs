@@ -20,10 +20,10 @@ use tokio::time::{timeout, timeout_at};
 
 use crate::api::sender::acquire;
 use crate::backend::{Permit, Pool};
+use crate::limits::BODY_LINGER_BYTES_MAX;
+use crate::panics::contained;
 use crate::types::deadline::Deadline;
 use crate::types::error::Error;
-use crate::types::limits::BODY_LINGER_BYTES_MAX;
-use crate::types::panics::contained;
 
 /// How long the server reads and discards a refused body.
 const BODY_LINGER: Duration = Duration::from_secs(2);

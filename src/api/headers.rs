@@ -10,7 +10,7 @@ use hyper::body::Body as _;
 
 use crate::api::error::invalid;
 use crate::api::operations::{Content, Operation};
-use crate::types::consistency::GroupIndex;
+use crate::limits::{CONDITION_VERSIONS_MAX, MIN_INDEXES_MAX};
 use crate::types::error::Error;
 use crate::types::http::{
     CONTENT_BYTES, CONTENT_JSON, HEADER_IDEMPOTENCY_KEY, HEADER_MIN_INDEX, HEADER_REQUEST_ID,
@@ -18,9 +18,9 @@ use crate::types::http::{
 };
 use crate::types::ids::RequestId;
 use crate::types::item::Version;
-use crate::types::limits::{CONDITION_VERSIONS_MAX, MIN_INDEXES_MAX};
+use crate::types::kv::consistency::GroupIndex;
+use crate::types::kv::write::Condition;
 use crate::types::value::ValueKind;
-use crate::types::write::Condition;
 
 /// Headers that change what a request means.
 static CONDITIONS: [&HeaderName; 6] = [

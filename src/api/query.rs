@@ -13,17 +13,17 @@ use axum::extract::Request;
 use crate::api::error::invalid;
 use crate::api::headers::refuse_unsupported;
 use crate::api::operations::Operation;
-use crate::types::consistency::Consistency;
+use crate::limits::{
+    KEY_BYTES_MAX, REQUEST_TIMEOUT_DEFAULT, REQUEST_TIMEOUT_MAX, TTL_MAX, WATCH_FILTERS_MAX,
+};
+use crate::protocol::watch::Filter;
 use crate::types::deadline::Deadline;
 use crate::types::error::Error;
 use crate::types::key::Key;
-use crate::types::limits::{
-    KEY_BYTES_MAX, REQUEST_TIMEOUT_DEFAULT, REQUEST_TIMEOUT_MAX, TTL_MAX, WATCH_FILTERS_MAX,
-};
-use crate::types::scan::Cursor;
+use crate::types::kv::consistency::Consistency;
+use crate::types::kv::scan::Cursor;
+use crate::types::kv::write::Merge;
 use crate::types::units::parse_duration;
-use crate::types::watch::Filter;
-use crate::types::write::Merge;
 
 /// A request that its operation accepts.
 #[derive(Debug)]

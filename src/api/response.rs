@@ -10,12 +10,12 @@ use axum::response::Response;
 use futures::stream;
 use serde::Serialize;
 
+use crate::protocol::kv::Acks;
 use crate::types::clock::TimestampMs;
-use crate::types::consistency::{Consistency, GroupIndex};
 use crate::types::http::{CONTENT_JSON, HEADER_INDEX, HEADER_LAG, WriteBody};
 use crate::types::item::Version;
-use crate::types::kv::Acks;
-use crate::types::write::KeyWritten;
+use crate::types::kv::consistency::{Consistency, GroupIndex};
+use crate::types::kv::write::KeyWritten;
 
 /// The longest `X-Sage-Index`, in bytes. Clients refuse responses with long headers.
 const INDEX_HEADER_BYTES_MAX: usize = 4 * 1024;

@@ -14,7 +14,7 @@ use crate::api::headers::single;
 use crate::backend::{Permit, Pool};
 use crate::types::error::Error;
 use crate::types::http::HEADER_IDEMPOTENCY_KEY;
-use crate::types::write_id::{IdempotencyKey, WriteId};
+use crate::types::kv::write_id::{IdempotencyKey, WriteId};
 use crate::users::{User, Users};
 
 tokio::task_local! {

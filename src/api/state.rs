@@ -11,11 +11,11 @@ use crate::api::sender::current_user;
 use crate::backend::Kv;
 use crate::backend::Options;
 use crate::backend::Pool;
+use crate::limits::REQUESTS_IN_FLIGHT_MAX;
 use crate::metrics::{Measured, Report};
 use crate::types::deadline::Deadline;
 use crate::types::error::{Error, NotAllowed};
 use crate::types::http::ReadyBody;
-use crate::types::limits::REQUESTS_IN_FLIGHT_MAX;
 use crate::users::User;
 
 /// The HTTP server's deadline for a store is this much earlier than the client's, so that the
@@ -98,7 +98,7 @@ impl<B> Measured for Api<B> {
 mod tests {
     use super::*;
     use crate::api::sender::acquire;
-    use crate::types::limits::SCANS_IN_FLIGHT_MAX;
+    use crate::limits::SCANS_IN_FLIGHT_MAX;
 
     #[test]
     fn one_request_too_many_is_refused_at_once() {

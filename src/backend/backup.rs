@@ -10,13 +10,13 @@ use serde::de::DeserializeOwned;
 use tokio::time::sleep;
 
 use crate::metrics::Counter;
+use crate::protocol::backup::{BackupRequest, BackupStart, Decisions, FrozenTxns};
+use crate::protocol::cross_shard::TxnId;
 use crate::retry::{Candidates, Contact, RequestKind, ask_group};
 use crate::rpc::{CallError, FrameReceiver, FrameSender, exchange};
-use crate::types::backup::{BackupRequest, BackupStart, Decisions, FrozenTxns};
 use crate::types::deadline::Deadline;
-use crate::types::distributed::TxnId;
 use crate::types::error::Error;
-use crate::types::scan::Span;
+use crate::types::kv::scan::Span;
 #[cfg(test)]
 use crate::types::{item::Item, key::Key};
 
@@ -109,7 +109,7 @@ impl GroupBackup {
         }
         for line in lines.split(|byte| *byte == b'\n').filter(|line| !line.is_empty()) {
             let (key, saved) =
-                crate::types::backup::parse_line(line, line.len()).map_err(io::Error::other)?;
+                crate::protocol::backup::parse_line(line, line.len()).map_err(io::Error::other)?;
             let (ts, version) = (saved.ts.unwrap_or(0), saved.version.unwrap_or(0));
             let item = Item { value: saved.value, ts, version, expires: saved.expires.into() };
             items.extend(saved.page.is_none_or(|page| page.from == 0).then_some((key, item)));

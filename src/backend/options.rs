@@ -6,8 +6,8 @@ use tokio_util::sync::CancellationToken;
 
 use crate::backend::counters::Counters;
 use crate::backend::pool::Pool;
+use crate::limits::{SCANS_IN_FLIGHT_MAX, VALUE_BYTES_DEFAULT};
 use crate::metrics::Measured;
-use crate::types::limits::{SCANS_IN_FLIGHT_MAX, VALUE_BYTES_DEFAULT};
 use crate::users::Users;
 
 /// The settings of a router.

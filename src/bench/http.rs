@@ -13,12 +13,12 @@ use serde_json::{Value as Json, json};
 
 use crate::bench::connection::{Connect, Connection, Failure, Operation, Outcome};
 use crate::bench::http1::{Http1, Response};
+use crate::client::Token;
+use crate::limits::REQUEST_TIMEOUT_DEFAULT;
 use crate::tls::{ClientConfig, TlsError, trusting};
-use crate::types::consistency::Consistency;
 use crate::types::http::{CONTENT_JSON, CONTENT_TEXT, ErrorBody, PATH_BATCH, PATH_KV};
-use crate::types::limits::REQUEST_TIMEOUT_DEFAULT;
+use crate::types::kv::consistency::Consistency;
 use crate::types::url::{UrlError, base_url};
-use crate::users::Token;
 
 /// How much of an unknown error response is shown, in characters.
 const ERROR_CHARS_MAX: usize = 512;

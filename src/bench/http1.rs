@@ -14,8 +14,8 @@ use tokio::net::TcpStream;
 use tokio_util::either::Either;
 
 use crate::bench::connection::Failure;
+use crate::client::Token;
 use crate::tls::{self, ClientConfig, TlsStream};
-use crate::users::Token;
 
 /// The longest head of a response, in bytes; the same for its trailers.
 const HEAD_BYTES_MAX: usize = 64 * 1024;

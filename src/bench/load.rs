@@ -15,7 +15,7 @@ use crate::bench::keys::Values;
 use crate::bench::report::Progress;
 use crate::bench::run::{BenchError, back_off, on_thread};
 use crate::bench::settings::Settings;
-use crate::types::limits::{BENCH_PAUSE_MAX, BENCH_PAUSE_MIN, TXN_OPS_MAX};
+use crate::limits::{BENCH_PAUSE_MAX, BENCH_PAUSE_MIN, TXN_OPS_MAX};
 
 /// The most bytes of values in one request that loads keys.
 const BENCH_LOAD_BYTES: usize = 1024 * 1024;

@@ -17,7 +17,7 @@
 //! use sagedb::bench::{
 //!     BenchError, Distribution, HttpConnect, Progress, Settings, Workload, load, measure,
 //! };
-//! use sagedb::types::consistency::Consistency;
+//! use crate::types::kv::consistency::Consistency;
 //! use tokio_util::sync::CancellationToken;
 //!
 //! # async fn example() -> Result<(), Box<dyn std::error::Error>> {

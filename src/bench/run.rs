@@ -22,7 +22,7 @@ use crate::bench::keys::{Operations, Values};
 use crate::bench::report::{Counts, Progress, RunReport};
 use crate::bench::schedule::{Phase, pace};
 use crate::bench::settings::{Settings, SettingsError, Workload};
-use crate::types::limits::{BENCH_PAUSE_MAX, BENCH_PAUSE_MIN};
+use crate::limits::{BENCH_PAUSE_MAX, BENCH_PAUSE_MIN};
 
 /// Why the load generator has no result.
 #[derive(Debug, thiserror::Error)]

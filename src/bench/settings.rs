@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use serde::Serialize;
 
-use crate::types::limits::{
+use crate::limits::{
     BENCH_CLIENTS_MAX, BENCH_THREADS_MAX, KEY_BYTES_MAX, REQUEST_TIMEOUT_MAX, VALUE_BYTES_MAX,
 };
 

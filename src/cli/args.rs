@@ -11,15 +11,15 @@ use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
 use crate::cli::memory;
 use crate::cli::output::Format;
 use crate::client::Client;
+use crate::limits::{GROUP_NAME_BYTES_MAX, REQUEST_TIMEOUT_MAX, VALUE_BYTES_MAX};
 use crate::migrate::{Endpoint, Target};
 use crate::tls;
-use crate::types::consistency::Consistency;
-use crate::types::eviction::MemoryPolicy;
-use crate::types::limits::{GROUP_NAME_BYTES_MAX, REQUEST_TIMEOUT_MAX, VALUE_BYTES_MAX};
+use crate::types::kv::consistency::Consistency;
+use crate::types::kv::eviction::MemoryPolicy;
+use crate::types::kv::write_id::IdempotencyKey;
 use crate::types::units::parse_duration;
 use crate::types::url::host_and_port;
 use crate::types::url::{base_url, is_loopback, path_of};
-use crate::types::write_id::IdempotencyKey;
 
 /// The environment variable with the token of a user.
 pub(super) const TOKEN: &str = "SAGE_TOKEN";

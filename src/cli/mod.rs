@@ -34,7 +34,7 @@ use crate::cli::data::{backup, bench, lock, migrate, read, write};
 use crate::cli::serve::node;
 use crate::logs;
 use crate::planted;
-use crate::types::{panics, program};
+use crate::{panics, program};
 use args::one_of;
 use command_line::CommandLine;
 use output::{Format, complain, usage_line};

@@ -15,9 +15,9 @@ use crate::cli::output::print_line;
 use crate::cli::serve::node::check_data;
 use crate::cli::serve::replica_args::ReplicaArgs;
 use crate::cli::serve::server_args::{DiscoveryArgs, ServerArgs, SlowRequestArgs};
+use crate::limits::{GROUPS_MAX, MEMBERS_MAX, VNODES_MAX, WATCH_HISTORY_BYTES_DEFAULT};
 use crate::logs;
 use crate::server::{self, CoordinatorOptions, ReplicaOptions, ServerOptions, with_node};
-use crate::types::limits::{GROUPS_MAX, MEMBERS_MAX, VNODES_MAX, WATCH_HISTORY_BYTES_DEFAULT};
 use crate::types::units::parse_bytes;
 
 /// Run a whole cluster in one process, with durable data

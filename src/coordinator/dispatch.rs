@@ -30,22 +30,22 @@ use crate::coordinator::peers::Peers;
 use crate::coordinator::published_ring::PublishedRing;
 use crate::coordinator::ring_snapshot::RingSnapshot;
 use crate::coordinator::session::{NoSlot, WriteSlot};
+use crate::limits::{ANSWER_TIMEOUT, ROUTE_PAUSE_MAX};
 use crate::logs;
 use crate::metrics::Counter;
 use crate::planted::{self, Bug};
+use crate::protocol::command::{Action, ClientWrite, Outcome};
+use crate::protocol::kv::{KvReply, KvRequest};
+use crate::protocol::peer::{Identity, Reply, Request};
 use crate::retry::{AttemptResult, Contact, RequestKind, ask_group, matching};
 use crate::rpc::{CallError, Target};
-use crate::types::command::{Action, ClientWrite, Outcome};
 use crate::types::deadline::{Deadline, whole_ms};
 use crate::types::error::Error;
-use crate::types::hash::Token;
 use crate::types::host;
 use crate::types::ids::{Index, SessionId};
 use crate::types::key::Key;
-use crate::types::kv::{KvReply, KvRequest};
-use crate::types::limits::{ANSWER_TIMEOUT, ROUTE_PAUSE_MAX};
-use crate::types::peer::{Identity, Reply, Request};
-use crate::types::write_id::WriteId;
+use crate::types::kv::write_id::WriteId;
+use crate::types::ring::hash::Token;
 
 /// How long a request waits for a newer ring at first, while nobody owns its key. It doubles.
 const RING_PAUSE_MIN: Duration = Duration::from_millis(10);

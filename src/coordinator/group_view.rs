@@ -13,13 +13,13 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use crate::coordinator::session::Session;
+use crate::protocol::peer::Identity;
 use crate::retry::{AttemptResult, Candidates, Contact, RequestKind};
 use crate::rpc::{CallError, Target};
 use crate::types::error::Error;
-use crate::types::eviction::MemoryReport;
 use crate::types::ids::GroupId;
-use crate::types::peer::Identity;
-use crate::types::topology::Group;
+use crate::types::kv::eviction::MemoryReport;
+use crate::types::ring::topology::Group;
 
 #[derive(Debug)]
 pub(super) struct GroupView {

@@ -8,11 +8,11 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use tokio::time::timeout_at;
 
+use crate::limits::{GROUPS_MAX, MEMBERS_MAX};
+use crate::protocol::peer::{Lane, Reply, Request};
 use crate::raft::Replica;
 use crate::rpc::{CallError, Caller, Dialer, FrameReceiver, FrameSender, Service, Target};
 use crate::types::deadline::Deadline;
-use crate::types::limits::{GROUPS_MAX, MEMBERS_MAX};
-use crate::types::peer::{Lane, Reply, Request};
 
 /// The most connections: one to each member for requests, one for proposals, and one to ask who it
 /// is.

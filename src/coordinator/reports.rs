@@ -5,12 +5,12 @@
 
 use std::collections::BTreeMap;
 
-use crate::types::hash::HashRange;
+use crate::limits::MEMBERS_MAX;
+use crate::protocol::peer::Identity;
 use crate::types::ids::GroupId;
-use crate::types::limits::MEMBERS_MAX;
-use crate::types::peer::Identity;
-use crate::types::ranges::union;
-use crate::types::topology::{Claim, Member};
+use crate::types::ring::hash::HashRange;
+use crate::types::ring::ranges::union;
+use crate::types::ring::topology::{Claim, Member};
 
 /// The state of each group, as its best-informed member describes it.
 pub(crate) type Reports = BTreeMap<GroupId, Identity>;

@@ -5,8 +5,8 @@
 //! name wins. So the ring is the same on every machine, whatever the order of the groups. A new
 //! group takes points from the others, and nothing else moves.
 
-use crate::types::hash::{HashRange, Token};
-use crate::types::topology::Topology;
+use crate::types::ring::hash::{HashRange, Token};
+use crate::types::ring::topology::Topology;
 
 /// The owner of every point. Groups are numbered in the order of their names as given.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -135,8 +135,8 @@ mod tests {
     use super::*;
     use crate::types::ids::{ClusterId, GroupId};
     use crate::types::key::Key;
-    use crate::types::ranges::{contains, difference, intersection};
-    use crate::types::topology::Claim;
+    use crate::types::ring::ranges::{contains, difference, intersection};
+    use crate::types::ring::topology::Claim;
 
     fn names(upto: u32) -> Vec<String> {
         (1..=upto).map(|n| format!("shard-{}", 4100 + n)).collect()

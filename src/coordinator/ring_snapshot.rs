@@ -7,13 +7,13 @@ use std::sync::Arc;
 use crate::coordinator::group_view::GroupView;
 use crate::coordinator::reports::Reports;
 use crate::coordinator::ring::Ring;
-use crate::types::hash::{HashRange, Token};
+use crate::protocol::peer::Identity;
 use crate::types::ids::{GroupId, Index};
-use crate::types::peer::Identity;
-use crate::types::ranges;
-use crate::types::scan::Span;
-use crate::types::statistics::ClusterNode;
-use crate::types::topology::{Epoch, Topology};
+use crate::types::kv::scan::Span;
+use crate::types::kv::statistics::ClusterNode;
+use crate::types::ring::hash::{HashRange, Token};
+use crate::types::ring::ranges;
+use crate::types::ring::topology::{Epoch, Topology};
 use crate::types::url::node_of;
 
 #[derive(Debug)]

@@ -13,9 +13,9 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
+use crate::limits::SESSION_SLOTS_MAX;
 use crate::types::ids::SessionId;
-use crate::types::limits::SESSION_SLOTS_MAX;
-use crate::types::write_id::SessionWriteId;
+use crate::types::kv::write_id::SessionWriteId;
 
 /// The session with one group, if one is open.
 #[derive(Debug, Default)]

@@ -4,9 +4,9 @@
 //! would have the same tokens.
 
 use crate::coordinator::ring::Ring;
+use crate::limits::{GROUP_NAME_BYTES_MAX, GROUPS_MAX, RANGES_MAX, VNODES_MAX};
 use crate::types::ids::{ClusterId, GroupId};
-use crate::types::limits::{GROUP_NAME_BYTES_MAX, GROUPS_MAX, RANGES_MAX, VNODES_MAX};
-use crate::types::topology::{Claim, Epoch, Group, Topology};
+use crate::types::ring::topology::{Claim, Epoch, Group, Topology};
 
 /// The epoch of a ring's first topology.
 const FIRST_EPOCH: Epoch = 1;
@@ -97,7 +97,7 @@ pub(super) fn claims(topology: &Topology) -> impl Iterator<Item = (&Group, Claim
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::hash::HashRange;
+    use crate::types::ring::hash::HashRange;
 
     fn group(id: u64, name: &str) -> Group {
         Group {

@@ -5,12 +5,12 @@ use std::collections::BTreeSet;
 use keyspace::Effect;
 
 use crate::executor::tip::Tip;
+use crate::limits::BATCH_COMMANDS_MAX;
+use crate::protocol::command::{Action, Batch, BatchId, Command, Outcome};
 use crate::store::state::State;
-use crate::types::command::{Action, Batch, BatchId, Command, Outcome};
 use crate::types::ids::Index;
 use crate::types::item::Item;
 use crate::types::key::Key;
-use crate::types::limits::BATCH_COMMANDS_MAX;
 
 /// A batch takes no command with which it would have more bytes.
 const BATCH_BYTES_MAX: usize = 256 * 1024;

@@ -7,17 +7,17 @@ use keyspace::redis::error::{Abort, CommandError};
 use keyspace::redis::names;
 
 use crate::executor::recency;
+use crate::limits::TXN_READ_BYTES_MAX;
 use crate::types::codec;
 use crate::types::error::Decline;
-use crate::types::hash::{Token, sha256};
 use crate::types::item::{Expiry, Item, Version};
 use crate::types::key::Key;
-use crate::types::limits::TXN_READ_BYTES_MAX;
-use crate::types::txn::{
+use crate::types::kv::txn::{
     Compare, Failure, Holds, Op, OpError, OpResult, Txn, TxnOutcome, TxnPlace,
 };
+use crate::types::kv::write::{KeyWrite, KeyWritten, Lifetime, Merge, Restored, Write};
+use crate::types::ring::hash::{Token, sha256};
 use crate::types::value::{Value, ValueKind};
-use crate::types::write::{KeyWrite, KeyWritten, Lifetime, Merge, Restored, Write};
 
 /// The pages of a restore are deleted if no further one arrives for this long, in milliseconds.
 const STAGING_TTL_MS: u64 = 10 * 60 * 1000;

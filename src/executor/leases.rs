@@ -1,15 +1,15 @@
 //! The locks and write sets of cross-shard transactions that have not prepared yet. They are only
-//! in the leader's memory; see [`crate::types::distributed`].
+//! in the leader's memory; see [`crate::protocol::cross_shard`].
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use keyspace::WriteSet;
 
+use crate::limits::{OPEN_TXNS_MAX, REQUEST_TIMEOUT_MAX};
+use crate::protocol::cross_shard::{Lease, StepReply, TxnId};
 use crate::types::clock::TimestampMs;
-use crate::types::distributed::{Lease, StepReply, TxnId};
 use crate::types::ids::Index;
 use crate::types::key::Key;
-use crate::types::limits::{OPEN_TXNS_MAX, REQUEST_TIMEOUT_MAX};
 
 /// What the leader holds for one transaction.
 #[derive(Debug)]

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use keyspace::Lookups;
 
-use crate::types::statistics::ProcessLookups;
+use crate::types::kv::statistics::ProcessLookups;
 
 static HITS: AtomicU64 = AtomicU64::new(0);
 static MISSES: AtomicU64 = AtomicU64::new(0);

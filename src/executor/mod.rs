@@ -48,16 +48,16 @@ use std::time::Instant;
 use crate::executor::batches::Batches;
 use crate::executor::leases::Leases;
 use crate::planted::{self, Bug};
+use crate::protocol::command::{Action, Batch, ClientWrite, Command, Outcome};
+use crate::protocol::cross_shard::{Step, StepReply, TxnMessage, TxnStep};
 use crate::store::apply::work::{self, INLINE_WORK_MAX};
 use crate::store::state::State;
 use crate::types::clock::TimestampMs;
-use crate::types::command::{Action, Batch, ClientWrite, Command, Outcome};
-use crate::types::distributed::{Step, StepReply, TxnMessage, TxnStep};
 use crate::types::error::{Error, Space};
 use crate::types::ids::Index;
 use crate::types::item::Version;
 use crate::types::key::Key;
-use crate::types::write_id::WriteId;
+use crate::types::kv::write_id::WriteId;
 
 /// Work for the executor.
 #[derive(Clone, PartialEq, Eq, Debug)]

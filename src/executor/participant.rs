@@ -1,4 +1,4 @@
-//! A group's side of a cross-shard transaction; see [`crate::types::distributed`].
+//! A group's side of a cross-shard transaction; see [`crate::protocol::cross_shard`].
 
 use std::collections::BTreeSet;
 use std::mem;
@@ -12,23 +12,23 @@ use crate::executor::redis::Runner;
 use crate::executor::view::{Role, View};
 use crate::executor::writes::Ids;
 use crate::executor::{Executed, Executor, Inputs, http};
+use crate::limits::{EFFECTS_MAX, WRITE_BYTES_MAX};
 use crate::planted::{self, Bug};
-use crate::store::apply::work::INLINE_WORK_MAX;
-use crate::types::clock::TimestampMs;
-use crate::types::command::{Action, Commit, Outcome};
-use crate::types::distributed::{
+use crate::protocol::command::{Action, Commit, Outcome};
+use crate::protocol::cross_shard::{
     Decided, Lease, Phase, Prepared, Provisional, RedisWork, Step, StepReply, TxnId, TxnKey,
     TxnMessage, Work, WorkResult, is_cacheable,
 };
+use crate::protocol::moves::KeyedWriteId;
+use crate::protocol::output::{Applied, Output};
+use crate::protocol::redis::{Invocation, Unit};
+use crate::store::apply::work::INLINE_WORK_MAX;
+use crate::types::clock::TimestampMs;
 use crate::types::error::{Decline, Error};
-use crate::types::hash::Token;
 use crate::types::ids::GroupId;
 use crate::types::key::Key;
-use crate::types::limits::{EFFECTS_MAX, WRITE_BYTES_MAX};
-use crate::types::moves::KeyedWriteId;
-use crate::types::output::{Applied, Output};
-use crate::types::redis::{Invocation, Unit};
-use crate::types::topology::WrongShard;
+use crate::types::ring::hash::Token;
+use crate::types::ring::topology::WrongShard;
 
 /// The bytes of locked keys that a prepared transaction may have on top of the largest write.
 const LOCKED_BYTES_EXTRA: usize = 256 * 1024;

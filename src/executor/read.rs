@@ -11,11 +11,11 @@ use crate::executor::tip::Overlay;
 use crate::executor::view::{Role, View};
 use crate::executor::writes::{check_owned, conclude};
 use crate::executor::{Inputs, http, redis};
+use crate::protocol::command::ClientWrite;
+use crate::protocol::output::Output;
+use crate::protocol::redis::Invocation;
 use crate::store::state::State;
-use crate::types::command::ClientWrite;
 use crate::types::error::Decline;
-use crate::types::output::Output;
-use crate::types::redis::Invocation;
 
 pub(crate) use crate::executor::view::check_rights;
 

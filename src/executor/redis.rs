@@ -10,13 +10,13 @@ use keyspace::redis::error::{Abort, CommandError};
 use keyspace::redis::reply::Reply;
 
 use crate::executor::{Inputs, lookups};
+use crate::limits::SESSION_ANSWER_BYTES_MAX;
 use crate::planted::{self, Bug};
+use crate::protocol::output::Output;
+use crate::protocol::redis::{Client, Exec, Invocation, Pipeline, Unit};
 use crate::scripts::{self, Environment};
 use crate::types::error::Error;
 use crate::types::key::Key;
-use crate::types::limits::SESSION_ANSWER_BYTES_MAX;
-use crate::types::output::Output;
-use crate::types::redis::{Client, Exec, Invocation, Pipeline, Unit};
 
 /// A pipeline that only reads ends once its replies have this many bytes.
 const READ_REPLY_BYTES: usize = 1024 * 1024;

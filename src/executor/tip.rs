@@ -9,10 +9,10 @@
 use std::collections::BTreeMap;
 use std::mem;
 
+use crate::protocol::command::{BatchId, Command, Outcome};
 use crate::store::apply::{apply_command, apply_without_items, set_item, work};
 use crate::store::map::Map;
 use crate::store::state::State;
-use crate::types::command::{BatchId, Command, Outcome};
 use crate::types::ids::{Index, LogId, NodeId};
 use crate::types::item::Item;
 use crate::types::key::Key;

@@ -12,15 +12,15 @@ use keyspace::{Base, Context, Keyspace, Permission, WriteSet, merge_keys};
 use crate::executor::leases::Leases;
 use crate::executor::tip::Overlay;
 use crate::executor::{Inputs, recency};
+use crate::limits::VALUE_BYTES_MAX;
+use crate::panics;
 use crate::planted::{self, Bug};
+use crate::protocol::redis::Client;
 use crate::store::state::State;
 use crate::types::clock::TimestampMs;
 use crate::types::item::{Item, Version};
 use crate::types::key::Key;
-use crate::types::limits::VALUE_BYTES_MAX;
-use crate::types::panics;
-use crate::types::redis::Client;
-use crate::types::scan::Span;
+use crate::types::kv::scan::Span;
 use crate::users::{Right, User, channels};
 
 /// Who uses a state.

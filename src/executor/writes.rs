@@ -8,21 +8,21 @@ use keyspace::{Keyspace, WriteSet};
 
 use crate::executor::view::{Role, View};
 use crate::executor::{Executed, Executor, Inputs, http, recency, redis};
+use crate::limits::SPAN_DELETES_MAX;
 use crate::planted::{self, Bug};
+use crate::protocol::command::{Action, ClientWrite, Commit, Outcome};
+use crate::protocol::moves::KeyedWriteId;
+use crate::protocol::output::{Applied, Output};
 use crate::store::dedup::keyed_id;
 use crate::store::state::State;
 use crate::types::clock::TimestampMs;
-use crate::types::command::{Action, ClientWrite, Commit, Outcome};
 use crate::types::error::{Decline, Error};
 use crate::types::ids::Index;
 use crate::types::item::Version;
 use crate::types::key::Key;
-use crate::types::limits::SPAN_DELETES_MAX;
-use crate::types::moves::KeyedWriteId;
-use crate::types::output::{Applied, Output};
-use crate::types::scan::Span;
-use crate::types::topology::WrongShard;
-use crate::types::write_id::{SessionWriteId, WriteId};
+use crate::types::kv::scan::Span;
+use crate::types::kv::write_id::{SessionWriteId, WriteId};
+use crate::types::ring::topology::WrongShard;
 
 /// The ids under which a write takes effect once.
 #[derive(Default)]

@@ -4,11 +4,11 @@
 use std::sync::Arc;
 
 use crate::forwarding::GroupClient;
+use crate::protocol::watch::{WatchBatch, WatchRequest, WatchedGroup};
 use crate::types::deadline::Deadline;
 use crate::types::error::Error;
 use crate::types::ids::GroupId;
-use crate::types::topology::Epoch;
-use crate::types::watch::{WatchBatch, WatchRequest, WatchedGroup};
+use crate::types::ring::topology::Epoch;
 use crate::watch::{Reading, Source};
 
 /// The changes of one group, from this replica.

@@ -13,26 +13,26 @@ use proptest::sample::Index;
 use serde::Serialize;
 
 use super::*;
+use crate::limits::{
+    APPEND_ENTRIES_MAX, CHECKPOINTS_MAX, CONDITION_VERSIONS_MAX, FRAME_BYTES_MAX, GROUPS_MAX,
+    MEMBERS_MAX, NODES_MAX, RANGES_MAX, SCAN_PART_KEYS_MAX, VOTER_SETS_MAX,
+};
+use crate::protocol::command::Action;
+use crate::protocol::log::{Entry, Membership, Payload};
+use crate::protocol::peer::{Append, Checkpoint, Checkpoints, Reply, Request};
 use crate::resp::fuzz::redis_seeds;
 use crate::rpc::fuzz::frame_seeds;
 use crate::store::snapshot::fuzz::snapshot_seeds;
 use crate::store::testing::entry;
 use crate::store::wal::fuzz::wal_seeds;
 use crate::types::codec;
-use crate::types::command::Action;
-use crate::types::consistency::GroupIndex;
-use crate::types::hash::{HashRange, Token};
 use crate::types::ids::{ClusterId, GroupId, LogId, NodeId, StateHash, Vote};
 use crate::types::key::Key;
-use crate::types::limits::{
-    APPEND_ENTRIES_MAX, CHECKPOINTS_MAX, CONDITION_VERSIONS_MAX, FRAME_BYTES_MAX, GROUPS_MAX,
-    MEMBERS_MAX, NODES_MAX, RANGES_MAX, SCAN_PART_KEYS_MAX, VOTER_SETS_MAX,
-};
-use crate::types::log::{Entry, Membership, Payload};
-use crate::types::peer::{Append, Checkpoint, Checkpoints, Reply, Request};
-use crate::types::scan::{Cursor, Found, Listed, Part};
-use crate::types::topology::{Claim, Group, Topology};
-use crate::types::write::{Condition, KeyWrite, Write};
+use crate::types::kv::consistency::GroupIndex;
+use crate::types::kv::scan::{Cursor, Found, Listed, Part};
+use crate::types::kv::write::{Condition, KeyWrite, Write};
+use crate::types::ring::hash::{HashRange, Token};
+use crate::types::ring::topology::{Claim, Group, Topology};
 
 /// Messages and log entries, one on each line: the name of the target, the bytes in base64, and the
 /// value. Lines are only added: processes of two versions work together, and a log may have entries

@@ -3,7 +3,7 @@
 
 use std::time::{Duration, Instant};
 
-use crate::types::limits::OUTAGE_LOG_INTERVAL;
+use crate::limits::OUTAGE_LOG_INTERVAL;
 
 /// The most lines in the window of a [`Limit`].
 const LINES_MAX: u32 = 5;

@@ -8,7 +8,7 @@ use std::io::BufReader;
 use bytes::Bytes;
 use keyspace::collections::Collection;
 use keyspace::collections::stream::{EntryId, Stream};
-use keyspace::hyperloglog::Sketch;
+use keyspace::encoding::hyperloglog::Sketch;
 use keyspace::rdb::{FileReader, Record};
 use serde::Serialize;
 use xxhash_rust::xxh3::Xxh3Default;

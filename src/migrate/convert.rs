@@ -9,13 +9,13 @@ use keyspace::collections::Collection;
 use keyspace::rdb::{self, FileReader, FileWriter, Record};
 use keyspace::redis::names;
 
-use crate::types::backup::parse_line;
+use crate::limits::{VALUE_BYTES_MAX, VERSION_MAX};
+use crate::protocol::backup::parse_line;
 use crate::types::clock::TimestampMs;
 use crate::types::item::Item;
 use crate::types::key::Key;
-use crate::types::limits::{VALUE_BYTES_MAX, VERSION_MAX};
+use crate::types::kv::write::Restored;
 use crate::types::value::Value;
-use crate::types::write::Restored;
 
 /// A key for a message.
 pub(super) fn show_key(database: u8, name: &[u8]) -> String {

@@ -15,12 +15,12 @@ use super::connection::{
 };
 use super::convert::show_key;
 use crate::client::{Client, ClientError};
+use crate::limits::REQUEST_TIMEOUT_DEFAULT;
+use crate::protocol::redis::UNAVAILABLE;
 use crate::types::error::WriteOutcome;
 use crate::types::key::Key;
-use crate::types::limits::REQUEST_TIMEOUT_DEFAULT;
-use crate::types::redis::UNAVAILABLE;
+use crate::types::kv::write::Merge;
 use crate::types::value::Value;
-use crate::types::write::Merge;
 
 /// How long a migration can pause. Until then, the cluster keeps expired keys.
 const PAUSE_MAX: Duration = Duration::from_secs(15 * 60);

@@ -25,12 +25,10 @@ use tokio::task::yield_now;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::backend::{COUNTED_BYTES_MIN, Permit, RECEIVED, UNSENT};
+use crate::limits::{BODY_LINGER_BYTES_MAX, LINGER_MAX, REQUEST_TIMEOUT_MAX, SLOW_READER_MAX};
 use crate::resp::connection::parser::{Limits, Parser, Rejection, Words, held_bytes};
 use crate::resp::connection::pipelining::{PAUSE, Pipelining};
 use crate::types::error::Error;
-use crate::types::limits::{
-    BODY_LINGER_BYTES_MAX, LINGER_MAX, REQUEST_TIMEOUT_MAX, SLOW_READER_MAX,
-};
 use crate::users::User;
 use keyspace::redis::error::CommandError;
 use keyspace::redis::reply::{Protocol, Reply};

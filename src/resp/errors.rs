@@ -2,8 +2,8 @@
 
 use keyspace::redis::reply::Reply;
 
+use crate::protocol::redis::UNAVAILABLE;
 use crate::types::code::Code;
-use crate::types::redis::UNAVAILABLE;
 
 /// For `-UNAVAILABLE`, the same error as `-LOADING`. On that, clients resend their whole pipeline;
 /// see [`pipelining`](super::pipelining).

@@ -1,7 +1,7 @@
 //! The fuzz target for commands of Redis clients.
 
+use crate::protocol::fuzz::{Decoded, Watch, allowed, round_trip};
 use crate::resp::connection::parser::{Limits, Parser, Rejection, Words};
-use crate::types::fuzz::{Decoded, Watch, allowed, round_trip};
 
 /// Large enough for any short input.
 const LIMITS: Limits =

@@ -17,17 +17,18 @@ use tokio::time::sleep;
 
 use crate::backend::RedisKv;
 use crate::metrics::resident_memory;
+use crate::program;
 use crate::resp::Server;
 use crate::resp::call::Call;
 use crate::scripts::REDIS_VERSION;
-use crate::types::consistency::Consistency;
 use crate::types::deadline::Deadline;
 use crate::types::error::Error;
-use crate::types::eviction::MemoryReport;
-use crate::types::scan::{Found, Scan, Span, Want};
-use crate::types::statistics::{Follower, GroupStatistics};
+use crate::types::host;
+use crate::types::kv::consistency::Consistency;
+use crate::types::kv::eviction::MemoryReport;
+use crate::types::kv::scan::{Found, Scan, Span, Want};
+use crate::types::kv::statistics::{Follower, GroupStatistics};
 use crate::types::url::host_and_port;
-use crate::types::{host, program};
 use crate::users::{Right, User};
 
 /// How long `INFO` and `ROLE` wait for the leaders.

@@ -16,16 +16,16 @@ use tokio::sync::{Mutex, Semaphore};
 use tokio::time::{sleep, timeout_at};
 
 use crate::backend::Kv;
+use crate::protocol::kv::{KvReply, KvRequest};
 use crate::scripts::{Function, Library};
 use crate::store::blocking::blocking;
-use crate::types::consistency::Consistency;
 use crate::types::deadline::Deadline;
 use crate::types::error::{Decline, Error};
 use crate::types::host;
 use crate::types::item::Version;
-use crate::types::kv::{KvReply, KvRequest};
+use crate::types::kv::consistency::Consistency;
+use crate::types::kv::write::{Condition, KeyWrite};
 use crate::types::value::Value;
-use crate::types::write::{Condition, KeyWrite};
 
 const LEASE: Duration = Duration::from_millis(50);
 /// The most code of all libraries together, in bytes.

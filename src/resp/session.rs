@@ -30,15 +30,15 @@ use tokio::sync::broadcast;
 use tokio_util::sync::CancellationToken;
 
 use crate::backend::RedisKv;
+use crate::limits::REQUEST_TIMEOUT_DEFAULT;
+use crate::protocol::redis::Client;
 use crate::resp::call::Call;
 use crate::resp::connection::parser::Limits;
 use crate::resp::pubsub::Subscriber;
 use crate::resp::{Server, reference, unsupported};
 use crate::types::deadline::Deadline;
 use crate::types::host;
-use crate::types::limits::REQUEST_TIMEOUT_DEFAULT;
-use crate::types::redis::Client;
-use crate::types::scan::Span;
+use crate::types::kv::scan::Span;
 use crate::users::{Right, User};
 
 use self::caching::Caching;

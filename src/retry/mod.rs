@@ -24,16 +24,16 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::limits::{READ_ATTEMPT_MIN, ROUTE_PAUSE_MAX};
 use crate::metrics::Counter;
 use crate::planted::{self, Bug};
+use crate::protocol::kv::KvRequest;
 use crate::rpc::CallError;
-use crate::types::consistency::Consistency;
 use crate::types::deadline::Deadline;
 use crate::types::error::Error;
 use crate::types::ids::NodeId;
-use crate::types::kv::KvRequest;
-use crate::types::limits::{READ_ATTEMPT_MIN, ROUTE_PAUSE_MAX};
-use crate::types::topology::Member;
+use crate::types::kv::consistency::Consistency;
+use crate::types::ring::topology::Member;
 
 /// The first pause before a request is sent to the members of a group again. It doubles.
 const ROUTE_PAUSE_MIN: Duration = Duration::from_millis(10);

@@ -2,10 +2,10 @@
 #![expect(clippy::unnecessary_wraps, reason = "all of them are results of an attempt")]
 
 use super::*;
-use crate::types::consistency::GroupIndex;
+use crate::limits::REQUEST_TIMEOUT_DEFAULT;
 use crate::types::error::{Decline, Space};
-use crate::types::limits::REQUEST_TIMEOUT_DEFAULT;
-use crate::types::topology::WrongShard;
+use crate::types::kv::consistency::GroupIndex;
+use crate::types::ring::topology::WrongShard;
 
 /// A request to a group of `a`, `b` and `c`. Time passes only in pauses.
 struct Script {

@@ -15,15 +15,15 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, timeout_at};
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::protocol;
+use crate::limits::CONNECT_TIMEOUT;
+use crate::protocol::peer::{Lane, Reply, Request};
+use crate::protocol::versions;
 use crate::rpc::calls::Calls;
 use crate::rpc::dial::Dialer;
 use crate::rpc::frame::PAYLOAD_BYTES_MAX;
 use crate::rpc::pending::Closed;
 use crate::rpc::{CallError, Target};
 use crate::types::deadline::Deadline;
-use crate::types::limits::CONNECT_TIMEOUT;
-use crate::types::peer::{Lane, Reply, Request};
 use crate::types::{codec, host};
 
 /// The first backoff before a connection is opened again. It doubles.
@@ -62,7 +62,7 @@ impl Caller {
         let calls = self.inner.connected(deadline).await?;
         #[cfg(feature = "planted-bugs")]
         let request = &planted_next(request, calls.version);
-        if protocol::version_of_request(request) > calls.version {
+        if versions::version_of_request(request) > calls.version {
             return Err(CallError::NotSent(format!(
                 "{url} runs an older version of sage, which does not know this request; upgrade it"
             )));
@@ -82,7 +82,7 @@ impl Caller {
 #[cfg(feature = "planted-bugs")]
 fn planted_next(request: &Request, version: u8) -> Request {
     let next = Request::Next(Box::new(request.clone()));
-    if protocol::version_of_request(&next) <= version { next } else { request.clone() }
+    if versions::version_of_request(&next) <= version { next } else { request.clone() }
 }
 
 impl Inner {

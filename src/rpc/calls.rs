@@ -13,14 +13,14 @@ use tokio::sync::Notify;
 use tokio::time::timeout_at;
 use tokio_util::task::AbortOnDropHandle;
 
+use crate::limits::{KEEP_ALIVE_INTERVAL, SILENCE_MAX};
+use crate::protocol::peer::Reply;
 use crate::rpc::CallError;
 use crate::rpc::connection::{FrameReader, FrameWriter, Gatherer, ticks};
 use crate::rpc::frame::{Kind, PAYLOAD_BYTES_MAX};
 use crate::rpc::pending::{Closed, Pending};
 use crate::types::codec;
 use crate::types::deadline::Deadline;
-use crate::types::limits::{KEEP_ALIVE_INTERVAL, SILENCE_MAX};
-use crate::types::peer::Reply;
 
 /// An open connection for calls. Dropping it closes the connection.
 #[derive(Debug)]

@@ -12,8 +12,8 @@ use bytes::{Buf, Bytes, BytesMut};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::time::{Instant, MissedTickBehavior};
 
+use crate::limits::{KEEP_ALIVE_INTERVAL, STALL_TIMEOUT};
 use crate::rpc::frame::{self, Frame, Kind};
-use crate::types::limits::{KEEP_ALIVE_INTERVAL, STALL_TIMEOUT};
 
 /// A connection of any kind.
 pub trait Io: AsyncRead + AsyncWrite + Send + Unpin + 'static {}

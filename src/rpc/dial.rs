@@ -15,17 +15,17 @@ use hyper::header::{CONNECTION, HeaderMap, UPGRADE};
 use reqwest::{Client, Proxy, Response, StatusCode, redirect};
 use tokio::time::timeout_at;
 
-use crate::protocol;
+use crate::limits::{CONNECT_TIMEOUT, HANDSHAKE_BYTES_MAX};
+use crate::protocol::peer::{Hello, Lane};
+use crate::protocol::versions;
 use crate::rpc::connection::{self, FrameReader, FrameWriter, Io};
 use crate::rpc::stream::{self, FrameReceiver, FrameSender};
 use crate::rpc::{CallError, Target, handshake};
 use crate::tls::{ClientConfig, trusting};
 use crate::types::deadline::Deadline;
+use crate::types::http::members::NO_REPLICA;
 use crate::types::http::{ErrorBody, PATH_RPC, UPGRADE_PROTOCOL};
 use crate::types::ids::NodeId;
-use crate::types::limits::{CONNECT_TIMEOUT, HANDSHAKE_BYTES_MAX};
-use crate::types::members::NO_REPLICA;
-use crate::types::peer::{Hello, Lane};
 
 /// A future connection, or the reason why there is none.
 pub type Connecting<'a> = Pin<Box<dyn Future<Output = Result<Box<dyn Io>, String>> + Send + 'a>>;
@@ -158,7 +158,7 @@ impl Dialer {
         deadline: Deadline,
     ) -> Result<(FrameReader, FrameWriter, u8), CallError> {
         let hello = Hello {
-            versions: protocol::versions(),
+            versions: versions::versions(),
             lane,
             from: self.from,
             to: target.node,

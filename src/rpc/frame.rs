@@ -13,8 +13,7 @@
 
 use bytes::{Buf, Bytes, BytesMut};
 
-use crate::types::codec;
-use crate::types::limits::{FRAME_BYTES_MAX, HANDSHAKE_BYTES_MAX};
+use crate::limits::{FRAME_BYTES_MAX, HANDSHAKE_BYTES_MAX};
 
 /// The length of a header, in bytes.
 pub(super) const HEADER_BYTES: usize = 17;
@@ -138,7 +137,7 @@ pub(super) fn decode(buffer: &mut BytesMut) -> Result<Option<Frame>, FrameError>
     }
     buffer.advance(HEADER_BYTES);
     let payload = buffer.split_to(len).freeze();
-    if codec::is_intact(crc, crc32c::crc32c_append(checked, &payload)) {
+    if crate::protocol::is_intact(crc, crc32c::crc32c_append(checked, &payload)) {
         Ok(Some(Frame { kind, id, payload }))
     } else {
         Err(FrameError::Checksum)

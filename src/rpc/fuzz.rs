@@ -2,10 +2,10 @@
 
 use bytes::BytesMut;
 
+use crate::protocol::fuzz::{Decoded, Watch, allowed, round_trip};
 use crate::rpc::frame::{self, Frame, Kind};
 use crate::rpc::handshake::{hello_in, welcome_in};
 use crate::types::codec;
-use crate::types::fuzz::{Decoded, Watch, allowed, round_trip};
 
 /// Decodes the bytes of a connection, up to the first error.
 ///

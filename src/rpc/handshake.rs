@@ -7,12 +7,12 @@
 
 use std::io;
 
-use crate::protocol;
+use crate::limits::HANDSHAKE_BYTES_MAX;
+use crate::protocol::peer::{Hello, Versions, Welcome};
+use crate::protocol::versions;
 use crate::rpc::connection::{FrameReader, FrameWriter};
 use crate::rpc::frame::{Frame, Kind};
 use crate::types::codec;
-use crate::types::limits::HANDSHAKE_BYTES_MAX;
-use crate::types::peer::{Hello, Versions, Welcome};
 
 /// Sends the hello and returns the server's reply, or why there is none.
 pub(super) async fn introduce(
@@ -56,7 +56,7 @@ pub(super) fn hello_in(frame: &Frame) -> Result<(Hello, u8), String> {
         return Err(format!("expected a hello, not a {:?} frame", frame.kind));
     }
     let malformed = |error| format!("the hello is {error}");
-    let (mine, theirs) = (protocol::versions(), codec::decode_first(&frame.payload));
+    let (mine, theirs) = (versions::versions(), codec::decode_first(&frame.payload));
     let theirs: Versions = theirs.map_err(malformed)?;
     let version = mine.common(theirs).ok_or_else(|| {
         format!(

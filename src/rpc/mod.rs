@@ -43,8 +43,8 @@ pub use self::dial::{Connect, Connecting, Dialer, is_upgrade};
 pub use self::serve::serve;
 pub use self::stream::{FrameReceiver, FrameSender, exchange, from_frame, to_frame};
 
+use crate::protocol::peer::{Hello, Reply, Request};
 use crate::types::ids::{GroupId, NodeId};
-use crate::types::peer::{Hello, Reply, Request};
 
 /// The replica that a connection is for.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -85,7 +85,7 @@ pub trait Service: Send + Sync + 'static {
     fn call(&self, from: Option<NodeId>, request: Request) -> impl Future<Output = Reply> + Send;
 
     /// Serves one stream. When the process stops, the receiver returns an error. If the future has
-    /// not ended [`DRAIN_TIMEOUT`](crate::types::limits::DRAIN_TIMEOUT) later, it is dropped.
+    /// not ended [`DRAIN_TIMEOUT`](crate::limits::DRAIN_TIMEOUT) later, it is dropped.
     fn stream(
         &self,
         hello: Hello,

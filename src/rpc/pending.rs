@@ -14,8 +14,8 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
+use crate::limits::{CALLS_IN_FLIGHT_MAX, WRITE_BATCH_BYTES};
 use crate::rpc::CallError;
-use crate::types::limits::{CALLS_IN_FLIGHT_MAX, WRITE_BATCH_BYTES};
 
 /// The most bytes in the send queue of one connection. One larger frame may be queued alone.
 const SEND_QUEUE_BYTES_MAX: usize = 128 * 1024 * 1024;

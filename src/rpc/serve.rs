@@ -19,17 +19,17 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 use tracing::{debug, error};
 
+use crate::limits::{
+    BACKUP_TIMEOUT, CALL_BYTES_IN_FLIGHT_MAX, CALLS_IN_FLIGHT_MAX, CONNECT_TIMEOUT, DRAIN_TIMEOUT,
+    LINGER_MAX, WRITE_BATCH_BYTES,
+};
+use crate::panics::contained;
+use crate::protocol::peer::{Hello, Lane, Reply};
 use crate::rpc::connection::{self, FrameReader, FrameWriter, Gatherer, ticks};
 use crate::rpc::frame::{Frame, Kind, PAYLOAD_BYTES_MAX};
 use crate::rpc::{Service, handshake, stream};
 use crate::types::codec;
 use crate::types::ids::NodeId;
-use crate::types::limits::{
-    BACKUP_TIMEOUT, CALL_BYTES_IN_FLIGHT_MAX, CALLS_IN_FLIGHT_MAX, CONNECT_TIMEOUT, DRAIN_TIMEOUT,
-    LINGER_MAX, WRITE_BATCH_BYTES,
-};
-use crate::types::panics::contained;
-use crate::types::peer::{Hello, Lane, Reply};
 
 /// Serves one accepted connection until it ends, breaks a rule, or `shutdown` is cancelled.
 pub async fn serve<S: Service>(

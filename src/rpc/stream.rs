@@ -18,13 +18,13 @@ use tokio::task::yield_now;
 use tokio::time::{sleep, timeout, timeout_at};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
+use crate::limits::{
+    LINGER_MAX, STALL_TIMEOUT, STREAM_QUEUE_BYTES_MAX, STREAM_QUEUE_FRAMES_MAX, WRITE_BATCH_BYTES,
+};
 use crate::rpc::connection::{FrameReader, FrameWriter, Gatherer};
 use crate::rpc::frame::{Kind, PAYLOAD_BYTES_MAX};
 use crate::types::codec;
 use crate::types::deadline::Deadline;
-use crate::types::limits::{
-    LINGER_MAX, STALL_TIMEOUT, STREAM_QUEUE_BYTES_MAX, STREAM_QUEUE_FRAMES_MAX, WRITE_BATCH_BYTES,
-};
 
 /// The two halves of a stream, and a future that writes it, which the caller must run. `stopping`
 /// breaks the receiving half.

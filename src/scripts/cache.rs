@@ -10,9 +10,9 @@ use std::time::Instant;
 use keyspace::redis::error::{Abort, CommandError};
 use parking_lot::Mutex;
 
+use crate::protocol::redis::Invocation;
 use crate::scripts::script::Script;
 use crate::types::host;
-use crate::types::redis::Invocation;
 
 /// The most scripts in the cache, and the most bytes of their texts.
 const SCRIPTS_MAX: usize = 1000;

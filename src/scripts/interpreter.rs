@@ -11,12 +11,12 @@ use keyspace::redis::names;
 use keyspace::redis::reply::{Reply, show_double};
 use mlua::{Function, Lua, MultiValue, Value};
 
+use crate::protocol::redis::Invocation;
 use crate::scripts::convert::{to_lua, to_reply};
 use crate::scripts::limits::{Limits, Running};
 use crate::scripts::node;
 use crate::scripts::script::Script;
 use crate::scripts::vm::{Outcome, Vm, error_text, protocol};
-use crate::types::redis::Invocation;
 use crate::users::User;
 
 /// The inputs of a script besides its arguments.

@@ -12,9 +12,9 @@ use bytes::Bytes;
 use keyspace::redis::error::{Abort, CommandError};
 use keyspace::redis::reply::Reply;
 
+use crate::protocol::redis::Invocation;
 use crate::scripts::interpreter::{Environment, run};
 use crate::scripts::script::Script;
-use crate::types::redis::Invocation;
 
 /// How long the code of a library may run, as in Redis.
 const LOAD_TIME_MAX: Duration = Duration::from_millis(500);

@@ -13,14 +13,15 @@ use keyspace::redis::reply::Reply;
 use mlua::{Thread, Value};
 use tokio::sync::{Semaphore, SemaphorePermit, mpsc};
 
+use crate::limits::INLINE_TIME_MAX;
+use crate::panics;
+use crate::protocol::redis::{Client, Invocation};
 use crate::scripts::convert::to_lua;
 use crate::scripts::interpreter::{Commands, Environment, Prepared, Started, end, run, start};
 use crate::scripts::limits::Limits;
 use crate::scripts::script::Script;
 use crate::scripts::vm::{Resumed, protocol};
-use crate::types::limits::INLINE_TIME_MAX;
-use crate::types::redis::{Client, Invocation};
-use crate::types::{host, panics};
+use crate::types::host;
 
 /// Bounds the memory of such scripts, and their threads.
 static RUNNING: Semaphore = Semaphore::const_new(32);

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
 
 use crate::scripts::compiler::compile;
-use crate::types::hash::hex;
+use crate::types::ring::hash::hex;
 use keyspace::redis::error::CommandError;
 
 /// What the first line of a script declares.

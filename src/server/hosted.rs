@@ -12,6 +12,7 @@ use crate::api::{Rpc, replica_router};
 use crate::backend;
 use crate::coordinator::LocalReplica;
 use crate::forwarding::ForwardingReplica;
+use crate::limits::{REJOIN_WINDOW, REJOINS_MAX};
 use crate::raft::{self, Environment, OpenError, Replica, ReplicaOptions};
 use crate::server::Port;
 use crate::server::connections::Connections;
@@ -20,7 +21,6 @@ use crate::store::datadir::meta::Meta;
 use crate::store::datadir::{rejoins, set_aside};
 use crate::types::clock::{Clock, SystemClock};
 use crate::types::http::DATA_CORRUPT;
-use crate::types::limits::{REJOIN_WINDOW, REJOINS_MAX};
 use crate::types::url::path_of;
 
 /// The error of requests to a replica that has not read its data yet.

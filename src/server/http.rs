@@ -29,6 +29,8 @@ use tower_service::Service;
 use crate::api::{
     ClientAddress, drain_unread_body, refuse_connection, refuse_page, refuse_unauthenticated,
 };
+use crate::limits::DRAIN_TIMEOUT;
+use crate::panics::contained;
 use crate::rpc::{Io, is_upgrade};
 use crate::server::connections::{Connection, Connections, SILENCE_MAX};
 use crate::server::listener::Listener;
@@ -41,8 +43,6 @@ use crate::types::http::{
     PATH_DOCS, PATH_HEALTH, PATH_METRICS, PATH_OPENAPI, PATH_READY, PATH_RPC, PATH_STATS,
     PATH_STATUS, PATH_TARGETS,
 };
-use crate::types::limits::DRAIN_TIMEOUT;
-use crate::types::panics::contained;
 
 /// After this much silence on a connection, and between two probes, the kernel sends a TCP
 /// keep-alive probe.
@@ -355,8 +355,8 @@ mod tests {
     use tokio_util::task::AbortOnDropHandle;
 
     use super::*;
+    use crate::limits::SLOW_READER_MAX;
     use crate::server::ServerOptions;
-    use crate::types::limits::SLOW_READER_MAX;
 
     const HEAD: &[u8] = b"GET / HTTP/1.1\r\nhost: a\r\n";
 

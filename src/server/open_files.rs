@@ -5,7 +5,7 @@
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-use crate::types::limits::CLIENT_CONNECTIONS_MAX;
+use crate::limits::CLIENT_CONNECTIONS_MAX;
 
 /// The most connections of peers and coordinators to one process.
 const PEER_CONNECTIONS_MAX: usize = 1024;

@@ -7,10 +7,10 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio_io_timeout::TimeoutStream;
 
+use crate::limits::SLOW_READER_MAX;
 use crate::resp::{INLINE_BYTES_MAX, is_http_request};
 use crate::rpc::Io;
 use crate::tls::Tls;
-use crate::types::limits::SLOW_READER_MAX;
 
 /// The head of the response to a client that speaks HTTP to a port with TLS.
 const PLAIN_REFUSAL: &str =

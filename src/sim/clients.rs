@@ -13,23 +13,23 @@ use checker::event::{Action, Event, Stage};
 use checker::value::Value as Seen;
 use parking_lot::{Mutex, MutexGuard};
 
+use crate::protocol::kv::{KvReply, KvRequest};
+use crate::protocol::output::Output;
+use crate::protocol::peer::{Reply, Request};
 use crate::rpc::{CallError, Caller, Dialer, Target};
 use crate::sim::history::{self, History, Kind};
 use crate::sim::net::{self, Net, Place};
 use crate::sim::random::{below, one_of};
-use crate::types::consistency::Consistency;
 use crate::types::deadline::Deadline;
 use crate::types::error::{Error, WriteOutcome};
 use crate::types::host;
 use crate::types::item::Item;
 use crate::types::key::Key;
-use crate::types::kv::{KvReply, KvRequest};
-use crate::types::output::Output;
-use crate::types::peer::{Reply, Request};
-use crate::types::txn::{Compare, Holds, Op, OpResult, Txn};
+use crate::types::kv::consistency::Consistency;
+use crate::types::kv::txn::{Compare, Holds, Op, OpResult, Txn};
+use crate::types::kv::write::{Condition, KeyWrite, Lifetime, Write};
+use crate::types::kv::write_id::{IdempotencyKey, WriteId};
 use crate::types::value::Value;
-use crate::types::write::{Condition, KeyWrite, Lifetime, Write};
-use crate::types::write_id::{IdempotencyKey, WriteId};
 
 /// The number of clients.
 const CLIENTS: usize = 6;

@@ -22,8 +22,8 @@ use crate::sim::net::Place;
 use crate::sim::node::Node;
 use crate::types::codec;
 use crate::types::ids::{Index, LogId, NodeId, StateHash, Term, Vote};
-use crate::types::ranges::intersection;
-use crate::types::topology::{Claim, Epoch, Topology};
+use crate::types::ring::ranges::intersection;
+use crate::types::ring::topology::{Claim, Epoch, Topology};
 
 /// The last observation of a replica.
 struct Seen {

@@ -17,6 +17,7 @@ use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
 use crate::coordinator::CoordinatorOptions;
+use crate::protocol::log::Entry;
 use crate::raft::{Environment, Files, Inspection, ReplicaOptions};
 use crate::rpc::Dialer;
 use crate::sim::machine::{Machine, Steps, Wall};
@@ -28,8 +29,7 @@ use crate::store::disk::simulated::Simulated;
 use crate::store::disk::{Disk, Open};
 use crate::types::clock::Clock;
 use crate::types::host::{self, Host};
-use crate::types::log::Entry;
-use crate::types::topology::Topology;
+use crate::types::ring::topology::Topology;
 
 /// The data directory of a replica.
 const DATA: &str = "/data";
@@ -200,8 +200,8 @@ impl Node {
         drop(process);
         if let End::PowerLoss(loss) = end {
             self.wall.power_off();
-            // Corruption can be told from a crash only by the file that records how much of the log is
-            // synced, and that file itself is not synced. So the two faults are not combined.
+            // Corruption can be told from a crash only by the file that records how much of the log
+            // is synced, and that file itself is not synced. So the two faults are not combined.
             let loss = if self.corrupt { Loss::Nothing } else { loss };
             self.media = self.media.after_crash(loss);
         }
@@ -223,8 +223,8 @@ impl Node {
     }
 
     /// Flips a bit of a file, or cuts off its end. `draw` returns a random number below its
-    /// argument. Does nothing if the corruption could look like a crash, because the process has not
-    /// yet recorded how much of its log is synced.
+    /// argument. Does nothing if the corruption could look like a crash, because the process has
+    /// not yet recorded how much of its log is synced.
     pub(in crate::sim) fn corrupt(&mut self, mut draw: impl FnMut(usize) -> usize) {
         assert!(self.process.is_none(), "the machine has no process");
         let files = self.media.contents();

@@ -11,15 +11,15 @@ use parking_lot::Mutex;
 use tokio::time::{sleep, timeout};
 
 use crate::coordinator::next_topology;
+use crate::protocol::command::Action;
+use crate::protocol::peer::{Identity, Reply, Request};
 use crate::rpc::{Caller, Dialer, Target};
 use crate::sim::net::{self, Net, Place};
-use crate::types::command::Action;
 use crate::types::deadline::Deadline;
 use crate::types::error::Error;
 use crate::types::host;
-use crate::types::members::MemberChange;
-use crate::types::peer::{Identity, Reply, Request};
-use crate::types::topology::Group;
+use crate::types::http::members::MemberChange;
+use crate::types::ring::topology::Group;
 
 /// The longest pause between two changes, in milliseconds.
 const PAUSE_MS_MAX: u64 = 6000;

@@ -18,22 +18,22 @@ use tokio_util::task::TaskTracker;
 
 use crate::backend::{Kv, Options};
 use crate::coordinator::{Coordinator, CoordinatorOptions};
+use crate::limits::DRAIN_TIMEOUT;
+use crate::protocol::command::{Action, ClientWrite};
+use crate::protocol::kv::{Acks, KvReply, KvRequest};
+use crate::protocol::output::Output;
+use crate::protocol::peer::{Hello, Reply, Request};
 use crate::raft::{Environment, OpenError, Replica, ReplicaOptions, wait_until_replaceable};
 use crate::resp;
 use crate::rpc::{self, Dialer, FrameReceiver, FrameSender, Io, Service};
 use crate::sim::net::{Net, Place};
-use crate::types::command::{Action, ClientWrite};
-use crate::types::consistency::GroupIndex;
 use crate::types::deadline::Deadline;
 use crate::types::error::Error;
 use crate::types::host;
 use crate::types::ids::NodeId;
-use crate::types::kv::{Acks, KvReply, KvRequest};
-use crate::types::limits::DRAIN_TIMEOUT;
-use crate::types::output::Output;
-use crate::types::peer::{Hello, Reply, Request};
-use crate::types::scan::Span;
-use crate::types::txn::{Op, OpResult, Txn, TxnOutcome};
+use crate::types::kv::consistency::GroupIndex;
+use crate::types::kv::scan::Span;
+use crate::types::kv::txn::{Op, OpResult, Txn, TxnOutcome};
 
 /// The reply to a request may be delayed by up to this time, until its duplicate arrives.
 const REPLY_DELAY_MAX: Duration = Duration::from_millis(70);

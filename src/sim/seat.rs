@@ -8,15 +8,15 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
+use crate::protocol::log::{Entry, Membership, Payload};
+use crate::protocol::peer::{Append, AppendReply, Hello, Identity, Reply, Request};
 use crate::rpc::{self, Caller, Dialer, FrameReceiver, FrameSender, Service, Target};
 use crate::sim::machine::{Machine, Steps};
 use crate::sim::net::{self, Net, Place};
 use crate::sim::node::{Node, Role};
 use crate::types::deadline::Deadline;
 use crate::types::ids::{GroupId, Index, LogId, NodeId, Term, Vote};
-use crate::types::log::{Entry, Membership, Payload};
-use crate::types::peer::{Append, AppendReply, Hello, Identity, Reply, Request};
-use crate::types::topology::Member;
+use crate::types::ring::topology::Member;
 
 const NEWCOMER: Place = 0;
 const LEADER: Place = 1;

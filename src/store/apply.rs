@@ -22,13 +22,13 @@ use keyspace::effect::EffectOp;
 use serde::{Deserialize, Serialize};
 
 use crate::planted::{self, Bug};
+use crate::protocol::command::{Action, Command, Commit, Outcome};
+use crate::protocol::cross_shard::{Decision, TxnId, TxnStep};
+use crate::protocol::log::{Entry, Payload, StoredMembership};
 use crate::store::state::State;
 use crate::types::clock::TimestampMs;
-use crate::types::command::{Action, Command, Commit, Outcome};
-use crate::types::distributed::{Decision, TxnId, TxnStep};
 use crate::types::item::Item;
 use crate::types::key::Key;
-use crate::types::log::{Entry, Payload, StoredMembership};
 
 mod effects;
 pub mod moves;

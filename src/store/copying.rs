@@ -13,18 +13,16 @@ use std::ops::Bound;
 use imbl::ordmap::DiffItem;
 use keyspace::chunk::{Chunk, Chunks};
 
+use crate::limits::{FIRST_PASS_ITEMS_MIN, LOOKED_KEYS_MAX, MOVED_BYTES_MAX, MOVED_ITEMS_MAX};
 use crate::planted::{self, Bug};
+use crate::protocol::moves::{Copied, KeyedWrite, LastPart, Ranges};
 use crate::store::state::State;
 use crate::types::clock::TimestampMs;
-use crate::types::hash::Token;
 use crate::types::ids::Index;
 use crate::types::item::Item;
 use crate::types::key::Key;
-use crate::types::limits::{
-    FIRST_PASS_ITEMS_MIN, LOOKED_KEYS_MAX, MOVED_BYTES_MAX, MOVED_ITEMS_MAX,
-};
-use crate::types::moves::{Copied, KeyedWrite, LastPart, Ranges};
-use crate::types::ranges::contains;
+use crate::types::ring::hash::Token;
+use crate::types::ring::ranges::contains;
 
 /// Reads the keys of some ranges from newer and newer states of a group.
 #[derive(Clone, Debug)]
@@ -218,7 +216,7 @@ mod tests {
 
     use super::*;
     use crate::store::testing::{apply_action, commit, next_effect, write};
-    use crate::types::hash::HashRange;
+    use crate::types::ring::hash::HashRange;
 
     fn begin(state: &State) -> Copying {
         let everything = HashRange { after: Token(0), upto: Token(0) };

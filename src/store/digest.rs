@@ -81,12 +81,12 @@ mod tests {
     use std::sync::Arc;
 
     use super::*;
+    use crate::protocol::log::{Membership, StoredMembership};
     use crate::store::state::State;
-    use crate::types::hash::{HashRange, Token};
     use crate::types::ids::{ClusterId, GroupId, LogId, NodeId};
     use crate::types::item::Expiry;
-    use crate::types::log::{Membership, StoredMembership};
-    use crate::types::topology::{Claim, Group, Topology};
+    use crate::types::ring::hash::{HashRange, Token};
+    use crate::types::ring::topology::{Claim, Group, Topology};
     use crate::types::value::Value;
 
     fn key(text: &str) -> Key {

@@ -11,11 +11,11 @@ use std::borrow::Cow;
 use std::collections::VecDeque;
 use std::mem;
 
+use crate::limits::{WATCH_BATCH_BYTES_MAX, WATCH_BATCH_EVENTS_MAX, WATCH_LOOK_EVENTS};
+use crate::protocol::watch::{ChangePosition, HistoryEvent, WatchBatch};
 use crate::types::codec;
 use crate::types::ids::Index;
-use crate::types::limits::{WATCH_BATCH_BYTES_MAX, WATCH_BATCH_EVENTS_MAX, WATCH_LOOK_EVENTS};
-use crate::types::scan::Span;
-use crate::types::watch::{ChangePosition, HistoryEvent, WatchBatch};
+use crate::types::kv::scan::Span;
 
 /// The size of a block, as [`HistoryEvent::bytes`] counts it, unless the window is small.
 const BLOCK_BYTES: usize = 64 * 1024;
@@ -182,9 +182,9 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+    use crate::protocol::watch::{Change, EVENT_OVERHEAD_BYTES, Event};
     use crate::types::key::Key;
     use crate::types::value::Value;
-    use crate::types::watch::{Change, EVENT_OVERHEAD_BYTES, Event};
 
     fn event(key: &str, version: u64) -> Event {
         let value = Value::text("v");

@@ -15,7 +15,7 @@ use crate::store::digest::{HashSum, item_hash};
 use crate::types::clock::TimestampMs;
 use crate::types::item::{Item, ItemHeader};
 use crate::types::key::Key;
-use crate::types::scan::Span;
+use crate::types::kv::scan::Span;
 
 /// The memory of a large item besides its key and value, in bytes.
 const LARGE_OVERHEAD_BYTES: usize = 192;

@@ -1,6 +1,6 @@
 //! The open transactions of a group that also concern other groups, and the keys that they lock.
 //!
-//! A group locks keys from `Prepare` to `Finish`: see [`crate::types::distributed`]. Nobody else
+//! A group locks keys from `Prepare` to `Finish`: see [`crate::protocol::cross_shard`]. Nobody else
 //! changes a locked key, and nobody reads a key that the transaction may write.
 
 use std::ops::Bound;
@@ -9,15 +9,15 @@ use std::sync::Arc;
 use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
 
+use crate::limits::{OLD_TXNS_MAX, OPEN_TXNS_MAX};
+use crate::protocol::backup::FrozenTxns;
+use crate::protocol::cross_shard::{Decided, OldTxns, Prepared, TxnId};
 use crate::store::digest::hash_of;
-use crate::types::backup::FrozenTxns;
 use crate::types::clock::TimestampMs;
-use crate::types::distributed::{Decided, OldTxns, Prepared, TxnId};
 use crate::types::ids::GroupId;
 use crate::types::key::Key;
-use crate::types::limits::{OLD_TXNS_MAX, OPEN_TXNS_MAX};
-use crate::types::scan::Span;
-use crate::types::write_id::SessionWriteId;
+use crate::types::kv::scan::Span;
+use crate::types::kv::write_id::SessionWriteId;
 
 /// The most old transactions that a group reports of one deciding group.
 const OLD_TXNS_OF_GROUP_MAX: usize = 16;

@@ -11,25 +11,25 @@ use std::sync::Arc;
 use keyspace::redis::names;
 
 use crate::planted::{self, Bug};
+use crate::protocol::backup::GroupState;
+use crate::protocol::command::BatchId;
+use crate::protocol::cross_shard::TxnId;
+use crate::protocol::log::StoredMembership;
+use crate::protocol::moves::Moves;
+use crate::protocol::watch::{Event, HistoryEvent, KeysMoved};
 use crate::store::dedup::Dedup;
 use crate::store::digest::hash_with_seed;
 use crate::store::floors::Floors;
 use crate::store::map::{Map, Stored};
 use crate::store::open_txns::OpenTxns;
-use crate::types::backup::GroupState;
 use crate::types::clock::TimestampMs;
-use crate::types::command::BatchId;
-use crate::types::distributed::TxnId;
-use crate::types::hash::Token;
 use crate::types::ids::{GroupId, Index, LogId, StateHash};
 use crate::types::item::{Item, Version};
 use crate::types::key::Key;
-use crate::types::log::StoredMembership;
-use crate::types::moves::Moves;
-use crate::types::ranges;
-use crate::types::scan::Span;
-use crate::types::topology::{Claim, WrongShard};
-use crate::types::watch::{Event, HistoryEvent, KeysMoved};
+use crate::types::kv::scan::Span;
+use crate::types::ring::hash::Token;
+use crate::types::ring::ranges;
+use crate::types::ring::topology::{Claim, WrongShard};
 
 /// The most that an item takes in a snapshot besides its key and value, in bytes.
 const RECORD_OVERHEAD_BYTES: u64 = 48;

@@ -5,16 +5,16 @@ use std::sync::Arc;
 use keyspace::Effect;
 use keyspace::effect::EffectOp;
 
+use crate::protocol::command::{Action, Batch, Command, Commit, Outcome};
+use crate::protocol::log::{Entry, Payload};
 use crate::store::apply::apply_command;
 use crate::store::state::State;
 use crate::types::clock::TimestampMs;
-use crate::types::command::{Action, Batch, Command, Commit, Outcome};
-use crate::types::hash::{HashRange, Token};
 use crate::types::ids::{ClusterId, GroupId, LogId, NodeId};
 use crate::types::item::{Expiry, Version};
 use crate::types::key::Key;
-use crate::types::log::{Entry, Payload};
-use crate::types::topology::{Claim, Topology};
+use crate::types::ring::hash::{HashRange, Token};
+use crate::types::ring::topology::{Claim, Topology};
 use crate::types::value::Value;
 
 /// An entry with one command. Its batch applies to any state whose head is still the default.

@@ -13,9 +13,9 @@ use keyspace::effect::Message;
 use keyspace::redis::error::CommandError;
 use keyspace::redis::names;
 
-use crate::types::limits::KEY_BYTES_MAX;
-use crate::types::scan::Span;
-use crate::types::user::{Right, User};
+use crate::limits::KEY_BYTES_MAX;
+use crate::types::kv::scan::Span;
+use crate::users::rights::{Right, User};
 
 /// The channels of keyspace events begin with this.
 pub(crate) const EVENTS: &[u8] = b"__key";

@@ -20,7 +20,7 @@
 //! [`WATCH_SILENCE_MAX`], its watchers end, because silence would look like no changes.
 //!
 //! **Keys that move** to another group take their watchers along, because the logs of both groups
-//! record the move (see [`KeysMoved`](crate::types::watch::KeysMoved)):
+//! record the move (see [`KeysMoved`](crate::protocol::watch::KeysMoved)):
 //!
 //! - A watcher of one key follows one group. When the key departs, the watcher continues in the log
 //!   of the target.
@@ -48,18 +48,18 @@ use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
-use crate::types::consistency::GroupIndex;
+use crate::limits::{
+    WATCH_BATCH_BYTES_MAX, WATCH_CATCH_UP_BYTES_MAX, WATCH_CATCH_UPS_MAX, WATCH_SILENCE_MAX,
+};
+use crate::protocol::watch::{
+    ChangePosition, Filter, Resume, Scope, Since, Watch, WatchBatch, WatchRequest, WatchedGroup,
+};
 use crate::types::deadline::Deadline;
 use crate::types::error::Error;
 use crate::types::ids::GroupId;
-use crate::types::limits::{
-    WATCH_BATCH_BYTES_MAX, WATCH_CATCH_UP_BYTES_MAX, WATCH_CATCH_UPS_MAX, WATCH_SILENCE_MAX,
-};
-use crate::types::scan::Span;
-use crate::types::topology::{Epoch, WrongShard};
-use crate::types::watch::{
-    ChangePosition, Filter, Resume, Scope, Since, Watch, WatchBatch, WatchRequest, WatchedGroup,
-};
+use crate::types::kv::consistency::GroupIndex;
+use crate::types::kv::scan::Span;
+use crate::types::ring::topology::{Epoch, WrongShard};
 use crate::watch::tail::Tail;
 
 pub(crate) use crate::watch::watcher::Notification;

@@ -15,15 +15,15 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use crate::types::deadline::Deadline;
-use crate::types::error::Error;
-use crate::types::key::Key;
-use crate::types::limits::{
+use crate::limits::{
     WATCH_LINGER, WATCH_LOOK_EVENTS, WATCH_PAUSE, WATCH_SILENCE_MAX, WATCH_STEP_BYTES,
     WATCH_TAIL_BYTES_MAX, WATCH_WAIT,
 };
-use crate::types::scan::Span;
-use crate::types::watch::{ChangePosition, Event, Filter, KeysMoved, WatchBatch, WatchRequest};
+use crate::protocol::watch::{ChangePosition, Event, Filter, KeysMoved, WatchBatch, WatchRequest};
+use crate::types::deadline::Deadline;
+use crate::types::error::Error;
+use crate::types::key::Key;
+use crate::types::kv::scan::Span;
 use crate::watch::{Feed, Hub, at_end};
 
 const WATCH_TIMEOUT: Duration = Duration::from_secs(5);

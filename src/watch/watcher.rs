@@ -26,19 +26,19 @@ use std::time::Duration;
 use tokio::sync::{Notify, OwnedSemaphorePermit};
 use tokio::time::{Instant, sleep, timeout_at};
 
-use crate::types::consistency::GroupIndex;
-use crate::types::deadline::Deadline;
-use crate::types::error::Error;
-use crate::types::hash::Token;
-use crate::types::ids::GroupId;
-use crate::types::limits::{
+use crate::limits::{
     WATCH_CATCH_UP_BYTES_MAX, WATCH_PAUSE, WATCH_PROGRESS_INTERVAL, WATCH_SILENCE_MAX,
     WATCH_STEP_BYTES,
 };
-use crate::types::ranges::contains;
-use crate::types::watch::{
+use crate::protocol::watch::{
     ChangePosition, Filter, KeysMoved, Resume, Scope, WatchBatch, WatchRequest,
 };
+use crate::types::deadline::Deadline;
+use crate::types::error::Error;
+use crate::types::ids::GroupId;
+use crate::types::kv::consistency::GroupIndex;
+use crate::types::ring::hash::Token;
+use crate::types::ring::ranges::contains;
 use crate::watch::tail::{Entry, SharedEvent, TailRead, matches};
 use crate::watch::{Feed, Hub, Place, at_end, index, span_of};
 

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use sagedb::client::Client;
 use sagedb::types::key::Key;
+use sagedb::types::kv::write_id::IdempotencyKey;
 use sagedb::types::value::Value;
-use sagedb::types::write_id::IdempotencyKey;
 use serde_json::json;
 
 use crate::common::until::until;

@@ -5,7 +5,7 @@ use std::io;
 use std::path::Path;
 use std::process::ExitStatus;
 
-use sagedb::types::http::{PATH_STATUS, ReplicaStatus};
+use sagedb_client::types::http::{PATH_STATUS, ReplicaStatus};
 
 use super::process::{Launch, Process};
 

@@ -1,5 +1,5 @@
-//! `sage check`, `dump` and `repair` find corruption without a server, and delete the only copy of data
-//! only on a command that names the loss.
+//! `sage check`, `dump` and `repair` find corruption without a server, and delete the only copy of
+//! data only on a command that names the loss.
 
 use std::path::Path;
 

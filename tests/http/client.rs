@@ -6,15 +6,15 @@ use std::time::{Duration, Instant};
 
 use futures::TryStreamExt;
 use sagedb::client::{Client, ClientError, OpAnswer, ReadOptions, ScanOptions, WriteOptions};
-use sagedb::types::consistency::Consistency;
 use sagedb::types::error::{Error, WriteOutcome};
 use sagedb::types::http::Role;
 use sagedb::types::key::Key;
-use sagedb::types::scan::Listed;
-use sagedb::types::txn::{Compare, Holds, Op};
+use sagedb::types::kv::consistency::Consistency;
+use sagedb::types::kv::scan::Listed;
+use sagedb::types::kv::txn::{Compare, Holds, Op};
+use sagedb::types::kv::write::{Condition, Lifetime, Write};
+use sagedb::types::kv::write_id::IdempotencyKey;
 use sagedb::types::value::{Value, ValueKind};
-use sagedb::types::write::{Condition, Lifetime, Write};
-use sagedb::types::write_id::IdempotencyKey;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
 

@@ -2,11 +2,11 @@
 
 use std::time::{Duration, Instant};
 
-use sagedb::types::consistency::GroupIndex;
 use sagedb::types::error::{Decline, Error, Space};
 use sagedb::types::ids::NodeId;
-use sagedb::types::topology::{Member, WrongShard};
-use sagedb::types::txn::OpError;
+use sagedb::types::kv::consistency::GroupIndex;
+use sagedb::types::kv::txn::OpError;
+use sagedb::types::ring::topology::{Member, WrongShard};
 use serde_json::{Value as Json, json};
 
 use super::fake_kv::{Fake, Server};

@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use sagedb::types::clock::{Clock, SystemClock};
-use sagedb::types::hash::Token;
 use sagedb::types::http::{ReplicaStatus, Role};
 use sagedb::types::key::Key;
+use sagedb::types::ring::hash::Token;
 use serde_json::{Value as Json, json};
 
 use crate::common::group::Group;

@@ -3,9 +3,9 @@
 use anyhow::Result;
 use bytes::Bytes;
 use sagedb::bench::{Failure, HttpConnect, HttpConnection};
-use sagedb::types::consistency::Consistency;
+use sagedb::types::kv::consistency::Consistency;
 use sagedb::types::http::PATH_TXN;
-use sagedb::types::limits::REQUEST_TIMEOUT_DEFAULT;
+use sagedb::limits::REQUEST_TIMEOUT_DEFAULT;
 use serde_json::json;
 
 use crate::fleet::Fleet;

@@ -21,7 +21,6 @@ mod element;
 pub mod encoding;
 pub mod event;
 mod free;
-pub mod hyperloglog;
 pub mod item;
 pub mod key;
 mod keyspace;

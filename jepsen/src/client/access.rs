@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use anyhow::Result;
 use reqwest::header::{AUTHORIZATION, HeaderMap};
-use sagedb::client::{self, ClientError, http};
+use sagedb_client::{self as client, ClientError, http};
 
 /// The access to a cluster. The default is for a cluster without TLS and users.
 #[derive(Clone, Default, Debug)]

@@ -15,8 +15,8 @@ use std::time::Duration;
 use anyhow::Result;
 use reqwest::header::{CONTENT_TYPE, IF_MATCH, IF_NONE_MATCH};
 use reqwest::{RequestBuilder, StatusCode};
-use sagedb::types::consistency::Consistency;
-use sagedb::types::http::{CONTENT_JSON, PATH_KV, PATH_TXN};
+use sagedb_client::types::http::{CONTENT_JSON, PATH_KV, PATH_TXN};
+use sagedb_client::types::kv::consistency::Consistency;
 use serde::Serialize;
 use serde_json::Value as Json;
 

@@ -10,7 +10,7 @@ use redis::{
     AsyncConnectionConfig, Cmd, IntoConnectionInfo as _, RedisConnectionInfo, ServerError,
     TlsCertificates, Value, cmd,
 };
-use sagedb::types::limits::REQUEST_TIMEOUT_DEFAULT;
+use sagedb_client::types::limits::REQUEST_TIMEOUT_DEFAULT;
 use serde_json::Value as Json;
 
 use crate::client::{Access, Compare, OVERDUE, Op, OpResult, Outcome, Reply, Request, Server, Txn};

@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use reqwest::StatusCode;
 use reqwest::header::HeaderMap;
-use sagedb::types::error::WriteOutcome;
-use sagedb::types::http::{ErrorBody, GetBody, HEADER_INDEX, HEADER_LAG, WriteBody};
+use sagedb_client::types::error::WriteOutcome;
+use sagedb_client::types::http::{ErrorBody, GetBody, HEADER_INDEX, HEADER_LAG, WriteBody};
 use serde::Deserialize;
 use serde_json::value::RawValue;
 
@@ -166,7 +166,7 @@ fn parse<'a, T: Deserialize<'a>>(json: &'a [u8]) -> Result<T, String> {
 #[cfg(test)]
 mod tests {
     use reqwest::header::HeaderValue;
-    use sagedb::types::consistency::Consistency;
+    use sagedb_client::types::kv::consistency::Consistency;
     use serde_json::json;
 
     use super::*;

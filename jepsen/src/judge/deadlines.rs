@@ -14,8 +14,8 @@ use checker::Workload;
 use checker::anomaly::{Anomaly, Kind};
 use checker::event::{Event, NS_PER_MS, Stage, operations};
 use checker::names::group_name;
-use sagedb::types::key::Key;
-use sagedb::types::limits::REQUEST_TIMEOUT_DEFAULT;
+use sagedb_client::types::key::Key;
+use sagedb_client::types::limits::REQUEST_TIMEOUT_DEFAULT;
 
 use crate::judge::gaps::{Span, longest_free};
 use crate::model::fault::{Effect, Fault};

@@ -6,7 +6,7 @@ use std::time::Duration;
 use checker::Workload;
 use checker::names::name_of;
 use clap::{Args, ValueEnum, value_parser};
-use sagedb::types::units::parse_duration;
+use sagedb_client::types::units::parse_duration;
 use serde::{Deserialize, Serialize};
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, ValueEnum, Serialize, Deserialize)]

@@ -8,7 +8,7 @@ use checker::names::group_name;
 use futures::future::join_all;
 use rand::RngExt;
 use rand::rngs::StdRng;
-use sagedb::types::http::ReplicaStatus;
+use sagedb_client::types::http::ReplicaStatus;
 use tokio::sync::{Mutex, OwnedMutexGuard, watch};
 use tokio::time::{Instant, sleep, timeout};
 

@@ -10,7 +10,7 @@ use checker::anomaly::{Anomaly, Kind};
 use checker::event::Stage;
 use checker::names::{WATCH_PREFIX, group_name};
 use futures::future::join_all;
-use sagedb::types::http::{ReplicaStatus, Role};
+use sagedb_client::types::http::{ReplicaStatus, Role};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 

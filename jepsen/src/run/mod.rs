@@ -14,7 +14,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use checker::anomaly::{Anomaly, Kind};
 use checker::names::name_of;
-use sagedb::types::clock::{Clock, SystemClock};
+use sagedb_client::types::clock::{Clock, SystemClock};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{Mutex, watch};
 use tokio::task::JoinSet;

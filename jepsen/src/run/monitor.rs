@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use checker::anomaly::{Anomaly, Kind};
-use sagedb::types::ids::{Index, LogId, NodeId, StateHash, Term};
+use sagedb_client::types::ids::{Index, LogId, NodeId, StateHash, Term};
 use tokio::sync::watch;
 
 use crate::cluster::Cluster;

@@ -9,7 +9,7 @@ use checker::names::is_list;
 use checker::value::Value;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
-use sagedb::types::consistency::Consistency;
+use sagedb_client::types::kv::consistency::Consistency;
 
 use crate::client::{
     Client, Compare, Op, Outcome, RedisClient, Reply, Request, Server, Servers, Txn,

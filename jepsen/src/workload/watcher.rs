@@ -19,7 +19,7 @@ use checker::event::{Action, Event, Stage};
 use checker::names::{WATCH_ALL, WATCH_PREFIX, group_name, watches_one_key};
 use checker::value::{Change, Value};
 use rand::RngExt;
-use sagedb::client::{ClientError, EventKind, Watch, WatchEvent, WatchOptions, Watched};
+use sagedb_client::{ClientError, EventKind, Watch, WatchEvent, WatchOptions, Watched};
 use tokio::sync::watch::{self, Receiver};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout, timeout_at};

@@ -31,8 +31,8 @@ use crate::api::headers::prefers_page;
 use crate::api::query::Call;
 use crate::api::response::{json, plain, set};
 use crate::types::error::Error;
-use crate::types::hash::sha256_base64;
 use crate::types::http::{CONTENT_HTML, IndexBody, PATH_CLUSTER};
+use crate::types::ring::hash::sha256_base64;
 
 const PAGE: &str = include_str!("index.html");
 const STYLE: (&str, &str) = ("console.css", include_str!("console.css"));

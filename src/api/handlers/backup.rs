@@ -25,22 +25,22 @@ use crate::api::sender::{acquire, log_change};
 use crate::api::state::{Api, ask};
 use crate::backend::{GroupBackup, Kv};
 use crate::backend::{Permit, Pool, RECEIVED};
-use crate::types::backup::{BACKUP_FORMAT, BackupFooter, BackupHeader, GroupState, parse_line};
-use crate::types::clock::{Clock, SystemClock};
-use crate::types::command::ClientWrite;
-use crate::types::consistency::GroupIndex;
-use crate::types::deadline::Deadline;
-use crate::types::error::{Error, WriteOutcome};
-use crate::types::hash::Checksum;
-use crate::types::http::{CONTENT_LINES, RestoredBody};
-use crate::types::item::Version;
-use crate::types::limits::{
+use crate::limits::{
     RESTORED_VERSION_MAX, ROUTE_PAUSE_MAX, STALL_TIMEOUT, TXN_BODY_BYTES_MAX, TXN_OPS_MAX,
     WRITE_BYTES_MAX,
 };
-use crate::types::scan::Span;
-use crate::types::txn::{Op, OpError, OpResult};
-use crate::types::write::{Merge, Write};
+use crate::protocol::backup::{BACKUP_FORMAT, BackupFooter, BackupHeader, GroupState, parse_line};
+use crate::protocol::command::ClientWrite;
+use crate::types::clock::{Clock, SystemClock};
+use crate::types::deadline::Deadline;
+use crate::types::error::{Error, WriteOutcome};
+use crate::types::http::{CONTENT_LINES, RestoredBody};
+use crate::types::item::Version;
+use crate::types::kv::consistency::GroupIndex;
+use crate::types::kv::scan::Span;
+use crate::types::kv::txn::{Op, OpError, OpResult};
+use crate::types::kv::write::{Merge, Write};
+use crate::types::ring::hash::Checksum;
 use crate::users::Right;
 
 /// The most backups that this process sends at a time. Further ones get `503`.

@@ -14,11 +14,11 @@ use crate::api::response::{json, plain, set_index, set_lag};
 use crate::api::sender::{acquire, log_change};
 use crate::api::state::{Api, ask};
 use crate::backend::Kv;
-use crate::types::command::ClientWrite;
+use crate::limits::{SCAN_LIMIT_DEFAULT, SCAN_LIMIT_MAX, SCAN_PAGE_BYTES_MAX};
+use crate::protocol::command::ClientWrite;
 use crate::types::error::Error;
 use crate::types::http::{CONTENT_JSON, CountBody, DeletedBody, PageBody};
-use crate::types::limits::{SCAN_LIMIT_DEFAULT, SCAN_LIMIT_MAX, SCAN_PAGE_BYTES_MAX};
-use crate::types::scan::{Cursor, Found, Scan, Span, Want, query_hash};
+use crate::types::kv::scan::{Cursor, Found, Scan, Span, Want, query_hash};
 use crate::users::Right;
 
 pub(crate) async fn list<K: Kv>(api: Arc<Api<K>>, call: Call) -> Result<Response, Error> {

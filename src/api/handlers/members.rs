@@ -12,8 +12,8 @@ use crate::api::sender::{acquire, log_change};
 use crate::api::state::{Api, ask};
 use crate::backend::Kv;
 use crate::types::error::Error;
-use crate::types::members::{ChangeBody, MemberChange, MembersBody};
-use crate::types::scan::Span;
+use crate::types::http::members::{ChangeBody, MemberChange, MembersBody};
+use crate::types::kv::scan::Span;
 use crate::types::url::base_url;
 use crate::users::Right;
 

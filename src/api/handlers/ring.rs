@@ -12,8 +12,8 @@ use crate::api::sender::{acquire, log_change};
 use crate::api::state::{Api, ask};
 use crate::backend::CoordinatorApi;
 use crate::types::error::Error;
-use crate::types::ring::RingChange;
-use crate::types::scan::Span;
+use crate::types::http::ring::RingChange;
+use crate::types::kv::scan::Span;
 use crate::types::url::base_url;
 use crate::users::Right;
 

@@ -11,9 +11,9 @@ use crate::api::response::json;
 use crate::api::sender::acquire;
 use crate::api::state::{Api, ask};
 use crate::backend::{CoordinatorApi, Kv, ReplicaApi};
+use crate::program;
 use crate::types::error::Error;
 use crate::types::http::{HealthBody, IndexBody, PATH_DOCS, PATH_METRICS, PATH_OPENAPI, ReadyBody};
-use crate::types::program;
 
 /// `/` of a replica.
 pub(crate) async fn index(body: Arc<IndexBody>, _: Call) -> Result<Response, Error> {

@@ -18,18 +18,18 @@ use crate::api::sender::{acquire, idempotency_key};
 use crate::api::state::{Api, ask};
 use crate::backend::Kv;
 use crate::backend::{Permit, RECEIVED};
-use crate::types::command::ClientWrite;
-use crate::types::consistency::GroupIndex;
+use crate::limits::TXN_BODY_BYTES_MAX;
+use crate::protocol::command::ClientWrite;
+use crate::protocol::kv::{BatchedOp, KvReply, KvRequest};
+use crate::protocol::output::Output;
 use crate::types::deadline::Deadline;
 use crate::types::error::{Decline, Error};
+use crate::types::http::txn::{BatchBody, Object, TxnBody};
 use crate::types::http::{CONTENT_JSON, GetBody};
-use crate::types::kv::{BatchedOp, KvReply, KvRequest};
-use crate::types::limits::TXN_BODY_BYTES_MAX;
-use crate::types::output::Output;
-use crate::types::txn::{Op, OpResult, Txn};
-use crate::types::txn_body::{BatchBody, Object, TxnBody};
-use crate::types::write::Write;
-use crate::types::write_id::WriteId;
+use crate::types::kv::consistency::GroupIndex;
+use crate::types::kv::txn::{Op, OpResult, Txn};
+use crate::types::kv::write::Write;
+use crate::types::kv::write_id::WriteId;
 use crate::users::{Right, User};
 
 /// A request with operations in its body.

@@ -17,12 +17,12 @@ use tokio_util::task::TaskTracker;
 use crate::api::error::error_body;
 use crate::api::query::Call;
 use crate::api::response::{empty, json};
+use crate::limits::CONNECT_TIMEOUT;
+use crate::panics::contained;
 use crate::rpc::{self, is_upgrade};
 use crate::types::code::Code;
 use crate::types::error::Error;
 use crate::types::http::UPGRADE_PROTOCOL;
-use crate::types::limits::CONNECT_TIMEOUT;
-use crate::types::panics::contained;
 
 /// Serves upgraded connections.
 pub struct Rpc<R> {

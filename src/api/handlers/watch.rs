@@ -25,11 +25,11 @@ use crate::api::sender::{acquire, current_user};
 use crate::api::state::{Api, ask};
 use crate::backend::Kv;
 use crate::backend::Permit;
+use crate::limits::GROUPS_MAX;
+use crate::protocol::watch::{Change, Event, Filter, Resume, Since, Watch};
 use crate::types::error::Error;
 use crate::types::http::{CONTENT_EVENTS, HEADER_LAST_EVENT_ID, ItemBody};
-use crate::types::limits::GROUPS_MAX;
-use crate::types::scan::Listed;
-use crate::types::watch::{Change, Event, Filter, Resume, Since, Watch};
+use crate::types::kv::scan::Listed;
 use crate::users::{Right, User, Users};
 use crate::watch::{Notification, Watcher};
 

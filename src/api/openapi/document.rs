@@ -10,16 +10,16 @@ use utoipa::OpenApi;
 
 use crate::api::openapi::parameters;
 use crate::api::operations::{Content, Operation};
+use crate::limits::VERSION_MAX;
 use crate::types::code::Code;
+use crate::types::http::members::{ChangeBody, MembersBody};
+use crate::types::http::ring::RingBody;
+use crate::types::http::txn::{BatchBody, TxnBody};
 use crate::types::http::{
     CONTENT_BYTES, CONTENT_HTML, CONTENT_JSON, CONTENT_TEXT, ClusterBody, CountBody, DeletedBody,
     ErrorBody, GetBody, HealthBody, IndexBody, PATH_CLUSTER, PageBody, ReadyBody, ReplicaStatus,
     RestoredBody, RouteBody, TargetsBody, WriteBody,
 };
-use crate::types::limits::VERSION_MAX;
-use crate::types::members::{ChangeBody, MembersBody};
-use crate::types::ring::RingBody;
-use crate::types::txn_body::{BatchBody, TxnBody};
 
 const DESCRIPTION: &str = "A sharded, Raft-replicated key-value store. Paths with `GET` also have \
     `HEAD`. Unknown parameters, and headers that an operation does not support, are refused with \
@@ -221,7 +221,7 @@ mod tests {
 
     use super::*;
     use crate::api::operations as op;
-    use crate::types::limits::{KEY_BYTES_MAX, TXN_OPS_MAX};
+    use crate::limits::{KEY_BYTES_MAX, TXN_OPS_MAX};
 
     #[test]
     fn every_code_of_the_code_is_in_the_document_and_no_other() {

@@ -9,7 +9,7 @@ use axum::body::Bytes;
 use maud::{DOCTYPE, PreEscaped, html};
 use utoipa_swagger_ui::{Config, serve};
 
-use crate::types::hash::sha256_base64;
+use crate::types::ring::hash::sha256_base64;
 
 /// Shows the document of the server that sent the page, which may be below another path.
 const START: &str = "SwaggerUIBundle({url: 'openapi.json', dom_id: '#docs', deepLinking: true, \

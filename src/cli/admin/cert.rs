@@ -18,7 +18,7 @@ use rcgen::{
 use crate::cli::output::print_line;
 use crate::tls::{self, Tls, TlsFiles};
 use crate::types::clock::{Clock, SystemClock};
-use crate::types::hash::sha256;
+use crate::types::ring::hash::sha256;
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 /// How long the authority is valid, in days.

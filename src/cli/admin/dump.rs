@@ -11,12 +11,12 @@ use serde_json::json;
 
 use crate::cli::args::FormArgs;
 use crate::cli::output::{Format, escaped, print_json, print_line, show_bytes};
+use crate::limits::WAL_SEGMENT_BYTES_MAX;
+use crate::protocol::command::{Action, Command};
+use crate::protocol::log::Payload;
 use crate::store::disk::Real;
 use crate::store::snapshot::{self, Part};
 use crate::store::wal::{Piece, Pieces, Record};
-use crate::types::command::{Action, Command};
-use crate::types::limits::WAL_SEGMENT_BYTES_MAX;
-use crate::types::log::Payload;
 
 /// Show the contents of a data file
 ///

@@ -13,7 +13,7 @@ use crate::cli::args::{self, RemoteArgs};
 use crate::cli::output::{Format, complain, end_progress, or_dash, show_progress, table};
 use crate::client::Client;
 use crate::types::error::WriteOutcome;
-use crate::types::members::{ChangeBody, MemberBody, MemberChange, SILENT};
+use crate::types::http::members::{ChangeBody, MemberBody, MemberChange, SILENT};
 use crate::types::url::node_of;
 
 /// The pause between two steps of a change.

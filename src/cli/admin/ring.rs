@@ -12,7 +12,7 @@ use crate::cli::args::{self, RemoteArgs};
 use crate::cli::output::{Format, complain, end_progress, print_line, show_progress, table};
 use crate::client::{Client, ClientError};
 use crate::types::error::WriteOutcome;
-use crate::types::ring::{RingBody, RingChange, RingMove};
+use crate::types::http::ring::{RingBody, RingChange, RingMove};
 
 /// The pause between two looks at a change.
 const PAUSE: Duration = Duration::from_millis(500);

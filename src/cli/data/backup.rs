@@ -20,17 +20,17 @@ use crate::cli::data::backup_file::{
 use crate::cli::interrupted;
 use crate::cli::output::{end_progress, progress_interval, show_bytes, show_progress};
 use crate::client::{Client, ClientError};
+use crate::limits::{BACKUP_LINE_BYTES_MAX, VALUE_BYTES_MAX};
 use crate::migrate;
+use crate::protocol::backup::{BACKUP_FORMAT, BackupHeader};
 use crate::store::datadir::repair::last_state;
-use crate::types::backup::{BACKUP_FORMAT, BackupHeader};
 use crate::types::clock::{Clock, SystemClock};
 use crate::types::code::Code;
 use crate::types::error::WriteOutcome;
 use crate::types::http::RestoredBody;
 use crate::types::item::Version;
-use crate::types::limits::{BACKUP_LINE_BYTES_MAX, VALUE_BYTES_MAX};
-use crate::types::scan::Span;
-use crate::types::write::Merge;
+use crate::types::kv::scan::Span;
+use crate::types::kv::write::Merge;
 
 /// How often an interrupted backup starts again.
 const BACKUP_ATTEMPTS: u32 = 5;

@@ -10,16 +10,16 @@ use bytes::BytesMut;
 use keyspace::rdb::FileReader;
 use tempfile::NamedTempFile;
 
+use crate::limits::{BACKUP_LINE_BYTES_MAX, TXN_OPS_MAX, VALUE_BYTES_MAX};
 use crate::migrate::{self, Exporter};
-use crate::types::backup::{
+use crate::protocol::backup::{
     BACKUP_FORMAT, BackupFooter, BackupHeader, is_continuation, pages, parse_line, render_line,
 };
 use crate::types::clock::{Clock, SystemClock};
-use crate::types::hash::Checksum;
 use crate::types::item::Item;
 use crate::types::key::Key;
-use crate::types::limits::{BACKUP_LINE_BYTES_MAX, TXN_OPS_MAX, VALUE_BYTES_MAX};
-use crate::types::write::Restored;
+use crate::types::kv::write::Restored;
+use crate::types::ring::hash::Checksum;
 
 /// A request with lines takes no further ones once it has this many bytes.
 const RESTORE_CHUNK_BYTES: usize = 1024 * 1024;

@@ -22,7 +22,7 @@ use crate::cli::interrupted;
 use crate::cli::output::{
     Format, end_progress, print_json, print_line, progress_interval, show_progress, table,
 };
-use crate::types::limits::{BENCH_THREADS_MAX, REQUEST_TIMEOUT_MAX};
+use crate::limits::{BENCH_THREADS_MAX, REQUEST_TIMEOUT_MAX};
 use crate::types::units::{parse_bytes, parse_duration};
 
 /// Measure throughput and latency

@@ -25,10 +25,10 @@ use crate::cli::output::{complain, end_progress, escaped, show_progress};
 use crate::client::{Client, ClientError, EventKind, Watch, WatchOptions, Watched, WriteOptions};
 use crate::types::error::WriteOutcome;
 use crate::types::item::Version;
+use crate::types::kv::write::Condition;
+use crate::types::kv::write_id::IdempotencyKey;
 use crate::types::units::parse_duration;
 use crate::types::value::Value;
-use crate::types::write::Condition;
-use crate::types::write_id::IdempotencyKey;
 
 /// The environment variable with the fencing token, for the command.
 pub(crate) const LOCK_VERSION: &str = "SAGE_LOCK_VERSION";

@@ -11,10 +11,10 @@ use serde_json::value::RawValue;
 use crate::cli::args::{ConsistencyArgs, RemoteArgs};
 use crate::cli::output::{Format, complain, print, print_line, visible};
 use crate::client::{ReadOptions, ScanOptions, WatchEvent, WatchOptions, Watched};
-use crate::types::consistency::GroupIndex;
+use crate::limits::SCAN_LIMIT_MAX;
 use crate::types::http::{CountBody, GetBody, ItemBody};
-use crate::types::limits::SCAN_LIMIT_MAX;
-use crate::types::scan::Listed;
+use crate::types::kv::consistency::GroupIndex;
+use crate::types::kv::scan::Listed;
 use crate::types::value::ValueKind;
 
 /// Print the value of a key

@@ -13,13 +13,13 @@ use serde::Deserialize;
 use crate::cli::args::{OnceArgs, RemoteArgs};
 use crate::cli::output::{Format, complain, print_json, print_line};
 use crate::client::{Client, ClientError, WriteOptions};
+use crate::limits::{TXN_BODY_BYTES_MAX, VALUE_BYTES_MAX};
 use crate::types::code::Code;
 use crate::types::http::{DeletedBody, PATH_BATCH, PATH_TXN, WriteBody};
 use crate::types::item::Version;
-use crate::types::limits::{TXN_BODY_BYTES_MAX, VALUE_BYTES_MAX};
+use crate::types::kv::write::Condition;
 use crate::types::units::{UnitError, parse_duration};
 use crate::types::value::{Value, ValueError, ValueKind};
-use crate::types::write::Condition;
 
 /// Why a command failed that can't print its result.
 const NOT_SHOWN: &str = "the request was executed, but its result can't be shown";

@@ -10,10 +10,10 @@ use clap::{Args, value_parser};
 use crate::cli::args;
 use crate::cli::serve::replica_args::ReplicaArgs;
 use crate::cli::serve::server_args::{DiscoveryArgs, ServerArgs};
+use crate::limits::GROUPS_MAX;
 use crate::logs;
 use crate::server::{self, ReplicaOptions, ServerOptions, with_node};
 use crate::store::datadir::check::check;
-use crate::types::limits::GROUPS_MAX;
 use crate::types::url::{host_and_port, path_of};
 
 /// Run a node of a cluster: a coordinator, and a replica of each group

@@ -7,8 +7,8 @@ use anyhow::ensure;
 use clap::Args;
 
 use crate::cli::args;
+use crate::limits::MEMBERS_MAX;
 use crate::server::{ReplicaOptions, Timing};
-use crate::types::limits::MEMBERS_MAX;
 use crate::types::units::{parse_bytes, parse_duration};
 
 /// The shortest `--heartbeat`. With a shorter one, a busy machine misses its own heartbeats.

@@ -38,9 +38,9 @@ use crate::coordinator::group_view::GroupView;
 use crate::coordinator::peers::Peers;
 use crate::coordinator::reports::Reports;
 use crate::coordinator::ring_snapshot::RingSnapshot;
+use crate::limits::ASK_TIMEOUT;
 use crate::rpc::Target;
 use crate::types::deadline::Deadline;
-use crate::types::limits::ASK_TIMEOUT;
 
 /// The pause between two rounds of a coordinator that has no ring yet, or no leader of a group.
 const ASK_PAUSE_SEEKING: Duration = Duration::from_millis(250);

@@ -11,7 +11,7 @@ use crate::coordinator::peers::Peers;
 use crate::coordinator::reports::Reports;
 use crate::coordinator::requests::two_phase::{end_txn, finish};
 use crate::coordinator::ring_snapshot::RingSnapshot;
-use crate::types::distributed::{Decision, TxnId};
+use crate::protocol::cross_shard::{Decision, TxnId};
 
 /// The transactions that this coordinator is ending.
 #[derive(Default)]

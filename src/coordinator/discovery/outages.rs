@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use tokio::time::Instant;
 
 use crate::coordinator::ring_snapshot::RingSnapshot;
+use crate::logs::outage::{Notice, Outage};
 use crate::types::ids::GroupId;
-use crate::types::outage::{Notice, Outage};
 
 #[derive(Default)]
 pub(crate) struct Outages(BTreeMap<GroupId, Outage>);

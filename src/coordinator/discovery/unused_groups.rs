@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use crate::coordinator::discovery::claiming::ClaimView;
 use crate::coordinator::reports::Reports;
 use crate::types::ids::GroupId;
-use crate::types::topology::{Member, Topology};
+use crate::types::ring::topology::{Member, Topology};
 
 pub(crate) struct UnusedGroups {
     /// Replicas of groups that are about to join the ring, by URL.

@@ -14,18 +14,18 @@ use crate::coordinator::reports::{Reports, combine, ranges_with_keys};
 use crate::coordinator::ring::{Ring, share, width};
 use crate::coordinator::ring_snapshot::RingSnapshot;
 use crate::coordinator::topology::next_topology;
+use crate::limits::{REQUEST_TIMEOUT_DEFAULT, ROUTE_PAUSE_MAX, memory_for_moves};
 use crate::logs::Waiting;
+use crate::protocol::command::{Action, Outcome, Refusal};
+use crate::protocol::peer::Identity;
 use crate::retry::RequestKind;
-use crate::types::command::{Action, Outcome, Refusal};
 use crate::types::deadline::Deadline;
 use crate::types::error::Error;
 use crate::types::host;
+use crate::types::http::ring::{RingBody, RingChange, RingGroup, RingMove};
 use crate::types::ids::GroupId;
-use crate::types::limits::{REQUEST_TIMEOUT_DEFAULT, ROUTE_PAUSE_MAX, memory_for_moves};
-use crate::types::peer::Identity;
-use crate::types::ranges::are_same;
-use crate::types::ring::{RingBody, RingChange, RingGroup, RingMove};
-use crate::types::topology::{Group, Topology};
+use crate::types::ring::ranges::are_same;
+use crate::types::ring::topology::{Group, Topology};
 
 /// The pause before new groups try again to join the ring.
 const JOIN_PAUSE: Duration = Duration::from_secs(1);
@@ -258,10 +258,10 @@ fn body(topology: &Topology, reports: &Reports, full: &[String]) -> RingBody {
 
 #[cfg(test)]
 mod tests {
-    use crate::types::hash::{HashRange, Token};
+    use crate::protocol::moves::{HandedOver, Incoming, Moves, Ranges};
     use crate::types::ids::ClusterId;
-    use crate::types::moves::{HandedOver, Incoming, Moves, Ranges};
-    use crate::types::topology::{Claim, Member};
+    use crate::types::ring::hash::{HashRange, Token};
+    use crate::types::ring::topology::{Claim, Member};
 
     use super::*;
 

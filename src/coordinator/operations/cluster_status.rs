@@ -9,11 +9,11 @@ use crate::coordinator::dispatch::Dispatcher;
 use crate::coordinator::group_view::GroupView;
 use crate::coordinator::operations::problems::problems;
 use crate::coordinator::peers::Peers;
+use crate::protocol::peer::{Reply, Request};
 use crate::retry::Contact;
 use crate::types::deadline::Deadline;
 use crate::types::error::Error;
 use crate::types::http::{ClusterBody, GroupBody, ReplicaStatus, Transactions, Unreachable};
-use crate::types::peer::{Reply, Request};
 
 /// The least time for the replicas. With less, healthy ones might seem to be down.
 const STATUS_TIME_MIN: Duration = Duration::from_millis(100);

@@ -12,13 +12,13 @@ use crate::coordinator::operations::changing::ask_leaders;
 use crate::coordinator::operations::cluster_status::cluster;
 use crate::coordinator::peers::Peers;
 use crate::coordinator::ring_snapshot::RingSnapshot;
+use crate::limits::ASK_TIMEOUT;
+use crate::protocol::peer::{Reply, Request};
 use crate::retry::RequestKind;
 use crate::types::deadline::Deadline;
 use crate::types::error::Error;
 use crate::types::http::GroupBody;
-use crate::types::limits::ASK_TIMEOUT;
-use crate::types::members::{GroupChange, MemberBody, MemberChange, NO_REPLICA};
-use crate::types::peer::{Reply, Request};
+use crate::types::http::members::{GroupChange, MemberBody, MemberChange, NO_REPLICA};
 use crate::types::url::node_of;
 
 pub(crate) async fn list<P: Peers>(

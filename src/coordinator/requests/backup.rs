@@ -16,12 +16,12 @@ use futures::future::try_join_all;
 use crate::backend::GroupBackup;
 use crate::coordinator::dispatch::Dispatcher;
 use crate::coordinator::peers::Peers;
+use crate::protocol::peer::Lane;
 use crate::retry::RequestKind;
 use crate::types::deadline::Deadline;
 use crate::types::error::Error;
 use crate::types::ids::Index;
-use crate::types::peer::Lane;
-use crate::types::scan::Span;
+use crate::types::kv::scan::Span;
 
 pub(crate) async fn backup<P: Peers>(
     dispatcher: &Dispatcher<P>,

@@ -9,17 +9,17 @@ use futures::future::join_all;
 use crate::backend::Kv;
 use crate::coordinator::Coordinator;
 use crate::coordinator::peers::Peers;
-use crate::types::command::ClientWrite;
-use crate::types::consistency::GroupIndex;
+use crate::limits::TXN_READ_BYTES_MAX;
+use crate::protocol::command::ClientWrite;
+use crate::protocol::kv::{Batched, BatchedOp, KvReply, KvRequest};
+use crate::protocol::output::Output;
 use crate::types::deadline::Deadline;
 use crate::types::error::Error;
-use crate::types::hash::Token;
 use crate::types::ids::{GroupId, Index};
-use crate::types::kv::{Batched, BatchedOp, KvReply, KvRequest};
-use crate::types::limits::TXN_READ_BYTES_MAX;
-use crate::types::output::Output;
-use crate::types::txn::{Op, OpError, OpResult, Txn};
-use crate::types::write_id::WriteId;
+use crate::types::kv::consistency::GroupIndex;
+use crate::types::kv::txn::{Op, OpError, OpResult, Txn};
+use crate::types::kv::write_id::WriteId;
+use crate::types::ring::hash::Token;
 
 /// Sends each group a request with its operations.
 pub(crate) async fn batch<P: Peers>(

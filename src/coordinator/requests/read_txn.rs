@@ -19,18 +19,18 @@ use crate::coordinator::peers::Peers;
 use crate::coordinator::ring_snapshot::RingSnapshot;
 use crate::executor::Inputs;
 use crate::executor::read::read;
+use crate::limits::ROUTE_PAUSE_MAX;
+use crate::protocol::command::ClientWrite;
+use crate::protocol::kv::{Acks, KvReply, KvRequest, ReadAll};
+use crate::protocol::output::Output;
 use crate::store::state::State;
-use crate::types::command::ClientWrite;
 use crate::types::deadline::Deadline;
 use crate::types::error::{Decline, Error};
-use crate::types::hash::Token;
 use crate::types::ids::GroupId;
 use crate::types::item::Item;
 use crate::types::key::Key;
-use crate::types::kv::{Acks, KvReply, KvRequest, ReadAll};
-use crate::types::limits::ROUTE_PAUSE_MAX;
-use crate::types::output::Output;
-use crate::types::txn::Txn;
+use crate::types::kv::txn::Txn;
+use crate::types::ring::hash::Token;
 
 /// The most rounds. Keys that still change are locked instead.
 const ROUNDS_MAX: usize = 3;
@@ -136,8 +136,8 @@ fn answer(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::consistency::GroupIndex;
     use crate::types::item::{Expiry, Version};
+    use crate::types::kv::consistency::GroupIndex;
     use crate::types::value::Value;
 
     /// One key, with this version and time of its end if it has a value.

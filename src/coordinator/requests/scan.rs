@@ -11,14 +11,14 @@ use futures::future::try_join_all;
 
 use crate::coordinator::dispatch::{Call, Dispatcher};
 use crate::coordinator::peers::Peers;
+use crate::limits::ROUTE_PAUSE_MAX;
 use crate::logs;
+use crate::protocol::peer::{Reply, Request};
 use crate::retry::RequestKind;
 use crate::types::deadline::Deadline;
 use crate::types::error::Error;
 use crate::types::ids::Index;
-use crate::types::limits::ROUTE_PAUSE_MAX;
-use crate::types::peer::{Reply, Request};
-use crate::types::scan::{Found, Listed, Part, Scan, Scanned, Want};
+use crate::types::kv::scan::{Found, Listed, Part, Scan, Scanned, Want};
 
 /// The least share of a page that each group may fill, in bytes. So a page of more than 64 groups
 /// may be larger than [`SCAN_PAGE_BYTES_MAX`].
@@ -145,7 +145,7 @@ mod tests {
 
     use super::*;
     use crate::types::key::Key;
-    use crate::types::scan::Span;
+    use crate::types::kv::scan::Span;
 
     fn page(keys: &BTreeSet<Key>, span: &Span, want: Want) -> (Vec<Listed>, bool) {
         let Want::Page { limit, bytes, reverse, .. } = want else { panic!("not a page: {want:?}") };

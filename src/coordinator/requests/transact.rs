@@ -7,18 +7,18 @@ use crate::coordinator::dispatch::Dispatcher;
 use crate::coordinator::peers::Peers;
 use crate::coordinator::requests::read_txn::read_txn;
 use crate::coordinator::requests::transaction::{Attempts, GroupStep, Stop, Transaction};
+use crate::limits::TXN_READ_BYTES_MAX;
+use crate::protocol::command::ClientWrite;
+use crate::protocol::cross_shard::{TxnKey, Work, WorkResult};
+use crate::protocol::kv::KvReply;
+use crate::protocol::output::Output;
 use crate::store::dedup::hash_of_write;
-use crate::types::command::ClientWrite;
 use crate::types::deadline::Deadline;
-use crate::types::distributed::{TxnKey, Work, WorkResult};
 use crate::types::error::{Decline, Error};
 use crate::types::ids::GroupId;
 use crate::types::key::Key;
-use crate::types::kv::KvReply;
-use crate::types::limits::TXN_READ_BYTES_MAX;
-use crate::types::output::Output;
-use crate::types::txn::{Compare, Failure, Op, OpError, Txn, TxnOutcome, TxnPlace};
-use crate::types::write_id::WriteId;
+use crate::types::kv::txn::{Compare, Failure, Op, OpError, Txn, TxnOutcome, TxnPlace};
+use crate::types::kv::write_id::WriteId;
 
 /// Executes a transaction whose keys may belong to several groups.
 pub(crate) async fn transact<P: Peers>(

@@ -1,4 +1,4 @@
-//! The coordinator's side of a cross-shard transaction; [`crate::types::distributed`] has the
+//! The coordinator's side of a cross-shard transaction; [`crate::protocol::cross_shard`] has the
 //! protocol.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -15,21 +15,21 @@ use crate::coordinator::peers::Peers;
 use crate::coordinator::requests::two_phase::{end_txn, finish};
 use crate::coordinator::ring_snapshot::RingSnapshot;
 use crate::coordinator::session::WriteSlot;
-use crate::retry::RequestKind;
-use crate::types::clock::TimestampMs;
-use crate::types::consistency::GroupIndex;
-use crate::types::deadline::Deadline;
-use crate::types::distributed::{
+use crate::limits::ROUTE_PAUSE_MAX;
+use crate::protocol::cross_shard::{
     Decision, Lease, Phase, Step, StepReply, TxnId, TxnKey, TxnMessage, Work, WorkResult,
 };
+use crate::protocol::kv::{KvReply, KvRequest};
+use crate::protocol::output::Output;
+use crate::protocol::peer::{Reply, Request};
+use crate::retry::RequestKind;
+use crate::types::clock::TimestampMs;
+use crate::types::deadline::Deadline;
 use crate::types::error::{Decline, Error};
-use crate::types::hash::Token;
 use crate::types::ids::GroupId;
 use crate::types::key::Key;
-use crate::types::kv::{KvReply, KvRequest};
-use crate::types::limits::ROUTE_PAUSE_MAX;
-use crate::types::output::Output;
-use crate::types::peer::{Reply, Request};
+use crate::types::kv::consistency::GroupIndex;
+use crate::types::ring::hash::Token;
 
 /// After this time without a message, others may end a transaction, because its coordinator may
 /// have died. The time doubles with each attempt.

@@ -13,10 +13,10 @@ use crate::coordinator::dispatch::Dispatcher;
 use crate::coordinator::group_view::GroupView;
 use crate::coordinator::peers::Peers;
 use crate::planted::{self, Bug};
+use crate::protocol::command::{Action, Outcome};
+use crate::protocol::cross_shard::{Decided, Decision, TxnId, TxnStep};
 use crate::retry::RequestKind;
-use crate::types::command::{Action, Outcome};
 use crate::types::deadline::Deadline;
-use crate::types::distributed::{Decided, Decision, TxnId, TxnStep};
 use crate::types::error::Error;
 use crate::types::ids::Index;
 

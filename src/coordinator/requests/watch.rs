@@ -9,14 +9,14 @@ use crate::coordinator::dispatch::{Call, Dispatcher};
 use crate::coordinator::group_view::GroupView;
 use crate::coordinator::peers::Peers;
 use crate::coordinator::ring_snapshot::RingSnapshot;
+use crate::limits::{READ_ATTEMPT_MIN, ROUTE_PAUSE_MAX};
+use crate::protocol::peer::{Reply, Request};
+use crate::protocol::watch::{Filter, Scope, Watch, WatchBatch, WatchRequest, WatchedGroup};
 use crate::retry::RequestKind;
 use crate::types::deadline::Deadline;
 use crate::types::error::Error;
 use crate::types::ids::GroupId;
-use crate::types::limits::{READ_ATTEMPT_MIN, ROUTE_PAUSE_MAX};
-use crate::types::peer::{Reply, Request};
-use crate::types::topology::Epoch;
-use crate::types::watch::{Filter, Scope, Watch, WatchBatch, WatchRequest, WatchedGroup};
+use crate::types::ring::topology::Epoch;
 use crate::watch::{Followed, Hub, Reading, Source, Watcher};
 
 /// Starts to watch.

@@ -13,15 +13,15 @@ use crate::coordinator::dispatch::Dispatcher;
 use crate::coordinator::group_view::GroupView;
 use crate::coordinator::peers::Peers;
 use crate::coordinator::ring_snapshot::RingSnapshot;
-use crate::types::command::ClientWrite;
-use crate::types::consistency::GroupIndex;
+use crate::limits::ROUTE_PAUSE_MAX;
+use crate::protocol::command::ClientWrite;
+use crate::protocol::kv::{KvReply, KvRequest};
+use crate::protocol::output::Output;
 use crate::types::deadline::Deadline;
 use crate::types::error::{Error, WriteOutcome};
-use crate::types::kv::{KvReply, KvRequest};
-use crate::types::limits::ROUTE_PAUSE_MAX;
-use crate::types::output::Output;
-use crate::types::scan::Deleted;
-use crate::types::topology::WrongShard;
+use crate::types::kv::consistency::GroupIndex;
+use crate::types::kv::scan::Deleted;
+use crate::types::ring::topology::WrongShard;
 
 pub(crate) async fn write_all<P: Peers>(
     dispatcher: &Dispatcher<P>,

@@ -8,21 +8,21 @@ use parking_lot::{Mutex, MutexGuard};
 use crate::coordinator::peers::Peers;
 use crate::executor::tests::submit;
 use crate::executor::{Inputs, Job};
+use crate::protocol::command::{Action, ClientWrite, Outcome};
+use crate::protocol::kv::{Acks, KvReply, KvRequest, Read};
+use crate::protocol::output::Applied;
+use crate::protocol::peer::{Identity, Lane, Reply, Request};
 use crate::rpc::{CallError, FrameReceiver, FrameSender, Target};
 use crate::store::state::State;
-use crate::types::command::{Action, ClientWrite, Outcome};
-use crate::types::consistency::{Consistency, GroupIndex};
 use crate::types::deadline::Deadline;
 use crate::types::error::Error;
 use crate::types::http::ReplicaStatus;
 use crate::types::ids::{GroupId, Index, NodeId};
 use crate::types::key::Key;
-use crate::types::kv::{Acks, KvReply, KvRequest, Read};
-use crate::types::output::Applied;
-use crate::types::peer::{Identity, Lane, Reply, Request};
-use crate::types::scan::{Found, Part, Span};
-use crate::types::topology::Member;
-use crate::types::write_id::WriteId;
+use crate::types::kv::consistency::{Consistency, GroupIndex};
+use crate::types::kv::scan::{Found, Part, Span};
+use crate::types::kv::write_id::WriteId;
+use crate::types::ring::topology::Member;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(super) enum Behavior {

@@ -12,16 +12,16 @@ use tokio_util::sync::CancellationToken;
 use self::fake::{Behavior, Net};
 use crate::backend::{CoordinatorApi, Kv};
 use crate::coordinator::{Coordinator, CoordinatorOptions};
-use crate::types::consistency::Consistency;
+use crate::protocol::kv::{KvReply, KvRequest};
 use crate::types::deadline::Deadline;
 use crate::types::error::{Error, WriteOutcome};
 use crate::types::host::{self, Entered, Host};
 use crate::types::ids::{GroupId, NodeId};
 use crate::types::key::Key;
-use crate::types::kv::{KvReply, KvRequest};
-use crate::types::topology::{Group, Member, Topology};
+use crate::types::kv::consistency::Consistency;
+use crate::types::kv::write::KeyWrite;
+use crate::types::ring::topology::{Group, Member, Topology};
 use crate::types::value::Value;
-use crate::types::write::KeyWrite;
 
 /// A clock that advances as soon as nothing else can happen, so that no test is late because its
 /// machine is busy.

@@ -6,13 +6,13 @@ use futures::future::join_all;
 
 use super::*;
 use crate::coordinator::ring::Ring;
+use crate::protocol::command::ClientWrite;
+use crate::protocol::output::Output;
 use crate::store::dedup::Dedup;
 use crate::store::state::State;
-use crate::types::command::ClientWrite;
-use crate::types::output::Output;
-use crate::types::ranges::union;
-use crate::types::scan::{Found, Scan, Span, Want};
-use crate::types::topology::Claim;
+use crate::types::kv::scan::{Found, Scan, Span, Want};
+use crate::types::ring::ranges::union;
+use crate::types::ring::topology::Claim;
 
 /// The number of times that a key was written.
 fn writes(net: &Net, key: &Key) -> u64 {

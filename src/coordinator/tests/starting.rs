@@ -1,7 +1,7 @@
 //! From URLs to a ring.
 
 use super::*;
-use crate::types::scan::{Scan, Span, Want};
+use crate::types::kv::scan::{Scan, Span, Want};
 
 /// The ring of all groups, once every claim is confirmed.
 fn only_ring(net: &Net) -> Option<Topology> {

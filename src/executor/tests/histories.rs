@@ -8,17 +8,17 @@ use proptest::prelude::*;
 
 use super::strategies::{condition, key, write};
 use super::*;
+use crate::protocol::log::Membership;
+use crate::protocol::output::Applied;
+use crate::protocol::watch::{Change, Event, HistoryEvent};
 use crate::store::testing::claim;
 use crate::types::clock::TimestampMs;
 use crate::types::ids::ClusterId;
 use crate::types::item::Version;
-use crate::types::log::Membership;
-use crate::types::output::Applied;
-use crate::types::scan::Span;
-use crate::types::txn::{Op, OpError, Txn};
+use crate::types::kv::scan::Span;
+use crate::types::kv::txn::{Op, OpError, Txn};
+use crate::types::kv::write::{KeyWrite, KeyWritten, Lifetime, Merge, Restored, Write};
 use crate::types::value::Value;
-use crate::types::watch::{Change, Event, HistoryEvent};
-use crate::types::write::{KeyWrite, KeyWritten, Lifetime, Merge, Restored, Write};
 
 /// What makes one entry of the log.
 #[derive(Clone, Debug)]

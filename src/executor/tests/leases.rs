@@ -3,7 +3,7 @@
 use keyspace::redis::error::Abort;
 
 use super::*;
-use crate::types::distributed::{Decision, TxnStep};
+use crate::protocol::cross_shard::{Decision, TxnStep};
 
 const ABANDONED: Result<Output, Decline> = Err(Decline::Abandoned);
 const LOST: Executed = Executed::Provisional(StepReply::Lost);

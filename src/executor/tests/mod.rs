@@ -16,20 +16,20 @@ use keyspace::redis::reply::Reply;
 
 use crate::executor::read::read;
 use crate::executor::{Executed, Executor, Inputs, Job};
+use crate::protocol::command::{Action, Batch, ClientWrite, Outcome};
+use crate::protocol::cross_shard::{
+    Lease, Phase, Provisional, RedisWork, Step, StepReply, TxnId, TxnMessage, Work, WorkResult,
+};
+use crate::protocol::log::{Entry, Payload};
+use crate::protocol::output::Output;
+use crate::protocol::redis::{Client, Exec, Invocation, Pipeline, Unit};
 use crate::scripts::sha1;
 use crate::store::apply::{Verdict, apply};
 use crate::store::state::State;
-use crate::types::command::{Action, Batch, ClientWrite, Outcome};
-use crate::types::distributed::{
-    Lease, Phase, Provisional, RedisWork, Step, StepReply, TxnId, TxnMessage, Work, WorkResult,
-};
 use crate::types::error::Decline;
 use crate::types::ids::{GroupId, Index, LogId, NodeId, SessionId};
 use crate::types::key::Key;
-use crate::types::log::{Entry, Payload};
-use crate::types::output::Output;
-use crate::types::redis::{Client, Exec, Invocation, Pipeline, Unit};
-use crate::types::write_id::{IdempotencyKey, SessionWriteId, WriteId};
+use crate::types::kv::write_id::{IdempotencyKey, SessionWriteId, WriteId};
 
 /// The session of [`write_id`], which is open in the group of a [`Leader`].
 const SESSION: SessionId = SessionId(1);

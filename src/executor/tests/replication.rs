@@ -5,8 +5,8 @@ use proptest::prelude::*;
 use proptest::sample::select;
 
 use super::*;
+use crate::protocol::cross_shard::{Decision, TxnStep};
 use crate::types::codec;
-use crate::types::distributed::{Decision, TxnStep};
 
 const KEYS: [&str; 3] = ["a", "b", "c"];
 

@@ -6,9 +6,9 @@ use keyspace::redis::error::Abort;
 
 use super::*;
 use crate::executor::TimeLimit;
-use crate::types::limits::BATCH_COMMANDS_MAX;
+use crate::limits::BATCH_COMMANDS_MAX;
+use crate::types::kv::write::KeyWrite;
 use crate::types::value::Value;
-use crate::types::write::KeyWrite;
 
 fn put(name: &str) -> Job {
     Job::Write(ClientWrite::Key(KeyWrite::put(key(name), Value::text("v"))), None)

@@ -35,16 +35,16 @@ use std::fs;
 use std::path::Path;
 
 use super::*;
+use crate::protocol::log::Membership;
+use crate::protocol::output::Applied;
 use crate::store::testing::claim;
 use crate::types::ids::ClusterId;
 use crate::types::item::Item;
-use crate::types::log::Membership;
-use crate::types::output::Applied;
-use crate::types::scan::Span;
-use crate::types::topology::Topology;
-use crate::types::txn::{Compare, Holds, Op, OpResult, Txn, TxnOutcome};
+use crate::types::kv::scan::Span;
+use crate::types::kv::txn::{Compare, Holds, Op, OpResult, Txn, TxnOutcome};
+use crate::types::kv::write::{Condition, KeyWrite, KeyWritten, Merge, Restored, Write};
+use crate::types::ring::topology::Topology;
 use crate::types::value::{Value, ValueKind};
-use crate::types::write::{Condition, KeyWrite, KeyWritten, Merge, Restored, Write};
 
 fn key_write(words: &[&str]) -> KeyWrite {
     let (condition, write) = match *words {

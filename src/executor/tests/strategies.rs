@@ -5,8 +5,8 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 
 use crate::types::key::Key;
+use crate::types::kv::write::{Condition, Lifetime, Merge, Restored, Write};
 use crate::types::value::{Value, ValueKind};
-use crate::types::write::{Condition, Lifetime, Merge, Restored, Write};
 
 pub(super) fn key() -> impl Strategy<Value = Key> {
     // Few keys, so that they meet again; some share a hash tag.

@@ -9,10 +9,10 @@ use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher, Hash};
 
 use super::*;
 use crate::planted;
+use crate::protocol::cross_shard::{Decision, TxnKey, TxnStep};
 use crate::store::apply::finish;
-use crate::types::distributed::{Decision, TxnKey, TxnStep};
-use crate::types::txn::{Compare, Holds, Op, Txn};
-use crate::types::write::Write;
+use crate::types::kv::txn::{Compare, Holds, Op, Txn};
+use crate::types::kv::write::Write;
 
 fn counter(at: usize) -> Key {
     key(&format!("key-{at}"))

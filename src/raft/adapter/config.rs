@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use openraft::{Config, ConfigError, SnapshotPolicy};
 
-use crate::types::limits::{APPEND_ENTRIES_MAX, REQUESTS_IN_FLIGHT_MAX};
+use crate::limits::{APPEND_ENTRIES_MAX, REQUESTS_IN_FLIGHT_MAX};
 
 /// Heartbeats and elections of a group.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -12,14 +12,14 @@ use openraft::vote::RaftLeaderId;
 use openraft::{EntryPayload, Membership as RaftMembership};
 
 use crate::planted::{self, Bug};
+use crate::protocol::log::{Entry, Membership, Payload, StoredMembership};
+use crate::protocol::peer;
 use crate::raft::adapter::type_config::{
     EntryOf, LogIdOf, MembershipOf, SnapshotMetaOf, StoredMembershipOf, TypeConfig, VoteOf,
 };
 use crate::store::state::State;
 use crate::types::clock::TimestampMs;
 use crate::types::ids::{Index, LogId, Vote};
-use crate::types::log::{Entry, Membership, Payload, StoredMembership};
-use crate::types::peer;
 
 type LeaderId = openraft::alias::LeaderIdOf<TypeConfig>;
 

@@ -12,11 +12,11 @@ use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
 use openraft::type_config::TypeConfigExt;
 use openraft::{OptionalSend, RaftLogReader};
 
+use crate::limits::APPEND_BYTES_MAX;
 use crate::raft::adapter::convert;
 use crate::raft::adapter::type_config::{EntryOf, LogIdOf, TypeConfig, VoteOf};
 use crate::store::wal::Wal;
 use crate::types::ids::Index;
-use crate::types::limits::APPEND_BYTES_MAX;
 
 /// Watches the index of the entry that was appended last. The entry may have been truncated since.
 pub(crate) type LastAppended = WatchReceiverOf<TypeConfig, Option<Index>>;

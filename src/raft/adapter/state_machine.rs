@@ -17,7 +17,7 @@ use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder};
 use parking_lot::Mutex;
 use tokio::time::sleep;
 
-use crate::protocol;
+use crate::protocol::versions;
 use crate::raft::adapter::convert;
 use crate::raft::adapter::type_config::{LogIdOf, SnapshotMetaOf, StoredMembershipOf, TypeConfig};
 use crate::raft::shared::change_feed::ChangeFeed;
@@ -119,7 +119,7 @@ impl StateMachine {
         // The lock is poisoned after a panic, so no reader sees a half-changed state.
         let applied = panic::catch_unwind(AssertUnwindSafe(apply))
             .map_err(|_| io::Error::other("a panic while an entry was applied"))?;
-        protocol::check_level(self.state.read(|state| state.level)).map_err(io::Error::other)?;
+        versions::check_level(self.state.read(|state| state.level)).map_err(io::Error::other)?;
         Ok(applied)
     }
 
@@ -317,11 +317,11 @@ mod tests {
     use std::sync::Arc;
 
     use super::*;
+    use crate::protocol::command::Action;
+    use crate::protocol::log::Entry;
     use crate::store::disk::Real;
     use crate::store::testing;
-    use crate::types::command::Action;
     use crate::types::ids::NodeId;
-    use crate::types::log::Entry;
 
     fn entry(index: u64, action: Action) -> Entry {
         testing::entry(LogId { term: 1, leader: NodeId(1), index }, 1, action)

@@ -14,8 +14,8 @@ use openraft::vote::RaftLeaderId;
 use tokio::sync::oneshot;
 
 use crate::logs;
+use crate::protocol::command::Batch;
 use crate::store::apply::Verdict;
-use crate::types::command::Batch;
 use crate::types::host;
 use crate::types::ids::NodeId;
 

@@ -13,21 +13,21 @@ use futures::future::join_all;
 use openraft::async_runtime::watch::WatchReceiver;
 use tokio::time::{Instant, sleep};
 
-use crate::protocol;
+use crate::limits::ASK_TIMEOUT;
+use crate::protocol::command::Action;
+use crate::protocol::peer::{Identity, Reply, Request};
+use crate::protocol::versions;
 use crate::raft::adapter::convert;
 use crate::raft::membership::formation::{accepted, caller, identify};
 use crate::raft::membership::joining::{IN_DOUBT, MembershipChange};
 use crate::raft::membership::member_step::{GroupView, MemberStep};
 use crate::raft::replica::Replica;
 use crate::raft::replica::group::Group;
-use crate::types::command::Action;
 use crate::types::deadline::Deadline;
 use crate::types::error::Error;
+use crate::types::http::members::{MemberChange, SILENT};
 use crate::types::ids::NodeId;
-use crate::types::limits::ASK_TIMEOUT;
-use crate::types::members::{MemberChange, SILENT};
-use crate::types::peer::{Identity, Reply, Request};
-use crate::types::topology::Member;
+use crate::types::ring::topology::Member;
 
 /// A member with all but this many entries is up to date. Under load, each lags by a few.
 const LAG_MAX: u64 = 1000;
@@ -154,7 +154,7 @@ impl Replica {
     /// # Errors
     /// If the members support different versions.
     async fn finalize(&self) -> Result<Option<String>, Error> {
-        let newest = protocol::versions().newest;
+        let newest = versions::versions().newest;
         for (Member { url, .. }, answer) in self.group.ask_members(|_| true, LOOK_TIMEOUT).await {
             match answer {
                 Ok(Identity { protocol, .. }) if protocol != newest => {

@@ -15,18 +15,18 @@ use openraft::async_runtime::watch::WatchReceiver;
 use openraft::impls::BasicNode;
 use tokio::time::MissedTickBehavior;
 
+use crate::limits::CONNECT_TIMEOUT;
 use crate::logs::Waiting;
-use crate::protocol;
+use crate::protocol::command::Action;
+use crate::protocol::peer::{Identity, Reply, Request};
+use crate::protocol::versions;
 use crate::raft::membership::formation_step::{self, FormationStep, FormationView, Me, Standing};
 use crate::raft::replica::Replica;
 use crate::rpc::{CallError, Caller, Dialer, Target};
-use crate::types::command::Action;
 use crate::types::deadline::Deadline;
 use crate::types::host;
 use crate::types::ids::GroupId;
-use crate::types::limits::CONNECT_TIMEOUT;
-use crate::types::peer::{Identity, Reply, Request};
-use crate::types::topology::Member;
+use crate::types::ring::topology::Member;
 
 /// How often a replica asks the others while the group forms.
 const ASK_INTERVAL: Duration = Duration::from_millis(100);
@@ -110,7 +110,7 @@ impl Replica {
         let mut progress = self.group.formation.lock();
         if !seeds.is_empty() {
             let protocols = peers().map(|peer| peer.protocol);
-            progress.protocol = protocols.chain([protocol::versions().newest]).min();
+            progress.protocol = protocols.chain([versions::versions().newest]).min();
             let names = view.me.name.iter().cloned();
             progress.name = names.chain(peers().filter_map(|peer| peer.name.clone())).next();
         }
@@ -257,7 +257,7 @@ pub(crate) async fn found(replica: Replica) {
                 (formation.name.clone().or_else(|| options.name.clone()), formation.protocol)
             };
             let name = named.unwrap_or_else(|| options.default_name.clone());
-            let level = protocol.unwrap_or(protocol::OLDEST);
+            let level = protocol.unwrap_or(versions::OLDEST);
             let deadline = Deadline::after(options.timing.election_timeout_max);
             let founded = async {
                 replica.propose(Action::RaiseLevel(level), deadline).await?;

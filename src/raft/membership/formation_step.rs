@@ -16,11 +16,11 @@
 
 use std::collections::BTreeMap;
 
-use crate::protocol;
+use crate::protocol::peer::Identity;
+use crate::protocol::versions;
+use crate::types::http::members::NO_REPLICA;
 use crate::types::ids::{GroupId, NodeId};
-use crate::types::members::NO_REPLICA;
-use crate::types::peer::Identity;
-use crate::types::topology::Member;
+use crate::types::ring::topology::Member;
 
 /// Why a node may look for groups that other nodes don't have: it has lost the names with its data.
 const OTHER_NAMES: &str =
@@ -285,7 +285,7 @@ fn found_or_wait(me: &Me, answered: &[&Identity], seeds: &[String]) -> Formation
 
 /// Checks that this replica can be in one group with another one.
 fn check_match(me: &Me, peer: &Identity) -> Result<(), String> {
-    protocol::check_level(peer.level)?;
+    versions::check_level(peer.level)?;
     match (&me.name, &peer.name) {
         (Some(mine), Some(theirs)) if mine != theirs => {
             Err(format!("--id {mine} does not match {}, which is {theirs}", peer.member.url))

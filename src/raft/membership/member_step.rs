@@ -2,10 +2,10 @@
 
 use std::collections::BTreeSet;
 
+use crate::limits::{MEMBERS_MAX, NODES_MAX};
+use crate::types::http::members::MemberChange;
 use crate::types::ids::NodeId;
-use crate::types::limits::{MEMBERS_MAX, NODES_MAX};
-use crate::types::members::MemberChange;
-use crate::types::topology::Member;
+use crate::types::ring::topology::Member;
 
 /// What the leader knows about its group.
 #[derive(Clone, PartialEq, Eq, Debug)]

@@ -1,12 +1,12 @@
 //! When a replica may discard corrupt data and rejoin its group as a new member.
 //!
 //! Entries that the replica has acknowledged may be lost, so it must not vote or lead under its old
-//! identity. It rejoins like a replica that has lost its disk. But corruption can hit several replicas
-//! at once, and discarding data removes one of the last copies. So the replica first waits until
-//! the group has shown that it can do without: until there is a leader that counts this replica as
-//! a voter, and that a quorum has followed since the replica was started, when the replica can't
-//! have been part of that quorum. Such a leader has every committed entry (leader completeness,
-//! Raft thesis §3.6.3), and so does a majority.
+//! identity. It rejoins like a replica that has lost its disk. But corruption can hit several
+//! replicas at once, and discarding data removes one of the last copies. So the replica first waits
+//! until the group has shown that it can do without: until there is a leader that counts this
+//! replica as a voter, and that a quorum has followed since the replica was started, when the
+//! replica can't have been part of that quorum. Such a leader has every committed entry (leader
+//! completeness, Raft thesis §3.6.3), and so does a majority.
 //!
 //! See `docs/decisions/membership.md`.
 
@@ -14,15 +14,15 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use crate::limits::CONNECT_TIMEOUT;
 use crate::logs::Waiting;
+use crate::protocol::peer::{Reply, Request};
 use crate::raft::adapter::config::Timing;
 use crate::rpc::{Caller, Dialer, Target};
 use crate::types::deadline::Deadline;
 use crate::types::host;
 use crate::types::http::{ReplicaStatus, Role};
 use crate::types::ids::GroupId;
-use crate::types::limits::CONNECT_TIMEOUT;
-use crate::types::peer::{Reply, Request};
 
 /// The interval at which a replica with corrupt data checks whether its group can do without it.
 const REJOIN_CHECK_INTERVAL: Duration = Duration::from_millis(200);

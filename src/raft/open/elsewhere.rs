@@ -7,6 +7,8 @@
 use std::collections::BTreeMap;
 use std::io;
 
+use crate::limits::{APPEND_BYTES_MAX, CONNECT_TIMEOUT};
+use crate::protocol::log::{Membership, Payload};
 use crate::raft::membership::formation::{caller, identify};
 use crate::raft::open::recovery::OpenError;
 use crate::raft::replica::options::ReplicaOptions;
@@ -15,8 +17,6 @@ use crate::raft::shared::shared_state::SharedState;
 use crate::rpc::Dialer;
 use crate::store::wal::Wal;
 use crate::types::ids::{Index, NodeId};
-use crate::types::limits::{APPEND_BYTES_MAX, CONNECT_TIMEOUT};
-use crate::types::log::{Membership, Payload};
 
 /// Checks that the replica `node` may start at its URL. If it has moved, it forgets the URLs in its
 /// log until it has found the other members ([`Addresses`]).

@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
+use crate::limits::WAL_SEGMENT_BYTES_DEFAULT;
 use crate::rpc::Dialer;
 use crate::store::datadir::meta::Meta;
 use crate::store::disk::{Disk, Real};
 use crate::types::clock::Clock;
-use crate::types::limits::WAL_SEGMENT_BYTES_DEFAULT;
 
 /// The clock, the network and the files of a replica.
 pub(crate) struct Environment {

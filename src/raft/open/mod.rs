@@ -13,6 +13,7 @@ use tokio::sync::{Notify, RwLock, Semaphore, mpsc};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use crate::limits::{BACKUPS_IN_FLIGHT_MAX, REQUESTS_IN_FLIGHT_MAX};
 use crate::raft::adapter::config::config;
 use crate::raft::adapter::log_store::LogStore;
 use crate::raft::adapter::state_machine::{Raft, StateMachine};
@@ -41,8 +42,7 @@ use crate::raft::tasks::{
     balance, compaction, comparison, defragmentation, disk_space, elections, eviction, expiry,
     leader_disk, leader_failure, outage,
 };
-use crate::types::limits::{BACKUPS_IN_FLIGHT_MAX, REQUESTS_IN_FLIGHT_MAX};
-use crate::types::topology::Member;
+use crate::types::ring::topology::Member;
 
 impl Replica {
     /// Opens the data directory and starts Raft. The replica serves nothing until its group has

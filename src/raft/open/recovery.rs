@@ -149,9 +149,9 @@ fn open(path: &Path, files: Files) -> Result<Recovered, OpenError> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::protocol::log::{Entry, Payload};
     use crate::store::datadir::check::check;
     use crate::types::ids::{GroupId, LogId, Vote};
-    use crate::types::log::{Entry, Payload};
 
     #[tokio::test]
     async fn a_corrupt_snapshot_is_reported_first_and_leaves_the_log_unchanged() {

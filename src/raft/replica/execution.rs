@@ -20,7 +20,9 @@ use tokio::task::yield_now;
 use tokio::time::{MissedTickBehavior, interval, sleep_until, timeout};
 
 use crate::executor::{Executed, Executor, Inputs, Job, TimeLimit};
+use crate::limits::{BATCH_COMMANDS_MAX, EXECUTION_TIME_MAX, INLINE_TIME_MAX};
 use crate::planted::{self, Bug};
+use crate::protocol::command::{Action, Batch, Outcome};
 use crate::raft::adapter::type_config::{ResultSender, TypeConfig};
 use crate::raft::replica::Replica;
 use crate::raft::replica::proposals::{Answer, Proposal};
@@ -29,12 +31,10 @@ use crate::raft::shared::cpu_pressure;
 use crate::rpc::Gatherer;
 use crate::store::apply::Verdict;
 use crate::store::blocking::blocking;
-use crate::types::command::{Action, Batch, Outcome};
 use crate::types::error::{Error, Space};
 use crate::types::host;
 use crate::types::ids::Index;
 use crate::types::key::Key;
-use crate::types::limits::{BATCH_COMMANDS_MAX, EXECUTION_TIME_MAX, INLINE_TIME_MAX};
 
 /// The longest pause. The process that asked for one may have died.
 const PAUSE_MAX: Duration = Duration::from_millis(250);

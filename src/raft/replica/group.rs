@@ -12,6 +12,7 @@ use openraft::errors::ForwardToLeader;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
+use crate::protocol::peer::{Reply, Request};
 use crate::raft::adapter::config::Timing;
 use crate::raft::adapter::convert;
 use crate::raft::adapter::state_machine::Raft;
@@ -25,8 +26,7 @@ use crate::store::datadir::meta::Meta;
 use crate::types::deadline::Deadline;
 use crate::types::error::Error;
 use crate::types::ids::{GroupId, NodeId};
-use crate::types::peer::{Reply, Request};
-use crate::types::topology::Member;
+use crate::types::ring::topology::Member;
 
 /// How long a leader waits for the other voters to say whether their disks have space.
 const SPACE_TIMEOUT: Duration = Duration::from_millis(300);

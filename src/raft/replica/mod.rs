@@ -25,6 +25,7 @@ use tokio::sync::{RwLock, Semaphore, mpsc};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use crate::limits::DRAIN_TIMEOUT;
 use crate::raft::replica::group::Group;
 use crate::raft::replica::metrics::Counters;
 use crate::raft::replica::options::ReplicaOptions;
@@ -39,7 +40,6 @@ use crate::raft::shared::shared_state::SharedState;
 use crate::raft::shared::storage::Storage;
 use crate::types::error::Error;
 use crate::types::ids::GroupId;
-use crate::types::limits::DRAIN_TIMEOUT;
 
 /// One member of one group. Clones share it.
 #[derive(Clone)]

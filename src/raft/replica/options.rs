@@ -3,11 +3,9 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use crate::limits::{MIN_FREE_DISK_DEFAULT, SCRUB_INTERVAL_DEFAULT, WATCH_HISTORY_BYTES_DEFAULT};
 use crate::raft::adapter::config::Timing;
-use crate::types::eviction::MemoryPolicy;
-use crate::types::limits::{
-    MIN_FREE_DISK_DEFAULT, SCRUB_INTERVAL_DEFAULT, WATCH_HISTORY_BYTES_DEFAULT,
-};
+use crate::types::kv::eviction::MemoryPolicy;
 
 /// The settings of a replica.
 #[derive(Clone, PartialEq, Eq, Debug)]

@@ -8,12 +8,12 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::executor::Job;
 use crate::logs::SlowLines;
-use crate::protocol;
+use crate::protocol::command::{Action, Outcome};
+use crate::protocol::cross_shard::StepReply;
+use crate::protocol::versions;
 use crate::raft::adapter::type_config::Progress;
 use crate::raft::replica::Replica;
-use crate::types::command::{Action, Outcome};
 use crate::types::deadline::Deadline;
-use crate::types::distributed::StepReply;
 use crate::types::error::Error;
 use crate::types::host;
 use crate::types::ids::Index;
@@ -125,7 +125,7 @@ impl Replica {
 
     /// Fails if the group may have members that can't read the action.
     fn check_level(&self, action: &Action) -> Result<(), Error> {
-        let version = protocol::version_of_action(action);
+        let version = versions::version_of_action(action);
         if version <= 1 || version <= self.state.read(|state| state.level) {
             return Ok(());
         }
@@ -137,8 +137,8 @@ impl Replica {
     #[cfg(feature = "planted-bugs")]
     pub(super) fn planted_next(
         &self,
-        mut batch: crate::types::command::Batch,
-    ) -> crate::types::command::Batch {
+        mut batch: crate::protocol::command::Batch,
+    ) -> crate::protocol::command::Batch {
         if self.check_level(&Action::Next(Box::new(Action::Expire))).is_ok() {
             for command in &mut batch.commands {
                 command.action = Action::Next(Box::new(command.action.clone()));

@@ -8,12 +8,12 @@ use std::collections::BTreeMap;
 
 use openraft::async_runtime::watch::WatchReceiver;
 
+use crate::protocol::kv::Acks;
 use crate::raft::adapter::type_config::LogIdOf;
 use crate::raft::replica::Replica;
 use crate::types::deadline::Deadline;
 use crate::types::error::Error;
 use crate::types::ids::{Index, NodeId};
-use crate::types::kv::Acks;
 
 impl Replica {
     /// The number of voters that must have a write on disk before it is acknowledged.

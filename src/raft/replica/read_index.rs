@@ -13,14 +13,14 @@ use openraft::ReadPolicy;
 use openraft::errors::{LinearizableReadError, RaftError};
 use tokio::sync::{mpsc, oneshot};
 
+use crate::limits::REQUESTS_IN_FLIGHT_MAX;
+use crate::protocol::command::Action;
 use crate::raft::adapter::type_config::TypeConfig;
 use crate::raft::replica::Replica;
 use crate::raft::shared::batch_window::BatchWindow;
-use crate::types::command::Action;
 use crate::types::deadline::Deadline;
 use crate::types::error::Error;
 use crate::types::ids::Index;
-use crate::types::limits::REQUESTS_IN_FLIGHT_MAX;
 
 /// In normal operation the leader's own check makes keys expire after some milliseconds. Only after
 /// this many, reads have to do it.

@@ -5,12 +5,12 @@ use std::sync::Arc;
 use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver;
 
+use crate::protocol::log::Entry;
 use crate::raft::adapter::convert;
 use crate::raft::replica::Replica;
 use crate::store::state::State;
 use crate::types::ids::{Index, LogId, NodeId, StateHash, Vote};
-use crate::types::log::Entry;
-use crate::types::topology::Claim;
+use crate::types::ring::topology::Claim;
 
 /// The internal state of a replica.
 #[expect(clippy::struct_excessive_bools, reason = "independent facts, each with its name")]

@@ -6,17 +6,17 @@ use std::time::Duration;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::{Instant as _, ServerState};
 
-use crate::protocol;
+use crate::program;
+use crate::protocol::peer::Identity;
+use crate::protocol::versions;
 use crate::raft::adapter::convert;
 use crate::raft::replica::Replica;
 use crate::raft::shared::memory_budget::MemoryBudget;
 use crate::types::error::Error;
-use crate::types::eviction::MemoryReport;
 use crate::types::http::{MemberStatus, ReadyBody, ReplicaStatus, Role};
 use crate::types::ids::{LogId, NodeId, Vote};
-use crate::types::peer::Identity;
-use crate::types::program;
-use crate::types::statistics::Follower;
+use crate::types::kv::eviction::MemoryReport;
+use crate::types::kv::statistics::Follower;
 
 /// A replica that makes no progress for this long is not ready. One that is busy lags by less, and
 /// an election takes less.
@@ -42,7 +42,7 @@ impl Replica {
             keys: state.keys(),
             applied: state.applied.map(|id| id.index),
             zone: self.options.zone.clone(),
-            protocol: protocol::versions().newest,
+            protocol: versions::versions().newest,
             level: state.level,
             memory: MemoryReport {
                 max: self.options.max_memory.unwrap_or(0),
@@ -145,7 +145,7 @@ impl Replica {
             url: self.group.me.url.clone(),
             zone: self.options.zone.clone(),
             version: program::version().into(),
-            protocol: protocol::versions().newest,
+            protocol: versions::versions().newest,
             level: state.level,
             group: self.group.id(),
             name: state.group.as_ref().map(|(_, name)| name.to_string()),

@@ -16,6 +16,8 @@ use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, StreamAppendRe
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until};
 
+use crate::limits::APPEND_ENTRIES_MAX;
+use crate::protocol::peer::{Append, AppendReply};
 use crate::raft::adapter::convert;
 use crate::raft::adapter::state_machine::Raft;
 use crate::raft::adapter::type_config::{LogIdOf, TypeConfig};
@@ -26,8 +28,6 @@ use crate::raft::replication::leader_staleness::LeaderStaleness;
 use crate::raft::shared::group_time::GroupTime;
 use crate::rpc::{FrameReceiver, FrameSender, from_frame, to_frame};
 use crate::types::ids::Vote;
-use crate::types::limits::APPEND_ENTRIES_MAX;
-use crate::types::peer::{Append, AppendReply};
 
 /// The slowest link over which replication makes progress, in bytes per second. One message may
 /// contain one largest value.

@@ -14,10 +14,10 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
+use crate::protocol::peer::Append;
 use crate::raft::shared::shared_state::SharedState;
 use crate::types::clock::{Clock, TimestampMs};
 use crate::types::ids::Index;
-use crate::types::peer::Append;
 
 /// The most messages that wait for their commit position to be applied.
 const MARKS_MAX: usize = 64;

@@ -26,6 +26,7 @@ use openraft::{OptionalSend, RaftTypeConfig};
 use parking_lot::Mutex;
 use tokio::time::sleep;
 
+use crate::protocol::peer::{AppendReply, Lane, Reply, Request};
 use crate::raft::adapter::convert;
 use crate::raft::adapter::log_store::LastAppended;
 use crate::raft::adapter::state_machine::{Raft, SnapshotData};
@@ -37,7 +38,6 @@ use crate::rpc::{CallError, Caller, Dialer, FrameReceiver, FrameSender, Target};
 use crate::store::datadir::meta::Meta;
 use crate::types::deadline::Deadline;
 use crate::types::ids::NodeId;
-use crate::types::peer::{AppendReply, Lane, Reply, Request};
 
 /// How long a leader waits before it opens another stream to a follower that does not accept one.
 const REOPEN_PAUSE: Duration = Duration::from_millis(50);

@@ -14,7 +14,10 @@ use openraft::storage::Snapshot as RaftSnapshot;
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
 
+use crate::limits::{APPEND_ENTRIES_MAX, SNAPSHOT_CHUNK_BYTES, WRITE_BATCH_BYTES};
 use crate::metrics::Counter;
+use crate::protocol::log::StoredMembership;
+use crate::protocol::peer::{SnapshotHeader, SnapshotReply};
 use crate::raft::adapter::convert;
 use crate::raft::adapter::state_machine::{Raft, SnapshotData, on_disk};
 use crate::raft::replication::append_stream::transfer_timeout;
@@ -23,9 +26,6 @@ use crate::store::blocking::blocking;
 use crate::store::disk::OpenFile;
 use crate::store::snapshot::{Received, Snapshot, Snapshots};
 use crate::types::ids::{NodeId, Vote};
-use crate::types::limits::{APPEND_ENTRIES_MAX, SNAPSHOT_CHUNK_BYTES, WRITE_BATCH_BYTES};
-use crate::types::log::StoredMembership;
-use crate::types::peer::{SnapshotHeader, SnapshotReply};
 
 /// The slowest speed at which a follower reads and applies a received snapshot, in bytes per
 /// second.

@@ -1,8 +1,8 @@
 //! Refuses writes that don't fit into memory or on the disk, before they get into the log.
 
+use crate::protocol::moves::Copied;
 use crate::raft::replica::Replica;
 use crate::types::error::{Error, Space};
-use crate::types::moves::Copied;
 
 impl Replica {
     /// Checks that the disk has space for any entry. The executor refuses writes that add data much

@@ -12,7 +12,13 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 
 use crate::executor::Job;
+use crate::limits::{BACKUP_CHUNK_BYTES, CONNECT_TIMEOUT, REQUEST_TIMEOUT_MAX};
 use crate::planted::{self, Bug};
+use crate::protocol::backup::{
+    BackupReply, BackupRequest, BackupStart, Decisions, pages, render_line,
+};
+use crate::protocol::command::Action;
+use crate::protocol::cross_shard::Decision;
 use crate::raft::replica::Replica;
 use crate::raft::requests::reads::position;
 use crate::raft::requests::scans::count;
@@ -21,16 +27,10 @@ use crate::rpc::{FrameReceiver, FrameSender, exchange, from_frame, to_frame};
 use crate::store::apply::finish;
 use crate::store::blocking::in_background;
 use crate::store::state::State;
-use crate::types::backup::{
-    BackupReply, BackupRequest, BackupStart, Decisions, pages, render_line,
-};
-use crate::types::command::Action;
-use crate::types::consistency::Consistency;
 use crate::types::deadline::Deadline;
-use crate::types::distributed::Decision;
 use crate::types::error::Error;
-use crate::types::limits::{BACKUP_CHUNK_BYTES, CONNECT_TIMEOUT, REQUEST_TIMEOUT_MAX};
-use crate::types::scan::Span;
+use crate::types::kv::consistency::Consistency;
+use crate::types::kv::scan::Span;
 
 /// The most messages that wait to be sent.
 const CHUNKS_READY_MAX: usize = 16;

@@ -1,4 +1,4 @@
-//! Hands out the keys that move to another group (see [`crate::types::moves`]).
+//! Hands out the keys that move to another group (see [`crate::protocol::moves`]).
 //!
 //! The coordinator that carries out the move asks for one part after the other. When little has
 //! changed since the last part, this replica stops serving the ranges (`HandOver`), and only the
@@ -11,6 +11,9 @@ use std::{io, mem};
 
 use tokio::time::{Instant, sleep, timeout};
 
+use crate::limits::CONNECT_TIMEOUT;
+use crate::protocol::command::Outcome;
+use crate::protocol::moves::{Copied, CopyReply, CopyRequest, MoveStep, Ranges};
 use crate::raft::replica::Replica;
 use crate::raft::shared::memory_budget::MemoryBudget;
 use crate::raft::shared::pause::pause_after;
@@ -18,12 +21,9 @@ use crate::rpc::{FrameReceiver, FrameSender, from_frame, to_frame};
 use crate::store::blocking::{blocking, in_background};
 use crate::store::copying::Copying;
 use crate::store::state::State;
-use crate::types::command::Outcome;
 use crate::types::deadline::Deadline;
 use crate::types::error::Error;
 use crate::types::ids::Index;
-use crate::types::limits::CONNECT_TIMEOUT;
-use crate::types::moves::{Copied, CopyReply, CopyRequest, MoveStep, Ranges};
 
 /// How long the group may take to hand over. If it takes longer, the coordinator starts a new copy.
 const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(5);

@@ -9,17 +9,17 @@ use std::time::Duration;
 
 use tokio::time::{timeout, timeout_at};
 
+use crate::protocol::command::{Action, Outcome};
+use crate::protocol::cross_shard::TxnId;
+use crate::protocol::moves::MoveStep;
 use crate::raft::replica::Replica;
 use crate::store::apply::moves;
 use crate::store::state::State;
-use crate::types::command::{Action, Outcome};
 use crate::types::deadline::Deadline;
-use crate::types::distributed::TxnId;
 use crate::types::error::Error;
-use crate::types::hash::HashRange;
 use crate::types::ids::Index;
 use crate::types::key::Key;
-use crate::types::moves::MoveStep;
+use crate::types::ring::hash::HashRange;
 
 /// How long a move may keep new transactions waiting.
 const LOCK_TIMEOUT: Duration = Duration::from_millis(300);

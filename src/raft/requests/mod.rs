@@ -13,11 +13,11 @@ pub(crate) mod writes;
 
 use tokio::sync::SemaphorePermit;
 
+use crate::protocol::kv::{KvReply, KvRequest};
 use crate::raft::replica::Replica;
 use crate::types::deadline::Deadline;
 use crate::types::error::Error;
-use crate::types::kv::{KvReply, KvRequest};
-use crate::types::scan::{Part, Scan};
+use crate::types::kv::scan::{Part, Scan};
 
 impl Replica {
     /// Answers a client's request, if this replica can.

@@ -10,18 +10,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::executor::recency;
+use crate::limits::TXN_READ_BYTES_MAX;
 use crate::planted::{self, Bug};
+use crate::protocol::kv::{Read, ReadAll};
 use crate::raft::replica::Replica;
 use crate::store::state::State;
-use crate::types::consistency::{Consistency, GroupIndex};
 use crate::types::deadline::Deadline;
 use crate::types::error::{Decline, Error};
 use crate::types::ids::Index;
 use crate::types::item::Version;
 use crate::types::key::Key;
-use crate::types::kv::{Read, ReadAll};
-use crate::types::limits::TXN_READ_BYTES_MAX;
-use crate::types::txn::OpError;
+use crate::types::kv::consistency::{Consistency, GroupIndex};
+use crate::types::kv::txn::OpError;
 
 /// How long a stale read waits until the replica has reached the positions it asks for.
 const MIN_INDEX_TIMEOUT: Duration = Duration::from_secs(1);

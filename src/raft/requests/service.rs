@@ -7,22 +7,22 @@
 use std::io;
 use std::time::{Duration, Instant};
 
+use crate::limits::REQUEST_TIMEOUT_MAX;
 use crate::logs::{self, SlowLines};
+use crate::protocol::command::{Action, Outcome};
+use crate::protocol::moves::MoveStep;
+use crate::protocol::peer::{Append, Hello, Lane, Reply, Request, VoteRequest};
 use crate::raft::adapter::convert;
 use crate::raft::replica::Replica;
 use crate::raft::replication::append_stream;
 use crate::raft::replication::follower_staleness::Mark;
 use crate::rpc::{FrameReceiver, FrameSender, Service};
-use crate::types::command::{Action, Outcome};
 use crate::types::deadline::Deadline;
 use crate::types::error::Error;
 use crate::types::host;
 use crate::types::http::DISK_REPLACED;
 use crate::types::ids::{GroupId, Index, NodeId};
-use crate::types::limits::REQUEST_TIMEOUT_MAX;
-use crate::types::moves::MoveStep;
-use crate::types::peer::{Append, Hello, Lane, Reply, Request, VoteRequest};
-use crate::types::scan::Want;
+use crate::types::kv::scan::Want;
 
 impl Service for Replica {
     fn welcome(&self, hello: &Hello) -> Result<(), String> {

@@ -9,15 +9,15 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use crate::limits::WATCH_WAIT;
+use crate::protocol::watch::{ChangePosition, Filter, WatchBatch, WatchRequest, WatchedGroup};
 use crate::raft::replica::Replica;
 use crate::raft::requests::reads::position;
 use crate::store::history::Compacted;
-use crate::types::consistency::GroupIndex;
 use crate::types::deadline::Deadline;
 use crate::types::error::Error;
 use crate::types::ids::Index;
-use crate::types::limits::WATCH_WAIT;
-use crate::types::watch::{ChangePosition, Filter, WatchBatch, WatchRequest, WatchedGroup};
+use crate::types::kv::consistency::GroupIndex;
 
 impl Replica {
     /// Returns the changes that `request` asks for, or a confirmed answer that there are none.

@@ -10,21 +10,21 @@ use tokio::time::timeout_at;
 use crate::executor::Job;
 use crate::executor::read::read;
 use crate::planted::{self, Bug};
+use crate::protocol::command::{ClientWrite, Outcome};
+use crate::protocol::cross_shard::{Step, StepReply, TxnMessage};
+use crate::protocol::kv::{Acks, KvReply};
+use crate::protocol::output::Applied;
 use crate::raft::replica::Replica;
 use crate::raft::replica::execution::{blocking_limit, inline_limit};
 use crate::raft::replica::proposals::Answer;
 use crate::raft::requests::locks::until;
 use crate::raft::requests::reads::position;
 use crate::store::blocking::blocking;
-use crate::types::command::{ClientWrite, Outcome};
-use crate::types::consistency::GroupIndex;
 use crate::types::deadline::Deadline;
-use crate::types::distributed::{Step, StepReply, TxnMessage};
 use crate::types::error::Error;
 use crate::types::ids::Index;
-use crate::types::kv::{Acks, KvReply};
-use crate::types::output::Applied;
-use crate::types::write_id::WriteId;
+use crate::types::kv::consistency::GroupIndex;
+use crate::types::kv::write_id::WriteId;
 
 /// Long reads of all groups in this process leave half of the processors free.
 static LONG_READS: LazyLock<Semaphore> =

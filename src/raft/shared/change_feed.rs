@@ -8,9 +8,9 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use crate::metrics::Counter;
+use crate::protocol::watch::{Change, ChangePosition, HistoryEvent, WatchBatch, WatchRequest};
 use crate::store::history::{Compacted, History};
 use crate::types::ids::Index;
-use crate::types::watch::{Change, ChangePosition, HistoryEvent, WatchBatch, WatchRequest};
 
 /// The newest changes. Clones share them.
 #[derive(Clone, Debug)]

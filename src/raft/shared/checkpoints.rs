@@ -14,11 +14,11 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
+use crate::limits::{CHECKPOINT_ENTRIES, CHECKPOINTS_MAX};
+use crate::protocol::peer::{Checkpoint, Checkpoints};
 use crate::store::digest;
 use crate::store::state::State;
 use crate::types::ids::{Index, NodeId};
-use crate::types::limits::{CHECKPOINT_ENTRIES, CHECKPOINTS_MAX};
-use crate::types::peer::{Checkpoint, Checkpoints};
 
 /// The newest checkpoints of this replica. Clones share them.
 #[derive(Clone, Debug, Default)]

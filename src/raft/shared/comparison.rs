@@ -6,10 +6,10 @@ use std::sync::OnceLock;
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
+use crate::protocol::peer::Checkpoints;
 use crate::raft::shared::checkpoints::{Compared, Difference, RecentCheckpoints, compare};
 use crate::types::ids::{Index, NodeId};
-use crate::types::peer::Checkpoints;
-use crate::types::topology::Member;
+use crate::types::ring::topology::Member;
 
 /// The results of comparisons so far.
 #[derive(Debug, Default)]
@@ -94,8 +94,8 @@ impl Comparison {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::protocol::peer::Checkpoint;
     use crate::types::ids::{LogId, StateHash};
-    use crate::types::peer::Checkpoint;
 
     #[test]
     fn a_difference_is_reported_until_it_is_gone_or_the_node_is() {

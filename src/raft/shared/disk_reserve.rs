@@ -8,7 +8,7 @@
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use crate::types::limits::WAL_SEGMENT_BYTES_DEFAULT;
+use crate::limits::WAL_SEGMENT_BYTES_DEFAULT;
 
 /// Deletes of single keys are refused while less than this is free: two log segments.
 const DELETE_SPACE_MIN: u64 = 2 * WAL_SEGMENT_BYTES_DEFAULT;

@@ -17,8 +17,8 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use tokio::sync::watch;
 
+use crate::limits::memory_for_moves;
 use crate::types::error::{Error, Space};
-use crate::types::limits::memory_for_moves;
 
 /// The part of the limit, in percent, that must be free before the log reports that there is room
 /// again. So a server that stays full is reported once.

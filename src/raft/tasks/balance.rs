@@ -10,14 +10,14 @@ use std::time::Duration;
 
 use tokio::time::sleep;
 
+use crate::limits::ASK_TIMEOUT;
+use crate::protocol::peer::{Reply, Request};
 use crate::raft::membership::formation::caller;
 use crate::raft::replica::group::Group;
 use crate::raft::shared::shared_state::SharedState;
 use crate::raft::shared::storage::Storage;
 use crate::types::deadline::Deadline;
-use crate::types::limits::ASK_TIMEOUT;
-use crate::types::members::MemberChange;
-use crate::types::peer::{Reply, Request};
+use crate::types::http::members::MemberChange;
 
 /// The pause between two looks at the group.
 const PAUSE: Duration = Duration::from_millis(200);

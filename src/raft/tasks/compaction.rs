@@ -15,6 +15,7 @@ use std::time::Duration;
 use openraft::async_runtime::watch::WatchReceiver;
 use tokio::time::MissedTickBehavior;
 
+use crate::limits::WAL_SEGMENT_BYTES_DEFAULT;
 use crate::raft::adapter::state_machine::Raft;
 use crate::raft::replica::group::Group;
 use crate::raft::replication::snapshot_stream::SnapshotSends;
@@ -23,7 +24,6 @@ use crate::raft::shared::storage::Storage;
 use crate::store::state::State;
 use crate::types::host;
 use crate::types::ids::{Index, NodeId};
-use crate::types::limits::WAL_SEGMENT_BYTES_DEFAULT;
 
 /// The most log that a leader keeps beyond its limit for a follower that receives a snapshot, in
 /// bytes. A restart reads all of it.

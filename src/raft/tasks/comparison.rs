@@ -19,6 +19,7 @@ use std::time::Duration;
 
 use tokio::time::MissedTickBehavior;
 
+use crate::protocol::peer::{Checkpoint, Checkpoints, Reply, Request};
 use crate::raft::replica::group::Group;
 use crate::raft::shared::checkpoints::{Difference, judge_replica};
 use crate::raft::shared::comparison::Comparison;
@@ -28,8 +29,7 @@ use crate::store::blocking::blocking;
 use crate::store::datadir;
 use crate::types::deadline::Deadline;
 use crate::types::ids::NodeId;
-use crate::types::peer::{Checkpoint, Checkpoints, Reply, Request};
-use crate::types::topology::Member;
+use crate::types::ring::topology::Member;
 
 /// The interval at which a replica compares new checkpoints with the other replicas.
 const COMPARE_INTERVAL: Duration = Duration::from_secs(1);

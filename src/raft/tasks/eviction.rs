@@ -22,11 +22,11 @@ use crate::store::map::{Map, Stored};
 use crate::store::state::State;
 use crate::types::clock::TimestampMs;
 use crate::types::deadline::Deadline;
-use crate::types::eviction::MemoryPolicy;
 use crate::types::host;
 use crate::types::ids::NodeId;
 use crate::types::item::Version;
 use crate::types::key::Key;
+use crate::types::kv::eviction::MemoryPolicy;
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(20);
 const EVICTION_TIMEOUT: Duration = Duration::from_secs(2);

@@ -10,11 +10,11 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
+use crate::limits::EXPIRY_LOOK_INTERVAL;
+use crate::protocol::command::Action;
 use crate::raft::replica::Replica;
 use crate::raft::shared::pause::pause_after;
-use crate::types::command::Action;
 use crate::types::deadline::Deadline;
-use crate::types::limits::EXPIRY_LOOK_INTERVAL;
 
 /// How long the leader waits for the entry that removes expired values before it checks whether it
 /// still leads.

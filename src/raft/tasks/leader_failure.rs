@@ -26,6 +26,7 @@ use openraft::errors::Fatal;
 use openraft::raft::TransferLeaderRequest;
 use tokio::time::Instant;
 
+use crate::protocol::peer::{Reply, Request};
 use crate::raft::adapter::convert;
 use crate::raft::adapter::type_config::{TypeConfig, VoteOf};
 use crate::raft::replica::group::Group;
@@ -33,7 +34,6 @@ use crate::rpc::{CallError, Caller, Target};
 use crate::types::deadline::Deadline;
 use crate::types::host;
 use crate::types::ids::NodeId;
-use crate::types::peer::{Reply, Request};
 
 /// The timeout of a probe that checks whether a suspected leader is alive. A probe that times out
 /// proves nothing.

@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use crate::limits::ASK_TIMEOUT;
+use crate::logs::outage::{Notice, Outage};
 use crate::raft::replica::group::Group;
-use crate::types::limits::ASK_TIMEOUT;
-use crate::types::outage::{Notice, Outage};
 
 /// The interval at which a replica checks whether its group has a leader.
 const OUTAGE_LOOK_INTERVAL: Duration = Duration::from_secs(1);

@@ -1,10 +1,10 @@
 //! Reads the replica's files regularly, slowly and in the background, and repairs corruption.
 //!
-//! Most of a log is never read again. Corruption would show only after a restart, perhaps when it hits
-//! the last copy. But the state in memory is still intact. So a corrupt snapshot is written again,
-//! and a corrupt segment of the log is replaced by a snapshot, after which the log is purged.
-//! Entries that are not applied yet can't be replaced like that; the repair waits until they are
-//! applied.
+//! Most of a log is never read again. Corruption would show only after a restart, perhaps when it
+//! hits the last copy. But the state in memory is still intact. So a corrupt snapshot is written
+//! again, and a corrupt segment of the log is replaced by a snapshot, after which the log is
+//! purged. Entries that are not applied yet can't be replaced like that; the repair waits until
+//! they are applied.
 //!
 //! The scrub skips the segment that is being written. It can't see data that the disk has only in
 //! its cache.

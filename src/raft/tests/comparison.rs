@@ -4,6 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::{alone, machine, open};
+use crate::limits::CHECKPOINT_ENTRIES;
+use crate::protocol::peer::Checkpoint;
 use crate::raft::Replica;
 use crate::raft::shared::checkpoints::Difference;
 use crate::raft::tasks::comparison::quarantine;
@@ -14,10 +16,8 @@ use crate::types::deadline::Deadline;
 use crate::types::error::Error;
 use crate::types::ids::StateHash;
 use crate::types::key::Key;
-use crate::types::limits::CHECKPOINT_ENTRIES;
-use crate::types::peer::Checkpoint;
+use crate::types::kv::write::KeyWrite;
 use crate::types::value::Value;
-use crate::types::write::KeyWrite;
 
 const WRITES: u64 = 2 * CHECKPOINT_ENTRIES + 100;
 

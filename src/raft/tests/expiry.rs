@@ -6,16 +6,16 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use super::{alone, machine};
+use crate::limits::EXPIRY_LOOK_INTERVAL;
+use crate::protocol::kv::{KvReply, KvRequest};
+use crate::protocol::output::Output;
 use crate::raft::Replica;
 use crate::types::clock::{Clock, TimestampMs};
-use crate::types::consistency::Consistency;
 use crate::types::deadline::Deadline;
 use crate::types::key::Key;
-use crate::types::kv::{KvReply, KvRequest};
-use crate::types::limits::EXPIRY_LOOK_INTERVAL;
-use crate::types::output::Output;
+use crate::types::kv::consistency::Consistency;
+use crate::types::kv::write::{KeyWrite, Lifetime, Write};
 use crate::types::value::Value;
-use crate::types::write::{KeyWrite, Lifetime, Write};
 
 const HOUR: u64 = 3_600_000;
 const DAY: i64 = 24 * 3_600_000;

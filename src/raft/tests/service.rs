@@ -8,9 +8,9 @@ use openraft::async_runtime::watch::WatchReceiver;
 use openraft::impls::BasicNode;
 
 use super::{alone, open};
+use crate::protocol::peer::{Reply, Request, VoteRequest};
 use crate::rpc::Service;
 use crate::types::ids::{LogId, NodeId, Vote};
-use crate::types::peer::{Reply, Request, VoteRequest};
 
 /// The size of the future of each call, in bytes.
 const CALL_BYTES: usize = 2432;

@@ -4,22 +4,22 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::{alone, open};
-use crate::raft::Replica;
-use crate::types::command::Action;
-use crate::types::consistency::Consistency;
-use crate::types::deadline::Deadline;
-use crate::types::distributed::{
+use crate::protocol::command::Action;
+use crate::protocol::cross_shard::{
     Decision, Phase, Step, StepReply, TxnId, TxnMessage, TxnStep, Work,
 };
+use crate::protocol::kv::{KvReply, KvRequest};
+use crate::raft::Replica;
+use crate::types::deadline::Deadline;
 use crate::types::error::Error;
 use crate::types::ids::{GroupId, SessionId};
 use crate::types::item::Item;
 use crate::types::key::Key;
-use crate::types::kv::{KvReply, KvRequest};
-use crate::types::txn::{Op, Txn};
+use crate::types::kv::consistency::Consistency;
+use crate::types::kv::txn::{Op, Txn};
+use crate::types::kv::write::{Lifetime, Write};
+use crate::types::kv::write_id::SessionWriteId;
 use crate::types::value::Value;
-use crate::types::write::{Lifetime, Write};
-use crate::types::write_id::SessionWriteId;
 
 /// The value that a request finds within a moment.
 async fn find(replica: &Replica, request: &KvRequest) -> Result<Option<Item>, Error> {

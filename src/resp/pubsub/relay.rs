@@ -10,13 +10,13 @@ use tokio::task::coop::consume_budget;
 use tokio::time::{sleep, timeout_at};
 
 use crate::backend::Kv;
+use crate::limits::REQUEST_TIMEOUT_DEFAULT;
+use crate::protocol::watch::{Change, Event, Filter, Since, Watch};
 use crate::resp::pubsub::inbox::{Delivery, Inbox};
 use crate::resp::pubsub::index::Index;
 use crate::resp::pubsub::{Broker, EVENTS, Kind};
 use crate::types::deadline::Deadline;
 use crate::types::error::Error;
-use crate::types::limits::REQUEST_TIMEOUT_DEFAULT;
-use crate::types::watch::{Change, Event, Filter, Since, Watch};
 use crate::watch::{Notification, Watcher};
 use keyspace::effect::Message;
 use keyspace::redis::error::CommandError;

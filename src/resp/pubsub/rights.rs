@@ -7,7 +7,7 @@
 
 use crate::resp::pubsub::inbox::Delivery;
 use crate::resp::pubsub::{EVENTS, INVALIDATIONS, Kind, SWITCH_MASTER};
-use crate::types::scan::Span;
+use crate::types::kv::scan::Span;
 use crate::users::channels::{Subject, check_channel, check_message};
 use crate::users::{Right, User};
 use keyspace::redis::error::CommandError;

@@ -13,8 +13,8 @@ use crate::backend::RedisKv;
 use crate::resp::call::{Call, map};
 use crate::resp::reference;
 use crate::resp::session::Session;
-use crate::types::hash::hex;
 use crate::types::host;
+use crate::types::ring::hash::hex;
 use crate::users::{Grant, Right, User};
 
 impl<K: RedisKv> Session<K> {

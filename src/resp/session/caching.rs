@@ -12,11 +12,11 @@ use keyspace::redis::reply::{Protocol, Reply};
 use tokio::io::{AsyncRead, AsyncWrite};
 
 use crate::backend::RedisKv;
+use crate::protocol::redis::Unit;
 use crate::resp::call::{Call, map};
 use crate::resp::connection::Connection;
 use crate::resp::pubsub::{INVALIDATIONS, Pending, Source, Tracker};
 use crate::resp::session::Session;
-use crate::types::redis::Unit;
 
 /// The most prefixes of a client. Each change of a key is compared with all of them.
 const PREFIXES_MAX: usize = 64;

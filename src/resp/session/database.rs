@@ -11,18 +11,18 @@ use keyspace::redis::scan;
 use keyspace::redis::scan::{KeyPattern, ScanArgs};
 
 use crate::backend::RedisKv;
+use crate::limits::{
+    REPLY_BYTES_MAX, REQUEST_TIMEOUT_DEFAULT, REQUEST_TIMEOUT_MAX, SCAN_LIMIT_MAX,
+};
+use crate::protocol::command::ClientWrite;
+use crate::protocol::redis::{Invocation, Unit};
 use crate::resp::pace::pace;
 use crate::resp::session::Session;
-use crate::types::command::ClientWrite;
-use crate::types::consistency::Consistency;
 use crate::types::deadline::Deadline;
 use crate::types::error::Error;
 use crate::types::key::Key;
-use crate::types::limits::{
-    REPLY_BYTES_MAX, REQUEST_TIMEOUT_DEFAULT, REQUEST_TIMEOUT_MAX, SCAN_LIMIT_MAX,
-};
-use crate::types::redis::{Invocation, Unit};
-use crate::types::scan::{Found, Scan, Span, Want};
+use crate::types::kv::consistency::Consistency;
+use crate::types::kv::scan::{Found, Scan, Span, Want};
 use crate::users::Right;
 
 /// The commands of this file.

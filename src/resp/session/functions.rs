@@ -10,12 +10,12 @@ use keyspace::redis::glob::{Pattern, Steps};
 use keyspace::redis::reply::Reply;
 
 use crate::backend::RedisKv;
+use crate::protocol::redis::Invocation;
 use crate::resp::call::{Call, map};
 use crate::resp::libraries::Catalog;
 use crate::resp::session::Session;
 use crate::scripts::Library;
 use crate::types::host;
-use crate::types::redis::Invocation;
 
 impl<K: RedisKv> Session<K> {
     /// `FUNCTION`

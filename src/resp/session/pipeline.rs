@@ -15,6 +15,8 @@ use tokio::task::yield_now;
 
 use crate::backend::{COUNTED_BYTES_MIN, RedisKv};
 use crate::executor::read::without_state;
+use crate::limits::REQUEST_TIMEOUT_DEFAULT;
+use crate::protocol::redis::{Invocation, Unit};
 use crate::resp::connection::Connection;
 use crate::resp::connection::parser::Words;
 use crate::resp::session::pubsub::{Barriers, Boundary};
@@ -25,8 +27,6 @@ use crate::resp::{errors, reference};
 use crate::types::clock::SystemClock;
 use crate::types::deadline::Deadline;
 use crate::types::host;
-use crate::types::limits::REQUEST_TIMEOUT_DEFAULT;
-use crate::types::redis::{Invocation, Unit};
 
 /// After this time, a connection lets other tasks run before it executes more commands.
 const TIME_SLICE: Duration = Duration::from_millis(10);

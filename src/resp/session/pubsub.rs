@@ -11,6 +11,7 @@ use tokio::task::coop::consume_budget;
 use tokio::task::yield_now;
 
 use crate::backend::RedisKv;
+use crate::limits::REQUEST_TIMEOUT_DEFAULT;
 use crate::resp::Server;
 use crate::resp::call::Call;
 use crate::resp::connection::Connection;
@@ -19,7 +20,6 @@ use crate::resp::pubsub::{Kind, Source, check_subscribe, check_visible};
 use crate::resp::session::Session;
 use crate::resp::session::pushes::check_rights;
 use crate::types::deadline::Deadline;
-use crate::types::limits::REQUEST_TIMEOUT_DEFAULT;
 use crate::users::User;
 use keyspace::redis::error::CommandError;
 use keyspace::redis::glob::{Pattern, Steps};

@@ -15,6 +15,7 @@ use keyspace::redis::reply::Reply;
 use tokio::task::coop::unconstrained;
 
 use crate::backend::RedisKv;
+use crate::limits::REQUEST_TIMEOUT_MAX;
 use crate::resp::Server;
 use crate::resp::activity::SLOW_ENTRIES_MAX;
 use crate::resp::call::{Call, map};
@@ -22,7 +23,6 @@ use crate::resp::pace::pace;
 use crate::resp::session::Session;
 use crate::scripts::Node;
 use crate::types::deadline::Deadline;
-use crate::types::limits::REQUEST_TIMEOUT_MAX;
 use crate::users::User;
 
 /// The parameters that can be set.

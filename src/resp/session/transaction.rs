@@ -16,11 +16,11 @@ use keyspace::redis::reply::Reply;
 use tokio::task::coop::consume_budget;
 
 use crate::backend::{Permit, RECEIVED, RedisKv};
+use crate::limits::REPLY_BYTES_MAX;
+use crate::protocol::redis::{Exec, Invocation, UNAVAILABLE, Unit};
 use crate::resp::connection::parser::held_bytes;
 use crate::resp::session::{COMMAND_BYTES_MAX, Session};
 use crate::types::key::Key;
-use crate::types::limits::REPLY_BYTES_MAX;
-use crate::types::redis::{Exec, Invocation, UNAVAILABLE, Unit};
 
 /// Commands that are executed at once after `MULTI`, instead of being queued.
 pub(super) const IMMEDIATE: &[&str] = &["discard", "exec", "multi", "quit", "reset", "watch"];

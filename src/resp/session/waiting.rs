@@ -17,14 +17,14 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until};
 
 use crate::backend::{Permit, RedisKv};
+use crate::limits::{REQUEST_TIMEOUT_DEFAULT, WATCH_FILTERS_MAX};
+use crate::protocol::redis::{Invocation, Unit};
+use crate::protocol::watch::{Change, Filter, Watch};
 use crate::resp::Server;
 use crate::resp::connection::Connection;
 use crate::resp::session::Session;
 use crate::types::deadline::Deadline;
 use crate::types::key::Key;
-use crate::types::limits::{REQUEST_TIMEOUT_DEFAULT, WATCH_FILTERS_MAX};
-use crate::types::redis::{Invocation, Unit};
-use crate::types::watch::{Change, Filter, Watch};
 use crate::users::User;
 use crate::watch::{Notification, Watcher};
 

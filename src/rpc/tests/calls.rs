@@ -14,13 +14,13 @@ use super::{
     FakeService, HELD, PANIC, Server, TEST_TIMEOUT, echo, echoed, hello, large, long_deadline,
     passed, served, short_deadline,
 };
+use crate::limits::{
+    CALL_BYTES_IN_FLIGHT_MAX, CALLS_IN_FLIGHT_MAX, DRAIN_TIMEOUT, LINGER_MAX, SILENCE_MAX,
+};
+use crate::protocol::peer::{Lane, Reply};
 use crate::rpc::frame::Kind;
 use crate::rpc::{CallError, connection, handshake, serve};
 use crate::types::codec;
-use crate::types::limits::{
-    CALL_BYTES_IN_FLIGHT_MAX, CALLS_IN_FLIGHT_MAX, DRAIN_TIMEOUT, LINGER_MAX, SILENCE_MAX,
-};
-use crate::types::peer::{Lane, Reply};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn ten_thousand_calls_each_get_their_own_reply() {

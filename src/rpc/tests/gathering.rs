@@ -9,11 +9,11 @@ use tokio_util::io::InspectWriter;
 use tokio_util::sync::CancellationToken;
 
 use super::{FakeService, HELD, TEST_TIMEOUT, hello, passed};
+use crate::protocol::peer::{Lane, Reply};
 use crate::rpc::connection::{self, Io};
 use crate::rpc::frame::Kind;
 use crate::rpc::{handshake, serve};
 use crate::types::codec;
-use crate::types::peer::{Lane, Reply};
 
 const CALLS: u64 = 48;
 

@@ -14,14 +14,14 @@ use super::{
     FakeService, HELD, Server, Stream, TEST_TIMEOUT, echo, echoed, listen, long_deadline, pipe,
     served, short_deadline, target,
 };
+use crate::limits::{CONNECT_TIMEOUT, KEEP_ALIVE_INTERVAL, SILENCE_MAX, STALL_TIMEOUT};
+use crate::protocol::peer::Lane;
 use crate::rpc::calls::Calls;
 use crate::rpc::connection::split;
 use crate::rpc::frame::Kind;
 use crate::rpc::{CallError, Caller, Dialer};
 use crate::types::codec;
 use crate::types::deadline::Deadline;
-use crate::types::limits::{CONNECT_TIMEOUT, KEEP_ALIVE_INTERVAL, SILENCE_MAX, STALL_TIMEOUT};
-use crate::types::peer::Lane;
 
 fn url() -> String {
     "http://there".into()

@@ -26,7 +26,8 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::protocol;
+use crate::protocol::peer::{Hello, Lane, Reply, Request};
+use crate::protocol::versions;
 use crate::rpc::connection::{self, FrameReader, FrameWriter};
 use crate::rpc::{
     Caller, Dialer, FrameReceiver, FrameSender, Service, Target, handshake, is_upgrade, serve,
@@ -34,9 +35,8 @@ use crate::rpc::{
 use crate::types::deadline::Deadline;
 use crate::types::ids::{GroupId, NodeId};
 use crate::types::key::Key;
-use crate::types::peer::{Hello, Lane, Reply, Request};
+use crate::types::kv::write::KeyWrite;
 use crate::types::value::Value;
-use crate::types::write::KeyWrite;
 
 /// More than the receive buffer of a socket, less than both buffers of a connection. In bytes.
 const REFUSAL_BYTES: usize = 256 * 1024;
@@ -287,7 +287,7 @@ fn short_deadline() -> Deadline {
 }
 
 fn hello(lane: Lane) -> Hello {
-    Hello { versions: protocol::versions(), lane, from: None, to: None, group: None }
+    Hello { versions: versions::versions(), lane, from: None, to: None, group: None }
 }
 
 /// The client's side of a served connection without a network.

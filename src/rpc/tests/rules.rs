@@ -9,12 +9,12 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 use super::{FakeService, HELD, TEST_TIMEOUT, echo, hello, pipe, served};
-use crate::protocol;
+use crate::limits::CONNECT_TIMEOUT;
+use crate::protocol::peer::{Hello, Lane, Versions, Welcome};
+use crate::protocol::versions;
 use crate::rpc::frame::{self, Kind, PAYLOAD_BYTES_MAX};
 use crate::rpc::{connection, handshake, serve};
 use crate::types::codec;
-use crate::types::limits::CONNECT_TIMEOUT;
-use crate::types::peer::{Hello, Lane, Versions, Welcome};
 
 fn wire(kind: Kind, id: u64, payload: &[u8]) -> Vec<u8> {
     [&frame::header(kind, id, payload)[..], payload].concat()
@@ -69,7 +69,7 @@ async fn an_incomplete_handshake_times_out() {
 
 #[tokio::test]
 async fn both_sides_use_the_newest_version_that_they_have_in_common() {
-    let newest = protocol::versions().newest;
+    let newest = versions::versions().newest;
     for (oldest, last, common) in [
         (newest, newest, Some(newest)),
         (newest, newest + 1, Some(newest)),

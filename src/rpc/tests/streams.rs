@@ -10,13 +10,13 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 use super::{FakeService, REFUSAL_BYTES, Server, Stream, TEST_TIMEOUT, hello, long_deadline, pipe};
+use crate::limits::{
+    STALL_TIMEOUT, STREAM_QUEUE_BYTES_MAX, STREAM_QUEUE_FRAMES_MAX, WRITE_BATCH_BYTES,
+};
+use crate::protocol::peer::Lane;
 use crate::rpc::frame::{self, Kind, PAYLOAD_BYTES_MAX};
 use crate::rpc::stream::start;
 use crate::rpc::{CallError, Dialer, FrameReceiver, FrameSender, connection, handshake, serve};
-use crate::types::limits::{
-    STALL_TIMEOUT, STREAM_QUEUE_BYTES_MAX, STREAM_QUEUE_FRAMES_MAX, WRITE_BATCH_BYTES,
-};
-use crate::types::peer::Lane;
 
 /// A message that contains its number. Lengths vary.
 fn message(number: u32) -> Bytes {

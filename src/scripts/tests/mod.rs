@@ -12,11 +12,11 @@ use keyspace::redis::error::{Abort, CommandError};
 use keyspace::redis::reply::{Protocol, Reply};
 use keyspace::{Base, Context, Keyspace, Permission, TimestampMs, WriteSet};
 
+use crate::protocol::redis::Invocation;
 use crate::scripts::{Environment, Script, run, script};
 use crate::types::item::{Expiry, Item, Version};
 use crate::types::key::Key;
-use crate::types::redis::Invocation;
-use crate::types::scan::Span;
+use crate::types::kv::scan::Span;
 use crate::types::value::Value;
 
 /// Enough for any script that ends, even on a busy machine.

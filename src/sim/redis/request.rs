@@ -4,8 +4,8 @@ use std::fmt;
 
 use keyspace::redis::reply::Reply;
 
+use crate::protocol::redis::UNAVAILABLE;
 use crate::sim::random::{below, percent};
-use crate::types::redis::UNAVAILABLE;
 
 /// Executes each argument as a command, and collects the replies.
 const SCRIPT: &str = "local replies = {}

@@ -8,13 +8,13 @@ use keyspace::effect::EffectOp;
 use keyspace::event::KeyEvent;
 use keyspace::redis::names;
 
+use crate::limits::EXPIRIES_MAX;
 use crate::planted::{self, Bug};
+use crate::protocol::watch::{Change, Event};
 use crate::store::state::State;
 use crate::types::clock::{Clock, SystemClock, TimestampMs};
 use crate::types::item::Item;
 use crate::types::key::Key;
-use crate::types::limits::EXPIRIES_MAX;
-use crate::types::watch::{Change, Event};
 
 /// Applies one effect of a request at time `ts`.
 pub(super) fn apply(state: &mut State, effect: &Effect, ts: TimestampMs) {

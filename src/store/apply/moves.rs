@@ -1,22 +1,22 @@
-//! Carries out the steps of moves: see [`crate::types::moves`].
+//! Carries out the steps of moves: see [`crate::protocol::moves`].
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use keyspace::chunk::CorruptChunks;
 
+use crate::limits::{DELETED_KEYS_MAX, GROUPS_MAX, LOOKED_KEYS_MAX};
 use crate::planted::{self, Bug};
+use crate::protocol::command::Refusal;
+use crate::protocol::moves::{Copied, HandedOver, Incoming, MoveStep, Moves, Ranges, Taken};
+use crate::protocol::watch::KeysMoved;
 use crate::store::map::Stored;
 use crate::store::state::State;
-use crate::types::command::Refusal;
-use crate::types::hash::{HashRange, Token};
 use crate::types::ids::{GroupId, Index};
 use crate::types::item::Item;
 use crate::types::key::Key;
-use crate::types::limits::{DELETED_KEYS_MAX, GROUPS_MAX, LOOKED_KEYS_MAX};
-use crate::types::moves::{Copied, HandedOver, Incoming, MoveStep, Moves, Ranges, Taken};
-use crate::types::ranges::{contains, difference, intersection, union};
-use crate::types::watch::KeysMoved;
+use crate::types::ring::hash::{HashRange, Token};
+use crate::types::ring::ranges::{contains, difference, intersection, union};
 
 /// Carries out one step, or refuses it and changes nothing.
 pub(super) fn step(state: &mut State, step: &MoveStep) -> Result<(), Refusal> {

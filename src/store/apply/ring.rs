@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
+use crate::protocol::command::Refusal;
 use crate::store::state::State;
-use crate::types::command::Refusal;
 use crate::types::ids::{ClusterId, GroupId};
-use crate::types::topology::{Claim, Topology};
+use crate::types::ring::topology::{Claim, Topology};
 
 /// Gives the group its identity and name. The same identity again changes nothing, and another one
 /// is refused.

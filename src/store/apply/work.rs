@@ -6,12 +6,12 @@ use keyspace::Effect;
 use keyspace::chunk::Chunk;
 use keyspace::effect::EffectOp;
 
+use crate::limits::EXPIRIES_MAX;
+use crate::protocol::command::{Action, Batch};
+use crate::protocol::cross_shard::TxnStep;
+use crate::protocol::moves::MoveStep;
 use crate::store::state::State;
-use crate::types::command::{Action, Batch};
-use crate::types::distributed::TxnStep;
 use crate::types::item::Item;
-use crate::types::limits::EXPIRIES_MAX;
-use crate::types::moves::MoveStep;
 
 /// More work than this moves to another thread, so that it delays neither readers nor heartbeats.
 pub(crate) const INLINE_WORK_MAX: usize = 16 * 1024;

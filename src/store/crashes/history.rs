@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex};
 use proptest::prelude::*;
 use tokio::sync::oneshot;
 
+use crate::protocol::log::Entry;
 use crate::store::apply::apply;
 use crate::store::disk::Disk;
 use crate::store::disk::media::{Media, Step};
@@ -17,7 +18,6 @@ use crate::store::testing::{self, commit, put};
 use crate::store::wal::{Wal, WalOptions};
 use crate::types::ids::{Index, LogId, NodeId, Term, Vote};
 use crate::types::key::Key;
-use crate::types::log::Entry;
 use crate::types::value::Value;
 
 pub(super) const NODE: NodeId = NodeId(0xa);

@@ -11,12 +11,12 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread;
 
+use crate::limits::META_CORRUPT_MAX;
+use crate::panics::contain;
 use crate::store::datadir;
 use crate::store::disk::{Disk as _, Real, at};
 use crate::store::small_file::{seal, unseal};
 use crate::types::ids::{GroupId, NodeId};
-use crate::types::limits::META_CORRUPT_MAX;
-use crate::types::panics::contain;
 
 /// The cache of a replica's metadata, in bytes.
 const META_CACHE_BYTES: u64 = 1024 * 1024;

@@ -1,7 +1,7 @@
 //! The data directory of a replica: its lock, and how corrupt data is set aside.
 //!
-//! At most one process has a directory open. Data that was quarantined is not served until all of it
-//! is set aside.
+//! At most one process has a directory open. Data that was quarantined is not served until all of
+//! it is set aside.
 
 pub(crate) mod check;
 pub(crate) mod held;
@@ -16,11 +16,11 @@ use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
+use crate::limits::{DATA_CORRUPT_MAX, META_CORRUPT_MAX};
 use crate::store::datadir::held::Held;
 use crate::store::disk::{self, Disk as _, Real, at};
 use crate::store::small_file;
 use crate::types::clock::TimestampMs;
-use crate::types::limits::{DATA_CORRUPT_MAX, META_CORRUPT_MAX};
 
 /// The longest reason for a quarantine that is read from disk, in bytes.
 const QUARANTINED_NOTE_BYTES_MAX: u64 = 4 * 1024;

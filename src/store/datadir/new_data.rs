@@ -8,6 +8,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use crate::limits::WAL_SEGMENT_BYTES_DEFAULT;
 use crate::store::blocking::blocking;
 use crate::store::datadir::DataDirError;
 use crate::store::datadir::meta::Meta;
@@ -16,7 +17,6 @@ use crate::store::snapshot::Snapshots;
 use crate::store::state::State;
 use crate::store::wal::{Wal, WalOptions};
 use crate::types::ids::{GroupId, NodeId, Vote};
-use crate::types::limits::WAL_SEGMENT_BYTES_DEFAULT;
 
 const UNFINISHED: &str = "new-data.tmp";
 const COMPLETE: &str = "new-data";

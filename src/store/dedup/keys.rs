@@ -11,17 +11,17 @@ use imbl::{OrdMap, OrdSet};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::Remembered;
-use crate::store::digest::{HashSum, hash_of};
-use crate::types::clock::TimestampMs;
-use crate::types::codec;
-use crate::types::command::{ClientWrite, Outcome};
-use crate::types::error::Decline;
-use crate::types::limits::{
+use crate::limits::{
     IDEMPOTENCY_KEPT, IDEMPOTENCY_KEPT_MIN, IDEMPOTENCY_KEYS_MAX, IDEMPOTENCY_KEYS_SPARED,
     MOVED_ITEMS_MAX, TXN_KEYS_MAX,
 };
-use crate::types::moves::{KeyedWrite, KeyedWriteId};
-use crate::types::write_id::IdempotencyKey;
+use crate::protocol::command::{ClientWrite, Outcome};
+use crate::protocol::moves::{KeyedWrite, KeyedWriteId};
+use crate::store::digest::{HashSum, hash_of};
+use crate::types::clock::TimestampMs;
+use crate::types::codec;
+use crate::types::error::Decline;
+use crate::types::kv::write_id::IdempotencyKey;
 
 /// The most outdated idempotency keys that one write removes. It is more than one, so that their
 /// number shrinks.

@@ -14,21 +14,21 @@ mod tests;
 use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
 
+use crate::limits::{
+    KEY_ANSWER_BYTES_MAX, REMEMBERED_OVERHEAD_BYTES, SESSION_ANSWER_BYTES_MAX,
+    TXN_ANSWERS_BYTES_MAX,
+};
 use crate::planted::{self, Bug};
+use crate::protocol::command::{ClientWrite, Outcome};
+use crate::protocol::moves::{KeyedWrite, KeyedWriteId};
+use crate::protocol::output::{Applied, Output};
 use crate::store::dedup::keys::Keys;
 pub(crate) use crate::store::dedup::keys::hash_of_write;
 use crate::store::dedup::sessions::Sessions;
 use crate::types::clock::TimestampMs;
-use crate::types::command::{ClientWrite, Outcome};
 use crate::types::error::Decline;
 use crate::types::ids::{Index, SessionId};
-use crate::types::limits::{
-    KEY_ANSWER_BYTES_MAX, REMEMBERED_OVERHEAD_BYTES, SESSION_ANSWER_BYTES_MAX,
-    TXN_ANSWERS_BYTES_MAX,
-};
-use crate::types::moves::{KeyedWrite, KeyedWriteId};
-use crate::types::output::{Applied, Output};
-use crate::types::write_id::{IdempotencyKey, SessionWriteId};
+use crate::types::kv::write_id::{IdempotencyKey, SessionWriteId};
 
 /// The results that a group remembers.
 #[derive(Clone, PartialEq, Debug, Default)]

@@ -12,14 +12,14 @@
 use imbl::OrdMap;
 
 use super::Remembered;
+use crate::limits::{SESSION_IDLE_MAX, SESSION_SLOTS_MAX, SESSIONS_MAX};
+use crate::protocol::command::Outcome;
+use crate::protocol::output::Applied;
 use crate::store::digest::{HashSum, hash_of};
 use crate::types::clock::TimestampMs;
-use crate::types::command::Outcome;
 use crate::types::error::Decline;
 use crate::types::ids::{Index, SessionId};
-use crate::types::limits::{SESSION_IDLE_MAX, SESSION_SLOTS_MAX, SESSIONS_MAX};
-use crate::types::output::Applied;
-use crate::types::write_id::SessionWriteId;
+use crate::types::kv::write_id::SessionWriteId;
 
 const MINUTE_MS: u64 = 60_000;
 

@@ -1,16 +1,16 @@
 //! The number of results that a group remembers is bounded.
 
 use super::*;
-use crate::types::error::Decline;
-use crate::types::hash::Token;
-use crate::types::key::Key;
-use crate::types::limits::{
+use crate::limits::{
     IDEMPOTENCY_KEPT, IDEMPOTENCY_KEPT_MIN, IDEMPOTENCY_KEYS_MAX, IDEMPOTENCY_KEYS_SPARED,
     MOVED_ITEMS_MAX, SESSION_IDLE_MAX, SESSION_SLOTS_MAX, SESSIONS_MAX,
 };
-use crate::types::output::Output;
+use crate::protocol::output::Output;
+use crate::types::error::Decline;
+use crate::types::key::Key;
+use crate::types::kv::write::{Condition, KeyWrite, KeyWritten, Lifetime, Write};
+use crate::types::ring::hash::Token;
 use crate::types::value::Value;
-use crate::types::write::{Condition, KeyWrite, KeyWritten, Lifetime, Write};
 
 fn applied(index: u64) -> Applied {
     let written =

@@ -9,18 +9,18 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use crate::protocol;
+use crate::limits::{SNAPSHOT_HEADER_BYTES_MAX, VERSION_MAX};
+use crate::protocol::command::BatchId;
+use crate::protocol::log::StoredMembership;
+use crate::protocol::moves::Moves;
+use crate::protocol::versions;
 use crate::store::floors::Floors;
 use crate::store::state::State;
 use crate::types::clock::TimestampMs;
 use crate::types::codec;
-use crate::types::command::BatchId;
 use crate::types::ids::{GroupId, LogId};
 use crate::types::item::Version;
-use crate::types::limits::{SNAPSHOT_HEADER_BYTES_MAX, VERSION_MAX};
-use crate::types::log::StoredMembership;
-use crate::types::moves::Moves;
-use crate::types::topology::Claim;
+use crate::types::ring::topology::Claim;
 
 const MAGIC: [u8; 8] = *b"SAGESNAP";
 const FORMAT_VERSION: u16 = 3;
@@ -66,7 +66,7 @@ impl Checksum {
     }
 
     pub(super) fn matches(self, stored: [u8; CHECKSUM_BYTES]) -> bool {
-        codec::is_intact(u32::from_le_bytes(stored), self.0)
+        crate::protocol::is_intact(u32::from_le_bytes(stored), self.0)
     }
 }
 
@@ -177,7 +177,7 @@ impl Header {
             return Err(ReadError::Unsupported(format!("it has format version {version}")));
         }
         let level = prefix[10];
-        protocol::check_level(level).map_err(ReadError::Unsupported)?;
+        versions::check_level(level).map_err(ReadError::Unsupported)?;
         // Its checksum is right. Later versions may add fields.
         let header: Self = codec::decode_first(header)
             .map_err(|error| ReadError::Unsupported(format!("its header is {error}")))?;

@@ -1,8 +1,8 @@
 //! The fuzz target for snapshot files.
 
+use crate::protocol::fuzz::{Decoded, Watch, allowed, round_trip};
 use crate::store::snapshot::{read, write};
 use crate::store::state::State;
-use crate::types::fuzz::{Decoded, Watch, allowed, round_trip};
 
 /// The memory that a byte of input may take: LZ4 can make 255 bytes of one, and a small record
 /// takes more in the map than in the file.
@@ -29,7 +29,7 @@ fn encode(state: &State) -> Vec<u8> {
 pub(crate) fn snapshot_seeds() -> Vec<Vec<u8>> {
     use proptest::strategy::{Strategy, ValueTree};
 
-    use crate::types::moves::Moves;
+    use crate::protocol::moves::Moves;
 
     let mut runner = proptest::test_runner::TestRunner::deterministic();
     let mut states: Vec<State> = (0..4)

@@ -27,13 +27,13 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard};
 
 use crate::metrics::{Histogram, durations};
+use crate::protocol::log::StoredMembership;
 use crate::store::disk::{self, Disk, FileStream, Open, OpenFile};
 use crate::store::snapshot::format::ReadError;
 use crate::store::snapshot::temp_file::TempFile;
 use crate::store::state::State;
 use crate::types::host;
 use crate::types::ids::{Index, LogId, Term};
-use crate::types::log::StoredMembership;
 
 pub use crate::store::snapshot::format::Header;
 pub use crate::store::snapshot::inspect::{Inspected, inspect, show};

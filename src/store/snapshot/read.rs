@@ -7,6 +7,7 @@ use std::io::Read;
 use keyspace::chunk::Chunk;
 use serde::de::DeserializeOwned;
 
+use crate::limits::{SNAPSHOT_BLOCK_BYTES_MAX, VERSION_MAX};
 use crate::store::dedup::Remembered;
 use crate::store::open_txns::OpenTxn;
 use crate::store::snapshot::codec::unpack;
@@ -17,7 +18,6 @@ use crate::store::state::State;
 use crate::types::codec::DecodeError;
 use crate::types::item::ItemHeader;
 use crate::types::key::Key;
-use crate::types::limits::{SNAPSHOT_BLOCK_BYTES_MAX, VERSION_MAX};
 
 /// Reads the header of a file of `len` bytes. The rest of the file remains unchecked.
 pub(super) fn read_header(file: impl Read, len: u64) -> Result<Header, ReadError> {

@@ -5,11 +5,11 @@ use std::io::{self, Write};
 use keyspace::chunk::Chunks;
 use serde::Serialize;
 
+use crate::limits::{SNAPSHOT_BLOCK_BYTES, SNAPSHOT_BLOCK_BYTES_MAX};
 use crate::store::snapshot::codec::pack;
 use crate::store::snapshot::format::{BLOCK_HEAD_BYTES, Checksum, Header};
 use crate::store::state::State;
 use crate::types::codec;
-use crate::types::limits::{SNAPSHOT_BLOCK_BYTES, SNAPSHOT_BLOCK_BYTES_MAX};
 
 /// Writes all of `state` to `out`. The caller syncs.
 pub(super) fn write_state(state: &State, out: impl Write) -> io::Result<()> {

@@ -2,13 +2,13 @@
 
 use std::path::Path;
 
+use crate::protocol::fuzz::{Decoded, Watch, allowed, round_trip};
+use crate::protocol::log::Entry;
 use crate::store::wal::recovery::Recovery;
 use crate::store::wal::segments::format::{
     BatchBuilder, HEADER_BYTES, Record, SEGMENT_START, SegmentHeader,
 };
-use crate::types::fuzz::{Decoded, Watch, allowed, round_trip};
 use crate::types::ids::{LogId, NodeId, Vote};
-use crate::types::log::Entry;
 
 #[derive(PartialEq, Debug, Default)]
 struct Content {

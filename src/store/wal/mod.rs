@@ -39,14 +39,14 @@ use std::time::Duration;
 
 use tokio::sync::oneshot;
 
+use crate::limits::WAL_RECORD_BYTES_MAX;
 use crate::metrics::Measured;
 use crate::planted::{self, Bug};
+use crate::protocol::log::Entry;
 use crate::store::disk::Disk;
 use crate::store::wal::shared_state::{IndexChange, LogState, Request, Shared};
 use crate::store::wal::view::index_after;
 use crate::types::ids::{Index, LogId, NodeId, Vote};
-use crate::types::limits::WAL_RECORD_BYTES_MAX;
-use crate::types::log::Entry;
 
 pub use crate::store::wal::dump::{Piece, Pieces};
 pub use crate::store::wal::open::ReadLog;
@@ -67,7 +67,7 @@ pub struct WalOptions {
     /// The node that writes the log. A log of another node is refused.
     pub node: NodeId,
     /// The size of a segment, in bytes; usually
-    /// [`crate::types::limits::WAL_SEGMENT_BYTES_DEFAULT`].
+    /// [`crate::limits::WAL_SEGMENT_BYTES_DEFAULT`].
     pub segment_bytes: u64,
 }
 
@@ -99,8 +99,8 @@ impl fmt::Debug for Wal {
 }
 
 impl Wal {
-    /// Opens and recovers a log: reads all of it, cuts a torn end, and refuses corruption. Blocks. The
-    /// caller must hold the lock on the data directory.
+    /// Opens and recovers a log: reads all of it, cuts a torn end, and refuses corruption. Blocks.
+    /// The caller must hold the lock on the data directory.
     ///
     /// # Panics
     /// If the segment size is out of its bounds.

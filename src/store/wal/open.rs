@@ -10,6 +10,8 @@ use std::sync::Arc;
 
 use tracing::{info, warn};
 
+use crate::limits::WAL_SEGMENT_BYTES_MAX;
+use crate::protocol::log::StoredMembership;
 use crate::store::disk::{self, Disk, FileStream, Open};
 use crate::store::wal::batch_index::BatchPosition;
 use crate::store::wal::dump::{Piece, Pieces};
@@ -22,8 +24,6 @@ use crate::store::wal::view::LogView;
 use crate::store::wal::writer::Writer;
 use crate::store::wal::{Wal, WalOptions};
 use crate::types::ids::{GroupId, Index, NodeId, Vote};
-use crate::types::limits::WAL_SEGMENT_BYTES_MAX;
-use crate::types::log::StoredMembership;
 
 /// The bytes of written entries that stay in memory for replication. Followers that lag further
 /// behind are served from disk.

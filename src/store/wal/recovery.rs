@@ -12,6 +12,9 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use crate::limits::COUNTER_MAX;
+use crate::protocol::command::{Action, Command};
+use crate::protocol::log::{Entry, Payload, StoredMembership};
 use crate::store::wal::batch_index::{BatchIndex, BatchPosition};
 use crate::store::wal::segments;
 use crate::store::wal::segments::format::{
@@ -19,10 +22,7 @@ use crate::store::wal::segments::format::{
     find_batches,
 };
 use crate::store::wal::view::{LogView, index_after};
-use crate::types::command::{Action, Command};
 use crate::types::ids::{GroupId, LogId, NodeId};
-use crate::types::limits::COUNTER_MAX;
-use crate::types::log::{Entry, Payload, StoredMembership};
 
 /// Why a log can't be opened.
 #[derive(Debug, thiserror::Error)]

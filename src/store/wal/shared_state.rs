@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::{Notify, Semaphore, watch};
 
+use crate::limits::WAL_QUEUE_BYTES_MAX;
 use crate::planted::{self, Bug};
 use crate::store::wal::Done;
 use crate::store::wal::batch_index::{BatchIndex, BatchPosition};
@@ -22,7 +23,6 @@ use crate::store::wal::sync_latency::SyncLatency;
 use crate::store::wal::view::LogView;
 use crate::types::host;
 use crate::types::ids::{Index, LogId};
-use crate::types::limits::WAL_QUEUE_BYTES_MAX;
 
 /// The most requests that wait to be written.
 const WAL_QUEUE_REQUESTS_MAX: usize = 4096;

@@ -7,8 +7,8 @@
 use std::collections::VecDeque;
 use std::ops::Range;
 
+use crate::protocol::log::Entry;
 use crate::types::ids::{Index, LogId, Vote};
-use crate::types::log::Entry;
 
 /// An entry in memory.
 #[derive(Debug)]

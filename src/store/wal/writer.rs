@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::sync::mpsc::Receiver;
 use std::thread;
 
+use crate::limits::WAL_BATCH_BYTES;
 use crate::planted::{self, Bug};
 use crate::store::blocking::start;
 use crate::store::disk;
@@ -24,7 +25,6 @@ use crate::store::wal::shared_state::{IndexChange, Request, Shared, StoredSegmen
 use crate::store::wal::sync_latency::SyncLatency;
 use crate::store::wal::{Done, WalOptions};
 use crate::types::host;
-use crate::types::limits::WAL_BATCH_BYTES;
 
 /// Writes batches.
 pub(super) struct Writer {

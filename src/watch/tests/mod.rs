@@ -9,13 +9,13 @@ use proptest::prelude::*;
 use tokio::time::{Instant, sleep};
 
 use super::*;
-use crate::types::hash::{HashRange, Token};
+use crate::limits::{WATCH_LINGER, WATCH_TAIL_BYTES_MAX};
+use crate::protocol::moves::Ranges;
+use crate::protocol::watch::{Change, Event, Filter, HistoryEvent, KeysMoved};
 use crate::types::ids::Index;
 use crate::types::key::Key;
-use crate::types::limits::{WATCH_LINGER, WATCH_TAIL_BYTES_MAX};
-use crate::types::moves::Ranges;
+use crate::types::ring::hash::{HashRange, Token};
 use crate::types::value::Value;
-use crate::types::watch::{Change, Event, Filter, HistoryEvent, KeysMoved};
 use crate::watch::tail::matches;
 
 /// The versions of group 1 start here, so that a version identifies its change.

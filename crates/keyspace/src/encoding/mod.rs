@@ -2,6 +2,7 @@
 
 pub mod bounded;
 pub mod escaped;
+pub mod hyperloglog;
 pub mod json;
 pub mod number;
 pub(crate) mod varint;

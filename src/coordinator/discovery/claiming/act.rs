@@ -14,13 +14,13 @@ use crate::coordinator::group_view::GroupView;
 use crate::coordinator::peers::Peers;
 use crate::coordinator::reports::Reports;
 use crate::coordinator::ring_snapshot::RingSnapshot;
+use crate::limits::REQUEST_TIMEOUT_DEFAULT;
 use crate::logs::Waiting;
 use crate::retry::RequestKind;
 use crate::types::deadline::Deadline;
 use crate::types::host;
 use crate::types::ids::ClusterId;
-use crate::types::limits::REQUEST_TIMEOUT_DEFAULT;
-use crate::types::topology::Topology;
+use crate::types::ring::topology::Topology;
 
 /// The pause before a coordinator claims a group again that has refused its claim.
 const CLAIM_RETRY_PAUSE: Duration = Duration::from_secs(5);

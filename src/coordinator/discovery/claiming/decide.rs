@@ -5,11 +5,11 @@ use std::collections::BTreeMap;
 use crate::coordinator::discovery::claiming::view::ClaimView;
 use crate::coordinator::reports::Reports;
 use crate::coordinator::topology;
-use crate::types::command::{Action, Outcome, Refusal};
+use crate::limits::VNODES_DEFAULT;
+use crate::protocol::command::{Action, Outcome, Refusal};
+use crate::protocol::peer::Identity;
 use crate::types::ids::ClusterId;
-use crate::types::limits::VNODES_DEFAULT;
-use crate::types::peer::Identity;
-use crate::types::topology::{Group, Topology};
+use crate::types::ring::topology::{Group, Topology};
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum ClaimStep {

@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::coordinator::reports::{Reports, combine};
+use crate::protocol::peer::Identity;
 use crate::types::ids::ClusterId;
-use crate::types::peer::Identity;
-use crate::types::topology::Topology;
+use crate::types::ring::topology::Topology;
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ClaimView {

@@ -17,12 +17,12 @@ use crate::coordinator::group_view::GroupView;
 use crate::coordinator::peers::Peers;
 use crate::coordinator::reports::Reports;
 use crate::coordinator::ring_snapshot::RingSnapshot;
+use crate::limits::ASK_TIMEOUT;
+use crate::protocol::command::Action;
+use crate::protocol::moves::{Incoming, Ranges};
 use crate::retry::RequestKind;
-use crate::types::command::Action;
 use crate::types::deadline::Deadline;
 use crate::types::ids::GroupId;
-use crate::types::limits::ASK_TIMEOUT;
-use crate::types::moves::{Incoming, Ranges};
 
 /// The steps that this coordinator is taking, and the progress of all copies.
 pub(crate) struct Rebalancing<P> {

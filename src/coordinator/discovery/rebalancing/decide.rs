@@ -6,13 +6,13 @@ use std::time::Duration;
 use crate::coordinator::reports::{Reports, ranges_with_keys};
 use crate::coordinator::ring::{Ring, width};
 use crate::coordinator::topology::next_topology;
-use crate::types::command::Action;
-use crate::types::hash::HashRange;
+use crate::protocol::command::Action;
+use crate::protocol::moves::{HandedOver, Incoming, MoveStep, Ranges};
+use crate::protocol::peer::Identity;
 use crate::types::ids::GroupId;
-use crate::types::moves::{HandedOver, Incoming, MoveStep, Ranges};
-use crate::types::peer::Identity;
-use crate::types::ranges::{difference, intersection, union};
-use crate::types::topology::{Claim, Group, Topology};
+use crate::types::ring::hash::HashRange;
+use crate::types::ring::ranges::{difference, intersection, union};
+use crate::types::ring::topology::{Claim, Group, Topology};
 
 /// After this time without progress, a copy of another coordinator counts as abandoned.
 const COPY_STALLED_AFTER: Duration = Duration::from_secs(3);
@@ -184,10 +184,10 @@ fn ring_without_empty_groups(view: &GrowthView<'_>) -> Option<RebalanceStep> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::hash::Token;
+    use crate::protocol::moves::{Moves, Taken};
     use crate::types::ids::ClusterId;
     use crate::types::key::Key;
-    use crate::types::moves::{Moves, Taken};
+    use crate::types::ring::hash::Token;
 
     const NAMES: [&str; 4] = ["east", "north", "south", "west"];
     const EAST: GroupId = GroupId(0);

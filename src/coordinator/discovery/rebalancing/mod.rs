@@ -1,7 +1,8 @@
 //! Brings each group of the ring what it should own.
 //!
 //! The topology says which ranges a group *should* own, and each group reports which ranges it
-//! owns. Where the two differ, ranges move together with their keys (see [`crate::types::moves`]).
+//! owns. Where the two differ, ranges move together with their keys (see
+//! [`crate::protocol::moves`]).
 //!
 //! # Example
 //!

@@ -10,15 +10,15 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::coordinator::dispatch::Dispatcher;
 use crate::coordinator::group_view::GroupView;
 use crate::coordinator::peers::Peers;
+use crate::limits::{CONNECT_TIMEOUT, STALL_TIMEOUT};
+use crate::protocol::command::{Action, Outcome};
+use crate::protocol::moves::{Copied, CopyReply, CopyRequest, MoveStep, Ranges};
+use crate::protocol::peer::Lane;
 use crate::retry::RequestKind;
 use crate::rpc::{FrameReceiver, FrameSender, from_frame, to_frame};
-use crate::types::command::{Action, Outcome};
 use crate::types::deadline::Deadline;
 use crate::types::error::Error;
 use crate::types::ids::Index;
-use crate::types::limits::{CONNECT_TIMEOUT, STALL_TIMEOUT};
-use crate::types::moves::{Copied, CopyReply, CopyRequest, MoveStep, Ranges};
-use crate::types::peer::Lane;
 
 /// How long a target may take to accept a part. After that, the move is abandoned.
 const STEP_TIMEOUT: Duration = Duration::from_secs(30);

@@ -16,12 +16,12 @@ use keyspace::Effect;
 use keyspace::redis::reply::Reply;
 
 use crate::coordinator::requests::redis::gather::{Gathered, Try};
-use crate::types::distributed::is_cacheable;
+use crate::limits::INLINE_TIME_MAX;
+use crate::protocol::cross_shard::is_cacheable;
+use crate::protocol::redis::{Client, Invocation};
 use crate::types::host;
 use crate::types::item::Item;
 use crate::types::key::Key;
-use crate::types::limits::INLINE_TIME_MAX;
-use crate::types::redis::{Client, Invocation};
 
 pub(super) struct Cache {
     copies: Gathered,

@@ -14,12 +14,12 @@ use keyspace::redis::reply::Reply;
 use keyspace::{Base, Context, Effect, Keyspace, Permission, WriteSet};
 
 use crate::executor::read::check_rights;
+use crate::limits::VALUE_BYTES_MAX;
+use crate::protocol::redis::{Client, Invocation};
 use crate::types::clock::TimestampMs;
 use crate::types::item::{Item, Version};
 use crate::types::key::Key;
-use crate::types::limits::VALUE_BYTES_MAX;
-use crate::types::redis::{Client, Invocation};
-use crate::types::scan::Span;
+use crate::types::kv::scan::Span;
 
 /// The most keys that one command can fetch.
 const KEYS_MAX: usize = 256 * 1024;

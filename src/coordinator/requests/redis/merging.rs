@@ -18,12 +18,12 @@ use crate::coordinator::peers::Peers;
 use crate::coordinator::requests::redis::failure;
 use crate::coordinator::requests::redis::program::Program;
 use crate::coordinator::requests::transaction::{Attempts, Stop};
+use crate::limits::{EXECUTION_TIME_MAX, WRITE_BYTES_MAX};
+use crate::protocol::output::Output;
+use crate::protocol::redis::{Client, Unit};
 use crate::types::deadline::Deadline;
 use crate::types::error::Error;
 use crate::types::key::Key;
-use crate::types::limits::{EXECUTION_TIME_MAX, WRITE_BYTES_MAX};
-use crate::types::output::Output;
-use crate::types::redis::{Client, Unit};
 
 /// A transaction takes no further units once it has this many.
 pub(super) const UNITS_MAX: usize = 64;

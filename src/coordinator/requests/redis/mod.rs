@@ -39,15 +39,15 @@ use crate::coordinator::requests::redis::multiplexing::{Multiplexer, alone};
 use crate::coordinator::requests::redis::split::{Merge, Split};
 use crate::coordinator::requests::transaction::not_applied;
 use crate::coordinator::ring_snapshot::RingSnapshot;
+use crate::limits::{PIPELINE_UNITS_MAX, WRITE_BYTES_MAX};
+use crate::protocol::output::Output;
+use crate::protocol::redis::{Client, Exec, Invocation, Pipeline, Unit};
 use crate::types::deadline::Deadline;
 use crate::types::error::Error;
-use crate::types::hash::Token;
 use crate::types::host;
 use crate::types::ids::GroupId;
 use crate::types::key::Key;
-use crate::types::limits::{PIPELINE_UNITS_MAX, WRITE_BYTES_MAX};
-use crate::types::output::Output;
-use crate::types::redis::{Client, Exec, Invocation, Pipeline, Unit};
+use crate::types::ring::hash::Token;
 use crate::users::Right;
 
 /// A request takes no further unit with which it would have more bytes.

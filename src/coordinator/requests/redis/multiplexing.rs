@@ -13,15 +13,15 @@ use tokio::sync::oneshot;
 
 use crate::coordinator::dispatch::Dispatcher;
 use crate::coordinator::peers::Peers;
+use crate::limits::REQUEST_TIMEOUT_DEFAULT;
+use crate::protocol::command::ClientWrite;
+use crate::protocol::kv::{KvReply, KvRequest};
+use crate::protocol::output::Output;
+use crate::protocol::redis::{Pipeline, Unit};
 use crate::rpc::gather;
-use crate::types::command::ClientWrite;
 use crate::types::deadline::Deadline;
 use crate::types::error::Error;
 use crate::types::ids::GroupId;
-use crate::types::kv::{KvReply, KvRequest};
-use crate::types::limits::REQUEST_TIMEOUT_DEFAULT;
-use crate::types::output::Output;
-use crate::types::redis::{Pipeline, Unit};
 
 /// The most units of a shared request, and their most bytes.
 const UNITS_MAX: usize = 256;

@@ -17,16 +17,16 @@ use crate::coordinator::requests::redis::cache::Cache;
 use crate::coordinator::requests::redis::gather::{self, Gathered, Try, has_hidden_keys};
 use crate::coordinator::requests::redis::split::{self, Merge, Split};
 use crate::coordinator::requests::transaction::{GroupStep, Stop, Transaction};
+use crate::limits::{EXECUTION_TIME_MAX, INLINE_TIME_MAX, REPLY_BYTES_MAX};
 use crate::planted::{self, Bug};
+use crate::protocol::cross_shard::{CACHED_KEYS_MAX, RedisWork, Work, WorkResult};
+use crate::protocol::redis::{Client, Invocation, Unit};
 use crate::scripts::{self, Event, Remote};
 use crate::store::blocking::blocking;
-use crate::types::distributed::{CACHED_KEYS_MAX, RedisWork, Work, WorkResult};
 use crate::types::host;
 use crate::types::ids::GroupId;
 use crate::types::key::Key;
-use crate::types::limits::{EXECUTION_TIME_MAX, INLINE_TIME_MAX, REPLY_BYTES_MAX};
-use crate::types::redis::{Client, Invocation, Unit};
-use crate::types::scan::Span;
+use crate::types::kv::scan::Span;
 
 /// Effects on the cache are sent to their groups once they have this many bytes.
 const DEFERRED_BYTES_MAX: usize = 256 * 1024;

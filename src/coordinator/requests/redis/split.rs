@@ -6,7 +6,7 @@ use keyspace::command::Access;
 use keyspace::redis::reply::Reply;
 
 use crate::coordinator::requests::redis::gather;
-use crate::types::redis::{Invocation, UNAVAILABLE};
+use crate::protocol::redis::{Invocation, UNAVAILABLE};
 
 /// The commands that stand for one.
 pub(super) struct Split {

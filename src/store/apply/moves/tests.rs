@@ -10,14 +10,14 @@ use std::collections::{BTreeSet, HashSet};
 use keyspace::effect::EffectOp;
 
 use super::*;
+use crate::limits::EXPIRIES_MAX;
+use crate::protocol::command::{Action, Outcome};
 use crate::store::copying::Copying;
 use crate::store::testing::{apply_action, commit, next_effect};
 use crate::types::codec;
-use crate::types::command::{Action, Outcome};
 use crate::types::ids::{ClusterId, LogId, NodeId};
 use crate::types::item::{Expiry, Version};
-use crate::types::limits::EXPIRIES_MAX;
-use crate::types::topology::{Claim, Group, Topology};
+use crate::types::ring::topology::{Claim, Group, Topology};
 use crate::types::value::Value;
 
 fn everything() -> Ranges {
@@ -304,7 +304,7 @@ fn explore(depth: usize, writes: u32, turns: u32) -> usize {
 #[test]
 fn the_example_in_the_documentation_is_true() {
     let (mut world, mut steps) = (World::new(2, 0), 0);
-    for line in include_str!("../../../types/moves.rs").lines() {
+    for line in include_str!("../../../protocol/moves.rs").lines() {
         let words: Vec<&str> = line.split_whitespace().collect();
         let ["//!", name, index, step, ..] = words[..] else { continue };
         let at = ["north", "south", "east"].iter().position(|group| *group == name);

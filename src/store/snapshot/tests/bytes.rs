@@ -5,7 +5,7 @@ use keyspace::collections::{List, ListMutation, Mutation};
 
 use super::write::Sections;
 use super::*;
-use crate::types::limits::{COUNTER_MAX, SNAPSHOT_BLOCK_BYTES, VERSION_MAX};
+use crate::limits::{COUNTER_MAX, SNAPSHOT_BLOCK_BYTES, VERSION_MAX};
 
 proptest! {
     #[test]

@@ -10,11 +10,11 @@ use proptest::prelude::*;
 use self::states::small;
 pub(super) use self::states::states;
 use super::*;
+use crate::protocol::log::{Entry, Payload};
 use crate::store::apply::apply;
 use crate::types::ids::NodeId;
 use crate::types::item::{Expiry, Item};
 use crate::types::key::Key;
-use crate::types::log::{Entry, Payload};
 use crate::types::value::Value;
 
 fn log_id(term: Term, index: Index) -> LogId {

@@ -8,21 +8,21 @@ use keyspace::redis::reply::Reply;
 use proptest::collection::vec;
 use proptest::prelude::*;
 
+use crate::protocol::command::{Action, BatchId, Commit};
+use crate::protocol::cross_shard::{Decided, Prepared, TxnId};
+use crate::protocol::log::{Entry, Membership, Payload};
+use crate::protocol::moves::KeyedWriteId;
+use crate::protocol::output::{Applied, Output};
 use crate::store::apply::apply;
 use crate::store::state::State;
 use crate::store::testing::{apply_action, claim, commit, next_effect, write};
-use crate::types::command::{Action, BatchId, Commit};
-use crate::types::distributed::{Decided, Prepared, TxnId};
 use crate::types::error::Decline;
-use crate::types::hash::Token;
 use crate::types::ids::{ClusterId, GroupId, LogId, NodeId, SessionId};
 use crate::types::item::Expiry;
 use crate::types::key::Key;
-use crate::types::log::{Entry, Membership, Payload};
-use crate::types::moves::KeyedWriteId;
-use crate::types::output::{Applied, Output};
+use crate::types::kv::write_id::{IdempotencyKey, SessionWriteId};
+use crate::types::ring::hash::Token;
 use crate::types::value::{Value, ValueKind};
-use crate::types::write_id::{IdempotencyKey, SessionWriteId};
 
 /// A small state with something in every field.
 pub(super) fn small() -> State {

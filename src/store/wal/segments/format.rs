@@ -9,10 +9,10 @@ use std::collections::BTreeMap;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use crate::limits::{COUNTER_MAX, WAL_BATCH_BYTES, WAL_RECORD_BYTES_MAX};
+use crate::protocol::log::Entry;
 use crate::types::codec;
 use crate::types::ids::{Index, LogId, NodeId, Vote};
-use crate::types::limits::{COUNTER_MAX, WAL_BATCH_BYTES, WAL_RECORD_BYTES_MAX};
-use crate::types::log::Entry;
 
 /// The version of this format.
 pub(crate) const FORMAT_VERSION: u32 = 1;
@@ -72,7 +72,7 @@ impl SegmentHeader {
         let header = bytes.get(..HEADER_BYTES).ok_or(HeaderError::Corrupt)?;
         let crc = crc32c::crc32c(&header[..HEADER_BYTES - 4]);
         let is_intact =
-            u32_at(header, HEADER_BYTES - 4).is_some_and(|it| codec::is_intact(it, crc));
+            u32_at(header, HEADER_BYTES - 4).is_some_and(|it| crate::protocol::is_intact(it, crc));
         if !is_intact || header[..8] != MAGIC {
             return Err(HeaderError::Corrupt);
         }
@@ -283,7 +283,7 @@ pub(crate) fn find_batches(bytes: &[u8], start: usize, identity: u64) -> Vec<usi
 pub(crate) fn batch_at(bytes: &[u8], offset: usize, identity: u64) -> Option<BatchRef<'_>> {
     let rest = bytes.get(offset..)?;
     let batch = rest.get(..claimed_len(rest, identity)?)?;
-    if !codec::is_intact(u32_at(batch, 0)?, crc32c::crc32c(&batch[4..])) {
+    if !crate::protocol::is_intact(u32_at(batch, 0)?, crc32c::crc32c(&batch[4..])) {
         return None;
     }
     let len = as_usize(u32_at(batch, 4)?);

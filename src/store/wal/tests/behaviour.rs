@@ -3,7 +3,7 @@
 use tokio::task::JoinSet;
 
 use super::*;
-use crate::types::limits::WAL_QUEUE_BYTES_MAX;
+use crate::limits::WAL_QUEUE_BYTES_MAX;
 
 #[tokio::test]
 async fn everything_is_there_after_a_restart() {

@@ -14,12 +14,12 @@ use tokio::sync::oneshot;
 use super::segments::format::{SEGMENT_START, SegmentHeader, batch_at};
 use super::segments::{self, sync_marker};
 use super::{ReadLog, Wal, WalError};
+use crate::limits::COUNTER_MAX;
+use crate::protocol::log::Entry;
 use crate::store::disk::Real;
 use crate::store::testing::{self, commit, put};
 use crate::types::ids::{Index, LogId, NodeId, Term, Vote};
 use crate::types::key::Key;
-use crate::types::limits::COUNTER_MAX;
-use crate::types::log::Entry;
 use crate::types::value::Value;
 
 /// Small, so that tests fill many segments.

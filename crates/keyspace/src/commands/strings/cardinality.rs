@@ -1,11 +1,11 @@
-//! The commands of [`HyperLogLog` sketches](crate::hyperloglog).
+//! The commands of [`HyperLogLog` sketches](crate::encoding::hyperloglog).
 
 use std::iter;
 
 use crate::Keyspace;
 use crate::command::{Command, Keys};
+use crate::encoding::hyperloglog::{Invalid, Sketch};
 use crate::event::KeyEvent;
-use crate::hyperloglog::{Invalid, Sketch};
 use crate::item::Expiry;
 use crate::key::Key;
 use crate::redis::args::Args;

@@ -3,10 +3,10 @@
 use crate::coordinator::discovery::claiming::decide::{ClaimStep, Proposal, next_claim_step};
 use crate::coordinator::discovery::claiming::view::ClaimView;
 use crate::coordinator::topology;
-use crate::types::command::Action;
+use crate::protocol::command::Action;
+use crate::protocol::peer::Identity;
 use crate::types::ids::{ClusterId, GroupId, NodeId};
-use crate::types::peer::Identity;
-use crate::types::topology::{Epoch, Group, Member, Topology};
+use crate::types::ring::topology::{Epoch, Group, Member, Topology};
 
 fn member(group: u64, replica: u64) -> Member {
     Member { node: NodeId(10 * group + replica), url: format!("http://g{group}r{replica}") }

@@ -14,12 +14,12 @@ use crate::coordinator::discovery::claiming::decide::{
     ClaimStep, ClaimVerdict, Proposal, judge_claim, next_claim_step,
 };
 use crate::coordinator::discovery::claiming::view::{ClaimView, Refused};
+use crate::protocol::command::{Action, Outcome};
+use crate::protocol::peer::Identity;
 use crate::store::state::State;
 use crate::store::testing::{apply_action, write};
-use crate::types::command::{Action, Outcome};
 use crate::types::ids::{ClusterId, GroupId, NodeId};
-use crate::types::peer::Identity;
-use crate::types::topology::{Claim, Group, Member, Topology};
+use crate::types::ring::topology::{Claim, Group, Member, Topology};
 
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Default)]
 struct GroupState {

@@ -1,0 +1,77 @@
+//! Backups: streams one from a server, and sends lines of one.
+
+use bytes::Bytes;
+use reqwest::Method;
+use tokio::time::timeout;
+
+use crate::response::Response;
+use crate::{Client, ClientError, Request, ms};
+use sagedb_types::http::{PATH_BACKUP, PATH_RESTORE, RestoredBody};
+use sagedb_types::kv::write::Merge;
+use sagedb_types::limits::STALL_TIMEOUT;
+use sagedb_types::value::Value;
+
+/// A backup on its way from a server.
+#[derive(Debug)]
+pub struct Backup {
+    url: String,
+    response: reqwest::Response,
+}
+
+impl Client {
+    /// Starts a backup of all keys with this prefix.
+    pub async fn backup(&self, prefix: &str) -> Result<Backup, ClientError> {
+        let mut failure = ClientError::config("no URL was given");
+        for server in self.servers_in_turn() {
+            let (url, limit) = (server.name.clone(), self.timeout);
+            let request = self.request(Method::GET, format!("{}{PATH_BACKUP}", server.url));
+            let request = request.query(&[("prefix", prefix), ("timeout", &ms(limit))]);
+            let sent = timeout(limit, request.send()).await;
+            let response = match sent {
+                Ok(Ok(response)) if response.status() == 200 => {
+                    return Ok(Backup { url, response });
+                }
+                Ok(Ok(response)) => Response::read(response, &url, false, limit).await,
+                Ok(Err(error)) => Err(ClientError::lost(error, &url, false, limit)),
+                Err(_late) => Err(ClientError::late(&url, limit)),
+            };
+            failure = match response.and_then(Response::accepted) {
+                Ok(response) => response.invalid("not a backup"),
+                Err(error) => error,
+            };
+            if !failure.may_try_another() {
+                break;
+            }
+        }
+        Err(failure)
+    }
+
+    /// Writes up to 1000 lines of a backup. It is safe to send them again.
+    pub async fn restore(&self, lines: Bytes, merge: Merge) -> Result<RestoredBody, ClientError> {
+        let merge = match merge {
+            Merge::Cluster => "cluster",
+            Merge::File => "file",
+            Merge::Newest => "newest",
+        };
+        let request = Request {
+            method: Method::POST,
+            body: Some(Value::bytes(lines)),
+            ..Request::get(PATH_RESTORE, [("merge", merge)])
+        };
+        self.send(request).await?.body()
+    }
+}
+
+impl Backup {
+    /// The next bytes; `None` at the end.
+    ///
+    /// # Errors
+    /// The backup is incomplete, because a server has failed.
+    pub async fn next(&mut self) -> Result<Option<Bytes>, ClientError> {
+        // The server gives up on a silent group after the same time.
+        let limit = STALL_TIMEOUT * 2;
+        let chunk = timeout(limit, self.response.chunk()).await;
+        let chunk = chunk.map_err(|_late| ClientError::late(&self.url, limit))?;
+        chunk.map_err(|error| ClientError::lost(error, &self.url, false, limit))
+    }
+}

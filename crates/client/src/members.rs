@@ -1,0 +1,57 @@
+//! Lists and changes the members of groups, and the groups of the ring.
+
+use reqwest::Method;
+
+use crate::{Client, ClientError, Request};
+use sagedb_types::http::members::{ChangeBody, MemberBody, MemberChange, MembersBody};
+use sagedb_types::http::ring::{RingBody, RingChange};
+use sagedb_types::http::{PATH_MEMBERS, PATH_RING};
+
+impl Client {
+    /// The members of all groups; those of one group if the server is a replica.
+    pub async fn members(&self) -> Result<Vec<MemberBody>, ClientError> {
+        let body = self.send(Request::get(PATH_MEMBERS, [])).await?.body::<MembersBody>();
+        body.map(|body| body.members)
+    }
+
+    /// Does the next step of a change. Repeat it until [`ChangeBody::done`]. The URL of a node
+    /// means its replica in each group, unless `group` names one.
+    pub async fn change_members(
+        &self,
+        change: &MemberChange,
+        group: Option<&str>,
+    ) -> Result<ChangeBody, ClientError> {
+        let mut request = Request::get(PATH_MEMBERS, []);
+        request.method = Method::POST;
+        let mut set = |name, value: Option<&String>| {
+            request.query.extend(value.map(|value| (name, value.clone())));
+        };
+        match change {
+            MemberChange::Voters { add, remove, force } => {
+                set("add", add.as_ref());
+                set("remove", remove.as_ref());
+                set("force", force.then(|| "true".to_owned()).as_ref());
+            }
+            MemberChange::Lead(leader) => set("lead", Some(leader)),
+            MemberChange::Finalize => set("finalize", Some(&"true".to_owned())),
+        }
+        set("group", group.map(str::to_owned).as_ref());
+        self.send(request).await?.body()
+    }
+
+    /// The groups of the ring, and keys that move between them.
+    pub async fn ring(&self) -> Result<RingBody, ClientError> {
+        self.send(Request::get(PATH_RING, [])).await?.body()
+    }
+
+    /// Changes the groups that the ring should have. The ring does the rest by itself:
+    /// [`Self::ring`] shows how far it is.
+    pub async fn change_ring(&self, change: &RingChange) -> Result<RingBody, ClientError> {
+        let query = match change {
+            RingChange::Add(urls) => ("add", urls.join(",")),
+            RingChange::Remove(name) => ("remove", name.clone()),
+        };
+        let request = Request::get(PATH_RING, [(query.0, &query.1)]);
+        self.send(Request { method: Method::POST, ..request }).await?.body()
+    }
+}

@@ -1,0 +1,88 @@
+//! Reads one key.
+
+use keyspace::collections::{Collection, Kind};
+
+use crate::response::Response;
+use crate::{Client, ClientError, ReadOptions, Request};
+use sagedb_types::code::Code;
+use sagedb_types::error::WriteOutcome;
+use sagedb_types::http::{HEADER_PAGE, HEADER_TYPE, PATH_KV};
+use sagedb_types::item::Item;
+use sagedb_types::kv::consistency::Consistency;
+use sagedb_types::limits::MIN_INDEXES_MAX;
+use sagedb_types::value::{Value, ValueKind};
+
+impl Client {
+    /// Reads a key. Sees every write that was acknowledged before.
+    pub async fn get(&self, key: &str) -> Result<Option<Item>, ClientError> {
+        self.get_with(key, &ReadOptions::default()).await
+    }
+
+    /// Reads a key, with options. A large collection is read page by page; if it changes meanwhile,
+    /// the error has the code `version_mismatch`.
+    pub async fn get_with(
+        &self,
+        key: &str,
+        options: &ReadOptions,
+    ) -> Result<Option<Item>, ClientError> {
+        let (mut consistency, mut at_least) = (options.consistency, options.at_least.clone());
+        if consistency == Consistency::Stale {
+            self.add_positions(&mut at_least);
+            // Too many groups for one header. A linearizable read needs no positions.
+            if at_least.len() > MIN_INDEXES_MAX {
+                (consistency, at_least) = (Consistency::Linearizable, options.at_least.clone());
+            }
+        }
+        let read = |from: usize| {
+            let from = from.to_string();
+            let query = [
+                ("key", key),
+                ("raw", "true"),
+                ("from", &from),
+                ("consistency", consistency.name()),
+            ];
+            self.send(Request { at_least: at_least.clone(), ..Request::get(PATH_KV, query) })
+        };
+        let mut response = read(0).await?;
+        let Some(first) = response.item()? else { return Ok(None) };
+        let Some((mut whole, mut next)) = page(&response, &first)? else { return Ok(Some(first)) };
+        while let Some(from) = next {
+            response = read(from).await?;
+            let item = response.item()?.filter(|item| item.version == first.version);
+            let item = item.ok_or_else(changed)?;
+            let following = page(&response, &item)?.filter(|(_, to)| to.is_none_or(|to| to > from));
+            let (elements, to) = following.ok_or_else(|| response.invalid("not the next page"))?;
+            whole.append(&elements);
+            next = to;
+        }
+        let value =
+            Value { kind: ValueKind::Json, data: Value::collection(whole).content().into() };
+        Ok(Some(Item { value, ..first }))
+    }
+}
+
+/// If the response is a page: its elements, and where the next one starts.
+fn page(
+    response: &Response,
+    item: &Item,
+) -> Result<Option<(Collection, Option<usize>)>, ClientError> {
+    let Some(page) = response.header(&HEADER_PAGE) else { return Ok(None) };
+    let parse = || {
+        let (to, of) = page.split_once('-')?.1.split_once('/')?;
+        let kind: Kind = serde_json::from_value(response.header(&HEADER_TYPE)?.into()).ok()?;
+        let elements = Collection::parse_json(kind, str::from_utf8(&item.value.data).ok()?).ok()?;
+        Some((elements, Some(to.parse().ok()?).filter(|_| to != of)))
+    };
+    parse().map(Some).ok_or_else(|| response.invalid("an invalid page"))
+}
+
+fn changed() -> ClientError {
+    ClientError::Api {
+        status: 412,
+        code: Code::VersionMismatch.as_str().into(),
+        error: "the collection has changed while its pages were read; read it with a Redis client"
+            .into(),
+        outcome: WriteOutcome::NotApplied,
+        version: None,
+    }
+}

@@ -1,0 +1,14 @@
+//! The secret with which a user authenticates.
+
+use std::fmt;
+use std::sync::Arc;
+
+/// The token of a user. Its `Debug` output hides it.
+#[derive(Clone, PartialEq, Eq)]
+pub struct Token(pub Arc<str>);
+
+impl fmt::Debug for Token {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Token(..)")
+    }
+}

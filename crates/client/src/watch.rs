@@ -1,0 +1,283 @@
+//! Watches: changes of keys as a stream that survives the failure of servers.
+
+use bytes::BytesMut;
+use reqwest::header::{CONTENT_TYPE, HeaderValue};
+use std::time::Duration;
+use tokio::time::{sleep, timeout};
+use tokio_util::codec::{Decoder, LinesCodec};
+
+use crate::proxy::Server;
+use crate::response::Response;
+use crate::scan::parse_item;
+use crate::{Client, ClientError, error, ms};
+use sagedb_types::code::Code;
+use sagedb_types::http::{CONTENT_EVENTS, HEADER_LAST_EVENT_ID, PATH_WATCH};
+use sagedb_types::kv::scan::Listed;
+use sagedb_types::limits::{EVENT_LINE_BYTES_MAX, WATCH_PROGRESS_INTERVAL};
+
+/// The first pause before a client opens a lost watch again. It doubles.
+const WATCH_RETRY_MIN: Duration = Duration::from_millis(50);
+/// The longest pause before a client opens a lost watch again.
+const WATCH_RETRY_MAX: Duration = Duration::from_secs(2);
+
+/// Which keys to watch, and from when.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct WatchOptions {
+    /// Which keys to watch: those of any of these.
+    pub keys: Vec<Watched>,
+    /// Start after this position: the id of an event, or [`WriteBody::index`], one for each group
+    /// that is watched. By default the watch starts now.
+    ///
+    /// [`WriteBody::index`]: sagedb_types::http::WriteBody::index
+    pub since: Option<String>,
+}
+
+/// Some keys to watch.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Watched {
+    /// One key.
+    Key(String),
+    /// All keys with a prefix, or all keys if it is empty.
+    Prefix(String),
+}
+
+/// The kind of a change.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum EventKind {
+    /// The key was written, possibly with the same value.
+    Put,
+    /// The key was deleted.
+    Delete,
+    /// The value expired.
+    Expire,
+}
+
+impl EventKind {
+    const ALL: [Self; 3] = [Self::Put, Self::Delete, Self::Expire];
+
+    /// The name in the event stream.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Put => "put",
+            Self::Delete => "delete",
+            Self::Expire => "expire",
+        }
+    }
+}
+
+/// A change of one key.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct WatchEvent {
+    /// The kind of change.
+    pub kind: EventKind,
+    /// The key after the change, with its value only for [`EventKind::Put`]. Stored JSON strings
+    /// appear as text.
+    pub item: Listed,
+    /// The position after the change, for [`WatchOptions::since`].
+    pub id: String,
+}
+
+/// An open watch. Dropping it ends the watch.
+#[derive(Debug)]
+pub struct Watch {
+    client: Client,
+    options: WatchOptions,
+    stream: Option<EventStream>,
+}
+
+/// The event stream of one server (server-sent events, HTML standard).
+#[derive(Debug)]
+struct EventStream {
+    url: String,
+    response: reqwest::Response,
+    lines: LinesCodec,
+    unread: BytesMut,
+    /// The fields since the last empty line.
+    kind: String,
+    data: Option<String>,
+    id: Option<String>,
+}
+
+/// A position, and the change before it if there is one that the client understands.
+type Progress = (String, Option<WatchEvent>);
+
+impl Client {
+    /// Watches keys. The watch returns every change that is acknowledged from now on exactly once.
+    /// The changes of one group are in order.
+    ///
+    /// ```no_run
+    /// # use crate::{Client, ClientError, WatchOptions, Watched};
+    /// # async fn example() -> Result<(), ClientError> {
+    /// let client = Client::new(["http://127.0.0.1:4000"])?;
+    /// let keys = vec![Watched::Prefix("user:".into()), Watched::Key("config".into())];
+    /// let mut watch = client.watch(WatchOptions { keys, since: None }).await?;
+    /// loop {
+    ///     let event = watch.next().await?;
+    ///     println!("{} {}", event.kind.name(), event.item.key);
+    /// }
+    /// # }
+    /// ```
+    pub async fn watch(&self, options: WatchOptions) -> Result<Watch, ClientError> {
+        let mut watch = Watch { client: self.clone(), options, stream: None };
+        watch.reopen().await?;
+        Ok(watch)
+    }
+}
+
+impl Watch {
+    /// Waits for the next change. If the connection is lost, it tries all servers until one
+    /// responds. The future may be dropped at any time without losing a change.
+    ///
+    /// # Errors
+    /// The code `compacted` means that the servers no longer have all changes since the last one:
+    /// read the keys again and start a new watch. Other errors are permanent, too.
+    pub async fn next(&mut self) -> Result<WatchEvent, ClientError> {
+        let mut pause = WATCH_RETRY_MIN;
+        loop {
+            let Some(stream) = &mut self.stream else {
+                match self.reopen().await {
+                    Ok(()) => {}
+                    Err(error) if error.may_try_another() => {
+                        sleep(pause).await;
+                        pause = (pause * 2).min(WATCH_RETRY_MAX);
+                    }
+                    Err(error) => return Err(error),
+                }
+                continue;
+            };
+            let progress = stream.next().await;
+            if !matches!(progress, Ok(Some(_))) {
+                self.stream = None;
+            }
+            if let Some((id, event)) = progress? {
+                pause = WATCH_RETRY_MIN;
+                self.options.since = Some(id);
+                if let Some(event) = event {
+                    return Ok(event);
+                }
+            }
+        }
+    }
+
+    /// The position after the last change, for [`WatchOptions::since`].
+    pub fn since(&self) -> Option<&str> {
+        self.options.since.as_deref()
+    }
+
+    /// Opens a stream at the first server that responds, and saves its position: a stream that is
+    /// lost before its first change resumes from there.
+    async fn reopen(&mut self) -> Result<(), ClientError> {
+        let is_compacted = |error: &ClientError| matches!(error, ClientError::Api { code, .. } if code == Code::Compacted.as_str());
+        let mut failure = ClientError::config("no URL was given");
+        let client = self.client.clone();
+        for server in client.servers_in_turn() {
+            match self.open(server).await {
+                Ok((stream, id)) => {
+                    (self.stream, self.options.since) = (Some(stream), Some(id));
+                    return Ok(());
+                }
+                // Another server may have a longer history.
+                Err(error) if error.may_try_another() || is_compacted(&error) => {
+                    if !is_compacted(&failure) {
+                        failure = error;
+                    }
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        Err(failure)
+    }
+
+    /// Opens a stream and reads its first position.
+    async fn open(&self, server: &Server) -> Result<(EventStream, String), ClientError> {
+        let (limit, url) = (self.client.timeout, server.name.clone());
+        let unreachable =
+            |reason: &str| ClientError::Connect { url: server.name.clone(), reason: reason.into() };
+        let keys = self.options.keys.iter().map(|keys| match keys {
+            Watched::Key(key) => ("key", key),
+            Watched::Prefix(prefix) => ("prefix", prefix),
+        });
+        let keys: Vec<_> = keys.collect();
+        let mut request =
+            self.client.request(reqwest::Method::GET, format!("{}{PATH_WATCH}", server.url));
+        request = request.query(&keys).query(&[("timeout", ms(limit))]);
+        if let Some(since) = &self.options.since {
+            request = request.header(&HEADER_LAST_EVENT_ID, since);
+        }
+        let response = timeout(limit, request.send()).await;
+        let response = response.map_err(|_| unreachable("no response in time"))?;
+        let response = response.map_err(|error| ClientError::lost(error, &url, false, limit))?;
+        let kind = response.headers().get(CONTENT_TYPE).map_or(&b""[..], HeaderValue::as_bytes);
+        if response.status() != 200 || !kind.starts_with(CONTENT_EVENTS.as_bytes()) {
+            let response = Response::read(response, &url, false, limit).await?.accepted()?;
+            return Err(response.invalid("not an event stream"));
+        }
+        let mut stream = EventStream {
+            url,
+            response,
+            lines: LinesCodec::new_with_max_length(EVENT_LINE_BYTES_MAX),
+            unread: BytesMut::new(),
+            kind: String::new(),
+            data: None,
+            id: None,
+        };
+        let (id, _) = stream.next().await?.ok_or_else(|| unreachable("the stream ended"))?;
+        Ok((stream, id))
+    }
+}
+
+impl EventStream {
+    /// Reads the next event with an id. Returns `None` if the stream has ended, was lost, or has
+    /// been silent for too long.
+    async fn next(&mut self) -> Result<Option<Progress>, ClientError> {
+        loop {
+            let line = self.lines.decode(&mut self.unread);
+            match line.map_err(|error| self.invalid(error))? {
+                Some(line) if line.is_empty() => {
+                    if let Some(progress) = self.take_event()? {
+                        return Ok(Some(progress));
+                    }
+                }
+                Some(line) => self.add_field(&line),
+                None => match timeout(WATCH_PROGRESS_INTERVAL * 3, self.response.chunk()).await {
+                    Ok(Ok(Some(chunk))) => self.unread.extend_from_slice(&chunk),
+                    Ok(Err(error)) => {
+                        let reason = error::reason(error);
+                        tracing::debug!(%reason, url = %self.url, "lost a watch");
+                        return Ok(None);
+                    }
+                    Ok(Ok(None)) | Err(_) => return Ok(None),
+                },
+            }
+        }
+    }
+
+    /// Adds a field to the event. Unknown fields and comments are ignored.
+    fn add_field(&mut self, line: &str) {
+        let (name, value) = line.split_once(':').unwrap_or((line, ""));
+        let value = value.strip_prefix(' ').unwrap_or(value).to_owned();
+        match name {
+            "id" => self.id = Some(value),
+            "event" => self.kind = value,
+            "data" => self.data = Some(value),
+            _ => {}
+        }
+    }
+
+    /// Parses the fields since the last event.
+    fn take_event(&mut self) -> Result<Option<Progress>, ClientError> {
+        let (kind, data) = (std::mem::take(&mut self.kind), self.data.take());
+        let Some(id) = self.id.take() else { return Ok(None) };
+        // A newer server may send other kinds.
+        let kind = EventKind::ALL.into_iter().find(|known| known.name() == kind);
+        let (Some(kind), Some(data)) = (kind, data) else { return Ok(Some((id, None))) };
+        let item = serde_json::from_str(&data).map_err(|error| self.invalid(error))?;
+        let item = parse_item(item).map_err(|reason| self.invalid(reason))?;
+        let event = WatchEvent { kind, item, id: id.clone() };
+        Ok(Some((id, Some(event))))
+    }
+
+    fn invalid(&self, reason: impl std::fmt::Display) -> ClientError {
+        ClientError::protocol(&self.url, false, reason)
+    }
+}

@@ -1,0 +1,64 @@
+//! Changes of the groups of the ring, and how far they are.
+
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use crate::ring::topology::Epoch;
+
+/// A change of the groups that the ring should have. What is done already is not done twice.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum RingChange {
+    /// Adds the groups with members at these URLs.
+    Add(Vec<String>),
+    /// Moves all keys out of the group with this name, and takes it out of the ring.
+    Remove(String),
+}
+
+/// Body of `/ring`.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
+pub struct RingBody {
+    /// The topology's epoch.
+    pub epoch: Epoch,
+    /// Whether each group has the keys that it should, and no others, and none is leaving.
+    pub done: bool,
+    /// What the ring waits for, if it can't go on.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub waiting: Option<String>,
+    /// The groups, by name.
+    pub groups: Vec<RingGroup>,
+    /// The moves under way.
+    pub moves: Vec<RingMove>,
+}
+
+/// One group of the ring.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
+pub struct RingGroup {
+    /// Its name.
+    pub name: String,
+    /// The share of the ring that it owns, from 0 to 1; absent if it does not respond.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub share: Option<f64>,
+    /// The share that it should own.
+    pub planned: f64,
+    /// The number of its keys, including those that are about to move; absent if it does not
+    /// respond.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub keys: Option<u64>,
+    /// Whether it leaves the ring.
+    pub leaving: bool,
+}
+
+/// Keys on their way from one group to another.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
+pub struct RingMove {
+    /// The name of the group that they leave.
+    pub from: String,
+    /// The name of the group that they go to.
+    pub to: String,
+    /// Their share of the ring, from 0 to 1.
+    pub share: f64,
+    /// The number of keys that were copied.
+    pub keys: u64,
+    /// About how many there are.
+    pub total: u64,
+}

@@ -1,0 +1,240 @@
+//! The status of replicas and of the cluster: the bodies of `/status` and `/cluster`.
+
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use crate::ids::{ClusterId, GroupId, Index, LogId, NodeId, StateHash, Term};
+use crate::limits::NODES_MAX;
+use crate::ring::topology::Epoch;
+use keyspace::encoding::bounded::bounded;
+
+/// The role of a replica in its group.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum Role {
+    /// The leader.
+    Leader,
+    /// A voter that follows the leader.
+    Follower,
+    /// A voter that stands for election.
+    Candidate,
+    /// A member without a vote, which is joining or leaving.
+    Learner,
+    /// A replica that waits for its group to form, or to join it.
+    #[default]
+    Forming,
+}
+
+/// A member of a group, as the replying replica knows it.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
+pub struct MemberStatus {
+    /// Its identity.
+    pub node: NodeId,
+    /// Its URL.
+    pub url: String,
+    /// Whether it is a voter.
+    pub voter: bool,
+    /// The last entry that it has on disk. Only the leader knows this.
+    pub matched: Option<Index>,
+}
+
+/// Body of `GET /status` and `GET /stats` of a replica.
+#[expect(clippy::struct_excessive_bools, reason = "independent properties")]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
+pub struct ReplicaStatus {
+    /// The identity of its data directory.
+    pub node: NodeId,
+    /// Its advertised URL.
+    pub url: String,
+    /// The zone of its machine (`--zone`).
+    pub zone: Option<String>,
+    /// The version of its program.
+    pub version: String,
+    /// The newest version of the protocol between processes that its program supports.
+    pub protocol: u8,
+    /// The version of the protocol that its group uses. It rises when an upgrade is finalized.
+    pub level: u8,
+    /// Its group's identity, once the group has formed.
+    pub group: Option<GroupId>,
+    /// Its group's name, once the group has formed.
+    pub name: Option<String>,
+    /// Its role.
+    pub role: Role,
+    /// Its term.
+    pub term: Term,
+    /// The leader, as it knows it.
+    pub leader: Option<NodeId>,
+    /// The leader's URL.
+    pub leader_url: Option<String>,
+    /// The last entry in its log.
+    pub last_index: Option<Index>,
+    /// The last committed entry, as it knows it.
+    pub committed: Option<Index>,
+    /// The last entry that its state has applied.
+    pub applied: Option<LogId>,
+    /// The hash of that state. Replicas that have applied the same entry have the same hash.
+    pub hash: StateHash,
+    /// The newest index at which a majority of the voters, including this replica, had the same
+    /// state.
+    pub compared: Option<Index>,
+    /// The newest index at which another member's state differed from this replica's; `None` if all
+    /// states that can be compared are equal.
+    pub differs: Option<Index>,
+    /// The most that its state may lag behind, in milliseconds. For a leader: the time since a
+    /// quorum last followed it.
+    pub lag_ms: Option<u64>,
+    /// The group's time minus this machine's wall clock, in milliseconds. It differs from 0 after a
+    /// clock was set, or if this clock differs from the leader's. It shrinks slowly.
+    pub clock_offset_ms: i64,
+    /// How often the wall clock was set since the process started.
+    pub clock_steps: u64,
+    /// The group's members.
+    #[serde(deserialize_with = "bounded::<_, _, NODES_MAX>")]
+    pub members: Vec<MemberStatus>,
+    /// The number of voters that must have a write on disk before it is acknowledged.
+    pub quorum: u32,
+    /// The number of keys.
+    pub keys: u64,
+    /// The length of all keys and values, in bytes.
+    pub bytes: u64,
+    /// The memory that its process uses, in bytes.
+    pub memory: u64,
+    /// The limit of that memory (`--max-memory`), in bytes.
+    pub max_memory: Option<u64>,
+    /// Whether it evicts keys at that limit: `--max-memory-policy` allows it, and it has such keys.
+    pub evicts: bool,
+    /// Whether its disk is nearly full. If so, it refuses writes of values while it leads.
+    pub disk_full: bool,
+    /// The ring that has claimed the group.
+    pub cluster: Option<ClusterId>,
+    /// The epoch of that claim; 0 without a claim.
+    pub epoch: Epoch,
+    /// The size of its log on disk, in bytes.
+    pub wal_bytes: u64,
+    /// The size of its newest snapshot, in bytes; 0 without one.
+    pub snapshot_bytes: u64,
+    /// The last entry in its newest snapshot.
+    pub snapshot_index: Option<Index>,
+    /// The last entry purged from its log.
+    pub purged: Option<Index>,
+}
+
+impl ReplicaStatus {
+    /// The part of the memory limit that its process uses, in percent; `None` without a limit.
+    pub fn memory_percent(&self) -> Option<u64> {
+        Some(self.memory.saturating_mul(100) / self.max_memory?.max(1))
+    }
+}
+
+/// One group in the body of `GET /cluster`.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
+pub struct GroupBody {
+    /// Its identity.
+    pub id: GroupId,
+    /// Its name.
+    pub name: String,
+    /// Its share of the ring, from 0 to 1, with six decimal places.
+    pub share: f64,
+    /// Its leader's URL, if one is known.
+    pub leader: Option<String>,
+    /// The URLs of its members.
+    pub members: Vec<String>,
+    /// The status of each member that responded.
+    pub replicas: Vec<ReplicaStatus>,
+    /// The members that did not respond.
+    pub unreachable: Vec<Unreachable>,
+}
+
+/// Part of the reason if a replica runs at the URL of a member, but with another disk.
+pub const DISK_REPLACED: &str = "its disk was replaced";
+/// Part of the reason if a member runs, but found corruption in its data.
+pub const DATA_CORRUPT: &str = "the data of this replica is corrupt";
+
+/// A member that did not respond.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
+pub struct Unreachable {
+    /// Its URL.
+    pub url: String,
+    /// The reason.
+    pub reason: String,
+    /// For how long the coordinator has had no response from it, in milliseconds; absent if it
+    /// responded until now.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub silent_ms: Option<u64>,
+}
+
+/// How bad a problem is.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum Severity {
+    /// Requests fail, or data is at risk.
+    Critical,
+    /// It may come to that.
+    Warning,
+}
+
+/// Something that is wrong with a group.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
+pub struct Problem {
+    /// How bad it is.
+    pub severity: Severity,
+    /// The group's name.
+    pub group: String,
+    /// What is wrong.
+    pub text: String,
+    /// What to do about it.
+    pub cure: String,
+}
+
+/// Body of `GET /cluster`.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
+pub struct ClusterBody {
+    /// The ring's identity.
+    pub cluster: ClusterId,
+    /// The topology's epoch.
+    pub epoch: Epoch,
+    /// The number of vnodes of each group.
+    pub vnodes: u32,
+    /// What this coordinator has executed since its start.
+    #[serde(default)]
+    pub transactions: Transactions,
+    /// What is wrong, the worst first.
+    pub problems: Vec<Problem>,
+    /// The groups, sorted by name. The first is the home group.
+    pub groups: Vec<GroupBody>,
+}
+
+/// The numbers of commands, scripts and transactions of clients, by how they were executed.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
+pub struct Transactions {
+    /// In one group.
+    pub single_shard: u64,
+    /// Across groups, which is several times slower. Hash tags avoid that.
+    pub cross_shard: u64,
+}
+
+/// Body of `GET /metrics/targets`, in the format of Prometheus's HTTP service discovery.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
+pub struct TargetsBody(pub Vec<Target>);
+
+/// Where Prometheus finds the metrics of one process or replica.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
+pub struct Target {
+    /// One `host:port`.
+    pub targets: [String; 1],
+    /// Its labels.
+    pub labels: TargetLabels,
+}
+
+/// The labels of a [`Target`]. Prometheus removes those with underscores after it has used them.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
+pub struct TargetLabels {
+    /// `http` or `https`.
+    #[serde(rename = "__scheme__")]
+    pub scheme: String,
+    /// The path of the metrics.
+    #[serde(rename = "__metrics_path__")]
+    pub path: String,
+    /// `host:port`, with the path if it is a replica of a node.
+    pub instance: String,
+}

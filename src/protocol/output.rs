@@ -1,0 +1,86 @@
+//! The result of a client's write.
+//!
+//! The encoding of these types is part of the formats of logs and snapshots.
+
+use std::sync::Arc;
+
+use keyspace::redis::error::Abort;
+use keyspace::redis::reply::Reply;
+use serde::{Deserialize, Serialize};
+
+use crate::limits::RESULT_OVERHEAD_BYTES;
+use crate::types::clock::TimestampMs;
+use crate::types::error::Decline;
+use crate::types::ids::Index;
+use crate::types::kv::txn::{OpResult, TxnOutcome};
+use crate::types::kv::write::KeyWritten;
+
+/// A client's write that a group has executed or declined. The group remembers the result for
+/// writes that may be sent again.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Applied {
+    /// The entry of the write.
+    pub index: Index,
+    /// The leader's wall clock when it took the write.
+    pub ts: TimestampMs,
+    /// The result.
+    pub result: Result<Output, Decline>,
+}
+
+/// What a client's write returns.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum Output {
+    /// One key was written.
+    Written(KeyWritten),
+    /// A transaction or batch was executed.
+    Txn(Arc<TxnOutcome>),
+    /// Keys of a span were deleted; or none, if only versions were raised.
+    Deleted {
+        /// The number of keys.
+        keys: u32,
+        /// Whether the span still has keys.
+        more: bool,
+    },
+    /// The replies to the first units of a Redis pipeline. The others were not executed.
+    Replies(Arc<Vec<Reply>>),
+    /// This many units of a Redis pipeline were executed, but their replies were not remembered.
+    RepliesLost(usize),
+    /// The first unit of a Redis pipeline was rolled back, and no other was executed.
+    Aborted(Box<Abort>),
+    /// A message of a cross-shard transaction was executed, and has no result.
+    Done,
+}
+
+/// How many voters have a write on disk.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct Acks {
+    /// The voters that are known to have it.
+    pub acks: u32,
+    /// The voters that the reply had to wait for: `max(majority, --quorum)`.
+    pub quorum: u32,
+}
+
+impl Applied {
+    /// The memory that remembering this result takes beyond a fixed size, in bytes.
+    pub fn bytes(&self) -> u64 {
+        match &self.result {
+            Ok(Output::Txn(outcome)) => {
+                let positions = outcome.elsewhere.len() as u64 * RESULT_OVERHEAD_BYTES;
+                outcome.results.iter().map(bytes).sum::<u64>() + positions
+            }
+            Ok(Output::Replies(replies)) => {
+                replies.iter().map(Reply::held_bytes).sum::<usize>() as u64
+            }
+            Ok(Output::Aborted(abort)) => abort.to_string().len() as u64,
+            Ok(
+                Output::Written(_) | Output::Deleted { .. } | Output::RepliesLost(_) | Output::Done,
+            )
+            | Err(_) => 0,
+        }
+    }
+}
+
+fn bytes(result: &OpResult) -> u64 {
+    let value = result.item().map_or(0, |item| item.value.data.len() as u64);
+    RESULT_OVERHEAD_BYTES + value
+}

@@ -1,0 +1,182 @@
+//! Commands of Redis clients on their way to a leader.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use keyspace::command::{Access, Command};
+use keyspace::commands;
+use keyspace::effect::Message;
+use keyspace::encoding::bounded::bounded;
+use keyspace::redis::args::Args;
+use keyspace::redis::error::CommandError;
+use keyspace::redis::names;
+use serde::{Deserialize, Serialize};
+
+use crate::limits::{EFFECTS_MAX, PIPELINE_UNITS_MAX};
+use crate::types::key::Key;
+use crate::users::rights::{Right, User};
+
+pub use crate::types::error::UNAVAILABLE;
+
+/// Who sends commands.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Client {
+    /// `None` on a server without users.
+    pub user: Option<User>,
+    /// The longest string, in bytes (`--max-value-size`).
+    pub value_bytes_max: usize,
+    /// See [`keyspace::Context::is_importing`].
+    pub is_importing: bool,
+}
+
+impl Client {
+    /// Whether a transaction of the client may lock a key, which keeps its writers waiting.
+    pub fn may_lock(&self, key: &Key) -> bool {
+        let may_read = |user: &User| user.check_key(Right::Read, key).is_ok();
+        self.user.as_ref().is_none_or(may_read) || *key == names::messages()
+    }
+}
+
+/// Units that one group executes in order. It may stop after any of them; see `Output::Replies`.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Pipeline {
+    /// The client.
+    pub client: Arc<Client>,
+    /// The key by which the request finds its group.
+    pub route: Key,
+    /// The units.
+    #[serde(deserialize_with = "bounded::<_, _, PIPELINE_UNITS_MAX>")]
+    pub units: Vec<Unit>,
+    /// Whether no unit can have effects, so that the request needs no entry in the log.
+    pub only_reads: bool,
+    /// The number of connections that the units come from. If there are several, a unit aborts
+    /// instead of waiting for a lock or for another thread.
+    pub connections: u16,
+}
+
+/// What executes atomically, and has one reply.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum Unit {
+    /// One command or script.
+    Call(Invocation),
+    /// `MULTI` … `EXEC`.
+    Exec(Arc<Exec>),
+    /// Returns the stamp of a key for `WATCH`: bytes that change with the key.
+    Stamp(Key),
+    /// Returns the last id of a stream, which `$` in a blocking `XREAD` stands for.
+    LastId(Key),
+}
+
+/// A transaction.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Exec {
+    /// The watched keys and their stamps. If one has changed, the reply is nil.
+    #[serde(deserialize_with = "bounded::<_, _, EFFECTS_MAX>")]
+    pub watched: Vec<(Key, Bytes)>,
+    /// The commands.
+    #[serde(deserialize_with = "bounded::<_, _, EFFECTS_MAX>")]
+    pub calls: Vec<Invocation>,
+}
+
+/// One call of a command.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Invocation {
+    /// The selected database.
+    pub database: u8,
+    /// The name and the arguments. For a script, the first argument is always its hash.
+    #[serde(deserialize_with = "bounded::<_, _, EFFECTS_MAX>")]
+    pub args: Vec<Bytes>,
+    /// The text of the script. A leader gets it only after [`Abort::UnknownScript`].
+    pub script: Option<Bytes>,
+}
+
+impl Invocation {
+    /// A call of a command that is not a script.
+    pub fn new(database: u8, args: Vec<Bytes>) -> Self {
+        Self { database, args, script: None }
+    }
+
+    /// The command, if it exists and the number of arguments fits.
+    pub fn command(&self) -> Result<&'static Command, CommandError> {
+        let command = self.args.first().and_then(|name| commands::find(name));
+        let command = command.ok_or_else(|| CommandError::error("unknown command"))?;
+        command.check_arity(&self.args).map(|()| command)
+    }
+
+    /// Whether the call can add data, so that it is refused if memory is full. As in Redis, that
+    /// depends on the subcommand of `XGROUP`.
+    pub fn grows(&self) -> bool {
+        self.command().is_ok_and(|command| command.access_of(&self.args) == Access::Grow)
+    }
+
+    /// A cursor over the arguments.
+    pub fn cursor(&self) -> Args<'_> {
+        Args::new(&self.args, self.database)
+    }
+
+    /// `KEYS` and `ARGV` of a script.
+    pub fn script_arguments(&self) -> Result<[&[Bytes]; 2], CommandError> {
+        let mut args = self.cursor();
+        args.bytes()?;
+        let count = usize::try_from(args.integer()?);
+        let count = count.map_err(|_| CommandError::error("Number of keys can't be negative"))?;
+        let text = "Number of keys can't be greater than number of args";
+        Ok([args.take(count).map_err(|_| CommandError::error(text))?, args.rest()])
+    }
+
+    /// The message, if this is `PUBLISH` or `SPUBLISH`.
+    pub fn message(&self) -> Option<Message> {
+        let [name, channel, data] = &self.args[..] else { return None };
+        let is_sharded = name.eq_ignore_ascii_case(b"spublish");
+        let message = || Message { channel: channel.clone(), data: data.clone(), is_sharded };
+        (is_sharded || name.eq_ignore_ascii_case(b"publish")).then(message)
+    }
+
+    /// Adds the declared keys. Invalid ones are left out: the command will fail on them.
+    pub fn add_keys(&self, keys: &mut Vec<Key>) {
+        let Ok(command) = self.command() else { return };
+        let names = command.keys_of(&self.args);
+        keys.extend(names.filter_map(|name| names::key(self.database, name).ok()));
+        match command.name {
+            "publish" | "spublish" => keys.push(names::messages()),
+            "sage.checkpoint" => keys.push(names::checkpoint(&self.args[1])),
+            _ => {}
+        }
+    }
+}
+
+impl Unit {
+    /// Its commands.
+    pub fn calls(&self) -> &[Invocation] {
+        match self {
+            Self::Call(call) => std::slice::from_ref(call),
+            Self::Exec(exec) => &exec.calls,
+            Self::Stamp(_) | Self::LastId(_) => &[],
+        }
+    }
+
+    /// The keys that the unit declares. Scripts and a few commands can use others, too.
+    pub fn keys(&self) -> Vec<Key> {
+        let mut keys = match self {
+            Self::Call(_) => Vec::new(),
+            Self::Exec(exec) => exec.watched.iter().map(|(key, _)| key.clone()).collect(),
+            Self::Stamp(key) | Self::LastId(key) => vec![key.clone()],
+        };
+        self.calls().iter().for_each(|call| call.add_keys(&mut keys));
+        keys
+    }
+
+    /// The most that one of its commands can do.
+    pub fn access(&self) -> Access {
+        let commands = self.calls().iter().filter_map(|call| call.command().ok());
+        commands.map(|command| command.access).max().unwrap_or(Access::Read)
+    }
+
+    /// About the length of its encoding without scripts, in bytes.
+    pub fn bytes(&self) -> usize {
+        let args = self.calls().iter().flat_map(|call| &call.args);
+        let watched = if let Self::Exec(exec) = self { &exec.watched[..] } else { &[] };
+        let watched = watched.iter().map(|(key, stamp)| key.as_bytes().len() + stamp.len() + 4);
+        args.map(|arg| arg.len() + 4).chain(watched).sum()
+    }
+}
