@@ -9,10 +9,11 @@ use parking_lot::Mutex;
 use tokio::time::timeout_at;
 
 use crate::limits::{GROUPS_MAX, MEMBERS_MAX};
-use crate::protocol::peer::{Lane, Reply, Request};
+use crate::protocol::peer::{Lane, Reply, Request, Witness};
 use crate::raft::Replica;
 use crate::rpc::{CallError, Caller, Dialer, FrameReceiver, FrameSender, Service, Target};
 use crate::types::deadline::Deadline;
+use crate::types::ids::GroupId;
 
 /// The most connections: one to each member for requests, one for proposals, and one to ask who it
 /// is.
@@ -40,6 +41,11 @@ pub(crate) trait Peers: Send + Sync + 'static {
     /// Whether the replica at this URL is in this process.
     fn is_here(&self, _url: &str) -> bool {
         false
+    }
+
+    /// The current vote of this process's replica of a group, if it has one.
+    fn witness(&self, _group: GroupId) -> Option<Witness> {
+        None
     }
 }
 
@@ -111,5 +117,11 @@ impl Peers for Connections {
 
     fn is_here(&self, url: &str) -> bool {
         self.local.contains_key(url)
+    }
+
+    fn witness(&self, group: GroupId) -> Option<Witness> {
+        self.local.values().find_map(|local| {
+            local.lock().as_ref().ok().filter(|it| it.group.id() == Some(group))?.witness()
+        })
     }
 }

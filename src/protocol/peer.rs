@@ -106,6 +106,8 @@ pub enum Request {
         timeout_ms: u32,
         /// The id that the client gave the request.
         id: Option<RequestId>,
+        /// For a read: the vote of the sender's own replica, taken after the read began.
+        witness: Option<Witness>,
     },
     /// Asks the leader to change the group's place in a ring, to do a step of a move, or to open a
     /// session.
@@ -162,6 +164,15 @@ pub enum Request {
     /// For `Bug::NextVersion`: another request, as a later version might encode it.
     #[cfg(feature = "planted-bugs")]
     Next(#[serde(deserialize_with = "crate::program::next")] Box<Request>),
+}
+
+/// A replica and its current vote. It can spare the leader a `ReadIndex` round.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Witness {
+    /// The replica.
+    pub node: NodeId,
+    /// The last vote that it has saved.
+    pub vote: Vote,
 }
 
 /// The reply to a [`Request`].

@@ -15,7 +15,7 @@ use parking_lot::{Mutex, MutexGuard};
 
 use crate::protocol::kv::{KvReply, KvRequest};
 use crate::protocol::output::Output;
-use crate::protocol::peer::{Reply, Request};
+use crate::protocol::peer::{Reply, Request, Witness};
 use crate::rpc::{CallError, Caller, Dialer, Target};
 use crate::sim::history::{self, History, Kind};
 use crate::sim::net::{self, Net, Place};
@@ -67,6 +67,8 @@ pub(in crate::sim) struct Clients {
     claimed: AtomicBool,
     /// Whether the clients send no further requests.
     pub(in crate::sim) is_done: AtomicBool,
+    /// The current votes of the replicas. A request carries any of them, or none.
+    pub(in crate::sim) witnesses: Mutex<Vec<Witness>>,
     history: Mutex<History>,
 }
 
@@ -96,6 +98,7 @@ impl Clients {
             coordinators: replicas..place,
             claimed: AtomicBool::new(false),
             is_done: AtomicBool::new(false),
+            witnesses: Mutex::default(),
             history: Mutex::default(),
         })
     }
@@ -210,7 +213,9 @@ impl Clients {
     ) -> (Result<Vec<OpResult>, WriteOutcome>, Next) {
         let deadline = Deadline::after(TIMEOUT);
         let request = request.clone();
-        let request = Request::Kv { request, timeout_ms: deadline.left_ms(), id: None };
+        let witnesses = self.witnesses.lock().clone();
+        let witness = witnesses.get(below(witnesses.len() + 1)).copied();
+        let request = Request::Kv { request, timeout_ms: deadline.left_ms(), id: None, witness };
         let answer = self.callers[node].call(&request, deadline).await;
         self.net.note(format_args!("{id} {}", shown(&answer)));
         if matches!(answer, Ok(Reply::Kv(Ok(_)))) && self.coordinators.contains(&node) {

@@ -186,6 +186,7 @@ impl Run {
                 }
             }
         }
+        *self.clients.witnesses.lock() = self.nodes.iter().filter_map(Node::witness).collect();
         self.steps.step(1.0);
         for node in &self.nodes {
             let checked = if let Some(group) = node.group() {

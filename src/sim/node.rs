@@ -18,6 +18,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::coordinator::CoordinatorOptions;
 use crate::protocol::log::Entry;
+use crate::protocol::peer::Witness;
 use crate::raft::{Environment, Files, Inspection, ReplicaOptions};
 use crate::rpc::Dialer;
 use crate::sim::machine::{Machine, Steps, Wall};
@@ -294,6 +295,11 @@ impl Node {
         let process = self.process.as_ref()?;
         let handles = process.handles.lock();
         handles.replica.as_ref().map(|replica| replica.inspect(before))
+    }
+
+    /// The current vote of its replica.
+    pub(in crate::sim) fn witness(&self) -> Option<Witness> {
+        self.process.as_ref()?.handles.lock().replica.as_ref()?.witness()
     }
 
     /// The entries of its log from `index` on.

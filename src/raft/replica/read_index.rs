@@ -15,6 +15,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use crate::limits::REQUESTS_IN_FLIGHT_MAX;
 use crate::protocol::command::Action;
+use crate::planted::{self, Bug};
 use crate::raft::adapter::type_config::TypeConfig;
 use crate::raft::replica::Replica;
 use crate::raft::shared::batch_window::BatchWindow;
@@ -97,6 +98,9 @@ impl Replica {
         clients: usize,
         deadline: Deadline,
     ) -> Result<(), Error> {
+        if planted::bug(Bug::SkipReadIndex) && self.group.leads() {
+            return Ok(());
+        }
         let index = next_round(&self.reads, clients, deadline).await?;
         self.wait_applied(index, deadline).await
     }
@@ -111,10 +115,15 @@ impl Replica {
         }
     }
 
+    /// No read may see a key that has expired before this time of the group.
+    pub(crate) fn overdue_since(&self) -> u64 {
+        self.time.now().group_ms().saturating_sub(EXPIRY_LATE_MS)
+    }
+
     /// Proposes an entry with the current time if keys are long overdue, as after a time without a
     /// leader. Returns the index that reads must wait for, which was `index` before.
     async fn expire_overdue(&self, index: Index, deadline: Deadline) -> Result<Index, Error> {
-        let late = self.time.now().group_ms().saturating_sub(EXPIRY_LATE_MS);
+        let late = self.overdue_since();
         if self.state.read(|state| state.clock >= late) {
             return Ok(index);
         }

@@ -11,7 +11,6 @@ use std::time::Duration;
 
 use crate::executor::recency;
 use crate::limits::TXN_READ_BYTES_MAX;
-use crate::planted::{self, Bug};
 use crate::protocol::kv::{Read, ReadAll};
 use crate::raft::replica::Replica;
 use crate::store::state::State;
@@ -27,7 +26,8 @@ use crate::types::kv::txn::OpError;
 const MIN_INDEX_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Replica {
-    /// Reads one key of this group after the positions `at_least` are reached.
+    /// Reads one key of this group after the positions `at_least` are reached. Unless the read
+    /// is stale, the state must be confirmed.
     pub(crate) async fn read(
         &self,
         key: &Key,
@@ -35,7 +35,6 @@ impl Replica {
         at_least: &[GroupIndex],
         deadline: Deadline,
     ) -> Result<Read, Error> {
-        self.make_fresh(consistency, deadline).await?;
         if consistency != Consistency::Stale {
             self.check_at_least(at_least)?;
             if self.state.has_open_txns() {
@@ -91,9 +90,6 @@ impl Replica {
         deadline: Deadline,
     ) -> Result<(), Error> {
         match consistency {
-            Consistency::Linearizable if planted::bug(Bug::SkipReadIndex) && self.group.leads() => {
-                Ok(())
-            }
             Consistency::Linearizable => self.confirm_by_round(deadline).await,
             Consistency::Stale => Ok(()),
         }

@@ -153,9 +153,9 @@ impl Replica {
             Request::Status => Reply::Status(Box::new(self.status())),
             Request::Adopt { group } => Reply::Accepted(self.handle_adopt(*group)),
             Request::Join { member, moved } => Reply::Accepted(self.add_replica(member, *moved)),
-            Request::Kv { request, timeout_ms, .. } => {
+            Request::Kv { request, timeout_ms, witness, .. } => {
                 let deadline = deadline(timeout_ms);
-                Reply::Kv(self.with_leader(deadline, || self.serve(request, deadline)).await)
+                Reply::Kv(self.with_leader(deadline, || self.serve(request, *witness, deadline)).await)
             }
             Request::Step { step, timeout_ms } => {
                 let deadline = deadline(timeout_ms);

@@ -39,9 +39,6 @@ impl Replica {
         write_id: Option<WriteId>,
         deadline: Deadline,
     ) -> Result<KvReply, Error> {
-        if write.only_reads() {
-            return self.read_only(write, deadline).await;
-        }
         self.admit()?;
         let (index, outcome) = self.submit(Job::Write(write.clone(), write_id), deadline).await?;
         self.written(index, outcome, deadline).await
@@ -98,11 +95,8 @@ impl Replica {
         Ok(KvReply::Written { at, ts, output, acks })
     }
 
-    /// Answers a request that only reads, from the applied state.
-    async fn read_only(&self, request: &ClientWrite, deadline: Deadline) -> Result<KvReply, Error> {
-        if !(planted::bug(Bug::SkipReadIndex) && self.group.leads()) {
-            self.confirm_for(request.clients(), deadline).await?;
-        }
+    /// Answers a request that only reads, from the applied state, which must be confirmed.
+    pub(super) async fn read_only(&self, request: &ClientWrite, deadline: Deadline) -> Result<KvReply, Error> {
         if planted::bug(Bug::ReadTip) {
             return Box::pin(self.read_locked(request, deadline)).await;
         }

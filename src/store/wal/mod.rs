@@ -113,6 +113,11 @@ impl Wal {
         Self { handle: Arc::new(Handle { shared }) }
     }
 
+    /// Whether the log has neither failed nor been closed.
+    pub fn is_open(&self) -> bool {
+        self.shared().is_open()
+    }
+
     /// The last vote saved.
     pub fn vote(&self) -> Option<Vote> {
         self.shared().lock().view.vote

@@ -271,6 +271,10 @@ impl Shared {
         freed
     }
 
+    pub(super) fn is_open(&self) -> bool {
+        self.ended.borrow().is_none()
+    }
+
     /// Ends the log with an error, unless it has ended before.
     pub(super) fn fail(&self, error: &io::Error) {
         let what = format!("{error}; the log takes no more writes");
