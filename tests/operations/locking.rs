@@ -19,6 +19,9 @@ fn lock(world: &mut World, url: &str, ttl: &str) -> Node {
     let port = world.port();
     let args = ["lock", "job", "--url", url, "--ttl", ttl, "--", "sh", "-c", COMMAND];
     let mut holder = world.server(port, &args);
+    // A background job ignores SIGINT, and so would `sage` and the command.
+    let sage = std::mem::replace(&mut holder.launch.program, "env".into());
+    holder.launch.args.splice(..0, ["--default-signal=INT".into(), sage.display().to_string()]);
     holder.start().expect("sage can be started");
     holder
 }
