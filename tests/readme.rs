@@ -4,7 +4,7 @@ use std::fs;
 
 use crate::common::node::{Node, url_of};
 use crate::common::world::{World, port_of};
-use crate::operations::monitoring::is_installed;
+use crate::common::tools::is_installed;
 
 /// The ports in the README. The test uses others.
 const PORTS: std::ops::Range<u16> = 4000..4200;

@@ -5,7 +5,6 @@
 //! print nothing. A `python` or `js` block is a file, whose name is in its first line.
 
 use std::fs;
-use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -18,7 +17,7 @@ use crate::common::node::Node;
 use crate::common::process::Process;
 use crate::common::until::until;
 use crate::common::world::{World, port_of};
-use crate::operations::monitoring::is_installed;
+use crate::common::tools::{is_installed, skip};
 
 #[expect(dead_code, reason = "its main is for `cargo run --example`")]
 #[path = "../examples/lock.rs"]
@@ -232,7 +231,7 @@ async fn follow_with_packages(page: &str) {
         let mut command = Command::new("timeout");
         command.args(["100", "bash", "-c", &script]).current_dir(&new).env("PIP_TARGET", &new);
         if !command.output().is_ok_and(|ended| ended.status.success()) {
-            writeln!(std::io::stderr(), "skipped: can't {install}").expect("stderr is open");
+            skip(&format!("can't {install}"));
             return;
         }
     }

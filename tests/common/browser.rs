@@ -2,13 +2,13 @@
 //!
 //! The protocol is JSON over HTTP, and the tests need only a few of its commands.
 
-use std::io::{self, ErrorKind, Write as _};
 
 use serde_json::{Value as Json, json};
 
 use super::http::fetch;
 use super::node::url_of;
 use super::process::Process;
+use super::tools::is_installed;
 use super::until::until;
 use super::world::World;
 
@@ -27,18 +27,11 @@ pub(crate) struct Browser {
 impl Browser {
     /// Starts a browser, or prints that there is none.
     pub(crate) async fn start(world: &mut World) -> Option<Self> {
+        is_installed("chromedriver").then_some(())?;
         let port = world.port();
         let mut driver = world.launch("browser", "chromedriver", &[&format!("--port={port}")]);
         driver.env = vec![("TMPDIR".into(), world.directory().display().to_string())];
-        let driver = match Process::start(&driver) {
-            Err(error) if error.kind() == ErrorKind::NotFound => {
-                // Not `eprintln`, whose output is only shown if a test fails.
-                let line = b"skipped a browser test: chromium-driver is not installed\n";
-                io::stderr().write_all(line).expect("standard error is open");
-                return None;
-            }
-            driver => driver.expect("the driver can be started"),
-        };
+        let driver = Process::start(&driver).expect("the driver can be started");
         let mut browser =
             Self { http: world.http.client.clone(), session: url_of(port), _driver: driver };
         until("the driver is ready", async || browser.call("GET", "/status", &Json::Null).await)

@@ -3,7 +3,6 @@
 
 pub(crate) mod browser;
 pub(crate) mod command;
-pub(crate) mod disk;
 pub(crate) mod group;
 pub(crate) mod http;
 pub(crate) mod http_suite;
@@ -14,5 +13,6 @@ pub(crate) mod node;
 pub(crate) mod ports;
 pub(crate) mod process;
 pub(crate) mod resp;
+pub(crate) mod tools;
 pub(crate) mod until;
 pub(crate) mod world;

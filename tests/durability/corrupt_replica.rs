@@ -10,7 +10,7 @@ use rand::{RngExt, SeedableRng};
 
 use crate::cluster::nodes::nodes;
 use crate::common::command::exit_code;
-use crate::common::disk::{files, flip};
+use crate::durability::disk::{files, flip};
 use crate::common::group::Group;
 use crate::common::load::Load;
 use crate::common::node::Node;

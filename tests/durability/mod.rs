@@ -6,6 +6,7 @@ pub(crate) mod corrupt_replica;
 pub(crate) mod dead_log;
 #[cfg(feature = "planted-bugs")]
 pub(crate) mod differing_replica;
+mod disk;
 pub(crate) mod full_disk;
 pub(crate) mod offline_tools;
 pub(crate) mod rejoining;

@@ -6,7 +6,7 @@ use std::path::Path;
 use serde_json::Value as Json;
 
 use crate::common::command::exit_code;
-use crate::common::disk::{files, flip};
+use crate::durability::disk::{files, flip};
 use crate::common::group::Group;
 use crate::common::world::World;
 

@@ -2,7 +2,7 @@
 
 use sagedb::types::http::ReplicaStatus;
 
-use crate::common::disk::{files, flip};
+use crate::durability::disk::{files, flip};
 use crate::common::group::Group;
 use crate::common::until::until;
 use crate::common::world::World;

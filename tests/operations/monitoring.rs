@@ -5,11 +5,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io::Write as _;
-use std::process::Command;
 
 use serde_json::Value as Json;
 
 use crate::cluster::nodes::nodes;
+use crate::common::tools::is_installed;
 use crate::common::group::Group;
 use crate::common::http::fetch;
 use crate::common::node::{Node, url_of};
@@ -31,16 +31,6 @@ fn documented(program: &str) -> String {
     let commands = commands.collect::<Vec<_>>().join("\n");
     assert!(!commands.is_empty(), "no command with {program}");
     commands
-}
-
-/// Whether a program can be started. Otherwise, prints that a test is skipped.
-pub(crate) fn is_installed(program: &str) -> bool {
-    let found = Command::new(program).arg("--version").output().is_ok();
-    if !found {
-        // Unlike `println`, this is shown although the test succeeds.
-        writeln!(std::io::stderr(), "skipped: {program} is not installed").expect("stderr is open");
-    }
-    found
 }
 
 #[tokio::test]

@@ -11,6 +11,7 @@ use redis::{Commands, Connection, Value, cmd, pipe};
 use rustix::process::Signal;
 
 use crate::common::process::{Launch, Process};
+use crate::common::tools::is_installed;
 use crate::common::until::until;
 use crate::common::world::{World, redis, sage};
 
@@ -37,7 +38,9 @@ async fn start_redis(world: &mut World, flags: &[&str]) -> Option<Redis> {
         "0",
     ];
     let launch = world.launch(&format!("redis-{port}"), "redis-server", &[&common, flags].concat());
-    let (process, url) = (Process::start(&launch).ok()?, format!("redis://127.0.0.1:{port}"));
+    is_installed("redis-server").then_some(())?;
+    let process = Process::start(&launch).expect("Redis can be started");
+    let url = format!("redis://127.0.0.1:{port}");
     until("Redis is ready", async || {
         let mut client = redis::Client::open(&*url).and_then(|it| it.get_connection());
         let pinged = client.as_mut().map_err(|error| error.to_string())?;
