@@ -69,7 +69,7 @@ spec:
             - --join=sage-0.sage-nodes.$(NAMESPACE).svc:4000,sage-1.sage-nodes.$(NAMESPACE).svc:4000,sage-2.sage-nodes.$(NAMESPACE).svc:4000
             - --advertise=$(POD).sage-nodes.$(NAMESPACE).svc:4000
             - --data=/data
-            # Whoever reaches a pod may read and write, until you replace this by the next lines.
+            # Any client that reaches a pod may read and write, until you use the next lines instead.
             - --insecure
             # TLS: - --tls-ca=/etc/sage/tls/ca.crt
             # TLS: - --tls-cert=/etc/sage/tls/tls.crt

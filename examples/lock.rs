@@ -1,8 +1,8 @@
 //! A lock with a fencing token. `docs/recipes/lock.md` explains it.
 //!
 //! The lock is a key that expires, and that a client can only put if it is absent. Its version
-//! rises from holder to holder, so the protected resource can refuse a former holder. To run it:
-//! `sage dev`, then `cargo run --example lock`.
+//! increases from holder to holder, so the protected resource can refuse a former holder. To run
+//! it: `sage dev`, then `cargo run --example lock`.
 
 use std::time::Duration;
 
@@ -24,7 +24,7 @@ pub(crate) struct Lock {
 
 impl Lock {
     /// Acquires the lock for `ttl`, or returns `None` if another client holds it. `attempt` must be
-    /// unique. It makes the request safe to repeat, also at another server.
+    /// unique. It makes the request idempotent, also at another server.
     pub(crate) async fn acquire(
         client: &Client,
         key: Key,

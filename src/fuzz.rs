@@ -11,7 +11,7 @@
 #[cfg(test)]
 mod tests;
 
-pub use crate::protocol::fuzz::{Decoded, Target, Watch, command, cursor, peer, rdb};
+pub use crate::protocol::fuzz::{AllocationGuard, Decoded, FuzzTarget, command, cursor, peer, rdb};
 pub use crate::resp::fuzz::redis;
 pub use crate::rpc::fuzz::{frame, handshake};
 pub use crate::store::snapshot::fuzz::snapshot;

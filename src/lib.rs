@@ -4,8 +4,8 @@
 //! map in memory with snapshots. Stateless coordinators hash keys to groups. `docs/architecture.md`
 //! is the guide to the design. This is the path of one `PUT /kv?key=user:1`:
 //!
-//! 1. [`api`] parses the request into a [`types::kv::KvRequest`] and passes it to a store, which is
-//!    a coordinator or a replica.
+//! 1. [`api`] parses the request into a [`protocol::kv::KvRequest`] and passes it to a store, which
+//!    is a coordinator or a replica.
 //! 2. [`coordinator`] hashes the key to a group and sends the request to the group's leader.
 //!    [`retry`] decides when it is sent again, and where.
 //! 3. [`rpc`] carries it to the replica, on one connection for all requests.

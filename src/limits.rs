@@ -26,22 +26,22 @@ pub const FIRST_PASS_ITEMS_MIN: usize = 128;
 /// An entry of a move has no further items once it has this many bytes.
 pub const MOVED_BYTES_MAX: usize = 256 * 1024;
 
-/// The part of a memory limit that keys of other groups may fill. Clients need the rest: until its
-/// source has deleted the keys, perhaps in the same process, a move takes memory.
+/// The share of a memory limit that incoming keys of a move may fill. Clients need the rest: a move
+/// takes extra memory until its source, perhaps in the same process, has deleted the keys.
 pub const fn memory_for_moves(max: u64) -> u64 {
     max / 10 * 9
 }
 
 /// The most old transactions that a group reports at a time.
 pub const OLD_TXNS_MAX: usize = 1024;
-/// The most transactions over several groups that are open in one group.
+/// The most cross-shard transactions that are open in one group.
 pub const OPEN_TXNS_MAX: usize = 4096;
 /// The most keys that one `Expire` deletes after they have moved away. Like the next limit, it must
 /// be the same in all members of a group.
 pub const DELETED_KEYS_MAX: usize = 256;
-/// The most keys that are looked at together to find those that move, or have moved away.
+/// The most keys that one step scans to find those that move, or have moved away.
 pub const LOOKED_KEYS_MAX: usize = 4096;
-/// The most sets of voters in one membership: two during a joint change.
+/// The most sets of voters in one membership: two during joint consensus.
 pub const VOTER_SETS_MAX: usize = 2;
 
 // Client requests.
@@ -135,7 +135,7 @@ pub const WAL_QUEUE_BYTES_MAX: usize = 16 * 1024 * 1024;
 
 // Disks, corruption and metadata.
 
-/// The default of `--min-free-disk`, in bytes: room for several log segments.
+/// The default of `--min-free-disk`, in bytes: enough for several log segments.
 pub const MIN_FREE_DISK_DEFAULT: u64 = 128 * 1024 * 1024;
 /// The default of `--scrub-interval`.
 pub const SCRUB_INTERVAL_DEFAULT: Duration = Duration::from_secs(6 * 60 * 60);
@@ -175,7 +175,7 @@ pub const SPAN_DELETES_MAX: usize = 4096;
 /// A message with lines of a backup takes no further ones once it has this many bytes. Coordinators
 /// hash each at once, and other requests wait meanwhile.
 pub const BACKUP_CHUNK_BYTES: usize = 16 * 1024;
-/// How long a group waits until the next part of its backup is read.
+/// How long a group waits for the next chunk of its backup to be read.
 pub const BACKUP_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 /// The most backups that one replica sends at a time, with moves to other groups. Further backups
 /// get `503`, and further moves wait.
@@ -199,7 +199,7 @@ pub const INLINE_TIME_MAX: Duration = Duration::from_millis(10);
 
 /// The most expired values that one entry removes.
 pub const EXPIRIES_MAX: usize = 1024;
-/// The longest interval at which a leader looks for expired values.
+/// The longest interval at which a leader checks for expired values.
 pub const EXPIRY_LOOK_INTERVAL: Duration = Duration::from_millis(50);
 
 // Transactions and batches.
@@ -211,7 +211,7 @@ pub const TXN_READ_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// The longest body of a transaction or batch, and the most bytes that one writes.
 pub const TXN_BODY_BYTES_MAX: usize = 16 * 1024 * 1024;
 
-// Deduplication of writes that are sent again.
+// Deduplication of retried writes.
 
 /// The most open sessions of coordinators in one group. Opening another one ends the session that
 /// has been idle for longest.

@@ -1,8 +1,8 @@
 //! The log on stderr, which never blocks the server and never makes it fail.
 //!
 //! The reader of a server's log may be gone (`journald` restarts), full (a disk) or stuck (a
-//! stopped `tee`). So lines go through a bounded queue to a thread of their own. Lines that don't
-//! fit into the queue or can't be written are dropped and counted.
+//! stopped `tee`). So lines go through a bounded queue to a dedicated thread. Lines that don't fit
+//! into the queue or can't be written are dropped and counted.
 
 mod limit;
 mod request;

@@ -1,8 +1,8 @@
 //! What a server counts and measures about itself, and the text of `GET /metrics`.
 //!
-//! Each part of a server owns its figures. It keeps a [`Counter`], [`Gauge`] or [`Histogram`] and
-//! adds it to a [`Report`] when somebody asks for the metrics. Clones share one figure.
-//! `docs/metrics.md` lists all metrics.
+//! Each component owns its metrics. It keeps a [`Counter`], [`Gauge`] or [`Histogram`] and adds it
+//! to a [`MetricsReport`] on each scrape. Clones share one value. `docs/metrics.md` lists all
+//! metrics.
 
 use std::fmt::{self, Debug, Display};
 use std::mem;
@@ -30,24 +30,24 @@ pub(crate) fn resident_memory() -> Option<u64> {
     metrics_process::collector::collect().resident_memory_bytes
 }
 
-/// A part of a server that has metrics.
+/// A component that has metrics.
 pub trait Measured {
-    /// Adds the metrics of this part.
-    fn report(&self, report: &mut Report);
+    /// Adds the metrics of this component.
+    fn report(&self, report: &mut MetricsReport);
 }
 
 impl Measured for () {
-    fn report(&self, _: &mut Report) {}
+    fn report(&self, _: &mut MetricsReport) {}
 }
 
 /// One label: its name and its value.
 pub(crate) type Label = (&'static str, String);
 
-/// The metrics of one server at one moment.
+/// The metrics of one server, for one scrape.
 #[derive(Debug, Default)]
-pub struct Report(Registry);
+pub struct MetricsReport(Registry);
 
-impl Report {
+impl MetricsReport {
     /// Adds a metric that its owner updates.
     pub(crate) fn add(&mut self, name: &str, help: &str, metric: impl Metric) {
         // The encoder appends this suffix to the name of every counter.
@@ -140,11 +140,11 @@ pub(crate) fn sizes() -> Histogram {
 
 /// The durations of requests, by operation and status. Clones share them.
 #[derive(Clone, Debug)]
-pub(crate) struct Requests(Family<RequestLabels, Histogram>);
+pub(crate) struct RequestDurations(Family<RequestLabels, Histogram>);
 
 /// What a request asks for.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
-pub(crate) enum Operation {
+pub(crate) enum OperationLabel {
     /// An `operationId` of the HTTP API.
     Http(&'static str),
     /// The name of a Redis command. It is shown in upper case, because `incr` is also an
@@ -152,13 +152,13 @@ pub(crate) enum Operation {
     Redis(&'static str),
 }
 
-impl From<&'static str> for Operation {
+impl From<&'static str> for OperationLabel {
     fn from(id: &'static str) -> Self {
         Self::Http(id)
     }
 }
 
-impl Display for Operation {
+impl Display for OperationLabel {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Http(id) => f.write_str(id),
@@ -167,7 +167,7 @@ impl Display for Operation {
     }
 }
 
-impl EncodeLabelValue for Operation {
+impl EncodeLabelValue for OperationLabel {
     fn encode(&self, encoder: &mut LabelValueEncoder<'_>) -> fmt::Result {
         self.to_string().encode(encoder)
     }
@@ -175,25 +175,30 @@ impl EncodeLabelValue for Operation {
 
 #[derive(Clone, PartialEq, Eq, Hash, Debug, EncodeLabelSet)]
 struct RequestLabels {
-    operation: Operation,
+    operation: OperationLabel,
     status: u16,
 }
 
-impl Default for Requests {
+impl Default for RequestDurations {
     fn default() -> Self {
         Self(Family::new_with_constructor(durations))
     }
 }
 
-impl Requests {
+impl RequestDurations {
     /// Counts a request with its HTTP status, which Redis commands have, too.
-    pub(crate) fn observe(&self, operation: impl Into<Operation>, status: u16, duration: Duration) {
+    pub(crate) fn observe(
+        &self,
+        operation: impl Into<OperationLabel>,
+        status: u16,
+        duration: Duration,
+    ) {
         let labels = RequestLabels { operation: operation.into(), status };
         self.0.get_or_create(&labels).observe(duration.as_secs_f64());
     }
 
     /// Adds the histograms.
-    pub(crate) fn report(&self, name: &str, help: &str, report: &mut Report) {
+    pub(crate) fn report(&self, name: &str, help: &str, report: &mut MetricsReport) {
         report.add(name, help, self.0.clone());
     }
 }
@@ -204,9 +209,9 @@ mod tests {
 
     #[test]
     fn a_report_has_full_names_and_leaves_out_unknown_figures() {
-        let (mut report, requests) = (Report::default(), Requests::default());
+        let (mut report, requests) = (MetricsReport::default(), RequestDurations::default());
         requests.observe("getValue", 404, Duration::from_millis(3));
-        requests.observe(Operation::Redis("incr"), 200, Duration::from_millis(3));
+        requests.observe(OperationLabel::Redis("incr"), 200, Duration::from_millis(3));
         requests.report("sage_request_duration_seconds", "Requests", &mut report);
         report.counter("sage_steps_total", "Steps", 7_u64);
         report.gauge::<u64>("sage_limit_bytes", "Limit", None);

@@ -1,10 +1,10 @@
 //! Which panics end the process.
 //!
 //! A panic is a bug, and other tasks may depend on the task that panicked. A process that continued
-//! without it would look healthy, but would not be. So a hook of the command line ends the process
-//! at any panic, except inside [`contain`] and [`contained`]. These mark work whose failure affects
-//! nothing else: a request of one client, which a hostile client could send to every replica in
-//! turn, and calls to a library whose panics are handled.
+//! without it would look healthy, but would not be. So the command line's panic hook ends the
+//! process, except inside [`contain`] and [`contained`]. These mark work whose failure affects
+//! nothing else: a request of one client, which a hostile client could send to every replica, and
+//! calls to a library whose panics are handled.
 
 use std::cell::Cell;
 use std::future::poll_fn;
@@ -13,16 +13,16 @@ thread_local! {
     static DEPTH: Cell<u32> = const { Cell::new(0) };
 }
 
-struct Scope;
+struct ContainedScope;
 
-impl Scope {
+impl ContainedScope {
     fn enter() -> Self {
         DEPTH.set(DEPTH.get() + 1);
         Self
     }
 }
 
-impl Drop for Scope {
+impl Drop for ContainedScope {
     fn drop(&mut self) {
         DEPTH.set(DEPTH.get() - 1);
     }
@@ -35,7 +35,7 @@ pub(crate) fn is_contained() -> bool {
 
 /// Runs `work`. The process survives its panics.
 pub(crate) fn contain<T>(work: impl FnOnce() -> T) -> T {
-    let _scope = Scope::enter();
+    let _scope = ContainedScope::enter();
     work()
 }
 

@@ -67,9 +67,9 @@ bugs! {
     /// A group accepts keys of other groups. Breaks: a key is only in the group that owns it.
     /// Visible when a replica is asked for such a key: `200` or `404` instead of `421`.
     IgnoreOwnership = "ignore-ownership",
-    /// A coordinator gives its writes no names, and repeats a write with an unknown outcome.
-    /// Breaks: a write takes effect once, and a refused write never does. Visible when connections
-    /// break or leaders fail under load: a key with several writers returns to an older value, or a
+    /// A coordinator gives its writes no ids, and retries a write with an unknown outcome. Breaks:
+    /// a write takes effect once, and a refused write never does. Visible when connections break or
+    /// leaders fail under load: a key with several writers returns to an older value, or a
     /// conditional write returns `412` although it has taken effect.
     RetryUnknown = "retry-unknown",
     /// Each replica stamps writes with its own clock. Breaks: replicas that apply the same log have
@@ -103,8 +103,8 @@ bugs! {
     /// changes with the acknowledged writes.
     LostEvent = "lost-event",
     /// A coordinator returns `504` as soon as the reply to a write is lost, although the write has
-    /// a name and can be sent again. Breaks: a `504` means that the deadline has passed. Visible
-    /// when leaders fail or connections break under load: a `504` long before the deadline.
+    /// an id and can be retried. Breaks: a `504` means that the deadline has passed. Visible when
+    /// leaders fail or connections break under load: a `504` long before the deadline.
     Impatient = "impatient",
     /// A group goes on serving the ranges that it has handed over to another group. Breaks: a key
     /// has one owner. Visible when groups join or leave the ring under load: acknowledged writes
@@ -117,20 +117,20 @@ bugs! {
     /// Keys move to another group without their idempotency keys. Breaks: a write with one takes
     /// effect once. Visible when a write is repeated after its key has moved.
     ForgetNames = "forget-names",
-    /// Every hundredth entry drops its group's part of a transaction over several groups, although
-    /// the transaction was committed. Breaks: a transaction takes effect everywhere or nowhere.
-    /// Visible as lost writes.
+    /// Every hundredth entry drops its group's writes of a committed cross-shard transaction.
+    /// Breaks: a transaction takes effect everywhere or nowhere. Visible as lost writes.
     DropPart = "drop-part",
-    /// A transaction that was given up can still be decided. Breaks: a transaction takes effect
-    /// everywhere or nowhere. Visible when coordinators are paused or cut off: the deciding group
-    /// has the writes of a transaction, and the others don't.
+    /// An aborted transaction can still be decided. Breaks: a transaction takes effect everywhere
+    /// or nowhere. Visible when coordinators are paused or partitioned: the deciding group has the
+    /// writes of a transaction, and the others don't.
     ReuseName = "reuse-name",
     /// Readers don't wait for the transactions that have locked their keys. Breaks strict
     /// serializability. Visible as a read that misses a part of an acknowledged transaction.
     IgnoreLocks = "ignore-locks",
-    /// A group forgets its decision on a transaction before the other groups have carried it out.
+    /// A group forgets its decision on a transaction before the participants have applied it.
     /// Breaks: a transaction takes effect everywhere or nowhere. Visible when coordinators fail or
-    /// groups don't respond: the others drop their parts, and acknowledged writes are lost.
+    /// groups don't respond: the participants discard their writes, and acknowledged writes are
+    /// lost.
     ForgetEarly = "forget-early",
     /// A group hands over keys that a transaction has locked. Breaks: a transaction takes effect
     /// everywhere or nowhere. Visible when groups join or leave the ring under load: the new owner
@@ -165,8 +165,8 @@ bugs! {
     /// Visible when Redis clients compare and set the same keys: an acknowledged write is lost.
     IgnoreWatch = "ignore-watch",
     /// The groups of a backup are read one after the other while writes go on. Breaks: a backup
-    /// shows one instant. Visible when transactions over several groups run during a backup: a part
-    /// of one is missing.
+    /// shows one instant. Visible when cross-shard transactions run during a backup: some writes of
+    /// one are missing.
     UnpausedBackup = "unpaused-backup",
     /// The process is of the next version of the protocol. It sends all requests, and writes all
     /// log entries, in a new encoding as soon as it may. Breaks nothing: it works together with

@@ -33,10 +33,10 @@ use crate::limits::VALUE_BYTES_DEFAULT;
 use crate::raft::Replica;
 use crate::resp;
 use crate::rpc::Dialer;
-use crate::server::connections::Connections;
+use crate::server::connections::ConnectionLimiter;
 use crate::server::hosted::{Hosted, OPENING};
-use crate::server::http::Http;
-use crate::server::listener::Listener;
+use crate::server::http::HttpServer;
+use crate::server::listener::BoundPort;
 use crate::server::site::Site;
 use crate::server::traffic::Traffic;
 use crate::tls::TlsFiles;
@@ -49,7 +49,10 @@ pub(crate) use crate::resp::DiscoveryOptions;
 
 /// Limits the watches of this process, so that other clients find a connection.
 static WATCHES: LazyLock<backend::Pool> = LazyLock::new(|| {
-    backend::Pool::new("the list of watches", Connections::of_process().clients_max() / 16 * 15)
+    backend::Pool::new(
+        "the list of watches",
+        ConnectionLimiter::of_process().clients_max() / 16 * 15,
+    )
 });
 
 /// What a process serves on one port.
@@ -61,7 +64,7 @@ pub(crate) struct ServerOptions {
     /// For all outgoing connections.
     pub(crate) proxy: Option<String>,
     pub(crate) tls: Option<TlsFiles>,
-    /// Without this file, everybody may do everything.
+    /// Without this file, access is unrestricted.
     pub(crate) users: Option<PathBuf>,
     /// Whether a server without users and TLS may be addressed by any name.
     pub(crate) any_host: bool,
@@ -111,18 +114,18 @@ impl Port {
 }
 
 /// A running server.
-pub(crate) struct Server {
-    http: Http,
+pub(crate) struct RunningServer {
+    http: HttpServer,
     replicas: Vec<Hosted>,
     coordinator: Option<Arc<Coordinator>>,
     /// Ends the coordinator after its last request.
     stopping: CancellationToken,
 }
 
-impl Server {
+impl RunningServer {
     /// Binds the port, and starts everything in the background.
     pub(crate) async fn start(options: ServerOptions) -> anyhow::Result<Self> {
-        let listener = Listener::bind(&options).await?;
+        let listener = BoundPort::bind(&options).await?;
         let traffic = Traffic { tls: listener.tls.clone(), ..Traffic::default() };
         let (stopping, site) = (CancellationToken::new(), Site::default());
         let urls = options.replicas.iter().map(|replica| replica.url.clone());
@@ -150,13 +153,13 @@ impl Server {
             let (slots, mut api) = (slots.clone(), port.api.clone());
             let ring = Arc::clone(&coordinator);
             api.incomplete = Arc::new(move || {
-                // Nobody needs the replicas of a group that has left the ring.
+                // The replicas of a group that has left the ring are not needed.
                 let is_used =
                     |url: &str| url.rsplit('/').next().is_some_and(|it| ring.has_group(it));
                 let mut used = slots.iter().filter(|(url, _)| is_used(url));
                 used.find_map(|(url, slot)| incomplete(url, slot))
             });
-            site.add_redis(resp::Server::new(
+            site.add_redis(resp::RespServer::new(
                 Arc::clone(&coordinator),
                 api.clone(),
                 options.discovery,
@@ -170,7 +173,7 @@ impl Server {
             Hosted::start(replica, slot, Arc::clone(&port))
         };
         let replicas = options.replicas.into_iter().map(start).collect();
-        let http = Http::serve(listener, site, port.stopping().clone(), traffic);
+        let http = HttpServer::serve(listener, site, port.stopping().clone(), traffic);
         Ok(Self { http, replicas, coordinator, stopping })
     }
 
@@ -233,9 +236,9 @@ pub(crate) async fn run(
     // over to.
     let hand_over = ready.is_none();
     let stop = stop_requested(hand_over)?;
-    let mut servers = try_join_all(servers.into_iter().map(Server::start)).await?;
+    let mut servers = try_join_all(servers.into_iter().map(RunningServer::start)).await?;
     let _waiting = ready.map(|ready| {
-        let are_ready = join_all(servers.iter().map(Server::ready));
+        let are_ready = join_all(servers.iter().map(RunningServer::ready));
         AbortOnDropHandle::new(tokio::spawn(async {
             are_ready.await;
             ready();

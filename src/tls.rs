@@ -1,11 +1,11 @@
 //! TLS: the certificate of a process, and the authority that it trusts.
 //!
-//! One authority signs the certificates of all processes of a cluster. A process shows its
-//! certificate to clients, and to the processes that it connects to. Clients need none, but without
-//! one they can't open the protocol between processes.
+//! One certificate authority signs the certificates of all processes of a cluster. A process
+//! presents its certificate to clients, and to the processes that it connects to (mutual TLS).
+//! Clients need none, but without one they can't use the protocol between processes.
 //!
-//! A process reads its certificate and key again when their files have changed. Open connections
-//! stay. It warns before the certificate expires.
+//! A process reloads its certificate and key when their files change, without closing connections.
+//! It warns before the certificate expires.
 
 use std::fmt;
 use std::fs;
@@ -48,7 +48,7 @@ pub(crate) fn is_valid_for(certificate: &CertificateDer<'_>, host: &str) -> bool
 /// The files of a process, in PEM.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct TlsFiles {
-    /// The certificate, and those between it and the authority.
+    /// The certificate, and its intermediate certificates.
     pub(crate) cert: PathBuf,
     pub(crate) key: PathBuf,
     /// The certificates of the authorities to trust.
@@ -60,7 +60,7 @@ pub(crate) struct TlsFiles {
 pub(crate) struct Tls {
     server: Arc<ServerConfig>,
     client: ClientConfig,
-    identity: Arc<Identity>,
+    identity: Arc<TlsIdentity>,
 }
 
 impl Tls {
@@ -69,11 +69,11 @@ impl Tls {
     pub(crate) fn load(files: &TlsFiles) -> Result<Self, TlsError> {
         let failed = |error: rustls::Error| TlsError::new(&files.cert, error);
         let (provider, roots) = (provider(), authorities(&files.authority)?);
-        let strangers =
+        let builder =
             WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), Arc::clone(&provider));
-        let verifier = strangers.allow_unauthenticated().build();
+        let verifier = builder.allow_unauthenticated().build();
         let verifier = verifier.map_err(|error| TlsError::new(&files.authority, error))?;
-        let identity = Arc::new(Identity::load(files.clone(), Arc::clone(&verifier))?);
+        let identity = Arc::new(TlsIdentity::load(files.clone(), Arc::clone(&verifier))?);
         let mut server = ServerConfig::builder_with_provider(Arc::clone(&provider))
             .with_safe_default_protocol_versions()
             .map_err(failed)?
@@ -115,7 +115,7 @@ impl Tls {
 }
 
 /// The settings of a client of another system. It trusts the authorities in a file, or those of the
-/// operating system. `identity` is the certificate that it shows, and its key.
+/// operating system. `identity` is the certificate that it presents, and its key.
 pub(crate) fn for_other_systems(
     authority: Option<&Path>,
     identity: Option<(&Path, &Path)>,
@@ -151,7 +151,7 @@ pub async fn connect<S: AsyncRead + AsyncWrite + Unpin>(
 }
 
 /// The certificate and the key of a process, as they were when their files last changed.
-struct Identity {
+struct TlsIdentity {
     files: TlsFiles,
     /// Checks the certificate as other processes do.
     verifier: Arc<dyn ClientCertVerifier>,
@@ -169,7 +169,7 @@ struct Current {
 /// The modification times of the certificate and of its key.
 type Changed = [Option<SystemTime>; 2];
 
-impl Identity {
+impl TlsIdentity {
     fn load(files: TlsFiles, verifier: Arc<dyn ClientCertVerifier>) -> Result<Self, TlsError> {
         let (changed, key) = (changed(&files), read(&files, &*verifier)?);
         let current = Mutex::new(Current { key, read: changed, refused: changed });
@@ -198,7 +198,8 @@ impl Identity {
         Arc::clone(&current.key)
     }
 
-    /// When a certificate expires. rustls tells it only in the error of a check at a later time.
+    /// When a certificate expires. rustls reveals this only in the error of a check at a later
+    /// time.
     fn expires(&self, key: &CertifiedKey) -> Option<u64> {
         let later = UnixTime::since_unix_epoch(Duration::MAX);
         match self.verifier.verify_client_cert(&key.cert[0], &[], later) {
@@ -242,19 +243,19 @@ fn read(
     CertifiedKey::from_der(chain, key, &provider()).map(Arc::new).map_err(failed)
 }
 
-impl fmt::Debug for Identity {
+impl fmt::Debug for TlsIdentity {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Identity").field("files", &self.files).finish_non_exhaustive()
+        f.debug_struct("TlsIdentity").field("files", &self.files).finish_non_exhaustive()
     }
 }
 
-impl ResolvesServerCert for Identity {
+impl ResolvesServerCert for TlsIdentity {
     fn resolve(&self, _hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         Some(self.current())
     }
 }
 
-impl ResolvesClientCert for Identity {
+impl ResolvesClientCert for TlsIdentity {
     fn resolve(
         &self,
         _root_hint_subjects: &[&[u8]],

@@ -1,8 +1,8 @@
 //! Users: who may read and write which keys.
 //!
-//! A user has a token of 256 random bits, and the file has its SHA-256. A slow hash, as for
-//! passwords, would protect nothing more: nobody can guess such a token. But every request would
-//! pay for it.
+//! A user has a token of 256 random bits, and the file has its SHA-256. Such a token can't be
+//! brute-forced, so a slow password hash would add no protection, and every request would pay for
+//! it.
 
 use std::collections::HashMap;
 use std::fs;
@@ -104,7 +104,7 @@ impl Users {
     ) -> Result<Arc<User>, Error> {
         let sha256 = hash(token);
         let mut found = None;
-        // The loop never ends early, so that its duration reveals nothing about the tokens.
+        // The loop never exits early, to prevent timing attacks on the tokens.
         for user in &*self.current() {
             let is_same = bool::from(user.token_hashes[0].as_bytes().ct_eq(sha256.as_bytes()));
             if is_same && name.is_none_or(|name| name == user.name) {

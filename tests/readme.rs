@@ -3,8 +3,8 @@
 use std::fs;
 
 use crate::common::node::{Node, url_of};
-use crate::common::world::{World, port_of};
 use crate::common::tools::is_installed;
+use crate::common::world::{World, port_of};
 
 /// The ports in the README. The test uses others.
 const PORTS: std::ops::Range<u16> = 4000..4200;
@@ -46,14 +46,14 @@ async fn every_command_of_the_readme_works_after_those_before_it() {
             continue;
         }
         let command = move_ports(&line, first).replace("cargo run --release -- ", "sage ");
-        let words: Vec<&str> = command.trim_end_matches(" &").split_whitespace().collect();
-        if let ["sage", kind @ ("dev" | "node" | "shard" | "coordinator"), ..] = words[..] {
-            let flag = |name| words.iter().position(|word| *word == name).map(|at| words[at + 1]);
+        let argv: Vec<&str> = command.trim_end_matches(" &").split_whitespace().collect();
+        if let ["sage", kind @ ("dev" | "node" | "shard" | "coordinator"), ..] = argv[..] {
+            let flag = |name| argv.iter().position(|word| *word == name).map(|at| argv[at + 1]);
             let port = flag("--port").map(|port| port.parse().expect("a port"));
             let port = port.or(flag("--advertise").map(port_of)).unwrap_or(first);
             // `sage dev` uses its default port in the README.
             let default = ["--port".to_owned(), port.to_string()];
-            let mut server = world.server(port, &words[1..]);
+            let mut server = world.server(port, &argv[1..]);
             let needs_port = kind == "dev" && flag("--port").is_none();
             server.launch.args.extend(default.into_iter().filter(|_| needs_port));
             server.start().expect("sage can be started");
@@ -63,9 +63,9 @@ async fn every_command_of_the_readme_works_after_those_before_it() {
             }
             continue;
         }
-        let is_bench = words.starts_with(&["sage", "bench"]);
+        let is_bench = argv.starts_with(&["sage", "bench"]);
         let short = if is_bench { " --duration 1s --warmup 0s --keys 100" } else { "" };
-        if words.starts_with(&["sage", "member"]) {
+        if argv.starts_with(&["sage", "member"]) {
             // The nodes of the last commands.
             world.until_ready(&servers[servers.len() - 1].url).await;
         }
@@ -129,8 +129,8 @@ async fn the_containers_of_the_examples_form_a_cluster_and_serve() {
         };
         let is_used = |line: &&str| !line.trim().starts_with('#') && *line != "---";
         let lines = example.lines().filter(is_used);
-        let words = lines.flat_map(str::split_whitespace);
-        let flags: Vec<&str> = words.filter_map(|word| word.strip_prefix("--")).collect();
+        let argv = lines.flat_map(str::split_whitespace);
+        let flags: Vec<&str> = argv.filter_map(|word| word.strip_prefix("--")).collect();
         let own = |flag: &&str| !flag.starts_with("advertise") && !flag.starts_with("data");
         let mut common: Vec<String> =
             flags.into_iter().filter(own).map(|flag| format!("--{}", local(flag))).collect();

@@ -15,9 +15,9 @@ use tokio::net::TcpStream;
 use crate::common::browser::Browser;
 use crate::common::node::Node;
 use crate::common::process::Process;
+use crate::common::tools::{is_installed, skip};
 use crate::common::until::until;
 use crate::common::world::{World, port_of};
-use crate::common::tools::{is_installed, skip};
 
 #[expect(dead_code, reason = "its main is for `cargo run --example`")]
 #[path = "../examples/lock.rs"]

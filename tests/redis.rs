@@ -70,8 +70,8 @@ async fn a_transaction_holds_on_any_keys_and_fails_if_a_watched_key_has_changed(
     }
     transaction.exec(&mut one).expect("written");
     cmd("MULTI").exec(&mut one).expect("begun");
-    for words in [&["INCR", "key:0"][..], &["APPEND", "key:1", "y"], &["GETSET", "key:2", "z"]] {
-        assert_eq!(cmd(words[0]).arg(&words[1..]).query(&mut one), Ok("QUEUED".to_owned()));
+    for argv in [&["INCR", "key:0"][..], &["APPEND", "key:1", "y"], &["GETSET", "key:2", "z"]] {
+        assert_eq!(cmd(argv[0]).arg(&argv[1..]).query(&mut one), Ok("QUEUED".to_owned()));
     }
     let refused = cmd("EXEC").exec(&mut one).expect_err("a text can't be counted");
     assert!(refused.to_string().contains("not an integer"), "{refused}");
@@ -254,13 +254,13 @@ async fn every_job_is_taken_once_by_workers_that_wait() {
     let work = |number: u16| {
         let mut worker = redis(&url_of(port + number % 3));
         // Some workers move each job to a second list, and the others remove it.
-        let words: &[&str] = if number < 3 {
+        let argv: &[&str] = if number < 3 {
             &["BLMOVE", "jobs", "taken", "RIGHT", "LEFT", "0"]
         } else {
             &["BRPOP", "jobs", "0"]
         };
         let next = move || -> Option<i64> {
-            let reply: Value = cmd(words[0]).arg(&words[1..]).query(&mut worker).expect("a job");
+            let reply: Value = cmd(argv[0]).arg(&argv[1..]).query(&mut worker).expect("a job");
             let job = if let Value::Array(pair) = reply { pair[1].clone() } else { reply };
             Some(from_redis_value(job).expect("a number")).filter(|job| *job >= 0)
         };

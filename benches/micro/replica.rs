@@ -5,7 +5,7 @@ use std::sync::Arc;
 use axum::Router;
 use sagedb::api::{Rpc, replica_router};
 use sagedb::backend::{GroupBackup, Kv, Options, ReplicaApi};
-use sagedb::metrics::{Measured, Report};
+use sagedb::metrics::{Measured, MetricsReport};
 use sagedb::protocol::command::ClientWrite;
 use sagedb::protocol::kv::{Acks, Batched, KvReply, KvRequest, Read};
 use sagedb::protocol::output::Output;
@@ -66,7 +66,7 @@ impl Replica {
 }
 
 impl Measured for Replica {
-    fn report(&self, _: &mut Report) {}
+    fn report(&self, _: &mut MetricsReport) {}
 }
 
 impl Kv for Replica {

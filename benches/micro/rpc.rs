@@ -11,7 +11,7 @@ use axum::serve::ListenerExt;
 use criterion::{BenchmarkId, Criterion, Throughput};
 use sagedb::limits::REQUEST_TIMEOUT_DEFAULT;
 use sagedb::protocol::peer::{Reply, Request};
-use sagedb::rpc::{Caller, Dialer, Target};
+use sagedb::rpc::{Caller, Dialer, RpcTarget};
 use sagedb::types::deadline::Deadline;
 use sagedb::types::kv::write::KeyWrite;
 use tokio::net::TcpListener;
@@ -47,7 +47,7 @@ impl Link {
         let url = format!("http://{}", listener.local_addr().expect("an address"));
         let listener = listener.tap_io(|socket| socket.set_nodelay(true).expect("a TCP socket"));
         server.spawn(axum::serve(listener, replica::router()).into_future());
-        let target = Target { url, node: None, group: None };
+        let target = RpcTarget { url, node: None, group: None };
         Self { client, caller: Caller::new(Dialer::new(None), target), _server: server }
     }
 

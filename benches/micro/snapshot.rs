@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use criterion::{Criterion, SamplingMode, Throughput};
 use sagedb::store::disk::Real;
-use sagedb::store::snapshot::{Snapshot, Snapshots};
+use sagedb::store::snapshot::{SnapshotFile, Snapshots};
 use sagedb::store::state::State;
 use tempfile::TempDir;
 
@@ -39,7 +39,7 @@ pub(crate) fn benches(criterion: &mut Criterion) {
 struct Stored {
     state: State,
     snapshots: Snapshots,
-    newest: Snapshot,
+    newest: SnapshotFile,
     _dir: TempDir,
 }
 

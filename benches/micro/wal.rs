@@ -16,7 +16,7 @@ use criterion::{BenchmarkId, Criterion, SamplingMode, Throughput};
 use sagedb::limits::WAL_SEGMENT_BYTES_DEFAULT;
 use sagedb::protocol::log::Entry;
 use sagedb::store::disk::Real;
-use sagedb::store::wal::{BatchBuilder, Record, Wal, WalOptions};
+use sagedb::store::wal::{BatchBuilder, Wal, WalOptions, WalRecord};
 use sagedb::types::ids::{Index, NodeId};
 use tempfile::TempDir;
 use tokio::runtime::{Builder, Runtime};
@@ -71,7 +71,7 @@ fn encode<'a>(entries: &[Entry], batch: &'a mut BatchBuilder) -> &'a [u8] {
     let mut records = Vec::new();
     for entry in entries {
         let start = records.len();
-        Record::Entry(entry).encode(&mut records);
+        WalRecord::Entry(entry).encode(&mut records);
         batch.push(&records[start..]);
     }
     batch.seal(1, 1)
@@ -88,7 +88,7 @@ impl Bare {
         let dir = data::directory();
         let file = File::create_new(dir.path().join("bare")).expect("a new file");
         let bytes = usize::try_from(WAL_SEGMENT_BYTES_DEFAULT).expect("a small number");
-        file.write_all_at(&vec![0; bytes], 0).expect("the disk has room");
+        file.write_all_at(&vec![0; bytes], 0).expect("the disk has free space");
         file.sync_all().expect("the disk works");
         Self { file, _dir: dir }
     }
@@ -99,7 +99,7 @@ impl Bare {
         for round in 0..rounds {
             let offset = round % places * bytes.len() as u64;
             let start = Instant::now();
-            self.file.write_all_at(bytes, offset).expect("the disk has room");
+            self.file.write_all_at(bytes, offset).expect("the disk has free space");
             self.file.sync_data().expect("the disk works");
             taken += start.elapsed();
         }

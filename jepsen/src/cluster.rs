@@ -236,7 +236,7 @@ impl Cluster {
         self.change(PATH_RING, &[(change, &of)]).await
     }
 
-    /// Asks one coordinator after the other for a change, until one responds. Returns whether the
+    /// Sends a change to one coordinator after the other, until one responds. Returns whether the
     /// change is complete.
     async fn change(&self, path: &str, query: &[(&str, &str)]) -> bool {
         #[derive(Deserialize)]

@@ -1,11 +1,11 @@
 //! The fault-injection harness of `SageDB`: starts a real cluster, breaks it while clients work,
-//! and checks that every promise was kept.
+//! and checks that every guarantee held.
 //!
 //! `cargo run --release -p jepsen -- test --duration 30s --seed 42`. The exit status is 0 if the
-//! run was valid, 1 if a promise was broken, and 2 if the run proved nothing or the harness failed.
-//! Every process that it started is ended, whatever happens.
+//! run was valid, 1 if a guarantee was violated, and 2 if the run proved nothing or the harness
+//! failed. It always terminates the processes that it started.
 //!
-//! The crate `checker` has the model of a history and its rules. A room imports only from those
+//! The crate `checker` has the model of a history and its rules. A module imports only from those
 //! before it: model; client, net; judge, recorder, cluster; workload, nemesis, page; run; commands.
 
 mod client;

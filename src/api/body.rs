@@ -73,8 +73,8 @@ async fn read_all(mut body: Body, max: usize, budget: &Pool) -> Result<ReadBody,
     Ok(ReadBody { data: data.into(), permit })
 }
 
-/// Has the rest of a request's body drained if the handler does not read it. Servers call this
-/// before the router.
+/// Drains the rest of a request's body if the handler does not read it. Servers call this before
+/// the router.
 ///
 /// A client that waits for `100 Continue` sends nothing before the body is read.
 pub(crate) fn drain_unread_body<B>(request: Request<B>) -> Request

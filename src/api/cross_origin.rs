@@ -13,7 +13,7 @@ use axum::http::header::{HOST, ORIGIN};
 use axum::http::{HeaderMap, Method, Request, StatusCode, Uri};
 use axum::response::Response;
 
-use crate::api::error::{Access, error_body, refuse};
+use crate::api::error::{RequestAccess, error_body, refuse};
 use crate::api::headers::single;
 use crate::api::response::json;
 use crate::types::code::Code;
@@ -25,7 +25,7 @@ use crate::types::http::{PATH_HEALTH, PATH_READY};
 /// this before the router.
 pub(crate) fn refuse_page<B>(request: &Request<B>, is_local: bool) -> Option<Response> {
     if let Err(error) = single(request.headers(), &HOST) {
-        return Some(refuse(error, Access::of(request.method())));
+        return Some(refuse(error, RequestAccess::of(request.method())));
     }
     let error = if is_cross_origin(request.method(), request.headers()) {
         "web pages of other sites can't write here; send the request from a server, or from a page \
@@ -41,7 +41,7 @@ pub(crate) fn refuse_page<B>(request: &Request<B>, is_local: bool) -> Option<Res
     Some(json(StatusCode::FORBIDDEN, &body))
 }
 
-/// Whether a load balancer asks if it may use this server. It may give the server any name.
+/// Whether this is a load balancer's health check, which may use any host name.
 fn is_health_check(uri: &Uri) -> bool {
     [PATH_HEALTH, PATH_READY].iter().any(|path| uri.path().ends_with(path))
 }

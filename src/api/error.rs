@@ -15,22 +15,24 @@ const NAME_CHARS_MAX: usize = 64;
 
 /// Whether a request can change something.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Access {
+pub(super) enum RequestAccess {
     Read,
     Write,
 }
 
-impl Access {
+impl RequestAccess {
     pub(super) fn of(method: &Method) -> Self {
         if method.is_safe() { Self::Read } else { Self::Write }
     }
 }
 
 /// The response to a request that failed.
-pub(super) fn refuse(error: Error, access: Access) -> Response {
+pub(super) fn refuse(error: Error, access: RequestAccess) -> Response {
     let error = match error {
         // A read changes nothing: without an answer, it has failed.
-        Error::OutcomeUnknown { reason } if access == Access::Read => Error::Unavailable { reason },
+        Error::OutcomeUnknown { reason } if access == RequestAccess::Read => {
+            Error::Unavailable { reason }
+        }
         error => error,
     };
     let status = StatusCode::from_u16(error.status()).unwrap_or(StatusCode::SERVICE_UNAVAILABLE);
@@ -45,8 +47,8 @@ pub(super) fn refuse(error: Error, access: Access) -> Response {
 }
 
 /// The body of an error response.
-pub(super) fn describe(error: &Error, access: Access) -> ErrorBody {
-    let outcome = (access == Access::Write).then(|| error.outcome());
+pub(super) fn describe(error: &Error, access: RequestAccess) -> ErrorBody {
+    let outcome = (access == RequestAccess::Write).then(|| error.outcome());
     let mut body = error_body(error.code(), error.to_string(), outcome);
     match error {
         Error::WrongShard(wrong) => body.epoch = Some(wrong.epoch),
@@ -74,7 +76,7 @@ pub(super) fn invalid(name: &str, reason: impl Into<String>) -> Error {
     Error::InvalidParameter { name, reason: reason.into() }
 }
 
-/// The response to a process without a certificate that asks for the protocol between processes.
+/// The response to a process that requests the RPC protocol without a certificate.
 pub(crate) fn refuse_unauthenticated() -> Response {
     let error = "only processes with a certificate of the cluster's authority may connect here; \
                  check --tls-cert and --tls-ca of the other process";
@@ -82,8 +84,8 @@ pub(crate) fn refuse_unauthenticated() -> Response {
     json(StatusCode::FORBIDDEN, &body)
 }
 
-/// The response to a client when no place for another client is free.
+/// The response to a client when no connection slot is free.
 pub(crate) fn refuse_connection(method: &Method) -> Response {
     let error = Error::Overloaded { queue: "the list of client connections".into() };
-    refuse(error, Access::of(method))
+    refuse(error, RequestAccess::of(method))
 }

@@ -9,7 +9,7 @@ use axum::http::{HeaderMap, HeaderName, HeaderValue, Method};
 use hyper::body::Body as _;
 
 use crate::api::error::invalid;
-use crate::api::operations::{Content, Operation};
+use crate::api::operations::{ApiOperation, Content};
 use crate::limits::{CONDITION_VERSIONS_MAX, MIN_INDEXES_MAX};
 use crate::types::error::Error;
 use crate::types::http::{
@@ -27,14 +27,14 @@ static CONDITIONS: [&HeaderName; 6] = [
     &IF_MATCH,
     &IF_NONE_MATCH,
     &IF_UNMODIFIED_SINCE,
-    // An upload of a part would replace the whole value.
+    // A partial upload would replace the whole value.
     &CONTENT_RANGE,
     &HEADER_IDEMPOTENCY_KEY,
     &HEADER_MIN_INDEX,
 ];
 
 /// Refuses what the operation does not support: ignoring it would change what the client means.
-pub(super) fn refuse_unsupported(request: &Request, operation: &Operation) -> Result<(), Error> {
+pub(super) fn refuse_unsupported(request: &Request, operation: &ApiOperation) -> Result<(), Error> {
     let has_body = request.method() == Method::POST && request.body().size_hint().lower() > 0;
     if has_body && operation.body == Content::None {
         let reason = "this request takes no body; its parameters belong in the URL";

@@ -12,7 +12,7 @@ use crate::types::http::{
 };
 
 /// One method of one path.
-pub(super) struct Operation {
+pub(super) struct ApiOperation {
     /// In lower case, as in `OpenAPI`. `get` includes `HEAD`.
     pub(super) method: &'static str,
     pub(super) path: &'static str,
@@ -26,14 +26,14 @@ pub(super) struct Operation {
     pub(super) headers: &'static [&'static str],
     pub(super) body: Content,
     /// The responses that are not errors.
-    pub(super) responses: &'static [Response],
-    /// The errors beyond those that follow from the fields above: see [`Operation::errors`].
+    pub(super) responses: &'static [ResponseSpec],
+    /// The errors beyond those that follow from the fields above: see [`ApiOperation::errors`].
     pub(super) more_errors: &'static [Code],
 }
 
 /// The status, description, content and headers of a response. `X-Sage-Index` and `X-Sage-Lag`
 /// follow from the operation.
-type Response = (u16, &'static str, Content, &'static [&'static str]);
+type ResponseSpec = (u16, &'static str, Content, &'static [&'static str]);
 
 /// The content of a request or a response.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -53,7 +53,7 @@ pub(super) enum Content {
     Text(&'static str),
 }
 
-impl Operation {
+impl ApiOperation {
     /// Whether the operation is about keys, not about the process.
     pub(super) fn is_on_keys(&self) -> bool {
         self.tag != PROCESS.tag
@@ -91,11 +91,11 @@ impl Operation {
     }
 }
 
-/// The errors of everything that asks a group.
+/// The errors of every operation that sends a request to a group.
 const SERVING: &[Code] = &[Code::Unavailable, Code::NoLeader, Code::Overloaded];
 
 /// The defaults of operations on the process.
-const PROCESS: Operation = Operation {
+const PROCESS: ApiOperation = ApiOperation {
     method: "get",
     path: "",
     id: "",
@@ -109,8 +109,8 @@ const PROCESS: Operation = Operation {
     responses: &[],
     more_errors: &[],
 };
-const ONE_KEY: Operation = Operation { tag: "one key", ..PROCESS };
-const MANY_KEYS: Operation = Operation { tag: "many keys", ..PROCESS };
+const ONE_KEY: ApiOperation = ApiOperation { tag: "one key", ..PROCESS };
+const MANY_KEYS: ApiOperation = ApiOperation { tag: "many keys", ..PROCESS };
 
 const LIST_QUERY: &[&str] = &[
     "prefix",
@@ -125,7 +125,7 @@ const LIST_QUERY: &[&str] = &[
 ];
 const WRITE_HEADERS: &[&str] = &["If-Match", "If-None-Match", "Idempotency-Key"];
 
-pub(super) const GET_VALUE: Operation = Operation {
+pub(super) const GET_VALUE: ApiOperation = ApiOperation {
     path: PATH_KV,
     id: "getValue",
     summary: "Read a key",
@@ -155,7 +155,7 @@ pub(super) const GET_VALUE: Operation = Operation {
     ..ONE_KEY
 };
 
-pub(super) const PUT_VALUE: Operation = Operation {
+pub(super) const PUT_VALUE: ApiOperation = ApiOperation {
     method: "put",
     path: PATH_KV,
     id: "putValue",
@@ -170,7 +170,7 @@ pub(super) const PUT_VALUE: Operation = Operation {
     ..ONE_KEY
 };
 
-pub(super) const DELETE_VALUE: Operation = Operation {
+pub(super) const DELETE_VALUE: ApiOperation = ApiOperation {
     method: "delete",
     path: PATH_KV,
     id: "deleteValue",
@@ -182,7 +182,7 @@ pub(super) const DELETE_VALUE: Operation = Operation {
     ..ONE_KEY
 };
 
-pub(super) const TOUCH: Operation = Operation {
+pub(super) const TOUCH: ApiOperation = ApiOperation {
     method: "post",
     path: PATH_TOUCH,
     id: "touchValue",
@@ -195,7 +195,7 @@ pub(super) const TOUCH: Operation = Operation {
     ..ONE_KEY
 };
 
-pub(super) const INCR: Operation = Operation {
+pub(super) const INCR: ApiOperation = ApiOperation {
     method: "post",
     path: PATH_INCR,
     id: "addToCounter",
@@ -210,13 +210,13 @@ pub(super) const INCR: Operation = Operation {
     ..ONE_KEY
 };
 
-pub(super) const TXN: Operation = Operation {
+pub(super) const TXN: ApiOperation = ApiOperation {
     method: "post",
     path: PATH_TXN,
     id: "transact",
-    summary: "Carry out operations atomically, under conditions",
-    description: "Carries out the operations in `then` if all conditions in `if` hold, otherwise \
-                  those in `else`: all of them at one moment, or none.",
+    summary: "Execute operations atomically, under conditions",
+    description: "Executes the operations in `then` if all conditions in `if` hold, otherwise \
+                  those in `else`: all of them atomically, or none.",
     headers: &["Idempotency-Key"],
     body: Content::Json("TxnBody"),
     responses: &[(200, "all operations took effect", Content::Json("TxnAnswer"), &[])],
@@ -224,11 +224,11 @@ pub(super) const TXN: Operation = Operation {
     ..MANY_KEYS
 };
 
-pub(super) const BATCH: Operation = Operation {
+pub(super) const BATCH: ApiOperation = ApiOperation {
     method: "post",
     path: PATH_BATCH,
     id: "batch",
-    summary: "Carry out operations on any keys",
+    summary: "Execute operations on any keys",
     description: "Operations succeed or fail one by one. Each result has a status of its own.",
     headers: &["Idempotency-Key"],
     body: Content::Json("BatchBody"),
@@ -236,7 +236,7 @@ pub(super) const BATCH: Operation = Operation {
     ..MANY_KEYS
 };
 
-pub(super) const LIST_KEYS: Operation = Operation {
+pub(super) const LIST_KEYS: ApiOperation = ApiOperation {
     path: PATH_KEYS,
     id: "listKeys",
     summary: "List keys and values in order, one page at a time",
@@ -247,7 +247,7 @@ pub(super) const LIST_KEYS: Operation = Operation {
     ..MANY_KEYS
 };
 
-pub(super) const DELETE_KEYS: Operation = Operation {
+pub(super) const DELETE_KEYS: ApiOperation = ApiOperation {
     method: "delete",
     path: PATH_KEYS,
     id: "deleteKeys",
@@ -259,7 +259,7 @@ pub(super) const DELETE_KEYS: Operation = Operation {
     ..MANY_KEYS
 };
 
-pub(super) const COUNT: Operation = Operation {
+pub(super) const COUNT: ApiOperation = ApiOperation {
     path: PATH_COUNT,
     id: "countKeys",
     summary: "Count keys",
@@ -268,7 +268,7 @@ pub(super) const COUNT: Operation = Operation {
     ..MANY_KEYS
 };
 
-pub(super) const WATCH: Operation = Operation {
+pub(super) const WATCH: ApiOperation = ApiOperation {
     path: PATH_WATCH,
     id: "watch",
     summary: "Stream changes of keys as server-sent events",
@@ -285,7 +285,7 @@ pub(super) const WATCH: Operation = Operation {
     ..MANY_KEYS
 };
 
-pub(super) const BACKUP: Operation = Operation {
+pub(super) const BACKUP: ApiOperation = ApiOperation {
     path: PATH_BACKUP,
     id: "backup",
     summary: "Stream all keys as a backup",
@@ -297,7 +297,7 @@ pub(super) const BACKUP: Operation = Operation {
     ..MANY_KEYS
 };
 
-pub(super) const RESTORE: Operation = Operation {
+pub(super) const RESTORE: ApiOperation = ApiOperation {
     method: "post",
     path: PATH_RESTORE,
     id: "restore",
@@ -313,7 +313,7 @@ pub(super) const RESTORE: Operation = Operation {
     ..MANY_KEYS
 };
 
-pub(super) const INDEX: Operation = Operation {
+pub(super) const INDEX: ApiOperation = ApiOperation {
     path: PATH_INDEX,
     id: "index",
     summary: "Show what this process is",
@@ -321,7 +321,7 @@ pub(super) const INDEX: Operation = Operation {
     ..PROCESS
 };
 
-pub(super) const CONSOLE: Operation = Operation {
+pub(super) const CONSOLE: ApiOperation = ApiOperation {
     summary: "Open the console",
     description: "Clients that prefer `text/html` to JSON, as browsers do, get a web page that \
                   shows the cluster and its data. Others learn what this process is.",
@@ -334,7 +334,7 @@ pub(super) const CONSOLE: Operation = Operation {
     ..INDEX
 };
 
-pub(super) const ROUTE: Operation = Operation {
+pub(super) const ROUTE: ApiOperation = ApiOperation {
     path: PATH_ROUTE,
     id: "route",
     summary: "Show the group that owns a key",
@@ -344,7 +344,7 @@ pub(super) const ROUTE: Operation = Operation {
     ..PROCESS
 };
 
-pub(super) const CLUSTER: Operation = Operation {
+pub(super) const CLUSTER: ApiOperation = ApiOperation {
     path: PATH_CLUSTER,
     id: "cluster",
     summary: "Show the topology and the status of every replica",
@@ -353,7 +353,7 @@ pub(super) const CLUSTER: Operation = Operation {
     ..PROCESS
 };
 
-pub(super) const SHOW_RING: Operation = Operation {
+pub(super) const SHOW_RING: ApiOperation = ApiOperation {
     path: PATH_RING,
     id: "showRing",
     summary: "Show the groups of the ring, and keys that move between them",
@@ -362,7 +362,7 @@ pub(super) const SHOW_RING: Operation = Operation {
     ..PROCESS
 };
 
-pub(super) const CHANGE_RING: Operation = Operation {
+pub(super) const CHANGE_RING: ApiOperation = ApiOperation {
     method: "post",
     path: PATH_RING,
     id: "changeRing",
@@ -376,7 +376,7 @@ pub(super) const CHANGE_RING: Operation = Operation {
     ..PROCESS
 };
 
-pub(super) const LIST_MEMBERS: Operation = Operation {
+pub(super) const LIST_MEMBERS: ApiOperation = ApiOperation {
     path: PATH_MEMBERS,
     id: "listMembers",
     summary: "Show who is in which group",
@@ -385,7 +385,7 @@ pub(super) const LIST_MEMBERS: Operation = Operation {
     ..PROCESS
 };
 
-pub(super) const CHANGE_MEMBERS: Operation = Operation {
+pub(super) const CHANGE_MEMBERS: ApiOperation = ApiOperation {
     method: "post",
     path: PATH_MEMBERS,
     id: "changeMembers",
@@ -409,7 +409,7 @@ pub(super) const CHANGE_MEMBERS: Operation = Operation {
     ..PROCESS
 };
 
-pub(super) const STATUS: Operation = Operation {
+pub(super) const STATUS: ApiOperation = ApiOperation {
     path: PATH_STATUS,
     id: "status",
     summary: "Show the state of a replica and its group",
@@ -417,10 +417,10 @@ pub(super) const STATUS: Operation = Operation {
     ..PROCESS
 };
 
-pub(super) const STATS: Operation =
-    Operation { path: PATH_STATS, id: "stats", summary: "The same as `/status`", ..STATUS };
+pub(super) const STATS: ApiOperation =
+    ApiOperation { path: PATH_STATS, id: "stats", summary: "The same as `/status`", ..STATUS };
 
-pub(super) const HEALTH: Operation = Operation {
+pub(super) const HEALTH: ApiOperation = ApiOperation {
     path: PATH_HEALTH,
     id: "health",
     summary: "Check that the process is alive",
@@ -428,7 +428,7 @@ pub(super) const HEALTH: Operation = Operation {
     ..PROCESS
 };
 
-pub(super) const READY: Operation = Operation {
+pub(super) const READY: ApiOperation = ApiOperation {
     path: PATH_READY,
     id: "ready",
     summary: "Check whether requests can succeed",
@@ -439,7 +439,7 @@ pub(super) const READY: Operation = Operation {
     ..PROCESS
 };
 
-pub(super) const TARGETS: Operation = Operation {
+pub(super) const TARGETS: ApiOperation = ApiOperation {
     path: PATH_TARGETS,
     id: "metricsTargets",
     summary: "Where Prometheus finds the metrics of all processes",
@@ -450,7 +450,7 @@ pub(super) const TARGETS: Operation = Operation {
     ..PROCESS
 };
 
-pub(super) const METRICS: Operation = Operation {
+pub(super) const METRICS: ApiOperation = ApiOperation {
     path: PATH_METRICS,
     id: "metrics",
     summary: "Metrics for Prometheus",
@@ -460,7 +460,7 @@ pub(super) const METRICS: Operation = Operation {
     ..PROCESS
 };
 
-pub(super) const OPENAPI: Operation = Operation {
+pub(super) const OPENAPI: ApiOperation = ApiOperation {
     path: PATH_OPENAPI,
     id: "openapi",
     summary: "This document",
@@ -468,7 +468,7 @@ pub(super) const OPENAPI: Operation = Operation {
     ..PROCESS
 };
 
-pub(super) const DOCS: Operation = Operation {
+pub(super) const DOCS: ApiOperation = ApiOperation {
     path: PATH_DOCS,
     id: "docs",
     summary: "This document as a web page that can send requests",
@@ -476,7 +476,7 @@ pub(super) const DOCS: Operation = Operation {
     ..PROCESS
 };
 
-pub(super) const RPC: Operation = Operation {
+pub(super) const RPC: ApiOperation = ApiOperation {
     path: PATH_RPC,
     id: "rpc",
     summary: "Connect another process of the cluster",

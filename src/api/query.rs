@@ -12,7 +12,7 @@ use axum::extract::Request;
 
 use crate::api::error::invalid;
 use crate::api::headers::refuse_unsupported;
-use crate::api::operations::Operation;
+use crate::api::operations::ApiOperation;
 use crate::limits::{
     KEY_BYTES_MAX, REQUEST_TIMEOUT_DEFAULT, REQUEST_TIMEOUT_MAX, TTL_MAX, WATCH_FILTERS_MAX,
 };
@@ -27,16 +27,17 @@ use crate::types::units::parse_duration;
 
 /// A request that its operation accepts.
 #[derive(Debug)]
-pub(super) struct Call {
-    pub(super) query: Query,
+pub(super) struct ApiCall {
+    pub(super) query: QueryParams,
     pub(super) request: Request,
 }
 
-impl Call {
+impl ApiCall {
     /// Parses the query. Refuses parameters and headers that the operation does not accept.
-    pub(super) fn of(request: Request, operation: &Operation) -> Result<Self, Error> {
-        let Operation { query, repeatable, .. } = operation;
-        let query = Query::parse(request.uri().query().unwrap_or_default(), query, repeatable)?;
+    pub(super) fn of(request: Request, operation: &ApiOperation) -> Result<Self, Error> {
+        let ApiOperation { query, repeatable, .. } = operation;
+        let query =
+            QueryParams::parse(request.uri().query().unwrap_or_default(), query, repeatable)?;
         refuse_unsupported(&request, operation)?;
         Ok(Self { query, request })
     }
@@ -44,13 +45,13 @@ impl Call {
 
 /// The query parameters of one request.
 #[derive(Debug)]
-pub(super) struct Query {
+pub(super) struct QueryParams {
     parameters: Vec<(&'static str, String)>,
-    /// When the request ends, from its `timeout`.
+    /// The request's deadline, from its `timeout`.
     pub(super) deadline: Deadline,
 }
 
-impl Query {
+impl QueryParams {
     fn parse(query: &str, accepted: &[&'static str], repeatable: &[&str]) -> Result<Self, Error> {
         let mut parameters: Vec<(&str, String)> = Vec::new();
         for pair in query.split('&').filter(|pair| !pair.is_empty()) {
@@ -121,7 +122,7 @@ impl Query {
         }
     }
 
-    /// Which value counts if a key has one.
+    /// Which value wins if a key already has one.
     pub(super) fn merge(&self) -> Result<Merge, Error> {
         match self.text("merge") {
             None | Some("cluster") => Ok(Merge::Cluster),
@@ -222,8 +223,8 @@ mod tests {
 
     const ACCEPTED: &[&str] = &["key", "timeout", "consistency", "raw", "ttl", "by"];
 
-    fn parse(query: &str) -> Result<Query, Error> {
-        Query::parse(query, ACCEPTED, &[])
+    fn parse(query: &str) -> Result<QueryParams, Error> {
+        QueryParams::parse(query, ACCEPTED, &[])
     }
 
     fn key(query: &str) -> Result<String, Error> {

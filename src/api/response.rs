@@ -45,7 +45,7 @@ pub(super) fn plain(
 pub(super) fn empty(status: StatusCode) -> Response {
     let mut response = Response::new(Body::empty());
     *response.status_mut() = status;
-    // Room for all headers of most responses.
+    // Capacity for all headers of most responses.
     *response.headers_mut() = HeaderMap::with_capacity(8);
     response.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
     response

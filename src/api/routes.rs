@@ -15,18 +15,18 @@ use parking_lot::Mutex;
 use tracing::field::display;
 
 use crate::api::console::{self, Console};
-use crate::api::error::{Access, refuse};
+use crate::api::error::{RequestAccess, refuse};
 use crate::api::handlers::upgrade;
 use crate::api::handlers::upgrade::Rpc;
 use crate::api::handlers::{backup, keys, kv, members, metrics, ring, status, txn, watch};
 use crate::api::headers::request_id;
-use crate::api::operations::{self as op, Operation};
-use crate::api::query::Call;
-use crate::api::sender::{Sender, answer};
+use crate::api::operations::{self as op, ApiOperation};
+use crate::api::query::ApiCall;
+use crate::api::sender::{RequestSender, answer};
 use crate::api::state::Api;
 use crate::api::{openapi, unsent};
-use crate::backend::Counters;
 use crate::backend::Options;
+use crate::backend::RouterCounters;
 use crate::backend::{CoordinatorApi, Kv, ReplicaApi};
 use crate::logs::{self, Limit, SlowLines};
 use crate::rpc;
@@ -35,12 +35,12 @@ use crate::types::host;
 use crate::types::http::PATH_STATUS;
 use crate::users::Users;
 
-/// In this time, five refused requests are logged.
+/// At most five refused requests are logged in this window.
 const REFUSALS_WINDOW: Duration = Duration::from_secs(1);
 /// The most characters of a URI that the log repeats.
 const URI_CHARS_MAX: usize = 512;
 
-/// The HTTP API of a replica, with the entrance for other processes of the cluster.
+/// The HTTP API of a replica, with the RPC endpoint for other processes of the cluster.
 pub fn replica_router<S: ReplicaApi, R: rpc::Service>(
     shard: Arc<S>,
     options: Options,
@@ -87,7 +87,7 @@ pub(crate) fn refusing_router(reason: String) -> Router {
         .add(&op::HEALTH, &Arc::new("shard".to_owned()), status::health)
         .add(&op::READY, &Arc::new(reason), status::not_ready)
         .finish()
-        .fallback(async move |method: Method| refuse(error, Access::of(&method)))
+        .fallback(async move |method: Method| refuse(error, RequestAccess::of(&method)))
 }
 
 fn kv_routes<K: Kv>(api: &Arc<Api<K>>) -> Routes {
@@ -110,25 +110,25 @@ fn kv_routes<K: Kv>(api: &Arc<Api<K>>) -> Routes {
 }
 
 /// Answers the requests of one operation.
-type Handler = Arc<dyn Fn(Call) -> BoxFuture<'static, Result<Response, Error>> + Send + Sync>;
+type Handler = Arc<dyn Fn(ApiCall) -> BoxFuture<'static, Result<Response, Error>> + Send + Sync>;
 
 /// A router, and the operations that it serves.
 #[derive(Default)]
 struct Routes {
     router: Router,
-    served: Vec<&'static Operation>,
-    counters: Counters,
+    served: Vec<&'static ApiOperation>,
+    counters: RouterCounters,
     users: Option<Arc<Users>>,
 }
 
 impl Routes {
-    /// Has `handler` answer an operation. The handler is not a function pointer, so that its large
-    /// future is created in place.
+    /// Registers `handler` for an operation. The handler is not a function pointer, so that its
+    /// large future is created in place.
     fn add<S, F>(
         self,
-        operation: &'static Operation,
+        operation: &'static ApiOperation,
         state: &Arc<S>,
-        handler: impl Fn(Arc<S>, Call) -> F + Send + Sync + 'static,
+        handler: impl Fn(Arc<S>, ApiCall) -> F + Send + Sync + 'static,
     ) -> Self
     where
         S: Send + Sync + 'static,
@@ -146,19 +146,19 @@ impl Routes {
         )
     }
 
-    /// Has `handler` answer an operation. Its errors become responses here. This is not generic, so
-    /// it is compiled once, not for each operation.
-    fn serve(mut self, operation: &'static Operation, handler: Handler) -> Self {
+    /// Registers `handler` for an operation. Its errors become responses here. This is not generic,
+    /// so it is compiled once, not for each operation.
+    fn serve(mut self, operation: &'static ApiOperation, handler: Handler) -> Self {
         let counters = self.counters.clone();
         let users = self.users.clone().filter(|_| operation.needs_user());
         let handler = async move |request: Request| {
             let id = request_id(request.headers());
             // Pinned here, so that the future does not contain it twice.
             let responding = pin!(async {
-                let access = Access::of(request.method());
+                let access = RequestAccess::of(request.method());
                 let (uri, begun) = (request.uri().clone(), Instant::now());
                 let call_handler = |request| {
-                    let called = Call::of(request, operation).map(&*handler);
+                    let called = ApiCall::of(request, operation).map(&*handler);
                     async { unsent::count(called?.await?).await }
                 };
                 let (sender, result) = answer(users.as_deref(), request, call_handler).await;
@@ -202,9 +202,10 @@ impl Routes {
 
     /// Answers unknown paths and methods in JSON, too.
     fn finish(self) -> Router {
-        let not_found = async |method: Method| refuse(Error::UnknownPath, Access::of(&method));
+        let not_found =
+            async |method: Method| refuse(Error::UnknownPath, RequestAccess::of(&method));
         let not_allowed =
-            async |method: Method| refuse(Error::MethodNotAllowed, Access::of(&method));
+            async |method: Method| refuse(Error::MethodNotAllowed, RequestAccess::of(&method));
         let router = self.router.fallback(not_found).method_not_allowed_fallback(not_allowed);
         // Otherwise axum would prepare the handler anew for each request.
         router.with_state(())
@@ -212,7 +213,13 @@ impl Routes {
 }
 
 /// Logs a request if it was slow, or if requests are logged.
-fn log_request(operation: &Operation, uri: &Uri, sender: &Sender, status: u16, took: Duration) {
+fn log_request(
+    operation: &ApiOperation,
+    uri: &Uri,
+    sender: &RequestSender,
+    status: u16,
+    took: Duration,
+) {
     static SLOW: SlowLines = SlowLines::unused();
     let (user, from) = (sender.user.as_ref().map(|user| &*user.name), sender.from.map(display));
     tracing::debug!(target: logs::REQUESTS, operation = operation.id, %uri, user, from, status, ?took, "request");
@@ -222,8 +229,8 @@ fn log_request(operation: &Operation, uri: &Uri, sender: &Sender, status: u16, t
     }
 }
 
-/// Logs a request that its sender had no right to, unless there are too many.
-fn log_refusal(operation: &Operation, uri: &Uri, sender: &Sender, error: &Error) {
+/// Logs an unauthorized request, subject to a rate limit.
+fn log_refusal(operation: &ApiOperation, uri: &Uri, sender: &RequestSender, error: &Error) {
     static LIMIT: Mutex<Limit> = Mutex::new(Limit::new(REFUSALS_WINDOW));
     if matches!(error, Error::NotAllowed(NotAllowed::Login | NotAllowed::Forbidden { .. }))
         && let Some(left_out) = LIMIT.lock().admit(host::now())

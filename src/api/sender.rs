@@ -1,4 +1,4 @@
-//! Who sends a request: checks the token, and remembers the user while the request is answered.
+//! Authentication: checks a request's token, and keeps its user until the response.
 
 use std::fmt::Debug;
 use std::net::IpAddr;
@@ -25,10 +25,10 @@ tokio::task_local! {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ClientAddress(pub(crate) IpAddr);
 
-/// Who sent a request, for the log. Without users, nobody is known.
+/// The sender of a request, for the log. Empty if authentication is off.
 #[derive(Debug)]
-pub(super) struct Sender {
-    /// The user. A request that was refused without a valid token may only pretend to be theirs.
+pub(super) struct RequestSender {
+    /// The user. If the request had no valid token, this is only the user that it claimed.
     pub(super) user: Option<Arc<User>>,
     pub(super) from: Option<IpAddr>,
 }
@@ -38,19 +38,19 @@ pub(super) async fn answer<F: Future<Output = Result<Response, Error>>>(
     users: Option<&Users>,
     request: Request,
     handler: impl FnOnce(Request) -> F,
-) -> (Sender, F::Output) {
+) -> (RequestSender, F::Output) {
     let from = request.extensions().get::<ClientAddress>().map(|address| address.0);
     let Some(users) = users else {
-        return (Sender { user: None, from }, handler(request).await);
+        return (RequestSender { user: None, from }, handler(request).await);
     };
     // A request with two headers has no valid token: a proxy may have checked only one of them.
     let authorization = single(request.headers(), &AUTHORIZATION).ok().flatten();
     match users.authenticate(authorization, from) {
         Ok(user) => {
             let answering = USER.scope((Arc::clone(&user), from), handler(request));
-            (Sender { user: Some(user), from }, Box::pin(answering).await)
+            (RequestSender { user: Some(user), from }, Box::pin(answering).await)
         }
-        Err(error) => (Sender { user: users.named(authorization), from }, Err(error)),
+        Err(error) => (RequestSender { user: users.named(authorization), from }, Err(error)),
     }
 }
 
@@ -71,7 +71,7 @@ pub(super) fn log_change(what: &str, change: &impl Debug) {
     }
 }
 
-/// The name under which a write takes effect once. Each user has names of their own.
+/// The idempotency key of a write. Each user has a separate namespace.
 pub(super) fn idempotency_key(headers: &HeaderMap) -> Result<Option<WriteId>, Error> {
     let name = &HEADER_IDEMPOTENCY_KEY;
     let key = single(headers, name)?.map(IdempotencyKey::new).transpose();

@@ -1,4 +1,4 @@
-//! What the handlers of one router share: the backend, and limits on requests in flight.
+//! State shared by the handlers of one router: the backend, and limits on requests in flight.
 
 use std::future::Future;
 use std::pin::pin;
@@ -12,7 +12,7 @@ use crate::backend::Kv;
 use crate::backend::Options;
 use crate::backend::Pool;
 use crate::limits::REQUESTS_IN_FLIGHT_MAX;
-use crate::metrics::{Measured, Report};
+use crate::metrics::{Measured, MetricsReport};
 use crate::types::deadline::Deadline;
 use crate::types::error::{Error, NotAllowed};
 use crate::types::http::ReadyBody;
@@ -42,14 +42,14 @@ impl<B> Api<B> {
     }
 
     /// The backend, if the user of the current request passes `check`. Handlers have no other way
-    /// to it, so none can forget the check. Without users, everybody passes.
+    /// to it, so none can forget the check. Without users, every request passes.
     pub(super) fn allow(
         &self,
         check: impl FnOnce(&User) -> Result<(), Error>,
     ) -> Result<&B, Error> {
         match current_user() {
             Some(user) => check(&user)?,
-            // Every request has a user here. Without one, there is a bug, and nobody may pass.
+            // Every request has a user here. A missing one is a bug, so fail closed.
             None if self.options.users.is_some() => {
                 return Err(Error::NotAllowed(NotAllowed::Login));
             }
@@ -60,7 +60,7 @@ impl<B> Api<B> {
 }
 
 impl<K: Kv> Api<K> {
-    /// Whether requests can succeed, which everybody may know.
+    /// Whether requests can succeed. This needs no authentication.
     pub(super) fn ready(&self) -> ReadyBody {
         let body = self.backend.ready();
         let Some(incomplete) = (self.options.incomplete)() else { return body };
@@ -69,7 +69,7 @@ impl<K: Kv> Api<K> {
     }
 }
 
-/// Asks a backend. Returns by the deadline even if the backend does not: then the outcome is
+/// Calls the backend. Returns by the deadline even if the backend does not: then the outcome is
 /// unknown.
 pub(super) async fn ask<T, F: Future<Output = Result<T, Error>>>(
     deadline: Deadline,
@@ -86,7 +86,7 @@ pub(super) async fn ask<T, F: Future<Output = Result<T, Error>>>(
 }
 
 impl<B> Measured for Api<B> {
-    fn report(&self, report: &mut Report) {
+    fn report(&self, report: &mut MetricsReport) {
         self.options.counters.report(report);
         let help = "HTTP requests about keys that have no response yet";
         report.gauge("sage_requests_in_flight", help, self.requests.held());

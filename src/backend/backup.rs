@@ -39,13 +39,13 @@ impl ReadyGroup {
     ) -> Result<T, Error> {
         let reply: io::Result<Result<T, Error>> = exchange(&mut self.0, message, deadline).await;
         let reply = reply.map_err(|error| Error::unavailable(format!("a leader is lost: {error}")));
-        // It is the backup that has no result, whatever became of the leader's entry.
+        // The backup has failed, whatever the outcome of the leader's entry.
         reply?.map_err(|error| Error::unavailable(error.to_string()))
     }
 }
 
 impl GroupBackup {
-    /// Has the leader of a group prepare to send the keys of a span. `dial` opens a stream to a
+    /// Prepares the leader of a group to send the keys of a span. `dial` opens a stream to a
     /// member.
     pub(crate) async fn prepare<F>(
         span: &Span,
@@ -75,7 +75,7 @@ impl GroupBackup {
         ask_group(RequestKind::LeaderRead, deadline, retries, candidates, attempt, pause).await
     }
 
-    /// Has all groups of a backup freeze their states at one moment.
+    /// Freezes the states of all groups of a backup at one point in time.
     ///
     /// # Errors
     /// [`Error::Unavailable`] if a leader was replaced or slow. Another attempt may succeed.

@@ -1,36 +1,36 @@
-//! What a router counts, with the Redis clients on its port, for `GET /metrics`.
+//! The counters of a router and of the Redis clients on its port, for `GET /metrics`.
 
-use crate::metrics::{Counter, Family, Measured, Report, Requests};
+use crate::metrics::{Counter, Family, Measured, MetricsReport, RequestDurations};
 use crate::types::code::Code;
 
-/// Requests and errors. Clones share the figures.
+/// Requests and errors. Clones share the values.
 #[derive(Clone, Debug)]
-pub struct Counters {
+pub struct RouterCounters {
     /// All requests that got a response.
-    pub(crate) requests: Requests,
+    pub(crate) requests: RequestDurations,
     errors: Family<[(&'static str, &'static str); 1], Counter>,
 }
 
-impl Default for Counters {
+impl Default for RouterCounters {
     fn default() -> Self {
         let errors = Family::<[(&'static str, &'static str); 1], Counter>::default();
         // A counter that appears with its first event has no increase that an alert could see.
         for code in Code::ALL.iter().filter(|code| code.status() >= 500) {
             drop(errors.get_or_create(&[("code", code.as_str())]));
         }
-        Self { requests: Requests::default(), errors }
+        Self { requests: RequestDurations::default(), errors }
     }
 }
 
-impl Counters {
-    /// Notes that a request was refused or failed.
+impl RouterCounters {
+    /// Counts a request that was refused or failed.
     pub(crate) fn failed(&self, code: &'static str) {
         self.errors.get_or_create(&[("code", code)]).inc();
     }
 }
 
-impl Measured for Counters {
-    fn report(&self, report: &mut Report) {
+impl Measured for RouterCounters {
+    fn report(&self, report: &mut MetricsReport) {
         let help = "Requests of clients, until the start of the response";
         self.requests.report("sage_request_duration_seconds", help, report);
         let help = "Requests of clients that were refused or failed";

@@ -24,7 +24,7 @@ use keyspace::redis::reply::Reply;
 use crate::metrics::Measured;
 use crate::protocol::command::ClientWrite;
 use crate::protocol::kv::{Batched, KvReply, KvRequest};
-use crate::protocol::redis::{Client, Unit};
+use crate::protocol::redis::{RedisClient, Unit};
 use crate::protocol::watch::Watch;
 use crate::types::deadline::Deadline;
 use crate::types::error::Error;
@@ -40,7 +40,7 @@ use crate::types::kv::write_id::WriteId;
 use crate::watch::Watcher;
 
 pub use backup::GroupBackup;
-pub use counters::Counters;
+pub use counters::RouterCounters;
 pub use options::Options;
 pub use pool::Pool;
 pub(crate) use pool::{COUNTED_BYTES_MIN, Permit, RECEIVED, UNSENT};
@@ -50,7 +50,7 @@ pub(crate) use pool::{COUNTED_BYTES_MIN, Permit, RECEIVED, UNSENT};
 /// Every method returns before its deadline. [`Error::outcome`] tells whether a failed write may
 /// have taken effect.
 pub trait Kv: Measured + Send + Sync + 'static {
-    /// Reads or writes keys of one group, or carries out a transaction on any keys.
+    /// Reads or writes keys of one group, or executes a transaction on any keys.
     fn call(
         &self,
         request: &KvRequest,
@@ -64,8 +64,8 @@ pub trait Kv: Measured + Send + Sync + 'static {
         deadline: Deadline,
     ) -> impl Future<Output = Result<Scanned, Error>> + Send;
 
-    /// Carries out operations on keys of any groups. The operations of one group share one log
-    /// entry. Each operation has a result of its own.
+    /// Executes operations on keys of any groups. The operations of one group share one log entry.
+    /// Each operation has its own result.
     fn batch(
         &self,
         ops: Vec<Op>,
@@ -87,7 +87,7 @@ pub trait Kv: Measured + Send + Sync + 'static {
         deadline: Deadline,
     ) -> impl Future<Output = Result<Vec<GroupBackup>, Error>> + Send;
 
-    /// Carries out a write without a key, in several steps: the deletion of a span, or
+    /// Executes a write without a key, in several steps: the deletion of a span, or
     /// [`ClientWrite::RaiseVersions`].
     fn write_all(
         &self,
@@ -120,7 +120,7 @@ pub trait RedisKv: Kv {
     /// earlier one with the same key.
     fn execute(
         &self,
-        client: &Arc<Client>,
+        client: &Arc<RedisClient>,
         units: &[Unit],
         deadline: Deadline,
     ) -> impl Future<Output = Vec<Option<Reply>>> + Send;

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use tokio_util::sync::CancellationToken;
 
-use crate::backend::counters::Counters;
+use crate::backend::counters::RouterCounters;
 use crate::backend::pool::Pool;
 use crate::limits::{SCANS_IN_FLIGHT_MAX, VALUE_BYTES_DEFAULT};
 use crate::metrics::Measured;
@@ -21,10 +21,10 @@ pub struct Options {
     pub server: Arc<dyn Measured + Send + Sync>,
     /// The path below which the router is served; empty for `/`.
     pub base: String,
-    /// Who may do what; without users, everybody may do everything.
+    /// The users and their rights. Without users, access is unrestricted.
     pub users: Option<Arc<Users>>,
     /// What the router counts.
-    pub counters: Counters,
+    pub counters: RouterCounters,
     /// The watches of the process. There must be more connections, for other clients.
     pub watches: Pool,
     /// Scans, counts and deletions of spans.
@@ -37,7 +37,7 @@ impl Default for Options {
     fn default() -> Self {
         let (stopping, server) = (CancellationToken::new(), Arc::new(()));
         let (max_value_bytes, incomplete) = (VALUE_BYTES_DEFAULT, Arc::new(|| None));
-        let (base, counters) = (String::new(), Counters::default());
+        let (base, counters) = (String::new(), RouterCounters::default());
         let watches = Pool::new("", usize::MAX);
         let scans = Pool::new("the list of scans in flight", SCANS_IN_FLIGHT_MAX);
         Self {

@@ -1,5 +1,5 @@
-//! Limits on what all requests hold together, such as places or memory. One user gets half of it at
-//! most, and so can't shut out the others.
+//! Admission control: limits on the resources that all requests hold together, such as slots or
+//! memory. One user gets at most half of a pool, and so can't starve the others.
 
 use std::collections::HashMap;
 use std::sync::{Arc, LazyLock};
@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use crate::types::error::Error;
 use crate::users::User;
 
-/// Less memory of a request or response doesn't count.
+/// Requests and responses below this size are not counted.
 pub(crate) const COUNTED_BYTES_MIN: usize = 64 * 1024;
 /// The most bytes of requests in one process. Further ones are refused.
 const RECEIVED_BYTES_MAX: usize = 512 * 1024 * 1024;
@@ -26,14 +26,14 @@ pub(crate) static UNSENT: LazyLock<Pool> =
 /// A limited number of permits. Clones share them.
 #[derive(Clone, Debug)]
 pub struct Pool {
-    /// What is full without free permits, for the error.
+    /// The name of the resource, for the error when the pool is exhausted.
     name: &'static str,
     max: usize,
-    held: Arc<Mutex<Held>>,
+    held: Arc<Mutex<HeldPermits>>,
 }
 
 #[derive(Debug, Default)]
-struct Held {
+struct HeldPermits {
     all: usize,
     by_user: HashMap<String, usize>,
 }
@@ -63,7 +63,7 @@ impl Pool {
         Ok(permit)
     }
 
-    /// Changes `held` to permits for this many bytes. Less than 64 KiB don't count, so that small
+    /// Resizes `held` to this many bytes. Sizes below 64 KiB are not counted, so that small
     /// requests always succeed.
     ///
     /// # Errors
@@ -132,7 +132,7 @@ mod tests {
     #[test]
     fn permits_are_limited_but_the_first_holder_gets_any_number() {
         let pool = Pool::new("the pool", 10);
-        let large = pool.take_for(None, 11).expect("nobody holds any");
+        let large = pool.take_for(None, 11).expect("no permits are held");
         assert!(pool.take_for(None, 1).is_err());
         drop(large);
         let small = [pool.take_for(None, 9), pool.take_for(None, 1)];

@@ -9,7 +9,7 @@ use bytes::Bytes;
 
 /// An operation on one key.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Operation {
+pub enum BenchOperation {
     /// Reads the value of this key.
     Read(String),
     /// Sets this key to this value: printable ASCII without quotes and backslashes.
@@ -18,7 +18,7 @@ pub enum Operation {
 
 /// The result of an operation that succeeded.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Outcome {
+pub enum BenchOutcome {
     /// The value was read or written.
     Done,
     /// The key to read has no value.
@@ -27,7 +27,7 @@ pub enum Outcome {
 
 /// Why an operation failed.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-pub enum Failure {
+pub enum BenchFailure {
     /// The server refused the operation. The connection is still usable.
     #[error("{text}")]
     Refused {
@@ -44,7 +44,7 @@ pub enum Failure {
     Timeout,
 }
 
-impl Failure {
+impl BenchFailure {
     /// The kind of failure, as reports count them.
     pub(super) fn kind(&self) -> String {
         match self {
@@ -58,12 +58,18 @@ impl Failure {
 /// An open connection.
 pub trait Connection: 'static {
     /// Runs one operation and reads the whole response. The connection is not used again after
-    /// [`Failure::Broken`], or if the future is dropped before it completes.
-    fn run(&mut self, operation: &Operation) -> impl Future<Output = Result<Outcome, Failure>>;
+    /// [`BenchFailure::Broken`], or if the future is dropped before it completes.
+    fn run(
+        &mut self,
+        operation: &BenchOperation,
+    ) -> impl Future<Output = Result<BenchOutcome, BenchFailure>>;
 
     /// Runs several operations, in as few requests as the protocol allows. Fails if any of them
     /// does; all of them may be sent again then.
-    fn run_all(&mut self, operations: &[Operation]) -> impl Future<Output = Result<(), Failure>> {
+    fn run_all(
+        &mut self,
+        operations: &[BenchOperation],
+    ) -> impl Future<Output = Result<(), BenchFailure>> {
         async move {
             for operation in operations {
                 self.run(operation).await?;
@@ -80,5 +86,8 @@ pub trait Connect: Send + Sync + 'static {
 
     /// Opens the connection of client number `client`, counted from 0. The number selects one of
     /// several servers.
-    fn connect(&self, client: usize) -> impl Future<Output = Result<Self::Connection, Failure>>;
+    fn connect(
+        &self,
+        client: usize,
+    ) -> impl Future<Output = Result<Self::Connection, BenchFailure>>;
 }

@@ -11,9 +11,9 @@ use hyper::StatusCode;
 use serde::Deserialize;
 use serde_json::{Value as Json, json};
 
-use crate::bench::connection::{Connect, Connection, Failure, Operation, Outcome};
-use crate::bench::http1::{Http1, Response};
-use crate::client::Token;
+use crate::bench::connection::{BenchFailure, BenchOperation, BenchOutcome, Connect, Connection};
+use crate::bench::http1::{Http1, Http1Response};
+use crate::client::AuthToken;
 use crate::limits::REQUEST_TIMEOUT_DEFAULT;
 use crate::tls::{ClientConfig, TlsError, trusting};
 use crate::types::http::{CONTENT_JSON, CONTENT_TEXT, ErrorBody, PATH_BATCH, PATH_KV};
@@ -23,7 +23,7 @@ use crate::types::url::{UrlError, base_url};
 /// How much of an unknown error response is shown, in characters.
 const ERROR_CHARS_MAX: usize = 512;
 
-/// Opens connections to the servers of a cluster in turn.
+/// Opens connections to the servers of a cluster, round-robin.
 #[derive(Debug)]
 pub struct HttpConnect {
     /// The URL of each server.
@@ -31,7 +31,7 @@ pub struct HttpConnect {
     queries: Queries,
     /// For `https`.
     tls: Option<Arc<ClientConfig>>,
-    token: Option<Token>,
+    token: Option<AuthToken>,
 }
 
 /// The query parameters after `key`.
@@ -72,7 +72,7 @@ impl HttpConnect {
     /// Sends the token of a user with each request.
     #[must_use]
     pub fn with_token(mut self, token: Option<String>) -> Self {
-        self.token = token.map(|token| Token(token.into()));
+        self.token = token.map(|token| AuthToken(token.into()));
         self
     }
 }
@@ -80,9 +80,9 @@ impl HttpConnect {
 impl Connect for HttpConnect {
     type Connection = HttpConnection;
 
-    async fn connect(&self, client: usize) -> Result<HttpConnection, Failure> {
+    async fn connect(&self, client: usize) -> Result<HttpConnection, BenchFailure> {
         let url = self.urls.get(client % self.urls.len().max(1));
-        let url = url.ok_or_else(|| Failure::Broken("no URL was given".into()))?;
+        let url = url.ok_or_else(|| BenchFailure::Broken("no URL was given".into()))?;
         let (scheme, address) = url.split_once("://").unwrap_or(("http", url));
         let tls = if scheme == "https" { self.tls.clone() } else { None };
         let mut http = Http1::connect(address, tls).await?;
@@ -95,14 +95,14 @@ impl Connect for HttpConnect {
 #[derive(Debug)]
 pub struct HttpConnection {
     http: Http1,
-    /// The path of the last request, kept for its memory.
+    /// The path of the last request, kept to reuse its buffer.
     path: String,
     queries: Queries,
 }
 
 impl HttpConnection {
     /// Posts JSON, and returns the body of the response.
-    pub async fn post(&mut self, path: &str, body: &Json) -> Result<Vec<u8>, Failure> {
+    pub async fn post(&mut self, path: &str, body: &Json) -> Result<Vec<u8>, BenchFailure> {
         let body = body.to_string();
         let response = self.http.send("POST", path, Some((CONTENT_JSON, body.as_bytes()))).await?;
         if response.status == StatusCode::OK { Ok(response.body) } else { Err(refusal(&response)) }
@@ -110,23 +110,23 @@ impl HttpConnection {
 }
 
 impl Connection for HttpConnection {
-    async fn run(&mut self, operation: &Operation) -> Result<Outcome, Failure> {
+    async fn run(&mut self, operation: &BenchOperation) -> Result<BenchOutcome, BenchFailure> {
         let (method, key, query, body) = match operation {
-            Operation::Read(key) => ("GET", key, &self.queries.read, None),
-            Operation::Update(key, value) => {
+            BenchOperation::Read(key) => ("GET", key, &self.queries.read, None),
+            BenchOperation::Update(key, value) => {
                 ("PUT", key, &self.queries.update, Some((CONTENT_TEXT, &value[..])))
             }
         };
         write_path(&mut self.path, key, query);
         let response = self.http.send(method, &self.path, body).await?;
         match (operation, response.status) {
-            (_, StatusCode::OK) => Ok(Outcome::Done),
-            (Operation::Read(_), StatusCode::NOT_FOUND) => Ok(Outcome::NotFound),
+            (_, StatusCode::OK) => Ok(BenchOutcome::Done),
+            (BenchOperation::Read(_), StatusCode::NOT_FOUND) => Ok(BenchOutcome::NotFound),
             (_, _) => Err(refusal(&response)),
         }
     }
 
-    async fn run_all(&mut self, operations: &[Operation]) -> Result<(), Failure> {
+    async fn run_all(&mut self, operations: &[BenchOperation]) -> Result<(), BenchFailure> {
         #[derive(Deserialize)]
         struct BatchResponse {
             results: Vec<OperationResult>,
@@ -141,30 +141,31 @@ impl Connection for HttpConnection {
             return self.run(operation).await.map(drop);
         }
         let ops = operations.iter().map(|operation| match operation {
-            Operation::Read(key) => json!({"op": "get", "key": key}),
-            Operation::Update(key, value) => {
+            BenchOperation::Read(key) => json!({"op": "get", "key": key}),
+            BenchOperation::Update(key, value) => {
                 json!({"op": "put", "key": key, "value": String::from_utf8_lossy(value)})
             }
         });
         let body = self.post(PATH_BATCH, &json!({ "ops": ops.collect::<Vec<_>>() })).await?;
-        let parsed: BatchResponse = serde_json::from_slice(&body)
-            .map_err(|error| Failure::Broken(format!("invalid response to a batch: {error}")))?;
+        let parsed: BatchResponse = serde_json::from_slice(&body).map_err(|error| {
+            BenchFailure::Broken(format!("invalid response to a batch: {error}"))
+        })?;
         match parsed.results.into_iter().find(|result| result.status != 200) {
             None => Ok(()),
             Some(OperationResult { status, error }) => {
-                Err(Failure::Refused { status, text: error.unwrap_or_default() })
+                Err(BenchFailure::Refused { status, text: error.unwrap_or_default() })
             }
         }
     }
 }
 
-fn refusal(response: &Response) -> Failure {
+fn refusal(response: &Http1Response) -> BenchFailure {
     let status = response.status.as_u16();
     let error = match serde_json::from_slice::<ErrorBody>(&response.body) {
         Ok(body) => body.error,
         Err(_) => String::from_utf8_lossy(&response.body).chars().take(ERROR_CHARS_MAX).collect(),
     };
-    Failure::Refused { status, text: format!("{status}: {error}") }
+    BenchFailure::Refused { status, text: format!("{status}: {error}") }
 }
 
 /// Writes the path of a request for `key`, percent-encoded where a query needs that.
@@ -213,8 +214,8 @@ mod tests {
         HttpConnect::new(urls, Consistency::Stale, REQUEST_TIMEOUT_DEFAULT).expect("valid URLs")
     }
 
-    fn read(key: &str) -> Operation {
-        Operation::Read(key.into())
+    fn read(key: &str) -> BenchOperation {
+        BenchOperation::Read(key.into())
     }
 
     const FOUND: &str = "HTTP/1.1 200 OK\r\ncontent-length: 5\r\n\r\nvalue";
@@ -226,14 +227,14 @@ mod tests {
     async fn the_status_decides_the_outcome_and_the_connection_is_kept() {
         let (url, serving) = server(&[FOUND, MISSING, BUSY, MISSING, FOUND]).await;
         let mut connection = connect_to(&[url]).connect(0).await.expect("a connection");
-        assert_eq!(connection.run(&read("bench/1")).await, Ok(Outcome::Done));
-        assert_eq!(connection.run(&read("a b&\u{e9}")).await, Ok(Outcome::NotFound));
-        let refused = Failure::Refused { status: 503, text: "503: no leader".into() };
+        assert_eq!(connection.run(&read("bench/1")).await, Ok(BenchOutcome::Done));
+        assert_eq!(connection.run(&read("a b&\u{e9}")).await, Ok(BenchOutcome::NotFound));
+        let refused = BenchFailure::Refused { status: 503, text: "503: no leader".into() };
         assert_eq!(connection.run(&read("k")).await, Err(refused));
-        let update = Operation::Update("k".into(), Bytes::from_static(b"new"));
+        let update = BenchOperation::Update("k".into(), Bytes::from_static(b"new"));
         let missing = connection.run(&update).await;
-        assert!(matches!(missing, Err(Failure::Refused { status: 404, .. })), "{missing:?}");
-        assert_eq!(connection.run(&update).await, Ok(Outcome::Done));
+        assert!(matches!(missing, Err(BenchFailure::Refused { status: 404, .. })), "{missing:?}");
+        assert_eq!(connection.run(&update).await, Ok(BenchOutcome::Done));
         let requests = serving.await.expect("all requests");
         let first = "GET /kv?key=bench/1&raw=true&consistency=stale HTTP/1.1\r\nhost: 127.0.0.1:";
         assert!(requests.starts_with(first) && requests.ends_with("new"), "{requests}");
@@ -241,15 +242,15 @@ mod tests {
             assert!(requests.contains(part), "{part}: {requests}");
         }
         let gone = connection.run(&read("k")).await;
-        assert!(matches!(gone, Err(Failure::Broken(_))), "{gone:?}");
+        assert!(matches!(gone, Err(BenchFailure::Broken(_))), "{gone:?}");
     }
 
     #[tokio::test]
-    async fn clients_are_spread_over_the_servers_in_turn() {
+    async fn clients_are_spread_over_the_servers_round_robin() {
         let (first, at_first) = server(&[FOUND]).await;
         let (second, at_second) = server(&[MISSING]).await;
         let connect = connect_to(&[first, second]);
-        for (client, outcome) in [(2, Outcome::Done), (5, Outcome::NotFound)] {
+        for (client, outcome) in [(2, BenchOutcome::Done), (5, BenchOutcome::NotFound)] {
             let mut connection = connect.connect(client).await.expect("a connection");
             assert_eq!(connection.run(&read("k")).await, Ok(outcome));
         }

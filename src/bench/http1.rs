@@ -13,8 +13,8 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio_util::either::Either;
 
-use crate::bench::connection::Failure;
-use crate::client::Token;
+use crate::bench::connection::BenchFailure;
+use crate::client::AuthToken;
 use crate::tls::{self, ClientConfig, TlsStream};
 
 /// The longest head of a response, in bytes; the same for its trailers.
@@ -23,12 +23,12 @@ const HEAD_BYTES_MAX: usize = 64 * 1024;
 const HEADERS_MAX: usize = 64;
 /// How much of a response's body is kept, in bytes. The rest is read and dropped.
 const BODY_BYTES_KEPT: usize = 1024 * 1024;
-/// The least room for each read, in bytes.
+/// The least free buffer space for each read, in bytes.
 const READ_BYTES: usize = 4096;
 
 /// A response.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) struct Response {
+pub(super) struct Http1Response {
     /// Its status.
     pub(super) status: StatusCode,
     /// Its body; only the first MiB of a longer one.
@@ -45,8 +45,8 @@ pub(super) struct Http1 {
     stream: Either<TcpStream, Box<TlsStream<TcpStream>>>,
     tls: Option<Arc<ClientConfig>>,
     /// The header with the token of a user, or nothing.
-    authorization: Token,
-    /// The head of the last request, kept for its memory.
+    authorization: AuthToken,
+    /// The head of the last request, kept to reuse its buffer.
     output: Vec<u8>,
     /// Bytes that were read but not parsed yet.
     input: BytesMut,
@@ -70,19 +70,19 @@ impl Http1 {
     pub(super) async fn connect(
         place: &str,
         tls: Option<Arc<ClientConfig>>,
-    ) -> Result<Self, Failure> {
+    ) -> Result<Self, BenchFailure> {
         let (address, base) = place.split_at(place.find('/').unwrap_or(place.len()));
         let stream = connect(address, tls.as_deref()).await;
         let stream = stream.map_err(|error| broken(address, &error))?;
         let (output, input) = (Vec::new(), BytesMut::new());
-        let (address, base, authorization) = (address.into(), base.into(), Token("".into()));
+        let (address, base, authorization) = (address.into(), base.into(), AuthToken("".into()));
         Ok(Self { address, base, stream, tls, authorization, output, input, is_used_up: false })
     }
 
     /// Sends the token of a user with each request.
-    pub(super) fn set_token(&mut self, token: Option<&Token>) {
-        let header = |Token(token): &Token| format!("authorization: Bearer {token}\r\n");
-        self.authorization = Token(token.map(header).unwrap_or_default().into());
+    pub(super) fn set_token(&mut self, token: Option<&AuthToken>) {
+        let header = |AuthToken(token): &AuthToken| format!("authorization: Bearer {token}\r\n");
+        self.authorization = AuthToken(token.map(header).unwrap_or_default().into());
     }
 
     /// Sends a request and reads the response. `body` is a content type and the bytes to send.
@@ -94,7 +94,7 @@ impl Http1 {
         method: &str,
         path: &str,
         body: Option<(&str, &[u8])>,
-    ) -> Result<Response, Failure> {
+    ) -> Result<Http1Response, BenchFailure> {
         let response = self.exchange(method, path, body).await;
         response.map_err(|error| broken(&self.address, &error))
     }
@@ -111,7 +111,7 @@ impl Http1 {
         method: &str,
         path: &str,
         body: Option<(&str, &[u8])>,
-    ) -> io::Result<Response> {
+    ) -> io::Result<Http1Response> {
         // An open connection has nothing to read now.
         let idle = self.socket().try_read(&mut [0]);
         let is_open = idle.is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock);
@@ -139,7 +139,7 @@ impl Http1 {
             None => self.read_chunks(&mut body).await?,
         }
         self.is_used_up = head.closes || !self.input.is_empty();
-        Ok(Response { status: head.status, body })
+        Ok(Http1Response { status: head.status, body })
     }
 
     /// Reads until `parse` finds a complete part at the start of the input, and takes it.
@@ -247,8 +247,8 @@ fn invalid(error: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> io::Er
     io::Error::new(io::ErrorKind::InvalidData, error)
 }
 
-fn broken(address: &str, error: &io::Error) -> Failure {
-    Failure::Broken(format!("http://{address}: {error}"))
+fn broken(address: &str, error: &io::Error) -> BenchFailure {
+    BenchFailure::Broken(format!("http://{address}: {error}"))
 }
 
 #[cfg(test)]

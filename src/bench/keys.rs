@@ -10,7 +10,7 @@ use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 use rand_distr::Zipf;
 
-use crate::bench::connection::Operation;
+use crate::bench::connection::BenchOperation;
 use crate::bench::settings::{Distribution, Settings, Workload};
 
 /// The length of the random bytes that values are cut from, beyond the length of one value.
@@ -25,13 +25,13 @@ const RANK_STRIDE: u64 = 2_654_435_761;
 
 /// Draws key numbers.
 #[derive(Clone, Debug)]
-struct Keys {
+struct KeySampler {
     count: u64,
     /// `None` for a uniform distribution.
     zipf: Option<Zipf<f64>>,
 }
 
-impl Keys {
+impl KeySampler {
     fn new(count: u64, distribution: Distribution) -> Self {
         let zipf = (distribution == Distribution::Zipfian)
             .then(|| Zipf::new(to_f64(count), ZIPF_EXPONENT).expect("at least one key"));
@@ -87,7 +87,7 @@ impl Values {
 /// The operations of one client.
 #[derive(Clone, Debug)]
 pub(super) struct Operations {
-    keys: Keys,
+    keys: KeySampler,
     values: Values,
     settings: Settings,
     read_percent: u32,
@@ -102,7 +102,7 @@ impl Operations {
         client: usize,
     ) -> Self {
         Self {
-            keys: Keys::new(settings.keys, settings.distribution),
+            keys: KeySampler::new(settings.keys, settings.distribution),
             values: values.clone(),
             settings: settings.clone(),
             read_percent: workload.read_percent(),
@@ -111,12 +111,12 @@ impl Operations {
         }
     }
 
-    pub(super) fn next(&mut self) -> Operation {
+    pub(super) fn next(&mut self) -> BenchOperation {
         let key = self.settings.key(self.keys.draw(&mut self.rng));
         if self.rng.random_range(0..100) < self.read_percent {
-            return Operation::Read(key);
+            return BenchOperation::Read(key);
         }
-        Operation::Update(key, self.values.draw(&mut self.rng))
+        BenchOperation::Update(key, self.values.draw(&mut self.rng))
     }
 }
 
@@ -127,7 +127,7 @@ mod tests {
     use super::*;
 
     /// The share of draws of each key.
-    fn frequencies(keys: &Keys, draws: u32) -> Vec<f64> {
+    fn frequencies(keys: &KeySampler, draws: u32) -> Vec<f64> {
         let mut rng = SmallRng::seed_from_u64(7);
         let mut counts = vec![0_u32; usize::try_from(keys.count).expect("few keys")];
         for _ in 0..draws {
@@ -139,7 +139,7 @@ mod tests {
     #[test]
     fn zipfian_keys_are_drawn_as_often_as_theory_says() {
         let (count, draws) = (1000, 1_000_000);
-        let keys = Keys::new(count, Distribution::Zipfian);
+        let keys = KeySampler::new(count, Distribution::Zipfian);
         let seen = frequencies(&keys, draws);
         let weight = |rank: u64| to_f64(rank).powf(-ZIPF_EXPONENT);
         let sum: f64 = (1..=count).map(weight).sum();
@@ -154,7 +154,7 @@ mod tests {
 
     #[test]
     fn frequent_keys_are_far_apart() {
-        let keys = Keys::new(100_000, Distribution::Zipfian);
+        let keys = KeySampler::new(100_000, Distribution::Zipfian);
         let mut frequent: Vec<u64> = (1..=10).map(|rank| keys.of_rank(rank)).collect();
         frequent.sort_unstable();
         let nearest = frequent.windows(2).map(|pair| pair[1] - pair[0]).min();
@@ -171,7 +171,7 @@ mod tests {
             let drawn: Vec<_> = (0..10_000).map(|_| operations.next()).collect();
             assert!(drawn.iter().all(|operation| *operation == same.next()));
             assert!(drawn.iter().any(|operation| *operation != other.next()));
-            let reads = drawn.iter().filter(|it| matches!(it, Operation::Read(_))).count();
+            let reads = drawn.iter().filter(|it| matches!(it, BenchOperation::Read(_))).count();
             let expected = workload.read_percent() as usize * 100;
             assert!(reads.abs_diff(expected) < 200, "{workload}: {reads}");
         }

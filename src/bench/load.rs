@@ -10,9 +10,9 @@ use rand::rngs::SmallRng;
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 
-use crate::bench::connection::{Connect, Connection, Failure, Operation};
+use crate::bench::connection::{BenchFailure, BenchOperation, Connect, Connection};
 use crate::bench::keys::Values;
-use crate::bench::report::Progress;
+use crate::bench::report::LiveCounters;
 use crate::bench::run::{BenchError, back_off, on_thread};
 use crate::bench::settings::Settings;
 use crate::limits::{BENCH_PAUSE_MAX, BENCH_PAUSE_MIN, TXN_OPS_MAX};
@@ -33,9 +33,9 @@ pub(crate) async fn probe<C: Connect>(
     let connect = Arc::clone(connect);
     let probed = on_thread(move || async move {
         for client in 0..clients {
-            timeout(limit, connect.connect(client)).await.unwrap_or(Err(Failure::Timeout))?;
+            timeout(limit, connect.connect(client)).await.unwrap_or(Err(BenchFailure::Timeout))?;
         }
-        Ok::<(), Failure>(())
+        Ok::<(), BenchFailure>(())
     });
     probed.await?.map_err(BenchError::Connect)
 }
@@ -44,7 +44,7 @@ pub(crate) async fn probe<C: Connect>(
 pub async fn load<C: Connect>(
     connect: &Arc<C>,
     settings: &Settings,
-    progress: &Arc<Progress>,
+    progress: &Arc<LiveCounters>,
     stop: &CancellationToken,
 ) -> Result<(), BenchError> {
     settings.check()?;
@@ -65,19 +65,19 @@ pub async fn load<C: Connect>(
     loaded.await?.map(drop).map_err(BenchError::Load)
 }
 
-/// What all loaders share. Each has one connection.
+/// State shared by all loaders. Each has one connection.
 struct Loading<C> {
     connect: Arc<C>,
     settings: Settings,
     values: Values,
     /// The first key that no loader has taken.
     next: Cell<u64>,
-    progress: Arc<Progress>,
+    progress: Arc<LiveCounters>,
 }
 
 impl<C: Connect> Loading<C> {
     /// Loads batches until no keys are left. Repeats a failed batch, but not for ever.
-    async fn run(&self, loader: usize) -> Result<(), Failure> {
+    async fn run(&self, loader: usize) -> Result<(), BenchFailure> {
         let batch = (BENCH_LOAD_BYTES / self.settings.value_size.max(1)).clamp(1, TXN_OPS_MAX);
         let mut connection = None;
         loop {
@@ -89,7 +89,7 @@ impl<C: Connect> Loading<C> {
             self.next.set(end);
             let mut rng = SmallRng::seed_from_u64(first);
             let update =
-                |key| Operation::Update(self.settings.key(key), self.values.draw(&mut rng));
+                |key| BenchOperation::Update(self.settings.key(key), self.values.draw(&mut rng));
             let updates: Vec<_> = (first..end).map(update).collect();
             let (mut attempts, mut pause) = (1, BENCH_PAUSE_MIN);
             while let Err(failure) = self.send(&mut connection, loader, &updates).await {
@@ -108,8 +108,8 @@ impl<C: Connect> Loading<C> {
         &self,
         connection: &mut Option<C::Connection>,
         loader: usize,
-        updates: &[Operation],
-    ) -> Result<(), Failure> {
+        updates: &[BenchOperation],
+    ) -> Result<(), BenchFailure> {
         let kept = connection.take();
         let sending = async {
             let mut open = match kept {
@@ -120,7 +120,7 @@ impl<C: Connect> Loading<C> {
             Ok(open)
         };
         let sent = timeout(self.settings.timeout, sending).await;
-        *connection = Some(sent.unwrap_or(Err(Failure::Timeout))?);
+        *connection = Some(sent.unwrap_or(Err(BenchFailure::Timeout))?);
         Ok(())
     }
 }

@@ -15,9 +15,9 @@
 //! use std::time::Duration;
 //!
 //! use sagedb::bench::{
-//!     BenchError, Distribution, HttpConnect, Progress, Settings, Workload, load, measure,
+//!     BenchError, Distribution, HttpConnect, LiveCounters, Settings, Workload, load, measure,
 //! };
-//! use crate::types::kv::consistency::Consistency;
+//! use sagedb::types::kv::consistency::Consistency;
 //! use tokio_util::sync::CancellationToken;
 //!
 //! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
@@ -36,7 +36,7 @@
 //! };
 //! let urls = ["http://127.0.0.1:4000".to_owned()];
 //! let connect = Arc::new(HttpConnect::new(&urls, Consistency::Linearizable, settings.timeout)?);
-//! let (progress, stop) = (Arc::new(Progress::default()), CancellationToken::new());
+//! let (progress, stop) = (Arc::new(LiveCounters::default()), CancellationToken::new());
 //! load(&connect, &settings, &progress, &stop).await?;
 //! let report = measure(&connect, &settings, Workload::YcsbB, &progress, &stop).await?;
 //! println!("{:?}", report.total);
@@ -56,10 +56,10 @@ mod settings;
 #[cfg(test)]
 mod tests;
 
-pub use connection::{Connect, Connection, Failure, Operation, Outcome};
+pub use connection::{BenchFailure, BenchOperation, BenchOutcome, Connect, Connection};
 pub use http::{HttpConnect, HttpConnection};
 pub use load::load;
 pub(crate) use load::probe;
-pub use report::{OperationReport, Progress, RunReport};
+pub use report::{LiveCounters, OperationReport, RunReport};
 pub use run::{BenchError, measure};
 pub use settings::{Distribution, Settings, SettingsError, Workload};

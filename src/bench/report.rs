@@ -11,7 +11,7 @@ use std::time::Duration;
 use hdrhistogram::Histogram;
 use serde::Serialize;
 
-use crate::bench::connection::{Failure, Operation, Outcome};
+use crate::bench::connection::{BenchFailure, BenchOperation, BenchOutcome};
 use crate::bench::settings::Workload;
 
 /// The longest latency that is recorded exactly.
@@ -19,12 +19,12 @@ const BENCH_LATENCY_MAX: Duration = Duration::from_secs(60 * 60);
 
 /// Live counters for progress messages. They include the warm-up.
 #[derive(Debug, Default)]
-pub struct Progress {
+pub struct LiveCounters {
     ops: AtomicU64,
     errors: AtomicU64,
 }
 
-impl Progress {
+impl LiveCounters {
     /// Operations that succeeded, or keys that were loaded.
     pub fn ops(&self) -> u64 {
         self.ops.load(Ordering::Relaxed)
@@ -99,7 +99,7 @@ pub struct OperationReport {
 
 /// The results that the clients of one thread have counted.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Counts {
+pub(super) struct ThreadCounts {
     reads: Tally,
     updates: Tally,
     connect_errors: BTreeMap<String, u64>,
@@ -123,25 +123,25 @@ impl Default for Tally {
     }
 }
 
-impl Counts {
+impl ThreadCounts {
     /// Counts an operation. It is late if it was answered after the end of the run.
     pub(super) fn add(
         &mut self,
-        operation: &Operation,
-        result: &Result<Outcome, Failure>,
+        operation: &BenchOperation,
+        result: &Result<BenchOutcome, BenchFailure>,
         latency: Duration,
         is_late: bool,
     ) {
         let tally = match operation {
-            Operation::Read(_) => &mut self.reads,
-            Operation::Update(..) => &mut self.updates,
+            BenchOperation::Read(_) => &mut self.reads,
+            BenchOperation::Update(..) => &mut self.updates,
         };
         match result {
             Ok(outcome) => {
                 let nanos = u64::try_from(latency.as_nanos()).unwrap_or(u64::MAX);
                 tally.latencies_ns.saturating_record(nanos);
                 tally.late += u64::from(is_late);
-                tally.not_found += u64::from(*outcome == Outcome::NotFound);
+                tally.not_found += u64::from(*outcome == BenchOutcome::NotFound);
             }
             Err(failure) => {
                 *tally.errors.entry(failure.kind()).or_default() += 1;
@@ -150,7 +150,7 @@ impl Counts {
         }
     }
 
-    pub(super) fn add_connect_error(&mut self, failure: &Failure) {
+    pub(super) fn add_connect_error(&mut self, failure: &BenchFailure) {
         *self.connect_errors.entry(failure.kind()).or_default() += 1;
         self.first_error.get_or_insert_with(|| failure.to_string());
     }
@@ -246,15 +246,15 @@ mod tests {
     #[test]
     fn percentiles_are_those_of_the_histogram() {
         let (read, update) =
-            (Operation::Read("k".into()), Operation::Update("k".into(), Bytes::new()));
-        let mut counts = [Counts::default(), Counts::default()];
+            (BenchOperation::Read("k".into()), BenchOperation::Update("k".into(), Bytes::new()));
+        let mut counts = [ThreadCounts::default(), ThreadCounts::default()];
         for micros in 1..=10_000 {
             let (latency, late) = (Duration::from_micros(micros), micros > 9_990);
             let counts = &mut counts[usize::from(micros % 2 == 0)];
-            counts.add(&read, &Ok(Outcome::Done), latency, late);
-            counts.add(&update, &Ok(Outcome::NotFound), latency * 10, false);
+            counts.add(&read, &Ok(BenchOutcome::Done), latency, late);
+            counts.add(&update, &Ok(BenchOutcome::NotFound), latency * 10, false);
         }
-        let refused = Failure::Refused { status: 503, text: "busy".into() };
+        let refused = BenchFailure::Refused { status: 503, text: "busy".into() };
         counts[1].add(&update, &Err(refused), Duration::ZERO, false);
         let [first, second] = counts;
         let elapsed = Duration::from_secs(2);
@@ -277,7 +277,7 @@ mod tests {
 
     #[test]
     fn a_run_without_operations_reports_zeros() {
-        let report = Counts::default().report(Workload::Get, Duration::ZERO, (None, 0));
+        let report = ThreadCounts::default().report(Workload::Get, Duration::ZERO, (None, 0));
         assert_eq!((report.total.ops, report.total.ops_per_s), (0, 0.0));
         assert_eq!((report.total.p99_us, report.total.max_us), (0.0, 0.0));
     }

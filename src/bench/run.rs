@@ -17,10 +17,10 @@ use tokio::task::{JoinSet, LocalSet, spawn_blocking};
 use tokio::time::{Instant, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
-use crate::bench::connection::{Connect, Connection, Failure};
+use crate::bench::connection::{BenchFailure, Connect, Connection};
 use crate::bench::keys::{Operations, Values};
-use crate::bench::report::{Counts, Progress, RunReport};
-use crate::bench::schedule::{Phase, pace};
+use crate::bench::report::{LiveCounters, RunReport, ThreadCounts};
+use crate::bench::schedule::{RunPhase, pace};
 use crate::bench::settings::{Settings, SettingsError, Workload};
 use crate::limits::{BENCH_PAUSE_MAX, BENCH_PAUSE_MIN};
 
@@ -35,10 +35,10 @@ pub enum BenchError {
     Thread(#[from] io::Error),
     /// A server could not be reached.
     #[error("can't connect: {0}")]
-    Connect(Failure),
+    Connect(BenchFailure),
     /// The keys could not be loaded.
     #[error("can't load the keys: {0}")]
-    Load(Failure),
+    Load(BenchFailure),
 }
 
 /// Runs a workload and reports its results. If `stop` is cancelled, it ends early and reports the
@@ -50,10 +50,10 @@ pub async fn measure<C: Connect>(
     connect: &Arc<C>,
     settings: &Settings,
     workload: Workload,
-    progress: &Arc<Progress>,
+    progress: &Arc<LiveCounters>,
     stop: &CancellationToken,
 ) -> Result<RunReport, BenchError> {
-    let run = Arc::new(Run::new(connect, settings, workload, progress, stop)?);
+    let run = Arc::new(BenchRun::new(connect, settings, workload, progress, stop)?);
     // The pacer ends when `running` is dropped, also together with this future.
     let (running, stopped) = sync_channel(1);
     let schedule = Arc::clone(&run);
@@ -70,28 +70,28 @@ pub async fn measure<C: Connect>(
 
 /// One run of a workload, shared by all clients.
 #[derive(Debug)]
-pub(super) struct Run<C> {
+pub(super) struct BenchRun<C> {
     connect: Arc<C>,
     settings: Settings,
     workload: Workload,
     /// The warm-up, and what is measured.
-    pub(super) phases: [Phase; 2],
-    progress: Arc<Progress>,
+    pub(super) phases: [RunPhase; 2],
+    progress: Arc<LiveCounters>,
     stop: CancellationToken,
 }
 
-impl<C: Connect> Run<C> {
+impl<C: Connect> BenchRun<C> {
     /// A run that begins now.
     pub(super) fn new(
         connect: &Arc<C>,
         settings: &Settings,
         workload: Workload,
-        progress: &Arc<Progress>,
+        progress: &Arc<LiveCounters>,
         stop: &CancellationToken,
     ) -> Result<Self, SettingsError> {
         settings.check()?;
-        let warmup = Phase::new(Instant::now(), settings.warmup, settings.rate);
-        let measured = Phase::new(warmup.end, settings.duration, settings.rate);
+        let warmup = RunPhase::new(Instant::now(), settings.warmup, settings.rate);
+        let measured = RunPhase::new(warmup.end, settings.duration, settings.rate);
         Ok(Self {
             connect: Arc::clone(connect),
             settings: settings.clone(),
@@ -103,8 +103,9 @@ impl<C: Connect> Run<C> {
     }
 
     /// Runs the clients of one thread. Must be called in a [`LocalSet`].
-    pub(super) async fn run_thread(self: Arc<Self>, thread: usize) -> Counts {
-        let (values, counts) = (Values::new(&self.settings), Rc::<RefCell<Counts>>::default());
+    pub(super) async fn run_thread(self: Arc<Self>, thread: usize) -> ThreadCounts {
+        let (values, counts) =
+            (Values::new(&self.settings), Rc::<RefCell<ThreadCounts>>::default());
         let mut clients = JoinSet::new();
         for client in (thread..self.settings.clients).step_by(self.settings.threads) {
             let operations = Operations::new(&self.settings, self.workload, &values, client);
@@ -119,7 +120,7 @@ impl<C: Connect> Run<C> {
         self: Arc<Self>,
         client: usize,
         mut operations: Operations,
-        counts: Rc<RefCell<Counts>>,
+        counts: Rc<RefCell<ThreadCounts>>,
     ) {
         let limit = self.settings.timeout;
         let (mut connection, mut pause) = (None, BENCH_PAUSE_MIN);
@@ -130,7 +131,7 @@ impl<C: Connect> Run<C> {
                         break;
                     }
                     let opening = timeout(limit, self.connect.connect(client)).await;
-                    match opening.unwrap_or(Err(Failure::Timeout)) {
+                    match opening.unwrap_or(Err(BenchFailure::Timeout)) {
                         Ok(opened) => connection = Some(opened),
                         Err(failure) => {
                             self.progress.add_error();
@@ -145,7 +146,7 @@ impl<C: Connect> Run<C> {
                 let Some(due) = phase.next().await else { break };
                 let operation = operations.next();
                 let result = timeout(limit, open.run(&operation)).await;
-                let result = result.unwrap_or(Err(Failure::Timeout));
+                let result = result.unwrap_or(Err(BenchFailure::Timeout));
                 if is_measured {
                     let now = Instant::now();
                     counts.borrow_mut().add(&operation, &result, now - due, now > phase.end);
@@ -157,7 +158,7 @@ impl<C: Connect> Run<C> {
                     }
                     Err(failure) => {
                         self.progress.add_error();
-                        if !matches!(failure, Failure::Refused { .. }) {
+                        if !matches!(failure, BenchFailure::Refused { .. }) {
                             connection = None;
                         }
                         back_off(&mut pause, phase.end).await;
@@ -168,10 +169,10 @@ impl<C: Connect> Run<C> {
     }
 
     /// Adds up the counts of all threads, now that the run has ended.
-    pub(super) fn report(&self, counts: Vec<Counts>) -> RunReport {
+    pub(super) fn report(&self, counts: Vec<ThreadCounts>) -> RunReport {
         let (now, [_, measured]) = (Instant::now(), &self.phases);
         let elapsed = now.min(measured.end).saturating_duration_since(measured.start);
-        let counts = counts.into_iter().reduce(Counts::merge).unwrap_or_default();
+        let counts = counts.into_iter().reduce(ThreadCounts::merge).unwrap_or_default();
         counts.report(self.workload, elapsed, (self.settings.rate, measured.not_sent(now)))
     }
 }

@@ -18,9 +18,9 @@ use tokio::time::Instant;
 
 const NANOS_PER_SECOND: u128 = 1_000_000_000;
 
-/// A part of a run: the warm-up, or what is measured.
+/// A phase of a run: the warm-up or the measurement.
 #[derive(Debug)]
-pub(super) struct Phase {
+pub(super) struct RunPhase {
     pub(super) start: Instant,
     pub(super) end: Instant,
     /// Operations per second, if they are limited.
@@ -33,7 +33,7 @@ pub(super) struct Phase {
     taken: AtomicU64,
 }
 
-impl Phase {
+impl RunPhase {
     pub(super) fn new(start: Instant, duration: Duration, rate: Option<u64>) -> Self {
         let (released, taken) = (AtomicU64::new(0), AtomicU64::new(0));
         Self { start, end: start + duration, rate, due: Semaphore::new(0), released, taken }
@@ -81,7 +81,7 @@ impl Phase {
 }
 
 /// Releases the operations of all phases in time, until the sender of `stop` is dropped.
-pub(super) fn pace(phases: &[Phase], stop: &Receiver<()>) {
+pub(super) fn pace(phases: &[RunPhase], stop: &Receiver<()>) {
     for phase in phases {
         while let Some(next) = phase.release(Instant::now()) {
             let wait = next.saturating_duration_since(Instant::now());

@@ -8,10 +8,11 @@ use tokio::task::LocalSet;
 use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 
-use crate::bench::run::Run;
+use crate::bench::run::BenchRun;
 use crate::bench::settings::tests::settings;
 use crate::bench::{
-    Connect, Connection, Failure, Operation, Outcome, Progress, RunReport, Settings, Workload,
+    BenchFailure, BenchOperation, BenchOutcome, Connect, Connection, LiveCounters, RunReport,
+    Settings, Workload,
 };
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -52,17 +53,17 @@ struct FakeConnect(Arc<Fake>);
 impl Connect for FakeConnect {
     type Connection = FakeConnection;
 
-    async fn connect(&self, _client: usize) -> Result<FakeConnection, Failure> {
+    async fn connect(&self, _client: usize) -> Result<FakeConnection, BenchFailure> {
         self.0.connections.fetch_add(1, Ordering::Relaxed);
         match self.0.fault {
-            Fault::Closed => Err(Failure::Broken("refused".into())),
+            Fault::Closed => Err(BenchFailure::Broken("refused".into())),
             _ => Ok(FakeConnection(Arc::clone(&self.0))),
         }
     }
 }
 
 impl Connection for FakeConnection {
-    async fn run(&mut self, _operation: &Operation) -> Result<Outcome, Failure> {
+    async fn run(&mut self, _operation: &BenchOperation) -> Result<BenchOutcome, BenchFailure> {
         let Fake { fault, start, operations, .. } = &*self.0;
         let number = operations.fetch_add(1, Ordering::Relaxed) + 1;
         if *fault == Fault::Stall && start.elapsed() >= 5 * SECOND {
@@ -70,13 +71,13 @@ impl Connection for FakeConnection {
         }
         sleep(MILLISECOND).await;
         match fault {
-            Fault::NotFound => Ok(Outcome::NotFound),
+            Fault::NotFound => Ok(BenchOutcome::NotFound),
             Fault::Refuse if number.is_multiple_of(10) => {
-                Err(Failure::Refused { status: 503, text: "busy".into() })
+                Err(BenchFailure::Refused { status: 503, text: "busy".into() })
             }
-            Fault::Break if number.is_multiple_of(10) => Err(Failure::Broken("reset".into())),
+            Fault::Break if number.is_multiple_of(10) => Err(BenchFailure::Broken("reset".into())),
             Fault::Silent if number.is_multiple_of(100) => std::future::pending().await,
-            _ => Ok(Outcome::Done),
+            _ => Ok(BenchOutcome::Done),
         }
     }
 }
@@ -89,8 +90,8 @@ fn fake(fault: Fault) -> Arc<Fake> {
 /// Measures reads.
 async fn run(server: &Arc<Fake>, settings: Settings) -> RunReport {
     let connect = Arc::new(FakeConnect(Arc::clone(server)));
-    let (progress, stop) = (Arc::new(Progress::default()), CancellationToken::new());
-    let run = Run::new(&connect, &settings, Workload::Get, &progress, &stop);
+    let (progress, stop) = (Arc::new(LiveCounters::default()), CancellationToken::new());
+    let run = BenchRun::new(&connect, &settings, Workload::Get, &progress, &stop);
     let run = Arc::new(run.expect("valid settings"));
     let pace = async {
         for phase in &run.phases {

@@ -12,7 +12,7 @@ use crate::cli::memory;
 use crate::cli::output::Format;
 use crate::client::Client;
 use crate::limits::{GROUP_NAME_BYTES_MAX, REQUEST_TIMEOUT_MAX, VALUE_BYTES_MAX};
-use crate::migrate::{Endpoint, Target};
+use crate::migrate::{Endpoint, MigrationTarget};
 use crate::tls;
 use crate::types::kv::consistency::Consistency;
 use crate::types::kv::eviction::MemoryPolicy;
@@ -26,7 +26,7 @@ pub(super) const TOKEN: &str = "SAGE_TOKEN";
 /// The smallest `--max-memory`, in bytes.
 const MEMORY_BUDGET_BYTES_MIN: u64 = 1024 * 1024;
 
-/// The servers to ask, and the form of the result.
+/// The servers to contact, and the output format.
 #[derive(Args, Debug)]
 pub(super) struct RemoteArgs {
     /// The URL or HOST:PORT of a coordinator. Separate several with commas; members of one group
@@ -97,7 +97,7 @@ impl MemoryPolicyArgs {
     }
 }
 
-/// The name of a write.
+/// The idempotency key of a write.
 #[derive(Args, Debug)]
 pub(super) struct OnceArgs {
     /// A unique name for this request. If it is sent again with the same name within ten minutes,
@@ -116,14 +116,14 @@ impl RemoteArgs {
         Ok(urls)
     }
 
-    /// How long a command waits for a change that the cluster makes, if nobody responds.
+    /// How long a command waits for a cluster change while no server responds.
     pub(super) fn timeout(&self) -> Duration {
         6 * self.timeout
     }
 
-    /// The name of a write. With several servers, each write gets one, so that the client can send
-    /// it to the next server if one does not respond.
-    pub(super) fn write_name(&self, given: Option<IdempotencyKey>) -> Option<IdempotencyKey> {
+    /// The idempotency key of a write. With several servers, each write gets one, so that the
+    /// client can retry it at the next server.
+    pub(super) fn write_id(&self, given: Option<IdempotencyKey>) -> Option<IdempotencyKey> {
         given.or_else(|| (self.url.len() > 1).then(IdempotencyKey::random))
     }
 
@@ -150,7 +150,7 @@ impl RemoteArgs {
     }
 
     /// The cluster, for commands that also use the Redis protocol.
-    pub(super) fn target(&self) -> anyhow::Result<Target> {
+    pub(super) fn target(&self) -> anyhow::Result<MigrationTarget> {
         let (client, password) = (self.client()?, self.token()?);
         let tls = tls::trusting(self.tls_ca.as_deref())?;
         let endpoints = self.urls()?.into_iter().map(|url| {
@@ -158,7 +158,7 @@ impl RemoteArgs {
                 (host_and_port(&url), url.starts_with("https:").then(|| tls.clone()));
             Endpoint { host: host.to_owned(), port, user: None, password: password.clone(), tls }
         });
-        Ok(Target { client, endpoints: endpoints.collect() })
+        Ok(MigrationTarget { client, endpoints: endpoints.collect() })
     }
 
     pub(super) fn client(&self) -> anyhow::Result<Client> {

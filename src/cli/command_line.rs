@@ -1,4 +1,4 @@
-//! Tells flags from data on the command line, and says what the environment may set.
+//! Separates flags from data on the command line, and defines what the environment may set.
 //!
 //! Keys and values come from scripts and variables, and may look like flags. So
 //! [`CommandLine::parse`] moves them behind `--` before clap sees them. A word is data unless it is
@@ -24,7 +24,7 @@ use crate::cli::output::Format;
 use crate::planted;
 
 /// Flags that replace a key or value. `--file=x` could also be data from a variable, so these flags
-/// must be written as two words.
+/// must be written as two arguments.
 const REPLACE_DATA: [(&str, &str); 2] = [("put", "file"), ("del", "prefix")];
 
 /// How to pass data that looks like a flag.
@@ -32,7 +32,7 @@ const HINT: &str = "write -- before a key or value that begins with a dash";
 
 /// The arguments of the process.
 pub(super) struct CommandLine {
-    words: Vec<OsString>,
+    args: Vec<OsString>,
     command: Command,
     /// Warnings about environment variables that have no effect.
     pub(super) ignored: BTreeSet<String>,
@@ -40,9 +40,9 @@ pub(super) struct CommandLine {
 
 impl CommandLine {
     /// Takes the arguments, beginning with the name of the program, and the environment.
-    pub(super) fn new(words: impl IntoIterator<Item = impl Into<OsString>>) -> Self {
-        let words = words.into_iter().map(Into::into).collect();
-        let mut line = Self { words, command: Cli::command(), ignored: BTreeSet::new() };
+    pub(super) fn new(args: impl IntoIterator<Item = impl Into<OsString>>) -> Self {
+        let args = args.into_iter().map(Into::into).collect();
+        let mut line = Self { args, command: Cli::command(), ignored: BTreeSet::new() };
         let mut ignored = line.variables_without_effect();
         line.command = without_unusable_variables(line.command, &mut ignored);
         line.command.build();
@@ -53,8 +53,8 @@ impl CommandLine {
     /// Parses the arguments. A request for help is an error, too.
     pub(super) fn parse(&self) -> Result<Cli, clap::Error> {
         let mut command = self.command.clone();
-        let words = self.separated().map_err(|why| command.error(ErrorKind::InvalidValue, why))?;
-        Cli::from_arg_matches(&command.try_get_matches_from_mut(words)?)
+        let args = self.separated().map_err(|why| command.error(ErrorKind::InvalidValue, why))?;
+        Cli::from_arg_matches(&command.try_get_matches_from_mut(args)?)
     }
 
     /// The form of results, which errors have, too. Works even if the arguments are invalid.
@@ -73,11 +73,11 @@ impl CommandLine {
 
     /// The value of the first of these flags.
     fn value(&self, names: &[&str]) -> Option<String> {
-        let mut words = self.flags().iter().map(|word| word.to_string_lossy());
-        while let Some(word) = words.next() {
+        let mut args = self.flags().iter().map(|word| word.to_string_lossy());
+        while let Some(word) = args.next() {
             match word.split_once('=') {
                 Some((name, value)) if names.contains(&name) => return Some(value.to_owned()),
-                None if names.contains(&&*word) => return words.next().map(Into::into),
+                None if names.contains(&&*word) => return args.next().map(Into::into),
                 Some(_) | None => {}
             }
         }
@@ -133,37 +133,37 @@ impl CommandLine {
         ignored
     }
 
-    /// The words before `--`.
+    /// The arguments before `--`.
     fn flags(&self) -> &[OsString] {
-        let end = self.words.iter().position(|word| word == "--").unwrap_or(self.words.len());
-        &self.words[..end]
+        let end = self.args.iter().position(|word| word == "--").unwrap_or(self.args.len());
+        &self.args[..end]
     }
 
     /// The subcommand and its position.
     fn subcommand(&self) -> Option<(usize, &Command)> {
         let mut at = 1;
-        while self.words.get(at)?.as_encoded_bytes().starts_with(b"-") {
+        while self.args.get(at)?.as_encoded_bytes().starts_with(b"-") {
             // These are the only flags with a value that may come first.
-            let has_value = self.words[at] == "--log" || self.words[at] == "--log-format";
+            let has_value = self.args[at] == "--log" || self.args[at] == "--log-format";
             at += if has_value { 2 } else { 1 };
         }
-        let command = self.command.find_subcommand(&self.words[at])?;
-        let nested = self.words.get(at + 1).and_then(|word| command.find_subcommand(word));
+        let command = self.command.find_subcommand(&self.args[at])?;
+        let nested = self.args.get(at + 1).and_then(|word| command.find_subcommand(word));
         Some(nested.map_or((at, command), |nested| (at + 1, nested)))
     }
 
     /// The arguments with all data moved behind `--`.
     fn separated(&self) -> Result<Vec<OsString>, String> {
-        let Some((at, command)) = self.subcommand() else { return Ok(self.words.clone()) };
+        let Some((at, command)) = self.subcommand() else { return Ok(self.args.clone()) };
         let expected = command.get_positionals().count();
         if expected == 0 {
-            return Ok(self.words.clone());
+            return Ok(self.args.clone());
         }
         let name = command.get_name();
-        let (mut flags, mut data) = (self.words[..=at].to_vec(), Vec::new());
+        let (mut flags, mut data) = (self.args[..=at].to_vec(), Vec::new());
         let mut wants_help = false;
-        let mut words = self.words[at + 1..].iter().cloned();
-        while let Some(word) = words.next() {
+        let mut args = self.args[at + 1..].iter().cloned();
+        while let Some(word) = args.next() {
             let may_be_data = data.len() < expected;
             match classify(command, &word, may_be_data)? {
                 Word::Data if word == "-" && name == "put" && data.len() == 1 => {
@@ -172,10 +172,10 @@ impl CommandLine {
                     ));
                 }
                 Word::Data => data.push(word),
-                Word::Separator => data.extend(words.by_ref()),
+                Word::Separator => data.extend(args.by_ref()),
                 Word::Flag { takes_value } => {
                     wants_help |= word == "--help" || word == "-h";
-                    let value = if takes_value { words.next() } else { None };
+                    let value = if takes_value { args.next() } else { None };
                     if takes_value && value.is_none() && may_be_data {
                         let word = word.to_string_lossy();
                         return Err(format!("{word} needs a value if it is a flag; {HINT}"));
@@ -208,8 +208,8 @@ enum Word {
     Separator,
 }
 
-/// Tells flags from data. Fails if the word could be either. It can only be data if a key or value
-/// is still missing.
+/// Classifies a word as a flag or data. Fails if the word could be either. It can only be data if a
+/// key or value is still missing.
 fn classify(command: &Command, word: &OsStr, may_be_data: bool) -> Result<Word, String> {
     let Some(dashed) = word.to_str().filter(|word| word.len() > 1 && word.starts_with('-')) else {
         return Ok(Word::Data);

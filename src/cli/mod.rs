@@ -62,7 +62,7 @@ struct Cli {
     ]))]
     log_format: LogFormat,
     #[command(subcommand)]
-    command: Command,
+    command: CliCommand,
 }
 
 /// The format of log lines.
@@ -78,7 +78,7 @@ const LOG_DEFAULT: &str = "info,openraft=error";
 const LOG_DEFAULT_DEV: &str = "warn,openraft=error";
 
 #[derive(Subcommand, Debug)]
-enum Command {
+enum CliCommand {
     Dev(serve::DevArgs),
     Node(Box<node::NodeArgs>),
     Shard(Box<serve::ShardArgs>),
@@ -93,7 +93,7 @@ enum Command {
     #[command(aliases = ["rm", "delete"])]
     Del(write::DelArgs),
     #[command(aliases = ["ls", "keys"])]
-    Scan(read::ScanArgs),
+    Scan(read::ScanKeysArgs),
     Watch(read::WatchArgs),
     Count(read::CountArgs),
     Lock(lock::LockArgs),
@@ -115,7 +115,7 @@ enum Command {
     Man(reference::ManArgs),
 }
 
-impl Command {
+impl CliCommand {
     async fn run(self) -> anyhow::Result<ExitCode> {
         match self {
             Self::Dev(args) => args.run().await,
@@ -188,7 +188,7 @@ fn exit_on_panic() {
 
 fn start(cli: Cli, line: &CommandLine) -> anyhow::Result<ExitCode> {
     let default =
-        if matches!(cli.command, Command::Dev(_)) { LOG_DEFAULT_DEV } else { LOG_DEFAULT };
+        if matches!(cli.command, CliCommand::Dev(_)) { LOG_DEFAULT_DEV } else { LOG_DEFAULT };
     let log = cli.log.as_deref().unwrap_or(default);
     let filter: Targets = log.parse().with_context(|| format!("--log {log} is not a filter"))?;
     let lines = tracing_subscriber::fmt::layer().with_writer(|| logs::Stderr);
@@ -201,9 +201,9 @@ fn start(cli: Cli, line: &CommandLine) -> anyhow::Result<ExitCode> {
     line.ignored.iter().for_each(|ignored| tracing::warn!("{ignored}"));
     let mut runtime = tokio::runtime::Builder::new_multi_thread();
     let threads = match &cli.command {
-        Command::Node(node) => Some(args::threads(node.server.threads)),
-        Command::Shard(shard) => Some(args::threads(shard.server.threads)),
-        Command::Coordinator(coordinator) => Some(args::threads(coordinator.server.threads)),
+        CliCommand::Node(node) => Some(args::threads(node.server.threads)),
+        CliCommand::Shard(shard) => Some(args::threads(shard.server.threads)),
+        CliCommand::Coordinator(coordinator) => Some(args::threads(coordinator.server.threads)),
         _ => None,
     };
     if let Some(threads) = threads {
@@ -218,8 +218,8 @@ fn start(cli: Cli, line: &CommandLine) -> anyhow::Result<ExitCode> {
     })
 }
 
-/// Waits until somebody ends a command that has to clean up: with Ctrl-C or `kill`, or by closing
-/// the terminal. After `nohup`, a command goes on without one.
+/// Waits for a signal to a command that has to clean up: Ctrl-C, `kill`, or the hangup of its
+/// terminal. After `nohup`, a hangup is ignored.
 async fn interrupted() -> io::Result<()> {
     static IS_ATTACHED: LazyLock<bool> = LazyLock::new(|| !is_ignored(SignalKind::hangup()));
     // A handler for SIGHUP would hide whether the signal was ignored.

@@ -74,7 +74,7 @@ pub(super) fn print_json(body: &impl Serialize) -> anyhow::Result<()> {
     print_line(&serde_json::to_string(body)?)
 }
 
-/// Prints bytes to stdout. Returns `false` if nobody reads them any more, as in `sage scan | head`.
+/// Prints bytes to stdout. Returns `false` on a broken pipe, as in `sage scan | head`.
 pub(super) fn print(bytes: &[u8]) -> anyhow::Result<bool> {
     let mut stdout = io::stdout().lock();
     match stdout.write_all(bytes).and_then(|()| stdout.flush()) {
@@ -84,7 +84,7 @@ pub(super) fn print(bytes: &[u8]) -> anyhow::Result<bool> {
 }
 
 /// Prints a text over the last one, on a terminal. Elsewhere, it follows the last one. Returns
-/// `false` if nobody reads it any more.
+/// `false` on a broken pipe.
 pub(super) fn redraw(text: &str) -> anyhow::Result<bool> {
     let (stdout, text) = (io::stdout(), format!("{text}\n"));
     if !stdout.is_terminal() {

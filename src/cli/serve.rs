@@ -70,7 +70,7 @@ impl DevArgs {
         ensure!(!self.data.as_os_str().is_empty(), "--data must name a directory");
         let Self { shards, nodes, port, data, max_memory, policy, discovery, .. } = self;
         let Some(last) = port.checked_add(nodes - 1) else {
-            bail!("--port {port} leaves no room for {nodes} nodes");
+            bail!("--port {port} is too high for {nodes} nodes");
         };
         let max_memory = args::max_memory(max_memory)?;
         let memory_policy = policy.with(max_memory)?;
@@ -244,29 +244,31 @@ mod tests {
 
     use clap::Parser;
 
-    use crate::cli::{Cli, Command};
+    use crate::cli::{Cli, CliCommand};
 
     use super::*;
 
-    fn parse(line: &str) -> Result<Command, String> {
-        let words = ["sage"].into_iter().chain(line.split(' ').filter(|word| !word.is_empty()));
-        let cli = Cli::try_parse_from(words).map_err(|error| error.to_string())?;
+    fn parse(line: &str) -> Result<CliCommand, String> {
+        let args = ["sage"].into_iter().chain(line.split(' ').filter(|word| !word.is_empty()));
+        let cli = Cli::try_parse_from(args).map_err(|error| error.to_string())?;
         Ok(cli.command)
     }
 
     fn dev(flags: &str) -> Result<Vec<ServerOptions>, String> {
-        let Command::Dev(args) = parse(&format!("dev {flags}"))? else { panic!("not dev") };
+        let CliCommand::Dev(args) = parse(&format!("dev {flags}"))? else { panic!("not dev") };
         args.options().map_err(|error| format!("{error:#}"))
     }
 
     fn coordinator(flags: &str) -> Result<ServerOptions, String> {
         let command = parse(&format!("coordinator {flags}"))?;
-        let Command::Coordinator(args) = command else { panic!("not a coordinator") };
+        let CliCommand::Coordinator(args) = command else { panic!("not a coordinator") };
         args.options().map_err(|error| format!("{error:#}"))
     }
 
     fn shard(flags: &str) -> Result<ServerOptions, String> {
-        let Command::Shard(args) = parse(&format!("shard {flags}"))? else { panic!("not a shard") };
+        let CliCommand::Shard(args) = parse(&format!("shard {flags}"))? else {
+            panic!("not a shard")
+        };
         args.options().map_err(|error| format!("{error:#}"))
     }
 
@@ -344,7 +346,7 @@ mod tests {
                 ("--shards 1025", "--shards"),
                 ("--nodes 16", "--nodes"),
                 ("--port 0", "--port"),
-                ("--port 65535", "no room for 3 nodes"),
+                ("--port 65535", "too high for 3 nodes"),
                 ("--data=", "--data"),
                 ("--max-memory 1", "--max-memory"),
             ],

@@ -1,4 +1,4 @@
-//! Sends requests to groups, until their fate is known.
+//! Sends requests to groups, and retries until their outcome is known.
 //!
 //! # Example
 //!
@@ -9,8 +9,8 @@
 //!    sequence number 1.
 //! 3. [`Dispatcher::send_with_retries`] sends the write to `north-1`, the last known leader.
 //!    `north-1` refuses it, because `north-2` leads now. So `north-2` is next.
-//! 4. `north-2` commits the write, but the connection breaks before the reply. So the fate of the
-//!    write is unknown, and the write is sent again. North knows its id, and returns the first
+//! 4. `north-2` commits the write, but the connection breaks before the reply. The outcome is
+//!    unknown, so the write is retried. North deduplicates it by its id, and returns the first
 //!    result.
 //!
 //! If `user:1` has moved to south meanwhile, north answers `WrongShard` in step 3 and names south.
@@ -38,7 +38,7 @@ use crate::protocol::command::{Action, ClientWrite, Outcome};
 use crate::protocol::kv::{KvReply, KvRequest};
 use crate::protocol::peer::{Identity, Reply, Request};
 use crate::retry::{AttemptResult, Contact, RequestKind, ask_group, matching};
-use crate::rpc::{CallError, Target};
+use crate::rpc::{CallError, RpcTarget};
 use crate::types::deadline::{Deadline, whole_ms};
 use crate::types::error::Error;
 use crate::types::host;
@@ -47,9 +47,9 @@ use crate::types::key::Key;
 use crate::types::kv::write_id::WriteId;
 use crate::types::ring::hash::Token;
 
-/// How long a request waits for a newer ring at first, while nobody owns its key. It doubles.
+/// The initial backoff of a request that waits for a newer ring because its key has no owner.
 const RING_PAUSE_MIN: Duration = Duration::from_millis(10);
-/// How long a coordinator tries to open a session before it looks for the leader again.
+/// The timeout for opening a session. After it, the coordinator looks for the leader again.
 const SESSION_OPENING: Duration = Duration::from_secs(2);
 
 /// Sends requests to groups. Requests and discovery share it, with the ring that it uses.
@@ -57,24 +57,24 @@ const SESSION_OPENING: Duration = Duration::from_secs(2);
 pub(super) struct Dispatcher<P> {
     pub(super) peers: P,
     pub(super) ring: PublishedRing,
-    /// Requests that were sent to a group again.
+    /// The number of retried requests.
     pub(super) retries: Counter,
-    pub(super) requests: Requests,
+    pub(super) requests: RequestCounts,
     /// See [`Dispatcher::next_tick`].
     tick: Mutex<Option<Instant>>,
 }
 
 /// Commands, scripts and transactions of clients, by the number of their groups.
 #[derive(Debug, Default)]
-pub(super) struct Requests {
+pub(super) struct RequestCounts {
     pub(super) single: Counter,
     pub(super) cross_shard: Counter,
 }
 
 /// A request to a group.
-pub(super) struct Call<'a, T> {
+pub(super) struct GroupCall<'a, T> {
     pub(super) kind: RequestKind,
-    /// Makes the request from the milliseconds that are left for it.
+    /// Builds the request from its remaining time, in milliseconds.
     pub(super) request: &'a (dyn Fn(u32) -> Request + Sync),
     /// Returns the result in a reply, or `None` if the reply does not match the request.
     pub(super) read: fn(Reply) -> Option<Result<T, Error>>,
@@ -86,20 +86,20 @@ impl<P: Peers> Dispatcher<P> {
             peers,
             ring: PublishedRing::default(),
             retries: Counter::default(),
-            requests: Requests::default(),
+            requests: RequestCounts::default(),
             tick: Mutex::default(),
         }
     }
 
-    /// A time within `interval` that all callers until then share.
+    /// An instant within `interval` that all callers until then share.
     pub(super) fn next_tick(&self, interval: Duration) -> Instant {
         let (mut tick, now) = (self.tick.lock(), Instant::now());
         let next = tick.filter(|tick| *tick > now).unwrap_or(now + interval);
         *tick.insert(next)
     }
 
-    /// Has the group that owns the keys of a request read or write them. If the keys move
-    /// meanwhile, the request follows them.
+    /// Sends a request to the group that owns its keys. If the keys move meanwhile, the request
+    /// follows them.
     pub(super) async fn send_to_owner(
         &self,
         request: &KvRequest,
@@ -125,8 +125,8 @@ impl<P: Peers> Dispatcher<P> {
         }
     }
 
-    /// Has a group read or write. A write without an id gets one, so that it can be sent again
-    /// until its fate is known.
+    /// Sends a read or write to a group. A write without an id gets one, so that it can be retried
+    /// until its outcome is known.
     ///
     /// # Errors
     /// [`Error::WrongShard`] if the group does not own the keys. Then it has written nothing.
@@ -176,7 +176,7 @@ impl<P: Peers> Dispatcher<P> {
             witness: if request.is_write() { None } else { self.peers.witness(group.id) },
         };
         let read = |reply| if let Reply::Kv(result) = reply { Some(result) } else { None };
-        let call = Call { kind: RequestKind::of(request), request: &send, read };
+        let call = GroupCall { kind: RequestKind::of(request), request: &send, read };
         self.send_with_retries(group, &call, deadline).await
     }
 
@@ -190,7 +190,7 @@ impl<P: Peers> Dispatcher<P> {
     ) -> Result<(Index, Outcome), Error> {
         let request = |timeout_ms| Request::Propose { action: action(), timeout_ms };
         let read = |reply| if let Reply::Proposed(result) = reply { Some(result) } else { None };
-        self.send_with_retries(group, &Call { kind, request: &request, read }, deadline).await
+        self.send_with_retries(group, &GroupCall { kind, request: &request, read }, deadline).await
     }
 
     /// Sends a call to the members of a group until there is a result or `deadline` has passed.
@@ -198,7 +198,7 @@ impl<P: Peers> Dispatcher<P> {
     pub(super) async fn send_with_retries<T>(
         &self,
         group: &GroupView,
-        call: &Call<'_, T>,
+        call: &GroupCall<'_, T>,
         deadline: Deadline,
     ) -> Result<T, Error> {
         let candidates = || group.candidates(call.kind);
@@ -214,7 +214,7 @@ impl<P: Peers> Dispatcher<P> {
     pub(super) async fn attempt<T>(
         &self,
         group: &GroupView,
-        call: &Call<'_, T>,
+        call: &GroupCall<'_, T>,
         member: &Contact,
         timeout: Duration,
     ) -> AttemptResult<T> {
@@ -261,9 +261,9 @@ impl<P: Peers> Dispatcher<P> {
         }
     }
 
-    /// Asks the replica at a URL who it is.
+    /// Requests the identity of the replica at a URL.
     pub(super) async fn identify(&self, url: &str, deadline: Deadline) -> Result<Identity, String> {
-        let target = Target { url: url.into(), node: None, group: None };
+        let target = RpcTarget { url: url.into(), node: None, group: None };
         match self.peers.call(&target, &Request::Identify, deadline).await {
             Ok(Reply::Identity(identity)) => Ok(*identity),
             Ok(Reply::NotReady(reason)) => Err(reason),
@@ -305,7 +305,8 @@ impl<P: Peers> Dispatcher<P> {
             Action::OpenSession { session: SessionId(newest.load(Ordering::Relaxed)) }
         };
         loop {
-            // Other writes wait for the session, so a silent member must not take all the time.
+            // Other writes wait for the session, so an unresponsive member must not use up the
+            // deadline.
             let soon = deadline.at_most(SESSION_OPENING);
             match self.propose(group, RequestKind::IdempotentWrite, &action, soon).await {
                 Ok((_, Outcome::Done)) => {

@@ -1,8 +1,7 @@
-//! The members and the leader of one group, as far as the coordinator knows them.
+//! The coordinator's cached view of one group's members and leader.
 //!
-//! Requests and discovery keep this up to date. If it is wrong, a request needs another attempt,
-//! but never gets a wrong answer: each replica checks whether it leads, and which keys its group
-//! owns.
+//! Requests and discovery keep the view up to date. A stale view costs a retry, but never causes a
+//! wrong reply: each replica checks whether it leads, and which keys its group owns.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -12,10 +11,10 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use crate::coordinator::session::Session;
+use crate::coordinator::session::GroupSession;
 use crate::protocol::peer::Identity;
 use crate::retry::{AttemptResult, Candidates, Contact, RequestKind};
-use crate::rpc::{CallError, Target};
+use crate::rpc::{CallError, RpcTarget};
 use crate::types::error::Error;
 use crate::types::ids::GroupId;
 use crate::types::kv::eviction::MemoryReport;
@@ -25,17 +24,17 @@ use crate::types::ring::topology::Group;
 pub(super) struct GroupView {
     pub(super) id: GroupId,
     pub(super) name: Arc<str>,
-    pub(super) session: Session,
-    state: Mutex<GroupState>,
-    /// Rotates the members that get stale reads.
-    turn: AtomicUsize,
-    /// Whether discovery should ask all members.
+    pub(super) session: GroupSession,
+    state: Mutex<RoutingState>,
+    /// The round-robin counter for stale reads.
+    rotation: AtomicUsize,
+    /// Whether discovery should poll all members.
     doubtful: AtomicBool,
     leader_changed: Notify,
 }
 
 #[derive(Debug)]
-struct GroupState {
+struct RoutingState {
     leader: Option<Contact>,
     members: Vec<MemberState>,
     memory: MemoryReport,
@@ -50,7 +49,7 @@ struct MemberState {
     is_near: bool,
 }
 
-impl GroupState {
+impl RoutingState {
     fn is_near(&self, url: &str) -> bool {
         self.members.iter().any(|member| *member.contact.url == *url && member.is_near)
     }
@@ -69,13 +68,13 @@ impl GroupView {
         Self {
             id: group.id,
             name: group.name.as_str().into(),
-            session: Session::default(),
-            state: Mutex::new(GroupState {
+            session: GroupSession::default(),
+            state: Mutex::new(RoutingState {
                 leader: None,
                 members,
                 memory: MemoryReport::default(),
             }),
-            turn: AtomicUsize::new(0),
+            rotation: AtomicUsize::new(0),
             doubtful: AtomicBool::new(true),
             leader_changed: Notify::new(),
         }
@@ -90,14 +89,14 @@ impl GroupView {
     }
 
     /// The address of a member. Another process at that URL refuses the connection.
-    pub(super) fn target(&self, member: &Contact) -> Target {
-        Target { url: member.url.to_string(), node: member.node, group: Some(self.id) }
+    pub(super) fn target(&self, member: &Contact) -> RpcTarget {
+        RpcTarget { url: member.url.to_string(), node: member.node, group: Some(self.id) }
     }
 
-    /// The same member over another connection. Requests that wait for a transaction can fill the
-    /// first one, and must not delay the steps that end it.
-    pub(super) fn proposal_target(&self, member: &Contact) -> Target {
-        Target { node: None, ..self.target(member) }
+    /// The same member over a second connection. Requests that wait for a transaction can fill the
+    /// first one, and must not delay the steps that end it (head-of-line blocking).
+    pub(super) fn proposal_target(&self, member: &Contact) -> RpcTarget {
+        RpcTarget { node: None, ..self.target(member) }
     }
 
     pub(super) fn leader(&self) -> Option<Contact> {
@@ -142,13 +141,13 @@ impl GroupView {
         let state = self.state.lock();
         let mut members = state.members.clone();
         if kind == RequestKind::AnyRead {
-            let turn = self.turn.fetch_add(1, Ordering::Relaxed);
+            let rotation = self.rotation.fetch_add(1, Ordering::Relaxed);
             let count = members.len().max(1);
-            members.rotate_left(turn % count);
+            members.rotate_left(rotation % count);
             members.sort_by_key(|member| !member.is_near);
         }
-        // A silent member would cost a whole timeout. If it leads, the other members name it.
-        // Discovery notices when it answers again.
+        // An unresponsive member would cost a whole timeout. If it leads, the other members
+        // redirect to it. Discovery notices when it responds again.
         if members.iter().any(|member| member.silent_since.is_none()) {
             members.retain(|member| member.silent_since.is_none());
         }
@@ -198,7 +197,7 @@ impl GroupView {
         }
     }
 
-    /// Updates the view with the result of an attempt. Returns whether discovery should ask the
+    /// Updates the view with the result of an attempt. Returns whether discovery should poll the
     /// members.
     pub(super) fn observe<T>(
         &self,
@@ -237,7 +236,7 @@ impl GroupView {
         doubtful
     }
 
-    /// Has discovery ask all members.
+    /// Makes discovery poll all members.
     pub(super) fn doubt(&self) {
         self.doubtful.store(true, Ordering::Relaxed);
     }
@@ -261,11 +260,11 @@ mod tests {
                 (0..6).map(|_| group.candidates(RequestKind::AnyRead).members[0].url.to_string());
             asked.collect::<std::collections::BTreeSet<_>>().len()
         };
-        assert_eq!(first(), 3, "all take turns");
+        assert_eq!(first(), 3, "round-robin over all members");
         group.set_near("http://b", true);
         assert_eq!(first(), 1);
         group.set_near("http://c", true);
-        assert_eq!(first(), 2, "those in the zone take turns");
+        assert_eq!(first(), 2, "round-robin within the zone");
         group.set_silent("http://b", true);
         group.set_silent("http://c", true);
         assert_eq!(&*group.candidates(RequestKind::AnyRead).members[0].url, "http://a");

@@ -15,9 +15,9 @@
 //!   `crate::retry` decides after each attempt what is next. Writes get an id from the
 //!   [`session`] with their group, so they can be sent again and take effect once. [`requests`] has
 //!   those that concern several groups.
-//! - **The ring.** [`discovery`] asks the members who they are. From their reports, it decides
-//!   whether to wait, to claim the ring for new groups, or to serve the ring that exists. It
-//!   publishes the result as an [`ring_snapshot`].
+//! - **The ring.** [`discovery`] polls the members. From their reports, it decides whether to wait,
+//!   to claim the ring for new groups, or to serve the existing ring. It publishes the result as a
+//!   [`ring_snapshot`].
 //!
 //! All coordinators of the same groups route every key to the same group. A coordinator with an old
 //! ring can't write a key to the wrong group, because each group checks its ranges itself. While
@@ -50,17 +50,17 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::backend::{CoordinatorApi, GroupBackup, Kv, RedisKv};
-use crate::coordinator::discovery::Discovery;
-use crate::coordinator::dispatch::{Dispatcher, Requests};
+use crate::coordinator::discovery::RingDiscovery;
+use crate::coordinator::dispatch::{Dispatcher, RequestCounts};
 use crate::coordinator::operations::{changing, cluster_status, members};
-use crate::coordinator::peers::Connections;
+use crate::coordinator::peers::PeerConnections;
 use crate::coordinator::requests::redis::Router;
 use crate::coordinator::requests::{backup, batch, scan, transact, watch, write_all};
 use crate::limits::ROUTE_MARGIN;
-use crate::metrics::{Measured, Report};
+use crate::metrics::{Measured, MetricsReport};
 use crate::protocol::command::ClientWrite;
 use crate::protocol::kv::{Batched, KvReply, KvRequest};
-use crate::protocol::redis::{Client, Unit};
+use crate::protocol::redis::{RedisClient, Unit};
 use crate::protocol::watch::Watch;
 use crate::rpc::Dialer;
 use crate::types::deadline::Deadline;
@@ -99,7 +99,7 @@ pub struct CoordinatorOptions {
 
 /// A running coordinator. Dropping it stops it.
 #[derive(Debug)]
-pub(crate) struct Coordinator<P = Connections> {
+pub(crate) struct Coordinator<P = PeerConnections> {
     dispatcher: Arc<Dispatcher<P>>,
     router: Router<P>,
     watchers: Arc<Hub>,
@@ -118,7 +118,7 @@ impl Coordinator {
         local: BTreeMap<String, LocalReplica>,
         shutdown: CancellationToken,
     ) -> Self {
-        Self::over(Connections::new(dialer, local), options, shutdown)
+        Self::over(PeerConnections::new(dialer, local), options, shutdown)
     }
 }
 
@@ -127,7 +127,7 @@ impl<P: Peers> Coordinator<P> {
     pub(crate) fn over(peers: P, options: CoordinatorOptions, shutdown: CancellationToken) -> Self {
         let dispatcher = Arc::new(Dispatcher::new(peers));
         let joining = changing::join(Arc::clone(&dispatcher), options.joining.clone());
-        let discovery = Discovery::new(Arc::clone(&dispatcher), options);
+        let discovery = RingDiscovery::new(Arc::clone(&dispatcher), options);
         let watchers = Hub::new(watch::Groups::new(&dispatcher), shutdown.clone());
         let tasks = [tokio::spawn(discovery.run(shutdown)), tokio::spawn(joining)];
         Self {
@@ -138,7 +138,7 @@ impl<P: Peers> Coordinator<P> {
         }
     }
 
-    /// Looks at the topology that is served, if there is one.
+    /// Inspects the topology that is served, if there is one.
     #[cfg(test)]
     pub(crate) fn topology<T>(&self, look: impl FnOnce(&Topology) -> T) -> Option<T> {
         self.dispatcher.ring.active().ok().map(|active| look(&active.topology))
@@ -167,11 +167,11 @@ impl<P: Peers> Coordinator<P> {
 }
 
 impl<P: Peers> Measured for Coordinator<P> {
-    fn report(&self, report: &mut Report) {
+    fn report(&self, report: &mut MetricsReport) {
         report.process("coordinator");
         let help = "Requests that were sent to a group again";
         report.add("sage_retries_total", help, self.dispatcher.retries.clone());
-        let Requests { single, cross_shard } = &self.dispatcher.requests;
+        let RequestCounts { single, cross_shard } = &self.dispatcher.requests;
         let help = "Commands, scripts and transactions that one group has executed";
         report.add("sage_single_shard_transactions_total", help, single.clone());
         let help = "Commands, scripts and transactions that have needed two-phase commit";
@@ -263,7 +263,7 @@ impl<P: Peers> Kv for Coordinator<P> {
 impl<P: Peers> RedisKv for Coordinator<P> {
     async fn execute(
         &self,
-        client: &Arc<Client>,
+        client: &Arc<RedisClient>,
         units: &[Unit],
         deadline: Deadline,
     ) -> Vec<Option<Reply>> {

@@ -11,32 +11,32 @@ use tokio::time::timeout_at;
 use crate::limits::{GROUPS_MAX, MEMBERS_MAX};
 use crate::protocol::peer::{Lane, Reply, Request, Witness};
 use crate::raft::Replica;
-use crate::rpc::{CallError, Caller, Dialer, FrameReceiver, FrameSender, Service, Target};
+use crate::rpc::{CallError, Caller, Dialer, FrameReceiver, FrameSender, RpcTarget, Service};
 use crate::types::deadline::Deadline;
 use crate::types::ids::GroupId;
 
-/// The most connections: one to each member for requests, one for proposals, and one to ask who it
-/// is.
+/// The maximum number of connections. Each member has one for requests, one for proposals, and one
+/// for discovery.
 const CONNECTIONS_MAX: usize = 3 * GROUPS_MAX * MEMBERS_MAX;
 
 pub(crate) trait Peers: Send + Sync + 'static {
     /// Sends `request` at most once, and returns by `deadline`.
     fn call(
         &self,
-        target: &Target,
+        target: &RpcTarget,
         request: &Request,
         deadline: Deadline,
     ) -> impl Future<Output = Result<Reply, CallError>> + Send;
 
     fn open(
         &self,
-        target: &Target,
+        target: &RpcTarget,
         lane: Lane,
         deadline: Deadline,
     ) -> impl Future<Output = Result<(FrameSender, FrameReceiver), CallError>> + Send;
 
     /// Closes the connections to all other targets.
-    fn keep(&self, targets: &BTreeSet<Target>);
+    fn keep(&self, targets: &BTreeSet<RpcTarget>);
 
     /// Whether the replica at this URL is in this process.
     fn is_here(&self, _url: &str) -> bool {
@@ -53,27 +53,27 @@ pub(crate) trait Peers: Send + Sync + 'static {
 pub(crate) type LocalReplica = Arc<Mutex<Result<Replica, String>>>;
 
 /// Connections over rpc, opened when they are first used. Replicas in this process need none.
-pub(crate) struct Connections {
+pub(crate) struct PeerConnections {
     dialer: Dialer,
-    callers: Mutex<BTreeMap<Target, Caller>>,
+    callers: Mutex<BTreeMap<RpcTarget, Caller>>,
     /// By URL.
     local: BTreeMap<String, LocalReplica>,
 }
 
-impl Connections {
+impl PeerConnections {
     pub(super) fn new(dialer: Dialer, local: BTreeMap<String, LocalReplica>) -> Self {
         Self { dialer, callers: Mutex::default(), local }
     }
 
     /// The replica at a target, if it is in this process and open.
-    fn local(&self, target: &Target) -> Option<Replica> {
+    fn local(&self, target: &RpcTarget) -> Option<Replica> {
         let replica = self.local.get(&target.url)?.lock().clone().ok()?;
         let is_meant = target.node.is_none_or(|node| node == replica.group.me.node)
             && (target.group.is_none() || target.group == replica.group.id());
         is_meant.then_some(replica)
     }
 
-    fn caller(&self, target: &Target) -> Option<Caller> {
+    fn caller(&self, target: &RpcTarget) -> Option<Caller> {
         let mut callers = self.callers.lock();
         if !callers.contains_key(target) && callers.len() < CONNECTIONS_MAX {
             callers.insert(target.clone(), Caller::new(self.dialer.clone(), target.clone()));
@@ -82,10 +82,10 @@ impl Connections {
     }
 }
 
-impl Peers for Connections {
+impl Peers for PeerConnections {
     async fn call(
         &self,
-        target: &Target,
+        target: &RpcTarget,
         request: &Request,
         deadline: Deadline,
     ) -> Result<Reply, CallError> {
@@ -104,14 +104,14 @@ impl Peers for Connections {
 
     async fn open(
         &self,
-        target: &Target,
+        target: &RpcTarget,
         lane: Lane,
         deadline: Deadline,
     ) -> Result<(FrameSender, FrameReceiver), CallError> {
         self.dialer.open(target, lane, deadline).await
     }
 
-    fn keep(&self, targets: &BTreeSet<Target>) {
+    fn keep(&self, targets: &BTreeSet<RpcTarget>) {
         self.callers.lock().retain(|target, _| targets.contains(target));
     }
 

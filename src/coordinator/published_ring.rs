@@ -57,8 +57,8 @@ impl PublishedRing {
         self.active()
     }
 
-    /// Has discovery ask the groups, because they own other ranges than `old` says. Waits up to
-    /// `pause` for a newer ring, and returns the current one, which may still be `old`.
+    /// Triggers discovery, because the groups own other ranges than `old` says. Waits up to `pause`
+    /// for a newer ring, and returns the current one, which may still be `old`.
     ///
     /// # Errors
     /// [`Error::Unavailable`] if the deadline has passed.
@@ -80,7 +80,7 @@ impl PublishedRing {
         self.active()
     }
 
-    /// Has discovery ask all groups of a ring at once.
+    /// Makes discovery poll all groups of a ring immediately.
     pub(super) fn doubt(&self, ring: &RingSnapshot) {
         ring.groups.iter().for_each(|group| group.doubt());
         self.refresh.notify_one();

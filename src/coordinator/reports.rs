@@ -1,7 +1,7 @@
 //! Combines what the members of each group report about it.
 //!
-//! Reports may be old, because followers lag and a deposed leader may not know it yet. Each was
-//! true of its group at some time, and all decisions must be safe with that.
+//! Reports may be stale, because followers lag and a deposed leader may not know it yet. Each was
+//! true of its group at some time, and all decisions must be safe under that assumption.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! The ring: which group owns which point of the hash space, or should own it.
+//! The consistent-hashing ring: which group owns, or should own, each point of the hash space.
 //!
 //! Each group has `vnodes` tokens, which follow from its name. A point belongs to the group of the
 //! first token at or after it; the hash space wraps around. If two tokens are equal, the smaller
@@ -12,11 +12,11 @@ use crate::types::ring::topology::Topology;
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Ring {
     /// In the order of the tokens, which are unique; never empty.
-    points: Vec<Point>,
+    points: Vec<RingPoint>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-struct Point {
+struct RingPoint {
     token: Token,
     group: usize,
 }
@@ -29,12 +29,12 @@ impl Ring {
     pub fn new<S: AsRef<str>>(names: &[S], vnodes: u32) -> Self {
         let tokens = |(group, name): (usize, &S)| {
             let name = name.as_ref().to_owned();
-            (0..vnodes).map(move |vnode| Point { token: Token::of_vnode(&name, vnode), group })
+            (0..vnodes).map(move |vnode| RingPoint { token: Token::of_vnode(&name, vnode), group })
         };
         Self::arrange(names.iter().enumerate().flat_map(tokens).collect(), names)
     }
 
-    fn arrange<S: AsRef<str>>(mut points: Vec<Point>, names: &[S]) -> Self {
+    fn arrange<S: AsRef<str>>(mut points: Vec<RingPoint>, names: &[S]) -> Self {
         assert!(!points.is_empty(), "a ring without tokens");
         points.sort_by_key(|point| (point.token, names[point.group].as_ref()));
         points.dedup_by_key(|point| point.token);
@@ -68,10 +68,10 @@ impl Ring {
                 if !(HashRange { after, upto }).contains(before) {
                     let within = self.points.iter().filter(|point| gap.contains(point.token));
                     points.extend(within);
-                    points.push(Point { token: after, group: self.owner(after) });
+                    points.push(RingPoint { token: after, group: self.owner(after) });
                 }
             }
-            points.push(Point { token: upto, group });
+            points.push(RingPoint { token: upto, group });
             before = upto;
         }
         points.sort_by_key(|point| point.token);
@@ -169,9 +169,9 @@ mod tests {
     #[test]
     fn with_100_vnodes_8_groups_have_similar_shares() {
         let letters: Vec<String> = ('a'..='h').map(String::from).collect();
-        let words: Vec<String> = (1..=8).map(|n| format!("shard-{n}")).collect();
+        let numbered: Vec<String> = (1..=8).map(|n| format!("shard-{n}")).collect();
         let short: Vec<String> = (1..=8).map(|n| format!("s{n}")).collect();
-        for names in [names(8), letters, words, short] {
+        for names in [names(8), letters, numbered, short] {
             let ring = Ring::new(&names, 100);
             let mut keys = vec![0_u32; 8];
             key_tokens(100_000).for_each(|token| keys[ring.owner(token)] += 1);
@@ -199,7 +199,7 @@ mod tests {
 
     #[test]
     fn of_two_equal_tokens_the_smaller_name_wins() {
-        let point = |token, group| Point { token: Token(token), group };
+        let point = |token, group| RingPoint { token: Token(token), group };
         let tied = || vec![point(7, 0), point(7, 1), point(9, 1)];
         assert_eq!(Ring::arrange(tied(), &["a", "b"]).owner(Token(7)), 0);
         assert_eq!(Ring::arrange(tied(), &["b", "a"]).owner(Token(7)), 1);
@@ -224,7 +224,7 @@ mod tests {
             for token in tokens.iter().copied().map(Token) {
                 prop_assert_eq!(ring.owner(token), real.owner(token));
             }
-            // Nobody owns a part of it.
+            // Some ranges have no owner.
             let gap = [HashRange { after: Token(moved.0), upto: Token(moved.1) }];
             let gap = intersection(&gap, &owned[0]);
             owned[0] = difference(&owned[0], &gap);

@@ -19,11 +19,11 @@ use crate::types::url::node_of;
 #[derive(Debug)]
 pub(super) struct RingSnapshot {
     pub(super) topology: Topology,
-    /// Which group should own which part of the ring. This follows from the topology.
+    /// Which group should own which range. This follows from the topology.
     pub(super) planned: Ring,
-    /// Which group owns which part. The planned owner stands in for groups that have not reported.
+    /// Which group owns which range. The planned owner stands in for groups that have not reported.
     pub(super) owners: Ring,
-    /// Whether each point has one owner. While ranges move, nobody owns them for a moment.
+    /// Whether each point has one owner. Moving ranges briefly have none.
     is_whole: bool,
     /// The groups in the order of the topology, by which both rings number them.
     pub(super) groups: Vec<Arc<GroupView>>,

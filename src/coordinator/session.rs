@@ -1,8 +1,8 @@
 //! This coordinator's session with one group, from which writes get their ids.
 //!
-//! The id of a write is a slot of the session and the next sequence number of that slot. With its
-//! id, a write can be sent again and takes effect once. The next write in the slot has a higher
-//! number. So the group can forget the result of the previous one.
+//! A write id is a slot of the session and that slot's next sequence number. It lets the group
+//! deduplicate retries. The next write in the slot has a higher number, so the group can discard
+//! the result of the previous one.
 //!
 //! Low slots are reused first, so a group stores only as many results as there were writes in
 //! flight. Nothing is kept on disk: a coordinator that starts opens new sessions.
@@ -19,7 +19,7 @@ use crate::types::kv::write_id::SessionWriteId;
 
 /// The session with one group, if one is open.
 #[derive(Debug, Default)]
-pub(super) struct Session {
+pub(super) struct GroupSession {
     open: Mutex<Option<Arc<Slots>>>,
     /// Locked while a session is being opened.
     pub(super) opening: tokio::sync::Mutex<()>,
@@ -38,7 +38,7 @@ struct SlotState {
     free: BinaryHeap<Reverse<u32>>,
 }
 
-/// One write uses the slot until this is dropped.
+/// Guard for a slot that one write uses. Dropping it frees the slot.
 #[derive(Debug)]
 pub(super) struct WriteSlot {
     slots: Arc<Slots>,
@@ -51,7 +51,7 @@ pub(super) enum NoSlot {
     Full,
 }
 
-impl Session {
+impl GroupSession {
     pub(super) fn slot(&self) -> Result<WriteSlot, NoSlot> {
         let slots = self.open.lock().clone().ok_or(NoSlot::NoSession)?;
         let write = slots.take().ok_or(NoSlot::Full)?;
@@ -104,7 +104,7 @@ mod tests {
 
     #[test]
     fn an_id_is_used_once_and_the_lowest_slot_first() {
-        let session = Session::default();
+        let session = GroupSession::default();
         assert_eq!(session.slot().err(), Some(NoSlot::NoSession));
         session.opened(SessionId(7));
         let slots: Vec<_> = (0..3).map(|_| session.slot().expect("a slot")).collect();
@@ -118,7 +118,7 @@ mod tests {
 
     #[test]
     fn the_end_of_a_session_does_not_affect_a_later_one() {
-        let session = Session::default();
+        let session = GroupSession::default();
         session.opened(SessionId(7));
         let old = session.slot().expect("a slot");
         session.ended(&old);
@@ -131,7 +131,7 @@ mod tests {
 
     #[test]
     fn the_number_of_slots_is_limited() {
-        let session = Session::default();
+        let session = GroupSession::default();
         session.opened(SessionId(7));
         let mut slots: Vec<_> =
             (0..SESSION_SLOTS_MAX).map(|_| session.slot().expect("a slot")).collect();

@@ -12,7 +12,7 @@ use crate::types::ring::topology::{Claim, Epoch, Group, Topology};
 const FIRST_EPOCH: Epoch = 1;
 
 /// The first topology of a new ring, or why these groups can't form one.
-pub(super) fn draft(
+pub(super) fn first_topology(
     mut groups: Vec<Group>,
     cluster: ClusterId,
     vnodes: u32,
@@ -109,7 +109,7 @@ mod tests {
     }
 
     fn drafted(groups: Vec<Group>, vnodes: u32) -> Result<Topology, String> {
-        draft(groups, ClusterId(1), vnodes)
+        first_topology(groups, ClusterId(1), vnodes)
     }
 
     #[test]

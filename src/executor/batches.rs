@@ -1,4 +1,4 @@
-//! Applies commands to the tip, and groups them into entries of the log.
+//! Applies commands to the tip, and batches them into log entries.
 
 use std::collections::BTreeSet;
 
@@ -12,7 +12,7 @@ use crate::types::ids::Index;
 use crate::types::item::Item;
 use crate::types::key::Key;
 
-/// A batch takes no command with which it would have more bytes.
+/// The size limit for the commands of one batch, in bytes.
 const BATCH_BYTES_MAX: usize = 256 * 1024;
 /// The most memory that the tip may hold on its own, in bytes.
 const DIVERGENCE_BYTES_MAX: usize = 32 * 1024 * 1024;
@@ -26,12 +26,12 @@ pub(super) struct Batches {
     pub(super) tip: Tip,
     last_id: BatchId,
     untaken: Vec<Batch>,
-    /// The size of the last batch, if it takes more commands.
+    /// The size of the last batch, if it accepts more commands.
     open_bytes: Option<usize>,
     /// The keys that must not change again in that batch. An HTTP response names its entry, and a
     /// watch that starts there would miss a later change in the same entry.
     sealed: BTreeSet<Key>,
-    /// About the memory that the tip doesn't share with the applied state, in bytes.
+    /// An estimate of the memory that the tip doesn't share with the applied state, in bytes.
     divergence_bytes: usize,
 }
 
@@ -93,7 +93,7 @@ impl Batches {
         self.untaken.last_mut().expect("a batch is open").commands.push(command);
     }
 
-    /// Adds a command that is no client's write.
+    /// Adds a command that is not a client write.
     pub(super) fn append(&mut self, command: Command) -> (Index, Outcome) {
         // Moves and claims are identified by the index of their entry.
         let is_alone = !matches!(

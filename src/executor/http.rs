@@ -1,7 +1,7 @@
 //! The writes and transactions of the HTTP API, as functions on the key space.
 
 use keyspace::Keyspace;
-use keyspace::collections::{Collection, Element, Page, Score, SortedSet, SortedSetMutation};
+use keyspace::collections::{Collection, Element, PageBounds, Score, SortedSet, SortedSetMutation};
 use keyspace::event::KeyEvent;
 use keyspace::redis::error::{Abort, CommandError};
 use keyspace::redis::names;
@@ -23,20 +23,20 @@ use crate::types::value::{Value, ValueKind};
 const STAGING_TTL_MS: u64 = 10 * 60 * 1000;
 
 /// Why an operation ends early.
-enum Stop {
-    /// It is not possible.
+enum EarlyExit {
+    /// The operation failed.
     Failed(OpError),
     /// The whole request is rolled back.
     Aborted(Abort),
 }
 
-impl From<OpError> for Stop {
+impl From<OpError> for EarlyExit {
     fn from(error: OpError) -> Self {
         Self::Failed(error)
     }
 }
 
-impl From<CommandError> for Stop {
+impl From<CommandError> for EarlyExit {
     fn from(error: CommandError) -> Self {
         match error {
             error if error == CommandError::wrong_type() => OpError::WrongType.into(),
@@ -48,19 +48,19 @@ impl From<CommandError> for Stop {
     }
 }
 
-/// Runs `work`, and rolls its effects back if it is not possible.
+/// Runs `work`, and rolls its effects back if it fails.
 fn attempt<T>(
     db: &mut Keyspace<'_>,
-    work: impl FnOnce(&mut Keyspace<'_>) -> Result<T, Stop>,
+    work: impl FnOnce(&mut Keyspace<'_>) -> Result<T, EarlyExit>,
 ) -> Result<Result<T, OpError>, Abort> {
     let savepoint = db.savepoint();
     match work(db) {
         Ok(result) => Ok(Ok(result)),
-        Err(Stop::Failed(error)) => {
+        Err(EarlyExit::Failed(error)) => {
             db.roll_back(savepoint);
             Ok(Err(error))
         }
-        Err(Stop::Aborted(abort)) => Err(abort),
+        Err(EarlyExit::Aborted(abort)) => Err(abort),
     }
 }
 
@@ -90,7 +90,8 @@ pub(super) fn txn(db: &mut Keyspace<'_>, txn: &Txn) -> Result<Result<TxnOutcome,
             Txn::Batch { ops } => {
                 for op in ops {
                     let result = attempt(db, |db| operation(db, op, &mut unread));
-                    results.push(result.map_err(Stop::Aborted)?.unwrap_or_else(OpResult::Failed));
+                    results
+                        .push(result.map_err(EarlyExit::Aborted)?.unwrap_or_else(OpResult::Failed));
                 }
             }
             Txn::Atomic { compare, then, otherwise } => {
@@ -118,7 +119,7 @@ fn holds(
     db: &Keyspace<'_>,
     Compare { key, holds }: &Compare,
     unread: &mut usize,
-) -> Result<bool, Stop> {
+) -> Result<bool, EarlyExit> {
     let item = db.item(key)?;
     if let (Holds::Value(_), Some(item)) = (holds, item) {
         charge(db, unread, item)?;
@@ -127,12 +128,12 @@ fn holds(
 }
 
 /// Counts a value that the transaction reads or compares.
-fn charge(db: &Keyspace<'_>, unread: &mut usize, item: &Item) -> Result<(), Stop> {
+fn charge(db: &Keyspace<'_>, unread: &mut usize, item: &Item) -> Result<(), EarlyExit> {
     *unread = unread.checked_sub(item.value.data.len()).ok_or(OpError::TooLong)?;
     Ok(db.budget.step(item.value.data.len())?)
 }
 
-fn operation(db: &mut Keyspace<'_>, op: &Op, unread: &mut usize) -> Result<OpResult, Stop> {
+fn operation(db: &mut Keyspace<'_>, op: &Op, unread: &mut usize) -> Result<OpResult, EarlyExit> {
     let item = match op {
         Op::Write { key, write } => return change(db, key, write).map(OpResult::Written),
         Op::Get { key } => db.item(key)?.cloned(),
@@ -142,7 +143,7 @@ fn operation(db: &mut Keyspace<'_>, op: &Op, unread: &mut usize) -> Result<OpRes
     Ok(OpResult::Read(item))
 }
 
-fn top(db: &Keyspace<'_>, key: &Key, count: u32) -> Result<Option<Item>, Stop> {
+fn top(db: &Keyspace<'_>, key: &Key, count: u32) -> Result<Option<Item>, EarlyExit> {
     let Some((set, item)) = db.get::<SortedSet>(key)?.zip(db.item(key)?) else { return Ok(None) };
     let members = || set.iter().rev().take(count as usize);
     if members().map(|(member, _)| member.len()).sum::<usize>() > TXN_READ_BYTES_MAX {
@@ -153,7 +154,7 @@ fn top(db: &Keyspace<'_>, key: &Key, count: u32) -> Result<Option<Item>, Stop> {
 }
 
 /// Changes one key.
-fn change(db: &mut Keyspace<'_>, key: &Key, write: &Write) -> Result<KeyWritten, Stop> {
+fn change(db: &mut Keyspace<'_>, key: &Key, write: &Write) -> Result<KeyWritten, EarlyExit> {
     let now = db.now();
     let expiry = |lifetime| match lifetime {
         Lifetime::Forever => Expiry::NEVER,
@@ -197,14 +198,14 @@ fn change(db: &mut Keyspace<'_>, key: &Key, write: &Write) -> Result<KeyWritten,
     })
 }
 
-/// Writes a value of a backup, unless the key has another one that counts. A value that is there
-/// already stays, so that a line can be sent again. One that has expired replaces nothing.
+/// Restores a value from a backup, unless the key's current value wins the merge. An identical
+/// value stays, so that restoring a line is idempotent. An expired value replaces nothing.
 fn restore(
     db: &mut Keyspace<'_>,
     key: &Key,
     restored: &Restored,
     merge: Merge,
-) -> Result<KeyWritten, Stop> {
+) -> Result<KeyWritten, EarlyExit> {
     let ttl = restored.ttl_ms.map(|ttl_ms| Expiry::after(db.now(), ttl_ms));
     let item = Item {
         value: restored.value.clone(),
@@ -215,7 +216,7 @@ fn restore(
     if item.is_expired(db.now()) {
         return Err(OpError::Expired.into());
     }
-    // Only the last page decides which value counts, because the key may change between pages.
+    // Only the last page decides which value wins, because the key may change between pages.
     if let Some(page) = restored.page.filter(|page| !page.is_last()) {
         stage_page(db, &staging_key(key, &item, page), &item, page)?;
         return Ok(written(0, false, item.expires));
@@ -255,8 +256,9 @@ fn restore(
     Ok(written(version, false, expires))
 }
 
-/// Where the pages of a collection wait for the last one, so that no client sees only a part.
-fn staging_key(key: &Key, item: &Item, page: Page) -> Key {
+/// The key under which the pages of a collection are staged until the last one arrives, so that no
+/// client sees a partial collection.
+fn staging_key(key: &Key, item: &Item, page: PageBounds) -> Key {
     let kind = item.value.as_collection().map(Collection::kind);
     let id = sha256(&codec::encode(&(key, item.ts, item.version, kind, page.of)));
     let id = u128::from_be_bytes(id.as_ref().first_chunk().copied().unwrap_or_default());
@@ -264,7 +266,12 @@ fn staging_key(key: &Key, item: &Item, page: Page) -> Key {
 }
 
 /// Adds a page to a staging key, unless it is there already.
-fn stage_page(db: &mut Keyspace<'_>, staging: &Key, item: &Item, page: Page) -> Result<(), Stop> {
+fn stage_page(
+    db: &mut Keyspace<'_>,
+    staging: &Key,
+    item: &Item,
+    page: PageBounds,
+) -> Result<(), EarlyExit> {
     let elements = item.value.as_collection().ok_or(OpError::WrongType)?;
     let staged = |db: &Keyspace<'_>| {
         let held = db.item(staging)?.and_then(|item| item.value.as_collection());

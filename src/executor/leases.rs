@@ -11,10 +11,10 @@ use crate::types::clock::TimestampMs;
 use crate::types::ids::Index;
 use crate::types::key::Key;
 
-/// What the leader holds for one transaction.
+/// The leader's state for one transaction.
 #[derive(Debug)]
 #[cfg_attr(test, derive(Clone))]
-pub(super) struct Held {
+pub(super) struct LeaseState {
     pub(super) lease: Lease,
     pub(super) locked: BTreeSet<Key>,
     /// The size of the locked keys, in bytes.
@@ -39,16 +39,16 @@ pub(super) struct Held {
 #[derive(Debug, Default)]
 #[cfg_attr(test, derive(Clone))]
 pub(super) struct Leases {
-    held: BTreeMap<TxnId, Held>,
+    held: BTreeMap<TxnId, LeaseState>,
     holders: BTreeMap<Key, TxnId>,
 }
 
 impl Leases {
-    pub(super) fn get(&self, txn: &TxnId) -> Option<&Held> {
+    pub(super) fn get(&self, txn: &TxnId) -> Option<&LeaseState> {
         self.held.get(txn)
     }
 
-    pub(super) fn get_mut(&mut self, txn: &TxnId) -> Option<&mut Held> {
+    pub(super) fn get_mut(&mut self, txn: &TxnId) -> Option<&mut LeaseState> {
         self.held.get_mut(txn)
     }
 
@@ -67,7 +67,7 @@ impl Leases {
 
     /// Adds a lease without locks, unless there are too many. Ends those that no coordinator can
     /// still be using.
-    pub(super) fn open(&mut self, txn: TxnId, held: Held) -> bool {
+    pub(super) fn open(&mut self, txn: TxnId, held: LeaseState) -> bool {
         let idle_max = u64::try_from(REQUEST_TIMEOUT_MAX.as_millis()).unwrap_or(u64::MAX);
         let idle =
             self.held.iter().filter(|(_, it)| it.renewed.saturating_add(idle_max) < held.renewed);
@@ -87,7 +87,7 @@ impl Leases {
     }
 
     /// Ends a lease, and unlocks its keys.
-    pub(super) fn remove(&mut self, txn: &TxnId) -> Option<Held> {
+    pub(super) fn remove(&mut self, txn: &TxnId) -> Option<LeaseState> {
         let held = self.held.remove(txn)?;
         for key in &held.locked {
             self.holders.remove(key);

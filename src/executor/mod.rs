@@ -49,7 +49,7 @@ use crate::executor::batches::Batches;
 use crate::executor::leases::Leases;
 use crate::planted::{self, Bug};
 use crate::protocol::command::{Action, Batch, ClientWrite, Command, Outcome};
-use crate::protocol::cross_shard::{Step, StepReply, TxnMessage, TxnStep};
+use crate::protocol::cross_shard::{StepReply, TxnMessage, TxnOperation, TxnStep};
 use crate::store::apply::work::{self, INLINE_WORK_MAX};
 use crate::store::state::State;
 use crate::types::clock::TimestampMs;
@@ -62,10 +62,10 @@ use crate::types::kv::write_id::WriteId;
 /// Work for the executor.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum Job {
-    /// A client's write, and the id under which it takes effect once.
+    /// A client's write, and the id that deduplicates it.
     Write(ClientWrite, Option<WriteId>),
     /// A step of a cross-shard transaction.
-    Step(Arc<Step>),
+    Step(Arc<TxnOperation>),
     /// The end of its lease.
     CrossShard(Arc<TxnMessage>),
     /// Evicts those of these keys that still have this version and are not locked.
@@ -92,7 +92,7 @@ pub(crate) struct Inputs {
     pub(crate) wall_ms: TimestampMs,
     /// The group's time.
     pub(crate) group_ms: TimestampMs,
-    /// Decides the job's random numbers.
+    /// Seeds the job's random numbers.
     pub(crate) seed: u64,
     /// What is full, so that writes which add data are refused.
     pub(crate) full: Option<Space>,
@@ -125,7 +125,7 @@ impl TimeLimit {
     }
 }
 
-/// What has become of a job.
+/// The result of executing a job.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum Executed {
     /// It has this outcome once the batch with this index is applied.

@@ -7,17 +7,17 @@ use std::sync::Arc;
 use keyspace::redis::error::{Abort, CommandError};
 use keyspace::{Keyspace, WriteSet};
 
-use crate::executor::leases::Held;
-use crate::executor::redis::Runner;
-use crate::executor::view::{Role, View};
+use crate::executor::leases::LeaseState;
+use crate::executor::redis::UnitRunner;
+use crate::executor::view::{View, ViewRole};
 use crate::executor::writes::Ids;
 use crate::executor::{Executed, Executor, Inputs, http};
 use crate::limits::{EFFECTS_MAX, WRITE_BYTES_MAX};
 use crate::planted::{self, Bug};
 use crate::protocol::command::{Action, Commit, Outcome};
 use crate::protocol::cross_shard::{
-    Decided, Lease, Phase, Prepared, Provisional, RedisWork, Step, StepReply, TxnId, TxnKey,
-    TxnMessage, Work, WorkResult, is_cacheable,
+    Decided, Lease, Phase, Prepared, Provisional, RedisWork, StepReply, TxnId, TxnKey, TxnMessage,
+    TxnOperation, Work, WorkResult, is_cacheable,
 };
 use crate::protocol::moves::KeyedWriteId;
 use crate::protocol::output::{Applied, Output};
@@ -37,7 +37,7 @@ const LEASES_BYTES_MAX: usize = 4 * WRITE_BYTES_MAX;
 
 impl Executor {
     /// Locks the keys of a step, and executes its work.
-    pub(super) fn step(&mut self, step: &Step, inputs: &Inputs) -> Executed {
+    pub(super) fn step(&mut self, step: &TxnOperation, inputs: &Inputs) -> Executed {
         let (txn, now) = (step.txn, self.now_ms());
         let lost = Executed::Provisional(StepReply::Lost);
         let done = step.lease.map_or(0, |lease| lease.steps);
@@ -64,9 +64,11 @@ impl Executor {
         }
         let Some(held) = self.leases.get_mut(&txn) else { return lost };
         let (client, role) = match &step.work {
-            Work::Redis { client, work: RedisWork::List(_), .. } => (Some(&**client), Role::Lister),
-            Work::Redis { client, .. } => (Some(&**client), Role::Participant(&held.locked)),
-            Work::Lock | Work::Txn(_) => (None, Role::Participant(&held.locked)),
+            Work::Redis { client, work: RedisWork::List(_), .. } => {
+                (Some(&**client), ViewRole::Lister)
+            }
+            Work::Redis { client, .. } => (Some(&**client), ViewRole::Participant(&held.locked)),
+            Work::Lock | Work::Txn(_) => (None, ViewRole::Participant(&held.locked)),
         };
         let (ts, now_us, has_few_locks) =
             (held.ts, held.instant.1, held.locked.len() <= EFFECTS_MAX);
@@ -97,7 +99,7 @@ impl Executor {
     }
 
     /// Locks all keys of a step, or none. Opens the lease if there is none.
-    fn lock(&mut self, step: &Step, inputs: &Inputs) -> Result<(), Executed> {
+    fn lock(&mut self, step: &TxnOperation, inputs: &Inputs) -> Result<(), Executed> {
         let (txn, now, tip) = (step.txn, self.now_ms(), self.batches.tip.state());
         let owned = step.lock.iter().try_for_each(|key| tip.check_owned(key));
         owned.map_err(|wrong| Executed::Refused(wrong.into()))?;
@@ -108,7 +110,7 @@ impl Executor {
             return Err(if step.waits { Executed::Blocked(new) } else { aborted });
         }
         if self.leases.get(&txn).is_none() {
-            let held = Held {
+            let held = LeaseState {
                 lease: step.lease.unwrap_or(Lease { id: inputs.seed, steps: 0 }),
                 locked: BTreeSet::new(),
                 locked_bytes: 0,
@@ -139,14 +141,14 @@ impl Executor {
     }
 
     /// Whether everything that the transaction has read here is still current.
-    fn is_valid(&self, held: &Held) -> bool {
+    fn is_valid(&self, held: &LeaseState) -> bool {
         held.owner_since == self.state().owner_since() && self.now_ms() < held.first_expiry
     }
 
     /// Validates, prepares or decides a transaction.
     pub(super) fn end_lease(&mut self, message: &TxnMessage, inputs: &Inputs) -> Executed {
         let TxnMessage { txn, lease, phase } = message;
-        let work = |held: &Held| held.locked.len() + held.writes.effects().len();
+        let work = |held: &LeaseState| held.locked.len() + held.writes.effects().len();
         let work = self.leases.get(txn).map_or(0, work);
         if inputs.limit.is_inline() && work > INLINE_WORK_MAX
             || *phase == Phase::Prepare && self.is_slow(inputs, work)
@@ -193,7 +195,7 @@ impl Executor {
         Err(WrongShard { epoch: claim.topology.epoch, successor: None })
     }
 
-    fn prepare(&mut self, txn: TxnId, held: Held) -> Executed {
+    fn prepare(&mut self, txn: TxnId, held: LeaseState) -> Executed {
         let timeout_at = self.now_ms().saturating_add(held.timeout_ms.into());
         let (effects, mut read, ts) = (held.writes.into_effects(), held.locked, held.ts);
         for effect in &effects {
@@ -208,7 +210,7 @@ impl Executor {
     fn decide(
         &mut self,
         txn: TxnId,
-        held: Held,
+        held: LeaseState,
         groups: &[GroupId],
         keyed: Option<&(TxnKey, Result<Output, Decline>)>,
     ) -> Executed {
@@ -262,7 +264,7 @@ fn work(db: &mut Keyspace<'_>, work: &Work, inputs: &Inputs) -> Result<WorkResul
     if let Some(space) = inputs.full.filter(|_| grows && !allows_oom) {
         return Ok(WorkResult::Full(space));
     }
-    let runner = Runner { client, inputs: &Inputs { full: None, ..*inputs } };
+    let runner = UnitRunner { client, inputs: &Inputs { full: None, ..*inputs } };
     let recorded = deferred.iter().try_for_each(|effect| db.replay(effect));
     recorded.and_then(|()| redis_work(db, work, &runner)).map_err(|error| match error {
         CommandError::Refused(text) => Abort::Failed(text),
@@ -273,7 +275,7 @@ fn work(db: &mut Keyspace<'_>, work: &Work, inputs: &Inputs) -> Result<WorkResul
 fn redis_work(
     db: &mut Keyspace<'_>,
     work: &RedisWork,
-    runner: &Runner<'_>,
+    runner: &UnitRunner<'_>,
 ) -> Result<WorkResult, CommandError> {
     Ok(match work {
         RedisWork::Units(units) => {

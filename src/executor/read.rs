@@ -1,4 +1,4 @@
-//! Requests that only read. They run on an applied state, without the executor or a log entry.
+//! Read-only requests. They run on an applied state, without the executor or a log entry.
 
 use std::sync::Arc;
 
@@ -8,7 +8,7 @@ use keyspace::redis::error::Abort;
 use keyspace::redis::reply::Reply;
 
 use crate::executor::tip::Overlay;
-use crate::executor::view::{Role, View};
+use crate::executor::view::{View, ViewRole};
 use crate::executor::writes::{check_owned, conclude};
 use crate::executor::{Inputs, http, redis};
 use crate::protocol::command::ClientWrite;
@@ -36,7 +36,7 @@ pub(crate) fn read(
     let client =
         if let ClientWrite::Redis(pipeline) = request { Some(&*pipeline.client) } else { None };
     let now_us = inputs.group_ms.max(state.clock).saturating_mul(1000);
-    let view = View { state, overlay: &Overlay::new(), role: Role::Reader, client, now_us };
+    let view = View { state, overlay: &Overlay::new(), role: ViewRole::Reader, client, now_us };
     let (result, ..) = view.run(WriteSet::default(), (0, inputs), |db| match request {
         ClientWrite::Redis(pipeline) => redis::pipeline(db, pipeline, inputs).map(Ok),
         ClientWrite::Txn(txn) => {
@@ -53,8 +53,13 @@ pub(crate) fn read(
 /// Executes a command that uses no keys, such as `ECHO`, at the time `now_us`.
 pub(crate) fn without_state(call: &Invocation, now_us: u64) -> Reply {
     let state = State::default();
-    let view =
-        View { state: &state, overlay: &Overlay::new(), role: Role::Reader, client: None, now_us };
+    let view = View {
+        state: &state,
+        overlay: &Overlay::new(),
+        role: ViewRole::Reader,
+        client: None,
+        now_us,
+    };
     let (reply, ..) = view.run(WriteSet::default(), (0, &Inputs::default()), |db| {
         match call.command().map(|command| command.run) {
             Ok(Run::Function(function)) => db.call(function, call.cursor()),

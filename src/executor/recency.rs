@@ -12,18 +12,18 @@ use xxhash_rust::xxh3::xxh3_64;
 use crate::types::clock::TimestampMs;
 use crate::types::key::Key;
 
-/// An entry has the time in these bits, and a part of the key's hash in the others.
+/// The bits of an entry that hold the time. The others are a tag from the key's hash.
 const TIME: u64 = (1 << 44) - 1;
 
 /// The entries that a key may have: a set of a set-associative cache.
-type Set = [AtomicU64; 4];
+type CacheSet = [AtomicU64; 4];
 
-static TABLE: OnceLock<Box<[Set]>> = OnceLock::new();
+static TABLE: OnceLock<Box<[CacheSet]>> = OnceLock::new();
 
 /// Starts to record reads, in this many bytes. Only the first call has an effect.
 pub(crate) fn enable(bytes: u64) {
-    let sets = usize::try_from(bytes).unwrap_or(0) / size_of::<Set>();
-    TABLE.get_or_init(|| (0..=sets).map(|_| Set::default()).collect());
+    let sets = usize::try_from(bytes).unwrap_or(0) / size_of::<CacheSet>();
+    TABLE.get_or_init(|| (0..=sets).map(|_| CacheSet::default()).collect());
 }
 
 /// Records a read.
@@ -48,11 +48,11 @@ pub(super) fn forget(key: &Key) {
     }
 }
 
-fn set_of(key: &Key) -> Option<(&'static Set, u64)> {
+fn set_of(key: &Key) -> Option<(&'static CacheSet, u64)> {
     let (table, hash) = (TABLE.get()?, xxh3_64(key.as_bytes()));
     Some((&table[usize::try_from((hash & TIME) % table.len() as u64).ok()?], hash & !TIME))
 }
 
-fn find(set: &Set, tag: u64) -> Option<&AtomicU64> {
+fn find(set: &CacheSet, tag: u64) -> Option<&AtomicU64> {
     set.iter().find(|entry| entry.load(Relaxed) & !TIME == tag)
 }

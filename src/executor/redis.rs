@@ -13,12 +13,12 @@ use crate::executor::{Inputs, lookups};
 use crate::limits::SESSION_ANSWER_BYTES_MAX;
 use crate::planted::{self, Bug};
 use crate::protocol::output::Output;
-use crate::protocol::redis::{Client, Exec, Invocation, Pipeline, Unit};
-use crate::scripts::{self, Environment};
+use crate::protocol::redis::{Exec, Invocation, Pipeline, RedisClient, Unit};
+use crate::scripts::{self, ScriptContext};
 use crate::types::error::Error;
 use crate::types::key::Key;
 
-/// A pipeline that only reads ends once its replies have this many bytes.
+/// A read-only pipeline ends once its replies have this many bytes.
 const READ_REPLY_BYTES: usize = 1024 * 1024;
 
 /// Executes the first units of a pipeline: until one aborts, or the replies are long. The
@@ -31,7 +31,7 @@ pub(super) fn pipeline(
     pipeline: &Pipeline,
     inputs: &Inputs,
 ) -> Result<Output, Abort> {
-    let runner = Runner { client: &pipeline.client, inputs };
+    let runner = UnitRunner { client: &pipeline.client, inputs };
     // The group must be able to remember the replies to writes.
     let remembered_max = usize::try_from(SESSION_ANSWER_BYTES_MAX).unwrap_or(usize::MAX);
     let (mut replies, mut bytes) = (Vec::with_capacity(pipeline.units.len()), 0);
@@ -59,12 +59,12 @@ pub(super) fn pipeline(
 }
 
 /// Executes the units of one client.
-pub(super) struct Runner<'a> {
-    pub(super) client: &'a Client,
+pub(super) struct UnitRunner<'a> {
+    pub(super) client: &'a RedisClient,
     pub(super) inputs: &'a Inputs,
 }
 
-impl Runner<'_> {
+impl UnitRunner<'_> {
     pub(super) fn unit(&self, db: &mut Keyspace<'_>, unit: &Unit) -> Result<Reply, Abort> {
         let reply = match unit {
             Unit::Call(call) => return self.call(db, call, self.inputs),
@@ -120,7 +120,7 @@ impl Runner<'_> {
         if self.inputs.limit.is_inline() && !script.is_compiled() {
             return Err(Abort::Timeout);
         }
-        let environment = Environment {
+        let environment = ScriptContext {
             user: self.client.user.as_ref(),
             seed: db.random(usize::MAX) as u64,
             deadline: db.budget.deadline(),

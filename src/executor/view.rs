@@ -1,4 +1,4 @@
-//! A state as one request may use it: its user's rights, the group's ranges, and the locks.
+//! One request's view of a state. It enforces the user's rights, the group's ranges, and the locks.
 
 use std::collections::BTreeSet;
 use std::ops::Bound;
@@ -15,7 +15,7 @@ use crate::executor::{Inputs, recency};
 use crate::limits::VALUE_BYTES_MAX;
 use crate::panics;
 use crate::planted::{self, Bug};
-use crate::protocol::redis::Client;
+use crate::protocol::redis::RedisClient;
 use crate::store::state::State;
 use crate::types::clock::TimestampMs;
 use crate::types::item::{Item, Version};
@@ -25,8 +25,8 @@ use crate::users::{Right, User, channels};
 
 /// Who uses a state.
 #[derive(Clone, Copy)]
-pub(super) enum Role<'a> {
-    /// A request that only reads, on the applied state.
+pub(super) enum ViewRole<'a> {
+    /// A read-only request, on the applied state.
     Reader,
     /// A request in one group, on the tip. Locks in memory exclude only its writes: their
     /// transactions have not prepared, so a reader is serialized before them.
@@ -41,9 +41,9 @@ pub(super) struct View<'a> {
     pub(super) state: &'a State,
     /// Items that replace those of `state`. None is locked by a prepared transaction.
     pub(super) overlay: &'a Overlay,
-    pub(super) role: Role<'a>,
+    pub(super) role: ViewRole<'a>,
     /// `None` for HTTP, where the rights on all keys were checked in advance.
-    pub(super) client: Option<&'a Client>,
+    pub(super) client: Option<&'a RedisClient>,
     pub(super) now_us: u64,
 }
 
@@ -75,16 +75,18 @@ impl View<'_> {
 
     fn check_key(&self, key: &Key, right: Right) -> Result<(), Abort> {
         let is_locked = match self.role {
-            Role::Participant(locked) if locked.contains(key) => return Ok(()),
-            Role::Participant(_) | Role::Lister => return Err(Abort::Foreign(key.clone())),
-            Role::Reader if right == Right::Read => {
+            ViewRole::Participant(locked) if locked.contains(key) => return Ok(()),
+            ViewRole::Participant(_) | ViewRole::Lister => return Err(Abort::Foreign(key.clone())),
+            ViewRole::Reader if right == Right::Read => {
                 self.state.is_undecided(key, self.state.clock) || self.is_expiring(key)
             }
-            Role::Writer(_) if right == Right::Read => {
+            ViewRole::Writer(_) if right == Right::Read => {
                 self.state.is_undecided(key, self.now_us / 1000)
             }
-            Role::Writer(leases) => self.state.open_txns.locks(key) || leases.holder(key).is_some(),
-            Role::Reader => return Err(Abort::Failed("ERR the request may only read".into())),
+            ViewRole::Writer(leases) => {
+                self.state.open_txns.locks(key) || leases.holder(key).is_some()
+            }
+            ViewRole::Reader => return Err(Abort::Failed("ERR the request may only read".into())),
         };
         if self.state.check_owned(key).is_err() {
             return Err(Abort::Foreign(key.clone()));
@@ -105,7 +107,7 @@ impl View<'_> {
 
     /// The time by which listed keys expire. For a reader, only the log decides that.
     fn listing_time(&self, now: TimestampMs) -> TimestampMs {
-        if let Role::Reader = self.role { self.state.clock } else { now }
+        if let ViewRole::Reader = self.role { self.state.clock } else { now }
     }
 
     /// The keys of a span in the overlay, with whether each exists at the time `now`.
@@ -124,12 +126,12 @@ impl View<'_> {
         let owns_all = is_only_group && !self.state.owns_nothing()
             || span.tag().is_some_and(|key| self.state.check_owned(&key).is_ok());
         match self.role {
-            Role::Lister => Ok(()),
-            Role::Reader | Role::Writer(_) if owns_all => {
+            ViewRole::Lister => Ok(()),
+            ViewRole::Reader | ViewRole::Writer(_) if owns_all => {
                 let locked = self.state.open_txns.first_locked(span);
                 locked.map_or(Ok(()), |key| Err(Abort::Locked(key.clone())))
             }
-            Role::Reader | Role::Writer(_) | Role::Participant(_) => {
+            ViewRole::Reader | ViewRole::Writer(_) | ViewRole::Participant(_) => {
                 Err(Abort::ForeignSpan(span.clone()))
             }
         }

@@ -6,7 +6,7 @@ use keyspace::event::KeyEvent;
 use keyspace::redis::error::{Abort, CommandError};
 use keyspace::{Keyspace, WriteSet};
 
-use crate::executor::view::{Role, View};
+use crate::executor::view::{View, ViewRole};
 use crate::executor::{Executed, Executor, Inputs, http, recency, redis};
 use crate::limits::SPAN_DELETES_MAX;
 use crate::planted::{self, Bug};
@@ -24,7 +24,7 @@ use crate::types::kv::scan::Span;
 use crate::types::kv::write_id::{SessionWriteId, WriteId};
 use crate::types::ring::topology::WrongShard;
 
-/// The ids under which a write takes effect once.
+/// The ids that deduplicate a write.
 #[derive(Default)]
 pub(super) struct Ids {
     pub(super) session: Option<SessionWriteId>,
@@ -72,7 +72,7 @@ impl Executor {
         }
         let client =
             if let ClientWrite::Redis(pipeline) = write { Some(&*pipeline.client) } else { None };
-        let (overlay, role) = (self.batches.tip.overlay(), Role::Writer(&self.leases));
+        let (overlay, role) = (self.batches.tip.overlay(), ViewRole::Writer(&self.leases));
         let view = View { state: tip, overlay, role, client, now_us: self.now_us };
         let (result, writes, now_us) =
             view.run(WriteSet::default(), (ts, inputs), |db| self.run(db, write, inputs));
@@ -148,7 +148,7 @@ impl Executor {
     }
 
     pub(super) fn evict(&mut self, victims: &[(Key, Version)], inputs: &Inputs) -> Executed {
-        let (overlay, role) = (self.batches.tip.overlay(), Role::Writer(&self.leases));
+        let (overlay, role) = (self.batches.tip.overlay(), ViewRole::Writer(&self.leases));
         let view = View { state: self.state(), overlay, role, client: None, now_us: self.now_us };
         let (result, writes, _) = view.run(WriteSet::default(), (inputs.wall_ms, inputs), |db| {
             for (key, version) in victims {

@@ -1,5 +1,5 @@
 //! A replica as a key-value store for clients that don't know the leader. Requests that this
-//! replica can't answer are forwarded to the leader; `retry` decides when they are sent again.
+//! replica can't answer are forwarded to the leader; `retry` decides when they are retried.
 
 mod watches;
 
@@ -14,7 +14,7 @@ use crate::backend::{GroupBackup, Kv, ReplicaApi};
 use crate::forwarding::watches::Replicated;
 use crate::limits::ROUTE_MARGIN;
 use crate::logs;
-use crate::metrics::{Counter, Measured, Report};
+use crate::metrics::{Counter, Measured, MetricsReport};
 use crate::protocol::command::ClientWrite;
 use crate::protocol::kv::{Batched, BatchedOp, KvReply, KvRequest, Read};
 use crate::protocol::output::Output;
@@ -22,7 +22,7 @@ use crate::protocol::peer::{Lane, Reply, Request};
 use crate::protocol::watch::{Scope, Watch};
 use crate::raft::Replica;
 use crate::retry::{Candidates, Contact, RequestKind, ask_group, matching};
-use crate::rpc::{Caller, Dialer, Service, Target};
+use crate::rpc::{Caller, Dialer, RpcTarget, Service};
 use crate::types::deadline::{Deadline, whole_ms};
 use crate::types::error::Error;
 use crate::types::http::members::{GroupChange, MemberBody, MemberChange};
@@ -89,7 +89,7 @@ impl GroupClient {
             if self.replica.is_quarantined() {
                 return Err(Error::unavailable("this replica is quarantined"));
             }
-            // The request is sent again, whether the leader has changed or not.
+            // The request is retried, whether the leader has changed or not.
             drop(tokio::time::timeout(time, self.replica.group.leadership_changed()).await);
             Ok(())
         };
@@ -104,7 +104,7 @@ impl GroupClient {
 
     /// The leader, if it is another replica.
     fn other_leader(&self) -> Option<Member> {
-        // Most clients talk to the leader, and `leader` has more to find out.
+        // Most clients talk to the leader, and `leader` is more expensive.
         if self.replica.group.leads() {
             return None;
         }
@@ -117,7 +117,10 @@ impl GroupClient {
         leaders.retain(|contact, _| contact == leader);
         let open = || {
             let (url, node) = (leader.url.to_string(), leader.node);
-            Caller::new(self.dialer.clone(), Target { url, node, group: self.replica.group.id() })
+            Caller::new(
+                self.dialer.clone(),
+                RpcTarget { url, node, group: self.replica.group.id() },
+            )
         };
         leaders.entry(leader.clone()).or_insert_with(open).clone()
     }
@@ -132,8 +135,8 @@ impl GroupClient {
         }
     }
 
-    /// Answers a linearizable read on this replica if it is a follower: the leader only has to say
-    /// which entry must be applied.
+    /// Serves a linearizable follower read: the leader only provides the read index, the entry that
+    /// this replica must have applied.
     async fn read_here(
         &self,
         key: &Key,
@@ -148,7 +151,7 @@ impl GroupClient {
 }
 
 impl Measured for ForwardingReplica {
-    fn report(&self, report: &mut Report) {
+    fn report(&self, report: &mut MetricsReport) {
         let help = "Requests that were sent to a group again";
         report.add("sage_retries_total", help, self.group.retries.clone());
         self.group.replica.report(report);
@@ -210,10 +213,10 @@ impl Kv for ForwardingReplica {
 
     async fn back_up(&self, span: Span, deadline: Deadline) -> Result<Vec<GroupBackup>, Error> {
         let group = &self.group;
-        // This replica, too, is asked over a connection if it leads.
+        // The request uses a connection even if this replica is the leader.
         let dial = async |member: Contact, deadline| {
             let (url, node) = (member.url.to_string(), member.node);
-            let target = Target { url, node, group: group.replica.group.id() };
+            let target = RpcTarget { url, node, group: group.replica.group.id() };
             group.dialer.open(&target, Lane::Backup, deadline).await
         };
         let deadline = deadline.earlier_by(ROUTE_MARGIN);

@@ -9,7 +9,7 @@ use crate::types::deadline::Deadline;
 use crate::types::error::Error;
 use crate::types::ids::GroupId;
 use crate::types::ring::topology::Epoch;
-use crate::watch::{Reading, Source};
+use crate::watch::{ChangeSource, ChangesFuture};
 
 /// The changes of one group, from this replica.
 pub(super) struct Replicated(pub(super) Arc<GroupClient>);
@@ -34,8 +34,13 @@ impl Replicated {
     }
 }
 
-impl Source for Replicated {
-    fn read(&self, _group: GroupId, request: WatchRequest, deadline: Deadline) -> Reading<'_> {
+impl ChangeSource for Replicated {
+    fn read(
+        &self,
+        _group: GroupId,
+        request: WatchRequest,
+        deadline: Deadline,
+    ) -> ChangesFuture<'_> {
         Box::pin(self.get(request, deadline))
     }
 

@@ -29,7 +29,7 @@ use crate::types::codec;
 use crate::types::ids::{ClusterId, GroupId, LogId, NodeId, StateHash, Vote};
 use crate::types::key::Key;
 use crate::types::kv::consistency::GroupIndex;
-use crate::types::kv::scan::{Cursor, Found, Listed, Part};
+use crate::types::kv::scan::{Cursor, Found, GroupScan, Listed};
 use crate::types::kv::write::{Condition, KeyWrite, Write};
 use crate::types::ring::hash::{HashRange, Token};
 use crate::types::ring::topology::{Claim, Group, Topology};
@@ -40,7 +40,7 @@ use crate::types::ring::topology::{Claim, Group, Topology};
 const MESSAGES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/src/fuzz/messages.txt");
 
 /// All fuzz targets by their names in `fuzz/`.
-const TARGETS: &[(&str, Target)] = &[
+const TARGETS: &[(&str, FuzzTarget)] = &[
     ("wal", wal),
     ("snapshot", snapshot),
     ("frame", frame),
@@ -175,7 +175,7 @@ fn part(keys: usize) -> Vec<u8> {
     };
     let at = GroupIndex { group: "g".into(), index: 0 };
     let found = Found::Page { items: vec![listed; keys], more: true };
-    message(1, &Reply::Scanned(Ok(Part { at, owner_since: 0, lag_ms: None, found })))
+    message(1, &Reply::Scanned(Ok(GroupScan { at, owner_since: 0, lag_ms: None, found })))
 }
 
 /// An input of the target `peer`. `selector` is the number of the type there.
@@ -213,11 +213,11 @@ fn lists_are_accepted_up_to_their_limit_and_take_limited_memory() {
 /// The largest frame, full of entries of four bytes, with a true or a false announced length.
 #[test]
 fn a_frame_full_of_tiny_entries_is_refused_before_memory_is_reserved() {
-    let room = FRAME_BYTES_MAX - 16;
-    for announced in [room / 4, room + 1, usize::MAX] {
+    let capacity = FRAME_BYTES_MAX - 16;
+    for announced in [capacity / 4, capacity + 1, usize::MAX] {
         let mut forged = vec![0; 4]; // A vote, and no entry before these.
         codec::encode_into(&announced, &mut forged);
-        forged.resize(forged.len() + room, 0);
+        forged.resize(forged.len() + capacity, 0);
         counting(3 * APPEND_ENTRIES_MAX * size_of::<Entry>(), &mut || {
             let refused = codec::decode::<Append>(&forged, FRAME_BYTES_MAX).expect_err("too long");
             assert_eq!(refused, codec::DecodeError::Refused);

@@ -1,4 +1,4 @@
-//! Limits log lines that would repeat: warnings that clients can cause, and lines about what a
+//! Rate limits for repetitive log lines: warnings that clients can cause, and lines about what a
 //! process waits for.
 
 use std::time::{Duration, Instant};
@@ -24,7 +24,7 @@ impl Limit {
         Self { window, due: 0, since: None }
     }
 
-    /// Whether to log a warning that is due `now`. If so, returns how many were left out in the
+    /// Whether to log a warning that is due `now`. If so, returns how many were suppressed in the
     /// previous window.
     pub(crate) fn admit(&mut self, now: Instant) -> Option<u32> {
         let mut left_out = 0;

@@ -37,7 +37,7 @@ pub(crate) enum Notice {
 }
 
 impl Outage {
-    /// Takes in whether the group has a leader at `now`, and which members don't respond.
+    /// Records whether the group has a leader at `now`, and which members don't respond.
     pub(crate) fn observe(
         &mut self,
         now: Instant,

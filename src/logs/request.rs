@@ -1,4 +1,4 @@
-//! Marks the log lines of a request on all servers that work on it, and finds slow requests.
+//! Tags the log lines of a request with its id on all servers, and logs slow requests.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -23,7 +23,7 @@ const SLOW_WINDOW: Duration = Duration::from_secs(10);
 /// Requests that take at least this long are logged, in milliseconds.
 static SLOW_MS: AtomicU64 = AtomicU64::new(u64::MAX);
 
-/// Carries out a request. Each line that is logged meanwhile shows `id`.
+/// Executes a request. Each line that is logged meanwhile shows `id`.
 pub(crate) async fn with_request_id<F: Future>(id: RequestId, request: F) -> F::Output {
     let span = tracing::info_span!("request", %id);
     CURRENT.scope(id, request.instrument(span)).await
@@ -34,14 +34,14 @@ pub(crate) fn current_request() -> Option<RequestId> {
     CURRENT.try_with(Clone::clone).ok()
 }
 
-/// Has requests logged that take at least this long; none if it is zero.
+/// Sets the threshold for logging slow requests. Zero disables it.
 pub(crate) fn set_slow_request(threshold: Duration) {
     let ms = u64::try_from(threshold.as_millis()).unwrap_or(u64::MAX);
     SLOW_MS.store(if threshold.is_zero() { u64::MAX } else { ms }, Ordering::Relaxed);
 }
 
-/// The log lines of one kind about slow requests. There could be one for each request, for example
-/// while a group has no majority.
+/// The rate limit for one kind of slow-request log line. Without it, every request could log one,
+/// for example while a group has no majority.
 pub(crate) struct SlowLines(Mutex<Limit>);
 
 impl SlowLines {
@@ -50,7 +50,7 @@ impl SlowLines {
         Self(Mutex::new(Limit::new(SLOW_WINDOW)))
     }
 
-    /// Whether to log a request that took this long. If so, returns how many lines were left out
+    /// Whether to log a request that took this long. If so, returns how many lines were suppressed
     /// before it.
     pub(crate) fn admit(&self, took: Duration) -> Option<u32> {
         let is_slow = took.as_millis() >= u128::from(SLOW_MS.load(Ordering::Relaxed));

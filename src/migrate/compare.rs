@@ -9,7 +9,7 @@ use bytes::Bytes;
 use keyspace::collections::Collection;
 use keyspace::collections::stream::{EntryId, Stream};
 use keyspace::encoding::hyperloglog::Sketch;
-use keyspace::rdb::{FileReader, Record};
+use keyspace::rdb::{FileReader, RdbRecord};
 use serde::Serialize;
 use xxhash_rust::xxh3::Xxh3Default;
 
@@ -23,16 +23,16 @@ const EXAMPLES_MAX: usize = 20;
 
 /// The result of a comparison.
 #[derive(Default, Serialize)]
-pub(crate) struct Comparison {
+pub(crate) struct DataComparison {
     /// The keys that are equal.
     pub(crate) equal: u64,
     /// The others, and 1 if the functions differ.
     pub(crate) different: u64,
-    /// The first differences, in words.
+    /// Descriptions of the first differences.
     pub(crate) examples: Vec<String>,
 }
 
-impl Comparison {
+impl DataComparison {
     fn add(&mut self, difference: impl FnOnce() -> String) {
         self.different += 1;
         if self.examples.len() < EXAMPLES_MAX {
@@ -42,7 +42,7 @@ impl Comparison {
 }
 
 #[derive(Default)]
-struct Content {
+struct RdbDigests {
     /// The digest and the deadline of each key.
     keys: HashMap<(u8, Bytes), (u64, Option<TimestampMs>)>,
     libraries: BTreeSet<Bytes>,
@@ -53,9 +53,9 @@ pub(super) fn compare(
     source: Vec<File>,
     target: File,
     now: TimestampMs,
-) -> anyhow::Result<Comparison> {
+) -> anyhow::Result<DataComparison> {
     let (source, mut target) = (read(source, now)?, read(vec![target], now)?);
-    let mut comparison = Comparison::default();
+    let mut comparison = DataComparison::default();
     let lives = |expires: Option<TimestampMs>| expires.is_none_or(|at| at > now + TOLERANCE_MS);
     for (key, (digest, expires)) in source.keys {
         let difference = match target.keys.remove(&key) {
@@ -84,20 +84,20 @@ pub(super) fn compare(
     Ok(comparison)
 }
 
-fn read(files: Vec<File>, now: TimestampMs) -> anyhow::Result<Content> {
-    let mut content = Content::default();
+fn read(files: Vec<File>, now: TimestampMs) -> anyhow::Result<RdbDigests> {
+    let mut content = RdbDigests::default();
     for file in files {
         let mut reader = FileReader::new(BufReader::new(file))?;
         while let Some(record) = reader.next_record()? {
             match record {
-                Record::Key { database, name, value, expires }
+                RdbRecord::Key { database, name, value, expires }
                     if expires.is_none_or(|at| at > now) =>
                 {
                     content
                         .keys
                         .extend(digest(&value, now).map(|it| ((database, name), (it, expires))));
                 }
-                Record::Library(code) => _ = content.libraries.insert(code),
+                RdbRecord::Library(code) => _ = content.libraries.insert(code),
                 _ => {}
             }
         }

@@ -62,7 +62,7 @@ impl Endpoint {
     }
 
     /// Connects and logs in. Reads and writes fail after `silence` without progress.
-    pub(super) async fn connect(&self, silence: Duration) -> anyhow::Result<Connection> {
+    pub(super) async fn connect(&self, silence: Duration) -> anyhow::Result<RespClient> {
         let connect = async {
             let socket = TcpStream::connect((self.host.as_str(), self.port));
             let socket = timeout(CONNECT_TIMEOUT, socket).await.map_err(io::Error::from)??;
@@ -87,10 +87,10 @@ impl Endpoint {
             };
             let (reader, writer) = tokio::io::split(socket);
             let reader = Reader { input: BufReader::with_capacity(64 * 1024, reader), bytes: 0 };
-            let mut connection = Connection { reader, writer: Writer(writer) };
+            let mut connection = RespClient { reader, writer: RespWriter(writer) };
             if let Some(password) = &self.password {
-                let words = [Some("AUTH"), self.user.as_deref(), Some(password)];
-                connection.call(&words.into_iter().flatten().collect::<Vec<_>>()).await?;
+                let args = [Some("AUTH"), self.user.as_deref(), Some(password)];
+                connection.call(&args.into_iter().flatten().collect::<Vec<_>>()).await?;
             }
             anyhow::Ok(connection)
         };
@@ -117,16 +117,16 @@ pub(super) fn is_transient(error: &anyhow::Error) -> bool {
         || reply.is_some_and(|it| CODES.iter().any(|code| it.0.starts_with(code)))
 }
 
-pub(super) trait Io: AsyncRead + AsyncWrite + Send {}
-impl<T: AsyncRead + AsyncWrite + Send> Io for T {}
-type Socket = Pin<Box<dyn Io>>;
+pub(super) trait RespTransport: AsyncRead + AsyncWrite + Send {}
+impl<T: AsyncRead + AsyncWrite + Send> RespTransport for T {}
+type Socket = Pin<Box<dyn RespTransport>>;
 
-pub(super) struct Connection {
+pub(super) struct RespClient {
     pub(super) reader: Reader,
-    pub(super) writer: Writer,
+    pub(super) writer: RespWriter,
 }
 
-impl Connection {
+impl RespClient {
     /// Executes a command. An error reply becomes an [`ErrorReply`].
     pub(super) async fn call(&mut self, args: &[impl AsRef<[u8]>]) -> anyhow::Result<Reply> {
         self.writer.send(args).await?;
@@ -168,9 +168,9 @@ impl Connection {
     }
 }
 
-pub(super) struct Writer(WriteHalf<Socket>);
+pub(super) struct RespWriter(WriteHalf<Socket>);
 
-impl Writer {
+impl RespWriter {
     pub(super) async fn send(&mut self, args: &[impl AsRef<[u8]>]) -> io::Result<()> {
         let mut command = Vec::new();
         encode(args, &mut command);

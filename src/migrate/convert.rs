@@ -6,7 +6,7 @@ use std::io::Read;
 use anyhow::{Context, ensure};
 use bytes::Bytes;
 use keyspace::collections::Collection;
-use keyspace::rdb::{self, FileReader, FileWriter, Record};
+use keyspace::rdb::{self, FileReader, FileWriter, RdbRecord};
 use keyspace::redis::names;
 
 use crate::limits::{VALUE_BYTES_MAX, VERSION_MAX};
@@ -23,7 +23,7 @@ pub(super) fn show_key(database: u8, name: &[u8]) -> String {
     if database == 0 { format!("\"{name}\"") } else { format!("\"{name}\" in database {database}") }
 }
 
-/// Our key for one of Redis. Fails if a cluster with this limit can't store it.
+/// Maps a Redis key to ours. Fails if a cluster with this limit can't store it.
 pub(super) fn checked_key(
     (database, name): (u8, &[u8]),
     value: &Value,
@@ -60,14 +60,14 @@ pub(crate) fn import(
     };
     while let Some(record) = reader.next_record()? {
         match record {
-            Record::Key { database, name, value, expires } => {
+            RdbRecord::Key { database, name, value, expires } => {
                 each(
                     &checked_key((database, &name), &value, value_bytes_max)?,
                     item(value, expires),
                 )?;
             }
-            Record::Library(code) => libraries.push(code),
-            Record::Property(..) => {}
+            RdbRecord::Library(code) => libraries.push(code),
+            RdbRecord::Property(..) => {}
         }
     }
     if !libraries.is_empty() {
@@ -106,11 +106,12 @@ impl Exporter {
         }
         if key == names::functions() {
             for code in rdb::restore_libraries(&value.content()).context("the functions")? {
-                self.writer.write(&Record::Library(code), &mut self.encoded);
+                self.writer.write(&RdbRecord::Library(code), &mut self.encoded);
             }
         } else if !names::is_internal(&key) {
             let (database, name) = names::name(&key);
-            self.writer.write(&Record::Key { database, name, value, expires }, &mut self.encoded);
+            self.writer
+                .write(&RdbRecord::Key { database, name, value, expires }, &mut self.encoded);
         }
         Ok(std::mem::take(&mut self.encoded))
     }

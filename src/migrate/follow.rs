@@ -13,61 +13,61 @@ use tokio::sync::mpsc::{Receiver, Sender};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::sleep;
 
-use super::connection::{Connection, Reader, Writer, is_transient, strings};
-use super::progress::Counters;
-use super::source::{Position, Source, moving};
-use super::target::{Importer, Transaction};
+use super::connection::{Reader, RespClient, RespWriter, is_transient, strings};
+use super::progress::SourceCounters;
+use super::source::{MigrationSource, StreamOffset, moving};
+use super::target::{ImportTxn, Importer};
 use super::{BATCH_BYTES, BATCH_COMMANDS, RESTART};
 
-/// The most memory for writes that wait to be applied. Further ones wait in the source.
+/// The most memory for writes that are not applied yet. Beyond it, backpressure reaches the source.
 const BUFFER_BYTES: u32 = 512 * 1024 * 1024;
 pub(super) const BUFFER_COMMANDS: usize = 2_000_000;
-/// A larger transaction of the source is applied in parts.
+/// A larger transaction of the source is applied in chunks.
 const TRANSACTION_BYTES_MAX: usize = 16 * 1024 * 1024;
 const ACK_INTERVAL: Duration = Duration::from_millis(100);
 const RECONNECT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Where the replay continues.
-pub(super) struct Checkpoint {
-    pub(super) position: Position,
+pub(super) struct ReplayCheckpoint {
+    pub(super) position: StreamOffset,
     pub(super) database: u8,
 }
 
-impl Checkpoint {
+impl ReplayCheckpoint {
     pub(super) fn parse(text: &str) -> Option<Self> {
-        let words: Vec<_> = text.split(' ').collect();
-        let ["stream", history, offset, database] = words[..] else { return None };
-        let position = Position { history: history.into(), offset: offset.parse().ok()? };
+        let fields: Vec<_> = text.split(' ').collect();
+        let ["stream", history, offset, database] = fields[..] else { return None };
+        let position = StreamOffset { history: history.into(), offset: offset.parse().ok()? };
         Some(Self { position, database: database.parse().ok()? })
     }
 }
 
-impl Display for Checkpoint {
+impl Display for ReplayCheckpoint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "stream {} {} {}", self.position.history, self.position.offset, self.database)
     }
 }
 
 /// A command of the stream.
-pub(super) struct Received {
+pub(super) struct StreamCommand {
     args: Vec<Bytes>,
     /// The position after it.
-    position: Position,
+    position: StreamOffset,
     memory: OwnedSemaphorePermit,
 }
 
 /// Receives the stream from `position` on, across lost connections and failovers. Returns only if
 /// it can't continue.
 pub(super) async fn receive(
-    (source, counters): &(Source, Counters),
-    mut connection: Option<Connection>,
-    mut position: Position,
-    sender: Sender<Received>,
+    (source, counters): &(MigrationSource, SourceCounters),
+    mut connection: Option<RespClient>,
+    mut position: StreamOffset,
+    sender: Sender<StreamCommand>,
 ) -> anyhow::Result<()> {
     let memory = Arc::new(Semaphore::new(BUFFER_BYTES as usize));
     loop {
         let attempt = async {
-            let Connection { mut reader, mut writer } = if let Some(connection) = connection.take()
+            let RespClient { mut reader, mut writer } = if let Some(connection) = connection.take()
             {
                 connection
             } else {
@@ -93,9 +93,9 @@ pub(super) async fn receive(
 
 async fn read(
     reader: &mut Reader,
-    position: &mut Position,
+    position: &mut StreamOffset,
     memory: &Arc<Semaphore>,
-    sender: &Sender<Received>,
+    sender: &Sender<StreamCommand>,
 ) -> anyhow::Result<()> {
     loop {
         let start = reader.bytes;
@@ -106,12 +106,12 @@ async fn read(
         let slot = sender.reserve().await.ok().context("stopped")?;
         // This may be cancelled at any await, so none must come between these two steps.
         position.offset += len;
-        slot.send(Received { args, position: position.clone(), memory });
+        slot.send(StreamCommand { args, position: position.clone(), memory });
     }
 }
 
 /// Reports only what is durable, so that `WAIT` and `SHUTDOWN` at the source wait for it.
-async fn acknowledge(writer: &mut Writer, counters: &Counters) -> anyhow::Result<()> {
+async fn acknowledge(writer: &mut RespWriter, counters: &SourceCounters) -> anyhow::Result<()> {
     loop {
         writer.send(&["REPLCONF", "ACK", &counters.applied.load(Relaxed).to_string()]).await?;
         sleep(ACK_INTERVAL).await;
@@ -121,26 +121,26 @@ async fn acknowledge(writer: &mut Writer, counters: &Counters) -> anyhow::Result
 /// Turns the stream into batches.
 struct Replay<'a, 'b> {
     importer: &'a mut Importer<'b>,
-    counters: &'a Counters,
+    counters: &'a SourceCounters,
     /// After the last command that was taken.
-    at: Checkpoint,
+    at: ReplayCheckpoint,
     /// The commands since the end of the last transaction.
     open: Vec<(u8, Vec<Bytes>)>,
-    batch: Vec<Transaction>,
+    batch: Vec<ImportTxn>,
     bytes: usize,
 }
 
 /// Applies the stream. Returns only if that fails.
 pub(super) async fn replay(
-    (source, counters): &(Source, Counters),
+    (source, counters): &(MigrationSource, SourceCounters),
     importer: &mut Importer<'_>,
-    at: Checkpoint,
-    mut received: Receiver<Received>,
+    at: ReplayCheckpoint,
+    mut received: Receiver<StreamCommand>,
 ) -> anyhow::Result<()> {
     let mut replay =
         Replay { importer, counters, at, open: Vec::new(), batch: Vec::new(), bytes: 0 };
     let mut is_in_multi = false;
-    while let Some(Received { args, position, memory }) = received.recv().await {
+    while let Some(StreamCommand { args, position, memory }) = received.recv().await {
         let name = args.first().map(|name| name.to_ascii_lowercase()).unwrap_or_default();
         match &name[..] {
             b"multi" | b"exec" => is_in_multi = name == b"multi",
@@ -185,7 +185,7 @@ pub(super) async fn replay(
 impl Replay<'_, '_> {
     fn end_transaction(&mut self) {
         let (commands, checkpoint) = (mem::take(&mut self.open), self.at.to_string());
-        self.batch.push(Transaction { commands, checkpoint });
+        self.batch.push(ImportTxn { commands, checkpoint });
     }
 
     async fn apply(&mut self) -> anyhow::Result<()> {

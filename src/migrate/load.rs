@@ -7,21 +7,21 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use anyhow::Context;
 use bytes::Bytes;
-use keyspace::rdb::{self, FileReader, Record};
+use keyspace::rdb::{self, FileReader, RdbRecord};
 use keyspace::redis::names;
 use tokio::sync::mpsc;
 use tokio::task::spawn_blocking;
 
 use super::convert::checked_key;
-use super::progress::Counters;
-use super::target::{Importer, Transaction};
+use super::progress::SourceCounters;
+use super::target::{ImportTxn, Importer};
 use super::{BATCH_BYTES, BATCH_COMMANDS};
 use crate::types::clock::TimestampMs;
 use crate::types::value::Value;
 
 /// What a snapshot has besides its keys.
 #[derive(Default)]
-struct Summary {
+struct RdbSummary {
     keys: u64,
     /// The commands that load its functions and scripts.
     code: Vec<Vec<Bytes>>,
@@ -35,7 +35,7 @@ pub(super) async fn load(
     file: File,
     importer: &mut Importer<'_>,
     (attempt, value_bytes_max): (&str, usize),
-    counters: &Counters,
+    counters: &SourceCounters,
 ) -> anyhow::Result<u8> {
     let (summary, mut file) =
         spawn_blocking(move || (verify(&file, value_bytes_max), file)).await?;
@@ -55,25 +55,25 @@ pub(super) async fn load(
     Ok(summary.database)
 }
 
-fn verify(file: &File, value_bytes_max: usize) -> anyhow::Result<Summary> {
-    let (mut reader, mut summary) = (FileReader::new(BufReader::new(file))?, Summary::default());
+fn verify(file: &File, value_bytes_max: usize) -> anyhow::Result<RdbSummary> {
+    let (mut reader, mut summary) = (FileReader::new(BufReader::new(file))?, RdbSummary::default());
     while let Some(record) = reader.next_record()? {
         match record {
-            Record::Key { database, name, value, .. } => {
+            RdbRecord::Key { database, name, value, .. } => {
                 checked_key((database, &name), &value, value_bytes_max)?;
                 summary.keys += 1;
             }
-            Record::Library(code) => {
+            RdbRecord::Library(code) => {
                 summary.code.push(vec!["FUNCTION".into(), "LOAD".into(), "REPLACE".into(), code]);
             }
             // Redis 6 may replicate `EVALSHA`.
-            Record::Property(name, code) if name == "lua" => {
+            RdbRecord::Property(name, code) if name == "lua" => {
                 summary.code.push(vec!["SCRIPT".into(), "LOAD".into(), code]);
             }
-            Record::Property(name, number) if name == "repl-stream-db" => {
+            RdbRecord::Property(name, number) if name == "repl-stream-db" => {
                 summary.database = names::database(&number).unwrap_or_default();
             }
-            Record::Property(..) => {}
+            RdbRecord::Property(..) => {}
         }
     }
     Ok(summary)
@@ -83,12 +83,12 @@ fn verify(file: &File, value_bytes_max: usize) -> anyhow::Result<Summary> {
 fn read(
     file: File,
     attempt: &str,
-    batches: &mpsc::Sender<(Vec<Transaction>, u64)>,
+    batches: &mpsc::Sender<(Vec<ImportTxn>, u64)>,
 ) -> anyhow::Result<()> {
     let mut reader = FileReader::new(BufReader::new(file))?;
     let (mut batch, mut bytes, mut keys, mut sequence) = (Vec::new(), 0, 0, 0_u64);
     while let Some(record) = reader.next_record()? {
-        let Record::Key { database, name, value, expires } = record else { continue };
+        let RdbRecord::Key { database, name, value, expires } = record else { continue };
         for command in commands(name, value, expires) {
             if batch.len() >= BATCH_COMMANDS || bytes >= BATCH_BYTES {
                 batches.blocking_send((mem::take(&mut batch), keys)).ok().context("stopped")?;
@@ -97,7 +97,7 @@ fn read(
             bytes += command.iter().map(Bytes::len).sum::<usize>();
             sequence += 1;
             let checkpoint = format!("{attempt} {sequence}");
-            batch.push(Transaction { commands: vec![(database, command)], checkpoint });
+            batch.push(ImportTxn { commands: vec![(database, command)], checkpoint });
         }
         keys += 1;
     }

@@ -32,15 +32,15 @@ use tokio::sync::{Barrier, mpsc};
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
 
-pub(crate) use self::compare::Comparison;
+pub(crate) use self::compare::DataComparison;
 pub(crate) use self::connection::Endpoint;
 pub(crate) use self::convert::{Exporter, import};
-use self::follow::Checkpoint;
+use self::follow::ReplayCheckpoint;
 pub(crate) use self::progress::Status;
-use self::progress::{Counters, Monitor};
-use self::source::{Snapshot, Source};
-pub(crate) use self::target::Target;
-use self::target::{Importer, Transaction};
+use self::progress::{Monitor, SourceCounters};
+use self::source::{MigrationSource, SourceSnapshot};
+pub(crate) use self::target::MigrationTarget;
+use self::target::{ImportTxn, Importer};
 use crate::types::clock::{Clock, SystemClock};
 
 /// A batch takes no further commands once it has this many, or this many bytes.
@@ -53,7 +53,7 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// A smaller `repl-backlog-size` is worth a warning.
 const BACKLOG_BYTES_MIN: u64 = 16 * 1024 * 1024;
 /// The checkpoint of the whole migration. It begins with [`COPYING`] until all snapshots are
-/// loaded. Until then no client has switched, so the keys can be deleted.
+/// loaded. Until then, no client has switched, so the keys can be deleted.
 const PHASE: &str = "phase";
 const COPYING: &str = "copying";
 const RESTART: &str =
@@ -61,8 +61,8 @@ const RESTART: &str =
 
 /// A migration that is ready to run.
 pub(crate) struct Migration {
-    target: Target,
-    sources: Vec<(Source, Counters)>,
+    target: MigrationTarget,
+    sources: Vec<(MigrationSource, SourceCounters)>,
     value_bytes_max: usize,
     /// The unique name of a new copy; `None` if the migration is resumed.
     attempt: Option<String>,
@@ -76,10 +76,10 @@ impl Migration {
     /// have written.
     pub(crate) async fn prepare(
         seed: &Endpoint,
-        target: Target,
+        target: MigrationTarget,
         restart: bool,
     ) -> anyhow::Result<Self> {
-        let sources = Source::discover(seed).await?;
+        let sources = MigrationSource::discover(seed).await?;
         let mut connection = sources[0].connect().await?;
         let server = connection.info("server").await?;
         ensure!(
@@ -88,7 +88,8 @@ impl Migration {
         );
         let (keys, phase) = (target.keys().await?, target.checkpoint(PHASE).await?);
         let value_bytes_max = target.value_bytes_max().await?;
-        let sources = sources.into_iter().map(|source| (source, Counters::default())).collect();
+        let sources =
+            sources.into_iter().map(|source| (source, SourceCounters::default())).collect();
         let mut migration = Self { target, sources, value_bytes_max, attempt: None };
         if restart || phase.starts_with(COPYING) || phase.is_empty() {
             // A copy that was abandoned long ago may have been written to since.
@@ -191,17 +192,21 @@ impl Migration {
     }
 
     /// Migrates one source. `copied` waits for the snapshots of all.
-    async fn migrate(&self, side: &(Source, Counters), copied: &Barrier) -> anyhow::Result<()> {
+    async fn migrate(
+        &self,
+        side: &(MigrationSource, SourceCounters),
+        copied: &Barrier,
+    ) -> anyhow::Result<()> {
         let ((source, counters), (sender, received)) =
             (side, mpsc::channel(follow::BUFFER_COMMANDS));
-        let follow = async |importer: &mut Importer<'_>, at: Checkpoint| {
+        let follow = async |importer: &mut Importer<'_>, at: ReplayCheckpoint| {
             counters.applied.store(at.position.offset, Relaxed);
             counters.is_following.store(true, Relaxed);
             follow::replay(side, importer, at, received).await
         };
         let Some(attempt) = &self.attempt else {
             let stored = self.target.checkpoint(&source.slots).await?;
-            let at = Checkpoint::parse(&stored)
+            let at = ReplayCheckpoint::parse(&stored)
                 .with_context(|| format!("a checkpoint is missing; {RESTART}"))?;
             let mut importer = Importer::new(&self.target, &source.slots, stored);
             let receive = follow::receive(side, None, at.position.clone(), sender);
@@ -209,7 +214,8 @@ impl Migration {
         };
         let progress = |bytes| _ = counters.downloaded.fetch_add(bytes as u64, Relaxed);
         let snapshot = source.snapshot(progress).await;
-        let Snapshot { file, stream } = snapshot.with_context(|| source.primary().to_string())?;
+        let SourceSnapshot { file, stream } =
+            snapshot.with_context(|| source.primary().to_string())?;
         let mut importer = Importer::new(&self.target, &source.slots, attempt.clone());
         let load = (attempt.as_str(), self.value_bytes_max);
         let Some((connection, position)) = stream else {
@@ -220,12 +226,12 @@ impl Migration {
         let receive = follow::receive(side, Some(connection), position.clone(), sender);
         let apply = async {
             let database = load::load(file, &mut importer, load, counters).await?;
-            let at = Checkpoint { position, database };
+            let at = ReplayCheckpoint { position, database };
             importer
-                .apply(&[Transaction { commands: Vec::new(), checkpoint: at.to_string() }])
+                .apply(&[ImportTxn { commands: Vec::new(), checkpoint: at.to_string() }])
                 .await?;
             if copied.wait().await.is_leader() {
-                let phase = Transaction { commands: Vec::new(), checkpoint: self.following() };
+                let phase = ImportTxn { commands: Vec::new(), checkpoint: self.following() };
                 Importer::new(&self.target, PHASE, attempt.clone()).apply(&[phase]).await?;
             }
             follow(&mut importer, at).await
@@ -255,9 +261,9 @@ async fn drain(monitor: &mut Monitor<'_>) -> anyhow::Result<()> {
 pub(crate) async fn compare(
     seed: &Endpoint,
     export: impl Future<Output = anyhow::Result<File>>,
-) -> anyhow::Result<Comparison> {
+) -> anyhow::Result<DataComparison> {
     let mut files = Vec::new();
-    for source in Source::discover(seed).await? {
+    for source in MigrationSource::discover(seed).await? {
         files.push(source.snapshot(drop).await?.file);
     }
     let target = export.await?;

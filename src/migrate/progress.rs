@@ -1,4 +1,4 @@
-//! How far a migration is.
+//! The progress and replication lag of a migration.
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64};
@@ -7,16 +7,16 @@ use std::time::Duration;
 use futures::future::join_all;
 use tokio::time::{Instant, timeout};
 
-use super::connection::Connection;
-use super::source::Source;
+use super::connection::RespClient;
+use super::source::MigrationSource;
 
 /// How long the source must be without writes before it is safe to switch.
 const QUIET: Duration = Duration::from_secs(2);
 const POLL_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Of one source.
+/// The progress of one source.
 #[derive(Default)]
-pub(super) struct Counters {
+pub(super) struct SourceCounters {
     /// The bytes of the snapshot that have arrived.
     pub(super) downloaded: AtomicU64,
     /// The keys in it, and those that are written.
@@ -50,8 +50,8 @@ pub(crate) enum Status {
 
 /// Compares the target's offsets with those of the sources.
 pub(super) struct Monitor<'a> {
-    sources: &'a [(Source, Counters)],
-    connections: Vec<Option<Connection>>,
+    sources: &'a [(MigrationSource, SourceCounters)],
+    connections: Vec<Option<RespClient>>,
     /// The offsets at the last poll.
     offsets: Option<Vec<u64>>,
     /// The number of writes, and since when.
@@ -59,12 +59,12 @@ pub(super) struct Monitor<'a> {
 }
 
 impl<'a> Monitor<'a> {
-    pub(super) fn new(sources: &'a [(Source, Counters)]) -> Self {
+    pub(super) fn new(sources: &'a [(MigrationSource, SourceCounters)]) -> Self {
         let connections = sources.iter().map(|_| None).collect();
         Self { sources, connections, offsets: None, writes: (0, Instant::now()) }
     }
 
-    pub(super) fn sum(&self, counter: impl Fn(&Counters) -> &AtomicU64) -> u64 {
+    pub(super) fn sum(&self, counter: impl Fn(&SourceCounters) -> &AtomicU64) -> u64 {
         self.sources.iter().map(|(_, counters)| counter(counters).load(Relaxed)).sum()
     }
 

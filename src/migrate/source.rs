@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use bytes::Bytes;
-use keyspace::rdb::{self, FileWriter, Record};
+use keyspace::rdb::{self, FileWriter, RdbRecord};
 use keyspace::redis::names;
 use keyspace::redis::reply::Reply;
 use parking_lot::Mutex;
@@ -19,7 +19,7 @@ use tokio::io::AsyncBufReadExt;
 
 use super::RESTART;
 use super::connection::{
-    Connection, Endpoint, ErrorReply, Reader, array, closed, encode, invalid, string, strings,
+    Endpoint, ErrorReply, Reader, RespClient, array, closed, encode, invalid, string, strings,
     succeeded,
 };
 use super::convert::show_key;
@@ -30,16 +30,16 @@ const SILENCE_MAX: Duration = Duration::from_secs(60);
 const SCAN_COUNT: &str = "500";
 
 /// A single server, or the primary of some slots of a Redis Cluster.
-pub(super) struct Source {
+pub(super) struct MigrationSource {
     /// The ranges of slots; empty for a single server.
     pub(super) slots: String,
     /// All servers that may know the primary. The last known primary is the first.
     known: Mutex<Vec<Endpoint>>,
 }
 
-/// A place in the stream of writes.
+/// A position in the replication stream.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) struct Position {
+pub(super) struct StreamOffset {
     /// The replication ID.
     pub(super) history: Arc<str>,
     /// The number of bytes before it.
@@ -47,11 +47,11 @@ pub(super) struct Position {
 }
 
 /// The data of a source.
-pub(super) struct Snapshot {
-    /// An RDB file without a name. It has not been verified.
+pub(super) struct SourceSnapshot {
+    /// An anonymous temporary RDB file. It has not been verified.
     pub(super) file: File,
     /// The later writes; `None` if the source forbids `PSYNC`.
-    pub(super) stream: Option<(Connection, Position)>,
+    pub(super) stream: Option<(RespClient, StreamOffset)>,
 }
 
 pub(super) fn moving() -> String {
@@ -91,7 +91,7 @@ async fn primaries(seed: &Endpoint) -> anyhow::Result<BTreeMap<String, Endpoint>
         .collect())
 }
 
-impl Source {
+impl MigrationSource {
     /// The server itself, or all primaries of its cluster.
     pub(super) async fn discover(seed: &Endpoint) -> anyhow::Result<Vec<Self>> {
         let primaries = primaries(seed).await.context("can't read from Redis")?;
@@ -106,7 +106,7 @@ impl Source {
         self.known.lock()[0].clone()
     }
 
-    pub(super) async fn connect(&self) -> anyhow::Result<Connection> {
+    pub(super) async fn connect(&self) -> anyhow::Result<RespClient> {
         self.primary().connect(SILENCE_MAX).await
     }
 
@@ -134,18 +134,18 @@ impl Source {
         self.locate().await
     }
 
-    /// Asks for the stream from an offset on. Returns the words of the reply.
+    /// Sends `PSYNC` for the stream from an offset on. Returns the fields of the reply.
     async fn psync(
         &self,
         history: &str,
         offset: &str,
-    ) -> anyhow::Result<(Connection, Vec<String>)> {
+    ) -> anyhow::Result<(RespClient, Vec<String>)> {
         let mut connection = self.connect().await?;
         // Without a version, Valkey refuses to send hashes with fields that expire.
-        for words in
+        for args in
             [&["REPLCONF", "capa", "eof", "capa", "psync2"][..], &["REPLCONF", "version", "9.0.0"]]
         {
-            connection.writer.send(words).await?;
+            connection.writer.send(args).await?;
             connection.reader.reply().await?;
         }
         let Reply::Status(reply) = connection.call(&["PSYNC", history, offset]).await? else {
@@ -158,8 +158,8 @@ impl Source {
     /// the source doesn't have all writes since then.
     pub(super) async fn resume(
         &self,
-        position: &mut Position,
-    ) -> anyhow::Result<Option<Connection>> {
+        position: &mut StreamOffset,
+    ) -> anyhow::Result<Option<RespClient>> {
         let next = (position.offset + 1).to_string();
         let (connection, reply) = self.psync(&position.history, &next).await?;
         if reply[0] != "CONTINUE" {
@@ -172,7 +172,10 @@ impl Source {
     }
 
     /// Takes a snapshot. `progress` gets the number of further bytes.
-    pub(super) async fn snapshot(&self, progress: impl Fn(usize)) -> anyhow::Result<Snapshot> {
+    pub(super) async fn snapshot(
+        &self,
+        progress: impl Fn(usize),
+    ) -> anyhow::Result<SourceSnapshot> {
         let mut file = BufWriter::new(tempfile::tempfile().context("a temporary file")?);
         let write = |bytes: &[u8]| {
             progress(bytes.len());
@@ -182,7 +185,7 @@ impl Source {
             Ok((mut connection, reply)) => {
                 let [_, history, offset] = &reply[..] else { bail!(invalid()) };
                 let position =
-                    Position { history: history.as_str().into(), offset: offset.parse()? };
+                    StreamOffset { history: history.as_str().into(), offset: offset.parse()? };
                 download(&mut connection.reader, write).await?;
                 Some((connection, position))
             }
@@ -199,13 +202,13 @@ impl Source {
         };
         let mut file = file.into_inner()?;
         file.rewind()?;
-        Ok(Snapshot { file, stream })
+        Ok(SourceSnapshot { file, stream })
     }
 }
 
-/// Whether a command is refused on purpose. Hosted services have their own words for that.
+/// Whether a command is disabled or denied. Hosted services use their own error texts for that.
 fn is_forbidden(error: &anyhow::Error) -> bool {
-    const WORDS: [&str; 7] = [
+    const PHRASES: [&str; 7] = [
         "noperm",
         "unknown",
         "disabled",
@@ -215,7 +218,7 @@ fn is_forbidden(error: &anyhow::Error) -> bool {
         "restricted",
     ];
     let reply = error.downcast_ref::<ErrorReply>().map(|it| it.0.to_lowercase());
-    reply.is_some_and(|reply| WORDS.iter().any(|word| reply.contains(word)))
+    reply.is_some_and(|reply| PHRASES.iter().any(|phrase| reply.contains(phrase)))
 }
 
 /// Reads the file that follows `+FULLRESYNC`. It has a length in front, or a random mark on both
@@ -245,7 +248,7 @@ async fn download(
 
 /// Builds an RDB file with `SCAN` and `DUMP`. A key may be in it twice.
 async fn scan(
-    mut connection: Connection,
+    mut connection: RespClient,
     mut write: impl FnMut(&[u8]) -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {
     let mut encoded = Vec::new();
@@ -253,7 +256,7 @@ async fn scan(
     match connection.call(&["FUNCTION", "DUMP"]).await {
         Ok(payload) => {
             for code in rdb::restore_libraries(&string(payload)?)? {
-                writer.write(&Record::Library(code), &mut encoded);
+                writer.write(&RdbRecord::Library(code), &mut encoded);
             }
         }
         Err(error) => tracing::warn!("no functions are copied: {error}"),
@@ -282,10 +285,10 @@ async fn scan(
 
 /// Reads those of some keys that still exist.
 async fn dump(
-    connection: &mut Connection,
+    connection: &mut RespClient,
     database: u8,
     keys: Vec<Bytes>,
-) -> anyhow::Result<Vec<Record>> {
+) -> anyhow::Result<Vec<RdbRecord>> {
     // Before version 7, Redis has only relative times.
     let is_absolute = connection.call(&["PEXPIRETIME", ""]).await.is_ok();
     let (mut commands, expiry) = (Vec::new(), if is_absolute { "PEXPIRETIME" } else { "PTTL" });
@@ -303,7 +306,7 @@ async fn dump(
         {
             let value = rdb::restore(&payload, None).with_context(named)?;
             let expires = u64::try_from(ttl).ok().map(|ttl| now.saturating_add(ttl));
-            records.push(Record::Key { database, name, value, expires });
+            records.push(RdbRecord::Key { database, name, value, expires });
         }
     }
     Ok(records)

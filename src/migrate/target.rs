@@ -1,5 +1,5 @@
 //! The cluster that is written to. Each batch is one transaction that also compares and sets a
-//! checkpoint, so it can be sent again and takes effect once.
+//! checkpoint, so retries are idempotent.
 
 use std::fmt::Write as _;
 use std::time::Duration;
@@ -11,7 +11,7 @@ use serde_json::json;
 use tokio::time::{Instant, sleep};
 
 use super::connection::{
-    Connection, Endpoint, ErrorReply, encode, is_transient, strings, succeeded,
+    Endpoint, ErrorReply, RespClient, encode, is_transient, strings, succeeded,
 };
 use super::convert::show_key;
 use crate::client::{Client, ClientError};
@@ -30,14 +30,14 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 const SILENCE_MAX: Duration = Duration::from_secs(15);
 
 /// A cluster, over both protocols.
-pub(crate) struct Target {
+pub(crate) struct MigrationTarget {
     pub(crate) client: Client,
     pub(crate) endpoints: Vec<Endpoint>,
 }
 
-/// Commands that take effect together, each with its database.
+/// Commands that take effect atomically, each with its database.
 #[derive(Default)]
-pub(super) struct Transaction {
+pub(super) struct ImportTxn {
     pub(super) commands: Vec<(u8, Vec<Bytes>)>,
     /// The checkpoint after them.
     pub(super) checkpoint: String,
@@ -62,9 +62,9 @@ where
     }
 }
 
-impl Target {
+impl MigrationTarget {
     /// Connects to the first node that accepts, starting at `first`.
-    async fn connect(&self, first: usize) -> anyhow::Result<Connection> {
+    async fn connect(&self, first: usize) -> anyhow::Result<RespClient> {
         let mut connected = Err(anyhow::anyhow!("no URL was given"));
         for endpoint in self.endpoints.iter().cycle().skip(first).take(self.endpoints.len()) {
             connected = endpoint.connect(SILENCE_MAX).await;
@@ -104,7 +104,7 @@ impl Target {
         retry(|| self.client.put(key.as_str(), Value::text(value))).await.map(drop)
     }
 
-    /// Whether the cluster has kept all expired keys since [`Target::retain_expired`].
+    /// Whether the cluster has kept all expired keys since [`MigrationTarget::retain_expired`].
     pub(super) async fn retains_expired(&self) -> anyhow::Result<bool> {
         Ok(self.get(&names::retention("0")).await?.is_some())
     }
@@ -115,7 +115,7 @@ impl Target {
         for group in 0..retry(|| self.client.ring()).await?.groups.len() {
             let mut lines = String::new();
             for number in group * MARKERS_PER_GROUP..(group + 1) * MARKERS_PER_GROUP {
-                // The first one, by which we judge, expires before the others.
+                // The first marker is the one that is checked, so it expires before the others.
                 let seconds = PAUSE_MAX.as_secs() + if number == 0 { 0 } else { 60 };
                 let (key, ttl) = (names::retention(&number.to_string()), format!("{seconds}s"));
                 writeln!(lines, "{}", json!({ "key": key.as_str(), "value": "", "ttl": ttl }))?;
@@ -126,7 +126,7 @@ impl Target {
         Ok(())
     }
 
-    /// Renews [`Target::retain_expired`]. Returns only if that fails.
+    /// Renews [`MigrationTarget::retain_expired`]. Returns only if that fails.
     pub(super) async fn keep_retaining(&self) -> anyhow::Result<()> {
         loop {
             sleep(Duration::from_secs(60)).await;
@@ -144,20 +144,20 @@ impl Target {
 
 /// Applies the writes of one source.
 pub(super) struct Importer<'a> {
-    target: &'a Target,
+    target: &'a MigrationTarget,
     name: &'a str,
     checkpoint: String,
-    connection: Option<Connection>,
+    connection: Option<RespClient>,
     failures: usize,
 }
 
 impl<'a> Importer<'a> {
-    pub(super) fn new(target: &'a Target, name: &'a str, checkpoint: String) -> Self {
+    pub(super) fn new(target: &'a MigrationTarget, name: &'a str, checkpoint: String) -> Self {
         Self { target, name, checkpoint, connection: None, failures: 0 }
     }
 
     /// Applies transactions exactly once, in order.
-    pub(super) async fn apply(&mut self, batch: &[Transaction]) -> anyhow::Result<()> {
+    pub(super) async fn apply(&mut self, batch: &[ImportTxn]) -> anyhow::Result<()> {
         if batch.len() > 1 && self.commit(batch).await.is_ok() {
             return Ok(());
         }
@@ -169,8 +169,8 @@ impl<'a> Importer<'a> {
         Ok(())
     }
 
-    async fn commit(&mut self, batch: &[Transaction]) -> anyhow::Result<()> {
-        let Some(Transaction { checkpoint: next, .. }) = batch.last() else { return Ok(()) };
+    async fn commit(&mut self, batch: &[ImportTxn]) -> anyhow::Result<()> {
+        let Some(ImportTxn { checkpoint: next, .. }) = batch.last() else { return Ok(()) };
         let (mut encoded, mut count, mut selected) = (Vec::new(), 3, None);
         encode(&["MULTI"], &mut encoded);
         encode(&["SAGE.CHECKPOINT", self.name, &self.checkpoint, next], &mut encoded);

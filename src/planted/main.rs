@@ -1,5 +1,5 @@
-//! The `sage` that can be broken on purpose: the same program, built with the feature
-//! `planted-bugs`, under a name of its own so that nobody takes it for the real one.
+//! The `sage` with injectable bugs: the same program, built with the feature `planted-bugs`. It has
+//! its own name so that it is not mistaken for the real one.
 
 use std::process::ExitCode;
 

@@ -3,7 +3,7 @@
 //! A file is newline-delimited JSON: a [`BackupHeader`], one line for each key, and a
 //! [`BackupFooter`]. `docs/formats.md` describes the lines.
 //!
-//! A coordinator opens a stream to the leader of each group. Both sides take turns:
+//! A coordinator opens a stream to the leader of each group. The two sides alternate:
 //!
 //! | the coordinator sends | the leader replies |
 //! |---|---|
@@ -17,7 +17,7 @@ use std::fmt::Display;
 use std::iter;
 use std::ops::RangeInclusive;
 
-use keyspace::collections::Page;
+use keyspace::collections::PageBounds;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 use utoipa::ToSchema;
@@ -39,8 +39,8 @@ use keyspace::encoding::bounded::bounded;
 /// The format of backups.
 pub const BACKUP_FORMAT: &str = "sage-backup/1";
 
-/// The times that lines of other programs may have: the years 2001 to 9999. Others are mostly not
-/// in milliseconds.
+/// The timestamps accepted in lines from other programs: the years 2001 to 9999. Values outside are
+/// usually not in milliseconds.
 const FOREIGN_TIMES: RangeInclusive<TimestampMs> = 978_307_200_000..=253_402_300_799_999;
 
 /// The first line of a backup.
@@ -87,7 +87,7 @@ pub struct BackupRequest {
     pub timeout_ms: u32,
 }
 
-/// The transactions over several groups that are open in the frozen state of a group.
+/// The cross-shard transactions that are open in the frozen state of a group.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct FrozenTxns {
     /// Those that the group has prepared.
@@ -143,11 +143,11 @@ pub struct BackupLine<'a> {
     ttl: Option<String>,
     /// If `value` is a page of a large collection: which one. Its pages come in order.
     #[schema(value_type = Option<PageSchema>, inline)]
-    page: Option<Page>,
+    page: Option<PageBounds>,
 }
 
 /// An item, or a page of its collection: the content of one line.
-pub type ItemPage = (Item, Option<Page>);
+pub type ItemPage = (Item, Option<PageBounds>);
 
 /// The content of each line of an item.
 pub fn pages(item: Item) -> impl Iterator<Item = ItemPage> {
@@ -211,7 +211,7 @@ pub fn parse_line(line: &[u8], max_value_bytes: usize) -> Result<(Key, Restored)
         ttl_ms: ttl.as_deref().map(ttl_ms).transpose()?,
         page,
     };
-    let is_in_order = |Page { from, to, of }| from < to && to <= of;
+    let is_in_order = |PageBounds { from, to, of }| from < to && to <= of;
     let can_have_pages = restored.value.as_collection().is_some() && ts.is_some() && ttl.is_none();
     if page.is_some_and(|page| !is_in_order(page) || !can_have_pages) {
         return Err(invalid("page", "expected from < to <= of, a collection, a ts and no ttl"));

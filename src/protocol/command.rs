@@ -1,4 +1,4 @@
-//! What goes through a group's log, and the requests from which the executor makes it.
+//! The commands in a group's log, and the client writes from which the executor produces them.
 //!
 //! The leader's executor turns each [`ClientWrite`] into a [`Commit`], which has only effects. It
 //! logs them in a [`Batch`], together with the steps that change the group itself.
@@ -71,16 +71,16 @@ impl fmt::Display for Batch {
 /// One step of the state machine.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Command {
-    /// The leader's wall clock when it took the command.
+    /// The leader's wall clock when it accepted the command.
     pub ts: TimestampMs,
-    /// The group's time minus `ts`, in milliseconds: 0 unless somebody has set a clock.
+    /// The group's time minus `ts`, in milliseconds: 0 unless a wall clock was stepped.
     pub offset_ms: i64,
     /// The work.
     pub action: Action,
 }
 
 impl Command {
-    /// The group's time when the leader took the command. Keys expire by this time.
+    /// The group's time when the leader accepted the command. Keys expire by this time.
     pub fn group_ms(&self) -> TimestampMs {
         self.ts.saturating_add_signed(self.offset_ms)
     }
@@ -96,8 +96,8 @@ pub enum Action {
         /// The name.
         name: String,
     },
-    /// Makes the group part of a ring, or tells it a newer topology of the same ring. What the
-    /// group owns does not change with the topology.
+    /// Makes the group part of a ring, or gives it a newer topology of the same ring. The ranges
+    /// that the group owns don't change with the topology.
     Claim(Box<Claim>),
     /// Changes the topology. Only the home group accepts it, and only the next epoch.
     ChangeRing(Box<Topology>),
@@ -126,14 +126,14 @@ pub enum Action {
     RaiseLevel(u8),
     /// Moves hash ranges from one group to another.
     Move(MoveStep),
-    /// Ends a transaction over several groups.
+    /// Ends a cross-shard transaction.
     EndTxn(TxnStep),
     /// For `Bug::NextVersion`: another action, as a later version might encode it.
     #[cfg(feature = "planted-bugs")]
     Next(#[serde(deserialize_with = "crate::program::next")] Box<Action>),
 }
 
-/// What a client's write leaves in the state. Nothing in it is conditional.
+/// The effects of a client's write on the state. None of them is conditional.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Commit {
     /// The changes of keys, in order.
@@ -224,22 +224,22 @@ pub enum Outcome {
     /// A client's write was executed or declined: by this entry or, if the write had been sent
     /// before, by an earlier one.
     Applied(Applied),
-    /// The group refused a change of its place in the ring. Nothing changed.
+    /// The group refused a change of its ring membership or ranges. Nothing changed.
     Refused(Refusal),
     /// The session is not open, or has ended. Nothing changed.
     NoSession,
     /// A later write has used the slot, so the coordinator no longer waits for this one. Nothing
-    /// changed now; the fate of earlier attempts is unknown.
+    /// changed now; the outcome of earlier attempts is unknown.
     Superseded,
     /// The idempotency key belongs to another write. Nothing changed now.
     Declined(Decline),
-    /// The group holds as many idempotency keys as it may. Nothing changed.
+    /// The group has reached its limit of idempotency keys. Nothing changed.
     KeysFull,
     /// The transaction has committed, and these groups have to finish it.
     Decided(Decided),
 }
 
-/// Why a group refuses a change of its place in a ring.
+/// Why a group refuses a change of its ring membership or ranges.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, thiserror::Error)]
 pub enum Refusal {
     /// The group is part of another ring.

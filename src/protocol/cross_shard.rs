@@ -15,11 +15,11 @@
 //! **Steps** execute on a write set in the leader's memory. Their replies are provisional. A
 //! transaction waits for locks only in its first step in each group, and visits the groups in
 //! descending order of their ids, so there are no deadlocks. If a later step meets a lock, the
-//! transaction starts again, and asks for that key in the beginning.
+//! transaction restarts, and locks that key up front.
 //!
-//! **A lease** names the locks and the write set. It ends if the leader changes, or after a timeout
-//! if another request waits. `Prepare` and `Decide` name the lease and its number of steps, so a
-//! transaction can't commit without some of its writes.
+//! **A lease** identifies the locks and the write set. It ends if the leader changes, or after a
+//! timeout if another request waits. `Prepare` and `Decide` carry the lease and its number of
+//! steps, so a transaction can't commit without some of its writes.
 //!
 //! **Recovery.** The *deciding group* logs the decision. If a coordinator dies after `Prepare`,
 //! another one sends `Resolve` there. That aborts an undecided transaction by consuming the write
@@ -37,7 +37,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::limits::{EFFECTS_MAX, GROUPS_MAX, OLD_TXNS_MAX};
 use crate::protocol::output::{Acks, Output};
-use crate::protocol::redis::{Client, Unit};
+use crate::protocol::redis::{RedisClient, Unit};
 use crate::types::clock::TimestampMs;
 use crate::types::error::{Decline, Space};
 use crate::types::ids::GroupId;
@@ -70,11 +70,11 @@ pub struct TxnKey {
     pub hash: u64,
 }
 
-/// What a participant holds for a transaction, as its coordinator knows it.
+/// Identifies a transaction's locks and write set at a participant, as its coordinator knows them.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Lease {
-    /// Drawn by the leader at the first step. A duplicate of that step, executed after the lease
-    /// has ended, draws another.
+    /// Chosen at random by the leader in the first step. A duplicate of that step, executed after
+    /// the lease has ended, gets a different id.
     pub id: u64,
     /// The number of steps so far.
     pub steps: u32,
@@ -82,7 +82,7 @@ pub struct Lease {
 
 /// Locks keys of one group, and executes work on the transaction's write set there.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Step {
+pub struct TxnOperation {
     /// The transaction.
     pub txn: TxnId,
     /// From the previous reply; `None` in the first step.
@@ -104,7 +104,7 @@ pub struct Step {
     pub timeout_ms: u32,
 }
 
-/// The work of a [`Step`].
+/// The work of a [`TxnOperation`].
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub enum Work {
     /// None: the step only locks.
@@ -115,7 +115,7 @@ pub enum Work {
     /// Work of a Redis client.
     Redis {
         /// The client.
-        client: Arc<Client>,
+        client: Arc<RedisClient>,
         /// Whether the work may add data although memory is full.
         allows_oom: bool,
         /// Effects on cached items, which are recorded first.
@@ -152,7 +152,7 @@ pub fn is_cacheable(item: Option<&Item>) -> bool {
     })
 }
 
-/// The reply to a [`Step`].
+/// The reply to a [`TxnOperation`].
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum StepReply {
     /// The step was executed. The result counts only if the transaction commits.
@@ -217,7 +217,7 @@ pub struct TxnMessage {
     pub txn: TxnId,
     /// The lease that the coordinator has seen last.
     pub lease: Lease,
-    /// What becomes of it.
+    /// How the lease ends.
     pub phase: Phase,
 }
 
@@ -240,14 +240,14 @@ pub enum Phase {
     },
 }
 
-/// A step that ends a transaction. It may come late, twice or never.
+/// A step that ends a transaction. It may be delayed, duplicated or lost.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum TxnStep {
     /// To a participant: apply or discard the effects, and unlock the keys.
     Finish {
         /// The transaction.
         txn: TxnId,
-        /// Its fate.
+        /// The decision.
         decision: Decision,
     },
     /// To the deciding group: return the decision. If there is none, there never will be.
@@ -262,7 +262,7 @@ pub enum TxnStep {
     },
 }
 
-/// The fate of a transaction.
+/// The outcome of a transaction.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Decision {
     /// It takes effect in all groups.

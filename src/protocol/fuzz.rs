@@ -35,19 +35,19 @@ pub(crate) fn is_fuzzing() -> bool {
 }
 
 /// Runs a closure once, and panics if it allocates more than the given number of bytes.
-pub type Watch<'a> = &'a dyn Fn(usize, &mut dyn FnMut());
+pub type AllocationGuard<'a> = &'a dyn Fn(usize, &mut dyn FnMut());
 
 /// A decoded value, and its encoding.
 pub type Decoded = (Box<dyn Debug>, Vec<u8>);
 
 /// A fuzz target. Returns what the bytes encode, if they are valid.
-pub type Target = fn(&[u8], Watch<'_>) -> Option<Decoded>;
+pub type FuzzTarget = fn(&[u8], AllocationGuard<'_>) -> Option<Decoded>;
 
-/// Decodes any bytes, and takes at most `allowed` bytes of memory for it. What decodes is encoded,
-/// and decodes again to the same value. Every checksum counts as right.
+/// Checks that decoding any bytes takes at most `allowed` bytes of memory, and that a decoded value
+/// survives a round trip through its encoding. Every checksum counts as valid.
 pub(crate) fn round_trip<T: PartialEq + Debug + 'static>(
     bytes: &[u8],
-    (watch, allowed): (Watch<'_>, usize),
+    (watch, allowed): (AllocationGuard<'_>, usize),
     decode: impl Fn(&[u8]) -> Option<T>,
     encode: impl Fn(&T) -> Vec<u8>,
 ) -> Option<Decoded> {
@@ -69,7 +69,7 @@ pub(crate) fn allowed(len: usize) -> usize {
 }
 
 /// An RDB file. Its checksum is replaced by 0, which stands for none.
-pub fn rdb(bytes: &[u8], watch: Watch<'_>) -> Option<Decoded> {
+pub fn rdb(bytes: &[u8], watch: AllocationGuard<'_>) -> Option<Decoded> {
     /// LZF expands a byte to at most 88, and a listpack needs two bytes for an element.
     const BYTES_PER_BYTE: usize = 8192;
     let decode = |bytes: &[u8]| {
@@ -90,7 +90,7 @@ pub fn rdb(bytes: &[u8], watch: Watch<'_>) -> Option<Decoded> {
     round_trip(bytes, (watch, (1 << 20) + BYTES_PER_BYTE * bytes.len()), decode, encode)
 }
 
-fn message<T>(bytes: &[u8], watch: Watch<'_>) -> Option<Decoded>
+fn message<T>(bytes: &[u8], watch: AllocationGuard<'_>) -> Option<Decoded>
 where
     T: Serialize + DeserializeOwned + PartialEq + Debug + 'static,
 {
@@ -103,9 +103,9 @@ where
 ///
 /// # Panics
 /// If the decoder breaks a rule.
-pub fn peer(bytes: &[u8], watch: Watch<'_>) -> Option<Decoded> {
+pub fn peer(bytes: &[u8], watch: AllocationGuard<'_>) -> Option<Decoded> {
     let (selector, bytes) = bytes.split_first()?;
-    let decode: Target = match selector % 14 {
+    let decode: FuzzTarget = match selector % 14 {
         0 => message::<Request>,
         1 => message::<Reply>,
         2 => message::<Append>,
@@ -128,9 +128,9 @@ pub fn peer(bytes: &[u8], watch: Watch<'_>) -> Option<Decoded> {
 ///
 /// # Panics
 /// If the decoder breaks a rule.
-pub fn command(bytes: &[u8], watch: Watch<'_>) -> Option<Decoded> {
+pub fn command(bytes: &[u8], watch: AllocationGuard<'_>) -> Option<Decoded> {
     let (selector, bytes) = bytes.split_first()?;
-    let decode: Target = match selector % 6 {
+    let decode: FuzzTarget = match selector % 6 {
         0 => message::<Command>,
         1 => message::<Entry>,
         2 => message::<Vote>,
@@ -145,7 +145,7 @@ pub fn command(bytes: &[u8], watch: Watch<'_>) -> Option<Decoded> {
 ///
 /// # Panics
 /// If the decoder breaks a rule.
-pub fn cursor(bytes: &[u8], watch: Watch<'_>) -> Option<Decoded> {
+pub fn cursor(bytes: &[u8], watch: AllocationGuard<'_>) -> Option<Decoded> {
     const QUERY: u64 = 7;
     let decode =
         |bytes: &[u8]| Cursor::parse(BASE64_URL_SAFE_NO_PAD.encode(bytes).as_bytes(), QUERY);

@@ -1,5 +1,5 @@
-//! Requests of clients to a key-value store, and its replies: the vocabulary of the trait
-//! `api::Kv`.
+//! Client requests to a key-value store, and its replies: the vocabulary of the trait
+//! `backend::Kv`.
 
 use std::sync::Arc;
 
@@ -17,7 +17,7 @@ use crate::types::kv::consistency::{Consistency, GroupIndex};
 use crate::types::kv::txn::{OpResult, Txn, TxnOutcome};
 use crate::types::kv::write::{KeyWrite, Write};
 use crate::types::kv::write_id::WriteId;
-use keyspace::collections::Page;
+use keyspace::collections::PageBounds;
 use keyspace::encoding::bounded::bounded;
 
 pub use crate::protocol::output::Acks;
@@ -29,8 +29,8 @@ pub enum KvRequest {
     Write {
         /// The write.
         write: ClientWrite,
-        /// The id under which the write takes effect once. Only a write with an id may be sent
-        /// again while its fate is unknown.
+        /// The id that deduplicates the write. Only a write with an id may be retried while its
+        /// outcome is unknown.
         write_id: Option<WriteId>,
     },
     /// Reads one key.
@@ -46,13 +46,13 @@ pub enum KvRequest {
         /// Where the page of a large collection starts.
         from: usize,
     },
-    /// Reads several keys at one moment, for a transaction over several groups.
+    /// Reads several keys atomically, for a cross-shard transaction.
     GetAll {
         /// The keys.
         #[serde(deserialize_with = "bounded::<_, _, TXN_KEYS_MAX>")]
         keys: Vec<Key>,
     },
-    /// A message of a cross-shard transaction. It can be sent again.
+    /// A message of a cross-shard transaction. It is safe to retry.
     CrossShard(Arc<TxnMessage>),
 }
 
@@ -83,7 +83,7 @@ impl KvRequest {
         Self::Get { key, consistency, at_least: Vec::new(), from: 0 }
     }
 
-    /// Whether the request can change something, so that its fate can be unknown.
+    /// Whether the request can change the state, so that its outcome can be unknown.
     pub fn is_write(&self) -> bool {
         match self {
             Self::Write { write, .. } => !write.only_reads(),
@@ -92,7 +92,7 @@ impl KvRequest {
         }
     }
 
-    /// Whether the request can be sent again without taking effect twice.
+    /// Whether the request can be retried without taking effect twice.
     pub fn is_repeatable(&self) -> bool {
         match self {
             Self::Write { write, write_id } => write_id.is_some() || write.only_reads(),
@@ -120,10 +120,9 @@ impl From<Txn> for KvRequest {
 pub enum KvReply {
     /// A write took effect, or a transaction has read.
     Written {
-        /// The entry that carried out the write; if it only reads, the last entry that the state
-        /// had applied.
+        /// The entry that committed the write. If it is read-only, the last applied entry.
         at: GroupIndex,
-        /// The leader's wall clock when it took the write; 0 if it only reads.
+        /// The leader's wall clock when it accepted the write; 0 if it is read-only.
         ts: TimestampMs,
         /// The result.
         output: Output,
@@ -132,7 +131,7 @@ pub enum KvReply {
     },
     /// One key was read.
     Read(Read),
-    /// Several keys were read at one moment.
+    /// Several keys were read atomically.
     ReadAll(ReadAll),
 }
 
@@ -149,7 +148,7 @@ pub struct Read {
     /// replica has not heard from a leader since it started.
     pub lag_ms: Option<u64>,
     /// If the item has only a page of its collection, which one.
-    pub page: Option<Page>,
+    pub page: Option<PageBounds>,
 }
 
 impl Read {
@@ -163,7 +162,7 @@ impl Read {
     }
 }
 
-/// Several keys of a group at one moment.
+/// Several keys of a group, read atomically.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ReadAll {
     /// The last entry that the state had applied.
@@ -182,7 +181,7 @@ pub struct ReadAll {
 pub struct Batched {
     /// The entry of each group that took part.
     pub at: Vec<GroupIndex>,
-    /// The result of each operation, in order; an error where its group could not carry it out.
+    /// The result of each operation, in order; an error where its group could not execute it.
     pub results: Vec<Result<BatchedOp, Error>>,
 }
 
@@ -191,7 +190,7 @@ pub struct Batched {
 pub struct BatchedOp {
     /// The result.
     pub result: OpResult,
-    /// The leader's wall clock when it took the operation.
+    /// The leader's wall clock when it accepted the operation.
     pub ts: TimestampMs,
     /// The group's time. Keys expire by it.
     pub now: TimestampMs,

@@ -41,7 +41,7 @@ pub enum Payload {
 /// The voters and learners of a group.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Membership {
-    /// One set of voters, or two during a joint change: then a decision needs a quorum of each.
+    /// One set of voters, or two during joint consensus, when a decision needs a quorum of each.
     #[serde(deserialize_with = "voter_sets")]
     pub voters: Vec<BTreeSet<NodeId>>,
     /// The URL of every member, voters and learners.

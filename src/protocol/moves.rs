@@ -21,16 +21,16 @@
 //! east 4   Expire    deletes the copy
 //! ```
 //!
-//! The leader of the source proposes `HandOver`, and a coordinator proposes all other steps. The
-//! state of the group that applies a step decides whether it is possible. So a step may come late,
-//! twice or never: at most one group serves a key.
+//! The leader of the source proposes `HandOver`, and a coordinator proposes all other steps. Each
+//! group validates a step against its state when it applies it. So steps may be delayed, duplicated
+//! or lost: at most one group serves a key.
 //!
 //! The target's log decides whether a move succeeds: either the last `Copy` or `Abandon` comes
 //! first. Only then does the source delete its keys, or take the ranges back. The target and the
 //! index of its `Begin`, the field `started`, identify the move: `south 1` and `east 1`.
 //!
-//! `store::apply::moves` carries out the steps. Its tests check this example, and every order in
-//! which the steps can arrive.
+//! `store::apply::moves` applies the steps. Its tests check this example, and every order in which
+//! the steps can arrive.
 
 use std::collections::BTreeSet;
 
@@ -212,7 +212,7 @@ pub struct Moves {
     pub handed_over: Vec<HandedOver>,
     /// The ranges whose keys this group no longer needs. Each `Expire` deletes some of them.
     pub to_delete: Ranges,
-    /// The last key that was looked at to find keys to delete.
+    /// The last key that the scan for keys to delete has visited.
     pub deleted_up_to: Option<Key>,
     /// The last expired key that was looked at, and when it expired. Keys that the group does not
     /// serve stay in the map: the group that serves them reports their expiry to watchers.

@@ -21,7 +21,7 @@ use crate::types::kv::write::KeyWritten;
 pub struct Applied {
     /// The entry of the write.
     pub index: Index,
-    /// The leader's wall clock when it took the write.
+    /// The leader's wall clock when it accepted the write.
     pub ts: TimestampMs,
     /// The result.
     pub result: Result<Output, Decline>,

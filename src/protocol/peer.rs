@@ -2,7 +2,7 @@
 //!
 //! A connection opens with [`Hello`] and [`Welcome`]. Then it carries either calls ([`Request`] →
 //! [`Reply`], many in flight) or one stream: a leader's append messages to one follower, or one
-//! snapshot. `protocol` says how messages can change without a pause for upgrades.
+//! snapshot. `protocol::versions` says how messages can change in a rolling upgrade.
 
 use std::sync::Arc;
 
@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use crate::limits::{APPEND_ENTRIES_MAX, CHECKPOINTS_MAX, MEMBERS_MAX, NODES_MAX};
 use crate::protocol::as_json;
 use crate::protocol::command::{Action, Outcome};
-use crate::protocol::cross_shard::{OldTxns, Step, StepReply};
+use crate::protocol::cross_shard::{OldTxns, StepReply, TxnOperation};
 use crate::protocol::kv::{KvReply, KvRequest};
 use crate::protocol::log::{Entry, StoredMembership};
 use crate::protocol::moves::Moves;
@@ -22,7 +22,7 @@ use crate::types::http::ReplicaStatus;
 use crate::types::http::members::MemberChange;
 use crate::types::ids::{ClusterId, GroupId, Index, LogId, NodeId, RequestId, StateHash, Vote};
 use crate::types::kv::eviction::MemoryReport;
-use crate::types::kv::scan::{Part, Scan};
+use crate::types::kv::scan::{GroupScan, Scan};
 use crate::types::ring::topology::{Claim, Member};
 use keyspace::encoding::bounded::bounded;
 
@@ -52,7 +52,7 @@ pub enum Lane {
     Append,
     /// One [`SnapshotHeader`] and the snapshot file in chunks, then one [`SnapshotReply`].
     Snapshot,
-    /// The messages that `types::backup` describes, and then lines of a backup.
+    /// The messages that `protocol::backup` describes, and then lines of a backup.
     Backup,
     /// One [`CopyRequest`], then an empty message for each [`CopyReply`].
     ///
@@ -90,7 +90,7 @@ pub enum Request {
         /// The group's identity.
         group: GroupId,
     },
-    /// Asks the leader to add a replica in the place of the member with the same URL, or to note
+    /// Asks the leader to add a replica that replaces the member with the same URL, or to record
     /// the new URL of a member.
     Join {
         /// The replica.
@@ -109,18 +109,18 @@ pub enum Request {
         /// For a read: the vote of the sender's own replica, taken after the read began.
         witness: Option<Witness>,
     },
-    /// Asks the leader to change the group's place in a ring, to do a step of a move, or to open a
-    /// session.
+    /// Asks the leader to change the group's claim or topology, to take a step of a move, or to
+    /// open a session.
     Propose {
         /// The change.
         action: Action,
         /// The remaining time, in milliseconds.
         timeout_ms: u32,
     },
-    /// Executes a step of a cross-shard transaction. It can be sent again.
+    /// Executes a step of a cross-shard transaction. It is safe to retry.
     Step {
         /// The step.
-        step: Arc<Step>,
+        step: Arc<TxnOperation>,
         /// The remaining time, in milliseconds.
         timeout_ms: u32,
     },
@@ -203,7 +203,7 @@ pub enum Reply {
     /// To `ReadIndex`.
     ReadIndex(Result<Index, Error>),
     /// To `Scan`.
-    Scanned(Result<Part, Error>),
+    Scanned(Result<GroupScan, Error>),
     /// To `Watch`.
     Watched(Result<WatchBatch, Error>),
     /// To `ChangeMembers`: what the group waits for; `None` if the change is complete.
@@ -231,13 +231,13 @@ pub struct Identity {
     pub members: Vec<Member>,
     /// The leader, as it knows it.
     pub leader: Option<Member>,
-    /// Its group's place in a ring.
+    /// Its group's claim in a ring.
     pub claim: Option<Claim>,
     /// Whether that claim is final.
     pub confirmed: bool,
     /// Moves of ranges to and from its group.
     pub moves: Moves,
-    /// Transactions over several groups that have been open for long.
+    /// Cross-shard transactions that have been open for a long time.
     #[serde(default)]
     pub old_txns: OldTxns,
     /// The number of keys that it holds.
@@ -320,7 +320,7 @@ pub struct Append {
 pub enum AppendReply {
     /// All entries are on disk.
     Success,
-    /// A part of the entries is on disk.
+    /// A prefix of the entries is on disk.
     Partial {
         /// The last entry on disk.
         upto: Option<LogId>,

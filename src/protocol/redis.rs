@@ -18,9 +18,9 @@ use crate::users::rights::{Right, User};
 
 pub use crate::types::error::UNAVAILABLE;
 
-/// Who sends commands.
+/// The Redis client that sends commands.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Client {
+pub struct RedisClient {
     /// `None` on a server without users.
     pub user: Option<User>,
     /// The longest string, in bytes (`--max-value-size`).
@@ -29,7 +29,7 @@ pub struct Client {
     pub is_importing: bool,
 }
 
-impl Client {
+impl RedisClient {
     /// Whether a transaction of the client may lock a key, which keeps its writers waiting.
     pub fn may_lock(&self, key: &Key) -> bool {
         let may_read = |user: &User| user.check_key(Right::Read, key).is_ok();
@@ -41,7 +41,7 @@ impl Client {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Pipeline {
     /// The client.
-    pub client: Arc<Client>,
+    pub client: Arc<RedisClient>,
     /// The key by which the request finds its group.
     pub route: Key,
     /// The units.
@@ -172,7 +172,7 @@ impl Unit {
         commands.map(|command| command.access).max().unwrap_or(Access::Read)
     }
 
-    /// About the length of its encoding without scripts, in bytes.
+    /// The approximate length of its encoding without scripts, in bytes.
     pub fn bytes(&self) -> usize {
         let args = self.calls().iter().flat_map(|call| &call.args);
         let watched = if let Self::Exec(exec) = self { &exec.watched[..] } else { &[] };

@@ -102,7 +102,7 @@ pub struct Event {
     pub key: Key,
     /// The change.
     pub change: Change,
-    /// The leader's wall clock when it took the entry.
+    /// The leader's wall clock when it accepted the entry.
     pub ts: TimestampMs,
     /// The key's version after the change.
     pub version: Version,
@@ -206,12 +206,12 @@ pub struct WatchBatch {
     pub next: ChangePosition,
     /// The entry with which the group's ranges last changed.
     pub owner_since: Index,
-    /// Whether the group owns nothing, and tells nothing after `next`.
+    /// Whether the group owns nothing, and has no events after `next`.
     pub is_over: bool,
 }
 
 impl WatchBatch {
-    /// Whether the group tells nothing.
+    /// Whether the reply has no events.
     pub fn is_empty(&self) -> bool {
         self.events.is_empty() && self.moved.is_none()
     }

@@ -7,7 +7,7 @@
 //! requests     answers to clients, coordinators and peers: writes, reads, scans, watches
 //! tasks        background work: compaction, expiry, scrub, leader failure, …
 //! membership   forming a group, joining it, rejoining it without data
-//! replica      the parts of a replica, its group, and the queues into Raft
+//! replica      the components of a replica, its group, and the queues into Raft
 //! replication  from the leader to its followers: entries and snapshots
 //! adapter      openraft's traits on top of `store`
 //! shared       the state, the files, the group's time, the limits
@@ -26,9 +26,9 @@ mod tests;
 
 pub(crate) use adapter::config::Timing;
 pub(crate) use membership::rejoin::wait_until_replaceable;
-pub(crate) use open::environment::Environment;
+pub(crate) use open::environment::ReplicaEnv;
 #[cfg(test)]
-pub(crate) use open::environment::Files;
+pub(crate) use open::environment::ReplicaFiles;
 pub(crate) use open::recovery::OpenError;
 pub(crate) use replica::Replica;
 pub(crate) use replica::options::ReplicaOptions;

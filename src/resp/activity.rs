@@ -1,5 +1,5 @@
-//! What the Redis clients of this node do: counts for `INFO`, the slow log, and the feed of
-//! `MONITOR`.
+//! Statistics about this node's Redis clients: `INFO` counters, the slow log and the `MONITOR`
+//! feed.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt::Write;
@@ -17,7 +17,7 @@ use tokio::sync::broadcast;
 
 use crate::types::clock::SystemClock;
 
-/// The most codes of errors that are counted. Scripts can invent any number of them.
+/// The most distinct error codes that are counted. Scripts can invent any number of them.
 const ERROR_CODES_MAX: usize = 128;
 /// The slow log keeps this many arguments of a command, and this many bytes of each, as in Redis.
 const SLOW_ARGUMENTS_MAX: usize = 32;
@@ -29,8 +29,8 @@ const MONITOR_LINES_MAX: usize = 8192;
 /// A line shows this many bytes of a command.
 const MONITOR_BYTES_MAX: usize = 2048;
 
-pub(super) struct Activity {
-    commands: FxHashMap<&'static str, Counts>,
+pub(super) struct ClientActivity {
+    commands: FxHashMap<&'static str, CommandCounts>,
     errors: Mutex<BTreeMap<String, u64>>,
     /// The newest slow commands first, and the number of all so far.
     slow: Mutex<(VecDeque<SlowCommand>, u64)>,
@@ -38,19 +38,19 @@ pub(super) struct Activity {
     pub(super) slow_micros: AtomicI64,
     /// `slowlog-max-len`
     pub(super) slow_entries: AtomicI64,
-    /// Its buffer exists only once a client has asked for it.
+    /// Allocated by the first `MONITOR`.
     monitors: std::sync::OnceLock<broadcast::Sender<Arc<str>>>,
 }
 
 #[derive(Default)]
-struct Counts {
+struct CommandCounts {
     calls: AtomicU64,
     micros: AtomicU64,
     failures: AtomicU64,
 }
 
-/// Who has sent a command.
-pub(super) struct Sender<'a> {
+/// The client that sent a command.
+pub(super) struct CommandSender<'a> {
     pub(super) address: SocketAddr,
     pub(super) name: &'a Bytes,
     pub(super) user: &'a str,
@@ -61,10 +61,12 @@ struct SlowCommand {
     entry: Reply,
 }
 
-impl Default for Activity {
+impl Default for ClientActivity {
     fn default() -> Self {
         Self {
-            commands: commands::all().map(|command| (command.name, Counts::default())).collect(),
+            commands: commands::all()
+                .map(|command| (command.name, CommandCounts::default()))
+                .collect(),
             errors: Mutex::default(),
             slow: Mutex::default(),
             slow_micros: 10_000.into(),
@@ -74,7 +76,7 @@ impl Default for Activity {
     }
 }
 
-impl Activity {
+impl ClientActivity {
     /// Counts the reply to a command, which may be unknown.
     pub(super) fn count(&self, name: Option<&str>, took: Duration, error: Option<&str>) {
         if let Some(counts) = name.and_then(|name| self.commands.get(name)) {
@@ -127,7 +129,7 @@ impl Activity {
     }
 
     /// Adds a command to the slow log if it has taken long enough.
-    pub(super) fn log_if_slow(&self, args: &[Bytes], took: Duration, sender: &Sender<'_>) {
+    pub(super) fn log_if_slow(&self, args: &[Bytes], took: Duration, sender: &CommandSender<'_>) {
         if u128::try_from(self.slow_micros.load(Relaxed))
             .ok()
             .is_none_or(|min| took.as_micros() < min)
@@ -169,12 +171,12 @@ impl Activity {
         own.map(|it| it.entry.clone()).collect()
     }
 
-    /// Forgets them.
+    /// Clears the slow log of one user or of all.
     pub(super) fn reset_slow_commands(&self, user: Option<&str>) {
         self.slow.lock().0.retain(|it| user.is_some_and(|user| it.user != user));
     }
 
-    /// A line for each later command.
+    /// Subscribes to the `MONITOR` feed.
     pub(super) fn monitor(&self) -> broadcast::Receiver<Arc<str>> {
         self.monitors.get_or_init(|| broadcast::channel(MONITOR_LINES_MAX).0).subscribe()
     }
@@ -198,7 +200,7 @@ impl Activity {
     }
 }
 
-/// The arguments without tokens, also those of commands that we refuse.
+/// The arguments with tokens redacted, also for commands that are rejected.
 fn redacted(args: &[Bytes]) -> impl Iterator<Item = &[u8]> {
     let secret = [("auth", 1), ("hello", 2), ("acl", 2), ("migrate", 1)].into_iter();
     let mut secret = secret.filter(|(name, _)| {

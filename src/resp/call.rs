@@ -1,4 +1,4 @@
-//! The arguments of a command about a connection or its node.
+//! The arguments of a command that runs locally: it concerns the connection or its node.
 
 use std::fmt::Display;
 
@@ -12,17 +12,17 @@ use crate::resp::unsupported;
 
 /// The arguments of one call, with the name at index 0.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Call<'a> {
+pub(super) struct LocalCall<'a> {
     pub(super) args: &'a [Bytes],
 }
 
-/// A map with these names.
+/// Builds a map reply from named fields.
 pub(super) fn map(fields: impl IntoIterator<Item = (&'static str, Reply)>) -> Reply {
     Reply::Map(fields.into_iter().map(|(name, value)| (Reply::bulk(name), value)).collect())
 }
 
-impl<'a> Call<'a> {
-    /// An argument for an error message.
+impl<'a> LocalCall<'a> {
+    /// Formats an argument for an error message.
     pub(super) fn show(arg: &[u8]) -> impl Display {
         arg[..arg.len().min(128)].escape_ascii()
     }

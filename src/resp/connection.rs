@@ -1,4 +1,4 @@
-//! The socket of a client: commands as they arrive, and replies until the client has read them.
+//! A client's socket: buffers incoming commands and outgoing replies, with backpressure.
 //!
 //! Many clients send a whole pipeline before they read the first reply. So while the socket takes
 //! no replies, or a command blocks, further commands are read into a backlog. If that is full and
@@ -6,7 +6,7 @@
 //! it answers all remaining commands with an error, and is closed afterwards. Closing it at once
 //! would make the client resend the commands that were executed.
 //!
-//! What is large counts as a part of what the process may hold for all clients, over HTTP or not.
+//! Large buffers count against the process's memory budget for all clients, including HTTP ones.
 
 pub(super) mod parser;
 pub(super) mod pipelining;
@@ -26,7 +26,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::backend::{COUNTED_BYTES_MIN, Permit, RECEIVED, UNSENT};
 use crate::limits::{BODY_LINGER_BYTES_MAX, LINGER_MAX, REQUEST_TIMEOUT_MAX, SLOW_READER_MAX};
-use crate::resp::connection::parser::{Limits, Parser, Rejection, Words, held_bytes};
+use crate::resp::connection::parser::{Argv, Parser, ParserLimits, Rejection, held_bytes};
 use crate::resp::connection::pipelining::{PAUSE, Pipelining};
 use crate::types::error::Error;
 use crate::users::User;
@@ -37,7 +37,7 @@ use keyspace::redis::reply::{Protocol, Reply};
 const READ_BYTES: usize = 16 * 1024;
 /// The most bytes that are read at once, so that their commands can be executed together.
 const READ_AHEAD_BYTES: usize = 256 * 1024;
-/// The most memory of the backlog, in bytes: half of what all clients may hold.
+/// The most memory of the backlog, in bytes: half of the budget for all clients.
 const BACKLOG_BYTES_MAX: usize = 256 * 1024 * 1024;
 /// A batch takes no further commands once it has this many, or this much memory in bytes.
 const BATCH_COMMANDS_MAX: usize = 1000;
@@ -45,37 +45,37 @@ const BATCH_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// The most bytes of replies that are sent at a time. The last one may be larger.
 const SEND_BYTES: usize = 64 * 1024;
 /// A client with a full backlog that reads nothing for this long is taken to be deadlocked. Some
-/// clients give up after 5 s.
+/// clients time out after 5 s.
 const DEADLOCK_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a client may send without reading a reply.
 const SEND_ONLY_MAX: Duration = Duration::from_secs(5 * 60);
 
-/// What a client has sent next.
-pub(super) enum Batch {
-    Commands(Vec<Words>),
+/// The next input from a client.
+pub(super) enum CommandBatch {
+    Commands(Vec<Argv>),
     /// This many commands were discarded. Each gets the error as its reply.
     Refused(CommandError, usize),
     /// The connection must be closed after this error.
     Fatal(CommandError),
 }
 
-pub(super) struct Connection<S> {
+pub(super) struct RespSocket<S> {
     socket: S,
     parser: Parser,
-    limits: Limits,
+    limits: ParserLimits,
     /// Bytes that the parser has not seen yet.
     backlog: VecDeque<BytesMut>,
-    /// What the parser has returned after the last batch.
+    /// The parser's rejection that followed the last batch.
     rejection: Option<Rejection>,
     /// While the connection sheds load: the discarded commands that have no reply yet.
     shed: Option<usize>,
     /// The memory of the batch that is being executed.
     batch_bytes: usize,
-    /// The permit for all commands in memory, and when a large one must be complete.
+    /// The memory permit for all buffered commands, and the deadline for receiving a large one.
     received: Option<Permit>,
     complete_by: Option<Instant>,
     pipelining: Pipelining,
-    /// Since when all commands are answered, if nothing has arrived after them.
+    /// When the last command was answered, if no input has arrived since.
     idle_since: Option<Instant>,
     read_at: Instant,
     /// Replies that were not sent yet, and the bytes of those that are being sent.
@@ -83,15 +83,15 @@ pub(super) struct Connection<S> {
     out: Vec<u8>,
 }
 
-/// What has happened while replies are sent.
-enum Progress {
+/// The result of one I/O step while replies are sent.
+enum IoProgress {
     Wrote(usize),
     Read(usize),
     Flushed,
 }
 
-impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
-    pub(super) fn new(socket: S, limits: Limits) -> Self {
+impl<S: AsyncRead + AsyncWrite + Unpin> RespSocket<S> {
+    pub(super) fn new(socket: S, limits: ParserLimits) -> Self {
         Self {
             socket,
             parser: Parser::default(),
@@ -110,9 +110,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         }
     }
 
-    /// The next commands that have arrived as a whole, or `None` if more bytes must be read. All
-    /// earlier commands must have their replies.
-    pub(super) fn next_batch(&mut self, limits: Limits, user: Option<&User>) -> Option<Batch> {
+    /// The next complete commands, or `None` if more bytes must be read. All earlier commands must
+    /// have their replies.
+    pub(super) fn next_batch(
+        &mut self,
+        limits: ParserLimits,
+        user: Option<&User>,
+    ) -> Option<CommandBatch> {
         (self.limits, self.batch_bytes) = (limits, 0);
         let batch = self.parse(user);
         if batch.is_some() {
@@ -130,7 +134,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         None
     }
 
-    fn parse(&mut self, user: Option<&User>) -> Option<Batch> {
+    fn parse(&mut self, user: Option<&User>) -> Option<CommandBatch> {
         if let Some(rejection) = self.rejection.take() {
             return Some(self.reject(rejection));
         }
@@ -142,10 +146,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         let mut commands = Vec::new();
         while commands.len() < max && self.batch_bytes < BATCH_BYTES_MAX {
             match self.parser.next(self.limits) {
-                Ok(Some(words)) => {
-                    self.pipelining.record(&words);
-                    self.batch_bytes += held_bytes(&words);
-                    commands.push(words);
+                Ok(Some(args)) => {
+                    self.pipelining.record(&args);
+                    self.batch_bytes += held_bytes(&args);
+                    commands.push(args);
                 }
                 Err(rejection) if commands.is_empty() => return Some(self.reject(rejection)),
                 Err(rejection) => {
@@ -167,14 +171,14 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
                 }
             }
         }
-        (!commands.is_empty()).then_some(Batch::Commands(commands))
+        (!commands.is_empty()).then_some(CommandBatch::Commands(commands))
     }
 
-    fn reject(&mut self, rejection: Rejection) -> Batch {
+    fn reject(&mut self, rejection: Rejection) -> CommandBatch {
         self.pipelining.record(&[]);
         match rejection {
-            Rejection::Skipped(error) => Batch::Refused(error, 1),
-            rejection => Batch::Fatal(rejection.into()),
+            Rejection::Skipped(error) => CommandBatch::Refused(error, 1),
+            rejection => CommandBatch::Fatal(rejection.into()),
         }
     }
 
@@ -195,7 +199,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             || self.shed.is_some_and(|commands| commands > 0)
     }
 
-    /// Waits for more bytes. Returns whether there are some. Can be cancelled at any time.
+    /// Waits for more bytes. Returns whether any arrived. Cancel-safe.
     pub(super) async fn read(&mut self, user: Option<&User>) -> io::Result<bool> {
         let complete_by = self.complete_by;
         let read = poll_fn(|cx| self.poll_read(cx));
@@ -248,7 +252,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             self.backlog.push_back(BytesMut::with_capacity(READ_BYTES));
         }
         let buffer = self.backlog.back_mut().unwrap_or_else(|| {
-            self.parser.make_room(READ_BYTES);
+            self.parser.reserve(READ_BYTES);
             &mut self.parser.received
         });
         let bytes = ready!(pin!(self.socket.read_buf(buffer)).poll(cx))?;
@@ -259,8 +263,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         Poll::Ready(Ok(bytes))
     }
 
-    /// Returns when the client has closed the connection. Meanwhile, it reads on. Can be cancelled
-    /// at any time.
+    /// Buffers input until the client closes the connection. Cancel-safe.
     ///
     /// # Errors
     /// If the connection breaks.
@@ -287,10 +290,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         self.count(user).is_ok() && self.backlog_bytes() < max
     }
 
-    /// Counts the commands in memory.
+    /// Charges the buffered commands to the memory budget.
     ///
     /// # Errors
-    /// [`Error::Overloaded`] if the clients of the process hold too much.
+    /// [`Error::Overloaded`] if the budget is exhausted.
     fn count(&mut self, user: Option<&User>) -> Result<(), Error> {
         let bytes = self.batch_bytes + self.parser.held_bytes() + self.backlog_bytes();
         RECEIVED.hold(&mut self.received, user, bytes)
@@ -329,15 +332,15 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         Ok(())
     }
 
-    fn refuse_discarded(&mut self) -> Option<Batch> {
+    fn refuse_discarded(&mut self) -> Option<CommandBatch> {
         loop {
             if let Err(rejection) = self.discard() {
-                return Some(Batch::Fatal(rejection.into()));
+                return Some(CommandBatch::Fatal(rejection.into()));
             }
             if let Some(left @ 1..) = &mut self.shed {
                 let commands = BATCH_COMMANDS_MAX.min(*left);
                 *left -= commands;
-                return Some(Batch::Refused(backlog_full(), commands));
+                return Some(CommandBatch::Refused(backlog_full(), commands));
             }
             if !self.feed_parser() {
                 return None;
@@ -345,7 +348,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         }
     }
 
-    /// Sends the replies that wait.
+    /// Sends the buffered replies.
     pub(super) async fn flush(
         &mut self,
         protocol: Protocol,
@@ -392,14 +395,14 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
                 timeout_at(deadline, self.until_progress(sent, is_open, user)).await??
             };
             match progress {
-                Progress::Wrote(0) => return Err(io::ErrorKind::WriteZero.into()),
-                Progress::Wrote(bytes) => (sent, wrote_at) = (sent + bytes, Instant::now()),
-                Progress::Read(bytes) => is_open = bytes > 0,
-                Progress::Flushed => break,
+                IoProgress::Wrote(0) => return Err(io::ErrorKind::WriteZero.into()),
+                IoProgress::Wrote(bytes) => (sent, wrote_at) = (sent + bytes, Instant::now()),
+                IoProgress::Read(bytes) => is_open = bytes > 0,
+                IoProgress::Flushed => break,
             }
         }
         self.out.clear();
-        // An idle connection keeps no more.
+        // An idle connection keeps only a small buffer.
         self.out.shrink_to(COUNTED_BYTES_MIN);
         Ok(())
     }
@@ -410,7 +413,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         sent: usize,
         is_open: bool,
         user: Option<&User>,
-    ) -> io::Result<Progress> {
+    ) -> io::Result<IoProgress> {
         let is_full = !self.has_capacity(user) && !self.is_shedding();
         if is_full {
             let write = poll_fn(|cx| self.poll_progress(cx, sent, false));
@@ -420,7 +423,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         }
         let reads = is_open && self.limits.is_authenticated;
         let progress = poll_fn(|cx| self.poll_progress(cx, sent, reads)).await?;
-        if matches!(progress, Progress::Read(1..)) && (is_full || self.is_shedding()) {
+        if matches!(progress, IoProgress::Read(1..)) && (is_full || self.is_shedding()) {
             self.shed_backlog().await?;
         }
         Ok(progress)
@@ -432,14 +435,14 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         cx: &mut Context<'_>,
         sent: usize,
         reads: bool,
-    ) -> Poll<io::Result<Progress>> {
+    ) -> Poll<io::Result<IoProgress>> {
         let socket = Pin::new(&mut self.socket);
         let progress = match &self.out[sent..] {
-            [] => socket.poll_flush(cx).map_ok(|()| Progress::Flushed),
-            unsent => socket.poll_write(cx, unsent).map_ok(Progress::Wrote),
+            [] => socket.poll_flush(cx).map_ok(|()| IoProgress::Flushed),
+            unsent => socket.poll_write(cx, unsent).map_ok(IoProgress::Wrote),
         };
         if progress.is_pending() && reads {
-            return self.poll_read(cx).map_ok(Progress::Read);
+            return self.poll_read(cx).map_ok(IoProgress::Read);
         }
         progress
     }

@@ -1,4 +1,4 @@
-//! Answers clients of Sentinel and of Redis Cluster, so that they fail over by themselves.
+//! Service discovery for Sentinel and Redis Cluster clients, so that they fail over automatically.
 //!
 //! Every node serves every key, so the answer is only advice. It names one *primary* for all slots:
 //! the node that leads the home group. With one group, that saves clients a hop. With several,
@@ -18,13 +18,13 @@ use parking_lot::Mutex;
 use tokio::time::sleep;
 
 use crate::backend::RedisKv;
-use crate::resp::call::{Call, map};
+use crate::resp::call::{LocalCall, map};
 use crate::resp::pubsub::{Broker, SWITCH_MASTER};
 use crate::scripts::sha1;
 use crate::types::url::host_and_port;
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
-/// The most names of the master that a node learns from its clients, and their most bytes.
+/// The most master names that a node learns from its clients, and their maximum length in bytes.
 const NAMES_MAX: usize = 64;
 const NAME_BYTES_MAX: usize = 256;
 
@@ -39,7 +39,7 @@ pub(crate) struct DiscoveryOptions {
     pub(crate) master_names: Vec<String>,
 }
 
-pub(super) struct Discovery {
+pub(super) struct ClientDiscovery {
     pub(super) options: DiscoveryOptions,
     /// The names by which clients know the master.
     names: Mutex<BTreeSet<String>>,
@@ -47,20 +47,20 @@ pub(super) struct Discovery {
 
 #[derive(Clone, PartialEq, Eq)]
 #[expect(clippy::struct_excessive_bools, reason = "independent properties")]
-struct Node {
+struct AdvertisedNode {
     host: String,
     port: u16,
     is_up: bool,
     is_own: bool,
 }
 
-/// The nodes as this one knows them.
-struct Topology {
-    primary: Node,
-    replicas: Vec<Node>,
+/// This node's view of the cluster.
+struct AdvertisedTopology {
+    primary: AdvertisedNode,
+    replicas: Vec<AdvertisedNode>,
 }
 
-impl Discovery {
+impl ClientDiscovery {
     pub(super) fn new(options: DiscoveryOptions) -> Self {
         Self { names: Mutex::new(options.master_names.iter().cloned().collect()), options }
     }
@@ -90,21 +90,21 @@ impl Discovery {
     }
 
     /// `local` is the address at which the client has reached this process.
-    fn topology(&self, kv: &impl RedisKv, local: SocketAddr) -> Topology {
+    fn topology(&self, kv: &impl RedisKv, local: SocketAddr) -> AdvertisedTopology {
         let node = |url: &str, is_up| {
             let ((host, port), is_own) =
                 (host_and_port(url), self.options.url.as_deref() == Some(url));
-            Node { host: host.into(), port, is_up: is_up || is_own, is_own }
+            AdvertisedNode { host: host.into(), port, is_up: is_up || is_own, is_own }
         };
         let Some(own) = &self.options.url else {
             let host = local.ip().to_canonical().to_string();
-            let primary = Node { host, port: local.port(), is_up: true, is_own: true };
-            return Topology { primary, replicas: Vec::new() };
+            let primary = AdvertisedNode { host, port: local.port(), is_up: true, is_own: true };
+            return AdvertisedTopology { primary, replicas: Vec::new() };
         };
         let all = kv.nodes();
         let primary = all.iter().find(|node| node.leads && node.is_up).map_or(own, |it| &it.url);
         let others = all.iter().filter(|it| it.url != *primary).map(|it| node(&it.url, it.is_up));
-        Topology { primary: node(primary, true), replicas: others.collect() }
+        AdvertisedTopology { primary: node(primary, true), replicas: others.collect() }
     }
 
     /// `SENTINEL`
@@ -112,10 +112,10 @@ impl Discovery {
         &self,
         kv: &impl RedisKv,
         local: SocketAddr,
-        call: &Call<'_>,
+        call: &LocalCall<'_>,
     ) -> Result<Reply, CommandError> {
         let topology = self.topology(kv, local);
-        let Topology { primary, replicas } = &topology;
+        let AdvertisedTopology { primary, replicas } = &topology;
         Ok(match (&call.arg(1)?.to_ascii_lowercase()[..], &call.args[2..]) {
             (b"get-master-addr-by-name" | b"get-primary-addr-by-name", [name]) => {
                 self.learn(name);
@@ -156,7 +156,7 @@ impl Discovery {
         &self,
         kv: &impl RedisKv,
         local: SocketAddr,
-        call: &Call<'_>,
+        call: &LocalCall<'_>,
     ) -> Result<Reply, CommandError> {
         let topology = self.topology(kv, local);
         let slots = || vec![Reply::Integer(0), Reply::count(SLOTS - 1)];
@@ -205,7 +205,7 @@ impl Discovery {
     }
 }
 
-impl Node {
+impl AdvertisedNode {
     fn address(&self) -> String {
         format!("{}:{}", self.host, self.port)
     }
@@ -215,7 +215,7 @@ impl Node {
         sha1(self.address().as_bytes())
     }
 
-    /// As a Sentinel shows it.
+    /// The node as Sentinel describes it.
     fn describe(&self, name: &str, role: &str, more: &[(&'static str, String)]) -> Reply {
         let flags = if self.is_up { role.into() } else { format!("s_down,{role},disconnected") };
         let fields = [
@@ -229,12 +229,12 @@ impl Node {
     }
 }
 
-impl Topology {
-    fn all(&self) -> impl Iterator<Item = &Node> {
+impl AdvertisedTopology {
+    fn all(&self) -> impl Iterator<Item = &AdvertisedNode> {
         [&self.primary].into_iter().chain(&self.replicas)
     }
 
-    fn own(&self) -> &Node {
+    fn own(&self) -> &AdvertisedNode {
         self.all().find(|node| node.is_own).unwrap_or(&self.primary)
     }
 
@@ -253,7 +253,7 @@ impl Topology {
     }
 
     /// A node in `CLUSTER SHARDS`.
-    fn in_shard(&self, node: &Node, is_secure: bool) -> Reply {
+    fn in_shard(&self, node: &AdvertisedNode, is_secure: bool) -> Reply {
         map([
             ("id", Reply::bulk(node.id())),
             (if is_secure { "tls-port" } else { "port" }, Reply::count(node.port)),
@@ -267,7 +267,7 @@ impl Topology {
     }
 
     /// A node in `CLUSTER NODES`.
-    fn line(&self, node: &Node) -> String {
+    fn line(&self, node: &AdvertisedNode) -> String {
         let own = if node.is_own { "myself," } else { "" };
         let (failed, link) = if node.is_up { ("", "connected") } else { (",fail", "disconnected") };
         let start = format!("{} {}@{} {own}", node.id(), node.address(), node.port);

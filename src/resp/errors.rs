@@ -1,4 +1,4 @@
-//! What the codes of error replies mean. Programs read the first word.
+//! The codes of error replies. Clients parse the first word of an error as its code.
 
 use keyspace::redis::reply::Reply;
 

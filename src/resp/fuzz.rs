@@ -1,23 +1,23 @@
 //! The fuzz target for commands of Redis clients.
 
-use crate::protocol::fuzz::{Decoded, Watch, allowed, round_trip};
-use crate::resp::connection::parser::{Limits, Parser, Rejection, Words};
+use crate::protocol::fuzz::{AllocationGuard, Decoded, allowed, round_trip};
+use crate::resp::connection::parser::{Argv, Parser, ParserLimits, Rejection};
 
 /// Large enough for any short input.
-const LIMITS: Limits =
-    Limits { argument_bytes: 1024 * 1024, bytes: 1024 * 1024, is_authenticated: true };
+const LIMITS: ParserLimits =
+    ParserLimits { argument_bytes: 1024 * 1024, bytes: 1024 * 1024, is_authenticated: true };
 
 /// Reads the commands of a connection, up to the first error.
 ///
 /// # Panics
 /// If the parser breaks a rule.
-pub fn redis(bytes: &[u8], watch: Watch<'_>) -> Option<Decoded> {
+pub fn redis(bytes: &[u8], watch: AllocationGuard<'_>) -> Option<Decoded> {
     let decode = |bytes: &[u8]| {
         let (mut parser, mut commands) = (Parser::default(), Vec::new());
         parser.received.extend_from_slice(bytes);
         loop {
             match parser.next(LIMITS) {
-                Ok(Some(words)) => commands.push(words),
+                Ok(Some(args)) => commands.push(args),
                 Err(Rejection::Skipped(_)) => {}
                 Ok(None) | Err(_) => break,
             }
@@ -28,13 +28,13 @@ pub fn redis(bytes: &[u8], watch: Watch<'_>) -> Option<Decoded> {
 }
 
 /// Commands as clients send them.
-pub(super) fn encode(commands: &[Words]) -> Vec<u8> {
+pub(super) fn encode(commands: &[Argv]) -> Vec<u8> {
     let mut sent = Vec::new();
-    for words in commands {
-        sent.extend(format!("*{}\r\n", words.len()).bytes());
-        for word in words {
-            sent.extend(format!("${}\r\n", word.len()).bytes());
-            sent.extend(word.iter().chain(b"\r\n"));
+    for args in commands {
+        sent.extend(format!("*{}\r\n", args.len()).bytes());
+        for arg in args {
+            sent.extend(format!("${}\r\n", arg.len()).bytes());
+            sent.extend(arg.iter().chain(b"\r\n"));
         }
     }
     sent
@@ -43,7 +43,7 @@ pub(super) fn encode(commands: &[Words]) -> Vec<u8> {
 /// Valid commands, as a start for fuzzing.
 #[cfg(test)]
 pub(crate) fn redis_seeds() -> Vec<Vec<u8>> {
-    let command = |text: &str| text.split(' ').map(|word| word.to_owned().into()).collect();
+    let command = |text: &str| text.split(' ').map(|arg| arg.to_owned().into()).collect();
     let login = ["HELLO 3 AUTH ann token", "CLIENT SETINFO LIB-NAME redis-py"];
     let writes = ["SET key value EX 10", "MULTI", "INCR counter", "EXEC", "GET "];
     [&login[..], &writes]

@@ -18,8 +18,8 @@ use tokio::time::sleep;
 use crate::backend::RedisKv;
 use crate::metrics::resident_memory;
 use crate::program;
-use crate::resp::Server;
-use crate::resp::call::Call;
+use crate::resp::RespServer;
+use crate::resp::call::LocalCall;
 use crate::scripts::REDIS_VERSION;
 use crate::types::deadline::Deadline;
 use crate::types::error::Error;
@@ -33,9 +33,9 @@ use crate::users::{Right, User};
 
 /// How long `INFO` and `ROLE` wait for the leaders.
 const STATISTICS_TIMEOUT: Duration = Duration::from_millis(300);
-/// How long `WAIT` relies on the size of the groups.
+/// How long `WAIT` caches the size of the groups.
 const COPIES_KNOWN: Duration = Duration::from_secs(10);
-/// How often `WAIT` asks the leaders again.
+/// How often `WAIT` polls the leaders.
 const WAIT_INTERVAL: Duration = Duration::from_millis(2);
 /// How long after its start a server may say that it is loading. After that, a group without a
 /// leader must not keep clients away from the others.
@@ -47,14 +47,14 @@ const LONG_SECTIONS: [&str; 1] = ["Commandstats"];
 const SAMPLES_MAX: usize = 8;
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(250);
 
-type Fields = Vec<(String, String)>;
+type InfoFields = Vec<(String, String)>;
 
-/// What `INFO` and `WAIT` remember.
+/// State that `INFO` and `WAIT` keep between calls.
 #[derive(Default)]
 pub(super) struct Samples {
     /// The last statistics of all groups, and their time.
     groups: Mutex<Option<(Instant, Arc<[GroupStatistics]>)>>,
-    /// The number of commands at some times, the oldest first.
+    /// Samples of the command counter, oldest first.
     commands: Mutex<VecDeque<(Instant, u64)>>,
 }
 
@@ -64,7 +64,7 @@ macro_rules! fields {
     };
 }
 
-impl<K: RedisKv> Server<K> {
+impl<K: RedisKv> RespServer<K> {
     /// Samples the number of commands. Never returns.
     pub(super) async fn sample(&self) {
         loop {
@@ -78,7 +78,7 @@ impl<K: RedisKv> Server<K> {
     }
 
     /// `INFO [section...]`
-    pub(super) async fn info(&self, call: &Call<'_>, user: Option<&User>) -> String {
+    pub(super) async fn info(&self, call: &LocalCall<'_>, user: Option<&User>) -> String {
         let needs_leaders = CLUSTER_SECTIONS.iter().any(|name| is_wanted(call, name));
         let groups = if needs_leaders { self.statistics_if_quick().await } else { None };
         self.show_info(call, user, groups.as_deref())
@@ -87,13 +87,13 @@ impl<K: RedisKv> Server<K> {
     /// `INFO` with these statistics.
     pub(super) fn show_info(
         &self,
-        call: &Call<'_>,
+        call: &LocalCall<'_>,
         user: Option<&User>,
         groups: Option<&[GroupStatistics]>,
     ) -> String {
         let may_list =
             user.is_none_or(|user| user.check_span(Right::Read, &Span::default()).is_ok());
-        let sections: [(&str, &dyn Fn() -> Option<Fields>); 10] = [
+        let sections: [(&str, &dyn Fn() -> Option<InfoFields>); 10] = [
             ("Server", &|| Some(self.server_fields())),
             ("Clients", &|| Some(self.client_fields())),
             ("Memory", &|| Some(self.memory_fields())),
@@ -206,7 +206,7 @@ impl<K: RedisKv> Server<K> {
         is_new && !self.is_isolated() && self.kv.ready().reason.is_some()
     }
 
-    fn server_fields(&self) -> Fields {
+    fn server_fields(&self) -> InfoFields {
         let uptime = self.started.elapsed().as_secs();
         fields![
             "redis_version": REDIS_VERSION,
@@ -222,7 +222,7 @@ impl<K: RedisKv> Server<K> {
         ]
     }
 
-    fn client_fields(&self) -> Fields {
+    fn client_fields(&self) -> InfoFields {
         let clients = self.clients.lock();
         fields![
             "connected_clients": clients.len(),
@@ -232,7 +232,7 @@ impl<K: RedisKv> Server<K> {
         ]
     }
 
-    fn memory_fields(&self) -> Fields {
+    fn memory_fields(&self) -> InfoFields {
         let MemoryReport { max, policy, .. } = self.kv.memory();
         let mut fields = Vec::new();
         for (name, bytes) in [
@@ -247,7 +247,7 @@ impl<K: RedisKv> Server<K> {
         fields
     }
 
-    fn stats_fields(&self, groups: Option<&[GroupStatistics]>) -> Fields {
+    fn stats_fields(&self, groups: Option<&[GroupStatistics]>) -> InfoFields {
         let [commands, errors] = self.activity.totals();
         let rate = self.samples.commands.lock().front().and_then(|(at, before)| {
             (u128::from(commands.saturating_sub(*before)) * 1000)
@@ -277,7 +277,7 @@ impl<K: RedisKv> Server<K> {
     }
 }
 
-fn is_wanted(call: &Call<'_>, section: &str) -> bool {
+fn is_wanted(call: &LocalCall<'_>, section: &str) -> bool {
     let is_given = |name| (1..call.args.len()).any(|at| call.is(at, name));
     let wants_default = call.args.len() == 1 || is_given("default");
     [section, "all", "everything"].into_iter().any(is_given)
@@ -294,7 +294,7 @@ fn weakest(groups: &[GroupStatistics]) -> Option<&GroupStatistics> {
 }
 
 /// Offsets count the entries of the log.
-fn replication_fields(groups: Option<&[GroupStatistics]>) -> Fields {
+fn replication_fields(groups: Option<&[GroupStatistics]>) -> InfoFields {
     let mut fields = fields!["role": "master"];
     if let Some(GroupStatistics { followers, applied, .. }) = groups.and_then(weakest) {
         fields.extend(fields!["connected_slaves": followers.len()]);
@@ -312,7 +312,7 @@ fn replication_fields(groups: Option<&[GroupStatistics]>) -> Fields {
 }
 
 /// Parsers expect `avg_ttl`. As in Redis, 0 means that it isn't known.
-fn keyspace_fields(groups: &[GroupStatistics]) -> Fields {
+fn keyspace_fields(groups: &[GroupStatistics]) -> InfoFields {
     let fields = (0..usize::from(DATABASES)).filter_map(|database| {
         let counts = || groups.iter().map(|group| group.databases[database]);
         let (keys, expiring) =

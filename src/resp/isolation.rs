@@ -1,4 +1,4 @@
-//! Notices that this node reaches no quorum, so that its Redis clients can be sent to other nodes.
+//! Detects that this node can't reach a quorum, so that its Redis clients fail over to other nodes.
 //!
 //! A node is *isolated* once it has known no leader of any group for [`ISOLATED_AFTER`]. A replica
 //! names a leader only while that has a quorum. If just some groups are down, the node keeps its
@@ -11,7 +11,7 @@ use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 use crate::backend::Kv;
-use crate::resp::connection::parser::Words;
+use crate::resp::connection::parser::Argv;
 use crate::types::error::Error;
 use keyspace::redis::error::CommandError;
 
@@ -24,10 +24,10 @@ const INSPECTION: &[&str] =
     &["acl", "auth", "client", "command", "config", "hello", "info", "quit", "select", "slowlog"];
 
 #[derive(Debug, Default)]
-pub(super) struct Isolation(Mutex<State>);
+pub(super) struct Isolation(Mutex<IsolationState>);
 
 #[derive(Debug, Default)]
-struct State {
+struct IsolationState {
     is_isolated: bool,
     next: CancellationToken,
 }
@@ -66,16 +66,16 @@ impl Isolation {
 }
 
 /// Whether an isolated node executes these commands.
-pub(super) fn only_inspect(commands: &[Words]) -> bool {
+pub(super) fn only_inspect(commands: &[Argv]) -> bool {
     commands.iter().all(|command| INSPECTION.iter().any(|name| is(command, name)))
 }
 
 /// Whether these commands are a health check, which should learn why it fails.
-pub(super) fn is_health_check(commands: &[Words]) -> bool {
+pub(super) fn is_health_check(commands: &[Argv]) -> bool {
     matches!(commands, [command] if is(command, "ping"))
 }
 
-fn is(command: &Words, name: &str) -> bool {
+fn is(command: &Argv, name: &str) -> bool {
     command.first().is_some_and(|first| first.eq_ignore_ascii_case(name.as_bytes()))
 }
 

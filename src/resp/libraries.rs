@@ -1,8 +1,8 @@
-//! The libraries of functions of a cluster. One key has all of them, so each change is atomic, and
+//! The cluster's function libraries. They are stored in one key, so each change is atomic and
 //! backups include them.
 //!
-//! A node uses its copy for [`LEASE`] after it has begun to read the key. A change that replaces or
-//! removes a library replies only after that time, so no later call finds the old code.
+//! A node caches them under a [`LEASE`] that starts when it begins to read the key. A change that
+//! replaces or removes a library replies only after that time, so no later call finds the old code.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use tokio::time::{sleep, timeout_at};
 
 use crate::backend::Kv;
 use crate::protocol::kv::{KvReply, KvRequest};
-use crate::scripts::{Function, Library};
+use crate::scripts::{Library, LibraryFunction};
 use crate::store::blocking::blocking;
 use crate::types::deadline::Deadline;
 use crate::types::error::{Decline, Error};
@@ -35,7 +35,7 @@ const CODE_BYTES_MAX: usize = 4 * 1024 * 1024;
 #[derive(Clone, Default)]
 pub(super) struct Catalog(pub(super) BTreeMap<String, Arc<Library>>);
 
-/// The copy of a node.
+/// A node's cached copy of the libraries.
 #[derive(Default)]
 pub(super) struct Libraries(Mutex<Cached>);
 
@@ -50,7 +50,7 @@ struct Cached {
 
 impl Catalog {
     /// The function with a name in any case, and its library.
-    pub(super) fn find(&self, name: &[u8]) -> Option<(&Library, &Function)> {
+    pub(super) fn find(&self, name: &[u8]) -> Option<(&Library, &LibraryFunction)> {
         let name = str::from_utf8(name).ok()?.to_ascii_lowercase();
         self.0.values().find_map(|library| Some((&**library, library.functions.get(&name)?)))
     }
@@ -106,7 +106,7 @@ impl Libraries {
         Ok(self.read(kv, since, deadline).await?.catalog)
     }
 
-    /// Changes the libraries. `change` is called again if another client was faster.
+    /// Updates the libraries with compare-and-set. `change` is called again after a conflict.
     pub(super) async fn update(
         &self,
         kv: &impl Kv,
@@ -137,7 +137,7 @@ impl Libraries {
             let stays =
                 |old: &Arc<Library>| new.0.get(&old.name).is_some_and(|new| new.code == old.code);
             if !old.0.values().all(stays) {
-                // The margin is for clocks that run at different rates.
+                // The margin allows for clock drift.
                 sleep(LEASE + LEASE / 10).await;
             }
             return Ok(());

@@ -45,16 +45,16 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_util::sync::CancellationToken;
 
 use crate::backend::{Options, RedisKv};
-use crate::resp::activity::Activity;
-use crate::resp::connection::{Batch, Connection};
-use crate::resp::discovery::Discovery;
+use crate::resp::activity::ClientActivity;
+use crate::resp::connection::{CommandBatch, RespSocket};
+use crate::resp::discovery::ClientDiscovery;
 use crate::resp::info::Samples;
 use crate::resp::isolation::Isolation;
 use crate::resp::libraries::Libraries;
 use crate::resp::pubsub::Broker;
-use crate::resp::session::{Clients, Session};
+use crate::resp::session::{ClientTable, RespSession};
 use crate::resp::wait_queue::WaitQueue;
-use crate::scripts::{self, Cache};
+use crate::scripts::{self, ScriptCache};
 use crate::types::host;
 use crate::types::key::Key;
 use keyspace::redis::error::CommandError;
@@ -67,29 +67,29 @@ pub(crate) use self::discovery::DiscoveryOptions;
 /// client may resend what was executed.
 const PIPELINE_DRAIN_MAX: Duration = Duration::from_secs(3);
 
-/// What the connections of a server share.
-pub(crate) struct Server<K> {
+/// State shared by all Redis connections of a server.
+pub(crate) struct RespServer<K> {
     kv: Arc<K>,
     options: Options,
     started: Instant,
     /// Blocked clients, by key and by what they compete for there.
     waiting: WaitQueue<(Key, Bytes)>,
     /// The scripts that clients can call by their hashes.
-    scripts: Mutex<Cache>,
+    scripts: Mutex<ScriptCache>,
     libraries: Libraries,
-    clients: Clients,
+    clients: ClientTable,
     /// The number of clients so far.
     last_client: AtomicU64,
-    activity: Activity,
+    activity: ClientActivity,
     broker: Arc<Broker>,
     isolation: Isolation,
-    discovery: Discovery,
+    discovery: ClientDiscovery,
     samples: Samples,
     /// Differs after each start.
     run_id: String,
 }
 
-impl<K: RedisKv> Server<K> {
+impl<K: RedisKv> RespServer<K> {
     pub(crate) fn new(kv: Arc<K>, options: Options, discovery: DiscoveryOptions) -> Arc<Self> {
         let server = Arc::new(Self {
             kv,
@@ -97,13 +97,13 @@ impl<K: RedisKv> Server<K> {
             started: host::now(),
             waiting: WaitQueue::default(),
             scripts: Mutex::default(),
-            clients: Clients::default(),
+            clients: ClientTable::default(),
             last_client: AtomicU64::new(0),
             libraries: Libraries::default(),
-            activity: Activity::default(),
+            activity: ClientActivity::default(),
             broker: Arc::default(),
             isolation: Isolation::default(),
-            discovery: Discovery::new(discovery),
+            discovery: ClientDiscovery::new(discovery),
             samples: Samples::default(),
             run_id: scripts::sha1(&host::random().to_le_bytes()),
         });
@@ -126,9 +126,9 @@ impl<K: RedisKv> Server<K> {
     /// the connection is closed once it has no pipeline in flight.
     ///
     /// The addresses are that of the client, and the one at which it has reached this process.
-    /// After the first command, `admit` says whether there is a place for the client. `refuse`
-    /// waits until the port refuses connections. `may_be_silent` tells whether the client may be
-    /// silent for ever.
+    /// After the first command, `admit` says whether a connection slot is free. `refuse` waits
+    /// until the port refuses connections. `may_be_silent` exempts the client from the idle
+    /// timeout.
     pub(crate) async fn serve(
         self: Arc<Self>,
         socket: impl AsyncRead + AsyncWrite + Unpin,
@@ -138,8 +138,8 @@ impl<K: RedisKv> Server<K> {
         may_be_silent: Arc<AtomicBool>,
     ) -> io::Result<()> {
         let (isolated, draining) = (self.isolation.next(), stopping.child_token());
-        let mut session = Session::new(Arc::clone(&self), addresses, &draining, may_be_silent);
-        let mut connection = Connection::new(socket, session.limits());
+        let mut session = RespSession::new(Arc::clone(&self), addresses, &draining, may_be_silent);
+        let mut connection = RespSocket::new(socket, session.limits());
         let ending = {
             let answering = self.answer(&mut session, &mut connection, admit, &draining);
             let mut answering = std::pin::pin!(answering);
@@ -153,9 +153,9 @@ impl<K: RedisKv> Server<K> {
             }
         };
         let last_reply = match ending {
-            Ending::Drop => return Ok(()),
-            Ending::Close(last_reply) => last_reply,
-            Ending::SendAway(last_reply) => {
+            Disconnect::Drop => return Ok(()),
+            Disconnect::Close(last_reply) => last_reply,
+            Disconnect::SendAway(last_reply) => {
                 refuse.await;
                 last_reply
             }
@@ -169,11 +169,11 @@ impl<K: RedisKv> Server<K> {
     /// Answers commands until the connection must end.
     async fn answer<S: AsyncRead + AsyncWrite + Unpin>(
         &self,
-        session: &mut Session<K>,
-        connection: &mut Connection<S>,
+        session: &mut RespSession<K>,
+        connection: &mut RespSocket<S>,
         admit: impl Future<Output = bool>,
         draining: &CancellationToken,
-    ) -> io::Result<Ending> {
+    ) -> io::Result<Disconnect> {
         let (mut admit, closing, mut close_by) = (Some(admit), session.closing(), None);
         let mut may_have_written = false;
         while !session.has_quit {
@@ -183,7 +183,7 @@ impl<K: RedisKv> Server<K> {
                 }
             } else if closing.is_cancelled() {
                 // `CLIENT KILL`
-                return Ok(Ending::Drop);
+                return Ok(Disconnect::Drop);
             }
             let Some(batch) = connection.next_batch(session.limits(), session.user()) else {
                 if draining.is_cancelled() || connection.is_shedding() {
@@ -196,7 +196,7 @@ impl<K: RedisKv> Server<K> {
                 tokio::select! {
                     biased;
                     is_open = connection.read(user.as_deref()) => if !is_open? {
-                        return Ok(Ending::Drop);
+                        return Ok(Disconnect::Drop);
                     },
                     messages = session.messages() => {
                         connection.replies = messages?;
@@ -210,44 +210,45 @@ impl<K: RedisKv> Server<K> {
                 && !admit.await
             {
                 let full = CommandError::error("max number of clients reached");
-                return Ok(Ending::Close(Some(full.into())));
+                return Ok(Disconnect::Close(Some(full.into())));
             }
             match batch {
-                Batch::Commands(commands)
+                CommandBatch::Commands(commands)
                     if !self.is_isolated() || isolation::only_inspect(&commands) =>
                 {
                     may_have_written = may_have_written || !isolation::only_inspect(&commands);
                     session.answer(commands, connection).await?;
                 }
                 // Earlier commands of the pipeline may have taken effect.
-                Batch::Commands(commands) if may_have_written || draining.is_cancelled() => {
+                CommandBatch::Commands(commands) if may_have_written || draining.is_cancelled() => {
                     draining.cancel();
                     session.refuse((isolation::error(), commands.len()), connection).await?;
                 }
                 // This connection has changed nothing. Clients resend commands without a reply.
-                Batch::Commands(commands) => {
+                CommandBatch::Commands(commands) => {
                     let loading = errors::as_loading(&isolation::error().into());
                     let reply = loading.filter(|_| isolation::is_health_check(&commands));
                     // An unauthenticated client must not close the port for others.
-                    let ending = if session.is_known() { Ending::SendAway } else { Ending::Close };
+                    let ending =
+                        if session.is_known() { Disconnect::SendAway } else { Disconnect::Close };
                     return Ok(ending(reply));
                 }
-                Batch::Refused(error, commands) => {
+                CommandBatch::Refused(error, commands) => {
                     session.refuse((error, commands), connection).await?;
                 }
-                Batch::Fatal(error) => return Ok(Ending::Close(Some(error.into()))),
+                CommandBatch::Fatal(error) => return Ok(Disconnect::Close(Some(error.into()))),
             }
         }
-        Ok(Ending::Close(None))
+        Ok(Disconnect::Close(None))
     }
 }
 
 /// How a connection ends, and with which last reply.
-enum Ending {
+enum Disconnect {
     /// At once.
     Drop,
-    /// So that the client can read all replies.
+    /// Gracefully, so that the client can read all replies.
     Close(Option<Reply>),
-    /// The same, but only when the port refuses its next connection.
+    /// Like `Close`, but only once the port refuses the client's next connection.
     SendAway(Option<Reply>),
 }

@@ -1,5 +1,5 @@
-//! What clients can learn about commands: `COMMAND`, and the `HELP` of those with subcommands.
-//! `reference.txt` has the syntax and the summary of each.
+//! Command introspection: `COMMAND`, and the `HELP` of those with subcommands. `reference.txt` has
+//! the syntax and the summary of each.
 
 use std::collections::BTreeSet;
 use std::iter::Peekable;
@@ -12,10 +12,10 @@ use keyspace::redis::error::CommandError;
 use keyspace::redis::glob::{Pattern, Steps};
 use keyspace::redis::reply::Reply;
 
-use crate::resp::call::{Call, map};
+use crate::resp::call::{LocalCall, map};
 
 /// One line of `reference.txt`.
-struct Entry {
+struct CommandDoc {
     group: &'static str,
     /// Such as `get` or `client|list`.
     name: &'static str,
@@ -23,7 +23,7 @@ struct Entry {
     summary: &'static str,
 }
 
-static ENTRIES: LazyLock<Vec<Entry>> = LazyLock::new(|| {
+static ENTRIES: LazyLock<Vec<CommandDoc>> = LazyLock::new(|| {
     let (mut entries, mut group) = (Vec::new(), "");
     for line in include_str!("reference.txt").lines().filter(|line| !line.starts_with('#')) {
         let Some((call, summary)) = line.split_once(" -- ") else {
@@ -31,25 +31,26 @@ static ENTRIES: LazyLock<Vec<Entry>> = LazyLock::new(|| {
             continue;
         };
         let (names, syntax) = call.split_once(' ').unwrap_or((call, ""));
-        entries.extend(names.split(',').map(|name| Entry { group, name, syntax, summary }));
+        entries.extend(names.split(',').map(|name| CommandDoc { group, name, syntax, summary }));
     }
     entries
 });
 
-fn entry(name: &str) -> Option<&'static Entry> {
+fn entry(name: &str) -> Option<&'static CommandDoc> {
     ENTRIES.iter().find(|entry| entry.name == name)
 }
 
-fn subcommands(name: &str) -> impl Iterator<Item = &'static Entry> {
+fn subcommands(name: &str) -> impl Iterator<Item = &'static CommandDoc> {
     ENTRIES.iter().filter(move |it| it.name.split_once('|').is_some_and(|(first, _)| first == name))
 }
 
 /// The reply to `HELP`, if the command has subcommands.
 pub(super) fn help(command: &Command) -> Option<Reply> {
-    let lines = subcommands(command.name).flat_map(|Entry { name, syntax, summary, .. }| {
-        let name = name.split('|').next_back().unwrap_or(name).to_uppercase();
-        [format!("{name} {syntax}").trim_end().to_owned(), format!("    {summary}.")]
-    });
+    let lines =
+        subcommands(command.name).flat_map(|CommandDoc { name, syntax, summary, .. }| {
+            let name = name.split('|').next_back().unwrap_or(name).to_uppercase();
+            [format!("{name} {syntax}").trim_end().to_owned(), format!("    {summary}.")]
+        });
     let head = format!(
         "{} <subcommand> [<arg> [value] [opt] ...]. Subcommands are:",
         command.name.to_uppercase()
@@ -88,7 +89,7 @@ fn categories_of(command: &Command) -> impl Iterator<Item = &'static str> + use<
 }
 
 /// `COMMAND`
-pub(super) fn command(call: &Call<'_>) -> Result<Reply, CommandError> {
+pub(super) fn command(call: &LocalCall<'_>) -> Result<Reply, CommandError> {
     let Some(subcommand) = call.args.get(1) else {
         return Ok(Reply::Array(commands::all().map(describe).collect()));
     };
@@ -127,7 +128,7 @@ pub(super) fn command(call: &Call<'_>) -> Result<Reply, CommandError> {
 }
 
 /// `COMMAND LIST [FILTERBY PATTERN pattern | ACLCAT category | MODULE name]`
-fn list(call: &Call<'_>) -> Result<Reply, CommandError> {
+fn list(call: &LocalCall<'_>) -> Result<Reply, CommandError> {
     let (all, mut steps) = (commands::all().map(|command| command.name), Steps::default());
     let names: Vec<_> = match &call.args[2..] {
         [] => all.collect(),
@@ -184,8 +185,8 @@ fn describe(command: &'static Command) -> Reply {
     ])
 }
 
-/// A command as `COMMAND DOCS` shows it. `redis-cli` makes its help and its hints of this.
-fn docs(entry: &Entry) -> Reply {
+/// A command as `COMMAND DOCS` shows it. `redis-cli` builds its help and hints from this.
+fn docs(entry: &CommandDoc) -> Reply {
     let spaced = entry.syntax.replace("...", " ... ");
     let spaced: String = spaced
         .chars()
@@ -214,14 +215,14 @@ struct Argument<'a> {
 }
 
 /// Parses arguments up to the end of a bracket or an alternative.
-fn sequence<'a>(words: &mut Peekable<impl Iterator<Item = &'a str>>) -> Vec<Argument<'a>> {
+fn sequence<'a>(tokens: &mut Peekable<impl Iterator<Item = &'a str>>) -> Vec<Argument<'a>> {
     let mut arguments = Vec::new();
-    while let Some(word) = words.next_if(|word| !["]", ">", "|"].contains(word)) {
+    while let Some(word) = tokens.next_if(|word| !["]", ">", "|"].contains(word)) {
         let mut argument = match word {
             "[" | "<" => {
-                let mut alternatives = vec![Argument::of(sequence(words), "block")];
-                while words.next() == Some("|") {
-                    alternatives.push(Argument::of(sequence(words), "block"));
+                let mut alternatives = vec![Argument::of(sequence(tokens), "block")];
+                while tokens.next() == Some("|") {
+                    alternatives.push(Argument::of(sequence(tokens), "block"));
                 }
                 Argument::of(alternatives, "oneof")
             }
@@ -238,14 +239,14 @@ fn sequence<'a>(words: &mut Peekable<impl Iterator<Item = &'a str>>) -> Vec<Argu
             },
         };
         argument.flags.extend((word == "[").then_some("optional"));
-        argument.flags.extend(words.next_if_eq(&"...").map(|_| "multiple"));
+        argument.flags.extend(tokens.next_if_eq(&"...").map(|_| "multiple"));
         arguments.push(argument);
     }
     arguments
 }
 
 impl Argument<'_> {
-    /// The only one of these, or else a new one of this kind that has them.
+    /// The only child, or else a new argument of this kind that contains the children.
     fn of(mut children: Vec<Self>, kind: &'static str) -> Self {
         if children.len() == 1 {
             return children.remove(0);
@@ -283,7 +284,7 @@ mod tests {
             ENTRIES.iter().map(|it| it.name).filter(|it| !it.contains('|')).collect();
         let all: BTreeSet<_> = commands::all().map(|command| command.name).collect();
         assert_eq!(listed.symmetric_difference(&all).collect::<Vec<_>>(), Vec::<&&str>::new());
-        for Entry { name, syntax, .. } in &*ENTRIES {
+        for CommandDoc { name, syntax, .. } in &*ENTRIES {
             assert_eq!(
                 syntax.matches(['[', '<']).count(),
                 syntax.matches([']', '>']).count(),

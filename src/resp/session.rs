@@ -1,4 +1,4 @@
-//! One client: who it is, what it has chosen, and the commands that concern its connection.
+//! A client's session: its identity, its settings, and the connection commands.
 
 mod acl;
 mod caching;
@@ -31,11 +31,11 @@ use tokio_util::sync::CancellationToken;
 
 use crate::backend::RedisKv;
 use crate::limits::REQUEST_TIMEOUT_DEFAULT;
-use crate::protocol::redis::Client;
-use crate::resp::call::Call;
-use crate::resp::connection::parser::Limits;
+use crate::protocol::redis::RedisClient;
+use crate::resp::call::LocalCall;
+use crate::resp::connection::parser::ParserLimits;
 use crate::resp::pubsub::Subscriber;
-use crate::resp::{Server, reference, unsupported};
+use crate::resp::{RespServer, reference, unsupported};
 use crate::types::deadline::Deadline;
 use crate::types::host;
 use crate::types::kv::scan::Span;
@@ -43,37 +43,37 @@ use crate::users::{Right, User};
 
 use self::caching::Caching;
 use self::clients::ClientInfo;
-pub(super) use self::clients::Clients;
-use self::transaction::{Queue, Watched};
+pub(super) use self::clients::ClientTable;
+use self::transaction::{MultiQueue, WatchedKeys};
 
-/// The most memory of a command, in bytes: half of what all clients may hold.
+/// The most memory of a command, in bytes: half of the budget for all clients.
 const COMMAND_BYTES_MAX: usize = 256 * 1024 * 1024;
 /// An argument may have this many bytes, however small `--max-value-size` is.
 const ARGUMENT_BYTES_MIN: usize = 16 * 1024;
 
 /// The state of one connection.
 #[expect(clippy::struct_excessive_bools, reason = "independent properties")]
-pub(super) struct Session<K> {
-    server: Arc<Server<K>>,
+pub(super) struct RespSession<K> {
+    server: Arc<RespServer<K>>,
     pub(super) protocol: Protocol,
     user: Option<Arc<User>>,
     database: u8,
-    /// What `CLIENT LIST` shows; see [`Session::about`].
+    /// What `CLIENT LIST` shows; see [`RespSession::about`].
     about: ClientInfo,
     subscriber: Arc<Subscriber>,
     /// The commands since `MULTI`.
-    queue: Option<Queue>,
-    watched: Watched,
+    queue: Option<MultiQueue>,
+    watched: WatchedKeys,
     /// Set while the client has enabled tracking.
     caching: Option<Caching>,
     /// After `MONITOR`: the commands of all clients.
     monitor: Option<broadcast::Receiver<Arc<str>>>,
-    /// See [`Client::is_importing`].
+    /// See [`RedisClient::is_importing`].
     is_importing: bool,
-    /// When the current command must have ended. Once one has not ended in time, those that arrived
-    /// with it are refused, because the client may have given up.
+    /// The deadline of the current command. After a timeout, the rest of its batch is rejected,
+    /// because the client may have timed out too.
     deadline: Deadline,
-    /// When the connection last let other tasks run.
+    /// When the connection last yielded to other tasks.
     yielded: Instant,
     /// How many of the next replies the client doesn't want; see `CLIENT REPLY`.
     unanswered: u64,
@@ -81,16 +81,16 @@ pub(super) struct Session<K> {
     pub(super) has_quit: bool,
 }
 
-impl<K> Drop for Session<K> {
+impl<K> Drop for RespSession<K> {
     fn drop(&mut self) {
         self.stop_tracking();
         self.server.clients.lock().remove(&self.about.id);
     }
 }
 
-impl<K: RedisKv> Session<K> {
+impl<K: RedisKv> RespSession<K> {
     pub(super) fn new(
-        server: Arc<Server<K>>,
+        server: Arc<RespServer<K>>,
         addresses: [SocketAddr; 2],
         stopping: &CancellationToken,
         may_be_silent: Arc<AtomicBool>,
@@ -99,7 +99,7 @@ impl<K: RedisKv> Session<K> {
         Self::with(server, ClientInfo::new(id, addresses, stopping.child_token(), may_be_silent))
     }
 
-    fn with(server: Arc<Server<K>>, about: ClientInfo) -> Self {
+    fn with(server: Arc<RespServer<K>>, about: ClientInfo) -> Self {
         Self {
             subscriber: Arc::new(Subscriber::new(&server.broker)),
             server,
@@ -108,7 +108,7 @@ impl<K: RedisKv> Session<K> {
             database: 0,
             about,
             queue: None,
-            watched: Watched::default(),
+            watched: WatchedKeys::default(),
             caching: None,
             monitor: None,
             is_importing: false,
@@ -119,14 +119,14 @@ impl<K: RedisKv> Session<K> {
         }
     }
 
-    /// Whether the client may send commands: it has logged in, or nobody has to.
+    /// Whether the client may send commands: it is authenticated, or authentication is off.
     pub(super) fn is_known(&self) -> bool {
         self.user.is_some() || self.server.options.users.is_none()
     }
 
     /// The largest command that the client may send now.
-    pub(super) fn limits(&self) -> Limits {
-        Limits {
+    pub(super) fn limits(&self) -> ParserLimits {
+        ParserLimits {
             argument_bytes: self.server.options.max_value_bytes.max(ARGUMENT_BYTES_MIN),
             bytes: COMMAND_BYTES_MAX,
             is_authenticated: self.is_known(),
@@ -134,30 +134,30 @@ impl<K: RedisKv> Session<K> {
     }
 
     /// The client as leaders see it: without the hashes of its tokens.
-    fn sender(&self) -> Arc<Client> {
+    fn sender(&self) -> Arc<RedisClient> {
         let user = self.user().map(|user| User { token_hashes: Vec::new(), ..user.clone() });
         let value_bytes_max = self.server.options.max_value_bytes;
-        Arc::new(Client { user, value_bytes_max, is_importing: self.is_importing })
+        Arc::new(RedisClient { user, value_bytes_max, is_importing: self.is_importing })
     }
 
-    /// Fails if the client may not change what all clients of the process share.
+    /// Fails if the client may not change process-wide state.
     fn check_admin(&self) -> Result<(), CommandError> {
         Ok(self.user().map_or(Ok(()), |user| user.check_span(Right::Admin, &Span::default()))?)
     }
 
-    /// Where the client is.
+    /// The client's IP address.
     fn from(&self) -> IpAddr {
         self.about.address.ip().to_canonical()
     }
 
-    /// What is known about the client now.
+    /// A current copy of the client's metadata.
     fn about(&self) -> ClientInfo {
         let (user, database, protocol) = (self.user.clone(), self.database, self.protocol);
         let (is_subscribed, is_tracking) = (self.is_subscribed(), self.caching.is_some());
         ClientInfo { user, database, protocol, is_subscribed, is_tracking, ..self.about.clone() }
     }
 
-    /// Lets other clients see what is known about this one.
+    /// Publishes the client's metadata for `CLIENT LIST`.
     fn show(&self) {
         let may_be_silent =
             self.is_subscribed() || self.about.unblock.is_some() || self.monitor.is_some();
@@ -184,25 +184,25 @@ impl<K: RedisKv> Session<K> {
         }
     }
 
-    /// The command that a client calls, if it exists and the client may call it.
-    fn find(&self, words: &[Bytes]) -> Result<&'static Command, CommandError> {
-        let name = words.first().map_or(&[][..], |name| name);
+    /// Looks up a command, and checks that the client may call it.
+    fn find(&self, args: &[Bytes]) -> Result<&'static Command, CommandError> {
+        let name = args.first().map_or(&[][..], |name| name);
         let command = commands::find(name).ok_or_else(|| {
-            if let Some(explained) = unsupported::explain(words) {
+            if let Some(explained) = unsupported::explain(args) {
                 return explained;
             }
             let shown = |word: &Bytes| {
                 let word = &word[..word.len().min(128)];
                 format!("'{}'", word.escape_ascii())
             };
-            let rest: Vec<String> = words.iter().skip(1).take(8).map(shown).collect();
-            let name = words.first().map(shown).unwrap_or_default();
+            let rest: Vec<String> = args.iter().skip(1).take(8).map(shown).collect();
+            let name = args.first().map(shown).unwrap_or_default();
             CommandError::error(format!(
                 "unknown command {name}, with args beginning with: {}",
                 rest.join(" ")
             ))
         })?;
-        command.check_arity(words)?;
+        command.check_arity(args)?;
         if !self.is_known() && !matches!(command.name, "auth" | "hello" | "quit" | "reset") {
             return Err(CommandError::Refused("NOAUTH Authentication required.".into()));
         }
@@ -219,8 +219,8 @@ impl<K: RedisKv> Session<K> {
     }
 
     /// Executes a command about the connection, its node, or all keys.
-    async fn manage(&mut self, command: &Command, words: &[Bytes]) -> Result<Reply, CommandError> {
-        let (call, server) = (Call { args: words }, &self.server);
+    async fn manage(&mut self, command: &Command, args: &[Bytes]) -> Result<Reply, CommandError> {
+        let (call, server) = (LocalCall { args }, &self.server);
         match command.name {
             "asking" | "readonly" | "readwrite" => Ok(Reply::OK),
             "acl" => self.acl(&call),
@@ -231,7 +231,7 @@ impl<K: RedisKv> Session<K> {
             "command" => reference::command(&call),
             "config" => self.config(&call).await,
             "dbsize" => self.count().await,
-            "flushall" | "flushdb" => self.flush_keys(words).await,
+            "flushall" | "flushdb" => self.flush_keys(args).await,
             "function" => self.function(&call).await,
             "hello" => self.hello(&call),
             "info" => Ok(Reply::bulk(server.info(&call, self.user()).await)),
@@ -243,7 +243,7 @@ impl<K: RedisKv> Session<K> {
                 self.monitor.get_or_insert_with(|| server.activity.monitor());
                 Ok(Reply::OK)
             }
-            "ping" => self.ping(words),
+            "ping" => self.ping(args),
             "pubsub" => self.server.show_subscriptions(&call, self.user()).await,
             "quit" => {
                 self.has_quit = true;
@@ -256,7 +256,7 @@ impl<K: RedisKv> Session<K> {
                 Ok(Reply::Status("RESET".into()))
             }
             "role" => Ok(server.role().await),
-            "scan" => self.scan(words).await,
+            "scan" => self.scan(args).await,
             "script" => self.script(&call).await,
             "select" => {
                 self.database = names::database(call.arg(1)?)?;
@@ -265,17 +265,17 @@ impl<K: RedisKv> Session<K> {
             "sentinel" => server.discovery.sentinel(&*server.kv, self.about.local, &call),
             "slowlog" => self.slowlog(&call),
             "unwatch" => {
-                self.watched = Watched::default();
+                self.watched = WatchedKeys::default();
                 Ok(Reply::OK)
             }
             "wait" | "waitaof" => self.wait(&call).await,
-            "watch" => self.watch(words).await,
-            name => self.listen(name, words).await,
+            "watch" => self.watch(args).await,
+            name => self.listen(name, args).await,
         }
     }
 
-    fn ping(&self, words: &[Bytes]) -> Result<Reply, CommandError> {
-        let text = match words {
+    fn ping(&self, args: &[Bytes]) -> Result<Reply, CommandError> {
+        let text = match args {
             [_] => None,
             [_, text] => Some(Reply::Bulk(text.clone())),
             _ => return Err(CommandError::arity("ping")),

@@ -1,8 +1,8 @@
-//! The clients of this node that wait for elements, in the order in which they came.
+//! FIFO queues of this node's blocked clients, one for each key.
 //!
-//! Only the first one of a key looks whether the key has elements. For a stream, that is the first
-//! one of each consumer group. When it leaves, with an element or without, the next one looks. So a
-//! push to a queue wakes one of a hundred workers.
+//! Only the head of a queue checks its key for elements; a stream has a queue for each consumer
+//! group. When the head leaves, with or without an element, the next client checks. This avoids a
+//! thundering herd: a push wakes one worker, not all of them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -24,7 +24,7 @@ impl<T> Default for WaitQueue<T> {
 }
 
 /// Guard for a waiting client. Dropping it dequeues the client.
-pub(super) struct Waiter<'a, T: Ord> {
+pub(super) struct WaitGuard<'a, T: Ord> {
     queue: &'a WaitQueue<T>,
     number: u64,
     keys: BTreeSet<T>,
@@ -34,9 +34,9 @@ pub(super) struct Waiter<'a, T: Ord> {
 
 impl<T: Ord + Clone> WaitQueue<T> {
     /// Adds a client that waits for one of these keys.
-    pub(super) fn join(&self, keys: BTreeSet<T>) -> Waiter<'_, T> {
+    pub(super) fn join(&self, keys: BTreeSet<T>) -> WaitGuard<'_, T> {
         let number = self.last.fetch_add(1, Relaxed);
-        let waiter = Waiter { queue: self, number, keys, moved: Arc::default() };
+        let waiter = WaitGuard { queue: self, number, keys, moved: Arc::default() };
         let mut clients = self.clients.lock();
         for key in &waiter.keys {
             clients.entry(key.clone()).or_default().insert(number, Arc::clone(&waiter.moved));
@@ -46,7 +46,7 @@ impl<T: Ord + Clone> WaitQueue<T> {
     }
 }
 
-impl<T: Ord> Waiter<'_, T> {
+impl<T: Ord> WaitGuard<'_, T> {
     /// Whether no other client has waited longer for the key.
     fn is_first(&self, key: &T) -> bool {
         let clients = self.queue.clients.lock();
@@ -54,13 +54,13 @@ impl<T: Ord> Waiter<'_, T> {
         first.is_none_or(|(number, _)| *number == self.number)
     }
 
-    /// Whether this holds for any of the keys.
+    /// Whether the client is at the head of any of its queues.
     pub(super) fn is_first_of_any(&self) -> bool {
         self.keys.iter().any(|key| self.is_first(key))
     }
 }
 
-impl<T: Ord> Drop for Waiter<'_, T> {
+impl<T: Ord> Drop for WaitGuard<'_, T> {
     fn drop(&mut self) {
         let mut clients = self.queue.clients.lock();
         for key in &self.keys {
@@ -93,7 +93,7 @@ mod tests {
         let (a, b) = (&key(b'a'), &key(b'b'));
         let [one, two, three] = ["a", "ab", "b"].map(|names| queue.join(keys(names)));
         assert!(one.is_first(a) && !two.is_first(a) && two.is_first(b) && !three.is_first(b));
-        let told = async |waiter: &Waiter<'_, Key>| {
+        let told = async |waiter: &WaitGuard<'_, Key>| {
             timeout(Duration::from_millis(1), waiter.moved.notified()).await.is_ok()
         };
         assert!(!told(&two).await && !told(&three).await);

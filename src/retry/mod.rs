@@ -1,25 +1,25 @@
-//! Sends a request to the members of a group, one after the other, until its fate is known. After
-//! each attempt, a pure function decides what is next.
+//! Sends a request to the members of a group, one after the other, until its outcome is known.
+//! After each attempt, a pure function decides the next step.
 //!
-//! - **A read** changes nothing, so it is sent again if another attempt may succeed.
-//! - **A write without an id** is sent again only if it was certainly not applied: the replica
-//!   refused it (`NotLeader`, `Unavailable`), or it was never sent. If its reply is lost, the
-//!   request ends with `OutcomeUnknown` at once.
+//! - **A read** changes nothing, so it is retried if another attempt may succeed.
+//! - **A write without an id** is retried only if it was certainly not applied: the replica refused
+//!   it (`NotLeader`, `Unavailable`), or it was never sent. If its reply is lost, the request ends
+//!   with `OutcomeUnknown` at once.
 //! - **A write with an id** is idempotent: it takes effect once, however often it is sent. So it is
-//!   sent again after a lost reply, too. From then on, only a result of the state machine proves
-//!   what happened. If there is none in time, the request ends with `OutcomeUnknown`, whatever the
-//!   last attempt returned (`docs/decisions/writes.md`).
-//! - **`WrongShard`** ends a request: no member of this group can answer it. The coordinator asks
-//!   the group that owns the key now.
+//!   retried after a lost reply, too. From then on, only a result of the state machine proves what
+//!   happened. If there is none in time, the request ends with `OutcomeUnknown`, whatever the last
+//!   attempt returned (`docs/decisions/writes.md`).
+//! - **`WrongShard`** ends a request: no member of this group can answer it. The coordinator
+//!   redirects it to the group that owns the key now.
 //! - **Overload** ends a request at once, so that retries don't add to it. So does a leader without
 //!   memory or disk space: no other member can take the write in its place.
 //!
-//! Coordinators give every write an id. Shards that clients ask directly do not. The Rust client
+//! Coordinators give every write an id. Shards that serve clients directly do not. The Rust client
 //! has its own rule for lost responses (`client`).
 //!
-//! Between two pauses no member is asked twice, so a request can't run in circles. Pauses grow from
-//! [`ROUTE_PAUSE_MIN`] to [`ROUTE_PAUSE_MAX`]. If the time left is shorter than the next pause, the
-//! request fails with the last reason.
+//! Between two pauses no member is tried twice, so redirects can't loop. Pauses back off
+//! exponentially from [`ROUTE_PAUSE_MIN`] to [`ROUTE_PAUSE_MAX`]. If the time left is shorter than
+//! the next pause, the request fails with the last reason.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -62,9 +62,9 @@ pub(crate) struct Candidates {
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum RequestKind {
-    /// A write or another command that must not be sent again if its fate is unknown.
+    /// A write or another command that must not be retried if its outcome is unknown.
     Write,
-    /// A write with an id, or a command that takes effect only once. It can be sent again.
+    /// A write with an id, or a command that takes effect only once. It can be retried.
     IdempotentWrite,
     /// A linearizable read. Only the leader can answer, and only the leader takes writes.
     LeaderRead,
@@ -118,32 +118,32 @@ enum RetryStep<T> {
 }
 
 #[derive(Clone, Debug)]
-struct Attempts {
+struct RetryState {
     kind: RequestKind,
-    /// The leader that the last member named.
+    /// The leader hint from the last member.
     hint: Option<Contact>,
-    /// The members that were asked since the last pause.
+    /// The members that were tried since the last pause.
     asked: Vec<Contact>,
     count: u32,
     pause: Duration,
     last: Option<Error>,
-    /// Why the fate of an earlier attempt to write is unknown, if it is.
+    /// Why the outcome of an earlier write attempt is unknown, if it is.
     lost: Option<String>,
 }
 
 /// What the result of an attempt means for the request.
 enum AttemptVerdict<T> {
     Done(Result<T, Error>),
-    /// The member has not applied the request, because it does not lead. This one may lead.
+    /// The member has not applied the request, because it is not the leader. Has a leader hint.
     NotLeader(Option<Member>),
     /// The member has not applied the request, or the request only reads. Another member may
     /// answer.
     Another(Error),
-    /// The fate of the request is unknown, but it can be sent again.
+    /// The outcome of the request is unknown, but it can be retried.
     Lost(String),
 }
 
-impl Attempts {
+impl RetryState {
     fn new(kind: RequestKind) -> Self {
         Self {
             kind,
@@ -187,7 +187,7 @@ impl Attempts {
         }
         let candidates = candidates();
         if left.is_zero() {
-            return RetryStep::Done(Err(self.give_up(&candidates)));
+            return RetryStep::Done(Err(self.final_error(&candidates)));
         }
         if let Some(contact) = self.choose(&candidates) {
             self.asked.push(contact.clone());
@@ -196,11 +196,11 @@ impl Attempts {
         }
         match self.take_pause(left) {
             Some(pause) => RetryStep::Wait(pause),
-            None => RetryStep::Done(Err(self.give_up(&candidates))),
+            None => RetryStep::Done(Err(self.final_error(&candidates))),
         }
     }
 
-    /// Corrects the verdict on the last attempt if the fate of an earlier one is unknown.
+    /// Corrects the verdict on the last attempt if the outcome of an earlier one is unknown.
     fn keep_unknown_outcome<T>(&self, verdict: AttemptVerdict<T>) -> AttemptVerdict<T> {
         let Some(reason) = &self.lost else { return verdict };
         let unknown =
@@ -226,7 +226,7 @@ impl Attempts {
         }
     }
 
-    /// The error of a request that can't go on because of `error`.
+    /// The error of a request that can't continue because of `error`.
     fn failed(&self, error: Error) -> Error {
         match &self.lost {
             Some(reason) => Error::OutcomeUnknown { reason: reason.clone() },
@@ -234,7 +234,7 @@ impl Attempts {
         }
     }
 
-    /// The best member that was not asked since the last pause.
+    /// The best member that was not tried since the last pause.
     fn choose(&self, candidates: &Candidates) -> Option<Contact> {
         let leaders = [self.hint.as_ref(), candidates.leader.as_ref()];
         let leaders = leaders.into_iter().flatten().filter(|_| !self.kind.is_for_any());
@@ -256,7 +256,7 @@ impl Attempts {
         (pause < left).then_some(pause)
     }
 
-    fn give_up(&self, candidates: &Candidates) -> Error {
+    fn final_error(&self, candidates: &Candidates) -> Error {
         let group = &candidates.group;
         self.failed(match &self.last {
             Some(Error::Overloaded { queue }) => Error::Overloaded { queue: queue.clone() },
@@ -282,7 +282,7 @@ where
     Attempt: Future<Output = AttemptResult<T>>,
     Pause: Future<Output = Result<(), Error>>,
 {
-    let mut route = Attempts::new(kind);
+    let mut route = RetryState::new(kind);
     let mut result = None;
     loop {
         match route.next_step(result.take(), &candidates, deadline.left()) {

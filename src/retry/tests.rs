@@ -10,7 +10,7 @@ use crate::types::ring::topology::WrongShard;
 /// A request to a group of `a`, `b` and `c`. Time passes only in pauses.
 struct Script {
     kind: RequestKind,
-    route: Attempts,
+    route: RetryState,
     candidates: Candidates,
     left: Duration,
 }
@@ -58,7 +58,7 @@ impl Script {
             leader: leader.map(contact),
             members: ["a", "b", "c"].map(contact).to_vec(),
         };
-        Self { kind, route: Attempts::new(kind), candidates, left: REQUEST_TIMEOUT_DEFAULT }
+        Self { kind, route: RetryState::new(kind), candidates, left: REQUEST_TIMEOUT_DEFAULT }
     }
 
     fn after(&mut self, result: Option<AttemptResult<&'static str>>) -> String {
@@ -92,7 +92,7 @@ fn the_leader_is_asked_and_its_answer_is_final() {
 }
 
 #[test]
-fn a_named_leader_is_asked_at_once_and_nobody_twice_between_pauses() {
+fn a_hinted_leader_is_tried_at_once_and_no_member_twice_between_pauses() {
     Script::new(RequestKind::Write, Some("b")).run(vec![
         (None, "ask b"),
         (Some(leader_is("c")), "ask c"),
@@ -232,7 +232,8 @@ fn what_no_other_member_can_change_ends_a_request_at_once() {
     assert!(read.after(Some(overloaded())).starts_with("overloaded: "));
 }
 
-/// Runs a request whose attempts all have this result. Returns its end and the number of attempts.
+/// Runs a request whose attempts all have this result. Returns its final result and the number of
+/// attempts.
 fn exhaust(mut script: Script, result: &AttemptResult<&'static str>) -> (String, u32) {
     let (mut asked, mut last) = (0, None);
     for _ in 0..10_000 {
@@ -267,7 +268,7 @@ fn retries_are_bounded_by_the_pauses() {
 
 #[test]
 fn no_attempt_starts_after_the_deadline() {
-    let mut route = Attempts::new(RequestKind::Write);
+    let mut route = RetryState::new(RequestKind::Write);
     let candidates = Script::new(RequestKind::Write, Some("a")).candidates;
     let step: RetryStep<()> = route.next_step(None, || candidates, Duration::ZERO);
     assert!(matches!(step, RetryStep::Done(Err(Error::Unavailable { .. }))), "{step:?}");
@@ -278,7 +279,7 @@ fn what_any_member_can_answer_leaves_time_for_another_and_the_rest_takes_it_all(
     let candidates = Script::new(RequestKind::Write, Some("a")).candidates;
     let time = |kind, left_ms| {
         let left = Duration::from_millis(left_ms);
-        match Attempts::new(kind).next_step::<()>(None, || candidates.clone(), left) {
+        match RetryState::new(kind).next_step::<()>(None, || candidates.clone(), left) {
             RetryStep::Ask(_, within) => u64::try_from(within.as_millis()).expect("small"),
             other => panic!("{other:?}"),
         }

@@ -1,10 +1,10 @@
 //! Opens a connection for calls when it is needed, and again after it was lost.
 //!
 //! The first call opens the connection, and further calls wait for the same attempt. After a failed
-//! attempt, or a connection that broke at once, there is a backoff that doubles each time. Calls
-//! during the backoff fail immediately with the last error, because their sender can try another
-//! member. Without calls, no connection is attempted. Dropping the last clone closes the connection
-//! and ends its tasks.
+//! attempt, or a connection that broke at once, there is an exponential backoff. Calls during the
+//! backoff fail immediately with the last error, because their sender can try another member.
+//! Without calls, no connection is attempted. Dropping the last clone closes the connection and
+//! ends its tasks.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,11 +18,11 @@ use tokio_util::task::AbortOnDropHandle;
 use crate::limits::CONNECT_TIMEOUT;
 use crate::protocol::peer::{Lane, Reply, Request};
 use crate::protocol::versions;
-use crate::rpc::calls::Calls;
+use crate::rpc::calls::CallConnection;
 use crate::rpc::dial::Dialer;
 use crate::rpc::frame::PAYLOAD_BYTES_MAX;
 use crate::rpc::pending::Closed;
-use crate::rpc::{CallError, Target};
+use crate::rpc::{CallError, RpcTarget};
 use crate::types::deadline::Deadline;
 use crate::types::{codec, host};
 
@@ -41,19 +41,19 @@ pub struct Caller {
 #[derive(Debug)]
 struct Inner {
     dialer: Dialer,
-    target: Target,
+    target: RpcTarget,
     /// `None` before the first call.
     link: Mutex<Option<Link>>,
 }
 
 impl Caller {
     /// A connection that opens with the first call.
-    pub fn new(dialer: Dialer, target: Target) -> Self {
+    pub fn new(dialer: Dialer, target: RpcTarget) -> Self {
         Self { inner: Arc::new(Inner { dialer, target, link: Mutex::default() }) }
     }
 
     /// Sends `request` and waits for its reply until `deadline`. If the future is dropped after the
-    /// request was sent, the request may still be carried out.
+    /// request was sent, the request may still be executed.
     ///
     /// # Errors
     /// See [`CallError`]. During the backoff this is [`CallError::NotSent`], immediately.
@@ -87,7 +87,7 @@ fn planted_next(request: &Request, version: u8) -> Request {
 
 impl Inner {
     /// The open connection. Opens it if necessary.
-    async fn connected(&self, deadline: Deadline) -> Result<Arc<Calls>, CallError> {
+    async fn connected(&self, deadline: Deadline) -> Result<Arc<CallConnection>, CallError> {
         let url = &self.target.url;
         if deadline.has_passed() {
             return Err(CallError::NotSent(format!("no time was left for a call to {url}")));
@@ -99,7 +99,7 @@ impl Inner {
     }
 
     /// The last attempt, while it lasts or its connection is open. Otherwise a new one.
-    fn attempt(&self) -> Result<Attempt, CallError> {
+    fn attempt(&self) -> Result<ConnectAttempt, CallError> {
         let mut link = self.link.lock();
         let mut number = 1;
         if let Some(last) = &*link {
@@ -125,24 +125,24 @@ impl Inner {
 /// The last attempt to connect.
 #[derive(Debug)]
 struct Link {
-    attempt: Attempt,
-    /// Counts attempts that fail, and connections that break at once, one after the other.
+    attempt: ConnectAttempt,
+    /// Counts consecutive failed attempts and connections that break at once.
     number: u32,
     /// The backoff if this one fails, too.
     pause: Duration,
 }
 
 /// An attempt to connect, which several calls can wait for.
-type Attempt = Shared<BoxFuture<'static, Ended>>;
+type ConnectAttempt = Shared<BoxFuture<'static, ConnectOutcome>>;
 
-/// The result and the end of an attempt.
+/// The result of an attempt, and when it ended.
 #[derive(Clone, Debug)]
-struct Ended {
-    result: Result<Arc<Calls>, CallError>,
+struct ConnectOutcome {
+    result: Result<Arc<CallConnection>, CallError>,
     at: Instant,
 }
 
-impl Ended {
+impl ConnectOutcome {
     /// Why and since when there is no connection, if there is none.
     fn closed(&self) -> Option<Closed> {
         match &self.result {
@@ -153,19 +153,20 @@ impl Ended {
 }
 
 /// Connects in a task of its own, so that no call's deadline ends the attempt.
-fn dial(dialer: Dialer, target: Target) -> Attempt {
+fn dial(dialer: Dialer, target: RpcTarget) -> ConnectAttempt {
     let dialing = tokio::spawn(async move {
         let deadline = Deadline::after(CONNECT_TIMEOUT);
         let connected = dialer.connect(&target, Lane::Calls, deadline).await;
         if let Err(error) = &connected {
             tracing::debug!(url = target.url, %error, "connecting failed");
         }
-        let result = connected.map(|connection| Arc::new(Calls::start(connection, target.url)));
-        Ended { result, at: Instant::now() }
+        let result =
+            connected.map(|connection| Arc::new(CallConnection::start(connection, target.url)));
+        ConnectOutcome { result, at: Instant::now() }
     });
     let cancelled = |_| {
         let text = "the attempt to connect was cancelled".into();
-        Ended { result: Err(CallError::NotSent(text)), at: Instant::now() }
+        ConnectOutcome { result: Err(CallError::NotSent(text)), at: Instant::now() }
     };
     AbortOnDropHandle::new(dialing)
         .map(move |ended| ended.unwrap_or_else(cancelled))

@@ -1,8 +1,8 @@
 //! The client's side of a connection for calls.
 //!
 //! One task drives the connection. It writes all queued calls together, and passes each reply to
-//! its caller. It ends with the connection, when the server is silent, or when [`Calls`] is
-//! dropped. Then every open call gets an error, which [`pending`](super::pending) chooses.
+//! its caller. It ends with the connection, when the server is silent, or when [`CallConnection`]
+//! is dropped. Then every in-flight call gets an error, which [`pending`](super::pending) chooses.
 
 use std::io;
 use std::sync::Arc;
@@ -17,17 +17,17 @@ use crate::limits::{KEEP_ALIVE_INTERVAL, SILENCE_MAX};
 use crate::protocol::peer::Reply;
 use crate::rpc::CallError;
 use crate::rpc::connection::{FrameReader, FrameWriter, Gatherer, ticks};
-use crate::rpc::frame::{Kind, PAYLOAD_BYTES_MAX};
-use crate::rpc::pending::{Closed, Pending};
+use crate::rpc::frame::{FrameKind, PAYLOAD_BYTES_MAX};
+use crate::rpc::pending::{Closed, InFlightCalls};
 use crate::types::codec;
 use crate::types::deadline::Deadline;
 
 /// An open connection for calls. Dropping it closes the connection.
 #[derive(Debug)]
-pub(super) struct Calls {
+pub(super) struct CallConnection {
     /// The version of the protocol that both sides use.
     pub(super) version: u8,
-    pending: Arc<Pending>,
+    pending: Arc<InFlightCalls>,
     signals: Arc<Signals>,
     _driver: AbortOnDropHandle<()>,
 }
@@ -41,13 +41,13 @@ struct Signals {
     opened: Notify,
 }
 
-impl Calls {
+impl CallConnection {
     /// Starts the task for a connection to `url`, after the handshake.
     pub(super) fn start(
         (reader, writer, version): (FrameReader, FrameWriter, u8),
         url: String,
     ) -> Self {
-        let pending = Arc::new(Pending::new(url));
+        let pending = Arc::new(InFlightCalls::new(url));
         let signals = Arc::new(Signals::default());
         let driver = drive(reader, writer, CloseOnDrop(Arc::clone(&pending)), Arc::clone(&signals));
         Self { version, pending, signals, _driver: AbortOnDropHandle::new(tokio::spawn(driver)) }
@@ -84,9 +84,9 @@ impl Calls {
     }
 }
 
-/// Withdraws a call when its future is dropped.
+/// Cancels a call when its future is dropped.
 struct OpenCall<'a> {
-    pending: &'a Pending,
+    pending: &'a InFlightCalls,
     id: u64,
     ended: bool,
 }
@@ -99,8 +99,8 @@ impl Drop for OpenCall<'_> {
     }
 }
 
-/// Ends all open calls when the task ends for any reason.
-struct CloseOnDrop(Arc<Pending>);
+/// Fails all in-flight calls when the task ends for any reason.
+struct CloseOnDrop(Arc<InFlightCalls>);
 
 impl Drop for CloseOnDrop {
     fn drop(&mut self) {
@@ -131,7 +131,7 @@ async fn drive(
 /// Returns when calls have waited for [`SILENCE_MAX`] without any bytes from the server: its
 /// process is paused, its machine has failed, or the network drops all packets. A server that works
 /// on a call sends a keep-alive frame every [`KEEP_ALIVE_INTERVAL`].
-async fn silence(pending: &Pending, opened: &Notify, received: &AtomicBool) {
+async fn silence(pending: &InFlightCalls, opened: &Notify, received: &AtomicBool) {
     let intervals = SILENCE_MAX.as_millis().div_ceil(KEEP_ALIVE_INTERVAL.as_millis());
     loop {
         opened.notified().await;
@@ -151,16 +151,20 @@ async fn silence(pending: &Pending, opened: &Notify, received: &AtomicBool) {
 /// replies.
 async fn read(
     reader: &mut FrameReader,
-    pending: &Pending,
+    pending: &InFlightCalls,
     received: &AtomicBool,
 ) -> io::Result<()> {
     loop {
         while let Some(frame) = reader.buffered()? {
             match frame.kind {
-                Kind::Answer => pending.reply(frame.id, frame.payload),
-                Kind::KeepAlive => {}
-                Kind::GoAway => pending.go_away(frame.id, "the process is stopping"),
-                Kind::Hello | Kind::Welcome | Kind::Call | Kind::Data | Kind::End => {
+                FrameKind::Answer => pending.reply(frame.id, frame.payload),
+                FrameKind::KeepAlive => {}
+                FrameKind::GoAway => pending.go_away(frame.id, "the process is stopping"),
+                FrameKind::Hello
+                | FrameKind::Welcome
+                | FrameKind::Call
+                | FrameKind::Data
+                | FrameKind::End => {
                     let text = format!("unexpected {:?} frame", frame.kind);
                     return Err(io::Error::new(io::ErrorKind::InvalidData, text));
                 }
@@ -173,7 +177,11 @@ async fn read(
     }
 }
 
-async fn write(writer: &mut FrameWriter, pending: &Pending, queued: &Notify) -> io::Result<()> {
+async fn write(
+    writer: &mut FrameWriter,
+    pending: &InFlightCalls,
+    queued: &Notify,
+) -> io::Result<()> {
     let (mut batch, mut gatherer) = (Vec::new(), Gatherer::default());
     loop {
         queued.notified().await;
@@ -184,7 +192,7 @@ async fn write(writer: &mut FrameWriter, pending: &Pending, queued: &Notify) -> 
         loop {
             pending.take(&mut batch);
             for (id, request) in batch.drain(..) {
-                writer.push(Kind::Call, id, request);
+                writer.push(FrameKind::Call, id, request);
             }
             if writer.pushed_bytes() == 0 {
                 break;

@@ -13,12 +13,12 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::time::{Instant, MissedTickBehavior};
 
 use crate::limits::{KEEP_ALIVE_INTERVAL, STALL_TIMEOUT};
-use crate::rpc::frame::{self, Frame, Kind};
+use crate::rpc::frame::{self, Frame, FrameKind};
 
 /// A connection of any kind.
-pub trait Io: AsyncRead + AsyncWrite + Send + Unpin + 'static {}
+pub trait Transport: AsyncRead + AsyncWrite + Send + Unpin + 'static {}
 
-impl<T: AsyncRead + AsyncWrite + Send + Unpin + 'static> Io for T {}
+impl<T: AsyncRead + AsyncWrite + Send + Unpin + 'static> Transport for T {}
 
 /// The least free space in the buffer for each read, in bytes.
 const READ_BYTES: usize = 64 * 1024;
@@ -35,7 +35,7 @@ const LONE_ITEMS_MAX: u64 = 64;
 const PROBE_INTERVAL: u64 = 16;
 
 /// Splits a connection into its two directions.
-pub(super) fn split(io: impl Io) -> (FrameReader, FrameWriter) {
+pub(super) fn split(io: impl Transport) -> (FrameReader, FrameWriter) {
     let (read, write) = tokio::io::split(io);
     let reader = FrameReader { io: Box::new(read), buffer: BytesMut::new() };
     let writer = FrameWriter {
@@ -123,7 +123,7 @@ pub(super) struct FrameWriter {
 
 impl FrameWriter {
     /// Adds a frame to the next write.
-    pub(super) fn push(&mut self, kind: Kind, id: u64, payload: Bytes) {
+    pub(super) fn push(&mut self, kind: FrameKind, id: u64, payload: Bytes) {
         let header = frame::header(kind, id, &payload);
         self.bytes += header.len() + payload.len();
         self.buffer.extend_from_slice(&header);
@@ -165,7 +165,8 @@ impl fmt::Debug for FrameWriter {
     }
 }
 
-/// Lets other tasks run until they add nothing more to a queue, whose length is `queued`.
+/// Yields to other tasks until they stop adding to a queue, whose length is `queued`. This
+/// coalesces writes.
 ///
 /// The first item in a queue wakes the task that writes it. That task would run before the tasks
 /// that are about to add more items, and each item would get a write of its own. Writes to sockets

@@ -18,9 +18,9 @@ use tokio::time::timeout_at;
 use crate::limits::{CONNECT_TIMEOUT, HANDSHAKE_BYTES_MAX};
 use crate::protocol::peer::{Hello, Lane};
 use crate::protocol::versions;
-use crate::rpc::connection::{self, FrameReader, FrameWriter, Io};
+use crate::rpc::connection::{self, FrameReader, FrameWriter, Transport};
 use crate::rpc::stream::{self, FrameReceiver, FrameSender};
-use crate::rpc::{CallError, Target, handshake};
+use crate::rpc::{CallError, RpcTarget, handshake};
 use crate::tls::{ClientConfig, trusting};
 use crate::types::deadline::Deadline;
 use crate::types::http::members::NO_REPLICA;
@@ -28,24 +28,25 @@ use crate::types::http::{ErrorBody, PATH_RPC, UPGRADE_PROTOCOL};
 use crate::types::ids::NodeId;
 
 /// A future connection, or the reason why there is none.
-pub type Connecting<'a> = Pin<Box<dyn Future<Output = Result<Box<dyn Io>, String>> + Send + 'a>>;
+pub type Connecting<'a> =
+    Pin<Box<dyn Future<Output = Result<Box<dyn Transport>, String>> + Send + 'a>>;
 
 /// Opens the connections on which the handshake begins.
-pub trait Connect: fmt::Debug + Send + Sync + 'static {
+pub trait Connector: fmt::Debug + Send + Sync + 'static {
     /// Connects to the process at `url`, `http://host:port`. Cancel-safe.
     fn connect<'a>(&'a self, url: &'a str) -> Connecting<'a>;
 }
 
 /// Opens connections by an HTTP upgrade.
 #[derive(Debug)]
-struct Http {
+struct HttpConnector {
     client: Client,
     /// The proxy for all connections.
     proxy: Option<String>,
 }
 
-impl Http {
-    async fn upgraded(&self, url: &str) -> Result<Box<dyn Io>, String> {
+impl HttpConnector {
+    async fn upgraded(&self, url: &str) -> Result<Box<dyn Transport>, String> {
         let through = self.proxy.as_ref().map(|proxy| format!(" (through the proxy {proxy})"));
         let name = format!("{url}{}", through.unwrap_or_default());
         let failed = |error| format!("cannot connect to {name}: {}", innermost(&error));
@@ -77,7 +78,7 @@ impl Http {
     }
 }
 
-impl Connect for Http {
+impl Connector for HttpConnector {
     fn connect<'a>(&'a self, url: &'a str) -> Connecting<'a> {
         Box::pin(self.upgraded(url))
     }
@@ -87,7 +88,7 @@ impl Connect for Http {
 #[derive(Clone, Debug)]
 pub struct Dialer {
     from: Option<NodeId>,
-    connect: Arc<dyn Connect>,
+    connect: Arc<dyn Connector>,
 }
 
 impl Dialer {
@@ -119,11 +120,11 @@ impl Dialer {
             .referer(false)
             .build()
             .expect("an HTTP client can be made");
-        Self::over(Arc::new(Http { client, proxy: proxy.map(str::to_owned) }), None)
+        Self::over(Arc::new(HttpConnector { client, proxy: proxy.map(str::to_owned) }), None)
     }
 
     /// A dialer for the node `from`, or for a coordinator, that opens connections with `connect`.
-    pub fn over(connect: Arc<dyn Connect>, from: Option<NodeId>) -> Self {
+    pub fn over(connect: Arc<dyn Connector>, from: Option<NodeId>) -> Self {
         Self { from, connect }
     }
 
@@ -139,7 +140,7 @@ impl Dialer {
     /// If `lane` is [`Lane::Calls`]. Use a [`Caller`](super::Caller) instead.
     pub async fn open(
         &self,
-        target: &Target,
+        target: &RpcTarget,
         lane: Lane,
         deadline: Deadline,
     ) -> Result<(FrameSender, FrameReceiver), CallError> {
@@ -153,7 +154,7 @@ impl Dialer {
     /// Opens a connection, handshake included. Returns its version, too.
     pub(super) async fn connect(
         &self,
-        target: &Target,
+        target: &RpcTarget,
         lane: Lane,
         deadline: Deadline,
     ) -> Result<(FrameReader, FrameWriter, u8), CallError> {
@@ -185,7 +186,7 @@ impl Dialer {
     }
 }
 
-/// Why a process of ours can't serve, such as a replica whose data is corrupt.
+/// Why a sage process can't serve, such as a replica whose data is corrupt.
 async fn refusal(response: Response) -> Option<String> {
     let length = usize::try_from(response.content_length()?).ok()?;
     let body = (length <= HANDSHAKE_BYTES_MAX).then(|| response.json::<ErrorBody>())?;

@@ -22,7 +22,7 @@ pub(super) const PAYLOAD_BYTES_MAX: usize = FRAME_BYTES_MAX - HEADER_BYTES;
 
 /// The kind of a frame. The numbers are part of the format.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Kind {
+pub(super) enum FrameKind {
     /// The first frame of the client.
     Hello = 1,
     /// The reply to it.
@@ -41,7 +41,7 @@ pub(super) enum Kind {
     End = 8,
 }
 
-impl Kind {
+impl FrameKind {
     fn from_byte(byte: u8) -> Option<Self> {
         [
             Self::Hello,
@@ -71,7 +71,7 @@ impl Kind {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Frame {
     /// The kind.
-    pub(super) kind: Kind,
+    pub(super) kind: FrameKind,
     /// The call or message that it belongs to.
     pub(super) id: u64,
     /// The payload.
@@ -88,7 +88,7 @@ pub(super) enum FrameError {
     #[error("{kind:?} frame of {len} bytes, at most {max} are accepted")]
     TooLong {
         /// The kind.
-        kind: Kind,
+        kind: FrameKind,
         /// The announced length, in bytes.
         len: usize,
         /// The greatest length, in bytes.
@@ -103,7 +103,7 @@ pub(super) enum FrameError {
 ///
 /// # Panics
 /// If the payload is longer than its kind allows. Callers check this before.
-pub(super) fn header(kind: Kind, id: u64, payload: &[u8]) -> [u8; HEADER_BYTES] {
+pub(super) fn header(kind: FrameKind, id: u64, payload: &[u8]) -> [u8; HEADER_BYTES] {
     let max = kind.payload_max();
     assert!(payload.len() <= max, "{kind:?} frame of {} bytes, at most {max}", payload.len());
     let length = u32::try_from(payload.len()).expect("frames are bounded below 4 GiB");
@@ -124,7 +124,7 @@ pub(super) fn decode(buffer: &mut BytesMut) -> Result<Option<Frame>, FrameError>
     let mut header = &fields[..];
     let length = header.get_u32_le();
     let kind = header.get_u8();
-    let kind = Kind::from_byte(kind).ok_or(FrameError::UnknownKind(kind))?;
+    let kind = FrameKind::from_byte(kind).ok_or(FrameError::UnknownKind(kind))?;
     let id = header.get_u64_le();
     let crc = header.get_u32_le();
     let checked = crc32c::crc32c(&fields[..13]);
@@ -150,7 +150,7 @@ mod tests {
 
     use super::*;
 
-    fn wire(kind: Kind, id: u64, payload: &[u8]) -> Vec<u8> {
+    fn wire(kind: FrameKind, id: u64, payload: &[u8]) -> Vec<u8> {
         [&header(kind, id, payload)[..], payload].concat()
     }
 
@@ -163,15 +163,15 @@ mod tests {
             &[0x8c, 0x42, 0x15, 0xde], // CRC-32C from another implementation
             b"sage",
         ];
-        assert_eq!(wire(Kind::Call, 0x0102, b"sage"), golden.concat());
+        assert_eq!(wire(FrameKind::Call, 0x0102, b"sage"), golden.concat());
     }
 
     #[test]
     fn a_length_above_the_limit_is_refused_before_the_payload_arrives() {
         for (kind, max) in [
-            (Kind::Call, PAYLOAD_BYTES_MAX),
-            (Kind::Hello, HANDSHAKE_BYTES_MAX),
-            (Kind::KeepAlive, 0),
+            (FrameKind::Call, PAYLOAD_BYTES_MAX),
+            (FrameKind::Hello, HANDSHAKE_BYTES_MAX),
+            (FrameKind::KeepAlive, 0),
         ] {
             let mut bytes = header(kind, 1, b"");
             bytes[..4].copy_from_slice(&u32::try_from(max + 1).unwrap().to_le_bytes());
@@ -180,8 +180,8 @@ mod tests {
         }
     }
 
-    fn any_kind() -> impl Strategy<Value = Kind> {
-        (1..=8_u8).prop_map(|byte| Kind::from_byte(byte).unwrap())
+    fn any_kind() -> impl Strategy<Value = FrameKind> {
+        (1..=8_u8).prop_map(|byte| FrameKind::from_byte(byte).unwrap())
     }
 
     fn any_frame() -> impl Strategy<Value = Frame> {

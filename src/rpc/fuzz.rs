@@ -2,8 +2,8 @@
 
 use bytes::BytesMut;
 
-use crate::protocol::fuzz::{Decoded, Watch, allowed, round_trip};
-use crate::rpc::frame::{self, Frame, Kind};
+use crate::protocol::fuzz::{AllocationGuard, Decoded, allowed, round_trip};
+use crate::rpc::frame::{self, Frame, FrameKind};
 use crate::rpc::handshake::{hello_in, welcome_in};
 use crate::types::codec;
 
@@ -11,7 +11,7 @@ use crate::types::codec;
 ///
 /// # Panics
 /// If the decoder breaks a rule.
-pub fn frame(bytes: &[u8], watch: Watch<'_>) -> Option<Decoded> {
+pub fn frame(bytes: &[u8], watch: AllocationGuard<'_>) -> Option<Decoded> {
     let decode = |bytes: &[u8]| {
         let (mut buffer, mut frames) = (BytesMut::from(bytes), Vec::new());
         while let Ok(Some(frame)) = frame::decode(&mut buffer) {
@@ -32,29 +32,34 @@ fn encode(frames: &[Frame]) -> Vec<u8> {
 ///
 /// # Panics
 /// If the decoder breaks a rule.
-pub fn handshake(bytes: &[u8], watch: Watch<'_>) -> Option<Decoded> {
+pub fn handshake(bytes: &[u8], watch: AllocationGuard<'_>) -> Option<Decoded> {
     let (selector, payload) = bytes.split_first()?;
     let frame = |kind, payload: &[u8]| Frame { kind, id: 0, payload: payload.to_vec().into() };
     // They may come from unknown peers, so they take little more memory than their length.
     let limit = (watch, 1024 + 3 * payload.len());
     if selector % 2 == 0 {
-        let hello = |bytes: &[u8]| Some(hello_in(&frame(Kind::Hello, bytes)).ok()?.0);
+        let hello = |bytes: &[u8]| Some(hello_in(&frame(FrameKind::Hello, bytes)).ok()?.0);
         round_trip(payload, limit, hello, codec::encode)
     } else {
-        let welcome = |bytes: &[u8]| welcome_in(&frame(Kind::Welcome, bytes)).ok();
+        let welcome = |bytes: &[u8]| welcome_in(&frame(FrameKind::Welcome, bytes)).ok();
         round_trip(payload, limit, welcome, codec::encode)
     }
 }
 
-/// Valid frames, as a start for fuzzing.
+/// Valid frames, as a seed corpus.
 #[cfg(test)]
 pub(crate) fn frame_seeds() -> Vec<Vec<u8>> {
-    let frame = |(kind, id, payload): (Kind, u64, &'static [u8])| Frame {
+    let frame = |(kind, id, payload): (FrameKind, u64, &'static [u8])| Frame {
         kind,
         id,
         payload: payload.into(),
     };
-    let call = [(Kind::Call, 1, &b"a call"[..]), (Kind::KeepAlive, 0, b""), (Kind::Call, 2, b"b")];
-    let stream = [(Kind::Data, 0, &[7; 40][..]), (Kind::Data, 1, b""), (Kind::End, 2, b"")];
+    let call = [
+        (FrameKind::Call, 1, &b"a call"[..]),
+        (FrameKind::KeepAlive, 0, b""),
+        (FrameKind::Call, 2, b"b"),
+    ];
+    let stream =
+        [(FrameKind::Data, 0, &[7; 40][..]), (FrameKind::Data, 1, b""), (FrameKind::End, 2, b"")];
     [call, stream].map(|frames| encode(&frames.map(frame))).into()
 }

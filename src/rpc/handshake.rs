@@ -11,7 +11,7 @@ use crate::limits::HANDSHAKE_BYTES_MAX;
 use crate::protocol::peer::{Hello, Versions, Welcome};
 use crate::protocol::versions;
 use crate::rpc::connection::{FrameReader, FrameWriter};
-use crate::rpc::frame::{Frame, Kind};
+use crate::rpc::frame::{Frame, FrameKind};
 use crate::types::codec;
 
 /// Sends the hello and returns the server's reply, or why there is none.
@@ -20,7 +20,7 @@ pub(super) async fn introduce(
     writer: &mut FrameWriter,
     hello: &Hello,
 ) -> Result<Welcome, String> {
-    writer.push(Kind::Hello, 0, codec::encode(hello).into());
+    writer.push(FrameKind::Hello, 0, codec::encode(hello).into());
     writer.flush().await.map_err(|error| error.to_string())?;
     match reader.next().await {
         Ok(Some(frame)) => welcome_in(&frame),
@@ -42,7 +42,7 @@ pub(super) async fn receive(
         Ok((_, version)) => Ok(*version),
         Err(refusal) => Err(shortened(refusal)),
     };
-    writer.push(Kind::Welcome, 0, codec::encode(&answer).into());
+    writer.push(FrameKind::Welcome, 0, codec::encode(&answer).into());
     writer.flush().await?;
     if hello.is_err() {
         writer.close().await?;
@@ -52,7 +52,7 @@ pub(super) async fn receive(
 
 /// The hello, and the newest version that both sides support.
 pub(super) fn hello_in(frame: &Frame) -> Result<(Hello, u8), String> {
-    if frame.kind != Kind::Hello {
+    if frame.kind != FrameKind::Hello {
         return Err(format!("expected a hello, not a {:?} frame", frame.kind));
     }
     let malformed = |error| format!("the hello is {error}");
@@ -70,7 +70,7 @@ pub(super) fn hello_in(frame: &Frame) -> Result<(Hello, u8), String> {
 }
 
 pub(super) fn welcome_in(frame: &Frame) -> Result<Welcome, String> {
-    if frame.kind != Kind::Welcome {
+    if frame.kind != FrameKind::Welcome {
         return Err(format!("expected a welcome, not a {:?} frame", frame.kind));
     }
     codec::decode(&frame.payload, HANDSHAKE_BYTES_MAX)

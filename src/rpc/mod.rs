@@ -6,9 +6,10 @@
 //! [`connection`]). Each connection has one purpose, its *lane*, so that a snapshot never delays a
 //! heartbeat:
 //!
-//! - **Calls.** [`Caller::call`] queues a request under an id ([`pending`]). One task writes all
-//!   queued requests together and returns the replies, which arrive in any order ([`calls`]). The
-//!   connection opens with the first call, and again after it was lost ([`caller`]).
+//! - **Calls.** [`Caller::call`] queues a request under an id ([`pending`]). Calls are multiplexed:
+//!   one task writes all queued requests together and returns the replies, which arrive in any
+//!   order ([`calls`]). The connection opens with the first call, and again after it was lost
+//!   ([`caller`]).
 //! - **Append** and **Snapshot.** [`Dialer::open`] opens a stream of messages in both directions
 //!   ([`stream`]).
 //!
@@ -37,9 +38,9 @@ mod tests;
 use std::future::Future;
 
 pub use self::caller::Caller;
-pub use self::connection::Io;
+pub use self::connection::Transport;
 pub(crate) use self::connection::{Gatherer, gather};
-pub use self::dial::{Connect, Connecting, Dialer, is_upgrade};
+pub use self::dial::{Connecting, Connector, Dialer, is_upgrade};
 pub use self::serve::serve;
 pub use self::stream::{FrameReceiver, FrameSender, exchange, from_frame, to_frame};
 
@@ -48,7 +49,7 @@ use crate::types::ids::{GroupId, NodeId};
 
 /// The replica that a connection is for.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub struct Target {
+pub struct RpcTarget {
     /// Its URL: `http://host:port`, with a path if it belongs to a node.
     pub url: String,
     /// The node that must be there; `None` for any.
@@ -57,20 +58,20 @@ pub struct Target {
     pub group: Option<GroupId>,
 }
 
-/// Why a call has no reply, and whether it may have been carried out.
+/// Why a call has no reply, and whether it may have been executed.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum CallError {
-    /// The call was not sent, or the server did not accept it. It never will be carried out.
+    /// The call was not sent, or the server did not accept it. It will never be executed.
     #[error("{0}")]
     NotSent(String),
     /// Too many calls are in flight or too many bytes are queued. The call was not sent.
     #[error("too many calls in flight to {0}")]
     Overloaded(String),
-    /// The connection broke before the reply arrived. The call may have been carried out.
+    /// The connection broke before the reply arrived. The call may have been executed.
     #[error("{0}")]
     Lost(String),
     /// The reply did not arrive in time, although the connection works. The call may have been
-    /// carried out.
+    /// executed.
     #[error("{0}")]
     Late(String),
 }

@@ -1,7 +1,7 @@
-//! The open calls of a connection. Decides whether a call without a reply was sent.
+//! The in-flight calls of a connection. Decides whether a call without a reply was sent.
 //!
 //! A call is *queued* until the writer takes it. The writer takes calls under the same lock under
-//! which they are withdrawn, and before it writes any of their bytes. So a call that is still
+//! which they are cancelled, and before it writes any of their bytes. So a call that is still
 //! queued when its deadline passes or the connection ends was certainly not sent
 //! ([`CallError::NotSent`]). Any other call without a reply may have been ([`CallError::Lost`],
 //! [`CallError::Late`]). Ids increase from call to call and are sent in this order. So a server
@@ -23,25 +23,25 @@ const SEND_QUEUE_BYTES_MAX: usize = 128 * 1024 * 1024;
 /// The result of a call: the encoded reply, or the reason why there is none.
 pub(super) type CallResult = Result<Bytes, CallError>;
 
-/// The open calls of one connection.
+/// The in-flight calls of one connection.
 #[derive(Debug)]
-pub(super) struct Pending {
+pub(super) struct InFlightCalls {
     url: String,
-    table: Mutex<Table>,
+    table: Mutex<CallTable>,
 }
 
 /// Why and since when a connection accepts no more calls.
 #[derive(Clone, Debug)]
 pub(super) struct Closed {
-    /// The reason, for people.
+    /// The human-readable reason.
     pub(super) reason: String,
     /// When it ended.
     pub(super) at: Instant,
 }
 
 #[derive(Debug, Default)]
-struct Table {
-    calls: BTreeMap<u64, Call>,
+struct CallTable {
+    calls: BTreeMap<u64, InFlightCall>,
     queue: VecDeque<u64>,
     queued_bytes: usize,
     next_id: u64,
@@ -49,13 +49,13 @@ struct Table {
 }
 
 #[derive(Debug)]
-struct Call {
+struct InFlightCall {
     /// The encoded request, until the writer takes it.
     queued: Option<Bytes>,
     result: oneshot::Sender<CallResult>,
 }
 
-impl Pending {
+impl InFlightCalls {
     /// A connection to `url` without calls.
     pub(super) fn new(url: String) -> Self {
         Self { url, table: Mutex::default() }
@@ -81,7 +81,7 @@ impl Pending {
         table.queued_bytes = bytes;
         table.queue.push_back(id);
         let (result, receiver) = oneshot::channel();
-        table.calls.insert(id, Call { queued: Some(request), result });
+        table.calls.insert(id, InFlightCall { queued: Some(request), result });
         Ok((id, receiver))
     }
 
@@ -110,7 +110,7 @@ impl Pending {
         }
     }
 
-    /// Passes a reply to its caller. Does nothing if the call was withdrawn.
+    /// Passes a reply to its caller. Does nothing if the call was cancelled.
     pub(super) fn reply(&self, id: u64, reply: Bytes) {
         let call = self.table.lock().calls.remove(&id);
         if let Some(call) = call {
@@ -177,7 +177,7 @@ impl Pending {
     }
 }
 
-impl Table {
+impl CallTable {
     fn refuse(&mut self, reason: String) {
         self.closed.get_or_insert_with(|| Closed { reason, at: Instant::now() });
         self.queue.clear();
@@ -189,15 +189,15 @@ impl Table {
 mod tests {
     use super::*;
 
-    fn pending() -> Pending {
-        Pending::new("http://there".into())
+    fn pending() -> InFlightCalls {
+        InFlightCalls::new("http://there".into())
     }
 
-    fn queue(pending: &Pending, count: u64) -> Vec<oneshot::Receiver<CallResult>> {
+    fn queue(pending: &InFlightCalls, count: u64) -> Vec<oneshot::Receiver<CallResult>> {
         (0..count).map(|_| pending.queue(Bytes::from_static(b"call")).unwrap().1).collect()
     }
 
-    fn take(pending: &Pending) -> Vec<u64> {
+    fn take(pending: &InFlightCalls) -> Vec<u64> {
         let mut batch = Vec::new();
         pending.take(&mut batch);
         batch.into_iter().map(|(id, _)| id).collect()

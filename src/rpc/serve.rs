@@ -1,8 +1,8 @@
 //! The server's side of a connection.
 //!
 //! Calls run concurrently, and each reply is sent when its call ends. Above [`CALLS_IN_FLIGHT_MAX`]
-//! calls, or [`CALL_BYTES_IN_FLIGHT_MAX`], the server stops reading. Invalid input, a call that
-//! panics, and the end of the client all end the connection with its calls, but no other
+//! calls, or [`CALL_BYTES_IN_FLIGHT_MAX`], the server stops reading (backpressure). Invalid input,
+//! a call that panics, and a client disconnect all end the connection with its calls, but no other
 //! connection. The kernel notices clients that are gone without closing it. When the process stops,
 //! the server announces the first call that it will not serve, finishes the others within
 //! [`DRAIN_TIMEOUT`], and closes the connection.
@@ -26,12 +26,12 @@ use crate::limits::{
 use crate::panics::contained;
 use crate::protocol::peer::{Hello, Lane, Reply};
 use crate::rpc::connection::{self, FrameReader, FrameWriter, Gatherer, ticks};
-use crate::rpc::frame::{Frame, Kind, PAYLOAD_BYTES_MAX};
+use crate::rpc::frame::{Frame, FrameKind, PAYLOAD_BYTES_MAX};
 use crate::rpc::{Service, handshake, stream};
 use crate::types::codec;
 use crate::types::ids::NodeId;
 
-/// Serves one accepted connection until it ends, breaks a rule, or `shutdown` is cancelled.
+/// Serves one accepted connection until it ends, violates the protocol, or `shutdown` is cancelled.
 pub async fn serve<S: Service>(
     io: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
     service: Arc<S>,
@@ -71,7 +71,7 @@ async fn serve_stream<S: Service>(
     shutdown: &CancellationToken,
 ) {
     if hello.lane == Lane::Backup {
-        // The groups of a backup take turns, as fast as its client reads.
+        // A backup reads its groups one at a time, at the pace of its client.
         writer.timeout = BACKUP_TIMEOUT;
     }
     let (sender, receiver, writing) = stream::start(reader, writer, Some(shutdown.clone()));
@@ -90,7 +90,7 @@ async fn serve_stream<S: Service>(
 }
 
 /// The frames that a connection for calls sends.
-enum Outgoing {
+enum ServerFrame {
     Answer(u64, Reply),
     GoAway(u64),
 }
@@ -102,7 +102,8 @@ async fn serve_calls<S: Service>(
     shutdown: &CancellationToken,
 ) -> io::Result<()> {
     let (answers, outgoing) = mpsc::channel(CALLS_IN_FLIGHT_MAX);
-    let calls = Calls { from, service, answers, running: JoinSet::new(), bytes: 0, next_id: 0 };
+    let calls =
+        RunningCalls { from, service, answers, running: JoinSet::new(), bytes: 0, next_id: 0 };
     // Writing has its own task, because every call that ends wakes this one: see
     // `connection::gather`.
     let writing = AbortOnDropHandle::new(tokio::spawn(contained(write(writer, outgoing))));
@@ -116,7 +117,7 @@ async fn serve_calls<S: Service>(
 /// Reads calls and runs them. Returns `Ok` only when the process stops.
 async fn take<S: Service>(
     reader: &mut FrameReader,
-    mut calls: Calls<S>,
+    mut calls: RunningCalls<S>,
     shutdown: &CancellationToken,
 ) -> io::Result<()> {
     let stopping = shutdown.cancelled();
@@ -127,7 +128,7 @@ async fn take<S: Service>(
         {
             calls.take(frame)?;
         }
-        let has_room = calls.has_capacity();
+        let has_capacity = calls.has_capacity();
         tokio::select! {
             biased;
             () = &mut stopping => break,
@@ -137,7 +138,7 @@ async fn take<S: Service>(
                     calls.ended(ended)?;
                 }
             }
-            read = reader.fill(), if has_room => if read? == 0 {
+            read = reader.fill(), if has_capacity => if read? == 0 {
                 return Err(io::Error::other("closed by the peer"));
             },
         }
@@ -147,17 +148,20 @@ async fn take<S: Service>(
 }
 
 /// Writes all available replies together, until no more can follow.
-async fn write(mut writer: FrameWriter, mut outgoing: mpsc::Receiver<Outgoing>) -> io::Result<()> {
+async fn write(
+    mut writer: FrameWriter,
+    mut outgoing: mpsc::Receiver<ServerFrame>,
+) -> io::Result<()> {
     let (mut ticks, mut gatherer) = (ticks(), Gatherer::default());
     loop {
         tokio::select! {
             biased;
-            // Nobody waits for an idle server.
+            // An idle server needs no keep-alive: no call is waiting.
             _ = ticks.tick() => {
                 if outgoing.sender_strong_count() == 1 {
                     continue;
                 }
-                writer.push(Kind::KeepAlive, 0, Bytes::new());
+                writer.push(FrameKind::KeepAlive, 0, Bytes::new());
             }
             next = outgoing.recv() => match next {
                 Some(next) => push(&mut writer, next)?,
@@ -178,27 +182,27 @@ async fn write(mut writer: FrameWriter, mut outgoing: mpsc::Receiver<Outgoing>) 
     }
 }
 
-fn push(writer: &mut FrameWriter, outgoing: Outgoing) -> io::Result<()> {
+fn push(writer: &mut FrameWriter, outgoing: ServerFrame) -> io::Result<()> {
     match outgoing {
-        Outgoing::Answer(id, reply) => {
+        ServerFrame::Answer(id, reply) => {
             let reply = Bytes::from(codec::encode(&reply));
             if reply.len() > PAYLOAD_BYTES_MAX {
                 let len = reply.len();
                 error!(len, max = PAYLOAD_BYTES_MAX, "a reply is too long for a frame");
                 return Err(io::Error::other("a reply is too long for a frame"));
             }
-            writer.push(Kind::Answer, id, reply);
+            writer.push(FrameKind::Answer, id, reply);
         }
-        Outgoing::GoAway(first) => writer.push(Kind::GoAway, first, Bytes::new()),
+        ServerFrame::GoAway(first) => writer.push(FrameKind::GoAway, first, Bytes::new()),
     }
     Ok(())
 }
 
 /// The running calls of one connection.
-struct Calls<S> {
+struct RunningCalls<S> {
     from: Option<NodeId>,
     service: Arc<S>,
-    answers: mpsc::Sender<Outgoing>,
+    answers: mpsc::Sender<ServerFrame>,
     running: JoinSet<io::Result<usize>>,
     /// The length of all running requests, in bytes.
     bytes: usize,
@@ -206,7 +210,7 @@ struct Calls<S> {
     next_id: u64,
 }
 
-impl<S: Service> Calls<S> {
+impl<S: Service> RunningCalls<S> {
     fn has_capacity(&self) -> bool {
         self.running.len() < CALLS_IN_FLIGHT_MAX && self.bytes < CALL_BYTES_IN_FLIGHT_MAX
     }
@@ -215,15 +219,15 @@ impl<S: Service> Calls<S> {
     fn take(&mut self, frame: Frame) -> io::Result<()> {
         let Frame { kind, id, payload } = frame;
         match kind {
-            Kind::Call if id >= self.next_id => {}
-            Kind::Call
-            | Kind::Hello
-            | Kind::Welcome
-            | Kind::Answer
-            | Kind::KeepAlive
-            | Kind::GoAway
-            | Kind::Data
-            | Kind::End => {
+            FrameKind::Call if id >= self.next_id => {}
+            FrameKind::Call
+            | FrameKind::Hello
+            | FrameKind::Welcome
+            | FrameKind::Answer
+            | FrameKind::KeepAlive
+            | FrameKind::GoAway
+            | FrameKind::Data
+            | FrameKind::End => {
                 return Err(malformed(format!("unexpected {kind:?} frame with id {id}")));
             }
         }
@@ -239,13 +243,13 @@ impl<S: Service> Calls<S> {
             drop(payload);
             let reply = service.call(from, request).await;
             // The receiver is gone if the connection has ended.
-            answers.send(Outgoing::Answer(id, reply)).await.ok();
+            answers.send(ServerFrame::Answer(id, reply)).await.ok();
             Ok(bytes)
         }));
         Ok(())
     }
 
-    /// Takes in the end of a call. If it was malformed or panicked, the connection ends.
+    /// Handles a finished call. If it was malformed or panicked, the connection ends.
     fn ended(&mut self, ended: Result<io::Result<usize>, JoinError>) -> io::Result<()> {
         match ended {
             Ok(bytes) => {
@@ -260,9 +264,9 @@ impl<S: Service> Calls<S> {
         }
     }
 
-    /// Announces the end and waits for the running calls.
+    /// Sends `GoAway` and waits for the running calls.
     async fn drain(mut self) -> io::Result<()> {
-        self.answers.send(Outgoing::GoAway(self.next_id)).await.ok();
+        self.answers.send(ServerFrame::GoAway(self.next_id)).await.ok();
         while let Some(ended) = self.running.join_next().await {
             self.ended(ended)?;
         }

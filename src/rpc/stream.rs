@@ -3,8 +3,8 @@
 //! Each message arrives complete, once and in order. If the sender ends the stream with
 //! [`FrameSender::finish`], then [`FrameReceiver::next`] returns `None`. If the connection breaks
 //! or the sender is dropped, `next` returns an error. The sender's buffer is limited, and the
-//! receiver reads only on demand, so a slow receiver slows the sender down. A write without
-//! progress for [`STALL_TIMEOUT`] breaks the stream. The receiver sets its own timeouts.
+//! receiver reads only on demand, so a slow receiver applies backpressure to the sender. A write
+//! without progress for [`STALL_TIMEOUT`] breaks the stream. The receiver sets its own timeouts.
 
 use std::fmt;
 use std::io;
@@ -22,7 +22,7 @@ use crate::limits::{
     LINGER_MAX, STALL_TIMEOUT, STREAM_QUEUE_BYTES_MAX, STREAM_QUEUE_FRAMES_MAX, WRITE_BATCH_BYTES,
 };
 use crate::rpc::connection::{FrameReader, FrameWriter, Gatherer};
-use crate::rpc::frame::{Kind, PAYLOAD_BYTES_MAX};
+use crate::rpc::frame::{FrameKind, PAYLOAD_BYTES_MAX};
 use crate::types::codec;
 use crate::types::deadline::Deadline;
 
@@ -34,32 +34,37 @@ pub(super) fn start(
     stopping: Option<CancellationToken>,
 ) -> (FrameSender, FrameReceiver, impl Future<Output = ()> + Send) {
     let (queue, queued) = mpsc::channel(STREAM_QUEUE_FRAMES_MAX);
-    let room = Arc::new(Semaphore::new(STREAM_QUEUE_BYTES_MAX));
+    let capacity = Arc::new(Semaphore::new(STREAM_QUEUE_BYTES_MAX));
     let broken = Arc::new(OnceLock::new());
     let dropped = CancellationToken::new();
     let (release, released) = oneshot::channel();
     let writing = write(
-        Outgoing { writer, queued, room: Arc::clone(&room), broken: Arc::clone(&broken) },
+        StreamWriter {
+            writer,
+            queued,
+            capacity: Arc::clone(&capacity),
+            broken: Arc::clone(&broken),
+        },
         dropped.clone(),
         released,
     );
-    let sender = FrameSender { queue, room, broken, _dropped: dropped.drop_guard() };
+    let sender = FrameSender { queue, capacity, broken, _dropped: dropped.drop_guard() };
     let receiver = FrameReceiver {
         reader: Some(reader),
         release: Some(release),
         received: 0,
-        state: State::Open,
+        state: ReceiverState::Open,
         stopping: stopping.unwrap_or_default(),
     };
     (sender, receiver, writing)
 }
 
-/// The same error once more.
+/// A copy of the error.
 fn copy(error: &io::Error) -> io::Error {
     io::Error::new(error.kind(), error.to_string())
 }
 
-enum Item {
+enum QueuedFrame {
     Frame(Bytes, OwnedSemaphorePermit),
     End(oneshot::Sender<()>),
 }
@@ -69,8 +74,8 @@ enum Item {
 /// Dropping it without [`finish`](Self::finish) breaks the stream. Messages in the buffer are still
 /// written if the peer reads them soon. Then the receiver gets an error.
 pub struct FrameSender {
-    queue: mpsc::Sender<Item>,
-    room: Arc<Semaphore>,
+    queue: mpsc::Sender<QueuedFrame>,
+    capacity: Arc<Semaphore>,
     broken: Arc<OnceLock<io::Error>>,
     _dropped: DropGuard,
 }
@@ -89,9 +94,9 @@ impl FrameSender {
             return Err(io::Error::new(io::ErrorKind::InvalidInput, text));
         }
         let bytes = u32::try_from(frame.len().min(STREAM_QUEUE_BYTES_MAX)).unwrap_or(u32::MAX);
-        let room = Arc::clone(&self.room).acquire_many_owned(bytes).await;
-        let room = room.map_err(|_closed| self.why())?;
-        self.queue.send(Item::Frame(frame, room)).await.map_err(|_closed| self.why())
+        let permit = Arc::clone(&self.capacity).acquire_many_owned(bytes).await;
+        let permit = permit.map_err(|_closed| self.why())?;
+        self.queue.send(QueuedFrame::Frame(frame, permit)).await.map_err(|_closed| self.why())
     }
 
     /// Ends the stream. Returns when everything has been written to the socket.
@@ -100,7 +105,7 @@ impl FrameSender {
     /// The stream is broken.
     pub async fn finish(self) -> io::Result<()> {
         let (done, written) = oneshot::channel();
-        self.queue.send(Item::End(done)).await.map_err(|_closed| self.why())?;
+        self.queue.send(QueuedFrame::End(done)).await.map_err(|_closed| self.why())?;
         written.await.map_err(|_dropped| self.why())
     }
 
@@ -115,16 +120,16 @@ impl fmt::Debug for FrameSender {
     }
 }
 
-struct Outgoing {
+struct StreamWriter {
     writer: FrameWriter,
-    queued: mpsc::Receiver<Item>,
-    room: Arc<Semaphore>,
+    queued: mpsc::Receiver<QueuedFrame>,
+    capacity: Arc<Semaphore>,
     broken: Arc<OnceLock<io::Error>>,
 }
 
 /// Writes the stream until it ends.
 async fn write(
-    mut outgoing: Outgoing,
+    mut outgoing: StreamWriter,
     dropped: CancellationToken,
     released: oneshot::Receiver<FrameReader>,
 ) {
@@ -149,29 +154,29 @@ async fn write(
         Ok(false) => {}
         Err(error) => {
             outgoing.broken.get_or_init(|| error);
-            outgoing.room.close();
+            outgoing.capacity.close();
         }
     }
 }
 
-impl Outgoing {
+impl StreamWriter {
     /// Writes until the sender ends the stream (`true`) or is dropped (`false`).
     async fn write(&mut self) -> io::Result<bool> {
         let mut sent = 0;
-        let (mut rooms, mut gatherer) = (Vec::new(), Gatherer::default());
+        let (mut permits, mut gatherer) = (Vec::new(), Gatherer::default());
         while let Some(first) = self.queued.recv().await {
             gatherer.gather(|| self.queued.len()).await;
             let mut next = Some(first);
             let mut end = None;
             while let Some(item) = next.take() {
                 match item {
-                    Item::Frame(frame, room) => {
-                        self.writer.push(Kind::Data, sent, frame);
+                    QueuedFrame::Frame(frame, permit) => {
+                        self.writer.push(FrameKind::Data, sent, frame);
                         sent += 1;
-                        rooms.push(room);
+                        permits.push(permit);
                     }
-                    Item::End(done) => {
-                        self.writer.push(Kind::End, sent, Bytes::new());
+                    QueuedFrame::End(done) => {
+                        self.writer.push(FrameKind::End, sent, Bytes::new());
                         end = Some(done);
                     }
                 }
@@ -181,9 +186,9 @@ impl Outgoing {
             }
             let is_long = self.writer.pushed_bytes() >= WRITE_BATCH_BYTES;
             self.writer.flush().await?;
-            rooms.clear();
+            permits.clear();
             if is_long {
-                // A snapshot or a backup must not keep others waiting.
+                // A snapshot or a backup must not starve other tasks.
                 yield_now().await;
             }
             if let Some(done) = end {
@@ -199,7 +204,7 @@ impl Outgoing {
 }
 
 #[derive(Debug)]
-enum State {
+enum ReceiverState {
     Open,
     Ended,
     Broken(io::Error),
@@ -210,7 +215,7 @@ pub struct FrameReceiver {
     reader: Option<FrameReader>,
     release: Option<oneshot::Sender<FrameReader>>,
     received: u64,
-    state: State,
+    state: ReceiverState,
     stopping: CancellationToken,
 }
 
@@ -221,15 +226,15 @@ impl FrameReceiver {
     /// The stream is broken, or this process is stopping. All later calls return the same error.
     pub async fn next(&mut self) -> io::Result<Option<Bytes>> {
         match &self.state {
-            State::Open => {}
-            State::Ended => return Ok(None),
-            State::Broken(error) => return Err(copy(error)),
+            ReceiverState::Open => {}
+            ReceiverState::Ended => return Ok(None),
+            ReceiverState::Broken(error) => return Err(copy(error)),
         }
         let next = self.receive().await;
         match &next {
             Ok(Some(_)) => self.received += 1,
-            Ok(None) => self.state = State::Ended,
-            Err(error) => self.state = State::Broken(copy(error)),
+            Ok(None) => self.state = ReceiverState::Ended,
+            Err(error) => self.state = ReceiverState::Broken(copy(error)),
         }
         next
     }
@@ -252,24 +257,26 @@ impl FrameReceiver {
             return broken(io::ErrorKind::UnexpectedEof, text);
         };
         match frame.kind {
-            Kind::Data if frame.id == self.received => Ok(Some(frame.payload)),
-            Kind::End if frame.id == self.received => Ok(None),
-            Kind::Data | Kind::End => {
+            FrameKind::Data if frame.id == self.received => Ok(Some(frame.payload)),
+            FrameKind::End if frame.id == self.received => Ok(None),
+            FrameKind::Data | FrameKind::End => {
                 broken(io::ErrorKind::InvalidData, "a message of the stream is missing")
             }
-            Kind::Hello
-            | Kind::Welcome
-            | Kind::Call
-            | Kind::Answer
-            | Kind::KeepAlive
-            | Kind::GoAway => broken(io::ErrorKind::InvalidData, "unexpected frame in a stream"),
+            FrameKind::Hello
+            | FrameKind::Welcome
+            | FrameKind::Call
+            | FrameKind::Answer
+            | FrameKind::KeepAlive
+            | FrameKind::GoAway => {
+                broken(io::ErrorKind::InvalidData, "unexpected frame in a stream")
+            }
         }
     }
 }
 
 impl Drop for FrameReceiver {
     fn drop(&mut self) {
-        if let State::Open = self.state
+        if let ReceiverState::Open = self.state
             && let (Some(reader), Some(release)) = (self.reader.take(), self.release.take())
         {
             // The writing future discards further input. If it has ended, the reader is dropped.

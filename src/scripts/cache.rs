@@ -1,4 +1,4 @@
-//! Scripts by their hashes. The least recently used ones are evicted.
+//! An LRU cache of scripts, by hash.
 //!
 //! Those of `SCRIPT LOAD` are also stored in the cluster, where every node finds them again; see
 //! `resp/session/scripts.rs`.
@@ -19,7 +19,7 @@ const SCRIPTS_MAX: usize = 1000;
 const SCRIPT_BYTES_MAX: usize = 16 * 1024 * 1024;
 
 /// The scripts that this process has executed. A node's clients know others; see [`Origin`].
-static EXECUTED: LazyLock<Mutex<Cache>> = LazyLock::new(Mutex::default);
+static EXECUTED: LazyLock<Mutex<ScriptCache>> = LazyLock::new(Mutex::default);
 
 /// The script that a call names.
 ///
@@ -40,16 +40,16 @@ pub(crate) fn find(call: &Invocation) -> Result<Arc<Script>, CommandError> {
 }
 
 #[derive(Default)]
-pub(crate) struct Cache {
-    entries: HashMap<String, Entry>,
+pub(crate) struct ScriptCache {
+    entries: HashMap<String, CachedScript>,
     bytes: usize,
     uses: u64,
 }
 
-struct Entry {
+struct CachedScript {
     script: Arc<Script>,
     origin: Origin,
-    /// [`Cache::uses`] at its last use.
+    /// [`ScriptCache::uses`] at its last use.
     used: u64,
 }
 
@@ -62,7 +62,7 @@ pub(crate) enum Origin {
     Cluster(Instant),
 }
 
-impl Cache {
+impl ScriptCache {
     /// Adds a script, or changes its origin.
     pub(crate) fn add(&mut self, script: &Arc<Script>, origin: Origin) {
         self.uses += 1;
@@ -77,7 +77,7 @@ impl Cache {
             self.remove(&oldest.sha);
         }
         self.bytes += bytes;
-        let entry = Entry { script: Arc::clone(script), origin, used: self.uses };
+        let entry = CachedScript { script: Arc::clone(script), origin, used: self.uses };
         self.entries.insert(script.sha.clone(), entry);
     }
 

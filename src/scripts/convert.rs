@@ -63,17 +63,17 @@ pub(super) fn to_lua(lua: &Lua, reply: &Reply, protocol: Protocol) -> Result<Val
 
 /// The reply of a script that has returned `value`, and has chosen this version of the protocol.
 pub(super) fn to_reply(lua: &Lua, value: &Value, protocol: Protocol) -> Result<Reply> {
-    Answer { protocol, limits: &Limits::of(lua), bytes: 0 }.reply(value, 0)
+    ReplyBuilder { protocol, limits: &Limits::of(lua), bytes: 0 }.reply(value, 0)
 }
 
-struct Answer<'a> {
+struct ReplyBuilder<'a> {
     protocol: Protocol,
     limits: &'a Limits,
     /// The memory of the reply so far, in bytes.
     bytes: usize,
 }
 
-impl Answer<'_> {
+impl ReplyBuilder<'_> {
     fn reply(&mut self, value: &Value, depth: usize) -> Result<Reply> {
         self.add(size_of::<Reply>())?;
         Ok(match value {
@@ -153,7 +153,7 @@ impl Answer<'_> {
     }
 }
 
-/// Frees the spare capacity, which [`Answer::add`] doesn't count.
+/// Frees the spare capacity, which [`ReplyBuilder::add`] doesn't count.
 fn compact<T>(mut items: Vec<T>) -> Vec<T> {
     items.shrink_to_fit();
     items

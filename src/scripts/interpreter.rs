@@ -16,13 +16,13 @@ use crate::scripts::convert::{to_lua, to_reply};
 use crate::scripts::limits::{Limits, Running};
 use crate::scripts::node;
 use crate::scripts::script::Script;
-use crate::scripts::vm::{Outcome, Vm, error_text, protocol};
+use crate::scripts::vm::{ScriptOutcome, Vm, error_text, protocol};
 use crate::users::User;
 
 /// The inputs of a script besides its arguments.
-pub(crate) struct Environment<'a> {
+pub(crate) struct ScriptContext<'a> {
     pub(crate) user: Option<&'a User>,
-    /// Decides the random numbers.
+    /// Seeds the random number generator.
     pub(crate) seed: u64,
     pub(crate) deadline: Option<Instant>,
 }
@@ -40,7 +40,7 @@ pub(crate) type Execute<'a> =
 pub(crate) fn run(
     script: &Script,
     call: &Invocation,
-    environment: &Environment<'_>,
+    environment: &ScriptContext<'_>,
     execute: &mut Execute<'_>,
 ) -> Result<Reply, Abort> {
     let (Started { vm, function, running: _running }, mut commands) =
@@ -50,8 +50,8 @@ pub(crate) fn run(
         };
     let outcome = vm.run(&function, |lua: &Lua, values| {
         let reply = match commands.prepare(lua, values, environment.user)? {
-            Prepared::Reply(reply) => reply,
-            Prepared::Call(command, call) => {
+            PreparedCall::Reply(reply) => reply,
+            PreparedCall::Call(command, call) => {
                 // The script can't catch an abort.
                 let reply = execute(command, call, commands.allows_oom);
                 commands.finish(reply.map_err(|abort| Limits::of(lua).abort(abort))?)
@@ -73,7 +73,7 @@ pub(super) struct Started {
 pub(super) fn start(
     script: &Script,
     call: &Invocation,
-    environment: &Environment<'_>,
+    environment: &ScriptContext<'_>,
 ) -> Result<(Started, Commands), CommandError> {
     let (arguments, bytecode) = (call.script_arguments()?, script.bytecode()?);
     let running = Running::new();
@@ -92,7 +92,11 @@ pub(super) fn start(
 }
 
 /// The reply of a script that has ended. Keeps its VM for later scripts, if that is safe.
-pub(super) fn end(vm: Vm, outcome: mlua::Result<Outcome>, script: &Script) -> Result<Reply, Abort> {
+pub(super) fn end(
+    vm: Vm,
+    outcome: mlua::Result<ScriptOutcome>,
+    script: &Script,
+) -> Result<Reply, Abort> {
     let reply = outcome.and_then(|outcome| reply(&vm.lua, &outcome, script));
     let reply = reply.map_err(|error| aborted(&vm, &error));
     let reply = Limits::of(&vm.lua).aborted().map_or(reply, Err);
@@ -117,10 +121,10 @@ fn failed(error: mlua::Error) -> Abort {
     Abort::Failed(format!("ERR {}", error_text(&error)))
 }
 
-fn reply(lua: &Lua, outcome: &Outcome, script: &Script) -> mlua::Result<Reply> {
+fn reply(lua: &Lua, outcome: &ScriptOutcome, script: &Script) -> mlua::Result<Reply> {
     let error = match outcome {
-        Outcome::Returned(value) => return to_reply(lua, value, protocol(lua)),
-        Outcome::Raised(error) => error,
+        ScriptOutcome::Returned(value) => return to_reply(lua, value, protocol(lua)),
+        ScriptOutcome::Raised(error) => error,
     };
     let line: Option<u32> = error.raw_get("line")?;
     let line = line.map(|line| format!(", on @user_script:{line}.")).unwrap_or_default();
@@ -130,9 +134,9 @@ fn reply(lua: &Lua, outcome: &Outcome, script: &Script) -> mlua::Result<Reply> {
     })
 }
 
-/// What a call of `redis.pcall` needs.
-pub(super) enum Prepared {
-    /// Nothing: this is its reply.
+/// How a call of `redis.pcall` is executed.
+pub(super) enum PreparedCall {
+    /// The reply is already known.
     Reply(Reply),
     /// A command on keys. Its reply must go through [`Commands::finish`].
     Call(&'static Command, Invocation),
@@ -141,7 +145,7 @@ pub(super) enum Prepared {
 /// The commands that a script calls.
 pub(super) struct Commands {
     database: u8,
-    /// The most that a command may do.
+    /// The highest access that a command may have.
     access: Access,
     /// See [`Execute`].
     pub(super) allows_oom: bool,
@@ -159,13 +163,13 @@ impl Commands {
         lua: &Lua,
         values: MultiValue,
         user: Option<&User>,
-    ) -> mlua::Result<Prepared> {
+    ) -> mlua::Result<PreparedCall> {
         let limits = Limits::of(lua);
         let length = |value: &Value| value.as_string().map_or(0, |text| text.as_bytes().len());
         // The arguments are copied here, and again into the effects.
         limits.reserve(lua, 2 * values.iter().map(length).sum::<usize>())?;
         self.parse(values, user, limits.deadline())
-            .or_else(|error| error.into_reply().map(Prepared::Reply))
+            .or_else(|error| error.into_reply().map(PreparedCall::Reply))
             .map_err(|abort| limits.abort(abort))
     }
 
@@ -184,7 +188,7 @@ impl Commands {
         values: MultiValue,
         user: Option<&User>,
         deadline: Option<Instant>,
-    ) -> Result<Prepared, CommandError> {
+    ) -> Result<PreparedCall, CommandError> {
         let args = values.into_iter().map(|value| match value {
             Value::String(text) => Some(Bytes::copy_from_slice(&text.as_bytes())),
             Value::Integer(number) => Some(number.to_string().into()),
@@ -207,7 +211,7 @@ impl Commands {
         let text = "Wrong number of args calling Redis command from script";
         command.check_arity(&args).map_err(|_| CommandError::error(text))?;
         if !matches!(command.run, Run::Function(_)) {
-            return self.execute_here(command, &args, user, deadline).map(Prepared::Reply);
+            return self.execute_here(command, &args, user, deadline).map(PreparedCall::Reply);
         }
         let access = command.access_of(&args);
         if access > self.access {
@@ -216,7 +220,7 @@ impl Commands {
         }
         let call = Invocation::new(self.database, args);
         self.last = (access, call.message());
-        Ok(Prepared::Call(command, call))
+        Ok(PreparedCall::Call(command, call))
     }
 
     /// Executes a command that uses no keys.
@@ -228,7 +232,7 @@ impl Commands {
         deadline: Option<Instant>,
     ) -> Result<Reply, CommandError> {
         match (command.name, node::current()) {
-            // The writes of the script have no copies yet.
+            // The script's writes are not replicated yet.
             ("wait", _) => Ok(Reply::Integer(0)),
             ("waitaof", _) => Ok(Reply::Array(vec![Reply::Integer(0); 2])),
             ("ping", _) => {

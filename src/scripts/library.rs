@@ -13,7 +13,7 @@ use keyspace::redis::error::{Abort, CommandError};
 use keyspace::redis::reply::Reply;
 
 use crate::protocol::redis::Invocation;
-use crate::scripts::interpreter::{Environment, run};
+use crate::scripts::interpreter::{ScriptContext, run};
 use crate::scripts::script::Script;
 
 /// How long the code of a library may run, as in Redis.
@@ -27,13 +27,13 @@ pub(crate) struct Library {
     pub(crate) name: String,
     pub(crate) code: Bytes,
     /// By their names in lower case, because calls ignore the case.
-    pub(crate) functions: BTreeMap<String, Function>,
+    pub(crate) functions: BTreeMap<String, LibraryFunction>,
     /// The script for each combination of `no-writes` and `allow-oom`.
     scripts: [OnceLock<Arc<Script>>; 4],
 }
 
 #[derive(Debug)]
-pub(crate) struct Function {
+pub(crate) struct LibraryFunction {
     pub(crate) name: String,
     pub(crate) description: Option<Bytes>,
     pub(crate) flags: Vec<&'static str>,
@@ -53,7 +53,7 @@ impl Library {
             Err(Abort::Failed("ERR a library can't call commands while it loads".into()))
         };
         let listed =
-            match run(&script, &call, &Environment { user: None, seed: 0, deadline }, refuse) {
+            match run(&script, &call, &ScriptContext { user: None, seed: 0, deadline }, refuse) {
                 Ok(Reply::Array(listed)) if !listed.is_empty() => listed,
                 Ok(error @ Reply::Error(_)) => {
                     return Err(reword(error, "ERR ", "ERR Error registering functions: "));
@@ -62,8 +62,9 @@ impl Library {
                 Err(Abort::Timeout) => return Err(Self::timeout()),
                 Err(abort) => return Err(CommandError::Refused(abort.to_string())),
             };
-        let functions =
-            listed.iter().map(|it| Function::parse(it).map(|it| (it.name.to_lowercase(), it)));
+        let functions = listed
+            .iter()
+            .map(|it| LibraryFunction::parse(it).map(|it| (it.name.to_lowercase(), it)));
         Ok(Self {
             name,
             code,
@@ -78,7 +79,7 @@ impl Library {
     }
 
     /// The script that calls a function. Its last argument must be the function's name.
-    pub(crate) fn script(&self, function: &Function) -> Result<Arc<Script>, CommandError> {
+    pub(crate) fn script(&self, function: &LibraryFunction) -> Result<Arc<Script>, CommandError> {
         let [no_writes, allows_oom] = [0, 1].map(|at| function.flags.contains(&FLAGS[at]));
         let slot = &self.scripts[2 * usize::from(no_writes) + usize::from(allows_oom)];
         if let Some(script) = slot.get() {
@@ -91,7 +92,7 @@ impl Library {
     }
 }
 
-impl Function {
+impl LibraryFunction {
     /// Parses what `library.lua` lists: the name, the description or nil, and the flags.
     fn parse(listed: &Reply) -> Result<Self, CommandError> {
         let invalid = |what| CommandError::error(format!("Error registering functions: {what}"));
@@ -126,9 +127,9 @@ fn parse_header(code: &[u8]) -> Result<String, CommandError> {
     let end = line.iter().position(|byte| *byte == b'\n');
     let line = &line[..end.ok_or_else(|| CommandError::error("Invalid library metadata"))?];
     let line = String::from_utf8_lossy(line);
-    let (mut words, mut name) = (line.split_ascii_whitespace(), None);
-    let engine = words.next().unwrap_or_default();
-    for word in words {
+    let (mut tokens, mut name) = (line.split_ascii_whitespace(), None);
+    let engine = tokens.next().unwrap_or_default();
+    for word in tokens {
         let invalid = || CommandError::error(format!("Invalid metadata value given: {word:.128}"));
         let given = word
             .split_once('=')
@@ -183,7 +184,7 @@ mod tests {
         let library =
             load(&format!("server.register_function('a', error) {named} -- end")).expect("valid");
         assert_eq!(
-            library.functions.values().map(Function::writes).collect::<Vec<_>>(),
+            library.functions.values().map(LibraryFunction::writes).collect::<Vec<_>>(),
             [true, false]
         );
         for (body, error) in [

@@ -39,12 +39,12 @@ mod structs;
 mod tests;
 mod vm;
 
-pub(crate) use self::cache::{Cache, Origin, find};
-pub(crate) use self::interpreter::{Environment, run};
-pub(crate) use self::library::{Function, Library};
+pub(crate) use self::cache::{Origin, ScriptCache, find};
+pub(crate) use self::interpreter::{ScriptContext, run};
+pub(crate) use self::library::{Library, LibraryFunction};
 pub(crate) use self::limits::{is_running, kill};
-pub(crate) use self::node::{Node, register};
-pub(crate) use self::remote::{Event, Remote};
+pub(crate) use self::node::{ScriptHost, register};
+pub(crate) use self::remote::{AsyncScript, ScriptEvent};
 pub(crate) use self::script::{Script, no_script, parse_sha, sha1};
 
 /// The version of Redis whose commands the server has.

@@ -1,5 +1,5 @@
-//! What a script can learn about the process that runs it: `INFO`, `PUBSUB`, and the number that
-//! `PUBLISH` returns. As in a Redis Cluster, that need not be the node of its client.
+//! A script's view of the process that runs it: `INFO`, `PUBSUB`, and the number that `PUBLISH`
+//! returns. As in a Redis Cluster, that need not be the node of its client.
 
 use std::sync::{Arc, Weak};
 use std::time::Instant;
@@ -12,10 +12,10 @@ use parking_lot::RwLock;
 
 use crate::users::User;
 
-static NODE: RwLock<Option<Weak<dyn Node>>> = RwLock::new(None);
+static NODE: RwLock<Option<Weak<dyn ScriptHost>>> = RwLock::new(None);
 
 /// The server of Redis clients in this process.
-pub(crate) trait Node: Send + Sync {
+pub(crate) trait ScriptHost: Send + Sync {
     /// The number of its subscriptions that a message reaches.
     fn receivers(&self, message: &Message) -> usize;
 
@@ -29,11 +29,11 @@ pub(crate) trait Node: Send + Sync {
 }
 
 /// Makes a server known to the scripts of this process.
-pub(crate) fn register(node: Weak<dyn Node>) {
+pub(crate) fn register(node: Weak<dyn ScriptHost>) {
     *NODE.write() = Some(node);
 }
 
 /// `None` in a process without Redis clients.
-pub(super) fn current() -> Option<Arc<dyn Node>> {
+pub(super) fn current() -> Option<Arc<dyn ScriptHost>> {
     NODE.read().as_ref()?.upgrade()
 }

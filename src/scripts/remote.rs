@@ -1,8 +1,8 @@
 //! A script whose commands an async task executes, in a cross-shard transaction.
 //!
-//! It runs as a coroutine in that task, because two hand-overs between threads would cost as much
-//! as the command's round trip. Only a script that needs much time or memory, or calls a command
-//! where it can't be suspended, needs a thread of its own.
+//! It runs as a coroutine in that task, because two thread handoffs would cost as much as the
+//! command's round trip. Only a script that needs much time or memory, or calls a command where it
+//! can't be suspended, needs a thread of its own.
 
 use std::panic::{self, AssertUnwindSafe};
 use std::sync::Arc;
@@ -15,9 +15,11 @@ use tokio::sync::{Semaphore, SemaphorePermit, mpsc};
 
 use crate::limits::INLINE_TIME_MAX;
 use crate::panics;
-use crate::protocol::redis::{Client, Invocation};
+use crate::protocol::redis::{Invocation, RedisClient};
 use crate::scripts::convert::to_lua;
-use crate::scripts::interpreter::{Commands, Environment, Prepared, Started, end, run, start};
+use crate::scripts::interpreter::{
+    Commands, PreparedCall, ScriptContext, Started, end, run, start,
+};
 use crate::scripts::limits::Limits;
 use crate::scripts::script::Script;
 use crate::scripts::vm::{Resumed, protocol};
@@ -30,7 +32,7 @@ static RUNNING: Semaphore = Semaphore::const_new(32);
 const INLINE_BYTES_MAX: usize = 8 * 1024 * 1024;
 
 /// What a script does next.
-pub(crate) enum Event {
+pub(crate) enum ScriptEvent {
     /// It waits for the reply to a command. The flag is that of
     /// [`Execute`](super::interpreter::Execute).
     Call(Invocation, bool),
@@ -40,19 +42,19 @@ pub(crate) enum Event {
 }
 
 /// A script that is running. Dropping this aborts it.
-pub(crate) struct Remote(Runner);
+pub(crate) struct AsyncScript(ScriptRunner);
 
-enum Runner {
+enum ScriptRunner {
     Coroutine(Box<Coroutine>),
-    Thread { events: mpsc::Receiver<Event>, replies: mpsc::Sender<Reply> },
+    Thread { events: mpsc::Receiver<ScriptEvent>, replies: mpsc::Sender<Reply> },
     Failed(CommandError),
 }
 
-impl Remote {
+impl AsyncScript {
     /// Starts a script that must end by `deadline`.
     pub(crate) async fn start(
         (script, call): (Arc<Script>, &Invocation),
-        client: &Arc<Client>,
+        client: &Arc<RedisClient>,
         deadline: Option<Instant>,
         needs_thread: bool,
     ) -> Self {
@@ -61,9 +63,9 @@ impl Remote {
         let permit = if host::is_simulated() { None } else { RUNNING.acquire().await.ok() };
         // The compiler can't be interrupted. Simulations have no threads, and no scripts for them.
         if host::is_simulated() || !needs_thread && script.is_compiled() {
-            let environment = Environment { user: client.user.as_ref(), seed, deadline };
+            let environment = ScriptContext { user: client.user.as_ref(), seed, deadline };
             let started = start(&script, call, &environment);
-            return Self(started.map_or_else(Runner::Failed, |(started, commands)| {
+            return Self(started.map_or_else(ScriptRunner::Failed, |(started, commands)| {
                 let (started, thread) = (Some(started), None);
                 let coroutine = Coroutine {
                     started,
@@ -74,41 +76,41 @@ impl Remote {
                     deadline,
                     _permit: permit,
                 };
-                Runner::Coroutine(Box::new(coroutine))
+                ScriptRunner::Coroutine(Box::new(coroutine))
             }));
         }
         let ((sender, events), (replies, mut receiver)) = (mpsc::channel(1), mpsc::channel(1));
         let call = call.clone();
         tokio::task::spawn_blocking(move || {
-            let environment = Environment { user: client.user.as_ref(), seed, deadline };
+            let environment = ScriptContext { user: client.user.as_ref(), seed, deadline };
             let mut execute = |_, call, allows_oom| {
-                sender.blocking_send(Event::Call(call, allows_oom)).ok();
+                sender.blocking_send(ScriptEvent::Call(call, allows_oom)).ok();
                 receiver.blocking_recv().ok_or(Abort::Timeout)
             };
             let result = panics::contain(|| run(&script, &call, &environment, &mut execute));
             drop(permit);
-            sender.blocking_send(Event::Ended(result)).ok();
+            sender.blocking_send(ScriptEvent::Ended(result)).ok();
         });
-        Self(Runner::Thread { events, replies })
+        Self(ScriptRunner::Thread { events, replies })
     }
 
-    /// Runs the script until its next event. After [`Event::Call`], it needs the `reply`.
-    pub(crate) async fn resume(&mut self, reply: Option<Reply>) -> Event {
+    /// Runs the script until its next event. After [`ScriptEvent::Call`], it needs the `reply`.
+    pub(crate) async fn resume(&mut self, reply: Option<Reply>) -> ScriptEvent {
         let event = match &mut self.0 {
-            Runner::Coroutine(coroutine) => {
+            ScriptRunner::Coroutine(coroutine) => {
                 let resume = AssertUnwindSafe(|| coroutine.resume(reply));
                 panics::contain(|| panic::catch_unwind(resume)).ok().flatten()
             }
-            Runner::Thread { events, replies } => {
+            ScriptRunner::Thread { events, replies } => {
                 if let Some(reply) = reply {
                     replies.try_send(reply).ok();
                 }
                 events.recv().await
             }
-            Runner::Failed(error) => Some(Event::Ended(error.clone().into_reply())),
+            ScriptRunner::Failed(error) => Some(ScriptEvent::Ended(error.clone().into_reply())),
         };
         let failed = || Abort::Failed("ERR internal error; see the server's log".into());
-        event.unwrap_or_else(|| Event::Ended(Err(failed())))
+        event.unwrap_or_else(|| ScriptEvent::Ended(Err(failed())))
     }
 }
 
@@ -119,13 +121,13 @@ struct Coroutine {
     thread: Option<Thread>,
     commands: Commands,
     script: Arc<Script>,
-    client: Arc<Client>,
+    client: Arc<RedisClient>,
     deadline: Option<Instant>,
     _permit: Option<SemaphorePermit<'static>>,
 }
 
 impl Coroutine {
-    fn resume(&mut self, reply: Option<Reply>) -> Option<Event> {
+    fn resume(&mut self, reply: Option<Reply>) -> Option<ScriptEvent> {
         let started = self.started.take()?;
         let slice_end = self.deadline.map(|at| at.min(Instant::now() + INLINE_TIME_MAX));
         Limits::set_deadline(&started.vm.lua, slice_end);
@@ -139,21 +141,21 @@ impl Coroutine {
                 Err(error) => Err(error),
             };
             match prepared {
-                Ok(Prepared::Reply(known)) => reply = Some(known),
-                Ok(Prepared::Call(..)) if started.vm.lua.used_memory() > INLINE_BYTES_MAX => {
-                    return Some(Event::NeedsThread);
+                Ok(PreparedCall::Reply(known)) => reply = Some(known),
+                Ok(PreparedCall::Call(..)) if started.vm.lua.used_memory() > INLINE_BYTES_MAX => {
+                    return Some(ScriptEvent::NeedsThread);
                 }
-                Ok(Prepared::Call(_, call)) => {
+                Ok(PreparedCall::Call(_, call)) => {
                     self.started = Some(started);
-                    return Some(Event::Call(call, self.commands.allows_oom));
+                    return Some(ScriptEvent::Call(call, self.commands.allows_oom));
                 }
                 Err(error) => break Err(error),
             }
         };
         self.thread = None;
         Some(match end(started.vm, outcome, &self.script) {
-            Err(Abort::Timeout) if slice_end < self.deadline => Event::NeedsThread,
-            result => Event::Ended(result),
+            Err(Abort::Timeout) if slice_end < self.deadline => ScriptEvent::NeedsThread,
+            result => ScriptEvent::Ended(result),
         })
     }
 
@@ -168,7 +170,7 @@ impl Coroutine {
 }
 
 impl Drop for Coroutine {
-    /// A transaction that meets a lock is routine, and a suspended script leaves nothing behind.
+    /// Lock conflicts are routine, and a suspended script leaves no state behind.
     fn drop(&mut self) {
         self.thread = None;
         if let Some(Started { vm, .. }) = self.started.take() {

@@ -9,7 +9,7 @@ use crate::scripts::compiler::compile;
 use crate::types::ring::hash::hex;
 use keyspace::redis::error::CommandError;
 
-/// What the first line of a script declares.
+/// The flags in a script's shebang line.
 #[derive(Clone, Copy, Debug, Default)]
 #[expect(clippy::struct_excessive_bools, reason = "independent flags")]
 pub(super) struct Flags {
@@ -36,13 +36,13 @@ impl Script {
             let end = text.iter().position(|byte| *byte == b'\n');
             let end = end.ok_or_else(|| CommandError::error("Invalid script shebang"))?;
             let line = String::from_utf8_lossy(&text[2..end]);
-            let mut words = line.split_ascii_whitespace();
-            let engine = words.next().unwrap_or_default();
+            let mut tokens = line.split_ascii_whitespace();
+            let engine = tokens.next().unwrap_or_default();
             if engine != "lua" {
                 let text = format!("Unexpected engine in script shebang: {engine}");
                 return Err(CommandError::error(text));
             }
-            for word in words {
+            for word in tokens {
                 let flags = word.strip_prefix("flags=").ok_or_else(|| {
                     CommandError::error(format!("Unknown lua shebang option: {word}"))
                 })?;

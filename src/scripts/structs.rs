@@ -16,26 +16,26 @@ pub(super) fn library(lua: &Lua) -> Result<Table> {
 }
 
 /// The letters of a format, one after the other.
-struct Format<'a> {
+struct StructFormat<'a> {
     rest: &'a [u8],
     is_big_endian: bool,
     align: usize,
 }
 
 /// A letter of a format, with its size in bytes.
-struct Field {
+struct StructField {
     letter: u8,
     size: usize,
     is_big_endian: bool,
 }
 
-impl<'a> Format<'a> {
+impl<'a> StructFormat<'a> {
     fn new(rest: &'a [u8]) -> Self {
         Self { rest, is_big_endian: cfg!(target_endian = "big"), align: 1 }
     }
 
     /// The next field, and the number of bytes between it and the end of the last one at `at`.
-    fn next(&mut self, at: usize) -> Result<Option<(usize, Field)>> {
+    fn next(&mut self, at: usize) -> Result<Option<(usize, StructField)>> {
         while let Some((letter, rest)) = self.rest.split_first() {
             self.rest = rest;
             let size = match letter {
@@ -70,7 +70,7 @@ impl<'a> Format<'a> {
             let align = if *letter == b'c' { 0 } else { size.min(self.align) };
             let gap = if align == 0 { 0 } else { at.next_multiple_of(align) - at };
             let is_big_endian = self.is_big_endian;
-            return Ok(Some((gap, Field { letter: *letter, size, is_big_endian })));
+            return Ok(Some((gap, StructField { letter: *letter, size, is_big_endian })));
         }
         Ok(None)
     }
@@ -86,8 +86,8 @@ impl<'a> Format<'a> {
     }
 }
 
-impl Field {
-    /// Turns bytes in the order of the field around if it is not the order given.
+impl StructField {
+    /// Reverses the bytes if the field's endianness differs from the given one.
     fn order<const N: usize>(&self, mut little_endian: [u8; N]) -> [u8; N] {
         if self.is_big_endian {
             little_endian.reverse();
@@ -97,7 +97,7 @@ impl Field {
 }
 
 fn size(format: &[u8]) -> Result<usize> {
-    let (mut format, mut size) = (Format::new(format), 0_usize);
+    let (mut format, mut size) = (StructFormat::new(format), 0_usize);
     while let Some((gap, field)) = format.next(size)? {
         if field.size == 0 {
             let name = if field.letter == b's' { "s" } else { "c0" };
@@ -110,7 +110,7 @@ fn size(format: &[u8]) -> Result<usize> {
 
 fn pack(lua: &Lua, (format, values): (LuaString, MultiValue)) -> Result<LuaString> {
     let format = format.as_bytes();
-    let (mut format, mut values) = (Format::new(&format), values.into_iter());
+    let (mut format, mut values) = (StructFormat::new(&format), values.into_iter());
     let mut buffer = Buffer::new(lua);
     while let Some((gap, field)) = format.next(buffer.len())? {
         buffer.limits().check()?;
@@ -159,7 +159,7 @@ fn unpack(
     (format, data, first): (LuaString, LuaString, Option<usize>),
 ) -> Result<MultiValue> {
     let (format, data) = (format.as_bytes(), data.as_bytes());
-    let (mut format, mut values) = (Format::new(&format), MultiValue::new());
+    let (mut format, mut values) = (StructFormat::new(&format), MultiValue::new());
     let mut at = first.unwrap_or(1).saturating_sub(1);
     let short = || Error::runtime("data string too short");
     while let Some((gap, mut field)) = format.next(at)? {
@@ -199,7 +199,7 @@ fn unpack(
     Ok(values)
 }
 
-/// An integer of any size. Small letters have a sign.
+/// An integer of any size. Lowercase formats are signed.
 fn integer(bytes: &[u8], is_big_endian: bool, letter: u8) -> Value {
     let add = |number: u64, byte: &u8| (number << 8) | u64::from(*byte);
     let number =

@@ -55,27 +55,27 @@ pub(super) struct Vm {
 }
 
 /// How a script has ended.
-pub(super) enum Outcome {
+pub(super) enum ScriptOutcome {
     Returned(Value),
     /// It has raised an error. The table has the fields `err` and, usually, `line`.
     Raised(Table),
 }
 
-/// What a script in a coroutine has done.
+/// Why a script's coroutine has yielded or returned.
 pub(super) enum Resumed {
     /// It has called `redis.pcall` with these arguments.
     Called(MultiValue),
-    Ended(Outcome),
+    Ended(ScriptOutcome),
 }
 
 impl Vm {
-    /// An idle or a new VM for a script that starts now. `seed` decides its random numbers.
+    /// An idle or a new VM for a script that starts now. `seed` seeds its random numbers.
     pub(super) fn start(deadline: Option<Instant>, seed: u64) -> Result<Self> {
         let idle = IDLE.lock().pop();
         let vm = idle.map_or_else(Self::new, Ok)?;
         vm.lua.set_app_data(Limits::new(deadline));
         vm.lua.set_app_data(SmallRng::seed_from_u64(seed));
-        vm.lua.set_app_data(json::Settings::default());
+        vm.lua.set_app_data(json::JsonSettings::default());
         vm.lua.set_app_data(Protocol::Resp2);
         Ok(vm)
     }
@@ -121,7 +121,7 @@ impl Vm {
         &self,
         script: &Function,
         execute: impl FnMut(&Lua, MultiValue) -> Result<Value>,
-    ) -> Result<Outcome> {
+    ) -> Result<ScriptOutcome> {
         let _watching = self.watchdog.watch();
         let ended =
             self.lua.scope(|scope| self.run.call((script, scope.create_function_mut(execute)?)));
@@ -147,10 +147,10 @@ impl Vm {
         self.outcome(FromLuaMulti::from_lua_multi(values, &self.lua)?).map(Resumed::Ended)
     }
 
-    fn outcome(&self, ended: (bool, Value)) -> Result<Outcome> {
+    fn outcome(&self, ended: (bool, Value)) -> Result<ScriptOutcome> {
         match ended {
-            (true, value) => Ok(Outcome::Returned(value)),
-            (false, Value::Table(error)) => Ok(Outcome::Raised(error)),
+            (true, value) => Ok(ScriptOutcome::Returned(value)),
+            (false, Value::Table(error)) => Ok(ScriptOutcome::Raised(error)),
             // The error handler has failed, too.
             (false, error) => Err(Error::runtime(caught(&self.lua, error)?.to_string()?)),
         }
@@ -214,7 +214,7 @@ fn host(lua: &Lua) -> Result<Table> {
 
 /// An error as a script sees it. Fails if the script may not catch it.
 fn caught(lua: &Lua, error: Value) -> Result<Value> {
-    /// Luau's messages that Redis words differently are shorter than this, in bytes.
+    /// The Luau messages that are translated to Redis's wording are shorter than this, in bytes.
     const MESSAGE_BYTES_MAX: usize = 256;
     let limits = Limits::of(lua);
     limits.check()?;

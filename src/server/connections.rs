@@ -1,15 +1,15 @@
-//! Limits the connections of a process, because each takes an open file.
+//! Admission control for connections, because each takes a file descriptor.
 //!
 //! An example: a process may open 1,024 files, and reserves 512 of them for its log and its own
-//! connections. It has places for 320 clients, for 64 connections that have sent no request yet,
-//! and for 128 peers of each replica.
+//! connections. It has slots for 320 clients, for 64 connections that have sent no request yet, and
+//! for 128 peers of each replica.
 //!
-//! - **400 clients** send a request each. 320 of them get a place. The others get `503`, until a
-//!   client disconnects or is silent for five seconds. While places are free, a client may be
-//!   silent for 11 minutes.
-//! - **10,000 strangers** connect and send nothing. Once 384 connections are open, each new one
-//!   takes the place of one that has sent no request for 100 ms. A peer sends its request at once.
-//!   Then its connection leaves HTTP and takes one of the 128 places, which clients can't use up.
+//! - **400 clients** send a request each. 320 of them get a slot. The others get `503`, until a
+//!   client disconnects or is idle for five seconds. While slots are free, a client may be idle for
+//!   11 minutes.
+//! - **10,000 unauthenticated clients** connect and send nothing. Once 384 connections are open,
+//!   each new one evicts one that has sent no request for 100 ms. A peer sends its request at once.
+//!   Then its connection leaves HTTP and takes one of the 128 slots, which clients can't exhaust.
 //!   So clients can't prevent an election.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
@@ -21,57 +21,57 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::server::open_files::{self, Shares};
 
-/// A silent HTTP connection is closed after this time. Clients and proxies close theirs earlier
+/// An idle HTTP connection is closed after this time. Clients and proxies close theirs earlier
 /// (Caddy after 2 minutes, Google's load balancers after 10), so they don't send a write into a
 /// connection that is being closed.
 pub(super) const SILENCE_MAX: Duration = Duration::from_secs(11 * 60);
-/// The same for clients while another client needs a place. Watches and slow requests are silent
-/// for shorter times.
+/// The idle timeout of clients while another client needs a slot. Watches and slow requests are
+/// idle for less than this.
 const CLIENT_SILENCE_MIN: Duration = Duration::from_secs(5);
-/// How long a connection without a request waits before it looks whether it has one now.
-const FIRST_REQUEST_LOOK: Duration = Duration::from_secs(1);
-/// The time for the first request while another connection needs a place.
+/// How often a new connection checks whether its first request has arrived.
+const FIRST_REQUEST_POLL: Duration = Duration::from_secs(1);
+/// The timeout for the first request while another connection needs a slot.
 const FIRST_REQUEST_MIN: Duration = Duration::from_millis(100);
-/// How long a connection waits for a place that a silent one leaves. This is short, because clients
-/// that wait take the places in which peers send their first request.
-const PLACE_TIMEOUT: Duration = Duration::from_millis(10);
+/// How long a connection waits for an idle one to be evicted. This is short, because waiting
+/// clients occupy the slots that peers need for their first request.
+const SLOT_TIMEOUT: Duration = Duration::from_millis(10);
 
 /// All HTTP connections of a process, on all its ports.
 #[derive(Debug)]
-pub(super) struct Connections {
+pub(super) struct ConnectionLimiter {
     /// For clients, and for connections that have sent no request yet.
-    http: Places,
-    clients: Places,
+    http: SlotPool,
+    clients: SlotPool,
     /// Has a clone for each connection that speaks the protocol of Redis.
     redis: Arc<()>,
     /// The most peers of one replica.
     peers_max: usize,
 }
 
-/// A limited number of places.
+/// A fixed number of connection slots.
 #[derive(Debug)]
-struct Places {
+struct SlotPool {
     max: usize,
     free: Arc<Semaphore>,
-    /// Has one permit for each connection that needs a place. Silent connections wait for one, and
-    /// each permit closes one of them.
+    /// Has one permit for each connection that needs a slot. Idle connections wait for these
+    /// permits, and each permit evicts one of them.
     needed: Semaphore,
 }
 
-impl Places {
+impl SlotPool {
     fn new(max: usize) -> Self {
         Self { max, free: Arc::new(Semaphore::new(max)), needed: Semaphore::new(0) }
     }
 
-    /// Takes a place. Returns `None` if all are taken, and no silent connection leaves one in time.
+    /// Acquires a slot. Returns `None` if all are taken and no idle connection is evicted in time.
     async fn take(&self) -> Option<OwnedSemaphorePermit> {
-        if let Some(place) = self.take_free() {
-            return Some(place);
+        if let Some(slot) = self.take_free() {
+            return Some(slot);
         }
         self.needed.add_permits(1);
-        let place = timeout(PLACE_TIMEOUT, Arc::clone(&self.free).acquire_owned()).await;
+        let slot = timeout(SLOT_TIMEOUT, Arc::clone(&self.free).acquire_owned()).await;
         self.needed.forget_permits(1);
-        place.ok()?.ok()
+        slot.ok()?.ok()
     }
 
     fn take_free(&self) -> Option<OwnedSemaphorePermit> {
@@ -83,16 +83,16 @@ impl Places {
     }
 }
 
-impl Connections {
+impl ConnectionLimiter {
     fn new(Shares { clients, new, peers }: Shares) -> Arc<Self> {
-        let (http, clients) = (Places::new(clients + new), Places::new(clients));
+        let (http, clients) = (SlotPool::new(clients + new), SlotPool::new(clients));
         Arc::new(Self { http, clients, redis: Arc::default(), peers_max: peers })
     }
 
     /// The connections of this process.
     pub(super) fn of_process() -> Arc<Self> {
-        static ALL: LazyLock<Arc<Connections>> =
-            LazyLock::new(|| Connections::new(open_files::shares()));
+        static ALL: LazyLock<Arc<ConnectionLimiter>> =
+            LazyLock::new(|| ConnectionLimiter::new(open_files::shares()));
         Arc::clone(&ALL)
     }
 
@@ -112,23 +112,23 @@ impl Connections {
         Arc::strong_count(&self.redis) - 1
     }
 
-    /// The places for the peers of one replica.
+    /// The slots for the peers of one replica.
     pub(super) fn peers(&self) -> Arc<Semaphore> {
         Arc::new(Semaphore::new(self.peers_max))
     }
 
-    /// Waits for a place for a new connection.
-    pub(super) async fn admit(self: &Arc<Self>) -> Arc<Connection> {
+    /// Waits for a slot for a new connection.
+    pub(super) async fn admit(self: &Arc<Self>) -> Arc<ConnectionState> {
         loop {
-            if let Some(place) = self.http.take().await {
-                return Arc::new(Connection {
+            if let Some(slot) = self.http.take().await {
+                return Arc::new(ConnectionState {
                     all: Arc::clone(self),
                     opened: Instant::now(),
                     has_request: AtomicBool::new(false),
                     last_active_ms: AtomicU64::new(0),
                     may_be_silent: Arc::default(),
                     client: OnceLock::new(),
-                    _place: place,
+                    _slot: slot,
                 });
             }
         }
@@ -137,20 +137,20 @@ impl Connections {
 
 /// One HTTP connection, open until this is dropped.
 #[derive(Debug)]
-pub(super) struct Connection {
-    all: Arc<Connections>,
+pub(super) struct ConnectionState {
+    all: Arc<ConnectionLimiter>,
     opened: Instant,
     has_request: AtomicBool,
     /// When the last request came or a part of a response was sent, in milliseconds after `opened`.
     last_active_ms: AtomicU64,
-    /// Whether the client waits for messages or elements, and so may be silent for ever.
+    /// Whether the client is subscribed or blocked, and so exempt from the idle timeout.
     pub(super) may_be_silent: Arc<AtomicBool>,
-    /// The place of a client.
+    /// The client slot, once the connection has one.
     client: OnceLock<OwnedSemaphorePermit>,
-    _place: OwnedSemaphorePermit,
+    _slot: OwnedSemaphorePermit,
 }
 
-impl Connection {
+impl ConnectionState {
     pub(super) fn is_client(&self) -> bool {
         self.client.get().is_some()
     }
@@ -165,30 +165,30 @@ impl Connection {
         Arc::clone(&self.all.redis)
     }
 
-    /// Gives the connection the place of a client, if one is free or a silent client leaves one.
-    /// Returns `false` if there is none.
+    /// Acquires a client slot, evicting an idle client if necessary. Returns `false` if there is
+    /// none.
     pub(super) async fn become_client(&self) -> bool {
-        self.all.clients.take().await.is_some_and(|place| self.client.set(place).is_ok())
+        self.all.clients.take().await.is_some_and(|slot| self.client.set(slot).is_ok())
     }
 
-    /// Gives the connection the place of a client if one is free.
+    /// Acquires a client slot if one is free.
     pub(super) fn become_client_if_free(&self) -> bool {
-        self.all.clients.take_free().is_some_and(|place| self.client.set(place).is_ok())
+        self.all.clients.take_free().is_some_and(|slot| self.client.set(slot).is_ok())
     }
 
-    /// A request has come.
+    /// Records a request.
     pub(super) fn request(&self) {
         self.has_request.store(true, Relaxed);
         self.active();
     }
 
-    /// A request has come, or a part of a response was sent.
+    /// Records activity: a request has arrived, or part of a response was sent.
     pub(super) fn active(&self) {
         let elapsed = u64::try_from(self.opened.elapsed().as_millis()).unwrap_or(u64::MAX);
         self.last_active_ms.store(elapsed, Relaxed);
     }
 
-    /// How long a client has been silent. Any other connection counts as silent from the start.
+    /// How long a client has been idle. Any other connection counts as idle since it was opened.
     fn silence(&self) -> Duration {
         if self.may_be_silent.load(Relaxed) {
             return Duration::ZERO;
@@ -197,16 +197,15 @@ impl Connection {
         self.opened.elapsed().saturating_sub(Duration::from_millis(last_active_ms))
     }
 
-    /// Returns when the connection has been silent for `silence_max`, or for a shorter time if
-    /// others need its place. (Hyper's own timeout would set a timer for each request, and does not
-    /// know whether others need the place.)
+    /// Returns when the connection has been idle for `silence_max`, or sooner if others need its
+    /// slot. (Hyper's own timeout would set a timer for each request, and can't evict on demand.)
     pub(super) async fn silent_too_long(&self, silence_max: Duration) {
         loop {
             let is_client = self.is_client();
-            let (places, silence_min, look) = if is_client {
+            let (slots, silence_min, look) = if is_client {
                 (&self.all.clients, CLIENT_SILENCE_MIN, SILENCE_MAX)
             } else {
-                (&self.all.http, FIRST_REQUEST_MIN, FIRST_REQUEST_LOOK)
+                (&self.all.http, FIRST_REQUEST_MIN, FIRST_REQUEST_POLL)
             };
             let silence = self.silence();
             if silence < silence_min {
@@ -214,14 +213,14 @@ impl Connection {
                 continue;
             }
             let left = silence_max.saturating_sub(silence).min(look);
-            let needed = timeout(left, places.needed.acquire()).await;
+            let needed = timeout(left, slots.needed.acquire()).await;
             let silence = self.silence();
             match needed {
                 Ok(Ok(needed)) if self.is_client() == is_client && silence >= silence_min => {
                     return needed.forget();
                 }
                 Err(_) if silence >= silence_max => return,
-                // If there is a permit, it passes to the next silent connection.
+                // If there is a permit, it passes to the next idle connection.
                 Ok(_) | Err(_) => {}
             }
         }
@@ -237,35 +236,35 @@ mod tests {
 
     const SHARES: Shares = Shares { clients: 2, new: 2, peers: 1 };
 
-    /// Keeps a connection open until it has been silent for too long.
-    fn serve(connection: Arc<Connection>) -> JoinHandle<()> {
+    /// Keeps a connection open until it has been idle for too long.
+    fn serve(connection: Arc<ConnectionState>) -> JoinHandle<()> {
         tokio::spawn(async move { connection.silent_too_long(SILENCE_MAX).await })
     }
 
-    async fn client(all: &Arc<Connections>) -> Arc<Connection> {
+    async fn client(all: &Arc<ConnectionLimiter>) -> Arc<ConnectionState> {
         let connection = all.admit().await;
         assert!(connection.become_client().await);
         connection
     }
 
     #[tokio::test(start_paused = true)]
-    async fn silent_strangers_leave_their_places_but_cost_no_client_its_connection() {
-        let all = Connections::new(SHARES);
+    async fn connections_without_a_request_are_evicted_before_clients() {
+        let all = ConnectionLimiter::new(SHARES);
         let client = serve(client(&all).await);
-        let strangers: Vec<_> = (0..3).map(async |_| serve(all.admit().await)).collect();
-        let strangers = futures::future::join_all(strangers).await;
+        let idle: Vec<_> = (0..3).map(async |_| serve(all.admit().await)).collect();
+        let idle = futures::future::join_all(idle).await;
         assert_eq!(all.count(), (1, 3));
         let before = Instant::now();
         for _ in 0..20 {
             serve(all.admit().await);
         }
         assert!(before.elapsed() < 20 * FIRST_REQUEST_MIN, "{:?}", before.elapsed());
-        assert!(strangers.iter().all(JoinHandle::is_finished) && !client.is_finished());
+        assert!(idle.iter().all(JoinHandle::is_finished) && !client.is_finished());
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_client_gets_the_place_of_a_silent_one_but_not_of_an_active_one() {
-        let all = Connections::new(SHARES);
+    async fn a_new_client_evicts_an_idle_one_but_not_an_active_one() {
+        let all = ConnectionLimiter::new(SHARES);
         let (active, silent) = (client(&all).await, client(&all).await);
         let serving = [serve(Arc::clone(&active)), serve(silent)];
         let next = all.admit().await;
@@ -274,7 +273,7 @@ mod tests {
             advance(CLIENT_SILENCE_MIN / 2).await;
             active.active();
         }
-        assert!(!serving.iter().any(JoinHandle::is_finished), "nobody needs a place");
+        assert!(!serving.iter().any(JoinHandle::is_finished), "no connection needs a slot");
         assert!(next.become_client().await);
         assert_eq!(serving.each_ref().map(JoinHandle::is_finished), [false, true]);
         assert!(!all.admit().await.become_client().await);

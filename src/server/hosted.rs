@@ -1,5 +1,5 @@
-//! One replica of a server: opens its data, serves it at the path of its URL, and joins its group
-//! again as a new member if its data is wrong.
+//! One replica of a server: opens its data, serves it at the path of its URL, and rejoins its group
+//! as a new member if its data is corrupt or quarantined.
 
 use std::future::pending;
 use std::mem;
@@ -13,9 +13,9 @@ use crate::backend;
 use crate::coordinator::LocalReplica;
 use crate::forwarding::ForwardingReplica;
 use crate::limits::{REJOIN_WINDOW, REJOINS_MAX};
-use crate::raft::{self, Environment, OpenError, Replica, ReplicaOptions};
+use crate::raft::{self, OpenError, Replica, ReplicaEnv, ReplicaOptions};
 use crate::server::Port;
-use crate::server::connections::Connections;
+use crate::server::connections::ConnectionLimiter;
 use crate::store::datadir::check::check;
 use crate::store::datadir::meta::Meta;
 use crate::store::datadir::{rejoins, set_aside};
@@ -73,13 +73,13 @@ async fn run(
         let stopping = port.stopping().child_token();
         let base = path_of(&options.url);
         let (stopped, below) = (stopping.clone(), base.to_owned());
-        let counters = backend::Counters::default();
+        let counters = backend::RouterCounters::default();
         let api = backend::Options { stopping: stopped, base: below, counters, ..port.api.clone() };
         let rpc = Rpc {
             service: Arc::new(replica.clone()),
             shutdown: stopping.clone(),
             tracker: port.traffic.upgrades.clone(),
-            permits: Connections::of_process().peers(),
+            permits: ConnectionLimiter::of_process().peers(),
         };
         let shard = Arc::new(ForwardingReplica::new(replica.clone(), stopping.clone()));
         port.site.mount(base, replica_router(shard, api, rpc));
@@ -114,7 +114,7 @@ async fn failure(replica: &Replica) -> anyhow::Error {
 }
 
 async fn open(options: &ReplicaOptions, port: &Port) -> Result<Replica, OpenError> {
-    let environment = Environment::real(Arc::new(SystemClock), port.dialer.clone());
+    let environment = ReplicaEnv::real(Arc::new(SystemClock), port.dialer.clone());
     Replica::open(options.clone(), environment).await
 }
 

@@ -2,7 +2,7 @@
 //! them at the end.
 //!
 //! [`connections`](super::connections) limits the number of connections, and how long they may be
-//! silent. A client that stops reading a response is disconnected.
+//! idle. A client that stops reading a response is disconnected.
 
 use std::convert::Infallible;
 use std::io;
@@ -31,10 +31,10 @@ use crate::api::{
 };
 use crate::limits::DRAIN_TIMEOUT;
 use crate::panics::contained;
-use crate::rpc::{Io, is_upgrade};
-use crate::server::connections::{Connection, Connections, SILENCE_MAX};
-use crate::server::listener::Listener;
-use crate::server::opening::{Opened, Protocol, open};
+use crate::rpc::{Transport, is_upgrade};
+use crate::server::connections::{ConnectionLimiter, ConnectionState, SILENCE_MAX};
+use crate::server::listener::BoundPort;
+use crate::server::opening::{OpenedSocket, WireProtocol, open};
 use crate::server::refusal::Schedule;
 use crate::server::site::{Redis, Site};
 use crate::server::traffic::{Tracked, Traffic};
@@ -56,11 +56,11 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 const HTTP_BUFFER_BYTES_MAX: usize = 64 * 1024;
 /// How long a stopping server keeps idle connections open. Its responses ask clients to close them.
 const IDLE_DRAIN_MAX: Duration = Duration::from_secs(1);
-/// How long a response may take that is served although all places of clients are taken, once a new
-/// connection needs the place.
+/// The timeout of a response that is served without a client slot, once a new connection needs the
+/// connection's slot.
 const OBSERVER_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Paths that show the state of the process. They are served even if no place for a client is free.
+/// Paths that show the state of the process. They are served even if no client slot is free.
 const OBSERVED: &[&str] = &[
     PATH_HEALTH,
     PATH_READY,
@@ -72,17 +72,17 @@ const OBSERVED: &[&str] = &[
     PATH_DOCS,
 ];
 
-pub(super) struct Http {
+pub(super) struct HttpServer {
     stopping: CancellationToken,
     connections: TaskTracker,
     traffic: Traffic,
 }
 
-impl Http {
+impl HttpServer {
     /// Serves `site` until `stopping` is cancelled. That also ends the connections that have left
     /// HTTP, which `traffic` tracks.
     pub(super) fn serve(
-        listener: Listener,
+        listener: BoundPort,
         site: Site,
         stopping: CancellationToken,
         traffic: Traffic,
@@ -124,13 +124,13 @@ impl Http {
 }
 
 async fn accept(
-    Listener { socket: mut listener, tls, users, is_local }: Listener,
+    BoundPort { socket: mut listener, tls, users, is_local }: BoundPort,
     site: Site,
     traffic: Traffic,
     stopping: CancellationToken,
     tasks: TaskTracker,
 ) {
-    let connections = Connections::of_process();
+    let connections = ConnectionLimiter::of_process();
     let mut refusals = Schedule::default();
     loop {
         let accepted = async {
@@ -166,7 +166,7 @@ async fn accept(
     }
 }
 
-/// A connection that has carried no bytes yet.
+/// An accepted connection from which nothing was read yet.
 struct Accepted {
     socket: TcpStream,
     tls: Option<Tls>,
@@ -177,9 +177,9 @@ struct Accepted {
     is_local: bool,
 }
 
-/// Who may be at the other end of a connection.
+/// The kinds of peer that may be at the other end of a connection.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Remote {
+enum RemoteKind {
     /// A client or a process of the cluster.
     Anybody,
     /// The same, but requests must name an IP address or `localhost`.
@@ -193,7 +193,7 @@ async fn serve(
     site: Site,
     traffic: Traffic,
     stopping: CancellationToken,
-    connection: Arc<Connection>,
+    connection: Arc<ConnectionState>,
 ) {
     if let Err(error) = prepare(&socket) {
         tracing::debug!(%error, "could not set the options of a connection");
@@ -204,7 +204,7 @@ async fn serve(
         () = stopping.cancelled() => return,
         () = silent.as_mut() => return,
     };
-    let Opened { socket, first, is_member, protocol } = match opened {
+    let OpenedSocket { socket, first, is_member, protocol } = match opened {
         Ok(opened) => opened,
         Err(error) => return tracing::debug!(%error, "could not open a connection"),
     };
@@ -214,15 +214,15 @@ async fn serve(
         connection: Arc::downgrade(&connection),
         traffic: traffic.clone(),
     };
-    if protocol == Protocol::Redis
+    if protocol == WireProtocol::Redis
         && let Some(redis) = site.redis()
     {
         return Box::pin(serve_redis(redis, socket, addresses, &connection, &traffic)).await;
     }
     let remote = match (is_member, is_local) {
-        (false, _) => Remote::Client,
-        (true, true) => Remote::Local,
-        (true, false) => Remote::Anybody,
+        (false, _) => RemoteKind::Client,
+        (true, true) => RemoteKind::Local,
+        (true, false) => RemoteKind::Anybody,
     };
     let service = service_fn(async |mut request: Request<Incoming>| {
         if let Some(from) = from {
@@ -253,7 +253,7 @@ async fn serve(
             if connection.is_client() {
                 http.await
             } else {
-                // A slow reader without a client's place must not keep that of a new connection.
+                // A slow reader without a client slot must not block new connections.
                 timeout(OBSERVER_TIMEOUT, http).await.unwrap_or(Ok(()))
             }
         }
@@ -266,9 +266,9 @@ async fn serve(
 /// Serves a client that speaks the protocol of Redis.
 async fn serve_redis(
     redis: Arc<Redis>,
-    socket: impl Io,
+    socket: impl Transport,
     addresses: [SocketAddr; 2],
-    connection: &Connection,
+    connection: &ConnectionState,
     traffic: &Traffic,
 ) {
     let admit = async {
@@ -286,7 +286,7 @@ async fn serve_redis(
     let ended = tokio::select! {
         ended = serving.as_mut() => ended,
         // Redis keeps idle connections, and programs rely on that. The kernel finds hosts that are
-        // gone. If another client needs the place, a command in flight still ends.
+        // gone. If another client needs the slot, a command in flight still ends.
         () = connection.silent_too_long(Duration::MAX) => {
             idle.cancel();
             serving.await
@@ -297,8 +297,7 @@ async fn serve_redis(
     }
 }
 
-/// Has the kernel send small responses at once, and close connections to hosts that are gone, even
-/// if nothing is sent.
+/// Sets `TCP_NODELAY`, and TCP keep-alive to detect dead hosts on idle connections.
 fn prepare(socket: &TcpStream) -> io::Result<()> {
     socket.set_nodelay(true)?;
     sockopt::set_socket_keepalive(socket, true)?;
@@ -310,8 +309,8 @@ fn prepare(socket: &TcpStream) -> io::Result<()> {
 
 async fn respond(
     site: &Site,
-    connection: &Connection,
-    remote: Remote,
+    connection: &ConnectionState,
+    remote: RemoteKind,
     draining: &CancellationToken,
     mut request: Request<Incoming>,
 ) -> Result<Response, Infallible> {
@@ -321,21 +320,21 @@ async fn respond(
     let path = request.uri().path();
     let is_peer = path == PATH_RPC && is_upgrade(request.headers());
     let is_observer = OBSERVED.contains(&path);
-    let has_place = connection.is_client()
+    let has_slot = connection.is_client()
         || is_peer
         || connection.become_client_if_free()
         // Boxed, because it happens once for each connection.
         || !is_observer && Box::pin(connection.become_client()).await;
-    let mut response = if !has_place && !is_observer {
+    let mut response = if !has_slot && !is_observer {
         refuse_connection(request.method())
-    } else if is_peer && remote == Remote::Client {
+    } else if is_peer && remote == RemoteKind::Client {
         refuse_unauthenticated()
-    } else if let Some(refusal) = refuse_page(&request, remote == Remote::Local && !is_peer) {
+    } else if let Some(refusal) = refuse_page(&request, remote == RemoteKind::Local && !is_peer) {
         refusal
     } else {
         Service::call(&mut router, request).await?
     };
-    if !has_place || draining.is_cancelled() {
+    if !has_slot || draining.is_cancelled() {
         response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
     }
     Ok(response)
@@ -361,7 +360,7 @@ mod tests {
     const HEAD: &[u8] = b"GET / HTTP/1.1\r\nhost: a\r\n";
 
     /// A server that reads a request and responds after a pause, and a connection to it.
-    async fn connect(pause: Duration, response: usize) -> (Http, TcpStream) {
+    async fn connect(pause: Duration, response: usize) -> (HttpServer, TcpStream) {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let address = listener.local_addr().expect("an address");
         let respond = async move |_: Bytes| {
@@ -369,18 +368,18 @@ mod tests {
             vec![0_u8; response]
         };
         let router = Router::new().route("/", any(respond));
-        let listener = Listener { socket: listener, tls: None, users: None, is_local: false };
+        let listener = BoundPort { socket: listener, tls: None, users: None, is_local: false };
         let site = Site::default();
         site.mount("", router);
-        let http = Http::serve(listener, site, CancellationToken::new(), Traffic::default());
+        let http = HttpServer::serve(listener, site, CancellationToken::new(), Traffic::default());
         (http, TcpStream::connect(address).await.expect("connected"))
     }
 
-    /// This listener accepts nothing, so each client needs a place in its queue.
+    /// This listener accepts nothing, so each client needs a slot in its accept queue.
     #[tokio::test]
     async fn a_thousand_clients_can_connect_at_once() {
         let options = ServerOptions { port: 0, ..ServerOptions::default() };
-        let listener = Listener::bind(&options).await.expect("a port");
+        let listener = BoundPort::bind(&options).await.expect("a port");
         let address = listener.socket.local_addr().expect("an address");
         let connecting = join_all((0..1000).map(|_| TcpStream::connect(address)));
         let connected = timeout(Duration::from_secs(10), connecting).await.expect("all at once");

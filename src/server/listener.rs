@@ -15,12 +15,12 @@ use crate::server::{ServerOptions, open_files};
 use crate::tls::Tls;
 use crate::users::Users;
 
-/// The most connections that wait to be accepted: all clients at once. Linux shortens the queue to
-/// `net.core.somaxconn`. A client that finds no place in it tries again after a second.
+/// The length of the accept queue: enough for all clients at once. Linux caps it at
+/// `net.core.somaxconn`. A client that finds it full retries after a second.
 pub(super) const ACCEPT_QUEUE_MAX: i32 = 16 * 1024;
 
 /// A port on which nothing is served yet.
-pub(super) struct Listener {
+pub(super) struct BoundPort {
     pub(super) socket: TcpListener,
     /// If it is set, the port refuses connections without TLS.
     pub(super) tls: Option<Tls>,
@@ -29,7 +29,7 @@ pub(super) struct Listener {
     pub(super) is_local: bool,
 }
 
-impl Listener {
+impl BoundPort {
     /// Listens on a port, with as many open files as the system allows.
     pub(super) async fn bind(options: &ServerOptions) -> anyhow::Result<Self> {
         open_files::raise_limit();
@@ -43,7 +43,7 @@ impl Listener {
         let socket = TcpListener::bind(address).await;
         let socket =
             socket.with_context(|| format!("can't listen on {address}; is the port in use?"))?;
-        // This replaces the queue of tokio, which has 128 places.
+        // This replaces tokio's backlog of 128.
         rustix::net::listen(&socket, ACCEPT_QUEUE_MAX)?;
         Ok(Self { socket, tls, users, is_local })
     }

@@ -63,9 +63,9 @@ fn known_name(data: &Path) -> Option<String> {
 /// one, and its port if it is unusual.
 fn name_of(node: &ReplicaOptions) -> String {
     let first = node.peers.iter().chain([&node.url]).min().unwrap_or(&node.url);
-    let place = first.split_once("://").map_or(&**first, |(_, place)| place);
-    let place = place.strip_suffix(":4000").unwrap_or(place);
+    let address = first.split_once("://").map_or(&**first, |(_, address)| address);
+    let address = address.strip_suffix(":4000").unwrap_or(address);
     let is_valid = |letter: &char| letter.is_ascii_alphanumeric() || ".-_".contains(*letter);
-    let letters = place.chars().map(|letter| if is_valid(&letter) { letter } else { '-' });
+    let letters = address.chars().map(|letter| if is_valid(&letter) { letter } else { '-' });
     letters.collect()
 }

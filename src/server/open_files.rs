@@ -1,7 +1,7 @@
 //! The limit on open files and sockets of this process, and how connections share it.
 //!
-//! Many systems start at 1,024 and allow far more to a process that asks. Connections never get all
-//! of them, because a log that can't open its next segment ends the replica.
+//! Many systems start at 1,024 and allow far more to a process that raises its limit. Connections
+//! never get all of them, because a log that can't open its next segment ends the replica.
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 

@@ -9,7 +9,7 @@ use tokio_io_timeout::TimeoutStream;
 
 use crate::limits::SLOW_READER_MAX;
 use crate::resp::{INLINE_BYTES_MAX, is_http_request};
-use crate::rpc::Io;
+use crate::rpc::Transport;
 use crate::tls::Tls;
 
 /// The head of the response to a client that speaks HTTP to a port with TLS.
@@ -21,18 +21,18 @@ const TLS_HANDSHAKE: u8 = 22;
 const READ_BYTES: usize = 1024;
 
 /// A connection that has shown its protocol.
-pub(super) struct Opened {
-    pub(super) socket: Box<dyn Io>,
+pub(super) struct OpenedSocket {
+    pub(super) socket: Box<dyn Transport>,
     /// The bytes that were read from the socket already.
     pub(super) first: Bytes,
     /// Whether a process of the cluster may have opened it: with TLS, these show a certificate.
     pub(super) is_member: bool,
-    pub(super) protocol: Protocol,
+    pub(super) protocol: WireProtocol,
 }
 
 /// What a client speaks.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Protocol {
+pub(super) enum WireProtocol {
     Http,
     Redis,
 }
@@ -40,23 +40,23 @@ pub(super) enum Protocol {
 /// The protocol of a client that sends these bytes first, or `None` until more of them arrive. A
 /// Redis client sends an array, which begins with `*`, or a line of text that does not begin an
 /// HTTP request. The HTTP server rejects anything else.
-fn protocol(first: &[u8]) -> Option<Protocol> {
+fn protocol(first: &[u8]) -> Option<WireProtocol> {
     // A client may send empty lines before a request.
     let line = first.trim_ascii_start().split_inclusive(|byte| *byte == b'\n').next();
     let line = line.unwrap_or_default();
     if line.starts_with(b"*") {
-        Some(Protocol::Redis)
+        Some(WireProtocol::Redis)
     } else if line.first().is_some_and(u8::is_ascii_control) {
-        Some(Protocol::Http)
+        Some(WireProtocol::Http)
     } else if line.ends_with(b"\n") || first.len() >= INLINE_BYTES_MAX {
-        Some(if is_http_request(line) { Protocol::Http } else { Protocol::Redis })
+        Some(if is_http_request(line) { WireProtocol::Http } else { WireProtocol::Redis })
     } else {
         None
     }
 }
 
 /// Reads until the protocol is known, and returns it with the bytes so far.
-async fn detect(socket: &mut (impl AsyncRead + Unpin)) -> io::Result<(Protocol, Bytes)> {
+async fn detect(socket: &mut (impl AsyncRead + Unpin)) -> io::Result<(WireProtocol, Bytes)> {
     let mut first = BytesMut::new();
     loop {
         first.reserve(READ_BYTES);
@@ -70,14 +70,14 @@ async fn detect(socket: &mut (impl AsyncRead + Unpin)) -> io::Result<(Protocol, 
 }
 
 /// Opens TLS if the port has it, and waits until the client has shown its protocol.
-pub(super) async fn open(mut socket: TcpStream, tls: Option<Tls>) -> io::Result<Opened> {
+pub(super) async fn open(mut socket: TcpStream, tls: Option<Tls>) -> io::Result<OpenedSocket> {
     let Some(tls) = tls else { return opened(socket, true).await };
     let mut first = [0];
     socket.peek(&mut first).await?;
     if first != [TLS_HANDSHAKE] {
         let refusal = match detect(&mut socket).await?.0 {
-            Protocol::Redis => b"-ERR this port speaks TLS; use rediss://\r\n".to_vec(),
-            Protocol::Http => {
+            WireProtocol::Redis => b"-ERR this port speaks TLS; use rediss://\r\n".to_vec(),
+            WireProtocol::Http => {
                 let body = r#"{"error":"this port speaks TLS; use https://","code":"bad_request"}"#;
                 let length = body.len();
                 format!("{PLAIN_REFUSAL}content-length: {length}\r\n\r\n{body}").into()
@@ -91,18 +91,19 @@ pub(super) async fn open(mut socket: TcpStream, tls: Option<Tls>) -> io::Result<
     opened(socket, is_member).await
 }
 
-async fn opened(mut socket: impl Io, is_member: bool) -> io::Result<Opened> {
+async fn opened(mut socket: impl Transport, is_member: bool) -> io::Result<OpenedSocket> {
     let (protocol, first) = detect(&mut socket).await?;
-    let socket: Box<dyn Io> = match protocol {
-        Protocol::Http => {
+    let socket: Box<dyn Transport> = match protocol {
+        WireProtocol::Http => {
             let mut socket = TimeoutStream::new(socket);
             socket.set_write_timeout(Some(SLOW_READER_MAX));
             Box::new(Box::pin(socket))
         }
-        // Its timeout is another one: a client doesn't read while it sends a pipeline.
-        Protocol::Redis => Box::new(socket),
+        // Redis connections have their own write timeout: a client doesn't read while it sends a
+        // pipeline.
+        WireProtocol::Redis => Box::new(socket),
     };
-    Ok(Opened { socket, first, is_member, protocol })
+    Ok(OpenedSocket { socket, first, is_member, protocol })
 }
 
 #[cfg(test)]
@@ -113,19 +114,19 @@ mod tests {
     fn the_first_line_tells_the_protocol_wherever_it_is_split() {
         let long = "x".repeat(INLINE_BYTES_MAX);
         for (expected, sent) in [
-            (Protocol::Redis, "*1\r\n$4\r\nPING\r\n"),
-            (Protocol::Redis, "\r\nPING\r\n"),
-            (Protocol::Redis, "GET\t/k\n"),
-            (Protocol::Redis, "SET k HTTP/1.1\r\n"),
-            (Protocol::Redis, "SET k \"GET / HTTP/1.1\"\r\n"),
-            (Protocol::Redis, &format!("GET /{}\r\n", &long[..1000])),
-            (Protocol::Redis, &format!("SET k {long}")),
-            (Protocol::Http, "\u{16}\u{3}\u{1}\n\0"),
-            (Protocol::Http, "\r\n\r\n\0\r\nQUIT\n"),
-            (Protocol::Http, "GET / HTTP/1.1\r\n"),
-            (Protocol::Http, "\r\nPROPFIND /a b HTTP/1.0\n"),
-            (Protocol::Http, "OPTIONS * HTTP/1.1\r\n"),
-            (Protocol::Http, &format!("GET /kv?key={long}")),
+            (WireProtocol::Redis, "*1\r\n$4\r\nPING\r\n"),
+            (WireProtocol::Redis, "\r\nPING\r\n"),
+            (WireProtocol::Redis, "GET\t/k\n"),
+            (WireProtocol::Redis, "SET k HTTP/1.1\r\n"),
+            (WireProtocol::Redis, "SET k \"GET / HTTP/1.1\"\r\n"),
+            (WireProtocol::Redis, &format!("GET /{}\r\n", &long[..1000])),
+            (WireProtocol::Redis, &format!("SET k {long}")),
+            (WireProtocol::Http, "\u{16}\u{3}\u{1}\n\0"),
+            (WireProtocol::Http, "\r\n\r\n\0\r\nQUIT\n"),
+            (WireProtocol::Http, "GET / HTTP/1.1\r\n"),
+            (WireProtocol::Http, "\r\nPROPFIND /a b HTTP/1.0\n"),
+            (WireProtocol::Http, "OPTIONS * HTTP/1.1\r\n"),
+            (WireProtocol::Http, &format!("GET /kv?key={long}")),
         ] {
             let sent = sent.as_bytes();
             let mut ends = (0..sent.len().min(2000)).chain([sent.len()]);

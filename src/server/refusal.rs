@@ -33,7 +33,7 @@ const RELIEF: Duration = Duration::from_secs(10);
 const LISTEN_PAUSE: Duration = Duration::from_millis(100);
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-enum State {
+enum RefusalState {
     #[default]
     Listening,
     Requested,
@@ -42,7 +42,7 @@ enum State {
 
 /// Lets connections ask their port to refuse new ones. Clones share it.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Refusal(watch::Sender<State>);
+pub(super) struct PortRefusal(watch::Sender<RefusalState>);
 
 /// The earlier refusals of a port.
 #[derive(Debug, Default)]
@@ -73,20 +73,20 @@ impl Schedule {
     }
 }
 
-impl Refusal {
+impl PortRefusal {
     /// Waits until the port refuses connections, at most for [`LISTENING_MIN`].
     pub(super) async fn request(&self) {
         self.0.send_modify(|state| {
-            if *state == State::Listening {
-                *state = State::Requested;
+            if *state == RefusalState::Listening {
+                *state = RefusalState::Requested;
             }
         });
-        self.0.subscribe().wait_for(|state| *state != State::Requested).await.ok();
+        self.0.subscribe().wait_for(|state| *state != RefusalState::Requested).await.ok();
     }
 
-    /// Waits until a refusal is requested and allowed. Can be cancelled at any time.
+    /// Waits until a refusal is requested and allowed. Cancel-safe.
     pub(super) async fn due(&self, schedule: &Schedule) {
-        self.0.subscribe().wait_for(|state| *state == State::Requested).await.ok();
+        self.0.subscribe().wait_for(|state| *state == RefusalState::Requested).await.ok();
         if let Some(earliest) = schedule.earliest() {
             sleep_until(earliest).await;
         }
@@ -101,17 +101,17 @@ impl Refusal {
         listener: TcpListener,
         schedule: &mut Schedule,
     ) -> io::Result<TcpListener> {
-        // Tokio would take the socket for closed ever after.
+        // Tokio would treat the socket as closed permanently.
         let listener = listener.into_std()?;
         // Only Linux can do this. Elsewhere, clients are just disconnected.
         rustix::net::shutdown(&listener, Shutdown::Read).ok();
-        self.0.send_replace(State::Refusing);
+        self.0.send_replace(RefusalState::Refusing);
         sleep_until(schedule.begin(Instant::now())).await;
         while let Err(error) = rustix::net::listen(&listener, ACCEPT_QUEUE_MAX) {
             tracing::warn!(%error, "could not listen again");
             sleep(LISTEN_PAUSE).await;
         }
-        self.0.send_replace(State::Listening);
+        self.0.send_replace(RefusalState::Listening);
         TcpListener::from_std(listener)
     }
 }

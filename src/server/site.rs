@@ -12,8 +12,8 @@ use parking_lot::RwLock;
 use crate::coordinator::Coordinator;
 use crate::resp;
 
-/// What serves Redis clients.
-pub(super) type Redis = resp::Server<Coordinator>;
+/// The server for Redis clients.
+pub(super) type Redis = resp::RespServer<Coordinator>;
 
 /// What a port serves. Clones share it.
 #[derive(Clone, Default)]
@@ -34,7 +34,7 @@ impl Site {
         drop(self.redis.set(redis));
     }
 
-    /// What serves Redis clients. Only a port with a coordinator has it.
+    /// The server for Redis clients. Only a port with a coordinator has one.
     pub(super) fn redis(&self) -> Option<Arc<Redis>> {
         self.redis.get().cloned()
     }

@@ -1,4 +1,4 @@
-//! The traffic of one server, and figures about its connections for `GET /metrics`.
+//! The traffic of one server, and connection metrics for `GET /metrics`.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -10,9 +10,9 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::metrics::{Counter, Measured, Report};
-use crate::server::connections::{Connection, Connections};
-use crate::server::refusal::Refusal;
+use crate::metrics::{Counter, Measured, MetricsReport};
+use crate::server::connections::{ConnectionLimiter, ConnectionState};
+use crate::server::refusal::PortRefusal;
 use crate::tls::Tls;
 
 /// The traffic of one server. Clones share it.
@@ -25,12 +25,12 @@ pub(super) struct Traffic {
     /// Cancelled when the server stops: it accepts no more connections, and its responses ask
     /// clients to close theirs.
     pub(super) draining: CancellationToken,
-    pub(super) refusal: Refusal,
+    pub(super) refusal: PortRefusal,
     pub(super) tls: Option<Tls>,
 }
 
 impl Measured for Traffic {
-    fn report(&self, report: &mut Report) {
+    fn report(&self, report: &mut MetricsReport) {
         let help = "Bytes received on the server's port";
         report.add("sage_received_bytes_total", help, self.received_bytes.clone());
         let help = "Bytes sent on the server's port";
@@ -38,7 +38,7 @@ impl Measured for Traffic {
         let help = "When the server's certificate expires, in seconds since the epoch";
         let expires = self.tls.as_ref().and_then(Tls::expires);
         report.gauge::<u64>("sage_certificate_expires_seconds", help, expires);
-        let (connections, peers) = (Connections::of_process(), self.upgrades.len());
+        let (connections, peers) = (ConnectionLimiter::of_process(), self.upgrades.len());
         let ((clients, new), redis) = (connections.count(), connections.redis_count());
         let kinds = [
             ("client", clients.saturating_sub(redis)),
@@ -59,8 +59,8 @@ pub(super) struct Tracked<S> {
     pub(super) socket: S,
     /// Bytes that were taken from the socket, and are read first.
     pub(super) first: Bytes,
-    /// An upgraded connection keeps this socket, but leaves its place.
-    pub(super) connection: Weak<Connection>,
+    /// An upgraded connection keeps this socket, but releases its slot.
+    pub(super) connection: Weak<ConnectionState>,
     pub(super) traffic: Traffic,
 }
 

@@ -16,9 +16,9 @@ use parking_lot::{Mutex, MutexGuard};
 use crate::protocol::kv::{KvReply, KvRequest};
 use crate::protocol::output::Output;
 use crate::protocol::peer::{Reply, Request, Witness};
-use crate::rpc::{CallError, Caller, Dialer, Target};
-use crate::sim::history::{self, History, Kind};
-use crate::sim::net::{self, Net, Place};
+use crate::rpc::{CallError, Caller, Dialer, RpcTarget};
+use crate::sim::history::{self, KvHistory, KvOpKind};
+use crate::sim::net::{self, HostAddr, Net};
 use crate::sim::random::{below, one_of};
 use crate::types::deadline::Deadline;
 use crate::types::error::{Error, WriteOutcome};
@@ -43,7 +43,7 @@ const TIMEOUT: Duration = Duration::from_millis(1500);
 const PAUSE_MS_MAX: u64 = 25;
 /// Times to live, in milliseconds.
 const TTL_MS: Range<u64> = 2000..8000;
-/// The percentage of requests that are transactions. Some concern several groups.
+/// The percentage of requests that are transactions. Some are cross-shard.
 const TXN_PERCENT: usize = 30;
 /// The percentage of writes with an idempotency key, which are repeated if necessary.
 const NAMED_PERCENT: usize = 30;
@@ -58,18 +58,18 @@ const WANDER_PERCENT: usize = 5;
 const PADDING_MAX: u64 = 300;
 
 /// The state that all clients share.
-pub(in crate::sim) struct Clients {
+pub(in crate::sim) struct KvClients {
     net: Net,
     callers: Vec<Caller>,
-    replicas: Range<Place>,
-    coordinators: Range<Place>,
+    replicas: Range<HostAddr>,
+    coordinators: Range<HostAddr>,
     /// Whether a coordinator has served a request, so that every group has its final claim.
     claimed: AtomicBool,
     /// Whether the clients send no further requests.
     pub(in crate::sim) is_done: AtomicBool,
     /// The current votes of the replicas. A request carries any of them, or none.
     pub(in crate::sim) witnesses: Mutex<Vec<Witness>>,
-    history: Mutex<History>,
+    history: Mutex<KvHistory>,
 }
 
 /// The destination of a client's next request.
@@ -77,25 +77,25 @@ enum Next {
     /// The same process.
     Same,
     /// This leader.
-    Leader(Place),
+    Leader(HostAddr),
     /// Another process.
     Another,
 }
 
-impl Clients {
-    /// Clients of a cluster. The places of coordinators follow those of replicas, and the clients'
-    /// own place follows these.
+impl KvClients {
+    /// Clients of a cluster. The addresses of coordinators follow those of replicas, and the
+    /// clients' own address follows these.
     pub(in crate::sim) fn new(net: &Net, replicas: usize, coordinators: usize) -> Arc<Self> {
-        let place = replicas + coordinators;
-        let connect = Arc::new(net::From { net: net.clone(), place });
+        let addr = replicas + coordinators;
+        let connect = Arc::new(net::From { net: net.clone(), addr });
         let dialer = Dialer::over(connect, None);
-        let target = |node| Target { url: net::url(node), node: None, group: None };
-        let callers = (0..place).map(|node| Caller::new(dialer.clone(), target(node))).collect();
+        let target = |node| RpcTarget { url: net::url(node), node: None, group: None };
+        let callers = (0..addr).map(|node| Caller::new(dialer.clone(), target(node))).collect();
         Arc::new(Self {
             net: net.clone(),
             callers,
             replicas: 0..replicas,
-            coordinators: replicas..place,
+            coordinators: replicas..addr,
             claimed: AtomicBool::new(false),
             is_done: AtomicBool::new(false),
             witnesses: Mutex::default(),
@@ -104,7 +104,7 @@ impl Clients {
     }
 
     /// The history of all requests.
-    pub(in crate::sim) fn history(&self) -> MutexGuard<'_, History> {
+    pub(in crate::sim) fn history(&self) -> MutexGuard<'_, KvHistory> {
         self.history.lock()
     }
 
@@ -123,7 +123,8 @@ impl Clients {
             let count = if below(100) < TXN_PERCENT { 2 + below(TXN_KEYS_MAX - 1) } else { 1 };
             let keys = (first..first + count).map(|key| key % KEYS);
             let only_reads = below(100) < 30;
-            let ops = keys.map(|key| (key, if only_reads { Kind::Read } else { self.kind(key) }));
+            let ops =
+                keys.map(|key| (key, if only_reads { KvOpKind::Read } else { self.kind(key) }));
             let ops: Vec<_> = ops.collect();
             let claimed = self.claimed.load(Ordering::SeqCst);
             let direct = self.coordinators.is_empty() || (claimed && below(100) < DIRECT_PERCENT);
@@ -142,22 +143,22 @@ impl Clients {
     }
 
     /// A random operation on a key.
-    fn kind(&self, key: usize) -> Kind {
+    fn kind(&self, key: usize) -> KvOpKind {
         match below(100) {
-            0..42 => Kind::Put,
+            0..42 => KvOpKind::Put,
             42..56 => {
                 let ttl_ms = TTL_MS.start + host::random() % (TTL_MS.end - TTL_MS.start);
-                Kind::PutFor(ttl_ms)
+                KvOpKind::PutFor(ttl_ms)
             }
-            56..66 => Kind::Delete,
-            66..78 => self.history().last(key).and_then(conditional).unwrap_or(Kind::Put),
-            _ => Kind::Read,
+            56..66 => KvOpKind::Delete,
+            66..78 => self.history().last(key).and_then(conditional).unwrap_or(KvOpKind::Put),
+            _ => KvOpKind::Read,
         }
     }
 
     /// Sends one request and records its result. Several operations are a transaction. A write with
     /// an idempotency key is sent again if its outcome is unknown.
-    async fn request(&self, mut node: Place, ops: &[(usize, Kind)]) -> Next {
+    async fn request(&self, mut node: HostAddr, ops: &[(usize, KvOpKind)]) -> Next {
         let mut events = self.history().begin(ops);
         let id = events[0].process;
         let mut request = request(id, ops);
@@ -168,15 +169,18 @@ impl Clients {
             let key = IdempotencyKey::new(&format!("request-{id}")).expect("a valid key");
             (*write_id, repeats) = (Some(WriteId::Key(key)), REPEATS_MAX);
         }
-        self.net.note(format_args!("{id} {ops:?} at {node}, repeats {repeats}"));
+        self.net.record(format_args!("{id} {ops:?} at {node}, repeats {repeats}"));
         let mut is_lost = false;
         let (stage, next) = loop {
             let (result, next) = self.attempt(id, node, &request).await;
             let stage = match result {
-                // A condition of the transaction did not hold.
+                // A condition of the transaction failed.
                 Ok(results) if results.is_empty() => Stage::Fail,
                 Ok(results) => {
-                    events.iter_mut().zip(results).for_each(|(event, result)| note(event, result));
+                    events
+                        .iter_mut()
+                        .zip(results)
+                        .for_each(|(event, result)| complete_event(event, result));
                     Stage::Ok
                 }
                 Err(WriteOutcome::NotApplied) => Stage::Fail,
@@ -203,12 +207,11 @@ impl Clients {
         next
     }
 
-    /// Sends a request once. If the group has settled what became of it, the next request goes to
-    /// the same process.
+    /// Sends a request once. If its outcome is known, the next request goes to the same process.
     async fn attempt(
         &self,
         id: u32,
-        node: Place,
+        node: HostAddr,
         request: &KvRequest,
     ) -> (Result<Vec<OpResult>, WriteOutcome>, Next) {
         let deadline = Deadline::after(TIMEOUT);
@@ -217,7 +220,7 @@ impl Clients {
         let witness = witnesses.get(below(witnesses.len() + 1)).copied();
         let request = Request::Kv { request, timeout_ms: deadline.left_ms(), id: None, witness };
         let answer = self.callers[node].call(&request, deadline).await;
-        self.net.note(format_args!("{id} {}", shown(&answer)));
+        self.net.record(format_args!("{id} {}", shown(&answer)));
         if matches!(answer, Ok(Reply::Kv(Ok(_)))) && self.coordinators.contains(&node) {
             self.claimed.store(true, Ordering::SeqCst);
         }
@@ -226,7 +229,7 @@ impl Clients {
             Ok(Reply::Kv(Err(error))) => {
                 let next = match &error {
                     Error::NotLeader { leader: Some(leader) } => {
-                        net::place_of(&leader.url).map_or(Next::Another, Next::Leader)
+                        net::addr_of(&leader.url).map_or(Next::Another, Next::Leader)
                     }
                     error if error.is_settled() => Next::Same,
                     _ => Next::Another,
@@ -249,7 +252,7 @@ impl Clients {
         let ways = if direct { 0..1 } else { self.coordinators.clone() };
         for way in ways {
             for key in 0..KEYS {
-                for kind in [Kind::Read, Kind::Put, Kind::Read] {
+                for kind in [KvOpKind::Read, KvOpKind::Put, KvOpKind::Read] {
                     self.retry(way, key, kind).await;
                 }
             }
@@ -263,11 +266,11 @@ impl Clients {
         let way = if self.coordinators.is_empty() { 0 } else { self.coordinators.start };
         let keys = KEYS..KEYS + SHORT_LIVED;
         for key in keys.clone() {
-            self.retry(way, key, Kind::PutFor(TTL_MS.start)).await;
+            self.retry(way, key, KvOpKind::PutFor(TTL_MS.start)).await;
         }
         for key in keys {
             while !self.history().last(key).is_some_and(|event| event.value == Seen::Number(0)) {
-                self.retry(way, key, Kind::Read).await;
+                self.retry(way, key, KvOpKind::Read).await;
                 tokio::time::sleep(Duration::from_millis(PAUSE_MS_MAX)).await;
             }
         }
@@ -276,7 +279,7 @@ impl Clients {
 
     /// Repeats a request until it succeeds: at the coordinator `way`, or at any replica if there
     /// are no coordinators.
-    async fn retry(&self, way: Place, key: usize, kind: Kind) {
+    async fn retry(&self, way: HostAddr, key: usize, kind: KvOpKind) {
         let mut node = way;
         loop {
             match self.request(node, &[(key, kind)]).await {
@@ -290,27 +293,27 @@ impl Clients {
     }
 }
 
-/// A write under the condition that a key has not changed since the event.
-fn conditional(event: &Event) -> Option<Kind> {
+/// A compare-and-set: a write under the condition that a key has not changed since the event.
+fn conditional(event: &Event) -> Option<KvOpKind> {
     let from = event.value.number();
-    (from > 0).then_some(Kind::PutIf { from, version: event.version? })
+    (from > 0).then_some(KvOpKind::PutIf { from, version: event.version? })
 }
 
 /// The request for these operations. `id` identifies all values that it writes.
-fn request(id: u32, ops: &[(usize, Kind)]) -> KvRequest {
+fn request(id: u32, ops: &[(usize, KvOpKind)]) -> KvRequest {
     let (mut compare, mut then) = (Vec::new(), Vec::new());
     for (key, kind) in ops {
         let key = Key::new(history::name(*key)).expect("a valid key");
         let put = |ttl_ms| Write::Put { value: value(id), lifetime: Lifetime::from(ttl_ms) };
         let write = match kind {
-            Kind::Read => None,
-            Kind::Put => Some(put(None)),
-            Kind::PutFor(ttl_ms) => Some(put(Some(*ttl_ms))),
-            Kind::PutIf { version, .. } => {
+            KvOpKind::Read => None,
+            KvOpKind::Put => Some(put(None)),
+            KvOpKind::PutFor(ttl_ms) => Some(put(Some(*ttl_ms))),
+            KvOpKind::PutIf { version, .. } => {
                 compare.push(Compare { key: key.clone(), holds: Holds::Version(*version) });
                 Some(put(None))
             }
-            Kind::Delete => Some(Write::Delete),
+            KvOpKind::Delete => Some(Write::Delete),
         };
         then.push(write.map_or(Op::Get { key: key.clone() }, |write| Op::write(key, write)));
     }
@@ -321,7 +324,7 @@ fn request(id: u32, ops: &[(usize, Kind)]) -> KvRequest {
         Op::Get { key } | Op::Top { key, .. } => KvRequest::get(key, Consistency::Linearizable),
         Op::Write { key, write, .. } => {
             let version = ops.iter().find_map(|(_, kind)| match kind {
-                Kind::PutIf { version, .. } => Some(*version),
+                KvOpKind::PutIf { version, .. } => Some(*version),
                 _ => None,
             });
             let condition = version.map(|version| Condition::Version(vec![version]));
@@ -330,7 +333,7 @@ fn request(id: u32, ops: &[(usize, Kind)]) -> KvRequest {
     }
 }
 
-/// The results of all operations; none if a condition of the transaction did not hold.
+/// The results of all operations; none if a condition of the transaction failed.
 fn results(reply: KvReply) -> Vec<OpResult> {
     match reply {
         KvReply::Read(read) => vec![OpResult::Read(read.item)],
@@ -344,7 +347,7 @@ fn results(reply: KvReply) -> Vec<OpResult> {
 }
 
 /// Completes an event with the result of its operation.
-fn note(event: &mut Event, result: OpResult) {
+fn complete_event(event: &mut Event, result: OpResult) {
     match result {
         OpResult::Written(key) => {
             event.version = Some(key.version);

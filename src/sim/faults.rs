@@ -2,7 +2,7 @@
 //!
 //! Each run has its own mix, in which some kinds of fault are frequent and others are missing
 //! (swarm testing, Groce et al., ISSTA '12). So rare combinations occur, too. Disks are wiped or
-//! corrupt only while the rest of the group has all acknowledged writes.
+//! corrupted only while the rest of the group has all acknowledged writes.
 
 use std::fmt;
 use std::ops::Range;
@@ -11,16 +11,16 @@ use std::time::Duration;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
-use crate::sim::net::{Delay, Net, Place};
-use crate::sim::node::{End, Node};
-use crate::store::disk::media::Loss;
+use crate::sim::net::{Delay, HostAddr, Net};
+use crate::sim::node::{CrashKind, SimNode};
+use crate::store::disk::media::CrashLoss;
 
 /// The kinds of fault.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Kind {
+enum FaultKind {
     Kill,
     KillAll,
-    /// A regular stop.
+    /// A graceful shutdown.
     Stop,
     PowerLoss,
     PowerLossAll,
@@ -30,7 +30,7 @@ enum Kind {
     Isolate,
     /// The node can either send or receive.
     IsolateOneWay,
-    /// A leader loses its followers, but clients and coordinators still reach it.
+    /// A leader is partitioned from its followers, but clients and coordinators still reach it.
     CutOffLeader,
     Link,
     Reset,
@@ -47,27 +47,27 @@ enum Kind {
     HealNetwork,
 }
 
-const KINDS: [Kind; 20] = [
-    Kind::Kill,
-    Kind::KillAll,
-    Kind::Stop,
-    Kind::PowerLoss,
-    Kind::PowerLossAll,
-    Kind::PowerLossAtStep,
-    Kind::Pause,
-    Kind::Isolate,
-    Kind::IsolateOneWay,
-    Kind::CutOffLeader,
-    Kind::Link,
-    Kind::Reset,
-    Kind::SlowLinks,
-    Kind::Duplicates,
-    Kind::SlowDisk,
-    Kind::Skew,
-    Kind::ClockStep,
-    Kind::Wipe,
-    Kind::Corruption,
-    Kind::HealNetwork,
+const KINDS: [FaultKind; 20] = [
+    FaultKind::Kill,
+    FaultKind::KillAll,
+    FaultKind::Stop,
+    FaultKind::PowerLoss,
+    FaultKind::PowerLossAll,
+    FaultKind::PowerLossAtStep,
+    FaultKind::Pause,
+    FaultKind::Isolate,
+    FaultKind::IsolateOneWay,
+    FaultKind::CutOffLeader,
+    FaultKind::Link,
+    FaultKind::Reset,
+    FaultKind::SlowLinks,
+    FaultKind::Duplicates,
+    FaultKind::SlowDisk,
+    FaultKind::Skew,
+    FaultKind::ClockStep,
+    FaultKind::Wipe,
+    FaultKind::Corruption,
+    FaultKind::HealNetwork,
 ];
 
 /// The error of a wall clock that was set: up to five days.
@@ -76,15 +76,15 @@ const CLOCK_STEP_MS: Range<i64> = -432_000_000..432_000_000;
 /// The end of a fault.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Undo {
-    Start(Place),
-    Resume(Place),
-    SetClock(Place),
+    Start(HostAddr),
+    Resume(HostAddr),
+    SetClock(HostAddr),
 }
 
 /// The faults of a run.
 pub(in crate::sim) struct Faults {
     rng: StdRng,
-    mix: Vec<Kind>,
+    mix: Vec<FaultKind>,
     next: u64,
     /// The longest pause between two faults.
     pause_max: u64,
@@ -102,7 +102,7 @@ impl Faults {
             let weight = rng.random_range(0..4_usize);
             mix.extend(std::iter::repeat_n(kind, weight));
         }
-        mix.push(Kind::HealNetwork);
+        mix.push(FaultKind::HealNetwork);
         let pause_max = rng.random_range(300..2500);
         Self { rng, mix, next: 1500, pause_max, undo: Vec::new(), count: 0 }
     }
@@ -113,7 +113,7 @@ impl Faults {
         &mut self,
         now: u64,
         net: &Net,
-        nodes: &mut [Node],
+        nodes: &mut [SimNode],
         changing: Option<usize>,
     ) {
         self.undo_until(now, net, nodes);
@@ -123,82 +123,86 @@ impl Faults {
         self.next = now + self.rng.random_range(20..self.pause_max);
         let kind = self.mix[self.rng.random_range(0..self.mix.len())];
         let at = self.rng.random_range(0..nodes.len());
-        if matches!(kind, Kind::Wipe | Kind::Corruption) && nodes[at].group() == changing {
+        if matches!(kind, FaultKind::Wipe | FaultKind::Corruption) && nodes[at].group() == changing
+        {
             return;
         }
         self.count += 1;
-        net.note(format_args!("fault {kind:?} at {at}"));
+        net.record(format_args!("fault {kind:?} at {at}"));
         self.execute(kind, at, (now, net, nodes));
     }
 
-    fn execute(&mut self, kind: Kind, at: Place, (now, net, nodes): (u64, &Net, &mut [Node])) {
+    fn execute(&mut self, kind: FaultKind, at: HostAddr, world: (u64, &Net, &mut [SimNode])) {
+        let (now, net, nodes) = world;
         // Half of the time, an isolated node is also cut off from the clients.
         let ends = nodes.len() + usize::from(self.rng.random::<bool>());
         let others = (0..ends).filter(|other| *other != at);
-        let others: Vec<Place> = others.collect();
+        let others: Vec<HostAddr> = others.collect();
         match kind {
-            Kind::Kill => self.end(now, &mut nodes[at], End::Killed),
-            Kind::Stop => nodes[at].stop(),
-            Kind::KillAll => nodes.iter_mut().for_each(|node| self.end(now, node, End::Killed)),
-            Kind::PowerLoss => {
-                let loss = self.loss();
-                self.end(now, &mut nodes[at], End::PowerLoss(loss));
+            FaultKind::Kill => self.end(now, &mut nodes[at], CrashKind::Killed),
+            FaultKind::Stop => nodes[at].stop(),
+            FaultKind::KillAll => {
+                nodes.iter_mut().for_each(|node| self.end(now, node, CrashKind::Killed))
             }
-            Kind::PowerLossAll => {
+            FaultKind::PowerLoss => {
+                let loss = self.loss();
+                self.end(now, &mut nodes[at], CrashKind::PowerLoss(loss));
+            }
+            FaultKind::PowerLossAll => {
                 for node in nodes {
                     let loss = self.loss();
-                    self.end(now, node, End::PowerLoss(loss));
+                    self.end(now, node, CrashKind::PowerLoss(loss));
                 }
             }
-            Kind::PowerLossAtStep => nodes[at].end_after(self.rng.random_range(0..30)),
-            Kind::Pause => {
+            FaultKind::PowerLossAtStep => nodes[at].end_after(self.rng.random_range(0..30)),
+            FaultKind::Pause => {
                 if nodes[at].is_up() && !nodes[at].is_paused() {
                     nodes[at].pause();
                     let pause = self.rng.random_range(50..4000);
                     self.undo.push((now + pause, Undo::Resume(at)));
                 }
             }
-            Kind::Isolate => {
+            FaultKind::Isolate => {
                 for other in others {
                     net.block(at, other, true);
                     net.block(other, at, true);
                 }
             }
-            Kind::IsolateOneWay => {
+            FaultKind::IsolateOneWay => {
                 let deaf = self.rng.random();
                 for other in others {
                     net.block(if deaf { other } else { at }, if deaf { at } else { other }, true);
                 }
             }
-            Kind::CutOffLeader => cut_off_leader(nodes[at].group(), net, nodes),
-            Kind::Link => {
+            FaultKind::CutOffLeader => cut_off_leader(nodes[at].group(), net, nodes),
+            FaultKind::Link => {
                 if let Some(other) = self.one_of(&others) {
                     net.block(at, other, true);
                 }
             }
-            Kind::Reset => {
+            FaultKind::Reset => {
                 if let Some(other) = self.one_of(&others) {
                     net.reset(at, other);
                 }
             }
-            Kind::SlowLinks => self.slow_links(at, &others, net),
-            Kind::Duplicates => net.duplicate(self.rng.random_range(0..40)),
-            Kind::SlowDisk => {
+            FaultKind::SlowLinks => self.slow_links(at, &others, net),
+            FaultKind::Duplicates => net.duplicate(self.rng.random_range(0..40)),
+            FaultKind::SlowDisk => {
                 let lag = [0, 5, 50, 400][self.rng.random_range(0..4)];
                 nodes[at].slow_disk(Duration::from_millis(lag));
             }
-            Kind::Skew => {
+            FaultKind::Skew => {
                 let rate = 1.0 + self.rng.random_range(-0.05..0.05);
                 nodes[at].skew(rate, self.rng.random_range(-5000..5000));
             }
-            Kind::ClockStep => self.step_clock(now, &nodes[at]),
-            Kind::Wipe => self.wipe(at, now, net, nodes),
-            Kind::Corruption => self.corrupt(at, now, nodes),
-            Kind::HealNetwork => net.heal(),
+            FaultKind::ClockStep => self.step_clock(now, &nodes[at]),
+            FaultKind::Wipe => self.wipe(at, now, net, nodes),
+            FaultKind::Corruption => self.corrupt(at, now, nodes),
+            FaultKind::HealNetwork => net.heal(),
         }
     }
 
-    fn slow_links(&mut self, at: Place, others: &[Place], net: &Net) {
+    fn slow_links(&mut self, at: HostAddr, others: &[HostAddr], net: &Net) {
         let min = self.rng.random_range(1..100);
         let delay = Delay { min, max: min + self.rng.random_range(1..200) };
         for other in others {
@@ -207,59 +211,59 @@ impl Faults {
         }
     }
 
-    fn step_clock(&mut self, now: u64, node: &Node) {
+    fn step_clock(&mut self, now: u64, node: &SimNode) {
         node.step_clock(self.rng.random_range(CLOCK_STEP_MS));
         let wrong = self.rng.random_range(10..4000);
-        self.undo.push((now + wrong, Undo::SetClock(node.place)));
+        self.undo.push((now + wrong, Undo::SetClock(node.addr)));
     }
 
-    fn one_of(&mut self, places: &[Place]) -> Option<Place> {
-        let at = self.rng.random_range(0..places.len().max(1));
-        places.get(at).copied()
+    fn one_of(&mut self, addrs: &[HostAddr]) -> Option<HostAddr> {
+        let at = self.rng.random_range(0..addrs.len().max(1));
+        addrs.get(at).copied()
     }
 
     /// Replaces a disk by an empty one. The rest of the group must have all acknowledged writes.
-    fn wipe(&mut self, at: Place, now: u64, net: &Net, nodes: &mut [Node]) {
+    fn wipe(&mut self, at: HostAddr, now: u64, net: &Net, nodes: &mut [SimNode]) {
         if !can_spare_one(nodes[at].group(), nodes) {
             return;
         }
-        net.note(format_args!("the disk of {at} is replaced"));
-        self.end(now, &mut nodes[at], End::Killed);
+        net.record(format_args!("the disk of {at} is replaced"));
+        self.end(now, &mut nodes[at], CrashKind::Killed);
         nodes[at].wipe();
     }
 
     /// Corrupts a disk. The rest of the group must have all acknowledged writes.
-    fn corrupt(&mut self, at: Place, now: u64, nodes: &mut [Node]) {
+    fn corrupt(&mut self, at: HostAddr, now: u64, nodes: &mut [SimNode]) {
         if !can_spare_one(nodes[at].group(), nodes) {
             return;
         }
-        self.end(now, &mut nodes[at], End::Killed);
+        self.end(now, &mut nodes[at], CrashKind::Killed);
         nodes[at].corrupt(|bound| self.rng.random_range(0..bound));
     }
 
     /// Ends a process. It starts again later.
-    pub(in crate::sim) fn end(&mut self, now: u64, node: &mut Node, end: End) {
+    pub(in crate::sim) fn end(&mut self, now: u64, node: &mut SimNode, end: CrashKind) {
         if !node.is_up() {
             return;
         }
-        let place = node.place;
+        let addr = node.addr;
         node.end(end);
-        self.undo.retain(|(_, undo)| *undo != Undo::Resume(place));
+        self.undo.retain(|(_, undo)| *undo != Undo::Resume(addr));
         let pause = self.rng.random_range(10..3000);
-        self.undo.push((now + pause, Undo::Start(place)));
+        self.undo.push((now + pause, Undo::Start(addr)));
     }
 
     /// The data that a loss of power destroys.
-    pub(in crate::sim) fn loss(&mut self) -> Loss {
+    pub(in crate::sim) fn loss(&mut self) -> CrashLoss {
         match self.rng.random_range(0..10) {
-            0 => Loss::Everything,
-            1 => Loss::Nothing,
-            _ => Loss::Torn(self.rng.random()),
+            0 => CrashLoss::Everything,
+            1 => CrashLoss::Nothing,
+            _ => CrashLoss::Torn(self.rng.random()),
         }
     }
 
     /// Ends all faults.
-    pub(in crate::sim) fn stop(&mut self, net: &Net, nodes: &mut [Node]) {
+    pub(in crate::sim) fn stop(&mut self, net: &Net, nodes: &mut [SimNode]) {
         self.undo_until(u64::MAX, net, nodes);
         net.heal();
         net.duplicate(0);
@@ -269,8 +273,8 @@ impl Faults {
         }
     }
 
-    /// Regularly sets all wall clocks to a wrong time, and kills processes.
-    pub(in crate::sim) fn disturb_clocks(&mut self, now: u64, net: &Net, nodes: &mut [Node]) {
+    /// Periodically sets all wall clocks to a wrong time, and kills processes.
+    pub(in crate::sim) fn disturb_clocks(&mut self, now: u64, net: &Net, nodes: &mut [SimNode]) {
         self.undo_until(now, net, nodes);
         if now.is_multiple_of(400) {
             for node in &*nodes {
@@ -279,18 +283,18 @@ impl Faults {
         }
         if now.is_multiple_of(1500) {
             let at = self.rng.random_range(0..nodes.len());
-            net.note(format_args!("{at} is killed"));
-            self.end(now, &mut nodes[at], End::Killed);
+            net.record(format_args!("{at} is killed"));
+            self.end(now, &mut nodes[at], CrashKind::Killed);
         }
     }
 
-    fn undo_until(&mut self, now: u64, net: &Net, nodes: &mut [Node]) {
+    fn undo_until(&mut self, now: u64, net: &Net, nodes: &mut [SimNode]) {
         let undo = std::mem::take(&mut self.undo);
         let (due, rest) = undo.into_iter().partition(|(at, _)| *at <= now);
         self.undo = rest;
         let due: Vec<(u64, Undo)> = due;
         for (_, undo) in due {
-            net.note(format_args!("{undo:?}"));
+            net.record(format_args!("{undo:?}"));
             match undo {
                 Undo::Start(at) => {
                     net.power_on(at);
@@ -303,20 +307,20 @@ impl Faults {
     }
 }
 
-fn cut_off_leader(group: Option<usize>, net: &Net, nodes: &[Node]) {
+fn cut_off_leader(group: Option<usize>, net: &Net, nodes: &[SimNode]) {
     let members = || nodes.iter().filter(|node| node.group() == group);
     let Some(leader) = members().find(|node| node.inspect(None).is_some_and(|it| it.leads)) else {
         return;
     };
-    for follower in members().filter(|node| node.place != leader.place) {
-        net.block(leader.place, follower.place, true);
-        net.block(follower.place, leader.place, true);
+    for follower in members().filter(|node| node.addr != leader.addr) {
+        net.block(leader.addr, follower.addr, true);
+        net.block(follower.addr, leader.addr, true);
     }
 }
 
 /// Whether the group can lose any one disk. It must have formed, have several members, and not be
 /// in a joint change: there, the old configuration may still count a member that was wiped before.
-fn can_spare_one(group: Option<usize>, nodes: &[Node]) -> bool {
+fn can_spare_one(group: Option<usize>, nodes: &[SimNode]) -> bool {
     let members = nodes.iter().filter(|node| group.is_some() && node.group() == group);
     let seen: Vec<_> = members.map(|node| node.inspect(None)).collect();
     let settled = seen.iter().all(|one| {

@@ -21,7 +21,7 @@ const EXPIRY: u32 = 0;
 
 /// The kind of a request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(in crate::sim) enum Kind {
+pub(in crate::sim) enum KvOpKind {
     Put,
     /// With a time to live, in milliseconds.
     PutFor(u64),
@@ -36,7 +36,7 @@ pub(in crate::sim) enum Kind {
 
 /// The requests of a run.
 #[derive(Debug, Default)]
-pub(in crate::sim) struct History {
+pub(in crate::sim) struct KvHistory {
     events: Vec<Event>,
     /// The number of requests.
     pub(in crate::sim) requests: u32,
@@ -44,26 +44,26 @@ pub(in crate::sim) struct History {
     pub(in crate::sim) now: u64,
 }
 
-impl History {
+impl KvHistory {
     /// Records a new request, and returns an event for each of its keys. Its number is that of
     /// their process.
-    pub(in crate::sim) fn begin(&mut self, ops: &[(usize, Kind)]) -> Vec<Event> {
+    pub(in crate::sim) fn begin(&mut self, ops: &[(usize, KvOpKind)]) -> Vec<Event> {
         self.requests += 1;
         ops.iter().map(|(key, kind)| self.begin_one(*key, *kind)).collect()
     }
 
-    fn begin_one(&mut self, key: usize, kind: Kind) -> Event {
+    fn begin_one(&mut self, key: usize, kind: KvOpKind) -> Event {
         let to = u64::from(self.requests);
         let (action, value) = match kind {
-            Kind::Put | Kind::PutFor(_) => (Action::Write, Value::Number(to)),
-            Kind::PutIf { from, .. } => (Action::Cas, Value::Cas { from, to }),
-            Kind::Delete => (Action::Delete, Value::Number(0)),
-            Kind::Read => (Action::Read, Value::None),
+            KvOpKind::Put | KvOpKind::PutFor(_) => (Action::Write, Value::Number(to)),
+            KvOpKind::PutIf { from, .. } => (Action::Cas, Value::Cas { from, to }),
+            KvOpKind::Delete => (Action::Delete, Value::Number(0)),
+            KvOpKind::Read => (Action::Read, Value::None),
         };
         let key: Arc<str> = name(key).into();
         let invocation = Event { process: self.requests, action, value, key, ..Event::default() };
         self.record(invocation.clone());
-        if let Kind::PutFor(ttl_ms) = kind {
+        if let KvOpKind::PutFor(ttl_ms) = kind {
             let (process, value) = (EXPIRY, Value::Cas { from: to, to: 0 });
             let time = (self.now + ttl_ms - EARLY_MS_MAX) * NS_PER_MS;
             let expiry = Event { process, action: Action::Cas, value, time, ..invocation.clone() };
@@ -91,7 +91,7 @@ impl History {
         self.successes().rfind(|event| *event.key == *name(key))
     }
 
-    /// The broken promises, with the numbers of the requests that show them.
+    /// The consistency violations, with the numbers of the requests that show them.
     pub(in crate::sim) fn violations(&self) -> Vec<String> {
         let mut events = self.events.clone();
         events.sort_by_key(|event| event.time); // An expiry was recorded before its time.
@@ -118,11 +118,11 @@ mod tests {
     fn a_key_lives_for_its_time_to_live() {
         const TTL_MS: u64 = 5000;
         let violations = |read_after_ms| {
-            let mut history = History::default();
-            let put = history.begin(&[(0, Kind::PutFor(TTL_MS))]).remove(0);
+            let mut history = KvHistory::default();
+            let put = history.begin(&[(0, KvOpKind::PutFor(TTL_MS))]).remove(0);
             history.record(Event { stage: Stage::Ok, version: Some(1), ..put });
             history.now = read_after_ms;
-            let read = history.begin(&[(0, Kind::Read)]).remove(0);
+            let read = history.begin(&[(0, KvOpKind::Read)]).remove(0);
             history.record(Event { stage: Stage::Ok, value: Value::Number(0), ..read });
             history.violations()
         };

@@ -18,8 +18,8 @@ use std::hash::{DefaultHasher, Hasher};
 use std::sync::Arc;
 
 use crate::raft::Inspection;
-use crate::sim::net::Place;
-use crate::sim::node::Node;
+use crate::sim::net::HostAddr;
+use crate::sim::node::SimNode;
 use crate::types::codec;
 use crate::types::ids::{Index, LogId, NodeId, StateHash, Term, Vote};
 use crate::types::ring::ranges::intersection;
@@ -34,16 +34,16 @@ struct Seen {
 }
 
 /// The id of an entry, ordered by term, leader and index.
-type EntryId = (Term, NodeId, Index);
+type LogEntryKey = (Term, NodeId, Index);
 
 /// All observations of one group.
 #[derive(Default)]
 pub(in crate::sim) struct Invariants {
-    seen: BTreeMap<Place, Seen>,
-    /// The place and process of each leader.
-    leaders: BTreeMap<(Term, NodeId), (Place, u64)>,
+    seen: BTreeMap<HostAddr, Seen>,
+    /// The address and process of each leader.
+    leaders: BTreeMap<(Term, NodeId), (HostAddr, u64)>,
     /// The content and the predecessor of each entry.
-    entries: BTreeMap<EntryId, (u64, Option<LogId>)>,
+    entries: BTreeMap<LogEntryKey, (u64, Option<LogId>)>,
     /// The entry applied at each index, and the state after it.
     applied: BTreeMap<Index, (LogId, StateHash)>,
     /// The newest committed entry.
@@ -56,19 +56,19 @@ pub(in crate::sim) struct Invariants {
     pub(in crate::sim) elected: u64,
 }
 
-fn entry_id(id: &LogId) -> EntryId {
+fn entry_id(id: &LogId) -> LogEntryKey {
     (id.term, id.leader, id.index)
 }
 
 impl Invariants {
-    /// The place of a replica's group in a ring, as it was last seen.
-    pub(in crate::sim) fn claim(&self, place: Place) -> Option<&Arc<Claim>> {
-        self.seen.get(&place)?.inspection.claim.as_ref()
+    /// The claim of a replica's group in a ring, as it was last seen.
+    pub(in crate::sim) fn claim(&self, addr: HostAddr) -> Option<&Arc<Claim>> {
+        self.seen.get(&addr)?.inspection.claim.as_ref()
     }
 
     /// Checks one replica. Returns the violated invariant.
-    pub(in crate::sim) fn check(&mut self, node: &Node) -> Result<(), String> {
-        let before = self.seen.remove(&node.place);
+    pub(in crate::sim) fn check(&mut self, node: &SimNode) -> Result<(), String> {
+        let before = self.seen.remove(&node.addr);
         let before = before.filter(|before| before.incarnation == node.incarnation);
         let known = before.as_ref().map(|before| &before.inspection);
         let Some(now) = node.inspect(known) else { return Ok(()) };
@@ -93,7 +93,7 @@ impl Invariants {
             self.check_leader(node, &now, led)?;
         }
         let seen = Seen { incarnation: node.incarnation, inspection: now, checked };
-        self.seen.insert(node.place, seen);
+        self.seen.insert(node.addr, seen);
         Ok(())
     }
 
@@ -116,7 +116,11 @@ impl Invariants {
     }
 
     /// Checks a log after the entry `checked`. Returns its last entry.
-    fn check_log(&mut self, node: &Node, checked: Option<LogId>) -> Result<Option<LogId>, String> {
+    fn check_log(
+        &mut self,
+        node: &SimNode,
+        checked: Option<LogId>,
+    ) -> Result<Option<LogId>, String> {
         let from = checked.map_or(0, |checked| checked.index + 1);
         let mut before = checked;
         for entry in node.entries_from(from) {
@@ -158,12 +162,12 @@ impl Invariants {
         Ok(())
     }
 
-    fn check_leader(&mut self, node: &Node, now: &Inspection, led: bool) -> Result<(), String> {
+    fn check_leader(&mut self, node: &SimNode, now: &Inspection, led: bool) -> Result<(), String> {
         let leadership = (now.vote.term, now.vote.node);
         if now.vote.node != now.node || !now.vote.committed {
             return Ok(()); // It has just voted for another candidate.
         }
-        let me = (node.place, node.incarnation);
+        let me = (node.addr, node.incarnation);
         let holder = *self.leaders.entry(leadership).or_insert_with(|| {
             self.elected += 1;
             me
@@ -233,16 +237,16 @@ impl Owners {
 pub(in crate::sim) struct Rings(BTreeMap<Epoch, Topology>);
 
 impl Rings {
-    /// Checks the topology of the coordinator at `place`. Returns the violated invariant.
+    /// Checks the topology of the coordinator at `addr`. Returns the violated invariant.
     pub(in crate::sim) fn check(
         &mut self,
-        place: Place,
+        addr: HostAddr,
         topology: &Topology,
     ) -> Result<(), String> {
         match self.0.get(&topology.epoch) {
             Some(known) if known == topology => Ok(()),
             Some(known) => {
-                Err(format!("one ring: {place} serves by {topology:?}, another by {known:?}"))
+                Err(format!("one ring: {addr} serves by {topology:?}, another by {known:?}"))
             }
             None => {
                 self.0.insert(topology.epoch, topology.clone());

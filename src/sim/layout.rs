@@ -5,8 +5,8 @@ use std::fmt;
 use rand::RngExt;
 use rand::rngs::StdRng;
 
-use crate::sim::net::{self, Place};
-use crate::sim::node::Role;
+use crate::sim::net::{self, HostAddr};
+use crate::sim::node::NodeRole;
 
 /// The number of coordinators. A third of the runs have none, and so no Redis clients.
 const COORDINATORS: [usize; 6] = [0, 0, 1, 1, 2, 2];
@@ -18,15 +18,15 @@ const BEHIND: [&[usize]; 11] =
 /// The most vnodes of a group. They are few, so that the groups' shares differ.
 const VNODES_MAX: u32 = 12;
 
-/// Groups and coordinators. Replicas have the first places, group by group.
+/// Groups and coordinators. Replicas have the first addresses, group by group.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(in crate::sim) struct Layout {
+pub(in crate::sim) struct ClusterLayout {
     /// The number of replicas in each group.
     pub(in crate::sim) groups: &'static [usize],
     pub(in crate::sim) coordinators: usize,
 }
 
-impl Layout {
+impl ClusterLayout {
     /// A random layout.
     pub(in crate::sim) fn draw(rng: &mut StdRng) -> Self {
         let coordinators = COORDINATORS[rng.random_range(0..COORDINATORS.len())];
@@ -39,15 +39,15 @@ impl Layout {
         self.groups.iter().sum()
     }
 
-    /// The role of each place. A coordinator knows one replica of each group or all of them.
-    pub(in crate::sim) fn roles(&self, rng: &mut StdRng) -> Vec<Role> {
+    /// The role of each address. A coordinator knows one replica of each group or all of them.
+    pub(in crate::sim) fn roles(&self, rng: &mut StdRng) -> Vec<NodeRole> {
         let mut roles = Vec::new();
-        let mut groups: Vec<Vec<Place>> = Vec::new();
+        let mut groups: Vec<Vec<HostAddr>> = Vec::new();
         for (group, count) in self.groups.iter().enumerate() {
-            let members: Vec<Place> = (roles.len()..roles.len() + count).collect();
+            let members: Vec<HostAddr> = (roles.len()..roles.len() + count).collect();
             roles.extend(members.iter().map(|me| {
                 let others = members.iter().filter(|other| *other != me);
-                Role::Replica { group, peers: others.copied().map(net::url).collect() }
+                NodeRole::Replica { group, peers: others.copied().map(net::url).collect() }
             }));
             groups.push(members);
         }
@@ -57,13 +57,13 @@ impl Layout {
                 if rng.random() { vec![one] } else { members.clone() }
             });
             let shards = told.map(net::url).collect();
-            roles.push(Role::Coordinator { shards, vnodes: rng.random_range(1..=VNODES_MAX) });
+            roles.push(NodeRole::Coordinator { shards, vnodes: rng.random_range(1..=VNODES_MAX) });
         }
         roles
     }
 }
 
-impl fmt::Display for Layout {
+impl fmt::Display for ClusterLayout {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "groups of {:?}, {} coordinators", self.groups, self.coordinators)
     }

@@ -102,7 +102,7 @@ impl Clock for Wall {
 }
 
 /// A runtime that is advanced in steps.
-pub(in crate::sim) struct Steps {
+pub(in crate::sim) struct SteppedRuntime {
     runtime: Runtime,
     machine: Rc<Machine>,
     start: Instant,
@@ -110,7 +110,7 @@ pub(in crate::sim) struct Steps {
     elapsed: f64,
 }
 
-impl Steps {
+impl SteppedRuntime {
     /// A runtime on this machine, with its clock at 0.
     pub(in crate::sim) fn new(machine: &Rc<Machine>) -> Self {
         let runtime = Builder::new_current_thread().enable_time().start_paused(true).build();

@@ -15,12 +15,12 @@
 //! ```
 //!
 //! Only the environment of a process is simulated: its disk, clocks, randomness, threads and
-//! network (`types::host`, `raft::Environment`). Raft, the log, snapshots, connections and
+//! network (`types::host`, `raft::ReplicaEnv`). Raft, the log, snapshots, connections and
 //! coordinators are the real code. Redis clients speak RESP. There is no HTTP, so the other clients
 //! send their requests over `rpc`. Metadata is kept in memory instead of `sled`.
 //!
-//! The same seed gives the same run on every machine, which [`Report::hash`] proves. So a failure
-//! can be repeated. This module is compiled only for tests.
+//! The same seed gives the same run on every machine, which [`SimReport::hash`] proves. So a
+//! failure can be repeated. This module is compiled only for tests.
 
 mod clients;
 mod faults;
@@ -44,15 +44,15 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
-use crate::sim::clients::Clients;
+use crate::sim::clients::KvClients;
 use crate::sim::faults::Faults;
 use crate::sim::invariants::{Invariants, Owners, Rings};
-use crate::sim::layout::Layout;
-use crate::sim::machine::{Machine, Steps};
+use crate::sim::layout::ClusterLayout;
+use crate::sim::machine::{Machine, SteppedRuntime};
 use crate::sim::net::Net;
-use crate::sim::node::{End, Node};
-use crate::sim::operator::Operator;
-use crate::sim::process::Ended;
+use crate::sim::node::{CrashKind, SimNode};
+use crate::sim::operator::SimOperator;
+use crate::sim::process::ProcessExit;
 use crate::sim::redis::RedisClients;
 
 /// After the last fault, the cluster must recover within this time, in milliseconds.
@@ -66,12 +66,12 @@ const UNLOCKING_MS_MAX: u64 = 15_000;
 const VIOLATIONS_MAX: usize = 8;
 
 /// The result of a run.
-struct Report {
+struct SimReport {
     /// The hash of all events.
     hash: u64,
     /// The events as lines.
     trace: Vec<String>,
-    /// The violations of promises and invariants.
+    /// The violations of guarantees and invariants.
     violations: Vec<String>,
     /// The number of requests that succeeded.
     answered: usize,
@@ -80,14 +80,14 @@ struct Report {
 }
 
 /// One run.
-struct Run {
+struct SimRun {
     now: u64,
     net: Net,
-    nodes: Vec<Node>,
-    steps: Steps,
-    clients: Arc<Clients>,
+    nodes: Vec<SimNode>,
+    steps: SteppedRuntime,
+    clients: Arc<KvClients>,
     redis: Arc<RedisClients>,
-    operator: Arc<Operator>,
+    operator: Arc<SimOperator>,
     faults: Faults,
     /// One for each group.
     invariants: Vec<Invariants>,
@@ -97,8 +97,8 @@ struct Run {
 }
 
 /// Runs one seed, with faults for `faults_ms` of virtual time.
-fn run(seed: u64, faults_ms: u64) -> Report {
-    let mut run = Run::new(seed);
+fn run(seed: u64, faults_ms: u64) -> SimReport {
+    let mut run = SimRun::new(seed);
     for task in run.clients.tasks() {
         run.steps.spawn(task);
     }
@@ -112,23 +112,23 @@ fn run(seed: u64, faults_ms: u64) -> Report {
     run.report()
 }
 
-impl Run {
+impl SimRun {
     fn new(seed: u64) -> Self {
         let mut rng = StdRng::seed_from_u64(seed);
-        let layout = Layout::draw(&mut rng);
+        let layout = ClusterLayout::draw(&mut rng);
         let net = Net::new(rng.next_u64());
         let roles = layout.roles(&mut rng).into_iter().enumerate();
-        let mut nodes: Vec<Node> =
-            roles.map(|(place, role)| Node::new(&net, place, role, rng.next_u64())).collect();
-        nodes.iter_mut().for_each(Node::start);
-        let clients = Clients::new(&net, layout.replicas(), layout.coordinators);
-        let steps = Steps::new(&Machine::new(rng.next_u64()));
-        // The clients and the operator share a place in the network.
-        let place = layout.replicas() + layout.coordinators;
-        let redis = RedisClients::new(&net, layout.replicas()..place);
-        let operator = Operator::new(&net, place, layout.groups);
+        let mut nodes: Vec<SimNode> =
+            roles.map(|(addr, role)| SimNode::new(&net, addr, role, rng.next_u64())).collect();
+        nodes.iter_mut().for_each(SimNode::start);
+        let clients = KvClients::new(&net, layout.replicas(), layout.coordinators);
+        let steps = SteppedRuntime::new(&Machine::new(rng.next_u64()));
+        // The clients and the operator share an address in the network.
+        let addr = layout.replicas() + layout.coordinators;
+        let redis = RedisClients::new(&net, layout.replicas()..addr);
+        let operator = SimOperator::new(&net, addr, layout.groups);
         let faults = Faults::new(rng.next_u64());
-        net.note(format_args!("{layout}, {faults:?}"));
+        net.record(format_args!("{layout}, {faults:?}"));
         let invariants = layout.groups.iter().map(|_| Invariants::default()).collect();
         let (rings, owners, violations) = Default::default();
         Self {
@@ -156,56 +156,56 @@ impl Run {
             let changing = *self.operator.changes.lock();
             self.faults.act(self.now, &self.net, &mut self.nodes, changing);
         }
-        if let Some(place) = self.operator.take_left() {
-            self.net.note(format_args!("{place} has left its group and gets an empty disk"));
-            self.faults.end(self.now, &mut self.nodes[place], End::Killed);
-            self.nodes[place].wipe();
+        if let Some(addr) = self.operator.take_left() {
+            self.net.record(format_args!("{addr} has left its group and gets an empty disk"));
+            self.faults.end(self.now, &mut self.nodes[addr], CrashKind::Killed);
+            self.nodes[addr].wipe();
         }
         for node in &mut self.nodes {
             let Some(ended) = node.step() else { continue };
-            let place = node.place;
+            let addr = node.addr;
             match ended {
-                Ended::NoPower => {
-                    self.net.note(format_args!("{place} has lost its power"));
+                ProcessExit::NoPower => {
+                    self.net.record(format_args!("{addr} has lost its power"));
                     let loss = self.faults.loss();
-                    self.faults.end(self.now, node, End::PowerLoss(loss));
+                    self.faults.end(self.now, node, CrashKind::PowerLoss(loss));
                 }
-                Ended::Stopped => {
-                    self.net.note(format_args!("{place} has stopped"));
-                    self.faults.end(self.now, node, End::Killed);
+                ProcessExit::Stopped => {
+                    self.net.record(format_args!("{addr} has stopped"));
+                    self.faults.end(self.now, node, CrashKind::Killed);
                 }
-                Ended::Replaceable => {
-                    self.net.note(format_args!("{place} restarts with an empty disk"));
-                    self.faults.end(self.now, node, End::Killed);
+                ProcessExit::Replaceable => {
+                    self.net.record(format_args!("{addr} restarts with an empty disk"));
+                    self.faults.end(self.now, node, CrashKind::Killed);
                     node.wipe();
                 }
-                Ended::ByItself(reason) => {
-                    self.net.note(format_args!("{place} has ended: {reason}"));
-                    self.violations.push(format!("node {place} has ended by itself: {reason}"));
-                    self.faults.end(self.now, node, End::Killed);
+                ProcessExit::ByItself(reason) => {
+                    self.net.record(format_args!("{addr} has ended: {reason}"));
+                    self.violations.push(format!("node {addr} has ended by itself: {reason}"));
+                    self.faults.end(self.now, node, CrashKind::Killed);
                 }
             }
         }
-        *self.clients.witnesses.lock() = self.nodes.iter().filter_map(Node::witness).collect();
+        *self.clients.witnesses.lock() = self.nodes.iter().filter_map(SimNode::witness).collect();
         self.steps.step(1.0);
         for node in &self.nodes {
             let checked = if let Some(group) = node.group() {
                 let checked = self.invariants[group].check(node);
-                let claim = self.invariants[group].claim(node.place);
+                let claim = self.invariants[group].claim(node.addr);
                 checked.and(claim.map_or(Ok(()), |claim| self.owners.check(group, claim)))
             } else {
-                let served = node.topology(|served| self.rings.check(node.place, served));
+                let served = node.topology(|served| self.rings.check(node.addr, served));
                 served.unwrap_or(Ok(()))
             };
             self.violations.extend(checked.err());
         }
-        self.redis.note_moves(self.owners.changes);
+        self.redis.set_moves(self.owners.changes);
     }
 
     /// Ends all faults, and checks that the cluster serves all keys again and that all replicas are
     /// back.
     fn heal(&mut self) {
-        self.net.note(format_args!("all faults end"));
+        self.net.record(format_args!("all faults end"));
         self.operator.is_done.store(true, Ordering::SeqCst);
         self.redis.is_ending.store(true, Ordering::SeqCst);
         self.faults.stop(&self.net, &mut self.nodes);
@@ -241,7 +241,7 @@ impl Run {
     /// Checks that keys expire after their time to live, although clocks are set and leaders are
     /// killed.
     fn check_expiry(&mut self) {
-        self.net.note(format_args!("clocks are set"));
+        self.net.record(format_args!("clocks are set"));
         let until = self.now + EXPIRY_MS_MAX;
         let gone = Arc::new(AtomicBool::new(false));
         self.steps.spawn(Arc::clone(&self.clients).wait_for_expiry(Arc::clone(&gone)));
@@ -261,17 +261,17 @@ impl Run {
         if !self.violations.is_empty() {
             return;
         }
-        self.net.note(format_args!("the clients stop, and the coordinators are killed"));
+        self.net.record(format_args!("the clients stop, and the coordinators are killed"));
         self.clients.is_done.store(true, Ordering::SeqCst);
         for node in self.nodes.iter_mut().filter(|node| node.group().is_none()) {
-            self.faults.end(self.now, node, End::Killed);
+            self.faults.end(self.now, node, CrashKind::Killed);
         }
         self.faults.stop(&self.net, &mut self.nodes);
         let until = self.now + UNLOCKING_MS_MAX;
         while self.violations.is_empty() {
             self.advance(false);
             let replicas = self.nodes.iter().filter(|node| node.group().is_some());
-            let has_ended = |node: &Node| node.inspect(None).is_some_and(|it| !it.has_open_txns);
+            let has_ended = |node: &SimNode| node.inspect(None).is_some_and(|it| !it.has_open_txns);
             if replicas.clone().all(has_ended) {
                 return;
             }
@@ -299,19 +299,19 @@ impl Run {
         })
     }
 
-    fn report(self) -> Report {
+    fn report(self) -> SimReport {
         let history = self.clients.history();
         let answered = history.answered();
         let (redis_answered, redis_requests) = self.redis.counts();
         let elected: u64 = self.invariants.iter().map(|group| group.elected).sum();
         let compared: u64 = self.invariants.iter().map(|group| group.compared).sum();
-        self.net.note(format_args!(
+        self.net.record(format_args!(
             "{answered} of {} requests and {redis_answered} of {redis_requests} Redis requests \
              succeeded, {} faults, {elected} leaders, {} moves, {compared} states compared",
             history.requests, self.faults.count, self.owners.changes
         ));
         let (hash, trace) = self.net.trace();
-        Report {
+        SimReport {
             hash,
             trace,
             violations: [self.violations.clone(), history.violations(), self.redis.violations()]
@@ -322,8 +322,8 @@ impl Run {
     }
 }
 
-impl Drop for Run {
+impl Drop for SimRun {
     fn drop(&mut self) {
-        self.nodes.iter_mut().for_each(|node| node.end(End::Killed));
+        self.nodes.iter_mut().for_each(|node| node.end(CrashKind::Killed));
     }
 }

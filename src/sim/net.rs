@@ -1,9 +1,9 @@
 //! A network in memory. Its connections behave like TCP.
 //!
-//! Bytes arrive in order, after a random delay for each piece. No bytes are lost, because TCP sends
-//! them again. So a bad network shows itself in these ways: a link is *blocked* in one or both
-//! directions, and its bytes wait until it opens; a connection is *reset*; or it is refused because
-//! no process listens. Each direction has a window, and writers wait while it is full.
+//! Bytes arrive in order, after a random delay for each packet. No bytes are lost, because TCP
+//! sends them again. So a bad network shows itself in these ways: a link is *blocked* in one or
+//! both directions, and its bytes wait until it opens; a connection is *reset*; or it is refused
+//! because no process listens. Each direction has a window, and writers wait while it is full.
 //!
 //! When a process is killed, its host resets its connections. When a machine loses its power, it
 //! sends nothing more. After it has booted, it resets the connections that it does not know.
@@ -23,15 +23,15 @@ use parking_lot::{Mutex, MutexGuard};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
-use crate::rpc::Io;
-use crate::sim::net::conn::{Conn, Piece, Way};
-use crate::sim::net::end::End;
+use crate::rpc::Transport;
+use crate::sim::net::conn::{Conn, Packet, Way};
+use crate::sim::net::end::SimSocket;
 use crate::sim::trace::Trace;
 
 pub(in crate::sim) use crate::sim::net::end::From;
 
-/// The number of a host in the network.
-pub(in crate::sim) type Place = usize;
+/// The address of a host in the network.
+pub(in crate::sim) type HostAddr = usize;
 
 /// The delay of a link, in milliseconds: from `min` to below `max`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -41,7 +41,7 @@ pub(in crate::sim) struct Delay {
 }
 
 /// The delay of a link without faults.
-pub(in crate::sim) const CALM: Delay = Delay { min: 1, max: 3 };
+pub(in crate::sim) const FAULT_FREE: Delay = Delay { min: 1, max: 3 };
 
 /// Bounds on the delay of a duplicate. Longer ones mostly meet a slot that is used again.
 const DUPLICATE_DELAYS_MS: [u64; 4] = [5, 50, 100, 2000];
@@ -57,16 +57,16 @@ struct NetState {
     conns: BTreeMap<u64, Conn>,
     next: u64,
     dials: Vec<Dial>,
-    hosts: BTreeMap<Place, Host>,
-    blocked: BTreeSet<(Place, Place)>,
-    slow: BTreeMap<(Place, Place), Delay>,
+    hosts: BTreeMap<HostAddr, NetHost>,
+    blocked: BTreeSet<(HostAddr, HostAddr)>,
+    slow: BTreeMap<(HostAddr, HostAddr), Delay>,
     /// The percentage of requests that arrive at a replica again, after their reply.
     duplicates_percent: u32,
 }
 
 /// A host.
 #[derive(Default)]
-struct Host {
+struct NetHost {
     /// Whether a process listens.
     listens: bool,
     /// Set when the machine has lost its power.
@@ -79,8 +79,8 @@ struct Host {
 /// An attempt to connect.
 struct Dial {
     conn: u64,
-    from: Place,
-    to: Place,
+    from: HostAddr,
+    to: HostAddr,
     /// When the request or its reply arrives.
     due: u64,
     /// Whether the connection was accepted, once the host has replied.
@@ -89,17 +89,17 @@ struct Dial {
 }
 
 impl NetState {
-    fn delay(&mut self, from: Place, to: Place) -> u64 {
-        let Delay { min, max } = self.slow.get(&(from, to)).copied().unwrap_or(CALM);
+    fn delay(&mut self, from: HostAddr, to: HostAddr) -> u64 {
+        let Delay { min, max } = self.slow.get(&(from, to)).copied().unwrap_or(FAULT_FREE);
         self.rng.random_range(min..max.max(min + 1))
     }
 
-    fn is_off(&self, place: Place) -> bool {
-        self.hosts.get(&place).is_some_and(|host| host.off.load(Ordering::SeqCst))
+    fn is_off(&self, addr: HostAddr) -> bool {
+        self.hosts.get(&addr).is_some_and(|host| host.off.load(Ordering::SeqCst))
     }
 
-    /// Sends a piece from one end of a connection.
-    fn send(&mut self, conn: u64, side: usize, piece: Piece) {
+    /// Sends a packet from one end of a connection.
+    fn send(&mut self, conn: u64, side: usize, packet: Packet) {
         let Some([from, to]) = self.conns.get(&conn).map(|conn| {
             let [a, b] = conn.ends;
             if side == 0 { [a, b] } else { [b, a] }
@@ -113,7 +113,7 @@ impl NetState {
         if let Some(conn) = self.conns.get_mut(&conn) {
             let way = &mut conn.ways[side];
             let due = way.flight.back().map_or(due, |(last, _)| due.max(*last));
-            way.flight.push_back((due, piece));
+            way.flight.push_back((due, packet));
         }
     }
 }
@@ -146,22 +146,22 @@ impl Net {
     }
 
     /// Adds an event to the trace.
-    pub(in crate::sim) fn note(&self, what: fmt::Arguments<'_>) {
+    pub(in crate::sim) fn record(&self, what: fmt::Arguments<'_>) {
         let mut state = self.lock();
         let now = state.now;
-        state.trace.note(now, what);
+        state.trace.record(now, what);
     }
 
-    /// Starts to accept connections at `place`. `off` is set when its machine loses its power.
-    pub(in crate::sim) fn listen(&self, place: Place, off: Arc<AtomicBool>) {
-        let host = Host { listens: true, off, ..Host::default() };
-        self.lock().hosts.insert(place, host);
+    /// Starts to accept connections at `addr`. `off` is set when its machine loses its power.
+    pub(in crate::sim) fn listen(&self, addr: HostAddr, off: Arc<AtomicBool>) {
+        let host = NetHost { listens: true, off, ..NetHost::default() };
+        self.lock().hosts.insert(addr, host);
     }
 
-    /// Ends the process at `place`, and its machine if `silently`.
-    pub(in crate::sim) fn end(&self, place: Place, silently: bool) {
+    /// Ends the process at `addr`, and its machine if `silently`.
+    pub(in crate::sim) fn end(&self, addr: HostAddr, silently: bool) {
         let mut state = self.lock();
-        let Some(host) = state.hosts.get_mut(&place) else { return };
+        let Some(host) = state.hosts.get_mut(&addr) else { return };
         host.listens = false;
         host.backlog.clear();
         host.acceptor = None;
@@ -170,10 +170,10 @@ impl Net {
         } else {
             host.off = Arc::default(); // The host still sends resets.
         }
-        state.dials.retain(|dial| dial.from != place);
-        for (conn, side) in state.ends_at(place) {
+        state.dials.retain(|dial| dial.from != addr);
+        for (conn, side) in state.ends_at(addr) {
             if !silently {
-                state.send(conn, side, Piece::Reset);
+                state.send(conn, side, Packet::Reset);
             }
             if let Some(conn) = state.conns.get_mut(&conn) {
                 let (mine, theirs) = (side, 1 - side);
@@ -184,31 +184,31 @@ impl Net {
         }
     }
 
-    /// Stops accepting connections at `place`, and resets those that were not accepted yet.
-    pub(in crate::sim) fn close(&self, place: Place) {
+    /// Stops accepting connections at `addr`, and resets those that were not accepted yet.
+    pub(in crate::sim) fn close(&self, addr: HostAddr) {
         let mut state = self.lock();
-        let Some(host) = state.hosts.get_mut(&place) else { return };
+        let Some(host) = state.hosts.get_mut(&addr) else { return };
         host.listens = false;
         host.acceptor = None;
         for conn in std::mem::take(&mut host.backlog) {
-            state.send(conn, 1, Piece::Reset);
+            state.send(conn, 1, Packet::Reset);
             if let Some(conn) = state.conns.get_mut(&conn) {
                 conn.ways[1].closed = true;
             }
         }
     }
 
-    /// Boots the machine at `place`. It resets its old connections.
-    pub(in crate::sim) fn power_on(&self, place: Place) {
+    /// Boots the machine at `addr`. It resets its old connections.
+    pub(in crate::sim) fn power_on(&self, addr: HostAddr) {
         let mut state = self.lock();
-        state.hosts.remove(&place);
-        for (conn, side) in state.ends_at(place) {
-            state.send(conn, side, Piece::Reset);
+        state.hosts.remove(&addr);
+        for (conn, side) in state.ends_at(addr) {
+            state.send(conn, side, Packet::Reset);
         }
     }
 
-    /// Blocks or opens the link from one place to another.
-    pub(in crate::sim) fn block(&self, from: Place, to: Place, blocked: bool) {
+    /// Blocks or opens the link from one host to another.
+    pub(in crate::sim) fn block(&self, from: HostAddr, to: HostAddr, blocked: bool) {
         let mut state = self.lock();
         if blocked {
             state.blocked.insert((from, to));
@@ -217,8 +217,8 @@ impl Net {
         }
     }
 
-    /// Sets the delay of the link from one place to another.
-    pub(in crate::sim) fn slow(&self, from: Place, to: Place, delay: Delay) {
+    /// Sets the delay of the link from one host to another.
+    pub(in crate::sim) fn slow(&self, from: HostAddr, to: HostAddr, delay: Delay) {
         self.lock().slow.insert((from, to), delay);
     }
 
@@ -242,8 +242,8 @@ impl Net {
         state.slow.clear();
     }
 
-    /// Resets all connections between two places.
-    pub(in crate::sim) fn reset(&self, one: Place, other: Place) {
+    /// Resets all connections between two hosts.
+    pub(in crate::sim) fn reset(&self, one: HostAddr, other: HostAddr) {
         let mut state = self.lock();
         for conn in state.conns.values_mut() {
             if conn.ends == [one, other] || conn.ends == [other, one] {
@@ -259,7 +259,7 @@ impl Net {
         state.answer_dials();
         let NetState { conns, blocked, hosts, trace, .. } = &mut *state;
         let off =
-            |place: &Place| hosts.get(place).is_some_and(|host| host.off.load(Ordering::SeqCst));
+            |addr: &HostAddr| hosts.get(addr).is_some_and(|host| host.off.load(Ordering::SeqCst));
         for (id, conn) in conns.iter_mut() {
             let [a, b] = conn.ends;
             for (side, (from, to)) in [(a, b), (b, a)].into_iter().enumerate() {
@@ -272,11 +272,11 @@ impl Net {
         conns.retain(|_, conn| !conn.has_ended());
     }
 
-    /// The next connection to `place`.
-    async fn accepted(&self, place: Place) -> u64 {
+    /// The next connection to `addr`.
+    async fn accepted(&self, addr: HostAddr) -> u64 {
         std::future::poll_fn(|cx| {
             let mut state = self.lock();
-            let Some(host) = state.hosts.get_mut(&place) else { return Poll::Pending };
+            let Some(host) = state.hosts.get_mut(&addr) else { return Poll::Pending };
             if let Some(conn) = host.backlog.pop_front() {
                 return Poll::Ready(conn);
             }
@@ -286,18 +286,18 @@ impl Net {
         .await
     }
 
-    /// Waits for the next connection to `place`.
-    pub(in crate::sim) async fn accept(&self, place: Place) -> impl Io + use<> {
-        let conn = self.accepted(place).await;
-        End { net: self.clone(), conn, side: 1 }
+    /// Waits for the next connection to `addr`.
+    pub(in crate::sim) async fn accept(&self, addr: HostAddr) -> impl Transport + use<> {
+        let conn = self.accepted(addr).await;
+        SimSocket { net: self.clone(), conn, side: 1 }
     }
 }
 
 impl NetState {
-    /// The connections that end at `place`, with the number of that end.
-    fn ends_at(&self, place: Place) -> Vec<(u64, usize)> {
+    /// The connections that end at `addr`, with the number of that end.
+    fn ends_at(&self, addr: HostAddr) -> Vec<(u64, usize)> {
         let ends = self.conns.iter().flat_map(|(id, conn)| [(*id, 0, conn), (*id, 1, conn)]);
-        let here = ends.filter(|(_, side, conn)| conn.ends[*side] == place);
+        let here = ends.filter(|(_, side, conn)| conn.ends[*side] == addr);
         here.map(|(id, side, _)| (id, side)).collect()
     }
 
@@ -333,19 +333,19 @@ impl NetState {
                 }
             }
             let now = self.now;
-            self.trace.note(now, format_args!("dial {from} -> {to}: {conn} {accepted}"));
+            self.trace.record(now, format_args!("dial {from} -> {to}: {conn} {accepted}"));
             self.dials[at].due = now + delay;
             self.dials[at].answer = Some(accepted);
         }
     }
 }
 
-/// The URL of a place.
-pub(in crate::sim) fn url(place: Place) -> String {
-    format!("http://sim-{place}")
+/// The URL of an address.
+pub(in crate::sim) fn url(addr: HostAddr) -> String {
+    format!("http://sim-{addr}")
 }
 
-/// The place of a URL.
-pub(in crate::sim) fn place_of(url: &str) -> Option<Place> {
+/// The address of a URL.
+pub(in crate::sim) fn addr_of(url: &str) -> Option<HostAddr> {
     url.strip_prefix("http://sim-")?.parse().ok()
 }

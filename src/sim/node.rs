@@ -2,10 +2,10 @@
 //! network.
 //!
 //! Each process has its own tokio runtime with one thread and paused time, and runs only during
-//! [`Node::step`]. So its clock can have any speed, the process can be paused, and killing it ends
-//! all of its tasks at once. [`Media`] keeps the content of the disk: after the end of a process
-//! everything that it wrote, and after a loss of power everything that was synced and any part of
-//! the rest.
+//! [`SimNode::step`]. So its clock can have any speed, the process can be paused, and killing it
+//! ends all of its tasks at once. [`Media`] keeps the content of the disk: after the end of a
+//! process everything that it wrote, and after a loss of power everything that was synced and any
+//! part of the rest.
 
 use std::path::Path;
 use std::rc::Rc;
@@ -19,15 +19,15 @@ use tokio_util::sync::CancellationToken;
 use crate::coordinator::CoordinatorOptions;
 use crate::protocol::log::Entry;
 use crate::protocol::peer::Witness;
-use crate::raft::{Environment, Files, Inspection, ReplicaOptions};
+use crate::raft::{Inspection, ReplicaEnv, ReplicaFiles, ReplicaOptions};
 use crate::rpc::Dialer;
-use crate::sim::machine::{Machine, Steps, Wall};
-use crate::sim::net::{self, Net, Place};
-use crate::sim::process::{self, Ended, Handles, Outside};
+use crate::sim::machine::{Machine, SteppedRuntime, Wall};
+use crate::sim::net::{self, HostAddr, Net};
+use crate::sim::process::{self, Handles, Outside, ProcessExit};
 use crate::store::datadir::meta::Meta;
-use crate::store::disk::media::{Loss, Media};
+use crate::store::disk::media::{CrashLoss, Media};
 use crate::store::disk::simulated::Simulated;
-use crate::store::disk::{Disk, Open};
+use crate::store::disk::{Disk, OpenMode};
 use crate::types::clock::Clock;
 use crate::types::host::{self, Host};
 use crate::types::ring::topology::Topology;
@@ -42,7 +42,7 @@ const KEEP_LOG_ENTRIES: u64 = 40;
 
 /// The role of a machine.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(in crate::sim) enum Role {
+pub(in crate::sim) enum NodeRole {
     /// A replica of the group with this number, and the URLs of the other replicas.
     Replica { group: usize, peers: Vec<String> },
     /// A coordinator, and the URLs that it gets on its command line.
@@ -51,7 +51,7 @@ pub(in crate::sim) enum Role {
 
 /// A running or paused process.
 struct Process {
-    steps: Steps,
+    steps: SteppedRuntime,
     disk: Simulated,
     off: Arc<AtomicBool>,
     handles: Arc<Mutex<Handles>>,
@@ -61,19 +61,19 @@ struct Process {
 
 /// How a process ends.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(in crate::sim) enum End {
+pub(in crate::sim) enum CrashKind {
     /// The process is killed. All of its writes remain.
     Killed,
     /// The machine loses its power.
-    PowerLoss(Loss),
+    PowerLoss(CrashLoss),
 }
 
 /// A machine and its process.
-pub(in crate::sim) struct Node {
-    pub(in crate::sim) place: Place,
+pub(in crate::sim) struct SimNode {
+    pub(in crate::sim) addr: HostAddr,
     /// The number of its current process.
     pub(in crate::sim) incarnation: u64,
-    role: Role,
+    role: NodeRole,
     net: Net,
     machine: Rc<Machine>,
     wall: Arc<Wall>,
@@ -83,16 +83,16 @@ pub(in crate::sim) struct Node {
     meta: Meta,
     /// The file that records how much of the log is synced, as it was when the process started.
     mark: Vec<u8>,
-    /// Whether the disk was corrupt since a replica last opened it.
+    /// Whether the disk has been corrupted since a replica last opened it.
     corrupt: bool,
     process: Option<Process>,
 }
 
-impl Node {
+impl SimNode {
     /// A machine with an empty disk and no process.
-    pub(in crate::sim) fn new(net: &Net, place: Place, role: Role, seed: u64) -> Self {
+    pub(in crate::sim) fn new(net: &Net, addr: HostAddr, role: NodeRole, seed: u64) -> Self {
         Self {
-            place,
+            addr,
             incarnation: 0,
             role,
             net: net.clone(),
@@ -110,8 +110,8 @@ impl Node {
     /// The number of the replica's group; `None` for a coordinator.
     pub(in crate::sim) fn group(&self) -> Option<usize> {
         match &self.role {
-            Role::Replica { group, .. } => Some(*group),
-            Role::Coordinator { .. } => None,
+            NodeRole::Replica { group, .. } => Some(*group),
+            NodeRole::Coordinator { .. } => None,
         }
     }
 
@@ -131,34 +131,34 @@ impl Node {
         let disk = Simulated::on(&self.media);
         let off = disk.power();
         self.incarnation += 1;
-        self.net.listen(self.place, Arc::clone(&off));
+        self.net.listen(self.addr, Arc::clone(&off));
         self.mark = mark(&disk);
         let handles = Arc::<Mutex<Handles>>::default();
         let stop = CancellationToken::new();
         let outside = Outside {
             net: self.net.clone(),
-            place: self.place,
+            addr: self.addr,
             handles: Arc::clone(&handles),
             stop: stop.clone(),
         };
-        let connect = Arc::new(net::From { net: self.net.clone(), place: self.place });
+        let connect = Arc::new(net::From { net: self.net.clone(), addr: self.addr });
         let dialer = Dialer::over(connect, None);
-        let steps = Steps::new(&self.machine);
+        let steps = SteppedRuntime::new(&self.machine);
         match self.role.clone() {
-            Role::Replica { group, peers } => {
-                let environment = Environment {
+            NodeRole::Replica { group, peers } => {
+                let environment = ReplicaEnv {
                     clock: Arc::clone(&self.wall) as Arc<dyn Clock>,
                     dialer,
-                    files: Files {
+                    files: ReplicaFiles {
                         disk: Arc::new(disk.clone()),
                         meta: Some(self.meta.clone()),
                         segment_bytes: SEGMENT_BYTES,
                     },
                 };
-                let options = options(self.place, group, peers);
+                let options = options(self.addr, group, peers);
                 steps.spawn(process::shard(options, environment, outside));
             }
-            Role::Coordinator { shards, vnodes } => {
+            NodeRole::Coordinator { shards, vnodes } => {
                 let options = CoordinatorOptions {
                     shards,
                     vnodes: Some(vnodes),
@@ -172,7 +172,7 @@ impl Node {
     }
 
     /// Advances the machine by one millisecond. Returns how the process ended, if it did.
-    pub(in crate::sim) fn step(&mut self) -> Option<Ended> {
+    pub(in crate::sim) fn step(&mut self) -> Option<ProcessExit> {
         self.wall.advance();
         let process = self.process.as_mut()?;
         if let Some(paused) = &mut process.paused {
@@ -184,7 +184,7 @@ impl Node {
             self.media.take(&step);
         }
         if process.off.load(Ordering::SeqCst) {
-            return Some(Ended::NoPower);
+            return Some(ProcessExit::NoPower);
         }
         let handles = process.handles.lock();
         self.corrupt &= handles.replica.is_none();
@@ -192,18 +192,19 @@ impl Node {
     }
 
     /// Ends the process.
-    pub(in crate::sim) fn end(&mut self, end: End) {
+    pub(in crate::sim) fn end(&mut self, end: CrashKind) {
         let Some(process) = self.process.take() else { return };
-        self.net.end(self.place, matches!(end, End::PowerLoss(_)));
+        self.net.end(self.addr, matches!(end, CrashKind::PowerLoss(_)));
         let _entered = host::enter(Rc::clone(&self.machine) as Rc<dyn Host>);
         // Writes during the drop don't count.
         process.off.store(true, Ordering::SeqCst);
         drop(process);
-        if let End::PowerLoss(loss) = end {
+        if let CrashKind::PowerLoss(loss) = end {
             self.wall.power_off();
-            // Corruption can be told from a crash only by the file that records how much of the log
-            // is synced, and that file itself is not synced. So the two faults are not combined.
-            let loss = if self.corrupt { Loss::Nothing } else { loss };
+            // Corruption can be distinguished from a crash only by the file that records how much
+            // of the log is synced, and that file itself is not synced. So the two faults are not
+            // combined.
+            let loss = if self.corrupt { CrashLoss::Nothing } else { loss };
             self.media = self.media.after_crash(loss);
         }
     }
@@ -242,7 +243,7 @@ impl Node {
         let at = draw(used);
         let cut = draw(3) == 0;
         let (what, name) = (if cut { "cut" } else { "flipped" }, path.display());
-        self.net.note(format_args!("{name} of {} is {what} at {at} of {used}", self.place));
+        self.net.record(format_args!("{name} of {} is {what} at {at} of {used}", self.addr));
         if cut {
             self.media.cut(path, at);
         } else {
@@ -251,7 +252,7 @@ impl Node {
         self.corrupt = true;
     }
 
-    /// Asks the process to stop regularly.
+    /// Requests a graceful shutdown of the process.
     pub(in crate::sim) fn stop(&self) {
         if let Some(process) = &self.process {
             process.stop.cancel();
@@ -322,7 +323,7 @@ impl Node {
 /// The content of the file that records how much of the log is synced.
 fn mark(disk: &Simulated) -> Vec<u8> {
     let mut bytes = [0; 64];
-    let file = disk.open(&Path::new(DATA).join("wal/synced"), Open::Read);
+    let file = disk.open(&Path::new(DATA).join("wal/synced"), OpenMode::Read);
     let read = file.and_then(|file| file.read_at(&mut bytes, 0)).unwrap_or_default();
     bytes[..read].to_vec()
 }
@@ -330,16 +331,16 @@ fn mark(disk: &Simulated) -> Vec<u8> {
 fn empty_disk() -> Media {
     let disk = Simulated::new();
     let made = disk.make_dir(DATA.as_ref()).and_then(|()| disk.sync_dir("/".as_ref()));
-    made.expect("an empty disk has room for a directory");
+    made.expect("an empty disk has space for a directory");
     let mut media = Media::default();
     disk.take_steps().iter().for_each(|step| media.take(step));
     media
 }
 
-fn options(place: Place, group: usize, peers: Vec<String>) -> ReplicaOptions {
+fn options(addr: HostAddr, group: usize, peers: Vec<String>) -> ReplicaOptions {
     ReplicaOptions {
         data: DATA.into(),
-        url: net::url(place),
+        url: net::url(addr),
         peers,
         default_name: format!("sim-{group}"),
         snapshot_log_bytes: Some(SNAPSHOT_LOG_BYTES),

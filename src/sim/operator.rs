@@ -13,8 +13,8 @@ use tokio::time::{sleep, timeout};
 use crate::coordinator::next_topology;
 use crate::protocol::command::Action;
 use crate::protocol::peer::{Identity, Reply, Request};
-use crate::rpc::{Caller, Dialer, Target};
-use crate::sim::net::{self, Net, Place};
+use crate::rpc::{Caller, Dialer, RpcTarget};
+use crate::sim::net::{self, HostAddr, Net};
 use crate::types::deadline::Deadline;
 use crate::types::error::Error;
 use crate::types::host;
@@ -30,32 +30,32 @@ const TIMEOUT: Duration = Duration::from_secs(1);
 const AGAIN: Duration = Duration::from_millis(100);
 
 /// The operator of a run. One change is under way at a time.
-pub(in crate::sim) struct Operator {
+pub(in crate::sim) struct SimOperator {
     callers: Vec<Caller>,
     /// The replicas of each group.
-    groups: Vec<Range<Place>>,
+    groups: Vec<Range<HostAddr>>,
     /// A replica that has left and needs an empty disk.
-    left: Mutex<Option<Place>>,
+    left: Mutex<Option<HostAddr>>,
     /// The group that the operator changes. No disk of it may be lost meanwhile, because what is
-    /// left could be no majority.
+    /// left might not be a majority.
     pub(in crate::sim) changes: Mutex<Option<usize>>,
     /// Whether the operator starts no further changes.
     pub(in crate::sim) is_done: AtomicBool,
 }
 
-impl Operator {
-    /// An operator at `place` for groups of these sizes.
-    pub(in crate::sim) fn new(net: &Net, place: Place, sizes: &[usize]) -> Arc<Self> {
-        let connect = Arc::new(net::From { net: net.clone(), place });
+impl SimOperator {
+    /// An operator at `addr` for groups of these sizes.
+    pub(in crate::sim) fn new(net: &Net, addr: HostAddr, sizes: &[usize]) -> Arc<Self> {
+        let connect = Arc::new(net::From { net: net.clone(), addr });
         let dialer = Dialer::over(connect, None);
         let mut groups = Vec::new();
         for size in sizes {
-            let first = groups.last().map_or(0, |before: &Range<Place>| before.end);
+            let first = groups.last().map_or(0, |before: &Range<HostAddr>| before.end);
             groups.push(first..first + size);
         }
         let replicas = groups.last().map_or(0, |last| last.end);
-        let target = |place| Target { url: net::url(place), node: None, group: None };
-        let callers = (0..replicas).map(|place| Caller::new(dialer.clone(), target(place)));
+        let target = |addr| RpcTarget { url: net::url(addr), node: None, group: None };
+        let callers = (0..replicas).map(|addr| Caller::new(dialer.clone(), target(addr)));
         Arc::new(Self {
             callers: callers.collect(),
             groups,
@@ -66,7 +66,7 @@ impl Operator {
     }
 
     /// The replica that needs an empty disk, if there is one.
-    pub(in crate::sim) fn take_left(&self) -> Option<Place> {
+    pub(in crate::sim) fn take_left(&self) -> Option<HostAddr> {
         self.left.lock().take()
     }
 
@@ -115,7 +115,7 @@ impl Operator {
         }
     }
 
-    /// Adds all replicas that are no members. A request to remove one that got no answer may have
+    /// Adds all replicas that are not members. A request to remove one that got no answer may have
     /// taken effect much later, after the replica had been added again.
     async fn look_again(&self) {
         for group in &self.groups {
@@ -133,8 +133,8 @@ impl Operator {
         }
     }
 
-    /// Lets a group leave the ring, or come back. Does nothing if somebody does not answer.
-    async fn change_ring(&self, group: &Range<Place>) {
+    /// Lets a group leave the ring, or come back. Does nothing if a replica does not answer.
+    async fn change_ring(&self, group: &Range<HostAddr>) {
         let asked = self.callers.iter().map(async |caller| {
             match caller.call(&Request::Identify, Deadline::after(TIMEOUT)).await {
                 Ok(Reply::Identity(identity)) => Some(*identity),
@@ -167,7 +167,7 @@ impl Operator {
     }
 
     /// Repeats a change until it is complete, or returns `false` if it is refused.
-    async fn complete(&self, group: &Range<Place>, change: &MemberChange) -> bool {
+    async fn complete(&self, group: &Range<HostAddr>, change: &MemberChange) -> bool {
         let mut ask = group.start;
         loop {
             let request = Request::ChangeMembers(change.clone());
@@ -180,7 +180,7 @@ impl Operator {
                     return false;
                 }
                 Ok(Reply::MembersChanged(Err(Error::NotLeader { leader: Some(leader) }))) => {
-                    group.clone().find(|place| net::url(*place) == leader.url)
+                    group.clone().find(|addr| net::url(*addr) == leader.url)
                 }
                 _ => None,
             };

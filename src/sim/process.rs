@@ -23,10 +23,10 @@ use crate::protocol::command::{Action, ClientWrite};
 use crate::protocol::kv::{Acks, KvReply, KvRequest};
 use crate::protocol::output::Output;
 use crate::protocol::peer::{Hello, Reply, Request};
-use crate::raft::{Environment, OpenError, Replica, ReplicaOptions, wait_until_replaceable};
+use crate::raft::{OpenError, Replica, ReplicaEnv, ReplicaOptions, wait_until_replaceable};
 use crate::resp;
-use crate::rpc::{self, Dialer, FrameReceiver, FrameSender, Io, Service};
-use crate::sim::net::{Net, Place};
+use crate::rpc::{self, Dialer, FrameReceiver, FrameSender, Service, Transport};
+use crate::sim::net::{HostAddr, Net};
 use crate::types::deadline::Deadline;
 use crate::types::error::Error;
 use crate::types::host;
@@ -40,7 +40,7 @@ const REPLY_DELAY_MAX: Duration = Duration::from_millis(70);
 
 /// Why a process has ended by itself.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(in crate::sim) enum Ended {
+pub(in crate::sim) enum ProcessExit {
     /// The machine has lost its power.
     NoPower,
     /// The process was asked to stop.
@@ -56,13 +56,13 @@ pub(in crate::sim) enum Ended {
 pub(in crate::sim) struct Handles {
     pub(in crate::sim) replica: Option<Replica>,
     pub(in crate::sim) coordinator: Option<Arc<Front>>,
-    pub(in crate::sim) ended: Option<Ended>,
+    pub(in crate::sim) ended: Option<ProcessExit>,
 }
 
 /// The connection between a process and the simulation.
 pub(in crate::sim) struct Outside {
     pub(in crate::sim) net: Net,
-    pub(in crate::sim) place: Place,
+    pub(in crate::sim) addr: HostAddr,
     pub(in crate::sim) handles: Arc<Mutex<Handles>>,
     /// Cancelled to stop the process.
     pub(in crate::sim) stop: CancellationToken,
@@ -77,7 +77,7 @@ impl Outside {
 /// Runs a `sage shard`.
 pub(in crate::sim) async fn shard(
     options: ReplicaOptions,
-    environment: Environment,
+    environment: ReplicaEnv,
     outside: Outside,
 ) {
     let (url, peers, timing) = (options.url.clone(), options.peers.clone(), options.timing);
@@ -94,14 +94,14 @@ pub(in crate::sim) async fn shard(
         }
         Err(error) => {
             outside.handles().ended =
-                Some(Ended::ByItself(format!("it can't open its data: {error}")));
+                Some(ProcessExit::ByItself(format!("it can't open its data: {error}")));
             return;
         }
     };
     outside.handles().replica = Some(replica.clone());
     let service = Arc::new(Duplicating { replica: replica.clone(), net: outside.net.clone() });
     let listener =
-        Listener::open(&outside, move |io, closing| serve(io, Arc::clone(&service), closing));
+        SimListener::open(&outside, move |io, closing| serve(io, Arc::clone(&service), closing));
     let former = replica.clone();
     let mut forming = tokio::spawn(async move { former.form().await });
     let refused = async {
@@ -119,14 +119,14 @@ pub(in crate::sim) async fn shard(
         () = outside.stop.cancelled() => None,
     };
     if let Some(reason) = reason {
-        outside.handles().ended = Some(Ended::ByItself(reason));
+        outside.handles().ended = Some(ProcessExit::ByItself(reason));
         return;
     }
     forming.abort();
     replica.group.transfer_leadership().await;
     listener.close(&outside).await;
     replica.shutdown().await;
-    outside.handles().ended = Some(Ended::Stopped);
+    outside.handles().ended = Some(ProcessExit::Stopped);
 }
 
 /// Refuses all connections until the group no longer needs the corrupt replica.
@@ -134,19 +134,19 @@ async fn wait_corrupt(
     corruption: &OpenError,
     replaceable: impl Future<Output = ()>,
     outside: &Outside,
-) -> Ended {
-    let Outside { net, place, .. } = outside;
-    net.note(format_args!("{place} is corrupt: {corruption}"));
+) -> ProcessExit {
+    let Outside { net, addr, .. } = outside;
+    net.record(format_args!("{addr} is corrupt: {corruption}"));
     let refusing = async {
         loop {
-            drop(net.accept(*place).await);
+            drop(net.accept(*addr).await);
         }
     };
     tokio::select! {
         biased;
-        () = outside.stop.cancelled() => Ended::Stopped,
-        () = replaceable => Ended::Replaceable,
-        () = refusing => Ended::Stopped,
+        () = outside.stop.cancelled() => ProcessExit::Stopped,
+        () = replaceable => ProcessExit::Replaceable,
+        () = refusing => ProcessExit::Stopped,
     }
 }
 
@@ -159,7 +159,7 @@ pub(in crate::sim) async fn coordinator(
     let stopping = CancellationToken::new();
     let coordinator =
         Arc::new(Coordinator::start(options, dialer, BTreeMap::new(), stopping.clone()));
-    let redis = resp::Server::new(
+    let redis = resp::RespServer::new(
         Arc::clone(&coordinator),
         Options::default(),
         resp::DiscoveryOptions::default(),
@@ -167,20 +167,20 @@ pub(in crate::sim) async fn coordinator(
     let (front, monitored) = (Arc::new(Front(coordinator)), Arc::clone(&redis));
     tokio::spawn(async move { monitored.maintain().await });
     outside.handles().coordinator = Some(Arc::clone(&front));
-    let listener = Listener::open(&outside, move |io, closing| {
+    let listener = SimListener::open(&outside, move |io, closing| {
         serve_client(io, Arc::clone(&front), Arc::clone(&redis), closing)
     });
     outside.stop.cancelled().await;
     listener.close(&outside).await;
     stopping.cancel();
-    outside.handles().ended = Some(Ended::Stopped);
+    outside.handles().ended = Some(ProcessExit::Stopped);
 }
 
-/// Serves a connection to a coordinator. Its first bytes tell the protocol.
+/// Serves a connection to a coordinator. Its first bytes identify the protocol.
 async fn serve_client(
-    io: Box<dyn Io>,
+    io: Box<dyn Transport>,
     front: Arc<Front>,
-    redis: Arc<resp::Server<Coordinator>>,
+    redis: Arc<resp::RespServer<Coordinator>>,
     closing: CancellationToken,
 ) {
     let mut io = BufReader::new(io);
@@ -194,7 +194,7 @@ async fn serve_client(
     }
 }
 
-async fn serve<S: Service>(io: Box<dyn Io>, service: Arc<S>, closing: CancellationToken) {
+async fn serve<S: Service>(io: Box<dyn Transport>, service: Arc<S>, closing: CancellationToken) {
     let _ended = rpc::serve(io, service, closing).await;
 }
 
@@ -278,7 +278,7 @@ impl Service for Front {
             return Reply::NotReady("a coordinator serves only keys".into());
         };
         let deadline = Deadline::after(Duration::from_millis(u64::from(timeout_ms)));
-        // A backup must show what a transaction that only reads could have seen.
+        // A backup must show what a read-only transaction could have seen.
         if let KvRequest::Write { write, .. } = &request
             && let ClientWrite::Txn(Txn::Atomic { then, .. }) = write
             && write.only_reads()
@@ -293,22 +293,22 @@ impl Service for Front {
 }
 
 /// Accepts the connections of a process.
-struct Listener {
+struct SimListener {
     closing: CancellationToken,
     connections: TaskTracker,
 }
 
-impl Listener {
+impl SimListener {
     fn open<F: Future<Output = ()> + Send + 'static>(
         outside: &Outside,
-        serve: impl Fn(Box<dyn Io>, CancellationToken) -> F + Send + 'static,
+        serve: impl Fn(Box<dyn Transport>, CancellationToken) -> F + Send + 'static,
     ) -> Self {
         let listener = Self { closing: CancellationToken::new(), connections: TaskTracker::new() };
-        let (net, place) = (outside.net.clone(), outside.place);
+        let (net, addr) = (outside.net.clone(), outside.addr);
         let (closing, connections) = (listener.closing.clone(), listener.connections.clone());
         tokio::spawn(listener.closing.clone().run_until_cancelled_owned(async move {
             loop {
-                let io = net.accept(place).await;
+                let io = net.accept(addr).await;
                 connections.spawn(serve(Box::new(io), closing.clone()));
             }
         }));
@@ -317,7 +317,7 @@ impl Listener {
 
     /// Accepts no more connections and waits for those that are open.
     async fn close(self, outside: &Outside) {
-        outside.net.close(outside.place);
+        outside.net.close(outside.addr);
         self.closing.cancel();
         self.connections.close();
         drop(tokio::time::timeout(DRAIN_TIMEOUT, self.connections.wait()).await);

@@ -10,16 +10,16 @@ use tokio_util::sync::CancellationToken;
 
 use crate::protocol::log::{Entry, Membership, Payload};
 use crate::protocol::peer::{Append, AppendReply, Hello, Identity, Reply, Request};
-use crate::rpc::{self, Caller, Dialer, FrameReceiver, FrameSender, Service, Target};
-use crate::sim::machine::{Machine, Steps};
-use crate::sim::net::{self, Net, Place};
-use crate::sim::node::{Node, Role};
+use crate::rpc::{self, Caller, Dialer, FrameReceiver, FrameSender, RpcTarget, Service};
+use crate::sim::machine::{Machine, SteppedRuntime};
+use crate::sim::net::{self, HostAddr, Net};
+use crate::sim::node::{NodeRole, SimNode};
 use crate::types::deadline::Deadline;
 use crate::types::ids::{GroupId, Index, LogId, NodeId, Term, Vote};
 use crate::types::ring::topology::Member;
 
-const NEWCOMER: Place = 0;
-const LEADER: Place = 1;
+const NEWCOMER: HostAddr = 0;
+const LEADER: HostAddr = 1;
 const GROUP: GroupId = GroupId(7);
 const ME: NodeId = NodeId(9);
 /// Much longer than the interval at which a replica asks, in milliseconds.
@@ -27,7 +27,7 @@ const TIMEOUT_MS: u64 = 3000;
 
 /// A leader that records which replica asks to join.
 #[derive(Default)]
-struct Leader {
+struct FakeLeader {
     asked: Mutex<Option<Member>>,
 }
 
@@ -35,7 +35,7 @@ fn me() -> Member {
     Member { node: ME, url: net::url(LEADER) }
 }
 
-impl Service for Leader {
+impl Service for FakeLeader {
     fn welcome(&self, _hello: &Hello) -> Result<(), String> {
         Ok(())
     }
@@ -66,19 +66,19 @@ impl Service for Leader {
 struct World {
     now: u64,
     net: Net,
-    node: Node,
-    steps: Steps,
-    leader: Arc<Leader>,
+    node: SimNode,
+    steps: SteppedRuntime,
+    leader: Arc<FakeLeader>,
 }
 
 impl World {
     fn new() -> Self {
         let net = Net::new(1);
-        let role = Role::Replica { group: 0, peers: vec![net::url(LEADER)] };
-        let mut node = Node::new(&net, NEWCOMER, role, 2);
+        let role = NodeRole::Replica { group: 0, peers: vec![net::url(LEADER)] };
+        let mut node = SimNode::new(&net, NEWCOMER, role, 2);
         node.start();
         net.listen(LEADER, Arc::default());
-        let (steps, leader) = (Steps::new(&Machine::new(3)), Arc::<Leader>::default());
+        let (steps, leader) = (SteppedRuntime::new(&Machine::new(3)), Arc::<FakeLeader>::default());
         let (ears, service) = (net.clone(), Arc::clone(&leader));
         steps.spawn(async move {
             loop {
@@ -115,9 +115,9 @@ impl World {
         let prev = entries[0].id.index.checked_sub(1).map(|index| id(1, index));
         let vote = Vote { term, node: ME, committed: true };
         let append = Append { vote, prev, entries, committed: None, as_of: None, group_ms: 0 };
-        let connect = Arc::new(net::From { net: self.net.clone(), place: LEADER });
+        let connect = Arc::new(net::From { net: self.net.clone(), addr: LEADER });
         let target =
-            Target { url: newcomer.url.clone(), node: Some(newcomer.node), group: Some(GROUP) };
+            RpcTarget { url: newcomer.url.clone(), node: Some(newcomer.node), group: Some(GROUP) };
         let answer = Arc::<Mutex<Option<Reply>>>::default();
         let answered = Arc::clone(&answer);
         self.steps.spawn(async move {

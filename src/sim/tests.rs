@@ -8,8 +8,9 @@ const FAULTS_MS: u64 = 5_000;
 #[test]
 fn the_same_seed_gives_the_same_run() {
     for (groups, coordinators) in [(&[3][..], 0), (&[3], 1), (&[1, 3, 1], 2)] {
-        let layout = Layout { groups, coordinators };
-        let has_layout = |seed: &u64| Layout::draw(&mut StdRng::seed_from_u64(*seed)) == layout;
+        let layout = ClusterLayout { groups, coordinators };
+        let has_layout =
+            |seed: &u64| ClusterLayout::draw(&mut StdRng::seed_from_u64(*seed)) == layout;
         let seed = (1..1000).find(has_layout).expect("a seed has this layout");
         let (one, other) = (run(seed, FAULTS_MS), run(seed, FAULTS_MS));
         let differs = one.trace.iter().zip(&other.trace).position(|(one, other)| one != other);
@@ -31,7 +32,7 @@ fn no_seed_finds_a_violation() {
     let number = |text: &str| text.parse::<u64>().expect("seeds are numbers");
     let seeds = number(first)..number(end);
     for seed in seeds.clone() {
-        let Report { trace, violations, .. } = run(seed, 20_000);
+        let SimReport { trace, violations, .. } = run(seed, 20_000);
         let only_this = seed..seed + 1;
         if seeds == only_this {
             println!("{}", trace.join("\n"));

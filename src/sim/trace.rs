@@ -15,7 +15,7 @@ pub(in crate::sim) struct Trace {
 
 impl Trace {
     /// Adds an event with its time, in milliseconds since the start.
-    pub(in crate::sim) fn note(&mut self, at: u64, what: fmt::Arguments<'_>) {
+    pub(in crate::sim) fn record(&mut self, at: u64, what: fmt::Arguments<'_>) {
         let line = format!("{at:>6} {what}");
         self.hasher.write(line.as_bytes());
         self.lines.push(line);

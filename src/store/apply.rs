@@ -1,9 +1,8 @@
 //! Applies entries: the only place where the replicated state changes.
 //!
-//! The same entries give the same state on every replica. So this code depends on nothing but its
-//! arguments: not on a clock (the leader stamps each command), not on random numbers, not on the
-//! order of a hash map. It decides nothing about clients' writes: the leader's executor has turned
-//! them into effects.
+//! Applying is deterministic: the same entries give the same state on every replica. This code uses
+//! no clock (the leader stamps each command), no random numbers and no hash map order. It does not
+//! evaluate clients' writes: the leader's executor has already turned them into effects.
 //!
 //! The exceptions are planted bugs, which tests can switch on: `planted::bug` is always false in a
 //! release.
@@ -37,19 +36,19 @@ pub(crate) mod work;
 
 /// Whether an entry was applied.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum Verdict {
+pub enum ApplyVerdict {
     /// It has taken effect.
     Applied,
-    /// It is a batch that was computed on another state, so it has changed nothing.
+    /// It is a batch that was computed against a different state, so it had no effect.
     Rejected,
 }
 
 /// Applies the entry that follows the last one applied.
 ///
 /// # Panics
-/// If the entry does not follow the last one applied. Only a bug of ours can cause that,
-/// and a replica that continued would differ from the others forever.
-pub fn apply(state: &mut State, entry: &Entry) -> Verdict {
+/// If the entry does not follow the last one applied. Only a bug can cause that, and a replica that
+/// continued would diverge permanently.
+pub fn apply(state: &mut State, entry: &Entry) -> ApplyVerdict {
     let next = state.next_index();
     assert!(entry.id.index == next, "hole in log: expected entry {next}, got {}", entry.id);
     state.applied = Some(entry.id);
@@ -62,7 +61,7 @@ pub fn apply(state: &mut State, entry: &Entry) -> Verdict {
         Payload::Batch(batch) => {
             let fits = (batch.parent, batch.index) == (state.head, next);
             if !fits && !planted::bug(Bug::IgnoreParent) && !planted::bug(Bug::LoseJobs) {
-                return Verdict::Rejected;
+                return ApplyVerdict::Rejected;
             }
             state.head = batch.id;
             for command in &batch.commands {
@@ -74,7 +73,7 @@ pub fn apply(state: &mut State, entry: &Entry) -> Verdict {
             }
         }
     }
-    Verdict::Applied
+    ApplyVerdict::Applied
 }
 
 /// Applies one command of the entry [`State::applied`].
@@ -135,7 +134,7 @@ pub(crate) fn set_item(state: &mut State, key: &Key, item: Option<Item>) {
     }
 }
 
-/// Applies all parts of a commit but its effects.
+/// Applies everything in a commit except its effects.
 fn apply_records(state: &mut State, commit: &Commit) {
     let Commit { effects: _, version_floor, session, keyed, decided } = commit;
     if let Some(version) = version_floor {
@@ -153,8 +152,8 @@ fn apply_records(state: &mut State, commit: &Commit) {
     }
 }
 
-/// Applies a step that ends a cross-shard transaction. Returns the decision if the step asks for
-/// it.
+/// Applies an operation that ends a cross-shard transaction. Returns the decision if the operation
+/// requests it.
 fn end_txn(state: &mut State, step: &TxnStep) -> Outcome {
     match step {
         TxnStep::Finish { txn, decision } => finish(state, *txn, *decision),
@@ -172,7 +171,7 @@ fn end_txn(state: &mut State, step: &TxnStep) -> Outcome {
     Outcome::Done
 }
 
-/// Applies or discards what the group has prepared, unless that has happened before.
+/// Commits or aborts a prepared transaction. Idempotent.
 pub(crate) fn finish(state: &mut State, txn: TxnId, decision: Decision) {
     let Some(prepared) = state.open_txns.finish(txn) else { return };
     let is_dropped = planted::bug(Bug::DropPart) && planted::tears(state.next_index());

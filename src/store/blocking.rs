@@ -17,8 +17,8 @@ pub(crate) async fn blocking<T: Send + 'static>(
     tokio::task::spawn_blocking(work).await.map_err(io::Error::other)
 }
 
-/// Starts `work` on a thread of its own, or does it at once if no thread can be started. The
-/// receiver gets the result.
+/// Starts `work` on a dedicated thread, or runs it inline if no thread can be started. The receiver
+/// gets the result.
 pub(crate) fn start<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Receiver<T> {
     let (done, result) = mpsc::sync_channel(1);
     let run = move || drop(done.send(work()));
@@ -61,7 +61,7 @@ fn on_thread<F: FnOnce() + Send + 'static>(prepare: fn(), work: F) -> Result<(),
     hand_over.send(work).map_err(|SendError(work)| work)
 }
 
-/// Lowers the priority of this thread. Other systems than Linux would change the whole process.
+/// Lowers the priority of this thread. Linux only: elsewhere it would affect the whole process.
 fn lower_priority() {
     /// `nice` of Unix, from -20 to 19.
     #[cfg(target_os = "linux")]

@@ -1,10 +1,10 @@
-//! Reads the parts of a copy from the states of a move's source: first all keys of the moved
-//! ranges, then the changes since. Each part fits into one log entry. A newer state may take the
-//! place of the current one at any time, which frees the values that were replaced.
+//! Reads the keys of a range move from the source group's state: first a full pass over the moved
+//! ranges, then the changes since. Each part of the copy fits into one log entry. A newer state may
+//! replace the current one at any time, which frees overwritten values.
 //!
-//! Two states of a group share what has not changed between them, so finding the changes takes time
-//! in proportion to their number. That also holds within a large collection: it travels in
-//! [chunks](keyspace::chunk), and after that only its changes do.
+//! Two states of a group share their unchanged structure, so a diff takes time proportional to the
+//! number of changes. The same is true within a large collection: it is sent in
+//! [chunks](keyspace::chunk), and after that only its changes are sent.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::iter::Peekable;
@@ -24,7 +24,7 @@ use crate::types::key::Key;
 use crate::types::ring::hash::Token;
 use crate::types::ring::ranges::contains;
 
-/// Reads the keys of some ranges from newer and newer states of a group.
+/// Reads the keys of some ranges from successive states of a group.
 #[derive(Clone, Debug)]
 pub(crate) struct Copying {
     ranges: Ranges,
@@ -35,7 +35,7 @@ pub(crate) struct Copying {
     /// The most items in the next part of the first pass.
     first_pass_items: usize,
     /// Keys that have changed since they were returned. They follow after the first pass.
-    changed: BTreeMap<Key, Change>,
+    changed: BTreeMap<Key, ChangedKey>,
     /// The key whose chunks are being returned.
     current: Option<(Key, Peekable<Chunks>)>,
     named: VecDeque<KeyedWrite>,
@@ -44,10 +44,10 @@ pub(crate) struct Copying {
 }
 
 #[derive(Clone, Debug)]
-struct Change {
+struct ChangedKey {
     /// The large collection that the target has at this key.
     returned: Option<Item>,
-    /// The chunks from there to the item in the current state.
+    /// The chunks that transform that collection into the item in the current state.
     chunks: Chunks,
 }
 
@@ -68,7 +68,7 @@ impl Copying {
         }
     }
 
-    /// Goes on with a newer state. After entry `handed_over` the ranges can't change any more.
+    /// Continues with a newer state. After entry `handed_over` the ranges can't change any more.
     pub(crate) fn continue_with(&mut self, state: State, handed_over: Option<Index>) {
         // The first pass finds the keys that it has not reached in the new state.
         let is_reached = |key: &Key| match &self.first_pass {
@@ -97,12 +97,12 @@ impl Copying {
                 None => self.state.map.get_large(&key).filter(|it| Chunks::can_patch(it)).cloned(),
             };
             let chunks = Chunks::new(returned.as_ref(), item);
-            self.changed.insert(key, Change { returned, chunks });
+            self.changed.insert(key, ChangedKey { returned, chunks });
         }
         let named = self.state.dedup.named().diff(state.dedup.named());
         let named = named.filter_map(|change| match change {
             DiffItem::Add(_, named) | DiffItem::Update { new: (_, named), .. } => Some(named),
-            // The target forgets old writes by itself.
+            // The target expires old idempotency keys by itself.
             DiffItem::Remove(..) => None,
         });
         self.named.extend(named.filter(|named| named.concerns(&self.ranges)).cloned());
@@ -114,7 +114,7 @@ impl Copying {
         self.handed_over.is_some()
     }
 
-    /// Whether keys are left that were never looked at.
+    /// Whether the first pass has keys left to visit.
     pub(crate) fn is_first_pass(&self) -> bool {
         self.first_pass.is_some()
     }
@@ -150,7 +150,7 @@ impl Copying {
     }
 
     /// The next part, at the group's time `clock`. It may be empty while the first pass goes on,
-    /// because each call looks at a limited number of keys.
+    /// because each call visits a limited number of keys.
     pub(crate) fn next_part(&mut self, clock: TimestampMs) -> Copied {
         let mut copied = Copied { clock, handed_over: self.handed_over, ..Copied::default() };
         let (mut bytes, mut unlooked) = (0, LOOKED_KEYS_MAX);
@@ -187,8 +187,8 @@ impl Copying {
         copied
     }
 
-    /// The next key of the first pass, or after that of the changes. The first pass looks at no
-    /// more than `unlooked` keys.
+    /// The next key of the first pass or, once that is complete, the next changed key. The first
+    /// pass visits at most `unlooked` keys.
     fn next_key(&mut self, unlooked: &mut usize) -> Option<(Key, Peekable<Chunks>)> {
         if let Some(from) = self.first_pass.clone() {
             let last = if let Bound::Excluded(last) = &from { Some(last) } else { None };

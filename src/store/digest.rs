@@ -4,12 +4,11 @@
 //! The hash of the items is a sum, modulo 2^64, of one hash per item. A write changes the sum by
 //! two additions, and the order of writes does not matter. A snapshot does not contain the sum. Its
 //! reader computes the sum from the records, so a record that was lost or changed in the file is
-//! noticed, too.
+//! detected, too.
 //!
-//! The hashes are XXH3. They detect accidents, not forgeries: a client could construct items whose
-//! hashes add up to any value. No file contains them, so the hashes may change with any
-//! version of the program, and [`VERSION`] with them. Replicas compare only hashes of the same
-//! version.
+//! The hashes are XXH3. They detect corruption, not tampering: a client could construct items whose
+//! hashes add up to any value. No file contains them, so the hashes may change with any version of
+//! the program, and [`VERSION`] with them. Replicas compare only hashes of the same version.
 
 use serde::Serialize;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
@@ -53,8 +52,8 @@ pub(in crate::store) fn hash_with_seed(seed: u64, value: &impl Serialize) -> u64
     xxh3_64_with_seed(&codec::encode(value), seed)
 }
 
-/// The hash of a key and its large item. The hash of each part is the seed for the next one, so
-/// that no byte can move from one part to another.
+/// The hash of a key and its large item. Each field's hash seeds the next, so that field boundaries
+/// affect the result.
 pub(crate) fn item_hash(key: &Key, item: &Item) -> u64 {
     let mut head = [0; 26];
     head[..8].copy_from_slice(&item.ts.to_le_bytes());
@@ -120,7 +119,7 @@ mod tests {
     }
 
     /// If this fails, raise [`VERSION`]: replicas of different versions run side by side during an
-    /// upgrade, and must not take another way of hashing for another state.
+    /// upgrade, and must not mistake a different hash function for divergence.
     #[test]
     fn another_hash_has_another_version() {
         let mut state = State::default();

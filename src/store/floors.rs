@@ -1,4 +1,4 @@
-//! Tells whether a key without a value may have had one in the meantime.
+//! Detects whether an absent key may have been created and deleted in the meantime (ABA problem).
 
 use std::sync::Arc;
 
@@ -8,37 +8,36 @@ use xxhash_rust::xxh3::xxh3_64;
 use crate::types::item::Version;
 use crate::types::key::Key;
 
-/// The number of parts that the keys are divided into.
-const PARTS: usize = 1024;
+/// The number of hash buckets that the keys are divided into.
+const BUCKETS: usize = 1024;
 
-/// For each part of the keys, the [version floor](crate::store::state::State::version_floor) when
-/// one of them last lost its value. A key that gets a value and loses it again raises the floor. A
-/// clone takes O(1).
+/// For each bucket of keys, the [version floor](crate::store::state::State::version_floor) at the
+/// last deletion in it. Creating and deleting a key raises its bucket's floor. A clone takes O(1).
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Floors(Arc<Vec<Version>>);
 
 impl Floors {
-    /// The floor for the part of this key. It rises if the key gets a value and loses it, and
-    /// seldom otherwise.
+    /// The floor of this key's bucket. It rises if the key is created and deleted, and seldom
+    /// otherwise.
     pub fn of(&self, key: &Key) -> Version {
-        self.0.get(part(key)).copied().unwrap_or(0)
+        self.0.get(bucket(key)).copied().unwrap_or(0)
     }
 
-    /// Notes that a key has lost its value.
+    /// Records that a key was deleted.
     pub(in crate::store) fn note(&mut self, key: &Key, version_floor: Version) {
         let floors = Arc::make_mut(&mut self.0);
-        floors.resize(PARTS, 0);
-        floors[part(key)] = version_floor;
+        floors.resize(BUCKETS, 0);
+        floors[bucket(key)] = version_floor;
     }
 
-    /// Notes that any key may have lost its value.
+    /// Records that any key may have been deleted.
     pub(in crate::store) fn note_all(&mut self, version_floor: Version) {
-        self.0 = Arc::new(vec![version_floor; PARTS]);
+        self.0 = Arc::new(vec![version_floor; BUCKETS]);
     }
 }
 
-fn part(key: &Key) -> usize {
-    usize::try_from(xxh3_64(key.as_bytes()) % PARTS as u64).unwrap_or(0)
+fn bucket(key: &Key) -> usize {
+    usize::try_from(xxh3_64(key.as_bytes()) % BUCKETS as u64).unwrap_or(0)
 }
 
 #[cfg(test)]

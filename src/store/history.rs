@@ -1,9 +1,8 @@
-//! The latest changes of a group's keys, for watchers: a window that moves with the log.
+//! The latest changes of a group's keys, for watchers: a sliding window over the log.
 //!
 //! The window is in memory only. After a restart it has the changes of the entries that were
-//! applied again, and after a snapshot it starts empty. It is bounded in bytes and drops the
-//! oldest changes first. A request for changes that were dropped is refused, never answered in
-//! part.
+//! applied again, and after a snapshot it starts empty. It is bounded in bytes and drops the oldest
+//! changes first. A request for changes that were dropped is refused, never answered partially.
 //!
 //! All but the newest changes are encoded in blocks, where a small one takes a tenth of the memory.
 
@@ -58,7 +57,7 @@ pub(crate) struct Compacted {
 
 /// The latest changes.
 #[derive(Debug)]
-pub(crate) struct History {
+pub(crate) struct ChangeHistory {
     blocks: VecDeque<Block>,
     /// The changes after the last block.
     newest: Events,
@@ -72,7 +71,7 @@ pub(crate) struct History {
     to: Index,
 }
 
-impl History {
+impl ChangeHistory {
     /// Starts a window of `bytes_max` bytes before entry `next`.
     pub(crate) fn new(bytes_max: usize, next: Index) -> Self {
         let (blocks, newest) = Default::default();
@@ -130,7 +129,7 @@ impl History {
     }
 
     /// Returns the changes of a span from a position on, up to `bytes_max` bytes, and the position
-    /// of the next call. A call also ends after a number of events that it has found or looked at,
+    /// of the next call. A call also ends after a number of events that it has returned or scanned,
     /// and where keys have moved. With [`ChangePosition::END`] it returns no events, and the
     /// current end.
     pub(crate) fn read(
@@ -194,7 +193,7 @@ mod tests {
 
     /// All changes from a position on, call by call.
     fn all(
-        history: &History,
+        history: &ChangeHistory,
         span: &Span,
         mut from: ChangePosition,
     ) -> Result<Vec<(ChangePosition, u64)>, Compacted> {
@@ -213,12 +212,12 @@ mod tests {
         #[test]
         fn changes_are_complete_and_told_once_or_refused(
             entries in vec(vec("[ab][ab]?", 0..4), 0..40),
-            room in 0..80_usize,
+            capacity in 0..80_usize,
             index in 0..50_u64,
             part in 0..4_u32,
             prefix in "[ab]?",
         ) {
-            let mut history = History::new(room * (EVENT_OVERHEAD_BYTES + 3), 3);
+            let mut history = ChangeHistory::new(capacity * (EVENT_OVERHEAD_BYTES + 3), 3);
             let (mut model, mut version) = (Vec::new(), 0);
             for (index, keys) in (3..).zip(&entries) {
                 let mut events = Vec::new();
@@ -248,7 +247,7 @@ mod tests {
 
     #[test]
     fn one_answer_is_bounded_in_events_bytes_and_work() {
-        let mut history = History::new(usize::MAX, 0);
+        let mut history = ChangeHistory::new(usize::MAX, 0);
         history.record(0, (1..=5000).map(|version| HistoryEvent::Change(event("a", version))));
         let batch = history
             .read(&Span::default(), ChangePosition::default(), usize::MAX)

@@ -25,7 +25,7 @@ const LARGE_OVERHEAD_BYTES: usize = 192;
 pub struct Map {
     records: Tree,
     large: OrdMap<Key, Item>,
-    /// Named by the time of expiry, big-endian, and the key.
+    /// Keyed by the expiry time, big-endian, followed by the key.
     expiries: Tree,
     /// The same for the first field of each hash that expires. Such a hash is always large.
     field_expiries: Tree,
@@ -70,7 +70,7 @@ impl Map {
         self.bytes
     }
 
-    /// About the memory that the map takes, in bytes.
+    /// The approximate memory usage of the map, in bytes.
     pub fn memory(&self) -> u64 {
         (self.records.memory()
             + self.expiries.memory()
@@ -78,7 +78,7 @@ impl Map {
             + self.large_memory) as u64
     }
 
-    /// About the memory that removing a key frees, in bytes.
+    /// The approximate memory that removing a key frees, in bytes.
     pub fn memory_of(stored: &Stored<'_>) -> usize {
         let copies = 1 + usize::from(stored.header.expires.at().is_some());
         let large = stored.large.map_or(0, |item| large_memory(&stored.key, item));
@@ -183,8 +183,8 @@ impl Map {
         self.expiries(0).take_while(move |(expires, _)| *expires <= now).map(|(_, key)| key)
     }
 
-    /// The keys whose items differ from those in an earlier version, perhaps twice. Takes time in
-    /// proportion to their number.
+    /// The keys whose items differ from those in an earlier version, possibly with duplicates.
+    /// Takes time proportional to their number.
     pub(in crate::store) fn changed_since(&self, old: &Self) -> Vec<Key> {
         let large = old.large.diff(&self.large).map(|change| match change {
             DiffItem::Add(key, _)
@@ -253,8 +253,8 @@ impl Map {
         self.account(key, old, None);
     }
 
-    /// Moves the leaves of about `count` keys to other places in memory, from this rank on. Returns
-    /// where the next call continues.
+    /// Reallocates the leaves of about `count` keys, from this rank on. Returns the rank at which
+    /// the next call continues.
     pub(crate) fn reallocate(&mut self, from: usize, count: usize) -> Option<usize> {
         for tree in [&mut self.records, &mut self.expiries] {
             let mut next = Some(from);
@@ -262,7 +262,7 @@ impl Map {
                 next = tree.reallocate(rank);
             }
         }
-        // A node that a clone shares is copied when it changes.
+        // Copy-on-write: a node that is shared with a clone is copied when it changes.
         let _shared = self.large.clone();
         for record in self.records.range(from..from + count).filter(|it| it.value.is_empty()) {
             _ = self.large.get_mut(record.name);
@@ -311,7 +311,7 @@ impl FromIterator<(Key, Item)> for Map {
     }
 }
 
-/// The memory doesn't count, because it depends on the history.
+/// Ignores memory usage, which depends on the history.
 impl PartialEq for Map {
     fn eq(&self, other: &Self) -> bool {
         (self.bytes, self.large_hash, &self.records, &self.large)

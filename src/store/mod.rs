@@ -14,7 +14,7 @@
 //!
 //! An entry is first written to the log and synced. Once it is committed, [`apply::apply`] changes
 //! the [`state::State`]. From time to time a clone of the state becomes a snapshot, and the log up
-//! to there is purged. A start reads the newest snapshot and applies the rest of the log again.
+//! to there is purged. Recovery loads the newest snapshot and replays the rest of the log.
 //!
 //! What a method calls durable survives a power loss once the method has returned. Corrupt bytes
 //! are an error that names the file, never data and never a panic. This module knows neither Raft

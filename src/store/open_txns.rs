@@ -1,7 +1,7 @@
-//! The open transactions of a group that also concern other groups, and the keys that they lock.
+//! A participant's two-phase commit state: open cross-shard transactions and their key locks.
 //!
-//! A group locks keys from `Prepare` to `Finish`: see [`crate::protocol::cross_shard`]. Nobody else
-//! changes a locked key, and nobody reads a key that the transaction may write.
+//! A group locks keys from `Prepare` to `Finish`: see [`crate::protocol::cross_shard`]. Any lock
+//! blocks other writers, and a write lock also blocks readers.
 
 use std::ops::Bound;
 use std::sync::Arc;
@@ -33,9 +33,9 @@ pub struct OpenTxns {
 /// The lock of a key.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Lock {
-    /// This transaction may write the key.
+    /// An exclusive lock: this transaction may write the key.
     Write(TxnId),
-    /// This many transactions read the key.
+    /// A shared lock: this many transactions read the key.
     Read(u32),
 }
 
@@ -54,7 +54,7 @@ impl OpenTxns {
         self.prepared.is_empty() && self.decided.is_empty()
     }
 
-    /// Whether there is no room for another transaction.
+    /// Whether the limit on open transactions is reached.
     pub(crate) fn is_full(&self) -> bool {
         self.prepared.len() + self.decided.len() >= OPEN_TXNS_MAX
     }
@@ -64,7 +64,7 @@ impl OpenTxns {
         matches!(self.locks.get(key), Some(Lock::Write(_)))
     }
 
-    /// Whether a transaction needs the key to stay as it is.
+    /// Whether a transaction has a read or write lock on the key.
     pub fn locks(&self, key: &Key) -> bool {
         self.locks.contains_key(key)
     }
@@ -100,7 +100,7 @@ impl OpenTxns {
             prepared: Vec::new(),
             decided: decided.map(|(id, it)| (*id, it.clone())).take(OLD_TXNS_MAX).collect(),
         };
-        // Only some of each deciding group: one that does not respond must not hide the others.
+        // A limit per deciding group, so that an unresponsive one does not starve the others.
         for (txn, _) in prepared {
             let last = old.prepared.iter().rev().take(OLD_TXNS_OF_GROUP_MAX);
             let of_group = last.filter(|last| last.decides == txn.decides).count();
@@ -131,7 +131,7 @@ impl OpenTxns {
         self.locks.keys()
     }
 
-    /// Remembers what the group has prepared, and locks the keys.
+    /// Records a prepared transaction and locks its keys.
     pub(in crate::store) fn prepare(&mut self, txn: TxnId, prepared: Arc<Prepared>) {
         for key in prepared.written() {
             self.locks.insert(key.clone(), Lock::Write(txn));
@@ -144,8 +144,8 @@ impl OpenTxns {
         self.prepared.insert(txn, prepared);
     }
 
-    /// Unlocks the keys of a transaction, and returns what was prepared, unless that has happened
-    /// before.
+    /// Releases the locks of a transaction and returns what it prepared; `None` if it has already
+    /// finished.
     pub(in crate::store) fn finish(&mut self, txn: TxnId) -> Option<Arc<Prepared>> {
         let prepared = self.prepared.remove(&txn)?;
         for key in prepared.written() {
@@ -160,17 +160,17 @@ impl OpenTxns {
         Some(prepared)
     }
 
-    /// Remembers a decision.
+    /// Records a decision.
     pub(in crate::store) fn decide(&mut self, write: SessionWriteId, decided: Decided) {
         self.decided.insert(write, decided);
     }
 
-    /// The decision with this name.
+    /// The decision recorded under this write id.
     pub(in crate::store) fn decided(&self, write: SessionWriteId) -> Option<&Decided> {
         self.decided.get(&write)
     }
 
-    /// Forgets a decision that no group needs any more.
+    /// Discards a decision that no group needs any more.
     pub(in crate::store) fn forget(&mut self, write: SessionWriteId) {
         self.decided.remove(&write);
     }

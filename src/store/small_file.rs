@@ -3,13 +3,13 @@
 use std::io::{self, Read};
 use std::path::Path;
 
-use crate::store::disk::{self, Disk, FileStream, Open};
+use crate::store::disk::{self, Disk, FileStream, OpenMode};
 
 /// Replaces the content of a file atomically. The new content is durable when this returns; a crash
 /// before that leaves the old or the new content.
 pub(in crate::store) fn write(disk: &dyn Disk, path: &Path, content: &[u8]) -> io::Result<()> {
     let temp = path.with_extension("tmp");
-    let file = disk.open(&temp, Open::Truncate)?;
+    let file = disk.open(&temp, OpenMode::Truncate)?;
     file.write_at(content, 0)?;
     file.sync()?;
     disk::replace(disk, &temp, path)
@@ -21,7 +21,7 @@ pub(in crate::store) fn read(
     path: &Path,
     bytes_max: u64,
 ) -> io::Result<Option<Vec<u8>>> {
-    let file = match disk.open(path, Open::Read) {
+    let file = match disk.open(path, OpenMode::Read) {
         Ok(file) => file,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         Err(error) => return Err(error),
@@ -31,7 +31,7 @@ pub(in crate::store) fn read(
     Ok(Some(content))
 }
 
-/// Puts a magic number before a value and the CRC-32C of both behind it.
+/// Prefixes a value with a magic number and appends the CRC-32C of both.
 pub(in crate::store) fn seal(magic: [u8; 8], value: &[u8]) -> Vec<u8> {
     let mut sealed = [&magic, value].concat();
     let checksum = crc32c::crc32c(&sealed);
@@ -39,7 +39,7 @@ pub(in crate::store) fn seal(magic: [u8; 8], value: &[u8]) -> Vec<u8> {
     sealed
 }
 
-/// Returns the value of `N` bytes in what [`seal`] made, or `None` if a byte has changed.
+/// Returns the `N`-byte value in the output of [`seal`], or `None` if it is corrupt.
 pub(in crate::store) fn unseal<const N: usize>(magic: [u8; 8], sealed: &[u8]) -> Option<[u8; N]> {
     let (content, checksum) = sealed.split_last_chunk()?;
     let value = content.strip_prefix(&magic)?.try_into().ok()?;

@@ -1,4 +1,4 @@
-//! The state of a group: an ordered map of keys, and what the group knows about itself.
+//! The state of a group: an ordered map of keys, and the group's metadata.
 //!
 //! Only `store::apply` changes a state; a snapshot replaces it as a whole. A clone takes O(1) and
 //! shares its content, so a snapshot or a long scan works on a frozen clone and delays no write.
@@ -45,8 +45,8 @@ pub struct State {
     pub membership: Arc<StoredMembership>,
     /// The group's identity and name, once founded.
     pub group: Option<(GroupId, Arc<str>)>,
-    /// The version of the protocol that the log may use. What an action does may change from a
-    /// level on, so that replicas of different versions apply it in the same way.
+    /// The version of the protocol that the log may use. Changes to an action's behaviour are gated
+    /// on this level, so that replicas of different versions apply it identically.
     pub level: u8,
     /// The ring that the group is part of.
     pub claim: Option<Arc<Claim>>,
@@ -57,23 +57,23 @@ pub struct State {
     /// The highest version of any deleted key. A key without an item continues above this version,
     /// so that versions rise through deletes without a tombstone for each key.
     pub version_floor: Version,
-    /// The same for parts of the keys. It shows whether a key without a value has had one since.
+    /// The same per hash bucket. Shows whether an absent key has existed in the meantime.
     pub floors: Floors,
-    /// The latest group time of any command. It never goes back, even if the leader changes.
+    /// The latest group time of any command. Monotonic, even across leader changes.
     pub clock: TimestampMs,
-    /// The results of writes that may be sent again.
+    /// The results of writes that may be retried, for deduplication.
     pub dedup: Dedup,
-    /// Transactions that also concern other groups, and the keys that they lock.
+    /// Open cross-shard transactions and their key locks.
     pub open_txns: OpenTxns,
     /// All keys and their items.
     pub map: Map,
-    /// The changes since the last call that took them, in order, for watchers. `None` where nobody
-    /// takes them. Snapshots and hashes leave them out.
+    /// The changes not yet taken for watchers, in order. `None` if changes are not collected.
+    /// Snapshots and hashes exclude them.
     pub changes: Option<Vec<HistoryEvent>>,
 }
 
 impl State {
-    /// A state that has only these items, and is no group's.
+    /// A state that has only these items and belongs to no group.
     pub fn of_items(items: impl IntoIterator<Item = (Key, Item)>) -> Self {
         Self { map: items.into_iter().collect(), ..Self::default() }
     }
@@ -245,7 +245,7 @@ impl State {
         self.map.len() as u64
     }
 
-    /// What a backup says about this state, of which it has `keys` keys.
+    /// The backup metadata for this state, given that the backup contains `keys` of its keys.
     pub fn group_state(&self, keys: u64) -> GroupState {
         GroupState {
             name: self.group.as_ref().map(|(_, name)| name.to_string()).unwrap_or_default(),
@@ -263,7 +263,7 @@ impl State {
         versions.fold(self.version_floor, Version::max)
     }
 
-    /// About the size of a snapshot before compression, in bytes, but no less.
+    /// An upper bound on the size of a snapshot before compression, in bytes.
     pub fn snapshot_bytes_max(&self) -> u64 {
         self.map.bytes() + self.keys() * RECORD_OVERHEAD_BYTES + self.dedup.memory()
     }

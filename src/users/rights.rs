@@ -1,5 +1,5 @@
-//! A user and their rights. A request of a Redis client takes them to the leader, because a script
-//! shows its keys only while it executes.
+//! A user and their rights. They travel to the leader with each Redis request, because a script
+//! reveals its keys only while it executes.
 
 use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
@@ -63,8 +63,8 @@ impl User {
         token
     }
 
-    /// The name under which the user's write takes effect once. Without the user in it, others
-    /// could use up a name that they guess.
+    /// Scopes an idempotency key to this user. Otherwise, another user could consume a key by
+    /// guessing it.
     pub fn own(&self, key: &IdempotencyKey) -> Option<IdempotencyKey> {
         IdempotencyKey::new(&hash(&format!("{}\0{key}", self.name))).ok()
     }

@@ -1,4 +1,4 @@
-//! The watchers of one process. Each group is followed once, however many clients watch its keys.
+//! The watchers of one process. The process follows each group once and fans its changes out.
 //!
 //! ```text
 //!   group A    group B         a Source reads their changes
@@ -17,7 +17,8 @@
 //!
 //! A watcher gets every change of its keys once, in the order of the group's log, even if leaders
 //! change. Changes of different groups have no order. If a group does not answer for
-//! [`WATCH_SILENCE_MAX`], its watchers end, because silence would look like no changes.
+//! [`WATCH_SILENCE_MAX`], its watchers end, because a client could not distinguish that silence
+//! from an absence of changes.
 //!
 //! **Keys that move** to another group take their watchers along, because the logs of both groups
 //! record the move (see [`KeysMoved`](crate::protocol::watch::KeysMoved)):
@@ -65,14 +66,20 @@ use crate::watch::tail::Tail;
 pub(crate) use crate::watch::watcher::Notification;
 pub use crate::watch::watcher::Watcher;
 
-pub(crate) type Reading<'a> = Pin<Box<dyn Future<Output = Result<WatchBatch, Error>> + Send + 'a>>;
+pub(crate) type ChangesFuture<'a> =
+    Pin<Box<dyn Future<Output = Result<WatchBatch, Error>> + Send + 'a>>;
 
-pub(crate) trait Source: Send + Sync + 'static {
+pub(crate) trait ChangeSource: Send + Sync + 'static {
     /// Reads changes. An empty batch means that a leader has confirmed that there are none.
-    fn read(&self, group: GroupId, request: WatchRequest, deadline: Deadline) -> Reading<'_>;
+    fn read(&self, group: GroupId, request: WatchRequest, deadline: Deadline) -> ChangesFuture<'_>;
 
-    /// Reads changes that the leader may have forgotten, from other members as well.
-    fn read_old(&self, group: GroupId, request: WatchRequest, deadline: Deadline) -> Reading<'_> {
+    /// Reads changes that the leader may have compacted, from other members as well.
+    fn read_old(
+        &self,
+        group: GroupId,
+        request: WatchRequest,
+        deadline: Deadline,
+    ) -> ChangesFuture<'_> {
         self.read(group, request, deadline)
     }
 
@@ -93,16 +100,16 @@ pub(crate) struct Followed {
 }
 
 pub(crate) struct Hub {
-    source: Box<dyn Source>,
-    feeds: Mutex<BTreeMap<GroupId, Arc<Feed>>>,
-    /// A permit for each byte that watchers hold while they catch up.
+    source: Box<dyn ChangeSource>,
+    feeds: Mutex<BTreeMap<GroupId, Arc<GroupFeed>>>,
+    /// A permit for each byte that watchers buffer while they catch up.
     catch_up_bytes: Arc<Semaphore>,
     stopping: CancellationToken,
 }
 
 /// A group that has or had watchers.
 #[derive(Debug)]
-struct Feed {
+struct GroupFeed {
     group: GroupId,
     tail: Tail,
     /// A permit for each watcher that catches up.
@@ -117,7 +124,7 @@ impl fmt::Debug for Hub {
 
 impl Hub {
     /// A hub without watchers. They end with `stopping`.
-    pub(crate) fn new(source: impl Source, stopping: CancellationToken) -> Arc<Self> {
+    pub(crate) fn new(source: impl ChangeSource, stopping: CancellationToken) -> Arc<Self> {
         Arc::new(Self {
             source: Box::new(source),
             feeds: Mutex::default(),
@@ -173,13 +180,13 @@ impl Hub {
         scope: Scope,
         span: Span,
         deadline: Deadline,
-    ) -> Result<End, Error> {
+    ) -> Result<GroupEnd, Error> {
         let batch = self.source.read(group.id, WatchRequest { span, ..at_end() }, deadline).await?;
         // If keys move now, both groups could miss their changes.
         if scope != Scope::Group && batch.owner_since != group.owner_since {
             return Err(WrongShard { epoch: self.source.epoch(), successor: None }.into());
         }
-        Ok(End { place: (group.clone(), batch.next), is_over: batch.is_over })
+        Ok(GroupEnd { place: (group.clone(), batch.next), is_over: batch.is_over })
     }
 
     /// The positions of an earlier watch; `None` if they say nothing about a group.
@@ -203,7 +210,7 @@ impl Hub {
                 return Ok(known);
             }
             if resume.epoch > epoch {
-                // The other groups may have joined the ring since this process last asked.
+                // The other groups may have joined the ring since this process last refreshed it.
                 return Err(wrong());
             }
         }
@@ -215,7 +222,7 @@ impl Hub {
         &self,
         places: Vec<(WatchedGroup, Option<ChangePosition>)>,
         deadline: Deadline,
-    ) -> Result<Vec<Place>, Error> {
+    ) -> Result<Vec<GroupPosition>, Error> {
         let all_known = places.iter().all(|(_, position)| position.is_some());
         let checks = places.into_iter().map(async |(group, position)| {
             let first = ChangePosition::behind(group.owner_since);
@@ -235,7 +242,7 @@ impl Hub {
                 Err(error) => Err(error),
             }
         });
-        let checked: Vec<Result<Place, GroupIndex>> = try_join_all(checks).await?;
+        let checked: Vec<Result<GroupPosition, GroupIndex>> = try_join_all(checks).await?;
         if all_known && checked.iter().all(Result::is_ok) {
             return Ok(checked.into_iter().flatten().collect());
         }
@@ -247,10 +254,10 @@ impl Hub {
         Err(Error::Compacted { oldest: oldest.join(", ") })
     }
 
-    fn feed(&self, group: GroupId) -> Arc<Feed> {
+    fn feed(&self, group: GroupId) -> Arc<GroupFeed> {
         let feed = || {
             let catch_ups = Semaphore::new(WATCH_CATCH_UPS_MAX);
-            Arc::new(Feed { group, tail: Tail::default(), catch_ups })
+            Arc::new(GroupFeed { group, tail: Tail::default(), catch_ups })
         };
         Arc::clone(self.feeds.lock().entry(group).or_insert_with(feed))
     }
@@ -263,11 +270,11 @@ impl Hub {
 }
 
 /// A group, and the position of the next change in it.
-type Place = (WatchedGroup, ChangePosition);
+type GroupPosition = (WatchedGroup, ChangePosition);
 
 /// The end of a group's log.
-struct End {
-    place: Place,
+struct GroupEnd {
+    place: GroupPosition,
     /// Whether the group owns no keys.
     is_over: bool,
 }
@@ -305,7 +312,7 @@ fn index(group: Arc<str>, position: ChangePosition) -> GroupIndex {
     GroupIndex { group, index: position.index.saturating_sub(1) }
 }
 
-/// Asks for the current end of a group's changes.
+/// A request for the current end of a group's changes.
 fn at_end() -> WatchRequest {
     let bytes = u32::try_from(WATCH_BATCH_BYTES_MAX).unwrap_or(u32::MAX);
     let (span, from) = (no_keys(), ChangePosition::END);

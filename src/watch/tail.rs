@@ -24,7 +24,7 @@ use crate::types::deadline::Deadline;
 use crate::types::error::Error;
 use crate::types::key::Key;
 use crate::types::kv::scan::Span;
-use crate::watch::{Feed, Hub, at_end};
+use crate::watch::{GroupFeed, Hub, at_end};
 
 const WATCH_TIMEOUT: Duration = Duration::from_secs(5);
 /// The most changes that are handed to one watcher at a time.
@@ -73,7 +73,7 @@ impl TailEvent {
 }
 
 #[derive(Debug)]
-pub(super) struct Entry {
+pub(super) struct WatcherEntry {
     /// The number of the first change to check, or [`NOTHING`]. Written only under the tail's lock,
     /// like `slots`.
     first: AtomicU64,
@@ -85,7 +85,7 @@ pub(super) struct Entry {
 /// The watcher has seen all changes.
 const NOTHING: u64 = u64::MAX;
 
-impl Entry {
+impl WatcherEntry {
     fn look_at(&self, number: u64) {
         if number < self.first.load(Ordering::Relaxed) {
             self.first.store(number, Ordering::Relaxed);
@@ -150,18 +150,18 @@ impl Tail {
         filters: &[Filter],
         from: ChangePosition,
         wake: &Arc<Notify>,
-    ) -> Option<Arc<Entry>> {
+    ) -> Option<Arc<WatcherEntry>> {
         let mut state = self.0.lock();
         state.start.filter(|start| *start <= from)?;
         let seen = state.events.partition_point(|(position, _)| *position < from) as u64;
         let first = AtomicU64::new(state.first + seen);
         let slots = filters.iter().map(|_| AtomicUsize::default()).collect();
-        let entry = Arc::new(Entry { first, slots, wake: Arc::clone(wake) });
+        let entry = Arc::new(WatcherEntry { first, slots, wake: Arc::clone(wake) });
         state.index.insert(filters, &entry);
         Some(entry)
     }
 
-    pub(super) fn unregister(&self, filters: &[Filter], entry: &Entry) {
+    pub(super) fn unregister(&self, filters: &[Filter], entry: &WatcherEntry) {
         self.0.lock().index.remove(filters, entry);
     }
 
@@ -171,7 +171,12 @@ impl Tail {
     }
 
     /// Reads changes for a watcher, a limited number at a time.
-    pub(super) fn read(&self, entry: &Entry, filters: &[Filter], from: ChangePosition) -> TailRead {
+    pub(super) fn read(
+        &self,
+        entry: &WatcherEntry,
+        filters: &[Filter],
+        from: ChangePosition,
+    ) -> TailRead {
         let state = self.0.lock();
         if let Some(reason) = &state.ended {
             return TailRead::Ended(reason.clone());
@@ -212,7 +217,7 @@ impl Tail {
         TailRead::Changes { events, next: from.max(state.head), more: false, is_over }
     }
 
-    /// Counts a new watcher. Returns whether the caller has to follow the group.
+    /// Adds a new watcher. Returns whether the caller has to follow the group.
     fn join(&self) -> bool {
         let mut state = self.0.lock();
         state.watchers += 1;
@@ -306,25 +311,25 @@ impl TailState {
 }
 
 /// Watchers, each with the number of its filter for this key or prefix.
-type Entries = BTreeMap<Box<str>, Vec<(Arc<Entry>, usize)>>;
+type WatcherEntries = BTreeMap<Box<str>, Vec<(Arc<WatcherEntry>, usize)>>;
 
 #[derive(Debug, Default)]
 struct WatcherIndex {
-    keys: Entries,
-    prefixes: Entries,
+    keys: WatcherEntries,
+    prefixes: WatcherEntries,
     /// The lengths of the prefixes since there were none.
     lengths: BTreeSet<usize>,
 }
 
 impl WatcherIndex {
-    fn entries<'a>(&mut self, filter: &'a Filter) -> (&mut Entries, &'a str) {
+    fn entries<'a>(&mut self, filter: &'a Filter) -> (&mut WatcherEntries, &'a str) {
         match filter {
             Filter::Key(key) => (&mut self.keys, key.as_str()),
             Filter::Prefix(prefix) => (&mut self.prefixes, prefix),
         }
     }
 
-    fn insert(&mut self, filters: &[Filter], entry: &Arc<Entry>) {
+    fn insert(&mut self, filters: &[Filter], entry: &Arc<WatcherEntry>) {
         for (number, filter) in filters.iter().enumerate() {
             if let Filter::Prefix(prefix) = filter {
                 self.lengths.insert(prefix.len());
@@ -336,7 +341,7 @@ impl WatcherIndex {
         }
     }
 
-    fn remove(&mut self, filters: &[Filter], entry: &Entry) {
+    fn remove(&mut self, filters: &[Filter], entry: &WatcherEntry) {
         for (number, filter) in filters.iter().enumerate() {
             let (entries, text) = self.entries(filter);
             let Some(list) = entries.get_mut(text) else { continue };
@@ -354,20 +359,20 @@ impl WatcherIndex {
         }
     }
 
-    fn of_key(&self, key: &str) -> impl Iterator<Item = &Arc<Entry>> {
+    fn of_key(&self, key: &str) -> impl Iterator<Item = &Arc<WatcherEntry>> {
         let lengths = self.lengths.range(..=key.len());
         let prefixes = lengths.filter_map(|length| self.prefixes.get(key.get(..*length)?));
         self.keys.get(key).into_iter().chain(prefixes).flatten().map(|(entry, _)| entry)
     }
 
-    fn all(&self) -> impl Iterator<Item = &Arc<Entry>> {
+    fn all(&self) -> impl Iterator<Item = &Arc<WatcherEntry>> {
         self.keys.values().chain(self.prefixes.values()).flatten().map(|(entry, _)| entry)
     }
 }
 
 impl Hub {
-    /// Counts a new watcher of a group, and follows the group from now on.
-    pub(super) fn join(self: &Arc<Self>, feed: &Arc<Feed>) {
+    /// Adds a new watcher of a group, and follows the group from now on.
+    pub(super) fn join(self: &Arc<Self>, feed: &Arc<GroupFeed>) {
         if feed.tail.join() {
             let (hub, feed) = (Arc::clone(self), Arc::clone(feed));
             tokio::spawn(async move {
@@ -384,7 +389,7 @@ impl Hub {
     }
 
     /// Follows a group while it has watchers.
-    async fn follow(&self, feed: &Feed) -> Result<(), String> {
+    async fn follow(&self, feed: &GroupFeed) -> Result<(), String> {
         let tail = &feed.tail;
         let wait_ms = u32::try_from(WATCH_WAIT.as_millis()).unwrap_or(u32::MAX);
         let (mut from, mut answered) = (ChangePosition::END, Instant::now());

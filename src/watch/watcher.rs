@@ -39,8 +39,8 @@ use crate::types::ids::GroupId;
 use crate::types::kv::consistency::GroupIndex;
 use crate::types::ring::hash::Token;
 use crate::types::ring::ranges::contains;
-use crate::watch::tail::{Entry, SharedEvent, TailRead, matches};
-use crate::watch::{Feed, Hub, Place, at_end, index, span_of};
+use crate::watch::tail::{SharedEvent, TailRead, WatcherEntry, matches};
+use crate::watch::{GroupFeed, GroupPosition, Hub, at_end, index, span_of};
 
 /// How often a watcher checks whether a group without keys has left the ring.
 const LEAVE_PAUSE: Duration = Duration::from_secs(1);
@@ -62,11 +62,12 @@ pub struct Watcher {
     hub: Arc<Hub>,
     filters: Vec<Filter>,
     scope: Scope,
-    cursors: Vec<Cursor>,
-    /// The cursor that advances first. It changes, so that a busy group does not block the others.
-    turn: usize,
+    cursors: Vec<GroupCursor>,
+    /// The cursor that advances first. It rotates round-robin, so that a busy group does not starve
+    /// the others.
+    first_cursor: usize,
     wake: Arc<Notify>,
-    /// Changes of one group that the client has not got yet.
+    /// Changes of one group that the client has not received yet.
     buffer: VecDeque<(ChangePosition, Arc<SharedEvent>)>,
     /// The cursor that these changes belong to, and its position after them.
     after_buffer: (usize, ChangePosition),
@@ -85,15 +86,15 @@ pub struct Watcher {
 }
 
 #[derive(Debug)]
-struct Cursor {
-    feed: Arc<Feed>,
-    /// The client has got all changes before this position.
+struct GroupCursor {
+    feed: Arc<GroupFeed>,
+    /// The client has received all changes before this position.
     next: ChangePosition,
     /// The registration in the group's tail; none while the watcher catches up.
-    entry: Option<Arc<Entry>>,
+    entry: Option<Arc<WatcherEntry>>,
     /// When the group stopped answering.
     silent_since: Option<Instant>,
-    /// Whether the group owns nothing, and the client has got all of its changes.
+    /// Whether the group owns nothing, and the client has received all of its changes.
     is_over: bool,
 }
 
@@ -102,14 +103,14 @@ impl Watcher {
         hub: &Arc<Hub>,
         filters: Vec<Filter>,
         scope: Scope,
-        places: &[Place],
+        places: &[GroupPosition],
     ) -> Self {
         Self {
             hub: Arc::clone(hub),
             filters,
             scope,
             cursors: places.iter().map(|(group, next)| hub.cursor(group.id, *next)).collect(),
-            turn: 0,
+            first_cursor: 0,
             wake: Arc::default(),
             buffer: VecDeque::new(),
             after_buffer: (0, ChangePosition::default()),
@@ -131,7 +132,7 @@ impl Watcher {
     /// The last entry before the current position, in each group.
     pub(crate) fn positions(&self) -> Vec<GroupIndex> {
         let name = |group| self.hub.source.name(group);
-        let position = |cursor: &Cursor| index(name(cursor.feed.group), cursor.next);
+        let position = |cursor: &GroupCursor| index(name(cursor.feed.group), cursor.next);
         self.cursors.iter().map(position).collect()
     }
 
@@ -150,7 +151,7 @@ impl Watcher {
         })
     }
 
-    /// Waits for the next notification. Can be cancelled and called again at any time.
+    /// Waits for the next notification. Cancel-safe.
     ///
     /// # Errors
     /// The reason why the watch has ended. Another one can continue from [`Watcher::resume`].
@@ -160,21 +161,21 @@ impl Watcher {
                 return Ok(change);
             }
             if self.follows_empty_group() && self.leave_groups() {
-                // The client needs a new position: nobody can resume from one that names the group.
+                // The client needs a new position: one that names the group can't be resumed.
                 return self.progress();
             }
             let mut busy = false;
             self.retry_at = None;
-            for turn in 0..self.cursors.len() {
-                let cursor = (self.turn + turn) % self.cursors.len();
+            for offset in 0..self.cursors.len() {
+                let cursor = (self.first_cursor + offset) % self.cursors.len();
                 // Progress is reported in time even if a group does not respond.
                 let Ok(again) = timeout_at(self.due, self.advance(cursor)).await else {
-                    self.turn = cursor + 1;
+                    self.first_cursor = cursor + 1;
                     return self.progress();
                 };
                 busy |= again?;
                 if !self.buffer.is_empty() {
-                    self.turn = cursor + 1;
+                    self.first_cursor = cursor + 1;
                     break;
                 }
             }
@@ -209,13 +210,13 @@ impl Watcher {
     fn leave_groups(&mut self) -> bool {
         let followed = self.cursors.len();
         let Some(groups) = self.hub.source.groups() else { return false };
-        let in_ring = |cursor: &Cursor| groups.iter().find(|it| it.id == cursor.feed.group);
-        let is_complete = |cursor: &Cursor| match in_ring(cursor) {
+        let in_ring = |cursor: &GroupCursor| groups.iter().find(|it| it.id == cursor.feed.group);
+        let is_complete = |cursor: &GroupCursor| match in_ring(cursor) {
             Some(group) => group.last_ended_move.is_some_and(|last| cursor.next.index > last),
             None => cursor.is_over,
         };
         if self.cursors.iter().all(is_complete) {
-            let has_left = |cursor: &mut Cursor| in_ring(cursor).is_none();
+            let has_left = |cursor: &mut GroupCursor| in_ring(cursor).is_none();
             for left in self.cursors.extract_if(.., has_left) {
                 self.former.insert(left.feed.group, left.next);
                 left.leave(&self.filters);
@@ -397,14 +398,14 @@ impl Watcher {
 }
 
 impl Hub {
-    fn cursor(self: &Arc<Self>, group: GroupId, next: ChangePosition) -> Cursor {
+    fn cursor(self: &Arc<Self>, group: GroupId, next: ChangePosition) -> GroupCursor {
         let feed = self.feed(group);
         self.join(&feed);
-        Cursor { feed, next, entry: None, silent_since: None, is_over: false }
+        GroupCursor { feed, next, entry: None, silent_since: None, is_over: false }
     }
 }
 
-impl Cursor {
+impl GroupCursor {
     /// Ends a cursor of a watcher with these filters.
     fn leave(&self, filters: &[Filter]) {
         if let Some(entry) = &self.entry {

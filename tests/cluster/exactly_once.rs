@@ -1,5 +1,5 @@
-//! No write is lost or takes effect twice, although leaders fail and clients and coordinators send
-//! writes again.
+//! No write is lost or takes effect twice, although leaders fail and clients and coordinators retry
+//! writes.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -110,7 +110,7 @@ async fn every_server_knows_an_idempotency_key_even_after_restarts() {
         }
     };
     assert_known().await;
-    // Snapshots take the place of the log.
+    // Snapshots replace the log.
     for number in 0..100 {
         http.put(&urls[3], &number.to_string(), &"x".repeat(1000)).await.expect(200);
     }

@@ -1,4 +1,4 @@
-//! Replicas find each other and form one group, and never a second one.
+//! Bootstrap: replicas find each other and form one group, and never a second one.
 
 use std::time::{Duration, Instant};
 

@@ -19,7 +19,7 @@ use crate::common::node::Node;
 use crate::common::until::{in_time, until};
 use crate::common::world::World;
 
-/// The number of keys that nobody changes, unless a test says otherwise.
+/// The number of keys that no client changes, unless a test says otherwise.
 const KEYS: usize = 3000;
 /// The number of keys that each worker counts up.
 const COUNTERS: u64 = 25;
@@ -240,9 +240,9 @@ async fn a_million_keys_move_while_clients_count() {
     groups_join_and_leave([3, 3, 3], 1_000_000, 64).await;
 }
 
-/// The keys of a batch belong to other groups when it is sent again.
+/// The keys of a batch belong to other groups when it is retried.
 #[tokio::test]
-async fn a_batch_is_not_carried_out_twice_if_its_keys_have_moved() {
+async fn a_batch_is_not_executed_twice_if_its_keys_have_moved() {
     let mut world = World::new();
     let (_groups, cluster) = world.cluster([1, 1]).await;
     let blue = world.start_group("blue", 1, &["--id", "blue"]).await;
@@ -299,7 +299,7 @@ async fn until_waiting(http: &Http, url: &str, reason: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_group_that_has_no_room_can_be_taken_out_again() {
+async fn a_full_group_can_be_taken_out_again() {
     let mut world = World::new();
     let (groups, cluster) = world.cluster([1, 1]).await;
     let blue = world.start_group("blue", 1, &["--id", "blue", "--max-memory", "1MiB"]).await;
@@ -308,7 +308,7 @@ async fn a_group_that_has_no_room_can_be_taken_out_again() {
     let workers = count_up(&http, &url, 8, &counts);
     let add = format!("{url}/ring?add={}", blue.url(0));
     assert_eq!(http.call("POST", &add, "").await.expect(200).json()["done"], false);
-    until_waiting(&http, &url, "room for more keys in blue").await;
+    until_waiting(&http, &url, "capacity for more keys in blue").await;
     workers.until_more(200).await;
     world.sage(&url, &["ring", "remove", "blue"]).await.exited(0);
     workers.stop().await;
@@ -322,7 +322,7 @@ async fn a_group_that_has_no_room_can_be_taken_out_again() {
 }
 
 #[tokio::test]
-async fn a_group_that_leaves_can_stay_after_all_if_the_others_have_no_room_for_its_keys() {
+async fn a_group_that_leaves_can_stay_after_all_if_the_others_lack_capacity_for_its_keys() {
     let mut world = World::new();
     let (groups, cluster) = world.cluster([1]).await;
     let mut blue = world.start_group("blue", 1, &["--id", "blue"]).await;
@@ -333,9 +333,9 @@ async fn a_group_that_leaves_can_stay_after_all_if_the_others_have_no_room_for_i
     blue.nodes[0].launch.env.push(("SAGE_MAX_MEMORY".into(), "1MiB".into()));
     blue.restart_all().await;
     http.call("POST", &format!("{url}/ring?remove=red"), "").await.expect(200);
-    until_waiting(http, url, "room for more keys in blue").await;
+    until_waiting(http, url, "capacity for more keys in blue").await;
     let status = world.sage(url, &["ring", "status"]).await.exited(0);
-    assert!(status.ends_with("waiting for room for more keys in blue\n"), "{status}");
+    assert!(status.ends_with("waiting for capacity for more keys in blue\n"), "{status}");
     world.sage(url, &["ring", "add", groups[0].url(0)]).await.exited(0);
     check(url, KEYS, &Counts::default()).await;
 }
@@ -361,7 +361,7 @@ async fn keys_wait_for_new_groups(outage: Duration) {
         let add = format!("{url}/ring?add={}", group.url(0));
         http.call("POST", &add, "").await.expect(200);
         if group.nodes.len() == 1 {
-            until_waiting(&http, &url, "room for more keys in blue").await;
+            until_waiting(&http, &url, "capacity for more keys in blue").await;
         }
     }
     yellow.kill(1);

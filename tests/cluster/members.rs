@@ -1,5 +1,5 @@
-//! A copy of a data directory never takes the place of the original, and a moved replica keeps its
-//! own.
+//! A copy of a data directory never replaces the original, and a moved replica keeps its
+//! membership.
 
 use sagedb::types::http::{ReplicaStatus, Role};
 use serde_json::Value as Json;

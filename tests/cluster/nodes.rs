@@ -84,7 +84,7 @@ async fn servers_restart_whatever_answers_at_the_address_of_a_dead_node() {
 
     for answer in ["", "HTTP/1.1 200 OK\r\ncontent-length: 0\r\n\r\n"] {
         let listener = TcpListener::bind(("127.0.0.3", port)).await.expect("a free port");
-        let stranger = tokio::spawn(async move {
+        let impostor = tokio::spawn(async move {
             let mut open = Vec::new();
             while let Ok((mut socket, _)) = listener.accept().await {
                 drop(socket.write_all(answer.as_bytes()).await);
@@ -92,8 +92,8 @@ async fn servers_restart_whatever_answers_at_the_address_of_a_dead_node() {
             }
         });
         restart(&world, [&mut nodes[0], &mut coordinator]).await;
-        stranger.abort();
-        drop(stranger.await);
+        impostor.abort();
+        drop(impostor.await);
         // While another test starts a process, that process has a copy of the listener.
         until("the port is free", async || match TcpStream::connect(("127.0.0.3", port)).await {
             Ok(_) => Err("something still listens".into()),
@@ -119,7 +119,7 @@ async fn servers_restart_whatever_answers_at_the_address_of_a_dead_node() {
         assert!(!cluster.contains("not part of the ring"), "{cluster}");
     }
 
-    // The lists are outdated once another node has the place of the lost one.
+    // The lists are outdated once another node has replaced the lost one.
     let (join, new) = (format!("127.0.0.1:{port},127.0.0.2:{port}"), format!("127.0.0.4:{port}"));
     let mut fourth = node(&world, 4, port, &join, &["--shards", "1", "--advertise", &new]);
     fourth.start().expect("the node can be started");
@@ -239,8 +239,8 @@ async fn nodes_bring_more_groups_after_a_restart_with_more_shards() {
         Ok(())
     })
     .await;
-    let words: Vec<&str> = add.split(' ').skip(1).collect();
-    world.sage(&url, &words).await.exited(0);
+    let args: Vec<&str> = add.split(' ').skip(1).collect();
+    world.sage(&url, &args).await.exited(0);
     until("the group is used", async || match &problems().await[..] {
         [] => Ok(()),
         problems => Err(format!("{problems:?}")),
@@ -283,8 +283,8 @@ async fn nodes_join_leave_and_replace_each_other_while_the_cluster_serves() {
     let all: Vec<&str> = nodes[..3].iter().map(|node| &*node.url).collect();
     let removed = world.sage(&all.join(","), &["member", "remove", all[1]]).await;
     removed.refused(&["would not survive the failure"]);
-    let nobody = ["member", "add", "http://127.0.0.9:1", "--timeout", "500ms"];
-    world.sage(&url, &nobody).await.refused(&["127.0.0.9:1/shards/shard-1 does not respond"]);
+    let add_dead = ["member", "add", "http://127.0.0.9:1", "--timeout", "500ms"];
+    world.sage(&url, &add_dead).await.refused(&["127.0.0.9:1/shards/shard-1 does not respond"]);
 
     // A lost node is replaced, and the group of three becomes one of four.
     nodes[2].kill();
@@ -351,8 +351,8 @@ fn start_on(world: &World, host: u8, port: u16, command: &str) -> Node {
     let (name, data) = (format!("certs/127.0.0.{host}."), format!("node-{host}"));
     let command = command.replace("certs/127.0.0.1.", &name).replace("/var/lib/sage", &data);
     let address = format!("127.0.0.{host}");
-    let words = command.split_whitespace().skip(1).chain(["--listen", &address]);
-    let mut node = world.server(port, &words.collect::<Vec<_>>());
+    let args = command.split_whitespace().skip(1).chain(["--listen", &address]);
+    let mut node = world.server(port, &args.collect::<Vec<_>>());
     node.launch.name = data;
     node.url = format!("https://{address}:{port}");
     node.start().expect("the node can be started");

@@ -131,7 +131,7 @@ mod on {
     }
 
     #[tokio::test]
-    async fn skip_read_index_asks_nobody() {
+    async fn skip_read_index_contacts_no_peer() {
         let mut world = World::new();
         let (_group, url) = cut_off(&mut world, "skip-read-index").await;
         assert_eq!(get(&world, &url, "key", "linearizable").await, 200);

@@ -47,8 +47,8 @@ async fn all_coordinators_agree_on_the_documented_ring() {
     }
     // They start at the same time, with their shards in different orders.
     let mut coordinators = Vec::new();
-    for turn in 0..3 {
-        let shards = (0..3).map(|at| groups[(at + turn) % 3].url(0));
+    for rotation in 0..3 {
+        let shards = (0..3).map(|at| groups[(at + rotation) % 3].url(0));
         let mut coordinator = world.coordinator(shards);
         coordinator.start().expect("the coordinator can be started");
         coordinators.push(coordinator);
@@ -60,8 +60,8 @@ async fn all_coordinators_agree_on_the_documented_ring() {
     let dead = url_of(world.port());
     let mut partial = world.coordinator([&*dead, groups[1].url(0)]);
     world.start(&mut partial).await;
-    let stranger = world.start_group("white", 1, &["--id", "white"]).await;
-    let wrong = world.start_coordinator(groups.iter().chain([&stranger])).await;
+    let foreign = world.start_group("white", 1, &["--id", "white"]).await;
+    let wrong = world.start_coordinator(groups.iter().chain([&foreign])).await;
     coordinators.extend([partial, wrong]);
 
     let (http, ring) = (&world.http, &Ring::of(["red", "green", "blue"]));
@@ -85,8 +85,12 @@ async fn all_coordinators_agree_on_the_documented_ring() {
     });
     let owners: BTreeSet<_> = routes.buffer_unordered(16).collect().await;
     assert_eq!(owners.len(), 3, "{owners:?}");
-    let status = stranger.status(0).await.expect("a status");
-    assert_eq!((status.keys, status.epoch, status.cluster), (0, 0, None), "the stranger is unused");
+    let status = foreign.status(0).await.expect("a status");
+    assert_eq!(
+        (status.keys, status.epoch, status.cluster),
+        (0, 0, None),
+        "the foreign group is unused"
+    );
 }
 
 #[tokio::test]

@@ -1,5 +1,5 @@
-//! A transaction takes effect as a whole or not at all, whatever groups its keys belong to and
-//! whatever fails. A batch reaches all groups, too, but its operations succeed or fail one by one.
+//! A transaction is atomic, whatever groups its keys belong to and whatever fails. A batch reaches
+//! all groups, too, but its operations succeed or fail one by one.
 
 use std::collections::BTreeSet;
 
@@ -69,8 +69,8 @@ async fn a_transaction_takes_effect_in_all_groups_or_in_none() {
     let (http, url) = (&world.http, coordinator.url.as_str());
     let keys = one_key_each(http, url, &[&red, &green, &blue]).await;
     let mut expected = vec![100; 3];
-    for turn in 0..3 {
-        let [a, b, c] = [0, 1, 2].map(|at| (at + turn) % 3);
+    for rotation in 0..3 {
+        let [a, b, c] = [0, 1, 2].map(|at| (at + rotation) % 3);
         // The condition, and what depends on it, concern different groups.
         let body = json!({
             "if": [{"key": keys[a], "value": expected[a]}],
@@ -113,7 +113,7 @@ async fn a_transaction_takes_effect_in_all_groups_or_in_none() {
         assert_eq!(values(http, url, &keys).await, expected);
 
         // A retry finds the first response.
-        let name = format!("payment-{turn}");
+        let name = format!("payment-{rotation}");
         let pay = async |by: i64| {
             let body = json!({"then": [incr(&keys[a], -by), incr(&keys[b], by)]}).to_string();
             let post = http.client.post(format!("{url}/txn")).header("Idempotency-Key", &name);
@@ -230,7 +230,7 @@ async fn a_killed_coordinator_leaves_no_key_locked() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn transfers_in_opposite_directions_all_get_their_turn() {
+async fn transfers_in_opposite_directions_do_not_starve() {
     let mut world = World::new();
     let ([red, green], coordinator) = world.cluster([1, 1]).await;
     let keys = one_key_each(&world.http, &coordinator.url, &[&red, &green]).await;

@@ -2,7 +2,6 @@
 //!
 //! The protocol is JSON over HTTP, and the tests need only a few of its commands.
 
-
 use serde_json::{Value as Json, json};
 
 use super::http::fetch;
@@ -101,12 +100,12 @@ impl Browser {
         .await;
     }
 
-    /// Waits until the visible text of an element contains `words`, and returns all of it.
-    pub(crate) async fn until_shows(&self, selector: &str, words: &str) -> String {
-        until(&format!("{selector} shows {words:?}"), async || {
+    /// Waits until the visible text of an element contains `needle`, and returns all of it.
+    pub(crate) async fn until_shows(&self, selector: &str, needle: &str) -> String {
+        until(&format!("{selector} shows {needle:?}"), async || {
             let text = self.command(selector, "text", &Json::Null).await?;
             let text = text.as_str().expect("text");
-            if text.contains(words) { Ok(text.to_owned()) } else { Err(text.to_owned()) }
+            if text.contains(needle) { Ok(text.to_owned()) } else { Err(text.to_owned()) }
         })
         .await
     }

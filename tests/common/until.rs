@@ -22,7 +22,7 @@ pub(crate) fn until<T>(
                 Ok(found) => return found,
                 Err(seen) => seen,
             };
-            assert!(start.elapsed() < TIMEOUT, "{caller}: gave up waiting until {what}: {seen}");
+            assert!(start.elapsed() < TIMEOUT, "{caller}: timed out waiting until {what}: {seen}");
             tokio::time::sleep(PAUSE).await;
         }
     }

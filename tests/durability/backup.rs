@@ -251,7 +251,7 @@ async fn a_changed_or_incomplete_backup_is_refused_before_a_key_is_written() {
 }
 
 #[tokio::test]
-async fn keys_that_no_log_entry_can_hold_are_refused_and_stop_nobody() {
+async fn keys_that_no_log_entry_can_hold_are_refused_and_stop_no_server() {
     let mut world = World::new();
     let group = world.start_group("red", 1, &[]).await;
     let (http, url) = (&world.http, group.url(0));

@@ -7,7 +7,7 @@ use crate::common::world::World;
 
 const MIB: u64 = 1024 * 1024;
 const WRITTEN: u64 = 100 * MIB;
-/// Room for two snapshots and a few segments of the log.
+/// Space for two snapshots and a few segments of the log.
 const DISK_MAX: u64 = 50 * MIB;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -1,4 +1,4 @@
-//! A replica whose disk has corrupt acknowledged data: it serves nothing wrong, gets everything
+//! A replica whose acknowledged data is corrupt on disk: it serves nothing wrong, gets everything
 //! from its group again, and keeps the corrupt data as long as the group may need it.
 
 use std::fs;
@@ -10,12 +10,12 @@ use rand::{RngExt, SeedableRng};
 
 use crate::cluster::nodes::nodes;
 use crate::common::command::exit_code;
-use crate::durability::disk::{files, flip};
 use crate::common::group::Group;
 use crate::common::load::Load;
 use crate::common::node::Node;
 use crate::common::until::until;
 use crate::common::world::World;
+use crate::durability::disk::{files, flip};
 
 /// Flips a bit in the first batch of the log.
 fn corrupt_log(data: &Path) {
@@ -33,7 +33,7 @@ fn delete_log(data: &Path) {
     }
 }
 
-/// Several election timeouts: a replica that needs nobody's consent would have rejoined by then.
+/// Several election timeouts: a replica that needs no peer's consent would have rejoined by then.
 const WATCHED: Duration = Duration::from_secs(3);
 
 /// Waits until a replica has reported corruption for some seconds. It must refuse all requests.
@@ -65,13 +65,13 @@ async fn rejoin(flags: &[&str], corruptions: &[fn(&Path)]) {
     let mut group = world.start_group("group", 3, &flags).await;
     let load = Load::start("w", group.urls(), 8);
     load.until_more(400).await;
-    for (victim, corruption) in corruptions.iter().enumerate() {
+    for (victim, corrupt) in corruptions.iter().enumerate() {
         if flags.contains(&"--snapshot-log-size") {
             group.until_snapshot(victim).await;
         }
         let old = group.status(victim).await.expect("a status").node;
         group.kill(victim);
-        corruption(&group.data(victim));
+        corrupt(&group.data(victim));
         group.start(victim);
         load.until_more(100).await;
         group.until_all_vote().await;
@@ -97,7 +97,7 @@ async fn a_replica_with_a_corrupt_snapshot_rejoins_and_gets_everything() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_replica_that_is_corrupt_repeatedly_exits_with_advice() {
+async fn a_replica_that_is_corrupted_repeatedly_exits_with_advice() {
     const REJOINS_MAX: usize = 3;
     let mut world = World::new();
     let mut group = world.start_group("group", 3, &["--quorum", "2"]).await;
@@ -124,7 +124,7 @@ async fn a_replica_that_is_corrupt_repeatedly_exits_with_advice() {
         let log = group.log(victim);
         let advises = log.contains("3 times within 24 hours") && log.contains("replace the disk");
         assert!(advises, "{log}");
-        assert!(data.join("wal").exists(), "the replica gave up its data again");
+        assert!(data.join("wal").exists(), "the replica discarded its data again");
     }
     world.http.put(group.url(group.leader().await), "key", "others").await.expect(200);
 
@@ -153,7 +153,7 @@ async fn corrupt_data_is_kept_until_the_group_does_not_need_it() {
     group.until_caught_up(victim).await;
     written.verify(&world.http, group.url(victim)).await;
 
-    // With all replicas corrupt, none gives up its data and no new group forms.
+    // With all replicas corrupt, none discards its data and no new group forms.
     group.kill_all();
     (0..3).for_each(|at| corrupt_log(&group.data(at)));
     fs::remove_dir_all(group.data(victim).join("wal.corrupt-1")).expect("the directory exists");

@@ -40,7 +40,7 @@ async fn a_replica_whose_state_differs_rejoins_with_the_state_of_the_others() {
     let old = group.status(0).await.expect("a status").node;
     let load = Load::start("w", group.urls(), 8);
     until_quarantined(&group).await;
-    // It is killed before it can give up its data, and must not return as if nothing had happened.
+    // It is killed before it can discard its data, and must not return as if nothing had happened.
     group.kill(0);
     assert!(group.data(0).join("QUARANTINED").exists(), "the verdict was not written to disk");
     assert!(!group.data(0).join("wal.corrupt-1").exists(), "the group may need the data");

@@ -4,7 +4,7 @@ use std::fs;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-/// The files with this extension in a part of a data directory, sorted by name.
+/// The files with this extension in a subdirectory of a data directory, sorted by name.
 pub(crate) fn files(data: &Path, part: &str, extension: &str) -> Vec<PathBuf> {
     let entries = fs::read_dir(data.join(part)).expect("the directory exists");
     let paths = entries.map(|entry| entry.expect("the entry is readable").path());

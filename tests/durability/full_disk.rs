@@ -57,7 +57,7 @@ async fn nearly_full_disks_refuse_puts_and_nothing_else_until_most_have_space() 
     .await;
     let new = group.leader().await;
     assert_ne!(new, leader);
-    // A replica that starts takes the lead when it is its turn, but not with a full disk.
+    // A replica that starts takes over if it is the preferred leader, but not with a full disk.
     group.restart(leader);
     group.until_ready().await;
     for _ in 0..100 {
@@ -105,7 +105,7 @@ async fn a_full_disk_corrupts_nothing_and_puts_succeed_when_it_has_capacity() {
     let url = group.url(0);
     world.http.put(url, "key", "value").await.expect(200);
     let ballast = group.data(0).join("ballast");
-    std::fs::write(&ballast, vec![1; 180 << 20]).expect("the disk has room");
+    std::fs::write(&ballast, vec![1; 180 << 20]).expect("the disk has free space");
     until_full(&world.http, url).await;
     world.http.get(url, "key").await.expect(200);
     world.http.delete(url, "other").await.expect(200);

@@ -6,9 +6,9 @@ use std::path::Path;
 use serde_json::Value as Json;
 
 use crate::common::command::exit_code;
-use crate::durability::disk::{files, flip};
 use crate::common::group::Group;
 use crate::common::world::World;
+use crate::durability::disk::{files, flip};
 
 fn text(path: &Path) -> &str {
     path.to_str().expect("the path is UTF-8")
@@ -86,7 +86,7 @@ async fn intact_data_is_reported_as_intact_and_not_changed() {
 }
 
 #[tokio::test]
-async fn corruption_to_the_last_batch_is_not_reported_as_a_torn_write() {
+async fn corruption_in_the_last_batch_is_not_reported_as_a_torn_write() {
     let mut world = World::new();
     let group = killed(&mut world, 3).await;
     let data = group.data(0);
@@ -104,8 +104,8 @@ async fn a_dump_shows_entries_and_corruption() {
     let segment = files(&group.data(0), "wal", "log").remove(0);
     let dump = world.sage("", &["dump", "wal", text(&segment)]).await.exited(0);
     let put = r#"{"key":"k2","op":{"Put":{"value":{"kind":"text","value":"value 2"}"#;
-    for words in ["segment 1, written by n", put, "vote  term 1"] {
-        assert!(dump.contains(words), "{words}: {dump}");
+    for needle in ["segment 1, written by n", put, "vote  term 1"] {
+        assert!(dump.contains(needle), "{needle}: {dump}");
     }
     flip(&segment, batch_of(&world, &segment, 4).await + 30);
     let dump = world.sage("", &["dump", "wal", text(&segment)]).await.exited(1);

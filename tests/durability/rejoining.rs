@@ -139,7 +139,7 @@ async fn a_follower_that_moves_to_another_port_stays_a_member() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_new_member_that_never_responds_makes_room_for_the_next() {
+async fn a_new_member_that_never_responds_does_not_block_the_next() {
     let mut world = World::new();
     let mut group = world.start_group("group", 3, &["--quorum", "2"]).await;
     let leader = group.leader().await;

@@ -1,16 +1,17 @@
-//! A running replica finds corruption to files that nobody reads, and repairs it from memory.
+//! Scrubbing: a running replica finds corruption in files that are not otherwise read, and repairs
+//! it from memory.
 
 use sagedb::types::http::ReplicaStatus;
 
-use crate::durability::disk::{files, flip};
 use crate::common::group::Group;
 use crate::common::until::until;
 use crate::common::world::World;
+use crate::durability::disk::{files, flip};
 
-async fn until_logged(group: &Group, at: usize, words: &str) {
+async fn until_logged(group: &Group, at: usize, needle: &str) {
     until("the replica logs the repair", async || {
         let log = group.log(at);
-        if log.contains(words) { Ok(()) } else { Err(format!("{words:?} is not in: {log}")) }
+        if log.contains(needle) { Ok(()) } else { Err(format!("{needle:?} is not in: {log}")) }
     })
     .await;
 }

@@ -55,8 +55,8 @@ impl Rude {
     }
 }
 
-/// A URL where nobody listens.
-async fn nobody() -> String {
+/// A URL where no server listens.
+async fn dead_url() -> String {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
     format!("http://{}", listener.local_addr().expect("an address"))
 }
@@ -276,11 +276,12 @@ async fn a_refusal_is_typed() {
 async fn a_write_goes_to_the_next_server_only_if_it_was_not_applied() {
     let (_world, group, _) = replica().await;
     let refusing = Server::shard(Fake::Fails(Error::unavailable("no leader"))).await;
-    let nobody = nobody().await;
-    let error = client([&nobody]).put("a", Value::text("x")).await.expect_err("nobody listens");
+    let dead_url = dead_url().await;
+    let error =
+        client([&dead_url]).put("a", Value::text("x")).await.expect_err("no server listens");
     assert!(matches!(error, ClientError::Connect { .. }), "{error:?}");
     assert_eq!(error.outcome(), WriteOutcome::NotApplied);
-    let all = client([&nobody, &refusing.url, group.url(0)]);
+    let all = client([&dead_url, &refusing.url, group.url(0)]);
     all.put("a", Value::text("x")).await.expect("the third server accepts it");
 
     let unknown = Server::shard(Fake::Fails(Error::outcome_unknown("the leader died"))).await;

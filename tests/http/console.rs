@@ -94,7 +94,7 @@ async fn keys_are_found_and_edited_and_only_what_was_edited_changes() {
 }
 
 #[tokio::test]
-async fn nobody_overwrites_the_change_of_somebody_else_unseen() {
+async fn a_concurrent_change_is_never_overwritten_unseen() {
     let mut world = World::new();
     let Some(browser) = Browser::start(&mut world).await else { return };
     let ([_group], coordinator) = world.cluster([1]).await;
@@ -120,7 +120,7 @@ async fn nobody_overwrites_the_change_of_somebody_else_unseen() {
     browser.until_shows("#editor-state", "Saved as version 4").await;
     assert_eq!(raw(&world, url, "k").await.text(), "mine");
 
-    // A delete of a version that nobody has seen.
+    // A delete of a version that the user has not seen.
     world.http.put(url, "k", "again").await.expect(200);
     browser.click("#delete").await;
     browser.click("#yes").await;

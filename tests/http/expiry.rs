@@ -1,4 +1,4 @@
-//! A value expires on all replicas, and nobody reads it again, whatever fails.
+//! A value expires on all replicas, and no client reads it again, whatever fails.
 
 use crate::common::http::Http;
 use crate::common::until::until;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use sagedb::api::{Rpc, coordinator_router, replica_router};
 use sagedb::backend::{CoordinatorApi, GroupBackup, Kv, Options, ReplicaApi};
-use sagedb::metrics::{Measured, Report};
+use sagedb::metrics::{Measured, MetricsReport};
 use sagedb::protocol::command::ClientWrite;
 use sagedb::protocol::kv::{Acks, Batched, KvReply, KvRequest, Read};
 use sagedb::protocol::output::Output;
@@ -53,7 +53,7 @@ impl Fake {
 }
 
 impl Measured for Fake {
-    fn report(&self, _: &mut Report) {}
+    fn report(&self, _: &mut MetricsReport) {}
 }
 
 impl Kv for Fake {

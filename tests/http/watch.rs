@@ -120,18 +120,18 @@ async fn a_watch_continues_at_another_replica() {
     let urls = group.urls();
     let writer = client(&[&urls[0], &urls[1], &urls[2]]);
     let (mut since, mut version) = (None::<String>, 0);
-    for turn in 0..4 {
-        if turn == 3 {
+    for attempt in 0..4 {
+        if attempt == 3 {
             group.restart_all().await;
         }
         let keys = Watched::Key("k".into());
-        let mut watch = watch(&client(&[&urls[turn % 3]]), keys, since.as_deref()).await;
+        let mut watch = watch(&client(&[&urls[attempt % 3]]), keys, since.as_deref()).await;
         for _ in 0..2 {
             put(&writer, "k", "v").await;
         }
         for _ in 0..2 {
             version += 1;
-            assert_eq!(next(&mut watch).await.1, version, "at replica {}", turn % 3);
+            assert_eq!(next(&mut watch).await.1, version, "at replica {}", attempt % 3);
         }
         since = watch.since().map(str::to_owned);
     }

@@ -92,17 +92,17 @@ async fn missing_keys_and_refused_requests_are_counted_separately() {
     refused.refused(&["nothing succeeded", "413"]);
     assert!(refused.stdout.contains("put: updates failed: status 413"), "{refused:?}");
     bench(&world, small.url(0), &["--workload", "get"]).await.refused(&["can't load the keys"]);
-    let nobody = "http://127.0.0.1:1";
-    let both = format!("{},{nobody}", small.url(0));
-    bench(&world, &both, &["--workload", "put"]).await.refused(&[nobody]);
+    let dead_url = "http://127.0.0.1:1";
+    let both = format!("{},{dead_url}", small.url(0));
+    bench(&world, &both, &["--workload", "put"]).await.refused(&[dead_url]);
 }
 
 #[tokio::test]
 async fn ctrl_c_prints_the_figures_so_far() {
     let mut world = World::new();
     let group = world.start_group("group", 1, &[]).await;
-    let words = "bench --workload put,get --no-load --warmup 0s --duration 1h --clients 2 --url";
-    let args: Vec<&str> = words.split(' ').chain([group.url(0)]).collect();
+    let command = "bench --workload put,get --no-load --warmup 0s --duration 1h --clients 2 --url";
+    let args: Vec<&str> = command.split(' ').chain([group.url(0)]).collect();
     let launch = world.launch("bench", sage(), &args);
     let mut process = Process::start(&launch).expect("sage can be started");
     until("the benchmark writes", async || {

@@ -194,8 +194,8 @@ async fn status_and_route_show_the_cluster_and_groups_without_a_leader() {
     let text = run(&["route", "k"]).await.exited(0);
     assert!(text.contains(route["shard"].as_str().expect("a name")), "{text}");
     let table = run(&["status"]).await.exited(0);
-    for words in ["GROUP  REPLICA", "leader", "red", "green", red.url(0), green.url(0)] {
-        assert!(table.contains(words), "{words}: {table}");
+    for needle in ["GROUP  REPLICA", "leader", "red", "green", red.url(0), green.url(0)] {
+        assert!(table.contains(needle), "{needle}: {table}");
     }
     let status = run(&["status", "-o", "json"]).await.json(0);
     assert_eq!(status["groups"].as_array().map(Vec::len), Some(2), "{status}");
@@ -208,8 +208,8 @@ async fn status_and_route_show_the_cluster_and_groups_without_a_leader() {
         })
         .await;
         assert!(ended.stderr.contains("red") && !ended.stderr.contains("green"), "{ended:?}");
-        for words in ["green", leaderless] {
-            assert!(ended.stdout.contains(words), "{words} is missing: {ended:?}");
+        for needle in ["green", leaderless] {
+            assert!(ended.stdout.contains(needle), "{needle} is missing: {ended:?}");
         }
     }
     let replica = world.sage(green.url(0), &["status"]).await.exited(0);
@@ -223,10 +223,10 @@ async fn status_watch_goes_on_until_ctrl_c_even_if_the_server_ends() {
     let unused = world.port();
     let mut watch = world.server(unused, &["status", "--watch", "--url", group.url(0)]);
     watch.start().expect("sage can be started");
-    let until_printed = async |words: &str, times: usize| {
+    let until_printed = async |needle: &str, times: usize| {
         until("the state is printed", async || {
             let log = std::fs::read_to_string(watch.launch.log()).map_err(|it| it.to_string())?;
-            if log.matches(words).count() >= times { Ok(()) } else { Err(log) }
+            if log.matches(needle).count() >= times { Ok(()) } else { Err(log) }
         })
         .await;
     };
@@ -284,9 +284,9 @@ async fn a_mistake_is_one_error_line_and_exit_2() {
         ("bench --cleanup --prefix=", "--cleanup every key"),
         ("bench --json missing/result.json", "missing/result.json"),
     ];
-    for (command, words) in cases {
+    for (command, needles) in cases {
         let ended = world.sage("", &command.split(' ').collect::<Vec<_>>()).await;
-        ended.refused(&words.split(' ').collect::<Vec<_>>());
+        ended.refused(&needles.split(' ').collect::<Vec<_>>());
         assert_eq!(ended.stdout, "", "{command}");
         assert!(!ended.stderr.contains("TOKEN"), "{ended:?}");
     }
@@ -329,7 +329,7 @@ async fn a_server_error_is_exit_2() {
 async fn a_write_is_sent_to_the_next_server_if_one_hangs() {
     let mut world = World::new();
     let group = world.start_group("group", 1, &[]).await;
-    // The kernel accepts the connection, and nobody responds.
+    // The kernel accepts the connection, and no server responds.
     let hanging = std::net::TcpListener::bind("127.0.0.1:0").expect("a free port");
     let hanging = format!("http://{}", hanging.local_addr().expect("an address"));
     let urls = format!("{hanging},{}", group.url(0));
@@ -390,8 +390,8 @@ async fn an_invalid_variable_is_named_in_the_error() {
         // A flag overrides its variable.
         (&["get", "k", "--timeout", "62s"], ("SAGE_TIMEOUT", "1s"), "--timeout must be"),
     ];
-    for (args, variable, words) in cases {
-        world.sage_with(UNREACHABLE, args, &[variable]).await.refused(&[words]);
+    for (args, variable, needle) in cases {
+        world.sage_with(UNREACHABLE, args, &[variable]).await.refused(&[needle]);
     }
 }
 

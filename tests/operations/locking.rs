@@ -1,4 +1,4 @@
-//! `sage lock` runs one holder at a time, and gives up a lock that it has lost.
+//! `sage lock` runs one holder at a time, and abandons a lock that it has lost.
 
 use std::fs;
 
@@ -9,7 +9,7 @@ use crate::common::node::Node;
 use crate::common::until::until;
 use crate::common::world::World;
 
-/// Notes its token and runs while the file `work` exists.
+/// Records its token and runs while the file `work` exists.
 const COMMAND: &str = "trap 'exit 9' TERM INT; echo $SAGE_LOCK_VERSION >>tokens
     while [ -e work ]; do sleep 0.02; done; exit 7";
 
@@ -45,10 +45,10 @@ async fn until_held(world: &World, times: usize) {
     .await;
 }
 
-async fn until_printed(node: &Node, words: &str) {
+async fn until_printed(node: &Node, needle: &str) {
     until("it is printed", async || {
         let log = fs::read_to_string(node.launch.log()).map_err(|error| error.to_string())?;
-        if log.contains(words) { Ok(()) } else { Err(log) }
+        if log.contains(needle) { Ok(()) } else { Err(log) }
     })
     .await;
 }

@@ -54,7 +54,7 @@ async fn a_group_without_memory_refuses_puts_and_nothing_else() {
 }
 
 #[tokio::test]
-async fn deletes_make_room_for_puts() {
+async fn deletes_free_memory_for_puts() {
     let mut world = World::new();
     let group = world.start_group("group", 1, &["--max-memory", "64MiB"]).await;
     let (http, url, value) = (&world.http, group.url(0), "v".repeat(1024 * 1024));
@@ -77,10 +77,10 @@ async fn deletes_make_room_for_puts() {
     for _ in 0..3 {
         http.put(url, "new", &value).await.expect(200);
     }
-    for words in ["out of memory budget", "within the memory budget again"] {
-        until(&format!("the log says once: {words}"), async || {
+    for needle in ["out of memory budget", "within the memory budget again"] {
+        until(&format!("the log says once: {needle}"), async || {
             let log = group.log(0);
-            let lines = log.lines().filter(|line| line.contains(words)).count();
+            let lines = log.lines().filter(|line| line.contains(needle)).count();
             if lines == 1 { Ok(()) } else { Err(log) }
         })
         .await;

@@ -83,7 +83,7 @@ async fn requests_are_counted_where_they_are_answered() {
     )
     .await;
     let puts = r#"sage_replica_request_duration_seconds_count{group="red",operation="putValue",status="200"} 5"#;
-    // The coordinator's connection must not keep the place of a new one.
+    // The coordinator's connection must not occupy the slot of a new one.
     counted(group.url(0), &[puts, r#"sage_connections{kind="new"} 0"#]).await;
     let metrics = Metrics::of(&world.http, group.url(0)).await;
     let syncs = metrics.value("sage_wal_sync_duration_seconds_count");

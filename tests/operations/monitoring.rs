@@ -4,15 +4,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
-use std::io::Write as _;
 
 use serde_json::Value as Json;
 
 use crate::cluster::nodes::nodes;
-use crate::common::tools::is_installed;
 use crate::common::group::Group;
 use crate::common::http::fetch;
 use crate::common::node::{Node, url_of};
+use crate::common::tools::is_installed;
 use crate::common::until::until;
 use crate::common::world::World;
 
@@ -90,7 +89,7 @@ fn every_metric_in_rules_and_dashboard_is_documented() {
 }
 
 /// Starts a group of three, a coordinator, and a Prometheus that scrapes them. It is started as in
-/// the README, but looks more often and reports a missing leader sooner.
+/// the README, but scrapes more often and reports a missing leader sooner.
 async fn start(world: &mut World) -> (Group, Node, Node) {
     let red = world.start_group("red", 3, &["--id", "red", "--max-memory", "1GiB"]).await;
     let coordinator = world.start_coordinator([&red]).await;
@@ -104,8 +103,8 @@ async fn start(world: &mut World) -> (Group, Node, Node) {
     }
     let port = world.port();
     let command = documented("prometheus").replace("9090", &port.to_string()).replace("/tmp/", "");
-    let words: Vec<&str> = command.split(' ').collect();
-    let launch = world.launch("prometheus", words[0], &words[1..]);
+    let argv: Vec<&str> = command.split(' ').collect();
+    let launch = world.launch("prometheus", argv[0], &argv[1..]);
     let mut prometheus = Node { launch, url: url_of(port), process: None };
     prometheus.start().expect("Prometheus can be started");
     (red, coordinator, prometheus)

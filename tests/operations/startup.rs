@@ -39,7 +39,7 @@ async fn an_unusable_data_directory_is_named_in_the_error() {
 }
 
 #[tokio::test]
-async fn data_that_is_in_use_or_of_another_group_is_refused_and_not_corrupt() {
+async fn data_that_is_in_use_or_of_another_group_is_refused_and_left_intact() {
     let mut world = World::new();
     let mut group = world.start_group("group", 1, &["--id", "red"]).await;
     let (port, data) = (world.port().to_string(), group.data(0).display().to_string());
@@ -53,7 +53,7 @@ async fn data_that_is_in_use_or_of_another_group_is_refused_and_not_corrupt() {
     group.restart_all().await;
     assert_eq!(world.http.get(group.url(0), "k").await.expect(200).json()["value"], "v");
 
-    // A copy takes the place of the data while the server runs.
+    // A copy replaces the data while the server runs.
     let replace = format!("set -e; mv {data} {data}-old; cp -a {data}-old {data}");
     world.shell("", &replace).await.exited(0);
     assert_eq!(exit_code(&mut group.nodes[0]).await, Some(2));
@@ -64,7 +64,7 @@ async fn data_that_is_in_use_or_of_another_group_is_refused_and_not_corrupt() {
 }
 
 #[tokio::test]
-async fn a_replica_with_the_data_of_another_group_joins_nobody_and_says_so() {
+async fn a_replica_with_the_data_of_another_group_does_not_join_and_says_so() {
     let mut world = World::new();
     let mut group = world.start_group("group", 3, &[]).await;
     let mut other = world.start_group("other", 1, &[]).await;

@@ -11,8 +11,8 @@ use crate::common::world::{World, redis};
 const MIB: usize = 1024 * 1024;
 
 fn call<T: FromRedisValue>(client: &mut Connection, command: &str) -> RedisResult<T> {
-    let mut words = command.split(' ');
-    cmd(words.next().expect("a name")).arg(words.collect::<Vec<_>>()).query(client)
+    let mut argv = command.split(' ');
+    cmd(argv.next().expect("a name")).arg(argv.collect::<Vec<_>>()).query(client)
 }
 
 /// Adds entries with the ids 1, 2, 3 and so on to the stream `jobs`.

@@ -110,11 +110,11 @@ async fn a_server_without_users_knows_only_the_default_user() {
     let (_groups, coordinator) = world.cluster([1]).await;
     let mut client = Raw::connect(&coordinator.url).expect("connected");
     for (sent, reply) in [
-        ("AUTH nobody wrong", "-WRONGPASS "),
+        ("AUTH unknown wrong", "-WRONGPASS "),
         ("AUTH default any", "+OK"),
         ("AUTH any", "-ERR AUTH <password> called without"),
         ("AUTH default any more", "-ERR syntax error"),
-        ("HELLO 3 SETNAME name AUTH nobody wrong", "-WRONGPASS "),
+        ("HELLO 3 SETNAME name AUTH unknown wrong", "-WRONGPASS "),
         ("HELLO 3 SETNAME name AUTH default", "-ERR Syntax error in HELLO option 'AUTH'"),
         ("HELLO three", "-ERR Protocol version is not an integer"),
         ("HELLO 4", "-NOPROTO "),

@@ -146,11 +146,11 @@ async fn a_scan_continues_at_any_node_and_returns_each_element_once() {
     fill.exec(&mut clients[0]).expect("written");
     for scan in [&["SCAN"][..], &["HSCAN", "h"], &["SSCAN", "s"], &["ZSCAN", "z"]] {
         let (mut seen, mut cursor) = (Vec::new(), 0_u64);
-        for turn in 0..KEYS {
+        for nth in 0..KEYS {
             let mut step = cmd(scan[0]);
             step.arg(&scan[1..]).arg(cursor).arg(&["COUNT", "50"]);
             let (next, page): (u64, Vec<String>) =
-                step.query(&mut clients[turn % 2]).expect("a reply");
+                step.query(&mut clients[nth % 2]).expect("a reply");
             assert!(page.len() <= 200, "{scan:?} returns {}", page.len());
             seen.extend(page.into_iter().filter(|name| name.starts_with('k')));
             cursor = next;

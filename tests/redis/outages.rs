@@ -1,4 +1,4 @@
-//! What Redis clients are told while groups are down, or their node reaches no quorum.
+//! The errors that Redis clients get while groups are down, or their node reaches no quorum.
 
 use std::io::ErrorKind;
 

@@ -23,7 +23,7 @@ async fn messages_reach_other_nodes_in_order_while_leaders_are_killed() {
             let leader = group.leader().await;
             group.restart(leader);
         }
-        // Nobody has subscribed at this node.
+        // No client has subscribed at this node.
         if publisher.publish("news", number) == Ok(0) {
             sent.push(number);
         }

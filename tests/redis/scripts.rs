@@ -1,4 +1,4 @@
-//! A rate limiter that is a script counts exactly, whatever nodes its clients ask. It may use keys
+//! A rate limiter that is a script counts exactly, whatever nodes its clients use. It may use keys
 //! that it didn't declare, in any groups, and find them by their names. Every node knows a script
 //! that was loaded.
 

@@ -1,5 +1,5 @@
-//! Strangers can send nothing to the protocol between processes, and can do no harm at its port.
-//! Nor can Redis clients.
+//! Unauthenticated clients can't use the peer protocol, and can do no harm at its port. Nor can
+//! Redis clients.
 
 use std::fs;
 use std::path::Path;
@@ -24,10 +24,10 @@ use crate::common::node::Node;
 use crate::common::until::{in_time, until};
 use crate::common::world::{World, port_of};
 
-/// How many connections strangers open; `SAGE_HOSTILE_CONNECTIONS` sets another number.
+/// How many connections hostile clients open; `SAGE_HOSTILE_CONNECTIONS` sets another number.
 const CONNECTIONS: usize = 500;
 const AT_A_TIME: usize = 16;
-/// How long a stranger waits for an answer to noise.
+/// How long a hostile client waits for an answer to noise.
 const TIMEOUT: Duration = Duration::from_millis(100);
 /// What the server may use, in kB. An idle one uses about a tenth of it.
 const MEMORY_KB_MAX: u64 = 400_000;
@@ -124,15 +124,15 @@ async fn ask(url: &str, config: &ClientConfig, bytes: &[u8]) -> String {
 async fn only_a_valid_certificate_opens_the_protocol_between_processes() {
     let mut world = World::new();
     let (ours, other) = (Authority::new("ours"), Authority::new("other"));
-    let (node, nobody) = start(&mut world, &ours, 4000).await;
+    let (node, anonymous) = start(&mut world, &ours, 4000).await;
     let with = |(certificate, key): (Certificate, KeyPair)| {
-        showing(&nobody, certificate.der().to_vec(), &key)
+        showing(&anonymous, certificate.der().to_vec(), &key)
     };
     for (config, answer) in [
         (with(ours.sign(4000)), "HTTP/1.1 101 "),
         (with(ours.sign(-1)), "CertificateExpired"),
         (with(other.sign(4000)), "UnknownCA"),
-        (nobody.clone(), "HTTP/1.1 403 "),
+        (anonymous.clone(), "HTTP/1.1 403 "),
     ] {
         let seen = in_time(ask(&node.url, &config, UPGRADE.as_bytes())).await;
         assert!(seen.contains(answer), "{seen:?} instead of {answer}");
@@ -150,7 +150,7 @@ fn corrupt(rng: &mut StdRng, bytes: &mut Vec<u8>) {
     }
 }
 
-/// What a stranger sends before it has shown a valid certificate: to TLS, or through it.
+/// What a client sends before it has shown a valid certificate: to TLS, or through it.
 async fn attack(seed: u64, port: u16, config: &ClientConfig, frames: &[Vec<u8>]) {
     let mut rng = StdRng::seed_from_u64(seed);
     let mut socket = TcpStream::connect(("127.0.0.1", port)).await.expect("the server accepts");
@@ -165,7 +165,7 @@ async fn attack(seed: u64, port: u16, config: &ClientConfig, frames: &[Vec<u8>])
         timeout(TIMEOUT, socket.read_to_end(&mut answer)).await.ok();
         return;
     }
-    let (certificate, key) = Authority::new("stranger").sign(4000);
+    let (certificate, key) = Authority::new("foreign").sign(4000);
     let mut certificate = certificate.der().to_vec();
     corrupt(&mut rng, &mut certificate);
     let config = if rng.random() { showing(config, certificate, &key) } else { config.clone() };
@@ -185,7 +185,7 @@ async fn attack(seed: u64, port: u16, config: &ClientConfig, frames: &[Vec<u8>])
     assert!(!answer.starts_with(b"HTTP/1.1 101"), "seed {seed} has opened the protocol");
 }
 
-/// The number of connections that strangers open.
+/// The number of connections that hostile clients open.
 fn connections(default: usize) -> usize {
     let connections =
         std::env::var("SAGE_HOSTILE_CONNECTIONS").ok().and_then(|text| text.parse().ok());
@@ -226,20 +226,20 @@ async fn no_unauthenticated_input_harms_a_server() {
 
 /// What a hostile Redis client sends: the beginning, and what follows it so many times.
 fn hostile(seed: u64) -> (&'static str, Vec<u8>, usize) {
-    let words = |name: &str| format!("*1000000\r\n${}\r\n{name}\r\n", name.len()).leak();
+    let preamble = |name: &str| format!("*1000000\r\n${}\r\n{name}\r\n", name.len()).leak();
     match seed % 10 {
         // Nothing, or half a command.
         0 => ("*", Vec::new(), 0),
         // An endless line.
         1 => ("*", b"0".repeat(1024), 1024),
-        // A million words.
-        2 => (words("DEL"), b"$1\r\nk\r\n".repeat(1000), 1000),
-        3 => (words("MGET"), b"$1\r\nk\r\n".repeat(1000), 1000),
-        4 => (words("unknown"), b"$0\r\n\r\n".repeat(1000), 1000),
+        // A million arguments.
+        2 => (preamble("DEL"), b"$1\r\nk\r\n".repeat(1000), 1000),
+        3 => (preamble("MGET"), b"$1\r\nk\r\n".repeat(1000), 1000),
+        4 => (preamble("unknown"), b"$0\r\n\r\n".repeat(1000), 1000),
         // Lengths that are never reached.
         5 => ("*9223372036854775807\r\n", b"$9223372036854775807\r\n".to_vec(), 1000),
         6 => ("*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$8388608\r\n", vec![b'x'; 1024], 8000),
-        // Replies that nobody reads.
+        // Replies that the client never reads.
         7 => ("", b"*2\r\n$3\r\nGET\r\n$5\r\nlarge\r\n".repeat(1000), 1000),
         8 => ("", b"*1\r\n$7\r\nCOMMAND\r\n".repeat(1000), 1000),
         // A transaction without an end.

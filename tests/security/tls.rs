@@ -1,4 +1,4 @@
-//! A cluster with certificates of its own authority: nobody else can read along, or take part.
+//! A cluster with certificates of its own authority: outsiders can neither eavesdrop nor join.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -74,7 +74,7 @@ async fn a_cluster_speaks_tls_with_its_clients_and_among_itself() {
         Http { client }.get(&url, "k").await.expect(200);
     }
 
-    // A client that trusts nobody, or another authority, sends nothing.
+    // A client that trusts no authority, or another one, sends nothing.
     world.sage(&url, &["get", "k"]).await.refused(&["--tls-ca"]);
     let deceived = [("SAGE_TLS_CA", "others/ca.pem")];
     world.sage_with(&url, &["get", "k"], &deceived).await.refused(&["certificate"]);
@@ -186,7 +186,7 @@ async fn a_client_says_what_is_wrong_with_a_self_signed_certificate() {
 }
 
 #[tokio::test]
-async fn everybody_can_read_certificates_but_only_the_owner_keys() {
+async fn certificates_are_world_readable_but_keys_are_private() {
     let world = World::new();
     certificates(&world, "certs", "a").await;
     fs::write(world.directory().join("certs/any"), "").expect("a file");

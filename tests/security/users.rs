@@ -1,4 +1,4 @@
-//! Every door of a server with users opens only to those who have the right.
+//! Authorization: every endpoint of a server with users requires the right permission.
 
 use std::os::unix::fs::PermissionsExt;
 
@@ -14,7 +14,7 @@ use crate::security::tls::certificates;
 /// What a request needs, and what a user has: each level includes those before it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 enum Level {
-    Nobody,
+    Anonymous,
     User,
     Reader,
     Writer,
@@ -22,12 +22,12 @@ enum Level {
     /// Another process, which has a certificate instead of a token.
     Peer,
 }
-use Level::{Admin, Nobody, Peer, Reader, User, Writer};
+use Level::{Admin, Anonymous, Peer, Reader, User, Writer};
 
 /// Requests about keys that begin with `ci:`, or about all keys.
 const DOORS: &[(&str, &str, &str, Level)] = &[
-    ("GET", "/health", "", Nobody),
-    ("GET", "/ready", "", Nobody),
+    ("GET", "/health", "", Anonymous),
+    ("GET", "/ready", "", Anonymous),
     ("GET", "/", "", User),
     ("GET", "/docs", "", User),
     ("GET", "/openapi.json", "", User),
@@ -88,7 +88,7 @@ async fn start(world: &mut World) -> [Node; 2] {
 #[tokio::test]
 async fn every_request_needs_the_right_for_its_keys() {
     let mut world = World::new();
-    let mut users = vec![(None, Nobody), (Some("wrong".to_owned()), Nobody)];
+    let mut users = vec![(None, Anonymous), (Some("wrong".to_owned()), Anonymous)];
     for (name, rights, level) in [
         ("other", &["--prefix", "other:", "--admin"][..], User),
         ("reader", &["--prefix", "ci:"], Reader),
@@ -125,7 +125,7 @@ async fn every_request_needs_the_right_for_its_keys() {
                 let status = status(method, url, body, token.as_ref()).await.expect("a response");
                 let expected: &[u16] = match (level >= needed, level) {
                     (true, _) => &[200, 404],
-                    (false, Nobody) if *needed != Peer => &[401, 429],
+                    (false, Anonymous) if *needed != Peer => &[401, 429],
                     (false, _) => &[403],
                 };
                 assert!(expected.contains(&status), "{method} {path} as {level:?}: {status}");
@@ -272,7 +272,7 @@ async fn other_users_of_the_machine_can_read_no_data() {
 }
 
 #[tokio::test]
-async fn a_server_lets_nobody_in_from_the_network_by_accident() {
+async fn a_server_is_never_open_to_the_network_by_accident() {
     let world = World::new();
     let shard = ["shard", "--listen", "0.0.0.0", "--port", "1", "--data", "none"];
     world.sage("", &shard).await.refused(&["--users", "--insecure"]);

@@ -9,7 +9,7 @@ use std::path::Path;
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use prost::Message;
-use sagedb::bench::{Connect, Connection, Failure, Operation, Outcome};
+use sagedb::bench::{Connect, Connection, BenchFailure, BenchOperation, BenchOutcome};
 use tonic::Request;
 use tonic::client::Grpc;
 use tonic::codegen::http::uri::PathAndQuery;
@@ -78,31 +78,31 @@ pub(crate) struct EtcdConnection(Grpc<Channel>);
 impl Connect for EtcdConnect {
     type Connection = EtcdConnection;
 
-    async fn connect(&self, client: usize) -> Result<EtcdConnection, Failure> {
+    async fn connect(&self, client: usize) -> Result<EtcdConnection, BenchFailure> {
         Ok(self.0[client % self.0.len()].clone())
     }
 }
 
 impl Connection for EtcdConnection {
-    async fn run(&mut self, operation: &Operation) -> Result<Outcome, Failure> {
+    async fn run(&mut self, operation: &BenchOperation) -> Result<BenchOutcome, BenchFailure> {
         match operation {
-            Operation::Read(key) => {
+            BenchOperation::Read(key) => {
                 let request = KeyRequest { key: key.clone().into(), value: Bytes::new() };
                 let RangeResponse { kvs } = self.call("/etcdserverpb.KV/Range", request).await?;
-                Ok(if kvs.is_empty() { Outcome::NotFound } else { Outcome::Done })
+                Ok(if kvs.is_empty() { BenchOutcome::NotFound } else { BenchOutcome::Done })
             }
-            Operation::Update(key, value) => {
+            BenchOperation::Update(key, value) => {
                 let request = KeyRequest { key: key.clone().into(), value: value.clone() };
                 // The response has only a header.
                 self.call::<()>("/etcdserverpb.KV/Put", request).await?;
-                Ok(Outcome::Done)
+                Ok(BenchOutcome::Done)
             }
         }
     }
 }
 
 impl Transact for EtcdConnection {
-    async fn transact(&mut self, keys: [String; 2], value: &Bytes) -> Result<(), Failure> {
+    async fn transact(&mut self, keys: [String; 2], value: &Bytes) -> Result<(), BenchFailure> {
         let put = |key: String| KeyRequest { key: key.into(), value: value.clone() };
         let success = keys.map(|key| RequestOp { request_put: Some(put(key)) }).into();
         self.call("/etcdserverpb.KV/Txn", TxnRequest { success }).await
@@ -114,7 +114,7 @@ impl EtcdConnection {
         &mut self,
         method: &'static str,
         request: impl Message + 'static,
-    ) -> Result<T, Failure> {
+    ) -> Result<T, BenchFailure> {
         self.0.ready().await.map_err(broken)?;
         let method = PathAndQuery::from_static(method);
         let codec = ProstCodec::default();
@@ -123,8 +123,8 @@ impl EtcdConnection {
     }
 }
 
-fn broken(error: impl Display) -> Failure {
-    Failure::Broken(format!("etcd: {error}"))
+fn broken(error: impl Display) -> BenchFailure {
+    BenchFailure::Broken(format!("etcd: {error}"))
 }
 
 /// Starts three members, and connects to their leader.

@@ -14,7 +14,7 @@ use crate::process::{Launch, Process};
 
 /// How long a target may take to start.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
-/// How often to ask a server that is waited for.
+/// The polling interval while waiting for a server.
 const INTERVAL: Duration = Duration::from_millis(50);
 /// How much of a process's output is shown after it has ended, in bytes.
 const OUTPUT_BYTES: usize = 2000;

@@ -142,7 +142,7 @@ impl Lab {
         programs.into_iter().filter_map(version).collect()
     }
 
-    /// Whether the program of a target is installed. If not, the user is told.
+    /// Whether the program of a target is installed. If not, prints a notice.
     pub(crate) fn is_installed(&self, target: Target) -> bool {
         let is_installed = self.versions().contains_key(&target);
         if !is_installed {

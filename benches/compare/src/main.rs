@@ -1,4 +1,4 @@
-//! Compares `SageDB` with etcd and Redis: on one machine, under the same load, in turns.
+//! Compares `SageDB` with etcd and Redis: on one machine, under the same load, in interleaved runs.
 //!
 //! ```sh
 //! cargo run --release --manifest-path benches/compare/Cargo.toml

@@ -62,8 +62,8 @@ async fn load(address: &str, count: usize, command: &str) -> Result<()> {
         let mut commands = pipe();
         for number in first..first + PIPELINE {
             let command = command.replace('#', &number.to_string());
-            let mut words = command.split(' ');
-            commands.cmd(words.next().unwrap_or_default()).arg(words.collect::<Vec<_>>());
+            let mut args = command.split(' ');
+            commands.cmd(args.next().unwrap_or_default()).arg(args.collect::<Vec<_>>());
         }
         commands.exec_async(&mut connection).await?;
     }

@@ -4,7 +4,7 @@
 use std::io::{self, Write};
 use std::sync::Arc;
 
-use sagedb::bench::{Connect, Connection, Failure, Operation, Outcome};
+use sagedb::bench::{Connect, Connection, BenchFailure, BenchOperation, BenchOutcome};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
 
@@ -58,8 +58,8 @@ pub(crate) struct PacketConnection {
 impl Connect for Packets {
     type Connection = PacketConnection;
 
-    async fn connect(&self, client: usize) -> Result<PacketConnection, Failure> {
-        let broken = |error: io::Error| Failure::Broken(error.to_string());
+    async fn connect(&self, client: usize) -> Result<PacketConnection, BenchFailure> {
+        let broken = |error: io::Error| BenchFailure::Broken(error.to_string());
         let address = &self.addresses[client % self.addresses.len()];
         let stream = TcpStream::connect(address).await.map_err(broken)?;
         stream.set_nodelay(true).map_err(broken)?;
@@ -70,12 +70,12 @@ impl Connect for Packets {
 
 impl Connection for PacketConnection {
     /// The key of the operation must be a number.
-    async fn run(&mut self, operation: &Operation) -> Result<Outcome, Failure> {
-        let (Operation::Read(key) | Operation::Update(key, _)) = operation;
+    async fn run(&mut self, operation: &BenchOperation) -> Result<BenchOutcome, BenchFailure> {
+        let (BenchOperation::Read(key) | BenchOperation::Update(key, _)) = operation;
         match self.exchange(key.parse().expect("keys have no prefix")).await {
-            Ok(None) => Ok(Outcome::Done),
-            Ok(Some(text)) => Err(Failure::Refused { status: 0, text }),
-            Err(error) => Err(Failure::Broken(error.to_string())),
+            Ok(None) => Ok(BenchOutcome::Done),
+            Ok(Some(text)) => Err(BenchFailure::Refused { status: 0, text }),
+            Err(error) => Err(BenchFailure::Broken(error.to_string())),
         }
     }
 }

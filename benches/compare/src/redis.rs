@@ -18,7 +18,7 @@ use redis::aio::{ConnectionLike, MultiplexedConnection};
 use redis::cluster::ClusterClient;
 use redis::cluster_async::ClusterConnection;
 use redis::{AsyncConnectionConfig, Client, cmd, pipe};
-use sagedb::bench::{Connect, Connection, Failure, Operation, Outcome};
+use sagedb::bench::{Connect, Connection, BenchFailure, BenchOperation, BenchOutcome};
 
 use crate::fleet::{Fleet, run};
 use crate::lab::{Lab, Target};
@@ -33,14 +33,14 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 pub(crate) struct RedisConnection<C>(C);
 
 impl<C: ConnectionLike + 'static> Connection for RedisConnection<C> {
-    async fn run(&mut self, operation: &Operation) -> Result<Outcome, Failure> {
+    async fn run(&mut self, operation: &BenchOperation) -> Result<BenchOutcome, BenchFailure> {
         match operation {
-            Operation::Read(key) => {
+            BenchOperation::Read(key) => {
                 let value: Option<Vec<u8>> =
                     cmd("GET").arg(key).query_async(&mut self.0).await.map_err(broken)?;
-                Ok(if value.is_some() { Outcome::Done } else { Outcome::NotFound })
+                Ok(if value.is_some() { BenchOutcome::Done } else { BenchOutcome::NotFound })
             }
-            Operation::Update(key, value) => {
+            BenchOperation::Update(key, value) => {
                 let mut commands = pipe();
                 commands.set(key, &value[..]).ignore().cmd("WAIT").arg(1).arg(0);
                 let (replicas,): (usize,) =
@@ -48,15 +48,15 @@ impl<C: ConnectionLike + 'static> Connection for RedisConnection<C> {
                 if replicas == 0 {
                     Err(broken("no replica has the write"))
                 } else {
-                    Ok(Outcome::Done)
+                    Ok(BenchOutcome::Done)
                 }
             }
         }
     }
 }
 
-fn broken(error: impl Display) -> Failure {
-    Failure::Broken(format!("redis: {error}"))
+fn broken(error: impl Display) -> BenchFailure {
+    BenchFailure::Broken(format!("redis: {error}"))
 }
 
 /// Opens one connection for each client, because `WAIT` blocks it.
@@ -65,7 +65,7 @@ pub(crate) struct RedisConnect<C>(C);
 impl Connect for RedisConnect<Client> {
     type Connection = RedisConnection<MultiplexedConnection>;
 
-    async fn connect(&self, _: usize) -> Result<Self::Connection, Failure> {
+    async fn connect(&self, _: usize) -> Result<Self::Connection, BenchFailure> {
         let config = AsyncConnectionConfig::new().set_response_timeout(None);
         let opened = self.0.get_multiplexed_async_connection_with_config(&config).await;
         opened.map(RedisConnection).map_err(broken)
@@ -75,7 +75,7 @@ impl Connect for RedisConnect<Client> {
 impl Connect for RedisConnect<ClusterClient> {
     type Connection = RedisConnection<ClusterConnection>;
 
-    async fn connect(&self, _: usize) -> Result<Self::Connection, Failure> {
+    async fn connect(&self, _: usize) -> Result<Self::Connection, BenchFailure> {
         self.0.get_async_connection().await.map(RedisConnection).map_err(broken)
     }
 }

@@ -1,9 +1,8 @@
-//! The comparison. In each round, every target has a turn, in which it runs every workload with
-//! every number of clients.
+//! The comparison. In each round, every target runs every workload with every number of clients.
 //!
-//! Each turn starts the target anew and ends it, so that no other server runs while it is measured.
-//! The order changes from round to round, so that changes of the machine's speed affect all targets
-//! alike.
+//! Each target is started anew and stopped afterwards, so that no other server runs while it is
+//! measured. The order changes from round to round, so that changes of the machine's speed affect
+//! all targets alike.
 
 use anyhow::{Result, ensure};
 use clap::Args;
@@ -36,9 +35,9 @@ impl Comparison {
         for round in 1..=lab.rounds {
             for target in &targets {
                 match target {
-                    Target::Sage => self.turn(lab, round, sage::start(lab, "")?, runs).await?,
-                    Target::Etcd => self.turn(lab, round, etcd::start(lab).await?, runs).await?,
-                    Target::Redis => self.turn(lab, round, redis::start(lab).await?, runs).await?,
+                    Target::Sage => self.measure(lab, round, sage::start(lab, "")?, runs).await?,
+                    Target::Etcd => self.measure(lab, round, etcd::start(lab).await?, runs).await?,
+                    Target::Redis => self.measure(lab, round, redis::start(lab).await?, runs).await?,
                 }
             }
             targets.rotate_left(1);
@@ -46,7 +45,7 @@ impl Comparison {
         Ok(())
     }
 
-    async fn turn<C: Connect>(
+    async fn measure<C: Connect>(
         &self,
         lab: &Lab,
         round: usize,

@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use bytes::Bytes;
 use sagedb::bench::{
-    Connect, Connection, Failure, Progress, RunReport, Settings, Workload, load, measure,
+    Connect, Connection, BenchFailure, LiveCounters, RunReport, Settings, Workload, load, measure,
 };
 use serde::Serialize;
 use tokio::time::sleep;
@@ -19,7 +19,7 @@ use crate::show;
 /// A connection that can write two keys in one transaction.
 pub(crate) trait Transact: Connection {
     /// Gives both keys the same value.
-    async fn transact(&mut self, keys: [String; 2], value: &Bytes) -> Result<(), Failure>;
+    async fn transact(&mut self, keys: [String; 2], value: &Bytes) -> Result<(), BenchFailure>;
 }
 
 /// The timeout of a request that loads keys. etcd and Redis get up to a thousand keys one by one.
@@ -95,7 +95,7 @@ impl<C: Connect> Cluster<C> {
         stop: &CancellationToken,
         event: impl Future<Output = Result<Duration>>,
     ) -> Result<Run> {
-        let progress = Arc::new(Progress::default());
+        let progress = Arc::new(LiveCounters::default());
         let look = || {
             let own = cpu_us(std::process::id())?;
             anyhow::Ok([progress.ops(), self.fleet.cpu_us()?, own])

@@ -2,7 +2,7 @@
 
 use anyhow::Result;
 use bytes::Bytes;
-use sagedb::bench::{Failure, HttpConnect, HttpConnection};
+use sagedb::bench::{BenchFailure, HttpConnect, HttpConnection};
 use sagedb::types::kv::consistency::Consistency;
 use sagedb::types::http::PATH_TXN;
 use sagedb::limits::REQUEST_TIMEOUT_DEFAULT;
@@ -13,7 +13,7 @@ use crate::lab::{Lab, Target};
 use crate::run::{Cluster, Transact};
 
 impl Transact for HttpConnection {
-    async fn transact(&mut self, keys: [String; 2], value: &Bytes) -> Result<(), Failure> {
+    async fn transact(&mut self, keys: [String; 2], value: &Bytes) -> Result<(), BenchFailure> {
         let value = String::from_utf8_lossy(value);
         let puts = keys.map(|key| json!({"op": "put", "key": key, "value": value}));
         self.post(PATH_TXN, &json!({ "then": puts })).await.map(drop)

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use anyhow::Result;
-use sagedb::bench::{Connect, Connection, Failure, Operation, Outcome, Settings, Workload};
+use sagedb::bench::{Connect, Connection, BenchFailure, BenchOperation, BenchOutcome, Settings, Workload};
 use sagedb::client::Client;
 
 use crate::lab::{Lab, Target};
@@ -29,27 +29,27 @@ struct Pairs<T> {
 impl<C: Connect<Connection: Transact>> Connect for Pairs<Arc<C>> {
     type Connection = Pairs<C::Connection>;
 
-    async fn connect(&self, client: usize) -> Result<Self::Connection, Failure> {
+    async fn connect(&self, client: usize) -> Result<Self::Connection, BenchFailure> {
         let inner = self.inner.connect(client).await?;
         Ok(Pairs { inner, tags: self.tags.clone(), groups: self.groups })
     }
 }
 
 impl<C: Transact> Connection for Pairs<C> {
-    async fn run(&mut self, operation: &Operation) -> Result<Outcome, Failure> {
-        let Operation::Update(key, value) = operation else {
+    async fn run(&mut self, operation: &BenchOperation) -> Result<BenchOutcome, BenchFailure> {
+        let BenchOperation::Update(key, value) = operation else {
             return self.inner.run(operation).await;
         };
-        // The groups take turns.
+        // Round-robin over the groups.
         self.tags.rotate_left(1);
         let [first, second] = [&self.tags[0], &self.tags[self.groups - 1]];
         let keys = [format!("{first}{key}/1"), format!("{second}{key}/2")];
         self.inner.transact(keys, value).await?;
-        Ok(Outcome::Done)
+        Ok(BenchOutcome::Done)
     }
 }
 
-/// Measures all systems in turns. If it fails or is dropped, `runs` has the results until then.
+/// Measures all systems, interleaved. If it fails or is dropped, `runs` has the results until then.
 pub(crate) async fn txn(lab: &Lab, runs: &mut Vec<Run>) -> Result<()> {
     let has_etcd = lab.is_installed(Target::Etcd);
     for round in 1..=lab.rounds {
@@ -58,10 +58,10 @@ pub(crate) async fn txn(lab: &Lab, runs: &mut Vec<Run>) -> Result<()> {
             let client = Client::new([format!("http://{}", cluster.addresses[0])])?;
             let tags = async || tags(&client).await;
             let tags = cluster.fleet.until("the groups have formed", tags).await?;
-            turn(lab, round, cluster, tags, groups, runs).await?;
+            measure_txn(lab, round, cluster, tags, groups, runs).await?;
         }
         if has_etcd {
-            turn(lab, round, etcd::start(lab).await?, vec![String::new()], 1, runs).await?;
+            measure_txn(lab, round, etcd::start(lab).await?, vec![String::new()], 1, runs).await?;
         }
     }
     Ok(())
@@ -77,7 +77,7 @@ async fn tags(client: &Client) -> Result<Vec<String>> {
     Ok(tags.into_values().collect())
 }
 
-async fn turn<C: Connect<Connection: Transact>>(
+async fn measure_txn<C: Connect<Connection: Transact>>(
     lab: &Lab,
     round: usize,
     Cluster { target, fleet, addresses, connect: inner }: Cluster<C>,

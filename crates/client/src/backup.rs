@@ -1,17 +1,17 @@
-//! Backups: streams one from a server, and sends lines of one.
+//! Backup and restore: streams a backup from a server, and writes its lines back.
 
 use bytes::Bytes;
 use reqwest::Method;
 use tokio::time::timeout;
 
 use crate::response::Response;
-use crate::{Client, ClientError, Request, ms};
+use crate::{Client, ClientError, HttpRequest, ms};
 use sagedb_types::http::{PATH_BACKUP, PATH_RESTORE, RestoredBody};
 use sagedb_types::kv::write::Merge;
 use sagedb_types::limits::STALL_TIMEOUT;
 use sagedb_types::value::Value;
 
-/// A backup on its way from a server.
+/// A backup that is being streamed from a server.
 #[derive(Debug)]
 pub struct Backup {
     url: String,
@@ -22,7 +22,7 @@ impl Client {
     /// Starts a backup of all keys with this prefix.
     pub async fn backup(&self, prefix: &str) -> Result<Backup, ClientError> {
         let mut failure = ClientError::config("no URL was given");
-        for server in self.servers_in_turn() {
+        for server in self.servers_to_try() {
             let (url, limit) = (server.name.clone(), self.timeout);
             let request = self.request(Method::GET, format!("{}{PATH_BACKUP}", server.url));
             let request = request.query(&[("prefix", prefix), ("timeout", &ms(limit))]);
@@ -46,17 +46,17 @@ impl Client {
         Err(failure)
     }
 
-    /// Writes up to 1000 lines of a backup. It is safe to send them again.
+    /// Writes up to 1000 lines of a backup. Safe to retry.
     pub async fn restore(&self, lines: Bytes, merge: Merge) -> Result<RestoredBody, ClientError> {
         let merge = match merge {
             Merge::Cluster => "cluster",
             Merge::File => "file",
             Merge::Newest => "newest",
         };
-        let request = Request {
+        let request = HttpRequest {
             method: Method::POST,
             body: Some(Value::bytes(lines)),
-            ..Request::get(PATH_RESTORE, [("merge", merge)])
+            ..HttpRequest::get(PATH_RESTORE, [("merge", merge)])
         };
         self.send(request).await?.body()
     }
@@ -68,7 +68,7 @@ impl Backup {
     /// # Errors
     /// The backup is incomplete, because a server has failed.
     pub async fn next(&mut self) -> Result<Option<Bytes>, ClientError> {
-        // The server gives up on a silent group after the same time.
+        // The server has the same timeout for an unresponsive group.
         let limit = STALL_TIMEOUT * 2;
         let chunk = timeout(limit, self.response.chunk()).await;
         let chunk = chunk.map_err(|_late| ClientError::late(&self.url, limit))?;

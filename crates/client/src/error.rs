@@ -35,9 +35,9 @@ pub enum ClientError {
     Api {
         /// The HTTP status.
         status: u16,
-        /// The error code, for programs.
+        /// The machine-readable error code.
         code: String,
-        /// The message, for people.
+        /// The human-readable message.
         error: String,
         /// Whether a write was applied.
         outcome: WriteOutcome,
@@ -91,7 +91,7 @@ pub(super) fn is_final(code: &str) -> bool {
 
 impl ClientError {
     /// Whether the request was applied, if it was a write. `NotApplied` is certain: the write has
-    /// not been and never will be applied, so it is safe to send it again.
+    /// not been and never will be applied, so it is safe to retry.
     pub fn outcome(&self) -> WriteOutcome {
         match self {
             Self::Config { .. } | Self::Connect { .. } => WriteOutcome::NotApplied,
@@ -102,8 +102,8 @@ impl ClientError {
         }
     }
 
-    /// Whether this is the group's own decision about a write. With an idempotency key, it holds
-    /// for every attempt.
+    /// Whether this is the group's own decision about a write. With an idempotency key, it applies
+    /// to every attempt.
     pub fn is_final(&self) -> bool {
         matches!(self, Self::Api { code, .. } if is_final(code))
     }

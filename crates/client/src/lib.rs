@@ -21,9 +21,9 @@
 //! ```
 //!
 //! Every call ends within its timeout. [`ClientError::outcome`] reports a write as not applied only
-//! if that is certain. The client never repeats a write that may have been applied, unless it has
-//! an idempotency key ([`WriteOptions`]). With several URLs, it tries the next server as long as
-//! that is safe, and starts with the one that responded last.
+//! if that is certain. The client never retries a write that may have been applied, unless it has
+//! an idempotency key ([`WriteOptions`]). With several URLs, it fails over to the next server as
+//! long as that is safe, and starts with the one that responded last.
 //!
 //! The client follows no redirects. It uses the proxies of the usual environment variables, except
 //! for loopback addresses.
@@ -72,13 +72,13 @@ use proxy::Server;
 use response::Response;
 pub use sagedb_types as types;
 pub use scan::{Page, ScanOptions};
-pub use token::Token;
+pub use token::AuthToken;
 pub use txn::{OpAnswer, TxnAnswer};
 pub use watch::{EventKind, Watch, WatchEvent, WatchOptions, Watched};
 
-/// The most idle connections that the client keeps to one server.
+/// The maximum number of idle connections to one server.
 const CLIENT_IDLE_CONNECTIONS_MAX: usize = 1024;
-/// The client waits this much longer than the timeout that it asks the server for, so that the
+/// The client waits this much longer than the timeout that it sends to the server, so that the
 /// server's response arrives in time.
 const CLIENT_MARGIN: Duration = Duration::from_millis(200);
 
@@ -92,7 +92,7 @@ pub struct Client {
     timeout: Duration,
     /// The newest position of each group that this session has seen.
     session: Option<Arc<Positions>>,
-    token: Option<Token>,
+    token: Option<AuthToken>,
 }
 
 type Positions = Mutex<BTreeMap<Arc<str>, Index>>;
@@ -102,9 +102,9 @@ type Positions = Mutex<BTreeMap<Arc<str>, Index>>;
 pub struct WriteOptions {
     /// The write only happens if this condition holds.
     pub condition: Option<Condition>,
-    /// A unique name for this write. If the write is sent again with the same name within ten
-    /// minutes, it takes effect only once and gets the same response. So the client can try another
-    /// server after a lost connection.
+    /// A unique id that makes this write idempotent. A retry with the same id within ten minutes is
+    /// deduplicated and gets the same response, so the client can fail over after a lost
+    /// connection.
     pub idempotency_key: Option<IdempotencyKey>,
     /// When the value of a put or a new counter expires, from 1 ms to 365 days. By default never.
     pub ttl: Option<Duration>,
@@ -113,7 +113,7 @@ pub struct WriteOptions {
 /// Options of a read. By default it sees every write that was acknowledged before.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct ReadOptions {
-    /// How fresh the result must be.
+    /// The consistency level.
     pub consistency: Consistency,
     /// Positions that the replica must have applied, from [`WriteBody::index`]; at most one for
     /// each group. Those of other groups are ignored.
@@ -122,7 +122,7 @@ pub struct ReadOptions {
 
 /// A request that may be sent to several servers, one after the other.
 #[derive(Debug, Default)]
-struct Request {
+struct HttpRequest {
     method: Method,
     path: &'static str,
     query: Vec<(&'static str, String)>,
@@ -131,7 +131,7 @@ struct Request {
     at_least: Vec<GroupIndex>,
 }
 
-impl Request {
+impl HttpRequest {
     fn get<const N: usize>(path: &'static str, query: [(&'static str, &str); N]) -> Self {
         let query = query.map(|(name, value)| (name, value.to_owned())).into();
         Self { path, query, ..Self::default() }
@@ -141,7 +141,7 @@ impl Request {
         Self { method, options: options.clone(), ..Self::get(path, [("key", key)]) }
     }
 
-    /// Whether the request can be sent again although it may have been applied.
+    /// Whether the request can be retried although it may have been applied.
     fn is_repeatable(&self) -> bool {
         let is_named = self.options.idempotency_key.is_some();
         self.method.is_safe()
@@ -187,7 +187,7 @@ impl Client {
             .user_agent(concat!("sage/", env!("CARGO_PKG_VERSION")))
             .connect_timeout(CONNECT_TIMEOUT)
             .pool_max_idle_per_host(CLIENT_IDLE_CONNECTIONS_MAX)
-            // Both could send a write again that was already applied.
+            // Both could resend a write that was already applied.
             .redirect(reqwest::redirect::Policy::none())
             .retry(reqwest::retry::never())
             .build()
@@ -203,8 +203,9 @@ impl Client {
         })
     }
 
-    /// Starts a session: stale reads of this client and its later clones see at least what they
-    /// have written and read before, whichever replica responds.
+    /// Starts a session with read-your-writes and monotonic reads: stale reads of this client and
+    /// its later clones see at least what they have written and read before, whichever replica
+    /// responds.
     ///
     /// ```no_run
     /// # use crate::{Client, ClientError, ReadOptions};
@@ -234,7 +235,7 @@ impl Client {
     /// Sends the token of a user with each request.
     #[must_use]
     pub fn with_token(mut self, token: &str) -> Self {
-        self.token = Some(Token(token.into()));
+        self.token = Some(AuthToken(token.into()));
         self
     }
 
@@ -242,7 +243,7 @@ impl Client {
     fn request(&self, method: Method, url: String) -> reqwest::RequestBuilder {
         let request = self.http.request(method, url);
         match &self.token {
-            Some(Token(token)) => request.bearer_auth(token),
+            Some(AuthToken(token)) => request.bearer_auth(token),
             None => request,
         }
     }
@@ -260,13 +261,13 @@ impl Client {
         value: Value,
         options: &WriteOptions,
     ) -> Result<WriteBody, ClientError> {
-        let mut request = Request::write(Method::PUT, PATH_KV, key, options);
+        let mut request = HttpRequest::write(Method::PUT, PATH_KV, key, options);
         request.body = Some(value);
         request.query.extend(options.ttl.map(|ttl| ("ttl", ms(ttl))));
         self.send(request).await?.written()
     }
 
-    /// Lets a value expire `ttl` from now, or never. The value and its version stay the same. If
+    /// Sets a value to expire `ttl` from now, or never. The value and its version stay the same. If
     /// the key has no value, the error has the code `key_not_found`.
     pub async fn touch(
         &self,
@@ -274,7 +275,7 @@ impl Client {
         ttl: Option<Duration>,
         options: &WriteOptions,
     ) -> Result<WriteBody, ClientError> {
-        let mut request = Request::write(Method::POST, PATH_TOUCH, key, options);
+        let mut request = HttpRequest::write(Method::POST, PATH_TOUCH, key, options);
         request.query.push(("ttl", ttl.map_or_else(|| "none".into(), ms)));
         self.send(request).await?.written()
     }
@@ -287,13 +288,13 @@ impl Client {
         by: i64,
         options: &WriteOptions,
     ) -> Result<WriteBody, ClientError> {
-        let mut request = Request::write(Method::POST, PATH_INCR, key, options);
+        let mut request = HttpRequest::write(Method::POST, PATH_INCR, key, options);
         request.query.push(("by", by.to_string()));
         request.query.extend(options.ttl.map(|ttl| ("ttl", ms(ttl))));
         self.send(request).await?.written()
     }
 
-    /// Deletes a key. [`WriteBody::existed`] tells whether it had a value.
+    /// Deletes a key. [`WriteBody::existed`] reports whether it had a value.
     pub async fn delete(&self, key: &str) -> Result<WriteBody, ClientError> {
         self.delete_with(key, &WriteOptions::default()).await
     }
@@ -304,7 +305,7 @@ impl Client {
         key: &str,
         options: &WriteOptions,
     ) -> Result<WriteBody, ClientError> {
-        self.send(Request::write(Method::DELETE, PATH_KV, key, options)).await?.written()
+        self.send(HttpRequest::write(Method::DELETE, PATH_KV, key, options)).await?.written()
     }
 
     /// Adds the positions that this session has seen.
@@ -330,7 +331,7 @@ impl Client {
 
     /// Returns the group of a key. Needs a coordinator.
     pub async fn route(&self, key: &str) -> Result<RouteBody, ClientError> {
-        self.send(Request::get(PATH_ROUTE, [("key", key)])).await?.body()
+        self.send(HttpRequest::get(PATH_ROUTE, [("key", key)])).await?.body()
     }
 
     /// Returns the state of all groups and replicas. Needs a coordinator.
@@ -348,26 +349,26 @@ impl Client {
         self.read(PATH_HEALTH).await
     }
 
-    /// Returns whether a server can process requests, and why not. Asks only one server.
+    /// Returns whether a server can process requests, and why not. Queries only one server.
     pub async fn ready(&self) -> Result<ReadyBody, ClientError> {
         let server = &self.servers[self.preferred.load(Ordering::Relaxed)];
-        let request = Request::get(PATH_READY, []);
+        let request = HttpRequest::get(PATH_READY, []);
         self.attempt(server, &request, Deadline::after(self.timeout)).await?.body()
     }
 
     /// All servers, beginning with the one that responded last.
-    fn servers_in_turn(&self) -> impl Iterator<Item = &Server> {
+    fn servers_to_try(&self) -> impl Iterator<Item = &Server> {
         let (before, after) = self.servers.split_at(self.preferred.load(Ordering::Relaxed));
         after.iter().chain(before)
     }
 
     async fn read<T: DeserializeOwned>(&self, path: &'static str) -> Result<T, ClientError> {
-        self.send(Request::get(path, [])).await?.body()
+        self.send(HttpRequest::get(path, [])).await?.body()
     }
 
     /// Sends a request to one server after the other, until one responds or it is not safe to try
     /// another.
-    async fn send(&self, request: Request) -> Result<Response, ClientError> {
+    async fn send(&self, request: HttpRequest) -> Result<Response, ClientError> {
         let deadline = Deadline::after(self.timeout);
         let (first, count) = (self.preferred.load(Ordering::Relaxed), self.servers.len());
         let is_repeatable = request.is_repeatable();
@@ -375,10 +376,10 @@ impl Client {
             failure.as_ref().is_some_and(|failure| failure.outcome() == WriteOutcome::Unknown)
         };
         let mut failure = None;
-        for turn in 0..count {
-            let at = (first + turn) % count;
-            // Other writes can't be repeated, so each attempt may take all the time that is left.
-            let attempts = if is_repeatable { count - turn } else { 1 };
+        for tried in 0..count {
+            let at = (first + tried) % count;
+            // Other writes can't be retried, so each attempt may take all the time that is left.
+            let attempts = if is_repeatable { count - tried } else { 1 };
             let share = deadline.left() / u32::try_from(attempts).unwrap_or(u32::MAX);
             let response = self.attempt(&self.servers[at], &request, deadline.at_most(share)).await;
             if let Ok(response) = &response {
@@ -414,12 +415,12 @@ impl Client {
     async fn attempt(
         &self,
         server: &Server,
-        request: &Request,
+        request: &HttpRequest,
         deadline: Deadline,
     ) -> Result<Response, ClientError> {
-        let Request { method, path, query, body, options, at_least } = request;
+        let HttpRequest { method, path, query, body, options, at_least } = request;
         let left = deadline.left();
-        // The server gives up a little earlier, so that its response arrives in time.
+        // The server times out a little earlier, so that its response arrives in time.
         let timeout = deadline.earlier_by(CLIENT_MARGIN).left().max(Duration::from_millis(1));
         let mut builder = self
             .request(method.clone(), format!("{}{path}", server.url))

@@ -2,7 +2,7 @@
 
 use reqwest::Method;
 
-use crate::{Client, ClientError, Request};
+use crate::{Client, ClientError, HttpRequest};
 use sagedb_types::http::members::{ChangeBody, MemberBody, MemberChange, MembersBody};
 use sagedb_types::http::ring::{RingBody, RingChange};
 use sagedb_types::http::{PATH_MEMBERS, PATH_RING};
@@ -10,18 +10,18 @@ use sagedb_types::http::{PATH_MEMBERS, PATH_RING};
 impl Client {
     /// The members of all groups; those of one group if the server is a replica.
     pub async fn members(&self) -> Result<Vec<MemberBody>, ClientError> {
-        let body = self.send(Request::get(PATH_MEMBERS, [])).await?.body::<MembersBody>();
+        let body = self.send(HttpRequest::get(PATH_MEMBERS, [])).await?.body::<MembersBody>();
         body.map(|body| body.members)
     }
 
-    /// Does the next step of a change. Repeat it until [`ChangeBody::done`]. The URL of a node
-    /// means its replica in each group, unless `group` names one.
+    /// Executes the next step of a membership change. Repeat it until [`ChangeBody::done`]. The URL
+    /// of a node means its replica in each group, unless `group` names one.
     pub async fn change_members(
         &self,
         change: &MemberChange,
         group: Option<&str>,
     ) -> Result<ChangeBody, ClientError> {
-        let mut request = Request::get(PATH_MEMBERS, []);
+        let mut request = HttpRequest::get(PATH_MEMBERS, []);
         request.method = Method::POST;
         let mut set = |name, value: Option<&String>| {
             request.query.extend(value.map(|value| (name, value.clone())));
@@ -41,17 +41,17 @@ impl Client {
 
     /// The groups of the ring, and keys that move between them.
     pub async fn ring(&self) -> Result<RingBody, ClientError> {
-        self.send(Request::get(PATH_RING, [])).await?.body()
+        self.send(HttpRequest::get(PATH_RING, [])).await?.body()
     }
 
-    /// Changes the groups that the ring should have. The ring does the rest by itself:
-    /// [`Self::ring`] shows how far it is.
+    /// Changes the groups that the ring should have. Rebalancing is automatic: [`Self::ring`] shows
+    /// its progress.
     pub async fn change_ring(&self, change: &RingChange) -> Result<RingBody, ClientError> {
         let query = match change {
             RingChange::Add(urls) => ("add", urls.join(",")),
             RingChange::Remove(name) => ("remove", name.clone()),
         };
-        let request = Request::get(PATH_RING, [(query.0, &query.1)]);
-        self.send(Request { method: Method::POST, ..request }).await?.body()
+        let request = HttpRequest::get(PATH_RING, [(query.0, &query.1)]);
+        self.send(HttpRequest { method: Method::POST, ..request }).await?.body()
     }
 }

@@ -3,7 +3,7 @@
 use keyspace::collections::{Collection, Kind};
 
 use crate::response::Response;
-use crate::{Client, ClientError, ReadOptions, Request};
+use crate::{Client, ClientError, HttpRequest, ReadOptions};
 use sagedb_types::code::Code;
 use sagedb_types::error::WriteOutcome;
 use sagedb_types::http::{HEADER_PAGE, HEADER_TYPE, PATH_KV};
@@ -13,7 +13,7 @@ use sagedb_types::limits::MIN_INDEXES_MAX;
 use sagedb_types::value::{Value, ValueKind};
 
 impl Client {
-    /// Reads a key. Sees every write that was acknowledged before.
+    /// Reads a key linearizably: sees every write that was acknowledged before.
     pub async fn get(&self, key: &str) -> Result<Option<Item>, ClientError> {
         self.get_with(key, &ReadOptions::default()).await
     }
@@ -41,7 +41,10 @@ impl Client {
                 ("from", &from),
                 ("consistency", consistency.name()),
             ];
-            self.send(Request { at_least: at_least.clone(), ..Request::get(PATH_KV, query) })
+            self.send(HttpRequest {
+                at_least: at_least.clone(),
+                ..HttpRequest::get(PATH_KV, query)
+            })
         };
         let mut response = read(0).await?;
         let Some(first) = response.item()? else { return Ok(None) };

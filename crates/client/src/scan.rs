@@ -1,10 +1,10 @@
-//! Calls about many keys: listing, counting and deleting them.
+//! Range operations: listing, counting and deleting keys.
 
 use futures::stream::{self, Stream, TryStreamExt};
 use reqwest::Method;
 use serde_json::value::RawValue;
 
-use crate::{Client, ClientError, Request};
+use crate::{Client, ClientError, HttpRequest};
 use sagedb_types::http::txn::{TypeName, value_of};
 use sagedb_types::http::{CountBody, DeletedBody, ItemBody, PATH_COUNT, PATH_KEYS, PageBody};
 use sagedb_types::key::Key;
@@ -23,13 +23,13 @@ pub struct ScanOptions {
     pub start: String,
     /// Stop before this key. Empty for no limit.
     pub end: String,
-    /// The most keys in one page, from 1 to 10,000.
+    /// The maximum number of keys in one page, from 1 to 10,000.
     pub limit: u32,
     /// List the last key first.
     pub reverse: bool,
     /// List keys without their values.
     pub keys_only: bool,
-    /// How fresh the result must be.
+    /// The consistency level.
     pub consistency: Consistency,
 }
 
@@ -50,8 +50,8 @@ impl Default for ScanOptions {
 /// One page of a list.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Page {
-    /// The keys in order. Stored JSON strings appear as text, because the API does not tell them
-    /// apart here.
+    /// The keys in order. Stored JSON strings appear as text, because the API does not distinguish
+    /// them here.
     pub items: Vec<Listed>,
     /// The position after this page, or `None` after the last one.
     pub cursor: Option<String>,
@@ -75,7 +75,7 @@ impl Client {
             ("consistency", options.consistency.name()),
             ("cursor", cursor.unwrap_or_default()),
         ];
-        let response = self.send(Request::get(PATH_KEYS, query)).await?;
+        let response = self.send(HttpRequest::get(PATH_KEYS, query)).await?;
         let page: PageBody = response.body()?;
         let items = page.items.into_iter().map(parse_item).collect::<Result<_, _>>();
         let items = items.map_err(|reason| response.invalid(reason))?;
@@ -110,14 +110,14 @@ impl Client {
     }
 
     async fn delete_keys(&self, name: &'static str, value: &str) -> Result<u64, ClientError> {
-        let request = Request::get(PATH_KEYS, [(name, value)]);
-        let request = Request { method: Method::DELETE, ..request };
+        let request = HttpRequest::get(PATH_KEYS, [(name, value)]);
+        let request = HttpRequest { method: Method::DELETE, ..request };
         Ok(self.send(request).await?.body::<DeletedBody>()?.deleted)
     }
 
     /// Counts the keys with a prefix, or all keys if it is empty.
     pub async fn count(&self, prefix: &str) -> Result<u64, ClientError> {
-        let response = self.send(Request::get(PATH_COUNT, [("prefix", prefix)])).await?;
+        let response = self.send(HttpRequest::get(PATH_COUNT, [("prefix", prefix)])).await?;
         Ok(response.body::<CountBody>()?.count)
     }
 }

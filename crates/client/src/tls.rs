@@ -26,7 +26,7 @@ impl TlsError {
     }
 }
 
-/// The text of an error, in plain words where rustls has none.
+/// The text of an error, with a readable message where rustls has none.
 pub fn explain(error: String) -> String {
     if error.contains("CaUsedAsEndEntity") {
         "the server's certificate is that of an authority, such as a self-signed one from \
@@ -55,9 +55,9 @@ pub fn trusting(authority: Option<&Path>) -> Result<ClientConfig, TlsError> {
     Ok(without_resumption(client))
 }
 
-/// The cryptography of all connections: ring.
+/// The cryptography provider of all connections: ring.
 ///
-/// The other provider, aws-lc-rs, resists quantum computers, but takes minutes to build.
+/// The other provider, aws-lc-rs, has post-quantum key exchange, but takes minutes to build.
 #[expect(deprecated, reason = "see above")]
 pub fn provider() -> Arc<CryptoProvider> {
     // P-384 is left out, because its handshakes take ten times as long: many clients that connect

@@ -5,10 +5,10 @@ use std::sync::Arc;
 
 /// The token of a user. Its `Debug` output hides it.
 #[derive(Clone, PartialEq, Eq)]
-pub struct Token(pub Arc<str>);
+pub struct AuthToken(pub Arc<str>);
 
-impl fmt::Debug for Token {
+impl fmt::Debug for AuthToken {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Token(..)")
+        f.write_str("AuthToken(..)")
     }
 }

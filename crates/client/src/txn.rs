@@ -7,7 +7,7 @@ use serde_json::value::RawValue;
 use crate::error::is_final;
 use crate::response::Response;
 use crate::scan::parse_value;
-use crate::{Client, ClientError, Request, WriteOptions};
+use crate::{Client, ClientError, HttpRequest, WriteOptions};
 use sagedb_types::error::WriteOutcome;
 use sagedb_types::http::txn::{BatchBody, TxnBody};
 use sagedb_types::http::{ErrorBody, GetBody, PATH_BATCH, PATH_TXN, WriteBody};
@@ -25,8 +25,8 @@ pub struct TxnAnswer {
     pub succeeded: bool,
     /// The result of each operation, in order.
     pub results: Vec<OpAnswer>,
-    /// The position in the log of the group that decided. It rises from one transaction on the same
-    /// keys to the next.
+    /// The log position in the group that decided the transaction. It increases from one
+    /// transaction on the same keys to the next.
     pub version: Index,
 }
 
@@ -41,9 +41,9 @@ pub enum OpAnswer {
     Failed {
         /// The HTTP status.
         status: u16,
-        /// The error code, for programs.
+        /// The machine-readable error code.
         code: String,
-        /// The message, for people.
+        /// The human-readable message.
         error: String,
         /// Whether the operation was applied.
         outcome: WriteOutcome,
@@ -52,9 +52,9 @@ pub enum OpAnswer {
 
 impl Client {
     /// Applies the operations in `then` if all conditions in `compare` hold, or those in
-    /// `otherwise` if not: all of them at one moment, or none.
+    /// `otherwise` if not: atomically, all or none.
     ///
-    /// With an idempotency key, the transaction takes effect only once, even if it is sent again.
+    /// With an idempotency key, the transaction takes effect only once, even if it is retried.
     pub async fn txn(
         &self,
         (compare, then, otherwise): (&[Compare], &[Op], &[Op]),
@@ -63,8 +63,8 @@ impl Client {
         self.run(PATH_TXN, TxnBody::of(compare, then, otherwise), idempotency_key).await
     }
 
-    /// Applies each operation on its own, with one round trip for each group. Operations of one
-    /// group are applied at once.
+    /// Applies each operation independently, with one round trip per group. Operations of one group
+    /// are applied together.
     pub async fn batch(
         &self,
         ops: &[Op],
@@ -92,7 +92,14 @@ impl Client {
         let body = Some(Value { kind: ValueKind::Json, data: json.into() });
         let options =
             WriteOptions { idempotency_key: idempotency_key.cloned(), ..WriteOptions::default() };
-        self.send(Request { method: Method::POST, path, body, options, ..Request::default() }).await
+        self.send(HttpRequest {
+            method: Method::POST,
+            path,
+            body,
+            options,
+            ..HttpRequest::default()
+        })
+        .await
     }
 
     async fn run(

@@ -1,4 +1,4 @@
-//! Watches: changes of keys as a stream that survives the failure of servers.
+//! Watches: a stream of key changes that resumes after a server failure.
 
 use bytes::BytesMut;
 use reqwest::header::{CONTENT_TYPE, HeaderValue};
@@ -15,9 +15,9 @@ use sagedb_types::http::{CONTENT_EVENTS, HEADER_LAST_EVENT_ID, PATH_WATCH};
 use sagedb_types::kv::scan::Listed;
 use sagedb_types::limits::{EVENT_LINE_BYTES_MAX, WATCH_PROGRESS_INTERVAL};
 
-/// The first pause before a client opens a lost watch again. It doubles.
+/// The initial backoff before a lost watch is reopened. It doubles.
 const WATCH_RETRY_MIN: Duration = Duration::from_millis(50);
-/// The longest pause before a client opens a lost watch again.
+/// The maximum backoff before a lost watch is reopened.
 const WATCH_RETRY_MAX: Duration = Duration::from_secs(2);
 
 /// Which keys to watch, and from when.
@@ -126,7 +126,7 @@ impl Client {
 
 impl Watch {
     /// Waits for the next change. If the connection is lost, it tries all servers until one
-    /// responds. The future may be dropped at any time without losing a change.
+    /// responds. Cancel safe: dropping the future loses no change.
     ///
     /// # Errors
     /// The code `compacted` means that the servers no longer have all changes since the last one:
@@ -170,7 +170,7 @@ impl Watch {
         let is_compacted = |error: &ClientError| matches!(error, ClientError::Api { code, .. } if code == Code::Compacted.as_str());
         let mut failure = ClientError::config("no URL was given");
         let client = self.client.clone();
-        for server in client.servers_in_turn() {
+        for server in client.servers_to_try() {
             match self.open(server).await {
                 Ok((stream, id)) => {
                     (self.stream, self.options.since) = (Some(stream), Some(id));

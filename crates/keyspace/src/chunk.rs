@@ -158,7 +158,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::collections::Page;
+    use crate::collections::PageBounds;
     use crate::key::Key;
     use crate::limits::PAGE_BYTES;
     use crate::testing::TestDb;
@@ -263,7 +263,7 @@ mod tests {
             let (whole, mut from) = (value.as_collection().unwrap(), 0);
             let mut rebuilt = Collection::new(whole.kind());
             while from < whole.records() {
-                let (page, Page { to, .. }) = whole.page(from);
+                let (page, PageBounds { to, .. }) = whole.page(from);
                 let mut json = Vec::new();
                 page.render_json(&mut json);
                 let page = Collection::parse_json(page.kind(), str::from_utf8(&json).unwrap());

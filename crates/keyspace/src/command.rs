@@ -46,7 +46,7 @@ pub enum Access {
     Grow,
 }
 
-/// Who executes a command.
+/// How a command is executed.
 #[derive(Clone, Copy, Debug)]
 pub enum Run {
     /// A function on the key space. Transactions and scripts can call it.

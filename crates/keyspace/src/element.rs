@@ -16,10 +16,10 @@ const INLINE_BYTES_MAX: usize = 22;
 
 /// Immutable bytes. A clone never allocates, because persistent collections clone whole nodes.
 #[derive(Clone)]
-pub struct Element(Storage);
+pub struct Element(ElementStorage);
 
 #[derive(Clone)]
-enum Storage {
+enum ElementStorage {
     Inline(u8, [u8; INLINE_BYTES_MAX]),
     Shared(Arc<[u8]>),
 }
@@ -30,8 +30,8 @@ impl Deref for Element {
     #[inline]
     fn deref(&self) -> &[u8] {
         match &self.0 {
-            Storage::Inline(length, bytes) => &bytes[..usize::from(*length)],
-            Storage::Shared(bytes) => bytes,
+            ElementStorage::Inline(length, bytes) => &bytes[..usize::from(*length)],
+            ElementStorage::Shared(bytes) => bytes,
         }
     }
 }
@@ -42,9 +42,9 @@ impl From<&[u8]> for Element {
         match (inline.get_mut(..bytes.len()), u8::try_from(bytes.len())) {
             (Some(start), Ok(length)) => {
                 start.copy_from_slice(bytes);
-                Self(Storage::Inline(length, inline))
+                Self(ElementStorage::Inline(length, inline))
             }
-            _ => Self(Storage::Shared(bytes.into())),
+            _ => Self(ElementStorage::Shared(bytes.into())),
         }
     }
 }

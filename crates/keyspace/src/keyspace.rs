@@ -27,7 +27,7 @@ use crate::redis::reply::Reply;
 use crate::span::Span;
 use crate::value::Data;
 
-/// The most memory of the items that one command looks at together, in bytes.
+/// The most memory of the items that one command reads together, in bytes.
 const LOADED_BYTES_MAX: usize = 256 * 1024 * 1024;
 /// What such an item takes besides its key and a packed value, in bytes.
 const LOADED_OVERHEAD_BYTES: usize = 128;
@@ -270,8 +270,8 @@ impl<'a> Keyspace<'a> {
         Ok(item)
     }
 
-    /// A copy of the item of a key, for commands that look at many keys in turn. Unlike
-    /// [`Keyspace::item`], it holds no memory afterwards.
+    /// A copy of the item of a key, for commands that read many keys one by one. Unlike
+    /// [`Keyspace::item`], it retains no memory afterwards.
     pub fn fetch(&self, key: &Key) -> Result<Option<Item>> {
         self.begin_read(key)?;
         let written = self.writes.items.get(key);
@@ -356,7 +356,7 @@ impl<'a> Keyspace<'a> {
         self.budget.step(key.as_bytes().len())
     }
 
-    /// The item of a key in the base. A command mostly asks for one key several times.
+    /// The item of a key in the base. A command usually reads one key several times.
     fn load(&self, key: &Key) -> Option<&Item> {
         if let Some((_, item)) = self.loaded.last().filter(|(last, _)| last == key) {
             return item.as_ref();

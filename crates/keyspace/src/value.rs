@@ -15,7 +15,7 @@ use serde::ser::SerializeStruct;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::value::RawValue;
 
-use crate::collections::{Collection, CollectionType, Hash, Page};
+use crate::collections::{Collection, CollectionType, Hash, PageBounds};
 use crate::encoding::{json, number};
 
 /// The length of the longest 64-bit integer in decimal: `-9223372036854775808`.
@@ -140,7 +140,7 @@ impl Value {
 
     /// A collection from record `from` on, as far as it fits into a page. The page is `None` if
     /// this is the whole value.
-    pub fn page(self, from: usize) -> (Self, Option<Page>) {
+    pub fn page(self, from: usize) -> (Self, Option<PageBounds>) {
         match self.as_collection().filter(|collection| from > 0 || collection.has_pages()) {
             Some(collection) => {
                 let (slice, page) = collection.page(from);

@@ -1,4 +1,4 @@
-//! Wall-clock time. All of it enters the program here.
+//! The program's only source of wall-clock time.
 //!
 //! The leader stamps each command with [`Clock::now_ms`], and the state machine never reads a
 //! clock. Timeouts use monotonic `Instant`s instead.
@@ -9,8 +9,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use rustix::time::{ClockId, clock_gettime};
 
-/// Milliseconds since the Unix epoch.
-pub type TimestampMs = u64;
+pub use keyspace::TimestampMs;
 
 /// The file in which Linux identifies the current boot.
 const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
@@ -23,10 +22,10 @@ const STEADY: ClockId = ClockId::Monotonic;
 
 /// The clocks of one machine.
 pub trait Clock: Send + Sync + 'static {
-    /// The wall clock, in milliseconds since the epoch. It jumps when somebody sets it.
+    /// The wall clock, in milliseconds since the epoch. It jumps when the system time is set.
     fn now_ms(&self) -> TimestampMs;
 
-    /// Milliseconds since an arbitrary moment of the current boot. Nobody can set this clock. It
+    /// Milliseconds since an arbitrary instant of the current boot. This clock can't be set. It
     /// continues while the machine sleeps and while no process runs.
     fn steady_ms(&self) -> u64;
 

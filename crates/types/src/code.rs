@@ -63,9 +63,9 @@ codes! {
     IdempotencyKeyReused = "idempotency_key_reused", 422, "the idempotency key was used for another write";
     UpgradeRequired = "upgrade_required", 426, "the path is for processes of the cluster, which use another protocol";
     TooManyAttempts = "too_many_attempts", 429, "too many wrong tokens came from this address";
-    Unavailable = "unavailable", 503, "the request can't be served now and was not carried out";
-    NoLeader = "no_leader", 503, "the group has no leader now; the request was not carried out";
-    Overloaded = "overloaded", 503, "a queue is full; the request was not carried out";
+    Unavailable = "unavailable", 503, "the request can't be served now and was not executed";
+    NoLeader = "no_leader", 503, "the group has no leader now; the request was not executed";
+    Overloaded = "overloaded", 503, "a queue is full; the request was not executed";
     OutcomeUnknown = "outcome_unknown", 504, "the write was sent; it may or may not take effect";
     AnswerNotKept = "answer_not_kept", 504, "the transaction or batch was sent before, and its result is no longer known: it was too long to remember, or keys have moved between groups since";
     OutOfMemoryBudget = "out_of_memory_budget", 507, "the leader uses more memory than `--max-memory`; reads and deletes still work";

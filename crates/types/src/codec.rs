@@ -49,13 +49,14 @@ pub fn encode<T: Serialize + ?Sized>(value: &T) -> Vec<u8> {
 /// # Panics
 /// As [`encode`].
 pub fn encode_into<T: Serialize + ?Sized>(value: &T, buffer: &mut Vec<u8>) {
-    postcard::serialize_with_flavor(value, Append(buffer)).expect("our own types have an encoding");
+    postcard::serialize_with_flavor(value, BufferFlavor(buffer))
+        .expect("our own types have an encoding");
 }
 
 /// Like `postcard::to_extend`, but without a call for each byte. Most fields have only one.
-struct Append<'a>(&'a mut Vec<u8>);
+struct BufferFlavor<'a>(&'a mut Vec<u8>);
 
-impl postcard::ser_flavors::Flavor for Append<'_> {
+impl postcard::ser_flavors::Flavor for BufferFlavor<'_> {
     type Output = ();
 
     #[inline]

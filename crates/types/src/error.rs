@@ -45,8 +45,8 @@ pub enum Space {
     Disk,
 }
 
-/// Why a group's state machine declines a request. If the request has an id, the decision is
-/// remembered and holds for every attempt to send it.
+/// Why a group's state machine declines a request. If the request has an id, the decision is stored
+/// and applies to every retry.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, thiserror::Error)]
 pub enum Decline {
     /// `412`: the condition of the write did not hold.
@@ -58,7 +58,7 @@ pub enum Decline {
     /// `422`: the idempotency key belongs to another write.
     #[error("the idempotency key was used for another write; use a new one for each write")]
     IdempotencyKeyReused,
-    /// `404`, `409` or `413`: the write, or an operation of the transaction, was not possible.
+    /// `404`, `409` or `413`: the write, or an operation of the transaction, failed.
     #[error("{0}")]
     Impossible(Failure),
     /// `504`: the transaction took effect earlier, but its result was not remembered.
@@ -74,7 +74,7 @@ pub enum Decline {
     /// `421`: the group does not own a key.
     #[error(transparent)]
     WrongShard(#[from] WrongShard),
-    /// `503`: the transaction was ended before it was decided.
+    /// `503`: the transaction was aborted before it was decided.
     #[error("the transaction took too long, and was not applied")]
     Abandoned,
 }
@@ -171,13 +171,13 @@ pub enum Error {
         /// The leader, as this replica knows it.
         leader: Option<Member>,
     },
-    /// `503`: the request can't be served now and was not carried out.
+    /// `503`: the request can't be served now and was not executed.
     #[error("{reason}")]
     Unavailable {
         /// The reason.
         reason: String,
     },
-    /// `503`: a queue is full. The request was not carried out.
+    /// `503`: a queue is full. The request was not executed.
     #[error("overloaded: {queue} is full; try again later")]
     Overloaded {
         /// The queue.
@@ -189,7 +189,7 @@ pub enum Error {
         /// The reason.
         reason: String,
     },
-    /// `507`: there is no room for the write. Reads and deletes still work.
+    /// `507`: there is no capacity for the write. Reads and deletes still work.
     #[error("{0}")]
     NoCapacity(Space),
     /// The group's state machine declined the request.
@@ -201,7 +201,7 @@ pub enum Error {
         at: GroupIndex,
     },
     /// `503`: the keys of a transaction or batch belong to several groups. The coordinator then
-    /// sends each group its part, so clients get this error only if the time is over.
+    /// splits the request by group, so clients get this error only after the deadline.
     #[error("keys are moving between groups; try again")]
     CrossShard,
     /// `503`: the session is not open in the group. Clients never get this error, because the
@@ -264,7 +264,7 @@ impl Error {
         Self::OutcomeUnknown { reason: reason.into() }
     }
 
-    /// The error of a request that had done a part before it failed, such as `3 keys were deleted`.
+    /// The error of a partially applied request. The description is like `3 keys were deleted`.
     #[must_use]
     pub fn after(self, done: &str) -> Self {
         let reason = match self {
@@ -315,9 +315,9 @@ impl Error {
         }
     }
 
-    /// Whether the state machine decided this error. If so, it holds for every attempt to send a
-    /// write with an id. Any other error is about one attempt only, and an earlier attempt may
-    /// still take effect.
+    /// Whether the state machine decided this error. If so, it applies to every retry of a write
+    /// with an id. Any other error is about one attempt only, and an earlier attempt may still take
+    /// effect.
     pub fn is_settled(&self) -> bool {
         matches!(self, Self::Declined { .. })
     }

@@ -1,4 +1,4 @@
-//! Monotonic time and randomness. All of both enters the program here.
+//! The program's only source of monotonic time and randomness.
 //!
 //! In production they come from the operating system, and [`is_simulated`] is `false` at compile
 //! time. With the feature `simulation`, a test can replace them for a thread while it runs a

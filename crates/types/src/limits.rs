@@ -29,7 +29,7 @@ pub const NODES_MAX: usize = 2 * MEMBERS_MAX;
 
 // Client requests.
 
-/// The default of `timeout=`. Some clients give up after 5 s, and should read the reason before.
+/// The default of `timeout=`. Some clients time out after 5 s, and should get the error first.
 pub const REQUEST_TIMEOUT_DEFAULT: Duration = Duration::from_secs(4);
 /// The longest `timeout=`.
 pub const REQUEST_TIMEOUT_MAX: Duration = Duration::from_secs(60);
@@ -44,7 +44,7 @@ pub const APPEND_ENTRIES_MAX: usize = 512;
 /// a full membership 22, an empty element of a list 48. [`DECODED_BYTES_MAX`] comes on top.
 pub const DECODED_BYTES_PER_BYTE: usize = 64;
 /// The most memory that decoding a message takes on top of [`DECODED_BYTES_PER_BYTE`], in bytes:
-/// room for [`APPEND_ENTRIES_MAX`] small entries.
+/// enough for [`APPEND_ENTRIES_MAX`] small entries.
 pub const DECODED_BYTES_MAX: usize = 512 * 1024;
 /// The timeout for opening a connection, handshake included.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -67,7 +67,7 @@ pub const CURSOR_BYTES_MAX: usize = 6 * 1024;
 /// The most operations in one batch, and in each list of a transaction.
 pub const TXN_OPS_MAX: usize = 1000;
 
-// Deduplication of writes that are sent again.
+// Deduplication of retried writes.
 
 /// The most slots of a session: the most writes that a coordinator has in flight in one group.
 pub const SESSION_SLOTS_MAX: u32 = 16 * 1024;
@@ -77,7 +77,7 @@ pub const IDEMPOTENCY_KEY_BYTES_MAX: usize = 64;
 // Watches.
 
 /// The interval at which a watcher is sent its position while none of its keys changes. Some
-/// clients give up after 5 s without a byte.
+/// clients time out after 5 s without a byte.
 pub const WATCH_PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 /// The longest line of a watch that the client reads, in bytes: a text that is all escapes.
 pub const EVENT_LINE_BYTES_MAX: usize = 6 * VALUE_BYTES_MAX + 1024 * 1024;

@@ -1,4 +1,4 @@
-//! Broken promises.
+//! Anomalies: violations of guarantees.
 
 use std::fmt;
 use std::sync::Arc;
@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::names::name_of;
 
-/// One promise that was broken, and what shows it.
+/// One violated guarantee, and the evidence.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Anomaly {
     pub kind: Kind,

@@ -1,4 +1,4 @@
-//! Checks banks that give credit: every payment takes effect once, on the balances that its
+//! Checks banks that allow overdrafts: every payment takes effect once, on the balances that its
 //! predecessors left.
 //!
 //! A client sends only the amount of a [`Payment`], and the reply says what it wrote. Replies show

@@ -99,7 +99,7 @@ pub struct Event {
     pub action: Action,
     pub key: Arc<str>,
     pub value: Value,
-    /// The server that was asked.
+    /// The server that the request was sent to.
     pub node: Arc<str>,
     /// The key's version; of a transaction, its index in the group's log.
     #[serde(skip_serializing_if = "Option::is_none")]

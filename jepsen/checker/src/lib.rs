@@ -1,4 +1,4 @@
-//! Decides from a history alone whether a promise was broken. Pure: no clock, no network.
+//! Decides from a history alone whether a guarantee was violated. Pure: no clock, no network.
 //!
 //! The harness checks real clusters with it, and `src/sim/` simulated ones.
 
@@ -95,7 +95,7 @@ pub fn check(workload: Workload, keys_move: bool, history: &[Event]) -> Checked 
     checked
 }
 
-/// Checks a history with each transaction taken apart.
+/// Checks a history with each transaction split by key.
 fn of_parts(history: &[Event], check: impl Fn(&[Event]) -> Vec<Anomaly>) -> Vec<Anomaly> {
     let (places, parts): (Vec<usize>, Vec<Event>) = parts::take_apart(history).into_iter().unzip();
     let mut anomalies = check(&parts);

@@ -5,7 +5,7 @@
 //! | `w1`, `d`, `x` | write 1; delete a value; delete nothing |
 //! | `c1>2`, `a1` | replace 1 by 2; append 1 to a list |
 //! | `r1`, `f1`, `s1@30` | read 1; at the end; stale, at most 30 ms old |
-//! | `r[12]`, `r*` | read the list 1, 2; read a value that nobody wrote |
+//! | `r[12]`, `r*` | read the list 1, 2; read a value that was never written |
 //! | `p1`, `t1`, `e1`, `e1n` | add the job 1; take it; remove it; find nothing to remove |
 //! | `w1v7` | the response names version 7 |
 //! | `w1-`, `w1?` | the operation fails; its outcome is unknown |
@@ -47,7 +47,7 @@ pub fn history(steps: &str) -> Vec<Event> {
                 list.bytes().filter(|b| *b != b']').map(|b| (b - b'0').into()).collect(),
             ),
             (_, Some((from, to))) => Value::Cas { from: number(from), to: number(to) },
-            _ if value == "*" => Value::Foreign("what nobody wrote".into()),
+            _ if value == "*" => Value::Foreign("never written".into()),
             _ => Value::Number(value.parse().unwrap_or(0)),
         };
         let (action, existed) = match action {

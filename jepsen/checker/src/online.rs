@@ -1,4 +1,4 @@
-//! Checks every response as it arrives, at next to no cost, so that a run can stop at the first
+//! Online checker: checks every response cheaply as it arrives, so that a run can stop at the first
 //! anomaly:
 //!
 //! - One group serves a key, the one that owns it, unless keys move.

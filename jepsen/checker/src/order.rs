@@ -1,13 +1,13 @@
-//! Checks strict serializability: one order of all operations explains every result and keeps real
-//! time. A transaction is several operations of one process at once.
+//! Checks strict serializability: one order of all operations explains every result and respects
+//! real-time order. A transaction is several concurrent operations of one process.
 //!
 //! Versions order the writes of a key, so the responses name all dependencies (after Elle:
 //! Kingsbury and Alvaro, "Elle: inferring isolation anomalies from experimental observations",
 //! 2020):
 //!
-//! - a write comes after the one with the version before it;
-//! - a read comes after the write that it has seen, and before the next one;
-//! - everything comes after what had completed before it was invoked.
+//! - a write comes after the one with the version before it (ww);
+//! - a read comes after the write that it has seen, and before the next one (wr, rw);
+//! - everything comes after what had completed before it was invoked (real time).
 //!
 //! No order exists if these dependencies have a cycle. A key without a value has no version, so
 //! reads of it don't count. The other checkers compare them with the key's own history.

@@ -1,5 +1,5 @@
-//! Takes transactions apart: into an operation on each of their keys, all at once. So the same
-//! checks apply to transactions and to single operations.
+//! Splits each transaction into concurrent operations, one per key, so that the same checks apply
+//! to transactions and to single operations.
 
 use crate::event::{Action, Event, Operation, Stage, operations};
 use crate::value::{Account, Append, List, Put, Value, part_key};

@@ -1,8 +1,8 @@
 //! Checks queues: clients add jobs, take them, which moves each job to a second list, and remove
 //! them from there when they are done. At the end, both lists are read.
 //!
-//! Every job that was added must then be done or in one of the lists, and nobody may get a job that
-//! another client has got.
+//! Every job that was added must then be done or in one of the lists, and no job may be delivered
+//! to two clients.
 
 use std::collections::{HashMap, HashSet};
 
@@ -20,7 +20,7 @@ pub(super) fn check(keys: &Keys<'_>) -> Vec<Anomaly> {
 struct Job<'a> {
     added: Option<&'a Operation<'a>>,
     taken: Option<&'a Operation<'a>>,
-    /// Whether somebody has tried to remove it.
+    /// Whether a client has tried to remove it.
     ended: bool,
     removed: Option<&'a Operation<'a>>,
 }
@@ -121,7 +121,7 @@ mod tests {
             // The reply was lost, so the second attempt finds nothing.
             "p1 t1 e1? 2:e1n f[]",
             "p1 t1 e1? f[1]",
-            // Nobody knows who has the job.
+            // It is unknown which client has the job.
             "p1 t0? f[1]",
             "p1 t1 e1- f[1]",
             "p1 t0 p2",

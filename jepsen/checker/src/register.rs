@@ -2,8 +2,8 @@
 //!
 //! Linearizability is local (Herlihy and Wing 1990, theorem 1), so keys are searched one by one, on
 //! all cores. Two findings that have a clearer name than "not linearizable" are kept out of the
-//! search: values that nobody wrote, and values whose write was refused. Stale reads promise less;
-//! their age is checked by [`online`](crate::online).
+//! search: values that were never written, and values whose write was refused (aborted reads).
+//! Stale reads promise less; their age is checked by [`online`](crate::online).
 
 use std::collections::{HashMap, HashSet};
 
@@ -13,7 +13,7 @@ use crate::value::Value;
 use crate::wgl::{self, Input, Op, Verdict};
 use crate::{Checked, Keys};
 
-/// The most steps of the search for one key, which take a few seconds.
+/// The step limit of the search for one key, which takes a few seconds.
 const STEPS_MAX: u64 = 20_000_000;
 
 pub(super) fn check(keys: &Keys<'_>) -> Checked {

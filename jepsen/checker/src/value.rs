@@ -1,4 +1,4 @@
-//! What operations write and read, reduced to what tells one write from another.
+//! What operations write and read, reduced to what identifies each write.
 
 use std::fmt;
 use std::sync::Arc;
@@ -30,7 +30,7 @@ pub enum Value {
         number: u64,
         to: Vec<Append>,
     },
-    /// Every list of a set at one moment.
+    /// A snapshot of all lists of a set.
     Lists(Vec<List>),
     Transfer {
         /// Unique in the run and never 0.
@@ -39,7 +39,7 @@ pub enum Value {
     },
     /// A transfer whose balances the server computes. It completes as a [`Value::Transfer`].
     Payment(Payment),
-    /// Every account of a bank at one moment.
+    /// A snapshot of all accounts of a bank.
     Bank(Vec<Account>),
     /// What one transaction writes to two keys, in this order.
     Pair([KeyWrite; 2]),
@@ -127,7 +127,7 @@ impl Value {
     }
 
     /// The number of the write that made the version in a response; 0 if the response does not
-    /// tell.
+    /// identify it.
     pub fn number(&self) -> u64 {
         match self {
             Self::Number(number)

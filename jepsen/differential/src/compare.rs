@@ -5,7 +5,7 @@ use std::fmt::Display;
 
 use anyhow::{Context, Result};
 
-use crate::episode::{Episode, Mode, Step};
+use crate::episode::{Episode, EpisodeStep, Mode};
 use crate::known::{self, Verdict};
 use crate::resp::{Command, Reply, command, show};
 use crate::server::Server;
@@ -139,7 +139,12 @@ impl Pair {
 }
 
 impl Findings {
-    fn compare_step(&mut self, step: &Step, mut expected: Vec<Reply>, mut actual: Vec<Reply>) {
+    fn compare_step(
+        &mut self,
+        step: &EpisodeStep,
+        mut expected: Vec<Reply>,
+        mut actual: Vec<Reply>,
+    ) {
         let requests = step.requests();
         if matches!(step.mode, Mode::Plain | Mode::Second) {
             return self.compare_each(&requests, &expected, &actual);

@@ -8,12 +8,12 @@ use crate::resp::{Command, command, show};
 #[derive(Clone)]
 pub(crate) struct Episode {
     pub(crate) resp3: bool,
-    pub(crate) steps: Vec<Step>,
+    pub(crate) steps: Vec<EpisodeStep>,
 }
 
 /// Commands that are sent in one round trip.
 #[derive(Clone)]
-pub(crate) struct Step {
+pub(crate) struct EpisodeStep {
     pub(crate) mode: Mode,
     pub(crate) commands: Vec<Command>,
 }
@@ -35,7 +35,9 @@ impl Episode {
     pub(crate) fn flatten(&self) -> Self {
         let steps = self.steps.iter().flat_map(|step| {
             let mode = if step.mode == Mode::Second { Mode::Second } else { Mode::Plain };
-            step.commands.iter().map(move |command| Step { mode, commands: vec![command.clone()] })
+            step.commands
+                .iter()
+                .map(move |command| EpisodeStep { mode, commands: vec![command.clone()] })
         });
         Self { resp3: self.resp3, steps: steps.collect() }
     }
@@ -50,7 +52,7 @@ impl Episode {
             variants.push(variant);
         }
         if step.mode != Mode::Plain {
-            variants.push(Step { mode: Mode::Plain, ..step.clone() });
+            variants.push(EpisodeStep { mode: Mode::Plain, ..step.clone() });
         }
         for (at, command) in step.commands.iter().enumerate() {
             let ranges = (2..command.len()).flat_map(|from| [from..from + 2, from..from + 1]);
@@ -90,7 +92,7 @@ impl Display for Episode {
     }
 }
 
-impl Step {
+impl EpisodeStep {
     /// What the client sends.
     pub(crate) fn requests(&self) -> Vec<Command> {
         match self.mode {

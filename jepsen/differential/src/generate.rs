@@ -6,7 +6,7 @@ use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, SliceRandom};
 use rand::{RngExt, SeedableRng};
 
-use crate::episode::{Episode, Mode, Step};
+use crate::episode::{Episode, EpisodeStep, Mode};
 use crate::known;
 use crate::resp::{Command, command};
 
@@ -61,7 +61,7 @@ impl Generator {
         let mut seeds = self.table["seed"].clone();
         seeds.retain(|_| self.rng.random_bool(0.85));
         let commands = seeds.into_iter().map(|template| self.instantiate(template)).collect();
-        let mut steps = vec![Step { mode: Mode::Plain, commands }];
+        let mut steps = vec![EpisodeStep { mode: Mode::Plain, commands }];
         for _ in 0..self.rng.random_range(10..50) {
             let several = self.rng.random_range(1..=5);
             let (mode, count) = match self.rng.random_range(0..40) {
@@ -75,11 +75,17 @@ impl Generator {
                     (Mode::Script { eval, call, resp3: resp3 && self.rng.random() }, several)
                 }
                 _ => {
-                    steps.push(Step { mode: Mode::Plain, commands: vec![self.command("watch")] });
+                    steps.push(EpisodeStep {
+                        mode: Mode::Plain,
+                        commands: vec![self.command("watch")],
+                    });
                     let mode = self.pick(&[Mode::Second, Mode::Second, Mode::Plain]);
                     steps.push(self.step(mode, several, focus));
                     if self.rng.random_bool(0.1) {
-                        steps.push(Step { mode: Mode::Plain, commands: vec![command("UNWATCH")] });
+                        steps.push(EpisodeStep {
+                            mode: Mode::Plain,
+                            commands: vec![command("UNWATCH")],
+                        });
                     }
                     (Mode::Multi { end: "EXEC" }, 1)
                 }
@@ -89,7 +95,7 @@ impl Generator {
         Episode { resp3, steps }
     }
 
-    fn step(&mut self, mode: Mode, count: usize, focus: &'static str) -> Step {
+    fn step(&mut self, mode: Mode, count: usize, focus: &'static str) -> EpisodeStep {
         let commands = (0..count).map(|_| {
             let family = if self.rng.random_bool(0.7) { focus } else { self.pick(&FAMILIES) };
             self.command(family)
@@ -101,7 +107,7 @@ impl Generator {
                 .filter(|it| known::is_read_only_here(it))
                 .for_each(|it| *it = command("PING"));
         }
-        Step { mode, commands }
+        EpisodeStep { mode, commands }
     }
 
     /// A command of the family, sometimes with a missing, extra or wrong argument.

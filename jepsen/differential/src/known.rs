@@ -226,7 +226,7 @@ fn normalize_error(reply: &mut Reply) {
     *text = text.replace("--max-value-size", "proto-max-bulk-len");
     // Conditions on digests are missing.
     *text = text.replace("IFEQ, IFNE, IFDEQ, or IFDNE", "IFEQ or IFNE");
-    // Luau has its own words for syntax errors.
+    // Luau has its own messages for syntax errors.
     if let Some(at) = text.find("(new function)") {
         text.truncate(at);
     }

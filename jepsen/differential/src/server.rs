@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail, ensure};
 use tempfile::TempDir;
 
-use crate::episode::{Mode, Step};
+use crate::episode::{EpisodeStep, Mode};
 use crate::resp::{Connection, Reply, command};
 
 const START_TIMEOUT: Duration = Duration::from_secs(60);
@@ -68,7 +68,7 @@ impl Server {
         self.events(0).map(drop)
     }
 
-    pub(crate) fn execute(&mut self, step: &Step) -> Result<Vec<Reply>> {
+    pub(crate) fn execute(&mut self, step: &EpisodeStep) -> Result<Vec<Reply>> {
         let connection = if step.mode == Mode::Second { &mut self.second } else { &mut self.first };
         connection.pipeline(&step.requests())
     }

@@ -5,7 +5,7 @@ use anyhow::Result;
 use crate::compare::{Difference, Pair, Scope};
 use crate::episode::Episode;
 
-/// Returns an episode that ends with the difference, and from which no one part can be removed.
+/// Returns an episode that ends with the difference, and from which no single part can be removed.
 pub(crate) fn shrink(
     pair: &mut Pair,
     episode: &Episode,

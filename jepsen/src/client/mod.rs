@@ -1,5 +1,5 @@
 //! Sends one request to one server and decides what the response proves, by the rules of the HTTP
-//! API: only a `504` and a broken connection leave the outcome of a write open.
+//! API: only a `504` and a broken connection leave the outcome of a write unknown.
 //!
 //! Whatever the API does not allow is [`Outcome::Invalid`], which is an anomaly in itself: another
 //! status, a body that contradicts its status, or no response long after the deadline. This is why
@@ -33,7 +33,7 @@ pub(crate) struct Server {
     pub(crate) url: String,
 }
 
-/// The servers that clients may ask.
+/// The servers that clients may send requests to.
 #[derive(Clone, Debug)]
 pub(crate) struct Servers {
     pub(crate) coordinators: Vec<Server>,
@@ -165,7 +165,7 @@ impl Client {
                 conditional(self.http.delete(kv), *if_version).query(&[("key", key)])
             }
             Request::Txn(txn) => self.http.post(format!("{url}{PATH_TXN}")).json(txn),
-            Request::Command(words) => unreachable!("{words:?} over HTTP"),
+            Request::Command(args) => unreachable!("{args:?} over HTTP"),
         }
     }
 }

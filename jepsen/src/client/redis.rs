@@ -1,8 +1,9 @@
-//! A client that speaks the protocol of Redis, with a library that many programs use.
+//! A RESP client, built on a widely used Redis library.
 //!
-//! It keeps the rules of the HTTP client: a refusal proves that nothing was written, and only
-//! `-ERR the outcome …` and a broken connection leave that open. After a broken connection, the
-//! next call opens another. Replies name no versions, so the client compares values.
+//! It keeps the rules of the HTTP client: a refusal proves that nothing was written, and the
+//! outcome is unknown only after `-ERR the outcome …` or a broken connection. After a broken
+//! connection, the next call opens another. Replies name no versions, so the client compares
+//! values.
 
 use anyhow::Result;
 use redis::aio::MultiplexedConnection;
@@ -67,14 +68,14 @@ impl RedisClient {
                 })
             }
             Request::Txn(txn) => self.transact(txn).await,
-            Request::Command(words) => {
-                self.command(Cmd::new().arg(words).take(), true).await.and_then(|reply| match reply
-                {
+            Request::Command(args) => self
+                .command(Cmd::new().arg(args).take(), true)
+                .await
+                .and_then(|reply| match reply {
                     Value::Okay => Ok(Reply::default()),
                     Value::Int(count) => Ok(Reply { existed: Some(count > 0), ..Reply::default() }),
                     other => read(other),
-                })
-            }
+                }),
         };
         done.map_or_else(|outcome| outcome, Outcome::Ok)
     }

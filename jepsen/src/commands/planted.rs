@@ -1,8 +1,8 @@
 //! Proves that the harness finds bugs: runs servers with one planted bug after the other until the
-//! harness reports the broken promise.
+//! harness reports the violation.
 //!
-//! Each bug has the options that expose it soonest. It counts as found only by a promise that it
-//! breaks: that a server ends or a group does not recover would prove nothing. What each bug
+//! Each bug has the options that expose it soonest. It counts as found only through a guarantee
+//! that it violates: a crash or a group that does not recover would prove nothing. What each bug
 //! breaks, and how, is described in `src/planted.rs`.
 
 use std::collections::BTreeSet;

@@ -1,9 +1,9 @@
-//! Checks that coordinators use the time that their clients give them.
+//! Checks that coordinators retry until the client's deadline.
 //!
-//! A coordinator has a session with each group, so it may retry a write until the deadline. An
-//! answer `504` or `503` is allowed only if the group had hardly any time to serve. This time
-//! excludes faults of the coordinator, times without a majority, and one election after each loss
-//! of a replica. A `504` long before the deadline is never allowed.
+//! A coordinator has a session with each group, so it may retry a write until the deadline. A `504`
+//! or `503` is allowed only if the group had hardly any time to serve. This time excludes faults of
+//! the coordinator, periods without a quorum, and one election after each loss of a replica. A
+//! `504` long before the deadline is never allowed.
 //!
 //! If a fault does not name the processes that were down, the whole group may have been down. While
 //! a key moves, the faults of both groups count.
@@ -27,7 +27,7 @@ const ELECTION: u64 = 3_000 * NS_PER_MS;
 /// The time until a started or resumed process serves.
 const RESUME: u64 = 1_500 * NS_PER_MS;
 /// A group that could serve for this long must have answered.
-const CALM: u64 = 1_500 * NS_PER_MS;
+const AVAILABLE_MIN: u64 = 1_500 * NS_PER_MS;
 
 /// The number of allowed failures, and an anomaly for each failure that was not allowed.
 pub(super) fn check(run: &Recording) -> (u64, Vec<Anomaly>) {
@@ -40,7 +40,8 @@ pub(super) fn check(run: &Recording) -> (u64, Vec<Anomaly>) {
     let mut outages_of: BTreeMap<(Vec<&str>, &str), Vec<Span>> = BTreeMap::new();
     let (mut excused, mut anomalies) = (0, Vec::new());
     for operation in operations(&run.events) {
-        let Some((_, event)) = operation.completion.filter(|(_, event)| gave_up(event)) else {
+        let Some((_, event)) = operation.completion.filter(|(_, event)| is_unavailable(event))
+        else {
             continue;
         };
         let whole = (operation.invocation.time, event.time);
@@ -55,7 +56,7 @@ pub(super) fn check(run: &Recording) -> (u64, Vec<Anomaly>) {
             let groups = if moves { owners.groups.clone() } else { during() };
             groups.into_iter().map(|group| vec![group]).collect()
         };
-        let calms = groups.into_iter().map(|groups| {
+        let windows = groups.into_iter().map(|groups| {
             let outages = outages_of.entry((groups.clone(), &event.node)).or_insert_with(|| {
                 let all = groups.iter();
                 let mut all: Vec<Span> =
@@ -66,7 +67,7 @@ pub(super) fn check(run: &Recording) -> (u64, Vec<Anomaly>) {
             (longest_free(whole, outages), groups.join(" and "))
         });
         // The group of a key without any answer is unknown, and so are the faults that matter.
-        let Some((calm, group)) = calms.min_by_key(|(calm, _)| calm.1 - calm.0) else {
+        let Some((window, group)) = windows.min_by_key(|(window, _)| window.1 - window.0) else {
             excused += 1;
             continue;
         };
@@ -79,14 +80,14 @@ pub(super) fn check(run: &Recording) -> (u64, Vec<Anomaly>) {
         // An operation with `WATCH` is several commands, each with its own deadline. The one that
         // failed may have run at any time.
         let others = if is_http { 0 } else { took_ms.saturating_sub(deadline_ms) * NS_PER_MS };
-        if calm.1 - calm.0 < CALM + others && calm != whole && !early {
+        if window.1 - window.0 < AVAILABLE_MIN + others && window != whole && !early {
             excused += 1;
             continue;
         }
         let detail = format!(
-            "{} gave up after {took_ms} of {deadline_ms} ms, although {group} could serve for {} ms: {}",
+            "{} failed after {took_ms} of {deadline_ms} ms, although {group} could serve for {} ms: {}",
             event.node,
-            (calm.1 - calm.0) / NS_PER_MS,
+            (window.1 - window.0) / NS_PER_MS,
             event.error.as_deref().unwrap_or_default(),
         );
         anomalies.push(Anomaly::new(Kind::GaveUp, &event.key, detail, operation.positions()));
@@ -95,7 +96,7 @@ pub(super) fn check(run: &Recording) -> (u64, Vec<Anomaly>) {
 }
 
 struct Owners<'a> {
-    /// When each group answered requests for the keys with the same hashed part, in order.
+    /// When each group answered requests for the keys with the same hash tag, in order.
     answers: HashMap<Vec<u8>, Vec<(u64, &'a str)>>,
     /// All groups that answered.
     groups: BTreeSet<&'a str>,
@@ -132,7 +133,7 @@ fn hash_part(key: &str) -> Vec<u8> {
 
 /// Whether a coordinator answered that it can't serve, or that the outcome is unknown. An overload
 /// does not count.
-fn gave_up(event: &Event) -> bool {
+fn is_unavailable(event: &Event) -> bool {
     let error = event.error.as_deref().unwrap_or_default();
     let starts_with = |codes: &[&str]| codes.iter().any(|code| error.starts_with(code));
     // The codes of HTTP and of Redis.

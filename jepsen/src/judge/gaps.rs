@@ -1,6 +1,6 @@
-//! Finds the longest time in which a group acknowledged no write. Responses name the group of a
-//! key, so the writes of one group do not hide the gap of another. Transactions over several groups
-//! count as the writes of one more group.
+//! Measures unavailability: the longest gap in which a group acknowledged no write. Responses name
+//! the group of a key, so the writes of one group do not hide the gap of another. Cross-shard
+//! transactions count as the writes of one more group.
 
 use std::collections::{BTreeMap, HashMap};
 

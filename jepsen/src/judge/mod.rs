@@ -38,8 +38,8 @@ pub(crate) fn judge(run: &Recording) -> Results {
     anomalies.extend(evidence.anomalies);
     let gaps = Gaps::new(events, evidence.healed);
     anomalies.extend(gaps.stalls(faults));
-    let (excused, gave_up) = deadlines::check(run);
-    anomalies.extend(gave_up);
+    let (excused, unexcused) = deadlines::check(run);
+    anomalies.extend(unexcused);
     let mut actions: BTreeMap<Action, Counts> = BTreeMap::new();
     let mut counts = Counts::default();
     for event in events.iter().filter(|event| event.action != Action::FinalRead) {

@@ -157,7 +157,7 @@ fn a_group_that_stalls_while_nothing_is_broken_has_failed() {
 
 /// How a write through `coordinator-1` is judged that gets `error` after so many milliseconds, of
 /// which the client gave it 10,000. It starts at 10,000 ms.
-fn gave_up(error: &str, (after_ms, stage): (u64, Stage), faults: &[Fault]) -> bool {
+fn is_anomaly(error: &str, (after_ms, stage): (u64, Stage), faults: &[Fault]) -> bool {
     let mut events = writes(&[(1, Stage::Ok), (10_000, stage)]);
     events[3].time += after_ms * NS_PER_MS;
     events[3].error = Some(error.into());
@@ -169,16 +169,19 @@ fn gave_up(error: &str, (after_ms, stage): (u64, Stage), faults: &[Fault]) -> bo
 }
 
 #[test]
-fn a_coordinator_does_not_give_up_without_a_reason() {
+fn a_coordinator_does_not_fail_a_request_without_a_reason() {
     let all = [fault(Effect::Observed, (9_000, 19_000))];
     let late = (10_000, Stage::Info);
-    assert!(gave_up("504 Gateway Timeout {}", late, &[]));
-    assert!(gave_up("503 Service Unavailable {}", (5, Stage::Fail), &[]));
-    assert!(!gave_up("connection reset", late, &[]));
-    assert!(!gave_up(r#"503 Service Unavailable {"code":"overloaded"}"#, late, &[]));
-    assert!(!gave_up("504 Gateway Timeout {}", late, &all));
-    assert!(gave_up("504 Gateway Timeout {}", (4_000, Stage::Info), &all), "before the deadline");
-    assert!(!gave_up("503 Service Unavailable {}", (4_000, Stage::Fail), &all));
+    assert!(is_anomaly("504 Gateway Timeout {}", late, &[]));
+    assert!(is_anomaly("503 Service Unavailable {}", (5, Stage::Fail), &[]));
+    assert!(!is_anomaly("connection reset", late, &[]));
+    assert!(!is_anomaly(r#"503 Service Unavailable {"code":"overloaded"}"#, late, &[]));
+    assert!(!is_anomaly("504 Gateway Timeout {}", late, &all));
+    assert!(
+        is_anomaly("504 Gateway Timeout {}", (4_000, Stage::Info), &all),
+        "before the deadline"
+    );
+    assert!(!is_anomaly("503 Service Unavailable {}", (4_000, Stage::Fail), &all));
 }
 
 #[test]
@@ -187,8 +190,8 @@ fn a_coordinator_is_excused_while_its_group_can_not_serve() {
         let down = Some(names.iter().map(ToString::to_string).collect());
         Fault { down, group: None, ..fault(Effect::Observed, (begin, end)) }
     };
-    let gave_up =
-        |faults: &[Fault]| gave_up("504 Gateway Timeout {}", (10_000, Stage::Info), faults);
+    let is_anomaly =
+        |faults: &[Fault]| is_anomaly("504 Gateway Timeout {}", (10_000, Stage::Info), faults);
     let two = ["g1-r1", "g1-r2"];
     let excused = [
         vec![down(&two, (9_000, 19_000))],
@@ -198,7 +201,7 @@ fn a_coordinator_is_excused_while_its_group_can_not_serve() {
         [9_000, 12_500, 16_000].map(|begin| down(&["g1-r1"], (begin, begin + 100))).to_vec(),
     ];
     for faults in excused {
-        assert!(!gave_up(&faults), "{faults:?}");
+        assert!(!is_anomaly(&faults), "{faults:?}");
     }
     let at_fault = [
         vec![down(&["g1-r1"], (9_000, 30_000))],
@@ -212,7 +215,7 @@ fn a_coordinator_is_excused_while_its_group_can_not_serve() {
         vec![Fault { group: Some("g2".into()), ..fault(Effect::Observed, (9_000, 19_000)) }],
     ];
     for faults in at_fault {
-        assert!(gave_up(&faults), "{faults:?}");
+        assert!(is_anomaly(&faults), "{faults:?}");
     }
 }
 
@@ -220,8 +223,8 @@ fn a_coordinator_is_excused_while_its_group_can_not_serve() {
 fn a_redis_command_is_not_blamed_for_the_time_before_it() {
     // The group can serve for the first 3 s. A command has 4 s.
     let faults = [fault(Effect::Observed, (13_000, 19_000))];
-    assert!(gave_up("ERR the outcome", (4_000, Stage::Info), &faults));
-    assert!(!gave_up("ERR the outcome", (7_000, Stage::Info), &faults));
+    assert!(is_anomaly("ERR the outcome", (4_000, Stage::Info), &faults));
+    assert!(!is_anomaly("ERR the outcome", (7_000, Stage::Info), &faults));
 }
 
 #[test]
@@ -230,7 +233,7 @@ fn a_key_that_moves_is_excused_by_both_of_its_groups() {
         group: Some(group.into()),
         ..fault(Effect::Observed, (9_000, 19_000))
     };
-    let gave_up_while = |answered: [Option<&str>; 4], fault: Fault| {
+    let is_anomaly_while = |answered: [Option<&str>; 4], fault: Fault| {
         let ends = [1, 2_000, 10_000, 30_000, 40_000]
             .map(|ms| (ms, if ms == 10_000 { Stage::Fail } else { Stage::Ok }));
         let mut events = writes(&ends);
@@ -245,14 +248,14 @@ fn a_key_that_moves_is_excused_by_both_of_its_groups() {
         let (_, anomalies) = deadlines::check(&run(events, vec![fault]));
         !anomalies.is_empty()
     };
-    let gave_up = |answered, group| gave_up_while(answered, struck(group));
+    let is_anomaly = |answered, group| is_anomaly_while(answered, struck(group));
     let [one, two] = [Some("g1"), Some("g2")];
-    assert!(!gave_up([two, one, two, two], "g1"), "it was in g1 before");
-    assert!(!gave_up([two, one, two, one], "g2"), "it was in g2 afterwards");
-    assert!(gave_up([two, one, one, two], "g2"), "it had left g2 long before");
-    assert!(!gave_up([None, None, one, two], "g2"), "it may have been in g2 at first");
+    assert!(!is_anomaly([two, one, two, two], "g1"), "it was in g1 before");
+    assert!(!is_anomaly([two, one, two, one], "g2"), "it was in g2 afterwards");
+    assert!(is_anomaly([two, one, one, two], "g2"), "it had left g2 long before");
+    assert!(!is_anomaly([None, None, one, two], "g2"), "it may have been in g2 at first");
     let grow = Fault { nemesis: Nemesis::Grow, ..struck("g2") };
-    assert!(!gave_up_while([two, one, one, two], grow), "g2 may have had it for a moment");
+    assert!(!is_anomaly_while([two, one, one, two], grow), "g2 may have had it for a moment");
 }
 
 #[test]

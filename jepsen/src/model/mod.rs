@@ -1,4 +1,4 @@
-//! The data that every room shares: the options of a run, its faults, and what it proved.
+//! The data that all modules share: the options of a run, its faults, and what it proved.
 
 pub(crate) mod fault;
 pub(crate) mod recording;

@@ -32,7 +32,7 @@ pub(crate) struct FaultFigures {
     pub(crate) failovers_ms: Vec<u64>,
     /// The longest stretch without an acknowledged write that overlaps each fault.
     pub(crate) gaps_ms: Vec<u64>,
-    /// The same, only for faults that struck nobody but a leader.
+    /// The same, only for faults that affected only a leader.
     pub(crate) leader_gaps_ms: Vec<u64>,
 }
 

@@ -26,7 +26,7 @@ pub(crate) enum Nemesis {
     Restart,
     /// Delete the disk of a node or of a replica.
     Wipe,
-    /// Corruption bytes on the disk of a stopped replica.
+    /// Corrupt bytes on the disk of a stopped replica.
     Corrupt,
     /// Step the clock of a replica, or let it run fast or slow (needs libfaketime).
     Clock,

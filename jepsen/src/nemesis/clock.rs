@@ -1,4 +1,4 @@
-//! Faults of clocks: a clock jumps by up to a minute, or runs up to 10 % too fast or too slow. Real
+//! Clock faults: a clock jumps by up to a minute, or runs up to 10 % too fast or too slow. Real
 //! clocks drift far less.
 
 use std::ops::Range;

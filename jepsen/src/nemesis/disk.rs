@@ -1,4 +1,4 @@
-//! Faults of disks: a disk is deleted, or bytes on it are corrupt.
+//! Disk faults: a disk is wiped, or bytes on it are corrupted.
 //!
 //! A group may lose one copy of its data, but not two. So only one disk fails at a time, in groups
 //! of three or more, and only while all other replicas are up to date. The next fault waits until
@@ -47,7 +47,7 @@ pub(super) async fn corrupt(context: &Context, mut rng: StdRng) -> Result<()> {
         context.end(fault, Effect::Unobserved);
         return Ok(());
     };
-    // An operator deletes this note after checking the disk. With it, the fourth rejoin is refused.
+    // An operator deletes this file after checking the disk. With it, the fourth rejoin is refused.
     std::fs::remove_file(data.join("REJOINED")).ok();
     fault.what = format!("{}: {}: {corruption}", fault.what, group_name(replica.group));
     context.recorder.fault_begins(&fault);

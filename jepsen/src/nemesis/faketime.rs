@@ -37,7 +37,7 @@ impl Clocks {
         let mut environment = vec![
             ("LD_PRELOAD".to_string(), library.to_string()),
             ("FAKETIME_TIMESTAMP_FILE".to_string(), file.display().to_string()),
-            // Seconds between two looks at the file.
+            // Seconds between two reads of the file.
             ("FAKETIME_CACHE_DURATION".to_string(), "1".to_string()),
         ];
         if jumps(at) {

@@ -1,4 +1,4 @@
-//! Changes of the ring: all keys of a group move to the others, and back.
+//! Rebalancing: all keys of a group move to the others, and back.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Faults of the network: links are cut or slow.
+//! Network faults: partitions and slow links.
 
 use std::ops::Range;
 use std::time::Duration;

@@ -1,5 +1,5 @@
-//! Changes of the members of a group: a replica or a whole node leaves and comes back empty, or
-//! leadership moves to another replica.
+//! Membership changes: a replica or a whole node leaves and comes back empty, or leadership is
+//! transferred to another replica.
 
 use std::time::Duration;
 
@@ -57,7 +57,7 @@ pub(super) async fn change(context: &Context, mut rng: StdRng) -> Result<()> {
         if until(CHANGE_MAX, || cluster.change_members("remove", at)).await {
             effect = Effect::Observed;
         } else if until(CHANGE_MAX, || cluster.change_members("add", at)).await {
-            continue; // It was removed by nobody, or is a member again.
+            continue; // It was not removed, or is a member again.
         }
         cluster.kill(at);
         let data = cluster.data(at);

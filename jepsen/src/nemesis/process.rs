@@ -1,4 +1,4 @@
-//! Faults of processes: they are killed, paused or restarted.
+//! Process faults: kill, pause and restart.
 
 use std::ops::Range;
 use std::time::Duration;

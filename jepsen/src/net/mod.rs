@@ -1,14 +1,14 @@
 //! The network between the servers: every outgoing connection of each process passes through a
 //! proxy of its own, in the harness, which can break it.
 //!
-//! Servers are told of their proxy by `SAGE_PROXY`, so the harness needs neither a special build
-//! nor privileges. The proxy knows which process it serves, and the port of a request tells which
-//! one it is for, so each connection is two pipes and faults apply to directed *links*:
+//! `SAGE_PROXY` gives each server its proxy, so the harness needs neither a special build nor
+//! privileges. The proxy knows which process it serves, and the port of a request identifies the
+//! destination, so each connection is two pipes and faults apply to directed *links*:
 //!
 //! - A silent cut holds bytes back until the link is healed, as TCP does when packets are dropped.
 //!   A new connection hangs.
 //! - A reset breaks connections at once, new ones too.
-//! - A slow link delivers bytes late, unevenly late, or only so many a second, always in order.
+//! - A slow link adds latency or jitter, or limits bandwidth. It never reorders bytes.
 //!
 //! If several faults affect one link, the worst value of each property counts.
 
@@ -123,7 +123,8 @@ async fn serve(mut client: TcpStream, from: usize, wires: &Wires) {
     reset(&target);
 }
 
-/// Waits while a link is cut silently; false if the client gives up or a link resets connections.
+/// Waits while a link is cut silently; false if the client disconnects or a link resets
+/// connections.
 async fn passable(client: &TcpStream, links: [&Wire; 2]) -> bool {
     for wire in links {
         tokio::select! {
@@ -166,8 +167,8 @@ async fn read_head(client: &mut TcpStream) -> io::Result<Vec<u8>> {
 /// on.
 fn route(head: &[u8], ports: &[u16]) -> Option<(usize, Vec<u8>)> {
     let (line, rest) = std::str::from_utf8(head).ok()?.split_once("\r\n")?;
-    let mut words = line.split(' ');
-    let (method, url, version) = (words.next()?, words.next()?, words.next()?);
+    let mut fields = line.split(' ');
+    let (method, url, version) = (fields.next()?, fields.next()?, fields.next()?);
     let address = url.trim_start_matches("http://").strip_prefix("127.0.0.1:")?;
     let (port, path) = address.split_once('/').unwrap_or((address, ""));
     let port: u16 = port.parse().ok()?;

@@ -1,8 +1,7 @@
-//! One direction of one connection: reads, holds what was read for as long as the link says, and
-//! writes it.
+//! One direction of one connection: forwards bytes after the link's delay.
 //!
-//! The number of pieces in flight is limited. At the limit, the proxy stops reading, so the sender
-//! has to wait as on a congested network.
+//! The number of chunks in flight is bounded. At the limit, the proxy stops reading, so the sender
+//! sees backpressure as on a congested network.
 
 use std::io;
 
@@ -89,7 +88,7 @@ async fn write(to: &TcpStream, mut pieces: mpsc::Receiver<Piece>, wire: &Wire) -
     Ok(())
 }
 
-/// The most bytes to read at once: as many as pass a slow link in 100 ms.
+/// The maximum bytes per read: as many as pass a slow link in 100 ms.
 fn piece_length(link: Link) -> usize {
     let tenth = link.bytes_per_second.and_then(|rate| usize::try_from(rate / 10).ok());
     tenth.unwrap_or(PIECE_BYTES_MAX).clamp(PIECE_BYTES_MIN, PIECE_BYTES_MAX)

@@ -24,7 +24,7 @@ pub(super) fn head(results: &Results) -> Markup {
     let meaning = match results.verdict {
         Verdict::Valid => "Every promise was kept, and enough happened to say so.",
         Verdict::Anomaly => "A promise was broken.",
-        Verdict::Unknown => "A checker gave up, or the run was interrupted.",
+        Verdict::Unknown => "A checker reached its step limit, or the run was interrupted.",
         Verdict::Void => "Too little happened to prove anything.",
     };
     html! {
@@ -84,7 +84,7 @@ fn figures(results: &Results) -> Markup {
     ];
     if results.excused > 0 {
         let excused = grouped(results.excused);
-        tiles.push(("Gave up", excused, "while a group could not serve".into()));
+        tiles.push(("Excused errors", excused, "while a group could not serve".into()));
     }
     if let Some(watches) = results.watches {
         let restarts = format!("{} resumed, {} restarted", watches.resumed, watches.restarted);

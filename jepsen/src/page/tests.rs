@@ -85,7 +85,7 @@ fn the_page_loads_nothing() {
         assert!(!foreign.contains(word), "{word}");
     }
     for ours in SCRIPTS.iter().chain([&STYLE]) {
-        // A shape, in the words of the library.
+        // A shape, in the library's terms.
         let ours = ours.replace("\"path://", "");
         assert!(!ours.contains("://") && !ours.contains("innerHTML") && !ours.contains("</"));
     }

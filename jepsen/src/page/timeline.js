@@ -135,8 +135,8 @@
     const processes = [...new Set(bars.map((bar) => bar.process))];
     const kinds = [...new Set(faults.map((fault) => fault.nemesis))];
     const rows = [...kinds, ...processes.map((process) => `process ${process}`)];
-    const room = place.parentElement.clientWidth - SIDE.left - SIDE.right;
-    const width = Math.max(layout.width, room);
+    const available = place.parentElement.clientWidth - SIDE.left - SIDE.right;
+    const width = Math.max(layout.width, available);
     const scale = width / layout.width;
     place.style.width = `${width + SIDE.left + SIDE.right}px`;
     place.style.height = `${rows.length * ROW + 52}px`;

@@ -1,4 +1,4 @@
-//! Polls the `/status` of every replica during the attack, and finds impossible states.
+//! Polls the `/status` of every replica during the attack, and checks invariants.
 //!
 //! A node's term never goes back, not even over a restart, because it is on disk. Replicas of a
 //! group that have applied the same entry have the same state. They compare their states

@@ -47,7 +47,7 @@ pub(crate) fn summary(results: &Results) -> String {
         line("recovered", format!("{recovered} ms after healing"));
     }
     if results.excused > 0 {
-        line("gave up", format!("{} times, while a group could not serve", results.excused));
+        line("excused", format!("{} errors, while a group could not serve", results.excused));
     }
     if let Some(WatchFigures { watchers, changes, resumed, restarted }) = results.watches {
         let moves = format!("{resumed} times resumed, {restarted} times restarted");

@@ -1,8 +1,9 @@
 //! Banks: a client reads all accounts of a bank in one transaction, and in another moves money from
-//! one account to another if both are still as it saw them. After Jepsen's bank test.
+//! one account to another if both are unchanged (optimistic concurrency control). After Jepsen's
+//! bank test.
 //!
-//! Each account stores its balance and the transfer that wrote it. A transfer that comes too late
-//! reads the bank instead, in the same transaction. Whoever finds a bank empty opens it in the same
+//! Each account stores its balance and the transfer that wrote it. A transfer that conflicts reads
+//! the bank instead, in the same transaction. A client that finds a bank empty opens it in the same
 //! way.
 
 use std::sync::Arc;

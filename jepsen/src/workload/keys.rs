@@ -1,4 +1,4 @@
-//! Keys that everybody uses: a few hot ones, and more that are cold.
+//! Keys that all clients share: a few hot ones, and more that are cold.
 //!
 //! A key is replaced by a new one after a number of operations, and sooner after some of unknown
 //! outcome: each of those may still take effect at any time, which makes a history hard to check.
@@ -54,7 +54,7 @@ impl Key {
         Self { name, generation, ..Self::default() }
     }
 
-    /// Takes note of a completion and returns whether it succeeded.
+    /// Records a completion and returns whether it succeeded.
     pub(super) fn completed(&self, event: &Event) -> bool {
         self.unknown.fetch_add(u32::from(event.stage == Stage::Info), Ordering::Relaxed);
         event.stage == Stage::Ok

@@ -1,8 +1,8 @@
 //! Sets of lists that grow: a client reads all lists of a set in one transaction, and in another
 //! appends a number to some of them if these have not changed. After Jepsen's list-append test.
 //!
-//! A transaction that comes too late reads the lists instead. Other clients read and write single
-//! lists meanwhile.
+//! A transaction that conflicts reads the lists instead. Other clients read and write single lists
+//! meanwhile.
 
 use std::collections::HashMap;
 use std::sync::Arc;

@@ -1,5 +1,5 @@
-//! What the clients do. Every value names its key and the write that it comes from, so that no
-//! result can be mistaken for another.
+//! The workloads. Every value identifies its key and the write that produced it, so that no result
+//! can be mistaken for another.
 
 pub(crate) mod actor;
 mod bank;

@@ -1,4 +1,4 @@
-//! What is stored under the keys, and what a stored value tells about the write that it comes from.
+//! The stored values, and how each identifies the write that produced it.
 
 use std::collections::BTreeSet;
 
@@ -40,7 +40,7 @@ pub(super) fn holding(balance: i64, by: u64) -> Json {
     json!(Holding { balance, by })
 }
 
-/// A list, or the entries and notes of a stream.
+/// A list, or the entries and consumer groups of a stream.
 #[derive(Deserialize)]
 #[serde(untagged)]
 enum Queue {

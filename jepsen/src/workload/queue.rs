@@ -1,6 +1,6 @@
 //! Queues of jobs, as Redis clients use them. Half of them are lists: `LPUSH` adds a job, `BLMOVE`
 //! takes one and keeps it in a second list, and `LREM` removes it from there when it is done. The
-//! others are streams, whose consumers are a group.
+//! others are streams, with a consumer group.
 
 use std::sync::Arc;
 
@@ -41,9 +41,9 @@ impl Queue {
             let job = Value::Number(actor.next_number());
             let number = job.number().to_string();
             let push = if is_stream {
-                words(["XADD", name, "*", "job", &number])
+                command(["XADD", name, "*", "job", &number])
             } else {
-                words(["LPUSH", name, &number])
+                command(["LPUSH", name, &number])
             };
             return queue.completed(&actor.write(Action::Push, name, job, push).await);
         }
@@ -51,9 +51,9 @@ impl Queue {
         let take = if is_stream {
             let consumer = format!("worker-{}", actor.rng.random_range(0..20));
             let group = ["XREADGROUP", "GROUP", GROUP, &consumer, "COUNT", "1"];
-            words(group.into_iter().chain(["BLOCK", "300", "STREAMS", name, ">"]))
+            command(group.into_iter().chain(["BLOCK", "300", "STREAMS", name, ">"]))
         } else {
-            words(["BLMOVE", name, &taken, "RIGHT", "LEFT", TIMEOUT])
+            command(["BLMOVE", name, &taken, "RIGHT", "LEFT", TIMEOUT])
         };
         // What removes the job.
         let mut held = String::new();
@@ -68,16 +68,16 @@ impl Queue {
         };
         let event = actor.perform(Action::Take, name, (Value::None, take), found).await;
         if event.error.as_ref().is_some_and(|error| error.starts_with("NOGROUP")) {
-            let create = words(["XGROUP", "CREATE", name, GROUP, "0", "MKSTREAM"]);
+            let create = command(["XGROUP", "CREATE", name, GROUP, "0", "MKSTREAM"]);
             return queue.completed(&actor.write(Action::Read, name, Value::None, create).await);
         }
         let (succeeded, job) = (queue.completed(&event), event.value);
         // Some workers fail before their job is done.
         if event.stage == Stage::Ok && job.number() > 0 && actor.rng.random_bool(0.9) {
             let finish = if is_stream {
-                words(["EVAL", FINISH, "1", name, GROUP, &held])
+                command(["EVAL", FINISH, "1", name, GROUP, &held])
             } else {
-                words(["LREM", &taken, "1", &held])
+                command(["LREM", &taken, "1", &held])
             };
             return queue.completed(&actor.write(Action::Finish, name, job, finish).await);
         }
@@ -98,6 +98,6 @@ fn entry(json: &str) -> Option<(String, String)> {
     Some((id, job))
 }
 
-fn words<'a>(words: impl IntoIterator<Item = &'a str>) -> Request {
-    Request::Command(words.into_iter().map(str::to_owned).collect())
+fn command<'a>(args: impl IntoIterator<Item = &'a str>) -> Request {
+    Request::Command(args.into_iter().map(str::to_owned).collect())
 }

@@ -1,4 +1,4 @@
-//! Registers: everybody writes, deletes, compares and sets, and reads the same keys.
+//! Registers: all clients write, delete, compare-and-set and read the same keys.
 
 use std::collections::HashMap;
 use std::sync::Arc;

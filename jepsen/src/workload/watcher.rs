@@ -103,7 +103,7 @@ impl Watchers {
     }
 }
 
-/// What is watched, its group if it is only one, and the servers to ask.
+/// What is watched, its group if it is only one, and the servers to connect to.
 type Scope = (Arc<str>, Option<Arc<str>>, Vec<Server>);
 
 fn scopes(setup: &Setup, servers: &Servers) -> Vec<Scope> {
@@ -131,7 +131,7 @@ struct Watcher {
     /// A key, or what stands for all keys.
     scope: Arc<str>,
     group: Option<Arc<str>>,
-    /// The first one is asked first.
+    /// The first one is tried first.
     servers: Vec<Server>,
     access: Access,
     keys: Vec<Arc<str>>,

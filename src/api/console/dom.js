@@ -60,7 +60,7 @@ function update(node, wanted) {
   return true;
 }
 
-/** Calls `search` whenever somebody pauses while typing into a form, or presses Enter. */
+/** Calls `search` whenever the user pauses while typing into a form, or presses Enter. */
 function onSearch(form, search) {
   let pause;
   form.addEventListener("input", () => {

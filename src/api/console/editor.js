@@ -1,7 +1,7 @@
 "use strict";
 
-// The editor of one key. A change is saved only if the key still has the version that is shown, so
-// nobody overwrites the change of somebody else.
+// The editor of one key. Saving is a compare-and-set on the version that is shown, which prevents
+// lost updates.
 
 /** The largest value that can be edited here, in bytes. */
 const EDIT_BYTES_MAX = 1024 * 1024;
@@ -16,7 +16,7 @@ let opened = noValue();
 let form = textForm(opened);
 /** The text of the field when it was last loaded or saved. */
 let savedText = "";
-/** What somebody else has written in the meantime. */
+/** What another client has written in the meantime. */
 let theirs = null;
 /** The write in progress. Another key is opened only after it has ended. */
 let writing = Promise.resolve();
@@ -211,7 +211,7 @@ function saved(key, value, shown) {
   loadKeys();
 }
 
-/** Shows what somebody else has saved since the key was opened, beside the text of the user. */
+/** Shows what another client has saved since the key was opened, beside the user's text. */
 async function showConflict(key, mine) {
   theirs = await readValue(key);
   if (theirs?.type === mine.type && theirs.text === mine.text) {
@@ -219,9 +219,9 @@ async function showConflict(key, mine) {
     saved(key, theirs, field.value);
     return;
   }
-  let what = "Somebody has deleted this key.";
+  let what = "Another client has deleted this key.";
   if (theirs && opened.version === 0) what = "This key exists already.";
-  else if (theirs) what = `Somebody else has saved version ${theirs.version}.`;
+  else if (theirs) what = `Another client has saved version ${theirs.version}.`;
   byId("conflict-title").textContent = `${what} Your text is not saved.`;
   byId("theirs").textContent = theirs ? shownText(theirs) : "";
   byId("theirs").hidden = !theirs;
@@ -247,7 +247,7 @@ async function showNewer() {
   const value = await readValue(openedKey);
   load(value ?? noValue());
   const what = value ? "changed this key. This is its new value." : "deleted this key.";
-  say(`Nothing was done, because somebody has ${what}`, "error");
+  say(`Nothing was done, because another client has ${what}`, "error");
 }
 
 async function remove() {

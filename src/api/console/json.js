@@ -41,7 +41,7 @@ function indentJson(text) {
   return lines;
 }
 
-/** The elements of an array, or the names and values of an object in turn, each as its own text. */
+/** The elements of an array, or the names and values of an object alternating, each as text. */
 function jsonParts(text) {
   const parts = [];
   let depth = 0;
@@ -67,7 +67,7 @@ function jsonMembers(text) {
   return members;
 }
 
-/** What is wrong with JSON that somebody has typed. */
+/** What is wrong with JSON that the user has typed. */
 function jsonError(text) {
   try {
     JSON.parse(text);

@@ -17,7 +17,7 @@
 //!
 //! All files are sent as one page, so the console needs no other request and works offline. The
 //! page's policy allows only these scripts and styles, by their hashes, and only connections to
-//! this server. So keys and values, which anybody may have written, can't run or load anything.
+//! this server. So keys and values, which are untrusted, can't run or load anything.
 
 use std::sync::Arc;
 
@@ -28,7 +28,7 @@ use axum::response::Response;
 
 use crate::api::handlers::status::index_body;
 use crate::api::headers::prefers_page;
-use crate::api::query::Call;
+use crate::api::query::ApiCall;
 use crate::api::response::{json, plain, set};
 use crate::types::error::Error;
 use crate::types::http::{CONTENT_HTML, IndexBody, PATH_CLUSTER};
@@ -77,7 +77,7 @@ impl Console {
     }
 }
 
-pub(super) async fn console(console: Arc<Console>, call: Call) -> Result<Response, Error> {
+pub(super) async fn console(console: Arc<Console>, call: ApiCall) -> Result<Response, Error> {
     if !prefers_page(call.request.headers()) {
         return Ok(json(StatusCode::OK, &console.index));
     }

@@ -1,7 +1,7 @@
 //! `/backup` and `/restore`: streams all keys as lines of JSON, and writes such lines.
 //!
-//! Each group sends its keys from one frozen state, and this process puts their lines into one
-//! stream. The keys of one group are in order; those of several groups alternate.
+//! Each group sends its keys from one snapshot, and this process puts their lines into one stream.
+//! The keys of one group are in order; those of several groups alternate.
 
 use std::collections::VecDeque;
 use std::io;
@@ -11,7 +11,7 @@ use axum::body::{Body, Bytes};
 use axum::http::{Method, StatusCode};
 use axum::response::Response;
 use futures::stream::try_unfold;
-use keyspace::collections::Page;
+use keyspace::collections::PageBounds;
 use serde::Serialize;
 use tokio::task::yield_now;
 use tokio::time::{sleep, timeout};
@@ -19,7 +19,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::api::body;
 use crate::api::handlers::txn::check_ops;
-use crate::api::query::Call;
+use crate::api::query::ApiCall;
 use crate::api::response::{json, no_body, plain, set_index, to_json};
 use crate::api::sender::{acquire, log_change};
 use crate::api::state::{Api, ask};
@@ -45,15 +45,15 @@ use crate::users::Right;
 
 /// The most backups that this process sends at a time. Further ones get `503`.
 const BACKUPS_MAX: usize = 4;
-/// How often a backup is started, at most.
+/// The most attempts to start a backup.
 const START_ATTEMPTS_MAX: u32 = 4;
-/// The room for the key of a line and its other fields, in bytes.
+/// The bytes allowed in a line for its key and other fields.
 const HEAD_BYTES_MAX: usize = 64 * 1024;
 
 static BACKUPS: LazyLock<Pool> =
     LazyLock::new(|| Pool::new("the list of backups in progress", BACKUPS_MAX));
 
-pub(crate) async fn backup<K: Kv>(api: Arc<Api<K>>, call: Call) -> Result<Response, Error> {
+pub(crate) async fn backup<K: Kv>(api: Arc<Api<K>>, call: ApiCall) -> Result<Response, Error> {
     let span = Span::of_prefix(call.query.bound("prefix")?.as_bytes());
     let kv = api.allow(|user| user.check_span(Right::Read, &span))?;
     let permit = acquire(&BACKUPS, 1)?;
@@ -64,8 +64,8 @@ pub(crate) async fn backup<K: Kv>(api: Arc<Api<K>>, call: Call) -> Result<Respon
     let body = if call.request.method() == Method::HEAD {
         no_body()
     } else {
-        let file = File::new(groups, api.options.stopping.clone(), permit);
-        Body::from_stream(try_unfold(file, File::next))
+        let file = BackupDownload::new(groups, api.options.stopping.clone(), permit);
+        Body::from_stream(try_unfold(file, BackupDownload::next))
     };
     let mut response = plain(StatusCode::OK, CONTENT_LINES, body);
     set_index(response.headers_mut(), &at);
@@ -85,8 +85,8 @@ async fn start<K: Kv>(kv: &K, span: &Span, deadline: Deadline) -> Result<Vec<Gro
     kv.back_up(span.clone(), deadline).await
 }
 
-/// A backup on its way to a client.
-struct File {
+/// A backup that is being streamed to a client.
+struct BackupDownload {
     header: Option<BackupHeader>,
     groups: VecDeque<GroupBackup>,
     keys: u64,
@@ -96,7 +96,7 @@ struct File {
     _permit: Permit,
 }
 
-impl File {
+impl BackupDownload {
     fn new(groups: Vec<GroupBackup>, stopping: CancellationToken, permit: Permit) -> Self {
         let header = BackupHeader {
             format: BACKUP_FORMAT.to_owned(),
@@ -109,14 +109,14 @@ impl File {
         Self { header: Some(header), groups, keys, digest, stopping, _permit: permit }
     }
 
-    /// The next part of the file. After an error the client gets no footer, so that it can't take
+    /// The next chunk of the file. After an error the client gets no footer, so that it can't take
     /// the backup for a complete one.
     async fn next(mut self) -> io::Result<Option<(Bytes, Self)>> {
         let Some(digest) = &mut self.digest else { return Ok(None) };
         let part = if let Some(header) = self.header.take() {
             line(&header)
         } else if let Some(lines) = next_lines(&mut self.groups, &self.stopping).await? {
-            // Otherwise, a client that reads fast would keep this thread from other requests.
+            // Otherwise, a fast reader would starve other requests on this thread.
             yield_now().await;
             lines
         } else {
@@ -135,7 +135,7 @@ fn line(body: &impl Serialize) -> Bytes {
     line.into()
 }
 
-/// The next lines of a group. The groups take turns, each with whole lines.
+/// The next lines of any group. The groups are interleaved at line boundaries.
 async fn next_lines(
     groups: &mut VecDeque<GroupBackup>,
     stopping: &CancellationToken,
@@ -172,14 +172,14 @@ fn versions_of(header: &[u8]) -> Result<Version, Error> {
 }
 
 /// The lines of a request.
-struct Parsed {
+struct RestoreRequest {
     ops: Vec<Op>,
     /// The version in the backup's header, if that is one of the lines.
     versions: Option<Version>,
 }
 
-fn parse(lines: &[u8], merge: Merge, max_value_bytes: usize) -> Result<Parsed, Error> {
-    let mut parsed = Parsed { ops: Vec::new(), versions: None };
+fn parse(lines: &[u8], merge: Merge, max_value_bytes: usize) -> Result<RestoreRequest, Error> {
+    let mut parsed = RestoreRequest { ops: Vec::new(), versions: None };
     for (number, line) in lines.split(|byte| *byte == b'\n').enumerate() {
         if line.starts_with(br#"{"format":"#) {
             parsed.versions = Some(versions_of(line)?);
@@ -203,7 +203,7 @@ fn parse(lines: &[u8], merge: Merge, max_value_bytes: usize) -> Result<Parsed, E
 /// Whether an operation restores a whole value, or the last page of one.
 fn ends_key(op: &Op) -> bool {
     let Op::Write { write: Write::Restore { restored, .. }, .. } = op else { return true };
-    restored.page.is_none_or(Page::is_last)
+    restored.page.is_none_or(PageBounds::is_last)
 }
 
 /// An error after which these keys may have been written.
@@ -214,14 +214,14 @@ fn after(restored: &RestoredBody, error: Error) -> Error {
     }
 }
 
-pub(crate) async fn restore<K: Kv>(api: Arc<Api<K>>, call: Call) -> Result<Response, Error> {
+pub(crate) async fn restore<K: Kv>(api: Arc<Api<K>>, call: ApiCall) -> Result<Response, Error> {
     let (merge, deadline) = (call.query.merge()?, call.query.deadline);
     let _permit = acquire(&api.requests, 1)?;
     let max_value_bytes = api.options.max_value_bytes;
     // JSON may need six bytes for one byte of a text, as in `\u0000`.
     let max = 6 * WRITE_BYTES_MAX + HEAD_BYTES_MAX;
     let read = body::read(call.request.into_body(), max, &RECEIVED, deadline).await?;
-    let Parsed { ops, versions } = parse(&read.data, merge, max_value_bytes)?;
+    let RestoreRequest { ops, versions } = parse(&read.data, merge, max_value_bytes)?;
     let kv = api.allow(|user| {
         if versions.is_some() {
             // This raises the versions of all keys.

@@ -9,7 +9,7 @@ use axum::http::StatusCode;
 use axum::response::Response;
 
 use crate::api::error::invalid;
-use crate::api::query::{Call, Query};
+use crate::api::query::{ApiCall, QueryParams};
 use crate::api::response::{json, plain, set_index, set_lag};
 use crate::api::sender::{acquire, log_change};
 use crate::api::state::{Api, ask};
@@ -21,7 +21,7 @@ use crate::types::http::{CONTENT_JSON, CountBody, DeletedBody, PageBody};
 use crate::types::kv::scan::{Cursor, Found, Scan, Span, Want, query_hash};
 use crate::users::Right;
 
-pub(crate) async fn list<K: Kv>(api: Arc<Api<K>>, call: Call) -> Result<Response, Error> {
+pub(crate) async fn list<K: Kv>(api: Arc<Api<K>>, call: ApiCall) -> Result<Response, Error> {
     let query = &call.query;
     let limit = query.number("limit")?.unwrap_or(SCAN_LIMIT_DEFAULT);
     if !(1..=SCAN_LIMIT_MAX).contains(&limit) {
@@ -38,7 +38,7 @@ pub(crate) async fn list<K: Kv>(api: Arc<Api<K>>, call: Call) -> Result<Response
     scan(&api, query, span, Want::Page { limit, bytes, reverse, keys_only }, hash).await
 }
 
-pub(crate) async fn count<K: Kv>(api: Arc<Api<K>>, call: Call) -> Result<Response, Error> {
+pub(crate) async fn count<K: Kv>(api: Arc<Api<K>>, call: ApiCall) -> Result<Response, Error> {
     let span = Span::of_prefix(call.query.bound("prefix")?.as_bytes());
     scan(&api, &call.query, span, Want::Count, 0).await
 }
@@ -46,7 +46,7 @@ pub(crate) async fn count<K: Kv>(api: Arc<Api<K>>, call: Call) -> Result<Respons
 /// Scans a span. `hash` identifies the query in the cursor.
 async fn scan<K: Kv>(
     api: &Api<K>,
-    query: &Query,
+    query: &QueryParams,
     span: Span,
     want: Want,
     hash: u64,
@@ -73,7 +73,7 @@ async fn scan<K: Kv>(
     Ok(response)
 }
 
-pub(crate) async fn delete<K: Kv>(api: Arc<Api<K>>, call: Call) -> Result<Response, Error> {
+pub(crate) async fn delete<K: Kv>(api: Arc<Api<K>>, call: ApiCall) -> Result<Response, Error> {
     let prefix = call.query.bound("prefix")?;
     match (prefix.is_empty(), call.query.flag("all")?) {
         // An empty prefix is usually a variable that was not set.

@@ -9,7 +9,7 @@ use axum::response::Response;
 
 use crate::api::body;
 use crate::api::headers::{condition, if_none_match, min_indexes, value_kind};
-use crate::api::query::Call;
+use crate::api::query::ApiCall;
 use crate::api::response::{empty, json, plain, set_etag, set_index, set_lag, write_body};
 use crate::api::sender::{acquire, idempotency_key};
 use crate::api::state::{Api, ask};
@@ -34,7 +34,7 @@ use crate::types::kv::write::{Condition, KeyWrite, Write};
 use crate::types::kv::write_id::WriteId;
 use crate::types::value::{Value, ValueKind};
 use crate::users::Right;
-use keyspace::collections::{Page, Score};
+use keyspace::collections::{PageBounds, Score};
 
 /// A write of one key, without the change itself.
 struct KeyWriteRequest<'a, K> {
@@ -47,7 +47,7 @@ struct KeyWriteRequest<'a, K> {
 }
 
 impl<'a, K: Kv> KeyWriteRequest<'a, K> {
-    fn of(api: &'a Api<K>, call: &Call) -> Result<Self, Error> {
+    fn of(api: &'a Api<K>, call: &ApiCall) -> Result<Self, Error> {
         let (key, headers) = (call.query.key()?, call.request.headers());
         Ok(Self {
             kv: api.allow(|user| user.check_key(Right::Write, &key))?,
@@ -94,7 +94,7 @@ fn written(at: &GroupIndex, body: &WriteBody) -> Response {
     response
 }
 
-pub(crate) async fn put<K: Kv>(api: Arc<Api<K>>, call: Call) -> Result<Response, Error> {
+pub(crate) async fn put<K: Kv>(api: Arc<Api<K>>, call: ApiCall) -> Result<Response, Error> {
     let (ttl_ms, kind) = (call.query.ttl_ms()?, value_kind(call.request.headers())?);
     let target = KeyWriteRequest::of(&api, &call)?;
     let max = api.options.max_value_bytes;
@@ -103,12 +103,12 @@ pub(crate) async fn put<K: Kv>(api: Arc<Api<K>>, call: Call) -> Result<Response,
     target.write(Write::Put { value, lifetime: ttl_ms.into() }).await
 }
 
-pub(crate) async fn touch<K: Kv>(api: Arc<Api<K>>, call: Call) -> Result<Response, Error> {
+pub(crate) async fn touch<K: Kv>(api: Arc<Api<K>>, call: ApiCall) -> Result<Response, Error> {
     let write = Write::Touch { lifetime: call.query.new_ttl_ms()?.into() };
     KeyWriteRequest::of(&api, &call)?.write(write).await
 }
 
-pub(crate) async fn incr<K: Kv>(api: Arc<Api<K>>, call: Call) -> Result<Response, Error> {
+pub(crate) async fn incr<K: Kv>(api: Arc<Api<K>>, call: ApiCall) -> Result<Response, Error> {
     if let Some(member) = call.query.text("member") {
         if call.query.has("ttl") {
             return Err(invalid("ttl", "not possible with `member`; use /kv/touch"));
@@ -123,11 +123,11 @@ pub(crate) async fn incr<K: Kv>(api: Arc<Api<K>>, call: Call) -> Result<Response
     KeyWriteRequest::of(&api, &call)?.write(write).await
 }
 
-pub(crate) async fn delete<K: Kv>(api: Arc<Api<K>>, call: Call) -> Result<Response, Error> {
+pub(crate) async fn delete<K: Kv>(api: Arc<Api<K>>, call: ApiCall) -> Result<Response, Error> {
     KeyWriteRequest::of(&api, &call)?.write(Write::Delete).await
 }
 
-pub(crate) async fn get<K: Kv>(api: Arc<Api<K>>, call: Call) -> Result<Response, Error> {
+pub(crate) async fn get<K: Kv>(api: Arc<Api<K>>, call: ApiCall) -> Result<Response, Error> {
     let (query, headers) = (&call.query, call.request.headers());
     let (key, raw, consistency) = (query.key()?, query.flag("raw")?, query.consistency()?);
     let known = if_none_match(headers)?;
@@ -199,7 +199,7 @@ fn invalid(name: &str, reason: &str) -> Error {
 }
 
 /// The bare value with its content type. Browsers must not guess another.
-fn raw_value(item: &Item, page: Option<Page>) -> Response {
+fn raw_value(item: &Item, page: Option<PageBounds>) -> Response {
     let content_type = match item.value.kind {
         ValueKind::Text => CONTENT_TEXT,
         ValueKind::Json | ValueKind::Collection => CONTENT_JSON,
@@ -212,7 +212,7 @@ fn raw_value(item: &Item, page: Option<Page>) -> Response {
     if let Some(elements) = item.value.as_collection() {
         headers.insert(&HEADER_TYPE, HeaderValue::from_static(elements.kind().name()));
     }
-    if let Some(Page { from, to, of }) = page {
+    if let Some(PageBounds { from, to, of }) = page {
         headers.extend(format!("{from}-{to}/{of}").parse().map(|it| (HEADER_PAGE.clone(), it)));
     }
     response

@@ -6,7 +6,7 @@ use axum::http::StatusCode;
 use axum::response::Response;
 
 use crate::api::error::invalid;
-use crate::api::query::{Call, Query};
+use crate::api::query::{ApiCall, QueryParams};
 use crate::api::response::json;
 use crate::api::sender::{acquire, log_change};
 use crate::api::state::{Api, ask};
@@ -17,14 +17,14 @@ use crate::types::kv::scan::Span;
 use crate::types::url::base_url;
 use crate::users::Right;
 
-pub(crate) async fn list<K: Kv>(api: Arc<Api<K>>, call: Call) -> Result<Response, Error> {
+pub(crate) async fn list<K: Kv>(api: Arc<Api<K>>, call: ApiCall) -> Result<Response, Error> {
     let _permit = acquire(&api.requests, 1)?;
     let kv = api.allow(|_any| Ok(()))?;
     let members = ask(call.query.deadline, |deadline| kv.members(deadline)).await?;
     Ok(json(StatusCode::OK, &MembersBody { members }))
 }
 
-pub(crate) async fn change<K: Kv>(api: Arc<Api<K>>, call: Call) -> Result<Response, Error> {
+pub(crate) async fn change<K: Kv>(api: Arc<Api<K>>, call: ApiCall) -> Result<Response, Error> {
     let change = parse(&call.query)?;
     let group = call.query.text("group").map(str::to_owned);
     let kv = api.allow(|user| user.check_span(Right::Admin, &Span::default()))?;
@@ -36,7 +36,7 @@ pub(crate) async fn change<K: Kv>(api: Arc<Api<K>>, call: Call) -> Result<Respon
     Ok(json(StatusCode::OK, &ChangeBody { done, groups }))
 }
 
-fn parse(query: &Query) -> Result<MemberChange, Error> {
+fn parse(query: &QueryParams) -> Result<MemberChange, Error> {
     let url = |name| {
         let url = query.text(name).map(base_url).transpose();
         url.map_err(|error| invalid(name, error.to_string()))

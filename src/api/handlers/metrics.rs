@@ -7,17 +7,17 @@ use std::sync::Arc;
 use axum::http::StatusCode;
 use axum::response::Response;
 
-use crate::api::query::Call;
+use crate::api::query::ApiCall;
 use crate::api::response::{json, plain};
 use crate::api::state::Api;
 use crate::backend::{CoordinatorApi, Kv};
-use crate::metrics::{Measured, Report};
+use crate::metrics::{Measured, MetricsReport};
 use crate::types::error::Error;
 use crate::types::http::{CONTENT_METRICS, PATH_METRICS, Target, TargetLabels, TargetsBody};
 use crate::types::url::{node_of, path_of};
 
-pub(crate) async fn metrics<K: Kv>(api: Arc<Api<K>>, _: Call) -> Result<Response, Error> {
-    let (kv, mut report) = (api.allow(|_any| Ok(()))?, Report::default());
+pub(crate) async fn metrics<K: Kv>(api: Arc<Api<K>>, _: ApiCall) -> Result<Response, Error> {
+    let (kv, mut report) = (api.allow(|_any| Ok(()))?, MetricsReport::default());
     report.gauge("sage_ready", "Whether requests can succeed", u64::from(kv.ready().ready));
     api.report(&mut report);
     api.options.server.report(&mut report);
@@ -27,7 +27,7 @@ pub(crate) async fn metrics<K: Kv>(api: Arc<Api<K>>, _: Call) -> Result<Response
 
 pub(crate) async fn targets<C: CoordinatorApi>(
     api: Arc<Api<C>>,
-    _: Call,
+    _: ApiCall,
 ) -> Result<Response, Error> {
     let replicas = api.allow(|_any| Ok(()))?.replicas()?;
     let urls: BTreeSet<&str> = replicas.iter().flat_map(|url| [node_of(url), url]).collect();

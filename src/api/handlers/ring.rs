@@ -6,7 +6,7 @@ use axum::http::StatusCode;
 use axum::response::Response;
 
 use crate::api::error::invalid;
-use crate::api::query::Call;
+use crate::api::query::ApiCall;
 use crate::api::response::json;
 use crate::api::sender::{acquire, log_change};
 use crate::api::state::{Api, ask};
@@ -19,7 +19,7 @@ use crate::users::Right;
 
 pub(crate) async fn show<C: CoordinatorApi>(
     api: Arc<Api<C>>,
-    call: Call,
+    call: ApiCall,
 ) -> Result<Response, Error> {
     let _permit = acquire(&api.requests, 1)?;
     let kv = api.allow(|_any| Ok(()))?;
@@ -29,7 +29,7 @@ pub(crate) async fn show<C: CoordinatorApi>(
 
 pub(crate) async fn change<C: CoordinatorApi>(
     api: Arc<Api<C>>,
-    call: Call,
+    call: ApiCall,
 ) -> Result<Response, Error> {
     let change = match (call.query.text("add"), call.query.text("remove")) {
         (Some(urls), None) => {

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use axum::http::StatusCode;
 use axum::response::Response;
 
-use crate::api::query::Call;
+use crate::api::query::ApiCall;
 use crate::api::response::json;
 use crate::api::sender::acquire;
 use crate::api::state::{Api, ask};
@@ -16,7 +16,7 @@ use crate::types::error::Error;
 use crate::types::http::{HealthBody, IndexBody, PATH_DOCS, PATH_METRICS, PATH_OPENAPI, ReadyBody};
 
 /// `/` of a replica.
-pub(crate) async fn index(body: Arc<IndexBody>, _: Call) -> Result<Response, Error> {
+pub(crate) async fn index(body: Arc<IndexBody>, _: ApiCall) -> Result<Response, Error> {
     Ok(json(StatusCode::OK, &*body))
 }
 
@@ -28,17 +28,17 @@ pub(crate) fn index_body(role: &str, base: &str, status: &str) -> IndexBody {
     IndexBody { name: "SageDB".into(), version, role: role.into(), paths }
 }
 
-pub(crate) async fn health(role: Arc<String>, _: Call) -> Result<Response, Error> {
+pub(crate) async fn health(role: Arc<String>, _: ApiCall) -> Result<Response, Error> {
     let (status, version) = ("ok".into(), program::version().into());
     Ok(json(StatusCode::OK, &HealthBody { status, role: role.to_string(), version }))
 }
 
-pub(crate) async fn ready<K: Kv>(api: Arc<Api<K>>, _: Call) -> Result<Response, Error> {
+pub(crate) async fn ready<K: Kv>(api: Arc<Api<K>>, _: ApiCall) -> Result<Response, Error> {
     Ok(readiness(&api.ready()))
 }
 
 /// `/ready` of a process that can't serve, for `reason`.
-pub(crate) async fn not_ready(reason: Arc<String>, _: Call) -> Result<Response, Error> {
+pub(crate) async fn not_ready(reason: Arc<String>, _: ApiCall) -> Result<Response, Error> {
     Ok(readiness(&ReadyBody { ready: false, reason: Some(reason.to_string()) }))
 }
 
@@ -47,13 +47,13 @@ fn readiness(body: &ReadyBody) -> Response {
     json(status, body)
 }
 
-pub(crate) async fn status<S: ReplicaApi>(api: Arc<Api<S>>, _: Call) -> Result<Response, Error> {
+pub(crate) async fn status<S: ReplicaApi>(api: Arc<Api<S>>, _: ApiCall) -> Result<Response, Error> {
     Ok(json(StatusCode::OK, &api.allow(|_any| Ok(()))?.status()))
 }
 
 pub(crate) async fn route<C: CoordinatorApi>(
     api: Arc<Api<C>>,
-    call: Call,
+    call: ApiCall,
 ) -> Result<Response, Error> {
     let key = call.query.key()?;
     Ok(json(StatusCode::OK, &api.allow(|_any| Ok(()))?.route(&key)?))
@@ -61,7 +61,7 @@ pub(crate) async fn route<C: CoordinatorApi>(
 
 pub(crate) async fn cluster<C: CoordinatorApi>(
     api: Arc<Api<C>>,
-    call: Call,
+    call: ApiCall,
 ) -> Result<Response, Error> {
     let _permit = acquire(&api.requests, 1)?;
     let kv = api.allow(|_any| Ok(()))?;

@@ -10,9 +10,9 @@ use axum::response::Response;
 use serde::de::DeserializeOwned;
 
 use crate::api::body;
-use crate::api::error::{Access, describe, error_body};
+use crate::api::error::{RequestAccess, describe, error_body};
 use crate::api::handlers::kv::unexpected;
-use crate::api::query::Call;
+use crate::api::query::ApiCall;
 use crate::api::response::{plain, set_index, to_json, write_body};
 use crate::api::sender::{acquire, idempotency_key};
 use crate::api::state::{Api, ask};
@@ -33,7 +33,7 @@ use crate::types::kv::write_id::WriteId;
 use crate::users::{Right, User};
 
 /// A request with operations in its body.
-struct Parsed<T> {
+struct OpsRequest<T> {
     body: T,
     write_id: Option<WriteId>,
     deadline: Deadline,
@@ -42,18 +42,18 @@ struct Parsed<T> {
 
 async fn parse<T: DeserializeOwned, K>(
     api: &Api<K>,
-    Call { query, request }: Call,
-) -> Result<Parsed<T>, Error> {
+    ApiCall { query, request }: ApiCall,
+) -> Result<OpsRequest<T>, Error> {
     let (deadline, write_id) = (query.deadline, idempotency_key(request.headers())?);
     let permit = acquire(&api.requests, 1)?;
     let body = request.into_body();
     let read = body::read(body, TXN_BODY_BYTES_MAX, &RECEIVED, deadline).await?;
     let parsed: Result<Object<T>, _> = serde_json::from_slice(&read.data);
     let Object(body) = parsed.map_err(|error| Error::InvalidJson(error.to_string()))?;
-    Ok(Parsed { body, write_id, deadline, _permits: [permit, read.permit] })
+    Ok(OpsRequest { body, write_id, deadline, _permits: [permit, read.permit] })
 }
 
-pub(crate) async fn txn<K: Kv>(api: Arc<Api<K>>, call: Call) -> Result<Response, Error> {
+pub(crate) async fn txn<K: Kv>(api: Arc<Api<K>>, call: ApiCall) -> Result<Response, Error> {
     let parsed = parse::<TxnBody, K>(&api, call).await?;
     let txn = parsed.body.parse(api.options.max_value_bytes)?;
     let kv = api.allow(|user| {
@@ -82,7 +82,7 @@ pub(crate) async fn txn<K: Kv>(api: Arc<Api<K>>, call: Call) -> Result<Response,
     Ok(respond([start.as_bytes(), &results, end.as_bytes()].concat(), &positions))
 }
 
-pub(crate) async fn batch<K: Kv>(api: Arc<Api<K>>, call: Call) -> Result<Response, Error> {
+pub(crate) async fn batch<K: Kv>(api: Arc<Api<K>>, call: ApiCall) -> Result<Response, Error> {
     let parsed = parse::<BatchBody, K>(&api, call).await?;
     let ops = parsed.body.parse(api.options.max_value_bytes)?;
     let kv = api.allow(|user| check_ops(user, &ops))?;
@@ -95,7 +95,7 @@ pub(crate) async fn batch<K: Kv>(api: Arc<Api<K>>, call: Call) -> Result<Respons
     Ok(respond([br#"{"results":["#, &results[..], b"]}"].concat(), &batched.at))
 }
 
-/// Whether a user may carry out the operations of a batch.
+/// Whether a user may execute the operations of a batch.
 pub(crate) fn check_ops(user: &User, ops: &[Op]) -> Result<(), Error> {
     ops.iter().try_for_each(|op| match op {
         Op::Get { key } | Op::Top { key, .. } => user.check_key(Right::Read, key),
@@ -111,7 +111,7 @@ fn settle(error: Error, writes: bool) -> Error {
     }
 }
 
-/// What the result of an operation shows depends on this.
+/// Determines the fields of an operation's result.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum OpKind {
     Read,
@@ -135,7 +135,7 @@ impl OpKind {
 fn render(kinds: Vec<OpKind>, results: impl Iterator<Item = Result<BatchedOp, Error>>) -> Vec<u8> {
     let mut rendered = Vec::new();
     for (kind, result) in kinds.into_iter().zip(results) {
-        let access = if kind == OpKind::Read { Access::Read } else { Access::Write };
+        let access = if kind == OpKind::Read { RequestAccess::Read } else { RequestAccess::Write };
         let (status, json) = match result {
             Ok(BatchedOp { result, ts, acks, now: _ }) => match result {
                 OpResult::Read(Some(item)) => (200, GetBody::render(&item, None)),
@@ -145,13 +145,13 @@ fn render(kinds: Vec<OpKind>, results: impl Iterator<Item = Result<BatchedOp, Er
                 }
                 OpResult::Failed(error) => {
                     let why = Decline::Impossible(error.into());
-                    let outcome = (access == Access::Write).then(|| why.outcome());
+                    let outcome = (access == RequestAccess::Write).then(|| why.outcome());
                     let body = error_body(why.code().as_str(), why.to_string(), outcome);
                     (why.code().status(), to_json(&body))
                 }
             },
             Err(error) => {
-                let error = settle(error, access == Access::Write);
+                let error = settle(error, access == RequestAccess::Write);
                 (error.status(), to_json(&describe(&error, access)))
             }
         };

@@ -1,4 +1,4 @@
-//! `GET /rpc`: turns an HTTP connection into one of the protocol between processes.
+//! `GET /rpc`: upgrades an HTTP connection to the cluster's RPC protocol.
 //!
 //! Peers and coordinators use the same port as clients and ask for an upgrade (RFC 9110 §7.8).
 
@@ -15,7 +15,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::api::error::error_body;
-use crate::api::query::Call;
+use crate::api::query::ApiCall;
 use crate::api::response::{empty, json};
 use crate::limits::CONNECT_TIMEOUT;
 use crate::panics::contained;
@@ -38,7 +38,7 @@ pub struct Rpc<R> {
 
 pub(crate) async fn upgrade<R: rpc::Service>(
     rpc: Arc<Rpc<R>>,
-    call: Call,
+    call: ApiCall,
 ) -> Result<Response, Error> {
     let upgrades = is_upgrade(call.request.headers()) && call.request.method() == Method::GET;
     if upgrades && rpc.shutdown.is_cancelled() {

@@ -19,7 +19,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::api::error::invalid;
 use crate::api::headers::positions;
-use crate::api::query::{Call, Query};
+use crate::api::query::{ApiCall, QueryParams};
 use crate::api::response::{no_body, plain, set_index};
 use crate::api::sender::{acquire, current_user};
 use crate::api::state::{Api, ask};
@@ -38,18 +38,18 @@ const CANT_START: &str = ": this watch can't start now\n\n";
 /// A change of at least this many bytes is serialized once for all its watchers.
 const WATCH_SHARED_BYTES_MIN: usize = 4 * 1024;
 
-pub(crate) async fn watch<K: Kv>(api: Arc<Api<K>>, call: Call) -> Result<Response, Error> {
+pub(crate) async fn watch<K: Kv>(api: Arc<Api<K>>, call: ApiCall) -> Result<Response, Error> {
     let headers = call.request.headers();
     let reconnects = headers.contains_key(&HEADER_LAST_EVENT_ID) && !call.query.has("timeout");
     match open(api, call).await {
-        // An `EventSource` gives up for good if it is refused, but comes back after a stream ends.
+        // An `EventSource` never retries after an error status, but reconnects after a stream ends.
         Err(error) if reconnects && error.status() >= 500 => Ok(stream(CANT_START.into())),
         opened => opened,
     }
 }
 
-async fn open<K: Kv>(api: Arc<Api<K>>, call: Call) -> Result<Response, Error> {
-    let Call { query, request } = call;
+async fn open<K: Kv>(api: Arc<Api<K>>, call: ApiCall) -> Result<Response, Error> {
+    let ApiCall { query, request } = call;
     let watch = Watch { filters: query.filters()?, since: since(&query, request.headers())? };
     let kv = api.allow(|user| {
         watch.filters.iter().try_for_each(|filter| match filter {
@@ -85,7 +85,7 @@ fn stream(body: Body) -> Response {
 }
 
 /// Where the watch starts. A browser that reconnects repeats its query, so `Last-Event-ID` wins.
-fn since(query: &Query, headers: &HeaderMap) -> Result<Option<Since>, Error> {
+fn since(query: &QueryParams, headers: &HeaderMap) -> Result<Option<Since>, Error> {
     let (name, text) = match headers.get(&HEADER_LAST_EVENT_ID) {
         Some(id) => (HEADER_LAST_EVENT_ID.as_str(), id.to_str().unwrap_or("?")),
         None => ("since", query.text("since").unwrap_or_default()),

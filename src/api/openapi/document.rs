@@ -9,7 +9,7 @@ use serde_json::{Value as Json, json};
 use utoipa::OpenApi;
 
 use crate::api::openapi::parameters;
-use crate::api::operations::{Content, Operation};
+use crate::api::operations::{ApiOperation, Content};
 use crate::limits::VERSION_MAX;
 use crate::types::code::Code;
 use crate::types::http::members::{ChangeBody, MembersBody};
@@ -30,7 +30,7 @@ const DESCRIPTION: &str = "A sharded, Raft-replicated key-value store. Paths wit
 const SECURITY: &[&str] = &["token", "name-and-token"];
 
 /// Describes `served`, whose paths are below `base`.
-pub(super) fn document(served: &[&Operation], base: &str) -> Json {
+pub(super) fn document(served: &[&ApiOperation], base: &str) -> Json {
     // A coordinator finds the right group itself. Only a replica returns `wrong_shard`.
     let is_replica = served.iter().all(|operation| operation.path != PATH_CLUSTER);
     let mut paths = json!({});
@@ -66,7 +66,7 @@ pub(super) fn document(served: &[&Operation], base: &str) -> Json {
     serde_json::from_str(&text).expect("the document is still JSON")
 }
 
-fn describe(operation: &Operation, is_replica: bool) -> Json {
+fn describe(operation: &ApiOperation, is_replica: bool) -> Json {
     let mut responses = json!({});
     for (status, description, body, headers) in operation.responses {
         let mut headers = headers.to_vec();

@@ -20,22 +20,22 @@ use axum::http::{HeaderValue, StatusCode};
 use axum::response::Response;
 
 use crate::api::openapi::page::PAGE;
-use crate::api::operations::Operation;
-use crate::api::query::Call;
+use crate::api::operations::ApiOperation;
+use crate::api::query::ApiCall;
 use crate::api::response::{plain, set};
 use crate::types::error::Error;
 use crate::types::http::{CONTENT_HTML, CONTENT_JSON};
 
 /// The document that describes `served`, whose paths are below `base`.
-pub(super) fn document(served: &[&Operation], base: &str) -> Bytes {
+pub(super) fn document(served: &[&ApiOperation], base: &str) -> Bytes {
     document::document(served, base).to_string().into()
 }
 
-pub(super) async fn json(document: Arc<Bytes>, _: Call) -> Result<Response, Error> {
+pub(super) async fn json(document: Arc<Bytes>, _: ApiCall) -> Result<Response, Error> {
     Ok(plain(StatusCode::OK, CONTENT_JSON, (*document).clone()))
 }
 
-pub(super) async fn page(_: Arc<()>, _: Call) -> Result<Response, Error> {
+pub(super) async fn page(_: Arc<()>, _: ApiCall) -> Result<Response, Error> {
     let mut response = plain(StatusCode::OK, CONTENT_HTML, PAGE.html.clone());
     let headers = response.headers_mut();
     set(headers, &CONTENT_SECURITY_POLICY, PAGE.policy.clone());

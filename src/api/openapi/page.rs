@@ -16,13 +16,13 @@ const START: &str = "SwaggerUIBundle({url: 'openapi.json', dom_id: '#docs', deep
     validatorUrl: null})";
 
 /// The page and its `Content-Security-Policy`.
-pub(super) struct Page {
+pub(super) struct DocsPage {
     pub(super) html: Bytes,
     pub(super) policy: String,
 }
 
 /// The same for all servers of a process.
-pub(super) static PAGE: LazyLock<Page> = LazyLock::new(|| {
+pub(super) static PAGE: LazyLock<DocsPage> = LazyLock::new(|| {
     let (style, library) = (file("swagger-ui.css"), file("swagger-ui-bundle.js"));
     let hash = |text: &str| sha256_base64(text.as_bytes());
     let policy = format!(
@@ -49,7 +49,7 @@ pub(super) static PAGE: LazyLock<Page> = LazyLock::new(|| {
             }
         }
     };
-    Page { html: html.into_string().into(), policy }
+    DocsPage { html: html.into_string().into(), policy }
 });
 
 /// A file of Swagger UI.

@@ -7,7 +7,7 @@ use clap::Args;
 
 use crate::cli::args::FormArgs;
 use crate::cli::output::{or_dash, print_line, show_bytes, table};
-use crate::store::datadir::check::{Report, check};
+use crate::store::datadir::check::{CheckReport, check};
 use crate::store::datadir::repair::repair;
 use crate::types::ids::{Index, LogId};
 
@@ -35,8 +35,8 @@ impl CheckArgs {
     }
 }
 
-fn show(report: &Report) -> String {
-    let Report { log, name, .. } = report;
+fn show(report: &CheckReport) -> String {
+    let CheckReport { log, name, .. } = report;
     let group = [name.clone(), report.group.map(|id| id.to_string())];
     let group: Vec<String> = group.into_iter().flatten().collect();
     let members = (!report.members.is_empty()).then(|| report.members.join(" "));

@@ -15,8 +15,8 @@ use crate::limits::WAL_SEGMENT_BYTES_MAX;
 use crate::protocol::command::{Action, Command};
 use crate::protocol::log::Payload;
 use crate::store::disk::Real;
-use crate::store::snapshot::{self, Part};
-use crate::store::wal::{Piece, Pieces, Record};
+use crate::store::snapshot::{self, SnapshotElement};
+use crate::store::wal::{SegmentPiece, SegmentPieces, WalRecord};
 
 /// Show the contents of a data file
 ///
@@ -65,8 +65,8 @@ fn dump_segment(file: &Path, format: Format) -> anyhow::Result<ExitCode> {
     );
     let bytes = std::fs::read(file).with_context(name)?;
     let mut exit = ExitCode::SUCCESS;
-    for piece in Pieces::new(&bytes) {
-        if matches!(piece, Piece::Unreadable { .. }) {
+    for piece in SegmentPieces::new(&bytes) {
+        if matches!(piece, SegmentPiece::Unreadable { .. }) {
             exit = ExitCode::FAILURE;
         }
         format.print(&piece, show_piece)?;
@@ -74,34 +74,34 @@ fn dump_segment(file: &Path, format: Format) -> anyhow::Result<ExitCode> {
     Ok(exit)
 }
 
-fn show_piece(piece: &Piece) -> String {
+fn show_piece(piece: &SegmentPiece) -> String {
     match piece {
-        Piece::Header { number, node, identity } => {
+        SegmentPiece::Header { number, node, identity } => {
             format!("segment {number}, written by {node}, identity {identity}")
         }
-        Piece::Batch { offset, bytes, sequence, records } => {
+        SegmentPiece::Batch { offset, bytes, sequence, records } => {
             let records = records.iter().map(|record| format!("\n           {}", line(record)));
             let records: String = records.collect();
             format!("{offset:>9}  batch {sequence}, {bytes} bytes{records}")
         }
-        Piece::Unreadable { offset, end, why } => {
+        SegmentPiece::Unreadable { offset, end, why } => {
             format!("{offset:>9}  UNREADABLE up to byte {end}: {why}")
         }
     }
 }
 
-fn line(record: &Record) -> String {
+fn line(record: &WalRecord) -> String {
     match record {
-        Record::Entry(entry) => format!("entry {}  {}", entry.id, payload(&entry.payload)),
-        Record::Vote(vote) => {
+        WalRecord::Entry(entry) => format!("entry {}  {}", entry.id, payload(&entry.payload)),
+        WalRecord::Vote(vote) => {
             let state = if vote.committed { "leads" } else { "is voted for" };
             format!("vote  term {}: {} {state}", vote.term, vote.node)
         }
-        Record::Committed(None) => "committed  nothing".into(),
-        Record::Committed(Some(id)) => format!("committed  {id}"),
-        Record::Truncate(None) => "truncate  everything".into(),
-        Record::Truncate(Some(id)) => format!("truncate  after {id}"),
-        Record::Purge(id) => format!("purge  up to {id}"),
+        WalRecord::Committed(None) => "committed  nothing".into(),
+        WalRecord::Committed(Some(id)) => format!("committed  {id}"),
+        WalRecord::Truncate(None) => "truncate  everything".into(),
+        WalRecord::Truncate(Some(id)) => format!("truncate  after {id}"),
+        WalRecord::Purge(id) => format!("purge  up to {id}"),
     }
 }
 
@@ -128,7 +128,7 @@ fn short(it: &impl Serialize) -> String {
 
 fn dump_snapshot(file: &Path, format: Format) -> anyhow::Result<ExitCode> {
     let mut printed = Ok(());
-    let print = |part: Part<'_>| {
+    let print = |part: SnapshotElement<'_>| {
         if printed.is_ok() {
             printed = print_part(&part, format);
         }
@@ -146,41 +146,41 @@ fn dump_snapshot(file: &Path, format: Format) -> anyhow::Result<ExitCode> {
     }
 }
 
-fn print_part(part: &Part<'_>, format: Format) -> anyhow::Result<()> {
+fn print_part(part: &SnapshotElement<'_>, format: Format) -> anyhow::Result<()> {
     if format == Format::Text {
         return print_line(&show_part(part));
     }
     let (name, mut body) = match part {
-        Part::Header(head) => ("head", serde_json::to_value(head)?),
-        Part::Chunk(key, Chunk::Put(item)) => {
+        SnapshotElement::Header(head) => ("head", serde_json::to_value(head)?),
+        SnapshotElement::Chunk(key, Chunk::Put(item)) => {
             let mut body = serde_json::to_value(&item.value)?;
             body["key"] = json!(key);
             body["ts"] = json!(item.ts);
             body["version"] = json!(item.version);
             ("record", body)
         }
-        Part::Chunk(key, chunk) => ("chunk", json!({"key": key, "chunk": chunk})),
-        Part::Remembered(outcome) => ("remembered", serde_json::to_value(outcome)?),
-        Part::OpenTxn(txn) => ("open_txn", serde_json::to_value(txn)?),
+        SnapshotElement::Chunk(key, chunk) => ("chunk", json!({"key": key, "chunk": chunk})),
+        SnapshotElement::Remembered(outcome) => ("remembered", serde_json::to_value(outcome)?),
+        SnapshotElement::OpenTxn(txn) => ("open_txn", serde_json::to_value(txn)?),
     };
     body["part"] = name.into();
     print_json(&body)
 }
 
-fn show_part(part: &Part<'_>) -> String {
+fn show_part(part: &SnapshotElement<'_>) -> String {
     match part {
-        Part::Header(head) => {
+        SnapshotElement::Header(head) => {
             let last = head.last.map_or_else(|| "nothing".into(), |last| format!("entry {last}"));
             let name = head.group.as_ref().map_or("no group", |(_, name)| name);
             let (keys, bytes) = (head.keys, show_bytes(head.bytes));
             format!("{name} up to {last}: {keys} keys, {bytes}")
         }
-        Part::Chunk(key, Chunk::Put(item)) => {
+        SnapshotElement::Chunk(key, Chunk::Put(item)) => {
             let (version, ts, value) = (item.version, item.ts, short(&item.value));
             format!("{key:?}  version {version}, at {ts}, {value}")
         }
-        Part::Chunk(key, chunk) => format!("{key:?}  {}", short(chunk)),
-        Part::Remembered(outcome) => format!("remembered  {outcome:?}"),
-        Part::OpenTxn(txn) => format!("open txn  {txn:?}"),
+        SnapshotElement::Chunk(key, chunk) => format!("{key:?}  {}", short(chunk)),
+        SnapshotElement::Remembered(outcome) => format!("remembered  {outcome:?}"),
+        SnapshotElement::OpenTxn(txn) => format!("open txn  {txn:?}"),
     }
 }

@@ -36,8 +36,8 @@ pub(crate) struct MemberArgs {
 #[derive(Subcommand, Debug)]
 enum MemberCommand {
     List(ListArgs),
-    Add(AddArgs),
-    Remove(RemoveArgs),
+    Add(MemberAddArgs),
+    Remove(MemberRemoveArgs),
     Replace(ReplaceArgs),
     Lead(LeadArgs),
 }
@@ -51,7 +51,7 @@ struct ListArgs {
 
 /// Add a replica to its group. It gets a vote when it has all data
 #[derive(Args, Debug)]
-struct AddArgs {
+struct MemberAddArgs {
     /// The new node or replica. It must run, with an empty data directory
     #[arg(value_name = "URL")]
     new: String,
@@ -61,7 +61,7 @@ struct AddArgs {
 
 /// Take a replica out of its group. A leader hands over first
 #[derive(Args, Debug)]
-struct RemoveArgs {
+struct MemberRemoveArgs {
     /// The node or replica that leaves
     #[arg(value_name = "URL")]
     old: String,
@@ -154,11 +154,11 @@ impl MemberArgs {
         let url = |url: &String| args::url("URL", url);
         let (change, args) = match self.command {
             MemberCommand::List(args) => return list(&args.remote).await,
-            MemberCommand::Add(AddArgs { new, change }) => {
+            MemberCommand::Add(MemberAddArgs { new, change }) => {
                 let add = Some(url(&new)?);
                 (MemberChange::Voters { add, remove: None, force: false }, change)
             }
-            MemberCommand::Remove(RemoveArgs { old, force, change }) => {
+            MemberCommand::Remove(MemberRemoveArgs { old, force, change }) => {
                 (MemberChange::Voters { add: None, remove: Some(url(&old)?), force }, change)
             }
             MemberCommand::Replace(ReplaceArgs { old, new, change }) => {
@@ -263,7 +263,8 @@ async fn complete(
                 let waiting =
                     groups.filter_map(|it| Some(format!("{}: {}", it.group, it.waiting?)));
                 let waiting = waiting.collect::<Vec<_>>().join("; ");
-                // Data may take long to copy. But if nobody responds, the URL may be wrong.
+                // Data may take long to copy. But if the replica doesn't respond, the URL may be
+                // wrong.
                 if !waiting.contains(SILENT) {
                     heard = Instant::now();
                 } else if is_late {
@@ -272,7 +273,7 @@ async fn complete(
                 }
                 waiting
             }
-            // A leader that hands over, or a server that restarts.
+            // A leadership transfer, or a server that restarts.
             Err(error)
                 if !is_late
                     && (error.may_try_another() || error.outcome() == WriteOutcome::Unknown) =>

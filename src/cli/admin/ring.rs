@@ -14,7 +14,7 @@ use crate::client::{Client, ClientError};
 use crate::types::error::WriteOutcome;
 use crate::types::http::ring::{RingBody, RingChange, RingMove};
 
-/// The pause between two looks at a change.
+/// The polling interval during a change.
 const PAUSE: Duration = Duration::from_millis(500);
 
 /// Grow and shrink the ring of groups while it serves
@@ -33,14 +33,14 @@ pub(crate) struct RingArgs {
 
 #[derive(Subcommand, Debug)]
 enum RingCommand {
-    Status(StatusArgs),
-    Add(AddArgs),
-    Remove(RemoveArgs),
+    Status(RingStatusArgs),
+    Add(RingAddArgs),
+    Remove(RingRemoveArgs),
 }
 
 /// Show what each group owns, and keys that move
 #[derive(Args, Debug)]
-struct StatusArgs {
+struct RingStatusArgs {
     /// Show the state again every second, until Ctrl-C
     #[arg(long, short)]
     watch: bool,
@@ -50,7 +50,7 @@ struct StatusArgs {
 
 /// Add groups. They must have formed, and hold no keys
 #[derive(Args, Debug)]
-struct AddArgs {
+struct RingAddArgs {
     /// The URL of any replica of each new group
     #[arg(value_name = "URL", required = true, value_delimiter = ',')]
     urls: Vec<String>,
@@ -60,7 +60,7 @@ struct AddArgs {
 
 /// Move all keys out of a group, and take it out of the ring
 #[derive(Args, Debug)]
-struct RemoveArgs {
+struct RingRemoveArgs {
     /// The name of the group
     #[arg(value_name = "NAME")]
     group: String,
@@ -71,7 +71,7 @@ struct RemoveArgs {
 impl RingArgs {
     pub(crate) async fn run(self) -> anyhow::Result<ExitCode> {
         let (change, remote) = match self.command {
-            RingCommand::Status(StatusArgs { watch: watches, remote }) => {
+            RingCommand::Status(RingStatusArgs { watch: watches, remote }) => {
                 let (client, format) = (remote.client()?, remote.form.output);
                 let state = || async { format.render(&client.ring().await?, show) };
                 if watches {
@@ -80,12 +80,12 @@ impl RingArgs {
                 print_line(&state().await?)?;
                 return Ok(ExitCode::SUCCESS);
             }
-            RingCommand::Add(AddArgs { urls, remote }) => {
+            RingCommand::Add(RingAddArgs { urls, remote }) => {
                 let urls =
                     urls.iter().map(|url| args::url("URL", url)).collect::<Result<_, _>>()?;
                 (RingChange::Add(urls), remote)
             }
-            RingCommand::Remove(RemoveArgs { group, remote }) => {
+            RingCommand::Remove(RingRemoveArgs { group, remote }) => {
                 (RingChange::Remove(group), remote)
             }
         };
@@ -102,14 +102,14 @@ impl RingArgs {
     }
 }
 
-/// Orders a change and shows how far it is, until it is complete.
+/// Requests a change and shows its progress until it is complete.
 async fn complete(
     client: &Client,
     change: &RingChange,
     remote: &RemoteArgs,
 ) -> anyhow::Result<RingBody> {
     let (begun, mut heard) = (Instant::now(), Instant::now());
-    // Ordered only once: others may order something else meanwhile.
+    // Requested only once: other operators may request another change meanwhile.
     let first = client.change_ring(change).await?;
     let (epoch, all) = (first.epoch, left(&first));
     let (mut least, mut shown) = (1.0, String::new());
@@ -156,13 +156,13 @@ fn left(ring: &RingBody) -> f64 {
     missing.sum::<f64>() - copied.sum::<f64>()
 }
 
-/// The part that `keys` are of `total`, to the thousandth.
+/// `keys` as a fraction of `total`, to the thousandth.
 fn part(keys: u64, total: u64) -> f64 {
     let thousandths = u128::from(keys) * 1000 / u128::from(total.max(1));
     f64::from(u32::try_from(thousandths).unwrap_or(1000)) / 1000.0
 }
 
-/// One line about a change, of which this part is left after `elapsed`.
+/// One line about a change, of which this fraction is left after `elapsed`.
 fn progress(ring: &RingBody, left: f64, elapsed: Duration) -> String {
     let mut parts = vec![format!("{:.0}% done", (1.0 - left).clamp(0.0, 1.0) * 100.0)];
     if left > 0.0 && left < 0.99 && ring.waiting.is_none() {

@@ -56,7 +56,7 @@ impl StatusArgs {
     }
 }
 
-/// Shows a state every second, until Ctrl-C or until nobody reads it any more.
+/// Shows a state every second, until Ctrl-C or until stdout is closed.
 pub(crate) async fn watch<F>(format: Format, state: impl Fn() -> F) -> anyhow::Result<ExitCode>
 where
     F: Future<Output = anyhow::Result<String>>,

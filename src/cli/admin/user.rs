@@ -24,9 +24,9 @@ pub(crate) struct UserArgs {
 
 #[derive(Subcommand, Debug)]
 enum UserCommand {
-    Add(AddArgs),
+    Add(UserAddArgs),
     Token(TokenArgs),
-    Remove(RemoveArgs),
+    Remove(UserRemoveArgs),
     /// List the users and their rights
     List(FileArgs),
 }
@@ -59,7 +59,7 @@ impl KeysArgs {
 /// Add a user and print the token, or give a user another right
 #[derive(Args, Debug)]
 #[expect(clippy::struct_excessive_bools, reason = "three flags of which one is given")]
-struct AddArgs {
+struct UserAddArgs {
     /// The name
     name: String,
     #[command(flatten)]
@@ -91,7 +91,7 @@ struct TokenArgs {
 
 /// Remove a user, or only one right with --prefix or --all
 #[derive(Args, Debug)]
-struct RemoveArgs {
+struct UserRemoveArgs {
     /// The name
     name: String,
     #[command(flatten)]
@@ -122,8 +122,8 @@ impl UserArgs {
 }
 
 impl FileArgs {
-    /// Waits for other commands that change a file in the same directory. They replace the file, so
-    /// it can't have the lock itself.
+    /// Locks the file's directory against other commands. They replace the file, so the file itself
+    /// can't be locked.
     fn lock(&self) -> anyhow::Result<File> {
         let dir = self.users.parent().filter(|dir| !dir.as_os_str().is_empty());
         let dir = dir.unwrap_or(Path::new("."));
@@ -145,7 +145,7 @@ impl FileArgs {
     }
 }
 
-impl AddArgs {
+impl UserAddArgs {
     fn run(self) -> anyhow::Result<()> {
         let is_name = !self.name.is_empty() && !self.name.contains(':');
         ensure!(is_name, "a name must not be empty or contain a colon");
@@ -184,7 +184,7 @@ impl TokenArgs {
     }
 }
 
-impl RemoveArgs {
+impl UserRemoveArgs {
     fn run(self) -> anyhow::Result<()> {
         let mut all = self.file.read()?;
         let user = find(&mut all, &self.name)?;

@@ -15,7 +15,8 @@ use tokio::time::{Instant, sleep};
 
 use crate::cli::args::{FormArgs, RemoteArgs, one_of};
 use crate::cli::data::backup_file::{
-    Checker, Chunk, Chunks, Input, Lines, Output, Renderer, STDIO, is_pipe,
+    BackupInput, BackupOutput, Checker, Lines, Renderer, RestoreChunk, RestoreChunks, STDIO,
+    is_pipe,
 };
 use crate::cli::interrupted;
 use crate::cli::output::{end_progress, progress_interval, show_bytes, show_progress};
@@ -32,16 +33,16 @@ use crate::types::item::Version;
 use crate::types::kv::scan::Span;
 use crate::types::kv::write::Merge;
 
-/// How often an interrupted backup starts again.
+/// The most attempts at a backup.
 const BACKUP_ATTEMPTS: u32 = 5;
 /// The requests with lines that are in flight.
 const RESTORES_IN_FLIGHT: usize = 8;
-/// How long a request is sent again while the cluster can't take it.
+/// How long a request is retried while the cluster can't accept it.
 const RESTORE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Save all keys to a file while the cluster serves
 ///
-/// The file has all keys as they are at one moment, with versions, times and types. It gets its
+/// The file is a point-in-time snapshot of all keys, with versions, times and types. It gets its
 /// name only when it is complete. See `sage restore`. If the name ends with .rdb, the file is one
 /// that Redis loads, without versions and times.
 #[derive(Args, Debug)]
@@ -160,7 +161,7 @@ fn save_stopped(data: &Path, file: &Path, prefix: &str) -> anyhow::Result<Saved>
         ts: SystemClock.now_ms(),
         groups: vec![group],
     };
-    let mut output = Output::create(file)?;
+    let mut output = BackupOutput::create(file)?;
     let mut lines = Renderer::new(&header, |line| output.write(line))?;
     state.span(&span).try_for_each(|stored| lines.add(&stored.key, stored.item()))?;
     lines.finish()?;
@@ -202,8 +203,8 @@ fn is_lost(error: &anyhow::Error) -> bool {
 
 async fn save_once(client: &Client, file: &Path, prefix: &str) -> anyhow::Result<Saved> {
     let mut backup = client.backup(prefix).await?;
-    let mut output = Output::create(file)?;
-    let (mut checker, mut progress) = (Checker::default(), Progress::new());
+    let mut output = BackupOutput::create(file)?;
+    let (mut checker, mut progress) = (Checker::default(), ProgressPrinter::new());
     let mut unread = BytesMut::new();
     while let Some(chunk) = backup.next().await? {
         unread.extend_from_slice(&chunk);
@@ -238,7 +239,7 @@ impl VerifyArgs {
             since: String,
             header: BackupHeader,
         }
-        let (input, named) = (Input::new(&self.file), || self.file.display().to_string());
+        let (input, named) = (BackupInput::new(&self.file), || self.file.display().to_string());
         if !is_pipe(&self.file) && input.is_rdb().with_context(named)? {
             let mut keys = 0_u64;
             let count = |_: &_, _| {
@@ -251,7 +252,7 @@ impl VerifyArgs {
             return Ok(ExitCode::SUCCESS);
         }
         let verified = verify(&input).with_context(named);
-        let Content { keys, header, .. } = verified?;
+        let BackupSummary { keys, header, .. } = verified?;
         let header = header.context("it is not a backup: its first line is missing")?;
         let positions = header.groups.iter().map(|group| format!("{}:{}", group.name, group.index));
         let since = positions.collect::<Vec<_>>().join(",");
@@ -266,7 +267,7 @@ impl VerifyArgs {
 }
 
 /// What a file contains.
-struct Content {
+struct BackupSummary {
     keys: u64,
     header: Option<BackupHeader>,
     /// The highest version of a value that expires.
@@ -274,9 +275,10 @@ struct Content {
 }
 
 /// Reads and checks a whole file.
-fn verify(input: &Input) -> anyhow::Result<Content> {
+fn verify(input: &BackupInput) -> anyhow::Result<BackupSummary> {
     let verify = || {
-        let (mut lines, mut progress, mut expiring) = (Lines::open(input)?, Progress::new(), 0);
+        let (mut lines, mut progress, mut expiring) =
+            (Lines::open(input)?, ProgressPrinter::new(), 0);
         while let Some((line, value)) = lines.next()? {
             let version = value.version.filter(|_| value.expires.is_some());
             expiring = expiring.max(version.unwrap_or_default());
@@ -284,7 +286,7 @@ fn verify(input: &Input) -> anyhow::Result<Content> {
             let header = lines.checker.header.as_ref();
             progress.show(lines.checker.keys, header.map(total));
         }
-        Ok(Content { keys: lines.checker.keys, header: lines.checker.header, expiring })
+        Ok(BackupSummary { keys: lines.checker.keys, header: lines.checker.header, expiring })
     };
     let verified = verify();
     end_progress();
@@ -295,11 +297,11 @@ impl RestoreArgs {
     pub(crate) async fn run(self) -> anyhow::Result<ExitCode> {
         let client = self.remote.client()?;
         let named = || self.file.display().to_string();
-        // It is read twice, so that a corrupt file writes nothing.
-        let mut input = Input::repeatable(&self.file).with_context(named)?;
+        // The file is verified first, so that nothing is written if it is corrupt.
+        let mut input = BackupInput::repeatable(&self.file).with_context(named)?;
         if input.is_rdb().with_context(named)? {
             let (limit, mut progress) =
-                (self.remote.target()?.value_bytes_max().await?, Progress::new());
+                (self.remote.target()?.value_bytes_max().await?, ProgressPrinter::new());
             let converted = input.convert(limit, |keys| progress.show(keys, None));
             end_progress();
             input = converted.with_context(named)?;
@@ -327,9 +329,9 @@ impl RestoreArgs {
 /// Sends all keys of a file to the cluster.
 async fn write(
     client: &Client,
-    input: &Input,
+    input: &BackupInput,
     merge: Merge,
-    content: &Content,
+    content: &BackupSummary,
     remote: &RemoteArgs,
 ) -> anyhow::Result<ExitCode> {
     let mut restored = RestoredBody { ok: true, ..RestoredBody::default() };
@@ -355,16 +357,18 @@ async fn write(
 
 async fn write_all(
     client: &Client,
-    input: &Input,
+    input: &BackupInput,
     merge: Merge,
-    content: &Content,
+    content: &BackupSummary,
     restored: &mut RestoredBody,
 ) -> anyhow::Result<()> {
-    let (mut chunks, mut progress) = (Chunks::open(input)?, Progress::new());
+    let (mut chunks, mut progress) = (RestoreChunks::open(input)?, ProgressPrinter::new());
     let (mut running, mut next) = (FuturesUnordered::new(), chunks.next()?);
     loop {
-        let in_flight = |chunk: &Chunk| if chunk.must_wait { 1 } else { RESTORES_IN_FLIGHT };
-        if let Some(Chunk { lines, .. }) = next.take_if(|chunk| running.len() < in_flight(chunk)) {
+        let in_flight = |chunk: &RestoreChunk| if chunk.must_wait { 1 } else { RESTORES_IN_FLIGHT };
+        if let Some(RestoreChunk { lines, .. }) =
+            next.take_if(|chunk| running.len() < in_flight(chunk))
+        {
             progress.bytes += lines.len() as u64;
             running.push(send(client, lines.freeze(), merge));
             next = chunks.next()?;
@@ -397,7 +401,7 @@ async fn write_all(
     Ok(())
 }
 
-/// Sends lines until the cluster has taken them.
+/// Sends lines, with retries, until the cluster has accepted them.
 async fn send(client: &Client, lines: Bytes, merge: Merge) -> Result<RestoredBody, ClientError> {
     let (begun, mut pause) = (Instant::now(), Duration::from_millis(100));
     loop {
@@ -416,13 +420,13 @@ async fn send(client: &Client, lines: Bytes, merge: Merge) -> Result<RestoredBod
 }
 
 /// Reports the progress of a long command.
-struct Progress {
+struct ProgressPrinter {
     begun: Instant,
     shown: Instant,
     bytes: u64,
 }
 
-impl Progress {
+impl ProgressPrinter {
     fn new() -> Self {
         let now = Instant::now();
         Self { begun: now, shown: now, bytes: 0 }

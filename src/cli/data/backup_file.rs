@@ -1,4 +1,4 @@
-//! The files of `sage backup`: written as a whole or not at all, and checked line by line.
+//! The files of `sage backup`: written atomically, and checked line by line.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File, OpenOptions};
@@ -32,8 +32,8 @@ const FOOTER_START: &[u8] = br#"{"keys":"#;
 /// The name of standard input and output.
 pub(crate) const STDIO: &str = "-";
 
-/// A file that is synced again and again. One long sync at the end would delay the writes of a
-/// server on the same disk by as long.
+/// A file that is synced incrementally. One long sync at the end would stall a server on the same
+/// disk.
 struct Synced {
     file: File,
     unsynced: usize,
@@ -55,8 +55,8 @@ impl Write for Synced {
     }
 }
 
-/// A file that gets its name when it is complete, or stdout.
-pub(crate) struct Output {
+/// A file that is renamed into place when it is complete, or stdout.
+pub(crate) struct BackupOutput {
     file: Option<(NamedTempFile, PathBuf)>,
     writer: BufWriter<Box<dyn Write + Send>>,
     /// If the name ends with `.rdb`.
@@ -64,7 +64,7 @@ pub(crate) struct Output {
     bytes: u64,
 }
 
-impl Output {
+impl BackupOutput {
     pub(crate) fn create(path: &Path) -> anyhow::Result<Self> {
         if path == Path::new(STDIO) {
             let writer = BufWriter::new(Box::new(io::stdout()) as _);
@@ -103,7 +103,7 @@ impl Output {
         Ok(self.writer.write_all(bytes)?)
     }
 
-    /// Syncs the file and gives it its name. Returns its size in bytes.
+    /// Syncs the file and renames it into place. Returns its size in bytes.
     pub(crate) fn finish(mut self) -> anyhow::Result<u64> {
         if let Some(exporter) = self.exporter.take() {
             self.append(&exporter.finish()?)?;
@@ -204,13 +204,13 @@ pub(crate) fn is_pipe(path: &Path) -> bool {
 }
 
 /// A file or a pipe that is read.
-pub(crate) struct Input {
+pub(crate) struct BackupInput {
     path: PathBuf,
-    /// What a pipe has brought, in a file without a name, which goes with the process.
+    /// The content of a pipe, spooled to an anonymous temporary file.
     copy: Option<File>,
 }
 
-impl Input {
+impl BackupInput {
     pub(crate) fn new(path: &Path) -> Self {
         Self { path: path.to_owned(), copy: None }
     }
@@ -276,7 +276,7 @@ pub(crate) struct Lines {
 }
 
 impl Lines {
-    pub(crate) fn open(input: &Input) -> anyhow::Result<Self> {
+    pub(crate) fn open(input: &BackupInput) -> anyhow::Result<Self> {
         let reader = input.open()?;
         let (line, incomplete, checker) = Default::default();
         Ok(Self { reader, line, number: 0, incomplete, checker })
@@ -319,36 +319,36 @@ impl Lines {
 }
 
 /// The lines of a file, in requests.
-pub(crate) struct Chunks {
+pub(crate) struct RestoreChunks {
     pub(crate) lines: Lines,
     /// A line that did not fit into the last request.
-    held: Chunk,
+    held: RestoreChunk,
 }
 
 /// The lines of one request.
 #[derive(Default)]
-pub(crate) struct Chunk {
+pub(crate) struct RestoreChunk {
     pub(crate) lines: BytesMut,
     /// Whether all earlier requests must be complete first. In the files of other programs, the
     /// last line of a key counts. A backup has each key once, but its pages must arrive in order.
     pub(crate) must_wait: bool,
 }
 
-impl Chunks {
-    pub(crate) fn open(input: &Input) -> anyhow::Result<Self> {
-        Ok(Self { lines: Lines::open(input)?, held: Chunk::default() })
+impl RestoreChunks {
+    pub(crate) fn open(input: &BackupInput) -> anyhow::Result<Self> {
+        Ok(Self { lines: Lines::open(input)?, held: RestoreChunk::default() })
     }
 
     /// The lines of the next request; `None` at the end of the file. A long line gets a request of
     /// its own, and so does each page, because other writes wait while its elements are added.
-    pub(crate) fn next(&mut self) -> anyhow::Result<Option<Chunk>> {
+    pub(crate) fn next(&mut self) -> anyhow::Result<Option<RestoreChunk>> {
         let mut chunk = std::mem::take(&mut self.held);
         let mut keys = usize::from(!chunk.lines.is_empty());
         while keys < TXN_OPS_MAX && chunk.lines.len() < RESTORE_CHUNK_BYTES {
             let Some((line, value)) = self.lines.next()? else { break };
             let must_wait = value.page.is_some_and(|page| page.from > 0);
             if keys > 0 && (must_wait || chunk.lines.len() + line.len() > RESTORE_CHUNK_BYTES) {
-                self.held = Chunk { lines: line.into(), must_wait };
+                self.held = RestoreChunk { lines: line.into(), must_wait };
                 break;
             }
             chunk.lines.extend_from_slice(line);

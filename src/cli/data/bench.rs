@@ -15,7 +15,7 @@ use tokio::time::{Instant, MissedTickBehavior, interval_at};
 use tokio_util::sync::CancellationToken;
 
 use crate::bench::{
-    Distribution, HttpConnect, Progress, RunReport, Settings, Workload, load, measure, probe,
+    Distribution, HttpConnect, LiveCounters, RunReport, Settings, Workload, load, measure, probe,
 };
 use crate::cli::args::{ConsistencyArgs, RemoteArgs, cpus, one_of};
 use crate::cli::interrupted;
@@ -37,7 +37,7 @@ Example: writes and reads, a YCSB mix with frequent keys, and latencies at a fix
 
 Without --rate, each client sends its next request when it has the response to the last one. That \
 shows the highest throughput of this number of clients, but hides stalls from the latencies, because \
-nobody sends requests while a server stalls (coordinated omission). With --rate, requests are due at \
+clients send nothing while a server stalls (coordinated omission). With --rate, requests are due at \
 fixed times, and latency counts from then, as users would see it. To compare latencies, use a rate \
 below the highest throughput.
 
@@ -97,7 +97,7 @@ pub(crate) struct BenchArgs {
 }
 
 #[derive(Serialize)]
-struct Report {
+struct BenchReport {
     version: &'static str,
     urls: Vec<String>,
     consistency: &'static str,
@@ -124,7 +124,7 @@ impl BenchArgs {
         // Also if the run failed.
         let deleted = if self.cleanup { self.delete_keys(&settings).await } else { Ok(()) };
         let (version, consistency) = (env!("CARGO_PKG_VERSION"), self.read.consistency.name());
-        let report = Report { version, urls, consistency, settings, runs: runs? };
+        let report = BenchReport { version, urls, consistency, settings, runs: runs? };
         if let Some(mut file) = file {
             serde_json::to_writer(&file, &report)?;
             file.write_all(b"\n")?;
@@ -192,7 +192,7 @@ impl BenchArgs {
         probe(&connect, urls.len(), settings.timeout).await?;
         let needs_keys = self.workload.iter().any(|workload| workload.read_percent() > 0);
         if needs_keys && !self.no_load {
-            let progress = Arc::new(Progress::default());
+            let progress = Arc::new(LiveCounters::default());
             let line = |_| format!("loading: {} of {} keys", progress.ops(), settings.keys);
             with_progress(line, load(&connect, settings, &progress, stop)).await?;
         }
@@ -201,7 +201,7 @@ impl BenchArgs {
             if stop.is_cancelled() {
                 break;
             }
-            let progress = Arc::new(Progress::default());
+            let progress = Arc::new(LiveCounters::default());
             let mut last = (Duration::ZERO, 0);
             let line = |elapsed: Duration| {
                 let (ops, errors) = (progress.ops(), progress.errors());

@@ -43,7 +43,7 @@ const TTL_MIN: Duration = Duration::from_secs(1);
 const PAUSE: Duration = Duration::from_secs(1);
 
 /// What an attempt to take the lock found.
-enum Attempt {
+enum LockAttempt {
     /// This process holds the lock, with this version, until then.
     Taken(Version, Instant),
     /// Another process holds the lock. The watch reports its end.
@@ -52,7 +52,7 @@ enum Attempt {
 
 /// Why a command has ended.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Ending {
+enum CommandEnd {
     ByItself,
     /// The command ended, perhaps because of a signal from this process.
     Signalled,
@@ -110,14 +110,14 @@ impl LockArgs {
             }
         };
         Ok(match ending {
-            Ending::ByItself if self.release(&client, version).await => exit_code(status),
-            Ending::ByItself => {
+            CommandEnd::ByItself if self.release(&client, version).await => exit_code(status),
+            CommandEnd::ByItself => {
                 self.complain("it ended before the command did");
                 ExitCode::from(EXIT_LOST)
             }
             // Programs that the command has started may go on. So the lock stays until it expires.
-            Ending::Signalled => exit_code(status),
-            Ending::Lost => ExitCode::from(EXIT_LOST),
+            CommandEnd::Signalled => exit_code(status),
+            CommandEnd::Lost => ExitCode::from(EXIT_LOST),
         })
     }
 
@@ -154,15 +154,15 @@ impl LockArgs {
     async fn take(&self, client: &Client) -> anyhow::Result<Option<(Version, Instant)>> {
         let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
         let own = format!("{host} pid {}", std::process::id());
-        let mut given_up = pin!(sleep(self.wait.unwrap_or(Duration::MAX)));
+        let mut timed_out = pin!(sleep(self.wait.unwrap_or(Duration::MAX)));
         let mut absent = self.write(Condition::Absent);
         loop {
             let attempt = match self.attempt(client, &own, &mut absent).await {
-                Ok(Attempt::Taken(version, expires)) => {
+                Ok(LockAttempt::Taken(version, expires)) => {
                     end_progress();
                     return Ok(Some((version, expires)));
                 }
-                Ok(Attempt::Held(holder, watch)) => Ok((escaped(&holder), watch)),
+                Ok(LockAttempt::Held(holder, watch)) => Ok((escaped(&holder), watch)),
                 Err(error)
                     if error.may_try_another() || error.outcome() == WriteOutcome::Unknown =>
                 {
@@ -181,7 +181,7 @@ impl LockArgs {
             };
             tokio::select! {
                 () = ended => {}
-                () = &mut given_up => {
+                () = &mut timed_out => {
                     end_progress();
                     if let Some(error) = error {
                         return Err(error.into());
@@ -201,7 +201,7 @@ impl LockArgs {
         client: &Client,
         own: &str,
         absent: &mut WriteOptions,
-    ) -> Result<Attempt, ClientError> {
+    ) -> Result<LockAttempt, ClientError> {
         loop {
             // The watch starts before the attempt, so that it reports every end of another holder's
             // lock.
@@ -213,7 +213,7 @@ impl LockArgs {
                     let (version, expires) = (written.version, Instant::now() + self.ttl);
                     let own = self.write(Condition::Version(vec![version]));
                     let touched = client.touch(&self.name, Some(self.ttl), &own).await;
-                    touched.map(|_| Attempt::Taken(version, expires))
+                    touched.map(|_| LockAttempt::Taken(version, expires))
                 }
                 Err(error) => Err(error),
             };
@@ -222,7 +222,7 @@ impl LockArgs {
                 taken => return taken,
             }
             if let Some(holder) = client.get(&self.name).await? {
-                return Ok(Attempt::Held(holder.value.content(), Box::new(watch)));
+                return Ok(LockAttempt::Held(holder.value.content(), Box::new(watch)));
             }
         }
     }
@@ -235,10 +235,10 @@ impl LockArgs {
         [mut hang_up, mut interrupt, mut terminate]: [Option<unix::Signal>; 3],
         version: Version,
         expires: Instant,
-    ) -> anyhow::Result<(ExitStatus, Ending)> {
+    ) -> anyhow::Result<(ExitStatus, CommandEnd)> {
         let mut lost = pin!(self.renew(client, version, expires));
         let mut killed = pin!(sleep(Duration::MAX));
-        let mut ending = Ending::ByItself;
+        let mut ending = CommandEnd::ByItself;
         loop {
             let mut reason = None;
             let signal = tokio::select! {
@@ -248,14 +248,14 @@ impl LockArgs {
                 Some(()) = async { terminate.as_mut()?.recv().await } => Signal::TERM,
                 status = child.wait() => {
                     let status = status?;
-                    if ending == Ending::ByItself && status.signal().is_some() {
-                        ending = Ending::Signalled;
+                    if ending == CommandEnd::ByItself && status.signal().is_some() {
+                        ending = CommandEnd::Signalled;
                     }
                     return Ok((status, ending));
                 }
-                why = &mut lost, if ending != Ending::Lost => {
+                why = &mut lost, if ending != CommandEnd::Lost => {
                     killed.set(sleep(self.ttl / 4));
-                    (ending, reason) = (Ending::Lost, Some(why));
+                    (ending, reason) = (CommandEnd::Lost, Some(why));
                     Signal::TERM
                 }
                 () = &mut killed => {
@@ -263,8 +263,8 @@ impl LockArgs {
                     Signal::KILL
                 }
             };
-            if ending == Ending::ByItself {
-                ending = Ending::Signalled;
+            if ending == CommandEnd::ByItself {
+                ending = CommandEnd::Signalled;
             }
             // A terminal sends Ctrl-C to the command, too.
             if (signal != Signal::INT || !io::stdin().is_terminal())
@@ -278,21 +278,21 @@ impl LockArgs {
         }
     }
 
-    /// Renews the lock until it is lost, and returns the reason. Gives up while a quarter of the
-    /// time to live is left, so that the command can end before others get the lock.
+    /// Renews the lock until it is lost, and returns the reason. Stops trying while a quarter of
+    /// the time to live is left, so that the command can end before others get the lock.
     async fn renew(&self, client: &Client, version: Version, mut expires: Instant) -> &'static str {
         let mut pause = self.ttl / 4;
         loop {
-            let given_up = expires - self.ttl / 4;
-            if timeout_at(given_up, sleep(pause)).await.is_err() {
+            let deadline = expires - self.ttl / 4;
+            if timeout_at(deadline, sleep(pause)).await.is_err() {
                 return "no server has renewed it in time";
             }
             let asked = Instant::now();
             let options = self.write(Condition::Version(vec![version]));
             let touch = client.touch(&self.name, Some(self.ttl), &options);
-            match timeout_at(given_up.min(asked + self.ttl / 4), touch).await {
+            match timeout_at(deadline.min(asked + self.ttl / 4), touch).await {
                 Ok(Ok(_)) => (expires, pause) = (asked + self.ttl, self.ttl / 4),
-                Ok(Err(error)) if error.is_final() => return "it expired, or somebody changed it",
+                Ok(Err(error)) if error.is_final() => return "it expired or was changed",
                 Ok(Err(_)) | Err(_) => pause = self.ttl / 16,
             }
         }

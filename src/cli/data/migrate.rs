@@ -14,7 +14,7 @@ use crate::cli::args::RemoteArgs;
 use crate::cli::data::backup::{progress_line, save};
 use crate::cli::interrupted;
 use crate::cli::output::{end_progress, progress_interval, remark, show_bytes, show_progress};
-use crate::migrate::{self, Comparison, Endpoint, Migration, Status};
+use crate::migrate::{self, DataComparison, Endpoint, Migration, Status};
 use crate::tls;
 
 /// Copy a running Redis, Valkey or Redis Cluster, and follow its writes
@@ -94,7 +94,7 @@ impl MigrateArgs {
         let comparison = migrate::compare(source, export).await?;
         self.remote.form.output.print(
             &comparison,
-            |Comparison { equal, different, examples }| {
+            |DataComparison { equal, different, examples }| {
                 let verdict = match different {
                     0 => format!("both sides are equal: {equal} keys"),
                     _ => format!("different: {different}; equal: {equal}"),

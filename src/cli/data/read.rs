@@ -93,7 +93,7 @@ Example: all keys with a prefix, the last ten keys, and a range of keys for a sc
   sage scan --reverse --limit 10 --keys-only
   sage scan --start user:100 --end user:200 -o json")]
 #[expect(clippy::struct_excessive_bools, reason = "two independent flags")]
-pub(crate) struct ScanArgs {
+pub(crate) struct ScanKeysArgs {
     #[command(flatten)]
     prefix: PrefixArgs,
     /// Start at this key
@@ -117,7 +117,7 @@ pub(crate) struct ScanArgs {
     remote: RemoteArgs,
 }
 
-impl ScanArgs {
+impl ScanKeysArgs {
     pub(crate) async fn run(self) -> anyhow::Result<ExitCode> {
         let client = self.remote.client()?;
         let mut left = self.limit.unwrap_or(u64::MAX);

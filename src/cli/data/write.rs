@@ -41,7 +41,7 @@ impl WriteArgs {
             0 => Condition::Absent,
             _ => Condition::Version(vec![version]),
         });
-        let idempotency_key = self.remote.write_name(once.idempotency_key);
+        let idempotency_key = self.remote.write_id(once.idempotency_key);
         WriteOptions { condition, idempotency_key, ttl: None }
     }
 
@@ -92,7 +92,7 @@ impl WriteArgs {
 /// The value is stored as text, unless --json or --bytes is given.
 #[derive(Args, Debug)]
 #[command(after_help = "\
-Example: text, JSON, a file, and a value that nobody else has changed since version 17
+Example: text, JSON, a file, and a value that no other client has changed since version 17
   sage put greeting hello
   sage put user:1 --json '{\"name\":\"Ada\"}'
   sage put logo --bytes --file logo.png
@@ -187,17 +187,21 @@ pub(crate) struct TouchArgs {
     key: String,
     /// When the value expires, such as 30s, 12h or 7d from now; or `none`, to keep it for ever
     #[arg(value_parser = parse_ttl)]
-    ttl: Ttl,
+    ttl: TtlArg,
     #[command(flatten)]
     write: WriteArgs,
 }
 
 /// The time until a value expires, if it does. clap gives a bare `Option` another meaning.
 #[derive(Clone, Copy, Debug)]
-struct Ttl(Option<Duration>);
+struct TtlArg(Option<Duration>);
 
-fn parse_ttl(text: &str) -> Result<Ttl, UnitError> {
-    if text == "none" { Ok(Ttl(None)) } else { parse_duration(text).map(|ttl| Ttl(Some(ttl))) }
+fn parse_ttl(text: &str) -> Result<TtlArg, UnitError> {
+    if text == "none" {
+        Ok(TtlArg(None))
+    } else {
+        parse_duration(text).map(|ttl| TtlArg(Some(ttl)))
+    }
 }
 
 impl TouchArgs {
@@ -278,7 +282,7 @@ pub(crate) struct DelArgs {
     /// Delete every key of the cluster instead. Asks for confirmation
     #[arg(long, conflicts_with_all = ["key", "prefix", "if_version", "idempotency_key"])]
     all: bool,
-    /// Confirm --all. Required where nobody can be asked, as in a script
+    /// Confirm --all. Required without a terminal, as in a script
     #[arg(long, requires = "all")]
     yes: bool,
     #[command(flatten)]
@@ -315,7 +319,7 @@ impl DelArgs {
 /// Fails unless the user confirms that every key may be deleted.
 async fn confirm(client: &Client) -> anyhow::Result<()> {
     let can_ask = io::stdin().is_terminal() && io::stderr().is_terminal();
-    ensure!(can_ask, "--all deletes every key; confirm with --yes where nobody can be asked");
+    ensure!(can_ask, "--all deletes every key; without a terminal, confirm with --yes");
     let keys = client.count("").await?;
     let answer = tokio::task::spawn_blocking(move || {
         write!(io::stderr(), "Delete all {keys} keys? Type yes to continue: ")?;
@@ -376,7 +380,7 @@ impl BodyArgs {
             "-" => read(io::stdin().lock(), "stdin", TXN_BODY_BYTES_MAX)?,
             _ => self.json.into_bytes(),
         };
-        let name = self.remote.write_name(self.once.idempotency_key);
+        let name = self.remote.write_id(self.once.idempotency_key);
         let response = client.send_json(path, json, name.as_ref()).await?;
         print_line(response.get()).context(NOT_SHOWN)?;
         Ok(serde_json::from_str(response.get())?)

@@ -153,12 +153,12 @@ mod tests {
     use clap::Parser;
 
     use super::*;
-    use crate::cli::{Cli, Command};
+    use crate::cli::{Cli, CliCommand};
 
     fn node(flags: &str) -> Result<ServerOptions, String> {
         let line = ["sage", "node"].into_iter().chain(flags.split_whitespace());
         let cli = Cli::try_parse_from(line).map_err(|error| error.to_string())?;
-        let Command::Node(args) = cli.command else { panic!("not a node") };
+        let CliCommand::Node(args) = cli.command else { panic!("not a node") };
         args.options().map_err(|error| format!("{error:#}"))
     }
 

@@ -52,7 +52,7 @@ pub(crate) struct ReplicaArgs {
     max_memory: Option<u64>,
     #[command(flatten)]
     policy: args::MemoryPolicyArgs,
-    /// The disk space to keep free, in addition to the room for a snapshot. With less, the replica
+    /// The disk space to keep free, in addition to the space for a snapshot. With less, the replica
     /// refuses writes
     #[arg(long, env = "SAGE_MIN_FREE_DISK", value_name = "SIZE", default_value = "128MiB", value_parser = parse_bytes)]
     min_free_disk: u64,

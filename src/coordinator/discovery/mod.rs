@@ -1,17 +1,17 @@
-//! Keeps what the coordinator knows up to date, in rounds. Each round asks members who they are,
-//! and passes the answers on:
+//! Discovery keeps the coordinator's view of the cluster up to date. Each round polls members for
+//! their identity, and passes the replies to these components:
 //!
 //! | to | which |
 //! |---|---|
 //! | [`Claimer`] | finds or claims the ring |
 //! | [`Rebalancing`] | moves keys to the groups that should own them |
 //! | [`OldTxnsTasks`] | ends transactions whose coordinator may have died |
-//! | [`GroupView`] of each group | tells requests who leads |
+//! | [`GroupView`] of each group | routes requests to the leader |
 //! | [`Outages`], [`UnusedGroups`] | log what an operator should know |
 //!
-//! While there is no ring, a round asks all known URLs. Later it asks the members of the groups
-//! that are in doubt, and those of all others once in [`ASK_ROUNDS_IDLE`] rounds. Nothing is kept
-//! that can't be found again by asking.
+//! Without a ring, a round polls all known URLs. With one, it polls the members of suspect groups,
+//! and all others once in [`ASK_ROUNDS_IDLE`] rounds. All of this is soft state: polling rebuilds
+//! it.
 
 mod claiming;
 mod old_txns;
@@ -39,19 +39,19 @@ use crate::coordinator::peers::Peers;
 use crate::coordinator::reports::Reports;
 use crate::coordinator::ring_snapshot::RingSnapshot;
 use crate::limits::ASK_TIMEOUT;
-use crate::rpc::Target;
+use crate::rpc::RpcTarget;
 use crate::types::deadline::Deadline;
 
 /// The pause between two rounds of a coordinator that has no ring yet, or no leader of a group.
 const ASK_PAUSE_SEEKING: Duration = Duration::from_millis(250);
 /// The pause between two rounds of a coordinator that serves.
 const ASK_PAUSE_SERVING: Duration = Duration::from_secs(1);
-/// The shortest pause between two rounds, however many requests ask for one.
+/// The minimum pause between two rounds, however many requests trigger one.
 const ASK_PAUSE_MIN: Duration = Duration::from_millis(100);
-/// While nothing is wrong, a coordinator asks every member once in this many rounds.
+/// In a healthy cluster, a coordinator polls every member once in this many rounds.
 const ASK_ROUNDS_IDLE: usize = 3;
 
-pub(crate) struct Discovery<P> {
+pub(crate) struct RingDiscovery<P> {
     dispatcher: Arc<Dispatcher<P>>,
     view: ClaimView,
     zone: Option<String>,
@@ -63,7 +63,7 @@ pub(crate) struct Discovery<P> {
     old_txns: OldTxnsTasks,
 }
 
-impl<P: Peers> Discovery<P> {
+impl<P: Peers> RingDiscovery<P> {
     pub(crate) fn new(dispatcher: Arc<Dispatcher<P>>, options: CoordinatorOptions) -> Self {
         let CoordinatorOptions { shards, vnodes, zone, joining } = options;
         let given: Vec<String> =
@@ -130,7 +130,7 @@ impl<P: Peers> Discovery<P> {
         }
     }
 
-    /// Asks the members that are due, and those that they name. Returns the URLs that were asked.
+    /// Polls the members that are due, and those that they name. Returns the polled URLs.
     async fn ask_members(&mut self) -> BTreeSet<String> {
         let active = self.dispatcher.ring.active().ok();
         let known = self.urls(active.as_deref());
@@ -157,7 +157,7 @@ impl<P: Peers> Discovery<P> {
         urls
     }
 
-    /// Whether this round asks the member at a URL.
+    /// Whether this round polls the member at a URL.
     fn is_due(&self, url: &str, active: Option<&RingSnapshot>) -> bool {
         let (Some(active), Some(Ok(identity))) = (active, self.view.answers.get(url)) else {
             return true;
@@ -175,8 +175,8 @@ impl<P: Peers> Discovery<P> {
     }
 
     fn close_other_connections(&self, urls: BTreeSet<String>, active: Option<&RingSnapshot>) {
-        let identify = urls.into_iter().map(|url| Target { url, node: None, group: None });
-        let mut targets: BTreeSet<Target> = identify.collect();
+        let identify = urls.into_iter().map(|url| RpcTarget { url, node: None, group: None });
+        let mut targets: BTreeSet<RpcTarget> = identify.collect();
         for group in active.into_iter().flat_map(|active| &active.groups) {
             let members = group.members().into_iter().chain(group.leader());
             targets.extend(
@@ -186,8 +186,8 @@ impl<P: Peers> Discovery<P> {
         self.dispatcher.peers.keep(&targets);
     }
 
-    /// Updates the views of the groups whose members were all asked. Requests update views, too. So
-    /// the views of other groups may be newer than the last answers.
+    /// Updates the views of the groups whose members were all polled. Requests update views too, so
+    /// the views of other groups may be newer than the last replies.
     fn update_group_views(
         &self,
         active: &RingSnapshot,
@@ -208,7 +208,7 @@ impl<P: Peers> Discovery<P> {
         }
     }
 
-    /// Takes note of which members of a group have answered, and in which zone they are.
+    /// Records which members of a group have replied, and their zones.
     fn note_answers(&self, group: &GroupView, asked: &BTreeSet<String>) {
         for member in group.members().iter().filter(|member| asked.contains(&*member.url)) {
             group.set_silent(&member.url, self.is_silent(&member.url));

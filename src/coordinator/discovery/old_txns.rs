@@ -1,4 +1,4 @@
-//! Ends transactions over several groups whose coordinator may have died.
+//! Recovery for two-phase commit: resolves in-doubt transactions whose coordinator may have died.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,12 +13,12 @@ use crate::coordinator::requests::two_phase::{end_txn, finish};
 use crate::coordinator::ring_snapshot::RingSnapshot;
 use crate::protocol::cross_shard::{Decision, TxnId};
 
-/// The transactions that this coordinator is ending.
+/// The transactions that this coordinator is resolving.
 #[derive(Default)]
 pub(crate) struct OldTxnsTasks(BTreeMap<TxnId, AbortOnDropHandle<()>>);
 
 impl OldTxnsTasks {
-    /// Ends all old transactions that the groups have reported.
+    /// Resolves all old transactions that the groups have reported.
     pub(crate) fn advance<P: Peers>(
         &mut self,
         dispatcher: &Arc<Dispatcher<P>>,
@@ -38,7 +38,7 @@ impl OldTxnsTasks {
                         // It has left the ring without a decision.
                         None => _ = finish(&dispatcher, txn, &groups, Decision::Abort).await,
                     }
-                    // So that they are asked again soon.
+                    // Makes discovery poll these groups again soon.
                     groups.iter().chain(&deciding).for_each(|group| group.doubt());
                 }))
             });

@@ -40,7 +40,7 @@ impl UnusedGroups {
             if ring.group(id).is_some() || !view.is_given(group) || is_joining {
                 continue;
             }
-            // A new group may have got the URL of a lost member. Nobody wants to add it.
+            // A new group may have reused the URL of a lost member. It is not meant to be added.
             let has_our_url = |member: &Member| ClaimView::has_url(ring, reports, &member.url);
             if group.cluster().is_none() && group.members.iter().any(has_our_url) {
                 continue;

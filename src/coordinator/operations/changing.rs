@@ -1,5 +1,5 @@
-//! `/ring`: changes which groups the ring should have, and shows the progress.
-//! [`crate::coordinator::discovery`] moves the keys.
+//! `/ring`: adds and removes groups, and shows the progress. [`crate::coordinator::discovery`]
+//! moves the keys.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,7 +30,7 @@ use crate::types::ring::topology::{Group, Topology};
 /// The pause before new groups try again to join the ring.
 const JOIN_PAUSE: Duration = Duration::from_secs(1);
 
-/// Shows the groups, the moves in progress, and whether the ring is as it should be.
+/// Shows the groups, the moves in progress, and whether rebalancing is complete.
 pub(crate) async fn show<P: Peers>(
     dispatcher: &Dispatcher<P>,
     deadline: Deadline,
@@ -72,13 +72,13 @@ pub(crate) async fn change<P: Peers>(
         let home = active.group(active.topology.home);
         let home = home.ok_or_else(|| Error::unavailable("the ring has no home group"))?;
         let action = || Action::ChangeRing(Box::new(next.clone()));
-        // Not sent again: others may have changed the ring back meanwhile.
+        // Not retried: a concurrent request may have reverted the change.
         match dispatcher.propose(home, RequestKind::Write, &action, deadline).await? {
             (_, Outcome::Done) => {
                 dispatcher.ring.doubt(&active);
                 return Ok(show_since(dispatcher, &active, &next, deadline).await);
             }
-            // Others have changed the ring meanwhile.
+            // A concurrent request has changed the ring.
             (_, Outcome::Refused(Refusal::OldEpoch { .. } | Refusal::NotHome)) => {
                 active = dispatcher.ring.refreshed(&active, ROUTE_PAUSE_MAX, deadline).await?;
             }
@@ -189,7 +189,7 @@ pub(crate) async fn ask_leaders<P: Peers>(
     combine(join_all(answers).await.iter().flatten())
 }
 
-/// The groups that should get keys and have no room for them.
+/// The groups that should receive keys but lack the capacity.
 async fn full_targets<P: Peers>(
     dispatcher: &Dispatcher<P>,
     active: &RingSnapshot,
@@ -240,7 +240,7 @@ fn body(topology: &Topology, reports: &Reports, full: &[String]) -> RingBody {
     let silent: Vec<&str> =
         groups.iter().filter(|group| group.keys.is_none()).map(|group| &*group.name).collect();
     let silent = (!silent.is_empty()).then(|| format!("{} to respond", silent.join(", ")));
-    let full = (!full.is_empty()).then(|| format!("room for more keys in {}", full.join(", ")));
+    let full = (!full.is_empty()).then(|| format!("capacity for more keys in {}", full.join(", ")));
     let waiting: Vec<String> = silent.into_iter().chain(full).collect();
     let is_settled = |(at, group): (usize, &Group)| {
         let report = reports.get(&group.id).filter(|report| !report.moves.is_hiding());

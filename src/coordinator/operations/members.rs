@@ -1,4 +1,4 @@
-//! Lists the members of all groups, and changes them. The URL of a node means its replica in each
+//! Lists and changes the membership of all groups. The URL of a node stands for its replica in each
 //! group.
 
 use std::collections::BTreeSet;
@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use futures::future::join_all;
 
-use crate::coordinator::dispatch::{Call, Dispatcher};
+use crate::coordinator::dispatch::{Dispatcher, GroupCall};
 use crate::coordinator::group_view::GroupView;
 use crate::coordinator::operations::changing::ask_leaders;
 use crate::coordinator::operations::cluster_status::cluster;
@@ -76,7 +76,7 @@ pub(crate) async fn change<P: Peers>(
     let steps = changes.iter().map(async |(group, change)| {
         let request = |_| Request::ChangeMembers(change.clone());
         let read = |reply| if let Reply::MembersChanged(done) = reply { Some(done) } else { None };
-        let call = Call { kind: RequestKind::IdempotentWrite, request: &request, read };
+        let call = GroupCall { kind: RequestKind::IdempotentWrite, request: &request, read };
         let waiting = dispatcher.send_with_retries(group, &call, deadline).await.map_err(
             |error| match error {
                 Error::ChangeRefused { reason } => {

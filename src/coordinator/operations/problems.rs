@@ -16,7 +16,7 @@ const LAG_MS_MAX: u64 = 5_000;
 const LAG_ENTRIES_MAX: u64 = 1_000;
 /// The largest offset of a clock that is normal, in milliseconds.
 const CLOCK_OFFSET_MS_MAX: u64 = 1_000;
-/// The part of the memory limit that can be used without a warning, in percent.
+/// The share of the memory limit that can be used without a warning, in percent.
 const MEMORY_PERCENT_MAX: u64 = 90;
 /// Part of the reason, from rustls, if the certificate of a member has expired.
 const CERTIFICATE_EXPIRED: &str = "certificate expired";

@@ -1,15 +1,15 @@
-//! Backups: reads all groups as they are at one moment.
+//! Backups: takes a consistent point-in-time snapshot of all groups.
 //!
-//! 1. Every leader gets ready: it is known to lead, and a stream to it is open.
+//! 1. The coordinator finds each group's leader, and opens a stream to it.
 //! 2. Every leader pauses its writes, and freezes its state when all earlier ones are applied.
 //! 3. When all have done that, every leader confirms that its group has committed nothing since. So
-//!    there was a moment at which each group was in its frozen state. Then writes go on.
+//!    there was an instant at which all groups were in their frozen states. Then writes resume.
 //!
 //! Only the confirmation makes a backup consistent: if a leader is replaced, or a pause ends too
 //! early, the backup starts again.
 //!
-//! A transaction over several groups can be decided at that moment, and not finished everywhere.
-//! With step 3, each group learns what the others had decided, and finishes it in its frozen copy.
+//! A cross-shard transaction may be decided at that instant, but not finished everywhere. In step
+//! 3, each group learns the others' decisions, and applies them to its frozen copy.
 
 use futures::future::try_join_all;
 
@@ -38,7 +38,7 @@ pub(crate) async fn backup<P: Peers>(
         GroupBackup::prepare(span, deadline, &dispatcher.retries, candidates, dial)
     });
     let groups = GroupBackup::start(try_join_all(ready).await?, deadline).await?;
-    // A key that moves meanwhile would be missing, or there twice.
+    // A key that moves meanwhile would be missing or duplicated.
     let owner_since: Vec<Index> = groups.iter().map(|group| group.start.owner_since).collect();
     if active.owner_since(&Span::default()) != Some(owner_since) {
         dispatcher.ring.doubt(&active);

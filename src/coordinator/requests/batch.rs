@@ -1,5 +1,5 @@
-//! Batches: sends the operations to their groups at once, each in a request of its own. If a group
-//! fails, only the operations on its keys fail.
+//! Batches: sends each group its operations in parallel, one request per group. If a group fails,
+//! only the operations on its keys fail.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -62,7 +62,7 @@ pub(crate) async fn batch<P: Peers>(
                         results[number] = Ok(done);
                     }
                 }
-                // The keys belong to several groups now, so nothing was carried out.
+                // The keys belong to several groups now, so nothing was executed.
                 Err(Error::CrossShard) if !deadline.has_passed() => {
                     left.extend(numbers.into_iter().zip(ops));
                 }
@@ -78,11 +78,11 @@ pub(crate) async fn batch<P: Peers>(
         }
     }
     // Each group has limited the values that it returns. This limits all of them together.
-    let mut room = TXN_READ_BYTES_MAX;
+    let mut budget = TXN_READ_BYTES_MAX;
     for done in results.iter_mut().flatten() {
         let Some(item) = done.result.item() else { continue };
-        match room.checked_sub(item.value.data.len()) {
-            Some(left) => room = left,
+        match budget.checked_sub(item.value.data.len()) {
+            Some(left) => budget = left,
             None => done.result = OpResult::Failed(OpError::TooLong),
         }
     }

@@ -1,4 +1,4 @@
-//! Clients' requests that concern several groups.
+//! Client requests that span several groups.
 
 pub(crate) mod backup;
 pub(crate) mod batch;

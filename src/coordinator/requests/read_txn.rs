@@ -1,11 +1,11 @@
-//! Transactions over several groups that only read. They lock no key and write nothing to a log.
+//! Read-only cross-shard transactions, by optimistic concurrency control. They take no locks and
+//! write nothing to a log.
 //!
-//! The coordinator reads all keys twice. If none has changed, the transaction has taken place at
-//! any moment between the two rounds:
+//! The coordinator reads all keys twice. If none has changed, the transaction is serialized at any
+//! instant between the two rounds:
 //!
-//! - Writes that took effect before that moment are in the second round, because its reads are
-//!   linearizable and wait for transactions that have not finished. So they are in the first round,
-//!   too.
+//! - Writes that took effect before that instant are in the second round, because its reads are
+//!   linearizable and wait for unfinished transactions. So they are in the first round, too.
 //! - Later writes are not in the first round, which was over.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -32,11 +32,11 @@ use crate::types::key::Key;
 use crate::types::kv::txn::Txn;
 use crate::types::ring::hash::Token;
 
-/// The most rounds. Keys that still change are locked instead.
+/// The maximum number of rounds. If keys still change, the transaction falls back to locking.
 const ROUNDS_MAX: usize = 3;
 
-/// Carries out a transaction that only reads. Returns `None` if its keys change all the time, or if
-/// they have more bytes than a group returns at once.
+/// Executes a read-only transaction. Returns `None` if its keys keep changing, or if their values
+/// exceed the size of one reply.
 pub(super) async fn read_txn<P: Peers>(
     dispatcher: &Dispatcher<P>,
     txn: &Txn,
@@ -110,7 +110,7 @@ fn agree(old: &ReadAll, new: &ReadAll) -> bool {
     unchanged && (old.version_floor == new.version_floor || is_complete())
 }
 
-/// Carries out the transaction on a state that has only its keys.
+/// Executes the transaction on a state that contains only its keys.
 fn answer(
     txn: &Txn,
     keys: impl Iterator<Item = Key>,
@@ -140,7 +140,7 @@ mod tests {
     use crate::types::kv::consistency::GroupIndex;
     use crate::types::value::Value;
 
-    /// One key, with this version and time of its end if it has a value.
+    /// One key, with this version and expiry time if it has a value.
     fn read(item: Option<(Version, u64)>, version_floor: Version) -> ReadAll {
         let item = item.map(|(version, expires)| Item {
             value: Value::text("v"),

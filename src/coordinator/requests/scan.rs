@@ -1,15 +1,15 @@
-//! Scans and counts: asks all groups at once and merges their parts.
+//! Scans and counts by scatter-gather: queries all groups in parallel and merges their results.
 //!
 //! Each group returns its share of the page and a little more, so the memory of a scan is limited.
 //! If a group has more keys, the page ends at the last key that this group returned, because its
 //! next key is unknown. So a page may be short, but no key is skipped.
 //!
-//! All parts must belong to one state of the ring. If the ranges of a group have changed, the
-//! coordinator asks all groups again.
+//! All results must come from one state of the ring. If the ranges of a group have changed, the
+//! coordinator queries all groups again.
 
 use futures::future::try_join_all;
 
-use crate::coordinator::dispatch::{Call, Dispatcher};
+use crate::coordinator::dispatch::{Dispatcher, GroupCall};
 use crate::coordinator::peers::Peers;
 use crate::limits::ROUTE_PAUSE_MAX;
 use crate::logs;
@@ -18,7 +18,7 @@ use crate::retry::RequestKind;
 use crate::types::deadline::Deadline;
 use crate::types::error::Error;
 use crate::types::ids::Index;
-use crate::types::kv::scan::{Found, Listed, Part, Scan, Scanned, Want};
+use crate::types::kv::scan::{Found, GroupScan, Listed, Scan, Scanned, Want};
 
 /// The least share of a page that each group may fill, in bytes. So a page of more than 64 groups
 /// may be larger than [`SCAN_PAGE_BYTES_MAX`].
@@ -45,9 +45,9 @@ pub(crate) async fn scan<P: Peers>(
             timeout_ms,
             id: logs::current_request(),
         };
-        let call = Call { kind: RequestKind::read(scan.consistency), request: &request, read };
+        let call = GroupCall { kind: RequestKind::read(scan.consistency), request: &request, read };
         let parts = groups.iter().map(|group| dispatcher.send_with_retries(group, &call, deadline));
-        let parts: Vec<Part> = try_join_all(parts).await?;
+        let parts: Vec<GroupScan> = try_join_all(parts).await?;
         let owner_since: Vec<Index> = parts.iter().map(|part| part.owner_since).collect();
         if owner_since == expected {
             return merge(parts, scan.want);
@@ -70,10 +70,10 @@ fn share(want: Want, groups: usize) -> Want {
     Want::Page { limit, bytes: (bytes / groups).max(least), reverse, keys_only }
 }
 
-fn read(reply: Reply) -> Option<Result<Part, Error>> {
+fn read(reply: Reply) -> Option<Result<GroupScan, Error>> {
     match reply {
-        // Without a key there is no place to continue.
-        Reply::Scanned(Ok(Part { found: Found::Page { items, more: true }, .. }))
+        // Without a key, there is no position to resume from.
+        Reply::Scanned(Ok(GroupScan { found: Found::Page { items, more: true }, .. }))
             if items.is_empty() =>
         {
             None
@@ -83,8 +83,8 @@ fn read(reply: Reply) -> Option<Result<Part, Error>> {
     }
 }
 
-fn merge(parts: Vec<Part>, want: Want) -> Result<Scanned, Error> {
-    let oldest = |oldest: u64, part: &Part| Some(oldest.max(part.lag_ms?));
+fn merge(parts: Vec<GroupScan>, want: Want) -> Result<Scanned, Error> {
+    let oldest = |oldest: u64, part: &GroupScan| Some(oldest.max(part.lag_ms?));
     let lag_ms = parts.iter().try_fold(0, oldest);
     let (mut at, mut pages, mut count, mut sample) = (Vec::new(), Vec::new(), 0, (None, 0));
     let mut statistics = Vec::new();

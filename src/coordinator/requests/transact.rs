@@ -6,7 +6,7 @@ use std::sync::Arc;
 use crate::coordinator::dispatch::Dispatcher;
 use crate::coordinator::peers::Peers;
 use crate::coordinator::requests::read_txn::read_txn;
-use crate::coordinator::requests::transaction::{Attempts, GroupStep, Stop, Transaction};
+use crate::coordinator::requests::transaction::{GroupStep, TxnAttempt, TxnRetries, TxnStop};
 use crate::limits::TXN_READ_BYTES_MAX;
 use crate::protocol::command::ClientWrite;
 use crate::protocol::cross_shard::{TxnKey, Work, WorkResult};
@@ -34,14 +34,14 @@ pub(crate) async fn transact<P: Peers>(
         return Ok(reply);
     }
     let key = match write_id {
-        // Transactions that only read are not remembered.
+        // The results of read-only transactions are not kept for deduplication.
         Some(WriteId::Key(key)) if !txn.only_reads() => {
             let hash = hash_of_write(&ClientWrite::Txn(txn.clone()));
             Some(TxnKey { key: key.clone(), hash })
         }
         Some(_) | None => None,
     };
-    let mut attempts = Attempts::new(dispatcher, txn.keys().cloned().collect(), key, deadline);
+    let mut attempts = TxnRetries::new(dispatcher, txn.keys().cloned().collect(), key, deadline);
     loop {
         let mut transaction = attempts.begin().await?;
         let stop = match execute(&mut transaction, compare, [then, otherwise]).await {
@@ -62,9 +62,9 @@ pub(crate) async fn transact<P: Peers>(
         };
         match attempts.retry(stop).await {
             Ok(()) => {}
-            Err(Stop::Recalled(reply)) => return Ok(*reply),
-            Err(Stop::Failed(error)) => return Err(error),
-            Err(Stop::Aborted(_) | Stop::Lost) => {
+            Err(TxnStop::Recalled(reply)) => return Ok(*reply),
+            Err(TxnStop::Failed(error)) => return Err(error),
+            Err(TxnStop::Aborted(_) | TxnStop::Lost) => {
                 return Err(Error::unavailable(Decline::Abandoned.to_string()));
             }
         }
@@ -73,10 +73,10 @@ pub(crate) async fn transact<P: Peers>(
 
 /// Evaluates the conditions, and then executes the operations of one branch.
 async fn execute<P: Peers>(
-    transaction: &mut Transaction<P>,
+    transaction: &mut TxnAttempt<P>,
     compare: &[Compare],
     [then, otherwise]: [&[Op]; 2],
-) -> Result<Result<TxnOutcome, Failure>, Stop> {
+) -> Result<Result<TxnOutcome, Failure>, TxnStop> {
     let conditions = |compare| Txn::Atomic { compare, then: Vec::new(), otherwise: Vec::new() };
     let succeeded =
         match scatter(transaction, compare, |it| &it.key, conditions, TxnPlace::If).await? {
@@ -108,12 +108,12 @@ type Outcomes = Vec<(Vec<u16>, TxnOutcome)>;
 
 /// Sends each group its conditions or operations. If any fail, returns the first failure.
 async fn scatter<P: Peers, T: Clone>(
-    transaction: &mut Transaction<P>,
+    transaction: &mut TxnAttempt<P>,
     list: &[T],
     key_of: fn(&T) -> &Key,
     to_txn: fn(Vec<T>) -> Txn,
     place: fn(u16) -> TxnPlace,
-) -> Result<Result<Outcomes, Failure>, Stop> {
+) -> Result<Result<Outcomes, Failure>, TxnStop> {
     if list.is_empty() {
         return Ok(Ok(Vec::new()));
     }
@@ -136,7 +136,7 @@ async fn scatter<P: Peers, T: Clone>(
                     place.unwrap_or(TxnPlace::If(0));
                 failures.insert(numbers.get(usize::from(at)).copied(), error);
             }
-            _ => return Err(Stop::unexpected()),
+            _ => return Err(TxnStop::unexpected()),
         }
     }
     let first = failures.pop_first().map(|(at, error)| Failure { error, place: at.map(place) });

@@ -9,7 +9,7 @@ use futures::future::join_all;
 use keyspace::redis::error::Abort;
 use keyspace::redis::names;
 
-use crate::coordinator::dispatch::{Call, Dispatcher};
+use crate::coordinator::dispatch::{Dispatcher, GroupCall};
 use crate::coordinator::group_view::GroupView;
 use crate::coordinator::peers::Peers;
 use crate::coordinator::requests::two_phase::{end_txn, finish};
@@ -17,7 +17,7 @@ use crate::coordinator::ring_snapshot::RingSnapshot;
 use crate::coordinator::session::WriteSlot;
 use crate::limits::ROUTE_PAUSE_MAX;
 use crate::protocol::cross_shard::{
-    Decision, Lease, Phase, Step, StepReply, TxnId, TxnKey, TxnMessage, Work, WorkResult,
+    Decision, Lease, Phase, StepReply, TxnId, TxnKey, TxnMessage, TxnOperation, Work, WorkResult,
 };
 use crate::protocol::kv::{KvReply, KvRequest};
 use crate::protocol::output::Output;
@@ -38,7 +38,7 @@ const TIMEOUT_MS_MAX: u32 = 8000;
 
 /// Why an attempt ends without a commit of its own.
 #[derive(Debug)]
-pub(super) enum Stop {
+pub(super) enum TxnStop {
     /// A lease has ended, or another coordinator has aborted the transaction.
     Lost,
     Aborted(Abort),
@@ -48,13 +48,13 @@ pub(super) enum Stop {
     Recalled(Box<KvReply>),
 }
 
-impl Stop {
+impl TxnStop {
     pub(super) fn unexpected() -> Self {
         Error::unavailable("the reply does not match the request").into()
     }
 }
 
-impl From<Error> for Stop {
+impl From<Error> for TxnStop {
     fn from(error: Error) -> Self {
         match error {
             Error::NoSession | Error::Declined { why: Decline::Abandoned, .. } => Self::Lost,
@@ -64,16 +64,16 @@ impl From<Error> for Stop {
 }
 
 /// The attempts to commit one transaction.
-pub(super) struct Attempts<'a, P> {
+pub(super) struct TxnRetries<'a, P> {
     dispatcher: &'a Arc<Dispatcher<P>>,
-    /// The keys that an attempt locks in the beginning.
+    /// The keys that an attempt locks up front.
     pub(super) keys: BTreeSet<Key>,
     key: Option<TxnKey>,
     timeout_ms: u32,
     deadline: Deadline,
 }
 
-impl<'a, P: Peers> Attempts<'a, P> {
+impl<'a, P: Peers> TxnRetries<'a, P> {
     pub(super) fn new(
         dispatcher: &'a Arc<Dispatcher<P>>,
         keys: BTreeSet<Key>,
@@ -84,7 +84,7 @@ impl<'a, P: Peers> Attempts<'a, P> {
     }
 
     /// Starts an attempt. It sends nothing before its first step.
-    pub(super) async fn begin(&self) -> Result<Transaction<P>, Error> {
+    pub(super) async fn begin(&self) -> Result<TxnAttempt<P>, Error> {
         let (dispatcher, deadline) = (self.dispatcher, self.deadline);
         let mut ring = dispatcher.ring.active_by(deadline).await?;
         loop {
@@ -101,7 +101,7 @@ impl<'a, P: Peers> Attempts<'a, P> {
                 && let Some(deciding) = groups.next().cloned()
             {
                 let slot = dispatcher.slot(&deciding, deadline).await?;
-                return Ok(Transaction {
+                return Ok(TxnAttempt {
                     dispatcher: Arc::clone(dispatcher),
                     id: TxnId { decides: deciding.id, write: slot.write },
                     key: self.key.clone(),
@@ -122,23 +122,23 @@ impl<'a, P: Peers> Attempts<'a, P> {
         }
     }
 
-    /// Prepares the next attempt after one has stopped.
+    /// Prepares the next attempt after a failed one.
     ///
     /// # Errors
     /// If another attempt would not help.
-    pub(super) async fn retry(&mut self, stop: Stop) -> Result<(), Stop> {
+    pub(super) async fn retry(&mut self, stop: TxnStop) -> Result<(), TxnStop> {
         match stop {
             // On a busy cluster, the transaction may just need more time.
-            Stop::Lost => self.timeout_ms = (2 * self.timeout_ms).min(TIMEOUT_MS_MAX),
-            Stop::Aborted(Abort::Locked(key)) => drop(self.keys.insert(key)),
-            Stop::Failed(Error::WrongShard(_)) => {
+            TxnStop::Lost => self.timeout_ms = (2 * self.timeout_ms).min(TIMEOUT_MS_MAX),
+            TxnStop::Aborted(Abort::Locked(key)) => drop(self.keys.insert(key)),
+            TxnStop::Failed(Error::WrongShard(_)) => {
                 let ring = &self.dispatcher.ring;
                 ring.refreshed(&ring.active()?, ROUTE_PAUSE_MAX, self.deadline).await?;
             }
-            Stop::Aborted(_) | Stop::Failed(_) | Stop::Recalled(_) => return Err(stop),
+            TxnStop::Aborted(_) | TxnStop::Failed(_) | TxnStop::Recalled(_) => return Err(stop),
         }
         if self.deadline.has_passed() {
-            return Err(Stop::Failed(Error::unavailable(
+            return Err(TxnStop::Failed(Error::unavailable(
                 "the transaction was not decided in time",
             )));
         }
@@ -146,9 +146,9 @@ impl<'a, P: Peers> Attempts<'a, P> {
     }
 }
 
-/// One attempt. It must end with [`Transaction::commit`] or [`Transaction::abort`]; otherwise its
+/// One attempt. It must end with [`TxnAttempt::commit`] or [`TxnAttempt::abort`]; otherwise its
 /// locks last until they time out.
-pub(super) struct Transaction<P> {
+pub(super) struct TxnAttempt<P> {
     dispatcher: Arc<Dispatcher<P>>,
     pub(super) ring: Arc<RingSnapshot>,
     pub(super) id: TxnId,
@@ -161,7 +161,7 @@ pub(super) struct Transaction<P> {
     leases: BTreeMap<GroupId, Option<Lease>>,
     has_effects: bool,
     ts: Option<TimestampMs>,
-    /// See [`Step::instant`].
+    /// See [`TxnOperation::instant`].
     pub(super) instant: u32,
     /// The time of the group that has replied last, in microseconds.
     pub(super) now_us: u64,
@@ -177,17 +177,17 @@ pub(super) struct GroupStep {
     pub(super) work: Work,
 }
 
-impl<P: Peers> Transaction<P> {
+impl<P: Peers> TxnAttempt<P> {
     pub(super) fn group_of(&self, key: &Key) -> GroupId {
         self.ring.owner(Token::of_key(key)).id
     }
 
-    /// Executes work in some groups, and locks the declared keys. The first step goes to one group
-    /// after the other. Later steps go to their groups at once, and never wait for a lock.
+    /// Executes work in some groups, and locks the declared keys. The first step visits the groups
+    /// sequentially. Later steps go to their groups in parallel, and never wait for a lock.
     pub(super) async fn step(
         &mut self,
         mut steps: BTreeMap<GroupId, GroupStep>,
-    ) -> Result<BTreeMap<GroupId, WorkResult>, Stop> {
+    ) -> Result<BTreeMap<GroupId, WorkResult>, TxnStop> {
         let (mut results, is_first) = (BTreeMap::new(), self.leases.is_empty());
         for (group, mut lock) in mem::take(&mut self.declared).into_iter().rev() {
             steps.entry(group).or_default().lock.append(&mut lock);
@@ -213,18 +213,28 @@ impl<P: Peers> Transaction<P> {
         group: GroupId,
         GroupStep { lock, work }: GroupStep,
         waits: bool,
-    ) -> Arc<Step> {
+    ) -> Arc<TxnOperation> {
         let lease = *self.leases.entry(group).or_default();
         let (txn, ts, key, timeout_ms) = (self.id, self.ts, self.key.clone(), self.timeout_ms);
-        Arc::new(Step { txn, lease, lock, waits, work, instant: self.instant, ts, key, timeout_ms })
+        Arc::new(TxnOperation {
+            txn,
+            lease,
+            lock,
+            waits,
+            work,
+            instant: self.instant,
+            ts,
+            key,
+            timeout_ms,
+        })
     }
 
-    async fn send_step(&self, group: GroupId, step: Arc<Step>) -> Result<StepReply, Error> {
+    async fn send_step(&self, group: GroupId, step: Arc<TxnOperation>) -> Result<StepReply, Error> {
         let group = self.ring.group(group).ok_or(Error::CrossShard)?;
         let request = |timeout_ms| Request::Step { step: Arc::clone(&step), timeout_ms };
         let read = |reply| if let Reply::Stepped(result) = reply { Some(result) } else { None };
-        // A step changes nothing that lasts, so its fate is never unknown.
-        let call = Call { kind: RequestKind::LeaderRead, request: &request, read };
+        // A step changes no durable state, so its outcome is never unknown.
+        let call = GroupCall { kind: RequestKind::LeaderRead, request: &request, read };
         self.dispatcher.send_with_retries(group, &call, self.deadline).await
     }
 
@@ -232,13 +242,13 @@ impl<P: Peers> Transaction<P> {
         &mut self,
         group: GroupId,
         reply: Result<StepReply, Error>,
-    ) -> Result<WorkResult, Stop> {
+    ) -> Result<WorkResult, TxnStop> {
         let done = match reply? {
             StepReply::Executed(done) => done,
-            StepReply::Aborted(abort) => return Err(Stop::Aborted(abort)),
-            StepReply::Lost => return Err(Stop::Lost),
+            StepReply::Aborted(abort) => return Err(TxnStop::Aborted(abort)),
+            StepReply::Lost => return Err(TxnStop::Lost),
             StepReply::Recalled { at, ts, output, acks } => {
-                return Err(Stop::Recalled(Box::new(KvReply::Written { at, ts, output, acks })));
+                return Err(TxnStop::Recalled(Box::new(KvReply::Written { at, ts, output, acks })));
             }
         };
         self.leases.insert(group, Some(done.lease));
@@ -251,7 +261,7 @@ impl<P: Peers> Transaction<P> {
     }
 
     /// Unlocks all keys in the background. That needs no decision, because `Decide` was not sent.
-    pub(super) fn abort(self, stop: Stop) -> Stop {
+    pub(super) fn abort(self, stop: TxnStop) -> TxnStop {
         let (groups, Self { dispatcher, id, .. }) = (self.groups(|_| true), self);
         tokio::spawn(async move { finish(&dispatcher, id, &groups, Decision::Abort).await });
         stop
@@ -268,7 +278,7 @@ impl<P: Peers> Transaction<P> {
         mut self,
         failure: Option<Decline>,
         output: impl FnOnce(Vec<GroupIndex>) -> Output,
-    ) -> Result<KvReply, Stop> {
+    ) -> Result<KvReply, TxnStop> {
         if let Err(stop) = self.step(BTreeMap::new()).await {
             return Err(self.abort(stop));
         }
@@ -278,7 +288,7 @@ impl<P: Peers> Transaction<P> {
         let ended = join_all(others.iter().map(|group| self.end_lease(group, phase.clone()))).await;
         let elsewhere = ended.into_iter().map(|reply| match reply.map_err(not_applied)? {
             KvReply::Written { at, .. } => Ok(at),
-            KvReply::Read(_) | KvReply::ReadAll(_) => Err(Stop::unexpected()),
+            KvReply::Read(_) | KvReply::ReadAll(_) => Err(TxnStop::unexpected()),
         });
         let result = match elsewhere.collect() {
             Ok(elsewhere) => failure.map_or_else(|| Ok(output(elsewhere)), Err),
@@ -295,7 +305,7 @@ impl<P: Peers> Transaction<P> {
                 Ok(KvReply::Written { at, ts, acks, output })
             }
             (KvReply::Written { at, output: Output::Done, .. }, Err(why)) => {
-                Err(Stop::Failed(why.at(at)))
+                Err(TxnStop::Failed(why.at(at)))
             }
             // What the group remembers under the idempotency key.
             (reply, _) => Ok(reply),

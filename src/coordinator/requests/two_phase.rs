@@ -1,4 +1,4 @@
-//! The second phase of a cross-shard transaction: the participants learn the decision.
+//! The second phase of two-phase commit: the participants learn the decision.
 //!
 //! If this coordinator dies on the way, or can't reach a group, discovery repeats these steps: see
 //! `coordinator::discovery::old_txns`.
@@ -20,7 +20,7 @@ use crate::types::deadline::Deadline;
 use crate::types::error::Error;
 use crate::types::ids::Index;
 
-/// The time for each step. If it fails, discovery repeats it.
+/// The timeout of each step. Discovery retries a step that fails.
 const END_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The `Forget`s of this interval are sent together, and share an entry. No client waits for them,
@@ -56,8 +56,7 @@ pub(crate) async fn end_txn<P: Peers>(
     }
 }
 
-/// Has all groups that have prepared apply their effects, and the deciding group forget the
-/// decision.
+/// Makes all prepared participants apply their effects, and the deciding group forget the decision.
 async fn commit<P: Peers>(
     dispatcher: &Dispatcher<P>,
     deciding: &GroupView,

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-use crate::coordinator::dispatch::{Call, Dispatcher};
+use crate::coordinator::dispatch::{Dispatcher, GroupCall};
 use crate::coordinator::group_view::GroupView;
 use crate::coordinator::peers::Peers;
 use crate::coordinator::ring_snapshot::RingSnapshot;
@@ -17,7 +17,7 @@ use crate::types::deadline::Deadline;
 use crate::types::error::Error;
 use crate::types::ids::GroupId;
 use crate::types::ring::topology::Epoch;
-use crate::watch::{Followed, Hub, Reading, Source, Watcher};
+use crate::watch::{ChangeSource, ChangesFuture, Followed, Hub, Watcher};
 
 /// Starts to watch.
 pub(crate) async fn watch<P: Peers>(
@@ -91,7 +91,7 @@ impl<P: Peers> Groups<P> {
         deadline: Deadline,
     ) -> Result<WatchBatch, Error> {
         let send = |timeout_ms| Request::Watch { request: request.clone(), timeout_ms };
-        let call = Call { kind: RequestKind::LeaderRead, request: &send, read: batch };
+        let call = GroupCall { kind: RequestKind::LeaderRead, request: &send, read: batch };
         self.dispatcher.send_with_retries(group, &call, deadline).await
     }
 
@@ -113,7 +113,7 @@ impl<P: Peers> Groups<P> {
         members.retain(|member| Some(&member.url) != leader.as_ref());
         let request = WatchRequest { anyone: true, ..request };
         let send = |timeout_ms| Request::Watch { request: request.clone(), timeout_ms };
-        let call = Call { kind, request: &send, read: batch };
+        let call = GroupCall { kind, request: &send, read: batch };
         for (asked, member) in members.iter().enumerate() {
             let left = u32::try_from(members.len() - asked).unwrap_or(u32::MAX);
             let timeout = deadline.left() / left;
@@ -132,12 +132,17 @@ impl<P: Peers> Groups<P> {
     }
 }
 
-impl<P: Peers> Source for Groups<P> {
-    fn read(&self, group: GroupId, request: WatchRequest, deadline: Deadline) -> Reading<'_> {
+impl<P: Peers> ChangeSource for Groups<P> {
+    fn read(&self, group: GroupId, request: WatchRequest, deadline: Deadline) -> ChangesFuture<'_> {
         Box::pin(async move { self.read_leader(&*self.view(group)?, request, deadline).await })
     }
 
-    fn read_old(&self, group: GroupId, request: WatchRequest, deadline: Deadline) -> Reading<'_> {
+    fn read_old(
+        &self,
+        group: GroupId,
+        request: WatchRequest,
+        deadline: Deadline,
+    ) -> ChangesFuture<'_> {
         Box::pin(async move { self.read_any_member(&*self.view(group)?, request, deadline).await })
     }
 

@@ -1,9 +1,8 @@
 //! Writes that concern whole groups: deletes all keys of a span, in all groups at once.
 //!
-//! Each log entry deletes a limited number of keys, so readers may see some keys disappear before
-//! others. Each step has an id, and takes effect once, however often it is sent. If a step fails
-//! after keys were deleted, the outcome is unknown. Then the client can safely send the request
-//! again.
+//! Each log entry deletes a limited number of keys, so the deletion is not atomic. Each step has a
+//! write id, which makes it idempotent. If a step fails after keys were deleted, the outcome is
+//! unknown, and the client can safely retry the request.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 

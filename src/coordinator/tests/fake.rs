@@ -12,7 +12,7 @@ use crate::protocol::command::{Action, ClientWrite, Outcome};
 use crate::protocol::kv::{Acks, KvReply, KvRequest, Read};
 use crate::protocol::output::Applied;
 use crate::protocol::peer::{Identity, Lane, Reply, Request};
-use crate::rpc::{CallError, FrameReceiver, FrameSender, Target};
+use crate::rpc::{CallError, FrameReceiver, FrameSender, RpcTarget};
 use crate::store::state::State;
 use crate::types::deadline::Deadline;
 use crate::types::error::Error;
@@ -20,7 +20,7 @@ use crate::types::http::ReplicaStatus;
 use crate::types::ids::{GroupId, Index, NodeId};
 use crate::types::key::Key;
 use crate::types::kv::consistency::{Consistency, GroupIndex};
-use crate::types::kv::scan::{Found, Part, Span};
+use crate::types::kv::scan::{Found, GroupScan, Span};
 use crate::types::kv::write_id::WriteId;
 use crate::types::ring::topology::Member;
 
@@ -30,9 +30,9 @@ pub(super) enum Behavior {
     Normal,
     /// Refuses connections.
     Down,
-    /// Carries writes out, and breaks the connection before it replies.
+    /// Executes writes, and breaks the connection before it replies.
     LosesReplies,
-    /// Never replies, and carries nothing out.
+    /// Never replies, and executes nothing.
     Hangs,
     /// Hangs on clients' requests only.
     Overloaded,
@@ -104,11 +104,11 @@ impl Net {
 impl Peers for Net {
     async fn call(
         &self,
-        target: &Target,
+        target: &RpcTarget,
         request: &Request,
         deadline: Deadline,
     ) -> Result<Reply, CallError> {
-        // Lets others run, as a network would.
+        // Yields to other tasks, as a network call would.
         tokio::task::yield_now().await;
         let reply = {
             let mut groups = self.lock();
@@ -131,14 +131,14 @@ impl Peers for Net {
 
     async fn open(
         &self,
-        target: &Target,
+        target: &RpcTarget,
         _lane: Lane,
         _deadline: Deadline,
     ) -> Result<(FrameSender, FrameReceiver), CallError> {
         Err(CallError::NotSent(format!("{} has no streams", target.url)))
     }
 
-    fn keep(&self, _targets: &BTreeSet<Target>) {}
+    fn keep(&self, _targets: &BTreeSet<RpcTarget>) {}
 }
 
 impl Group {
@@ -146,7 +146,7 @@ impl Group {
     fn handle(
         &mut self,
         at: usize,
-        target: &Target,
+        target: &RpcTarget,
         request: &Request,
     ) -> Result<Option<Reply>, CallError> {
         let Replica { member, behavior, .. } = self.replicas[at].clone();
@@ -222,10 +222,10 @@ impl Group {
         }))
     }
 
-    fn count(&self, span: &Span) -> Part {
+    fn count(&self, span: &Span) -> GroupScan {
         let found = Found::Count(self.state.span(span).count() as u64);
         let (at, owner_since) = (self.at(self.state.next_index() - 1), self.state.owner_since());
-        Part { at, owner_since, lag_ms: Some(0), found }
+        GroupScan { at, owner_since, lag_ms: Some(0), found }
     }
 
     fn write(&mut self, write: ClientWrite, write_id: Option<WriteId>) -> Result<KvReply, Error> {

@@ -164,8 +164,8 @@ async fn another_group_at_a_known_url_is_never_written_to() {
     let (_time, net, coordinator) = cluster(2, 1).await;
     let at = key_of(&coordinator, "shard-1");
     {
-        let stranger = &mut net.lock()[0];
-        (stranger.id, stranger.state) = (GroupId(77), State::default());
+        let foreign = &mut net.lock()[0];
+        (foreign.id, foreign.state) = (GroupId(77), State::default());
     }
     let error = put(&coordinator, &at, 300).await.expect_err("not the group");
     assert_eq!(error.outcome(), WriteOutcome::NotApplied, "{error}");
@@ -319,7 +319,7 @@ async fn the_cluster_is_shown_in_time_although_members_hang() {
 async fn a_scan_never_mixes_two_rings() {
     let (_time, net, coordinator) = cluster(2, 1).await;
     put(&coordinator, &key(1), 1000).await.expect("put");
-    // All that one group has moves to the other one. For a while, nobody has it.
+    // All ranges of one group move to the other. For a while, they have no owner.
     let from = usize::from(net.lock()[0].state.map.is_empty());
     let own = |at: usize, owned| {
         let mut groups = net.lock();

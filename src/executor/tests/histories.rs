@@ -47,7 +47,7 @@ fn key_write() -> impl Strategy<Value = KeyWrite> {
     })
 }
 
-/// Few names, so that they meet again.
+/// Few ids, so that they collide.
 fn write_id() -> impl Strategy<Value = SessionWriteId> {
     (1..4_u64, 0..3_u32, 1..5_u64).prop_map(|(session, slot, seq)| SessionWriteId {
         session: SessionId(session),
@@ -303,7 +303,7 @@ proptest! {
         }
     }
 
-    /// Whoever follows every change has the same keys. A touch changes no value.
+    /// A watcher that applies every change ends up with the same keys. A touch changes no value.
     #[test]
     fn the_changes_for_watchers_lead_to_the_same_keys(history in with_transactions()) {
         let mut state = State { changes: Some(Vec::new()), ..State::default() };

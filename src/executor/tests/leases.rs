@@ -24,7 +24,7 @@ fn step(slot: u32, lease: Option<Lease>, command: &str) -> Job {
         work: RedisWork::Units(vec![unit]),
     };
     let (waits, timeout_ms) = (lease.is_none(), TIMEOUT_MS);
-    Job::Step(Arc::new(Step {
+    Job::Step(Arc::new(TxnOperation {
         txn,
         lease,
         lock,

@@ -18,13 +18,14 @@ use crate::executor::read::read;
 use crate::executor::{Executed, Executor, Inputs, Job};
 use crate::protocol::command::{Action, Batch, ClientWrite, Outcome};
 use crate::protocol::cross_shard::{
-    Lease, Phase, Provisional, RedisWork, Step, StepReply, TxnId, TxnMessage, Work, WorkResult,
+    Lease, Phase, Provisional, RedisWork, StepReply, TxnId, TxnMessage, TxnOperation, Work,
+    WorkResult,
 };
 use crate::protocol::log::{Entry, Payload};
 use crate::protocol::output::Output;
-use crate::protocol::redis::{Client, Exec, Invocation, Pipeline, Unit};
+use crate::protocol::redis::{Exec, Invocation, Pipeline, RedisClient, Unit};
 use crate::scripts::sha1;
-use crate::store::apply::{Verdict, apply};
+use crate::store::apply::{ApplyVerdict, apply};
 use crate::store::state::State;
 use crate::types::error::Decline;
 use crate::types::ids::{GroupId, Index, LogId, NodeId, SessionId};
@@ -97,8 +98,8 @@ fn write_id(slot: u32) -> SessionWriteId {
     SessionWriteId { session: SESSION, slot, seq: 1 }
 }
 
-fn client() -> Arc<Client> {
-    Arc::new(Client { user: None, value_bytes_max: 1 << 20, is_importing: false })
+fn client() -> Arc<RedisClient> {
+    Arc::new(RedisClient { user: None, value_bytes_max: 1 << 20, is_importing: false })
 }
 
 /// A command whose arguments are separated by spaces.
@@ -160,7 +161,7 @@ fn provisional(executed: Executed) -> Provisional {
 }
 
 /// Applies a payload as the next entry.
-fn append(state: &mut State, payload: Payload) -> Verdict {
+fn append(state: &mut State, payload: Payload) -> ApplyVerdict {
     let id = LogId { term: 1, leader: NodeId(1), index: state.next_index() };
     apply(state, &Entry { id, payload })
 }
@@ -168,7 +169,7 @@ fn append(state: &mut State, payload: Payload) -> Verdict {
 /// Applies batches that were computed on this state.
 fn apply_all(state: &mut State, batches: Vec<Batch>) {
     for batch in batches {
-        assert_eq!(append(state, Payload::Batch(batch)), Verdict::Applied);
+        assert_eq!(append(state, Payload::Batch(batch)), ApplyVerdict::Applied);
     }
 }
 

@@ -55,7 +55,7 @@ fn participate(leader: &mut Leader, unit: Unit) -> Option<Reply> {
         work: RedisWork::Units(vec![unit]),
     };
     let lock = KEYS.map(key).into();
-    let step = Step {
+    let step = TxnOperation {
         txn,
         lease: None,
         lock,

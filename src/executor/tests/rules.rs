@@ -50,7 +50,7 @@ fn a_batch_that_was_computed_on_another_state_changes_nothing() {
     });
     let assert_rejected = |state: &mut State, batch: &Batch| {
         let before = state.clone();
-        assert_eq!(append(state, Payload::Batch(batch.clone())), Verdict::Rejected);
+        assert_eq!(append(state, Payload::Batch(batch.clone())), ApplyVerdict::Rejected);
         assert_eq!(*state, State { applied: state.applied, ..before });
     };
 

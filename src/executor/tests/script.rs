@@ -46,10 +46,10 @@ use crate::types::kv::write::{Condition, KeyWrite, KeyWritten, Merge, Restored, 
 use crate::types::ring::topology::Topology;
 use crate::types::value::{Value, ValueKind};
 
-fn key_write(words: &[&str]) -> KeyWrite {
-    let (condition, write) = match *words {
+fn key_write(args: &[&str]) -> KeyWrite {
+    let (condition, write) = match *args {
         ["if", condition, ref write @ ..] => (Some(condition), write),
-        _ => (None, words),
+        _ => (None, args),
     };
     let condition = condition.map(|condition| match condition {
         "absent" => Condition::Absent,
@@ -95,26 +95,26 @@ fn key_write(words: &[&str]) -> KeyWrite {
             )
         }
         ["touch", at, ttl] => (at, Write::Touch { lifetime: ttl.parse::<u64>().ok().into() }),
-        _ => panic!("no such command: {words:?}"),
+        _ => panic!("no such command: {args:?}"),
     };
     KeyWrite { key: Key::new(at).unwrap(), condition, write }
 }
 
 /// Operations, separated by `;`.
-fn operations(words: &[&str]) -> Vec<Op> {
-    let ops = words.split(|word| *word == ";").filter(|words| !words.is_empty());
-    ops.map(|words| {
-        if let ["get", at] = *words {
+fn operations(args: &[&str]) -> Vec<Op> {
+    let ops = args.split(|arg| *arg == ";").filter(|args| !args.is_empty());
+    ops.map(|args| {
+        if let ["get", at] = *args {
             return Op::Get { key: Key::new(at).unwrap() };
         }
-        let KeyWrite { key, write, .. } = key_write(words);
+        let KeyWrite { key, write, .. } = key_write(args);
         Op::write(key, write)
     })
     .collect()
 }
 
-fn compare_of(words: &[&str]) -> Compare {
-    let [at, what] = *words else { panic!("no condition: {words:?}") };
+fn compare_of(args: &[&str]) -> Compare {
+    let [at, what] = *args else { panic!("no condition: {args:?}") };
     let holds = match what {
         "exists" => Holds::Exists(true),
         "absent" => Holds::Exists(false),
@@ -134,8 +134,8 @@ fn parse_id(name: &str) -> SessionWriteId {
     SessionWriteId { session: SessionId(ids[0]), slot: u32::try_from(ids[1]).unwrap(), seq: ids[2] }
 }
 
-fn client_write(words: &[&str]) -> ClientWrite {
-    match *words {
+fn client_write(args: &[&str]) -> ClientWrite {
+    match *args {
         ["delete-span", prefix, limit] => {
             let span = Span::of_prefix(prefix.as_bytes());
             ClientWrite::DeleteSpan { span, limit: limit.parse().unwrap(), owner_since: None }
@@ -143,20 +143,20 @@ fn client_write(words: &[&str]) -> ClientWrite {
         ["raise-versions", version] => ClientWrite::RaiseVersions(version.parse().unwrap()),
         ["batch", ref ops @ ..] => ClientWrite::Txn(Txn::Batch { ops: operations(ops) }),
         ["txn", ref rest @ ..] => {
-            let mut parts = rest.split(|word| *word == "then" || *word == "else");
-            let compare = parts.next().unwrap().split(|word| *word == ";");
-            let compare = compare.filter(|words| !words.is_empty()).map(compare_of).collect();
+            let mut parts = rest.split(|arg| *arg == "then" || *arg == "else");
+            let compare = parts.next().unwrap().split(|arg| *arg == ";");
+            let compare = compare.filter(|args| !args.is_empty()).map(compare_of).collect();
             let [then, otherwise] = [(); 2].map(|()| operations(parts.next().unwrap_or_default()));
             ClientWrite::Txn(Txn::Atomic { compare, then, otherwise })
         }
-        _ => ClientWrite::Key(key_write(words)),
+        _ => ClientWrite::Key(key_write(args)),
     }
 }
 
 /// Makes the next entry of a command, at the leader's time `ts`.
-fn run_entry(state: &mut State, words: &[&str], ts: u64) -> Outcome {
+fn run_entry(state: &mut State, args: &[&str], ts: u64) -> Outcome {
     let mut inputs = Inputs { wall_ms: ts, group_ms: ts, ..Inputs::default() };
-    let payload = match *words {
+    let payload = match *args {
         ["blank"] => Payload::Blank,
         ["members", list] => {
             let voters = list.split(',').map(|id| NodeId(id.parse().unwrap())).collect();
@@ -166,15 +166,15 @@ fn run_entry(state: &mut State, words: &[&str], ts: u64) -> Outcome {
             inputs.group_ms = ts.saturating_add_signed(offset_ms.parse().unwrap());
             return submit(state, &job(rest), &inputs).1;
         }
-        _ => return submit(state, &job(words), &inputs).1,
+        _ => return submit(state, &job(args), &inputs).1,
     };
     append(state, payload);
     Outcome::Done
 }
 
-fn job(words: &[&str]) -> Job {
+fn job(args: &[&str]) -> Job {
     let number = |text: &str| text.parse().unwrap();
-    let action = match *words {
+    let action = match *args {
         ["expire"] => Action::Expire,
         ["found", id, name] => {
             Action::CreateGroup { group: GroupId(number(id)), name: name.into() }
@@ -193,7 +193,7 @@ fn job(words: &[&str]) -> Job {
             };
             return Job::Write(client_write(write), Some(write_id));
         }
-        _ => return Job::Write(client_write(words), None),
+        _ => return Job::Write(client_write(args), None),
     };
     Job::Action(action)
 }
@@ -295,8 +295,8 @@ fn show_state(state: &State, out: &mut String) {
 }
 
 fn run_command(state: &mut State, line: &str, out: &mut String) {
-    let words: Vec<_> = line.split_whitespace().collect();
-    match words[..] {
+    let args: Vec<_> = line.split_whitespace().collect();
+    match args[..] {
         ["state"] => show_state(state, out),
         ["later", minutes] => state.clock += minutes.parse::<u64>().unwrap() * 60_000,
         ["read", key] => {
@@ -309,11 +309,11 @@ fn run_command(state: &mut State, line: &str, out: &mut String) {
         }
         _ => {
             let index = state.next_index();
-            let (ts, words) = match words[0].strip_prefix('@') {
-                Some(ts) => (ts.parse().unwrap(), &words[1..]),
-                None => ((1000 + index).max(state.clock), &words[..]),
+            let (ts, args) = match args[0].strip_prefix('@') {
+                Some(ts) => (ts.parse().unwrap(), &args[1..]),
+                None => ((1000 + index).max(state.clock), &args[..]),
             };
-            writeln!(out, "{index}: {}", show(&run_entry(state, words, ts), index)).unwrap();
+            writeln!(out, "{index}: {}", show(&run_entry(state, args, ts), index)).unwrap();
         }
     }
 }

@@ -9,7 +9,7 @@ use crate::types::kv::write::{Condition, Lifetime, Merge, Restored, Write};
 use crate::types::value::{Value, ValueKind};
 
 pub(super) fn key() -> impl Strategy<Value = Key> {
-    // Few keys, so that they meet again; some share a hash tag.
+    // Few keys, so that they collide; some share a hash tag.
     "[a-f]|\\{t\\}[a-c]".prop_map(|text| Key::new(text).unwrap())
 }
 

@@ -73,7 +73,7 @@ impl Attempt {
             }
         };
         let (lock, work, key) = ([counter(at)].into(), Work::Txn(Txn::Batch { ops }), Some(key));
-        let step = Step {
+        let step = TxnOperation {
             txn,
             lease,
             lock,
@@ -207,7 +207,7 @@ impl World {
         }
     }
 
-    /// All worlds that can follow.
+    /// All successor states.
     fn successors(&self) -> Vec<Self> {
         let mut next = Vec::new();
         let mut add = |faults: u32, change: &dyn Fn(&mut Self)| {
@@ -281,7 +281,7 @@ impl World {
         assert!(values[0] <= i64::try_from(clients.len()).expect("few"), "it took effect twice");
     }
 
-    /// What tells two worlds apart.
+    /// A hash that distinguishes states.
     fn fingerprint(&self) -> u64 {
         let group = |it: &Leader| (it.state.hash(), format!("{:?}", it.executor.leases));
         let groups: Vec<_> = self.groups.iter().map(|it| (group(it), it.inputs.seed)).collect();
@@ -290,7 +290,7 @@ impl World {
     }
 }
 
-/// Visits all worlds within `depth` steps. Returns their number, and the highest value in any.
+/// Visits all states within `depth` steps. Returns their number, and the highest value in any.
 fn explore(first: World, depth: usize) -> (usize, i64) {
     let (mut seen, mut worlds, mut highest) = (HashSet::new(), vec![first], 0);
     for _ in 0..depth {
@@ -327,7 +327,7 @@ fn a_transaction_takes_effect_in_all_groups_or_in_none_whatever_fails() {
 
 #[test]
 fn the_example_moves_50_between_two_groups() {
-    // See `types::distributed`.
+    // See `protocol::cross_shard`.
     let [mut north, mut south] = [Leader::new(), Leader::new()];
     let [a, b] = ["a", "b"].map(key);
     north.run(&redis("SET a 70"));
@@ -337,7 +337,7 @@ fn the_example_moves_50_between_two_groups() {
         let then = vec![add(key.clone(), by)];
         let work = Work::Txn(Txn::Atomic { compare, then, otherwise: Vec::new() });
         let (lease, lock) = (None, [key.clone()].into());
-        let step = Step {
+        let step = TxnOperation {
             txn,
             lease,
             lock,

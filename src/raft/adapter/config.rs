@@ -12,9 +12,9 @@ use crate::limits::{APPEND_ENTRIES_MAX, REQUESTS_IN_FLIGHT_MAX};
 pub(crate) struct Timing {
     /// The interval between a leader's heartbeats.
     pub(crate) heartbeat: Duration,
-    /// A follower stands for election after this silence at the earliest.
+    /// The minimum election timeout.
     pub(crate) election_timeout_min: Duration,
-    /// A follower stands for election after this silence at the latest.
+    /// The maximum election timeout.
     pub(crate) election_timeout_max: Duration,
 }
 
@@ -46,10 +46,10 @@ pub(crate) fn config(timing: Timing, keep_log_entries: u64) -> Result<Arc<Config
         election_timeout_min: ms(timing.election_timeout_min),
         election_timeout_max,
         enable_pre_vote: Some(true),
-        // Until `Replica::form` has asked the other members.
+        // Enabled once `Replica::form` has queried the other members.
         enable_elect: false,
         quorum_loss_probe_interval: Some((3 * election_timeout_max).max(3000)),
-        // A restarted leader may have lost its last commit position, and would serve an old state.
+        // A restarted leader may have lost its last commit index, and would serve stale state.
         enable_leader_restore: Some(false),
         max_payload_entries: APPEND_ENTRIES_MAX as u64,
         // `raft::tasks::compaction` decides by the size of the log.

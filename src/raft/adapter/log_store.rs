@@ -58,7 +58,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
         self.read(start..end, APPEND_BYTES_MAX).await
     }
 
-    /// Reads the entries to apply in pieces, so that memory never holds a whole log.
+    /// Reads the entries to apply in chunks, so that memory never holds a whole log.
     async fn entries_stream<RB>(
         &mut self,
         range: RB,

@@ -2,8 +2,8 @@
 //!
 //! openraft draws election timeouts from the runtime's random generator; here the generator is
 //! seeded from [`host::random`]. tokio's `watch` wakes its receivers in a random order that a
-//! stable build can't seed; [`Watch`] wakes them in the order in which they began to wait. The rest
-//! is tokio's.
+//! stable build can't seed; [`FifoWatch`] wakes them in the order in which they began to wait. The
+//! rest is tokio's.
 
 use std::io;
 use std::sync::Arc;
@@ -18,7 +18,7 @@ use tokio::sync::{Notify, watch as tokio_watch};
 
 use crate::types::host;
 
-/// tokio with a seeded random generator and [`Watch`].
+/// tokio with a seeded random generator and [`FifoWatch`].
 #[derive(Debug)]
 pub(crate) struct Deterministic(TokioRuntime);
 
@@ -33,7 +33,7 @@ impl AsyncRuntime for Deterministic {
     type Timeout<R, T: Future<Output = R> + OptionalSend> = <Tokio as AsyncRuntime>::Timeout<R, T>;
     type ThreadLocalRng = StdRng;
     type Mpsc = <Tokio as AsyncRuntime>::Mpsc;
-    type Watch = Watch;
+    type Watch = FifoWatch;
     type Oneshot = <Tokio as AsyncRuntime>::Oneshot;
     type Mutex<T: OptionalSend + 'static> = <Tokio as AsyncRuntime>::Mutex<T>;
 
@@ -96,17 +96,17 @@ impl AsyncRuntime for Deterministic {
 }
 
 /// tokio's `watch`, but a change wakes the receivers in the order in which they wait.
-pub(crate) struct Watch;
+pub(crate) struct FifoWatch;
 
 /// Changes the value.
-pub(crate) struct Sender<T> {
+pub(crate) struct FifoSender<T> {
     value: tokio_watch::Sender<T>,
     // Dropped last, so that receivers that it wakes find the channel closed.
     wake: Wake,
 }
 
 /// Waits for changes of the value.
-pub(crate) struct Receiver<T> {
+pub(crate) struct FifoReceiver<T> {
     value: tokio_watch::Receiver<T>,
     woken: Arc<Notify>,
 }
@@ -121,31 +121,31 @@ impl Drop for Wake {
     }
 }
 
-impl<T> Clone for Sender<T> {
+impl<T> Clone for FifoSender<T> {
     fn clone(&self) -> Self {
         Self { value: self.value.clone(), wake: self.wake.clone() }
     }
 }
 
-impl<T> Clone for Receiver<T> {
+impl<T> Clone for FifoReceiver<T> {
     fn clone(&self) -> Self {
         Self { value: self.value.clone(), woken: Arc::clone(&self.woken) }
     }
 }
 
-impl watch::Watch for Watch {
-    type Sender<T: OptionalSend + Sync> = Sender<T>;
-    type Receiver<T: OptionalSend + Sync> = Receiver<T>;
+impl watch::Watch for FifoWatch {
+    type Sender<T: OptionalSend + Sync> = FifoSender<T>;
+    type Receiver<T: OptionalSend + Sync> = FifoReceiver<T>;
     type Ref<'a, T: OptionalSend + 'a> = tokio_watch::Ref<'a, T>;
 
-    fn channel<T: OptionalSend + Sync>(init: T) -> (Sender<T>, Receiver<T>) {
+    fn channel<T: OptionalSend + Sync>(init: T) -> (FifoSender<T>, FifoReceiver<T>) {
         let ((sender, receiver), woken) = (tokio_watch::channel(init), Arc::new(Notify::new()));
         let wake = Wake(Arc::clone(&woken));
-        (Sender { value: sender, wake }, Receiver { value: receiver, woken })
+        (FifoSender { value: sender, wake }, FifoReceiver { value: receiver, woken })
     }
 }
 
-impl<T: OptionalSend + Sync> watch::WatchSender<Watch, T> for Sender<T> {
+impl<T: OptionalSend + Sync> watch::WatchSender<FifoWatch, T> for FifoSender<T> {
     fn send(&self, value: T) -> Result<(), SendError<T>> {
         self.value.send(value).map_err(|error| SendError(error.0))?;
         self.wake.0.notify_waiters();
@@ -167,12 +167,12 @@ impl<T: OptionalSend + Sync> watch::WatchSender<Watch, T> for Sender<T> {
         self.value.borrow()
     }
 
-    fn subscribe(&self) -> Receiver<T> {
-        Receiver { value: self.value.subscribe(), woken: Arc::clone(&self.wake.0) }
+    fn subscribe(&self) -> FifoReceiver<T> {
+        FifoReceiver { value: self.value.subscribe(), woken: Arc::clone(&self.wake.0) }
     }
 }
 
-impl<T: OptionalSend + Sync> watch::WatchReceiver<Watch, T> for Receiver<T> {
+impl<T: OptionalSend + Sync> watch::WatchReceiver<FifoWatch, T> for FifoReceiver<T> {
     async fn changed(&mut self) -> Result<(), RecvError> {
         loop {
             // This notices every change from here on, even before it is polled.
@@ -207,7 +207,7 @@ mod tests {
 
     #[tokio::test]
     async fn receivers_wake_in_the_order_in_which_they_began_to_wait() {
-        let (sender, receiver) = Watch::channel(0);
+        let (sender, receiver) = FifoWatch::channel(0);
         let woken = Arc::new(Mutex::new(Vec::new()));
         let mut tasks = Vec::new();
         for number in 0..32 {
@@ -230,7 +230,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_waiting_receiver_learns_that_the_last_sender_is_gone() {
-        let (sender, mut receiver) = Watch::channel(0);
+        let (sender, mut receiver) = FifoWatch::channel(0);
         let waiting = tokio::spawn(async move { receiver.changed().await });
         tokio::task::yield_now().await;
         drop(sender);

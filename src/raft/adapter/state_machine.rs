@@ -24,11 +24,11 @@ use crate::raft::shared::change_feed::ChangeFeed;
 use crate::raft::shared::checkpoints::RecentCheckpoints;
 use crate::raft::shared::shared_state::SharedState;
 use crate::store::apply::work::{self, INLINE_WORK_MAX};
-use crate::store::apply::{Verdict, apply};
+use crate::store::apply::{ApplyVerdict, apply};
 use crate::store::blocking::{blocking, in_background};
 use crate::store::datadir::free_bytes;
 use crate::store::disk::{self, OpenFile};
-use crate::store::snapshot::{Received, Snapshot, SnapshotError, Snapshots};
+use crate::store::snapshot::{ReceivedSnapshot, SnapshotError, SnapshotFile, Snapshots};
 use crate::store::state::State;
 #[cfg(test)]
 use crate::types::ids::LogId;
@@ -36,13 +36,14 @@ use crate::types::ids::LogId;
 /// openraft with the types of this crate.
 pub(crate) type Raft = openraft::Raft<TypeConfig, StateMachine>;
 
-type SnapshotOf = openraft::alias::SnapshotOf<TypeConfig, SnapshotData>;
+/// A snapshot with its metadata.
+pub(crate) type SnapshotOf = openraft::alias::SnapshotOf<TypeConfig, SnapshotData>;
 
 /// The state stays locked until this many keys have changed and the last entry is complete. It is
 /// also the most entries that are read at a time.
 const KEYS_PER_LOCK: usize = 128;
 
-/// How often a snapshot that did not fit on the disk is tried again although no space was freed.
+/// The retry interval for a snapshot that did not fit on the disk, if no space is freed.
 const FULL_DISK_PAUSE_SECS: u64 = 60;
 
 /// Held while a snapshot is written. All replicas of a process may be on one disk, which may have
@@ -52,16 +53,16 @@ static WRITING: Mutex<()> = Mutex::new(());
 /// memory for only one such group at a time.
 static READING: Mutex<()> = Mutex::new(());
 
-/// A snapshot on its way through openraft.
+/// A snapshot as passed through openraft.
 #[derive(Debug)]
 pub(crate) enum SnapshotData {
     /// An open file of this replica. It can be read to the end even if a newer snapshot replaces
     /// it.
-    Local(Snapshot, OpenFile),
+    Local(SnapshotFile, OpenFile),
     /// A file that this replica has just written.
-    Built(Snapshot),
+    Built(SnapshotFile),
     /// A complete file from the leader that does not count as this replica's snapshot yet.
-    Received(Box<Received>),
+    Received(Box<ReceivedSnapshot>),
 }
 
 /// The state machine of one replica.
@@ -71,14 +72,14 @@ pub(crate) struct StateMachine {
     checkpoints: RecentCheckpoints,
     changes: ChangeFeed,
     snapshots: Snapshots,
-    /// For openraft's storage test suite, which leaves out entries.
+    /// For openraft's storage test suite, which leaves gaps in the log.
     #[cfg(test)]
     pub(crate) allows_holes: bool,
 }
 
 /// The results of entries, with the responders that pass them on.
-type Results = Vec<(ApplyResponder<TypeConfig>, Verdict)>;
-type Entries = std::vec::IntoIter<EntryResponder<TypeConfig>>;
+type ApplyResults = Vec<(ApplyResponder<TypeConfig>, ApplyVerdict)>;
+type EntriesToApply = std::vec::IntoIter<EntryResponder<TypeConfig>>;
 
 impl StateMachine {
     /// Starts from `state`. Keeps `watch_history` bytes of changes for watchers.
@@ -114,7 +115,7 @@ impl StateMachine {
     /// Applies the first entries until [`KEYS_PER_LOCK`] keys have changed. Returns the results and
     /// the number of keys, which is 0 if the first entry is large. A panic becomes an error, for
     /// programs without the hook that ends the process.
-    fn apply_some(&self, entries: &mut Entries) -> io::Result<(Results, usize)> {
+    fn apply_some(&self, entries: &mut EntriesToApply) -> io::Result<(ApplyResults, usize)> {
         let apply = || self.state.change(|state| self.apply_to(state, entries));
         // The lock is poisoned after a panic, so no reader sees a half-changed state.
         let applied = panic::catch_unwind(AssertUnwindSafe(apply))
@@ -129,7 +130,7 @@ impl StateMachine {
         let index = entry.id.index;
         let (verdict, mut next) = blocking(move || (apply(&mut next, &entry), next)).await?;
         let changes = next.changes.replace(Vec::new()).unwrap_or_default();
-        self.checkpoints.note(&next);
+        self.checkpoints.record(&next);
         let old = self.state.change(|state| {
             self.changes.add(vec![(index, changes)]);
             mem::replace(state, next)
@@ -141,7 +142,7 @@ impl StateMachine {
         Ok(())
     }
 
-    fn apply_to(&self, state: &mut State, entries: &mut Entries) -> (Results, usize) {
+    fn apply_to(&self, state: &mut State, entries: &mut EntriesToApply) -> (ApplyResults, usize) {
         let (mut results, mut changes, mut keys) = (Vec::new(), Vec::new(), 0);
         while keys < KEYS_PER_LOCK
             && let Some(work) = entries.as_slice().first().map(|first| keys_of(state, first))
@@ -155,7 +156,7 @@ impl StateMachine {
                 state.applied = before.map(|index| LogId { index, ..entry.id });
             }
             let outcome = apply(state, &entry);
-            self.checkpoints.note(state);
+            self.checkpoints.record(state);
             changes.push((entry.id.index, state.changes.replace(Vec::new()).unwrap_or_default()));
             results.extend(responder.map(|responder| (responder, outcome)));
             keys += work;
@@ -165,7 +166,7 @@ impl StateMachine {
     }
 }
 
-/// The work of applying an entry, in keys; at least 1.
+/// The cost of applying an entry, in keys; at least 1.
 fn keys_of(state: &State, (entry, _): &EntryResponder<TypeConfig>) -> usize {
     if let EntryPayload::Normal(batch) = &entry.payload { work::of_batch(state, batch) } else { 1 }
 }
@@ -260,7 +261,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     }
 }
 
-/// Writes a frozen state to a file while the state machine goes on.
+/// Writes a frozen state to a file while the state machine continues.
 #[derive(Debug)]
 pub(crate) struct SnapshotBuilder {
     state: SharedState,
@@ -275,11 +276,11 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
             let (state, snapshots) = (self.state.clone(), self.snapshots.clone());
             let write = move || {
                 let _others_wait = WRITING.lock();
-                // Frozen last, because the frozen state keeps all values alive that are replaced.
+                // Frozen last, because a frozen state keeps overwritten values alive.
                 snapshots.write(&state.frozen())
             };
             match in_background(write).await? {
-                // An error would end the replica, but it can work without a new snapshot.
+                // An error would stop the replica, but it can work without a new snapshot.
                 Err(SnapshotError::Io(error)) if disk::is_full(&error) => {
                     tracing::warn!(%error, "the disk has no space for a snapshot");
                     more_space(self.snapshots.dir()).await;

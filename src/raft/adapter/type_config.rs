@@ -15,7 +15,7 @@ use tokio::sync::oneshot;
 
 use crate::logs;
 use crate::protocol::command::Batch;
-use crate::store::apply::Verdict;
+use crate::store::apply::ApplyVerdict;
 use crate::types::host;
 use crate::types::ids::NodeId;
 
@@ -25,7 +25,7 @@ pub(crate) struct TypeConfig;
 
 impl RaftTypeConfig for TypeConfig {
     type D = Batch;
-    type R = Verdict;
+    type R = ApplyVerdict;
     type NodeId = NodeId;
     type Node = BasicNode;
     type Term = u64;
@@ -55,9 +55,10 @@ pub(crate) type MembershipOf = openraft::Membership<NodeId, BasicNode>;
 pub(crate) type StoredMembershipOf = openraft::alias::StoredMembershipOf<TypeConfig>;
 pub(crate) type SnapshotMetaOf = openraft::alias::SnapshotMetaOf<TypeConfig>;
 
-impl Progress {
-    /// Logs how long each step of a write took that was proposed at `started`. `disk` is the time
-    /// that this replica's log has spent on its disk since. `left_out` other lines were not logged.
+impl CommitTimes {
+    /// Logs the latency of each stage of a write proposed at `started`. `disk` is the time that
+    /// this replica's log has spent on disk I/O since. `left_out` is the number of suppressed log
+    /// lines.
     pub(crate) fn log_slow_write(self, started: Instant, disk: Duration, left_out: u32) {
         let Self { submitted, committed, applied } = self;
         let took = applied - started;
@@ -71,13 +72,13 @@ impl Progress {
 /// Sends the result of a batch to the executor. openraft keeps the sender until the entry is
 /// applied or removed from the log, or until openraft ends, even if the proposer no longer waits.
 pub(crate) struct ResultSender<T> {
-    sender: oneshot::Sender<(T, Progress)>,
-    progress: Progress,
+    sender: oneshot::Sender<(T, CommitTimes)>,
+    progress: CommitTimes,
 }
 
-/// When a batch reached each step.
+/// When a batch reached each stage.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Progress {
+pub(crate) struct CommitTimes {
     /// It was handed to Raft.
     pub(crate) submitted: Instant,
     /// A majority had it on disk.
@@ -88,15 +89,15 @@ pub(crate) struct Progress {
 
 impl<T> ResultSender<T> {
     /// A sender and its receiver.
-    pub(crate) fn new() -> (Self, oneshot::Receiver<(T, Progress)>) {
+    pub(crate) fn new() -> (Self, oneshot::Receiver<(T, CommitTimes)>) {
         let (sender, receiver) = oneshot::channel();
         let now = host::now();
-        let progress = Progress { submitted: now, committed: now, applied: now };
+        let progress = CommitTimes { submitted: now, committed: now, applied: now };
         (Self { sender, progress }, receiver)
     }
 
-    /// The steps so far.
-    pub(crate) fn progress(&self) -> Progress {
+    /// The stages reached so far.
+    pub(crate) fn progress(&self) -> CommitTimes {
         self.progress
     }
 }
@@ -107,7 +108,7 @@ impl<T: OptionalSend + 'static> Responder<TypeConfig, T> for ResultSender<T> {
     }
 
     fn on_complete(self, result: T) {
-        let progress = Progress { applied: host::now(), ..self.progress };
+        let progress = CommitTimes { applied: host::now(), ..self.progress };
         drop(self.sender.send((result, progress)));
     }
 }

@@ -1,4 +1,4 @@
-//! Carries out changes of the members that an operator asks for. [`member_step`] decides.
+//! Executes membership changes that an operator requests. [`member_step`] decides.
 //!
 //! Each request does one step at most, and returns what it waits for. The next request continues
 //! the change, even if there is a new leader, or if the operator's command was interrupted.
@@ -20,16 +20,16 @@ use crate::protocol::versions;
 use crate::raft::adapter::convert;
 use crate::raft::membership::formation::{accepted, caller, identify};
 use crate::raft::membership::joining::{IN_DOUBT, MembershipChange};
-use crate::raft::membership::member_step::{GroupView, MemberStep};
+use crate::raft::membership::member_step::{MemberStep, MembershipView};
 use crate::raft::replica::Replica;
-use crate::raft::replica::group::Group;
+use crate::raft::replica::group::RaftGroup;
 use crate::types::deadline::Deadline;
 use crate::types::error::Error;
 use crate::types::http::members::{MemberChange, SILENT};
 use crate::types::ids::NodeId;
 use crate::types::ring::topology::Member;
 
-/// A member with all but this many entries is up to date. Under load, each lags by a few.
+/// A member that lags by at most this many entries is up to date. Under load, each lags by a few.
 const LAG_MAX: u64 = 1000;
 /// The pause before a leader checks again which members respond.
 const LOOK_PAUSE: Duration = Duration::from_millis(20);
@@ -103,7 +103,7 @@ impl Replica {
     async fn next_step(
         &self,
         change: &MemberChange,
-    ) -> Result<Result<(GroupView, MemberStep), String>, Error> {
+    ) -> Result<Result<(MembershipView, MemberStep), String>, Error> {
         let refused = |reason| Error::ChangeRefused { reason };
         let deadline = Instant::now() + SILENCE_TIMEOUT;
         loop {
@@ -139,7 +139,7 @@ impl Replica {
         }
     }
 
-    /// Whether the newest configuration is committed, and no joint one.
+    /// Whether the newest configuration is committed, and not a joint one.
     fn has_committed_members(&self) -> bool {
         let committed = self.state.frozen().membership.id;
         let metrics = self.group.raft.server_metrics();
@@ -148,8 +148,8 @@ impl Replica {
         metrics.membership_config.get_joint_config().len() == 1 && committed == newest
     }
 
-    /// Raises the group's level to the version of the protocol that all members support. Returns
-    /// what it waits for, if a member does not say which one that is.
+    /// Raises the group's level to the protocol version that all members support. Returns what it
+    /// waits for if a member does not report its version.
     ///
     /// # Errors
     /// If the members support different versions.
@@ -176,14 +176,14 @@ impl Replica {
         self.is_done().await
     }
 
-    /// The answer to a change that is complete, as far as this replica knows. A leader that is cut
-    /// off from its group may know old members, and does not know that it was replaced.
+    /// The reply to a change that is complete, as far as this replica knows. A partitioned leader
+    /// may have a stale membership, and does not know that it was deposed.
     async fn is_done(&self) -> Result<Option<String>, Error> {
         self.confirm_by_round(Deadline::after(ASK_TIMEOUT)).await?;
         Ok(None)
     }
 
-    async fn look_at_group(&self) -> GroupView {
+    async fn look_at_group(&self) -> MembershipView {
         let me = self.group.me.node;
         // A member that has answered a heartbeat may have failed since, and the group may depend on
         // it after the change.
@@ -198,7 +198,7 @@ impl Replica {
         let matched = metrics.replication.iter().flatten();
         let near = matched
             .filter(|(_, matched)| matched.is_some_and(|matched| matched.index + LAG_MAX >= last));
-        GroupView {
+        MembershipView {
             me,
             members,
             voters: voters.into_iter().collect(),
@@ -213,7 +213,7 @@ impl Replica {
     ///
     /// # Errors
     /// If it does not respond. Another cluster may have its URL.
-    async fn has_data(&self, group: &GroupView, learner: &Member) -> Result<bool, String> {
+    async fn has_data(&self, group: &MembershipView, learner: &Member) -> Result<bool, String> {
         let Member { node, url } = learner;
         if group.responding.contains(node) {
             return Ok(true);
@@ -275,7 +275,7 @@ impl Replica {
     }
 }
 
-impl Group {
+impl RaftGroup {
     /// Asks other members of the group for their identities.
     pub(crate) async fn ask_members(
         &self,
@@ -296,7 +296,7 @@ impl Group {
     }
 }
 
-fn url_of(group: &GroupView, node: NodeId) -> &str {
+fn url_of(group: &MembershipView, node: NodeId) -> &str {
     let member = group.members.iter().find(|member| member.node == node);
     member.map_or("a replica", |member| &member.url)
 }

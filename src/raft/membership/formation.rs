@@ -1,12 +1,12 @@
-//! How replicas find or found their group. [`formation_step`] decides; [`Replica::form`] asks
-//! the other replicas, carries out the decision, and repeats.
+//! Group bootstrap: how replicas find or found their group. [`formation_step`] decides;
+//! [`Replica::form`] polls the other replicas, executes the decision, and repeats.
 //!
 //! A replica founds a group only if that can't create a second one: it must have the smallest
 //! advertised URL, and **every** listed member must answer, list the same members, and be fresh (no
 //! entries, no vote). If one of them is not fresh, the group exists or may exist. Then a fresh
-//! replica joins it under a new identity, first as a learner, and takes the place of the member
-//! that had its URL. It never votes under its old identity. The first leader gives the group its
-//! name and id ([`found`]), which are part of the replicated state.
+//! replica joins it under a new identity, first as a learner, and replaces the member that had its
+//! URL. It never votes under its old identity. The first leader gives the group its name and id
+//! ([`found`]), which are part of the replicated state.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -22,13 +22,13 @@ use crate::protocol::peer::{Identity, Reply, Request};
 use crate::protocol::versions;
 use crate::raft::membership::formation_step::{self, FormationStep, FormationView, Me, Standing};
 use crate::raft::replica::Replica;
-use crate::rpc::{CallError, Caller, Dialer, Target};
+use crate::rpc::{CallError, Caller, Dialer, RpcTarget};
 use crate::types::deadline::Deadline;
 use crate::types::host;
 use crate::types::ids::GroupId;
 use crate::types::ring::topology::Member;
 
-/// How often a replica asks the others while the group forms.
+/// How often a replica polls the others while the group forms.
 const ASK_INTERVAL: Duration = Duration::from_millis(100);
 
 impl Replica {
@@ -52,7 +52,7 @@ impl Replica {
                 self.group.addresses.replace(Some(found));
             }
             let (step, seeds) = formation_step::next_formation_step(&view);
-            self.note(&view, seeds);
+            self.record(&view, seeds);
             if !matches!(step, FormationStep::Refuse(_) | FormationStep::Outdated(_)) {
                 self.group.formation.lock().has_asked = true;
                 self.group.raft.runtime_config().elect(true);
@@ -105,7 +105,7 @@ impl Replica {
         }
     }
 
-    fn note(&self, view: &FormationView, seeds: Vec<String>) {
+    fn record(&self, view: &FormationView, seeds: Vec<String>) {
         let peers = || view.peers.iter().filter_map(|(_, answer)| answer.as_ref().ok());
         let mut progress = self.group.formation.lock();
         if !seeds.is_empty() {
@@ -136,7 +136,7 @@ impl Replica {
         }
     }
 
-    /// Asks all listed members. Stops waiting for answers once this replica follows a leader.
+    /// Polls all listed members. Stops waiting for answers once this replica follows a leader.
     async fn look(&self, callers: &[Caller]) -> FormationView {
         let asked = callers
             .iter()
@@ -189,7 +189,7 @@ impl Replica {
         }
     }
 
-    /// Tells every member the identity of the new group, then starts the group.
+    /// Sends the identity of the new group to every member, then starts the group.
     async fn found_group(&self, members: &[Member]) -> Result<(), String> {
         // No other group can adopt this replica meanwhile. Each attempt creates a new identity,
         // because another group may have adopted this replica before.
@@ -203,7 +203,8 @@ impl Replica {
         let group = GroupId(host::random().max(1));
         self.adopt(group).map_err(|error| error.to_string())?;
         for member in members.iter().filter(|member| member.node != self.group.me.node) {
-            let target = Target { url: member.url.clone(), node: Some(member.node), group: None };
+            let target =
+                RpcTarget { url: member.url.clone(), node: Some(member.node), group: None };
             let call = Caller::new(self.group.dialer.of(None), target);
             let deadline = Deadline::after(CONNECT_TIMEOUT);
             accepted(call.call(&Request::Adopt { group }, deadline).await)
@@ -299,8 +300,8 @@ pub(crate) async fn stay_voter(replica: Replica) {
 
 /// Calls the process at `url`, whatever its identity.
 pub(crate) fn caller(dialer: &Dialer, url: &str) -> Caller {
-    // A replica takes a caller that names its node for a peer, which must name its group, too.
-    Caller::new(dialer.of(None), Target { url: url.to_owned(), node: None, group: None })
+    // A replica treats a caller that sends a node id as a peer, which must send its group id, too.
+    Caller::new(dialer.of(None), RpcTarget { url: url.to_owned(), node: None, group: None })
 }
 
 /// Asks a process for its identity.

@@ -96,11 +96,11 @@ pub(crate) enum FormationStep {
     Found(Vec<Member>),
     /// Ask the replica at this URL to add this one to its group.
     Join(String),
-    /// Ask again later, for this reason.
+    /// Retry later, for this reason.
     Wait(String),
-    /// Ask again later, for this reason, and don't vote: the group goes on without this replica.
+    /// Retry later, for this reason, and don't vote: the group continues without this replica.
     Outdated(String),
-    /// Give up: this can never work, for this reason.
+    /// Abort: this can never work, for this reason.
     Refuse(String),
 }
 
@@ -154,7 +154,7 @@ pub(crate) fn next_formation_step(view: &FormationView) -> (FormationStep, Vec<S
         return (FormationStep::Join(url.clone()), seeds);
     }
     if !fresh {
-        let missing = unreachable.unwrap_or_else(|| "nobody knows the group any more".into());
+        let missing = unreachable.unwrap_or_else(|| "no replica knows the group any more".into());
         return (FormationStep::Wait(missing), seeds);
     }
     // Without a list from this replica, no other replica founds the group either.
@@ -178,7 +178,7 @@ fn next_voter_step(view: &FormationView, answered: &[&Identity]) -> FormationSte
                  latest one, and add it with `sage member add` if it was removed"
             ));
         }
-        // It must end, because it has the identity of a member that votes elsewhere.
+        // It must exit, because it has the identity of a member that votes elsewhere.
         if let Err(reason) = check_age(me, leader) {
             return FormationStep::Refuse(reason);
         }

@@ -1,13 +1,13 @@
-//! How a leader changes its group. A new replica is added as a learner first, then as a voter,
-//! often in the place of another one.
+//! Membership changes on the leader. A new replica is added as a learner first, and then promoted
+//! to a voter, often replacing another one.
 //!
 //! A replica that has lost its disk comes back with its old URL and a new identity. Its former
 //! votes are unknown, so it must not vote under its old identity. Once it has caught up as a
-//! learner, one joint change (Raft thesis §4.3) replaces the old member with the new one. A member
-//! whose URL has changed is updated in the same way.
+//! learner, one joint-consensus change (Raft thesis §4.3) replaces the old member with the new one.
+//! A member whose URL has changed is updated in the same way.
 //!
-//! If a leader ends in the middle of a joint change, the group is left with two configurations and
-//! needs a quorum of each. The next leader completes the change ([`complete_changes`]).
+//! If a leader fails during a joint change, the group is left in the joint configuration and needs
+//! a quorum of each voter set. The next leader completes the change ([`complete_changes`]).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -21,7 +21,7 @@ use openraft::impls::BasicNode;
 use tokio::time::Instant;
 
 use crate::raft::replica::Replica;
-use crate::raft::replica::group::Group;
+use crate::raft::replica::group::RaftGroup;
 use crate::types::ids::NodeId;
 use crate::types::ring::topology::Member;
 
@@ -32,7 +32,7 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(600);
 const SILENCE_MAX: Duration = Duration::from_secs(5);
 /// How long a leader waits until a removed member knows that it was removed.
 const FAREWELL: Duration = Duration::from_secs(1);
-/// Why no replica is added while others differ: it could get the wrong state.
+/// Why no replica is added while states diverge: it could receive the wrong state.
 pub(crate) const IN_DOUBT: &str =
     "the replicas differ, and no majority says which ones are right: adding none";
 /// The pause between two attempts to complete a joint change.
@@ -43,7 +43,7 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 pub(crate) enum MembershipChange {
     /// This member has a new URL.
     Move(Member),
-    /// This replica becomes a voter, in the place of another one if it replaces one.
+    /// This replica becomes a voter, optionally replacing another one.
     Join(Member, Option<NodeId>),
     /// This member leaves.
     Leave(NodeId),
@@ -98,7 +98,7 @@ fn abandoned_learners(joiner: &Member, members: &[Member], voters: &[NodeId]) ->
 }
 
 /// Completes joint changes that a previous leader has left, for as long as the replica runs.
-pub(crate) async fn complete_changes(group: Arc<Group>) {
+pub(crate) async fn complete_changes(group: Arc<RaftGroup>) {
     let mut metrics = group.raft.server_metrics();
     loop {
         let joint = metrics.borrow_and_update().membership_config.get_joint_config().len() > 1;
@@ -125,7 +125,7 @@ pub(crate) async fn complete_changes(group: Arc<Group>) {
 }
 
 impl Replica {
-    /// Starts to add `joiner`, or to note its new URL if it has `moved`, and returns at once. The
+    /// Starts to add `joiner`, or to record its new URL if it has `moved`, and returns at once. The
     /// joiner asks again until that is done.
     pub(crate) fn add_replica(&self, joiner: &Member, moved: bool) -> Result<(), String> {
         if !self.group.leads() {
@@ -158,7 +158,7 @@ impl Replica {
     }
 }
 
-impl Group {
+impl RaftGroup {
     async fn execute(&self, change: &MembershipChange) -> Result<(), String> {
         let node = |member: &Member| (member.node, BasicNode::new(member.url.clone()));
         match change {
@@ -194,7 +194,7 @@ impl Group {
         }
     }
 
-    /// Adds a voter, and takes a member out of the group.
+    /// Adds a voter, and removes a member.
     async fn set_voters(&self, new: Option<NodeId>, former: Option<NodeId>) -> Result<(), String> {
         let before: BTreeSet<NodeId> = self.voters().into_iter().collect();
         let mut voters = before.clone();

@@ -1,4 +1,4 @@
-//! Decides what a leader does next about a change of the members that an operator has asked for.
+//! Decides the leader's next step in a membership change that an operator has requested.
 
 use std::collections::BTreeSet;
 
@@ -9,7 +9,7 @@ use crate::types::ring::topology::Member;
 
 /// What the leader knows about its group.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct GroupView {
+pub(crate) struct MembershipView {
     /// The leader.
     pub(crate) me: NodeId,
     /// The voters and learners of the newest configuration.
@@ -17,7 +17,7 @@ pub(crate) struct GroupView {
     pub(crate) voters: BTreeSet<NodeId>,
     /// The members that have responded within an election timeout, with the leader.
     pub(crate) heard: BTreeSet<NodeId>,
-    /// Those that respond now. What a change relies on must be among them.
+    /// The members that respond now. A change may rely only on these.
     pub(crate) responding: BTreeSet<NodeId>,
     /// The members that have nearly the whole log, with the leader.
     pub(crate) up_to_date: BTreeSet<NodeId>,
@@ -33,22 +33,22 @@ pub(crate) enum MemberStep {
     Refuse(String),
     /// Too few members respond. A new leader may not have heard from all of them yet.
     TooFew(String),
-    /// Ask again later, for this reason.
+    /// Retry later, for this reason.
     Wait(String),
-    /// Ask the replica at this URL who it is, and add it as a learner.
+    /// Identify the replica at this URL, and add it as a learner.
     Find(String),
-    /// Copy the data to a learner. Then make it a voter, in the place of another one if it replaces
+    /// Replicate the data to a learner, then promote it to a voter, optionally replacing another
     /// one.
     Promote(Member, Option<NodeId>),
-    /// Take a member out of the group.
+    /// Remove a member.
     Remove(NodeId),
-    /// Hand leadership over to this voter.
+    /// Transfer leadership to this voter.
     TransferLeadership(NodeId),
     /// Use the version of the protocol that all members support.
     Finalize,
 }
 
-impl GroupView {
+impl MembershipView {
     /// The member at a URL. A replica that has lost its disk can have the URL of its former self;
     /// the voter comes first.
     fn find(&self, url: &str) -> Option<&Member> {
@@ -179,11 +179,11 @@ mod tests {
     }
 
     /// Voters 1 to `voters`, led by 1, and learner 9. Those in `silent` don't respond.
-    fn group(voters: u64, silent: &[u64]) -> GroupView {
+    fn group(voters: u64, silent: &[u64]) -> MembershipView {
         let members: Vec<Member> = (1..=voters).chain([9]).map(member).collect();
         let responding = members.iter().map(|member| member.node);
         let responding: BTreeSet<_> = responding.filter(|node| !silent.contains(&node.0)).collect();
-        GroupView {
+        MembershipView {
             me: NodeId(1),
             voters: (1..=voters).map(NodeId).collect(),
             up_to_date: responding.clone(),
@@ -232,7 +232,7 @@ mod tests {
 
     #[test]
     fn no_step_takes_the_majority_from_the_group() {
-        let remove = |group: &GroupView, node, force| {
+        let remove = |group: &MembershipView, node, force| {
             let change = MemberChange::Voters { add: None, remove: Some(member(node).url), force };
             group.next_step(&change)
         };
@@ -243,15 +243,15 @@ mod tests {
         assert_eq!(remove(&group(3, &[]), 3, true), MemberStep::Remove(NodeId(3)));
         assert_eq!(remove(&group(3, &[3]), 3, false), MemberStep::Remove(NodeId(3)), "it is lost");
         // It was heard a moment ago, and may have failed since.
-        let fails = GroupView { heard: (1..=3).map(NodeId).collect(), ..group(3, &[3]) };
+        let fails = MembershipView { heard: (1..=3).map(NodeId).collect(), ..group(3, &[3]) };
         assert!(is_refused(remove(&fails, 2, true)), "the one that fails would be needed");
         assert!(is_refused(remove(&fails, 3, false)), "it may be alive");
-        let strict = |quorum| GroupView { quorum, ..group(5, &[]) };
+        let strict = |quorum| MembershipView { quorum, ..group(5, &[]) };
         assert!(is_refused(remove(&strict(5), 5, true)), "each write needs all five");
         assert!(is_refused(remove(&strict(4), 5, false)), "each write would need all four");
         assert_eq!(remove(&strict(4), 5, true), MemberStep::Remove(NodeId(5)));
         let lost =
-            GroupView { quorum: 5, ..group(5, &[4, 5]) }.next_step(&voters(Some(9), Some(5)));
+            MembershipView { quorum: 5, ..group(5, &[4, 5]) }.next_step(&voters(Some(9), Some(5)));
         assert_eq!(lost, MemberStep::Promote(member(9), Some(NodeId(5))), "no write succeeds now");
         let slow = group(3, &[9]).next_step(&voters(Some(9), Some(3)));
         assert_eq!(slow, MemberStep::Promote(member(9), Some(NodeId(3))), "it may be busy");
@@ -272,7 +272,8 @@ mod tests {
 
     #[test]
     fn only_a_voter_with_all_data_gets_the_lead() {
-        let lead = |group: &GroupView, node| group.next_step(&MemberChange::Lead(member(node).url));
+        let lead =
+            |group: &MembershipView, node| group.next_step(&MemberChange::Lead(member(node).url));
         assert!(matches!(lead(&group(3, &[]), 9), MemberStep::Refuse(_)));
         assert!(matches!(lead(&group(3, &[2]), 2), MemberStep::TooFew(_)));
         let mut lagging = group(4, &[]);

@@ -1,5 +1,4 @@
-//! The members of a group: how replicas form a group, join one, and rejoin it without their data;
-//! and how operators change the members.
+//! Group membership: bootstrap, joining, rejoining after data loss, and changes by operators.
 
 pub(crate) mod changing;
 pub(crate) mod formation;

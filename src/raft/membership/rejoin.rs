@@ -3,10 +3,10 @@
 //! Entries that the replica has acknowledged may be lost, so it must not vote or lead under its old
 //! identity. It rejoins like a replica that has lost its disk. But corruption can hit several
 //! replicas at once, and discarding data removes one of the last copies. So the replica first waits
-//! until the group has shown that it can do without: until there is a leader that counts this
-//! replica as a voter, and that a quorum has followed since the replica was started, when the
-//! replica can't have been part of that quorum. Such a leader has every committed entry (leader
-//! completeness, Raft thesis §3.6.3), and so does a majority.
+//! for proof that the group does not need its data: a leader that counts this replica as a voter,
+//! and that a quorum has acknowledged since the replica started. The replica can't have been part
+//! of that quorum. Such a leader has every committed entry (leader completeness, Raft thesis
+//! §3.6.3), and so does a majority.
 //!
 //! See `docs/decisions/membership.md`.
 
@@ -18,7 +18,7 @@ use crate::limits::CONNECT_TIMEOUT;
 use crate::logs::Waiting;
 use crate::protocol::peer::{Reply, Request};
 use crate::raft::adapter::config::Timing;
-use crate::rpc::{Caller, Dialer, Target};
+use crate::rpc::{Caller, Dialer, RpcTarget};
 use crate::types::deadline::Deadline;
 use crate::types::host;
 use crate::types::http::{ReplicaStatus, Role};
@@ -41,7 +41,7 @@ pub(crate) async fn wait_until_replaceable(
 ) {
     let callers: Vec<Caller> = peers
         .iter()
-        .map(|peer| Target { url: peer.clone(), node: None, group: None })
+        .map(|peer| RpcTarget { url: peer.clone(), node: None, group: None })
         .map(|target| Caller::new(dialer.clone(), target))
         .collect();
     let started = Instant::now();
@@ -156,9 +156,9 @@ mod tests {
     fn a_leader_counts_only_if_its_group_has_a_vote_for_this_replica() {
         let leads = || status(Role::Leader, Some(0));
         // Another cluster, which had a member at this URL before.
-        let stranger = ReplicaStatus { group: Some(GroupId(8)), ..leads() };
-        assert!(decide(&[Ok(stranger.clone())], 5000).is_err(), "its group may need the data");
-        assert_eq!(decide(&[Ok(stranger.clone()), Ok(leads()), Ok(stranger)], 5000), Ok(()));
+        let foreign = ReplicaStatus { group: Some(GroupId(8)), ..leads() };
+        assert!(decide(&[Ok(foreign.clone())], 5000).is_err(), "its group may need the data");
+        assert_eq!(decide(&[Ok(foreign.clone()), Ok(leads()), Ok(foreign)], 5000), Ok(()));
         let mut other = leads();
         other.members[1].voter = false;
         let decide = |answers: &[_]| {

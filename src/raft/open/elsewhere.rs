@@ -18,7 +18,7 @@ use crate::rpc::Dialer;
 use crate::store::wal::Wal;
 use crate::types::ids::{Index, NodeId};
 
-/// Checks that the replica `node` may start at its URL. If it has moved, it forgets the URLs in its
+/// Checks that the replica `node` may start at its URL. If it has moved, it ignores the URLs in its
 /// log until it has found the other members ([`Addresses`]).
 ///
 /// # Errors

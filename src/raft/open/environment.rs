@@ -9,22 +9,22 @@ use crate::store::disk::{Disk, Real};
 use crate::types::clock::Clock;
 
 /// The clock, the network and the files of a replica.
-pub(crate) struct Environment {
+pub(crate) struct ReplicaEnv {
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) dialer: Dialer,
-    pub(crate) files: Files,
+    pub(crate) files: ReplicaFiles,
 }
 
-impl Environment {
+impl ReplicaEnv {
     /// This machine, with this clock and dialer.
     pub(crate) fn real(clock: Arc<dyn Clock>, dialer: Dialer) -> Self {
-        Self { clock, dialer, files: Files::real() }
+        Self { clock, dialer, files: ReplicaFiles::real() }
     }
 }
 
 /// The files of a data directory.
 #[derive(Clone)]
-pub(crate) struct Files {
+pub(crate) struct ReplicaFiles {
     pub(crate) disk: Arc<dyn Disk>,
     /// The metadata, if it is not in the data directory. Then the directory is not locked, either.
     pub(crate) meta: Option<Meta>,
@@ -32,7 +32,7 @@ pub(crate) struct Files {
     pub(crate) segment_bytes: u64,
 }
 
-impl Files {
+impl ReplicaFiles {
     /// The files of this machine.
     pub(crate) fn real() -> Self {
         Self { disk: Arc::new(Real), meta: None, segment_bytes: WAL_SEGMENT_BYTES_DEFAULT }

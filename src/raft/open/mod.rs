@@ -1,5 +1,5 @@
-//! Opens a replica: reads its data directory, applies the committed part of the log, starts Raft
-//! and the background tasks.
+//! Opens a replica: reads its data directory, replays the committed log, starts Raft and the
+//! background tasks.
 
 pub(crate) mod elsewhere;
 pub(crate) mod environment;
@@ -18,25 +18,25 @@ use crate::raft::adapter::config::config;
 use crate::raft::adapter::log_store::LogStore;
 use crate::raft::adapter::state_machine::{Raft, StateMachine};
 use crate::raft::membership::{formation, joining};
-use crate::raft::open::environment::Environment;
+use crate::raft::open::environment::ReplicaEnv;
 use crate::raft::open::recovery::{OpenError, Recovered, recover};
 use crate::raft::open::replay::replay;
-use crate::raft::replica::group::Group;
+use crate::raft::replica::group::RaftGroup;
 use crate::raft::replica::options::ReplicaOptions;
-use crate::raft::replica::proposals::{self, Proposal};
+use crate::raft::replica::proposals::{self, QueuedJob};
 use crate::raft::replica::read_index::{self, ReadWaiter};
-use crate::raft::replica::{Parts, Replica, execution};
+use crate::raft::replica::{Replica, ReplicaInner, execution};
 use crate::raft::replication::abandoned_leader::AbandonedLeader;
 use crate::raft::replication::append_stream::Extras;
 use crate::raft::replication::follower_staleness::FollowerStaleness;
 use crate::raft::replication::leader_staleness::LeaderStaleness;
 use crate::raft::replication::network::{Addresses, Network};
 use crate::raft::replication::snapshot_stream::{SnapshotReceiver, SnapshotSends};
-use crate::raft::shared::comparison::Comparison;
+use crate::raft::shared::comparison::DivergenceCheck;
 use crate::raft::shared::cpu_pressure;
 use crate::raft::shared::group_time::GroupTime;
 use crate::raft::shared::memory_budget::MemoryBudget;
-use crate::raft::shared::storage::Storage;
+use crate::raft::shared::storage::ReplicaStorage;
 use crate::raft::tasks::scrub::{self, Scrub};
 use crate::raft::tasks::{
     balance, compaction, comparison, defragmentation, disk_space, elections, eviction, expiry,
@@ -49,7 +49,7 @@ impl Replica {
     /// formed: see [`Replica::form`].
     pub(crate) async fn open(
         options: ReplicaOptions,
-        Environment { clock, dialer, files }: Environment,
+        ReplicaEnv { clock, dialer, files }: ReplicaEnv,
     ) -> Result<Self, OpenError> {
         let Recovered { directory, meta, node, wal, snapshots, state, time } =
             recover(options.data.clone(), files).await?;
@@ -72,12 +72,12 @@ impl Replica {
         replay(&mut machine, &mut log, wal.committed()).await.map_err(OpenError::internal)?;
         elsewhere::check(node, &options, (machine.state(), &wal), (&dialer, &addresses)).await?;
         let (state, changes) = (machine.state().clone(), machine.changes().clone());
-        let comparison = Comparison::new(machine.checkpoints().clone());
+        let comparison = DivergenceCheck::new(machine.checkpoints().clone());
         let config = config(timing, options.keep_log_entries).map_err(OpenError::internal)?;
         let raft = Raft::new(node, config, net, log, machine).await.map_err(OpenError::internal)?;
         addresses.watch(&raft);
         leader_staleness.watch(&raft);
-        let group = Group {
+        let group = RaftGroup {
             me: Member { node, url: options.url.clone() },
             meta,
             raft,
@@ -92,9 +92,9 @@ impl Replica {
             leader_suspected: Notify::new(),
             is_cut_off: false.into(),
         };
-        let storage = Storage::new(directory, wal, snapshots.clone(), options.min_free_disk);
+        let storage = ReplicaStorage::new(directory, wal, snapshots.clone(), options.min_free_disk);
         let ((proposals, commands), (reads, waiters)) = (proposals::queue(), read_index::queue());
-        let replica = Self(Arc::new(Parts {
+        let replica = Self(Arc::new(ReplicaInner {
             storage: Arc::new(storage),
             group: Arc::new(group),
             state,
@@ -122,7 +122,7 @@ impl Replica {
     /// Starts the tasks that pass requests to Raft.
     fn start_queues(
         &self,
-        commands: mpsc::Receiver<Proposal>,
+        commands: mpsc::Receiver<QueuedJob>,
         waiters: mpsc::Receiver<ReadWaiter>,
     ) {
         self.spawn(execution::run(self.clone(), commands));
@@ -136,7 +136,7 @@ impl Replica {
 
     /// Starts the background tasks. Those that propose entries need the whole replica.
     fn start_tasks(&self) {
-        let Parts { options, stopping, .. } = &*self.0;
+        let ReplicaInner { options, stopping, .. } = &*self.0;
         let group = || Arc::clone(&self.group);
         let (storage, state) = (|| Arc::clone(&self.storage), || self.state.clone());
         let (comparison, counters) = (Arc::clone(&self.comparison), Arc::clone(&self.counters));

@@ -1,4 +1,4 @@
-//! Reads a data directory, and decides whether a replica can start from it.
+//! Recovery: reads a data directory, and decides whether a replica can start from it.
 //!
 //! The identity of a replica belongs to its disk. The metadata and every segment of the log contain
 //! it, and one of them is enough. `store::datadir::parts` says when the parts don't fit together.
@@ -7,10 +7,10 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use crate::raft::open::environment::Files;
+use crate::raft::open::environment::ReplicaFiles;
 use crate::store::blocking::blocking;
 use crate::store::datadir::meta::Meta;
-use crate::store::datadir::parts::{Parts, PartsError};
+use crate::store::datadir::parts::{DataDirParts, PartsError};
 use crate::store::datadir::time_file::TimeFile;
 use crate::store::datadir::{self, DataDir, DataDirError, new_data};
 use crate::store::disk::Disk;
@@ -31,7 +31,7 @@ pub(crate) enum OpenError {
     Wal(#[from] WalError),
     #[error("snapshot: {0}")]
     Snapshot(#[from] SnapshotError),
-    /// The parts of the directory don't make a replica.
+    /// The files of the directory are inconsistent.
     #[error("{path}: {cause}")]
     Parts { path: PathBuf, cause: PartsError },
     /// A majority has found the replica's state to be wrong: see `raft::tasks::comparison`.
@@ -62,9 +62,9 @@ pub(crate) enum OpenError {
 }
 
 impl OpenError {
-    /// Whether the replica can rejoin its group without this data: the disk has lost or corrupt it,
-    /// or the state was wrong. Other errors need an operator: a disk that can't be read or written,
-    /// or files of another version or node.
+    /// Whether the replica can rejoin its group without this data: it is lost or corrupt, or the
+    /// state has diverged. Other errors need an operator: a disk that can't be read or written, or
+    /// files of another version or node.
     pub(crate) fn is_corruption(&self) -> bool {
         match self {
             Self::Quarantined { .. } => true,
@@ -97,12 +97,12 @@ pub(crate) struct Recovered {
 }
 
 /// Opens and checks everything in `path`.
-pub(crate) async fn recover(path: PathBuf, files: Files) -> Result<Recovered, OpenError> {
+pub(crate) async fn recover(path: PathBuf, files: ReplicaFiles) -> Result<Recovered, OpenError> {
     blocking(move || open(&path, files)).await.map_err(OpenError::internal)?
 }
 
-fn open(path: &Path, files: Files) -> Result<Recovered, OpenError> {
-    let Files { disk, meta, segment_bytes } = files;
+fn open(path: &Path, files: ReplicaFiles) -> Result<Recovered, OpenError> {
+    let ReplicaFiles { disk, meta, segment_bytes } = files;
     let (directory, disk, meta) = if let Some(meta) = meta {
         (None, disk, meta)
     } else {
@@ -123,7 +123,7 @@ fn open(path: &Path, files: Files) -> Result<Recovered, OpenError> {
     let newest = snapshots.newest();
     let state = newest.as_ref().map(|newest| snapshots.read(newest)).transpose()?;
     let state = state.unwrap_or_default();
-    let parts = Parts {
+    let parts = DataDirParts {
         identity: meta.identity(),
         log: &log,
         has_snapshot: newest.is_some(),
@@ -139,7 +139,7 @@ fn open(path: &Path, files: Files) -> Result<Recovered, OpenError> {
     if saved.is_none() {
         meta.set_node(node).map_err(OpenError::Meta)?;
     }
-    // The metadata may have been corrupt. The log and the snapshot contain the group, too.
+    // The metadata may have been corrupted. The log and the snapshot contain the group, too.
     if let Some(group) = group.filter(|group| meta.identity().group != Some(*group)) {
         meta.set_group(group).map_err(OpenError::Meta)?;
     }
@@ -157,7 +157,7 @@ mod tests {
     async fn a_corrupt_snapshot_is_reported_first_and_leaves_the_log_unchanged() {
         let dir = tempfile::tempdir().expect("a temporary directory");
         let data = dir.path().join("data");
-        let open = async || recover(data.clone(), Files::real()).await;
+        let open = async || recover(data.clone(), ReplicaFiles::real()).await;
         let recovered = open().await.expect("a new directory");
         recovered.meta.set_group(GroupId(7)).expect("the metadata takes a group");
         let applied = Some(LogId { term: 1, leader: recovered.node, index: 3 });
@@ -203,7 +203,7 @@ mod tests {
     async fn a_check_finds_the_corruption_that_prevents_a_start() {
         let dir = tempfile::tempdir().expect("a temporary directory");
         let data = dir.path().join("data");
-        let open = |data: PathBuf| recover(data, Files::real());
+        let open = |data: PathBuf| recover(data, ReplicaFiles::real());
         let recovered = open(data.clone()).await.expect("a new directory");
         recovered.meta.set_group(GroupId(7)).expect("the metadata takes a group");
         let id = |index| LogId { term: 1, leader: recovered.node, index };

@@ -1,5 +1,4 @@
-//! Applies the committed part of the log before Raft starts. openraft would read it in much smaller
-//! pieces.
+//! Replays the committed log before Raft starts. openraft would read it in much smaller chunks.
 
 use std::io;
 use std::pin::pin;

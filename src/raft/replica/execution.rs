@@ -1,9 +1,9 @@
-//! The task around the [executor](crate::executor): it feeds it, parks the jobs that meet a lock,
-//! hands the batches to Raft, and releases the answers.
+//! The task that drives the [executor](crate::executor): it feeds it jobs, parks those that are
+//! blocked by a lock, proposes the batches to Raft, and releases the replies.
 //!
-//! A round executes all queued jobs, so that they share an entry, a sync and a message to each
-//! follower. On a saturated CPU, the entry stays open for a few more rounds ([`BatchWindow`]). The
-//! next round doesn't wait for the commit.
+//! Group commit: a round executes all queued jobs, so that they share an entry, a sync and a
+//! message to each follower. On a saturated CPU, the entry stays open for a few more rounds
+//! ([`BatchWindow`]). Rounds are pipelined: the next one doesn't wait for the commit.
 //!
 //! Most jobs take microseconds, and run in this task. One that takes longer is rolled back, and
 //! runs again on another thread, so that no heartbeat waits for it.
@@ -25,23 +25,23 @@ use crate::planted::{self, Bug};
 use crate::protocol::command::{Action, Batch, Outcome};
 use crate::raft::adapter::type_config::{ResultSender, TypeConfig};
 use crate::raft::replica::Replica;
-use crate::raft::replica::proposals::{Answer, Proposal};
+use crate::raft::replica::proposals::{JobAnswer, QueuedJob};
 use crate::raft::shared::batch_window::BatchWindow;
 use crate::raft::shared::cpu_pressure;
 use crate::rpc::Gatherer;
-use crate::store::apply::Verdict;
+use crate::store::apply::ApplyVerdict;
 use crate::store::blocking::blocking;
 use crate::types::error::{Error, Space};
 use crate::types::host;
 use crate::types::ids::Index;
 use crate::types::key::Key;
 
-/// The longest pause. The process that asked for one may have died.
+/// The longest pause. The process that requested one may have died.
 const PAUSE_MAX: Duration = Duration::from_millis(250);
 /// The interval at which timeouts are checked, while there are any.
 const TICK: Duration = Duration::from_millis(20);
 
-/// The batches in flight that continue each other.
+/// The batches in flight, each computed on the result of the previous one.
 #[derive(Clone, Copy, Default)]
 struct Chain {
     batches: usize,
@@ -53,17 +53,17 @@ struct Chain {
 enum Break {
     /// A batch was rejected. The others are about to be, and the next chain must follow them.
     Rejected,
-    /// Raft has refused or dropped a batch. The others may stay in flight for long.
+    /// Raft has rejected or dropped a batch. The others may stay in flight for long.
     Deposed,
 }
 
 /// A job that waits for its batch.
-struct Waiter {
+struct BatchWaiter {
     index: Index,
     outcome: Outcome,
     /// See [`Job::clients`].
     clients: usize,
-    sender: oneshot::Sender<Result<Answer, Error>>,
+    sender: oneshot::Sender<Result<JobAnswer, Error>>,
 }
 
 struct Task {
@@ -71,10 +71,10 @@ struct Task {
     executor: Executor,
     window: BatchWindow,
     chain: watch::Sender<Chain>,
-    /// The jobs of the batches that are not handed to Raft yet.
-    waiters: VecDeque<Waiter>,
-    /// Jobs that wait for keys, in the order of their arrival.
-    parked: VecDeque<(Proposal, BTreeSet<Key>)>,
+    /// The jobs of the batches that are not proposed to Raft yet.
+    waiters: VecDeque<BatchWaiter>,
+    /// Jobs that wait for locked keys, in FIFO order.
+    parked: VecDeque<(QueuedJob, BTreeSet<Key>)>,
     /// The keys that they wait for. A transaction that would lock one waits behind them, so that
     /// none of them starves.
     wanted: BTreeSet<Key>,
@@ -83,7 +83,7 @@ struct Task {
 }
 
 /// Executes jobs until the replica stops.
-pub(crate) async fn run(replica: Replica, mut queue: mpsc::Receiver<Proposal>) {
+pub(crate) async fn run(replica: Replica, mut queue: mpsc::Receiver<QueuedJob>) {
     let mut task = Task {
         executor: Executor::new(host::random()),
         window: BatchWindow::for_writes(Arc::clone(&replica.counters.proposals)),
@@ -137,13 +137,13 @@ pub(crate) async fn run(replica: Replica, mut queue: mpsc::Receiver<Proposal>) {
 }
 
 /// Whether other requests may be waiting for the transaction of a job.
-fn holds_locks(proposal: &Proposal) -> bool {
+fn holds_locks(proposal: &QueuedJob) -> bool {
     matches!(*proposal.job, Job::Step(_) | Job::CrossShard(_) | Job::Action(Action::EndTxn(_)))
 }
 
 impl Task {
     /// Executes new jobs, and parked ones whose keys are free. Returns `None` if Raft has stopped.
-    async fn round(&mut self, proposals: &mut Vec<Proposal>) -> Option<()> {
+    async fn round(&mut self, proposals: &mut Vec<QueuedJob>) -> Option<()> {
         self.rebase().await?;
         let may_unlock = mem::take(&mut self.has_ticked) || proposals.iter().any(holds_locks);
         let mut started = host::now();
@@ -206,7 +206,7 @@ impl Task {
     }
 
     /// Executes a job, or parks it. It has waited for `keys` before.
-    async fn execute(&mut self, proposal: Proposal, mut keys: BTreeSet<Key>) -> Option<()> {
+    async fn execute(&mut self, proposal: QueuedJob, mut keys: BTreeSet<Key>) -> Option<()> {
         if proposal.sender.is_closed() {
             return Some(());
         }
@@ -224,11 +224,16 @@ impl Task {
         let answer = match executed {
             Executed::Logged(index, outcome) if reads_tip(&proposal.job) => {
                 let sender: ResultSender<()> = ResultSender::new().0;
-                Ok(Answer::Applied(index, outcome, sender.progress()))
+                Ok(JobAnswer::Applied(index, outcome, sender.progress()))
             }
             Executed::Logged(index, outcome) => {
-                let Proposal { job, sender, pause, .. } = proposal;
-                self.waiters.push_back(Waiter { index, outcome, clients: job.clients(), sender });
+                let QueuedJob { job, sender, pause, .. } = proposal;
+                self.waiters.push_back(BatchWaiter {
+                    index,
+                    outcome,
+                    clients: job.clients(),
+                    sender,
+                });
                 if let Some(pause) = pause {
                     self.submit().await?;
                     timeout(PAUSE_MAX, pause).await.ok();
@@ -241,7 +246,7 @@ impl Task {
                 self.parked.push_back((proposal, keys));
                 return Some(());
             }
-            Executed::Provisional(reply) => Ok(Answer::Provisional(reply)),
+            Executed::Provisional(reply) => Ok(JobAnswer::Provisional(reply)),
             Executed::Refused(error) => Err(error),
             Executed::Slow => Err(Error::unavailable("the request took too long")),
         };
@@ -263,7 +268,7 @@ impl Task {
         Some(executed)
     }
 
-    /// Ends the leases that keep parked jobs waiting for too long, and the jobs whose time is over.
+    /// Ends the leases that block parked jobs for too long, and the jobs whose deadline has passed.
     fn expire(&mut self) {
         self.has_ticked = true;
         self.executor.expire_leases(self.wanted.iter(), self.replica.time.now().group_ms());
@@ -280,17 +285,17 @@ impl Task {
         }
     }
 
-    /// Hands all batches to Raft. Returns `None` if Raft has stopped.
+    /// Proposes all batches to Raft. Returns `None` if Raft has stopped.
     async fn submit(&mut self) -> Option<()> {
         for batch in self.executor.take_batches() {
             let count =
                 self.waiters.iter().take_while(|waiter| waiter.index == batch.index).count();
-            let mut waiters: Vec<Waiter> = self.waiters.drain(..count).collect();
+            let mut waiters: Vec<BatchWaiter> = self.waiters.drain(..count).collect();
             let in_flight = self.window.track(waiters.iter().map(|waiter| waiter.clients).sum());
             let (sender, result) = ResultSender::new();
             if planted::bug(Bug::EarlyReply) && has_no_effects(&batch) {
-                for Waiter { index, outcome, sender: early, .. } in waiters.drain(..) {
-                    early.send(Ok(Answer::Applied(index, outcome, sender.progress()))).ok();
+                for BatchWaiter { index, outcome, sender: early, .. } in waiters.drain(..) {
+                    early.send(Ok(JobAnswer::Applied(index, outcome, sender.progress()))).ok();
                 }
             }
             #[cfg(feature = "planted-bugs")]
@@ -306,16 +311,16 @@ impl Task {
                 chain.send_modify(|chain| {
                     chain.batches -= 1;
                     match verdict {
-                        Ok(Verdict::Applied) => {}
-                        Ok(Verdict::Rejected) => chain.broken = Some(Break::Rejected),
+                        Ok(ApplyVerdict::Applied) => {}
+                        Ok(ApplyVerdict::Rejected) => chain.broken = Some(Break::Rejected),
                         Err(_) => chain.broken = Some(Break::Deposed),
                     }
                 });
                 drop(in_flight);
-                for Waiter { index, outcome, sender, .. } in waiters {
+                for BatchWaiter { index, outcome, sender, .. } in waiters {
                     let answer = verdict.clone().map(|verdict| match verdict {
-                        Verdict::Applied => Answer::Applied(index, outcome, progress),
-                        Verdict::Rejected => Answer::Rejected,
+                        ApplyVerdict::Applied => JobAnswer::Applied(index, outcome, progress),
+                        ApplyVerdict::Rejected => JobAnswer::Rejected,
                     });
                     sender.send(answer).ok();
                 }

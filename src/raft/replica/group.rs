@@ -21,21 +21,21 @@ use crate::raft::replication::abandoned_leader::AbandonedLeader;
 use crate::raft::replication::follower_staleness::FollowerStaleness;
 use crate::raft::replication::leader_staleness::LeaderStaleness;
 use crate::raft::replication::network::Addresses;
-use crate::rpc::{Caller, Dialer, Target};
+use crate::rpc::{Caller, Dialer, RpcTarget};
 use crate::store::datadir::meta::Meta;
 use crate::types::deadline::Deadline;
 use crate::types::error::Error;
 use crate::types::ids::{GroupId, NodeId};
 use crate::types::ring::topology::Member;
 
-/// How long a leader waits for the other voters to say whether their disks have space.
+/// How long a leader waits for the other voters to report whether their disks have space.
 const SPACE_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// The group of one replica.
-pub(crate) struct Group {
+pub(crate) struct RaftGroup {
     /// This replica.
     pub(crate) me: Member,
-    /// Says which group the replica belongs to.
+    /// Records which group the replica belongs to.
     pub(crate) meta: Meta,
     pub(crate) raft: Raft,
     pub(crate) timing: Timing,
@@ -50,7 +50,7 @@ pub(crate) struct Group {
     pub(crate) abandoned_leader: AbandonedLeader,
     /// Wakes the task that checks whether the leader's process has ended.
     pub(crate) leader_suspected: Notify,
-    /// Whether other members have a leader that this replica does not hear.
+    /// Whether this replica is partitioned from a leader that other members follow.
     pub(crate) is_cut_off: AtomicBool,
 }
 
@@ -66,8 +66,8 @@ pub(crate) struct FormationProgress {
     pub(crate) name: Option<String>,
     /// The newest version of the protocol that all listed members support, once all have answered.
     pub(crate) protocol: Option<u8>,
-    /// Whether the listed members were asked once. A replica does not vote before: its data may be
-    /// an old copy, whose original votes elsewhere.
+    /// Whether the listed members were polled once. A replica does not vote before that: its data
+    /// may be a stale copy, whose original votes elsewhere.
     pub(crate) has_asked: bool,
     /// Whether this replica has become a voter.
     pub(crate) is_voter: bool,
@@ -75,13 +75,13 @@ pub(crate) struct FormationProgress {
     pub(crate) creates_group: bool,
 }
 
-impl Group {
+impl RaftGroup {
     /// The identity of the group that this replica belongs to or was adopted by.
     pub(crate) fn id(&self) -> Option<GroupId> {
         self.meta.identity().group
     }
 
-    /// If this replica leads, hands leadership over to another voter, if possible to one that
+    /// If this replica leads, transfers leadership to another voter, if possible to one that
     /// responds and has space on its disk.
     pub(crate) async fn transfer_leadership(&self) {
         if self.leads() {
@@ -89,7 +89,7 @@ impl Group {
         }
     }
 
-    /// Asks the voter with the longest log to take over leadership, if possible one of these.
+    /// Transfers leadership to the voter with the longest log, if possible one of these.
     pub(crate) async fn transfer_leadership_to_one_of(&self, preferred: &[NodeId]) {
         let responding = self.responding();
         let successor = {
@@ -115,7 +115,7 @@ impl Group {
         let others = self.members().into_iter();
         let others = others.filter(|it| it.node != self.me.node && voters.contains(&it.node));
         let asked = others.map(async |Member { node, url }| {
-            let target = Target { url, node: Some(node), group: self.id() };
+            let target = RpcTarget { url, node: Some(node), group: self.id() };
             let caller = Caller::new(self.dialer.clone(), target);
             let answer = caller.call(&Request::Status, Deadline::after(SPACE_TIMEOUT)).await;
             let Ok(Reply::Status(status)) = answer else { return None };
@@ -126,7 +126,7 @@ impl Group {
         (with_space.into_iter().map(|(node, _)| node).collect(), full.len())
     }
 
-    /// Asks a voter to take over leadership, and waits a moment for it.
+    /// Transfers leadership to a voter, and waits briefly for it to take over.
     pub(crate) async fn transfer_leadership_to(&self, successor: NodeId) {
         tracing::info!(%successor, "handing over leadership");
         if self.raft.trigger().transfer_leader(successor).await.is_err() {
@@ -194,13 +194,13 @@ impl Group {
         self.responding().iter().filter(|node| voters.contains(node)).count()
     }
 
-    /// Waits until the leader or the membership changes. Never returns once Raft has ended.
+    /// Waits until the leader or the membership changes. Never returns once Raft has stopped.
     pub(crate) async fn leadership_changed(&self) {
         let mut metrics = self.raft.server_metrics();
         // A new receiver reports the current value as a change.
         metrics.borrow_and_update();
         if metrics.changed().await.is_err() {
-            // Raft has ended. Callers would otherwise retry without a pause.
+            // Raft has stopped. Callers would otherwise retry without a pause.
             std::future::pending::<()>().await;
         }
     }

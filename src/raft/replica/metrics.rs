@@ -3,16 +3,16 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use crate::metrics::{Counter, Family, Measured, Report, Requests};
+use crate::metrics::{Counter, Family, Measured, MetricsReport, RequestDurations};
 use crate::raft::replica::Replica;
 use crate::store::state::State;
 use crate::types::http::{MemberStatus, ReplicaStatus, Role};
 
 /// What the services and tasks of a replica count.
 #[derive(Debug)]
-pub(crate) struct Counters {
+pub(crate) struct ReplicaCounters {
     /// The requests of clients, coordinators and other replicas.
-    pub(crate) requests: Requests,
+    pub(crate) requests: RequestDurations,
     /// Commands that were submitted to Raft and have no result yet.
     pub(crate) proposals: Arc<AtomicUsize>,
     /// Elections in which this replica stood.
@@ -40,7 +40,7 @@ impl CorruptFile {
     }
 }
 
-impl Default for Counters {
+impl Default for ReplicaCounters {
     fn default() -> Self {
         let (corruption_found, corruption_repaired) =
             (CorruptFiles::default(), CorruptFiles::default());
@@ -50,7 +50,7 @@ impl Default for Counters {
             drop(corruption_repaired.get_or_create(&file.label()));
         }
         Self {
-            requests: Requests::default(),
+            requests: RequestDurations::default(),
             proposals: Arc::default(),
             elections: Counter::default(),
             leader_changes: Counter::default(),
@@ -60,20 +60,20 @@ impl Default for Counters {
     }
 }
 
-impl Counters {
-    /// Notes that a file is corrupt.
+impl ReplicaCounters {
+    /// Counts a corrupt file.
     pub(crate) fn corruption_found(&self, file: CorruptFile) {
         self.corruption_found.get_or_create(&file.label()).inc();
     }
 
-    /// Notes that a corrupt file was replaced.
+    /// Counts a corrupt file that was replaced.
     pub(crate) fn corruption_repaired(&self, file: CorruptFile) {
         self.corruption_repaired.get_or_create(&file.label()).inc();
     }
 }
 
 impl Measured for Replica {
-    fn report(&self, report: &mut Report) {
+    fn report(&self, report: &mut MetricsReport) {
         report.process("shard");
         let status = self.status();
         let group = status.name.clone().unwrap_or_default();
@@ -82,7 +82,7 @@ impl Measured for Replica {
 }
 
 impl Replica {
-    fn report_status(&self, status: &ReplicaStatus, report: &mut Report) {
+    fn report_status(&self, status: &ReplicaStatus, report: &mut MetricsReport) {
         let node = [("node", status.node.to_string())];
         report.gauges("sage_replica_info", "Always 1", [(node, 1)]);
         let help = "Requests that reached this replica";
@@ -107,7 +107,7 @@ impl Replica {
         report.counter("sage_clock_steps_total", help, status.clock_steps);
     }
 
-    fn report_raft(&self, status: &ReplicaStatus, report: &mut Report) {
+    fn report_raft(&self, status: &ReplicaStatus, report: &mut MetricsReport) {
         let leads = status.role == Role::Leader;
         report.gauge("sage_raft_term", "Current term", status.term);
         report.gauge("sage_raft_is_leader", "Whether this replica leads", u64::from(leads));
@@ -153,7 +153,7 @@ impl Replica {
         report.gauge("sage_write_quorum", help, u64::from(status.quorum));
     }
 
-    fn report_storage(&self, status: &ReplicaStatus, report: &mut Report) {
+    fn report_storage(&self, status: &ReplicaStatus, report: &mut MetricsReport) {
         self.storage.wal.metrics().report(report);
         report.gauge("sage_wal_size_bytes", "Size of the log on disk", status.wal_bytes);
         let write_seconds = self.storage.snapshots.write_seconds().clone();

@@ -2,8 +2,8 @@
 //! run several replicas.
 //!
 //! `raft::open` opens a replica and starts its tasks; `raft::requests` answers clients and peers. A
-//! replica that can't go on reports that through [`Replica::failed`], and its process is expected
-//! to end.
+//! replica that can't continue reports that through [`Replica::failed`], and its process is
+//! expected to exit.
 
 pub(crate) mod execution;
 pub(crate) mod group;
@@ -26,37 +26,37 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::limits::DRAIN_TIMEOUT;
-use crate::raft::replica::group::Group;
-use crate::raft::replica::metrics::Counters;
+use crate::raft::replica::group::RaftGroup;
+use crate::raft::replica::metrics::ReplicaCounters;
 use crate::raft::replica::options::ReplicaOptions;
-use crate::raft::replica::proposals::Proposal;
+use crate::raft::replica::proposals::QueuedJob;
 use crate::raft::replica::read_index::ReadWaiter;
 use crate::raft::replication::snapshot_stream::{SnapshotReceiver, SnapshotSends};
 use crate::raft::shared::change_feed::ChangeFeed;
-use crate::raft::shared::comparison::Comparison;
+use crate::raft::shared::comparison::DivergenceCheck;
 use crate::raft::shared::group_time::GroupTime;
 use crate::raft::shared::memory_budget::MemoryBudget;
 use crate::raft::shared::shared_state::SharedState;
-use crate::raft::shared::storage::Storage;
+use crate::raft::shared::storage::ReplicaStorage;
 use crate::types::error::Error;
 use crate::types::ids::GroupId;
 
 /// One member of one group. Clones share it.
 #[derive(Clone)]
-pub(crate) struct Replica(pub(crate) Arc<Parts>);
+pub(crate) struct Replica(pub(crate) Arc<ReplicaInner>);
 
-/// The parts of a replica. A background task gets only those that it needs.
-pub(crate) struct Parts {
+/// The components of a replica. A background task gets only those that it needs.
+pub(crate) struct ReplicaInner {
     pub(crate) options: ReplicaOptions,
-    pub(crate) storage: Arc<Storage>,
-    pub(crate) group: Arc<Group>,
+    pub(crate) storage: Arc<ReplicaStorage>,
+    pub(crate) group: Arc<RaftGroup>,
     pub(crate) state: SharedState,
     pub(crate) changes: ChangeFeed,
-    pub(crate) comparison: Arc<Comparison>,
+    pub(crate) comparison: Arc<DivergenceCheck>,
     pub(crate) time: Arc<GroupTime>,
 
-    /// Jobs on their way to the executor.
-    pub(crate) proposals: mpsc::Sender<Proposal>,
+    /// The queue of jobs for the executor.
+    pub(crate) proposals: mpsc::Sender<QueuedJob>,
     /// Reads that wait for the next `ReadIndex` round.
     pub(crate) reads: mpsc::Sender<ReadWaiter>,
     /// Bounds the number of client requests.
@@ -65,28 +65,28 @@ pub(crate) struct Parts {
     /// a connection of a peer.
     pub(crate) backups: Semaphore,
     pub(crate) memory_budget: MemoryBudget,
-    /// Steps that open a transaction share this. A move holds it alone while it waits until keys
-    /// are free. Otherwise, there might always be a new transaction.
+    /// Steps that open a transaction take this lock shared. A move takes it exclusively while it
+    /// waits for keys to be unlocked, so that new transactions can't starve it.
     pub(crate) opening_txns: RwLock<()>,
     pub(crate) snapshot_receiver: SnapshotReceiver,
     pub(crate) snapshot_sends: SnapshotSends,
 
-    pub(crate) counters: Arc<Counters>,
+    pub(crate) counters: Arc<ReplicaCounters>,
     pub(crate) stopping: CancellationToken,
     pub(crate) tasks: TaskTracker,
 }
 
 impl Deref for Replica {
-    type Target = Parts;
+    type Target = ReplicaInner;
 
-    fn deref(&self) -> &Parts {
+    fn deref(&self) -> &ReplicaInner {
         &self.0
     }
 }
 
 impl Replica {
-    /// Waits until this replica can't go on, because its disk or Raft has failed, and returns the
-    /// reason.
+    /// Waits until this replica can't continue, because its disk or Raft has failed, and returns
+    /// the reason.
     pub(crate) async fn failed(&self) -> String {
         tokio::select! {
             biased;

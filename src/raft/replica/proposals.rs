@@ -1,4 +1,4 @@
-//! Hands jobs to the executor's task, and waits until their batches are applied.
+//! Submits jobs to the executor's task, and waits until their batches are applied.
 
 use std::sync::Arc;
 
@@ -11,31 +11,31 @@ use crate::logs::SlowLines;
 use crate::protocol::command::{Action, Outcome};
 use crate::protocol::cross_shard::StepReply;
 use crate::protocol::versions;
-use crate::raft::adapter::type_config::Progress;
+use crate::raft::adapter::type_config::CommitTimes;
 use crate::raft::replica::Replica;
 use crate::types::deadline::Deadline;
 use crate::types::error::Error;
 use crate::types::host;
 use crate::types::ids::Index;
 
-/// The most jobs in the queue to the executor. Callers wait while it is full.
+/// The capacity of the queue to the executor. Callers wait while it is full (backpressure).
 const PROPOSALS_MAX: usize = 1024;
 
-/// A job on its way to the executor.
-pub(crate) struct Proposal {
+/// A job queued for the executor.
+pub(crate) struct QueuedJob {
     pub(super) job: Arc<Job>,
     pub(super) deadline: Deadline,
     pub(super) pause: Option<Pause>,
-    pub(super) sender: oneshot::Sender<Result<Answer, Error>>,
+    pub(super) sender: oneshot::Sender<Result<JobAnswer, Error>>,
 }
 
 /// Later jobs wait until the sender is dropped, but only briefly.
 pub(crate) type Pause = oneshot::Receiver<()>;
 
 /// The executor's answer to a job.
-pub(crate) enum Answer {
+pub(crate) enum JobAnswer {
     /// Its batch is applied.
-    Applied(Index, Outcome, Progress),
+    Applied(Index, Outcome, CommitTimes),
     /// Its batch was computed on another state, and has changed nothing.
     Rejected,
     /// It is a step, which needs no batch.
@@ -43,12 +43,12 @@ pub(crate) enum Answer {
 }
 
 /// The queue of jobs.
-pub(crate) fn queue() -> (mpsc::Sender<Proposal>, mpsc::Receiver<Proposal>) {
+pub(crate) fn queue() -> (mpsc::Sender<QueuedJob>, mpsc::Receiver<QueuedJob>) {
     mpsc::channel(PROPOSALS_MAX)
 }
 
 impl Replica {
-    /// Takes one action through the log, as [`Replica::submit`] does.
+    /// Replicates and applies one action, as [`Replica::submit`] does.
     pub(crate) async fn propose(
         &self,
         action: Action,
@@ -63,30 +63,30 @@ impl Replica {
     ///
     /// # Errors
     /// openraft refuses a batch before it appends it: [`Error::NotLeader`] means that the job was
-    /// not and never will be applied. After that any failure leaves its fate open, even if this
-    /// replica has removed the entry from its log: another replica may have the entry and still win
-    /// an election.
+    /// not and never will be applied. After that any failure leaves its outcome unknown, even if
+    /// this replica has removed the entry from its log: another replica may have the entry and
+    /// still win an election.
     pub(crate) async fn submit(
         &self,
         job: Job,
         deadline: Deadline,
     ) -> Result<(Index, Outcome), Error> {
         match self.ask_executor(job, None, deadline).await? {
-            Answer::Applied(index, outcome, _) => Ok((index, outcome)),
-            Answer::Rejected | Answer::Provisional(_) => {
+            JobAnswer::Applied(index, outcome, _) => Ok((index, outcome)),
+            JobAnswer::Rejected | JobAnswer::Provisional(_) => {
                 Err(Error::unavailable("the job was not logged"))
             }
         }
     }
 
-    /// As [`Replica::submit`]. With a pause, no other job is on its way through the log from the
-    /// return until the pause ends, unless the first batch was rejected.
+    /// As [`Replica::submit`]. With a pause, no other job is in flight from the return until the
+    /// pause ends, unless the first batch was rejected.
     pub(crate) async fn ask_executor(
         &self,
         job: Job,
         mut pause: Option<Pause>,
         deadline: Deadline,
-    ) -> Result<Answer, Error> {
+    ) -> Result<JobAnswer, Error> {
         static SLOW: SlowLines = SlowLines::unused();
         let (job, until) = (Arc::new(job), deadline.instant().into());
         let (started, disk_time) = (host::now(), self.storage.wal.disk_time());
@@ -96,13 +96,13 @@ impl Replica {
                 let late = |_| Error::Overloaded { queue: "the queue of evictions".into() };
                 Box::pin(timeout_at(until, self.memory_budget.caught_up())).await.map_err(late)?;
             }
-            let place = match self.proposals.try_reserve() {
-                Ok(place) => place,
-                Err(_) => Box::pin(self.wait_for_place(until)).await?,
+            let slot = match self.proposals.try_reserve() {
+                Ok(slot) => slot,
+                Err(_) => Box::pin(self.reserve_slot(until)).await?,
             };
-            // From here on the fate of the job can be unknown.
+            // From here on the outcome of the job can be unknown.
             let (sender, answer) = oneshot::channel();
-            place.send(Proposal { job: Arc::clone(&job), deadline, pause: pause.take(), sender });
+            slot.send(QueuedJob { job: Arc::clone(&job), deadline, pause: pause.take(), sender });
             let late = |_| Error::outcome_unknown("no quorum acknowledged it in time");
             let stopped = |_| Error::outcome_unknown("the replica has stopped");
             let answer = timeout_at(until, answer).await.map_err(late)?.map_err(stopped)??;
@@ -110,14 +110,14 @@ impl Replica {
             if self.is_quarantined() {
                 return Err(Error::outcome_unknown("the replica was quarantined"));
             }
-            if let Answer::Applied(.., progress) = &answer
+            if let JobAnswer::Applied(.., progress) = &answer
                 && let Some(left_out) =
                     SLOW.admit(progress.applied.saturating_duration_since(started))
             {
                 let disk = self.storage.wal.disk_time().saturating_sub(disk_time);
                 progress.log_slow_write(started, disk, left_out);
             }
-            if !matches!(answer, Answer::Rejected) {
+            if !matches!(answer, JobAnswer::Rejected) {
                 return Ok(answer);
             }
         }
@@ -147,9 +147,9 @@ impl Replica {
         batch
     }
 
-    async fn wait_for_place(&self, until: Instant) -> Result<Permit<'_, Proposal>, Error> {
-        let place = timeout_at(until, self.proposals.reserve()).await;
+    async fn reserve_slot(&self, until: Instant) -> Result<Permit<'_, QueuedJob>, Error> {
+        let slot = timeout_at(until, self.proposals.reserve()).await;
         let full = |_| Error::Overloaded { queue: "the queue of writes".into() };
-        place.map_err(full)?.map_err(|_| Error::unavailable("the replica is stopping"))
+        slot.map_err(full)?.map_err(|_| Error::unavailable("the replica is stopping"))
     }
 }

@@ -1,8 +1,8 @@
 //! `ReadIndex` rounds (Raft thesis §6.4), shared by all reads that wait for one.
 //!
-//! A round that starts after a read has come confirms that read. So one round at a time is enough,
-//! and costs a message to each follower, however many reads wait. A read that comes alone starts a
-//! round at once. On a saturated CPU, a round waits a little for most of the other reads
+//! A round that starts after a read has arrived confirms that read. So one round at a time is
+//! enough, and costs one message to each follower, however many reads wait. A lone read starts a
+//! round at once. On a saturated CPU, a round waits briefly for most of the other reads
 //! ([`BatchWindow`]). The result of a round is the index that the state must have applied. Each
 //! read waits for that on its own.
 
@@ -14,8 +14,8 @@ use openraft::errors::{LinearizableReadError, RaftError};
 use tokio::sync::{mpsc, oneshot};
 
 use crate::limits::REQUESTS_IN_FLIGHT_MAX;
-use crate::protocol::command::Action;
 use crate::planted::{self, Bug};
+use crate::protocol::command::Action;
 use crate::raft::adapter::type_config::TypeConfig;
 use crate::raft::replica::Replica;
 use crate::raft::shared::batch_window::BatchWindow;
@@ -23,8 +23,8 @@ use crate::types::deadline::Deadline;
 use crate::types::error::Error;
 use crate::types::ids::Index;
 
-/// In normal operation the leader's own check makes keys expire after some milliseconds. Only after
-/// this many, reads have to do it.
+/// Normally the leader's expiry task removes keys within milliseconds. Reads trigger the expiry
+/// only for keys that are overdue by this much.
 const EXPIRY_LATE_MS: u64 = 1000;
 
 /// A read that waits for a round.
@@ -258,8 +258,8 @@ mod tests {
         let (reads, waiters) = queue();
         let (confirmed, gone) = oneshot::channel();
         drop(gone);
-        reads.send(ReadWaiter { clients: 1, deadline: soon(), confirmed }).await.expect("room");
-        let never = |_| async { panic!("a round for nobody") };
+        reads.send(ReadWaiter { clients: 1, deadline: soon(), confirmed }).await.expect("queued");
+        let never = |_| async { panic!("a round without reads") };
         let ended = tokio::spawn(run(waiters, Duration::from_secs(10), || false, never));
         yield_now().await;
         drop(reads);

@@ -33,11 +33,11 @@ pub(crate) struct Inspection {
     pub(crate) membership: Option<LogId>,
     /// The number of times that its log was truncated or purged.
     pub(crate) cuts: u64,
-    /// Its group's place in a ring.
+    /// Its group's claim in a ring.
     pub(crate) claim: Option<Arc<Claim>>,
     /// Whether ranges move to or from its group.
     pub(crate) moves: bool,
-    /// Whether transactions over several groups are open in its group.
+    /// Whether cross-shard transactions are open in its group.
     pub(crate) has_open_txns: bool,
 }
 

@@ -116,7 +116,7 @@ impl Replica {
     fn catching_up(&self) -> Option<String> {
         let metrics = self.group.raft.data_metrics();
         let metrics = metrics.borrow_watched();
-        // After a restart, only a leader can say which entries are committed.
+        // After a restart, only a leader knows which entries are committed.
         let Some(committed) = metrics.cluster_committed.map(|id| id.index) else {
             return Some("waiting for a leader to tell what is committed".into());
         };
@@ -180,8 +180,7 @@ impl Replica {
         }
     }
 
-    /// The most that the state of this replica may lag behind, in milliseconds; `None` if it is
-    /// unknown.
+    /// An upper bound on the staleness of this replica's state, in milliseconds; `None` if unknown.
     pub(crate) fn lag_ms(&self) -> Option<u64> {
         if !self.group.leads() {
             return self.group.follower_staleness.lag_ms();

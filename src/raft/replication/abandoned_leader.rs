@@ -1,8 +1,8 @@
-//! Remembers the leader that this follower has abandoned because its process seemed to have ended
+//! Remembers the leader that this follower has abandoned because its process seemed to have exited
 //! (`raft::tasks::leader_failure`).
 //!
-//! openraft still names that leader until there is another one. So clients would be sent to it, and
-//! the follower would go on to replace it even if it turned out to be alive.
+//! openraft still reports that leader until there is another one. So clients would be sent to it,
+//! and the follower would keep trying to replace it even if it turned out to be alive.
 
 use std::time::Duration;
 
@@ -38,7 +38,7 @@ impl AbandonedLeader {
         *self.newest.lock() = Some(Abandoned { leader, at: Instant::now(), heard: None });
     }
 
-    /// Notes a message from a leader that Raft has accepted.
+    /// Records a message from a leader that Raft has accepted.
     pub(crate) fn heard(&self, leader: &Vote, received: Instant) {
         if let Some(abandoned) = &mut *self.newest.lock()
             && abandoned.leader == *leader

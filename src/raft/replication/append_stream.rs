@@ -1,5 +1,5 @@
-//! A leader's entries on their way to one follower: a stream of messages, many in flight, answered
-//! in order.
+//! Pipelined log replication to one follower: a stream of messages, many in flight, acknowledged in
+//! order.
 //!
 //! [`pipeline`] is the leader's end, [`follow`] the follower's. The stream ends at the first reply
 //! that is not a success, when either side closes it, or when a reply takes too long. openraft then
@@ -65,7 +65,7 @@ impl Extras {
 type AppendResult = Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>;
 
 /// The leader's end of a stream.
-struct Pipeline<S> {
+struct AppendPipeline<S> {
     requests: S,
     sender: FrameSender,
     receiver: FrameReceiver,
@@ -96,7 +96,7 @@ pub(crate) fn pipeline(
     stall: Duration,
 ) -> impl Stream<Item = AppendResult> + Send {
     let (sent, awaits_reply_since, more) = (VecDeque::new(), Instant::now(), true);
-    let pipeline = Pipeline {
+    let pipeline = AppendPipeline {
         requests,
         sender,
         receiver,
@@ -121,7 +121,7 @@ pub(crate) fn pipeline(
     })
 }
 
-impl<S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin> Pipeline<S> {
+impl<S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin> AppendPipeline<S> {
     /// The next reply that openraft may count; `None` when there are no more requests and nothing
     /// is in flight.
     async fn next(&mut self) -> io::Result<Option<StreamAppendResult<TypeConfig>>> {
@@ -130,7 +130,7 @@ impl<S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin> Pipeline<S> {
             if !owed && !self.more {
                 return Ok(None);
             }
-            let has_room = self.more && self.sent.len() < APPENDS_IN_FLIGHT_MAX;
+            let can_send = self.more && self.sent.len() < APPENDS_IN_FLIGHT_MAX;
             let timeout = self.sent.front().map_or(self.stall, |oldest| oldest.timeout);
             let overdue = self.awaits_reply_since + timeout;
             let request = async {
@@ -149,7 +149,7 @@ impl<S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin> Pipeline<S> {
                         return Ok(reply);
                     }
                 }
-                request = request, if has_room => match request {
+                request = request, if can_send => match request {
                     Some(request) => self.send(request).await?,
                     None => self.more = false,
                 },

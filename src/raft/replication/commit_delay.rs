@@ -1,9 +1,9 @@
 //! Delays messages that only announce a commit.
 //!
-//! openraft sends a message of its own for each commit position that no entries carry. Under load
-//! that would be one for each batch, at the worst time: while the leader replies to its clients.
-//! The next batch would carry the same news a moment later. So while entries follow each other
-//! within [`COMMIT_DELAY`], openraft is asked for another message only when there are new entries,
+//! openraft sends a message of its own for each commit index that no entries carry. Under load that
+//! would be one for each batch, at the worst time: while the leader replies to its clients. The
+//! next batch would carry the same commit index a moment later. So while entries follow each other
+//! within [`COMMIT_DELAY`], openraft is polled for another message only when there are new entries,
 //! or when the follower owes no reply and the delay is over.
 
 use std::pin::Pin;
@@ -19,7 +19,7 @@ use crate::types::ids::Index;
 /// own.
 const COMMIT_DELAY: Duration = Duration::from_millis(10);
 
-/// Decides when to ask openraft for the next message to one follower.
+/// Decides when to poll openraft for the next message to one follower.
 pub(crate) struct CommitDelay {
     appended: LastAppended,
     /// The last entry that was sent.
@@ -36,7 +36,7 @@ impl CommitDelay {
         Self { appended, sent: None, busy: false, end: Box::pin(sleep(Duration::ZERO)) }
     }
 
-    /// Notes that entries up to `last` were sent.
+    /// Records that entries up to `last` were sent.
     pub(crate) fn sent(&mut self, last: Index) {
         let now = Instant::now();
         self.sent = Some(last);
@@ -44,7 +44,7 @@ impl CommitDelay {
         self.end.as_mut().reset(now + COMMIT_DELAY);
     }
 
-    /// Notes that the follower has answered entries.
+    /// Records that the follower has replied to entries.
     pub(crate) fn answered(&mut self) {
         self.end.as_mut().reset(Instant::now() + COMMIT_DELAY);
     }

@@ -1,11 +1,11 @@
-//! How old a follower's state may be.
+//! Bounds the staleness of a follower's state.
 //!
-//! Each message from the leader contains a commit position, and a time that a state with this
-//! position is at least as recent as (`raft::replication::leader_staleness`). A follower that has
-//! accepted the message and applied everything up to the position is as recent. It computes the age
-//! by the wall clocks and by its own monotonic clock since the message came, and reports the
-//! greater one. So a wall clock that is behind can't make the state look newer than the last
-//! message.
+//! Each message from the leader contains a commit index, and a time as of which a state with this
+//! index is current (`raft::replication::leader_staleness`). A follower that has accepted the
+//! message and applied everything up to the index is current as of that time, too. It computes the
+//! staleness both by the wall clocks and by its own monotonic clock since the message arrived, and
+//! reports the greater one. So a wall clock that is behind can't make the state look newer than the
+//! last message.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -19,30 +19,30 @@ use crate::raft::shared::shared_state::SharedState;
 use crate::types::clock::{Clock, TimestampMs};
 use crate::types::ids::Index;
 
-/// The most messages that wait for their commit position to be applied.
+/// The most messages that wait for their commit index to be applied.
 const MARKS_MAX: usize = 64;
 /// After this long without a message from a leader, a follower may have missed many entries.
 const SILENCE_MAX: Duration = Duration::from_secs(3);
-/// A follower that applies a commit position so soon after its message has caught up.
+/// A follower that applies a commit index so soon after its message has caught up.
 const CAUGHT_UP_WITHIN: Duration = Duration::from_secs(1);
 
-/// What one message says about the age of the state.
+/// What one message implies about the staleness of the state.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Mark {
-    /// The commit position, and the time that a state with this position is as recent as.
+    /// The commit index, and the time as of which a state with this index is current.
     as_of: Option<(Index, TimestampMs)>,
-    /// When the message came.
+    /// When the message arrived.
     pub(crate) received: Instant,
 }
 
 impl Mark {
-    /// The mark of a message that has just come.
+    /// The mark of a message that has just arrived.
     pub(crate) fn new(append: &Append) -> Self {
         Self { as_of: append.as_of, received: Instant::now() }
     }
 }
 
-/// What a follower knows about the age of its state.
+/// What a follower knows about the staleness of its state.
 pub(crate) struct FollowerStaleness {
     clock: Arc<dyn Clock>,
     state: SharedState,
@@ -51,13 +51,13 @@ pub(crate) struct FollowerStaleness {
 
 #[derive(Default)]
 struct Marks {
-    /// The newest mark whose commit position is applied.
+    /// The newest mark whose commit index is applied.
     applied: Option<Mark>,
-    /// When the last message came.
+    /// When the last message arrived.
     last_heard: Option<Instant>,
     /// Later marks, oldest first.
     waiting: VecDeque<Mark>,
-    /// Whether the follower has caught up since it started or was last cut off.
+    /// Whether the follower has caught up since it started or was last partitioned.
     caught_up: bool,
 }
 
@@ -66,7 +66,7 @@ impl FollowerStaleness {
         Self { clock, state, marks: Mutex::default() }
     }
 
-    /// Notes a message that Raft has accepted.
+    /// Records a message that Raft has accepted.
     pub(crate) fn accepted(&self, mark: Mark) {
         let mut marks = self.marks.lock();
         let heard = marks.last_heard.replace(mark.received);
@@ -85,7 +85,7 @@ impl FollowerStaleness {
         }
     }
 
-    /// Whether the replica has caught up since it started or was last cut off. One that leads has.
+    /// Whether the replica has caught up since it started or was last partitioned. A leader has.
     pub(crate) fn has_caught_up(&self, leads: bool) -> bool {
         let mut marks = self.marks.lock();
         marks.caught_up |= leads;
@@ -97,13 +97,13 @@ impl FollowerStaleness {
         self.marks.lock().last_heard.map(|heard| heard.elapsed())
     }
 
-    /// The time since the leader sent the newest commit position that is applied. Unlike
+    /// The time since the leader sent the newest commit index that is applied. Unlike
     /// [`Self::lag_ms`], it does not depend on wall clocks.
     pub(crate) fn age(&self) -> Option<Duration> {
         Some(self.newest_applied()?.received.elapsed())
     }
 
-    /// The most that the state may lag behind, in milliseconds; `None` if it is unknown.
+    /// An upper bound on the staleness of the state, in milliseconds; `None` if unknown.
     pub(crate) fn lag_ms(&self) -> Option<u64> {
         let mark = self.newest_applied()?;
         let (_, as_of) = mark.as_of?;

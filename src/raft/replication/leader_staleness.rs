@@ -1,9 +1,9 @@
-//! How recent a leader's state is. The leader sends this to its followers, which derive the age of
-//! their own state from it.
+//! Bounds the staleness of a leader's state. The leader sends the bound to its followers, which
+//! derive their own from it.
 //!
-//! When a quorum acknowledged a message that was sent at time `T`, nobody else led at `T`. So
+//! When a quorum acknowledged a message that was sent at time `T`, no other replica led at `T`. So
 //! everything that was acknowledged to clients before `T` was committed by then, and a state that
-//! includes the current commit position is at least as recent as `T`.
+//! includes the current commit index is at least as recent as `T`.
 //!
 //! A leader that has not committed an entry of its own term may not know what its predecessor
 //! acknowledged, and reports nothing.
@@ -40,9 +40,8 @@ impl LeaderStaleness {
         self.metrics.get_or_init(|| raft.metrics());
     }
 
-    /// The commit position, and the time, by this replica's wall clock, that a state with this
-    /// position is at least as recent as. `None` unless this replica leads and has committed an
-    /// entry of its own.
+    /// The commit index, and the time, by this replica's wall clock, as of which a state with this
+    /// index is current. `None` unless this replica leads and has committed an entry of its own.
     pub(crate) fn as_of(&self) -> Option<(Index, TimestampMs)> {
         let now_ms = self.clock.now_ms();
         let metrics = self.metrics.get()?.borrow_watched();

@@ -1,5 +1,4 @@
-//! Replication from a leader to its followers: entries and snapshots, and the age of the
-//! followers' state.
+//! Replication from a leader to its followers: entries and snapshots, and the followers' staleness.
 
 pub(crate) mod abandoned_leader;
 pub(crate) mod append_stream;

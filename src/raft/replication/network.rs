@@ -1,7 +1,7 @@
 //! openraft's network on top of `rpc`.
 //!
 //! For each peer, openraft uses separate clients for replication, heartbeats and snapshots. Each
-//! client has its own connection, so that none delays the others: entries go through a stream
+//! client has its own connection, to avoid head-of-line blocking: entries go through a stream
 //! ([`Lane::Append`]), each snapshot through a stream of its own ([`Lane::Snapshot`]), heartbeats
 //! and votes are calls. Each connection names the node and the group that it is for, so that
 //! another process at the same address is never mistaken for the peer.
@@ -29,12 +29,12 @@ use tokio::time::sleep;
 use crate::protocol::peer::{AppendReply, Lane, Reply, Request};
 use crate::raft::adapter::convert;
 use crate::raft::adapter::log_store::LastAppended;
-use crate::raft::adapter::state_machine::{Raft, SnapshotData};
+use crate::raft::adapter::state_machine::{Raft, SnapshotData, SnapshotOf};
 use crate::raft::adapter::type_config::{TypeConfig, VoteOf};
 use crate::raft::replication::append_stream::{self, Extras};
 use crate::raft::replication::commit_delay::CommitDelay;
 use crate::raft::replication::snapshot_stream::{self, SnapshotSends};
-use crate::rpc::{CallError, Caller, Dialer, FrameReceiver, FrameSender, Target};
+use crate::rpc::{CallError, Caller, Dialer, FrameReceiver, FrameSender, RpcTarget};
 use crate::store::datadir::meta::Meta;
 use crate::types::deadline::Deadline;
 use crate::types::ids::NodeId;
@@ -42,13 +42,12 @@ use crate::types::ids::NodeId;
 /// How long a leader waits before it opens another stream to a follower that does not accept one.
 const REOPEN_PAUSE: Duration = Duration::from_millis(50);
 
-type SnapshotOf = openraft::alias::SnapshotOf<TypeConfig, SnapshotData>;
 type ServerMetrics =
     openraft::alias::WatchReceiverOf<TypeConfig, openraft::metrics::RaftServerMetrics<TypeConfig>>;
 type RpcResult<T> = Result<T, RPCError<TypeConfig>>;
 
-/// Where this replica reaches the members of its group. Everything that connects to a member looks
-/// here first, because URLs change while clients exist. Clones share it.
+/// Where this replica reaches the members of its group. Every connection to a member resolves its
+/// URL here, because URLs change while clients exist. Clones share it.
 ///
 /// Usually these are the URLs in the newest configuration. A replica that has moved must not use
 /// them: if all members have moved, the old URLs may belong to the originals of a copied group,
@@ -92,7 +91,7 @@ impl Addresses {
 #[derive(Clone)]
 pub(crate) struct Network {
     pub(crate) dialer: Dialer,
-    /// Says which group the replica belongs to.
+    /// Records which group the replica belongs to.
     pub(crate) meta: Meta,
     pub(crate) addresses: Addresses,
     pub(crate) extras: Extras,
@@ -103,41 +102,41 @@ pub(crate) struct Network {
 }
 
 impl Network {
-    fn client(&self, follower: NodeId, node: &BasicNode, pipelined: bool) -> Client {
-        let target = Target {
+    fn client(&self, follower: NodeId, node: &BasicNode, pipelined: bool) -> PeerClient {
+        let target = RpcTarget {
             url: node.addr.clone(),
             node: Some(follower),
             group: self.meta.identity().group,
         };
         let caller = Caller::new(self.dialer.clone(), target.clone());
-        Client { shared: self.clone(), follower, target, caller, pipelined }
+        PeerClient { shared: self.clone(), follower, target, caller, pipelined }
     }
 }
 
 impl RaftNetworkFactory<TypeConfig> for Network {
-    type Network = Client;
+    type Network = PeerClient;
 
-    async fn new_client(&mut self, target: NodeId, node: &BasicNode) -> Client {
+    async fn new_client(&mut self, target: NodeId, node: &BasicNode) -> PeerClient {
         self.client(target, node, true)
     }
 
-    async fn new_heartbeat_client(&mut self, target: NodeId, node: &BasicNode) -> Client {
+    async fn new_heartbeat_client(&mut self, target: NodeId, node: &BasicNode) -> PeerClient {
         self.client(target, node, false)
     }
 }
 
 /// A client for one peer.
-pub(crate) struct Client {
+pub(crate) struct PeerClient {
     shared: Network,
     follower: NodeId,
-    target: Target,
+    target: RpcTarget,
     caller: Caller,
     pipelined: bool,
 }
 
-impl Client {
+impl PeerClient {
     /// The peer with its current URL.
-    fn target(&mut self) -> Result<&Target, CallError> {
+    fn target(&mut self) -> Result<&RpcTarget, CallError> {
         let (addresses, node) = (&self.shared.addresses, self.follower);
         // First, because the configured URLs may come into use again between the two calls.
         let are_replaced = addresses.are_replaced();
@@ -175,7 +174,7 @@ impl Client {
     }
 }
 
-impl RaftNetworkV2<TypeConfig> for Client {
+impl RaftNetworkV2<TypeConfig> for PeerClient {
     type SnapshotData = SnapshotData;
 
     async fn append_entries(

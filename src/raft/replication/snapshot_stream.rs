@@ -1,8 +1,8 @@
-//! A snapshot file on its way from the leader to a follower, in chunks.
+//! Streams a snapshot file from the leader to a follower, in chunks.
 //!
 //! The leader sends the file as it is on disk, checksums included. The follower writes it beside
-//! its own snapshot and checks every byte before it tells Raft. Neither side holds more than a few
-//! chunks in memory.
+//! its own snapshot and verifies every byte before it passes the file to Raft. Neither side holds
+//! more than a few chunks in memory.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -24,7 +24,7 @@ use crate::raft::replication::append_stream::transfer_timeout;
 use crate::rpc::{FrameReceiver, FrameSender, from_frame, to_frame};
 use crate::store::blocking::blocking;
 use crate::store::disk::OpenFile;
-use crate::store::snapshot::{Received, Snapshot, Snapshots};
+use crate::store::snapshot::{ReceivedSnapshot, SnapshotFile, Snapshots};
 use crate::types::ids::{NodeId, Vote};
 
 /// The slowest speed at which a follower reads and applies a received snapshot, in bytes per
@@ -68,14 +68,14 @@ impl SnapshotSends {
         needs_log.values().any(|needs| *needs)
     }
 
-    /// Notes that the leader sends a snapshot to `follower`.
+    /// Records that the leader sends a snapshot to `follower`.
     pub(crate) fn begin(&self, follower: NodeId) {
         self.sent.inc();
         self.needs_log.lock().insert(follower, true);
     }
 
-    /// Notes that the log has become too long to keep it for anybody.
-    pub(crate) fn give_up(&self) {
+    /// Stops retaining the log for any follower, because it has become too long.
+    pub(crate) fn stop_retaining(&self) {
         self.needs_log.lock().clear();
     }
 }
@@ -83,7 +83,7 @@ impl SnapshotSends {
 /// Sends `snapshot` and waits until it is installed. Returns the follower's vote.
 pub(crate) async fn send(
     vote: Vote,
-    (snapshot, file): (&Snapshot, OpenFile),
+    (snapshot, file): (&SnapshotFile, OpenFile),
     (mut sender, mut receiver): (FrameSender, FrameReceiver),
     stall: Duration,
 ) -> io::Result<Vote> {
@@ -171,7 +171,7 @@ impl SnapshotReceiver {
         &self,
         header: &SnapshotHeader,
         receiver: &mut FrameReceiver,
-    ) -> io::Result<Received> {
+    ) -> io::Result<ReceivedSnapshot> {
         let (chunks, queue) = mpsc::channel(CHUNKS_QUEUED_MAX);
         let writing = tokio::spawn(write(self.snapshots.clone(), header.bytes, queue));
         while let Some(chunk) = self.next(receiver).await? {
@@ -197,7 +197,7 @@ async fn write(
     snapshots: Snapshots,
     bytes: u64,
     mut chunks: mpsc::Receiver<Bytes>,
-) -> io::Result<Received> {
+) -> io::Result<ReceivedSnapshot> {
     let mut incoming = on_disk(move || snapshots.receive(bytes)).await?;
     while let Some(chunk) = chunks.recv().await {
         incoming = on_disk(move || incoming.write(&chunk).map(|()| incoming)).await?;
@@ -221,7 +221,7 @@ mod tests {
         assert!(!sends.need_log(lag(u64::MAX, 0)), "it has caught up once");
         sends.begin(NodeId(3));
         assert!(sends.need_log(lag(0, u64::MAX)));
-        sends.give_up();
+        sends.stop_retaining();
         assert!(!sends.need_log(lag(0, u64::MAX)));
     }
 }

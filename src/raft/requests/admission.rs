@@ -1,4 +1,5 @@
-//! Refuses writes that don't fit into memory or on the disk, before they get into the log.
+//! Admission control: rejects writes that don't fit into memory or on the disk, before they enter
+//! the log.
 
 use crate::protocol::moves::Copied;
 use crate::raft::replica::Replica;
@@ -14,7 +15,7 @@ impl Replica {
         if self.storage.reserve.is_used_up() { Err(Error::NoCapacity(Space::Disk)) } else { Ok(()) }
     }
 
-    /// Checks that there is room for keys of another group.
+    /// Checks that there is capacity for keys of another group.
     ///
     /// # Errors
     /// [`Error::NoCapacity`], except for keys that no group serves until this one does.

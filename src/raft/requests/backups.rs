@@ -1,6 +1,6 @@
-//! Backups: sends the keys of this group, as the lines of a backup. They are read from a frozen
-//! state, so that writes go on meanwhile and don't show. All groups are frozen at one moment: see
-//! `coordinator::requests::backup`.
+//! Backups: streams the keys of this group in the line format of a backup. They are read from a
+//! frozen state (snapshot isolation), so writes continue meanwhile. All groups are frozen at one
+//! point in time: see `coordinator::requests::backup`.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -34,7 +34,7 @@ use crate::types::kv::scan::Span;
 
 /// The most messages that wait to be sent.
 const CHUNKS_READY_MAX: usize = 16;
-/// How often a backup whose reader is slow looks whether memory is short.
+/// How often a backup whose reader is slow checks for memory pressure.
 const MEMORY_LOOK_INTERVAL: Duration = Duration::from_millis(100);
 
 impl Replica {
@@ -66,7 +66,7 @@ impl Replica {
                     // Moved here, so that the thread ends if sending fails.
                     let mut rendered = rendered;
                     while let Some(chunk) = rendered.recv().await {
-                        self.send_while_room(&mut sender, chunk, memory).await?;
+                        self.send_within_budget(&mut sender, chunk, memory).await?;
                     }
                     io::Result::Ok(())
                 };
@@ -79,12 +79,12 @@ impl Replica {
         sender.finish().await
     }
 
-    /// Sends a part of a backup that began when the process used `before` bytes of memory. The
+    /// Sends a chunk of a backup that began when the process used `before` bytes of memory. The
     /// reader may be slow.
     ///
     /// # Errors
     /// If memory gets short meanwhile.
-    async fn send_while_room(
+    async fn send_within_budget(
         &self,
         sender: &mut FrameSender,
         chunk: Bytes,
@@ -148,7 +148,7 @@ impl Replica {
     }
 }
 
-/// Makes the lines of all keys, on a thread of its own: on those of the runtime, this would delay
+/// Renders the lines of all keys, on a thread of its own: on those of the runtime, this would delay
 /// other requests.
 fn render(state: &State, span: &Span, chunks: &mpsc::Sender<Bytes>) {
     let mut lines = Vec::new();

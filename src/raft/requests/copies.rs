@@ -1,9 +1,9 @@
-//! Hands out the keys that move to another group (see [`crate::protocol::moves`]).
+//! Streams the keys that move to another group (see [`crate::protocol::moves`]).
 //!
-//! The coordinator that carries out the move asks for one part after the other. When little has
-//! changed since the last part, this replica stops serving the ranges (`HandOver`), and only the
-//! last changes follow. Everything is read from frozen states, so that writes go on meanwhile. If
-//! the stream ends, the coordinator starts a new copy.
+//! The coordinator that executes the move pulls one chunk after the other. When little has changed
+//! since the last chunk, this replica stops serving the ranges (`HandOver`), and only the last
+//! changes follow. Everything is read from frozen states, so that writes continue meanwhile. If the
+//! stream ends, the coordinator starts a new copy.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -29,16 +29,16 @@ use crate::types::ids::Index;
 const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(5);
 /// The pause before the next attempt if transactions have locked keys in the ranges.
 const LOCKED_PAUSE: Duration = Duration::from_secs(1);
-/// If a part takes longer, an empty one is sent, so that the coordinator does not stop. After a
+/// If a chunk takes longer, an empty one is sent, so that the coordinator does not stop. After a
 /// long first pass, it can take seconds to find what has changed.
 const PART_TIMEOUT: Duration = Duration::from_millis(300);
-/// A part that takes longer waits for a slow disk or for clients. A larger one takes little more.
+/// A chunk that takes longer waits for a slow disk or for clients. A larger one takes little more.
 const SLOW_PART: Duration = Duration::from_millis(12);
-/// How long the coordinator may wait before it asks for the next part: until the target has room.
+/// How long the coordinator may wait for capacity at the target before it requests the next chunk.
 const COPY_IDLE_MAX: Duration = Duration::from_secs(60 * 60);
-/// How often a copy that waits looks how much memory it takes.
+/// How often a waiting copy checks how much memory it takes.
 const MEMORY_LOOK_INTERVAL: Duration = Duration::from_millis(250);
-/// The ranges are handed over once their changes fit into one part. After this many rounds of
+/// The ranges are handed over once their changes fit into one chunk. After this many rounds of
 /// changes, [`LATE_PARTS`] are enough.
 const ROUNDS_MAX: u32 = 10;
 const LATE_PARTS: usize = 8;
@@ -74,7 +74,7 @@ impl Replica {
         let (mut rounds, mut sent) = (0, Instant::now());
         let mut memory = MemoryBudget::used();
         while self.wait_for_request(&mut receiver, copying, &mut memory).await? {
-            // Later parts don't wait: keys might change faster than they are copied.
+            // Later chunks don't wait: keys might change faster than they are copied.
             if copying.is_first_pass() {
                 copying.resize_parts(sent.elapsed() > SLOW_PART);
                 sleep(pause_after(sent)).await;
@@ -100,11 +100,11 @@ impl Replica {
         sender.finish().await
     }
 
-    /// Waits until the coordinator asks for the next part. Returns false if it ends the stream.
+    /// Waits until the coordinator requests the next chunk. Returns false if it ends the stream.
     ///
     /// Meanwhile, the copy keeps the values of its frozen state alive. If the process uses much
-    /// more `memory` than when that state was frozen, the copy goes on with the newest state, which
-    /// frees the values that were replaced.
+    /// more `memory` than when that state was frozen, the copy continues with the newest state,
+    /// which frees the values that were replaced.
     async fn wait_for_request(
         &self,
         receiver: &mut FrameReceiver,
@@ -139,7 +139,7 @@ impl Replica {
             if copying.is_complete() {
                 self.read_newer_state(copying, None).await?;
                 *rounds += 1;
-                // No group serves the keys until the target has the last part.
+                // No group serves the keys until the target has the last chunk.
                 if copying.fits(if *rounds < ROUNDS_MAX { 1 } else { LATE_PARTS }) {
                     if let Some(handed_over) = self.hand_ranges_over(request).await? {
                         self.read_newer_state(copying, Some(handed_over)).await?;
@@ -158,7 +158,7 @@ impl Replica {
         }
     }
 
-    /// Looks for what has changed, on a thread of its own: it can be much after a long first pass.
+    /// Finds the changes, on a thread of its own: there can be many after a long first pass.
     async fn read_newer_state(
         &self,
         copying: &mut Copying,

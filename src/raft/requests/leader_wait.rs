@@ -1,5 +1,5 @@
-//! Holds requests that come while the group has no leader. A failover takes less time than another
-//! round trip from the coordinator.
+//! Queues requests that arrive while the group has no leader. A failover takes less time than
+//! another round trip from the coordinator.
 
 use openraft::async_runtime::watch::WatchReceiver;
 use std::time::Duration;
@@ -8,7 +8,7 @@ use crate::raft::replica::Replica;
 use crate::types::deadline::Deadline;
 use crate::types::error::Error;
 
-/// How long a replica holds a request while its group has no leader. Shorter than
+/// How long a replica queues a request while its group has no leader. Shorter than
 /// [`READ_ATTEMPT_MIN`].
 const LEADER_WAIT: Duration = Duration::from_millis(60);
 /// That wait ends this long before the request's deadline, so that the error arrives in time.
@@ -66,7 +66,7 @@ impl Replica {
                 changed = data.changed() => changed.is_ok(),
             };
             if !changed {
-                // Raft has ended.
+                // Raft has stopped.
                 std::future::pending::<()>().await;
             }
         }

@@ -1,9 +1,9 @@
-//! Waits for keys that transactions over several groups have locked (`types::distributed`).
+//! Waits for keys that cross-shard transactions have locked (`protocol::cross_shard`).
 //!
 //! - **A reader of one key** waits for the transactions that may write it and are open when the
 //!   read begins. They may have been decided, and acknowledged, in another group. Later ones don't
 //!   matter, so a reader waits only once.
-//! - **Any other request** that meets a lock is parked in the executor, first come, first served.
+//! - **Any other request** that is blocked by a lock is parked in the executor, in FIFO order.
 
 use std::time::Duration;
 
@@ -49,7 +49,7 @@ impl Replica {
     }
 
     /// Proposes that the group hands ranges over, as soon as no transaction needs them. Returns
-    /// `None` if that takes too long; then transactions should go on for a while.
+    /// `None` if that takes too long; then transactions should continue for a while.
     pub(crate) async fn propose_hand_over(
         &self,
         step: MoveStep,

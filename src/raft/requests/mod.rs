@@ -16,11 +16,11 @@ use tokio::sync::SemaphorePermit;
 
 use crate::protocol::kv::{KvReply, KvRequest};
 use crate::protocol::peer::Witness;
-use crate::types::kv::consistency::Consistency;
 use crate::raft::replica::Replica;
 use crate::types::deadline::Deadline;
 use crate::types::error::Error;
-use crate::types::kv::scan::{Part, Scan};
+use crate::types::kv::consistency::Consistency;
+use crate::types::kv::scan::{GroupScan, Scan};
 
 impl Replica {
     /// Answers a client's request, if this replica can.
@@ -63,7 +63,7 @@ impl Replica {
     ///
     /// # Errors
     /// [`Error::NotLeader`] if another replica has to answer.
-    pub(crate) async fn scan(&self, scan: &Scan, deadline: Deadline) -> Result<Part, Error> {
+    pub(crate) async fn scan(&self, scan: &Scan, deadline: Deadline) -> Result<GroupScan, Error> {
         let _permit = self.permit()?;
         self.read_span(scan, deadline).await
     }

@@ -3,7 +3,7 @@
 //!
 //! - **Linearizable** reads wait for a `ReadIndex` round (Raft thesis §6.4), which all waiting
 //!   reads share (`raft::replica::read_index`).
-//! - **Stale** reads ask no other replica, and report how old the state may be.
+//! - **Stale** reads contact no other replica, and report a bound on their staleness.
 
 use std::iter;
 use std::sync::Arc;
@@ -22,7 +22,7 @@ use crate::types::key::Key;
 use crate::types::kv::consistency::{Consistency, GroupIndex};
 use crate::types::kv::txn::OpError;
 
-/// How long a stale read waits until the replica has reached the positions it asks for.
+/// How long a stale read waits until the replica has reached the positions it requires.
 const MIN_INDEX_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Replica {
@@ -51,7 +51,7 @@ impl Replica {
         self.look_up(key, consistency)
     }
 
-    /// Reads several keys of this group at one moment.
+    /// Reads several keys of this group atomically.
     pub(crate) async fn read_all(
         &self,
         keys: &[Key],
@@ -61,16 +61,16 @@ impl Replica {
         self.wait_for_txns(keys, deadline).await?;
         let state = self.state.frozen();
         let at = position(&state)?;
-        // There might always be a new transaction, so the coordinator locks the keys instead.
+        // New transactions could starve this read, so the coordinator locks the keys instead.
         if keys.iter().any(|key| state.is_undecided(key, state.clock)) {
             return Err(Decline::Abandoned.at(at));
         }
-        let (mut room, now) = (TXN_READ_BYTES_MAX, self.time.now().group_ms());
+        let (mut budget, now) = (TXN_READ_BYTES_MAX, self.time.now().group_ms());
         let items = keys.iter().map(|key| {
             let item = state.read(key)?.inspect(|_| recency::touch(key, now));
             let bytes = item.as_ref().map_or(0, |item| item.value.data.len());
             let too_long = || Decline::Impossible(OpError::TooLong.into()).at(at.clone());
-            room = room.checked_sub(bytes).ok_or_else(too_long)?;
+            budget = budget.checked_sub(bytes).ok_or_else(too_long)?;
             Ok(item)
         });
         let items = items.collect::<Result<_, Error>>()?;

@@ -1,8 +1,8 @@
-//! Scans and counts of a span of keys. They walk a frozen state, so that writes go on meanwhile and
-//! don't show.
+//! Scans and counts of a span of keys. They iterate over a frozen state (snapshot isolation), so
+//! writes continue meanwhile.
 //!
-//! The work of one call is bounded: a page by its keys and bytes, and a count lets others run after
-//! every [`COUNT_STEP_KEYS`] keys.
+//! The work of one call is bounded: a page by its keys and bytes, and a count yields after every
+//! [`COUNT_STEP_KEYS`] keys.
 
 use keyspace::redis::names;
 use keyspace::redis::names::DATABASES;
@@ -19,7 +19,7 @@ use crate::types::error::Error;
 use crate::types::host;
 use crate::types::key::Key;
 use crate::types::kv::consistency::Consistency;
-use crate::types::kv::scan::{Found, Listed, Part, Scan, Span, Want};
+use crate::types::kv::scan::{Found, GroupScan, Listed, Scan, Span, Want};
 use crate::types::kv::statistics::{GroupStatistics, KeyCounts};
 
 /// A count yields to other tasks after this many keys.
@@ -27,7 +27,11 @@ const COUNT_STEP_KEYS: usize = 4096;
 
 impl Replica {
     /// Lists or counts the keys of a span in this group.
-    pub(crate) async fn read_span(&self, scan: &Scan, deadline: Deadline) -> Result<Part, Error> {
+    pub(crate) async fn read_span(
+        &self,
+        scan: &Scan,
+        deadline: Deadline,
+    ) -> Result<GroupScan, Error> {
         self.make_fresh(scan.consistency, deadline).await?;
         if scan.consistency != Consistency::Stale && scan.want != Want::Statistics {
             let state = self.state.frozen();
@@ -64,7 +68,7 @@ impl Replica {
             }
         };
         self.check_trusted()?;
-        Ok(Part { at, owner_since: state.owner_since(), lag_ms, found })
+        Ok(GroupScan { at, owner_since: state.owner_since(), lag_ms, found })
     }
 
     async fn statistics(
@@ -106,7 +110,7 @@ fn page<'a>(
     Found::page(listed, limit, (bytes as usize).min(SCAN_PAGE_BYTES_MAX))
 }
 
-/// The first visible key from a random rank on, around the end of the span if necessary.
+/// The first visible key from a random rank on, wrapping around the end of the span if necessary.
 fn random_key(state: &State, span: &Span) -> Found {
     let ranks = state.map.ranks(span);
     let offset = usize::try_from(host::random()).unwrap_or(0) % ranks.len().max(1);

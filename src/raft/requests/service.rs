@@ -1,8 +1,8 @@
 //! The calls and streams that a replica accepts from other processes.
 //!
-//! A connection that names the node it comes from speaks Raft, so it must also name this node and
-//! its group. Other connections come from coordinators, and from replicas of a group that is
-//! forming. They may send requests like a client, but no Raft messages.
+//! A connection that sends its own node id is from a Raft peer, so it must also send the ids of
+//! this node and its group. Other connections come from coordinators, and from replicas of a group
+//! that is forming. They may send requests like a client, but no Raft messages.
 
 use std::io;
 use std::time::{Duration, Instant};
@@ -124,8 +124,8 @@ fn status(reply: &Reply) -> u16 {
 const NOT_ASKED: &str = "it has not asked its group yet";
 
 impl Replica {
-    /// Notes how long the reply to a client's request took. (Not async, because each async function
-    /// would keep a copy of the request.)
+    /// Records the latency of a client's request. (Not async, because each async function would
+    /// keep a copy of the request.)
     fn measure(&self, request: Option<ClientRequest>, reply: Reply) -> Reply {
         static SLOW: SlowLines = SlowLines::unused();
         let Some(ClientRequest { operation, is_write, at }) = request else { return reply };
@@ -155,7 +155,9 @@ impl Replica {
             Request::Join { member, moved } => Reply::Accepted(self.add_replica(member, *moved)),
             Request::Kv { request, timeout_ms, witness, .. } => {
                 let deadline = deadline(timeout_ms);
-                Reply::Kv(self.with_leader(deadline, || self.serve(request, *witness, deadline)).await)
+                Reply::Kv(
+                    self.with_leader(deadline, || self.serve(request, *witness, deadline)).await,
+                )
             }
             Request::Step { step, timeout_ms } => {
                 let deadline = deadline(timeout_ms);
@@ -210,7 +212,7 @@ impl Replica {
         }
     }
 
-    /// Takes the commands of coordinators through the log.
+    /// Replicates and applies the commands of coordinators.
     async fn handle_propose(
         &self,
         action: Action,

@@ -1,7 +1,7 @@
 //! Answers watchers: the changes that this replica has applied, or that there are none.
 //!
-//! Applied entries are committed, so any replica may report their changes. But a replica that is
-//! cut off would report for ever that there are no changes. So the leader confirms such an answer
+//! Applied entries are committed, so any replica may report their changes. But a partitioned
+//! replica would report for ever that there are no changes. So the leader confirms such an answer
 //! like a linearizable read, after the wait for changes.
 
 use std::sync::Arc;

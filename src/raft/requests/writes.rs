@@ -1,4 +1,4 @@
-//! Writes and steps of transactions, which go to the executor, and requests that only read.
+//! Writes and transaction steps, which go to the executor, and read-only requests.
 
 use std::sync::{Arc, LazyLock};
 use std::thread::available_parallelism;
@@ -11,12 +11,12 @@ use crate::executor::Job;
 use crate::executor::read::read;
 use crate::planted::{self, Bug};
 use crate::protocol::command::{ClientWrite, Outcome};
-use crate::protocol::cross_shard::{Step, StepReply, TxnMessage};
+use crate::protocol::cross_shard::{StepReply, TxnMessage, TxnOperation};
 use crate::protocol::kv::{Acks, KvReply};
 use crate::protocol::output::Applied;
 use crate::raft::replica::Replica;
 use crate::raft::replica::execution::{blocking_limit, inline_limit};
-use crate::raft::replica::proposals::Answer;
+use crate::raft::replica::proposals::JobAnswer;
 use crate::raft::requests::locks::until;
 use crate::raft::requests::reads::position;
 use crate::store::blocking::blocking;
@@ -47,13 +47,13 @@ impl Replica {
     /// Executes a step of a cross-shard transaction.
     pub(crate) async fn step(
         &self,
-        step: &Arc<Step>,
+        step: &Arc<TxnOperation>,
         deadline: Deadline,
     ) -> Result<StepReply, Error> {
         let _permit = self.permit()?;
         match self.ask_executor(Job::Step(Arc::clone(step)), None, deadline).await? {
-            Answer::Provisional(reply) => Ok(reply),
-            Answer::Applied(index, outcome, _) => {
+            JobAnswer::Provisional(reply) => Ok(reply),
+            JobAnswer::Applied(index, outcome, _) => {
                 match self.written(index, outcome, deadline).await? {
                     KvReply::Written { at, ts, output, acks } => {
                         Ok(StepReply::Recalled { at, ts, output, acks })
@@ -61,7 +61,7 @@ impl Replica {
                     KvReply::Read(_) | KvReply::ReadAll(_) => Ok(StepReply::Lost),
                 }
             }
-            Answer::Rejected => Ok(StepReply::Lost),
+            JobAnswer::Rejected => Ok(StepReply::Lost),
         }
     }
 
@@ -95,8 +95,12 @@ impl Replica {
         Ok(KvReply::Written { at, ts, output, acks })
     }
 
-    /// Answers a request that only reads, from the applied state, which must be confirmed.
-    pub(super) async fn read_only(&self, request: &ClientWrite, deadline: Deadline) -> Result<KvReply, Error> {
+    /// Answers a read-only request from the applied state, which must be confirmed.
+    pub(super) async fn read_only(
+        &self,
+        request: &ClientWrite,
+        deadline: Deadline,
+    ) -> Result<KvReply, Error> {
         if planted::bug(Bug::ReadTip) {
             return Box::pin(self.read_locked(request, deadline)).await;
         }
@@ -120,8 +124,8 @@ impl Replica {
         Ok(KvReply::Written { at, ts: 0, output, acks: Acks::default() })
     }
 
-    /// Answers a request that only reads, and has met a lock. In the executor's queue, it can't
-    /// starve although there may always be a new transaction.
+    /// Answers a read-only request that is blocked by a lock. In the executor's queue, new
+    /// transactions can't starve it.
     async fn read_locked(
         &self,
         request: &ClientWrite,
@@ -140,7 +144,7 @@ impl Replica {
     }
 }
 
-/// The result that the group remembers, or why there is none. `at` is the state that decided.
+/// The result that the group has recorded, or why there is none. `at` is the state that decided.
 fn applied(outcome: Outcome, at: GroupIndex) -> Result<Applied, Error> {
     Err(match outcome {
         Outcome::Applied(applied) => return Ok(applied),

@@ -1,10 +1,10 @@
-//! Decides how long a batch of requests waits for more, as `commit_delay` and `commit_siblings` do
-//! in `PostgreSQL`.
+//! Group commit: decides how long a batch of requests waits for more, as `commit_delay` and
+//! `commit_siblings` do in `PostgreSQL`.
 //!
 //! A batch costs its messages, syncs and wake-ups once, however many requests it has. Clients that
-//! wait for a reply before they send the next request tend to form two crowds that are served in
-//! turns, so that each batch has less than half of the requests. So a batch waits until it has
-//! three quarters of the requests that were queued or in flight lately, and the crowds merge.
+//! wait for a reply before they send the next request tend to form two cohorts that are served
+//! alternately, so that each batch has less than half of the requests. So a batch waits until it
+//! has three quarters of the requests that were queued or in flight lately, and the cohorts merge.
 //!
 //! Waiting pays only if the CPU is saturated; otherwise a batch starts at once. It also does not
 //! pay for requests in flight that take longer than the wait: after a wait without success, only
@@ -48,7 +48,7 @@ pub(crate) struct BatchWindow {
     gatherer: Gatherer,
 }
 
-/// Counts a number of requests as in flight until it is dropped.
+/// Guard that counts a number of requests as in flight.
 pub(crate) struct InFlight(Arc<AtomicUsize>, usize);
 
 impl Drop for InFlight {
@@ -75,7 +75,7 @@ impl BatchWindow {
         InFlight(Arc::clone(&self.in_flight), requests)
     }
 
-    /// Notes the number of concurrent requests, if the caller knows it better.
+    /// Records the number of concurrent requests, if the caller knows it better.
     pub(crate) fn observe(&mut self, concurrent: usize) {
         if self.backoff == 0 {
             self.concurrent = self.concurrent.max(concurrent);
@@ -104,8 +104,8 @@ impl BatchWindow {
         None
     }
 
-    /// Adds the queued requests to `batch`, and waits for more if that pays. `clients` tells for
-    /// how many clients a request stands.
+    /// Adds the queued requests to `batch`, and waits for more if that pays. `clients` returns the
+    /// number of clients that share a request.
     pub(crate) async fn fill<T>(
         &mut self,
         queue: &mut mpsc::Receiver<T>,
@@ -159,7 +159,7 @@ mod tests {
         ) -> (Vec<InFlight>, Duration) {
             let send = async |count, sender: &mpsc::Sender<()>| {
                 for _ in 0..count {
-                    sender.send(()).await.expect("room in the queue");
+                    sender.send(()).await.expect("the queue has capacity");
                 }
             };
             send(first, &self.sender).await;

@@ -9,16 +9,16 @@ use tokio::time::Instant;
 
 use crate::metrics::Counter;
 use crate::protocol::watch::{Change, ChangePosition, HistoryEvent, WatchBatch, WatchRequest};
-use crate::store::history::{Compacted, History};
+use crate::store::history::{ChangeHistory, Compacted};
 use crate::types::ids::Index;
 
 /// The newest changes. Clones share them.
 #[derive(Clone, Debug)]
-pub(crate) struct ChangeFeed(Arc<Feed>);
+pub(crate) struct ChangeFeed(Arc<FeedState>);
 
 #[derive(Debug)]
-struct Feed {
-    history: Mutex<History>,
+struct FeedState {
+    history: Mutex<ChangeHistory>,
     changed: Notify,
     expired: Counter,
     evicted: Counter,
@@ -28,17 +28,17 @@ impl ChangeFeed {
     /// Keeps `bytes_max` bytes of changes, from entry `next` on.
     pub(crate) fn new(bytes_max: u64, next: Index) -> Self {
         let bytes_max = usize::try_from(bytes_max).unwrap_or(usize::MAX);
-        let history = Mutex::new(History::new(bytes_max, next));
+        let history = Mutex::new(ChangeHistory::new(bytes_max, next));
         let (expired, evicted) = Default::default();
-        Self(Arc::new(Feed { history, changed: Notify::new(), expired, evicted }))
+        Self(Arc::new(FeedState { history, changed: Notify::new(), expired, evicted }))
     }
 
     /// Adds the changes of entries. Call this before readers can see the new state, so that no
-    /// watcher hears that nothing has changed although something has.
+    /// watcher gets an empty answer although there are changes.
     pub(crate) fn add(&self, changes: Vec<(Index, Vec<HistoryEvent>)>) {
         let mut history = self.0.history.lock();
         let mut any = false;
-        // Old changes leave first, so that all new ones are there for the watchers that wait.
+        // Trims old changes first, so that waiting watchers find all new ones.
         history.trim();
         for (index, events) in changes {
             any |= !events.is_empty();
@@ -69,7 +69,7 @@ impl ChangeFeed {
         &self.0.evicted
     }
 
-    /// Forgets all changes: a snapshot has replaced the state. Entry `next` comes next.
+    /// Discards all changes: a snapshot has replaced the state. Entry `next` comes next.
     pub(crate) fn restart(&self, next: Index) {
         self.0.history.lock().begin_anew(next);
         self.0.changed.notify_waiters();
@@ -105,7 +105,7 @@ impl ChangeFeed {
                 return Ok(batch);
             }
             if batch.next > request.from {
-                // The search stopped halfway, so that others can run.
+                // The search stopped halfway, to yield to other tasks.
                 request.from = batch.next;
                 tokio::task::yield_now().await;
             } else if tokio::time::timeout_at(until, changed).await.is_err() {

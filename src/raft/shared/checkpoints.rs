@@ -1,4 +1,4 @@
-//! Checkpoints of the state, and what a comparison of the checkpoints of a group means.
+//! Checkpoints of the state, and how their comparison detects a divergent replica.
 //!
 //! A checkpoint is the hash of the state after an entry whose index is a multiple of
 //! [`CHECKPOINT_ENTRIES`]: the same entries on all replicas. Only committed entries are applied, so
@@ -6,7 +6,7 @@
 //! differ there, one of them is wrong. Only a majority of **all** voters can tell which one: a
 //! majority of the voters that answered could consist of the wrong ones.
 //!
-//! This module only decides. `raft::tasks::comparison` asks the other replicas and acts.
+//! This module only decides. `raft::tasks::comparison` queries the other replicas and acts.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt;
@@ -26,7 +26,7 @@ pub(crate) struct RecentCheckpoints(Arc<Mutex<VecDeque<Checkpoint>>>);
 
 impl RecentCheckpoints {
     /// Takes a checkpoint if one is due. Call this after every single entry.
-    pub(crate) fn note(&self, state: &State) {
+    pub(crate) fn record(&self, state: &State) {
         let Some(id) = state.applied.filter(|id| id.index % CHECKPOINT_ENTRIES == 0) else {
             return;
         };
@@ -37,7 +37,7 @@ impl RecentCheckpoints {
         taken.push_back(Checkpoint { id, hash: state.hash() });
     }
 
-    /// Forgets all checkpoints: a snapshot has replaced the state.
+    /// Discards all checkpoints: a snapshot has replaced the state.
     pub(crate) fn clear(&self) {
         self.0.lock().clear();
     }
@@ -48,7 +48,7 @@ impl RecentCheckpoints {
     }
 }
 
-/// Two states after the same entry that are not the same.
+/// Two states that diverge after the same entry.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Difference {
     /// This replica's checkpoint.
@@ -89,9 +89,9 @@ pub(crate) fn compare(mine: &Checkpoints, theirs: &Checkpoints) -> Compared {
     }
 }
 
-/// What a majority of the voters says about one replica.
+/// The verdict of a majority of the voters on one replica.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub(crate) struct Verdict {
+pub(crate) struct MajorityVerdict {
     /// The newest index at which a majority of the voters had the same state as the replica.
     pub(crate) agreed: Option<Index>,
     /// The first index at which a majority had the same state and the replica another one.
@@ -104,8 +104,8 @@ pub(crate) fn judge_replica(
     (me, mine): (NodeId, &Checkpoints),
     others: &BTreeMap<NodeId, Checkpoints>,
     voters: &[BTreeSet<NodeId>],
-) -> Verdict {
-    let mut verdict = Verdict::default();
+) -> MajorityVerdict {
+    let mut verdict = MajorityVerdict::default();
     for own in &mine.taken {
         let index = own.id.index;
         let reported: BTreeMap<NodeId, Checkpoint> = others

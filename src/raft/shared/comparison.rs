@@ -1,4 +1,4 @@
-//! What a replica knows about its state compared with the other replicas.
+//! The results of divergence checks between this replica and the others.
 
 use std::collections::BTreeMap;
 use std::sync::OnceLock;
@@ -13,25 +13,25 @@ use crate::types::ring::topology::Member;
 
 /// The results of comparisons so far.
 #[derive(Debug, Default)]
-pub(crate) struct Comparison {
+pub(crate) struct DivergenceCheck {
     /// This replica's checkpoints.
     pub(crate) checkpoints: RecentCheckpoints,
-    results: Mutex<Results>,
+    results: Mutex<CheckResults>,
     /// Why this replica is quarantined; never reset.
     pub(crate) quarantined_for: OnceLock<String>,
-    /// Cancelled when the data directory says so, too.
+    /// Cancelled once the quarantine is recorded in the data directory.
     pub(crate) quarantined: CancellationToken,
 }
 
 #[derive(Debug, Default)]
-struct Results {
+struct CheckResults {
     /// The newest index at which a majority agreed with this replica.
     agreed: Option<Index>,
     /// The members whose state differs from this replica's, and where.
     differing: BTreeMap<NodeId, Difference>,
 }
 
-impl Comparison {
+impl DivergenceCheck {
     /// Compares `checkpoints`.
     pub(crate) fn new(checkpoints: RecentCheckpoints) -> Self {
         Self { checkpoints, ..Self::default() }
@@ -55,7 +55,7 @@ impl Comparison {
         self.quarantined_for.get().is_some() || differs > results.agreed
     }
 
-    /// Notes that a majority agreed with this replica at `index`.
+    /// Records that a majority agreed with this replica at `index`.
     pub(crate) fn agree(&self, index: Option<Index>) {
         let mut results = self.results.lock();
         results.agreed = results.agreed.max(index);
@@ -99,7 +99,7 @@ mod tests {
 
     #[test]
     fn a_difference_is_reported_until_it_is_gone_or_the_node_is() {
-        let comparison = Comparison::default();
+        let comparison = DivergenceCheck::default();
         let at_512 = |hash| {
             let id = LogId { term: 1, leader: NodeId(1), index: 512 };
             Checkpoints { digest: 1, taken: vec![Checkpoint { id, hash: StateHash(hash) }] }

@@ -9,7 +9,7 @@ use crate::types::host;
 
 /// How often the waiting time of the thread is read.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(5);
-/// The CPU is saturated if a thread spends one part in this many of its time waiting.
+/// The CPU is saturated if a thread waits for `1 / WAITING_SHARE` of its time.
 const WAITING_SHARE: u32 = 10;
 
 #[derive(Clone, Copy)]

@@ -1,10 +1,10 @@
 //! Space that a replica keeps free on its disk.
 //!
-//! A log that can't grow ends the replica. A snapshot, which would allow the log to shrink, needs
+//! A log that can't grow stops the replica. A snapshot, which would allow the log to shrink, needs
 //! space beside the previous one. So a leader refuses puts while less than a reserve plus the size
-//! of another snapshot is free. Reads, deletes, votes and the group's own entries go on and use the
-//! reserve. The last part of it is not for deletes either. A follower whose disk fills up ends, and
-//! `raft::tasks::leader_disk` makes sure that the group does not need it.
+//! of another snapshot is free. Reads, deletes, votes and the group's own entries continue and use
+//! the reserve. When it is nearly used up, deletes are refused, too. A follower whose disk fills up
+//! stops, and `raft::tasks::leader_disk` makes sure that the group does not need it.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
@@ -21,7 +21,7 @@ pub(crate) struct DiskReserve {
     /// check.
     free: AtomicU64,
     full: AtomicBool,
-    /// Whether the group can't do without the replicas whose disks are full.
+    /// Whether the group depends on the replicas whose disks are full.
     group_full: AtomicBool,
     used_up: AtomicBool,
 }
@@ -43,8 +43,8 @@ impl DiskReserve {
         self.is_full() || self.group_full.load(Ordering::Relaxed)
     }
 
-    /// Notes whether the group can't do without the replicas whose disks are full.
-    pub(crate) fn note_group(&self, full: bool) {
+    /// Records whether the group depends on the replicas whose disks are full.
+    pub(crate) fn set_group_full(&self, full: bool) {
         match (full, self.group_full.swap(full, Ordering::Relaxed)) {
             (true, false) => tracing::warn!("most disks are nearly full: refusing puts"),
             (false, true) => tracing::warn!("most disks have space again"),
@@ -73,7 +73,7 @@ impl DiskReserve {
         self.free() >= bytes.saturating_add(self.reserve.min(DELETE_SPACE_MIN))
     }
 
-    /// Notes the free space and the size of the newest snapshot, both in bytes.
+    /// Records the free space and the size of the newest snapshot, both in bytes.
     pub(crate) fn update(&self, free: u64, snapshot: u64) {
         self.free.store(free, Ordering::Relaxed);
         let needed = self.reserve.saturating_add(snapshot);

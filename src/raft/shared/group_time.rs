@@ -1,18 +1,19 @@
-//! The group's time as this replica knows it. Keys expire by this time, and sessions and
-//! idempotency keys are forgotten by it (`docs/decisions/expiry.md`).
+//! The group's time as this replica knows it. Keys, sessions and idempotency keys expire by this
+//! time (`docs/decisions/expiry.md`).
 //!
-//! It is the leader's wall clock, as long as that goes as fast as the leader's steady clock, which
-//! nobody can set. If somebody sets the wall clock, the group's time goes on by the steady clock,
-//! and approaches the wall clock too slowly to change a time to live by much.
+//! It is the leader's wall clock, as long as that runs as fast as the leader's steady (monotonic)
+//! clock. If the wall clock is stepped, the group's time continues by the steady clock, and slews
+//! towards the wall clock too slowly to change a time to live by much.
 //!
 //! Example: A leads, and B and C follow. All wall clocks show 12:00. A key expires at 13:30.
 //!
-//! 1. Somebody sets the wall clock of A to 15:00. The group's time goes on from 12:00, so the
+//! 1. An operator sets the wall clock of A to 15:00. The group's time continues from 12:00, so the
 //!    offset of A is −3 h. Each heartbeat of A contains the group's time. B and C already have it,
 //!    and their offsets stay 0.
 //! 2. After an hour, the group's time is 13:00 and 1.8 s. B and C have followed the heartbeats.
-//! 3. A fails, and B takes over. The group's time goes on from there, and the key expires at 13:30.
-//! 4. The process of A starts again. A has written its offsets down ([`TimeFile`]), so it knows the
+//! 3. A fails, and B takes over. The group's time continues from there, and the key expires at
+//!    13:30.
+//! 4. The process of A starts again. A has persisted its offsets ([`TimeFile`]), so it knows the
 //!    group's time before it hears from B.
 //!
 //! A candidate may have missed the heartbeats of the last leader, and its clock may be ahead. But
@@ -34,9 +35,9 @@ const STEP_MS: u64 = 500;
 /// 1.8 s an hour, as fast as `adjtime` corrects a clock.
 const SLEW_INTERVAL_MS: u64 = 2000;
 
-/// The group's time at one moment.
+/// A reading of the group's time.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Reading {
+pub(crate) struct ClockReading {
     /// The wall clock.
     pub(crate) wall_ms: TimestampMs,
     /// The group's time minus the wall clock.
@@ -48,13 +49,13 @@ pub(crate) struct Reading {
     from: (u64, TimestampMs),
 }
 
-impl Reading {
-    /// The first reading of a process. `last` is what the process before it wrote down.
+impl ClockReading {
+    /// The first reading of a process. `last` is what the previous process persisted.
     ///
     /// Since the machine was booted, the steady clock has counted all the time that went by, even
-    /// while no process ran. After a reboot only the wall clock can tell, and nobody knows whether
-    /// it is still as wrong as it was. Of the two times that are possible then, this takes the
-    /// earlier one, so that no key expires too soon.
+    /// while no process ran. After a reboot only the wall clock can tell, and it is unknown whether
+    /// its error is still the same. Of the two times that are possible then, this takes the earlier
+    /// one, so that no key expires too soon.
     fn first((wall_ms, steady_ms): (u64, u64), boot: Option<u128>, last: Option<Relation>) -> Self {
         let from = (steady_ms, wall_ms);
         let first = Self { wall_ms, offset_ms: 0, steps: 0, steady_ms, from };
@@ -100,7 +101,7 @@ impl Reading {
         self.wall_ms.saturating_add_signed(self.offset_ms)
     }
 
-    /// What the next process needs. `before` was written down last.
+    /// What the next process needs. `before` was persisted last.
     fn relation(self, boot: Option<u128>, before: Option<Relation>) -> Relation {
         // A clock that was set back does not show how far the right one is ahead. Before, it did.
         let known = before.map_or(0, |before| before.over_wall_ms.min(0));
@@ -116,7 +117,7 @@ fn difference(one: u64, other: u64) -> i64 {
     one.wrapping_sub(other).cast_signed()
 }
 
-/// Whether the next process would start with another time if it went by `written`.
+/// Whether the next process would start with another time if it used `written`.
 fn is_outdated(written: Relation, now: Relation) -> bool {
     written.boot != now.boot
         || written.over_steady_ms.abs_diff(now.over_steady_ms) > STEP_MS
@@ -127,7 +128,7 @@ fn is_outdated(written: Relation, now: Relation) -> bool {
 pub(crate) struct GroupTime {
     clock: Arc<dyn Clock>,
     file: TimeFile,
-    last: Mutex<Reading>,
+    last: Mutex<ClockReading>,
     written: Mutex<Option<Relation>>,
 }
 
@@ -135,12 +136,12 @@ impl GroupTime {
     /// Continues the time in `file`.
     pub(crate) fn new(clock: Arc<dyn Clock>, file: TimeFile) -> Self {
         let written = file.read();
-        let first = Reading::first((clock.now_ms(), clock.steady_ms()), clock.boot(), written);
+        let first = ClockReading::first((clock.now_ms(), clock.steady_ms()), clock.boot(), written);
         Self { clock, file, last: Mutex::new(first), written: Mutex::new(written) }
     }
 
     /// Reads the clocks.
-    pub(crate) fn now(&self) -> Reading {
+    pub(crate) fn now(&self) -> ClockReading {
         self.correct(|group_ms| group_ms)
     }
 
@@ -159,7 +160,7 @@ impl GroupTime {
         self.correct(|mine| group_ms.max(mine)).group_ms().max(group_ms)
     }
 
-    fn correct(&self, group_ms: impl FnOnce(TimestampMs) -> TimestampMs) -> Reading {
+    fn correct(&self, group_ms: impl FnOnce(TimestampMs) -> TimestampMs) -> ClockReading {
         let mut last = self.last.lock();
         let now = last.next((self.clock.now_ms(), self.clock.steady_ms()));
         let corrected = now.corrected(group_ms(now.group_ms()));
@@ -171,14 +172,14 @@ impl GroupTime {
         corrected
     }
 
-    /// Writes down what the next process needs, if that has changed.
+    /// Persists what the next process needs, if that has changed.
     pub(crate) async fn keep(self: &Arc<Self>) {
         let written = *self.written.lock();
         let now = self.now().relation(self.clock.boot(), written);
         if written.is_some_and(|written| !is_outdated(written, now)) {
             return;
         }
-        // Even if it fails. Otherwise, each call would ask the disk again.
+        // Even if it fails. Otherwise, each call would write to the disk again.
         *self.written.lock() = Some(now);
         let time = Arc::clone(self);
         if let Err(error) = blocking(move || time.file.write(now)).await.and_then(|done| done) {
@@ -198,14 +199,14 @@ mod tests {
     const HOUR: u64 = 3_600_000;
     const DAY: i64 = 86_400_000;
 
-    fn start() -> Reading {
-        Reading::first((NOW, 0), Some(1), None)
+    fn start() -> ClockReading {
+        ClockReading::first((NOW, 0), Some(1), None)
     }
 
     #[test]
     fn in_normal_operation_it_is_the_wall_clock() {
         let mut reading = start();
-        // Two clocks that are cut to milliseconds may differ by one.
+        // Two clocks that are truncated to milliseconds may differ by one.
         for (elapsed, jitter) in [(0, 1), (1, 0), (50, 1), (100, 0), (HOUR, 1), (HOUR + 1, 0)] {
             reading = reading.next((NOW + elapsed + jitter, elapsed));
             assert_eq!((reading.group_ms(), reading.offset_ms), (NOW + elapsed + jitter, 0));
@@ -235,7 +236,7 @@ mod tests {
         let after = |step, wall, steady, boot| {
             let stepped = start().next((NOW.saturating_add_signed(step), 0));
             let last = Some(stepped.relation(Some(1), None));
-            Reading::first((wall, steady), boot, last).group_ms()
+            ClockReading::first((wall, steady), boot, last).group_ms()
         };
         let (right, ahead) = (NOW + 5000, NOW + 5000 + DAY.unsigned_abs());
         for step in [0, DAY, -DAY] {
@@ -245,15 +246,15 @@ mod tests {
         for boot in [Some(2), None] {
             assert_eq!(after(0, right, 10, boot), right);
             assert_eq!(after(DAY, ahead, 10, boot), right, "the clock is as wrong as before");
-            assert_eq!(after(-DAY, right, 10, boot), right, "somebody has set it right");
+            assert_eq!(after(-DAY, right, 10, boot), right, "the clock was corrected");
         }
         // The group's time is 3 s behind when the clock is set back. The machine boots with the
         // right clock.
         let behind = Relation { boot: 1, over_steady_ms: 0, over_wall_ms: -3000 };
-        let reading = Reading::first((NOW, 0), Some(2), Some(behind));
+        let reading = ClockReading::first((NOW, 0), Some(2), Some(behind));
         let stepped = reading.next((NOW - DAY.unsigned_abs(), 0));
         let last = stepped.relation(Some(2), Some(behind));
-        assert_eq!(Reading::first((right, 10), Some(3), Some(last)).group_ms(), right - 3000);
+        assert_eq!(ClockReading::first((right, 10), Some(3), Some(last)).group_ms(), right - 3000);
     }
 
     proptest! {

@@ -9,9 +9,10 @@
 //!
 //! - A uses 990 MiB. Clients can put, but keys of other groups can't move here: they may fill only
 //!   900 MiB.
-//! - A uses 1001 MiB. A refuses puts, and goes on with reads and deletes. B and C are not asked.
-//! - A backup began when A used 940 MiB, and A uses 980 MiB now. A ends the backup, because it may
-//!   hold 40 MiB of values that were replaced since, and puts would soon fail.
+//! - A uses 1001 MiB. A refuses puts, and still serves reads and deletes. B and C are not
+//!   consulted.
+//! - A backup began when A used 940 MiB, and A uses 980 MiB now. A aborts the backup, because it
+//!   may hold 40 MiB of values that were replaced since, and puts would soon fail.
 
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
@@ -20,8 +21,8 @@ use tokio::sync::watch;
 use crate::limits::memory_for_moves;
 use crate::types::error::{Error, Space};
 
-/// The part of the limit, in percent, that must be free before the log reports that there is room
-/// again. So a server that stays full is reported once.
+/// The percentage of the limit that must be free before the log reports that memory is available
+/// again (hysteresis). So a server that stays full is reported once.
 const MEMORY_FREE_PERCENT: u64 = 5;
 /// The memory that replaced values may take while a backup or a move still reads an old state, in
 /// bytes.
@@ -29,7 +30,7 @@ const OLD_VALUES_BYTES_MAX: u64 = 32 * 1024 * 1024;
 /// See [`MemoryBudget::margin`].
 const CACHE_MARGIN_BYTES_MIN: u64 = 128 * 1024 * 1024;
 
-/// Whether evicting keys makes room for writes.
+/// Whether eviction frees enough memory for writes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Eviction {
     /// The policy allows evicting no key of this group.
@@ -86,7 +87,7 @@ impl MemoryBudget {
         heap::bytes_in_use()
     }
 
-    /// Checks that there is room for a put.
+    /// Checks that there is capacity for a put.
     ///
     /// # Errors
     /// [`Error::NoCapacity`].
@@ -107,7 +108,7 @@ impl MemoryBudget {
         Ok(())
     }
 
-    /// Checks that there is room for the keys in one entry of a move.
+    /// Checks that there is capacity for the keys in one entry of a move.
     ///
     /// # Errors
     /// [`Error::NoCapacity`].
@@ -124,8 +125,8 @@ impl MemoryBudget {
         Self::used() > before + OLD_VALUES_BYTES_MAX
     }
 
-    /// Whether a backup that began when the process used `before` bytes has to end: puts would soon
-    /// fail because of the old values that it holds. A full server without writes can still be
+    /// Whether a backup that began when the process used `before` bytes must be aborted: puts would
+    /// soon fail because of the old values that it holds. A full server without writes can still be
     /// backed up.
     pub(crate) fn must_end_backup(&self, before: u64) -> bool {
         let max = self.max.saturating_add(self.margin());

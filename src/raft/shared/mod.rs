@@ -1,4 +1,4 @@
-//! Parts of a replica that several of its tasks share.
+//! Components of a replica that several of its tasks share.
 
 pub(crate) mod batch_window;
 pub(crate) mod change_feed;

@@ -1,4 +1,4 @@
-//! The pace of background work that goes through the log. Clients wait for the same disks and
+//! Throttles background work that goes through the log. Clients compete for the same disks and
 //! processors.
 
 use std::time::Duration;

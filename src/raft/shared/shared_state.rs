@@ -1,8 +1,9 @@
 //! The state of a replica: one task changes it, and all others read it.
 //!
 //! The state changes in place, under a lock that is held for a few entries at a time. Clones share
-//! their content with the state, so a change copies a node of the map only if a frozen clone, held
-//! by a scan or a snapshot, still uses that node. `docs/decisions/measurements.md` has the figures.
+//! their content with the state, so a change copies a node of the map (copy-on-write) only if a
+//! frozen clone, held by a scan or a snapshot, still uses that node.
+//! `docs/decisions/measurements.md` has the figures.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, RwLock};
@@ -24,9 +25,9 @@ struct LockedState {
     state: RwLock<State>,
     /// The index of the entry to apply next.
     next_index: AtomicU64,
-    /// Whether transactions over several groups are open.
+    /// Whether cross-shard transactions are open.
     has_open_txns: AtomicBool,
-    /// Notified when a transaction over several groups may have finished here.
+    /// Notified when a cross-shard transaction may have finished here.
     finished_txn: Notify,
     /// The group's name, which never changes.
     group_name: OnceLock<Arc<str>>,
@@ -64,17 +65,17 @@ impl SharedState {
         self.0.group_name.get()
     }
 
-    /// Whether transactions over several groups are open, in this state or a newer one.
+    /// Whether cross-shard transactions are open, in this state or a newer one.
     pub(crate) fn has_open_txns(&self) -> bool {
         self.0.has_open_txns.load(Ordering::Acquire)
     }
 
-    /// Waits until `look` returns something. It is called again when a transaction over several
-    /// groups may have finished.
+    /// Waits until `look` returns something. It is called again when a cross-shard transaction may
+    /// have finished.
     pub(crate) async fn after_txns<T>(&self, look: impl Fn(&State) -> Option<T>) -> T {
         loop {
             let mut finished = std::pin::pin!(self.0.finished_txn.notified());
-            // Enabled before the look, so that no change is missed.
+            // Enabled before the check, so that no change is missed.
             finished.as_mut().enable();
             if let Some(found) = self.read(&look) {
                 return found;
@@ -83,7 +84,7 @@ impl SharedState {
         }
     }
 
-    /// Changes the state. Readers see either nothing or all of the change.
+    /// Changes the state atomically.
     ///
     /// # Panics
     /// If an earlier change panicked.

@@ -12,7 +12,7 @@ use crate::store::wal::Wal;
 use crate::types::ids::Index;
 
 /// The files of one replica.
-pub(crate) struct Storage {
+pub(crate) struct ReplicaStorage {
     /// The locked data directory; `None` in a simulation and after a shutdown.
     pub(crate) directory: Mutex<Option<DataDir>>,
     pub(crate) wal: Wal,
@@ -22,7 +22,7 @@ pub(crate) struct Storage {
     pub(crate) reserve: DiskReserve,
 }
 
-impl Storage {
+impl ReplicaStorage {
     /// Keeps `min_free` bytes free on the disk.
     pub(crate) fn new(
         directory: Option<DataDir>,
@@ -45,7 +45,7 @@ impl Storage {
         self.snapshots.newest().map_or(0, |newest| newest.bytes)
     }
 
-    /// Closes the log, and frees the data directory.
+    /// Closes the log, and unlocks the data directory.
     pub(crate) async fn close(&self) {
         if let Err(error) = self.wal.close().await {
             tracing::warn!(%error, "the log did not close cleanly");

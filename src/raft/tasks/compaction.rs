@@ -1,4 +1,4 @@
-//! Keeps the log short: takes a snapshot after a number of bytes, and purges the log before it.
+//! Log compaction: takes a snapshot after a number of bytes, and purges the log before it.
 //!
 //! openraft purges by the number of entries and keeps some behind a snapshot for slow followers.
 //! With large values that can be too much, so beyond about twice the limit everything that the
@@ -17,10 +17,10 @@ use tokio::time::MissedTickBehavior;
 
 use crate::limits::WAL_SEGMENT_BYTES_DEFAULT;
 use crate::raft::adapter::state_machine::Raft;
-use crate::raft::replica::group::Group;
+use crate::raft::replica::group::RaftGroup;
 use crate::raft::replication::snapshot_stream::SnapshotSends;
 use crate::raft::shared::shared_state::SharedState;
-use crate::raft::shared::storage::Storage;
+use crate::raft::shared::storage::ReplicaStorage;
 use crate::store::state::State;
 use crate::types::host;
 use crate::types::ids::{Index, NodeId};
@@ -42,13 +42,13 @@ const HELD_SHARE: u64 = 2;
 /// Takes snapshots and purges the log for as long as the replica runs. A snapshot is due after
 /// `given` bytes of log, or else as [`default_limit`] says.
 pub(crate) async fn run(
-    group: Arc<Group>,
-    storage: Arc<Storage>,
+    group: Arc<RaftGroup>,
+    storage: Arc<ReplicaStorage>,
     state: SharedState,
     sends: SnapshotSends,
     given: Option<u64>,
 ) {
-    let Storage { wal, snapshots, .. } = &*storage;
+    let ReplicaStorage { wal, snapshots, .. } = &*storage;
     let limit = || given.unwrap_or_else(|| state.read(default_limit));
     let mut ticks = tokio::time::interval(CHECK_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
@@ -84,7 +84,7 @@ pub(crate) async fn run(
                 return;
             }
             schedule.started();
-            sends.give_up();
+            sends.stop_retaining();
         }
         if wal.bytes() > bytes_max.saturating_add(held) && purge(&group.raft).await.is_err() {
             return;
@@ -99,7 +99,7 @@ fn default_limit(state: &State) -> u64 {
 }
 
 /// The number of entries that a follower lacks; 0 if the node is no longer a follower.
-fn lag(group: &Group, applied: Option<Index>, follower: NodeId) -> u64 {
+fn lag(group: &RaftGroup, applied: Option<Index>, follower: NodeId) -> u64 {
     let metrics = group.raft.data_metrics();
     let metrics = metrics.borrow_watched();
     match metrics.replication.as_ref().and_then(|all| all.get(&follower)) {
@@ -112,7 +112,7 @@ fn lag(group: &Group, applied: Option<Index>, follower: NodeId) -> u64 {
 /// The bytes of log that a leader keeps beyond its limit for a follower that receives a snapshot.
 /// `uncovered` is the length of the log since the newest snapshot: the next one may be larger by
 /// that much, and must fit on the disk.
-fn held_bytes(storage: &Storage, uncovered: u64) -> u64 {
+fn held_bytes(storage: &ReplicaStorage, uncovered: u64) -> u64 {
     let snapshot = storage.snapshot_bytes();
     if storage.reserve.has_space_for(snapshot.saturating_add(uncovered)) {
         snapshot.saturating_mul(HELD_SHARE).min(LOG_HELD_BYTES_MAX)
@@ -144,12 +144,12 @@ impl SnapshotSchedule {
         self.bytes >= self.due.saturating_add(held)
     }
 
-    /// Notes that a snapshot was started, unless one is in progress.
+    /// Records that a snapshot was started, unless one is in progress.
     fn started(&mut self) {
         self.covered.get_or_insert(self.bytes);
     }
 
-    /// Notes a new snapshot: the one that was started, or else one from the leader or from a
+    /// Records a new snapshot: the one that was started, or else one from the leader or from a
     /// repair, which covers nearly the whole log.
     fn completed(&mut self) {
         self.bytes -= self.covered.take().unwrap_or(self.bytes);
@@ -157,8 +157,8 @@ impl SnapshotSchedule {
     }
 }
 
-/// The limit minus a random part of up to a quarter, so that replicas don't all write snapshots at
-/// the same time.
+/// The limit minus a random jitter of up to a quarter, so that replicas don't all write snapshots
+/// at the same time.
 fn randomized(limit: u64) -> u64 {
     limit - host::random() % (limit / 4 + 1)
 }

@@ -1,12 +1,12 @@
-//! Compares this replica's state with the other replicas, and takes this replica out of service if
-//! a majority finds its state to be wrong.
+//! Divergence detection: compares this replica's state with the other replicas, and quarantines
+//! this replica if a majority finds its state to be wrong.
 //!
 //! Once a second, if there is a new checkpoint, the replica sends its checkpoints to every member
 //! and gets theirs: at most two kilobytes each way. Both sides compare, so both learn of a
-//! difference even if one of them ends right after. At each index, the state that a majority of all
-//! voters has is the right one. A replica with another state quarantines **itself**, never another
-//! replica. Without a majority no replica is quarantined; the difference is logged as an error and
-//! shown in `/status`.
+//! difference even if one of them exits right after. At each index, the state that a majority of
+//! all voters has is the right one. A replica with another state quarantines **itself**, never
+//! another replica. Without a majority no replica is quarantined; the difference is logged as an
+//! error and shown in `/status`.
 //!
 //! A quarantined replica serves nothing any more. Before anything else, it records that in its data
 //! directory, so that a restart does not bring it back. Its process then lets it rejoin as a new
@@ -20,11 +20,11 @@ use std::time::Duration;
 use tokio::time::MissedTickBehavior;
 
 use crate::protocol::peer::{Checkpoint, Checkpoints, Reply, Request};
-use crate::raft::replica::group::Group;
+use crate::raft::replica::group::RaftGroup;
 use crate::raft::shared::checkpoints::{Difference, judge_replica};
-use crate::raft::shared::comparison::Comparison;
-use crate::raft::shared::storage::Storage;
-use crate::rpc::{Caller, Target};
+use crate::raft::shared::comparison::DivergenceCheck;
+use crate::raft::shared::storage::ReplicaStorage;
+use crate::rpc::{Caller, RpcTarget};
 use crate::store::blocking::blocking;
 use crate::store::datadir;
 use crate::types::deadline::Deadline;
@@ -37,7 +37,11 @@ const COMPARE_INTERVAL: Duration = Duration::from_secs(1);
 const COMPARE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Compares for as long as the replica runs, or until it is quarantined.
-pub(crate) async fn run(group: Arc<Group>, comparison: Arc<Comparison>, storage: Arc<Storage>) {
+pub(crate) async fn run(
+    group: Arc<RaftGroup>,
+    comparison: Arc<DivergenceCheck>,
+    storage: Arc<ReplicaStorage>,
+) {
     let mut ticks = tokio::time::interval(COMPARE_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut callers = BTreeMap::new();
@@ -73,7 +77,7 @@ pub(crate) async fn run(group: Arc<Group>, comparison: Arc<Comparison>, storage:
 
 /// Sends the checkpoints of this replica to the other members, and returns theirs.
 async fn exchange_checkpoints(
-    group: &Group,
+    group: &RaftGroup,
     mine: &Checkpoints,
     members: &[Member],
     callers: &mut BTreeMap<Member, Caller>,
@@ -82,7 +86,7 @@ async fn exchange_checkpoints(
     for member in members {
         let open = || {
             let (url, node) = (member.url.clone(), Some(member.node));
-            Caller::new(group.dialer.clone(), Target { url, node, group: group.id() })
+            Caller::new(group.dialer.clone(), RpcTarget { url, node, group: group.id() })
         };
         callers.entry(member.clone()).or_insert_with(open);
     }
@@ -99,12 +103,12 @@ async fn exchange_checkpoints(
     futures::future::join_all(asked).await.into_iter().flatten().collect()
 }
 
-/// Takes the replica `node`, which is this one, out of service for good.
+/// Permanently quarantines the replica `node`, which is this one.
 pub(crate) async fn quarantine(
     node: NodeId,
     found: &Difference,
-    comparison: &Comparison,
-    storage: &Storage,
+    comparison: &DivergenceCheck,
+    storage: &ReplicaStorage,
 ) {
     let reason = format!("a majority of the voters has another state: {found}");
     if comparison.quarantined_for.set(reason.clone()).is_err() {
@@ -125,7 +129,7 @@ pub(crate) async fn quarantine(
     comparison.quarantined.cancel();
 }
 
-async fn record_quarantined(storage: &Storage, reason: String) -> Result<(), String> {
+async fn record_quarantined(storage: &ReplicaStorage, reason: String) -> Result<(), String> {
     let Some(path) = storage.path() else { return Ok(()) };
     let recorded = blocking(move || datadir::quarantine(&path, &reason)).await;
     recorded.map_err(|error| error.to_string())?.map_err(|error| error.to_string())

@@ -1,6 +1,6 @@
-//! Gives memory back that the allocator can't free by itself, because single nodes of the map are
-//! left on pages whose other nodes are gone. It happens when many keys were deleted here and there,
-//! or were replaced during a backup.
+//! Active defragmentation: releases memory that the allocator can't free by itself, because single
+//! nodes of the map are left on pages whose other nodes are gone. It happens when many keys were
+//! deleted at scattered positions, or were replaced during a backup.
 
 use std::time::Duration;
 
@@ -22,8 +22,7 @@ const MOVED_KEYS: usize = 1024;
 const PAUSE_MIN: Duration = Duration::from_secs(10);
 const PAUSE_MAX: Duration = Duration::from_secs(60 * 60);
 
-/// Moves the nodes of the map together whenever that can free memory, for as long as the replica
-/// runs.
+/// Compacts the nodes of the map whenever that can free memory, for as long as the replica runs.
 pub(crate) async fn run(state: SharedState) {
     let mut pause = PAUSE_MIN;
     loop {

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tokio::time::MissedTickBehavior;
 
-use crate::raft::shared::storage::Storage;
+use crate::raft::shared::storage::ReplicaStorage;
 use crate::store::blocking::blocking;
 use crate::store::datadir::free_bytes;
 
@@ -14,7 +14,7 @@ use crate::store::datadir::free_bytes;
 const DISK_LOOK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Updates the disk reserve for as long as the replica runs.
-pub(crate) async fn run(storage: Arc<Storage>) {
+pub(crate) async fn run(storage: Arc<ReplicaStorage>) {
     let mut ticks = tokio::time::interval(DISK_LOOK_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {

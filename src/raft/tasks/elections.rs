@@ -6,10 +6,10 @@ use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver;
 
 use crate::raft::adapter::state_machine::Raft;
-use crate::raft::replica::metrics::Counters;
+use crate::raft::replica::metrics::ReplicaCounters;
 
 /// Counts for as long as the replica runs.
-pub(crate) async fn run(raft: Raft, counters: Arc<Counters>) {
+pub(crate) async fn run(raft: Raft, counters: Arc<ReplicaCounters>) {
     let mut metrics = raft.server_metrics();
     let (mut stands, mut leader) = (false, None);
     loop {

@@ -53,7 +53,7 @@ struct Usage {
     can_shrink: bool,
 }
 
-/// A replica's place in [`MAPS`].
+/// A replica's entry in [`MAPS`].
 struct Registration(NodeId);
 
 impl Registration {
@@ -148,7 +148,7 @@ fn fair_share(maps: &[Usage], budget: u64) -> u64 {
     u64::MAX
 }
 
-/// Keys of about `excess` bytes, or fewer, in the order in which the policy gives them up.
+/// Keys of about `excess` bytes, or fewer, in the policy's eviction order.
 fn victims(
     state: &State,
     policy: MemoryPolicy,
@@ -204,7 +204,7 @@ fn sample(len: usize, count: usize) -> impl Iterator<Item = usize> {
     })
 }
 
-/// The least value within a sliding window.
+/// The minimum within a sliding window.
 struct Minimum {
     window: Duration,
     /// Both the times and the values ascend.

@@ -2,7 +2,7 @@
 //! that have moved to another group.
 //!
 //! Each entry carries the group's time. Keys that are due by then count as absent from this entry
-//! on, whichever entry it is. So the end of a key has its place among all writes, is the same on
+//! on, whichever entry it is. So the expiry of a key is ordered among all writes, is the same on
 //! every replica, and is final, even if the leader changes. The entry that this task proposes also
 //! removes the keys. Until the next entry is applied, a key can still be read after it was due.
 

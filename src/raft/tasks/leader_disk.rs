@@ -1,25 +1,25 @@
-//! Hands over leadership if the leader's disk is slow or full.
+//! Transfers leadership if the leader's disk is slow or full.
 //!
 //! Writes wait for the leader's log, at the latest when its buffer is full, and a leader without
-//! space refuses puts. A slow follower only lags, and a full one ends at worst. So the leader hands
-//! over, if a majority without it responds and has space. With fewer, the next leader would need
-//! this disk, too.
+//! space refuses puts. A slow follower only lags, and a full one stops at worst. So the leader
+//! transfers leadership if a majority without it responds and has space. With fewer, the next
+//! leader would need this disk, too.
 //!
-//! A group whose replicas run out of space one after the other would end without a majority, and
-//! could not even be read. So a leader also refuses puts if the group can't do without the replicas
-//! whose disks are full. A replica whose disk was full may have ended. So if any disk is full,
+//! A group whose replicas run out of space one after the other would be left without a majority,
+//! and could not even be read. So a leader also refuses puts if the group depends on the replicas
+//! whose disks are full. A replica whose disk was full may have stopped. So if any disk is full,
 //! replicas that don't respond count as full after a while.
 //!
 //! Example: the disk of A is full, and B and C have space. B takes over. When B has no space
-//! either, it goes on leading and refuses puts, because only C has space. C would refuse them, too.
+//! either, it keeps leading and refuses puts, because only C has space. C would refuse them, too.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::{Instant, MissedTickBehavior};
 
-use crate::raft::replica::group::Group;
-use crate::raft::shared::storage::Storage;
+use crate::raft::replica::group::RaftGroup;
+use crate::raft::shared::storage::ReplicaStorage;
 
 /// A leader transfers leadership after its syncs have been slow for this long without a break.
 const SLOW_DISK_TIMEOUT: Duration = Duration::from_secs(2);
@@ -32,11 +32,11 @@ const ASK_INTERVAL_SHORT: Duration = Duration::from_secs(1);
 /// How long a voter may be silent before it counts as full.
 const SILENCE_MAX: Duration = Duration::from_secs(60);
 /// The shortest time between two transfers of leadership because of one replica's disk, so that
-/// leadership does not go round and round where all disks are slow.
+/// leadership does not flap when all disks are slow.
 const HAND_OVER_PAUSE: Duration = Duration::from_secs(30);
 
 /// Checks the disk for as long as the replica runs.
-pub(crate) async fn run(group: Arc<Group>, storage: Arc<Storage>) {
+pub(crate) async fn run(group: Arc<RaftGroup>, storage: Arc<ReplicaStorage>) {
     let mut ticks = tokio::time::interval(LOOK_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let (mut handed_over, mut asked): (Option<Instant>, Option<Instant>) = (None, None);
@@ -46,13 +46,13 @@ pub(crate) async fn run(group: Arc<Group>, storage: Arc<Storage>) {
         ticks.tick().await;
         let (slow, full) = (storage.wal.slow_for(), storage.reserve.is_full());
         let is_poor = slow >= SLOW_DISK_TIMEOUT || full;
-        let is_calm = !is_poor && !storage.reserve.refuses_puts();
+        let is_healthy = !is_poor && !storage.reserve.refuses_puts();
         if !group.leads() {
-            storage.reserve.note_group(false);
+            storage.reserve.set_group_full(false);
             (asked, short_of_space) = (None, None);
             continue;
         }
-        let interval = if is_calm { ASK_INTERVAL } else { ASK_INTERVAL_SHORT };
+        let interval = if is_healthy { ASK_INTERVAL } else { ASK_INTERVAL_SHORT };
         if asked.is_some_and(|at| at.elapsed() < interval) {
             continue;
         }
@@ -64,7 +64,7 @@ pub(crate) async fn run(group: Arc<Group>, storage: Arc<Storage>) {
         let is_short = full_disks > 0 && with_space <= voters / 2;
         short_of_space = is_short.then(|| short_of_space.unwrap_or_else(Instant::now));
         let lasts = short_of_space.is_some_and(|at| at.elapsed() >= SILENCE_MAX);
-        storage.reserve.note_group(voters <= full_disks + voters / 2 || lasts);
+        storage.reserve.set_group_full(voters <= full_disks + voters / 2 || lasts);
         let is_recent = handed_over.is_some_and(|at| at.elapsed() < HAND_OVER_PAUSE);
         if !is_poor || is_recent || successors.len() <= voters / 2 {
             continue;

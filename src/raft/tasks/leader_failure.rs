@@ -1,6 +1,7 @@
-//! Replaces a leader whose process has ended at once, without waiting for an election timeout.
+//! Fast failover: replaces a leader whose process has exited, without waiting for an election
+//! timeout.
 //!
-//! When a process ends, its host closes its connections and refuses new ones. A follower that sees
+//! When a process exits, its host closes its connections and refuses new ones. A follower that sees
 //! this abandons the leader, and asks the others for their votes (pre-vote, Raft thesis §9.6).
 //! Everything else is left to the election timeouts, because silence proves nothing.
 //!
@@ -13,7 +14,7 @@
 //! 4. B asks again after 10 to 40 ms. C agrees, and B is elected. If both stand in the same term,
 //!    the vote does not split: the greater node id wins.
 //!
-//! If only the connection between A and B is broken, C finds in step 3 that A answers, and goes on
+//! If only the connection between A and B is broken, C finds in step 3 that A answers, and keeps
 //! refusing. B stops asking after two election timeouts. So one broken link never removes a leader.
 //!
 //! Safety does not depend on any of this.
@@ -29,8 +30,8 @@ use tokio::time::Instant;
 use crate::protocol::peer::{Reply, Request};
 use crate::raft::adapter::convert;
 use crate::raft::adapter::type_config::{TypeConfig, VoteOf};
-use crate::raft::replica::group::Group;
-use crate::rpc::{CallError, Caller, Target};
+use crate::raft::replica::group::RaftGroup;
+use crate::rpc::{CallError, Caller, RpcTarget};
 use crate::types::deadline::Deadline;
 use crate::types::host;
 use crate::types::ids::NodeId;
@@ -38,20 +39,20 @@ use crate::types::ids::NodeId;
 /// The timeout of a probe that checks whether a suspected leader is alive. A probe that times out
 /// proves nothing.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
-/// The pause before a second probe confirms that a leader's process has ended.
+/// The pause before a second probe confirms that a leader's process has exited.
 const PROBE_PAUSE: Duration = Duration::from_millis(5);
-/// The shortest pause between two candidacies of a replica after its leader's process has ended.
+/// The shortest pause between two candidacies of a replica after its leader's process has exited.
 const STAND_PAUSE_MIN: Duration = Duration::from_millis(10);
-/// The most random time added to that pause.
+/// The maximum jitter added to that pause.
 const STAND_PAUSE_JITTER: Duration = Duration::from_millis(30);
 
 /// A leader that this replica follows.
-struct Leader {
+struct FollowedLeader {
     vote: VoteOf,
     url: String,
 }
 
-impl Leader {
+impl FollowedLeader {
     fn node(&self) -> NodeId {
         self.vote.leader_id.node_id
     }
@@ -67,8 +68,8 @@ enum ElectionState {
     NewLeader,
 }
 
-/// Checks the leader whenever it is suspected to have ended, for as long as the replica runs.
-pub(crate) async fn run(group: Arc<Group>) {
+/// Checks the leader whenever it is suspected to have exited, for as long as the replica runs.
+pub(crate) async fn run(group: Arc<RaftGroup>) {
     let mut last = None;
     loop {
         group.leader_suspected.notified().await;
@@ -83,16 +84,15 @@ pub(crate) async fn run(group: Arc<Group>) {
     }
 }
 
-impl Group {
-    /// Notes that the stream from a peer has ended.
+impl RaftGroup {
+    /// Records that the stream from a peer has ended.
     pub(crate) fn stream_ended(&self, from: Option<NodeId>) {
         if self.followed_leader().is_some_and(|leader| Some(leader.node()) == from) {
             self.leader_suspected.notify_one();
         }
     }
 
-    /// Notes that another replica wants to stand for election. It may know that the leader has
-    /// ended.
+    /// Records a pre-vote request from another replica, which may know that the leader has exited.
     pub(crate) fn pre_vote_requested(&self) {
         let leader = self.followed_leader();
         if leader.is_some_and(|leader| !self.abandoned_leader.is_gone(&convert::vote(&leader.vote)))
@@ -108,18 +108,18 @@ impl Group {
         leader.is_some_and(|leader| self.abandoned_leader.is_back(&convert::vote(&leader.vote)))
     }
 
-    fn followed_leader(&self) -> Option<Leader> {
+    fn followed_leader(&self) -> Option<FollowedLeader> {
         let vote = self.raft.server_metrics().borrow_watched().vote;
         let node = vote.leader_id.node_id;
         if !vote.committed || node == self.me.node {
             return None;
         }
-        Some(Leader { vote, url: self.addresses.url(node)? })
+        Some(FollowedLeader { vote, url: self.addresses.url(node)? })
     }
 
-    /// Whether the leader's process has ended or no longer leads. Tries twice, because whatever
+    /// Whether the leader's process has exited or no longer leads. Tries twice, because whatever
     /// broke the stream may break the first attempt, too.
-    async fn has_ended(&self, leader: &Leader) -> bool {
+    async fn has_ended(&self, leader: &FollowedLeader) -> bool {
         if !self.seems_ended(leader).await {
             return false;
         }
@@ -127,9 +127,9 @@ impl Group {
         self.seems_ended(leader).await
     }
 
-    async fn seems_ended(&self, leader: &Leader) -> bool {
+    async fn seems_ended(&self, leader: &FollowedLeader) -> bool {
         let target =
-            Target { url: leader.url.clone(), node: Some(leader.node()), group: self.id() };
+            RpcTarget { url: leader.url.clone(), node: Some(leader.node()), group: self.id() };
         let caller = Caller::new(self.dialer.clone(), target);
         // The call has a later deadline, so that an error of the call is never a timeout.
         let call = caller.call(&Request::Status, Deadline::after(PROBE_TIMEOUT * 2));
@@ -141,7 +141,7 @@ impl Group {
     }
 
     /// Stands for election until there is a new leader, for a while.
-    async fn replace_leader(&self, leader: &Leader) {
+    async fn replace_leader(&self, leader: &FollowedLeader) {
         let timing = self.timing;
         let vote = convert::vote(&leader.vote);
         let start = Instant::now();
@@ -183,15 +183,15 @@ impl Group {
     }
 
     /// Ends openraft's lease for the leader and starts a pre-vote.
-    async fn start_pre_vote(&self, leader: &Leader) -> Result<(), Fatal<TypeConfig>> {
-        // A handover ends the lease. This one names the old leader as its own successor, so no
-        // other replica stands for election because of it.
+    async fn start_pre_vote(&self, leader: &FollowedLeader) -> Result<(), Fatal<TypeConfig>> {
+        // A leadership transfer ends the lease. This one names the old leader as its own successor,
+        // so no other replica stands for election because of it.
         let end_lease = TransferLeaderRequest::new(leader.vote, leader.node(), None);
         drop(self.raft.handle_transfer_leader(end_lease).await?);
         self.raft.trigger().elect(true).await
     }
 
-    fn election_state(&self, leader: &Leader) -> ElectionState {
+    fn election_state(&self, leader: &FollowedLeader) -> ElectionState {
         let metrics = self.raft.server_metrics();
         let metrics = metrics.borrow_watched();
         // This is the vote on disk. While another one is being written, there is no current leader.

@@ -9,13 +9,13 @@ use tokio::time::Instant;
 
 use crate::limits::ASK_TIMEOUT;
 use crate::logs::outage::{Notice, Outage};
-use crate::raft::replica::group::Group;
+use crate::raft::replica::group::RaftGroup;
 
 /// The interval at which a replica checks whether its group has a leader.
 const OUTAGE_LOOK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Checks for as long as the replica runs.
-pub(crate) async fn run(group: Arc<Group>) {
+pub(crate) async fn run(group: Arc<RaftGroup>) {
     let mut outage = Outage::default();
     loop {
         tokio::time::sleep(OUTAGE_LOOK_INTERVAL).await;

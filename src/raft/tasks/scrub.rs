@@ -1,4 +1,5 @@
-//! Reads the replica's files regularly, slowly and in the background, and repairs corruption.
+//! Scrubbing: periodically reads the replica's files in the background, at a limited rate, and
+//! repairs corruption.
 //!
 //! Most of a log is never read again. Corruption would show only after a restart, perhaps when it
 //! hits the last copy. But the state in memory is still intact. So a corrupt snapshot is written
@@ -19,25 +20,25 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::raft::adapter::state_machine::Raft;
-use crate::raft::replica::metrics::{CorruptFile, Counters};
+use crate::raft::replica::metrics::{CorruptFile, ReplicaCounters};
 use crate::raft::shared::shared_state::SharedState;
-use crate::raft::shared::storage::Storage;
+use crate::raft::shared::storage::ReplicaStorage;
 use crate::raft::tasks::compaction;
-use crate::store::snapshot::{Snapshot, SnapshotError};
+use crate::store::snapshot::{SnapshotError, SnapshotFile};
 use crate::store::wal::Scrubbed;
 use crate::types::ids::Index;
 
 /// The speed at which a replica reads its own files to find corruption, in bytes per second.
 const SCRUB_BYTES_PER_SECOND: u64 = 8 * 1024 * 1024;
 
-/// How often a repair checks whether it can go on.
+/// How often a repair checks whether it can continue.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// How long a repair may take in one pass.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Why a pass has ended early.
-enum Ended {
+enum ScrubAbort {
     /// Raft or the process is stopping.
     Stopping,
     /// The next pass will try again.
@@ -46,10 +47,10 @@ enum Ended {
 
 /// The files to check, and what repairs them.
 pub(crate) struct Scrub {
-    pub(crate) storage: Arc<Storage>,
+    pub(crate) storage: Arc<ReplicaStorage>,
     pub(crate) state: SharedState,
     pub(crate) raft: Raft,
-    pub(crate) counters: Arc<Counters>,
+    pub(crate) counters: Arc<ReplicaCounters>,
     pub(crate) stopping: CancellationToken,
 }
 
@@ -59,17 +60,17 @@ pub(crate) async fn run(scrub: Scrub, interval: Duration) {
         tokio::time::sleep(interval).await;
         match pass(&scrub).await {
             Ok(()) => tracing::debug!("checked log and snapshot"),
-            Err(Ended::Failed(why)) => tracing::warn!(%why, "could not check the files"),
-            Err(Ended::Stopping) => return,
+            Err(ScrubAbort::Failed(why)) => tracing::warn!(%why, "could not check the files"),
+            Err(ScrubAbort::Stopping) => return,
         }
     }
 }
 
-async fn pass(scrub: &Scrub) -> Result<(), Ended> {
+async fn pass(scrub: &Scrub) -> Result<(), ScrubAbort> {
     let mut after = 0;
     loop {
         let wal = scrub.storage.wal.clone();
-        let read = move || wal.scrub(after).map_err(|error| Ended::Failed(error.to_string()));
+        let read = move || wal.scrub(after).map_err(|error| ScrubAbort::Failed(error.to_string()));
         let Some(segment) = blocking(read).await? else { break };
         if let Some(why) = &segment.corrupt {
             replace_segment(scrub, &segment, why).await?;
@@ -80,9 +81,9 @@ async fn pass(scrub: &Scrub) -> Result<(), Ended> {
     let (snapshots, stopping) = (scrub.storage.snapshots.clone(), scrub.stopping.clone());
     let read = move || match snapshots.scrub(|bytes| paced(bytes, &stopping)) {
         Ok(()) => Ok(None),
-        Err(_) if stopping.is_cancelled() => Err(Ended::Stopping),
+        Err(_) if stopping.is_cancelled() => Err(ScrubAbort::Stopping),
         Err(error @ (SnapshotError::Corrupt { .. } | SnapshotError::Io(_))) => Ok(Some(error)),
-        Err(error) => Err(Ended::Failed(error.to_string())),
+        Err(error) => Err(ScrubAbort::Failed(error.to_string())),
     };
     match blocking(read).await? {
         Some(error) => replace_snapshot(scrub, &error).await,
@@ -108,13 +109,13 @@ fn paced(bytes: u64, stopping: &CancellationToken) -> io::Result<()> {
 }
 
 async fn blocking<T: Send + 'static>(
-    work: impl FnOnce() -> Result<T, Ended> + Send + 'static,
-) -> Result<T, Ended> {
-    tokio::task::spawn_blocking(work).await.unwrap_or(Err(Ended::Stopping))
+    work: impl FnOnce() -> Result<T, ScrubAbort> + Send + 'static,
+) -> Result<T, ScrubAbort> {
+    tokio::task::spawn_blocking(work).await.unwrap_or(Err(ScrubAbort::Stopping))
 }
 
 /// Takes a snapshot and purges the log, so that the corrupt segment is no longer needed.
-async fn replace_segment(scrub: &Scrub, segment: &Scrubbed, why: &str) -> Result<(), Ended> {
+async fn replace_segment(scrub: &Scrub, segment: &Scrubbed, why: &str) -> Result<(), ScrubAbort> {
     let Scrubbed { number, last, .. } = *segment;
     scrub.counters.corruption_found(CorruptFile::Log);
     tracing::error!(segment = number, %why, "the log is corrupt on disk; taking a snapshot to replace the corrupt segment");
@@ -132,26 +133,27 @@ async fn replace_segment(scrub: &Scrub, segment: &Scrubbed, why: &str) -> Result
             return Ok(());
         }
         if snapshot.is_some_and(|snapshot| snapshot.index >= last) {
-            compaction::purge(&scrub.raft).await.map_err(|()| Ended::Stopping)?;
+            compaction::purge(&scrub.raft).await.map_err(|()| ScrubAbort::Stopping)?;
         } else if applied >= Some(last) && asked != applied {
             asked = applied;
             let asked = scrub.raft.trigger().snapshot().await;
-            asked.map_err(|_| Ended::Stopping)?;
+            asked.map_err(|_| ScrubAbort::Stopping)?;
         }
         tokio::time::sleep(CHECK_INTERVAL).await;
     }
-    Err(Ended::Failed(format!("nothing after entry {last} was applied yet")))
+    Err(ScrubAbort::Failed(format!("nothing after entry {last} was applied yet")))
 }
 
 /// Writes the state as the newest snapshot.
-async fn write_state(scrub: &Scrub) -> Result<Snapshot, Ended> {
+async fn write_state(scrub: &Scrub) -> Result<SnapshotFile, ScrubAbort> {
     let (snapshots, state) = (scrub.storage.snapshots.clone(), scrub.state.frozen());
-    let write = move || snapshots.write(&state).map_err(|error| Ended::Failed(error.to_string()));
+    let write =
+        move || snapshots.write(&state).map_err(|error| ScrubAbort::Failed(error.to_string()));
     blocking(write).await
 }
 
 /// Replaces a corrupt snapshot.
-async fn replace_snapshot(scrub: &Scrub, error: &SnapshotError) -> Result<(), Ended> {
+async fn replace_snapshot(scrub: &Scrub, error: &SnapshotError) -> Result<(), ScrubAbort> {
     scrub.counters.corruption_found(CorruptFile::Snapshot);
     tracing::error!(%error, "the snapshot is corrupt on disk; writing it again from memory");
     let written = write_state(scrub).await?;

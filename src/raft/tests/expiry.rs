@@ -153,7 +153,7 @@ async fn an_expired_value_never_comes_back() {
 
 /// The leader's regular check has not come yet, for example because there was no leader.
 #[tokio::test(flavor = "multi_thread")]
-async fn nobody_reads_a_value_that_has_expired_long_ago() {
+async fn a_long_expired_value_is_never_read() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let clocks = Clocks::at(10 * HOUR);
     let replica = open(dir.path(), &clocks).await;

@@ -9,13 +9,13 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::raft::{Environment, Replica, ReplicaOptions};
+use crate::raft::{Replica, ReplicaEnv, ReplicaOptions};
 use crate::rpc::Dialer;
 use crate::types::clock::{Clock, SystemClock};
 
 /// This machine with another clock.
-fn machine(clock: Arc<dyn Clock>) -> Environment {
-    Environment::real(clock, Dialer::new(None))
+fn machine(clock: Arc<dyn Clock>) -> ReplicaEnv {
+    ReplicaEnv::real(clock, Dialer::new(None))
 }
 
 /// The options of a replica that is alone in its group.

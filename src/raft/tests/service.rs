@@ -57,7 +57,7 @@ async fn a_leader_completes_the_joint_change_of_its_predecessor() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let replica = open(alone(dir.path())).await;
     replica.form().await.expect("the group forms");
-    // As a leader leaves it that ends halfway.
+    // The configuration that a leader leaves if it fails halfway.
     let me = replica.group.me.clone();
     let nodes = BTreeMap::from([(me.node, BasicNode::new(me.url))]);
     let voters = BTreeSet::from([me.node]);

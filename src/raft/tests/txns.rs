@@ -1,4 +1,4 @@
-//! Reads of keys that a transaction over several groups may write.
+//! Reads of keys that a cross-shard transaction may write.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::{alone, open};
 use crate::protocol::command::Action;
 use crate::protocol::cross_shard::{
-    Decision, Phase, Step, StepReply, TxnId, TxnMessage, TxnStep, Work,
+    Decision, Phase, StepReply, TxnId, TxnMessage, TxnOperation, TxnStep, Work,
 };
 use crate::protocol::kv::{KvReply, KvRequest};
 use crate::raft::Replica;
@@ -40,7 +40,7 @@ async fn reads_wait_for_a_transaction_that_may_have_been_acknowledged() {
     let ops = vec![Op::Write { key: key.clone(), write }];
     let write = SessionWriteId { session: SessionId(1), slot: 0, seq: 1 };
     let txn = TxnId { decides: GroupId(1), write };
-    let step = Step {
+    let step = TxnOperation {
         txn,
         lease: None,
         lock: [key.clone()].into(),

@@ -21,17 +21,17 @@ const BULK_BYTES_MAX: usize = 512 * 1024 * 1024;
 /// The same before authentication, also for inline commands.
 const UNAUTHENTICATED_ARRAY_LENGTH_MAX: usize = 10;
 const UNAUTHENTICATED_BYTES_MAX: usize = 16 * 1024;
-/// The memory that a word counts for besides its bytes: its place, its allocation, and what a
-/// command makes of it, such as an operation on a key.
-const WORD_OVERHEAD_BYTES: usize = 512;
+/// The memory charged for an argument besides its bytes: its slot in the vector, its allocation,
+/// and what a command derives from it, such as an operation on a key.
+const ARGUMENT_OVERHEAD_BYTES: usize = 512;
 
-/// The words of a command, the first of which is its name. Each has an allocation of its own, so
-/// that a stored value keeps no larger buffer in memory.
-pub(crate) type Words = Vec<Bytes>;
+/// The arguments of a command, the first of which is its name. Each has an allocation of its own,
+/// so that a stored value keeps no larger buffer in memory.
+pub(crate) type Argv = Vec<Bytes>;
 
 /// The largest command that a connection may send.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Limits {
+pub(crate) struct ParserLimits {
     /// The longest argument, in bytes.
     pub(crate) argument_bytes: usize,
     /// The most memory of all arguments, in bytes.
@@ -65,21 +65,21 @@ impl From<Rejection> for CommandError {
     }
 }
 
-/// The memory that the words of a command take.
-pub(crate) fn held_bytes(words: &[Bytes]) -> usize {
-    words.iter().map(|word| WORD_OVERHEAD_BYTES + word.len()).sum()
+/// The memory charged for a command's arguments.
+pub(crate) fn held_bytes(args: &[Bytes]) -> usize {
+    args.iter().map(|arg| ARGUMENT_OVERHEAD_BYTES + arg.len()).sum()
 }
 
-/// The bytes that have arrived, and the part of a command that was read from them.
+/// An incremental parser: the buffered input, and the partially parsed command.
 #[derive(Debug, Default)]
 pub(crate) struct Parser {
     pub(crate) received: BytesMut,
-    words: Words,
-    /// The words of the command that are missing.
+    args: Argv,
+    /// The number of arguments still to be read.
     missing: usize,
     /// The bytes of the next argument that are missing, once its length is known, and those so far.
     next: Option<(usize, Vec<u8>)>,
-    /// The memory of the words so far.
+    /// The memory of the arguments so far.
     bytes: usize,
     /// The error of a command whose remaining bytes are discarded.
     skipping: Option<CommandError>,
@@ -90,7 +90,7 @@ impl Parser {
     ///
     /// # Errors
     /// The parser can continue only after [`Rejection::Skipped`].
-    pub(crate) fn next(&mut self, limits: Limits) -> Result<Option<Words>, Rejection> {
+    pub(crate) fn next(&mut self, limits: ParserLimits) -> Result<Option<Argv>, Rejection> {
         while self.missing == 0 {
             // Redis allows empty lines between commands. `redis-cli --pipe` sends one.
             let is_empty = |byte: &u8| matches!(byte, b'\r' | b'\n');
@@ -100,8 +100,8 @@ impl Parser {
                 None => return Ok(None),
                 Some(b'*') => {}
                 Some(_) => match self.inline(limits)? {
-                    Some(words) if words.is_empty() => continue,
-                    words => return words.map(check_name).transpose(),
+                    Some(args) if args.is_empty() => continue,
+                    args => return args.map(check_name).transpose(),
                 },
             }
             let invalid = "invalid multibulk length";
@@ -116,7 +116,7 @@ impl Parser {
                 return Err(Rejection::Protocol("unauthenticated multibulk length"));
             }
             self.missing = count;
-            self.words = Vec::with_capacity(count.min(16));
+            self.args = Vec::with_capacity(count.min(16));
         }
         while self.missing > 0 {
             if !self.argument(limits)? {
@@ -127,12 +127,12 @@ impl Parser {
         self.bytes = 0;
         match self.skipping.take() {
             Some(error) => Err(Rejection::Skipped(error)),
-            None => check_name(std::mem::take(&mut self.words)).map(Some),
+            None => check_name(std::mem::take(&mut self.args)).map(Some),
         }
     }
 
-    /// Reads on in a bulk string. Returns whether it is complete.
-    fn argument(&mut self, limits: Limits) -> Result<bool, Rejection> {
+    /// Continues reading a bulk string. Returns whether it is complete.
+    fn argument(&mut self, limits: ParserLimits) -> Result<bool, Rejection> {
         if self.next.is_none() {
             self.begin_argument(limits)?;
         }
@@ -155,15 +155,15 @@ impl Parser {
         }
         self.received.advance(2);
         if self.skipping.is_none() {
-            self.bytes += WORD_OVERHEAD_BYTES + argument.len();
-            self.words.push(std::mem::take(argument).into());
+            self.bytes += ARGUMENT_OVERHEAD_BYTES + argument.len();
+            self.args.push(std::mem::take(argument).into());
         }
         self.next = None;
         Ok(true)
     }
 
     /// Reads the length of a bulk string, if it has arrived.
-    fn begin_argument(&mut self, limits: Limits) -> Result<(), Rejection> {
+    fn begin_argument(&mut self, limits: ParserLimits) -> Result<(), Rejection> {
         if let Some(&byte) = self.received.first().filter(|first| **first != b'$') {
             return Err(Rejection::NoBulk(byte));
         }
@@ -173,11 +173,11 @@ impl Parser {
         };
         let length = usize::try_from(length).ok().filter(|length| *length <= BULK_BYTES_MAX);
         let length = length.ok_or(Rejection::Protocol(invalid))?;
-        let bytes = self.bytes + WORD_OVERHEAD_BYTES + length;
+        let bytes = self.bytes + ARGUMENT_OVERHEAD_BYTES + length;
         if bytes > UNAUTHENTICATED_BYTES_MAX && !limits.is_authenticated {
             return Err(Rejection::Protocol("unauthenticated bulk length"));
         }
-        let Limits { argument_bytes, bytes: bytes_max, .. } = limits;
+        let ParserLimits { argument_bytes, bytes: bytes_max, .. } = limits;
         if length > argument_bytes {
             self.skip(|| {
                 CommandError::error(format!(
@@ -187,7 +187,7 @@ impl Parser {
         } else if bytes > bytes_max {
             self.skip(|| {
                 CommandError::error(format!(
-                    "command too large: at most {bytes_max} bytes are accepted, and each argument counts {WORD_OVERHEAD_BYTES} extra; split it"
+                    "command too large: at most {bytes_max} bytes are accepted, and each argument counts {ARGUMENT_OVERHEAD_BYTES} extra; split it"
                 ))
             });
         }
@@ -199,13 +199,13 @@ impl Parser {
     pub(crate) fn skip(&mut self, why: impl FnOnce() -> CommandError) {
         if self.missing > 0 {
             self.skipping.get_or_insert_with(why);
-            (self.words, self.bytes) = (Vec::new(), 0);
+            (self.args, self.bytes) = (Vec::new(), 0);
             self.next = self.next.take().map(|(missing, _)| (missing, Vec::new()));
         }
     }
 
     /// The arguments of an inline command, if the whole line has arrived.
-    fn inline(&mut self, limits: Limits) -> Result<Option<Words>, Rejection> {
+    fn inline(&mut self, limits: ParserLimits) -> Result<Option<Argv>, Rejection> {
         let max =
             if limits.is_authenticated { INLINE_BYTES_MAX } else { UNAUTHENTICATED_BYTES_MAX };
         let Some(end) = self.line_end(max, "too big inline request")? else { return Ok(None) };
@@ -213,15 +213,15 @@ impl Parser {
         if is_http_request(&line) {
             return Err(HTTP);
         }
-        let words = split(&line).ok_or(Rejection::Protocol("unbalanced quotes in request"))?;
-        if words.len() > UNAUTHENTICATED_ARRAY_LENGTH_MAX && !limits.is_authenticated {
+        let args = split(&line).ok_or(Rejection::Protocol("unbalanced quotes in request"))?;
+        if args.len() > UNAUTHENTICATED_ARRAY_LENGTH_MAX && !limits.is_authenticated {
             return Err(Rejection::Protocol("unauthenticated multibulk length"));
         }
-        Ok(Some(words))
+        Ok(Some(args))
     }
 
-    /// Makes room for more bytes.
-    pub(crate) fn make_room(&mut self, bytes: usize) {
+    /// Reserves buffer capacity for `bytes` more bytes.
+    pub(crate) fn reserve(&mut self, bytes: usize) {
         self.received.reserve(bytes);
         // Otherwise, a large buffer would stay for as long as the connection.
         if self.received.is_empty() && self.received.capacity() > 4 * bytes {
@@ -229,13 +229,13 @@ impl Parser {
         }
     }
 
-    /// The memory of everything that has arrived and was not returned.
+    /// The memory of buffered input and of the partially parsed command.
     pub(crate) fn held_bytes(&self) -> usize {
         let argument = self.next.as_ref().map_or(0, |(_, argument)| argument.capacity());
         self.received.len() + self.bytes + argument
     }
 
-    /// Whether nothing has arrived but what was returned.
+    /// Whether there is no buffered input and no partial command.
     pub(crate) fn is_empty(&self) -> bool {
         self.received.is_empty() && self.missing == 0
     }
@@ -265,8 +265,8 @@ impl Parser {
 const HTTP: Rejection = Rejection::Foreign("an HTTP request on a connection that began as Redis");
 
 /// Rejects lines of other protocols that look like commands.
-fn check_name(words: Words) -> Result<Words, Rejection> {
-    let name = words.first().map_or(&[][..], |name| name);
+fn check_name(args: Argv) -> Result<Argv, Rejection> {
+    let name = args.first().map_or(&[][..], |name| name);
     let is_host = name.get(..5).is_some_and(|start| start.eq_ignore_ascii_case(b"host:"));
     if is_host || name.eq_ignore_ascii_case(b"post") {
         return Err(HTTP);
@@ -275,7 +275,7 @@ fn check_name(words: Words) -> Result<Words, Rejection> {
         let text = "the PROXY protocol is not supported; turn it off in the load balancer";
         return Err(Rejection::Foreign(text));
     }
-    Ok(words)
+    Ok(args)
 }
 
 /// Whether a line begins an HTTP request (RFC 9112 §3), and so is no inline command. Without its
@@ -293,10 +293,10 @@ pub(crate) fn is_http_request(line: &[u8]) -> bool {
     has_version && (is_known || target.starts_with(b"/"))
 }
 
-/// The words of a line. One in quotes can have spaces; in double quotes, also `\n` and `\x00`.
-/// `None` if a quote has no end, or if a word goes on behind it.
-pub(crate) fn split(line: &[u8]) -> Option<Words> {
-    let (mut words, mut word, mut quote) = (Words::new(), None::<Vec<u8>>, None);
+/// Splits an inline command into arguments. A quoted one can contain spaces; in double quotes, also
+/// `\n` and `\x00`. `None` if a quote is unterminated, or if text directly follows a closing quote.
+pub(crate) fn split(line: &[u8]) -> Option<Argv> {
+    let (mut args, mut word, mut quote) = (Argv::new(), None::<Vec<u8>>, None);
     let mut rest = line.iter();
     while let Some(&byte) = rest.next() {
         let next = rest.as_slice().first();
@@ -306,7 +306,7 @@ pub(crate) fn split(line: &[u8]) -> Option<Words> {
                 word.get_or_insert_default();
             }
             (None, byte) if byte.is_ascii_whitespace() => {
-                words.extend(word.take().map(Bytes::from));
+                args.extend(word.take().map(Bytes::from));
             }
             (Some(end), byte) if end == byte => {
                 if next.is_some_and(|next| !next.is_ascii_whitespace()) {
@@ -321,8 +321,8 @@ pub(crate) fn split(line: &[u8]) -> Option<Words> {
             (_, byte) => word.get_or_insert_default().push(byte),
         }
     }
-    words.extend(word.map(Bytes::from));
-    quote.is_none().then_some(words)
+    args.extend(word.map(Bytes::from));
+    quote.is_none().then_some(args)
 }
 
 /// The byte that follows a backslash, or that its name stands for.

@@ -22,7 +22,7 @@ const PACKET_BYTES: usize = 1200;
 /// The bytes around an argument, about: `$3\r\n` and `\r\n`.
 const FRAMING_BYTES: usize = 8;
 
-/// What a client has sent lately.
+/// Tracks a client's recent bursts.
 #[expect(clippy::struct_excessive_bools, reason = "two facts about the last command")]
 #[derive(Debug, Default)]
 pub(crate) struct Pipelining {
@@ -71,7 +71,7 @@ impl Pipelining {
         }
     }
 
-    /// Whether the last command or transaction is neither with others nor after them in a pipeline.
+    /// Whether the last command or transaction was sent on its own, outside a pipeline.
     pub(crate) fn is_alone(&self) -> bool {
         let (previous, current) = (self.previous.bytes, self.current.bytes);
         let may_be_split =

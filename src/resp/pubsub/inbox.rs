@@ -1,5 +1,4 @@
-//! The messages that wait for one client. If too many wait, the client is disconnected, as in
-//! Redis.
+//! A client's queue of pending messages. If it overflows, the client is disconnected, as in Redis.
 
 use std::collections::VecDeque;
 use std::io;
@@ -16,15 +15,15 @@ use keyspace::effect::Message;
 
 /// The memory for all subscriptions and waiting messages of a process, in bytes.
 pub(super) const BYTES_MAX: usize = 256 * 1024 * 1024;
-/// A client gets this part of what is free, so that slow clients leave some to the others.
+/// A client may use this fraction of the free memory, so that slow clients can't exhaust it.
 const SHARE: usize = 8;
-/// The memory that a subscription or a message counts for besides its text, in bytes.
+/// The memory charged for a subscription or a message besides its text, in bytes.
 pub(super) const OVERHEAD_BYTES: usize = 256;
 
 /// A message on its way to the subscribers of this process.
 #[derive(Debug)]
 #[expect(clippy::struct_excessive_bools, reason = "two independent properties")]
-pub(super) struct Delivery {
+pub(super) struct LocalMessage {
     pub(super) message: Message,
     /// The key that has changed, if this is a keyspace event.
     pub(super) key: Option<Key>,
@@ -36,7 +35,7 @@ pub(super) struct Delivery {
     pub(super) holders: AtomicUsize,
 }
 
-impl Delivery {
+impl LocalMessage {
     pub(super) fn published(message: Message) -> Self {
         Self {
             message,
@@ -52,35 +51,35 @@ impl Delivery {
         !self.message.is_sharded && (self.is_for_all_patterns || prefix.starts_with(EVENTS))
     }
 
-    /// The memory that the message counts for, in bytes.
+    /// The memory charged for the message, in bytes.
     pub(super) fn bytes(&self) -> usize {
         self.message.channel.len() + self.message.data.len() + OVERHEAD_BYTES
     }
 }
 
-/// The number of a message among all that this process has delivered, from 1.
+/// The sequence number of a message in this process, from 1.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
-pub(super) struct Sequence(pub(super) u64);
+pub(super) struct MessageSeq(pub(super) u64);
 
-/// The messages that wait for a client. `used` is the memory of all inboxes of the process.
+/// A client's pending messages. `used` is the memory of all inboxes of the process.
 #[derive(Debug, Default)]
 pub(super) struct Inbox {
-    state: Mutex<State>,
+    state: Mutex<InboxState>,
     wake: Notify,
 }
 
 #[derive(Debug, Default)]
-struct State {
-    messages: VecDeque<(Sequence, Arc<Delivery>)>,
+struct InboxState {
+    messages: VecDeque<(MessageSeq, Arc<LocalMessage>)>,
     /// The last message that was queued.
-    newest: Sequence,
+    newest: MessageSeq,
     /// The memory of the messages and of the client's subscriptions.
     bytes: usize,
     /// Why the client must be disconnected.
     ended: Option<&'static str>,
 }
 
-impl State {
+impl InboxState {
     fn fits(&self, used: &AtomicUsize, bytes: usize) -> bool {
         self.bytes + bytes <= BYTES_MAX.saturating_sub(used.load(Relaxed)) / SHARE
     }
@@ -96,7 +95,7 @@ impl State {
     }
 
     /// A message counts fully for each client, but only once for the process.
-    fn push(&mut self, used: &AtomicUsize, sequence: Sequence, message: &Arc<Delivery>) {
+    fn push(&mut self, used: &AtomicUsize, sequence: MessageSeq, message: &Arc<LocalMessage>) {
         let is_first = message.holders.fetch_add(1, AcqRel) == 0;
         used.fetch_add(if is_first { message.bytes() } else { OVERHEAD_BYTES }, Relaxed);
         self.bytes += message.bytes();
@@ -120,7 +119,12 @@ impl State {
 
 impl Inbox {
     /// Queues a message once, however many subscriptions of the client may want it.
-    pub(super) fn push(&self, used: &AtomicUsize, sequence: Sequence, message: &Arc<Delivery>) {
+    pub(super) fn push(
+        &self,
+        used: &AtomicUsize,
+        sequence: MessageSeq,
+        message: &Arc<LocalMessage>,
+    ) {
         let mut state = self.state.lock();
         if state.newest == sequence || state.ended.is_some() {
             return;
@@ -135,7 +139,7 @@ impl Inbox {
     }
 
     /// The last message that was queued.
-    pub(super) fn newest(&self) -> Sequence {
+    pub(super) fn newest(&self) -> MessageSeq {
         self.state.lock().newest
     }
 
@@ -143,7 +147,7 @@ impl Inbox {
     ///
     /// # Errors
     /// If the client must be disconnected.
-    pub(super) fn front(&self, last: Sequence) -> io::Result<Option<Arc<Delivery>>> {
+    pub(super) fn front(&self, last: MessageSeq) -> io::Result<Option<Arc<LocalMessage>>> {
         let state = self.state.lock();
         if let Some(reason) = state.ended {
             return Err(io::Error::other(reason));
@@ -162,7 +166,7 @@ impl Inbox {
         self.wake.notified().await;
     }
 
-    /// Counts the memory of a subscription. Returns whether the client may have that much more.
+    /// Reserves memory for a subscription. Returns `false` if that exceeds the client's limit.
     pub(super) fn reserve(&self, used: &AtomicUsize, bytes: usize) -> bool {
         let mut state = self.state.lock();
         let fits = state.fits(used, bytes);
@@ -193,14 +197,14 @@ mod tests {
         let (used, inboxes) = (AtomicUsize::new(0), [(); 300].map(|()| Inbox::default()));
         let data = vec![0; 1024 * 1024].into();
         let message = Message { channel: "news".into(), data, is_sharded: false };
-        for sequence in [1, 2].map(Sequence) {
-            let delivery = Arc::new(Delivery::published(message.clone()));
+        for sequence in [1, 2].map(MessageSeq) {
+            let delivery = Arc::new(LocalMessage::published(message.clone()));
             for inbox in &inboxes {
                 inbox.push(&used, sequence, &delivery);
             }
         }
         for inbox in &inboxes {
-            assert!(inbox.front(Sequence(2)).is_ok());
+            assert!(inbox.front(MessageSeq(2)).is_ok());
             inbox.end(&used, "it has left");
         }
         assert_eq!(used.load(Relaxed), 0);

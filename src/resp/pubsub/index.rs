@@ -8,8 +8,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use crate::backend::{Permit, Pool};
-use crate::resp::pubsub::inbox::{Delivery, Inbox, Sequence};
-use crate::resp::pubsub::{EVENTS, Kind};
+use crate::resp::pubsub::inbox::{Inbox, LocalMessage, MessageSeq};
+use crate::resp::pubsub::{ChannelKind, EVENTS};
 use crate::users::User;
 use crate::users::channels::CHANNEL_BYTES_MAX;
 use keyspace::effect::Message;
@@ -23,12 +23,12 @@ const PATTERN_STEPS_MAX: usize = 32 * 1024 * 1024;
 const PREFIX_BYTES_MAX: usize = 128;
 
 #[derive(Debug)]
-pub(super) struct Index {
-    channels: BTreeMap<(Kind, Bytes), Inboxes>,
+pub(super) struct SubscriptionIndex {
+    channels: BTreeMap<(ChannelKind, Bytes), Inboxes>,
     prefixes: BTreeMap<Bytes, Bucket>,
     /// A permit for each of [`PATTERN_STEPS_MAX`].
     pattern_steps: Pool,
-    last: Sequence,
+    last: MessageSeq,
 }
 
 /// The patterns with the same literal prefix.
@@ -49,23 +49,28 @@ struct SharedPattern {
 #[derive(Debug, Default)]
 struct Inboxes(BTreeMap<usize, (Arc<Inbox>, usize)>);
 
-impl Default for Index {
+impl Default for SubscriptionIndex {
     fn default() -> Self {
         Self {
             channels: BTreeMap::new(),
             prefixes: BTreeMap::new(),
             pattern_steps: Pool::new("the capacity for patterns", PATTERN_STEPS_MAX),
-            last: Sequence::default(),
+            last: MessageSeq::default(),
         }
     }
 }
 
-impl Index {
-    pub(super) fn add_channel(&mut self, kind: Kind, channel: &Bytes, inbox: &Arc<Inbox>) {
+impl SubscriptionIndex {
+    pub(super) fn add_channel(&mut self, kind: ChannelKind, channel: &Bytes, inbox: &Arc<Inbox>) {
         self.channels.entry((kind, channel.clone())).or_default().insert(inbox);
     }
 
-    pub(super) fn remove_channel(&mut self, kind: Kind, channel: &Bytes, inbox: &Arc<Inbox>) {
+    pub(super) fn remove_channel(
+        &mut self,
+        kind: ChannelKind,
+        channel: &Bytes,
+        inbox: &Arc<Inbox>,
+    ) {
         let name = (kind, channel.clone());
         if self.channels.get_mut(&name).is_some_and(|inboxes| inboxes.remove(inbox)) {
             self.channels.remove(&name);
@@ -127,8 +132,8 @@ impl Index {
     }
 
     /// The channels or patterns with subscribers.
-    pub(super) fn names(&self, kind: Kind) -> Vec<Bytes> {
-        if kind == Kind::Pattern {
+    pub(super) fn names(&self, kind: ChannelKind) -> Vec<Bytes> {
+        if kind == ChannelKind::Pattern {
             return self.prefixes.values().flat_map(|it| it.patterns.keys()).cloned().collect();
         }
         let channels = self.channels.keys().filter(|(other, _)| *other == kind);
@@ -136,7 +141,7 @@ impl Index {
     }
 
     /// The number of clients that have subscribed to a channel.
-    pub(super) fn subscribers(&self, kind: Kind, channel: &Bytes) -> usize {
+    pub(super) fn subscribers(&self, kind: ChannelKind, channel: &Bytes) -> usize {
         self.channels.get(&(kind, channel.clone())).map_or(0, |inboxes| inboxes.0.len())
     }
 
@@ -146,18 +151,18 @@ impl Index {
         let buckets = self.buckets(&message.channel).filter(|_| !message.is_sharded);
         let patterns = buckets.flat_map(|(_, bucket)| bucket.patterns.values());
         let patterns = patterns.map(|shared| (Arc::clone(&shared.pattern), shared.subscribers));
-        (self.subscribers(Kind::of(message), &message.channel), patterns.collect())
+        (self.subscribers(ChannelKind::of(message), &message.channel), patterns.collect())
     }
 
-    pub(super) fn next_sequence(&mut self) -> Sequence {
+    pub(super) fn next_sequence(&mut self) -> MessageSeq {
         self.last.0 += 1;
         self.last
     }
 
     /// The inboxes of the clients that may want a message, with repetitions.
-    pub(super) fn inboxes(&self, delivery: &Delivery) -> impl Iterator<Item = &Arc<Inbox>> {
+    pub(super) fn inboxes(&self, delivery: &LocalMessage) -> impl Iterator<Item = &Arc<Inbox>> {
         let message = &delivery.message;
-        let channel = self.channels.get(&(Kind::of(message), message.channel.clone()));
+        let channel = self.channels.get(&(ChannelKind::of(message), message.channel.clone()));
         let buckets = self.buckets(&message.channel).filter(|(prefix, _)| delivery.is_for(prefix));
         channel.into_iter().chain(buckets.map(|(_, it)| &it.inboxes)).flat_map(Inboxes::iter)
     }
@@ -170,9 +175,10 @@ impl Index {
 
     /// The inboxes of the clients that get keyspace events, with repetitions.
     pub(super) fn of_events(&self, all_patterns: bool) -> impl Iterator<Item = &Arc<Inbox>> {
-        let channels = self.channels.range((Kind::Channel, Bytes::from(EVENTS))..);
-        let channels = channels
-            .take_while(|((kind, name), _)| *kind == Kind::Channel && name.starts_with(EVENTS));
+        let channels = self.channels.range((ChannelKind::Channel, Bytes::from(EVENTS))..);
+        let channels = channels.take_while(|((kind, name), _)| {
+            *kind == ChannelKind::Channel && name.starts_with(EVENTS)
+        });
         let start = if all_patterns { &[] } else { EVENTS };
         let buckets = self.prefixes.range(Bytes::from(start)..);
         let buckets = buckets.take_while(move |(prefix, _)| prefix.starts_with(start));

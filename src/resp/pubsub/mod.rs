@@ -34,32 +34,32 @@ use std::sync::atomic::AtomicUsize;
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use crate::resp::pubsub::index::Index;
+use crate::resp::pubsub::index::SubscriptionIndex;
 use crate::resp::pubsub::relay::Relay;
 use crate::users::channels::EVENTS;
 use keyspace::effect::Message;
 use keyspace::redis::glob::Steps;
 
-pub(super) use self::relay::Source;
+pub(super) use self::relay::RelaySource;
 pub(super) use self::rights::{check_subscribe, check_visible};
 pub(super) use self::subscriber::Subscriber;
 use self::tracking::Tracking;
-pub(super) use self::tracking::{Invalidations, Pending, Tracker};
+pub(super) use self::tracking::{Invalidations, PendingInvalidations, Tracker};
 
 /// Channels on which the node itself publishes: that another node leads, and invalidations.
 pub(super) const SWITCH_MASTER: &str = "+switch-master";
 pub(super) const INVALIDATIONS: &str = "__redis__:invalidate";
 
-/// What a subscription names.
+/// The kind of a subscription's name.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(super) enum Kind {
+pub(super) enum ChannelKind {
     Channel,
     Pattern,
-    /// A channel of `SSUBSCRIBE`. These have names of their own.
+    /// A channel of `SSUBSCRIBE`. These have a separate namespace.
     Sharded,
 }
 
-impl Kind {
+impl ChannelKind {
     /// The kind of a message's channel.
     fn of(message: &Message) -> Self {
         if message.is_sharded { Self::Sharded } else { Self::Channel }
@@ -69,10 +69,10 @@ impl Kind {
 /// The subscribers of a process.
 #[derive(Debug, Default)]
 pub(super) struct Broker {
-    index: Mutex<Index>,
+    index: Mutex<SubscriptionIndex>,
     /// The memory of all subscriptions and waiting messages.
     used_bytes: AtomicUsize,
-    /// One for each [`Source`].
+    /// One for each [`RelaySource`].
     relays: [Relay; 2],
     /// The keyspace events that all patterns match; see [`Broker::set_events`].
     events: Mutex<String>,
@@ -88,12 +88,12 @@ impl Broker {
     }
 
     /// The channels or patterns with subscribers.
-    pub(super) fn names(&self, kind: Kind) -> Vec<Bytes> {
+    pub(super) fn names(&self, kind: ChannelKind) -> Vec<Bytes> {
         self.index.lock().names(kind)
     }
 
     /// The number of clients that have subscribed to a channel.
-    pub(super) fn subscribers(&self, kind: Kind, channel: &Bytes) -> usize {
+    pub(super) fn subscribers(&self, kind: ChannelKind, channel: &Bytes) -> usize {
         self.index.lock().subscribers(kind, channel)
     }
 
@@ -105,11 +105,14 @@ impl Broker {
     /// Sends a message to all subscribers of this process, whatever their rights.
     pub(super) fn publish_locally(&self, channel: &'static str, data: Bytes) {
         let message = Message { channel: channel.into(), data, is_sharded: false };
-        self.deliver(inbox::Delivery { is_public: true, ..inbox::Delivery::published(message) });
+        self.deliver(inbox::LocalMessage {
+            is_public: true,
+            ..inbox::LocalMessage::published(message)
+        });
     }
 
     /// Queues a message for the clients that may want it.
-    fn deliver(&self, delivery: inbox::Delivery) {
+    fn deliver(&self, delivery: inbox::LocalMessage) {
         let delivery = Arc::new(delivery);
         let mut index = self.index.lock();
         let sequence = index.next_sequence();

@@ -1,4 +1,4 @@
-//! Follows what subscribers need: the messages of all publishers, and the changes of keys.
+//! Relays published messages and key changes from the logs to this node's subscribers.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -12,9 +12,9 @@ use tokio::time::{sleep, timeout_at};
 use crate::backend::Kv;
 use crate::limits::REQUEST_TIMEOUT_DEFAULT;
 use crate::protocol::watch::{Change, Event, Filter, Since, Watch};
-use crate::resp::pubsub::inbox::{Delivery, Inbox};
-use crate::resp::pubsub::index::Index;
-use crate::resp::pubsub::{Broker, EVENTS, Kind};
+use crate::resp::pubsub::inbox::{Inbox, LocalMessage};
+use crate::resp::pubsub::index::SubscriptionIndex;
+use crate::resp::pubsub::{Broker, ChannelKind, EVENTS};
 use crate::types::deadline::Deadline;
 use crate::types::error::Error;
 use crate::watch::{Notification, Watcher};
@@ -33,12 +33,12 @@ const TRACKING_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// Where messages come from.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(in crate::resp) enum Source {
+pub(in crate::resp) enum RelaySource {
     Publishers,
     Keys,
 }
 
-impl Source {
+impl RelaySource {
     pub(in crate::resp) const ALL: [Self; 2] = [Self::Publishers, Self::Keys];
 
     /// A watcher at the end of the source.
@@ -53,12 +53,12 @@ impl Source {
 
 /// The queue of barriers of the task that follows a source, while there is one. The task starts and
 /// ends under this lock.
-pub(super) type Relay = Mutex<Option<mpsc::Sender<Waiter>>>;
-/// A client that waits for a barrier.
-type Waiter = oneshot::Sender<Result<(), Error>>;
+pub(super) type Relay = Mutex<Option<mpsc::Sender<BarrierWaiter>>>;
+/// Notifies a client that its barrier has passed.
+type BarrierWaiter = oneshot::Sender<Result<(), Error>>;
 
 /// Why a relay ends.
-enum Stop {
+enum RelayStop {
     Unneeded,
     Failed(String),
 }
@@ -72,7 +72,7 @@ impl Broker {
     pub(in crate::resp) async fn follow<K: Kv>(
         self: &Arc<Self>,
         kv: &Arc<K>,
-        source: Source,
+        source: RelaySource,
         deadline: Deadline,
     ) -> Result<(), CommandError> {
         let follow = async {
@@ -95,7 +95,7 @@ impl Broker {
     /// If a group does not answer by the deadline.
     pub(in crate::resp) async fn barrier(
         &self,
-        source: Source,
+        source: RelaySource,
         deadline: Deadline,
     ) -> Result<(), CommandError> {
         let barrier = async {
@@ -113,12 +113,19 @@ impl Broker {
     }
 
     /// Whether a subscription to any of these names gets messages from a source.
-    pub(in crate::resp) fn serves(&self, source: Source, kind: Kind, names: &[Bytes]) -> bool {
+    pub(in crate::resp) fn serves(
+        &self,
+        source: RelaySource,
+        kind: ChannelKind,
+        names: &[Bytes],
+    ) -> bool {
         match (source, kind) {
-            (Source::Publishers, _) => true,
-            (Source::Keys, Kind::Sharded) => false,
-            (Source::Keys, Kind::Channel) => names.iter().any(|name| name.starts_with(EVENTS)),
-            (Source::Keys, Kind::Pattern) => {
+            (RelaySource::Publishers, _) => true,
+            (RelaySource::Keys, ChannelKind::Sharded) => false,
+            (RelaySource::Keys, ChannelKind::Channel) => {
+                names.iter().any(|name| name.starts_with(EVENTS))
+            }
+            (RelaySource::Keys, ChannelKind::Pattern) => {
                 let is_of_events = |name: &Bytes| {
                     // Each byte may be escaped.
                     let start = &name[..name.len().min(2 * EVENTS.len())];
@@ -136,24 +143,24 @@ impl Broker {
     /// The inboxes of the clients that get messages from a source.
     fn served<'a>(
         &self,
-        index: &'a Index,
-        source: Source,
+        index: &'a SubscriptionIndex,
+        source: RelaySource,
     ) -> Box<dyn Iterator<Item = &'a Arc<Inbox>> + 'a> {
         match source {
-            Source::Publishers => Box::new(index.all()),
-            Source::Keys => Box::new(index.of_events(self.all_patterns_get_events())),
+            RelaySource::Publishers => Box::new(index.all()),
+            RelaySource::Keys => Box::new(index.of_events(self.all_patterns_get_events())),
         }
     }
 
-    fn needs(&self, source: Source) -> bool {
+    fn needs(&self, source: RelaySource) -> bool {
         let is_subscribed = self.served(&self.index.lock(), source).next().is_some();
-        is_subscribed || source == Source::Keys && self.tracking.is_used()
+        is_subscribed || source == RelaySource::Keys && self.tracking.is_used()
     }
 
     /// Waits until all acknowledged changes have invalidated their keys. If that fails, all caches
     /// are flushed.
     pub(in crate::resp) async fn sync_tracking(&self, deadline: Deadline) {
-        if self.barrier(Source::Keys, deadline).await.is_err() {
+        if self.barrier(RelaySource::Keys, deadline).await.is_err() {
             self.tracking.flush(false);
         }
     }
@@ -173,9 +180,9 @@ impl Broker {
     async fn relay<K: Kv>(
         self: Arc<Self>,
         kv: Arc<K>,
-        source: Source,
+        source: RelaySource,
         mut watcher: Watcher,
-        mut queue: mpsc::Receiver<Waiter>,
+        mut queue: mpsc::Receiver<BarrierWaiter>,
     ) {
         let mut waiters = Vec::new();
         loop {
@@ -184,14 +191,14 @@ impl Broker {
             // A client that subscribes now waits for this lock, and then starts another relay.
             let mut relay = self.relays[source as usize].lock().await;
             match stop {
-                Stop::Unneeded if self.needs(source) => continue,
-                Stop::Unneeded => {}
-                Stop::Failed(reason) => {
+                RelayStop::Unneeded if self.needs(source) => continue,
+                RelayStop::Unneeded => {}
+                RelayStop::Failed(reason) => {
                     tracing::warn!(reason, "disconnecting subscribers, who could miss messages");
                     for inbox in self.served(&self.index.lock(), source) {
                         inbox.end(&self.used_bytes, "it could miss messages");
                     }
-                    if source == Source::Keys {
+                    if source == RelaySource::Keys {
                         self.tracking.flush(true);
                     }
                 }
@@ -201,16 +208,16 @@ impl Broker {
         }
     }
 
-    /// Delivers messages until clients ask for a barrier, and then up to the end of the log. One
-    /// round serves all that asked before it began, like a round of `ReadIndex`.
+    /// Delivers messages until a client requests a barrier, and then up to the end of the log. One
+    /// round serves all requests made before it began, like a round of `ReadIndex`.
     async fn round<K: Kv>(
         &self,
         kv: &K,
-        source: Source,
+        source: RelaySource,
         watcher: &mut Watcher,
-        queue: &mut mpsc::Receiver<Waiter>,
-        waiters: &mut Vec<Waiter>,
-    ) -> Result<(), Stop> {
+        queue: &mut mpsc::Receiver<BarrierWaiter>,
+        waiters: &mut Vec<BarrierWaiter>,
+    ) -> Result<(), RelayStop> {
         if waiters.is_empty() {
             self.deliver_during(source, watcher, queue.recv_many(waiters, WAITERS_MAX)).await?;
         }
@@ -231,10 +238,10 @@ impl Broker {
 
     async fn deliver_during<T>(
         &self,
-        source: Source,
+        source: RelaySource,
         watcher: &mut Watcher,
         event: impl Future<Output = T>,
-    ) -> Result<T, Stop> {
+    ) -> Result<T, RelayStop> {
         let mut event = pin!(event);
         loop {
             tokio::select! {
@@ -245,19 +252,25 @@ impl Broker {
         }
     }
 
-    /// Waits for a notification, and delivers its messages. Can be cancelled at any time.
-    async fn deliver_next(&self, source: Source, watcher: &mut Watcher) -> Result<(), Stop> {
+    /// Waits for a notification, and delivers its messages. Cancel-safe.
+    async fn deliver_next(
+        &self,
+        source: RelaySource,
+        watcher: &mut Watcher,
+    ) -> Result<(), RelayStop> {
         consume_budget().await;
-        if let Notification::Change { event, .. } = watcher.next().await.map_err(Stop::Failed)? {
+        if let Notification::Change { event, .. } =
+            watcher.next().await.map_err(RelayStop::Failed)?
+        {
             match (source, &event.change) {
-                (Source::Publishers, Change::Message(message)) => {
-                    self.deliver(Delivery::published(message.clone()));
+                (RelaySource::Publishers, Change::Message(message)) => {
+                    self.deliver(LocalMessage::published(message.clone()));
                 }
-                (Source::Publishers, _) => {}
-                (Source::Keys, _) => self.report(&event),
+                (RelaySource::Publishers, _) => {}
+                (RelaySource::Keys, _) => self.report(&event),
             }
         }
-        if self.needs(source) { Ok(()) } else { Err(Stop::Unneeded) }
+        if self.needs(source) { Ok(()) } else { Err(RelayStop::Unneeded) }
     }
 
     /// Sends the invalidations and the events of a change.
@@ -276,7 +289,7 @@ impl Broker {
             ('K', by_key.into(), Bytes::copy_from_slice(change.as_bytes())),
             ('E', by_event.into(), key),
         ] {
-            self.deliver(Delivery {
+            self.deliver(LocalMessage {
                 message: Message { channel, data, is_sharded: false },
                 key: Some(event.key.clone()),
                 is_for_all_patterns: events.contains(kind) && events.contains([class, 'A']),
@@ -308,9 +321,9 @@ impl Broker {
         let chosen = |from: &str| -> String { from.matches(|it| classes.contains(it)).collect() };
         let has_all = classes.contains('A') || chosen(all) == all;
         // Earlier changes get the earlier setting.
-        self.barrier(Source::Keys, deadline).await?;
+        self.barrier(RelaySource::Keys, deadline).await?;
         *self.events.lock() = if has_all { "A".into() } else { chosen(all) } + &chosen(others);
-        self.follow(kv, Source::Keys, deadline).await
+        self.follow(kv, RelaySource::Keys, deadline).await
     }
 }
 

@@ -11,9 +11,9 @@ use parking_lot::Mutex;
 use tokio::task::yield_now;
 
 use crate::backend::{Permit, Pool};
-use crate::resp::pubsub::inbox::{Delivery, Inbox, OVERHEAD_BYTES, Sequence};
+use crate::resp::pubsub::inbox::{Inbox, LocalMessage, MessageSeq, OVERHEAD_BYTES};
 use crate::resp::pubsub::rights::may_receive;
-use crate::resp::pubsub::{Broker, EVENTS, Kind, Source};
+use crate::resp::pubsub::{Broker, ChannelKind, EVENTS, RelaySource};
 use crate::users::User;
 use keyspace::redis::error::CommandError;
 use keyspace::redis::glob::{Pattern, Steps};
@@ -23,11 +23,11 @@ use keyspace::redis::reply::Reply;
 pub(in crate::resp) struct Subscriber {
     broker: Arc<Broker>,
     inbox: Arc<Inbox>,
-    state: Mutex<State>,
+    state: Mutex<SubscriberState>,
 }
 
 #[derive(Default)]
-struct State {
+struct SubscriberState {
     channels: BTreeSet<Bytes>,
     sharded: BTreeSet<Bytes>,
     patterns: BTreeMap<Bytes, Arc<Pattern>>,
@@ -39,21 +39,23 @@ struct State {
     permit: Option<Permit>,
 }
 
-/// The messages that were in a client's inbox at one time.
+/// A high-water mark: the messages that were in a client's inbox when it was taken.
 #[derive(Clone, Copy)]
-pub(in crate::resp) struct Backlog(Sequence);
+pub(in crate::resp) struct InboxBacklog(MessageSeq);
 
 impl Subscriber {
     pub(in crate::resp) fn new(broker: &Arc<Broker>) -> Self {
         Self { broker: Arc::clone(broker), inbox: Arc::default(), state: Mutex::default() }
     }
 
-    /// The number of subscriptions, as clients are told. `SSUBSCRIBE` has a number of its own.
-    pub(in crate::resp) fn count(&self, kind: Kind) -> usize {
+    /// The number of subscriptions, as reported to clients. `SSUBSCRIBE` has a number of its own.
+    pub(in crate::resp) fn count(&self, kind: ChannelKind) -> usize {
         let state = self.state.lock();
         match kind {
-            Kind::Channel | Kind::Pattern => state.channels.len() + state.patterns.len(),
-            Kind::Sharded => state.sharded.len(),
+            ChannelKind::Channel | ChannelKind::Pattern => {
+                state.channels.len() + state.patterns.len()
+            }
+            ChannelKind::Sharded => state.sharded.len(),
         }
     }
 
@@ -61,7 +63,7 @@ impl Subscriber {
         self.state.lock().is_empty()
     }
 
-    pub(in crate::resp) fn names(&self, kind: Kind) -> Vec<Bytes> {
+    pub(in crate::resp) fn names(&self, kind: ChannelKind) -> Vec<Bytes> {
         let mut state = self.state.lock();
         match state.channels(kind) {
             Some(channels) => channels.iter().cloned().collect(),
@@ -70,11 +72,11 @@ impl Subscriber {
     }
 
     /// Whether any subscription of the client gets messages from a source.
-    pub(in crate::resp) fn needs(&self, source: Source) -> bool {
+    pub(in crate::resp) fn needs(&self, source: RelaySource) -> bool {
         let state = self.state.lock();
         match source {
-            Source::Publishers => !state.is_empty(),
-            Source::Keys => {
+            RelaySource::Publishers => !state.is_empty(),
+            RelaySource::Keys => {
                 let channel = state.channels.range(Bytes::from(EVENTS)..).next();
                 channel.is_some_and(|channel| channel.starts_with(EVENTS))
                     || state.event_patterns > 0
@@ -89,7 +91,7 @@ impl Subscriber {
     /// If `watches` has no permit for a first one, or the client or the process has too many.
     pub(in crate::resp) fn add(
         &self,
-        (kind, name): (Kind, &Bytes),
+        (kind, name): (ChannelKind, &Bytes),
         (user, watches): (Option<&User>, &Pool),
         steps: &mut Steps,
     ) -> Result<bool, CommandError> {
@@ -124,7 +126,7 @@ impl Subscriber {
         Ok(true)
     }
 
-    pub(in crate::resp) fn remove(&self, kind: Kind, name: &Bytes) {
+    pub(in crate::resp) fn remove(&self, kind: ChannelKind, name: &Bytes) {
         let mut state = self.state.lock();
         let bytes = if let Some(channels) = state.channels(kind) {
             if !channels.remove(name) {
@@ -144,9 +146,9 @@ impl Subscriber {
         }
     }
 
-    /// The messages that wait now.
-    pub(in crate::resp) fn backlog(&self) -> Backlog {
-        Backlog(self.inbox.newest())
+    /// The messages that are pending now.
+    pub(in crate::resp) fn backlog(&self) -> InboxBacklog {
+        InboxBacklog(self.inbox.newest())
     }
 
     /// The next pushes for a backlog that `user` may read; none at its end. Can be cancelled and
@@ -156,7 +158,7 @@ impl Subscriber {
     /// If the client must be disconnected.
     pub(in crate::resp) async fn take(
         &self,
-        Backlog(last): Backlog,
+        InboxBacklog(last): InboxBacklog,
         user: Option<&User>,
     ) -> io::Result<Vec<Reply>> {
         let (mut pushes, mut steps) = (Vec::new(), Steps::default());
@@ -179,7 +181,7 @@ impl Subscriber {
         Ok(pushes)
     }
 
-    /// Waits for pushes that `user` may read. Can be cancelled and called again at any time.
+    /// Waits for pushes that `user` may read. Cancel-safe.
     ///
     /// # Errors
     /// If the client must be disconnected.
@@ -194,24 +196,29 @@ impl Subscriber {
     }
 }
 
-impl State {
+impl SubscriberState {
     fn is_empty(&self) -> bool {
         self.channels.is_empty() && self.sharded.is_empty() && self.patterns.is_empty()
     }
 
     /// `None` for patterns.
-    fn channels(&mut self, kind: Kind) -> Option<&mut BTreeSet<Bytes>> {
+    fn channels(&mut self, kind: ChannelKind) -> Option<&mut BTreeSet<Bytes>> {
         match kind {
-            Kind::Channel => Some(&mut self.channels),
-            Kind::Sharded => Some(&mut self.sharded),
-            Kind::Pattern => None,
+            ChannelKind::Channel => Some(&mut self.channels),
+            ChannelKind::Sharded => Some(&mut self.sharded),
+            ChannelKind::Pattern => None,
         }
     }
 
     /// Adds a push for each subscription that gets a message. Returns whether that is complete;
     /// otherwise the next call continues. Each byte of a push counts as a step, which bounds the
     /// memory of `pushes`.
-    fn expand(&mut self, delivery: &Delivery, pushes: &mut Vec<Reply>, steps: &mut Steps) -> bool {
+    fn expand(
+        &mut self,
+        delivery: &LocalMessage,
+        pushes: &mut Vec<Reply>,
+        steps: &mut Steps,
+    ) -> bool {
         let message = &delivery.message;
         let mut push = |mut head: Vec<Reply>, steps: &mut Steps| {
             head.extend([&message.channel, &message.data].map(|text| Reply::Bulk(text.clone())));
@@ -243,7 +250,7 @@ impl State {
 
 impl Drop for Subscriber {
     fn drop(&mut self) {
-        for kind in [Kind::Channel, Kind::Pattern, Kind::Sharded] {
+        for kind in [ChannelKind::Channel, ChannelKind::Pattern, ChannelKind::Sharded] {
             self.names(kind).iter().for_each(|name| self.remove(kind, name));
         }
         self.inbox.end(&self.broker.used_bytes, "it has left");

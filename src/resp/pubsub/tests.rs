@@ -6,7 +6,7 @@ use futures::FutureExt;
 use proptest::collection::{btree_set, vec};
 use proptest::prelude::*;
 
-use super::inbox::{BYTES_MAX, Delivery};
+use super::inbox::{BYTES_MAX, LocalMessage};
 use super::*;
 use crate::backend::Pool;
 use crate::users::channels::check_publish;
@@ -27,14 +27,14 @@ fn user(prefix: &str, right: Right) -> User {
 fn add(
     subscriber: &Subscriber,
     user: Option<&User>,
-    kind: Kind,
+    kind: ChannelKind,
     name: &str,
 ) -> Result<bool, CommandError> {
     let (name, watches) = (name.to_owned().into(), Pool::new("watches", 1));
     subscriber.add((kind, &name), (user, &watches), &mut Steps::default())
 }
 
-fn subscriber(broker: &Arc<Broker>, kind: Kind, names: &[impl AsRef<str>]) -> Subscriber {
+fn subscriber(broker: &Arc<Broker>, kind: ChannelKind, names: &[impl AsRef<str>]) -> Subscriber {
     let subscriber = Subscriber::new(broker);
     for name in names {
         add(&subscriber, None, kind, name.as_ref()).expect("a subscription");
@@ -58,10 +58,10 @@ fn drain(subscriber: &Subscriber) -> (Vec<Reply>, usize) {
 #[tokio::test]
 async fn a_slow_client_is_disconnected_and_leaves_the_memory_to_others() {
     let broker = Arc::new(Broker::default());
-    let [slow, quick] = [(); 2].map(|()| subscriber(&broker, Kind::Channel, &["news"]));
+    let [slow, quick] = [(); 2].map(|()| subscriber(&broker, ChannelKind::Channel, &["news"]));
     let message = message("news", &"x".repeat(1024 * 1024));
     for _ in 0..BYTES_MAX / message.data.len() {
-        broker.deliver(Delivery::published(message.clone()));
+        broker.deliver(LocalMessage::published(message.clone()));
         assert_eq!(quick.next(None).await.expect("connected").len(), 1);
     }
     assert!(slow.next(None).await.is_err());
@@ -75,11 +75,11 @@ fn expensive_patterns_are_matched_by_their_own_client_in_slices() {
     let mut patterns: Vec<_> = (0..100).map(|at| format!("*{}b{at}*", "a?".repeat(400))).collect();
     patterns.extend(["*".into(), "a*".into()]);
     let channel = "a".repeat(4096);
-    let expensive = subscriber(&broker, Kind::Pattern, &patterns);
-    add(&expensive, None, Kind::Channel, &channel).expect("a subscription");
-    let other = subscriber(&broker, Kind::Pattern, &["a*"]);
+    let expensive = subscriber(&broker, ChannelKind::Pattern, &patterns);
+    add(&expensive, None, ChannelKind::Channel, &channel).expect("a subscription");
+    let other = subscriber(&broker, ChannelKind::Pattern, &["a*"]);
     let message = message(&channel, "text");
-    broker.deliver(Delivery::published(message.clone()));
+    broker.deliver(LocalMessage::published(message.clone()));
     let (pushes, yields) = drain(&other);
     assert_eq!((pushes.len(), yields), (1, 0));
     let (pushes, yields) = drain(&expensive);
@@ -93,18 +93,18 @@ fn the_patterns_of_a_user_are_bounded_and_leave_capacity_to_others() {
     let [ann, bob] = ["a", "b"].map(|prefix| user(prefix, Right::Read));
     let pattern = |at: usize| format!("*{}{at}*", "a?".repeat(400));
     let refused =
-        (0..1000).find(|at| add(&greedy, Some(&ann), Kind::Pattern, &pattern(*at)).is_err());
+        (0..1000).find(|at| add(&greedy, Some(&ann), ChannelKind::Pattern, &pattern(*at)).is_err());
     let refused = refused.expect("a limit");
-    assert_eq!(add(&other, Some(&bob), Kind::Pattern, &pattern(refused + 1)), Ok(true));
-    greedy.remove(Kind::Pattern, &pattern(0).into());
-    assert_eq!(add(&greedy, Some(&ann), Kind::Pattern, &pattern(refused)), Ok(true));
+    assert_eq!(add(&other, Some(&bob), ChannelKind::Pattern, &pattern(refused + 1)), Ok(true));
+    greedy.remove(ChannelKind::Pattern, &pattern(0).into());
+    assert_eq!(add(&greedy, Some(&ann), ChannelKind::Pattern, &pattern(refused)), Ok(true));
     drop((greedy, other));
     assert_eq!(broker.used_bytes.load(Relaxed), 0);
 }
 
 #[test]
 fn a_subscription_needs_the_right_on_the_keys_that_it_names() {
-    use Kind::{Channel, Pattern};
+    use ChannelKind::{Channel, Pattern};
     for (prefix, kind, name, may_subscribe, is_visible) in [
         ("shop:", Channel, "shop:news", true, true),
         ("shop:", Channel, "news", false, false),
@@ -148,7 +148,7 @@ fn a_message_needs_the_right_on_the_key_that_it_is_about() {
         let (reader, writer) = (user(prefix, Right::Read), user(prefix, Right::Write));
         assert!(check_publish(Some(&reader), &message).is_err());
         assert_eq!(check_publish(Some(&writer), &message).is_ok(), is_allowed, "{message:?}");
-        let delivery = Delivery::published(message);
+        let delivery = LocalMessage::published(message);
         assert_eq!(rights::may_receive(Some(&reader), &delivery), is_allowed, "{delivery:?}");
     }
 }
@@ -164,10 +164,10 @@ proptest! {
         let message = message(&(common.clone() + &channel), "text");
         let subscribe = |patterns: &std::collections::BTreeSet<String>| {
             let patterns: Vec<_> = patterns.iter().map(|it| common.clone() + it).collect();
-            (subscriber(&broker, Kind::Pattern, &patterns), patterns)
+            (subscriber(&broker, ChannelKind::Pattern, &patterns), patterns)
         };
         let clients: Vec<_> = clients.iter().map(subscribe).collect();
-        broker.deliver(Delivery::published(message.clone()));
+        broker.deliver(LocalMessage::published(message.clone()));
         let (mut all, steps) = (0, &mut Steps::default());
         for (subscriber, patterns) in &clients {
             let matching = patterns.iter().filter(|pattern| {
@@ -180,7 +180,7 @@ proptest! {
         }
         prop_assert_eq!(broker.receivers(&message), all);
         drop(clients);
-        prop_assert!(broker.names(Kind::Pattern).is_empty());
+        prop_assert!(broker.names(ChannelKind::Pattern).is_empty());
         prop_assert_eq!(broker.index.lock().all().count(), 0);
     }
 }

@@ -1,8 +1,8 @@
-//! Client-side caching: tells clients when keys that they have read change.
+//! Client-side caching: sends invalidations when keys that clients have read change.
 //!
 //! A key is tracked *before* its read executes, so no later change is missed. Its invalidation is
 //! sent only between the replies of the client's batches, so it follows the reply that it concerns.
-//! An invalidation too many is harmless. So whenever one may have been lost, or a limit is reached,
+//! A spurious invalidation is harmless. So whenever one may have been lost, or a limit is reached,
 //! clients are told to drop their whole caches.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -21,21 +21,21 @@ use crate::users::{Right, User};
 const TABLE_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// The most memory of the invalidations that wait for one client, in bytes.
 const PENDING_BYTES_MAX: usize = 1024 * 1024;
-/// What a key counts for besides its name, and what each of its readers does, in bytes.
+/// The memory charged for a key besides its name, and for each of its readers, in bytes.
 const KEY_OVERHEAD_BYTES: usize = 96;
 const READER_BYTES: usize = 16;
 
-/// The invalidations that wait for a connection.
+/// A connection's queue of invalidations.
 #[derive(Debug, Default)]
 pub(in crate::resp) struct Invalidations {
-    pending: Mutex<Pending>,
+    pending: Mutex<PendingInvalidations>,
     wake: Notify,
 }
 
-/// What a client must drop.
+/// The keys that a client must evict from its cache.
 #[derive(Debug, Default)]
 #[expect(clippy::struct_excessive_bools, reason = "independent properties")]
-pub(in crate::resp) struct Pending {
+pub(in crate::resp) struct PendingInvalidations {
     pub(in crate::resp) names: BTreeSet<Bytes>,
     /// Everything.
     pub(in crate::resp) is_flush: bool,
@@ -48,7 +48,7 @@ pub(in crate::resp) struct Pending {
 #[derive(Debug)]
 pub(in crate::resp) struct Tracker {
     pub(in crate::resp) user: Option<Arc<User>>,
-    /// For `BCAST`: the beginnings of the names whose changes it gets without reading them.
+    /// For `BCAST`: the key prefixes for which the client gets invalidations without a read.
     pub(in crate::resp) prefixes: Vec<Bytes>,
     /// Those of its own connection, or of the one that it redirects to.
     pub(in crate::resp) target: Arc<Invalidations>,
@@ -56,28 +56,29 @@ pub(in crate::resp) struct Tracker {
 
 /// The trackers of a process.
 #[derive(Debug, Default)]
-pub(in crate::resp) struct Tracking(Mutex<Table>);
+pub(in crate::resp) struct Tracking(Mutex<TrackingTable>);
 
 #[derive(Debug, Default)]
-struct Table {
+struct TrackingTable {
     /// By the ids of their clients.
     trackers: BTreeMap<u64, Tracker>,
     /// The ids of those with prefixes.
     broadcasts: BTreeSet<u64>,
-    /// Who has read each name since its last change. As in Redis, databases are ignored.
+    /// The clients that have read each key since its last change. As in Redis, databases are
+    /// ignored.
     readers: HashMap<Bytes, BTreeSet<u64>>,
     bytes: usize,
 }
 
 impl Invalidations {
-    /// Takes what waits, if anything does.
-    pub(in crate::resp) fn take(&self) -> Option<Pending> {
+    /// Takes the pending invalidations, if there are any.
+    pub(in crate::resp) fn take(&self) -> Option<PendingInvalidations> {
         let mut pending = self.pending.lock();
         (pending.is_flush || !pending.names.is_empty()).then(|| mem::take(&mut *pending))
     }
 
-    /// Waits for invalidations. Can be cancelled and called again at any time.
-    pub(in crate::resp) async fn next(&self) -> Pending {
+    /// Waits for invalidations. Cancel-safe.
+    pub(in crate::resp) async fn next(&self) -> PendingInvalidations {
         loop {
             match self.take() {
                 Some(pending) => return pending,
@@ -94,7 +95,11 @@ impl Invalidations {
         }
         if name.is_none() || pending.is_flush || pending.bytes > PENDING_BYTES_MAX {
             let has_ended = has_ended || pending.has_ended;
-            *pending = Pending { is_flush: true, has_ended, ..Pending::default() };
+            *pending = PendingInvalidations {
+                is_flush: true,
+                has_ended,
+                ..PendingInvalidations::default()
+            };
         }
         self.wake.notify_one();
     }
@@ -111,7 +116,7 @@ impl Tracking {
             table.trackers.insert(client, tracker);
         }
         if table.trackers.is_empty() {
-            *table = Table::default();
+            *table = TrackingTable::default();
         }
     }
 
@@ -137,19 +142,19 @@ impl Tracking {
         !self.0.lock().trackers.is_empty()
     }
 
-    /// Has one client drop its cache, if it has one.
+    /// Invalidates one client's whole cache, if it has one.
     pub(in crate::resp) fn flush_client(&self, client: u64) {
         if let Some(tracker) = self.0.lock().trackers.get(&client) {
             tracker.target.push(None, false);
         }
     }
 
-    /// Has all clients drop their caches. If tracking has ended, they are disconnected too.
+    /// Invalidates all clients' caches. If tracking has ended, also disconnects the clients.
     pub(in crate::resp) fn flush(&self, has_ended: bool) {
         self.0.lock().flush(has_ended);
     }
 
-    /// Tells the clients that may have cached a key, and may read it.
+    /// Sends an invalidation to the clients that may have cached a key and may read it.
     pub(super) fn invalidate(&self, key: &Key) {
         let table = &mut *self.0.lock();
         if table.trackers.is_empty() {
@@ -173,7 +178,7 @@ impl Tracking {
     }
 }
 
-impl Table {
+impl TrackingTable {
     fn flush(&mut self, has_ended: bool) {
         (self.readers, self.bytes) = (HashMap::new(), 0);
         self.trackers.values().for_each(|tracker| tracker.target.push(None, has_ended));

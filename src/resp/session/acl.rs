@@ -10,16 +10,16 @@ use keyspace::redis::names;
 use keyspace::redis::reply::Reply;
 
 use crate::backend::RedisKv;
-use crate::resp::call::{Call, map};
+use crate::resp::call::{LocalCall, map};
 use crate::resp::reference;
-use crate::resp::session::Session;
+use crate::resp::session::RespSession;
 use crate::types::host;
 use crate::types::ring::hash::hex;
 use crate::users::{Grant, Right, User};
 
-impl<K: RedisKv> Session<K> {
+impl<K: RedisKv> RespSession<K> {
     /// `ACL`
-    pub(super) fn acl(&self, call: &Call<'_>) -> Result<Reply, CommandError> {
+    pub(super) fn acl(&self, call: &LocalCall<'_>) -> Result<Reply, CommandError> {
         let (users, list) = (self.visible_users(), |texts: Vec<String>| {
             Reply::Array(texts.into_iter().map(Reply::bulk).collect())
         });
@@ -40,8 +40,9 @@ impl<K: RedisKv> Session<K> {
             }),
             (b"cat", []) => list(reference::categories().map(Into::into).collect()),
             (b"cat", [category]) => {
-                let unknown =
-                    || CommandError::error(format!("Unknown category '{}'", Call::show(category)));
+                let unknown = || {
+                    CommandError::error(format!("Unknown category '{}'", LocalCall::show(category)))
+                };
                 list(
                     reference::commands_of(category).ok_or_else(unknown)?.map(Into::into).collect(),
                 )
@@ -49,7 +50,7 @@ impl<K: RedisKv> Session<K> {
             (b"genpass", [] | [_]) => generate_password(call)?,
             (b"dryrun", [name, args @ ..]) if !args.is_empty() => {
                 let unknown =
-                    || CommandError::error(format!("User '{}' not found", Call::show(name)));
+                    || CommandError::error(format!("User '{}' not found", LocalCall::show(name)));
                 self.dry_run(named(name).ok_or_else(unknown)?, args)?
             }
             _ => return Err(call.unknown_subcommand()),
@@ -83,7 +84,7 @@ impl<K: RedisKv> Session<K> {
     /// Whether a user has the rights on the keys that a command declares.
     fn dry_run(&self, user: &User, args: &[Bytes]) -> Result<Reply, CommandError> {
         let unknown =
-            || CommandError::error(format!("Command '{}' not found", Call::show(&args[0])));
+            || CommandError::error(format!("Command '{}' not found", LocalCall::show(&args[0])));
         let command = commands::find(&args[0]).ok_or_else(unknown)?;
         command.check_arity(args)?;
         let right = if command.access_of(args) > Access::Read { Right::Write } else { Right::Read };
@@ -116,7 +117,7 @@ fn command_rules(user: &User) -> &'static str {
 }
 
 /// `ACL GENPASS [bits]`
-fn generate_password(call: &Call<'_>) -> Result<Reply, CommandError> {
+fn generate_password(call: &LocalCall<'_>) -> Result<Reply, CommandError> {
     let bits = if call.args.len() > 2 { call.integer(2)? } else { 256 };
     let bits = usize::try_from(bits).ok().filter(|bits| (1..=4096).contains(bits));
     let text = "ACL GENPASS argument must be the number of bits for the output password, a positive number up to 4096";

@@ -13,16 +13,16 @@ use tokio::io::{AsyncRead, AsyncWrite};
 
 use crate::backend::RedisKv;
 use crate::protocol::redis::Unit;
-use crate::resp::call::{Call, map};
-use crate::resp::connection::Connection;
-use crate::resp::pubsub::{INVALIDATIONS, Pending, Source, Tracker};
-use crate::resp::session::Session;
+use crate::resp::call::{LocalCall, map};
+use crate::resp::connection::RespSocket;
+use crate::resp::pubsub::{INVALIDATIONS, PendingInvalidations, RelaySource, Tracker};
+use crate::resp::session::RespSession;
 
 /// The most prefixes of a client. Each change of a key is compared with all of them.
 const PREFIXES_MAX: usize = 64;
 const FLAGS: [&str; 4] = ["bcast", "optin", "optout", "noloop"];
 
-/// How a client has enabled tracking.
+/// A client's tracking options.
 #[derive(Default)]
 #[expect(clippy::struct_excessive_bools, reason = "two independent properties")]
 pub(super) struct Caching {
@@ -43,7 +43,7 @@ impl Caching {
     }
 
     /// Parses the options of `CLIENT TRACKING`.
-    fn parse(call: &Call<'_>) -> Result<Self, CommandError> {
+    fn parse(call: &LocalCall<'_>) -> Result<Self, CommandError> {
         let (mut caching, mut args) = (Self::default(), call.options(3));
         while !args.is_empty() {
             if let Some(flag) = FLAGS.into_iter().find(|flag| args.option(flag)) {
@@ -89,9 +89,12 @@ impl Caching {
     }
 }
 
-impl<K: RedisKv> Session<K> {
+impl<K: RedisKv> RespSession<K> {
     /// `CLIENT TRACKING ON | OFF [option...]`
-    pub(super) async fn set_tracking(&mut self, call: &Call<'_>) -> Result<Reply, CommandError> {
+    pub(super) async fn set_tracking(
+        &mut self,
+        call: &LocalCall<'_>,
+    ) -> Result<Reply, CommandError> {
         let mut new = Caching::parse(call)?;
         if call.is(2, "off") {
             self.stop_tracking();
@@ -119,12 +122,12 @@ impl<K: RedisKv> Session<K> {
             .tracking
             .set(self.about.id, Some(Tracker { user: self.user.clone(), prefixes, target }));
         self.caching = Some(new);
-        let followed = server.broker.follow(&server.kv, Source::Keys, self.deadline).await;
+        let followed = server.broker.follow(&server.kv, RelaySource::Keys, self.deadline).await;
         followed.inspect_err(|_| self.stop_tracking()).map(|()| Reply::OK)
     }
 
     /// `CLIENT CACHING YES | NO`
-    pub(super) fn set_caching(&mut self, call: &Call<'_>) -> Result<Reply, CommandError> {
+    pub(super) fn set_caching(&mut self, call: &LocalCall<'_>) -> Result<Reply, CommandError> {
         let Some(caching) = &mut self.caching else {
             let text = "CLIENT CACHING can be called only when the client is in tracking mode with OPTIN or OPTOUT mode enabled";
             return Err(CommandError::error(text));
@@ -170,7 +173,7 @@ impl<K: RedisKv> Session<K> {
     /// Tracks the keys that a command is about to read. It must be called for each command.
     pub(super) fn track(&mut self, args: &[Bytes], unit: Option<&Unit>) {
         let Some(caching) = &mut self.caching else { return };
-        let call = Call { args };
+        let call = LocalCall { args };
         if call.is(0, "client") {
             return;
         }
@@ -194,14 +197,14 @@ impl<K: RedisKv> Session<K> {
         self.server.broker.tracking.track(self.about.id, reads.flatten());
     }
 
-    /// Adds the invalidations that wait to the replies of a batch. They include those of its own
-    /// writes, so that the client reads what it has written.
+    /// Appends pending invalidations to the replies of a batch. They include those of the batch's
+    /// own writes, which gives the client read-your-writes consistency.
     ///
     /// # Errors
     /// If the client must be disconnected.
     pub(super) async fn append_invalidations<S: AsyncRead + AsyncWrite + Unpin>(
         &mut self,
-        connection: &mut Connection<S>,
+        connection: &mut RespSocket<S>,
     ) -> io::Result<()> {
         if self.caching.as_mut().is_some_and(|it| std::mem::take(&mut it.has_written)) {
             self.server.broker.sync_tracking(self.deadline).await;
@@ -216,7 +219,7 @@ impl<K: RedisKv> Session<K> {
     ///
     /// # Errors
     /// If the client must be disconnected.
-    pub(super) fn as_push(&mut self, pending: Pending) -> io::Result<Option<Reply>> {
+    pub(super) fn as_push(&mut self, pending: PendingInvalidations) -> io::Result<Option<Reply>> {
         self.check_rights()?;
         self.has_quit |= pending.has_ended;
         let names = Reply::Array(pending.names.into_iter().map(Reply::Bulk).collect());
@@ -231,7 +234,7 @@ impl<K: RedisKv> Session<K> {
     }
 }
 
-impl<K> Session<K> {
+impl<K> RespSession<K> {
     pub(super) fn stop_tracking(&mut self) {
         if self.caching.take().is_some() {
             self.server.broker.tracking.set(self.about.id, None);

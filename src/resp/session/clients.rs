@@ -13,9 +13,9 @@ use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
 use crate::backend::RedisKv;
-use crate::resp::call::Call;
+use crate::resp::call::LocalCall;
 use crate::resp::pubsub::Invalidations;
-use crate::resp::session::Session;
+use crate::resp::session::RespSession;
 use crate::types::host;
 use crate::users::User;
 use keyspace::redis::error::CommandError;
@@ -24,10 +24,10 @@ use keyspace::redis::reply::{Protocol, Reply};
 /// The longest name of a client, in bytes.
 const NAME_BYTES_MAX: usize = 256;
 
-/// All clients with their numbers.
-pub(in crate::resp) type Clients = Mutex<BTreeMap<u64, ClientInfo>>;
+/// All clients by id.
+pub(in crate::resp) type ClientTable = Mutex<BTreeMap<u64, ClientInfo>>;
 
-/// What others may know about a client.
+/// The metadata of a client that `CLIENT LIST` shows.
 #[derive(Clone, Debug)]
 #[expect(clippy::struct_excessive_bools, reason = "two independent properties")]
 pub(in crate::resp) struct ClientInfo {
@@ -43,7 +43,7 @@ pub(in crate::resp) struct ClientInfo {
     pub(super) protocol: Protocol,
     pub(in crate::resp) is_subscribed: bool,
     pub(in crate::resp) is_tracking: bool,
-    /// While it waits for an element: ends that with a reply.
+    /// Set while the client is blocked. Unblocks it with a reply.
     pub(in crate::resp) unblock: Option<mpsc::Sender<Reply>>,
     /// Those of its own cache, or of clients that redirect to it.
     pub(super) invalidations: Arc<Invalidations>,
@@ -111,9 +111,9 @@ impl fmt::Display for ClientInfo {
     }
 }
 
-impl<K: RedisKv> Session<K> {
+impl<K: RedisKv> RespSession<K> {
     /// `CLIENT`
-    pub(super) fn client(&mut self, call: &Call<'_>) -> Result<Reply, CommandError> {
+    pub(super) fn client(&mut self, call: &LocalCall<'_>) -> Result<Reply, CommandError> {
         match () {
             () if call.is(1, "id") => Ok(Reply::count(self.about.id)),
             () if call.is(1, "getname") => {
@@ -167,7 +167,7 @@ impl<K: RedisKv> Session<K> {
     }
 
     /// `CLIENT LIST [ID id... | TYPE type]`
-    fn list_clients(&self, call: &Call<'_>) -> Result<Reply, CommandError> {
+    fn list_clients(&self, call: &LocalCall<'_>) -> Result<Reply, CommandError> {
         let filter = match call.args.len() {
             2 => None,
             3.. if call.is(2, "id") => {
@@ -175,9 +175,9 @@ impl<K: RedisKv> Session<K> {
                 let ids = ids.collect::<Result<Vec<i64>, _>>()?;
                 // No client has a negative number.
                 let ids = ids.into_iter().filter_map(|id| id.try_into().ok());
-                Some(Filter::Ids(ids.collect()))
+                Some(ClientFilter::Ids(ids.collect()))
             }
-            4 if call.is(2, "type") => Some(Filter::new(call, 2)?),
+            4 if call.is(2, "type") => Some(ClientFilter::new(call, 2)?),
             _ => return Err(CommandError::syntax()),
         };
         let shown = self.others(filter.as_slice());
@@ -185,7 +185,7 @@ impl<K: RedisKv> Session<K> {
     }
 
     /// `CLIENT UNBLOCK id [TIMEOUT | ERROR]`
-    fn unblock(&self, call: &Call<'_>) -> Result<Reply, CommandError> {
+    fn unblock(&self, call: &LocalCall<'_>) -> Result<Reply, CommandError> {
         let reply = match call.args.len() {
             3 => Reply::NilArray,
             4 if call.is(3, "timeout") => Reply::NilArray,
@@ -206,11 +206,11 @@ impl<K: RedisKv> Session<K> {
 
     /// The client with an id, if this one may see it.
     pub(super) fn visible_client(&self, id: u64) -> Option<ClientInfo> {
-        self.others(&[Filter::Ids(vec![id])]).pop()
+        self.others(&[ClientFilter::Ids(vec![id])]).pop()
     }
 
     /// The connected clients that all filters include. Only administrators see those of others.
-    fn others(&self, filters: &[Filter]) -> Vec<ClientInfo> {
+    fn others(&self, filters: &[ClientFilter]) -> Vec<ClientInfo> {
         let sees_all = self.check_admin().is_ok();
         let own = self.about();
         let is_shown = |client: &&ClientInfo| {
@@ -222,12 +222,12 @@ impl<K: RedisKv> Session<K> {
     }
 
     /// `CLIENT KILL address`, or with filters.
-    fn kill(&mut self, call: &Call<'_>) -> Result<Reply, CommandError> {
+    fn kill(&mut self, call: &LocalCall<'_>) -> Result<Reply, CommandError> {
         let (mut filters, mut skips_own) = (Vec::new(), true);
         match call.args.len() {
             2 => return Err(CommandError::arity("client|kill")),
             3 => {
-                (filters, skips_own) = (vec![Filter::Address(call.arg(2)?.clone())], false);
+                (filters, skips_own) = (vec![ClientFilter::Address(call.arg(2)?.clone())], false);
             }
             count => {
                 for at in (2..count).step_by(2) {
@@ -237,7 +237,7 @@ impl<K: RedisKv> Session<K> {
                             return Err(CommandError::syntax());
                         }
                     } else {
-                        filters.push(Filter::new(call, at)?);
+                        filters.push(ClientFilter::new(call, at)?);
                     }
                 }
             }
@@ -259,8 +259,8 @@ impl<K: RedisKv> Session<K> {
     }
 }
 
-/// Which clients a command means.
-enum Filter {
+/// A filter of `CLIENT LIST` or `CLIENT KILL`.
+enum ClientFilter {
     Ids(Vec<u64>),
     Address(Bytes),
     User(Bytes),
@@ -269,12 +269,12 @@ enum Filter {
     /// Connected for at least this time, in seconds.
     Age(u64),
     /// For replicas: to a client, SageDB has none.
-    Nobody,
+    NoClients,
 }
 
-impl Filter {
-    /// The filter that the words from `at` on begin with.
-    fn new(call: &Call<'_>, at: usize) -> Result<Self, CommandError> {
+impl ClientFilter {
+    /// Parses the filter that starts at argument `at`.
+    fn new(call: &LocalCall<'_>, at: usize) -> Result<Self, CommandError> {
         let value = call.arg(at + 1)?;
         let positive = |at, name: &str| {
             let number = call.integer(at).ok().and_then(|number| u64::try_from(number).ok());
@@ -293,7 +293,7 @@ impl Filter {
             () if call.is(at + 1, "normal") => Self::Subscribed(false),
             () if call.is(at + 1, "pubsub") => Self::Subscribed(true),
             () if ["master", "replica", "slave"].iter().any(|it| call.is(at + 1, it)) => {
-                Self::Nobody
+                Self::NoClients
             }
             () => {
                 let kind = value.escape_ascii();
@@ -309,7 +309,7 @@ impl Filter {
             Self::User(name) => client.user_name().as_bytes() == name,
             Self::Subscribed(is_subscribed) => client.is_subscribed == *is_subscribed,
             Self::Age(seconds) => client.connected.elapsed().as_secs() >= *seconds,
-            Self::Nobody => false,
+            Self::NoClients => false,
         }
     }
 }

@@ -17,7 +17,7 @@ use crate::limits::{
 use crate::protocol::command::ClientWrite;
 use crate::protocol::redis::{Invocation, Unit};
 use crate::resp::pace::pace;
-use crate::resp::session::Session;
+use crate::resp::session::RespSession;
 use crate::types::deadline::Deadline;
 use crate::types::error::Error;
 use crate::types::key::Key;
@@ -29,7 +29,7 @@ use crate::users::Right;
 pub(super) const COMMANDS: &[&str] =
     &["dbsize", "flushall", "flushdb", "keys", "randomkey", "scan"];
 
-impl<K: RedisKv> Session<K> {
+impl<K: RedisKv> RespSession<K> {
     /// `RANDOMKEY`
     pub(super) async fn random_key(&self) -> Result<Reply, CommandError> {
         let mut sample = (None, 0);
@@ -115,7 +115,7 @@ impl<K: RedisKv> Session<K> {
             };
             deleted.map_err(partly)?;
         }
-        // This may have taken longer than other commands. Those behind it still have their time.
+        // This may have taken long, so the rest of the batch gets a new deadline.
         self.deadline = Deadline::after(REQUEST_TIMEOUT_DEFAULT);
         Ok(Reply::OK)
     }

@@ -4,22 +4,22 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use keyspace::command::Command;
-use keyspace::rdb::{self, Problem};
+use keyspace::rdb::{self, RdbProblem};
 use keyspace::redis::error::CommandError;
 use keyspace::redis::glob::{Pattern, Steps};
 use keyspace::redis::reply::Reply;
 
 use crate::backend::RedisKv;
 use crate::protocol::redis::Invocation;
-use crate::resp::call::{Call, map};
+use crate::resp::call::{LocalCall, map};
 use crate::resp::libraries::Catalog;
-use crate::resp::session::Session;
+use crate::resp::session::RespSession;
 use crate::scripts::Library;
 use crate::types::host;
 
-impl<K: RedisKv> Session<K> {
+impl<K: RedisKv> RespSession<K> {
     /// `FUNCTION`
-    pub(super) async fn function(&self, call: &Call<'_>) -> Result<Reply, CommandError> {
+    pub(super) async fn function(&self, call: &LocalCall<'_>) -> Result<Reply, CommandError> {
         let subcommand = call.arg(1)?.to_ascii_lowercase();
         if matches!(&subcommand[..], b"load" | b"restore" | b"delete" | b"flush") {
             self.check_admin()?;
@@ -31,7 +31,7 @@ impl<K: RedisKv> Session<K> {
                 {
                     return Err(CommandError::error(format!(
                         "Unknown option given: {}",
-                        Call::show(unknown)
+                        LocalCall::show(unknown)
                     )));
                 }
                 let library = self.catalog().await?.load(vec![code.clone()]).await?.remove(0);
@@ -85,7 +85,9 @@ impl<K: RedisKv> Session<K> {
         let (library, function) =
             catalog.find(&args[1]).ok_or_else(|| CommandError::error("Function not found"))?;
         let mut call = Invocation::new(self.database, args.to_vec());
-        Call { args }.integer(2).map_err(|_| CommandError::error("Bad number of keys provided"))?;
+        LocalCall { args }
+            .integer(2)
+            .map_err(|_| CommandError::error("Bad number of keys provided"))?;
         call.script_arguments()?;
         if command.name == "fcall_ro" && function.writes() {
             return Err(CommandError::error(
@@ -100,14 +102,14 @@ impl<K: RedisKv> Session<K> {
     }
 
     /// `FUNCTION RESTORE payload [FLUSH | APPEND | REPLACE]`
-    async fn restore_libraries(&self, call: &Call<'_>) -> Result<Reply, CommandError> {
+    async fn restore_libraries(&self, call: &LocalCall<'_>) -> Result<Reply, CommandError> {
         if call.args.len() > 3 && !["flush", "append", "replace"].iter().any(|it| call.is(3, it)) {
             return Err(CommandError::error(
                 "Wrong restore policy given, value should be either FLUSH, APPEND or REPLACE.",
             ));
         }
         let codes = rdb::restore_libraries(call.arg(2)?).map_err(|error| match error.problem {
-            Problem::Checksum | Problem::Version(_) => {
+            RdbProblem::Checksum | RdbProblem::Version(_) => {
                 CommandError::error("DUMP payload version or checksum are wrong")
             }
             _ => CommandError::error(format!("invalid payload {error}")),
@@ -140,7 +142,7 @@ impl<K: RedisKv> Session<K> {
 }
 
 /// `FUNCTION LIST [LIBRARYNAME pattern] [WITHCODE]`
-fn list(catalog: &Catalog, call: &Call<'_>) -> Result<Reply, CommandError> {
+fn list(catalog: &Catalog, call: &LocalCall<'_>) -> Result<Reply, CommandError> {
     let (mut args, mut pattern, mut with_code) = (call.options(2), None, false);
     while !args.is_empty() {
         if !with_code && args.option("withcode") {
@@ -153,7 +155,7 @@ fn list(catalog: &Catalog, call: &Call<'_>) -> Result<Reply, CommandError> {
         } else {
             return Err(CommandError::error(format!(
                 "Unknown argument {}",
-                Call::show(args.bytes()?)
+                LocalCall::show(args.bytes()?)
             )));
         }
     }

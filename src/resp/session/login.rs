@@ -3,8 +3,8 @@
 use bytes::Bytes;
 
 use crate::backend::RedisKv;
-use crate::resp::call::{Call, map};
-use crate::resp::session::Session;
+use crate::resp::call::{LocalCall, map};
+use crate::resp::session::RespSession;
 use crate::resp::session::clients::plain;
 use crate::scripts::REDIS_VERSION;
 use crate::types::error::{Error, NotAllowed};
@@ -14,9 +14,9 @@ use keyspace::redis::reply::{Protocol, Reply};
 /// The user of a server without users. Clients also send this name if they know none.
 const DEFAULT_USER: &str = "default";
 
-impl<K: RedisKv> Session<K> {
+impl<K: RedisKv> RespSession<K> {
     /// `AUTH [name] token`
-    pub(super) fn auth(&mut self, call: &Call<'_>) -> Result<Reply, CommandError> {
+    pub(super) fn auth(&mut self, call: &LocalCall<'_>) -> Result<Reply, CommandError> {
         match call.args {
             [_, _] if self.server.options.users.is_none() => {
                 let text = "AUTH <password> called without any password configured for the default user. Are you sure your configuration is correct?";
@@ -30,7 +30,7 @@ impl<K: RedisKv> Session<K> {
     }
 
     /// `HELLO [version [AUTH name token] [SETNAME name]]`
-    pub(super) fn hello(&mut self, call: &Call<'_>) -> Result<Reply, CommandError> {
+    pub(super) fn hello(&mut self, call: &LocalCall<'_>) -> Result<Reply, CommandError> {
         let protocol = match call.args.get(1).map(|_| call.integer(1)) {
             None => self.protocol,
             Some(Ok(2)) => Protocol::Resp2,

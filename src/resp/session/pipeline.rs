@@ -1,4 +1,4 @@
-//! Commands that arrive together. Consecutive ones on keys share a request to the leader.
+//! Executes pipelined commands. Consecutive commands on keys share one request to the leader.
 
 use std::io;
 use std::pin::pin;
@@ -17,12 +17,12 @@ use crate::backend::{COUNTED_BYTES_MIN, RedisKv};
 use crate::executor::read::without_state;
 use crate::limits::REQUEST_TIMEOUT_DEFAULT;
 use crate::protocol::redis::{Invocation, Unit};
-use crate::resp::connection::Connection;
-use crate::resp::connection::parser::Words;
+use crate::resp::connection::RespSocket;
+use crate::resp::connection::parser::Argv;
 use crate::resp::session::pubsub::{Barriers, Boundary};
 use crate::resp::session::pushes::Pushes;
 use crate::resp::session::transaction::{Committing, IMMEDIATE};
-use crate::resp::session::{Session, database};
+use crate::resp::session::{RespSession, database};
 use crate::resp::{errors, reference};
 use crate::types::clock::SystemClock;
 use crate::types::deadline::Deadline;
@@ -33,32 +33,32 @@ const TIME_SLICE: Duration = Duration::from_millis(10);
 
 /// Commands whose replies are not sent yet.
 #[derive(Default)]
-struct Pipeline<'a> {
-    commands: Vec<(&'a [Bytes], Pending)>,
+struct PendingCommands<'a> {
+    commands: Vec<(&'a [Bytes], PendingReply)>,
     /// The units of those commands that have one, in order.
     units: Vec<Unit>,
 }
 
 /// Where the reply to a command comes from.
-enum Pending {
+enum PendingReply {
     Known(Reply),
     Unit,
     Exec(Committing),
 }
 
-/// What a command needs.
-enum Plan {
-    /// Only its place among the replies.
+/// How a command is executed.
+enum CommandPlan {
+    /// The reply is already known, and only has to be sent in order.
     Reply(Reply),
     Unit(Unit),
     Exec(Option<Unit>, Committing),
-    /// It may wait for this long.
+    /// A blocking command, with its timeout.
     Block(Invocation, Duration),
-    /// It runs here, after all earlier commands.
+    /// It runs locally, after all earlier commands.
     Manage(&'static Command),
 }
 
-impl Plan {
+impl CommandPlan {
     fn unit(&self) -> Option<&Unit> {
         match self {
             Self::Unit(unit) | Self::Exec(Some(unit), _) => Some(unit),
@@ -67,54 +67,59 @@ impl Plan {
     }
 }
 
-impl<K: RedisKv> Session<K> {
+impl<K: RedisKv> RespSession<K> {
     /// Executes commands in order, and sends a reply to each.
     pub(in crate::resp) async fn answer<S: AsyncRead + AsyncWrite + Unpin>(
         &mut self,
-        commands: Vec<Words>,
-        connection: &mut Connection<S>,
+        commands: Vec<Argv>,
+        connection: &mut RespSocket<S>,
     ) -> io::Result<()> {
-        let (mut pipeline, mut barriers) = (Pipeline::default(), Barriers::default());
+        let (mut pipeline, mut barriers) = (PendingCommands::default(), Barriers::default());
         self.begin_batch(&commands, connection).await?;
         for args in &commands {
             if self.has_quit {
                 break;
             }
-            let plan =
-                self.plan(args).await.unwrap_or_else(|error| Plan::Reply(self.reject(error)));
-            if !matches!(plan, Plan::Manage(command) if Boundary::of(command.name).is_some()) {
+            let plan = self
+                .plan(args)
+                .await
+                .unwrap_or_else(|error| CommandPlan::Reply(self.reject(error)));
+            if !matches!(plan, CommandPlan::Manage(command) if Boundary::of(command.name).is_some())
+            {
                 // The command may publish or change keys.
                 barriers = Barriers::default();
             }
             self.track(args, plan.unit());
             match plan {
-                Plan::Reply(reply) => pipeline.commands.push((args, Pending::Known(reply))),
-                Plan::Unit(unit) => {
-                    pipeline.commands.push((args, Pending::Unit));
+                CommandPlan::Reply(reply) => {
+                    pipeline.commands.push((args, PendingReply::Known(reply)))
+                }
+                CommandPlan::Unit(unit) => {
+                    pipeline.commands.push((args, PendingReply::Unit));
                     pipeline.units.push(unit);
                 }
-                Plan::Exec(Some(unit), committing) => {
+                CommandPlan::Exec(Some(unit), committing) => {
                     let needs_session = committing.needs_session();
-                    pipeline.commands.push((args, Pending::Exec(committing)));
+                    pipeline.commands.push((args, PendingReply::Exec(committing)));
                     pipeline.units.push(unit);
                     if needs_session {
                         self.send(&mut pipeline, connection).await?;
                     }
                 }
-                Plan::Exec(None, committing) => {
+                CommandPlan::Exec(None, committing) => {
                     self.send(&mut pipeline, connection).await?;
                     let reply = self.complete(committing, Reply::Array(Vec::new())).await;
                     self.reply(args, host::now(), reply, connection).await?;
                 }
-                Plan::Block(call, timeout) => {
+                CommandPlan::Block(call, timeout) => {
                     self.send(&mut pipeline, connection).await?;
                     self.flush(connection).await?;
                     let reply = Box::pin(self.wait_for(call, timeout, connection)).await?;
-                    // A client that waits for others is not slow.
+                    // Time spent blocked doesn't count for the slow log.
                     self.reply(args, host::now(), reply.unwrap_or_else(Reply::from), connection)
                         .await?;
                 }
-                Plan::Manage(command) => {
+                CommandPlan::Manage(command) => {
                     self.send(&mut pipeline, connection).await?;
                     Box::pin(self.answer_here(command, args, &mut barriers, connection)).await?;
                 }
@@ -127,38 +132,38 @@ impl<K: RedisKv> Session<K> {
         self.flush(connection).await
     }
 
-    async fn plan(&mut self, args: &[Bytes]) -> Result<Plan, CommandError> {
+    async fn plan(&mut self, args: &[Bytes]) -> Result<CommandPlan, CommandError> {
         let command = self.find(args)?;
         self.server.activity.show(args, self.database, self.about.address);
         if self.queue.is_some() && !IMMEDIATE.contains(&command.name) {
-            return self.enqueue(command, args).await.map(Plan::Reply);
+            return self.enqueue(command, args).await.map(CommandPlan::Reply);
         }
         if matches!(args, [_, help] if help.eq_ignore_ascii_case(b"help"))
             && let Some(help) = reference::help(command).filter(|_| command.subcommands.is_empty())
         {
-            return Ok(Plan::Reply(help));
+            return Ok(CommandPlan::Reply(help));
         }
         let call = match (command.run, command.name) {
-            (Run::Session, "discard") => return self.discard().map(Plan::Reply),
+            (Run::Session, "discard") => return self.discard().map(CommandPlan::Reply),
             (Run::Session, "exec") => {
-                return self.exec().map(|(unit, rest)| Plan::Exec(unit, rest));
+                return self.exec().map(|(unit, rest)| CommandPlan::Exec(unit, rest));
             }
-            (Run::Session, "multi") => return Ok(Plan::Reply(self.multi())),
-            (Run::Session, _) => return Ok(Plan::Manage(command)),
+            (Run::Session, "multi") => return Ok(CommandPlan::Reply(self.multi())),
+            (Run::Session, _) => return Ok(CommandPlan::Manage(command)),
             (Run::Script, _) => Box::pin(self.script_call(command, args)).await?,
             (Run::Function(_), _) => Invocation::new(self.database, args.to_vec()),
         };
         if command.keys == Keys::NONE && database::COMMANDS.contains(&command.name) {
-            return Ok(Plan::Manage(command));
+            return Ok(CommandPlan::Manage(command));
         }
         if command.keys == Keys::NONE && command.access == Access::Read {
-            return Ok(Plan::Reply(without_state(&call, SystemClock::now_us())));
+            return Ok(CommandPlan::Reply(without_state(&call, SystemClock::now_us())));
         }
         // If the timeout is invalid, the command returns the right one of its errors.
         let timeout = command.timeout.and_then(|parse| parse(&mut call.cursor()).ok()?);
         Ok(match timeout {
-            Some(timeout) => Plan::Block(call, timeout),
-            None => Plan::Unit(Unit::Call(call)),
+            Some(timeout) => CommandPlan::Block(call, timeout),
+            None => CommandPlan::Unit(Unit::Call(call)),
         })
     }
 
@@ -168,7 +173,7 @@ impl<K: RedisKv> Session<K> {
         command: &Command,
         args: &[Bytes],
         barriers: &mut Barriers,
-        connection: &mut Connection<S>,
+        connection: &mut RespSocket<S>,
     ) -> io::Result<()> {
         self.renew_deadline();
         let (boundary, mut reply) = (Boundary::of(command.name), Ok(Reply::Nil));
@@ -179,7 +184,7 @@ impl<K: RedisKv> Session<K> {
             // The earlier replies have the earlier version of the protocol.
             self.flush(connection).await?;
         }
-        // Some commands wait for nothing. A thousand of them must not stop other tasks.
+        // Some commands never await. A thousand of them must not starve other tasks.
         consume_budget().await;
         self.renew_deadline();
         let begun = host::now();
@@ -197,7 +202,7 @@ impl<K: RedisKv> Session<K> {
     pub(in crate::resp) async fn refuse<S: AsyncRead + AsyncWrite + Unpin>(
         &mut self,
         (error, commands): (CommandError, usize),
-        connection: &mut Connection<S>,
+        connection: &mut RespSocket<S>,
     ) -> io::Result<()> {
         let reply = self.reject(error);
         for _ in 0..commands {
@@ -217,14 +222,14 @@ impl<K: RedisKv> Session<K> {
     /// Brings the session up to date before it executes commands that arrived together.
     async fn begin_batch<S: AsyncRead + AsyncWrite + Unpin>(
         &mut self,
-        commands: &[Words],
-        connection: &mut Connection<S>,
+        commands: &[Argv],
+        connection: &mut RespSocket<S>,
     ) -> io::Result<()> {
         if self.is_subscribed() {
             self.check_rights()?;
         }
         if let (Some(users), Some(user)) = (&self.server.options.users, &self.user) {
-            // The user may have other rights by now, or none.
+            // The user's rights may have been changed or revoked.
             let user = users.current_state(user);
             if user != self.user && (self.caching.is_some() || self.monitor.is_some()) {
                 return Err(io::Error::other("the rights of the user have changed"));
@@ -236,7 +241,7 @@ impl<K: RedisKv> Session<K> {
             // A client that always has commands to send gets its messages, too.
             self.send_backlog(connection).await?;
         }
-        if let Some(command) = commands.last().and_then(|words| find(words.first()?)) {
+        if let Some(command) = commands.last().and_then(|args| find(args.first()?)) {
             (self.about.command, self.about.active) = (command.name, host::now());
             self.show();
         }
@@ -244,21 +249,21 @@ impl<K: RedisKv> Session<K> {
         Ok(())
     }
 
-    /// Adds a reply to those that wait, unless the client wants none.
+    /// Buffers a reply, unless the client has switched replies off.
     async fn reply<S: AsyncRead + AsyncWrite + Unpin>(
         &mut self,
-        words: &[Bytes],
+        args: &[Bytes],
         begun: Instant,
         mut reply: Reply,
-        connection: &mut Connection<S>,
+        connection: &mut RespSocket<S>,
     ) -> io::Result<()> {
-        self.record(words, begun, &reply);
+        self.record(args, begun, &reply);
         if let Some(loading) = errors::as_loading(&reply)
             && connection.may_resend().await
         {
             reply = loading;
         }
-        // A pipeline of commands that compute for long, such as `HSCAN`, must not stop other tasks.
+        // A pipeline of CPU-heavy commands, such as `HSCAN`, must not starve other tasks.
         if host::now() - self.yielded > TIME_SLICE {
             yield_now().await;
             self.yielded = host::now();
@@ -276,7 +281,7 @@ impl<K: RedisKv> Session<K> {
     /// Waits until the client has read the replies so far.
     async fn flush<S: AsyncRead + AsyncWrite + Unpin>(
         &mut self,
-        connection: &mut Connection<S>,
+        connection: &mut RespSocket<S>,
     ) -> io::Result<()> {
         let is_late = self.deadline.has_passed();
         connection.flush(self.protocol, self.user()).await?;
@@ -290,13 +295,13 @@ impl<K: RedisKv> Session<K> {
     /// the client has taken the large replies of the last one, which bounds their memory.
     async fn send<S: AsyncRead + AsyncWrite + Unpin>(
         &mut self,
-        pipeline: &mut Pipeline<'_>,
-        connection: &mut Connection<S>,
+        pipeline: &mut PendingCommands<'_>,
+        connection: &mut RespSocket<S>,
     ) -> io::Result<()> {
-        let Pipeline { commands, units } = std::mem::take(pipeline);
+        let PendingCommands { commands, units } = std::mem::take(pipeline);
         let (mut replies, mut next, mut begun) = (vec![None; units.len()], 0, host::now());
         for (args, pending) in commands {
-            if let Pending::Known(reply) = pending {
+            if let PendingReply::Known(reply) = pending {
                 self.reply(args, begun, reply, connection).await?;
                 continue;
             }
@@ -308,7 +313,7 @@ impl<K: RedisKv> Session<K> {
             }
             let mut reply = replies[next].take().unwrap_or(Reply::Nil);
             self.count_receivers(&units[next], &mut reply);
-            if let Pending::Exec(committing) = pending {
+            if let PendingReply::Exec(committing) = pending {
                 reply = self.complete(committing, reply).await;
             }
             next += 1;

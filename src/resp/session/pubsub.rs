@@ -12,12 +12,12 @@ use tokio::task::yield_now;
 
 use crate::backend::RedisKv;
 use crate::limits::REQUEST_TIMEOUT_DEFAULT;
-use crate::resp::Server;
-use crate::resp::call::Call;
-use crate::resp::connection::Connection;
+use crate::resp::RespServer;
+use crate::resp::call::LocalCall;
+use crate::resp::connection::RespSocket;
 use crate::resp::pace::pace;
-use crate::resp::pubsub::{Kind, Source, check_subscribe, check_visible};
-use crate::resp::session::Session;
+use crate::resp::pubsub::{ChannelKind, RelaySource, check_subscribe, check_visible};
+use crate::resp::session::RespSession;
 use crate::resp::session::pushes::check_rights;
 use crate::types::deadline::Deadline;
 use crate::users::User;
@@ -35,7 +35,7 @@ const MONITOR_BATCH_MAX: usize = 1024;
 /// A command whose reply follows all messages that were acknowledged before it.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Boundary {
-    Subscribe(Kind),
+    Subscribe(ChannelKind),
     /// Ends some subscriptions or all.
     Unsubscribe,
     Ping,
@@ -59,8 +59,8 @@ impl Boundary {
 #[derive(Default)]
 pub(super) struct Barriers([bool; 2]);
 
-impl<K: RedisKv> Session<K> {
-    /// Whether the client has subscriptions, so that its connection may be silent for ever.
+impl<K: RedisKv> RespSession<K> {
+    /// Whether the client has subscriptions, which exempts it from the idle timeout.
     pub(in crate::resp) fn is_subscribed(&self) -> bool {
         !self.subscriber.is_empty()
     }
@@ -96,7 +96,7 @@ impl<K: RedisKv> Session<K> {
     /// If the client must be disconnected.
     pub(super) async fn send_backlog<S: AsyncRead + AsyncWrite + Unpin>(
         &self,
-        connection: &mut Connection<S>,
+        connection: &mut RespSocket<S>,
     ) -> io::Result<()> {
         let backlog = self.subscriber.backlog();
         loop {
@@ -120,7 +120,7 @@ impl<K: RedisKv> Session<K> {
         &self,
         (boundary, names): (Boundary, &[Bytes]),
         Barriers(passed): &mut Barriers,
-        connection: &mut Connection<S>,
+        connection: &mut RespSocket<S>,
     ) -> io::Result<Result<(), CommandError>> {
         let broker = &self.server.broker;
         let deadline = match boundary {
@@ -128,7 +128,7 @@ impl<K: RedisKv> Session<K> {
             Boundary::Unsubscribe => Deadline::after(REQUEST_TIMEOUT_DEFAULT),
             Boundary::Ping => self.deadline.at_most(PING_WAIT_MAX),
         };
-        for (source, has_passed) in Source::ALL.into_iter().zip(passed) {
+        for (source, has_passed) in RelaySource::ALL.into_iter().zip(passed) {
             let is_needed = match boundary {
                 Boundary::Subscribe(kind) => broker.serves(source, kind, names),
                 Boundary::Unsubscribe | Boundary::Ping => self.subscriber.needs(source),
@@ -148,23 +148,23 @@ impl<K: RedisKv> Session<K> {
         self.send_backlog(connection).await.map(Ok)
     }
 
-    /// Fails if the user has other rights than at the last command, or none: a client that waits
-    /// must not get anything that it may not read any more.
+    /// Fails if the user's rights have changed since the last command: a waiting client must not
+    /// receive anything that it may no longer read.
     pub(super) fn check_rights(&self) -> io::Result<()> {
         check_rights(self.server.options.users.as_deref(), self.user())
     }
 
-    /// Executes a command about subscriptions, after [`Session::catch_up`].
+    /// Executes a command about subscriptions, after [`RespSession::catch_up`].
     pub(super) async fn listen(
         &self,
         command: &str,
-        words: &[Bytes],
+        args: &[Bytes],
     ) -> Result<Reply, CommandError> {
         if command.ends_with("unsubscribe") {
-            return Ok(self.unsubscribe(command, &words[1..]).await);
+            return Ok(self.unsubscribe(command, &args[1..]).await);
         }
         let (kind, mut added) = (kind_of(command), Vec::new());
-        let reply = self.subscribe(command, &words[1..], &mut added).await;
+        let reply = self.subscribe(command, &args[1..], &mut added).await;
         if reply.is_err() {
             for name in added {
                 self.subscriber.remove(kind, name);
@@ -190,7 +190,7 @@ impl<K: RedisKv> Session<K> {
             replies.push(confirm(command, Reply::Bulk(name.clone()), self.subscriber.count(kind)));
             pace(&mut steps).await;
         }
-        for source in Source::ALL {
+        for source in RelaySource::ALL {
             if server.broker.serves(source, kind, names) {
                 server.broker.follow(&server.kv, source, self.deadline).await?;
             }
@@ -214,11 +214,11 @@ impl<K: RedisKv> Session<K> {
     }
 }
 
-impl<K> Server<K> {
+impl<K> RespServer<K> {
     /// `PUBSUB`. It shows only what concerns keys that the user may read.
     pub(super) async fn show_subscriptions(
         &self,
-        call: &Call<'_>,
+        call: &LocalCall<'_>,
         user: Option<&User>,
     ) -> Result<Reply, CommandError> {
         let pattern = call.args.get(2).map_or(&b"*"[..], |pattern| pattern);
@@ -237,12 +237,12 @@ impl<K> Server<K> {
             Ok(Reply::Array(counts))
         };
         match () {
-            () if call.is(1, "channels") => channels(Kind::Channel).await,
-            () if call.is(1, "shardchannels") => channels(Kind::Sharded).await,
-            () if call.is(1, "numsub") => counts(Kind::Channel).await,
-            () if call.is(1, "shardnumsub") => counts(Kind::Sharded).await,
+            () if call.is(1, "channels") => channels(ChannelKind::Channel).await,
+            () if call.is(1, "shardchannels") => channels(ChannelKind::Sharded).await,
+            () if call.is(1, "numsub") => counts(ChannelKind::Channel).await,
+            () if call.is(1, "shardnumsub") => counts(ChannelKind::Sharded).await,
             () if call.is(1, "numpat") => {
-                Ok(Reply::count(self.visible_names(user, Kind::Pattern, b"*").await?.len()))
+                Ok(Reply::count(self.visible_names(user, ChannelKind::Pattern, b"*").await?.len()))
             }
             () => Err(CommandError::error("unknown subcommand. Try CHANNELS, NUMSUB or NUMPAT.")),
         }
@@ -252,7 +252,7 @@ impl<K> Server<K> {
     async fn visible_names(
         &self,
         user: Option<&User>,
-        kind: Kind,
+        kind: ChannelKind,
         pattern: &[u8],
     ) -> Result<Vec<Bytes>, CommandError> {
         let (mut visible, mut steps) = (Vec::new(), Steps::default());
@@ -268,7 +268,7 @@ impl<K> Server<K> {
     }
 }
 
-/// The next lines for a monitor. Can be cancelled and called again at any time.
+/// The next lines for a monitor. Cancel-safe.
 async fn monitored(monitor: &mut Option<broadcast::Receiver<Arc<str>>>) -> io::Result<Vec<Reply>> {
     let Some(monitor) = monitor else { return std::future::pending().await };
     let too_slow = || io::Error::other("the monitor reads too slowly");
@@ -279,12 +279,12 @@ async fn monitored(monitor: &mut Option<broadcast::Receiver<Arc<str>>>) -> io::R
     Ok(lines.iter().map(|line| Reply::Status(line.to_string().into())).collect())
 }
 
-/// What the arguments of a command about subscriptions name.
-fn kind_of(command: &str) -> Kind {
+/// The kind of names that a subscription command takes.
+fn kind_of(command: &str) -> ChannelKind {
     match command {
-        "psubscribe" | "punsubscribe" => Kind::Pattern,
-        "ssubscribe" | "sunsubscribe" => Kind::Sharded,
-        _ => Kind::Channel,
+        "psubscribe" | "punsubscribe" => ChannelKind::Pattern,
+        "ssubscribe" | "sunsubscribe" => ChannelKind::Sharded,
+        _ => ChannelKind::Channel,
     }
 }
 

@@ -10,9 +10,9 @@ use tokio::sync::Notify;
 use tokio::time::timeout;
 
 use crate::backend::RedisKv;
-use crate::resp::connection::Connection;
+use crate::resp::connection::RespSocket;
 use crate::resp::pubsub::Subscriber;
-use crate::resp::session::Session;
+use crate::resp::session::RespSession;
 use crate::users::{User, Users};
 use keyspace::redis::reply::Protocol;
 
@@ -20,7 +20,7 @@ use keyspace::redis::reply::Protocol;
 /// then gets the reply to its own `PUBLISH` before the message, unless that is very slow.
 const PUSH_DELAY_MAX: Duration = Duration::from_millis(500);
 
-/// What it takes to send messages, without a borrow of the session. Empty without subscriptions.
+/// The state needed to send messages without borrowing the session. Empty without subscriptions.
 #[derive(Default)]
 pub(super) struct Pushes(Option<Recipient>);
 
@@ -30,7 +30,7 @@ struct Recipient {
     users: Option<Arc<Users>>,
 }
 
-impl<K: RedisKv> Session<K> {
+impl<K: RedisKv> RespSession<K> {
     pub(super) fn pushes(&self) -> Pushes {
         Pushes((self.protocol == Protocol::Resp3 && self.is_subscribed()).then(|| Recipient {
             subscriber: Arc::clone(&self.subscriber),
@@ -41,15 +41,15 @@ impl<K: RedisKv> Session<K> {
 }
 
 impl Pushes {
-    /// Runs a command to its end, and sends messages if it takes long. A client that reads slowly
-    /// does not hold up the command, for whose locks others may wait.
+    /// Runs a command to its end, and sends messages if it takes long. A slow reader doesn't stall
+    /// the command, which may hold locks.
     ///
     /// # Errors
     /// If the client must be disconnected.
     pub(super) async fn during<S: AsyncRead + AsyncWrite + Unpin, T>(
         self,
         command: Pin<&mut impl Future<Output = T>>,
-        connection: &mut Connection<S>,
+        connection: &mut RespSocket<S>,
     ) -> io::Result<T> {
         let Some(recipient) = self.0 else { return Ok(command.await) };
         let done = Notify::new();
@@ -67,7 +67,7 @@ impl Recipient {
     async fn send<S: AsyncRead + AsyncWrite + Unpin>(
         &self,
         done: &Notify,
-        connection: &mut Connection<S>,
+        connection: &mut RespSocket<S>,
     ) -> io::Result<()> {
         let (mut done, user) = (pin!(done.notified()), self.user.as_deref());
         if timeout(PUSH_DELAY_MAX, &mut done).await.is_ok() {

@@ -8,28 +8,28 @@ use tracing::field::display;
 
 use crate::backend::RedisKv;
 use crate::logs::{Limit, REQUESTS, SlowLines};
-use crate::metrics::Operation;
-use crate::resp::activity::Sender;
+use crate::metrics::OperationLabel;
+use crate::resp::activity::CommandSender;
 use crate::resp::errors;
-use crate::resp::session::Session;
+use crate::resp::session::RespSession;
 use crate::resp::session::clients::ClientInfo;
 use crate::types::code::Code;
 use crate::types::host;
 use keyspace::commands;
 use keyspace::redis::reply::Reply;
 
-/// In this time, five refused commands are logged.
+/// At most five refused commands are logged in this window.
 const REFUSALS_WINDOW: Duration = Duration::from_secs(1);
 /// The most bytes of a key that the log repeats.
 const KEY_BYTES_MAX: usize = 512;
 
-impl<K: RedisKv> Session<K> {
-    /// Notes the reply to a command that has started at `begun`.
-    pub(super) fn record(&self, words: &[Bytes], begun: Instant, reply: &Reply) {
+impl<K: RedisKv> RespSession<K> {
+    /// Records the reply to a command that started at `begun`.
+    pub(super) fn record(&self, args: &[Bytes], begun: Instant, reply: &Reply) {
         static SLOW: SlowLines = SlowLines::unused();
         static REFUSED: Mutex<Limit> = Mutex::new(Limit::new(REFUSALS_WINDOW));
-        let command = words.first().and_then(|name| commands::find(name));
-        let operation = Operation::Redis(command.map_or("unknown", |command| command.name));
+        let command = args.first().and_then(|name| commands::find(name));
+        let operation = OperationLabel::Redis(command.map_or("unknown", |command| command.name));
         let took = host::now() - begun;
         let error = if let Reply::Error(text) = reply { Some(text) } else { None };
         let code = error.map(|text| errors::code(text));
@@ -45,14 +45,14 @@ impl<K: RedisKv> Session<K> {
         if command.is_some() && self.is_known() {
             let ClientInfo { address, name, .. } = &self.about;
             activity.log_if_slow(
-                words,
+                args,
                 took,
-                &Sender { address: *address, name, user: user.unwrap_or_default() },
+                &CommandSender { address: *address, name, user: user.unwrap_or_default() },
             );
         }
-        // The other words may be secret.
+        // The other arguments may be secret.
         let key = || {
-            let key = command.and_then(|command| command.keys_of(words).next())?;
+            let key = command.and_then(|command| command.keys_of(args).next())?;
             Some(display(key[..key.len().min(KEY_BYTES_MAX)].escape_ascii()))
         };
         tracing::debug!(target: REQUESTS, %operation, key = key(), user, from, status, ?took, "request");

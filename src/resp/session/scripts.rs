@@ -14,10 +14,10 @@ use crate::protocol::command::ClientWrite;
 use crate::protocol::kv::{KvReply, KvRequest};
 use crate::protocol::output::Output;
 use crate::protocol::redis::Invocation;
-use crate::resp::call::Call;
+use crate::resp::call::LocalCall;
 use crate::resp::errors;
-use crate::resp::session::Session;
-use crate::scripts::{self, Cache, Origin, Script};
+use crate::resp::session::RespSession;
+use crate::scripts::{self, Origin, Script, ScriptCache};
 use crate::store::blocking::blocking;
 use crate::types::code::Code;
 use crate::types::deadline::Deadline;
@@ -43,12 +43,12 @@ const RECHECK_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// The most memory that users without any right to write can fill with scripts, in bytes.
 const READERS_BYTES_MAX: i64 = 16 * 1024 * 1024;
-/// What a stored script takes besides its text, in bytes.
+/// The memory charged for a stored script besides its text, in bytes.
 const SCRIPT_OVERHEAD_BYTES: usize = 512;
 
-impl<K: RedisKv> Session<K> {
+impl<K: RedisKv> RespSession<K> {
     /// `SCRIPT LOAD | EXISTS | FLUSH | KILL | SHOW`
-    pub(super) async fn script(&self, call: &Call<'_>) -> Result<Reply, CommandError> {
+    pub(super) async fn script(&self, call: &LocalCall<'_>) -> Result<Reply, CommandError> {
         let subcommand = call.arg(1)?.to_ascii_lowercase();
         match (&subcommand[..], &call.args[2..]) {
             (b"load", [text]) => self.load_script(text).await,
@@ -70,7 +70,7 @@ impl<K: RedisKv> Session<K> {
                 self.check_admin()?;
                 let delete = ClientWrite::delete(names::scripts());
                 self.server.kv.write_all(delete, self.deadline).await?;
-                *self.server.scripts.lock() = Cache::default();
+                *self.server.scripts.lock() = ScriptCache::default();
                 Ok(Reply::OK)
             }
             (b"kill", []) => self.kill_scripts(),
@@ -177,7 +177,7 @@ impl<K: RedisKv> Session<K> {
         let script = self.compile(text).await?;
         let origin = match self.store_script(&script).await {
             Ok(origin) => origin,
-            // Workers need their scripts to empty a full server.
+            // Workers need their scripts to drain a server that is out of memory.
             Err(CommandError::Refused(text))
                 if matches!(errors::code(&text), Code::OutOfMemoryBudget | Code::DiskFull) =>
             {

@@ -16,12 +16,12 @@ use tokio::task::coop::unconstrained;
 
 use crate::backend::RedisKv;
 use crate::limits::REQUEST_TIMEOUT_MAX;
-use crate::resp::Server;
+use crate::resp::RespServer;
 use crate::resp::activity::SLOW_ENTRIES_MAX;
-use crate::resp::call::{Call, map};
+use crate::resp::call::{LocalCall, map};
 use crate::resp::pace::pace;
-use crate::resp::session::Session;
-use crate::scripts::Node;
+use crate::resp::session::RespSession;
+use crate::scripts::ScriptHost;
 use crate::types::deadline::Deadline;
 use crate::users::User;
 
@@ -29,7 +29,7 @@ use crate::users::User;
 const EVENTS: &str = "notify-keyspace-events";
 const SLOW_MICROS: &str = "slowlog-log-slower-than";
 const SLOW_ENTRIES: &str = "slowlog-max-len";
-/// Parameters without a meaning here. Nobody waits for another client's script, for example.
+/// Parameters that have no effect here. For example, scripts don't block other clients.
 const TUNING: &[&[u8]] = &[
     b"*-max-listpack-*",
     b"*-max-ziplist-*",
@@ -49,10 +49,10 @@ const PARAMETERS: &[(&str, &str)] = &[
     ("timeout", "0"),
 ];
 
-impl<K: RedisKv> Session<K> {
+impl<K: RedisKv> RespSession<K> {
     /// `WAIT replicas timeout`, and `WAITAOF local replicas timeout`. A follower acknowledges only
     /// what is on its disk, so both count the same.
-    pub(super) async fn wait(&self, call: &Call<'_>) -> Result<Reply, CommandError> {
+    pub(super) async fn wait(&self, call: &LocalCall<'_>) -> Result<Reply, CommandError> {
         let numbers: Vec<i64> =
             (1..call.args.len()).map(|at| call.integer(at)).collect::<Result<_, _>>()?;
         let (local, &[wanted, timeout]) =
@@ -69,7 +69,7 @@ impl<K: RedisKv> Session<K> {
     }
 
     /// `SLOWLOG`. Only administrators see the commands of other users.
-    pub(super) fn slowlog(&self, call: &Call<'_>) -> Result<Reply, CommandError> {
+    pub(super) fn slowlog(&self, call: &LocalCall<'_>) -> Result<Reply, CommandError> {
         let user = self.user().filter(|_| self.check_admin().is_err()).map(|user| &*user.name);
         let (activity, count) =
             (&self.server.activity, call.args.get(2).map_or(Some(10), |it| number::integer(it)));
@@ -92,7 +92,7 @@ impl<K: RedisKv> Session<K> {
     }
 
     /// `CONFIG`
-    pub(super) async fn config(&self, call: &Call<'_>) -> Result<Reply, CommandError> {
+    pub(super) async fn config(&self, call: &LocalCall<'_>) -> Result<Reply, CommandError> {
         match (&call.arg(1)?.to_ascii_lowercase()[..], call.args[2..].as_chunks()) {
             (b"get", _) => {
                 let (parameters, mut known, mut steps) =
@@ -141,7 +141,7 @@ impl<K: RedisKv> Session<K> {
         let failed = |why: &str| {
             CommandError::error(format!(
                 "CONFIG SET failed (possibly related to argument '{}') - {why}",
-                Call::show(name)
+                LocalCall::show(name)
             ))
         };
         let (setting, range) = match &*lower {
@@ -178,7 +178,7 @@ impl<K: RedisKv> Session<K> {
     }
 }
 
-impl<K: RedisKv> Node for Server<K> {
+impl<K: RedisKv> ScriptHost for RespServer<K> {
     fn receivers(&self, message: &Message) -> usize {
         self.broker.receivers(message)
     }
@@ -189,7 +189,7 @@ impl<K: RedisKv> Node for Server<K> {
         user: Option<&User>,
         deadline: Option<Instant>,
     ) -> Result<Reply, CommandError> {
-        let call = Call { args };
+        let call = LocalCall { args };
         if call.is(0, "info") {
             return Ok(Reply::bulk(self.show_info(&call, user, self.last_statistics().as_deref())));
         }

@@ -19,7 +19,7 @@ use crate::backend::{Permit, RECEIVED, RedisKv};
 use crate::limits::REPLY_BYTES_MAX;
 use crate::protocol::redis::{Exec, Invocation, UNAVAILABLE, Unit};
 use crate::resp::connection::parser::held_bytes;
-use crate::resp::session::{COMMAND_BYTES_MAX, Session};
+use crate::resp::session::{COMMAND_BYTES_MAX, RespSession};
 use crate::types::key::Key;
 
 /// Commands that are executed at once after `MULTI`, instead of being queued.
@@ -47,15 +47,15 @@ const QUEUED: &[&str] = &[
     "wait",
     "waitaof",
 ];
-/// What a watched key takes besides its name, in bytes.
+/// The memory charged for a watched key besides its name, in bytes.
 const WATCHED_OVERHEAD_BYTES: usize = 128;
 
 /// The commands since `MULTI`.
 #[derive(Default)]
-pub(super) struct Queue {
+pub(super) struct MultiQueue {
     calls: Vec<Invocation>,
     /// For each queued command, where its reply comes from.
-    sources: Vec<Source>,
+    sources: Vec<ReplySource>,
     /// The database of the next command.
     database: u8,
     memory: Memory,
@@ -64,7 +64,7 @@ pub(super) struct Queue {
 }
 
 /// Where the reply to a queued command comes from.
-pub(super) enum Source {
+pub(super) enum ReplySource {
     Leader,
     Session(&'static Command, Vec<Bytes>),
     Known(Reply),
@@ -72,7 +72,7 @@ pub(super) enum Source {
 
 /// The watched keys and their stamps.
 #[derive(Default)]
-pub(super) struct Watched {
+pub(super) struct WatchedKeys {
     stamps: BTreeMap<Key, Bytes>,
     memory: Memory,
 }
@@ -86,18 +86,18 @@ pub(super) struct Memory {
 
 /// A transaction after `EXEC`.
 pub(super) struct Committing {
-    pub(super) sources: Vec<Source>,
+    pub(super) sources: Vec<ReplySource>,
     _memory: Memory,
 }
 
 impl Committing {
     /// Whether it has commands that change the session, so that later ones must wait for it.
     pub(super) fn needs_session(&self) -> bool {
-        self.sources.iter().any(|source| matches!(source, Source::Session(..)))
+        self.sources.iter().any(|source| matches!(source, ReplySource::Session(..)))
     }
 }
 
-impl<K: RedisKv> Session<K> {
+impl<K: RedisKv> RespSession<K> {
     fn hold(&self, memory: &mut Memory, bytes: usize) -> Result<(), CommandError> {
         if memory.bytes + bytes > COMMAND_BYTES_MAX {
             return Err(CommandError::error(
@@ -114,14 +114,14 @@ impl<K: RedisKv> Session<K> {
         if self.queue.is_some() {
             return CommandError::error("MULTI calls can not be nested").into();
         }
-        self.queue = Some(Queue { database: self.database, ..Queue::default() });
+        self.queue = Some(MultiQueue { database: self.database, ..MultiQueue::default() });
         Reply::OK
     }
 
     /// `DISCARD`
     pub(super) fn discard(&mut self) -> Result<Reply, CommandError> {
         self.queue.take().ok_or_else(|| CommandError::error("DISCARD without MULTI"))?;
-        self.watched = Watched::default();
+        self.watched = WatchedKeys::default();
         Ok(Reply::OK)
     }
 
@@ -134,7 +134,7 @@ impl<K: RedisKv> Session<K> {
         let Some(mut queue) = self.queue.take() else { return Err(CommandError::syntax()) };
         let queued = self.add(&mut queue, command, args).await;
         if queued.is_err() || queue.is_broken {
-            queue = Queue { is_broken: true, ..Queue::default() };
+            queue = MultiQueue { is_broken: true, ..MultiQueue::default() };
         }
         self.queue = Some(queue);
         queued.map(|()| Reply::Status("QUEUED".into()))
@@ -142,11 +142,11 @@ impl<K: RedisKv> Session<K> {
 
     async fn add(
         &self,
-        queue: &mut Queue,
+        queue: &mut MultiQueue,
         command: &'static Command,
         args: &[Bytes],
     ) -> Result<(), CommandError> {
-        self.hold(&mut queue.memory, held_bytes(args) + size_of::<(Source, Invocation)>())?;
+        self.hold(&mut queue.memory, held_bytes(args) + size_of::<(ReplySource, Invocation)>())?;
         let call = match command.run {
             Run::Function(_) => Ok(Invocation::new(queue.database, args.to_vec())),
             Run::Script => Box::pin(self.script_call(command, args)).await,
@@ -161,7 +161,7 @@ impl<K: RedisKv> Session<K> {
                     }
                     _ => {}
                 }
-                queue.sources.push(Source::Session(command, args.to_vec()));
+                queue.sources.push(ReplySource::Session(command, args.to_vec()));
                 return Ok(());
             }
             Run::Session => {
@@ -171,13 +171,13 @@ impl<K: RedisKv> Session<K> {
         match call {
             Ok(call) => {
                 queue.calls.push(Invocation { database: queue.database, ..call });
-                queue.sources.push(Source::Leader);
+                queue.sources.push(ReplySource::Leader);
             }
             // A script that could not be looked up must not be left out of the transaction.
             Err(CommandError::Refused(text))
                 if !text.starts_with(UNAVAILABLE) && !self.is_importing =>
             {
-                queue.sources.push(Source::Known(Reply::Error(text)));
+                queue.sources.push(ReplySource::Known(Reply::Error(text)));
             }
             Err(error) => return Err(error),
         }
@@ -192,7 +192,7 @@ impl<K: RedisKv> Session<K> {
             let text = "EXECABORT Transaction discarded because of previous errors.";
             return Err(CommandError::Refused(text.into()));
         }
-        let Queue { calls, sources, memory, .. } = queue;
+        let MultiQueue { calls, sources, memory, .. } = queue;
         let has_keys = !calls.is_empty() || !watched.is_empty();
         let unit = has_keys.then(|| Unit::Exec(Arc::new(Exec { watched, calls })));
         Ok((unit, Committing { sources, _memory: memory }))
@@ -208,12 +208,12 @@ impl<K: RedisKv> Session<K> {
         let (mut executed, mut replies, mut bytes) = (executed.into_iter(), Vec::new(), 0);
         for source in committing.sources {
             replies.push(match source {
-                Source::Leader => executed.next().unwrap_or(Reply::Nil),
-                Source::Known(reply) => reply,
-                Source::Session(..) if bytes > REPLY_BYTES_MAX => {
+                ReplySource::Leader => executed.next().unwrap_or(Reply::Nil),
+                ReplySource::Known(reply) => reply,
+                ReplySource::Session(..) if bytes > REPLY_BYTES_MAX => {
                     CommandError::from(Abort::ReplyLimit).into()
                 }
-                Source::Session(command, args) => {
+                ReplySource::Session(command, args) => {
                     consume_budget().await;
                     configures_cache |= command.name == "client" && has_unit;
                     let reply =

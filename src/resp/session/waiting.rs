@@ -1,5 +1,5 @@
-//! Commands that wait until a key has changed, such as `BLPOP` and `XREAD`: try, wait for a change,
-//! and try again. Each attempt is an ordinary request, so a failover needs no special case.
+//! Blocking commands, such as `BLPOP` and `XREAD`: try, wait for a change of the key, and retry.
+//! Each attempt is an ordinary request, so a failover needs no special case.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -20,9 +20,9 @@ use crate::backend::{Permit, RedisKv};
 use crate::limits::{REQUEST_TIMEOUT_DEFAULT, WATCH_FILTERS_MAX};
 use crate::protocol::redis::{Invocation, Unit};
 use crate::protocol::watch::{Change, Filter, Watch};
-use crate::resp::Server;
-use crate::resp::connection::Connection;
-use crate::resp::session::Session;
+use crate::resp::RespServer;
+use crate::resp::connection::RespSocket;
+use crate::resp::session::RespSession;
 use crate::types::deadline::Deadline;
 use crate::types::key::Key;
 use crate::users::User;
@@ -30,19 +30,19 @@ use crate::watch::{Notification, Watcher};
 
 /// The most changes that one attempt covers.
 const SKIPPED_MAX: usize = 1024;
-/// A client that waits for longer may wait for ever.
+/// Longer timeouts are clamped to this.
 const TIMEOUT_MAX: Duration = Duration::from_secs(100 * 365 * 24 * 60 * 60);
 
-impl<K: RedisKv> Session<K> {
+impl<K: RedisKv> RespSession<K> {
     /// Executes a blocking command.
     ///
     /// # Errors
-    /// If the client has left, or must be disconnected. Nothing was taken for it then.
+    /// If the client has left, or must be disconnected. No element was consumed in that case.
     pub(super) async fn wait_for<S: AsyncRead + AsyncWrite + Unpin>(
         &mut self,
         mut call: Invocation,
         timeout: Duration,
-        connection: &mut Connection<S>,
+        connection: &mut RespSocket<S>,
     ) -> io::Result<Result<Reply, CommandError>> {
         let until = Instant::now() + timeout.min(TIMEOUT_MAX);
         let mut keys = Vec::new();
@@ -73,7 +73,7 @@ impl<K: RedisKv> Session<K> {
         let reply = self.block((name, &unit), keys, end, connection).await;
         self.about.unblock = None;
         self.show();
-        // Commands that arrived with this one have not waited yet.
+        // The rest of the batch gets a new deadline.
         self.deadline = Deadline::after(REQUEST_TIMEOUT_DEFAULT);
         reply
     }
@@ -108,11 +108,11 @@ impl<K: RedisKv> Session<K> {
         (name, unit): (&str, &Unit),
         keys: BTreeSet<Key>,
         (until, mut unblocked): (Instant, mpsc::Receiver<Reply>),
-        connection: &mut Connection<S>,
+        connection: &mut RespSocket<S>,
     ) -> io::Result<Result<Reply, CommandError>> {
         let args = &unit.calls()[0].args;
         let competes_for: Bytes = match name {
-            // Readers of a stream take nothing from each other.
+            // `XREAD` consumes nothing, so its clients don't compete.
             "xread" => format!("client {}", self.about.id).into(),
             "xreadgroup" => {
                 let group =
@@ -172,7 +172,7 @@ impl<K: RedisKv> Session<K> {
     async fn unless_left<S: AsyncRead + AsyncWrite + Unpin, T>(
         &mut self,
         event: impl Future<Output = T>,
-        connection: &mut Connection<S>,
+        connection: &mut RespSocket<S>,
     ) -> io::Result<T> {
         let (closing, user, mut event) = (self.closing(), self.shared_user(), pin!(event));
         loop {
@@ -196,7 +196,7 @@ impl<K: RedisKv> Session<K> {
 }
 
 async fn start_watch<K: RedisKv>(
-    server: &Server<K>,
+    server: &RespServer<K>,
     user: Option<Arc<User>>,
     keys: &BTreeSet<Key>,
     deadline: Deadline,

@@ -18,7 +18,7 @@ use crate::limits::{
     CALL_BYTES_IN_FLIGHT_MAX, CALLS_IN_FLIGHT_MAX, DRAIN_TIMEOUT, LINGER_MAX, SILENCE_MAX,
 };
 use crate::protocol::peer::{Lane, Reply};
-use crate::rpc::frame::Kind;
+use crate::rpc::frame::FrameKind;
 use crate::rpc::{CallError, connection, handshake, serve};
 use crate::types::codec;
 
@@ -124,7 +124,7 @@ async fn the_server_limits_the_calls_in_flight_and_loses_none() {
     let count = CALLS_IN_FLIGHT_MAX as u64 + 500;
     let writing = tokio::spawn(async move {
         for id in 0..count {
-            writer.push(Kind::Call, id, codec::encode(&HELD).into());
+            writer.push(FrameKind::Call, id, codec::encode(&HELD).into());
             writer.flush().await.unwrap();
         }
         writer
@@ -140,7 +140,7 @@ async fn the_server_limits_the_calls_in_flight_and_loses_none() {
     let mut answered = vec![false; usize::try_from(count).unwrap()];
     while answered.contains(&false) {
         let frame = timeout(TEST_TIMEOUT, reader.next()).await.expect("in time").unwrap().unwrap();
-        if frame.kind == Kind::Answer {
+        if frame.kind == FrameKind::Answer {
             assert_eq!(codec::decode::<Reply>(&frame.payload, 100).unwrap(), passed());
             answered[usize::try_from(frame.id).unwrap()] = true;
         }
@@ -153,14 +153,14 @@ async fn a_server_that_has_stopped_reading_does_not_call_its_client_silent() {
     let service = FakeService::new();
     let (mut reader, mut writer, serving) = served(&service, Lane::Calls).await;
     for id in 0..CALLS_IN_FLIGHT_MAX as u64 {
-        writer.push(Kind::Call, id, codec::encode(&HELD).into());
+        writer.push(FrameKind::Call, id, codec::encode(&HELD).into());
     }
     writer.flush().await.unwrap();
     service.until_begun(CALLS_IN_FLIGHT_MAX).await;
     tokio::time::sleep(SILENCE_MAX * 3).await;
     assert!(!serving.is_finished());
     service.gate.add_permits(1);
-    while reader.next().await.unwrap().unwrap().kind != Kind::Answer {}
+    while reader.next().await.unwrap().unwrap().kind != FrameKind::Answer {}
 }
 
 #[tokio::test]
@@ -170,7 +170,7 @@ async fn the_server_limits_the_bytes_in_flight() {
     let call = Bytes::from(codec::encode(&large(CALL_BYTES_IN_FLIGHT_MAX / 4)));
     let writing = tokio::spawn(async move {
         for id in 0..6 {
-            writer.push(Kind::Call, id, call.clone());
+            writer.push(FrameKind::Call, id, call.clone());
             writer.flush().await.unwrap();
         }
     });
@@ -191,7 +191,7 @@ async fn a_stopping_server_cancels_calls_that_do_not_end() {
     let (mut reader, mut writer) = connection::split(client);
     let hello = hello(Lane::Calls);
     handshake::introduce(&mut reader, &mut writer, &hello).await.unwrap().unwrap();
-    writer.push(Kind::Call, 0, codec::encode(&HELD).into());
+    writer.push(FrameKind::Call, 0, codec::encode(&HELD).into());
     writer.flush().await.unwrap();
     service.until_begun(1).await;
     let stopped = Instant::now();
@@ -211,19 +211,19 @@ async fn a_stopping_server_waits_until_its_last_replies_are_read() {
     let (mut reader, mut writer) = connection::split(client);
     let hello = hello(Lane::Calls);
     handshake::introduce(&mut reader, &mut writer, &hello).await.unwrap().unwrap();
-    writer.push(Kind::Call, 0, codec::encode(&HELD).into());
+    writer.push(FrameKind::Call, 0, codec::encode(&HELD).into());
     writer.flush().await.unwrap();
     service.until_begun(1).await;
     shutdown.cancel();
-    assert_eq!(reader.next().await.unwrap().unwrap().kind, Kind::GoAway);
+    assert_eq!(reader.next().await.unwrap().unwrap().kind, FrameKind::GoAway);
     // The server never reads these. Closing a socket with unread input would reset the connection.
     for id in 1..1000 {
-        writer.push(Kind::Call, id, codec::encode(&HELD).into());
+        writer.push(FrameKind::Call, id, codec::encode(&HELD).into());
     }
     writer.flush().await.unwrap();
     service.gate.add_permits(1);
     timeout(LINGER_MAX / 2, &mut serving).await.expect_err("the server waits for the client");
-    assert_eq!(reader.next().await.unwrap().unwrap().kind, Kind::Answer);
+    assert_eq!(reader.next().await.unwrap().unwrap().kind, FrameKind::Answer);
     assert_eq!(reader.next().await.unwrap(), None);
     drop((reader, writer));
     timeout(TEST_TIMEOUT, serving).await.expect("it ends").unwrap();

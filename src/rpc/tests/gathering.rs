@@ -10,15 +10,15 @@ use tokio_util::sync::CancellationToken;
 
 use super::{FakeService, HELD, TEST_TIMEOUT, hello, passed};
 use crate::protocol::peer::{Lane, Reply};
-use crate::rpc::connection::{self, Io};
-use crate::rpc::frame::Kind;
+use crate::rpc::connection::{self, Transport};
+use crate::rpc::frame::FrameKind;
 use crate::rpc::{handshake, serve};
 use crate::types::codec;
 
 const CALLS: u64 = 48;
 
 /// Counts the writes to a connection.
-fn counted(io: DuplexStream) -> (impl Io, Arc<AtomicUsize>) {
+fn counted(io: DuplexStream) -> (impl Transport, Arc<AtomicUsize>) {
     let writes = Arc::new(AtomicUsize::new(0));
     let count = Arc::clone(&writes);
     let counting = move |_: &[u8]| {
@@ -36,7 +36,7 @@ async fn the_replies_to_calls_that_end_together_are_written_together() {
     let (mut reader, mut sender) = connection::split(client);
     handshake::introduce(&mut reader, &mut sender, &hello(Lane::Calls)).await.unwrap().unwrap();
     for id in 0..CALLS {
-        sender.push(Kind::Call, id, codec::encode(&HELD).into());
+        sender.push(FrameKind::Call, id, codec::encode(&HELD).into());
     }
     sender.flush().await.unwrap();
     let calls = usize::try_from(CALLS).unwrap();
@@ -48,7 +48,7 @@ async fn the_replies_to_calls_that_end_together_are_written_together() {
     let mut answered = 0;
     while answered < CALLS {
         let frame = timeout(TEST_TIMEOUT, reader.next()).await.expect("in time").unwrap().unwrap();
-        if frame.kind == Kind::Answer {
+        if frame.kind == FrameKind::Answer {
             assert_eq!(codec::decode::<Reply>(&frame.payload, 100).unwrap(), passed());
             answered += 1;
         }

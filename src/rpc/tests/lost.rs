@@ -16,9 +16,9 @@ use super::{
 };
 use crate::limits::{CONNECT_TIMEOUT, KEEP_ALIVE_INTERVAL, SILENCE_MAX, STALL_TIMEOUT};
 use crate::protocol::peer::Lane;
-use crate::rpc::calls::Calls;
+use crate::rpc::calls::CallConnection;
 use crate::rpc::connection::split;
-use crate::rpc::frame::Kind;
+use crate::rpc::frame::FrameKind;
 use crate::rpc::{CallError, Caller, Dialer};
 use crate::types::codec;
 use crate::types::deadline::Deadline;
@@ -52,7 +52,7 @@ fn is_not_sent<T>(result: &Result<T, CallError>) -> bool {
 #[tokio::test]
 async fn at_its_deadline_a_written_call_is_late_and_a_queued_one_was_not_sent_and_never_will_be() {
     let ((reader, writer), mut there) = pipe(64);
-    let calls = Calls::start((reader, writer, 1), url());
+    let calls = CallConnection::start((reader, writer, 1), url());
     let mut written = Box::pin(calls.call(big(), short_deadline()));
     assert!(futures::poll!(&mut written).is_pending());
     there.read_exact(&mut [0; 10]).await.unwrap();
@@ -117,7 +117,7 @@ async fn a_process_that_starts_again_on_its_port_is_found_again() {
 #[tokio::test(start_paused = true)]
 async fn the_calls_to_a_silent_peer_fail_soon() {
     let ((reader, writer), _there) = pipe(1024 * 1024);
-    let calls = Calls::start((reader, writer, 1), url());
+    let calls = CallConnection::start((reader, writer, 1), url());
     let started = tokio::time::Instant::now();
     let lost = calls.call(big(), long_deadline()).await;
     assert!(matches!(&lost, Err(CallError::Lost(text)) if text.contains("silent")), "{lost:?}");
@@ -129,7 +129,7 @@ async fn the_calls_to_a_silent_peer_fail_soon() {
 async fn a_connection_stays_open_while_a_call_takes_long_and_while_it_is_idle() {
     let service = FakeService::new();
     let (reader, writer, serving) = served(&service, Lane::Calls).await;
-    let calls = Calls::start((reader, writer, 1), url());
+    let calls = CallConnection::start((reader, writer, 1), url());
     let long = Deadline::after(SILENCE_MAX * 10);
     let held = calls.call(codec::encode(&HELD).into(), long).await;
     assert!(matches!(held, Err(CallError::Late(_))), "{held:?}");
@@ -142,7 +142,7 @@ async fn a_connection_stays_open_while_a_call_takes_long_and_while_it_is_idle() 
 #[tokio::test(start_paused = true)]
 async fn an_idle_connection_carries_nothing() {
     let ((reader, writer), mut there) = pipe(1024);
-    let calls = Calls::start((reader, writer, 1), url());
+    let calls = CallConnection::start((reader, writer, 1), url());
     let (mut idle_reader, _writer, _serving) = served(&FakeService::new(), Lane::Calls).await;
     let long = SILENCE_MAX * 10;
     assert!(timeout(long, there.read_u8()).await.is_err(), "the client is silent");
@@ -153,11 +153,11 @@ async fn an_idle_connection_carries_nothing() {
 #[tokio::test(start_paused = true)]
 async fn a_peer_that_never_reads_breaks_the_connection() {
     let ((reader, writer), there) = pipe(64);
-    let calls = Calls::start((reader, writer, 1), url());
+    let calls = CallConnection::start((reader, writer, 1), url());
     let (_there_reader, mut there_writer) = split(there);
     let alive = tokio::spawn(async move {
         loop {
-            there_writer.push(Kind::KeepAlive, 0, Bytes::new());
+            there_writer.push(FrameKind::KeepAlive, 0, Bytes::new());
             if there_writer.flush().await.is_err() {
                 return;
             }

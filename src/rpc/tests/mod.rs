@@ -30,7 +30,7 @@ use crate::protocol::peer::{Hello, Lane, Reply, Request};
 use crate::protocol::versions;
 use crate::rpc::connection::{self, FrameReader, FrameWriter};
 use crate::rpc::{
-    Caller, Dialer, FrameReceiver, FrameSender, Service, Target, handshake, is_upgrade, serve,
+    Caller, Dialer, FrameReceiver, FrameSender, RpcTarget, Service, handshake, is_upgrade, serve,
 };
 use crate::types::deadline::Deadline;
 use crate::types::ids::{GroupId, NodeId};
@@ -209,7 +209,7 @@ impl Server {
         Caller::new(Dialer::new(None), self.target())
     }
 
-    fn target(&self) -> Target {
+    fn target(&self) -> RpcTarget {
         target(&self.url)
     }
 
@@ -274,8 +274,8 @@ impl Front {
     }
 }
 
-fn target(url: &str) -> Target {
-    Target { url: url.into(), node: None, group: None }
+fn target(url: &str) -> RpcTarget {
+    RpcTarget { url: url.into(), node: None, group: None }
 }
 
 fn long_deadline() -> Deadline {

@@ -12,11 +12,11 @@ use super::{FakeService, HELD, TEST_TIMEOUT, echo, hello, pipe, served};
 use crate::limits::CONNECT_TIMEOUT;
 use crate::protocol::peer::{Hello, Lane, Versions, Welcome};
 use crate::protocol::versions;
-use crate::rpc::frame::{self, Kind, PAYLOAD_BYTES_MAX};
+use crate::rpc::frame::{self, FrameKind, PAYLOAD_BYTES_MAX};
 use crate::rpc::{connection, handshake, serve};
 use crate::types::codec;
 
-fn wire(kind: Kind, id: u64, payload: &[u8]) -> Vec<u8> {
+fn wire(kind: FrameKind, id: u64, payload: &[u8]) -> Vec<u8> {
     [&frame::header(kind, id, payload)[..], payload].concat()
 }
 
@@ -24,7 +24,10 @@ fn wire(kind: Kind, id: u64, payload: &[u8]) -> Vec<u8> {
 async fn is_refused(bytes: &[u8]) -> bool {
     let (mut client, server) = tokio::io::duplex(1024 * 1024);
     let serving = serve(server, FakeService::new(), CancellationToken::new());
-    client.write_all(&wire(Kind::Hello, 0, &codec::encode(&hello(Lane::Calls)))).await.unwrap();
+    client
+        .write_all(&wire(FrameKind::Hello, 0, &codec::encode(&hello(Lane::Calls))))
+        .await
+        .unwrap();
     client.write_all(bytes).await.unwrap();
     tokio::select! {
         () = serving => true,
@@ -35,23 +38,23 @@ async fn is_refused(bytes: &[u8]) -> bool {
 #[tokio::test]
 async fn invalid_calls_end_the_connection() {
     let call = codec::encode(&echo(1));
-    assert!(!is_refused(&wire(Kind::Call, 0, &call)).await, "a valid call");
-    let mut too_long = wire(Kind::Call, 0, &call);
+    assert!(!is_refused(&wire(FrameKind::Call, 0, &call)).await, "a valid call");
+    let mut too_long = wire(FrameKind::Call, 0, &call);
     too_long[..4].copy_from_slice(&u32::try_from(PAYLOAD_BYTES_MAX + 1).unwrap().to_le_bytes());
-    let mut flipped = wire(Kind::Call, 0, &call);
+    let mut flipped = wire(FrameKind::Call, 0, &call);
     *flipped.last_mut().unwrap() ^= 1;
     for (what, bytes) in [
-        ("of a server", wire(Kind::KeepAlive, 0, b"")),
+        ("of a server", wire(FrameKind::KeepAlive, 0, b"")),
         ("too long", too_long),
         ("flipped bit", flipped),
-        ("no request", wire(Kind::Call, 0, b"\xff\xff")),
-        ("left over", wire(Kind::Call, 0, &[&call[..], b"x"].concat())),
-        ("used id", [wire(Kind::Call, 5, &call), wire(Kind::Call, 5, &call)].concat()),
-        ("last id", wire(Kind::Call, u64::MAX, &call)),
+        ("no request", wire(FrameKind::Call, 0, b"\xff\xff")),
+        ("left over", wire(FrameKind::Call, 0, &[&call[..], b"x"].concat())),
+        ("used id", [wire(FrameKind::Call, 5, &call), wire(FrameKind::Call, 5, &call)].concat()),
+        ("last id", wire(FrameKind::Call, u64::MAX, &call)),
         ("unknown kind", vec![99; 100]),
-        ("second hello", wire(Kind::Hello, 0, b"")),
-        ("answer", wire(Kind::Answer, 0, b"")),
-        ("data", wire(Kind::Data, 0, b"")),
+        ("second hello", wire(FrameKind::Hello, 0, b"")),
+        ("answer", wire(FrameKind::Answer, 0, b"")),
+        ("data", wire(FrameKind::Data, 0, b"")),
     ] {
         assert!(is_refused(&bytes).await, "{what}");
     }
@@ -59,7 +62,7 @@ async fn invalid_calls_end_the_connection() {
 
 #[tokio::test(start_paused = true)]
 async fn an_incomplete_handshake_times_out() {
-    for bytes in [&b""[..], &wire(Kind::Hello, 0, b"half")[..19]] {
+    for bytes in [&b""[..], &wire(FrameKind::Hello, 0, b"half")[..19]] {
         let (mut client, server) = tokio::io::duplex(1024);
         client.write_all(bytes).await.unwrap();
         let serving = serve(server, FakeService::new(), CancellationToken::new());
@@ -81,10 +84,10 @@ async fn both_sides_use_the_newest_version_that_they_have_in_common() {
         let versions = Versions { oldest, newest: last };
         let mut payload = codec::encode(&Hello { versions, ..hello(Lane::Calls) });
         payload.extend(b"fields of the future");
-        writer.push(Kind::Hello, 0, payload.into());
+        writer.push(FrameKind::Hello, 0, payload.into());
         writer.flush().await.unwrap();
         let answer = reader.next().await.unwrap().unwrap();
-        assert_eq!(answer.kind, Kind::Welcome);
+        assert_eq!(answer.kind, FrameKind::Welcome);
         let welcome = codec::decode::<Welcome>(&answer.payload, 1024).unwrap();
         assert_eq!(welcome.clone().ok(), common);
         if let Err(refusal) = welcome {
@@ -108,7 +111,7 @@ async fn a_very_long_reason_is_shortened() {
 #[tokio::test]
 async fn an_announced_length_reserves_no_memory() {
     let ((mut reader, _writer), mut there) = pipe(1024);
-    let mut bytes = wire(Kind::Data, 0, b"");
+    let mut bytes = wire(FrameKind::Data, 0, b"");
     bytes[..4].copy_from_slice(&u32::try_from(PAYLOAD_BYTES_MAX).unwrap().to_le_bytes());
     there.write_all(&bytes).await.unwrap();
     there.write_all(&[0; 100]).await.unwrap();
@@ -124,7 +127,7 @@ async fn the_largest_frame_is_accepted() {
     let payload = Bytes::from(vec![7; PAYLOAD_BYTES_MAX]);
     let sent = payload.clone();
     tokio::spawn(async move {
-        writer.push(Kind::Data, 0, sent);
+        writer.push(FrameKind::Data, 0, sent);
         writer.flush().await.unwrap();
     });
     assert_eq!(reader.next().await.unwrap().unwrap().payload, payload);
@@ -134,7 +137,7 @@ async fn the_largest_frame_is_accepted() {
 async fn running_calls_end_with_their_connection() {
     let service = FakeService::new();
     let (reader, mut writer, serving) = served(&service, Lane::Calls).await;
-    writer.push(Kind::Call, 0, codec::encode(&HELD).into());
+    writer.push(FrameKind::Call, 0, codec::encode(&HELD).into());
     writer.flush().await.unwrap();
     service.until_begun(1).await;
     drop((reader, writer));
@@ -156,7 +159,7 @@ proptest! {
         runtime.block_on(async {
             let mut bytes = Vec::new();
             if introduced {
-                bytes.extend(wire(Kind::Hello, 0, &codec::encode(&hello(lane))));
+                bytes.extend(wire(FrameKind::Hello, 0, &codec::encode(&hello(lane))));
             }
             for (kind, id, payload) in kinds {
                 let mut crc = u32::try_from(payload.len()).unwrap().to_le_bytes().to_vec();

@@ -14,7 +14,7 @@ use crate::limits::{
     STALL_TIMEOUT, STREAM_QUEUE_BYTES_MAX, STREAM_QUEUE_FRAMES_MAX, WRITE_BATCH_BYTES,
 };
 use crate::protocol::peer::Lane;
-use crate::rpc::frame::{self, Kind, PAYLOAD_BYTES_MAX};
+use crate::rpc::frame::{self, FrameKind, PAYLOAD_BYTES_MAX};
 use crate::rpc::stream::start;
 use crate::rpc::{CallError, Dialer, FrameReceiver, FrameSender, connection, handshake, serve};
 
@@ -147,7 +147,7 @@ async fn receiving_is_cancel_safe() {
     let frames: Vec<u8> = (0..3_u8)
         .flat_map(|id| {
             let payload = vec![id; 10];
-            [&frame::header(Kind::Data, u64::from(id), &payload)[..], &payload].concat()
+            [&frame::header(FrameKind::Data, u64::from(id), &payload)[..], &payload].concat()
         })
         .collect();
     let mut messages = Vec::new();
@@ -164,7 +164,9 @@ async fn receiving_is_cancel_safe() {
 
 #[tokio::test]
 async fn a_missing_or_unexpected_frame_breaks_the_stream() {
-    for (kind, id) in [(Kind::Data, 1), (Kind::End, 1), (Kind::Call, 0), (Kind::KeepAlive, 0)] {
+    for (kind, id) in
+        [(FrameKind::Data, 1), (FrameKind::End, 1), (FrameKind::Call, 0), (FrameKind::KeepAlive, 0)]
+    {
         let ((reader, writer), mut there) = pipe(1024);
         let (_sender, mut receiver, _writing) = start(reader, writer, None);
         there.write_all(&frame::header(kind, id, b"")).await.unwrap();
@@ -212,7 +214,7 @@ async fn the_messages_of_a_dropped_sender_are_discarded_if_the_peer_is_too_slow(
             tokio::time::sleep(STALL_TIMEOUT / 4).await;
         }
     });
-    timeout(STALL_TIMEOUT * 2, writing).await.expect("it is given up").unwrap();
+    timeout(STALL_TIMEOUT * 2, writing).await.expect("it times out").unwrap();
     slow.abort();
 }
 
@@ -238,7 +240,7 @@ async fn a_stream_that_does_not_end_is_cancelled() {
     handshake::introduce(&mut reader, &mut writer, &hello).await.unwrap().unwrap();
     service.until_begun(1).await;
     shutdown.cancel();
-    timeout(TEST_TIMEOUT, serving).await.expect("it is given up").unwrap();
+    timeout(TEST_TIMEOUT, serving).await.expect("it times out").unwrap();
 }
 
 #[tokio::test]

@@ -7,10 +7,10 @@ use crate::scripts::limits::{Buffer, DEPTH_MAX};
 
 pub(super) const DIGITS_MAX: u8 = 14;
 
-/// What a script can choose, for itself.
+/// Encoder settings, local to one script.
 #[expect(clippy::struct_excessive_bools, reason = "the library has these settings")]
 #[derive(Clone, Copy)]
-pub(in crate::scripts) struct Settings {
+pub(in crate::scripts) struct JsonSettings {
     pub(super) encode_depth: usize,
     pub(super) decode_depth: usize,
     /// The significant digits of numbers, from 1 to [`DIGITS_MAX`].
@@ -21,7 +21,7 @@ pub(in crate::scripts) struct Settings {
     pub(super) sparse_arrays: bool,
 }
 
-impl Default for Settings {
+impl Default for JsonSettings {
     fn default() -> Self {
         let (encode_depth, decode_depth) = (DEPTH_MAX, DEPTH_MAX);
         Self {
@@ -34,14 +34,14 @@ impl Default for Settings {
     }
 }
 
-pub(super) fn encode(lua: &Lua, value: &Value, settings: Settings) -> Result<LuaString> {
+pub(super) fn encode(lua: &Lua, value: &Value, settings: JsonSettings) -> Result<LuaString> {
     let mut encoder = Encoder { settings, out: Buffer::new(lua) };
     encoder.value(value, 0)?;
     encoder.out.finish()
 }
 
 struct Encoder<'a> {
-    settings: Settings,
+    settings: JsonSettings,
     out: Buffer<'a>,
 }
 

@@ -5,11 +5,11 @@ mod encode;
 
 use mlua::{Lua, LuaString, Result, Table, Value};
 
-pub(super) use self::encode::Settings;
+pub(super) use self::encode::JsonSettings;
 use crate::scripts::limits::DEPTH_MAX;
 
 /// Changes a setting to what a script has chosen.
-type Choose = fn(&mut Settings, &Value);
+type Choose = fn(&mut JsonSettings, &Value);
 
 pub(super) fn library(lua: &Lua) -> Result<Table> {
     let cjson = lua.create_table()?;
@@ -46,7 +46,7 @@ pub(super) fn library(lua: &Lua) -> Result<Table> {
 }
 
 /// The settings of the current script.
-fn settings(lua: &Lua) -> Settings {
+fn settings(lua: &Lua) -> JsonSettings {
     lua.app_data_ref().map(|settings| *settings).unwrap_or_default()
 }
 

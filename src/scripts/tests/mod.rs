@@ -13,7 +13,7 @@ use keyspace::redis::reply::{Protocol, Reply};
 use keyspace::{Base, Context, Keyspace, Permission, TimestampMs, WriteSet};
 
 use crate::protocol::redis::Invocation;
-use crate::scripts::{Environment, Script, run, script};
+use crate::scripts::{Script, ScriptContext, run, script};
 use crate::types::item::{Expiry, Item, Version};
 use crate::types::key::Key;
 use crate::types::kv::scan::Span;
@@ -72,7 +72,7 @@ fn try_run(code: &str, time: Duration) -> Result<Reply, Abort> {
         is_importing: false,
     };
     let mut db = Keyspace::new(&items, WriteSet::default(), context, Budget::until(deadline));
-    let environment = Environment { user: None, seed: 0, deadline };
+    let environment = ScriptContext { user: None, seed: 0, deadline };
     run(&script, &Invocation::new(0, args.into()), &environment, &mut |command, call, _| {
         let Run::Function(function) = command.run else { panic!("{command:?} is no function") };
         db.budget.set_reserved(0);

@@ -3,17 +3,17 @@
 use std::collections::VecDeque;
 use std::task::Waker;
 
-use crate::sim::net::Place;
+use crate::sim::net::HostAddr;
 use crate::sim::trace::Trace;
 
 /// A connection, with one [`Way`] for each direction.
 pub(in crate::sim::net) struct Conn {
-    pub(in crate::sim::net) ends: [Place; 2],
+    pub(in crate::sim::net) ends: [HostAddr; 2],
     pub(in crate::sim::net) ways: [Way; 2],
 }
 
-/// A piece of data in flight.
-pub(in crate::sim::net) enum Piece {
+/// A packet in flight.
+pub(in crate::sim::net) enum Packet {
     Bytes(Vec<u8>),
     End,
     Reset,
@@ -23,7 +23,7 @@ pub(in crate::sim::net) enum Piece {
 #[expect(clippy::struct_excessive_bools, reason = "three separate states")]
 #[derive(Default)]
 pub(in crate::sim::net) struct Way {
-    pub(in crate::sim::net) flight: VecDeque<(u64, Piece)>,
+    pub(in crate::sim::net) flight: VecDeque<(u64, Packet)>,
     pub(in crate::sim::net) arrived: VecDeque<u8>,
     /// The bytes in flight or not read yet.
     pub(in crate::sim::net) held: usize,
@@ -77,16 +77,16 @@ impl Conn {
         {
             match way.flight.pop_front() {
                 // A closed end resets the connection when more data arrives.
-                Some((_, Piece::Bytes(_))) if gone => reset = true,
-                Some((_, Piece::Bytes(bytes))) => {
+                Some((_, Packet::Bytes(_))) if gone => reset = true,
+                Some((_, Packet::Bytes(bytes))) => {
                     trace.bytes(now, (id, side), &bytes);
                     way.arrived.extend(bytes);
                 }
-                Some((_, Piece::End)) => {
+                Some((_, Packet::End)) => {
                     trace.bytes(now, (id, side), b"end");
                     way.ended = true;
                 }
-                Some((_, Piece::Reset)) => reset = true,
+                Some((_, Packet::Reset)) => reset = true,
                 None => break,
             }
             if let Some(reader) = way.reader.take() {

@@ -7,15 +7,15 @@ use std::task::{Context, Poll};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use crate::rpc::{Connect, Connecting, Io};
-use crate::sim::net::conn::Piece;
-use crate::sim::net::{Dial, Net, Place, place_of};
+use crate::rpc::{Connecting, Connector, Transport};
+use crate::sim::net::conn::Packet;
+use crate::sim::net::{Dial, HostAddr, Net, addr_of};
 
 /// The most bytes in flight in one direction of a connection.
 const WINDOW_BYTES: usize = 256 * 1024;
 
 /// One end of a connection.
-pub(in crate::sim::net) struct End {
+pub(in crate::sim::net) struct SimSocket {
     pub(in crate::sim::net) net: Net,
     pub(in crate::sim::net) conn: u64,
     pub(in crate::sim::net) side: usize,
@@ -25,7 +25,7 @@ fn broken() -> io::Error {
     io::ErrorKind::ConnectionReset.into()
 }
 
-impl AsyncRead for End {
+impl AsyncRead for SimSocket {
     fn poll_read(
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -55,7 +55,7 @@ impl AsyncRead for End {
     }
 }
 
-impl AsyncWrite for End {
+impl AsyncWrite for SimSocket {
     fn poll_write(
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -67,14 +67,14 @@ impl AsyncWrite for End {
         if way.broken || way.closed {
             return Poll::Ready(Err(broken()));
         }
-        let room = WINDOW_BYTES.saturating_sub(way.held);
-        if room == 0 {
+        let free = WINDOW_BYTES.saturating_sub(way.held);
+        if free == 0 {
             way.writer = Some(cx.waker().clone());
             return Poll::Pending;
         }
-        let taken = bytes.len().min(room);
+        let taken = bytes.len().min(free);
         way.held += taken;
-        state.send(self.conn, self.side, Piece::Bytes(bytes[..taken].to_vec()));
+        state.send(self.conn, self.side, Packet::Bytes(bytes[..taken].to_vec()));
         Poll::Ready(Ok(taken))
     }
 
@@ -86,13 +86,13 @@ impl AsyncWrite for End {
         let mut state = self.net.lock();
         let open = state.conns.get(&self.conn).is_some_and(|conn| !conn.ways[self.side].closed);
         if open {
-            state.send(self.conn, self.side, Piece::End);
+            state.send(self.conn, self.side, Packet::End);
         }
         Poll::Ready(Ok(()))
     }
 }
 
-impl Drop for End {
+impl Drop for SimSocket {
     fn drop(&mut self) {
         let mut state = self.net.lock();
         let Some(conn) = state.conns.get(&self.conn) else { return };
@@ -100,40 +100,40 @@ impl Drop for End {
             return; // The process has ended.
         }
         let unread = !conn.ways[1 - self.side].arrived.is_empty();
-        state.send(self.conn, self.side, if unread { Piece::Reset } else { Piece::End });
+        state.send(self.conn, self.side, if unread { Packet::Reset } else { Packet::End });
         if let Some(conn) = state.conns.get_mut(&self.conn) {
             conn.ways[self.side].closed = true;
         }
     }
 }
 
-/// Opens connections from one place.
+/// Opens connections from one host.
 #[derive(Clone)]
 pub(in crate::sim) struct From {
     pub(in crate::sim) net: Net,
-    pub(in crate::sim) place: Place,
+    pub(in crate::sim) addr: HostAddr,
 }
 
 impl fmt::Debug for From {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("From").field("place", &self.place).finish_non_exhaustive()
+        f.debug_struct("From").field("addr", &self.addr).finish_non_exhaustive()
     }
 }
 
-impl Connect for From {
+impl Connector for From {
     fn connect<'a>(&'a self, url: &'a str) -> Connecting<'a> {
         Box::pin(async move {
-            let to = place_of(url).ok_or_else(|| format!("there is no {url}"))?;
-            let end = self.net.dial(self.place, to).await;
+            let to = addr_of(url).ok_or_else(|| format!("there is no {url}"))?;
+            let end = self.net.dial(self.addr, to).await;
             let end = end.map_err(|error| format!("cannot connect to {url}: {error}"))?;
-            Ok(Box::new(end) as Box<dyn Io>)
+            Ok(Box::new(end) as Box<dyn Transport>)
         })
     }
 }
 
 impl Net {
     /// Opens a connection.
-    async fn dial(&self, from: Place, to: Place) -> Result<End, String> {
+    async fn dial(&self, from: HostAddr, to: HostAddr) -> Result<SimSocket, String> {
         let conn = {
             let mut state = self.lock();
             let due = state.now + state.delay(from, to);
@@ -161,7 +161,7 @@ impl Net {
         dialing.done = true;
         drop(dialing);
         if accepted {
-            Ok(End { net: self.clone(), conn, side: 0 })
+            Ok(SimSocket { net: self.clone(), conn, side: 0 })
         } else {
             Err("Connection refused".into())
         }
@@ -180,7 +180,7 @@ impl Drop for Dialing<'_> {
         let mut state = self.net.lock();
         state.dials.retain(|dial| dial.conn != self.conn);
         if !self.done && state.conns.contains_key(&self.conn) {
-            state.send(self.conn, 0, Piece::Reset);
+            state.send(self.conn, 0, Packet::Reset);
             if let Some(conn) = state.conns.get_mut(&self.conn) {
                 conn.ways[0].closed = true;
             }

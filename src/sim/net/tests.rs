@@ -5,12 +5,12 @@ use std::sync::Arc;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::*;
-use crate::rpc::Connect;
+use crate::rpc::Connector;
 
-/// A connection from place 0 to place 1.
-async fn connected(net: &Net) -> (Box<dyn Io>, impl Io + use<>) {
+/// A connection from host 0 to host 1.
+async fn connected(net: &Net) -> (Box<dyn Transport>, impl Transport + use<>) {
     net.listen(1, Arc::default());
-    let from = From { net: net.clone(), place: 0 };
+    let from = From { net: net.clone(), addr: 0 };
     let dialing = tokio::spawn(async move { from.connect(&url(1)).await });
     let end = {
         let accepting = net.accept(1);
@@ -22,7 +22,7 @@ async fn connected(net: &Net) -> (Box<dyn Io>, impl Io + use<>) {
         accepting.await
     };
     tokio::task::yield_now().await;
-    (dialing.await.expect("no panic").expect("somebody listens"), end)
+    (dialing.await.expect("no panic").expect("a process listens"), end)
 }
 
 #[tokio::test]
@@ -30,12 +30,12 @@ async fn a_blocked_link_delivers_in_order_once_it_opens() {
     let net = Net::new(1);
     let (mut one, mut other) = connected(&net).await;
     net.block(0, 1, true);
-    one.write_all(b"one, ").await.expect("there is room");
-    one.write_all(b"two").await.expect("there is room");
+    one.write_all(b"one, ").await.expect("the window is open");
+    one.write_all(b"two").await.expect("the window is open");
     net.advance(1000);
     let mut bytes = [0; 8];
     assert!(futures::FutureExt::now_or_never(other.read(&mut bytes)).is_none());
-    other.write_all(b"back").await.expect("there is room");
+    other.write_all(b"back").await.expect("the window is open");
     net.advance(1010);
     assert_eq!(one.read(&mut bytes).await.expect("the other way is open"), 4);
     net.block(0, 1, false);
@@ -55,18 +55,18 @@ async fn a_killed_process_resets_its_connections_and_a_machine_without_power_is_
     net.advance(100);
     let reset = one.read(&mut [0; 8]).await.expect_err("the host says so");
     assert_eq!(reset.kind(), std::io::ErrorKind::ConnectionReset);
-    let refused = From { net: net.clone(), place: 0 };
+    let refused = From { net: net.clone(), addr: 0 };
     let refused = tokio::spawn(async move { refused.connect(&url(1)).await.is_err() });
     for now in 100..110 {
         tokio::task::yield_now().await;
         net.advance(now);
     }
-    assert!(refused.await.expect("no panic"), "nobody listens");
+    assert!(refused.await.expect("no panic"), "no process listens");
 
     let net = Net::new(3);
     let (mut one, mut other) = connected(&net).await;
     net.lock().hosts[&1].off.store(true, Ordering::SeqCst);
-    other.write_all(b"late").await.expect("nobody hears it");
+    other.write_all(b"late").await.expect("the write is buffered");
     net.end(1, true);
     net.advance(100);
     assert!(futures::FutureExt::now_or_never(one.read(&mut [0; 8])).is_none());

@@ -1,13 +1,13 @@
 //! A list, a hash, a sorted set and a stream, each larger than a chunk, so that snapshots and moves
-//! copy them in parts while they change. One script keeps the newest jobs in all four, and checks
+//! copy them in chunks while they change. One script keeps the newest jobs in all four, and checks
 //! every element.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use keyspace::limits::CHUNK_BYTES;
 
-use crate::sim::redis::client::Client;
-use crate::sim::redis::request::{Method, Outcome, numbers};
+use crate::sim::redis::client::SimClient;
+use crate::sim::redis::request::{Method, SimOutcome, numbers};
 
 const JOB_BYTES: usize = 2000;
 const JOBS: usize = CHUNK_BYTES / JOB_BYTES + 5;
@@ -42,29 +42,29 @@ return id";
 
 /// The workload.
 #[derive(Default)]
-pub(super) struct Backlog {
+pub(super) struct JobBacklog {
     /// The newest acknowledged job.
     newest: AtomicU64,
 }
 
-impl Backlog {
+impl JobBacklog {
     /// Adds a job.
-    pub(super) async fn act(&self, client: &mut Client<'_>) {
+    pub(super) async fn act(&self, client: &mut SimClient<'_>) {
         let before = self.newest.load(Ordering::SeqCst);
         let request = client.request(Method::Alone, vec![command()]);
-        if let Outcome::Done(replies) = client.send_one(request).await {
+        if let SimOutcome::Done(replies) = client.send_one(request).await {
             self.check(client, before, numbers(&replies[0])[0]);
         }
     }
 
     /// Checks the final state.
-    pub(super) async fn read_all(&self, client: &mut Client<'_>) {
+    pub(super) async fn read_all(&self, client: &mut SimClient<'_>) {
         let before = self.newest.load(Ordering::SeqCst);
         let replies = client.insist(Method::Alone, &[command()]).await;
         self.check(client, before, numbers(&replies[0])[0]);
     }
 
-    fn check(&self, client: &Client<'_>, before: u64, id: u64) {
+    fn check(&self, client: &SimClient<'_>, before: u64, id: u64) {
         if id <= before {
             client.shared.report(format!("job-lost: job {id} was added after job {before}"));
         }

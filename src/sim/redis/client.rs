@@ -12,12 +12,12 @@ use parking_lot::Mutex;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use crate::rpc::{Connect, Io};
-use crate::sim::net::{self, Net, Place};
+use crate::rpc::{Connector, Transport};
+use crate::sim::net::{self, HostAddr, Net};
 use crate::sim::random::{one_of, percent};
-use crate::sim::redis::request::{Method, Outcome, Request, numbers};
+use crate::sim::redis::request::{Method, SimOutcome, SimRequest, numbers};
 
-/// The timeouts of clients. Some give up before the server does, and some wait for its verdict.
+/// The timeouts of clients. Some time out before the server does, and some wait for its verdict.
 const TIMEOUTS_MS: Range<usize> = 1000..7000;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// The pause before a request is repeated.
@@ -26,18 +26,18 @@ const RETRY_PAUSE: Duration = Duration::from_millis(25);
 const WANDER_PERCENT: usize = 2;
 
 /// What all Redis clients share.
-pub(super) struct Shared {
+pub(super) struct ClientContext {
     net: Net,
-    pub(super) coordinators: Range<Place>,
+    pub(super) coordinators: Range<HostAddr>,
     /// The number of requests, and of those that succeeded.
     pub(super) requests: AtomicU32,
     pub(super) answered: AtomicU32,
-    /// The broken promises that a single reply shows.
+    /// The violations that a single reply shows.
     pub(super) violations: Mutex<Vec<String>>,
 }
 
-impl Shared {
-    pub(super) fn new(net: &Net, coordinators: Range<Place>) -> Self {
+impl ClientContext {
+    pub(super) fn new(net: &Net, coordinators: Range<HostAddr>) -> Self {
         let (requests, answered, violations) = Default::default();
         Self { net: net.clone(), coordinators, requests, answered, violations }
     }
@@ -52,26 +52,26 @@ impl Shared {
     }
 }
 
-type Stream = BufReader<Box<dyn Io>>;
+type RespStream = BufReader<Box<dyn Transport>>;
 
-pub(super) struct Client<'a> {
-    pub(super) shared: &'a Shared,
-    stream: Option<Stream>,
+pub(super) struct SimClient<'a> {
+    pub(super) shared: &'a ClientContext,
+    stream: Option<RespStream>,
     /// The coordinator of the connection.
-    node: Place,
+    node: HostAddr,
     /// How long the client waits for the replies to one pipeline.
     pub(super) timeout: Duration,
 }
 
-impl<'a> Client<'a> {
-    pub(super) fn new(shared: &'a Shared) -> Self {
+impl<'a> SimClient<'a> {
+    pub(super) fn new(shared: &'a ClientContext) -> Self {
         let timeout = Duration::from_millis(one_of(&TIMEOUTS_MS) as u64);
         Self { shared, stream: None, node: 0, timeout }
     }
 
     /// A request with a new id.
-    pub(super) fn request(&self, method: Method, commands: Vec<String>) -> Request {
-        Request { id: self.shared.next_id(), method, commands }
+    pub(super) fn request(&self, method: Method, commands: Vec<String>) -> SimRequest {
+        SimRequest { id: self.shared.next_id(), method, commands }
     }
 
     /// Closes the connection, which ends its `WATCH`.
@@ -80,12 +80,12 @@ impl<'a> Client<'a> {
     }
 
     /// Sends requests as one pipeline, on a new connection if necessary.
-    pub(super) async fn send(&mut self, requests: &[Request]) -> Vec<Outcome> {
+    pub(super) async fn send(&mut self, requests: &[SimRequest]) -> Vec<SimOutcome> {
         if self.stream.is_none() || percent(WANDER_PERCENT) {
             self.node = one_of(&self.shared.coordinators);
-            let Shared { net, coordinators, .. } = self.shared;
+            let ClientContext { net, coordinators, .. } = self.shared;
             let (from, url) =
-                (net::From { net: net.clone(), place: coordinators.end }, net::url(self.node));
+                (net::From { net: net.clone(), addr: coordinators.end }, net::url(self.node));
             let connected = timeout(CONNECT_TIMEOUT, from.connect(&url)).await;
             self.stream = connected.ok().and_then(Result::ok).map(BufReader::new);
         }
@@ -93,13 +93,15 @@ impl<'a> Client<'a> {
     }
 
     /// Sends requests as one pipeline. They fail if the last connection has ended.
-    pub(super) async fn send_connected(&mut self, requests: &[Request]) -> Vec<Outcome> {
-        let Some(stream) = &mut self.stream else { return vec![Outcome::Failed; requests.len()] };
+    pub(super) async fn send_connected(&mut self, requests: &[SimRequest]) -> Vec<SimOutcome> {
+        let Some(stream) = &mut self.stream else {
+            return vec![SimOutcome::Failed; requests.len()];
+        };
         let (net, until) = (&self.shared.net, Instant::now() + self.timeout);
         for request in requests {
-            net.note(format_args!("{request} at {}", self.node));
+            net.record(format_args!("{request} at {}", self.node));
         }
-        let wires: Vec<_> = requests.iter().map(Request::wire).collect();
+        let wires: Vec<_> = requests.iter().map(SimRequest::wire).collect();
         let mut replies = Vec::new();
         let exchanged = timeout_at(until, exchange(stream, &wires, &mut replies)).await;
         if !matches!(exchanged, Ok(Ok(()))) {
@@ -110,7 +112,7 @@ impl<'a> Client<'a> {
     }
 
     /// Sends one request.
-    pub(super) async fn send_one(&mut self, request: Request) -> Outcome {
+    pub(super) async fn send_one(&mut self, request: SimRequest) -> SimOutcome {
         self.send(&[request]).await.remove(0)
     }
 
@@ -118,35 +120,35 @@ impl<'a> Client<'a> {
     pub(super) async fn insist(&mut self, method: Method, commands: &[String]) -> Vec<Reply> {
         loop {
             let request = self.request(method, commands.to_vec());
-            if let Outcome::Done(replies) = self.send_one(request).await {
+            if let SimOutcome::Done(replies) = self.send_one(request).await {
                 return replies;
             }
             sleep(RETRY_PAUSE).await;
         }
     }
 
-    fn outcome(&self, request: &Request, reply: Option<Reply>) -> Outcome {
-        let (Shared { net, answered, .. }, id) = (self.shared, request.id);
+    fn outcome(&self, request: &SimRequest, reply: Option<Reply>) -> SimOutcome {
+        let (ClientContext { net, answered, .. }, id) = (self.shared, request.id);
         match &reply {
-            None => net.note(format_args!("r{id} gets no reply")),
-            Some(Reply::Error(text)) => net.note(format_args!("r{id} {text}")),
+            None => net.record(format_args!("r{id} gets no reply")),
+            Some(Reply::Error(text)) => net.record(format_args!("r{id} {text}")),
             Some(Reply::Array(all)) => {
-                net.note(format_args!("r{id} {:?}", all.iter().map(numbers).collect::<Vec<_>>()));
+                net.record(format_args!("r{id} {:?}", all.iter().map(numbers).collect::<Vec<_>>()));
             }
-            Some(reply) => net.note(format_args!("r{id} {reply:?}")),
+            Some(reply) => net.record(format_args!("r{id} {reply:?}")),
         }
-        let outcome = reply.map_or(Ok(Outcome::Unknown), |reply| request.outcome(reply));
-        answered.fetch_add(matches!(outcome, Ok(Outcome::Done(_))).into(), Ordering::SeqCst);
+        let outcome = reply.map_or(Ok(SimOutcome::Unknown), |reply| request.outcome(reply));
+        answered.fetch_add(matches!(outcome, Ok(SimOutcome::Done(_))).into(), Ordering::SeqCst);
         outcome.unwrap_or_else(|reply| {
             self.shared.report(format!("bad-answer: {request}: {reply:?}"));
-            Outcome::Unknown
+            SimOutcome::Unknown
         })
     }
 }
 
 /// Writes the commands of all requests, and collects the last reply to each request.
 async fn exchange(
-    stream: &mut Stream,
+    stream: &mut RespStream,
     requests: &[Vec<Vec<String>>],
     replies: &mut Vec<Reply>,
 ) -> io::Result<()> {
@@ -168,7 +170,7 @@ async fn exchange(
 }
 
 /// Reads a reply in RESP2.
-fn read(stream: &mut Stream) -> BoxFuture<'_, io::Result<Reply>> {
+fn read(stream: &mut RespStream) -> BoxFuture<'_, io::Result<Reply>> {
     Box::pin(async move {
         let mut line = String::new();
         stream.read_line(&mut line).await?;

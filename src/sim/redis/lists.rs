@@ -1,8 +1,8 @@
 //! Transactions that append their ids to some lists of a set, and read others.
 //!
-//! The harness's checker finds lost, duplicated and reordered appends, transactions that took
-//! effect in part, and cycles of dependencies. The length of a list is its version. Every other
-//! list is a string that grows by `APPEND`.
+//! The harness's checker finds lost, duplicated and reordered appends, partially applied
+//! transactions, and dependency cycles. The length of a list is its version. Every other list is a
+//! string that grows by `APPEND`.
 
 use std::collections::BTreeSet;
 
@@ -13,8 +13,8 @@ use keyspace::redis::reply::Reply;
 use parking_lot::Mutex;
 
 use crate::sim::random::{below, percent};
-use crate::sim::redis::client::Client;
-use crate::sim::redis::request::{Method, Outcome, Request, numbers};
+use crate::sim::redis::client::SimClient;
+use crate::sim::redis::request::{Method, SimOutcome, SimRequest, numbers};
 
 /// After this many transactions, clients use a new set, so that lists stay short.
 const TRANSACTIONS_PER_SET: usize = 100;
@@ -25,42 +25,42 @@ const PIPELINE_MAX: usize = 4;
 
 /// What a transaction does with the lists of a set. It uses each list at most once.
 #[derive(Clone, Debug)]
-struct Plan {
+struct ListTxn {
     set: usize,
     appends: Vec<usize>,
     reads: Vec<usize>,
 }
 
 #[derive(Default)]
-struct History {
+struct ListHistory {
     events: Vec<Event>,
     transactions: usize,
 }
 
 /// The workload and its history.
 #[derive(Default)]
-pub(super) struct Lists(Mutex<History>);
+pub(super) struct Lists(Mutex<ListHistory>);
 
 impl Lists {
     /// Runs a transaction with `WATCH`, or a pipeline of others.
-    pub(super) async fn act(&self, client: &mut Client<'_>) {
+    pub(super) async fn act(&self, client: &mut SimClient<'_>) {
         if percent(15) {
             return self.watching(client, self.draw()).await;
         }
         let count = if percent(25) { 1 + below(PIPELINE_MAX) } else { 1 };
-        let plans: Vec<Plan> = (0..count).map(|_| self.draw()).collect();
+        let plans: Vec<ListTxn> = (0..count).map(|_| self.draw()).collect();
         self.pipeline(client, &plans).await;
     }
 
     /// Reads every set.
-    pub(super) async fn read_all(&self, client: &mut Client<'_>) {
+    pub(super) async fn read_all(&self, client: &mut SimClient<'_>) {
         let last = self.0.lock().transactions / TRANSACTIONS_PER_SET;
         for set in 0..=last {
-            let plan = Plan { set, appends: Vec::new(), reads: (0..LISTS).collect() };
+            let plan = ListTxn { set, appends: Vec::new(), reads: (0..LISTS).collect() };
             let id = client.shared.next_id();
             self.record(&plan, id, None);
             let replies = client.insist(Method::Multi, &plan.commands(id)).await;
-            self.record(&plan, id, Some(&Outcome::Done(replies)));
+            self.record(&plan, id, Some(&SimOutcome::Done(replies)));
         }
     }
 
@@ -74,7 +74,7 @@ impl Lists {
         shown.collect()
     }
 
-    fn draw(&self) -> Plan {
+    fn draw(&self) -> ListTxn {
         let mut history = self.0.lock();
         history.transactions += 1;
         let (first, count) = (below(LISTS), if percent(35) { 1 } else { 2 + below(LISTS - 1) });
@@ -84,10 +84,10 @@ impl Lists {
             15..30 => (Vec::new(), lists.collect()),
             _ => lists.partition(|_| percent(75)),
         };
-        Plan { set: history.transactions / TRANSACTIONS_PER_SET, appends, reads }
+        ListTxn { set: history.transactions / TRANSACTIONS_PER_SET, appends, reads }
     }
 
-    async fn pipeline(&self, client: &mut Client<'_>, plans: &[Plan]) {
+    async fn pipeline(&self, client: &mut SimClient<'_>, plans: &[ListTxn]) {
         let requests: Vec<_> = plans.iter().map(|it| it.request(client.shared.next_id())).collect();
         for (plan, request) in plans.iter().zip(&requests) {
             self.record(plan, request.id, None);
@@ -96,7 +96,7 @@ impl Lists {
         let mut lengths = Vec::new();
         for ((plan, request), outcome) in plans.iter().zip(&requests).zip(&outcomes) {
             self.record(plan, request.id, Some(outcome));
-            let Outcome::Done(replies) = outcome else { continue };
+            let SimOutcome::Done(replies) = outcome else { continue };
             for (key, length) in plan.lengths(replies) {
                 if lengths.iter().any(|(other, earlier)| *other == key && *earlier > length) {
                     client.shared.report(format!("pipeline-reordered: {key}: {request}"));
@@ -108,7 +108,7 @@ impl Lists {
 
     /// Watches and reads all lists of a plan, and then appends. The reads belong to the
     /// transaction.
-    async fn watching(&self, client: &mut Client<'_>, plan: Plan) {
+    async fn watching(&self, client: &mut SimClient<'_>, plan: ListTxn) {
         let lists = || plan.appends.iter().chain(&plan.reads);
         let keys: Vec<String> = lists().map(|list| plan.key(*list)).collect();
         let watch = format!("WATCH {}", keys.join(" "));
@@ -116,16 +116,16 @@ impl Lists {
         let looks: Vec<_> = looks.map(|it| client.request(Method::Alone, vec![it])).collect();
         let mut seen = Vec::new();
         for outcome in client.send(&looks).await {
-            let Outcome::Done(mut replies) = outcome else { return client.disconnect() };
+            let SimOutcome::Done(mut replies) = outcome else { return client.disconnect() };
             seen.append(&mut replies);
         }
         let (before, read) = seen[1..].split_at(plan.appends.len());
         let id = client.shared.next_id();
-        let commands = Plan { reads: Vec::new(), ..plan.clone() }.commands(id);
-        let exec = [Request { id, method: Method::Multi, commands }];
+        let commands = ListTxn { reads: Vec::new(), ..plan.clone() }.commands(id);
+        let exec = [SimRequest { id, method: Method::Multi, commands }];
         self.record(&plan, id, None);
         let mut outcome = client.send_connected(&exec).await.remove(0);
-        if let Outcome::Done(replies) = &mut outcome {
+        if let SimOutcome::Done(replies) = &mut outcome {
             for ((key, length), before) in plan.lengths(replies).into_iter().zip(before) {
                 if length != numbers(before).len() as u64 + 1 {
                     client.shared.report(format!("watch-missed: {key} has changed before r{id}"));
@@ -139,12 +139,12 @@ impl Lists {
     }
 
     /// Records the invocation of a transaction, or its outcome.
-    fn record(&self, plan: &Plan, id: u32, outcome: Option<&Outcome>) {
+    fn record(&self, plan: &ListTxn, id: u32, outcome: Option<&SimOutcome>) {
         let (stage, replies) = match outcome {
             None => (Stage::Invoke, &[][..]),
-            Some(Outcome::Done(replies)) => (Stage::Ok, &replies[..]),
-            Some(Outcome::Failed) => (Stage::Fail, &[][..]),
-            Some(Outcome::Unknown) => (Stage::Info, &[][..]),
+            Some(SimOutcome::Done(replies)) => (Stage::Ok, &replies[..]),
+            Some(SimOutcome::Failed) => (Stage::Fail, &[][..]),
+            Some(SimOutcome::Unknown) => (Stage::Info, &[][..]),
         };
         let event = Event { process: id, stage, key: plan.name().into(), ..Event::default() };
         let list = |at: usize| {
@@ -171,7 +171,7 @@ impl Lists {
     }
 }
 
-impl Plan {
+impl ListTxn {
     /// The name of the set. A hash tag keeps every third set in one group.
     fn name(&self) -> String {
         let set = self.set;
@@ -200,7 +200,7 @@ impl Plan {
         appends.chain(self.reads.iter().map(|list| self.read(*list))).collect()
     }
 
-    fn request(&self, id: u32) -> Request {
+    fn request(&self, id: u32) -> SimRequest {
         let commands = self.commands(id);
         let method = match Method::draw(commands.len()) {
             Method::Script(keys) if self.appends.is_empty() && percent(40) => {
@@ -211,7 +211,7 @@ impl Plan {
             }
             method => method,
         };
-        Request { id, method, commands }
+        SimRequest { id, method, commands }
     }
 
     /// The key of each reply, and the number of its elements after the command.

@@ -24,10 +24,10 @@ use std::time::Duration;
 use futures::future::join_all;
 use tokio::time::sleep;
 
-use crate::sim::net::{Net, Place};
+use crate::sim::net::{HostAddr, Net};
 use crate::sim::random::{below, percent};
-use crate::sim::redis::backlog::Backlog;
-use crate::sim::redis::client::{Client, Shared};
+use crate::sim::redis::backlog::JobBacklog;
+use crate::sim::redis::client::{ClientContext, SimClient};
 use crate::sim::redis::lists::Lists;
 use crate::sim::redis::queues::Queues;
 use crate::sim::redis::time::Times;
@@ -41,11 +41,11 @@ const BACKLOG_PERCENT: usize = 25;
 
 /// The Redis clients of a run.
 pub(in crate::sim) struct RedisClients {
-    shared: Shared,
+    shared: ClientContext,
     lists: Lists,
     queues: Queues,
     times: Times,
-    backlog: Backlog,
+    backlog: JobBacklog,
     /// Whether the clients send no further requests but their final reads.
     pub(in crate::sim) is_ending: AtomicBool,
     /// Whether they have read the final state.
@@ -53,14 +53,14 @@ pub(in crate::sim) struct RedisClients {
 }
 
 impl RedisClients {
-    /// Clients of these coordinators. Their own place follows those.
-    pub(in crate::sim) fn new(net: &Net, coordinators: Range<Place>) -> Arc<Self> {
+    /// Clients of these coordinators. Their own address follows those.
+    pub(in crate::sim) fn new(net: &Net, coordinators: Range<HostAddr>) -> Arc<Self> {
         Arc::new(Self {
-            shared: Shared::new(net, coordinators),
+            shared: ClientContext::new(net, coordinators),
             lists: Lists::default(),
             queues: Queues::default(),
             times: Times::default(),
-            backlog: Backlog::default(),
+            backlog: JobBacklog::default(),
             is_ending: AtomicBool::new(false),
             has_ended: AtomicBool::new(false),
         })
@@ -71,7 +71,7 @@ impl RedisClients {
         if !self.shared.coordinators.is_empty() {
             let has_backlog = percent(BACKLOG_PERCENT);
             join_all((0..CLIENTS).map(|_| self.work(has_backlog))).await;
-            let mut client = Client::new(&self.shared);
+            let mut client = SimClient::new(&self.shared);
             if has_backlog {
                 self.backlog.read_all(&mut client).await;
             }
@@ -83,7 +83,7 @@ impl RedisClients {
     }
 
     async fn work(&self, has_backlog: bool) {
-        let mut client = Client::new(&self.shared);
+        let mut client = SimClient::new(&self.shared);
         while !self.is_ending.load(Ordering::SeqCst) {
             sleep(Duration::from_millis(below(PAUSE_MS_MAX) as u64)).await;
             match below(100) {
@@ -95,18 +95,18 @@ impl RedisClients {
         }
     }
 
-    /// Notes how often keys have moved between groups so far.
-    pub(in crate::sim) fn note_moves(&self, moves: u64) {
+    /// Records how often keys have moved between groups so far.
+    pub(in crate::sim) fn set_moves(&self, moves: u64) {
         self.times.moves.store(moves, Ordering::SeqCst);
     }
 
     /// The numbers of successful requests, and of all.
     pub(in crate::sim) fn counts(&self) -> (u32, u32) {
-        let Shared { answered, requests, .. } = &self.shared;
+        let ClientContext { answered, requests, .. } = &self.shared;
         (answered.load(Ordering::SeqCst), requests.load(Ordering::SeqCst))
     }
 
-    /// The broken promises.
+    /// The consistency violations.
     pub(in crate::sim) fn violations(&self) -> Vec<String> {
         let seen = self.shared.violations.lock().clone();
         [seen, self.lists.violations(), self.queues.violations(), self.times.violations()].concat()

@@ -16,8 +16,8 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
 use crate::sim::random::{below, one_of, percent};
-use crate::sim::redis::client::{Client, Shared};
-use crate::sim::redis::request::{Method, Outcome, Request, numbers};
+use crate::sim::redis::client::{ClientContext, SimClient};
+use crate::sim::redis::request::{Method, SimOutcome, SimRequest, numbers};
 
 /// The queues whose elements are popped, and those whose elements are moved.
 const POPPED: Range<usize> = 0..2;
@@ -34,7 +34,7 @@ type Moment = u64;
 struct Push {
     queue: usize,
     during: Range<Moment>,
-    outcome: Outcome,
+    outcome: SimOutcome,
 }
 
 #[derive(Clone, Debug)]
@@ -51,7 +51,7 @@ struct Take {
 }
 
 #[derive(Default)]
-struct History {
+struct QueueHistory {
     now: Moment,
     pushes: BTreeMap<u64, Push>,
     takes: Vec<Take>,
@@ -61,16 +61,17 @@ struct History {
 
 /// The workload and its history.
 #[derive(Default)]
-pub(super) struct Queues(Mutex<History>);
+pub(super) struct Queues(Mutex<QueueHistory>);
 
 impl Queues {
     /// Pushes or takes an element. Takes are more frequent, so that queues are often empty.
-    pub(super) async fn act(&self, client: &mut Client<'_>) {
+    pub(super) async fn act(&self, client: &mut SimClient<'_>) {
         let (id, queue) = (client.shared.next_id(), below(MOVED.end));
         let invoked = self.tick();
         if percent(45) {
             let commands = vec![format!("RPUSH {} {id}", name(queue))];
-            let outcome = client.send_one(Request { id, method: Method::draw(1), commands }).await;
+            let outcome =
+                client.send_one(SimRequest { id, method: Method::draw(1), commands }).await;
             let push = Push { queue, during: invoked..self.tick(), outcome };
             self.0.lock().pushes.insert(id.into(), push);
             return;
@@ -90,11 +91,11 @@ impl Queues {
             (false, false) => format!("LPOP {source}"),
         };
         let method = if blocks && percent(80) { Method::Alone } else { Method::draw(1) };
-        let outcome = client.send_one(Request { id, method, commands: vec![command] }).await;
+        let outcome = client.send_one(SimRequest { id, method, commands: vec![command] }).await;
         let (taken, is_done) = match outcome {
-            Outcome::Done(replies) => (Some(numbers(&replies[0])), true),
-            Outcome::Failed => (Some(Vec::new()), false),
-            Outcome::Unknown => (None, false),
+            SimOutcome::Done(replies) => (Some(numbers(&replies[0])), true),
+            SimOutcome::Failed => (Some(Vec::new()), false),
+            SimOutcome::Unknown => (None, false),
         };
         let (target, during) = (MOVED.contains(&queue).then_some(target), invoked..self.tick());
         self.0.lock().takes.push(Take { id, queues, target, during, taken, is_done });
@@ -107,7 +108,7 @@ impl Queues {
     }
 
     /// Reads all queues and targets atomically, and compares each target with its move's reply.
-    pub(super) async fn read_all(&self, client: &mut Client<'_>) {
+    pub(super) async fn read_all(&self, client: &mut SimClient<'_>) {
         let targets: Vec<_> =
             self.0.lock().takes.iter().filter_map(|it| it.target.clone()).collect();
         let keys = (0..MOVED.end).map(name).chain(targets);
@@ -133,7 +134,7 @@ impl Queues {
     }
 }
 
-impl History {
+impl QueueHistory {
     fn violations(&self) -> Vec<String> {
         let mut found = Vec::new();
         // Until when each element has certainly stayed in its queue.
@@ -146,11 +147,12 @@ impl History {
             if stayed.insert(element, until).is_some() {
                 found.push(format!("{element} exists twice"));
             }
-            if self.pushes.get(&element).is_none_or(|push| push.outcome == Outcome::Failed) {
+            if self.pushes.get(&element).is_none_or(|push| push.outcome == SimOutcome::Failed) {
                 found.push(format!("{element} was never pushed"));
             }
         }
-        let pushed = || self.pushes.iter().filter(|(_, it)| matches!(it.outcome, Outcome::Done(_)));
+        let pushed =
+            || self.pushes.iter().filter(|(_, it)| matches!(it.outcome, SimOutcome::Done(_)));
         for take in self.takes.iter().filter(|take| take.is_done) {
             let got = take.taken.iter().flatten().find_map(|element| self.pushes.get(element));
             let (queues, since) = got.map_or((take.queues.clone(), take.during.start), |push| {
@@ -180,8 +182,8 @@ fn name(queue: usize) -> String {
 }
 
 /// Checks that a push wakes a blocked client.
-pub(super) async fn check_wake_up(shared: &Shared) {
-    let (mut waiter, mut pusher) = (Client::new(shared), Client::new(shared));
+pub(super) async fn check_wake_up(shared: &ClientContext) {
+    let (mut waiter, mut pusher) = (SimClient::new(shared), SimClient::new(shared));
     waiter.timeout = 3 * WAKE_UP_MAX;
     let key = format!("wake-{}", shared.next_id());
     let seconds = (2 * WAKE_UP_MAX).as_secs();
@@ -192,7 +194,7 @@ pub(super) async fn check_wake_up(shared: &Shared) {
         Instant::now()
     };
     let (popped, pushed_at) = tokio::join!(biased; waiter.send_one(pop), push);
-    if popped == Outcome::Done(vec![Reply::Nil]) && pushed_at.elapsed() > WAKE_UP_MAX {
+    if popped == SimOutcome::Done(vec![Reply::Nil]) && pushed_at.elapsed() > WAKE_UP_MAX {
         shared.report(format!("queue-broken: a push to {key} has not woken its client"));
     }
 }
@@ -203,9 +205,9 @@ mod tests {
 
     /// The violations if 1 and 2 are pushed, and then popped with these results.
     fn violations(pops: &[Option<&[u64]>], left: &[u64]) -> Vec<String> {
-        let mut history = History { left: Some(left.to_vec()), ..History::default() };
+        let mut history = QueueHistory { left: Some(left.to_vec()), ..QueueHistory::default() };
         for element in [1, 2] {
-            let (during, outcome) = (2 * element..2 * element + 1, Outcome::Done(Vec::new()));
+            let (during, outcome) = (2 * element..2 * element + 1, SimOutcome::Done(Vec::new()));
             history.pushes.insert(element, Push { queue: 0, during, outcome });
         }
         for (id, taken) in (5..).zip(pops) {

@@ -47,7 +47,7 @@ impl Method {
 
 /// One transaction.
 #[derive(Clone, Debug)]
-pub(super) struct Request {
+pub(super) struct SimRequest {
     /// Its number in the trace, and the element that it writes.
     pub(super) id: u32,
     pub(super) method: Method,
@@ -55,9 +55,9 @@ pub(super) struct Request {
     pub(super) commands: Vec<String>,
 }
 
-/// What has become of a request.
+/// The outcome of a request.
 #[derive(Clone, PartialEq, Debug)]
-pub(super) enum Outcome {
+pub(super) enum SimOutcome {
     /// It has taken effect. A [`Method::FailingScript`] has no replies.
     Done(Vec<Reply>),
     /// It has had and will have no effect.
@@ -65,7 +65,7 @@ pub(super) enum Outcome {
     Unknown,
 }
 
-impl Request {
+impl SimRequest {
     /// The commands on the connection. The reply to the last one decides the outcome.
     pub(super) fn wire(&self) -> Vec<Vec<String>> {
         let split = |command: &String| command.split(' ').map(String::from).collect::<Vec<_>>();
@@ -90,23 +90,23 @@ impl Request {
     }
 
     /// The outcome, from the last reply. Returns a reply that no fault explains as an error.
-    pub(super) fn outcome(&self, reply: Reply) -> Result<Outcome, Reply> {
+    pub(super) fn outcome(&self, reply: Reply) -> Result<SimOutcome, Reply> {
         let is_error = |reply: &Reply| matches!(reply, Reply::Error(_));
         match (self.method, reply) {
-            (_, Reply::Error(text)) if is_refusal(&text) => Ok(Outcome::Failed),
+            (_, Reply::Error(text)) if is_refusal(&text) => Ok(SimOutcome::Failed),
             (_, Reply::Error(text)) if text.starts_with("ERR the outcome of the write is unk") => {
-                Ok(Outcome::Unknown)
+                Ok(SimOutcome::Unknown)
             }
             (Method::FailingScript(_), Reply::Error(text)) if text.contains(PLANNED_ERROR) => {
-                Ok(Outcome::Done(Vec::new()))
+                Ok(SimOutcome::Done(Vec::new()))
             }
-            (Method::Alone, reply) if !is_error(&reply) => Ok(Outcome::Done(vec![reply])),
+            (Method::Alone, reply) if !is_error(&reply) => Ok(SimOutcome::Done(vec![reply])),
             // A watched key has changed.
-            (Method::Multi, Reply::Nil) => Ok(Outcome::Failed),
+            (Method::Multi, Reply::Nil) => Ok(SimOutcome::Failed),
             (_, Reply::Array(replies))
                 if replies.len() == self.commands.len() && !replies.iter().any(is_error) =>
             {
-                Ok(Outcome::Done(replies))
+                Ok(SimOutcome::Done(replies))
             }
             (_, reply) => Err(reply),
         }
@@ -117,13 +117,13 @@ fn is_refusal(error: &str) -> bool {
     [UNAVAILABLE, "LOADING", "EXECABORT"].iter().any(|code| error.starts_with(code))
 }
 
-impl fmt::Display for Request {
+impl fmt::Display for SimRequest {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "r{} {:?} {}", self.id, self.method, self.commands.join("; "))
     }
 }
 
-/// The numbers in a reply, in order: integers, and the words of strings that are numbers.
+/// The numbers in a reply, in order: integers, and the numeric tokens of strings.
 pub(super) fn numbers(reply: &Reply) -> Vec<u64> {
     match reply {
         Reply::Integer(number) => vec![number.unsigned_abs()],

@@ -8,8 +8,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use parking_lot::Mutex;
 
 use crate::sim::random::{below, percent};
-use crate::sim::redis::client::Client;
-use crate::sim::redis::request::{Method, Outcome, numbers};
+use crate::sim::redis::client::SimClient;
+use crate::sim::redis::request::{Method, SimOutcome, numbers};
 
 /// The commands of the scripts. The keys of the second one may be in two groups.
 const SCRIPTS: [&[&str]; 2] = [&["INCR ticks", "TIME"], &["INCR tocks", "INCR other", "TIME"]];
@@ -18,7 +18,7 @@ const PIPELINE_MAX: usize = 3;
 
 /// The result of a script, in the order of execution.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-struct Reading {
+struct TimeSample {
     script: usize,
     moves: u64,
     count: u64,
@@ -29,26 +29,26 @@ struct Reading {
 /// The workload and its history.
 #[derive(Default)]
 pub(super) struct Times {
-    readings: Mutex<Vec<Reading>>,
+    readings: Mutex<Vec<TimeSample>>,
     /// How often keys have moved between groups.
     pub(super) moves: AtomicU64,
 }
 
 impl Times {
     /// Runs a pipeline of scripts.
-    pub(super) async fn act(&self, client: &mut Client<'_>) {
+    pub(super) async fn act(&self, client: &mut SimClient<'_>) {
         let (script, moves) = (usize::from(percent(30)), self.moves.load(Ordering::SeqCst));
         let commands: Vec<String> = SCRIPTS[script].iter().copied().map(String::from).collect();
         let request = |_| client.request(Method::Script(commands.len()), commands.clone());
         let requests: Vec<_> = (0..=below(PIPELINE_MAX)).map(request).collect();
         for (request, outcome) in requests.iter().zip(client.send(&requests).await) {
-            if let Outcome::Done(replies) = outcome
+            if let SimOutcome::Done(replies) = outcome
                 && let [count, .., seconds, us] =
                     replies.iter().flat_map(numbers).collect::<Vec<_>>()[..]
                 && moves == self.moves.load(Ordering::SeqCst)
             {
                 let (time_us, id) = (seconds * 1_000_000 + us, request.id);
-                self.readings.lock().push(Reading { script, moves, count, time_us, id });
+                self.readings.lock().push(TimeSample { script, moves, count, time_us, id });
             }
         }
     }

@@ -126,7 +126,7 @@ fn remove_expired_keys(state: &mut State) {
         }
     }
     if let Some(mut moves) = hidden {
-        // The next entry goes on from there, or begins anew.
+        // The next entry continues from there, or starts over.
         let last = expired.into_iter().nth(EXPIRIES_MAX - 1);
         if moves.expired != last {
             Arc::make_mut(&mut moves).expired = last;

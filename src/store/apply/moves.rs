@@ -1,4 +1,4 @@
-//! Carries out the steps of moves: see [`crate::protocol::moves`].
+//! Applies the steps of range moves: see [`crate::protocol::moves`].
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,7 +18,7 @@ use crate::types::key::Key;
 use crate::types::ring::hash::{HashRange, Token};
 use crate::types::ring::ranges::{contains, difference, intersection, union};
 
-/// Carries out one step, or refuses it and changes nothing.
+/// Applies one step, or refuses it and changes nothing.
 pub(super) fn step(state: &mut State, step: &MoveStep) -> Result<(), Refusal> {
     let mut moves = state.moves.as_deref().cloned().unwrap_or_default();
     let stepped = match step {
@@ -113,7 +113,7 @@ fn copy(
 ) -> Option<()> {
     let is_current = |incoming: &&mut Incoming| incoming.started == started;
     let Some(incoming) = moves.incoming.as_mut().filter(is_current) else {
-        // This may be the last part for the second time.
+        // This may be a duplicate of the last part.
         return moves.taken.iter().any(|taken| taken.started == started).then_some(());
     };
     if number < incoming.parts {
@@ -147,7 +147,7 @@ fn copy(
         own(state, union(owned(state), &incoming.ranges.0));
         let source = incoming.source;
         moves.taken.retain(|taken| taken.source != source);
-        make_room(&mut moves.taken, |taken| taken.started);
+        evict_oldest(&mut moves.taken, |taken| taken.started);
         let (completed, keys_since) = (current(state), moves.keys_since);
         moves.taken.push(Taken { source, started, completed, keys_since });
         moves.incoming = None;
@@ -206,7 +206,7 @@ fn hand_over(
         moves.handed_over[at] = handed;
     } else {
         let is_pending = |it: &HandedOver| !it.ranges.0.is_empty();
-        make_room(
+        evict_oldest(
             &mut moves.handed_over,
             |it| if is_pending(it) { Index::MAX } else { it.started },
         );
@@ -215,9 +215,9 @@ fn hand_over(
     Some(())
 }
 
-/// Whether transactions over several groups keep the group from handing ranges over: they have
-/// locked keys there, or are open, and the group would own nothing any more. So whoever finds that
-/// a group has left the ring knows that no transaction needs it.
+/// Whether cross-shard transactions block the handover of these ranges: they hold locks in them, or
+/// any is open and the group would be left without ranges. So a group that has left the ring is
+/// never a participant of an open transaction.
 pub(crate) fn is_locked(state: &State, ranges: &[HashRange]) -> bool {
     let txns = &state.open_txns;
     !planted::bug(Bug::MoveLocked)
@@ -226,8 +226,8 @@ pub(crate) fn is_locked(state: &State, ranges: &[HashRange]) -> bool {
             || txns.locked().any(|key| contains(ranges, Token::of_key(key))))
 }
 
-/// Removes the oldest record if there are as many as a ring can have groups.
-fn make_room<T>(records: &mut Vec<T>, started: impl Fn(&T) -> Index) {
+/// Evicts the oldest record if there are as many as a ring can have groups.
+fn evict_oldest<T>(records: &mut Vec<T>, started: impl Fn(&T) -> Index) {
     if records.len() >= GROUPS_MAX
         && let Some(oldest) = (0..records.len()).min_by_key(|at| started(&records[*at]))
     {

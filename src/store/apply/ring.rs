@@ -1,4 +1,4 @@
-//! Changes of a group's place in the ring: its claim, and the topology.
+//! Changes to a group's claim and to the topology of its ring.
 
 use std::sync::Arc;
 
@@ -7,8 +7,7 @@ use crate::store::state::State;
 use crate::types::ids::{ClusterId, GroupId};
 use crate::types::ring::topology::{Claim, Topology};
 
-/// Gives the group its identity and name. The same identity again changes nothing, and another one
-/// is refused.
+/// Sets the group's identity and name. Idempotent; a different identity is refused.
 pub(super) fn create_group(state: &mut State, group: GroupId, name: &str) -> Result<(), Refusal> {
     match state.group {
         None => state.group = Some((group, Arc::from(name))),
@@ -34,7 +33,7 @@ pub(super) fn take_claim(state: &mut State, claim: &Claim) -> Result<(), Refusal
     if cluster != claim.topology.cluster {
         return Err(Refusal::OtherCluster { cluster, epoch });
     }
-    // Of two different topologies of one epoch, the first counts.
+    // Of two different topologies of one epoch, the first wins.
     if ours.topology != claim.topology && claim.topology.epoch <= epoch {
         return Err(Refusal::OldEpoch { epoch });
     }

@@ -1,7 +1,7 @@
-//! A disk that fails or lies at each step in turn.
+//! Fault injection: the disk fails or silently misbehaves at each step, one step per run.
 //!
-//! A failed step ends the log, and nothing acknowledged is lost. A write that was dropped or went
-//! elsewhere is corruption: it is found when the log is opened or read, and never served.
+//! A failed step ends the log, and nothing acknowledged is lost. A lost or misdirected write is
+//! corruption: it is detected when the log is opened or read, and never served.
 
 use std::io::ErrorKind;
 use std::path::Path;
@@ -9,7 +9,7 @@ use std::path::Path;
 use crate::store::crashes::history::{NODE, SNAPSHOTS, Store, entry, try_open};
 use crate::store::crashes::on_one_thread;
 use crate::store::disk::Disk as _;
-use crate::store::disk::media::{Loss, Media, Step};
+use crate::store::disk::media::{CrashLoss, DiskStep, Media};
 use crate::store::disk::simulated::{Fault, Simulated};
 use crate::store::state::State;
 use crate::types::ids::{Index, Term, Vote};
@@ -18,7 +18,7 @@ use crate::types::ids::{Index, Term, Vote};
 const ENTRIES: Index = 24;
 
 /// The entries and the last vote in a log.
-type Content = (Index, Option<Term>);
+type LogSummary = (Index, Option<Term>);
 
 async fn append(store: &Store, index: Index) -> std::io::Result<()> {
     let (done, written) = tokio::sync::oneshot::channel();
@@ -27,8 +27,9 @@ async fn append(store: &Store, index: Index) -> std::io::Result<()> {
     written.await.expect("the log calls back")
 }
 
-/// Works until the first error. Returns what was acknowledged, and whether there was an error.
-async fn work(disk: &Simulated) -> (Content, bool) {
+/// Runs the workload until the first error. Returns what was acknowledged, and whether there was an
+/// error.
+async fn work(disk: &Simulated) -> (LogSummary, bool) {
     let (mut entries, mut term) = (0, None);
     let Ok(store) = try_open(disk) else { return ((0, None), true) };
     for index in 0..ENTRIES {
@@ -56,8 +57,8 @@ fn media(disk: &Simulated) -> Media {
     media
 }
 
-/// Works on a disk with this fault at each step in turn.
-async fn each_step(fault: Fault) -> Vec<(usize, Simulated, Content, bool)> {
+/// Runs the workload once per disk step, with this fault injected at that step.
+async fn each_step(fault: Fault) -> Vec<(usize, Simulated, LogSummary, bool)> {
     let good = Simulated::new();
     assert!(!work(&good).await.1);
     let mut runs = Vec::new();
@@ -71,7 +72,7 @@ async fn each_step(fault: Fault) -> Vec<(usize, Simulated, Content, bool)> {
 }
 
 /// Reads the content of a store that was opened again.
-async fn content(store: &Store) -> Result<Content, String> {
+async fn content(store: &Store) -> Result<LogSummary, String> {
     let entries = store.0.entries(0..Index::MAX, usize::MAX).await;
     let entries = entries.map_err(|error| error.to_string())?;
     for (index, found) in (0..).zip(&entries) {
@@ -88,7 +89,7 @@ fn a_failed_step_ends_the_log_and_loses_nothing_acknowledged() {
             failures += u32::from(failed);
             let left = media(&disk);
             // After a failed sync, pages may be lost although they could be read.
-            for loss in [Loss::Everything, Loss::Nothing] {
+            for loss in [CrashLoss::Everything, CrashLoss::Nothing] {
                 let store =
                     try_open(&Simulated::on(&left.after_crash(loss))).expect("no corruption");
                 let (entries, term) = content(&store).await.expect("a good disk");
@@ -101,14 +102,14 @@ fn a_failed_step_ends_the_log_and_loses_nothing_acknowledged() {
 }
 
 /// After a failed sync, pages look clean, and a later sync writes nothing. Everything that the next
-/// process reads must be on disk all the same.
+/// process reads must be on disk nevertheless.
 #[test]
 fn a_restart_does_not_trust_pages_whose_sync_has_failed() {
     on_one_thread(async {
         let mut phantoms = 0;
         for (step, disk, acknowledged, _) in each_step(Fault::Fail(ErrorKind::Other)).await {
             let steps = disk.take_steps();
-            if !steps.iter().any(|step| matches!(step, Step::FailedSync(_))) {
+            if !steps.iter().any(|step| matches!(step, DiskStep::FailedSync(_))) {
                 continue;
             }
             let mut left = Media::default();
@@ -122,7 +123,7 @@ fn a_restart_does_not_trust_pages_whose_sync_has_failed() {
             append(&store, entries).await.expect("the disk works again");
             store.0.close().await.expect("the disk works again");
             second.take_steps().iter().for_each(|step| left.take(step));
-            let third = Simulated::on(&left.after_crash(Loss::Everything));
+            let third = Simulated::on(&left.after_crash(CrashLoss::Everything));
             let found = content(&try_open(&third).expect("no corruption")).await;
             assert_eq!(found, Ok((entries + 1, term)), "step {step}");
         }
@@ -137,7 +138,7 @@ fn a_dropped_or_misdirected_write_is_noticed() {
         for fault in [Fault::Drop, Fault::Misdirect(512), Fault::Misdirect(5000)] {
             for (step, disk, acknowledged, failed) in each_step(fault).await {
                 assert!(!failed, "the disk reports success");
-                let disk = Simulated::on(&media(&disk).after_crash(Loss::Nothing));
+                let disk = Simulated::on(&media(&disk).after_crash(CrashLoss::Nothing));
                 let found = match try_open(&disk) {
                     Ok(store) => content(&store).await,
                     Err(error) => Err(error),
@@ -157,7 +158,7 @@ fn a_flipped_bit_anywhere_is_noticed_or_harmless() {
     on_one_thread(async {
         let disk = Simulated::new();
         let (acknowledged, _) = work(&disk).await;
-        let whole = media(&disk).after_crash(Loss::Nothing);
+        let whole = media(&disk).after_crash(CrashLoss::Nothing);
         let (mut noticed, mut flips) = (0, 0);
         for (path, bytes) in whole.contents() {
             // Some bytes of the long values, and most of the others.
@@ -179,7 +180,8 @@ fn a_flipped_bit_anywhere_is_noticed_or_harmless() {
     });
 }
 
-/// Only the sync marker tells some corruption from a torn batch, and it was not synced before.
+/// Only the sync marker distinguishes some corruption from a torn write, and the marker had not
+/// been synced.
 #[test]
 fn corruption_that_was_found_is_found_again_after_a_power_loss() {
     on_one_thread(async {
@@ -196,7 +198,7 @@ fn corruption_that_was_found_is_found_again_after_a_power_loss() {
                 }
                 found += 1;
                 disk.take_steps().iter().for_each(|step| corrupt.take(step));
-                let after = Simulated::on(&corrupt.after_crash(Loss::Everything));
+                let after = Simulated::on(&corrupt.after_crash(CrashLoss::Everything));
                 assert!(try_open(&after).is_err(), "byte {offset} of {}", path.display());
             }
         }
@@ -226,13 +228,13 @@ fn a_snapshot_that_does_not_fit_leaves_the_previous_one() {
         let disk = Simulated::new();
         let (_wal, snapshots) = try_open(&disk).expect("a good disk");
         let mut state = State { applied: Some(entry(1, 7, 0).id), ..State::default() };
-        let old = snapshots.write(&state).expect("there is room");
+        let old = snapshots.write(&state).expect("there is free space");
         state.applied = Some(entry(1, 9, 0).id);
         disk.limit(Some(disk.used() + 10));
         assert!(snapshots.write(&state).is_err());
         assert_eq!(snapshots.newest(), Some(old));
         disk.limit(None);
-        let new = snapshots.write(&state).expect("there is room again");
+        let new = snapshots.write(&state).expect("there is free space again");
         assert_eq!(snapshots.newest(), Some(new));
         let files = disk.list(Path::new(SNAPSHOTS)).expect("a directory");
         assert_eq!(files.len(), 1, "nothing unfinished stays: {files:?}");

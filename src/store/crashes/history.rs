@@ -10,7 +10,7 @@ use tokio::sync::oneshot;
 use crate::protocol::log::Entry;
 use crate::store::apply::apply;
 use crate::store::disk::Disk;
-use crate::store::disk::media::{Media, Step};
+use crate::store::disk::media::{DiskStep, Media};
 use crate::store::disk::simulated::Simulated;
 use crate::store::snapshot::Snapshots;
 use crate::store::state::State;
@@ -27,7 +27,7 @@ const SEGMENT_BYTES: u64 = 16 << 10;
 
 /// A request to the store.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Op {
+pub(super) enum StoreOp {
     /// Appends this many entries with values of this many bytes, and waits for them.
     Append(u64, usize),
     /// The same without waiting.
@@ -46,17 +46,17 @@ pub(super) enum Op {
     Restart,
 }
 
-pub(super) fn op() -> impl Strategy<Value = Op> {
+pub(super) fn op() -> impl Strategy<Value = StoreOp> {
     let bytes = || prop_oneof![4 => 0..700_usize, 1 => 3000..9000_usize];
     prop_oneof![
-        4 => (1..5_u64, bytes()).prop_map(|(n, bytes)| Op::Append(n, bytes)),
-        4 => (1..5_u64, bytes()).prop_map(|(n, bytes)| Op::Queue(n, bytes)),
-        2 => Just(Op::Vote),
-        1 => Just(Op::Commit),
-        2 => (1..4_u64).prop_map(Op::Truncate),
-        2 => Just(Op::Snapshot),
-        1 => (0..5_u64).prop_map(Op::Install),
-        1 => Just(Op::Restart),
+        4 => (1..5_u64, bytes()).prop_map(|(n, bytes)| StoreOp::Append(n, bytes)),
+        4 => (1..5_u64, bytes()).prop_map(|(n, bytes)| StoreOp::Queue(n, bytes)),
+        2 => Just(StoreOp::Vote),
+        1 => Just(StoreOp::Commit),
+        2 => (1..4_u64).prop_map(StoreOp::Truncate),
+        2 => Just(StoreOp::Snapshot),
+        1 => (0..5_u64).prop_map(StoreOp::Install),
+        1 => Just(StoreOp::Restart),
     ]
 }
 
@@ -127,8 +127,8 @@ type Promises = Arc<Mutex<Vec<(usize, Promise)>>>;
 
 /// Everything that was done, in order.
 #[derive(Debug, Default)]
-pub(super) struct History {
-    steps: Vec<Step>,
+pub(super) struct CrashHistory {
+    steps: Vec<DiskStep>,
     promises: Promises,
     changes: Vec<LogChange>,
     committed: Vec<LogId>,
@@ -136,12 +136,12 @@ pub(super) struct History {
     pub(super) states: BTreeMap<Index, State>,
 }
 
-impl History {
+impl CrashHistory {
     /// All steps, each with the effect of its sync and the promise that holds after it.
     pub(super) fn steps(
         &self,
         start: &Media,
-    ) -> impl Iterator<Item = (&Step, Option<String>, Promise)> {
+    ) -> impl Iterator<Item = (&DiskStep, Option<String>, Promise)> {
         let mut media = start.clone();
         let promises = self.promises.lock().expect("no panic").clone();
         self.steps.iter().enumerate().map(move |(at, step)| {
@@ -197,21 +197,21 @@ pub(super) fn try_open(disk: &Simulated) -> Result<Store, String> {
     Ok((wal, snapshots))
 }
 
-/// A store at work.
-pub(super) struct Run {
+/// A running store.
+pub(super) struct StoreRun {
     disk: Simulated,
     store: Store,
-    history: History,
+    history: CrashHistory,
     log: Log,
     term: Term,
     /// The applied state. Its entries are committed.
     state: State,
 }
 
-impl Run {
+impl StoreRun {
     /// Starts on an empty disk.
     pub(super) fn new(disk: &Simulated) -> Self {
-        let history = History::default();
+        let history = CrashHistory::default();
         promise(&history.promises, disk, |promise| promise.opening = true);
         let store = try_open(disk).expect("a good disk");
         promise(&history.promises, disk, |promise| promise.opening = false);
@@ -222,7 +222,7 @@ impl Run {
     /// Starts on the disk that an earlier process has left.
     pub(super) async fn again(
         disk: &Simulated,
-        before: &History,
+        before: &CrashHistory,
         expected: Promise,
     ) -> Result<Self, String> {
         let promises = Promises::default();
@@ -235,7 +235,7 @@ impl Run {
             *promise = Promise { submitted, acknowledged, snapshot: newest, opening: false };
         });
         let state = newest.and_then(|index| before.states.get(&index)).cloned().unwrap_or_default();
-        let history = History {
+        let history = CrashHistory {
             steps: Vec::new(),
             promises,
             changes: before.changes[..upto].to_vec(),
@@ -246,8 +246,8 @@ impl Run {
         Ok(Self { disk: disk.clone(), store, history, log, term: 1000, state })
     }
 
-    /// Carries out all requests and closes the store.
-    pub(super) async fn all(mut self, ops: &[Op]) -> History {
+    /// Executes all requests and closes the store.
+    pub(super) async fn all(mut self, ops: &[StoreOp]) -> CrashHistory {
         for op in ops {
             self.one(*op).await;
         }
@@ -256,37 +256,37 @@ impl Run {
         self.history
     }
 
-    async fn one(&mut self, op: Op) {
+    async fn one(&mut self, op: StoreOp) {
         match op {
-            Op::Append(entries, bytes) => {
+            StoreOp::Append(entries, bytes) => {
                 let written = self.append(entries, bytes).await;
                 written.await.expect("the log calls back");
             }
-            Op::Queue(entries, bytes) => drop(self.append(entries, bytes).await),
-            Op::Vote => {
+            StoreOp::Queue(entries, bytes) => drop(self.append(entries, bytes).await),
+            StoreOp::Vote => {
                 self.term += 1;
                 let vote = Vote { term: self.term, node: NODE, committed: false };
                 self.submit(&[LogChange::Vote(vote)]);
                 self.store.0.save_vote(vote).await.expect("a good disk");
                 self.acknowledge();
             }
-            Op::Commit => {
+            StoreOp::Commit => {
                 self.history.committed.extend(self.log.last());
                 self.store.0.save_committed(self.log.last()).await.expect("a good disk");
             }
-            Op::Truncate(entries) => self.truncate(entries).await,
-            Op::Snapshot => {
+            StoreOp::Truncate(entries) => self.truncate(entries).await,
+            StoreOp::Snapshot => {
                 self.apply_all();
                 self.snapshot(false).await;
             }
-            Op::Install(beyond) => {
+            StoreOp::Install(beyond) => {
                 self.apply_all();
                 for index in self.log.next()..self.log.next() + beyond {
                     apply(&mut self.state, &entry(self.term, index, 100));
                 }
                 self.snapshot(true).await;
             }
-            Op::Restart => {
+            StoreOp::Restart => {
                 self.close().await;
                 self.promise(|promise| promise.opening = true);
                 self.store = try_open(&self.disk).expect("a good disk");
@@ -319,7 +319,7 @@ impl Run {
         let callback = move |result: std::io::Result<()>| {
             result.expect("a good disk");
             promise(&promises, &disk, |it| it.acknowledged = it.acknowledged.max(upto));
-            done.send(()).ok(); // Nobody waits for a queued append.
+            done.send(()).ok(); // A queued append has no waiter.
         };
         self.store.0.append(entries, Box::new(callback)).await.expect("a good disk");
         written

@@ -1,8 +1,8 @@
-//! Crashes after every step that the store does on its disk.
+//! Crash consistency tests: a crash after every disk operation of the store.
 //!
 //! A history of appends, votes, truncations, purges, snapshots and restarts runs once on a
-//! simulated disk. Then, for every step and every [`Loss`], the store is opened on what a crash may
-//! have left. It must keep its promises:
+//! simulated disk. Then, for every step and every [`CrashLoss`], the store is opened on what a
+//! crash may have left. It must keep its promises:
 //!
 //! - Everything acknowledged is there, in order, and nothing that was not written.
 //! - The vote never goes back.
@@ -24,15 +24,18 @@ use std::time::Instant;
 
 use tokio::runtime::Builder;
 
-use crate::store::crashes::history::{History, Op, Promise, Run, try_open};
-use crate::store::disk::media::{Loss, Media};
+use crate::store::crashes::history::{CrashHistory, Promise, StoreOp, StoreRun, try_open};
+use crate::store::disk::media::{CrashLoss, Media};
 use crate::store::disk::simulated::Simulated;
 use crate::types::host::{self, Host};
 use crate::types::ids::Index;
 
 /// All kinds of losses, with this many random ones.
-pub(in crate::store) fn losses(random: u64) -> Vec<Loss> {
-    [Loss::Nothing, Loss::Everything].into_iter().chain((0..random).map(Loss::Torn)).collect()
+pub(in crate::store) fn losses(random: u64) -> Vec<CrashLoss> {
+    [CrashLoss::Nothing, CrashLoss::Everything]
+        .into_iter()
+        .chain((0..random).map(CrashLoss::Torn))
+        .collect()
 }
 
 /// Runs `work` as a simulated process: without other threads, so quickly and in a fixed order.
@@ -75,8 +78,8 @@ impl Explored {
 /// syncs with the effect `left_out`. Returns the first broken promise as an error.
 async fn explore(
     start: &Media,
-    history: &History,
-    losses: &[Loss],
+    history: &CrashHistory,
+    losses: &[CrashLoss],
     left_out: Option<&str>,
 ) -> Result<Explored, String> {
     let (mut media, mut explored) = (start.clone(), Explored::default());
@@ -99,9 +102,9 @@ async fn explore(
 /// Ends the process before the first syncs of each kind: alone, or with a `loss` together with the
 /// machine. Another process continues on what is left, and [`explore`] explores its crashes.
 async fn explore_restarts(
-    history: &History,
-    loss: Option<Loss>,
-    losses: &[Loss],
+    history: &CrashHistory,
+    loss: Option<CrashLoss>,
+    losses: &[CrashLoss],
     left_out: Option<&str>,
 ) -> Result<Explored, String> {
     const EACH_MAX: usize = 6;
@@ -125,15 +128,21 @@ async fn explore_restarts(
     Ok(explored)
 }
 
-/// Opens the store again and continues to work. Its content counts as acknowledged then.
-async fn go_on(left: &Media, history: &History, promise: Promise) -> Result<History, String> {
+/// Reopens the store and continues the workload. Its content then counts as acknowledged.
+async fn go_on(
+    left: &Media,
+    history: &CrashHistory,
+    promise: Promise,
+) -> Result<CrashHistory, String> {
     let disk = Simulated::on(left);
-    let run = Run::again(&disk, history, promise).await?;
-    Ok(run.all(&[Op::Append(2, 100), Op::Vote, Op::Queue(1, 9000), Op::Snapshot]).await)
+    let run = StoreRun::again(&disk, history, promise).await?;
+    Ok(run
+        .all(&[StoreOp::Append(2, 100), StoreOp::Vote, StoreOp::Queue(1, 9000), StoreOp::Snapshot])
+        .await)
 }
 
-/// Opens the store and compares it with what it must hold.
-async fn check(disk: &Simulated, history: &History, promise: Promise) -> Result<(), String> {
+/// Opens the store and compares it with what it must contain.
+async fn check(disk: &Simulated, history: &CrashHistory, promise: Promise) -> Result<(), String> {
     let (wal, snapshots) = try_open(disk)?;
     let mut covered = None;
     if let Some(newest) = snapshots.newest() {

@@ -3,52 +3,57 @@
 use proptest::prelude::*;
 use tokio::runtime::Runtime;
 
-use crate::store::crashes::history::{History, Op, Run, op};
+use crate::store::crashes::history::{CrashHistory, StoreOp, StoreRun, op};
 use crate::store::crashes::{Explored, explore, explore_restarts, losses, on_one_thread};
-use crate::store::disk::media::{Loss, Media};
+use crate::store::disk::media::{CrashLoss, Media};
 use crate::store::disk::simulated::Simulated;
 
 /// Every request, several segments, and a batch longer than a segment.
-const SCRIPT: &[Op] = &[
-    Op::Vote,
-    Op::Append(3, 100),
-    Op::Queue(2, 600),
-    Op::Queue(1, 3000),
-    Op::Commit,
-    Op::Append(2, 6000),
-    Op::Truncate(2),
-    Op::Append(1, 20_000),
-    Op::Vote,
-    Op::Snapshot,
-    Op::Append(4, 3000),
-    Op::Queue(3, 3000),
-    Op::Restart,
-    Op::Append(3, 5000),
-    Op::Snapshot,
-    Op::Append(2, 100),
-    Op::Install(3),
-    Op::Append(4, 6000),
-    Op::Truncate(2),
-    Op::Queue(4, 5000),
-    Op::Vote,
-    Op::Install(0),
-    Op::Append(1, 10),
+const SCRIPT: &[StoreOp] = &[
+    StoreOp::Vote,
+    StoreOp::Append(3, 100),
+    StoreOp::Queue(2, 600),
+    StoreOp::Queue(1, 3000),
+    StoreOp::Commit,
+    StoreOp::Append(2, 6000),
+    StoreOp::Truncate(2),
+    StoreOp::Append(1, 20_000),
+    StoreOp::Vote,
+    StoreOp::Snapshot,
+    StoreOp::Append(4, 3000),
+    StoreOp::Queue(3, 3000),
+    StoreOp::Restart,
+    StoreOp::Append(3, 5000),
+    StoreOp::Snapshot,
+    StoreOp::Append(2, 100),
+    StoreOp::Install(3),
+    StoreOp::Append(4, 6000),
+    StoreOp::Truncate(2),
+    StoreOp::Queue(4, 5000),
+    StoreOp::Vote,
+    StoreOp::Install(0),
+    StoreOp::Append(1, 10),
 ];
 
 /// How the first process ends: alone, or with the machine.
-const ENDS: [Option<Loss>; 2] = [None, Some(Loss::Torn(7))];
+const ENDS: [Option<CrashLoss>; 2] = [None, Some(CrashLoss::Torn(7))];
 /// The losses after a restart. There are many more crashes to explore than in the first process.
-const LATER: [Loss; 5] =
-    [Loss::Everything, Loss::Torn(1), Loss::Torn(2), Loss::Torn(3), Loss::Torn(4)];
+const LATER: [CrashLoss; 5] = [
+    CrashLoss::Everything,
+    CrashLoss::Torn(1),
+    CrashLoss::Torn(2),
+    CrashLoss::Torn(3),
+    CrashLoss::Torn(4),
+];
 
-async fn record(ops: &[Op]) -> History {
-    Run::new(&Simulated::new()).all(ops).await
+async fn record(ops: &[StoreOp]) -> CrashHistory {
+    StoreRun::new(&Simulated::new()).all(ops).await
 }
 
 /// Explores the first process, and restarts of it.
 async fn explore_all(
-    history: &History,
-    (first, later): (&[Loss], &[Loss]),
+    history: &CrashHistory,
+    (first, later): (&[CrashLoss], &[CrashLoss]),
     left_out: Option<&str>,
 ) -> Result<Explored, String> {
     let mut all = explore(&Media::default(), history, first, left_out).await?;
@@ -85,7 +90,7 @@ proptest! {
     }
 }
 
-/// Syncs that could be left out, and the reason for each.
+/// Redundant syncs, and why each could be omitted.
 const SPARE: &[(&str, &str)] = &[
     ("opening, /: create *.snapshot", "the log's directory is created and synced next"),
     ("opening, /snapshot: remove *.snap", "an old snapshot that comes back does no harm"),

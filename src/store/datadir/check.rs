@@ -1,8 +1,8 @@
 //! Checks a data directory without starting a replica: reads every byte of the log and the
 //! snapshots, and changes nothing.
 //!
-//! A problem is what a replica refuses to start with. For a group of one member, the report also
-//! says what `sage repair` would lose.
+//! A problem is a finding that prevents a replica from starting. For a group of one member, the
+//! report also says what `sage repair` would lose.
 
 use std::ops::Range;
 use std::path::{Path, PathBuf};
@@ -10,8 +10,8 @@ use std::sync::Arc;
 
 use serde::Serialize;
 
-use crate::store::datadir::meta::{Identity, Meta};
-use crate::store::datadir::parts::{Parts, PartsError};
+use crate::store::datadir::meta::{Meta, StoredIdentity};
+use crate::store::datadir::parts::{DataDirParts, PartsError};
 use crate::store::datadir::{self, DataDirError, new_data};
 use crate::store::disk::Real;
 use crate::store::snapshot::{self, Inspected, SnapshotError};
@@ -40,7 +40,7 @@ pub(crate) enum CheckError {
 
 /// The content of a data directory, and whether a replica can start on it.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
-pub(crate) struct Report {
+pub(crate) struct CheckReport {
     /// Whether a replica can start.
     pub(crate) ok: bool,
     /// The data directory.
@@ -61,7 +61,7 @@ pub(crate) struct Report {
     /// Harmless findings.
     pub(crate) notes: Vec<String>,
     /// What a repair would lose, if it is possible.
-    pub(crate) loss: Option<Loss>,
+    pub(crate) loss: Option<RepairLoss>,
 }
 
 /// The content of a log, up to the corruption if there is any.
@@ -87,7 +87,7 @@ pub(crate) struct LogReport {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
 pub(crate) struct SnapshotReport {
     pub(crate) file: PathBuf,
-    /// Whether every byte is right.
+    /// Whether the file is intact.
     pub(crate) ok: bool,
     /// The last entry in it.
     pub(crate) last: Option<LogId>,
@@ -99,7 +99,7 @@ pub(crate) struct SnapshotReport {
 
 /// What a repair would lose.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
-pub(crate) struct Loss {
+pub(crate) struct RepairLoss {
     /// The last entry that can be kept. `None` if nothing can be repaired.
     pub(crate) keep: Option<Index>,
     /// The last entry that is known to have existed.
@@ -109,7 +109,7 @@ pub(crate) struct Loss {
 }
 
 /// Checks everything in `dir`. Refuses a directory that a process uses.
-pub(crate) fn check(dir: &Path) -> Result<Report, CheckError> {
+pub(crate) fn check(dir: &Path) -> Result<CheckReport, CheckError> {
     let _unused = datadir::unused(dir)?;
     let [wal, snapshots, meta] = ["wal", "snapshot", "meta"].map(|name| new_data::part(dir, name));
     if ![&wal, &snapshots, &meta].into_iter().any(|part| part.is_dir()) {
@@ -118,14 +118,14 @@ pub(crate) fn check(dir: &Path) -> Result<Report, CheckError> {
     let (mut problems, mut notes) = (Vec::new(), Vec::new());
     let identity = Meta::peek(&meta).unwrap_or_else(|error| {
         notes.push(format!("the metadata is corrupt, and a start restores it: {error}"));
-        Identity::default()
+        StoredIdentity::default()
     });
     let mut snapshots = snapshot::inspect(&Real, &snapshots)?;
     let reports = snapshots.iter().map(SnapshotReport::of).collect();
     let log = ReadLog::new(Arc::new(Real), &wal)?;
     let (has_snapshot, newest) = (!snapshots.is_empty(), snapshots.pop().map(|(_, header)| header));
     let header = newest.as_ref().and_then(|header| header.as_ref().ok());
-    let parts = Parts {
+    let parts = DataDirParts {
         identity,
         log: &log,
         has_snapshot,
@@ -163,7 +163,7 @@ pub(crate) fn check(dir: &Path) -> Result<Report, CheckError> {
     let newest = in_snapshot.into_iter().chain(log.membership()).max_by_key(|it| it.id);
     let members = newest.map(|it| it.membership.urls.values().cloned().collect());
     let name = header.and_then(|header| header.group.as_ref()).or(log.group());
-    Ok(Report {
+    Ok(CheckReport {
         ok: problems.is_empty(),
         dir: dir.into(),
         node: identity.node.or(log.node()),
@@ -172,7 +172,7 @@ pub(crate) fn check(dir: &Path) -> Result<Report, CheckError> {
         members: members.unwrap_or_default(),
         log: LogReport::of(&log),
         snapshots: reports,
-        loss: (!problems.is_empty() && repairable).then(|| Loss::of(&log, parts.applied)),
+        loss: (!problems.is_empty() && repairable).then(|| RepairLoss::of(&log, parts.applied)),
         problems,
         notes,
     })
@@ -201,7 +201,7 @@ impl SnapshotReport {
     }
 }
 
-/// The names of the corrupt data in a data directory.
+/// The names of the corrupt files that were set aside in a data directory.
 fn set_aside(dir: &Path) -> impl Iterator<Item = String> {
     let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
     let names = entries.map(|entry| entry.file_name().to_string_lossy().into_owned());
@@ -210,13 +210,13 @@ fn set_aside(dir: &Path) -> impl Iterator<Item = String> {
     names.into_iter()
 }
 
-impl Report {
-    /// Whether the replica is the only member of its group, so that nobody else has its data.
+impl CheckReport {
+    /// Whether the replica is the only member of its group, so that no other replica has its data.
     pub(crate) fn is_alone(&self) -> bool {
         self.members.len() == 1
     }
 
-    /// Says what is lost, and what the operator can do.
+    /// Describes the data loss and the operator's options.
     pub(crate) fn cure(&self) -> String {
         let (dir, members) = (self.dir.display(), self.members.len());
         let Some(loss) = &self.loss else {
@@ -243,7 +243,7 @@ impl Report {
     }
 }
 
-impl Loss {
+impl RepairLoss {
     fn of(log: &ReadLog, snapshot: Option<LogId>) -> Self {
         let (view, snapshot) = (log.view(), snapshot.map(|last| last.index));
         let entries = view.span();
@@ -266,7 +266,7 @@ impl Loss {
     }
 }
 
-impl std::fmt::Display for Loss {
+impl std::fmt::Display for RepairLoss {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let first = self.keep.map_or(0, |keep| keep + 1);
         match self.known_last {

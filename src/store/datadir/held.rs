@@ -1,10 +1,9 @@
-//! The disk of an open data directory, which refuses work once another directory has taken its
-//! place.
+//! The disk of an open data directory. It refuses I/O once the directory has been replaced.
 //!
-//! Each new file is found by its path, but the lock is in the directory that had this path at the
-//! start. If an operator links, renames or deletes directories while the server runs, new files
-//! would go to another directory than the old ones, and both would be corrupt. `PostgreSQL` ends in
-//! this case, too.
+//! Each new file is found by its path, but the lock is in the directory that had this path at
+//! startup. If an operator relinks, renames or deletes directories while the server runs, old and
+//! new files would end up in different directories, leaving both corrupt. `PostgreSQL` also shuts
+//! down in this case.
 
 use std::fs::{self, File};
 use std::io;
@@ -12,17 +11,17 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use crate::store::datadir::LOCK_FILE;
-use crate::store::disk::{Disk, Open, OpenFile, Real};
+use crate::store::disk::{Disk, OpenFile, OpenMode, Real};
 
-/// The disk, as long as the lock is where it was.
+/// The disk, usable as long as the lock file is still at its path.
 #[derive(Clone, Debug)]
-pub(crate) struct Held {
+pub(crate) struct LockedDisk {
     data: PathBuf,
     /// The device and the inode of the lock.
     lock: (u64, u64),
 }
 
-impl Held {
+impl LockedDisk {
     pub(super) fn new(data: &Path, lock: &File) -> io::Result<Self> {
         let lock = lock.metadata()?;
         Ok(Self { data: data.to_owned(), lock: (lock.dev(), lock.ino()) })
@@ -42,8 +41,8 @@ impl Held {
     }
 }
 
-impl Disk for Held {
-    fn open(&self, path: &Path, how: Open) -> io::Result<OpenFile> {
+impl Disk for LockedDisk {
+    fn open(&self, path: &Path, how: OpenMode) -> io::Result<OpenFile> {
         self.check()?.open(path, how)
     }
 
@@ -78,16 +77,16 @@ mod tests {
 
     #[test]
     fn nothing_is_written_to_a_directory_that_takes_the_place_of_the_data() {
-        type Change = fn(&Path);
-        let link_anew: Change = |root| {
+        type DirChange = fn(&Path);
+        let link_anew: DirChange = |root| {
             fs::remove_file(root.join("data")).unwrap();
             symlink("other", root.join("data")).unwrap();
         };
-        let replace: Change = |root| {
+        let replace: DirChange = |root| {
             Real.rename(&root.join("disk"), &root.join("old")).unwrap();
             Real.rename(&root.join("other"), &root.join("disk")).unwrap();
         };
-        let delete: Change = |root| fs::remove_dir_all(root.join("disk")).unwrap();
+        let delete: DirChange = |root| fs::remove_dir_all(root.join("disk")).unwrap();
         for change in [link_anew, replace, delete] {
             let root = tempfile::tempdir().unwrap();
             let (root, path) = (root.path(), root.path().join("data/file"));
@@ -97,10 +96,10 @@ mod tests {
             }
             symlink("disk", root.join("data")).unwrap();
             let data = DataDir::open(&root.join("data")).unwrap();
-            data.disk.open(&path, Open::New).unwrap();
+            data.disk.open(&path, OpenMode::New).unwrap();
 
             change(root);
-            let refused = data.disk.open(&path, Open::Keep).unwrap_err();
+            let refused = data.disk.open(&path, OpenMode::Keep).unwrap_err();
             assert!(refused.to_string().contains("no longer the directory"), "{refused}");
             assert!(data.disk.remove(&path).is_err());
             assert!(!path.exists());

@@ -1,6 +1,6 @@
 //! The identity of a replica, in `sled`.
 //!
-//! `sled` 0.34 panics on corrupt files and may lose writes on them. So it holds only what is safe
+//! `sled` 0.34 panics on corrupt files and may lose writes on them. So it stores only what is safe
 //! to lose (`docs/decisions/storage.md`), and each access opens the database on a thread of its own
 //! and closes it again. Metadata that can't be read is moved aside, and the replica starts without
 //! it: the log has the identity, too.
@@ -25,9 +25,9 @@ const META_CACHE_BYTES: u64 = 1024 * 1024;
 const IDENTITY: &str = "identity";
 const MAGIC: [u8; 8] = *b"sagemeta";
 
-/// What the metadata says about a replica.
+/// The identity stored in a replica's metadata.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub(crate) struct Identity {
+pub(crate) struct StoredIdentity {
     /// The identity of the data directory.
     pub(crate) node: Option<NodeId>,
     /// The group that the replica belongs to.
@@ -39,7 +39,7 @@ pub(crate) struct Identity {
 pub(crate) struct Meta {
     /// `None` in a simulation, which keeps a clone when the process ends.
     dir: Option<PathBuf>,
-    identity: Arc<Mutex<Identity>>,
+    identity: Arc<Mutex<StoredIdentity>>,
 }
 
 impl Meta {
@@ -51,7 +51,7 @@ impl Meta {
 
     /// Reads the metadata in `dir` without changing it. `sled` writes when it opens a database, so
     /// it opens a copy.
-    pub(crate) fn peek(dir: &Path) -> io::Result<Identity> {
+    pub(crate) fn peek(dir: &Path) -> io::Result<StoredIdentity> {
         let copy = tempfile::tempdir()?;
         for file in Real.list(dir)?.iter().filter(|file| file.is_file()) {
             at(file, fs::copy(file, copy.path().join(file.file_name().unwrap_or_default())))?;
@@ -65,8 +65,8 @@ impl Meta {
         Self { dir: None, identity: Arc::default() }
     }
 
-    /// What the metadata says.
-    pub(crate) fn identity(&self) -> Identity {
+    /// The stored identity.
+    pub(crate) fn identity(&self) -> StoredIdentity {
         *self.identity.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -80,7 +80,7 @@ impl Meta {
         self.save(|identity| identity.group = Some(group))
     }
 
-    fn save(&self, change: impl FnOnce(&mut Identity)) -> io::Result<()> {
+    fn save(&self, change: impl FnOnce(&mut StoredIdentity)) -> io::Result<()> {
         let mut saved = self.identity.lock().unwrap_or_else(PoisonError::into_inner);
         let mut identity = *saved;
         change(&mut identity);
@@ -93,7 +93,7 @@ impl Meta {
 }
 
 /// As [`access`]. Moves corrupt files aside and tries once more.
-fn access_or_replace(dir: &Path, new: Option<Identity>) -> io::Result<Identity> {
+fn access_or_replace(dir: &Path, new: Option<StoredIdentity>) -> io::Result<StoredIdentity> {
     use ErrorKind::{PermissionDenied, QuotaExceeded, ReadOnlyFilesystem, StorageFull};
     let harmless = [PermissionDenied, QuotaExceeded, ReadOnlyFilesystem, StorageFull];
     let accessed = match access(dir, new) {
@@ -109,7 +109,7 @@ fn access_or_replace(dir: &Path, new: Option<Identity>) -> io::Result<Identity> 
 
 /// Opens the database, saves the identity if there is a new one, and returns the saved one. A panic
 /// of `sled` only ends the thread.
-fn access(dir: &Path, new: Option<Identity>) -> io::Result<Identity> {
+fn access(dir: &Path, new: Option<StoredIdentity>) -> io::Result<StoredIdentity> {
     let work = || {
         // Threads of `sled` may hold their lock for a moment after the database was closed.
         if let Ok(db) = File::open(dir.join("db")) {
@@ -123,7 +123,7 @@ fn access(dir: &Path, new: Option<Identity>) -> io::Result<Identity> {
         }
         let corrupt = || io::Error::new(ErrorKind::InvalidData, "the identity is corrupt");
         let saved = db.get(IDENTITY)?.map(|saved| decode(&saved).ok_or_else(corrupt));
-        saved.unwrap_or_else(|| Ok(Identity::default()))
+        saved.unwrap_or_else(|| Ok(StoredIdentity::default()))
     };
     let identity = thread::scope(|scope| {
         let thread = thread::Builder::new().spawn_scoped(scope, || contain(work))?;
@@ -138,24 +138,24 @@ fn access(dir: &Path, new: Option<Identity>) -> io::Result<Identity> {
 }
 
 /// The ids of the node and the group, 0 for none, between a magic number and a checksum.
-fn encode(Identity { node, group }: Identity) -> Vec<u8> {
+fn encode(StoredIdentity { node, group }: StoredIdentity) -> Vec<u8> {
     let ids = [node.map_or(0, |node| node.0), group.map_or(0, |group| group.0)];
     seal(MAGIC, &ids.map(u64::to_le_bytes).concat())
 }
 
-fn decode(saved: &[u8]) -> Option<Identity> {
+fn decode(saved: &[u8]) -> Option<StoredIdentity> {
     let ids = unseal::<16>(MAGIC, saved)?;
     let mut ids = ids.as_chunks().0.iter().map(|id| u64::from_le_bytes(*id));
     let mut next = || ids.next().filter(|id| *id > 0);
     let (node, group) = (next(), next());
-    Some(Identity { node: node.map(NodeId), group: group.map(GroupId) })
+    Some(StoredIdentity { node: node.map(NodeId), group: group.map(GroupId) })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    const SET: Identity = Identity {
+    const SET: StoredIdentity = StoredIdentity {
         node: Some(NodeId(0x1234_5678_9abc_def0)),
         group: Some(GroupId(0x0fed_cba9_8765_4321)),
     };
@@ -170,7 +170,7 @@ mod tests {
     fn an_identity_is_read_back_as_it_was_set() {
         let dir = tempfile::tempdir().unwrap();
         let meta = dir.path().join("deep/meta");
-        assert_eq!(Meta::peek(&meta).unwrap(), Identity::default());
+        assert_eq!(Meta::peek(&meta).unwrap(), StoredIdentity::default());
         set(&meta);
         assert_eq!(Meta::peek(&meta).unwrap(), SET);
         assert_eq!(Meta::open(&meta).unwrap().identity(), SET);
@@ -200,7 +200,7 @@ mod tests {
                     fs::write(corrupt.join(file), content).unwrap();
                     match access(&corrupt, None) {
                         Err(_) => refused += 1,
-                        Ok(Identity { node, group }) => {
+                        Ok(StoredIdentity { node, group }) => {
                             assert!(node.is_none() || node == SET.node, "{file}, byte {at}");
                             assert!(group.is_none() || group == SET.group, "{file}, byte {at}");
                         }

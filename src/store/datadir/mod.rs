@@ -1,7 +1,7 @@
 //! The data directory of a replica: its lock, and how corrupt data is set aside.
 //!
-//! At most one process has a directory open. Data that was quarantined is not served until all of
-//! it is set aside.
+//! At most one process has a directory open. Quarantined data is never served; all of it must be
+//! set aside first.
 
 pub(crate) mod check;
 pub(crate) mod held;
@@ -17,7 +17,7 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
 use crate::limits::{DATA_CORRUPT_MAX, META_CORRUPT_MAX};
-use crate::store::datadir::held::Held;
+use crate::store::datadir::held::LockedDisk;
 use crate::store::disk::{self, Disk as _, Real, at};
 use crate::store::small_file;
 use crate::types::clock::TimestampMs;
@@ -50,7 +50,7 @@ pub(crate) enum DataDirError {
 pub(crate) struct DataDir {
     pub(crate) path: PathBuf,
     /// The disk for the files in it.
-    pub(crate) disk: Held,
+    pub(crate) disk: LockedDisk,
     _lock: File,
 }
 
@@ -82,11 +82,11 @@ impl DataDir {
             Err(TryLockError::WouldBlock) => return Err(DataDirError::InUse(path.to_path_buf())),
             Err(TryLockError::Error(error)) => at(&file, Err(error))?,
         }
-        // Tells operators which process it is, and shows that the disk can be written.
+        // Identifies the process for operators, and checks that the disk is writable.
         at(&file, lock.set_len(0))?;
         at(&file, writeln!(lock, "{}", std::process::id()))?;
         Real.sync_dir(path)?;
-        let disk = at(&file, Held::new(path, &lock))?;
+        let disk = at(&file, LockedDisk::new(path, &lock))?;
         Ok(Self { path: path.to_path_buf(), disk, _lock: lock })
     }
 }
@@ -214,7 +214,7 @@ mod tests {
             let kept = fs::read_to_string(data.join(format!("{name}.corrupt-1/file")));
             assert_eq!(kept.unwrap(), name);
         }
-        // A file that can't be read is no acquittal.
+        // An unreadable file does not lift the quarantine.
         fs::create_dir(data.join(QUARANTINED_FILE)).unwrap();
         assert!(matches!(quarantined(data), Err(DataDirError::Io(_))));
     }

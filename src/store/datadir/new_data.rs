@@ -1,7 +1,8 @@
-//! Replaces all data of a replica at once, whenever a crash happens.
+//! Replaces all data of a replica atomically, even across a crash.
 //!
-//! The new data is written to `new-data.tmp`. When it is complete, it is renamed to `new-data`:
-//! from then on it counts, and each start first puts it in place. The old data stays in `old-data`.
+//! The new data is written to `new-data.tmp` and, when complete, renamed to `new-data`. That rename
+//! is the commit point: from then on, each start first moves the new data into place. The old data
+//! stays in `old-data`.
 
 use std::fs;
 use std::io;

@@ -1,7 +1,7 @@
 //! Decides whether the parts of a data directory are complete and belong to one replica. A start
 //! and `sage check` use the same rules.
 
-use crate::store::datadir::meta::Identity;
+use crate::store::datadir::meta::StoredIdentity;
 use crate::store::wal::ReadLog;
 use crate::types::ids::{GroupId, Index, LogId, NodeId};
 
@@ -33,9 +33,9 @@ pub(crate) enum PartsError {
 
 /// The readable parts of a data directory.
 #[derive(Debug)]
-pub(crate) struct Parts<'a> {
+pub(crate) struct DataDirParts<'a> {
     /// The metadata.
-    pub(crate) identity: Identity,
+    pub(crate) identity: StoredIdentity,
     pub(crate) log: &'a ReadLog,
     /// Whether there is a snapshot.
     pub(crate) has_snapshot: bool,
@@ -45,7 +45,7 @@ pub(crate) struct Parts<'a> {
     pub(crate) group: Option<GroupId>,
 }
 
-impl Parts<'_> {
+impl DataDirParts<'_> {
     /// The group that the replica belongs to.
     pub(crate) fn group(&self) -> Option<GroupId> {
         let in_log = self.log.group().map(|(group, _)| *group);

@@ -71,7 +71,7 @@ mod tests {
         assert!(!too_often(dir.path(), NOW + window).unwrap());
         record(dir.path(), NOW + window).unwrap();
         let recorded = fs::read_to_string(file(dir.path())).unwrap();
-        assert_eq!(recorded.lines().count(), REJOINS_MAX, "the oldest line makes room");
+        assert_eq!(recorded.lines().count(), REJOINS_MAX, "the oldest line is evicted");
         fs::remove_file(file(dir.path())).unwrap();
         assert!(!too_often(dir.path(), NOW).unwrap(), "an operator has decided");
         fs::create_dir(file(dir.path())).unwrap();

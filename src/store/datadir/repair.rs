@@ -5,7 +5,7 @@
 //! shown. A member of a larger group gets its data from the others instead.
 //!
 //! The newest snapshot and the readable part of the log become a new snapshot, which replaces the
-//! corrupt data at once.
+//! corrupt data atomically.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -13,7 +13,7 @@ use std::sync::Arc;
 
 use crate::store::apply::apply;
 use crate::store::apply::moves::end_all;
-use crate::store::datadir::check::{CheckError, LogReport, Report, check};
+use crate::store::datadir::check::{CheckError, CheckReport, LogReport, check};
 use crate::store::datadir::{self, DataDir, DataDirError, new_data};
 use crate::store::disk::Real;
 use crate::store::snapshot::Snapshots;
@@ -47,7 +47,7 @@ pub(crate) enum RepairError {
 }
 
 impl RepairError {
-    fn refused(report: &Report) -> Self {
+    fn refused(report: &CheckReport) -> Self {
         Self::Refused { problem: report.problems.join("; "), cure: report.cure() }
     }
 }
@@ -59,8 +59,8 @@ impl From<DataDirError> for RepairError {
 }
 
 /// Reads the state of the replica in `dir`, which no process uses, and the cluster that it belonged
-/// to. Applies the whole log, because nobody can tell entries that were never committed from the
-/// last acknowledged ones. Keeps the data, but removes unfinished snapshots.
+/// to. Applies the whole log, because uncommitted entries are indistinguishable from the last
+/// acknowledged ones. Keeps the data, but removes unfinished snapshots.
 pub(crate) fn last_state(dir: &Path) -> Result<(State, Option<ClusterId>), RepairError> {
     let report = check(dir)?;
     let _unused = datadir::unused(dir)?;
@@ -89,7 +89,7 @@ pub(crate) async fn repair(dir: &Path, lose_after: Index) -> Result<PathBuf, Rep
 
 /// Returns the identity of the replica, if the operator has accepted the loss of every entry after
 /// `lose_after`.
-fn accepted(report: &Report, lose_after: Index) -> Result<NodeId, RepairError> {
+fn accepted(report: &CheckReport, lose_after: Index) -> Result<NodeId, RepairError> {
     if report.ok {
         return Err(RepairError::Whole(report.dir.clone()));
     }
@@ -101,7 +101,7 @@ fn accepted(report: &Report, lose_after: Index) -> Result<NodeId, RepairError> {
 }
 
 /// Reads the state after entry `keep`. Returns `None` if the log is not the one in the report.
-fn read(report: &Report, keep: Index) -> Result<Option<State>, CheckError> {
+fn read(report: &CheckReport, keep: Index) -> Result<Option<State>, CheckError> {
     let mut state = State::default();
     if report.snapshots.last().is_some_and(|newest| newest.ok) {
         let snapshots = Snapshots::open(Arc::new(Real), &new_data::part(&report.dir, "snapshot"))?;

@@ -18,9 +18,9 @@ const BYTES: u64 = 44;
 /// The group's time, relative to the clocks of this machine.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Relation {
-    /// The boot that the steady clock counts from; 0 if it is unknown.
+    /// The boot that the monotonic clock counts from; 0 if it is unknown.
     pub(crate) boot: u128,
-    /// The group's time minus the steady clock, in milliseconds.
+    /// The group's time minus the monotonic clock, in milliseconds.
     pub(crate) over_steady_ms: i64,
     /// The group's time minus the wall clock, in milliseconds.
     pub(crate) over_wall_ms: i64,

@@ -23,11 +23,11 @@ use crate::types::codec;
 use crate::types::error::Decline;
 use crate::types::kv::write_id::IdempotencyKey;
 
-/// The most outdated idempotency keys that one write removes. It is more than one, so that their
+/// The most expired idempotency keys that one write removes. It is more than one, so that their
 /// number shrinks.
 const IDEMPOTENCY_KEYS_PURGED: usize = 8;
 
-/// With this many keys, a group takes over no more from other groups.
+/// With this many keys, a group accepts no more from other groups.
 const NAMES_MAX: usize = 2 * IDEMPOTENCY_KEYS_MAX;
 
 /// The hash that recognises a write: XXH3 of its encoding. The hash is part of the replicated
@@ -38,7 +38,7 @@ pub(crate) fn hash_of_write(write: &ClientWrite) -> u64 {
 
 /// The keys that a group remembers.
 #[derive(Clone, PartialEq, Debug, Default)]
-pub(in crate::store) struct Keys {
+pub(in crate::store) struct IdempotencyKeys {
     kept: OrdMap<IdempotencyKey, KeyedWrite>,
     by_age: OrdSet<(TimestampMs, IdempotencyKey)>,
     /// The memory that the results take beyond a fixed size, in bytes.
@@ -46,7 +46,7 @@ pub(in crate::store) struct Keys {
     hash: HashSum,
 }
 
-impl Keys {
+impl IdempotencyKeys {
     /// The outcome of a write at the time `now`; `None` if it is new.
     pub(super) fn look_up(&self, named: &KeyedWriteId, now: TimestampMs) -> Option<Outcome> {
         let Some(kept) = self.kept.get(&named.key) else {
@@ -61,14 +61,14 @@ impl Keys {
         if named.batch.is_none() || kept.named.batch != named.batch {
             return Some(Outcome::Declined(Decline::IdempotencyKeyReused));
         }
-        // Keys have moved, so the same batch has other parts now. If this one has no key in common
-        // with those that were carried out, it is new.
+        // Keys have moved, so the same batch is now split differently. This sub-batch is new if it
+        // shares no key with those already executed.
         (!kept.named.tokens.is_disjoint(&named.tokens))
             .then_some(Outcome::Declined(Decline::Regrouped))
     }
 
-    /// Forgets some of the keys that are too old at the time `now`. If there are too many, younger
-    /// ones are too old.
+    /// Evicts some of the keys that have expired at `now`. The retention period is shorter if there
+    /// are too many.
     pub(super) fn purge(&mut self, now: TimestampMs) {
         let is_full = self.kept.len() >= IDEMPOTENCY_KEYS_MAX;
         let kept = if is_full { IDEMPOTENCY_KEPT_MIN } else { IDEMPOTENCY_KEPT };
@@ -92,7 +92,7 @@ impl Keys {
         self.kept.insert(kept.named.key.clone(), kept);
     }
 
-    /// Remembers a write, together with what is known of other parts of the same batch.
+    /// Records a write, merged with what is known about other sub-batches of the same batch.
     pub(super) fn add(&mut self, mut new: KeyedWrite) {
         if let Some(kept) = self.kept.get(&new.named.key) {
             let is_other = new.named.batch.is_none() || kept.named.batch != new.named.batch;
@@ -146,7 +146,7 @@ impl Keys {
         Ok(())
     }
 
-    /// Whether there is no room even for keys that another group hands over.
+    /// Whether the table is too full even for keys that another group hands over.
     pub(super) fn is_full(&self) -> bool {
         self.kept.len() >= NAMES_MAX
     }

@@ -1,9 +1,9 @@
-//! The results of writes that may be sent again, so that each write takes effect once.
+//! Deduplication: stores the results of writes that may be retried, so that each takes effect once.
 //!
 //! The results are part of the replicated state: they change only in `store::apply`, are the same
-//! on every replica, and are in every snapshot. [`sessions`] holds one result for each write that a
-//! coordinator had in flight at a time; [`keys`] holds one for each idempotency key of the last ten
-//! minutes. A clone takes O(1) and shares its content.
+//! on every replica, and are in every snapshot. [`sessions`] stores one result for each write that
+//! a coordinator had in flight at a time; [`keys`] stores one for each idempotency key of the last
+//! ten minutes. A clone takes O(1) and shares its content.
 
 pub(in crate::store) mod keys;
 pub(in crate::store) mod sessions;
@@ -22,7 +22,7 @@ use crate::planted::{self, Bug};
 use crate::protocol::command::{ClientWrite, Outcome};
 use crate::protocol::moves::{KeyedWrite, KeyedWriteId};
 use crate::protocol::output::{Applied, Output};
-use crate::store::dedup::keys::Keys;
+use crate::store::dedup::keys::IdempotencyKeys;
 pub(crate) use crate::store::dedup::keys::hash_of_write;
 use crate::store::dedup::sessions::Sessions;
 use crate::types::clock::TimestampMs;
@@ -36,7 +36,7 @@ pub struct Dedup {
     /// Writes of coordinators.
     pub(in crate::store) sessions: Sessions,
     /// Writes of clients.
-    pub(in crate::store) keys: Keys,
+    pub(in crate::store) keys: IdempotencyKeys,
 }
 
 /// The id under which the group remembers a write with an idempotency key. `batch` is the hash of
@@ -111,8 +111,9 @@ impl Dedup {
         self.keys.all()
     }
 
-    /// Remembers writes that another group has applied as if the entry `index` had, unless there
-    /// are too many. This group's time is `now`, and `ahead_ms` ahead of the other one's.
+    /// Imports writes that another group has applied, as if entry `index` had applied them, unless
+    /// there are too many. This group's time is `now`, which is `ahead_ms` ahead of the other
+    /// group's.
     pub(in crate::store) fn copy(
         &mut self,
         named: &[KeyedWrite],
@@ -120,18 +121,18 @@ impl Dedup {
         now: TimestampMs,
         ahead_ms: i64,
     ) -> bool {
-        // Every group keeps many old keys. Those of several would leave no room for new ones.
+        // Every group keeps many old keys. Those of several groups would crowd out new ones.
         for _ in named {
             self.keys.purge(now);
         }
-        let has_room = named.is_empty() || !self.keys.is_full();
-        let is_kept = has_room && !planted::bug(Bug::ForgetNames);
+        let has_capacity = named.is_empty() || !self.keys.is_full();
+        let is_kept = has_capacity && !planted::bug(Bug::ForgetNames);
         for write in named.iter().filter(|_| is_kept) {
             let applied = Applied { index, ..write.applied.clone() };
             let since = write.since.saturating_add_signed(ahead_ms);
             self.keys.add(KeyedWrite { named: write.named.clone(), since, applied });
         }
-        has_room
+        has_capacity
     }
 
     /// The memory that all results count for, in bytes.
@@ -164,10 +165,10 @@ impl Dedup {
     }
 }
 
-/// The result, or only that there was one if it has more than `max` bytes, or doesn't fit beside
-/// the `used` ones.
+/// The result, or only a marker for it if it exceeds `max` bytes or does not fit in addition to the
+/// `used` bytes.
 fn bound(applied: &Applied, max: u64, used: u64) -> Applied {
-    // The coordinator needs the reason of an abort, which is short, to go on.
+    // The coordinator needs the reason of an abort, which is short, to continue.
     let is_kept = matches!(applied.result, Ok(Output::Aborted(_)))
         || applied.bytes() <= max.min(TXN_ANSWERS_BYTES_MAX.saturating_sub(used));
     let result = match &applied.result {

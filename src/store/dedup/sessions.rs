@@ -1,13 +1,12 @@
 //! Sessions of coordinators: the newest write of each slot, and its result.
 //!
-//! A command opens a session. The session ends when it was idle for long, or when it must make room
-//! for another. The group refuses writes of a session that is not open, so forgetting a session
-//! can't make a write take effect twice.
+//! A command opens a session. The session ends after a long idle time, or when it is evicted for
+//! another. The group refuses writes of a session that is not open, so evicting a session can't
+//! make a write take effect twice.
 //!
-//! A write with a higher number than the last one in its slot is new. The same number is the same
-//! write, and gets the same result. A lower number comes too late: the coordinator may have
-//! reported the write's outcome as unknown and moved on, so the write must not take effect any
-//! more.
+//! A write with a higher sequence number than the last one in its slot is new. The same number is a
+//! duplicate, and gets the same result. A lower number is stale: the coordinator may have reported
+//! the write's outcome as unknown and moved on, so the write must no longer take effect.
 
 use imbl::OrdMap;
 
@@ -26,7 +25,7 @@ const MINUTE_MS: u64 = 60_000;
 /// The open sessions of a group.
 #[derive(Clone, PartialEq, Debug, Default)]
 pub(in crate::store) struct Sessions {
-    open: OrdMap<SessionId, Session>,
+    open: OrdMap<SessionId, SessionSlots>,
     /// The number of results in all sessions.
     results: u64,
     /// The memory that the results take beyond a fixed size, in bytes.
@@ -35,7 +34,7 @@ pub(in crate::store) struct Sessions {
 }
 
 #[derive(Clone, PartialEq, Debug, Default)]
-struct Session {
+struct SessionSlots {
     /// When the session was last used. Whole minutes, so that the state seldom changes.
     used_min: u64,
     slots: OrdMap<u32, Slot>,
@@ -58,12 +57,13 @@ impl Slot {
 }
 
 impl Sessions {
-    /// Opens a session, unless it is open. Ends idle sessions and, if there are too many, the one
-    /// that was last used the longest time ago. Takes O(n).
+    /// Opens a session, unless it is open. Ends idle sessions and, if there are too many, the least
+    /// recently used one. Takes O(n).
     pub(in crate::store) fn open(&mut self, id: SessionId, now: TimestampMs) {
         let idle_max_min = SESSION_IDLE_MAX.as_secs() / 60;
         let now_min = now / MINUTE_MS;
-        let is_idle = |session: &Session| session.used_min.saturating_add(idle_max_min) < now_min;
+        let is_idle =
+            |session: &SessionSlots| session.used_min.saturating_add(idle_max_min) < now_min;
         let idle: Vec<_> =
             self.open.iter().filter(|(_, session)| is_idle(session)).map(|(id, _)| *id).collect();
         for id in idle {
@@ -116,7 +116,7 @@ impl Sessions {
         }
     }
 
-    /// Uses up the name of a write, unless it has been used. Then the write can't take effect.
+    /// Consumes a write id, unless it has been used. The write can then no longer take effect.
     pub(in crate::store) fn use_up(
         &mut self,
         write: SessionWriteId,
@@ -187,7 +187,7 @@ impl Sessions {
 
     fn insert(&mut self, id: SessionId, used_min: u64) {
         self.hash.add(session_hash(id, used_min));
-        self.open.insert(id, Session { used_min, slots: OrdMap::new() });
+        self.open.insert(id, SessionSlots { used_min, slots: OrdMap::new() });
     }
 
     fn end(&mut self, id: SessionId) {

@@ -49,7 +49,7 @@ fn restored(dedup: &Dedup) -> Dedup {
 }
 
 #[test]
-fn the_least_recently_used_session_makes_room() {
+fn the_least_recently_used_session_is_evicted() {
     let mut dedup = Dedup::default();
     let max = SESSIONS_MAX as u64;
     for session in 0..max {
@@ -84,7 +84,7 @@ fn an_idle_session_ends_when_another_one_opens() {
 }
 
 #[test]
-fn the_number_of_idempotency_keys_is_bounded_and_old_ones_make_room() {
+fn the_number_of_idempotency_keys_is_bounded_and_old_ones_are_evicted() {
     let mut dedup = Dedup::default();
     for number in 0..IDEMPOTENCY_KEYS_MAX {
         dedup.keys.keep(named(number, 1, number as u64));
@@ -126,7 +126,7 @@ fn the_newest_keys_stay_however_old_they_look() {
 
 /// Groups that leave a ring bring all the keys that they have kept.
 #[test]
-fn old_keys_of_other_groups_leave_room_for_new_ones() {
+fn old_keys_of_other_groups_leave_capacity_for_new_ones() {
     let mut dedup = Dedup::default();
     let kept_ms = u64::try_from(IDEMPOTENCY_KEPT.as_millis()).expect("a short time");
     let part = |part: usize, since| -> Vec<_> {
@@ -138,7 +138,7 @@ fn old_keys_of_other_groups_leave_room_for_new_ones() {
         assert!(dedup.copy(&part(number, 0), 2, kept_ms + 1, 0), "part {number}");
     }
     let new = name(usize::MAX, 7, None, 0);
-    assert_eq!(dedup.look_up_key(&new, kept_ms + 1), None, "there is room");
+    assert_eq!(dedup.look_up_key(&new, kept_ms + 1), None, "the table is not full");
 
     // Newer ones stay, and what the last part adds can be read again.
     dedup.keys.keep(named(usize::MAX, 1, kept_ms));
@@ -149,15 +149,15 @@ fn old_keys_of_other_groups_leave_room_for_new_ones() {
     assert_eq!(restored(&dedup), dedup);
 }
 
-/// Two groups have carried out a part of a batch each. Their keys meet in a third group.
+/// Two groups have each executed a sub-batch. Their keys then move to a third group.
 #[test]
-fn a_part_of_a_batch_is_carried_out_once_wherever_its_keys_meet() {
+fn a_sub_batch_is_executed_once_wherever_its_keys_meet() {
     let mut met = Dedup::default();
     for token in 1..=2 {
         let part = name(0, token, Some(5), token);
-        assert_eq!(met.look_up_key(&part, 0), None, "nobody has carried it out");
+        assert_eq!(met.look_up_key(&part, 0), None, "no group has executed it");
         let write = KeyedWrite { named: part, since: 0, applied: applied(1) };
-        // The copy repeats itself.
+        // The copy contains a duplicate.
         assert!(met.copy(&[write.clone(), write], 5, 0, 0));
     }
     for token in 1..=2 {
@@ -190,7 +190,7 @@ fn a_part_of_a_batch_is_carried_out_once_wherever_its_keys_meet() {
     assert!(met.named().values().all(has_both), "so that it moves on with either key");
 }
 
-/// If this fails, a group takes retries of earlier writes for other writes.
+/// If this fails, a group mistakes retries of earlier writes for different writes.
 #[test]
 fn the_hash_of_a_write_never_changes() {
     let write = ClientWrite::Key(KeyWrite {

@@ -1,7 +1,7 @@
 //! The content of a simulated disk: what is durable, and what a crash may lose.
 //!
-//! This disk is stricter than most file systems. A crash may lose any combination of the changes of
-//! names that were not synced, and any sectors of a write.
+//! This disk is stricter than most file systems. A crash may lose any combination of unsynced
+//! directory changes, and any sectors of a write.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -64,23 +64,23 @@ impl FileChange {
 
 /// A file or directory.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Node {
+pub enum Inode {
     /// A directory.
     Directory,
     /// The file with this number.
     File(usize),
 }
 
-/// The names on a disk.
-pub(super) type Names = BTreeMap<PathBuf, Node>;
+/// The directory entries on a disk.
+pub(super) type Names = BTreeMap<PathBuf, Inode>;
 
-/// A change of names in one directory. It is durable once the directory is synced.
+/// A change to the entries of one directory. It is durable once the directory is synced.
 #[derive(Clone, Debug)]
 pub struct Rename {
     /// The name that is removed.
     pub from: Option<PathBuf>,
     /// The name that is added.
-    pub to: Option<(PathBuf, Node)>,
+    pub to: Option<(PathBuf, Inode)>,
 }
 
 impl Rename {
@@ -101,7 +101,7 @@ impl Rename {
 
 /// One step of a process on its disk.
 #[derive(Clone, Debug)]
-pub enum Step {
+pub enum DiskStep {
     /// A file was changed.
     Changed(usize, FileChange),
     /// A name was changed.
@@ -115,24 +115,24 @@ pub enum Step {
 }
 
 #[derive(Clone, Debug, Default)]
-pub(super) struct File {
+pub(super) struct MediaFile {
     pub(super) durable: Vec<u8>,
     pub(super) pending: Vec<FileChange>,
-    /// The changes whose sync has failed. They can be read until the machine ends.
+    /// The changes whose sync has failed. They can be read until the machine goes down.
     pub(super) phantom: Vec<FileChange>,
 }
 
 /// The content of a disk.
 #[derive(Clone, Debug, Default)]
 pub struct Media {
-    pub(super) files: Vec<File>,
+    pub(super) files: Vec<MediaFile>,
     pub(super) names: Names,
     pub(super) pending: Vec<Rename>,
 }
 
 /// The changes that a crash loses, of those that were not synced.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Loss {
+pub enum CrashLoss {
     /// Nothing.
     Nothing,
     /// Everything.
@@ -142,21 +142,21 @@ pub enum Loss {
 }
 
 impl Media {
-    /// Carries out a step.
-    pub fn take(&mut self, step: &Step) {
+    /// Applies a step.
+    pub fn take(&mut self, step: &DiskStep) {
         match step {
-            Step::Changed(file, change) => self.file(*file).pending.push(change.clone()),
-            Step::Renamed(rename) => {
-                if let Some((_, Node::File(file))) = rename.to {
+            DiskStep::Changed(file, change) => self.file(*file).pending.push(change.clone()),
+            DiskStep::Renamed(rename) => {
+                if let Some((_, Inode::File(file))) = rename.to {
                     self.file(file);
                 }
                 self.pending.push(rename.clone());
             }
-            Step::Synced(file) => {
-                let File { durable, pending, .. } = self.file(*file);
+            DiskStep::Synced(file) => {
+                let MediaFile { durable, pending, .. } = self.file(*file);
                 pending.drain(..).for_each(|change| change.apply(durable));
             }
-            Step::SyncedDir(dir) => {
+            DiskStep::SyncedDir(dir) => {
                 let names = &mut self.names;
                 self.pending.retain(|rename| {
                     let synced = rename.is_in(dir);
@@ -166,46 +166,47 @@ impl Media {
                     !synced
                 });
             }
-            Step::FailedSync(file) => {
-                let File { pending, phantom, .. } = self.file(*file);
+            DiskStep::FailedSync(file) => {
+                let MediaFile { pending, phantom, .. } = self.file(*file);
                 phantom.append(pending);
             }
         }
     }
 
-    fn file(&mut self, number: usize) -> &mut File {
+    fn file(&mut self, number: usize) -> &mut MediaFile {
         if self.files.len() <= number {
-            self.files.resize_with(number + 1, File::default);
+            self.files.resize_with(number + 1, MediaFile::default);
         }
         &mut self.files[number]
     }
 
     /// The content after a crash. All of it is durable.
     #[must_use]
-    pub fn after_crash(&self, loss: Loss) -> Self {
-        let mut rng = StdRng::seed_from_u64(if let Loss::Torn(seed) = loss { seed } else { 0 });
+    pub fn after_crash(&self, loss: CrashLoss) -> Self {
+        let mut rng =
+            StdRng::seed_from_u64(if let CrashLoss::Torn(seed) = loss { seed } else { 0 });
         let mut names = self.names.clone();
         for rename in &self.pending {
-            if loss == Loss::Nothing || (loss != Loss::Everything && rng.random()) {
+            if loss == CrashLoss::Nothing || (loss != CrashLoss::Everything && rng.random()) {
                 rename.apply(&mut names);
             }
         }
         let all = names.clone();
         names.retain(|path, _| {
             let dir = parent(path);
-            dir == Path::new("/") || all.get(dir) == Some(&Node::Directory)
+            dir == Path::new("/") || all.get(dir) == Some(&Inode::Directory)
         });
-        let mut files = vec![File::default(); self.files.len()];
+        let mut files = vec![MediaFile::default(); self.files.len()];
         for node in names.values() {
-            let Node::File(number) = *node else { continue };
-            let File { durable, pending, .. } = &self.files[number];
+            let Inode::File(number) = *node else { continue };
+            let MediaFile { durable, pending, .. } = &self.files[number];
             let left = &mut files[number].durable;
             left.clone_from(durable);
             for change in pending {
                 match loss {
-                    Loss::Nothing => change.apply(left),
-                    Loss::Everything => {}
-                    Loss::Torn(_) => change.tear(left, &mut rng),
+                    CrashLoss::Nothing => change.apply(left),
+                    CrashLoss::Everything => {}
+                    CrashLoss::Torn(_) => change.tear(left, &mut rng),
                 }
             }
         }
@@ -229,7 +230,7 @@ impl Media {
     }
 
     fn durable(&mut self, path: &Path) -> &mut Vec<u8> {
-        let Some(Node::File(file)) = self.names.get(path) else {
+        let Some(Inode::File(file)) = self.names.get(path) else {
             panic!("no file {}", path.display())
         };
         &mut self.files[*file].durable
@@ -237,9 +238,9 @@ impl Media {
 
     /// The durable files and their content.
     pub fn contents(&self) -> Vec<(PathBuf, Vec<u8>)> {
-        let file = |(path, node): (&PathBuf, &Node)| match node {
-            Node::File(file) => Some((path.clone(), self.files[*file].durable.clone())),
-            Node::Directory => None,
+        let file = |(path, node): (&PathBuf, &Inode)| match node {
+            Inode::File(file) => Some((path.clone(), self.files[*file].durable.clone())),
+            Inode::Directory => None,
         };
         self.names.iter().filter_map(file).collect()
     }
@@ -247,20 +248,20 @@ impl Media {
     /// Describes what a sync is about to make durable, such as `/wal: create *.log`. Returns `None`
     /// for other steps, and for a sync that only changes temporary names.
     #[cfg(test)]
-    pub(in crate::store) fn effect_of_sync(&self, step: &Step) -> Option<String> {
+    pub(in crate::store) fn effect_of_sync(&self, step: &DiskStep) -> Option<String> {
         let pattern = |path: &Path| {
             let extension = path.extension().or(path.file_name()).unwrap_or_default();
             format!("*.{}", extension.display())
         };
         let lasting = |path: &Path| Some(pattern(path)).filter(|pattern| pattern != "*.tmp");
         let (dir, effect) = match step {
-            Step::Synced(file) if !self.files.get(*file)?.pending.is_empty() => {
+            DiskStep::Synced(file) if !self.files.get(*file)?.pending.is_empty() => {
                 let renamed = self.pending.iter().rev().filter_map(|rename| rename.to.clone());
                 let mut names = renamed.chain(self.names.clone());
-                let (path, _) = names.find(|(_, node)| *node == Node::File(*file))?;
+                let (path, _) = names.find(|(_, node)| *node == Inode::File(*file))?;
                 (parent(&path).to_owned(), format!("write {}", pattern(&path)))
             }
-            Step::SyncedDir(dir) => {
+            DiskStep::SyncedDir(dir) => {
                 let effect = |Rename { from, to }: &Rename| {
                     let created = to.as_ref().and_then(|(to, _)| lasting(to));
                     let removed = from.as_deref().and_then(lasting);

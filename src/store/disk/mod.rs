@@ -2,8 +2,8 @@
 //!
 //! [`Real`] uses the files of the operating system. For every disk:
 //!
-//! - Content is durable only after [`DiskFile::sync`], and names only after [`Disk::sync_dir`] of
-//!   their directory. Before that, a crash may lose any part of a change.
+//! - Content is durable only after [`DiskFile::sync`], and directory entries only after
+//!   [`Disk::sync_dir`] of their directory. Before that, a crash may lose any part of a change.
 //! - A failed sync says nothing about what is durable, and is never retried (Rebello et al., "Can
 //!   Applications Recover from fsync Failures?", ATC '20).
 //! - An error names the file. Use [`at`] where `std::fs` is called directly.
@@ -28,7 +28,7 @@ pub type OpenFile = Arc<dyn DiskFile>;
 
 /// How a file is opened.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Open {
+pub enum OpenMode {
     /// Read an existing file.
     Read,
     /// Read and write an existing file.
@@ -44,7 +44,7 @@ pub enum Open {
 /// A file system.
 pub trait Disk: fmt::Debug + Send + Sync {
     /// Opens a file.
-    fn open(&self, path: &Path, how: Open) -> io::Result<OpenFile>;
+    fn open(&self, path: &Path, how: OpenMode) -> io::Result<OpenFile>;
 
     /// Lists a directory, in any order. A missing directory is empty.
     fn list(&self, dir: &Path) -> io::Result<Vec<PathBuf>>;
@@ -59,11 +59,11 @@ pub trait Disk: fmt::Debug + Send + Sync {
     /// Removes a file. Use [`remove`], which is durable.
     fn remove(&self, path: &Path) -> io::Result<()>;
 
-    /// Makes the names in a directory durable.
+    /// Makes the entries of a directory durable.
     fn sync_dir(&self, dir: &Path) -> io::Result<()>;
 }
 
-/// An open file. It can be read even after its name is removed.
+/// An open file. It can be read even after it is unlinked.
 pub trait DiskFile: fmt::Debug + Send + Sync {
     /// The length, in bytes.
     fn size(&self) -> io::Result<u64>;
@@ -74,8 +74,8 @@ pub trait DiskFile: fmt::Debug + Send + Sync {
     /// Writes all of `bytes` at `offset`.
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()>;
 
-    /// Makes the file at least `bytes` long and reserves the room, so that a write there can't run
-    /// out of disk.
+    /// Preallocates the file to at least `bytes`, so that a write within that length can't run out
+    /// of disk space.
     fn allocate(&self, bytes: u64) -> io::Result<()>;
 
     /// Makes the content and the length durable.

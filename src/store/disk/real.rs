@@ -9,31 +9,31 @@ use std::sync::Arc;
 use rustix::fs::{Advice, FallocateFlags};
 use rustix::io::Errno;
 
-use crate::store::disk::{Disk, DiskFile, Open, OpenFile, at};
+use crate::store::disk::{Disk, DiskFile, OpenFile, OpenMode, at};
 
 /// The disk of this machine.
 #[derive(Clone, Copy, Debug)]
 pub struct Real;
 
-/// An open file, which its errors name.
+/// An open file, with its path for error messages.
 #[derive(Debug)]
-struct Opened {
+struct RealFile {
     path: PathBuf,
     file: File,
 }
 
 impl Disk for Real {
-    fn open(&self, path: &Path, how: Open) -> io::Result<OpenFile> {
+    fn open(&self, path: &Path, how: OpenMode) -> io::Result<OpenFile> {
         let mut options = OpenOptions::new();
-        options.read(true).write(how != Open::Read);
+        options.read(true).write(how != OpenMode::Read);
         match how {
-            Open::Read | Open::Edit => &mut options,
-            Open::Keep => options.create(true).truncate(false),
-            Open::Truncate => options.create(true).truncate(true),
-            Open::New => options.create_new(true),
+            OpenMode::Read | OpenMode::Edit => &mut options,
+            OpenMode::Keep => options.create(true).truncate(false),
+            OpenMode::Truncate => options.create(true).truncate(true),
+            OpenMode::New => options.create_new(true),
         };
         let file = at(path, options.open(path))?;
-        Ok(Arc::new(Opened { path: path.to_owned(), file }))
+        Ok(Arc::new(RealFile { path: path.to_owned(), file }))
     }
 
     fn list(&self, dir: &Path) -> io::Result<Vec<PathBuf>> {
@@ -64,7 +64,7 @@ impl Disk for Real {
     }
 }
 
-impl DiskFile for Opened {
+impl DiskFile for RealFile {
     fn size(&self) -> io::Result<u64> {
         Ok(at(&self.path, self.file.metadata())?.len())
     }
@@ -89,7 +89,7 @@ impl DiskFile for Opened {
     fn allocate(&self, bytes: u64) -> io::Result<()> {
         let allocate = || rustix::fs::fallocate(&self.file, FallocateFlags::empty(), 0, bytes);
         let allocated = match rustix::io::retry_on_intr(allocate) {
-            // This file system can't reserve room. The file only grows.
+            // This file system can't preallocate. Only extend the file.
             Err(Errno::OPNOTSUPP | Errno::NOSYS) if self.size()? < bytes => {
                 self.file.set_len(bytes)
             }

@@ -1,7 +1,7 @@
 //! A disk in memory that records every step, for tests and simulations.
 //!
-//! [`Media`] turns the steps into what is durable and what a crash may lose. After the end of
-//! only the process, [`Simulated::on`] continues with everything that was written. The disk can
+//! [`Media`] turns the steps into what is durable and what a crash may lose. After a process crash
+//! without a power loss, [`Simulated::on`] continues with everything that was written. The disk can
 //! also fail or lie: see [`Fault`].
 
 use std::collections::BTreeMap;
@@ -10,8 +10,8 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use crate::store::disk::media::{File, FileChange, Media, Names, Node, Rename, Step};
-use crate::store::disk::{Disk, DiskFile, Open, OpenFile, parent};
+use crate::store::disk::media::{DiskStep, FileChange, Inode, Media, MediaFile, Names, Rename};
+use crate::store::disk::{Disk, DiskFile, OpenFile, OpenMode, parent};
 
 /// What goes wrong with a step.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -20,7 +20,7 @@ pub enum Fault {
     Fail(ErrorKind),
     /// A write reports success but does nothing. Other steps are not affected.
     Drop,
-    /// A write lands this many bytes behind its offset. Other steps are not affected.
+    /// A write lands this many bytes past its offset. Other steps are not affected.
     Misdirect(usize),
 }
 
@@ -33,7 +33,7 @@ struct DiskState {
     /// The files as processes see them.
     files: Vec<Vec<u8>>,
     names: Names,
-    steps: Vec<Step>,
+    steps: Vec<DiskStep>,
     /// By the number of the step, counted from 0.
     faults: BTreeMap<usize, Fault>,
     done: usize,
@@ -52,7 +52,7 @@ impl Simulated {
 
     /// Creates the disk that a process finds when it starts on `media`.
     pub fn on(media: &Media) -> Self {
-        let visible = |file: &File| {
+        let visible = |file: &MediaFile| {
             let mut bytes = file.durable.clone();
             file.phantom.iter().chain(&file.pending).for_each(|change| change.apply(&mut bytes));
             bytes
@@ -63,7 +63,7 @@ impl Simulated {
         Self(Arc::new(Mutex::new(DiskState { files, names, ..DiskState::default() })))
     }
 
-    /// Plans a fault for the step with this number, counted from 0.
+    /// Schedules a fault for the step with this number, counted from 0.
     pub fn plan(&self, step: usize, fault: Fault) {
         self.lock().faults.insert(step, fault);
     }
@@ -90,7 +90,7 @@ impl Simulated {
     }
 
     /// Removes and returns the steps since the last call.
-    pub fn take_steps(&self) -> Vec<Step> {
+    pub fn take_steps(&self) -> Vec<DiskStep> {
         std::mem::take(&mut self.lock().steps)
     }
 
@@ -121,22 +121,22 @@ impl DiskState {
         }
     }
 
-    fn rename(&mut self, from: Option<&Path>, to: Option<(&Path, Node)>) {
+    fn rename(&mut self, from: Option<&Path>, to: Option<(&Path, Inode)>) {
         let to = to.map(|(path, node)| (path.to_owned(), node));
         let rename = Rename { from: from.map(Path::to_owned), to };
         rename.apply(&mut self.names);
-        self.steps.push(Step::Renamed(rename));
+        self.steps.push(DiskStep::Renamed(rename));
     }
 
     fn change(&mut self, file: usize, change: FileChange) {
         change.apply(&mut self.files[file]);
-        self.steps.push(Step::Changed(file, change));
+        self.steps.push(DiskStep::Changed(file, change));
     }
 
     fn used(&self) -> usize {
         let files = self.names.values().filter_map(|node| match node {
-            Node::File(file) => Some(self.files[*file].len()),
-            Node::Directory => None,
+            Inode::File(file) => Some(self.files[*file].len()),
+            Inode::Directory => None,
         });
         files.sum()
     }
@@ -150,38 +150,38 @@ impl DiskState {
 
     fn file(&self, path: &Path) -> io::Result<usize> {
         match self.names.get(path) {
-            Some(Node::File(file)) => Ok(*file),
-            Some(Node::Directory) => Err(ErrorKind::IsADirectory.into()),
+            Some(Inode::File(file)) => Ok(*file),
+            Some(Inode::Directory) => Err(ErrorKind::IsADirectory.into()),
             None => Err(ErrorKind::NotFound.into()),
         }
     }
 }
 
 impl Disk for Simulated {
-    fn open(&self, path: &Path, how: Open) -> io::Result<OpenFile> {
+    fn open(&self, path: &Path, how: OpenMode) -> io::Result<OpenFile> {
         let mut state = self.lock();
         let file = match (state.file(path), how) {
-            (Ok(_), Open::New) => return Err(ErrorKind::AlreadyExists.into()),
-            (Ok(file), Open::Truncate) => {
+            (Ok(_), OpenMode::New) => return Err(ErrorKind::AlreadyExists.into()),
+            (Ok(file), OpenMode::Truncate) => {
                 state.begin()?;
                 state.change(file, FileChange::Truncate);
                 file
             }
-            (Ok(file), Open::Read | Open::Edit | Open::Keep) => file,
-            (Err(error), Open::Read | Open::Edit) => return Err(error),
-            (Err(_), Open::Keep | Open::Truncate | Open::New) => {
+            (Ok(file), OpenMode::Read | OpenMode::Edit | OpenMode::Keep) => file,
+            (Err(error), OpenMode::Read | OpenMode::Edit) => return Err(error),
+            (Err(_), OpenMode::Keep | OpenMode::Truncate | OpenMode::New) => {
                 let dir = parent(path);
-                if dir != Path::new("/") && state.names.get(dir) != Some(&Node::Directory) {
+                if dir != Path::new("/") && state.names.get(dir) != Some(&Inode::Directory) {
                     return Err(ErrorKind::NotFound.into());
                 }
                 state.begin()?;
                 let file = state.files.len();
                 state.files.push(Vec::new());
-                state.rename(None, Some((path, Node::File(file))));
+                state.rename(None, Some((path, Inode::File(file))));
                 file
             }
         };
-        Ok(Arc::new(Opened { disk: self.clone(), file, writable: how != Open::Read }))
+        Ok(Arc::new(SimulatedFile { disk: self.clone(), file, writable: how != OpenMode::Read }))
     }
 
     fn list(&self, dir: &Path) -> io::Result<Vec<PathBuf>> {
@@ -194,7 +194,7 @@ impl Disk for Simulated {
         let mut state = self.lock();
         if !state.names.contains_key(dir) {
             state.begin()?;
-            state.rename(None, Some((dir, Node::Directory)));
+            state.rename(None, Some((dir, Inode::Directory)));
         }
         Ok(())
     }
@@ -203,7 +203,7 @@ impl Disk for Simulated {
         let mut state = self.lock();
         let file = state.file(from)?;
         state.begin()?;
-        state.rename(Some(from), Some((to, Node::File(file))));
+        state.rename(Some(from), Some((to, Inode::File(file))));
         Ok(())
     }
 
@@ -218,19 +218,19 @@ impl Disk for Simulated {
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
         let mut state = self.lock();
         state.begin()?;
-        state.steps.push(Step::SyncedDir(dir.into()));
+        state.steps.push(DiskStep::SyncedDir(dir.into()));
         Ok(())
     }
 }
 
 #[derive(Debug)]
-struct Opened {
+struct SimulatedFile {
     disk: Simulated,
     file: usize,
     writable: bool,
 }
 
-impl DiskFile for Opened {
+impl DiskFile for SimulatedFile {
     fn size(&self) -> io::Result<u64> {
         Ok(self.disk.lock().files[self.file].len() as u64)
     }
@@ -277,9 +277,9 @@ impl DiskFile for Opened {
         let mut state = self.disk.lock();
         let begun = state.begin();
         if begun.is_ok() {
-            state.steps.push(Step::Synced(self.file));
+            state.steps.push(DiskStep::Synced(self.file));
         } else if !state.off.load(Ordering::SeqCst) {
-            state.steps.push(Step::FailedSync(self.file));
+            state.steps.push(DiskStep::FailedSync(self.file));
         }
         begun.map(drop)
     }

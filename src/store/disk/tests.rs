@@ -10,12 +10,12 @@ fn every_disk(test: impl Fn(&dyn Disk, &Path)) {
 }
 
 fn write(disk: &dyn Disk, path: &Path, bytes: &[u8]) {
-    disk.open(path, Open::Truncate).unwrap().write_at(bytes, 0).unwrap();
+    disk.open(path, OpenMode::Truncate).unwrap().write_at(bytes, 0).unwrap();
 }
 
 fn read(disk: &dyn Disk, path: &Path) -> Vec<u8> {
     let mut bytes = Vec::new();
-    FileStream::new(disk.open(path, Open::Read).unwrap()).read_to_end(&mut bytes).unwrap();
+    FileStream::new(disk.open(path, OpenMode::Read).unwrap()).read_to_end(&mut bytes).unwrap();
     bytes
 }
 
@@ -23,7 +23,7 @@ fn read(disk: &dyn Disk, path: &Path) -> Vec<u8> {
 fn a_file_holds_what_was_written() {
     every_disk(|disk, dir| {
         make_dir(disk, dir).unwrap();
-        let file = disk.open(&dir.join("file"), Open::New).unwrap();
+        let file = disk.open(&dir.join("file"), OpenMode::New).unwrap();
         assert_eq!(file.size().unwrap(), 0);
         file.write_at(b"hello", 3).unwrap();
         file.write_at(b"J", 3).unwrap();
@@ -48,19 +48,21 @@ fn each_way_to_open_a_file_does_what_it_says() {
     every_disk(|disk, dir| {
         make_dir(disk, dir).unwrap();
         let path = dir.join("file");
-        for how in [Open::Read, Open::Edit] {
+        for how in [OpenMode::Read, OpenMode::Edit] {
             let missing = disk.open(&path, how).unwrap_err();
             assert_eq!(missing.kind(), io::ErrorKind::NotFound, "{how:?}");
         }
         write(disk, &path, b"content");
-        let there = disk.open(&path, Open::New).unwrap_err();
+        let there = disk.open(&path, OpenMode::New).unwrap_err();
         assert_eq!(there.kind(), io::ErrorKind::AlreadyExists);
-        for (how, content) in [(Open::Edit, b"Xontent".as_slice()), (Open::Keep, b"Xontent")] {
+        for (how, content) in
+            [(OpenMode::Edit, b"Xontent".as_slice()), (OpenMode::Keep, b"Xontent")]
+        {
             disk.open(&path, how).unwrap().write_at(b"X", 0).unwrap();
             assert_eq!(read(disk, &path), content, "{how:?}");
         }
-        assert!(disk.open(&path, Open::Read).unwrap().write_at(b"Y", 0).is_err());
-        drop(disk.open(&path, Open::Truncate).unwrap());
+        assert!(disk.open(&path, OpenMode::Read).unwrap().write_at(b"Y", 0).is_err());
+        drop(disk.open(&path, OpenMode::Truncate).unwrap());
         assert_eq!(read(disk, &path), b"");
     });
 }
@@ -69,13 +71,13 @@ fn each_way_to_open_a_file_does_what_it_says() {
 fn files_are_listed_replaced_and_removed() {
     every_disk(|disk, dir| {
         assert_eq!(disk.list(dir).unwrap(), Vec::<PathBuf>::new(), "a missing directory is empty");
-        assert!(disk.open(&dir.join("file"), Open::New).is_err(), "no file can be in it");
+        assert!(disk.open(&dir.join("file"), OpenMode::New).is_err(), "no file can be in it");
         make_dir(disk, dir).unwrap();
         make_dir(disk, dir).unwrap();
         let (new, old) = (dir.join("new"), dir.join("old"));
         write(disk, &old, b"old");
         write(disk, &new, b"new");
-        let open = disk.open(&old, Open::Read).unwrap();
+        let open = disk.open(&old, OpenMode::Read).unwrap();
         replace(disk, &new, &old).unwrap();
         assert_eq!(disk.list(dir).unwrap(), std::slice::from_ref(&old));
         assert_eq!(read(disk, &old), b"new");

@@ -7,7 +7,7 @@ const RATIO_MAX: usize = 255;
 pub(super) fn pack(raw: &[u8], packed: &mut Vec<u8>) {
     packed.resize(lz4_flex::block::get_maximum_output_size(raw.len()), 0);
     let len = lz4_flex::block::compress_into(raw, packed);
-    packed.truncate(len.expect("there is room for the longest output"));
+    packed.truncate(len.expect("the buffer fits the longest output"));
 }
 
 /// Decompresses a block of `len` bytes into `raw`, replacing its content.

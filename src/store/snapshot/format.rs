@@ -2,7 +2,7 @@
 //!
 //! One CRC-32C runs through the whole file, and each section ends with its current value. So each
 //! section is checked before its content is used, and a missing, repeated or moved section is
-//! noticed by the next one. `docs/formats.md` draws the format byte by byte.
+//! detected by the next one. `docs/formats.md` draws the format byte by byte.
 
 use std::io;
 use std::sync::Arc;
@@ -28,7 +28,7 @@ const FORMAT_VERSION: u16 = 3;
 pub(super) const PREFIX_BYTES: usize = 16;
 /// The lengths before a block. An end mark is two lengths of 0.
 pub(super) const BLOCK_HEAD_BYTES: usize = 8;
-/// The checksum behind each section.
+/// The checksum after each section.
 pub(super) const CHECKSUM_BYTES: usize = 4;
 
 /// Why a file can't be read as a snapshot.
@@ -38,7 +38,7 @@ pub(super) enum ReadError {
     Io(io::Error),
     #[error("{0}")]
     Corrupt(String),
-    /// The file is whole, but another version of sage wrote it.
+    /// The file is intact, but another version of sage wrote it.
     #[error("{0}")]
     Unsupported(String),
 }
@@ -54,9 +54,9 @@ impl From<io::Error> for ReadError {
 
 /// The checksum that runs through the file.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Checksum(u32);
+pub(super) struct RunningChecksum(u32);
 
-impl Checksum {
+impl RunningChecksum {
     pub(super) fn add(&mut self, bytes: &[u8]) {
         self.0 = crc32c::crc32c_append(self.0, bytes);
     }
@@ -93,7 +93,7 @@ pub struct Header {
     pub moves: Option<Arc<Moves>>,
     /// The highest version of any deleted key.
     pub version_floor: Version,
-    /// The same for parts of the keys.
+    /// The same per hash bucket.
     pub floors: Floors,
     /// The number of keys.
     pub keys: u64,
@@ -158,7 +158,7 @@ impl Header {
         [&MAGIC, &version[..], &[self.level, 0], &len.to_le_bytes(), &header].concat()
     }
 
-    /// Returns the length of the encoded header behind `prefix`.
+    /// Returns the length of the encoded header after `prefix`.
     pub(super) fn encoded_len(prefix: &[u8; PREFIX_BYTES]) -> Result<u32, ReadError> {
         if !prefix.starts_with(&MAGIC) {
             return Err(ReadError::Corrupt("it does not begin like a snapshot".into()));
@@ -170,7 +170,7 @@ impl Header {
         Err(ReadError::Corrupt(format!("a header of {len} bytes is too long")))
     }
 
-    /// Decodes the first section after its checksum was found to be right.
+    /// Decodes the first section after its checksum was verified.
     pub(super) fn decode(prefix: &[u8; PREFIX_BYTES], header: &[u8]) -> Result<Self, ReadError> {
         let version = u16::from_le_bytes([prefix[8], prefix[9]]);
         if version != FORMAT_VERSION {
@@ -178,7 +178,7 @@ impl Header {
         }
         let level = prefix[10];
         versions::check_level(level).map_err(ReadError::Unsupported)?;
-        // Its checksum is right. Later versions may add fields.
+        // Its checksum is valid. Later versions may add fields.
         let header: Self = codec::decode_first(header)
             .map_err(|error| ReadError::Unsupported(format!("its header is {error}")))?;
         let header = Self { level, ..header };

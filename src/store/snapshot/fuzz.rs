@@ -1,6 +1,6 @@
 //! The fuzz target for snapshot files.
 
-use crate::protocol::fuzz::{Decoded, Watch, allowed, round_trip};
+use crate::protocol::fuzz::{AllocationGuard, Decoded, allowed, round_trip};
 use crate::store::snapshot::{read, write};
 use crate::store::state::State;
 
@@ -12,7 +12,7 @@ const PER_BYTE: usize = 4096;
 ///
 /// # Panics
 /// If the decoder breaks a rule.
-pub fn snapshot(bytes: &[u8], watch: Watch<'_>) -> Option<Decoded> {
+pub fn snapshot(bytes: &[u8], watch: AllocationGuard<'_>) -> Option<Decoded> {
     let limit = (watch, allowed(bytes.len()) + PER_BYTE * bytes.len());
     let decode = |bytes: &[u8]| read::read_state(bytes, bytes.len() as u64).ok();
     round_trip(bytes, limit, decode, encode)
@@ -24,7 +24,7 @@ fn encode(state: &State) -> Vec<u8> {
     bytes
 }
 
-/// Snapshots after random histories, as a start for fuzzing.
+/// Snapshots after random histories, as a seed corpus.
 #[cfg(test)]
 pub(crate) fn snapshot_seeds() -> Vec<Vec<u8>> {
     use proptest::strategy::{Strategy, ValueTree};

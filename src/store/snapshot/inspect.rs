@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use crate::store::disk::{Disk, FileStream};
 use crate::store::snapshot::format::Header;
-use crate::store::snapshot::read::{self, Part};
+use crate::store::snapshot::read::{self, SnapshotElement};
 use crate::store::snapshot::{SnapshotError, Snapshots, check_name, open_file, position_in_name};
 
 /// The bytes that a scrub reads at once.
@@ -27,12 +27,12 @@ pub fn inspect(disk: &dyn Disk, dir: &Path) -> Result<Vec<Inspected>, SnapshotEr
     Ok(found.into_iter().map(read).collect())
 }
 
-/// Shows a snapshot part by part, checks every byte, and returns the header. The parts before an
-/// error are valid, but others are missing.
+/// Visits the elements of a snapshot, checks every byte, and returns the header. What was visited
+/// before an error is valid but incomplete.
 pub fn show(
     disk: &dyn Disk,
     path: &Path,
-    see: impl FnMut(Part<'_>),
+    see: impl FnMut(SnapshotElement<'_>),
 ) -> Result<Header, SnapshotError> {
     let (file, bytes) = open_file(disk, path)?;
     read::visit(file, bytes, see).map_err(|error| SnapshotError::read(path, error))

@@ -3,9 +3,9 @@
 //! A snapshot replaces the log up to its last entry, which may be purged once the snapshot is
 //! durable. So:
 //!
-//! - A file gets its name only when it is complete and synced.
-//! - Only the newest snapshot counts. If it is corrupt, that is an error. An older one never
-//!   replaces it, because the log between the two may be purged.
+//! - A file gets its final name only when it is complete and synced.
+//! - Only the newest snapshot is used. If it is corrupt, that is an error. An older one is never a
+//!   fallback, because the log between the two may be purged.
 //! - Older files are removed when a newer one is durable. A reader that has one open keeps its
 //!   bytes.
 //! - After [`Snapshots::close`], nothing changes the disk, even if a thread is still writing.
@@ -28,7 +28,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard};
 
 use crate::metrics::{Histogram, durations};
 use crate::protocol::log::StoredMembership;
-use crate::store::disk::{self, Disk, FileStream, Open, OpenFile};
+use crate::store::disk::{self, Disk, FileStream, OpenFile, OpenMode};
 use crate::store::snapshot::format::ReadError;
 use crate::store::snapshot::temp_file::TempFile;
 use crate::store::state::State;
@@ -37,8 +37,8 @@ use crate::types::ids::{Index, LogId, Term};
 
 pub use crate::store::snapshot::format::Header;
 pub use crate::store::snapshot::inspect::{Inspected, inspect, show};
-pub use crate::store::snapshot::read::Part;
-pub use crate::store::snapshot::receive::{Incoming, Received};
+pub use crate::store::snapshot::read::SnapshotElement;
+pub use crate::store::snapshot::receive::{IncomingSnapshot, ReceivedSnapshot};
 
 const EXTENSION: &str = "snap";
 /// The name of a snapshot before the first entry.
@@ -46,7 +46,7 @@ const EMPTY_NAME: &str = "empty.snap";
 
 /// A complete snapshot on disk.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Snapshot {
+pub struct SnapshotFile {
     /// Its file.
     pub path: PathBuf,
     /// The last entry in it.
@@ -68,10 +68,10 @@ pub enum SnapshotError {
     Corrupt {
         /// The file.
         path: PathBuf,
-        /// The corruption.
+        /// What is corrupt.
         reason: String,
     },
-    /// The file is whole, but another version of sage wrote it.
+    /// The file is intact, but another version of sage wrote it.
     #[error(
         "{path}: this version of sage can't read the snapshot: {reason}; start the version that \
          wrote the data, or use an empty data directory"
@@ -107,22 +107,22 @@ impl SnapshotError {
 /// the disk.
 #[derive(Clone, Debug)]
 pub struct Snapshots {
-    shared: Arc<Shared>,
+    shared: Arc<SnapshotDir>,
 }
 
 #[derive(Debug)]
-struct Shared {
+struct SnapshotDir {
     disk: Arc<dyn Disk>,
     dir: PathBuf,
     /// Held while snapshots are renamed or removed.
     changing: Mutex<()>,
-    newest: Mutex<Option<Snapshot>>,
+    newest: Mutex<Option<SnapshotFile>>,
     /// Every step that changes the disk holds a read lock.
     closed: RwLock<bool>,
     write_seconds: Histogram,
 }
 
-impl Shared {
+impl SnapshotDir {
     /// Begins a step that changes the disk, unless the snapshots are closed.
     fn enter(&self) -> io::Result<RwLockReadGuard<'_, bool>> {
         let closed = self.closed.read().unwrap_or_else(PoisonError::into_inner);
@@ -146,7 +146,7 @@ impl Snapshots {
         disk.sync_dir(dir)?;
         let named = files.into_iter().filter_map(|path| Some((position_in_name(&path)?, path)));
         let newest = named.max().map(|(position, path)| read_header(&*disk, path, position));
-        let shared = Shared {
+        let shared = SnapshotDir {
             disk,
             dir: dir.to_path_buf(),
             changing: Mutex::new(()),
@@ -163,7 +163,7 @@ impl Snapshots {
     }
 
     /// The newest snapshot, if there is one. Does not touch the disk.
-    pub fn newest(&self) -> Option<Snapshot> {
+    pub fn newest(&self) -> Option<SnapshotFile> {
         lock(&self.shared.newest).clone()
     }
 
@@ -173,17 +173,17 @@ impl Snapshots {
     }
 
     /// Opens the newest snapshot. The file can be read to its end even if a newer one replaces it.
-    pub fn open_newest(&self) -> Result<Option<(Snapshot, OpenFile)>, SnapshotError> {
+    pub fn open_newest(&self) -> Result<Option<(SnapshotFile, OpenFile)>, SnapshotError> {
         let _unchanged = lock(&self.shared.changing);
         let Some(newest) = self.newest() else { return Ok(None) };
-        let file = self.shared.disk.open(&newest.path, Open::Read)?;
+        let file = self.shared.disk.open(&newest.path, OpenMode::Read)?;
         Ok(Some((newest, file)))
     }
 
     /// Writes `state` to a new file, which is durable and the newest snapshot when this returns.
     ///
     /// If a newer snapshot was installed meanwhile, returns that one.
-    pub fn write(&self, state: &State) -> Result<Snapshot, SnapshotError> {
+    pub fn write(&self, state: &State) -> Result<SnapshotFile, SnapshotError> {
         let begun = host::now();
         let mut file = TempFile::create(&self.shared)?;
         write::write_state(state, BufWriter::new(&mut file))?;
@@ -196,7 +196,7 @@ impl Snapshots {
     }
 
     /// Reads a snapshot and checks every byte.
-    pub fn read(&self, snapshot: &Snapshot) -> Result<State, SnapshotError> {
+    pub fn read(&self, snapshot: &SnapshotFile) -> Result<State, SnapshotError> {
         let path = &snapshot.path;
         let (file, bytes) = open_file(&*self.shared.disk, path)?;
         let state =
@@ -206,18 +206,18 @@ impl Snapshots {
     }
 
     /// Starts to receive a snapshot file of `bytes` from another replica.
-    pub fn receive(&self, bytes: u64) -> Result<Incoming, SnapshotError> {
-        Ok(Incoming::new(TempFile::create(&self.shared)?, bytes))
+    pub fn receive(&self, bytes: u64) -> Result<IncomingSnapshot, SnapshotError> {
+        Ok(IncomingSnapshot::new(TempFile::create(&self.shared)?, bytes))
     }
 
-    /// Ends all changes of the disk: when this returns, every later step fails. Waits only for the
-    /// steps in progress.
+    /// Stops all disk writes: when this returns, every later step fails. Waits only for the steps
+    /// in progress.
     pub fn close(&self) {
         *self.shared.closed.write().unwrap_or_else(PoisonError::into_inner) = true;
     }
 
     /// Makes a complete, synced file with `state` the newest snapshot, and removes the others.
-    fn publish(&self, file: TempFile, state: &State) -> Result<Snapshot, SnapshotError> {
+    fn publish(&self, file: TempFile, state: &State) -> Result<SnapshotFile, SnapshotError> {
         let _changing = lock(&self.shared.changing);
         let last = state.applied;
         let index = |last: Option<LogId>| last.map(|last| last.index);
@@ -229,7 +229,8 @@ impl Snapshots {
         let path = self.shared.dir.join(file_name(last));
         let bytes = file.file().size()?;
         file.persist(&path)?;
-        let snapshot = Snapshot { path, last, membership: Arc::clone(&state.membership), bytes };
+        let snapshot =
+            SnapshotFile { path, last, membership: Arc::clone(&state.membership), bytes };
         *lock(&self.shared.newest) = Some(snapshot.clone());
         self.remove_all_but(&snapshot.path);
         Ok(snapshot)
@@ -238,7 +239,7 @@ impl Snapshots {
     /// Removes older snapshots. If that fails, the next snapshot tries again.
     fn remove_all_but(&self, newest: &Path) {
         let Ok(_open) = self.shared.enter() else { return };
-        let Shared { disk, dir, .. } = &*self.shared;
+        let SnapshotDir { disk, dir, .. } = &*self.shared;
         let files = disk.list(dir).unwrap_or_default().into_iter();
         for path in files.filter(|path| position_in_name(path).is_some() && path != newest) {
             if let Err(error) = disk.remove(&path) {
@@ -249,9 +250,9 @@ impl Snapshots {
 }
 
 /// The position of a snapshot in the log. `None` is before the first entry.
-type Position = Option<(Index, Term)>;
+type SnapshotPosition = Option<(Index, Term)>;
 
-fn position(last: Option<LogId>) -> Position {
+fn position(last: Option<LogId>) -> SnapshotPosition {
     last.map(|last| (last.index, last.term))
 }
 
@@ -262,8 +263,8 @@ fn file_name(last: Option<LogId>) -> String {
     }
 }
 
-/// The position that the name of a file says, or `None` if the file is no snapshot.
-fn position_in_name(path: &Path) -> Option<Position> {
+/// The position encoded in a file name, or `None` if the file is not a snapshot.
+fn position_in_name(path: &Path) -> Option<SnapshotPosition> {
     let name = path.file_name()?.to_str()?;
     if name == EMPTY_NAME {
         return Some(None);
@@ -276,16 +277,20 @@ fn position_in_name(path: &Path) -> Option<Position> {
 fn read_header(
     disk: &dyn Disk,
     path: PathBuf,
-    position: Position,
-) -> Result<Snapshot, SnapshotError> {
+    position: SnapshotPosition,
+) -> Result<SnapshotFile, SnapshotError> {
     let (file, bytes) = open_file(disk, &path)?;
     let header =
         read::read_header(file, bytes).map_err(|error| SnapshotError::read(&path, error))?;
     check_name(&path, position, header.last)?;
-    Ok(Snapshot { path, last: header.last, membership: header.membership, bytes })
+    Ok(SnapshotFile { path, last: header.last, membership: header.membership, bytes })
 }
 
-fn check_name(path: &Path, named: Position, last: Option<LogId>) -> Result<(), SnapshotError> {
+fn check_name(
+    path: &Path,
+    named: SnapshotPosition,
+    last: Option<LogId>,
+) -> Result<(), SnapshotError> {
     if named == position(last) {
         return Ok(());
     }
@@ -294,12 +299,12 @@ fn check_name(path: &Path, named: Position, last: Option<LogId>) -> Result<(), S
 }
 
 fn open_file(disk: &dyn Disk, path: &Path) -> io::Result<(BufReader<FileStream>, u64)> {
-    let file = disk.open(path, Open::Read)?;
+    let file = disk.open(path, OpenMode::Read)?;
     let bytes = file.size()?;
     Ok((BufReader::new(FileStream::new(file)), bytes))
 }
 
-/// No thread leaves the value half changed, so a panic elsewhere does not matter.
+/// Ignores poisoning: no thread leaves the value half changed.
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -12,7 +12,7 @@ use crate::store::dedup::Remembered;
 use crate::store::open_txns::OpenTxn;
 use crate::store::snapshot::codec::unpack;
 use crate::store::snapshot::format::{
-    BLOCK_HEAD_BYTES, CHECKSUM_BYTES, Checksum, Header, PREFIX_BYTES, ReadError,
+    BLOCK_HEAD_BYTES, CHECKSUM_BYTES, Header, PREFIX_BYTES, ReadError, RunningChecksum,
 };
 use crate::store::state::State;
 use crate::types::codec::DecodeError;
@@ -21,7 +21,7 @@ use crate::types::key::Key;
 
 /// Reads the header of a file of `len` bytes. The rest of the file remains unchecked.
 pub(super) fn read_header(file: impl Read, len: u64) -> Result<Header, ReadError> {
-    Sections::new(file, len).header()
+    SectionReader::new(file, len).header()
 }
 
 /// Reads the whole state in a file of `len` bytes.
@@ -29,17 +29,17 @@ pub(super) fn read_state(file: impl Read, len: u64) -> Result<State, ReadError> 
     let mut state = State::default();
     let (mut refused, mut incomplete) = (Ok(()), None);
     visit(file, len, |part| match part {
-        Part::Header(header) => state = header.to_state(),
-        Part::Chunk(key, chunk) => match chunk.apply(incomplete.take()) {
+        SnapshotElement::Header(header) => state = header.to_state(),
+        SnapshotElement::Chunk(key, chunk) => match chunk.apply(incomplete.take()) {
             Ok(Some(item)) if chunk.is_last() => drop(state.map.insert(&key, item)),
             Ok(item) => incomplete = item,
             Err(_) => refused = Err("the chunks of a collection don't add up"),
         },
-        Part::Remembered(record) => {
+        SnapshotElement::Remembered(record) => {
             let restored = state.dedup.restore(record);
             refused = refused.and(restored);
         }
-        Part::OpenTxn(record) => {
+        SnapshotElement::OpenTxn(record) => {
             let restored = state.open_txns.restore(record);
             refused = refused.and(restored);
         }
@@ -48,12 +48,12 @@ pub(super) fn read_state(file: impl Read, len: u64) -> Result<State, ReadError> 
     Ok(state)
 }
 
-/// A part of a snapshot.
+/// An element of a snapshot.
 #[derive(Clone, PartialEq, Debug)]
-pub enum Part<'a> {
+pub enum SnapshotElement<'a> {
     /// Comes first, once.
     Header(&'a Header),
-    /// A key with its item, or with a chunk of it. Keys rise.
+    /// A key with its item, or with a chunk of it. Keys are in ascending order.
     Chunk(Key, Chunk),
     /// A session or the result of a write. Comes after all items.
     Remembered(Remembered),
@@ -61,16 +61,16 @@ pub enum Part<'a> {
     OpenTxn(OpenTxn),
 }
 
-/// Visits all parts of a file of `len` bytes, and returns its header. The parts are valid only if
-/// this succeeds, because only the end of the file tells whether something is missing.
+/// Visits all elements of a file of `len` bytes, and returns its header. They are valid only if
+/// this succeeds, because only the end of the file shows whether something is missing.
 pub(super) fn visit(
     file: impl Read,
     len: u64,
-    mut visitor: impl FnMut(Part<'_>),
+    mut visitor: impl FnMut(SnapshotElement<'_>),
 ) -> Result<Header, ReadError> {
-    let mut file = Sections::new(file, len);
+    let mut file = SectionReader::new(file, len);
     let header = file.header()?;
-    visitor(Part::Header(&header));
+    visitor(SnapshotElement::Header(&header));
     let (mut keys, mut bytes, mut remembered, mut open_txns) = (0, 0, 0, 0);
     // The last key, and whether more of its chunks follow.
     let (mut last, mut is_open): (Option<Key>, _) = (None, false);
@@ -78,12 +78,12 @@ pub(super) fn visit(
         let mut block = &file.block[..];
         while !block.is_empty() {
             if keys == header.keys && remembered == header.remembered {
-                visitor(Part::OpenTxn(take(&mut block)?));
+                visitor(SnapshotElement::OpenTxn(take(&mut block)?));
                 open_txns += 1;
                 continue;
             }
             if keys == header.keys {
-                visitor(Part::Remembered(take(&mut block)?));
+                visitor(SnapshotElement::Remembered(take(&mut block)?));
                 remembered += 1;
                 continue;
             }
@@ -108,7 +108,7 @@ pub(super) fn visit(
                     .saturating_add(key.as_bytes().len() as u64);
             }
             (last, is_open) = (Some(key.clone()), !chunk.is_last());
-            visitor(Part::Chunk(key, chunk));
+            visitor(SnapshotElement::Chunk(key, chunk));
         }
     }
     let found = [keys, bytes, remembered, open_txns];
@@ -120,7 +120,7 @@ pub(super) fn visit(
     Err(ReadError::Corrupt(format!("it has {found:?} {what}, its header says {expected:?}")))
 }
 
-/// Takes one record off a block, whose checksum is right.
+/// Decodes one record from a block whose checksum was verified.
 fn take<T: DeserializeOwned>(block: &mut &[u8]) -> Result<T, ReadError> {
     let (record, rest) = postcard::take_from_bytes(block).map_err(|error| {
         ReadError::Unsupported(format!("a record is {}", DecodeError::from(error)))
@@ -130,19 +130,19 @@ fn take<T: DeserializeOwned>(block: &mut &[u8]) -> Result<T, ReadError> {
 }
 
 /// Reads section by section.
-struct Sections<R> {
+struct SectionReader<R> {
     file: R,
     /// The bytes that are left in the file.
     left: u64,
-    checksum: Checksum,
+    checksum: RunningChecksum,
     packed: Vec<u8>,
     block: Vec<u8>,
 }
 
-impl<R: Read> Sections<R> {
+impl<R: Read> SectionReader<R> {
     fn new(file: R, len: u64) -> Self {
         let (packed, block) = (Vec::new(), Vec::new());
-        Self { file, left: len, checksum: Checksum::default(), packed, block }
+        Self { file, left: len, checksum: RunningChecksum::default(), packed, block }
     }
 
     fn header(&mut self) -> Result<Header, ReadError> {

@@ -1,23 +1,23 @@
-//! A snapshot file from another replica. It counts only after every byte was checked and synced.
+//! A snapshot file from another replica. It is used only after every byte was checked and synced.
 
 use std::io::{BufReader, Write};
 use std::sync::Arc;
 
 use crate::store::disk::FileStream;
 use crate::store::snapshot::temp_file::TempFile;
-use crate::store::snapshot::{Snapshot, SnapshotError, Snapshots, read};
+use crate::store::snapshot::{SnapshotError, SnapshotFile, Snapshots, read};
 use crate::store::state::State;
 
 /// A snapshot file that is being received. If it is dropped, nothing remains of it.
 #[derive(Debug)]
-pub struct Incoming {
+pub struct IncomingSnapshot {
     file: TempFile,
     /// The bytes that are still missing.
     missing: u64,
     bytes: u64,
 }
 
-impl Incoming {
+impl IncomingSnapshot {
     pub(super) fn new(file: TempFile, bytes: u64) -> Self {
         Self { file, missing: bytes, bytes }
     }
@@ -30,7 +30,7 @@ impl Incoming {
     }
 
     /// Syncs and checks the whole file.
-    pub fn finish(mut self) -> Result<Received, SnapshotError> {
+    pub fn finish(mut self) -> Result<ReceivedSnapshot, SnapshotError> {
         if self.missing > 0 {
             let missing = format!("{} of {} bytes are missing", self.missing, self.bytes);
             return Err(self.corrupt(&missing));
@@ -39,7 +39,7 @@ impl Incoming {
         let content = BufReader::new(FileStream::new(Arc::clone(self.file.file())));
         let state = read::read_state(content, self.bytes)
             .map_err(|error| SnapshotError::read(self.file.path(), error))?;
-        Ok(Received { state, file: self.file })
+        Ok(ReceivedSnapshot { state, file: self.file })
     }
 
     fn corrupt(&self, reason: &str) -> SnapshotError {
@@ -49,18 +49,18 @@ impl Incoming {
 
 /// A received, valid and durable file that is not a snapshot of this replica yet.
 #[derive(Debug)]
-pub struct Received {
+pub struct ReceivedSnapshot {
     /// Its content.
     pub state: State,
     file: TempFile,
 }
 
-impl Received {
+impl ReceivedSnapshot {
     /// Makes the file the newest snapshot, durably.
     ///
-    /// Fails with [`SnapshotError::Outdated`] if a newer one exists, because the log behind that
-    /// one may be purged. A snapshot of the same entry is replaced.
-    pub fn install(self, snapshots: &Snapshots) -> Result<(Snapshot, State), SnapshotError> {
+    /// Fails with [`SnapshotError::Outdated`] if a newer one exists, because the log that it covers
+    /// may be purged. A snapshot of the same entry is replaced.
+    pub fn install(self, snapshots: &Snapshots) -> Result<(SnapshotFile, State), SnapshotError> {
         let snapshot = snapshots.publish(self.file, &self.state)?;
         Ok((snapshot, self.state))
     }

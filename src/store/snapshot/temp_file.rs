@@ -7,8 +7,8 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use crate::store::disk::{self, FileStream, Open, OpenFile};
-use crate::store::snapshot::Shared;
+use crate::store::disk::{self, FileStream, OpenFile, OpenMode};
+use crate::store::snapshot::SnapshotDir;
 use crate::types::host;
 
 /// A snapshot file is synced after each this many bytes, so that the log's syncs never wait behind
@@ -21,17 +21,17 @@ const EXTENSION: &str = "tmp";
 /// syncs never wait behind a whole snapshot.
 #[derive(Debug)]
 pub(super) struct TempFile {
-    shared: Arc<Shared>,
+    shared: Arc<SnapshotDir>,
     path: PathBuf,
     file: FileStream,
     unsynced: u64,
 }
 
 impl TempFile {
-    /// Creates an empty file. Its name is random, so that nobody else writes to it.
-    pub(super) fn create(shared: &Arc<Shared>) -> io::Result<Self> {
+    /// Creates an empty file. Its name is random, so that no other writer uses it.
+    pub(super) fn create(shared: &Arc<SnapshotDir>) -> io::Result<Self> {
         let path = shared.dir.join(format!("{:016x}.{EXTENSION}", host::random()));
-        let file = shared.enter().and_then(|_open| shared.disk.open(&path, Open::New))?;
+        let file = shared.enter().and_then(|_open| shared.disk.open(&path, OpenMode::New))?;
         let file = FileStream::new(file);
         Ok(Self { shared: Arc::clone(shared), path, file, unsynced: 0 })
     }

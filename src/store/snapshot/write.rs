@@ -7,13 +7,13 @@ use serde::Serialize;
 
 use crate::limits::{SNAPSHOT_BLOCK_BYTES, SNAPSHOT_BLOCK_BYTES_MAX};
 use crate::store::snapshot::codec::pack;
-use crate::store::snapshot::format::{BLOCK_HEAD_BYTES, Checksum, Header};
+use crate::store::snapshot::format::{BLOCK_HEAD_BYTES, Header, RunningChecksum};
 use crate::store::state::State;
 use crate::types::codec;
 
 /// Writes all of `state` to `out`. The caller syncs.
 pub(super) fn write_state(state: &State, out: impl Write) -> io::Result<()> {
-    let mut file = Sections::new(out);
+    let mut file = SectionWriter::new(out);
     file.section(&[&Header::of(state).encode()])?;
     for (key, item) in state.map.items() {
         Chunks::new(None, Some(item)).try_for_each(|chunk| file.record(&(&key, chunk)))?;
@@ -28,17 +28,17 @@ pub(super) fn write_state(state: &State, out: impl Write) -> io::Result<()> {
 }
 
 /// Writes section by section.
-pub(super) struct Sections<W> {
+pub(super) struct SectionWriter<W> {
     out: W,
-    checksum: Checksum,
+    checksum: RunningChecksum,
     block: Vec<u8>,
     packed: Vec<u8>,
 }
 
-impl<W: Write> Sections<W> {
+impl<W: Write> SectionWriter<W> {
     pub(super) fn new(out: W) -> Self {
         let block = Vec::with_capacity(SNAPSHOT_BLOCK_BYTES);
-        Self { out, checksum: Checksum::default(), block, packed: Vec::new() }
+        Self { out, checksum: RunningChecksum::default(), block, packed: Vec::new() }
     }
 
     /// Writes a section and its checksum.

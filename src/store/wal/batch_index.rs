@@ -1,6 +1,6 @@
 //! Where on disk each entry is.
 //!
-//! The index has one element for each batch with entries of the log. Later batches hold higher
+//! The index has one element for each batch with entries of the log. Later batches contain higher
 //! indexes, so a binary search finds the batch, and the batch knows its entries.
 
 use std::collections::VecDeque;
@@ -23,7 +23,7 @@ struct IndexedBatch {
     first: Index,
 }
 
-/// The batches that hold the entries of a log.
+/// The batches that contain the entries of a log.
 #[derive(Debug, Default)]
 pub(super) struct BatchIndex {
     batches: VecDeque<IndexedBatch>,
@@ -60,7 +60,7 @@ impl BatchIndex {
         }
     }
 
-    /// The oldest segment that holds an entry.
+    /// The oldest segment that contains an entry.
     pub(super) fn oldest_segment(&self) -> Option<u64> {
         self.batches.front().map(|front| front.position.segment)
     }
@@ -71,8 +71,8 @@ impl BatchIndex {
         self.batches.get(until).map_or(self.end, |batch| batch.first)
     }
 
-    /// At most `batches_max` batches that hold the entries from `start` until `end`, each with the
-    /// index after its last entry.
+    /// At most `batches_max` batches that contain the entries from `start` until `end`, each with
+    /// the index after its last entry.
     pub(super) fn lookup(
         &self,
         start: Index,

@@ -3,14 +3,14 @@
 use serde::Serialize;
 
 use crate::store::wal::segments::format::{
-    HeaderError, Record, Records, SEGMENT_START, SegmentHeader, batch_at, find_batches,
+    HeaderError, SEGMENT_START, SegmentHeader, WalRecord, WalRecords, batch_at, find_batches,
 };
 use crate::types::ids::NodeId;
 
 /// A part of a segment file.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
 #[serde(tag = "piece", rename_all = "lowercase")]
-pub enum Piece {
+pub enum SegmentPiece {
     /// The header.
     Header {
         /// The segment's number.
@@ -20,7 +20,7 @@ pub enum Piece {
         /// The identity that its batches repeat, in hex.
         identity: String,
     },
-    /// A batch whose checksum is right.
+    /// A batch with a valid checksum.
     Batch {
         /// Its offset, in bytes.
         offset: u64,
@@ -29,7 +29,7 @@ pub enum Piece {
         /// Its sequence number.
         sequence: u64,
         /// Its records.
-        records: Vec<Record>,
+        records: Vec<WalRecord>,
     },
     /// Bytes that can't be read.
     Unreadable {
@@ -42,9 +42,9 @@ pub enum Piece {
     },
 }
 
-/// Iterates over the pieces of a segment file. Zeros are no pieces.
+/// Iterates over the pieces of a segment file. Skips zeros.
 #[derive(Debug)]
-pub struct Pieces<'a> {
+pub struct SegmentPieces<'a> {
     bytes: &'a [u8],
     /// `None` before the header was read.
     header: Option<SegmentHeader>,
@@ -53,39 +53,39 @@ pub struct Pieces<'a> {
     sequence: u64,
 }
 
-impl<'a> Pieces<'a> {
+impl<'a> SegmentPieces<'a> {
     /// Reads a whole file.
     pub fn new(bytes: &'a [u8]) -> Self {
         Self { bytes, header: None, offset: Some(0), sequence: 0 }
     }
 
-    fn header(&mut self) -> Piece {
+    fn header(&mut self) -> SegmentPiece {
         self.offset = None;
         let why = match SegmentHeader::decode(self.bytes) {
             Ok(header) => {
                 (self.header, self.offset) = (Some(header), Some(SEGMENT_START));
                 let SegmentHeader { number, node, identity } = header;
-                return Piece::Header { number, node, identity: format!("{identity:016x}") };
+                return SegmentPiece::Header { number, node, identity: format!("{identity:016x}") };
             }
             Err(HeaderError::Corrupt) => "the segment header can't be read".to_owned(),
             Err(HeaderError::Version(version)) => {
                 format!("this version of sage can't read format version {version}")
             }
         };
-        Piece::Unreadable { offset: 0, end: self.bytes.len() as u64, why }
+        SegmentPiece::Unreadable { offset: 0, end: self.bytes.len() as u64, why }
     }
 
-    fn batch(&mut self, offset: usize, identity: u64) -> Option<Piece> {
+    fn batch(&mut self, offset: usize, identity: u64) -> Option<SegmentPiece> {
         let batch =
             |at| batch_at(self.bytes, at, identity).filter(|batch| batch.sequence > self.sequence);
         if let Some(batch) = batch(offset) {
             let (bytes, sequence) = ((batch.end - offset) as u64, batch.sequence);
             (self.offset, self.sequence) = (Some(batch.end), sequence);
-            let records = Records(batch.records).map(|record| record.map(|(record, _)| record));
+            let records = WalRecords(batch.records).map(|record| record.map(|(record, _)| record));
             let (offset, end) = (offset as u64, batch.end as u64);
             return Some(match records.collect() {
-                Ok(records) => Piece::Batch { offset, bytes, sequence, records },
-                Err(why) => Piece::Unreadable { offset, end, why },
+                Ok(records) => SegmentPiece::Batch { offset, bytes, sequence, records },
+                Err(why) => SegmentPiece::Unreadable { offset, end, why },
             });
         }
         let found = find_batches(self.bytes, offset, identity);
@@ -99,14 +99,14 @@ impl<'a> Pieces<'a> {
             None => "remains of a batch, torn by a crash or corrupt",
         };
         let end = next.unwrap_or(self.bytes.len()) as u64;
-        Some(Piece::Unreadable { offset: offset as u64, end, why: why.into() })
+        Some(SegmentPiece::Unreadable { offset: offset as u64, end, why: why.into() })
     }
 }
 
-impl Iterator for Pieces<'_> {
-    type Item = Piece;
+impl Iterator for SegmentPieces<'_> {
+    type Item = SegmentPiece;
 
-    fn next(&mut self) -> Option<Piece> {
+    fn next(&mut self) -> Option<SegmentPiece> {
         let offset = self.offset?;
         match self.header {
             None => Some(self.header()),

@@ -2,16 +2,16 @@
 
 use std::path::Path;
 
-use crate::protocol::fuzz::{Decoded, Watch, allowed, round_trip};
+use crate::protocol::fuzz::{AllocationGuard, Decoded, allowed, round_trip};
 use crate::protocol::log::Entry;
 use crate::store::wal::recovery::Recovery;
 use crate::store::wal::segments::format::{
-    BatchBuilder, HEADER_BYTES, Record, SEGMENT_START, SegmentHeader,
+    BatchBuilder, HEADER_BYTES, SEGMENT_START, SegmentHeader, WalRecord,
 };
 use crate::types::ids::{LogId, NodeId, Vote};
 
 #[derive(PartialEq, Debug, Default)]
-struct Content {
+struct DecodedLog {
     vote: Option<Vote>,
     committed: Option<LogId>,
     purged: Option<LogId>,
@@ -23,7 +23,7 @@ struct Content {
 ///
 /// # Panics
 /// If the decoder breaks a rule.
-pub fn wal(bytes: &[u8], watch: Watch<'_>) -> Option<Decoded> {
+pub fn wal(bytes: &[u8], watch: AllocationGuard<'_>) -> Option<Decoded> {
     let len = segments(bytes).iter().map(Vec::len).sum();
     round_trip(bytes, (watch, allowed(len)), decode, encode)
 }
@@ -45,7 +45,7 @@ fn segments(bytes: &[u8]) -> Vec<Vec<u8>> {
 }
 
 /// Recovers the log as `ReadLog` does. The first file has the number in its header as its name.
-fn decode(bytes: &[u8]) -> Option<Content> {
+fn decode(bytes: &[u8]) -> Option<DecodedLog> {
     let (synced, segments) = (*bytes.first()?, segments(bytes));
     let mut recovery = Recovery::new(Path::new("wal"));
     recovery.view.set_cache_limit(usize::MAX);
@@ -56,19 +56,19 @@ fn decode(bytes: &[u8]) -> Option<Content> {
     recovery.finish((synced > 0).then_some(synced.into())).ok()?;
     let log = recovery.view;
     let entries = log.cached(log.span()).map(|(entry, _)| entry.clone()).collect();
-    Some(Content { vote: log.vote, committed: log.committed, purged: log.purged(), entries })
+    Some(DecodedLog { vote: log.vote, committed: log.committed, purged: log.purged(), entries })
 }
 
 /// Encodes the log as one batch.
-fn encode(log: &Content) -> Vec<u8> {
-    let mut records = vec![Record::Committed(log.committed)];
-    records.extend(log.vote.map(Record::Vote));
-    records.extend(log.purged.map(Record::Purge));
-    records.extend(log.entries.iter().map(Record::Entry));
+fn encode(log: &DecodedLog) -> Vec<u8> {
+    let mut records = vec![WalRecord::Committed(log.committed)];
+    records.extend(log.vote.map(WalRecord::Vote));
+    records.extend(log.purged.map(WalRecord::Purge));
+    records.extend(log.entries.iter().map(WalRecord::Entry));
     [vec![1], segment(1, 1, &[&records])].concat()
 }
 
-fn segment(number: u64, first: u64, batches: &[&[Record<&Entry>]]) -> Vec<u8> {
+fn segment(number: u64, first: u64, batches: &[&[WalRecord<&Entry>]]) -> Vec<u8> {
     let header = SegmentHeader { number, node: NodeId(2), identity: 3 + number };
     let mut segment = header.encode()[..HEADER_BYTES].to_vec();
     for (sequence, records) in (first..).zip(batches) {
@@ -83,20 +83,20 @@ fn segment(number: u64, first: u64, batches: &[&[Record<&Entry>]]) -> Vec<u8> {
     [&len.to_le_bytes()[..], &segment].concat()
 }
 
-/// Valid logs, as a start for fuzzing.
+/// Valid logs, as a seed corpus.
 #[cfg(test)]
 pub(crate) fn wal_seeds() -> Vec<Vec<u8>> {
     use crate::store::wal::tests::{entry, id};
 
     let [a, b, c] = [1, 2, 3].map(|index| entry(1, index, 9));
-    let [a, b, c] = [&a, &b, &c].map(Record::Entry);
-    let vote = Record::Vote(Vote { term: 2, node: NodeId(2), committed: true });
-    let cut = Record::Truncate(Some(id(1, 1)));
-    let purge = Record::Purge(id(1, 1));
-    let batches: &[&[Record<&Entry>]] = &[&[vote, a, b], &[c], &[cut, b]];
+    let [a, b, c] = [&a, &b, &c].map(WalRecord::Entry);
+    let vote = WalRecord::Vote(Vote { term: 2, node: NodeId(2), committed: true });
+    let cut = WalRecord::Truncate(Some(id(1, 1)));
+    let purge = WalRecord::Purge(id(1, 1));
+    let batches: &[&[WalRecord<&Entry>]] = &[&[vote, a, b], &[c], &[cut, b]];
     let segments = [segment(4, 7, batches), segment(5, 10, &[&[purge, c]])].concat();
     vec![
-        encode(&Content::default()),
+        encode(&DecodedLog::default()),
         [vec![0], segment(1, 1, batches)].concat(),
         [vec![9], segments].concat(),
     ]

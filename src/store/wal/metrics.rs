@@ -1,11 +1,11 @@
-//! Figures about the batches of a log, for `GET /metrics`.
+//! Metrics about the batches of a log, for `GET /metrics`.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use crate::metrics::{Histogram, Measured, Report, durations, sizes};
+use crate::metrics::{Histogram, Measured, MetricsReport, durations, sizes};
 
-/// The figures of one log since it was opened.
+/// The metrics of one log since it was opened.
 #[derive(Debug)]
 pub(super) struct WalMetrics {
     sync_seconds: Histogram,
@@ -21,7 +21,7 @@ impl Default for WalMetrics {
 }
 
 impl WalMetrics {
-    /// Notes a batch that took this long to write and sync.
+    /// Records a batch that took this long to write and sync.
     pub(super) fn note_batch(&self, bytes: usize, took: Duration) {
         self.sync_seconds.observe(took.as_secs_f64());
         let us = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
@@ -36,7 +36,7 @@ impl WalMetrics {
 }
 
 impl Measured for WalMetrics {
-    fn report(&self, report: &mut Report) {
+    fn report(&self, report: &mut MetricsReport) {
         let help = "Writing one batch to the log, including its sync";
         report.add("sage_wal_sync_duration_seconds", help, self.sync_seconds.clone());
         report.add("sage_wal_batch_bytes", "Size of the batches", self.batch_bytes.clone());

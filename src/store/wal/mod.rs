@@ -1,13 +1,13 @@
 //! The write-ahead log: Raft's entries, the vote and the commit position in numbered segment files.
 //!
-//! The writer writes all queued requests as one *batch*, syncs once, and then notifies the callers.
-//! Acknowledged data survives a power loss. A batch that was being written at that moment is cut
-//! when the log is opened again. Anything else that is wrong with the files is
-//! [`WalError::Corrupt`], never silently repaired or dropped.
+//! The writer writes all queued requests as one *batch*, syncs once, and then notifies the callers
+//! (group commit). Acknowledged data survives a power loss. A batch torn by the power loss is
+//! truncated during recovery. Any other defect in the files is [`WalError::Corrupt`], never
+//! silently repaired or dropped.
 //!
-//! The first failed write or sync ends the log: every later call returns that error, and
-//! [`Wal::failed`] tells the owner, which ends the process. Nobody knows what is durable after a
-//! failed sync until the log is opened again.
+//! The first failed write or sync is fatal: every later call returns that error, and
+//! [`Wal::failed`] notifies the owner, which ends the process. After a failed sync, what is durable
+//! is unknown until the log is reopened.
 //!
 //! The log knows none of Raft's rules except that it has no holes. `docs/formats.md` draws the
 //! bytes, `docs/decisions/storage.md` has the reasons. Read on in `recovery`, `shared_state` and
@@ -44,17 +44,17 @@ use crate::metrics::Measured;
 use crate::planted::{self, Bug};
 use crate::protocol::log::Entry;
 use crate::store::disk::Disk;
-use crate::store::wal::shared_state::{IndexChange, LogState, Request, Shared};
+use crate::store::wal::shared_state::{IndexChange, LogState, SharedWal, WalRequest};
 use crate::store::wal::view::index_after;
 use crate::types::ids::{Index, LogId, NodeId, Vote};
 
-pub use crate::store::wal::dump::{Piece, Pieces};
+pub use crate::store::wal::dump::{SegmentPiece, SegmentPieces};
 pub use crate::store::wal::open::ReadLog;
 pub use crate::store::wal::reader::Scrubbed;
 pub use crate::store::wal::recovery::{WalError, Why};
 #[doc(hidden)] // For benches/micro/.
 pub use crate::store::wal::segments::format::BatchBuilder;
-pub use crate::store::wal::segments::format::Record;
+pub use crate::store::wal::segments::format::WalRecord;
 pub use crate::store::wal::view::LogView;
 
 /// How a log is opened.
@@ -74,8 +74,8 @@ pub struct WalOptions {
 /// Called by the writer when data is on disk, or can't be. It must not block.
 pub type Done = Box<dyn FnOnce(io::Result<()>) + Send>;
 
-/// An open log. Clones share it. When the last clone is dropped, the writer writes what is queued
-/// and ends, but nobody waits for it: see [`Wal::close`].
+/// An open log. Clones share it. When the last clone is dropped, the writer flushes its queue and
+/// exits, but the drop does not wait for it: see [`Wal::close`].
 #[derive(Clone)]
 pub struct Wal {
     handle: Arc<Handle>,
@@ -83,7 +83,7 @@ pub struct Wal {
 
 /// Closes the log when it is dropped.
 struct Handle {
-    shared: Arc<Shared>,
+    shared: Arc<SharedWal>,
 }
 
 impl Drop for Handle {
@@ -99,8 +99,8 @@ impl fmt::Debug for Wal {
 }
 
 impl Wal {
-    /// Opens and recovers a log: reads all of it, cuts a torn end, and refuses corruption. Blocks.
-    /// The caller must hold the lock on the data directory.
+    /// Opens and recovers a log: reads all of it, truncates a torn tail, and refuses corruption.
+    /// Blocks. The caller must hold the lock on the data directory.
     ///
     /// # Panics
     /// If the segment size is out of its bounds.
@@ -109,7 +109,7 @@ impl Wal {
         ReadLog::new(disk, &dir)?.open(node, segment_bytes)
     }
 
-    fn new(shared: Arc<Shared>) -> Self {
+    fn new(shared: Arc<SharedWal>) -> Self {
         Self { handle: Arc::new(Handle { shared }) }
     }
 
@@ -151,7 +151,7 @@ impl Wal {
         let mut records = Vec::new();
         let mut sizes = Vec::with_capacity(entries.len());
         for entry in &entries {
-            let bytes = Record::Entry(entry).encode(&mut records);
+            let bytes = WalRecord::Entry(entry).encode(&mut records);
             if bytes > WAL_RECORD_BYTES_MAX {
                 let what =
                     format!("an entry has {bytes} bytes, but at most {WAL_RECORD_BYTES_MAX} fit");
@@ -171,7 +171,7 @@ impl Wal {
             for (entry, bytes) in entries.into_iter().zip(sizes) {
                 state.view.append(entry, bytes, request);
             }
-            Some(Request { records, change, done })
+            Some(WalRequest { records, change, done })
         };
         self.shared().submit(bytes, make).await?;
         if let Some(done) = acknowledge {
@@ -190,7 +190,7 @@ impl Wal {
             assert!(vote.term >= before, "vote goes back from term {before} to {vote:?}");
             state.view.vote = Some(vote);
             let mut records = Vec::new();
-            Record::Vote(vote).encode(&mut records);
+            WalRecord::Vote(vote).encode(&mut records);
             (!planted::bug(Bug::ForgetVote)).then_some((records, IndexChange::None))
         })
         .await
@@ -215,7 +215,7 @@ impl Wal {
             state.view.truncate_after(last);
             state.cuts += 1;
             let mut records = Vec::new();
-            Record::Truncate(last).encode(&mut records);
+            WalRecord::Truncate(last).encode(&mut records);
             Some((records, IndexChange::Truncate(index_after(last))))
         })
         .await
@@ -238,7 +238,7 @@ impl Wal {
             state.cuts += 1;
             // Older segments, and the vote in them, may be removed once this is on disk.
             let mut records = state.repeat_vote();
-            Record::Purge(upto).encode(&mut records);
+            WalRecord::Purge(upto).encode(&mut records);
             Some((records, IndexChange::Purge(start)))
         })
         .await
@@ -250,7 +250,7 @@ impl Wal {
         reader::read(self.shared(), range, bytes_max).await
     }
 
-    /// The size of the log on disk, in bytes, without room that is only reserved.
+    /// The size of the log on disk, in bytes, excluding unused preallocated space.
     pub fn bytes(&self) -> u64 {
         self.shared().lock().segments.values().map(|stored| stored.end).sum()
     }
@@ -261,7 +261,7 @@ impl Wal {
         self.shared().lock().bytes_appended
     }
 
-    /// Figures about the batches, for `GET /metrics`.
+    /// Metrics about the batches, for `GET /metrics`.
     pub fn metrics(&self) -> &dyn Measured {
         &self.shared().metrics
     }
@@ -276,7 +276,7 @@ impl Wal {
         self.shared().slow_for()
     }
 
-    /// For how long the writer has been waiting for one answer of the disk, if that is long.
+    /// How long the writer has been blocked on one disk operation, if that is long.
     pub fn hangs_for(&self) -> Option<Duration> {
         self.shared().hangs_for()
     }
@@ -318,7 +318,7 @@ impl Wal {
         reader::read_at_once(self.shared(), &(index..Index::MAX))
     }
 
-    fn shared(&self) -> &Shared {
+    fn shared(&self) -> &SharedWal {
         &self.handle.shared
     }
 
@@ -335,7 +335,7 @@ impl Wal {
             };
             // The caller may have stopped waiting.
             let done: Done = Box::new(move |result| drop(sender.send(result)));
-            Some(Request { records, change, done: Some(done) })
+            Some(WalRequest { records, change, done: Some(done) })
         };
         self.shared().submit(0, queue).await?;
         match written.await {

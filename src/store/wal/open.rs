@@ -1,4 +1,4 @@
-//! Reads a log from disk, repairs a torn end, and starts the writer.
+//! Reads a log from disk, repairs a torn tail, and starts the writer.
 //!
 //! [`ReadLog`] changes nothing on disk, so `sage check` uses it, too. A corrupt log is not opened.
 
@@ -12,16 +12,16 @@ use tracing::{info, warn};
 
 use crate::limits::WAL_SEGMENT_BYTES_MAX;
 use crate::protocol::log::StoredMembership;
-use crate::store::disk::{self, Disk, FileStream, Open};
+use crate::store::disk::{self, Disk, FileStream, OpenMode};
 use crate::store::wal::batch_index::BatchPosition;
-use crate::store::wal::dump::{Piece, Pieces};
-use crate::store::wal::recovery::{End, RecoveredSegment, Recovery, WalError};
-use crate::store::wal::segments::format::Record;
+use crate::store::wal::dump::{SegmentPiece, SegmentPieces};
+use crate::store::wal::recovery::{RecoveredSegment, Recovery, WalEnd, WalError};
+use crate::store::wal::segments::format::WalRecord;
 use crate::store::wal::segments::sync_marker::{self, SyncMarker};
 use crate::store::wal::segments::{self, Fill, START, Segment};
-use crate::store::wal::shared_state::{Shared, StoredSegment};
+use crate::store::wal::shared_state::{SharedWal, StoredSegment};
 use crate::store::wal::view::LogView;
-use crate::store::wal::writer::Writer;
+use crate::store::wal::writer::WalWriter;
 use crate::store::wal::{Wal, WalOptions};
 use crate::types::ids::{GroupId, Index, NodeId, Vote};
 
@@ -41,7 +41,7 @@ pub struct ReadLog {
     pub bytes: u64,
     /// Why the log can't be opened.
     pub corruption: Option<WalError>,
-    /// The entries behind the corruption that can be read.
+    /// The readable entries after the corruption.
     pub beyond_corruption: Vec<Range<Index>>,
 }
 
@@ -106,7 +106,7 @@ impl ReadLog {
         self.recovery.group.as_ref()
     }
 
-    /// The last membership in the log, also if it is behind corruption.
+    /// The last membership in the log, even if it comes after the corruption.
     pub fn membership(&self) -> Option<&StoredMembership> {
         self.recovery.membership.as_ref()
     }
@@ -149,31 +149,32 @@ impl ReadLog {
         Ok(Wal::new(shared))
     }
 
-    /// Notes which entries can be read from `start` on, the newest membership, and the newest vote.
+    /// Records which entries can be read from `start` on, the newest membership, and the newest
+    /// vote.
     fn look_beyond_corruption(&mut self, bytes: &[u8], start: u64) {
-        for piece in Pieces::new(bytes) {
+        for piece in SegmentPieces::new(bytes) {
             let records = match piece {
-                Piece::Batch { offset, records, .. } if offset >= start => records,
-                Piece::Header { node, .. } => {
+                SegmentPiece::Batch { offset, records, .. } if offset >= start => records,
+                SegmentPiece::Header { node, .. } => {
                     self.recovery.node.get_or_insert(node);
                     continue;
                 }
-                Piece::Batch { .. } | Piece::Unreadable { .. } => continue,
+                SegmentPiece::Batch { .. } | SegmentPiece::Unreadable { .. } => continue,
             };
             for record in records {
                 match record {
-                    Record::Entry(entry) => {
+                    WalRecord::Entry(entry) => {
                         self.recovery.note_membership(&entry);
                         self.note_entry(entry.id.index);
                     }
-                    Record::Vote(vote) => {
+                    WalRecord::Vote(vote) => {
                         let last = &mut self.recovery.view.vote;
                         let term = |vote: &Vote| vote.term;
                         if last.as_ref().map(term) <= Some(vote.term) {
                             *last = Some(vote);
                         }
                     }
-                    Record::Committed(_) | Record::Truncate(_) | Record::Purge(_) => {}
+                    WalRecord::Committed(_) | WalRecord::Truncate(_) | WalRecord::Purge(_) => {}
                 }
             }
         }
@@ -190,7 +191,7 @@ impl ReadLog {
 
 /// Reads a segment into `bytes`, replacing their content. Reserves no more memory than needed.
 fn read_file(disk: &dyn Disk, path: &Path, bytes: &mut Vec<u8>) -> io::Result<()> {
-    let file = disk.open(path, Open::Read)?;
+    let file = disk.open(path, OpenMode::Read)?;
     let size = file.size()?.min(WAL_SEGMENT_BYTES_MAX);
     bytes.clear();
     bytes.reserve_exact(usize::try_from(size).unwrap_or(usize::MAX));
@@ -202,7 +203,7 @@ fn start(
     options: &WalOptions,
     recovery: Recovery,
     cache_bytes_max: usize,
-) -> Result<Arc<Shared>, WalError> {
+) -> Result<Arc<SharedWal>, WalError> {
     let WalOptions { disk, dir, .. } = options;
     let Recovery { mut view, index, segments, end, last_batch, .. } = recovery;
     view.set_cache_limit(cache_bytes_max);
@@ -216,7 +217,7 @@ fn start(
         let first = Segment::create(options, 1, Fill::Reserve)?;
         let position = BatchPosition { segment: 1, offset: START };
         let first = StoredSegment { segment: Arc::new(first), end: START };
-        (BTreeMap::from([(1, first)]), End { position, sequence: 1 })
+        (BTreeMap::from([(1, first)]), WalEnd { position, sequence: 1 })
     };
     let current = Arc::clone(&files[&end.position.segment].segment);
     info!(
@@ -226,24 +227,24 @@ fn start(
         purged = ?view.purged(),
         "log recovered"
     );
-    let shared = Arc::new(Shared::new(view, index, files));
+    let shared = Arc::new(SharedWal::new(view, index, files));
     let marker = SyncMarker::open(&**disk, dir)?;
-    Writer::start(&shared, options.clone(), marker, current, end)?;
+    WalWriter::start(&shared, options.clone(), marker, current, end)?;
     Ok(shared)
 }
 
-type Files = BTreeMap<u64, StoredSegment>;
+type SegmentFiles = BTreeMap<u64, StoredSegment>;
 
-/// Cuts a torn batch, removes the segments behind the end, and syncs the end of the log. Returns
-/// the segments of the log.
+/// Truncates a torn batch, removes the segments after the end, and syncs the end of the log.
+/// Returns the segments of the log.
 fn clean_up(
     options: &WalOptions,
     segments: &[RecoveredSegment],
-    end: End,
+    end: WalEnd,
     last_batch: Option<u64>,
-) -> io::Result<Files> {
+) -> io::Result<SegmentFiles> {
     let WalOptions { disk, dir, segment_bytes, .. } = options;
-    let (mut files, mut unused) = (Files::new(), Vec::new());
+    let (mut files, mut unused) = (SegmentFiles::new(), Vec::new());
     for found in segments {
         let segment = Segment::open(&**disk, dir, (found.number, found.identity))?;
         if found.has_remains {

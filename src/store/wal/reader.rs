@@ -1,7 +1,7 @@
 //! Reads entries from memory, or from disk with their checksums verified.
 //!
 //! A read may take several steps. If the log is truncated or purged in between, it starts again, so
-//! that its result is the log at one instant.
+//! that its result is a consistent view of the log.
 
 use std::io;
 use std::ops::Range;
@@ -10,9 +10,9 @@ use std::sync::Arc;
 use crate::protocol::log::Entry;
 use crate::store::blocking::blocking;
 use crate::store::wal::batch_index::BatchPosition;
-use crate::store::wal::segments::format::{Records, SegmentHeader, batch_at, entries};
+use crate::store::wal::segments::format::{SegmentHeader, WalRecords, batch_at, entries};
 use crate::store::wal::segments::{START, Segment};
-use crate::store::wal::shared_state::{Shared, StoredSegment};
+use crate::store::wal::shared_state::{SharedWal, StoredSegment};
 use crate::types::ids::Index;
 
 /// The most batches that one lookup in the log's index returns.
@@ -20,7 +20,7 @@ const WAL_LOOKUP_BATCHES_MAX: usize = 1024;
 
 /// A read in progress.
 #[derive(Debug)]
-struct Found {
+struct PartialRead {
     entries: Vec<Entry>,
     /// The index of the next entry.
     next: Index,
@@ -34,8 +34,8 @@ struct Found {
     cuts: u64,
 }
 
-impl Found {
-    fn new(shared: &Shared, range: &Range<Index>, bytes_max: usize) -> Self {
+impl PartialRead {
+    fn new(shared: &SharedWal, range: &Range<Index>, bytes_max: usize) -> Self {
         let state = shared.lock();
         let span = state.view.span();
         let (next, end) = (range.start.max(span.start), range.end.min(span.end));
@@ -54,28 +54,28 @@ impl Found {
 }
 
 /// A batch on disk, and the index after the last entry to take from it.
-type Batch = (Arc<Segment>, BatchPosition, Index);
+type BatchToRead = (Arc<Segment>, BatchPosition, Index);
 
-enum Step {
+enum ReadStep {
     /// The log was truncated or purged: start again.
     Changed,
     Done,
-    Read(Vec<Batch>),
+    Read(Vec<BatchToRead>),
 }
 
 /// Returns the entries of `range` that exist, as `Wal::entries` describes.
 pub(super) async fn read(
-    shared: &Shared,
+    shared: &SharedWal,
     range: Range<Index>,
     bytes_max: usize,
 ) -> io::Result<Vec<Entry>> {
     shared.check()?;
-    let mut found = Found::new(shared, &range, bytes_max);
+    let mut found = PartialRead::new(shared, &range, bytes_max);
     loop {
         match step(shared, &mut found) {
-            Step::Changed => found = Found::new(shared, &range, bytes_max),
-            Step::Done => return Ok(found.entries),
-            Step::Read(batches) => {
+            ReadStep::Changed => found = PartialRead::new(shared, &range, bytes_max),
+            ReadStep::Done => return Ok(found.entries),
+            ReadStep::Read(batches) => {
                 found = blocking(move || read_batches(found, &batches)).await??;
             }
         }
@@ -84,21 +84,21 @@ pub(super) async fn read(
 
 /// Returns all entries of `range`, also of a log that has failed. For simulations.
 #[cfg(test)]
-pub(super) fn read_at_once(shared: &Shared, range: &Range<Index>) -> io::Result<Vec<Entry>> {
-    let mut found = Found::new(shared, range, usize::MAX);
-    while let Step::Read(batches) = step(shared, &mut found) {
+pub(super) fn read_at_once(shared: &SharedWal, range: &Range<Index>) -> io::Result<Vec<Entry>> {
+    let mut found = PartialRead::new(shared, range, usize::MAX);
+    while let ReadStep::Read(batches) = step(shared, &mut found) {
         found = read_batches(found, &batches)?;
     }
     Ok(found.entries)
 }
 
-fn step(shared: &Shared, found: &mut Found) -> Step {
+fn step(shared: &SharedWal, found: &mut PartialRead) -> ReadStep {
     let state = shared.lock();
     if state.cuts != found.cuts {
-        return Step::Changed;
+        return ReadStep::Changed;
     }
     if found.full || found.next >= found.end {
-        return Step::Done;
+        return ReadStep::Done;
     }
     let cached_from = state.view.cached_from();
     if found.next >= cached_from {
@@ -108,7 +108,7 @@ fn step(shared: &Shared, found: &mut Found) -> Step {
                 break;
             }
         }
-        return Step::Done;
+        return ReadStep::Done;
     }
     let until = found.end.min(cached_from);
     let batches = state.index.lookup(found.next, until, WAL_LOOKUP_BATCHES_MAX);
@@ -116,15 +116,15 @@ fn step(shared: &Shared, found: &mut Found) -> Step {
     let batches = batches.into_iter().map(|(position, until)| {
         (Arc::clone(&state.segments[&position.segment].segment), position, until)
     });
-    Step::Read(batches.collect())
+    ReadStep::Read(batches.collect())
 }
 
-fn read_batches(mut found: Found, batches: &[Batch]) -> io::Result<Found> {
+fn read_batches(mut found: PartialRead, batches: &[BatchToRead]) -> io::Result<PartialRead> {
     for (segment, position, until) in batches {
         let corrupt = || segment.corrupt(position.offset);
         let bytes = segment.read_batch(position.offset)?;
         let batch = batch_at(&bytes, 0, segment.identity).ok_or_else(corrupt)?;
-        let entries = entries(Records(batch.records)).map_err(|_| corrupt())?;
+        let entries = entries(WalRecords(batch.records)).map_err(|_| corrupt())?;
         for (entry, bytes) in entries.into_values() {
             if entry.id.index == found.next && found.next < *until {
                 found.push(entry, bytes);
@@ -154,7 +154,7 @@ pub struct Scrubbed {
 }
 
 /// Checks the next complete segment, as `Wal::scrub` describes.
-pub(super) fn scrub(shared: &Shared, after: u64) -> io::Result<Option<Scrubbed>> {
+pub(super) fn scrub(shared: &SharedWal, after: u64) -> io::Result<Option<Scrubbed>> {
     shared.check()?;
     let (StoredSegment { segment, end }, last) = {
         let state = shared.lock();

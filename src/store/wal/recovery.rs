@@ -2,11 +2,11 @@
 //!
 //! [`Recovery`] reads the segments from the oldest to the newest. The writer starts a batch only
 //! after the previous one is on disk, so a crash leaves at most the newest batch incomplete. Such a
-//! torn batch was never acknowledged and is cut. If a later batch can still be read, the log is
-//! corrupt: that is an error, and nothing is cut.
+//! torn batch was never acknowledged and is truncated. If a later batch can still be read, the log
+//! is corrupt: that is an error, and nothing is truncated.
 //!
-//! Corruption to the last batch looks like a torn one. The sync marker tells the two apart, except
-//! after a power loss, when the marker may be old.
+//! Corruption of the last batch looks like a torn write. The sync marker distinguishes the two,
+//! except after a power loss, when the marker may be stale.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -18,8 +18,8 @@ use crate::protocol::log::{Entry, Payload, StoredMembership};
 use crate::store::wal::batch_index::{BatchIndex, BatchPosition};
 use crate::store::wal::segments;
 use crate::store::wal::segments::format::{
-    BatchRef, FORMAT_VERSION, HeaderError, Record, Records, SEGMENT_START, SegmentHeader, batch_at,
-    find_batches,
+    BatchRef, FORMAT_VERSION, HeaderError, SEGMENT_START, SegmentHeader, WalRecord, WalRecords,
+    batch_at, find_batches,
 };
 use crate::store::wal::view::{LogView, index_after};
 use crate::types::ids::{GroupId, LogId, NodeId};
@@ -70,7 +70,7 @@ pub enum WalError {
     },
 }
 
-/// The kinds of corruption to a log.
+/// The kinds of log corruption.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum Why {
     /// The header was on disk before the segment got its name.
@@ -88,8 +88,8 @@ pub enum Why {
         /// The sequence number of the later batch.
         by: u64,
     },
-    /// The checksum of the batch is right, but its records make no sense. So the disk is good, and
-    /// the data may be, too.
+    /// The checksum of the batch is valid, but its records are not. So the disk is good, and the
+    /// data may be, too.
     #[error("{0}, although its checksum is right; start the version of sage that wrote the data")]
     Malformed(String),
     /// The first entry does not follow the last purged one.
@@ -105,7 +105,7 @@ pub enum Why {
 
 /// The end of a log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct End {
+pub(super) struct WalEnd {
     /// The position of the next batch, if it fits there.
     pub(super) position: BatchPosition,
     /// The sequence number of the next batch.
@@ -134,12 +134,12 @@ pub(super) struct Recovery {
     /// The segments, oldest first.
     pub(super) segments: Vec<RecoveredSegment>,
     /// `None` if there is no batch.
-    pub(super) end: Option<End>,
+    pub(super) end: Option<WalEnd>,
     /// The offset of the last batch, in the segment where the log ends.
     pub(super) last_batch: Option<u64>,
     /// The group that the log founds, and its name.
     pub(super) group: Option<(GroupId, Arc<str>)>,
-    /// The last membership in the log, also if it is behind corruption.
+    /// The last membership in the log, even if it comes after the corruption.
     pub(super) membership: Option<StoredMembership>,
 }
 
@@ -206,7 +206,7 @@ impl Recovery {
         if !begins {
             return Err(self.corruption(number, 0, Why::StartMissing));
         }
-        self.end = self.end.or(first.map(|first| End {
+        self.end = self.end.or(first.map(|first| WalEnd {
             position: BatchPosition { segment: first.number, offset: first.end },
             sequence: 1,
         }));
@@ -259,7 +259,7 @@ impl Recovery {
         })?;
         self.last_batch = Some(position.offset);
         let position = BatchPosition { offset: batch.end as u64, ..position };
-        self.end = Some(End { position, sequence: batch.sequence + 1 });
+        self.end = Some(WalEnd { position, sequence: batch.sequence + 1 });
         Ok(())
     }
 
@@ -267,17 +267,17 @@ impl Recovery {
         if batch.sequence > COUNTER_MAX {
             return Err(format!("batch {} can't exist", batch.sequence));
         }
-        for record in Records(batch.records) {
+        for record in WalRecords(batch.records) {
             let (record, bytes) = record?;
             match record {
-                Record::Entry(entry) => self.append(entry, bytes, position)?,
-                Record::Vote(vote) => self.view.vote = Some(vote),
-                Record::Committed(committed) => self.view.committed = committed,
-                Record::Truncate(last) => {
+                WalRecord::Entry(entry) => self.append(entry, bytes, position)?,
+                WalRecord::Vote(vote) => self.view.vote = Some(vote),
+                WalRecord::Committed(committed) => self.view.committed = committed,
+                WalRecord::Truncate(last) => {
                     self.index.truncate(index_after(last));
                     self.view.truncate_after(last);
                 }
-                Record::Purge(upto) => {
+                WalRecord::Purge(upto) => {
                     self.index.purge(upto.index + 1);
                     self.view.purge(upto);
                 }

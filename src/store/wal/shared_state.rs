@@ -1,8 +1,8 @@
 //! The state of an open log, shared by its handles and its writer.
 //!
-//! A request changes the view and joins the queue in one step, so requests are on disk in the order
-//! in which callers see their effects. The queue is bounded: a caller that finds it full waits, and
-//! later callers wait behind. The first failure ends the log, and every later call returns it.
+//! A request changes the view and joins the queue atomically, so requests are on disk in the order
+//! in which callers see their effects. The queue is bounded: when it is full, callers wait in FIFO
+//! order (backpressure). The first failure ends the log, and every later call returns it.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -18,7 +18,7 @@ use crate::store::wal::Done;
 use crate::store::wal::batch_index::{BatchIndex, BatchPosition};
 use crate::store::wal::metrics::WalMetrics;
 use crate::store::wal::segments::Segment;
-use crate::store::wal::segments::format::Record;
+use crate::store::wal::segments::format::WalRecord;
 use crate::store::wal::sync_latency::SyncLatency;
 use crate::store::wal::view::LogView;
 use crate::types::host;
@@ -27,7 +27,7 @@ use crate::types::ids::{Index, LogId};
 /// The most requests that wait to be written.
 const WAL_QUEUE_REQUESTS_MAX: usize = 4096;
 
-/// The least room that a request takes in the queue, in bytes. It bounds the number of requests.
+/// The least queue capacity that a request takes, in bytes. It bounds the number of requests.
 const REQUEST_BYTES_MIN: usize = WAL_QUEUE_BYTES_MAX / WAL_QUEUE_REQUESTS_MAX;
 
 /// What a request changes in the index once it is on disk.
@@ -44,7 +44,7 @@ pub(super) enum IndexChange {
 }
 
 /// Records that wait for the writer.
-pub(super) struct Request {
+pub(super) struct WalRequest {
     /// The encoded records. Those of an append may end up in several batches.
     pub(super) records: Vec<u8>,
     pub(super) change: IndexChange,
@@ -60,7 +60,7 @@ pub(super) struct StoredSegment {
     pub(super) end: u64,
 }
 
-/// The part behind the lock.
+/// The state that the mutex protects.
 pub(super) struct LogState {
     /// The log as callers see it.
     pub(super) view: LogView,
@@ -72,7 +72,7 @@ pub(super) struct LogState {
     pub(super) cuts: u64,
     /// The size of all records queued since the log was opened, in bytes.
     pub(super) bytes_appended: u64,
-    queue: Vec<Request>,
+    queue: Vec<WalRequest>,
     /// The permits of the requests in the queue.
     queue_capacity: usize,
     /// The number of requests queued since the log was opened.
@@ -92,9 +92,9 @@ impl LogState {
     pub(super) fn repeat_vote(&mut self) -> Vec<u8> {
         let mut records = Vec::new();
         if let Some(vote) = self.view.vote.filter(|_| !planted::bug(Bug::ForgetVote)) {
-            Record::Vote(vote).encode(&mut records);
+            WalRecord::Vote(vote).encode(&mut records);
         }
-        Record::Committed(self.view.committed).encode(&mut records);
+        WalRecord::Committed(self.view.committed).encode(&mut records);
         self.committed_queued = self.view.committed;
         records
     }
@@ -104,18 +104,19 @@ impl LogState {
         if self.committed_queued != self.view.committed {
             self.committed_queued = self.view.committed;
             let mut records = Vec::new();
-            Record::Committed(self.view.committed).encode(&mut records);
-            self.push(Request { records, change: IndexChange::None, done: None });
+            WalRecord::Committed(self.view.committed).encode(&mut records);
+            self.push(WalRequest { records, change: IndexChange::None, done: None });
         }
     }
 
-    fn push(&mut self, request: Request) {
+    fn push(&mut self, request: WalRequest) {
         self.requests += 1;
         self.bytes_appended += request.records.len() as u64;
         self.queue.push(request);
     }
 
-    /// Takes the segments before `segment` out of the log, oldest first, unless they hold entries.
+    /// Takes the segments before `segment` out of the log, oldest first, unless they contain
+    /// entries.
     pub(super) fn free_before(&mut self, segment: u64) -> Vec<Arc<Segment>> {
         let oldest = self.index.oldest_segment().unwrap_or(segment).min(segment);
         let kept = self.segments.split_off(&oldest);
@@ -125,22 +126,22 @@ impl LogState {
 }
 
 /// How a log has ended.
-type Ended = Result<(), Arc<io::Error>>;
+type WalExit = Result<(), Arc<io::Error>>;
 
 /// The state of one open log.
-pub(super) struct Shared {
+pub(super) struct SharedWal {
     state: Mutex<LogState>,
     /// Wakes the writer.
     queued: Notify,
-    /// The free room in the queue, in bytes.
-    room: Semaphore,
+    /// The free capacity of the queue, in bytes.
+    capacity: Semaphore,
     /// `None` while the log is open.
-    ended: watch::Sender<Option<Ended>>,
+    ended: watch::Sender<Option<WalExit>>,
     latency: Mutex<SyncLatency>,
     pub(super) metrics: WalMetrics,
 }
 
-impl Shared {
+impl SharedWal {
     /// The state of a log that was just recovered.
     pub(super) fn new(
         view: LogView,
@@ -163,7 +164,7 @@ impl Shared {
         Self {
             state: Mutex::new(state),
             queued: Notify::new(),
-            room: Semaphore::new(WAL_QUEUE_BYTES_MAX),
+            capacity: Semaphore::new(WAL_QUEUE_BYTES_MAX),
             ended: watch::Sender::new(None),
             latency: Mutex::default(),
             metrics: WalMetrics::default(),
@@ -195,16 +196,17 @@ impl Shared {
         self.ended.borrow().as_ref().map_or(Ok(()), repeat)
     }
 
-    /// Waits for room for `bytes`, then lets `make` change the state and queues its request.
+    /// Waits for `bytes` of queue capacity, then lets `make` change the state and queues its
+    /// request.
     pub(super) async fn submit(
         &self,
         bytes: usize,
-        make: impl FnOnce(&mut LogState) -> Option<Request>,
+        make: impl FnOnce(&mut LogState) -> Option<WalRequest>,
     ) -> io::Result<()> {
-        let room = bytes.clamp(REQUEST_BYTES_MIN, WAL_QUEUE_BYTES_MAX);
-        let permits = u32::try_from(room).expect("the queue is far smaller than 4 GiB");
+        let cost = bytes.clamp(REQUEST_BYTES_MIN, WAL_QUEUE_BYTES_MAX);
+        let permits = u32::try_from(cost).expect("the queue is far smaller than 4 GiB");
         // An error means that the log has ended; the checks below return the reason.
-        let permits = self.room.acquire_many(permits).await;
+        let permits = self.capacity.acquire_many(permits).await;
         let mut state = self.lock();
         self.check()?;
         if state.closing {
@@ -213,7 +215,7 @@ impl Shared {
         if let Some(request) = make(&mut state) {
             state.push(request);
             if let Ok(permits) = permits {
-                state.queue_capacity += room;
+                state.queue_capacity += cost;
                 permits.forget();
             }
             self.queued.notify_one();
@@ -223,7 +225,7 @@ impl Shared {
 
     /// Waits for requests and takes all of them. Returns `None` when the log has failed, or was
     /// closed and everything is written.
-    pub(super) async fn next_requests(&self) -> Option<Vec<Request>> {
+    pub(super) async fn next_requests(&self) -> Option<Vec<WalRequest>> {
         loop {
             let queued = self.queued.notified();
             {
@@ -233,7 +235,7 @@ impl Shared {
                     state.push_committed();
                 }
                 if !state.queue.is_empty() {
-                    self.room.add_permits(std::mem::take(&mut state.queue_capacity));
+                    self.capacity.add_permits(std::mem::take(&mut state.queue_capacity));
                     return Some(std::mem::take(&mut state.queue));
                 }
                 if state.closing {
@@ -244,7 +246,7 @@ impl Shared {
         }
     }
 
-    /// Notes that the batch at `position` is on disk, with all requests up to number `requests`.
+    /// Records that the batch at `position` is on disk, with all requests up to number `requests`.
     /// Returns the segments that it frees, oldest first.
     pub(super) fn note_written(
         &self,
@@ -286,7 +288,7 @@ impl Shared {
         tracing::error!(%error, "the log has failed");
         let queue = std::mem::take(&mut state.queue);
         drop(state);
-        self.room.close();
+        self.capacity.close();
         self.queued.notify_one();
         for done in queue.into_iter().filter_map(|request| request.done) {
             done(repeat(&Err(Arc::clone(&failure))));
@@ -296,12 +298,12 @@ impl Shared {
     /// Lets the writer end after it has written everything.
     pub(super) fn close(&self) {
         self.lock().closing = true;
-        self.room.close();
+        self.capacity.close();
         self.queued.notify_one();
     }
 
-    /// Notes how the log has ended. Returns `false` if it had ended before.
-    pub(super) fn end(&self, how: Ended) -> bool {
+    /// Records how the log has ended. Returns `false` if it had ended before.
+    pub(super) fn end(&self, how: WalExit) -> bool {
         self.ended.send_if_modified(|ended| {
             let first = ended.is_none();
             if first {
@@ -320,6 +322,6 @@ impl Shared {
 }
 
 /// `io::Error` can't be cloned: wraps the first failure for another caller.
-fn repeat(ended: &Ended) -> io::Result<()> {
+fn repeat(ended: &WalExit) -> io::Result<()> {
     ended.clone().map_err(|failure| io::Error::new(failure.kind(), failure))
 }

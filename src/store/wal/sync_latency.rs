@@ -21,7 +21,7 @@ impl SyncLatency {
         self.began = Some(now);
     }
 
-    /// Returns how long the sync took. The writer goes on with other work.
+    /// Returns how long the sync took. The writer continues with other work.
     pub(super) fn end(&mut self, now: Instant) -> Duration {
         let slow = self.in_progress(now).is_some();
         self.slow = if slow { self.slow_for(now) } else { Duration::ZERO };

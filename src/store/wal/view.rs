@@ -21,18 +21,18 @@ struct CachedEntry {
 }
 
 impl CachedEntry {
-    /// What the entry counts for in the cache, in bytes.
+    /// The cache cost of the entry, in bytes.
     fn memory(&self) -> usize {
         size_of::<Self>() + self.bytes + self.entry.keys() * KEY_OVERHEAD
     }
 }
 
-/// What an entry counts for with each of its keys beside their encoding, in bytes. A key takes
-/// about 160. It counts for more, because the cache need only cover a moment's writes, and small
-/// ones would otherwise take more memory here than in the map.
+/// The cache cost of each key of an entry in addition to its encoding, in bytes. A key takes about
+/// 160. It is charged more, because the cache only needs to cover recent writes, and small writes
+/// would otherwise take more memory here than in the map.
 const KEY_OVERHEAD: usize = 1024;
 
-/// What a log holds.
+/// The content of a log.
 #[derive(Debug, Default)]
 pub struct LogView {
     /// The last vote.
@@ -92,7 +92,7 @@ impl LogView {
     /// recovery may begin in the middle of a log's life.
     ///
     /// # Panics
-    /// If it leaves a hole behind the existing entries.
+    /// If it leaves a hole after the existing entries.
     pub(super) fn append(&mut self, entry: Entry, bytes: usize, request: u64) {
         let index = entry.id.index;
         if self.span.is_empty() {
@@ -138,7 +138,7 @@ impl LogView {
         }
     }
 
-    /// Notes that requests up to this one are on disk.
+    /// Records that requests up to this one are on disk.
     pub(super) fn set_written(&mut self, request: u64) {
         self.written = request;
         self.evict();

@@ -17,18 +17,18 @@ use crate::planted::{self, Bug};
 use crate::store::blocking::start;
 use crate::store::disk;
 use crate::store::wal::batch_index::BatchPosition;
-use crate::store::wal::recovery::End;
+use crate::store::wal::recovery::WalEnd;
 use crate::store::wal::segments::format::{BatchBuilder, batch_len, encoded_len};
 use crate::store::wal::segments::sync_marker::SyncMarker;
 use crate::store::wal::segments::{Fill, START, Segment};
-use crate::store::wal::shared_state::{IndexChange, Request, Shared, StoredSegment};
+use crate::store::wal::shared_state::{IndexChange, SharedWal, StoredSegment, WalRequest};
 use crate::store::wal::sync_latency::SyncLatency;
 use crate::store::wal::{Done, WalOptions};
 use crate::types::host;
 
 /// Writes batches.
-pub(super) struct Writer {
-    shared: Arc<Shared>,
+pub(super) struct WalWriter {
+    shared: Arc<SharedWal>,
     options: WalOptions,
     marker: SyncMarker,
     segment: Arc<Segment>,
@@ -50,14 +50,14 @@ pub(super) struct Writer {
     requests: u64,
 }
 
-impl Writer {
+impl WalWriter {
     /// Starts the writer at the end of a recovered log.
     pub(super) fn start(
-        shared: &Arc<Shared>,
+        shared: &Arc<SharedWal>,
         options: WalOptions,
         marker: SyncMarker,
         segment: Arc<Segment>,
-        end: End,
+        end: WalEnd,
     ) -> io::Result<()> {
         let writer = Self {
             shared: Arc::clone(shared),
@@ -107,9 +107,9 @@ impl Writer {
         self.shared.end(Ok(()));
     }
 
-    fn write(&mut self, requests: Vec<Request>) -> io::Result<()> {
+    fn write(&mut self, requests: Vec<WalRequest>) -> io::Result<()> {
         let mut result = Ok(());
-        for Request { records, change, done } in requests {
+        for WalRequest { records, change, done } in requests {
             // After an error, the remaining callers only wait for the failure of the log.
             if result.is_ok() {
                 result = self.add(&records, change);
@@ -239,8 +239,8 @@ fn finished<T>(work: &mut Option<Receiver<io::Result<T>>>) -> Option<io::Result<
     Some(work.take()?.recv().map_err(io::Error::other).flatten())
 }
 
-/// Simulates a disk that takes its time, and plants [`Bug::AckBeforeSync`]: even then, callers wait
-/// for votes and purges.
+/// Simulates disk latency, and plants [`Bug::AckBeforeSync`]: even then, callers wait for votes and
+/// purges.
 async fn delay(is_awaited: bool) {
     #[cfg(test)]
     {
@@ -259,7 +259,7 @@ async fn delay(is_awaited: bool) {
 }
 
 /// Fails the log if its writer panics, so that no caller waits forever.
-struct FailOnPanic(Arc<Shared>);
+struct FailOnPanic(Arc<SharedWal>);
 
 impl Drop for FailOnPanic {
     fn drop(&mut self) {

@@ -122,8 +122,8 @@ impl Groups {
     }
 }
 
-impl Source for Arc<Groups> {
-    fn read(&self, group: GroupId, request: WatchRequest, _: Deadline) -> Reading<'_> {
+impl ChangeSource for Arc<Groups> {
+    fn read(&self, group: GroupId, request: WatchRequest, _: Deadline) -> ChangesFuture<'_> {
         Box::pin(async move {
             let batch = self.changes(group, &request, false);
             if batch.as_ref().is_ok_and(WatchBatch::is_empty) {
@@ -134,7 +134,7 @@ impl Source for Arc<Groups> {
         })
     }
 
-    fn read_old(&self, group: GroupId, request: WatchRequest, _: Deadline) -> Reading<'_> {
+    fn read_old(&self, group: GroupId, request: WatchRequest, _: Deadline) -> ChangesFuture<'_> {
         Box::pin(async move { self.changes(group, &request, true) })
     }
 
@@ -220,13 +220,13 @@ async fn a_watch_starts_only_where_a_member_has_all_changes() {
         let places = resume.places.iter().map(|(group, place)| (*group, change(*place)));
         Resume::new(resume.scope, resume.epoch, places.collect())
     };
-    let stranger = vec![(GroupId(7), resume.places[0].1)];
+    let unknown_group = vec![(GroupId(7), resume.places[0].1)];
     let twice = vec![resume.places[0]; 2];
     for resume in [
         at(ChangePosition::next),
         at(|_| ChangePosition::END),
         Resume::new(Scope::Group, 0, resume.places.clone()),
-        Resume::new(resume.scope, resume.epoch, stranger),
+        Resume::new(resume.scope, resume.epoch, unknown_group),
         Resume::new(resume.scope, resume.epoch, twice),
     ] {
         let error = since(Since::Resume(resume)).await.expect_err("unknown");
@@ -260,8 +260,8 @@ async fn a_slow_client_catches_up_with_more_than_the_tail_holds() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_quiet_watch_speaks_long_before_clients_give_up() {
-    /// Some HTTP clients give up after a silence of this length.
+async fn a_quiet_watch_reports_progress_long_before_clients_time_out() {
+    /// Some HTTP clients time out after a silence of this length.
     const TIMEOUT: Duration = Duration::from_secs(5);
     let hub = Groups::new(1).hub();
     let mut watcher = watch(&hub, &all(), None).await;

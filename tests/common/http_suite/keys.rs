@@ -102,7 +102,7 @@ async fn a_page_has_100_keys_by_default(subject: &Subject) {
     let body = json!({"ops": puts}).to_string();
     assert_eq!(subject.send("POST", "/batch", &[], body.as_bytes()).await.status, 200);
     let target = format!("/keys?prefix={}page:", subject.prefix);
-    // A page over several groups may be shorter.
+    // A page that spans groups may be shorter.
     let (mut seen, mut cursor) = (Vec::new(), String::new());
     let first = subject.get(&target).await.json()["items"].as_array().map_or(0, Vec::len);
     assert!(first == 100 || subject.face == Face::Coordinator && first > 50, "{first} keys");

@@ -225,7 +225,7 @@ async fn invalid_watches_are_refused(subject: &Subject) {
         ("prefix=a&limit=1", "invalid_parameter"),
         ("prefix=%ff", "invalid_utf8"),
         ("prefix=a&since=nonsense", "invalid_parameter"),
-        ("prefix=a&since=nobody:1", "invalid_parameter"),
+        ("prefix=a&since=unknown:1", "invalid_parameter"),
         ("prefix=a&since=g:1,g:2", "invalid_parameter"),
         ("prefix=a&timeout=0s", "invalid_parameter"),
     ] {

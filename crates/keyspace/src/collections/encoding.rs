@@ -17,9 +17,9 @@ impl Serialize for Borrowed<'_> {
 }
 
 /// A list with these items.
-pub(super) struct Sequence<F>(pub(super) F);
+pub(super) struct SerializeIter<F>(pub(super) F);
 
-impl<F: Fn() -> I, I: ExactSizeIterator<Item: Serialize>> Serialize for Sequence<F> {
+impl<F: Fn() -> I, I: ExactSizeIterator<Item: Serialize>> Serialize for SerializeIter<F> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.collect_seq(self.0())
     }
@@ -28,7 +28,7 @@ impl<F: Fn() -> I, I: ExactSizeIterator<Item: Serialize>> Serialize for Sequence
 /// A table as it is decoded: whether it has the large encoding, and its items.
 #[derive(Deserialize)]
 #[serde(bound = "T: Deserialize<'de>")]
-pub(super) struct Decoded<T>(
+pub(super) struct DecodedTable<T>(
     pub(super) bool,
     #[serde(deserialize_with = "decode")] pub(super) Vec<T>,
 );

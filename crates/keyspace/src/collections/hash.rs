@@ -13,7 +13,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use self::deadlines::{DEADLINE_BYTES, Deadlines};
 use crate::TimestampMs;
-use crate::collections::encoding::{self, Borrowed, Sequence};
+use crate::collections::encoding::{self, Borrowed, SerializeIter};
 use crate::collections::table::Table;
 use crate::collections::{ELEMENT_OVERHEAD_BYTES, Element, PageSpace};
 use crate::encoding::escaped;
@@ -261,8 +261,8 @@ impl fmt::Debug for Hash {
 impl Serialize for Hash {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let pairs = || self.0.iter().map(|it| (Borrowed(it.name), Borrowed(it.value)));
-        let deadlines = Sequence(|| self.1.iter().map(|(field, at)| (Borrowed(field), at)));
-        let encoded = match (self.0.is_large(), Sequence(pairs)) {
+        let deadlines = SerializeIter(|| self.1.iter().map(|(field, at)| (Borrowed(field), at)));
+        let encoded = match (self.0.is_large(), SerializeIter(pairs)) {
             (is_large, pairs) if self.has_deadlines() => {
                 Encoded::Expiring { is_large, pairs, deadlines }
             }

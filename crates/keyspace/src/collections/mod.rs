@@ -68,9 +68,9 @@ impl Kind {
     }
 }
 
-/// The place of a page in its collection, counted in [records](Collection::records).
+/// The position of a page in its collection, counted in [records](Collection::records).
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Page {
+pub struct PageBounds {
     /// The number of records before the page.
     pub from: usize,
     /// The number of records up to its end.
@@ -79,7 +79,7 @@ pub struct Page {
     pub of: usize,
 }
 
-impl Page {
+impl PageBounds {
     /// Whether no page follows.
     pub fn is_last(self) -> bool {
         self.to >= self.of
@@ -225,11 +225,11 @@ impl Collection {
     }
 
     /// The page that starts after `from` records.
-    pub fn page(&self, from: usize) -> (Self, Page) {
+    pub fn page(&self, from: usize) -> (Self, PageBounds) {
         let of = self.records();
         let from = from.min(of);
         let (slice, count) = self.slice(from);
-        (slice, Page { from, to: from + count, of })
+        (slice, PageBounds { from, to: from + count, of })
     }
 
     /// Adds the next [page](Collection::page) of a collection.

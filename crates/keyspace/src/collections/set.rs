@@ -6,7 +6,7 @@ use std::ops::{Deref, Range};
 use serde::de::Error;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use crate::collections::encoding::{self, Borrowed, Decoded, Sequence};
+use crate::collections::encoding::{self, Borrowed, DecodedTable, SerializeIter};
 use crate::collections::table::Table;
 use crate::collections::{Element, PageSpace};
 use crate::encoding::number;
@@ -138,13 +138,13 @@ impl fmt::Debug for Set {
 impl Serialize for Set {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let members = || self.0.iter().map(|record| Borrowed(record.name));
-        (self.0.is_large(), Sequence(members)).serialize(serializer)
+        (self.0.is_large(), SerializeIter(members)).serialize(serializer)
     }
 }
 
 impl<'de> Deserialize<'de> for Set {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        let Decoded::<Element>(is_large, members) = Decoded::deserialize(deserializer)?;
+        let DecodedTable::<Element>(is_large, members) = DecodedTable::deserialize(deserializer)?;
         let records = members.iter().map(|name| Record { name, value: &[] });
         Table::decoded(is_large, records).map(Self).map_err(D::Error::custom)
     }

@@ -142,7 +142,7 @@ impl Stream {
         Position { last_delivered: next, entries_read: counted.or_else(|| self.added_up_to(next)) }
     }
 
-    /// The number of entries that a group has yet to read, if the counters tell it.
+    /// The number of entries that a group has yet to read, if the counters determine it.
     pub fn lag(&self, position: Position) -> Option<i64> {
         let Metadata { max_deleted_id, entries_added, .. } = self.metadata;
         if entries_added == 0 || self.is_empty() {

@@ -46,7 +46,7 @@ pub(super) const COMMANDS: &[Command] = &[
 ];
 
 /// Combines sets. An absent key is `None`.
-type Operation = for<'a> fn(&Keyspace<'_>, &[Option<&'a Set>]) -> Result<Vec<&'a [u8]>>;
+type SetAlgebra = for<'a> fn(&Keyspace<'_>, &[Option<&'a Set>]) -> Result<Vec<&'a [u8]>>;
 
 /// `SADD key member [member ...]`
 fn sadd(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
@@ -157,7 +157,7 @@ fn sintercard(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
 }
 
 /// `SINTER`, `SUNION` and `SDIFF`: `key [key ...]`
-fn combine(db: &Keyspace<'_>, args: &mut Args<'_>, operation: Operation) -> Result<Reply> {
+fn combine(db: &Keyspace<'_>, args: &mut Args<'_>, operation: SetAlgebra) -> Result<Reply> {
     let sets = lookup(db, args, args.rest().len())?;
     bulks(db, operation(db, &sets)?).map(Reply::Set)
 }
@@ -166,7 +166,7 @@ fn combine(db: &Keyspace<'_>, args: &mut Args<'_>, operation: Operation) -> Resu
 fn store(
     db: &mut Keyspace<'_>,
     args: &mut Args<'_>,
-    operation: Operation,
+    operation: SetAlgebra,
     event: KeyEvent,
 ) -> Result<Reply> {
     let target = args.key()?;

@@ -28,7 +28,7 @@ pub(super) const COMMANDS: &[Command] = &[
 /// `SORT key [BY pattern] [LIMIT offset count] [GET pattern ...] [ASC|DESC] [ALPHA] [STORE key]`
 fn sort(db: &mut Keyspace<'_>, args: &mut Args<'_>, access: Access) -> Result<Reply> {
     let key = args.key()?;
-    let options = Options::parse(args, access)?;
+    let options = SortOptions::parse(args, access)?;
     let elements = options.select(db, &key)?;
     let values = elements
         .into_iter()
@@ -48,23 +48,23 @@ fn sort(db: &mut Keyspace<'_>, args: &mut Args<'_>, access: Access) -> Result<Re
     Ok(Reply::count(count))
 }
 
-struct Options<'a> {
+struct SortOptions<'a> {
     /// Where the weights are. `None` keeps the order of the collection.
-    by: Option<Pattern<'a>>,
+    by: Option<SortPattern<'a>>,
     offset: usize,
     count: usize,
     /// Never empty.
-    gets: Vec<Pattern<'a>>,
+    gets: Vec<SortPattern<'a>>,
     /// `DESC` starts at the right end of the ascending order.
     from: End,
     is_alpha: bool,
     store: Option<Key>,
 }
 
-impl<'a> Options<'a> {
+impl<'a> SortOptions<'a> {
     fn parse(args: &mut Args<'a>, access: Access) -> Result<Self> {
         let mut options = Self {
-            by: Some(Pattern::Element),
+            by: Some(SortPattern::Element),
             offset: 0,
             count: usize::MAX,
             gets: Vec::new(),
@@ -84,10 +84,10 @@ impl<'a> Options<'a> {
                 options.count = args.integer()?.try_into().unwrap_or(usize::MAX);
             } else if args.option("by") {
                 // A pattern without `*` turns sorting off, even if another `BY` follows.
-                let by = Pattern::parse(args)?;
-                options.by = options.by.and(matches!(by, Pattern::Key { .. }).then_some(by));
+                let by = SortPattern::parse(args)?;
+                options.by = options.by.and(matches!(by, SortPattern::Key { .. }).then_some(by));
             } else if args.option("get") {
-                options.gets.push(Pattern::parse(args)?);
+                options.gets.push(SortPattern::parse(args)?);
             } else if access != Access::Read && args.option("store") {
                 options.store = Some(args.key()?);
             } else {
@@ -95,7 +95,7 @@ impl<'a> Options<'a> {
             }
         }
         if options.gets.is_empty() {
-            options.gets.push(Pattern::Element);
+            options.gets.push(SortPattern::Element);
         }
         Ok(options)
     }
@@ -158,7 +158,7 @@ enum Weight<'a> {
 }
 
 /// The argument of `BY` or `GET`: where the value for an element is.
-enum Pattern<'a> {
+enum SortPattern<'a> {
     /// `#`: the element itself.
     Element,
     /// Without `*`: no value.
@@ -168,7 +168,7 @@ enum Pattern<'a> {
     Key { database: u8, prefix: &'a [u8], suffix: &'a [u8], field: Option<&'a [u8]> },
 }
 
-impl<'a> Pattern<'a> {
+impl<'a> SortPattern<'a> {
     fn parse(args: &mut Args<'a>) -> Result<Self> {
         let text = &args.bytes()?[..];
         let Some(star) = memchr(b'*', text) else {

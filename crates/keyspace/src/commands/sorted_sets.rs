@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use self::algebra::Operator;
+use self::algebra::ZsetOp;
 use self::members::{reply, scored};
 use self::ranges::{By, Direction};
 use crate::Keyspace;
@@ -28,26 +28,24 @@ pub(super) const COMMANDS: &[Command] = &[
         MultiPop::parse_blocking(args)?.0.run(db, args)
     })
     .blocking(|args| Ok(Some(MultiPop::parse_blocking(args)?.1))),
-    Command::write("bzpopmax", -3, Keys(1, -2, 1), |db, args| bzpop(db, args, End::Max))
+    Command::write("bzpopmax", -3, Keys(1, -2, 1), |db, args| bzpop(db, args, ScoreEnd::Max))
         .blocking(last_timeout),
-    Command::write("bzpopmin", -3, Keys(1, -2, 1), |db, args| bzpop(db, args, End::Min))
+    Command::write("bzpopmin", -3, Keys(1, -2, 1), |db, args| bzpop(db, args, ScoreEnd::Min))
         .blocking(last_timeout),
     Command::grow("zadd", -4, Keys::FIRST, |db, args| zadd(db, args, false)),
     Command::read("zcard", 2, Keys::FIRST, |db, args| {
         Ok(Reply::count(db.get(&args.key()?)?.map_or(0, SortedSet::len)))
     }),
     Command::read("zcount", 4, Keys::FIRST, |db, args| ranges::count(db, args, By::Score)),
-    Command::read("zdiff", -3, Keys::NUMBERED, |db, args| algebra::read(db, args, Operator::Diff)),
+    Command::read("zdiff", -3, Keys::NUMBERED, |db, args| algebra::read(db, args, ZsetOp::Diff)),
     Command::grow("zdiffstore", -4, Keys::STORED, |db, args| {
-        algebra::store(db, args, Operator::Diff)
+        algebra::store(db, args, ZsetOp::Diff)
     }),
     Command::grow("zincrby", 4, Keys::FIRST, |db, args| zadd(db, args, true)),
-    Command::read("zinter", -3, Keys::NUMBERED, |db, args| {
-        algebra::read(db, args, Operator::Inter)
-    }),
+    Command::read("zinter", -3, Keys::NUMBERED, |db, args| algebra::read(db, args, ZsetOp::Inter)),
     Command::read("zintercard", -3, Keys::NUMBERED, algebra::zintercard),
     Command::grow("zinterstore", -4, Keys::STORED, |db, args| {
-        algebra::store(db, args, Operator::Inter)
+        algebra::store(db, args, ZsetOp::Inter)
     }),
     Command::read("zlexcount", 4, Keys::FIRST, |db, args| ranges::count(db, args, By::Lex)),
     Command::write("zmpop", -4, Keys::NUMBERED, |db, args| MultiPop::parse(args)?.run(db, args)),
@@ -56,8 +54,8 @@ pub(super) const COMMANDS: &[Command] = &[
         let scores = args.rest().iter().map(|member| score(db, set, member));
         scores.collect::<Result<_>>().map(Reply::Array)
     }),
-    Command::write("zpopmax", -2, Keys::FIRST, |db, args| zpop(db, args, End::Max)),
-    Command::write("zpopmin", -2, Keys::FIRST, |db, args| zpop(db, args, End::Min)),
+    Command::write("zpopmax", -2, Keys::FIRST, |db, args| zpop(db, args, ScoreEnd::Max)),
+    Command::write("zpopmin", -2, Keys::FIRST, |db, args| zpop(db, args, ScoreEnd::Min)),
     Command::read("zrandmember", -2, Keys::FIRST, zrandmember),
     Command::read("zrange", -4, Keys::FIRST, |db, args| ranges::read(db, args, None)),
     Command::read("zrangebylex", -4, Keys::FIRST, |db, args| {
@@ -67,7 +65,7 @@ pub(super) const COMMANDS: &[Command] = &[
         ranges::read(db, args, Some((By::Score, Direction::Ascending)))
     }),
     Command::grow("zrangestore", -5, Keys::TWO, ranges::store),
-    Command::read("zrank", -3, Keys::FIRST, |db, args| zrank(db, args, End::Min)),
+    Command::read("zrank", -3, Keys::FIRST, |db, args| zrank(db, args, ScoreEnd::Min)),
     Command::write("zrem", -3, Keys::FIRST, zrem),
     Command::write("zremrangebylex", 4, Keys::FIRST, |db, args| ranges::remove(db, args, By::Lex)),
     Command::write("zremrangebyrank", 4, Keys::FIRST, |db, args| {
@@ -85,22 +83,20 @@ pub(super) const COMMANDS: &[Command] = &[
     Command::read("zrevrangebyscore", -4, Keys::FIRST, |db, args| {
         ranges::read(db, args, Some((By::Score, Direction::Descending)))
     }),
-    Command::read("zrevrank", -3, Keys::FIRST, |db, args| zrank(db, args, End::Max)),
+    Command::read("zrevrank", -3, Keys::FIRST, |db, args| zrank(db, args, ScoreEnd::Max)),
     Command::read("zscan", -3, Keys::FIRST, zscan),
     Command::read("zscore", 3, Keys::FIRST, |db, args| {
         score(db, db.get(&args.key()?)?, args.bytes()?)
     }),
-    Command::read("zunion", -3, Keys::NUMBERED, |db, args| {
-        algebra::read(db, args, Operator::Union)
-    }),
+    Command::read("zunion", -3, Keys::NUMBERED, |db, args| algebra::read(db, args, ZsetOp::Union)),
     Command::grow("zunionstore", -4, Keys::STORED, |db, args| {
-        algebra::store(db, args, Operator::Union)
+        algebra::store(db, args, ZsetOp::Union)
     }),
 ];
 
 /// One end of a sorted set.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum End {
+enum ScoreEnd {
     Min,
     Max,
 }
@@ -178,7 +174,7 @@ fn zrem(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
 }
 
 /// `ZRANK key member [WITHSCORE]`
-fn zrank(db: &Keyspace<'_>, args: &mut Args<'_>, from: End) -> Result<Reply> {
+fn zrank(db: &Keyspace<'_>, args: &mut Args<'_>, from: ScoreEnd) -> Result<Reply> {
     let (key, member) = (args.key()?, args.bytes()?);
     if args.rest().len() > 1 {
         return Err(CommandError::arity(&args.name()));
@@ -190,17 +186,22 @@ fn zrank(db: &Keyspace<'_>, args: &mut Args<'_>, from: End) -> Result<Reply> {
         return Ok(if with_score { Reply::NilArray } else { Reply::Nil });
     };
     let rank = set.rank(score, member);
-    let rank = Reply::count(if from == End::Min { rank } else { set.len() - 1 - rank });
+    let rank = Reply::count(if from == ScoreEnd::Min { rank } else { set.len() - 1 - rank });
     Ok(if with_score { Reply::Array(vec![rank, Reply::Double(score.get())]) } else { rank })
 }
 
 /// Removes up to `count` members, and returns them with their scores.
-fn pop(db: &mut Keyspace<'_>, key: &Key, end: End, count: usize) -> Result<Vec<(Reply, Reply)>> {
+fn pop(
+    db: &mut Keyspace<'_>,
+    key: &Key,
+    end: ScoreEnd,
+    count: usize,
+) -> Result<Vec<(Reply, Reply)>> {
     let Some(set) = db.get::<SortedSet>(key)? else { return Ok(Vec::new()) };
     let count = count.min(set.len());
     let (popped, first, event) = match end {
-        End::Min => (scored(db, set.iter().take(count))?, 0, KeyEvent::Zpopmin),
-        End::Max => {
+        ScoreEnd::Min => (scored(db, set.iter().take(count))?, 0, KeyEvent::Zpopmin),
+        ScoreEnd::Max => {
             (scored(db, set.iter().rev().take(count))?, set.len() - count, KeyEvent::Zpopmax)
         }
     };
@@ -211,7 +212,7 @@ fn pop(db: &mut Keyspace<'_>, key: &Key, end: End, count: usize) -> Result<Vec<(
 }
 
 /// `ZPOPMIN key [count]`
-fn zpop(db: &mut Keyspace<'_>, args: &mut Args<'_>, end: End) -> Result<Reply> {
+fn zpop(db: &mut Keyspace<'_>, args: &mut Args<'_>, end: ScoreEnd) -> Result<Reply> {
     let key = args.key()?;
     match args.rest().len() {
         0 => Ok(Reply::Array(pop(db, &key, end, 1)?.pop().map_or(vec![], |(a, b)| vec![a, b]))),
@@ -229,7 +230,7 @@ fn last_timeout(args: &mut Args<'_>) -> Result<Option<Duration>> {
 }
 
 /// `BZPOPMIN key... timeout`
-fn bzpop(db: &mut Keyspace<'_>, args: &mut Args<'_>, end: End) -> Result<Reply> {
+fn bzpop(db: &mut Keyspace<'_>, args: &mut Args<'_>, end: ScoreEnd) -> Result<Reply> {
     let names = args.take(args.rest().len().saturating_sub(1))?;
     args.timeout()?;
     for name in names {
@@ -243,7 +244,7 @@ fn bzpop(db: &mut Keyspace<'_>, args: &mut Args<'_>, end: End) -> Result<Reply> 
 /// `ZMPOP numkeys key... MIN | MAX [COUNT count]`
 struct MultiPop<'a> {
     names: &'a [Bytes],
-    end: End,
+    end: ScoreEnd,
     count: usize,
 }
 
@@ -252,8 +253,8 @@ impl<'a> MultiPop<'a> {
         let keys = at_least(args, 1, "numkeys should be greater than 0")?;
         let names = args.take(keys)?;
         let end = match () {
-            () if args.option("min") => End::Min,
-            () if args.option("max") => End::Max,
+            () if args.option("min") => ScoreEnd::Min,
+            () if args.option("max") => ScoreEnd::Max,
             () => return Err(CommandError::syntax()),
         };
         let has_count = args.option("count");

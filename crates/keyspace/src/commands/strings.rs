@@ -31,7 +31,7 @@ pub(super) const COMMANDS: &[Command] = &[
     }),
     Command::write("delex", -2, Keys::FIRST, delex),
     Command::write("delifeq", 3, Keys::FIRST, |db, args| {
-        let (key, condition) = (args.key()?, Condition::Equal(args.bytes()?));
+        let (key, condition) = (args.key()?, ValueCondition::Equal(args.bytes()?));
         Ok(Reply::count(condition.is_met(db, &key)? && db.delete(&key, KeyEvent::Del)?))
     }),
     Command::read("get", 2, Keys::FIRST, |db, args| get(db, &args.key()?)),
@@ -62,14 +62,14 @@ pub(super) const COMMANDS: &[Command] = &[
 
 /// When `SET` or `DELEX` changes its key.
 #[derive(Clone, Copy)]
-enum Condition<'a> {
+enum ValueCondition<'a> {
     Absent,
     Present,
     Equal(&'a Bytes),
     Different(&'a Bytes),
 }
 
-impl<'a> Condition<'a> {
+impl<'a> ValueCondition<'a> {
     /// Consumes the next option if it is a condition.
     fn parse(args: &mut Args<'a>) -> Result<Option<Self>> {
         Ok(Some(match () {
@@ -93,14 +93,14 @@ impl<'a> Condition<'a> {
 
 /// The option of `SET` or `GETEX` that concerns the expiry.
 #[derive(Clone, Copy)]
-enum Ttl<'a> {
+enum ExpiryOption<'a> {
     /// `KEEPTTL` or `PERSIST`.
     Flag,
     /// The time is parsed after all options.
     Time(TimeUnit, &'a Bytes),
 }
 
-impl<'a> Ttl<'a> {
+impl<'a> ExpiryOption<'a> {
     /// The timestamp, if the option has a time.
     fn time(ttl: Option<Self>, db: &Keyspace<'_>, args: &Args<'_>) -> Result<Option<TimestampMs>> {
         let Some(Self::Time(unit, time)) = ttl else { return Ok(None) };
@@ -151,7 +151,7 @@ fn set(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
     let (key, value) = (args.key()?, args.bytes()?);
     let (mut condition, mut ttl, mut returns_old) = (None, None, false);
     while !args.is_empty() {
-        if let Some(new) = Condition::parse(args)? {
+        if let Some(new) = ValueCondition::parse(args)? {
             let kind = std::mem::discriminant;
             if condition.replace(new).is_some_and(|old| kind(&old) != kind(&new)) {
                 return Err(CommandError::syntax());
@@ -159,10 +159,10 @@ fn set(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
         } else if args.option("get") {
             returns_old = true;
         } else {
-            ttl = Some(Ttl::parse(args, "keepttl", ttl)?);
+            ttl = Some(ExpiryOption::parse(args, "keepttl", ttl)?);
         }
     }
-    let at = Ttl::time(ttl, db, args)?;
+    let at = ExpiryOption::time(ttl, db, args)?;
     let old = returns_old.then(|| get(db, &key)).transpose()?;
     if !condition.map_or(Ok(true), |condition| condition.is_met(db, &key))? {
         return Ok(old.unwrap_or(Reply::Nil));
@@ -185,10 +185,10 @@ fn msetex(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
                 return Err(CommandError::syntax());
             }
             Some(_) => {}
-            None => ttl = Some(Ttl::parse(args, "keepttl", ttl)?),
+            None => ttl = Some(ExpiryOption::parse(args, "keepttl", ttl)?),
         }
     }
-    let at = Ttl::time(ttl, db, args)?;
+    let at = ExpiryOption::time(ttl, db, args)?;
     for [name, _] in pairs.iter().filter(|_| must_exist.is_some()) {
         if must_exist != Some(db.fetch(&args.key_of(name)?)?.is_some()) {
             return Ok(Reply::Integer(0));
@@ -205,7 +205,7 @@ fn put_with(
     db: &mut Keyspace<'_>,
     key: &Key,
     value: &[u8],
-    expiry: (Option<TimestampMs>, Option<Ttl<'_>>),
+    expiry: (Option<TimestampMs>, Option<ExpiryOption<'_>>),
 ) -> Result<()> {
     match expiry {
         (Some(at), _) => put_until(db, key, value, at),
@@ -242,12 +242,14 @@ fn getdel(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
 fn getex(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
     let (key, mut ttl) = (args.key()?, None);
     while !args.is_empty() {
-        ttl = Some(Ttl::parse(args, "persist", ttl)?);
+        ttl = Some(ExpiryOption::parse(args, "persist", ttl)?);
     }
     let value = get(db, &key)?;
     match ttl.filter(|_| value != Reply::Nil) {
-        Some(Ttl::Time(unit, time)) => expiry::expire_at(db, &key, unit.positive(db, args, time)?)?,
-        Some(Ttl::Flag) => _ = expiry::persist(db, &key)?,
+        Some(ExpiryOption::Time(unit, time)) => {
+            expiry::expire_at(db, &key, unit.positive(db, args, time)?)?
+        }
+        Some(ExpiryOption::Flag) => _ = expiry::persist(db, &key)?,
         None => {}
     }
     Ok(value)
@@ -266,8 +268,8 @@ fn delex(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
                 "Key should be of string type if conditions are specified",
             ));
         }
-        let Some(condition @ (Condition::Equal(_) | Condition::Different(_))) =
-            Condition::parse(args)?
+        let Some(condition @ (ValueCondition::Equal(_) | ValueCondition::Different(_))) =
+            ValueCondition::parse(args)?
         else {
             return Err(CommandError::error("Invalid condition. Use IFEQ or IFNE"));
         };

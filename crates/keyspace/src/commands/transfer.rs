@@ -7,7 +7,7 @@ use crate::collections::Patch;
 use crate::command::{Command, Keys};
 use crate::event::KeyEvent;
 use crate::item::Expiry;
-use crate::rdb::{self, Problem};
+use crate::rdb::{self, RdbProblem};
 use crate::redis::args::Args;
 use crate::redis::error::{CommandError, Result};
 use crate::redis::names;
@@ -48,12 +48,12 @@ fn restore(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
     let ttl = u64::try_from(ttl.integer()?);
     let ttl = ttl.map_err(|_| CommandError::error("Invalid TTL value, must be >= 0"))?;
     let value = rdb::restore(payload, Some(&db.budget)).map_err(|error| match error.problem {
-        Problem::Aborted(abort) => abort.into(),
-        Problem::Checksum | Problem::Version(_) => {
+        RdbProblem::Aborted(abort) => abort.into(),
+        RdbProblem::Checksum | RdbProblem::Version(_) => {
             CommandError::error("DUMP payload version or checksum are wrong")
         }
-        problem @ Problem::Unsupported(_) => CommandError::error(problem),
-        Problem::Io(_) | Problem::Truncated | Problem::Corrupt(_) => bad_format(),
+        problem @ RdbProblem::Unsupported(_) => CommandError::error(problem),
+        RdbProblem::Io(_) | RdbProblem::Truncated | RdbProblem::Corrupt(_) => bad_format(),
     })?;
     if appends {
         for mutation in Patch::of(value.as_collection().ok_or_else(bad_format)?).flatten() {

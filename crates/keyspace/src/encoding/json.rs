@@ -1,4 +1,4 @@
-//! What the store asks of JSON values, and when two of them are equal.
+//! Validation and equality of JSON values.
 //!
 //! A response contains values as they were written, beside those of other keys. So one value that
 //! a parser refuses would hide all others from its users.
@@ -16,17 +16,17 @@ const DEPTH_MAX: usize = 120;
 /// string has half a surrogate pair, and the nesting has a limit.
 pub fn check(json: &[u8]) -> serde_json::Result<()> {
     let mut parser = serde_json::Deserializer::from_slice(json);
-    Part { depth: 0 }.deserialize(&mut parser)?;
+    JsonValidator { depth: 0 }.deserialize(&mut parser)?;
     parser.end()
 }
 
-/// A value inside `depth` others. Reading it keeps nothing.
+/// Validates a value that is nested `depth` levels deep, without storing it.
 #[derive(Clone, Copy)]
-struct Part {
+struct JsonValidator {
     depth: usize,
 }
 
-impl Part {
+impl JsonValidator {
     fn inner<E: Error>(self) -> Result<Self, E> {
         if self.depth == DEPTH_MAX {
             return Err(E::custom(format_args!("more than {DEPTH_MAX} levels")));
@@ -35,7 +35,7 @@ impl Part {
     }
 }
 
-impl<'de> DeserializeSeed<'de> for Part {
+impl<'de> DeserializeSeed<'de> for JsonValidator {
     type Value = ();
 
     fn deserialize<D: Deserializer<'de>>(self, json: D) -> Result<(), D::Error> {
@@ -43,7 +43,7 @@ impl<'de> DeserializeSeed<'de> for Part {
     }
 }
 
-impl<'de> Visitor<'de> for Part {
+impl<'de> Visitor<'de> for JsonValidator {
     type Value = ();
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

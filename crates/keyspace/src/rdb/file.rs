@@ -5,8 +5,8 @@ use std::io::Read;
 use bytes::Bytes;
 use crc::{Digest, Table};
 
-use super::input::Input;
-use super::{CRC, Error, LIBRARY, Problem, Result, output, values};
+use super::input::RdbInput;
+use super::{CRC, LIBRARY, RdbError, RdbProblem, RdbResult, output, values};
 use crate::TimestampMs;
 use crate::redis::names::DATABASES;
 use crate::value::Value;
@@ -28,7 +28,7 @@ const CHECKSUM_VERSION: u16 = 5;
 
 /// What a file contains.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Record {
+pub enum RdbRecord {
     /// A key. Its value may have expired.
     Key {
         /// Its database.
@@ -49,7 +49,7 @@ pub enum Record {
 /// Reads a file, one value at a time. The checksum is at the end, so no record can be trusted
 /// before [`FileReader::next_record`] has returned `None`.
 pub struct FileReader<R> {
-    input: Input<'static, R>,
+    input: RdbInput<'static, R>,
     database: u8,
     /// The key whose value is being read.
     key: Option<Bytes>,
@@ -62,23 +62,23 @@ impl<R: Read> FileReader<R> {
     }
 
     /// Reads the header. The reader should be buffered.
-    pub fn new(reader: R) -> Result<Self, Error> {
-        let mut input = Input::new(reader, None);
+    pub fn new(reader: R) -> Result<Self, RdbError> {
+        let mut input = RdbInput::new(reader, None);
         let header = input.array::<9>().and_then(|header| {
             let digits = header.strip_prefix(b"REDIS").or_else(|| header.strip_prefix(b"VALKEY"));
             let version = digits.and_then(|digits| str::from_utf8(digits).ok()?.parse().ok());
-            input.set_version(version.ok_or(Problem::Corrupt("the header is not that of RDB"))?)
+            input.set_version(version.ok_or(RdbProblem::Corrupt("the header is not that of RDB"))?)
         });
         header.map_err(|problem| input.error(None, problem))?;
         Ok(Self { input, database: 0, key: None })
     }
 
     /// The next record; `None` after the checksum. It must not be called again then.
-    pub fn next_record(&mut self) -> Result<Option<Record>, Error> {
+    pub fn next_record(&mut self) -> Result<Option<RdbRecord>, RdbError> {
         self.read().map_err(|problem| self.input.error(self.key.take(), problem))
     }
 
-    fn read(&mut self) -> Result<Option<Record>> {
+    fn read(&mut self) -> RdbResult<Option<RdbRecord>> {
         let (input, mut expires) = (&mut self.input, None);
         loop {
             match input.byte()? {
@@ -86,8 +86,8 @@ impl<R: Read> FileReader<R> {
                 DATABASE => {
                     let number = input.number()?;
                     let known = u8::try_from(number).ok().filter(|number| *number < DATABASES);
-                    self.database =
-                        known.ok_or_else(|| Problem::Unsupported(format!("database {number}")))?;
+                    self.database = known
+                        .ok_or_else(|| RdbProblem::Unsupported(format!("database {number}")))?;
                 }
                 EXPIRY_SECONDS => {
                     expires = Some(u64::from(u32::from_le_bytes(input.array()?)) * 1000);
@@ -98,18 +98,18 @@ impl<R: Read> FileReader<R> {
                 FREQUENCY => _ = input.byte()?,
                 IDLE_TIME => _ = input.number()?,
                 PROPERTY => {
-                    return Ok(Some(Record::Property(
+                    return Ok(Some(RdbRecord::Property(
                         input.string()?.into(),
                         input.string()?.into(),
                     )));
                 }
-                LIBRARY => return Ok(Some(Record::Library(input.string()?.into()))),
+                LIBRARY => return Ok(Some(RdbRecord::Library(input.string()?.into()))),
                 MODULE_DATA => return Err(values::module(input, "the global data")),
                 METADATA if input.is_valkey() => {
-                    return Err(Problem::Unsupported("an unfinished migration of slots".into()));
+                    return Err(RdbProblem::Unsupported("an unfinished migration of slots".into()));
                 }
                 METADATA => {
-                    return Err(Problem::Unsupported("a key's metadata of a module".into()));
+                    return Err(RdbProblem::Unsupported("a key's metadata of a module".into()));
                 }
                 kind => {
                     let name = self.key.insert(input.string()?.into()).clone();
@@ -117,7 +117,7 @@ impl<R: Read> FileReader<R> {
                     self.key = None;
                     match value {
                         Some(value) => {
-                            return Ok(Some(Record::Key { database, name, value, expires }));
+                            return Ok(Some(RdbRecord::Key { database, name, value, expires }));
                         }
                         None => expires = None,
                     }
@@ -126,18 +126,18 @@ impl<R: Read> FileReader<R> {
         }
     }
 
-    fn end(&mut self) -> Result<()> {
+    fn end(&mut self) -> RdbResult<()> {
         if self.input.version >= CHECKSUM_VERSION {
             let expected = self.input.checksum();
             // Redis writes 0 with `rdbchecksum no`.
             if ![0, expected].contains(&u64::from_le_bytes(self.input.array()?)) {
-                return Err(Problem::Checksum);
+                return Err(RdbProblem::Checksum);
             }
         }
         match self.input.byte() {
-            Err(Problem::Truncated) => Ok(()),
+            Err(RdbProblem::Truncated) => Ok(()),
             // Such as the commands of an append-only file.
-            other => other.and(Err(Problem::Corrupt("there is more after its end"))),
+            other => other.and(Err(RdbProblem::Corrupt("there is more after its end"))),
         }
     }
 }
@@ -160,10 +160,10 @@ impl FileWriter {
     }
 
     /// Appends a record.
-    pub fn write(&mut self, record: &Record, out: &mut Vec<u8>) {
+    pub fn write(&mut self, record: &RdbRecord, out: &mut Vec<u8>) {
         let start = out.len();
         match record {
-            Record::Key { database, name, value, expires } => {
+            RdbRecord::Key { database, name, value, expires } => {
                 if self.database.replace(*database) != Some(*database) {
                     out.push(DATABASE);
                     output::number(*database, out);
@@ -176,11 +176,11 @@ impl FileWriter {
                 output::string(name, out);
                 values::write(value, out);
             }
-            Record::Library(code) => {
+            RdbRecord::Library(code) => {
                 out.push(LIBRARY);
                 output::string(code, out);
             }
-            Record::Property(name, value) => {
+            RdbRecord::Property(name, value) => {
                 out.push(PROPERTY);
                 output::string(name, out);
                 output::string(value, out);

@@ -5,7 +5,7 @@ use std::io::{ErrorKind, Read};
 use bytes::Bytes;
 use crc::{Digest, Table};
 
-use super::{CRC, Error, Problem, REDIS_VERSION_MAX, Result, VALKEY_VERSION};
+use super::{CRC, REDIS_VERSION_MAX, RdbError, RdbProblem, RdbResult, VALKEY_VERSION};
 use crate::redis::budget::Budget;
 
 /// The longest string of Redis, in bytes.
@@ -13,7 +13,7 @@ const STRING_BYTES_MAX: u64 = 512 * 1024 * 1024;
 /// A string is read in steps of this many bytes.
 const STEP_BYTES: usize = 64 * 1024;
 
-pub(super) struct Input<'a, R> {
+pub(super) struct RdbInput<'a, R> {
     pub(super) reader: R,
     pub(super) version: u16,
     budget: Option<&'a Budget>,
@@ -27,15 +27,15 @@ enum Prefix {
     Encoding(u8),
 }
 
-impl<'a, R: Read> Input<'a, R> {
+impl<'a, R: Read> RdbInput<'a, R> {
     pub(super) fn new(reader: R, budget: Option<&'a Budget>) -> Self {
         Self { reader, version: 0, budget, offset: 0, digest: CRC.digest() }
     }
 
-    pub(super) fn set_version(&mut self, version: u16) -> Result<()> {
+    pub(super) fn set_version(&mut self, version: u16) -> RdbResult<()> {
         self.version = version;
         let is_known = version <= REDIS_VERSION_MAX || self.is_valkey();
-        is_known.then_some(()).ok_or(Problem::Version(version))
+        is_known.then_some(()).ok_or(RdbProblem::Version(version))
     }
 
     /// Whether numbers from 22 on have the meaning that Valkey gives them.
@@ -43,8 +43,8 @@ impl<'a, R: Read> Input<'a, R> {
         self.version == VALKEY_VERSION
     }
 
-    pub(super) fn error(&self, key: Option<Bytes>, problem: Problem) -> Error {
-        Error { offset: self.offset, key, problem }
+    pub(super) fn error(&self, key: Option<Bytes>, problem: RdbProblem) -> RdbError {
+        RdbError { offset: self.offset, key, problem }
     }
 
     /// The checksum of all bytes so far.
@@ -53,35 +53,35 @@ impl<'a, R: Read> Input<'a, R> {
     }
 
     /// Reserves an element in the budget.
-    pub(super) fn charge(&self, bytes: usize) -> Result<()> {
+    pub(super) fn charge(&self, bytes: usize) -> RdbResult<()> {
         Ok(self.budget.map_or(Ok(()), |budget| budget.reserve(bytes))?)
     }
 
-    fn fill(&mut self, mut buffer: &mut [u8]) -> Result<()> {
+    fn fill(&mut self, mut buffer: &mut [u8]) -> RdbResult<()> {
         while !buffer.is_empty() {
             match self.reader.read(buffer) {
-                Ok(0) => return Err(Problem::Truncated),
+                Ok(0) => return Err(RdbProblem::Truncated),
                 Ok(count) => {
                     self.digest.update(&buffer[..count]);
                     (self.offset, buffer) = (self.offset + count as u64, &mut buffer[count..]);
                 }
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}
-                Err(error) => return Err(Problem::Io(error)),
+                Err(error) => return Err(RdbProblem::Io(error)),
             }
         }
         Ok(())
     }
 
-    pub(super) fn array<const N: usize>(&mut self) -> Result<[u8; N]> {
+    pub(super) fn array<const N: usize>(&mut self) -> RdbResult<[u8; N]> {
         let mut array = [0; N];
         self.fill(&mut array).map(|()| array)
     }
 
-    pub(super) fn byte(&mut self) -> Result<u8> {
+    pub(super) fn byte(&mut self) -> RdbResult<u8> {
         self.array().map(|[byte]| byte)
     }
 
-    pub(super) fn bytes(&mut self, length: u64) -> Result<Vec<u8>> {
+    pub(super) fn bytes(&mut self, length: u64) -> RdbResult<Vec<u8>> {
         let (length, mut bytes) = (self.string_length(length)?, Vec::new());
         while bytes.len() < length {
             let filled = bytes.len();
@@ -92,19 +92,19 @@ impl<'a, R: Read> Input<'a, R> {
     }
 
     /// A time in milliseconds; `None` if it is negative.
-    pub(super) fn time(&mut self) -> Result<Option<u64>> {
+    pub(super) fn time(&mut self) -> RdbResult<Option<u64>> {
         Ok(i64::from_le_bytes(self.array()?).try_into().ok())
     }
 
     /// A length, or any other unsigned number.
-    pub(super) fn number(&mut self) -> Result<u64> {
+    pub(super) fn number(&mut self) -> RdbResult<u64> {
         match self.prefix()? {
             Prefix::Length(length) => Ok(length),
-            Prefix::Encoding(_) => Err(Problem::Corrupt("a length is invalid")),
+            Prefix::Encoding(_) => Err(RdbProblem::Corrupt("a length is invalid")),
         }
     }
 
-    pub(super) fn string(&mut self) -> Result<Vec<u8>> {
+    pub(super) fn string(&mut self) -> RdbResult<Vec<u8>> {
         let number = match self.prefix()? {
             Prefix::Length(length) => return self.bytes(length),
             Prefix::Encoding(0) => i8::from_le_bytes(self.array()?).into(),
@@ -114,30 +114,30 @@ impl<'a, R: Read> Input<'a, R> {
                 let (compressed, length) = (self.number()?, self.number()?);
                 let (compressed, length) = (self.bytes(compressed)?, self.string_length(length)?);
                 let string = decompress(&compressed, length).filter(|it| it.len() == length);
-                return string.ok_or(Problem::Corrupt("a compressed string is invalid"));
+                return string.ok_or(RdbProblem::Corrupt("a compressed string is invalid"));
             }
             Prefix::Encoding(_) => {
-                return Err(Problem::Corrupt("a string has an unknown encoding"));
+                return Err(RdbProblem::Corrupt("a string has an unknown encoding"));
             }
         };
         self.charge(0)?;
         Ok(number.to_string().into_bytes())
     }
 
-    fn string_length(&self, length: u64) -> Result<usize> {
+    fn string_length(&self, length: u64) -> RdbResult<usize> {
         let length = usize::try_from(length).ok().filter(|_| length <= STRING_BYTES_MAX);
-        let length = length.ok_or(Problem::Corrupt("a string is longer than 512 MiB"))?;
+        let length = length.ok_or(RdbProblem::Corrupt("a string is longer than 512 MiB"))?;
         self.charge(length).map(|()| length)
     }
 
-    fn prefix(&mut self) -> Result<Prefix> {
+    fn prefix(&mut self) -> RdbResult<Prefix> {
         Ok(Prefix::Length(match self.byte()? {
             short @ ..0x40 => short.into(),
             high @ 0x40..0x80 => u16::from_be_bytes([high & 0x3f, self.byte()?]).into(),
             0x80 => u32::from_be_bytes(self.array()?).into(),
             0x81 => u64::from_be_bytes(self.array()?),
             encoding @ 0xc0.. => return Ok(Prefix::Encoding(encoding & 0x3f)),
-            _ => return Err(Problem::Corrupt("a length is invalid")),
+            _ => return Err(RdbProblem::Corrupt("a length is invalid")),
         }))
     }
 }

@@ -32,8 +32,8 @@ use std::{fmt, io};
 use bytes::Bytes;
 use crc::{CRC_64_REDIS, Crc, Table};
 
-pub use self::file::{FileReader, FileWriter, Record};
-use self::input::Input;
+pub use self::file::{FileReader, FileWriter, RdbRecord};
+use self::input::RdbInput;
 use crate::redis::budget::Budget;
 use crate::redis::error::{Abort, CommandError};
 use crate::value::Value;
@@ -48,7 +48,7 @@ const LIBRARY_VERSION: u16 = 10;
 
 /// Why bytes can't be read.
 #[derive(Debug, thiserror::Error)]
-pub enum Problem {
+pub enum RdbProblem {
     /// Reading has failed.
     #[error("{0}")]
     Io(io::Error),
@@ -72,18 +72,18 @@ pub enum Problem {
     Aborted(Abort),
 }
 
-/// A [`Problem`], and where it is.
+/// An [`RdbProblem`] and its location.
 #[derive(Debug, thiserror::Error)]
-pub struct Error {
+pub struct RdbError {
     /// The number of bytes that were read.
     pub offset: u64,
     /// The key whose value was being read.
     pub key: Option<Bytes>,
     /// What is wrong.
-    pub problem: Problem,
+    pub problem: RdbProblem,
 }
 
-impl fmt::Display for Error {
+impl fmt::Display for RdbError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if let Some(key) = &self.key {
             write!(f, "key \"{}\" ", key[..key.len().min(256)].escape_ascii())?;
@@ -92,13 +92,13 @@ impl fmt::Display for Error {
     }
 }
 
-impl From<CommandError> for Problem {
+impl From<CommandError> for RdbProblem {
     fn from(error: CommandError) -> Self {
         Self::Aborted(error.into_reply().err().unwrap_or(Abort::Timeout))
     }
 }
 
-type Result<T, E = Problem> = std::result::Result<T, E>;
+type RdbResult<T> = Result<T, RdbProblem>;
 
 /// The payload of `DUMP`.
 pub fn dump(value: &Value) -> Vec<u8> {
@@ -109,10 +109,10 @@ pub fn dump(value: &Value) -> Vec<u8> {
 }
 
 /// Decodes the payload of `DUMP`. Each element is reserved in the budget, if there is one.
-pub fn restore(payload: &[u8], budget: Option<&Budget>) -> Result<Value, Error> {
-    let read = |input: &mut Input<'_, &[u8]>| {
+pub fn restore(payload: &[u8], budget: Option<&Budget>) -> Result<Value, RdbError> {
+    let read = |input: &mut RdbInput<'_, &[u8]>| {
         let kind = input.byte()?;
-        values::read(input, kind)?.ok_or(Problem::Corrupt("a collection is empty"))
+        values::read(input, kind)?.ok_or(RdbProblem::Corrupt("a collection is empty"))
     };
     open(payload, budget, read)
 }
@@ -128,12 +128,12 @@ pub fn dump_libraries<'a>(libraries: impl IntoIterator<Item = &'a [u8]>) -> Vec<
 }
 
 /// Decodes the payload of `FUNCTION DUMP`.
-pub fn restore_libraries(payload: &[u8]) -> Result<Vec<Bytes>, Error> {
+pub fn restore_libraries(payload: &[u8]) -> Result<Vec<Bytes>, RdbError> {
     open(payload, Some(&Budget::until(None)), |input| {
         let mut libraries = Vec::new();
         while !input.reader.is_empty() {
             if input.byte()? != LIBRARY {
-                return Err(Problem::Corrupt("a record is not a library"));
+                return Err(RdbProblem::Corrupt("a record is not a library"));
             }
             libraries.push(input.string()?.into());
         }
@@ -151,14 +151,14 @@ fn seal(mut payload: Vec<u8>, version: u16) -> Vec<u8> {
 fn open<T>(
     payload: &[u8],
     budget: Option<&Budget>,
-    read: impl FnOnce(&mut Input<'_, &[u8]>) -> Result<T>,
-) -> Result<T, Error> {
-    let at_start = |problem| Error { offset: 0, key: None, problem };
+    read: impl FnOnce(&mut RdbInput<'_, &[u8]>) -> RdbResult<T>,
+) -> Result<T, RdbError> {
+    let at_start = |problem| RdbError { offset: 0, key: None, problem };
     let sealed =
         payload.split_last_chunk().filter(|(rest, crc)| CRC.checksum(rest).to_le_bytes() == **crc);
     let sealed = sealed.and_then(|(rest, _)| rest.split_last_chunk());
-    let (body, version) = sealed.ok_or_else(|| at_start(Problem::Checksum))?;
-    let mut input = Input::new(body, budget);
+    let (body, version) = sealed.ok_or_else(|| at_start(RdbProblem::Checksum))?;
+    let mut input = RdbInput::new(body, budget);
     input.set_version(u16::from_le_bytes(*version)).map_err(at_start)?;
     read(&mut input).map_err(|problem| input.error(None, problem))
 }

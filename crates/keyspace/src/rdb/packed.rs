@@ -3,12 +3,12 @@
 use std::borrow::Cow;
 use std::iter;
 
-use super::{Problem, Result};
+use super::{RdbProblem, RdbResult};
 
 const END: u8 = 0xff;
 
 /// An element. An integer is returned as its text.
-pub(super) type Item<'a> = Cow<'a, [u8]>;
+pub(super) type PackedItem<'a> = Cow<'a, [u8]>;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Container {
@@ -20,7 +20,7 @@ pub(super) enum Container {
 
 impl Container {
     /// The elements in a container of this type. After an error, nothing follows.
-    pub(super) fn items(self, bytes: &[u8]) -> impl Iterator<Item = Result<Item<'_>>> {
+    pub(super) fn items(self, bytes: &[u8]) -> impl Iterator<Item = RdbResult<PackedItem<'_>>> {
         let (mut rest, mut count) = (Some(self.body(bytes)), 0);
         iter::from_fn(move || {
             let item = rest.take()?.and_then(|(mut body, width)| {
@@ -36,7 +36,7 @@ impl Container {
                 (rest, count) = (Some(Some((body, width))), count + 1);
                 Some(Some(item))
             });
-            item.ok_or(Problem::Corrupt("a packed container is invalid")).transpose()
+            item.ok_or(RdbProblem::Corrupt("a packed container is invalid")).transpose()
         })
     }
 
@@ -59,7 +59,7 @@ impl Container {
 }
 
 /// An encoding, the data, and the length of both for reading backwards.
-fn listpack_item<'a>(rest: &mut &'a [u8]) -> Option<Item<'a>> {
+fn listpack_item<'a>(rest: &mut &'a [u8]) -> Option<PackedItem<'a>> {
     let before = rest.len();
     let item = match *rest.split_off_first()? {
         small @ ..0x80 => text(small.into()),
@@ -83,7 +83,7 @@ fn listpack_item<'a>(rest: &mut &'a [u8]) -> Option<Item<'a>> {
 }
 
 /// The length of the previous element, an encoding, and the data.
-fn ziplist_item<'a>(rest: &mut &'a [u8]) -> Option<Item<'a>> {
+fn ziplist_item<'a>(rest: &mut &'a [u8]) -> Option<PackedItem<'a>> {
     if *rest.split_off_first()? == 0xfe {
         rest.split_off(..4)?;
     }
@@ -103,7 +103,7 @@ fn ziplist_item<'a>(rest: &mut &'a [u8]) -> Option<Item<'a>> {
 }
 
 /// A length and the data. A value also has unused bytes, whose number precedes its data.
-fn zipmap_item<'a>(rest: &mut &'a [u8], is_value: bool) -> Option<Item<'a>> {
+fn zipmap_item<'a>(rest: &mut &'a [u8], is_value: bool) -> Option<PackedItem<'a>> {
     let length = match *rest.split_off_first()? {
         0xfe => u32::from_le_bytes(array(rest)?),
         short => short.into(),
@@ -116,18 +116,18 @@ fn array<const N: usize>(rest: &mut &[u8]) -> Option<[u8; N]> {
     rest.split_off(..N)?.try_into().ok()
 }
 
-fn string<'a>(rest: &mut &'a [u8], length: u32) -> Option<Item<'a>> {
+fn string<'a>(rest: &mut &'a [u8], length: u32) -> Option<PackedItem<'a>> {
     rest.split_off(..length as usize).map(Cow::Borrowed)
 }
 
 /// A signed little-endian integer with this many bytes.
-fn integer(rest: &mut &[u8], width: usize) -> Option<Item<'static>> {
+fn integer(rest: &mut &[u8], width: usize) -> Option<PackedItem<'static>> {
     let mut bytes = [0; 8];
     bytes[8 - width..].copy_from_slice(rest.split_off(..width)?);
     Some(text(i64::from_le_bytes(bytes) >> (64 - 8 * width)))
 }
 
-fn text(number: i64) -> Item<'static> {
+fn text(number: i64) -> PackedItem<'static> {
     number.to_string().into_bytes().into()
 }
 

@@ -9,9 +9,9 @@
 use std::collections::BTreeMap;
 use std::io::Read;
 
-use super::input::Input;
+use super::input::RdbInput;
 use super::packed::{Container, Listpack};
-use super::{Problem, Result, output};
+use super::{RdbProblem, RdbResult, output};
 use crate::collections::stream::{
     Activity, Delivery, EntryId, Fields, FieldsRef, GroupMutation, Metadata, Position,
 };
@@ -34,9 +34,9 @@ const SAME_FIELDS: i64 = 2;
 const NODE_LEN: usize = 100;
 const NODE_BYTES: usize = 4096;
 
-const INVALID: Problem = Problem::Corrupt("a stream is invalid");
+const INVALID: RdbProblem = RdbProblem::Corrupt("a stream is invalid");
 
-pub(super) fn read(input: &mut Input<'_, impl Read>, kind: u8) -> Result<Stream> {
+pub(super) fn read(input: &mut RdbInput<'_, impl Read>, kind: u8) -> RdbResult<Stream> {
     let mut stream = Stream::default();
     for _ in 0..input.number()? {
         let base = raw_id(input.string()?.try_into().map_err(|_| INVALID)?);
@@ -59,7 +59,9 @@ pub(super) fn read(input: &mut Input<'_, impl Read>, kind: u8) -> Result<Stream>
     if kind >= PRODUCERS {
         let (_duration, _limit) = (input.number()?, input.number()?);
         if input.number()? > 0 {
-            return Err(Problem::Unsupported("a stream with idempotent producers (IDMP)".into()));
+            return Err(RdbProblem::Unsupported(
+                "a stream with idempotent producers (IDMP)".into(),
+            ));
         }
         let (_added, _duplicates) = (input.number()?, input.number()?);
     }
@@ -67,19 +69,19 @@ pub(super) fn read(input: &mut Input<'_, impl Read>, kind: u8) -> Result<Stream>
 }
 
 fn read_node(
-    input: &Input<'_, impl Read>,
+    input: &RdbInput<'_, impl Read>,
     base: EntryId,
     node: &[u8],
     stream: &mut Stream,
-) -> Result<()> {
+) -> RdbResult<()> {
     let mut items = Container::Listpack.items(node);
     let mut next = || items.next().unwrap_or(Err(INVALID));
-    let integer = |item: Result<_>| {
+    let integer = |item: RdbResult<_>| {
         item.and_then(|it: std::borrow::Cow<'_, _>| number::integer(&it).ok_or(INVALID))
     };
     let entries = integer(next())?.saturating_add(integer(next())?);
     let fields = (0..integer(next())?).map(|_| input.charge(0).and_then(|()| next()));
-    let fields: Vec<_> = fields.collect::<Result<_>>()?;
+    let fields: Vec<_> = fields.collect::<RdbResult<_>>()?;
     next()?;
     for _ in 0..entries {
         let flags = integer(next())?;
@@ -102,7 +104,7 @@ fn read_node(
     items.next().map_or(Ok(()), |_| Err(INVALID))
 }
 
-fn read_group(input: &mut Input<'_, impl Read>, kind: u8, stream: &mut Stream) -> Result<()> {
+fn read_group(input: &mut RdbInput<'_, impl Read>, kind: u8, stream: &mut Stream) -> RdbResult<()> {
     let (name, last_delivered) = (Element::from(&input.string()?[..]), id(input)?);
     let entries_read = match (kind >= COUNTERS).then(|| input.number()).transpose()? {
         Some(count) => Some(count).filter(|count| *count != u64::MAX),
@@ -124,17 +126,17 @@ fn read_group(input: &mut Input<'_, impl Read>, kind: u8, stream: &mut Stream) -
         let active_time = if kind >= ACTIVE_TIME { input.time()? } else { seen };
         let claimed = (0..input.number()?)
             .map(|_| unowned.remove_entry(&raw_id(input.array()?)).ok_or(INVALID))
-            .collect::<Result<_>>()?;
+            .collect::<RdbResult<_>>()?;
         let activity = Activity { seen_time: seen.unwrap_or(0), active_time };
         apply(GroupMutation::SetConsumer { consumer, activity, claimed });
     }
     if kind >= RELEASED && input.number()? > 0 {
-        return Err(Problem::Unsupported("a pending entry without a consumer (XNACK)".into()));
+        return Err(RdbProblem::Unsupported("a pending entry without a consumer (XNACK)".into()));
     }
     unowned.is_empty().then_some(()).ok_or(INVALID)
 }
 
-fn id(input: &mut Input<'_, impl Read>) -> Result<EntryId> {
+fn id(input: &mut RdbInput<'_, impl Read>) -> RdbResult<EntryId> {
     Ok(EntryId { ms: input.number()?, sequence: input.number()? })
 }
 

@@ -23,7 +23,7 @@ fn fixture(server: &str) -> Vec<u8> {
     fs::read(format!("{FIXTURES}/{server}.rdb")).expect("a fixture")
 }
 
-fn read(file: &[u8]) -> Result<Vec<Record>, Error> {
+fn read(file: &[u8]) -> Result<Vec<RdbRecord>, RdbError> {
     let mut reader = FileReader::new(file)?;
     std::iter::from_fn(|| reader.next_record().transpose()).collect()
 }
@@ -65,7 +65,7 @@ fn the_files_of_real_servers_have_what_their_commands_have_stored() {
             }
         }
         for record in read(&fixture(server)).expect(server) {
-            let Record::Key { database, name, value, expires } = record else { continue };
+            let RdbRecord::Key { database, name, value, expires } = record else { continue };
             let item = db.items.remove(&names::key(database, &name).expect("a key"));
             let item = item.unwrap_or_else(|| panic!("{server} has {name:?}"));
             let is_same = (content(&value), expires) == (content(&item.value), item.expires.at());
@@ -79,7 +79,7 @@ fn the_files_of_real_servers_have_what_their_commands_have_stored() {
 #[test]
 fn a_written_file_has_the_same_records() {
     let (records, mut file) = (read(&fixture("redis-8.8")).expect("valid"), Vec::new());
-    assert!(records.iter().any(|record| matches!(record, Record::Library(_))));
+    assert!(records.iter().any(|record| matches!(record, RdbRecord::Library(_))));
     let mut writer = FileWriter::new(&mut file);
     for record in &records {
         writer.write(record, &mut file);
@@ -123,7 +123,7 @@ proptest! {
         }
         file[len - 8..].fill(0);
         for record in read(&file).unwrap_or_default() {
-            if let Record::Key { value, .. } = record {
+            if let RdbRecord::Key { value, .. } = record {
                 prop_assert!(restore(&dump(&value), None).is_ok());
             }
         }

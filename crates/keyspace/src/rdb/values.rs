@@ -3,9 +3,9 @@
 use std::io::Read;
 use std::iter;
 
-use super::input::Input;
-use super::packed::{Container, Item};
-use super::{Problem, Result, output, stream};
+use super::input::RdbInput;
+use super::packed::{Container, PackedItem};
+use super::{RdbProblem, RdbResult, output, stream};
 use crate::TimestampMs;
 use crate::collections::list::End;
 use crate::collections::{Collection, Hash, Kind, ListMutation, Score, SetMutation, SortedSet};
@@ -39,8 +39,8 @@ const PACKED: [(u8, Kind, Container); 8] = [
 const PLAIN_NODE: u64 = 1;
 
 /// Reads a value of a type. Returns `None` for an empty collection, which old versions could write.
-pub(super) fn read(input: &mut Input<'_, impl Read>, kind: u8) -> Result<Option<Value>> {
-    let unknown = || Problem::Unsupported(format!("type {kind} of the RDB format"));
+pub(super) fn read(input: &mut RdbInput<'_, impl Read>, kind: u8) -> RdbResult<Option<Value>> {
+    let unknown = || RdbProblem::Unsupported(format!("type {kind} of the RDB format"));
     let collection = match kind {
         STRING => return input.string().map(|string| Some(Value::string(string))),
         _ if MODULE.contains(&kind) => return Err(module(input, "a value")),
@@ -64,7 +64,7 @@ pub(super) fn read(input: &mut Input<'_, impl Read>, kind: u8) -> Result<Option<
 }
 
 /// The problem with the data of a module. Its id has nine characters and a version.
-pub(super) fn module(input: &mut Input<'_, impl Read>, what: &str) -> Problem {
+pub(super) fn module(input: &mut RdbInput<'_, impl Read>, what: &str) -> RdbProblem {
     const DIGITS: &[u8] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
     let id = match input.number() {
         Ok(id) => id,
@@ -72,10 +72,10 @@ pub(super) fn module(input: &mut Input<'_, impl Read>, what: &str) -> Problem {
     };
     let name: String =
         (0..9).map(|at| char::from(DIGITS[(id >> (58 - 6 * at) & 63) as usize])).collect();
-    Problem::Unsupported(format!("{what} of the module type {name}"))
+    RdbProblem::Unsupported(format!("{what} of the module type {name}"))
 }
 
-fn read_elements(input: &mut Input<'_, impl Read>, kind: u8) -> Result<Collection> {
+fn read_elements(input: &mut RdbInput<'_, impl Read>, kind: u8) -> RdbResult<Collection> {
     let mut collection = Collection::new(if kind == SET { Kind::Set } else { Kind::List });
     for _ in 0..input.number()? {
         match kind {
@@ -89,7 +89,7 @@ fn read_elements(input: &mut Input<'_, impl Read>, kind: u8) -> Result<Collectio
     Ok(collection)
 }
 
-fn read_hash(input: &mut Input<'_, impl Read>, kind: u8) -> Result<Collection> {
+fn read_hash(input: &mut RdbInput<'_, impl Read>, kind: u8) -> RdbResult<Collection> {
     let first = if kind == EXPIRING_HASH { input.time()? } else { None };
     let mut hash = Hash::default();
     for _ in 0..input.number()? {
@@ -106,7 +106,7 @@ fn read_hash(input: &mut Input<'_, impl Read>, kind: u8) -> Result<Collection> {
     Ok(hash.into())
 }
 
-fn read_sorted_set(input: &mut Input<'_, impl Read>, kind: u8) -> Result<Collection> {
+fn read_sorted_set(input: &mut RdbInput<'_, impl Read>, kind: u8) -> RdbResult<Collection> {
     let mut set = SortedSet::default();
     for _ in 0..input.number()? {
         let member = input.string()?;
@@ -124,24 +124,24 @@ fn read_sorted_set(input: &mut Input<'_, impl Read>, kind: u8) -> Result<Collect
 
 /// Reads a container, and adds its elements. Each field of a hash may be followed by its deadline.
 fn add_packed(
-    input: &mut Input<'_, impl Read>,
+    input: &mut RdbInput<'_, impl Read>,
     container: Container,
     collection: &mut Collection,
     has_deadlines: bool,
-) -> Result<()> {
+) -> RdbResult<()> {
     let bytes = input.string()?;
     let mut items = container.items(&bytes);
     while let Some(first) = items.next().transpose()? {
         input.charge(0)?;
-        let mut next = || -> Result<Item<'_>> {
-            items.next().unwrap_or(Err(Problem::Corrupt("a packed container lacks an element")))
+        let mut next = || -> RdbResult<PackedItem<'_>> {
+            items.next().unwrap_or(Err(RdbProblem::Corrupt("a packed container lacks an element")))
         };
         match collection {
             Collection::Hash(hash) => {
                 let (value, at) = (next()?, has_deadlines.then(next).transpose()?);
                 let at = at.map(|at| number::integer(&at).and_then(|at| u64::try_from(at).ok()));
                 let at =
-                    at.map(|at| at.ok_or(Problem::Corrupt("a time is invalid"))).transpose()?;
+                    at.map(|at| at.ok_or(RdbProblem::Corrupt("a time is invalid"))).transpose()?;
                 add_field(hash, [&first, &value], at.filter(|at| *at > 0))?;
             }
             Collection::SortedSet(set) => add_member(set, &first, number::float(&next()?))?,
@@ -151,7 +151,7 @@ fn add_packed(
     Ok(())
 }
 
-fn add_element(collection: &mut Collection, element: &[u8]) -> Result<()> {
+fn add_element(collection: &mut Collection, element: &[u8]) -> RdbResult<()> {
     let (before, elements) = (collection.len(), vec![element.into()]);
     collection.apply(&match collection.kind() {
         Kind::Set => SetMutation::Add(elements).into(),
@@ -160,23 +160,27 @@ fn add_element(collection: &mut Collection, element: &[u8]) -> Result<()> {
     has_grown(before, collection.len())
 }
 
-fn add_field(hash: &mut Hash, [field, value]: [&[u8]; 2], at: Option<TimestampMs>) -> Result<()> {
+fn add_field(
+    hash: &mut Hash,
+    [field, value]: [&[u8]; 2],
+    at: Option<TimestampMs>,
+) -> RdbResult<()> {
     let before = hash.len();
     hash.insert(field, value, at);
     has_grown(before, hash.len())
 }
 
-fn add_member(set: &mut SortedSet, member: &[u8], score: Option<f64>) -> Result<()> {
+fn add_member(set: &mut SortedSet, member: &[u8], score: Option<f64>) -> RdbResult<()> {
     let before = set.len();
     set.insert(
         member,
-        score.and_then(Score::new).ok_or(Problem::Corrupt("a score is not a number"))?,
+        score.and_then(Score::new).ok_or(RdbProblem::Corrupt("a score is not a number"))?,
     );
     has_grown(before, set.len())
 }
 
-fn has_grown(before: usize, after: usize) -> Result<()> {
-    (after > before).then_some(()).ok_or(Problem::Corrupt("a member or field is repeated"))
+fn has_grown(before: usize, after: usize) -> RdbResult<()> {
+    (after > before).then_some(()).ok_or(RdbProblem::Corrupt("a member or field is repeated"))
 }
 
 /// The type that [`write`] uses for a value, and the version of the format that has it.

@@ -36,7 +36,7 @@ const INTERNAL: u8 = 0x11;
 const STAGING: &str = "\u{10FF12}";
 const STAGING_DIGITS: usize = 48;
 
-/// The database that a word names.
+/// The database that an argument names.
 pub fn database(word: &[u8]) -> Result<u8, CommandError> {
     let number = integer(word).ok_or_else(CommandError::not_an_integer)?;
     if i32::try_from(number).is_err() {

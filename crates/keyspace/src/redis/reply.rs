@@ -37,9 +37,9 @@ pub enum Reply {
     NilArray,
     /// A list of replies.
     Array(#[serde(deserialize_with = "nested")] Vec<Reply>),
-    /// An array with names and values in turns in RESP2.
+    /// In RESP2, an array of alternating names and values.
     Map(#[serde(deserialize_with = "nested")] Vec<(Reply, Reply)>),
-    /// An array of pairs. In RESP2, their halves are in turns.
+    /// An array of pairs. In RESP2, the pairs are flattened.
     Pairs(#[serde(deserialize_with = "nested")] Vec<(Reply, Reply)>),
     /// A map. In RESP2, it is an array of pairs.
     Named(#[serde(deserialize_with = "nested")] Vec<(Reply, Reply)>),

@@ -113,14 +113,14 @@ pub(super) struct Leaf(Arc<[u8]>);
 
 /// Consecutive records of a leaf.
 #[derive(Clone, Copy, Default)]
-struct Run<'a> {
+struct RecordRun<'a> {
     records: &'a [u8],
     starts: &'a [Start],
 }
 
 impl Leaf {
     pub(super) fn new(record: Record<'_>) -> Self {
-        Self::build(Run::default(), Some(record), Run::default(), record.summary())
+        Self::build(RecordRun::default(), Some(record), RecordRun::default(), record.summary())
     }
 
     pub(super) fn from_bytes(bytes: &[u8]) -> Self {
@@ -152,7 +152,7 @@ impl Leaf {
     /// The index of the record with this name, or else the index that it would get.
     pub(super) fn search(&self, name: &[u8]) -> Result<usize, usize> {
         prefetch(&self.0[..self.0.len().min(LEAF_BYTES_MAX)]);
-        let Run { records, starts } = self.run(0..self.len());
+        let RecordRun { records, starts } = self.run(0..self.len());
         let (mut low, mut high) = (0, starts.len());
         while low < high {
             let middle = low.midpoint(high);
@@ -202,7 +202,7 @@ impl Leaf {
             _ => Some(Self::build(
                 self.run(kept.clone()),
                 None,
-                Run::default(),
+                RecordRun::default(),
                 self.summary_of(kept),
             )),
         }
@@ -226,21 +226,21 @@ impl Leaf {
     }
 
     #[inline]
-    fn run(&self, indexes: Range<usize>) -> Run<'_> {
+    fn run(&self, indexes: Range<usize>) -> RecordRun<'_> {
         let body = &self.0[HEADER_BYTES..];
         let (records, starts) = body.split_at(body.len() - self.len() * size_of::<Start>());
         let (starts, _) = starts.as_chunks();
         let start = |index: usize| starts.get(index).map_or(records.len(), |start| offset(*start));
-        Run {
+        RecordRun {
             records: &records[start(indexes.start)..start(indexes.end)],
             starts: &starts[indexes],
         }
     }
 
     fn build(
-        before: Run<'_>,
+        before: RecordRun<'_>,
         record: Option<Record<'_>>,
-        after: Run<'_>,
+        after: RecordRun<'_>,
         summary: Summary,
     ) -> Self {
         let length = record.map(|record| Varint::new(record.name.len() as u64));
@@ -268,7 +268,7 @@ impl Leaf {
     }
 }
 
-impl Run<'_> {
+impl RecordRun<'_> {
     /// Writes the starts that the records have if the first one is at `first`.
     fn copy_starts(self, target: &mut [Start], first: usize) {
         let Some(old) = self.starts.first() else { return };

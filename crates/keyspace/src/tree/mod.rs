@@ -32,7 +32,7 @@ pub use self::diff::{Changes, Diff};
 use self::leaf::Leaf;
 pub(crate) use self::leaf::compare;
 pub use self::leaf::{Record, Summary};
-use self::node::{Node, Target};
+use self::node::{Node, PutTarget};
 
 /// Records in an order.
 #[derive(Clone, Default)]
@@ -101,18 +101,18 @@ impl Tree {
 
     /// The same, and calls `old` with the value that it replaces.
     pub fn replace(&mut self, name: &[u8], value: &[u8], mut old: impl FnMut(&[u8])) {
-        self.put(Target::Name, Record { name, value }, &mut old);
+        self.put(PutTarget::Name, Record { name, value }, &mut old);
     }
 
     /// Adds a record to a sequence, at this rank or else at the end.
     pub fn insert_at(&mut self, rank: usize, record: Record<'_>) {
-        self.put(Target::Before(rank.min(self.len())), record, &mut |_| {});
+        self.put(PutTarget::Before(rank.min(self.len())), record, &mut |_| {});
     }
 
     /// Replaces the record of a sequence with this rank, if it exists.
     pub fn replace_at(&mut self, rank: usize, record: Record<'_>) {
         if rank < self.len() {
-            self.put(Target::At(rank), record, &mut |_| {});
+            self.put(PutTarget::At(rank), record, &mut |_| {});
         }
     }
 
@@ -166,7 +166,7 @@ impl Tree {
         Summary::of_leaf(packed)
     }
 
-    fn put(&mut self, target: Target, record: Record<'_>, old: node::Replaced<'_>) {
+    fn put(&mut self, target: PutTarget, record: Record<'_>, old: node::Replaced<'_>) {
         let Some(root) = &mut self.0 else {
             self.0 = Some(Node::Leaf(Leaf::new(record)));
             return;

@@ -46,7 +46,7 @@ pub(super) type Replaced<'a> = &'a mut dyn FnMut(&[u8]);
 
 /// Where a record goes.
 #[derive(Clone, Copy)]
-pub(super) enum Target {
+pub(super) enum PutTarget {
     /// To the rank of its name. It replaces a record with the same name.
     Name,
     /// Before the record with this rank.
@@ -114,7 +114,7 @@ impl Node {
     /// Stores a record. Returns the nodes that must follow this one, if it was split.
     pub(super) fn put(
         &mut self,
-        target: Target,
+        target: PutTarget,
         record: Record<'_>,
         old: Replaced<'_>,
     ) -> Vec<Child> {
@@ -206,14 +206,14 @@ impl Node {
 
 fn put_into_leaf(
     leaf: &mut Leaf,
-    target: Target,
+    target: PutTarget,
     record: Record<'_>,
     old: Replaced<'_>,
 ) -> Vec<Child> {
     let found = match target {
-        Target::Name => leaf.search(record.name),
-        Target::Before(index) => Err(index),
-        Target::At(index) => Ok(index),
+        PutTarget::Name => leaf.search(record.name),
+        PutTarget::Before(index) => Err(index),
+        PutTarget::At(index) => Ok(index),
     };
     if let Ok(index) = found {
         old(leaf.record(index).value);
@@ -307,16 +307,16 @@ impl Branch {
         (index, start)
     }
 
-    fn put(&mut self, target: Target, record: Record<'_>, old: Replaced<'_>) -> Vec<Child> {
+    fn put(&mut self, target: PutTarget, record: Record<'_>, old: Replaced<'_>) -> Vec<Child> {
         let (index, target) = match target {
-            Target::Name => (self.child_of(record.name), target),
-            Target::Before(rank) => {
+            PutTarget::Name => (self.child_of(record.name), target),
+            PutTarget::Before(rank) => {
                 let (index, start) = self.child_at(rank);
-                (index, Target::Before(rank - start))
+                (index, PutTarget::Before(rank - start))
             }
-            Target::At(rank) => {
+            PutTarget::At(rank) => {
                 let (index, start) = self.child_at(rank);
-                (index, Target::At(rank - start))
+                (index, PutTarget::At(rank - start))
             }
         };
         let siblings = self.edit(index, |child| child.put(target, record, old));

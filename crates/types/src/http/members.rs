@@ -1,4 +1,4 @@
-//! Changes of the members of groups, and how far they are.
+//! Membership changes, and their progress.
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;

@@ -10,7 +10,7 @@ pub mod txn;
 use std::io::Write;
 
 use http::HeaderName;
-use keyspace::collections::Page;
+use keyspace::collections::PageBounds;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 use utoipa::ToSchema;
@@ -42,9 +42,9 @@ pub const PATH_TARGETS: &str = "/metrics/targets";
 pub const PATH_TOUCH: &str = "/kv/touch";
 /// Adds to the integer in a key.
 pub const PATH_INCR: &str = "/kv/incr";
-/// Carries out a transaction.
+/// Executes a transaction.
 pub const PATH_TXN: &str = "/txn";
-/// Carries out several operations in one request.
+/// Executes several operations in one request.
 pub const PATH_BATCH: &str = "/batch";
 /// Lists or deletes a range of keys.
 pub const PATH_KEYS: &str = "/keys";
@@ -83,7 +83,7 @@ pub const PATH_RPC: &str = "/rpc";
 pub const UPGRADE_PROTOCOL: &str = "sage-rpc/1";
 /// The position `<group>:<index>` of the state that a response was read from or written to.
 pub static HEADER_INDEX: HeaderName = HeaderName::from_static("x-sage-index");
-/// A client's name for a write, under which it can be sent again without taking effect twice.
+/// A client's id for a write, under which it can be retried without taking effect twice.
 pub static HEADER_IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
 /// The positions `<group>:<index>`, separated by commas, that a read must include.
 pub static HEADER_MIN_INDEX: HeaderName = HeaderName::from_static("x-sage-min-index");
@@ -102,7 +102,7 @@ pub static HEADER_TRACEPARENT: HeaderName = HeaderName::from_static("traceparent
 pub static HEADER_TS: HeaderName = HeaderName::from_static("x-sage-ts");
 /// With `raw=true`: when the value expires, in milliseconds since the epoch.
 pub static HEADER_EXPIRES: HeaderName = HeaderName::from_static("x-sage-expires");
-/// On `raw=true` responses with elements: their kind, such as `hash`.
+/// On `raw=true` responses with a collection: its type, such as `hash`.
 pub static HEADER_TYPE: HeaderName = HeaderName::from_static("x-sage-type");
 /// On `raw=true` responses with a page of a collection: `<from>-<to>/<of>`.
 pub static HEADER_PAGE: HeaderName = HeaderName::from_static("x-sage-page");
@@ -180,7 +180,7 @@ pub struct GetBody {
     /// If `value` is only a page of a large collection: which one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<PageSchema>, inline)]
-    pub page: Option<Page>,
+    pub page: Option<PageBounds>,
     /// When the value was written, in milliseconds since the epoch.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ts: Option<u64>,
@@ -201,7 +201,7 @@ impl GetBody {
     ///
     /// # Panics
     /// Never: text always has a JSON form.
-    pub fn render(item: &Item, page: Option<Page>) -> Vec<u8> {
+    pub fn render(item: &Item, page: Option<PageBounds>) -> Vec<u8> {
         let data = &item.value.data;
         let mut body = Vec::with_capacity(data.len() + data.len() / 2 + 128);
         body.extend_from_slice(br#"{"found":true,"value":"#);
@@ -213,7 +213,7 @@ impl GetBody {
 
 /// The place of a page in its collection, counted in elements.
 #[derive(ToSchema)]
-#[expect(dead_code, reason = "it only describes a `Page`")]
+#[expect(dead_code, reason = "it only describes a `PageBounds`")]
 pub struct PageSchema {
     /// The number of elements before the page.
     from: u64,
@@ -224,7 +224,7 @@ pub struct PageSchema {
 }
 
 /// Appends the field `page` to a JSON object.
-pub fn render_page(Page { from, to, of }: Page, body: &mut Vec<u8>) {
+pub fn render_page(PageBounds { from, to, of }: PageBounds, body: &mut Vec<u8>) {
     write!(body, r#""page":{{"from":{from},"to":{to},"of":{of}}}"#).expect("a Vec takes all");
 }
 
@@ -238,7 +238,7 @@ pub fn render_times(ts: u64, version: Version, expires: Option<u64>, body: &mut 
 }
 
 /// Appends the value as JSON, its type unless that is text or JSON, and its page.
-pub fn render_value(value: &Value, page: Option<Page>, body: &mut Vec<u8>) {
+pub fn render_value(value: &Value, page: Option<PageBounds>, body: &mut Vec<u8>) {
     if value.kind == ValueKind::Json {
         body.extend_from_slice(&value.data);
     } else if let Some(kind) = txn_body::render_value(value, body) {
@@ -265,7 +265,7 @@ pub struct ItemBody {
     /// If `value` is only a page of a large collection: which one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<PageSchema>, inline)]
-    pub page: Option<Page>,
+    pub page: Option<PageBounds>,
     /// When the value was written, in milliseconds since the epoch.
     pub ts: u64,
     /// The key's version.
@@ -315,8 +315,8 @@ pub struct PageBody {
 impl PageBody {
     /// The JSON of a page.
     pub fn render(items: &[Listed], cursor: Option<&str>) -> Vec<u8> {
-        let room = items.iter().map(Listed::bytes).sum::<usize>();
-        let mut body = Vec::with_capacity(room + room / 8 + 128);
+        let bytes = items.iter().map(Listed::bytes).sum::<usize>();
+        let mut body = Vec::with_capacity(bytes + bytes / 8 + 128);
         body.extend_from_slice(br#"{"items":["#);
         for (at, item) in items.iter().enumerate() {
             if at > 0 {

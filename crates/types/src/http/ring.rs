@@ -1,4 +1,4 @@
-//! Changes of the groups of the ring, and how far they are.
+//! Changes to the groups of the ring, and their progress.
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;

@@ -120,7 +120,7 @@ pub struct ReplicaStatus {
 }
 
 impl ReplicaStatus {
-    /// The part of the memory limit that its process uses, in percent; `None` without a limit.
+    /// The share of the memory limit that its process uses, in percent; `None` without a limit.
     pub fn memory_percent(&self) -> Option<u64> {
         Some(self.memory.saturating_mul(100) / self.max_memory?.max(1))
     }

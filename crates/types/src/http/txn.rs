@@ -84,7 +84,7 @@ pub enum TypeName {
     Set,
     /// A sorted set of Redis clients: pairs of a string and a number, its score.
     Zset,
-    /// A stream of Redis clients: pairs of an id, and a list of fields and values in turns.
+    /// A stream of Redis clients: pairs of an id, and a list of alternating fields and values.
     Stream,
 }
 

@@ -1,9 +1,9 @@
 //! Scans: listing or counting the keys of a span.
 //!
-//! A coordinator sends a [`Scan`] to every group. Each replies with one [`Part`], read from one
-//! state of the group. If some groups have more keys, the page ends at the first key after which
-//! one of them was cut off, so that no key is skipped. The next page begins after the last key of
-//! this one. The [`Cursor`] contains that key, so no process keeps any state of a scan.
+//! A coordinator sends a [`Scan`] to every group. Each replies with one [`GroupScan`], read from
+//! one state of the group. If some groups have more keys, the page ends at the first key after
+//! which one of them was cut off, so that no key is skipped. The next page begins after the last
+//! key of this one. The [`Cursor`] contains that key, so scans are stateless.
 
 use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
@@ -20,7 +20,7 @@ use crate::kv::statistics::GroupStatistics;
 use crate::limits::{CURSOR_BYTES_MAX, GROUPS_MAX, SCAN_PART_KEYS_MAX};
 use crate::ring::hash::sha256;
 use crate::value::Value;
-use keyspace::collections::Page;
+use keyspace::collections::PageBounds;
 use keyspace::encoding::bounded::bounded;
 
 pub use keyspace::span::Span;
@@ -74,14 +74,14 @@ pub struct Listed {
     pub key: Key,
     /// The value, unless the scan leaves it out.
     pub value: Option<Value>,
-    /// The leader's wall clock when it took the write.
+    /// The leader's wall clock when it accepted the write.
     pub ts: TimestampMs,
     /// The key's version.
     pub version: Version,
     /// When the value expires.
     pub expires: Option<TimestampMs>,
     /// If the value is only the first page of a large collection, where that ends.
-    pub page: Option<Page>,
+    pub page: Option<PageBounds>,
 }
 
 impl Listed {
@@ -145,7 +145,7 @@ impl Found {
 
 /// One group's reply, read from one state of the group.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Part {
+pub struct GroupScan {
     /// The last entry that the state had applied.
     pub at: GroupIndex,
     /// The entry with which the group's ranges last changed.
@@ -167,8 +167,8 @@ pub struct Scanned {
     pub found: Found,
 }
 
-impl From<Part> for Scanned {
-    fn from(part: Part) -> Self {
+impl From<GroupScan> for Scanned {
+    fn from(part: GroupScan) -> Self {
         Self { at: vec![part.at], lag_ms: part.lag_ms, found: part.found }
     }
 }

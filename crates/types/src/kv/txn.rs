@@ -1,5 +1,5 @@
-//! Several operations in one request: a transaction, which happens as a whole or not at all, or a
-//! batch, whose operations succeed or fail one by one. In one group, each is one entry of the log.
+//! Several operations in one request: a transaction, which is atomic, or a batch, whose operations
+//! succeed or fail independently. In one group, each is one log entry.
 
 use std::fmt;
 
@@ -19,14 +19,13 @@ pub use crate::kv::op_error::OpError;
 /// A transaction or batch.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Txn {
-    /// Carries out each operation as if it were alone, in this order, with no other write in
-    /// between.
+    /// Executes each operation independently, in this order, with no other write in between.
     Batch {
         /// The operations.
         #[serde(deserialize_with = "bounded::<_, _, TXN_OPS_MAX>")]
         ops: Vec<Op>,
     },
-    /// Carries out `then` if all of `compare` holds, else `otherwise`: all operations or none.
+    /// Atomically executes `then` if all of `compare` holds, else `otherwise`.
     Atomic {
         /// The comparisons.
         #[serde(deserialize_with = "bounded::<_, _, TXN_OPS_MAX>")]
@@ -45,11 +44,11 @@ pub enum Txn {
 pub struct Compare {
     /// The key.
     pub key: Key,
-    /// What must hold.
+    /// The condition.
     pub holds: Holds,
 }
 
-/// What must hold of a key.
+/// A condition on a key.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Holds {
     /// The key has this version; 0 means that it has no value.
@@ -95,16 +94,16 @@ pub enum OpResult {
     Read(Option<Item>),
     /// A key was written.
     Written(KeyWritten),
-    /// The operation was not possible and changed nothing.
+    /// The operation failed and changed nothing.
     Failed(OpError),
 }
 
-/// Why a write or transaction was not possible. Nothing changed.
+/// Why a write or transaction failed. Nothing changed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Failure {
     /// The reason.
     pub error: OpError,
-    /// The condition or operation of a transaction that was not possible.
+    /// The condition or operation of a transaction that failed.
     pub place: Option<TxnPlace>,
 }
 
@@ -123,7 +122,7 @@ impl fmt::Display for Failure {
     }
 }
 
-/// The place of a condition or operation in the body of a transaction, such as `then[3]`.
+/// The position of a condition or operation in the body of a transaction, such as `then[3]`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum TxnPlace {
     /// A condition.

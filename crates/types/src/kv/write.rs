@@ -8,7 +8,7 @@ use crate::item::Version;
 use crate::key::Key;
 use crate::limits::CONDITION_VERSIONS_MAX;
 use crate::value::Value;
-use keyspace::collections::{Page, Score};
+use keyspace::collections::{PageBounds, Score};
 use keyspace::encoding::bounded::bounded;
 
 /// A write of one key, as a client asks for it.
@@ -16,7 +16,7 @@ use keyspace::encoding::bounded::bounded;
 pub struct KeyWrite {
     /// The key.
     pub key: Key,
-    /// What must hold of the key for the write to happen.
+    /// The precondition of the write.
     pub condition: Option<Condition>,
     /// The change.
     pub write: Write,
@@ -34,7 +34,7 @@ impl KeyWrite {
     }
 }
 
-/// What must hold of a key for a write of it to happen.
+/// The precondition of a write.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Condition {
     /// The key has no value.
@@ -85,7 +85,7 @@ pub enum Write {
     Restore {
         /// The value.
         restored: Box<Restored>,
-        /// Which value counts if the key has one.
+        /// Which value wins if the key has one.
         merge: Merge,
     },
     /// Adds to the score of a member of a sorted set, or to 0.
@@ -139,10 +139,10 @@ pub struct Restored {
     /// The time to live from now on, in milliseconds, instead of `expires`.
     pub ttl_ms: Option<u64>,
     /// If the value is a page of a large collection, which one. The key changes with the last.
-    pub page: Option<Page>,
+    pub page: Option<PageBounds>,
 }
 
-/// Which value counts if a key has one and a backup has another.
+/// Which value wins if a key has one and a backup has another.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Merge {
     /// The one in the cluster.

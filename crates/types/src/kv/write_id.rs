@@ -1,4 +1,5 @@
-//! Ids of writes: a write with an id takes effect once, however often it is sent.
+//! Write ids make retries idempotent: a write with an id takes effect once, however often it is
+//! sent.
 //!
 //! A coordinator holds a *session* with each group (Raft thesis §6.3) and numbers its writes in
 //! *slots*, as NFS 4.1 does (RFC 8881 §2.10.6). A slot has one write in flight at a time, and each
@@ -88,7 +89,7 @@ pub enum WriteId {
     Session(SessionWriteId),
     /// The id that a client gives a write.
     Key(IdempotencyKey),
-    /// The id that a client gives a batch, whose operations may be carried out by several groups.
+    /// The id that a client gives a batch, whose operations may be executed by several groups.
     Part {
         /// The id.
         key: IdempotencyKey,

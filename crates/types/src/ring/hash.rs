@@ -31,7 +31,7 @@ pub fn sha256(bytes: &[u8]) -> Digest {
     digest(&SHA256, bytes)
 }
 
-/// The SHA-256 of bytes that come in parts.
+/// The incremental SHA-256 of a stream of bytes.
 #[derive(Clone)]
 pub struct Checksum(Context);
 
@@ -48,12 +48,12 @@ impl fmt::Debug for Checksum {
 }
 
 impl Checksum {
-    /// Adds the next part.
+    /// Adds the next chunk.
     pub fn update(&mut self, part: &[u8]) {
         self.0.update(part);
     }
 
-    /// The checksum of all parts so far, in hex digits.
+    /// The checksum of all bytes so far, in hex digits.
     pub fn hex(&self) -> String {
         hex(self.0.clone().finish().as_ref())
     }

@@ -65,7 +65,7 @@ mod tests {
 
     use super::*;
 
-    /// Few tokens, so that ends often meet.
+    /// Few tokens, so that ends often coincide.
     fn token() -> impl Strategy<Value = Token> {
         prop_oneof![(0..12_u64).prop_map(Token), Just(Token(u64::MAX))]
     }

@@ -74,7 +74,7 @@ impl Topology {
     }
 }
 
-/// A group's place in a ring: the topology, and the ranges that the group owns.
+/// A group's membership in a ring: the topology, and the ranges that the group owns.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Claim {
     /// The topology.

@@ -49,7 +49,7 @@ struct Checker<'a> {
     keys: BTreeMap<&'a str, Key<'a>>,
     /// The keys of each transaction that writes two, by the number that it writes to both.
     pairs: HashMap<u64, [&'a str; 2]>,
-    /// Whether a key was in two groups. Nobody knows then which changes came from one group.
+    /// Whether a key was in two groups. If so, it is unknown which changes came from one group.
     keys_move: bool,
     anomalies: Vec<Anomaly>,
 }
@@ -63,7 +63,7 @@ struct Key<'a> {
     acknowledged: BTreeMap<u64, Acknowledged>,
     /// Deletes of unknown outcome.
     unknown_deletes: usize,
-    /// The number of each version, and the version of each number, as first seen by anybody.
+    /// The number of each version, and the version of each number, as first seen by any client.
     number_of: HashMap<u64, u64>,
     version_of: HashMap<u64, u64>,
     /// The number and the version that the final read found.
@@ -96,7 +96,7 @@ struct Session<'a> {
 }
 
 impl Key<'_> {
-    /// Notes that a version has a number, and returns what was noted first of each.
+    /// Records that a version has a number, and returns what was first recorded for each.
     fn note(&mut self, number: u64, version: u64) -> (u64, u64) {
         let first_number = *self.number_of.entry(version).or_insert(number);
         (first_number, *self.version_of.entry(number).or_insert(version))

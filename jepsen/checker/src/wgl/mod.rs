@@ -1,12 +1,13 @@
 //! Decides whether the history of one register is linearizable: whether its operations have an
-//! order that explains every result and keeps real time, so that no operation comes before one
-//! that had returned when it was called (Herlihy and Wing, "Linearizability", 1990).
+//! order that explains every result and respects real-time order, so that no operation comes before
+//! one that had returned when it was called (Herlihy and Wing, "Linearizability", 1990).
 //!
-//! The search is that of Wing and Gong with Lowe's memo ("Testing for linearizability", 2017): take
-//! operations that may come next, backtrack when an operation has returned without being taken, and
-//! never visit the same set of taken operations with the same value twice. Three rules make it fast
-//! where values identify their writes: a read is taken as soon as it fits; a write that nobody
-//! observed is taken just before another; and no value is overwritten while an observer is missing.
+//! The search is that of Wing and Gong with Lowe's memoization ("Testing for linearizability",
+//! 2017): take operations that may come next, backtrack when an operation has returned without
+//! being taken, and never visit the same set of taken operations with the same value twice. Three
+//! rules make it fast where values identify their writes: a read is taken as soon as it fits; an
+//! unobserved write is taken just before another; and no value is overwritten while an observer is
+//! missing.
 //!
 //! An operation of unknown outcome never returns: it may be taken at any time after its call, or
 //! not at all. [`Search::new`] explains why most of them cost nothing.
@@ -118,7 +119,7 @@ struct Search<'a> {
     /// Taken operations of unknown outcome.
     open: BTreeSet<usize>,
     values: HashMap<u64, Usage>,
-    stack: Vec<Step>,
+    stack: Vec<SearchFrame>,
     /// The last operation that is taken.
     last: usize,
     memo: HashSet<Memo>,
@@ -134,7 +135,7 @@ struct Usage {
 }
 
 /// One operation that changed the value, and everything that was taken with it for free.
-struct Step {
+struct SearchFrame {
     /// Nodes in the order in which they were taken.
     nodes: Vec<usize>,
     choice: usize,
@@ -155,9 +156,9 @@ struct Memo {
 }
 
 impl<'a> Search<'a> {
-    /// Leaves out writes of unknown outcome whose value nobody observed. In any order that has such
-    /// a write, the next operation after it overwrites the value, so the order without it explains
-    /// the same results; and an order without it is one in which it never happened.
+    /// Leaves out writes of unknown outcome whose value was never observed. In any order that has
+    /// such a write, the next operation after it overwrites the value, so the order without it
+    /// explains the same results; and an order without it is one in which it never happened.
     fn new(ops: &'a [Op]) -> Self {
         let mut values: HashMap<u64, Usage> = HashMap::new();
         for op in ops {
@@ -266,7 +267,7 @@ impl<'a> Search<'a> {
         nodes.push(choice);
         self.value = input.writes().expect("a read is never chosen");
         nodes.extend(self.take_reads());
-        self.stack.push(Step { nodes, choice, value_before, last_before });
+        self.stack.push(SearchFrame { nodes, choice, value_before, last_before });
         let memo = self.memo();
         if self.memo.insert(memo) {
             return true;

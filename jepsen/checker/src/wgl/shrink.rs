@@ -1,4 +1,4 @@
-//! Reduces a history that has no order to the operations that show it.
+//! Shrinks a non-linearizable history to a minimal counterexample.
 //!
 //! Leaving an operation out must never break a history that was fine. These may be left out: a
 //! read; everything that wrote or observed one value, because in any order the next write replaces
@@ -15,7 +15,7 @@ pub(super) fn shrink(ops: &[Op], steps_max: u64) -> Vec<usize> {
         let part: Vec<Op> = kept.iter().map(|at| ops[*at]).collect();
         Search::new(&part).run(steps_max) == Some(false)
     };
-    // Find the shortest beginning that is broken, by bisection.
+    // Find the shortest non-linearizable prefix, by bisection.
     let (mut fine, mut enough) = (0, ops.len());
     let mut kept: Vec<usize> = (0..ops.len()).collect();
     while fine + 1 < enough {
@@ -27,7 +27,7 @@ pub(super) fn shrink(ops: &[Op], steps_max: u64) -> Vec<usize> {
             fine = middle;
         }
     }
-    // Deletes all write the same value: a single one can be left out only if nobody observed any.
+    // Deletes all write the same value: a single one can be left out only if none was observed.
     let unobserved = without_observers_of_nothing(ops, &kept);
     if broken(&unobserved) {
         kept = unobserved;

@@ -1,6 +1,6 @@
 //! Random histories: small ones against a search that tries every order, and long ones of a
 //! simulated register, as it was and with one wrong result. Scenarios by hand are in
-//! `checker/tests.rs`.
+//! `checker/src/tests.rs`.
 
 use proptest::prelude::*;
 use rand::rngs::StdRng;
@@ -163,7 +163,7 @@ fn one_wrong_result_among_many_is_found() {
 }
 
 #[test]
-fn the_search_gives_up_after_its_steps() {
+fn the_search_aborts_at_its_step_limit() {
     let op = |call, input| Op { call, ret: Some(call + 1), input };
     let ops = [op(0, Input::Write(1)), op(2, Input::Write(2)), op(4, Input::Read(1))];
     assert_eq!(check(&ops, 2), Verdict::Unknown);

@@ -1,4 +1,4 @@
-//! Banks that give credit: a client pays an amount from one account to another, whatever their
+//! Banks that allow overdrafts: a client pays an amount from one account to another, whatever their
 //! balances are. `MULTI` without `WATCH` has no conditions, so accounts start at 0 and may be
 //! overdrawn.
 //!

@@ -1,4 +1,4 @@
-//! Carries out what [`super::decide`] has decided.
+//! Executes the steps that [`super::decide`] chooses.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use crate::coordinator::discovery::claiming::decide::{
-    ClaimStep, ClaimVerdict, Proposal, judge_claim, next_claim_step,
+    ClaimProposal, ClaimStep, ClaimVerdict, judge_claim, next_claim_step,
 };
 use crate::coordinator::discovery::claiming::view::{ClaimView, Refused};
 use crate::coordinator::dispatch::Dispatcher;
@@ -93,12 +93,12 @@ impl<P: Peers> Claimer<P> {
         self.dispatcher.ring.publish(Arc::new(active));
     }
 
-    /// Sends proposals in order, until one has an unexpected outcome. Returns the claim if a group
-    /// has refused it.
+    /// Sends proposals in order until one has an unexpected outcome. Returns the claim if a group
+    /// refused it.
     async fn propose(
         &mut self,
         cluster: ClusterId,
-        proposals: &[Proposal],
+        proposals: &[ClaimProposal],
         reports: &Reports,
     ) -> Option<Refused> {
         for proposal in proposals {
@@ -108,7 +108,7 @@ impl<P: Peers> Claimer<P> {
             if let Some(report) = reports.get(&proposal.group.id) {
                 view.learn(report);
             }
-            // What its members have reported is outdated after this.
+            // The proposal makes the members' reports stale.
             view.doubt();
             let (group, kind) = (&*view.name, RequestKind::Write);
             let action = || proposal.action.clone();

@@ -13,24 +13,24 @@ use crate::types::ring::topology::{Group, Topology};
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum ClaimStep {
-    /// Ask the members again. This is what is missing.
+    /// Poll the members again. The string says what is missing.
     Wait(String),
     /// As [`ClaimStep::Wait`], but only an operator can solve the problem.
     Refuse(String),
-    /// This ring looks dead. Ask again before it is released: answers of different moments can make
-    /// a claim in progress look dead.
+    /// This ring appears dead. Poll again before releasing it: replies from different times can
+    /// make a claim in progress appear dead.
     Suspect(ClusterId),
     /// Serve this topology, which is active.
     Serve(Topology),
-    /// Send these proposals for a ring in order, as long as [`judge_claim`] allows it. Then ask
+    /// Send these proposals for a ring in order, as long as [`judge_claim`] allows it. Then poll
     /// again.
-    Propose(ClusterId, Vec<Proposal>),
+    Propose(ClusterId, Vec<ClaimProposal>),
     Idle,
 }
 
 /// A change of one group's claim.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct Proposal {
+pub(crate) struct ClaimProposal {
     pub(crate) group: Group,
     pub(crate) action: Action,
 }
@@ -39,13 +39,13 @@ pub(crate) struct Proposal {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum ClaimVerdict {
     Continue,
-    /// The state of the groups has changed. Ask again.
+    /// The state of the groups has changed. Poll again.
     AskAgain,
     /// The group refuses the claim, for this reason.
     Refused(String),
 }
 
-pub(crate) fn judge_claim(proposal: &Proposal, outcome: &Outcome) -> ClaimVerdict {
+pub(crate) fn judge_claim(proposal: &ClaimProposal, outcome: &Outcome) -> ClaimVerdict {
     let releases = matches!(proposal.action, Action::Release { .. });
     match outcome {
         Outcome::Done => ClaimVerdict::Continue,
@@ -162,8 +162,10 @@ fn release(view: &ClaimView, topology: &Topology, reports: &Reports) -> ClaimSte
     let holds = |group: &Group| reports.get(&group.id).and_then(Identity::cluster);
     let holders = topology.groups.iter().enumerate();
     let holders = holders.filter(|(at, group)| *at == 0 || holds(group) == Some(cluster));
-    let proposals = holders
-        .map(|(_, group)| Proposal { group: group.clone(), action: Action::Release { cluster } });
+    let proposals = holders.map(|(_, group)| ClaimProposal {
+        group: group.clone(),
+        action: Action::Release { cluster },
+    });
     ClaimStep::Propose(cluster, proposals.collect())
 }
 
@@ -191,7 +193,7 @@ fn claim(topology: &Topology, reports: &Reports, is_open: impl Fn(&Group) -> boo
         .map(|(group, claim)| (group, Action::Claim(Box::new(claim))));
     let confirms = unconfirmed.into_iter().map(|group| (group, Action::Confirm { cluster }));
     let proposals = claims.chain(confirms);
-    let proposals = proposals.map(|(group, action)| Proposal { group: group.clone(), action });
+    let proposals = proposals.map(|(group, action)| ClaimProposal { group: group.clone(), action });
     ClaimStep::Propose(cluster, proposals.collect())
 }
 
@@ -232,7 +234,7 @@ fn begin(view: &ClaimView, reports: &Reports) -> ClaimStep {
         members.push(Group { id: *id, name: name.clone(), urls, leaving: false });
     }
     let vnodes = view.vnodes.unwrap_or(VNODES_DEFAULT);
-    match (topology::draft(members, view.new_cluster, vnodes), &view.refused) {
+    match (topology::first_topology(members, view.new_cluster, vnodes), &view.refused) {
         (Err(reason), _) => ClaimStep::Refuse(reason),
         (Ok(_), Some(refused)) => ClaimStep::Wait(refused.reason.clone()),
         (Ok(topology), None) => claim(&topology, reports, |_| true),

@@ -26,9 +26,9 @@
 //!
 //! # Why there is only one ring
 //!
-//! Any number of coordinators may do this at once, crash at any step, have different lists of
-//! groups, and see old answers. They agree because the log of the home group orders the two
-//! commands that decide:
+//! Any number of coordinators may do this concurrently, crash at any step, have different lists of
+//! groups, and see stale replies. They agree because the log of the home group orders the two
+//! deciding commands:
 //!
 //! ```text
 //! claim:    Claim at home → Claim at the others, by name → CONFIRM AT HOME → Confirm at the others

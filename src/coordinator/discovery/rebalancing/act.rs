@@ -1,4 +1,4 @@
-//! Carries out what [`super::decide`] has decided.
+//! Executes the steps that [`super::decide`] chooses.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -27,7 +27,7 @@ use crate::types::ids::GroupId;
 /// The steps that this coordinator is taking, and the progress of all copies.
 pub(crate) struct Rebalancing<P> {
     dispatcher: Arc<Dispatcher<P>>,
-    /// The moves that this coordinator carries out, by target.
+    /// The moves that this coordinator executes, by target.
     moves: BTreeMap<GroupId, (Move, AbortOnDropHandle<()>)>,
     /// Its other proposals, by group.
     proposals: BTreeMap<GroupId, AbortOnDropHandle<()>>,
@@ -49,7 +49,7 @@ impl<P: Peers> Rebalancing<P> {
         self.proposals.retain(|_, task| !task.is_finished());
         let idle_copies = self.idle_copies(reports);
         for target in self.copies.keys() {
-            // Asked again soon, so that progress is noticed.
+            // Poll again soon, to notice progress.
             active.group(*target).into_iter().for_each(|group| group.doubt());
         }
         let view_of = |id| match active.group(id) {
@@ -80,8 +80,8 @@ impl<P: Peers> Rebalancing<P> {
         }
     }
 
-    /// Updates the progress of all copies. Returns for how long those of other coordinators have
-    /// made none.
+    /// Updates the progress of all copies. Returns how long those of other coordinators have been
+    /// idle.
     fn idle_copies(&mut self, reports: &Reports) -> BTreeMap<GroupId, Duration> {
         let progress = reports.iter().filter_map(|(target, report)| {
             let copy = report.moves.incoming.clone()?;
@@ -104,7 +104,7 @@ async fn propose<P: Peers>(dispatcher: Arc<Dispatcher<P>>, group: Arc<GroupView>
     dispatcher.ring.refresh.notify_one();
 }
 
-/// Carries out a move, and has discovery ask its groups again.
+/// Executes a move, then makes discovery poll its groups again.
 async fn execute<P: Peers>(
     dispatcher: Arc<Dispatcher<P>>,
     source: Arc<GroupView>,

@@ -1,4 +1,4 @@
-//! Decides which steps bring the groups closer to the ring as it should be.
+//! Decides which steps bring the groups closer to the planned ring.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -16,7 +16,8 @@ use crate::types::ring::topology::{Claim, Group, Topology};
 
 /// After this time without progress, a copy of another coordinator counts as abandoned.
 const COPY_STALLED_AFTER: Duration = Duration::from_secs(3);
-/// The same if the source has handed its keys over: nobody serves them until the copy is complete.
+/// The same after the source has handed its keys over: they are unavailable until the copy is
+/// complete.
 const HAND_OVER_STALLED_AFTER: Duration = Duration::from_secs(1);
 
 pub(crate) struct GrowthView<'a> {
@@ -28,7 +29,7 @@ pub(crate) struct GrowthView<'a> {
     pub(crate) idle_copies: BTreeMap<GroupId, Duration>,
 }
 
-/// A step towards the ring as it should be.
+/// A step towards the planned ring.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum RebalanceStep {
     Propose(GroupId, Action),
@@ -45,7 +46,7 @@ pub(crate) struct Move {
 
 impl Move {
     /// Whether the target should still get all of these ranges. Otherwise keys would move twice,
-    /// and a target might wait for room that it does not need.
+    /// and a target might wait for capacity that it does not need.
     pub(crate) fn is_planned(&self, topology: &Topology, planned: &Ring) -> bool {
         let number = topology.groups.iter().position(|group| group.id == self.target);
         number.is_some_and(|it| difference(&self.ranges.0, &planned.ranges_of(it)).is_empty())
@@ -60,7 +61,7 @@ impl GrowthView<'_> {
         (claim.topology.cluster == self.topology.cluster).then_some((report, claim))
     }
 
-    /// Whether the coordinator that carries out the copy to `target` seems to have died.
+    /// Whether the coordinator that drives the copy to `target` seems to have died.
     fn is_stalled(&self, target: GroupId, copy: &Incoming) -> bool {
         let Some(idle) = self.idle_copies.get(&target) else { return false };
         let is_handed_over = self.reports.get(&copy.source).is_some_and(|source| {
@@ -115,7 +116,7 @@ fn end_of_move(handed_over: &HandedOver, source: GroupId, reports: &Reports) -> 
 }
 
 fn moves_to_start(view: &GrowthView<'_>) -> Vec<Move> {
-    // Each group hands out keys for one move at a time, so that its clients notice little of it.
+    // Each group is the source of one move at a time, to limit the impact on its clients.
     let copies = view.reports.values().filter_map(|report| report.moves.incoming.as_ref());
     let mut busy: BTreeSet<GroupId> = copies.map(|copy| copy.source).collect();
     let mut moves = Vec::new();
@@ -153,11 +154,11 @@ fn largest_move(
     moves.max_by_key(|it| width(&it.ranges.0))
 }
 
-/// Takes groups out of the ring that leave it and own nothing any more.
+/// Removes leaving groups from the ring once they own nothing.
 ///
-/// A leaving group owns nothing once the others own the whole ring. When they know that the group
-/// leaves, they hand it nothing more. So the leaving group itself need not respond. If it does, it
-/// must have ended its moves: watchers wait for its last event, and later nobody asks it.
+/// A leaving group owns nothing once the others own the whole ring. When they know that it is
+/// leaving, they hand it no more ranges, so the group itself need not respond. If it does, it must
+/// have ended its moves: watchers wait for its last event, and it is not polled after its removal.
 fn ring_without_empty_groups(view: &GrowthView<'_>) -> Option<RebalanceStep> {
     let topology = view.topology;
     let staying = topology.groups.iter().filter(|group| !group.leaving);
@@ -237,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn the_keys_of_a_leaving_group_move_while_nobody_else_should_get_them() {
+    fn the_keys_of_a_leaving_group_move_while_no_other_group_should_get_them() {
         // The example in `mod.rs`.
         let (before, leaving) = (ring(1, "east north south"), ring(2, "east -north south"));
         let it = only_move(&before, &leaving);
@@ -295,7 +296,7 @@ mod tests {
             [RebalanceStep::Propose(target, Action::Move(MoveStep::Abandon { started }))];
         assert_eq!(steps(&reports, HAND_OVER_STALLED_AFTER), []);
         assert_eq!(steps(&reports, COPY_STALLED_AFTER), abandoned);
-        // Nobody serves ranges that were handed over, so these can't wait as long.
+        // Ranges that were handed over are unavailable, so their timeout is shorter.
         let handed_over = vec![HandedOver { target, started, ranges: Ranges::default() }];
         reports.get_mut(&source).expect("a group").moves.handed_over = handed_over;
         assert_eq!(steps(&reports, HAND_OVER_STALLED_AFTER), abandoned);

@@ -1,4 +1,4 @@
-//! Brings each group of the ring what it should own.
+//! Rebalancing: moves ranges until each group owns what the topology assigns to it.
 //!
 //! The topology says which ranges a group *should* own, and each group reports which ranges it
 //! owns. Where the two differ, ranges move together with their keys (see
@@ -14,7 +14,7 @@
 //!    `4a…` to `c8…`.
 //! 2. North still owns this range. So [`next_rebalance_steps`](decide::next_rebalance_steps)
 //!    decides to move it to south.
-//! 3. [`Rebalancing`] carries the move out. South copies `user:1`, north hands the range over, and
+//! 3. [`Rebalancing`] executes the move. South copies `user:1`, north hands the range over, and
 //!    south serves it.
 //! 4. South reports that its copy is complete. So the next step is `Forget`, after which north
 //!    deletes its keys.
@@ -23,8 +23,8 @@
 //! If the coordinator dies in step 3, another one notices that the copy makes no progress. It
 //! abandons the move and starts a new one.
 //!
-//! Every coordinator decides from the reports of all groups. The groups accept only steps that are
-//! possible. So it does no harm if several coordinators take the same step, or if a report is old.
+//! Every coordinator decides from the reports of all groups, and each group validates a step before
+//! it applies it. So duplicate steps from several coordinators and stale reports are harmless.
 
 mod act;
 mod decide;

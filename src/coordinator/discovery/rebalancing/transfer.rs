@@ -1,5 +1,5 @@
-//! Carries out one move: copies the keys of some ranges from their source to their target, until
-//! the target serves them.
+//! Executes one move: copies the keys of some ranges from source to target, until the target serves
+//! them.
 
 use std::io;
 use std::time::Duration;
@@ -20,16 +20,16 @@ use crate::types::deadline::Deadline;
 use crate::types::error::Error;
 use crate::types::ids::Index;
 
-/// How long a target may take to accept a part. After that, the move is abandoned.
+/// How long a target may take to accept a chunk. After that, the move is abandoned.
 const STEP_TIMEOUT: Duration = Duration::from_secs(30);
-/// The pause before a part is sent again to a target without room.
+/// The pause before a chunk is resent to a target that is out of capacity.
 const CAPACITY_PAUSE: Duration = Duration::from_secs(1);
 
 /// What is logged about a completed move.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct MoveResult {
     pub(crate) keys: u64,
-    /// How long nobody served the keys, at most.
+    /// An upper bound on how long the keys were unavailable.
     pub(crate) pause: Duration,
 }
 
@@ -61,10 +61,10 @@ async fn copy_all<P: Peers>(
     target: &GroupView,
     request: &CopyRequest,
 ) -> Result<MoveResult, Error> {
-    let mut parts = Parts::open(dispatcher, source, request).await?;
+    let mut parts = CopyStream::open(dispatcher, source, request).await?;
     let mut copy = Copy { dispatcher, source, target, started: request.started, next: 0 };
     let (mut keys, mut asked) = (0, Instant::now());
-    // When the source was asked for the part before which it handed the ranges over.
+    // When the first chunk after the handover was requested from the source.
     let mut handing_over = None;
     loop {
         let part = parts.next().await?;
@@ -77,26 +77,26 @@ async fn copy_all<P: Peers>(
             let pause = handing_over.unwrap_or(asked).elapsed();
             return Ok(MoveResult { keys, pause });
         }
-        // While the source prepares a part, it sends empty ones.
+        // While the source prepares a chunk, it sends empty ones.
         if !part.copied.is_empty() {
             asked = Instant::now();
         }
     }
 }
 
-/// The parts of a copy, from the leader of the source.
-struct Parts {
+/// The chunks of a copy, streamed from the leader of the source.
+struct CopyStream {
     url: String,
     sender: FrameSender,
     receiver: FrameReceiver,
 }
 
-struct Part {
+struct CopyChunk {
     copied: Copied,
     arrived: Instant,
 }
 
-impl Parts {
+impl CopyStream {
     async fn open<P: Peers>(
         dispatcher: &Dispatcher<P>,
         source: &GroupView,
@@ -113,13 +113,13 @@ impl Parts {
         Ok(parts)
     }
 
-    async fn next(&mut self) -> Result<Part, Error> {
+    async fn next(&mut self) -> Result<CopyChunk, Error> {
         let reply = self.ask().await.map_err(|error| self.lost(&error))?;
-        Ok(Part { copied: reply?, arrived: Instant::now() })
+        Ok(CopyChunk { copied: reply?, arrived: Instant::now() })
     }
 
     async fn ask(&mut self) -> io::Result<CopyReply> {
-        // An empty message asks for the next part.
+        // An empty message requests the next chunk.
         self.sender.send(Bytes::new()).await?;
         let reply = timeout(STALL_TIMEOUT, self.receiver.next()).await??;
         from_frame(&reply.ok_or(io::ErrorKind::UnexpectedEof)?)
@@ -139,8 +139,8 @@ struct Copy<'a, P> {
 }
 
 impl<P: Peers> Copy<'_, P> {
-    /// Stores a part as soon as the target has room for it.
-    async fn store(&mut self, part: &Part) -> Result<(), Error> {
+    /// Stores a chunk as soon as the target has capacity for it.
+    async fn store(&mut self, part: &CopyChunk) -> Result<(), Error> {
         let mut is_waiting = false;
         loop {
             match self.propose(part, &part.copied).await {
@@ -159,7 +159,7 @@ impl<P: Peers> Copy<'_, P> {
         }
     }
 
-    async fn propose(&mut self, part: &Part, copied: &Copied) -> Result<(), Error> {
+    async fn propose(&mut self, part: &CopyChunk, copied: &Copied) -> Result<(), Error> {
         let (started, number) = (self.started, self.next);
         let step = || {
             // The target compares the source's time with its own, so each attempt needs the current

@@ -1,8 +1,8 @@
 //! A write-back cache of the small values that a cross-shard transaction has locked.
 //!
-//! Each command of a script would cost a round trip. But most of them use counters, flags and
-//! settings, which come along with the reply that locks them. No other transaction can change those
-//! meanwhile. The effects on them travel with the next step to their group.
+//! Without it, each command of a script would cost a round trip. Most use counters, flags and
+//! settings, which are piggybacked on the reply that locks them, so no other transaction can change
+//! them. Effects on them are sent with the next step to their group.
 //!
 //! Values that depend on their group's clock are never cached: streams, and those that expire.
 //!
@@ -18,18 +18,18 @@ use keyspace::redis::reply::Reply;
 use crate::coordinator::requests::redis::gather::{Gathered, Try};
 use crate::limits::INLINE_TIME_MAX;
 use crate::protocol::cross_shard::is_cacheable;
-use crate::protocol::redis::{Client, Invocation};
+use crate::protocol::redis::{Invocation, RedisClient};
 use crate::types::host;
 use crate::types::item::Item;
 use crate::types::key::Key;
 
-pub(super) struct Cache {
+pub(super) struct TxnCache {
     copies: Gathered,
-    /// The keys that the transaction locks in the beginning.
+    /// The keys that the transaction locks up front.
     declared: BTreeSet<Key>,
 }
 
-impl Cache {
+impl TxnCache {
     pub(super) fn new(declared: BTreeSet<Key>) -> Self {
         Self { copies: Gathered::default(), declared }
     }
@@ -38,7 +38,7 @@ impl Cache {
         self.copies.items.extend(items);
     }
 
-    /// Forgets a key, because a command uses it in its group.
+    /// Invalidates a key, because a command uses it in its group.
     pub(super) fn remove(&mut self, key: &Key) {
         self.copies.items.remove(key);
     }
@@ -47,7 +47,7 @@ impl Cache {
     /// the caller must send to their groups.
     pub(super) fn execute(
         &mut self,
-        client: &Client,
+        client: &RedisClient,
         call: &Invocation,
         now_us: u64,
     ) -> Option<(Reply, Vec<Effect>)> {
@@ -79,7 +79,7 @@ impl Cache {
     /// Executes a command if it is a blind write of a key that was not declared.
     pub(super) fn write_blindly(
         &self,
-        client: &Client,
+        client: &RedisClient,
         call: &Invocation,
         now_us: u64,
     ) -> Option<(Reply, Vec<Effect>)> {

@@ -1,7 +1,7 @@
 //! Executes a command such as `SUNIONSTORE` or `RENAME` in the coordinator, on copies of its keys.
 //!
-//! Keys that were not fetched yet count as absent, and are noted. The caller fetches them, under
-//! locks, and executes the command again.
+//! Keys that were not fetched yet count as absent, and are recorded as misses. The caller fetches
+//! them under locks, and executes the command again.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -15,7 +15,7 @@ use keyspace::{Base, Context, Effect, Keyspace, Permission, WriteSet};
 
 use crate::executor::read::check_rights;
 use crate::limits::VALUE_BYTES_MAX;
-use crate::protocol::redis::{Client, Invocation};
+use crate::protocol::redis::{Invocation, RedisClient};
 use crate::types::clock::TimestampMs;
 use crate::types::item::{Item, Version};
 use crate::types::key::Key;
@@ -42,7 +42,7 @@ pub(super) enum Try {
 
 struct Copies<'a> {
     gathered: &'a Gathered,
-    client: &'a Client,
+    client: &'a RedisClient,
     missing: RefCell<BTreeSet<Key>>,
 }
 
@@ -50,7 +50,7 @@ impl Gathered {
     /// Executes a command at the time `now_us`, with this seed.
     pub(super) fn execute(
         &self,
-        (client, call): (&Client, &Invocation),
+        (client, call): (&RedisClient, &Invocation),
         (now_us, seed): (u64, u64),
         deadline: Option<Instant>,
     ) -> Result<Try, Abort> {
@@ -59,7 +59,7 @@ impl Gathered {
         let expiries = self.items.values().flatten().filter_map(|item| item.next_expiry(0));
         let now_us =
             expiries.map(|at| at.saturating_mul(1000).saturating_sub(1)).fold(now_us, u64::min);
-        let Client { value_bytes_max, is_importing, .. } = *client;
+        let RedisClient { value_bytes_max, is_importing, .. } = *client;
         let context = Context { now_us, ts: 0, seed, value_bytes_max, is_importing };
         let mut db = Keyspace::new(&copies, WriteSet::default(), context, Budget::until(deadline));
         let reply = match call.command().map(|command| command.run) {
@@ -98,7 +98,7 @@ pub(super) fn has_hidden_keys(call: &Invocation) -> bool {
 
 /// The reply to a command if none of its keys exists.
 pub(super) fn without_keys(call: &Invocation) -> Reply {
-    let client = Client { user: None, value_bytes_max: VALUE_BYTES_MAX, is_importing: false };
+    let client = RedisClient { user: None, value_bytes_max: VALUE_BYTES_MAX, is_importing: false };
     let mut keys = Vec::new();
     call.add_keys(&mut keys);
     let items = keys.into_iter().map(|key| (key, None)).collect();

@@ -1,8 +1,8 @@
-//! Commits the cross-shard transactions that wait for the same keys together.
+//! Group commit for cross-shard transactions that contend for the same keys.
 //!
-//! A transaction holds its locks for up to three syncs. On a hot key, that would allow only a few
-//! hundred a second. So this coordinator runs one transaction per key at a time, and the next one
-//! takes along all units that have queued up behind it, until it commits.
+//! A transaction holds its locks for up to three syncs, which would limit a hot key to a few
+//! hundred transactions per second. So this coordinator runs one transaction per key at a time, and
+//! the next one absorbs all units that queue up behind it until it commits.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::mem;
@@ -17,10 +17,10 @@ use crate::coordinator::dispatch::Dispatcher;
 use crate::coordinator::peers::Peers;
 use crate::coordinator::requests::redis::failure;
 use crate::coordinator::requests::redis::program::Program;
-use crate::coordinator::requests::transaction::{Attempts, Stop};
+use crate::coordinator::requests::transaction::{TxnRetries, TxnStop};
 use crate::limits::{EXECUTION_TIME_MAX, WRITE_BYTES_MAX};
 use crate::protocol::output::Output;
-use crate::protocol::redis::{Client, Unit};
+use crate::protocol::redis::{RedisClient, Unit};
 use crate::types::deadline::Deadline;
 use crate::types::error::Error;
 use crate::types::key::Key;
@@ -30,8 +30,8 @@ pub(super) const UNITS_MAX: usize = 64;
 
 /// The units of one connection, which wait for a transaction.
 #[derive(Debug)]
-struct Waiter {
-    client: Arc<Client>,
+struct TxnWaiter {
+    client: Arc<RedisClient>,
     units: Vec<Unit>,
     /// Their declared keys.
     keys: BTreeSet<Key>,
@@ -41,16 +41,16 @@ struct Waiter {
 }
 
 #[derive(Debug, Default)]
-struct Queue {
-    waiters: VecDeque<Waiter>,
+struct MergeQueue {
+    waiters: VecDeque<TxnWaiter>,
     /// The declared keys of the transactions that are running.
     busy: BTreeSet<Key>,
 }
 
 /// The waiters of one transaction, and all their keys.
-type Merged = (Vec<Waiter>, BTreeSet<Key>);
+type Merged = (Vec<TxnWaiter>, BTreeSet<Key>);
 
-impl Queue {
+impl MergeQueue {
     /// Adds waiters to the running transactions in `ready`, and appends those that can start now.
     /// No waiter overtakes one with the same key.
     fn take_ready(&mut self, ready: &mut Vec<Merged>) {
@@ -87,7 +87,7 @@ impl Queue {
 #[derive(Debug)]
 pub(super) struct Merger<P> {
     dispatcher: Arc<Dispatcher<P>>,
-    queue: Mutex<Queue>,
+    queue: Mutex<MergeQueue>,
 }
 
 impl<P: Peers> Merger<P> {
@@ -98,7 +98,7 @@ impl<P: Peers> Merger<P> {
     /// Executes the first units, at least one, in a cross-shard transaction.
     pub(super) async fn execute(
         self: &Arc<Self>,
-        client: &Arc<Client>,
+        client: &Arc<RedisClient>,
         units: Vec<Unit>,
         deadline: Deadline,
     ) -> Vec<Option<Reply>> {
@@ -114,7 +114,7 @@ impl<P: Peers> Merger<P> {
         {
             let mut queue = self.queue.lock();
             let is_blocked = !keys.is_disjoint(&queue.busy);
-            queue.waiters.push_back(Waiter {
+            queue.waiters.push_back(TxnWaiter {
                 client: Arc::clone(client),
                 units,
                 keys,
@@ -130,7 +130,7 @@ impl<P: Peers> Merger<P> {
     }
 
     /// Starts the transactions that are ready. Returns those of `running`, with more waiters.
-    fn start(self: &Arc<Self>, queue: &mut Queue, mut running: Vec<Merged>) -> Vec<Merged> {
+    fn start(self: &Arc<Self>, queue: &mut MergeQueue, mut running: Vec<Merged>) -> Vec<Merged> {
         let count = running.len();
         queue.take_ready(&mut running);
         for mut merged in running.split_off(count) {
@@ -150,7 +150,9 @@ impl<P: Peers> Merger<P> {
     /// Executes all units in one transaction. If that aborts, the culprit is unknown, so each
     /// waiter gets a transaction of its own, for its first unit.
     async fn run(self: &Arc<Self>, merged: &mut Merged) {
-        for Waiter { units, sender, .. } in merged.0.extract_if(.., |it| it.deadline.has_passed()) {
+        for TxnWaiter { units, sender, .. } in
+            merged.0.extract_if(.., |it| it.deadline.has_passed())
+        {
             let late =
                 error(Error::unavailable("other transactions have kept the keys for too long"));
             sender.send(vec![late; units.len()]).ok();
@@ -163,7 +165,7 @@ impl<P: Peers> Merger<P> {
         let units = || waiters.iter().flat_map(|waiter| &waiter.units);
         let replies = match result {
             Ok(replies) => replies,
-            Err(Stop::Failed(unknown @ Error::OutcomeUnknown { .. })) => {
+            Err(TxnStop::Failed(unknown @ Error::OutcomeUnknown { .. })) => {
                 units().map(|unit| failure(unit, unknown.clone())).collect()
             }
             Err(stop) if units().count() == 1 => vec![failed(stop)],
@@ -183,7 +185,7 @@ impl<P: Peers> Merger<P> {
             }
         };
         let mut replies = replies.into_iter();
-        for Waiter { units, sender, .. } in waiters {
+        for TxnWaiter { units, sender, .. } in waiters {
             sender.send(replies.by_ref().take(units.len()).collect()).ok();
         }
     }
@@ -194,13 +196,13 @@ impl<P: Peers> Merger<P> {
         &self,
         merged: &mut Merged,
         take_more: impl Fn(&mut Merged),
-    ) -> Result<Vec<Reply>, Stop> {
+    ) -> Result<Vec<Reply>, TxnStop> {
         let Some(first) = merged.0.iter().min_by_key(|it| it.deadline) else {
             return Ok(Vec::new());
         };
         let (client, mut needs_threads) = (Arc::clone(&first.client), false);
         let keys = merged.0.iter().flat_map(|waiter| waiter.keys.iter().cloned()).collect();
-        let mut attempts = Attempts::new(&self.dispatcher, keys, None, first.deadline);
+        let mut attempts = TxnRetries::new(&self.dispatcher, keys, None, first.deadline);
         let mut is_first = true;
         loop {
             let mut transaction = attempts.begin().await?;
@@ -230,9 +232,11 @@ impl<P: Peers> Merger<P> {
                     }
                     Err(stop) => stop,
                 },
-                // The cluster was slow, and not the commands.
-                Err(Stop::Aborted(Abort::Timeout)) if program.stalled > EXECUTION_TIME_MAX / 2 => {
-                    transaction.abort(Stop::Lost)
+                // The timeout is due to the cluster, not to the commands.
+                Err(TxnStop::Aborted(Abort::Timeout))
+                    if program.stalled > EXECUTION_TIME_MAX / 2 =>
+                {
+                    transaction.abort(TxnStop::Lost)
                 }
                 Err(stop) => transaction.abort(stop),
             };
@@ -245,10 +249,12 @@ fn error(error: Error) -> Reply {
     CommandError::from(error).into()
 }
 
-fn failed(stop: Stop) -> Reply {
+fn failed(stop: TxnStop) -> Reply {
     match stop {
-        Stop::Failed(why) => error(why),
-        Stop::Aborted(abort) => Reply::Error(Abort::to_string(&abort)),
-        Stop::Lost | Stop::Recalled(_) => error(Error::unavailable("the transaction was aborted")),
+        TxnStop::Failed(why) => error(why),
+        TxnStop::Aborted(abort) => Reply::Error(Abort::to_string(&abort)),
+        TxnStop::Lost | TxnStop::Recalled(_) => {
+            error(Error::unavailable("the transaction was aborted"))
+        }
     }
 }

@@ -36,12 +36,12 @@ use crate::coordinator::dispatch::Dispatcher;
 use crate::coordinator::peers::Peers;
 use crate::coordinator::requests::redis::merging::Merger;
 use crate::coordinator::requests::redis::multiplexing::{Multiplexer, alone};
-use crate::coordinator::requests::redis::split::{Merge, Split};
+use crate::coordinator::requests::redis::split::{ReplyMerge, Split};
 use crate::coordinator::requests::transaction::not_applied;
 use crate::coordinator::ring_snapshot::RingSnapshot;
 use crate::limits::{PIPELINE_UNITS_MAX, WRITE_BYTES_MAX};
 use crate::protocol::output::Output;
-use crate::protocol::redis::{Client, Exec, Invocation, Pipeline, Unit};
+use crate::protocol::redis::{Exec, Invocation, Pipeline, RedisClient, Unit};
 use crate::types::deadline::Deadline;
 use crate::types::error::Error;
 use crate::types::host;
@@ -50,7 +50,7 @@ use crate::types::key::Key;
 use crate::types::ring::hash::Token;
 use crate::users::Right;
 
-/// A request takes no further unit with which it would have more bytes.
+/// The size limit for the units of one request, in bytes.
 const REQUEST_BYTES: usize = 1024 * 1024;
 /// For this long after a script has used a key of another group, it starts as a cross-shard
 /// transaction.
@@ -75,8 +75,8 @@ pub(crate) struct Router<P> {
 struct Route {
     /// The group of all its declared keys, and one of them.
     group: Option<(GroupId, Key)>,
-    /// Whether it uses only those keys, and may overtake units of other groups. A message may not,
-    /// because it may tell of earlier writes.
+    /// Whether the unit uses only those keys, and may overtake units of other groups. A published
+    /// message may not, because it may announce earlier writes.
     is_independent: bool,
 }
 
@@ -94,7 +94,7 @@ impl<P: Peers> Router<P> {
     /// See [`RedisKv::execute`](crate::backend::RedisKv::execute).
     pub(crate) async fn execute(
         &self,
-        client: &Arc<Client>,
+        client: &Arc<RedisClient>,
         units: &[Unit],
         deadline: Deadline,
     ) -> Replies {
@@ -124,7 +124,7 @@ impl<P: Peers> Router<P> {
     async fn in_ring(
         &self,
         ring: &RingSnapshot,
-        client: &Arc<Client>,
+        client: &Arc<RedisClient>,
         units: &[Unit],
         deadline: Deadline,
     ) -> Replies {
@@ -176,7 +176,7 @@ impl<P: Peers> Router<P> {
     /// Sends units to the group that owns `route`.
     async fn in_group(
         &self,
-        client: &Arc<Client>,
+        client: &Arc<RedisClient>,
         (group, route): (GroupId, Key),
         units: Vec<&Unit>,
         deadline: Deadline,
@@ -256,7 +256,7 @@ impl<P: Peers> Router<P> {
     async fn cross_shard(
         &self,
         ring: &RingSnapshot,
-        client: &Arc<Client>,
+        client: &Arc<RedisClient>,
         units: &[Unit],
         deadline: Deadline,
     ) -> Replies {
@@ -275,7 +275,12 @@ impl<P: Peers> Router<P> {
     }
 
     /// Executes a command such as `MGET` as one command for each key, without a transaction.
-    async fn key_by_key(&self, client: &Arc<Client>, split: Split, deadline: Deadline) -> Reply {
+    async fn key_by_key(
+        &self,
+        client: &Arc<RedisClient>,
+        split: Split,
+        deadline: Deadline,
+    ) -> Reply {
         let (Split { calls, merge, .. }, mut bytes) = (split, 0);
         let units: Vec<Unit> = calls.into_iter().map(Unit::Call).collect();
         let mut replies: Replies = vec![None; units.len()];
@@ -283,14 +288,14 @@ impl<P: Peers> Router<P> {
         while next < units.len() {
             let missing =
                 replies[next..].iter().take(PIPELINE_UNITS_MAX).take_while(|it| it.is_none());
-            let end = next + if merge == Merge::First { 1 } else { missing.count() };
+            let end = next + if merge == ReplyMerge::First { 1 } else { missing.count() };
             let executed = Box::pin(self.execute(client, &units[next..end], deadline)).await;
             bytes += executed.iter().flatten().map(Reply::held_bytes).sum::<usize>();
             if let Err(abort) = program::check_reply(bytes) {
                 return Reply::Error(abort.to_string());
             }
             replies.splice(next..next + executed.len(), executed);
-            if merge == Merge::First
+            if merge == ReplyMerge::First
                 && replies[next].as_ref().is_some_and(|it| !split::is_nothing(it))
             {
                 break;

@@ -1,9 +1,8 @@
-//! Sends the commands that different clients have for one group as one request.
+//! Multiplexes the commands of different clients for one group into one request.
 //!
-//! A request costs more than most commands: its write id and remembered result, tasks, timers and
-//! messages. The commands of a shared request must not wait for each other. So the leader stops at
-//! one that meets a lock, takes long or has moved, and each client without a reply sends a request
-//! of its own.
+//! A request costs more than most commands: its write id and cached result, tasks, timers and
+//! messages. To avoid head-of-line blocking, the leader stops at a command that meets a lock, is
+//! slow, or whose key has moved. Each client without a reply then sends its own request.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,16 +22,16 @@ use crate::types::deadline::Deadline;
 use crate::types::error::Error;
 use crate::types::ids::GroupId;
 
-/// The most units of a shared request, and their most bytes.
+/// The limits of a shared request, in units and in bytes.
 const UNITS_MAX: usize = 256;
 const BYTES_MAX: usize = 64 * 1024;
 
 /// The result for one client; `None` if none of its units was executed.
 type Share = Option<Result<Output, Error>>;
 
-/// A request that still takes units.
+/// A request that still accepts units.
 #[derive(Debug)]
-struct Open {
+struct OpenRequest {
     pipeline: Pipeline,
     bytes: usize,
     deadline: Deadline,
@@ -43,7 +42,7 @@ struct Open {
 #[derive(Debug)]
 pub(super) struct Multiplexer<P> {
     dispatcher: Arc<Dispatcher<P>>,
-    open: Mutex<BTreeMap<GroupId, Vec<Open>>>,
+    open: Mutex<BTreeMap<GroupId, Vec<OpenRequest>>>,
     /// Has a clone for each client that waits for a reply.
     busy: Arc<()>,
 }
@@ -73,7 +72,7 @@ impl<P: Peers> Multiplexer<P> {
         }
         let (sender, share) = oneshot::channel();
         let senders = vec![(pipeline.units.len(), sender)];
-        if self.add(group, Open { pipeline, bytes, deadline, senders }) {
+        if self.add(group, OpenRequest { pipeline, bytes, deadline, senders }) {
             // In a task of its own, because this client may leave.
             tokio::spawn(Arc::clone(self).flush(group));
         }
@@ -82,11 +81,11 @@ impl<P: Peers> Multiplexer<P> {
     }
 
     /// Adds the units of a client to an open request. Returns whether they are the group's first.
-    fn add(&self, group: GroupId, mut new: Open) -> bool {
+    fn add(&self, group: GroupId, mut new: OpenRequest) -> bool {
         let mut open = self.open.lock();
         let open = open.entry(group).or_default();
         let is_first = open.is_empty();
-        let fitting = open.iter_mut().rfind(|Open { pipeline, bytes, .. }| {
+        let fitting = open.iter_mut().rfind(|OpenRequest { pipeline, bytes, .. }| {
             pipeline.only_reads == new.pipeline.only_reads
                 && pipeline.client == new.pipeline.client
                 && pipeline.units.len() + new.pipeline.units.len() <= UNITS_MAX
@@ -107,9 +106,9 @@ impl<P: Peers> Multiplexer<P> {
 
     /// Sends the open requests of a group, once no other client is about to add to them.
     async fn flush(self: Arc<Self>, group: GroupId) {
-        let clients = |open: &Vec<Open>| open.iter().map(|it| it.senders.len()).sum();
+        let clients = |open: &Vec<OpenRequest>| open.iter().map(|it| it.senders.len()).sum();
         gather(|| self.open.lock().get(&group).map_or(0, clients)).await;
-        for Open { pipeline, deadline, senders, .. } in
+        for OpenRequest { pipeline, deadline, senders, .. } in
             self.open.lock().remove(&group).into_iter().flatten()
         {
             let dispatcher = Arc::clone(&self.dispatcher);

@@ -1,4 +1,5 @@
-//! Executes Redis commands within a cross-shard transaction: each goes to its data, under locks.
+//! Executes Redis commands within a cross-shard transaction: each is shipped to the group that owns
+//! its keys, and runs under locks.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -13,15 +14,15 @@ use keyspace::redis::reply::Reply;
 use tokio::task::yield_now;
 
 use crate::coordinator::peers::Peers;
-use crate::coordinator::requests::redis::cache::Cache;
+use crate::coordinator::requests::redis::cache::TxnCache;
 use crate::coordinator::requests::redis::gather::{self, Gathered, Try, has_hidden_keys};
-use crate::coordinator::requests::redis::split::{self, Merge, Split};
-use crate::coordinator::requests::transaction::{GroupStep, Stop, Transaction};
+use crate::coordinator::requests::redis::split::{self, ReplyMerge, Split};
+use crate::coordinator::requests::transaction::{GroupStep, TxnAttempt, TxnStop};
 use crate::limits::{EXECUTION_TIME_MAX, INLINE_TIME_MAX, REPLY_BYTES_MAX};
 use crate::planted::{self, Bug};
 use crate::protocol::cross_shard::{CACHED_KEYS_MAX, RedisWork, Work, WorkResult};
-use crate::protocol::redis::{Client, Invocation, Unit};
-use crate::scripts::{self, Event, Remote};
+use crate::protocol::redis::{Invocation, RedisClient, Unit};
+use crate::scripts::{self, AsyncScript, ScriptEvent};
 use crate::store::blocking::blocking;
 use crate::types::host;
 use crate::types::ids::GroupId;
@@ -31,7 +32,7 @@ use crate::types::kv::scan::Span;
 /// Effects on the cache are sent to their groups once they have this many bytes.
 const DEFERRED_BYTES_MAX: usize = 256 * 1024;
 
-/// A longer step is taken to wait for a lock, a leader or the network.
+/// A longer step is assumed to be waiting for a lock, a leader or the network.
 const STEP_TIME_MAX: Duration = Duration::from_millis(100);
 
 /// Fails if replies with this many bytes are too long.
@@ -41,8 +42,8 @@ pub(super) fn check_reply(bytes: usize) -> Result<(), Abort> {
 
 /// The commands of one client in one transaction.
 pub(super) struct Program<'a, P> {
-    transaction: &'a mut Transaction<P>,
-    client: &'a Arc<Client>,
+    transaction: &'a mut TxnAttempt<P>,
+    client: &'a Arc<RedisClient>,
     /// Whether commands may add data although memory is full.
     allows_oom: bool,
     /// When execution must end; `None` on virtual time.
@@ -51,11 +52,11 @@ pub(super) struct Program<'a, P> {
     pub(super) stalled: Duration,
     /// Whether scripts run on threads of their own. It lasts from one attempt to the next.
     needs_threads: &'a mut bool,
-    /// When scripts last let other tasks run.
+    /// When scripts last yielded to other tasks.
     yielded: Instant,
     /// The size of all replies so far.
     reply_bytes: usize,
-    cache: Cache,
+    cache: TxnCache,
     /// The effects on the cache that the groups don't have yet.
     deferred: BTreeMap<GroupId, Vec<Effect>>,
     /// Their size since the last flush.
@@ -64,12 +65,12 @@ pub(super) struct Program<'a, P> {
 
 impl<'a, P: Peers> Program<'a, P> {
     pub(super) fn new(
-        transaction: &'a mut Transaction<P>,
-        client: &'a Arc<Client>,
+        transaction: &'a mut TxnAttempt<P>,
+        client: &'a Arc<RedisClient>,
         needs_threads: &'a mut bool,
     ) -> Self {
         let time_limit = (!host::is_simulated()).then(|| Instant::now() + EXECUTION_TIME_MAX);
-        let cache = Cache::new(transaction.declared.values().flatten().cloned().collect());
+        let cache = TxnCache::new(transaction.declared.values().flatten().cloned().collect());
         Self {
             transaction,
             client,
@@ -94,7 +95,7 @@ impl<'a, P: Peers> Program<'a, P> {
     }
 
     /// Executes units in order, and returns their replies. [`Program::flush`] must follow.
-    pub(super) async fn units(&mut self, mut units: &[&Unit]) -> Result<Vec<Reply>, Stop> {
+    pub(super) async fn units(&mut self, mut units: &[&Unit]) -> Result<Vec<Reply>, TxnStop> {
         let watched = |unit: &Unit| {
             if let Unit::Exec(exec) = unit { exec.watched.clone() } else { Vec::new() }
         };
@@ -126,7 +127,7 @@ impl<'a, P: Peers> Program<'a, P> {
         Ok(replies)
     }
 
-    async fn are_unchanged(&mut self, watched: Vec<(Key, Bytes)>) -> Result<bool, Stop> {
+    async fn are_unchanged(&mut self, watched: Vec<(Key, Bytes)>) -> Result<bool, TxnStop> {
         let (keys, stamps): (Vec<_>, Vec<_>) = watched.into_iter().unzip();
         let now = self.scatter(keys.into_iter().map(Unit::Stamp).collect()).await?;
         Ok(now.into_iter().eq(stamps.into_iter().map(Reply::Bulk))
@@ -134,7 +135,7 @@ impl<'a, P: Peers> Program<'a, P> {
     }
 
     /// Executes commands in order. Consecutive ones with one group each share a step.
-    async fn calls(&mut self, mut calls: &[&Invocation]) -> Result<Vec<Reply>, Stop> {
+    async fn calls(&mut self, mut calls: &[&Invocation]) -> Result<Vec<Reply>, TxnStop> {
         let mut replies = Vec::with_capacity(calls.len());
         while let Some(first) = calls.first() {
             let local = calls.iter().take_while(|call| self.is_local(call));
@@ -145,7 +146,7 @@ impl<'a, P: Peers> Program<'a, P> {
                 _ => self.scatter(local).await?,
             };
             self.reply_bytes += more.iter().map(Reply::held_bytes).sum::<usize>();
-            check_reply(self.reply_bytes).map_err(Stop::Aborted)?;
+            check_reply(self.reply_bytes).map_err(TxnStop::Aborted)?;
             calls = &calls[more.len()..];
             replies.append(&mut more);
         }
@@ -162,7 +163,7 @@ impl<'a, P: Peers> Program<'a, P> {
     }
 
     /// Executes one command that is not a script.
-    async fn command(&mut self, call: &Invocation) -> Result<Reply, Stop> {
+    async fn command(&mut self, call: &Invocation) -> Result<Reply, TxnStop> {
         if self.is_local(call) {
             return Ok(self.each([call.clone()]).await?.into_iter().next().unwrap_or(Reply::Nil));
         }
@@ -177,17 +178,17 @@ impl<'a, P: Peers> Program<'a, P> {
     }
 
     /// Runs a script here, and executes its commands one by one.
-    async fn script(&mut self, call: &Invocation) -> Result<Reply, Stop> {
+    async fn script(&mut self, call: &Invocation) -> Result<Reply, TxnStop> {
         let script = match scripts::find(call) {
             Ok(script) => script,
-            Err(error) => return error.into_reply().map_err(Stop::Aborted),
+            Err(error) => return error.into_reply().map_err(TxnStop::Aborted),
         };
         self.transaction.instant += 1;
         // The script must not run before its declared keys are locked, which may take long.
         self.lock_and_cache().await?;
         let queued = host::now();
         let remote =
-            Remote::start((script, call), self.client, self.time_limit, *self.needs_threads);
+            AsyncScript::start((script, call), self.client, self.time_limit, *self.needs_threads);
         let (mut remote, mut reply) = (remote.await, None);
         self.stalled += host::now() - queued;
         loop {
@@ -197,15 +198,15 @@ impl<'a, P: Peers> Program<'a, P> {
                 self.yielded = host::now();
             }
             let (call, allows_oom) = match remote.resume(reply).await {
-                Event::Call(call, allows_oom) => (call, allows_oom),
-                Event::NeedsThread => {
+                ScriptEvent::Call(call, allows_oom) => (call, allows_oom),
+                ScriptEvent::NeedsThread => {
                     *self.needs_threads = true;
-                    return Err(Stop::Lost);
+                    return Err(TxnStop::Lost);
                 }
-                Event::Ended(result) => {
+                ScriptEvent::Ended(result) => {
                     self.allows_oom = false;
                     self.transaction.instant += 1;
-                    return result.map_err(Stop::Aborted);
+                    return result.map_err(TxnStop::Aborted);
                 }
             };
             self.allows_oom = allows_oom;
@@ -214,7 +215,7 @@ impl<'a, P: Peers> Program<'a, P> {
     }
 
     /// Locks the declared keys, unless that has happened, and caches their small values.
-    async fn lock_and_cache(&mut self) -> Result<(), Stop> {
+    async fn lock_and_cache(&mut self) -> Result<(), TxnStop> {
         let groups = self.transaction.declared.iter().map(|(group, keys)| {
             let keys = keys.iter().filter(|key| **key != names::messages()).take(CACHED_KEYS_MAX);
             (*group, (BTreeSet::new(), keys.cloned().collect()))
@@ -228,7 +229,7 @@ impl<'a, P: Peers> Program<'a, P> {
     }
 
     /// Executes a command of a script, on the cache if possible.
-    async fn cached_command(&mut self, call: &Invocation) -> Result<Reply, Stop> {
+    async fn cached_command(&mut self, call: &Invocation) -> Result<Reply, TxnStop> {
         let (client, now_us) = (self.client, self.transaction.now_us);
         let cached = (!has_hidden_keys(call)).then(|| self.cache.execute(client, call, now_us));
         let blind = || self.allows_oom.then(|| self.cache.write_blindly(client, call, now_us))?;
@@ -246,16 +247,16 @@ impl<'a, P: Peers> Program<'a, P> {
     }
 
     /// Sends all effects on the cache to their groups.
-    pub(super) async fn flush(&mut self) -> Result<(), Stop> {
+    pub(super) async fn flush(&mut self) -> Result<(), TxnStop> {
         let groups = self.deferred.keys().map(|group| (*group, Default::default())).collect();
         self.deferred_bytes = 0;
         self.step(groups, RedisWork::Units, true).await.map(drop)
     }
 
-    async fn split(&mut self, Split { calls, merge, .. }: Split) -> Result<Reply, Stop> {
+    async fn split(&mut self, Split { calls, merge, .. }: Split) -> Result<Reply, TxnStop> {
         let access =
             calls.first().and_then(|it| it.command().ok()).map_or(Access::Read, |it| it.access);
-        if merge == Merge::First {
+        if merge == ReplyMerge::First {
             for call in calls {
                 if let [reply] = &self.each([call]).await?[..]
                     && !split::is_nothing(reply)
@@ -276,7 +277,7 @@ impl<'a, P: Peers> Program<'a, P> {
     }
 
     /// The error with which one of several `XREADGROUP` would fail after others have had effects.
-    async fn first_error(&mut self, calls: &[Invocation]) -> Result<Option<Reply>, Stop> {
+    async fn first_error(&mut self, calls: &[Invocation]) -> Result<Option<Reply>, TxnStop> {
         let reads = calls.iter().filter(|call| call.args[0].eq_ignore_ascii_case(b"xreadgroup"));
         let probes = reads.map(|call| {
             let group = call.args.iter().skip_while(|it| !it.eq_ignore_ascii_case(b"group")).nth(1);
@@ -289,7 +290,7 @@ impl<'a, P: Peers> Program<'a, P> {
     }
 
     /// `LMOVE` and its relatives, as a push and a pop.
-    async fn move_element(&mut self, call: &Invocation) -> Result<Reply, Stop> {
+    async fn move_element(&mut self, call: &Invocation) -> Result<Reply, TxnStop> {
         let nothing = gather::without_keys(call);
         let ([_, source, target, ends @ ..], false) =
             (&call.args[..], matches!(nothing, Reply::Error(_)))
@@ -315,7 +316,7 @@ impl<'a, P: Peers> Program<'a, P> {
     }
 
     /// `SMOVE`, as a removal and an addition.
-    async fn move_member(&mut self, call: &Invocation) -> Result<Reply, Stop> {
+    async fn move_member(&mut self, call: &Invocation) -> Result<Reply, TxnStop> {
         let [_, source, target, member] = &call.args[..] else {
             return Ok(CommandError::syntax().into());
         };
@@ -343,7 +344,7 @@ impl<'a, P: Peers> Program<'a, P> {
     }
 
     /// Executes a command on copies of its keys, and sends its effects to their groups.
-    async fn gather(&mut self, call: &Invocation) -> Result<Reply, Stop> {
+    async fn gather(&mut self, call: &Invocation) -> Result<Reply, TxnStop> {
         let (mut gathered, seed) = (Gathered::default(), host::seed());
         loop {
             let (client, call_copy) = (Arc::clone(self.client), call.clone());
@@ -351,9 +352,9 @@ impl<'a, P: Peers> Program<'a, P> {
             let executed = blocking(move || {
                 (gathered.execute((&client, &call_copy), inputs, limit), gathered)
             });
-            let (result, returned) = executed.await.map_err(|_| Stop::unexpected())?;
+            let (result, returned) = executed.await.map_err(|_| TxnStop::unexpected())?;
             gathered = returned;
-            match result.map_err(Stop::Aborted)? {
+            match result.map_err(TxnStop::Aborted)? {
                 Try::NeedsKeys(keys) => self.fetch(keys, &mut gathered).await?,
                 Try::NeedsSpan(span) => self.list(span, &mut gathered).await?,
                 Try::Done(reply, effects) => {
@@ -367,7 +368,7 @@ impl<'a, P: Peers> Program<'a, P> {
         }
     }
 
-    async fn fetch(&mut self, keys: BTreeSet<Key>, gathered: &mut Gathered) -> Result<(), Stop> {
+    async fn fetch(&mut self, keys: BTreeSet<Key>, gathered: &mut Gathered) -> Result<(), TxnStop> {
         let groups = self.by_group(keys, |key: &Key| vec![key.clone()]);
         let mut results = self.step(groups.clone(), RedisWork::Fetch, true).await?;
         for (group, (_, keys)) in groups {
@@ -375,14 +376,14 @@ impl<'a, P: Peers> Program<'a, P> {
                 Some(WorkResult::Items(items)) if items.len() == keys.len() => {
                     gathered.items.extend(keys.into_iter().zip(items));
                 }
-                _ => return Err(Stop::unexpected()),
+                _ => return Err(TxnStop::unexpected()),
             }
         }
         check_reply(gathered.items.values().flatten().map(|item| item.value.data.len()).sum())
-            .map_err(Stop::Aborted)
+            .map_err(TxnStop::Aborted)
     }
 
-    async fn list(&mut self, span: Span, gathered: &mut Gathered) -> Result<(), Stop> {
+    async fn list(&mut self, span: Span, gathered: &mut Gathered) -> Result<(), TxnStop> {
         // A step that lists keys can't write any.
         self.flush().await?;
         let groups = self.transaction.ring.groups_of(&span).iter();
@@ -398,12 +399,13 @@ impl<'a, P: Peers> Program<'a, P> {
         Ok(())
     }
 
-    /// Executes the writes that stand for one command. If one fails, the others can't be undone
-    /// alone, so the transaction aborts. Only missing rights and limits cause that.
-    async fn all(&mut self, calls: Vec<Invocation>) -> Result<Vec<Reply>, Stop> {
+    /// Executes the writes that one command was split into. If one fails, the others can't be
+    /// rolled back on their own, so the transaction aborts. Only missing rights and limits cause
+    /// that.
+    async fn all(&mut self, calls: Vec<Invocation>) -> Result<Vec<Reply>, TxnStop> {
         let replies = self.each(calls).await?;
         match replies.iter().find(|reply| matches!(reply, Reply::Error(_))) {
-            Some(Reply::Error(text)) => Err(Stop::Aborted(Abort::Failed(text.clone()))),
+            Some(Reply::Error(text)) => Err(TxnStop::Aborted(Abort::Failed(text.clone()))),
             _ => Ok(replies),
         }
     }
@@ -412,13 +414,13 @@ impl<'a, P: Peers> Program<'a, P> {
     async fn each(
         &mut self,
         calls: impl IntoIterator<Item = Invocation>,
-    ) -> Result<Vec<Reply>, Stop> {
+    ) -> Result<Vec<Reply>, TxnStop> {
         let units = calls.into_iter().map(Unit::Call).collect();
         self.scatter(units).await
     }
 
     /// Executes units that each have the keys of one group, in one step.
-    async fn scatter(&mut self, units: Vec<Unit>) -> Result<Vec<Reply>, Stop> {
+    async fn scatter(&mut self, units: Vec<Unit>) -> Result<Vec<Reply>, TxnStop> {
         let order: Vec<GroupId> = units.iter().map(|unit| self.group_of(&unit.keys())).collect();
         let groups = self.by_group(units, Unit::keys);
         let mut replies = BTreeMap::new();
@@ -428,7 +430,7 @@ impl<'a, P: Peers> Program<'a, P> {
             }
         }
         let replies = order.iter().map(|group| replies.get_mut(group)?.next());
-        replies.collect::<Option<_>>().ok_or_else(Stop::unexpected)
+        replies.collect::<Option<_>>().ok_or_else(TxnStop::unexpected)
     }
 
     /// Work without keys goes to the deciding group.
@@ -456,7 +458,7 @@ impl<'a, P: Peers> Program<'a, P> {
         groups: ByGroup<T>,
         work: impl Fn(Vec<T>) -> RedisWork,
         allows_oom: bool,
-    ) -> Result<BTreeMap<GroupId, WorkResult>, Stop> {
+    ) -> Result<BTreeMap<GroupId, WorkResult>, TxnStop> {
         if groups.is_empty() {
             return Ok(BTreeMap::new());
         }

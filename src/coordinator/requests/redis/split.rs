@@ -1,4 +1,4 @@
-//! A command with keys in several groups, as several commands with one key each. So no value has to
+//! Splits a multi-key command that spans groups into single-key commands, so that no value has to
 //! leave its group.
 
 use bytes::Bytes;
@@ -8,17 +8,17 @@ use keyspace::redis::reply::Reply;
 use crate::coordinator::requests::redis::gather;
 use crate::protocol::redis::{Invocation, UNAVAILABLE};
 
-/// The commands that stand for one.
+/// The single-key commands that replace one multi-key command.
 pub(super) struct Split {
     pub(super) calls: Vec<Invocation>,
-    pub(super) merge: Merge,
+    pub(super) merge: ReplyMerge,
     /// Whether they must be atomic even outside of `MULTI` and scripts.
     pub(super) needs_transaction: bool,
 }
 
-/// How their replies become one.
+/// How their replies are combined.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Merge {
+pub(super) enum ReplyMerge {
     Sum,
     /// Joins arrays, or maps of streams.
     Concat,
@@ -36,18 +36,18 @@ pub(super) fn split(call: &Invocation) -> Option<Split> {
         keys.iter().map(|key| with(&[before, &[(*key).clone()], after])).collect()
     };
     let (calls, merge) = match command.name {
-        "del" | "exists" | "touch" | "unlink" => (each(&args[..1], &[]), Merge::Sum),
-        "mget" => (each(&args[..1], &[]), Merge::Concat),
+        "del" | "exists" | "touch" | "unlink" => (each(&args[..1], &[]), ReplyMerge::Sum),
+        "mget" => (each(&args[..1], &[]), ReplyMerge::Concat),
         "mset" if args.len() % 2 == 1 => {
-            (args[1..].chunks(2).map(|pair| with(&[&args[..1], pair])).collect(), Merge::Ok)
+            (args[1..].chunks(2).map(|pair| with(&[&args[..1], pair])).collect(), ReplyMerge::Ok)
         }
         "blpop" | "brpop" | "bzpopmax" | "bzpopmin" => {
-            (each(&args[..1], &args[args.len() - 1..]), Merge::First)
+            (each(&args[..1], &args[args.len() - 1..]), ReplyMerge::First)
         }
         "lmpop" | "zmpop" | "blmpop" | "bzmpop" if is_valid(call) => {
             let count_at = 1 + usize::from(command.timeout.is_some());
             let before = [&args[..count_at], &[Bytes::from("1")]].concat();
-            (each(&before, &args[count_at + 1 + keys.len()..]), Merge::First)
+            (each(&before, &args[count_at + 1 + keys.len()..]), ReplyMerge::First)
         }
         "xread" | "xreadgroup" if is_valid(call) => {
             let (options, streams) = args.split_at(args.len() - 2 * keys.len());
@@ -65,7 +65,7 @@ pub(super) fn split(call: &Invocation) -> Option<Split> {
             let pairs = streams.iter().zip(&streams[keys.len()..]);
             (
                 pairs.map(|(key, id)| with(&[options, &[key.clone(), id.clone()]])).collect(),
-                Merge::Concat,
+                ReplyMerge::Concat,
             )
         }
         _ => return None,
@@ -83,7 +83,7 @@ pub(super) fn is_nothing(reply: &Reply) -> bool {
     matches!(reply, Reply::Nil | Reply::NilArray)
 }
 
-impl Merge {
+impl ReplyMerge {
     /// The reply to the whole command, which has this access.
     pub(super) fn apply(self, mut replies: Vec<Reply>, access: Access) -> Reply {
         let errors = replies

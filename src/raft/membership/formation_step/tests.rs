@@ -172,14 +172,14 @@ fn a_replica_with_outdated_data_waits() {
 
 #[test]
 fn a_voter_starts_whatever_answers_at_the_url_of_another_member() {
-    let stranger = Identity { group: Some(GroupId(8)), ..formed(3, &[3]) };
-    let newer = Identity { level: u8::MAX, name: Some("other".into()), ..stranger.clone() };
+    let foreign = Identity { group: Some(GroupId(8)), ..formed(3, &[3]) };
+    let newer = Identity { level: u8::MAX, name: Some("other".into()), ..foreign.clone() };
     let silent = |reason: &str| Err(reason.to_owned());
     for there in [
         silent("connection refused"),
         silent("it responded with 200 OK instead of sage-rpc/1"),
         silent("it did not respond in time"),
-        Ok(stranger),
+        Ok(foreign),
         Ok(newer),
         Ok(fresh(3)),
     ] {
@@ -199,8 +199,8 @@ fn a_voter_starts_whatever_answers_at_the_url_of_another_member() {
 
 #[test]
 fn a_wiped_replica_finds_its_group_beside_another_one() {
-    let stranger = Identity { group: Some(GroupId(8)), applied: Some(9), ..formed(3, &[3]) };
-    let named = Identity { name: Some("other".into()), ..stranger };
+    let foreign = Identity { group: Some(GroupId(8)), applied: Some(9), ..formed(3, &[3]) };
+    let named = Identity { name: Some("other".into()), ..foreign };
     let mut wiped = view(4, vec![Ok(formed(2, &[1, 2, 3])), Ok(named)]);
     wiped.me.name = Some("ours".into());
     assert_eq!(step(&wiped), FormationStep::Join("http://b".into()));

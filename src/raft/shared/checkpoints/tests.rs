@@ -21,7 +21,7 @@ fn voters(sets: &[&[u64]]) -> Vec<BTreeSet<NodeId>> {
 }
 
 /// The verdict about node 1. Nodes 2, 3, … have answered.
-fn judged(mine: &[(Index, u64)], others: &[&[(Index, u64)]], sets: &[&[u64]]) -> Verdict {
+fn judged(mine: &[(Index, u64)], others: &[&[(Index, u64)]], sets: &[&[u64]]) -> MajorityVerdict {
     let others = (2..).map(NodeId).zip(others.iter().map(|at| checkpoints(at))).collect();
     judge_replica((NodeId(1), &checkpoints(mine)), &others, &voters(sets))
 }
@@ -29,7 +29,7 @@ fn judged(mine: &[(Index, u64)], others: &[&[(Index, u64)]], sets: &[&[u64]]) ->
 /// The index where a majority agrees, and the checkpoint of a majority that node 1 contradicts.
 type Summary = (Option<Index>, Option<(Index, u64)>);
 
-fn summary(verdict: Verdict) -> Summary {
+fn summary(verdict: MajorityVerdict) -> Summary {
     (verdict.agreed, verdict.wrong.map(|found| (found.theirs.id.index, found.theirs.hash.0)))
 }
 
@@ -104,7 +104,7 @@ fn hashes_of_another_version_are_ignored() {
     let others = [(NodeId(2), other.clone()), (NodeId(3), other.clone())].into();
     let mine = checkpoints(&[(512, 2)]);
     let verdict = judge_replica((NodeId(1), &mine), &others, &voters(&[&[1, 2, 3]]));
-    assert_eq!(verdict, Verdict::default());
+    assert_eq!(verdict, MajorityVerdict::default());
     assert_eq!(compare(&mine, &other), Compared::Nothing);
 }
 
@@ -133,7 +133,7 @@ fn only_the_newest_checkpoints_are_kept() {
     let recent = RecentCheckpoints::default();
     for number in 0..=CHECKPOINTS_MAX as u64 {
         let applied = Some(checkpoint(number * CHECKPOINT_ENTRIES, 0).id);
-        recent.note(&State { applied, ..State::default() });
+        recent.record(&State { applied, ..State::default() });
     }
     let taken = recent.get().taken;
     assert_eq!((taken.len(), taken[0].id.index), (CHECKPOINTS_MAX, CHECKPOINT_ENTRIES));

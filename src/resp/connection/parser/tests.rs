@@ -6,16 +6,19 @@ use proptest::prelude::*;
 use crate::resp::connection::parser::*;
 use crate::resp::fuzz::encode;
 
-const LIMITS: Limits =
-    Limits { argument_bytes: 40, bytes: 8 * (WORD_OVERHEAD_BYTES + 40), is_authenticated: true };
+const LIMITS: ParserLimits = ParserLimits {
+    argument_bytes: 40,
+    bytes: 8 * (ARGUMENT_OVERHEAD_BYTES + 40),
+    is_authenticated: true,
+};
 
 /// The commands that have arrived, with `None` for each that was skipped.
-fn read(parser: &mut Parser) -> Result<Vec<Option<Words>>, CommandError> {
+fn read(parser: &mut Parser) -> Result<Vec<Option<Argv>>, CommandError> {
     let mut commands = Vec::new();
     loop {
         match parser.next(LIMITS) {
             Ok(None) => return Ok(commands),
-            Ok(words) => commands.push(words),
+            Ok(args) => commands.push(args),
             Err(Rejection::Skipped(_)) => commands.push(None),
             Err(rejection) => return Err(rejection.into()),
         }
@@ -28,8 +31,8 @@ proptest! {
         commands in vec(vec(vec(any::<u8>(), 0..44), 1..11), 0..5),
         cuts in vec(1..30_usize, 1..20),
     ) {
-        let commands: Vec<Words> =
-            commands.into_iter().map(|words| words.into_iter().map(Bytes::from).collect()).collect();
+        let commands: Vec<Argv> =
+            commands.into_iter().map(|args| args.into_iter().map(Bytes::from).collect()).collect();
         let sent = encode(&commands);
         let (mut parser, mut arrived, mut rest) = (Parser::default(), Vec::new(), &sent[..]);
         for cut in cuts.iter().cycle() {
@@ -42,8 +45,8 @@ proptest! {
                 break;
             }
         }
-        let fits = |words: &Words| {
-            held_bytes(words) <= LIMITS.bytes && words.iter().all(|word| word.len() <= 40)
+        let fits = |args: &Argv| {
+            held_bytes(args) <= LIMITS.bytes && args.iter().all(|word| word.len() <= 40)
         };
         let expected: Vec<_> = commands.into_iter().map(|it| Some(it).filter(fits)).collect();
         prop_assert_eq!(arrived, expected);
@@ -92,12 +95,12 @@ fn lines_of_other_protocols_are_no_commands() {
 
 #[test]
 fn a_line_of_text_is_a_command() {
-    for (line, words) in [
+    for (line, args) in [
         ("PING\r\n", &["PING"][..]),
         ("  set  k 'a b'\n", &["set", "k", "a b"]),
         (r#"set "" "\x41\"\n" 'it\'s'"#, &["set", "", "A\"\n", "it's"]),
     ] {
-        assert_eq!(split(line.as_bytes()), Some(words.iter().copied().map(Bytes::from).collect()));
+        assert_eq!(split(line.as_bytes()), Some(args.iter().copied().map(Bytes::from).collect()));
     }
     let sent = "PING\r\n\r\n  \r\n*1\r\n$4\r\nPING\r\nPING\r\n";
     let mut parser = Parser { received: sent.into(), ..Parser::default() };
@@ -106,7 +109,7 @@ fn a_line_of_text_is_a_command() {
 
 /// Redis ignores these.
 #[test]
-fn a_command_without_words_is_skipped() {
+fn an_empty_command_is_skipped() {
     let sent = "*0\r\n*-1\r\n\r\n*1\r\n$0\r\n\r\n";
     let mut parser = Parser { received: sent.into(), ..Parser::default() };
     assert_eq!(read(&mut parser), Ok(vec![Some(vec![Bytes::new()])]));

@@ -1,9 +1,9 @@
-//! A model of moves: three groups, one key, and a ring that changes its mind.
+//! A model check of range moves: three groups, one key, and a ring that keeps reassigning it.
 //!
 //! The states are real ones, changed by `store::apply`, and [`Copying`] reads them. Each group has
 //! a driver that brings it what it should own. A driver can die at any time, and what it has
-//! proposed can arrive late, several times or never. The tests visit every order, up to a number of
-//! steps.
+//! proposed can arrive late, several times or never. The tests explore every interleaving, up to a
+//! number of steps.
 
 use std::collections::{BTreeSet, HashSet};
 
@@ -61,7 +61,7 @@ struct World {
     proposed: BTreeSet<(usize, Vec<u8>)>,
     /// The group that should have the key, and how often the ring changes that.
     wanted: usize,
-    turns: u32,
+    reassigns: u32,
     /// The version of the key after the last write, and whether that was a delete.
     last: (Version, bool),
     writes: u32,
@@ -69,7 +69,7 @@ struct World {
 
 impl World {
     /// The first group owns everything.
-    fn new(writes: u32, turns: u32) -> Self {
+    fn new(writes: u32, reassigns: u32) -> Self {
         let member = |at: usize| Group {
             id: group(at),
             name: at.to_string(),
@@ -89,7 +89,7 @@ impl World {
             drivers: [None, None, None],
             proposed: BTreeSet::new(),
             wanted: 1,
-            turns,
+            reassigns,
             last: (0, true),
             writes,
         }
@@ -211,9 +211,9 @@ impl World {
             late.apply(*to, codec::decode(action, action.len()).expect("an action"));
             next.push(late);
         }
-        if self.turns > 0 {
+        if self.reassigns > 0 {
             let wanted = (self.wanted + 1) % 3;
-            next.push(Self { wanted, turns: self.turns - 1, ..self.clone() });
+            next.push(Self { wanted, reassigns: self.reassigns - 1, ..self.clone() });
         }
         next
     }
@@ -271,7 +271,7 @@ impl World {
         }
     }
 
-    /// What tells two worlds apart.
+    /// Identifies a world.
     fn fingerprint(&self) -> impl Eq + std::hash::Hash + use<> {
         let driver = |driver: &Driver| {
             let left = codec::encode(&driver.copying.clone().next_part(1));
@@ -279,13 +279,18 @@ impl World {
         };
         let drivers = self.drivers.each_ref().map(|it| it.as_ref().map(driver));
         let groups = self.groups.each_ref().map(|state| (state.next_index(), state.hash()));
-        (groups, drivers, self.proposed.clone(), (self.wanted, self.turns, self.last, self.writes))
+        (
+            groups,
+            drivers,
+            self.proposed.clone(),
+            (self.wanted, self.reassigns, self.last, self.writes),
+        )
     }
 }
 
 /// Visits all worlds within `depth` steps.
-fn explore(depth: usize, writes: u32, turns: u32) -> usize {
-    let (mut seen, mut worlds) = (HashSet::new(), vec![World::new(writes, turns)]);
+fn explore(depth: usize, writes: u32, reassigns: u32) -> usize {
+    let (mut seen, mut worlds) = (HashSet::new(), vec![World::new(writes, reassigns)]);
     for _ in 0..depth {
         let mut next = Vec::new();
         for world in worlds.iter().flat_map(World::successors) {
@@ -300,13 +305,13 @@ fn explore(depth: usize, writes: u32, turns: u32) -> usize {
     seen.len()
 }
 
-/// Carries out the steps that the documentation of `types::moves` lists.
+/// Executes the steps listed in the documentation of `protocol::moves`.
 #[test]
 fn the_example_in_the_documentation_is_true() {
     let (mut world, mut steps) = (World::new(2, 0), 0);
     for line in include_str!("../../../protocol/moves.rs").lines() {
-        let words: Vec<&str> = line.split_whitespace().collect();
-        let ["//!", name, index, step, ..] = words[..] else { continue };
+        let fields: Vec<&str> = line.split_whitespace().collect();
+        let ["//!", name, index, step, ..] = fields[..] else { continue };
         let at = ["north", "south", "east"].iter().position(|group| *group == name);
         let (Some(at), Ok(index)) = (at, index.parse::<Index>()) else { continue };
         assert_eq!(world.groups[at].next_index(), index, "{line}");

@@ -3,7 +3,7 @@
 use keyspace::chunk::{Chunk, Chunks};
 use keyspace::collections::{List, ListMutation, Mutation};
 
-use super::write::Sections;
+use super::write::SectionWriter;
 use super::*;
 use crate::limits::{COUNTER_MAX, SNAPSHOT_BLOCK_BYTES, VERSION_MAX};
 
@@ -82,10 +82,10 @@ fn a_missing_repeated_or_moved_block_is_detected() {
 /// Writes a file with correct checksums over any content. Returns why it is refused.
 fn forged(
     header: &[u8],
-    write: impl FnOnce(&mut Sections<&mut Vec<u8>>) -> io::Result<()>,
+    write: impl FnOnce(&mut SectionWriter<&mut Vec<u8>>) -> io::Result<()>,
 ) -> Result<State, ReadError> {
     let mut file = Vec::new();
-    let mut sections = Sections::new(&mut file);
+    let mut sections = SectionWriter::new(&mut file);
     sections.section(&[header]).and_then(|()| write(&mut sections)).unwrap();
     sections.finish().unwrap();
     decoded(&file)
@@ -125,7 +125,7 @@ fn records_that_can_not_be_are_refused() {
     }
 }
 
-/// The checksums are right, as after a bug of the writer.
+/// The checksums are valid, as after a bug in the writer.
 #[test]
 fn a_collection_with_a_missing_repeated_or_truncated_chunk_is_refused() {
     let (key, list) = (Key::new("jobs").unwrap(), List::from_iter(vec![&[7; 1000][..]; 500]));

@@ -29,7 +29,7 @@ fn opened() -> (TempDir, Snapshots) {
 }
 
 /// Sends a file in chunks, as another replica does.
-fn send(to: &Snapshots, file: &[u8]) -> Result<Received, SnapshotError> {
+fn send(to: &Snapshots, file: &[u8]) -> Result<ReceivedSnapshot, SnapshotError> {
     let mut incoming = to.receive(file.len() as u64)?;
     for chunk in file.chunks(1000) {
         incoming.write(chunk)?;

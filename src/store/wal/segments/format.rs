@@ -89,10 +89,10 @@ impl SegmentHeader {
     }
 }
 
-/// One change of the log. A record that is written borrows its entry: `Record<&Entry>`.
+/// One change of the log. A record that is written borrows its entry: `WalRecord<&Entry>`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Record<E = Entry> {
+pub enum WalRecord<E = Entry> {
     /// An entry. It replaces the entry at its index and all later ones.
     Entry(E),
     /// The vote.
@@ -111,7 +111,7 @@ const KIND_COMMITTED: u8 = 3;
 const KIND_TRUNCATE: u8 = 4;
 const KIND_PURGE: u8 = 5;
 
-impl Record<&Entry> {
+impl WalRecord<&Entry> {
     /// Appends the encoded record to `buffer` and returns the length of its body.
     ///
     /// # Panics
@@ -141,17 +141,17 @@ fn encode_body<T: Serialize>(kind: u8, body: &T, buffer: &mut Vec<u8>) -> u8 {
 /// The length of the encoded record at the start of `bytes`, including its header.
 ///
 /// # Panics
-/// If `bytes` do not start with a whole record from [`Record::encode`].
+/// If `bytes` do not start with a whole record from [`WalRecord::encode`].
 pub(crate) fn encoded_len(bytes: &[u8]) -> usize {
     RECORD_HEADER_BYTES + as_usize(u32_at(bytes, 0).expect("a whole record"))
 }
 
 /// Decodes the records of a batch. Each comes with the length of its body.
 #[derive(Debug)]
-pub(crate) struct Records<'a>(pub(crate) &'a [u8]);
+pub(crate) struct WalRecords<'a>(pub(crate) &'a [u8]);
 
-impl Records<'_> {
-    fn take(&mut self) -> Result<(Record, usize), String> {
+impl WalRecords<'_> {
+    fn take(&mut self) -> Result<(WalRecord, usize), String> {
         fn decode<T: DeserializeOwned>(body: &[u8]) -> Result<T, String> {
             codec::decode(body, WAL_RECORD_BYTES_MAX)
                 .map_err(|error| format!("a record can't be decoded: {error}"))
@@ -163,11 +163,11 @@ impl Records<'_> {
         let end = RECORD_HEADER_BYTES.saturating_add(len);
         let body = rest.get(RECORD_HEADER_BYTES..end).ok_or_else(cut_short)?;
         let record = match kind {
-            KIND_ENTRY => Record::Entry(decode(body)?),
-            KIND_VOTE => Record::Vote(decode(body)?),
-            KIND_COMMITTED => Record::Committed(decode(body)?),
-            KIND_TRUNCATE => Record::Truncate(decode(body)?),
-            KIND_PURGE => Record::Purge(decode(body)?),
+            KIND_ENTRY => WalRecord::Entry(decode(body)?),
+            KIND_VOTE => WalRecord::Vote(decode(body)?),
+            KIND_COMMITTED => WalRecord::Committed(decode(body)?),
+            KIND_TRUNCATE => WalRecord::Truncate(decode(body)?),
+            KIND_PURGE => WalRecord::Purge(decode(body)?),
             unknown => return Err(format!("a record has the unknown kind {unknown}")),
         };
         self.0 = &rest[end..];
@@ -175,8 +175,8 @@ impl Records<'_> {
     }
 }
 
-impl Iterator for Records<'_> {
-    type Item = Result<(Record, usize), String>;
+impl Iterator for WalRecords<'_> {
+    type Item = Result<(WalRecord, usize), String>;
 
     fn next(&mut self) -> Option<Self::Item> {
         (!self.0.is_empty()).then(|| self.take())
@@ -185,17 +185,17 @@ impl Iterator for Records<'_> {
 
 /// The entries of a batch by index, each with the length of its record's body. A later entry
 /// replaces an earlier one.
-pub(crate) fn entries(records: Records<'_>) -> Result<BTreeMap<Index, (Entry, usize)>, String> {
+pub(crate) fn entries(records: WalRecords<'_>) -> Result<BTreeMap<Index, (Entry, usize)>, String> {
     let mut entries = BTreeMap::new();
     for record in records {
-        if let (Record::Entry(entry), bytes) = record? {
+        if let (WalRecord::Entry(entry), bytes) = record? {
             entries.insert(entry.id.index, (entry, bytes));
         }
     }
     Ok(entries)
 }
 
-/// A batch that is being filled: room for its header, then records.
+/// A batch that is being filled: space for its header, then records.
 #[derive(Debug)]
 pub struct BatchBuilder(Vec<u8>);
 
@@ -245,7 +245,7 @@ pub(crate) fn batch_len(records: usize) -> usize {
     (BATCH_HEADER_BYTES + records).next_multiple_of(BATCH_ALIGN)
 }
 
-/// A batch whose checksum is right.
+/// A batch with a valid checksum.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct BatchRef<'a> {
     pub(crate) sequence: u64,
@@ -261,12 +261,12 @@ pub(crate) fn claimed_len(header: &[u8], identity: u64) -> Option<usize> {
     (u64_at(header, IDENTITY_AT)? == identity && len <= RECORDS_BYTES_MAX).then(|| batch_len(len))
 }
 
-/// Finds the offsets from `start` on where a batch of this segment starts, whole or corrupt.
+/// Finds the offsets from `start` on where a batch of this segment starts, intact or corrupt.
 pub(crate) fn find_batches(bytes: &[u8], start: usize, identity: u64) -> Vec<usize> {
     const ZEROS: [u8; 4096] = [0; 4096];
     let mut found = Vec::new();
     for (number, page) in bytes.chunks(ZEROS.len()).enumerate().skip(start / ZEROS.len()) {
-        // Most pages behind the last batch are zeros.
+        // Most pages after the last batch are zeros.
         if *page == ZEROS[..page.len()] {
             continue;
         }
@@ -313,7 +313,7 @@ mod tests {
     use super::*;
     use crate::store::wal::tests::{entry, id};
 
-    fn sealed(records: &[Record<&Entry>], sequence: u64, identity: u64) -> Vec<u8> {
+    fn sealed(records: &[WalRecord<&Entry>], sequence: u64, identity: u64) -> Vec<u8> {
         let (mut encoded, mut batch) = (Vec::new(), BatchBuilder::default());
         for record in records {
             record.encode(&mut encoded);
@@ -334,7 +334,7 @@ mod tests {
         assert_eq!(SegmentHeader::decode(&page), Ok(header));
 
         let vote = Vote { term: 3, node: NodeId(1), committed: true };
-        let bytes = sealed(&[Record::Vote(vote), Record::Purge(id(2, 9))], 5, 0x0102);
+        let bytes = sealed(&[WalRecord::Vote(vote), WalRecord::Purge(id(2, 9))], 5, 0x0102);
         let expected: &[u8] = &[
             16, 0, 0, 0, 5, 0, 0, 0, 0, 0, 0, 0, 2, 1, 0, 0, 0, 0, 0, 0, // length to identity
             3, 0, 0, 0, 2, 3, 1, 1, // vote: term, node, committed
@@ -349,7 +349,7 @@ mod tests {
 
     #[test]
     fn every_flipped_bit_is_found() {
-        let bytes = sealed(&[Record::Entry(&entry(1, 1, 11))], 1, 9);
+        let bytes = sealed(&[WalRecord::Entry(&entry(1, 1, 11))], 1, 9);
         let page = SegmentHeader { number: 1, node: NodeId(2), identity: 9 }.encode();
         for bit in 0..bytes.len() * 8 {
             let mut corrupt = bytes.clone();
@@ -365,7 +365,7 @@ mod tests {
 
     #[test]
     fn remains_of_a_batch_are_found_at_any_offset() {
-        let remains = sealed(&[Record::Entry(&entry(1, 1, 100))], 5, 0x0102)[..24].to_vec();
+        let remains = sealed(&[WalRecord::Entry(&entry(1, 1, 100))], 5, 0x0102)[..24].to_vec();
         for at in [0, 8, 4072, 4080, 4088, 4096, 12264] {
             let mut bytes = vec![0; 3 * 4096];
             bytes[at..at + 24].copy_from_slice(&remains);

@@ -1,8 +1,8 @@
 //! Segment files: how one is created, written and read.
 //!
-//! A file gets its name `<number>.log` only after its room is reserved and its header is on disk.
-//! So a segment without a valid header is corrupt, never merely unfinished. Unfinished files
-//! end in `.tmp`; recovery ignores them. Every change of a name is synced. No sync is retried.
+//! A file gets its name `<number>.log` only after it is preallocated and its header is on disk. So
+//! a segment without a valid header is corrupt, never merely unfinished. Unfinished files end in
+//! `.tmp`; recovery ignores them. Every directory change is synced. No sync is retried.
 
 pub(in crate::store::wal) mod format;
 pub(in crate::store::wal) mod sync_marker;
@@ -10,7 +10,7 @@ pub(in crate::store::wal) mod sync_marker;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
-use crate::store::disk::{self, Disk, Open, OpenFile};
+use crate::store::disk::{self, Disk, OpenFile, OpenMode};
 use crate::store::wal::WalOptions;
 use crate::store::wal::segments::format::{BATCH_HEADER_BYTES, SEGMENT_START, SegmentHeader};
 use crate::types::host;
@@ -22,7 +22,7 @@ const WAL_FILL_STEP_BYTES: usize = 256 * 1024;
 /// The offset of the first batch.
 pub(crate) const START: u64 = SEGMENT_START as u64;
 
-/// How the room of a new segment is prepared.
+/// How a new segment is preallocated.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Fill {
     /// Only reserved, which is quick.
@@ -74,7 +74,7 @@ impl Segment {
     pub(crate) fn create(options: &WalOptions, number: u64, fill: Fill) -> io::Result<Self> {
         let (disk, path) = (&*options.disk, path(&options.dir, number));
         let temp = path.with_extension("tmp");
-        let opened = disk.open(&temp, Open::Truncate)?;
+        let opened = disk.open(&temp, OpenMode::Truncate)?;
         let identity = host::random().max(1);
         let segment = Self { number, identity, path: temp.clone(), file: opened };
         let prepared = segment.prepare(options, fill);
@@ -87,7 +87,7 @@ impl Segment {
         Self::open(disk, &options.dir, (number, identity))
     }
 
-    /// Reserves the room and writes the header, durably.
+    /// Preallocates the file and writes the header, durably.
     fn prepare(&self, options: &WalOptions, fill: Fill) -> io::Result<()> {
         self.file.allocate(options.segment_bytes)?;
         if fill == Fill::Zeros {
@@ -106,7 +106,7 @@ impl Segment {
         (number, identity): (u64, u64),
     ) -> io::Result<Self> {
         let path = path(dir, number);
-        let file = disk.open(&path, Open::Edit)?;
+        let file = disk.open(&path, OpenMode::Edit)?;
         Ok(Self { number, identity, path, file })
     }
 
@@ -146,7 +146,7 @@ impl Segment {
         Ok(bytes)
     }
 
-    /// The error for a batch that was good once.
+    /// The error for a batch that was once valid.
     pub(crate) fn corrupt(&self, offset: u64) -> io::Error {
         let path = self.path.display();
         let what = format!("{path}: the batch at byte {offset} is corrupt; check the disk");

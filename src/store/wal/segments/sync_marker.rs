@@ -1,16 +1,17 @@
 //! The sequence number of a batch that was certainly on disk, in the file `wal/synced`.
 //!
-//! The segments alone can't tell whether the last batch was torn by a crash or corrupt after it was
-//! acknowledged. The marker can: a batch up to the marker that can't be read is corrupt. Alagappan
-//! et al., "Protocol-Aware Recovery for Consensus-Based Storage", FAST '18, use the same idea.
+//! The segments alone can't tell whether the last batch was torn by a crash or was corrupted after
+//! it was acknowledged. The marker can: a batch up to the marker that can't be read is corrupt.
+//! Alagappan et al., "Protocol-Aware Recovery for Consensus-Based Storage", FAST '18, use the same
+//! idea.
 //!
-//! The marker is written after each sync and not synced itself. It survives the end of the process;
-//! after a power loss it may be older, and then claims too little, never too much.
+//! The marker is written after each sync and not synced itself. It survives a process crash; after
+//! a power loss it may be older, and then claims too little, never too much.
 
 use std::io;
 use std::path::{Path, PathBuf};
 
-use crate::store::disk::{Disk, Open, OpenFile};
+use crate::store::disk::{Disk, OpenFile, OpenMode};
 use crate::store::small_file::{self, seal, unseal};
 
 const MAGIC: [u8; 8] = *b"sagemark";
@@ -24,7 +25,7 @@ pub(crate) struct SyncMarker(OpenFile);
 impl SyncMarker {
     /// Opens the marker in `dir`, and creates it if it is missing.
     pub(crate) fn open(disk: &dyn Disk, dir: &Path) -> io::Result<Self> {
-        let file = disk.open(&path(dir), Open::Keep)?;
+        let file = disk.open(&path(dir), OpenMode::Keep)?;
         // So that a full disk does not end the log.
         file.allocate(BYTES)?;
         Ok(Self(file))
@@ -46,7 +47,7 @@ pub(crate) fn read(disk: &dyn Disk, dir: &Path) -> io::Result<Option<u64>> {
 /// Makes the marker in `dir` durable, if there is one. A corrupt log needs it: the marker may be
 /// the only proof of the corruption.
 pub(crate) fn sync(disk: &dyn Disk, dir: &Path) -> io::Result<()> {
-    match disk.open(&path(dir), Open::Read).and_then(|file| file.sync()) {
+    match disk.open(&path(dir), OpenMode::Read).and_then(|file| file.sync()) {
         Ok(()) => disk.sync_dir(dir),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         Err(error) => Err(error),

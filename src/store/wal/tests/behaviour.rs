@@ -1,4 +1,4 @@
-//! What a log does while its files are whole, and when the disk fails.
+//! What a log does while its files are intact, and when the disk fails.
 
 use tokio::task::JoinSet;
 
@@ -113,7 +113,7 @@ async fn concurrent_appends_share_syncs_and_are_all_acknowledged() {
 }
 
 #[tokio::test]
-async fn appends_that_exceed_the_queue_wait_for_room() {
+async fn appends_that_exceed_the_queue_wait_for_capacity() {
     let (dir, wal) = new_log();
     let mut queued = Vec::new();
     for index in 0..4 {

@@ -3,7 +3,7 @@
 use super::*;
 use crate::store::wal::Why;
 use crate::store::wal::recovery::Recovery;
-use crate::store::wal::segments::format::{BatchBuilder, HeaderError, Record};
+use crate::store::wal::segments::format::{BatchBuilder, HeaderError, WalRecord};
 
 /// Writes a log of several segments.
 async fn several_segments() -> TempDir {
@@ -132,7 +132,7 @@ fn numbers_that_no_log_reaches_are_corruption_and_never_overflow() {
     let recover = |number: u64, sequence, index| {
         let header = SegmentHeader { number, node: NODE, identity: 9 };
         let (mut records, mut batch) = (Vec::new(), BatchBuilder::default());
-        Record::Entry(&entry(1, index, 3)).encode(&mut records);
+        WalRecord::Entry(&entry(1, index, 3)).encode(&mut records);
         batch.push(&records);
         let file = [&header.encode()[..], batch.seal(sequence, 9)].concat();
         let mut recovery = Recovery::new(Path::new(""));

@@ -27,12 +27,13 @@ use crate::encoding::escaped;
 use crate::encoding::escaped::to_text;
 
 /// The label and the names of a pair that is not an entry.
-type Layout = (&'static str, [&'static str; 3]);
+type PairLayout = (&'static str, [&'static str; 3]);
 
-const STREAM: Layout = ("stream", ["last-generated-id", "max-deleted-entry-id", "entries-added"]);
-const GROUP: Layout = ("group", ["name", "last-delivered-id", "entries-read"]);
-const CONSUMER: Layout = ("consumer", ["name", "seen-time", "active-time"]);
-const PENDING: Layout = ("pending", ["id", "delivery-time", "delivery-count"]);
+const STREAM: PairLayout =
+    ("stream", ["last-generated-id", "max-deleted-entry-id", "entries-added"]);
+const GROUP: PairLayout = ("group", ["name", "last-delivered-id", "entries-read"]);
+const CONSUMER: PairLayout = ("consumer", ["name", "seen-time", "active-time"]);
+const PENDING: PairLayout = ("pending", ["id", "delivery-time", "delivery-count"]);
 
 impl Stream {
     pub(in crate::collections) fn render_json(&self, json: &mut Vec<u8>) {
@@ -40,7 +41,7 @@ impl Stream {
         for (id, fields) in self.range(EntryId::ALL) {
             write(json, &id.to_string(), &fields.items().map(to_text).collect::<Vec<_>>());
         }
-        let mut trailer = |(label, names): Layout, values: [String; 3]| {
+        let mut trailer = |(label, names): PairLayout, values: [String; 3]| {
             write(json, label, [0, 1, 2].map(|at| [names[at], &values[at]]).as_flattened());
         };
         let optional = |number: Option<u64>| number.map(|it| it.to_string()).unwrap_or_default();
@@ -97,7 +98,7 @@ fn parse_pair(
     stream: &mut StreamRecord,
     metadata: &mut Option<Metadata>,
 ) -> Option<()> {
-    let values = |layout: Layout| match items {
+    let values = |layout: PairLayout| match items {
         [_, first, _, second, _, third] if label == layout.0 => {
             items.iter().step_by(2).eq(layout.1).then_some([first, second, third])
         }

@@ -44,7 +44,7 @@ struct Search {
 }
 
 /// A member within the shape. Its distance is in the unit of the search.
-struct Found<'a> {
+struct GeoMatch<'a> {
     member: &'a [u8],
     score: Score,
     distance: f64,
@@ -60,7 +60,7 @@ pub(super) fn run(db: &mut Keyspace<'_>, args: &mut Args<'_>, form: Form) -> Res
         return found.iter().map(|it| search.show(db, it)).collect::<Result<_>>().map(Reply::Array);
     };
     let mut result = SortedSet::default();
-    for Found { member, score, distance } in &found {
+    for GeoMatch { member, score, distance } in &found {
         db.budget.reserve(member.len())?;
         result.insert(
             member,
@@ -171,7 +171,7 @@ impl Search {
         self.flags.iter().any(|flag| flag.starts_with("with"))
     }
 
-    fn find<'a>(&self, db: &Keyspace<'_>, set: Option<&'a SortedSet>) -> Result<Vec<Found<'a>>> {
+    fn find<'a>(&self, db: &Keyspace<'_>, set: Option<&'a SortedSet>) -> Result<Vec<GeoMatch<'a>>> {
         let (Some(set), Some((_, centre)), Some(shape)) = (set, self.centre, self.shape) else {
             return Ok(Vec::new());
         };
@@ -184,7 +184,11 @@ impl Search {
             let point = Point::of_score(score.get());
             if centre.reaches(point, shape) {
                 db.budget.reserve(0)?;
-                found.push(Found { member, score, distance: centre.distance(point) / self.unit });
+                found.push(GeoMatch {
+                    member,
+                    score,
+                    distance: centre.distance(point) / self.unit,
+                });
             }
             if takes_any && Some(found.len()) == self.count {
                 break;
@@ -199,7 +203,7 @@ impl Search {
     }
 
     #[expect(clippy::cast_possible_truncation, reason = "a geohash is an integer")]
-    fn show(&self, db: &Keyspace<'_>, found: &Found<'_>) -> Result<Reply> {
+    fn show(&self, db: &Keyspace<'_>, found: &GeoMatch<'_>) -> Result<Reply> {
         let (member, score) = (db.budget.bulk(found.member)?, found.score.get());
         if !self.has_details() {
             return Ok(member);

@@ -100,7 +100,7 @@ pub(super) fn persist(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Repl
 pub(super) fn getex(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
     let key = args.key()?;
     let hash = db.get::<Hash>(&key)?;
-    let Options { fields, at, flags } = Options::parse(db, args, 1, "PERSIST")?;
+    let FieldExpiryArgs { fields, at, flags } = FieldExpiryArgs::parse(db, args, 1, "PERSIST")?;
     let (mut changed, mut values) = (BTreeSet::new(), Vec::new());
     for field in fields {
         let is_deleted = at.is_some_and(|at| db.has_passed(at)) && changed.contains(field);
@@ -116,7 +116,7 @@ pub(super) fn getex(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply>
 /// `HSETEX key [FNX | FXX] [EX s | PX ms | EXAT s | PXAT ms | KEEPTTL] FIELDS count field value...`
 pub(super) fn setex(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
     let key = args.key()?;
-    let Options { fields, at, flags } = Options::parse(db, args, 2, "KEEPTTL")?;
+    let FieldExpiryArgs { fields, at, flags } = FieldExpiryArgs::parse(db, args, 2, "KEEPTTL")?;
     let (hash, pairs) = (db.get::<Hash>(&key)?, fields.as_chunks().0);
     for [field, _] in pairs {
         db.budget.step(field.len())?;
@@ -135,13 +135,13 @@ pub(super) fn setex(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply>
 }
 
 /// The options of `HGETEX` and `HSETEX`.
-struct Options<'a> {
+struct FieldExpiryArgs<'a> {
     fields: &'a [Bytes],
     at: Option<TimestampMs>,
     flags: BTreeSet<&'static str>,
 }
 
-impl<'a> Options<'a> {
+impl<'a> FieldExpiryArgs<'a> {
     /// Each field has `width` arguments. `own` is the command's alternative to a time.
     fn parse(db: &Keyspace<'_>, args: &mut Args<'a>, width: usize, own: &str) -> Result<Self> {
         let only_one = |names: &str| {

@@ -16,7 +16,7 @@ use crate::redis::reply::Reply;
 
 /// How the inputs are combined.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Operator {
+pub(super) enum ZsetOp {
     Union,
     Inter,
     Diff,
@@ -26,7 +26,7 @@ pub(super) enum Operator {
 type Aggregate = fn(f64, f64) -> f64;
 
 /// The collection at one key, if any, and the factor of its scores.
-struct Input<'a> {
+struct WeightedSet<'a> {
     sorted: Option<&'a SortedSet>,
     plain: Option<&'a Set>,
     weight: f64,
@@ -34,7 +34,7 @@ struct Input<'a> {
     is_counted: bool,
 }
 
-impl<'a> Input<'a> {
+impl<'a> WeightedSet<'a> {
     fn len(&self) -> usize {
         self.sorted.map_or(0, SortedSet::len) + self.plain.map_or(0, Set::len)
     }
@@ -68,7 +68,7 @@ fn sum(one: f64, other: f64) -> f64 {
 }
 
 /// Parses `numkeys key...`, and looks the keys up. There is at least one.
-fn inputs<'a>(db: &'a Keyspace<'_>, args: &mut Args<'_>) -> Result<Vec<Input<'a>>> {
+fn inputs<'a>(db: &'a Keyspace<'_>, args: &mut Args<'_>) -> Result<Vec<WeightedSet<'a>>> {
     let Ok(count @ 1..) = usize::try_from(args.integer()?) else {
         let name = args.name();
         return Err(CommandError::error(format!(
@@ -84,7 +84,7 @@ fn inputs<'a>(db: &'a Keyspace<'_>, args: &mut Args<'_>) -> Result<Vec<Input<'a>
             Some(Some(Collection::Set(set))) => (None, Some(set)),
             Some(_) => return Err(CommandError::wrong_type()),
         };
-        Ok(Input { sorted, plain, weight: 1.0, is_counted: false })
+        Ok(WeightedSet { sorted, plain, weight: 1.0, is_counted: false })
     };
     names.iter().map(input).collect()
 }
@@ -92,7 +92,7 @@ fn inputs<'a>(db: &'a Keyspace<'_>, args: &mut Args<'_>) -> Result<Vec<Input<'a>
 /// The aggregated score of a member that all `others` contain.
 fn common_score(
     db: &Keyspace<'_>,
-    others: &[Input<'_>],
+    others: &[WeightedSet<'_>],
     (member, mut score): (&[u8], f64),
     aggregate: Aggregate,
 ) -> Result<Option<f64>> {
@@ -109,18 +109,17 @@ fn common_score(
 fn evaluate(
     db: &Keyspace<'_>,
     args: &mut Args<'_>,
-    operator: Operator,
+    operator: ZsetOp,
     stores: bool,
 ) -> Result<(SortedSet, bool)> {
     let (mut inputs, mut aggregate, mut with_scores) = (inputs(db, args)?, sum as Aggregate, false);
     while !args.is_empty() {
-        if operator != Operator::Diff && args.rest().len() > inputs.len() && args.option("weights")
-        {
+        if operator != ZsetOp::Diff && args.rest().len() > inputs.len() && args.option("weights") {
             for input in &mut inputs {
                 let invalid = |_| CommandError::error("weight value is not a float");
                 input.weight = args.float().map_err(invalid)?;
             }
-        } else if operator != Operator::Diff && args.option("aggregate") {
+        } else if operator != ZsetOp::Diff && args.option("aggregate") {
             let is_counted = args.option("count");
             for input in &mut inputs {
                 input.is_counted = is_counted;
@@ -137,17 +136,17 @@ fn evaluate(
             return Err(CommandError::syntax());
         }
     }
-    if operator != Operator::Diff {
+    if operator != ZsetOp::Diff {
         // The order also decides how sums are rounded.
-        inputs.sort_by_key(Input::len);
+        inputs.sort_by_key(WeightedSet::len);
     }
     Ok((combine(db, &inputs, operator, aggregate)?, with_scores))
 }
 
 fn combine(
     db: &Keyspace<'_>,
-    inputs: &[Input<'_>],
-    operator: Operator,
+    inputs: &[WeightedSet<'_>],
+    operator: ZsetOp,
     aggregate: Aggregate,
 ) -> Result<SortedSet> {
     let mut result = SortedSet::default();
@@ -159,9 +158,9 @@ fn combine(
     };
     let (first, others) = inputs.split_first().ok_or_else(CommandError::syntax)?;
     match operator {
-        Operator::Union => {
+        ZsetOp::Union => {
             let mut scores = BTreeMap::new();
-            for (member, score) in inputs.iter().flat_map(Input::iter) {
+            for (member, score) in inputs.iter().flat_map(WeightedSet::iter) {
                 db.budget.step(member.len())?;
                 match scores.entry(member) {
                     Entry::Occupied(mut old) => _ = old.insert(aggregate(*old.get(), score)),
@@ -170,12 +169,12 @@ fn combine(
             }
             scores.into_iter().try_for_each(|(member, score)| insert(member, Some(score)))?;
         }
-        Operator::Inter => {
+        ZsetOp::Inter => {
             for member in first.iter() {
                 insert(member.0, common_score(db, others, member, aggregate)?)?;
             }
         }
-        Operator::Diff => {
+        ZsetOp::Diff => {
             for (member, score) in first.iter() {
                 let found = others.iter().find_map(|other| other.score(db, member).transpose());
                 insert(member, found.transpose()?.is_none().then_some(score))?;
@@ -186,23 +185,19 @@ fn combine(
 }
 
 /// `ZUNION`, `ZINTER` and `ZDIFF`
-pub(super) fn read(db: &Keyspace<'_>, args: &mut Args<'_>, operator: Operator) -> Result<Reply> {
+pub(super) fn read(db: &Keyspace<'_>, args: &mut Args<'_>, operator: ZsetOp) -> Result<Reply> {
     let (result, with_scores) = evaluate(db, args, operator, false)?;
     reply(db, result.iter(), with_scores)
 }
 
 /// `ZUNIONSTORE`, `ZINTERSTORE` and `ZDIFFSTORE`
-pub(super) fn store(
-    db: &mut Keyspace<'_>,
-    args: &mut Args<'_>,
-    operator: Operator,
-) -> Result<Reply> {
+pub(super) fn store(db: &mut Keyspace<'_>, args: &mut Args<'_>, operator: ZsetOp) -> Result<Reply> {
     let (target, (result, _)) = (args.key()?, evaluate(db, args, operator, true)?);
     let count = result.len();
     let event = match operator {
-        Operator::Union => KeyEvent::Zunionstore,
-        Operator::Inter => KeyEvent::Zinterstore,
-        Operator::Diff => KeyEvent::Zdiffstore,
+        ZsetOp::Union => KeyEvent::Zunionstore,
+        ZsetOp::Inter => KeyEvent::Zinterstore,
+        ZsetOp::Diff => KeyEvent::Zdiffstore,
     };
     db.store(&target, result, event)?;
     Ok(Reply::count(count))
@@ -216,7 +211,7 @@ pub(super) fn zintercard(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<R
         limit = parsed.ok_or_else(|| CommandError::error("LIMIT can't be negative"))?;
     }
     args.end()?;
-    inputs.sort_by_key(Input::len);
+    inputs.sort_by_key(WeightedSet::len);
     let (first, others) = inputs.split_first().ok_or_else(CommandError::syntax)?;
     for member in first.iter() {
         count += i64::from(common_score(db, others, member, sum)?.is_some());

@@ -6,14 +6,14 @@ use crate::redis::error::Result;
 use crate::redis::reply::Reply;
 
 /// A member with its score.
-pub(super) type Member<'a> = (&'a [u8], Score);
+pub(super) type ScoredMember<'a> = (&'a [u8], Score);
 
 /// Each member and its score as replies.
 pub(super) fn scored<'a>(
     db: &Keyspace<'_>,
-    members: impl Iterator<Item = Member<'a>>,
+    members: impl Iterator<Item = ScoredMember<'a>>,
 ) -> Result<Vec<(Reply, Reply)>> {
-    let pair = |(member, score): Member<'_>| {
+    let pair = |(member, score): ScoredMember<'_>| {
         db.budget.reserve(0)?;
         Ok((db.budget.bulk(member)?, Reply::Double(score.get())))
     };
@@ -23,7 +23,7 @@ pub(super) fn scored<'a>(
 /// The reply of a command that has the option `WITHSCORES`.
 pub(super) fn reply<'a>(
     db: &Keyspace<'_>,
-    members: impl Iterator<Item = Member<'a>>,
+    members: impl Iterator<Item = ScoredMember<'a>>,
     with_scores: bool,
 ) -> Result<Reply> {
     if with_scores {

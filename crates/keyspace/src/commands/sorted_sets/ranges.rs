@@ -5,7 +5,7 @@ use std::ops;
 
 use bytes::Bytes;
 
-use super::members::{Member, reply};
+use super::members::{ScoredMember, reply};
 use crate::Keyspace;
 use crate::collections::{Element, Score, SortedSet, SortedSetMutation};
 use crate::commands::common::resolve_range;
@@ -142,7 +142,7 @@ impl Range {
 /// unspecified; in a small set it searches linearly, as this does.
 fn first_run<'a>(
     db: &Keyspace<'_>,
-    members: impl Iterator<Item = Member<'a>>,
+    members: impl Iterator<Item = ScoredMember<'a>>,
     is_skipped: impl Fn(&[u8]) -> bool,
     ends_run: impl Fn(&[u8]) -> bool,
 ) -> Result<ops::Range<usize>> {
@@ -160,7 +160,7 @@ fn first_run<'a>(
 }
 
 /// `min max [BYSCORE | BYLEX] [REV] [LIMIT offset count] [WITHSCORES]`
-struct Query {
+struct ZrangeQuery {
     range: Range,
     direction: Direction,
     offset: usize,
@@ -168,7 +168,7 @@ struct Query {
     with_scores: bool,
 }
 
-impl Query {
+impl ZrangeQuery {
     /// The names of the older commands imply an `order`.
     fn parse(args: &mut Args<'_>, order: Option<(By, Direction)>, stores: bool) -> Result<Self> {
         let (mut min, mut max) = (args.bytes()?, args.bytes()?);
@@ -213,7 +213,7 @@ impl Query {
         &self,
         db: &Keyspace<'_>,
         set: Option<&'a SortedSet>,
-    ) -> Result<impl Iterator<Item = Member<'a>> + use<'a>> {
+    ) -> Result<impl Iterator<Item = ScoredMember<'a>> + use<'a>> {
         let direction = self.direction;
         let ranks = set.map(|set| self.range.resolve(db, set, direction)).transpose()?;
         let mut members = set.zip(ranks).map(|(set, ranks)| match direction {
@@ -234,13 +234,13 @@ pub(super) fn read(
     args: &mut Args<'_>,
     order: Option<(By, Direction)>,
 ) -> Result<Reply> {
-    let (key, query) = (args.key()?, Query::parse(args, order, false)?);
+    let (key, query) = (args.key()?, ZrangeQuery::parse(args, order, false)?);
     reply(db, query.members(db, db.get(&key)?)?, query.with_scores)
 }
 
 /// `ZRANGESTORE`
 pub(super) fn store(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
-    let (target, source, query) = (args.key()?, args.key()?, Query::parse(args, None, true)?);
+    let (target, source, query) = (args.key()?, args.key()?, ZrangeQuery::parse(args, None, true)?);
     let mut result = SortedSet::default();
     for (member, score) in query.members(db, db.get(&source)?)? {
         db.budget.step(member.len())?;

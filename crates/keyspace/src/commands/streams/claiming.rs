@@ -25,7 +25,7 @@ const ATTEMPTS_PER_CLAIM: usize = 10;
 pub(super) fn xclaim(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
     let target = GroupRef::parse(args)?;
     let (stream, group) = target.get(db)?;
-    let mut claim = Claim::parse(args, db.now(), "XCLAIM")?;
+    let mut claim = ClaimOptions::parse(args, db.now(), "XCLAIM")?;
     let mut ids = Vec::new();
     while let Some(id) = args.rest().first().and_then(|arg| EntryId::parse(arg, 0)) {
         db.budget.step(args.bytes()?.len())?;
@@ -75,7 +75,7 @@ pub(super) fn xclaim(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply
 
 pub(super) fn xautoclaim(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
     let target = GroupRef::parse(args)?;
-    let mut claim = Claim::parse(args, db.now(), "XAUTOCLAIM")?;
+    let mut claim = ClaimOptions::parse(args, db.now(), "XAUTOCLAIM")?;
     let (start, mut count) = (interval_start(args.bytes()?)?, COUNT_DEFAULT);
     while !args.is_empty() {
         db.budget.step(0)?;
@@ -106,7 +106,7 @@ pub(super) fn xautoclaim(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<R
 
 /// The options of a claim, and what it has found so far.
 #[derive(Default)]
-struct Claim<'a> {
+struct ClaimOptions<'a> {
     consumer: &'a [u8],
     min_idle_ms: u64,
     /// The new delivery time.
@@ -120,7 +120,7 @@ struct Claim<'a> {
     replies: Vec<Reply>,
 }
 
-impl<'a> Claim<'a> {
+impl<'a> ClaimOptions<'a> {
     /// Consumes the consumer and the least idle time.
     fn parse(args: &mut Args<'a>, time: TimestampMs, command: &str) -> Result<Self> {
         let invalid =

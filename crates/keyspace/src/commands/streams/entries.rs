@@ -134,7 +134,7 @@ pub(super) fn xsetid(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply
     Ok(Reply::OK)
 }
 
-/// The id that `XADD` asks for.
+/// The id that `XADD` requests.
 #[derive(Clone, Copy, PartialEq)]
 enum NewId {
     /// `*`

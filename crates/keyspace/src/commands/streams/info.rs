@@ -24,7 +24,7 @@ const FULL_COUNT_DEFAULT: usize = 10;
 /// The entries in a node of Redis's radix tree. Clients expect its size, so it is estimated.
 const ENTRIES_PER_NODE: usize = 100;
 
-type Field = (&'static str, Reply);
+type StreamInfoField = (&'static str, Reply);
 
 pub(super) fn xinfo(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
     let subcommand = common::subcommand(args, SUBCOMMANDS)?;
@@ -133,7 +133,11 @@ fn full_group(
     map(budget, fields)
 }
 
-fn position(budget: &Budget, stream: &Stream, group: &ConsumerGroup) -> Result<[Field; 3]> {
+fn position(
+    budget: &Budget,
+    stream: &Stream,
+    group: &ConsumerGroup,
+) -> Result<[StreamInfoField; 3]> {
     let position = group.position();
     Ok([
         ("last-delivered-id", id_reply(budget, position.last_delivered)?),
@@ -142,7 +146,7 @@ fn position(budget: &Budget, stream: &Stream, group: &ConsumerGroup) -> Result<[
     ])
 }
 
-fn map(budget: &Budget, fields: impl IntoIterator<Item = Field>) -> Result<Reply> {
+fn map(budget: &Budget, fields: impl IntoIterator<Item = StreamInfoField>) -> Result<Reply> {
     let pairs = fields.into_iter().map(|(name, value)| {
         budget.reserve(name.len() + size_of::<Reply>())?;
         Ok((Reply::Bulk(Bytes::from_static(name.as_bytes())), value))

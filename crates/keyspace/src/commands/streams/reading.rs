@@ -24,7 +24,7 @@ const DELIVERED_DEFAULT_MAX: usize = 10_000;
 const TIMEOUT_MS_MAX: u64 = 9_223_370_000_000_000_000;
 
 #[derive(Default)]
-struct Options<'a> {
+struct XreadOptions<'a> {
     timeout: Option<Duration>,
     count: Option<usize>,
     /// The names of the group and of the consumer.
@@ -34,7 +34,7 @@ struct Options<'a> {
     ids: &'a [Bytes],
 }
 
-impl<'a> Options<'a> {
+impl<'a> XreadOptions<'a> {
     fn parse(args: &mut Args<'a>, is_group_read: bool) -> Result<Self> {
         let only_in_group = |option: &str| {
             let text = "option is only supported by XREADGROUP. You called XREAD instead.";
@@ -82,17 +82,17 @@ fn timeout(args: &mut Args<'_>) -> Result<Duration> {
 }
 
 pub(super) fn xread_timeout(args: &mut Args<'_>) -> Result<Option<Duration>> {
-    Ok(Options::parse(args, false)?.timeout)
+    Ok(XreadOptions::parse(args, false)?.timeout)
 }
 
 /// Reading a consumer's history never blocks.
 pub(super) fn xreadgroup_timeout(args: &mut Args<'_>) -> Result<Option<Duration>> {
-    let options = Options::parse(args, true)?;
+    let options = XreadOptions::parse(args, true)?;
     Ok(options.timeout.filter(|_| options.ids.iter().all(|id| id == ">")))
 }
 
 pub(super) fn xread(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
-    let options = Options::parse(args, false)?;
+    let options = XreadOptions::parse(args, false)?;
     let mut found = Vec::new();
     for (name, arg) in options.keys.iter().zip(options.ids) {
         let stream = db.get::<Stream>(&args.key_of(name)?)?;
@@ -116,7 +116,7 @@ pub(super) fn xread(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply>
 }
 
 pub(super) fn xreadgroup(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
-    let options = Options::parse(args, true)?;
+    let options = XreadOptions::parse(args, true)?;
     let missing = || CommandError::error("Missing GROUP option for XREADGROUP");
     let (group, consumer) = options.group.ok_or_else(missing)?;
     let mut reads = Vec::new();
@@ -161,7 +161,7 @@ struct GroupRead<'a> {
     consumer: &'a [u8],
     /// The consumer's times before the read.
     activity: Activity,
-    options: &'a Options<'a>,
+    options: &'a XreadOptions<'a>,
 }
 
 impl GroupRead<'_> {

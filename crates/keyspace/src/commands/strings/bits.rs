@@ -164,7 +164,7 @@ fn bitop(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
 }
 
 /// An integer within a string.
-struct Field {
+struct BitField {
     bits: Range<usize>,
     is_signed: bool,
 }
@@ -183,7 +183,7 @@ enum FieldOp {
     Increment(i64, Overflow),
 }
 
-impl Field {
+impl BitField {
     /// Parses a type such as `u8`, and an offset. `#` multiplies the offset by the width.
     fn parse(args: &mut Args<'_>) -> Result<Self> {
         let kind = args.bytes()?.split_first();
@@ -216,16 +216,16 @@ impl Field {
     }
 }
 
-fn parse_field_ops(args: &mut Args<'_>) -> Result<Vec<(Field, FieldOp)>> {
+fn parse_field_ops(args: &mut Args<'_>) -> Result<Vec<(BitField, FieldOp)>> {
     let (mut ops, mut overflow) = (Vec::new(), Overflow::Wrap);
     while !args.is_empty() {
         let left = args.rest().len();
         if left > 2 && args.option("get") {
-            ops.push((Field::parse(args)?, FieldOp::Get));
+            ops.push((BitField::parse(args)?, FieldOp::Get));
         } else if left > 3 && args.option("set") {
-            ops.push((Field::parse(args)?, FieldOp::Set(args.integer()?, overflow)));
+            ops.push((BitField::parse(args)?, FieldOp::Set(args.integer()?, overflow)));
         } else if left > 3 && args.option("incrby") {
-            ops.push((Field::parse(args)?, FieldOp::Increment(args.integer()?, overflow)));
+            ops.push((BitField::parse(args)?, FieldOp::Increment(args.integer()?, overflow)));
         } else if left > 1 && args.option("overflow") {
             overflow = match () {
                 () if args.option("wrap") => Overflow::Wrap,
@@ -241,23 +241,23 @@ fn parse_field_ops(args: &mut Args<'_>) -> Result<Vec<(Field, FieldOp)>> {
 }
 
 /// The bytes that `BITFIELD` has written, on top of the stored string.
-struct Overlay {
+struct BitOverlay {
     stored: Bytes,
     written: BTreeMap<usize, u8>,
 }
 
-impl Overlay {
+impl BitOverlay {
     fn byte(&self, index: usize) -> u8 {
         self.written.get(&index).copied().unwrap_or_else(|| byte_at(&self.stored, index))
     }
 
-    fn get(&self, field: &Field) -> i128 {
+    fn get(&self, field: &BitField) -> i128 {
         let is_set = |bit| self.byte(bit / 8) & mask(bit) != 0;
         let sign = -i128::from(field.is_signed && is_set(field.bits.start));
         field.bits.clone().fold(sign, |number, bit| number << 1 | i128::from(is_set(bit)))
     }
 
-    fn set(&mut self, field: &Field, number: i128) {
+    fn set(&mut self, field: &BitField, number: i128) {
         for (shift, bit) in field.bits.clone().rev().enumerate() {
             let new = if number >> shift & 1 == 1 { mask(bit) } else { 0 };
             self.written.insert(bit / 8, self.byte(bit / 8) & !mask(bit) | new);
@@ -289,7 +289,7 @@ fn bitfield(db: &mut Keyspace<'_>, args: &mut Args<'_>, access: Access) -> Resul
     // The string grows even if all writes fail.
     let grows = length > stored.len();
     let written = grows.then(|| (length - 1, 0)).into_iter().collect();
-    let (mut overlay, mut replies, mut event) = (Overlay { stored, written }, Vec::new(), None);
+    let (mut overlay, mut replies, mut event) = (BitOverlay { stored, written }, Vec::new(), None);
     for (field, op) in ops {
         db.budget.reserve(0)?;
         let old = overlay.get(&field);

@@ -1,6 +1,6 @@
 //! Single decisions.
 
-use crate::coordinator::discovery::claiming::decide::{ClaimStep, Proposal, next_claim_step};
+use crate::coordinator::discovery::claiming::decide::{ClaimProposal, ClaimStep, next_claim_step};
 use crate::coordinator::discovery::claiming::view::ClaimView;
 use crate::coordinator::topology;
 use crate::protocol::command::Action;
@@ -60,7 +60,7 @@ fn down(mut view: ClaimView, url: &str) -> ClaimView {
 
 #[track_caller]
 fn decides(view: &ClaimView, expected: &str) {
-    let proposal = |proposal: &Proposal| {
+    let proposal = |proposal: &ClaimProposal| {
         let action = match &proposal.action {
             Action::Claim(_) => "claim",
             Action::Confirm { .. } => "confirm",

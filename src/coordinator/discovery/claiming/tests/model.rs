@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 
 use crate::coordinator::discovery::claiming::decide::{
-    ClaimStep, ClaimVerdict, Proposal, judge_claim, next_claim_step,
+    ClaimProposal, ClaimStep, ClaimVerdict, judge_claim, next_claim_step,
 };
 use crate::coordinator::discovery::claiming::view::{ClaimView, Refused};
 use crate::protocol::command::{Action, Outcome};
@@ -54,7 +54,7 @@ struct Coordinator {
     suspect: Option<ClusterId>,
 }
 
-/// The faults that can still happen.
+/// The remaining fault budget.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
 struct Faults {
     crashes: u8,
@@ -169,7 +169,7 @@ impl World {
             ClaimStep::Wait(_) | ClaimStep::Refuse(_) | ClaimStep::Idle => {}
             ClaimStep::Propose(cluster, proposals) => {
                 coordinator.begins = cluster == view.new_cluster;
-                let message = |proposal: &Proposal| Message {
+                let message = |proposal: &ClaimProposal| Message {
                     to: usize::try_from(proposal.group.id.0 - 1).expect("small"),
                     change: match &proposal.action {
                         Action::Claim(_) => Change::Claim,
@@ -196,14 +196,14 @@ impl World {
         coordinator.plan.remove(0)
     }
 
-    fn proposal(&self, message: &Message) -> Proposal {
+    fn proposal(&self, message: &Message) -> ClaimProposal {
         let cluster = message.cluster;
         let action = match message.change {
             Change::Claim => Action::Claim(Box::new(self.claim(cluster))),
             Change::Confirm => Action::Confirm { cluster },
             Change::Release => Action::Release { cluster },
         };
-        Proposal { group: group(message.to), action }
+        ClaimProposal { group: group(message.to), action }
     }
 
     fn apply(&mut self, message: &Message) -> Outcome {
@@ -241,7 +241,7 @@ impl World {
         }
     }
 
-    /// Every world that can follow this one.
+    /// All successor states.
     fn futures(&self) -> Vec<World> {
         let mut futures = Vec::new();
         let mut add = |possible: bool, change: &dyn Fn(&mut World)| {
@@ -334,15 +334,15 @@ impl World {
     }
 }
 
-/// Checks every world that can follow from `start`. Returns their number.
+/// Checks every state reachable from `start`. Returns their number.
 fn explore(start: World) -> usize {
     let mut seen = HashSet::from([start.clone()]);
     let mut ended = HashSet::new();
     let mut open = vec![start];
     while let Some(world) = open.pop() {
         assert!(seen.len() <= WORLDS_MAX, "too many worlds: {world:#?}");
-        let calm = World { faults: Faults::default(), ..world.clone() };
-        let end = if ended.insert(calm.clone()) { calm.check_end() } else { Ok(()) };
+        let fault_free = World { faults: Faults::default(), ..world.clone() };
+        let end = if ended.insert(fault_free.clone()) { fault_free.check_end() } else { Ok(()) };
         if let Err(error) = world.check().and(end) {
             panic!("{error}\n  from {world:#?}");
         }
