@@ -280,6 +280,25 @@ async fn every_job_is_taken_once_by_workers_that_wait() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_new_client_does_not_overtake_one_that_is_blocked() {
+    let mut world = World::new();
+    let dev = world.start_dev(1).await;
+    let (mut first, mut second) = (redis(&dev.url), redis(&dev.url));
+    for _ in 0..10 {
+        first.send_packed_command(b"BLPOP jobs 20\r\n").expect("sent");
+        until("the first client is blocked", async || {
+            let info: String = cmd("INFO").arg("clients").query(&mut second).expect("a reply");
+            if info.contains("blocked_clients:1") { Ok(()) } else { Err(info) }
+        })
+        .await;
+        let mut pipeline = pipe();
+        pipeline.lpush("jobs", "job").ignore().blpop("jobs", 0.05);
+        assert_eq!(pipeline.query(&mut second), Ok((Value::Nil,)));
+        assert!(matches!(first.recv_response(), Ok(Value::Array(_))));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_worker_that_has_left_takes_no_job() {
     let mut world = World::new();
     let dev = world.start_dev(3).await;

@@ -33,6 +33,11 @@ pub(super) struct WaitGuard<'a, T: Ord> {
 }
 
 impl<T: Ord + Clone> WaitQueue<T> {
+    /// The number of clients that wait for a key.
+    pub(super) fn len(&self, key: &T) -> usize {
+        self.clients.lock().get(key).map_or(0, BTreeMap::len)
+    }
+
     /// Adds a client that waits for one of these keys.
     pub(super) fn join(&self, keys: BTreeSet<T>) -> WaitGuard<'_, T> {
         let number = self.last.fetch_add(1, Relaxed);

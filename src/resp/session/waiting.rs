@@ -11,6 +11,7 @@ use bytes::Bytes;
 use futures::FutureExt;
 use keyspace::event::KeyEvent::{Lpop, Lrem, Rpop, Zpopmax, Zpopmin, Zrem};
 use keyspace::redis::error::CommandError;
+use keyspace::redis::names;
 use keyspace::redis::reply::Reply;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::mpsc;
@@ -63,7 +64,9 @@ impl<K: RedisKv> RespSession<K> {
             _ => {}
         }
         let unit = Unit::Call(call);
-        if let Some(reply) = self.attempt(&unit).await.transpose() {
+        if !self.must_queue(name, &keys).await
+            && let Some(reply) = self.attempt(&unit).await.transpose()
+        {
             return Ok(reply);
         }
         let (unblock, unblocked) = mpsc::channel(1);
@@ -76,6 +79,24 @@ impl<K: RedisKv> RespSession<K> {
         // The rest of the batch gets a new deadline.
         self.deadline = Deadline::after(REQUEST_TIMEOUT_DEFAULT);
         reply
+    }
+
+    /// Whether all elements of these keys are due to clients that are already blocked. Surplus
+    /// elements are taken at once: otherwise a queue, once formed, would serialize all workers.
+    async fn must_queue(&self, name: &str, keys: &[Key]) -> bool {
+        let Some((wanted, count)) = popped_by(name) else { return false };
+        let ahead = keys.iter().map(|key| self.server.waiting.len(&(key.clone(), wanted.into())));
+        let ahead: Vec<usize> = ahead.collect();
+        if ahead.iter().all(|ahead| *ahead == 0) {
+            return false;
+        }
+        let unit = |key| {
+            let (database, name) = names::name(key);
+            Unit::Call(Invocation::new(database, vec![count.into(), name]))
+        };
+        let lengths = self.execute_all(&keys.iter().map(unit).collect::<Vec<_>>()).await;
+        let is_due = |(length, ahead): (&Reply, usize)| matches!(length, Reply::Integer(length) if usize::try_from(*length).is_ok_and(|it| it <= ahead));
+        lengths.is_ok_and(|lengths| lengths.iter().zip(ahead).all(is_due))
     }
 
     /// Replaces each `$` of an `XREAD` by the last id that its stream has now.
@@ -119,7 +140,7 @@ impl<K: RedisKv> RespSession<K> {
                     args.iter().skip_while(|arg| !arg.eq_ignore_ascii_case(b"group")).nth(1);
                 [b"group ", &group.cloned().unwrap_or_default()[..]].concat().into()
             }
-            name => if name.starts_with("bz") { "members" } else { "elements" }.into(),
+            name => popped_by(name).map_or("", |(wanted, _)| wanted).into(),
         };
         let server = Arc::clone(&self.server);
         let waiter = server
@@ -192,6 +213,15 @@ impl<K: RedisKv> RespSession<K> {
                 return Err(io::ErrorKind::ConnectionAborted.into());
             }
         }
+    }
+}
+
+/// What a blocking pop takes, and the command that counts it. `None` for the readers of streams.
+fn popped_by(name: &str) -> Option<(&'static str, &'static str)> {
+    match name.as_bytes() {
+        [b'b', b'z', ..] => Some(("members", "zcard")),
+        [b'b', ..] => Some(("elements", "llen")),
+        _ => None,
     }
 }
 
