@@ -10,10 +10,11 @@ use openraft::impls::BasicNode;
 use super::{alone, open};
 use crate::protocol::peer::{Reply, Request, VoteRequest};
 use crate::rpc::Service;
+use crate::types::deadline::Deadline;
 use crate::types::ids::{LogId, NodeId, Vote};
 
 /// The size of the future of each call, in bytes.
-const CALL_BYTES: usize = 2432;
+const CALL_BYTES: usize = 2448;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_future_of_a_call_is_small() {
@@ -49,6 +50,30 @@ async fn a_restarted_replica_votes_only_after_it_has_asked_its_group() {
     replica.form().await.expect("it is the only member");
     let answer = ask(Request::Vote(request)).await;
     assert!(matches!(answer, Reply::Vote(_)), "{answer:?}");
+    replica.shutdown().await;
+}
+
+/// It has applied its whole log and saved its own vote, but may have lost acknowledged entries.
+#[tokio::test(flavor = "multi_thread")]
+async fn no_witness_confirms_a_restarted_leader() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let replica = open(alone(dir.path())).await;
+    replica.form().await.expect("the group forms");
+    replica.confirm_by_round(Deadline::after(Duration::from_secs(30))).await.expect("it leads");
+    let witness = replica.witness().expect("it may vote");
+    let confirmed = async {
+        while !replica.is_confirmed_by(witness) {
+            tokio::task::yield_now().await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(30), confirmed).await.expect("it becomes idle");
+    replica.shutdown().await;
+    assert_eq!(replica.witness(), None);
+    drop(replica);
+
+    let replica = open(alone(dir.path())).await;
+    replica.group.formation.lock().has_asked = true;
+    assert!(!replica.is_confirmed_by(witness));
     replica.shutdown().await;
 }
 
