@@ -15,7 +15,7 @@ use keyspace::redis::names;
 use keyspace::redis::reply::Reply;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::mpsc;
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::backend::{Permit, RedisKv};
 use crate::limits::{REQUEST_TIMEOUT_DEFAULT, WATCH_FILTERS_MAX};
@@ -33,6 +33,10 @@ use crate::watch::{Notification, Watcher};
 const SKIPPED_MAX: usize = 1024;
 /// Longer timeouts are clamped to this.
 const TIMEOUT_MAX: Duration = Duration::from_secs(100 * 365 * 24 * 60 * 60);
+/// How long a new client leaves elements to blocked ones, which may be unable to take them.
+const FAIRNESS_TIMEOUT: Duration = Duration::from_secs(1);
+/// How often it checks whether they have.
+const FAIRNESS_PAUSE: Duration = Duration::from_millis(2);
 
 impl<K: RedisKv> RespSession<K> {
     /// Executes a blocking command.
@@ -64,9 +68,11 @@ impl<K: RedisKv> RespSession<K> {
             _ => {}
         }
         let unit = Unit::Call(call);
-        if !self.must_queue(name, &keys).await
-            && let Some(reply) = self.attempt(&unit).await.transpose()
-        {
+        let fair_until = Instant::now() + FAIRNESS_TIMEOUT;
+        while self.would_overtake(name, &keys).await && Instant::now() < fair_until {
+            self.unless_left(sleep(FAIRNESS_PAUSE), connection).await?;
+        }
+        if let Some(reply) = self.attempt(&unit).await.transpose() {
             return Ok(reply);
         }
         let (unblock, unblocked) = mpsc::channel(1);
@@ -81,9 +87,10 @@ impl<K: RedisKv> RespSession<K> {
         reply
     }
 
-    /// Whether all elements of these keys are due to clients that are already blocked. Surplus
-    /// elements are taken at once: otherwise a queue, once formed, would serialize all workers.
-    async fn must_queue(&self, name: &str, keys: &[Key]) -> bool {
+    /// Whether a pop would take an element that is due to a client which is already blocked.
+    /// Surplus elements are taken at once: otherwise a queue, once formed, would serialize all
+    /// workers.
+    async fn would_overtake(&self, name: &str, keys: &[Key]) -> bool {
         let Some((wanted, count)) = popped_by(name) else { return false };
         let ahead = keys.iter().map(|key| self.server.waiting.len(&(key.clone(), wanted.into())));
         let ahead: Vec<usize> = ahead.collect();
@@ -95,8 +102,14 @@ impl<K: RedisKv> RespSession<K> {
             Unit::Call(Invocation::new(database, vec![count.into(), name]))
         };
         let lengths = self.execute_all(&keys.iter().map(unit).collect::<Vec<_>>()).await;
-        let is_due = |(length, ahead): (&Reply, usize)| matches!(length, Reply::Integer(length) if usize::try_from(*length).is_ok_and(|it| it <= ahead));
-        lengths.is_ok_and(|lengths| lengths.iter().zip(ahead).all(is_due))
+        // The command pops from the first key that has elements.
+        let mut lengths = lengths.into_iter().flatten().zip(ahead);
+        match lengths.find(|(length, _)| *length != Reply::Integer(0)) {
+            Some((Reply::Integer(length), ahead)) => {
+                usize::try_from(length).is_ok_and(|it| it <= ahead)
+            }
+            _ => false,
+        }
     }
 
     /// Replaces each `$` of an `XREAD` by the last id that its stream has now.
