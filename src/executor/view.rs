@@ -16,6 +16,7 @@ use crate::limits::VALUE_BYTES_MAX;
 use crate::panics;
 use crate::planted::{self, Bug};
 use crate::protocol::redis::RedisClient;
+use crate::protocol::versions::check_loggable;
 use crate::store::state::State;
 use crate::types::clock::TimestampMs;
 use crate::types::item::{Item, Version};
@@ -61,10 +62,14 @@ impl View<'_> {
         let context =
             Context { now_us: self.now_us, ts, seed: inputs.seed, value_bytes_max, is_importing };
         let mut db = Keyspace::new(self, writes, context, Budget::until(inputs.limit.deadline()));
-        let savepoint = db.savepoint();
+        let (savepoint, earlier) = (db.savepoint(), db.writes().effects().len());
         let result = panics::contain(|| panic::catch_unwind(AssertUnwindSafe(|| work(&mut db))));
         let result = result.unwrap_or_else(|_| {
             Err(Abort::Failed("ERR internal error; see the server's log".into()))
+        });
+        let result = result.and_then(|result| {
+            let loggable = check_loggable(self.state.level, &db.writes().effects()[earlier..]);
+            loggable.map(|()| result).map_err(Abort::from)
         });
         if result.is_err() && !planted::bug(Bug::KeepAborted) {
             db.roll_back(savepoint);

@@ -13,6 +13,7 @@ use crate::planted::{self, Bug};
 use crate::protocol::command::{Action, ClientWrite, Commit, Outcome};
 use crate::protocol::moves::KeyedWriteId;
 use crate::protocol::output::{Applied, Output};
+use crate::protocol::versions::check_loggable;
 use crate::store::dedup::keyed_id;
 use crate::store::state::State;
 use crate::types::clock::TimestampMs;
@@ -194,6 +195,9 @@ impl Executor {
         result: Result<Output, Decline>,
     ) -> Executed {
         let (effects, items) = writes.into_parts();
+        if let Err(error) = check_loggable(self.state().level, &result) {
+            return Executed::Refused(error);
+        }
         let mut commit = Commit { effects, ..commit };
         let mut applied = Applied { index: Index::default(), ts, result };
         let result_bytes = usize::try_from(applied.bytes()).unwrap_or(usize::MAX);

@@ -4,16 +4,16 @@
 //! be upgraded one by one, and back (`docs/decisions/upgrades.md`):
 //!
 //! - Each connection uses the newest version that both sides support ([`Versions::common`]). A
-//!   [`Request`] is sent only if the other side knows it.
-//! - Each group has a *level*, the version that its log may use. An [`Action`] is proposed only if
+//!   request is sent only if the other side knows it.
+//! - Each group has a *level*, the version that its log may use. An entry is proposed only if
 //!   the level allows it. The level rises when an operator finalizes the upgrade. From then on, a
 //!   program that does not support it refuses the group's data.
 //!
 //! **To change the protocol**, increase [`NEWEST`], unless that has happened since the last
 //! release.
 //!
-//! - Never change a message or an action that a release has, or anything in it. Add another one at
-//!   the end of its enum, and state its version here. `src/fuzz/messages.txt` has samples
+//! - Never change a message or an action that a release has, or anything in it. Append a variant
+//!   to an enum, at any depth: [`check_variants`] finds it. `src/fuzz/messages.txt` has samples
 //!   of all; after a release, its lines never change.
 //! - A reply contains nothing that its request could not have got in the version of the request,
 //!   such as a new kind of error. Descriptions like [`ReplicaStatus`] are JSON, and can get new
@@ -24,11 +24,14 @@
 //!
 //! [`ReplicaStatus`]: crate::types::http::ReplicaStatus
 
+mod variants;
+
+use serde::Serialize;
+
 use crate::planted::{self, Bug};
-use crate::protocol::command::Action;
-use crate::protocol::kv::KvRequest;
-use crate::protocol::peer::{Request, Versions};
-use crate::types::http::members::MemberChange;
+use crate::protocol::peer::Versions;
+use crate::protocol::versions::variants::NewVariant;
+use crate::types::error::Error;
 
 /// The oldest version that this program supports.
 pub(crate) const OLDEST: u8 = 1;
@@ -56,55 +59,27 @@ pub(crate) fn check_level(level: u8) -> Result<(), String> {
     ))
 }
 
-/// The version that has introduced this request.
-pub(crate) fn version_of_request(request: &Request) -> u8 {
-    match request {
-        Request::Identify
-        | Request::Adopt { .. }
-        | Request::Join { .. }
-        | Request::Kv {
-            request:
-                KvRequest::Get { .. }
-                | KvRequest::GetAll { .. }
-                | KvRequest::CrossShard(_)
-                | KvRequest::Write { .. },
-            ..
-        }
-        | Request::Step { .. }
-        | Request::Propose { .. }
-        | Request::Status
-        | Request::Vote(_)
-        | Request::PreVote(_)
-        | Request::Append(_)
-        | Request::TransferLeader(_)
-        | Request::Compare(_)
-        | Request::ReadIndex { .. }
-        | Request::Scan { .. }
-        | Request::Watch { .. }
-        | Request::ChangeMembers(
-            MemberChange::Voters { .. } | MemberChange::Lead(_) | MemberChange::Finalize,
-        ) => 1,
-        #[cfg(feature = "planted-bugs")]
-        Request::Next(_) => NEWEST + 1,
-    }
+/// Checks that programs of this version can decode a request, or a piece of a log entry.
+///
+/// In a release, this has a cost only during an upgrade. A debug build always looks, so that tests
+/// fail if a variant was added without a new version.
+///
+/// # Errors
+/// The first variant, at any depth, that needs a newer version.
+pub(crate) fn check_variants(
+    version: u8,
+    value: &(impl Serialize + ?Sized),
+) -> Result<(), NewVariant> {
+    let may_have_new = cfg!(any(debug_assertions, feature = "planted-bugs")) || NEWEST > OLDEST;
+    if version <= OLDEST && may_have_new { variants::check(value) } else { Ok(()) }
 }
 
-/// The version that has introduced this action.
-pub(crate) fn version_of_action(action: &Action) -> u8 {
-    match action {
-        Action::CreateGroup { .. }
-        | Action::Claim(_)
-        | Action::ChangeRing(_)
-        | Action::Confirm { .. }
-        | Action::Release { .. }
-        | Action::OpenSession { .. }
-        | Action::Expire
-        | Action::Commit(_)
-        | Action::Prepare(..)
-        | Action::RaiseLevel(_)
-        | Action::Move(_)
-        | Action::EndTxn(_) => 1,
-        #[cfg(feature = "planted-bugs")]
-        Action::Next(_) => NEWEST + 1,
-    }
+/// Checks that a group with this level may log `value`.
+///
+/// # Errors
+/// [`Error::Unavailable`] until the upgrade is finalized.
+pub(crate) fn check_loggable(level: u8, value: &(impl Serialize + ?Sized)) -> Result<(), Error> {
+    check_variants(level, value).map_err(|variant| {
+        Error::unavailable(format!("{variant} needs a newer protocol; run `sage cluster finalize`"))
+    })
 }

@@ -62,9 +62,9 @@ impl Caller {
         let calls = self.inner.connected(deadline).await?;
         #[cfg(feature = "planted-bugs")]
         let request = &planted_next(request, calls.version);
-        if versions::version_of_request(request) > calls.version {
+        if let Err(variant) = versions::check_variants(calls.version, request) {
             return Err(CallError::NotSent(format!(
-                "{url} runs an older version of sage, which does not know this request; upgrade it"
+                "{url} runs an older version of sage, which does not know {variant}; upgrade it"
             )));
         }
         let request = Bytes::from(codec::encode(request));
@@ -82,7 +82,7 @@ impl Caller {
 #[cfg(feature = "planted-bugs")]
 fn planted_next(request: &Request, version: u8) -> Request {
     let next = Request::Next(Box::new(request.clone()));
-    if versions::version_of_request(&next) <= version { next } else { request.clone() }
+    if versions::check_variants(version, &next).is_ok() { next } else { request.clone() }
 }
 
 impl Inner {

@@ -125,11 +125,7 @@ impl Replica {
 
     /// Fails if the group may have members that can't read the action.
     fn check_level(&self, action: &Action) -> Result<(), Error> {
-        let version = versions::version_of_action(action);
-        if version <= 1 || version <= self.state.read(|state| state.level) {
-            return Ok(());
-        }
-        Err(Error::unavailable("`sage cluster finalize` has to enable this first"))
+        versions::check_loggable(self.state.read(|state| state.level), action)
     }
 
     /// For the planted bug `next-version`: the actions in the new encoding, if the group may use
