@@ -10,9 +10,10 @@ use crate::episode::{Episode, EpisodeStep, Mode};
 use crate::known;
 use crate::resp::{Command, command};
 
-const FAMILIES: [&str; 11] = [
+const FAMILIES: [&str; 12] = [
     "strings",
     "keys",
+    "functions",
     "hashes",
     "field expiry",
     "cardinality",
@@ -23,6 +24,14 @@ const FAMILIES: [&str; 11] = [
     "streams",
     "sizes",
 ];
+/// Two libraries of functions. Both define `add`, so only one of them can be loaded at a time.
+const LIBRARY_ONE: &str = "#!lua name=one
+redis.register_function{function_name='get', flags={'no-writes'}, callback=function(keys)
+  return redis.pcall('get', keys[1]) end}
+redis.register_function('set', function(keys, args) return redis.pcall('set', keys[1], args[1] or '') end)
+redis.register_function('add', function(keys, args) return {#keys, args} end)";
+const LIBRARY_TWO: &str = "#!lua name=two
+redis.register_function('add', function(keys, args) return redis.pcall('incrby', keys[1], args[1] or '1') end)";
 /// The numbers of elements at which `SageDB` or Redis changes an encoding, and some beyond.
 const LENGTHS: [u32; 8] = [8, 64, 128, 256, 384, 512, 600, 600];
 /// The same for sizes in bytes: a listpack's element, a packed item, a leaf, a listpack.
@@ -101,11 +110,13 @@ impl Generator {
             self.command(family)
         });
         let mut commands: Vec<_> = commands.collect();
-        if matches!(mode, Mode::Script { eval: "EVAL_RO", .. }) {
-            commands
-                .iter_mut()
-                .filter(|it| known::is_read_only_here(it))
-                .for_each(|it| *it = command("PING"));
+        let is_excluded = |command: &&mut Command| match mode {
+            Mode::Plain | Mode::Second => false,
+            Mode::Script { eval: "EVAL_RO", .. } if known::is_read_only_here(command) => true,
+            Mode::Script { .. } | Mode::Multi { .. } => known::is_sent_alone(command),
+        };
+        for excluded in commands.iter_mut().filter(is_excluded) {
+            *excluded = command("PING");
         }
         EpisodeStep { mode, commands }
     }
@@ -160,6 +171,12 @@ impl Generator {
                 "$empty" => String::new(),
                 "$spaced" => " 1".into(),
                 "$binary" => "\u{ff}\r\n\u{80}".into(),
+                "$library-one" => LIBRARY_ONE.into(),
+                "$library-two" => LIBRARY_TWO.into(),
+                _ if atom.starts_with("hex:") => (4..atom.len())
+                    .step_by(2)
+                    .map(|at| char::from(u8::from_str_radix(&atom[at..at + 2], 16).expect("hex")))
+                    .collect(),
                 "$long" => "long".repeat(20),
                 "$wide" => "w".repeat(self.pick(&SIZES) + 4 - self.rng.random_range(0..40)),
                 "$each" => format!("n{}", self.index),

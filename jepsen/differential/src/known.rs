@@ -12,9 +12,11 @@ pub(crate) const TTL_STEP: i64 = 100_000;
 const TTL_TOLERANCE_S: u64 = 10;
 /// How the absolute expiry times in the templates begin. These are compared exactly.
 const ABSOLUTE_EXPIRY: &str = "41024448";
+/// The length of the current time in milliseconds.
+const TIME_DIGITS: usize = 13;
 /// The fields of `XINFO STREAM` in Redis 7.2, without those that describe the radix tree.
 const STREAM_FIELDS: &str = "length last-generated-id max-deleted-entry-id entries-added \
-                             recorded-first-entry-id groups first-entry last-entry";
+                             recorded-first-entry-id groups first-entry last-entry entries";
 
 /// The name of a command in upper case, with its subcommand.
 pub(crate) fn name(command: &Command) -> String {
@@ -87,6 +89,8 @@ pub(crate) fn excluded(command: &Command) -> bool {
         // The members that remain are random, so only their number may matter afterwards.
         "SPOP" => arg(1) != "POP" && (args.len() == 2 || within(arg(2), 1, 99)),
         "SADD" => arg(1) == "POP" && args[2..].iter().any(|member| !member.starts_with('U')),
+        // A key must not expire during the episode.
+        "RESTORE" => !has("ABSTTL") && short(arg(2)),
         // Cursors are opaque.
         "SCAN" => arg(1).parse().is_ok_and(|cursor: i128| cursor != 0),
         "HSCAN" | "SSCAN" | "ZSCAN" => arg(2).parse().is_ok_and(|cursor: i128| cursor != 0),
@@ -104,6 +108,12 @@ pub(crate) fn excluded(command: &Command) -> bool {
 /// Whether only Redis refuses a command in a read-only script. Its `PFCOUNT` writes a cache.
 pub(crate) fn is_read_only_here(command: &Command) -> bool {
     name(command) == "PFCOUNT"
+}
+
+/// Whether a command is only sent alone. In a transaction it runs last, unlike in Redis, and in a
+/// script it is refused before its arguments are checked.
+pub(crate) fn is_sent_alone(command: &Command) -> bool {
+    name(command) == "FUNCTION"
 }
 
 /// The outcome of comparing two replies.
@@ -166,7 +176,8 @@ fn normalize(command: &Command, mut reply: Reply) -> Reply {
     normalize_error(&mut reply);
     match (&*name, &mut reply) {
         // The reply is random or depends on time, so only its shape is compared.
-        ("RANDOMKEY", reply) => blank(reply),
+        // The bytes of a dump depend on the encoding of the value.
+        ("RANDOMKEY" | "DUMP", reply) => blank(reply),
         ("SPOP" | "XADD", reply) if matches!(arg(1), "pop" | "auto") => blank(reply),
         ("SRANDMEMBER" | "HRANDFIELD" | "ZRANDMEMBER", reply) if !everything => blank(reply),
         // The order of sets, hashes, keys and RESP3 maps is unspecified.
@@ -199,6 +210,7 @@ fn normalize(command: &Command, mut reply: Reply) -> Reply {
         ("XINFO STREAM", Reply::Aggregate(_, fields)) => {
             let known = |pair: &&[Reply]| STREAM_FIELDS.split(' ').any(|f| f == pair[0].text());
             *fields = fields.chunks(2).filter(known).flatten().cloned().collect();
+            normalize_groups(&mut reply);
             sort_map(&mut reply);
         }
         // Idle times depend on time. -1 means never.
@@ -220,12 +232,31 @@ fn normalize(command: &Command, mut reply: Reply) -> Reply {
     reply
 }
 
+/// `XINFO STREAM FULL` has times, and a field that is newer than Redis 7.2.
+fn normalize_groups(reply: &mut Reply) {
+    match reply {
+        Reply::Scalar(':', number) if number.len() == TIME_DIGITS => number.clear(),
+        Reply::Scalar(..) => {}
+        Reply::Aggregate(_, items) => {
+            if let Some(at) = items.iter().position(|item| item.text() == "nacked-count") {
+                items.drain(at..at + 2);
+            }
+            items.iter_mut().for_each(normalize_groups);
+            sort_map(reply);
+        }
+    }
+}
+
 fn normalize_error(reply: &mut Reply) {
     let Reply::Scalar('-', text) = reply else { return };
     // The error names the server's own setting for the limit.
     *text = text.replace("--max-value-size", "proto-max-bulk-len");
     // Conditions on digests are missing.
     *text = text.replace("IFEQ, IFNE, IFDEQ, or IFDNE", "IFEQ or IFNE");
+    // The option is quoted in another way.
+    if text.starts_with("ERR Unknown option given") {
+        text.truncate("ERR Unknown option".len());
+    }
     // Luau has its own messages for syntax errors.
     if let Some(at) = text.find("(new function)") {
         text.truncate(at);

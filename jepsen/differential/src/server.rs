@@ -61,8 +61,9 @@ impl Server {
     /// Empties the databases and resets the connections.
     pub(crate) fn reset(&mut self, resp3: bool) -> Result<()> {
         let hello = if resp3 { "HELLO 3" } else { "HELLO 2" };
-        let replies =
-            self.first.pipeline(&[hello, "UNWATCH", "SELECT 0", "FLUSHALL"].map(command))?;
+        let replies = self
+            .first
+            .pipeline(&[hello, "UNWATCH", "SELECT 0", "FLUSHALL", "FUNCTION FLUSH"].map(command))?;
         ensure!(replies[3].text() == "OK", "FLUSHALL failed: {}", replies[3]);
         self.second.call(command("SELECT 0"))?;
         self.events(0).map(drop)

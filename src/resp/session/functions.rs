@@ -66,6 +66,12 @@ impl<K: RedisKv> RespSession<K> {
                 ]);
                 Ok(map([("running_script", Reply::Nil), ("engines", map([("LUA", lua)]))]))
             }
+            (b"load" | b"delete" | b"dump" | b"kill" | b"stats", _) | (b"restore", []) => {
+                let name = String::from_utf8_lossy(&subcommand);
+                Err(CommandError::error(format!(
+                    "wrong number of arguments for 'function|{name}' command"
+                )))
+            }
             _ => Err(call.unknown_subcommand()),
         }
     }

@@ -92,7 +92,7 @@ impl<K: RedisKv> RespSession<K> {
             self.track(args, plan.unit());
             match plan {
                 CommandPlan::Reply(reply) => {
-                    pipeline.commands.push((args, PendingReply::Known(reply)))
+                    pipeline.commands.push((args, PendingReply::Known(reply)));
                 }
                 CommandPlan::Unit(unit) => {
                     pipeline.commands.push((args, PendingReply::Unit));
