@@ -7,6 +7,7 @@ pub(crate) mod dead_log;
 #[cfg(feature = "planted-bugs")]
 pub(crate) mod differing_replica;
 mod disk;
+mod formats;
 pub(crate) mod full_disk;
 pub(crate) mod offline_tools;
 pub(crate) mod rejoining;
