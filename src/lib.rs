@@ -19,10 +19,9 @@
 //! A `GET` takes steps 1 to 3. Then the leader confirms that it still leads (`ReadIndex`) and reads
 //! its map. Nothing is logged. Commands of Redis clients enter through `resp` instead of [`api`].
 //!
-//! A module imports only from those before it: types; protocol, tls, users; rpc, store; scripts,
-//! executor; client, watch; retry, raft, bench, migrate; api; forwarding, coordinator; resp;
-//! server; cli. `tests/tidy.rs` checks this. [`planted`] contains bugs that can be switched on to
-//! test the tests, and `sim` runs whole clusters in one thread on virtual time.
+//! `docs/architecture.md` lists the layers of modules, and `tests/tidy.rs` checks them. [`planted`]
+//! contains bugs that can be switched on to test the tests, and `sim` runs whole clusters in one
+//! thread on virtual time.
 
 // Proving `Send` for a future that holds nested persistent maps takes more than the default.
 #![recursion_limit = "256"]

@@ -139,9 +139,9 @@ async fn the_containers_of_the_examples_form_a_cluster_and_serve() {
         let mut nodes: Vec<Node> = Vec::new();
         for port in ports {
             let (own, data) = (format!("--advertise=127.0.0.1:{port}"), format!("--data=d{port}"));
-            let mut args = vec!["node", &own, &data];
-            args.extend(common.iter().map(String::as_str));
-            let mut node = world.server(port, &args);
+            let mut line = vec!["node", &own, &data];
+            line.extend(common.iter().map(String::as_str));
+            let mut node = world.server(port, &line);
             node.start().expect("sage can be started");
             nodes.push(node);
         }

@@ -142,7 +142,9 @@ impl Faults {
             FaultKind::Kill => self.end(now, &mut nodes[at], CrashKind::Killed),
             FaultKind::Stop => nodes[at].stop(),
             FaultKind::KillAll => {
-                nodes.iter_mut().for_each(|node| self.end(now, node, CrashKind::Killed))
+                for node in nodes {
+                    self.end(now, node, CrashKind::Killed);
+                }
             }
             FaultKind::PowerLoss => {
                 let loss = self.loss();

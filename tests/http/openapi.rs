@@ -1,4 +1,4 @@
-//! Servers do what their OpenAPI documents say.
+//! Servers do what their `OpenAPI` documents say.
 //!
 //! [Schemathesis](https://schemathesis.readthedocs.io) generates valid and invalid requests from a
 //! document, and checks the status, the headers and the body of each response against it.

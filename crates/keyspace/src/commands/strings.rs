@@ -247,7 +247,7 @@ fn getex(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
     let value = get(db, &key)?;
     match ttl.filter(|_| value != Reply::Nil) {
         Some(ExpiryOption::Time(unit, time)) => {
-            expiry::expire_at(db, &key, unit.positive(db, args, time)?)?
+            expiry::expire_at(db, &key, unit.positive(db, args, time)?)?;
         }
         Some(ExpiryOption::Flag) => _ = expiry::persist(db, &key)?,
         None => {}
