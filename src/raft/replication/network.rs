@@ -269,7 +269,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
                 "only a snapshot of this replica can be sent",
             )));
         };
-        self.shared.sends.begin(self.follower);
+        self.shared.sends.begin(self.follower, file.last.map_or(0, |id| id.index));
         let vote = convert::vote(&vote);
         let stall = self.shared.stall;
         let send = snapshot_stream::send(vote, (&file, open), (sender, receiver), stall);

@@ -25,7 +25,7 @@ use crate::rpc::{FrameReceiver, FrameSender, from_frame, to_frame};
 use crate::store::blocking::blocking;
 use crate::store::disk::OpenFile;
 use crate::store::snapshot::{ReceivedSnapshot, SnapshotFile, Snapshots};
-use crate::types::ids::{NodeId, Vote};
+use crate::types::ids::{Index, NodeId, Vote};
 
 /// The slowest speed at which a follower reads and applies a received snapshot, in bytes per
 /// second.
@@ -43,8 +43,8 @@ const INSTALL_TIMEOUT: Duration = Duration::from_secs(120);
 /// the group writes a lot. Clones share the record.
 #[derive(Clone, Debug)]
 pub(crate) struct SnapshotSends {
-    /// Whether each follower still needs the log after its snapshot.
-    needs_log: Arc<Mutex<BTreeMap<NodeId, bool>>>,
+    /// The followers that still need the log after their snapshot, and its last entry.
+    needs_log: Arc<Mutex<BTreeMap<NodeId, Index>>>,
     /// A follower has caught up when it lacks no more entries than this.
     lag_max: u64,
     /// The number of snapshots that the leader began to send.
@@ -58,20 +58,19 @@ impl SnapshotSends {
         Self { needs_log: Arc::default(), lag_max, sent: Counter::default() }
     }
 
-    /// Whether any follower needs the log after its snapshot. `lag` returns the number of entries
-    /// that a follower lacks.
-    pub(crate) fn need_log(&self, lag: impl Fn(NodeId) -> u64) -> bool {
+    /// Whether any follower has not installed its snapshot yet, or is far behind the leader's entry
+    /// `applied`. `matched` returns the last entry that a follower has.
+    pub(crate) fn need_log(&self, applied: Index, matched: impl Fn(NodeId) -> Index) -> bool {
         let mut needs_log = self.needs_log.lock();
-        for (follower, needs) in needs_log.iter_mut().filter(|(_, needs)| **needs) {
-            *needs = lag(*follower) > self.lag_max;
-        }
-        needs_log.values().any(|needs| *needs)
+        let recent = applied.saturating_sub(self.lag_max);
+        needs_log.retain(|follower, snapshot| matched(*follower) < recent.max(*snapshot));
+        !needs_log.is_empty()
     }
 
-    /// Records that the leader sends a snapshot to `follower`.
-    pub(crate) fn begin(&self, follower: NodeId) {
+    /// Records that the leader sends `follower` a snapshot that ends with entry `last`.
+    pub(crate) fn begin(&self, follower: NodeId, last: Index) {
         self.sent.inc();
-        self.needs_log.lock().insert(follower, true);
+        self.needs_log.lock().insert(follower, last);
     }
 
     /// Stops retaining the log for any follower, because it has become too long.
@@ -212,16 +211,15 @@ mod tests {
     #[test]
     fn a_follower_needs_the_log_after_its_snapshot_until_it_has_caught_up() {
         let sends = SnapshotSends::new(0);
-        let lag_max = APPEND_ENTRIES_MAX as u64;
-        let lag = |two, three| move |node| if node == NodeId(2) { two } else { three };
-        assert!(!sends.need_log(|_| u64::MAX), "no snapshot was sent");
-        sends.begin(NodeId(2));
-        assert!(sends.need_log(lag(u64::MAX, 0)) && sends.need_log(lag(lag_max + 1, 0)));
-        assert!(!sends.need_log(lag(lag_max, u64::MAX)));
-        assert!(!sends.need_log(lag(u64::MAX, 0)), "it has caught up once");
-        sends.begin(NodeId(3));
-        assert!(sends.need_log(lag(0, u64::MAX)));
+        let far = 100 + APPEND_ENTRIES_MAX as u64;
+        assert!(!sends.need_log(far, |_| 0), "no snapshot was sent");
+        sends.begin(NodeId(2), 100);
+        assert!(sends.need_log(101, |_| 99), "it lacks few entries, but they are purged");
+        assert!(sends.need_log(far + 1, |_| 100));
+        assert!(!sends.need_log(far, |_| 100));
+        assert!(!sends.need_log(2 * far, |_| 100), "it has caught up once");
+        sends.begin(NodeId(3), 100);
         sends.stop_retaining();
-        assert!(!sends.need_log(lag(0, u64::MAX)));
+        assert!(!sends.need_log(far, |_| 0));
     }
 }

@@ -69,7 +69,8 @@ pub(crate) async fn run(
             schedule.completed();
         }
         let bytes_max = schedule.limit.saturating_add(WAL_SEGMENT_BYTES_DEFAULT).saturating_mul(2);
-        let needs_log = group.leads() && sends.need_log(|follower| lag(&group, applied, follower));
+        let needs_log =
+            group.leads() && sends.need_log(applied.unwrap_or(0), |node| matched(&group, node));
         let held = if needs_log { held_bytes(&storage, schedule.bytes) } else { 0 };
         // The next snapshot is about as large as the newest one, or smaller if keys were deleted.
         let next_bytes = storage.snapshot_bytes().min(state.read(State::snapshot_bytes_max));
@@ -98,14 +99,14 @@ fn default_limit(state: &State) -> u64 {
     (state.snapshot_bytes_max() / 2).clamp(LOG_BYTES_MIN, LOG_BYTES_MAX)
 }
 
-/// The number of entries that a follower lacks; 0 if the node is no longer a follower.
-fn lag(group: &RaftGroup, applied: Option<Index>, follower: NodeId) -> u64 {
+/// The last entry that a follower has. A node that is no longer a follower lacks none.
+fn matched(group: &RaftGroup, follower: NodeId) -> Index {
     let metrics = group.raft.data_metrics();
     let metrics = metrics.borrow_watched();
     match metrics.replication.as_ref().and_then(|all| all.get(&follower)) {
-        Some(Some(matched)) => applied.unwrap_or(0).saturating_sub(matched.index),
-        Some(None) => u64::MAX,
-        None => 0,
+        Some(Some(matched)) => matched.index,
+        Some(None) => 0,
+        None => Index::MAX,
     }
 }
 
