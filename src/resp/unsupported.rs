@@ -73,7 +73,6 @@ const UNSUPPORTED: &[(&[&str], &str)] = &[
             "pfselftest",
             "lolwut",
             "script debug",
-            "script show",
         ],
         "use SLOWLOG, `GET /metrics` or the log",
     ),
