@@ -91,6 +91,8 @@ pub(crate) fn excluded(command: &Command) -> bool {
         "SADD" => arg(1) == "POP" && args[2..].iter().any(|member| !member.starts_with('U')),
         // A key must not expire during the episode.
         "RESTORE" => !has("ABSTTL") && short(arg(2)),
+        // Redis caches the count in the string, whose bytes are compared at other keys.
+        "PFCOUNT" => args.len() == 2 && !matches!(arg(1), "P1" | "P2"),
         // Cursors are opaque.
         "SCAN" => arg(1).parse().is_ok_and(|cursor: i128| cursor != 0),
         "HSCAN" | "SSCAN" | "ZSCAN" => arg(2).parse().is_ok_and(|cursor: i128| cursor != 0),
@@ -204,6 +206,14 @@ fn normalize(command: &Command, mut reply: Reply) -> Reply {
         ("HSCAN" | "ZSCAN", reply) => reply.items_mut().iter_mut().for_each(|page| sort(page, 2)),
         ("HGETALL", reply) | ("XREAD" | "XREADGROUP", reply @ Reply::Aggregate('%', _)) => {
             sort(reply, 2);
+        }
+        ("FCALL" | "FCALL_RO", reply) => normalize_script_result(reply),
+        // The order of libraries and of their functions is unspecified.
+        ("FUNCTION", reply @ Reply::Aggregate(..)) => {
+            for library in reply.items_mut() {
+                library.items_mut().iter_mut().for_each(|functions| sort(functions, 1));
+            }
+            sort(reply, 1);
         }
         ("XINFO GROUPS", reply) => reply.items_mut().iter_mut().for_each(sort_map),
         // Other fields describe Redis's data structure, or are newer than Redis 7.2.
