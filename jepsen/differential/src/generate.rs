@@ -113,6 +113,7 @@ impl Generator {
         let is_excluded = |command: &&mut Command| match mode {
             Mode::Plain | Mode::Second => false,
             Mode::Script { eval: "EVAL_RO", .. } if known::is_read_only_here(command) => true,
+            Mode::Script { .. } if known::is_near_register_limit(command) => true,
             Mode::Script { .. } | Mode::Multi { .. } => known::is_sent_alone(command),
         };
         for excluded in commands.iter_mut().filter(is_excluded) {

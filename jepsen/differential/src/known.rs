@@ -112,6 +112,11 @@ pub(crate) fn is_read_only_here(command: &Command) -> bool {
     name(command) == "PFCOUNT"
 }
 
+/// Whether a script with this call may compile in only one Lua: their limits of registers differ.
+pub(crate) fn is_near_register_limit(command: &Command) -> bool {
+    (240..=256).contains(&command.len())
+}
+
 /// Whether a command is only sent alone. In a transaction it runs last, unlike in Redis, and in a
 /// script it is refused before its arguments are checked.
 pub(crate) fn is_sent_alone(command: &Command) -> bool {

@@ -34,8 +34,8 @@ impl Replica {
             (state.applied, Arc::clone(&state.membership), has_overdue)
         });
         let last = self.storage.wal.last();
-        // Read last, so that the replica has led while it read the rest. The saved vote alone proves
-        // nothing: a restarted leader still has it, but may have lost the end of its log.
+        // Read last, so that the replica has led while it read the rest. The saved vote alone
+        // proves nothing: a restarted leader still has it, but may have lost the end of its log.
         let Some(own) = self.witness() else { return false };
         !has_overdue
             && self.group.leads_with(own.vote)
