@@ -59,8 +59,7 @@ async fn rounds<C: Connect>(
     cluster.load(&lab.settings, &lab.stop).await?;
     for round in 1..=lab.rounds {
         for name in ["no change", "a group joins", "a group leaves"] {
-            let settings =
-                Settings { duration: TIMEOUT, rate: Some(RATE), ..lab.settings.clone() };
+            let settings = Settings { duration: TIMEOUT, rate: Some(RATE), ..lab.settings.clone() };
             let stop = lab.stop.child_token();
             let event = async {
                 let start = Instant::now();

@@ -37,7 +37,9 @@ impl Comparison {
                 match target {
                     Target::Sage => self.measure(lab, round, sage::start(lab, "")?, runs).await?,
                     Target::Etcd => self.measure(lab, round, etcd::start(lab).await?, runs).await?,
-                    Target::Redis => self.measure(lab, round, redis::start(lab).await?, runs).await?,
+                    Target::Redis => {
+                        self.measure(lab, round, redis::start(lab).await?, runs).await?
+                    }
                 }
             }
             targets.rotate_left(1);

@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use bytes::Bytes;
 use sagedb::bench::{
-    Connect, Connection, BenchFailure, LiveCounters, RunReport, Settings, Workload, load, measure,
+    BenchFailure, Connect, Connection, LiveCounters, RunReport, Settings, Workload, load, measure,
 };
 use serde::Serialize;
 use tokio::time::sleep;

@@ -3,9 +3,9 @@
 use anyhow::Result;
 use bytes::Bytes;
 use sagedb::bench::{BenchFailure, HttpConnect, HttpConnection};
-use sagedb::types::kv::consistency::Consistency;
-use sagedb::types::http::PATH_TXN;
 use sagedb::limits::REQUEST_TIMEOUT_DEFAULT;
+use sagedb::types::http::PATH_TXN;
+use sagedb::types::kv::consistency::Consistency;
 use serde_json::json;
 
 use crate::fleet::Fleet;

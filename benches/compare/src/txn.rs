@@ -5,7 +5,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use anyhow::Result;
-use sagedb::bench::{Connect, Connection, BenchFailure, BenchOperation, BenchOutcome, Settings, Workload};
+use sagedb::bench::{
+    BenchFailure, BenchOperation, BenchOutcome, Connect, Connection, Settings, Workload,
+};
 use sagedb::client::Client;
 
 use crate::lab::{Lab, Target};
