@@ -87,6 +87,8 @@ pub struct Invocation {
     #[serde(deserialize_with = "bounded::<_, _, EFFECTS_MAX>")]
     pub args: Vec<Bytes>,
     /// The text of the script. A leader gets it only after [`Abort::UnknownScript`].
+    ///
+    /// [`Abort::UnknownScript`]: keyspace::redis::error::Abort::UnknownScript
     pub script: Option<Bytes>,
 }
 
