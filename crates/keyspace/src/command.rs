@@ -25,8 +25,8 @@ pub struct Command {
     pub access: Access,
     /// Who executes it.
     pub run: Run,
-    /// Set for a blocking command. Its function never waits: it returns [`Reply::Nil`] or
-    /// [`Reply::NilArray`], and the connection calls it again after one of its keys has changed.
+    /// Set for a blocking command. Its function never waits: it returns `Reply::Nil` or
+    /// `Reply::NilArray`, and the connection calls it again after one of its keys has changed.
     pub timeout: Option<Timeout>,
     /// If there are any, the first argument must name one of them.
     pub subcommands: &'static [Subcommand],

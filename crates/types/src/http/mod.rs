@@ -1,6 +1,6 @@
 //! The HTTP API as data: paths, headers and JSON bodies. The server and the client share them.
 //!
-//! See also [`status`](crate::http::status) and [`txn_body`].
+//! See also [`status`] and [`txn`].
 
 pub mod members;
 pub mod ring;

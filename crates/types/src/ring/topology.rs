@@ -5,7 +5,7 @@
 //! greater epoch replaces an older one.
 //!
 //! The topology says which ranges a group *should* own. [`Claim::owned`] says which it really owns:
-//! they follow as soon as their keys have moved (see [`sagedb::protocol::moves`]).
+//! they follow as soon as their keys have moved.
 
 use serde::{Deserialize, Serialize};
 
