@@ -208,9 +208,9 @@ impl Client {
     /// responds.
     ///
     /// ```no_run
-    /// # use crate::{Client, ClientError, ReadOptions};
-    /// # use sagedb_types::kv::consistency::Consistency;
-    /// # use sagedb_types::value::Value;
+    /// # use sagedb_client::{Client, ClientError, ReadOptions};
+    /// # use sagedb_client::types::kv::consistency::Consistency;
+    /// # use sagedb_client::types::value::Value;
     /// # async fn example() -> Result<(), ClientError> {
     /// let client = Client::new(["http://127.0.0.1:4000"])?.with_session();
     /// client.put("cart", Value::text("3 apples")).await?;

@@ -106,7 +106,7 @@ impl Client {
     /// The changes of one group are in order.
     ///
     /// ```no_run
-    /// # use crate::{Client, ClientError, WatchOptions, Watched};
+    /// # use sagedb_client::{Client, ClientError, WatchOptions, Watched};
     /// # async fn example() -> Result<(), ClientError> {
     /// let client = Client::new(["http://127.0.0.1:4000"])?;
     /// let keys = vec![Watched::Prefix("user:".into()), Watched::Key("config".into())];
