@@ -280,21 +280,24 @@ async fn every_job_is_taken_once_by_workers_that_wait() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_new_client_does_not_overtake_one_that_is_blocked() {
+async fn a_new_client_does_not_overtake_those_that_are_blocked() {
     let mut world = World::new();
     let dev = world.start_dev(1).await;
-    let (mut first, mut second) = (redis(&dev.url), redis(&dev.url));
-    for _ in 0..10 {
-        first.send_packed_command(b"BLPOP jobs 20\r\n").expect("sent");
-        until("the first client is blocked", async || {
-            let info: String = cmd("INFO").arg("clients").query(&mut second).expect("a reply");
-            if info.contains("blocked_clients:1") { Ok(()) } else { Err(info) }
-        })
-        .await;
-        let mut pipeline = pipe();
-        pipeline.lpush("jobs", "job").ignore().blpop("jobs", 0.05);
-        assert_eq!(pipeline.query(&mut second), Ok((Value::Nil,)));
-        assert!(matches!(first.recv_response(), Ok(Value::Array(_))));
+    // They are served one after the other, so a new client would be faster than the last one.
+    let (mut blocked, mut new) = ([(); 4].map(|()| redis(&dev.url)), redis(&dev.url));
+    for client in &mut blocked {
+        client.send_packed_command(b"BLPOP jobs 20\r\n").expect("sent");
+    }
+    until("all are blocked", async || {
+        let info: String = cmd("INFO").arg("clients").query(&mut new).expect("a reply");
+        if info.contains("blocked_clients:4") { Ok(()) } else { Err(info) }
+    })
+    .await;
+    let mut pipeline = pipe();
+    pipeline.lpush("jobs", &["job"; 4]).ignore().blpop("jobs", 0.05);
+    assert_eq!(pipeline.query(&mut new), Ok((Value::Nil,)));
+    for client in &mut blocked {
+        assert!(matches!(client.recv_response(), Ok(Value::Array(_))));
     }
 }
 
