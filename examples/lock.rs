@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use sagedb_client::types::item::Version;
 use sagedb_client::types::key::Key;
-use sagedb_client::types::kv::txn::{Compare, Holds, Op};
+use sagedb_client::types::kv::txn::{Compare, Op, Predicate};
 use sagedb_client::types::kv::write::{Condition, Lifetime, Write};
 use sagedb_client::types::kv::write_id::IdempotencyKey;
 use sagedb_client::types::value::Value;
@@ -62,7 +62,7 @@ impl Lock {
         key: Key,
         value: Value,
     ) -> Result<bool, ClientError> {
-        let held = Compare { key: self.key.clone(), holds: Holds::Version(self.token) };
+        let held = Compare { key: self.key.clone(), predicate: Predicate::Version(self.token) };
         let put = Op::write(key, Write::Put { value, lifetime: Lifetime::Forever });
         Ok(client.txn((&[held], &[put], &[]), None).await?.succeeded)
     }

@@ -105,7 +105,7 @@ bugs! {
     /// A coordinator returns `504` as soon as the reply to a write is lost, although the write has
     /// an id and can be retried. Breaks: a `504` means that the deadline has passed. Visible when
     /// leaders fail or connections break under load: a `504` long before the deadline.
-    Impatient = "impatient",
+    NoRetry = "no-retry",
     /// A group goes on serving the ranges that it has handed over to another group. Breaks: a key
     /// has one owner. Visible when groups join or leave the ring under load: acknowledged writes
     /// are lost.

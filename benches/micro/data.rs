@@ -12,7 +12,7 @@ use rand::rngs::SmallRng;
 use rand::seq::SliceRandom;
 use sagedb::coordinator::ring::Ring;
 use sagedb::limits::VNODES_DEFAULT;
-use sagedb::protocol::command::{Action, Batch, Command, Commit};
+use sagedb::protocol::command::{Action, Batch, Commit, RaftCommand};
 use sagedb::protocol::log::{Entry, Membership, Payload, StoredMembership};
 use sagedb::store::apply::apply;
 use sagedb::store::state::State;
@@ -54,7 +54,7 @@ pub(crate) fn document(number: u64) -> Value {
 /// The entry at `index`, with one command. Its batch leaves the head of the state as it is.
 pub(crate) fn entry(index: Index, action: Action) -> Entry {
     let id = LogId { term: 3, leader: NodeId(1), index };
-    let commands = vec![Command { ts: TS, offset_ms: 0, action }];
+    let commands = vec![RaftCommand { ts: TS, offset_ms: 0, action }];
     Entry { id, payload: Payload::Batch(Batch { index, commands, ..Batch::default() }) }
 }
 

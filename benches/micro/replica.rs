@@ -9,7 +9,7 @@ use sagedb::metrics::{Measured, MetricsReport};
 use sagedb::protocol::command::ClientWrite;
 use sagedb::protocol::kv::{Acks, Batched, KvReply, KvRequest, Read};
 use sagedb::protocol::output::Output;
-use sagedb::protocol::peer::{Hello, Reply, Request};
+use sagedb::protocol::peer::{Hello, Request, Response};
 use sagedb::protocol::watch::Watch;
 use sagedb::rpc::{FrameReceiver, FrameSender, Service};
 use sagedb::types::deadline::Deadline;
@@ -128,10 +128,10 @@ impl Service for Replica {
         Ok(())
     }
 
-    async fn call(&self, _from: Option<NodeId>, request: Request) -> Reply {
+    async fn call(&self, _from: Option<NodeId>, request: Request) -> Response {
         match request {
-            Request::Kv { request, .. } => Reply::Kv(Ok(self.answer(&request))),
-            other => Reply::NotReady(format!("not measured: {other:?}")),
+            Request::Kv { request, .. } => Response::Kv(Ok(self.answer(&request))),
+            other => Response::NotReady(format!("not measured: {other:?}")),
         }
     }
 

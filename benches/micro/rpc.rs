@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use axum::serve::ListenerExt;
 use criterion::{BenchmarkId, Criterion, Throughput};
 use sagedb::limits::REQUEST_TIMEOUT_DEFAULT;
-use sagedb::protocol::peer::{Reply, Request};
+use sagedb::protocol::peer::{Request, Response};
 use sagedb::rpc::{Caller, Dialer, RpcTarget};
 use sagedb::types::deadline::Deadline;
 use sagedb::types::kv::write::KeyWrite;
@@ -68,6 +68,6 @@ async fn call(caller: Caller, task: u64, rounds: u64) {
     let request = Request::Kv { request: put.into(), timeout_ms: 5000, id: None, witness: None };
     for _ in 0..rounds {
         let reply = caller.call(&request, Deadline::after(REQUEST_TIMEOUT_DEFAULT)).await;
-        assert!(matches!(reply, Ok(Reply::Kv(Ok(_)))), "{reply:?}");
+        assert!(matches!(reply, Ok(Response::Kv(Ok(_)))), "{reply:?}");
     }
 }

@@ -36,7 +36,7 @@ use crate::metrics::Counter;
 use crate::planted::{self, Bug};
 use crate::protocol::command::{Action, ClientWrite, Outcome};
 use crate::protocol::kv::{KvReply, KvRequest};
-use crate::protocol::peer::{Identity, Reply, Request};
+use crate::protocol::peer::{Identity, Request, Response};
 use crate::retry::{AttemptResult, Contact, RequestKind, ask_group, matching};
 use crate::rpc::{CallError, RpcTarget};
 use crate::types::deadline::{Deadline, whole_ms};
@@ -77,7 +77,7 @@ pub(super) struct GroupCall<'a, T> {
     /// Builds the request from its remaining time, in milliseconds.
     pub(super) request: &'a (dyn Fn(u32) -> Request + Sync),
     /// Returns the result in a reply, or `None` if the reply does not match the request.
-    pub(super) read: fn(Reply) -> Option<Result<T, Error>>,
+    pub(super) read: fn(Response) -> Option<Result<T, Error>>,
 }
 
 impl<P: Peers> Dispatcher<P> {
@@ -175,7 +175,7 @@ impl<P: Peers> Dispatcher<P> {
             id: logs::current_request(),
             witness: if request.is_write() { None } else { self.peers.witness(group.id) },
         };
-        let read = |reply| if let Reply::Kv(result) = reply { Some(result) } else { None };
+        let read = |reply| if let Response::Kv(result) = reply { Some(result) } else { None };
         let call = GroupCall { kind: RequestKind::of(request), request: &send, read };
         self.send_with_retries(group, &call, deadline).await
     }
@@ -189,7 +189,7 @@ impl<P: Peers> Dispatcher<P> {
         deadline: Deadline,
     ) -> Result<(Index, Outcome), Error> {
         let request = |timeout_ms| Request::Propose { action: action(), timeout_ms };
-        let read = |reply| if let Reply::Proposed(result) = reply { Some(result) } else { None };
+        let read = |reply| if let Response::Proposed(result) = reply { Some(result) } else { None };
         self.send_with_retries(group, &GroupCall { kind, request: &request, read }, deadline).await
     }
 
@@ -242,8 +242,8 @@ impl<P: Peers> Dispatcher<P> {
         &self,
         group: &GroupView,
         leader: &Contact,
-        mut reply: Pin<&mut impl Future<Output = Result<Reply, CallError>>>,
-    ) -> Result<Reply, CallError> {
+        mut reply: Pin<&mut impl Future<Output = Result<Response, CallError>>>,
+    ) -> Result<Response, CallError> {
         if let Ok(reply) = timeout(ANSWER_TIMEOUT, &mut reply).await {
             return reply;
         }
@@ -265,8 +265,8 @@ impl<P: Peers> Dispatcher<P> {
     pub(super) async fn identify(&self, url: &str, deadline: Deadline) -> Result<Identity, String> {
         let target = RpcTarget { url: url.into(), node: None, group: None };
         match self.peers.call(&target, &Request::Identify, deadline).await {
-            Ok(Reply::Identity(identity)) => Ok(*identity),
-            Ok(Reply::NotReady(reason)) => Err(reason),
+            Ok(Response::Identity(identity)) => Ok(*identity),
+            Ok(Response::NotReady(reason)) => Err(reason),
             Ok(other) => Err(format!("unexpected reply {other:?}")),
             Err(error) => Err(error.to_string()),
         }

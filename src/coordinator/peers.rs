@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use tokio::time::timeout_at;
 
 use crate::limits::{GROUPS_MAX, MEMBERS_MAX};
-use crate::protocol::peer::{Lane, Reply, Request, Witness};
+use crate::protocol::peer::{Lane, Request, Response, Witness};
 use crate::raft::Replica;
 use crate::rpc::{CallError, Caller, Dialer, FrameReceiver, FrameSender, RpcTarget, Service};
 use crate::types::deadline::Deadline;
@@ -26,7 +26,7 @@ pub(crate) trait Peers: Send + Sync + 'static {
         target: &RpcTarget,
         request: &Request,
         deadline: Deadline,
-    ) -> impl Future<Output = Result<Reply, CallError>> + Send;
+    ) -> impl Future<Output = Result<Response, CallError>> + Send;
 
     fn open(
         &self,
@@ -88,7 +88,7 @@ impl Peers for PeerConnections {
         target: &RpcTarget,
         request: &Request,
         deadline: Deadline,
-    ) -> Result<Reply, CallError> {
+    ) -> Result<Response, CallError> {
         if let Some(replica) = self.local(target) {
             // Boxed, because most calls go to other processes, and their futures would be as large.
             let reply = Box::pin(Service::call(&replica, None, request.clone()));

@@ -6,7 +6,7 @@ use keyspace::Effect;
 
 use crate::executor::tip::Tip;
 use crate::limits::BATCH_COMMANDS_MAX;
-use crate::protocol::command::{Action, Batch, BatchId, Command, Outcome};
+use crate::protocol::command::{Action, Batch, BatchId, Outcome, RaftCommand};
 use crate::store::state::State;
 use crate::types::ids::Index;
 use crate::types::item::Item;
@@ -77,7 +77,7 @@ impl Batches {
     }
 
     /// Applies a command to the tip, and adds it to the batch of [`Batches::reserve`].
-    pub(super) fn push(&mut self, command: Command) -> Outcome {
+    pub(super) fn push(&mut self, command: RaftCommand) -> Outcome {
         let outcome = self.tip.apply(&command);
         self.untaken.last_mut().expect("a batch is open").commands.push(command);
         outcome
@@ -86,7 +86,7 @@ impl Batches {
     /// The same for a commit whose effects result in these items.
     pub(super) fn push_commit(
         &mut self,
-        command: Command,
+        command: RaftCommand,
         items: impl Iterator<Item = (Key, Option<Item>)>,
     ) {
         self.tip.commit(&command, items);
@@ -94,7 +94,7 @@ impl Batches {
     }
 
     /// Adds a command that is not a client write.
-    pub(super) fn append(&mut self, command: Command) -> (Index, Outcome) {
+    pub(super) fn append(&mut self, command: RaftCommand) -> (Index, Outcome) {
         // Moves and claims are identified by the index of their entry.
         let is_alone = !matches!(
             command.action,

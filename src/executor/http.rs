@@ -13,7 +13,7 @@ use crate::types::error::Decline;
 use crate::types::item::{Expiry, Item, Version};
 use crate::types::key::Key;
 use crate::types::kv::txn::{
-    Compare, Failure, Holds, Op, OpError, OpResult, Txn, TxnOutcome, TxnPlace,
+    Compare, Failure, Op, OpError, OpResult, Predicate, Txn, TxnOutcome, TxnPosition,
 };
 use crate::types::kv::write::{KeyWrite, KeyWritten, Lifetime, Merge, Restored, Write};
 use crate::types::ring::hash::{Token, sha256};
@@ -84,7 +84,7 @@ pub(super) fn key_write(
 /// Executes a transaction or batch. A transaction that fails has no effects.
 pub(super) fn txn(db: &mut Keyspace<'_>, txn: &Txn) -> Result<Result<TxnOutcome, Failure>, Abort> {
     let mut unread = TXN_READ_BYTES_MAX;
-    let (mut succeeded, mut results, mut place) = (true, Vec::new(), None);
+    let (mut succeeded, mut results, mut position) = (true, Vec::new(), None);
     let done = attempt(db, |db| {
         match txn {
             Txn::Batch { ops } => {
@@ -96,14 +96,14 @@ pub(super) fn txn(db: &mut Keyspace<'_>, txn: &Txn) -> Result<Result<TxnOutcome,
             }
             Txn::Atomic { compare, then, otherwise } => {
                 for (number, compare) in (0..).zip(compare) {
-                    place = Some(TxnPlace::If(number));
+                    position = Some(TxnPosition::If(number));
                     succeeded &= holds(db, compare, &mut unread)?;
                 }
                 for (number, op) in (0..).zip(if succeeded { then } else { otherwise }) {
-                    place = Some(if succeeded {
-                        TxnPlace::Then(number)
+                    position = Some(if succeeded {
+                        TxnPosition::Then(number)
                     } else {
-                        TxnPlace::Else(number)
+                        TxnPosition::Else(number)
                     });
                     results.push(operation(db, op, &mut unread)?);
                 }
@@ -112,19 +112,19 @@ pub(super) fn txn(db: &mut Keyspace<'_>, txn: &Txn) -> Result<Result<TxnOutcome,
         Ok(())
     })?;
     let outcome = TxnOutcome { now: db.now(), succeeded, results, elsewhere: Vec::new() };
-    Ok(done.map(|()| outcome).map_err(|error| Failure { error, place }))
+    Ok(done.map(|()| outcome).map_err(|error| Failure { error, position }))
 }
 
 fn holds(
     db: &Keyspace<'_>,
-    Compare { key, holds }: &Compare,
+    Compare { key, predicate }: &Compare,
     unread: &mut usize,
 ) -> Result<bool, EarlyExit> {
     let item = db.item(key)?;
-    if let (Holds::Value(_), Some(item)) = (holds, item) {
+    if let (Predicate::Value(_), Some(item)) = (predicate, item) {
         charge(db, unread, item)?;
     }
-    Ok(holds.of(item))
+    Ok(predicate.holds(item))
 }
 
 /// Counts a value that the transaction reads or compares.

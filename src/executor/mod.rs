@@ -48,7 +48,7 @@ use std::time::Instant;
 use crate::executor::batches::Batches;
 use crate::executor::leases::Leases;
 use crate::planted::{self, Bug};
-use crate::protocol::command::{Action, Batch, ClientWrite, Command, Outcome};
+use crate::protocol::command::{Action, Batch, ClientWrite, Outcome, RaftCommand};
 use crate::protocol::cross_shard::{StepReply, TxnMessage, TxnOperation, TxnStep};
 use crate::store::apply::work::{self, INLINE_WORK_MAX};
 use crate::store::state::State;
@@ -259,8 +259,8 @@ impl Executor {
     }
 
     /// A command at the current time.
-    fn command(&self, action: Action, ts: TimestampMs) -> Command {
-        Command { ts, offset_ms: self.now_ms().wrapping_sub(ts).cast_signed(), action }
+    fn command(&self, action: Action, ts: TimestampMs) -> RaftCommand {
+        RaftCommand { ts, offset_ms: self.now_ms().wrapping_sub(ts).cast_signed(), action }
     }
 
     fn now_ms(&self) -> TimestampMs {

@@ -9,7 +9,7 @@
 use std::collections::BTreeMap;
 use std::mem;
 
-use crate::protocol::command::{BatchId, Command, Outcome};
+use crate::protocol::command::{BatchId, Outcome, RaftCommand};
 use crate::store::apply::{apply_command, apply_without_items, set_item, work};
 use crate::store::map::Map;
 use crate::store::state::State;
@@ -88,7 +88,7 @@ impl Tip {
     /// Applies a commit whose effects result in these items.
     pub(super) fn commit(
         &mut self,
-        command: &Command,
+        command: &RaftCommand,
         items: impl Iterator<Item = (Key, Option<Item>)>,
     ) {
         apply_without_items(&mut self.state, command);
@@ -97,7 +97,7 @@ impl Tip {
     }
 
     /// Applies any command.
-    pub(super) fn apply(&mut self, command: &Command) -> Outcome {
+    pub(super) fn apply(&mut self, command: &RaftCommand) -> Outcome {
         self.merge();
         apply_command(&mut self.state, command)
     }

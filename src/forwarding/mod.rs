@@ -18,7 +18,7 @@ use crate::metrics::{Counter, Measured, MetricsReport};
 use crate::protocol::command::ClientWrite;
 use crate::protocol::kv::{Batched, BatchedOp, KvReply, KvRequest, Read};
 use crate::protocol::output::Output;
-use crate::protocol::peer::{Lane, Reply, Request};
+use crate::protocol::peer::{Lane, Request, Response};
 use crate::protocol::watch::{Scope, Watch};
 use crate::raft::Replica;
 use crate::retry::{Candidates, Contact, RequestKind, ask_group, matching};
@@ -73,7 +73,7 @@ impl GroupClient {
         &self,
         kind: RequestKind,
         request: impl Fn(u32) -> Request,
-        read: impl Fn(Reply) -> Option<Result<T, Error>>,
+        read: impl Fn(Response) -> Option<Result<T, Error>>,
         deadline: Deadline,
     ) -> Result<T, Error> {
         let attempt = async |contact: Contact, timeout| {
@@ -129,7 +129,7 @@ impl GroupClient {
     async fn read_index(&self, leader: Member, deadline: Deadline) -> Result<Index, Error> {
         let request = Request::ReadIndex { timeout_ms: deadline.left_ms() };
         match self.caller(&leader.into()).call(&request, deadline).await {
-            Ok(Reply::ReadIndex(index)) => index,
+            Ok(Response::ReadIndex(index)) => index,
             Ok(other) => Err(Error::unavailable(format!("unexpected reply {other:?}"))),
             Err(error) => Err(Error::unavailable(error.to_string())),
         }
@@ -174,7 +174,7 @@ impl Kv for ForwardingReplica {
             id: logs::current_request(),
             witness: None,
         };
-        let read = |reply| if let Reply::Kv(result) = reply { Some(result) } else { None };
+        let read = |reply| if let Response::Kv(result) = reply { Some(result) } else { None };
         self.group.ask(kind, send, read, deadline).await
     }
 
@@ -185,7 +185,7 @@ impl Kv for ForwardingReplica {
             timeout_ms,
             id: logs::current_request(),
         };
-        let read = |reply| if let Reply::Scanned(result) = reply { Some(result) } else { None };
+        let read = |reply| if let Response::Scanned(result) = reply { Some(result) } else { None };
         let part = self.group.ask(kind, send, read, deadline.earlier_by(ROUTE_MARGIN)).await;
         part.map(Scanned::from)
     }
@@ -290,7 +290,8 @@ impl Kv for ForwardingReplica {
         let members = self.group.replica.status().members;
         let change = change.within(&name, members.iter().map(|member| &*member.url));
         let send = |_| Request::ChangeMembers(change.clone());
-        let read = |reply| if let Reply::MembersChanged(done) = reply { Some(done) } else { None };
+        let read =
+            |reply| if let Response::MembersChanged(done) = reply { Some(done) } else { None };
         let deadline = deadline.earlier_by(ROUTE_MARGIN);
         let waiting = self.group.ask(RequestKind::IdempotentWrite, send, read, deadline).await?;
         Ok(vec![GroupChange { group: name.to_string(), waiting }])

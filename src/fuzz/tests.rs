@@ -19,7 +19,7 @@ use crate::limits::{
 };
 use crate::protocol::command::Action;
 use crate::protocol::log::{Entry, Membership, Payload};
-use crate::protocol::peer::{Append, Checkpoint, Checkpoints, Reply, Request};
+use crate::protocol::peer::{Append, Checkpoint, Checkpoints, Request, Response};
 use crate::resp::fuzz::redis_seeds;
 use crate::rpc::fuzz::frame_seeds;
 use crate::store::snapshot::fuzz::snapshot_seeds;
@@ -175,7 +175,7 @@ fn part(keys: usize) -> Vec<u8> {
     };
     let at = GroupIndex { group: "g".into(), index: 0 };
     let found = Found::Page { items: vec![listed; keys], more: true };
-    message(1, &Reply::Scanned(Ok(GroupScan { at, owner_since: 0, lag_ms: None, found })))
+    message(1, &Response::Scanned(Ok(GroupScan { at, owner_since: 0, lag_ms: None, found })))
 }
 
 /// An input of the target `peer`. `selector` is the number of the type there.
@@ -246,7 +246,7 @@ fn messages() -> Vec<(String, Vec<u8>, String)> {
 
 #[test]
 fn messages_of_all_versions_keep_their_encoding() {
-    // `Reply::Identity` and `Reply::Status` are JSON, which may get new fields.
+    // `Response::Identity` and `Response::Status` are JSON, which may get new fields.
     let may_grow: [&[u8]; 2] = [&[1, 0], &[1, 5]];
     for (target, bytes, value) in messages() {
         let decode = if target == "peer" { peer } else { command };

@@ -46,7 +46,7 @@ pub struct Batch {
     pub index: Index,
     /// The commands, in order. Without any, the batch only confirms that its parent is current.
     #[serde(deserialize_with = "bounded::<_, _, BATCH_COMMANDS_MAX>")]
-    pub commands: Vec<Command>,
+    pub commands: Vec<RaftCommand>,
 }
 
 impl Batch {
@@ -70,7 +70,7 @@ impl fmt::Display for Batch {
 
 /// One step of the state machine.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Command {
+pub struct RaftCommand {
     /// The leader's wall clock when it accepted the command.
     pub ts: TimestampMs,
     /// The group's time minus `ts`, in milliseconds: 0 unless a wall clock was stepped.
@@ -79,7 +79,7 @@ pub struct Command {
     pub action: Action,
 }
 
-impl Command {
+impl RaftCommand {
     /// The group's time when the leader accepted the command. Keys expire by this time.
     pub fn group_ms(&self) -> TimestampMs {
         self.ts.saturating_add_signed(self.offset_ms)

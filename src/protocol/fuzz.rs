@@ -14,11 +14,11 @@ use serde::de::DeserializeOwned;
 
 use crate::limits::{DECODED_BYTES_MAX, DECODED_BYTES_PER_BYTE, FRAME_BYTES_MAX};
 use crate::protocol::backup::{BackupReply, BackupRequest, Decisions, FrozenTxns};
-use crate::protocol::command::{Command, Outcome};
+use crate::protocol::command::{Outcome, RaftCommand};
 use crate::protocol::log::{Entry, StoredMembership};
 use crate::protocol::moves::{CopyReply, CopyRequest};
 use crate::protocol::peer::{
-    Append, AppendReply, Hello, Reply, Request, SnapshotHeader, SnapshotReply, Welcome,
+    Append, AppendReply, Hello, Request, Response, SnapshotHeader, SnapshotReply, Welcome,
 };
 use crate::types::codec;
 use crate::types::ids::{LogId, Vote};
@@ -107,7 +107,7 @@ pub fn peer(bytes: &[u8], watch: AllocationGuard<'_>) -> Option<Decoded> {
     let (selector, bytes) = bytes.split_first()?;
     let decode: FuzzTarget = match selector % 14 {
         0 => message::<Request>,
-        1 => message::<Reply>,
+        1 => message::<Response>,
         2 => message::<Append>,
         3 => message::<AppendReply>,
         4 => message::<SnapshotHeader>,
@@ -131,7 +131,7 @@ pub fn peer(bytes: &[u8], watch: AllocationGuard<'_>) -> Option<Decoded> {
 pub fn command(bytes: &[u8], watch: AllocationGuard<'_>) -> Option<Decoded> {
     let (selector, bytes) = bytes.split_first()?;
     let decode: FuzzTarget = match selector % 6 {
-        0 => message::<Command>,
+        0 => message::<RaftCommand>,
         1 => message::<Entry>,
         2 => message::<Vote>,
         3 => message::<Option<LogId>>,

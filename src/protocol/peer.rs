@@ -1,7 +1,7 @@
 //! The messages between processes of a cluster.
 //!
 //! A connection opens with [`Hello`] and [`Welcome`]. Then it carries either calls ([`Request`] →
-//! [`Reply`], many in flight) or one stream: a leader's append messages to one follower, or one
+//! [`Response`], many in flight) or one stream: a leader's append messages to one follower, or one
 //! snapshot. `protocol::versions` says how messages can change in a rolling upgrade.
 
 use std::sync::Arc;
@@ -46,7 +46,7 @@ impl Versions {
 /// The purpose of a connection.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Lane {
-    /// [`Request`]s and their [`Reply`]s, many in flight.
+    /// [`Request`]s and their [`Response`]s, many in flight.
     Calls,
     /// A stream of [`Append`] messages, and their [`AppendReply`]s in the same order.
     Append,
@@ -177,7 +177,7 @@ pub struct Witness {
 
 /// The reply to a [`Request`].
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum Reply {
+pub enum Response {
     /// To `Identify`.
     Identity(#[serde(with = "as_json")] Box<Identity>),
     /// To `Adopt` and `Join`, with the reason of a refusal.

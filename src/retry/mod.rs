@@ -306,7 +306,7 @@ where
 /// write without an id again.
 fn judge_attempt<T>(kind: RequestKind, result: AttemptResult<T>) -> AttemptVerdict<T> {
     let lost = |reason: String| match kind {
-        RequestKind::IdempotentWrite if planted::bug(Bug::Impatient) => {
+        RequestKind::IdempotentWrite if planted::bug(Bug::NoRetry) => {
             AttemptVerdict::Done(Err(Error::OutcomeUnknown { reason }))
         }
         RequestKind::IdempotentWrite => AttemptVerdict::Lost(reason),

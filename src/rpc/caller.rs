@@ -16,7 +16,7 @@ use tokio::time::{Instant, timeout_at};
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::limits::CONNECT_TIMEOUT;
-use crate::protocol::peer::{Lane, Reply, Request};
+use crate::protocol::peer::{Lane, Request, Response};
 use crate::protocol::versions;
 use crate::rpc::calls::CallConnection;
 use crate::rpc::dial::Dialer;
@@ -57,7 +57,7 @@ impl Caller {
     ///
     /// # Errors
     /// See [`CallError`]. During the backoff this is [`CallError::NotSent`], immediately.
-    pub async fn call(&self, request: &Request, deadline: Deadline) -> Result<Reply, CallError> {
+    pub async fn call(&self, request: &Request, deadline: Deadline) -> Result<Response, CallError> {
         let url = &self.inner.target.url;
         let calls = self.inner.connected(deadline).await?;
         #[cfg(feature = "planted-bugs")]

@@ -14,7 +14,7 @@ use tokio::time::timeout_at;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::limits::{KEEP_ALIVE_INTERVAL, SILENCE_MAX};
-use crate::protocol::peer::Reply;
+use crate::protocol::peer::Response;
 use crate::rpc::CallError;
 use crate::rpc::connection::{FrameReader, FrameWriter, Gatherer, ticks};
 use crate::rpc::frame::{FrameKind, PAYLOAD_BYTES_MAX};
@@ -58,7 +58,7 @@ impl CallConnection {
         &self,
         request: Bytes,
         deadline: Deadline,
-    ) -> Result<Reply, CallError> {
+    ) -> Result<Response, CallError> {
         let (id, mut result) = self.pending.queue(request)?;
         let mut call = OpenCall { pending: &self.pending, id, ended: false };
         self.signals.queued.notify_one();

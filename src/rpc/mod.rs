@@ -44,7 +44,7 @@ pub use self::dial::{Connecting, Connector, Dialer, is_upgrade};
 pub use self::serve::serve;
 pub use self::stream::{FrameReceiver, FrameSender, exchange, from_frame, to_frame};
 
-use crate::protocol::peer::{Hello, Reply, Request};
+use crate::protocol::peer::{Hello, Request, Response};
 use crate::types::ids::{GroupId, NodeId};
 
 /// The replica that a connection is for.
@@ -83,7 +83,8 @@ pub trait Service: Send + Sync + 'static {
 
     /// Serves one call. The calls of one connection run concurrently. When the connection ends, the
     /// future is dropped. A panic ends the connection.
-    fn call(&self, from: Option<NodeId>, request: Request) -> impl Future<Output = Reply> + Send;
+    fn call(&self, from: Option<NodeId>, request: Request)
+    -> impl Future<Output = Response> + Send;
 
     /// Serves one stream. When the process stops, the receiver returns an error. If the future has
     /// not ended [`DRAIN_TIMEOUT`](crate::limits::DRAIN_TIMEOUT) later, it is dropped.

@@ -24,7 +24,7 @@ use crate::limits::{
     LINGER_MAX, WRITE_BATCH_BYTES,
 };
 use crate::panics::contained;
-use crate::protocol::peer::{Hello, Lane, Reply};
+use crate::protocol::peer::{Hello, Lane, Response};
 use crate::rpc::connection::{self, FrameReader, FrameWriter, Gatherer, ticks};
 use crate::rpc::frame::{Frame, FrameKind, PAYLOAD_BYTES_MAX};
 use crate::rpc::{Service, handshake, stream};
@@ -91,7 +91,7 @@ async fn serve_stream<S: Service>(
 
 /// The frames that a connection for calls sends.
 enum ServerFrame {
-    Answer(u64, Reply),
+    Answer(u64, Response),
     GoAway(u64),
 }
 

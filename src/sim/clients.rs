@@ -15,7 +15,7 @@ use parking_lot::{Mutex, MutexGuard};
 
 use crate::protocol::kv::{KvReply, KvRequest};
 use crate::protocol::output::Output;
-use crate::protocol::peer::{Reply, Request, Witness};
+use crate::protocol::peer::{Request, Response, Witness};
 use crate::rpc::{CallError, Caller, Dialer, RpcTarget};
 use crate::sim::history::{self, KvHistory, KvOpKind};
 use crate::sim::net::{self, HostAddr, Net};
@@ -26,7 +26,7 @@ use crate::types::host;
 use crate::types::item::Item;
 use crate::types::key::Key;
 use crate::types::kv::consistency::Consistency;
-use crate::types::kv::txn::{Compare, Holds, Op, OpResult, Txn};
+use crate::types::kv::txn::{Compare, Op, OpResult, Predicate, Txn};
 use crate::types::kv::write::{Condition, KeyWrite, Lifetime, Write};
 use crate::types::kv::write_id::{IdempotencyKey, WriteId};
 use crate::types::value::Value;
@@ -221,12 +221,12 @@ impl KvClients {
         let request = Request::Kv { request, timeout_ms: deadline.left_ms(), id: None, witness };
         let answer = self.callers[node].call(&request, deadline).await;
         self.net.record(format_args!("{id} {}", shown(&answer)));
-        if matches!(answer, Ok(Reply::Kv(Ok(_)))) && self.coordinators.contains(&node) {
+        if matches!(answer, Ok(Response::Kv(Ok(_)))) && self.coordinators.contains(&node) {
             self.claimed.store(true, Ordering::SeqCst);
         }
         match answer {
-            Ok(Reply::Kv(Ok(reply))) => (Ok(results(reply)), Next::Same),
-            Ok(Reply::Kv(Err(error))) => {
+            Ok(Response::Kv(Ok(reply))) => (Ok(results(reply)), Next::Same),
+            Ok(Response::Kv(Err(error))) => {
                 let next = match &error {
                     Error::NotLeader { leader: Some(leader) } => {
                         net::addr_of(&leader.url).map_or(Next::Another, Next::Leader)
@@ -310,7 +310,7 @@ fn request(id: u32, ops: &[(usize, KvOpKind)]) -> KvRequest {
             KvOpKind::Put => Some(put(None)),
             KvOpKind::PutFor(ttl_ms) => Some(put(Some(*ttl_ms))),
             KvOpKind::PutIf { version, .. } => {
-                compare.push(Compare { key: key.clone(), holds: Holds::Version(*version) });
+                compare.push(Compare { key: key.clone(), predicate: Predicate::Version(*version) });
                 Some(put(None))
             }
             KvOpKind::Delete => Some(Write::Delete),
@@ -373,9 +373,9 @@ fn written_by(item: &Item) -> Seen {
     number.map_or_else(|| Seen::Foreign(text.clone().into()), Seen::Number)
 }
 
-fn shown(answer: &Result<Reply, CallError>) -> String {
+fn shown(answer: &Result<Response, CallError>) -> String {
     match answer {
-        Ok(Reply::Kv(Ok(reply))) => {
+        Ok(Response::Kv(Ok(reply))) => {
             let results = results(reply.clone()).into_iter().map(|result| match result {
                 OpResult::Written(key) => format!("written at {}", key.version),
                 OpResult::Read(Some(item)) => {
@@ -386,7 +386,7 @@ fn shown(answer: &Result<Reply, CallError>) -> String {
             });
             results.collect::<Vec<_>>().join(", ")
         }
-        Ok(Reply::Kv(Err(error))) => format!("{error}"),
+        Ok(Response::Kv(Err(error))) => format!("{error}"),
         Ok(other) => format!("{other:?}"),
         Err(error) => format!("{error:?}"),
     }

@@ -12,7 +12,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::coordinator::next_topology;
 use crate::protocol::command::Action;
-use crate::protocol::peer::{Identity, Reply, Request};
+use crate::protocol::peer::{Identity, Request, Response};
 use crate::rpc::{Caller, Dialer, RpcTarget};
 use crate::sim::net::{self, HostAddr, Net};
 use crate::types::deadline::Deadline;
@@ -137,7 +137,7 @@ impl SimOperator {
     async fn change_ring(&self, group: &Range<HostAddr>) {
         let asked = self.callers.iter().map(async |caller| {
             match caller.call(&Request::Identify, Deadline::after(TIMEOUT)).await {
-                Ok(Reply::Identity(identity)) => Some(*identity),
+                Ok(Response::Identity(identity)) => Some(*identity),
                 _ => None,
             }
         });
@@ -172,14 +172,14 @@ impl SimOperator {
         loop {
             let request = Request::ChangeMembers(change.clone());
             let leader = match self.callers[ask].call(&request, Deadline::after(TIMEOUT)).await {
-                Ok(Reply::MembersChanged(Ok(None))) => return true,
-                Ok(Reply::MembersChanged(Ok(Some(_waiting)))) => Some(ask),
-                Ok(Reply::MembersChanged(Err(Error::ChangeRefused { reason })))
+                Ok(Response::MembersChanged(Ok(None))) => return true,
+                Ok(Response::MembersChanged(Ok(Some(_waiting)))) => Some(ask),
+                Ok(Response::MembersChanged(Err(Error::ChangeRefused { reason })))
                     if reason.contains("has data") =>
                 {
                     return false;
                 }
-                Ok(Reply::MembersChanged(Err(Error::NotLeader { leader: Some(leader) }))) => {
+                Ok(Response::MembersChanged(Err(Error::NotLeader { leader: Some(leader) }))) => {
                     group.clone().find(|addr| net::url(*addr) == leader.url)
                 }
                 _ => None,

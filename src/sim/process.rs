@@ -22,7 +22,7 @@ use crate::limits::DRAIN_TIMEOUT;
 use crate::protocol::command::{Action, ClientWrite};
 use crate::protocol::kv::{Acks, KvReply, KvRequest};
 use crate::protocol::output::Output;
-use crate::protocol::peer::{Hello, Reply, Request};
+use crate::protocol::peer::{Hello, Request, Response};
 use crate::raft::{OpenError, Replica, ReplicaEnv, ReplicaOptions, wait_until_replaceable};
 use crate::resp;
 use crate::rpc::{self, Dialer, FrameReceiver, FrameSender, Service, Transport};
@@ -210,7 +210,7 @@ impl Service for Duplicating {
         self.replica.welcome(hello)
     }
 
-    async fn call(&self, from: Option<NodeId>, request: Request) -> Reply {
+    async fn call(&self, from: Option<NodeId>, request: Request) -> Response {
         let is_retried = matches!(
             request,
             Request::Kv {
@@ -222,8 +222,10 @@ impl Service for Duplicating {
         let duplicate = is_retried.then(|| request.clone());
         let reply = Service::call(&self.replica, from, request).await;
         // After a refusal, a sender that knows of no other attempt assumes that there is no effect.
-        if matches!(reply, Reply::Kv(Ok(_)) | Reply::Stepped(Ok(_)) | Reply::Proposed(Ok(_)))
-            && let Some((duplicate, delay)) = duplicate.zip(self.net.duplicate_after())
+        if matches!(
+            reply,
+            Response::Kv(Ok(_)) | Response::Stepped(Ok(_)) | Response::Proposed(Ok(_))
+        ) && let Some((duplicate, delay)) = duplicate.zip(self.net.duplicate_after())
         {
             let replica = self.replica.clone();
             tokio::spawn(async move {
@@ -273,9 +275,9 @@ impl Service for Front {
         Ok(())
     }
 
-    async fn call(&self, _from: Option<NodeId>, request: Request) -> Reply {
+    async fn call(&self, _from: Option<NodeId>, request: Request) -> Response {
         let Request::Kv { request, timeout_ms, .. } = request else {
-            return Reply::NotReady("a coordinator serves only keys".into());
+            return Response::NotReady("a coordinator serves only keys".into());
         };
         let deadline = Deadline::after(Duration::from_millis(u64::from(timeout_ms)));
         // A backup must show what a read-only transaction could have seen.
@@ -284,9 +286,9 @@ impl Service for Front {
             && write.only_reads()
             && host::random().is_multiple_of(4)
         {
-            return Reply::Kv(self.read_backup(then, deadline).await);
+            return Response::Kv(self.read_backup(then, deadline).await);
         }
-        Reply::Kv(self.0.call(&request, deadline).await)
+        Response::Kv(self.0.call(&request, deadline).await)
     }
 
     async fn stream(&self, _hello: Hello, _sender: FrameSender, _receiver: FrameReceiver) {}

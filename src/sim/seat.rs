@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
 use crate::protocol::log::{Entry, Membership, Payload};
-use crate::protocol::peer::{Append, AppendReply, Hello, Identity, Reply, Request};
+use crate::protocol::peer::{Append, AppendReply, Hello, Identity, Request, Response};
 use crate::rpc::{self, Caller, Dialer, FrameReceiver, FrameSender, RpcTarget, Service};
 use crate::sim::machine::{Machine, SteppedRuntime};
 use crate::sim::net::{self, HostAddr, Net};
@@ -40,9 +40,9 @@ impl Service for FakeLeader {
         Ok(())
     }
 
-    async fn call(&self, _from: Option<NodeId>, request: Request) -> Reply {
+    async fn call(&self, _from: Option<NodeId>, request: Request) -> Response {
         match request {
-            Request::Identify => Reply::Identity(Box::new(Identity {
+            Request::Identify => Response::Identity(Box::new(Identity {
                 member: me(),
                 group: Some(GROUP),
                 name: Some("g".into()),
@@ -54,9 +54,9 @@ impl Service for FakeLeader {
             })),
             Request::Join { member: newcomer, .. } => {
                 *self.asked.lock() = Some(newcomer);
-                Reply::Accepted(Ok(()))
+                Response::Accepted(Ok(()))
             }
-            _ => Reply::NotReady("this leader only accepts members".into()),
+            _ => Response::NotReady("this leader only accepts members".into()),
         }
     }
 
@@ -118,7 +118,7 @@ impl World {
         let connect = Arc::new(net::From { net: self.net.clone(), addr: LEADER });
         let target =
             RpcTarget { url: newcomer.url.clone(), node: Some(newcomer.node), group: Some(GROUP) };
-        let answer = Arc::<Mutex<Option<Reply>>>::default();
+        let answer = Arc::<Mutex<Option<Response>>>::default();
         let answered = Arc::clone(&answer);
         self.steps.spawn(async move {
             let caller = Caller::new(Dialer::over(connect, None).of(Some(ME)), target);
@@ -127,7 +127,7 @@ impl World {
             *answered.lock() = reply.ok();
         });
         let reply = self.until(|_| answer.lock().take());
-        let took = matches!(reply, Some(Reply::Append(AppendReply::Success)));
+        let took = matches!(reply, Some(Response::Append(AppendReply::Success)));
         assert!(took, "the replica accepts the entries: {reply:?}");
     }
 }

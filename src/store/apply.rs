@@ -21,7 +21,7 @@ use keyspace::effect::EffectOp;
 use serde::{Deserialize, Serialize};
 
 use crate::planted::{self, Bug};
-use crate::protocol::command::{Action, Command, Commit, Outcome};
+use crate::protocol::command::{Action, Commit, Outcome, RaftCommand};
 use crate::protocol::cross_shard::{Decision, TxnId, TxnStep};
 use crate::protocol::log::{Entry, Payload, StoredMembership};
 use crate::store::state::State;
@@ -77,7 +77,7 @@ pub fn apply(state: &mut State, entry: &Entry) -> ApplyVerdict {
 }
 
 /// Applies one command of the entry [`State::applied`].
-pub fn apply_command(state: &mut State, command: &Command) -> Outcome {
+pub fn apply_command(state: &mut State, command: &RaftCommand) -> Outcome {
     state.clock = state.clock.max(command.group_ms());
     let mut done = Ok(());
     match &command.action {
@@ -98,7 +98,7 @@ pub fn apply_command(state: &mut State, command: &Command) -> Outcome {
         Action::RaiseLevel(level) => state.level = state.level.max(*level),
         #[cfg(feature = "planted-bugs")]
         Action::Next(action) => {
-            return apply_command(state, &Command { action: (**action).clone(), ..*command });
+            return apply_command(state, &RaftCommand { action: (**action).clone(), ..*command });
         }
     }
     done.map_or_else(Outcome::Refused, |()| Outcome::Done)
@@ -116,7 +116,7 @@ fn apply_commit(state: &mut State, commit: &Commit, ts: TimestampMs) {
 
 /// Applies a commit to everything but the items. The executor keeps those in an overlay, and may
 /// add them later with [`set_item`].
-pub(crate) fn apply_without_items(state: &mut State, command: &Command) {
+pub(crate) fn apply_without_items(state: &mut State, command: &RaftCommand) {
     state.clock = state.clock.max(command.group_ms());
     if let Action::Commit(commit) = &command.action {
         for deletion in commit.effects.iter().filter(|it| matches!(it.op, EffectOp::Delete)) {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use keyspace::Effect;
 use keyspace::effect::EffectOp;
 
-use crate::protocol::command::{Action, Batch, Command, Commit, Outcome};
+use crate::protocol::command::{Action, Batch, Commit, Outcome, RaftCommand};
 use crate::protocol::log::{Entry, Payload};
 use crate::store::apply::apply_command;
 use crate::store::state::State;
@@ -19,14 +19,14 @@ use crate::types::value::Value;
 
 /// An entry with one command. Its batch applies to any state whose head is still the default.
 pub(crate) fn entry(id: LogId, ts: TimestampMs, action: Action) -> Entry {
-    let commands = vec![Command { ts, offset_ms: 0, action }];
+    let commands = vec![RaftCommand { ts, offset_ms: 0, action }];
     Entry { id, payload: Payload::Batch(Batch { index: id.index, commands, ..Batch::default() }) }
 }
 
 /// Applies an action as the next entry. The head stays, so equal states have equal hashes.
 pub(crate) fn apply_action(state: &mut State, ts: TimestampMs, action: Action) -> Outcome {
     state.applied = Some(LogId { term: 1, leader: NodeId(1), index: state.next_index() });
-    apply_command(state, &Command { ts, offset_ms: 0, action })
+    apply_command(state, &RaftCommand { ts, offset_ms: 0, action })
 }
 
 /// A write without an id.

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use futures::StreamExt;
-use sagedb::client::{Client, EventKind, ScanOptions, Watch, WatchOptions, Watched};
+use sagedb::client::{Client, EventKind, ScanOptions, WatchOptions, WatchStream, Watched};
 use serde_json::{Value as Json, json};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
@@ -57,7 +57,7 @@ fn count_up(http: &Http, url: &str, clients: usize, counts: &Counts) -> Workers 
 }
 
 /// Follows the keys that are counted up, until `stop`. No change may be missing or come twice.
-async fn follow(mut watch: Watch, counts: Counts, stop: CancellationToken) {
+async fn follow(mut watch: WatchStream, counts: Counts, stop: CancellationToken) {
     let mut seen = BTreeMap::<String, i64>::new();
     loop {
         let is_stopping = stop.is_cancelled();

@@ -206,9 +206,9 @@ mod on {
     }
 
     #[tokio::test]
-    async fn impatient_gives_a_write_up_that_could_be_sent_again() {
+    async fn no_retry_fails_a_write_that_could_be_retried() {
         let mut world = World::new();
-        let ((mut group, _coordinator), response) = orphaned_write(&mut world, "impatient").await;
+        let ((mut group, _coordinator), response) = orphaned_write(&mut world, "no-retry").await;
         for node in &mut group.nodes {
             if let Some(process) = &mut node.process {
                 process.signal(Signal::CONT);

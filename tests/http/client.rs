@@ -11,7 +11,7 @@ use sagedb::types::http::Role;
 use sagedb::types::key::Key;
 use sagedb::types::kv::consistency::Consistency;
 use sagedb::types::kv::scan::Listed;
-use sagedb::types::kv::txn::{Compare, Holds, Op};
+use sagedb::types::kv::txn::{Compare, Op, Predicate};
 use sagedb::types::kv::write::{Condition, Lifetime, Write};
 use sagedb::types::kv::write_id::IdempotencyKey;
 use sagedb::types::value::{Value, ValueKind};
@@ -156,10 +156,10 @@ async fn transactions_and_batches_come_back_as_they_were_asked_for() {
     assert_eq!(read[3], OpAnswer::Read(None));
 
     let compare = [
-        Compare { key: key("0"), holds: Holds::Value(values[0].clone()) },
-        Compare { key: key("1"), holds: Holds::Value(values[1].clone()) },
-        Compare { key: key("3"), holds: Holds::Exists(false) },
-        Compare { key: key("0"), holds: Holds::Version(1) },
+        Compare { key: key("0"), predicate: Predicate::Value(values[0].clone()) },
+        Compare { key: key("1"), predicate: Predicate::Value(values[1].clone()) },
+        Compare { key: key("3"), predicate: Predicate::Exists(false) },
+        Compare { key: key("0"), predicate: Predicate::Version(1) },
     ];
     let lasting = Write::Put { value: Value::text("x"), lifetime: Lifetime::Ms(60_000) };
     let then = [

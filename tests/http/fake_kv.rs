@@ -9,7 +9,7 @@ use sagedb::metrics::{Measured, MetricsReport};
 use sagedb::protocol::command::ClientWrite;
 use sagedb::protocol::kv::{Acks, Batched, KvReply, KvRequest, Read};
 use sagedb::protocol::output::Output;
-use sagedb::protocol::peer::{Hello, Reply, Request};
+use sagedb::protocol::peer::{Hello, Request, Response};
 use sagedb::protocol::watch::Watch;
 use sagedb::rpc::{FrameReceiver, FrameSender, Service};
 use sagedb::types::deadline::Deadline;
@@ -155,8 +155,8 @@ impl Service for Fake {
         Err("a fake has no peers".into())
     }
 
-    async fn call(&self, _from: Option<NodeId>, _request: Request) -> Reply {
-        Reply::NotReady("a fake".into())
+    async fn call(&self, _from: Option<NodeId>, _request: Request) -> Response {
+        Response::NotReady("a fake".into())
     }
 
     async fn stream(&self, _hello: Hello, _sender: FrameSender, _receiver: FrameReceiver) {}

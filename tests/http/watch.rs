@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use rustix::process::Signal;
-use sagedb::client::{Client, ClientError, EventKind, Watch, WatchOptions, Watched};
+use sagedb::client::{Client, ClientError, EventKind, WatchOptions, WatchStream, Watched};
 use sagedb::types::value::Value;
 
 use crate::common::command::stop;
@@ -15,13 +15,13 @@ fn client(urls: &[&str]) -> Client {
     Client::new(urls).expect("a client").with_timeout(Duration::from_secs(10))
 }
 
-async fn watch(client: &Client, keys: Watched, since: Option<&str>) -> Watch {
+async fn watch(client: &Client, keys: Watched, since: Option<&str>) -> WatchStream {
     let options = WatchOptions { keys: vec![keys], since: since.map(str::to_owned) };
     client.watch(options).await.expect("a watch")
 }
 
 /// The key and the version of the next change.
-async fn next(watch: &mut Watch) -> (String, u64) {
+async fn next(watch: &mut WatchStream) -> (String, u64) {
     let event = in_time(watch.next()).await.expect("a change");
     assert_eq!(event.kind, EventKind::Put);
     (event.item.key.to_string(), event.item.version)

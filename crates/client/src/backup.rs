@@ -4,7 +4,7 @@ use bytes::Bytes;
 use reqwest::Method;
 use tokio::time::timeout;
 
-use crate::response::Response;
+use crate::response::HttpResponse;
 use crate::{Client, ClientError, HttpRequest, ms};
 use sagedb_types::http::{PATH_BACKUP, PATH_RESTORE, RestoredBody};
 use sagedb_types::kv::write::Merge;
@@ -31,11 +31,11 @@ impl Client {
                 Ok(Ok(response)) if response.status() == 200 => {
                     return Ok(Backup { url, response });
                 }
-                Ok(Ok(response)) => Response::read(response, &url, false, limit).await,
+                Ok(Ok(response)) => HttpResponse::read(response, &url, false, limit).await,
                 Ok(Err(error)) => Err(ClientError::lost(error, &url, false, limit)),
                 Err(_late) => Err(ClientError::late(&url, limit)),
             };
-            failure = match response.and_then(Response::accepted) {
+            failure = match response.and_then(HttpResponse::accepted) {
                 Ok(response) => response.invalid("not a backup"),
                 Err(error) => error,
             };

@@ -69,12 +69,12 @@ use sagedb_types::value::{Value, ValueKind};
 pub use backup::Backup;
 pub use error::ClientError;
 use proxy::Server;
-use response::Response;
+use response::HttpResponse;
 pub use sagedb_types as types;
 pub use scan::{Page, ScanOptions};
 pub use token::AuthToken;
 pub use txn::{OpAnswer, TxnAnswer};
-pub use watch::{EventKind, Watch, WatchEvent, WatchOptions, Watched};
+pub use watch::{EventKind, WatchEvent, WatchOptions, WatchStream, Watched};
 
 /// The maximum number of idle connections to one server.
 const CLIENT_IDLE_CONNECTIONS_MAX: usize = 1024;
@@ -320,7 +320,7 @@ impl Client {
     }
 
     /// Remembers the positions of a response for this session.
-    fn note_positions(&self, response: &Response) {
+    fn note_positions(&self, response: &HttpResponse) {
         let Some(session) = &self.session else { return };
         let mut session = session.lock().unwrap_or_else(PoisonError::into_inner);
         for GroupIndex { group, index } in response.positions() {
@@ -368,7 +368,7 @@ impl Client {
 
     /// Sends a request to one server after the other, until one responds or it is not safe to try
     /// another.
-    async fn send(&self, request: HttpRequest) -> Result<Response, ClientError> {
+    async fn send(&self, request: HttpRequest) -> Result<HttpResponse, ClientError> {
         let deadline = Deadline::after(self.timeout);
         let (first, count) = (self.preferred.load(Ordering::Relaxed), self.servers.len());
         let is_repeatable = request.is_repeatable();
@@ -385,7 +385,7 @@ impl Client {
             if let Ok(response) = &response {
                 self.note_positions(response);
             }
-            let error = match response.and_then(Response::accepted) {
+            let error = match response.and_then(HttpResponse::accepted) {
                 Ok(mut response) => {
                     self.preferred.store(at, Ordering::Relaxed);
                     response.follows_unknown = is_unknown(&failure);
@@ -417,7 +417,7 @@ impl Client {
         server: &Server,
         request: &HttpRequest,
         deadline: Deadline,
-    ) -> Result<Response, ClientError> {
+    ) -> Result<HttpResponse, ClientError> {
         let HttpRequest { method, path, query, body, options, at_least } = request;
         let left = deadline.left();
         // The server times out a little earlier, so that its response arrives in time.
@@ -455,7 +455,7 @@ impl Client {
         let is_write = !method.is_safe();
         let lost = |error| ClientError::lost(error, &server.name, is_write, self.timeout);
         let response = builder.send().await.map_err(lost)?;
-        Response::read(response, &server.name, is_write, self.timeout).await
+        HttpResponse::read(response, &server.name, is_write, self.timeout).await
     }
 }
 

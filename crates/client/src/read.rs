@@ -2,7 +2,7 @@
 
 use keyspace::collections::{Collection, Kind};
 
-use crate::response::Response;
+use crate::response::HttpResponse;
 use crate::{Client, ClientError, HttpRequest, ReadOptions};
 use sagedb_types::code::Code;
 use sagedb_types::error::WriteOutcome;
@@ -66,7 +66,7 @@ impl Client {
 
 /// If the response is a page: its elements, and where the next one starts.
 fn page(
-    response: &Response,
+    response: &HttpResponse,
     item: &Item,
 ) -> Result<Option<(Collection, Option<usize>)>, ClientError> {
     let Some(page) = response.header(&HEADER_PAGE) else { return Ok(None) };

@@ -23,7 +23,7 @@ use sagedb_types::value::{Value, ValueKind};
 /// A complete response.
 #[expect(clippy::struct_excessive_bools, reason = "two independent facts")]
 #[derive(Debug)]
-pub(super) struct Response {
+pub(super) struct HttpResponse {
     url: String,
     is_write: bool,
     status: u16,
@@ -34,7 +34,7 @@ pub(super) struct Response {
     pub(super) follows_unknown: bool,
 }
 
-impl Response {
+impl HttpResponse {
     /// Reads the body.
     pub(super) async fn read(
         mut response: reqwest::Response,

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
 use crate::error::is_final;
-use crate::response::Response;
+use crate::response::HttpResponse;
 use crate::scan::parse_value;
 use crate::{Client, ClientError, HttpRequest, WriteOptions};
 use sagedb_types::error::WriteOutcome;
@@ -88,7 +88,7 @@ impl Client {
         path: &'static str,
         json: Vec<u8>,
         idempotency_key: Option<&IdempotencyKey>,
-    ) -> Result<Response, ClientError> {
+    ) -> Result<HttpResponse, ClientError> {
         let body = Some(Value { kind: ValueKind::Json, data: json.into() });
         let options =
             WriteOptions { idempotency_key: idempotency_key.cloned(), ..WriteOptions::default() };

@@ -7,7 +7,7 @@ use tokio::time::{sleep, timeout};
 use tokio_util::codec::{Decoder, LinesCodec};
 
 use crate::proxy::Server;
-use crate::response::Response;
+use crate::response::HttpResponse;
 use crate::scan::parse_item;
 use crate::{Client, ClientError, error, ms};
 use sagedb_types::code::Code;
@@ -79,7 +79,7 @@ pub struct WatchEvent {
 
 /// An open watch. Dropping it ends the watch.
 #[derive(Debug)]
-pub struct Watch {
+pub struct WatchStream {
     client: Client,
     options: WatchOptions,
     stream: Option<EventStream>,
@@ -117,14 +117,14 @@ impl Client {
     /// }
     /// # }
     /// ```
-    pub async fn watch(&self, options: WatchOptions) -> Result<Watch, ClientError> {
-        let mut watch = Watch { client: self.clone(), options, stream: None };
+    pub async fn watch(&self, options: WatchOptions) -> Result<WatchStream, ClientError> {
+        let mut watch = WatchStream { client: self.clone(), options, stream: None };
         watch.reopen().await?;
         Ok(watch)
     }
 }
 
-impl Watch {
+impl WatchStream {
     /// Waits for the next change. If the connection is lost, it tries all servers until one
     /// responds. Cancel safe: dropping the future loses no change.
     ///
@@ -209,7 +209,7 @@ impl Watch {
         let response = response.map_err(|error| ClientError::lost(error, &url, false, limit))?;
         let kind = response.headers().get(CONTENT_TYPE).map_or(&b""[..], HeaderValue::as_bytes);
         if response.status() != 200 || !kind.starts_with(CONTENT_EVENTS.as_bytes()) {
-            let response = Response::read(response, &url, false, limit).await?.accepted()?;
+            let response = HttpResponse::read(response, &url, false, limit).await?.accepted()?;
             return Err(response.invalid("not an event stream"));
         }
         let mut stream = EventStream {

@@ -54,7 +54,7 @@ pub enum Kind {
     /// A replica's term went back.
     TermWentBack,
     /// A coordinator answered `503` or `504` although the group could serve.
-    GaveUp,
+    EarlyTimeout,
     /// A response that the API does not allow, or none at all.
     BadAnswer,
     /// A server ended by itself.

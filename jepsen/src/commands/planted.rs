@@ -35,7 +35,7 @@ const BUGS: [(&str, &str, &str); 23] = [
     ("forget-vote", "--nemesis kill --target all", "term-went-back"),
     ("ignore-ownership", "--nemesis none --groups 2", "two-owners not-linearizable"),
     ("ignore-watch", "--nemesis none --replicas 1 --clients 40", "not-linearizable"),
-    ("impatient", "--nemesis kill --target leader", "gave-up"),
+    ("no-retry", "--nemesis kill --target leader", "early-timeout"),
     (
         "keep-serving",
         "--nemesis grow --groups 2",

@@ -90,7 +90,7 @@ pub(super) fn check(run: &Recording) -> (u64, Vec<Anomaly>) {
             (window.1 - window.0) / NS_PER_MS,
             event.error.as_deref().unwrap_or_default(),
         );
-        anomalies.push(Anomaly::new(Kind::GaveUp, &event.key, detail, operation.positions()));
+        anomalies.push(Anomaly::new(Kind::EarlyTimeout, &event.key, detail, operation.positions()));
     }
     (excused, anomalies)
 }

@@ -19,7 +19,7 @@ use checker::event::{Action, Event, Stage};
 use checker::names::{WATCH_ALL, WATCH_PREFIX, group_name, watches_one_key};
 use checker::value::{Change, Value};
 use rand::RngExt;
-use sagedb_client::{ClientError, EventKind, Watch, WatchEvent, WatchOptions, Watched};
+use sagedb_client::{ClientError, EventKind, WatchEvent, WatchOptions, WatchStream, Watched};
 use tokio::sync::watch::{self, Receiver};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout, timeout_at};
@@ -146,7 +146,7 @@ struct Watcher {
 impl Watcher {
     async fn run(mut self, mut goal: Receiver<Option<Goal>>) -> Option<Anomaly> {
         let mut deadline = None;
-        let mut open: Option<Watch> = None;
+        let mut open: Option<WatchStream> = None;
         loop {
             let missing = goal.borrow_and_update().as_ref().map(|goal| self.missing(goal));
             if let Some(missing) = &missing {
@@ -198,7 +198,7 @@ impl Watcher {
     }
 
     /// Starts the watch, or resumes it at the next server.
-    async fn open(&mut self) -> Option<Watch> {
+    async fn open(&mut self) -> Option<WatchStream> {
         let starts = self.position.is_none();
         if !starts {
             self.servers.rotate_left(1);
@@ -227,7 +227,7 @@ impl Watcher {
         }
     }
 
-    async fn request(&self) -> Result<Watch, ClientError> {
+    async fn request(&self) -> Result<WatchStream, ClientError> {
         let client = self.access.library(self.servers.iter().map(|server| &*server.url))?;
         let keys = if watches_one_key(&self.scope) {
             Watched::Key(self.scope.to_string())
@@ -250,10 +250,10 @@ impl Watcher {
     /// Waits for changes and receives those that are there.
     async fn poll(
         &mut self,
-        mut watch: Watch,
+        mut watch: WatchStream,
         wait: Duration,
         goal: &mut Receiver<Option<Goal>>,
-    ) -> Option<Watch> {
+    ) -> Option<WatchStream> {
         let event = self.invoke(Action::WatchPoll);
         let mut changes = Vec::new();
         let mut next = tokio::select! {

@@ -12,7 +12,7 @@ use serde_json::json;
 use crate::cli::args::FormArgs;
 use crate::cli::output::{Format, escaped, print_json, print_line, show_bytes};
 use crate::limits::WAL_SEGMENT_BYTES_MAX;
-use crate::protocol::command::{Action, Command};
+use crate::protocol::command::{Action, RaftCommand};
 use crate::protocol::log::Payload;
 use crate::store::disk::Real;
 use crate::store::snapshot::{self, SnapshotElement};
@@ -107,7 +107,7 @@ fn line(record: &WalRecord) -> String {
 
 fn payload(payload: &Payload) -> String {
     let Payload::Batch(batch) = payload else { return short(payload) };
-    let commands = batch.commands.iter().map(|Command { ts, action, .. }| {
+    let commands = batch.commands.iter().map(|RaftCommand { ts, action, .. }| {
         let Action::Commit(commit) = action else { return format!("at {ts}  {}", short(action)) };
         let once = commit.keyed.as_ref().map(|keyed| short(&keyed.0.key));
         let once = once.or_else(|| commit.session.as_ref().map(|(write, _)| short(write)));

@@ -22,7 +22,9 @@ use tokio::time::{Instant, sleep, timeout_at};
 use crate::cli::args::RemoteArgs;
 use crate::cli::is_ignored;
 use crate::cli::output::{complain, end_progress, escaped, show_progress};
-use crate::client::{Client, ClientError, EventKind, Watch, WatchOptions, Watched, WriteOptions};
+use crate::client::{
+    Client, ClientError, EventKind, WatchOptions, WatchStream, Watched, WriteOptions,
+};
 use crate::types::error::WriteOutcome;
 use crate::types::item::Version;
 use crate::types::kv::write::Condition;
@@ -47,7 +49,7 @@ enum LockAttempt {
     /// This process holds the lock, with this version, until then.
     Taken(Version, Instant),
     /// Another process holds the lock. The watch reports its end.
-    Held(Bytes, Box<Watch>),
+    Held(Bytes, Box<WatchStream>),
 }
 
 /// Why a command has ended.
@@ -306,6 +308,6 @@ fn exit_code(status: ExitStatus) -> ExitCode {
 }
 
 /// Waits until a key has no value, or until the watch fails.
-async fn until_changed(mut watch: Box<Watch>) {
+async fn until_changed(mut watch: Box<WatchStream>) {
     while watch.next().await.is_ok_and(|event| event.kind == EventKind::Put) {}
 }

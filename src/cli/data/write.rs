@@ -390,10 +390,10 @@ impl BodyArgs {
 impl TxnArgs {
     pub(crate) async fn run(self) -> anyhow::Result<ExitCode> {
         #[derive(Deserialize)]
-        struct Response {
+        struct TxnResult {
             succeeded: bool,
         }
-        let response: Response = self.body.send(PATH_TXN).await?;
+        let response: TxnResult = self.body.send(PATH_TXN).await?;
         Ok(if response.succeeded { ExitCode::SUCCESS } else { ExitCode::FAILURE })
     }
 }
@@ -401,7 +401,7 @@ impl TxnArgs {
 impl BatchArgs {
     pub(crate) async fn run(self) -> anyhow::Result<ExitCode> {
         #[derive(Deserialize)]
-        struct Response {
+        struct BatchResult {
             results: Vec<OperationResult>,
         }
         #[derive(Deserialize)]
@@ -409,7 +409,7 @@ impl BatchArgs {
             /// Why the operation failed.
             code: Option<String>,
         }
-        let response: Response = self.body.send(PATH_BATCH).await?;
+        let response: BatchResult = self.body.send(PATH_BATCH).await?;
         let codes = response.results.into_iter().filter_map(|result| result.code);
         let (missing, failed): (Vec<String>, Vec<String>) =
             codes.partition(|code| code == Code::KeyNotFound.as_str());

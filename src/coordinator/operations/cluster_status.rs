@@ -9,7 +9,7 @@ use crate::coordinator::dispatch::Dispatcher;
 use crate::coordinator::group_view::GroupView;
 use crate::coordinator::operations::problems::problems;
 use crate::coordinator::peers::Peers;
-use crate::protocol::peer::{Reply, Request};
+use crate::protocol::peer::{Request, Response};
 use crate::retry::Contact;
 use crate::types::deadline::Deadline;
 use crate::types::error::Error;
@@ -54,8 +54,8 @@ pub(crate) async fn status<P: Peers>(
 ) -> Result<ReplicaStatus, Unreachable> {
     let target = group.target(&member);
     let reason = match dispatcher.peers.call(&target, &Request::Status, deadline).await {
-        Ok(Reply::Status(status)) => return Ok(*status),
-        Ok(Reply::NotReady(reason)) => reason,
+        Ok(Response::Status(status)) => return Ok(*status),
+        Ok(Response::NotReady(reason)) => reason,
         Ok(other) => format!("unexpected reply {other:?}"),
         Err(error) => error.to_string(),
     };

@@ -13,7 +13,7 @@ use crate::coordinator::operations::cluster_status::cluster;
 use crate::coordinator::peers::Peers;
 use crate::coordinator::ring_snapshot::RingSnapshot;
 use crate::limits::ASK_TIMEOUT;
-use crate::protocol::peer::{Reply, Request};
+use crate::protocol::peer::{Request, Response};
 use crate::retry::RequestKind;
 use crate::types::deadline::Deadline;
 use crate::types::error::Error;
@@ -75,7 +75,8 @@ pub(crate) async fn change<P: Peers>(
     }
     let steps = changes.iter().map(async |(group, change)| {
         let request = |_| Request::ChangeMembers(change.clone());
-        let read = |reply| if let Reply::MembersChanged(done) = reply { Some(done) } else { None };
+        let read =
+            |reply| if let Response::MembersChanged(done) = reply { Some(done) } else { None };
         let call = GroupCall { kind: RequestKind::IdempotentWrite, request: &request, read };
         let waiting = dispatcher.send_with_retries(group, &call, deadline).await.map_err(
             |error| match error {

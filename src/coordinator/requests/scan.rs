@@ -13,7 +13,7 @@ use crate::coordinator::dispatch::{Dispatcher, GroupCall};
 use crate::coordinator::peers::Peers;
 use crate::limits::ROUTE_PAUSE_MAX;
 use crate::logs;
-use crate::protocol::peer::{Reply, Request};
+use crate::protocol::peer::{Request, Response};
 use crate::retry::RequestKind;
 use crate::types::deadline::Deadline;
 use crate::types::error::Error;
@@ -70,15 +70,15 @@ fn share(want: Want, groups: usize) -> Want {
     Want::Page { limit, bytes: (bytes / groups).max(least), reverse, keys_only }
 }
 
-fn read(reply: Reply) -> Option<Result<GroupScan, Error>> {
+fn read(reply: Response) -> Option<Result<GroupScan, Error>> {
     match reply {
         // Without a key, there is no position to resume from.
-        Reply::Scanned(Ok(GroupScan { found: Found::Page { items, more: true }, .. }))
+        Response::Scanned(Ok(GroupScan { found: Found::Page { items, more: true }, .. }))
             if items.is_empty() =>
         {
             None
         }
-        Reply::Scanned(result) => Some(result),
+        Response::Scanned(result) => Some(result),
         _ => None,
     }
 }

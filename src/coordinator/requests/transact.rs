@@ -17,7 +17,7 @@ use crate::types::deadline::Deadline;
 use crate::types::error::{Decline, Error};
 use crate::types::ids::GroupId;
 use crate::types::key::Key;
-use crate::types::kv::txn::{Compare, Failure, Op, OpError, Txn, TxnOutcome, TxnPlace};
+use crate::types::kv::txn::{Compare, Failure, Op, OpError, Txn, TxnOutcome, TxnPosition};
 use crate::types::kv::write_id::WriteId;
 
 /// Executes a transaction whose keys may belong to several groups.
@@ -79,14 +79,14 @@ async fn execute<P: Peers>(
 ) -> Result<Result<TxnOutcome, Failure>, TxnStop> {
     let conditions = |compare| Txn::Atomic { compare, then: Vec::new(), otherwise: Vec::new() };
     let succeeded =
-        match scatter(transaction, compare, |it| &it.key, conditions, TxnPlace::If).await? {
+        match scatter(transaction, compare, |it| &it.key, conditions, TxnPosition::If).await? {
             Ok(outcomes) => outcomes.iter().all(|(_, outcome)| outcome.succeeded),
             Err(failure) => return Ok(Err(failure)),
         };
-    let (ops, place): (_, fn(u16) -> TxnPlace) =
-        if succeeded { (then, TxnPlace::Then) } else { (otherwise, TxnPlace::Else) };
+    let (ops, position): (_, fn(u16) -> TxnPosition) =
+        if succeeded { (then, TxnPosition::Then) } else { (otherwise, TxnPosition::Else) };
     let operations = |then| Txn::Atomic { compare: Vec::new(), then, otherwise: Vec::new() };
-    let outcomes = match scatter(transaction, ops, Op::key, operations, place).await? {
+    let outcomes = match scatter(transaction, ops, Op::key, operations, position).await? {
         Ok(outcomes) => outcomes,
         Err(failure) => return Ok(Err(failure)),
     };
@@ -96,7 +96,7 @@ async fn execute<P: Peers>(
     for (number, result) in numbered.collect::<BTreeMap<_, _>>() {
         bytes += result.item().map_or(0, |item| item.value.data.len());
         if bytes > TXN_READ_BYTES_MAX {
-            return Ok(Err(Failure { error: OpError::TooLong, place: Some(place(number)) }));
+            return Ok(Err(Failure { error: OpError::TooLong, position: Some(position(number)) }));
         }
         results.push(result);
     }
@@ -112,7 +112,7 @@ async fn scatter<P: Peers, T: Clone>(
     list: &[T],
     key_of: fn(&T) -> &Key,
     to_txn: fn(Vec<T>) -> Txn,
-    place: fn(u16) -> TxnPlace,
+    position: fn(u16) -> TxnPosition,
 ) -> Result<Result<Outcomes, Failure>, TxnStop> {
     if list.is_empty() {
         return Ok(Ok(Vec::new()));
@@ -131,14 +131,15 @@ async fn scatter<P: Peers, T: Clone>(
     for (group, (numbers, _)) in groups {
         match results.remove(&group) {
             Some(WorkResult::Txn(Ok(outcome))) => outcomes.push((numbers, outcome)),
-            Some(WorkResult::Txn(Err(Failure { error, place }))) => {
-                let (TxnPlace::If(at) | TxnPlace::Then(at) | TxnPlace::Else(at)) =
-                    place.unwrap_or(TxnPlace::If(0));
+            Some(WorkResult::Txn(Err(Failure { error, position }))) => {
+                let (TxnPosition::If(at) | TxnPosition::Then(at) | TxnPosition::Else(at)) =
+                    position.unwrap_or(TxnPosition::If(0));
                 failures.insert(numbers.get(usize::from(at)).copied(), error);
             }
             _ => return Err(TxnStop::unexpected()),
         }
     }
-    let first = failures.pop_first().map(|(at, error)| Failure { error, place: at.map(place) });
+    let first =
+        failures.pop_first().map(|(at, error)| Failure { error, position: at.map(position) });
     Ok(first.map_or(Ok(outcomes), Err))
 }

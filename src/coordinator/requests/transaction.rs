@@ -21,7 +21,7 @@ use crate::protocol::cross_shard::{
 };
 use crate::protocol::kv::{KvReply, KvRequest};
 use crate::protocol::output::Output;
-use crate::protocol::peer::{Reply, Request};
+use crate::protocol::peer::{Request, Response};
 use crate::retry::RequestKind;
 use crate::types::clock::TimestampMs;
 use crate::types::deadline::Deadline;
@@ -232,7 +232,7 @@ impl<P: Peers> TxnAttempt<P> {
     async fn send_step(&self, group: GroupId, step: Arc<TxnOperation>) -> Result<StepReply, Error> {
         let group = self.ring.group(group).ok_or(Error::CrossShard)?;
         let request = |timeout_ms| Request::Step { step: Arc::clone(&step), timeout_ms };
-        let read = |reply| if let Reply::Stepped(result) = reply { Some(result) } else { None };
+        let read = |reply| if let Response::Stepped(result) = reply { Some(result) } else { None };
         // A step changes no durable state, so its outcome is never unknown.
         let call = GroupCall { kind: RequestKind::LeaderRead, request: &request, read };
         self.dispatcher.send_with_retries(group, &call, self.deadline).await

@@ -10,7 +10,7 @@ use crate::coordinator::group_view::GroupView;
 use crate::coordinator::peers::Peers;
 use crate::coordinator::ring_snapshot::RingSnapshot;
 use crate::limits::{READ_ATTEMPT_MIN, ROUTE_PAUSE_MAX};
-use crate::protocol::peer::{Reply, Request};
+use crate::protocol::peer::{Request, Response};
 use crate::protocol::watch::{Filter, Scope, Watch, WatchBatch, WatchRequest, WatchedGroup};
 use crate::retry::RequestKind;
 use crate::types::deadline::Deadline;
@@ -160,6 +160,6 @@ impl<P: Peers> ChangeSource for Groups<P> {
     }
 }
 
-fn batch(reply: Reply) -> Option<Result<WatchBatch, Error>> {
-    if let Reply::Watched(result) = reply { Some(result) } else { None }
+fn batch(reply: Response) -> Option<Result<WatchBatch, Error>> {
+    if let Response::Watched(result) = reply { Some(result) } else { None }
 }

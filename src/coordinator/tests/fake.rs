@@ -11,7 +11,7 @@ use crate::executor::{Inputs, Job};
 use crate::protocol::command::{Action, ClientWrite, Outcome};
 use crate::protocol::kv::{Acks, KvReply, KvRequest, Read};
 use crate::protocol::output::Applied;
-use crate::protocol::peer::{Identity, Lane, Reply, Request};
+use crate::protocol::peer::{Identity, Lane, Request, Response};
 use crate::rpc::{CallError, FrameReceiver, FrameSender, RpcTarget};
 use crate::store::state::State;
 use crate::types::deadline::Deadline;
@@ -107,7 +107,7 @@ impl Peers for Net {
         target: &RpcTarget,
         request: &Request,
         deadline: Deadline,
-    ) -> Result<Reply, CallError> {
+    ) -> Result<Response, CallError> {
         // Yields to other tasks, as a network call would.
         tokio::task::yield_now().await;
         let reply = {
@@ -148,7 +148,7 @@ impl Group {
         at: usize,
         target: &RpcTarget,
         request: &Request,
-    ) -> Result<Option<Reply>, CallError> {
+    ) -> Result<Option<Response>, CallError> {
         let Replica { member, behavior, .. } = self.replicas[at].clone();
         let is_other = target.group.is_some_and(|group| group != self.id)
             || target.node.is_some_and(|node| node != member.node);
@@ -169,7 +169,7 @@ impl Group {
         let leader = self.leader.map(|leader| self.replicas[leader].member.clone());
         let not_leader = Error::NotLeader { leader: leader.clone() };
         let reply = match request {
-            Request::Identify => Reply::Identity(Box::new(Identity {
+            Request::Identify => Response::Identity(Box::new(Identity {
                 member,
                 group: Some(self.id),
                 name: Some(self.name.clone()),
@@ -179,16 +179,16 @@ impl Group {
                 confirmed: self.state.confirmed,
                 ..Identity::default()
             })),
-            Request::Status => Reply::Status(Box::new(ReplicaStatus {
+            Request::Status => Response::Status(Box::new(ReplicaStatus {
                 url: member.url,
                 leader_url: leader.map(|leader| leader.url),
                 ..ReplicaStatus::default()
             })),
-            Request::Propose { .. } if !leads => Reply::Proposed(Err(not_leader)),
+            Request::Propose { .. } if !leads => Response::Proposed(Err(not_leader)),
             Request::Propose { action, .. } => {
-                Reply::Proposed(Ok(propose(&mut self.state, action.clone())))
+                Response::Proposed(Ok(propose(&mut self.state, action.clone())))
             }
-            Request::Kv { request, .. } => Reply::Kv(match request {
+            Request::Kv { request, .. } => Response::Kv(match request {
                 KvRequest::Get { consistency: Consistency::Stale, key, .. } => self.get(key),
                 _ if !leads => Err(not_leader),
                 KvRequest::Get { key, .. } => self.get(key),
@@ -197,8 +197,8 @@ impl Group {
                     panic!("unexpected request {request:?}")
                 }
             }),
-            Request::Scan { .. } if !leads => Reply::Scanned(Err(not_leader)),
-            Request::Scan { scan, .. } => Reply::Scanned(Ok(self.count(&scan.span))),
+            Request::Scan { .. } if !leads => Response::Scanned(Err(not_leader)),
+            Request::Scan { scan, .. } => Response::Scanned(Ok(self.count(&scan.span))),
             other => panic!("unexpected request {other:?}"),
         };
         if behavior == Behavior::LosesReplies && changes {

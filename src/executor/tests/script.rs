@@ -41,7 +41,7 @@ use crate::store::testing::claim;
 use crate::types::ids::ClusterId;
 use crate::types::item::Item;
 use crate::types::kv::scan::Span;
-use crate::types::kv::txn::{Compare, Holds, Op, OpResult, Txn, TxnOutcome};
+use crate::types::kv::txn::{Compare, Op, OpResult, Predicate, Txn, TxnOutcome};
 use crate::types::kv::write::{Condition, KeyWrite, KeyWritten, Merge, Restored, Write};
 use crate::types::ring::topology::Topology;
 use crate::types::value::{Value, ValueKind};
@@ -115,17 +115,17 @@ fn operations(args: &[&str]) -> Vec<Op> {
 
 fn compare_of(args: &[&str]) -> Compare {
     let [at, what] = *args else { panic!("no condition: {args:?}") };
-    let holds = match what {
-        "exists" => Holds::Exists(true),
-        "absent" => Holds::Exists(false),
+    let predicate = match what {
+        "exists" => Predicate::Exists(true),
+        "absent" => Predicate::Exists(false),
         _ => match what.split_once('=') {
-            Some(("version", version)) => Holds::Version(version.parse().unwrap()),
-            Some(("min", min)) => Holds::Min(min.parse().unwrap()),
-            Some(("max", max)) => Holds::Max(max.parse().unwrap()),
-            _ => Holds::Value(Value::text(what)),
+            Some(("version", version)) => Predicate::Version(version.parse().unwrap()),
+            Some(("min", min)) => Predicate::Min(min.parse().unwrap()),
+            Some(("max", max)) => Predicate::Max(max.parse().unwrap()),
+            _ => Predicate::Value(Value::text(what)),
         },
     };
-    Compare { key: Key::new(at).unwrap(), holds }
+    Compare { key: Key::new(at).unwrap(), predicate }
 }
 
 /// `<session>.<slot>.<number>`

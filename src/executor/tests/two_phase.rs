@@ -11,7 +11,7 @@ use super::*;
 use crate::planted;
 use crate::protocol::cross_shard::{Decision, TxnKey, TxnStep};
 use crate::store::apply::finish;
-use crate::types::kv::txn::{Compare, Holds, Op, Txn};
+use crate::types::kv::txn::{Compare, Op, Predicate, Txn};
 use crate::types::kv::write::Write;
 
 fn counter(at: usize) -> Key {
@@ -351,7 +351,7 @@ fn the_example_moves_50_between_two_groups() {
         Job::Step(Arc::new(step))
     };
     let in_south = provisional(south.run(&step(Vec::new(), &b, 50))).lease;
-    let enough = Compare { key: a.clone(), holds: Holds::Min(50) };
+    let enough = Compare { key: a.clone(), predicate: Predicate::Min(50) };
     let in_north = provisional(north.run(&step(vec![enough], &a, -50))).lease;
 
     assert_eq!(result(south.run(&end_lease(txn, in_south, Phase::Prepare))), Ok(Output::Done));

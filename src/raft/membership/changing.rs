@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::limits::ASK_TIMEOUT;
 use crate::protocol::command::Action;
-use crate::protocol::peer::{Identity, Reply, Request};
+use crate::protocol::peer::{Identity, Request, Response};
 use crate::protocol::versions;
 use crate::raft::adapter::convert;
 use crate::raft::membership::formation::{accepted, caller, identify};
@@ -235,7 +235,7 @@ impl Replica {
         let caller = caller(&self.group.dialer, url);
         let deadline = || Deadline::after(ASK_TIMEOUT);
         let identity = match caller.call(&Request::Identify, deadline()).await {
-            Ok(Reply::Identity(identity)) => identity,
+            Ok(Response::Identity(identity)) => identity,
             Ok(other) => return Ok(Err(format!("{url} is not ready: {other:?}"))),
             Err(error) => return Ok(Err(format!("{url} {SILENT}: {error}"))),
         };

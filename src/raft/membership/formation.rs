@@ -18,7 +18,7 @@ use tokio::time::MissedTickBehavior;
 use crate::limits::CONNECT_TIMEOUT;
 use crate::logs::Waiting;
 use crate::protocol::command::Action;
-use crate::protocol::peer::{Identity, Reply, Request};
+use crate::protocol::peer::{Identity, Request, Response};
 use crate::protocol::versions;
 use crate::raft::membership::formation_step::{self, FormationStep, FormationView, Me, Standing};
 use crate::raft::replica::Replica;
@@ -307,16 +307,16 @@ pub(crate) fn caller(dialer: &Dialer, url: &str) -> Caller {
 /// Asks a process for its identity.
 pub(crate) async fn identify(caller: &Caller, timeout: Duration) -> Result<Identity, String> {
     match caller.call(&Request::Identify, Deadline::after(timeout)).await {
-        Ok(Reply::Identity(identity)) => Ok(*identity),
+        Ok(Response::Identity(identity)) => Ok(*identity),
         Ok(other) => Err(format!("unexpected reply {other:?}")),
         Err(error) => Err(error.to_string()),
     }
 }
 
-pub(crate) fn accepted(answer: Result<Reply, CallError>) -> Result<(), String> {
+pub(crate) fn accepted(answer: Result<Response, CallError>) -> Result<(), String> {
     match answer {
-        Ok(Reply::Accepted(accepted)) => accepted,
-        Ok(Reply::NotReady(reason)) => Err(reason),
+        Ok(Response::Accepted(accepted)) => accepted,
+        Ok(Response::NotReady(reason)) => Err(reason),
         Ok(other) => Err(format!("unexpected reply {other:?}")),
         Err(error) => Err(error.to_string()),
     }

@@ -16,7 +16,7 @@ use tokio::time::Instant;
 
 use crate::limits::CONNECT_TIMEOUT;
 use crate::logs::Waiting;
-use crate::protocol::peer::{Reply, Request};
+use crate::protocol::peer::{Request, Response};
 use crate::raft::adapter::config::Timing;
 use crate::rpc::{Caller, Dialer, RpcTarget};
 use crate::types::deadline::Deadline;
@@ -49,7 +49,7 @@ pub(crate) async fn wait_until_replaceable(
     loop {
         let asked = callers.iter().zip(peers).map(async |(caller, peer)| {
             match caller.call(&Request::Status, Deadline::after(CONNECT_TIMEOUT)).await {
-                Ok(Reply::Status(status)) => Ok(*status),
+                Ok(Response::Status(status)) => Ok(*status),
                 Ok(other) => Err(format!("{peer}: unexpected reply {other:?}")),
                 Err(error) => Err(format!("{peer} does not answer: {error}")),
             }

@@ -12,7 +12,7 @@ use openraft::errors::ForwardToLeader;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use crate::protocol::peer::{Reply, Request};
+use crate::protocol::peer::{Request, Response};
 use crate::raft::adapter::config::Timing;
 use crate::raft::adapter::convert;
 use crate::raft::adapter::state_machine::Raft;
@@ -118,7 +118,7 @@ impl RaftGroup {
             let target = RpcTarget { url, node: Some(node), group: self.id() };
             let caller = Caller::new(self.dialer.clone(), target);
             let answer = caller.call(&Request::Status, Deadline::after(SPACE_TIMEOUT)).await;
-            let Ok(Reply::Status(status)) = answer else { return None };
+            let Ok(Response::Status(status)) = answer else { return None };
             Some((node, status.disk_full))
         });
         let answers = join_all(asked).await.into_iter().flatten();

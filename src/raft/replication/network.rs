@@ -26,7 +26,7 @@ use openraft::{OptionalSend, RaftTypeConfig};
 use parking_lot::Mutex;
 use tokio::time::sleep;
 
-use crate::protocol::peer::{AppendReply, Lane, Reply, Request};
+use crate::protocol::peer::{AppendReply, Lane, Request, Response};
 use crate::raft::adapter::convert;
 use crate::raft::adapter::log_store::LastAppended;
 use crate::raft::adapter::state_machine::{Raft, SnapshotData, SnapshotOf};
@@ -163,11 +163,11 @@ impl PeerClient {
         dialer.open(self.target()?, lane, deadline).await
     }
 
-    async fn call(&mut self, request: Request, option: &RPCOption) -> RpcResult<Reply> {
+    async fn call(&mut self, request: Request, option: &RPCOption) -> RpcResult<Response> {
         self.target().map_err(|error| rpc_error(&error))?;
         let deadline = Deadline::after(option.hard_ttl());
         match self.caller.call(&request, deadline).await {
-            Ok(Reply::NotReady(reason)) => Err(unreachable(reason)),
+            Ok(Response::NotReady(reason)) => Err(unreachable(reason)),
             Ok(reply) => Ok(reply),
             Err(error) => Err(rpc_error(&error)),
         }
@@ -186,10 +186,10 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         let append = self.shared.extras.message(rpc);
         match self.call(Request::Append(append), &option).await? {
             // openraft can't represent this reply, and no correct peer sends it.
-            Reply::Append(AppendReply::Conflict) if first => {
+            Response::Append(AppendReply::Conflict) if first => {
                 Err(unexpected("conflict at the start"))
             }
-            Reply::Append(reply) => Ok(convert::raft_append_reply(&reply)),
+            Response::Append(reply) => Ok(convert::raft_append_reply(&reply)),
             other => Err(unexpected(&other)),
         }
     }
@@ -230,7 +230,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         option: RPCOption,
     ) -> RpcResult<VoteResponse<TypeConfig>> {
         match self.call(Request::Vote(convert::vote_request(&rpc)), &option).await? {
-            Reply::Vote(reply) => {
+            Response::Vote(reply) => {
                 // Without a log, it has never heard of the group's time.
                 if reply.granted && reply.last.is_some() {
                     self.shared.extras.time.at_most(reply.group_ms);
@@ -247,7 +247,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         option: RPCOption,
     ) -> RpcResult<VoteResponse<TypeConfig>> {
         match self.call(Request::PreVote(convert::vote_request(&rpc)), &option).await? {
-            Reply::Vote(reply) => Ok(convert::raft_vote_reply(&reply)),
+            Response::Vote(reply) => Ok(convert::raft_vote_reply(&reply)),
             other => Err(unexpected(&other)),
         }
     }
@@ -289,8 +289,8 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         option: RPCOption,
     ) -> RpcResult<TransferLeaderResponse<TypeConfig>> {
         match self.call(Request::TransferLeader(convert::transfer(&rpc)), &option).await? {
-            Reply::TransferLeader(Ok(())) => Ok(Ok(())),
-            Reply::TransferLeader(Err(reason)) => Err(unreachable(reason)),
+            Response::TransferLeader(Ok(())) => Ok(Ok(())),
+            Response::TransferLeader(Err(reason)) => Err(unreachable(reason)),
             other => Err(unexpected(&other)),
         }
     }

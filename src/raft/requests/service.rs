@@ -11,7 +11,7 @@ use crate::limits::REQUEST_TIMEOUT_MAX;
 use crate::logs::{self, SlowLines};
 use crate::protocol::command::{Action, Outcome};
 use crate::protocol::moves::MoveStep;
-use crate::protocol::peer::{Append, Hello, Lane, Reply, Request, VoteRequest};
+use crate::protocol::peer::{Append, Hello, Lane, Request, Response, VoteRequest};
 use crate::raft::adapter::convert;
 use crate::raft::replica::Replica;
 use crate::raft::replication::append_stream;
@@ -49,7 +49,11 @@ impl Service for Replica {
     }
 
     #[expect(clippy::manual_async_fn, reason = "its future would contain the request twice")]
-    fn call(&self, from: Option<NodeId>, request: Request) -> impl Future<Output = Reply> + Send {
+    fn call(
+        &self,
+        from: Option<NodeId>,
+        request: Request,
+    ) -> impl Future<Output = Response> + Send {
         async move {
             let asked = ClientRequest::new(&request);
             match &request {
@@ -112,10 +116,10 @@ fn operation(request: &Request) -> Option<&'static str> {
 }
 
 /// The HTTP status of a reply to a client's request.
-fn status(reply: &Reply) -> u16 {
+fn status(reply: &Response) -> u16 {
     let error = match reply {
-        Reply::Kv(result) => result.as_ref().err(),
-        Reply::Scanned(result) => result.as_ref().err(),
+        Response::Kv(result) => result.as_ref().err(),
+        Response::Scanned(result) => result.as_ref().err(),
         _ => None,
     };
     error.map_or(200, Error::status)
@@ -126,7 +130,7 @@ const NOT_ASKED: &str = "it has not asked its group yet";
 impl Replica {
     /// Records the latency of a client's request. (Not async, because each async function would
     /// keep a copy of the request.)
-    fn measure(&self, request: Option<ClientRequest>, reply: Reply) -> Reply {
+    fn measure(&self, request: Option<ClientRequest>, reply: Response) -> Response {
         static SLOW: SlowLines = SlowLines::unused();
         let Some(ClientRequest { operation, is_write, at }) = request else { return reply };
         let (status, took) = (status(&reply), host::now() - at);
@@ -141,7 +145,7 @@ impl Replica {
 
     /// Futures of all but the most frequent requests are boxed, so that the future of each call
     /// stays small.
-    async fn answer(&self, from: Option<NodeId>, request: &Request) -> Reply {
+    async fn answer(&self, from: Option<NodeId>, request: &Request) -> Response {
         let deadline = |timeout_ms: &u32| {
             let timeout = Duration::from_millis(u64::from(*timeout_ms));
             Deadline::after(timeout.min(REQUEST_TIMEOUT_MAX))
@@ -149,40 +153,40 @@ impl Replica {
         match request {
             #[cfg(feature = "planted-bugs")]
             Request::Next(request) => Box::pin(self.answer(from, request)).await,
-            Request::Identify => Reply::Identity(Box::new(self.identity())),
-            Request::Status => Reply::Status(Box::new(self.status())),
-            Request::Adopt { group } => Reply::Accepted(self.handle_adopt(*group)),
-            Request::Join { member, moved } => Reply::Accepted(self.add_replica(member, *moved)),
+            Request::Identify => Response::Identity(Box::new(self.identity())),
+            Request::Status => Response::Status(Box::new(self.status())),
+            Request::Adopt { group } => Response::Accepted(self.handle_adopt(*group)),
+            Request::Join { member, moved } => Response::Accepted(self.add_replica(member, *moved)),
             Request::Kv { request, timeout_ms, witness, .. } => {
                 let deadline = deadline(timeout_ms);
-                Reply::Kv(
+                Response::Kv(
                     self.with_leader(deadline, || self.serve(request, *witness, deadline)).await,
                 )
             }
             Request::Step { step, timeout_ms } => {
                 let deadline = deadline(timeout_ms);
                 let stepped = self.with_leader(deadline, || self.step(step, deadline));
-                Reply::Stepped(Box::pin(stepped).await)
+                Response::Stepped(Box::pin(stepped).await)
             }
             Request::Scan { scan, timeout_ms, .. } => {
                 let deadline = deadline(timeout_ms);
                 let scanned = self.with_leader(deadline, || self.scan(scan, deadline));
-                Reply::Scanned(Box::pin(scanned).await)
+                Response::Scanned(Box::pin(scanned).await)
             }
             Request::Watch { request, timeout_ms } => {
                 let deadline = deadline(timeout_ms);
                 let watched = self.with_leader(deadline, || self.watch(request, deadline));
-                Reply::Watched(Box::pin(watched).await)
+                Response::Watched(Box::pin(watched).await)
             }
             Request::Propose { action, timeout_ms } => {
                 let proposed = self.handle_propose(action.clone(), deadline(timeout_ms));
-                Reply::Proposed(Box::pin(proposed).await)
+                Response::Proposed(Box::pin(proposed).await)
             }
             Request::ChangeMembers(change) => {
-                Reply::MembersChanged(Box::pin(self.change_group(change)).await)
+                Response::MembersChanged(Box::pin(self.change_group(change)).await)
             }
             Request::ReadIndex { timeout_ms } => {
-                Reply::ReadIndex(self.read_index(deadline(timeout_ms)).await)
+                Response::ReadIndex(self.read_index(deadline(timeout_ms)).await)
             }
             Request::Vote(_)
             | Request::PreVote(_)
@@ -191,14 +195,14 @@ impl Replica {
             | Request::Compare(_)
                 if from.is_none() =>
             {
-                Reply::NotReady("only a peer may send this".into())
+                Response::NotReady("only a peer may send this".into())
             }
             Request::Compare(theirs) => {
                 let (node, mine) = (from.unwrap_or_default(), self.comparison.checkpoints.get());
                 if self.group.members().iter().any(|member| member.node == node) {
                     self.comparison.compare(node, &mine, theirs);
                 }
-                Reply::Compared(mine)
+                Response::Compared(mine)
             }
             Request::Vote(vote) => Box::pin(self.handle_vote(vote)).await,
             Request::PreVote(vote) => Box::pin(self.handle_pre_vote(vote)).await,
@@ -207,7 +211,7 @@ impl Replica {
                 let transfer = convert::raft_transfer(transfer);
                 let handled = Box::pin(self.group.raft.handle_transfer_leader(transfer)).await;
                 let handled = handled.map(|result| result.map_err(|error| error.to_string()));
-                reply(handled.map(Reply::TransferLeader))
+                reply(handled.map(Response::TransferLeader))
             }
         }
     }
@@ -235,29 +239,33 @@ impl Replica {
         }
     }
 
-    async fn handle_vote(&self, request: &VoteRequest) -> Reply {
+    async fn handle_vote(&self, request: &VoteRequest) -> Response {
         if !self.group.formation.lock().has_asked {
-            return Reply::NotReady(NOT_ASKED.into());
+            return Response::NotReady(NOT_ASKED.into());
         }
         let vote = self.group.raft.vote(convert::raft_vote_request(request)).await;
-        reply(vote.map(|vote| Reply::Vote(convert::vote_reply(&vote, self.time.now().group_ms()))))
+        reply(
+            vote.map(|vote| Response::Vote(convert::vote_reply(&vote, self.time.now().group_ms()))),
+        )
     }
 
-    async fn handle_pre_vote(&self, request: &VoteRequest) -> Reply {
+    async fn handle_pre_vote(&self, request: &VoteRequest) -> Response {
         if !self.group.formation.lock().has_asked {
-            return Reply::NotReady(NOT_ASKED.into());
+            return Response::NotReady(NOT_ASKED.into());
         }
         if self.group.is_leader_back() {
-            return Reply::NotReady("it follows a leader".into());
+            return Response::NotReady("it follows a leader".into());
         }
         self.group.pre_vote_requested();
         let vote = self.group.raft.pre_vote(convert::raft_vote_request(request)).await;
-        reply(vote.map(|vote| Reply::Vote(convert::vote_reply(&vote, self.time.now().group_ms()))))
+        reply(
+            vote.map(|vote| Response::Vote(convert::vote_reply(&vote, self.time.now().group_ms()))),
+        )
     }
 
     /// Handles a heartbeat. Entries come through a stream, where they may be delayed, so followers
     /// learn the group's time only here.
-    async fn handle_append(&self, append: Append) -> io::Result<Reply> {
+    async fn handle_append(&self, append: Append) -> io::Result<Response> {
         let (mark, vote, group_ms) = (Mark::new(&append), append.vote, append.group_ms);
         let request = convert::raft_append(append)?;
         let response = self.group.raft.append_entries(request).await.map_err(io::Error::other)?;
@@ -267,7 +275,7 @@ impl Replica {
             let waited_ms = u64::try_from(mark.received.elapsed().as_millis()).unwrap_or_default();
             self.time.continue_from(group_ms.saturating_add(waited_ms));
         }
-        Ok(Reply::Append(convert::append_reply(&response)))
+        Ok(Response::Append(convert::append_reply(&response)))
     }
 
     fn handle_adopt(&self, group: GroupId) -> Result<(), String> {
@@ -283,6 +291,6 @@ impl Replica {
     }
 }
 
-fn reply<E: std::fmt::Display>(result: Result<Reply, E>) -> Reply {
-    result.unwrap_or_else(|error| Reply::NotReady(error.to_string()))
+fn reply<E: std::fmt::Display>(result: Result<Response, E>) -> Response {
+    result.unwrap_or_else(|error| Response::NotReady(error.to_string()))
 }

@@ -11,7 +11,7 @@ use std::time::Duration;
 use tokio::time::sleep;
 
 use crate::limits::ASK_TIMEOUT;
-use crate::protocol::peer::{Reply, Request};
+use crate::protocol::peer::{Request, Response};
 use crate::raft::membership::formation::caller;
 use crate::raft::replica::group::RaftGroup;
 use crate::raft::shared::shared_state::SharedState;
@@ -37,7 +37,7 @@ pub(crate) async fn run(group: Arc<RaftGroup>, storage: Arc<ReplicaStorage>, sta
         let change = MemberChange::Lead(preferred);
         let caller = caller(&group.dialer, &leader.url);
         match caller.call(&Request::ChangeMembers(change), Deadline::after(ASK_TIMEOUT)).await {
-            Ok(Reply::MembersChanged(Ok(None))) => return,
+            Ok(Response::MembersChanged(Ok(None))) => return,
             other => tracing::debug!(?other, "can't take the lead yet"),
         }
     }

@@ -19,7 +19,7 @@ use std::time::Duration;
 
 use tokio::time::MissedTickBehavior;
 
-use crate::protocol::peer::{Checkpoint, Checkpoints, Reply, Request};
+use crate::protocol::peer::{Checkpoint, Checkpoints, Request, Response};
 use crate::raft::replica::group::RaftGroup;
 use crate::raft::shared::checkpoints::{Difference, judge_replica};
 use crate::raft::shared::comparison::DivergenceCheck;
@@ -93,7 +93,7 @@ async fn exchange_checkpoints(
     let request = Request::Compare(mine.clone());
     let asked = callers.iter().map(async |(member, caller)| {
         match caller.call(&request, Deadline::after(COMPARE_TIMEOUT)).await {
-            Ok(Reply::Compared(theirs)) => Some((member.node, theirs)),
+            Ok(Response::Compared(theirs)) => Some((member.node, theirs)),
             reply => {
                 tracing::debug!(node = %member.node, ?reply, "no checkpoints");
                 None

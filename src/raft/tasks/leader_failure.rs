@@ -27,7 +27,7 @@ use openraft::errors::Fatal;
 use openraft::raft::TransferLeaderRequest;
 use tokio::time::Instant;
 
-use crate::protocol::peer::{Reply, Request};
+use crate::protocol::peer::{Request, Response};
 use crate::raft::adapter::convert;
 use crate::raft::adapter::type_config::{TypeConfig, VoteOf};
 use crate::raft::replica::group::RaftGroup;
@@ -134,7 +134,7 @@ impl RaftGroup {
         // The call has a later deadline, so that an error of the call is never a timeout.
         let call = caller.call(&Request::Status, Deadline::after(PROBE_TIMEOUT * 2));
         match tokio::time::timeout(PROBE_TIMEOUT, call).await {
-            Ok(Ok(Reply::Status(status))) => status.leader != Some(leader.node()),
+            Ok(Ok(Response::Status(status))) => status.leader != Some(leader.node()),
             Ok(Err(CallError::NotSent(_) | CallError::Lost(_))) => true,
             Ok(Ok(_) | Err(CallError::Overloaded(_) | CallError::Late(_))) | Err(_) => false,
         }

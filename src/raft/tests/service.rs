@@ -8,7 +8,7 @@ use openraft::async_runtime::watch::WatchReceiver;
 use openraft::impls::BasicNode;
 
 use super::{alone, open};
-use crate::protocol::peer::{Reply, Request, VoteRequest};
+use crate::protocol::peer::{Request, Response, VoteRequest};
 use crate::rpc::Service;
 use crate::types::deadline::Deadline;
 use crate::types::ids::{LogId, NodeId, Vote};
@@ -45,11 +45,11 @@ async fn a_restarted_replica_votes_only_after_it_has_asked_its_group() {
     let ask = async |request| Service::call(&replica, Some(node), request).await;
     for request in [Request::PreVote(request.clone()), Request::Vote(request.clone())] {
         let answer = ask(request).await;
-        assert!(matches!(answer, Reply::NotReady(_)), "{answer:?}");
+        assert!(matches!(answer, Response::NotReady(_)), "{answer:?}");
     }
     replica.form().await.expect("it is the only member");
     let answer = ask(Request::Vote(request)).await;
-    assert!(matches!(answer, Reply::Vote(_)), "{answer:?}");
+    assert!(matches!(answer, Response::Vote(_)), "{answer:?}");
     replica.shutdown().await;
 }
 

@@ -17,7 +17,7 @@ use super::{
 use crate::limits::{
     CALL_BYTES_IN_FLIGHT_MAX, CALLS_IN_FLIGHT_MAX, DRAIN_TIMEOUT, LINGER_MAX, SILENCE_MAX,
 };
-use crate::protocol::peer::{Lane, Reply};
+use crate::protocol::peer::{Lane, Response};
 use crate::rpc::frame::FrameKind;
 use crate::rpc::{CallError, connection, handshake, serve};
 use crate::types::codec;
@@ -141,7 +141,7 @@ async fn the_server_limits_the_calls_in_flight_and_loses_none() {
     while answered.contains(&false) {
         let frame = timeout(TEST_TIMEOUT, reader.next()).await.expect("in time").unwrap().unwrap();
         if frame.kind == FrameKind::Answer {
-            assert_eq!(codec::decode::<Reply>(&frame.payload, 100).unwrap(), passed());
+            assert_eq!(codec::decode::<Response>(&frame.payload, 100).unwrap(), passed());
             answered[usize::try_from(frame.id).unwrap()] = true;
         }
     }

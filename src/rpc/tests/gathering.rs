@@ -9,7 +9,7 @@ use tokio_util::io::InspectWriter;
 use tokio_util::sync::CancellationToken;
 
 use super::{FakeService, HELD, TEST_TIMEOUT, hello, passed};
-use crate::protocol::peer::{Lane, Reply};
+use crate::protocol::peer::{Lane, Response};
 use crate::rpc::connection::{self, Transport};
 use crate::rpc::frame::FrameKind;
 use crate::rpc::{handshake, serve};
@@ -49,7 +49,7 @@ async fn the_replies_to_calls_that_end_together_are_written_together() {
     while answered < CALLS {
         let frame = timeout(TEST_TIMEOUT, reader.next()).await.expect("in time").unwrap().unwrap();
         if frame.kind == FrameKind::Answer {
-            assert_eq!(codec::decode::<Reply>(&frame.payload, 100).unwrap(), passed());
+            assert_eq!(codec::decode::<Response>(&frame.payload, 100).unwrap(), passed());
             answered += 1;
         }
     }

@@ -17,7 +17,7 @@ use bytes::Bytes;
 use hyper::body::Incoming;
 use hyper::header::{CONNECTION, UPGRADE};
 use hyper::service::service_fn;
-use hyper::{Request as HttpRequest, Response, StatusCode};
+use hyper::{Request as HttpRequest, Response as HttpResponse, StatusCode};
 use hyper_util::rt::TokioIo;
 use tokio::io::DuplexStream;
 use tokio::net::{TcpListener, TcpStream};
@@ -26,7 +26,7 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::protocol::peer::{Hello, Lane, Reply, Request};
+use crate::protocol::peer::{Hello, Lane, Request, Response};
 use crate::protocol::versions;
 use crate::rpc::connection::{self, FrameReader, FrameWriter};
 use crate::rpc::{
@@ -49,8 +49,8 @@ fn echo(number: u64) -> Request {
 }
 
 /// The reply to [`echo`].
-fn echoed(number: u64) -> Reply {
-    Reply::NotReady(number.to_string())
+fn echoed(number: u64) -> Response {
+    Response::NotReady(number.to_string())
 }
 
 /// A call that waits for a permit of the gate.
@@ -66,8 +66,8 @@ fn large(bytes: usize) -> Request {
 const PANIC: Request = Request::Status;
 
 /// The reply to [`HELD`].
-fn passed() -> Reply {
-    Reply::NotReady("passed".into())
+fn passed() -> Response {
+    Response::NotReady("passed".into())
 }
 
 /// The behaviour of a stream's server.
@@ -122,7 +122,7 @@ impl Service for FakeService {
         self.refusal.clone().map_or(Ok(()), Err)
     }
 
-    async fn call(&self, _: Option<NodeId>, request: Request) -> Reply {
+    async fn call(&self, _: Option<NodeId>, request: Request) -> Response {
         self.begun.send_modify(|begun| *begun += 1);
         match request {
             HELD => {
@@ -249,8 +249,8 @@ impl Front {
         }
     }
 
-    fn answer(&self, request: HttpRequest<Incoming>) -> Response<String> {
-        let mut response = Response::new(String::new());
+    fn answer(&self, request: HttpRequest<Incoming>) -> HttpResponse<String> {
+        let mut response = HttpResponse::new(String::new());
         if is_upgrade(request.headers()) {
             let upgrade = request.headers()[UPGRADE].clone();
             self.connections.send_modify(|connections| *connections += 1);

@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use crate::limits::COUNTER_MAX;
-use crate::protocol::command::{Action, Command};
+use crate::protocol::command::{Action, RaftCommand};
 use crate::protocol::log::{Entry, Payload, StoredMembership};
 use crate::store::wal::batch_index::{BatchIndex, BatchPosition};
 use crate::store::wal::segments;
@@ -305,7 +305,7 @@ impl Recovery {
         }
         self.note_membership(&entry);
         if let Payload::Batch(batch) = &entry.payload
-            && let [Command { action: Action::CreateGroup { group, name }, .. }] =
+            && let [RaftCommand { action: Action::CreateGroup { group, name }, .. }] =
                 &batch.commands[..]
         {
             self.group.get_or_insert_with(|| (*group, name.as_str().into()));

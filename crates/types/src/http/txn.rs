@@ -15,7 +15,7 @@ use crate::error::Error;
 use crate::item::Version;
 use crate::json::render_text;
 use crate::key::Key;
-use crate::kv::txn::{Compare, Holds, Op, Txn};
+use crate::kv::txn::{Compare, Op, Predicate, Txn};
 use crate::kv::write::{Lifetime, Write};
 use crate::limits::{TTL_MAX, TXN_OPS_MAX, WRITE_BYTES_MAX};
 use crate::units::parse_duration;
@@ -337,15 +337,15 @@ impl CompareBody {
         }
         let value = value.map(|value| value_of(&value, kind, max_value_bytes)).transpose()?;
         let given = [
-            version.map(Holds::Version),
-            exists.map(Holds::Exists),
-            value.map(Holds::Value),
-            min.map(Holds::Min),
-            max.map(Holds::Max),
+            version.map(Predicate::Version),
+            exists.map(Predicate::Exists),
+            value.map(Predicate::Value),
+            min.map(Predicate::Min),
+            max.map(Predicate::Max),
         ];
         let mut given = given.into_iter().flatten();
         match (given.next(), given.next()) {
-            (Some(holds), None) => Ok(Compare { key, holds }),
+            (Some(predicate), None) => Ok(Compare { key, predicate }),
             _ => Err(invalid(
                 "version",
                 "expected exactly one of version, exists, value, min and max",
@@ -357,12 +357,12 @@ impl CompareBody {
         let key = compare.key.as_str().to_owned();
         let (version, exists, value, kind, min, max) = Default::default();
         let bare = Self { key, version, exists, value, kind, min, max };
-        match &compare.holds {
-            Holds::Version(version) => Self { version: Some(*version), ..bare },
-            Holds::Exists(exists) => Self { exists: Some(*exists), ..bare },
-            Holds::Min(min) => Self { min: Some(*min), ..bare },
-            Holds::Max(max) => Self { max: Some(*max), ..bare },
-            Holds::Value(value) => {
+        match &compare.predicate {
+            Predicate::Version(version) => Self { version: Some(*version), ..bare },
+            Predicate::Exists(exists) => Self { exists: Some(*exists), ..bare },
+            Predicate::Min(min) => Self { min: Some(*min), ..bare },
+            Predicate::Max(max) => Self { max: Some(*max), ..bare },
+            Predicate::Value(value) => {
                 let (value, kind) = in_json(value);
                 Self { value: Some(value), kind, ..bare }
             }

@@ -45,12 +45,12 @@ pub struct Compare {
     /// The key.
     pub key: Key,
     /// The condition.
-    pub holds: Holds,
+    pub predicate: Predicate,
 }
 
 /// A condition on a key.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum Holds {
+pub enum Predicate {
     /// The key has this version; 0 means that it has no value.
     Version(Version),
     /// The key has a value (`true`) or has none (`false`).
@@ -104,19 +104,19 @@ pub struct Failure {
     /// The reason.
     pub error: OpError,
     /// The condition or operation of a transaction that failed.
-    pub place: Option<TxnPlace>,
+    pub position: Option<TxnPosition>,
 }
 
 impl From<OpError> for Failure {
     fn from(error: OpError) -> Self {
-        Self { error, place: None }
+        Self { error, position: None }
     }
 }
 
 impl fmt::Display for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.place {
-            Some(place) => write!(f, "{place}: {}", self.error),
+        match self.position {
+            Some(position) => write!(f, "{position}: {}", self.error),
             None => self.error.fmt(f),
         }
     }
@@ -124,7 +124,7 @@ impl fmt::Display for Failure {
 
 /// The position of a condition or operation in the body of a transaction, such as `then[3]`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum TxnPlace {
+pub enum TxnPosition {
     /// A condition.
     If(u16),
     /// An operation for the case that all conditions hold.
@@ -133,7 +133,7 @@ pub enum TxnPlace {
     Else(u16),
 }
 
-impl fmt::Display for TxnPlace {
+impl fmt::Display for TxnPosition {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::If(number) => write!(f, "if[{number}]"),
@@ -216,9 +216,9 @@ impl Op {
     }
 }
 
-impl Holds {
+impl Predicate {
     /// Whether this holds for a key with this item, or without a value.
-    pub fn of(&self, item: Option<&Item>) -> bool {
+    pub fn holds(&self, item: Option<&Item>) -> bool {
         let integer = || item.map_or(Some(0), |item| item.value.as_integer());
         match self {
             Self::Min(min) => integer().is_some_and(|integer| integer >= *min),
