@@ -19,6 +19,9 @@ use keyspace::redis::error::CommandError;
 use keyspace::redis::glob::{Pattern, Steps};
 use keyspace::redis::reply::Reply;
 
+/// The memory that a pattern with a prefix of its own takes in the index, in bytes.
+const PATTERN_INDEX_BYTES: usize = 1792;
+
 /// The subscriptions of a client. They end when this is dropped.
 pub(in crate::resp) struct Subscriber {
     broker: Arc<Broker>,
@@ -114,7 +117,7 @@ impl Subscriber {
                 return Ok(false);
             }
             let pattern = Pattern::new(name, steps)?;
-            let bytes = pattern.held_bytes();
+            let bytes = pattern.held_bytes() + PATTERN_INDEX_BYTES;
             reserve(bytes)?;
             let added = self.broker.index.lock().add_pattern(pattern, user, &self.inbox);
             let pattern =
@@ -138,7 +141,7 @@ impl Subscriber {
             let Some(pattern) = state.patterns.remove(name) else { return };
             self.broker.index.lock().remove_pattern(&pattern, &self.inbox);
             state.event_patterns -= usize::from(pattern.prefix().starts_with(EVENTS));
-            pattern.held_bytes()
+            pattern.held_bytes() + PATTERN_INDEX_BYTES
         };
         self.inbox.release(&self.broker.used_bytes, bytes + OVERHEAD_BYTES);
         if state.is_empty() {

@@ -55,6 +55,20 @@ fn drain(subscriber: &Subscriber) -> (Vec<Reply>, usize) {
     }
 }
 
+#[test]
+fn patterns_are_charged_the_memory_that_they_take() {
+    let broker = Arc::new(Broker::default());
+    let names: Vec<String> = (0..1000).map(|number| format!("news{number}.*")).collect();
+    let mut kept = None;
+    let memory = allocation_counter::measure(|| {
+        kept = Some(subscriber(&broker, ChannelKind::Pattern, &names));
+    });
+    let charged = broker.used_bytes.load(Relaxed) as u64;
+    assert!(memory.bytes_max <= charged, "{} bytes, charged {charged}", memory.bytes_max);
+    drop(kept);
+    assert_eq!(broker.used_bytes.load(Relaxed), 0);
+}
+
 #[tokio::test]
 async fn a_slow_client_is_disconnected_and_leaves_the_memory_to_others() {
     let broker = Arc::new(Broker::default());
