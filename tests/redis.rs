@@ -224,6 +224,7 @@ async fn every_node_and_http_see_the_same_elements() {
     let added = world.http.call("POST", &board, "").await.expect(200).json();
     assert_eq!(added["score"], json!(4.25));
     let top = format!("{}/kv?key=zset&top=1", dev.url);
+    world.http.call("GET", &format!("{top}&raw=true"), "").await.expect(400);
     let top = world.http.call("GET", &top, "").await.expect(200).json();
     assert_eq!(top["value"], json!([["Bob", 4.25]]));
 

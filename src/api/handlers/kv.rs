@@ -134,8 +134,11 @@ pub(crate) async fn get<K: Kv>(api: Arc<Api<K>>, call: ApiCall) -> Result<Respon
     let kv = api.allow(|user| user.check_key(Right::Read, &key))?;
     let from = query.number("from")?.unwrap_or(0);
     if let Some(count) = query.number("top")? {
-        if from > 0 {
-            return Err(invalid("from", "not possible together with top"));
+        if raw || from > 0 {
+            return Err(invalid(
+                if raw { "raw" } else { "from" },
+                "not possible together with top",
+            ));
         }
         return top(&api, kv, (key, count), query.deadline).await;
     }
