@@ -73,7 +73,7 @@ Every command, flag, environment variable and exit code. `sage COMMAND --help` s
 command is refused with exit code 2. Scripts should put `--` before keys and values, as in
 `sage put -- \"$key\" \"$value\"`: everything after it is data.
 
-**Environment.** Environment variables set ports, URLs, directories and limits. No variable decides what happens to data,
+**Environment.** Environment variables set ports, URLs, directories and limits. None changes what a command writes,
 and one that looks as if it did is reported. A flag overrides its variable, and an empty variable counts as not set.
 `SAGE_PORT=tcp://…`, which Kubernetes sets for a service named `sage`, is ignored with a warning.
 
@@ -85,7 +85,7 @@ lock was not free in time, and with 125 if it was lost while the command ran. 1 
 |---|---|
 | `put`, `incr`, `del` | the condition did not hold; nothing was changed |
 | `touch` | the key has no value, or the condition did not hold |
-| `txn` | the conditions did not hold; nothing was written |
+| `txn` | the conditions did not hold; only `else` was executed |
 | `batch` | an operation needed a value that does not exist; the others were executed |
 | `get` | the key has no value |
 | `scan` | there are no keys |

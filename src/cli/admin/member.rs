@@ -226,7 +226,7 @@ fn left_out(members: &[MemberBody], new: &str) -> Option<String> {
     })
 }
 
-/// A warning for each group with most of its replicas in one zone although others have zones.
+/// A warning for each group with most of its replicas in one zone.
 fn crowded(members: &[MemberBody]) -> Vec<String> {
     let mut groups: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
     for member in members.iter().filter(|member| member.role.is_some()) {

@@ -93,7 +93,7 @@ impl SegmentHeader {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum WalRecord<E = Entry> {
-    /// An entry. It replaces the entry at its index and all later ones.
+    /// An entry. It follows the last one.
     Entry(E),
     /// The vote.
     Vote(Vote),
