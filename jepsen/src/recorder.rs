@@ -2,13 +2,17 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use checker::anomaly::Anomaly;
 use checker::event::{Action, Counts, Event};
 use checker::online::Online;
 
 use crate::model::fault::Fault;
+use crate::model::setup::Nemesis;
+
+/// How long a process may take to notice that its clock was corrected, and to tell its followers.
+const CLOCK_SETTLES_WITHIN: Duration = Duration::from_secs(2);
 
 #[derive(Debug)]
 pub(crate) struct Recorder {
@@ -25,7 +29,9 @@ struct Recorded {
     reported: Vec<Anomaly>,
     faults: Vec<Fault>,
     /// Faults that are not healed yet, by the time at which they began.
-    active: BTreeMap<u64, String>,
+    active: BTreeMap<u64, Fault>,
+    /// When the last clock fault ended.
+    clock_corrected: Option<Instant>,
 }
 
 impl Recorder {
@@ -78,18 +84,28 @@ impl Recorder {
 
     /// Shows a fault in the progress line until it is healed.
     pub(crate) fn fault_begins(&self, fault: &Fault) {
-        self.lock().active.insert(fault.begin, fault.what.clone());
+        self.lock().active.insert(fault.begin, fault.clone());
     }
 
     pub(crate) fn fault_healed(&self, fault: Fault) {
         let mut state = self.lock();
         state.active.remove(&fault.begin);
+        if fault.nemesis == Nemesis::Clock {
+            state.clock_corrected = Some(Instant::now());
+        }
         state.faults.push(fault);
+    }
+
+    /// Whether all servers have the right time. Only then is the lag of a stale read a bound.
+    pub(crate) fn clocks_agree(&self) -> bool {
+        let state = self.lock();
+        state.active.values().all(|fault| fault.nemesis != Nemesis::Clock)
+            && state.clock_corrected.is_none_or(|at| at.elapsed() > CLOCK_SETTLES_WITHIN)
     }
 
     /// The faults that have not ended.
     pub(crate) fn active_faults(&self) -> String {
-        let active: Vec<String> = self.lock().active.values().cloned().collect();
+        let active: Vec<String> = self.lock().active.values().map(|it| it.what.clone()).collect();
         if active.is_empty() { "no fault".into() } else { active.join(", ") }
     }
 

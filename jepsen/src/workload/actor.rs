@@ -155,7 +155,8 @@ impl Actor {
         event.version = reply.version.filter(|_| has_version);
         // Writes of single lists are few, and count with these transactions.
         event.group = reply.group.filter(|_| has_group && !is_list(key));
-        (event.existed, event.lag_ms) = (reply.existed, reply.lag_ms);
+        event.existed = reply.existed;
+        event.lag_ms = reply.lag_ms.filter(|_| self.recorder.clocks_agree());
         self.complete(event)
     }
 

@@ -5,7 +5,7 @@
 //! message and applied everything up to the index is current as of that time, too. It computes the
 //! staleness both by the wall clocks and by its own monotonic clock since the message arrived, and
 //! reports the greater one. So a wall clock that is behind can't make the state look newer than the
-//! last message.
+//! last message. It can still hide how old that message was on arrival.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
