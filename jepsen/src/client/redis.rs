@@ -194,6 +194,10 @@ fn refusal(error: &ServerError, writes: bool) -> Outcome {
         "ERR" if writes && details.starts_with("the outcome of the write is unknown") => {
             Outcome::Unknown(text)
         }
+        // A node was paused while it executed the request. The judge looks for such a fault.
+        "ERR" if details.starts_with("the command or script took too long") => {
+            Outcome::Failed(text)
+        }
         _ => Outcome::Invalid(text),
     }
 }
