@@ -67,7 +67,7 @@ const BUGS: [(&str, &str, &str); 23] = [
     ("ignore-watch", "--workload bank --redis watch --nemesis none", "bank-broken version-reused"),
     ("ignore-watch", "--workload list-append --redis watch --nemesis none", LISTS_BROKEN),
     ("lose-jobs", "--workload bank --redis script --nemesis none", "bank-broken version-reused"),
-    ("lose-jobs", "--workload list-append --redis script --nemesis none", LISTS_BROKEN),
+    ("lose-jobs", "--workload list-append --redis script --nemesis none", "version-reused"),
 ];
 
 #[derive(Clone, Debug, Args)]
