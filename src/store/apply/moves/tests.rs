@@ -5,7 +5,8 @@
 //! proposed can arrive late, several times or never. The tests explore every interleaving, up to a
 //! number of steps.
 
-use std::collections::{BTreeSet, HashSet};
+use std::collections::{BTreeSet, HashMap};
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 
 use keyspace::effect::EffectOp;
 
@@ -271,36 +272,38 @@ impl World {
         }
     }
 
-    /// Identifies a world.
-    fn fingerprint(&self) -> impl Eq + std::hash::Hash + use<> {
+    /// A hash that identifies the world, like a fingerprint of TLC.
+    fn fingerprint(&self) -> u64 {
         let driver = |driver: &Driver| {
             let left = codec::encode(&driver.copying.clone().next_part(1));
             (driver.started, driver.number, driver.is_final, codec::encode(&driver.part), left)
         };
         let drivers = self.drivers.each_ref().map(|it| it.as_ref().map(driver));
         let groups = self.groups.each_ref().map(|state| (state.next_index(), state.hash()));
-        (
-            groups,
-            drivers,
-            self.proposed.clone(),
-            (self.wanted, self.reassigns, self.last, self.writes),
-        )
+        let rest = (&self.proposed, self.wanted, self.reassigns, self.last, self.writes);
+        BuildHasherDefault::<DefaultHasher>::default().hash_one((groups, drivers, rest))
     }
 }
 
-/// Visits all worlds within `depth` steps.
+/// Visits all worlds within `depth` steps, and counts them. The search is depth-first, because the
+/// worlds of one depth don't fit into memory.
 fn explore(depth: usize, writes: u32, reassigns: u32) -> usize {
-    let (mut seen, mut worlds) = (HashSet::new(), vec![World::new(writes, reassigns)]);
-    for _ in 0..depth {
-        let mut next = Vec::new();
-        for world in worlds.iter().flat_map(World::successors) {
-            if seen.insert(world.fingerprint()) {
+    // The most steps that were left at each world.
+    let mut seen = HashMap::new();
+    let mut stack = vec![(World::new(writes, reassigns), depth)];
+    while let Some((parent, steps)) = stack.pop() {
+        let Some(left) = steps.checked_sub(1) else { continue };
+        for world in parent.successors() {
+            let most = seen.entry(world.fingerprint()).or_insert_with(|| {
                 world.check();
                 world.clone().settle();
-                next.push(world);
+                0
+            });
+            if left > *most {
+                *most = left;
+                stack.push((world, left));
             }
         }
-        worlds = next;
     }
     seen.len()
 }
