@@ -309,7 +309,7 @@ async fn a_backup_that_is_cut_off_leaves_no_file() {
     let url = link.url.clone();
     let before = files(world.directory());
     let script = "for signal in TERM HUP; do
-            sage backup cut.jsonl &
+            env --default-signal=HUP sage backup cut.jsonl &
             until ls -A | grep -q '^[.]tmp'; do sleep 0.1; done
             kill -$signal $!
             wait $! || echo $?
