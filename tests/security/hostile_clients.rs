@@ -186,10 +186,10 @@ async fn attack(seed: u64, port: u16, config: &ClientConfig, frames: &[Vec<u8>])
 }
 
 /// The number of connections that hostile clients open.
-fn connections(default: usize) -> usize {
+fn connections() -> usize {
     let connections =
         std::env::var("SAGE_HOSTILE_CONNECTIONS").ok().and_then(|text| text.parse().ok());
-    connections.unwrap_or(default)
+    connections.unwrap_or(CONNECTIONS)
 }
 
 /// The most memory that a process has used, in kB.
@@ -212,7 +212,7 @@ async fn no_unauthenticated_input_harms_a_server() {
     let mut world = World::new();
     let (mut node, config) = start(&mut world, &Authority::new("ours"), 4000).await;
     let port = port_of(&node.url);
-    futures::stream::iter(0..connections(CONNECTIONS) as u64)
+    futures::stream::iter(0..connections() as u64)
         .for_each_concurrent(AT_A_TIME, |seed| attack(seed, port, &config, &frames))
         .await;
 
@@ -257,7 +257,7 @@ async fn nothing_that_a_redis_client_sends_takes_much_memory() {
     let (_group, mut coordinator) = world.cluster([1]).await;
     let (port, large) = (port_of(&coordinator.url), "x".repeat(4 << 20));
     world.http.put(&coordinator.url, "large", &large).await.expect(200);
-    let attacks = (0..connections(CONNECTIONS / 10) as u64).map(async |seed| {
+    let attacks = (0..connections() as u64 / 10).map(async |seed| {
         let mut socket = TcpStream::connect(("127.0.0.1", port)).await.expect("it accepts");
         let (begin, rest, times) = hostile(seed);
         let sending = async {
