@@ -15,7 +15,7 @@ jobs:
       matrix:
         script: [long, advisories]
     runs-on: ubuntu-24.04
-    timeout-minutes: 300
+    timeout-minutes: 360
     container:
       image: rust:1.95-bookworm
       options: --init --privileged
