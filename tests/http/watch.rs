@@ -138,6 +138,22 @@ async fn a_watch_continues_at_another_replica() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_watch_leaves_a_silent_server_although_next_is_cancelled_often() {
+    let mut world = World::new();
+    let ([group], mut one) = world.cluster([1]).await;
+    let two = world.start_coordinator([&group]).await;
+    let both = client(&[&one.url, &two.url]).with_timeout(Duration::from_secs(5));
+    let mut watch = watch(&both, Watched::Key("k".into()), None).await;
+    one.process.as_mut().expect("it runs").signal(Signal::STOP);
+    put(&client(&[&two.url]), "k", "v").await;
+    let event = until("the change arrives", async || {
+        let next = tokio::time::timeout(Duration::from_millis(100), watch.next()).await;
+        next.map_err(|elapsed| elapsed.to_string())
+    });
+    assert_eq!(event.await.expect("a change").item.version, 1);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_server_that_stops_ends_its_watches() {
     let mut world = World::new();
     let ([_group], mut coordinator) = world.cluster([1]).await;

@@ -1,8 +1,12 @@
 //! Watches: a stream of key changes that resumes after a server failure.
 
-use bytes::BytesMut;
-use reqwest::header::{CONTENT_TYPE, HeaderValue};
+use std::fmt;
+use std::pin::Pin;
 use std::time::Duration;
+
+use bytes::BytesMut;
+use futures::stream::{self, Stream, StreamExt};
+use reqwest::header::{CONTENT_TYPE, HeaderValue};
 use tokio::time::{sleep, timeout};
 use tokio_util::codec::{Decoder, LinesCodec};
 
@@ -78,8 +82,16 @@ pub struct WatchEvent {
 }
 
 /// An open watch. Dropping it ends the watch.
-#[derive(Debug)]
 pub struct WatchStream {
+    /// Owns the call of [`WatchConnection::next`] that is in progress. So its timeouts and its turn
+    /// through the servers continue when the caller cancels [`WatchStream::next`].
+    progress: Pin<Box<dyn Stream<Item = Result<Progress, ClientError>> + Send + Sync>>,
+    since: Option<String>,
+}
+
+/// The connection of a watch, which is reopened when it is lost.
+#[derive(Debug)]
+struct WatchConnection {
     client: Client,
     options: WatchOptions,
     stream: Option<EventStream>,
@@ -118,20 +130,49 @@ impl Client {
     /// # }
     /// ```
     pub async fn watch(&self, options: WatchOptions) -> Result<WatchStream, ClientError> {
-        let mut watch = WatchStream { client: self.clone(), options, stream: None };
-        watch.reopen().await?;
-        Ok(watch)
+        let mut connection = WatchConnection { client: self.clone(), options, stream: None };
+        connection.reopen().await?;
+        let since = connection.options.since.clone();
+        let progress = stream::unfold(connection, |mut connection| async move {
+            Some((connection.next().await, connection))
+        });
+        Ok(WatchStream { progress: Box::pin(progress), since })
+    }
+}
+
+impl fmt::Debug for WatchStream {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("WatchStream").field("since", &self.since).finish_non_exhaustive()
     }
 }
 
 impl WatchStream {
     /// Waits for the next change. If the connection is lost, it tries all servers until one
-    /// responds. Cancel safe: dropping the future loses no change.
+    /// responds. Cancel safe: dropping the future loses no change, and restarts no timeout.
     ///
     /// # Errors
     /// The code `compacted` means that the servers no longer have all changes since the last one:
     /// read the keys again and start a new watch. Other errors are permanent, too.
     pub async fn next(&mut self) -> Result<WatchEvent, ClientError> {
+        loop {
+            let Some(progress) = self.progress.next().await else { unreachable!("it has no end") };
+            let (id, event) = progress?;
+            self.since = Some(id);
+            if let Some(event) = event {
+                return Ok(event);
+            }
+        }
+    }
+
+    /// The position after the last change, for [`WatchOptions::since`].
+    pub fn since(&self) -> Option<&str> {
+        self.since.as_deref()
+    }
+}
+
+impl WatchConnection {
+    /// Waits for the next position, from whichever server responds.
+    async fn next(&mut self) -> Result<Progress, ClientError> {
         let mut pause = WATCH_RETRY_MIN;
         loop {
             let Some(stream) = &mut self.stream else {
@@ -150,18 +191,10 @@ impl WatchStream {
                 self.stream = None;
             }
             if let Some((id, event)) = progress? {
-                pause = WATCH_RETRY_MIN;
-                self.options.since = Some(id);
-                if let Some(event) = event {
-                    return Ok(event);
-                }
+                self.options.since = Some(id.clone());
+                return Ok((id, event));
             }
         }
-    }
-
-    /// The position after the last change, for [`WatchOptions::since`].
-    pub fn since(&self) -> Option<&str> {
-        self.options.since.as_deref()
     }
 
     /// Opens a stream at the first server that responds, and saves its position: a stream that is
@@ -209,7 +242,8 @@ impl WatchStream {
         let response = response.map_err(|error| ClientError::lost(error, &url, false, limit))?;
         let kind = response.headers().get(CONTENT_TYPE).map_or(&b""[..], HeaderValue::as_bytes);
         if response.status() != 200 || !kind.starts_with(CONTENT_EVENTS.as_bytes()) {
-            let response = HttpResponse::read(response, &url, false, limit).await?.accepted()?;
+            let response = timeout(limit, HttpResponse::read(response, &url, false, limit)).await;
+            let response = response.map_err(|_| unreachable("no response in time"))??.accepted()?;
             return Err(response.invalid("not an event stream"));
         }
         let mut stream = EventStream {
@@ -277,7 +311,7 @@ impl EventStream {
         Ok(Some((id, Some(event))))
     }
 
-    fn invalid(&self, reason: impl std::fmt::Display) -> ClientError {
+    fn invalid(&self, reason: impl fmt::Display) -> ClientError {
         ClientError::protocol(&self.url, false, reason)
     }
 }
