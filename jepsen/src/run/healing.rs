@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use checker::anomaly::{Anomaly, Kind};
-use checker::event::Stage;
+use checker::event::{Event, Stage};
 use checker::names::{WATCH_PREFIX, group_name};
 use futures::future::join_all;
 use sagedb_client::types::http::{ReplicaStatus, Role};
@@ -20,6 +20,7 @@ use crate::model::setup::Setup;
 use crate::recorder::Recorder;
 use crate::workload;
 use crate::workload::actor::Actor;
+use crate::workload::watcher::Watchers;
 
 /// The time from the end of the last fault until all writes must succeed.
 const RECOVER_MAX: Duration = Duration::from_secs(5);
@@ -32,6 +33,9 @@ const PROBES: usize = 20;
 const READERS: u32 = 32;
 /// The process that writes watched keys for the last time.
 const LAST_WRITER: u32 = 2_100_000_000;
+/// How often it writes them at most, and how long it waits for the watchers each time.
+const LAST_WRITE_ROUNDS: usize = 10;
+const RECEIVE_MAX: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Returns the time until writes succeeded, in milliseconds, and the anomalies.
@@ -39,6 +43,7 @@ pub(super) async fn check(
     cluster: &Cluster,
     setup: &Setup,
     recorder: &Arc<Recorder>,
+    watchers: &Watchers,
 ) -> Result<(Option<u64>, Vec<Anomaly>)> {
     let servers = cluster.servers();
     let mut anomalies = Vec::new();
@@ -59,17 +64,17 @@ pub(super) async fn check(
         return Ok((recovered_ms, anomalies));
     }
     let keys: Arc<[Arc<str>]> = recorder.written_keys().into();
-    // Every watcher must receive a last change of each key.
+    // Every watcher must receive a last change of each key. A watcher whose position the last fault
+    // has compacted may start again only after these writes, so they are repeated for it.
     let mut writer = Actor::new(LAST_WRITER, setup, &servers, recorder)?;
-    let last_writes = async {
-        for key in keys.iter().filter(|key| key.starts_with(WATCH_PREFIX)) {
-            while writer.put(key, None).await.stage != Stage::Ok {
-                sleep(POLL_INTERVAL).await;
-            }
+    for _ in 0..LAST_WRITE_ROUNDS {
+        let Ok(puts) = timeout(SETTLE_MAX, write_watched(&mut writer, &keys)).await else {
+            not_recovered("a last write of each key does not succeed".into());
+            break;
+        };
+        if timeout(RECEIVE_MAX, watchers.until_received(puts)).await.is_ok() {
+            break;
         }
-    };
-    if timeout(SETTLE_MAX, last_writes).await.is_err() {
-        not_recovered("a last write of each key does not succeed".into());
     }
     let mut readers = JoinSet::new();
     for reader in 0..READERS {
@@ -98,6 +103,20 @@ async fn until_served(servers: &Servers, probes: usize) {
     };
     let probes = (0..probes).flat_map(|probe| servers.coordinators.iter().map(move |s| (s, probe)));
     join_all(probes.map(|(server, probe)| write(server, probe))).await;
+}
+
+/// Writes each watched key until that succeeds. Returns the acknowledged writes.
+async fn write_watched(writer: &mut Actor, keys: &[Arc<str>]) -> Vec<Event> {
+    let mut puts = Vec::new();
+    for key in keys.iter().filter(|key| key.starts_with(WATCH_PREFIX)) {
+        let mut event = writer.put(key, None).await;
+        while event.stage != Stage::Ok {
+            sleep(POLL_INTERVAL).await;
+            event = writer.put(key, None).await;
+        }
+        puts.push(event);
+    }
+    puts
 }
 
 /// Reads this reader's share of the keys. Returns a key that can't be read, with the reason.

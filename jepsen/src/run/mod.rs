@@ -152,7 +152,7 @@ impl Run {
         let (mut recovered_ms, mut anomalies) = (None, Vec::new());
         if cluster.crashed().is_empty() {
             say("healed, checking the cluster");
-            (recovered_ms, anomalies) = healing::check(cluster, setup, recorder).await?;
+            (recovered_ms, anomalies) = healing::check(cluster, setup, recorder, &watchers).await?;
         }
         anomalies.extend(watchers.finish(recorder).await?);
         stop_monitor.send_replace(true);

@@ -5,11 +5,11 @@
 //! purpose and resumes at another server. If every server says that its position is compacted, it
 //! starts again from now on and reads the keys once.
 //!
-//! At the end of a run, every key is read once more. A watcher finishes as soon as it has received
-//! what these reads found.
+//! At the end of a run, every key is written and read once more. A watcher finishes as soon as it
+//! has received what these reads found.
 
 use std::collections::{BTreeMap, HashMap};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use anyhow::{Context, Result};
@@ -22,7 +22,7 @@ use rand::RngExt;
 use sagedb_client::{ClientError, EventKind, WatchEvent, WatchOptions, WatchStream, Watched};
 use tokio::sync::watch::{self, Receiver};
 use tokio::task::JoinSet;
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::client::{Access, Server, Servers};
 use crate::model::setup::Setup;
@@ -45,13 +45,14 @@ const RETRY_PAUSE: Duration = Duration::from_millis(200);
 const START_TIMEOUT: Duration = Duration::from_secs(2);
 const FINISH_MAX: Duration = Duration::from_secs(30);
 
-/// What the final read of each key found: its version, and its group.
+/// What watchers must receive of each key: its version, and its group.
 type Goal = Arc<BTreeMap<Arc<str>, (Option<u64>, Option<Arc<str>>)>>;
 
 #[derive(Debug)]
 pub(crate) struct Watchers {
     goal: watch::Sender<Option<Goal>>,
     tasks: JoinSet<Option<Anomaly>>,
+    received: Vec<Arc<Received>>,
 }
 
 impl Watchers {
@@ -61,29 +62,36 @@ impl Watchers {
         servers: &Servers,
         recorder: &Arc<Recorder>,
     ) -> Result<Self> {
-        let (goal, receiver) = watch::channel(None);
-        let mut tasks = JoinSet::new();
+        let (goal, goals) = watch::channel(None);
+        let (mut tasks, mut all) = (JoinSet::new(), Vec::new());
         if setup.workload == Workload::Watch {
             for (process, (scope, group, watched)) in (FIRST_PROCESS..).zip(scopes(setup, servers))
             {
                 let actor = Actor::new(process, setup, servers, recorder)?;
                 let keys = pairs(setup.groups).flatten().collect();
-                let (position, compacted, seen) = (None, 0, HashMap::new());
+                let received = Arc::new(Received { scope, group, seen: Mutex::default() });
+                all.push(Arc::clone(&received));
                 let watcher = Watcher {
                     actor,
-                    scope,
-                    group,
                     servers: watched,
                     access: servers.access.clone(),
                     keys,
-                    position,
-                    compacted,
-                    seen,
+                    position: None,
+                    compacted: 0,
+                    received,
                 };
-                tasks.spawn(watcher.run(receiver.clone()));
+                tasks.spawn(watcher.run(goals.clone()));
             }
         }
-        Ok(Self { goal, tasks })
+        Ok(Self { goal, tasks, received: all })
+    }
+
+    /// Waits until all watchers have received these acknowledged writes.
+    pub(crate) async fn until_received(&self, writes: Vec<Event>) {
+        let goal = goal_of(writes);
+        while self.received.iter().any(|received| received.missing(&goal).is_some()) {
+            sleep(POLL_MORE).await;
+        }
     }
 
     /// Waits until every watcher has finished. Returns an anomaly for each that has not finished in
@@ -93,14 +101,17 @@ impl Watchers {
             (event.action, event.stage) == (Action::FinalRead, Stage::Ok)
                 && event.key.starts_with(WATCH_PREFIX)
         });
-        let goal = events.map(|event| (event.key, (event.version, event.group))).collect();
-        self.goal.send_replace(Some(Arc::new(goal)));
+        self.goal.send_replace(Some(goal_of(events)));
         let mut anomalies = Vec::new();
         while let Some(ended) = self.tasks.join_next().await {
             anomalies.extend(ended.context("a watcher panicked")?);
         }
         Ok(anomalies)
     }
+}
+
+fn goal_of(events: impl IntoIterator<Item = Event>) -> Goal {
+    Arc::new(events.into_iter().map(|event| (event.key, (event.version, event.group))).collect())
 }
 
 /// What is watched, its group if it is only one, and the servers to connect to.
@@ -126,11 +137,43 @@ fn scopes(setup: &Setup, servers: &Servers) -> Vec<Scope> {
     scopes
 }
 
-struct Watcher {
-    actor: Actor,
+/// What one watcher watches, and what it has received.
+#[derive(Debug)]
+struct Received {
     /// A key, or what stands for all keys.
     scope: Arc<str>,
     group: Option<Arc<str>>,
+    /// The last version of each key, and whether the key has a value.
+    seen: Mutex<HashMap<Arc<str>, (u64, bool)>>,
+}
+
+impl Received {
+    fn seen(&self) -> MutexGuard<'_, HashMap<Arc<str>, (u64, bool)>> {
+        self.seen.lock().expect("no watcher panics while it receives")
+    }
+
+    /// A key of which the goal was not received yet.
+    fn missing(&self, goal: &Goal) -> Option<String> {
+        let mine = goal.iter().filter(|(key, (_, group))| {
+            if watches_one_key(&self.scope) {
+                return **key == self.scope;
+            }
+            self.group.is_none() || self.group == *group
+        });
+        let seen = self.seen();
+        let mut missing = mine.filter(|(key, (version, _))| match (version, seen.get(*key)) {
+            (Some(version), Some((seen, _))) => seen < version,
+            (None, Some((_, has_value))) => *has_value,
+            (_, None) => true,
+        });
+        let (key, (version, _)) = missing.next()?;
+        let seen = seen.get(key).map(|(seen, _)| *seen);
+        Some(format!("{key} has version {version:?} in the end, version {seen:?} was received"))
+    }
+}
+
+struct Watcher {
+    actor: Actor,
     /// The first one is tried first.
     servers: Vec<Server>,
     access: Access,
@@ -139,8 +182,7 @@ struct Watcher {
     position: Option<String>,
     /// How many servers in a row have said that this position is compacted.
     compacted: usize,
-    /// The last version of each key that was received, and whether the key has a value.
-    seen: HashMap<Arc<str>, (u64, bool)>,
+    received: Arc<Received>,
 }
 
 impl Watcher {
@@ -148,7 +190,7 @@ impl Watcher {
         let mut deadline = None;
         let mut open: Option<WatchStream> = None;
         loop {
-            let missing = goal.borrow_and_update().as_ref().map(|goal| self.missing(goal));
+            let missing = goal.borrow_and_update().as_ref().map(|goal| self.received.missing(goal));
             if let Some(missing) = &missing {
                 let deadline = *deadline.get_or_insert_with(|| Instant::now() + FINISH_MAX);
                 if missing.is_none() || Instant::now() > deadline {
@@ -167,34 +209,16 @@ impl Watcher {
         }
     }
 
-    /// A key of which the final state was not received yet.
-    fn missing(&self, goal: &Goal) -> Option<String> {
-        let mine = goal.iter().filter(|(key, (_, group))| {
-            if watches_one_key(&self.scope) {
-                return **key == self.scope;
-            }
-            self.group.is_none() || self.group == *group
-        });
-        let mut missing = mine.filter(|(key, (version, _))| match (version, self.seen.get(*key)) {
-            (Some(version), Some((seen, _))) => seen < version,
-            (None, Some((_, has_value))) => *has_value,
-            (_, None) => true,
-        });
-        let (key, (version, _)) = missing.next()?;
-        let seen = self.seen.get(key).map(|(seen, _)| *seen);
-        Some(format!("{key} has version {version:?} in the end, version {seen:?} was received"))
-    }
-
     fn end(&self, missing: Option<String>) -> Option<Anomaly> {
         let event = self.invoke(Action::WatchEnd);
         let stage = if missing.is_none() { Stage::Ok } else { Stage::Fail };
         self.actor.recorder.record(Event { stage, error: missing.clone(), ..event });
         let detail = format!("a watcher has not received everything: {}", missing?);
-        Some(Anomaly::new(Kind::NotRecovered, &self.scope, detail, []))
+        Some(Anomaly::new(Kind::NotRecovered, &self.received.scope, detail, []))
     }
 
     fn invoke(&self, action: Action) -> Event {
-        self.actor.invoke(&self.servers[0], action, &self.scope, Value::None)
+        self.actor.invoke(&self.servers[0], action, &self.received.scope, Value::None)
     }
 
     /// Starts the watch, or resumes it at the next server.
@@ -206,7 +230,7 @@ impl Watcher {
         let event = self.invoke(if starts { Action::WatchStart } else { Action::WatchResume });
         let opened = self.request().await;
         let (stage, group) = match &opened {
-            Ok(_) => (Stage::Ok, self.group.clone()),
+            Ok(_) => (Stage::Ok, self.received.group.clone()),
             Err(_) => (Stage::Fail, None),
         };
         let error = opened.as_ref().err().map(ToString::to_string);
@@ -221,7 +245,7 @@ impl Watcher {
             }
             Err(error) => {
                 self.handle(&error);
-                tokio::time::sleep(RETRY_PAUSE).await;
+                sleep(RETRY_PAUSE).await;
                 None
             }
         }
@@ -229,8 +253,8 @@ impl Watcher {
 
     async fn request(&self) -> Result<WatchStream, ClientError> {
         let client = self.access.library(self.servers.iter().map(|server| &*server.url))?;
-        let keys = if watches_one_key(&self.scope) {
-            Watched::Key(self.scope.to_string())
+        let keys = if watches_one_key(&self.received.scope) {
+            Watched::Key(self.received.scope.to_string())
         } else {
             Watched::Prefix(WATCH_PREFIX.into())
         };
@@ -241,7 +265,7 @@ impl Watcher {
     /// Reads what is there after the start: everything newer must be received.
     async fn read_keys(&mut self) {
         for key in self.keys.clone() {
-            if !watches_one_key(&self.scope) || key == self.scope {
+            if !watches_one_key(&self.received.scope) || key == self.received.scope {
                 self.actor.read(Action::Read, &key).await;
             }
         }
@@ -300,7 +324,7 @@ impl Watcher {
             | ClientError::Protocol { .. } => {
                 self.actor.report_bad_answer(
                     &self.servers[0].name,
-                    &self.scope,
+                    &self.received.scope,
                     &error.to_string(),
                 );
             }
@@ -309,7 +333,7 @@ impl Watcher {
 
     fn receive(&mut self, WatchEvent { kind, item, .. }: WatchEvent) -> Change {
         let key: Arc<str> = item.key.as_str().into();
-        self.seen.insert(Arc::clone(&key), (item.version, kind == EventKind::Put));
+        self.received.seen().insert(Arc::clone(&key), (item.version, kind == EventKind::Put));
         let value = match item.value {
             None => Value::Number(0),
             Some(value) => payload::number(&key, &String::from_utf8_lossy(&value.data)),
