@@ -83,8 +83,8 @@ pub struct WatchEvent {
 
 /// An open watch. Dropping it ends the watch.
 pub struct WatchStream {
-    /// Owns the call of [`WatchConnection::next`] that is in progress. So its timeouts and its turn
-    /// through the servers continue when the caller cancels [`WatchStream::next`].
+    /// Owns the call of [`WatchConnection::next`] that is in progress. So its timeouts and its
+    /// failover continue when the caller cancels [`WatchStream::next`].
     progress: Pin<Box<dyn Stream<Item = Result<Progress, ClientError>> + Send + Sync>>,
     since: Option<String>,
 }
