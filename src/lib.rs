@@ -48,6 +48,7 @@ mod raft;
 mod resp;
 mod retry;
 pub mod rpc;
+mod runtime;
 mod scripts;
 mod server;
 #[cfg(test)]

@@ -9,6 +9,7 @@ const LAYERS: &[&str] = &[
     "limits",
     "program",
     "panics",
+    "runtime",
     "logs",
     "metrics",
     "planted",

@@ -209,6 +209,12 @@ fn start(cli: Cli, line: &CommandLine) -> anyhow::Result<ExitCode> {
     if let Some(threads) = threads {
         runtime.worker_threads(threads);
     }
+    let _raft = match &cli.command {
+        CliCommand::Node(_) | CliCommand::Shard(_) | CliCommand::Dev(_) => {
+            Some(crate::runtime::start(threads.unwrap_or(1)).context("can't start the runtime")?)
+        }
+        _ => None,
+    };
     let runtime = runtime.enable_all().build().context("can't start the runtime")?;
     // The command runs as a task: `block_on` alone would wake this thread for each of its events.
     let ended = runtime.block_on(async { tokio::spawn(cli.command.run()).await });

@@ -217,7 +217,7 @@ impl Kv for ForwardingReplica {
         let dial = async |member: Contact, deadline| {
             let (url, node) = (member.url.to_string(), member.node);
             let target = RpcTarget { url, node, group: group.replica.group.id() };
-            group.dialer.open(&target, Lane::Backup, deadline).await
+            group.dialer.of(None).open(&target, Lane::Backup, deadline).await
         };
         let deadline = deadline.earlier_by(ROUTE_MARGIN);
         let candidates = || group.candidates();

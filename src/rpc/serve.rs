@@ -28,6 +28,7 @@ use crate::protocol::peer::{Hello, Lane, Response};
 use crate::rpc::connection::{self, FrameReader, FrameWriter, Gatherer, ticks};
 use crate::rpc::frame::{Frame, FrameKind, PAYLOAD_BYTES_MAX};
 use crate::rpc::{Service, handshake, stream};
+use crate::runtime::on_raft_threads;
 use crate::types::codec;
 use crate::types::ids::NodeId;
 
@@ -51,13 +52,18 @@ pub async fn serve<S: Service>(
         Err(_late) => return debug!("no handshake in time"),
     };
     let (from, lane) = (hello.from, hello.lane);
-    let ended = match lane {
-        Lane::Calls => serve_calls(from, (reader, writer), service, &shutdown).await,
-        Lane::Append | Lane::Snapshot | Lane::Backup | Lane::Copy => {
-            serve_stream(hello, (reader, writer), service, &shutdown).await;
-            Ok(())
+    let serving = async move {
+        match lane {
+            Lane::Calls => serve_calls(from, (reader, writer), service, &shutdown).await,
+            Lane::Append | Lane::Snapshot | Lane::Backup | Lane::Copy => {
+                serve_stream(hello, (reader, writer), service, &shutdown).await;
+                Ok(())
+            }
         }
     };
+    // Only Raft peers name themselves.
+    let ended =
+        if from.is_some() { on_raft_threads(contained(serving)).await } else { serving.await };
     match ended {
         Ok(()) => debug!(?from, ?lane, "connection ended"),
         Err(reason) => debug!(?from, ?lane, %reason, "connection ended"),

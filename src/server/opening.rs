@@ -10,6 +10,7 @@ use tokio_io_timeout::TimeoutStream;
 use crate::limits::SLOW_READER_MAX;
 use crate::resp::{INLINE_BYTES_MAX, is_http_request};
 use crate::rpc::Transport;
+use crate::runtime::MovableSocket;
 use crate::tls::Tls;
 
 /// The head of the response to a client that speaks HTTP to a port with TLS.
@@ -71,7 +72,7 @@ async fn detect(socket: &mut (impl AsyncRead + Unpin)) -> io::Result<(WireProtoc
 
 /// Opens TLS if the port has it, and waits until the client has shown its protocol.
 pub(super) async fn open(mut socket: TcpStream, tls: Option<Tls>) -> io::Result<OpenedSocket> {
-    let Some(tls) = tls else { return opened(socket, true).await };
+    let Some(tls) = tls else { return opened(MovableSocket::new(socket), true).await };
     let mut first = [0];
     socket.peek(&mut first).await?;
     if first != [TLS_HANDSHAKE] {
@@ -86,7 +87,7 @@ pub(super) async fn open(mut socket: TcpStream, tls: Option<Tls>) -> io::Result<
         socket.write_all(&refusal).await?;
         return Err(io::Error::other("the client sent no TLS"));
     }
-    let socket = tls.accept(socket).await?;
+    let socket = tls.accept(MovableSocket::new(socket)).await?;
     let is_member = socket.get_ref().1.peer_certificates().is_some();
     opened(socket, is_member).await
 }

@@ -42,6 +42,7 @@ use crate::raft::tasks::{
     balance, compaction, comparison, defragmentation, disk_space, elections, eviction, expiry,
     leader_disk, leader_failure, outage,
 };
+use crate::runtime::on_raft_threads;
 use crate::types::ring::topology::Member;
 
 impl Replica {
@@ -74,7 +75,8 @@ impl Replica {
         let (state, changes) = (machine.state().clone(), machine.changes().clone());
         let comparison = DivergenceCheck::new(machine.checkpoints().clone());
         let config = config(timing, options.keep_log_entries).map_err(OpenError::internal)?;
-        let raft = Raft::new(node, config, net, log, machine).await.map_err(OpenError::internal)?;
+        let raft = on_raft_threads(Box::pin(Raft::new(node, config, net, log, machine))).await;
+        let raft = raft.map_err(OpenError::internal)?;
         addresses.watch(&raft);
         leader_staleness.watch(&raft);
         let group = RaftGroup {
@@ -153,7 +155,7 @@ impl Replica {
         self.spawn(formation::stay_voter(self.clone()));
         self.spawn(joining::complete_changes(group()));
         self.spawn(leader_disk::run(group(), storage()));
-        self.spawn(leader_failure::run(group()));
+        self.spawn(on_raft_threads(leader_failure::run(group())));
         self.spawn(outage::run(group()));
         let (raft, stopping) = (self.group.raft.clone(), stopping.clone());
         let scrub = Scrub { storage: storage(), state: state(), raft, counters, stopping };
