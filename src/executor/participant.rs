@@ -17,7 +17,7 @@ use crate::planted::{self, Bug};
 use crate::protocol::command::{Action, Commit, Outcome};
 use crate::protocol::cross_shard::{
     Decided, Lease, Phase, Prepared, Provisional, RedisWork, StepReply, TxnId, TxnKey, TxnMessage,
-    TxnOperation, Work, WorkResult, is_cacheable,
+    TxnOperation, Work, WorkResult,
 };
 use crate::protocol::moves::KeyedWriteId;
 use crate::protocol::output::{Applied, Output};
@@ -243,7 +243,7 @@ fn too_many() -> Error {
 }
 
 fn work(db: &mut Keyspace<'_>, work: &Work, inputs: &Inputs) -> Result<WorkResult, Abort> {
-    let (client, allows_oom, deferred, work) = match work {
+    let (client, allows_oom, work) = match work {
         Work::Lock => return Ok(WorkResult::None),
         Work::Txn(txn) => {
             let full = inputs.full.filter(|_| txn.writes().any(|(_, write)| write.grows()));
@@ -252,21 +252,18 @@ fn work(db: &mut Keyspace<'_>, work: &Work, inputs: &Inputs) -> Result<WorkResul
                 None => http::txn(db, txn).map(WorkResult::Txn),
             };
         }
-        Work::Redis { client, allows_oom, deferred, work } => (client, *allows_oom, deferred, work),
+        Work::Redis { client, allows_oom, work } => (client, *allows_oom, work),
     };
     let grows = match work {
         RedisWork::Units(units) => units.iter().flat_map(Unit::calls).any(Invocation::grows),
         RedisWork::Record(_) => true,
-        // Commands on a cache could not be refused.
-        RedisWork::Cache(_) if inputs.full.is_some() => return Ok(WorkResult::None),
-        RedisWork::Cache(_) | RedisWork::Fetch(_) | RedisWork::List(_) => false,
+        RedisWork::Fetch(_) | RedisWork::List(_) => false,
     };
     if let Some(space) = inputs.full.filter(|_| grows && !allows_oom) {
         return Ok(WorkResult::Full(space));
     }
     let runner = UnitRunner { client, inputs: &Inputs { full: None, ..*inputs } };
-    let recorded = deferred.iter().try_for_each(|effect| db.replay(effect));
-    recorded.and_then(|()| redis_work(db, work, &runner)).map_err(|error| match error {
+    redis_work(db, work, &runner).map_err(|error| match error {
         CommandError::Refused(text) => Abort::Failed(text),
         CommandError::Aborted(abort) => abort,
     })
@@ -291,11 +288,6 @@ fn redis_work(
             });
             WorkResult::Items(items.collect::<Result<_, _>>()?)
         }
-        RedisWork::Cache(keys) => {
-            let items = keys.iter().filter_map(|key| Some((key, db.item(key).ok()?)));
-            let items = items.filter(|(_, item)| is_cacheable(*item));
-            WorkResult::Cached(items.map(|(key, item)| (key.clone(), item.cloned())).collect())
-        }
         RedisWork::List(span) => {
             let keys = db.keys(span.clone())?.map(|key| {
                 let key = key?;
@@ -307,7 +299,7 @@ fn redis_work(
             for effect in effects {
                 db.replay(effect)?;
             }
-            WorkResult::None
+            WorkResult::Recorded(effects.len())
         }
     })
 }

@@ -29,7 +29,6 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use keyspace::Effect;
-use keyspace::collections::{CollectionType, Stream};
 use keyspace::encoding::bounded::bounded;
 use keyspace::redis::error::Abort;
 use keyspace::redis::reply::Reply;
@@ -47,10 +46,6 @@ use crate::types::kv::consistency::GroupIndex;
 use crate::types::kv::scan::Span;
 use crate::types::kv::txn::{Failure, Txn, TxnOutcome};
 use crate::types::kv::write_id::{IdempotencyKey, SessionWriteId};
-
-/// The most keys that a transaction caches from one group, and the most bytes of each value.
-pub const CACHED_KEYS_MAX: usize = 256;
-const CACHED_BYTES_MAX: usize = 1024;
 
 /// Identifies a transaction.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
@@ -118,9 +113,6 @@ pub enum Work {
         client: Arc<RedisClient>,
         /// Whether the work may add data although memory is full.
         allows_oom: bool,
-        /// Effects on cached items, which are recorded first.
-        #[serde(deserialize_with = "bounded::<_, _, EFFECTS_MAX>")]
-        deferred: Vec<Effect>,
         /// The work.
         work: RedisWork,
     },
@@ -133,23 +125,29 @@ pub enum RedisWork {
     Units(#[serde(deserialize_with = "bounded::<_, _, EFFECTS_MAX>")] Vec<Unit>),
     /// Returns the items of keys, for a command that executes in the coordinator.
     Fetch(#[serde(deserialize_with = "bounded::<_, _, EFFECTS_MAX>")] Vec<Key>),
-    /// Returns the items of those keys that are [cacheable](is_cacheable).
-    Cache(#[serde(deserialize_with = "bounded::<_, _, CACHED_KEYS_MAX>")] Vec<Key>),
     /// Returns this group's keys of a span, for such a command. They are not locked.
     List(Span),
     /// Records the effects of such a command. Their versions are assigned again.
     Record(#[serde(deserialize_with = "bounded::<_, _, EFFECTS_MAX>")] Vec<Effect>),
 }
 
-/// Whether a coordinator may execute commands on its copy of an item: it is absent, or small and
-/// independent of the group's clock.
-pub fn is_cacheable(item: Option<&Item>) -> bool {
-    item.is_none_or(|item| {
-        let is_stream = item.value.as_collection().and_then(Stream::of).is_some();
-        let has_deadlines = item.value.as_hash().is_some_and(|it| it.next_expiry(None).is_some());
-        let expires = item.expires.at().is_some() || has_deadlines;
-        item.value.data.len() <= CACHED_BYTES_MAX && !expires && !is_stream
-    })
+impl Work {
+    /// Whether `result` refuses this work, or accounts for all of it.
+    pub fn is_answered_by(&self, result: &WorkResult) -> bool {
+        match (self, result) {
+            (_, WorkResult::Full(_))
+            | (Self::Lock, WorkResult::None)
+            | (Self::Txn(_), WorkResult::Txn(_)) => true,
+            (Self::Lock | Self::Txn(_), _) => false,
+            (Self::Redis { work, .. }, _) => match (work, result) {
+                (RedisWork::Units(units), WorkResult::Replies(all)) => units.len() == all.len(),
+                (RedisWork::Fetch(keys), WorkResult::Items(items)) => keys.len() == items.len(),
+                (RedisWork::Record(sent), WorkResult::Recorded(count)) => sent.len() == *count,
+                (RedisWork::List(_), WorkResult::Keys(_)) => true,
+                _ => false,
+            },
+        }
+    }
 }
 
 /// The reply to a [`TxnOperation`].
@@ -192,7 +190,7 @@ pub struct Provisional {
 /// The result of [`Work`].
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum WorkResult {
-    /// Of work without a result.
+    /// Of [`Work::Lock`].
     None,
     /// The work was refused, because it can add data and this is full.
     Full(Space),
@@ -202,10 +200,8 @@ pub enum WorkResult {
     Replies(#[serde(deserialize_with = "bounded::<_, _, EFFECTS_MAX>")] Vec<Reply>),
     /// Of [`RedisWork::Fetch`].
     Items(#[serde(deserialize_with = "bounded::<_, _, EFFECTS_MAX>")] Vec<Option<Item>>),
-    /// Of [`RedisWork::Cache`].
-    Cached(
-        #[serde(deserialize_with = "bounded::<_, _, CACHED_KEYS_MAX>")] Vec<(Key, Option<Item>)>,
-    ),
+    /// Of [`RedisWork::Record`]: the number of effects.
+    Recorded(usize),
     /// Of [`RedisWork::List`].
     Keys(#[serde(deserialize_with = "bounded::<_, _, EFFECTS_MAX>")] Vec<Key>),
 }

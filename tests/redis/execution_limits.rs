@@ -23,6 +23,7 @@ with_one_and_three_groups! {
     a_small_change_of_a_long_string_logs_little,
     an_expensive_command_fails_in_time_and_causes_no_election,
     full_memory_refuses_only_what_redis_refuses,
+    scripts_keep_all_their_writes_at_full_memory,
     transactions_and_scripts_can_have_many_commands_and_keys,
     large_collections_can_be_written_and_renamed,
 }
@@ -157,6 +158,32 @@ async fn full_memory_refuses_only_what_redis_refuses(groups: usize) {
     assert_eq!(client.eval(&format!("#!lua flags=allow-oom\n{WRITE}"), &keys), "2");
     assert_eq!(client.call(&format!("RENAME {first} {second}")), "OK");
     assert_eq!(client.call(&format!("LRANGE {second} 0 -1")), "b c");
+}
+
+async fn scripts_keep_all_their_writes_at_full_memory(groups: usize) {
+    const TAKE: &str = "local job = redis.call('LPOP', KEYS[1])
+        redis.call('SET', 'taken:' .. job, 1)
+        return job";
+    const JOBS: usize = 200;
+    const WORKERS: usize = 8;
+    let mut world = World::new();
+    let mut dev = dev(&mut world, groups).await;
+    assert_eq!(redis(&dev.url).rpush("jobs", (0..JOBS).collect::<Vec<_>>()), Ok(JOBS));
+    dev.kill();
+    dev.launch.env.push(("SAGE_MAX_MEMORY".into(), "1MiB".into()));
+    world.start(&mut dev).await;
+
+    std::thread::scope(|scope| {
+        for worker in 0..WORKERS {
+            let mut client = connect(&dev.url);
+            scope.spawn(move || {
+                for _ in 0..JOBS / WORKERS {
+                    let job = client.eval(TAKE, &["jobs", &format!("worker:{worker}")]);
+                    assert_eq!(client.call(&format!("EXISTS taken:{job}")), "1", "job {job}");
+                }
+            });
+        }
+    });
 }
 
 async fn transactions_and_scripts_can_have_many_commands_and_keys(groups: usize) {

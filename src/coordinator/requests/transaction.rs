@@ -235,7 +235,12 @@ impl<P: Peers> TxnAttempt<P> {
         let read = |reply| if let Response::Stepped(result) = reply { Some(result) } else { None };
         // A step changes no durable state, so its outcome is never unknown.
         let call = GroupCall { kind: RequestKind::LeaderRead, request: &request, read };
-        self.dispatcher.send_with_retries(group, &call, self.deadline).await
+        match self.dispatcher.send_with_retries(group, &call, self.deadline).await? {
+            StepReply::Executed(done) if !step.work.is_answered_by(&done.result) => {
+                Err(Error::unavailable("the reply does not match the request"))
+            }
+            reply => Ok(reply),
+        }
     }
 
     fn accept(

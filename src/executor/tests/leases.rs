@@ -17,12 +17,8 @@ fn txn(slot: u32) -> TxnId {
 fn step(slot: u32, lease: Option<Lease>, command: &str) -> Job {
     let unit = Unit::Call(call(command));
     let (txn, lock) = (txn(slot), unit.keys().into_iter().collect());
-    let work = Work::Redis {
-        client: client(),
-        allows_oom: false,
-        deferred: Vec::new(),
-        work: RedisWork::Units(vec![unit]),
-    };
+    let work =
+        Work::Redis { client: client(), allows_oom: false, work: RedisWork::Units(vec![unit]) };
     let (waits, timeout_ms) = (lease.is_none(), TIMEOUT_MS);
     Job::Step(Arc::new(TxnOperation {
         txn,

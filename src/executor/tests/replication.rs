@@ -48,12 +48,8 @@ fn reads() -> Vec<Invocation> {
 /// Executes a unit as a participant of a cross-shard transaction that commits.
 fn participate(leader: &mut Leader, unit: Unit) -> Option<Reply> {
     let txn = TxnId { decides: GroupId(1), write: write_id(0) };
-    let work = Work::Redis {
-        client: client(),
-        allows_oom: false,
-        deferred: Vec::new(),
-        work: RedisWork::Units(vec![unit]),
-    };
+    let work =
+        Work::Redis { client: client(), allows_oom: false, work: RedisWork::Units(vec![unit]) };
     let lock = KEYS.map(key).into();
     let step = TxnOperation {
         txn,

@@ -222,7 +222,7 @@ impl<P: Peers> Merger<P> {
                     let keys = merged.0[done..].iter().flat_map(|waiter| &waiter.keys);
                     program.declare(keys.filter(|key| attempts.keys.insert((*key).clone())));
                 }
-                program.flush().await.map(|()| replies)
+                Ok(replies)
             };
             let stop = match executed.await {
                 Ok(replies) => match transaction.commit(None, |_| Output::Done).await {

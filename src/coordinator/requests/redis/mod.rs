@@ -7,12 +7,10 @@
 //! ```text
 //! merging    commits transactions that wait for the same keys together
 //! program    sends each command of a transaction to its data, under locks
-//! cache      the small values that its scripts have locked
 //! split      a command with keys in several groups, as several commands with one key
 //! gather     or such a command on copies of its keys
 //! ```
 
-mod cache;
 mod gather;
 mod merging;
 mod multiplexing;

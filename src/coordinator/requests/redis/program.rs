@@ -9,18 +9,16 @@ use bytes::Bytes;
 use keyspace::Effect;
 use keyspace::command::{Access, Run};
 use keyspace::redis::error::{Abort, CommandError};
-use keyspace::redis::names;
 use keyspace::redis::reply::Reply;
 use tokio::task::yield_now;
 
 use crate::coordinator::peers::Peers;
-use crate::coordinator::requests::redis::cache::TxnCache;
 use crate::coordinator::requests::redis::gather::{self, Gathered, Try, has_hidden_keys};
 use crate::coordinator::requests::redis::split::{self, ReplyMerge, Split};
 use crate::coordinator::requests::transaction::{GroupStep, TxnAttempt, TxnStop};
 use crate::limits::{EXECUTION_TIME_MAX, INLINE_TIME_MAX, REPLY_BYTES_MAX};
 use crate::planted::{self, Bug};
-use crate::protocol::cross_shard::{CACHED_KEYS_MAX, RedisWork, Work, WorkResult};
+use crate::protocol::cross_shard::{RedisWork, Work, WorkResult};
 use crate::protocol::redis::{Invocation, RedisClient, Unit};
 use crate::scripts::{self, AsyncScript, ScriptEvent};
 use crate::store::blocking::blocking;
@@ -28,9 +26,6 @@ use crate::types::host;
 use crate::types::ids::GroupId;
 use crate::types::key::Key;
 use crate::types::kv::scan::Span;
-
-/// Effects on the cache are sent to their groups once they have this many bytes.
-const DEFERRED_BYTES_MAX: usize = 256 * 1024;
 
 /// A longer step is assumed to be waiting for a lock, a leader or the network.
 const STEP_TIME_MAX: Duration = Duration::from_millis(100);
@@ -56,11 +51,6 @@ pub(super) struct Program<'a, P> {
     yielded: Instant,
     /// The size of all replies so far.
     reply_bytes: usize,
-    cache: TxnCache,
-    /// The effects on the cache that the groups don't have yet.
-    deferred: BTreeMap<GroupId, Vec<Effect>>,
-    /// Their size since the last flush.
-    deferred_bytes: usize,
 }
 
 impl<'a, P: Peers> Program<'a, P> {
@@ -70,7 +60,6 @@ impl<'a, P: Peers> Program<'a, P> {
         needs_threads: &'a mut bool,
     ) -> Self {
         let time_limit = (!host::is_simulated()).then(|| Instant::now() + EXECUTION_TIME_MAX);
-        let cache = TxnCache::new(transaction.declared.values().flatten().cloned().collect());
         Self {
             transaction,
             client,
@@ -80,9 +69,6 @@ impl<'a, P: Peers> Program<'a, P> {
             needs_threads,
             yielded: host::now(),
             reply_bytes: 0,
-            cache,
-            deferred: BTreeMap::new(),
-            deferred_bytes: 0,
         }
     }
 
@@ -94,7 +80,7 @@ impl<'a, P: Peers> Program<'a, P> {
         }
     }
 
-    /// Executes units in order, and returns their replies. [`Program::flush`] must follow.
+    /// Executes units in order, and returns their replies.
     pub(super) async fn units(&mut self, mut units: &[&Unit]) -> Result<Vec<Reply>, TxnStop> {
         let watched = |unit: &Unit| {
             if let Unit::Exec(exec) = unit { exec.watched.clone() } else { Vec::new() }
@@ -185,7 +171,7 @@ impl<'a, P: Peers> Program<'a, P> {
         };
         self.transaction.instant += 1;
         // The script must not run before its declared keys are locked, which may take long.
-        self.lock_and_cache().await?;
+        self.send(BTreeMap::new()).await?;
         let queued = host::now();
         let remote =
             AsyncScript::start((script, call), self.client, self.time_limit, *self.needs_threads);
@@ -210,47 +196,8 @@ impl<'a, P: Peers> Program<'a, P> {
                 }
             };
             self.allows_oom = allows_oom;
-            reply = Some(self.cached_command(&call).await?);
+            reply = Some(self.command(&call).await?);
         }
-    }
-
-    /// Locks the declared keys, unless that has happened, and caches their small values.
-    async fn lock_and_cache(&mut self) -> Result<(), TxnStop> {
-        let groups = self.transaction.declared.iter().map(|(group, keys)| {
-            let keys = keys.iter().filter(|key| **key != names::messages()).take(CACHED_KEYS_MAX);
-            (*group, (BTreeSet::new(), keys.cloned().collect()))
-        });
-        for result in self.step(groups.collect(), RedisWork::Cache, true).await?.into_values() {
-            if let WorkResult::Cached(items) = result {
-                self.cache.extend(items);
-            }
-        }
-        Ok(())
-    }
-
-    /// Executes a command of a script, on the cache if possible.
-    async fn cached_command(&mut self, call: &Invocation) -> Result<Reply, TxnStop> {
-        let (client, now_us) = (self.client, self.transaction.now_us);
-        let cached = (!has_hidden_keys(call)).then(|| self.cache.execute(client, call, now_us));
-        let blind = || self.allows_oom.then(|| self.cache.write_blindly(client, call, now_us))?;
-        let Some((reply, effects)) = cached.flatten().or_else(blind) else {
-            return self.command(call).await;
-        };
-        for effect in effects {
-            self.deferred_bytes += effect.bytes();
-            self.deferred.entry(self.transaction.group_of(&effect.key)).or_default().push(effect);
-        }
-        if self.deferred_bytes > DEFERRED_BYTES_MAX {
-            self.flush().await?;
-        }
-        Ok(reply)
-    }
-
-    /// Sends all effects on the cache to their groups.
-    pub(super) async fn flush(&mut self) -> Result<(), TxnStop> {
-        let groups = self.deferred.keys().map(|group| (*group, Default::default())).collect();
-        self.deferred_bytes = 0;
-        self.step(groups, RedisWork::Units, true).await.map(drop)
     }
 
     async fn split(&mut self, Split { calls, merge, .. }: Split) -> Result<Reply, TxnStop> {
@@ -384,8 +331,6 @@ impl<'a, P: Peers> Program<'a, P> {
     }
 
     async fn list(&mut self, span: Span, gathered: &mut Gathered) -> Result<(), TxnStop> {
-        // A step that lists keys can't write any.
-        self.flush().await?;
         let groups = self.transaction.ring.groups_of(&span).iter();
         let groups = groups.map(|group| (group.id, (BTreeSet::new(), Vec::<()>::new()))).collect();
         for result in
@@ -462,17 +407,20 @@ impl<'a, P: Peers> Program<'a, P> {
         if groups.is_empty() {
             return Ok(BTreeMap::new());
         }
-        let steps = groups.into_iter().map(|(group, (mut lock, own))| {
-            for key in &lock {
-                self.cache.remove(key);
-            }
-            let (client, deferred) = (Arc::clone(self.client), self.deferred.remove(&group));
-            let deferred = deferred.unwrap_or_default();
-            lock.extend(deferred.iter().map(|effect| effect.key.clone()));
-            let work = Work::Redis { client, allows_oom, deferred, work: work(own) };
+        let steps = groups.into_iter().map(|(group, (lock, own))| {
+            let work = Work::Redis { client: Arc::clone(self.client), allows_oom, work: work(own) };
             (group, GroupStep { lock, work })
         });
-        let (steps, sent) = (steps.collect(), host::now());
+        let steps = steps.collect();
+        self.send(steps).await
+    }
+
+    /// Executes steps, and locks the declared keys unless that has happened.
+    async fn send(
+        &mut self,
+        steps: BTreeMap<GroupId, GroupStep>,
+    ) -> Result<BTreeMap<GroupId, WorkResult>, TxnStop> {
+        let sent = host::now();
         let results = self.transaction.step(steps).await?;
         self.stalled += (host::now() - sent).saturating_sub(STEP_TIME_MAX);
         Ok(results)
