@@ -22,6 +22,8 @@
 //!   (`store::state::State::level`).
 //! - A program whose [`OLDEST`] version has increased must refuse groups with a lower level.
 //!
+//! Version 1 (SageDB 0.1.0) is an exception: its data is read, but its processes are refused.
+//!
 //! [`ReplicaStatus`]: crate::types::http::ReplicaStatus
 
 mod variants;
@@ -34,9 +36,9 @@ use crate::protocol::versions::variants::NewVariant;
 use crate::types::error::Error;
 
 /// The oldest version that this program supports.
-pub(crate) const OLDEST: u8 = 1;
+pub(crate) const OLDEST: u8 = 2;
 /// The newest version that this program supports.
-const NEWEST: u8 = 1;
+const NEWEST: u8 = 2;
 
 /// The versions that this program supports.
 pub(crate) fn versions() -> Versions {

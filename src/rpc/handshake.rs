@@ -61,7 +61,7 @@ pub(super) fn hello_in(frame: &Frame) -> Result<(Hello, u8), String> {
     let version = mine.common(theirs).ok_or_else(|| {
         format!(
             "this process supports versions {} to {} of the protocol, and the other one {} to {}; \
-             upgrade the older one first",
+             they can't run in one cluster: stop the older one, and upgrade it",
             mine.oldest, mine.newest, theirs.oldest, theirs.newest
         )
     })?;
