@@ -20,6 +20,8 @@ pub(super) struct LeaseState {
     /// The size of the locked keys, in bytes.
     pub(super) locked_bytes: usize,
     pub(super) writes: WriteSet,
+    /// The number of effects of the steps that have succeeded.
+    pub(super) acknowledged_effects: usize,
     /// The reply to the last step, for a retry.
     pub(super) last_reply: Option<StepReply>,
     /// The number of the last step's instant, and its time in microseconds.

@@ -25,11 +25,14 @@
 //! 7. A request that aborts leaves nothing behind, because its effects reach the tip only at its
 //!    end.
 //!
+//! [`invariants`] asserts what these rules mean for each commit and each prepared transaction.
+//!
 //! This module does no I/O. `raft::replica::proposals` feeds it, and hands its batches to Raft.
 //! `docs/decisions/executor.md` compares the alternatives.
 
 mod batches;
 mod http;
+mod invariants;
 mod leases;
 pub(crate) mod lookups;
 mod participant;

@@ -77,9 +77,13 @@ impl Executor {
         let (writes, locked_bytes) = (mem::take(&mut held.writes), held.locked_bytes);
         let (result, writes, _) = view.run(writes, (held.ts, inputs), |db| {
             let result = work(db, &step.work, inputs)?;
+            assert!(step.work.is_answered_by(&result), "a step has skipped some of its work");
             let fits = db.writes().bytes() + locked_bytes <= WRITE_BYTES_MAX + LOCKED_BYTES_EXTRA;
             if fits && has_few_locks { Ok(result) } else { Err(Abort::WriteLimit) }
         });
+        if result.is_ok() {
+            held.acknowledged_effects = writes.effects().len();
+        }
         let has_effects = !writes.effects().is_empty();
         (held.writes, held.renewed) = (writes, now);
         let lease = Lease { steps: done.saturating_add(1), ..held.lease };
@@ -115,6 +119,7 @@ impl Executor {
                 locked: BTreeSet::new(),
                 locked_bytes: 0,
                 writes: WriteSet::default(),
+                acknowledged_effects: 0,
                 last_reply: None,
                 instant: (step.instant, self.now_us),
                 ts: step.ts.unwrap_or(inputs.wall_ms),
@@ -178,6 +183,9 @@ impl Executor {
             Ok(held) => held,
             Err(why) => return self.remember(ids, inputs.wall_ms, Err(why)),
         };
+        if let Err(error) = self.assert_complete(&held) {
+            return Executed::Refused(error);
+        }
         match phase {
             Phase::Validate => self.remember(ids, held.ts, Ok(Output::Done)),
             Phase::Prepare => self.prepare(*txn, held),

@@ -195,7 +195,8 @@ impl Executor {
         result: Result<Output, Decline>,
     ) -> Executed {
         let (effects, items) = writes.into_parts();
-        if let Err(error) = check_loggable(self.state().level, &result) {
+        let asserted = self.assert_commit(&effects, ids.session, &result);
+        if let Err(error) = asserted.and_then(|()| check_loggable(self.state().level, &result)) {
             return Executed::Refused(error);
         }
         let mut commit = Commit { effects, ..commit };
