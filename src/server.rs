@@ -14,6 +14,7 @@ mod opening;
 mod refusal;
 mod site;
 mod traffic;
+mod unsent;
 
 use std::collections::BTreeMap;
 use std::future::pending;
@@ -126,7 +127,9 @@ impl RunningServer {
     /// Binds the port, and starts everything in the background.
     pub(crate) async fn start(options: ServerOptions) -> anyhow::Result<Self> {
         let listener = BoundPort::bind(&options).await?;
-        let traffic = Traffic { tls: listener.tls.clone(), ..Traffic::default() };
+        let max_memory = options.replicas.first().and_then(|replica| replica.max_memory);
+        let unsent = backend::OutputBuffers::within(max_memory);
+        let traffic = Traffic { tls: listener.tls.clone(), unsent, ..Traffic::default() };
         let (stopping, site) = (CancellationToken::new(), Site::default());
         let urls = options.replicas.iter().map(|replica| replica.url.clone());
         let slot = |url| (url, Arc::new(Mutex::new(Err(OPENING.to_owned()))));
@@ -138,6 +141,7 @@ impl RunningServer {
                 max_value_bytes: options.max_value_bytes,
                 stopping: stopping.child_token(),
                 server: Arc::new(traffic.clone()),
+                unsent: traffic.unsent.clone(),
                 users: listener.users.clone(),
                 ..backend::Options::default()
             },

@@ -8,7 +8,6 @@
 //! sender                 authenticates a request
 //! state                  what the handlers share: the backend, behind a check of rights
 //! response, error        responses and their headers
-//! unsent                 bounds the memory of unread responses
 //! cross_origin           refuses requests from web pages of other sites
 //! console/, openapi/     the web page at /, /openapi.json and /docs
 //! ```
@@ -29,7 +28,6 @@ mod response;
 mod routes;
 mod sender;
 mod state;
-mod unsent;
 
 pub(crate) use body::drain_unread_body;
 pub(crate) use cross_origin::refuse_page;

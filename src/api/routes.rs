@@ -20,11 +20,11 @@ use crate::api::handlers::upgrade;
 use crate::api::handlers::upgrade::Rpc;
 use crate::api::handlers::{backup, keys, kv, members, metrics, ring, status, txn, watch};
 use crate::api::headers::request_id;
+use crate::api::openapi;
 use crate::api::operations::{self as op, ApiOperation};
 use crate::api::query::ApiCall;
 use crate::api::sender::{RequestSender, answer};
 use crate::api::state::Api;
-use crate::api::{openapi, unsent};
 use crate::backend::Options;
 use crate::backend::RouterCounters;
 use crate::backend::{CoordinatorApi, Kv, ReplicaApi};
@@ -159,7 +159,7 @@ impl Routes {
                 let (uri, begun) = (request.uri().clone(), Instant::now());
                 let call_handler = |request| {
                     let called = ApiCall::of(request, operation).map(&*handler);
-                    async { unsent::count(called?.await?).await }
+                    async { called?.await }
                 };
                 let (sender, result) = answer(users.as_deref(), request, call_handler).await;
                 let response = result.unwrap_or_else(|error| {

@@ -14,6 +14,7 @@
 mod backup;
 mod counters;
 mod options;
+mod output;
 mod pool;
 
 use std::future::Future;
@@ -42,8 +43,10 @@ use crate::watch::Watcher;
 pub use backup::GroupBackup;
 pub use counters::RouterCounters;
 pub use options::Options;
+pub use output::OutputBuffers;
+pub(crate) use output::OutputGuard;
 pub use pool::Pool;
-pub(crate) use pool::{COUNTED_BYTES_MIN, Permit, RECEIVED, UNSENT};
+pub(crate) use pool::{COUNTED_BYTES_MIN, Permit, RECEIVED};
 
 /// A key-value store: a replica of one group, or a coordinator over all groups.
 ///

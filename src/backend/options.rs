@@ -5,6 +5,7 @@ use std::sync::Arc;
 use tokio_util::sync::CancellationToken;
 
 use crate::backend::counters::RouterCounters;
+use crate::backend::output::OutputBuffers;
 use crate::backend::pool::Pool;
 use crate::limits::{SCANS_IN_FLIGHT_MAX, VALUE_BYTES_DEFAULT};
 use crate::metrics::Measured;
@@ -29,6 +30,8 @@ pub struct Options {
     pub watches: Pool,
     /// Scans, counts and deletions of spans.
     pub scans: Pool,
+    /// The replies that clients have not read yet.
+    pub unsent: OutputBuffers,
     /// Why the process is not ready although the backend is.
     pub incomplete: Arc<dyn Fn() -> Option<String> + Send + Sync>,
 }
@@ -49,6 +52,7 @@ impl Default for Options {
             counters,
             watches,
             scans,
+            unsent: OutputBuffers::default(),
             incomplete,
         }
     }

@@ -13,15 +13,10 @@ use crate::users::User;
 pub(crate) const COUNTED_BYTES_MIN: usize = 64 * 1024;
 /// The most bytes of requests in one process. Further ones are refused.
 const RECEIVED_BYTES_MAX: usize = 512 * 1024 * 1024;
-/// The most bytes of responses in one process that clients have not read yet.
-const UNSENT_BYTES_MAX: usize = 512 * 1024 * 1024;
 
 /// A permit for each byte of requests in this process.
 pub(crate) static RECEIVED: LazyLock<Pool> =
     LazyLock::new(|| Pool::new("the memory for requests", RECEIVED_BYTES_MAX));
-/// A permit for each byte of responses in this process that clients have not read yet.
-pub(crate) static UNSENT: LazyLock<Pool> =
-    LazyLock::new(|| Pool::new("the memory for responses", UNSENT_BYTES_MAX));
 
 /// A limited number of permits. Clones share them.
 #[derive(Clone, Debug)]

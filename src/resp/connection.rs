@@ -23,8 +23,9 @@ use futures::FutureExt;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, copy, sink};
 use tokio::task::yield_now;
 use tokio::time::{Instant, timeout, timeout_at};
+use tokio_util::sync::CancellationToken;
 
-use crate::backend::{COUNTED_BYTES_MIN, Permit, RECEIVED, UNSENT};
+use crate::backend::{COUNTED_BYTES_MIN, OutputBuffers, Permit, RECEIVED};
 use crate::limits::{BODY_LINGER_BYTES_MAX, LINGER_MAX, REQUEST_TIMEOUT_MAX, SLOW_READER_MAX};
 use crate::resp::connection::parser::{Argv, Parser, ParserLimits, Rejection, held_bytes};
 use crate::resp::connection::pipelining::{PAUSE, Pipelining};
@@ -42,7 +43,7 @@ const BACKLOG_BYTES_MAX: usize = 256 * 1024 * 1024;
 /// A batch takes no further commands once it has this many, or this much memory in bytes.
 const BATCH_COMMANDS_MAX: usize = 1000;
 const BATCH_BYTES_MAX: usize = 64 * 1024 * 1024;
-/// The most bytes of replies that are sent at a time. The last one may be larger.
+/// Replies are sent once they have this many bytes.
 const SEND_BYTES: usize = 64 * 1024;
 /// A client with a full backlog that reads nothing for this long is taken to be deadlocked. Some
 /// clients time out after 5 s.
@@ -78,9 +79,10 @@ pub(super) struct RespSocket<S> {
     /// When the last command was answered, if no input has arrived since.
     idle_since: Option<Instant>,
     read_at: Instant,
-    /// Replies that were not sent yet, and the bytes of those that are being sent.
+    /// Replies that were not sent yet, and the memory of those from [`RespSocket::push`].
     pub(super) replies: Vec<Reply>,
-    out: Vec<u8>,
+    pushed_bytes: usize,
+    unsent: OutputBuffers,
 }
 
 /// The result of one I/O step while replies are sent.
@@ -91,7 +93,7 @@ enum IoProgress {
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> RespSocket<S> {
-    pub(super) fn new(socket: S, limits: ParserLimits) -> Self {
+    pub(super) fn new(socket: S, limits: ParserLimits, unsent: OutputBuffers) -> Self {
         Self {
             socket,
             parser: Parser::default(),
@@ -106,7 +108,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespSocket<S> {
             idle_since: None,
             read_at: Instant::now(),
             replies: Vec::new(),
-            out: Vec::new(),
+            pushed_bytes: 0,
+            unsent,
         }
     }
 
@@ -348,6 +351,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespSocket<S> {
         }
     }
 
+    /// Buffers a reply. Returns whether the buffer must be flushed before the next command.
+    pub(super) fn push(&mut self, reply: Reply) -> bool {
+        self.pushed_bytes += reply.held_bytes();
+        self.replies.push(reply);
+        self.pushed_bytes >= SEND_BYTES
+    }
+
     /// Sends the buffered replies.
     pub(super) async fn flush(
         &mut self,
@@ -361,83 +371,74 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespSocket<S> {
             // What arrives before the replies leave belongs to the same pipeline.
             self.try_read();
         }
-        let replies = std::mem::take(&mut self.replies);
-        let bytes = replies.iter().map(Reply::held_bytes).sum();
-        let mut permit = None;
-        let counted = UNSENT.hold(&mut permit, user, bytes);
-        for mut reply in replies {
-            if let Err(error) = &counted {
-                if matches!(reply, Reply::Push(_) | Reply::Several(_)) {
-                    return Err(io::Error::other("there is no memory for messages to the client"));
-                }
-                // The command may have written something.
-                reply = CommandError::from(Error::outcome_unknown(error.to_string())).into();
-            }
-            reply.write(protocol, &mut self.out);
-            if self.out.len() >= SEND_BYTES {
-                self.send(user).await?;
+        let mut out = Vec::with_capacity(std::mem::take(&mut self.pushed_bytes));
+        for reply in std::mem::take(&mut self.replies) {
+            reply.write(protocol, &mut out);
+        }
+        // Most replies fit into the socket at once.
+        let mut sent = 0;
+        while let Poll::Ready(progress) =
+            poll_fn(|cx| Poll::Ready(self.poll_progress(cx, &out[sent..], false))).await
+        {
+            match progress? {
+                IoProgress::Wrote(bytes @ 1..) => sent += bytes,
+                IoProgress::Flushed => return Ok(()),
+                IoProgress::Wrote(0) | IoProgress::Read(_) => break,
             }
         }
-        self.send(user).await
+        out.shrink_to_fit();
+        let too_slow = CancellationToken::new();
+        let _counted = self.unsent.hold(out.len(), too_slow.clone());
+        let sending = Box::pin(too_slow.run_until_cancelled(self.send(&out[sent..], user)));
+        sending.await.ok_or_else(|| io::Error::other("the client reads too slowly"))?
     }
 
     /// Sends the bytes of replies. While the client doesn't read them, its commands are read.
-    async fn send(&mut self, user: Option<&User>) -> io::Result<()> {
-        let (mut sent, mut wrote_at, mut is_open) = (0, Instant::now(), true);
+    async fn send(&mut self, mut out: &[u8], user: Option<&User>) -> io::Result<()> {
+        let (mut wrote_at, mut is_open) = (Instant::now(), true);
         loop {
-            // Most replies fit into the socket at once.
-            let progress = poll_fn(|cx| Poll::Ready(self.poll_progress(cx, sent, false))).await;
-            let progress = if let Poll::Ready(progress) = progress {
-                progress?
-            } else {
-                let active_at = wrote_at.max(self.read_at);
-                let deadline = (active_at + SLOW_READER_MAX).min(wrote_at + SEND_ONLY_MAX);
-                timeout_at(deadline, self.until_progress(sent, is_open, user)).await??
-            };
-            match progress {
+            let active_at = wrote_at.max(self.read_at);
+            let deadline = (active_at + SLOW_READER_MAX).min(wrote_at + SEND_ONLY_MAX);
+            match timeout_at(deadline, self.until_progress(out, is_open, user)).await?? {
                 IoProgress::Wrote(0) => return Err(io::ErrorKind::WriteZero.into()),
-                IoProgress::Wrote(bytes) => (sent, wrote_at) = (sent + bytes, Instant::now()),
+                IoProgress::Wrote(bytes) => (out, wrote_at) = (&out[bytes..], Instant::now()),
                 IoProgress::Read(bytes) => is_open = bytes > 0,
-                IoProgress::Flushed => break,
+                IoProgress::Flushed => return Ok(()),
             }
         }
-        self.out.clear();
-        // An idle connection keeps only a small buffer.
-        self.out.shrink_to(COUNTED_BYTES_MIN);
-        Ok(())
     }
 
     /// Waits until the client has read or sent something. `is_open` says whether it can still send.
     async fn until_progress(
         &mut self,
-        sent: usize,
+        out: &[u8],
         is_open: bool,
         user: Option<&User>,
     ) -> io::Result<IoProgress> {
         let is_full = !self.has_capacity(user) && !self.is_shedding();
         if is_full {
-            let write = poll_fn(|cx| self.poll_progress(cx, sent, false));
+            let write = poll_fn(|cx| self.poll_progress(cx, out, false));
             if let Ok(progress) = timeout(DEADLOCK_TIMEOUT, write).await {
                 return progress;
             }
         }
         let reads = is_open && self.limits.is_authenticated;
-        let progress = poll_fn(|cx| self.poll_progress(cx, sent, reads)).await?;
+        let progress = poll_fn(|cx| self.poll_progress(cx, out, reads)).await?;
         if matches!(progress, IoProgress::Read(1..)) && (is_full || self.is_shedding()) {
             self.shed_backlog().await?;
         }
         Ok(progress)
     }
 
-    /// Writes the bytes after the first `sent`. If the socket is full, reads instead if `reads`.
+    /// Writes some of `out`. If the socket is full, reads instead if `reads`.
     fn poll_progress(
         &mut self,
         cx: &mut Context<'_>,
-        sent: usize,
+        out: &[u8],
         reads: bool,
     ) -> Poll<io::Result<IoProgress>> {
         let socket = Pin::new(&mut self.socket);
-        let progress = match &self.out[sent..] {
+        let progress = match out {
             [] => socket.poll_flush(cx).map_ok(|()| IoProgress::Flushed),
             unsent => socket.poll_write(cx, unsent).map_ok(IoProgress::Wrote),
         };

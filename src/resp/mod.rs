@@ -139,7 +139,7 @@ impl<K: RedisKv> RespServer<K> {
     ) -> io::Result<()> {
         let (isolated, draining) = (self.isolation.next(), stopping.child_token());
         let mut session = RespSession::new(Arc::clone(&self), addresses, &draining, may_be_silent);
-        let mut connection = RespSocket::new(socket, session.limits());
+        let mut connection = RespSocket::new(socket, session.limits(), self.options.unsent.clone());
         let ending = {
             let answering = self.answer(&mut session, &mut connection, admit, &draining);
             let mut answering = std::pin::pin!(answering);

@@ -38,6 +38,7 @@ use crate::server::opening::{OpenedSocket, WireProtocol, open};
 use crate::server::refusal::Schedule;
 use crate::server::site::{Redis, Site};
 use crate::server::traffic::{Tracked, Traffic};
+use crate::server::unsent;
 use crate::tls::Tls;
 use crate::types::http::{
     PATH_DOCS, PATH_HEALTH, PATH_METRICS, PATH_OPENAPI, PATH_READY, PATH_RPC, PATH_STATS,
@@ -154,8 +155,9 @@ async fn accept(
                 let from = users.as_ref().map(|_| ClientAddress(address.ip().to_canonical()));
                 let addresses = [address, socket.local_addr().unwrap_or(address)];
                 let accepted = Accepted { socket, tls: tls.clone(), addresses, from, is_local };
+                let too_slow = connection.too_slow.clone();
                 let serving = serve(accepted, site, traffic, stopping.clone(), connection);
-                tasks.spawn(contained(serving));
+                tasks.spawn(too_slow.run_until_cancelled_owned(contained(serving)));
             }
             // Usually, the process has too many open files.
             Err(error) => {
@@ -228,7 +230,7 @@ async fn serve(
         if let Some(from) = from {
             request.extensions_mut().insert(from);
         }
-        respond(&site, &connection, remote, &traffic.draining, request).await
+        respond(&site, &connection, remote, &traffic, request).await
     });
     let http = http1::Builder::new()
         // See `silent_too_long`.
@@ -311,7 +313,7 @@ async fn respond(
     site: &Site,
     connection: &ConnectionState,
     remote: RemoteKind,
-    draining: &CancellationToken,
+    traffic: &Traffic,
     mut request: Request<Incoming>,
 ) -> Result<Response, Infallible> {
     connection.request();
@@ -334,10 +336,10 @@ async fn respond(
     } else {
         Service::call(&mut router, request).await?
     };
-    if !has_slot || draining.is_cancelled() {
+    if !has_slot || traffic.draining.is_cancelled() {
         response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
     }
-    Ok(response)
+    Ok(unsent::count(response, &traffic.unsent, &connection.too_slow).await)
 }
 
 #[cfg(test)]

@@ -10,6 +10,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use crate::backend::OutputBuffers;
 use crate::metrics::{Counter, Measured, MetricsReport};
 use crate::server::connections::{ConnectionLimiter, ConnectionState};
 use crate::server::refusal::PortRefusal;
@@ -26,6 +27,7 @@ pub(super) struct Traffic {
     /// clients to close theirs.
     pub(super) draining: CancellationToken,
     pub(super) refusal: PortRefusal,
+    pub(super) unsent: OutputBuffers,
     pub(super) tls: Option<Tls>,
 }
 

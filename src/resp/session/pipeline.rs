@@ -13,7 +13,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::task::coop::consume_budget;
 use tokio::task::yield_now;
 
-use crate::backend::{COUNTED_BYTES_MIN, RedisKv};
+use crate::backend::RedisKv;
 use crate::executor::read::without_state;
 use crate::limits::REQUEST_TIMEOUT_DEFAULT;
 use crate::protocol::redis::{Invocation, Unit};
@@ -273,9 +273,7 @@ impl<K: RedisKv> RespSession<K> {
             self.unanswered -= 1;
             return Ok(());
         }
-        let is_large = reply.held_bytes() >= COUNTED_BYTES_MIN;
-        connection.replies.push(reply);
-        if is_large { self.flush(connection).await } else { Ok(()) }
+        if connection.push(reply) { self.flush(connection).await } else { Ok(()) }
     }
 
     /// Waits until the client has read the replies so far.

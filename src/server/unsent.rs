@@ -1,0 +1,39 @@
+//! Counts the memory of HTTP responses that clients have not read yet.
+
+use axum::body::{Body, Bytes, HttpBody, to_bytes};
+use axum::response::Response;
+use futures::stream;
+use tokio_util::sync::CancellationToken;
+
+use crate::backend::{COUNTED_BYTES_MIN, OutputBuffers, OutputGuard};
+
+/// A response body and its share of the limit.
+struct Counted {
+    data: Bytes,
+    _guard: OutputGuard,
+}
+
+impl AsRef<[u8]> for Counted {
+    fn as_ref(&self) -> &[u8] {
+        &self.data
+    }
+}
+
+/// Counts the memory of a response until it is sent. Streams limit themselves.
+pub(super) async fn count(
+    response: Response,
+    buffers: &OutputBuffers,
+    disconnect: &CancellationToken,
+) -> Response {
+    let bytes = response.body().size_hint().exact().and_then(|bytes| usize::try_from(bytes).ok());
+    let Some(bytes) = bytes.filter(|bytes| *bytes >= COUNTED_BYTES_MIN) else { return response };
+    let (head, body) = response.into_parts();
+    let body = match to_bytes(body, bytes).await {
+        Ok(data) => {
+            let counted = Counted { data, _guard: buffers.hold(bytes, disconnect.clone()) };
+            Body::from(Bytes::from_owner(counted))
+        }
+        Err(error) => Body::from_stream(stream::iter([Err::<Bytes, _>(error)])),
+    };
+    Response::from_parts(head, body)
+}
