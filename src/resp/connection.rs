@@ -14,13 +14,14 @@ pub(super) mod pipelining;
 use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::io;
-use std::pin::{Pin, pin};
+use std::mem::MaybeUninit;
+use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::BytesMut;
 use futures::FutureExt;
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, copy, sink};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf, copy, sink};
 use tokio::task::yield_now;
 use tokio::time::{Instant, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
@@ -133,6 +134,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespSocket<S> {
         }
         if !self.has_input() {
             self.idle_since.get_or_insert_with(Instant::now);
+            self.parser.received = BytesMut::new();
         }
         None
     }
@@ -250,20 +252,21 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespSocket<S> {
     }
 
     fn poll_read(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<usize>> {
-        let is_full = |buffer: &BytesMut| buffer.len() >= READ_BYTES;
-        if is_full(self.backlog.back().unwrap_or(&self.parser.received)) {
+        // On the stack, so that a connection needs no buffer while it waits.
+        let mut space = [const { MaybeUninit::uninit() }; READ_BYTES];
+        let used = self.backlog.back().map_or(0, |chunk| chunk.len() % READ_BYTES);
+        let mut read = ReadBuf::uninit(&mut space[used..]);
+        ready!(Pin::new(&mut self.socket).poll_read(cx, &mut read))?;
+        if self.backlog.back().unwrap_or(&self.parser.received).len() >= READ_BYTES {
             self.backlog.push_back(BytesMut::with_capacity(READ_BYTES));
         }
-        let buffer = self.backlog.back_mut().unwrap_or_else(|| {
-            self.parser.reserve(READ_BYTES);
-            &mut self.parser.received
-        });
-        let bytes = ready!(pin!(self.socket.read_buf(buffer)).poll(cx))?;
+        let buffer = self.backlog.back_mut().unwrap_or(&mut self.parser.received);
+        buffer.extend_from_slice(read.filled());
         self.read_at = Instant::now();
         if let Some(idle_since) = self.idle_since.take() {
             self.pipelining.end_burst(self.read_at - idle_since);
         }
-        Poll::Ready(Ok(bytes))
+        Poll::Ready(Ok(read.filled().len()))
     }
 
     /// Buffers input until the client closes the connection. Cancel-safe.

@@ -141,8 +141,8 @@ impl<K: RedisKv> RespServer<K> {
         let mut session = RespSession::new(Arc::clone(&self), addresses, &draining, may_be_silent);
         let mut connection = RespSocket::new(socket, session.limits(), self.options.unsent.clone());
         let ending = {
-            let answering = self.answer(&mut session, &mut connection, admit, &draining);
-            let mut answering = std::pin::pin!(answering);
+            let mut answering =
+                std::pin::pin!(self.answer(&mut session, &mut connection, admit, &draining));
             tokio::select! {
                 biased;
                 ending = answering.as_mut() => ending?,
@@ -217,12 +217,14 @@ impl<K: RedisKv> RespServer<K> {
                     if !self.is_isolated() || isolation::only_inspect(&commands) =>
                 {
                     may_have_written = may_have_written || !isolation::only_inspect(&commands);
-                    session.answer(commands, connection).await?;
+                    // Boxed, so that an idle connection stays small.
+                    Box::pin(session.answer(commands, connection)).await?;
                 }
                 // Earlier commands of the pipeline may have taken effect.
                 CommandBatch::Commands(commands) if may_have_written || draining.is_cancelled() => {
                     draining.cancel();
-                    session.refuse((isolation::error(), commands.len()), connection).await?;
+                    Box::pin(session.refuse((isolation::error(), commands.len()), connection))
+                        .await?;
                 }
                 // This connection has changed nothing. Clients resend commands without a reply.
                 CommandBatch::Commands(commands) => {
@@ -234,7 +236,7 @@ impl<K: RedisKv> RespServer<K> {
                     return Ok(ending(reply));
                 }
                 CommandBatch::Refused(error, commands) => {
-                    session.refuse((error, commands), connection).await?;
+                    Box::pin(session.refuse((error, commands), connection)).await?;
                 }
                 CommandBatch::Fatal(error) => return Ok(Disconnect::Close(Some(error.into()))),
             }

@@ -202,7 +202,7 @@ async fn serve(
     }
     let mut silent = pin!(connection.silent_too_long(SILENCE_MAX));
     let opened = tokio::select! {
-        opened = open(socket, tls) => opened,
+        opened = Box::pin(open(socket, tls)) => opened,
         () = stopping.cancelled() => return,
         () = silent.as_mut() => return,
     };
@@ -241,7 +241,7 @@ async fn serve(
         .half_close(true)
         .serve_connection(TokioIo::new(socket), service)
         .with_upgrades();
-    let mut http = pin!(http);
+    let mut http = Box::pin(http);
     // Hyper comes first, so that a request that has arrived counts.
     let ended = tokio::select! {
         biased;
@@ -283,8 +283,8 @@ async fn serve_redis(
         traffic.draining.run_until_cancelled(traffic.refusal.request()).await;
     };
     let may_be_silent = Arc::clone(&connection.may_be_silent);
-    let serving = redis.serve(socket, addresses, (admit, refuse), idle.clone(), may_be_silent);
-    let mut serving = pin!(serving);
+    let mut serving =
+        pin!(redis.serve(socket, addresses, (admit, refuse), idle.clone(), may_be_silent));
     let ended = tokio::select! {
         ended = serving.as_mut() => ended,
         // Redis keeps idle connections, and programs rely on that. The kernel finds hosts that are

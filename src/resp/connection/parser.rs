@@ -220,15 +220,6 @@ impl Parser {
         Ok(Some(args))
     }
 
-    /// Reserves buffer capacity for `bytes` more bytes.
-    pub(crate) fn reserve(&mut self, bytes: usize) {
-        self.received.reserve(bytes);
-        // Otherwise, a large buffer would stay for as long as the connection.
-        if self.received.is_empty() && self.received.capacity() > 4 * bytes {
-            self.received = BytesMut::with_capacity(bytes);
-        }
-    }
-
     /// The memory of buffered input and of the partially parsed command.
     pub(crate) fn held_bytes(&self) -> usize {
         let argument = self.next.as_ref().map_or(0, |(_, argument)| argument.capacity());
