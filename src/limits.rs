@@ -67,6 +67,9 @@ pub const ROUTE_MARGIN: Duration = Duration::from_millis(20);
 pub const READ_ATTEMPT_MIN: Duration = Duration::from_millis(100);
 /// How long a coordinator waits for a leader's reply before it asks the group who leads.
 pub const ANSWER_TIMEOUT: Duration = Duration::from_millis(500);
+/// A write with a soft deadline ends with an unknown outcome once its group has been unreachable
+/// for this long. Its client can then fail over to another node.
+pub const IN_DOUBT_OUTAGE_MAX: Duration = Duration::from_secs(10);
 
 // Elections.
 
@@ -163,7 +166,7 @@ pub const CLIENT_CONNECTIONS_MAX: usize = 16 * 1024;
 
 // Scans.
 
-/// The most scans and counts in flight in one process. Further ones get `503`.
+/// The most scans and counts in flight in one process. Further ones wait.
 pub const SCANS_IN_FLIGHT_MAX: usize = 64;
 /// The most bytes of keys and values in one page. One larger item may be returned alone.
 pub const SCAN_PAGE_BYTES_MAX: usize = 1024 * 1024;

@@ -50,8 +50,8 @@ pub(crate) use pool::{COUNTED_BYTES_MIN, Permit, RECEIVED};
 
 /// A key-value store: a replica of one group, or a coordinator over all groups.
 ///
-/// Every method returns before its deadline. [`Error::outcome`] tells whether a failed write may
-/// have taken effect.
+/// Every method returns before its deadline, unless that is soft. [`Error::outcome`] tells whether
+/// a failed write may have taken effect.
 pub trait Kv: Measured + Send + Sync + 'static {
     /// Reads or writes keys of one group, or executes a transaction on any keys.
     fn call(
@@ -127,6 +127,9 @@ pub trait RedisKv: Kv {
         units: &[Unit],
         deadline: Deadline,
     ) -> impl Future<Output = Vec<Option<Reply>>> + Send;
+
+    /// Whether any group has a leader that this process knows, or responds with all its members.
+    fn reaches_a_group(&self) -> bool;
 
     /// The memory limit and the evictions, as the groups have last reported them.
     fn memory(&self) -> MemoryReport;

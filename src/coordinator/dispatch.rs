@@ -30,7 +30,7 @@ use crate::coordinator::peers::Peers;
 use crate::coordinator::published_ring::PublishedRing;
 use crate::coordinator::ring_snapshot::RingSnapshot;
 use crate::coordinator::session::{NoSlot, WriteSlot};
-use crate::limits::{ANSWER_TIMEOUT, ROUTE_PAUSE_MAX};
+use crate::limits::{ANSWER_TIMEOUT, IN_DOUBT_OUTAGE_MAX, ROUTE_PAUSE_MAX};
 use crate::logs;
 use crate::metrics::Counter;
 use crate::planted::{self, Bug};
@@ -254,9 +254,14 @@ impl<P: Peers> Dispatcher<P> {
                 biased;
                 reply = &mut reply => return reply,
                 () = group.leader_other_than(leader) => {
-                    return Err(CallError::Lost(format!("{} no longer leads", leader.url)));
+                    // After a handover, the reply is on its way. A retry can't recover a long one.
+                    let lost = || CallError::Lost(format!("{} no longer leads", leader.url));
+                    return timeout(ANSWER_TIMEOUT, reply).await.map_err(|_| lost())?;
                 }
                 () = sleep(ANSWER_TIMEOUT) => {}
+            }
+            if group.outage().is_some_and(|outage| outage >= IN_DOUBT_OUTAGE_MAX) {
+                return Err(CallError::Late(format!("group {} is unreachable", group.name)));
             }
         }
     }
@@ -293,7 +298,8 @@ impl<P: Peers> Dispatcher<P> {
 
     async fn open_session(&self, group: &GroupView, deadline: Deadline) -> Result<(), Error> {
         let late = || Error::unavailable(format!("group {} opened no session in time", group.name));
-        let opening = timeout_at(deadline.instant().into(), group.session.opening.lock()).await;
+        let opening =
+            timeout_at(deadline.hard().instant().into(), group.session.opening.lock()).await;
         let _opening = opening.map_err(|_| late())?;
         if group.session.is_open() {
             return Ok(());
@@ -305,6 +311,7 @@ impl<P: Peers> Dispatcher<P> {
             Action::OpenSession { session: SessionId(newest.load(Ordering::Relaxed)) }
         };
         loop {
+            let deadline = if group.outage().is_none() { deadline.hard() } else { deadline };
             // Other writes wait for the session, so an unresponsive member must not use up the
             // deadline.
             let soon = deadline.at_most(SESSION_OPENING);

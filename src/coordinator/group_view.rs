@@ -38,6 +38,7 @@ struct RoutingState {
     leader: Option<Contact>,
     members: Vec<MemberState>,
     memory: MemoryReport,
+    unreachable_since: Option<Instant>,
 }
 
 #[derive(Clone, Debug)]
@@ -50,6 +51,15 @@ struct MemberState {
 }
 
 impl RoutingState {
+    /// Updates and returns [`GroupView::outage`].
+    fn outage(&mut self) -> Option<Duration> {
+        if self.leader.is_some() || self.members.iter().all(|it| it.silent_since.is_none()) {
+            self.unreachable_since = None;
+            return None;
+        }
+        Some(self.unreachable_since.get_or_insert_with(Instant::now).elapsed())
+    }
+
     fn is_near(&self, url: &str) -> bool {
         self.members.iter().any(|member| *member.contact.url == *url && member.is_near)
     }
@@ -73,6 +83,7 @@ impl GroupView {
                 leader: None,
                 members,
                 memory: MemoryReport::default(),
+                unreachable_since: None,
             }),
             rotation: AtomicUsize::new(0),
             doubtful: AtomicBool::new(true),
@@ -101,6 +112,13 @@ impl GroupView {
 
     pub(super) fn leader(&self) -> Option<Contact> {
         self.state.lock().leader.clone()
+    }
+
+    /// For how long the group has been *unreachable*: without a known leader, and with a member
+    /// that doesn't respond. If all members respond, as while their disks stall, no other
+    /// coordinator can do better than wait.
+    pub(super) fn outage(&self) -> Option<Duration> {
+        self.state.lock().outage()
     }
 
     /// What the group has last reported about its memory.
@@ -138,7 +156,7 @@ impl GroupView {
 
     /// The members that a request can be sent to.
     pub(super) fn candidates(&self, kind: RequestKind) -> Candidates {
-        let state = self.state.lock();
+        let mut state = self.state.lock();
         let mut members = state.members.clone();
         if kind == RequestKind::AnyRead {
             let rotation = self.rotation.fetch_add(1, Ordering::Relaxed);
@@ -153,6 +171,7 @@ impl GroupView {
         }
         Candidates {
             group: Arc::clone(&self.name),
+            outage: state.outage(),
             leader: state.leader.clone(),
             members: members.into_iter().map(|member| member.contact).collect(),
         }
@@ -171,6 +190,7 @@ impl GroupView {
         state.members = members;
         state.memory = report.memory;
         state.leader = report.leader.clone().map(Contact::from);
+        state.outage();
         self.doubtful.store(state.leader.is_none(), Ordering::Relaxed);
         self.leader_changed.notify_waiters();
     }

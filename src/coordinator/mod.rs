@@ -270,6 +270,11 @@ impl<P: Peers> RedisKv for Coordinator<P> {
         self.router.execute(client, units, deadline.earlier_by(ROUTE_MARGIN)).await
     }
 
+    fn reaches_a_group(&self) -> bool {
+        let ring = self.dispatcher.ring.active();
+        ring.is_ok_and(|ring| ring.groups.iter().any(|group| group.outage().is_none()))
+    }
+
     fn memory(&self) -> MemoryReport {
         let Ok(active) = self.dispatcher.ring.active() else { return MemoryReport::default() };
         active

@@ -269,6 +269,17 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespSocket<S> {
         Poll::Ready(Ok(read.filled().len()))
     }
 
+    /// Whether the client has closed the connection, as far as a short read-ahead shows.
+    pub(super) fn has_closed(&mut self) -> bool {
+        while self.backlog_bytes() < READ_AHEAD_BYTES {
+            match poll_fn(|cx| self.poll_read(cx)).now_or_never() {
+                Some(Ok(1..)) => {}
+                read => return read.is_some(),
+            }
+        }
+        false
+    }
+
     /// Buffers input until the client closes the connection. Cancel-safe.
     ///
     /// # Errors

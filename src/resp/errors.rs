@@ -13,6 +13,11 @@ pub(super) fn as_loading(reply: &Reply) -> Option<Reply> {
     Some(Reply::Error(format!("LOADING command not executed:{reason}")))
 }
 
+/// Whether a command has failed because its group did not respond in time.
+pub(super) fn is_timeout(reply: &Reply) -> bool {
+    matches!(reply, Reply::Error(text) if matches!(code(text), Code::Unavailable | Code::OutcomeUnknown))
+}
+
 /// The code that an error has in metrics, as over HTTP.
 pub(super) fn code(text: &str) -> Code {
     match text.split(' ').next() {

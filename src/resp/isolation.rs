@@ -2,7 +2,8 @@
 //!
 //! A node is *isolated* once it has known no leader of any group for [`ISOLATED_AFTER`]. A replica
 //! names a leader only while that has a quorum. If just some groups are down, the node keeps its
-//! clients: the other nodes can most likely do no better.
+//! clients: the other nodes can most likely do no better. The same holds if all members of a group
+//! respond, as while their disks stall.
 
 use std::time::Duration;
 
@@ -10,7 +11,7 @@ use parking_lot::Mutex;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
-use crate::backend::Kv;
+use crate::backend::RedisKv;
 use crate::resp::connection::parser::Argv;
 use crate::types::error::Error;
 use keyspace::redis::error::CommandError;
@@ -34,12 +35,13 @@ struct IsolationState {
 
 impl Isolation {
     /// Keeps the state up to date. Never returns.
-    pub(super) async fn monitor(&self, kv: &impl Kv) {
+    pub(super) async fn monitor(&self, kv: &impl RedisKv) {
         // Counts checks, not elapsed time: a process that gets no CPU learns nothing meanwhile.
         let mut unreached = Duration::ZERO;
         loop {
             sleep(CHECK_INTERVAL).await;
-            unreached = if kv.ready().ready { Duration::ZERO } else { unreached + CHECK_INTERVAL };
+            unreached =
+                if kv.reaches_a_group() { Duration::ZERO } else { unreached + CHECK_INTERVAL };
             let is_isolated = unreached >= ISOLATED_AFTER;
             let mut state = self.0.lock();
             match (std::mem::replace(&mut state.is_isolated, is_isolated), is_isolated) {
@@ -53,10 +55,10 @@ impl Isolation {
         }
     }
 
-    /// Whether the node is isolated. That ends as soon as `/ready` can succeed.
-    pub(super) fn is_isolated(&self, kv: &impl Kv) -> bool {
+    /// Whether the node is isolated. That ends as soon as it reaches a group.
+    pub(super) fn is_isolated(&self, kv: &impl RedisKv) -> bool {
         let was_isolated = self.0.lock().is_isolated;
-        was_isolated && !kv.ready().ready
+        was_isolated && !kv.reaches_a_group()
     }
 
     /// A token that is cancelled when the next isolation begins.

@@ -70,8 +70,8 @@ pub(super) struct RespSession<K> {
     monitor: Option<broadcast::Receiver<Arc<str>>>,
     /// See [`RedisClient::is_importing`].
     is_importing: bool,
-    /// The deadline of the current command. After a timeout, the rest of its batch is rejected,
-    /// because the client may have timed out too.
+    /// The deadline of the current command. After a timeout it is not renewed, so the rest of the
+    /// batch doesn't wait for an unreachable group again.
     deadline: Deadline,
     /// When the connection last yielded to other tasks.
     yielded: Instant,

@@ -14,6 +14,13 @@
 //! - **Overload** ends a request at once, so that retries don't add to it. So does a leader without
 //!   memory or disk space: no other member can take the write in its place.
 //!
+//! Redis clients state no timeout, so their deadlines are [soft](Deadline::soft):
+//!
+//! | the group is | the request has had no effect | a write is in doubt |
+//! |---|---|---|
+//! | reachable | it waits until the hard deadline | it waits without a limit |
+//! | unreachable | it fails at the soft deadline | it waits for [`IN_DOUBT_OUTAGE_MAX`] |
+//!
 //! Coordinators give every write an id. Shards that serve clients directly do not. The Rust client
 //! has its own rule for lost responses (`client`).
 //!
@@ -24,12 +31,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::limits::{READ_ATTEMPT_MIN, ROUTE_PAUSE_MAX};
+use crate::limits::{IN_DOUBT_OUTAGE_MAX, READ_ATTEMPT_MIN, REQUEST_TIMEOUT_MAX, ROUTE_PAUSE_MAX};
 use crate::metrics::Counter;
 use crate::planted::{self, Bug};
 use crate::protocol::kv::KvRequest;
 use crate::rpc::CallError;
-use crate::types::deadline::Deadline;
+use crate::types::deadline::{Deadline, SOFT_EXTENSION};
 use crate::types::error::Error;
 use crate::types::ids::NodeId;
 use crate::types::kv::consistency::Consistency;
@@ -58,6 +65,8 @@ pub(crate) struct Candidates {
     pub(crate) leader: Option<Contact>,
     /// The members, best first.
     pub(crate) members: Vec<Contact>,
+    /// For how long the group has been unreachable, if it is.
+    pub(crate) outage: Option<Duration>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -120,6 +129,7 @@ enum RetryStep<T> {
 #[derive(Clone, Debug)]
 struct RetryState {
     kind: RequestKind,
+    has_soft_deadline: bool,
     /// The leader hint from the last member.
     hint: Option<Contact>,
     /// The members that were tried since the last pause.
@@ -147,6 +157,7 @@ impl RetryState {
     fn new(kind: RequestKind) -> Self {
         Self {
             kind,
+            has_soft_deadline: false,
             hint: None,
             asked: Vec::new(),
             count: 0,
@@ -162,7 +173,7 @@ impl RetryState {
     }
 
     /// Decides the next step, from the result of the last attempt if there was one, with `left`
-    /// until the deadline.
+    /// until the hard deadline.
     fn next_step<T>(
         &mut self,
         result: Option<AttemptResult<T>>,
@@ -186,17 +197,33 @@ impl RetryState {
             None => {}
         }
         let candidates = candidates();
+        let timeout = self.timeout(left);
+        let left = self.time_to_retry(left, candidates.outage);
         if left.is_zero() {
             return RetryStep::Done(Err(self.final_error(&candidates)));
         }
         if let Some(contact) = self.choose(&candidates) {
             self.asked.push(contact.clone());
             self.count += 1;
-            return RetryStep::Ask(contact, self.timeout(left));
+            return RetryStep::Ask(contact, timeout);
         }
         match self.take_pause(left) {
             Some(pause) => RetryStep::Wait(pause),
             None => RetryStep::Done(Err(self.final_error(&candidates))),
+        }
+    }
+
+    /// For how long further attempts may begin, with `left` until the hard deadline.
+    fn time_to_retry(&self, left: Duration, outage: Option<Duration>) -> Duration {
+        if !self.has_soft_deadline {
+            return left;
+        }
+        let soft = left.saturating_sub(SOFT_EXTENSION);
+        match (outage, &self.lost) {
+            (None, None) => left,
+            (None, Some(_)) => Duration::MAX,
+            (Some(_), None) => soft,
+            (Some(outage), Some(_)) => IN_DOUBT_OUTAGE_MAX.saturating_sub(outage).max(soft),
         }
     }
 
@@ -245,6 +272,9 @@ impl RetryState {
     /// A leader gets all the time that is left, because no other member can answer. Others leave
     /// time for another attempt.
     fn timeout(&self, left: Duration) -> Duration {
+        if self.has_soft_deadline && self.lost.is_some() {
+            return REQUEST_TIMEOUT_MAX;
+        }
         if self.kind.is_for_any() { (left / 3).max(READ_ATTEMPT_MIN).min(left) } else { left }
     }
 
@@ -282,10 +312,10 @@ where
     Attempt: Future<Output = AttemptResult<T>>,
     Pause: Future<Output = Result<(), Error>>,
 {
-    let mut route = RetryState::new(kind);
+    let mut route = RetryState { has_soft_deadline: deadline.is_soft(), ..RetryState::new(kind) };
     let mut result = None;
     loop {
-        match route.next_step(result.take(), &candidates, deadline.left()) {
+        match route.next_step(result.take(), &candidates, deadline.hard().left()) {
             RetryStep::Ask(member, timeout) => {
                 if route.is_retry() {
                     retries.inc();

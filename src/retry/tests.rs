@@ -57,6 +57,7 @@ impl Script {
             group: "g".into(),
             leader: leader.map(contact),
             members: ["a", "b", "c"].map(contact).to_vec(),
+            outage: None,
         };
         Self { kind, route: RetryState::new(kind), candidates, left: REQUEST_TIMEOUT_DEFAULT }
     }
@@ -290,4 +291,29 @@ fn what_any_member_can_answer_leaves_time_for_another_and_the_rest_takes_it_all(
     assert_eq!(time(RequestKind::AnyRead, 3000), 1000);
     assert_eq!(time(RequestKind::AnyRead, 150), 100);
     assert_eq!(time(RequestKind::AnyRead, 60), 60);
+}
+
+#[test]
+fn a_soft_deadline_ends_a_write_in_doubt_only_after_a_long_outage() {
+    let (short, long) = (Some(IN_DOUBT_OUTAGE_MAX / 2), Some(IN_DOUBT_OUTAGE_MAX));
+    for (result, outage, left, expected) in [
+        (no_leader(), short, REQUEST_TIMEOUT_MAX, "retried"),
+        (no_leader(), short, SOFT_EXTENSION, "refused"),
+        (no_leader(), None, SOFT_EXTENSION, "retried"),
+        (no_leader(), None, Duration::ZERO, "refused"),
+        (lost(), None, Duration::ZERO, "retried"),
+        (lost(), short, Duration::ZERO, "retried"),
+        (lost(), long, SOFT_EXTENSION, "unknown"),
+    ] {
+        let Script { mut route, candidates, .. } = Script::new(RequestKind::IdempotentWrite, None);
+        route.has_soft_deadline = true;
+        let step = match route.next_step(Some(result), || Candidates { outage, ..candidates }, left)
+        {
+            RetryStep::Ask(_, timeout) if !timeout.is_zero() => "retried",
+            RetryStep::Done(Err(Error::Unavailable { .. })) => "refused",
+            RetryStep::Done(Err(Error::OutcomeUnknown { .. })) => "unknown",
+            other => panic!("{other:?}"),
+        };
+        assert_eq!(step, expected, "{outage:?}, {left:?}");
+    }
 }

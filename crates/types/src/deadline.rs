@@ -6,25 +6,50 @@
 use std::time::{Duration, Instant};
 
 use crate::host;
+use crate::limits::{REQUEST_TIMEOUT_DEFAULT, REQUEST_TIMEOUT_MAX};
 
 /// The time by which a request must have ended.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub struct Deadline(Instant);
+pub struct Deadline {
+    at: Instant,
+    is_soft: bool,
+}
+
+/// How long a request may wait for a busy group after a [soft](Deadline::soft) deadline.
+pub const SOFT_EXTENSION: Duration = REQUEST_TIMEOUT_MAX.saturating_sub(REQUEST_TIMEOUT_DEFAULT);
 
 impl Deadline {
     /// A deadline `timeout` from now.
     pub fn after(timeout: Duration) -> Self {
-        Self(host::now() + timeout)
+        Self { at: host::now() + timeout, is_soft: false }
+    }
+
+    /// The same time as a *soft* deadline, for clients that state no timeout. It ends a request
+    /// only if its group is unreachable, not if the group is busy.
+    #[must_use]
+    pub fn soft(self) -> Self {
+        Self { is_soft: true, ..self }
+    }
+
+    /// See [`Deadline::soft`].
+    pub fn is_soft(self) -> bool {
+        self.is_soft
+    }
+
+    /// The deadline for waiting in a queue: [`SOFT_EXTENSION`] later if this one is soft.
+    #[must_use]
+    pub fn hard(self) -> Self {
+        if self.is_soft { Self { at: self.at + SOFT_EXTENSION, is_soft: false } } else { self }
     }
 
     /// The deadline as an instant.
     pub fn instant(self) -> Instant {
-        self.0
+        self.at
     }
 
     /// The remaining time; zero after the deadline.
     pub fn left(self) -> Duration {
-        self.0.saturating_duration_since(host::now())
+        self.at.saturating_duration_since(host::now())
     }
 
     /// The remaining time in whole milliseconds, for another process.
@@ -42,13 +67,13 @@ impl Deadline {
     #[must_use]
     pub fn earlier_by(self, margin: Duration) -> Self {
         let margin = margin.min(self.left() / 10);
-        self.0.checked_sub(margin).map_or(self, Self)
+        self.at.checked_sub(margin).map_or(self, |at| Self { at, ..self })
     }
 
-    /// This deadline, or `timeout` from now if that is earlier.
+    /// This deadline, or `timeout` from now if that is earlier. The result is not soft.
     #[must_use]
     pub fn at_most(self, timeout: Duration) -> Self {
-        self.min(Self::after(timeout))
+        Self { is_soft: false, ..self.min(Self::after(timeout)) }
     }
 }
 
@@ -68,7 +93,7 @@ mod tests {
         assert_eq!(deadline.instant() - deadline.earlier_by(margin).instant(), margin);
         let tight = Deadline::after(Duration::from_millis(100));
         assert!(tight.earlier_by(margin).left() > Duration::from_millis(50));
-        let passed = Deadline(host::now());
+        let passed = Deadline::after(Duration::ZERO);
         assert_eq!(passed.earlier_by(margin), passed);
     }
 }

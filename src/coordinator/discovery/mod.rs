@@ -211,8 +211,11 @@ impl<P: Peers> RingDiscovery<P> {
     /// Records which members of a group have replied, and their zones.
     fn note_answers(&self, group: &GroupView, asked: &BTreeSet<String>) {
         for member in group.members().iter().filter(|member| asked.contains(&*member.url)) {
-            group.set_silent(&member.url, self.is_silent(&member.url));
-            if let Some(Ok(identity)) = self.view.answers.get(&*member.url) {
+            let answer = self.view.answers.get(&*member.url);
+            // A replica that has lost its disk answers at the same URL, but is not the member.
+            let is_replaced = matches!(answer, Some(Ok(it)) if it.group != Some(group.id));
+            group.set_silent(&member.url, is_replaced || self.is_silent(&member.url));
+            if let Some(Ok(identity)) = answer {
                 let is_near = self.zone.is_some() && identity.zone == self.zone;
                 group.set_near(&member.url, is_near);
             }

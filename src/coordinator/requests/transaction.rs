@@ -137,7 +137,7 @@ impl<'a, P: Peers> TxnRetries<'a, P> {
             }
             TxnStop::Aborted(_) | TxnStop::Failed(_) | TxnStop::Recalled(_) => return Err(stop),
         }
-        if self.deadline.has_passed() {
+        if self.deadline.hard().has_passed() {
             return Err(TxnStop::Failed(Error::unavailable(
                 "the transaction was not decided in time",
             )));

@@ -1,7 +1,7 @@
 //! Executes pipelined commands. Consecutive commands on keys share one request to the leader.
 
 use std::io;
-use std::pin::pin;
+use std::pin::{Pin, pin};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -12,6 +12,7 @@ use keyspace::redis::reply::Reply;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::task::coop::consume_budget;
 use tokio::task::yield_now;
+use tokio::time::timeout;
 
 use crate::backend::RedisKv;
 use crate::executor::read::without_state;
@@ -307,7 +308,10 @@ impl<K: RedisKv> RespSession<K> {
                 self.renew_deadline();
                 begun = host::now();
                 let executed = self.execute(&units[next..], &mut replies[next..]);
-                self.pushes().during(pin!(executed), connection).await?;
+                self.until_executed(pin!(executed), connection).await?;
+                if !replies[next].as_ref().is_some_and(errors::is_timeout) {
+                    self.deadline = Deadline::after(REQUEST_TIMEOUT_DEFAULT);
+                }
             }
             let mut reply = replies[next].take().unwrap_or(Reply::Nil);
             self.count_receivers(&units[next], &mut reply);
@@ -320,10 +324,30 @@ impl<K: RedisKv> RespSession<K> {
         Ok(())
     }
 
+    /// Waits for a command. A late one is abandoned if its client disconnects. (Not sooner: a
+    /// client may close its side after its last command.)
+    pub(super) async fn until_executed<S: AsyncRead + AsyncWrite + Unpin, T>(
+        &self,
+        mut command: Pin<&mut impl Future<Output = T>>,
+        connection: &mut RespSocket<S>,
+    ) -> io::Result<T> {
+        loop {
+            let waited = pin!(timeout(REQUEST_TIMEOUT_DEFAULT, command.as_mut()));
+            match self.pushes().during(waited, connection).await? {
+                Ok(output) => return Ok(output),
+                Err(_) if connection.has_closed() => {
+                    return Err(io::ErrorKind::ConnectionAborted.into());
+                }
+                Err(_) => {}
+            }
+        }
+    }
+
     /// Executes the first unit, and perhaps others that have no reply yet.
     async fn execute(&self, units: &[Unit], replies: &mut [Option<Reply>]) {
         let count = replies.iter().take_while(|reply| reply.is_none()).count();
-        let executed = self.server.kv.execute(&self.sender(), &units[..count], self.deadline).await;
+        let executed =
+            self.server.kv.execute(&self.sender(), &units[..count], self.deadline.soft()).await;
         for (slot, reply) in replies.iter_mut().zip(executed) {
             *slot = reply;
         }

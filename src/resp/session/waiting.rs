@@ -42,7 +42,7 @@ impl<K: RedisKv> RespSession<K> {
     /// Executes a blocking command.
     ///
     /// # Errors
-    /// If the client has left, or must be disconnected. No element was consumed in that case.
+    /// If the client has left, or must be disconnected.
     pub(super) async fn wait_for<S: AsyncRead + AsyncWrite + Unpin>(
         &mut self,
         mut call: Invocation,
@@ -72,7 +72,9 @@ impl<K: RedisKv> RespSession<K> {
         while self.would_overtake(name, &keys).await && Instant::now() < fair_until {
             self.unless_left(sleep(FAIRNESS_PAUSE), connection).await?;
         }
-        if let Some(reply) = self.attempt(&unit).await.transpose() {
+        let found = self.until_executed(pin!(self.attempt(&unit)), connection).await?;
+        self.deadline = Deadline::after(REQUEST_TIMEOUT_DEFAULT);
+        if let Some(reply) = found.transpose() {
             return Ok(reply);
         }
         let (unblock, unblocked) = mpsc::channel(1);
@@ -128,8 +130,8 @@ impl<K: RedisKv> RespSession<K> {
         Ok(())
     }
 
-    /// Executes the command once; `None` if it has found nothing. Nothing interrupts this, so no
-    /// element is taken without a reply.
+    /// Executes the command once; `None` if it has found nothing. The command's timeout must not
+    /// interrupt this: an element could be taken without a reply.
     async fn attempt(&self, unit: &Unit) -> Result<Option<Reply>, CommandError> {
         let reply = self.execute_all(std::slice::from_ref(unit)).await?.pop();
         Ok(reply.filter(|reply| !matches!(reply, Reply::Nil | Reply::NilArray)))
@@ -188,7 +190,7 @@ impl<K: RedisKv> RespSession<K> {
             // As in Redis, a client goes on waiting if its key gets another type. A move fails on
             // its target, and a consumer group is gone.
             let waits_for_type = !matches!(name, "blmove" | "brpoplpush" | "xreadgroup");
-            match self.attempt(unit).await.transpose() {
+            match self.until_executed(pin!(self.attempt(unit)), connection).await?.transpose() {
                 Some(Err(error)) if waits_for_type && error == CommandError::wrong_type() => {}
                 Some(reply) => return Ok(reply),
                 None => {}

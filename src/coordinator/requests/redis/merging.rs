@@ -151,7 +151,7 @@ impl<P: Peers> Merger<P> {
     /// waiter gets a transaction of its own, for its first unit.
     async fn run(self: &Arc<Self>, merged: &mut Merged) {
         for TxnWaiter { units, sender, .. } in
-            merged.0.extract_if(.., |it| it.deadline.has_passed())
+            merged.0.extract_if(.., |it| it.deadline.hard().has_passed())
         {
             let late =
                 error(Error::unavailable("other transactions have kept the keys for too long"));
@@ -236,7 +236,11 @@ impl<P: Peers> Merger<P> {
                 Err(TxnStop::Aborted(Abort::Timeout))
                     if program.stalled > EXECUTION_TIME_MAX / 2 =>
                 {
-                    transaction.abort(TxnStop::Lost)
+                    let late =
+                        || Error::unavailable("the transaction's groups are too busy").into();
+                    let stop =
+                        if transaction.deadline.has_passed() { late() } else { TxnStop::Lost };
+                    transaction.abort(stop)
                 }
                 Err(stop) => transaction.abort(stop),
             };

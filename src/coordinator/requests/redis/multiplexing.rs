@@ -113,8 +113,17 @@ impl<P: Peers> Multiplexer<P> {
         {
             let dispatcher = Arc::clone(&self.dispatcher);
             tokio::spawn(async move {
-                let result = to_group(&dispatcher, group, pipeline, deadline).await;
-                let (counts, senders): (Vec<_>, Vec<_>) = senders.into_iter().unzip();
+                let (counts, mut senders): (Vec<_>, Vec<_>) = senders.into_iter().unzip();
+                let all_have_left = async {
+                    for sender in &mut senders {
+                        sender.closed().await;
+                    }
+                };
+                let result = tokio::select! {
+                    biased;
+                    result = to_group(&dispatcher, group, pipeline, deadline) => result,
+                    () = all_have_left => return,
+                };
                 for (sender, share) in senders.into_iter().zip(split(result, &counts)) {
                     sender.send(share).ok();
                 }
