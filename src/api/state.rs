@@ -98,7 +98,6 @@ impl<B> Measured for Api<B> {
 mod tests {
     use super::*;
     use crate::api::sender::acquire;
-    use crate::limits::SCANS_IN_FLIGHT_MAX;
 
     #[test]
     fn one_request_too_many_is_refused_at_once() {
@@ -108,10 +107,6 @@ mod tests {
         assert!(permits.iter().all(Result::is_ok));
         assert!(matches!(acquire(&api.requests, 1), Err(Error::Overloaded { .. })));
         drop(permits);
-        let scans: Vec<_> =
-            (0..SCANS_IN_FLIGHT_MAX).map(|_| acquire(&api.options.scans, 1)).collect();
-        assert!(scans.iter().all(Result::is_ok));
-        assert!(matches!(acquire(&api.options.scans, 1), Err(Error::Overloaded { .. })));
-        assert!(acquire(&api.requests, 1).is_ok(), "scans have a limit of their own");
+        assert!(acquire(&api.requests, 1).is_ok());
     }
 }

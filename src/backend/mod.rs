@@ -13,6 +13,7 @@
 
 mod backup;
 mod counters;
+mod limiter;
 mod options;
 mod output;
 mod pool;
@@ -42,6 +43,7 @@ use crate::watch::Watcher;
 
 pub use backup::GroupBackup;
 pub use counters::RouterCounters;
+pub use limiter::ConcurrencyLimit;
 pub use options::Options;
 pub use output::OutputBuffers;
 pub(crate) use output::OutputGuard;

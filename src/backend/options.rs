@@ -5,6 +5,7 @@ use std::sync::Arc;
 use tokio_util::sync::CancellationToken;
 
 use crate::backend::counters::RouterCounters;
+use crate::backend::limiter::ConcurrencyLimit;
 use crate::backend::output::OutputBuffers;
 use crate::backend::pool::Pool;
 use crate::limits::{SCANS_IN_FLIGHT_MAX, VALUE_BYTES_DEFAULT};
@@ -29,7 +30,7 @@ pub struct Options {
     /// The watches of the process. There must be more connections, for other clients.
     pub watches: Pool,
     /// Scans, counts and deletions of spans.
-    pub scans: Pool,
+    pub scans: Arc<ConcurrencyLimit>,
     /// The replies that clients have not read yet.
     pub unsent: OutputBuffers,
     /// Why the process is not ready although the backend is.
@@ -42,7 +43,7 @@ impl Default for Options {
         let (max_value_bytes, incomplete) = (VALUE_BYTES_DEFAULT, Arc::new(|| None));
         let (base, counters) = (String::new(), RouterCounters::default());
         let watches = Pool::new("", usize::MAX);
-        let scans = Pool::new("the list of scans in flight", SCANS_IN_FLIGHT_MAX);
+        let scans = Arc::new(ConcurrencyLimit::new("the queue of scans", SCANS_IN_FLIGHT_MAX));
         Self {
             max_value_bytes,
             stopping,

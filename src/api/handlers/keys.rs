@@ -11,7 +11,7 @@ use axum::response::Response;
 use crate::api::error::invalid;
 use crate::api::query::{ApiCall, QueryParams};
 use crate::api::response::{json, plain, set_index, set_lag};
-use crate::api::sender::{acquire, log_change};
+use crate::api::sender::{current_user, log_change};
 use crate::api::state::{Api, ask};
 use crate::backend::Kv;
 use crate::limits::{SCAN_LIMIT_DEFAULT, SCAN_LIMIT_MAX, SCAN_PAGE_BYTES_MAX};
@@ -54,7 +54,7 @@ async fn scan<K: Kv>(
     let consistency = query.consistency()?;
     let kv = api.allow(|user| user.check_span(Right::Read, &span))?;
     let request = Scan { span, want, consistency };
-    let _permit = acquire(&api.options.scans, 1)?;
+    let _permit = api.options.scans.acquire(current_user().as_deref(), query.deadline).await?;
     let scanned = ask(query.deadline, |deadline| kv.scan(request, deadline)).await?;
     let mut response = match (want, scanned.found) {
         (Want::Count, Found::Count(count)) => json(StatusCode::OK, &CountBody { count }),
@@ -84,7 +84,7 @@ pub(crate) async fn delete<K: Kv>(api: Arc<Api<K>>, call: ApiCall) -> Result<Res
     let span = Span::of_prefix(prefix.as_bytes());
     let kv = api.allow(|user| user.check_span(Right::Admin, &span))?;
     let delete = ClientWrite::delete(span);
-    let _permit = acquire(&api.options.scans, 1)?;
+    let _permit = api.options.scans.acquire(current_user().as_deref(), call.query.deadline).await?;
     log_change("many keys", &delete);
     let deleted = ask(call.query.deadline, |deadline| kv.write_all(delete, deadline)).await?;
     let mut response = json(StatusCode::OK, &DeletedBody { ok: true, deleted: deleted.keys });

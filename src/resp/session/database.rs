@@ -163,8 +163,9 @@ impl<K: RedisKv> RespSession<K> {
 
     async fn find_in(&self, span: Span, want: Want) -> Result<Found, CommandError> {
         self.user().map_or(Ok(()), |user| user.check_span(Right::Read, &span))?;
-        let _permit = self.server.options.scans.take_for(self.user(), 1)?;
+        let deadline = self.deadline.soft();
+        let _permit = self.server.options.scans.acquire(self.user(), deadline).await?;
         let request = Scan { span, want, consistency: Consistency::Linearizable };
-        Ok(self.server.kv.scan(request, self.deadline).await?.found)
+        Ok(self.server.kv.scan(request, deadline).await?.found)
     }
 }
