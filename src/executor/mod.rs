@@ -78,6 +78,17 @@ pub(crate) enum Job {
 }
 
 impl Job {
+    /// Whether it overtakes the queued requests of clients: it is the server's own work, or its
+    /// transaction holds locks.
+    pub(crate) fn is_urgent(&self) -> bool {
+        match self {
+            Self::Write(..) => false,
+            // The first group of a transaction chooses its time.
+            Self::Step(step) => step.ts.is_some(),
+            Self::CrossShard(_) | Self::Evict(_) | Self::Action(_) => true,
+        }
+    }
+
     /// The number of clients that wait for it.
     pub(crate) fn clients(&self) -> usize {
         match self {

@@ -23,7 +23,7 @@ use crate::raft::open::recovery::{OpenError, Recovered, recover};
 use crate::raft::open::replay::replay;
 use crate::raft::replica::group::RaftGroup;
 use crate::raft::replica::options::ReplicaOptions;
-use crate::raft::replica::proposals::{self, QueuedJob};
+use crate::raft::replica::proposals::{self, JobQueues, QueuedJob};
 use crate::raft::replica::read_index::{self, ReadWaiter};
 use crate::raft::replica::{Replica, ReplicaInner, execution};
 use crate::raft::replication::abandoned_leader::AbandonedLeader;
@@ -124,7 +124,7 @@ impl Replica {
     /// Starts the tasks that pass requests to Raft.
     fn start_queues(
         &self,
-        commands: mpsc::Receiver<QueuedJob>,
+        commands: JobQueues<mpsc::Receiver<QueuedJob>>,
         waiters: mpsc::Receiver<ReadWaiter>,
     ) {
         self.spawn(execution::run(self.clone(), commands));

@@ -6,7 +6,7 @@
 //! ([`BatchWindow`]). Rounds are pipelined: the next one doesn't wait for the commit.
 //!
 //! Most jobs take microseconds, and run in this task. One that takes longer is rolled back, and
-//! runs again on another thread, so that no heartbeat waits for it.
+//! runs again on another thread, so that reads and connections need not wait for it.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -25,7 +25,7 @@ use crate::planted::{self, Bug};
 use crate::protocol::command::{Action, Batch, Outcome};
 use crate::raft::adapter::type_config::{ResultSender, TypeConfig};
 use crate::raft::replica::Replica;
-use crate::raft::replica::proposals::{JobAnswer, QueuedJob};
+use crate::raft::replica::proposals::{JobAnswer, JobQueues, QueuedJob};
 use crate::raft::shared::batch_window::BatchWindow;
 use crate::raft::shared::cpu_pressure;
 use crate::rpc::Gatherer;
@@ -83,7 +83,8 @@ struct Task {
 }
 
 /// Executes jobs until the replica stops.
-pub(crate) async fn run(replica: Replica, mut queue: mpsc::Receiver<QueuedJob>) {
+pub(crate) async fn run(replica: Replica, queues: JobQueues<mpsc::Receiver<QueuedJob>>) {
+    let JobQueues { mut urgent, mut normal } = queues;
     let mut task = Task {
         executor: Executor::new(host::random()),
         window: BatchWindow::for_writes(Arc::clone(&replica.counters.proposals)),
@@ -103,19 +104,19 @@ pub(crate) async fn run(replica: Replica, mut queue: mpsc::Receiver<QueuedJob>) 
         tokio::select! {
             biased;
             _ = ticks.tick(), if !is_idle => task.expire(),
-            first = queue.recv() => {
+            first = async { tokio::select! { biased; it = urgent.recv() => it, it = normal.recv() => it } } => {
                 let Some(first) = first else { return };
                 // The reply to a step waits for no batch.
                 if !matches!(*first.job, Job::Step(_)) {
-                    gatherer.gather(|| queue.len()).await;
+                    gatherer.gather(|| urgent.len() + normal.len()).await;
                 }
                 round.push(first);
             }
             Some(()) = OptionFuture::from(open_until.map(sleep_until)) => {}
         }
-        round.extend(iter::from_fn(|| queue.try_recv().ok()).take(BATCH_COMMANDS_MAX));
+        round.extend(queued(&mut urgent).chain(queued(&mut normal)));
         let has_work = !round.is_empty() || !task.parked.is_empty();
-        if has_work && task.round(&mut round).await.is_none() {
+        if has_work && task.round(&mut round, &mut urgent).await.is_none() {
             return;
         }
         // Parked jobs may be waiting for a transaction in the batch.
@@ -136,6 +137,12 @@ pub(crate) async fn run(replica: Replica, mut queue: mpsc::Receiver<QueuedJob>) 
     }
 }
 
+/// The jobs that a queue has now.
+fn queued(queue: &mut mpsc::Receiver<QueuedJob>) -> impl Iterator<Item = QueuedJob> {
+    let count = queue.len().min(BATCH_COMMANDS_MAX);
+    iter::from_fn(|| queue.try_recv().ok()).take(count)
+}
+
 /// Whether other requests may be waiting for the transaction of a job.
 fn holds_locks(proposal: &QueuedJob) -> bool {
     matches!(*proposal.job, Job::Step(_) | Job::CrossShard(_) | Job::Action(Action::EndTxn(_)))
@@ -143,13 +150,23 @@ fn holds_locks(proposal: &QueuedJob) -> bool {
 
 impl Task {
     /// Executes new jobs, and parked ones whose keys are free. Returns `None` if Raft has stopped.
-    async fn round(&mut self, proposals: &mut Vec<QueuedJob>) -> Option<()> {
+    async fn round(
+        &mut self,
+        proposals: &mut Vec<QueuedJob>,
+        urgent: &mut mpsc::Receiver<QueuedJob>,
+    ) -> Option<()> {
         self.rebase().await?;
-        let may_unlock = mem::take(&mut self.has_ticked) || proposals.iter().any(holds_locks);
+        let mut may_unlock = mem::take(&mut self.has_ticked) || proposals.iter().any(holds_locks);
         let mut started = host::now();
         for proposal in proposals.drain(..) {
             self.pace(&mut started).await?;
             self.execute(proposal, BTreeSet::new()).await?;
+            // A round of long scripts can take many seconds.
+            for proposal in queued(urgent) {
+                may_unlock |= holds_locks(&proposal);
+                self.pace(&mut started).await?;
+                self.execute(proposal, BTreeSet::new()).await?;
+            }
         }
         if may_unlock {
             self.wanted.clear();
@@ -206,8 +223,8 @@ impl Task {
     }
 
     /// Executes a job, or parks it. It has waited for `keys` before.
-    async fn execute(&mut self, proposal: QueuedJob, mut keys: BTreeSet<Key>) -> Option<()> {
-        if proposal.sender.is_closed() {
+    async fn execute(&mut self, mut proposal: QueuedJob, mut keys: BTreeSet<Key>) -> Option<()> {
+        if proposal.sender.is_closed() || proposal.claim.take().is_some_and(|it| !it.take()) {
             return Some(());
         }
         let group = &self.replica.group;

@@ -29,7 +29,7 @@ use crate::limits::DRAIN_TIMEOUT;
 use crate::raft::replica::group::RaftGroup;
 use crate::raft::replica::metrics::ReplicaCounters;
 use crate::raft::replica::options::ReplicaOptions;
-use crate::raft::replica::proposals::QueuedJob;
+use crate::raft::replica::proposals::{JobQueues, QueuedJob};
 use crate::raft::replica::read_index::ReadWaiter;
 use crate::raft::replication::snapshot_stream::{SnapshotReceiver, SnapshotSends};
 use crate::raft::shared::change_feed::ChangeFeed;
@@ -56,7 +56,7 @@ pub(crate) struct ReplicaInner {
     pub(crate) time: Arc<GroupTime>,
 
     /// The queue of jobs for the executor.
-    pub(crate) proposals: mpsc::Sender<QueuedJob>,
+    pub(crate) proposals: JobQueues<mpsc::Sender<QueuedJob>>,
     /// Reads that wait for the next `ReadIndex` round.
     pub(crate) reads: mpsc::Sender<ReadWaiter>,
     /// Bounds the number of client requests.
@@ -105,7 +105,7 @@ impl Replica {
     /// Waits until a task that passes requests to Raft ends although the replica is not stopping.
     async fn queues_closed(&self) {
         tokio::select! {
-            () = self.proposals.closed() => {}
+            () = self.proposals.normal.closed() => {}
             () = self.reads.closed() => {}
         }
         if self.stopping.is_cancelled() {

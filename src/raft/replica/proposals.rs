@@ -1,10 +1,10 @@
 //! Submits jobs to the executor's task, and waits until their batches are applied.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
-use tokio::sync::mpsc::Permit;
 use tokio::sync::{mpsc, oneshot};
-use tokio::time::{Instant, timeout_at};
+use tokio::time::timeout_at;
 
 use crate::executor::Job;
 use crate::logs::SlowLines;
@@ -25,6 +25,8 @@ const PROPOSALS_MAX: usize = 1024;
 pub(crate) struct QueuedJob {
     pub(super) job: Arc<Job>,
     pub(super) deadline: Deadline,
+    /// `None` once the executor has taken it.
+    pub(super) claim: Option<JobClaim>,
     pub(super) pause: Option<Pause>,
     pub(super) sender: oneshot::Sender<Result<JobAnswer, Error>>,
 }
@@ -42,9 +44,32 @@ pub(crate) enum JobAnswer {
     Provisional(StepReply),
 }
 
-/// The queue of jobs.
-pub(crate) fn queue() -> (mpsc::Sender<QueuedJob>, mpsc::Receiver<QueuedJob>) {
-    mpsc::channel(PROPOSALS_MAX)
+/// One end of the executor's two queues.
+pub(crate) struct JobQueues<T> {
+    /// See [`Job::is_urgent`].
+    pub(super) urgent: T,
+    pub(super) normal: T,
+}
+
+/// The queues of jobs.
+pub(crate) fn queue() -> (JobQueues<mpsc::Sender<QueuedJob>>, JobQueues<mpsc::Receiver<QueuedJob>>)
+{
+    let (urgent, normal) = (mpsc::channel(PROPOSALS_MAX), mpsc::channel(PROPOSALS_MAX));
+    (
+        JobQueues { urgent: urgent.0, normal: normal.0 },
+        JobQueues { urgent: urgent.1, normal: normal.1 },
+    )
+}
+
+/// Decides the race between the executor, which starts a job, and its sender, which withdraws it.
+#[derive(Clone, Default)]
+pub(super) struct JobClaim(Arc<AtomicBool>);
+
+impl JobClaim {
+    /// Returns `true` only to the first caller.
+    pub(super) fn take(&self) -> bool {
+        !self.0.swap(true, Relaxed)
+    }
 }
 
 impl Replica {
@@ -96,16 +121,7 @@ impl Replica {
                 let late = |_| Error::Overloaded { queue: "the queue of evictions".into() };
                 Box::pin(timeout_at(until, self.memory_budget.caught_up())).await.map_err(late)?;
             }
-            let slot = match self.proposals.try_reserve() {
-                Ok(slot) => slot,
-                Err(_) => Box::pin(self.reserve_slot(until)).await?,
-            };
-            // From here on the outcome of the job can be unknown.
-            let (sender, answer) = oneshot::channel();
-            slot.send(QueuedJob { job: Arc::clone(&job), deadline, pause: pause.take(), sender });
-            let late = |_| Error::outcome_unknown("no quorum acknowledged it in time");
-            let stopped = |_| Error::outcome_unknown("the replica has stopped");
-            let answer = timeout_at(until, answer).await.map_err(late)?.map_err(stopped)??;
+            let answer = self.enqueue(&job, pause.take(), deadline).await?;
             // The outcome in a wrong state says nothing about the outcome on the other replicas.
             if self.is_quarantined() {
                 return Err(Error::outcome_unknown("the replica was quarantined"));
@@ -143,9 +159,37 @@ impl Replica {
         batch
     }
 
-    async fn reserve_slot(&self, until: Instant) -> Result<Permit<'_, QueuedJob>, Error> {
-        let slot = timeout_at(until, self.proposals.reserve()).await;
-        let full = |_| Error::Overloaded { queue: "the queue of writes".into() };
-        slot.map_err(full)?.map_err(|_| Error::unavailable("the replica is stopping"))
+    /// Queues a job, and waits for its answer. A job that has not started after three quarters of
+    /// its time is withdrawn. So overload causes refusals, not unknown outcomes.
+    async fn enqueue(
+        &self,
+        job: &Arc<Job>,
+        pause: Option<Pause>,
+        deadline: Deadline,
+    ) -> Result<JobAnswer, Error> {
+        let start_by = deadline.at_most(deadline.left() * 3 / 4).instant().into();
+        let overloaded = || Error::Overloaded { queue: "the queue of writes".into() };
+        let queue = if job.is_urgent() { &self.proposals.urgent } else { &self.proposals.normal };
+        let slot = timeout_at(start_by, queue.reserve()).await.map_err(|_| overloaded())?;
+        let slot = slot.map_err(|_| Error::unavailable("the replica is stopping"))?;
+
+        let (sender, mut answer) = oneshot::channel();
+        let claim = JobClaim::default();
+        slot.send(QueuedJob {
+            job: Arc::clone(job),
+            deadline,
+            claim: Some(claim.clone()),
+            pause,
+            sender,
+        });
+        let answer = match timeout_at(start_by, &mut answer).await {
+            Ok(answer) => answer,
+            Err(_) if claim.take() => return Err(overloaded()),
+            Err(_) => {
+                let late = |_| Error::outcome_unknown("no quorum acknowledged it in time");
+                timeout_at(deadline.instant().into(), answer).await.map_err(late)?
+            }
+        };
+        answer.map_err(|_| Error::outcome_unknown("the replica has stopped"))?
     }
 }
