@@ -9,6 +9,7 @@ pub(crate) mod replay;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
+use tokio::runtime::Handle;
 use tokio::sync::{Notify, RwLock, Semaphore, mpsc};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -106,6 +107,7 @@ impl Replica {
             proposals,
             reads,
             permits: Semaphore::new(REQUESTS_IN_FLIGHT_MAX),
+            inline_reads: Semaphore::new(Handle::current().metrics().num_workers()),
             backups: Semaphore::new(BACKUPS_IN_FLIGHT_MAX),
             memory_budget: MemoryBudget::new(options.max_memory),
             opening_txns: RwLock::default(),

@@ -61,6 +61,8 @@ pub(crate) struct ReplicaInner {
     pub(crate) reads: mpsc::Sender<ReadWaiter>,
     /// Bounds the number of client requests.
     pub(crate) permits: Semaphore,
+    /// A permit for each worker thread. Reads queue here, instead of filling the runtime's queue.
+    pub(crate) inline_reads: Semaphore,
     /// Bounds the number of backups, and of moves to other groups. Each holds a state in memory and
     /// a connection of a peer.
     pub(crate) backups: Semaphore,

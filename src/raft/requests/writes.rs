@@ -2,9 +2,11 @@
 
 use std::sync::{Arc, LazyLock};
 use std::thread::available_parallelism;
+use std::time::Duration;
 
 use keyspace::redis::error::Abort;
 use tokio::sync::Semaphore;
+use tokio::task::yield_now;
 use tokio::time::timeout_at;
 
 use crate::executor::Job;
@@ -22,9 +24,13 @@ use crate::raft::requests::reads::position;
 use crate::store::blocking::blocking;
 use crate::types::deadline::Deadline;
 use crate::types::error::Error;
+use crate::types::host;
 use crate::types::ids::Index;
 use crate::types::kv::consistency::GroupIndex;
 use crate::types::kv::write_id::WriteId;
+
+/// After a longer read, the runtime polls its sockets and timers before the next read begins.
+const SHORT_READ_MAX: Duration = Duration::from_millis(1);
 
 /// Long reads of all groups in this process leave half of the processors free.
 static LONG_READS: LazyLock<Semaphore> =
@@ -104,20 +110,26 @@ impl Replica {
         if planted::bug(Bug::ReadTip) {
             return Box::pin(self.read_locked(request, deadline)).await;
         }
-        let state = self.state.frozen();
-        let at = position(&state)?;
-        let result = match read(&state, request, &self.inputs(inline_limit())) {
-            Err(Abort::Timeout) => {
-                let busy = |_| Error::Overloaded { queue: "the queue of long reads".into() };
-                let _permit = timeout_at(deadline.instant().into(), LONG_READS.acquire())
-                    .await
-                    .map_err(busy)?;
-                let (request, inputs) = (request.clone(), self.inputs(blocking_limit()));
-                let result = blocking(move || read(&state, &request, &inputs)).await;
-                result.map_err(|error| Error::unavailable(error.to_string()))?
-            }
-            result => result,
-        };
+        let permit = self.inline_reads.acquire().await;
+        let (state, started) = (self.state.frozen(), host::now());
+        let mut at = position(&state)?;
+        let mut result = read(&state, request, &self.inputs(inline_limit()));
+        // While the read waits, this state would keep replaced values alive.
+        drop(state);
+        if host::now() - started > SHORT_READ_MAX {
+            yield_now().await;
+        }
+        drop(permit);
+        if let Err(Abort::Timeout) = result {
+            let busy = |_| Error::Overloaded { queue: "the queue of long reads".into() };
+            let permit = timeout_at(deadline.instant().into(), LONG_READS.acquire()).await;
+            let permit = permit.map_err(busy)?;
+            let state = self.state.frozen();
+            at = position(&state)?;
+            let (request, inputs) = (request.clone(), self.inputs(blocking_limit()));
+            let ended = blocking(move || (read(&state, &request, &inputs), permit)).await;
+            (result, _) = ended.map_err(|error| Error::unavailable(error.to_string()))?;
+        }
         let Ok(result) = result else { return Box::pin(self.read_locked(request, deadline)).await };
         self.check_trusted()?;
         let output = result.map_err(|why| why.at(at.clone()))?;
