@@ -8,6 +8,7 @@ pub(crate) mod execution_limits;
 pub(crate) mod large_keys;
 pub(crate) mod migration;
 pub(crate) mod outages;
+pub(crate) mod overload;
 pub(crate) mod pubsub;
 pub(crate) mod scripts;
 pub(crate) mod tools;

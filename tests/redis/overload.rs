@@ -1,0 +1,177 @@
+//! Slow readers, stalled disks and crowds of clients delay commands, but lose no reply.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::time::Duration;
+
+use futures::future::join_all;
+use redis::{Commands, cmd};
+use sagedb::limits::REQUEST_TIMEOUT_DEFAULT;
+
+use crate::cluster::nodes::nodes;
+use crate::common::metrics::Metrics;
+use crate::common::node::Node;
+use crate::common::resp::connect;
+use crate::common::until::until;
+use crate::common::world::{World, redis};
+use crate::redis::connections::Raw;
+use crate::redis::execution::dev;
+
+const MB: usize = 1_000_000;
+/// Longer than the deadline of a request.
+const LONG: Duration = REQUEST_TIMEOUT_DEFAULT.saturating_add(Duration::from_secs(2));
+/// Counts after 50 ms. The clock that scripts see otherwise stands still.
+const SLOW_INCR: &str = "EVAL \"local from = os.clock() while os.clock() < from + 0.05 do end \
+    return redis.call('INCR', KEYS[1])\" 1 count\r\n";
+
+async fn metric(world: &World, dev: &Node, name: &str) -> f64 {
+    let metrics = Metrics::of(&world.http, &format!("{}/shards/shard-1", dev.url)).await;
+    metrics.value(name).expect("the metric exists")
+}
+
+/// Clients that have all sent a command, and are spread over the nodes.
+fn crowd(nodes: &[Node], clients: usize, command: &str) -> Vec<Raw> {
+    let connected = nodes.iter().cycle().take(clients).map(|it| Raw::sending(&it.url, "PING\r\n"));
+    let mut crowd: Vec<Raw> = connected.collect();
+    for client in &mut crowd {
+        client.expect("+PONG");
+    }
+    for client in &mut crowd {
+        client.send(command);
+    }
+    crowd
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn slow_readers_are_disconnected_and_cost_no_other_client_its_reply() {
+    for request in ["GET large\r\n", "GET /kv?key=large HTTP/1.1\r\nhost: localhost\r\n\r\n"] {
+        let mut world = World::new();
+        let dev = dev(&mut world, 1).await;
+        let (mut worker, job) = (redis(&dev.url), vec![b'j'; MB]);
+        worker.set::<_, _, ()>("large", vec![b'x'; 8 * MB]).expect("written");
+        assert_eq!(worker.rpush("jobs", vec![&job; 3]), Ok(3));
+        let mut slow = Vec::new();
+        for _ in 0..70 {
+            let mut client = Raw::sending(&dev.url, request);
+            client.line();
+            slow.push(client);
+        }
+        for _ in 0..3 {
+            assert!(worker.lpop::<_, Vec<u8>>("jobs", None).expect("a job") == job);
+        }
+        assert!(slow[0].rest().len() < 8 * MB);
+        let log = fs::read_to_string(dev.launch.log()).expect("a log");
+        assert!(log.contains("slow reader disconnected"), "{log}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn idle_clients_keep_no_buffers() {
+    const CLIENTS: u16 = 300;
+    let mut world = World::new();
+    let dev = dev(&mut world, 1).await;
+    redis(&dev.url).set::<_, _, ()>("page", vec![b'x'; 50_000]).expect("written");
+    let before = metric(&world, &dev, "sage_memory_bytes").await;
+    let mut clients: Vec<_> = (0..CLIENTS).map(|_| connect(&dev.url)).collect();
+    for client in &mut clients {
+        assert_eq!(client.call("GET page").len(), 50_000);
+    }
+    until("a client takes under 16 kB", async || {
+        let each = (metric(&world, &dev, "sage_memory_bytes").await - before) / f64::from(CLIENTS);
+        if each < 16_000.0 { Ok(()) } else { Err(format!("{each} bytes")) }
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn jobs_are_delivered_late_when_all_disks_stall() {
+    const JOBS: usize = 12;
+    let mut world = World::new();
+    let source = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/redis/stalled_disk.c");
+    let built = world.shell("", &format!("cc -shared -fPIC -o stall.so '{source}'")).await;
+    assert_eq!(built.code, Some(0), "{built:?}");
+    let mut nodes = nodes(&mut world, 3, &[]).await;
+    for node in &mut nodes {
+        node.kill();
+        node.launch.env.push(("LD_PRELOAD".into(), "./stall.so".into()));
+        world.start(node).await;
+    }
+    assert_eq!(redis(&nodes[0].url).rpush("jobs", (0..JOBS).collect::<Vec<_>>()), Ok(JOBS));
+
+    let stall = world.directory().join("stall");
+    fs::write(&stall, "").expect("written");
+    let mut workers = crowd(&nodes, JOBS, "BLPOP jobs 0\r\nINCR done\r\n");
+    tokio::time::sleep(LONG).await;
+    let url = format!("{}/kv?key=done&consistency=stale", nodes[0].url);
+    assert_eq!(
+        world.http.call("GET", &url, "").await.json()["found"],
+        false,
+        "no disk has stalled"
+    );
+    fs::remove_file(stall).expect("removed");
+
+    let mut jobs = BTreeSet::new();
+    for worker in &mut workers {
+        for line in ["*2", "$4", "jobs", "$"] {
+            worker.expect(line);
+        }
+        jobs.insert(worker.line());
+        worker.expect(":");
+    }
+    assert_eq!(jobs.len(), JOBS);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn in_a_long_queue_redis_clients_wait_and_http_clients_are_refused() {
+    const CLIENTS: usize = 160;
+    let mut world = World::new();
+    let nodes = nodes(&mut world, 3, &[]).await;
+    let url = &nodes[0].url;
+    for node in &nodes {
+        Raw::sending(&node.url, SLOW_INCR).expect(":");
+    }
+    let mut clients = crowd(&nodes, CLIENTS, SLOW_INCR);
+    let refused = until("a put is refused", async || {
+        let key = format!("{url}/kv?key={}", rand::random::<u64>());
+        let put = world.http.call("PUT", &format!("{key}&timeout=2s"), "1").await.json();
+        if put["code"] == "overloaded" { Ok(key) } else { Err(put.to_string()) }
+    })
+    .await;
+    for client in &mut clients {
+        client.expect(":");
+    }
+    assert_eq!(redis(url).incr("count", 0), Ok(nodes.len() + CLIENTS));
+    assert_eq!(world.http.call("GET", &refused, "").await.json()["found"], false);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn simultaneous_scans_wait() {
+    let mut world = World::new();
+    let nodes = nodes(&mut world, 3, &[]).await;
+    for mut client in crowd(&nodes[..1], 300, "SCAN 0\r\n") {
+        client.expect("*2");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_crowd_of_long_reads_causes_no_election() {
+    const READ: &str = "EVAL_RO \"local from = os.clock() while os.clock() < from + 0.012 do end \
+        return 1\" 0\r\n";
+    let mut world = World::new();
+    let nodes = nodes(&mut world, 3, &["--threads", "1"]).await;
+    let terms = async || {
+        let of = async |node: &Node| {
+            world.http.json(&format!("{}/shards/shard-1/status", node.url)).await["term"]
+                .as_u64()
+                .expect("a term")
+        };
+        join_all(nodes.iter().map(of)).await
+    };
+    cmd("SET").arg(&["k", "v"]).exec(&mut redis(&nodes[0].url)).expect("written");
+    Raw::sending(&nodes[0].url, READ).expect(":1");
+    let before = terms().await;
+    for mut client in crowd(&nodes, 400, READ) {
+        client.expect(":1");
+    }
+    assert_eq!(terms().await, before);
+}
