@@ -112,8 +112,6 @@ impl Tip {
 
     /// The [work] of a merge.
     pub(super) fn merge_work(&self) -> usize {
-        let replaced = self.overlay.keys().filter_map(|key| self.state.map.get_large(key));
-        let written = self.overlay.values().filter_map(|(_, item)| item.as_ref());
-        replaced.chain(written).map(work::of_item).sum()
+        self.overlay.values().map(|(_, item)| item.as_ref().map_or(1, work::of_item)).sum()
     }
 }

@@ -165,7 +165,8 @@ impl Libraries {
         let version = read.item.as_ref().map(|item| item.version);
         if version != cached.version {
             // An HTTP client with rights on all keys may have written anything there.
-            let codes = read.item.and_then(|item| rdb::restore_libraries(&item.value.data).ok());
+            let codes =
+                read.item.and_then(|item| rdb::restore_libraries(&item.value.data.bytes()).ok());
             let mut catalog = Catalog::default();
             for code in codes.unwrap_or_default() {
                 match cached

@@ -368,7 +368,8 @@ fn value(id: u32) -> Value {
 
 /// The number of the write that an item comes from.
 fn written_by(item: &Item) -> Seen {
-    let text = String::from_utf8_lossy(&item.value.data);
+    let bytes = item.value.data.bytes();
+    let text = String::from_utf8_lossy(&bytes);
     let number = text.split(' ').next().and_then(|id| id.parse().ok());
     number.map_or_else(|| Seen::Foreign(text.clone().into()), Seen::Number)
 }

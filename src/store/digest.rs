@@ -19,7 +19,7 @@ use crate::types::key::Key;
 use crate::types::value::{Data, ValueKind};
 
 /// The version of the state hash, including the encoding of everything that it covers.
-pub(crate) const VERSION: u32 = 6;
+pub(crate) const VERSION: u32 = 7;
 
 /// A sum of hashes. It does not depend on the order in which they were added and removed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -68,11 +68,11 @@ pub(crate) fn item_hash(key: &Key, item: &Item) -> u64 {
     head[18..].copy_from_slice(&item.expires.at().unwrap_or_default().to_le_bytes());
     let head = xxh3_64(&head);
     let key = xxh3_64_with_seed(key.as_bytes(), head);
-    match &item.value.data {
-        Data::Bytes(bytes) => xxh3_64_with_seed(bytes, key),
-        // Hashing all elements would take too long.
-        Data::Collection(it) => xxh3_64_with_seed(&it.digest().to_le_bytes(), key),
-    }
+    let value = match &item.value.data {
+        Data::String(string) => string.digest(),
+        Data::Collection(collection) => collection.digest(),
+    };
+    xxh3_64_with_seed(&value.to_le_bytes(), key)
 }
 
 #[cfg(test)]
@@ -123,7 +123,7 @@ mod tests {
     #[test]
     fn another_hash_has_another_version() {
         let mut state = State::default();
-        assert_eq!((VERSION, state.hash().to_string().as_str()), (6, "ba5002d3c3ed6bc7"));
+        assert_eq!((VERSION, state.hash().to_string().as_str()), (7, "ba5002d3c3ed6bc7"));
         let voters = vec![[NodeId(1), NodeId(2)].into()];
         let urls = [(NodeId(1), "http://a".into()), (NodeId(3), "http://b".into())].into();
         state.membership = Arc::new(StoredMembership {
@@ -152,6 +152,6 @@ mod tests {
         for (at, value) in [("a", Value::text("text")), ("b", Value::bytes("bytes"))] {
             state.map.insert(&key(at), item(value, 1_755_248_123_456, 17));
         }
-        assert_eq!((VERSION, state.hash().to_string().as_str()), (6, "adacd0f70c76923f"));
+        assert_eq!((VERSION, state.hash().to_string().as_str()), (7, "adacd0f70c76923f"));
     }
 }

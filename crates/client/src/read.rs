@@ -73,7 +73,8 @@ fn page(
     let parse = || {
         let (to, of) = page.split_once('-')?.1.split_once('/')?;
         let kind: Kind = serde_json::from_value(response.header(&HEADER_TYPE)?.into()).ok()?;
-        let elements = Collection::parse_json(kind, str::from_utf8(&item.value.data).ok()?).ok()?;
+        let elements =
+            Collection::parse_json(kind, str::from_utf8(&item.value.data.bytes()).ok()?).ok()?;
         Some((elements, Some(to.parse().ok()?).filter(|_| to != of)))
     };
     parse().map(Some).ok_or_else(|| response.invalid("an invalid page"))

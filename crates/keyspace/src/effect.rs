@@ -14,7 +14,7 @@ use crate::event::KeyEvent;
 use crate::item::{Expiry, Item, Version};
 use crate::key::Key;
 use crate::limits::{EFFECT_OVERHEAD_BYTES, VALUE_BYTES_MAX};
-use crate::value::{Data, Value};
+use crate::value::{Data, Rope, Value};
 
 /// One change of one key.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -132,8 +132,14 @@ impl Effect {
             }
             EffectOp::Splice { offset, data } => {
                 let expires = input.as_ref().map_or(Expiry::NEVER, |item| item.expires);
-                let old = input.map(|item| Bytes::clone(&item.value.data)).unwrap_or_default();
-                Some(new(Value::string(splice(&old, *offset as usize, data)), expires))
+                let mut string = match input.map(|item| item.value.data) {
+                    Some(Data::String(string)) => string,
+                    Some(Data::Collection(_)) | None => Rope::new(),
+                };
+                if *offset as usize + data.len() <= VALUE_BYTES_MAX {
+                    string.splice(*offset as usize, data);
+                }
+                Some(new(Value::of_rope(string), expires))
             }
             EffectOp::Mutate(mutation) => {
                 let empty = || Value::collection(Collection::new(mutation.kind()));
@@ -155,16 +161,4 @@ impl Effect {
             (item.version, item.ts) = (self.version, ts);
         }
     }
-}
-
-fn splice(old: &[u8], offset: usize, data: &[u8]) -> Vec<u8> {
-    let end = offset + data.len();
-    if end > VALUE_BYTES_MAX {
-        return old.to_vec();
-    }
-    let mut new = Vec::with_capacity(old.len().max(end));
-    new.extend_from_slice(old);
-    new.resize(old.len().max(end), 0);
-    new[offset..end].copy_from_slice(data);
-    new
 }

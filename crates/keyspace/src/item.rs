@@ -95,7 +95,7 @@ impl Item {
         }
         match tree {
             Some(tree) => tree.pack(&mut packed),
-            None => packed.extend_from_slice(&self.value.data),
+            None => packed.extend_from_slice(&self.value.data.bytes()),
         }
         Some(packed)
     }
@@ -106,7 +106,7 @@ impl Item {
         let value = match number.checked_sub(STRING_TYPES.len()) {
             None => Value {
                 kind: STRING_TYPES[number],
-                data: Data::Bytes(Bytes::copy_from_slice(content)),
+                data: Data::from(Bytes::copy_from_slice(content)),
             },
             Some(number) => Value::collection(Collection::of_tree(
                 COLLECTION_TYPES[number],

@@ -9,7 +9,6 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use bytes::Bytes;
 use elsa::FrozenVec;
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
@@ -25,7 +24,7 @@ use crate::redis::budget::Budget;
 use crate::redis::error::{Abort, CommandError, Result};
 use crate::redis::reply::Reply;
 use crate::span::Span;
-use crate::value::Data;
+use crate::value::{Data, Rope};
 
 /// The most memory of the items that one command reads together, in bytes.
 const LOADED_BYTES_MAX: usize = 256 * 1024 * 1024;
@@ -288,10 +287,10 @@ impl<'a> Keyspace<'a> {
     ///
     /// # Errors
     /// `WRONGTYPE` if the key holds a collection.
-    pub fn string(&self, key: &Key) -> Result<Option<&Bytes>> {
+    pub fn string(&self, key: &Key) -> Result<Option<&Rope>> {
         match self.item(key)?.map(|item| &item.value.data) {
             None => Ok(None),
-            Some(Data::Bytes(bytes)) => Ok(Some(bytes)),
+            Some(Data::String(string)) => Ok(Some(string)),
             Some(Data::Collection(_)) => Err(CommandError::wrong_type()),
         }
     }

@@ -3,8 +3,10 @@
 //! JSON is stored as the text that the client sent, byte for byte. So numbers beyond 2^53, the
 //! order of names and duplicate names survive. JSON that common parsers refuse is refused.
 
+mod rope;
+
+use std::borrow::Cow;
 use std::fmt;
-use std::ops::Deref;
 use std::sync::Arc;
 
 use base64::Engine;
@@ -15,6 +17,7 @@ use serde::ser::SerializeStruct;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::value::RawValue;
 
+pub use self::rope::Rope;
 use crate::collections::{Collection, CollectionType, Hash, PageBounds};
 use crate::encoding::{json, number};
 
@@ -45,45 +48,41 @@ pub struct Value {
     pub data: Data,
 }
 
-/// The content of a value. As bytes, a collection is empty.
+/// The content of a value.
 #[derive(Clone, PartialEq, Eq)]
 pub enum Data {
     /// The bytes that the client sent.
-    Bytes(Bytes),
+    String(Rope),
     /// A collection, if the kind is [`ValueKind::Collection`].
     Collection(Arc<Collection>),
 }
 
 impl Data {
     /// The size, in bytes.
-    #[expect(clippy::len_without_is_empty, reason = "the bytes have such a method")]
+    #[expect(clippy::len_without_is_empty, reason = "only a string can be empty")]
     pub fn len(&self) -> usize {
         match self {
-            Self::Bytes(bytes) => bytes.len(),
+            Self::String(string) => string.len(),
             Self::Collection(collection) => collection.bytes(),
         }
     }
-}
 
-impl Deref for Data {
-    type Target = Bytes;
-
-    fn deref(&self) -> &Bytes {
-        static NONE: Bytes = Bytes::new();
-        if let Self::Bytes(bytes) = self { bytes } else { &NONE }
+    /// The bytes of a string, [in one slice](Rope::contiguous); none for a collection.
+    pub fn bytes(&self) -> Cow<'_, [u8]> {
+        if let Self::String(string) = self { string.contiguous() } else { Cow::default() }
     }
 }
 
 impl<T: Into<Bytes>> From<T> for Data {
     fn from(bytes: T) -> Self {
-        Self::Bytes(bytes.into())
+        Self::String(Rope::from(bytes.into()))
     }
 }
 
 impl fmt::Debug for Data {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Bytes(bytes) => bytes.fmt(f),
+            Self::String(string) => string.fmt(f),
             Self::Collection(collection) => collection.fmt(f),
         }
     }
@@ -121,6 +120,11 @@ impl Value {
         if let Data::Collection(collection) = &self.data { Some(collection) } else { None }
     }
 
+    /// The string, unless the value is a collection.
+    pub fn as_string(&self) -> Option<&Rope> {
+        if let Data::String(string) = &self.data { Some(string) } else { None }
+    }
+
     /// The hash, if the value is one.
     pub fn as_hash(&self) -> Option<&Hash> {
         self.as_collection().and_then(Hash::of)
@@ -129,13 +133,21 @@ impl Value {
     /// A string of a Redis client. An integer in its canonical form becomes a JSON number, and
     /// other UTF-8 becomes text, so that the HTTP API shows them well. The bytes stay the same.
     pub fn string(data: impl Into<Bytes>) -> Self {
-        let data = data.into();
-        let kind = match std::str::from_utf8(&data) {
-            Ok(_) if number::integer(&data).is_some() => ValueKind::Json,
-            Ok(_) => ValueKind::Text,
-            Err(_) => ValueKind::Bytes,
+        Self::of_rope(Rope::from(data.into()))
+    }
+
+    /// See [`Value::string`].
+    pub(crate) fn of_rope(string: Rope) -> Self {
+        let kind = if !string.is_utf8() {
+            ValueKind::Bytes
+        } else if string.len() <= INTEGER_BYTES_MAX
+            && number::integer(&string.contiguous()).is_some()
+        {
+            ValueKind::Json
+        } else {
+            ValueKind::Text
         };
-        Self { kind, data: data.into() }
+        Self { kind, data: Data::String(string) }
     }
 
     /// A collection from record `from` on, as far as it fits into a page. The page is `None` if
@@ -152,8 +164,10 @@ impl Value {
 
     /// About the memory that the value takes outside of the map's leaves, in bytes.
     pub fn memory(&self) -> usize {
-        // The allocator rounds sizes up.
-        self.as_collection().map_or(self.data.len() + self.data.len() / 8, Collection::memory)
+        match &self.data {
+            Data::String(string) => string.memory(),
+            Data::Collection(collection) => collection.memory(),
+        }
     }
 
     /// The name that `TYPE` returns.
@@ -169,7 +183,7 @@ impl Value {
     /// The bytes of the value; of a collection, its JSON.
     pub fn content(&self) -> Bytes {
         match &self.data {
-            Data::Bytes(bytes) => bytes.clone(),
+            Data::String(string) => string.to_bytes(),
             Data::Collection(collection) => {
                 let mut json = Vec::new();
                 collection.render_json(&mut json);
@@ -182,7 +196,7 @@ impl Value {
     pub fn as_integer(&self) -> Option<i64> {
         match self.kind {
             ValueKind::Json if self.data.len() <= INTEGER_BYTES_MAX => {
-                std::str::from_utf8(&self.data).ok()?.parse().ok()
+                std::str::from_utf8(&self.data.bytes()).ok()?.parse().ok()
             }
             ValueKind::Json | ValueKind::Text | ValueKind::Bytes | ValueKind::Collection => None,
         }
@@ -192,7 +206,7 @@ impl Value {
     /// may differ in insignificant white space and in how strings are escaped, but not in the order
     /// of names or the form of numbers.
     pub fn is_same(&self, other: &Self) -> bool {
-        let (one, two) = (&self.data, &other.data);
+        let (one, two) = (&*self.data.bytes(), &*other.data.bytes());
         let text = String::from_utf8_lossy;
         match (self.kind, other.kind) {
             (ValueKind::Json, ValueKind::Json) => {
@@ -202,7 +216,7 @@ impl Value {
                 json::content(&text(one)).eq(json::content_of_text(&text(two)))
             }
             (ValueKind::Text, ValueKind::Json) => other.is_same(self),
-            (kind, other) => kind == other && one == two,
+            _ => self == other,
         }
     }
 
@@ -237,7 +251,7 @@ impl Serialize for Value {
         fields.serialize_field("kind", &self.kind)?;
         match (readable, self.kind) {
             (false, _) => match &self.data {
-                Data::Bytes(bytes) => fields.serialize_field("data", bytes)?,
+                Data::String(string) => fields.serialize_field("data", string)?,
                 Data::Collection(collection) => fields.serialize_field("data", &**collection)?,
             },
             (true, ValueKind::Collection) => {
@@ -247,14 +261,15 @@ impl Serialize for Value {
                 fields.serialize_field("value", json.map_err(serde::ser::Error::custom)?)?;
             }
             (true, ValueKind::Json) => {
-                let text = serde_json::from_slice::<&RawValue>(&self.data);
+                let bytes = self.data.bytes();
+                let text = serde_json::from_slice::<&RawValue>(&bytes);
                 fields.serialize_field("value", text.map_err(serde::ser::Error::custom)?)?;
             }
             (true, ValueKind::Text) => {
-                fields.serialize_field("value", &String::from_utf8_lossy(&self.data))?;
+                fields.serialize_field("value", &String::from_utf8_lossy(&self.data.bytes()))?;
             }
             (true, ValueKind::Bytes) => {
-                fields.serialize_field("value", &BASE64_STANDARD.encode(&**self.data))?;
+                fields.serialize_field("value", &BASE64_STANDARD.encode(self.data.bytes()))?;
             }
         }
         fields.end()
@@ -279,7 +294,7 @@ impl<'de> Deserialize<'de> for Value {
                 let data = if kind == ValueKind::Collection {
                     Data::Collection(fields.next_element()?.ok_or_else(missing)?)
                 } else {
-                    Data::Bytes(fields.next_element()?.ok_or_else(missing)?)
+                    Data::from(fields.next_element::<Bytes>()?.ok_or_else(missing)?)
                 };
                 Ok(Value { kind, data })
             }
@@ -311,7 +326,7 @@ mod tests {
     fn json_is_validated_and_kept_byte_for_byte() {
         let sent = r#" {"b":1, "a":12345678901234567890123, "a":1e-400} "#;
         let value = Value::new(ValueKind::Json, Bytes::from(sent)).expect("valid");
-        assert_eq!(*value.data, *sent.trim());
+        assert_eq!(value.content(), sent.trim());
         for bad in ["", "{", "{} {}", "nul", "\"\u{1}\"", "01"] {
             assert!(Value::new(ValueKind::Json, Bytes::from(bad)).is_err(), "{bad}");
         }

@@ -336,7 +336,7 @@ impl Watcher {
         self.received.seen().insert(Arc::clone(&key), (item.version, kind == EventKind::Put));
         let value = match item.value {
             None => Value::Number(0),
-            Some(value) => payload::number(&key, &String::from_utf8_lossy(&value.data)),
+            Some(value) => payload::number(&key, &String::from_utf8_lossy(&value.data.bytes())),
         };
         Change { kind: kind.name().into(), value, version: item.version, key }
     }

@@ -167,7 +167,9 @@ fn write_item(item: &Listed, format: Format, line: &mut Vec<u8>) {
                 ValueKind::Text | ValueKind::Json | ValueKind::Collection => {
                     line.extend_from_slice(&visible(&value.content()));
                 }
-                ValueKind::Bytes => line.extend(BASE64_STANDARD.encode(&**value.data).into_bytes()),
+                ValueKind::Bytes => {
+                    line.extend(BASE64_STANDARD.encode(value.data.bytes()).into_bytes());
+                }
             }
         }
         if let Some(page) = item.page {

@@ -265,7 +265,8 @@ fn show_result(result: &OpResult) -> String {
 }
 
 fn show_item(item: &Item) -> String {
-    let text = String::from_utf8_lossy(&item.value.data);
+    let bytes = item.value.data.bytes();
+    let text = String::from_utf8_lossy(&bytes);
     let until = item.expires.at().map(|expires| format!(" until {expires}")).unwrap_or_default();
     format!("{text:?} ts={} version={}{until}", item.ts, item.version)
 }

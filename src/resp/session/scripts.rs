@@ -169,7 +169,7 @@ impl<K: RedisKv> RespSession<K> {
         let request = KvRequest::get(names::script(sha), Consistency::Linearizable);
         let KvReply::Read(read) = self.server.kv.call(&request, by).await? else { return Ok(None) };
         // An HTTP client with rights on all keys may have written anything there.
-        let script = read.item.and_then(|item| Script::new(&item.value.data).ok());
+        let script = read.item.and_then(|item| Script::new(&item.value.data.bytes()).ok());
         Ok(script.filter(|script| script.sha == sha).map(Arc::new))
     }
 

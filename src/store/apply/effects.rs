@@ -55,7 +55,7 @@ fn replace(
         return if has_expired { (Change::Expire, state.clock) } else { (Change::Delete, ts) };
     };
     if planted::bug(Bug::FlipBit) && planted::one_of(100) {
-        item.value.data = planted::flip(&item.value.data).into();
+        item.value.data = planted::flip(&item.value.data.bytes()).into();
     }
     let (expires, ts) = (item.expires.at(), item.ts);
     let change = match item.value.as_collection() {

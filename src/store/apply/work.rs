@@ -1,10 +1,10 @@
-//! Estimates how long applying takes, in units of one small put. A short entry can take long: each
-//! splice copies its string, and `Finish` applies all that was prepared.
+//! Estimates how long applying takes, in units of one small put. A short entry can take long: a
+//! mutation can remove a range, and `Finish` applies all that was prepared.
 
-use bytes::Bytes;
 use keyspace::Effect;
 use keyspace::chunk::Chunk;
 use keyspace::effect::EffectOp;
+use keyspace::value::Rope;
 
 use crate::limits::EXPIRIES_MAX;
 use crate::protocol::command::{Action, Batch};
@@ -12,6 +12,7 @@ use crate::protocol::cross_shard::TxnStep;
 use crate::protocol::moves::MoveStep;
 use crate::store::state::State;
 use crate::types::item::Item;
+use crate::types::value::Value;
 
 /// More work than this moves to another thread, so that it delays neither readers nor heartbeats.
 pub(crate) const INLINE_WORK_MAX: usize = 16 * 1024;
@@ -39,9 +40,9 @@ pub(crate) fn of_action(state: &State, action: &Action) -> usize {
     }
 }
 
-/// The work of storing or removing an item.
+/// The work of storing an item whose string may not be hashed yet.
 pub(crate) fn of_item(item: &Item) -> usize {
-    1 + Bytes::len(&item.value.data) / STRING_BYTES_PER_UNIT
+    1 + item.value.as_string().map_or(0, Rope::len) / STRING_BYTES_PER_UNIT
 }
 
 fn of_chunk(chunk: &Chunk) -> usize {
@@ -53,26 +54,27 @@ fn of_chunk(chunk: &Chunk) -> usize {
 }
 
 fn of_effects(state: &State, effects: &[Effect]) -> usize {
-    // The longest string that these effects have written, which a later one may change again.
-    let mut longest = 0;
+    // The longest string that these effects have copied. A later splice may have to split it.
+    let mut copied = 0;
     let works = effects.iter().map(|effect| {
-        let held =
-            || state.map.get_large(effect.input()).map_or(0, |item| Bytes::len(&item.value.data));
+        let held = || state.map.get_large(effect.input()).map(|item| &item.value);
         let bytes = match &effect.op {
             EffectOp::Mutate(mutation) => {
-                let held = state.map.get_large(&effect.key);
-                return 1 + mutation.work(held.and_then(|item| item.value.as_collection()));
+                return 1 + mutation.work(held().and_then(Value::as_collection));
             }
-            EffectOp::Delete | EffectOp::Publish(_) | EffectOp::Notify => return 1,
+            EffectOp::Delete | EffectOp::SetExpiry(_) | EffectOp::Publish(_) | EffectOp::Notify => {
+                0
+            }
             EffectOp::Put { .. } | EffectOp::Restore(_) => effect.bytes(),
-            EffectOp::Splice { offset, data } => {
-                held().max(longest).max(*offset as usize + data.len())
+            EffectOp::Splice { data, .. } => {
+                let string = held().and_then(Value::as_string);
+                string.map_or(data.len(), |it| it.splice_work(data.len())).max(copied)
             }
-            EffectOp::CopyFrom(_) | EffectOp::RestoreFrom { .. } | EffectOp::SetExpiry(_) => {
-                held().max(longest)
+            EffectOp::CopyFrom(_) | EffectOp::RestoreFrom { .. } => {
+                copied = held().and_then(Value::as_string).map_or(0, Rope::len).max(copied);
+                0
             }
         };
-        longest = longest.max(bytes);
         1 + bytes / STRING_BYTES_PER_UNIT
     });
     works.sum()
@@ -83,18 +85,15 @@ mod tests {
     use super::*;
     use crate::store::testing::put;
     use crate::types::key::Key;
-    use crate::types::value::Value;
 
     #[test]
-    fn few_short_splices_of_a_long_string_are_much_work() {
+    fn few_short_splices_of_a_long_string_are_little_work() {
         let key = Key::new("bitmap").expect("a key");
         let long = put(key.clone(), Value::bytes(vec![0; 8 << 20]), 1);
         let op = EffectOp::Splice { offset: 0, data: "x".into() };
         let splices = vec![Effect { key: key.clone(), op, version: 2, event: None }; 100];
         assert_eq!(of_effects(&State::default(), &splices), 100);
         let stored = State::of_items(long.apply(None, 1).map(|item| (key, item)));
-        assert!(of_effects(&stored, &splices) > INLINE_WORK_MAX);
-        let all = [vec![long], splices].concat();
-        assert!(of_effects(&State::default(), &all) > 100 * 2048);
+        assert_eq!(of_effects(&stored, &splices), 200);
     }
 }

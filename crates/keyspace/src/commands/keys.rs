@@ -141,7 +141,7 @@ fn object(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
     Ok(Reply::bulk(match item.value.as_collection() {
         Some(collection) => collection.encoding(),
         None if item.value.data.len() > EMBEDDED_BYTES_MAX => "raw",
-        None if number::integer(&item.value.data).is_some() => "int",
+        None if number::integer(&item.value.data.bytes()).is_some() => "int",
         None => "embstr",
     }))
 }

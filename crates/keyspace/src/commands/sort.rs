@@ -2,6 +2,7 @@
 //!
 //! Text is ordered by its bytes, as by a Redis in the `C` locale.
 
+use std::borrow::Cow;
 use std::cmp::Ordering;
 
 use memchr::{memchr, memmem};
@@ -35,10 +36,10 @@ fn sort(db: &mut Keyspace<'_>, args: &mut Args<'_>, access: Access) -> Result<Re
         .flat_map(|element| options.gets.iter().map(move |pattern| (pattern, element)))
         .map(|(pattern, element)| {
             let value = pattern.lookup(db, element)?;
-            db.budget.reserve(value.map_or(0, <[u8]>::len)).map(|()| value)
+            db.budget.reserve(value.as_deref().map_or(0, <[u8]>::len)).map(|()| value)
         });
     let Some(target) = &options.store else {
-        let reply = |value: &[u8]| Reply::Bulk(value.to_vec().into());
+        let reply = |value: Cow<'_, [u8]>| Reply::Bulk(value.into_owned().into());
         let replies = values.map(|value| Ok(value?.map_or(Reply::Nil, reply)));
         return replies.collect::<Result<_>>().map(Reply::Array);
     };
@@ -126,13 +127,13 @@ impl<'a> SortOptions<'a> {
         self.limit(db, weighted.into_iter().map(|(_, element)| element))
     }
 
-    fn weigh<'d>(&self, db: &Keyspace<'_>, value: Option<&'d [u8]>) -> Result<Weight<'d>> {
+    fn weigh<'d>(&self, db: &Keyspace<'_>, value: Option<Cow<'d, [u8]>>) -> Result<Weight<'d>> {
         // Sorting can't be interrupted. Reserving the weights bounds the bytes that it compares.
-        db.budget.reserve(value.map_or(0, <[u8]>::len))?;
+        db.budget.reserve(value.as_deref().map_or(0, <[u8]>::len))?;
         match value {
             _ if self.is_alpha => Ok(Weight::Text(value)),
             None => Ok(Weight::Number(0.0)),
-            Some(text) => number::float(text).map(Weight::Number).ok_or_else(|| {
+            Some(text) => number::float(&text).map(Weight::Number).ok_or_else(|| {
                 CommandError::error("One or more scores can't be converted into double")
             }),
         }
@@ -154,7 +155,7 @@ impl<'a> SortOptions<'a> {
 #[derive(PartialEq, PartialOrd)]
 enum Weight<'a> {
     Number(f64),
-    Text(Option<&'a [u8]>),
+    Text(Option<Cow<'a, [u8]>>),
 }
 
 /// The argument of `BY` or `GET`: where the value for an element is.
@@ -183,9 +184,9 @@ impl<'a> SortPattern<'a> {
     }
 
     /// The value for an element. A key of another type, or an invalid one, has none.
-    fn lookup<'d>(&self, db: &'d Keyspace<'_>, element: &'d [u8]) -> Result<Option<&'d [u8]>> {
+    fn lookup<'d>(&self, db: &'d Keyspace<'_>, element: &'d [u8]) -> Result<Option<Cow<'d, [u8]>>> {
         let &Self::Key { database, prefix, suffix, field } = self else {
-            return Ok(matches!(self, Self::Element).then_some(element));
+            return Ok(matches!(self, Self::Element).then_some(element.into()));
         };
         let name = [prefix, element, suffix];
         if name.iter().map(|part| part.len()).sum::<usize>() > KEY_BYTES_MAX {
@@ -194,9 +195,9 @@ impl<'a> SortPattern<'a> {
         let Ok(key) = names::key(database, &name.concat()) else { return Ok(None) };
         db.budget.step(field.map_or(0, <[u8]>::len))?;
         Ok(match (db.item(&key)?.map(|item| &item.value.data), field) {
-            (Some(Data::Bytes(string)), None) => Some(string),
+            (Some(Data::String(string)), None) => Some(string.contiguous()),
             (Some(Data::Collection(collection)), Some(field)) => {
-                Hash::of(collection).and_then(|hash| hash.get(field))
+                Hash::of(collection).and_then(|hash| hash.get(field)).map(Cow::Borrowed)
             }
             _ => None,
         })

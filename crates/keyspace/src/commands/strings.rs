@@ -4,6 +4,7 @@ pub(super) mod bits;
 pub(super) mod cardinality;
 pub(super) mod lcs;
 
+use std::borrow::Cow;
 use std::ops::Range;
 
 use bytes::Bytes;
@@ -19,8 +20,11 @@ use crate::key::Key;
 use crate::redis::args::Args;
 use crate::redis::error::{CommandError, Result};
 use crate::redis::reply::Reply;
-use crate::value::{Data, Value};
+use crate::value::{Rope, Value};
 use crate::{Keyspace, TimestampMs};
+
+/// The longest text that Redis parses as a number, in bytes.
+const NUMBER_BYTES_MAX: usize = 5 * 1024 - 1;
 
 pub(super) const COMMANDS: &[Command] = &[
     Command::grow("append", 3, Keys::FIRST, append),
@@ -55,7 +59,7 @@ pub(super) const COMMANDS: &[Command] = &[
     Command::grow("setnx", 3, Keys::FIRST, msetnx),
     Command::grow("setrange", 4, Keys::FIRST, setrange),
     Command::read("strlen", 2, Keys::FIRST, |db, args| {
-        Ok(Reply::count(db.string(&args.key()?)?.map_or(0, Bytes::len)))
+        Ok(Reply::count(db.string(&args.key()?)?.map_or(0, Rope::len)))
     }),
     Command::read("substr", 4, Keys::FIRST, getrange),
 ];
@@ -122,9 +126,9 @@ impl<'a> ExpiryOption<'a> {
     }
 }
 
-fn bulk(db: &Keyspace<'_>, value: Option<&Bytes>) -> Result<Reply> {
-    db.budget.reserve(value.map_or(0, Bytes::len))?;
-    Ok(value.cloned().map_or(Reply::Nil, Reply::Bulk))
+fn bulk(db: &Keyspace<'_>, value: Option<&Rope>) -> Result<Reply> {
+    db.budget.reserve(value.map_or(0, Rope::len))?;
+    Ok(value.map(Rope::to_bytes).map_or(Reply::Nil, Reply::Bulk))
 }
 
 fn get(db: &Keyspace<'_>, key: &Key) -> Result<Reply> {
@@ -282,10 +286,8 @@ fn delex(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
 
 fn mget(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
     let values = args.rest().iter().map(|name| {
-        match db.fetch(&args.key_of(name)?)?.map(|item| item.value.data) {
-            Some(Data::Bytes(value)) => bulk(db, Some(&value)),
-            _ => bulk(db, None),
-        }
+        let item = db.fetch(&args.key_of(name)?)?;
+        bulk(db, item.as_ref().and_then(|item| item.value.as_string()))
     });
     values.collect::<Result<_>>().map(Reply::Array)
 }
@@ -314,16 +316,18 @@ fn msetnx(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
 }
 
 /// The text of a counter, which is 0 if the key is absent, and its expiry.
-fn counter<'a>(db: &'a Keyspace<'_>, key: &Key) -> Result<(&'a [u8], Expiry)> {
-    let Some(item) = db.item(key)? else { return Ok((b"0", Expiry::NEVER)) };
-    let Data::Bytes(text) = &item.value.data else { return Err(CommandError::wrong_type()) };
+fn counter<'a>(db: &'a Keyspace<'_>, key: &Key) -> Result<(Cow<'a, [u8]>, Expiry)> {
+    let Some(item) = db.item(key)? else { return Ok((b"0".into(), Expiry::NEVER)) };
+    let text = item.value.as_string().ok_or_else(CommandError::wrong_type)?;
+    // Like a longer text, an empty one is no number.
+    let text = if text.len() <= NUMBER_BYTES_MAX { text.contiguous() } else { Cow::default() };
     db.budget.step(text.len())?;
     Ok((text, item.expires))
 }
 
 fn increment(db: &mut Keyspace<'_>, key: &Key, by: i64) -> Result<Reply> {
     let (old, expires) = counter(db, key)?;
-    let sum = number::integer(old).ok_or_else(CommandError::not_an_integer)?.checked_add(by);
+    let sum = number::integer(&old).ok_or_else(CommandError::not_an_integer)?.checked_add(by);
     let sum = sum.ok_or_else(|| CommandError::error("increment or decrement would overflow"))?;
     db.put(key, Value::integer(sum), expires, KeyEvent::Incrby)?;
     Ok(Reply::Integer(sum))
@@ -332,16 +336,16 @@ fn increment(db: &mut Keyspace<'_>, key: &Key, by: i64) -> Result<Reply> {
 fn incrbyfloat(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
     let (key, by) = (args.key()?, args.bytes()?);
     let (old, expires) = counter(db, &key)?;
-    number::float(old).and(number::float(by)).ok_or_else(CommandError::not_a_float)?;
+    number::float(&old).and(number::float(by)).ok_or_else(CommandError::not_a_float)?;
     let not_finite = || CommandError::error("increment would produce NaN or Infinity");
-    let sum = Bytes::from(number::add_floats(old, by).ok_or_else(not_finite)?);
+    let sum = Bytes::from(number::add_floats(&old, by).ok_or_else(not_finite)?);
     db.put(&key, Value::string(sum.clone()), expires, KeyEvent::Incrbyfloat)?;
     Ok(Reply::Bulk(sum))
 }
 
 fn append(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
     let (key, data) = (args.key()?, args.bytes()?);
-    let length = db.string(&key)?.map_or(0, Bytes::len);
+    let length = db.string(&key)?.map_or(0, Rope::len);
     db.splice(&key, length, data, KeyEvent::Append)?;
     Ok(Reply::count(length + data.len()))
 }
@@ -353,14 +357,16 @@ fn setrange(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
     if !data.is_empty() {
         db.splice(&key, offset, data, KeyEvent::Setrange)?;
     }
-    Ok(Reply::count(db.string(&key)?.map_or(0, Bytes::len)))
+    Ok(Reply::count(db.string(&key)?.map_or(0, Rope::len)))
 }
 
 fn getrange(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
     let (key, start, end) = (args.key()?, args.integer()?, args.integer()?);
-    let value = db.string(&key)?.map_or(&[][..], |value| value);
     let is_reversed = start < 0 && start > end;
-    db.budget.bulk(if is_reversed { &[] } else { &value[clamp(start, end, value.len())] })
+    let Some(value) = db.string(&key)?.filter(|_| !is_reversed) else { return db.budget.bulk(&[]) };
+    let range = clamp(start, end, value.len());
+    db.budget.reserve(range.len())?;
+    Ok(Reply::Bulk(value.slice(range).into_owned().into()))
 }
 
 /// The indexes from `start` to `end`, both inclusive. Negative ones count from the end, and stop at

@@ -89,7 +89,7 @@ fn bad_format() -> CommandError {
 /// checkpoint is empty.
 fn checkpoint(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
     let (key, expected, new) = (names::checkpoint(args.bytes()?), args.bytes()?, args.bytes()?);
-    if db.string(&key)?.map_or(&[][..], |held| held) != expected {
+    if db.string(&key)?.map_or(!expected.is_empty(), |held| held != expected) {
         return Err(CommandError::Refused("CHECKPOINT the checkpoint has another value".into()));
     }
     db.put(&key, Value::string(Bytes::copy_from_slice(new)), Expiry::NEVER, None)?;

@@ -87,7 +87,6 @@ impl Keyspace<'_> {
         event: impl Into<Option<KeyEvent>>,
     ) -> Result<Version> {
         let item = self.item(source)?.ok_or_else(CommandError::no_such_key)?;
-        self.budget.rehash(item)?;
         let op = if self.base.has_one_log() {
             EffectOp::CopyFrom(source.clone())
         } else {
@@ -107,7 +106,7 @@ impl Keyspace<'_> {
 
     /// Sets when an existing key expires. Its version rises, so that `WATCH` notices.
     pub fn set_expiry(&mut self, key: &Key, expires: Expiry, event: KeyEvent) -> Result<Version> {
-        self.budget.rehash(self.item(key)?.ok_or_else(CommandError::no_such_key)?)?;
+        self.item(key)?.ok_or_else(CommandError::no_such_key)?;
         self.record(key, EffectOp::SetExpiry(expires), Some(event))
     }
 
@@ -130,10 +129,9 @@ impl Keyspace<'_> {
         data: &[u8],
         event: impl Into<Option<KeyEvent>>,
     ) -> Result<Version> {
-        let length = self.string(key)?.map_or(0, Bytes::len);
-        let end = offset.saturating_add(data.len());
-        self.check_length(end)?;
-        self.budget.step(length.max(end))?;
+        let work = self.string(key)?.map_or(0, |string| string.splice_work(data.len()));
+        self.check_length(offset.saturating_add(data.len()))?;
+        self.budget.step(work)?;
         let offset = u32::try_from(offset).map_err(|_| Abort::WriteLimit)?;
         self.record(
             key,

@@ -197,7 +197,9 @@ pub(super) fn kind_of(value: &Value) -> (u8, u16) {
 }
 
 pub(super) fn write(value: &Value, out: &mut Vec<u8>) {
-    let Some(collection) = value.as_collection() else { return output::string(&value.data, out) };
+    let Some(collection) = value.as_collection() else {
+        return output::string(&value.data.bytes(), out);
+    };
     let first = value.as_hash().and_then(|hash| hash.next_expiry(None));
     if first.is_some() {
         output::time(first, out);

@@ -5,7 +5,6 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 
-use crate::item::Item;
 use crate::limits::REPLY_BYTES_MAX;
 use crate::redis::error::{Abort, Result};
 use crate::redis::reply::Reply;
@@ -14,8 +13,6 @@ use crate::redis::reply::Reply;
 const STEPS_PER_CHECK: usize = 2048;
 /// Copying or comparing this many bytes counts as one step.
 const BYTES_PER_STEP: usize = 256;
-/// The most bytes that the effects of a request make a replica hash again: about a second.
-const REHASHED_BYTES_MAX: usize = 2 << 30;
 
 /// What a request may still use. Every loop whose length depends on the data charges it.
 #[derive(Debug)]
@@ -23,18 +20,12 @@ pub struct Budget {
     deadline: Option<Instant>,
     steps: Cell<usize>,
     reply_bytes: Cell<usize>,
-    rehashed_bytes: Cell<usize>,
 }
 
 impl Budget {
     /// A budget that ends at `deadline`, or never.
     pub fn until(deadline: Option<Instant>) -> Self {
-        Self {
-            deadline,
-            steps: Cell::new(0),
-            reply_bytes: Cell::new(0),
-            rehashed_bytes: Cell::new(0),
-        }
+        Self { deadline, steps: Cell::new(0), reply_bytes: Cell::new(0) }
     }
 
     /// When the time is over.
@@ -90,14 +81,6 @@ impl Budget {
     pub fn bulk(&self, data: &[u8]) -> Result<Reply> {
         self.reserve(data.len())?;
         Ok(Reply::Bulk(Bytes::copy_from_slice(data)))
-    }
-
-    /// Charges a change after which every replica hashes the string of an item again. The
-    /// clock can't show that, because it happens after the request.
-    pub(crate) fn rehash(&self, item: &Item) -> Result<()> {
-        let bytes = self.rehashed_bytes.get() + Bytes::len(&item.value.data);
-        self.rehashed_bytes.set(bytes);
-        if bytes > REHASHED_BYTES_MAX { Err(Abort::Timeout.into()) } else { Ok(()) }
     }
 
     /// The memory that is reserved, in bytes.

@@ -240,7 +240,7 @@ pub fn render_times(ts: u64, version: Version, expires: Option<u64>, body: &mut 
 /// Appends the value as JSON, its type unless that is text or JSON, and its page.
 pub fn render_value(value: &Value, page: Option<PageBounds>, body: &mut Vec<u8>) {
     if value.kind == ValueKind::Json {
-        body.extend_from_slice(&value.data);
+        body.extend_from_slice(&value.data.bytes());
     } else if let Some(kind) = txn_body::render_value(value, body) {
         write!(body, r#","type":"{}""#, kind.as_str()).expect("a Vec takes all");
     }

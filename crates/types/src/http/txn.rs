@@ -424,7 +424,7 @@ fn in_json(value: &Value) -> (Box<RawValue>, Option<TypeName>) {
 /// Appends the JSON of a value, without line breaks. Returns its type if that is a string that is
 /// not text.
 pub fn render_value(value: &Value, json: &mut Vec<u8>) -> Option<TypeName> {
-    let data = &value.data;
+    let data = &*value.data.bytes();
     let is_string = data.starts_with(b"\"");
     match value.kind {
         ValueKind::Json if !is_string && !data.iter().any(|byte| matches!(byte, b'\n' | b'\r')) => {
@@ -437,7 +437,7 @@ pub fn render_value(value: &Value, json: &mut Vec<u8>) -> Option<TypeName> {
         }
         ValueKind::Bytes => {
             json.push(b'"');
-            json.extend_from_slice(BASE64_STANDARD.encode(&**data).as_bytes());
+            json.extend_from_slice(BASE64_STANDARD.encode(data).as_bytes());
             json.push(b'"');
             Some(TypeName::Bytes)
         }

@@ -3,8 +3,6 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use bytes::Bytes;
-
 use crate::Keyspace;
 use crate::command::{Access, Command, Keys};
 use crate::commands::strings::clamp;
@@ -16,7 +14,7 @@ use crate::limits::EFFECT_OVERHEAD_BYTES;
 use crate::redis::args::Args;
 use crate::redis::error::{CommandError, Result};
 use crate::redis::reply::Reply;
-use crate::value::Value;
+use crate::value::{Rope, Value};
 
 pub(crate) const COMMANDS: &[Command] = &[
     Command::read("bitcount", -2, Keys::FIRST, bitcount),
@@ -26,19 +24,15 @@ pub(crate) const COMMANDS: &[Command] = &[
     Command::read("bitpos", -3, Keys::FIRST, bitpos),
     Command::read("getbit", 3, Keys::FIRST, |db, args| {
         let (key, offset) = (args.key()?, bit_offset(number::integer(args.bytes()?))?);
-        Ok(Reply::count(byte_at(string(db, &key)?, offset / 8) & mask(offset) != 0))
+        Ok(Reply::count(string(db, &key)?.byte(offset / 8) & mask(offset) != 0))
     }),
     Command::grow("setbit", 4, Keys::FIRST, setbit),
 ];
 
 /// An absent key is an empty string.
-fn string<'a>(db: &'a Keyspace<'_>, key: &Key) -> Result<&'a [u8]> {
-    Ok(db.string(key)?.map_or(&[], |value| value))
-}
-
-/// Zeros follow the end of a string.
-fn byte_at(value: &[u8], index: usize) -> u8 {
-    value.get(index).copied().unwrap_or(0)
+fn string<'a>(db: &'a Keyspace<'_>, key: &Key) -> Result<&'a Rope> {
+    static EMPTY: Rope = Rope::new();
+    Ok(db.string(key)?.unwrap_or(&EMPTY))
 }
 
 fn mask(offset: usize) -> u8 {
@@ -57,7 +51,7 @@ fn setbit(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
         return Err(CommandError::error("bit is not an integer or out of range"));
     };
     let value = string(db, &key)?;
-    let old = byte_at(value, offset / 8);
+    let old = value.byte(offset / 8);
     let new = if bit == 1 { old | mask(offset) } else { old & !mask(offset) };
     if new != old || offset / 8 >= value.len() {
         db.splice(&key, offset / 8, &[new], KeyEvent::Setbit)?;
@@ -72,7 +66,7 @@ fn index_unit(args: &mut Args<'_>) -> Result<usize> {
 }
 
 /// The bits from index `start` to index `end`.
-fn bit_range(value: &[u8], start: i64, end: i64, unit: usize) -> Range<usize> {
+fn bit_range(value: &Rope, start: i64, end: i64, unit: usize) -> Range<usize> {
     let indexes = clamp(start, end, value.len() * 8 / unit);
     indexes.start * unit..indexes.end * unit
 }
@@ -98,11 +92,14 @@ fn bitcount(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
     }
     let [head, bytes, tail] = split(bit_range(value, start, end, unit));
     db.budget.step(bytes.len())?;
-    let edges = head.chain(tail).filter(|bit| value[bit / 8] & mask(*bit) != 0).count();
-    let (words, rest) = value[bytes].as_chunks();
+    let edges = head.chain(tail).filter(|bit| value.byte(bit / 8) & mask(*bit) != 0).count();
+    Ok(Reply::count(edges + value.pieces(bytes).map(count_ones).sum::<u32>() as usize))
+}
+
+fn count_ones(bytes: &[u8]) -> u32 {
+    let (words, rest) = bytes.as_chunks();
     let ones = words.iter().map(|word| u64::from_ne_bytes(*word).count_ones());
-    let ones: u32 = ones.chain(rest.iter().map(|byte| byte.count_ones())).sum();
-    Ok(Reply::count(edges + ones as usize))
+    ones.chain(rest.iter().map(|byte| byte.count_ones())).sum()
 }
 
 /// `BITPOS key bit [start [end [BYTE | BIT]]]`
@@ -122,12 +119,13 @@ fn bitpos(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
     let Some(value) = db.string(&key)? else { return Ok(Reply::Integer(-bit)) };
     let bits = bit_range(value, start, end.unwrap_or(-1), unit);
     let padding = (bit == 0 && end.is_none() && !bits.is_empty()).then_some(bits.end);
-    let [head, mut bytes, tail] = split(bits);
+    let [head, bytes, tail] = split(bits);
     let skipped = if bit == 0 { u8::MAX } else { 0 };
-    let start = bytes.start;
-    let byte = bytes.find(|index| value[*index] != skipped).map_or(0..0, |at| at * 8..at * 8 + 8);
-    db.budget.step(bytes.start - start)?;
-    let found = head.chain(byte).chain(tail).find(|at| (value[at / 8] ^ skipped) & mask(*at) != 0);
+    let distance = value.pieces(bytes.clone()).flatten().position(|byte| *byte != skipped);
+    db.budget.step(distance.unwrap_or(bytes.len()))?;
+    let byte = distance.map(|it| (bytes.start + it) * 8).map_or(0..0, |first| first..first + 8);
+    let found =
+        head.chain(byte).chain(tail).find(|at| (value.byte(at / 8) ^ skipped) & mask(*at) != 0);
     Ok(found.or(padding).map_or(Reply::Integer(-1), Reply::count))
 }
 
@@ -139,13 +137,14 @@ fn bitop(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
         return Err(CommandError::error("BITOP NOT must be called with a single source key."));
     }
     let sources = args.rest().iter().map(|name| string(db, &args.key_of(name)?));
-    let sources: Vec<&[u8]> = sources.collect::<Result<_>>()?;
+    let sources: Vec<&Rope> = sources.collect::<Result<_>>()?;
     let length = sources.iter().map(|source| source.len()).max().unwrap_or(0);
     let mut result = vec![if matches!(operator, "and" | "not") { u8::MAX } else { 0 }; length];
     for source in sources {
         db.budget.step(length)?;
+        let source = source.contiguous();
         let (overlap, rest) = result.split_at_mut(source.len());
-        let pairs = overlap.iter_mut().zip(source);
+        let pairs = overlap.iter_mut().zip(&*source);
         match operator {
             "and" => {
                 pairs.for_each(|(result, byte)| *result &= byte);
@@ -242,13 +241,13 @@ fn parse_field_ops(args: &mut Args<'_>) -> Result<Vec<(BitField, FieldOp)>> {
 
 /// The bytes that `BITFIELD` has written, on top of the stored string.
 struct BitOverlay {
-    stored: Bytes,
+    stored: Rope,
     written: BTreeMap<usize, u8>,
 }
 
 impl BitOverlay {
     fn byte(&self, index: usize) -> u8 {
-        self.written.get(&index).copied().unwrap_or_else(|| byte_at(&self.stored, index))
+        self.written.get(&index).copied().unwrap_or_else(|| self.stored.byte(index))
     }
 
     fn get(&self, field: &BitField) -> i128 {

@@ -53,7 +53,8 @@ fn union(db: &Keyspace<'_>, args: &mut Args<'_>) -> Result<Sketch> {
 
 fn load(db: &Keyspace<'_>, key: &Key) -> Result<Option<Sketch>> {
     let Some(string) = db.string(key)? else { return Ok(None) };
-    let sketch = Sketch::parse(string).map_err(|invalid| {
+    db.budget.step(string.len())?;
+    let sketch = Sketch::parse(&string.contiguous()).map_err(|invalid| {
         CommandError::Refused(String::from(match invalid {
             Invalid::Header => "WRONGTYPE Key is not a valid HyperLogLog string value.",
             Invalid::Runs => "INVALIDOBJ Corrupted HLL object detected",
@@ -66,7 +67,8 @@ fn load(db: &Keyspace<'_>, key: &Key) -> Result<Option<Sketch>> {
 /// Logs only the bytes from the first change to the last one, if the length has stayed.
 fn store(db: &mut Keyspace<'_>, key: &Key, sketch: &Sketch) -> Result<()> {
     let (new, item) = (sketch.to_bytes(), db.item(key)?);
-    let Some(old) = item.map(|item| &item.value.data).filter(|old| old.len() == new.len()) else {
+    let Some(old) = item.map(|item| item.value.data.bytes()).filter(|old| old.len() == new.len())
+    else {
         let expires = item.map_or(Expiry::NEVER, |item| item.expires);
         return db.put(key, Value::string(new), expires, KeyEvent::Pfadd).map(drop);
     };

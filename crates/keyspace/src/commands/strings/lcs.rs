@@ -37,6 +37,8 @@ pub(crate) fn lcs(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
         let text = "If you want both the length and indexes, please just use IDX.";
         return Err(CommandError::error(text));
     }
+    db.budget.step(one.len() + other.len())?;
+    let (one, other) = (one.contiguous(), other.contiguous());
     let matches = matches(&db.budget, &one, &other)?;
     let len = Reply::count(matches.iter().map(|it| it.len).sum::<usize>());
     if only_len {
