@@ -83,7 +83,12 @@ impl PartialOrd for Element {
 
 impl Ord for Element {
     fn cmp(&self, other: &Self) -> Ordering {
-        (**self).cmp(other)
+        // Clones share their bytes, which may be many.
+        if std::ptr::eq::<[u8]>(&raw const **self, &raw const **other) {
+            Ordering::Equal
+        } else {
+            (**self).cmp(other)
+        }
     }
 }
 

@@ -120,6 +120,11 @@ impl List {
                     self.insert(index.saturating_add(offset), element);
                 }
             }
+            ListMutation::Remove(indexes) if self.0.prefers_retain(indexes.len()) => {
+                let (mut removed, mut all) = (indexes.iter().copied().peekable(), 0..);
+                self.0
+                    .retain(|_| all.next().and_then(|index| removed.next_if_eq(&index)).is_none());
+            }
             ListMutation::Remove(indexes) => {
                 for index in indexes.iter().rev() {
                     self.0.remove_range(*index..index.saturating_add(1));
@@ -212,7 +217,7 @@ mod tests {
             (index(), 0..3_usize, vec(element(), 0..3)).prop_map(|(index, removed, elements)| {
                 ListMutation::Splice { index, removed, elements }
             }),
-            btree_set(0..3000_usize, 0..4)
+            btree_set(0..3000_usize, 0..300)
                 .prop_map(|all| ListMutation::Remove(Vec::from_iter(all))),
         ]
     }

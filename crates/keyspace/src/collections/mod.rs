@@ -31,7 +31,7 @@ pub use self::stream::{Stream, StreamMutation};
 use self::table::Table;
 pub use crate::element::Element;
 use crate::limits::PAGE_BYTES;
-use crate::tree::{Summary, Tree};
+use crate::tree::{Summary, Tree, VISITS_PER_REMOVAL};
 
 /// What an element counts for besides its bytes. Its encoding is not longer.
 pub const ELEMENT_OVERHEAD_BYTES: usize = 10;
@@ -280,6 +280,12 @@ impl Collection {
 }
 
 impl Mutation {
+    /// About the memory of the records that this adds without containing them, in bytes.
+    pub(crate) fn implied_bytes(&self) -> usize {
+        let Self::Stream(mutation) = self else { return 0 };
+        mutation.deliveries().saturating_mul(stream::GROUP_RECORD_BYTES)
+    }
+
     /// About the time that applying this to a collection takes, in microseconds. Without the
     /// collection, it is an estimate from the mutation alone.
     pub fn work(&self, held: Option<&Collection>) -> usize {
@@ -288,8 +294,13 @@ impl Mutation {
             (Self::SortedSet(mutation), _) => {
                 let len = held.map_or(usize::MAX, Collection::len);
                 let removed = mutation.removed_range().min(len);
-                removed.min(len - removed)
+                removed.min(len - removed).min(len / VISITS_PER_REMOVAL).saturating_mul(2)
             }
+            (
+                Self::Hash(HashMutation::Remove(names)) | Self::Set(SetMutation::Remove(names)),
+                _,
+            ) => names.len(),
+            (Self::Stream(mutation), _) if mutation.deliveries() > 0 => mutation.deliveries(),
             (
                 Self::Stream(StreamMutation::Group(group, GroupMutation::DeleteConsumer(name))),
                 Some(Collection::Stream(stream)),

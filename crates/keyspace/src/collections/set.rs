@@ -98,7 +98,14 @@ impl Set {
     pub(super) fn apply(&mut self, mutation: &SetMutation) {
         match mutation {
             SetMutation::Add(members) => members.iter().for_each(|member| self.0.set(member, &[])),
-            SetMutation::Remove(members) => members.iter().for_each(|member| self.0.remove(member)),
+            SetMutation::Remove(members) => {
+                let mut members = members.iter().peekable();
+                // `SPOP` lists its members in the order of the table.
+                if self.0.tree().prefers_retain(members.len()) {
+                    self.0.retain(|it| members.next_if(|member| member[..] == *it.name).is_none());
+                }
+                members.for_each(|member| self.0.remove(member));
+            }
         }
         self.0.shrink();
     }

@@ -113,12 +113,23 @@ impl SortedSet {
         }
     }
 
-    /// Removes members from the index, or rebuilds it from the others if those are fewer.
+    /// The index has another order, so each removal from it is a random access. If many members
+    /// go, it is filtered in one pass instead; if few stay, it is rebuilt from them.
     fn remove_range(&mut self, ranks: Range<usize>) {
-        let (len, removed) = (self.len(), self.order.range(ranks.clone()));
+        let removed = self.order.range(ranks.clone()).map(scored_member);
+        let Some((first, last)) = removed.clone().next().zip(removed.clone().next_back()) else {
+            return;
+        };
         match &mut self.scores {
-            Some(scores) if removed.len() <= len / 2 => {
-                removed.for_each(|record| scores.remove(scored_member(record).0));
+            Some(scores) if !self.order.prefers_retain(removed.len()) => {
+                removed.for_each(|(member, _)| scores.remove(member));
+            }
+            Some(scores) if self.order.prefers_retain(self.order.len() - removed.len()) => {
+                let removed = (first.1.to_bytes(), first.0)..=(last.1.to_bytes(), last.0);
+                scores.retain(|it| {
+                    let position = (Score::split_off(it.value).0.to_bytes(), it.name);
+                    position < *removed.start() || position > *removed.end()
+                });
             }
             _ => self.scores = None,
         }

@@ -29,7 +29,7 @@ use crate::limits::ELEMENTS_MAX;
 use crate::tree::{Summary, Tree};
 
 /// About the memory of a consumer or a pending entry, in bytes.
-const GROUP_RECORD_BYTES: usize = 128;
+pub(super) const GROUP_RECORD_BYTES: usize = 128;
 
 /// Entries in the order of their ids, and consumer groups.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -294,6 +294,11 @@ impl Stream {
 }
 
 impl StreamMutation {
+    /// The number of entries that become pending without being named.
+    pub(super) fn deliveries(&self) -> usize {
+        if let Self::Group(_, GroupMutation::Deliver { pending, .. }) = self { *pending } else { 0 }
+    }
+
     pub(super) fn bytes(&self) -> usize {
         ELEMENT_OVERHEAD_BYTES
             + match self {

@@ -125,6 +125,12 @@ impl<const SORTED: bool> Table<SORTED> {
         }
     }
 
+    /// See [`Tree::retain`].
+    pub(super) fn retain(&mut self, mut keep: impl FnMut(Record<'_>) -> bool) {
+        let prefix = self.prefix_bytes();
+        self.records.retain(|record| keep(Record { name: &record.name[prefix..], ..record }));
+    }
+
     /// Changes to the small encoding if few records are left. It must end each mutation.
     pub(super) fn shrink(&mut self) {
         if self.is_large && self.is_within(SMALL_LEN_MAX / 2, SMALL_BYTES_MAX / 2) {

@@ -253,12 +253,22 @@ impl Keyspace<'_> {
         Ok(version)
     }
 
-    /// What an effect counts for in the write limit, in bytes. The zeros that pad a string are not
-    /// logged, but take memory on every replica.
+    /// What an effect counts for in the write limit, in bytes. The zeros that pad a string and
+    /// the pending entries of a delivery are not logged, but take memory on every replica.
     fn cost(&self, effect: &Effect) -> usize {
-        let EffectOp::Splice { offset, .. } = effect.op else { return effect.bytes() };
+        let implied = if let EffectOp::Mutate(it) = &effect.op {
+            it.implied_bytes()
+        } else {
+            self.padding(effect)
+        };
+        effect.bytes() + implied
+    }
+
+    /// The number of zeros that an effect adds to a string.
+    fn padding(&self, effect: &Effect) -> usize {
+        let EffectOp::Splice { offset, .. } = effect.op else { return 0 };
         let length = self.stored(&effect.key).map_or(0, |item| item.value.data.len());
-        effect.bytes() + (offset as usize).saturating_sub(length)
+        (offset as usize).saturating_sub(length)
     }
 
     /// Applies an effect to the write set.

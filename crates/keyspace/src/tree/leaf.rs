@@ -208,6 +208,25 @@ impl Leaf {
         }
     }
 
+    /// A leaf with the records that `keep` accepts; `None` if that is none.
+    pub(super) fn filter(&self, keep: &mut impl FnMut(Record<'_>) -> bool) -> Option<Self> {
+        let mut kept = Vec::with_capacity(self.len());
+        kept.extend((0..self.len()).filter(|index| keep(self.record(*index))));
+        if kept.is_empty() || kept.len() == self.len() {
+            return self.part(0..kept.len());
+        }
+        let mut records = Vec::with_capacity(self.0.len());
+        let mut starts = Vec::with_capacity(kept.len());
+        let mut summary = Summary::default();
+        for index in kept {
+            starts.push(start(records.len()));
+            records.extend_from_slice(self.run(index..index + 1).records);
+            summary += self.record(index).summary();
+        }
+        let run = RecordRun { records: &records, starts: &starts };
+        Some(Self::build(run, None, RecordRun::default(), summary))
+    }
+
     /// A leaf with the records of both.
     pub(super) fn join(&self, next: &Self) -> Self {
         let summary = self.summary() + next.summary();

@@ -34,6 +34,9 @@ pub(crate) use self::leaf::compare;
 pub use self::leaf::{Record, Summary};
 use self::node::{Node, PutTarget};
 
+/// [`Tree::retain`] visits about this many records in the time of one [`Tree::remove`].
+pub(crate) const VISITS_PER_REMOVAL: usize = 32;
+
 /// Records in an order.
 #[derive(Clone, Default)]
 pub struct Tree(Option<Node>);
@@ -142,6 +145,18 @@ impl Tree {
             }
             _ => {}
         }
+    }
+
+    /// Visits all records in order, and removes those that `keep` rejects. Unchanged leaves stay
+    /// shared.
+    pub fn retain(&mut self, mut keep: impl FnMut(Record<'_>) -> bool) {
+        self.0 = self.0.as_ref().and_then(|root| root.filter(&mut keep));
+        self.0.iter_mut().for_each(Node::collapse);
+    }
+
+    /// Whether [`Tree::retain`] is faster than removing this many records one by one.
+    pub(crate) fn prefers_retain(&self, removed: usize) -> bool {
+        removed > VISITS_PER_REMOVAL.max(self.len() / VISITS_PER_REMOVAL)
     }
 
     /// Moves the leaf with this rank to a new allocation. Returns the rank after that leaf.

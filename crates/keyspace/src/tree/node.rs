@@ -166,6 +166,24 @@ impl Node {
         }
     }
 
+    /// A node of the same height with the records that `keep` accepts; `None` if that is none.
+    pub(super) fn filter(&self, keep: &mut impl FnMut(Record<'_>) -> bool) -> Option<Self> {
+        if let Self::Leaf(leaf) = self {
+            return leaf.filter(keep).map(Self::Leaf);
+        }
+        let filter =
+            |child: &Child| Some(Child::new(child.separator.clone(), child.node.filter(keep)?));
+        let children: Vec<Child> = self.children().iter().filter_map(filter).collect();
+        if children.is_empty() {
+            return None;
+        }
+        let mut branch = Branch::new(children);
+        branch.merge(0..branch.children.len());
+        branch.children.shrink_to_fit();
+        branch.reindex();
+        Some(Self::Branch(Arc::new(branch)))
+    }
+
     /// All records in one leaf. They must fit.
     pub(super) fn flatten(&self) -> Leaf {
         match self {

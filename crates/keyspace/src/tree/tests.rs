@@ -59,6 +59,23 @@ proptest! {
     }
 
     #[test]
+    fn a_tree_retains_what_a_map_retains(length in 0..600_usize, runs in vec(1..200_usize, 1..5)) {
+        let (mut tree, mut model) = (Tree::default(), BTreeMap::new());
+        for run in runs {
+            for (name, value) in (0..3 * run).map(|it| record(it, length)) {
+                tree.insert(&name, &value);
+                model.insert(name, value);
+            }
+            let choices = || (0..).map(|rank| rank / (run % 90 + 1) % 3 == 1);
+            let (mut own, mut expected) = (choices(), choices());
+            tree.retain(|_| own.next().unwrap());
+            model.retain(|_, _| expected.next().unwrap());
+            assert_equal(&tree, &Vec::from_iter(model.clone()));
+            prop_assert!(model.iter().all(|(name, value)| tree.get(name) == Some(value)));
+        }
+    }
+
+    #[test]
     fn a_sorted_tree_behaves_like_a_map(ops in ops(), bytes_max in 0..5000_usize) {
         let (mut tree, mut model) = (Tree::default(), BTreeMap::new());
         for op in ops {

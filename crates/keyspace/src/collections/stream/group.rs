@@ -22,6 +22,8 @@ use crate::tree::{Summary, Tree};
 const CHUNK_ENTRIES_MAX: usize = CHUNK_BYTES / 64;
 /// A group with more consumers and pending entries is freed by another thread.
 const FREED_INLINE_MAX: usize = 4096;
+/// How much of its owner's name is hashed again for each pending entry, in bytes.
+const HASHED_NAME_BYTES_MAX: usize = 256;
 
 /// Consumers that share the entries of a stream.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -311,7 +313,8 @@ impl PendingEntry {
     /// The owner's name doesn't count for the size, because it is stored and encoded only once.
     fn summary(&self, id: EntryId) -> Summary {
         let numbers = [id.ms, id.sequence, self.delivery.time, self.delivery.count];
-        Summary { bytes: numbers.len() * NUMBER_BYTES, ..summary_of(&self.consumer, numbers) }
+        let owner = &self.consumer[..self.consumer.len().min(HASHED_NAME_BYTES_MAX)];
+        Summary { bytes: numbers.len() * NUMBER_BYTES, ..summary_of(owner, numbers) }
     }
 }
 
