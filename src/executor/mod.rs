@@ -31,6 +31,7 @@
 //! `docs/decisions/executor.md` compares the alternatives.
 
 mod batches;
+pub(crate) mod headroom;
 mod http;
 mod invariants;
 mod leases;
@@ -49,6 +50,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use crate::executor::batches::Batches;
+use crate::executor::headroom::{Headroom, Reservations};
 use crate::executor::leases::Leases;
 use crate::planted::{self, Bug};
 use crate::protocol::command::{Action, Batch, ClientWrite, Outcome, RaftCommand};
@@ -110,6 +112,8 @@ pub(crate) struct Inputs {
     pub(crate) seed: u64,
     /// What is full, so that writes which add data are refused.
     pub(crate) full: Option<Space>,
+    /// The memory that copies and padding may add.
+    pub(crate) headroom: Headroom,
     /// How long the job may execute.
     pub(crate) limit: TimeLimit,
 }
@@ -160,6 +164,7 @@ pub(crate) enum Executed {
 pub(crate) struct Executor {
     batches: Batches,
     leases: Leases,
+    reservations: Reservations,
     /// The time of the last command, in microseconds.
     now_us: u64,
 }
@@ -177,11 +182,13 @@ impl Executor {
             self.leases = Leases::default();
             self.now_us = self.now_us.max(applied.clock.saturating_mul(1000).saturating_add(999));
         }
+        self.reservations.release_before(Index::MAX);
         self.batches.rebase(applied);
     }
 
     /// Continues the batches in flight, with the help of the applied state.
     pub(crate) fn resume(&mut self, applied: &State) {
+        self.reservations.release_before(applied.next_index());
         self.batches.tip.borrow_items(applied);
     }
 
@@ -209,6 +216,23 @@ impl Executor {
 
     /// Executes a job on the tip.
     pub(crate) fn execute(&mut self, job: &Job, inputs: &Inputs) -> Executed {
+        let txn = if let Job::Step(step) = job { Some(step.txn) } else { None };
+        let groups = self.state().claim.as_ref().map_or(1, |claim| claim.topology.groups.len());
+        let headroom = self.reservations.deduct(inputs.headroom, groups, txn);
+        let executed = self.dispatch(job, &Inputs { headroom, ..*inputs });
+        let (leases, tip) = (&self.leases, &self.batches.tip);
+        if let Some(txn) = txn
+            && let Some(held) = leases.get(&txn)
+        {
+            self.reservations.set_for_txn(txn, held.writes.unallocated_bytes());
+        }
+        let is_open =
+            |txn: &_| leases.get(txn).is_some() || tip.state().open_txns.has_prepared(txn);
+        self.reservations.end_txns(tip.index(), is_open);
+        executed
+    }
+
+    fn dispatch(&mut self, job: &Job, inputs: &Inputs) -> Executed {
         let now_ms = inputs.group_ms.max(self.state().clock);
         self.now_us = self.now_us.saturating_add(1).max(now_ms.saturating_mul(1000));
         if planted::bug(Bug::RepeatTime) {

@@ -145,7 +145,11 @@ fn function(
     match (command.run, inputs.full) {
         (Run::Function(_), Some(space)) if call.grows() => db.fail(Error::NoCapacity(space).into()),
         (Run::Function(function), _) => {
+            let unallocated = db.writes().unallocated_bytes();
             let reply = db.call(function, call.cursor())?;
+            if command.access == Access::Grow {
+                inputs.headroom.admit(unallocated, db.writes().unallocated_bytes())?;
+            }
             if command.access == Access::Read {
                 lookups::add(db.lookups());
             }

@@ -88,8 +88,10 @@ impl Executor {
         }
         let version_floor =
             if let ClientWrite::RaiseVersions(it) = write { Some(*it) } else { None };
+        let unallocated = writes.unallocated_bytes();
         let executed =
             self.commit(Commit { version_floor, ..Commit::default() }, writes, ids, ts, result);
+        self.reservations.add_to_batch(self.batches.tip.index(), unallocated);
         self.batches.seal(write.keys());
         if let ClientWrite::DeleteSpan { .. } = write {
             self.batches.close();

@@ -21,6 +21,7 @@ use crate::program;
 use crate::resp::RespServer;
 use crate::resp::call::LocalCall;
 use crate::scripts::REDIS_VERSION;
+use crate::store::footprint;
 use crate::types::deadline::Deadline;
 use crate::types::error::Error;
 use crate::types::host;
@@ -236,7 +237,7 @@ impl<K: RedisKv> RespServer<K> {
         let MemoryReport { max, policy, .. } = self.kv.memory();
         let mut fields = Vec::new();
         for (name, bytes) in [
-            ("used_memory", Some(heap::bytes_in_use())),
+            ("used_memory", Some(heap::bytes_in_use().max(footprint::total()))),
             ("used_memory_rss", resident_memory()),
             ("maxmemory", Some(max)),
         ] {

@@ -30,6 +30,7 @@ pub(crate) mod dedup;
 pub(crate) mod digest;
 pub mod disk;
 pub mod floors;
+pub(crate) mod footprint;
 pub(crate) mod history;
 pub mod map;
 pub(crate) mod open_txns;

@@ -24,6 +24,16 @@ enum ElementStorage {
     Shared(Arc<[u8]>),
 }
 
+impl Element {
+    /// About its memory on the heap, in bytes.
+    pub(crate) fn memory(&self) -> usize {
+        match &self.0 {
+            ElementStorage::Inline(..) => 0,
+            ElementStorage::Shared(bytes) => bytes.len() + 2 * size_of::<usize>(),
+        }
+    }
+}
+
 impl Deref for Element {
     type Target = [u8];
 

@@ -119,6 +119,8 @@ pub struct WriteSet {
     effects: Vec<Effect>,
     /// The sum of [`Effect::bytes`], and the padding of strings.
     bytes: usize,
+    /// See [`WriteSet::unallocated_bytes`].
+    unallocated_bytes: usize,
     /// The highest version of a deletion in `effects`.
     version_floor: Version,
 }
@@ -137,6 +139,12 @@ impl WriteSet {
     /// The effects in order, and the resulting item of each changed key.
     pub fn into_parts(self) -> (Vec<Effect>, impl Iterator<Item = (Key, Option<Item>)>) {
         (self.effects, self.items.into_iter().map(|(key, item)| (key, item.ok())))
+    }
+
+    /// The memory that the effects add only later, in bytes: a copy shares its source, and the
+    /// zeros that pad a string are implicit, until a replica loads them from a snapshot.
+    pub fn unallocated_bytes(&self) -> usize {
+        self.unallocated_bytes
     }
 
     /// The size of the effects, in bytes.

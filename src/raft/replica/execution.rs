@@ -383,7 +383,14 @@ impl Replica {
             _ => None,
         };
         let now = self.time.now();
-        Inputs { wall_ms: now.wall_ms, group_ms: now.group_ms(), seed: host::seed(), full, limit }
+        Inputs {
+            wall_ms: now.wall_ms,
+            group_ms: now.group_ms(),
+            seed: host::seed(),
+            full,
+            headroom: self.memory_budget.headroom(),
+            limit,
+        }
     }
 
     fn write_failed(&self, error: ClientWriteError<TypeConfig>) -> Error {

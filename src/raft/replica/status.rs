@@ -167,7 +167,7 @@ impl Replica {
             quorum,
             keys: state.map.len() as u64,
             bytes: state.map.bytes(),
-            memory: MemoryBudget::used(),
+            memory: MemoryBudget::accounted(),
             max_memory: self.options.max_memory,
             evicts: self.memory_budget.evicts(),
             disk_full: self.storage.reserve.is_full(),

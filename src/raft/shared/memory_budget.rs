@@ -18,7 +18,9 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use tokio::sync::watch;
 
+use crate::executor::headroom::Headroom;
 use crate::limits::memory_for_moves;
+use crate::store::footprint;
 use crate::types::error::{Error, Space};
 
 /// The percentage of the limit that must be free before the log reports that memory is available
@@ -87,12 +89,26 @@ impl MemoryBudget {
         heap::bytes_in_use()
     }
 
+    /// What counts against the limit, in bytes: the memory in use, or the [`footprint`] of the data
+    /// if that is more.
+    pub(crate) fn accounted() -> u64 {
+        Self::used().max(footprint::total())
+    }
+
+    /// The memory that is left before puts are refused.
+    pub(crate) fn headroom(&self) -> Headroom {
+        Headroom::new(
+            self.max,
+            self.max.saturating_add(self.margin()).saturating_sub(Self::accounted()),
+        )
+    }
+
     /// Checks that there is capacity for a put.
     ///
     /// # Errors
     /// [`Error::NoCapacity`].
     pub(crate) fn check(&self) -> Result<(), Error> {
-        let (memory, max_memory) = (Self::used(), self.max);
+        let (memory, max_memory) = (Self::accounted(), self.max);
         if memory > max_memory && memory > max_memory.saturating_add(self.margin()) {
             if !self.is_exceeded.swap(true, Relaxed) {
                 tracing::warn!(memory, max_memory, "out of memory budget: refusing puts");
@@ -113,7 +129,7 @@ impl MemoryBudget {
     /// # Errors
     /// [`Error::NoCapacity`].
     pub(crate) fn check_for_move(&self) -> Result<(), Error> {
-        if Self::used() > if self.evicts() { self.max } else { memory_for_moves(self.max) } {
+        if Self::accounted() > if self.evicts() { self.max } else { memory_for_moves(self.max) } {
             return Err(Error::NoCapacity(Space::Memory { max: self.max }));
         }
         Ok(())

@@ -10,6 +10,7 @@ use std::sync::{Arc, OnceLock, RwLock};
 
 use tokio::sync::Notify;
 
+use crate::store::footprint::Footprint;
 use crate::store::state::State;
 use crate::types::ids::Index;
 
@@ -23,6 +24,7 @@ pub(crate) struct SharedState(Arc<LockedState>);
 #[derive(Debug, Default)]
 struct LockedState {
     state: RwLock<State>,
+    footprint: Footprint,
     /// The index of the entry to apply next.
     next_index: AtomicU64,
     /// Whether cross-shard transactions are open.
@@ -92,6 +94,7 @@ impl SharedState {
         let mut state = self.0.state.write().expect(HALF_CHANGED);
         let had_open_txns = !state.open_txns.is_empty();
         let changed = change(&mut state);
+        self.0.footprint.update(&state.map);
         self.0.has_open_txns.store(!state.open_txns.is_empty(), Ordering::Release);
         if had_open_txns {
             self.0.finished_txn.notify_waiters();

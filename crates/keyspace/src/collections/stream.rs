@@ -30,6 +30,8 @@ use crate::tree::{Summary, Tree};
 
 /// About the memory of a consumer or a pending entry, in bytes.
 pub(super) const GROUP_RECORD_BYTES: usize = 128;
+/// The same for the first nodes of the maps of a consumer group.
+const GROUP_BYTES: usize = 2048;
 
 /// Entries in the order of their ids, and consumer groups.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -185,7 +187,8 @@ impl Stream {
     }
 
     pub(super) fn memory(&self) -> usize {
-        self.entries.memory() + self.groups_summary.len * GROUP_RECORD_BYTES
+        let Summary { len, bytes, .. } = self.groups_summary;
+        self.entries.memory() + self.groups.len() * GROUP_BYTES + len * GROUP_RECORD_BYTES + bytes
     }
 
     pub(super) fn entries(&self) -> &Tree {

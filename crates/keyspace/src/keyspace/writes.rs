@@ -271,9 +271,23 @@ impl Keyspace<'_> {
         (offset as usize).saturating_sub(length)
     }
 
+    /// The write set's unallocated bytes with one more effect. Renaming a key adds none.
+    fn unallocated_after(&self, effect: &Effect) -> usize {
+        let before = self.writes.unallocated_bytes;
+        let memory = |key| self.stored(key).map_or(0, |item| item.value.memory());
+        match &effect.op {
+            EffectOp::CopyFrom(source) => {
+                (before + memory(source)).saturating_sub(memory(&effect.key))
+            }
+            EffectOp::Delete if before > 0 => before.saturating_sub(memory(&effect.key)),
+            _ => before + self.padding(effect),
+        }
+    }
+
     /// Applies an effect to the write set.
     pub(super) fn append(&mut self, effect: Effect) {
         self.writes.bytes += self.cost(&effect);
+        self.writes.unallocated_bytes = self.unallocated_after(&effect);
         if !effect.op.is_signal() {
             let (key, ts) = (&effect.key, self.context.ts);
             if let (EffectOp::Mutate(_), Some(Ok(item))) =

@@ -20,8 +20,6 @@ use crate::encoding::varint::Varint;
 
 /// The largest leaf with several records, in bytes.
 pub(super) const LEAF_BYTES_MAX: usize = 1024 - 2 * size_of::<usize>();
-/// What a record with a short name takes besides its name and value, in bytes.
-pub(super) const RECORD_OVERHEAD_BYTES: usize = 1 + size_of::<Start>();
 const HEADER_BYTES: usize = 14;
 const CACHE_LINE_BYTES: usize = 64;
 
@@ -296,6 +294,13 @@ impl RecordRun<'_> {
             *new = u16::from_le_bytes(*old).wrapping_add(shift).to_le_bytes();
         }
     }
+}
+
+/// The memory that an allocation of this many bytes takes. As in `crates/heap`, there are four size
+/// classes between two powers of two.
+pub(crate) fn allocated(bytes: usize) -> usize {
+    let mask = (bytes.next_power_of_two() / 8).clamp(16, 64 * 1024) - 1;
+    (bytes + mask) & !mask
 }
 
 /// The order of two names. They are short, so a call of `memcmp` would take longer.

@@ -30,8 +30,8 @@ use std::ops::Range;
 
 pub use self::diff::{Changes, Diff};
 use self::leaf::Leaf;
-pub(crate) use self::leaf::compare;
 pub use self::leaf::{Record, Summary};
+pub(crate) use self::leaf::{allocated, compare};
 use self::node::{Node, PutTarget};
 
 /// [`Tree::retain`] visits about this many records in the time of one [`Tree::remove`].
@@ -57,11 +57,9 @@ impl Tree {
         self.0.as_ref().map(Node::summary).unwrap_or_default()
     }
 
-    /// About the memory that the tree takes, in bytes. Branches and the allocator add an eighth.
+    /// About the memory that the tree takes, in bytes, including the nodes that it shares.
     pub fn memory(&self) -> usize {
-        let Summary { len, bytes, .. } = self.summary();
-        let packed = bytes + len * leaf::RECORD_OVERHEAD_BYTES;
-        packed + packed / 8
+        self.0.as_ref().map_or(0, Node::memory)
     }
 
     /// The value of the record with this name.

@@ -8,7 +8,7 @@ use std::ops::{Add, Range};
 use std::sync::Arc;
 
 use super::heads::{Heads, common_prefix};
-use super::leaf::{LEAF_BYTES_MAX, Leaf, Record, Summary, compare};
+use super::leaf::{LEAF_BYTES_MAX, Leaf, Record, Summary, allocated, compare};
 use crate::element::Element;
 use crate::free;
 
@@ -29,6 +29,8 @@ pub(super) struct Branch {
     summary: Summary,
     /// Of the separators after the first. It must be rebuilt whenever children come or go.
     heads: Heads<CHILDREN_MAX>,
+    /// See [`Node::memory`]. It is rebuilt with `heads`.
+    memory: usize,
 }
 
 #[derive(Clone)]
@@ -65,6 +67,14 @@ impl Node {
 
     pub(super) fn len(&self) -> usize {
         self.summary().len
+    }
+
+    /// The memory of this node and of all below it, in bytes.
+    pub(super) fn memory(&self) -> usize {
+        match self {
+            Self::Leaf(leaf) => allocated(leaf.as_bytes().len() + 2 * size_of::<usize>()),
+            Self::Branch(branch) => branch.memory,
+        }
     }
 
     /// None for a leaf.
@@ -294,11 +304,12 @@ impl Branch {
     fn new(children: Vec<Child>) -> Self {
         let summaries = children.iter().map(|child| child.node.summary());
         let summary = summaries.fold(Summary::default(), Add::add);
-        Self { summary, heads: heads_of(&children), children }
+        Self { summary, heads: heads_of(&children), memory: memory_of(&children), children }
     }
 
     fn reindex(&mut self) {
         self.heads = heads_of(&self.children);
+        self.memory = memory_of(&self.children);
     }
 
     /// The index of the child that a name belongs to.
@@ -394,7 +405,9 @@ impl Branch {
     fn edit<T>(&mut self, index: usize, edit: impl FnOnce(&mut Node) -> T) -> T {
         let child = &mut self.children[index];
         let others = self.summary - child.node.summary();
+        self.memory -= child.node.memory();
         let result = edit(&mut child.node);
+        self.memory += child.node.memory();
         let own = child.node.summary();
         (child.len, self.summary) = (own.len, others + own);
         result
@@ -417,6 +430,13 @@ impl Branch {
 
 fn heads_of(children: &[Child]) -> Heads<CHILDREN_MAX> {
     Heads::new(children[1..].iter().map(|child| &*child.separator))
+}
+
+fn memory_of(children: &[Child]) -> usize {
+    let below: usize = children.iter().map(|it| it.separator.memory() + it.node.memory()).sum();
+    // The prefix in `heads` is no longer than a separator.
+    let prefix = children.last().map_or(0, |last| last.separator.memory());
+    size_of::<Branch>() + allocated(size_of_val(children)) + below + prefix
 }
 
 impl Drop for Branch {
@@ -442,6 +462,7 @@ impl Node {
             }
             Self::Branch(branch) => {
                 assert_eq!(branch.heads, heads_of(&branch.children));
+                assert_eq!(branch.memory, memory_of(&branch.children));
                 Branch::new(branch.children.clone()).summary
             }
         };

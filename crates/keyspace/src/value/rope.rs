@@ -21,7 +21,7 @@ use bytes::Bytes;
 use serde::{Serialize, Serializer};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
-use crate::tree::Tree;
+use crate::tree::{Tree, allocated};
 
 /// The longest string that a splice copies as a whole, in bytes.
 const SHORT_BYTES_MAX: usize = 4096;
@@ -31,8 +31,6 @@ const BLOCK_BYTES: usize = 976;
 const OVERLAP_BYTES: usize = 3;
 /// The base is split when more than one in this many of its blocks is hidden.
 const HIDDEN_RATIO: usize = 8;
-/// The most that the allocator adds to the size of a buffer, in bytes.
-const ROUNDING_BYTES_MAX: usize = 64 * 1024;
 
 static ZEROS: [u8; BLOCK_BYTES] = [0; BLOCK_BYTES];
 
@@ -147,10 +145,12 @@ impl Rope {
 
     /// About the memory of the string, now or once a snapshot has filled in its zeros, in bytes.
     pub(crate) fn memory(&self) -> usize {
-        let loaded = self.len() + (self.len() / 8).min(ROUNDING_BYTES_MAX);
+        let loaded = allocated(self.len());
         match &self.0 {
             RopeStorage::Short(_) => loaded,
-            RopeStorage::Long(long) => loaded.max(long.base.len() + long.blocks.memory()),
+            RopeStorage::Long(long) => {
+                size_of::<LongString>() + loaded.max(long.base.len() + long.blocks.memory())
+            }
         }
     }
 

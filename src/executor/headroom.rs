@@ -1,0 +1,103 @@
+//! Admission control for writes that are small in the log, but large in the state, such as `COPY`.
+//!
+//! Other writes are admitted until memory is full, and the size of a request bounds by how much
+//! they exceed the limit. These have no such bound, and the heap doesn't show them. So their
+//! [unallocated bytes](keyspace::WriteSet::unallocated_bytes) must fit into the free memory, and
+//! stay reserved until the applied state accounts for them.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use keyspace::redis::error::Abort;
+
+use crate::protocol::cross_shard::TxnId;
+use crate::types::error::{Error, Space};
+use crate::types::ids::Index;
+
+/// What may exceed the limit, in bytes. As in Redis, a script that has begun to write can finish
+/// its small writes when memory is full.
+const OVERDRAFT_BYTES: u64 = 1024 * 1024;
+
+/// The memory that a request may add. The default is no limit.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Headroom {
+    max_memory: u64,
+    bytes: u64,
+    /// The number of groups. Their leaders may admit writes for the same memory concurrently.
+    groups: u64,
+}
+
+impl Headroom {
+    /// `free` bytes are left of `--max-memory`.
+    pub(crate) fn new(max_memory: u64, free: u64) -> Self {
+        Self { max_memory, bytes: free.saturating_add(OVERDRAFT_BYTES), groups: 1 }
+    }
+
+    /// Checks a command that has raised the unallocated bytes of its request from `before` to
+    /// `after`. The request may exceed its group's share only with its last such command.
+    ///
+    /// # Errors
+    /// `OOM`. The whole request must be rolled back.
+    pub(super) fn admit(self, before: usize, after: usize) -> Result<(), Abort> {
+        if after <= before
+            || after as u64 <= self.bytes && before as u64 <= self.bytes / self.groups
+        {
+            return Ok(());
+        }
+        Err(Error::NoCapacity(Space::Memory { max: self.max_memory }).into())
+    }
+}
+
+impl Default for Headroom {
+    fn default() -> Self {
+        Self::new(u64::MAX, u64::MAX)
+    }
+}
+
+/// The unallocated bytes of admitted writes that are not applied yet.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Reservations {
+    /// By the batch that applies them, in ascending order.
+    batches: VecDeque<(Index, usize)>,
+    /// Of cross-shard transactions that have a lease, or are prepared.
+    txns: BTreeMap<TxnId, usize>,
+}
+
+impl Reservations {
+    /// What is left for a job, which may continue the transaction `own`.
+    pub(super) fn deduct(&self, from: Headroom, groups: usize, own: Option<TxnId>) -> Headroom {
+        let others = self.txns.iter().filter(|(txn, _)| Some(**txn) != own).map(|it| *it.1);
+        let reserved: usize = others.chain(self.batches.iter().map(|it| it.1)).sum();
+        let groups = groups.max(1) as u64;
+        // The other groups may have reserved as much.
+        let bytes = from.bytes.saturating_sub(groups.saturating_mul(reserved as u64));
+        Headroom { bytes, groups, ..from }
+    }
+
+    pub(super) fn add_to_batch(&mut self, index: Index, bytes: usize) {
+        match self.batches.back_mut() {
+            _ if bytes == 0 => {}
+            Some((last, reserved)) if *last == index => *reserved += bytes,
+            _ => self.batches.push_back((index, bytes)),
+        }
+    }
+
+    pub(super) fn set_for_txn(&mut self, txn: TxnId, bytes: usize) {
+        if bytes > 0 {
+            self.txns.insert(txn, bytes);
+        }
+    }
+
+    /// Moves the bytes of transactions that have ended to the newest batch.
+    pub(super) fn end_txns(&mut self, newest: Index, is_open: impl Fn(&TxnId) -> bool) {
+        let ended = self.txns.iter().filter(|(txn, _)| !is_open(txn)).map(|it| *it.1).sum();
+        if ended > 0 {
+            self.txns.retain(|txn, _| is_open(txn));
+            self.add_to_batch(newest, ended);
+        }
+    }
+
+    /// Releases the bytes of the batches before `next`.
+    pub(super) fn release_before(&mut self, next: Index) {
+        self.batches.retain(|(index, _)| *index >= next);
+    }
+}
