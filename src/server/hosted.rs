@@ -134,10 +134,16 @@ async fn rejoin(
         bail!("{corruption}; {cure}");
     }
     if spawn_blocking(move || rejoins::too_often(&data, now)).await?? {
+        let advice = if matches!(corruption, OpenError::Quarantined { .. }) {
+            "its files passed their checksums, so test the machine's memory, and if that is good, \
+             report a bug with the `*.corrupt-*` directories"
+        } else {
+            "replace the disk, or move the replica to another machine, and start with an empty \
+             data directory"
+        };
         bail!(
             "{corruption}; this replica has rejoined its group {REJOINS_MAX} times within {} hours \
-             because its data was wrong: replace the disk, or move the replica to another machine, \
-             and start with an empty data directory; once the cause is gone, delete {} to let it \
+             because its data was wrong: {advice}; once the cause is gone, delete {} to let it \
              rejoin here",
             REJOIN_WINDOW.as_secs() / 3600,
             rejoins::file(&options.data).display()

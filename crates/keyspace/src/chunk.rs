@@ -147,9 +147,10 @@ impl Iterator for Chunks {
     }
 }
 
-/// The item's collection, if that is more than one chunk.
+/// The item's collection, if that is more than one chunk. Only a [`Chunk::Put`] carries an
+/// encoding, so a collection that could have several is never split.
 fn large(item: &Item) -> Option<&Collection> {
-    item.value.as_collection().filter(|collection| collection.bytes() > CHUNK_BYTES)
+    item.value.as_collection().filter(|it| it.bytes() > CHUNK_BYTES && it.has_canonical_encoding())
 }
 
 #[cfg(test)]

@@ -219,6 +219,16 @@ impl Collection {
         if let Self::Stream(stream) = self { stream.records() } else { self.len() }
     }
 
+    /// Whether any mutations that result in this content also result in this encoding, and so in
+    /// the same order and digest. That holds for all but collections of a bounded size.
+    pub(crate) fn has_canonical_encoding(&self) -> bool {
+        match self {
+            Self::Hash(hash) => !hash.0.could_be_small(),
+            Self::Set(set) => !set.0.could_be_small(),
+            Self::List(_) | Self::SortedSet(_) | Self::Stream(_) => true,
+        }
+    }
+
     /// Whether the collection is more than one page.
     pub fn has_pages(&self) -> bool {
         self.bytes() > PAGE_BYTES

@@ -5,6 +5,7 @@
 //!
 //! A large table becomes small again at half the limits, so that no series of mutations converts
 //! it again and again. All replicas have the same encoding, because it is serialized too.
+//! Mutations don't carry it: see [`Table::could_be_small`].
 
 use std::ops::Range;
 
@@ -62,6 +63,11 @@ impl<const SORTED: bool> Table<SORTED> {
         self.is_large
     }
 
+    /// Whether the records fit the small encoding. If so, the encoding depends on the history.
+    pub(super) fn could_be_small(&self) -> bool {
+        self.is_within(SMALL_LEN_MAX, SMALL_BYTES_MAX)
+    }
+
     pub(super) fn len(&self) -> usize {
         self.records.len()
     }
@@ -108,7 +114,7 @@ impl<const SORTED: bool> Table<SORTED> {
                 None => self.records.insert_at(usize::MAX, Record { name, value }),
             },
         }
-        if !self.is_large && !self.is_within(SMALL_LEN_MAX, SMALL_BYTES_MAX) {
+        if !self.is_large && !self.could_be_small() {
             *self = Self::large(self.iter());
         }
     }
