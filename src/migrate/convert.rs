@@ -110,6 +110,12 @@ impl Exporter {
             }
         } else if !names::is_internal(&key) {
             let (database, name) = names::name(&key);
+            if rdb::needs_redis_8_8(&value) {
+                tracing::warn!(
+                    "Redis before 8.8 can't read stream {} from an RDB file",
+                    show_key(database, &name)
+                );
+            }
             self.writer
                 .write(&RdbRecord::Key { database, name, value, expires }, &mut self.encoded);
         }

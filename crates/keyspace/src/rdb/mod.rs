@@ -34,6 +34,8 @@ use crc::{CRC_64_REDIS, Crc, Table};
 
 pub use self::file::{FileReader, FileWriter, RdbRecord};
 use self::input::RdbInput;
+use crate::collections::Collection;
+use crate::collections::stream::EntryId;
 use crate::redis::budget::Budget;
 use crate::redis::error::{Abort, CommandError};
 use crate::value::Value;
@@ -42,6 +44,8 @@ static CRC: Crc<u64, Table<16>> = Crc::<u64, Table<16>>::new(&CRC_64_REDIS);
 /// The newest version of Redis's format that we know, and the only one of Valkey's own.
 const REDIS_VERSION_MAX: u16 = 14;
 const VALKEY_VERSION: u16 = 80;
+/// Older servers refuse a payload with this version.
+const REDIS_8_8_VERSION: u16 = 14;
 /// The opcode of a library of functions, and the version that has introduced it.
 const LIBRARY: u8 = 245;
 const LIBRARY_VERSION: u16 = 10;
@@ -100,12 +104,19 @@ impl From<CommandError> for RdbProblem {
 
 type RdbResult<T> = Result<T, RdbProblem>;
 
+/// Whether Redis before 8.8 would misread what we write for this value: a stream with a field or
+/// value of a length whose encoding has changed.
+pub fn needs_redis_8_8(value: &Value) -> bool {
+    let Some(Collection::Stream(stream)) = value.as_collection() else { return false };
+    stream.range(EntryId::ALL).any(|(_, entry)| entry.items().any(packed::was_padded))
+}
+
 /// The payload of `DUMP`.
 pub fn dump(value: &Value) -> Vec<u8> {
     let (kind, version) = values::kind_of(value);
     let mut payload = vec![kind];
     values::write(value, &mut payload);
-    seal(payload, version)
+    seal(payload, if needs_redis_8_8(value) { REDIS_8_8_VERSION } else { version })
 }
 
 /// Decodes the payload of `DUMP`. Each element is reserved in the budget, if there is one.

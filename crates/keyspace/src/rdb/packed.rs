@@ -6,6 +6,9 @@ use std::iter;
 use super::{RdbProblem, RdbResult};
 
 const END: u8 = 0xff;
+/// Before version 8.8, Redis wrote these back-lengths with a leading zero (redis/redis#15151).
+/// Each version reads only its own form. We read both, and write the new one.
+const PADDED_LENGTHS: [usize; 3] = [(1 << 14) - 1, (1 << 21) - 1, (1 << 28) - 1];
 
 /// An element. An integer is returned as its text.
 pub(super) type PackedItem<'a> = Cow<'a, [u8]>;
@@ -79,7 +82,9 @@ fn listpack_item<'a>(rest: &mut &'a [u8]) -> Option<PackedItem<'a>> {
         0xf4 => integer(rest, 8)?,
         _ => return None,
     };
-    rest.split_off(..back_length_bytes(before - rest.len())).map(|_| item)
+    let length = before - rest.len();
+    let is_padded = PADDED_LENGTHS.contains(&length) && rest.first() == Some(&0);
+    rest.split_off(..back_length_bytes(length) + usize::from(is_padded)).map(|_| item)
 }
 
 /// The length of the previous element, an encoding, and the data.
@@ -131,10 +136,14 @@ fn text(number: i64) -> PackedItem<'static> {
     number.to_string().into_bytes().into()
 }
 
-/// The bytes of the length that follows an element of a listpack. Each holds seven bits, but from
-/// two bytes on, Redis changes to the next size one number early.
+/// The bytes of the length that follows an element of a listpack. Each holds seven bits.
 fn back_length_bytes(length: usize) -> usize {
-    1 + [128, 16_383, 2_097_151, 268_435_455].iter().filter(|limit| length >= **limit).count()
+    1 + length.max(1).ilog2() as usize / 7
+}
+
+/// Whether a string in a listpack has one of the [`PADDED_LENGTHS`], with its 5 bytes of encoding.
+pub(super) fn was_padded(string: &[u8]) -> bool {
+    PADDED_LENGTHS.contains(&(5 + string.len()))
 }
 
 /// Writes a listpack.
@@ -177,5 +186,28 @@ impl Listpack {
         // The greatest number stands for an unknown one.
         let len = u16::try_from(self.len).unwrap_or(u16::MAX).to_le_bytes();
         [&bytes[..], &len, &self.body, &[END]].concat()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn back_lengths_are_read_as_old_and_new_versions_write_them() {
+        for (len, back_length) in [
+            (16_377_u32, &b"\x7f\xfe"[..]),
+            (16_378, b"\x7f\xff"),
+            (16_378, b"\x00\xff\xff"),
+            (16_379, b"\x01\x80\x80"),
+            (2_097_146, b"\x7f\xff\xff"),
+            (2_097_146, b"\x00\xff\xff\xff"),
+        ] {
+            let string = vec![0; len as usize];
+            let bytes = [b"\xf0", &len.to_le_bytes()[..], &string, back_length, b"next"].concat();
+            let mut rest = &bytes[..];
+            assert_eq!(listpack_item(&mut rest).map(|it| it.len()), Some(string.len()));
+            assert_eq!(rest, b"next", "{back_length:?}");
+        }
     }
 }
