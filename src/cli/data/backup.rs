@@ -152,6 +152,13 @@ impl BackupArgs {
 /// Saves the keys of the replica in the data directory `data`.
 fn save_stopped(data: &Path, file: &Path, prefix: &str) -> anyhow::Result<Saved> {
     let (state, cluster) = last_state(data)?;
+    if let Some(key) = state.open_txns.locked().next() {
+        tracing::warn!(
+            "unfinished cross-shard transactions have locked {} keys, such as {key:?}; the backup \
+             lacks their writes, although other groups may have committed them",
+            state.open_txns.locked().count()
+        );
+    }
     let span = Span::of_prefix(prefix.as_bytes());
     let keys = state.span(&span).count() as u64;
     let group = state.group_state(keys);
@@ -221,6 +228,7 @@ async fn save_once(client: &Client, file: &Path, prefix: &str) -> anyhow::Result
         }
         progress.show(checker.keys, checker.header.as_ref().map(total));
     }
+    ensure!(checker.header.is_some(), "the response is not a backup; check --url");
     checker.finish()?;
     Ok(Saved { file: file.to_owned(), keys: checker.keys, bytes: output.finish()? })
 }
@@ -382,6 +390,12 @@ async fn write_all(
         let done = restored.restored + restored.kept + restored.expired;
         progress.show(done, Some(content.keys));
     }
+    let confirmed = restored.restored + restored.kept + restored.expired;
+    ensure!(
+        confirmed == content.keys,
+        "the cluster has confirmed {confirmed} of {} keys",
+        content.keys
+    );
     if let Some(mut header) = chunks.lines.checker.header {
         // Values that have expired since are not restored, and their versions must not come back.
         if let Some(group) = header.groups.first_mut() {

@@ -78,9 +78,7 @@ impl BackupOutput {
             let special = OpenOptions::new().write(true).open(&target).with_context(context)?;
             (None, Box::new(special))
         } else {
-            let dir = target.parent().filter(|dir| !dir.as_os_str().is_empty());
-            let file =
-                NamedTempFile::new_in(dir.unwrap_or(Path::new("."))).with_context(context)?;
+            let file = NamedTempFile::new_in(directory_of(&target)).with_context(context)?;
             let handle = Synced { file: file.reopen().with_context(context)?, unsynced: 0 };
             (Some((file, target)), Box::new(handle))
         };
@@ -113,9 +111,15 @@ impl BackupOutput {
             let context = || path.display().to_string();
             file.as_file().sync_all().with_context(context)?;
             file.persist(&path).with_context(context)?;
+            // Otherwise a power failure could undo the rename.
+            File::open(directory_of(&path)).and_then(|dir| dir.sync_all()).with_context(context)?;
         }
         Ok(self.bytes)
     }
+}
+
+fn directory_of(file: &Path) -> &Path {
+    file.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
 
 /// Renders the lines of a backup, with its checksum.
