@@ -14,11 +14,14 @@ use serde::Serialize;
 use xxhash_rust::xxh3::Xxh3Default;
 
 use super::convert::show_key;
+use super::target::PAUSE_MAX;
 use crate::types::clock::TimestampMs;
 use crate::types::value::Value;
 
-/// Redis 6 may give relative times, so deadlines may differ by this much.
+/// Clocks and deadlines may differ by this much.
 const TOLERANCE_MS: u64 = 2000;
+/// Before version 7, Redis replicates relative times, so a key lives longer by the replication lag.
+const LAG_MS_MAX: u64 = PAUSE_MAX.as_secs() * 1000;
 const EXAMPLES_MAX: usize = 20;
 
 /// The result of a comparison.
@@ -43,9 +46,11 @@ impl DataComparison {
 
 #[derive(Default)]
 struct RdbDigests {
-    /// The digest and the deadline of each key.
-    keys: HashMap<(u8, Bytes), (u64, Option<TimestampMs>)>,
+    /// The digest and the deadline of each key; `u64::MAX` if it has none.
+    keys: HashMap<(u8, Bytes), (u64, TimestampMs)>,
     libraries: BTreeSet<Bytes>,
+    /// How much later a replica of this server may expire a key.
+    lag_ms: u64,
 }
 
 /// Compares two sides. What has expired by `now` is ignored.
@@ -56,15 +61,15 @@ pub(super) fn compare(
 ) -> anyhow::Result<DataComparison> {
     let (source, mut target) = (read(source, now)?, read(vec![target], now)?);
     let mut comparison = DataComparison::default();
-    let lives = |expires: Option<TimestampMs>| expires.is_none_or(|at| at > now + TOLERANCE_MS);
+    let lives = |expires: TimestampMs| expires > now + TOLERANCE_MS;
     for (key, (digest, expires)) in source.keys {
         let difference = match target.keys.remove(&key) {
             None if !lives(expires) => continue,
             None => "is missing in SageDB",
             Some((other, _)) if other != digest => "has another value",
             Some((_, other))
-                if other.unwrap_or(u64::MAX).abs_diff(expires.unwrap_or(u64::MAX))
-                    > TOLERANCE_MS =>
+                if expires.saturating_sub(other) > TOLERANCE_MS
+                    || other.saturating_sub(expires) > TOLERANCE_MS + source.lag_ms =>
             {
                 "has another expiry"
             }
@@ -75,7 +80,9 @@ pub(super) fn compare(
         };
         comparison.add(|| format!("{} {difference}", show_key(key.0, &key.1)));
     }
-    for ((database, name), _) in target.keys.into_iter().filter(|(_, it)| lives(it.1)) {
+    for ((database, name), _) in
+        target.keys.into_iter().filter(|(_, it)| lives(it.1.saturating_sub(source.lag_ms)))
+    {
         comparison.add(|| format!("{} is missing in Redis", show_key(database, &name)));
     }
     if source.libraries != target.libraries {
@@ -93,11 +100,17 @@ fn read(files: Vec<File>, now: TimestampMs) -> anyhow::Result<RdbDigests> {
                 RdbRecord::Key { database, name, value, expires }
                     if expires.is_none_or(|at| at > now) =>
                 {
-                    content
-                        .keys
-                        .extend(digest(&value, now).map(|it| ((database, name), (it, expires))));
+                    content.keys.extend(
+                        digest(&value, now + TOLERANCE_MS)
+                            .map(|it| ((database, name), (it, expires.unwrap_or(u64::MAX)))),
+                    );
                 }
                 RdbRecord::Library(code) => _ = content.libraries.insert(code),
+                RdbRecord::Property(name, version)
+                    if name == "redis-ver" && matches!(version[..], [..=b'6', b'.', ..]) =>
+                {
+                    content.lag_ms = LAG_MS_MAX;
+                }
                 _ => {}
             }
         }

@@ -13,9 +13,10 @@ use tokio::sync::mpsc::{Receiver, Sender};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::sleep;
 
+use super::cluster::moving;
 use super::connection::{Reader, RespClient, RespWriter, is_transient, strings};
 use super::progress::SourceCounters;
-use super::source::{MigrationSource, StreamOffset, moving};
+use super::source::{MigrationSource, StreamOffset};
 use super::target::{ImportTxn, Importer};
 use super::{BATCH_BYTES, BATCH_COMMANDS, RESTART};
 
@@ -71,7 +72,6 @@ pub(super) async fn receive(
             {
                 connection
             } else {
-                source.locate().await?;
                 source.resume(&mut position).await?.with_context(|| {
                     format!("it no longer has all writes that SageDB lacks; raise its repl-backlog-size, and {RESTART}")
                 })?
@@ -81,7 +81,7 @@ pub(super) async fn receive(
                 failed = acknowledge(&mut writer, counters) => failed,
             }
         };
-        match attempt.await {
+        match source.until_failover(attempt).await {
             Err(error) if is_transient(&error) => {
                 tracing::warn!("connecting to {} again: {error:#}", source.primary());
             }
@@ -159,11 +159,13 @@ pub(super) async fn replay(
             b"flushall" | b"flushdb" | b"function" | b"script" => {
                 let is_partial = name.starts_with(b"flush") && !source.slots.is_empty();
                 ensure!(!is_partial, "a primary of the cluster was flushed; {RESTART}");
+                counters.writes.fetch_add(1, Relaxed);
                 replay.execute(args).await?;
             }
             _ => {
                 let is_deletion = matches!(&name[..], b"del" | b"unlink" | b"hdel");
-                counters.writes.fetch_add((!is_deletion).into(), Relaxed);
+                let counter = if is_deletion { &counters.deletions } else { &counters.writes };
+                counter.fetch_add(1, Relaxed);
                 replay.open.push((replay.at.database, args));
             }
         }

@@ -3,20 +3,26 @@
 //!
 //! ```text
 //! connection   a client of the Redis protocol
+//! probe        whether a server has the current data
+//! cluster      the slots of a Redis Cluster
 //! source       Redis: its primaries, snapshots and streams
 //! target       SageDB: transactions with checkpoints
 //! load         the first phase: the snapshot
 //! follow       the second phase: the stream
-//! progress     lag, and when it is safe to switch
+//! progress     lag, and whether clients still write
 //! compare      whether both sides are equal
+//! cutover      the last phase: the evidence that the migration is complete
 //! convert      RDB files for `sage backup` and `sage restore`
 //! ```
 
+mod cluster;
 mod compare;
 mod connection;
 mod convert;
+mod cutover;
 mod follow;
 mod load;
+mod probe;
 mod progress;
 mod source;
 mod target;
@@ -28,10 +34,12 @@ use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use futures::future::try_join_all;
+use parking_lot::Mutex;
 use tokio::sync::{Barrier, mpsc};
 use tokio::task::spawn_blocking;
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 
+use self::cluster::{SlotMap, moving};
 pub(crate) use self::compare::DataComparison;
 pub(crate) use self::connection::Endpoint;
 pub(crate) use self::convert::{Exporter, import};
@@ -47,9 +55,7 @@ use crate::types::clock::{Clock, SystemClock};
 const BATCH_COMMANDS: usize = 2000;
 const BATCH_BYTES: usize = 512 * 1024;
 const STATUS_INTERVAL: Duration = Duration::from_millis(500);
-const SLOTS_INTERVAL: Duration = Duration::from_secs(5);
-/// How long the last writes may take after the user has stopped the migration.
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
+const SLOTS_INTERVAL: Duration = Duration::from_secs(2);
 /// A smaller `repl-backlog-size` is worth a warning.
 const BACKLOG_BYTES_MIN: u64 = 16 * 1024 * 1024;
 /// The checkpoint of the whole migration. It begins with [`COPYING`] until all snapshots are
@@ -63,9 +69,20 @@ const RESTART: &str =
 pub(crate) struct Migration {
     target: MigrationTarget,
     sources: Vec<(MigrationSource, SourceCounters)>,
+    /// The nodes of the source, if it is a Redis Cluster.
+    nodes: Mutex<Vec<Endpoint>>,
     value_bytes_max: usize,
     /// The unique name of a new copy; `None` if the migration is resumed.
     attempt: Option<String>,
+}
+
+/// A complete migration.
+#[derive(serde::Serialize)]
+pub(crate) struct Migrated {
+    /// The keys that this run has copied from snapshots.
+    copied: u64,
+    /// The keys that both sides have.
+    pub(crate) equal: u64,
 }
 
 impl Migration {
@@ -79,18 +96,14 @@ impl Migration {
         target: MigrationTarget,
         restart: bool,
     ) -> anyhow::Result<Self> {
-        let sources = MigrationSource::discover(seed).await?;
+        let (sources, nodes) = MigrationSource::discover(seed).await?;
         let mut connection = sources[0].connect().await?;
-        let server = connection.info("server").await?;
-        ensure!(
-            server.iter().all(|it| it.0 != "sagedb_version"),
-            "{seed} is a SageDB; use `sage backup` and `sage restore`"
-        );
         let (keys, phase) = (target.keys().await?, target.checkpoint(PHASE).await?);
         let value_bytes_max = target.value_bytes_max().await?;
         let sources =
             sources.into_iter().map(|source| (source, SourceCounters::default())).collect();
-        let mut migration = Self { target, sources, value_bytes_max, attempt: None };
+        let mut migration =
+            Self { target, sources, nodes: nodes.into(), value_bytes_max, attempt: None };
         if restart || phase.starts_with(COPYING) || phase.is_empty() {
             // A copy that was abandoned long ago may have been written to since.
             let deletes =
@@ -143,43 +156,55 @@ impl Migration {
         Ok(())
     }
 
-    /// Copies and follows until `stop` completes, and then applies the last writes.
-    /// Without `PSYNC`, it ends after the copy. Returns the number of copied keys.
+    /// Copies, follows until `interrupted` completes, and then [verifies](cutover) the result.
+    /// Without `PSYNC`, it verifies right after the copy. `export` saves the cluster as RDB.
     ///
     /// # Errors
     /// The migration is incomplete. Its checkpoints stay, so that it can be resumed.
-    pub(crate) async fn run(
+    pub(crate) async fn run<F: Future<Output = io::Result<()>>>(
         self,
-        stop: impl Future<Output = io::Result<()>>,
+        interrupted: impl Fn() -> F,
+        export: impl Future<Output = anyhow::Result<File>>,
         mut report: impl FnMut(Status),
-    ) -> anyhow::Result<u64> {
+    ) -> anyhow::Result<Migrated> {
         let (mut monitor, copied) = (Monitor::new(&self.sources), Barrier::new(self.sources.len()));
         let supervise = async {
             let watch = async {
-                loop {
-                    sleep(STATUS_INTERVAL).await;
+                while self.sources.iter().any(|(_, it)| it.applied.load(Relaxed) != u64::MAX) {
                     report(monitor.status().await);
+                    sleep(STATUS_INTERVAL).await;
                 }
             };
             tokio::select! {
                 () = watch => {}
-                stopped = stop => stopped?,
+                stopped = interrupted() => stopped?,
             }
-            drain(&mut monitor).await.context("stopped too early; run the command again to go on")
+            let sources = self.sources.iter().map(|(source, _)| source).collect();
+            let comparison = async {
+                report(Status::Comparing);
+                compare_sources(sources, export).await
+            };
+            tokio::select! {
+                verified = cutover::verify(&mut monitor, comparison) => verified,
+                _ = interrupted() => bail!("interrupted before both sides were compared; run the command again to go on"),
+            }
         };
         let sources = try_join_all(self.sources.iter().map(|it| self.migrate(it, &copied)));
-        tokio::select! {
-            ended = sources => drop(ended?),
-            failed = self.target.keep_retaining() => failed?,
-            failed = self.watch_slots() => failed?,
-            drained = supervise => drained?,
-        }
-        self.check_slots().await?;
+        let equal = tokio::select! {
+            Err(error) = sources => return Err(error),
+            Err(error) = self.target.keep_retaining() => return Err(error),
+            Err(error) = self.watch_slots() => return Err(error),
+            verified = Box::pin(supervise) => verified?,
+        };
+        ensure!(
+            self.check_slots().await?,
+            "the Redis Cluster has changed or doesn't respond; run the command again"
+        );
         self.target.end_migration().await?;
-        Ok(monitor.sum(|it| &it.copied))
+        Ok(Migrated { copied: monitor.sum(|it| &it.copied), equal })
     }
 
-    /// Returns only if slots move.
+    /// Follows the failovers of a Redis Cluster. Returns only if slots move.
     async fn watch_slots(&self) -> anyhow::Result<()> {
         loop {
             sleep(SLOTS_INTERVAL).await;
@@ -187,8 +212,21 @@ impl Migration {
         }
     }
 
-    async fn check_slots(&self) -> anyhow::Result<()> {
-        try_join_all(self.sources.iter().map(|(source, _)| source.check_slots())).await.map(drop)
+    /// Updates the primaries of a Redis Cluster. Returns whether it has confirmed the known ones.
+    async fn check_slots(&self) -> anyhow::Result<bool> {
+        let nodes = self.nodes.lock().clone();
+        let Some(mut map) = SlotMap::newest(&nodes).await? else { return Ok(nodes.is_empty()) };
+        ensure!(map.primaries.len() == self.sources.len(), moving());
+        let mut is_confirmed = true;
+        for (source, _) in &self.sources {
+            let primary = map.primaries.remove(&source.slots).with_context(moving)?;
+            if primary.to_string() != source.primary().to_string() {
+                source.fail_over(primary);
+                is_confirmed = false;
+            }
+        }
+        *self.nodes.lock() = map.nodes;
+        Ok(is_confirmed)
     }
 
     /// Migrates one source. `copied` waits for the snapshots of all.
@@ -213,7 +251,7 @@ impl Migration {
             return tokio::try_join!(receive, follow(&mut importer, at)).map(drop);
         };
         let progress = |bytes| _ = counters.downloaded.fetch_add(bytes as u64, Relaxed);
-        let snapshot = source.snapshot(progress).await;
+        let snapshot = source.until_failover(source.snapshot(progress)).await;
         let SourceSnapshot { file, stream } =
             snapshot.with_context(|| source.primary().to_string())?;
         let mut importer = Importer::new(&self.target, &source.slots, attempt.clone());
@@ -221,6 +259,8 @@ impl Migration {
         let Some((connection, position)) = stream else {
             load::load(file, &mut importer, load, counters).await?;
             copied.wait().await;
+            counters.is_following.store(true, Relaxed);
+            counters.applied.store(u64::MAX, Relaxed);
             return Ok(());
         };
         let receive = follow::receive(side, Some(connection), position.clone(), sender);
@@ -240,32 +280,23 @@ impl Migration {
     }
 }
 
-/// Waits until the writers have stopped, and the target has all their writes.
-async fn drain(monitor: &mut Monitor<'_>) -> anyhow::Result<()> {
-    ensure!(monitor.is_following(), "the copy is incomplete");
-    let begun = Instant::now();
-    loop {
-        let status = monitor.status().await;
-        if status == Status::Quiet && monitor.has_caught_up() {
-            return Ok(());
-        }
-        match status {
-            _ if begun.elapsed() < DRAIN_TIMEOUT => sleep(Duration::from_millis(100)).await,
-            Status::Unreachable => bail!("Redis doesn't say whether it has further writes"),
-            _ => bail!("Redis is still being written to"),
-        }
-    }
-}
-
 /// Compares a Redis with the RDB file that `export` makes of a cluster.
 pub(crate) async fn compare(
     seed: &Endpoint,
     export: impl Future<Output = anyhow::Result<File>>,
 ) -> anyhow::Result<DataComparison> {
-    let mut files = Vec::new();
-    for source in MigrationSource::discover(seed).await? {
-        files.push(source.snapshot(drop).await?.file);
+    let (sources, _) = MigrationSource::discover(seed).await?;
+    compare_sources(sources.iter().collect(), export).await
+}
+
+async fn compare_sources(
+    sources: Vec<&MigrationSource>,
+    export: impl Future<Output = anyhow::Result<File>>,
+) -> anyhow::Result<DataComparison> {
+    let mut snapshots = Vec::new();
+    for source in sources {
+        snapshots.push(source.until_failover(async { Ok(source.snapshot(drop).await?.file) }));
     }
-    let target = export.await?;
+    let (files, target) = tokio::try_join!(try_join_all(snapshots), export)?;
     spawn_blocking(move || compare::compare(files, target, SystemClock.now_ms())).await?
 }

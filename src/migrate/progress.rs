@@ -4,15 +4,16 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::Duration;
 
-use futures::future::join_all;
-use tokio::time::{Instant, timeout};
+use anyhow::Context;
+use futures::future::try_join_all;
+use tokio::time::Instant;
 
 use super::connection::RespClient;
+use super::probe::{PROBE_TIMEOUT, WritePosition, write_position};
 use super::source::MigrationSource;
 
-/// How long the source must be without writes before it is safe to switch.
+/// How long the source must be without writes before its writers count as stopped.
 const QUIET: Duration = Duration::from_secs(2);
-const POLL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The progress of one source.
 #[derive(Default)]
@@ -23,14 +24,15 @@ pub(super) struct SourceCounters {
     pub(super) keys: AtomicU64,
     pub(super) copied: AtomicU64,
     pub(super) is_following: AtomicBool,
-    /// The offset up to which the stream is durable in the target.
+    /// The offset up to which the stream is durable in the target; `u64::MAX` without a stream.
     pub(super) applied: AtomicU64,
     /// The commands in the stream, except for deletions, which expiry causes too.
     pub(super) writes: AtomicU64,
+    pub(super) deletions: AtomicU64,
 }
 
 /// The state of a migration.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum Status {
     /// This many bytes of the snapshots have arrived.
     Downloading(u64),
@@ -44,24 +46,28 @@ pub(crate) enum Status {
     Following(u64),
     /// It has all writes, and the source gets no more.
     Quiet,
-    /// A source doesn't respond.
-    Unreachable,
+    /// The position of a source is unknown, for this reason.
+    Unknown(String),
+    /// Both sides are being compared.
+    Comparing,
 }
 
 /// Compares the target's offsets with those of the sources.
 pub(super) struct Monitor<'a> {
     sources: &'a [(MigrationSource, SourceCounters)],
-    connections: Vec<Option<RespClient>>,
-    /// The offsets at the last poll.
-    offsets: Option<Vec<u64>>,
-    /// The number of writes, and since when.
-    writes: (u64, Instant),
+    /// The connection to each source, with its address.
+    connections: Vec<Option<(String, RespClient)>>,
+    /// The positions at the last successful poll.
+    positions: Option<Vec<WritePosition>>,
+    /// The commands in the streams that count as writes of clients.
+    writes: u64,
+    last_write: Instant,
 }
 
 impl<'a> Monitor<'a> {
     pub(super) fn new(sources: &'a [(MigrationSource, SourceCounters)]) -> Self {
         let connections = sources.iter().map(|_| None).collect();
-        Self { sources, connections, offsets: None, writes: (0, Instant::now()) }
+        Self { sources, connections, positions: None, writes: 0, last_write: Instant::now() }
     }
 
     pub(super) fn sum(&self, counter: impl Fn(&SourceCounters) -> &AtomicU64) -> u64 {
@@ -72,31 +78,56 @@ impl<'a> Monitor<'a> {
         self.sources.iter().all(|(_, counters)| counters.is_following.load(Relaxed))
     }
 
-    /// The offsets that the sources have now.
-    async fn poll(&mut self) -> Option<Vec<u64>> {
+    /// When [`Monitor::status`] last noticed that a client had written to a source.
+    pub(super) fn last_write(&self) -> Instant {
+        self.last_write
+    }
+
+    pub(super) fn is_quiet(&self) -> bool {
+        self.last_write.elapsed() >= QUIET
+    }
+
+    /// The positions that the sources have now.
+    async fn poll(&mut self) -> anyhow::Result<Vec<WritePosition>> {
         let polls =
             self.sources.iter().zip(&mut self.connections).map(async |((source, _), slot)| {
+                let server = source.primary();
+                let address = server.to_string();
                 let mut connection = match slot.take() {
-                    Some(connection) => connection,
-                    None => source.connect().await.ok()?,
+                    Some((connected, connection)) if connected == address => connection,
+                    _ => server.connect(PROBE_TIMEOUT).await?,
                 };
-                let offset =
-                    connection.number("replication", "master_repl_offset").await.ok()??;
-                *slot = Some(connection);
-                Some(offset)
+                let position = write_position(&server, &mut connection).await;
+                let position = position.with_context(|| address.clone())?;
+                *slot = Some((address, connection));
+                Ok(position)
             });
-        timeout(POLL_TIMEOUT, join_all(polls)).await.ok()?.into_iter().collect()
+        try_join_all(polls).await
     }
 
-    /// The bytes before these offsets that are not applied.
-    fn lag(&self, offsets: &[u64]) -> u64 {
+    /// The bytes before these positions that are not applied.
+    fn lag(&self, positions: &[WritePosition]) -> u64 {
         let applied = self.sources.iter().map(|(_, counters)| counters.applied.load(Relaxed));
-        offsets.iter().zip(applied).map(|(offset, applied)| offset.saturating_sub(applied)).sum()
+        positions.iter().zip(applied).map(|(at, applied)| at.offset.saturating_sub(applied)).sum()
     }
 
-    /// Whether the target has all that the sources had at the last [`Monitor::status`].
-    pub(super) fn has_caught_up(&self) -> bool {
-        self.offsets.as_ref().is_some_and(|offsets| self.lag(offsets) == 0)
+    /// Records new positions, and whether clients have written since the last ones.
+    fn advance(&mut self, positions: Vec<WritePosition>) {
+        let mut writes = self.sum(|it| &it.writes);
+        if positions.iter().any(|at| at.changes.is_none()) {
+            writes += self.sum(|it| &it.deletions);
+        }
+        // A save resets the count of changes.
+        let is_unchanged = self.positions.as_ref().is_some_and(|old| {
+            old.iter()
+                .zip(&positions)
+                .all(|(old, new)| [old.changes, Some(0)].contains(&new.changes))
+        });
+        if writes != self.writes || !is_unchanged {
+            self.last_write = Instant::now();
+        }
+        self.writes = writes;
+        self.positions = Some(positions);
     }
 
     pub(super) async fn status(&mut self) -> Status {
@@ -105,16 +136,15 @@ impl<'a> Monitor<'a> {
             let downloading = Status::Downloading(self.sum(|it| &it.downloaded));
             return if keys == 0 { downloading } else { Status::Copying { copied, keys } };
         }
-        let keeps_up = self.has_caught_up();
-        self.offsets = None;
-        let Some(offsets) = self.poll().await else { return Status::Unreachable };
-        let (lag, writes) = (self.lag(&offsets), self.sum(|it| &it.writes));
-        self.offsets = Some(offsets);
-        if writes != self.writes.0 || !keeps_up {
-            self.writes = (writes, Instant::now());
-        }
+        let keeps_up = self.positions.as_ref().is_some_and(|last| self.lag(last) == 0);
+        let positions = match self.poll().await {
+            Ok(positions) => positions,
+            Err(error) => return Status::Unknown(format!("{error:#}")),
+        };
+        let lag = self.lag(&positions);
+        self.advance(positions);
         match keeps_up {
-            true if self.writes.1.elapsed() >= QUIET => Status::Quiet,
+            true if self.is_quiet() => Status::Quiet,
             false if lag > 0 => Status::Behind(lag),
             _ => Status::Following(lag),
         }

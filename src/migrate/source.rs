@@ -2,10 +2,9 @@
 //!
 //! <https://redis.io/docs/latest/operate/oss_and_stack/management/replication/> describes `PSYNC`.
 
-use std::collections::BTreeMap;
-use std::fmt::Write as _;
+use std::collections::BTreeSet;
 use std::fs::File;
-use std::io::{BufWriter, Seek, Write};
+use std::io::{self, BufWriter, Seek, Write};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,15 +13,16 @@ use bytes::Bytes;
 use keyspace::rdb::{self, FileWriter, RdbRecord};
 use keyspace::redis::names;
 use keyspace::redis::reply::Reply;
-use parking_lot::Mutex;
 use tokio::io::AsyncBufReadExt;
+use tokio::sync::watch;
 
-use super::RESTART;
+use super::cluster::SlotMap;
 use super::connection::{
-    Endpoint, ErrorReply, Reader, RespClient, array, closed, encode, invalid, string, strings,
-    succeeded,
+    Endpoint, ErrorReply, Reader, RespClient, array, closed, encode, invalid, is_transient, string,
+    strings, succeeded,
 };
 use super::convert::show_key;
+use super::probe::{PROBE_TIMEOUT, SourceInfo, write_position};
 use crate::types::clock::{Clock, SystemClock};
 
 /// Redis's default `repl-timeout`. An idle primary sends `PING` every ten seconds.
@@ -33,8 +33,7 @@ const SCAN_COUNT: &str = "500";
 pub(super) struct MigrationSource {
     /// The ranges of slots; empty for a single server.
     pub(super) slots: String,
-    /// All servers that may know the primary. The last known primary is the first.
-    known: Mutex<Vec<Endpoint>>,
+    primary: watch::Sender<Endpoint>,
 }
 
 /// A position in the replication stream.
@@ -54,84 +53,54 @@ pub(super) struct SourceSnapshot {
     pub(super) stream: Option<(RespClient, StreamOffset)>,
 }
 
-pub(super) fn moving() -> String {
-    format!("slots are moving in the cluster; when that is over, {RESTART}")
-}
-
-/// The primary of each set of slots, according to one server.
-async fn primaries(seed: &Endpoint) -> anyhow::Result<BTreeMap<String, Endpoint>> {
-    let mut connection = seed.connect(SILENCE_MAX).await?;
-    if connection.number("cluster", "cluster_enabled").await? != Some(1) {
-        return Ok([(String::new(), seed.clone())].into());
-    }
-    let mut ranges = BTreeMap::new();
-    for range in array(connection.call(&["CLUSTER", "SLOTS"]).await?)? {
-        let range = array(range)?;
-        let [Reply::Integer(first), Reply::Integer(last), Reply::Array(node), ..] = &range[..]
-        else {
-            bail!(invalid());
-        };
-        let (host, port) = match &node[..] {
-            [Reply::Bulk(host), Reply::Integer(port), ..] if !host.is_empty() => {
-                (str::from_utf8(host)?, port)
-            }
-            [_, Reply::Integer(port), ..] => (seed.host.as_str(), port),
-            _ => bail!(invalid()),
-        };
-        ranges.insert((*first, *last), (host.to_owned(), u16::try_from(*port)?));
-    }
-    ensure!(!ranges.is_empty(), "the cluster has no slots");
-    let mut nodes = BTreeMap::<_, String>::new();
-    for ((first, last), node) in ranges {
-        _ = write!(nodes.entry(node).or_default(), "{first}-{last},");
-    }
-    let nodes = nodes.into_iter();
-    Ok(nodes
-        .map(|((host, port), slots)| (slots, Endpoint { host, port, ..seed.clone() }))
-        .collect())
-}
-
 impl MigrationSource {
-    /// The server itself, or all primaries of its cluster.
-    pub(super) async fn discover(seed: &Endpoint) -> anyhow::Result<Vec<Self>> {
-        let primaries = primaries(seed).await.context("can't read from Redis")?;
-        let sources = primaries.iter().map(|(slots, primary)| {
-            let known = [primary, seed].into_iter().chain(primaries.values()).cloned().collect();
-            Self { slots: slots.clone(), known: Mutex::new(known) }
-        });
-        Ok(sources.collect())
+    /// The server itself, or all primaries of its cluster. Also returns the nodes of that cluster.
+    ///
+    /// # Errors
+    /// A source is unreachable, or may not have the current data.
+    pub(super) async fn discover(seed: &Endpoint) -> anyhow::Result<(Vec<Self>, Vec<Endpoint>)> {
+        let mut connection = seed.connect(PROBE_TIMEOUT).await.context("can't read from Redis")?;
+        let refused = |server: &Endpoint| format!("can't read from {server}");
+        let info = SourceInfo::read(&mut connection).await.with_context(|| refused(seed))?;
+        let (primaries, nodes) = if info.number("cluster_enabled") == Some(1) {
+            let map = SlotMap::read(seed).await.with_context(|| refused(seed))?;
+            ensure!(map.is_up, "{seed} says that its cluster is down; try again when it is up");
+            (map.primaries, map.nodes)
+        } else {
+            ([(String::new(), seed.clone())].into(), Vec::new())
+        };
+        let mut sources = Vec::new();
+        for (slots, primary) in primaries {
+            let mut connection = primary.connect(PROBE_TIMEOUT).await?;
+            write_position(&primary, &mut connection).await.with_context(|| refused(&primary))?;
+            sources.push(Self { slots, primary: watch::Sender::new(primary) });
+        }
+        Ok((sources, nodes))
     }
 
     pub(super) fn primary(&self) -> Endpoint {
-        self.known.lock()[0].clone()
+        self.primary.borrow().clone()
+    }
+
+    pub(super) fn fail_over(&self, primary: Endpoint) {
+        self.primary.send_replace(primary);
+    }
+
+    /// Runs `work`, but fails with a transient error at a failover. A frozen primary doesn't close
+    /// its connections.
+    pub(super) async fn until_failover<T>(
+        &self,
+        work: impl Future<Output = anyhow::Result<T>>,
+    ) -> anyhow::Result<T> {
+        let mut primary = self.primary.subscribe();
+        tokio::select! {
+            done = work => done,
+            _ = primary.changed() => bail!(io::Error::other("the cluster has replaced a primary")),
+        }
     }
 
     pub(super) async fn connect(&self) -> anyhow::Result<RespClient> {
         self.primary().connect(SILENCE_MAX).await
-    }
-
-    /// Learns of a failover in a cluster.
-    pub(super) async fn locate(&self) -> anyhow::Result<()> {
-        let known = self.known.lock().clone();
-        for server in known.iter().filter(|_| !self.slots.is_empty()) {
-            if let Ok(mut primaries) = primaries(server).await {
-                let primary = primaries.remove(&self.slots);
-                self.known.lock()[0] = primary.with_context(moving)?;
-                break;
-            }
-        }
-        Ok(())
-    }
-
-    /// Fails if slots move. A primary reports the keys that leave it as deleted, and we may not
-    /// follow the one that gets them.
-    pub(super) async fn check_slots(&self) -> anyhow::Result<()> {
-        if self.slots.is_empty() {
-            return Ok(());
-        }
-        let nodes = async { string(self.connect().await?.call(&["CLUSTER", "NODES"]).await?) };
-        ensure!(!nodes.await.is_ok_and(|nodes| nodes.windows(3).any(|it| it == b"->-")), moving());
-        self.locate().await
     }
 
     /// Sends `PSYNC` for the stream from an offset on. Returns the fields of the reply.
@@ -191,8 +160,7 @@ impl MigrationSource {
             }
             Err(error) if is_forbidden(&error) => {
                 tracing::warn!(
-                    "{} refuses PSYNC ({error}). Its keys are read once with SCAN, so writes from \
-                     now on may be missed",
+                    "{} refuses PSYNC ({error}); reading its keys with SCAN",
                     self.primary()
                 );
                 scan(self.connect().await?, write).await?;
@@ -251,6 +219,9 @@ async fn scan(
     mut connection: RespClient,
     mut write: impl FnMut(&[u8]) -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {
+    // Without the stream, nothing shows how far a replica lags.
+    let is_replica = SourceInfo::read(&mut connection).await?.is_replica();
+    ensure!(!is_replica, "it is a replica that refuses PSYNC; give the URL of its primary");
     let mut encoded = Vec::new();
     let mut writer = FileWriter::new(&mut encoded);
     match connection.call(&["FUNCTION", "DUMP"]).await {
@@ -259,10 +230,13 @@ async fn scan(
                 writer.write(&RdbRecord::Library(code), &mut encoded);
             }
         }
+        Err(error) if is_transient(&error) => return Err(error),
         Err(error) => tracing::warn!("no functions are copied: {error}"),
     }
-    for (name, _) in connection.info("keyspace").await? {
-        let Some(number) = name.strip_prefix("db") else { continue };
+    let listed = connection.info("keyspace").await?;
+    let listed = listed.iter().filter_map(|(name, _)| name.strip_prefix("db"));
+    // A proxy may list no database.
+    for number in listed.chain(["0"]).collect::<BTreeSet<_>>() {
         let database = names::database(number.as_bytes()).ok();
         let database = database.with_context(|| format!("database {number} is not supported"))?;
         if database > 0 {

@@ -22,8 +22,8 @@ use crate::types::key::Key;
 use crate::types::kv::write::Merge;
 use crate::types::value::Value;
 
-/// How long a migration can pause. Until then, the cluster keeps expired keys.
-const PAUSE_MAX: Duration = Duration::from_secs(15 * 60);
+/// How long a migration can pause. Until then, the cluster keeps expired keys, and evicts none.
+pub(super) const PAUSE_MAX: Duration = Duration::from_secs(15 * 60);
 /// Markers are placed by their hashes. With this many for each group, every group owns one.
 const MARKERS_PER_GROUP: usize = 64;
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);

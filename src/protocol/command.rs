@@ -24,8 +24,8 @@ use crate::types::ids::{ClusterId, GroupId, Index, SessionId};
 use crate::types::item::Version;
 use crate::types::key::Key;
 use crate::types::kv::scan::Span;
-use crate::types::kv::txn::Txn;
-use crate::types::kv::write::KeyWrite;
+use crate::types::kv::txn::{Op, Txn};
+use crate::types::kv::write::{KeyWrite, Write};
 use crate::types::kv::write_id::SessionWriteId;
 use crate::types::ring::hash::Token;
 use crate::types::ring::topology::{Claim, Epoch, Topology};
@@ -177,6 +177,12 @@ impl ClientWrite {
     /// The number of clients that wait for it.
     pub fn clients(&self) -> usize {
         if let Self::Redis(pipeline) = self { pipeline.connections.max(1).into() } else { 1 }
+    }
+
+    /// Whether it writes keys of a backup.
+    pub fn restores(&self) -> bool {
+        let restores = |op: &Op| matches!(op, Op::Write { write: Write::Restore { .. }, .. });
+        matches!(self, Self::Txn(Txn::Batch { ops }) if ops.iter().any(restores))
     }
 
     /// Deletes as many keys of a span as one entry may.

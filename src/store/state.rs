@@ -121,7 +121,7 @@ impl State {
     }
 
     /// Whether an import has asked the group to [keep expired values](names::retention).
-    pub(in crate::store) fn retains_expired(&self) -> bool {
+    pub(crate) fn retains_expired(&self) -> bool {
         let span = Span::of_prefix(names::retention("").as_bytes());
         self.map.range(self.map.ranks(&span)).any(|it| !it.header.expires.has_passed(self.clock))
     }

@@ -1,6 +1,8 @@
 //! Data moves from a real Redis and back: live, and as RDB files. These tests are skipped without
 //! `redis-server`.
 
+mod evidence;
+
 use std::fs;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -20,7 +22,7 @@ const LARGE: usize = 30_000;
 
 struct Redis {
     url: String,
-    _process: Process,
+    process: Process,
 }
 
 async fn start_redis(world: &mut World, flags: &[&str]) -> Option<Redis> {
@@ -47,7 +49,7 @@ async fn start_redis(world: &mut World, flags: &[&str]) -> Option<Redis> {
         cmd("PING").exec(pinged).map_err(|error| error.to_string())
     })
     .await;
-    Some(Redis { url, _process: process })
+    Some(Redis { url, process })
 }
 
 fn call(client: &mut Connection, line: &str) -> Value {
@@ -63,6 +65,10 @@ fn fill(url: &str) {
     let jobs: Vec<_> = (0..LARGE).map(|number| format!("{number:020}")).collect();
     cmd("RPUSH").arg("large").arg(jobs).exec(&mut client).expect("pushed");
     cmd("SET").arg(b"\xff\0").arg(b"\xfe").exec(&mut client).expect("set");
+    // Redis 8.8 has changed the back-length of the second value.
+    for len in 16_377..16_380 {
+        call(&mut client, &format!("XADD lengths * field {}", "v".repeat(len)));
+    }
     cmd("FUNCTION").arg("LOAD").arg(LIBRARY).exec(&mut client).expect("loaded");
 }
 
@@ -101,7 +107,8 @@ async fn until_logged(launch: &Launch, text: &str) {
 async fn finish((launch, mut process): (Launch, Process)) {
     until_logged(&launch, "safe to switch").await;
     process.signal(Signal::TERM);
-    assert!(until("it ends", async || process.ended().ok_or_else(String::new)).await.success());
+    let status = until("it ends", async || process.ended().ok_or_else(String::new)).await;
+    assert!(status.success(), "{:?}", fs::read_to_string(launch.log()));
 }
 
 async fn assert_equal(world: &World, from: &str, to: &str) {
@@ -160,7 +167,7 @@ async fn a_migration_survives_its_own_crash_and_a_failover_and_applies_each_writ
     let counter: u64 = redis(&old.url).get("counter").expect("read");
     assert_eq!((redis(new).get("counter"), redis(new).llen("log")), (Ok(counter), Ok(counter)));
     let syncs: String = cmd("INFO").arg("stats").query(&mut redis(&old.url)).expect("read");
-    assert!(syncs.contains("sync_full:2\r"), "one copy, and one to compare: {syncs}");
+    assert!(syncs.contains("sync_full:3\r"), "one copy, and two comparisons: {syncs}");
 
     check(new);
     let said = world.sage(new, &["migrate", &old.url, "--compare"]).await.exited(1);
@@ -229,7 +236,7 @@ async fn rdb_files_and_dumps_work_in_both_directions_and_corrupt_files_write_not
     let back = start_redis(&mut world, &flags).await.expect("Redis");
     for (from, to) in [(&dev.url, &back.url), (&back.url, &dev.url)] {
         let (mut from, mut to) = (redis(from), redis(to));
-        for key in ["text", "list", "ints64", "ranks", "deadlines", "stream", "large"] {
+        for key in ["text", "list", "ints64", "ranks", "deadlines", "stream", "lengths", "large"] {
             let payload: Vec<u8> = cmd("DUMP").arg(key).query(&mut from).expect(key);
             cmd("RESTORE").arg((key, 0, payload, "REPLACE")).exec(&mut to).expect(key);
         }

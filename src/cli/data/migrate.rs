@@ -14,14 +14,14 @@ use crate::cli::args::RemoteArgs;
 use crate::cli::data::backup::{progress_line, save};
 use crate::cli::interrupted;
 use crate::cli::output::{end_progress, progress_interval, remark, show_bytes, show_progress};
-use crate::migrate::{self, DataComparison, Endpoint, Migration, Status};
+use crate::migrate::{self, DataComparison, Endpoint, Migrated, Migration, Status};
 use crate::tls;
 
 /// Copy a running Redis, Valkey or Redis Cluster, and follow its writes
 ///
 /// The cluster must be empty. When the command says that it keeps up, stop the programs that write
-/// to Redis and press Ctrl-C. It applies the last writes and ends. Then start the programs with the
-/// URL of the cluster.
+/// to Redis and press Ctrl-C. It applies the last writes, compares all keys of both sides, and
+/// succeeds only if they are equal. Then start the programs with the URL of the cluster.
 ///
 /// After a crash, run the same command again: no write is applied twice. If Redis forbids PSYNC,
 /// its keys are copied once, so stop the writers first.
@@ -62,11 +62,10 @@ impl MigrateArgs {
             return self.compare(&source).await;
         }
         let migration = Migration::prepare(&source, self.remote.target()?, self.restart).await?;
-        let copied = migration.run(interrupted(), reporter()).await;
+        let migrated = Box::pin(migration.run(interrupted, self.export(), reporter())).await;
         end_progress();
-        let copied = copied?;
-        self.remote.form.output.print(&serde_json::json!({ "copied": copied }), |_| {
-            "the migration is complete; later writes to Redis are not copied".to_owned()
+        self.remote.form.output.print(&migrated?, |Migrated { equal, .. }| {
+            format!("the migration is complete: both sides have the same {equal} keys; later writes to Redis are not copied")
         })?;
         Ok(ExitCode::SUCCESS)
     }
@@ -81,17 +80,19 @@ impl MigrateArgs {
         Ok(source)
     }
 
+    /// An anonymous RDB file of the cluster.
+    async fn export(&self) -> anyhow::Result<File> {
+        let dir = tempfile::tempdir()?;
+        let path = dir.path().join("sage.rdb");
+        Box::pin(save(&self.remote, &path, "")).await?;
+        Ok(File::open(path)?)
+    }
+
     async fn compare(&self, source: &Endpoint) -> anyhow::Result<ExitCode> {
         // Fails before Redis makes a snapshot, if the cluster is unreachable.
         self.remote.client()?.count("").await?;
-        let export = async {
-            let dir = tempfile::tempdir()?;
-            let path = dir.path().join("sage.rdb");
-            save(&self.remote, &path, "").await?;
-            Ok(File::open(path)?)
-        };
         remark("reading both sides");
-        let comparison = migrate::compare(source, export).await?;
+        let comparison = migrate::compare(source, self.export()).await?;
         self.remote.form.output.print(
             &comparison,
             |DataComparison { equal, different, examples }| {
@@ -127,8 +128,11 @@ fn reporter() -> impl FnMut(Status) {
             Status::Following(lag) => {
                 format!("keeping up, {} behind; stop the writers to switch", show_bytes(lag))
             }
-            Status::Quiet => "no more writes: it is safe to switch; press Ctrl-C".to_owned(),
-            Status::Unreachable => "Redis doesn't respond".to_owned(),
+            Status::Quiet => {
+                "no more writes: press Ctrl-C to check that it is safe to switch".to_owned()
+            }
+            Status::Unknown(why) => format!("waiting for Redis: {why}"),
+            Status::Comparing => "comparing both sides".to_owned(),
         });
     }
 }

@@ -46,6 +46,9 @@ impl Replica {
         deadline: Deadline,
     ) -> Result<KvReply, Error> {
         self.admit()?;
+        if write.restores() {
+            self.memory_budget.check_for_restore()?;
+        }
         let (index, outcome) = self.submit(Job::Write(write.clone(), write_id), deadline).await?;
         self.written(index, outcome, deadline).await
     }

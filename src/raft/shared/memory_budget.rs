@@ -29,7 +29,7 @@ const MEMORY_FREE_PERCENT: u64 = 5;
 /// The memory that replaced values may take while a backup or a move still reads an old state, in
 /// bytes.
 const OLD_VALUES_BYTES_MAX: u64 = 32 * 1024 * 1024;
-/// See [`MemoryBudget::margin`].
+/// See [`MemoryBudget::ceiling`].
 const CACHE_MARGIN_BYTES_MIN: u64 = 128 * 1024 * 1024;
 
 /// Whether eviction frees enough memory for writes.
@@ -37,6 +37,8 @@ const CACHE_MARGIN_BYTES_MIN: u64 = 128 * 1024 * 1024;
 pub(crate) enum Eviction {
     /// The policy allows evicting no key of this group.
     Impossible,
+    /// A migration replays writes, which would go wrong on an evicted key.
+    Suspended,
     Possible,
     /// Writes have outrun it, and must wait.
     Behind,
@@ -65,13 +67,20 @@ impl MemoryBudget {
 
     /// Whether keys are evicted at the limit, instead of refusing writes.
     pub(crate) fn evicts(&self) -> bool {
-        *self.eviction.borrow() != Eviction::Impossible
+        matches!(*self.eviction.borrow(), Eviction::Possible | Eviction::Behind)
     }
 
-    /// By how many bytes a cache may exceed the limit before it refuses puts. Evicting frees
-    /// nothing that a snapshot, a backup or a move still reads.
-    fn margin(&self) -> u64 {
-        if self.evicts() { (self.max / 2).max(CACHE_MARGIN_BYTES_MIN) } else { 0 }
+    /// The memory beyond which puts are refused, in bytes.
+    fn ceiling(&self) -> u64 {
+        match *self.eviction.borrow() {
+            Eviction::Impossible => self.max,
+            // Otherwise keys would be evicted as soon as the migration is complete.
+            Eviction::Suspended => memory_for_moves(self.max),
+            // Evicting frees nothing that a snapshot, a backup or a move still reads.
+            Eviction::Possible | Eviction::Behind => {
+                self.max.saturating_add((self.max / 2).max(CACHE_MARGIN_BYTES_MIN))
+            }
+        }
     }
 
     /// Whether writes must wait for [`MemoryBudget::caught_up`].
@@ -99,7 +108,7 @@ impl MemoryBudget {
     pub(crate) fn headroom(&self) -> Headroom {
         Headroom::new(
             self.max,
-            self.max.saturating_add(self.margin()).saturating_sub(Self::accounted()),
+            self.ceiling().saturating_sub(Self::accounted()),
         )
     }
 
@@ -109,7 +118,7 @@ impl MemoryBudget {
     /// [`Error::NoCapacity`].
     pub(crate) fn check(&self) -> Result<(), Error> {
         let (memory, max_memory) = (Self::accounted(), self.max);
-        if memory > max_memory && memory > max_memory.saturating_add(self.margin()) {
+        if memory > memory_for_moves(max_memory) && memory > self.ceiling() {
             if !self.is_exceeded.swap(true, Relaxed) {
                 tracing::warn!(memory, max_memory, "out of memory budget: refusing puts");
             }
@@ -135,6 +144,18 @@ impl MemoryBudget {
         Ok(())
     }
 
+    /// Checks that restored keys don't make a cache evict, because the victims would be other
+    /// restored keys.
+    ///
+    /// # Errors
+    /// [`Error::NoCapacity`].
+    pub(crate) fn check_for_restore(&self) -> Result<(), Error> {
+        if self.evicts() && Self::accounted() > memory_for_moves(self.max) {
+            return Err(Error::NoCapacity(Space::Memory { max: self.max }));
+        }
+        Ok(())
+    }
+
     /// Whether a state that was frozen when the process used `before` bytes may hold much that was
     /// replaced since.
     pub(crate) fn has_grown(before: u64) -> bool {
@@ -145,7 +166,7 @@ impl MemoryBudget {
     /// soon fail because of the old values that it holds. A full server without writes can still be
     /// backed up.
     pub(crate) fn must_end_backup(&self, before: u64) -> bool {
-        let max = self.max.saturating_add(self.margin());
-        Self::used() > max.saturating_sub(OLD_VALUES_BYTES_MAX) && Self::has_grown(before)
+        Self::used() > self.ceiling().saturating_sub(OLD_VALUES_BYTES_MAX)
+            && Self::has_grown(before)
     }
 }

@@ -85,6 +85,7 @@ pub(crate) async fn run(replica: Replica) {
     loop {
         let since = leads_since.unwrap_or_else(|| replica.time.now().wall_ms);
         leads_since = replica.group.leads().then_some(since);
+        let is_migrating = replica.state.read(State::retains_expired);
         let own = replica.state.read(|state| Usage {
             bytes: state.map.memory(),
             can_shrink: policy == MemoryPolicy::AllkeysLru || state.map.next_expiry(0).is_some(),
@@ -100,7 +101,10 @@ pub(crate) async fn run(replica: Replica) {
         // A little stays free, so that a group with nothing to evict can still write.
         let budget = max - max / 64 - overhead.min(max / 2);
         let excess = own.bytes.saturating_sub(fair_share(&all, budget));
-        let has_evicted = if own.can_shrink && excess > 0 && leads_since.is_some() {
+        let has_evicted = if is_migrating {
+            replica.memory_budget.set_eviction(Eviction::Suspended);
+            false
+        } else if own.can_shrink && excess > 0 && leads_since.is_some() {
             replica.evict(excess, since).await
         } else {
             let eviction = if own.can_shrink { Eviction::Possible } else { Eviction::Impossible };
@@ -167,6 +171,8 @@ fn victims(
             && !header.expires.has_passed(state.clock)
     };
     let mut candidates: Vec<Stored<'_>> = match policy {
+        // A migration may have begun since the caller looked.
+        _ if state.retains_expired() => Vec::new(),
         MemoryPolicy::Noeviction => Vec::new(),
         MemoryPolicy::AllkeysLru => sample(map.len(), samples)
             .filter_map(|rank| map.range(rank..rank + 1).next().filter(is_evictable))

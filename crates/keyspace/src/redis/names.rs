@@ -86,7 +86,7 @@ pub fn checkpoint(source: &[u8]) -> Key {
 }
 
 /// While a group has a key that begins like this, it hides expired values but doesn't remove them,
-/// because an import may yet extend their lives.
+/// because an import may yet extend their lives. It evicts no keys either.
 pub fn retention(suffix: &str) -> Key {
     internal(&format!("migration:retain:{suffix:.64}"))
 }
