@@ -8,6 +8,7 @@ use git_version::git_version;
 static ALLOCATOR: heap::Counting = heap::Counting;
 
 fn main() -> ExitCode {
+    heap::share_pages();
     // Here and not in the library, which would be built again after each commit.
     sagedb::program::set_commit(git_version!(
         args = ["--always", "--abbrev=7", "--exclude=*", "--dirty=+"],

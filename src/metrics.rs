@@ -25,6 +25,18 @@ pub(crate) use prometheus_client::metrics::family::Family;
 pub(crate) use prometheus_client::metrics::gauge::Gauge;
 pub(crate) use prometheus_client::metrics::histogram::Histogram;
 
+/// The resident memory of this process without mapped files, in bytes. On Linux, this is cheap.
+/// Other systems include the files.
+pub(crate) fn anonymous_memory() -> Option<u64> {
+    if !cfg!(target_os = "linux") {
+        return resident_memory();
+    }
+    let status = std::fs::read_to_string("/proc/self/status").ok()?;
+    let field = |name| status.lines().find_map(|line| line.strip_prefix(name));
+    let kib = field("RssAnon:").or_else(|| field("VmRSS:"))?.strip_suffix("kB")?;
+    kib.trim().parse::<u64>().ok().map(|kib| kib * 1024)
+}
+
 /// The resident memory of this process, in bytes, if the system reports it.
 pub(crate) fn resident_memory() -> Option<u64> {
     metrics_process::collector::collect().resident_memory_bytes

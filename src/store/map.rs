@@ -3,7 +3,10 @@
 //! A small item is [packed](Item::pack) into the record of its key. For a large one, that record is
 //! empty, and the item is in a second map, where it can change in place. A clone takes O(1).
 
+pub(crate) mod reallocation;
+
 use std::ops::Range;
+use std::sync::Arc;
 
 use imbl::OrdMap;
 use imbl::ordmap::DiffItem;
@@ -34,6 +37,8 @@ pub struct Map {
     bytes: u64,
     large_hash: HashSum,
     large_memory: usize,
+    /// Shared with the clones since the last step of a [`reallocation`].
+    generation: Arc<()>,
 }
 
 /// A key in the map. Its value is unpacked only on demand.
@@ -251,23 +256,6 @@ impl Map {
         self.records.take(key.as_bytes(), |old| removed = Some(small_header(old)));
         let old = removed.and_then(|small| small.or_else(|| self.remove_large(key)));
         self.account(key, old, None);
-    }
-
-    /// Reallocates the leaves of about `count` keys, from this rank on. Returns the rank at which
-    /// the next call continues.
-    pub(crate) fn reallocate(&mut self, from: usize, count: usize) -> Option<usize> {
-        for tree in [&mut self.records, &mut self.expiries] {
-            let mut next = Some(from);
-            while let Some(rank) = next.filter(|rank| *rank < from + count) {
-                next = tree.reallocate(rank);
-            }
-        }
-        // Copy-on-write: a node that is shared with a clone is copied when it changes.
-        let _shared = self.large.clone();
-        for record in self.records.range(from..from + count).filter(|it| it.value.is_empty()) {
-            _ = self.large.get_mut(record.name);
-        }
-        Some(from + count).filter(|next| *next < self.len())
     }
 
     /// Removes a large item, but not its record.

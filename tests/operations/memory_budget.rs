@@ -2,7 +2,7 @@
 
 use crate::common::http::Response;
 use crate::common::until::until;
-use crate::common::world::World;
+use crate::common::world::{World, redis};
 
 /// Less than any server uses.
 const FULL: &str = "1MiB";
@@ -85,4 +85,41 @@ async fn deletes_free_memory_for_puts() {
         })
         .await;
     }
+}
+
+#[cfg(target_os = "linux")]
+#[tokio::test(flavor = "multi_thread")]
+async fn resident_memory_stays_within_its_margin_when_larger_values_replace_scattered_ones() {
+    const LIMIT_MIB: usize = 256;
+    const MARGIN_MIB: usize = 128;
+    let mut world = World::new();
+    let group = world.start_group("group", 1, &["--max-memory", &format!("{LIMIT_MIB}MiB")]).await;
+    let coordinator = world.start_coordinator([&group]).await;
+    let mut client = redis(&coordinator.url);
+    // Executes a Lua statement for 100 numbers `n` in each batch.
+    let mut run = async |batches: usize, statement: &str| {
+        let script = format!("for n = ARGV[1] * 100, ARGV[1] * 100 + 99 do {statement} end");
+        for batch in 0..batches {
+            until("the data fits", async || {
+                let executed = redis::cmd("EVAL").arg((&script, 0, batch)).exec(&mut client);
+                executed.map_err(|error| format!("batch {batch}: {error}"))
+            })
+            .await;
+        }
+    };
+    let fill =
+        "local v = string.rep('v', 8000) redis.call('set', n, v) redis.call('hset', 'h', n, v)";
+    run(125, fill).await;
+    run(125, "if n % 5 > 0 then redis.call('del', n) redis.call('hdel', 'h', n) end").await;
+    run(80, "redis.call('set', 'large' .. n, string.rep('v', 20000))").await;
+
+    let pid = group.nodes[0].process.as_ref().expect("it runs").child.id();
+    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).expect("a status");
+    let mib = |name| {
+        let kib = status.lines().find_map(|line| line.strip_prefix(name)?.strip_suffix("kB"));
+        kib.and_then(|kib| kib.trim().parse::<usize>().ok()).unwrap_or(0) / 1024
+    };
+    // A quarter of the margin is for the binary, which is larger in a debug build.
+    let peak = mib("VmHWM:") - mib("RssFile:").saturating_sub(MARGIN_MIB / 4);
+    assert!((LIMIT_MIB / 2..=LIMIT_MIB + MARGIN_MIB).contains(&peak), "{peak} MiB");
 }

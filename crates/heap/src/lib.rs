@@ -8,6 +8,7 @@
 
 use std::alloc::{GlobalAlloc, Layout};
 use std::cell::Cell;
+use std::ffi::{c_int, c_long};
 use std::mem;
 use std::sync::atomic::{AtomicI64, AtomicUsize, Ordering::Relaxed};
 
@@ -23,6 +24,10 @@ const BUFFERING_THREADS_MAX: usize = 128;
 /// A thread reports to [`TOTAL`] once it has counted this many bytes.
 const BUFFERED_BYTES_MAX: i64 = 16 * 1024;
 
+/// `mi_option_page_max_reclaim`, and our value for it.
+const PAGE_MAX_RECLAIM: c_int = 41;
+const RECLAIMED_PAGES_MAX: c_long = 4;
+
 static TOTAL: AtomicI64 = AtomicI64::new(0);
 static THREADS: AtomicUsize = AtomicUsize::new(0);
 
@@ -35,6 +40,26 @@ thread_local! {
 /// The bytes in use, give or take 2 MiB; 0 if this is not the allocator of the program.
 pub fn bytes_in_use() -> u64 {
     TOTAL.load(Relaxed).try_into().unwrap_or(0)
+}
+
+/// Makes the holes in pages available to all threads. Call it before other threads start.
+///
+/// By default, a thread takes back every page of its own in which it frees a block. Defragmentation
+/// on another thread could neither fill nor release those pages.
+pub fn share_pages() {
+    mi_option_set(PAGE_MAX_RECLAIM, RECLAIMED_PAGES_MAX);
+}
+
+/// Returns empty pages to the system now. By itself, mimalloc does that after a second, and only
+/// while the program allocates.
+pub fn purge() {
+    mi_collect(true);
+}
+
+// SAFETY: as declared in `mimalloc.h`. They take no pointers, and check their arguments.
+unsafe extern "C" {
+    safe fn mi_collect(force: bool);
+    safe fn mi_option_set(option: c_int, value: c_long);
 }
 
 fn count(bytes: i64) {
@@ -88,6 +113,14 @@ mod tests {
 
     #[global_allocator]
     static ALLOCATOR: Counting = Counting;
+
+    #[test]
+    fn the_number_of_the_option_still_fits_the_defaults_of_mimalloc() {
+        unsafe extern "C" {
+            safe fn mi_option_get(option: c_int) -> c_long;
+        }
+        assert_eq!([0, 1].map(|next| mi_option_get(PAGE_MAX_RECLAIM + next)), [-1, 32]);
+    }
 
     #[test]
     fn memory_counts_until_it_is_freed_on_whatever_thread() {

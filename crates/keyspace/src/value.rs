@@ -20,6 +20,7 @@ use serde_json::value::RawValue;
 pub use self::rope::Rope;
 use crate::collections::{Collection, CollectionType, Hash, PageBounds};
 use crate::encoding::{json, number};
+use crate::tree::Sweep;
 
 /// The length of the longest 64-bit integer in decimal: `-9223372036854775808`.
 const INTEGER_BYTES_MAX: usize = 20;
@@ -167,6 +168,20 @@ impl Value {
         match &self.data {
             Data::String(string) => string.memory(),
             Data::Collection(collection) => collection.memory(),
+        }
+    }
+
+    /// Continues to move the content to new allocations. Returns whether that is complete.
+    pub fn reallocate(&mut self, sweep: &mut Sweep) -> bool {
+        match &mut self.data {
+            Data::String(string) => string.reallocate(sweep),
+            Data::Collection(collection) => {
+                let mut moved = Collection::clone(collection);
+                let is_done = moved.reallocate(sweep);
+                *collection = Arc::new(moved);
+                sweep.charge(size_of::<Collection>());
+                is_done
+            }
         }
     }
 

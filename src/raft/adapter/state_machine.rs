@@ -22,6 +22,7 @@ use crate::raft::adapter::convert;
 use crate::raft::adapter::type_config::{LogIdOf, SnapshotMetaOf, StoredMembershipOf, TypeConfig};
 use crate::raft::shared::change_feed::ChangeFeed;
 use crate::raft::shared::checkpoints::RecentCheckpoints;
+use crate::raft::shared::fragmentation;
 use crate::raft::shared::shared_state::SharedState;
 use crate::store::apply::work::{self, INLINE_WORK_MAX};
 use crate::store::apply::{ApplyVerdict, apply};
@@ -193,6 +194,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             };
             let mut chunk = chunk.into_iter();
             while !chunk.as_slice().is_empty() {
+                fragmentation::throttle().await;
                 let (results, keys) = self.apply_some(&mut chunk)?;
                 for (responder, outcome) in results {
                     responder.send(outcome);

@@ -148,7 +148,7 @@ impl Replica {
         let (sends, limit) = (self.snapshot_sends.clone(), options.snapshot_log_bytes);
         self.spawn(compaction::run(group(), storage(), state(), sends, limit));
         self.spawn(comparison::run(group(), comparison, storage()));
-        self.spawn(defragmentation::run(state()));
+        self.spawn(defragmentation::run(self.clone()));
         self.spawn(disk_space::run(storage()));
         self.spawn(elections::run(self.group.raft.clone(), Arc::clone(&counters)));
         self.spawn(eviction::run(self.clone()));

@@ -20,6 +20,7 @@ use tokio::sync::watch;
 
 use crate::executor::headroom::Headroom;
 use crate::limits::memory_for_moves;
+use crate::raft::shared::fragmentation;
 use crate::store::footprint;
 use crate::types::error::{Error, Space};
 
@@ -29,7 +30,7 @@ const MEMORY_FREE_PERCENT: u64 = 5;
 /// The memory that replaced values may take while a backup or a move still reads an old state, in
 /// bytes.
 const OLD_VALUES_BYTES_MAX: u64 = 32 * 1024 * 1024;
-/// See [`MemoryBudget::ceiling`].
+/// See [`cache_ceiling`].
 const CACHE_MARGIN_BYTES_MIN: u64 = 128 * 1024 * 1024;
 
 /// Whether eviction frees enough memory for writes.
@@ -42,6 +43,12 @@ pub(crate) enum Eviction {
     Possible,
     /// Writes have outrun it, and must wait.
     Behind,
+}
+
+/// The memory beyond which a cache with a limit of `max` bytes refuses puts. Evicting frees nothing
+/// that a snapshot, a backup or a move still reads.
+pub(crate) fn cache_ceiling(max: u64) -> u64 {
+    max.saturating_add((max / 2).max(CACHE_MARGIN_BYTES_MIN))
 }
 
 /// The memory limit of the process.
@@ -76,10 +83,7 @@ impl MemoryBudget {
             Eviction::Impossible => self.max,
             // Otherwise keys would be evicted as soon as the migration is complete.
             Eviction::Suspended => memory_for_moves(self.max),
-            // Evicting frees nothing that a snapshot, a backup or a move still reads.
-            Eviction::Possible | Eviction::Behind => {
-                self.max.saturating_add((self.max / 2).max(CACHE_MARGIN_BYTES_MIN))
-            }
+            Eviction::Possible | Eviction::Behind => cache_ceiling(self.max),
         }
     }
 
@@ -106,10 +110,7 @@ impl MemoryBudget {
 
     /// The memory that is left before puts are refused.
     pub(crate) fn headroom(&self) -> Headroom {
-        Headroom::new(
-            self.max,
-            self.ceiling().saturating_sub(Self::accounted()),
-        )
+        Headroom::new(self.max, self.ceiling().saturating_sub(Self::accounted()))
     }
 
     /// Checks that there is capacity for a put.
@@ -118,9 +119,15 @@ impl MemoryBudget {
     /// [`Error::NoCapacity`].
     pub(crate) fn check(&self) -> Result<(), Error> {
         let (memory, max_memory) = (Self::accounted(), self.max);
-        if memory > memory_for_moves(max_memory) && memory > self.ceiling() {
+        let is_fragmented = fragmentation::REFUSE.is_raised();
+        if is_fragmented || memory > memory_for_moves(max_memory) && memory > self.ceiling() {
             if !self.is_exceeded.swap(true, Relaxed) {
-                tracing::warn!(memory, max_memory, "out of memory budget: refusing puts");
+                tracing::warn!(
+                    memory,
+                    max_memory,
+                    is_fragmented,
+                    "out of memory budget: refusing puts"
+                );
             }
             return Err(Error::NoCapacity(Space::Memory { max: max_memory }));
         }
@@ -166,7 +173,9 @@ impl MemoryBudget {
     /// soon fail because of the old values that it holds. A full server without writes can still be
     /// backed up.
     pub(crate) fn must_end_backup(&self, before: u64) -> bool {
-        Self::used() > self.ceiling().saturating_sub(OLD_VALUES_BYTES_MAX)
-            && Self::has_grown(before)
+        // It also blocks defragmentation.
+        fragmentation::DELAY.is_raised()
+            || Self::used() > self.ceiling().saturating_sub(OLD_VALUES_BYTES_MAX)
+                && Self::has_grown(before)
     }
 }

@@ -6,6 +6,7 @@ pub(crate) mod checkpoints;
 pub(crate) mod comparison;
 pub(crate) mod cpu_pressure;
 pub(crate) mod disk_reserve;
+pub(crate) mod fragmentation;
 pub(crate) mod group_time;
 pub(crate) mod memory_budget;
 pub(crate) mod pause;

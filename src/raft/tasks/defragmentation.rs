@@ -1,55 +1,155 @@
-//! Active defragmentation: releases memory that the allocator can't free by itself, because single
-//! nodes of the map are left on pages whose other nodes are gone. It happens when many keys were
-//! deleted at scattered positions, or were replaced during a backup.
+//! Active defragmentation: keeps the resident memory within a margin of the memory limit.
+//!
+//! A page of the allocator holds blocks of one size. Scattered deletions leave holes that values
+//! of other sizes can't use, so a *pass* moves the whole map into as few pages as possible.
+//!
+//! | resident memory | reaction |
+//! |---|---|
+//! | well above the memory in use | a pass in the background |
+//! | above the limit by 3/8 of the margin | the pass runs at full speed, and entries are delayed |
+//! | above it by 5/8 | a leader also refuses puts |
+//!
+//! The rest is for the binary, and for writes in flight. `docs/decisions/state.md` has the
+//! reasons.
 
 use std::time::Duration;
 
+use tokio::task::yield_now;
 use tokio::time::{Instant, sleep};
 
 use crate::metrics;
-use crate::raft::shared::memory_budget::MemoryBudget;
+use crate::raft::replica::Replica;
+use crate::raft::shared::fragmentation::{DELAY, DemandGuard, REFUSE};
+use crate::raft::shared::memory_budget::cache_ceiling;
 use crate::raft::shared::pause::pause_after;
 use crate::raft::shared::shared_state::SharedState;
+use crate::store::map::reallocation::Reallocation;
+use crate::types::host;
+use crate::types::kv::eviction::MemoryPolicy;
 
-/// How often a replica compares the resident memory with what is in use.
-const LOOK_INTERVAL: Duration = Duration::from_secs(2);
+/// The margin is a quarter of the limit, and at least this.
+const MARGIN_BYTES_MIN: u64 = 128 * 1024 * 1024;
+/// The parts of the margin beyond which entries are delayed, and puts are refused.
+const DELAY_EIGHTHS: u64 = 3;
+const REFUSE_EIGHTHS: u64 = 5;
 /// The resident memory that a process needs beside what is in use and 1/16 of that.
-const PROGRAM_BYTES: u64 = 32 * 1024 * 1024;
-/// The keys whose nodes are moved together. No write is applied meanwhile.
-const MOVED_KEYS: usize = 1024;
-/// The pause after a pass, while the allocator frees memory. It doubles after a pass that has not
-/// helped.
+const PROGRAM_BYTES: u64 = 16 * 1024 * 1024;
+/// The resident memory is measured often enough for writes at this rate.
+const GROWTH_BYTES_PER_MS: u64 = 1024 * 1024;
+const LOOK_INTERVAL_MIN: Duration = Duration::from_millis(10);
+const LOOK_INTERVAL_MAX: Duration = Duration::from_secs(2);
+/// The bytes that are moved together. No write is applied meanwhile.
+const STEP_BYTES: usize = 512 * 1024;
+/// The pause between passes in the background. It doubles after a pass that has not helped.
 const PAUSE_MIN: Duration = Duration::from_secs(10);
 const PAUSE_MAX: Duration = Duration::from_secs(60 * 60);
 
-/// Compacts the nodes of the map whenever that can free memory, for as long as the replica runs.
-pub(crate) async fn run(state: SharedState) {
-    let mut pause = PAUSE_MIN;
+/// Defragments the map whenever that can free memory, for as long as the replica runs.
+pub(crate) async fn run(replica: Replica) {
+    if host::is_simulated() || heap::bytes_in_use() == 0 {
+        return;
+    }
+    let max = replica.options.max_memory.unwrap_or(u64::MAX);
+    let is_cache = replica.options.memory_policy != MemoryPolicy::Noeviction;
+    let mut gauge = ResidentGauge {
+        limit: if is_cache { cache_ceiling(max) } else { max },
+        margin: (max / 4).max(MARGIN_BYTES_MIN),
+        ..ResidentGauge::default()
+    };
+    let (mut pause, mut due) = (PAUSE_MIN, Instant::now());
     loop {
-        sleep(LOOK_INTERVAL).await;
-        let before = wasted();
-        if before == 0 {
+        sleep(gauge.look_interval()).await;
+        gauge.measure();
+        if gauge.delay.is_none() && (gauge.wasted == 0 || Instant::now() < due) {
             continue;
         }
-        let (used, mut from) = (MemoryBudget::used(), Some(0));
-        // While a task reads a frozen state, the old nodes stay, and each node that moves takes
-        // more memory.
-        while let Some(next) = from.take()
-            && !MemoryBudget::has_grown(used)
-        {
-            let started = Instant::now();
-            from = state.change(|state| state.map.reallocate(next, MOVED_KEYS));
-            sleep(pause_after(started)).await;
+        gauge.purge();
+        let before = gauge.wasted;
+        if before > 0 {
+            pass(&replica.state, &mut gauge).await;
+            gauge.purge();
+            tracing::debug!(before, after = gauge.wasted, "defragmented");
         }
-        sleep(pause).await;
-        let has_helped = wasted() < before / 8 * 7;
-        pause = if has_helped { PAUSE_MIN } else { (2 * pause).min(PAUSE_MAX) };
+        if gauge.wasted <= before / 8 * 7 {
+            pause = PAUSE_MIN;
+        } else if gauge.delay.is_some() || gauge.refusal.is_some() {
+            gauge.irreducible = gauge.wasted.min(before);
+            pause = PAUSE_MIN;
+        } else {
+            pause = (2 * pause).min(PAUSE_MAX);
+        }
+        due = Instant::now() + pause;
     }
 }
 
-/// The resident memory that is not in use, in bytes; 0 if it is little.
-fn wasted() -> u64 {
-    let used = MemoryBudget::used();
-    let resident = if used > 0 { metrics::resident_memory() } else { None };
-    resident.unwrap_or(0).saturating_sub(used + used / 16 + PROGRAM_BYTES)
+async fn pass(state: &SharedState, gauge: &mut ResidentGauge) {
+    let (mut pass, mut measured) = (Reallocation::default(), Instant::now());
+    loop {
+        if measured.elapsed() >= gauge.look_interval() {
+            gauge.measure();
+            measured = Instant::now();
+        }
+        let started = Instant::now();
+        if pass.is_blocked() {
+            sleep(Duration::from_millis(1)).await;
+        } else if state.change(|state| pass.step(&mut state.map, STEP_BYTES)) {
+            return;
+        } else if DELAY.is_raised() {
+            yield_now().await;
+        } else {
+            sleep(pause_after(started)).await;
+        }
+    }
+}
+
+/// Compares the resident memory with the limit, and raises the demands. All sizes are in bytes.
+#[derive(Default)]
+struct ResidentGauge {
+    limit: u64,
+    margin: u64,
+    resident: u64,
+    /// The resident memory that is not in use; 0 if it is little.
+    wasted: u64,
+    /// The waste that a pass has failed to free. Delaying entries for it would not help.
+    irreducible: u64,
+    delay: Option<DemandGuard>,
+    refusal: Option<DemandGuard>,
+}
+
+impl ResidentGauge {
+    /// The limit plus some eighths of the margin.
+    fn threshold(&self, eighths: u64) -> u64 {
+        self.limit.saturating_add(self.margin / 8 * eighths)
+    }
+
+    fn look_interval(&self) -> Duration {
+        let left = self.threshold(DELAY_EIGHTHS).saturating_sub(self.resident);
+        Duration::from_millis(left / GROWTH_BYTES_PER_MS)
+            .clamp(LOOK_INTERVAL_MIN, LOOK_INTERVAL_MAX)
+    }
+
+    fn measure(&mut self) {
+        let resident = metrics::anonymous_memory().unwrap_or(0);
+        if resident > self.threshold(DELAY_EIGHTHS) {
+            self.purge();
+        } else {
+            self.record(resident);
+        }
+    }
+
+    /// Measures without the pages that are empty already.
+    fn purge(&mut self) {
+        heap::purge();
+        self.record(metrics::anonymous_memory().unwrap_or(0));
+    }
+
+    fn record(&mut self, resident: u64) {
+        let used = heap::bytes_in_use();
+        self.resident = resident;
+        self.wasted = resident.saturating_sub(used + used / 16 + PROGRAM_BYTES);
+        self.irreducible = self.irreducible.min(self.wasted);
+        let can_help = self.wasted > self.irreducible + self.margin / 16;
+        self.delay = (can_help && resident > self.threshold(DELAY_EIGHTHS)).then(|| DELAY.raise());
+        self.refusal = (resident > self.threshold(REFUSE_EIGHTHS)).then(|| REFUSE.raise());
+    }
 }

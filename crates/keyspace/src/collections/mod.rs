@@ -31,7 +31,7 @@ pub use self::stream::{Stream, StreamMutation};
 use self::table::Table;
 pub use crate::element::Element;
 use crate::limits::PAGE_BYTES;
-use crate::tree::{Summary, Tree, VISITS_PER_REMOVAL};
+use crate::tree::{Summary, Sweep, Tree, VISITS_PER_REMOVAL};
 
 /// What an element counts for besides its bytes. Its encoding is not longer.
 pub const ELEMENT_OVERHEAD_BYTES: usize = 10;
@@ -274,6 +274,21 @@ impl Collection {
             Self::Set(set) => (!set.0.is_large()).then(|| set.0.tree()),
             Self::SortedSet(set) => set.only_tree(),
             Self::Stream(_) => None,
+        }
+    }
+
+    /// [Moves](Sweep::reallocate) all trees.
+    pub(crate) fn reallocate(&mut self, sweep: &mut Sweep) -> bool {
+        match self {
+            Self::Hash(Hash(fields, Deadlines { by_field, by_time })) => {
+                sweep.reallocate([&mut fields.records, by_field, by_time])
+            }
+            Self::List(List(elements)) => sweep.reallocate([elements]),
+            Self::Set(Set(members)) => sweep.reallocate([&mut members.records]),
+            Self::SortedSet(SortedSet { order, scores }) => {
+                sweep.reallocate(scores.iter_mut().map(|it| &mut it.records).chain([order]))
+            }
+            Self::Stream(stream) => sweep.reallocate([&mut stream.entries]),
         }
     }
 

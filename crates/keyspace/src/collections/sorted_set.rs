@@ -24,7 +24,7 @@ const SMALL_BYTES_MAX: usize = SMALL_LEN_MAX * (LISTPACK_VALUE_BYTES_MAX + size_
 #[derive(Clone, Default)]
 pub struct SortedSet {
     pub(super) order: Tree,
-    scores: Option<Table<true>>,
+    pub(super) scores: Option<Table<true>>,
 }
 
 /// A change of a [`SortedSet`].

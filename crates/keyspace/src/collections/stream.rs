@@ -40,7 +40,7 @@ pub struct Stream {
     metadata: Metadata,
     /// No id is 0-0 or above [`Metadata::last_id`].
     #[serde(serialize_with = "encoding::entries")]
-    entries: Tree,
+    pub(super) entries: Tree,
     #[serde(serialize_with = "encoding::pairs")]
     groups: OrdMap<Element, ConsumerGroup>,
     #[serde(skip)]

@@ -24,7 +24,7 @@ const HASH_BYTES: usize = 6;
 /// While it is small, a table is `SORTED` by name, or else in the order of insertion.
 #[derive(Clone, Default)]
 pub(super) struct Table<const SORTED: bool> {
-    records: Tree,
+    pub(super) records: Tree,
     is_large: bool,
 }
 

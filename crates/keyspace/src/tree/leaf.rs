@@ -20,6 +20,8 @@ use crate::encoding::varint::Varint;
 
 /// The largest leaf with several records, in bytes.
 pub(super) const LEAF_BYTES_MAX: usize = 1024 - 2 * size_of::<usize>();
+/// A larger allocation has pages of its own, so moving it frees nothing. In bytes.
+pub(crate) const MOVED_BYTES_MAX: usize = 512 * 1024;
 const HEADER_BYTES: usize = 14;
 const CACHE_LINE_BYTES: usize = 64;
 

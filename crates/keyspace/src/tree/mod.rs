@@ -22,6 +22,7 @@ mod diff;
 mod heads;
 mod leaf;
 mod node;
+mod sweep;
 #[cfg(test)]
 mod tests;
 
@@ -30,9 +31,10 @@ use std::ops::Range;
 
 pub use self::diff::{Changes, Diff};
 use self::leaf::Leaf;
+pub(crate) use self::leaf::{MOVED_BYTES_MAX, allocated, compare};
 pub use self::leaf::{Record, Summary};
-pub(crate) use self::leaf::{allocated, compare};
 use self::node::{Node, PutTarget};
+pub use self::sweep::Sweep;
 
 /// [`Tree::retain`] visits about this many records in the time of one [`Tree::remove`].
 pub(crate) const VISITS_PER_REMOVAL: usize = 32;
@@ -155,11 +157,6 @@ impl Tree {
     /// Whether [`Tree::retain`] is faster than removing this many records one by one.
     pub(crate) fn prefers_retain(&self, removed: usize) -> bool {
         removed > VISITS_PER_REMOVAL.max(self.len() / VISITS_PER_REMOVAL)
-    }
-
-    /// Moves the leaf with this rank to a new allocation. Returns the rank after that leaf.
-    pub fn reallocate(&mut self, rank: usize) -> Option<usize> {
-        self.0.as_mut().filter(|root| rank < root.len()).map(|root| root.reallocate(rank))
     }
 
     /// Appends all records as one leaf. They must fit into one.

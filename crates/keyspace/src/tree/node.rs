@@ -8,7 +8,7 @@ use std::ops::{Add, Range};
 use std::sync::Arc;
 
 use super::heads::{Heads, common_prefix};
-use super::leaf::{LEAF_BYTES_MAX, Leaf, Record, Summary, allocated, compare};
+use super::leaf::{LEAF_BYTES_MAX, Leaf, MOVED_BYTES_MAX, Record, Summary, allocated, compare};
 use crate::element::Element;
 use crate::free;
 
@@ -162,16 +162,24 @@ impl Node {
         false
     }
 
-    /// Copies the leaf with an existing rank. Returns the rank after it.
-    pub(super) fn reallocate(&mut self, rank: usize) -> usize {
+    /// Copies the leaf with an existing rank, and the branches that begin with that rank. Returns
+    /// the rank after the leaf, and its copied bytes.
+    pub(super) fn reallocate(&mut self, rank: usize) -> (usize, usize) {
         match self {
+            Self::Leaf(leaf) if leaf.as_bytes().len() > MOVED_BYTES_MAX => (leaf.len(), 0),
             Self::Leaf(leaf) => {
                 *leaf = Leaf::from_bytes(leaf.as_bytes());
-                leaf.len()
+                (leaf.len(), leaf.as_bytes().len())
             }
             Self::Branch(branch) => {
+                if rank == 0 {
+                    *branch = Arc::new(Branch::clone(branch));
+                }
                 let (index, start) = branch.child_at(rank);
-                start + Arc::make_mut(branch).children[index].node.reallocate(rank - start)
+                let child = &mut Arc::make_mut(branch).children[index];
+                child.separator = Element::from(&*child.separator);
+                let (next, bytes) = child.node.reallocate(rank - start);
+                (start + next, bytes)
             }
         }
     }

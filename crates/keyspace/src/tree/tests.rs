@@ -51,6 +51,12 @@ fn assert_equal(tree: &Tree, model: &[Owned]) {
     assert!(owned(tree) == model && owned(tree.iter().rev()).iter().eq(model.iter().rev()));
 }
 
+fn reallocate(tree: &mut Tree, kib: usize) {
+    let mut sweep = Sweep::default();
+    sweep.allow(kib.saturating_mul(1024));
+    sweep.reallocate([tree]);
+}
+
 proptest! {
     #[test]
     fn names_are_compared_like_bytes(start in vec(0..2_u8, 0..20), ends in [vec(0..2_u8, 0..9), vec(0..2_u8, 0..9)]) {
@@ -106,7 +112,7 @@ proptest! {
                     let mut ranks = 0..;
                     model.retain(|_, _| !(first..first + count).contains(&ranks.next().unwrap()));
                 }
-                Op::Reallocate(rank) => drop(tree.reallocate(rank)),
+                Op::Reallocate(kib) => reallocate(&mut tree, kib),
             }
             assert_equal(&before, &Vec::from_iter(patched.clone()));
             assert_equal(&tree, &Vec::from_iter(model.clone()));
@@ -150,7 +156,7 @@ proptest! {
                     tree.remove_range(at..at + count);
                     model.drain(at.min(len)..len.min(at + count));
                 }
-                Op::Reallocate(rank) => drop(tree.reallocate(rank)),
+                Op::Reallocate(kib) => reallocate(&mut tree, kib),
             }
             assert_equal(&tree, &model);
             if step % 3 == 0 {

@@ -21,7 +21,7 @@ use bytes::Bytes;
 use serde::{Serialize, Serializer};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
-use crate::tree::{Tree, allocated};
+use crate::tree::{MOVED_BYTES_MAX, Sweep, Tree, allocated};
 
 /// The longest string that a splice copies as a whole, in bytes.
 const SHORT_BYTES_MAX: usize = 4096;
@@ -152,6 +152,27 @@ impl Rope {
                 size_of::<LongString>() + loaded.max(long.base.len() + long.blocks.memory())
             }
         }
+    }
+
+    /// Continues to move the bytes to new allocations, in the same layout. Returns whether that is
+    /// complete.
+    pub(crate) fn reallocate(&mut self, sweep: &mut Sweep) -> bool {
+        let buffer = match &mut self.0 {
+            RopeStorage::Short(bytes) => bytes,
+            RopeStorage::Long(long) => {
+                *long = Arc::new(LongString::clone(long));
+                let long = Arc::make_mut(long);
+                if !sweep.reallocate([&mut long.blocks]) {
+                    return false;
+                }
+                &mut long.base
+            }
+        };
+        if buffer.len() <= MOVED_BYTES_MAX {
+            *buffer = Bytes::copy_from_slice(buffer);
+        }
+        sweep.charge(buffer.len());
+        true
     }
 
     /// About the most bytes that a splice of `len` bytes copies.

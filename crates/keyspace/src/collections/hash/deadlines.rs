@@ -13,7 +13,7 @@ pub(in crate::collections) struct Deadlines {
     /// From a field to its time, big-endian.
     pub(in crate::collections) by_field: Tree,
     /// Named by the time and the field.
-    by_time: Tree,
+    pub(in crate::collections) by_time: Tree,
 }
 
 impl Deadlines {
