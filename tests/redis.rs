@@ -1,5 +1,6 @@
 //! Redis clients: several of them, with HTTP clients beside them, on different nodes.
 
+pub(crate) mod amplification;
 pub(crate) mod backlogs;
 pub(crate) mod connections;
 pub(crate) mod eviction;

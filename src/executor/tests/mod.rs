@@ -1,5 +1,6 @@
 //! Tests of the executor together with `store::apply`: the helpers.
 
+mod commands;
 mod histories;
 mod leases;
 mod replication;

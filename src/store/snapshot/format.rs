@@ -33,7 +33,7 @@ pub(super) const CHECKSUM_BYTES: usize = 4;
 
 /// Why a file can't be read as a snapshot.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum ReadError {
+pub(crate) enum ReadError {
     #[error(transparent)]
     Io(io::Error),
     #[error("{0}")]

@@ -48,12 +48,12 @@ fn state_at(index: Index, keys: usize, value_bytes: usize) -> State {
     state
 }
 
-fn encoded(state: &State) -> Vec<u8> {
+pub(crate) fn encoded(state: &State) -> Vec<u8> {
     let mut out = Vec::new();
     write::write_state(state, &mut out).unwrap();
     out
 }
 
-fn decoded(file: &[u8]) -> Result<State, ReadError> {
+pub(crate) fn decoded(file: &[u8]) -> Result<State, ReadError> {
     read::read_state(file, file.len() as u64)
 }
