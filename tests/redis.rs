@@ -6,6 +6,7 @@ pub(crate) mod connections;
 pub(crate) mod eviction;
 pub(crate) mod execution;
 pub(crate) mod execution_limits;
+pub(crate) mod expiry;
 pub(crate) mod large_keys;
 pub(crate) mod migration;
 pub(crate) mod outages;

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use keyspace::Effect;
 
+use crate::executor::expiry::ExpiryDebt;
 use crate::executor::tip::Tip;
 use crate::limits::BATCH_COMMANDS_MAX;
 use crate::protocol::command::{Action, Batch, BatchId, Outcome, RaftCommand};
@@ -24,6 +25,7 @@ const COPIED_BYTES: usize = 2048;
 #[cfg_attr(test, derive(Clone))]
 pub(super) struct Batches {
     pub(super) tip: Tip,
+    pub(super) expiry_debt: ExpiryDebt,
     last_id: BatchId,
     untaken: Vec<Batch>,
     /// The size of the last batch, if it accepts more commands.
@@ -41,7 +43,8 @@ impl Batches {
     }
 
     pub(super) fn rebase(&mut self, applied: State) {
-        *self = Self { tip: Tip::new(applied), last_id: self.last_id, ..Self::default() };
+        let Self { last_id, expiry_debt, .. } = *self;
+        *self = Self { tip: Tip::new(applied), expiry_debt, last_id, ..Self::default() };
     }
 
     pub(super) fn has_diverged(&self) -> bool {
@@ -71,6 +74,7 @@ impl Batches {
             self.close();
         }
         let index = self.index();
+        self.expiry_debt.charge(&self.tip, effects);
         self.open_bytes = self.open_bytes.map(|held| held + bytes);
         self.divergence_bytes += bytes + (1 + effects.len()) * COPIED_BYTES;
         index

@@ -31,6 +31,7 @@
 //! `docs/decisions/executor.md` compares the alternatives.
 
 mod batches;
+mod expiry;
 pub(crate) mod headroom;
 mod http;
 mod invariants;
@@ -255,6 +256,12 @@ impl Executor {
                 Executed::Logged(index, outcome)
             }
         }
+    }
+
+    /// A job that must precede the next one, so that [expiry] keeps up with the writes.
+    pub(crate) fn owed_job(&mut self) -> Option<Job> {
+        let now = self.now_ms();
+        self.batches.expiry_debt.pay(&self.batches.tip, now).map(Job::Action)
     }
 
     /// Ends the current batch, and returns all that are not taken yet.

@@ -167,15 +167,28 @@ impl Task {
                 self.pace(&mut started).await?;
                 self.execute(proposal, BTreeSet::new()).await?;
             }
+            self.pay_debt(&mut started).await?;
         }
         if may_unlock {
             self.wanted.clear();
             for (proposal, keys) in mem::take(&mut self.parked) {
                 self.pace(&mut started).await?;
                 self.execute(proposal, keys).await?;
+                self.pay_debt(&mut started).await?;
             }
         }
         self.executor.suspend();
+        Some(())
+    }
+
+    /// Executes the jobs that earlier writes owe. No client waits for them.
+    async fn pay_debt(&mut self, started: &mut Instant) -> Option<()> {
+        while let Some(job) = self.executor.owed_job() {
+            self.pace(started).await?;
+            if self.replica.group.leads() {
+                self.execute_now(&Arc::new(job)).await?;
+            }
+        }
         Some(())
     }
 
