@@ -2,6 +2,7 @@
 
 pub(crate) mod amplification;
 pub(crate) mod backlogs;
+pub(crate) mod change_feed;
 pub(crate) mod connections;
 pub(crate) mod eviction;
 pub(crate) mod execution;

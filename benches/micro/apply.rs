@@ -66,7 +66,7 @@ impl Machine {
         let (mut state, numbers) = data::state(keys, data::value);
         let open = data::entry(state.next_index(), Action::OpenSession { session: SESSION });
         apply(&mut state, &open);
-        state.changes = Some(Vec::new());
+        state.changes = Some(sagedb::store::history::EntryChanges::default());
         Self { state, numbers, random: SmallRng::seed_from_u64(2), named: 0 }
     }
 
@@ -103,7 +103,7 @@ impl Machine {
     fn apply(&mut self, entries: Vec<Entry>) {
         for entry in entries {
             black_box(apply(&mut self.state, &entry));
-            drop(self.state.changes.replace(Vec::new()));
+            drop(self.state.take_changes());
         }
     }
 

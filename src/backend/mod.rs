@@ -27,7 +27,6 @@ use crate::metrics::Measured;
 use crate::protocol::command::ClientWrite;
 use crate::protocol::kv::{Batched, KvReply, KvRequest};
 use crate::protocol::redis::{RedisClient, Unit};
-use crate::protocol::watch::Watch;
 use crate::types::deadline::Deadline;
 use crate::types::error::Error;
 use crate::types::http::members::{GroupChange, MemberBody, MemberChange};
@@ -39,7 +38,7 @@ use crate::types::kv::scan::{Deleted, Scan, Scanned, Span};
 use crate::types::kv::statistics::ClusterNode;
 use crate::types::kv::txn::Op;
 use crate::types::kv::write_id::WriteId;
-use crate::watch::Watcher;
+use crate::watch::{Watch, Watcher};
 
 pub use backup::GroupBackup;
 pub use counters::RouterCounters;

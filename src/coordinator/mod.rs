@@ -61,7 +61,6 @@ use crate::metrics::{Measured, MetricsReport};
 use crate::protocol::command::ClientWrite;
 use crate::protocol::kv::{Batched, KvReply, KvRequest};
 use crate::protocol::redis::{RedisClient, Unit};
-use crate::protocol::watch::Watch;
 use crate::rpc::Dialer;
 use crate::types::deadline::Deadline;
 use crate::types::error::Error;
@@ -77,7 +76,7 @@ use crate::types::kv::write_id::WriteId;
 use crate::types::ring::hash::Token;
 #[cfg(test)]
 use crate::types::ring::topology::Topology;
-use crate::watch::{Hub, Watcher};
+use crate::watch::{Hub, Watch, Watcher};
 
 pub(crate) use self::peers::{LocalReplica, Peers};
 #[cfg(test)]

@@ -43,9 +43,14 @@ pub(crate) trait Peers: Send + Sync + 'static {
         false
     }
 
-    /// The current vote of this process's replica of a group, if it has one.
-    fn witness(&self, _group: GroupId) -> Option<Witness> {
+    /// This process's replica of a group, if it has one.
+    fn replica(&self, _group: GroupId) -> Option<Replica> {
         None
+    }
+
+    /// The current vote of this process's replica of a group, if it has one.
+    fn witness(&self, group: GroupId) -> Option<Witness> {
+        self.replica(group)?.witness()
     }
 }
 
@@ -119,9 +124,9 @@ impl Peers for PeerConnections {
         self.local.contains_key(url)
     }
 
-    fn witness(&self, group: GroupId) -> Option<Witness> {
+    fn replica(&self, group: GroupId) -> Option<Replica> {
         self.local.values().find_map(|local| {
-            local.lock().as_ref().ok().filter(|it| it.group.id() == Some(group))?.witness()
+            local.lock().as_ref().ok().filter(|it| it.group.id() == Some(group)).cloned()
         })
     }
 }

@@ -19,7 +19,7 @@ use crate::protocol::command::ClientWrite;
 use crate::protocol::kv::{Batched, BatchedOp, KvReply, KvRequest, Read};
 use crate::protocol::output::Output;
 use crate::protocol::peer::{Lane, Request, Response};
-use crate::protocol::watch::{Scope, Watch};
+use crate::protocol::watch::Scope;
 use crate::raft::Replica;
 use crate::retry::{Candidates, Contact, RequestKind, ask_group, matching};
 use crate::rpc::{Caller, Dialer, RpcTarget, Service};
@@ -34,7 +34,7 @@ use crate::types::kv::scan::{Deleted, Scan, Scanned, Span};
 use crate::types::kv::txn::{Op, Txn};
 use crate::types::kv::write_id::WriteId;
 use crate::types::ring::topology::Member;
-use crate::watch::{Followed, Hub, Watcher};
+use crate::watch::{Followed, Hub, Watch, Watcher};
 
 /// How long a follower waits for the entries that a read needs before the leader serves the read.
 const FOLLOWER_READ_TIMEOUT: Duration = Duration::from_millis(100);

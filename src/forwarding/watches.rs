@@ -21,16 +21,17 @@ impl Replicated {
         if !batch.is_empty() {
             return Ok(batch);
         }
-        let at_once = WatchRequest { wait_ms: 0, ..request.clone() };
-        let leader = match replica.watch(&at_once, deadline).await {
-            Err(Error::NotLeader { leader: Some(leader) }) => leader,
-            Err(Error::NotLeader { leader: None }) => {
-                return Err(Error::unavailable("the group has no leader"));
-            }
-            result => return result,
+        let fresh = async {
+            let leader = match replica.confirm_by_round(deadline).await {
+                Err(Error::NotLeader { leader: Some(leader) }) => leader,
+                Err(Error::NotLeader { leader: None }) => {
+                    return Err(Error::unavailable("the group has no leader"));
+                }
+                result => return result,
+            };
+            replica.wait_applied(self.0.read_index(leader, deadline).await?, deadline).await
         };
-        let index = self.0.read_index(leader, deadline).await?;
-        replica.watch_at(&request, &batch, index, deadline).await
+        replica.confirm_watch(&request, &batch, fresh, deadline).await
     }
 }
 

@@ -22,6 +22,7 @@ pub mod moves;
 pub mod output;
 pub mod peer;
 pub mod redis;
+pub mod selection;
 pub(crate) mod versions;
 pub mod watch;
 

@@ -10,10 +10,12 @@ use std::sync::Arc;
 
 use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
+use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::limits::{GROUPS_MAX, RESUME_BYTES_MAX, WATCH_BATCH_EVENTS_MAX};
 use crate::protocol::moves::Ranges;
+use crate::protocol::selection::{NameHash, Selection};
 use crate::types::clock::TimestampMs;
 use crate::types::codec;
 use crate::types::ids::{GroupId, Index};
@@ -81,16 +83,60 @@ pub enum Change {
         /// When the value expires.
         expires: Option<TimestampMs>,
     },
+    /// A [`Change::Put`] without its value, which was not selected or not recorded.
+    Written {
+        /// When the value expires.
+        expires: Option<TimestampMs>,
+    },
+    /// A [`Change::Put`] whose value the replica no longer has.
+    DroppedValue {
+        /// The first entry from which the replica has all changes with their values.
+        oldest: Index,
+    },
+    /// A [`Change::Message`] whose data the replica no longer has.
+    DroppedMessage(Message),
 }
 
 impl Change {
+    /// The channel, if this is a message.
+    pub fn channel(&self) -> Option<&Bytes> {
+        match self {
+            Self::Message(message) | Self::DroppedMessage(message) => Some(&message.channel),
+            _ => None,
+        }
+    }
+
+    /// The size of the value, or of the data of a message, in bytes.
+    pub fn payload_bytes(&self) -> usize {
+        match self {
+            Self::Put { value, .. } => value.data.len(),
+            Self::Message(message) => message.data.len(),
+            _ => 0,
+        }
+    }
+
+    /// The same change without the value, or the data of a message.
+    #[must_use]
+    pub fn without_payload(&self) -> Self {
+        match self {
+            Self::Put { expires, .. } => Self::Written { expires: *expires },
+            Self::Message(message) => {
+                Self::DroppedMessage(Message { data: Bytes::new(), ..message.clone() })
+            }
+            other => other.clone(),
+        }
+    }
+
     /// The name in the `event:` line of a watch.
     pub fn name(&self) -> &'static str {
         match self {
-            Self::Put { .. } | Self::Collection { .. } => "put",
+            Self::Put { .. }
+            | Self::Collection { .. }
+            | Self::Written { .. }
+            | Self::DroppedValue { .. } => "put",
             Self::Delete => "delete",
             Self::Expire => "expire",
-            Self::Message(_) | Self::Notice => "message",
+            Self::Message(_) | Self::DroppedMessage(_) | Self::Notice => "message",
         }
     }
 }
@@ -113,12 +159,8 @@ pub struct Event {
 impl Event {
     /// The memory that the event counts for, in bytes.
     pub fn bytes(&self) -> usize {
-        let value = match &self.change {
-            Change::Put { value, .. } => value.data.len(),
-            Change::Collection { .. } | Change::Notice | Change::Delete | Change::Expire => 0,
-            Change::Message(message) => message.channel.len() + message.data.len(),
-        };
-        self.key.as_bytes().len() + value + EVENT_OVERHEAD_BYTES
+        let channel = self.change.channel().map_or(0, Bytes::len);
+        self.key.as_bytes().len() + channel + self.change.payload_bytes() + EVENT_OVERHEAD_BYTES
     }
 }
 
@@ -179,20 +221,37 @@ impl HistoryEvent {
 /// A process's request to a group for the changes of watched keys.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct WatchRequest {
-    /// The watched keys.
+    /// The changes to return.
+    pub selection: Selection,
+    /// Only for [`ChangePosition::END`]: the keys whose open transactions must finish first.
     pub span: Span,
     /// The position of the first change to return. [`ChangePosition::END`] asks for the end of the
-    /// log, once the open transactions on the watched keys have finished.
+    /// log.
     pub from: ChangePosition,
     /// How long to wait if there is no change, in milliseconds.
     pub wait_ms: u32,
     /// The most bytes of changes in the reply. One larger change may be returned alone.
     pub bytes: u32,
-    /// Whether any replica may reply. It does not confirm that there are no other changes.
-    pub anyone: bool,
+    /// Which replica returns the changes.
+    pub served_by: ServedBy,
+    /// A random number for a sequence of long polls. A request that doesn't wait ends the wait of
+    /// earlier ones with its number, which their sender has abandoned.
+    pub poller: Option<u8>,
 }
 
-/// The reply to a [`WatchRequest`]: all changes of the span from the requested position up to
+/// Which replica returns the changes for a [`WatchRequest`].
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum ServedBy {
+    /// The leader.
+    Leader,
+    /// Any replica. It does not confirm that there are no other changes.
+    Anyone,
+    /// The sender's own follower. The leader only confirms that there are no changes. If there are
+    /// some, it announces their commit at once, and replies [`WatchBatch::withheld`].
+    OwnFollower,
+}
+
+/// The reply to a [`WatchRequest`]: all selected changes from the requested position up to
 /// `next`.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct WatchBatch {
@@ -211,6 +270,19 @@ pub struct WatchBatch {
 }
 
 impl WatchBatch {
+    /// The reply that stands for changes which are [`ServedBy::OwnFollower`].
+    pub fn withheld() -> Self {
+        Self { next: ChangePosition::END, ..Self::default() }
+    }
+
+    /// Removes everything from the position `end` on.
+    pub fn truncate(&mut self, end: ChangePosition) {
+        if self.next > end {
+            self.events.retain(|(position, _)| *position < end);
+            (self.moved, self.next, self.is_over) = (None, end, false);
+        }
+    }
+
     /// Whether the reply has no events.
     pub fn is_empty(&self) -> bool {
         self.events.is_empty() && self.moved.is_none()
@@ -232,15 +304,6 @@ pub struct WatchedGroup {
     pub last_ended_move: Option<Index>,
 }
 
-/// A client's watch.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Watch {
-    /// The watched keys: those of any of these.
-    pub filters: Vec<Filter>,
-    /// Where to begin. By default, the watch begins with the next change.
-    pub since: Option<Since>,
-}
-
 /// Some keys of a watch.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Filter {
@@ -256,6 +319,14 @@ impl Filter {
         match self {
             Self::Key(key) => Span::of_key(key),
             Self::Prefix(prefix) => Span::of_prefix(prefix.as_bytes()),
+        }
+    }
+
+    /// The keys as a member of a [`Selection`].
+    pub fn name(&self) -> NameHash {
+        match self {
+            Self::Key(key) => NameHash::exact(key.as_bytes()),
+            Self::Prefix(prefix) => NameHash::prefix(prefix.as_bytes()),
         }
     }
 

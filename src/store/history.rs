@@ -4,47 +4,72 @@
 //! applied again, and after a snapshot it starts empty. It is bounded in bytes and drops the oldest
 //! changes first. A request for changes that were dropped is refused, never answered partially.
 //!
-//! All but the newest changes are encoded in blocks, where a small one takes a tenth of the memory.
+//! Large [payloads] are kept apart, and can't displace events from their third of the window. An
+//! event says so if its payload was dropped, which ends only the watchers that need that payload.
+//!
+//! All but the newest events are encoded in blocks, where a small one takes a tenth of the memory.
+
+mod payloads;
 
 use std::borrow::Cow;
 use std::collections::VecDeque;
 use std::mem;
 
+use serde::{Deserialize, Serialize};
+
 use crate::limits::{WATCH_BATCH_BYTES_MAX, WATCH_BATCH_EVENTS_MAX, WATCH_LOOK_EVENTS};
-use crate::protocol::watch::{ChangePosition, HistoryEvent, WatchBatch};
+use crate::protocol::selection::Selection;
+use crate::protocol::watch::{Change, ChangePosition, Event, HistoryEvent, WatchBatch};
+use crate::store::history::payloads::{PayloadClass, Payloads};
 use crate::types::codec;
 use crate::types::ids::Index;
-use crate::types::kv::scan::Span;
 
 /// The size of a block, as [`HistoryEvent::bytes`] counts it, unless the window is small.
 const BLOCK_BYTES: usize = 64 * 1024;
-/// A larger event shares its value with the map, so encoding it would take more memory.
-const ENCODED_BYTES_MAX: usize = 1024;
+/// See [`EntryChanges::bound_derived`].
+const DERIVED_BYTES_MAX: usize = 16 * 1024 * 1024;
 
-type Events = Vec<(ChangePosition, HistoryEvent)>;
+/// The changes of the entry that is being applied.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct EntryChanges {
+    /// The changes, in order.
+    pub events: Vec<HistoryEvent>,
+    derived_bytes: usize,
+}
+
+impl EntryChanges {
+    /// Bounds the values that an entry reports but doesn't contain, as after `SETBIT`: a short
+    /// entry can make any number of versions of a long string. After [`DERIVED_BYTES_MAX`], such a
+    /// change loses its value.
+    pub(in crate::store) fn bound_derived(&mut self, change: &mut Change) {
+        if self.derived_bytes >= DERIVED_BYTES_MAX {
+            *change = change.without_payload();
+        }
+        self.derived_bytes += change.payload_bytes();
+    }
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+struct RecordedEvent {
+    position: ChangePosition,
+    event: HistoryEvent,
+    /// Where the payload is, if the event doesn't have it.
+    payload: Option<PayloadClass>,
+}
 
 /// Consecutive changes.
 #[derive(Debug)]
 struct Block {
     last: ChangePosition,
     bytes: usize,
-    events: BlockEvents,
-}
-
-#[derive(Debug)]
-enum BlockEvents {
-    Plain(Events),
-    Encoded(Box<[u8]>),
+    /// Whether it has neither messages nor moves, so that subscribers can skip it.
+    has_only_keys: bool,
+    encoded: Box<[u8]>,
 }
 
 impl Block {
-    fn events(&self) -> Cow<'_, [(ChangePosition, HistoryEvent)]> {
-        match &self.events {
-            BlockEvents::Plain(events) => Cow::Borrowed(events),
-            BlockEvents::Encoded(bytes) => {
-                Cow::Owned(codec::decode(bytes, usize::MAX).expect("we have encoded it"))
-            }
-        }
+    fn events(&self) -> Cow<'_, [RecordedEvent]> {
+        Cow::Owned(codec::decode(&self.encoded, usize::MAX).expect("we have encoded it"))
     }
 }
 
@@ -56,17 +81,20 @@ pub(crate) struct Compacted {
 }
 
 /// The latest changes.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct ChangeHistory {
     blocks: VecDeque<Block>,
     /// The changes after the last block.
-    newest: Events,
+    newest: Vec<RecordedEvent>,
     newest_bytes: usize,
-    /// The size of all changes.
+    payloads: Payloads,
+    /// The size of all events, without `payloads`.
     bytes: usize,
     bytes_max: usize,
-    /// The first entry whose changes are complete.
+    /// The first entry whose events are complete.
     from: Index,
+    /// The same for messages and moves alone.
+    messages_from: Index,
     /// The index of the next entry.
     to: Index,
 }
@@ -74,8 +102,7 @@ pub(crate) struct ChangeHistory {
 impl ChangeHistory {
     /// Starts a window of `bytes_max` bytes before entry `next`.
     pub(crate) fn new(bytes_max: usize, next: Index) -> Self {
-        let (blocks, newest) = Default::default();
-        Self { blocks, newest, newest_bytes: 0, bytes: 0, bytes_max, from: next, to: next }
+        Self { bytes_max, from: next, messages_from: next, to: next, ..Self::default() }
     }
 
     /// Drops everything. The next entry is `next`.
@@ -90,28 +117,49 @@ impl ChangeHistory {
 
     /// The first entry whose changes are complete.
     pub(crate) fn oldest(&self) -> Index {
-        self.from
+        self.from.max(self.payloads.complete_from())
     }
 
-    /// Drops the oldest blocks until the window is within its limit. Call it before new entries
+    /// Whether the events after a position fill an eighth of the window.
+    pub(crate) fn is_aging(&self, position: ChangePosition) -> bool {
+        let before = self.blocks.partition_point(|block| block.last < position);
+        (self.blocks.len() - before) * self.block_bytes() > self.bytes_max / 8
+    }
+
+    fn block_bytes(&self) -> usize {
+        BLOCK_BYTES.min(self.bytes_max / 16)
+    }
+
+    /// Drops payloads or blocks until the window is within its limit. Call it before new entries
     /// are recorded, so that the last ones always remain.
     pub(crate) fn trim(&mut self) {
-        while self.bytes > self.bytes_max
-            && let Some(block) = self.blocks.pop_front()
-        {
+        while self.bytes + self.payloads.bytes() > self.bytes_max {
+            if self.bytes <= self.bytes_max / 3 {
+                self.payloads.drop_one(self.bytes_max / 2);
+                continue;
+            }
+            let Some(block) = self.blocks.pop_front() else { return };
             self.bytes -= block.bytes;
+            self.payloads.drop_upto(block.last);
             self.from = block.last.index + 1;
+            if !block.has_only_keys {
+                self.messages_from = self.from;
+            }
         }
     }
 
     /// Records the changes of entry `index`.
     pub(crate) fn record(&mut self, index: Index, events: impl IntoIterator<Item = HistoryEvent>) {
-        for (part, event) in (0..).zip(events) {
+        for (part, mut event) in (0..).zip(events) {
             let position = ChangePosition { index, part };
+            let payload = match &mut event {
+                HistoryEvent::Change(event) => self.payloads.take(position, &mut event.change),
+                HistoryEvent::Moved(_) => None,
+            };
             self.bytes += event.bytes();
             self.newest_bytes += event.bytes();
-            self.newest.push((position, event));
-            if self.newest_bytes >= BLOCK_BYTES.min(self.bytes_max / 16) {
+            self.newest.push(RecordedEvent { position, event, payload });
+            if self.newest_bytes >= self.block_bytes() {
                 self.end_block(position);
             }
         }
@@ -119,37 +167,40 @@ impl ChangeHistory {
     }
 
     fn end_block(&mut self, last: ChangePosition) {
-        let events = if self.newest.iter().all(|(_, event)| event.bytes() <= ENCODED_BYTES_MAX) {
-            BlockEvents::Encoded(codec::encode(&self.newest).as_slice().into())
-        } else {
-            BlockEvents::Plain(self.newest.clone())
-        };
-        self.newest.clear();
-        self.blocks.push_back(Block { last, bytes: mem::take(&mut self.newest_bytes), events });
+        let encoded = codec::encode(&self.newest).as_slice().into();
+        let has_only_keys = self.newest.drain(..).all(|recorded| {
+            matches!(recorded.event, HistoryEvent::Change(it) if it.change.channel().is_none())
+        });
+        let bytes = mem::take(&mut self.newest_bytes);
+        self.blocks.push_back(Block { last, bytes, has_only_keys, encoded });
     }
 
-    /// Returns the changes of a span from a position on, up to `bytes_max` bytes, and the position
+    /// Returns the selected changes from a position on, up to `bytes_max` bytes, and the position
     /// of the next call. A call also ends after a number of events that it has returned or scanned,
     /// and where keys have moved. With [`ChangePosition::END`] it returns no events, and the
     /// current end.
     pub(crate) fn read(
         &self,
-        span: &Span,
+        selection: &Selection,
         from: ChangePosition,
         bytes_max: usize,
     ) -> Result<WatchBatch, Compacted> {
         let bytes_max = bytes_max.min(WATCH_BATCH_BYTES_MAX);
-        if from.index < self.from {
-            return Err(Compacted { oldest: self.from });
+        let wants_keys = !selection.keys.is_empty() || !selection.values.is_empty();
+        if from.index < if wants_keys { self.from } else { self.messages_from } {
+            return Err(Compacted { oldest: self.oldest() });
         }
         let end = ChangePosition { index: self.to, part: 0 };
         let (mut events, mut bytes, mut looked) = (Vec::new(), 0, 0);
         let first = self.blocks.partition_point(|block| block.last < from);
-        for block in self.blocks.range(first..).map(Block::events).chain([self.newest[..].into()]) {
-            let first = block.partition_point(|(position, _)| *position < from);
-            for (position, reported) in &block[first..] {
-                let event = match reported {
-                    HistoryEvent::Change(event) => event,
+        let blocks = self.blocks.range(first..).filter(|block| wants_keys || !block.has_only_keys);
+        for block in blocks.map(Block::events).chain([self.newest[..].into()]) {
+            let first = block.partition_point(|recorded| recorded.position < from);
+            for RecordedEvent { position, event, payload } in &block[first..] {
+                let selected = match event {
+                    HistoryEvent::Change(event) => {
+                        self.select(selection, event, *position, *payload)
+                    }
                     HistoryEvent::Moved(moved) if events.is_empty() => {
                         let (moved, next) = (Some(moved.clone()), position.next());
                         return Ok(WatchBatch { moved, next, ..WatchBatch::default() });
@@ -158,20 +209,41 @@ impl ChangeHistory {
                         return Ok(WatchBatch { events, next: *position, ..WatchBatch::default() });
                     }
                 };
-                let is_asked = span.holds(&event.key);
-                bytes += if is_asked { event.bytes() } else { 0 };
+                bytes += selected.as_ref().map_or(0, Event::bytes);
                 let fits = events.is_empty() || bytes <= bytes_max;
                 if looked == WATCH_LOOK_EVENTS || events.len() == WATCH_BATCH_EVENTS_MAX || !fits {
                     return Ok(WatchBatch { events, next: *position, ..WatchBatch::default() });
                 }
-                if is_asked {
-                    events.push((*position, event.clone()));
-                }
+                events.extend(selected.map(|event| (*position, event)));
                 looked += 1;
             }
         }
         let next = if from == ChangePosition::END { end } else { from.max(end) };
         Ok(WatchBatch { events, next, ..WatchBatch::default() })
+    }
+
+    /// As much of a recorded event as a selection wants.
+    fn select(
+        &self,
+        selection: &Selection,
+        event: &Event,
+        position: ChangePosition,
+        payload: Option<PayloadClass>,
+    ) -> Option<Event> {
+        let whole = || payload.map_or(Some(&event.change), |it| self.payloads.get(it, position));
+        let change = match event.change.channel() {
+            Some(channel) if selection.channels.may_match(channel) => {
+                whole().unwrap_or(&event.change).clone()
+            }
+            None if selection.values.may_match(event.key.as_bytes()) => {
+                whole().cloned().unwrap_or(Change::DroppedValue { oldest: self.oldest() })
+            }
+            None if selection.keys.may_match(event.key.as_bytes()) => {
+                event.change.without_payload()
+            }
+            Some(_) | None => return None,
+        };
+        Some(Event { key: event.key.clone(), change, ..*event })
     }
 }
 
@@ -181,7 +253,8 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::protocol::watch::{Change, EVENT_OVERHEAD_BYTES, Event};
+    use crate::protocol::selection::{NameFilter, NameHash};
+    use crate::protocol::watch::EVENT_OVERHEAD_BYTES;
     use crate::types::key::Key;
     use crate::types::value::Value;
 
@@ -191,15 +264,20 @@ mod tests {
         Event { key: Key::new(key).expect("a key"), change, ts: 0, version, notice: None }
     }
 
+    fn values_of(prefix: &[u8]) -> Selection {
+        let values = NameFilter::of([NameHash::prefix(prefix)].into_iter());
+        Selection { values, ..Selection::default() }
+    }
+
     /// All changes from a position on, call by call.
     fn all(
         history: &ChangeHistory,
-        span: &Span,
+        selection: &Selection,
         mut from: ChangePosition,
     ) -> Result<Vec<(ChangePosition, u64)>, Compacted> {
         let mut all = Vec::new();
         loop {
-            let batch = history.read(span, from, usize::MAX)?;
+            let batch = history.read(selection, from, usize::MAX)?;
             all.extend(batch.events.iter().map(|(place, event)| (*place, event.version)));
             if batch.next == from || batch.next.index == history.next_index() {
                 return Ok(all);
@@ -230,14 +308,14 @@ mod tests {
                 prop_assert!(history.bytes <= history.bytes_max);
                 history.record(index, events.into_iter().map(HistoryEvent::Change));
             }
-            let (span, from) = (Span::of_prefix(prefix.as_bytes()), ChangePosition { index, part });
+            let (selection, from) = (values_of(prefix.as_bytes()), ChangePosition { index, part });
             let expected = model.iter().filter(|(place, key, _)| *place >= from && key.starts_with(&prefix));
             let expected: Vec<_> = expected.map(|(place, _, version)| (*place, *version)).collect();
-            match all(&history, &span, from) {
+            match all(&history, &selection, from) {
                 Ok(batch) => prop_assert_eq!(batch, expected),
                 Err(Compacted { oldest }) => {
                     prop_assert!(index < oldest);
-                    let kept = all(&history, &span, ChangePosition { index: oldest, part: 0 });
+                    let kept = all(&history, &selection, ChangePosition { index: oldest, part: 0 });
                     let rest: Vec<_> = expected.into_iter().filter(|(place, _)| place.index >= oldest).collect();
                     prop_assert_eq!(kept, Ok(rest));
                 }
@@ -246,20 +324,48 @@ mod tests {
     }
 
     #[test]
+    fn large_values_displace_neither_events_nor_smaller_values() {
+        let mut history = ChangeHistory::new(1 << 20, 0);
+        let put = |bytes| Change::Put { value: Value::bytes(vec![0; bytes]), expires: None };
+        for index in 0..100 {
+            let change = put(if index == 0 { 2000 } else { 100_000 });
+            history.record(index, [HistoryEvent::Change(Event { change, ..event("a", index) })]);
+            history.trim();
+            assert!(history.bytes + history.payloads.bytes() <= history.bytes_max);
+        }
+        let batch = history.read(&values_of(b""), ChangePosition::default(), usize::MAX).unwrap();
+        let changes = [0, 1, 89, 90].map(|index| batch.events[index].1.change.clone());
+        let dropped = Change::DroppedValue { oldest: 90 };
+        assert!(changes == [put(2000), dropped.clone(), dropped, put(100_000)]);
+    }
+
+    #[test]
+    fn old_small_values_do_not_displace_a_new_large_one() {
+        let mut history = ChangeHistory::new(1 << 20, 0);
+        for index in 0..=500 {
+            let bytes = if index == 500 { 600_000 } else { 2000 << (index % 4) };
+            let change = Change::Put { value: Value::bytes(vec![0; bytes]), expires: None };
+            history.record(index, [HistoryEvent::Change(Event { change, ..event("a", index) })]);
+            history.trim();
+        }
+        assert!(history.oldest() < 500);
+    }
+
+    #[test]
     fn one_answer_is_bounded_in_events_bytes_and_work() {
         let mut history = ChangeHistory::new(usize::MAX, 0);
         history.record(0, (1..=5000).map(|version| HistoryEvent::Change(event("a", version))));
         let batch = history
-            .read(&Span::default(), ChangePosition::default(), usize::MAX)
+            .read(&values_of(b""), ChangePosition::default(), usize::MAX)
             .expect("nothing was dropped");
         assert_eq!(batch.events.len(), WATCH_BATCH_EVENTS_MAX);
         assert_eq!(batch.next, ChangePosition { index: 0, part: 1024 });
         let few = history
-            .read(&Span::default(), ChangePosition::default(), 1000)
+            .read(&values_of(b""), ChangePosition::default(), 1000)
             .expect("nothing was dropped");
         assert_eq!(few.events.len(), 1000 / event("a", 1).bytes());
         let none = history
-            .read(&Span::of_prefix(b"b"), ChangePosition::default(), usize::MAX)
+            .read(&values_of(b"b"), ChangePosition::default(), usize::MAX)
             .expect("nothing was dropped");
         assert_eq!(
             (none.events.len(), none.next.part),

@@ -31,7 +31,7 @@ pub(crate) mod digest;
 pub mod disk;
 pub mod floors;
 pub(crate) mod footprint;
-pub(crate) mod history;
+pub mod history;
 pub mod map;
 pub(crate) mod open_txns;
 mod small_file;

@@ -20,6 +20,7 @@ use crate::protocol::watch::{Event, HistoryEvent, KeysMoved};
 use crate::store::dedup::Dedup;
 use crate::store::digest::hash_with_seed;
 use crate::store::floors::Floors;
+use crate::store::history::EntryChanges;
 use crate::store::map::{Map, Stored};
 use crate::store::open_txns::OpenTxns;
 use crate::types::clock::TimestampMs;
@@ -69,13 +70,18 @@ pub struct State {
     pub map: Map,
     /// The changes not yet taken for watchers, in order. `None` if changes are not collected.
     /// Snapshots and hashes exclude them.
-    pub changes: Option<Vec<HistoryEvent>>,
+    pub changes: Option<EntryChanges>,
 }
 
 impl State {
     /// A state that has only these items and belongs to no group.
     pub fn of_items(items: impl IntoIterator<Item = (Key, Item)>) -> Self {
         Self { map: items.into_iter().collect(), ..Self::default() }
+    }
+
+    /// Takes the changes since the last call, for watchers. Call it after each entry.
+    pub fn take_changes(&mut self) -> Vec<HistoryEvent> {
+        self.changes.as_mut().map(std::mem::take).unwrap_or_default().events
     }
 
     /// Reports a change to watchers.
@@ -89,14 +95,14 @@ impl State {
         let is_hidden = self.hidden().is_some_and(|hidden| hidden.hide(&event.key))
             || names::staging_token(&event.key).is_some();
         if let Some(changes) = self.changes.as_mut().filter(|_| !is_hidden) {
-            changes.push(HistoryEvent::Change(event));
+            changes.events.push(HistoryEvent::Change(event));
         }
     }
 
     /// Reports a move of keys to watchers.
     pub(in crate::store) fn report_move(&mut self, moved: KeysMoved) {
         if let Some(changes) = &mut self.changes {
-            changes.push(HistoryEvent::Moved(moved));
+            changes.events.push(HistoryEvent::Moved(moved));
         }
     }
 

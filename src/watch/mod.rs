@@ -10,6 +10,8 @@
 //!  watcher  watcher  watcher   tails when its client is ready.
 //! ```
 //!
+//! A tail requests only the changes in which its watchers have an [`Interest`].
+//!
 //! A watcher has no queue, only positions. So a slow client takes no memory, and can always resume
 //! from its position. A watcher that has fallen behind a tail reads from the group until it has
 //! caught up; the memory for that is limited for all watchers together. If the group no longer has
@@ -31,6 +33,7 @@
 //!
 //! [`watcher`] has an example.
 
+mod interest;
 mod tail;
 mod watcher;
 
@@ -51,20 +54,35 @@ use tokio_util::sync::CancellationToken;
 
 use crate::limits::{
     WATCH_BATCH_BYTES_MAX, WATCH_CATCH_UP_BYTES_MAX, WATCH_CATCH_UPS_MAX, WATCH_SILENCE_MAX,
+    WATCH_STEP_BYTES,
 };
+use crate::protocol::selection::Selection;
 use crate::protocol::watch::{
-    ChangePosition, Filter, Resume, Scope, Since, Watch, WatchBatch, WatchRequest, WatchedGroup,
+    Change, ChangePosition, Filter, Resume, Scope, ServedBy, Since, WatchBatch, WatchRequest,
+    WatchedGroup,
 };
 use crate::types::deadline::Deadline;
 use crate::types::error::Error;
-use crate::types::ids::GroupId;
+use crate::types::ids::{GroupId, Index};
 use crate::types::kv::consistency::GroupIndex;
 use crate::types::kv::scan::Span;
 use crate::types::ring::topology::{Epoch, WrongShard};
-use crate::watch::tail::Tail;
+use crate::watch::tail::{Tail, matches};
 
+pub use crate::watch::interest::{Channels, Interest};
 pub(crate) use crate::watch::watcher::Notification;
 pub use crate::watch::watcher::Watcher;
+
+/// A client's watch.
+#[derive(Clone, Debug)]
+pub struct Watch {
+    /// The watched keys: those of any of these.
+    pub filters: Vec<Filter>,
+    /// What the client needs of their changes.
+    pub interest: Interest,
+    /// Where to begin. By default, the watch begins with the next change.
+    pub since: Option<Since>,
+}
 
 pub(crate) type ChangesFuture<'a> =
     Pin<Box<dyn Future<Output = Result<WatchBatch, Error>> + Send + 'a>>;
@@ -151,7 +169,7 @@ impl Hub {
             let ends = groups.iter().map(|group| self.end(group, scope, span.clone(), deadline));
             try_join_all(ends).await
         };
-        let places = match watch.since {
+        let places = match &watch.since {
             None => ends(no_keys()).await?.into_iter().map(|end| end.place).collect(),
             Some(Since::Acknowledged) => {
                 let mut ends = ends(span_of(&watch.filters)).await?;
@@ -163,14 +181,14 @@ impl Hub {
                 // Checks that these groups still own the keys. Only the owners know what has
                 // changed.
                 ends(no_keys()).await?;
-                self.check(places(&groups, &indexes)?, deadline).await?
+                self.check(&watch, places(&groups, indexes)?, deadline).await?
             }
             Some(Since::Resume(resume)) => {
-                let places = self.resumed(groups, scope, &resume)?;
-                self.check(places, deadline).await?
+                let places = self.resumed(groups, scope, resume)?;
+                self.check(&watch, places, deadline).await?
             }
         };
-        Ok(Watcher::new(self, watch.filters, scope, &places))
+        Ok(Watcher::new(self, watch, scope, &places))
     }
 
     /// The end of a group's changes, after the open transactions on the keys of `span`.
@@ -220,6 +238,7 @@ impl Hub {
     /// Checks that the groups still have all changes since these positions.
     async fn check(
         &self,
+        watch: &Watch,
         places: Vec<(WatchedGroup, Option<ChangePosition>)>,
         deadline: Deadline,
     ) -> Result<Vec<GroupPosition>, Error> {
@@ -227,20 +246,13 @@ impl Hub {
         let checks = places.into_iter().map(async |(group, position)| {
             let first = ChangePosition::behind(group.owner_since);
             let from = position.unwrap_or(first);
-            if position.is_some() && self.feed(group.id).tail.has_all_since(from) {
-                return Ok(Ok((group, from)));
-            }
-            let request = WatchRequest { from, ..at_end() };
-            match self.source.read_old(group.id, request, deadline).await {
-                Ok(_) => Ok(Ok((group, from))),
-                Err(Error::Compacted { oldest }) => {
-                    let kept = oldest.parse().map_or(0, |oldest: GroupIndex| oldest.index);
-                    // Before that entry, the group had other keys.
-                    let index = kept.max(group.owner_since);
-                    Ok(Err(GroupIndex { group: group.name, index }))
+            Ok::<_, Error>(match self.dropped_upto(group.id, watch, from, deadline).await? {
+                None => Ok((group, from)),
+                // Before `owner_since`, the group had other keys.
+                Some(last) => {
+                    Err(GroupIndex { group: group.name, index: last.max(group.owner_since) })
                 }
-                Err(error) => Err(error),
-            }
+            })
         });
         let checked: Vec<Result<GroupPosition, GroupIndex>> = try_join_all(checks).await?;
         if all_known && checked.iter().all(Result::is_ok) {
@@ -252,6 +264,55 @@ impl Hub {
         });
         let oldest: Vec<String> = oldest.map(|at| at.to_string()).collect();
         Err(Error::Compacted { oldest: oldest.join(", ") })
+    }
+
+    /// If a group lacks the first changes of a watch from a position on: the entry after which it
+    /// has all.
+    async fn dropped_upto(
+        &self,
+        group: GroupId,
+        watch: &Watch,
+        from: ChangePosition,
+        deadline: Deadline,
+    ) -> Result<Option<Index>, Error> {
+        match self.read_for(group, watch, from, deadline).await {
+            Ok(batch) => Ok(batch.events.iter().find_map(|(_, event)| match event.change {
+                Change::DroppedValue { oldest } => Some(oldest.saturating_sub(1)),
+                _ => None,
+            })),
+            Err(Error::Compacted { oldest }) => {
+                Ok(Some(oldest.parse().map_or(0, |oldest: GroupIndex| oldest.index)))
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Reads the next changes of one watch from a group, without the tail.
+    async fn read_for(
+        &self,
+        group: GroupId,
+        Watch { filters, interest, .. }: &Watch,
+        from: ChangePosition,
+        deadline: Deadline,
+    ) -> Result<WatchBatch, Error> {
+        let bytes = u32::try_from(WATCH_STEP_BYTES).unwrap_or(u32::MAX);
+        let read = || {
+            let selection = interest.selection(filters);
+            self.source.read_old(
+                group,
+                WatchRequest { selection, from, bytes, ..at_end() },
+                deadline,
+            )
+        };
+        let growth = interest.growth();
+        let mut batch = read().await?;
+        if growth.has_happened() {
+            let stale_end = batch.next;
+            batch = read().await?;
+            batch.truncate(stale_end);
+        }
+        batch.events.retain(|(_, event)| matches(filters, &event.key));
+        Ok(batch)
     }
 
     fn feed(&self, group: GroupId) -> Arc<GroupFeed> {
@@ -316,5 +377,14 @@ fn index(group: Arc<str>, position: ChangePosition) -> GroupIndex {
 fn at_end() -> WatchRequest {
     let bytes = u32::try_from(WATCH_BATCH_BYTES_MAX).unwrap_or(u32::MAX);
     let (span, from) = (no_keys(), ChangePosition::END);
-    WatchRequest { span, from, wait_ms: 0, bytes, anyone: false }
+    let selection = Selection::default();
+    WatchRequest {
+        selection,
+        span,
+        from,
+        wait_ms: 0,
+        bytes,
+        served_by: ServedBy::Leader,
+        poller: None,
+    }
 }

@@ -22,9 +22,10 @@ use crate::limits::{
 use crate::protocol::watch::{ChangePosition, Event, Filter, KeysMoved, WatchBatch, WatchRequest};
 use crate::types::deadline::Deadline;
 use crate::types::error::Error;
+use crate::types::host;
 use crate::types::key::Key;
-use crate::types::kv::scan::Span;
-use crate::watch::{GroupFeed, Hub, at_end};
+use crate::watch::interest::{Growth, Interests};
+use crate::watch::{GroupFeed, Hub, Watch, at_end};
 
 const WATCH_TIMEOUT: Duration = Duration::from_secs(5);
 /// The most changes that are handed to one watcher at a time.
@@ -126,9 +127,12 @@ struct TailState {
     first: u64,
     events: VecDeque<(ChangePosition, TailEvent)>,
     bytes: usize,
-    /// `events` has all changes from `start` to `head`. `None` until the group has responded.
+    /// `events` has all selected changes from `start` to `head`. `None` until the first reply.
     start: Option<ChangePosition>,
     head: ChangePosition,
+    interests: Interests,
+    /// The end of the last reply, if that was [stale](crate::watch::interest).
+    stale_end: Option<ChangePosition>,
     /// The position after the last event of a group that owns nothing.
     over_at: Option<ChangePosition>,
     index: WatcherIndex,
@@ -139,11 +143,6 @@ struct TailState {
 }
 
 impl Tail {
-    pub(super) fn has_all_since(&self, from: ChangePosition) -> bool {
-        let state = self.0.lock();
-        state.followed && state.start.is_some_and(|start| start <= from) && from <= state.head
-    }
-
     /// Registers a watcher that has seen all changes before `from`, if the tail has the others.
     pub(super) fn register(
         &self,
@@ -217,6 +216,14 @@ impl Tail {
         TailRead::Changes { events, next: from.max(state.head), more: false, is_over }
     }
 
+    /// Requests the changes of a watch until [`Tail::leave`]. Returns the position from which the
+    /// tail gets all of them.
+    pub(super) fn select(&self, watch: &Watch) -> ChangePosition {
+        let mut state = self.0.lock();
+        let next = state.stale_end.unwrap_or(state.head);
+        state.interests.add(&watch.interest, &watch.filters, next)
+    }
+
     /// Adds a new watcher. Returns whether the caller has to follow the group.
     fn join(&self) -> bool {
         let mut state = self.0.lock();
@@ -229,8 +236,9 @@ impl Tail {
         begins
     }
 
-    pub(super) fn leave(&self) {
+    pub(super) fn leave(&self, watch: &Watch) {
         let mut state = self.0.lock();
+        state.interests.remove(&watch.interest, &watch.filters);
         state.watchers -= 1;
         state.idle_since = (state.watchers == 0).then(Instant::now);
     }
@@ -255,8 +263,15 @@ impl Tail {
         state.index.all().for_each(|entry| entry.look_at(0));
     }
 
-    fn append(&self, batch: WatchBatch) {
+    /// Adds a reply, unless it is stale. Returns the position of the next request if it is not.
+    fn append(&self, mut batch: WatchBatch, growth: &Growth) -> Option<ChangePosition> {
         let mut state = self.0.lock();
+        if let Some(end) = state.stale_end.take() {
+            batch.truncate(end);
+        } else if growth.has_happened() {
+            state.stale_end = Some(batch.next);
+            return None;
+        }
         for (position, event) in batch.events {
             state.push(position, TailEvent::Change(SharedEvent::new(event)));
         }
@@ -272,6 +287,7 @@ impl Tail {
             // The watchers may remove their cursors of this group.
             state.index.all().for_each(|entry| entry.wake.notify_one());
         }
+        Some(batch.next)
     }
 
     fn end(&self, reason: String) {
@@ -287,7 +303,7 @@ impl TailState {
         // Skips a number, so that every watcher notices that it is behind.
         self.first += self.events.len() as u64 + 1;
         self.events.clear();
-        (self.bytes, self.start, self.over_at) = (0, None, None);
+        (self.bytes, self.start, self.over_at, self.stale_end) = (0, None, None, None);
     }
 
     fn push(&mut self, position: ChangePosition, reported: TailEvent) {
@@ -393,17 +409,33 @@ impl Hub {
         let tail = &feed.tail;
         let wait_ms = u32::try_from(WATCH_WAIT.as_millis()).unwrap_or(u32::MAX);
         let (mut from, mut answered) = (ChangePosition::END, Instant::now());
+        let poller = Some(host::random().to_le_bytes()[0]);
+        // A new name interrupts only a request that waits. The next one doesn't wait.
+        let mut waits = true;
         while !tail.stop_if_idle() {
             let starts = from == ChangePosition::END;
-            let request = if starts {
-                at_end()
-            } else {
-                WatchRequest { span: Span::default(), from, wait_ms, ..at_end() }
+            let (selection, growth) = tail.0.lock().interests.selection();
+            let wait_ms = if waits && !starts { wait_ms } else { 0 };
+            let request = WatchRequest { selection, from, wait_ms, poller, ..at_end() };
+            let reply = tokio::select! {
+                biased;
+                reply = self.source.read(feed.group, request, Deadline::after(WATCH_TIMEOUT)) => reply,
+                () = growth.wait(), if wait_ms > 0 => {
+                    waits = false;
+                    continue;
+                }
             };
-            match self.source.read(feed.group, request, Deadline::after(WATCH_TIMEOUT)).await {
-                Ok(batch) => {
+            match reply {
+                Ok(batch) if starts => {
                     (from, answered) = (batch.next, Instant::now());
-                    if starts { tail.restart(from) } else { tail.append(batch) }
+                    tail.restart(from);
+                }
+                Ok(batch) => {
+                    let next = tail.append(batch, &growth);
+                    (from, answered) = (next.unwrap_or(from), Instant::now());
+                    waits = next.is_some();
+                    // A replica in this process may always have more.
+                    tokio::task::yield_now().await;
                 }
                 // A new leader may have fewer changes. Watchers get the missing ones from other
                 // members.

@@ -28,10 +28,9 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::limits::{
     WATCH_CATCH_UP_BYTES_MAX, WATCH_PAUSE, WATCH_PROGRESS_INTERVAL, WATCH_SILENCE_MAX,
-    WATCH_STEP_BYTES,
 };
 use crate::protocol::watch::{
-    ChangePosition, Filter, KeysMoved, Resume, Scope, WatchBatch, WatchRequest,
+    Change, ChangePosition, Filter, KeysMoved, Resume, Scope, WatchBatch,
 };
 use crate::types::deadline::Deadline;
 use crate::types::error::Error;
@@ -39,8 +38,8 @@ use crate::types::ids::GroupId;
 use crate::types::kv::consistency::GroupIndex;
 use crate::types::ring::hash::Token;
 use crate::types::ring::ranges::contains;
-use crate::watch::tail::{SharedEvent, TailRead, WatcherEntry, matches};
-use crate::watch::{GroupFeed, GroupPosition, Hub, at_end, index, span_of};
+use crate::watch::tail::{SharedEvent, TailRead, WatcherEntry};
+use crate::watch::{GroupFeed, GroupPosition, Hub, Interest, Watch, index};
 
 /// How often a watcher checks whether a group without keys has left the ring.
 const LEAVE_PAUSE: Duration = Duration::from_secs(1);
@@ -60,7 +59,7 @@ pub(crate) enum Notification {
 #[derive(Debug)]
 pub struct Watcher {
     hub: Arc<Hub>,
-    filters: Vec<Filter>,
+    watch: Watch,
     scope: Scope,
     cursors: Vec<GroupCursor>,
     /// The cursor that advances first. It rotates round-robin, so that a busy group does not starve
@@ -90,6 +89,8 @@ struct GroupCursor {
     feed: Arc<GroupFeed>,
     /// The client has received all changes before this position.
     next: ChangePosition,
+    /// The tail lacks changes of this watcher before this position.
+    selected_from: ChangePosition,
     /// The registration in the group's tail; none while the watcher catches up.
     entry: Option<Arc<WatcherEntry>>,
     /// When the group stopped answering.
@@ -101,15 +102,18 @@ struct GroupCursor {
 impl Watcher {
     pub(super) fn new(
         hub: &Arc<Hub>,
-        filters: Vec<Filter>,
+        watch: Watch,
         scope: Scope,
         places: &[GroupPosition],
     ) -> Self {
         Self {
             hub: Arc::clone(hub),
-            filters,
             scope,
-            cursors: places.iter().map(|(group, next)| hub.cursor(group.id, *next)).collect(),
+            cursors: places
+                .iter()
+                .map(|(group, next)| hub.cursor(&watch, group.id, *next))
+                .collect(),
+            watch,
             first_cursor: 0,
             wake: Arc::default(),
             buffer: VecDeque::new(),
@@ -157,6 +161,9 @@ impl Watcher {
     /// The reason why the watch has ended. Another one can continue from [`Watcher::resume`].
     pub(crate) async fn next(&mut self) -> Result<Notification, String> {
         loop {
+            if let Some(end) = self.end_at_dropped_value() {
+                return end;
+            }
             if let Some(change) = self.pop() {
                 return Ok(change);
             }
@@ -219,7 +226,7 @@ impl Watcher {
             let has_left = |cursor: &mut GroupCursor| in_ring(cursor).is_none();
             for left in self.cursors.extract_if(.., has_left) {
                 self.former.insert(left.feed.group, left.next);
-                left.leave(&self.filters);
+                left.leave(&self.watch);
             }
         }
         self.cursors.len() < followed
@@ -239,7 +246,7 @@ impl Watcher {
                 let before = cursors.find(|cursor| cursor.feed.group == *source);
                 if before.is_none() {
                     // The source was not in the ring when the watch began.
-                    self.cursors.push(self.hub.cursor(*source, at(*first)));
+                    self.cursors.push(self.hub.cursor(&self.watch, *source, at(*first)));
                     return Ok(true);
                 }
                 if before.is_some_and(|before| before.next.index <= *last) {
@@ -250,15 +257,15 @@ impl Watcher {
             (Scope::Ring, KeysMoved::Departed { target, first, .. })
                 if self.cursors.iter().all(|cursor| cursor.feed.group != *target) =>
             {
-                self.cursors.push(self.hub.cursor(*target, at(*first)));
+                self.cursors.push(self.hub.cursor(&self.watch, *target, at(*first)));
             }
             (Scope::Token(token), KeysMoved::Departed { target, completed, ranges, .. })
                 if contains(&ranges.0, token) =>
             {
-                let cursor = self.hub.cursor(*target, at(*completed));
+                let cursor = self.hub.cursor(&self.watch, *target, at(*completed));
                 let left = std::mem::replace(&mut self.cursors[number], cursor);
                 self.former.insert(left.feed.group, next);
-                left.leave(&self.filters);
+                left.leave(&self.watch);
                 return Ok(true);
             }
             (Scope::Group, KeysMoved::Departed { ranges, .. }) => {
@@ -266,7 +273,7 @@ impl Watcher {
                     Filter::Key(key) => contains(&ranges.0, Token::of_key(key)),
                     Filter::Prefix(_) => false,
                 };
-                if self.filters.iter().any(has_moved) {
+                if self.watch.filters.iter().any(has_moved) {
                     return Err("a key has moved to another group".into());
                 }
             }
@@ -289,6 +296,22 @@ impl Watcher {
         Ok(Notification::Progress(self.resume()))
     }
 
+    /// Ends the watch if the next change lacks a value that the client needs. The client first gets
+    /// the position of that change, so that its attempt to resume is refused.
+    fn end_at_dropped_value(&mut self) -> Option<Result<Notification, String>> {
+        let (position, event) = self.buffer.front()?;
+        let (Change::DroppedValue { .. }, Interest::Values) = (&event.change, &self.watch.interest)
+        else {
+            return None;
+        };
+        let before = std::mem::replace(&mut self.cursors[self.after_buffer.0].next, *position);
+        Some(if before < *position {
+            Ok(Notification::Progress(self.resume()))
+        } else {
+            Err("changes were missed that are no longer kept".into())
+        })
+    }
+
     fn pop(&mut self) -> Option<Notification> {
         let (position, event) = self.buffer.pop_front()?;
         let (cursor, after) = self.after_buffer;
@@ -306,12 +329,12 @@ impl Watcher {
     async fn advance(&mut self, number: usize) -> Result<bool, String> {
         let cursor = &mut self.cursors[number];
         let tail = &cursor.feed.tail;
-        if cursor.entry.is_none() {
-            cursor.entry = tail.register(&self.filters, cursor.next, &self.wake);
+        if cursor.entry.is_none() && cursor.next >= cursor.selected_from {
+            cursor.entry = tail.register(&self.watch.filters, cursor.next, &self.wake);
         }
         // Boxed, because most watchers never catch up and need no memory for it.
         let Some(entry) = &cursor.entry else { return Box::pin(self.catch_up(number)).await };
-        match tail.read(entry, &self.filters, cursor.next) {
+        match tail.read(entry, &self.watch.filters, cursor.next) {
             TailRead::Changes { events, next, more, is_over } => {
                 cursor.is_over = is_over;
                 let group = cursor.feed.group;
@@ -326,7 +349,7 @@ impl Watcher {
             }
             TailRead::Moved(moved, next) => self.pass(number, &moved, next),
             TailRead::Behind => {
-                tail.unregister(&self.filters, entry);
+                tail.unregister(&self.watch.filters, entry);
                 cursor.entry = None;
                 Ok(true)
             }
@@ -350,10 +373,6 @@ impl Watcher {
     /// Reads changes from the group that its tail does not have.
     async fn catch_up(&mut self, number: usize) -> Result<bool, String> {
         let (hub, cursor) = (Arc::clone(&self.hub), &mut self.cursors[number]);
-        let bytes = u32::try_from(WATCH_STEP_BYTES).unwrap_or(u32::MAX);
-        // The span may contain other keys, which are left out below.
-        let span = span_of(&self.filters);
-        let request = WatchRequest { span, from: cursor.next, bytes, ..at_end() };
         let feed = Arc::clone(&cursor.feed);
         let permit = feed.catch_ups.acquire().await;
         if let Some(reason) = feed.tail.ended() {
@@ -362,15 +381,14 @@ impl Watcher {
         // The request must end before progress is due. Otherwise, each attempt would be cancelled,
         // and the watcher would never notice that the group is silent.
         let deadline = Deadline::after(WATCH_PROGRESS_INTERVAL / 2);
-        let advanced = match hub.source.read_old(feed.group, request, deadline).await {
+        let advanced = match hub.read_for(feed.group, &self.watch, cursor.next, deadline).await {
             Ok(WatchBatch { moved: Some(moved), next, .. }) => {
                 cursor.silent_since = None;
                 self.pass(number, &moved, next)?
             }
-            Ok(mut batch) => {
+            Ok(batch) => {
                 cursor.silent_since = None;
                 let advanced = batch.next > cursor.next;
-                batch.events.retain(|(_, event)| matches(&self.filters, &event.key));
                 let bytes: usize = batch.events.iter().map(|(_, event)| event.bytes()).sum();
                 let bytes = u32::try_from(bytes.min(WATCH_CATCH_UP_BYTES_MAX)).unwrap_or(u32::MAX);
                 let permit = Arc::clone(&hub.catch_up_bytes).acquire_many_owned(bytes).await;
@@ -398,25 +416,31 @@ impl Watcher {
 }
 
 impl Hub {
-    fn cursor(self: &Arc<Self>, group: GroupId, next: ChangePosition) -> GroupCursor {
+    fn cursor(
+        self: &Arc<Self>,
+        watch: &Watch,
+        group: GroupId,
+        next: ChangePosition,
+    ) -> GroupCursor {
         let feed = self.feed(group);
+        let selected_from = feed.tail.select(watch);
         self.join(&feed);
-        GroupCursor { feed, next, entry: None, silent_since: None, is_over: false }
+        GroupCursor { feed, next, selected_from, entry: None, silent_since: None, is_over: false }
     }
 }
 
 impl GroupCursor {
-    /// Ends a cursor of a watcher with these filters.
-    fn leave(&self, filters: &[Filter]) {
+    /// Ends a cursor of this watch.
+    fn leave(&self, watch: &Watch) {
         if let Some(entry) = &self.entry {
-            self.feed.tail.unregister(filters, entry);
+            self.feed.tail.unregister(&watch.filters, entry);
         }
-        self.feed.tail.leave();
+        self.feed.tail.leave(watch);
     }
 }
 
 impl Drop for Watcher {
     fn drop(&mut self) {
-        self.cursors.iter().for_each(|cursor| cursor.leave(&self.filters));
+        self.cursors.iter().for_each(|cursor| cursor.leave(&self.watch));
     }
 }

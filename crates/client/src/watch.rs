@@ -74,7 +74,8 @@ impl EventKind {
 pub struct WatchEvent {
     /// The kind of change.
     pub kind: EventKind,
-    /// The key after the change, with its value only for [`EventKind::Put`]. Stored JSON strings
+    /// The key after the change, with its value only for [`EventKind::Put`]. Collections have none,
+    /// nor do large strings that one commit changes many times. Stored JSON strings
     /// appear as text.
     pub item: Listed,
     /// The position after the change, for [`WatchOptions::since`].

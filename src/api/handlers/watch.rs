@@ -26,12 +26,12 @@ use crate::api::state::{Api, ask};
 use crate::backend::Kv;
 use crate::backend::Permit;
 use crate::limits::GROUPS_MAX;
-use crate::protocol::watch::{Change, Event, Filter, Resume, Since, Watch};
+use crate::protocol::watch::{Change, Event, Filter, Resume, Since};
 use crate::types::error::Error;
 use crate::types::http::{CONTENT_EVENTS, HEADER_LAST_EVENT_ID, ItemBody};
 use crate::types::kv::scan::Listed;
 use crate::users::{Right, User, Users};
-use crate::watch::{Notification, Watcher};
+use crate::watch::{Interest, Notification, Watch, Watcher};
 
 const STOPPING: &str = "the server is stopping";
 const CANT_START: &str = ": this watch can't start now\n\n";
@@ -50,7 +50,11 @@ pub(crate) async fn watch<K: Kv>(api: Arc<Api<K>>, call: ApiCall) -> Result<Resp
 
 async fn open<K: Kv>(api: Arc<Api<K>>, call: ApiCall) -> Result<Response, Error> {
     let ApiCall { query, request } = call;
-    let watch = Watch { filters: query.filters()?, since: since(&query, request.headers())? };
+    let watch = Watch {
+        filters: query.filters()?,
+        interest: Interest::Values,
+        since: since(&query, request.headers())?,
+    };
     let kv = api.allow(|user| {
         watch.filters.iter().try_for_each(|filter| match filter {
             Filter::Key(key) => user.check_key(Right::Read, key),
@@ -138,7 +142,7 @@ fn render(notification: &Notification) -> Vec<Bytes> {
         Notification::Progress(resume) => vec![position(resume)],
         // Only Redis clients get messages.
         Notification::Change { event, .. }
-            if matches!(event.change, Change::Message(_) | Change::Notice) =>
+            if event.change.channel().is_some() || event.change == Change::Notice =>
         {
             Vec::new()
         }
@@ -156,8 +160,13 @@ fn render(notification: &Notification) -> Vec<Bytes> {
 fn data(event: &Event) -> Bytes {
     let (value, expires) = match &event.change {
         Change::Put { value, expires } => (Some(value.clone()), *expires),
-        Change::Collection { expires } => (None, *expires),
-        Change::Delete | Change::Expire | Change::Message(_) | Change::Notice => (None, None),
+        Change::Collection { expires } | Change::Written { expires } => (None, *expires),
+        Change::Delete
+        | Change::Expire
+        | Change::Message(_)
+        | Change::Notice
+        | Change::DroppedValue { .. }
+        | Change::DroppedMessage(_) => (None, None),
     };
     let Event { ts, version, .. } = *event;
     let item = Listed { key: event.key.clone(), value, ts, version, expires, page: None };

@@ -1,7 +1,9 @@
-//! Watches at a coordinator: reads the changes of each group from its leader.
+//! Watches at a coordinator: reads the changes of each group from the replica in this process, or
+//! else from the leader.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use parking_lot::Mutex;
 
@@ -11,13 +13,19 @@ use crate::coordinator::peers::Peers;
 use crate::coordinator::ring_snapshot::RingSnapshot;
 use crate::limits::{READ_ATTEMPT_MIN, ROUTE_PAUSE_MAX};
 use crate::protocol::peer::{Request, Response};
-use crate::protocol::watch::{Filter, Scope, Watch, WatchBatch, WatchRequest, WatchedGroup};
+use crate::protocol::watch::{
+    ChangePosition, Filter, Scope, ServedBy, WatchBatch, WatchRequest, WatchedGroup,
+};
 use crate::retry::RequestKind;
 use crate::types::deadline::Deadline;
 use crate::types::error::Error;
 use crate::types::ids::GroupId;
 use crate::types::ring::topology::Epoch;
-use crate::watch::{ChangeSource, ChangesFuture, Followed, Hub, Watcher};
+use crate::watch::{ChangeSource, ChangesFuture, Followed, Hub, Watch, Watcher};
+
+/// How long the follower in this process may take to apply changes that the leader has. Then the
+/// leader sends them.
+const FOLLOWER_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// Starts to watch.
 pub(crate) async fn watch<P: Peers>(
@@ -84,6 +92,40 @@ impl<P: Peers> Groups<P> {
         view.ok_or_else(|| Error::unavailable(format!("group {group} is not in the ring")))
     }
 
+    /// Reads from the follower in this process, if there is one. The leader is asked at the same
+    /// time, because a follower can't know that there are no changes.
+    async fn read_nearest(
+        &self,
+        group: &GroupView,
+        request: WatchRequest,
+        deadline: Deadline,
+    ) -> Result<WatchBatch, Error> {
+        let follower = self.dispatcher.peers.replica(group.id);
+        let follower =
+            follower.filter(|it| request.from != ChangePosition::END && it.follows_closely());
+        let Some(follower) = follower else {
+            return self.read_leader(group, request, deadline).await;
+        };
+        let from_leader = async {
+            let probe = WatchRequest { served_by: ServedBy::OwnFollower, ..request.clone() };
+            let batch = self.read_leader(group, probe, deadline).await?;
+            if batch != WatchBatch::withheld() {
+                return Ok(batch);
+            }
+            tokio::time::sleep(FOLLOWER_TIMEOUT.min(deadline.left() / 2)).await;
+            self.read_leader(group, request.clone(), deadline).await
+        };
+        let from_follower = tokio::select! {
+            biased;
+            batch = follower.next_changes(request.clone()) => batch,
+            batch = from_leader => return batch,
+        };
+        match from_follower {
+            Ok(batch) => Ok(batch),
+            Err(_) => self.read_leader(group, request, deadline).await,
+        }
+    }
+
     async fn read_leader(
         &self,
         group: &GroupView,
@@ -103,7 +145,7 @@ impl<P: Peers> Groups<P> {
         request: WatchRequest,
         deadline: Deadline,
     ) -> Result<WatchBatch, Error> {
-        let from_leader = self.read_leader(group, request.clone(), deadline).await;
+        let from_leader = self.read_nearest(group, request.clone(), deadline).await;
         if !matches!(from_leader, Err(Error::Compacted { .. })) {
             return from_leader;
         }
@@ -111,7 +153,7 @@ impl<P: Peers> Groups<P> {
         let leader = group.leader().map(|leader| leader.url);
         let mut members = group.candidates(kind).members;
         members.retain(|member| Some(&member.url) != leader.as_ref());
-        let request = WatchRequest { anyone: true, ..request };
+        let request = WatchRequest { served_by: ServedBy::Anyone, ..request };
         let send = |timeout_ms| Request::Watch { request: request.clone(), timeout_ms };
         let call = GroupCall { kind, request: &send, read: batch };
         for (asked, member) in members.iter().enumerate() {
@@ -134,7 +176,7 @@ impl<P: Peers> Groups<P> {
 
 impl<P: Peers> ChangeSource for Groups<P> {
     fn read(&self, group: GroupId, request: WatchRequest, deadline: Deadline) -> ChangesFuture<'_> {
-        Box::pin(async move { self.read_leader(&*self.view(group)?, request, deadline).await })
+        Box::pin(async move { self.read_nearest(&*self.view(group)?, request, deadline).await })
     }
 
     fn read_old(

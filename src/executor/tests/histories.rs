@@ -11,6 +11,7 @@ use super::*;
 use crate::protocol::log::Membership;
 use crate::protocol::output::Applied;
 use crate::protocol::watch::{Change, Event, HistoryEvent};
+use crate::store::history::EntryChanges;
 use crate::store::testing::claim;
 use crate::types::clock::TimestampMs;
 use crate::types::ids::ClusterId;
@@ -306,12 +307,12 @@ proptest! {
     /// A watcher that applies every change ends up with the same keys. A touch changes no value.
     #[test]
     fn the_changes_for_watchers_lead_to_the_same_keys(history in with_transactions()) {
-        let mut state = State { changes: Some(Vec::new()), ..State::default() };
+        let mut state = State { changes: Some(EntryChanges::default()), ..State::default() };
         let mut told = BTreeMap::new();
         let mut versions = BTreeMap::new();
         for input in &history {
             run(&mut state, input);
-            for change in state.changes.replace(Vec::new()).unwrap() {
+            for change in state.take_changes() {
                 let HistoryEvent::Change(Event { key, change, ts, version, .. }) = change else {
                     panic!("nothing moves")
                 };
@@ -331,7 +332,7 @@ proptest! {
                         let held = state.map.get(&key).map(|item| item.value.clone());
                         told.insert(key, (held.unwrap_or(Value::text("")), ts, version))
                     }
-                    Change::Message(_) | Change::Notice => panic!("no client publishes"),
+                    other => panic!("no client causes {other:?}"),
                 };
             }
             let held = state.map.items().map(|(key, item)| {

@@ -29,6 +29,7 @@ use crate::store::apply::{ApplyVerdict, apply};
 use crate::store::blocking::{blocking, in_background};
 use crate::store::datadir::free_bytes;
 use crate::store::disk::{self, OpenFile};
+use crate::store::history::EntryChanges;
 use crate::store::snapshot::{ReceivedSnapshot, SnapshotError, SnapshotFile, Snapshots};
 use crate::store::state::State;
 #[cfg(test)]
@@ -87,7 +88,7 @@ impl StateMachine {
     pub(crate) fn new(state: State, snapshots: &Snapshots, watch_history: u64) -> Self {
         let changes = ChangeFeed::new(watch_history, state.next_index());
         let shared = SharedState::default();
-        shared.change(|empty| *empty = State { changes: Some(Vec::new()), ..state });
+        shared.change(|empty| *empty = State { changes: Some(EntryChanges::default()), ..state });
         Self {
             state: shared,
             checkpoints: RecentCheckpoints::default(),
@@ -130,7 +131,7 @@ impl StateMachine {
         let (entry, mut next) = (convert::entry(entry), self.state.frozen());
         let index = entry.id.index;
         let (verdict, mut next) = blocking(move || (apply(&mut next, &entry), next)).await?;
-        let changes = next.changes.replace(Vec::new()).unwrap_or_default();
+        let changes = next.take_changes();
         self.checkpoints.record(&next);
         let old = self.state.change(|state| {
             self.changes.add(vec![(index, changes)]);
@@ -158,7 +159,7 @@ impl StateMachine {
             }
             let outcome = apply(state, &entry);
             self.checkpoints.record(state);
-            changes.push((entry.id.index, state.changes.replace(Vec::new()).unwrap_or_default()));
+            changes.push((entry.id.index, state.take_changes()));
             results.extend(responder.map(|responder| (responder, outcome)));
             keys += work;
         }
@@ -242,7 +243,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             }
         })
         .await?;
-        let state = State { changes: Some(Vec::new()), ..state };
+        let state = State { changes: Some(EntryChanges::default()), ..state };
         // The feed first: a reader that has seen the new state must not get older changes.
         self.changes.restart(state.next_index());
         let old = self.state.change(|now| mem::replace(now, state));

@@ -61,16 +61,17 @@ impl Replica {
         let (dialer, addresses) = (dialer.of(Some(node)), Addresses::default());
         let snapshot_sends = SnapshotSends::new(options.keep_log_entries);
         let mut log = LogStore::new(wal.clone());
+        let mut machine = StateMachine::new(state, &snapshots, options.watch_history);
         let net = Network {
             dialer: dialer.clone(),
             meta: meta.clone(),
             addresses: addresses.clone(),
             extras: Extras { staleness: Arc::clone(&leader_staleness), time: Arc::clone(&time) },
             appended: log.last_appended(),
+            awaited: machine.changes().awaited().subscribe(),
             sends: snapshot_sends.clone(),
             stall: timing.stall(),
         };
-        let mut machine = StateMachine::new(state, &snapshots, options.watch_history);
         replay(&mut machine, &mut log, wal.committed()).await.map_err(OpenError::internal)?;
         elsewhere::check(node, &options, (machine.state(), &wal), (&dialer, &addresses)).await?;
         let (state, changes) = (machine.state().clone(), machine.changes().clone());

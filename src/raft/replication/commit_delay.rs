@@ -4,12 +4,14 @@
 //! would be one for each batch, at the worst time: while the leader replies to its clients. The
 //! next batch would carry the same commit index a moment later. So while entries follow each other
 //! within [`COMMIT_DELAY`], openraft is polled for another message only when there are new entries,
-//! or when the follower owes no reply and the delay is over.
+//! or when the follower owes no reply and the delay is over. The delay also ends when the
+//! watchers of a follower wait for the commit.
 
 use std::pin::Pin;
 use std::time::Duration;
 
 use openraft::async_runtime::watch::WatchReceiver;
+use tokio::sync::watch;
 use tokio::time::{Instant, Sleep, sleep};
 
 use crate::raft::adapter::log_store::LastAppended;
@@ -22,6 +24,8 @@ const COMMIT_DELAY: Duration = Duration::from_millis(10);
 /// Decides when to poll openraft for the next message to one follower.
 pub(crate) struct CommitDelay {
     appended: LastAppended,
+    /// Signals that watchers wait for a commit.
+    awaited: watch::Receiver<()>,
     /// The last entry that was sent.
     sent: Option<Index>,
     /// Whether the last entries followed others within [`COMMIT_DELAY`].
@@ -32,8 +36,8 @@ pub(crate) struct CommitDelay {
 
 impl CommitDelay {
     /// The state at the start of a stream.
-    pub(crate) fn new(appended: LastAppended) -> Self {
-        Self { appended, sent: None, busy: false, end: Box::pin(sleep(Duration::ZERO)) }
+    pub(crate) fn new(appended: LastAppended, awaited: watch::Receiver<()>) -> Self {
+        Self { appended, awaited, sent: None, busy: false, end: Box::pin(sleep(Duration::ZERO)) }
     }
 
     /// Records that entries up to `last` were sent.
@@ -61,6 +65,7 @@ impl CommitDelay {
         tokio::select! {
             biased;
             () = new_entries => {}
+            Ok(()) = self.awaited.changed() => self.busy = false,
             () = &mut self.end, if !owed => {}
         }
     }
@@ -78,7 +83,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_commit_waits_for_new_entries_or_for_the_delay_after_the_last_reply() {
         let (log, appended) = TypeConfig::watch_channel(Some(3));
-        let mut delay = CommitDelay::new(appended);
+        let awaited = watch::Sender::new(());
+        let mut delay = CommitDelay::new(appended, awaited.subscribe());
         let is_over = |delay: &mut CommitDelay, owed| delay.wait(owed).now_or_never().is_some();
         assert!(is_over(&mut delay, false));
         delay.sent(2);
@@ -102,6 +108,9 @@ mod tests {
         sleep(2 * COMMIT_DELAY).await;
         delay.sent(4);
         assert!(is_over(&mut delay, true), "these entries came late");
+        delay.sent(4);
+        awaited.send_replace(());
+        assert!(is_over(&mut delay, true) && is_over(&mut delay, false), "watchers wait");
         delay.sent(4);
         drop(log);
         assert!(is_over(&mut delay, true), "there will be no more entries");

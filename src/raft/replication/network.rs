@@ -24,6 +24,7 @@ use openraft::raft::{
 };
 use openraft::{OptionalSend, RaftTypeConfig};
 use parking_lot::Mutex;
+use tokio::sync::watch;
 use tokio::time::sleep;
 
 use crate::protocol::peer::{AppendReply, Lane, Request, Response};
@@ -96,6 +97,8 @@ pub(crate) struct Network {
     pub(crate) addresses: Addresses,
     pub(crate) extras: Extras,
     pub(crate) appended: LastAppended,
+    /// Signals that watchers wait for a commit.
+    pub(crate) awaited: watch::Receiver<()>,
     pub(crate) sends: SnapshotSends,
     /// How long the reply to a small message on a stream may take.
     pub(crate) stall: Duration,
@@ -216,7 +219,8 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
                 }
             };
             let (extras, stall) = (self.shared.extras.clone(), self.shared.stall);
-            let commits = CommitDelay::new(self.shared.appended.clone());
+            let commits =
+                CommitDelay::new(self.shared.appended.clone(), self.shared.awaited.clone());
             let replies =
                 append_stream::pipeline(input, (sender, receiver), extras, commits, stall);
             let replies: BoxStream<'s, _> = Box::pin(replies);

@@ -10,14 +10,18 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use crate::limits::WATCH_WAIT;
-use crate::protocol::watch::{ChangePosition, Filter, WatchBatch, WatchRequest, WatchedGroup};
+use crate::protocol::watch::{
+    ChangePosition, Filter, ServedBy, WatchBatch, WatchRequest, WatchedGroup,
+};
 use crate::raft::replica::Replica;
 use crate::raft::requests::reads::position;
 use crate::store::history::Compacted;
 use crate::types::deadline::Deadline;
 use crate::types::error::Error;
-use crate::types::ids::Index;
 use crate::types::kv::consistency::GroupIndex;
+
+/// A follower that is staler than this leaves the watchers of its process to the leader.
+const FOLLOWER_LAG_MS_MAX: u64 = 1000;
 
 impl Replica {
     /// Returns the changes that `request` asks for, or a confirmed answer that there are none.
@@ -30,30 +34,52 @@ impl Replica {
         deadline: Deadline,
     ) -> Result<WatchBatch, Error> {
         let _permit = self.permit()?;
-        if !request.anyone && !self.group.leads() {
+        if request.served_by != ServedBy::Anyone && !self.group.leads() {
             // Checked before there are changes to report: the caller must follow the leader.
             let leader = self.group.leader().filter(|leader| leader.node != self.group.me.node);
             return Err(Error::NotLeader { leader });
         }
-        let batch = self.watch_here(request, deadline).await?;
-        if request.anyone || !batch.is_empty() {
-            return Ok(batch);
+        let mut batch = self.watch_here(request, deadline).await?;
+        if batch.is_empty() && request.served_by != ServedBy::Anyone {
+            let round = self.confirm_by_round(deadline);
+            batch = self.confirm_watch(request, &batch, round, deadline).await?;
         }
-        self.confirm_by_round(deadline).await?;
-        self.changes_since(request, &batch, deadline).await
+        if !batch.is_empty() && request.served_by == ServedBy::OwnFollower {
+            self.changes.awaited().send_replace(());
+            return Ok(WatchBatch::withheld());
+        }
+        Ok(batch)
     }
 
-    /// Confirms an answer without changes on a follower. `index` is the last entry that the leader
-    /// had applied at some moment after that answer.
-    pub(crate) async fn watch_at(
+    /// Confirms an answer without changes. `fresh` waits until this replica has applied all that
+    /// was committed when it began. The search goes on meanwhile, or the window could pass it.
+    pub(crate) async fn confirm_watch(
         &self,
         request: &WatchRequest,
         nothing: &WatchBatch,
-        index: Index,
+        fresh: impl Future<Output = Result<(), Error>>,
         deadline: Deadline,
     ) -> Result<WatchBatch, Error> {
-        self.wait_applied(index, deadline).await?;
-        self.changes_since(request, nothing, deadline).await
+        let mut rest = WatchRequest { from: request.from.max(nothing.next), ..request.clone() };
+        tokio::select! {
+            biased;
+            fresh = fresh => fresh?,
+            batch = self.changes.next(&mut rest) => return self.check_batch(batch),
+        }
+        self.confirmed_changes(&rest, deadline).await
+    }
+
+    /// Whether this is a follower whose changes are recent enough for the watchers of its process.
+    pub(crate) fn follows_closely(&self) -> bool {
+        !self.group.leads() && self.lag_ms().is_some_and(|lag| lag <= FOLLOWER_LAG_MS_MAX)
+    }
+
+    /// Waits without a limit until this replica has applied changes that `request` asks for.
+    pub(crate) async fn next_changes(
+        &self,
+        mut request: WatchRequest,
+    ) -> Result<WatchBatch, Error> {
+        self.check_batch(self.changes.next(&mut request).await)
     }
 
     /// Returns the changes that `request` asks for. Waits for some, but does not confirm that there
@@ -69,11 +95,10 @@ impl Replica {
         self.check_batch(batch)
     }
 
-    /// The changes since an answer without changes.
-    async fn changes_since(
+    /// The changes of a state that was just confirmed.
+    async fn confirmed_changes(
         &self,
         request: &WatchRequest,
-        nothing: &WatchBatch,
         deadline: Deadline,
     ) -> Result<WatchBatch, Error> {
         let at_end = request.from == ChangePosition::END;
@@ -83,9 +108,7 @@ impl Replica {
             let locked = open.locked().filter(|key| request.span.holds(key));
             self.wait_for_txns(locked, deadline).await?;
         }
-        let from = if at_end { ChangePosition::END } else { nothing.next };
-        let batch = self.changes.get(&WatchRequest { from, ..request.clone() });
-        let batch = self.check_batch(batch)?;
+        let batch = self.check_batch(self.changes.get(request))?;
         // A confirmed state has reached every position that the group has ever reported. A position
         // beyond it belongs to another group.
         if !at_end && batch.is_empty() && batch.next > self.changes.end() {

@@ -1,11 +1,13 @@
 //! The newest changes of a replica's keys, for watchers, and a signal when there are more.
 
+use std::pin::pin;
 use std::sync::Arc;
 
+use futures::future::OptionFuture;
 use keyspace::event::KeyEvent;
 use parking_lot::Mutex;
-use tokio::sync::Notify;
-use tokio::time::Instant;
+use tokio::sync::{Notify, watch};
+use tokio::time::{Instant, sleep_until};
 
 use crate::metrics::Counter;
 use crate::protocol::watch::{Change, ChangePosition, HistoryEvent, WatchBatch, WatchRequest};
@@ -20,6 +22,9 @@ pub(crate) struct ChangeFeed(Arc<FeedState>);
 struct FeedState {
     history: Mutex<ChangeHistory>,
     changed: Notify,
+    /// For each [`WatchRequest::poller`].
+    superseded: Box<[Notify]>,
+    awaited: watch::Sender<()>,
     expired: Counter,
     evicted: Counter,
 }
@@ -29,8 +34,9 @@ impl ChangeFeed {
     pub(crate) fn new(bytes_max: u64, next: Index) -> Self {
         let bytes_max = usize::try_from(bytes_max).unwrap_or(usize::MAX);
         let history = Mutex::new(ChangeHistory::new(bytes_max, next));
-        let (expired, evicted) = Default::default();
-        Self(Arc::new(FeedState { history, changed: Notify::new(), expired, evicted }))
+        let (changed, awaited, expired, evicted) = Default::default();
+        let superseded = (0..=u8::MAX).map(|_| Notify::new()).collect();
+        Self(Arc::new(FeedState { history, changed, superseded, awaited, expired, evicted }))
     }
 
     /// Adds the changes of entries. Call this before readers can see the new state, so that no
@@ -87,30 +93,69 @@ impl ChangeFeed {
 
     /// The changes that `request` asks for.
     pub(crate) fn get(&self, request: &WatchRequest) -> Result<WatchBatch, Compacted> {
-        self.0.history.lock().read(&request.span, request.from, request.bytes as usize)
+        self.0.history.lock().read(&request.selection, request.from, request.bytes as usize)
     }
 
-    /// The changes that `request` asks for. Waits until `until` if there are none.
+    /// Signals that the watchers of a follower wait for changes that are committed.
+    pub(crate) fn awaited(&self) -> &watch::Sender<()> {
+        &self.0.awaited
+    }
+
+    /// The changes that `request` asks for. If there are none, waits until `until`, until the
+    /// request is superseded, or until its sender needs a newer position to stay within the window.
     pub(crate) async fn wait(
         &self,
         mut request: WatchRequest,
         until: Instant,
     ) -> Result<WatchBatch, Compacted> {
+        let poller = request.poller.map(|poller| &self.0.superseded[usize::from(poller)]);
+        if let Some(poller) = poller.filter(|_| request.wait_ms == 0) {
+            poller.notify_waiters();
+        }
+        let mut superseded = pin!(OptionFuture::from(poller.map(Notify::notified)));
+        let from = request.from;
         loop {
-            let mut changed = std::pin::pin!(self.0.changed.notified());
-            // Enabled before the search, so that a change right after the search is not missed.
-            changed.as_mut().enable();
-            let batch = self.get(&request)?;
+            // Before the search, so that a change right after the search is not missed.
+            let changed = self.0.changed.notified();
+            let batch = self.search(&mut request).await?;
+            if !batch.is_empty() || Instant::now() >= until || self.0.history.lock().is_aging(from)
+            {
+                return Ok(batch);
+            }
+            tokio::select! {
+                biased;
+                Some(()) = &mut superseded => return Ok(batch),
+                () = changed => {}
+                () = sleep_until(until) => {}
+            }
+        }
+    }
+
+    /// Waits for changes that `request` asks for, and advances it past all others. Cancel-safe.
+    pub(crate) async fn next(&self, request: &mut WatchRequest) -> Result<WatchBatch, Compacted> {
+        loop {
+            let changed = self.0.changed.notified();
+            let batch = self.search(request).await?;
             if !batch.is_empty() {
                 return Ok(batch);
             }
-            if batch.next > request.from {
-                // The search stopped halfway, to yield to other tasks.
-                request.from = batch.next;
-                tokio::task::yield_now().await;
-            } else if tokio::time::timeout_at(until, changed).await.is_err() {
-                return self.get(&request);
+            changed.await;
+        }
+    }
+
+    /// Searches up to the current end, and advances `request` past the changes that it skips.
+    async fn search(&self, request: &mut WatchRequest) -> Result<WatchBatch, Compacted> {
+        let end = self.end();
+        loop {
+            let batch = self.get(request)?;
+            if !batch.is_empty() {
+                return Ok(batch);
             }
+            request.from = request.from.max(batch.next);
+            if batch.next >= end {
+                return Ok(batch);
+            }
+            tokio::task::yield_now().await;
         }
     }
 }

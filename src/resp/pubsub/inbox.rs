@@ -22,7 +22,7 @@ pub(super) const OVERHEAD_BYTES: usize = 256;
 
 /// A message on its way to the subscribers of this process.
 #[derive(Debug)]
-#[expect(clippy::struct_excessive_bools, reason = "two independent properties")]
+#[expect(clippy::struct_excessive_bools, reason = "independent properties")]
 pub(super) struct LocalMessage {
     pub(super) message: Message,
     /// The key that has changed, if this is a keyspace event.
@@ -31,6 +31,8 @@ pub(super) struct LocalMessage {
     pub(super) is_for_all_patterns: bool,
     /// Whether it needs no rights.
     pub(super) is_public: bool,
+    /// Whether its data is gone, so that the clients which would get it must be disconnected.
+    pub(super) is_lost: bool,
     /// The number of inboxes that hold it. They share its memory.
     pub(super) holders: AtomicUsize,
 }
@@ -42,6 +44,7 @@ impl LocalMessage {
             key: None,
             is_for_all_patterns: true,
             is_public: false,
+            is_lost: false,
             holders: AtomicUsize::new(0),
         }
     }

@@ -8,10 +8,12 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use crate::backend::{Permit, Pool};
+use crate::protocol::selection::NameHash;
 use crate::resp::pubsub::inbox::{Inbox, LocalMessage, MessageSeq};
 use crate::resp::pubsub::{ChannelKind, EVENTS};
 use crate::users::User;
 use crate::users::channels::CHANNEL_BYTES_MAX;
+use crate::watch::Channels;
 use keyspace::effect::Message;
 use keyspace::redis::error::CommandError;
 use keyspace::redis::glob::Pattern;
@@ -26,6 +28,8 @@ const PREFIX_BYTES_MAX: usize = 128;
 pub(super) struct SubscriptionIndex {
     channels: BTreeMap<(ChannelKind, Bytes), Inboxes>,
     prefixes: BTreeMap<Bytes, Bucket>,
+    /// The channels and prefixes of all subscriptions, for the relay.
+    selected: Arc<Channels>,
     /// A permit for each of [`PATTERN_STEPS_MAX`].
     pattern_steps: Pool,
     last: MessageSeq,
@@ -54,6 +58,7 @@ impl Default for SubscriptionIndex {
         Self {
             channels: BTreeMap::new(),
             prefixes: BTreeMap::new(),
+            selected: Arc::default(),
             pattern_steps: Pool::new("the capacity for patterns", PATTERN_STEPS_MAX),
             last: MessageSeq::default(),
         }
@@ -61,7 +66,12 @@ impl Default for SubscriptionIndex {
 }
 
 impl SubscriptionIndex {
+    pub(super) fn selected(&self) -> Arc<Channels> {
+        Arc::clone(&self.selected)
+    }
+
     pub(super) fn add_channel(&mut self, kind: ChannelKind, channel: &Bytes, inbox: &Arc<Inbox>) {
+        self.selected.add(NameHash::exact(channel));
         self.channels.entry((kind, channel.clone())).or_default().insert(inbox);
     }
 
@@ -71,6 +81,7 @@ impl SubscriptionIndex {
         channel: &Bytes,
         inbox: &Arc<Inbox>,
     ) {
+        self.selected.remove(NameHash::exact(channel));
         let name = (kind, channel.clone());
         if self.channels.get_mut(&name).is_some_and(|inboxes| inboxes.remove(inbox)) {
             self.channels.remove(&name);
@@ -106,10 +117,12 @@ impl SubscriptionIndex {
                 pattern
             };
         self.bucket(&pattern).inboxes.insert(inbox);
+        self.selected.add(NameHash::prefix(pattern.prefix()));
         Ok(pattern)
     }
 
     pub(super) fn remove_pattern(&mut self, pattern: &Pattern, inbox: &Arc<Inbox>) {
+        self.selected.remove(NameHash::prefix(pattern.prefix()));
         let bucket = self.bucket(pattern);
         if let Some(shared) = bucket.patterns.get_mut(pattern.source()) {
             shared.subscribers -= 1;

@@ -7,8 +7,9 @@
 //!
 //! A message is an effect that changes no key. All messages go through the log
 //! of one group. So subscribers at all nodes get them in the same order, and none is lost when a
-//! leader fails. Each process with subscribers watches this log once. A second watch, of all keys,
-//! gives the keyspace events and the invalidations for [`tracking`], while a client needs them.
+//! leader fails. Each process with subscribers watches this log once, for their channels. A second
+//! watch, of all keys without their values, gives the keyspace events and the invalidations for
+//! [`tracking`], while a client needs them.
 //!
 //! **Subscriptions change at a position in the log.** The relay lags behind the log. So before a
 //! client's subscriptions change, it waits for a [barrier](Broker::barrier): the relay delivers

@@ -11,13 +11,13 @@ use tokio::time::{sleep, timeout_at};
 
 use crate::backend::Kv;
 use crate::limits::REQUEST_TIMEOUT_DEFAULT;
-use crate::protocol::watch::{Change, Event, Filter, Since, Watch};
+use crate::protocol::watch::{Change, Event, Filter, Since};
 use crate::resp::pubsub::inbox::{Inbox, LocalMessage};
 use crate::resp::pubsub::index::SubscriptionIndex;
 use crate::resp::pubsub::{Broker, ChannelKind, EVENTS};
 use crate::types::deadline::Deadline;
 use crate::types::error::Error;
-use crate::watch::{Notification, Watcher};
+use crate::watch::{Interest, Notification, Watch, Watcher};
 use keyspace::effect::Message;
 use keyspace::redis::error::CommandError;
 use keyspace::redis::{glob, names};
@@ -42,12 +42,20 @@ impl RelaySource {
     pub(in crate::resp) const ALL: [Self; 2] = [Self::Publishers, Self::Keys];
 
     /// A watcher at the end of the source.
-    async fn watch<K: Kv>(self, kv: &K, deadline: Deadline) -> Result<Watcher, Error> {
-        let filter = match self {
-            Self::Publishers => Filter::Key(names::messages()),
-            Self::Keys => Filter::Prefix(String::new()),
+    async fn watch<K: Kv>(
+        self,
+        broker: &Broker,
+        kv: &K,
+        deadline: Deadline,
+    ) -> Result<Watcher, Error> {
+        let (filter, interest) = match self {
+            Self::Publishers => {
+                (Filter::Key(names::messages()), Interest::Messages(broker.index.lock().selected()))
+            }
+            Self::Keys => (Filter::Prefix(String::new()), Interest::Keys),
         };
-        kv.watch(Watch { filters: vec![filter], since: Some(Since::Acknowledged) }, deadline).await
+        let since = Some(Since::Acknowledged);
+        kv.watch(Watch { filters: vec![filter], interest, since }, deadline).await
     }
 }
 
@@ -78,7 +86,7 @@ impl Broker {
         let follow = async {
             let mut relay = self.relays[source as usize].lock().await;
             if relay.is_none() && self.needs(source) {
-                let watcher = source.watch(&**kv, deadline).await?;
+                let watcher = source.watch(self, &**kv, deadline).await?;
                 let (barriers, queue) = mpsc::channel(WAITERS_MAX);
                 *relay = Some(barriers);
                 tokio::spawn(Arc::clone(self).relay(Arc::clone(kv), source, watcher, queue));
@@ -222,7 +230,7 @@ impl Broker {
             self.deliver_during(source, watcher, queue.recv_many(waiters, WAITERS_MAX)).await?;
         }
         let deadline = Deadline::after(REQUEST_TIMEOUT_DEFAULT);
-        let end = self.deliver_during(source, watcher, source.watch(kv, deadline)).await?;
+        let end = self.deliver_during(source, watcher, source.watch(self, kv, deadline)).await?;
         let mut result = end.map(|end| watcher.set_target(end.resume()));
         while result.is_ok() && !watcher.has_reached_target() {
             self.deliver_next(source, watcher).await?;
@@ -266,6 +274,12 @@ impl Broker {
                 (RelaySource::Publishers, Change::Message(message)) => {
                     self.deliver(LocalMessage::published(message.clone()));
                 }
+                (RelaySource::Publishers, Change::DroppedMessage(message)) => {
+                    self.deliver(LocalMessage {
+                        is_lost: true,
+                        ..LocalMessage::published(message.clone())
+                    });
+                }
                 (RelaySource::Publishers, _) => {}
                 (RelaySource::Keys, _) => self.report(&event),
             }
@@ -275,7 +289,7 @@ impl Broker {
 
     /// Sends the invalidations and the events of a change.
     fn report(&self, event: &Event) {
-        if names::is_internal(&event.key) || matches!(event.change, Change::Message(_)) {
+        if names::is_internal(&event.key) || event.change.channel().is_some() {
             return;
         }
         self.tracking.invalidate(&event.key);
@@ -294,6 +308,7 @@ impl Broker {
                 key: Some(event.key.clone()),
                 is_for_all_patterns: events.contains(kind) && events.contains([class, 'A']),
                 is_public: false,
+                is_lost: false,
                 holders: 0.into(),
             });
         }

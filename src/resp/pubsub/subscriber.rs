@@ -20,7 +20,7 @@ use keyspace::redis::glob::{Pattern, Steps};
 use keyspace::redis::reply::Reply;
 
 /// The memory that a pattern with a prefix of its own takes in the index, in bytes.
-const PATTERN_INDEX_BYTES: usize = 1792;
+const PATTERN_INDEX_BYTES: usize = 1856;
 
 /// The subscriptions of a client. They end when this is dropped.
 pub(in crate::resp) struct Subscriber {
@@ -166,12 +166,20 @@ impl Subscriber {
     ) -> io::Result<Vec<Reply>> {
         let (mut pushes, mut steps) = (Vec::new(), Steps::default());
         while let Some(delivery) = self.inbox.front(last)? {
+            if delivery.is_lost && !pushes.is_empty() {
+                break;
+            }
             steps.add(OVERHEAD_BYTES);
             if !may_receive(user, &delivery)
                 || self.state.lock().expand(&delivery, &mut pushes, &mut steps)
             {
                 self.state.lock().resume_after = None;
                 self.inbox.pop(&self.broker.used_bytes);
+            }
+            if delivery.is_lost && !pushes.is_empty() {
+                let reason = "it has missed a message";
+                self.inbox.end(&self.broker.used_bytes, reason);
+                return Err(io::Error::other(reason));
             }
             if steps.should_yield() {
                 if !pushes.is_empty() {

@@ -20,14 +20,14 @@ use tokio::time::{Instant, sleep, sleep_until};
 use crate::backend::{Permit, RedisKv};
 use crate::limits::{REQUEST_TIMEOUT_DEFAULT, WATCH_FILTERS_MAX};
 use crate::protocol::redis::{Invocation, Unit};
-use crate::protocol::watch::{Change, Filter, Watch};
+use crate::protocol::watch::{Change, Filter};
 use crate::resp::RespServer;
 use crate::resp::connection::RespSocket;
 use crate::resp::session::RespSession;
 use crate::types::deadline::Deadline;
 use crate::types::key::Key;
 use crate::users::User;
-use crate::watch::{Notification, Watcher};
+use crate::watch::{Interest, Notification, Watch, Watcher};
 
 /// The most changes that one attempt covers.
 const SKIPPED_MAX: usize = 1024;
@@ -247,7 +247,8 @@ async fn start_watch<K: RedisKv>(
     deadline: Deadline,
 ) -> Result<(Watcher, Permit), CommandError> {
     let permit = server.options.watches.take_for(user.as_deref(), keys.len())?;
-    let watch = Watch { filters: keys.iter().cloned().map(Filter::Key).collect(), since: None };
+    let filters = keys.iter().cloned().map(Filter::Key).collect();
+    let watch = Watch { filters, interest: Interest::Keys, since: None };
     Ok((server.kv.watch(watch, deadline).await?, permit))
 }
 

@@ -20,7 +20,7 @@ use crate::types::key::Key;
 pub(super) fn apply(state: &mut State, effect: &Effect, ts: TimestampMs) {
     let ts = if planted::bug(Bug::OwnClock) { SystemClock.now_ms() } else { ts };
     let Effect { key, op, version, event } = effect;
-    let (change, ts) = match op {
+    let (mut change, ts) = match op {
         EffectOp::Publish(message) => (Change::Message((**message).clone()), ts),
         EffectOp::Notify => (Change::Notice, ts),
         EffectOp::Mutate(_) => {
@@ -38,6 +38,11 @@ pub(super) fn apply(state: &mut State, effect: &Effect, ts: TimestampMs) {
         | EffectOp::SetExpiry(_)
         | EffectOp::Splice { .. } => replace(state, effect, state.map.get(effect.input()), ts),
     };
+    let is_logged =
+        matches!(op, EffectOp::Put { .. } | EffectOp::Restore(_) | EffectOp::Publish(_));
+    if let Some(changes) = state.changes.as_mut().filter(|_| !is_logged) {
+        changes.bound_derived(&mut change);
+    }
     state.report(|| Event { key: key.clone(), change, ts, version: *version, notice: *event });
 }
 

@@ -1,5 +1,6 @@
 //! Watchers of groups in memory, which forget changes and stop answering.
 
+mod interests;
 mod targets;
 
 use std::time::Duration;
@@ -110,7 +111,7 @@ impl Groups {
                     return Ok(WatchBatch { moved, ..batch(events, position.next()) });
                 }
                 HistoryEvent::Change(event) if events.len() < 7 => {
-                    if ask.span.holds(&event.key) {
+                    if ask.selection.values.may_match(event.key.as_bytes()) {
                         events.push((*position, event.clone()));
                     }
                 }
@@ -166,7 +167,7 @@ async fn try_watch(
     since: Option<Since>,
 ) -> Result<Watcher, Error> {
     let filters = prefixes.iter().cloned().map(Filter::Prefix).collect();
-    let watch = Watch { filters, since };
+    let watch = Watch { filters, interest: Interest::Values, since };
     let groups = hub.source.groups().expect("a ring");
     let followed = Followed { scope: Scope::Ring, groups };
     hub.watch(watch, followed, Deadline::after(Duration::from_secs(1))).await
@@ -430,7 +431,7 @@ impl Moving {
             groups.retain(|group| group.id.0 == self.owners[number] as u64);
         }
         let followed = Followed { scope, groups };
-        let watch = Watch { filters: filters.to_vec(), since };
+        let watch = Watch { filters: filters.to_vec(), interest: Interest::Values, since };
         let deadline = Deadline::after(Duration::from_secs(1));
         self.hub.watch(watch, followed, deadline).await.expect("watched")
     }
