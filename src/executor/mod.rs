@@ -100,6 +100,15 @@ impl Job {
             Self::Step(_) | Self::CrossShard(_) | Self::Action(_) => 1,
         }
     }
+
+    /// Whether it is a client's new work for this group, to which backpressure applies.
+    pub(crate) fn begins_request(&self) -> bool {
+        match self {
+            Self::Write(..) => true,
+            Self::Step(step) => step.lease.is_none(),
+            Self::CrossShard(_) | Self::Evict(_) | Self::Action(_) => false,
+        }
+    }
 }
 
 /// What a job depends on besides the state.

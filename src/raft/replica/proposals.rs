@@ -117,7 +117,7 @@ impl Replica {
         let (started, disk_time) = (host::now(), self.storage.wal.disk_time());
         loop {
             self.check_trusted()?;
-            if matches!(*job, Job::Write(..)) && self.memory_budget.is_behind() {
+            if job.begins_request() && self.memory_budget.is_behind() {
                 let late = |_| Error::Overloaded { queue: "the queue of evictions".into() };
                 Box::pin(timeout_at(until, self.memory_budget.caught_up())).await.map_err(late)?;
             }
