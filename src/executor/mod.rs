@@ -50,6 +50,8 @@ mod writes;
 use std::sync::Arc;
 use std::time::Instant;
 
+use keyspace::redis::budget::Budget;
+
 use crate::executor::batches::Batches;
 use crate::executor::headroom::{Headroom, Reservations};
 use crate::executor::leases::Leases;
@@ -60,6 +62,7 @@ use crate::store::apply::work::{self, INLINE_WORK_MAX};
 use crate::store::state::State;
 use crate::types::clock::TimestampMs;
 use crate::types::error::{Error, Space};
+use crate::types::host;
 use crate::types::ids::Index;
 use crate::types::item::Version;
 use crate::types::key::Key;
@@ -131,7 +134,7 @@ pub(crate) struct Inputs {
 /// How long a job may execute.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) enum TimeLimit {
-    /// Without a limit, on virtual time.
+    /// Without a limit.
     #[default]
     None,
     /// On a thread that other tasks need. A job that doesn't finish is [`Executed::Slow`].
@@ -141,10 +144,14 @@ pub(crate) enum TimeLimit {
 }
 
 impl TimeLimit {
-    fn deadline(self) -> Option<Instant> {
-        match self {
-            Self::None => None,
-            Self::Inline(deadline) | Self::Blocking(deadline) => Some(deadline),
+    fn budget(self) -> Budget {
+        /// In a simulation, a job gets this many times fewer steps inline.
+        const INLINE_STEPS_DIVISOR: usize = 4;
+        match (self, host::step_budget()) {
+            (Self::None, _) => Budget::until(None),
+            (Self::Inline(end) | Self::Blocking(end), None) => Budget::until(Some(end)),
+            (Self::Inline(_), Some(steps)) => Budget::of_steps(steps / INLINE_STEPS_DIVISOR),
+            (Self::Blocking(_), Some(steps)) => Budget::of_steps(steps),
         }
     }
 

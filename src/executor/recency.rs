@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::types::clock::TimestampMs;
+use crate::types::host::ProcessLocal;
 use crate::types::key::Key;
 
 /// The bits of an entry that hold the time. The others are a tag from the key's hash.
@@ -18,17 +19,20 @@ const TIME: u64 = (1 << 44) - 1;
 /// The entries that a key may have: a set of a set-associative cache.
 type CacheSet = [AtomicU64; 4];
 
-static TABLE: OnceLock<Box<[CacheSet]>> = OnceLock::new();
+type RecencyTable = OnceLock<Box<[CacheSet]>>;
+
+static TABLE: ProcessLocal<RecencyTable> = ProcessLocal::new(OnceLock::new);
 
 /// Starts to record reads, in this many bytes. Only the first call has an effect.
 pub(crate) fn enable(bytes: u64) {
     let sets = usize::try_from(bytes).unwrap_or(0) / size_of::<CacheSet>();
-    TABLE.get_or_init(|| (0..=sets).map(|_| CacheSet::default()).collect());
+    TABLE.get().get_or_init(|| (0..=sets).map(|_| CacheSet::default()).collect());
 }
 
 /// Records a read.
 pub(crate) fn touch(key: &Key, now: TimestampMs) {
-    let Some((set, tag)) = set_of(key) else { return };
+    let table = TABLE.get();
+    let Some((set, tag)) = set_of(&table, key) else { return };
     let oldest = || set.iter().min_by_key(|entry| entry.load(Relaxed) & TIME);
     if let Some(entry) = find(set, tag).or_else(oldest) {
         entry.store(tag | now & TIME, Relaxed);
@@ -37,19 +41,20 @@ pub(crate) fn touch(key: &Key, now: TimestampMs) {
 
 /// The time of the last read, if it is known.
 pub(crate) fn last_read(key: &Key) -> Option<TimestampMs> {
-    let (set, tag) = set_of(key)?;
+    let table = TABLE.get();
+    let (set, tag) = set_of(&table, key)?;
     Some(find(set, tag)?.load(Relaxed) & TIME)
 }
 
 /// Frees the entry of a key.
 pub(super) fn forget(key: &Key) {
-    if let Some(entry) = set_of(key).and_then(|(set, tag)| find(set, tag)) {
+    if let Some(entry) = set_of(&TABLE.get(), key).and_then(|(set, tag)| find(set, tag)) {
         entry.store(0, Relaxed);
     }
 }
 
-fn set_of(key: &Key) -> Option<(&'static CacheSet, u64)> {
-    let (table, hash) = (TABLE.get()?, xxh3_64(key.as_bytes()));
+fn set_of<'a>(table: &'a RecencyTable, key: &Key) -> Option<(&'a CacheSet, u64)> {
+    let (table, hash) = (table.get()?, xxh3_64(key.as_bytes()));
     Some((&table[usize::try_from((hash & TIME) % table.len() as u64).ok()?], hash & !TIME))
 }
 

@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 use std::ops::Bound;
 use std::panic::{self, AssertUnwindSafe};
 
-use keyspace::redis::budget::Budget;
 use keyspace::redis::error::{Abort, CommandError};
 use keyspace::redis::names;
 use keyspace::{Base, Context, Keyspace, Permission, WriteSet, merge_keys};
@@ -61,7 +60,7 @@ impl View<'_> {
         let is_importing = self.client.is_some_and(|client| client.is_importing);
         let context =
             Context { now_us: self.now_us, ts, seed: inputs.seed, value_bytes_max, is_importing };
-        let mut db = Keyspace::new(self, writes, context, Budget::until(inputs.limit.deadline()));
+        let mut db = Keyspace::new(self, writes, context, inputs.limit.budget());
         let (savepoint, earlier) = (db.savepoint(), db.writes().effects().len());
         let result = panics::contain(|| panic::catch_unwind(AssertUnwindSafe(|| work(&mut db))));
         let result = result.unwrap_or_else(|_| {

@@ -4,7 +4,7 @@
 //! `resp/session/scripts.rs`.
 
 use std::collections::HashMap;
-use std::sync::{Arc, LazyLock};
+use std::sync::Arc;
 use std::time::Instant;
 
 use keyspace::redis::error::{Abort, CommandError};
@@ -12,14 +12,14 @@ use parking_lot::Mutex;
 
 use crate::protocol::redis::Invocation;
 use crate::scripts::script::Script;
-use crate::types::host;
+use crate::types::host::ProcessLocal;
 
 /// The most scripts in the cache, and the most bytes of their texts.
 const SCRIPTS_MAX: usize = 1000;
 const SCRIPT_BYTES_MAX: usize = 16 * 1024 * 1024;
 
 /// The scripts that this process has executed. A node's clients know others; see [`Origin`].
-static EXECUTED: LazyLock<Mutex<ScriptCache>> = LazyLock::new(Mutex::default);
+static EXECUTED: ProcessLocal<Mutex<ScriptCache>> = ProcessLocal::new(Mutex::default);
 
 /// The script that a call names.
 ///
@@ -28,14 +28,11 @@ static EXECUTED: LazyLock<Mutex<ScriptCache>> = LazyLock::new(Mutex::default);
 /// lately.
 pub(crate) fn find(call: &Invocation) -> Result<Arc<Script>, CommandError> {
     let sha = call.args.get(1).and_then(|sha| std::str::from_utf8(sha).ok()).unwrap_or_default();
-    // A simulation must not depend on what other runs have left here.
-    if let Some((script, _)) = EXECUTED.lock().find(sha)
-        && (call.script.is_some() || !host::is_simulated())
-    {
+    if let Some((script, _)) = EXECUTED.get().lock().find(sha) {
         return Ok(script);
     }
     let script = Arc::new(Script::new(call.script.as_ref().ok_or(Abort::UnknownScript)?)?);
-    EXECUTED.lock().add(&script, Origin::Client);
+    EXECUTED.get().lock().add(&script, Origin::Client);
     Ok(script)
 }
 

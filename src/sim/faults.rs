@@ -38,6 +38,10 @@ enum FaultKind {
     /// Replicas get delayed duplicates of writes and of the messages of transactions.
     Duplicates,
     SlowDisk,
+    /// Buffers take much or all of the memory limit in a group, if the run has one.
+    FullMemory,
+    /// Another program fills one disk or those of a group, if the run has small disks.
+    FullDisk,
     Skew,
     /// The wall clock is set to a wrong time, and corrected a little later.
     ClockStep,
@@ -47,7 +51,7 @@ enum FaultKind {
     HealNetwork,
 }
 
-const KINDS: [FaultKind; 20] = [
+const KINDS: [FaultKind; 22] = [
     FaultKind::Kill,
     FaultKind::KillAll,
     FaultKind::Stop,
@@ -63,6 +67,8 @@ const KINDS: [FaultKind; 20] = [
     FaultKind::SlowLinks,
     FaultKind::Duplicates,
     FaultKind::SlowDisk,
+    FaultKind::FullMemory,
+    FaultKind::FullDisk,
     FaultKind::Skew,
     FaultKind::ClockStep,
     FaultKind::Wipe,
@@ -73,12 +79,17 @@ const KINDS: [FaultKind; 20] = [
 /// The error of a wall clock that was set: up to five days.
 const CLOCK_STEP_MS: Range<i64> = -432_000_000..432_000_000;
 
+/// How long memory or a disk stays full.
+const FULL_MS: Range<u64> = 200..6000;
+
 /// The end of a fault.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Undo {
     Start(HostAddr),
     Resume(HostAddr),
     SetClock(HostAddr),
+    FreeMemory(HostAddr),
+    FreeDisk(HostAddr),
 }
 
 /// The faults of a run.
@@ -157,13 +168,7 @@ impl Faults {
                 }
             }
             FaultKind::PowerLossAtStep => nodes[at].end_after(self.rng.random_range(0..30)),
-            FaultKind::Pause => {
-                if nodes[at].is_up() && !nodes[at].is_paused() {
-                    nodes[at].pause();
-                    let pause = self.rng.random_range(50..4000);
-                    self.undo.push((now + pause, Undo::Resume(at)));
-                }
-            }
+            FaultKind::Pause => self.pause(now, &mut nodes[at]),
             FaultKind::Isolate => {
                 for other in others {
                     net.block(at, other, true);
@@ -193,6 +198,8 @@ impl Faults {
                 let lag = [0, 5, 50, 400][self.rng.random_range(0..4)];
                 nodes[at].slow_disk(Duration::from_millis(lag));
             }
+            FaultKind::FullMemory => self.fill_memory(at, now, nodes),
+            FaultKind::FullDisk => self.fill_disks(at, now, nodes),
             FaultKind::Skew => {
                 let rate = 1.0 + self.rng.random_range(-0.05..0.05);
                 nodes[at].skew(rate, self.rng.random_range(-5000..5000));
@@ -201,6 +208,30 @@ impl Faults {
             FaultKind::Wipe => self.wipe(at, now, net, nodes),
             FaultKind::Corruption => self.corrupt(at, now, nodes),
             FaultKind::HealNetwork => net.heal(),
+        }
+    }
+
+    fn pause(&mut self, now: u64, node: &mut SimNode) {
+        if node.is_up() && !node.is_paused() {
+            node.pause();
+            let pause = self.rng.random_range(50..4000);
+            self.undo.push((now + pause, Undo::Resume(node.addr)));
+        }
+    }
+
+    fn fill_memory(&mut self, at: HostAddr, now: u64, nodes: &mut [SimNode]) {
+        let group = nodes[at].group();
+        for node in nodes.iter_mut().filter(|node| node.group() == group) {
+            node.fill_memory(self.rng.random_range(70..130));
+            self.undo.push((now + self.rng.random_range(FULL_MS), Undo::FreeMemory(node.addr)));
+        }
+    }
+
+    fn fill_disks(&mut self, at: HostAddr, now: u64, nodes: &mut [SimNode]) {
+        let (group, all) = (nodes[at].group(), self.rng.random::<bool>());
+        for node in nodes.iter_mut().filter(|it| it.addr == at || all && it.group() == group) {
+            node.fill_disk(Some([0, 10, 50, 100][self.rng.random_range(0..4)]));
+            self.undo.push((now + self.rng.random_range(FULL_MS), Undo::FreeDisk(node.addr)));
         }
     }
 
@@ -264,7 +295,7 @@ impl Faults {
         }
     }
 
-    /// Ends all faults.
+    /// Ends all faults, and lifts the limits of all machines.
     pub(in crate::sim) fn stop(&mut self, net: &Net, nodes: &mut [SimNode]) {
         self.undo_until(u64::MAX, net, nodes);
         net.heal();
@@ -272,6 +303,7 @@ impl Faults {
         for node in nodes {
             node.slow_disk(Duration::ZERO);
             node.skew(1.0, 0);
+            node.lift_limits();
         }
     }
 
@@ -304,6 +336,8 @@ impl Faults {
                 }
                 Undo::Resume(at) => nodes[at].resume(),
                 Undo::SetClock(at) => nodes[at].step_clock(0),
+                Undo::FreeMemory(at) => nodes[at].fill_memory(0),
+                Undo::FreeDisk(at) => nodes[at].fill_disk(None),
             }
         }
     }

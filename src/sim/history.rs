@@ -3,6 +3,7 @@
 //!
 //! Every write has a unique number. A write with a time to live is two operations: the write, and a
 //! deletion of this value, which may happen at any time after the value is due to expire, or never.
+//! The same deletion may also happen once a leader has logged the key's eviction.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -11,6 +12,7 @@ use checker::Workload;
 use checker::event::{Action, Event, NS_PER_MS, Stage};
 use checker::value::Value;
 
+use crate::sim::config::Evictions;
 use crate::types::item::Version;
 
 /// A key may expire this much too early, in milliseconds. Each new leader's time may be half a
@@ -38,6 +40,8 @@ pub(in crate::sim) enum KvOpKind {
 #[derive(Debug, Default)]
 pub(in crate::sim) struct KvHistory {
     events: Vec<Event>,
+    /// For each write, the deletion of its value at the time of the write, and its time to live.
+    deletions: Vec<(Event, Option<u64>)>,
     /// The number of requests.
     pub(in crate::sim) requests: u32,
     /// The time, in milliseconds since the start.
@@ -63,11 +67,12 @@ impl KvHistory {
         let key: Arc<str> = name(key).into();
         let invocation = Event { process: self.requests, action, value, key, ..Event::default() };
         self.record(invocation.clone());
-        if let KvOpKind::PutFor(ttl_ms) = kind {
+        if matches!(action, Action::Write | Action::Cas) {
+            let ttl_ms = if let KvOpKind::PutFor(ttl_ms) = kind { Some(ttl_ms) } else { None };
             let (process, value) = (EXPIRY, Value::Cas { from: to, to: 0 });
-            let time = (self.now + ttl_ms - EARLY_MS_MAX) * NS_PER_MS;
+            let time = self.now * NS_PER_MS;
             let expiry = Event { process, action: Action::Cas, value, time, ..invocation.clone() };
-            self.events.push(expiry);
+            self.deletions.push((expiry, ttl_ms));
         }
         invocation
     }
@@ -92,9 +97,17 @@ impl KvHistory {
     }
 
     /// The consistency violations, with the numbers of the requests that show them.
-    pub(in crate::sim) fn violations(&self) -> Vec<String> {
+    pub(in crate::sim) fn violations(&self, evictions: &Evictions) -> Vec<String> {
         let mut events = self.events.clone();
-        events.sort_by_key(|event| event.time); // An expiry was recorded before its time.
+        for (deletion, ttl_ms) in &self.deletions {
+            let written = deletion.time / NS_PER_MS;
+            let expires = ttl_ms.map(|ttl_ms| written + ttl_ms - EARLY_MS_MAX);
+            let evicted = evictions.first_since(&deletion.key, ttl_ms.is_some(), written);
+            if let Some(at) = expires.into_iter().chain(evicted).min() {
+                events.push(Event { time: at * NS_PER_MS, ..deletion.clone() });
+            }
+        }
+        events.sort_by_key(|event| (event.time, event.process != EXPIRY));
         let checked = checker::check(Workload::Register, true, &events);
         let anomalies = checked.anomalies.iter().map(|anomaly| {
             let requests: BTreeSet<_> =
@@ -124,7 +137,7 @@ mod tests {
             history.now = read_after_ms;
             let read = history.begin(&[(0, KvOpKind::Read)]).remove(0);
             history.record(Event { stage: Stage::Ok, value: Value::Number(0), ..read });
-            history.violations()
+            history.violations(&Evictions::default())
         };
         assert_ne!(violations(TTL_MS - EARLY_MS_MAX - 1), [""; 0]);
         assert_eq!(violations(TTL_MS - EARLY_MS_MAX), [""; 0]);

@@ -17,11 +17,16 @@ use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hasher};
 use std::sync::Arc;
 
+use keyspace::event::KeyEvent;
+
+use crate::protocol::command::Action;
+use crate::protocol::log::{Entry, Payload};
 use crate::raft::Inspection;
 use crate::sim::net::HostAddr;
 use crate::sim::node::SimNode;
 use crate::types::codec;
 use crate::types::ids::{Index, LogId, NodeId, StateHash, Term, Vote};
+use crate::types::key::Key;
 use crate::types::ring::ranges::intersection;
 use crate::types::ring::topology::{Claim, Epoch, Topology};
 
@@ -50,6 +55,8 @@ pub(in crate::sim) struct Invariants {
     committed: Option<LogId>,
     /// The last vote of each replica.
     votes: BTreeMap<NodeId, Vote>,
+    /// The keys that new entries evict, until the run takes them.
+    pub(in crate::sim) evicted: Vec<Key>,
     /// The number of compared states.
     pub(in crate::sim) compared: u64,
     /// The number of leaders.
@@ -127,7 +134,10 @@ impl Invariants {
             let mut hasher = DefaultHasher::new();
             hasher.write(&codec::encode(&entry.payload));
             let content = hasher.finish();
-            let known = self.entries.entry(entry_id(&entry.id)).or_insert((content, before));
+            let known = self.entries.entry(entry_id(&entry.id)).or_insert_with(|| {
+                self.evicted.extend(evicted_keys(&entry));
+                (content, before)
+            });
             if known.0 != content {
                 return Err(format!("log matching: two entries are {}", entry.id));
             }
@@ -192,6 +202,15 @@ impl Invariants {
         }
         Ok(())
     }
+}
+
+fn evicted_keys(entry: &Entry) -> Vec<Key> {
+    let Payload::Batch(batch) = &entry.payload else { return Vec::new() };
+    let effects = batch.commands.iter().flat_map(|command| match &command.action {
+        Action::Commit(commit) => &commit.effects[..],
+        _ => &[],
+    });
+    effects.filter(|it| it.event == Some(KeyEvent::Evicted)).map(|it| it.key.clone()).collect()
 }
 
 fn goes_on(what: &str, before: Option<LogId>, now: Option<LogId>) -> Result<(), String> {

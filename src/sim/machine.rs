@@ -12,7 +12,7 @@ use tokio::runtime::{Builder, Runtime};
 use tokio::time::Instant;
 
 use crate::types::clock::{Clock, TimestampMs};
-use crate::types::host::{self, Host};
+use crate::types::host::{self, Host, ProcessLocals};
 
 /// The wall-clock time at the start of a run.
 const EPOCH_MS: i64 = 1_700_000_000_000;
@@ -22,13 +22,19 @@ pub(in crate::sim) struct Machine {
     rng: RefCell<StdRng>,
     /// The longest duration of a write to the log.
     lag: Cell<Duration>,
+    /// The heap of its process, in bytes.
+    pub(in crate::sim) memory: Cell<u64>,
+    /// Each request gets a random step budget up to this one.
+    pub(in crate::sim) steps_max: Cell<Option<usize>>,
+    pub(in crate::sim) locals: ProcessLocals,
 }
 
 impl Machine {
     /// A machine with a fast disk.
     pub(in crate::sim) fn new(seed: u64) -> Rc<Self> {
         let rng = RefCell::new(StdRng::seed_from_u64(seed));
-        Rc::new(Self { rng, lag: Cell::default() })
+        let (lag, memory, steps_max, locals) = Default::default();
+        Rc::new(Self { rng, lag, memory, steps_max, locals })
     }
 
     /// Makes each write to the log take up to `lag`.
@@ -44,6 +50,18 @@ impl Host for Machine {
 
     fn random(&self) -> u64 {
         self.rng.borrow_mut().next_u64()
+    }
+
+    fn memory_in_use(&self) -> u64 {
+        self.memory.get()
+    }
+
+    fn step_budget(&self) -> usize {
+        self.steps_max.get().map_or(usize::MAX, |max| self.rng.borrow_mut().random_range(0..=max))
+    }
+
+    fn locals(&self) -> Option<&ProcessLocals> {
+        Some(&self.locals)
     }
 
     fn disk_lag(&self) -> Duration {

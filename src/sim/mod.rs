@@ -4,6 +4,7 @@
 //! ```text
 //! run         steps the cluster by one millisecond at a time
 //! layout      the groups and coordinators of a run
+//! config      the limits of a run: memory, eviction, disks, output buffers, execution
 //! node        a machine with its disk and clocks
 //! process     the real replica or coordinator on a machine
 //! net         connections that behave like TCP: delayed, blocked or reset
@@ -23,6 +24,7 @@
 //! failure can be repeated. This module is compiled only for tests.
 
 mod clients;
+mod config;
 mod faults;
 mod history;
 mod invariants;
@@ -38,6 +40,7 @@ mod seat;
 mod tests;
 mod trace;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -45,6 +48,7 @@ use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
 use crate::sim::clients::KvClients;
+use crate::sim::config::{Evictions, Limit, SimConfig};
 use crate::sim::faults::Faults;
 use crate::sim::invariants::{Invariants, Owners, Rings};
 use crate::sim::layout::ClusterLayout;
@@ -77,6 +81,8 @@ struct SimReport {
     answered: usize,
     /// The same for Redis clients.
     redis_answered: u32,
+    /// The limits that had an effect.
+    reached: BTreeSet<Limit>,
 }
 
 /// One run.
@@ -93,6 +99,8 @@ struct SimRun {
     invariants: Vec<Invariants>,
     rings: Rings,
     owners: Owners,
+    evictions: Evictions,
+    reached: BTreeSet<Limit>,
     violations: Vec<String>,
 }
 
@@ -116,19 +124,21 @@ impl SimRun {
     fn new(seed: u64) -> Self {
         let mut rng = StdRng::seed_from_u64(seed);
         let layout = ClusterLayout::draw(&mut rng);
+        let config = SimConfig::draw(&mut rng);
         let net = Net::new(rng.next_u64());
         let roles = layout.roles(&mut rng).into_iter().enumerate();
-        let mut nodes: Vec<SimNode> =
-            roles.map(|(addr, role)| SimNode::new(&net, addr, role, rng.next_u64())).collect();
+        let mut nodes: Vec<SimNode> = roles
+            .map(|(addr, role)| SimNode::new(&net, addr, role, config, rng.next_u64()))
+            .collect();
         nodes.iter_mut().for_each(SimNode::start);
         let clients = KvClients::new(&net, layout.replicas(), layout.coordinators);
         let steps = SteppedRuntime::new(&Machine::new(rng.next_u64()));
         // The clients and the operator share an address in the network.
         let addr = layout.replicas() + layout.coordinators;
-        let redis = RedisClients::new(&net, layout.replicas()..addr);
+        let redis = RedisClients::new(&net, layout.replicas()..addr, config);
         let operator = SimOperator::new(&net, addr, layout.groups);
         let faults = Faults::new(rng.next_u64());
-        net.record(format_args!("{layout}, {faults:?}"));
+        net.record(format_args!("{layout}, {config:?}, {faults:?}"));
         let invariants = layout.groups.iter().map(|_| Invariants::default()).collect();
         let (rings, owners, violations) = Default::default();
         Self {
@@ -143,6 +153,8 @@ impl SimRun {
             invariants,
             rings,
             owners,
+            evictions: Evictions::new(config.memory_policy),
+            reached: BTreeSet::new(),
             violations,
         }
     }
@@ -174,6 +186,11 @@ impl SimRun {
                     self.net.record(format_args!("{addr} has stopped"));
                     self.faults.end(self.now, node, CrashKind::Killed);
                 }
+                ProcessExit::DiskFull => {
+                    self.net.record(format_args!("{addr} has stopped, because its disk is full"));
+                    self.reached.insert(Limit::DiskSpace);
+                    self.faults.end(self.now, node, CrashKind::Killed);
+                }
                 ProcessExit::Replaceable => {
                     self.net.record(format_args!("{addr} restarts with an empty disk"));
                     self.faults.end(self.now, node, CrashKind::Killed);
@@ -191,6 +208,11 @@ impl SimRun {
         for node in &self.nodes {
             let checked = if let Some(group) = node.group() {
                 let checked = self.invariants[group].check(node);
+                for key in self.invariants[group].evicted.drain(..) {
+                    self.net.record(format_args!("{} evicts {key:?}", node.addr));
+                    self.reached.insert(Limit::Eviction);
+                    self.evictions.record(&key, self.now);
+                }
                 let claim = self.invariants[group].claim(node.addr);
                 checked.and(claim.map_or(Ok(()), |claim| self.owners.check(group, claim)))
             } else {
@@ -314,10 +336,15 @@ impl SimRun {
         SimReport {
             hash,
             trace,
-            violations: [self.violations.clone(), history.violations(), self.redis.violations()]
-                .concat(),
+            violations: [
+                self.violations.clone(),
+                history.violations(&self.evictions),
+                self.redis.violations(&self.evictions),
+            ]
+            .concat(),
             answered,
             redis_answered,
+            reached: &self.reached | &self.redis.reached(),
         }
     }
 }

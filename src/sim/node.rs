@@ -7,6 +7,7 @@
 //! process everything that it wrote, and after a loss of power everything that was synced and any
 //! part of the rest.
 
+use std::io::ErrorKind;
 use std::path::Path;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -19,8 +20,9 @@ use tokio_util::sync::CancellationToken;
 use crate::coordinator::CoordinatorOptions;
 use crate::protocol::log::Entry;
 use crate::protocol::peer::Witness;
-use crate::raft::{Inspection, ReplicaEnv, ReplicaFiles, ReplicaOptions};
+use crate::raft::{Inspection, Replica, ReplicaEnv, ReplicaFiles, ReplicaOptions};
 use crate::rpc::Dialer;
+use crate::sim::config::SimConfig;
 use crate::sim::machine::{Machine, SteppedRuntime, Wall};
 use crate::sim::net::{self, HostAddr, Net};
 use crate::sim::process::{self, Handles, Outside, ProcessExit};
@@ -57,6 +59,8 @@ struct Process {
     handles: Arc<Mutex<Handles>>,
     stop: CancellationToken,
     paused: Option<f64>,
+    /// Whether its disk has had a limit at any time.
+    had_disk_limit: bool,
 }
 
 /// How a process ends.
@@ -74,6 +78,12 @@ pub(in crate::sim) struct SimNode {
     /// The number of its current process.
     pub(in crate::sim) incarnation: u64,
     role: NodeRole,
+    config: SimConfig,
+    /// The memory that its process uses besides keys and values, in bytes; `None` if no memory
+    /// counts against the limit any more.
+    overhead: Option<u64>,
+    /// The space for its files, in bytes.
+    disk_bytes: Option<usize>,
     net: Net,
     machine: Rc<Machine>,
     wall: Arc<Wall>,
@@ -90,13 +100,24 @@ pub(in crate::sim) struct SimNode {
 
 impl SimNode {
     /// A machine with an empty disk and no process.
-    pub(in crate::sim) fn new(net: &Net, addr: HostAddr, role: NodeRole, seed: u64) -> Self {
+    pub(in crate::sim) fn new(
+        net: &Net,
+        addr: HostAddr,
+        role: NodeRole,
+        config: SimConfig,
+        seed: u64,
+    ) -> Self {
+        let machine = Machine::new(seed);
+        machine.steps_max.set(config.steps_max);
         Self {
             addr,
             incarnation: 0,
             role,
+            config,
+            overhead: Some(0),
+            disk_bytes: config.disk_bytes,
             net: net.clone(),
-            machine: Machine::new(seed),
+            machine,
             wall: Arc::default(),
             rate: 1.0,
             media: empty_disk(),
@@ -129,6 +150,7 @@ impl SimNode {
     pub(in crate::sim) fn start(&mut self) {
         self.wall.power_on();
         let disk = Simulated::on(&self.media);
+        disk.limit(self.disk_bytes);
         let off = disk.power();
         self.incarnation += 1;
         self.net.listen(self.addr, Arc::clone(&off));
@@ -155,7 +177,7 @@ impl SimNode {
                         segment_bytes: SEGMENT_BYTES,
                     },
                 };
-                let options = options(self.addr, group, peers);
+                let options = options(self.addr, group, peers, &self.config);
                 steps.spawn(process::shard(options, environment, outside));
             }
             NodeRole::Coordinator { shards, vnodes } => {
@@ -165,10 +187,13 @@ impl SimNode {
                     zone: None,
                     joining: Vec::new(),
                 };
-                steps.spawn(process::coordinator(options, dialer, outside));
+                let max_memory = self.config.coordinator_memory;
+                steps.spawn(process::coordinator(options, max_memory, dialer, outside));
             }
         }
-        self.process = Some(Process { steps, disk, off, handles, stop, paused: None });
+        let had_disk_limit = self.disk_bytes.is_some();
+        self.process =
+            Some(Process { steps, disk, off, handles, stop, paused: None, had_disk_limit });
     }
 
     /// Advances the machine by one millisecond. Returns how the process ended, if it did.
@@ -188,7 +213,17 @@ impl SimNode {
         }
         let handles = process.handles.lock();
         self.corrupt &= handles.replica.is_none();
-        handles.ended.clone()
+        let map = handles.replica.as_ref().map_or(0, Replica::map_memory);
+        self.machine.memory.set(self.overhead.map_or(0, |overhead| map + overhead));
+        match handles.ended.clone()? {
+            ProcessExit::ByItself(reason)
+                if process.had_disk_limit
+                    && reason.contains(&ErrorKind::StorageFull.to_string()) =>
+            {
+                Some(ProcessExit::DiskFull)
+            }
+            ended => Some(ended),
+        }
     }
 
     /// Ends the process.
@@ -199,6 +234,7 @@ impl SimNode {
         // Writes during the drop don't count.
         process.off.store(true, Ordering::SeqCst);
         drop(process);
+        self.machine.locals.clear();
         if let CrashKind::PowerLoss(loss) = end {
             self.wall.power_off();
             // Corruption can be distinguished from a crash only by the file that records how much
@@ -280,6 +316,33 @@ impl SimNode {
         self.machine.slow_disk(lag);
     }
 
+    /// Lets buffers take this percentage of the memory limit.
+    pub(in crate::sim) fn fill_memory(&mut self, percent: u64) {
+        self.overhead = self.config.max_memory.map(|max| max * percent / 100);
+    }
+
+    /// Lets another program fill the disk, except for this percentage of the reserve. With `None`,
+    /// that program deletes its files.
+    pub(in crate::sim) fn fill_disk(&mut self, free_percent: Option<usize>) {
+        let free = free_percent.map(|percent| self.config.min_free_disk * percent / 100);
+        let filled = free.map(|free| Simulated::on(&self.media).used() + free);
+        self.limit_disk(self.config.disk_bytes.map(|bytes| filled.unwrap_or(bytes).min(bytes)));
+    }
+
+    /// Gives the machine enough memory, disk space and CPU time for every request.
+    pub(in crate::sim) fn lift_limits(&mut self) {
+        self.overhead = None;
+        self.machine.steps_max.set(None);
+        self.limit_disk(None);
+    }
+
+    fn limit_disk(&mut self, bytes: Option<usize>) {
+        self.disk_bytes = bytes;
+        if let Some(process) = &self.process {
+            process.disk.limit(bytes);
+        }
+    }
+
     /// Sets the speed of the clock, and the wall clock.
     pub(in crate::sim) fn skew(&mut self, rate: f64, wall_ms: i64) {
         self.rate = rate;
@@ -337,7 +400,7 @@ fn empty_disk() -> Media {
     media
 }
 
-fn options(addr: HostAddr, group: usize, peers: Vec<String>) -> ReplicaOptions {
+fn options(addr: HostAddr, group: usize, peers: Vec<String>, config: &SimConfig) -> ReplicaOptions {
     ReplicaOptions {
         data: DATA.into(),
         url: net::url(addr),
@@ -345,7 +408,9 @@ fn options(addr: HostAddr, group: usize, peers: Vec<String>) -> ReplicaOptions {
         default_name: format!("sim-{group}"),
         snapshot_log_bytes: Some(SNAPSHOT_LOG_BYTES),
         keep_log_entries: KEEP_LOG_ENTRIES,
-        min_free_disk: 0,
+        max_memory: config.max_memory,
+        memory_policy: config.memory_policy,
+        min_free_disk: config.min_free_disk as u64,
         scrub_interval: Duration::ZERO,
         ..ReplicaOptions::default()
     }

@@ -16,7 +16,7 @@ use tokio::time::{sleep, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::backend::{Kv, Options};
+use crate::backend::{Kv, Options, OutputBuffers};
 use crate::coordinator::{Coordinator, CoordinatorOptions};
 use crate::limits::DRAIN_TIMEOUT;
 use crate::protocol::command::{Action, ClientWrite};
@@ -47,6 +47,8 @@ pub(in crate::sim) enum ProcessExit {
     Stopped,
     /// Its data is corrupt, and its group does not need it. It restarts with an empty disk.
     Replaceable,
+    /// Its log could not grow. It must restart without a loss once the disk has space.
+    DiskFull,
     /// It failed.
     ByItself(String),
 }
@@ -153,6 +155,7 @@ async fn wait_corrupt(
 /// Runs a `sage coordinator`.
 pub(in crate::sim) async fn coordinator(
     options: CoordinatorOptions,
+    max_memory: Option<u64>,
     dialer: Dialer,
     outside: Outside,
 ) {
@@ -161,7 +164,7 @@ pub(in crate::sim) async fn coordinator(
         Arc::new(Coordinator::start(options, dialer, BTreeMap::new(), stopping.clone()));
     let redis = resp::RespServer::new(
         Arc::clone(&coordinator),
-        Options::default(),
+        Options { unsent: OutputBuffers::within(max_memory), ..Options::default() },
         resp::DiscoveryOptions::default(),
     );
     let (front, monitored) = (Arc::new(Front(coordinator)), Arc::clone(&redis));

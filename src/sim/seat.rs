@@ -11,6 +11,7 @@ use tokio_util::sync::CancellationToken;
 use crate::protocol::log::{Entry, Membership, Payload};
 use crate::protocol::peer::{Append, AppendReply, Hello, Identity, Request, Response};
 use crate::rpc::{self, Caller, Dialer, FrameReceiver, FrameSender, RpcTarget, Service};
+use crate::sim::config::SimConfig;
 use crate::sim::machine::{Machine, SteppedRuntime};
 use crate::sim::net::{self, HostAddr, Net};
 use crate::sim::node::{NodeRole, SimNode};
@@ -75,7 +76,7 @@ impl World {
     fn new() -> Self {
         let net = Net::new(1);
         let role = NodeRole::Replica { group: 0, peers: vec![net::url(LEADER)] };
-        let mut node = SimNode::new(&net, NEWCOMER, role, 2);
+        let mut node = SimNode::new(&net, NEWCOMER, role, SimConfig::default(), 2);
         node.start();
         net.listen(LEADER, Arc::default());
         let (steps, leader) = (SteppedRuntime::new(&Machine::new(3)), Arc::<FakeLeader>::default());

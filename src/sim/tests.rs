@@ -1,9 +1,13 @@
 //! Runs a few seeds, and checks that runs are deterministic.
 
+use std::collections::BTreeMap;
+
 use super::*;
 use crate::planted;
 
 const FAULTS_MS: u64 = 5_000;
+/// This many seeds must reach every limit.
+const COVERING_SEEDS: u64 = 200;
 
 #[test]
 fn the_same_seed_gives_the_same_run() {
@@ -31,8 +35,12 @@ fn no_seed_finds_a_violation() {
     let (first, end) = seeds.split_once("..").expect("SAGE_SEEDS is a range, such as 1..2000");
     let number = |text: &str| text.parse::<u64>().expect("seeds are numbers");
     let seeds = number(first)..number(end);
+    let mut runs_at_limit = BTreeMap::from(Limit::ALL.map(|limit| (limit, 0)));
     for seed in seeds.clone() {
-        let SimReport { trace, violations, .. } = run(seed, 20_000);
+        let SimReport { trace, violations, reached, .. } = run(seed, 20_000);
+        for limit in reached {
+            *runs_at_limit.entry(limit).or_default() += 1;
+        }
         let only_this = seed..seed + 1;
         if seeds == only_this {
             println!("{}", trace.join("\n"));
@@ -42,5 +50,9 @@ fn no_seed_finds_a_violation() {
             violations.is_empty(),
             "{last}\n{violations:#?}\nSAGE_SEEDS={only_this:?} prints all events"
         );
+    }
+    println!("seeds that reached each limit: {runs_at_limit:?}");
+    if seeds.end - seeds.start >= COVERING_SEEDS {
+        assert!(runs_at_limit.values().all(|runs| *runs > 0), "a limit was never reached");
     }
 }

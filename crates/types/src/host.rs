@@ -5,6 +5,8 @@
 //! simulated process: time is virtual, all randomness comes from one seed, and no work moves to
 //! another thread.
 
+use std::ops::Deref;
+use std::sync::OnceLock;
 use std::time::Instant;
 
 /// The machine of a simulated process.
@@ -18,6 +20,63 @@ pub trait Host {
     fn disk_lag(&self) -> std::time::Duration {
         std::time::Duration::ZERO
     }
+    /// See [`memory_in_use`].
+    fn memory_in_use(&self) -> u64 {
+        0
+    }
+    /// See [`step_budget`].
+    fn step_budget(&self) -> usize {
+        usize::MAX
+    }
+    /// The process's own instances of each [`ProcessLocal`]; `None` if it shares the real ones.
+    fn locals(&self) -> Option<&ProcessLocals> {
+        None
+    }
+}
+
+/// A lazily initialized `static`, of which each simulated process has its own instance.
+#[derive(Debug)]
+pub struct ProcessLocal<T> {
+    init: fn() -> T,
+    real: OnceLock<T>,
+}
+
+impl<T: Send + Sync> ProcessLocal<T> {
+    /// A value that `init` creates on its first use in a process.
+    pub const fn new(init: fn() -> T) -> Self {
+        Self { init, real: OnceLock::new() }
+    }
+
+    /// The instance of the current process.
+    #[inline]
+    pub fn get(&'static self) -> impl Deref<Target = T> + Send + Sync {
+        let real = || self.real.get_or_init(self.init);
+        #[cfg(feature = "simulation")]
+        return simulated::with(|host| Some(host.locals()?.instance(self)))
+            .flatten()
+            .unwrap_or_else(|| simulated::Instance::Real(real()));
+        #[cfg(not(feature = "simulation"))]
+        real()
+    }
+}
+
+/// The heap of a simulated process, in bytes; `None` in a real one.
+#[inline]
+pub fn memory_in_use() -> Option<u64> {
+    #[cfg(feature = "simulation")]
+    return simulated::with(|host| host.memory_in_use());
+    #[cfg(not(feature = "simulation"))]
+    None
+}
+
+/// How many steps the next request of a simulated process can execute within its time limit;
+/// `None` in a real process. Virtual time stands still during execution, so it can't be the limit.
+#[inline]
+pub fn step_budget() -> Option<usize> {
+    #[cfg(feature = "simulation")]
+    return simulated::with(|host| host.step_budget());
+    #[cfg(not(feature = "simulation"))]
+    None
 }
 
 /// The monotonic clock, for deadlines and ages.
@@ -65,15 +124,53 @@ pub const fn is_simulated() -> bool {
 }
 
 #[cfg(feature = "simulation")]
-pub use simulated::{Entered, disk_lag, enter, is_simulated};
+pub use simulated::{Entered, ProcessLocals, disk_lag, enter, is_simulated};
 
 #[cfg(feature = "simulation")]
 mod simulated {
+    use std::any::Any;
     use std::cell::RefCell;
+    use std::collections::BTreeMap;
+    use std::ops::Deref;
     use std::rc::Rc;
+    use std::sync::Arc;
     use std::time::Duration;
 
-    use super::Host;
+    use super::{Host, ProcessLocal};
+
+    /// A simulated process's instance of each [`ProcessLocal`], by the address of the `static`.
+    #[derive(Debug, Default)]
+    pub struct ProcessLocals(RefCell<BTreeMap<usize, Arc<dyn Any + Send + Sync>>>);
+
+    impl ProcessLocals {
+        /// Drops all instances, as the end of a process does.
+        pub fn clear(&self) {
+            self.0.take();
+        }
+
+        pub(super) fn instance<T: Send + Sync>(&self, of: &'static ProcessLocal<T>) -> Instance<T> {
+            let address = std::ptr::from_ref(of).addr();
+            let mut all = self.0.borrow_mut();
+            let instance = Arc::clone(all.entry(address).or_insert_with(|| Arc::new((of.init)())));
+            Instance::Simulated(instance.downcast().expect("a static has one type"))
+        }
+    }
+
+    pub(super) enum Instance<T: 'static> {
+        Real(&'static T),
+        Simulated(Arc<T>),
+    }
+
+    impl<T> Deref for Instance<T> {
+        type Target = T;
+
+        fn deref(&self) -> &T {
+            match self {
+                Self::Real(value) => value,
+                Self::Simulated(value) => value,
+            }
+        }
+    }
 
     thread_local! {
         static HOST: RefCell<Option<Rc<dyn Host>>> = const { RefCell::new(None) };

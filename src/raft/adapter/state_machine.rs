@@ -6,7 +6,6 @@
 use std::io;
 use std::mem;
 use std::panic::{self, AssertUnwindSafe};
-use std::path::Path;
 use std::time::Duration;
 
 use futures::{Stream, TryStreamExt};
@@ -27,7 +26,6 @@ use crate::raft::shared::shared_state::SharedState;
 use crate::store::apply::work::{self, INLINE_WORK_MAX};
 use crate::store::apply::{ApplyVerdict, apply};
 use crate::store::blocking::{blocking, in_background};
-use crate::store::datadir::free_bytes;
 use crate::store::disk::{self, OpenFile};
 use crate::store::history::EntryChanges;
 use crate::store::snapshot::{ReceivedSnapshot, SnapshotError, SnapshotFile, Snapshots};
@@ -286,7 +284,7 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
                 // An error would stop the replica, but it can work without a new snapshot.
                 Err(SnapshotError::Io(error)) if disk::is_full(&error) => {
                     tracing::warn!(%error, "the disk has no space for a snapshot");
-                    more_space(self.snapshots.dir()).await;
+                    more_space(&self.snapshots).await;
                 }
                 written => break written.map_err(io::Error::other)?,
             }
@@ -296,14 +294,14 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
     }
 }
 
-/// Waits until the disk of `dir` has a quarter more free space than now, or for a while. Deleted
+/// Waits until the disk has a quarter more free space than now, or for a while. Deleted
 /// keys make the next snapshot smaller, but free no space before.
-async fn more_space(dir: &Path) {
-    let free = || free_bytes(dir).unwrap_or(0);
+async fn more_space(snapshots: &Snapshots) {
+    let free = || snapshots.free_bytes().unwrap_or(0);
     let before = free();
     for _ in 0..FULL_DISK_PAUSE_SECS {
         sleep(Duration::from_secs(1)).await;
-        if free() > before + before / 4 {
+        if free() > before.saturating_add(before / 4) {
             return;
         }
     }

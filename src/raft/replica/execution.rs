@@ -375,11 +375,7 @@ fn has_no_effects(batch: &Batch) -> bool {
 
 /// The time limit of work that starts now on a thread of the runtime.
 pub(crate) fn inline_limit() -> TimeLimit {
-    if host::is_simulated() {
-        TimeLimit::None
-    } else {
-        TimeLimit::Inline(Instant::now() + INLINE_TIME_MAX)
-    }
+    TimeLimit::Inline(Instant::now() + INLINE_TIME_MAX)
 }
 
 /// The time limit of work that starts now on a thread of its own.

@@ -72,6 +72,11 @@ impl Replica {
         }
     }
 
+    /// The memory of its keys and values, in bytes.
+    pub(crate) fn map_memory(&self) -> u64 {
+        self.state.read(|state| state.map.memory())
+    }
+
     /// The entries of its log from `index` on; none if the simulated disk is corrupt.
     pub(crate) fn entries_from(&self, index: Index) -> Vec<Entry> {
         self.storage.wal.entries_from(index).unwrap_or_default()

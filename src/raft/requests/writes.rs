@@ -1,6 +1,6 @@
 //! Writes and transaction steps, which go to the executor, and read-only requests.
 
-use std::sync::{Arc, LazyLock};
+use std::sync::Arc;
 use std::thread::available_parallelism;
 use std::time::Duration;
 
@@ -24,7 +24,7 @@ use crate::raft::requests::reads::position;
 use crate::store::blocking::blocking;
 use crate::types::deadline::Deadline;
 use crate::types::error::Error;
-use crate::types::host;
+use crate::types::host::{self, ProcessLocal};
 use crate::types::ids::Index;
 use crate::types::kv::consistency::GroupIndex;
 use crate::types::kv::write_id::WriteId;
@@ -33,8 +33,9 @@ use crate::types::kv::write_id::WriteId;
 const SHORT_READ_MAX: Duration = Duration::from_millis(1);
 
 /// Long reads of all groups in this process leave half of the processors free.
-static LONG_READS: LazyLock<Semaphore> =
-    LazyLock::new(|| Semaphore::new((available_parallelism().map_or(1, usize::from) / 2).max(1)));
+static LONG_READS: ProcessLocal<Arc<Semaphore>> = ProcessLocal::new(|| {
+    Arc::new(Semaphore::new((available_parallelism().map_or(1, usize::from) / 2).max(1)))
+});
 
 impl Replica {
     /// Executes a client's write. When this returns, `max(majority, --quorum)` voters have it on
@@ -125,7 +126,8 @@ impl Replica {
         drop(permit);
         if let Err(Abort::Timeout) = result {
             let busy = |_| Error::Overloaded { queue: "the queue of long reads".into() };
-            let permit = timeout_at(deadline.instant().into(), LONG_READS.acquire()).await;
+            let permit = Arc::clone(&LONG_READS.get()).acquire_owned();
+            let permit = timeout_at(deadline.instant().into(), permit).await;
             let permit = permit.map_err(busy)?;
             let state = self.state.frozen();
             at = position(&state)?;

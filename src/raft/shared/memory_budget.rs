@@ -23,6 +23,7 @@ use crate::limits::memory_for_moves;
 use crate::raft::shared::fragmentation;
 use crate::store::footprint;
 use crate::types::error::{Error, Space};
+use crate::types::host;
 
 /// The percentage of the limit that must be free before the log reports that memory is available
 /// again (hysteresis). So a server that stays full is reported once.
@@ -99,13 +100,13 @@ impl MemoryBudget {
 
     /// The memory that the process uses, in bytes.
     pub(crate) fn used() -> u64 {
-        heap::bytes_in_use()
+        host::memory_in_use().unwrap_or_else(heap::bytes_in_use)
     }
 
     /// What counts against the limit, in bytes: the memory in use, or the [`footprint`] of the data
     /// if that is more.
     pub(crate) fn accounted() -> u64 {
-        Self::used().max(footprint::total())
+        host::memory_in_use().unwrap_or_else(|| Self::used().max(footprint::total()))
     }
 
     /// The memory that is left before puts are refused.

@@ -8,7 +8,6 @@ use tokio::time::MissedTickBehavior;
 
 use crate::raft::shared::storage::ReplicaStorage;
 use crate::store::blocking::blocking;
-use crate::store::datadir::free_bytes;
 
 /// The interval at which a replica checks the free space of its disk.
 const DISK_LOOK_INTERVAL: Duration = Duration::from_millis(500);
@@ -19,13 +18,10 @@ pub(crate) async fn run(storage: Arc<ReplicaStorage>) {
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         ticks.tick().await;
-        let directory = {
-            let directory = storage.directory.lock();
-            directory.as_ref().map(|directory| (directory.disk.clone(), directory.path.clone()))
-        };
         // A simulation has no directory.
-        let Some((disk, path)) = directory else { return };
-        let look = move || (disk.check().map(drop), free_bytes(&path));
+        let locked = storage.directory.lock().as_ref().map(|directory| directory.disk.clone());
+        let snapshots = storage.snapshots.clone();
+        let look = move || (locked.map(|disk| disk.check()).transpose(), snapshots.free_bytes());
         // An error means that the runtime is shutting down.
         let Ok((held, free)) = blocking(look).await else { return };
         if let Err(error) = held {

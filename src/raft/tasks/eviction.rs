@@ -22,7 +22,7 @@ use crate::store::map::{Map, Stored};
 use crate::store::state::State;
 use crate::types::clock::TimestampMs;
 use crate::types::deadline::Deadline;
-use crate::types::host;
+use crate::types::host::{self, ProcessLocal};
 use crate::types::ids::NodeId;
 use crate::types::item::Version;
 use crate::types::key::Key;
@@ -44,7 +44,7 @@ const VICTIMS_MAX: usize = 8192;
 const JOB_VICTIMS_MAX: usize = 512;
 
 /// The maps of all replicas in this process.
-static MAPS: Mutex<BTreeMap<NodeId, Usage>> = Mutex::new(BTreeMap::new());
+static MAPS: ProcessLocal<Mutex<BTreeMap<NodeId, Usage>>> = ProcessLocal::new(Mutex::default);
 
 #[derive(Clone, Copy, Debug)]
 struct Usage {
@@ -59,7 +59,8 @@ struct Registration(NodeId);
 impl Registration {
     /// Records the replica's usage, and returns that of all.
     fn update(&self, usage: Usage) -> Vec<Usage> {
-        let mut maps = MAPS.lock();
+        let maps = MAPS.get();
+        let mut maps = maps.lock();
         maps.insert(self.0, usage);
         maps.values().copied().collect()
     }
@@ -67,7 +68,7 @@ impl Registration {
 
 impl Drop for Registration {
     fn drop(&mut self) {
-        MAPS.lock().remove(&self.0);
+        MAPS.get().lock().remove(&self.0);
     }
 }
 

@@ -36,8 +36,8 @@ impl AsyncRead for SimSocket {
         let way = &mut conn.ways[1 - self.side];
         let bytes = buf.remaining().min(way.arrived.len());
         if bytes > 0 {
-            let taken: Vec<u8> = way.arrived.drain(..bytes).collect();
-            buf.put_slice(&taken);
+            io::Read::read_exact(&mut way.arrived, buf.initialize_unfilled_to(bytes))?;
+            buf.advance(bytes);
             way.held -= bytes;
             if let Some(writer) = way.writer.take() {
                 writer.wake();

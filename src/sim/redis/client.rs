@@ -1,5 +1,6 @@
 //! The connection of one Redis client. It connects again after a failure, to any coordinator.
 
+use std::collections::BTreeSet;
 use std::fmt::Write as _;
 use std::io;
 use std::ops::Range;
@@ -13,6 +14,7 @@ use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::rpc::{Connector, Transport};
+use crate::sim::config::{Limit, SimConfig};
 use crate::sim::net::{self, HostAddr, Net};
 use crate::sim::random::{one_of, percent};
 use crate::sim::redis::request::{Method, SimOutcome, SimRequest, numbers};
@@ -24,10 +26,15 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 const RETRY_PAUSE: Duration = Duration::from_millis(25);
 /// The percentage of requests before which a client connects again.
 const WANDER_PERCENT: usize = 2;
+/// The trace shows only the length of a longer string.
+const SHOWN_BYTES_MAX: usize = 1024;
 
 /// What all Redis clients share.
 pub(super) struct ClientContext {
     net: Net,
+    pub(super) config: SimConfig,
+    /// The limits that replies have shown.
+    pub(super) reached: Mutex<BTreeSet<Limit>>,
     pub(super) coordinators: Range<HostAddr>,
     /// The number of requests, and of those that succeeded.
     pub(super) requests: AtomicU32,
@@ -37,9 +44,9 @@ pub(super) struct ClientContext {
 }
 
 impl ClientContext {
-    pub(super) fn new(net: &Net, coordinators: Range<HostAddr>) -> Self {
-        let (requests, answered, violations) = Default::default();
-        Self { net: net.clone(), coordinators, requests, answered, violations }
+    pub(super) fn new(net: &Net, coordinators: Range<HostAddr>, config: SimConfig) -> Self {
+        let (reached, requests, answered, violations) = Default::default();
+        Self { net: net.clone(), config, reached, coordinators, requests, answered, violations }
     }
 
     /// The id of a new request.
@@ -58,15 +65,17 @@ pub(super) struct SimClient<'a> {
     pub(super) shared: &'a ClientContext,
     stream: Option<RespStream>,
     /// The coordinator of the connection.
-    node: HostAddr,
+    pub(super) node: HostAddr,
     /// How long the client waits for the replies to one pipeline.
     pub(super) timeout: Duration,
+    /// How long the client waits before it reads them.
+    pub(super) read_delay: Duration,
 }
 
 impl<'a> SimClient<'a> {
     pub(super) fn new(shared: &'a ClientContext) -> Self {
         let timeout = Duration::from_millis(one_of(&TIMEOUTS_MS) as u64);
-        Self { shared, stream: None, node: 0, timeout }
+        Self { shared, stream: None, node: 0, timeout, read_delay: Duration::ZERO }
     }
 
     /// A request with a new id.
@@ -97,13 +106,14 @@ impl<'a> SimClient<'a> {
         let Some(stream) = &mut self.stream else {
             return vec![SimOutcome::Failed; requests.len()];
         };
-        let (net, until) = (&self.shared.net, Instant::now() + self.timeout);
+        let (net, until) = (&self.shared.net, Instant::now() + self.read_delay + self.timeout);
         for request in requests {
             net.record(format_args!("{request} at {}", self.node));
         }
         let wires: Vec<_> = requests.iter().map(SimRequest::wire).collect();
         let mut replies = Vec::new();
-        let exchanged = timeout_at(until, exchange(stream, &wires, &mut replies)).await;
+        let exchanged =
+            timeout_at(until, exchange(stream, &wires, self.read_delay, &mut replies)).await;
         if !matches!(exchanged, Ok(Ok(()))) {
             self.disconnect();
         }
@@ -135,7 +145,18 @@ impl<'a> SimClient<'a> {
             Some(Reply::Array(all)) => {
                 net.record(format_args!("r{id} {:?}", all.iter().map(numbers).collect::<Vec<_>>()));
             }
+            Some(Reply::Bulk(bytes)) if bytes.len() > SHOWN_BYTES_MAX => {
+                net.record(format_args!("r{id} {} bytes", bytes.len()));
+            }
             Some(reply) => net.record(format_args!("r{id} {reply:?}")),
+        }
+        if let Some(Reply::Error(text)) = &reply
+            && let Some(limit) = Limit::of_error(text)
+        {
+            self.shared.reached.lock().insert(limit);
+            if !self.shared.config.has(limit) {
+                self.shared.report(format!("bad-answer: {request}: without that limit, {text}"));
+            }
         }
         let outcome = reply.map_or(Ok(SimOutcome::Unknown), |reply| request.outcome(reply));
         answered.fetch_add(matches!(outcome, Ok(SimOutcome::Done(_))).into(), Ordering::SeqCst);
@@ -150,6 +171,7 @@ impl<'a> SimClient<'a> {
 async fn exchange(
     stream: &mut RespStream,
     requests: &[Vec<Vec<String>>],
+    read_delay: Duration,
     replies: &mut Vec<Reply>,
 ) -> io::Result<()> {
     let mut text = String::new();
@@ -160,6 +182,9 @@ async fn exchange(
         }
     }
     stream.write_all(text.as_bytes()).await?;
+    if !read_delay.is_zero() {
+        sleep(read_delay).await;
+    }
     for commands in requests {
         for _ in 1..commands.len() {
             read(stream).await?;

@@ -5,6 +5,7 @@
 //! client    a connection, and the outcomes of requests
 //! lists     appends and reads, which must be strictly serializable
 //! queues    pushes, pops and moves, also blocking ones
+//! units     random commands that add and remove data, which must take effect atomically
 //! time      TIME in scripts
 //! backlog   collections that are larger than a chunk
 //! ```
@@ -15,22 +16,28 @@ mod lists;
 mod queues;
 mod request;
 mod time;
+mod units;
 
+use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures::future::join_all;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
+use crate::sim::config::{Evictions, Limit, SimConfig};
 use crate::sim::net::{HostAddr, Net};
-use crate::sim::random::{below, percent};
+use crate::sim::random::{below, one_of, percent};
 use crate::sim::redis::backlog::JobBacklog;
 use crate::sim::redis::client::{ClientContext, SimClient};
 use crate::sim::redis::lists::Lists;
 use crate::sim::redis::queues::Queues;
+use crate::sim::redis::request::{Method, SimOutcome};
 use crate::sim::redis::time::Times;
+use crate::sim::redis::units::Units;
+use crate::types::kv::eviction::MemoryPolicy;
 
 /// The number of clients.
 const CLIENTS: usize = 5;
@@ -38,6 +45,14 @@ const CLIENTS: usize = 5;
 const PAUSE_MS_MAX: usize = 25;
 /// The percentage of runs with large collections, which make a run slower.
 const BACKLOG_PERCENT: usize = 25;
+/// All clients run [`Units`] at the same time, for one of these percentages of each period.
+const UNITS_PERCENT: [u128; 4] = [20, 40, 60, 80];
+const PERIOD_MS: u128 = 3000;
+/// The number of slow readers, and how long they leave their replies unread, in milliseconds.
+const SLOW_READERS: usize = 3;
+const UNREAD_MS: Range<usize> = 1000..5000;
+/// Its reply is larger than the window of a connection.
+const LARGE_READ: &str = "EVAL_RO return(string.rep('x',300000)) 0";
 
 /// The Redis clients of a run.
 pub(in crate::sim) struct RedisClients {
@@ -45,6 +60,7 @@ pub(in crate::sim) struct RedisClients {
     lists: Lists,
     queues: Queues,
     times: Times,
+    units: Units,
     backlog: JobBacklog,
     /// Whether the clients send no further requests but their final reads.
     pub(in crate::sim) is_ending: AtomicBool,
@@ -54,12 +70,17 @@ pub(in crate::sim) struct RedisClients {
 
 impl RedisClients {
     /// Clients of these coordinators. Their own address follows those.
-    pub(in crate::sim) fn new(net: &Net, coordinators: Range<HostAddr>) -> Arc<Self> {
+    pub(in crate::sim) fn new(
+        net: &Net,
+        coordinators: Range<HostAddr>,
+        config: SimConfig,
+    ) -> Arc<Self> {
         Arc::new(Self {
-            shared: ClientContext::new(net, coordinators),
+            shared: ClientContext::new(net, coordinators, config),
             lists: Lists::default(),
             queues: Queues::default(),
             times: Times::default(),
+            units: Units::default(),
             backlog: JobBacklog::default(),
             is_ending: AtomicBool::new(false),
             has_ended: AtomicBool::new(false),
@@ -69,28 +90,61 @@ impl RedisClients {
     /// Runs all clients until [`RedisClients::is_ending`], and then reads the final state.
     pub(in crate::sim) async fn run(self: Arc<Self>) {
         if !self.shared.coordinators.is_empty() {
-            let has_backlog = percent(BACKLOG_PERCENT);
-            join_all((0..CLIENTS).map(|_| self.work(has_backlog))).await;
+            // The other workloads can't tell an eviction from a lost write.
+            let only_units = self.shared.config.memory_policy == MemoryPolicy::AllkeysLru;
+            let units_percent =
+                if only_units { 100 } else { UNITS_PERCENT[below(UNITS_PERCENT.len())] };
+            let has_backlog = !only_units && percent(BACKLOG_PERCENT);
+            let clients = join_all((0..CLIENTS).map(|_| self.work(units_percent, has_backlog)));
+            tokio::join!(biased; clients, self.read_slowly());
             let mut client = SimClient::new(&self.shared);
             if has_backlog {
                 self.backlog.read_all(&mut client).await;
             }
-            self.lists.read_all(&mut client).await;
-            self.queues.read_all(&mut client).await;
-            queues::check_wake_up(&self.shared).await;
+            self.units.read_all(&mut client).await;
+            if !only_units {
+                self.lists.read_all(&mut client).await;
+                self.queues.read_all(&mut client).await;
+                queues::check_wake_up(&self.shared).await;
+            }
         }
         self.has_ended.store(true, Ordering::SeqCst);
     }
 
-    async fn work(&self, has_backlog: bool) {
+    async fn work(&self, units_percent: u128, has_backlog: bool) {
         let mut client = SimClient::new(&self.shared);
+        let started = Instant::now();
         while !self.is_ending.load(Ordering::SeqCst) {
             sleep(Duration::from_millis(below(PAUSE_MS_MAX) as u64)).await;
+            let period_percent = started.elapsed().as_millis() % PERIOD_MS * 100 / PERIOD_MS;
             match below(100) {
+                _ if period_percent < units_percent => {
+                    drop(self.units.act(&mut client, None).await);
+                }
                 0..4 if has_backlog => self.backlog.act(&mut client).await,
                 0..45 => self.lists.act(&mut client).await,
                 45..88 => self.queues.act(&mut client).await,
                 _ => self.times.act(&mut client).await,
+            }
+        }
+    }
+
+    /// Fills small output buffers, with clients that write and then leave a large reply unread.
+    async fn read_slowly(&self) {
+        while self.shared.config.has(Limit::Output) && !self.is_ending.load(Ordering::SeqCst) {
+            sleep(Duration::from_millis(one_of(&UNREAD_MS) as u64) / 4).await;
+            let read_delay = Duration::from_millis(one_of(&UNREAD_MS) as u64);
+            let readers = (0..SLOW_READERS).map(|_| async move {
+                let mut client = SimClient::new(&self.shared);
+                client.read_delay = read_delay;
+                let read = client.request(Method::Alone, vec![LARGE_READ.into()]);
+                (self.units.act(&mut client, Some(read)).await, client.node)
+            });
+            let outcomes = join_all(readers).await;
+            // A crash or a partition would have hit all clients of the coordinator.
+            let mut served = outcomes.iter().filter(|it| matches!(it.0, Some(SimOutcome::Done(_))));
+            if served.any(|(_, node)| outcomes.contains(&(Some(SimOutcome::Unknown), *node))) {
+                self.shared.reached.lock().insert(Limit::Output);
             }
         }
     }
@@ -106,9 +160,16 @@ impl RedisClients {
         (answered.load(Ordering::SeqCst), requests.load(Ordering::SeqCst))
     }
 
+    /// The limits that the clients have met.
+    pub(in crate::sim) fn reached(&self) -> BTreeSet<Limit> {
+        self.shared.reached.lock().clone()
+    }
+
     /// The consistency violations.
-    pub(in crate::sim) fn violations(&self) -> Vec<String> {
+    pub(in crate::sim) fn violations(&self, evictions: &Evictions) -> Vec<String> {
         let seen = self.shared.violations.lock().clone();
-        [seen, self.lists.violations(), self.queues.violations(), self.times.violations()].concat()
+        let units = self.units.violations(evictions);
+        [seen, units, self.lists.violations(), self.queues.violations(), self.times.violations()]
+            .concat()
     }
 }

@@ -5,6 +5,7 @@ use std::fmt;
 use keyspace::redis::reply::Reply;
 
 use crate::protocol::redis::UNAVAILABLE;
+use crate::sim::config::Limit;
 use crate::sim::random::{below, percent};
 
 /// Executes each argument as a command, and collects the replies.
@@ -30,6 +31,8 @@ pub(super) enum Method {
     Script(usize),
     /// The same, with `EVAL_RO`.
     ReadOnlyScript(usize),
+    /// The same, with the flag `allow-oom`.
+    AllowOomScript(usize),
     /// A script that raises an error after its commands, which must keep their effects.
     FailingScript(usize),
 }
@@ -76,13 +79,17 @@ impl SimRequest {
                 let (multi, exec) = (vec!["MULTI".into()], vec!["EXEC".into()]);
                 return [multi].into_iter().chain(commands).chain([exec]).collect();
             }
-            Method::Script(declared) => ("EVAL", declared, "return replies".into()),
+            Method::Script(declared) | Method::AllowOomScript(declared) => {
+                ("EVAL", declared, "return replies".into())
+            }
             Method::ReadOnlyScript(declared) => ("EVAL_RO", declared, "return replies".into()),
             Method::FailingScript(declared) => {
                 ("EVAL", declared, format!("error('{PLANNED_ERROR}')"))
             }
         };
-        let text = format!("{SCRIPT} {end} -- {}", below(SCRIPT_VARIANTS));
+        let allows_oom = matches!(self.method, Method::AllowOomScript(_));
+        let flags = if allows_oom { "#!lua flags=allow-oom\n" } else { "" };
+        let text = format!("{flags}{SCRIPT} {end} -- {}", below(SCRIPT_VARIANTS));
         let keys: Vec<_> = commands.take(declared).filter_map(|it| it.into_iter().nth(1)).collect();
         vec![
             [vec![name.into(), text, keys.len().to_string()], keys, self.commands.clone()].concat(),
@@ -115,6 +122,7 @@ impl SimRequest {
 
 fn is_refusal(error: &str) -> bool {
     [UNAVAILABLE, "LOADING", "EXECABORT"].iter().any(|code| error.starts_with(code))
+        || Limit::of_error(error).is_some()
 }
 
 impl fmt::Display for SimRequest {

@@ -62,6 +62,10 @@ impl Disk for LockedDisk {
         self.check()?.remove(path)
     }
 
+    fn free_bytes(&self, dir: &Path) -> io::Result<u64> {
+        self.check()?.free_bytes(dir)
+    }
+
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
         self.check()?.sync_dir(dir)
     }

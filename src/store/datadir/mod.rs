@@ -108,12 +108,6 @@ pub(in crate::store) fn unused(path: &Path) -> Result<Option<File>, DataDirError
     }
 }
 
-/// The bytes that this user can still write to the file system of a directory.
-pub(crate) fn free_bytes(dir: &Path) -> io::Result<u64> {
-    let stats = rustix::fs::statvfs(dir)?;
-    Ok(stats.f_bavail.saturating_mul(stats.f_frsize))
-}
-
 /// Quarantines the data in a directory, durably.
 pub(crate) fn quarantine(data: &Path, reason: &str) -> Result<(), DataDirError> {
     Ok(small_file::write(&Real, &data.join(QUARANTINED_FILE), reason.as_bytes())?)
@@ -176,7 +170,7 @@ mod tests {
         assert!(matches!(DataDir::open(&path), Err(DataDirError::InUse(at)) if at == path));
         drop(first);
         DataDir::open(&path).unwrap();
-        assert!(free_bytes(&path).unwrap() > 0);
+        assert!(disk::Disk::free_bytes(&Real, &path).unwrap() > 0);
     }
 
     #[test]

@@ -61,6 +61,9 @@ pub trait Disk: fmt::Debug + Send + Sync {
 
     /// Makes the entries of a directory durable.
     fn sync_dir(&self, dir: &Path) -> io::Result<()>;
+
+    /// The bytes that this user can still write to the file system of a directory.
+    fn free_bytes(&self, dir: &Path) -> io::Result<u64>;
 }
 
 /// An open file. It can be read even after it is unlinked.

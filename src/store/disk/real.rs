@@ -59,6 +59,11 @@ impl Disk for Real {
         at(path, fs::remove_file(path))
     }
 
+    fn free_bytes(&self, dir: &Path) -> io::Result<u64> {
+        let stats = at(dir, rustix::fs::statvfs(dir).map_err(io::Error::from))?;
+        Ok(stats.f_bavail.saturating_mul(stats.f_frsize))
+    }
+
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
         at(dir, File::open(dir).and_then(|dir| dir.sync_all()))
     }

@@ -215,6 +215,11 @@ impl Disk for Simulated {
         Ok(())
     }
 
+    fn free_bytes(&self, _dir: &Path) -> io::Result<u64> {
+        let state = self.lock();
+        Ok(state.capacity.unwrap_or(usize::MAX).saturating_sub(state.used()) as u64)
+    }
+
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
         let mut state = self.lock();
         state.begin()?;

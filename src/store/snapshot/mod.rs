@@ -162,6 +162,11 @@ impl Snapshots {
         &self.shared.dir
     }
 
+    /// The free space of the disk, in bytes.
+    pub(crate) fn free_bytes(&self) -> io::Result<u64> {
+        self.shared.disk.free_bytes(self.dir())
+    }
+
     /// The newest snapshot, if there is one. Does not touch the disk.
     pub fn newest(&self) -> Option<SnapshotFile> {
         lock(&self.shared.newest).clone()

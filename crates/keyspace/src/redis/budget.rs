@@ -18,6 +18,9 @@ const BYTES_PER_STEP: usize = 256;
 #[derive(Debug)]
 pub struct Budget {
     deadline: Option<Instant>,
+    /// The steps after which the budget ends regardless of the clock.
+    steps_max: Option<usize>,
+    /// The steps since the clock was read.
     steps: Cell<usize>,
     reply_bytes: Cell<usize>,
 }
@@ -25,7 +28,12 @@ pub struct Budget {
 impl Budget {
     /// A budget that ends at `deadline`, or never.
     pub fn until(deadline: Option<Instant>) -> Self {
-        Self { deadline, steps: Cell::new(0), reply_bytes: Cell::new(0) }
+        Self { deadline, steps_max: None, steps: Cell::new(0), reply_bytes: Cell::new(0) }
+    }
+
+    /// A deterministic budget, which ends after this many [steps](Self::step).
+    pub fn of_steps(steps: usize) -> Self {
+        Self { steps_max: Some(steps), ..Self::until(None) }
     }
 
     /// When the time is over.
@@ -39,9 +47,13 @@ impl Budget {
     /// [`Abort::Timeout`].
     pub fn step(&self, bytes: usize) -> Result<()> {
         let steps = self.steps.get() + 1 + bytes / BYTES_PER_STEP;
-        if steps < STEPS_PER_CHECK {
+        if steps <= self.steps_max.unwrap_or(STEPS_PER_CHECK) {
             self.steps.set(steps);
             return Ok(());
+        }
+        if self.steps_max.is_some() {
+            self.steps.set(steps);
+            return Err(Abort::Timeout.into());
         }
         self.steps.set(0);
         if self.deadline.is_some_and(|deadline| Instant::now() > deadline) {

@@ -1,0 +1,145 @@
+//! The limits of a run, drawn from its seed.
+//!
+//! Each limit is missing in many runs, and so small in the others that ordinary requests reach it
+//! (swarm testing, Groce et al., ISSTA '12). With all limits in every run, the first refusal would
+//! hide the code behind the others.
+
+use std::collections::BTreeMap;
+
+use keyspace::redis::error::Abort;
+use rand::RngExt;
+use rand::rngs::StdRng;
+
+use crate::types::key::Key;
+use crate::types::kv::eviction::MemoryPolicy;
+
+const KIB: usize = 1024;
+const MEMORY_POLICIES: [MemoryPolicy; 6] = [
+    MemoryPolicy::Noeviction,
+    MemoryPolicy::Noeviction,
+    MemoryPolicy::Noeviction,
+    MemoryPolicy::AllkeysLru,
+    MemoryPolicy::VolatileLru,
+    MemoryPolicy::VolatileTtl,
+];
+/// Disk reserves, in bytes. The log outruns the small one. Within the large one, deletes work.
+const DISK_RESERVES: [usize; 2] = [32 * KIB, 128 * KIB * KIB];
+
+/// The limits of every machine in a run; `None` for no limit.
+#[derive(Clone, Copy, Debug, Default)]
+pub(in crate::sim) struct SimConfig {
+    /// In bytes.
+    pub(in crate::sim) max_memory: Option<u64>,
+    pub(in crate::sim) memory_policy: MemoryPolicy,
+    pub(in crate::sim) disk_bytes: Option<usize>,
+    /// The disk reserve, in bytes.
+    pub(in crate::sim) min_free_disk: usize,
+    /// The largest step budget of a request.
+    pub(in crate::sim) steps_max: Option<usize>,
+    /// The memory of a coordinator, in bytes. Unread replies may take a share of it.
+    pub(in crate::sim) coordinator_memory: Option<u64>,
+}
+
+impl SimConfig {
+    /// A random configuration.
+    pub(in crate::sim) fn draw(rng: &mut StdRng) -> Self {
+        let max_memory = rng.random_bool(0.6).then(|| log_uniform(rng, 2 * KIB, 6) as u64);
+        let policy = MEMORY_POLICIES[rng.random_range(0..MEMORY_POLICIES.len())];
+        let min_free_disk = DISK_RESERVES[rng.random_range(0..DISK_RESERVES.len())];
+        Self {
+            max_memory,
+            memory_policy: max_memory.map_or(MemoryPolicy::Noeviction, |_| policy),
+            disk_bytes: rng
+                .random_bool(0.35)
+                .then(|| min_free_disk + log_uniform(rng, 128 * KIB, 3)),
+            min_free_disk,
+            steps_max: rng.random_bool(0.4).then(|| log_uniform(rng, 32, 7)),
+            coordinator_memory: rng.random_bool(0.3).then(|| log_uniform(rng, 128 * KIB, 4) as u64),
+        }
+    }
+
+    /// Whether the run can reach this limit.
+    pub(in crate::sim) fn has(&self, limit: Limit) -> bool {
+        match limit {
+            Limit::Memory => self.max_memory.is_some(),
+            Limit::Eviction => self.memory_policy != MemoryPolicy::Noeviction,
+            Limit::DiskReserve | Limit::DiskSpace => self.disk_bytes.is_some(),
+            Limit::Steps => self.steps_max.is_some(),
+            Limit::Output => self.coordinator_memory.is_some(),
+        }
+    }
+}
+
+/// A number from `min` to `min << doublings`. Each doubling is equally likely.
+fn log_uniform(rng: &mut StdRng, min: usize, doublings: u32) -> usize {
+    let from = min << rng.random_range(0..doublings);
+    rng.random_range(from..2 * from)
+}
+
+/// A limit that a run can reach.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(in crate::sim) enum Limit {
+    Memory,
+    Eviction,
+    /// A leader refuses writes to keep its reserve.
+    DiskReserve,
+    /// A replica stops, because a write to its disk has failed.
+    DiskSpace,
+    Steps,
+    /// A coordinator disconnects a slow reader.
+    Output,
+}
+
+impl Limit {
+    pub(in crate::sim) const ALL: [Self; 6] = [
+        Self::Memory,
+        Self::Eviction,
+        Self::DiskReserve,
+        Self::DiskSpace,
+        Self::Steps,
+        Self::Output,
+    ];
+
+    /// The limit at which a Redis client's request is refused with this error.
+    pub(in crate::sim) fn of_error(error: &str) -> Option<Self> {
+        match error.split(' ').next() {
+            Some("OOM") => Some(Self::Memory),
+            Some("MISCONF") => Some(Self::DiskReserve),
+            _ => (error == Abort::Timeout.to_string()).then_some(Self::Steps),
+        }
+    }
+}
+
+/// The evictions in all logs. Only these excuse a missing value, and only if the policy allows it.
+#[derive(Debug, Default)]
+pub(in crate::sim) struct Evictions {
+    policy: MemoryPolicy,
+    /// When the evictions of each key were logged, in milliseconds since the start.
+    logged: BTreeMap<Vec<u8>, Vec<u64>>,
+}
+
+impl Evictions {
+    pub(in crate::sim) fn new(policy: MemoryPolicy) -> Self {
+        Self { policy, logged: BTreeMap::new() }
+    }
+
+    pub(in crate::sim) fn record(&mut self, key: &Key, now: u64) {
+        self.logged.entry(key.as_bytes().to_vec()).or_default().push(now);
+    }
+
+    /// The earliest time at which a value may have been evicted whose write began at `written`.
+    pub(in crate::sim) fn first_since(
+        &self,
+        key: &str,
+        has_ttl: bool,
+        written: u64,
+    ) -> Option<u64> {
+        let is_allowed = match self.policy {
+            MemoryPolicy::Noeviction => false,
+            MemoryPolicy::AllkeysLru => true,
+            MemoryPolicy::VolatileLru | MemoryPolicy::VolatileTtl => has_ttl,
+        };
+        let logged = self.logged.get(key.as_bytes()).filter(|_| is_allowed)?;
+        logged.iter().copied().find(|at| *at >= written)
+    }
+}
