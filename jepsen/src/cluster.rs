@@ -3,6 +3,7 @@
 //! Processes are numbered as [`Layout`] says. All kills and restarts go through here, so that a
 //! crash that no fault caused is noticed.
 
+mod disks;
 mod layout;
 #[path = "../../tests/common/node.rs"]
 mod node;
@@ -31,14 +32,17 @@ use serde::Deserialize;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::client::{Access, Server, Servers};
+use crate::cluster::disks::Disk;
 pub(crate) use crate::cluster::layout::{Layout, Replica};
 use crate::cluster::node::Node;
-use crate::model::setup::Setup;
+use crate::model::setup::{Nemesis, Setup};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 /// A paused replica must not delay the search for a leader.
 const LEADER_TIMEOUT: Duration = Duration::from_millis(200);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// The limits of servers whose memory a nemesis fills.
+const MEMORY_FLAGS: [&str; 2] = ["--max-memory", "128MiB"];
 
 /// The programs to test.
 #[derive(Debug)]
@@ -67,6 +71,8 @@ pub(crate) struct Cluster {
     names: Vec<String>,
     urls: Vec<String>,
     state: Mutex<Processes>,
+    /// The disk of each process with replicas, if a nemesis fills them and they can be mounted.
+    pub(crate) disks: Vec<Disk>,
 }
 
 #[derive(Debug)]
@@ -99,13 +105,14 @@ impl Cluster {
         for (at, node) in nodes.iter_mut().enumerate() {
             node.launch.env = environment(at, &node.launch.name)?;
         }
+        let disks = set_limits(setup, &mut nodes[layout.replica_hosts()]);
         let names = nodes.iter().map(|node| node.launch.name.clone()).collect();
         let urls = nodes.iter().map(|node| node.url.clone()).collect();
         let http = access.http()?.timeout(REQUEST_TIMEOUT).build()?;
         let state = Processes { nodes, crashed: Vec::new(), may_exit: BTreeSet::new() };
         let state = Mutex::new(state);
         let deadline = setup.deadline;
-        let cluster = Self { http, access, programs, layout, deadline, names, urls, state };
+        let cluster = Self { http, access, programs, layout, deadline, names, urls, state, disks };
         cluster.resume_all()?;
         Ok(cluster)
     }
@@ -328,6 +335,12 @@ impl Cluster {
         timeout(within, exit).await.ok()
     }
 
+    /// The last line that a process has printed.
+    pub(crate) fn last_output(&self, at: usize) -> String {
+        let log = std::fs::read_to_string(self.lock().nodes[at].launch.log()).unwrap_or_default();
+        log.lines().next_back().unwrap_or_default().into()
+    }
+
     /// Whether a process has loaded a library of this name.
     pub(crate) fn has_loaded(&self, at: usize, library: &str) -> bool {
         let state = self.lock();
@@ -343,7 +356,8 @@ impl Cluster {
 
     /// The data directory of a process, with all its replicas.
     pub(crate) fn data(&self, at: usize) -> PathBuf {
-        self.lock().nodes[at].launch.directory.join(&self.names[at])
+        let usual = || self.lock().nodes[at].launch.directory.join(&self.names[at]);
+        self.disks.get(at).map_or_else(usual, Disk::data)
     }
 
     /// The processes that ended although no fault ended them.
@@ -368,6 +382,26 @@ impl Drop for Cluster {
     fn drop(&mut self) {
         self.lock().nodes.iter_mut().for_each(kill);
     }
+}
+
+/// Gives processes the limits that the nemeses need, and returns their disks.
+fn set_limits(setup: &Setup, nodes: &mut [Node]) -> Vec<Disk> {
+    let nemeses = setup.nemeses();
+    if nemeses.contains(&Nemesis::FullMemory) || nemeses.contains(&Nemesis::SlowReaders) {
+        for node in &mut *nodes {
+            node.launch.args.extend(MEMORY_FLAGS.map(String::from));
+        }
+    }
+    if !nemeses.contains(&Nemesis::FullDisk) {
+        return Vec::new();
+    }
+    let mount = |node: &Node| Disk::mount(node.launch.directory.join(&node.launch.name));
+    let disks: Vec<Disk> = nodes.iter().map(mount).collect::<Result<_>>().unwrap_or_default();
+    for (node, disk) in nodes.iter_mut().zip(&disks) {
+        let data = node.launch.args.iter_mut().skip_while(|arg| *arg != "--data").nth(1);
+        *data.expect("a replica has a data directory") = disk.data().display().to_string();
+    }
+    disks
 }
 
 /// Kills a process, and removes the shared memory that libfaketime leaves of one that is killed.

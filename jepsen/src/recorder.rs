@@ -64,6 +64,14 @@ impl Recorder {
         self.lock().counts
     }
 
+    /// Whether an operation has failed since `time` with an error that starts with one of `codes`.
+    pub(crate) fn has_error_since(&self, time: u64, codes: &[&str]) -> bool {
+        let state = self.lock();
+        let recent = state.events.iter().rev().take_while(|event| event.time >= time);
+        let mut errors = recent.filter_map(|event| event.error.as_deref());
+        errors.any(|error| codes.iter().any(|code| error.starts_with(code)))
+    }
+
     /// Records, once, an anomaly that no client's result shows.
     pub(crate) fn report(&self, anomaly: Anomaly) {
         let mut state = self.lock();

@@ -5,16 +5,20 @@
 //! connection, the next call opens another. Replies name no versions, so the client compares
 //! values.
 
+use std::time::Duration;
+
 use anyhow::Result;
 use redis::aio::MultiplexedConnection;
 use redis::{
     AsyncConnectionConfig, Cmd, IntoConnectionInfo as _, RedisConnectionInfo, ServerError,
     TlsCertificates, Value, cmd,
 };
-use sagedb_client::types::limits::REQUEST_TIMEOUT_DEFAULT;
 use serde_json::Value as Json;
 
 use crate::client::{Access, Compare, OVERDUE, Op, OpResult, Outcome, Reply, Request, Server, Txn};
+
+/// How long a command may wait for a busy group (`docs/redis.md`, "Overload").
+const QUEUED_MAX: Duration = Duration::from_secs(60);
 
 /// A client with a connection of its own to one server.
 #[derive(Debug)]
@@ -42,7 +46,7 @@ impl RedisClient {
         };
         let config = AsyncConnectionConfig::new()
             .set_connection_timeout(Some(OVERDUE))
-            .set_response_timeout(Some(REQUEST_TIMEOUT_DEFAULT + OVERDUE));
+            .set_response_timeout(Some(QUEUED_MAX + OVERDUE));
         Ok(Self { client, config, connection: None })
     }
 
@@ -140,6 +144,16 @@ impl RedisClient {
     /// Sends one command, and returns its reply.
     pub(crate) async fn command(&mut self, command: Cmd, writes: bool) -> Result<Value, Outcome> {
         Ok(self.call(vec![command], writes).await?.remove(0))
+    }
+
+    /// Sends a command on a new connection, which reads nothing by itself. `None` if that fails.
+    pub(crate) async fn send_without_reading(&self, command: &Cmd) -> Option<redis::Connection> {
+        let (client, command) = (self.client.clone(), command.get_packed_command());
+        let send = move || {
+            let mut connection = client.get_connection_with_timeout(OVERDUE).ok()?;
+            connection.send_packed_command(&command).ok().map(|()| connection)
+        };
+        tokio::task::spawn_blocking(send).await.ok()?
     }
 
     /// Sends commands together, and returns a reply for each, unless one is an error. `writes` says

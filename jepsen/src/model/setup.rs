@@ -38,6 +38,12 @@ pub(crate) enum Nemesis {
     Mix,
     /// Restart servers one by one with another version (`--other-sage`), and back.
     Upgrade,
+    /// Write large values until the servers refuse writes.
+    FullMemory,
+    /// Fill one disk or all (needs the right to mount, as under `unshare -rm`).
+    FullDisk,
+    /// Ask for large replies without reading them, until the server disconnects such clients.
+    SlowReaders,
     /// Break nothing.
     None,
 }
@@ -120,7 +126,7 @@ impl Setup {
         let mut nemeses: BTreeSet<Nemesis> = self.nemesis.iter().copied().collect();
         if nemeses.contains(&Nemesis::Mix) {
             let all = Nemesis::value_variants().iter().copied();
-            nemeses.extend(all.filter(|nemesis| *nemesis != Nemesis::Upgrade));
+            nemeses.extend(all.filter(|nemesis| *nemesis < Nemesis::Mix));
         }
         nemeses.retain(|nemesis| !matches!(nemesis, Nemesis::Mix | Nemesis::None));
         nemeses

@@ -9,7 +9,7 @@ use futures::future::join_all;
 use rand::RngExt;
 use rand::rngs::StdRng;
 use sagedb_client::types::http::ReplicaStatus;
-use tokio::sync::{Mutex, OwnedMutexGuard, watch};
+use tokio::sync::{Mutex, OwnedMutexGuard, RwLock, watch};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::cluster::{Cluster, Leader};
@@ -38,6 +38,8 @@ pub(crate) struct Context {
     pub(crate) stop: watch::Receiver<bool>,
     /// Held while a group is out of the ring, and while a node is out of its groups.
     pub(crate) ring: Mutex<()>,
+    /// Held for writing while a resource fills up, and for reading by the faults that may overlap.
+    pub(crate) injecting: RwLock<()>,
     /// One lock for each process, held while a fault strikes it.
     pub(crate) locks: Vec<Arc<Mutex<()>>>,
 }

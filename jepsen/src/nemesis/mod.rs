@@ -11,6 +11,7 @@ mod context;
 mod disk;
 mod faketime;
 mod grow;
+mod limits;
 mod links;
 mod members;
 mod process;
@@ -36,7 +37,10 @@ const PAUSE: Range<Duration> = Duration::from_millis(300)..Duration::from_secs(2
 /// Injects faults until the attack ends.
 pub(crate) async fn run(context: Context, nemeses: BTreeSet<Nemesis>, seed: u64) -> Result<()> {
     let context = Arc::new(context);
-    let nemeses: Arc<[Nemesis]> = nemeses.into_iter().collect();
+    let (limits, nemeses): (Vec<_>, Vec<_>) = nemeses.into_iter().partition(|nemesis| {
+        matches!(nemesis, Nemesis::FullMemory | Nemesis::FullDisk | Nemesis::SlowReaders)
+    });
+    let nemeses: Arc<[Nemesis]> = nemeses.into();
     // Faults of disks hold the lock for writing, all others for reading.
     let disks = Arc::new(RwLock::new(()));
     let mut tasks = JoinSet::new();
@@ -44,6 +48,7 @@ pub(crate) async fn run(context: Context, nemeses: BTreeSet<Nemesis>, seed: u64)
         let rng = StdRng::seed_from_u64(seed ^ (0x5eed << (8 * task)));
         tasks.spawn(inject(Arc::clone(&context), Arc::clone(&nemeses), Arc::clone(&disks), rng));
     }
+    tasks.spawn(exhaust(context, limits, disks, StdRng::seed_from_u64(seed)));
     while let Some(ended) = tasks.join_next().await {
         ended??;
     }
@@ -65,8 +70,26 @@ async fn inject(
             strike(&context, drawn, rng_of_fault).await?;
         } else {
             let _shared = disks.read().await;
+            let _injecting = context.injecting.read().await;
             strike(&context, drawn, rng_of_fault).await?;
         }
+    }
+    Ok(())
+}
+
+/// Exhausts one resource after the other, beside the other faults.
+async fn exhaust(
+    context: Arc<Context>,
+    nemeses: Vec<Nemesis>,
+    disks: Arc<RwLock<()>>,
+    mut rng: StdRng,
+) -> Result<()> {
+    for nemesis in nemeses.into_iter().cycle() {
+        if context.stopped_within(rng.random_range(PAUSE)).await {
+            break;
+        }
+        let _shared = disks.read().await;
+        strike(&context, nemesis, StdRng::seed_from_u64(rng.random())).await?;
     }
     Ok(())
 }
@@ -88,6 +111,9 @@ async fn strike(context: &Context, nemesis: Nemesis, rng: StdRng) -> Result<()> 
         Nemesis::Members => members::change(context, rng).await,
         Nemesis::Grow => grow::change(context, rng).await,
         Nemesis::Upgrade => process::upgrade(context, rng).await,
+        Nemesis::FullMemory => limits::fill_memory(context, rng).await,
+        Nemesis::FullDisk => limits::fill_disks(context, rng).await,
+        Nemesis::SlowReaders => limits::read_slowly(context, rng).await,
         Nemesis::Mix | Nemesis::None => unreachable!("the setup spells {nemesis:?} out"),
     }
 }

@@ -16,7 +16,7 @@ use checker::anomaly::{Anomaly, Kind};
 use checker::names::name_of;
 use sagedb_client::types::clock::{Clock, SystemClock};
 use tokio::signal::unix::{SignalKind, signal};
-use tokio::sync::{Mutex, watch};
+use tokio::sync::{Mutex, RwLock, watch};
 use tokio::task::JoinSet;
 
 use crate::cluster::{Cluster, Layout, Programs};
@@ -111,6 +111,9 @@ impl Run {
             Ok(environment)
         };
         let cluster = Cluster::start(setup, layout, (programs, &servers), environment)?;
+        if setup.nemeses().contains(&Nemesis::FullDisk) && cluster.disks.is_empty() {
+            say("a tmpfs can't be mounted, so no disk is filled; run this under `unshare -rm`");
+        }
         let ready = cluster.until_ready(cluster.layout.all(), START_MAX).await;
         ready.with_context(|| format!("no cluster, see {}", servers.display()))?;
         let recorder = Recorder::new(setup.nemeses().contains(&Nemesis::Grow));
@@ -133,6 +136,7 @@ impl Run {
             clocks: self.clocks.clone(),
             stop: stopped,
             ring: Mutex::default(),
+            injecting: RwLock::default(),
             locks: cluster.layout.all().map(|_| Arc::default()).collect(),
         };
         tasks.spawn(nemesis::run(context, setup.nemeses(), setup.seed));

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use checker::event::Counts;
+use checker::names::name_of;
 
 use crate::model::results::{FaultFigures, Results, Verdict, WatchFigures, median_and_longest};
 
@@ -27,7 +28,7 @@ pub(crate) fn summary(results: &Results) -> String {
     line("operations", format!("{ok} ok, {failed} failed, {unknown} with unknown outcome"));
     for (nemesis, figures) in &results.faults {
         let FaultFigures { observed, skipped, unobserved, .. } = figures;
-        let nemesis = format!("{nemesis:?}").to_lowercase();
+        let nemesis = name_of(nemesis);
         let effects =
             format!("{observed} faults, {skipped} skipped, {unobserved} without visible effect");
         line(&nemesis, effects);
