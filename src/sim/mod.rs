@@ -7,12 +7,12 @@
 //! config      the limits of a run: memory, eviction, disks, output buffers, execution
 //! node        a machine with its disk and clocks
 //! process     the real replica or coordinator on a machine
-//! net         connections that behave like TCP: delayed, blocked or reset
+//! net         connections that behave like TCP: delayed, blocked or reset; the trace of a run
 //! faults      what goes wrong, and when
 //! clients     requests                   history    their results, for the harness's checker
 //! redis       Redis clients, and the checks of their replies
 //! operator    changes the members of groups
-//! invariants  checks the replicas        trace      all events, as lines and as one hash
+//! invariants  checks the replicas
 //! ```
 //!
 //! Only the environment of a process is simulated: its disk, clocks, randomness, threads and
@@ -38,7 +38,6 @@ mod random;
 mod redis;
 mod seat;
 mod tests;
-mod trace;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

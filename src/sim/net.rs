@@ -11,6 +11,7 @@
 mod conn;
 mod end;
 mod tests;
+mod trace;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt;
@@ -26,7 +27,7 @@ use rand::{RngExt, SeedableRng};
 use crate::rpc::Transport;
 use crate::sim::net::conn::{Conn, Packet, Way};
 use crate::sim::net::end::SimSocket;
-use crate::sim::trace::Trace;
+use crate::sim::net::trace::Trace;
 
 pub(in crate::sim) use crate::sim::net::end::From;
 

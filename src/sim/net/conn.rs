@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::task::Waker;
 
 use crate::sim::net::HostAddr;
-use crate::sim::trace::Trace;
+use crate::sim::net::trace::Trace;
 
 /// A connection, with one [`Way`] for each direction.
 pub(in crate::sim::net) struct Conn {
