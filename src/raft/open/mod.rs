@@ -75,7 +75,7 @@ impl Replica {
         replay(&mut machine, &mut log, wal.committed()).await.map_err(OpenError::internal)?;
         elsewhere::check(node, &options, (machine.state(), &wal), (&dialer, &addresses)).await?;
         let (state, changes) = (machine.state().clone(), machine.changes().clone());
-        let comparison = DivergenceCheck::new(machine.checkpoints().clone());
+        let comparison = Arc::new(DivergenceCheck::new(machine.checkpoints().clone()));
         let config = config(timing, options.keep_log_entries).map_err(OpenError::internal)?;
         let raft = on_raft_threads(Box::pin(Raft::new(node, config, net, log, machine))).await;
         let raft = raft.map_err(OpenError::internal)?;
@@ -103,7 +103,7 @@ impl Replica {
             group: Arc::new(group),
             state,
             changes,
-            comparison: Arc::new(comparison),
+            comparison,
             time,
             proposals,
             reads,
@@ -119,13 +119,12 @@ impl Replica {
             tasks: TaskTracker::new(),
             options,
         }));
-        replica.start_queues(commands, waiters);
-        replica.start_tasks();
+        replica.start(commands, waiters);
         Ok(replica)
     }
 
-    /// Starts the tasks that pass requests to Raft.
-    fn start_queues(
+    /// Starts the tasks that pass requests to Raft, and the background tasks.
+    fn start(
         &self,
         commands: JobQueues<mpsc::Receiver<QueuedJob>>,
         waiters: mpsc::Receiver<ReadWaiter>,
@@ -137,6 +136,7 @@ impl Replica {
             async move { replica.read_log_index(deadline).await }
         };
         self.spawn(read_index::run(waiters, timeout, cpu_pressure::detector(), round));
+        self.start_tasks();
     }
 
     /// Starts the background tasks. Those that propose entries need the whole replica.
