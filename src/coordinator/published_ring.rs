@@ -69,6 +69,8 @@ impl PublishedRing {
         deadline: Deadline,
     ) -> Result<Arc<RingSnapshot>, Error> {
         self.doubt(old);
+        let is_reachable = old.groups.iter().all(|group| group.outage().is_none());
+        let deadline = if is_reachable { deadline.hard() } else { deadline };
         let is_newer = |ring: &Arc<RingSnapshot>| !Arc::ptr_eq(ring, old);
         let newer = self.wait_until(|state| state.active.as_ref().is_some_and(is_newer));
         drop(timeout(pause.min(deadline.left()), newer).await);

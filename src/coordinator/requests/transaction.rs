@@ -8,6 +8,7 @@ use std::sync::Arc;
 use futures::future::join_all;
 use keyspace::redis::error::Abort;
 use keyspace::redis::names;
+use tokio::time::timeout_at;
 
 use crate::coordinator::dispatch::{Dispatcher, GroupCall};
 use crate::coordinator::group_view::GroupView;
@@ -182,6 +183,11 @@ impl<P: Peers> TxnAttempt<P> {
         self.ring.owner(Token::of_key(key)).id
     }
 
+    /// Whether a step was sent.
+    pub(super) fn has_begun(&self) -> bool {
+        !self.leases.is_empty()
+    }
+
     /// Executes work in some groups, and locks the declared keys. The first step visits the groups
     /// sequentially. Later steps go to their groups in parallel, and never wait for a lock.
     pub(super) async fn step(
@@ -347,8 +353,15 @@ impl<P: Peers> TxnAttempt<P> {
 
     async fn end_lease(&self, group: &GroupView, phase: Phase) -> Result<KvReply, Error> {
         let lease = self.leases.get(&group.id).copied().flatten().ok_or(Error::CrossShard)?;
+        let decides = matches!(phase, Phase::Decide { .. });
         let request = KvRequest::CrossShard(Arc::new(TxnMessage { txn: self.id, lease, phase }));
-        self.dispatcher.send(group, &request, self.deadline).await
+        let reply = self.dispatcher.send(group, &request, self.deadline);
+        if decides || !self.deadline.is_soft() {
+            return reply.await;
+        }
+        // Before the decision, the transaction is not in doubt: it can abort.
+        let late = |_| Error::unavailable("the transaction was not decided in time");
+        timeout_at(self.deadline.hard().instant().into(), reply).await.map_err(late)?
     }
 }
 

@@ -12,6 +12,7 @@ use keyspace::redis::error::{Abort, CommandError};
 use keyspace::redis::reply::Reply;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
+use tokio::time::timeout_at;
 
 use crate::coordinator::dispatch::Dispatcher;
 use crate::coordinator::peers::Peers;
@@ -52,10 +53,15 @@ type Merged = (Vec<TxnWaiter>, BTreeSet<Key>);
 
 impl MergeQueue {
     /// Adds waiters to the running transactions in `ready`, and appends those that can start now.
-    /// No waiter overtakes one with the same key.
+    /// No waiter overtakes one with the same key. Those that have timed out are refused.
     fn take_ready(&mut self, ready: &mut Vec<Merged>) {
         let mut blocked = BTreeSet::new();
         for waiter in mem::take(&mut self.waiters) {
+            if waiter.deadline.hard().has_passed() || waiter.sender.is_closed() {
+                let late = Error::unavailable("other transactions have kept the keys for too long");
+                waiter.sender.send(vec![error(late); waiter.units.len()]).ok();
+                continue;
+            }
             let taken = || waiter.keys.iter().filter(|key| self.busy.contains(*key));
             let accepts = |(others, keys): &Merged| {
                 let units = || others.iter().chain([&waiter]).flat_map(|it| &it.units);
@@ -102,7 +108,7 @@ impl<P: Peers> Merger<P> {
         units: Vec<Unit>,
         deadline: Deadline,
     ) -> Vec<Option<Reply>> {
-        let (sender, replies) = oneshot::channel();
+        let (sender, mut replies) = oneshot::channel();
         let (keys, count) = (
             units
                 .iter()
@@ -126,7 +132,15 @@ impl<P: Peers> Merger<P> {
             }
         }
         let stopped = |_| vec![error(Error::outcome_unknown("the coordinator is stopping")); count];
-        replies.await.unwrap_or_else(stopped).into_iter().map(Some).collect()
+        let replies =
+            if let Ok(replies) = timeout_at(deadline.hard().instant().into(), &mut replies).await {
+                replies
+            } else {
+                // This refuses the units, unless their transaction has begun.
+                self.start(&mut self.queue.lock(), Vec::new());
+                replies.await
+            };
+        replies.unwrap_or_else(stopped).into_iter().map(Some).collect()
     }
 
     /// Starts the transactions that are ready. Returns those of `running`, with more waiters.
@@ -150,13 +164,6 @@ impl<P: Peers> Merger<P> {
     /// Executes all units in one transaction. If that aborts, the culprit is unknown, so each
     /// waiter gets a transaction of its own, for its first unit.
     async fn run(self: &Arc<Self>, merged: &mut Merged) {
-        for TxnWaiter { units, sender, .. } in
-            merged.0.extract_if(.., |it| it.deadline.hard().has_passed())
-        {
-            let late =
-                error(Error::unavailable("other transactions have kept the keys for too long"));
-            sender.send(vec![late; units.len()]).ok();
-        }
         let take_more = |merged: &mut Merged| {
             *merged = self.start(&mut self.queue.lock(), vec![mem::take(merged)]).remove(0);
         };

@@ -420,9 +420,15 @@ impl<'a, P: Peers> Program<'a, P> {
         &mut self,
         steps: BTreeMap<GroupId, GroupStep>,
     ) -> Result<BTreeMap<GroupId, WorkResult>, TxnStop> {
-        let sent = host::now();
+        let (sent, is_first) = (host::now(), !self.transaction.has_begun());
         let results = self.transaction.step(steps).await?;
-        self.stalled += (host::now() - sent).saturating_sub(STEP_TIME_MAX);
+        let waited = host::now() - sent;
+        if is_first {
+            // Execution begins with the locks, however long the groups' queues were.
+            self.time_limit = self.time_limit.map(|at| at + waited);
+        } else {
+            self.stalled += waited.saturating_sub(STEP_TIME_MAX);
+        }
         Ok(results)
     }
 }
