@@ -16,7 +16,7 @@ use tokio::time::timeout;
 
 use crate::backend::RedisKv;
 use crate::executor::read::without_state;
-use crate::limits::REQUEST_TIMEOUT_DEFAULT;
+use crate::limits::{REQUEST_TIMEOUT_DEFAULT, REQUEST_TIMEOUT_MAX};
 use crate::protocol::redis::{Invocation, Unit};
 use crate::resp::connection::RespSocket;
 use crate::resp::connection::parser::Argv;
@@ -332,7 +332,7 @@ impl<K: RedisKv> RespSession<K> {
         connection: &mut RespSocket<S>,
     ) -> io::Result<T> {
         loop {
-            let waited = pin!(timeout(REQUEST_TIMEOUT_DEFAULT, command.as_mut()));
+            let waited = pin!(timeout(REQUEST_TIMEOUT_MAX, command.as_mut()));
             match self.pushes().during(waited, connection).await? {
                 Ok(output) => return Ok(output),
                 Err(_) if connection.has_closed() => {
