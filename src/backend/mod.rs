@@ -45,7 +45,7 @@ pub use counters::RouterCounters;
 pub use limiter::ConcurrencyLimit;
 pub use options::Options;
 pub use output::OutputBuffers;
-pub(crate) use output::OutputGuard;
+pub(crate) use output::{OutputGuard, ReplyReader};
 pub use pool::Pool;
 pub(crate) use pool::{COUNTED_BYTES_MIN, Permit, RECEIVED};
 

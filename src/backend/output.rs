@@ -2,9 +2,9 @@
 //!
 //! A reply is never refused, because its command has taken effect. As with Redis's
 //! `maxmemory-clients`, the clients that hold the memory pay instead: first the one with the
-//! greatest product of bytes and waiting time.
+//! greatest product of bytes and time without progress.
 //!
-//! - Above the *soft limit*, clients that have left a reply unread for [`GRACE`] are disconnected.
+//! - Above the *soft limit*, clients that have read nothing for [`GRACE`] are disconnected.
 //! - Above [`HARD_LIMIT_BYTES`], there is no grace period.
 //! - A lone reply may have any size.
 
@@ -40,7 +40,22 @@ struct UnreadReplies {
 struct UnreadReply {
     bytes: usize,
     since: Instant,
-    disconnect: CancellationToken,
+    reader: Arc<ReplyReader>,
+}
+
+/// A connection whose client reads replies.
+#[derive(Debug, Default)]
+pub(crate) struct ReplyReader {
+    /// Cancelled if the connection must be dropped at once.
+    pub(crate) too_slow: CancellationToken,
+    read_at: Mutex<Option<Instant>>,
+}
+
+impl ReplyReader {
+    /// Records that the socket has taken more bytes.
+    pub(crate) fn progress(&self) {
+        *self.read_at.lock() = Some(Instant::now());
+    }
 }
 
 /// Guard for an unread reply. Dropping it releases the reply's bytes.
@@ -64,13 +79,14 @@ impl OutputBuffers {
         Self(Arc::new(Mutex::new(UnreadReplies { soft_limit_bytes, ..UnreadReplies::default() })))
     }
 
-    /// Counts a reply. If `disconnect` is cancelled, its connection must be dropped at once.
-    pub(crate) fn hold(&self, bytes: usize, disconnect: CancellationToken) -> OutputGuard {
+    /// Counts a reply. That may disconnect any reader.
+    pub(crate) fn hold(&self, bytes: usize, reader: &Arc<ReplyReader>) -> OutputGuard {
+        let reader = Arc::clone(reader);
         let mut unread = self.0.lock();
         unread.last_id += 1;
         unread.bytes += bytes;
         let id = unread.last_id;
-        unread.replies.insert(id, UnreadReply { bytes, since: Instant::now(), disconnect });
+        unread.replies.insert(id, UnreadReply { bytes, since: Instant::now(), reader });
         unread.enforce(HARD_LIMIT_BYTES, Duration::ZERO);
         if unread.bytes > unread.soft_limit_bytes && !unread.is_monitored {
             unread.is_monitored = true;
@@ -101,7 +117,8 @@ impl UnreadReplies {
         }
         let now = Instant::now();
         let ranked = self.replies.iter().map(|(id, reply)| {
-            let waited = now - reply.since;
+            let waited =
+                now - reply.reader.read_at.lock().map_or(reply.since, |at| at.max(reply.since));
             (Reverse(waited.as_micros() * reply.bytes as u128), *id, waited)
         });
         let mut ranked: Vec<_> = ranked.collect();
@@ -110,9 +127,9 @@ impl UnreadReplies {
             if self.bytes <= limit || waited < grace || self.replies.len() == 1 {
                 return;
             }
-            if let Some(UnreadReply { bytes, disconnect, .. }) = self.remove(id) {
+            if let Some(UnreadReply { bytes, reader, .. }) = self.remove(id) {
                 tracing::warn!(bytes, ?waited, limit, "slow reader disconnected");
-                disconnect.cancel();
+                reader.too_slow.cancel();
             }
         }
     }
@@ -135,19 +152,20 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn the_clients_that_hold_the_memory_are_disconnected() {
         let buffers = OutputBuffers::within(Some(400));
-        let clients: [CancellationToken; 4] = Default::default();
-        let hold = |client: usize, bytes| buffers.hold(bytes, clients[client].clone());
-        let disconnected = || clients.each_ref().map(CancellationToken::is_cancelled);
+        let clients: [Arc<ReplyReader>; 4] = Default::default();
+        let hold = |client: usize, bytes| buffers.hold(bytes, &clients[client]);
+        let disconnected = || clients.each_ref().map(|it| it.too_slow.is_cancelled());
 
         let _held = [hold(0, 10), hold(1, 80), hold(2, 70)];
         sleep(GRACE / 2).await;
         assert_eq!(disconnected(), [false; 4]);
-        sleep(GRACE).await;
-        assert_eq!(disconnected(), [false, true, false, false]);
+        clients[1].progress();
+        sleep(GRACE * 3 / 4).await;
+        assert_eq!(disconnected(), [false, false, true, false]);
 
         let _huge = hold(3, HARD_LIMIT_BYTES);
         assert_eq!(disconnected(), [true, true, true, false]);
         sleep(2 * GRACE).await;
-        assert!(!clients[3].is_cancelled(), "a lone reply may have any size");
+        assert!(!clients[3].too_slow.is_cancelled(), "a lone reply may have any size");
     }
 }

@@ -16,6 +16,7 @@ use std::future::poll_fn;
 use std::io;
 use std::mem::MaybeUninit;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -24,9 +25,8 @@ use futures::FutureExt;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf, copy, sink};
 use tokio::task::yield_now;
 use tokio::time::{Instant, timeout, timeout_at};
-use tokio_util::sync::CancellationToken;
 
-use crate::backend::{COUNTED_BYTES_MIN, OutputBuffers, Permit, RECEIVED};
+use crate::backend::{COUNTED_BYTES_MIN, OutputBuffers, Permit, RECEIVED, ReplyReader};
 use crate::limits::{BODY_LINGER_BYTES_MAX, LINGER_MAX, REQUEST_TIMEOUT_MAX, SLOW_READER_MAX};
 use crate::resp::connection::parser::{Argv, Parser, ParserLimits, Rejection, held_bytes};
 use crate::resp::connection::pipelining::{PAUSE, Pipelining};
@@ -401,21 +401,30 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespSocket<S> {
             }
         }
         out.shrink_to_fit();
-        let too_slow = CancellationToken::new();
-        let _counted = self.unsent.hold(out.len(), too_slow.clone());
-        let sending = Box::pin(too_slow.run_until_cancelled(self.send(&out[sent..], user)));
+        let reader = Arc::<ReplyReader>::default();
+        let _counted = self.unsent.hold(out.len(), &reader);
+        let sending =
+            Box::pin(reader.too_slow.run_until_cancelled(self.send(&out[sent..], &reader, user)));
         sending.await.ok_or_else(|| io::Error::other("the client reads too slowly"))?
     }
 
     /// Sends the bytes of replies. While the client doesn't read them, its commands are read.
-    async fn send(&mut self, mut out: &[u8], user: Option<&User>) -> io::Result<()> {
+    async fn send(
+        &mut self,
+        mut out: &[u8],
+        reader: &ReplyReader,
+        user: Option<&User>,
+    ) -> io::Result<()> {
         let (mut wrote_at, mut is_open) = (Instant::now(), true);
         loop {
             let active_at = wrote_at.max(self.read_at);
             let deadline = (active_at + SLOW_READER_MAX).min(wrote_at + SEND_ONLY_MAX);
             match timeout_at(deadline, self.until_progress(out, is_open, user)).await?? {
                 IoProgress::Wrote(0) => return Err(io::ErrorKind::WriteZero.into()),
-                IoProgress::Wrote(bytes) => (out, wrote_at) = (&out[bytes..], Instant::now()),
+                IoProgress::Wrote(bytes) => {
+                    (out, wrote_at) = (&out[bytes..], Instant::now());
+                    reader.progress();
+                }
                 IoProgress::Read(bytes) => is_open = bytes > 0,
                 IoProgress::Flushed => return Ok(()),
             }

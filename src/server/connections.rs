@@ -18,8 +18,8 @@ use std::time::Duration;
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, sleep, timeout};
-use tokio_util::sync::CancellationToken;
 
+use crate::backend::ReplyReader;
 use crate::server::open_files::{self, Shares};
 
 /// An idle HTTP connection is closed after this time. Clients and proxies close theirs earlier
@@ -128,7 +128,7 @@ impl ConnectionLimiter {
                     has_request: AtomicBool::new(false),
                     last_active_ms: AtomicU64::new(0),
                     may_be_silent: Arc::default(),
-                    too_slow: CancellationToken::new(),
+                    reader: Arc::default(),
                     client: OnceLock::new(),
                     _slot: slot,
                 });
@@ -147,8 +147,7 @@ pub(super) struct ConnectionState {
     last_active_ms: AtomicU64,
     /// Whether the client is subscribed or blocked, and so exempt from the idle timeout.
     pub(super) may_be_silent: Arc<AtomicBool>,
-    /// Drops the connection, because its unread response takes too much memory.
-    pub(super) too_slow: CancellationToken,
+    pub(super) reader: Arc<ReplyReader>,
     /// The client slot, once the connection has one.
     client: OnceLock<OwnedSemaphorePermit>,
     _slot: OwnedSemaphorePermit,

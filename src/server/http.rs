@@ -155,7 +155,7 @@ async fn accept(
                 let from = users.as_ref().map(|_| ClientAddress(address.ip().to_canonical()));
                 let addresses = [address, socket.local_addr().unwrap_or(address)];
                 let accepted = Accepted { socket, tls: tls.clone(), addresses, from, is_local };
-                let too_slow = connection.too_slow.clone();
+                let too_slow = connection.reader.too_slow.clone();
                 let serving = serve(accepted, site, traffic, stopping.clone(), connection);
                 tasks.spawn(too_slow.run_until_cancelled_owned(contained(serving)));
             }
@@ -339,7 +339,7 @@ async fn respond(
     if !has_slot || traffic.draining.is_cancelled() {
         response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
     }
-    Ok(unsent::count(response, &traffic.unsent, &connection.too_slow).await)
+    Ok(unsent::count(response, &traffic.unsent, &connection.reader).await)
 }
 
 #[cfg(test)]

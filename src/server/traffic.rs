@@ -103,6 +103,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Tracked<S> {
         let sent = ready!(Pin::new(&mut self.socket).poll_write_vectored(cx, bufs))?;
         if let Some(connection) = self.connection.upgrade() {
             connection.active();
+            connection.reader.progress();
         }
         self.traffic.sent_bytes.inc_by(sent as u64);
         Poll::Ready(Ok(sent))

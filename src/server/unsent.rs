@@ -1,11 +1,12 @@
 //! Counts the memory of HTTP responses that clients have not read yet.
 
+use std::sync::Arc;
+
 use axum::body::{Body, Bytes, HttpBody, to_bytes};
 use axum::response::Response;
 use futures::stream;
-use tokio_util::sync::CancellationToken;
 
-use crate::backend::{COUNTED_BYTES_MIN, OutputBuffers, OutputGuard};
+use crate::backend::{COUNTED_BYTES_MIN, OutputBuffers, OutputGuard, ReplyReader};
 
 /// A response body and its share of the limit.
 struct Counted {
@@ -23,14 +24,14 @@ impl AsRef<[u8]> for Counted {
 pub(super) async fn count(
     response: Response,
     buffers: &OutputBuffers,
-    disconnect: &CancellationToken,
+    reader: &Arc<ReplyReader>,
 ) -> Response {
     let bytes = response.body().size_hint().exact().and_then(|bytes| usize::try_from(bytes).ok());
     let Some(bytes) = bytes.filter(|bytes| *bytes >= COUNTED_BYTES_MIN) else { return response };
     let (head, body) = response.into_parts();
     let body = match to_bytes(body, bytes).await {
         Ok(data) => {
-            let counted = Counted { data, _guard: buffers.hold(bytes, disconnect.clone()) };
+            let counted = Counted { data, _guard: buffers.hold(bytes, reader) };
             Body::from(Bytes::from_owner(counted))
         }
         Err(error) => Body::from_stream(stream::iter([Err::<Bytes, _>(error)])),
