@@ -156,33 +156,45 @@ impl Task {
         urgent: &mut mpsc::Receiver<QueuedJob>,
     ) -> Option<()> {
         self.rebase().await?;
-        let mut may_unlock = mem::take(&mut self.has_ticked) || proposals.iter().any(holds_locks);
+        let may_unlock = mem::take(&mut self.has_ticked) || proposals.iter().any(holds_locks);
         let mut started = host::now();
+        let mut expired_at = started;
         for proposal in proposals.drain(..) {
-            self.pace(&mut started).await?;
-            self.execute(proposal, BTreeSet::new()).await?;
-            // A round of long scripts can take many seconds.
-            for proposal in queued(urgent) {
-                may_unlock |= holds_locks(&proposal);
-                self.pace(&mut started).await?;
-                self.execute(proposal, BTreeSet::new()).await?;
+            // A round of long scripts can take many seconds. Other jobs must not wait for its end.
+            if started - expired_at > TICK && !proposal.job.is_urgent() {
+                for proposal in queued(urgent) {
+                    self.run(proposal, BTreeSet::new(), &mut started).await?;
+                }
+                self.expire();
+                self.run_parked(&mut started).await?;
+                expired_at = started;
             }
-            self.pay_debt(&mut started).await?;
+            self.run(proposal, BTreeSet::new(), &mut started).await?;
         }
         if may_unlock {
-            self.wanted.clear();
-            for (proposal, keys) in mem::take(&mut self.parked) {
-                self.pace(&mut started).await?;
-                self.execute(proposal, keys).await?;
-                self.pay_debt(&mut started).await?;
-            }
+            self.run_parked(&mut started).await?;
         }
         self.executor.suspend();
         Some(())
     }
 
-    /// Executes the jobs that earlier writes owe. No client waits for them.
-    async fn pay_debt(&mut self, started: &mut Instant) -> Option<()> {
+    async fn run_parked(&mut self, started: &mut Instant) -> Option<()> {
+        self.wanted.clear();
+        for (proposal, keys) in mem::take(&mut self.parked) {
+            self.run(proposal, keys, started).await?;
+        }
+        Some(())
+    }
+
+    /// Executes a job that has waited for `keys`, and then the jobs that writes owe.
+    async fn run(
+        &mut self,
+        proposal: QueuedJob,
+        keys: BTreeSet<Key>,
+        started: &mut Instant,
+    ) -> Option<()> {
+        self.pace(started).await?;
+        self.execute(proposal, keys).await?;
         while let Some(job) = self.executor.owed_job() {
             self.pace(started).await?;
             if self.replica.group.leads() {
