@@ -187,14 +187,13 @@ impl Keyspace<'_> {
     /// Records an effect that a command has had on a copy of its keys. It gets a new version.
     ///
     /// # Errors
-    /// [`Abort::Locked`] if the key has another type than the command assumed, so that the
-    /// transaction starts again and locks the key first.
+    /// If the key has another type than the effect needs.
     pub fn replay(&mut self, effect: &Effect) -> Result<()> {
         match &effect.op {
             // The clock of this group decides that.
             EffectOp::Mutate(Mutation::Hash(HashMutation::Expire { .. })) => Ok(()),
             EffectOp::Mutate(mutation) if self.has_other_type(&effect.key, mutation)? => {
-                Err(Abort::Locked(effect.key.clone()).into())
+                Err(CommandError::wrong_type())
             }
             EffectOp::Delete => self.delete(&effect.key, effect.event).map(drop),
             op => self.record(&effect.key, op.clone(), effect.event).map(drop),
