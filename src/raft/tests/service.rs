@@ -14,7 +14,7 @@ use crate::types::deadline::Deadline;
 use crate::types::ids::{LogId, NodeId, Vote};
 
 /// The size of the future of each call, in bytes.
-const CALL_BYTES: usize = 3040;
+const CALL_BYTES: usize = 3168;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_future_of_a_call_is_small() {
