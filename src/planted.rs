@@ -158,9 +158,9 @@ bugs! {
     /// A request that aborts keeps its writes. Breaks: an abort leaves nothing behind. Visible when
     /// a script writes and then meets a key of another group: its restart repeats the writes.
     KeepAborted = "keep-aborted",
-    /// A transaction whose lease has ended continues with a new one. Breaks: a transaction takes
-    /// effect as a whole. Visible when leaders change during a cross-shard script.
-    IgnoreLease = "ignore-lease",
+    /// A transaction whose subtransaction has ended continues with a new one. Breaks: a transaction
+    /// takes effect as a whole. Visible when leaders change during a cross-shard script.
+    IgnoreSubtxn = "ignore-subtxn",
     /// `EXEC` does not notice that a watched key has changed. Breaks: `WATCH` finds every write.
     /// Visible when Redis clients compare and set the same keys: an acknowledged write is lost.
     IgnoreWatch = "ignore-watch",

@@ -58,7 +58,7 @@ impl Default for Headroom {
 pub(super) struct Reservations {
     /// By the batch that applies them, in ascending order.
     batches: VecDeque<(Index, usize)>,
-    /// Of cross-shard transactions that have a lease, or are prepared.
+    /// Of cross-shard transactions that have a subtransaction, or are prepared.
     txns: BTreeMap<TxnId, usize>,
 }
 

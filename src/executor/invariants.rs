@@ -6,7 +6,7 @@
 use keyspace::Effect;
 
 use crate::executor::Executor;
-use crate::executor::leases::LeaseState;
+use crate::executor::subtxns::SubtxnState;
 use crate::planted::{self, Bug};
 use crate::protocol::cross_shard::{StepReply, WorkResult};
 use crate::protocol::output::Output;
@@ -42,8 +42,9 @@ impl Executor {
         Ok(())
     }
 
-    /// The rules for a transaction whose lease has just been removed, to be prepared or decided.
-    pub(super) fn assert_complete(&self, held: &LeaseState) -> Result<(), Error> {
+    /// The rules for a transaction whose subtransaction has just been removed, to be prepared or
+    /// decided.
+    pub(super) fn assert_complete(&self, held: &SubtxnState) -> Result<(), Error> {
         let is_executed = matches!(&held.last_reply,
             Some(StepReply::Executed(done)) if !matches!(done.result, WorkResult::Full(_)));
         invariant!(is_executed, "a transaction commits although its last step was refused");

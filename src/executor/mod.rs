@@ -35,12 +35,12 @@ mod expiry;
 pub(crate) mod headroom;
 mod http;
 mod invariants;
-mod leases;
 pub(crate) mod lookups;
 mod participant;
 pub(crate) mod read;
 pub(crate) mod recency;
 mod redis;
+mod subtxns;
 #[cfg(test)]
 pub(crate) mod tests;
 mod tip;
@@ -54,7 +54,7 @@ use keyspace::redis::budget::Budget;
 
 use crate::executor::batches::Batches;
 use crate::executor::headroom::{Headroom, Reservations};
-use crate::executor::leases::Leases;
+use crate::executor::subtxns::Subtxns;
 use crate::planted::{self, Bug};
 use crate::protocol::command::{Action, Batch, ClientWrite, Outcome, RaftCommand};
 use crate::protocol::cross_shard::{StepReply, TxnMessage, TxnOperation, TxnStep};
@@ -75,7 +75,7 @@ pub(crate) enum Job {
     Write(ClientWrite, Option<WriteId>),
     /// A step of a cross-shard transaction.
     Step(Arc<TxnOperation>),
-    /// The end of its lease.
+    /// The end of its subtransaction.
     CrossShard(Arc<TxnMessage>),
     /// Evicts those of these keys that still have this version and are not locked.
     Evict(Vec<(Key, Version)>),
@@ -108,7 +108,7 @@ impl Job {
     pub(crate) fn begins_request(&self) -> bool {
         match self {
             Self::Write(..) => true,
-            Self::Step(step) => step.lease.is_none(),
+            Self::Step(step) => step.subtxn.is_none(),
             Self::CrossShard(_) | Self::Evict(_) | Self::Action(_) => false,
         }
     }
@@ -180,7 +180,7 @@ pub(crate) enum Executed {
 #[cfg_attr(test, derive(Clone))]
 pub(crate) struct Executor {
     batches: Batches,
-    leases: Leases,
+    subtxns: Subtxns,
     reservations: Reservations,
     /// The time of the last command, in microseconds.
     now_us: u64,
@@ -195,8 +195,9 @@ impl Executor {
     /// Continues on the applied state. If batches are still in flight, later ones will be rejected.
     pub(crate) fn rebase(&mut self, applied: State) {
         if applied.head != self.state().head {
-            // Leases have read another history, and its leader may have used any microsecond.
-            self.leases = Leases::default();
+            // Subtransactions have read another history, and its leader may have used any
+            // microsecond.
+            self.subtxns = Subtxns::default();
             self.now_us = self.now_us.max(applied.clock.saturating_mul(1000).saturating_add(999));
         }
         self.reservations.release_before(Index::MAX);
@@ -220,9 +221,9 @@ impl Executor {
         self.batches.rebase(State { head: self.state().head, ..State::default() });
     }
 
-    /// Ends all leases, because this replica no longer leads.
+    /// Ends all subtransactions, because this replica no longer leads.
     pub(crate) fn resign(&mut self) {
-        self.leases = Leases::default();
+        self.subtxns = Subtxns::default();
     }
 
     /// Whether the tip differs so much from the state that it was cloned from that the batches in
@@ -237,14 +238,14 @@ impl Executor {
         let groups = self.state().claim.as_ref().map_or(1, |claim| claim.topology.groups.len());
         let headroom = self.reservations.deduct(inputs.headroom, groups, txn);
         let executed = self.dispatch(job, &Inputs { headroom, ..*inputs });
-        let (leases, tip) = (&self.leases, &self.batches.tip);
+        let (subtxns, tip) = (&self.subtxns, &self.batches.tip);
         if let Some(txn) = txn
-            && let Some(held) = leases.get(&txn)
+            && let Some(held) = subtxns.get(&txn)
         {
             self.reservations.set_for_txn(txn, held.writes.unallocated_bytes());
         }
         let is_open =
-            |txn: &_| leases.get(txn).is_some() || tip.state().open_txns.has_prepared(txn);
+            |txn: &_| subtxns.get(txn).is_some() || tip.state().open_txns.has_prepared(txn);
         self.reservations.end_txns(tip.index(), is_open);
         executed
     }
@@ -258,14 +259,14 @@ impl Executor {
         match job {
             Job::Write(write, write_id) => self.write(write, write_id.as_ref(), inputs),
             Job::Step(step) => self.step(step, inputs),
-            Job::CrossShard(message) => self.end_lease(message, inputs),
+            Job::CrossShard(message) => self.end_subtxn(message, inputs),
             Job::Evict(victims) => self.evict(victims, inputs),
             Job::Action(action) if self.is_slow(inputs, work::of_action(self.state(), action)) => {
                 Executed::Slow
             }
             Job::Action(action) => {
                 if let Action::EndTxn(TxnStep::Finish { txn, .. }) = action {
-                    self.leases.remove(txn);
+                    self.subtxns.remove(txn);
                 }
                 let (index, outcome) =
                     self.batches.append(self.command(action.clone(), inputs.wall_ms));
@@ -287,7 +288,7 @@ impl Executor {
 
     /// Whether a transaction has locked a key, in memory or in the log.
     pub(crate) fn is_locked(&self, key: &Key) -> bool {
-        self.leases.holder(key).is_some() || self.state().open_txns.locks(key)
+        self.subtxns.holder(key).is_some() || self.state().open_txns.locks(key)
     }
 
     /// The keys that a job will lock, if it is a step that may wait for them.
@@ -296,17 +297,18 @@ impl Executor {
         job: &'a Job,
     ) -> impl Iterator<Item = &'a Key> + use<'a> {
         let step = if let Job::Step(step) = job { Some(step) } else { None };
-        let step = step.filter(|step| step.waits && self.leases.get(&step.txn).is_none());
+        let step = step.filter(|step| step.waits && self.subtxns.get(&step.txn).is_none());
         step.into_iter().flat_map(|step| &step.lock)
     }
 
-    /// Ends the leases that have timed out at the group's time `now` and lock one of these keys.
-    pub(crate) fn expire_leases<'a>(
+    /// Ends the subtransactions that have timed out at the group's time `now` and lock one of these
+    /// keys.
+    pub(crate) fn expire_subtxns<'a>(
         &mut self,
         wanted: impl Iterator<Item = &'a Key>,
         now: TimestampMs,
     ) {
-        self.leases.expire(wanted, now);
+        self.subtxns.expire(wanted, now);
     }
 
     /// The tip, without the items in its overlay.

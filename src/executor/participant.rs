@@ -7,8 +7,8 @@ use std::sync::Arc;
 use keyspace::redis::error::{Abort, CommandError};
 use keyspace::{Keyspace, WriteSet};
 
-use crate::executor::leases::LeaseState;
 use crate::executor::redis::UnitRunner;
+use crate::executor::subtxns::SubtxnState;
 use crate::executor::view::{View, ViewRole};
 use crate::executor::writes::Ids;
 use crate::executor::{Executed, Executor, Inputs, http};
@@ -16,7 +16,7 @@ use crate::limits::{EFFECTS_MAX, WRITE_BYTES_MAX};
 use crate::planted::{self, Bug};
 use crate::protocol::command::{Action, Commit, Outcome};
 use crate::protocol::cross_shard::{
-    Decided, Lease, Phase, Prepared, Provisional, RedisWork, StepReply, TxnId, TxnKey, TxnMessage,
+    Decided, Phase, Prepared, Provisional, RedisWork, StepReply, Subtxn, TxnId, TxnKey, TxnMessage,
     TxnOperation, Work, WorkResult,
 };
 use crate::protocol::moves::KeyedWriteId;
@@ -32,37 +32,37 @@ use crate::types::ring::topology::WrongShard;
 
 /// The bytes of locked keys that a prepared transaction may have on top of the largest write.
 const LOCKED_BYTES_EXTRA: usize = 256 * 1024;
-/// No step is executed while all leases together have more bytes.
-const LEASES_BYTES_MAX: usize = 4 * WRITE_BYTES_MAX;
+/// No step is executed while all subtransactions together have more bytes.
+const SUBTXNS_BYTES_MAX: usize = 4 * WRITE_BYTES_MAX;
 
 impl Executor {
     /// Locks the keys of a step, and executes its work.
     pub(super) fn step(&mut self, step: &TxnOperation, inputs: &Inputs) -> Executed {
         let (txn, now) = (step.txn, self.now_ms());
         let lost = Executed::Provisional(StepReply::Lost);
-        let done = step.lease.map_or(0, |lease| lease.steps);
-        match self.leases.get(&txn) {
-            Some(held) if step.lease.is_some_and(|it| it.id != held.lease.id) => return lost,
-            Some(held) if held.lease.steps.checked_sub(1) == Some(done) => {
+        let done = step.subtxn.map_or(0, |subtxn| subtxn.steps);
+        match self.subtxns.get(&txn) {
+            Some(held) if step.subtxn.is_some_and(|it| it.id != held.subtxn.id) => return lost,
+            Some(held) if held.subtxn.steps.checked_sub(1) == Some(done) => {
                 return held.last_reply.clone().map_or(lost, Executed::Provisional);
             }
-            Some(held) if held.lease.steps != done || !self.is_valid(held) => return lost,
-            None if step.lease.is_some() && !planted::bug(Bug::IgnoreLease) => return lost,
+            Some(held) if held.subtxn.steps != done || !self.is_valid(held) => return lost,
+            None if step.subtxn.is_some() && !planted::bug(Bug::IgnoreSubtxn) => return lost,
             Some(_) | None => {}
         }
         if inputs.limit.is_inline() && step.lock.len() > INLINE_WORK_MAX {
             return Executed::Slow;
         }
-        if self.leases.bytes() > LEASES_BYTES_MAX {
+        if self.subtxns.bytes() > SUBTXNS_BYTES_MAX {
             return Executed::Refused(too_many());
         }
-        if let Some(held) = self.leases.get_mut(&txn).filter(|it| it.instant.0 != step.instant) {
+        if let Some(held) = self.subtxns.get_mut(&txn).filter(|it| it.instant.0 != step.instant) {
             held.instant = (step.instant, self.now_us);
         }
         if let Err(executed) = self.lock(step, inputs) {
             return executed;
         }
-        let Some(held) = self.leases.get_mut(&txn) else { return lost };
+        let Some(held) = self.subtxns.get_mut(&txn) else { return lost };
         let (client, role) = match &step.work {
             Work::Redis { client, work: RedisWork::List(_), .. } => {
                 (Some(&**client), ViewRole::Lister)
@@ -86,36 +86,36 @@ impl Executor {
         }
         let has_effects = !writes.effects().is_empty();
         (held.writes, held.renewed) = (writes, now);
-        let lease = Lease { steps: done.saturating_add(1), ..held.lease };
+        let subtxn = Subtxn { steps: done.saturating_add(1), ..held.subtxn };
         let reply = match result {
             Err(Abort::Timeout) if inputs.limit.is_inline() => return Executed::Slow,
             Err(abort) => StepReply::Aborted(abort),
             Ok(result) => StepReply::Executed(Box::new(Provisional {
-                lease,
+                subtxn,
                 ts,
                 now_us,
                 has_effects,
                 result,
             })),
         };
-        (held.lease, held.last_reply) = (lease, Some(reply.clone()));
+        (held.subtxn, held.last_reply) = (subtxn, Some(reply.clone()));
         Executed::Provisional(reply)
     }
 
-    /// Locks all keys of a step, or none. Opens the lease if there is none.
+    /// Locks all keys of a step, or none. Opens the subtransaction if there is none.
     fn lock(&mut self, step: &TxnOperation, inputs: &Inputs) -> Result<(), Executed> {
         let (txn, now, tip) = (step.txn, self.now_ms(), self.batches.tip.state());
         let owned = step.lock.iter().try_for_each(|key| tip.check_owned(key));
         owned.map_err(|wrong| Executed::Refused(wrong.into()))?;
-        let new = step.lock.iter().filter(|key| self.leases.holder(key) != Some(&txn));
+        let new = step.lock.iter().filter(|key| self.subtxns.holder(key) != Some(&txn));
         let new: Vec<Key> = new.cloned().collect();
         if let Some(key) = new.iter().find(|key| self.is_locked(key)) {
             let aborted = Executed::Provisional(StepReply::Aborted(Abort::Locked(key.clone())));
             return Err(if step.waits { Executed::Blocked(new) } else { aborted });
         }
-        if self.leases.get(&txn).is_none() {
-            let held = LeaseState {
-                lease: step.lease.unwrap_or(Lease { id: inputs.seed, steps: 0 }),
+        if self.subtxns.get(&txn).is_none() {
+            let held = SubtxnState {
+                subtxn: step.subtxn.unwrap_or(Subtxn { id: inputs.seed, steps: 0 }),
                 locked: BTreeSet::new(),
                 locked_bytes: 0,
                 writes: WriteSet::default(),
@@ -133,28 +133,28 @@ impl Executor {
             if let Some(recalled) = self.recall(&Ids { session: None, keyed }) {
                 return Err(recalled);
             }
-            if !self.leases.open(txn, held) {
+            if !self.subtxns.open(txn, held) {
                 return Err(Executed::Refused(too_many()));
             }
         }
-        let now = self.leases.get(&txn).map_or(now, |held| held.instant.1 / 1000);
+        let now = self.subtxns.get(&txn).map_or(now, |held| held.instant.1 / 1000);
         for key in &new {
             let item = self.batches.tip.item(key).filter(|item| !item.is_expired(now));
-            self.leases.lock(txn, key, item.and_then(|item| item.next_expiry(now)));
+            self.subtxns.lock(txn, key, item.and_then(|item| item.next_expiry(now)));
         }
         Ok(())
     }
 
     /// Whether everything that the transaction has read here is still current.
-    fn is_valid(&self, held: &LeaseState) -> bool {
+    fn is_valid(&self, held: &SubtxnState) -> bool {
         held.owner_since == self.state().owner_since() && self.now_ms() < held.first_expiry
     }
 
     /// Validates, prepares or decides a transaction.
-    pub(super) fn end_lease(&mut self, message: &TxnMessage, inputs: &Inputs) -> Executed {
-        let TxnMessage { txn, lease, phase } = message;
-        let work = |held: &LeaseState| held.locked.len() + held.writes.effects().len();
-        let work = self.leases.get(txn).map_or(0, work);
+    pub(super) fn end_subtxn(&mut self, message: &TxnMessage, inputs: &Inputs) -> Executed {
+        let TxnMessage { txn, subtxn, phase } = message;
+        let work = |held: &SubtxnState| held.locked.len() + held.writes.effects().len();
+        let work = self.subtxns.get(txn).map_or(0, work);
         if inputs.limit.is_inline() && work > INLINE_WORK_MAX
             || *phase == Phase::Prepare && self.is_slow(inputs, work)
         {
@@ -165,7 +165,7 @@ impl Executor {
             return recalled;
         }
         let held =
-            self.leases.remove(txn).filter(|held| held.lease == *lease && self.is_valid(held));
+            self.subtxns.remove(txn).filter(|held| held.subtxn == *subtxn && self.is_valid(held));
         let (tip, ids) = (self.state(), Ids { session, keyed: None });
         let others = match phase {
             Phase::Validate => &[][..],
@@ -203,7 +203,7 @@ impl Executor {
         Err(WrongShard { epoch: claim.topology.epoch, successor: None })
     }
 
-    fn prepare(&mut self, txn: TxnId, held: LeaseState) -> Executed {
+    fn prepare(&mut self, txn: TxnId, held: SubtxnState) -> Executed {
         let timeout_at = self.now_ms().saturating_add(held.timeout_ms.into());
         let (effects, mut read, ts) = (held.writes.into_effects(), held.locked, held.ts);
         for effect in &effects {
@@ -218,7 +218,7 @@ impl Executor {
     fn decide(
         &mut self,
         txn: TxnId,
-        held: LeaseState,
+        held: SubtxnState,
         groups: &[GroupId],
         keyed: Option<&(TxnKey, Result<Output, Decline>)>,
     ) -> Executed {

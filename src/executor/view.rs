@@ -8,7 +8,7 @@ use keyspace::redis::error::{Abort, CommandError};
 use keyspace::redis::names;
 use keyspace::{Base, Context, Keyspace, Permission, WriteSet, merge_keys};
 
-use crate::executor::leases::Leases;
+use crate::executor::subtxns::Subtxns;
 use crate::executor::tip::Overlay;
 use crate::executor::{Inputs, recency};
 use crate::limits::VALUE_BYTES_MAX;
@@ -30,7 +30,7 @@ pub(super) enum ViewRole<'a> {
     Reader,
     /// A request in one group, on the tip. Locks in memory exclude only its writes: their
     /// transactions have not prepared, so a reader is serialized before them.
-    Writer(&'a Leases),
+    Writer(&'a Subtxns),
     /// A cross-shard transaction that has locked these keys.
     Participant(&'a BTreeSet<Key>),
     /// A cross-shard transaction that lists this group's share of a span.
@@ -87,8 +87,8 @@ impl View<'_> {
             ViewRole::Writer(_) if right == Right::Read => {
                 self.state.is_undecided(key, self.now_us / 1000)
             }
-            ViewRole::Writer(leases) => {
-                self.state.open_txns.locks(key) || leases.holder(key).is_some()
+            ViewRole::Writer(subtxns) => {
+                self.state.open_txns.locks(key) || subtxns.holder(key).is_some()
             }
             ViewRole::Reader => return Err(Abort::Failed("ERR the request may only read".into())),
         };

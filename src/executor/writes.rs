@@ -73,7 +73,7 @@ impl Executor {
         }
         let client =
             if let ClientWrite::Redis(pipeline) = write { Some(&*pipeline.client) } else { None };
-        let (overlay, role) = (self.batches.tip.overlay(), ViewRole::Writer(&self.leases));
+        let (overlay, role) = (self.batches.tip.overlay(), ViewRole::Writer(&self.subtxns));
         let view = View { state: tip, overlay, role, client, now_us: self.now_us };
         let (result, writes, now_us) =
             view.run(WriteSet::default(), (ts, inputs), |db| self.run(db, write, inputs));
@@ -115,7 +115,7 @@ impl Executor {
             ClientWrite::DeleteSpan { span, limit, .. } => Ok(self.delete_span(db, span, *limit)?),
             ClientWrite::RaiseVersions(_) => {
                 // A transaction may have chosen a lower version for a new key.
-                let mut locked = self.state().open_txns.locked().chain(self.leases.locked());
+                let mut locked = self.state().open_txns.locked().chain(self.subtxns.locked());
                 if let Some(key) = locked.next() {
                     return Err(Abort::Locked(key.clone()));
                 }
@@ -151,7 +151,7 @@ impl Executor {
     }
 
     pub(super) fn evict(&mut self, victims: &[(Key, Version)], inputs: &Inputs) -> Executed {
-        let (overlay, role) = (self.batches.tip.overlay(), ViewRole::Writer(&self.leases));
+        let (overlay, role) = (self.batches.tip.overlay(), ViewRole::Writer(&self.subtxns));
         let view = View { state: self.state(), overlay, role, client: None, now_us: self.now_us };
         let (result, writes, _) = view.run(WriteSet::default(), (inputs.wall_ms, inputs), |db| {
             for (key, version) in victims {

@@ -17,9 +17,9 @@
 //! descending order of their ids, so there are no deadlocks. If a later step meets a lock, the
 //! transaction restarts, and locks that key up front.
 //!
-//! **A lease** identifies the locks and the write set. It ends if the leader changes, or after a
-//! timeout if another request waits. `Prepare` and `Decide` carry the lease and its number of
-//! steps, so a transaction can't commit without some of its writes.
+//! **A subtransaction** identifies the locks and the write set. It ends if the leader changes, or
+//! after a timeout if another request waits. `Prepare` and `Decide` carry the subtransaction and
+//! its number of steps, so a transaction can't commit without some of its writes.
 //!
 //! **Recovery.** The *deciding group* logs the decision. If a coordinator dies after `Prepare`,
 //! another one sends `Resolve` there. That aborts an undecided transaction by consuming the write
@@ -67,9 +67,9 @@ pub struct TxnKey {
 
 /// Identifies a transaction's locks and write set at a participant, as its coordinator knows them.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Lease {
+pub struct Subtxn {
     /// Chosen at random by the leader in the first step. A duplicate of that step, executed after
-    /// the lease has ended, gets a different id.
+    /// the subtransaction has ended, gets a different id.
     pub id: u64,
     /// The number of steps so far.
     pub steps: u32,
@@ -81,7 +81,7 @@ pub struct TxnOperation {
     /// The transaction.
     pub txn: TxnId,
     /// From the previous reply; `None` in the first step.
-    pub lease: Option<Lease>,
+    pub subtxn: Option<Subtxn>,
     /// The keys to lock. The work may use only locked keys.
     #[serde(deserialize_with = "bounded::<_, _, EFFECTS_MAX>")]
     pub lock: BTreeSet<Key>,
@@ -95,7 +95,7 @@ pub struct TxnOperation {
     pub ts: Option<TimestampMs>,
     /// The client's id for the transaction.
     pub key: Option<TxnKey>,
-    /// If no step follows for this long, a waiting request ends the lease.
+    /// If no step follows for this long, a waiting request ends the subtransaction.
     pub timeout_ms: u32,
 }
 
@@ -157,7 +157,7 @@ pub enum StepReply {
     Executed(Box<Provisional>),
     /// The transaction must abort. [`Abort::Locked`] means that it can start again.
     Aborted(Abort),
-    /// The lease has ended. The transaction can start again.
+    /// The subtransaction has ended. The transaction can start again.
     Lost,
     /// The transaction has committed before, under the same idempotency key.
     Recalled {
@@ -176,7 +176,7 @@ pub enum StepReply {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Provisional {
     /// For the next message.
-    pub lease: Lease,
+    pub subtxn: Subtxn,
     /// The time that written items get.
     pub ts: TimestampMs,
     /// The group's time, in microseconds.
@@ -206,18 +206,19 @@ pub enum WorkResult {
     Keys(#[serde(deserialize_with = "bounded::<_, _, EFFECTS_MAX>")] Vec<Key>),
 }
 
-/// Ends the lease of a transaction in one group.
+/// Ends the subtransaction of a transaction in one group.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct TxnMessage {
     /// The transaction.
     pub txn: TxnId,
-    /// The lease that the coordinator has seen last.
-    pub lease: Lease,
-    /// How the lease ends.
+    /// The subtransaction that the coordinator has seen last.
+    pub subtxn: Subtxn,
+    /// How the subtransaction ends.
     pub phase: Phase,
 }
 
-/// What a [`TxnMessage`] asks for. Each fails with `Decline::Abandoned` if the lease has ended.
+/// What a [`TxnMessage`] asks for. Each fails with `Decline::Abandoned` if the subtransaction has
+/// ended.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Phase {
     /// Confirms that the replies were current, and unlocks. This commits a transaction that has no

@@ -18,7 +18,7 @@ use crate::coordinator::ring_snapshot::RingSnapshot;
 use crate::coordinator::session::WriteSlot;
 use crate::limits::ROUTE_PAUSE_MAX;
 use crate::protocol::cross_shard::{
-    Decision, Lease, Phase, StepReply, TxnId, TxnKey, TxnMessage, TxnOperation, Work, WorkResult,
+    Decision, Phase, StepReply, Subtxn, TxnId, TxnKey, TxnMessage, TxnOperation, Work, WorkResult,
 };
 use crate::protocol::kv::{KvReply, KvRequest};
 use crate::protocol::output::Output;
@@ -40,7 +40,7 @@ const TIMEOUT_MS_MAX: u32 = 8000;
 /// Why an attempt ends without a commit of its own.
 #[derive(Debug)]
 pub(super) enum TxnStop {
-    /// A lease has ended, or another coordinator has aborted the transaction.
+    /// A subtransaction has ended, or another coordinator has aborted the transaction.
     Lost,
     Aborted(Abort),
     /// Only with [`Error::OutcomeUnknown`], the transaction may have taken effect.
@@ -107,7 +107,7 @@ impl<'a, P: Peers> TxnRetries<'a, P> {
                     id: TxnId { decides: deciding.id, write: slot.write },
                     key: self.key.clone(),
                     timeout_ms: self.timeout_ms,
-                    leases: BTreeMap::new(),
+                    subtxns: BTreeMap::new(),
                     has_effects: false,
                     ts: None,
                     instant: 0,
@@ -158,8 +158,8 @@ pub(super) struct TxnAttempt<P> {
     key: Option<TxnKey>,
     /// The declared keys that are not locked yet.
     pub(super) declared: BTreeMap<GroupId, BTreeSet<Key>>,
-    /// The groups that were sent a step, and their leases once they have replied.
-    leases: BTreeMap<GroupId, Option<Lease>>,
+    /// The groups that were sent a step, and their subtransactions once they have replied.
+    subtxns: BTreeMap<GroupId, Option<Subtxn>>,
     has_effects: bool,
     ts: Option<TimestampMs>,
     /// See [`TxnOperation::instant`].
@@ -185,7 +185,7 @@ impl<P: Peers> TxnAttempt<P> {
 
     /// Whether a step was sent.
     pub(super) fn has_begun(&self) -> bool {
-        !self.leases.is_empty()
+        !self.subtxns.is_empty()
     }
 
     /// Executes work in some groups, and locks the declared keys. The first step visits the groups
@@ -194,7 +194,7 @@ impl<P: Peers> TxnAttempt<P> {
         &mut self,
         mut steps: BTreeMap<GroupId, GroupStep>,
     ) -> Result<BTreeMap<GroupId, WorkResult>, TxnStop> {
-        let (mut results, is_first) = (BTreeMap::new(), self.leases.is_empty());
+        let (mut results, is_first) = (BTreeMap::new(), self.subtxns.is_empty());
         for (group, mut lock) in mem::take(&mut self.declared).into_iter().rev() {
             steps.entry(group).or_default().lock.append(&mut lock);
             if is_first && let Some(step) = steps.remove(&group) {
@@ -220,11 +220,11 @@ impl<P: Peers> TxnAttempt<P> {
         GroupStep { lock, work }: GroupStep,
         waits: bool,
     ) -> Arc<TxnOperation> {
-        let lease = *self.leases.entry(group).or_default();
+        let subtxn = *self.subtxns.entry(group).or_default();
         let (txn, ts, key, timeout_ms) = (self.id, self.ts, self.key.clone(), self.timeout_ms);
         Arc::new(TxnOperation {
             txn,
-            lease,
+            subtxn,
             lock,
             waits,
             work,
@@ -262,7 +262,7 @@ impl<P: Peers> TxnAttempt<P> {
                 return Err(TxnStop::Recalled(Box::new(KvReply::Written { at, ts, output, acks })));
             }
         };
-        self.leases.insert(group, Some(done.lease));
+        self.subtxns.insert(group, Some(done.subtxn));
         self.ts.get_or_insert(done.ts);
         (self.has_effects, self.now_us) = (self.has_effects || done.has_effects, done.now_us);
         match done.result {
@@ -279,7 +279,7 @@ impl<P: Peers> TxnAttempt<P> {
     }
 
     fn groups(&self, is_wanted: impl Fn(GroupId) -> bool) -> Vec<Arc<GroupView>> {
-        let ids = self.leases.keys().filter(|id| is_wanted(**id));
+        let ids = self.subtxns.keys().filter(|id| is_wanted(**id));
         ids.filter_map(|id| self.ring.group(*id).cloned()).collect()
     }
 
@@ -296,7 +296,8 @@ impl<P: Peers> TxnAttempt<P> {
         let writes = self.has_effects && failure.is_none();
         let others = self.groups(|id| id != self.id.decides);
         let phase = if writes { Phase::Prepare } else { Phase::Validate };
-        let ended = join_all(others.iter().map(|group| self.end_lease(group, phase.clone()))).await;
+        let ended =
+            join_all(others.iter().map(|group| self.end_subtxn(group, phase.clone()))).await;
         let elsewhere = ended.into_iter().map(|reply| match reply.map_err(not_applied)? {
             KvReply::Written { at, .. } => Ok(at),
             KvReply::Read(_) | KvReply::ReadAll(_) => Err(TxnStop::unexpected()),
@@ -309,7 +310,7 @@ impl<P: Peers> TxnAttempt<P> {
         let reply = if writes || self.key.is_some() {
             self.decide(prepared, &result).await?
         } else {
-            self.end_lease(&self.deciding, Phase::Validate).await.map_err(not_applied)?
+            self.end_subtxn(&self.deciding, Phase::Validate).await.map_err(not_applied)?
         };
         match (reply, result) {
             (KvReply::Written { at, ts, acks, output: Output::Done }, Ok(output)) => {
@@ -330,7 +331,7 @@ impl<P: Peers> TxnAttempt<P> {
     ) -> Result<KvReply, Error> {
         let groups = prepared.iter().map(|group| group.id).collect();
         let keyed = self.key.clone().map(|key| (key, result.clone()));
-        let reply = self.end_lease(&self.deciding, Phase::Decide { groups, keyed }).await;
+        let reply = self.end_subtxn(&self.deciding, Phase::Decide { groups, keyed }).await;
         if let Err(Error::NoSession) = reply {
             self.deciding.session.ended(&self.slot);
         }
@@ -339,7 +340,7 @@ impl<P: Peers> TxnAttempt<P> {
         let (dispatcher, deciding, txn) =
             (Arc::clone(&self.dispatcher), Arc::clone(&self.deciding), self.id);
         if reply.is_err() {
-            // The deciding group may still have the lease. It has prepared nothing.
+            // The deciding group may still have the subtransaction. It has prepared nothing.
             let (dispatcher, deciding) = (Arc::clone(&dispatcher), [Arc::clone(&deciding)]);
             tokio::spawn(async move { finish(&dispatcher, txn, &deciding, Decision::Abort).await });
         }
@@ -351,10 +352,10 @@ impl<P: Peers> TxnAttempt<P> {
         reply
     }
 
-    async fn end_lease(&self, group: &GroupView, phase: Phase) -> Result<KvReply, Error> {
-        let lease = self.leases.get(&group.id).copied().flatten().ok_or(Error::CrossShard)?;
+    async fn end_subtxn(&self, group: &GroupView, phase: Phase) -> Result<KvReply, Error> {
+        let subtxn = self.subtxns.get(&group.id).copied().flatten().ok_or(Error::CrossShard)?;
         let decides = matches!(phase, Phase::Decide { .. });
-        let request = KvRequest::CrossShard(Arc::new(TxnMessage { txn: self.id, lease, phase }));
+        let request = KvRequest::CrossShard(Arc::new(TxnMessage { txn: self.id, subtxn, phase }));
         let reply = self.dispatcher.send(group, &request, self.deadline);
         if decides || !self.deadline.is_soft() {
             return reply.await;

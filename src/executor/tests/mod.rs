@@ -2,11 +2,11 @@
 
 mod commands;
 mod histories;
-mod leases;
 mod replication;
 mod rules;
 mod script;
 mod strategies;
+mod subtxns;
 mod two_phase;
 
 use std::sync::Arc;
@@ -19,7 +19,7 @@ use crate::executor::read::read;
 use crate::executor::{Executed, Executor, Inputs, Job};
 use crate::protocol::command::{Action, Batch, ClientWrite, Outcome};
 use crate::protocol::cross_shard::{
-    Lease, Phase, Provisional, RedisWork, StepReply, TxnId, TxnMessage, TxnOperation, Work,
+    Phase, Provisional, RedisWork, StepReply, Subtxn, TxnId, TxnMessage, TxnOperation, Work,
     WorkResult,
 };
 use crate::protocol::log::{Entry, Payload};
@@ -136,8 +136,8 @@ fn redis(command: &str) -> Job {
     Job::Write(pipeline(&[command]), None)
 }
 
-fn end_lease(txn: TxnId, lease: Lease, phase: Phase) -> Job {
-    Job::CrossShard(Arc::new(TxnMessage { txn, lease, phase }))
+fn end_subtxn(txn: TxnId, subtxn: Subtxn, phase: Phase) -> Job {
+    Job::CrossShard(Arc::new(TxnMessage { txn, subtxn, phase }))
 }
 
 fn result(executed: Executed) -> Result<Output, Decline> {

@@ -53,7 +53,7 @@ fn participate(leader: &mut Leader, unit: Unit) -> Option<Reply> {
     let lock = KEYS.map(key).into();
     let step = TxnOperation {
         txn,
-        lease: None,
+        subtxn: None,
         lock,
         waits: true,
         work,
@@ -65,7 +65,7 @@ fn participate(leader: &mut Leader, unit: Unit) -> Option<Reply> {
     let executed = leader.execute(&Job::Step(Arc::new(step)));
     // A participant can't list keys, so `FLUSHDB` aborts.
     let reply = if let Executed::Provisional(StepReply::Executed(done)) = executed {
-        let prepared = leader.execute(&end_lease(txn, done.lease, Phase::Prepare));
+        let prepared = leader.execute(&end_subtxn(txn, done.subtxn, Phase::Prepare));
         assert_eq!(result(prepared), Ok(Output::Done));
         let WorkResult::Replies(mut replies) = done.result else { panic!("{done:?}") };
         replies.pop()

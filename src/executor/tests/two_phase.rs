@@ -1,8 +1,8 @@
 //! A model of cross-shard transactions: each client increments one key in every group.
 //!
 //! The executors and states are real ones. A coordinator can die at any time, and a leader can lose
-//! its leases. A message can arrive late, several times or never. Any other coordinator can end a
-//! transaction. The tests visit every order, up to a number of steps.
+//! its subtransactions. A message can arrive late, several times or never. Any other coordinator
+//! can end a transaction. The tests visit every order, up to a number of steps.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher, Hash};
@@ -45,7 +45,7 @@ struct Attempt {
     txn: TxnId,
     /// The number of messages that have succeeded.
     done: usize,
-    leases: Vec<Option<Lease>>,
+    subtxns: Vec<Option<Subtxn>>,
     /// The values that it has read.
     read: BTreeSet<i64>,
     is_over: bool,
@@ -55,13 +55,13 @@ impl Attempt {
     /// The next message, and its group. The attempt reads in all groups, and writes in the first
     /// one. Then it writes in the others, prepares them, and decides.
     fn next(&self) -> (usize, Job) {
-        let (txn, groups) = (self.txn, self.leases.len());
+        let (txn, groups) = (self.txn, self.subtxns.len());
         let others = |round| (1..groups).map(move |at| (round, at));
         let mut plan = (0..groups).rev().map(|at| (0, at)).chain(others(1)).chain(others(2));
         let (round, at) = plan.nth(self.done).unwrap_or((3, 0));
         let name = IdempotencyKey::new(&format!("client-{}", self.client)).expect("a key");
-        let (lease, key) = (self.leases[at], TxnKey { key: name, hash: self.client });
-        let end = |phase| (at, end_lease(txn, lease.expect("a lease"), phase));
+        let (subtxn, key) = (self.subtxns[at], TxnKey { key: name, hash: self.client });
+        let end = |phase| (at, end_subtxn(txn, subtxn.expect("a subtxn"), phase));
         let ops = match (round, at) {
             (0, 0) => vec![Op::Get { key: counter(at) }, add(counter(at), 1)],
             (0, _) => vec![Op::Get { key: counter(at) }],
@@ -75,7 +75,7 @@ impl Attempt {
         let (lock, work, key) = ([counter(at)].into(), Work::Txn(Txn::Batch { ops }), Some(key));
         let step = TxnOperation {
             txn,
-            lease,
+            subtxn,
             lock,
             waits: round == 0,
             work,
@@ -95,7 +95,7 @@ struct World {
     attempts: Vec<Attempt>,
     /// The messages that may arrive at any time, by their group and hash.
     sent: BTreeMap<(usize, u64), Job>,
-    /// How many more coordinators may die, messages be duplicated, or leases be lost.
+    /// How many more coordinators may die, messages be duplicated, or subtransactions be lost.
     faults: u32,
     /// The highest value that any client has read or written.
     seen: i64,
@@ -107,7 +107,7 @@ impl World {
             client: *client,
             txn: TxnId { decides: group(0), write: write_id(slot) },
             done: 0,
-            leases: vec![None; groups],
+            subtxns: vec![None; groups],
             read: BTreeSet::new(),
             is_over: false,
         };
@@ -120,10 +120,10 @@ impl World {
     /// far as possible, because they would make the same worlds look different.
     fn deliver(&mut self, at: usize, job: &Job) -> Executed {
         let Leader { executor, state, inputs } = &mut self.groups[at];
-        let (applied, head, locks) = (state.applied, state.head, executor.leases.locked().count());
+        let (applied, head, locks) = (state.applied, state.head, executor.subtxns.locked().count());
         executor.now_us = 0;
         let executed = executor.execute(job, inputs);
-        inputs.seed += u64::from(executor.leases.locked().count() > locks);
+        inputs.seed += u64::from(executor.subtxns.locked().count() > locks);
         apply_all(state, executor.take_batches());
         (state.applied, state.head) = (applied, head);
         executor.batches.rebase(state.clone());
@@ -143,7 +143,7 @@ impl World {
             Executed::Blocked(_) => return,
             Executed::Provisional(StepReply::Executed(done)) => {
                 let WorkResult::Txn(Ok(outcome)) = &done.result else { panic!("{done:?}") };
-                if attempt.leases[at].replace(done.lease).is_none() {
+                if attempt.subtxns[at].replace(done.subtxn).is_none() {
                     let item = outcome.results[0].item();
                     attempt.read.insert(item.and_then(|it| it.value.as_integer()).unwrap_or(0));
                 }
@@ -161,7 +161,7 @@ impl World {
             Executed::Provisional(StepReply::Lost | StepReply::Aborted(_))
             | Executed::Logged(_, Outcome::Applied(_)) => {
                 let abort = TxnStep::Finish { txn: attempt.txn, decision: Decision::Abort };
-                for at in (0..self.groups.len()).filter(|at| attempt.leases[*at].is_some()) {
+                for at in (0..self.groups.len()).filter(|at| attempt.subtxns[*at].is_some()) {
                     self.send((at, end_txn(abort)));
                 }
                 attempt.is_over = true;
@@ -170,7 +170,7 @@ impl World {
         }
         attempt.done += 1;
         if attempt.is_over {
-            (attempt.done, attempt.leases, attempt.read) = Default::default();
+            (attempt.done, attempt.subtxns, attempt.read) = Default::default();
         }
         self.attempts[number] = attempt;
     }
@@ -232,9 +232,9 @@ impl World {
             add(0, &|world| drop(world.deliver(*at, job)));
         }
         for (at, leader) in self.groups.iter().enumerate() {
-            if leader.executor.leases.locked().next().is_some() {
+            if leader.executor.subtxns.locked().next().is_some() {
                 let keys = [counter(at)];
-                add(1, &|world| world.groups[at].executor.expire_leases(keys.iter(), u64::MAX));
+                add(1, &|world| world.groups[at].executor.expire_subtxns(keys.iter(), u64::MAX));
             }
         }
         add(0, &Self::recover);
@@ -283,7 +283,7 @@ impl World {
 
     /// A hash that distinguishes states.
     fn fingerprint(&self) -> u64 {
-        let group = |it: &Leader| (it.state.hash(), format!("{:?}", it.executor.leases));
+        let group = |it: &Leader| (it.state.hash(), format!("{:?}", it.executor.subtxns));
         let groups: Vec<_> = self.groups.iter().map(|it| (group(it), it.inputs.seed)).collect();
         let sent: Vec<_> = self.sent.keys().collect();
         hash((groups, format!("{:?}", self.attempts), sent, self.faults, self.seen))
@@ -336,10 +336,10 @@ fn the_example_moves_50_between_two_groups() {
     let step = |compare, key: &Key, by| {
         let then = vec![add(key.clone(), by)];
         let work = Work::Txn(Txn::Atomic { compare, then, otherwise: Vec::new() });
-        let (lease, lock) = (None, [key.clone()].into());
+        let (subtxn, lock) = (None, [key.clone()].into());
         let step = TxnOperation {
             txn,
-            lease,
+            subtxn,
             lock,
             waits: true,
             work,
@@ -350,14 +350,14 @@ fn the_example_moves_50_between_two_groups() {
         };
         Job::Step(Arc::new(step))
     };
-    let in_south = provisional(south.run(&step(Vec::new(), &b, 50))).lease;
+    let in_south = provisional(south.run(&step(Vec::new(), &b, 50))).subtxn;
     let enough = Compare { key: a.clone(), predicate: Predicate::Min(50) };
-    let in_north = provisional(north.run(&step(vec![enough], &a, -50))).lease;
+    let in_north = provisional(north.run(&step(vec![enough], &a, -50))).subtxn;
 
-    assert_eq!(result(south.run(&end_lease(txn, in_south, Phase::Prepare))), Ok(Output::Done));
+    assert_eq!(result(south.run(&end_subtxn(txn, in_south, Phase::Prepare))), Ok(Output::Done));
     assert_eq!((value(&north.state, &a), value(&south.state, &b)), (70, 10));
     let decide = Phase::Decide { groups: vec![group(1)], keyed: None };
-    assert_eq!(result(north.run(&end_lease(txn, in_north, decide))), Ok(Output::Done));
+    assert_eq!(result(north.run(&end_subtxn(txn, in_north, decide))), Ok(Output::Done));
     assert_eq!((value(&north.state, &a), value(&south.state, &b)), (20, 10));
     assert!(south.read("GET b").is_err(), "readers of `b` wait");
 

@@ -78,7 +78,7 @@ struct Task {
     /// The keys that they wait for. A transaction that would lock one waits behind them, so that
     /// none of them starves.
     wanted: BTreeSet<Key>,
-    /// Whether leases may have timed out since the last round.
+    /// Whether subtransactions may have timed out since the last round.
     has_ticked: bool,
 }
 
@@ -310,10 +310,11 @@ impl Task {
         Some(executed)
     }
 
-    /// Ends the leases that block parked jobs for too long, and the jobs whose deadline has passed.
+    /// Ends the subtransactions that block parked jobs for too long, and the jobs whose deadline
+    /// has passed.
     fn expire(&mut self) {
         self.has_ticked = true;
-        self.executor.expire_leases(self.wanted.iter(), self.replica.time.now().group_ms());
+        self.executor.expire_subtxns(self.wanted.iter(), self.replica.time.now().group_ms());
         for (proposal, keys) in mem::take(&mut self.parked) {
             if proposal.deadline.left() > 2 * TICK {
                 self.parked.push_back((proposal, keys));

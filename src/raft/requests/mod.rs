@@ -55,7 +55,7 @@ impl Replica {
             KvRequest::GetAll { keys } => {
                 Box::pin(self.read_all(keys, deadline)).await.map(KvReply::ReadAll)
             }
-            KvRequest::CrossShard(message) => Box::pin(self.end_lease(message, deadline)).await,
+            KvRequest::CrossShard(message) => Box::pin(self.end_subtxn(message, deadline)).await,
         }
     }
 

@@ -76,7 +76,7 @@ impl Replica {
     }
 
     /// Validates, prepares or decides a cross-shard transaction.
-    pub(super) async fn end_lease(
+    pub(super) async fn end_subtxn(
         &self,
         message: &Arc<TxnMessage>,
         deadline: Deadline,

@@ -42,7 +42,7 @@ async fn reads_wait_for_a_transaction_that_may_have_been_acknowledged() {
     let txn = TxnId { decides: GroupId(1), write };
     let step = TxnOperation {
         txn,
-        lease: None,
+        subtxn: None,
         lock: [key.clone()].into(),
         waits: true,
         work: Work::Txn(Txn::Batch { ops }),
@@ -54,7 +54,7 @@ async fn reads_wait_for_a_transaction_that_may_have_been_acknowledged() {
     let deadline = Deadline::after(Duration::from_secs(10));
     let reply = replica.step(&Arc::new(step), deadline).await.expect("a reply");
     let StepReply::Executed(executed) = reply else { panic!("{reply:?}") };
-    let message = TxnMessage { txn, lease: executed.lease, phase: Phase::Prepare };
+    let message = TxnMessage { txn, subtxn: executed.subtxn, phase: Phase::Prepare };
     let prepare = KvRequest::CrossShard(Arc::new(message));
     let prepared = replica.serve(&prepare, None, deadline).await.expect("prepared");
     let KvReply::Written { at, .. } = prepared else { panic!("a read") };

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use keyspace::WriteSet;
 
 use crate::limits::{OPEN_TXNS_MAX, REQUEST_TIMEOUT_MAX};
-use crate::protocol::cross_shard::{Lease, StepReply, TxnId};
+use crate::protocol::cross_shard::{StepReply, Subtxn, TxnId};
 use crate::types::clock::TimestampMs;
 use crate::types::ids::Index;
 use crate::types::key::Key;
@@ -14,8 +14,8 @@ use crate::types::key::Key;
 /// The leader's state for one transaction.
 #[derive(Debug)]
 #[cfg_attr(test, derive(Clone))]
-pub(super) struct LeaseState {
-    pub(super) lease: Lease,
+pub(super) struct SubtxnState {
+    pub(super) subtxn: Subtxn,
     pub(super) locked: BTreeSet<Key>,
     /// The size of the locked keys, in bytes.
     pub(super) locked_bytes: usize,
@@ -28,10 +28,10 @@ pub(super) struct LeaseState {
     pub(super) instant: (u32, u64),
     /// The time that written items get.
     pub(super) ts: TimestampMs,
-    /// The group's ranges must not change while the lease lasts.
+    /// The group's ranges must not change while the subtransaction lasts.
     pub(super) owner_since: Index,
-    /// When the first locked key expires. Readers don't wait for a lease, so they may see that.
-    /// Then the transaction must not commit.
+    /// When the first locked key expires. Readers don't wait for a subtransaction, so they may see
+    /// that. Then the transaction must not commit.
     pub(super) first_expiry: TimestampMs,
     pub(super) timeout_ms: u32,
     /// The group's time at the last step.
@@ -40,17 +40,17 @@ pub(super) struct LeaseState {
 
 #[derive(Debug, Default)]
 #[cfg_attr(test, derive(Clone))]
-pub(super) struct Leases {
-    held: BTreeMap<TxnId, LeaseState>,
+pub(super) struct Subtxns {
+    held: BTreeMap<TxnId, SubtxnState>,
     holders: BTreeMap<Key, TxnId>,
 }
 
-impl Leases {
-    pub(super) fn get(&self, txn: &TxnId) -> Option<&LeaseState> {
+impl Subtxns {
+    pub(super) fn get(&self, txn: &TxnId) -> Option<&SubtxnState> {
         self.held.get(txn)
     }
 
-    pub(super) fn get_mut(&mut self, txn: &TxnId) -> Option<&mut LeaseState> {
+    pub(super) fn get_mut(&mut self, txn: &TxnId) -> Option<&mut SubtxnState> {
         self.held.get_mut(txn)
     }
 
@@ -67,9 +67,9 @@ impl Leases {
         self.holders.keys()
     }
 
-    /// Adds a lease without locks, unless there are too many. Ends those that no coordinator can
-    /// still be using.
-    pub(super) fn open(&mut self, txn: TxnId, held: LeaseState) -> bool {
+    /// Adds a subtransaction without locks, unless there are too many. Ends those that no
+    /// coordinator can still be using.
+    pub(super) fn open(&mut self, txn: TxnId, held: SubtxnState) -> bool {
         let idle_max = u64::try_from(REQUEST_TIMEOUT_MAX.as_millis()).unwrap_or(u64::MAX);
         let idle =
             self.held.iter().filter(|(_, it)| it.renewed.saturating_add(idle_max) < held.renewed);
@@ -88,8 +88,8 @@ impl Leases {
         self.holders.insert(key.clone(), txn);
     }
 
-    /// Ends a lease, and unlocks its keys.
-    pub(super) fn remove(&mut self, txn: &TxnId) -> Option<LeaseState> {
+    /// Ends a subtransaction, and unlocks its keys.
+    pub(super) fn remove(&mut self, txn: &TxnId) -> Option<SubtxnState> {
         let held = self.held.remove(txn)?;
         for key in &held.locked {
             self.holders.remove(key);
@@ -97,7 +97,7 @@ impl Leases {
         Some(held)
     }
 
-    /// Ends the leases that have timed out by `now` and lock one of these keys.
+    /// Ends the subtransactions that have timed out by `now` and lock one of these keys.
     pub(super) fn expire<'a>(&mut self, wanted: impl Iterator<Item = &'a Key>, now: TimestampMs) {
         for key in wanted {
             let Some(txn) = self.holder(key).copied() else { continue };

@@ -1,4 +1,4 @@
-//! The leases of one participant; `two_phase` has whole transactions.
+//! The subtransactions of one participant; `two_phase` has whole transactions.
 
 use keyspace::redis::error::Abort;
 
@@ -14,15 +14,15 @@ fn txn(slot: u32) -> TxnId {
 }
 
 /// A step that locks the keys of a command, and executes it. Only a first step waits.
-fn step(slot: u32, lease: Option<Lease>, command: &str) -> Job {
+fn step(slot: u32, subtxn: Option<Subtxn>, command: &str) -> Job {
     let unit = Unit::Call(call(command));
     let (txn, lock) = (txn(slot), unit.keys().into_iter().collect());
     let work =
         Work::Redis { client: client(), allows_oom: false, work: RedisWork::Units(vec![unit]) };
-    let (waits, timeout_ms) = (lease.is_none(), TIMEOUT_MS);
+    let (waits, timeout_ms) = (subtxn.is_none(), TIMEOUT_MS);
     Job::Step(Arc::new(TxnOperation {
         txn,
-        lease,
+        subtxn,
         lock,
         waits,
         work,
@@ -33,18 +33,18 @@ fn step(slot: u32, lease: Option<Lease>, command: &str) -> Job {
     }))
 }
 
-fn lease(executed: Executed) -> Lease {
-    provisional(executed).lease
+fn subtxn(executed: Executed) -> Subtxn {
+    provisional(executed).subtxn
 }
 
-/// The three ways to end the lease of transaction 0 with a commit.
-fn commits(lease: Lease) -> [Job; 3] {
+/// The three ways to end the subtransaction of transaction 0 with a commit.
+fn commits(subtxn: Subtxn) -> [Job; 3] {
     let decide = Phase::Decide { groups: Vec::new(), keyed: None };
-    [Phase::Validate, Phase::Prepare, decide].map(|phase| end_lease(txn(0), lease, phase))
+    [Phase::Validate, Phase::Prepare, decide].map(|phase| end_subtxn(txn(0), subtxn, phase))
 }
 
-fn assert_can_not_commit(leader: &Leader, lease: Lease) {
-    for job in commits(lease) {
+fn assert_can_not_commit(leader: &Leader, subtxn: Subtxn) {
+    for job in commits(subtxn) {
         let mut leader = leader.clone();
         let before = leader.state.map.clone();
         assert_eq!(result(leader.run(&job)), ABANDONED, "{job:?}");
@@ -58,11 +58,11 @@ fn a_repeated_step_returns_its_cached_reply_and_is_not_executed_again() {
     let first = step(0, None, "INCR n");
     let one = leader.run(&first);
     assert_eq!(leader.run(&first), one);
-    let second = step(0, Some(lease(one)), "INCR n");
+    let second = step(0, Some(subtxn(one)), "INCR n");
     let two = leader.run(&second);
     assert_eq!(leader.run(&second), two);
     assert_eq!(leader.run(&first), LOST, "only the last reply is kept");
-    let [.., decide] = commits(lease(two));
+    let [.., decide] = commits(subtxn(two));
     let decided = leader.run(&decide);
     assert_eq!(result(decided), Ok(Output::Done));
     assert_eq!(result(leader.run(&decide)), Ok(Output::Done), "a repeated decision");
@@ -70,9 +70,9 @@ fn a_repeated_step_returns_its_cached_reply_and_is_not_executed_again() {
 }
 
 #[test]
-fn a_lease_ends_with_its_leader() {
+fn a_subtxn_ends_with_its_leader() {
     let mut leader = Leader::new();
-    let held = lease(leader.run(&step(0, None, "SET a 1")));
+    let held = subtxn(leader.run(&step(0, None, "SET a 1")));
     let mut other = leader.successor();
     assert_can_not_commit(&other, held);
     assert_eq!(other.run(&step(0, Some(held), "SET a 2")), LOST);
@@ -84,14 +84,14 @@ fn a_lease_ends_with_its_leader() {
 }
 
 #[test]
-fn a_lease_ends_after_its_timeout_only_if_a_request_waits_for_its_keys() {
+fn a_subtxn_ends_after_its_timeout_only_if_a_request_waits_for_its_keys() {
     let mut leader = Leader::new();
-    let held = lease(leader.run(&step(0, None, "SET a 1")));
+    let held = subtxn(leader.run(&step(0, None, "SET a 1")));
     let timeout_at = leader.inputs.group_ms + u64::from(TIMEOUT_MS);
-    leader.executor.expire_leases([key("a")].iter(), timeout_at);
-    leader.executor.expire_leases([key("b")].iter(), timeout_at + 1);
+    leader.executor.expire_subtxns([key("a")].iter(), timeout_at);
+    leader.executor.expire_subtxns([key("b")].iter(), timeout_at + 1);
     assert!(leader.executor.is_locked(&key("a")));
-    leader.executor.expire_leases([key("a")].iter(), timeout_at + 1);
+    leader.executor.expire_subtxns([key("a")].iter(), timeout_at + 1);
     assert!(!leader.executor.is_locked(&key("a")));
     assert_can_not_commit(&leader, held);
 }
@@ -99,20 +99,20 @@ fn a_lease_ends_after_its_timeout_only_if_a_request_waits_for_its_keys() {
 #[test]
 fn a_transaction_can_not_commit_with_another_number_of_steps() {
     let mut leader = Leader::new();
-    let one = lease(leader.run(&step(0, None, "SET a 1")));
-    let two = lease(leader.run(&step(0, Some(one), "SET b 1")));
+    let one = subtxn(leader.run(&step(0, None, "SET a 1")));
+    let two = subtxn(leader.run(&step(0, Some(one), "SET b 1")));
     assert_can_not_commit(&leader, one);
-    assert_can_not_commit(&leader, Lease { steps: 3, ..two });
+    assert_can_not_commit(&leader, Subtxn { steps: 3, ..two });
     for job in commits(two) {
         assert_eq!(result(leader.clone().run(&job)), Ok(Output::Done));
     }
 }
 
 #[test]
-fn a_late_duplicate_of_the_first_step_does_not_revive_a_lease() {
+fn a_late_duplicate_of_the_first_step_does_not_revive_a_subtxn() {
     let mut leader = Leader::new();
     let first = step(0, None, "INCR n");
-    let held = lease(leader.run(&first));
+    let held = subtxn(leader.run(&first));
     let mut leader = leader.successor();
     leader.run(&redis("SET n 10"));
     leader.run(&first);
@@ -124,21 +124,21 @@ fn a_late_duplicate_of_the_first_step_does_not_revive_a_lease() {
 fn a_locked_key_that_expires_aborts_the_transaction() {
     let mut leader = Leader::new();
     leader.run(&redis("SET a 1 PX 100"));
-    let held = lease(leader.run(&step(0, None, "INCR a")));
+    let held = subtxn(leader.run(&step(0, None, "INCR a")));
     leader.inputs.group_ms += 99;
     let [_, prepare, _] = commits(held);
     assert_eq!(result(leader.clone().run(&prepare)), Ok(Output::Done));
     leader.inputs.group_ms += 1;
-    assert_eq!(reply(leader.run(&redis("GET a"))), Reply::Nil, "readers don't wait for a lease");
+    assert_eq!(reply(leader.run(&redis("GET a"))), Reply::Nil, "readers don't wait for a subtxn");
     assert_can_not_commit(&leader, held);
     assert_eq!(leader.run(&step(0, Some(held), "GET a")), LOST);
 }
 
 #[test]
-fn a_lease_blocks_writers_and_a_prepared_write_blocks_readers_too() {
+fn a_subtxn_blocks_writers_and_a_prepared_write_blocks_readers_too() {
     let mut leader = Leader::new();
     let blocked = Executed::Blocked(vec![key("a")]);
-    let held = lease(leader.run(&step(0, None, "SET a 1")));
+    let held = subtxn(leader.run(&step(0, None, "SET a 1")));
     assert_eq!(leader.run(&redis("SET a 2")), blocked);
     assert_eq!(leader.run(&step(1, None, "GET a")), blocked);
     assert_eq!(leader.read("GET a"), Ok(Reply::Nil));
@@ -162,7 +162,7 @@ fn a_lease_blocks_writers_and_a_prepared_write_blocks_readers_too() {
 fn a_later_step_never_waits_and_locks_all_of_its_keys_or_none() {
     let mut leader = Leader::new();
     leader.run(&step(0, None, "SET c 1"));
-    let held = lease(leader.run(&step(1, None, "SET a 1")));
+    let held = subtxn(leader.run(&step(1, None, "SET a 1")));
     let aborted = StepReply::Aborted(Abort::Locked(key("c")));
     assert_eq!(leader.run(&step(1, Some(held), "MSET b 1 c 1")), Executed::Provisional(aborted));
     assert!(!leader.executor.is_locked(&key("b")));
