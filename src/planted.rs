@@ -55,6 +55,15 @@ bugs! {
     /// linearizability. Visible as stale reads from a leader that was paused or isolated and has
     /// been replaced, or from a new leader that has not yet applied all committed entries.
     SkipReadIndex = "skip-read-index",
+    /// A new leader commits without waiting for the lease of the old one. Breaks linearizability.
+    /// Visible as stale reads from a live leader whose followers' connections are refused.
+    SkipCommitWait = "skip-commit-wait",
+    /// A lease never expires. Breaks linearizability. Visible as stale reads from a leader that was
+    /// paused or isolated and has been replaced.
+    EndlessLease = "endless-lease",
+    /// A leader that hands over keeps its lease, although its successor doesn't wait. Breaks
+    /// linearizability. Visible as stale reads from a leader that hears nothing after a handover.
+    KeepLease = "keep-lease",
     /// A replica replies with success to an append that it refused because the leader's term is
     /// over. Breaks: a leader of an older term can't commit anything. Visible when a leader that
     /// was paused or isolated returns: its acknowledged writes are lost, and its reads are stale.

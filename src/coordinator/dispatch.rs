@@ -173,7 +173,6 @@ impl<P: Peers> Dispatcher<P> {
             request: request.clone(),
             timeout_ms,
             id: logs::current_request(),
-            witness: if request.is_write() { None } else { self.peers.witness(group.id) },
         };
         let read = |reply| if let Response::Kv(result) = reply { Some(result) } else { None };
         let call = GroupCall { kind: RequestKind::of(request), request: &send, read };

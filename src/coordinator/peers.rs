@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use tokio::time::timeout_at;
 
 use crate::limits::{GROUPS_MAX, MEMBERS_MAX};
-use crate::protocol::peer::{Lane, Request, Response, Witness};
+use crate::protocol::peer::{Lane, Request, Response};
 use crate::raft::Replica;
 use crate::rpc::{CallError, Caller, Dialer, FrameReceiver, FrameSender, RpcTarget, Service};
 use crate::types::deadline::Deadline;
@@ -46,11 +46,6 @@ pub(crate) trait Peers: Send + Sync + 'static {
     /// This process's replica of a group, if it has one.
     fn replica(&self, _group: GroupId) -> Option<Replica> {
         None
-    }
-
-    /// The current vote of this process's replica of a group, if it has one.
-    fn witness(&self, group: GroupId) -> Option<Witness> {
-        self.replica(group)?.witness()
     }
 }
 

@@ -172,7 +172,6 @@ impl Kv for ForwardingReplica {
             request: request.clone(),
             timeout_ms,
             id: logs::current_request(),
-            witness: None,
         };
         let read = |reply| if let Response::Kv(result) = reply { Some(result) } else { None };
         self.group.ask(kind, send, read, deadline).await

@@ -22,7 +22,7 @@ impl Replicated {
             return Ok(batch);
         }
         let fresh = async {
-            let leader = match replica.confirm_by_round(deadline).await {
+            let leader = match replica.confirm_read(deadline).await {
                 Err(Error::NotLeader { leader: Some(leader) }) => leader,
                 Err(Error::NotLeader { leader: None }) => {
                     return Err(Error::unavailable("the group has no leader"));

@@ -106,8 +106,6 @@ pub enum Request {
         timeout_ms: u32,
         /// The id that the client gave the request.
         id: Option<RequestId>,
-        /// For a read: the vote of the sender's own replica, taken after the read began.
-        witness: Option<Witness>,
     },
     /// Asks the leader to change the group's claim or topology, to take a step of a move, or to
     /// open a session.
@@ -164,15 +162,6 @@ pub enum Request {
     /// For `Bug::NextVersion`: another request, as a later version might encode it.
     #[cfg(feature = "planted-bugs")]
     Next(#[serde(deserialize_with = "crate::program::next")] Box<Request>),
-}
-
-/// A replica and its current vote. It can spare the leader a `ReadIndex` round.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Witness {
-    /// The replica.
-    pub node: NodeId,
-    /// The last vote that it has saved.
-    pub vote: Vote,
 }
 
 /// The reply to a [`Request`].
@@ -340,6 +329,8 @@ pub struct TransferLeader {
     pub to: NodeId,
     /// The entry that its log must contain.
     pub last: Option<LogId>,
+    /// Whether the leases of this leader and of all earlier ones are over.
+    pub is_released: bool,
 }
 
 /// The first frame of a snapshot stream.

@@ -15,7 +15,7 @@ use parking_lot::{Mutex, MutexGuard};
 
 use crate::protocol::kv::{KvReply, KvRequest};
 use crate::protocol::output::Output;
-use crate::protocol::peer::{Request, Response, Witness};
+use crate::protocol::peer::{Request, Response};
 use crate::rpc::{CallError, Caller, Dialer, RpcTarget};
 use crate::sim::history::{self, KvHistory, KvOpKind};
 use crate::sim::net::{self, HostAddr, Net};
@@ -67,8 +67,6 @@ pub(in crate::sim) struct KvClients {
     claimed: AtomicBool,
     /// Whether the clients send no further requests.
     pub(in crate::sim) is_done: AtomicBool,
-    /// The current votes of the replicas. A request carries any of them, or none.
-    pub(in crate::sim) witnesses: Mutex<Vec<Witness>>,
     history: Mutex<KvHistory>,
 }
 
@@ -98,7 +96,6 @@ impl KvClients {
             coordinators: replicas..addr,
             claimed: AtomicBool::new(false),
             is_done: AtomicBool::new(false),
-            witnesses: Mutex::default(),
             history: Mutex::default(),
         })
     }
@@ -216,9 +213,7 @@ impl KvClients {
     ) -> (Result<Vec<OpResult>, WriteOutcome>, Next) {
         let deadline = Deadline::after(TIMEOUT);
         let request = request.clone();
-        let witnesses = self.witnesses.lock().clone();
-        let witness = witnesses.get(below(witnesses.len() + 1)).copied();
-        let request = Request::Kv { request, timeout_ms: deadline.left_ms(), id: None, witness };
+        let request = Request::Kv { request, timeout_ms: deadline.left_ms(), id: None };
         let answer = self.callers[node].call(&request, deadline).await;
         self.net.record(format_args!("{id} {}", shown(&answer)));
         if matches!(answer, Ok(Response::Kv(Ok(_)))) && self.coordinators.contains(&node) {

@@ -202,7 +202,6 @@ impl SimRun {
                 }
             }
         }
-        *self.clients.witnesses.lock() = self.nodes.iter().filter_map(SimNode::witness).collect();
         self.steps.step(1.0);
         for node in &self.nodes {
             let checked = if let Some(group) = node.group() {

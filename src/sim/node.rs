@@ -19,7 +19,6 @@ use tokio_util::sync::CancellationToken;
 
 use crate::coordinator::CoordinatorOptions;
 use crate::protocol::log::Entry;
-use crate::protocol::peer::Witness;
 use crate::raft::{Inspection, Replica, ReplicaEnv, ReplicaFiles, ReplicaOptions};
 use crate::rpc::Dialer;
 use crate::sim::config::SimConfig;
@@ -359,11 +358,6 @@ impl SimNode {
         let process = self.process.as_ref()?;
         let handles = process.handles.lock();
         handles.replica.as_ref().map(|replica| replica.inspect(before))
-    }
-
-    /// The current vote of its replica.
-    pub(in crate::sim) fn witness(&self) -> Option<Witness> {
-        self.process.as_ref()?.handles.lock().replica.as_ref()?.witness()
     }
 
     /// The entries of its log from `index` on.

@@ -18,6 +18,7 @@ const ELECTION_TIMEOUT_MAX: Duration = Duration::from_secs(60);
 /// The smallest `--snapshot-log-size`, in bytes.
 const SNAPSHOT_LOG_BYTES_MIN: u64 = 64 * 1024;
 
+#[expect(clippy::struct_excessive_bools, reason = "independent flags")]
 #[derive(Args, Debug)]
 pub(crate) struct ReplicaArgs {
     /// The data directory. It is created if it does not exist
@@ -40,6 +41,10 @@ pub(crate) struct ReplicaArgs {
     /// The longest time without a leader before a follower starts an election
     #[arg(long, env = "SAGE_ELECTION_TIMEOUT_MAX", value_name = "TIME", default_value = "1s", value_parser = parse_duration)]
     election_timeout_max: Duration,
+    /// Confirm every read with a quorum. That costs a round trip, but is safe even if the clock of
+    /// a machine stops
+    #[arg(long, env = "SAGE_NO_LEASE_READS")]
+    no_lease_reads: bool,
     /// Take a snapshot whenever the log has grown by this size. By default half the size of the
     /// data, from 64 MiB to 2 GiB
     #[arg(long, env = "SAGE_SNAPSHOT_LOG_SIZE", value_name = "SIZE", value_parser = parse_bytes)]
@@ -102,6 +107,7 @@ impl ReplicaArgs {
                 election_timeout_min: self.election_timeout_min,
                 election_timeout_max: self.election_timeout_max,
             },
+            lease_reads: !self.no_lease_reads,
             snapshot_log_bytes: self.snapshot_log_size,
             keep_log_entries: self.keep_log_entries,
             max_memory,

@@ -178,6 +178,7 @@ pub(crate) fn transfer(theirs: &TransferLeaderRequest<TypeConfig>) -> peer::Tran
         from: vote(theirs.from_leader()),
         to: *theirs.to_node_id(),
         last: theirs.last_log_id().map(log_id),
+        is_released: false,
     }
 }
 

@@ -3,6 +3,7 @@
 use std::fmt::Debug;
 use std::io;
 use std::ops::{Bound, Range, RangeBounds};
+use std::sync::Arc;
 
 use futures::Stream;
 use futures::stream;
@@ -15,6 +16,7 @@ use openraft::{OptionalSend, RaftLogReader};
 use crate::limits::APPEND_BYTES_MAX;
 use crate::raft::adapter::convert;
 use crate::raft::adapter::type_config::{EntryOf, LogIdOf, TypeConfig, VoteOf};
+use crate::raft::shared::lease::LeaderLease;
 use crate::store::wal::Wal;
 use crate::types::ids::Index;
 
@@ -25,14 +27,15 @@ pub(crate) type LastAppended = WatchReceiverOf<TypeConfig, Option<Index>>;
 #[derive(Clone)]
 pub(crate) struct LogStore {
     wal: Wal,
+    lease: Arc<LeaderLease>,
     appended: WatchSenderOf<TypeConfig, Option<Index>>,
 }
 
 impl LogStore {
-    /// The log in `wal`.
-    pub(crate) fn new(wal: Wal) -> Self {
+    /// The log in `wal`. It reports each vote to `lease`.
+    pub(crate) fn new(wal: Wal, lease: Arc<LeaderLease>) -> Self {
         let (appended, _) = TypeConfig::watch_channel(wal.last().map(|last| last.index));
-        Self { wal, appended }
+        Self { wal, lease, appended }
     }
 
     /// Watches what is appended.
@@ -108,7 +111,9 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn save_vote(&mut self, vote: &VoteOf) -> io::Result<()> {
-        self.wal.save_vote(convert::vote(vote)).await
+        let vote = convert::vote(vote);
+        self.lease.voting(vote, self.wal.last());
+        self.wal.save_vote(vote).await
     }
 
     async fn save_committed(&mut self, committed: Option<LogIdOf>) -> io::Result<()> {
@@ -161,8 +166,6 @@ fn indexes(range: &impl RangeBounds<u64>) -> Range<Index> {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-
     use futures::FutureExt;
     use openraft::StorageError;
     use openraft::async_runtime::watch::WatchReceiver;
@@ -176,6 +179,7 @@ mod tests {
     use crate::store::snapshot::Snapshots;
     use crate::store::state::State;
     use crate::store::wal::WalOptions;
+    use crate::types::clock::SystemClock;
     use crate::types::ids::{LogId, NodeId};
 
     /// Opens the log in `dir`.
@@ -183,7 +187,8 @@ mod tests {
         let dir = dir.path().join("wal");
         let options =
             WalOptions { disk: Arc::new(Real), dir, node: NodeId(1), segment_bytes: 64 * 1024 };
-        LogStore::new(Wal::open(options).expect("a log"))
+        let lease = LeaderLease::new(NodeId(1), Arc::new(SystemClock));
+        LogStore::new(Wal::open(options).expect("a log"), Arc::new(lease))
     }
 
     struct OnDisk;

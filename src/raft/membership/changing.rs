@@ -179,7 +179,7 @@ impl Replica {
     /// The reply to a change that is complete, as far as this replica knows. A partitioned leader
     /// may have a stale membership, and does not know that it was deposed.
     async fn is_done(&self) -> Result<Option<String>, Error> {
-        self.confirm_by_round(Deadline::after(ASK_TIMEOUT)).await?;
+        self.confirm_read(Deadline::after(ASK_TIMEOUT)).await?;
         Ok(None)
     }
 

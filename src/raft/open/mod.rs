@@ -36,6 +36,7 @@ use crate::raft::replication::snapshot_stream::{SnapshotReceiver, SnapshotSends}
 use crate::raft::shared::comparison::DivergenceCheck;
 use crate::raft::shared::cpu_pressure;
 use crate::raft::shared::group_time::GroupTime;
+use crate::raft::shared::lease::LeaderLease;
 use crate::raft::shared::memory_budget::MemoryBudget;
 use crate::raft::shared::storage::ReplicaStorage;
 use crate::raft::tasks::scrub::{self, Scrub};
@@ -49,6 +50,7 @@ use crate::types::ring::topology::Member;
 impl Replica {
     /// Opens the data directory and starts Raft. The replica serves nothing until its group has
     /// formed: see [`Replica::form`].
+    #[expect(clippy::too_many_lines, reason = "it only connects the components")]
     pub(crate) async fn open(
         options: ReplicaOptions,
         ReplicaEnv { clock, dialer, files }: ReplicaEnv,
@@ -60,13 +62,18 @@ impl Replica {
         let leader_staleness = Arc::new(LeaderStaleness::new(Arc::clone(&clock)));
         let (dialer, addresses) = (dialer.of(Some(node)), Addresses::default());
         let snapshot_sends = SnapshotSends::new(options.keep_log_entries);
-        let mut log = LogStore::new(wal.clone());
+        let lease = Arc::new(LeaderLease::new(node, Arc::clone(&clock)));
+        let mut log = LogStore::new(wal.clone(), Arc::clone(&lease));
         let mut machine = StateMachine::new(state, &snapshots, options.watch_history);
         let net = Network {
             dialer: dialer.clone(),
             meta: meta.clone(),
             addresses: addresses.clone(),
-            extras: Extras { staleness: Arc::clone(&leader_staleness), time: Arc::clone(&time) },
+            extras: Extras {
+                staleness: Arc::clone(&leader_staleness),
+                time: Arc::clone(&time),
+                lease: Arc::clone(&lease),
+            },
             appended: log.last_appended(),
             awaited: machine.changes().awaited().subscribe(),
             sends: snapshot_sends.clone(),
@@ -90,6 +97,7 @@ impl Replica {
             addresses,
             formation: Mutex::default(),
             changes_members: false.into(),
+            lease,
             leader_staleness,
             follower_staleness: FollowerStaleness::new(clock, state.clone()),
             abandoned_leader: AbandonedLeader::new(timing.heartbeat),

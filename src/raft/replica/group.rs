@@ -21,11 +21,12 @@ use crate::raft::replication::abandoned_leader::AbandonedLeader;
 use crate::raft::replication::follower_staleness::FollowerStaleness;
 use crate::raft::replication::leader_staleness::LeaderStaleness;
 use crate::raft::replication::network::Addresses;
+use crate::raft::shared::lease::LeaderLease;
 use crate::rpc::{Caller, Dialer, RpcTarget};
 use crate::store::datadir::meta::Meta;
 use crate::types::deadline::Deadline;
 use crate::types::error::Error;
-use crate::types::ids::{GroupId, NodeId, Vote};
+use crate::types::ids::{GroupId, NodeId};
 use crate::types::ring::topology::Member;
 
 /// How long a leader waits for the other voters to report whether their disks have space.
@@ -45,6 +46,7 @@ pub(crate) struct RaftGroup {
     /// Set while the leader changes the membership: one change at a time.
     pub(crate) changes_members: AtomicBool,
 
+    pub(crate) lease: Arc<LeaderLease>,
     pub(crate) leader_staleness: Arc<LeaderStaleness>,
     pub(crate) follower_staleness: FollowerStaleness,
     pub(crate) abandoned_leader: AbandonedLeader,
@@ -151,13 +153,6 @@ impl RaftGroup {
     /// Whether this replica leads its group, as far as it knows.
     pub(crate) fn leads(&self) -> bool {
         self.raft.server_metrics().borrow_watched().current_leader == Some(self.me.node)
-    }
-
-    /// Whether this process has won the election of this vote, and still leads.
-    pub(crate) fn leads_with(&self, vote: Vote) -> bool {
-        let metrics = self.raft.server_metrics();
-        let metrics = metrics.borrow_watched();
-        metrics.state.is_leader() && convert::vote(&metrics.vote) == vote
     }
 
     /// The leader: this replica if a quorum has answered it within an election timeout, or the

@@ -8,6 +8,7 @@ use crate::raft::adapter::config::Timing;
 use crate::types::kv::eviction::MemoryPolicy;
 
 /// The settings of a replica.
+#[expect(clippy::struct_excessive_bools, reason = "independent settings")]
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct ReplicaOptions {
     /// The data directory; created if missing.
@@ -28,6 +29,8 @@ pub(crate) struct ReplicaOptions {
     pub(crate) quorum: u32,
     /// Heartbeats and elections.
     pub(crate) timing: Timing,
+    /// Whether the leader's lease confirms reads. Otherwise they don't depend on clocks.
+    pub(crate) lease_reads: bool,
     /// A snapshot is taken after this many bytes of log; by default, that depends on the state.
     pub(crate) snapshot_log_bytes: Option<u64>,
     /// The entries that stay in the log behind a snapshot, for followers that lag a little.
@@ -58,6 +61,7 @@ impl Default for ReplicaOptions {
             default_name: String::new(),
             quorum: 1,
             timing: Timing::default(),
+            lease_reads: true,
             snapshot_log_bytes: None,
             keep_log_entries: 50_000,
             max_memory: None,

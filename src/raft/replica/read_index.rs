@@ -1,4 +1,5 @@
-//! `ReadIndex` rounds (Raft thesis §6.4), shared by all reads that wait for one.
+//! Confirms linearizable reads: by the leader's lease, or else by a `ReadIndex` round (Raft thesis
+//! §6.4), which all waiting reads share.
 //!
 //! A round that starts after a read has arrived confirms that read. So one round at a time is
 //! enough, and costs one message to each follower, however many reads wait. A lone read starts a
@@ -88,7 +89,7 @@ fn late() -> Error {
 
 impl Replica {
     /// Waits until the state includes everything that was committed when this was called.
-    pub(crate) async fn confirm_by_round(&self, deadline: Deadline) -> Result<(), Error> {
+    pub(crate) async fn confirm_read(&self, deadline: Deadline) -> Result<(), Error> {
         self.confirm_for(1, deadline).await
     }
 
@@ -101,8 +102,25 @@ impl Replica {
         if planted::bug(Bug::SkipReadIndex) && self.group.leads() {
             return Ok(());
         }
-        let index = next_round(&self.reads, clients, deadline).await?;
+        let index = match self.lease_index() {
+            Some(index) => index,
+            None => Box::pin(next_round(&self.reads, clients, deadline)).await?,
+        };
         self.wait_applied(index, deadline).await
+    }
+
+    /// The entry that a linearizable read must see, if the [lease](crate::raft::shared::lease)
+    /// confirms the read without a round.
+    pub(crate) fn lease_index(&self) -> Option<Index> {
+        // After a stop, another process may open the data directory, and vote.
+        if !self.options.lease_reads || self.tasks.is_closed() {
+            return None;
+        }
+        self.state.read(|state| {
+            let index = self.group.lease.read_index(state)?;
+            let late = self.overdue_since();
+            (state.clock >= late || !state.has_overdue(late)).then_some(index)
+        })
     }
 
     /// The index that the state of a linearizable read must have applied, if this replica leads.
@@ -116,7 +134,7 @@ impl Replica {
     }
 
     /// No read may see a key that has expired before this time of the group.
-    pub(crate) fn overdue_since(&self) -> u64 {
+    fn overdue_since(&self) -> u64 {
         self.time.now().group_ms().saturating_sub(EXPIRY_LATE_MS)
     }
 

@@ -14,7 +14,7 @@ use futures::{Stream, StreamExt, stream};
 use openraft::errors::{NetworkError, RPCError};
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, StreamAppendResult};
 use tokio::sync::mpsc;
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::limits::APPEND_ENTRIES_MAX;
 use crate::protocol::peer::{Append, AppendReply};
@@ -26,8 +26,9 @@ use crate::raft::replication::commit_delay::CommitDelay;
 use crate::raft::replication::follower_staleness::{FollowerStaleness, Mark};
 use crate::raft::replication::leader_staleness::LeaderStaleness;
 use crate::raft::shared::group_time::GroupTime;
+use crate::raft::shared::lease::{self, LeaderLease, SendStamp};
 use crate::rpc::{FrameReceiver, FrameSender, from_frame, to_frame};
-use crate::types::ids::Vote;
+use crate::types::ids::{NodeId, Vote};
 
 /// The slowest link over which replication makes progress, in bytes per second. One message may
 /// contain one largest value.
@@ -44,6 +45,7 @@ struct Sent {
     last: Option<LogIdOf>,
     /// How long the reply may take.
     timeout: Duration,
+    stamp: SendStamp,
 }
 
 /// What a leader adds to openraft's messages to one follower.
@@ -51,14 +53,17 @@ struct Sent {
 pub(crate) struct Extras {
     pub(crate) staleness: Arc<LeaderStaleness>,
     pub(crate) time: Arc<GroupTime>,
+    pub(crate) lease: Arc<LeaderLease>,
 }
 
 impl Extras {
-    /// The message that goes to the follower.
-    pub(crate) fn message(&self, request: AppendEntriesRequest<TypeConfig>) -> Append {
+    /// The message that goes to the follower, and the stamp for its reply.
+    pub(crate) fn message(&self, request: AppendEntriesRequest<TypeConfig>) -> (Append, SendStamp) {
         let entries = request.entries.len();
         assert!(entries <= APPEND_ENTRIES_MAX, "{entries} entries: no follower would accept them");
-        convert::append(request, self.staleness.as_of(), self.time.now().group_ms())
+        let append = convert::append(request, self.staleness.as_of(), self.time.now().group_ms());
+        let stamp = self.lease.sending(&append);
+        (append, stamp)
     }
 }
 
@@ -66,6 +71,7 @@ type AppendResult = Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>
 
 /// The leader's end of a stream.
 struct AppendPipeline<S> {
+    follower: NodeId,
     requests: S,
     sender: FrameSender,
     receiver: FrameReceiver,
@@ -89,6 +95,7 @@ struct AppendPipeline<S> {
 /// the second one is there. And it takes requests only while openraft waits for a reply, so that
 /// nothing is sent between the two checks of what is in flight.
 pub(crate) fn pipeline(
+    follower: NodeId,
     requests: impl Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
     (sender, receiver): (FrameSender, FrameReceiver),
     extras: Extras,
@@ -97,6 +104,7 @@ pub(crate) fn pipeline(
 ) -> impl Stream<Item = AppendResult> + Send {
     let (sent, awaits_reply_since, more) = (VecDeque::new(), Instant::now(), true);
     let pipeline = AppendPipeline {
+        follower,
         requests,
         sender,
         receiver,
@@ -144,7 +152,7 @@ impl<S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin> AppendPipeline<
                     let Some(frame) = frame? else {
                         return Err(io::ErrorKind::UnexpectedEof.into());
                     };
-                    let reply = self.reply(&from_frame::<AppendReply>(&frame)?)?;
+                    let reply = self.reply(&from_frame::<AppendReply>(&frame)?).await?;
                     if reply.is_some() {
                         return Ok(reply);
                     }
@@ -166,22 +174,35 @@ impl<S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin> AppendPipeline<
         if let Some(last) = last {
             self.commits.sent(last.index);
         }
-        let append = self.extras.message(request);
+        let (append, stamp) = self.extras.message(request);
         if self.sent.is_empty() {
             self.awaits_reply_since = Instant::now();
         }
         let frame = to_frame(&append);
         let timeout = transfer_timeout(self.stall, frame.len());
-        self.sent.push_back(Sent { prev, last: last.or(prev), timeout });
+        self.sent.push_back(Sent { prev, last: last.or(prev), timeout, stamp });
         tokio::time::timeout(timeout, self.sender.send(frame)).await?
     }
 
     /// The reply to the oldest message in flight, if openraft may count it.
-    fn reply(&mut self, reply: &AppendReply) -> io::Result<Option<StreamAppendResult<TypeConfig>>> {
+    async fn reply(
+        &mut self,
+        reply: &AppendReply,
+    ) -> io::Result<Option<StreamAppendResult<TypeConfig>>> {
         let about = self.sent.pop_front().expect("a reply is read only when one is owed");
         self.awaits_reply_since = Instant::now();
         if about.last != about.prev {
             self.commits.answered();
+        }
+        self.extras.lease.answered(self.follower, about.stamp, reply);
+        // openraft has no commit gate. But it commits nothing until it learns that followers have
+        // an entry of this leader.
+        if about.last.is_some_and(|last| lease::is_of(convert::log_id(&last), about.stamp.vote)) {
+            while let wait = self.extras.lease.commit_wait()
+                && !wait.is_zero()
+            {
+                sleep(wait).await;
+            }
         }
         let reply = convert::raft_append_reply(reply);
         if reply == AppendEntriesResponse::Conflict && about.prev.is_none() {
@@ -247,12 +268,13 @@ fn network(error: &(impl std::error::Error + 'static)) -> RPCError<TypeConfig> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::ids::{Index, LogId, NodeId};
+    use crate::types::ids::{Index, LogId};
 
     fn sent(last: Option<Index>) -> Sent {
         let leader = NodeId(1);
+        let vote = Vote { term: 1, node: leader, committed: true };
         let last = last.map(|index| convert::raft_log_id(&LogId { term: 1, leader, index }));
-        Sent { prev: None, last, timeout: Duration::ZERO }
+        Sent { prev: None, last, timeout: Duration::ZERO, stamp: SendStamp { vote, sent_ms: 0 } }
     }
 
     #[test]

@@ -27,7 +27,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
-use crate::protocol::peer::{AppendReply, Lane, Request, Response};
+use crate::protocol::peer::{AppendReply, Lane, Request, Response, TransferLeader};
 use crate::raft::adapter::convert;
 use crate::raft::adapter::log_store::LastAppended;
 use crate::raft::adapter::state_machine::{Raft, SnapshotData, SnapshotOf};
@@ -186,13 +186,16 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         option: RPCOption,
     ) -> RpcResult<AppendEntriesResponse<TypeConfig>> {
         let first = rpc.prev_log_id.is_none();
-        let append = self.shared.extras.message(rpc);
+        let (append, stamp) = self.shared.extras.message(rpc);
         match self.call(Request::Append(append), &option).await? {
             // openraft can't represent this reply, and no correct peer sends it.
             Response::Append(AppendReply::Conflict) if first => {
                 Err(unexpected("conflict at the start"))
             }
-            Response::Append(reply) => Ok(convert::raft_append_reply(&reply)),
+            Response::Append(reply) => {
+                self.shared.extras.lease.answered(self.follower, stamp, &reply);
+                Ok(convert::raft_append_reply(&reply))
+            }
             other => Err(unexpected(&other)),
         }
     }
@@ -221,8 +224,14 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
             let (extras, stall) = (self.shared.extras.clone(), self.shared.stall);
             let commits =
                 CommitDelay::new(self.shared.appended.clone(), self.shared.awaited.clone());
-            let replies =
-                append_stream::pipeline(input, (sender, receiver), extras, commits, stall);
+            let replies = append_stream::pipeline(
+                self.follower,
+                input,
+                (sender, receiver),
+                extras,
+                commits,
+                stall,
+            );
             let replies: BoxStream<'s, _> = Box::pin(replies);
             Ok(replies)
         })
@@ -292,7 +301,9 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         rpc: TransferLeaderRequest<TypeConfig>,
         option: RPCOption,
     ) -> RpcResult<TransferLeaderResponse<TypeConfig>> {
-        match self.call(Request::TransferLeader(convert::transfer(&rpc)), &option).await? {
+        let is_released = self.shared.extras.lease.release(convert::vote(rpc.from_leader()));
+        let transfer = TransferLeader { is_released, ..convert::transfer(&rpc) };
+        match self.call(Request::TransferLeader(transfer), &option).await? {
             Response::TransferLeader(Ok(())) => Ok(Ok(())),
             Response::TransferLeader(Err(reason)) => Err(unreachable(reason)),
             other => Err(unexpected(&other)),

@@ -9,13 +9,11 @@ pub(crate) mod reads;
 pub(crate) mod scans;
 pub(crate) mod service;
 pub(crate) mod watches;
-mod witness;
 pub(crate) mod writes;
 
 use tokio::sync::SemaphorePermit;
 
 use crate::protocol::kv::{KvReply, KvRequest};
-use crate::protocol::peer::Witness;
 use crate::raft::replica::Replica;
 use crate::types::deadline::Deadline;
 use crate::types::error::Error;
@@ -30,23 +28,20 @@ impl Replica {
     pub(crate) async fn serve(
         &self,
         request: &KvRequest,
-        witness: Option<Witness>,
+
         deadline: Deadline,
     ) -> Result<KvReply, Error> {
         let _permit = self.permit()?;
-        let is_confirmed = || witness.is_some_and(|witness| self.is_confirmed_by(witness));
         match request {
             KvRequest::Write { write, .. } if write.only_reads() => {
-                if !is_confirmed() {
-                    self.confirm_for(write.clients(), deadline).await?;
-                }
+                self.confirm_for(write.clients(), deadline).await?;
                 self.read_only(write, deadline).await
             }
             KvRequest::Write { write, write_id } => {
                 self.write(write, write_id.clone(), deadline).await
             }
             KvRequest::Get { key, consistency, at_least, from } => {
-                if *consistency != Consistency::Stale && !is_confirmed() {
+                if *consistency != Consistency::Stale {
                     self.confirm_for(1, deadline).await?;
                 }
                 let read = self.read(key, *consistency, at_least, deadline).await?;

@@ -1,8 +1,8 @@
 //! Reads: each consistency level first makes sure that the state is fresh enough; then the key is
 //! looked up in the map. They don't go through the log.
 //!
-//! - **Linearizable** reads wait for a `ReadIndex` round (Raft thesis §6.4), which all waiting
-//!   reads share (`raft::replica::read_index`).
+//! - **Linearizable** reads need the leader's lease or a `ReadIndex` round
+//!   (`raft::replica::read_index`).
 //! - **Stale** reads contact no other replica, and report a bound on their staleness.
 
 use std::iter;
@@ -90,7 +90,7 @@ impl Replica {
         deadline: Deadline,
     ) -> Result<(), Error> {
         match consistency {
-            Consistency::Linearizable => self.confirm_by_round(deadline).await,
+            Consistency::Linearizable => self.confirm_read(deadline).await,
             Consistency::Stale => Ok(()),
         }
     }
@@ -114,7 +114,7 @@ impl Replica {
     /// The index for [`Replica::read_at`] on a follower. Only the leader knows it.
     pub(crate) async fn read_index(&self, deadline: Deadline) -> Result<Index, Error> {
         self.check_formed()?;
-        self.confirm_by_round(deadline).await?;
+        self.confirm_read(deadline).await?;
         let index = self.state.applied_index().unwrap_or(0);
         self.check_trusted()?;
         Ok(index)

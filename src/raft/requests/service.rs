@@ -11,7 +11,7 @@ use crate::limits::REQUEST_TIMEOUT_MAX;
 use crate::logs::{self, SlowLines};
 use crate::protocol::command::{Action, Outcome};
 use crate::protocol::moves::MoveStep;
-use crate::protocol::peer::{Append, Hello, Lane, Request, Response, VoteRequest};
+use crate::protocol::peer::{Append, Hello, Lane, Request, Response, TransferLeader, VoteRequest};
 use crate::raft::adapter::convert;
 use crate::raft::replica::Replica;
 use crate::raft::replication::append_stream;
@@ -157,11 +157,9 @@ impl Replica {
             Request::Status => Response::Status(Box::new(self.status())),
             Request::Adopt { group } => Response::Accepted(self.handle_adopt(*group)),
             Request::Join { member, moved } => Response::Accepted(self.add_replica(member, *moved)),
-            Request::Kv { request, timeout_ms, witness, .. } => {
+            Request::Kv { request, timeout_ms, .. } => {
                 let deadline = deadline(timeout_ms);
-                Response::Kv(
-                    self.with_leader(deadline, || self.serve(request, *witness, deadline)).await,
-                )
+                Response::Kv(self.with_leader(deadline, || self.serve(request, deadline)).await)
             }
             Request::Step { step, timeout_ms } => {
                 let deadline = deadline(timeout_ms);
@@ -207,13 +205,18 @@ impl Replica {
             Request::Vote(vote) => Box::pin(self.handle_vote(vote)).await,
             Request::PreVote(vote) => Box::pin(self.handle_pre_vote(vote)).await,
             Request::Append(append) => reply(Box::pin(self.handle_append(append.clone())).await),
-            Request::TransferLeader(transfer) => {
-                let transfer = convert::raft_transfer(transfer);
-                let handled = Box::pin(self.group.raft.handle_transfer_leader(transfer)).await;
-                let handled = handled.map(|result| result.map_err(|error| error.to_string()));
-                reply(handled.map(Response::TransferLeader))
-            }
+            Request::TransferLeader(transfer) => Box::pin(self.handle_transfer(transfer)).await,
         }
+    }
+
+    async fn handle_transfer(&self, transfer: &TransferLeader) -> Response {
+        if transfer.is_released {
+            self.group.lease.released_by(transfer.from);
+        }
+        let handled =
+            self.group.raft.handle_transfer_leader(convert::raft_transfer(transfer)).await;
+        let handled = handled.map(|result| result.map_err(|error| error.to_string()));
+        reply(handled.map(Response::TransferLeader))
     }
 
     /// Replicates and applies the commands of coordinators.

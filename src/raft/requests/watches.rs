@@ -41,8 +41,8 @@ impl Replica {
         }
         let mut batch = self.watch_here(request, deadline).await?;
         if batch.is_empty() && request.served_by != ServedBy::Anyone {
-            let round = self.confirm_by_round(deadline);
-            batch = self.confirm_watch(request, &batch, round, deadline).await?;
+            let fresh = self.confirm_read(deadline);
+            batch = self.confirm_watch(request, &batch, fresh, deadline).await?;
         }
         if !batch.is_empty() && request.served_by == ServedBy::OwnFollower {
             self.changes.awaited().send_replace(());

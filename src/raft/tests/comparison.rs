@@ -24,7 +24,7 @@ const WRITES: u64 = 2 * CHECKPOINT_ENTRIES + 100;
 async fn put(replica: &Replica, number: u64) -> Result<(), Error> {
     let key = Key::new(format!("key-{number}")).expect("it is short");
     let request = KeyWrite::put(key, Value::text("value")).into();
-    replica.serve(&request, None, Deadline::after(Duration::from_secs(30))).await.map(|_| ())
+    replica.serve(&request, Deadline::after(Duration::from_secs(30))).await.map(|_| ())
 }
 
 #[tokio::test(flavor = "multi_thread")]

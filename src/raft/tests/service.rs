@@ -55,25 +55,19 @@ async fn a_restarted_replica_votes_only_after_it_has_asked_its_group() {
 
 /// It has applied its whole log and saved its own vote, but may have lost acknowledged entries.
 #[tokio::test(flavor = "multi_thread")]
-async fn no_witness_confirms_a_restarted_leader() {
+async fn a_stopped_or_restarted_leader_has_no_lease() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let replica = open(alone(dir.path())).await;
     replica.form().await.expect("the group forms");
-    replica.confirm_by_round(Deadline::after(Duration::from_secs(30))).await.expect("it leads");
-    let witness = replica.witness().expect("it may vote");
-    let confirmed = async {
-        while !replica.is_confirmed_by(witness) {
-            tokio::task::yield_now().await;
-        }
-    };
-    tokio::time::timeout(Duration::from_secs(30), confirmed).await.expect("it becomes idle");
+    replica.confirm_read(Deadline::after(Duration::from_secs(30))).await.expect("it leads");
+    assert!(replica.lease_index().is_some());
     replica.shutdown().await;
-    assert_eq!(replica.witness(), None);
+    assert_eq!(replica.lease_index(), None);
     drop(replica);
 
     let replica = open(alone(dir.path())).await;
     replica.group.formation.lock().has_asked = true;
-    assert!(!replica.is_confirmed_by(witness));
+    assert_eq!(replica.lease_index(), None);
     replica.shutdown().await;
 }
 

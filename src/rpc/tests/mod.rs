@@ -59,7 +59,7 @@ const HELD: Request = Request::Identify;
 fn large(bytes: usize) -> Request {
     let key = Key::new("key").unwrap();
     let request = KeyWrite::put(key, Value::bytes(vec![0; bytes])).into();
-    Request::Kv { request, timeout_ms: 0, id: None, witness: None }
+    Request::Kv { request, timeout_ms: 0, id: None }
 }
 
 /// A call that panics.

@@ -1,0 +1,287 @@
+//! The leader's lease, under which it serves linearizable reads from its own state (Raft thesis
+//! §6.4.1). Followers promise nothing. The next leader waits instead, as in `LeaseGuard` (arXiv
+//! 2512.15659), so elections, restarts and fast failover need no rules of their own.
+//!
+//! # Rules
+//!
+//! 1. A lease lasts for [`LEASE_MS`] from the *sending* of a message that a quorum has
+//!    acknowledged. It ends before the leader votes for another replica.
+//! 2. A new leader commits nothing for [`COMMIT_WAIT_MS`]. One of its voters acknowledged the old
+//!    leader's message before it voted, so every older lease began before the election ended.
+//! 3. A lease counts only once the leader has applied an entry of its own, and every membership
+//!    that it has sent. Then it knows all earlier commits, and what a quorum is.
+//! 4. A read must see the highest commit index that the leader has sent, because a follower may
+//!    have exposed that entry.
+//! 5. A leader that hands over releases its lease for good. If its own wait is over, no lease is
+//!    left, and a successor whose log ends with an entry of that leader doesn't wait. Any leader
+//!    with a lease between the two would have an entry in that log, by rule 3.
+//!
+//! All times are by [`Clock::steady_ms`], which can't be set and counts a suspend.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::RwLock;
+
+use crate::planted::{self, Bug};
+use crate::protocol::log::Payload;
+use crate::protocol::peer::{Append, AppendReply};
+use crate::store::state::State;
+use crate::types::clock::Clock;
+use crate::types::ids::{Index, LogId, NodeId, Vote};
+
+/// The duration of a lease. It is part of the protocol: all members must agree on it.
+const LEASE_MS: u64 = 250;
+/// The wait of a new leader. The rates of two clocks must differ by less than the margin.
+const COMMIT_WAIT_MS: u64 = LEASE_MS + LEASE_MS / 10;
+
+/// The lease of one replica, across its terms.
+pub(crate) struct LeaderLease {
+    node: NodeId,
+    clock: Arc<dyn Clock>,
+    state: RwLock<LeaseState>,
+}
+
+#[derive(Default)]
+struct LeaseState {
+    /// `None` unless this process has won an election, and may still hold a lease.
+    leadership: Option<Leadership>,
+    /// When the leases of all earlier leaders are over.
+    commit_from_ms: u64,
+    /// The highest commit index in any message.
+    sent_commit: Index,
+    /// The last leader that has handed over without leaving a lease behind.
+    released_by: Option<Vote>,
+}
+
+struct Leadership {
+    vote: Vote,
+    /// For each follower, when the newest message that it has acknowledged was sent.
+    acknowledged_ms: BTreeMap<NodeId, u64>,
+    /// The last membership entry in any message.
+    sent_membership: Index,
+}
+
+/// When a message was sent, and by which leader.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct SendStamp {
+    pub(crate) vote: Vote,
+    pub(crate) sent_ms: u64,
+}
+
+impl LeaderLease {
+    /// No lease, even if the saved vote names this replica: it may have lost the end of its log.
+    pub(crate) fn new(node: NodeId, clock: Arc<dyn Clock>) -> Self {
+        Self { node, clock, state: RwLock::default() }
+    }
+
+    /// Records a new vote of this replica, before anything depends on it. `last` ends its log.
+    pub(crate) fn voting(&self, vote: Vote, last: Option<LogId>) {
+        let mut state = self.state.write();
+        state.leadership = None;
+        if !vote.committed || vote.node != self.node {
+            return;
+        }
+        state.leadership =
+            Some(Leadership { vote, acknowledged_ms: BTreeMap::new(), sent_membership: 0 });
+        let is_released = state.released_by.zip(last).is_some_and(|(by, last)| is_of(last, by));
+        if !is_released && !planted::bug(Bug::SkipCommitWait) {
+            state.commit_from_ms = self.clock.steady_ms() + COMMIT_WAIT_MS;
+        }
+    }
+
+    /// For how long a leader must still not commit.
+    pub(crate) fn commit_wait(&self) -> Duration {
+        let from_ms = self.state.read().commit_from_ms;
+        Duration::from_millis(from_ms.saturating_sub(self.clock.steady_ms()))
+    }
+
+    /// Records a message before it is sent.
+    pub(crate) fn sending(&self, append: &Append) -> SendStamp {
+        let mut state = self.state.write();
+        state.sent_commit = state.sent_commit.max(append.committed.map_or(0, |id| id.index));
+        if let Some(leadership) = &mut state.leadership
+            && let Some(entry) =
+                append.entries.iter().rfind(|it| matches!(it.payload, Payload::Membership(_)))
+        {
+            leadership.sent_membership = leadership.sent_membership.max(entry.id.index);
+        }
+        SendStamp { vote: append.vote, sent_ms: self.clock.steady_ms() }
+    }
+
+    /// Records the reply of a follower to the message with this stamp.
+    pub(crate) fn answered(&self, follower: NodeId, stamp: SendStamp, reply: &AppendReply) {
+        match reply {
+            AppendReply::Success | AppendReply::Partial { .. } => {}
+            AppendReply::Conflict | AppendReply::HigherVote(_) => return,
+        }
+        let mut state = self.state.write();
+        if let Some(leadership) = state.leadership.as_mut().filter(|it| it.vote == stamp.vote) {
+            let newest = leadership.acknowledged_ms.entry(follower).or_default();
+            *newest = stamp.sent_ms.max(*newest);
+        }
+    }
+
+    /// Ends the lease of the leadership with this vote for good. Returns whether all earlier leases
+    /// are over, too.
+    pub(crate) fn release(&self, vote: Vote) -> bool {
+        if !planted::bug(Bug::KeepLease) {
+            self.state.write().leadership.take_if(|it| it.vote == vote);
+        }
+        self.commit_wait().is_zero()
+    }
+
+    /// Records that [`LeaderLease::release`] has returned `true` at the leader with this vote.
+    pub(crate) fn released_by(&self, vote: Vote) {
+        self.state.write().released_by = Some(vote);
+    }
+
+    /// If the lease is valid now, the entry that a linearizable read must see. `applied` is the
+    /// replica's state, taken after the read has arrived.
+    pub(crate) fn read_index(&self, applied: &State) -> Option<Index> {
+        let state = self.state.read();
+        let leadership = state.leadership.as_ref()?;
+        let last = applied.applied.filter(|last| is_of(*last, leadership.vote))?;
+        let now_ms = self.clock.steady_ms();
+        let is_recent =
+            |sent_ms: &u64| now_ms < sent_ms + LEASE_MS || planted::bug(Bug::EndlessLease);
+        let follows = |voter: &&NodeId| {
+            **voter == self.node || leadership.acknowledged_ms.get(voter).is_some_and(is_recent)
+        };
+        let is_quorum = |set: &BTreeSet<NodeId>| 2 * set.iter().filter(follows).count() > set.len();
+        let voters = &applied.membership.membership.voters;
+        // A successor that is the only voter commits without a message, and so without the wait.
+        let is_voter = voters.iter().any(|set| set.contains(&self.node));
+        let is_valid =
+            is_voter && last.index >= leadership.sent_membership && voters.iter().all(is_quorum);
+        is_valid.then_some(last.index.max(state.sent_commit))
+    }
+}
+
+/// Whether the leader with this vote has created the entry.
+pub(crate) fn is_of(entry: LogId, vote: Vote) -> bool {
+    (entry.term, entry.leader) == (vote.term, vote.node)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+
+    use super::*;
+    use crate::protocol::log::{Entry, Membership, StoredMembership};
+
+    #[derive(Default)]
+    struct ManualClock(AtomicU64);
+
+    impl Clock for ManualClock {
+        fn now_ms(&self) -> u64 {
+            0
+        }
+
+        fn steady_ms(&self) -> u64 {
+            self.0.load(Relaxed)
+        }
+
+        fn boot(&self) -> Option<u128> {
+            None
+        }
+    }
+
+    const OWN: Vote = Vote { term: 5, node: NodeId(1), committed: true };
+    const EARLIER: Vote = Vote { term: 4, node: NodeId(2), committed: true };
+    const THREE: &[&[u64]] = &[&[1, 2, 3]];
+
+    fn id(vote: Vote, index: Index) -> LogId {
+        LogId { term: vote.term, leader: vote.node, index }
+    }
+
+    fn heartbeat(vote: Vote) -> Append {
+        Append { vote, prev: None, entries: Vec::new(), committed: None, as_of: None, group_ms: 0 }
+    }
+
+    fn state(last: LogId, sets: &[&[u64]]) -> State {
+        let voters = sets.iter().map(|set| set.iter().copied().map(NodeId).collect()).collect();
+        let membership = Membership { voters, ..Membership::default() };
+        let membership = Arc::new(StoredMembership { id: None, membership });
+        State { applied: Some(last), membership, ..State::default() }
+    }
+
+    fn follower() -> (LeaderLease, Arc<ManualClock>) {
+        let clock = Arc::new(ManualClock::default());
+        (LeaderLease::new(OWN.node, Arc::<ManualClock>::clone(&clock)), clock)
+    }
+
+    /// Node 1, elected and acknowledged by node 2 at the time 0.
+    fn leader() -> (LeaderLease, Arc<ManualClock>) {
+        let (lease, clock) = follower();
+        lease.voting(OWN, None);
+        lease.answered(NodeId(2), lease.sending(&heartbeat(OWN)), &AppendReply::Success);
+        (lease, clock)
+    }
+
+    #[test]
+    fn a_lease_counts_from_the_sending_of_an_acknowledged_message() {
+        let (lease, clock) = leader();
+        let applied = state(id(OWN, 9), THREE);
+        let early = lease.sending(&heartbeat(OWN));
+        clock.0.store(LEASE_MS - 1, Relaxed);
+        assert_eq!(lease.read_index(&applied), Some(9));
+        clock.0.store(LEASE_MS, Relaxed);
+        let now = lease.sending(&heartbeat(OWN));
+        for (case, node, stamp, reply) in [
+            ("a late reply", 3, early, AppendReply::Success),
+            ("a refusal", 3, now, AppendReply::HigherVote(EARLIER)),
+            ("a learner", 4, now, AppendReply::Success),
+            ("another term", 3, lease.sending(&heartbeat(EARLIER)), AppendReply::Success),
+        ] {
+            lease.answered(NodeId(node), stamp, &reply);
+            assert_eq!(lease.read_index(&applied), None, "{case}");
+        }
+        lease.answered(NodeId(3), now, &AppendReply::Success);
+        assert_eq!(lease.read_index(&applied), Some(9));
+        lease.voting(Vote { term: 6, node: NodeId(2), committed: false }, None);
+        assert_eq!(lease.read_index(&applied), None, "it has voted for another replica");
+    }
+
+    #[test]
+    fn a_lease_needs_an_own_entry_and_a_quorum_of_each_set_of_voters() {
+        let (lease, _) = leader();
+        assert_eq!(lease.read_index(&state(id(EARLIER, 9), THREE)), None);
+        for sets in [&[&[1, 2, 3, 4][..]][..], &[&[1, 2, 3], &[1, 3, 4]], &[&[2]]] {
+            assert_eq!(lease.read_index(&state(id(OWN, 9), sets)), None, "{sets:?}");
+        }
+    }
+
+    #[test]
+    fn a_read_sees_the_commits_and_memberships_that_were_sent() {
+        let (lease, _) = leader();
+        lease.sending(&Append { committed: Some(id(OWN, 11)), ..heartbeat(OWN) });
+        assert_eq!(lease.read_index(&state(id(OWN, 9), THREE)), Some(11));
+        let change = Entry { id: id(OWN, 12), payload: Payload::Membership(Membership::default()) };
+        lease.sending(&Append { entries: vec![change], ..heartbeat(OWN) });
+        assert_eq!(lease.read_index(&state(id(OWN, 11), THREE)), None);
+        assert_eq!(lease.read_index(&state(id(OWN, 12), THREE)), Some(12));
+    }
+
+    #[test]
+    fn a_release_is_final_and_counts_only_after_the_leaders_own_wait() {
+        let (lease, clock) = leader();
+        assert!(!lease.release(OWN));
+        lease.answered(NodeId(2), lease.sending(&heartbeat(OWN)), &AppendReply::Success);
+        assert_eq!(lease.read_index(&state(id(OWN, 9), THREE)), None);
+        clock.0.store(COMMIT_WAIT_MS, Relaxed);
+        assert!(lease.release(OWN));
+    }
+
+    #[test]
+    fn only_the_direct_successor_of_a_release_commits_at_once() {
+        let between = Vote { node: NodeId(3), ..EARLIER };
+        for (last, wait_ms) in [(EARLIER, 0), (between, COMMIT_WAIT_MS)] {
+            let (lease, _) = follower();
+            lease.released_by(EARLIER);
+            lease.voting(OWN, Some(id(last, 8)));
+            assert_eq!(lease.commit_wait(), Duration::from_millis(wait_ms));
+        }
+    }
+}
