@@ -26,12 +26,17 @@ enum FaultKind {
     PowerLossAll,
     /// At any step of the disk, such as between a write and its sync.
     PowerLossAtStep,
+    /// The process is stopped, or its machine is suspended.
     Pause,
     Isolate,
     /// The node can either send or receive.
     IsolateOneWay,
     /// A leader is partitioned from its followers, but clients and coordinators still reach it.
     CutOffLeader,
+    /// The same by a firewall that refuses connections, so that the leader seems to have crashed.
+    FirewallLeader,
+    /// A leader hands over, and its successor can't connect to tell it of the election.
+    HandOver,
     Link,
     Reset,
     SlowLinks,
@@ -42,6 +47,7 @@ enum FaultKind {
     FullMemory,
     /// Another program fills one disk or those of a group, if the run has small disks.
     FullDisk,
+    /// The clocks drift, and the wall clock is wrong.
     Skew,
     /// The wall clock is set to a wrong time, and corrected a little later.
     ClockStep,
@@ -51,7 +57,7 @@ enum FaultKind {
     HealNetwork,
 }
 
-const KINDS: [FaultKind; 22] = [
+const KINDS: [FaultKind; 24] = [
     FaultKind::Kill,
     FaultKind::KillAll,
     FaultKind::Stop,
@@ -62,6 +68,8 @@ const KINDS: [FaultKind; 22] = [
     FaultKind::Isolate,
     FaultKind::IsolateOneWay,
     FaultKind::CutOffLeader,
+    FaultKind::FirewallLeader,
+    FaultKind::HandOver,
     FaultKind::Link,
     FaultKind::Reset,
     FaultKind::SlowLinks,
@@ -78,6 +86,9 @@ const KINDS: [FaultKind; 22] = [
 
 /// The error of a wall clock that was set: up to five days.
 const CLOCK_STEP_MS: Range<i64> = -432_000_000..432_000_000;
+
+/// The error of the rate of a clock. Two clocks differ by just less than leases allow.
+const DRIFT: Range<f64> = -0.045..0.045;
 
 /// How long memory or a disk stays full.
 const FULL_MS: Range<u64> = 200..6000;
@@ -181,7 +192,9 @@ impl Faults {
                     net.block(if deaf { other } else { at }, if deaf { at } else { other }, true);
                 }
             }
-            FaultKind::CutOffLeader => cut_off_leader(nodes[at].group(), net, nodes),
+            FaultKind::CutOffLeader | FaultKind::FirewallLeader | FaultKind::HandOver => {
+                cut_off_leader(kind, nodes[at].group(), net, nodes)
+            }
             FaultKind::Link => {
                 if let Some(other) = self.one_of(&others) {
                     net.block(at, other, true);
@@ -201,7 +214,7 @@ impl Faults {
             FaultKind::FullMemory => self.fill_memory(at, now, nodes),
             FaultKind::FullDisk => self.fill_disks(at, now, nodes),
             FaultKind::Skew => {
-                let rate = 1.0 + self.rng.random_range(-0.05..0.05);
+                let rate = 1.0 + self.rng.random_range(DRIFT);
                 nodes[at].skew(rate, self.rng.random_range(-5000..5000));
             }
             FaultKind::ClockStep => self.step_clock(now, &nodes[at]),
@@ -334,6 +347,7 @@ impl Faults {
                     net.power_on(at);
                     nodes[at].start();
                 }
+                Undo::Resume(at) if self.rng.random_ratio(1, 3) => nodes[at].wake(),
                 Undo::Resume(at) => nodes[at].resume(),
                 Undo::SetClock(at) => nodes[at].step_clock(0),
                 Undo::FreeMemory(at) => nodes[at].fill_memory(0),
@@ -343,14 +357,28 @@ impl Faults {
     }
 }
 
-fn cut_off_leader(group: Option<usize>, net: &Net, nodes: &[SimNode]) {
+fn cut_off_leader(kind: FaultKind, group: Option<usize>, net: &Net, nodes: &[SimNode]) {
     let members = || nodes.iter().filter(|node| node.group() == group);
     let Some(leader) = members().find(|node| node.inspect(None).is_some_and(|it| it.leads)) else {
         return;
     };
     for follower in members().filter(|node| node.addr != leader.addr) {
-        net.block(leader.addr, follower.addr, true);
-        net.block(follower.addr, leader.addr, true);
+        let (leader, follower) = (leader.addr, follower.addr);
+        match kind {
+            FaultKind::HandOver => net.refuse(follower, leader),
+            FaultKind::FirewallLeader => {
+                net.refuse(follower, leader);
+                net.refuse(leader, follower);
+                net.reset(leader, follower);
+            }
+            _ => {
+                net.block(leader, follower, true);
+                net.block(follower, leader, true);
+            }
+        }
+    }
+    if kind == FaultKind::HandOver {
+        leader.hand_over();
     }
 }
 

@@ -70,18 +70,20 @@ impl Host for Machine {
     }
 }
 
-/// The wall clock of one machine.
+/// The wall clock and the steady clock of one machine.
 #[derive(Default)]
 pub(in crate::sim) struct Wall {
     elapsed_ms: AtomicI64,
+    steady_us: AtomicU64,
     skew_ms: AtomicI64,
     boots: AtomicU64,
     off: AtomicBool,
 }
 
 impl Wall {
-    /// Advances the clock by one millisecond.
-    pub(in crate::sim) fn advance(&self) {
+    /// Advances the clocks by one millisecond, which the steady clock counts as `rate`.
+    pub(in crate::sim) fn advance(&self, rate: f64) {
+        self.steady_us.fetch_add(whole(1000.0 * rate), Ordering::SeqCst);
         self.elapsed_ms.fetch_add(1, Ordering::SeqCst);
     }
 
@@ -111,7 +113,7 @@ impl Clock for Wall {
     }
 
     fn steady_ms(&self) -> u64 {
-        self.elapsed_ms.load(Ordering::SeqCst).unsigned_abs()
+        self.steady_us.load(Ordering::SeqCst) / 1000
     }
 
     fn boot(&self) -> Option<u128> {

@@ -60,6 +60,8 @@ struct NetState {
     dials: Vec<Dial>,
     hosts: BTreeMap<HostAddr, NetHost>,
     blocked: BTreeSet<(HostAddr, HostAddr)>,
+    /// Links on which a firewall refuses new connections.
+    refused: BTreeSet<(HostAddr, HostAddr)>,
     slow: BTreeMap<(HostAddr, HostAddr), Delay>,
     /// The percentage of requests that arrive at a replica again, after their reply.
     duplicates_percent: u32,
@@ -131,6 +133,7 @@ impl Net {
             dials: Vec::new(),
             hosts: BTreeMap::new(),
             blocked: BTreeSet::new(),
+            refused: BTreeSet::new(),
             slow: BTreeMap::new(),
             duplicates_percent: 0,
         };
@@ -218,6 +221,11 @@ impl Net {
         }
     }
 
+    /// Refuses new connections from one host to another.
+    pub(in crate::sim) fn refuse(&self, from: HostAddr, to: HostAddr) {
+        self.lock().refused.insert((from, to));
+    }
+
     /// Sets the delay of the link from one host to another.
     pub(in crate::sim) fn slow(&self, from: HostAddr, to: HostAddr, delay: Delay) {
         self.lock().slow.insert((from, to), delay);
@@ -240,6 +248,7 @@ impl Net {
     pub(in crate::sim) fn heal(&self) {
         let mut state = self.lock();
         state.blocked.clear();
+        state.refused.clear();
         state.slow.clear();
     }
 
@@ -323,7 +332,7 @@ impl NetState {
             }
             let delay = self.delay(to, from);
             let host = self.hosts.entry(to).or_default();
-            let accepted = host.listens;
+            let accepted = host.listens && !self.refused.contains(&(from, to));
             if accepted {
                 host.backlog.push_back(conn);
                 let acceptor = host.acceptor.take();

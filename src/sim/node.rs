@@ -197,7 +197,7 @@ impl SimNode {
 
     /// Advances the machine by one millisecond. Returns how the process ended, if it did.
     pub(in crate::sim) fn step(&mut self) -> Option<ProcessExit> {
-        self.wall.advance();
+        self.wall.advance(self.rate);
         let process = self.process.as_mut()?;
         if let Some(paused) = &mut process.paused {
             *paused += self.rate;
@@ -339,6 +339,22 @@ impl SimNode {
         self.disk_bytes = bytes;
         if let Some(process) = &self.process {
             process.disk.limit(bytes);
+        }
+    }
+
+    /// Ends a pause that timers have not counted, as after a suspend of the machine.
+    pub(in crate::sim) fn wake(&mut self) {
+        if let Some(process) = &mut self.process {
+            process.paused = None;
+        }
+    }
+
+    /// Makes the replica transfer its leadership, and keep running.
+    pub(in crate::sim) fn hand_over(&self) {
+        if let Some(process) = &self.process
+            && let Some(replica) = process.handles.lock().replica.clone()
+        {
+            process.steps.spawn(async move { replica.group.transfer_leadership().await });
         }
     }
 
