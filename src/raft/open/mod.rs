@@ -34,7 +34,6 @@ use crate::raft::replication::leader_staleness::LeaderStaleness;
 use crate::raft::replication::network::{Addresses, Network};
 use crate::raft::replication::snapshot_stream::{SnapshotReceiver, SnapshotSends};
 use crate::raft::shared::comparison::DivergenceCheck;
-use crate::raft::shared::cpu_pressure;
 use crate::raft::shared::group_time::GroupTime;
 use crate::raft::shared::lease::LeaderLease;
 use crate::raft::shared::memory_budget::MemoryBudget;
@@ -143,7 +142,7 @@ impl Replica {
             let replica = replica.clone();
             async move { replica.read_log_index(deadline).await }
         };
-        self.spawn(read_index::run(waiters, timeout, cpu_pressure::detector(), round));
+        self.spawn(read_index::run(waiters, timeout, round));
         self.start_tasks();
     }
 

@@ -2,22 +2,21 @@
 //! blocked by a lock, proposes the batches to Raft, and releases the replies.
 //!
 //! Group commit: a round executes all queued jobs, so that they share an entry, a sync and a
-//! message to each follower. On a saturated CPU, the entry stays open for a few more rounds
-//! ([`BatchWindow`]). Rounds are pipelined: the next one doesn't wait for the commit.
+//! message to each follower. Rounds are pipelined: the next one doesn't wait for the commit.
 //!
 //! Most jobs take microseconds, and run in this task. One that takes longer is rolled back, and
 //! runs again on another thread, so that reads and connections need not wait for it.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 use std::{iter, mem};
 
-use futures::future::OptionFuture;
 use openraft::errors::ClientWriteError;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::yield_now;
-use tokio::time::{MissedTickBehavior, interval, sleep_until, timeout};
+use tokio::time::{MissedTickBehavior, interval, timeout};
 
 use crate::executor::{Executed, Executor, Inputs, Job, TimeLimit};
 use crate::limits::{BATCH_COMMANDS_MAX, EXECUTION_TIME_MAX, INLINE_TIME_MAX};
@@ -26,8 +25,6 @@ use crate::protocol::command::{Action, Batch, Outcome};
 use crate::raft::adapter::type_config::{ResultSender, TypeConfig};
 use crate::raft::replica::Replica;
 use crate::raft::replica::proposals::{JobAnswer, JobQueues, QueuedJob};
-use crate::raft::shared::batch_window::BatchWindow;
-use crate::raft::shared::cpu_pressure;
 use crate::rpc::Gatherer;
 use crate::store::apply::ApplyVerdict;
 use crate::store::blocking::blocking;
@@ -69,7 +66,6 @@ struct BatchWaiter {
 struct Task {
     replica: Replica,
     executor: Executor,
-    window: BatchWindow,
     chain: watch::Sender<Chain>,
     /// The jobs of the batches that are not proposed to Raft yet.
     waiters: VecDeque<BatchWaiter>,
@@ -87,7 +83,6 @@ pub(crate) async fn run(replica: Replica, queues: JobQueues<mpsc::Receiver<Queue
     let JobQueues { mut urgent, mut normal } = queues;
     let mut task = Task {
         executor: Executor::new(host::random()),
-        window: BatchWindow::for_writes(Arc::clone(&replica.counters.proposals)),
         chain: watch::Sender::default(),
         waiters: VecDeque::new(),
         parked: VecDeque::new(),
@@ -95,10 +90,8 @@ pub(crate) async fn run(replica: Replica, queues: JobQueues<mpsc::Receiver<Queue
         has_ticked: false,
         replica,
     };
-    let (mut is_saturated, mut ticks) = (cpu_pressure::detector(), interval(TICK));
+    let mut ticks = interval(TICK);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    // The end of the wait, while a batch stays open for more jobs.
-    let mut open_until = None;
     let (mut round, mut is_idle, mut gatherer) = (Vec::new(), true, Gatherer::default());
     loop {
         tokio::select! {
@@ -112,23 +105,17 @@ pub(crate) async fn run(replica: Replica, queues: JobQueues<mpsc::Receiver<Queue
                 }
                 round.push(first);
             }
-            Some(()) = OptionFuture::from(open_until.map(sleep_until)) => {}
         }
         round.extend(queued(&mut urgent).chain(queued(&mut normal)));
         let has_work = !round.is_empty() || !task.parked.is_empty();
         if has_work && task.round(&mut round, &mut urgent).await.is_none() {
             return;
         }
-        // Parked jobs may be waiting for a transaction in the batch.
-        let may_wait = || task.parked.is_empty() && is_saturated();
-        let size = task.waiters.iter().map(|waiter| waiter.clients).sum();
-        let is_open = size > 0 || open_until.is_some();
-        open_until = is_open.then(|| task.window.wait_until(size, may_wait)).flatten();
-        if open_until.is_none() && task.submit().await.is_none() {
+        if task.submit().await.is_none() {
             return;
         }
         let is_done = task.chain.borrow().batches == 0 || !task.replica.group.leads();
-        is_idle = !has_work && open_until.is_none() && is_done;
+        is_idle = !has_work && is_done;
         if is_idle {
             // The tip would keep replaced values alive.
             task.executor.release_tip();
@@ -334,7 +321,8 @@ impl Task {
             let count =
                 self.waiters.iter().take_while(|waiter| waiter.index == batch.index).count();
             let mut waiters: Vec<BatchWaiter> = self.waiters.drain(..count).collect();
-            let in_flight = self.window.track(waiters.iter().map(|waiter| waiter.clients).sum());
+            let clients = waiters.iter().map(|waiter| waiter.clients).sum();
+            self.replica.counters.proposals.fetch_add(clients, Relaxed);
             let (sender, result) = ResultSender::new();
             if planted::bug(Bug::EarlyReply) && has_no_effects(&batch) {
                 for BatchWaiter { index, outcome, sender: early, .. } in waiters.drain(..) {
@@ -359,7 +347,7 @@ impl Task {
                         Err(_) => chain.broken = Some(Break::Deposed),
                     }
                 });
-                drop(in_flight);
+                replica.counters.proposals.fetch_sub(clients, Relaxed);
                 for BatchWaiter { index, outcome, sender, .. } in waiters {
                     let answer = verdict.clone().map(|verdict| match verdict {
                         ApplyVerdict::Applied => JobAnswer::Applied(index, outcome, progress),

@@ -2,12 +2,9 @@
 //! §6.4), which all waiting reads share.
 //!
 //! A round that starts after a read has arrived confirms that read. So one round at a time is
-//! enough, and costs one message to each follower, however many reads wait. A lone read starts a
-//! round at once. On a saturated CPU, a round waits briefly for most of the other reads
-//! ([`BatchWindow`]). The result of a round is the index that the state must have applied. Each
-//! read waits for that on its own.
+//! enough, and costs one message to each follower, however many reads wait. The result of a round is
+//! the index that the state must have applied. Each read waits for that on its own.
 
-use std::iter;
 use std::time::Duration;
 
 use openraft::ReadPolicy;
@@ -19,7 +16,6 @@ use crate::planted::{self, Bug};
 use crate::protocol::command::Action;
 use crate::raft::adapter::type_config::TypeConfig;
 use crate::raft::replica::Replica;
-use crate::raft::shared::batch_window::BatchWindow;
 use crate::types::deadline::Deadline;
 use crate::types::error::Error;
 use crate::types::ids::Index;
@@ -31,8 +27,6 @@ const EXPIRY_LATE_MS: u64 = 1000;
 /// A read that waits for a round.
 #[derive(Debug)]
 pub(crate) struct ReadWaiter {
-    /// The number of clients that share the read.
-    clients: usize,
     deadline: Deadline,
     confirmed: oneshot::Sender<Result<Index, Error>>,
 }
@@ -46,22 +40,16 @@ pub(crate) fn queue() -> (mpsc::Sender<ReadWaiter>, mpsc::Receiver<ReadWaiter>) 
 pub(crate) async fn run<F>(
     mut queue: mpsc::Receiver<ReadWaiter>,
     timeout: Duration,
-    mut is_saturated: impl FnMut() -> bool,
     round: impl Fn(Deadline) -> F,
 ) where
     F: Future<Output = Result<Index, Error>>,
 {
-    let mut window = BatchWindow::for_reads();
-    let (mut waiting, clients) = (Vec::new(), |waiter: &ReadWaiter| waiter.clients);
-    while !waiting.is_empty() || queue.recv_many(&mut waiting, 1).await > 0 {
-        window.fill(&mut queue, &mut waiting, clients, &mut is_saturated).await;
+    let mut waiting = Vec::new();
+    while queue.recv_many(&mut waiting, REQUESTS_IN_FLIGHT_MAX).await > 0 {
         waiting.retain(|waiter| !waiter.confirmed.is_closed());
         let Some(last) = waiting.iter().map(|waiter| waiter.deadline).max() else { continue };
         let confirmed = round(last.at_most(timeout)).await;
-        let served = waiting.len();
-        waiting.extend(iter::from_fn(|| queue.try_recv().ok()));
-        window.observe(waiting.iter().map(clients).sum());
-        for waiter in waiting.drain(..served) {
+        for waiter in waiting.drain(..) {
             // The receiver is gone if the deadline of the read has passed.
             drop(waiter.confirmed.send(confirmed.clone()));
         }
@@ -69,15 +57,11 @@ pub(crate) async fn run<F>(
 }
 
 /// Waits for the next round and returns its result.
-async fn next_round(
-    queue: &mpsc::Sender<ReadWaiter>,
-    clients: usize,
-    deadline: Deadline,
-) -> Result<Index, Error> {
+async fn next_round(queue: &mpsc::Sender<ReadWaiter>, deadline: Deadline) -> Result<Index, Error> {
     let stopped = || Error::unavailable("the replica is stopping");
     let result = async {
         let (confirmed, result) = oneshot::channel();
-        queue.send(ReadWaiter { clients, deadline, confirmed }).await.map_err(|_| stopped())?;
+        queue.send(ReadWaiter { deadline, confirmed }).await.map_err(|_| stopped())?;
         result.await.map_err(|_| stopped())?
     };
     tokio::time::timeout_at(deadline.instant().into(), result).await.map_err(|_| late())?
@@ -90,21 +74,12 @@ fn late() -> Error {
 impl Replica {
     /// Waits until the state includes everything that was committed when this was called.
     pub(crate) async fn confirm_read(&self, deadline: Deadline) -> Result<(), Error> {
-        self.confirm_for(1, deadline).await
-    }
-
-    /// The same for a read that this many clients share.
-    pub(crate) async fn confirm_for(
-        &self,
-        clients: usize,
-        deadline: Deadline,
-    ) -> Result<(), Error> {
         if planted::bug(Bug::SkipReadIndex) && self.group.leads() {
             return Ok(());
         }
         let index = match self.lease_index() {
             Some(index) => index,
-            None => Box::pin(next_round(&self.reads, clients, deadline)).await?,
+            None => Box::pin(next_round(&self.reads, deadline)).await?,
         };
         self.wait_applied(index, deadline).await
     }
@@ -195,7 +170,6 @@ mod tests {
 
     use tokio::sync::Mutex;
     use tokio::task::yield_now;
-    use tokio::time::timeout;
 
     use super::*;
 
@@ -204,9 +178,7 @@ mod tests {
     }
 
     /// Rounds that report their start and end on a signal. Their results are 1, 2, ….
-    fn manual_rounds(
-        is_saturated: bool,
-    ) -> (mpsc::Sender<ReadWaiter>, mpsc::Sender<()>, mpsc::Receiver<()>) {
+    fn manual_rounds() -> (mpsc::Sender<ReadWaiter>, mpsc::Sender<()>, mpsc::Receiver<()>) {
         let (reads, queue) = queue();
         let (end, ends) = mpsc::channel(8);
         let (started, starts) = mpsc::channel(8);
@@ -221,16 +193,16 @@ mod tests {
                 Ok(state.1)
             }
         };
-        tokio::spawn(run(queue, Duration::from_secs(10), move || is_saturated, round));
+        tokio::spawn(run(queue, Duration::from_secs(10), round));
         (reads, end, starts)
     }
 
     #[tokio::test]
     async fn a_read_that_comes_during_a_round_is_served_by_the_next_one() {
-        let (reads, end, mut starts) = manual_rounds(false);
+        let (reads, end, mut starts) = manual_rounds();
         let read = || {
             let reads = reads.clone();
-            tokio::spawn(async move { next_round(&reads, 1, soon()).await })
+            tokio::spawn(async move { next_round(&reads, soon()).await })
         };
         let first: Vec<_> = (0..3).map(|_| read()).collect();
         starts.recv().await.expect("a first round");
@@ -250,35 +222,14 @@ mod tests {
         }
     }
 
-    #[tokio::test(start_paused = true)]
-    async fn on_a_saturated_cpu_a_round_waits_for_most_of_the_recent_reads() {
-        let (reads, end, mut starts) = manual_rounds(true);
-        let read = |count| {
-            for _ in 0..count {
-                let reads = reads.clone();
-                tokio::spawn(async move { next_round(&reads, 1, soon()).await });
-            }
-        };
-        let ms = Duration::from_millis(1);
-        read(20);
-        starts.recv().await.expect("there were no other reads");
-        read(16);
-        tokio::time::sleep(ms).await;
-        end.send(()).await.expect("a round");
-        assert!(timeout(ms, starts.recv()).await.is_err(), "the first 20 may come back");
-        read(12);
-        assert!(timeout(ms, starts.recv()).await.is_ok(), "these are three quarters");
-        assert_eq!(reads.capacity(), REQUESTS_IN_FLIGHT_MAX);
-    }
-
     #[tokio::test]
     async fn there_is_no_round_without_a_waiting_read_and_no_wait_without_rounds() {
         let (reads, waiters) = queue();
         let (confirmed, gone) = oneshot::channel();
         drop(gone);
-        reads.send(ReadWaiter { clients: 1, deadline: soon(), confirmed }).await.expect("queued");
+        reads.send(ReadWaiter { deadline: soon(), confirmed }).await.expect("queued");
         let never = |_| async { panic!("a round without reads") };
-        let ended = tokio::spawn(run(waiters, Duration::from_secs(10), || false, never));
+        let ended = tokio::spawn(run(waiters, Duration::from_secs(10), never));
         yield_now().await;
         drop(reads);
         ended.await.expect("it ends with the queue");
@@ -286,6 +237,6 @@ mod tests {
         let (reads, waiters) = queue();
         drop(waiters);
         let stopping = Error::unavailable("the replica is stopping");
-        assert_eq!(next_round(&reads, 1, soon()).await, Err(stopping));
+        assert_eq!(next_round(&reads, soon()).await, Err(stopping));
     }
 }

@@ -34,7 +34,7 @@ impl Replica {
         let _permit = self.permit()?;
         match request {
             KvRequest::Write { write, .. } if write.only_reads() => {
-                self.confirm_for(write.clients(), deadline).await?;
+                self.confirm_read(deadline).await?;
                 self.read_only(write, deadline).await
             }
             KvRequest::Write { write, write_id } => {
@@ -42,7 +42,7 @@ impl Replica {
             }
             KvRequest::Get { key, consistency, at_least, from } => {
                 if *consistency != Consistency::Stale {
-                    self.confirm_for(1, deadline).await?;
+                    self.confirm_read(deadline).await?;
                 }
                 let read = self.read(key, *consistency, at_least, deadline).await?;
                 Ok(KvReply::Read(read.paged(*from)))
