@@ -4,7 +4,7 @@
 //! map in memory with snapshots. Stateless coordinators hash keys to groups. `docs/architecture.md`
 //! is the guide to the design. This is the path of one `PUT /kv?key=user:1`:
 //!
-//! 1. [`api`] parses the request into a [`protocol::kv::KvRequest`] and passes it to a store, which
+//! 1. [`api`] parses it into a [`protocol::kv::WriteRequest`] and passes it to a store, which
 //!    is a coordinator or a replica.
 //! 2. [`coordinator`] hashes the key to a group and sends the request to the group's leader.
 //!    [`retry`] decides when it is sent again, and where.

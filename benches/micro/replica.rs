@@ -7,7 +7,7 @@ use sagedb::api::{Rpc, replica_router};
 use sagedb::backend::{GroupBackup, Kv, Options, ReplicaApi};
 use sagedb::metrics::{Measured, MetricsReport};
 use sagedb::protocol::command::ClientWrite;
-use sagedb::protocol::kv::{Acks, Batched, KvReply, KvRequest, Read};
+use sagedb::protocol::kv::{Acks, Batched, Get, KvReply, KvRequest, Read, WriteRequest, Written};
 use sagedb::protocol::output::Output;
 use sagedb::protocol::peer::{Hello, Request, Response};
 use sagedb::rpc::{FrameReceiver, FrameSender, Service};
@@ -32,7 +32,7 @@ use crate::data;
 /// The constant replies.
 #[derive(Debug)]
 struct Replica {
-    written: KvReply,
+    written: Written,
     read: Read,
 }
 
@@ -54,13 +54,17 @@ impl Replica {
         let (ts, version) = (1_755_248_123_456, 17);
         let key = KeyWritten { version, existed: true, expires: None, value: None, score: None };
         let (output, acks) = (Output::Written(key), Acks { acks: 2, quorum: 2 });
-        let written = KvReply::Written { at: at.clone(), ts, output, acks };
+        let written = Written { at: at.clone(), ts, output, acks };
         let item = Item { value: data::value(0), ts, version, expires: Expiry::NEVER };
         Self { written, read: Read { at, now: 0, item: Some(item), lag_ms: None, page: None } }
     }
 
     fn answer(&self, request: &KvRequest) -> KvReply {
-        if request.is_write() { self.written.clone() } else { KvReply::Read(self.read.clone()) }
+        if request.is_write() {
+            KvReply::Written(self.written.clone())
+        } else {
+            KvReply::Read(self.read.clone())
+        }
     }
 }
 
@@ -69,8 +73,12 @@ impl Measured for Replica {
 }
 
 impl Kv for Replica {
-    async fn call(&self, request: &KvRequest, _deadline: Deadline) -> Result<KvReply, Error> {
-        Ok(self.answer(request))
+    async fn get(&self, _get: &Get, _deadline: Deadline) -> Result<Read, Error> {
+        Ok(self.read.clone())
+    }
+
+    async fn write(&self, _request: &WriteRequest, _deadline: Deadline) -> Result<Written, Error> {
+        Ok(self.written.clone())
     }
 
     async fn scan(&self, _scan: Scan, _deadline: Deadline) -> Result<Scanned, Error> {

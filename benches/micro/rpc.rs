@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use axum::serve::ListenerExt;
 use criterion::{BenchmarkId, Criterion, Throughput};
 use sagedb::limits::REQUEST_TIMEOUT_DEFAULT;
+use sagedb::protocol::kv::KvRequest;
 use sagedb::protocol::peer::{Request, Response};
 use sagedb::rpc::{Caller, Dialer, RpcTarget};
 use sagedb::types::deadline::Deadline;
@@ -65,7 +66,7 @@ impl Link {
 /// Makes calls one after the other.
 async fn call(caller: Caller, task: u64, rounds: u64) {
     let put = KeyWrite::put(data::key(task), data::value(task));
-    let request = Request::Kv { request: put.into(), timeout_ms: 5000, id: None };
+    let request = Request::Kv { request: KvRequest::Write(put.into()), timeout_ms: 5000, id: None };
     for _ in 0..rounds {
         let reply = caller.call(&request, Deadline::after(REQUEST_TIMEOUT_DEFAULT)).await;
         assert!(matches!(reply, Ok(Response::Kv(Ok(_)))), "{reply:?}");

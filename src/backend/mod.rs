@@ -25,7 +25,7 @@ use keyspace::redis::reply::Reply;
 
 use crate::metrics::Measured;
 use crate::protocol::command::ClientWrite;
-use crate::protocol::kv::{Batched, KvReply, KvRequest};
+use crate::protocol::kv::{Batched, Get, Read, WriteRequest, Written};
 use crate::protocol::redis::{RedisClient, Unit};
 use crate::types::deadline::Deadline;
 use crate::types::error::Error;
@@ -54,12 +54,19 @@ pub(crate) use pool::{COUNTED_BYTES_MIN, Permit, RECEIVED};
 /// Every method returns before its deadline, unless that is soft. [`Error::outcome`] tells whether
 /// a failed write may have taken effect.
 pub trait Kv: Measured + Send + Sync + 'static {
-    /// Reads or writes keys of one group, or executes a transaction on any keys.
-    fn call(
+    /// Reads one key.
+    fn get(
         &self,
-        request: &KvRequest,
+        get: &Get,
         deadline: Deadline,
-    ) -> impl Future<Output = Result<KvReply, Error>> + Send;
+    ) -> impl Future<Output = Result<Read, Error>> + Send;
+
+    /// Writes keys of one group, or executes a transaction on any keys.
+    fn write(
+        &self,
+        request: &WriteRequest,
+        deadline: Deadline,
+    ) -> impl Future<Output = Result<Written, Error>> + Send;
 
     /// Lists or counts the keys of a span.
     fn scan(

@@ -4,10 +4,10 @@
 //!
 //! The ring has the groups east, north and south, each with three replicas. A client puts `user:1`:
 //!
-//! 1. [`Dispatcher::send_to_owner`] hashes the key to `ab…`. This point belongs to north.
-//! 2. [`Dispatcher::send_to_group`] gives the write an id in the session with north: slot 0,
+//! 1. [`Dispatcher::write`] hashes the key to `ab…`. This point belongs to north.
+//! 2. [`Dispatcher::write_in`] gives the write an id in the session with north: slot 0,
 //!    sequence number 1.
-//! 3. [`Dispatcher::send_with_retries`] sends the write to `north-1`, the last known leader.
+//! 3. [`Dispatcher::send`] sends the write to `north-1`, the last known leader.
 //!    `north-1` refuses it, because `north-2` leads now. So `north-2` is next.
 //! 4. `north-2` commits the write, but the connection breaks before the reply. The outcome is
 //!    unknown, so the write is retried. North deduplicates it by its id, and returns the first
@@ -34,8 +34,9 @@ use crate::limits::{ANSWER_TIMEOUT, IN_DOUBT_OUTAGE_MAX, ROUTE_PAUSE_MAX};
 use crate::logs;
 use crate::metrics::Counter;
 use crate::planted::{self, Bug};
+use crate::protocol::call::{Attempt, Call, Propose};
 use crate::protocol::command::{Action, ClientWrite, Outcome};
-use crate::protocol::kv::{KvReply, KvRequest};
+use crate::protocol::kv::{WriteRequest, Written};
 use crate::protocol::peer::{Identity, Request, Response};
 use crate::retry::{AttemptResult, Contact, RequestKind, ask_group, matching};
 use crate::rpc::{CallError, RpcTarget};
@@ -71,15 +72,6 @@ pub(super) struct RequestCounts {
     pub(super) cross_shard: Counter,
 }
 
-/// A request to a group.
-pub(super) struct GroupCall<'a, T> {
-    pub(super) kind: RequestKind,
-    /// Builds the request from its remaining time, in milliseconds.
-    pub(super) request: &'a (dyn Fn(u32) -> Request + Sync),
-    /// Returns the result in a reply, or `None` if the reply does not match the request.
-    pub(super) read: fn(Response) -> Option<Result<T, Error>>,
-}
-
 impl<P: Peers> Dispatcher<P> {
     pub(super) fn new(peers: P) -> Self {
         Self {
@@ -98,13 +90,36 @@ impl<P: Peers> Dispatcher<P> {
         *tick.insert(next)
     }
 
-    /// Sends a request to the group that owns its keys. If the keys move meanwhile, the request
-    /// follows them.
-    pub(super) async fn send_to_owner(
+    /// Sends a read to the group that owns `key`.
+    pub(super) async fn read<C: Call>(
         &self,
-        request: &KvRequest,
+        key: &Key,
+        call: &C,
         deadline: Deadline,
-    ) -> Result<KvReply, Error> {
+    ) -> Result<C::Reply, Error> {
+        let send = |group: Arc<GroupView>| async move { self.send(&group, call, deadline).await };
+        self.follow(|ring| Ok(ring.owner(Token::of_key(key))), send, deadline).await
+    }
+
+    /// Sends a write to the group that owns its keys.
+    pub(super) async fn write(
+        &self,
+        request: &WriteRequest,
+        deadline: Deadline,
+    ) -> Result<Written, Error> {
+        let send =
+            |group: Arc<GroupView>| async move { self.write_in(&group, request, deadline).await };
+        self.follow(|ring| owner(ring, &request.write), send, deadline).await
+    }
+
+    /// Calls `send` with the group that `owner` chooses. If the keys move meanwhile, the request
+    /// follows them.
+    async fn follow<T, F: Future<Output = Result<T, Error>>>(
+        &self,
+        owner: impl Fn(&RingSnapshot) -> Result<&Arc<GroupView>, Error>,
+        send: impl Fn(Arc<GroupView>) -> F,
+        deadline: Deadline,
+    ) -> Result<T, Error> {
         let mut active = self.ring.active_by(deadline).await?;
         // The group that has taken the keys over from the one that was asked last.
         let mut successor = None;
@@ -112,9 +127,9 @@ impl<P: Peers> Dispatcher<P> {
         loop {
             let group = match successor.and_then(|id| active.group(id)) {
                 Some(group) => group,
-                None => owner(&active, request)?,
+                None => owner(&active)?,
             };
-            let wrong = match self.send_to_group(group, request, deadline).await {
+            let wrong = match send(Arc::clone(group)).await {
                 Err(Error::WrongShard(wrong)) => wrong,
                 result => return result,
             };
@@ -125,58 +140,31 @@ impl<P: Peers> Dispatcher<P> {
         }
     }
 
-    /// Sends a read or write to a group. A write without an id gets one, so that it can be retried
+    /// Sends a write to a group. A write without an id gets one, so that it can be retried
     /// until its outcome is known.
     ///
     /// # Errors
     /// [`Error::WrongShard`] if the group does not own the keys. Then it has written nothing.
-    pub(super) async fn send_to_group(
+    pub(super) async fn write_in(
         &self,
         group: &GroupView,
-        request: &KvRequest,
+        request: &WriteRequest,
         deadline: Deadline,
-    ) -> Result<KvReply, Error> {
-        let write = match request {
-            KvRequest::Write { write, write_id: None }
-                if !write.only_reads() && !planted::bug(Bug::RetryUnknown) =>
-            {
-                write
-            }
-            KvRequest::Write { .. }
-            | KvRequest::Get { .. }
-            | KvRequest::GetAll { .. }
-            | KvRequest::CrossShard(_) => {
-                return self.send(group, request, deadline).await;
-            }
-        };
+    ) -> Result<Written, Error> {
+        if request.kind() != RequestKind::Write || planted::bug(Bug::RetryUnknown) {
+            return self.send(group, request, deadline).await;
+        }
         loop {
             // Before a member is chosen: this may take long enough for another to lead.
             let slot = self.slot(group, deadline).await?;
             let write_id = Some(WriteId::Session(slot.write));
-            let request = KvRequest::Write { write: write.clone(), write_id };
+            let request = WriteRequest { write: request.write.clone(), write_id };
             match self.send(group, &request, deadline).await {
                 // No attempt was lost, so the write can use a new session.
                 Err(Error::NoSession) => group.session.ended(&slot),
                 result => return result,
             }
         }
-    }
-
-    /// Sends a request as it is.
-    pub(super) async fn send(
-        &self,
-        group: &GroupView,
-        request: &KvRequest,
-        deadline: Deadline,
-    ) -> Result<KvReply, Error> {
-        let send = |timeout_ms| Request::Kv {
-            request: request.clone(),
-            timeout_ms,
-            id: logs::current_request(),
-        };
-        let read = |reply| if let Response::Kv(result) = reply { Some(result) } else { None };
-        let call = GroupCall { kind: RequestKind::of(request), request: &send, read };
-        self.send_with_retries(group, &call, deadline).await
     }
 
     /// Proposes a change that is not a client's write. Returns the entry and its outcome.
@@ -187,49 +175,49 @@ impl<P: Peers> Dispatcher<P> {
         action: &(dyn Fn() -> Action + Sync),
         deadline: Deadline,
     ) -> Result<(Index, Outcome), Error> {
-        let request = |timeout_ms| Request::Propose { action: action(), timeout_ms };
-        let read = |reply| if let Response::Proposed(result) = reply { Some(result) } else { None };
-        self.send_with_retries(group, &GroupCall { kind, request: &request, read }, deadline).await
+        self.send(group, &Propose { kind, action }, deadline).await
     }
 
     /// Sends a call to the members of a group until there is a result or `deadline` has passed.
     /// `retry` decides which member is next.
-    pub(super) async fn send_with_retries<T>(
+    pub(super) async fn send<C: Call>(
         &self,
         group: &GroupView,
-        call: &GroupCall<'_, T>,
+        call: &C,
         deadline: Deadline,
-    ) -> Result<T, Error> {
-        let candidates = || group.candidates(call.kind);
+    ) -> Result<C::Reply, Error> {
+        let candidates = || group.candidates(call.kind());
         let attempt = async |member, timeout| self.attempt(group, call, &member, timeout).await;
         let pause = async |time| {
             sleep(time).await;
             Ok(())
         };
-        ask_group(call.kind, deadline, &self.retries, candidates, attempt, pause).await
+        ask_group(call.kind(), deadline, &self.retries, candidates, attempt, pause).await
     }
 
     /// Sends a call to one member, once.
-    pub(super) async fn attempt<T>(
+    pub(super) async fn attempt<C: Call>(
         &self,
         group: &GroupView,
-        call: &GroupCall<'_, T>,
+        call: &C,
         member: &Contact,
         timeout: Duration,
-    ) -> AttemptResult<T> {
-        let (deadline, request) = (Deadline::after(timeout), (call.request)(whole_ms(timeout)));
+    ) -> AttemptResult<C::Reply> {
+        let deadline = Deadline::after(timeout);
+        let request =
+            call.request(Attempt { timeout_ms: whole_ms(timeout), id: logs::current_request() });
         let is_proposal = matches!(request, Request::Propose { .. });
         let target = if is_proposal { group.proposal_target(member) } else { group.target(member) };
         let reply = pin!(self.peers.call(&target, &request, deadline));
-        let reply = match call.kind {
+        let reply = match call.kind() {
             // Not sent again to another leader.
             RequestKind::AnyRead | RequestKind::Write => reply.await,
             RequestKind::IdempotentWrite | RequestKind::LeaderRead => {
                 self.while_leading(group, member, reply).await
             }
         };
-        let result = matching(reply.map(call.read));
-        if group.observe(call.kind, member, &result) {
+        let result = matching(reply.map(C::reply));
+        if group.observe(call.kind(), member, &result) {
             self.ring.refresh.notify_one();
         }
         result
@@ -333,19 +321,13 @@ impl<P: Peers> Dispatcher<P> {
     }
 }
 
-/// The group that owns the keys of a request.
-fn owner<'a>(active: &'a RingSnapshot, request: &KvRequest) -> Result<&'a Arc<GroupView>, Error> {
+/// The group that owns the keys of a write.
+fn owner<'a>(active: &'a RingSnapshot, write: &ClientWrite) -> Result<&'a Arc<GroupView>, Error> {
     let owner = |key: &Key| active.owner(Token::of_key(key));
     let of_all = |keys: &mut dyn Iterator<Item = &Key>| {
         let mut groups = keys.map(owner);
         let group = groups.next().ok_or(Error::MissingKey)?;
         if groups.all(|other| other.id == group.id) { Ok(group) } else { Err(Error::CrossShard) }
-    };
-    let write = match request {
-        KvRequest::Get { key, .. } => return Ok(owner(key)),
-        KvRequest::Write { write, .. } => write,
-        // Sent to a group directly.
-        KvRequest::GetAll { .. } | KvRequest::CrossShard(_) => return Err(Error::MissingKey),
     };
     match write {
         ClientWrite::Key(write) => Ok(owner(&write.key)),

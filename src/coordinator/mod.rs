@@ -59,7 +59,7 @@ use crate::coordinator::requests::{backup, batch, scan, transact, watch, write_a
 use crate::limits::ROUTE_MARGIN;
 use crate::metrics::{Measured, MetricsReport};
 use crate::protocol::command::ClientWrite;
-use crate::protocol::kv::{Batched, KvReply, KvRequest};
+use crate::protocol::kv::{Batched, Get, Read, WriteRequest, Written};
 use crate::protocol::redis::{RedisClient, Unit};
 use crate::rpc::Dialer;
 use crate::types::deadline::Deadline;
@@ -187,13 +187,18 @@ impl<P: Peers> Measured for Coordinator<P> {
 }
 
 impl<P: Peers> Kv for Coordinator<P> {
-    async fn call(&self, request: &KvRequest, deadline: Deadline) -> Result<KvReply, Error> {
+    async fn get(&self, get: &Get, deadline: Deadline) -> Result<Read, Error> {
+        self.dispatcher.requests.single.inc();
+        self.dispatcher.read(&get.key, get, deadline.earlier_by(ROUTE_MARGIN)).await
+    }
+
+    async fn write(&self, request: &WriteRequest, deadline: Deadline) -> Result<Written, Error> {
         let deadline = deadline.earlier_by(ROUTE_MARGIN);
-        let result = self.dispatcher.send_to_owner(request, deadline).await;
+        let result = self.dispatcher.write(request, deadline).await;
         match (result, request) {
             (
                 Err(Error::CrossShard),
-                KvRequest::Write { write: ClientWrite::Txn(txn @ Txn::Atomic { .. }), write_id },
+                WriteRequest { write: ClientWrite::Txn(txn @ Txn::Atomic { .. }), write_id },
             ) => {
                 let transact =
                     transact::transact(&self.dispatcher, txn, write_id.as_ref(), deadline);

@@ -1,53 +1,60 @@
 //! Read-only requests. They run on an applied state, without the executor or a log entry.
 
-use std::sync::Arc;
+use std::borrow::Borrow;
 
-use keyspace::WriteSet;
-use keyspace::command::Run;
+use keyspace::command::{Access, Run};
 use keyspace::redis::error::Abort;
 use keyspace::redis::reply::Reply;
+use keyspace::{Keyspace, WriteSet};
 
+use crate::executor::redis::UnitRunner;
 use crate::executor::tip::Overlay;
 use crate::executor::view::{View, ViewRole};
-use crate::executor::writes::{check_owned, conclude};
-use crate::executor::{Inputs, http, redis};
-use crate::protocol::command::ClientWrite;
-use crate::protocol::output::Output;
-use crate::protocol::redis::Invocation;
+use crate::executor::{Inputs, http};
+use crate::protocol::redis::{Invocation, RedisClient, Unit};
 use crate::store::state::State;
 use crate::types::error::Decline;
+use crate::types::kv::txn::{Txn, TxnOutcome};
 
 pub(crate) use crate::executor::view::check_rights;
 
-/// Executes a transaction, batch or pipeline that only reads.
+/// Executes the first units of a Redis pipeline that only reads, at least one.
 ///
 /// # Errors
-/// [`Abort::Locked`] if a prepared transaction may write a key, or a key is about to
-/// expire, and [`Abort::Timeout`] if an inline
-/// limit is over.
-pub(crate) fn read(
+/// If the first unit aborts. [`Abort::Locked`] means that a prepared transaction may write a key,
+/// or that a key is about to expire.
+pub(crate) fn units(
     state: &State,
-    request: &ClientWrite,
+    client: &RedisClient,
+    units: &[impl Borrow<Unit>],
     inputs: &Inputs,
-) -> Result<Result<Output, Decline>, Abort> {
-    if let Err(wrong) = check_owned(state, request) {
+) -> Result<Vec<Reply>, Abort> {
+    run(state, Some(client), inputs, |db| {
+        UnitRunner { client, inputs }.pipeline(db, units, Access::Read)
+    })
+}
+
+/// Executes an HTTP transaction or batch that only reads. It aborts as [`units`] does.
+pub(crate) fn txn(
+    state: &State,
+    txn: &Txn,
+    inputs: &Inputs,
+) -> Result<Result<TxnOutcome, Decline>, Abort> {
+    if let Err(wrong) = txn.keys().try_for_each(|key| state.check_owned(key)) {
         return Ok(Err(wrong.into()));
     }
-    let client =
-        if let ClientWrite::Redis(pipeline) = request { Some(&*pipeline.client) } else { None };
+    run(state, None, inputs, |db| Ok(http::txn(db, txn)?.map_err(Decline::Impossible)))
+}
+
+fn run<T>(
+    state: &State,
+    client: Option<&RedisClient>,
+    inputs: &Inputs,
+    read: impl FnOnce(&mut Keyspace<'_>) -> Result<T, Abort>,
+) -> Result<T, Abort> {
     let now_us = inputs.group_ms.max(state.clock).saturating_mul(1000);
     let view = View { state, overlay: &Overlay::new(), role: ViewRole::Reader, client, now_us };
-    let (result, ..) = view.run(WriteSet::default(), (0, inputs), |db| match request {
-        ClientWrite::Redis(pipeline) => redis::pipeline(db, pipeline, inputs).map(Ok),
-        ClientWrite::Txn(txn) => {
-            let outcome = http::txn(db, txn)?.map_err(Decline::Impossible);
-            Ok(outcome.map(|outcome| Output::Txn(Arc::new(outcome))))
-        }
-        ClientWrite::Key(_) | ClientWrite::DeleteSpan { .. } | ClientWrite::RaiseVersions(_) => {
-            Ok(Err(Decline::Abandoned))
-        }
-    });
-    conclude(result, request, inputs)
+    view.run(WriteSet::default(), (0, inputs), read).0
 }
 
 /// Executes a command that uses no keys, such as `ECHO`, at the time `now_us`.

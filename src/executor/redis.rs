@@ -1,6 +1,6 @@
 //! Pipelines, transactions and scripts of Redis clients, on one key space.
 
-use std::sync::Arc;
+use std::borrow::Borrow;
 
 use bytes::Bytes;
 use keyspace::Keyspace;
@@ -12,51 +12,13 @@ use keyspace::redis::reply::Reply;
 use crate::executor::{Inputs, lookups};
 use crate::limits::SESSION_ANSWER_BYTES_MAX;
 use crate::planted::{self, Bug};
-use crate::protocol::output::Output;
-use crate::protocol::redis::{Exec, Invocation, Pipeline, RedisClient, Unit};
+use crate::protocol::redis::{Exec, Invocation, RedisClient, Unit};
 use crate::scripts::{self, ScriptContext};
 use crate::types::error::Error;
 use crate::types::key::Key;
 
 /// A read-only pipeline ends once its replies have this many bytes.
 const READ_REPLY_BYTES: usize = 1024 * 1024;
-
-/// Executes the first units of a pipeline: until one aborts, or the replies are long. The
-/// coordinator sends the others again.
-///
-/// # Errors
-/// If the first unit aborts.
-pub(super) fn pipeline(
-    db: &mut Keyspace<'_>,
-    pipeline: &Pipeline,
-    inputs: &Inputs,
-) -> Result<Output, Abort> {
-    let runner = UnitRunner { client: &pipeline.client, inputs };
-    // The group must be able to remember the replies to writes.
-    let remembered_max = usize::try_from(SESSION_ANSWER_BYTES_MAX).unwrap_or(usize::MAX);
-    let (mut replies, mut bytes) = (Vec::with_capacity(pipeline.units.len()), 0);
-    for unit in &pipeline.units {
-        let savepoint = db.savepoint();
-        db.budget.set_reserved(bytes);
-        let reply = runner.unit(db, unit);
-        bytes += reply.as_ref().map_or(0, Reply::held_bytes);
-        match reply {
-            Err(abort) if replies.is_empty() => return Err(abort),
-            Ok(reply) if replies.is_empty() || pipeline.only_reads || bytes <= remembered_max => {
-                replies.push(reply);
-            }
-            Ok(_) | Err(_) => {
-                db.roll_back(savepoint);
-                break;
-            }
-        }
-        if bytes > if pipeline.only_reads { READ_REPLY_BYTES } else { remembered_max } {
-            break;
-        }
-        db.context.now_us += 1;
-    }
-    Ok(Output::Replies(Arc::new(replies)))
-}
 
 /// Executes the units of one client.
 pub(super) struct UnitRunner<'a> {
@@ -65,6 +27,44 @@ pub(super) struct UnitRunner<'a> {
 }
 
 impl UnitRunner<'_> {
+    /// Executes the first units of a pipeline: until one aborts, or the replies are long. The
+    /// coordinator sends the others again.
+    ///
+    /// # Errors
+    /// If the first unit aborts.
+    pub(super) fn pipeline(
+        &self,
+        db: &mut Keyspace<'_>,
+        units: &[impl Borrow<Unit>],
+        access: Access,
+    ) -> Result<Vec<Reply>, Abort> {
+        let only_reads = access == Access::Read;
+        // The group must be able to remember the replies to writes.
+        let remembered_max = usize::try_from(SESSION_ANSWER_BYTES_MAX).unwrap_or(usize::MAX);
+        let (mut replies, mut bytes) = (Vec::with_capacity(units.len()), 0);
+        for unit in units {
+            let savepoint = db.savepoint();
+            db.budget.set_reserved(bytes);
+            let reply = self.unit(db, unit.borrow());
+            bytes += reply.as_ref().map_or(0, Reply::held_bytes);
+            match reply {
+                Err(abort) if replies.is_empty() => return Err(abort),
+                Ok(reply) if replies.is_empty() || only_reads || bytes <= remembered_max => {
+                    replies.push(reply);
+                }
+                Ok(_) | Err(_) => {
+                    db.roll_back(savepoint);
+                    break;
+                }
+            }
+            if bytes > if only_reads { READ_REPLY_BYTES } else { remembered_max } {
+                break;
+            }
+            db.context.now_us += 1;
+        }
+        Ok(replies)
+    }
+
     pub(super) fn unit(&self, db: &mut Keyspace<'_>, unit: &Unit) -> Result<Reply, Abort> {
         let reply = match unit {
             Unit::Call(call) => return self.call(db, call, self.inputs),

@@ -2,12 +2,14 @@
 
 use std::sync::Arc;
 
+use keyspace::command::Access;
 use keyspace::event::KeyEvent;
 use keyspace::redis::error::{Abort, CommandError};
 use keyspace::{Keyspace, WriteSet};
 
+use crate::executor::redis::UnitRunner;
 use crate::executor::view::{View, ViewRole};
-use crate::executor::{Executed, Executor, Inputs, http, recency, redis};
+use crate::executor::{Executed, Executor, Inputs, http, recency};
 use crate::limits::SPAN_DELETES_MAX;
 use crate::planted::{self, Bug};
 use crate::protocol::command::{Action, ClientWrite, Commit, Outcome};
@@ -106,7 +108,11 @@ impl Executor {
         inputs: &Inputs,
     ) -> Result<Result<Output, Decline>, Abort> {
         Ok(match write {
-            ClientWrite::Redis(pipeline) => Ok(redis::pipeline(db, pipeline, inputs)?),
+            ClientWrite::Redis(pipeline) => {
+                let access = if pipeline.only_reads { Access::Read } else { Access::Write };
+                let runner = UnitRunner { client: &pipeline.client, inputs };
+                Ok(Output::Replies(Arc::new(runner.pipeline(db, &pipeline.units, access)?)))
+            }
             ClientWrite::Key(write) => http::key_write(db, write)?.map(Output::Written),
             ClientWrite::Txn(txn) => {
                 let outcome = http::txn(db, txn)?.map_err(Decline::Impossible);
@@ -222,7 +228,7 @@ fn first_key(write: &ClientWrite) -> Option<Key> {
 }
 
 /// Fails if a write was sent to the wrong group.
-pub(super) fn check_owned(state: &State, write: &ClientWrite) -> Result<(), WrongShard> {
+fn check_owned(state: &State, write: &ClientWrite) -> Result<(), WrongShard> {
     match write {
         ClientWrite::Redis(pipeline) => state.check_owned(&pipeline.route),
         ClientWrite::DeleteSpan { owner_since: Some(since), .. }
@@ -240,7 +246,7 @@ pub(super) fn check_owned(state: &State, write: &ClientWrite) -> Result<(), Wron
 /// # Errors
 /// If the request must be executed again: [`Abort::Locked`], or [`Abort::Timeout`] of an inline
 /// limit.
-pub(super) fn conclude(
+fn conclude(
     result: Result<Result<Output, Decline>, Abort>,
     write: &ClientWrite,
     inputs: &Inputs,

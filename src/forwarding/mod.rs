@@ -15,21 +15,21 @@ use crate::forwarding::watches::Replicated;
 use crate::limits::ROUTE_MARGIN;
 use crate::logs;
 use crate::metrics::{Counter, Measured, MetricsReport};
+use crate::protocol::call::{Attempt, Call};
 use crate::protocol::command::ClientWrite;
-use crate::protocol::kv::{Batched, BatchedOp, KvReply, KvRequest, Read};
-use crate::protocol::output::Output;
+use crate::protocol::kv::{Batched, BatchedOp, Get, Read, WriteRequest, Written};
+use crate::protocol::output::SpanProgress;
 use crate::protocol::peer::{Lane, Request, Response};
 use crate::protocol::watch::Scope;
 use crate::raft::Replica;
-use crate::retry::{Candidates, Contact, RequestKind, ask_group, matching};
+use crate::retry::{Candidates, Contact, ask_group, matching};
 use crate::rpc::{Caller, Dialer, RpcTarget, Service};
 use crate::types::deadline::{Deadline, whole_ms};
 use crate::types::error::Error;
 use crate::types::http::members::{GroupChange, MemberBody, MemberChange};
 use crate::types::http::{ReadyBody, ReplicaStatus, Role};
 use crate::types::ids::Index;
-use crate::types::key::Key;
-use crate::types::kv::consistency::{Consistency, GroupIndex};
+use crate::types::kv::consistency::Consistency;
 use crate::types::kv::scan::{Deleted, Scan, Scanned, Span};
 use crate::types::kv::txn::{Op, Txn};
 use crate::types::kv::write_id::WriteId;
@@ -67,23 +67,17 @@ impl ForwardingReplica {
 
 impl GroupClient {
     /// Sends a request to this replica or to the leader, until there is a result or `deadline` has
-    /// passed. `read` returns the result in a reply, or `None` if the reply does not match the
-    /// request.
-    async fn ask<T>(
-        &self,
-        kind: RequestKind,
-        request: impl Fn(u32) -> Request,
-        read: impl Fn(Response) -> Option<Result<T, Error>>,
-        deadline: Deadline,
-    ) -> Result<T, Error> {
+    /// passed.
+    async fn ask<C: Call>(&self, call: &C, deadline: Deadline) -> Result<C::Reply, Error> {
         let attempt = async |contact: Contact, timeout| {
-            let request = request(whole_ms(timeout));
+            let request = call
+                .request(Attempt { timeout_ms: whole_ms(timeout), id: logs::current_request() });
             let reply = if contact.node == self.here.node {
                 Ok(Service::call(&self.replica, None, request).await)
             } else {
                 self.caller(&contact).call(&request, Deadline::after(timeout)).await
             };
-            matching(reply.map(&read))
+            matching(reply.map(C::reply))
         };
         let pause = async |time| {
             if self.replica.is_quarantined() {
@@ -93,7 +87,7 @@ impl GroupClient {
             drop(tokio::time::timeout(time, self.replica.group.leadership_changed()).await);
             Ok(())
         };
-        ask_group(kind, deadline, &self.retries, || self.candidates(), attempt, pause).await
+        ask_group(call.kind(), deadline, &self.retries, || self.candidates(), attempt, pause).await
     }
 
     fn candidates(&self) -> Candidates {
@@ -137,16 +131,12 @@ impl GroupClient {
 
     /// Serves a linearizable follower read: the leader only provides the read index, the entry that
     /// this replica must have applied.
-    async fn read_here(
-        &self,
-        key: &Key,
-        at_least: &[GroupIndex],
-        deadline: Deadline,
-    ) -> Option<Read> {
+    async fn read_here(&self, get: &Get, deadline: Deadline) -> Option<Read> {
         let leader = self.other_leader()?;
         let deadline = deadline.at_most(FOLLOWER_READ_TIMEOUT);
         let index = self.read_index(leader, deadline).await.ok()?;
-        self.replica.read_at(key, index, at_least, deadline).await.ok()
+        self.replica.wait_applied(index, deadline).await.ok()?;
+        self.replica.read(get, deadline).await.ok()
     }
 }
 
@@ -159,34 +149,22 @@ impl Measured for ForwardingReplica {
 }
 
 impl Kv for ForwardingReplica {
-    async fn call(&self, request: &KvRequest, deadline: Deadline) -> Result<KvReply, Error> {
+    async fn get(&self, get: &Get, deadline: Deadline) -> Result<Read, Error> {
         let deadline = deadline.earlier_by(ROUTE_MARGIN);
-        if let KvRequest::Get { key, consistency: Consistency::Linearizable, at_least, from } =
-            request
-            && let Some(read) = self.group.read_here(key, at_least, deadline).await
+        if get.consistency == Consistency::Linearizable
+            && let Some(read) = self.group.read_here(get, deadline).await
         {
-            return Ok(KvReply::Read(read.paged(*from)));
+            return Ok(read);
         }
-        let kind = RequestKind::of(request);
-        let send = |timeout_ms| Request::Kv {
-            request: request.clone(),
-            timeout_ms,
-            id: logs::current_request(),
-        };
-        let read = |reply| if let Response::Kv(result) = reply { Some(result) } else { None };
-        self.group.ask(kind, send, read, deadline).await
+        self.group.ask(get, deadline).await
+    }
+
+    async fn write(&self, request: &WriteRequest, deadline: Deadline) -> Result<Written, Error> {
+        self.group.ask(request, deadline.earlier_by(ROUTE_MARGIN)).await
     }
 
     async fn scan(&self, scan: Scan, deadline: Deadline) -> Result<Scanned, Error> {
-        let kind = RequestKind::read(scan.consistency);
-        let send = |timeout_ms| Request::Scan {
-            scan: scan.clone(),
-            timeout_ms,
-            id: logs::current_request(),
-        };
-        let read = |reply| if let Response::Scanned(result) = reply { Some(result) } else { None };
-        let part = self.group.ask(kind, send, read, deadline.earlier_by(ROUTE_MARGIN)).await;
-        part.map(Scanned::from)
+        self.group.ask(&scan, deadline.earlier_by(ROUTE_MARGIN)).await.map(Scanned::from)
     }
 
     async fn batch(
@@ -196,7 +174,9 @@ impl Kv for ForwardingReplica {
         deadline: Deadline,
     ) -> Result<Batched, Error> {
         let write = ClientWrite::Txn(Txn::Batch { ops });
-        batched(self.call(&KvRequest::Write { write, write_id }, deadline).await?)
+        let Written { at, ts, output, acks } =
+            self.write(&WriteRequest { write, write_id }, deadline).await?.typed()?;
+        Ok(Batched { at: vec![at], results: BatchedOp::split(output, ts, acks).map(Ok).collect() })
     }
 
     async fn watch(&self, watch: Watch, deadline: Deadline) -> Result<Watcher, Error> {
@@ -225,18 +205,15 @@ impl Kv for ForwardingReplica {
     }
 
     async fn write_all(&self, write: ClientWrite, deadline: Deadline) -> Result<Deleted, Error> {
-        let request = KvRequest::Write { write, write_id: None };
+        let request = WriteRequest { write, write_id: None };
         let mut deleted = 0;
         loop {
-            match self.call(&request, deadline).await {
-                Ok(KvReply::Written { at, output: Output::Deleted { keys, more }, .. }) => {
+            match self.write(&request, deadline).await.and_then(Written::typed) {
+                Ok(Written { at, output: SpanProgress { keys, more }, .. }) => {
                     deleted += u64::from(keys);
                     if !more {
                         return Ok(Deleted { at: vec![at], keys: deleted });
                     }
-                }
-                Ok(other) => {
-                    return Err(Error::outcome_unknown(format!("unexpected reply {other:?}")));
                 }
                 Err(error) if deleted > 0 => {
                     return Err(error.after(&format!("{deleted} keys were deleted")));
@@ -288,11 +265,8 @@ impl Kv for ForwardingReplica {
         }
         let members = self.group.replica.status().members;
         let change = change.within(&name, members.iter().map(|member| &*member.url));
-        let send = |_| Request::ChangeMembers(change.clone());
-        let read =
-            |reply| if let Response::MembersChanged(done) = reply { Some(done) } else { None };
         let deadline = deadline.earlier_by(ROUTE_MARGIN);
-        let waiting = self.group.ask(RequestKind::IdempotentWrite, send, read, deadline).await?;
+        let waiting = self.group.ask(&change, deadline).await?;
         Ok(vec![GroupChange { group: name.to_string(), waiting }])
     }
 }
@@ -300,16 +274,5 @@ impl Kv for ForwardingReplica {
 impl ReplicaApi for ForwardingReplica {
     fn status(&self) -> ReplicaStatus {
         self.group.replica.status()
-    }
-}
-
-/// The results of several operations in one group.
-fn batched(reply: KvReply) -> Result<Batched, Error> {
-    match reply {
-        KvReply::Written { at, ts, output: Output::Txn(outcome), acks } => Ok(Batched {
-            at: vec![at],
-            results: BatchedOp::split(outcome, ts, acks).map(Ok).collect(),
-        }),
-        other => Err(Error::outcome_unknown(format!("unexpected reply {other:?}"))),
     }
 }

@@ -18,6 +18,7 @@ use crate::limits::{
     MEMBERS_MAX, NODES_MAX, RANGES_MAX, SCAN_PART_KEYS_MAX, VOTER_SETS_MAX,
 };
 use crate::protocol::command::Action;
+use crate::protocol::kv::KvRequest;
 use crate::protocol::log::{Entry, Membership, Payload};
 use crate::protocol::peer::{Append, Checkpoint, Checkpoints, Request, Response};
 use crate::resp::fuzz::redis_seeds;
@@ -154,7 +155,7 @@ fn action(action: Action) -> Payload {
 /// A request that deletes a key if it has one of this many versions.
 fn versions(count: usize) -> Vec<u8> {
     let (key, condition) = (Key::new("k").unwrap(), Some(Condition::Version(vec![0; count])));
-    let request = KeyWrite { key, condition, write: Write::Delete }.into();
+    let request = KvRequest::Write(KeyWrite { key, condition, write: Write::Delete }.into());
     message(0, &Request::Kv { request, timeout_ms: 0, id: None })
 }
 

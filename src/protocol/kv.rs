@@ -1,5 +1,4 @@
-//! Client requests to a key-value store, and its replies: the vocabulary of the trait
-//! `backend::Kv`.
+//! Requests about keys, and their replies. `protocol::call` pairs them.
 
 use std::sync::Arc;
 
@@ -8,7 +7,8 @@ use serde::{Deserialize, Serialize};
 use crate::limits::{MIN_INDEXES_MAX, TXN_KEYS_MAX};
 use crate::protocol::command::ClientWrite;
 use crate::protocol::cross_shard::TxnMessage;
-use crate::protocol::output::Output;
+use crate::protocol::output::{FromOutput, Output, PipelineReply};
+use crate::protocol::redis::Query;
 use crate::types::clock::TimestampMs;
 use crate::types::error::Error;
 use crate::types::item::{Item, Version};
@@ -22,117 +22,145 @@ use keyspace::encoding::bounded::bounded;
 
 pub use crate::protocol::output::Acks;
 
-/// A request about some keys. A group answers only if it owns all of them.
+/// Reads one key. The reply is a [`Read`].
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Get {
+    /// The key.
+    pub key: Key,
+    /// How fresh the value must be.
+    pub consistency: Consistency,
+    /// Positions that the state must have reached, at most one for each group. Positions of groups
+    /// that don't own the key are ignored.
+    #[serde(deserialize_with = "bounded::<_, _, MIN_INDEXES_MAX>")]
+    pub at_least: Vec<GroupIndex>,
+    /// Where the page of a large collection starts.
+    pub from: usize,
+}
+
+impl Get {
+    /// A read without positions to reach.
+    pub fn new(key: Key, consistency: Consistency) -> Self {
+        Self { key, consistency, at_least: Vec::new(), from: 0 }
+    }
+}
+
+/// Reads several keys atomically, for a cross-shard transaction. The reply is a [`ReadAll`].
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct GetAll {
+    /// The keys.
+    #[serde(deserialize_with = "bounded::<_, _, TXN_KEYS_MAX>")]
+    pub keys: Vec<Key>,
+}
+
+/// A write or a transaction. The reply is [`Written`].
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct WriteRequest {
+    /// The write.
+    pub write: ClientWrite,
+    /// The id that deduplicates the write. Only a write with an id may be retried while its outcome
+    /// is unknown.
+    pub write_id: Option<WriteId>,
+}
+
+impl From<KeyWrite> for WriteRequest {
+    /// A write without an id.
+    fn from(write: KeyWrite) -> Self {
+        Self { write: ClientWrite::Key(write), write_id: None }
+    }
+}
+
+impl From<Txn> for WriteRequest {
+    /// A transaction without an id.
+    fn from(txn: Txn) -> Self {
+        Self { write: ClientWrite::Txn(txn), write_id: None }
+    }
+}
+
+/// A request about keys, as it is encoded. A group answers only if it owns all of them.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum KvRequest {
     /// Writes.
-    Write {
-        /// The write.
-        write: ClientWrite,
-        /// The id that deduplicates the write. Only a write with an id may be retried while its
-        /// outcome is unknown.
-        write_id: Option<WriteId>,
-    },
+    Write(WriteRequest),
     /// Reads one key.
-    Get {
-        /// The key.
-        key: Key,
-        /// How fresh the value must be.
-        consistency: Consistency,
-        /// Positions that the state must have reached, at most one for each group. Positions of
-        /// groups that don't own the key are ignored.
-        #[serde(deserialize_with = "bounded::<_, _, MIN_INDEXES_MAX>")]
-        at_least: Vec<GroupIndex>,
-        /// Where the page of a large collection starts.
-        from: usize,
-    },
-    /// Reads several keys atomically, for a cross-shard transaction.
-    GetAll {
-        /// The keys.
-        #[serde(deserialize_with = "bounded::<_, _, TXN_KEYS_MAX>")]
-        keys: Vec<Key>,
-    },
+    Get(Get),
+    /// Reads several keys.
+    GetAll(GetAll),
     /// A message of a cross-shard transaction. It is safe to retry.
     CrossShard(Arc<TxnMessage>),
+    /// Executes Redis commands that only read.
+    Query(Query),
 }
 
 impl KvRequest {
     /// The `operationId` of the request in the HTTP API.
     pub fn operation(&self) -> &'static str {
         match self {
-            Self::Get { .. } => "getValue",
-            Self::Write { write: ClientWrite::Key(write), .. } => match write.write {
-                Write::Put { .. } => "putValue",
-                Write::Delete => "deleteValue",
-                Write::Touch { .. } => "touchValue",
-                Write::Restore { .. } => "restore",
-                Write::Add { .. } | Write::AddScore { .. } => "addToCounter",
+            Self::Get(_) => "getValue",
+            Self::GetAll(_) | Self::CrossShard(_) => "transact",
+            Self::Query(_) => "redis",
+            Self::Write(request) => match &request.write {
+                ClientWrite::Key(write) => match write.write {
+                    Write::Put { .. } => "putValue",
+                    Write::Delete => "deleteValue",
+                    Write::Touch { .. } => "touchValue",
+                    Write::Restore { .. } => "restore",
+                    Write::Add { .. } | Write::AddScore { .. } => "addToCounter",
+                },
+                ClientWrite::Txn(Txn::Batch { .. }) => "batch",
+                ClientWrite::Txn(Txn::Atomic { .. }) => "transact",
+                ClientWrite::Redis(_) => "redis",
+                ClientWrite::DeleteSpan { .. } => "deleteKeys",
+                ClientWrite::RaiseVersions(_) => "restore",
             },
-            Self::Write { write: ClientWrite::Txn(Txn::Batch { .. }), .. } => "batch",
-            Self::Write { write: ClientWrite::Txn(_), .. }
-            | Self::GetAll { .. }
-            | Self::CrossShard(_) => "transact",
-            Self::Write { write: ClientWrite::Redis(_), .. } => "redis",
-            Self::Write { write: ClientWrite::DeleteSpan { .. }, .. } => "deleteKeys",
-            Self::Write { write: ClientWrite::RaiseVersions(_), .. } => "restore",
         }
-    }
-
-    /// A read without positions to reach.
-    pub fn get(key: Key, consistency: Consistency) -> Self {
-        Self::Get { key, consistency, at_least: Vec::new(), from: 0 }
     }
 
     /// Whether the request can change the state, so that its outcome can be unknown.
     pub fn is_write(&self) -> bool {
         match self {
-            Self::Write { write, .. } => !write.only_reads(),
+            Self::Write(request) => !request.write.only_reads(),
             Self::CrossShard(_) => true,
-            Self::Get { .. } | Self::GetAll { .. } => false,
-        }
-    }
-
-    /// Whether the request can be retried without taking effect twice.
-    pub fn is_repeatable(&self) -> bool {
-        match self {
-            Self::Write { write, write_id } => write_id.is_some() || write.only_reads(),
-            Self::Get { .. } | Self::GetAll { .. } | Self::CrossShard(_) => true,
+            Self::Get(_) | Self::GetAll(_) | Self::Query(_) => false,
         }
     }
 }
 
-impl From<KeyWrite> for KvRequest {
-    /// A write without an id.
-    fn from(write: KeyWrite) -> Self {
-        Self::Write { write: ClientWrite::Key(write), write_id: None }
-    }
-}
-
-impl From<Txn> for KvRequest {
-    /// A transaction without an id.
-    fn from(txn: Txn) -> Self {
-        Self::Write { write: ClientWrite::Txn(txn), write_id: None }
-    }
-}
-
-/// The reply to a [`KvRequest`].
+/// The reply to a [`KvRequest`], as it is encoded.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum KvReply {
-    /// A write took effect, or a transaction has read.
-    Written {
-        /// The entry that committed the write. If it is read-only, the last applied entry.
-        at: GroupIndex,
-        /// The leader's wall clock when it accepted the write; 0 if it is read-only.
-        ts: TimestampMs,
-        /// The result.
-        output: Output,
-        /// The voters that have the write; none if it only reads.
-        acks: Acks,
-    },
-    /// One key was read.
+    /// To `Write` and `CrossShard`.
+    Written(Written),
+    /// To `Get`.
     Read(Read),
-    /// Several keys were read atomically.
+    /// To `GetAll`.
     ReadAll(ReadAll),
+    /// To `Query`.
+    Queried(PipelineReply),
+}
+
+/// A write took effect, or a transaction has read.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Written<T = Output> {
+    /// The entry that committed the write. If it needed none, the last entry that it has seen.
+    pub at: GroupIndex,
+    /// The leader's wall clock when it accepted the write; 0 if it is read-only.
+    pub ts: TimestampMs,
+    /// The result.
+    pub output: T,
+    /// The voters that have the write; none if it only reads.
+    pub acks: Acks,
+}
+
+impl Written {
+    /// Converts the output from the form in which groups remember it to that of its write.
+    ///
+    /// # Errors
+    /// [`Error::OutcomeUnknown`] if it is the output of another kind of write.
+    pub fn typed<T: FromOutput>(self) -> Result<Written<T>, Error> {
+        let Self { at, ts, output, acks } = self;
+        let mismatch = || Error::outcome_unknown("the reply does not match the request");
+        Ok(Written { at, ts, output: T::from_output(output).ok_or_else(mismatch)?, acks })
+    }
 }
 
 /// The result of a read.

@@ -4,11 +4,12 @@
 
 use std::sync::Arc;
 
+use keyspace::encoding::bounded::bounded;
 use keyspace::redis::error::Abort;
 use keyspace::redis::reply::Reply;
 use serde::{Deserialize, Serialize};
 
-use crate::limits::RESULT_OVERHEAD_BYTES;
+use crate::limits::{PIPELINE_UNITS_MAX, RESULT_OVERHEAD_BYTES};
 use crate::types::clock::TimestampMs;
 use crate::types::error::Decline;
 use crate::types::ids::Index;
@@ -49,6 +50,60 @@ pub enum Output {
     Aborted(Box<Abort>),
     /// A message of a cross-shard transaction was executed, and has no result.
     Done,
+}
+
+/// The output of one kind of write.
+pub trait FromOutput: Sized {
+    /// `None` for the output of another kind.
+    fn from_output(output: Output) -> Option<Self>;
+}
+
+impl FromOutput for KeyWritten {
+    fn from_output(output: Output) -> Option<Self> {
+        if let Output::Written(written) = output { Some(written) } else { None }
+    }
+}
+
+impl FromOutput for Arc<TxnOutcome> {
+    fn from_output(output: Output) -> Option<Self> {
+        if let Output::Txn(outcome) = output { Some(outcome) } else { None }
+    }
+}
+
+/// See [`Output::Deleted`].
+pub(crate) struct SpanProgress {
+    pub(crate) keys: u32,
+    pub(crate) more: bool,
+}
+
+impl FromOutput for SpanProgress {
+    fn from_output(output: Output) -> Option<Self> {
+        if let Output::Deleted { keys, more } = output { Some(Self { keys, more }) } else { None }
+    }
+}
+
+/// The output of a Redis pipeline.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum PipelineReply {
+    /// See [`Output::Replies`].
+    Replies(#[serde(deserialize_with = "bounded::<_, _, PIPELINE_UNITS_MAX>")] Vec<Reply>),
+    /// See [`Output::RepliesLost`].
+    RepliesLost(usize),
+    /// See [`Output::Aborted`].
+    Aborted(Box<Abort>),
+}
+
+impl FromOutput for PipelineReply {
+    fn from_output(output: Output) -> Option<Self> {
+        match output {
+            Output::Replies(replies) if !replies.is_empty() => {
+                Some(Self::Replies(Arc::unwrap_or_clone(replies)))
+            }
+            Output::RepliesLost(executed) => Some(Self::RepliesLost(executed)),
+            Output::Aborted(abort) => Some(Self::Aborted(abort)),
+            _ => None,
+        }
+    }
 }
 
 /// How many voters have a write on disk.

@@ -54,6 +54,10 @@ pub struct Pipeline {
     pub connections: u16,
 }
 
+/// A pipeline that only reads. It needs neither a write id nor an entry in the log.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Query(pub Arc<Pipeline>);
+
 /// What executes atomically, and has one reply.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Unit {

@@ -16,7 +16,7 @@ use tokio::sync::{Mutex, Semaphore};
 use tokio::time::{sleep, timeout_at};
 
 use crate::backend::Kv;
-use crate::protocol::kv::{KvReply, KvRequest};
+use crate::protocol::kv::Get;
 use crate::scripts::{Library, LibraryFunction};
 use crate::store::blocking::blocking;
 use crate::types::deadline::Deadline;
@@ -130,7 +130,7 @@ impl Libraries {
             };
             let condition =
                 Some(version.map_or(Condition::Absent, |it| Condition::Version(vec![it])));
-            match kv.call(&KeyWrite { condition, ..write }.into(), deadline).await {
+            match kv.write(&KeyWrite { condition, ..write }.into(), deadline).await {
                 Err(Error::Declined { why: Decline::VersionMismatch { .. }, .. }) => continue,
                 written => written?,
             };
@@ -157,11 +157,9 @@ impl Libraries {
         if cached.read_at.is_some_and(|at| since.map_or(called < at + LEASE, |since| at > since)) {
             return Ok(cached.clone());
         }
-        let (read_at, request) =
-            (host::now(), KvRequest::get(names::functions(), Consistency::Linearizable));
-        let KvReply::Read(read) = kv.call(&request, deadline).await? else {
-            return Err(Error::unavailable("the reply does not match the request").into());
-        };
+        let read_at = host::now();
+        let read =
+            kv.get(&Get::new(names::functions(), Consistency::Linearizable), deadline).await?;
         let version = read.item.as_ref().map(|item| item.version);
         if version != cached.version {
             // An HTTP client with rights on all keys may have written anything there.

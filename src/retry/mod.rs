@@ -34,12 +34,11 @@ use std::time::Duration;
 use crate::limits::{IN_DOUBT_OUTAGE_MAX, READ_ATTEMPT_MIN, REQUEST_TIMEOUT_MAX, ROUTE_PAUSE_MAX};
 use crate::metrics::Counter;
 use crate::planted::{self, Bug};
-use crate::protocol::kv::KvRequest;
+pub(crate) use crate::protocol::call::RequestKind;
 use crate::rpc::CallError;
 use crate::types::deadline::{Deadline, SOFT_EXTENSION};
 use crate::types::error::Error;
 use crate::types::ids::NodeId;
-use crate::types::kv::consistency::Consistency;
 use crate::types::ring::topology::Member;
 
 /// The first pause before a request is sent to the members of a group again. It doubles.
@@ -67,47 +66,6 @@ pub(crate) struct Candidates {
     pub(crate) members: Vec<Contact>,
     /// For how long the group has been unreachable, if it is.
     pub(crate) outage: Option<Duration>,
-}
-
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum RequestKind {
-    /// A write or another command that must not be retried if its outcome is unknown.
-    Write,
-    /// A write with an id, or a command that takes effect only once. It can be retried.
-    IdempotentWrite,
-    /// A linearizable read. Only the leader can answer, and only the leader takes writes.
-    LeaderRead,
-    /// A stale read: any member can answer.
-    AnyRead,
-}
-
-impl RequestKind {
-    pub(crate) fn read(consistency: Consistency) -> Self {
-        match consistency {
-            Consistency::Linearizable => Self::LeaderRead,
-            Consistency::Stale => Self::AnyRead,
-        }
-    }
-
-    fn is_for_any(self) -> bool {
-        match self {
-            Self::AnyRead => true,
-            Self::Write | Self::IdempotentWrite | Self::LeaderRead => false,
-        }
-    }
-
-    /// The kind of a client's request.
-    pub(crate) fn of(request: &KvRequest) -> Self {
-        match request {
-            KvRequest::Get { consistency, .. } => Self::read(*consistency),
-            KvRequest::GetAll { .. } => Self::LeaderRead,
-            KvRequest::Write { write, .. } if write.only_reads() => Self::LeaderRead,
-            KvRequest::Write { write_id: Some(_), .. } | KvRequest::CrossShard(_) => {
-                Self::IdempotentWrite
-            }
-            KvRequest::Write { write_id: None, .. } => Self::Write,
-        }
-    }
 }
 
 /// The reply to one attempt, or why there is none.

@@ -13,7 +13,7 @@ use checker::event::{Action, Event, Stage};
 use checker::value::Value as Seen;
 use parking_lot::{Mutex, MutexGuard};
 
-use crate::protocol::kv::{KvReply, KvRequest};
+use crate::protocol::kv::{Get, KvReply, KvRequest, WriteRequest, Written};
 use crate::protocol::output::Output;
 use crate::protocol::peer::{Request, Response};
 use crate::rpc::{CallError, Caller, Dialer, RpcTarget};
@@ -160,7 +160,7 @@ impl KvClients {
         let id = events[0].process;
         let mut request = request(id, ops);
         let mut repeats = 0;
-        if let KvRequest::Write { write_id, .. } = &mut request
+        if let KvRequest::Write(WriteRequest { write_id, .. }) = &mut request
             && below(100) < NAMED_PERCENT
         {
             let key = IdempotencyKey::new(&format!("request-{id}")).expect("a valid key");
@@ -313,17 +313,19 @@ fn request(id: u32, ops: &[(usize, KvOpKind)]) -> KvRequest {
         then.push(write.map_or(Op::Get { key: key.clone() }, |write| Op::write(key, write)));
     }
     if then.len() > 1 {
-        return Txn::Atomic { compare, then, otherwise: Vec::new() }.into();
+        return KvRequest::Write(Txn::Atomic { compare, then, otherwise: Vec::new() }.into());
     }
     match then.remove(0) {
-        Op::Get { key } | Op::Top { key, .. } => KvRequest::get(key, Consistency::Linearizable),
+        Op::Get { key } | Op::Top { key, .. } => {
+            KvRequest::Get(Get::new(key, Consistency::Linearizable))
+        }
         Op::Write { key, write, .. } => {
             let version = ops.iter().find_map(|(_, kind)| match kind {
                 KvOpKind::PutIf { version, .. } => Some(*version),
                 _ => None,
             });
             let condition = version.map(|version| Condition::Version(vec![version]));
-            KeyWrite { key, condition, write }.into()
+            KvRequest::Write(KeyWrite { key, condition, write }.into())
         }
     }
 }
@@ -332,12 +334,12 @@ fn request(id: u32, ops: &[(usize, KvOpKind)]) -> KvRequest {
 fn results(reply: KvReply) -> Vec<OpResult> {
     match reply {
         KvReply::Read(read) => vec![OpResult::Read(read.item)],
-        KvReply::Written { output: Output::Written(written), .. } => {
+        KvReply::Written(Written { output: Output::Written(written), .. }) => {
             vec![OpResult::Written(written)]
         }
-        KvReply::Written { output: Output::Txn(outcome), .. } => outcome.results.clone(),
-        KvReply::Written { output, .. } => panic!("no client asks for this: {output:?}"),
-        KvReply::ReadAll(_) => panic!("no client asks for this"),
+        KvReply::Written(Written { output: Output::Txn(outcome), .. }) => outcome.results.clone(),
+        KvReply::Written(Written { output, .. }) => panic!("no client asks for this: {output:?}"),
+        KvReply::ReadAll(_) | KvReply::Queried(_) => panic!("no client asks for this"),
     }
 }
 

@@ -193,7 +193,7 @@ impl Faults {
                 }
             }
             FaultKind::CutOffLeader | FaultKind::FirewallLeader | FaultKind::HandOver => {
-                cut_off_leader(kind, nodes[at].group(), net, nodes)
+                cut_off_leader(kind, nodes[at].group(), net, nodes);
             }
             FaultKind::Link => {
                 if let Some(other) = self.one_of(&others) {

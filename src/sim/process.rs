@@ -20,7 +20,7 @@ use crate::backend::{Kv, Options, OutputBuffers};
 use crate::coordinator::{Coordinator, CoordinatorOptions};
 use crate::limits::DRAIN_TIMEOUT;
 use crate::protocol::command::{Action, ClientWrite};
-use crate::protocol::kv::{Acks, KvReply, KvRequest};
+use crate::protocol::kv::{Acks, KvReply, KvRequest, WriteRequest, Written};
 use crate::protocol::output::Output;
 use crate::protocol::peer::{Hello, Request, Response};
 use crate::raft::{OpenError, Replica, ReplicaEnv, ReplicaOptions, wait_until_replaceable};
@@ -217,7 +217,8 @@ impl Service for Duplicating {
         let is_retried = matches!(
             request,
             Request::Kv {
-                request: KvRequest::Write { write_id: Some(_), .. } | KvRequest::CrossShard(_),
+                request: KvRequest::Write(WriteRequest { write_id: Some(_), .. })
+                    | KvRequest::CrossShard(_),
                 ..
             } | Request::Step { .. }
                 | Request::Propose { action: Action::EndTxn(_), .. }
@@ -269,7 +270,7 @@ impl Front {
         };
         let at = GroupIndex { group: "all".into(), index: 0 };
         let output = Output::Txn(Arc::new(outcome));
-        Ok(KvReply::Written { at, ts: 0, output, acks: Acks::default() })
+        Ok(KvReply::Written(Written { at, ts: 0, output, acks: Acks::default() }))
     }
 }
 
@@ -284,14 +285,18 @@ impl Service for Front {
         };
         let deadline = Deadline::after(Duration::from_millis(u64::from(timeout_ms)));
         // A backup must show what a read-only transaction could have seen.
-        if let KvRequest::Write { write, .. } = &request
+        if let KvRequest::Write(WriteRequest { write, .. }) = &request
             && let ClientWrite::Txn(Txn::Atomic { then, .. }) = write
             && write.only_reads()
             && host::random().is_multiple_of(4)
         {
             return Response::Kv(self.read_backup(then, deadline).await);
         }
-        Response::Kv(self.0.call(&request, deadline).await)
+        Response::Kv(match request {
+            KvRequest::Get(get) => self.0.get(&get, deadline).await.map(KvReply::Read),
+            KvRequest::Write(write) => self.0.write(&write, deadline).await.map(KvReply::Written),
+            other => panic!("no client sends this: {other:?}"),
+        })
     }
 
     async fn stream(&self, _hello: Hello, _sender: FrameSender, _receiver: FrameReceiver) {}

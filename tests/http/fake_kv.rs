@@ -7,7 +7,7 @@ use sagedb::api::{Rpc, coordinator_router, replica_router};
 use sagedb::backend::{CoordinatorApi, GroupBackup, Kv, Options, ReplicaApi};
 use sagedb::metrics::{Measured, MetricsReport};
 use sagedb::protocol::command::ClientWrite;
-use sagedb::protocol::kv::{Acks, Batched, KvReply, KvRequest, Read};
+use sagedb::protocol::kv::{Acks, Batched, Get, Read, WriteRequest, Written};
 use sagedb::protocol::output::Output;
 use sagedb::protocol::peer::{Hello, Request, Response};
 use sagedb::rpc::{FrameReceiver, FrameSender, Service};
@@ -21,7 +21,6 @@ use sagedb::types::key::Key;
 use sagedb::types::kv::consistency::GroupIndex;
 use sagedb::types::kv::scan::{Deleted, Found, Scan, Scanned, Span, Want};
 use sagedb::types::kv::txn::Op;
-use sagedb::types::kv::write::KeyWritten;
 use sagedb::types::kv::write_id::WriteId;
 use sagedb::watch::{Watch, Watcher};
 use tokio::net::TcpListener;
@@ -36,8 +35,7 @@ pub(crate) enum Fake {
     Fails(Error),
     /// No call ever returns.
     Hangs,
-    /// Writes return the result of a read and reads that of a write. The same goes for lists and
-    /// counts.
+    /// Writes return the output of another write. The same goes for lists and counts.
     Confused,
 }
 
@@ -56,16 +54,14 @@ impl Measured for Fake {
 }
 
 impl Kv for Fake {
-    async fn call(&self, request: &KvRequest, _deadline: Deadline) -> Result<KvReply, Error> {
+    async fn get(&self, _get: &Get, _deadline: Deadline) -> Result<Read, Error> {
+        self.fail().await
+    }
+
+    async fn write(&self, _request: &WriteRequest, _deadline: Deadline) -> Result<Written, Error> {
         let Self::Confused = self else { return self.fail().await };
         let at = GroupIndex { group: "fake".into(), index: 1 };
-        if request.is_write() {
-            return Ok(KvReply::Read(Read { at, now: 0, item: None, lag_ms: None, page: None }));
-        }
-        let key =
-            KeyWritten { version: 1, existed: false, expires: None, value: None, score: None };
-        let (output, acks) = (Output::Written(key), Acks { acks: 1, quorum: 1 });
-        Ok(KvReply::Written { at, ts: 1, output, acks })
+        Ok(Written { at, ts: 1, output: Output::Done, acks: Acks::default() })
     }
 
     async fn scan(&self, scan: Scan, _deadline: Deadline) -> Result<Scanned, Error> {

@@ -17,8 +17,7 @@ use crate::backend::Kv;
 use crate::backend::{Permit, RECEIVED};
 use crate::limits::SCAN_LIMIT_MAX;
 use crate::protocol::command::ClientWrite;
-use crate::protocol::kv::{KvReply, KvRequest};
-use crate::protocol::output::Output;
+use crate::protocol::kv::{Get, WriteRequest, Written};
 use crate::types::deadline::Deadline;
 use crate::types::error::{Decline, Error};
 use crate::types::escaped;
@@ -29,6 +28,7 @@ use crate::types::http::{
 use crate::types::item::Item;
 use crate::types::key::Key;
 use crate::types::kv::consistency::GroupIndex;
+use crate::types::kv::txn::TxnOutcome;
 use crate::types::kv::txn::{Op, OpResult, Txn};
 use crate::types::kv::write::{Condition, KeyWrite, Write};
 use crate::types::kv::write_id::WriteId;
@@ -75,11 +75,9 @@ impl<'a, K: Kv> KeyWriteRequest<'a, K> {
     async fn call(self, write: Write, deletes: bool) -> Result<(GroupIndex, WriteBody), Error> {
         let Self { kv, key, condition, write_id, deadline, _permit } = self;
         let write = ClientWrite::Key(KeyWrite { key, condition, write });
-        let request = KvRequest::Write { write, write_id };
-        let reply = ask(deadline, |deadline| kv.call(&request, deadline)).await?;
-        let KvReply::Written { at, ts, output: Output::Written(key), acks } = reply else {
-            return Err(unexpected(&reply));
-        };
+        let request = WriteRequest { write, write_id };
+        let reply = ask(deadline, |deadline| kv.write(&request, deadline)).await?;
+        let Written { at, ts, output: key, acks } = reply.typed()?;
         Ok((at, write_body(ts, acks, key, deletes)))
     }
 }
@@ -142,10 +140,9 @@ pub(crate) async fn get<K: Kv>(api: Arc<Api<K>>, call: ApiCall) -> Result<Respon
         }
         return top(&api, kv, (key, count), query.deadline).await;
     }
-    let get = KvRequest::Get { key, consistency, at_least: min_indexes(headers)?, from };
+    let get = Get { key, consistency, at_least: min_indexes(headers)?, from };
     let _permit = acquire(&api.requests, 1)?;
-    let reply = ask(query.deadline, |deadline| kv.call(&get, deadline)).await?;
-    let KvReply::Read(read) = reply else { return Err(unexpected(&reply)) };
+    let read = ask(query.deadline, |deadline| kv.get(&get, deadline)).await?;
     let is_known = |item: &Item| known.as_ref().is_some_and(|it| it.holds(Some(item.version)));
     let mut response = match &read.item {
         None => plain(StatusCode::NOT_FOUND, CONTENT_JSON, GetBody::NOT_FOUND),
@@ -178,10 +175,8 @@ async fn top<K: Kv>(
     }
     let _permit = acquire(&api.requests, 1)?;
     let request = Txn::Batch { ops: vec![Op::Top { key, count }] }.into();
-    let reply = ask(deadline, |deadline| kv.call(&request, deadline)).await?;
-    let KvReply::Written { at, output: Output::Txn(outcome), .. } = &reply else {
-        return Err(unexpected(&reply));
-    };
+    let reply = ask(deadline, |deadline| kv.write(&request, deadline)).await?;
+    let Written { at, output: outcome, .. } = &reply.typed::<Arc<TxnOutcome>>()?;
     let mut response = match &outcome.results[..] {
         [OpResult::Failed(error)] => {
             return Err(Decline::Impossible((*error).into()).at(at.clone()));
@@ -219,8 +214,4 @@ fn raw_value(item: &Item, page: Option<PageBounds>) -> Response {
         headers.extend(format!("{from}-{to}/{of}").parse().map(|it| (HEADER_PAGE.clone(), it)));
     }
     response
-}
-
-pub(crate) fn unexpected(reply: &KvReply) -> Error {
-    Error::outcome_unknown(format!("unexpected reply {reply:?}"))
 }

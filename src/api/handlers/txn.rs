@@ -11,7 +11,6 @@ use serde::de::DeserializeOwned;
 
 use crate::api::body;
 use crate::api::error::{RequestAccess, describe, error_body};
-use crate::api::handlers::kv::unexpected;
 use crate::api::query::ApiCall;
 use crate::api::response::{plain, set_index, to_json, write_body};
 use crate::api::sender::{acquire, idempotency_key};
@@ -20,13 +19,13 @@ use crate::backend::Kv;
 use crate::backend::{Permit, RECEIVED};
 use crate::limits::TXN_BODY_BYTES_MAX;
 use crate::protocol::command::ClientWrite;
-use crate::protocol::kv::{BatchedOp, KvReply, KvRequest};
-use crate::protocol::output::Output;
+use crate::protocol::kv::{BatchedOp, WriteRequest, Written};
 use crate::types::deadline::Deadline;
 use crate::types::error::{Decline, Error};
 use crate::types::http::txn::{BatchBody, Object, TxnBody};
 use crate::types::http::{CONTENT_JSON, GetBody};
 use crate::types::kv::consistency::GroupIndex;
+use crate::types::kv::txn::TxnOutcome;
 use crate::types::kv::txn::{Op, OpResult, Txn};
 use crate::types::kv::write::Write;
 use crate::types::kv::write_id::WriteId;
@@ -66,12 +65,10 @@ pub(crate) async fn txn<K: Kv>(api: Arc<Api<K>>, call: ApiCall) -> Result<Respon
         Txn::Atomic { then, otherwise, .. } => [OpKind::of(then), OpKind::of(otherwise)],
         Txn::Batch { ops } => [OpKind::of(ops), Vec::new()],
     };
-    let request = KvRequest::Write { write: ClientWrite::Txn(txn), write_id: parsed.write_id };
-    let reply = ask(parsed.deadline, |deadline| kv.call(&request, deadline)).await;
+    let request = WriteRequest { write: ClientWrite::Txn(txn), write_id: parsed.write_id };
+    let reply = ask(parsed.deadline, |deadline| kv.write(&request, deadline)).await;
     let reply = reply.map_err(|error| settle(error, writes))?;
-    let KvReply::Written { at, ts, output: Output::Txn(outcome), acks } = reply else {
-        return Err(unexpected(&reply));
-    };
+    let Written { at, ts, output: outcome, acks } = reply.typed::<Arc<TxnOutcome>>()?;
     let succeeded = outcome.succeeded;
     let version = at.index;
     let positions = [vec![at], outcome.elsewhere.clone()].concat();

@@ -6,15 +6,13 @@ use std::sync::Arc;
 
 use futures::future::join_all;
 
-use crate::coordinator::dispatch::{Dispatcher, GroupCall};
+use crate::coordinator::dispatch::Dispatcher;
 use crate::coordinator::group_view::GroupView;
 use crate::coordinator::operations::changing::ask_leaders;
 use crate::coordinator::operations::cluster_status::cluster;
 use crate::coordinator::peers::Peers;
 use crate::coordinator::ring_snapshot::RingSnapshot;
 use crate::limits::ASK_TIMEOUT;
-use crate::protocol::peer::{Request, Response};
-use crate::retry::RequestKind;
 use crate::types::deadline::Deadline;
 use crate::types::error::Error;
 use crate::types::http::GroupBody;
@@ -74,18 +72,13 @@ pub(crate) async fn change<P: Peers>(
         check_versions(&cluster(dispatcher, deadline).await?.groups)?;
     }
     let steps = changes.iter().map(async |(group, change)| {
-        let request = |_| Request::ChangeMembers(change.clone());
-        let read =
-            |reply| if let Response::MembersChanged(done) = reply { Some(done) } else { None };
-        let call = GroupCall { kind: RequestKind::IdempotentWrite, request: &request, read };
-        let waiting = dispatcher.send_with_retries(group, &call, deadline).await.map_err(
-            |error| match error {
+        let waiting =
+            dispatcher.send(group, change, deadline).await.map_err(|error| match error {
                 Error::ChangeRefused { reason } => {
                     Error::ChangeRefused { reason: format!("{}: {reason}", group.name) }
                 }
                 error => error,
-            },
-        )?;
+            })?;
         // Requests should not wait for the next round to notice the change.
         group.doubt();
         Ok(GroupChange { group: group.name.to_string(), waiting })

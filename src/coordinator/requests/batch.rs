@@ -11,8 +11,7 @@ use crate::coordinator::Coordinator;
 use crate::coordinator::peers::Peers;
 use crate::limits::TXN_READ_BYTES_MAX;
 use crate::protocol::command::ClientWrite;
-use crate::protocol::kv::{Batched, BatchedOp, KvReply, KvRequest};
-use crate::protocol::output::Output;
+use crate::protocol::kv::{Batched, BatchedOp, WriteRequest, Written};
 use crate::types::deadline::Deadline;
 use crate::types::error::Error;
 use crate::types::ids::{GroupId, Index};
@@ -50,12 +49,12 @@ pub(crate) async fn batch<P: Peers>(
         }
         let calls = parts.into_values().map(|(numbers, ops)| {
             let write = ClientWrite::Txn(Txn::Batch { ops: ops.clone() });
-            let request = KvRequest::Write { write, write_id: write_id.clone() };
-            async move { (numbers, ops, coordinator.call(&request, deadline).await) }
+            let request = WriteRequest { write, write_id: write_id.clone() };
+            async move { (numbers, ops, coordinator.write(&request, deadline).await) }
         });
         for (numbers, ops, result) in join_all(calls).await {
-            match result {
-                Ok(KvReply::Written { at, ts, output: Output::Txn(outcome), acks }) => {
+            match result.and_then(Written::typed) {
+                Ok(Written { at, ts, output: outcome, acks }) => {
                     note(&at);
                     let ops = BatchedOp::split(outcome, ts, acks);
                     for (number, done) in numbers.into_iter().zip(ops) {
@@ -66,9 +65,7 @@ pub(crate) async fn batch<P: Peers>(
                 Err(Error::CrossShard) if !deadline.has_passed() => {
                     left.extend(numbers.into_iter().zip(ops));
                 }
-                result => {
-                    let other = || Error::outcome_unknown("the reply does not match the request");
-                    let error = result.err().unwrap_or_else(other);
+                Err(error) => {
                     error.position().map(&mut note);
                     for number in numbers {
                         results[number] = Err(error.clone());

@@ -18,10 +18,9 @@ use crate::coordinator::group_view::GroupView;
 use crate::coordinator::peers::Peers;
 use crate::coordinator::ring_snapshot::RingSnapshot;
 use crate::executor::Inputs;
-use crate::executor::read::read;
+use crate::executor::read;
 use crate::limits::ROUTE_PAUSE_MAX;
-use crate::protocol::command::ClientWrite;
-use crate::protocol::kv::{Acks, KvReply, KvRequest, ReadAll};
+use crate::protocol::kv::{Acks, GetAll, ReadAll, Written};
 use crate::protocol::output::Output;
 use crate::store::state::State;
 use crate::types::deadline::Deadline;
@@ -30,6 +29,7 @@ use crate::types::ids::GroupId;
 use crate::types::item::Item;
 use crate::types::key::Key;
 use crate::types::kv::txn::Txn;
+use crate::types::kv::txn::TxnOutcome;
 use crate::types::ring::hash::Token;
 
 /// The maximum number of rounds. If keys still change, the transaction falls back to locking.
@@ -41,7 +41,7 @@ pub(super) async fn read_txn<P: Peers>(
     dispatcher: &Dispatcher<P>,
     txn: &Txn,
     deadline: Deadline,
-) -> Result<Option<KvReply>, Error> {
+) -> Result<Option<Written>, Error> {
     let mut active = dispatcher.ring.active_by(deadline).await?;
     loop {
         match read_rounds(dispatcher, &active, txn, deadline).await {
@@ -58,7 +58,7 @@ async fn read_rounds<P: Peers>(
     active: &RingSnapshot,
     txn: &Txn,
     deadline: Deadline,
-) -> Result<Option<KvReply>, Error> {
+) -> Result<Option<Written>, Error> {
     let mut groups: BTreeMap<GroupId, (&Arc<GroupView>, BTreeSet<&Key>)> = BTreeMap::new();
     for key in txn.keys() {
         let group = active.owner(Token::of_key(key));
@@ -92,11 +92,7 @@ async fn read_group<P: Peers>(
     keys: &[Key],
     deadline: Deadline,
 ) -> Result<ReadAll, Error> {
-    let request = KvRequest::GetAll { keys: keys.to_vec() };
-    match dispatcher.send(group, &request, deadline).await? {
-        KvReply::ReadAll(read) => Ok(read),
-        other => Err(Error::unavailable(format!("unexpected reply {other:?}"))),
-    }
+    dispatcher.send(group, &GetAll { keys: keys.to_vec() }, deadline).await
 }
 
 /// Whether no key has changed between two reads of the same keys.
@@ -115,7 +111,7 @@ fn answer(
     txn: &Txn,
     keys: impl Iterator<Item = Key>,
     round: Vec<ReadAll>,
-) -> Result<KvReply, Error> {
+) -> Result<Written, Error> {
     let (mut positions, mut now) = (Vec::new(), 0);
     let items = round.into_iter().flat_map(|read| {
         positions.push(read.at);
@@ -124,13 +120,10 @@ fn answer(
     });
     let state = State::of_items(keys.zip(items).filter_map(|(key, item)| Some((key, item?))));
     let at = positions.remove(0);
-    let result = read(&state, &ClientWrite::Txn(txn.clone()), &Inputs::default());
-    let mut output = result.unwrap_or(Err(Decline::Abandoned)).map_err(|why| why.at(at.clone()))?;
-    if let Output::Txn(outcome) = &mut output {
-        let outcome = Arc::make_mut(outcome);
-        (outcome.now, outcome.elsewhere) = (now, positions);
-    }
-    Ok(KvReply::Written { at, ts: 0, output, acks: Acks::default() })
+    let result = read::txn(&state, txn, &Inputs::default());
+    let outcome = result.unwrap_or(Err(Decline::Abandoned)).map_err(|why| why.at(at.clone()))?;
+    let output = Output::Txn(Arc::new(TxnOutcome { now, elsewhere: positions, ..outcome }));
+    Ok(Written { at, ts: 0, output, acks: Acks::default() })
 }
 
 #[cfg(test)]

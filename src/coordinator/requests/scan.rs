@@ -9,12 +9,9 @@
 
 use futures::future::try_join_all;
 
-use crate::coordinator::dispatch::{Dispatcher, GroupCall};
+use crate::coordinator::dispatch::Dispatcher;
 use crate::coordinator::peers::Peers;
 use crate::limits::ROUTE_PAUSE_MAX;
-use crate::logs;
-use crate::protocol::peer::{Request, Response};
-use crate::retry::RequestKind;
 use crate::types::deadline::Deadline;
 use crate::types::error::Error;
 use crate::types::ids::Index;
@@ -40,13 +37,7 @@ pub(crate) async fn scan<P: Peers>(
         };
         let groups = active.groups_of(&scan.span);
         let of_group = Scan { want: share(scan.want, groups.len()), ..scan.clone() };
-        let request = |timeout_ms| Request::Scan {
-            scan: of_group.clone(),
-            timeout_ms,
-            id: logs::current_request(),
-        };
-        let call = GroupCall { kind: RequestKind::read(scan.consistency), request: &request, read };
-        let parts = groups.iter().map(|group| dispatcher.send_with_retries(group, &call, deadline));
+        let parts = groups.iter().map(|group| dispatcher.send(group, &of_group, deadline));
         let parts: Vec<GroupScan> = try_join_all(parts).await?;
         let owner_since: Vec<Index> = parts.iter().map(|part| part.owner_since).collect();
         if owner_since == expected {
@@ -68,19 +59,6 @@ fn share(want: Want, groups: usize) -> Want {
     let even = limit.div_ceil(groups);
     let limit = even.saturating_add(even / 4).saturating_add(slack).min(limit);
     Want::Page { limit, bytes: (bytes / groups).max(least), reverse, keys_only }
-}
-
-fn read(reply: Response) -> Option<Result<GroupScan, Error>> {
-    match reply {
-        // Without a key, there is no position to resume from.
-        Response::Scanned(Ok(GroupScan { found: Found::Page { items, more: true }, .. }))
-            if items.is_empty() =>
-        {
-            None
-        }
-        Response::Scanned(result) => Some(result),
-        _ => None,
-    }
 }
 
 fn merge(parts: Vec<GroupScan>, want: Want) -> Result<Scanned, Error> {

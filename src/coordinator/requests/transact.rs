@@ -10,7 +10,7 @@ use crate::coordinator::requests::transaction::{GroupStep, TxnAttempt, TxnRetrie
 use crate::limits::TXN_READ_BYTES_MAX;
 use crate::protocol::command::ClientWrite;
 use crate::protocol::cross_shard::{TxnKey, Work, WorkResult};
-use crate::protocol::kv::KvReply;
+use crate::protocol::kv::Written;
 use crate::protocol::output::Output;
 use crate::store::dedup::hash_of_write;
 use crate::types::deadline::Deadline;
@@ -26,7 +26,7 @@ pub(crate) async fn transact<P: Peers>(
     txn: &Txn,
     write_id: Option<&WriteId>,
     deadline: Deadline,
-) -> Result<KvReply, Error> {
+) -> Result<Written, Error> {
     let Txn::Atomic { compare, then, otherwise } = txn else { return Err(Error::CrossShard) };
     if txn.only_reads()
         && let Some(reply) = read_txn(dispatcher, txn, deadline).await?

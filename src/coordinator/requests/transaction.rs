@@ -10,7 +10,7 @@ use keyspace::redis::error::Abort;
 use keyspace::redis::names;
 use tokio::time::timeout_at;
 
-use crate::coordinator::dispatch::{Dispatcher, GroupCall};
+use crate::coordinator::dispatch::Dispatcher;
 use crate::coordinator::group_view::GroupView;
 use crate::coordinator::peers::Peers;
 use crate::coordinator::requests::two_phase::{end_txn, finish};
@@ -20,10 +20,8 @@ use crate::limits::ROUTE_PAUSE_MAX;
 use crate::protocol::cross_shard::{
     Decision, Phase, StepReply, Subtxn, TxnId, TxnKey, TxnMessage, TxnOperation, Work, WorkResult,
 };
-use crate::protocol::kv::{KvReply, KvRequest};
+use crate::protocol::kv::Written;
 use crate::protocol::output::Output;
-use crate::protocol::peer::{Request, Response};
-use crate::retry::RequestKind;
 use crate::types::clock::TimestampMs;
 use crate::types::deadline::Deadline;
 use crate::types::error::{Decline, Error};
@@ -46,7 +44,7 @@ pub(super) enum TxnStop {
     /// Only with [`Error::OutcomeUnknown`], the transaction may have taken effect.
     Failed(Error),
     /// An earlier request with the same idempotency key had this reply.
-    Recalled(Box<KvReply>),
+    Recalled(Box<Written>),
 }
 
 impl TxnStop {
@@ -237,11 +235,7 @@ impl<P: Peers> TxnAttempt<P> {
 
     async fn send_step(&self, group: GroupId, step: Arc<TxnOperation>) -> Result<StepReply, Error> {
         let group = self.ring.group(group).ok_or(Error::CrossShard)?;
-        let request = |timeout_ms| Request::Step { step: Arc::clone(&step), timeout_ms };
-        let read = |reply| if let Response::Stepped(result) = reply { Some(result) } else { None };
-        // A step changes no durable state, so its outcome is never unknown.
-        let call = GroupCall { kind: RequestKind::LeaderRead, request: &request, read };
-        match self.dispatcher.send_with_retries(group, &call, self.deadline).await? {
+        match self.dispatcher.send(group, &step, self.deadline).await? {
             StepReply::Executed(done) if !step.work.is_answered_by(&done.result) => {
                 Err(Error::unavailable("the reply does not match the request"))
             }
@@ -259,7 +253,7 @@ impl<P: Peers> TxnAttempt<P> {
             StepReply::Aborted(abort) => return Err(TxnStop::Aborted(abort)),
             StepReply::Lost => return Err(TxnStop::Lost),
             StepReply::Recalled { at, ts, output, acks } => {
-                return Err(TxnStop::Recalled(Box::new(KvReply::Written { at, ts, output, acks })));
+                return Err(TxnStop::Recalled(Box::new(Written { at, ts, output, acks })));
             }
         };
         self.subtxns.insert(group, Some(done.subtxn));
@@ -289,7 +283,7 @@ impl<P: Peers> TxnAttempt<P> {
         mut self,
         failure: Option<Decline>,
         output: impl FnOnce(Vec<GroupIndex>) -> Output,
-    ) -> Result<KvReply, TxnStop> {
+    ) -> Result<Written, TxnStop> {
         if let Err(stop) = self.step(BTreeMap::new()).await {
             return Err(self.abort(stop));
         }
@@ -298,10 +292,7 @@ impl<P: Peers> TxnAttempt<P> {
         let phase = if writes { Phase::Prepare } else { Phase::Validate };
         let ended =
             join_all(others.iter().map(|group| self.end_subtxn(group, phase.clone()))).await;
-        let elsewhere = ended.into_iter().map(|reply| match reply.map_err(not_applied)? {
-            KvReply::Written { at, .. } => Ok(at),
-            KvReply::Read(_) | KvReply::ReadAll(_) => Err(TxnStop::unexpected()),
-        });
+        let elsewhere = ended.into_iter().map(|reply| Ok(reply.map_err(not_applied)?.at));
         let result = match elsewhere.collect() {
             Ok(elsewhere) => failure.map_or_else(|| Ok(output(elsewhere)), Err),
             Err(stop) => return Err(self.abort(stop)),
@@ -313,10 +304,10 @@ impl<P: Peers> TxnAttempt<P> {
             self.end_subtxn(&self.deciding, Phase::Validate).await.map_err(not_applied)?
         };
         match (reply, result) {
-            (KvReply::Written { at, ts, acks, output: Output::Done }, Ok(output)) => {
-                Ok(KvReply::Written { at, ts, acks, output })
+            (Written { at, ts, acks, output: Output::Done }, Ok(output)) => {
+                Ok(Written { at, ts, output, acks })
             }
-            (KvReply::Written { at, output: Output::Done, .. }, Err(why)) => {
+            (Written { at, output: Output::Done, .. }, Err(why)) => {
                 Err(TxnStop::Failed(why.at(at)))
             }
             // What the group remembers under the idempotency key.
@@ -328,7 +319,7 @@ impl<P: Peers> TxnAttempt<P> {
         &self,
         prepared: Vec<Arc<GroupView>>,
         result: &Result<Output, Decline>,
-    ) -> Result<KvReply, Error> {
+    ) -> Result<Written, Error> {
         let groups = prepared.iter().map(|group| group.id).collect();
         let keyed = self.key.clone().map(|key| (key, result.clone()));
         let reply = self.end_subtxn(&self.deciding, Phase::Decide { groups, keyed }).await;
@@ -352,10 +343,10 @@ impl<P: Peers> TxnAttempt<P> {
         reply
     }
 
-    async fn end_subtxn(&self, group: &GroupView, phase: Phase) -> Result<KvReply, Error> {
+    async fn end_subtxn(&self, group: &GroupView, phase: Phase) -> Result<Written, Error> {
         let subtxn = self.subtxns.get(&group.id).copied().flatten().ok_or(Error::CrossShard)?;
         let decides = matches!(phase, Phase::Decide { .. });
-        let request = KvRequest::CrossShard(Arc::new(TxnMessage { txn: self.id, subtxn, phase }));
+        let request = Arc::new(TxnMessage { txn: self.id, subtxn, phase });
         let reply = self.dispatcher.send(group, &request, self.deadline);
         if decides || !self.deadline.is_soft() {
             return reply.await;

@@ -7,12 +7,11 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-use crate::coordinator::dispatch::{Dispatcher, GroupCall};
+use crate::coordinator::dispatch::Dispatcher;
 use crate::coordinator::group_view::GroupView;
 use crate::coordinator::peers::Peers;
 use crate::coordinator::ring_snapshot::RingSnapshot;
 use crate::limits::{READ_ATTEMPT_MIN, ROUTE_PAUSE_MAX};
-use crate::protocol::peer::{Request, Response};
 use crate::protocol::watch::{
     ChangePosition, Filter, Scope, ServedBy, WatchBatch, WatchRequest, WatchedGroup,
 };
@@ -132,9 +131,7 @@ impl<P: Peers> Groups<P> {
         request: WatchRequest,
         deadline: Deadline,
     ) -> Result<WatchBatch, Error> {
-        let send = |timeout_ms| Request::Watch { request: request.clone(), timeout_ms };
-        let call = GroupCall { kind: RequestKind::LeaderRead, request: &send, read: batch };
-        self.dispatcher.send_with_retries(group, &call, deadline).await
+        self.dispatcher.send(group, &request, deadline).await
     }
 
     /// Asks the other members if the leader no longer has the changes. A new leader may have fewer
@@ -154,15 +151,13 @@ impl<P: Peers> Groups<P> {
         let mut members = group.candidates(kind).members;
         members.retain(|member| Some(&member.url) != leader.as_ref());
         let request = WatchRequest { served_by: ServedBy::Anyone, ..request };
-        let send = |timeout_ms| Request::Watch { request: request.clone(), timeout_ms };
-        let call = GroupCall { kind, request: &send, read: batch };
         for (asked, member) in members.iter().enumerate() {
             let left = u32::try_from(members.len() - asked).unwrap_or(u32::MAX);
             let timeout = deadline.left() / left;
             if timeout < READ_ATTEMPT_MIN {
                 return Err(Error::unavailable("no time to ask all members of the group"));
             }
-            let result = self.dispatcher.attempt(group, &call, member, timeout).await;
+            let result = self.dispatcher.attempt(group, &request, member, timeout).await;
             // A member that lags behind the position returns nothing.
             if let Ok(Ok(batch)) = result
                 && batch.next > request.from
@@ -200,8 +195,4 @@ impl<P: Peers> ChangeSource for Groups<P> {
     fn groups(&self) -> Option<Vec<WatchedGroup>> {
         watched(&*self.dispatcher.ring.active().ok()?)
     }
-}
-
-fn batch(reply: Response) -> Option<Result<WatchBatch, Error>> {
-    if let Response::Watched(result) = reply { Some(result) } else { None }
 }

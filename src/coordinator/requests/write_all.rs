@@ -14,8 +14,8 @@ use crate::coordinator::peers::Peers;
 use crate::coordinator::ring_snapshot::RingSnapshot;
 use crate::limits::ROUTE_PAUSE_MAX;
 use crate::protocol::command::ClientWrite;
-use crate::protocol::kv::{KvReply, KvRequest};
-use crate::protocol::output::Output;
+use crate::protocol::kv::{WriteRequest, Written};
+use crate::protocol::output::SpanProgress;
 use crate::types::deadline::Deadline;
 use crate::types::error::{Error, WriteOutcome};
 use crate::types::kv::consistency::GroupIndex;
@@ -102,16 +102,13 @@ async fn write_in<P: Peers>(
     deleted: &AtomicU64,
     deadline: Deadline,
 ) -> Result<GroupIndex, Error> {
-    let request = KvRequest::Write { write, write_id: None };
+    let request = WriteRequest { write, write_id: None };
     loop {
-        match dispatcher.send_to_group(group, &request, deadline).await? {
-            KvReply::Written { at, output: Output::Deleted { keys, more }, .. } => {
-                deleted.fetch_add(u64::from(keys), Ordering::Relaxed);
-                if !more {
-                    return Ok(at);
-                }
-            }
-            other => return Err(Error::outcome_unknown(format!("unexpected reply {other:?}"))),
+        let Written { at, output: SpanProgress { keys, more }, .. } =
+            dispatcher.write_in(group, &request, deadline).await?.typed()?;
+        deleted.fetch_add(u64::from(keys), Ordering::Relaxed);
+        if !more {
+            return Ok(at);
         }
     }
 }

@@ -9,7 +9,7 @@ use crate::coordinator::peers::Peers;
 use crate::executor::tests::submit;
 use crate::executor::{Inputs, Job};
 use crate::protocol::command::{Action, ClientWrite, Outcome};
-use crate::protocol::kv::{Acks, KvReply, KvRequest, Read};
+use crate::protocol::kv::{Acks, Get, KvReply, KvRequest, Read, WriteRequest, Written};
 use crate::protocol::output::Applied;
 use crate::protocol::peer::{Identity, Lane, Request, Response};
 use crate::rpc::{CallError, FrameReceiver, FrameSender, RpcTarget};
@@ -189,11 +189,13 @@ impl Group {
                 Response::Proposed(Ok(propose(&mut self.state, action.clone())))
             }
             Request::Kv { request, .. } => Response::Kv(match request {
-                KvRequest::Get { consistency: Consistency::Stale, key, .. } => self.get(key),
+                KvRequest::Get(Get { consistency: Consistency::Stale, key, .. }) => self.get(key),
                 _ if !leads => Err(not_leader),
-                KvRequest::Get { key, .. } => self.get(key),
-                KvRequest::Write { write, write_id } => self.write(write.clone(), write_id.clone()),
-                KvRequest::GetAll { .. } | KvRequest::CrossShard(_) => {
+                KvRequest::Get(Get { key, .. }) => self.get(key),
+                KvRequest::Write(WriteRequest { write, write_id }) => {
+                    self.write(write.clone(), write_id.clone())
+                }
+                KvRequest::GetAll(_) | KvRequest::CrossShard(_) | KvRequest::Query(_) => {
                     panic!("unexpected request {request:?}")
                 }
             }),
@@ -237,7 +239,7 @@ impl Group {
             };
         let (at, acks) = (self.at(index), Acks::default());
         let output = result.map_err(|why| why.at(at.clone()))?;
-        Ok(KvReply::Written { at, ts, output, acks })
+        Ok(KvReply::Written(Written { at, ts, output, acks }))
     }
 }
 

@@ -12,7 +12,7 @@ use tokio_util::sync::CancellationToken;
 use self::fake::{Behavior, Net};
 use crate::backend::{CoordinatorApi, Kv};
 use crate::coordinator::{Coordinator, CoordinatorOptions};
-use crate::protocol::kv::{KvReply, KvRequest};
+use crate::protocol::kv::{Get, Read, Written};
 use crate::types::deadline::Deadline;
 use crate::types::error::{Error, WriteOutcome};
 use crate::types::host::{self, Entered, Host};
@@ -85,15 +85,15 @@ fn timeout(ms: u64) -> Deadline {
     Deadline::after(Duration::from_millis(ms))
 }
 
-async fn put(coordinator: &Coordinator<Net>, key: &Key, ms: u64) -> Result<KvReply, Error> {
+async fn put(coordinator: &Coordinator<Net>, key: &Key, ms: u64) -> Result<Written, Error> {
     let write = KeyWrite::put(key.clone(), Value::text("v"));
-    coordinator.call(&write.into(), timeout(ms)).await
+    coordinator.write(&write.into(), timeout(ms)).await
 }
 
 async fn get(
     coordinator: &Coordinator<Net>,
     key: &Key,
     consistency: Consistency,
-) -> Result<KvReply, Error> {
-    coordinator.call(&KvRequest::get(key.clone(), consistency), timeout(3000)).await
+) -> Result<Read, Error> {
+    coordinator.get(&Get::new(key.clone(), consistency), timeout(3000)).await
 }

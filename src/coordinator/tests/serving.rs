@@ -31,7 +31,7 @@ async fn a_write_whose_answer_is_lost_is_sent_again_and_takes_effect_once() {
         net.behave(0, Behavior::Normal);
     };
     let (written, ()) = tokio::join!(lost, heal);
-    let KvReply::Written { output: Output::Written(key), .. } = written.expect("answered") else {
+    let Written { output: Output::Written(key), .. } = written.expect("answered") else {
         panic!("not a write's")
     };
     assert_eq!((key.version, writes(&net, &at)), (2, 2));

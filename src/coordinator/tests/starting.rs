@@ -87,7 +87,7 @@ async fn requests_fail_at_once_if_only_an_operator_can_help() {
     .await;
     let deadline = timeout(60_000);
     let request = KeyWrite::delete(key(1)).into();
-    let error = coordinator.call(&request, deadline).await.expect_err("no ring");
+    let error = coordinator.write(&request, deadline).await.expect_err("no ring");
     assert!(error.to_string().contains("two groups are called shard-1"), "{error}");
     assert!(deadline.left().as_secs() > 30, "it waited");
 }

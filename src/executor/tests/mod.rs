@@ -15,8 +15,9 @@ use bytes::Bytes;
 use keyspace::redis::error::Abort;
 use keyspace::redis::reply::Reply;
 
-use crate::executor::read::read;
+use crate::executor::read;
 use crate::executor::{Executed, Executor, Inputs, Job};
+use crate::limits::VALUE_BYTES_MAX;
 use crate::protocol::command::{Action, Batch, ClientWrite, Outcome};
 use crate::protocol::cross_shard::{
     Phase, Provisional, RedisWork, StepReply, Subtxn, TxnId, TxnMessage, TxnOperation, Work,
@@ -83,11 +84,9 @@ impl Leader {
     }
 
     fn read_unit(&self, unit: Unit) -> Result<Reply, Abort> {
-        match read(&self.state, &pipeline_of(vec![unit]), &self.inputs)? {
-            Ok(Output::Replies(replies)) => Ok(replies[0].clone()),
-            Ok(Output::Aborted(abort)) => Err(*abort),
-            other => panic!("{other:?}"),
-        }
+        let client =
+            RedisClient { user: None, value_bytes_max: VALUE_BYTES_MAX, is_importing: false };
+        Ok(read::units(&self.state, &client, &[unit], &self.inputs)?.remove(0))
     }
 }
 

@@ -5,6 +5,7 @@ pub(crate) mod backups;
 pub(crate) mod copies;
 pub(crate) mod leader_wait;
 pub(crate) mod locks;
+mod queries;
 pub(crate) mod reads;
 pub(crate) mod scans;
 pub(crate) mod service;
@@ -13,11 +14,11 @@ pub(crate) mod writes;
 
 use tokio::sync::SemaphorePermit;
 
-use crate::protocol::kv::{KvReply, KvRequest};
+use crate::protocol::command::ClientWrite;
+use crate::protocol::kv::{KvReply, KvRequest, WriteRequest};
 use crate::raft::replica::Replica;
 use crate::types::deadline::Deadline;
 use crate::types::error::Error;
-use crate::types::kv::consistency::Consistency;
 use crate::types::kv::scan::{GroupScan, Scan};
 
 impl Replica {
@@ -33,24 +34,23 @@ impl Replica {
     ) -> Result<KvReply, Error> {
         let _permit = self.permit()?;
         match request {
-            KvRequest::Write { write, .. } if write.only_reads() => {
-                self.confirm_read(deadline).await?;
-                self.read_only(write, deadline).await
+            KvRequest::Write(WriteRequest { write: ClientWrite::Txn(txn), .. })
+                if txn.only_reads() =>
+            {
+                Box::pin(self.read_txn(txn, deadline)).await.map(KvReply::Written)
             }
-            KvRequest::Write { write, write_id } => {
-                self.write(write, write_id.clone(), deadline).await
+            KvRequest::Write(request) => self.write(request, deadline).await.map(KvReply::Written),
+            KvRequest::Query(query) => self.query(query, deadline).await.map(KvReply::Queried),
+            KvRequest::Get(get) => {
+                self.make_fresh(get.consistency, deadline).await?;
+                self.read(get, deadline).await.map(KvReply::Read)
             }
-            KvRequest::Get { key, consistency, at_least, from } => {
-                if *consistency != Consistency::Stale {
-                    self.confirm_read(deadline).await?;
-                }
-                let read = self.read(key, *consistency, at_least, deadline).await?;
-                Ok(KvReply::Read(read.paged(*from)))
+            KvRequest::GetAll(all) => {
+                Box::pin(self.read_all(&all.keys, deadline)).await.map(KvReply::ReadAll)
             }
-            KvRequest::GetAll { keys } => {
-                Box::pin(self.read_all(keys, deadline)).await.map(KvReply::ReadAll)
+            KvRequest::CrossShard(message) => {
+                Box::pin(self.end_subtxn(message, deadline)).await.map(KvReply::Written)
             }
-            KvRequest::CrossShard(message) => Box::pin(self.end_subtxn(message, deadline)).await,
         }
     }
 

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use crate::executor::recency;
 use crate::limits::TXN_READ_BYTES_MAX;
-use crate::protocol::kv::{Read, ReadAll};
+use crate::protocol::kv::{Get, Read, ReadAll};
 use crate::raft::replica::Replica;
 use crate::store::state::State;
 use crate::types::deadline::Deadline;
@@ -28,13 +28,8 @@ const MIN_INDEX_TIMEOUT: Duration = Duration::from_secs(1);
 impl Replica {
     /// Reads one key of this group after the positions `at_least` are reached. Unless the read
     /// is stale, the state must be confirmed.
-    pub(crate) async fn read(
-        &self,
-        key: &Key,
-        consistency: Consistency,
-        at_least: &[GroupIndex],
-        deadline: Deadline,
-    ) -> Result<Read, Error> {
+    pub(crate) async fn read(&self, get: &Get, deadline: Deadline) -> Result<Read, Error> {
+        let Get { ref key, consistency, ref at_least, from } = *get;
         if consistency != Consistency::Stale {
             self.check_at_least(at_least)?;
             if self.state.has_open_txns() {
@@ -48,7 +43,7 @@ impl Replica {
             // The position may be that of a transaction which has not finished in this group.
             Box::pin(self.wait_for_txns(iter::once(key), timeout)).await?;
         }
-        self.look_up(key, consistency)
+        Ok(self.look_up(key, consistency)?.paged(from))
     }
 
     /// Reads several keys of this group atomically.
@@ -95,23 +90,7 @@ impl Replica {
         }
     }
 
-    /// A linearizable read on a follower. `index` is the last entry that the leader had applied at
-    /// some moment after the read began. Once this replica has applied it, too, its state is as
-    /// fresh as the leader's was.
-    pub(crate) async fn read_at(
-        &self,
-        key: &Key,
-        index: Index,
-        at_least: &[GroupIndex],
-        deadline: Deadline,
-    ) -> Result<Read, Error> {
-        self.wait_applied(index, deadline).await?;
-        self.check_at_least(at_least)?;
-        self.wait_for_txns(iter::once(key), deadline).await?;
-        self.look_up(key, Consistency::Linearizable)
-    }
-
-    /// The index for [`Replica::read_at`] on a follower. Only the leader knows it.
+    /// The entry that a follower must have applied to serve a linearizable read that has begun.
     pub(crate) async fn read_index(&self, deadline: Deadline) -> Result<Index, Error> {
         self.check_formed()?;
         self.confirm_read(deadline).await?;

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use super::{alone, machine, open};
 use crate::limits::CHECKPOINT_ENTRIES;
+use crate::protocol::kv::KvRequest;
 use crate::protocol::peer::Checkpoint;
 use crate::raft::Replica;
 use crate::raft::shared::checkpoints::Difference;
@@ -23,7 +24,7 @@ const WRITES: u64 = 2 * CHECKPOINT_ENTRIES + 100;
 
 async fn put(replica: &Replica, number: u64) -> Result<(), Error> {
     let key = Key::new(format!("key-{number}")).expect("it is short");
-    let request = KeyWrite::put(key, Value::text("value")).into();
+    let request = KvRequest::Write(KeyWrite::put(key, Value::text("value")).into());
     replica.serve(&request, Deadline::after(Duration::from_secs(30))).await.map(|_| ())
 }
 

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use super::{alone, machine};
 use crate::limits::EXPIRY_LOOK_INTERVAL;
-use crate::protocol::kv::{KvReply, KvRequest};
+use crate::protocol::kv::{Get, KvReply, KvRequest, Written};
 use crate::protocol::output::Output;
 use crate::raft::Replica;
 use crate::types::clock::{Clock, TimestampMs};
@@ -84,8 +84,8 @@ async fn put_for(replica: &Replica, key: &str, ttl_ms: u64) -> TimestampMs {
     let write = Write::Put { value: Value::text("v"), lifetime: Lifetime::Ms(ttl_ms) };
     let key = Key::new(key).expect("a key");
     let write = KeyWrite { key, condition: None, write };
-    let KvReply::Written { output: Output::Written(written), .. } =
-        call(replica, write.into()).await
+    let KvReply::Written(Written { output: Output::Written(written), .. }) =
+        call(replica, KvRequest::Write(write.into())).await
     else {
         panic!("a read")
     };
@@ -104,9 +104,9 @@ async fn call(replica: &Replica, request: KvRequest) -> KvReply {
 
 async fn has(replica: &Replica, key: &str) -> bool {
     let key = Key::new(key).expect("a key");
-    match call(replica, KvRequest::get(key, Consistency::Linearizable)).await {
+    match call(replica, KvRequest::Get(Get::new(key, Consistency::Linearizable))).await {
         KvReply::Read(read) => read.item.is_some(),
-        KvReply::ReadAll(_) | KvReply::Written { .. } => panic!("another reply"),
+        _ => panic!("another reply"),
     }
 }
 
@@ -206,7 +206,11 @@ async fn a_clock_step_changes_no_time_to_live() {
 async fn a_group_without_times_to_live_proposes_nothing() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let replica = open(dir.path(), &Clocks::at(1000)).await;
-    call(&replica, KeyWrite::put(Key::new("k").expect("a key"), Value::text("v")).into()).await;
+    call(
+        &replica,
+        KvRequest::Write(KeyWrite::put(Key::new("k").expect("a key"), Value::text("v")).into()),
+    )
+    .await;
     let before = replica.status().last_index;
     assert_eq!(replica.expire().await, EXPIRY_LOOK_INTERVAL);
     assert_eq!(replica.status().last_index, before);

@@ -8,7 +8,7 @@ use crate::protocol::command::Action;
 use crate::protocol::cross_shard::{
     Decision, Phase, StepReply, TxnId, TxnMessage, TxnOperation, TxnStep, Work,
 };
-use crate::protocol::kv::{KvReply, KvRequest};
+use crate::protocol::kv::{Get, GetAll, KvReply, KvRequest, Written};
 use crate::raft::Replica;
 use crate::types::deadline::Deadline;
 use crate::types::error::Error;
@@ -26,7 +26,7 @@ async fn find(replica: &Replica, request: &KvRequest) -> Result<Option<Item>, Er
     match replica.serve(request, Deadline::after(Duration::from_millis(200))).await? {
         KvReply::Read(read) => Ok(read.item),
         KvReply::ReadAll(read) => Ok(read.items.into_iter().next().expect("an item")),
-        KvReply::Written { .. } => panic!("a write"),
+        KvReply::Written(_) | KvReply::Queried(_) => panic!("a write"),
     }
 }
 
@@ -57,17 +57,18 @@ async fn reads_wait_for_a_transaction_that_may_have_been_acknowledged() {
     let message = TxnMessage { txn, subtxn: executed.subtxn, phase: Phase::Prepare };
     let prepare = KvRequest::CrossShard(Arc::new(message));
     let prepared = replica.serve(&prepare, deadline).await.expect("prepared");
-    let KvReply::Written { at, .. } = prepared else { panic!("a read") };
+    let KvReply::Written(Written { at, .. }) = prepared else { panic!("a read") };
 
-    let get =
-        |consistency, at_least| KvRequest::Get { key: key.clone(), consistency, at_least, from: 0 };
+    let get = |consistency, at_least| {
+        KvRequest::Get(Get { key: key.clone(), consistency, at_least, from: 0 })
+    };
     let stale = get(Consistency::Stale, Vec::new());
     assert_eq!(find(&replica, &stale).await, Ok(None));
     let waiting = [
         get(Consistency::Linearizable, Vec::new()),
         // The client has seen the transaction.
         get(Consistency::Stale, vec![at]),
-        KvRequest::GetAll { keys: vec![key.clone()] },
+        KvRequest::GetAll(GetAll { keys: vec![key.clone()] }),
     ];
     for request in &waiting {
         let found = find(&replica, request).await;

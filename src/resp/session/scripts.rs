@@ -11,8 +11,7 @@ use bytes::Bytes;
 
 use crate::backend::RedisKv;
 use crate::protocol::command::ClientWrite;
-use crate::protocol::kv::{KvReply, KvRequest};
-use crate::protocol::output::Output;
+use crate::protocol::kv::Get;
 use crate::protocol::redis::Invocation;
 use crate::resp::call::LocalCall;
 use crate::resp::errors;
@@ -24,7 +23,7 @@ use crate::types::deadline::Deadline;
 use crate::types::error::Error;
 use crate::types::host;
 use crate::types::kv::consistency::Consistency;
-use crate::types::kv::write::{KeyWrite, Lifetime, Write};
+use crate::types::kv::write::{KeyWrite, KeyWritten, Lifetime, Write};
 use crate::types::value::Value;
 use crate::users::Right;
 use keyspace::command::Command;
@@ -166,8 +165,8 @@ impl<K: RedisKv> RespSession<K> {
         sha: &str,
         by: Deadline,
     ) -> Result<Option<Arc<Script>>, CommandError> {
-        let request = KvRequest::get(names::script(sha), Consistency::Linearizable);
-        let KvReply::Read(read) = self.server.kv.call(&request, by).await? else { return Ok(None) };
+        let request = Get::new(names::script(sha), Consistency::Linearizable);
+        let read = self.server.kv.get(&request, by).await?;
         // An HTTP client with rights on all keys may have written anything there.
         let script = read.item.and_then(|item| Script::new(&item.value.data.bytes()).ok());
         Ok(script.filter(|script| script.sha == sha).map(Arc::new))
@@ -214,9 +213,6 @@ impl<K: RedisKv> RespSession<K> {
         write: Write,
     ) -> Result<Option<i64>, CommandError> {
         let request = KeyWrite { key: names::script(name), condition: None, write }.into();
-        Ok(match self.server.kv.call(&request, self.deadline).await? {
-            KvReply::Written { output: Output::Written(written), .. } => written.value,
-            _ => None,
-        })
+        Ok(self.server.kv.write(&request, self.deadline).await?.typed::<KeyWritten>()?.output.value)
     }
 }

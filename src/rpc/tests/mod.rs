@@ -26,6 +26,7 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use crate::protocol::kv::KvRequest;
 use crate::protocol::peer::{Hello, Lane, Request, Response};
 use crate::protocol::versions;
 use crate::rpc::connection::{self, FrameReader, FrameWriter};
@@ -58,7 +59,7 @@ const HELD: Request = Request::Identify;
 /// A call of this length without a reply.
 fn large(bytes: usize) -> Request {
     let key = Key::new("key").unwrap();
-    let request = KeyWrite::put(key, Value::bytes(vec![0; bytes])).into();
+    let request = KvRequest::Write(KeyWrite::put(key, Value::bytes(vec![0; bytes])).into());
     Request::Kv { request, timeout_ms: 0, id: None }
 }
 

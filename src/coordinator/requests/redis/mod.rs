@@ -38,7 +38,7 @@ use crate::coordinator::requests::redis::split::{ReplyMerge, Split};
 use crate::coordinator::requests::transaction::not_applied;
 use crate::coordinator::ring_snapshot::RingSnapshot;
 use crate::limits::{PIPELINE_UNITS_MAX, WRITE_BYTES_MAX};
-use crate::protocol::output::Output;
+use crate::protocol::output::PipelineReply;
 use crate::protocol::redis::{Exec, Invocation, Pipeline, RedisClient, Unit};
 use crate::types::deadline::Deadline;
 use crate::types::error::Error;
@@ -205,23 +205,17 @@ impl<P: Peers> Router<P> {
                 continue;
             };
             let abort = match result {
-                Ok(Output::Replies(replies)) if !replies.is_empty() => {
+                Ok(PipelineReply::Replies(replies)) => {
                     self.dispatcher.requests.single.inc_by(replies.len() as u64);
-                    return Arc::unwrap_or_clone(replies)
-                        .into_iter()
-                        .take(count)
-                        .map(Some)
-                        .collect();
+                    return replies.into_iter().take(count).map(Some).collect();
                 }
-                Ok(Output::RepliesLost(executed)) => {
+                Ok(PipelineReply::RepliesLost(executed)) => {
                     let lost =
                         CommandError::error("the command took effect, but its reply was lost");
                     return vec![Some(lost.into()); executed.clamp(1, count)];
                 }
-                Ok(Output::Aborted(abort)) => *abort,
-                result => {
-                    let other = || Error::outcome_unknown("the reply does not match the request");
-                    let error = result.err().unwrap_or_else(other);
+                Ok(PipelineReply::Aborted(abort)) => *abort,
+                Err(error) => {
                     return units[..count]
                         .iter()
                         .map(|it| Some(failure(it, error.clone())))

@@ -14,9 +14,9 @@ use crate::coordinator::dispatch::Dispatcher;
 use crate::coordinator::peers::Peers;
 use crate::limits::REQUEST_TIMEOUT_DEFAULT;
 use crate::protocol::command::ClientWrite;
-use crate::protocol::kv::{KvReply, KvRequest};
-use crate::protocol::output::Output;
-use crate::protocol::redis::{Pipeline, Unit};
+use crate::protocol::kv::WriteRequest;
+use crate::protocol::output::PipelineReply;
+use crate::protocol::redis::{Pipeline, Query, Unit};
 use crate::rpc::gather;
 use crate::types::deadline::Deadline;
 use crate::types::error::Error;
@@ -27,7 +27,7 @@ const UNITS_MAX: usize = 256;
 const BYTES_MAX: usize = 64 * 1024;
 
 /// The result for one client; `None` if none of its units was executed.
-type Share = Option<Result<Output, Error>>;
+type Share = Option<Result<PipelineReply, Error>>;
 
 /// A request that still accepts units.
 #[derive(Debug)]
@@ -137,8 +137,12 @@ pub(super) async fn alone<P: Peers>(
     dispatcher: &Dispatcher<P>,
     pipeline: Pipeline,
     deadline: Deadline,
-) -> Result<Output, Error> {
-    output(dispatcher.send_to_owner(&request(pipeline), deadline).await?)
+) -> Result<PipelineReply, Error> {
+    if pipeline.only_reads {
+        let query = Query(Arc::new(pipeline));
+        return dispatcher.read(&query.0.route, &query, deadline).await;
+    }
+    Ok(dispatcher.write(&request(pipeline), deadline).await?.typed()?.output)
 }
 
 /// Sends a shared pipeline. It must not follow the keys of one client to another group.
@@ -147,48 +151,42 @@ async fn to_group<P: Peers>(
     group: GroupId,
     pipeline: Pipeline,
     deadline: Deadline,
-) -> Result<Output, Error> {
+) -> Result<PipelineReply, Error> {
     let ring = dispatcher.ring.active()?;
     let group = ring.group(group).ok_or(Error::CrossShard)?;
-    output(dispatcher.send_to_group(group, &request(pipeline), deadline).await?)
-}
-
-fn request(pipeline: Pipeline) -> KvRequest {
-    KvRequest::Write { write: ClientWrite::Redis(Arc::new(pipeline)), write_id: None }
-}
-
-fn output(reply: KvReply) -> Result<Output, Error> {
-    match reply {
-        KvReply::Written { output, .. } => Ok(output),
-        KvReply::Read(_) | KvReply::ReadAll(_) => {
-            Err(Error::outcome_unknown("the reply does not match the request"))
-        }
+    if pipeline.only_reads {
+        return dispatcher.send(group, &Query(Arc::new(pipeline)), deadline).await;
     }
+    Ok(dispatcher.write_in(group, &request(pipeline), deadline).await?.typed()?.output)
+}
+
+fn request(pipeline: Pipeline) -> WriteRequest {
+    WriteRequest { write: ClientWrite::Redis(Arc::new(pipeline)), write_id: None }
 }
 
 /// Splits the result of a request among clients that have these numbers of units in it.
-fn split(result: Result<Output, Error>, counts: &[usize]) -> Vec<Share> {
+fn split(result: Result<PipelineReply, Error>, counts: &[usize]) -> Vec<Share> {
     match result {
         Err(Error::WrongShard(_) | Error::CrossShard) => vec![None; counts.len()],
         _ if counts.len() == 1 => vec![Some(result)],
-        Ok(Output::Replies(replies)) => {
-            let mut replies = Arc::unwrap_or_clone(replies).into_iter();
+        Ok(PipelineReply::Replies(replies)) => {
+            let mut replies = replies.into_iter();
             let share = |count: &usize| {
                 let own: Vec<_> = replies.by_ref().take(*count).collect();
-                (!own.is_empty()).then(|| Ok(Output::Replies(Arc::new(own))))
+                (!own.is_empty()).then_some(Ok(PipelineReply::Replies(own)))
             };
             counts.iter().map(share).collect()
         }
-        Ok(Output::RepliesLost(mut executed)) => {
+        Ok(PipelineReply::RepliesLost(mut executed)) => {
             let share = |count: &usize| {
                 let own = executed.min(*count);
                 executed -= own;
-                (own > 0).then_some(Ok(Output::RepliesLost(own)))
+                (own > 0).then_some(Ok(PipelineReply::RepliesLost(own)))
             };
             counts.iter().map(share).collect()
         }
-        Ok(Output::Aborted(_)) => vec![None; counts.len()],
-        result => vec![Some(result); counts.len()],
+        Ok(PipelineReply::Aborted(_)) => vec![None; counts.len()],
+        Err(error) => vec![Some(Err(error)); counts.len()],
     }
 }
 
@@ -202,13 +200,13 @@ mod tests {
     #[test]
     fn only_clients_without_any_executed_unit_send_theirs_again() {
         let replies = |all: &[i64]| {
-            Ok(Output::Replies(Arc::new(all.iter().copied().map(Reply::Integer).collect())))
+            Ok(PipelineReply::Replies(all.iter().copied().map(Reply::Integer).collect()))
         };
-        let (lost, counts) = (|count| Ok(Output::RepliesLost(count)), [1, 3, 2]);
+        let (lost, counts) = (|count| Ok(PipelineReply::RepliesLost(count)), [1, 3, 2]);
         let shares = [Some(replies(&[1])), Some(replies(&[2, 3])), None];
         assert_eq!(split(replies(&[1, 2, 3]), &counts), shares);
         assert_eq!(split(lost(3), &counts), [Some(lost(1)), Some(lost(2)), None]);
-        let aborted = Ok(Output::Aborted(Box::new(Abort::Timeout)));
+        let aborted = Ok(PipelineReply::Aborted(Box::new(Abort::Timeout)));
         assert_eq!(split(aborted.clone(), &counts), [None, None, None]);
         assert_eq!(split(aborted.clone(), &[2]), [Some(aborted)]);
         assert_eq!(split(Err(Error::CrossShard), &[2]), [None]);

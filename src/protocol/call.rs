@@ -1,0 +1,278 @@
+//! Pairs each request to a group with the type of its reply, and with its rule for retries. Only
+//! this module handles a reply of the wrong kind.
+
+use std::sync::Arc;
+
+use crate::protocol::command::{Action, Outcome};
+use crate::protocol::cross_shard::{StepReply, TxnMessage, TxnOperation};
+use crate::protocol::kv::{Get, GetAll, KvReply, KvRequest, Read, ReadAll, WriteRequest, Written};
+use crate::protocol::output::PipelineReply;
+use crate::protocol::peer::{Request, Response};
+use crate::protocol::redis::Query;
+use crate::protocol::watch::{ServedBy, WatchBatch, WatchRequest};
+use crate::types::error::Error;
+use crate::types::http::members::MemberChange;
+use crate::types::ids::{Index, RequestId};
+use crate::types::kv::consistency::Consistency;
+use crate::types::kv::scan::{Found, GroupScan, Scan};
+
+/// A request to a group.
+pub(crate) trait Call: Sync {
+    type Reply: Send;
+
+    fn kind(&self) -> RequestKind;
+
+    /// The message for one attempt.
+    fn request(&self, attempt: Attempt) -> Request;
+
+    /// The result in a response, or `None` if the response does not match the request.
+    fn reply(response: Response) -> Option<Result<Self::Reply, Error>>;
+}
+
+/// One attempt to send a [`Call`].
+pub(crate) struct Attempt {
+    pub(crate) timeout_ms: u32,
+    /// The id that the client gave the request.
+    pub(crate) id: Option<RequestId>,
+}
+
+impl Attempt {
+    fn of(self, request: KvRequest) -> Request {
+        let Self { timeout_ms, id } = self;
+        Request::Kv { request, timeout_ms, id }
+    }
+}
+
+/// Which members can answer a request, and whether it can be retried.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum RequestKind {
+    /// A write or another command that must not be retried if its outcome is unknown.
+    Write,
+    /// A write with an id, or a command that takes effect only once. It can be retried.
+    IdempotentWrite,
+    /// A linearizable read. Only the leader can answer, and only the leader takes writes.
+    LeaderRead,
+    /// A stale read: any member can answer.
+    AnyRead,
+}
+
+impl RequestKind {
+    fn read(consistency: Consistency) -> Self {
+        match consistency {
+            Consistency::Linearizable => Self::LeaderRead,
+            Consistency::Stale => Self::AnyRead,
+        }
+    }
+
+    pub(crate) fn is_for_any(self) -> bool {
+        match self {
+            Self::AnyRead => true,
+            Self::Write | Self::IdempotentWrite | Self::LeaderRead => false,
+        }
+    }
+}
+
+impl Call for Get {
+    type Reply = Read;
+
+    fn kind(&self) -> RequestKind {
+        RequestKind::read(self.consistency)
+    }
+
+    fn request(&self, attempt: Attempt) -> Request {
+        attempt.of(KvRequest::Get(self.clone()))
+    }
+
+    fn reply(response: Response) -> Option<Result<Read, Error>> {
+        match response {
+            Response::Kv(Ok(KvReply::Read(reply))) => Some(Ok(reply)),
+            other => kv_error(other),
+        }
+    }
+}
+
+impl Call for GetAll {
+    type Reply = ReadAll;
+
+    fn kind(&self) -> RequestKind {
+        RequestKind::LeaderRead
+    }
+
+    fn request(&self, attempt: Attempt) -> Request {
+        attempt.of(KvRequest::GetAll(self.clone()))
+    }
+
+    fn reply(response: Response) -> Option<Result<ReadAll, Error>> {
+        match response {
+            Response::Kv(Ok(KvReply::ReadAll(reply))) => Some(Ok(reply)),
+            other => kv_error(other),
+        }
+    }
+}
+
+impl Call for Query {
+    type Reply = PipelineReply;
+
+    fn kind(&self) -> RequestKind {
+        RequestKind::LeaderRead
+    }
+
+    fn request(&self, attempt: Attempt) -> Request {
+        attempt.of(KvRequest::Query(self.clone()))
+    }
+
+    fn reply(response: Response) -> Option<Result<PipelineReply, Error>> {
+        match response {
+            Response::Kv(Ok(KvReply::Queried(PipelineReply::Replies(all)))) if all.is_empty() => {
+                None
+            }
+            Response::Kv(Ok(KvReply::Queried(reply))) => Some(Ok(reply)),
+            other => kv_error(other),
+        }
+    }
+}
+
+impl Call for WriteRequest {
+    type Reply = Written;
+
+    fn kind(&self) -> RequestKind {
+        match self.write_id {
+            _ if self.write.only_reads() => RequestKind::LeaderRead,
+            Some(_) => RequestKind::IdempotentWrite,
+            None => RequestKind::Write,
+        }
+    }
+
+    fn request(&self, attempt: Attempt) -> Request {
+        attempt.of(KvRequest::Write(self.clone()))
+    }
+
+    fn reply(response: Response) -> Option<Result<Written, Error>> {
+        match response {
+            Response::Kv(Ok(KvReply::Written(reply))) => Some(Ok(reply)),
+            other => kv_error(other),
+        }
+    }
+}
+
+impl Call for Arc<TxnMessage> {
+    type Reply = Written;
+
+    fn kind(&self) -> RequestKind {
+        RequestKind::IdempotentWrite
+    }
+
+    fn request(&self, attempt: Attempt) -> Request {
+        attempt.of(KvRequest::CrossShard(Arc::clone(self)))
+    }
+
+    fn reply(response: Response) -> Option<Result<Written, Error>> {
+        match response {
+            Response::Kv(Ok(KvReply::Written(reply))) => Some(Ok(reply)),
+            other => kv_error(other),
+        }
+    }
+}
+
+impl Call for Arc<TxnOperation> {
+    type Reply = StepReply;
+
+    fn kind(&self) -> RequestKind {
+        // A step changes no durable state, so its outcome is never unknown.
+        RequestKind::LeaderRead
+    }
+
+    fn request(&self, attempt: Attempt) -> Request {
+        Request::Step { step: Arc::clone(self), timeout_ms: attempt.timeout_ms }
+    }
+
+    fn reply(response: Response) -> Option<Result<StepReply, Error>> {
+        if let Response::Stepped(result) = response { Some(result) } else { None }
+    }
+}
+
+impl Call for Scan {
+    type Reply = GroupScan;
+
+    fn kind(&self) -> RequestKind {
+        RequestKind::read(self.consistency)
+    }
+
+    fn request(&self, attempt: Attempt) -> Request {
+        Request::Scan { scan: self.clone(), timeout_ms: attempt.timeout_ms, id: attempt.id }
+    }
+
+    fn reply(response: Response) -> Option<Result<GroupScan, Error>> {
+        match response {
+            // Without a key, there is no position to resume from.
+            Response::Scanned(Ok(GroupScan {
+                found: Found::Page { items, more: true }, ..
+            })) if items.is_empty() => None,
+            Response::Scanned(result) => Some(result),
+            _ => None,
+        }
+    }
+}
+
+impl Call for WatchRequest {
+    type Reply = WatchBatch;
+
+    fn kind(&self) -> RequestKind {
+        if self.served_by == ServedBy::Anyone {
+            RequestKind::AnyRead
+        } else {
+            RequestKind::LeaderRead
+        }
+    }
+
+    fn request(&self, attempt: Attempt) -> Request {
+        Request::Watch { request: self.clone(), timeout_ms: attempt.timeout_ms }
+    }
+
+    fn reply(response: Response) -> Option<Result<WatchBatch, Error>> {
+        if let Response::Watched(result) = response { Some(result) } else { None }
+    }
+}
+
+impl Call for MemberChange {
+    type Reply = Option<String>;
+
+    fn kind(&self) -> RequestKind {
+        RequestKind::IdempotentWrite
+    }
+
+    fn request(&self, _: Attempt) -> Request {
+        Request::ChangeMembers(self.clone())
+    }
+
+    fn reply(response: Response) -> Option<Result<Option<String>, Error>> {
+        if let Response::MembersChanged(result) = response { Some(result) } else { None }
+    }
+}
+
+/// Proposes a change that is not a client's write.
+pub(crate) struct Propose<'a> {
+    pub(crate) kind: RequestKind,
+    /// Called for each attempt.
+    pub(crate) action: &'a (dyn Fn() -> Action + Sync),
+}
+
+impl Call for Propose<'_> {
+    type Reply = (Index, Outcome);
+
+    fn kind(&self) -> RequestKind {
+        self.kind
+    }
+
+    fn request(&self, attempt: Attempt) -> Request {
+        Request::Propose { action: (self.action)(), timeout_ms: attempt.timeout_ms }
+    }
+
+    fn reply(response: Response) -> Option<Result<(Index, Outcome), Error>> {
+        if let Response::Proposed(result) = response { Some(result) } else { None }
+    }
+}
+
+fn kv_error<T>(response: Response) -> Option<Result<T, Error>> {
+    if let Response::Kv(Err(error)) = response { Some(Err(error)) } else { None }
+}

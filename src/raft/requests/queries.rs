@@ -1,0 +1,149 @@
+//! Redis commands and HTTP transactions that only read. They execute on the applied state, in the
+//! caller's task. A long one moves to another thread, and one that meets a lock to the executor.
+
+use std::borrow::Borrow;
+use std::sync::Arc;
+use std::thread::available_parallelism;
+use std::time::Duration;
+
+use keyspace::redis::error::Abort;
+use keyspace::redis::reply::Reply;
+use tokio::sync::Semaphore;
+use tokio::task::yield_now;
+use tokio::time::timeout_at;
+
+use crate::executor::{Inputs, Job, TimeLimit, read};
+use crate::planted::{self, Bug};
+use crate::protocol::command::ClientWrite;
+use crate::protocol::kv::{Acks, Written};
+use crate::protocol::output::{Output, PipelineReply};
+use crate::protocol::redis::{Pipeline, Query, RedisClient, Unit};
+use crate::raft::replica::Replica;
+use crate::raft::replica::execution::{blocking_limit, inline_limit};
+use crate::raft::requests::reads::position;
+use crate::raft::requests::writes::applied;
+use crate::store::blocking::blocking;
+use crate::store::state::State;
+use crate::types::deadline::Deadline;
+use crate::types::error::{Decline, Error};
+use crate::types::host::{self, ProcessLocal};
+use crate::types::kv::consistency::GroupIndex;
+use crate::types::kv::txn::Txn;
+
+/// After a longer read, the runtime polls its sockets and timers before the next read begins.
+const SHORT_READ_MAX: Duration = Duration::from_millis(1);
+
+/// Long reads of all groups in this process leave half of the processors free.
+static LONG_READS: ProcessLocal<Arc<Semaphore>> = ProcessLocal::new(|| {
+    Arc::new(Semaphore::new((available_parallelism().map_or(1, usize::from) / 2).max(1)))
+});
+
+impl Replica {
+    /// Answers a linearizable query.
+    pub(super) async fn query(
+        &self,
+        Query(pipeline): &Query,
+        deadline: Deadline,
+    ) -> Result<PipelineReply, Error> {
+        let Pipeline { client, route, units, connections, .. } = &**pipeline;
+        self.confirm_read(deadline).await?;
+        self.state.read(|state| state.check_owned(route))?;
+        let may_wait = *connections <= 1;
+        let result = if may_wait {
+            self.read_units(client, units, deadline).await?
+        } else {
+            self.read_inline(|state, inputs| read::units(state, client, units, inputs)).await?
+        };
+        if may_wait && matches!(result, Err(Abort::Locked(_))) || planted::bug(Bug::ReadTip) {
+            let request = ClientWrite::Redis(Arc::clone(pipeline));
+            return Ok(Box::pin(self.read_locked(request, deadline)).await?.typed()?.output);
+        }
+        Ok(result.map_or_else(|abort| PipelineReply::Aborted(abort.into()), PipelineReply::Replies))
+    }
+
+    /// Answers a transaction or batch that only reads.
+    pub(super) async fn read_txn(&self, txn: &Txn, deadline: Deadline) -> Result<Written, Error> {
+        self.confirm_read(deadline).await?;
+        let own = txn.clone();
+        let read =
+            move |state: &State, inputs: &Inputs| (position(state), read::txn(state, &own, inputs));
+        let (at, result) = match self.read_inline(&read).await? {
+            (_, Err(Abort::Timeout)) => self.read_long(read, deadline).await?,
+            done => done,
+        };
+        if matches!(result, Err(Abort::Locked(_))) || planted::bug(Bug::ReadTip) {
+            return self.read_locked(ClientWrite::Txn(txn.clone()), deadline).await;
+        }
+        let at = at?;
+        let outcome =
+            result.unwrap_or(Err(Decline::Abandoned)).map_err(|why| why.at(at.clone()))?;
+        Ok(Written { at, ts: 0, output: Output::Txn(Arc::new(outcome)), acks: Acks::default() })
+    }
+
+    async fn read_units(
+        &self,
+        client: &Arc<RedisClient>,
+        units: &[impl Borrow<Unit>],
+        deadline: Deadline,
+    ) -> Result<Result<Vec<Reply>, Abort>, Error> {
+        let result =
+            self.read_inline(|state, inputs| read::units(state, client, units, inputs)).await?;
+        if !matches!(result, Err(Abort::Timeout)) {
+            return Ok(result);
+        }
+        let client = Arc::clone(client);
+        let units: Vec<Unit> = units.iter().map(|unit| unit.borrow().clone()).collect();
+        let read =
+            move |state: &State, inputs: &Inputs| read::units(state, &client, &units, inputs);
+        Box::pin(self.read_long(read, deadline)).await
+    }
+
+    async fn read_inline<T>(&self, read: impl FnOnce(&State, &Inputs) -> T) -> Result<T, Error> {
+        let _permit = self.inline_reads.acquire().await;
+        let started = host::now();
+        // Not under the state's lock, for which Raft's threads would have to wait.
+        let result = read(&self.state.frozen(), &self.read_inputs(inline_limit()));
+        if host::now() - started > SHORT_READ_MAX {
+            yield_now().await;
+        }
+        self.check_trusted().map(|()| result)
+    }
+
+    async fn read_long<T: Send + 'static>(
+        &self,
+        read: impl FnOnce(&State, &Inputs) -> T + Send + 'static,
+        deadline: Deadline,
+    ) -> Result<T, Error> {
+        let busy = |_| Error::Overloaded { queue: "the queue of long reads".into() };
+        let permit = Arc::clone(&LONG_READS.get()).acquire_owned();
+        let permit = timeout_at(deadline.instant().into(), permit).await.map_err(busy)?;
+        // Only now, because a frozen state keeps replaced values alive.
+        let state = self.state.frozen();
+        let inputs = self.read_inputs(blocking_limit());
+        let ended = blocking(move || (read(&state, &inputs), permit)).await;
+        let (result, _permit) = ended.map_err(|error| Error::unavailable(error.to_string()))?;
+        self.check_trusted().map(|()| result)
+    }
+
+    /// Answers a request that is blocked by a lock. In the executor's queue, new transactions can't
+    /// starve it.
+    async fn read_locked(
+        &self,
+        request: ClientWrite,
+        deadline: Deadline,
+    ) -> Result<Written, Error> {
+        let submitted = self.submit(Job::Write(request, None), deadline).await;
+        let (index, outcome) = submitted.map_err(|error| match error {
+            Error::OutcomeUnknown { reason } => Error::Unavailable { reason },
+            error => error,
+        })?;
+        let at = GroupIndex { index, ..self.state.read(position)? };
+        let output = applied(outcome, at.clone())?.result.map_err(|why| why.at(at.clone()))?;
+        Ok(Written { at, ts: 0, output, acks: Acks::default() })
+    }
+
+    fn read_inputs(&self, limit: TimeLimit) -> Inputs {
+        let group_ms = self.time.now().group_ms();
+        Inputs { group_ms, seed: host::seed(), limit, ..Inputs::default() }
+    }
+}
