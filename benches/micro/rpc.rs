@@ -66,7 +66,12 @@ impl Link {
 /// Makes calls one after the other.
 async fn call(caller: Caller, task: u64, rounds: u64) {
     let put = KeyWrite::put(data::key(task), data::value(task));
-    let request = Request::Kv { request: KvRequest::Write(put.into()), timeout_ms: 5000, id: None };
+    let request = Request::Kv {
+        request: KvRequest::Write(put.into()),
+        timeout_ms: 5000,
+        id: None,
+        is_first_attempt: false,
+    };
     for _ in 0..rounds {
         let reply = caller.call(&request, Deadline::after(REQUEST_TIMEOUT_DEFAULT)).await;
         assert!(matches!(reply, Ok(Response::Kv(Ok(_)))), "{reply:?}");

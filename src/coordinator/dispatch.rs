@@ -19,7 +19,7 @@
 use std::future::Future;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -187,7 +187,11 @@ impl<P: Peers> Dispatcher<P> {
         deadline: Deadline,
     ) -> Result<C::Reply, Error> {
         let candidates = || group.candidates(call.kind());
-        let attempt = async |member, timeout| self.attempt(group, call, &member, timeout).await;
+        let is_first = AtomicBool::new(true);
+        let attempt = async |member, timeout| {
+            let is_first = is_first.swap(false, Ordering::Relaxed);
+            self.attempt(group, call, &member, timeout, is_first).await
+        };
         let pause = async |time| {
             sleep(time).await;
             Ok(())
@@ -202,10 +206,14 @@ impl<P: Peers> Dispatcher<P> {
         call: &C,
         member: &Contact,
         timeout: Duration,
+        is_first: bool,
     ) -> AttemptResult<C::Reply> {
         let deadline = Deadline::after(timeout);
-        let request =
-            call.request(Attempt { timeout_ms: whole_ms(timeout), id: logs::current_request() });
+        let request = call.request(Attempt {
+            timeout_ms: whole_ms(timeout),
+            id: logs::current_request(),
+            is_first,
+        });
         let is_proposal = matches!(request, Request::Propose { .. });
         let target = if is_proposal { group.proposal_target(member) } else { group.target(member) };
         let reply = pin!(self.peers.call(&target, &request, deadline));

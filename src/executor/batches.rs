@@ -126,6 +126,10 @@ impl Batches {
         self.sealed.clear();
     }
 
+    pub(super) fn is_empty(&self) -> bool {
+        self.untaken.is_empty()
+    }
+
     pub(super) fn take(&mut self) -> Vec<Batch> {
         self.close();
         std::mem::take(&mut self.untaken)

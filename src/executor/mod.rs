@@ -16,12 +16,14 @@
 //! 1. Everything that changes the state goes through the executor, in one order.
 //! 2. A [`Batch`] applies only to the state that it was computed on. Otherwise it is rejected, and
 //!    its jobs are executed again.
-//! 3. No reply reaches a client before its batch is applied, even without effects: the tip may be
-//!    uncommitted or outdated. Only the coordinator of a transaction sees provisional replies.
-//! 4. Every write consumes its id, even without effects. Otherwise a delayed duplicate of a pop
-//!    that has returned nil could take an element that no client receives.
+//! 3. No reply reaches a client before the tip that it has seen is applied, and known to have been
+//!    current: by a later batch, or by the leader's lease. Only the coordinator of a transaction
+//!    sees provisional replies.
+//! 4. Every retry consumes its id, even without effects. Otherwise the delayed first attempt of a
+//!    pop that has returned nil could take an element that no client receives.
 //! 5. Readers never see the tip. They run on the applied state ([`read`]).
-//! 6. Time is an input. It rises by at least a microsecond with each command, also across leaders.
+//! 6. Time is an input. It rises by at least a microsecond with each command. For logged ones,
+//!    that holds across leaders, too.
 //! 7. A request that aborts leaves nothing behind, because its effects reach the tip only at its
 //!    end.
 //!
@@ -55,9 +57,11 @@ use keyspace::redis::budget::Budget;
 use crate::executor::batches::Batches;
 use crate::executor::headroom::{Headroom, Reservations};
 use crate::executor::subtxns::Subtxns;
+use crate::executor::writes::Logging;
 use crate::planted::{self, Bug};
 use crate::protocol::command::{Action, Batch, ClientWrite, Outcome, RaftCommand};
 use crate::protocol::cross_shard::{StepReply, TxnMessage, TxnOperation, TxnStep};
+use crate::protocol::redis::Pipeline;
 use crate::store::apply::work::{self, INLINE_WORK_MAX};
 use crate::store::state::State;
 use crate::types::clock::TimestampMs;
@@ -66,13 +70,15 @@ use crate::types::host;
 use crate::types::ids::Index;
 use crate::types::item::Version;
 use crate::types::key::Key;
-use crate::types::kv::write_id::WriteId;
+use crate::types::kv::write_id::{SessionWriteId, WriteId};
 
 /// Work for the executor.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum Job {
     /// A client's write, and the id that deduplicates it.
     Write(ClientWrite, Option<WriteId>),
+    /// The same for Redis commands of which no duplicate is in flight.
+    FirstAttempt(Arc<Pipeline>, SessionWriteId),
     /// A step of a cross-shard transaction.
     Step(Arc<TxnOperation>),
     /// The end of its subtransaction.
@@ -88,7 +94,7 @@ impl Job {
     /// transaction holds locks.
     pub(crate) fn is_urgent(&self) -> bool {
         match self {
-            Self::Write(..) => false,
+            Self::Write(..) | Self::FirstAttempt(..) => false,
             // The first group of a transaction chooses its time.
             Self::Step(step) => step.ts.is_some(),
             Self::CrossShard(_) | Self::Evict(_) | Self::Action(_) => true,
@@ -99,6 +105,7 @@ impl Job {
     pub(crate) fn clients(&self) -> usize {
         match self {
             Self::Write(write, _) => write.clients(),
+            Self::FirstAttempt(pipeline, _) => pipeline.connections.into(),
             Self::Action(Action::EndTxn(TxnStep::Forget { .. })) | Self::Evict(_) => 0,
             Self::Step(_) | Self::CrossShard(_) | Self::Action(_) => 1,
         }
@@ -107,7 +114,7 @@ impl Job {
     /// Whether it is a client's new work for this group, to which backpressure applies.
     pub(crate) fn begins_request(&self) -> bool {
         match self {
-            Self::Write(..) => true,
+            Self::Write(..) | Self::FirstAttempt(..) => true,
             Self::Step(step) => step.subtxn.is_none(),
             Self::CrossShard(_) | Self::Evict(_) | Self::Action(_) => false,
         }
@@ -165,6 +172,9 @@ impl TimeLimit {
 pub(crate) enum Executed {
     /// It has this outcome once the batch with this index is applied.
     Logged(Index, Outcome),
+    /// It has only read the tip, which ends with this entry. The outcome counts once that entry is
+    /// applied, if a linearizable read needs no later one.
+    Unlogged(Index, Outcome),
     /// The reply to a step, which counts only if its transaction commits.
     Provisional(StepReply),
     /// It was not executed.
@@ -257,7 +267,13 @@ impl Executor {
             self.now_us -= self.now_us % 1000;
         }
         match job {
-            Job::Write(write, write_id) => self.write(write, write_id.as_ref(), inputs),
+            Job::Write(write, write_id) => {
+                self.write(write, write_id.as_ref(), Logging::Always, inputs)
+            }
+            Job::FirstAttempt(pipeline, id) => {
+                let write = ClientWrite::Redis(Arc::clone(pipeline));
+                self.write(&write, Some(&WriteId::Session(*id)), Logging::IfNeeded, inputs)
+            }
             Job::Step(step) => self.step(step, inputs),
             Job::CrossShard(message) => self.end_subtxn(message, inputs),
             Job::Evict(victims) => self.evict(victims, inputs),
@@ -279,6 +295,16 @@ impl Executor {
     pub(crate) fn owed_job(&mut self) -> Option<Job> {
         let now = self.now_ms();
         self.batches.expiry_debt.pay(&self.batches.tip, now).map(Job::Action)
+    }
+
+    /// The index of a batch that confirms the tip if it is applied. It may be empty.
+    pub(crate) fn confirming_batch(&mut self) -> Index {
+        self.batches.index()
+    }
+
+    /// Whether there are batches that are not taken yet.
+    pub(crate) fn has_batches(&self) -> bool {
+        !self.batches.is_empty()
     }
 
     /// Ends the current batch, and returns all that are not taken yet.

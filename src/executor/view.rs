@@ -1,5 +1,6 @@
 //! One request's view of a state. It enforces the user's rights, the group's ranges, and the locks.
 
+use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::ops::Bound;
 use std::panic::{self, AssertUnwindSafe};
@@ -11,7 +12,7 @@ use keyspace::{Base, Context, Keyspace, Permission, WriteSet, merge_keys};
 use crate::executor::subtxns::Subtxns;
 use crate::executor::tip::Overlay;
 use crate::executor::{Inputs, recency};
-use crate::limits::VALUE_BYTES_MAX;
+use crate::limits::{PIPELINE_UNITS_MAX, VALUE_BYTES_MAX};
 use crate::panics;
 use crate::planted::{self, Bug};
 use crate::protocol::redis::RedisClient;
@@ -23,6 +24,9 @@ use crate::types::key::Key;
 use crate::types::kv::scan::Span;
 use crate::users::{Right, User, channels};
 
+/// How far the time can advance during a request: by a microsecond with each unit.
+const PIPELINE_MS_MAX: u64 = PIPELINE_UNITS_MAX.div_ceil(1000) as u64;
+
 /// Who uses a state.
 #[derive(Clone, Copy)]
 pub(super) enum ViewRole<'a> {
@@ -30,7 +34,11 @@ pub(super) enum ViewRole<'a> {
     Reader,
     /// A request in one group, on the tip. Locks in memory exclude only its writes: their
     /// transactions have not prepared, so a reader is serialized before them.
-    Writer(&'a Subtxns),
+    Writer {
+        subtxns: &'a Subtxns,
+        /// Set if the result may depend on an expiry that the log doesn't show yet.
+        saw_expiry: &'a Cell<bool>,
+    },
     /// A cross-shard transaction that has locked these keys.
     Participant(&'a BTreeSet<Key>),
     /// A cross-shard transaction that lists this group's share of a span.
@@ -84,10 +92,10 @@ impl View<'_> {
             ViewRole::Reader if right == Right::Read => {
                 self.state.is_undecided(key, self.state.clock) || self.is_expiring(key)
             }
-            ViewRole::Writer(_) if right == Right::Read => {
+            ViewRole::Writer { .. } if right == Right::Read => {
                 self.state.is_undecided(key, self.now_us / 1000)
             }
-            ViewRole::Writer(subtxns) => {
+            ViewRole::Writer { subtxns, .. } => {
                 self.state.open_txns.locks(key) || subtxns.holder(key).is_some()
             }
             ViewRole::Reader => return Err(Abort::Failed("ERR the request may only read".into())),
@@ -104,13 +112,20 @@ impl View<'_> {
         let (logged, now) = (self.state.clock, self.now_us / 1000);
         now > logged
             && self.state.map.has_expired(now)
-            && self.item(key).is_some_and(|item| {
-                !item.is_expired(logged) && item.next_expiry(logged).is_some_and(|at| at <= now)
-            })
+            && self.item(key).is_some_and(|item| self.expires_by(&item, now))
+    }
+
+    /// Whether an item, or one of its fields, expires between the time of the log and `now`.
+    fn expires_by(&self, item: &Item, now: TimestampMs) -> bool {
+        let logged = self.state.clock;
+        !item.is_expired(logged) && item.next_expiry(logged).is_some_and(|at| at <= now)
     }
 
     /// The time by which listed keys expire. For a reader, only the log decides that.
     fn listing_time(&self, now: TimestampMs) -> TimestampMs {
+        if let ViewRole::Writer { saw_expiry, .. } = self.role {
+            saw_expiry.set(true);
+        }
         if let ViewRole::Reader = self.role { self.state.clock } else { now }
     }
 
@@ -131,11 +146,11 @@ impl View<'_> {
             || span.tag().is_some_and(|key| self.state.check_owned(&key).is_ok());
         match self.role {
             ViewRole::Lister => Ok(()),
-            ViewRole::Reader | ViewRole::Writer(_) if owns_all => {
+            ViewRole::Reader | ViewRole::Writer { .. } if owns_all => {
                 let locked = self.state.open_txns.first_locked(span);
                 locked.map_or(Ok(()), |key| Err(Abort::Locked(key.clone())))
             }
-            ViewRole::Reader | ViewRole::Writer(_) | ViewRole::Participant(_) => {
+            ViewRole::Reader | ViewRole::Writer { .. } | ViewRole::Participant(_) => {
                 Err(Abort::ForeignSpan(span.clone()))
             }
         }
@@ -171,6 +186,13 @@ impl Base for View<'_> {
     fn item(&self, key: &Key) -> Option<Item> {
         let written = self.overlay.get(key);
         let item = written.map_or_else(|| self.state.map.get(key), |(_, item)| item.clone());
+        if let ViewRole::Writer { saw_expiry, .. } = self.role
+            && item
+                .as_ref()
+                .is_some_and(|item| self.expires_by(item, self.now_us / 1000 + PIPELINE_MS_MAX))
+        {
+            saw_expiry.set(true);
+        }
         item.inspect(|_| recency::touch(key, self.now_us / 1000))
     }
 

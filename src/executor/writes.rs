@@ -1,5 +1,6 @@
 //! Executes a client's write in one group, and logs its effects and its result.
 
+use std::cell::Cell;
 use std::sync::Arc;
 
 use keyspace::command::Access;
@@ -34,11 +35,20 @@ pub(super) struct Ids {
     pub(super) keyed: Option<KeyedWriteId>,
 }
 
+/// Whether a write without effects gets an entry in the log.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Logging {
+    Always,
+    /// Only if it has seen a key expire, which a leader with an earlier clock must not undo.
+    IfNeeded,
+}
+
 impl Executor {
     pub(super) fn write(
         &mut self,
         write: &ClientWrite,
         write_id: Option<&WriteId>,
+        logging: Logging,
         inputs: &Inputs,
     ) -> Executed {
         let mut ids = Ids::default();
@@ -75,7 +85,9 @@ impl Executor {
         }
         let client =
             if let ClientWrite::Redis(pipeline) = write { Some(&*pipeline.client) } else { None };
-        let (overlay, role) = (self.batches.tip.overlay(), ViewRole::Writer(&self.subtxns));
+        let saw_expiry = Cell::new(false);
+        let role = ViewRole::Writer { subtxns: &self.subtxns, saw_expiry: &saw_expiry };
+        let overlay = self.batches.tip.overlay();
         let view = View { state: tip, overlay, role, client, now_us: self.now_us };
         let (result, writes, now_us) =
             view.run(WriteSet::default(), (ts, inputs), |db| self.run(db, write, inputs));
@@ -85,6 +97,10 @@ impl Executor {
             Err(Abort::Locked(key)) => return Executed::Blocked(vec![key]),
             Err(_) => return Executed::Slow,
         };
+        if logging == Logging::IfNeeded && writes.effects().is_empty() && !saw_expiry.get() {
+            let index = self.batches.tip.index();
+            return Executed::Unlogged(index, Outcome::Applied(Applied { index, ts, result }));
+        }
         if writes.effects().is_empty() && planted::bug(Bug::ForgetNoOp) {
             ids = Ids::default();
         }
@@ -157,7 +173,9 @@ impl Executor {
     }
 
     pub(super) fn evict(&mut self, victims: &[(Key, Version)], inputs: &Inputs) -> Executed {
-        let (overlay, role) = (self.batches.tip.overlay(), ViewRole::Writer(&self.subtxns));
+        let saw_expiry = Cell::new(false);
+        let role = ViewRole::Writer { subtxns: &self.subtxns, saw_expiry: &saw_expiry };
+        let overlay = self.batches.tip.overlay();
         let view = View { state: self.state(), overlay, role, client: None, now_us: self.now_us };
         let (result, writes, _) = view.run(WriteSet::default(), (inputs.wall_ms, inputs), |db| {
             for (key, version) in victims {

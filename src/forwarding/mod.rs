@@ -70,8 +70,11 @@ impl GroupClient {
     /// passed.
     async fn ask<C: Call>(&self, call: &C, deadline: Deadline) -> Result<C::Reply, Error> {
         let attempt = async |contact: Contact, timeout| {
-            let request = call
-                .request(Attempt { timeout_ms: whole_ms(timeout), id: logs::current_request() });
+            let request = call.request(Attempt {
+                timeout_ms: whole_ms(timeout),
+                id: logs::current_request(),
+                is_first: false,
+            });
             let reply = if contact.node == self.here.node {
                 Ok(Service::call(&self.replica, None, request).await)
             } else {

@@ -156,7 +156,7 @@ fn action(action: Action) -> Payload {
 fn versions(count: usize) -> Vec<u8> {
     let (key, condition) = (Key::new("k").unwrap(), Some(Condition::Version(vec![0; count])));
     let request = KvRequest::Write(KeyWrite { key, condition, write: Write::Delete }.into());
-    message(0, &Request::Kv { request, timeout_ms: 0, id: None })
+    message(0, &Request::Kv { request, timeout_ms: 0, id: None, is_first_attempt: false })
 }
 
 fn checkpoints(count: usize) -> Vec<u8> {

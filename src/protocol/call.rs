@@ -34,12 +34,14 @@ pub(crate) struct Attempt {
     pub(crate) timeout_ms: u32,
     /// The id that the client gave the request.
     pub(crate) id: Option<RequestId>,
+    /// See [`Request::Kv`]. It is always safe to say no.
+    pub(crate) is_first: bool,
 }
 
 impl Attempt {
     fn of(self, request: KvRequest) -> Request {
-        let Self { timeout_ms, id } = self;
-        Request::Kv { request, timeout_ms, id }
+        let Self { timeout_ms, id, is_first } = self;
+        Request::Kv { request, timeout_ms, id, is_first_attempt: is_first }
     }
 }
 

@@ -106,6 +106,9 @@ pub enum Request {
         timeout_ms: u32,
         /// The id that the client gave the request.
         id: Option<RequestId>,
+        /// Whether the sender has not sent this request before, and will ignore the reply if it
+        /// sends it again. Then a write without effects need not be remembered.
+        is_first_attempt: bool,
     },
     /// Asks the leader to change the group's claim or topology, to take a step of a move, or to
     /// open a session.

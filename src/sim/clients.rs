@@ -213,7 +213,12 @@ impl KvClients {
     ) -> (Result<Vec<OpResult>, WriteOutcome>, Next) {
         let deadline = Deadline::after(TIMEOUT);
         let request = request.clone();
-        let request = Request::Kv { request, timeout_ms: deadline.left_ms(), id: None };
+        let request = Request::Kv {
+            request,
+            timeout_ms: deadline.left_ms(),
+            id: None,
+            is_first_attempt: false,
+        };
         let answer = self.callers[node].call(&request, deadline).await;
         self.net.record(format_args!("{id} {}", shown(&answer)));
         if matches!(answer, Ok(Response::Kv(Ok(_)))) && self.coordinators.contains(&node) {

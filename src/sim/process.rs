@@ -213,7 +213,7 @@ impl Service for Duplicating {
         self.replica.welcome(hello)
     }
 
-    async fn call(&self, from: Option<NodeId>, request: Request) -> Response {
+    async fn call(&self, from: Option<NodeId>, mut request: Request) -> Response {
         let is_retried = matches!(
             request,
             Request::Kv {
@@ -223,13 +223,17 @@ impl Service for Duplicating {
             } | Request::Step { .. }
                 | Request::Propose { action: Action::EndTxn(_), .. }
         );
-        let duplicate = is_retried.then(|| request.clone());
+        let delay = is_retried.then(|| self.net.duplicate_after()).flatten();
+        let duplicate = delay.map(|delay| (request.clone(), delay));
+        if let Request::Kv { is_first_attempt, .. } = &mut request {
+            *is_first_attempt &= duplicate.is_none();
+        }
         let reply = Service::call(&self.replica, from, request).await;
         // After a refusal, a sender that knows of no other attempt assumes that there is no effect.
         if matches!(
             reply,
             Response::Kv(Ok(_)) | Response::Stepped(Ok(_)) | Response::Proposed(Ok(_))
-        ) && let Some((duplicate, delay)) = duplicate.zip(self.net.duplicate_after())
+        ) && let Some((duplicate, delay)) = duplicate
         {
             let replica = self.replica.clone();
             tokio::spawn(async move {

@@ -157,7 +157,7 @@ impl<P: Peers> Groups<P> {
             if timeout < READ_ATTEMPT_MIN {
                 return Err(Error::unavailable("no time to ask all members of the group"));
             }
-            let result = self.dispatcher.attempt(group, &request, member, timeout).await;
+            let result = self.dispatcher.attempt(group, &request, member, timeout, false).await;
             // A member that lags behind the position returns nothing.
             if let Ok(Ok(batch)) = result
                 && batch.next > request.from

@@ -110,6 +110,27 @@ fn a_write_without_effects_consumes_its_id() {
 }
 
 #[test]
+fn a_first_attempt_is_logged_only_if_it_writes_or_sees_a_key_expire() {
+    let mut leader = Leader::new();
+    leader.inputs.group_ms = 1000;
+    let written = index(&leader.execute(&redis("SET k v PX 100")));
+    leader.executor.take_batches();
+    let mut attempt = |slot, group_ms, command| {
+        let ClientWrite::Redis(pipeline) = pipeline(&[command]) else { panic!("a pipeline") };
+        leader.inputs.group_ms = group_ms;
+        let executed = leader.execute(&Job::FirstAttempt(pipeline, write_id(slot)));
+        (executed, leader.executor.take_batches().len())
+    };
+    assert!(
+        matches!(attempt(0, 1050, "SETNX k w"), (Executed::Unlogged(at, _), 0) if at == written)
+    );
+    assert!(matches!(attempt(1, 1200, "LPOP jobs"), (Executed::Unlogged(..), 0)));
+    assert!(matches!(attempt(2, 1200, "EXISTS k"), (Executed::Logged(..), 1)));
+    assert!(matches!(attempt(3, 1200, "EXISTS k"), (Executed::Unlogged(..), 0)));
+    assert!(matches!(attempt(4, 1200, "SETNX k w"), (Executed::Logged(..), 1)));
+}
+
+#[test]
 fn readers_see_a_write_only_once_it_is_applied() {
     let mut leader = Leader::new();
     leader.run(&redis("RPUSH list one"));

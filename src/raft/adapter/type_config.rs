@@ -95,11 +95,6 @@ impl<T> ResultSender<T> {
         let progress = CommitTimes { submitted: now, committed: now, applied: now };
         (Self { sender, progress }, receiver)
     }
-
-    /// The stages reached so far.
-    pub(crate) fn progress(&self) -> CommitTimes {
-        self.progress
-    }
 }
 
 impl<T: OptionalSend + 'static> Responder<TypeConfig, T> for ResultSender<T> {

@@ -24,6 +24,7 @@ use crate::planted::{self, Bug};
 use crate::protocol::command::{Action, Batch, Outcome};
 use crate::raft::adapter::type_config::{ResultSender, TypeConfig};
 use crate::raft::replica::Replica;
+use crate::raft::replica::chain::{Chain, ChainState};
 use crate::raft::replica::proposals::{JobAnswer, JobQueues, QueuedJob};
 use crate::rpc::Gatherer;
 use crate::store::apply::ApplyVerdict;
@@ -37,22 +38,6 @@ use crate::types::key::Key;
 const PAUSE_MAX: Duration = Duration::from_millis(250);
 /// The interval at which timeouts are checked, while there are any.
 const TICK: Duration = Duration::from_millis(20);
-
-/// The batches in flight, each computed on the result of the previous one.
-#[derive(Clone, Copy, Default)]
-struct Chain {
-    batches: usize,
-    /// Why later batches of the chain can't take effect.
-    broken: Option<Break>,
-}
-
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Break {
-    /// A batch was rejected. The others are about to be, and the next chain must follow them.
-    Rejected,
-    /// Raft has rejected or dropped a batch. The others may stay in flight for long.
-    Deposed,
-}
 
 /// A job that waits for its batch.
 struct BatchWaiter {
@@ -114,7 +99,7 @@ pub(crate) async fn run(replica: Replica, queues: JobQueues<mpsc::Receiver<Queue
         if task.submit().await.is_none() {
             return;
         }
-        let is_done = task.chain.borrow().batches == 0 || !task.replica.group.leads();
+        let is_done = !task.chain.borrow().is_busy() || !task.replica.group.leads();
         is_idle = !has_work && is_done;
         if is_idle {
             // The tip would keep replaced values alive.
@@ -206,20 +191,18 @@ impl Task {
     /// Starts a new chain on the applied state if that is possible or necessary, and otherwise
     /// continues the current one. Returns `None` if Raft has stopped.
     async fn rebase(&mut self) -> Option<()> {
-        let (must_end, Chain { batches, broken }) =
-            (self.executor.must_rebase(), *self.chain.borrow());
-        let has_batches = batches > 0 && !planted::bug(Bug::LoseJobs) || !self.waiters.is_empty();
-        if has_batches && !must_end && broken.is_none() {
+        let has_batches = match self.chain.borrow().state() {
+            ChainState::Pipelining if !planted::bug(Bug::LoseJobs) => true,
+            ChainState::Pipelining | ChainState::Applied => !self.waiters.is_empty(),
+            ChainState::Draining | ChainState::Broken => false,
+        };
+        if has_batches && !self.executor.must_rebase() {
             self.replica.state.read(|applied| self.executor.resume(applied));
             return Some(());
         }
         self.submit().await?;
         let mut chain = self.chain.subscribe();
-        loop {
-            let Chain { batches, broken } = *chain.borrow_and_update();
-            if batches == 0 || broken == Some(Break::Deposed) || planted::bug(Bug::LoseJobs) {
-                break;
-            }
+        while chain.borrow_and_update().is_busy() && !planted::bug(Bug::LoseJobs) {
             // Without a quorum, Raft refuses the next batch, so that its clients need not wait.
             let is_stalled = timeout(TICK, chain.changed()).await.is_err();
             let group = &self.replica.group;
@@ -227,7 +210,7 @@ impl Task {
                 break;
             }
         }
-        if chain.borrow().broken.is_some() || chain.borrow().batches > 0 {
+        if chain.borrow().state() != ChainState::Applied {
             self.chain = watch::Sender::default();
         }
         self.executor.rebase(self.replica.state.frozen());
@@ -252,21 +235,19 @@ impl Task {
         };
         let answer = match executed {
             Executed::Logged(index, outcome) if reads_tip(&proposal.job) => {
-                let sender: ResultSender<()> = ResultSender::new().0;
-                Ok(JobAnswer::Applied(index, outcome, sender.progress()))
+                Ok(JobAnswer::Applied(index, outcome, None))
             }
             Executed::Logged(index, outcome) => {
-                let QueuedJob { job, sender, pause, .. } = proposal;
-                self.waiters.push_back(BatchWaiter {
-                    index,
-                    outcome,
-                    clients: job.clients(),
-                    sender,
-                });
+                let pause = proposal.pause.take();
+                self.wait_for_batch(proposal, index, outcome);
                 if let Some(pause) = pause {
                     self.submit().await?;
                     timeout(PAUSE_MAX, pause).await.ok();
                 }
+                return Some(());
+            }
+            Executed::Unlogged(tip, outcome) => {
+                self.answer_as_read(proposal, tip, outcome);
                 return Some(());
             }
             Executed::Blocked(more) => {
@@ -281,6 +262,32 @@ impl Task {
         };
         proposal.sender.send(answer).ok();
         Some(())
+    }
+
+    fn wait_for_batch(&mut self, proposal: QueuedJob, index: Index, outcome: Outcome) {
+        let QueuedJob { job, sender, .. } = proposal;
+        self.waiters.push_back(BatchWaiter { index, outcome, clients: job.clients(), sender });
+    }
+
+    /// Answers a job that has only read the tip, which ends with the entry `tip`.
+    fn answer_as_read(&mut self, proposal: QueuedJob, tip: Index, outcome: Outcome) {
+        // A batch that is about to be proposed confirms the job at no cost.
+        if self.executor.has_batches() || self.replica.lease_index().is_none_or(|index| index > tip)
+        {
+            let index = self.executor.confirming_batch();
+            return self.wait_for_batch(proposal, index, outcome);
+        }
+        let answer = JobAnswer::Applied(tip, outcome, None);
+        if self.chain.borrow().state() == ChainState::Applied || planted::bug(Bug::EarlyReply) {
+            proposal.sender.send(Ok(answer)).ok();
+            return;
+        }
+        let mut chain = self.chain.subscribe();
+        self.replica.spawn(async move {
+            let ended = chain.wait_for(|chain| chain.has_applied(tip).is_some()).await;
+            let is_applied = ended.is_ok_and(|chain| chain.has_applied(tip) == Some(true));
+            proposal.sender.send(Ok(if is_applied { answer } else { JobAnswer::Rejected })).ok();
+        });
     }
 
     async fn execute_now(&mut self, job: &Arc<Job>) -> Option<Executed> {
@@ -326,12 +333,13 @@ impl Task {
             let (sender, result) = ResultSender::new();
             if planted::bug(Bug::EarlyReply) && has_no_effects(&batch) {
                 for BatchWaiter { index, outcome, sender: early, .. } in waiters.drain(..) {
-                    early.send(Ok(JobAnswer::Applied(index, outcome, sender.progress()))).ok();
+                    early.send(Ok(JobAnswer::Applied(index, outcome, None))).ok();
                 }
             }
             #[cfg(feature = "planted-bugs")]
             let batch = self.replica.planted_next(batch);
-            self.chain.send_modify(|chain| chain.batches += 1);
+            let index = batch.index;
+            self.chain.send_modify(Chain::proposed);
             self.replica.group.raft.client_write_ff(batch, Some(sender)).await.ok()?;
             let (replica, chain) = (self.replica.clone(), self.chain.clone());
             self.replica.spawn(async move {
@@ -339,18 +347,11 @@ impl Task {
                 let verdict =
                     result.map(|written| written.data).map_err(|error| replica.write_failed(error));
                 // Before the answers, so that the next jobs of their clients find the chain ended.
-                chain.send_modify(|chain| {
-                    chain.batches -= 1;
-                    match verdict {
-                        Ok(ApplyVerdict::Applied) => {}
-                        Ok(ApplyVerdict::Rejected) => chain.broken = Some(Break::Rejected),
-                        Err(_) => chain.broken = Some(Break::Deposed),
-                    }
-                });
+                chain.send_modify(|chain| chain.ended(index, &verdict));
                 replica.counters.proposals.fetch_sub(clients, Relaxed);
                 for BatchWaiter { index, outcome, sender, .. } in waiters {
                     let answer = verdict.clone().map(|verdict| match verdict {
-                        ApplyVerdict::Applied => JobAnswer::Applied(index, outcome, progress),
+                        ApplyVerdict::Applied => JobAnswer::Applied(index, outcome, Some(progress)),
                         ApplyVerdict::Rejected => JobAnswer::Rejected,
                     });
                     sender.send(answer).ok();

@@ -5,6 +5,7 @@
 //! replica that can't continue reports that through [`Replica::failed`], and its process is
 //! expected to exit.
 
+mod chain;
 pub(crate) mod execution;
 pub(crate) mod group;
 pub(crate) mod metrics;

@@ -36,8 +36,8 @@ pub(crate) type Pause = oneshot::Receiver<()>;
 
 /// The executor's answer to a job.
 pub(crate) enum JobAnswer {
-    /// Its batch is applied.
-    Applied(Index, Outcome, CommitTimes),
+    /// Its batch is applied. Without times, it needed no batch of its own.
+    Applied(Index, Outcome, Option<CommitTimes>),
     /// Its batch was computed on another state, and has changed nothing.
     Rejected,
     /// It is a step, which needs no batch.
@@ -126,7 +126,7 @@ impl Replica {
             if self.is_quarantined() {
                 return Err(Error::outcome_unknown("the replica was quarantined"));
             }
-            if let JobAnswer::Applied(.., progress) = &answer
+            if let JobAnswer::Applied(.., Some(progress)) = &answer
                 && let Some(left_out) =
                     SLOW.admit(progress.applied.saturating_duration_since(started))
             {

@@ -29,6 +29,7 @@ impl Replica {
     pub(crate) async fn serve(
         &self,
         request: &KvRequest,
+        is_first_attempt: bool,
 
         deadline: Deadline,
     ) -> Result<KvReply, Error> {
@@ -39,7 +40,9 @@ impl Replica {
             {
                 Box::pin(self.read_txn(txn, deadline)).await.map(KvReply::Written)
             }
-            KvRequest::Write(request) => self.write(request, deadline).await.map(KvReply::Written),
+            KvRequest::Write(request) => {
+                self.write(request, is_first_attempt, deadline).await.map(KvReply::Written)
+            }
             KvRequest::Query(query) => self.query(query, deadline).await.map(KvReply::Queried),
             KvRequest::Get(get) => {
                 self.make_fresh(get.consistency, deadline).await?;

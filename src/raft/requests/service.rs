@@ -157,9 +157,12 @@ impl Replica {
             Request::Status => Response::Status(Box::new(self.status())),
             Request::Adopt { group } => Response::Accepted(self.handle_adopt(*group)),
             Request::Join { member, moved } => Response::Accepted(self.add_replica(member, *moved)),
-            Request::Kv { request, timeout_ms, .. } => {
+            Request::Kv { request, timeout_ms, is_first_attempt, .. } => {
                 let deadline = deadline(timeout_ms);
-                Response::Kv(self.with_leader(deadline, || self.serve(request, deadline)).await)
+                Response::Kv(
+                    self.with_leader(deadline, || self.serve(request, *is_first_attempt, deadline))
+                        .await,
+                )
             }
             Request::Step { step, timeout_ms } => {
                 let deadline = deadline(timeout_ms);

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use crate::executor::Job;
+use crate::protocol::command::ClientWrite;
 use crate::protocol::command::Outcome;
 use crate::protocol::cross_shard::{StepReply, TxnMessage, TxnOperation};
 use crate::protocol::kv::{WriteRequest, Written};
@@ -14,6 +15,7 @@ use crate::types::deadline::Deadline;
 use crate::types::error::Error;
 use crate::types::ids::Index;
 use crate::types::kv::consistency::GroupIndex;
+use crate::types::kv::write_id::WriteId;
 
 impl Replica {
     /// Executes a client's write. When this returns, `max(majority, --quorum)` voters have it on
@@ -21,14 +23,20 @@ impl Replica {
     pub(crate) async fn write(
         &self,
         WriteRequest { write, write_id }: &WriteRequest,
+        is_first_attempt: bool,
         deadline: Deadline,
     ) -> Result<Written, Error> {
         self.admit()?;
         if write.restores() {
             self.memory_budget.check_for_restore()?;
         }
-        let (index, outcome) =
-            self.submit(Job::Write(write.clone(), write_id.clone()), deadline).await?;
+        let job = match (write, write_id) {
+            (ClientWrite::Redis(pipeline), Some(WriteId::Session(id))) if is_first_attempt => {
+                Job::FirstAttempt(Arc::clone(pipeline), *id)
+            }
+            _ => Job::Write(write.clone(), write_id.clone()),
+        };
+        let (index, outcome) = self.submit(job, deadline).await?;
         self.written(index, outcome, deadline).await
     }
 

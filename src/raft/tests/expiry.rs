@@ -94,7 +94,7 @@ async fn put_for(replica: &Replica, key: &str, ttl_ms: u64) -> TimestampMs {
 
 async fn call(replica: &Replica, request: KvRequest) -> KvReply {
     loop {
-        match replica.serve(&request, soon()).await {
+        match replica.serve(&request, false, soon()).await {
             Ok(reply) => return reply,
             // The replica has no leader yet.
             Err(_) => tokio::time::sleep(Duration::from_millis(5)).await,

@@ -23,7 +23,7 @@ use crate::types::value::Value;
 
 /// The value that a request finds within a moment.
 async fn find(replica: &Replica, request: &KvRequest) -> Result<Option<Item>, Error> {
-    match replica.serve(request, Deadline::after(Duration::from_millis(200))).await? {
+    match replica.serve(request, false, Deadline::after(Duration::from_millis(200))).await? {
         KvReply::Read(read) => Ok(read.item),
         KvReply::ReadAll(read) => Ok(read.items.into_iter().next().expect("an item")),
         KvReply::Written(_) | KvReply::Queried(_) => panic!("a write"),
@@ -56,7 +56,7 @@ async fn reads_wait_for_a_transaction_that_may_have_been_acknowledged() {
     let StepReply::Executed(executed) = reply else { panic!("{reply:?}") };
     let message = TxnMessage { txn, subtxn: executed.subtxn, phase: Phase::Prepare };
     let prepare = KvRequest::CrossShard(Arc::new(message));
-    let prepared = replica.serve(&prepare, deadline).await.expect("prepared");
+    let prepared = replica.serve(&prepare, false, deadline).await.expect("prepared");
     let KvReply::Written(Written { at, .. }) = prepared else { panic!("a read") };
 
     let get = |consistency, at_least| {

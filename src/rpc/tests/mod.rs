@@ -60,7 +60,7 @@ const HELD: Request = Request::Identify;
 fn large(bytes: usize) -> Request {
     let key = Key::new("key").unwrap();
     let request = KvRequest::Write(KeyWrite::put(key, Value::bytes(vec![0; bytes])).into());
-    Request::Kv { request, timeout_ms: 0, id: None }
+    Request::Kv { request, timeout_ms: 0, id: None, is_first_attempt: false }
 }
 
 /// A call that panics.
