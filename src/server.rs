@@ -149,6 +149,7 @@ impl RunningServer {
             site: site.clone(),
         });
         let coordinator = options.coordinator.map(|it| {
+            let discovery = DiscoveryOptions { zone: it.zone.clone(), ..options.discovery };
             let coordinator =
                 Coordinator::start(it, port.dialer.clone(), slots.clone(), stopping.clone());
             let coordinator = Arc::new(coordinator);
@@ -163,11 +164,7 @@ impl RunningServer {
                 let mut used = slots.iter().filter(|(url, _)| is_used(url));
                 used.find_map(|(url, slot)| incomplete(url, slot))
             });
-            site.add_redis(resp::RespServer::new(
-                Arc::clone(&coordinator),
-                api.clone(),
-                options.discovery,
-            ));
+            site.add_redis(resp::RespServer::new(Arc::clone(&coordinator), api.clone(), discovery));
             site.mount("", coordinator_router(Arc::clone(&coordinator), api));
             tracing::info!(port = options.port, "coordinator serves");
             coordinator

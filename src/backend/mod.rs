@@ -33,6 +33,7 @@ use crate::types::http::members::{GroupChange, MemberBody, MemberChange};
 use crate::types::http::ring::{RingBody, RingChange};
 use crate::types::http::{ClusterBody, ReadyBody, ReplicaStatus, RouteBody};
 use crate::types::key::Key;
+use crate::types::kv::consistency::Consistency;
 use crate::types::kv::eviction::MemoryReport;
 use crate::types::kv::scan::{Deleted, Scan, Scanned, Span};
 use crate::types::kv::statistics::ClusterNode;
@@ -128,11 +129,12 @@ pub trait Kv: Measured + Send + Sync + 'static {
 pub trait RedisKv: Kv {
     /// Executes the first unit, and perhaps others. Returns the reply of each unit, or `None` if it
     /// was not executed; the list may be shorter than `units`. A unit is never executed before an
-    /// earlier one with the same key.
+    /// earlier one with the same key. `consistency` applies to reads.
     fn execute(
         &self,
         client: &Arc<RedisClient>,
         units: &[Unit],
+        consistency: Consistency,
         deadline: Deadline,
     ) -> impl Future<Output = Vec<Option<Reply>>> + Send;
 

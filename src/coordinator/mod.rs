@@ -68,6 +68,7 @@ use crate::types::http::members::{GroupChange, MemberBody, MemberChange};
 use crate::types::http::ring::{RingBody, RingChange};
 use crate::types::http::{ClusterBody, ReadyBody, RouteBody};
 use crate::types::key::Key;
+use crate::types::kv::consistency::Consistency;
 use crate::types::kv::eviction::MemoryReport;
 use crate::types::kv::scan::{Deleted, Scan, Scanned, Span};
 use crate::types::kv::statistics::ClusterNode;
@@ -269,9 +270,10 @@ impl<P: Peers> RedisKv for Coordinator<P> {
         &self,
         client: &Arc<RedisClient>,
         units: &[Unit],
+        consistency: Consistency,
         deadline: Deadline,
     ) -> Vec<Option<Reply>> {
-        self.router.execute(client, units, deadline.earlier_by(ROUTE_MARGIN)).await
+        self.router.execute(client, units, consistency, deadline.earlier_by(ROUTE_MARGIN)).await
     }
 
     fn reaches_a_group(&self) -> bool {

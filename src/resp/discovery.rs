@@ -37,6 +37,8 @@ pub(crate) struct DiscoveryOptions {
     pub(crate) is_cluster: bool,
     /// The names that `SENTINEL MASTERS` lists from the start.
     pub(crate) master_names: Vec<String>,
+    /// The zone of this machine, by which clients choose a node for replica reads.
+    pub(crate) zone: Option<String>,
 }
 
 pub(super) struct ClientDiscovery {

@@ -220,6 +220,7 @@ impl<K: RedisKv> RespServer<K> {
             "run_id": self.run_id,
             "uptime_in_seconds": uptime,
             "uptime_in_days": uptime / (24 * 60 * 60),
+            "availability_zone": self.discovery.options.zone.as_deref().unwrap_or_default(),
         ]
     }
 

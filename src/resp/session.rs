@@ -38,6 +38,7 @@ use crate::resp::pubsub::Subscriber;
 use crate::resp::{RespServer, reference, unsupported};
 use crate::types::deadline::Deadline;
 use crate::types::host;
+use crate::types::kv::consistency::Consistency;
 use crate::types::kv::scan::Span;
 use crate::users::{Right, User};
 
@@ -70,6 +71,8 @@ pub(super) struct RespSession<K> {
     monitor: Option<broadcast::Receiver<Arc<str>>>,
     /// See [`RedisClient::is_importing`].
     is_importing: bool,
+    /// Stale after `READONLY`.
+    consistency: Consistency,
     /// The deadline of the current command. After a timeout it is not renewed, so the rest of the
     /// batch doesn't wait for an unreachable group again.
     deadline: Deadline,
@@ -112,6 +115,7 @@ impl<K: RedisKv> RespSession<K> {
             caching: None,
             monitor: None,
             is_importing: false,
+            consistency: Consistency::Linearizable,
             deadline: Deadline::after(REQUEST_TIMEOUT_DEFAULT),
             yielded: host::now(),
             unanswered: 0,
@@ -222,7 +226,7 @@ impl<K: RedisKv> RespSession<K> {
     async fn manage(&mut self, command: &Command, args: &[Bytes]) -> Result<Reply, CommandError> {
         let (call, server) = (LocalCall { args }, &self.server);
         match command.name {
-            "asking" | "readonly" | "readwrite" => Ok(Reply::OK),
+            "asking" => Ok(Reply::OK),
             "acl" => self.acl(&call),
             "auth" => self.auth(&call),
             "client" if call.is(1, "tracking") => self.set_tracking(&call).await,
@@ -250,6 +254,14 @@ impl<K: RedisKv> RespSession<K> {
                 Ok(Reply::OK)
             }
             "randomkey" => self.random_key().await,
+            "readonly" => {
+                self.consistency = Consistency::Stale;
+                Ok(Reply::OK)
+            }
+            "readwrite" => {
+                self.consistency = Consistency::Linearizable;
+                Ok(Reply::OK)
+            }
             "reset" => {
                 let about = ClientInfo { name: Bytes::new(), ..self.about.clone() };
                 *self = Self::with(Arc::clone(&self.server), about);

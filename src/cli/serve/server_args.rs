@@ -36,7 +36,7 @@ pub(crate) struct DiscoveryArgs {
 impl DiscoveryArgs {
     pub(crate) fn options(&self) -> DiscoveryOptions {
         let master_names = self.sentinel_names.clone();
-        DiscoveryOptions { url: None, is_cluster: self.redis_cluster, master_names }
+        DiscoveryOptions { url: None, is_cluster: self.redis_cluster, master_names, zone: None }
     }
 }
 

@@ -27,7 +27,7 @@ use crate::store::state::State;
 use crate::types::deadline::Deadline;
 use crate::types::error::{Decline, Error};
 use crate::types::host::{self, ProcessLocal};
-use crate::types::kv::consistency::GroupIndex;
+use crate::types::kv::consistency::{Consistency, GroupIndex};
 use crate::types::kv::txn::Txn;
 
 /// After a longer read, the runtime polls its sockets and timers before the next read begins.
@@ -39,6 +39,33 @@ static LONG_READS: ProcessLocal<Arc<Semaphore>> = ProcessLocal::new(|| {
 });
 
 impl Replica {
+    /// Executes the first units of a client of this process, if that needs no other replica: this
+    /// one has a lease, or it is a follower in contact with its leader and the read may be stale.
+    ///
+    /// `None` means that the units must be sent to the group as a [`Query`].
+    pub(crate) async fn query_locally(
+        &self,
+        client: &Arc<RedisClient>,
+        units: &[impl Borrow<Unit>],
+        consistency: Consistency,
+        deadline: Deadline,
+    ) -> Option<Vec<Reply>> {
+        match self.lease_index() {
+            Some(index) => self.wait_applied(index, deadline).await.ok()?,
+            None if consistency == Consistency::Stale && self.follows_closely() => {}
+            None => return None,
+        }
+        match self.read_units(client, units, deadline.hard()).await.ok()? {
+            Ok(replies) => Some(replies),
+            Err(
+                Abort::Locked(_) | Abort::Foreign(_) | Abort::ForeignSpan(_) | Abort::UnknownScript,
+            ) => None,
+            Err(
+                abort @ (Abort::Timeout | Abort::WriteLimit | Abort::ReplyLimit | Abort::Failed(_)),
+            ) => Some(vec![Reply::Error(abort.to_string())]),
+        }
+    }
+
     /// Answers a linearizable query.
     pub(super) async fn query(
         &self,

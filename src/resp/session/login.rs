@@ -86,7 +86,8 @@ impl<K: RedisKv> RespSession<K> {
             ("role", Reply::bulk("master")),
             ("modules", Reply::Array(Vec::new())),
         ];
-        Ok(map(fields))
+        let zone = self.server.discovery.options.zone.as_ref();
+        Ok(map(fields.into_iter().chain(zone.map(|zone| ("availability_zone", Reply::bulk(zone))))))
     }
 
     fn log_in(&mut self, name: &[u8], token: &[u8]) -> Result<(), CommandError> {

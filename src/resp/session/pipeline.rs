@@ -28,6 +28,7 @@ use crate::resp::{errors, reference};
 use crate::types::clock::SystemClock;
 use crate::types::deadline::Deadline;
 use crate::types::host;
+use crate::types::kv::consistency::Consistency;
 
 /// After this time, a connection lets other tasks run before it executes more commands.
 const TIME_SLICE: Duration = Duration::from_millis(10);
@@ -299,6 +300,7 @@ impl<K: RedisKv> RespSession<K> {
     ) -> io::Result<()> {
         let PendingCommands { commands, units } = std::mem::take(pipeline);
         let (mut replies, mut next, mut begun) = (vec![None; units.len()], 0, host::now());
+        let consistency = self.consistency_of(&units);
         for (args, pending) in commands {
             if let PendingReply::Known(reply) = pending {
                 self.reply(args, begun, reply, connection).await?;
@@ -307,7 +309,7 @@ impl<K: RedisKv> RespSession<K> {
             if replies[next].is_none() {
                 self.renew_deadline();
                 begun = host::now();
-                let executed = self.execute(&units[next..], &mut replies[next..]);
+                let executed = self.execute(&units[next..], &mut replies[next..], consistency);
                 self.until_executed(pin!(executed), connection).await?;
                 if !replies[next].as_ref().is_some_and(errors::is_timeout) {
                     self.deadline = Deadline::after(REQUEST_TIMEOUT_DEFAULT);
@@ -322,6 +324,20 @@ impl<K: RedisKv> RespSession<K> {
             self.reply(args, begun, reply, connection).await?;
         }
         Ok(())
+    }
+
+    /// How fresh the reads among these units must be. A stale one could miss an earlier write of
+    /// its pipeline, precede the stamp of a `WATCH`, or fill a cache after the key's invalidation.
+    fn consistency_of(&self, units: &[Unit]) -> Consistency {
+        let is_plain_read = |unit: &Unit| {
+            unit.access() == Access::Read
+                && !matches!(unit, Unit::Exec(exec) if !exec.watched.is_empty())
+        };
+        let may_be_stale = self.consistency == Consistency::Stale
+            && self.caching.is_none()
+            && self.watched.is_empty()
+            && units.iter().all(is_plain_read);
+        if may_be_stale { Consistency::Stale } else { Consistency::Linearizable }
     }
 
     /// Waits for a command. A late one is abandoned if its client disconnects. (Not sooner: a
@@ -344,10 +360,18 @@ impl<K: RedisKv> RespSession<K> {
     }
 
     /// Executes the first unit, and perhaps others that have no reply yet.
-    async fn execute(&self, units: &[Unit], replies: &mut [Option<Reply>]) {
+    async fn execute(
+        &self,
+        units: &[Unit],
+        replies: &mut [Option<Reply>],
+        consistency: Consistency,
+    ) {
         let count = replies.iter().take_while(|reply| reply.is_none()).count();
-        let executed =
-            self.server.kv.execute(&self.sender(), &units[..count], self.deadline.soft()).await;
+        let executed = self
+            .server
+            .kv
+            .execute(&self.sender(), &units[..count], consistency, self.deadline.soft())
+            .await;
         for (slot, reply) in replies.iter_mut().zip(executed) {
             *slot = reply;
         }
@@ -361,7 +385,7 @@ impl<K: RedisKv> RespSession<K> {
         let mut replies = vec![None; units.len()];
         for next in 0..units.len() {
             if replies[next].is_none() {
-                self.execute(&units[next..], &mut replies[next..]).await;
+                self.execute(&units[next..], &mut replies[next..], Consistency::Linearizable).await;
             }
             if let Some(Reply::Error(text)) = &replies[next] {
                 return Err(CommandError::Refused(text.clone()));

@@ -129,6 +129,7 @@ impl<K: RedisKv> RespSession<K> {
             (EVENTS, server.broker.events()),
             (SLOW_MICROS, server.activity.slow_micros.load(Relaxed).to_string()),
             (SLOW_ENTRIES, server.activity.slow_entries.load(Relaxed).to_string()),
+            ("availability-zone", server.discovery.options.zone.clone().unwrap_or_default()),
             ("maxmemory", memory.max.to_string()),
             ("maxmemory-policy", memory.policy.name().to_owned()),
             ("proto-max-bulk-len", server.options.max_value_bytes.to_string()),

@@ -77,6 +77,12 @@ pub(super) struct WatchedKeys {
     memory: Memory,
 }
 
+impl WatchedKeys {
+    pub(super) fn is_empty(&self) -> bool {
+        self.stamps.is_empty()
+    }
+}
+
 /// Memory that counts against the limit of all requests.
 #[derive(Default)]
 pub(super) struct Memory {

@@ -1,8 +1,8 @@
 //! Sends the commands of Redis clients to their groups.
 //!
 //! A unit whose keys belong to one group executes on that group's leader, and the units of a
-//! pipeline share a request, also with other clients ([`multiplexing`]). Any other unit becomes a
-//! cross-shard transaction:
+//! pipeline share a request, also with other clients ([`multiplexing`]). Reads need no request if a
+//! replica in this process can serve them. Any other unit becomes a cross-shard transaction:
 //!
 //! ```text
 //! merging    commits transactions that wait for the same keys together
@@ -17,6 +17,7 @@ mod multiplexing;
 mod program;
 mod split;
 
+use std::borrow::Borrow;
 use std::collections::BTreeMap;
 use std::mem;
 use std::sync::Arc;
@@ -45,6 +46,7 @@ use crate::types::error::Error;
 use crate::types::host;
 use crate::types::ids::GroupId;
 use crate::types::key::Key;
+use crate::types::kv::consistency::Consistency;
 use crate::types::ring::hash::Token;
 use crate::users::Right;
 
@@ -94,6 +96,7 @@ impl<P: Peers> Router<P> {
         &self,
         client: &Arc<RedisClient>,
         units: &[Unit],
+        consistency: Consistency,
         deadline: Deadline,
     ) -> Replies {
         let ring = match self.dispatcher.ring.active_by(deadline).await {
@@ -112,9 +115,9 @@ impl<P: Peers> Router<P> {
         };
         if let [group] = &ring.groups[..] {
             let route = (group.id, names::messages());
-            return self.in_group(client, route, units.iter().collect(), deadline).await;
+            return self.in_group(client, route, units, consistency, deadline).await;
         }
-        Box::pin(self.in_ring(&ring, client, units, deadline)).await
+        Box::pin(self.in_ring(&ring, client, units, consistency, deadline)).await
     }
 
     /// Executes the first units that can go out at once: those of one group, independent ones of
@@ -124,6 +127,7 @@ impl<P: Peers> Router<P> {
         ring: &RingSnapshot,
         client: &Arc<RedisClient>,
         units: &[Unit],
+        consistency: Consistency,
         deadline: Deadline,
     ) -> Replies {
         let mut groups: BTreeMap<GroupId, (Key, Vec<usize>)> = BTreeMap::new();
@@ -139,12 +143,14 @@ impl<P: Peers> Router<P> {
             groups.entry(group).or_insert_with(|| (key, Vec::new())).1.push(index);
         }
         if groups.is_empty() {
-            return self.cross_shard(ring, client, units, deadline).await;
+            return self.cross_shard(ring, client, units, consistency, deadline).await;
         }
         let mut replies = vec![None; groups.values().map(|(_, indexes)| indexes.len()).sum()];
         let requests = groups.into_iter().map(async |(group, (key, indexes))| {
-            let own = indexes.iter().map(|index| &units[*index]).collect();
-            indexes.into_iter().zip(self.in_group(client, (group, key), own, deadline).await)
+            let own: Vec<&Unit> = indexes.iter().map(|index| &units[*index]).collect();
+            indexes
+                .into_iter()
+                .zip(self.in_group(client, (group, key), &own, consistency, deadline).await)
         });
         for (index, reply) in join_all(requests).await.into_iter().flatten() {
             replies[index] = reply;
@@ -171,18 +177,39 @@ impl<P: Peers> Router<P> {
         Route { group: is_local.then_some((group, key)), is_independent }
     }
 
-    /// Sends units to the group that owns `route`.
+    /// Executes units in the group that owns the key of `route`.
     async fn in_group(
         &self,
         client: &Arc<RedisClient>,
-        (group, route): (GroupId, Key),
-        units: Vec<&Unit>,
+        route: (GroupId, Key),
+        units: &[impl Borrow<Unit>],
+        consistency: Consistency,
         deadline: Deadline,
     ) -> Replies {
         let grants = client.user.as_ref().map(|user| &user.grants);
         let only_reads = grants
             .is_some_and(|all| all.iter().all(|grant| grant.right == Right::Read))
-            || units.iter().all(|unit| unit.access() == Access::Read);
+            || units.iter().all(|unit| unit.borrow().access() == Access::Read);
+        if only_reads
+            && let Some(replica) = self.dispatcher.peers.replica(route.0)
+            && let Some(replies) = replica.query_locally(client, units, consistency, deadline).await
+        {
+            self.dispatcher.requests.single.inc_by(replies.len() as u64);
+            return replies.into_iter().map(Some).collect();
+        }
+        let units = units.iter().map(Borrow::borrow).collect();
+        self.at_leader(client, route, units, only_reads, deadline).await
+    }
+
+    /// Sends units to the leader of their group.
+    async fn at_leader(
+        &self,
+        client: &Arc<RedisClient>,
+        (group, route): (GroupId, Key),
+        units: Vec<&Unit>,
+        only_reads: bool,
+        deadline: Deadline,
+    ) -> Replies {
         let bare = || units.iter().map(|unit| without_scripts(unit)).collect();
         let (mut sent, mut may_share): (Vec<Unit>, _) = (bare(), true);
         loop {
@@ -250,6 +277,7 @@ impl<P: Peers> Router<P> {
         ring: &RingSnapshot,
         client: &Arc<RedisClient>,
         units: &[Unit],
+        consistency: Consistency,
         deadline: Deadline,
     ) -> Replies {
         let loose = |unit: &Unit| match unit {
@@ -257,7 +285,7 @@ impl<P: Peers> Router<P> {
             Unit::Exec(_) | Unit::Stamp(_) | Unit::LastId(_) => None,
         };
         if let Some(split) = loose(&units[0]) {
-            return vec![Some(self.key_by_key(client, split, deadline).await)];
+            return vec![Some(self.key_by_key(client, split, consistency, deadline).await)];
         }
         let atomic = units.iter().take(merging::UNITS_MAX);
         let atomic = atomic
@@ -271,6 +299,7 @@ impl<P: Peers> Router<P> {
         &self,
         client: &Arc<RedisClient>,
         split: Split,
+        consistency: Consistency,
         deadline: Deadline,
     ) -> Reply {
         let (Split { calls, merge, .. }, mut bytes) = (split, 0);
@@ -281,7 +310,8 @@ impl<P: Peers> Router<P> {
             let missing =
                 replies[next..].iter().take(PIPELINE_UNITS_MAX).take_while(|it| it.is_none());
             let end = next + if merge == ReplyMerge::First { 1 } else { missing.count() };
-            let executed = Box::pin(self.execute(client, &units[next..end], deadline)).await;
+            let executed =
+                Box::pin(self.execute(client, &units[next..end], consistency, deadline)).await;
             bytes += executed.iter().flatten().map(Reply::held_bytes).sum::<usize>();
             if let Err(abort) = program::check_reply(bytes) {
                 return Reply::Error(abort.to_string());
