@@ -1,5 +1,7 @@
 //! Commands of Redis clients on their way to a leader.
 
+use std::fmt;
+use std::ops::Deref;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -10,7 +12,7 @@ use keyspace::encoding::bounded::bounded;
 use keyspace::redis::args::Args;
 use keyspace::redis::error::CommandError;
 use keyspace::redis::names;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::limits::{EFFECTS_MAX, PIPELINE_UNITS_MAX};
 use crate::types::key::Key;
@@ -88,24 +90,84 @@ pub struct Invocation {
     /// The selected database.
     pub database: u8,
     /// The name and the arguments. For a script, the first argument is always its hash.
-    #[serde(deserialize_with = "bounded::<_, _, EFFECTS_MAX>")]
-    pub args: Vec<Bytes>,
+    pub args: Argv,
     /// The text of the script. A leader gets it only after [`Abort::UnknownScript`].
     ///
     /// [`Abort::UnknownScript`]: keyspace::redis::error::Abort::UnknownScript
     pub script: Option<Bytes>,
 }
 
+/// The arguments of a call, the first of which names its command. Clones share them.
+#[derive(Clone, Default)]
+pub struct Argv {
+    args: Arc<[Bytes]>,
+    command: Option<&'static Command>,
+}
+
+impl Argv {
+    /// The command, if it exists.
+    pub fn command(&self) -> Option<&'static Command> {
+        self.command
+    }
+}
+
+impl FromIterator<Bytes> for Argv {
+    fn from_iter<I: IntoIterator<Item = Bytes>>(args: I) -> Self {
+        let args: Arc<[Bytes]> = args.into_iter().collect();
+        Self { command: args.first().and_then(|name| commands::find(name)), args }
+    }
+}
+
+impl From<Vec<Bytes>> for Argv {
+    fn from(args: Vec<Bytes>) -> Self {
+        args.into_iter().collect()
+    }
+}
+
+impl Deref for Argv {
+    type Target = [Bytes];
+
+    fn deref(&self) -> &[Bytes] {
+        &self.args
+    }
+}
+
+impl PartialEq for Argv {
+    fn eq(&self, other: &Self) -> bool {
+        self.args == other.args
+    }
+}
+
+impl Eq for Argv {}
+
+impl fmt::Debug for Argv {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.args.fmt(f)
+    }
+}
+
+impl Serialize for Argv {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        self.args.serialize(serializer)
+    }
+}
+
+impl<'de> Deserialize<'de> for Argv {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let args: Vec<Bytes> = bounded::<_, _, EFFECTS_MAX>(deserializer)?;
+        Ok(args.into())
+    }
+}
+
 impl Invocation {
     /// A call of a command that is not a script.
-    pub fn new(database: u8, args: Vec<Bytes>) -> Self {
+    pub fn new(database: u8, args: Argv) -> Self {
         Self { database, args, script: None }
     }
 
     /// The command, if it exists and the number of arguments fits.
     pub fn command(&self) -> Result<&'static Command, CommandError> {
-        let command = self.args.first().and_then(|name| commands::find(name));
-        let command = command.ok_or_else(|| CommandError::error("unknown command"))?;
+        let command = self.args.command.ok_or_else(|| CommandError::error("unknown command"))?;
         command.check_arity(&self.args).map(|()| command)
     }
 
@@ -180,7 +242,7 @@ impl Unit {
 
     /// The approximate length of its encoding without scripts, in bytes.
     pub fn bytes(&self) -> usize {
-        let args = self.calls().iter().flat_map(|call| &call.args);
+        let args = self.calls().iter().flat_map(|call| call.args.iter());
         let watched = if let Self::Exec(exec) = self { &exec.watched[..] } else { &[] };
         let watched = watched.iter().map(|(key, stamp)| key.as_bytes().len() + stamp.len() + 4);
         args.map(|arg| arg.len() + 4).chain(watched).sum()

@@ -32,7 +32,7 @@ pub(super) fn encode(commands: &[Argv]) -> Vec<u8> {
     let mut sent = Vec::new();
     for args in commands {
         sent.extend(format!("*{}\r\n", args.len()).bytes());
-        for arg in args {
+        for arg in args.iter() {
             sent.extend(format!("${}\r\n", arg.len()).bytes());
             sent.extend(arg.iter().chain(b"\r\n"));
         }

@@ -22,7 +22,6 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use keyspace::command::Command;
-use keyspace::commands;
 use keyspace::redis::error::CommandError;
 use keyspace::redis::names;
 use keyspace::redis::reply::{Protocol, Reply};
@@ -31,7 +30,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::backend::RedisKv;
 use crate::limits::REQUEST_TIMEOUT_DEFAULT;
-use crate::protocol::redis::RedisClient;
+use crate::protocol::redis::{Argv, RedisClient};
 use crate::resp::call::LocalCall;
 use crate::resp::connection::parser::ParserLimits;
 use crate::resp::pubsub::Subscriber;
@@ -188,10 +187,9 @@ impl<K: RedisKv> RespSession<K> {
         }
     }
 
-    /// Looks up a command, and checks that the client may call it.
-    fn find(&self, args: &[Bytes]) -> Result<&'static Command, CommandError> {
-        let name = args.first().map_or(&[][..], |name| name);
-        let command = commands::find(name).ok_or_else(|| {
+    /// The command of a call, if the client may call it.
+    fn find(&self, args: &Argv) -> Result<&'static Command, CommandError> {
+        let command = args.command().ok_or_else(|| {
             if let Some(explained) = unsupported::explain(args) {
                 return explained;
             }

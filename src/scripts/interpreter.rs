@@ -4,14 +4,13 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use keyspace::command::{Access, Command, Run};
-use keyspace::commands;
 use keyspace::effect::Message;
 use keyspace::redis::error::{Abort, CommandError};
 use keyspace::redis::names;
 use keyspace::redis::reply::{Reply, show_double};
 use mlua::{Function, Lua, MultiValue, Value};
 
-use crate::protocol::redis::Invocation;
+use crate::protocol::redis::{Argv, Invocation};
 use crate::scripts::convert::{to_lua, to_reply};
 use crate::scripts::limits::{Limits, Running};
 use crate::scripts::node;
@@ -196,11 +195,10 @@ impl Commands {
             _ => None,
         });
         let text = "Lua redis lib command arguments must be strings or integers";
-        let args: Vec<Bytes> =
-            args.collect::<Option<_>>().ok_or_else(|| CommandError::error(text))?;
+        let args: Argv = args.collect::<Option<_>>().ok_or_else(|| CommandError::error(text))?;
         let text = "Please specify at least one argument for this redis.call() call";
         let name = args.first().ok_or_else(|| CommandError::error(text))?;
-        let command = commands::find(name).ok_or_else(|| {
+        let command = args.command().ok_or_else(|| {
             let name = name[..name.len().min(128)].escape_ascii();
             CommandError::error(format!("Unknown Redis command called from script: '{name}'"))
         })?;

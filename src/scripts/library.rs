@@ -47,7 +47,7 @@ impl Library {
         script
             .bytecode()
             .map_err(|error| reword(error.into(), "script (new function)", "function"))?;
-        let call = Invocation::new(0, ["eval", "", "0"].map(Bytes::from).into());
+        let call = Invocation::new(0, ["eval", "", "0"].into_iter().map(Bytes::from).collect());
         let deadline = Some(Instant::now() + LOAD_TIME_MAX);
         let refuse = &mut |_, _, _| {
             Err(Abort::Failed("ERR a library can't call commands while it loads".into()))

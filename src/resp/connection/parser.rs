@@ -11,6 +11,8 @@ use bytes::{Buf, Bytes, BytesMut};
 
 use keyspace::redis::error::CommandError;
 
+pub(crate) use crate::protocol::redis::Argv;
+
 /// The longest line before a string: `*` or `$`, and a number.
 const LINE_BYTES_MAX: usize = 32;
 /// The longest inline command, in bytes.
@@ -25,9 +27,8 @@ const UNAUTHENTICATED_BYTES_MAX: usize = 16 * 1024;
 /// and what a command derives from it, such as an operation on a key.
 const ARGUMENT_OVERHEAD_BYTES: usize = 512;
 
-/// The arguments of a command, the first of which is its name. Each has an allocation of its own,
-/// so that a stored value keeps no larger buffer in memory.
-pub(crate) type Argv = Vec<Bytes>;
+/// The capacity for arguments that a parser keeps between commands.
+const ARGUMENTS_KEPT: usize = 16;
 
 /// The largest command that a connection may send.
 #[derive(Clone, Copy, Debug)]
@@ -74,7 +75,8 @@ pub(crate) fn held_bytes(args: &[Bytes]) -> usize {
 #[derive(Debug, Default)]
 pub(crate) struct Parser {
     pub(crate) received: BytesMut,
-    args: Argv,
+    /// Each has an allocation of its own, so that a stored value keeps no larger buffer in memory.
+    args: Vec<Bytes>,
     /// The number of arguments still to be read.
     missing: usize,
     /// The bytes of the next argument that are missing, once its length is known, and those so far.
@@ -116,7 +118,6 @@ impl Parser {
                 return Err(Rejection::Protocol("unauthenticated multibulk length"));
             }
             self.missing = count;
-            self.args = Vec::with_capacity(count.min(16));
         }
         while self.missing > 0 {
             if !self.argument(limits)? {
@@ -125,10 +126,12 @@ impl Parser {
             self.missing -= 1;
         }
         self.bytes = 0;
-        match self.skipping.take() {
-            Some(error) => Err(Rejection::Skipped(error)),
-            None => check_name(std::mem::take(&mut self.args)).map(Some),
+        if let Some(error) = self.skipping.take() {
+            return Err(Rejection::Skipped(error));
         }
+        let args = self.args.drain(..).collect();
+        self.args.shrink_to(ARGUMENTS_KEPT);
+        check_name(args).map(Some)
     }
 
     /// Continues reading a bulk string. Returns whether it is complete.
@@ -217,7 +220,7 @@ impl Parser {
         if args.len() > UNAUTHENTICATED_ARRAY_LENGTH_MAX && !limits.is_authenticated {
             return Err(Rejection::Protocol("unauthenticated multibulk length"));
         }
-        Ok(Some(args))
+        Ok(Some(args.into()))
     }
 
     /// The memory of buffered input and of the partially parsed command.
@@ -286,8 +289,8 @@ pub(crate) fn is_http_request(line: &[u8]) -> bool {
 
 /// Splits an inline command into arguments. A quoted one can contain spaces; in double quotes, also
 /// `\n` and `\x00`. `None` if a quote is unterminated, or if text directly follows a closing quote.
-pub(crate) fn split(line: &[u8]) -> Option<Argv> {
-    let (mut args, mut word, mut quote) = (Argv::new(), None::<Vec<u8>>, None);
+pub(crate) fn split(line: &[u8]) -> Option<Vec<Bytes>> {
+    let (mut args, mut word, mut quote) = (Vec::new(), None::<Vec<u8>>, None);
     let mut rest = line.iter();
     while let Some(&byte) = rest.next() {
         let next = rest.as_slice().first();

@@ -5,14 +5,13 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use keyspace::command::{Access, Run};
-use keyspace::commands;
 use keyspace::limits::KEY_BYTES_MAX;
 use keyspace::redis::error::CommandError;
 use keyspace::redis::reply::{Protocol, Reply};
 use tokio::io::{AsyncRead, AsyncWrite};
 
 use crate::backend::RedisKv;
-use crate::protocol::redis::Unit;
+use crate::protocol::redis::{Argv, Unit};
 use crate::resp::call::{LocalCall, map};
 use crate::resp::connection::RespSocket;
 use crate::resp::pubsub::{INVALIDATIONS, PendingInvalidations, RelaySource, Tracker};
@@ -171,14 +170,14 @@ impl<K: RedisKv> RespSession<K> {
     }
 
     /// Tracks the keys that a command is about to read. It must be called for each command.
-    pub(super) fn track(&mut self, args: &[Bytes], unit: Option<&Unit>) {
+    pub(super) fn track(&mut self, args: &Argv, unit: Option<&Unit>) {
         let Some(caching) = &mut self.caching else { return };
         let call = LocalCall { args };
         if call.is(0, "client") {
             return;
         }
         // Commands without a unit, such as `FLUSHDB` and `BLPOP`, can write too.
-        let command = args.first().and_then(|name| commands::find(name));
+        let command = args.command();
         caching.has_written |=
             self.queue.is_none() && command.is_some_and(|it| it.access > Access::Read);
         // `CLIENT CACHING` counts for a whole transaction.

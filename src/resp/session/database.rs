@@ -79,7 +79,7 @@ impl<K: RedisKv> RespSession<K> {
         }
         if let Some(kind) = kind {
             let look = |name: &Bytes| {
-                Unit::Call(Invocation::new(self.database, vec!["type".into(), name.clone()]))
+                Unit::Call(Invocation::new(self.database, vec!["type".into(), name.clone()].into()))
             };
             let mut types =
                 self.execute_all(&names.iter().map(look).collect::<Vec<_>>()).await?.into_iter();

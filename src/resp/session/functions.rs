@@ -90,7 +90,7 @@ impl<K: RedisKv> RespSession<K> {
         }
         let (library, function) =
             catalog.find(&args[1]).ok_or_else(|| CommandError::error("Function not found"))?;
-        let mut call = Invocation::new(self.database, args.to_vec());
+        let call = Invocation::new(self.database, args.to_vec().into());
         LocalCall { args }
             .integer(2)
             .map_err(|_| CommandError::error("Bad number of keys provided"))?;
@@ -101,10 +101,11 @@ impl<K: RedisKv> RespSession<K> {
             ));
         }
         let script = library.script(function)?;
-        call.args[0] = if function.writes() { "evalsha" } else { "evalsha_ro" }.into();
-        call.args[1] = Bytes::copy_from_slice(script.sha.as_bytes());
-        call.args.push(function.name.clone().into());
-        Ok(Invocation { script: Some(script.text.clone()), ..call })
+        let mut args = args.to_vec();
+        args[0] = if function.writes() { "evalsha" } else { "evalsha_ro" }.into();
+        args[1] = Bytes::copy_from_slice(script.sha.as_bytes());
+        args.push(function.name.clone().into());
+        Ok(Invocation { args: args.into(), script: Some(script.text.clone()), ..call })
     }
 
     /// `FUNCTION RESTORE payload [FLUSH | APPEND | REPLACE]`

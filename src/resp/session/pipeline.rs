@@ -4,9 +4,7 @@ use std::io;
 use std::pin::{Pin, pin};
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
 use keyspace::command::{Access, Command, Keys, Run};
-use keyspace::commands::find;
 use keyspace::redis::error::CommandError;
 use keyspace::redis::reply::Reply;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -36,7 +34,7 @@ const TIME_SLICE: Duration = Duration::from_millis(10);
 /// Commands whose replies are not sent yet.
 #[derive(Default)]
 struct PendingCommands<'a> {
-    commands: Vec<(&'a [Bytes], PendingReply)>,
+    commands: Vec<(&'a Argv, PendingReply)>,
     /// The units of those commands that have one, in order.
     units: Vec<Unit>,
 }
@@ -134,13 +132,13 @@ impl<K: RedisKv> RespSession<K> {
         self.flush(connection).await
     }
 
-    async fn plan(&mut self, args: &[Bytes]) -> Result<CommandPlan, CommandError> {
+    async fn plan(&mut self, args: &Argv) -> Result<CommandPlan, CommandError> {
         let command = self.find(args)?;
         self.server.activity.show(args, self.database, self.about.address);
         if self.queue.is_some() && !IMMEDIATE.contains(&command.name) {
             return self.enqueue(command, args).await.map(CommandPlan::Reply);
         }
-        if matches!(args, [_, help] if help.eq_ignore_ascii_case(b"help"))
+        if matches!(&args[..], [_, help] if help.eq_ignore_ascii_case(b"help"))
             && let Some(help) = reference::help(command).filter(|_| command.subcommands.is_empty())
         {
             return Ok(CommandPlan::Reply(help));
@@ -153,7 +151,7 @@ impl<K: RedisKv> RespSession<K> {
             (Run::Session, "multi") => return Ok(CommandPlan::Reply(self.multi())),
             (Run::Session, _) => return Ok(CommandPlan::Manage(command)),
             (Run::Script, _) => Box::pin(self.script_call(command, args)).await?,
-            (Run::Function(_), _) => Invocation::new(self.database, args.to_vec()),
+            (Run::Function(_), _) => Invocation::new(self.database, args.clone()),
         };
         if command.keys == Keys::NONE && database::COMMANDS.contains(&command.name) {
             return Ok(CommandPlan::Manage(command));
@@ -173,7 +171,7 @@ impl<K: RedisKv> RespSession<K> {
     async fn answer_here<S: AsyncRead + AsyncWrite + Unpin>(
         &mut self,
         command: &Command,
-        args: &[Bytes],
+        args: &Argv,
         barriers: &mut Barriers,
         connection: &mut RespSocket<S>,
     ) -> io::Result<()> {
@@ -208,7 +206,7 @@ impl<K: RedisKv> RespSession<K> {
     ) -> io::Result<()> {
         let reply = self.reject(error);
         for _ in 0..commands {
-            self.reply(&[], host::now(), reply.clone(), connection).await?;
+            self.reply(&Argv::default(), host::now(), reply.clone(), connection).await?;
         }
         self.flush(connection).await
     }
@@ -243,7 +241,7 @@ impl<K: RedisKv> RespSession<K> {
             // A client that always has commands to send gets its messages, too.
             self.send_backlog(connection).await?;
         }
-        if let Some(command) = commands.last().and_then(|args| find(args.first()?)) {
+        if let Some(command) = commands.last().and_then(Argv::command) {
             (self.about.command, self.about.active) = (command.name, host::now());
             self.show();
         }
@@ -254,7 +252,7 @@ impl<K: RedisKv> RespSession<K> {
     /// Buffers a reply, unless the client has switched replies off.
     async fn reply<S: AsyncRead + AsyncWrite + Unpin>(
         &mut self,
-        args: &[Bytes],
+        args: &Argv,
         begun: Instant,
         mut reply: Reply,
         connection: &mut RespSocket<S>,

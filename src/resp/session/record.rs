@@ -2,20 +2,19 @@
 
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
 use parking_lot::Mutex;
 use tracing::field::display;
 
 use crate::backend::RedisKv;
 use crate::logs::{Limit, REQUESTS, SlowLines};
 use crate::metrics::OperationLabel;
+use crate::protocol::redis::Argv;
 use crate::resp::activity::CommandSender;
 use crate::resp::errors;
 use crate::resp::session::RespSession;
 use crate::resp::session::clients::ClientInfo;
 use crate::types::code::Code;
 use crate::types::host;
-use keyspace::commands;
 use keyspace::redis::reply::Reply;
 
 /// At most five refused commands are logged in this window.
@@ -25,10 +24,10 @@ const KEY_BYTES_MAX: usize = 512;
 
 impl<K: RedisKv> RespSession<K> {
     /// Records the reply to a command that started at `begun`.
-    pub(super) fn record(&self, args: &[Bytes], begun: Instant, reply: &Reply) {
+    pub(super) fn record(&self, args: &Argv, begun: Instant, reply: &Reply) {
         static SLOW: SlowLines = SlowLines::unused();
         static REFUSED: Mutex<Limit> = Mutex::new(Limit::new(REFUSALS_WINDOW));
-        let command = args.first().and_then(|name| commands::find(name));
+        let command = args.command();
         let operation = OperationLabel::Redis(command.map_or("unknown", |command| command.name));
         let took = host::now() - begun;
         let error = if let Reply::Error(text) = reply { Some(text) } else { None };

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use crate::backend::RedisKv;
 use crate::protocol::command::ClientWrite;
 use crate::protocol::kv::Get;
-use crate::protocol::redis::Invocation;
+use crate::protocol::redis::{Argv, Invocation};
 use crate::resp::call::LocalCall;
 use crate::resp::errors;
 use crate::resp::session::RespSession;
@@ -96,12 +96,12 @@ impl<K: RedisKv> RespSession<K> {
     pub(super) async fn script_call(
         &self,
         command: &Command,
-        args: &[Bytes],
+        args: &Argv,
     ) -> Result<Invocation, CommandError> {
         if command.name.starts_with("fcall") {
             return self.function_call(command, args).await;
         }
-        let mut call = Invocation::new(self.database, args.to_vec());
+        let mut call = Invocation::new(self.database, args.clone());
         let has_hash = command.name.starts_with("evalsha");
         if has_hash && args[1].len() != SHA_BYTES {
             return Err(scripts::no_script());
@@ -116,7 +116,11 @@ impl<K: RedisKv> RespSession<K> {
                 None => self.compile(&args[1]).await?,
             }
         };
-        call.args[1] = Bytes::copy_from_slice(script.sha.as_bytes());
+        if args[1] != script.sha {
+            let mut args = args.to_vec();
+            args[1] = Bytes::copy_from_slice(script.sha.as_bytes());
+            call.args = args.into();
+        }
         Ok(Invocation { script: Some(script.text.clone()), ..call })
     }
 

@@ -17,7 +17,7 @@ use tokio::task::coop::consume_budget;
 
 use crate::backend::{Permit, RECEIVED, RedisKv};
 use crate::limits::REPLY_BYTES_MAX;
-use crate::protocol::redis::{Exec, Invocation, UNAVAILABLE, Unit};
+use crate::protocol::redis::{Argv, Exec, Invocation, UNAVAILABLE, Unit};
 use crate::resp::connection::parser::held_bytes;
 use crate::resp::session::{COMMAND_BYTES_MAX, RespSession};
 use crate::types::key::Key;
@@ -135,7 +135,7 @@ impl<K: RedisKv> RespSession<K> {
     pub(super) async fn enqueue(
         &mut self,
         command: &'static Command,
-        args: &[Bytes],
+        args: &Argv,
     ) -> Result<Reply, CommandError> {
         let Some(mut queue) = self.queue.take() else { return Err(CommandError::syntax()) };
         let queued = self.add(&mut queue, command, args).await;
@@ -150,15 +150,15 @@ impl<K: RedisKv> RespSession<K> {
         &self,
         queue: &mut MultiQueue,
         command: &'static Command,
-        args: &[Bytes],
+        args: &Argv,
     ) -> Result<(), CommandError> {
         self.hold(&mut queue.memory, held_bytes(args) + size_of::<(ReplySource, Invocation)>())?;
         let call = match command.run {
-            Run::Function(_) => Ok(Invocation::new(queue.database, args.to_vec())),
+            Run::Function(_) => Ok(Invocation::new(queue.database, args.clone())),
             Run::Script => Box::pin(self.script_call(command, args)).await,
             Run::Session if QUEUED.contains(&command.name) => {
                 // Later commands of the transaction depend on these. Errors show at `EXEC`.
-                match (command.name, args) {
+                match (command.name, &args[..]) {
                     ("select", [_, name]) => {
                         queue.database = names::database(name).unwrap_or(queue.database);
                     }

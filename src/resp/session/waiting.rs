@@ -101,7 +101,7 @@ impl<K: RedisKv> RespSession<K> {
         }
         let unit = |key| {
             let (database, name) = names::name(key);
-            Unit::Call(Invocation::new(database, vec![count.into(), name]))
+            Unit::Call(Invocation::new(database, vec![count.into(), name].into()))
         };
         let lengths = self.execute_all(&keys.iter().map(unit).collect::<Vec<_>>()).await;
         // The command pops from the first key that has elements.
@@ -116,17 +116,18 @@ impl<K: RedisKv> RespSession<K> {
 
     /// Replaces each `$` of an `XREAD` by the last id that its stream has now.
     async fn pin_last_ids(&self, call: &mut Invocation, keys: &[Key]) -> Result<(), CommandError> {
-        let first_id = call.args.len() - keys.len();
-        let (ids, units): (Vec<&mut Bytes>, Vec<Unit>) =
-            (call.args[first_id..].iter_mut().zip(keys))
-                .filter(|(id, _)| **id == "$")
-                .map(|(id, key)| (id, Unit::LastId(key.clone())))
-                .unzip();
+        let mut args = call.args.to_vec();
+        let first_id = args.len() - keys.len();
+        let (ids, units): (Vec<&mut Bytes>, Vec<Unit>) = (args[first_id..].iter_mut().zip(keys))
+            .filter(|(id, _)| **id == "$")
+            .map(|(id, key)| (id, Unit::LastId(key.clone())))
+            .unzip();
         for (id, reply) in ids.into_iter().zip(self.execute_all(&units).await?) {
             if let Reply::Bulk(last) = reply {
                 *id = last;
             }
         }
+        call.args = args.into();
         Ok(())
     }
 

@@ -73,11 +73,16 @@ fn try_run(code: &str, time: Duration) -> Result<Reply, Abort> {
     };
     let mut db = Keyspace::new(&items, WriteSet::default(), context, Budget::until(deadline));
     let environment = ScriptContext { user: None, seed: 0, deadline };
-    run(&script, &Invocation::new(0, args.into()), &environment, &mut |command, call, _| {
-        let Run::Function(function) = command.run else { panic!("{command:?} is no function") };
-        db.budget.set_reserved(0);
-        db.call(function, call.cursor())
-    })
+    run(
+        &script,
+        &Invocation::new(0, args.into_iter().collect()),
+        &environment,
+        &mut |command, call, _| {
+            let Run::Function(function) = command.run else { panic!("{command:?} is no function") };
+            db.budget.set_reserved(0);
+            db.call(function, call.cursor())
+        },
+    )
 }
 
 /// What a client gets.

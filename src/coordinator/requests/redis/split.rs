@@ -31,7 +31,7 @@ pub(super) enum ReplyMerge {
 pub(super) fn split(call: &Invocation) -> Option<Split> {
     let (command, args) = (call.command().ok()?, &call.args[..]);
     let keys: Vec<&Bytes> = command.keys_of(args).collect();
-    let with = |parts: &[&[Bytes]]| Invocation::new(call.database, parts.concat());
+    let with = |parts: &[&[Bytes]]| Invocation::new(call.database, parts.concat().into());
     let each = |before: &[Bytes], after: &[Bytes]| {
         keys.iter().map(|key| with(&[before, &[(*key).clone()], after])).collect()
     };

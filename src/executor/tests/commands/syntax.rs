@@ -113,7 +113,7 @@ impl Generator {
             call.repetitions = call.repetitions.min(2);
         }
         self.expand(&syntax.arguments, &mut call);
-        Invocation::new(0, call.args)
+        Invocation::new(0, call.args.into())
     }
 
     fn expand(&mut self, term: &Term, call: &mut PartialCall) {

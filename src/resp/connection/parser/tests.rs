@@ -104,7 +104,7 @@ fn a_line_of_text_is_a_command() {
     }
     let sent = "PING\r\n\r\n  \r\n*1\r\n$4\r\nPING\r\nPING\r\n";
     let mut parser = Parser { received: sent.into(), ..Parser::default() };
-    assert_eq!(read(&mut parser), Ok(vec![Some(vec![Bytes::from("PING")]); 3]));
+    assert_eq!(read(&mut parser), Ok(vec![Some(vec![Bytes::from("PING")].into()); 3]));
 }
 
 /// Redis ignores these.
@@ -112,5 +112,5 @@ fn a_line_of_text_is_a_command() {
 fn an_empty_command_is_skipped() {
     let sent = "*0\r\n*-1\r\n\r\n*1\r\n$0\r\n\r\n";
     let mut parser = Parser { received: sent.into(), ..Parser::default() };
-    assert_eq!(read(&mut parser), Ok(vec![Some(vec![Bytes::new()])]));
+    assert_eq!(read(&mut parser), Ok(vec![Some(vec![Bytes::new()].into())]));
 }
