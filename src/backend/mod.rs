@@ -21,12 +21,10 @@ mod pool;
 use std::future::Future;
 use std::sync::Arc;
 
-use keyspace::redis::reply::Reply;
-
 use crate::metrics::Measured;
 use crate::protocol::command::ClientWrite;
 use crate::protocol::kv::{Batched, Get, Read, WriteRequest, Written};
-use crate::protocol::redis::{RedisClient, Unit};
+use crate::protocol::redis::{RedisClient, Unit, UnitResult};
 use crate::types::deadline::Deadline;
 use crate::types::error::Error;
 use crate::types::http::members::{GroupChange, MemberBody, MemberChange};
@@ -136,7 +134,7 @@ pub trait RedisKv: Kv {
         units: &[Unit],
         consistency: Consistency,
         deadline: Deadline,
-    ) -> impl Future<Output = Vec<Option<Reply>>> + Send;
+    ) -> impl Future<Output = Vec<Option<UnitResult>>> + Send;
 
     /// Whether any group has a leader that this process knows, or responds with all its members.
     fn reaches_a_group(&self) -> bool;

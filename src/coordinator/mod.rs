@@ -45,7 +45,6 @@ mod tests;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use keyspace::redis::reply::Reply;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
@@ -60,7 +59,7 @@ use crate::limits::ROUTE_MARGIN;
 use crate::metrics::{Measured, MetricsReport};
 use crate::protocol::command::ClientWrite;
 use crate::protocol::kv::{Batched, Get, Read, WriteRequest, Written};
-use crate::protocol::redis::{RedisClient, Unit};
+use crate::protocol::redis::{RedisClient, Unit, UnitResult};
 use crate::rpc::Dialer;
 use crate::types::deadline::Deadline;
 use crate::types::error::Error;
@@ -272,7 +271,7 @@ impl<P: Peers> RedisKv for Coordinator<P> {
         units: &[Unit],
         consistency: Consistency,
         deadline: Deadline,
-    ) -> Vec<Option<Reply>> {
+    ) -> Vec<Option<UnitResult>> {
         self.router.execute(client, units, consistency, deadline.earlier_by(ROUTE_MARGIN)).await
     }
 

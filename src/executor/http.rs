@@ -43,7 +43,7 @@ impl From<CommandError> for EarlyExit {
             CommandError::Refused(_) | CommandError::Aborted(Abort::WriteLimit) => {
                 OpError::Full.into()
             }
-            CommandError::Aborted(abort) => Self::Aborted(abort),
+            error => Self::Aborted(error.into()),
         }
     }
 }

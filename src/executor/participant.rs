@@ -271,10 +271,7 @@ fn work(db: &mut Keyspace<'_>, work: &Work, inputs: &Inputs) -> Result<WorkResul
         return Ok(WorkResult::Full(space));
     }
     let runner = UnitRunner { client, inputs: &Inputs { full: None, ..*inputs } };
-    redis_work(db, work, &runner).map_err(|error| match error {
-        CommandError::Refused(text) => Abort::Failed(text),
-        CommandError::Aborted(abort) => abort,
-    })
+    redis_work(db, work, &runner).map_err(Abort::from)
 }
 
 fn redis_work(

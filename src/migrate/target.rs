@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use bytes::Bytes;
+use keyspace::redis::error::UNAVAILABLE;
 use keyspace::redis::names;
 use serde_json::json;
 use tokio::time::{Instant, sleep};
@@ -16,7 +17,6 @@ use super::connection::{
 use super::convert::show_key;
 use crate::client::{Client, ClientError};
 use crate::limits::REQUEST_TIMEOUT_DEFAULT;
-use crate::protocol::redis::UNAVAILABLE;
 use crate::types::error::WriteOutcome;
 use crate::types::key::Key;
 use crate::types::kv::write::Merge;

@@ -12,13 +12,15 @@ use keyspace::encoding::bounded::bounded;
 use keyspace::redis::args::Args;
 use keyspace::redis::error::CommandError;
 use keyspace::redis::names;
+use keyspace::redis::reply::Reply;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::limits::{EFFECTS_MAX, PIPELINE_UNITS_MAX};
 use crate::types::key::Key;
 use crate::users::rights::{Right, User};
 
-pub use crate::types::error::UNAVAILABLE;
+/// The reply that the execution of a unit has produced, or why there is none.
+pub type UnitResult = Result<Reply, CommandError>;
 
 /// The Redis client that sends commands.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]

@@ -1,32 +1,39 @@
 //! The codes of error replies. Clients parse the first word of an error as its code.
 
+use keyspace::redis::error::{Abort, CommandError};
 use keyspace::redis::reply::Reply;
 
-use crate::protocol::redis::UNAVAILABLE;
+use crate::protocol::redis::UnitResult;
 use crate::types::code::Code;
 
 /// For `-UNAVAILABLE`, the same error as `-LOADING`. On that, clients resend their whole pipeline;
 /// see [`pipelining`](super::pipelining).
-pub(super) fn as_loading(reply: &Reply) -> Option<Reply> {
-    let Reply::Error(text) = reply else { return None };
-    let reason = text.strip_prefix(UNAVAILABLE)?;
-    Some(Reply::Error(format!("LOADING command not executed:{reason}")))
+pub(super) fn as_loading(error: &CommandError) -> Option<Reply> {
+    let CommandError::Unavailable(reason) = error else { return None };
+    Some(Reply::Error(format!("LOADING command not executed: {reason}")))
 }
 
 /// Whether a command has failed because its group did not respond in time.
-pub(super) fn is_timeout(reply: &Reply) -> bool {
-    matches!(reply, Reply::Error(text) if matches!(code(text), Code::Unavailable | Code::OutcomeUnknown))
+pub(super) fn is_timeout(result: &UnitResult) -> bool {
+    matches!(result, Err(CommandError::Unavailable(_) | CommandError::OutcomeUnknown(_)))
 }
 
-/// The code that an error has in metrics, as over HTTP.
-pub(super) fn code(text: &str) -> Code {
-    match text.split(' ').next() {
-        Some("LOADING" | "UNAVAILABLE") => Code::Unavailable,
+/// The code that an error has in metrics, as over HTTP. Error replies of commands and scripts have
+/// only the code of Redis.
+pub(super) fn code(result: &UnitResult) -> Option<Code> {
+    let text = match result {
+        Ok(Reply::Error(text))
+        | Err(CommandError::Refused(text) | CommandError::Aborted(Abort::Failed(text))) => text,
+        Ok(_) => return None,
+        Err(CommandError::Unavailable(_)) => return Some(Code::Unavailable),
+        Err(CommandError::OutcomeUnknown(_)) => return Some(Code::OutcomeUnknown),
+        Err(CommandError::Aborted(_)) => return Some(Code::BadRequest),
+    };
+    Some(match text.split(' ').next() {
         Some("MISCONF") => Code::DiskFull,
         Some("NOAUTH" | "WRONGPASS") => Code::Unauthorized,
         Some("NOPERM") => Code::Forbidden,
         Some("OOM") => Code::OutOfMemoryBudget,
-        _ if text.starts_with("ERR the outcome of the write is unknown") => Code::OutcomeUnknown,
         _ => Code::BadRequest,
-    }
+    })
 }

@@ -228,7 +228,7 @@ impl<K: RedisKv> RespServer<K> {
                 }
                 // This connection has changed nothing. Clients resend commands without a reply.
                 CommandBatch::Commands(commands) => {
-                    let loading = errors::as_loading(&isolation::error().into());
+                    let loading = errors::as_loading(&isolation::error());
                     let reply = loading.filter(|_| isolation::is_health_check(&commands));
                     // An unauthenticated client must not close the port for others.
                     let ending =

@@ -379,10 +379,6 @@ impl From<ValueError> for Error {
     }
 }
 
-/// Begins the error of a Redis command that had no effect, and may succeed later. No client library
-/// knows this code, so none resends anything.
-pub const UNAVAILABLE: &str = "UNAVAILABLE command not executed:";
-
 /// Programs read the first word of an error.
 impl From<Error> for CommandError {
     fn from(error: Error) -> Self {
@@ -395,8 +391,9 @@ impl From<Error> for CommandError {
             Error::NoCapacity(Space::Memory { .. }) => "OOM",
             Error::NoCapacity(Space::Disk) => "MISCONF",
             error if error.status() == 503 && error.outcome() == WriteOutcome::NotApplied => {
-                UNAVAILABLE
+                return Self::Unavailable(error.to_string());
             }
+            Error::OutcomeUnknown { .. } => return Self::OutcomeUnknown(error.to_string()),
             _ => "ERR",
         };
         Self::Refused(format!("{code} {error}"))
@@ -405,9 +402,6 @@ impl From<Error> for CommandError {
 
 impl From<Error> for Abort {
     fn from(error: Error) -> Self {
-        match error.into() {
-            CommandError::Refused(text) => Self::Failed(text),
-            CommandError::Aborted(abort) => abort,
-        }
+        CommandError::from(error).into()
     }
 }

@@ -15,7 +15,7 @@ use tokio::time::timeout;
 use crate::backend::RedisKv;
 use crate::executor::read::without_state;
 use crate::limits::{REQUEST_TIMEOUT_DEFAULT, REQUEST_TIMEOUT_MAX};
-use crate::protocol::redis::{Invocation, Unit};
+use crate::protocol::redis::{Invocation, Unit, UnitResult};
 use crate::resp::connection::RespSocket;
 use crate::resp::connection::parser::Argv;
 use crate::resp::session::pubsub::{Barriers, Boundary};
@@ -41,7 +41,7 @@ struct PendingCommands<'a> {
 
 /// Where the reply to a command comes from.
 enum PendingReply {
-    Known(Reply),
+    Known(UnitResult),
     Unit,
     Exec(Committing),
 }
@@ -50,6 +50,8 @@ enum PendingReply {
 enum CommandPlan {
     /// The reply is already known, and only has to be sent in order.
     Reply(Reply),
+    /// The same for a command that is not executed.
+    Fail(CommandError),
     Unit(Unit),
     Exec(Option<Unit>, Committing),
     /// A blocking command, with its timeout.
@@ -62,7 +64,11 @@ impl CommandPlan {
     fn unit(&self) -> Option<&Unit> {
         match self {
             Self::Unit(unit) | Self::Exec(Some(unit), _) => Some(unit),
-            Self::Reply(_) | Self::Exec(None, _) | Self::Block(..) | Self::Manage(_) => None,
+            Self::Reply(_)
+            | Self::Fail(_)
+            | Self::Exec(None, _)
+            | Self::Block(..)
+            | Self::Manage(_) => None,
         }
     }
 }
@@ -80,10 +86,8 @@ impl<K: RedisKv> RespSession<K> {
             if self.has_quit {
                 break;
             }
-            let plan = self
-                .plan(args)
-                .await
-                .unwrap_or_else(|error| CommandPlan::Reply(self.reject(error)));
+            let plan =
+                self.plan(args).await.unwrap_or_else(|error| CommandPlan::Fail(self.reject(error)));
             if !matches!(plan, CommandPlan::Manage(command) if Boundary::of(command.name).is_some())
             {
                 // The command may publish or change keys.
@@ -92,7 +96,10 @@ impl<K: RedisKv> RespSession<K> {
             self.track(args, plan.unit());
             match plan {
                 CommandPlan::Reply(reply) => {
-                    pipeline.commands.push((args, PendingReply::Known(reply)));
+                    pipeline.commands.push((args, PendingReply::Known(Ok(reply))));
+                }
+                CommandPlan::Fail(error) => {
+                    pipeline.commands.push((args, PendingReply::Known(Err(error))));
                 }
                 CommandPlan::Unit(unit) => {
                     pipeline.commands.push((args, PendingReply::Unit));
@@ -109,15 +116,14 @@ impl<K: RedisKv> RespSession<K> {
                 CommandPlan::Exec(None, committing) => {
                     self.send(&mut pipeline, connection).await?;
                     let reply = self.complete(committing, Reply::Array(Vec::new())).await;
-                    self.reply(args, host::now(), reply, connection).await?;
+                    self.reply(args, host::now(), Ok(reply), connection).await?;
                 }
                 CommandPlan::Block(call, timeout) => {
                     self.send(&mut pipeline, connection).await?;
                     self.flush(connection).await?;
                     let reply = Box::pin(self.wait_for(call, timeout, connection)).await?;
                     // Time spent blocked doesn't count for the slow log.
-                    self.reply(args, host::now(), reply.unwrap_or_else(Reply::from), connection)
-                        .await?;
+                    self.reply(args, host::now(), reply, connection).await?;
                 }
                 CommandPlan::Manage(command) => {
                     self.send(&mut pipeline, connection).await?;
@@ -194,7 +200,7 @@ impl<K: RedisKv> RespSession<K> {
             reply = pushes.during(pin!(self.manage(command, args)), connection).await?;
             self.show();
         }
-        let reply = reply.unwrap_or_else(|error| self.reject(error));
+        let reply = reply.map_err(|error| self.reject(error));
         self.reply(args, begun, reply, connection).await
     }
 
@@ -204,19 +210,19 @@ impl<K: RedisKv> RespSession<K> {
         (error, commands): (CommandError, usize),
         connection: &mut RespSocket<S>,
     ) -> io::Result<()> {
-        let reply = self.reject(error);
+        let reply = Err(self.reject(error));
         for _ in 0..commands {
             self.reply(&Argv::default(), host::now(), reply.clone(), connection).await?;
         }
         self.flush(connection).await
     }
 
-    /// The reply to a command that has failed. After `MULTI`, it also makes `EXEC` fail.
-    fn reject(&mut self, error: CommandError) -> Reply {
+    /// Records that a command has failed. After `MULTI`, that makes `EXEC` fail.
+    fn reject(&mut self, error: CommandError) -> CommandError {
         if let Some(queue) = &mut self.queue {
             queue.is_broken = true;
         }
-        error.into()
+        error
     }
 
     /// Brings the session up to date before it executes commands that arrived together.
@@ -254,11 +260,14 @@ impl<K: RedisKv> RespSession<K> {
         &mut self,
         args: &Argv,
         begun: Instant,
-        mut reply: Reply,
+        result: UnitResult,
         connection: &mut RespSocket<S>,
     ) -> io::Result<()> {
-        self.record(args, begun, &reply);
-        if let Some(loading) = errors::as_loading(&reply)
+        let code = errors::code(&result);
+        let loading = result.as_ref().err().and_then(errors::as_loading);
+        let mut reply = result.unwrap_or_else(Reply::from);
+        self.record(args, begun, &reply, code);
+        if let Some(loading) = loading
             && connection.may_resend().await
         {
             reply = loading;
@@ -313,11 +322,16 @@ impl<K: RedisKv> RespSession<K> {
                     self.deadline = Deadline::after(REQUEST_TIMEOUT_DEFAULT);
                 }
             }
-            let mut reply = replies[next].take().unwrap_or(Reply::Nil);
-            self.count_receivers(&units[next], &mut reply);
-            if let PendingReply::Exec(committing) = pending {
-                reply = self.complete(committing, reply).await;
+            let mut result = replies[next].take().unwrap_or(Ok(Reply::Nil));
+            if let Ok(reply) = &mut result {
+                self.count_receivers(&units[next], reply);
             }
+            let reply = match (result, pending) {
+                (Ok(reply), PendingReply::Exec(committing)) => {
+                    Ok(self.complete(committing, reply).await)
+                }
+                (result, _) => result,
+            };
             next += 1;
             self.reply(args, begun, reply, connection).await?;
         }
@@ -361,7 +375,7 @@ impl<K: RedisKv> RespSession<K> {
     async fn execute(
         &self,
         units: &[Unit],
-        replies: &mut [Option<Reply>],
+        replies: &mut [Option<UnitResult>],
         consistency: Consistency,
     ) {
         let count = replies.iter().take_while(|reply| reply.is_none()).count();
@@ -385,11 +399,13 @@ impl<K: RedisKv> RespSession<K> {
             if replies[next].is_none() {
                 self.execute(&units[next..], &mut replies[next..], Consistency::Linearizable).await;
             }
-            if let Some(Reply::Error(text)) = &replies[next] {
-                return Err(CommandError::Refused(text.clone()));
+            match &replies[next] {
+                Some(Ok(Reply::Error(text))) => return Err(CommandError::Refused(text.clone())),
+                Some(Err(error)) => return Err(error.clone()),
+                Some(Ok(_)) | None => {}
             }
         }
-        Ok(replies.into_iter().flatten().collect())
+        replies.into_iter().flatten().collect()
     }
 
     /// Makes `PUBLISH` return the number of receivers at this node, which the leader doesn't know.

@@ -10,7 +10,6 @@ use crate::logs::{Limit, REQUESTS, SlowLines};
 use crate::metrics::OperationLabel;
 use crate::protocol::redis::Argv;
 use crate::resp::activity::CommandSender;
-use crate::resp::errors;
 use crate::resp::session::RespSession;
 use crate::resp::session::clients::ClientInfo;
 use crate::types::code::Code;
@@ -24,14 +23,13 @@ const KEY_BYTES_MAX: usize = 512;
 
 impl<K: RedisKv> RespSession<K> {
     /// Records the reply to a command that started at `begun`.
-    pub(super) fn record(&self, args: &Argv, begun: Instant, reply: &Reply) {
+    pub(super) fn record(&self, args: &Argv, begun: Instant, reply: &Reply, code: Option<Code>) {
         static SLOW: SlowLines = SlowLines::unused();
         static REFUSED: Mutex<Limit> = Mutex::new(Limit::new(REFUSALS_WINDOW));
         let command = args.command();
         let operation = OperationLabel::Redis(command.map_or("unknown", |command| command.name));
         let took = host::now() - begun;
         let error = if let Reply::Error(text) = reply { Some(text) } else { None };
-        let code = error.map(|text| errors::code(text));
         let (status, counters) = (code.map_or(200, Code::status), &self.server.options.counters);
         counters.requests.observe(operation, status, took);
         if let Some(code) = code {

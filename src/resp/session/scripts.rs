@@ -14,11 +14,9 @@ use crate::protocol::command::ClientWrite;
 use crate::protocol::kv::Get;
 use crate::protocol::redis::{Argv, Invocation};
 use crate::resp::call::LocalCall;
-use crate::resp::errors;
 use crate::resp::session::RespSession;
 use crate::scripts::{self, Origin, Script, ScriptCache};
 use crate::store::blocking::blocking;
-use crate::types::code::Code;
 use crate::types::deadline::Deadline;
 use crate::types::error::Error;
 use crate::types::host;
@@ -164,11 +162,7 @@ impl<K: RedisKv> RespSession<K> {
         }
     }
 
-    async fn stored_script(
-        &self,
-        sha: &str,
-        by: Deadline,
-    ) -> Result<Option<Arc<Script>>, CommandError> {
+    async fn stored_script(&self, sha: &str, by: Deadline) -> Result<Option<Arc<Script>>, Error> {
         let request = Get::new(names::script(sha), Consistency::Linearizable);
         let read = self.server.kv.get(&request, by).await?;
         // An HTTP client with rights on all keys may have written anything there.
@@ -181,19 +175,15 @@ impl<K: RedisKv> RespSession<K> {
         let origin = match self.store_script(&script).await {
             Ok(origin) => origin,
             // Workers need their scripts to drain a server that is out of memory.
-            Err(CommandError::Refused(text))
-                if matches!(errors::code(&text), Code::OutOfMemoryBudget | Code::DiskFull) =>
-            {
-                Origin::Client
-            }
-            Err(error) => return Err(error),
+            Err(Error::NoCapacity(_)) => Origin::Client,
+            Err(error) => return Err(error.into()),
         };
         self.server.scripts.lock().add(&script, origin);
         Ok(Reply::bulk(script.sha.clone()))
     }
 
     /// Stores a script, unless its user may only read and such users have exhausted their quota.
-    async fn store_script(&self, script: &Script) -> Result<Origin, CommandError> {
+    async fn store_script(&self, script: &Script) -> Result<Origin, Error> {
         if self.stored_script(&script.sha, self.deadline).await?.is_none() {
             let grants = self.user().map(|user| &user.grants);
             if grants.is_some_and(|grants| grants.iter().all(|grant| grant.right == Right::Read)) {
@@ -211,11 +201,7 @@ impl<K: RedisKv> RespSession<K> {
     }
 
     /// Returns the new value if the key is a counter.
-    async fn write_script_key(
-        &self,
-        name: &str,
-        write: Write,
-    ) -> Result<Option<i64>, CommandError> {
+    async fn write_script_key(&self, name: &str, write: Write) -> Result<Option<i64>, Error> {
         let request = KeyWrite { key: names::script(name), condition: None, write }.into();
         Ok(self.server.kv.write(&request, self.deadline).await?.typed::<KeyWritten>()?.output.value)
     }

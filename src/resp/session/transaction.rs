@@ -17,7 +17,7 @@ use tokio::task::coop::consume_budget;
 
 use crate::backend::{Permit, RECEIVED, RedisKv};
 use crate::limits::REPLY_BYTES_MAX;
-use crate::protocol::redis::{Argv, Exec, Invocation, UNAVAILABLE, Unit};
+use crate::protocol::redis::{Argv, Exec, Invocation, Unit};
 use crate::resp::connection::parser::held_bytes;
 use crate::resp::session::{COMMAND_BYTES_MAX, RespSession};
 use crate::types::key::Key;
@@ -180,9 +180,7 @@ impl<K: RedisKv> RespSession<K> {
                 queue.sources.push(ReplySource::Leader);
             }
             // A script that could not be looked up must not be left out of the transaction.
-            Err(CommandError::Refused(text))
-                if !text.starts_with(UNAVAILABLE) && !self.is_importing =>
-            {
+            Err(CommandError::Refused(text)) if !self.is_importing => {
                 queue.sources.push(ReplySource::Known(Reply::Error(text)));
             }
             Err(error) => return Err(error),

@@ -2,9 +2,9 @@
 
 use std::fmt;
 
+use keyspace::redis::error::UNAVAILABLE;
 use keyspace::redis::reply::Reply;
 
-use crate::protocol::redis::UNAVAILABLE;
 use crate::sim::config::Limit;
 use crate::sim::random::{below, percent};
 

@@ -9,6 +9,9 @@ use crate::limits::{REPLY_BYTES_MAX, WRITE_BYTES_MAX};
 use crate::redis::reply::Reply;
 use crate::span::Span;
 
+/// How the text of [`CommandError::Unavailable`] begins.
+pub const UNAVAILABLE: &str = "UNAVAILABLE command not executed:";
+
 /// The result of a command.
 pub type Result<T, E = CommandError> = std::result::Result<T, E>;
 
@@ -17,6 +20,11 @@ pub type Result<T, E = CommandError> = std::result::Result<T, E>;
 pub enum CommandError {
     /// An error reply, with its code. Only this command fails, and a script can catch the error.
     Refused(String),
+    /// The command was not executed for this reason, and can be sent again. Unlike the text of an
+    /// error reply, a script can't forge this.
+    Unavailable(String),
+    /// The command may or may not have taken effect, as this text explains.
+    OutcomeUnknown(String),
     /// The whole transaction or script is rolled back. Commands must pass this on.
     Aborted(Abort),
 }
@@ -89,8 +97,27 @@ impl CommandError {
     /// The error reply, or the reason to roll back.
     pub fn into_reply(self) -> Result<Reply, Abort> {
         match self {
-            Self::Refused(text) => Ok(Reply::Error(text)),
             Self::Aborted(abort) => Err(abort),
+            error => Ok(error.into()),
+        }
+    }
+
+    /// The text of the error reply, with its code.
+    pub fn into_text(self) -> String {
+        match self {
+            Self::Refused(text) => text,
+            Self::Unavailable(reason) => format!("{UNAVAILABLE} {reason}"),
+            Self::OutcomeUnknown(text) => format!("ERR {text}"),
+            Self::Aborted(abort) => abort.to_string(),
+        }
+    }
+}
+
+impl From<CommandError> for Abort {
+    fn from(error: CommandError) -> Self {
+        match error {
+            CommandError::Aborted(abort) => abort,
+            error => Self::Failed(error.into_text()),
         }
     }
 }
@@ -109,6 +136,6 @@ impl From<KeyError> for CommandError {
 
 impl From<CommandError> for Reply {
     fn from(error: CommandError) -> Self {
-        error.into_reply().unwrap_or_else(|abort| Self::Error(abort.to_string()))
+        Self::Error(error.into_text())
     }
 }

@@ -8,7 +8,7 @@ use std::collections::{BTreeSet, VecDeque};
 use std::mem;
 use std::sync::Arc;
 
-use keyspace::redis::error::{Abort, CommandError};
+use keyspace::redis::error::Abort;
 use keyspace::redis::reply::Reply;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
@@ -21,7 +21,7 @@ use crate::coordinator::requests::redis::program::Program;
 use crate::coordinator::requests::transaction::{TxnRetries, TxnStop};
 use crate::limits::{EXECUTION_TIME_MAX, WRITE_BYTES_MAX};
 use crate::protocol::output::Output;
-use crate::protocol::redis::{RedisClient, Unit};
+use crate::protocol::redis::{RedisClient, Unit, UnitResult};
 use crate::types::deadline::Deadline;
 use crate::types::error::Error;
 use crate::types::key::Key;
@@ -38,7 +38,7 @@ struct TxnWaiter {
     keys: BTreeSet<Key>,
     deadline: Deadline,
     /// Gets the replies to the first units.
-    sender: oneshot::Sender<Vec<Reply>>,
+    sender: oneshot::Sender<Vec<UnitResult>>,
 }
 
 #[derive(Debug, Default)]
@@ -107,7 +107,7 @@ impl<P: Peers> Merger<P> {
         client: &Arc<RedisClient>,
         units: Vec<Unit>,
         deadline: Deadline,
-    ) -> Vec<Option<Reply>> {
+    ) -> Vec<Option<UnitResult>> {
         let (sender, mut replies) = oneshot::channel();
         let (keys, count) = (
             units
@@ -171,7 +171,7 @@ impl<P: Peers> Merger<P> {
         let waiters = mem::take(&mut merged.0);
         let units = || waiters.iter().flat_map(|waiter| &waiter.units);
         let replies = match result {
-            Ok(replies) => replies,
+            Ok(replies) => replies.into_iter().map(Ok).collect(),
             Err(TxnStop::Failed(unknown @ Error::OutcomeUnknown { .. })) => {
                 units().map(|unit| failure(unit, unknown.clone())).collect()
             }
@@ -181,6 +181,7 @@ impl<P: Peers> Merger<P> {
                     waiter.units.truncate(1);
                     let mut alone = (vec![waiter], BTreeSet::new());
                     let result = self.transact(&mut alone, |_| ()).await;
+                    let result = result.map(|replies| replies.into_iter().map(Ok).collect());
                     alone
                         .0
                         .remove(0)
@@ -256,14 +257,14 @@ impl<P: Peers> Merger<P> {
     }
 }
 
-fn error(error: Error) -> Reply {
-    CommandError::from(error).into()
+fn error(error: Error) -> UnitResult {
+    Err(error.into())
 }
 
-fn failed(stop: TxnStop) -> Reply {
+fn failed(stop: TxnStop) -> UnitResult {
     match stop {
         TxnStop::Failed(why) => error(why),
-        TxnStop::Aborted(abort) => Reply::Error(Abort::to_string(&abort)),
+        TxnStop::Aborted(abort) => Err(abort.into()),
         TxnStop::Lost | TxnStop::Recalled(_) => {
             error(Error::unavailable("the transaction was aborted"))
         }

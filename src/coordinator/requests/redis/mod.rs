@@ -40,7 +40,7 @@ use crate::coordinator::requests::transaction::not_applied;
 use crate::coordinator::ring_snapshot::RingSnapshot;
 use crate::limits::{PIPELINE_UNITS_MAX, WRITE_BYTES_MAX};
 use crate::protocol::output::PipelineReply;
-use crate::protocol::redis::{Exec, Invocation, Pipeline, RedisClient, Unit};
+use crate::protocol::redis::{Exec, Invocation, Pipeline, RedisClient, Unit, UnitResult};
 use crate::types::deadline::Deadline;
 use crate::types::error::Error;
 use crate::types::host;
@@ -59,7 +59,7 @@ const CROSS_SHARD_SCRIPT_TIME: Duration = Duration::from_secs(1);
 const CROSS_SHARD_SCRIPTS_MAX: usize = 1024;
 
 /// The replies to the first units; `None` for one that was not executed.
-type Replies = Vec<Option<Reply>>;
+type Replies = Vec<Option<UnitResult>>;
 
 /// Executes the units of all Redis clients of a coordinator.
 #[derive(Debug)]
@@ -101,7 +101,7 @@ impl<P: Peers> Router<P> {
     ) -> Replies {
         let ring = match self.dispatcher.ring.active_by(deadline).await {
             Ok(ring) => ring,
-            Err(error) => return vec![Some(CommandError::from(error).into()); units.len()],
+            Err(error) => return vec![Some(Err(error.into())); units.len()],
         };
         let mut bytes = 0;
         let fitting = units.iter().take(PIPELINE_UNITS_MAX).take_while(|unit| {
@@ -110,7 +110,7 @@ impl<P: Peers> Router<P> {
         });
         let units = match (fitting.count(), units) {
             (0, [first, ..]) if first.bytes() <= WRITE_BYTES_MAX => &units[..1],
-            (0, _) => return vec![Some(Reply::Error(Abort::WriteLimit.to_string()))],
+            (0, _) => return vec![Some(Err(Abort::WriteLimit.into()))],
             (count, _) => &units[..count],
         };
         if let [group] = &ring.groups[..] {
@@ -195,7 +195,7 @@ impl<P: Peers> Router<P> {
             && let Some(replies) = replica.query_locally(client, units, consistency, deadline).await
         {
             self.dispatcher.requests.single.inc_by(replies.len() as u64);
-            return replies.into_iter().map(Some).collect();
+            return replies.into_iter().map(Ok).map(Some).collect();
         }
         let units = units.iter().map(Borrow::borrow).collect();
         self.at_leader(client, route, units, only_reads, deadline).await
@@ -234,12 +234,12 @@ impl<P: Peers> Router<P> {
             let abort = match result {
                 Ok(PipelineReply::Replies(replies)) => {
                     self.dispatcher.requests.single.inc_by(replies.len() as u64);
-                    return replies.into_iter().take(count).map(Some).collect();
+                    return replies.into_iter().take(count).map(Ok).map(Some).collect();
                 }
                 Ok(PipelineReply::RepliesLost(executed)) => {
                     let lost =
                         CommandError::error("the command took effect, but its reply was lost");
-                    return vec![Some(lost.into()); executed.clamp(1, count)];
+                    return vec![Some(Err(lost)); executed.clamp(1, count)];
                 }
                 Ok(PipelineReply::Aborted(abort)) => *abort,
                 Err(error) => {
@@ -256,7 +256,7 @@ impl<P: Peers> Router<P> {
                     return Box::pin(self.merger.execute(client, vec![units[0].clone()], deadline))
                         .await;
                 }
-                abort => return vec![Some(Reply::Error(abort.to_string()))],
+                abort => return vec![Some(Err(abort.into()))],
             }
         }
     }
@@ -301,7 +301,7 @@ impl<P: Peers> Router<P> {
         split: Split,
         consistency: Consistency,
         deadline: Deadline,
-    ) -> Reply {
+    ) -> UnitResult {
         let (Split { calls, merge, .. }, mut bytes) = (split, 0);
         let units: Vec<Unit> = calls.into_iter().map(Unit::Call).collect();
         let mut replies: Replies = vec![None; units.len()];
@@ -312,13 +312,15 @@ impl<P: Peers> Router<P> {
             let end = next + if merge == ReplyMerge::First { 1 } else { missing.count() };
             let executed =
                 Box::pin(self.execute(client, &units[next..end], consistency, deadline)).await;
-            bytes += executed.iter().flatten().map(Reply::held_bytes).sum::<usize>();
+            bytes += executed.iter().flatten().flatten().map(Reply::held_bytes).sum::<usize>();
             if let Err(abort) = program::check_reply(bytes) {
-                return Reply::Error(abort.to_string());
+                return Err(abort.into());
             }
             replies.splice(next..next + executed.len(), executed);
             if merge == ReplyMerge::First
-                && replies[next].as_ref().is_some_and(|it| !split::is_nothing(it))
+                && replies[next]
+                    .as_ref()
+                    .is_some_and(|it| !it.as_ref().is_ok_and(split::is_nothing))
             {
                 break;
             }
@@ -329,9 +331,9 @@ impl<P: Peers> Router<P> {
 }
 
 /// The reply to a unit whose request has failed. A read never has an unknown outcome.
-fn failure(unit: &Unit, error: Error) -> Reply {
-    CommandError::from(if unit.access() == Access::Read { not_applied(error) } else { error })
-        .into()
+fn failure(unit: &Unit, error: Error) -> UnitResult {
+    let error = if unit.access() == Access::Read { not_applied(error) } else { error };
+    Err(error.into())
 }
 
 /// The hashes of the scripts whose texts a unit has.

@@ -220,7 +220,8 @@ impl<'a, P: Peers> Program<'a, P> {
         }
         let replies =
             if access > Access::Read { self.all(calls).await? } else { self.each(calls).await? };
-        Ok(merge.apply(replies, Access::Read))
+        let merged = merge.apply(replies.into_iter().map(Ok).collect(), Access::Read);
+        Ok(merged.unwrap_or_else(Reply::from))
     }
 
     /// The error with which one of several `XREADGROUP` would fail after others have had effects.

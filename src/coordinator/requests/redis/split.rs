@@ -3,10 +3,11 @@
 
 use bytes::Bytes;
 use keyspace::command::Access;
+use keyspace::redis::error::CommandError;
 use keyspace::redis::reply::Reply;
 
 use crate::coordinator::requests::redis::gather;
-use crate::protocol::redis::{Invocation, UNAVAILABLE};
+use crate::protocol::redis::{Invocation, UnitResult};
 
 /// The single-key commands that replace one multi-key command.
 pub(super) struct Split {
@@ -85,16 +86,26 @@ pub(super) fn is_nothing(reply: &Reply) -> bool {
 
 impl ReplyMerge {
     /// The reply to the whole command, which has this access.
-    pub(super) fn apply(self, mut replies: Vec<Reply>, access: Access) -> Reply {
-        let errors = replies
-            .iter()
-            .filter_map(|it| if let Reply::Error(text) = it { Some(text) } else { None });
-        // "Not executed" must hold for all keys.
-        if let Some(text) = errors.min_by_key(|text| text.starts_with(UNAVAILABLE)) {
-            let has_written = access > Access::Read && replies.contains(&Reply::Integer(1));
-            let prefix = if has_written { "ERR command partially applied: " } else { "" };
-            return Reply::Error(format!("{prefix}{text}"));
+    pub(super) fn apply(self, results: Vec<UnitResult>, access: Access) -> UnitResult {
+        let (mut replies, mut errors) = (Vec::new(), Vec::new());
+        for result in results {
+            match result {
+                Ok(Reply::Error(text)) => errors.push(CommandError::Refused(text)),
+                Ok(reply) => replies.push(reply),
+                Err(error) => errors.push(error),
+            }
         }
+        // "Not executed" must hold for all keys.
+        match errors.into_iter().min_by_key(|it| matches!(it, CommandError::Unavailable(_))) {
+            Some(error) if access > Access::Read && replies.contains(&Reply::Integer(1)) => Err(
+                CommandError::error(format!("command partially applied: {}", error.into_text())),
+            ),
+            Some(error) => Err(error),
+            None => Ok(self.merge(replies)),
+        }
+    }
+
+    fn merge(self, mut replies: Vec<Reply>) -> Reply {
         match self {
             Self::Sum => {
                 Reply::count(replies.iter().filter(|it| **it == Reply::Integer(1)).count())
