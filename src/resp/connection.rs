@@ -10,30 +10,29 @@
 
 pub(super) mod parser;
 pub(super) mod pipelining;
+mod sending;
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::io;
-use std::mem::MaybeUninit;
+use std::mem::{self, MaybeUninit};
 use std::pin::Pin;
-use std::sync::Arc;
 use std::task::{Context, Poll, ready};
-use std::time::Duration;
 
 use bytes::BytesMut;
 use futures::FutureExt;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf, copy, sink};
 use tokio::task::yield_now;
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::{Instant, timeout_at};
 
-use crate::backend::{COUNTED_BYTES_MIN, OutputBuffers, Permit, RECEIVED, ReplyReader};
-use crate::limits::{BODY_LINGER_BYTES_MAX, LINGER_MAX, REQUEST_TIMEOUT_MAX, SLOW_READER_MAX};
+use crate::backend::{COUNTED_BYTES_MIN, OutputBuffers, Permit, RECEIVED};
+use crate::limits::{BODY_LINGER_BYTES_MAX, LINGER_MAX, REQUEST_TIMEOUT_MAX};
 use crate::resp::connection::parser::{Argv, Parser, ParserLimits, Rejection, held_bytes};
 use crate::resp::connection::pipelining::{PAUSE, Pipelining};
 use crate::types::error::Error;
 use crate::users::User;
 use keyspace::redis::error::CommandError;
-use keyspace::redis::reply::{Protocol, Reply};
+use keyspace::redis::reply::Reply;
 
 /// The free space for a read, and the size of each chunk of the backlog, in bytes.
 const READ_BYTES: usize = 16 * 1024;
@@ -44,13 +43,6 @@ const BACKLOG_BYTES_MAX: usize = 256 * 1024 * 1024;
 /// A batch takes no further commands once it has this many, or this much memory in bytes.
 const BATCH_COMMANDS_MAX: usize = 1000;
 const BATCH_BYTES_MAX: usize = 64 * 1024 * 1024;
-/// Replies are sent once they have this many bytes.
-const SEND_BYTES: usize = 64 * 1024;
-/// A client with a full backlog that reads nothing for this long is taken to be deadlocked. Some
-/// clients time out after 5 s.
-const DEADLOCK_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long a client may send without reading a reply.
-const SEND_ONLY_MAX: Duration = Duration::from_secs(5 * 60);
 
 /// The next input from a client.
 pub(super) enum CommandBatch {
@@ -69,16 +61,10 @@ pub(super) struct RespSocket<S> {
     backlog: VecDeque<BytesMut>,
     /// The parser's rejection that followed the last batch.
     rejection: Option<Rejection>,
-    /// While the connection sheds load: the discarded commands that have no reply yet.
-    shed: Option<usize>,
-    /// The memory of the batch that is being executed.
-    batch_bytes: usize,
-    /// The memory permit for all buffered commands, and the deadline for receiving a large one.
-    received: Option<Permit>,
-    complete_by: Option<Instant>,
+    intake: Intake,
+    activity: Activity,
+    memory: InputMemory,
     pipelining: Pipelining,
-    /// When the last command was answered, if no input has arrived since.
-    idle_since: Option<Instant>,
     read_at: Instant,
     /// Replies that were not sent yet, and the memory of those from [`RespSocket::push`].
     pub(super) replies: Vec<Reply>,
@@ -86,11 +72,33 @@ pub(super) struct RespSocket<S> {
     unsent: OutputBuffers,
 }
 
-/// The result of one I/O step while replies are sent.
-enum IoProgress {
-    Wrote(usize),
-    Read(usize),
-    Flushed,
+/// What happens to the commands that arrive.
+#[derive(Clone, Copy)]
+enum Intake {
+    Executing,
+    /// They are discarded, until the connection is closed. This many have no reply yet.
+    Shedding {
+        unanswered: usize,
+    },
+}
+
+/// Whether the client waits for the server.
+#[derive(Clone, Copy)]
+enum Activity {
+    /// Input has arrived that is not answered yet.
+    Busy,
+    /// All commands were answered at this time, and nothing has arrived since.
+    Idle { since: Instant },
+}
+
+/// The share of the buffered commands in the memory budget of all clients.
+#[derive(Default)]
+struct InputMemory {
+    /// The memory of the batch that is being executed.
+    batch_bytes: usize,
+    permit: Option<Permit>,
+    /// The deadline for receiving a command that is large enough to need the permit.
+    complete_by: Option<Instant>,
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> RespSocket<S> {
@@ -101,12 +109,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespSocket<S> {
             limits,
             backlog: VecDeque::new(),
             rejection: None,
-            shed: None,
-            batch_bytes: 0,
-            received: None,
-            complete_by: None,
+            intake: Intake::Executing,
+            activity: Activity::Busy,
+            memory: InputMemory::default(),
             pipelining: Pipelining::default(),
-            idle_since: None,
             read_at: Instant::now(),
             replies: Vec::new(),
             pushed_bytes: 0,
@@ -121,19 +127,19 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespSocket<S> {
         limits: ParserLimits,
         user: Option<&User>,
     ) -> Option<CommandBatch> {
-        (self.limits, self.batch_bytes) = (limits, 0);
+        (self.limits, self.memory.batch_bytes) = (limits, 0);
         let batch = self.parse(user);
         if batch.is_some() {
-            self.complete_by = None;
+            self.memory.complete_by = None;
             return batch;
         }
-        if self.count(user).is_ok() && self.received.is_none() {
-            self.complete_by = None;
+        if self.count(user).is_ok() && self.memory.permit.is_none() {
+            self.memory.complete_by = None;
         } else {
-            self.complete_by.get_or_insert_with(|| Instant::now() + REQUEST_TIMEOUT_MAX);
+            self.memory.complete_by.get_or_insert_with(|| Instant::now() + REQUEST_TIMEOUT_MAX);
         }
         if !self.has_input() {
-            self.idle_since.get_or_insert_with(Instant::now);
+            self.activity = Activity::Idle { since: self.idle_since() };
             self.parser.received = BytesMut::new();
         }
         None
@@ -149,11 +155,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespSocket<S> {
         // A login changes the limits of what follows it.
         let max = if self.limits.is_authenticated { BATCH_COMMANDS_MAX } else { 1 };
         let mut commands = Vec::new();
-        while commands.len() < max && self.batch_bytes < BATCH_BYTES_MAX {
+        while commands.len() < max && self.memory.batch_bytes < BATCH_BYTES_MAX {
             match self.parser.next(self.limits) {
                 Ok(Some(args)) => {
                     self.pipelining.record(&args);
-                    self.batch_bytes += held_bytes(&args);
+                    self.memory.batch_bytes += held_bytes(&args);
                     commands.push(args);
                 }
                 Err(rejection) if commands.is_empty() => return Some(self.reject(rejection)),
@@ -201,12 +207,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespSocket<S> {
         !self.parser.is_empty()
             || self.backlog.front().is_some_and(|chunk| !chunk.is_empty())
             || self.rejection.is_some()
-            || self.shed.is_some_and(|commands| commands > 0)
+            || matches!(self.intake, Intake::Shedding { unanswered: 1.. })
     }
 
     /// Waits for more bytes. Returns whether any arrived. Cancel-safe.
     pub(super) async fn read(&mut self, user: Option<&User>) -> io::Result<bool> {
-        let complete_by = self.complete_by;
+        let complete_by = self.memory.complete_by;
         let read = poll_fn(|cx| self.poll_read(cx));
         let bytes = match complete_by {
             Some(complete_by) => timeout_at(complete_by, read).await??,
@@ -263,8 +269,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespSocket<S> {
         let buffer = self.backlog.back_mut().unwrap_or(&mut self.parser.received);
         buffer.extend_from_slice(read.filled());
         self.read_at = Instant::now();
-        if let Some(idle_since) = self.idle_since.take() {
-            self.pipelining.end_burst(self.read_at - idle_since);
+        if let Activity::Idle { since } = mem::replace(&mut self.activity, Activity::Busy) {
+            self.pipelining.end_burst(self.read_at - since);
         }
         Poll::Ready(Ok(read.filled().len()))
     }
@@ -297,6 +303,14 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespSocket<S> {
         }
     }
 
+    /// Since when the client is idle, or else now.
+    fn idle_since(&self) -> Instant {
+        match self.activity {
+            Activity::Idle { since } => since,
+            Activity::Busy => Instant::now(),
+        }
+    }
+
     fn backlog_bytes(&self) -> usize {
         self.backlog.len() * READ_BYTES
     }
@@ -312,14 +326,14 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespSocket<S> {
     /// # Errors
     /// [`Error::Overloaded`] if the budget is exhausted.
     fn count(&mut self, user: Option<&User>) -> Result<(), Error> {
-        let bytes = self.batch_bytes + self.parser.held_bytes() + self.backlog_bytes();
-        RECEIVED.hold(&mut self.received, user, bytes)
+        let bytes = self.memory.batch_bytes + self.parser.held_bytes() + self.backlog_bytes();
+        RECEIVED.hold(&mut self.memory.permit, user, bytes)
     }
 
     /// Whether all further commands are refused. The connection must then be closed after their
     /// replies, because they may include `SELECT` or `EXEC`.
     pub(super) fn is_shedding(&self) -> bool {
-        self.shed.is_some()
+        matches!(self.intake, Intake::Shedding { .. })
     }
 
     /// Discards the backlog, and from now on all commands.
@@ -337,14 +351,18 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespSocket<S> {
 
     /// Discards and counts the commands that the parser has.
     fn discard(&mut self) -> Result<(), Rejection> {
-        let commands = self.shed.get_or_insert(0);
+        let mut unanswered = match self.intake {
+            Intake::Executing => 0,
+            Intake::Shedding { unanswered } => unanswered,
+        };
         loop {
             match self.parser.next(self.limits) {
-                Ok(Some(_)) | Err(Rejection::Skipped(_)) => *commands += 1,
+                Ok(Some(_)) | Err(Rejection::Skipped(_)) => unanswered += 1,
                 Ok(None) => break,
                 Err(rejection) => return Err(rejection),
             }
         }
+        self.intake = Intake::Shedding { unanswered };
         self.parser.skip(backlog_full);
         Ok(())
     }
@@ -354,7 +372,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespSocket<S> {
             if let Err(rejection) = self.discard() {
                 return Some(CommandBatch::Fatal(rejection.into()));
             }
-            if let Some(left @ 1..) = &mut self.shed {
+            if let Intake::Shedding { unanswered: left @ 1.. } = &mut self.intake {
                 let commands = BATCH_COMMANDS_MAX.min(*left);
                 *left -= commands;
                 return Some(CommandBatch::Refused(backlog_full(), commands));
@@ -365,116 +383,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespSocket<S> {
         }
     }
 
-    /// Buffers a reply. Returns whether the buffer must be flushed before the next command.
-    pub(super) fn push(&mut self, reply: Reply) -> bool {
-        self.pushed_bytes += reply.held_bytes();
-        self.replies.push(reply);
-        self.pushed_bytes >= SEND_BYTES
-    }
-
-    /// Sends the buffered replies.
-    pub(super) async fn flush(
-        &mut self,
-        protocol: Protocol,
-        user: Option<&User>,
-    ) -> io::Result<()> {
-        if self.replies.is_empty() {
-            return Ok(());
-        }
-        if !self.has_input() {
-            // What arrives before the replies leave belongs to the same pipeline.
-            self.try_read();
-        }
-        let mut out = Vec::with_capacity(std::mem::take(&mut self.pushed_bytes));
-        for reply in std::mem::take(&mut self.replies) {
-            reply.write(protocol, &mut out);
-        }
-        // Most replies fit into the socket at once.
-        let mut sent = 0;
-        while let Poll::Ready(progress) =
-            poll_fn(|cx| Poll::Ready(self.poll_progress(cx, &out[sent..], false))).await
-        {
-            match progress? {
-                IoProgress::Wrote(bytes @ 1..) => sent += bytes,
-                IoProgress::Flushed => return Ok(()),
-                IoProgress::Wrote(0) | IoProgress::Read(_) => break,
-            }
-        }
-        out.shrink_to_fit();
-        let reader = Arc::<ReplyReader>::default();
-        let _counted = self.unsent.hold(out.len(), &reader);
-        let sending =
-            Box::pin(reader.too_slow.run_until_cancelled(self.send(&out[sent..], &reader, user)));
-        sending.await.ok_or_else(|| io::Error::other("the client reads too slowly"))?
-    }
-
-    /// Sends the bytes of replies. While the client doesn't read them, its commands are read.
-    async fn send(
-        &mut self,
-        mut out: &[u8],
-        reader: &ReplyReader,
-        user: Option<&User>,
-    ) -> io::Result<()> {
-        let (mut wrote_at, mut is_open) = (Instant::now(), true);
-        loop {
-            let active_at = wrote_at.max(self.read_at);
-            let deadline = (active_at + SLOW_READER_MAX).min(wrote_at + SEND_ONLY_MAX);
-            match timeout_at(deadline, self.until_progress(out, is_open, user)).await?? {
-                IoProgress::Wrote(0) => return Err(io::ErrorKind::WriteZero.into()),
-                IoProgress::Wrote(bytes) => {
-                    (out, wrote_at) = (&out[bytes..], Instant::now());
-                    reader.progress();
-                }
-                IoProgress::Read(bytes) => is_open = bytes > 0,
-                IoProgress::Flushed => return Ok(()),
-            }
-        }
-    }
-
-    /// Waits until the client has read or sent something. `is_open` says whether it can still send.
-    async fn until_progress(
-        &mut self,
-        out: &[u8],
-        is_open: bool,
-        user: Option<&User>,
-    ) -> io::Result<IoProgress> {
-        let is_full = !self.has_capacity(user) && !self.is_shedding();
-        if is_full {
-            let write = poll_fn(|cx| self.poll_progress(cx, out, false));
-            if let Ok(progress) = timeout(DEADLOCK_TIMEOUT, write).await {
-                return progress;
-            }
-        }
-        let reads = is_open && self.limits.is_authenticated;
-        let progress = poll_fn(|cx| self.poll_progress(cx, out, reads)).await?;
-        if matches!(progress, IoProgress::Read(1..)) && (is_full || self.is_shedding()) {
-            self.shed_backlog().await?;
-        }
-        Ok(progress)
-    }
-
-    /// Writes some of `out`. If the socket is full, reads instead if `reads`.
-    fn poll_progress(
-        &mut self,
-        cx: &mut Context<'_>,
-        out: &[u8],
-        reads: bool,
-    ) -> Poll<io::Result<IoProgress>> {
-        let socket = Pin::new(&mut self.socket);
-        let progress = match out {
-            [] => socket.poll_flush(cx).map_ok(|()| IoProgress::Flushed),
-            unsent => socket.poll_write(cx, unsent).map_ok(IoProgress::Wrote),
-        };
-        if progress.is_pending() && reads {
-            return self.poll_read(cx).map_ok(IoProgress::Read);
-        }
-        progress
-    }
-
     /// Closes the connection. Unless the client has been idle for a while, discards what still
     /// arrives: otherwise, the kernel would reset the connection and drop the last replies.
     pub(super) async fn close(mut self) -> io::Result<()> {
-        let deadline = self.idle_since.unwrap_or_else(Instant::now) + LINGER_MAX;
+        let deadline = self.idle_since() + LINGER_MAX;
         let linger = async {
             self.socket.shutdown().await?;
             copy(&mut self.socket.take(BODY_LINGER_BYTES_MAX as u64), &mut sink()).await

@@ -1,0 +1,140 @@
+//! Sends replies, and reads further commands while the client takes none.
+
+use std::future::poll_fn;
+use std::io;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
+use tokio::time::{Instant, timeout, timeout_at};
+
+use crate::backend::ReplyReader;
+use crate::limits::SLOW_READER_MAX;
+use crate::resp::connection::RespSocket;
+use crate::users::User;
+use keyspace::redis::reply::{Protocol, Reply};
+
+/// Replies are sent once they have this many bytes.
+const SEND_BYTES: usize = 64 * 1024;
+/// A client with a full backlog that reads nothing for this long is taken to be deadlocked. Some
+/// clients time out after 5 s.
+const DEADLOCK_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a client may send without reading a reply.
+const SEND_ONLY_MAX: Duration = Duration::from_secs(5 * 60);
+
+/// The result of one I/O step while replies are sent.
+enum IoProgress {
+    Wrote(usize),
+    Read(usize),
+    Flushed,
+}
+
+impl<S: AsyncRead + AsyncWrite + Unpin> RespSocket<S> {
+    /// Buffers a reply. Returns whether the buffer must be flushed before the next command.
+    pub(in crate::resp) fn push(&mut self, reply: Reply) -> bool {
+        self.pushed_bytes += reply.held_bytes();
+        self.replies.push(reply);
+        self.pushed_bytes >= SEND_BYTES
+    }
+
+    /// Sends the buffered replies.
+    pub(in crate::resp) async fn flush(
+        &mut self,
+        protocol: Protocol,
+        user: Option<&User>,
+    ) -> io::Result<()> {
+        if self.replies.is_empty() {
+            return Ok(());
+        }
+        if !self.has_input() {
+            // What arrives before the replies leave belongs to the same pipeline.
+            self.try_read();
+        }
+        let mut out = Vec::with_capacity(std::mem::take(&mut self.pushed_bytes));
+        for reply in std::mem::take(&mut self.replies) {
+            reply.write(protocol, &mut out);
+        }
+        // Most replies fit into the socket at once.
+        let mut sent = 0;
+        while let Poll::Ready(progress) =
+            poll_fn(|cx| Poll::Ready(self.poll_progress(cx, &out[sent..], false))).await
+        {
+            match progress? {
+                IoProgress::Wrote(bytes @ 1..) => sent += bytes,
+                IoProgress::Flushed => return Ok(()),
+                IoProgress::Wrote(0) | IoProgress::Read(_) => break,
+            }
+        }
+        out.shrink_to_fit();
+        let reader = Arc::<ReplyReader>::default();
+        let _counted = self.unsent.hold(out.len(), &reader);
+        let sending =
+            Box::pin(reader.too_slow.run_until_cancelled(self.send(&out[sent..], &reader, user)));
+        sending.await.ok_or_else(|| io::Error::other("the client reads too slowly"))?
+    }
+
+    /// Sends the bytes of replies. While the client doesn't read them, its commands are read.
+    async fn send(
+        &mut self,
+        mut out: &[u8],
+        reader: &ReplyReader,
+        user: Option<&User>,
+    ) -> io::Result<()> {
+        let (mut wrote_at, mut is_open) = (Instant::now(), true);
+        loop {
+            let active_at = wrote_at.max(self.read_at);
+            let deadline = (active_at + SLOW_READER_MAX).min(wrote_at + SEND_ONLY_MAX);
+            match timeout_at(deadline, self.until_progress(out, is_open, user)).await?? {
+                IoProgress::Wrote(0) => return Err(io::ErrorKind::WriteZero.into()),
+                IoProgress::Wrote(bytes) => {
+                    (out, wrote_at) = (&out[bytes..], Instant::now());
+                    reader.progress();
+                }
+                IoProgress::Read(bytes) => is_open = bytes > 0,
+                IoProgress::Flushed => return Ok(()),
+            }
+        }
+    }
+
+    /// Waits until the client has read or sent something. `is_open` says whether it can still send.
+    async fn until_progress(
+        &mut self,
+        out: &[u8],
+        is_open: bool,
+        user: Option<&User>,
+    ) -> io::Result<IoProgress> {
+        let is_full = !self.has_capacity(user) && !self.is_shedding();
+        if is_full {
+            let write = poll_fn(|cx| self.poll_progress(cx, out, false));
+            if let Ok(progress) = timeout(DEADLOCK_TIMEOUT, write).await {
+                return progress;
+            }
+        }
+        let reads = is_open && self.limits.is_authenticated;
+        let progress = poll_fn(|cx| self.poll_progress(cx, out, reads)).await?;
+        if matches!(progress, IoProgress::Read(1..)) && (is_full || self.is_shedding()) {
+            self.shed_backlog().await?;
+        }
+        Ok(progress)
+    }
+
+    /// Writes some of `out`. If the socket is full, reads instead if `reads`.
+    fn poll_progress(
+        &mut self,
+        cx: &mut Context<'_>,
+        out: &[u8],
+        reads: bool,
+    ) -> Poll<io::Result<IoProgress>> {
+        let socket = Pin::new(&mut self.socket);
+        let progress = match out {
+            [] => socket.poll_flush(cx).map_ok(|()| IoProgress::Flushed),
+            unsent => socket.poll_write(cx, unsent).map_ok(IoProgress::Wrote),
+        };
+        if progress.is_pending() && reads {
+            return self.poll_read(cx).map_ok(IoProgress::Read);
+        }
+        progress
+    }
+}
