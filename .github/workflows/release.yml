@@ -15,6 +15,7 @@ jobs:
     runs-on: ${{ matrix.runner }}
     steps:
       - uses: actions/checkout@v4
+      - run: sudo apt-get update -qq && sudo apt-get install -qq redis-tools
       - run: .ci/release "$GITHUB_REF_NAME"
       - uses: actions/upload-artifact@v4
         with:
