@@ -1,5 +1,5 @@
-//! Clock faults: a clock jumps by up to a minute, or runs up to 10 % too fast or too slow. Real
-//! clocks drift far less.
+//! Clock faults: a clock jumps by up to a minute, or runs up to 9 % too fast or too slow, which
+//! leases must tolerate. Real clocks drift far less.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -36,7 +36,7 @@ pub(super) async fn skew(context: &Context, mut rng: StdRng) -> Result<()> {
         let jump = format!("{}{seconds}", if ahead { '+' } else { '-' });
         (format!("clock of {name} jumps by {jump} s"), jump)
     } else {
-        let percent: u32 = rng.random_range(1..=10);
+        let percent: u32 = rng.random_range(1..=9);
         let percent = if ahead { 100 + percent } else { 100 - percent };
         let clock = format!("+0 x{}.{:02}", percent / 100, percent % 100);
         (format!("{name} restarts with clocks at {percent} %"), clock)
