@@ -27,7 +27,7 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::backend::{COUNTED_BYTES_MIN, OutputBuffers, Permit, RECEIVED};
 use crate::limits::{BODY_LINGER_BYTES_MAX, LINGER_MAX, REQUEST_TIMEOUT_MAX};
-use crate::resp::connection::parser::{Argv, Parser, ParserLimits, Rejection, held_bytes};
+use crate::resp::connection::parser::{Argv, ParseError, Parser, ParserLimits, held_bytes};
 use crate::resp::connection::pipelining::{PAUSE, Pipelining};
 use crate::types::error::Error;
 use crate::users::User;
@@ -59,8 +59,8 @@ pub(super) struct RespSocket<S> {
     limits: ParserLimits,
     /// Bytes that the parser has not seen yet.
     backlog: VecDeque<BytesMut>,
-    /// The parser's rejection that followed the last batch.
-    rejection: Option<Rejection>,
+    /// The parser's error that followed the last batch.
+    parse_error: Option<ParseError>,
     intake: Intake,
     activity: Activity,
     memory: InputMemory,
@@ -108,7 +108,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespSocket<S> {
             parser: Parser::default(),
             limits,
             backlog: VecDeque::new(),
-            rejection: None,
+            parse_error: None,
             intake: Intake::Executing,
             activity: Activity::Busy,
             memory: InputMemory::default(),
@@ -146,8 +146,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespSocket<S> {
     }
 
     fn parse(&mut self, user: Option<&User>) -> Option<CommandBatch> {
-        if let Some(rejection) = self.rejection.take() {
-            return Some(self.reject(rejection));
+        if let Some(parse_error) = self.parse_error.take() {
+            return Some(self.report(parse_error));
         }
         if self.is_shedding() {
             return self.refuse_discarded();
@@ -162,9 +162,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespSocket<S> {
                     self.memory.batch_bytes += held_bytes(&args);
                     commands.push(args);
                 }
-                Err(rejection) if commands.is_empty() => return Some(self.reject(rejection)),
-                Err(rejection) => {
-                    self.rejection = Some(rejection);
+                Err(parse_error) if commands.is_empty() => return Some(self.report(parse_error)),
+                Err(parse_error) => {
+                    self.parse_error = Some(parse_error);
                     break;
                 }
                 Ok(None) => {
@@ -185,11 +185,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespSocket<S> {
         (!commands.is_empty()).then_some(CommandBatch::Commands(commands))
     }
 
-    fn reject(&mut self, rejection: Rejection) -> CommandBatch {
+    fn report(&mut self, parse_error: ParseError) -> CommandBatch {
         self.pipelining.record(&[]);
-        match rejection {
-            Rejection::Skipped(error) => CommandBatch::Refused(error, 1),
-            rejection => CommandBatch::Fatal(rejection.into()),
+        match parse_error {
+            ParseError::Skipped(error) => CommandBatch::Refused(error, 1),
+            parse_error => CommandBatch::Fatal(parse_error.into()),
         }
     }
 
@@ -206,7 +206,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespSocket<S> {
     fn has_input(&self) -> bool {
         !self.parser.is_empty()
             || self.backlog.front().is_some_and(|chunk| !chunk.is_empty())
-            || self.rejection.is_some()
+            || self.parse_error.is_some()
             || matches!(self.intake, Intake::Shedding { unanswered: 1.. })
     }
 
@@ -350,16 +350,16 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespSocket<S> {
     }
 
     /// Discards and counts the commands that the parser has.
-    fn discard(&mut self) -> Result<(), Rejection> {
+    fn discard(&mut self) -> Result<(), ParseError> {
         let mut unanswered = match self.intake {
             Intake::Executing => 0,
             Intake::Shedding { unanswered } => unanswered,
         };
         loop {
             match self.parser.next(self.limits) {
-                Ok(Some(_)) | Err(Rejection::Skipped(_)) => unanswered += 1,
+                Ok(Some(_)) | Err(ParseError::Skipped(_)) => unanswered += 1,
                 Ok(None) => break,
-                Err(rejection) => return Err(rejection),
+                Err(parse_error) => return Err(parse_error),
             }
         }
         self.intake = Intake::Shedding { unanswered };
@@ -369,8 +369,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespSocket<S> {
 
     fn refuse_discarded(&mut self) -> Option<CommandBatch> {
         loop {
-            if let Err(rejection) = self.discard() {
-                return Some(CommandBatch::Fatal(rejection.into()));
+            if let Err(parse_error) = self.discard() {
+                return Some(CommandBatch::Fatal(parse_error.into()));
             }
             if let Intake::Shedding { unanswered: left @ 1.. } = &mut self.intake {
                 let commands = BATCH_COMMANDS_MAX.min(*left);

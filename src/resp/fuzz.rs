@@ -1,7 +1,7 @@
 //! The fuzz target for commands of Redis clients.
 
 use crate::protocol::fuzz::{AllocationGuard, Decoded, allowed, round_trip};
-use crate::resp::connection::parser::{Argv, Parser, ParserLimits, Rejection};
+use crate::resp::connection::parser::{Argv, ParseError, Parser, ParserLimits};
 
 /// Large enough for any short input.
 const LIMITS: ParserLimits =
@@ -18,7 +18,7 @@ pub fn redis(bytes: &[u8], watch: AllocationGuard<'_>) -> Option<Decoded> {
         loop {
             match parser.next(LIMITS) {
                 Ok(Some(args)) => commands.push(args),
-                Err(Rejection::Skipped(_)) => {}
+                Err(ParseError::Skipped(_)) => {}
                 Ok(None) | Err(_) => break,
             }
         }

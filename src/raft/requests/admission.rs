@@ -1,4 +1,4 @@
-//! Admission control: rejects writes that don't fit into memory or on the disk, before they enter
+//! Admission control: refuses writes that don't fit into memory or on the disk, before they enter
 //! the log.
 
 use crate::protocol::moves::Copied;

@@ -43,7 +43,7 @@ pub(crate) struct ParserLimits {
 
 /// Why the parser returns no command.
 #[derive(Clone, PartialEq, Debug)]
-pub(crate) enum Rejection {
+pub(crate) enum ParseError {
     /// One command was skipped. The client gets this error instead, and the next command follows.
     Skipped(CommandError),
     /// The connection must be closed after this error.
@@ -55,12 +55,12 @@ pub(crate) enum Rejection {
     Foreign(&'static str),
 }
 
-impl From<Rejection> for CommandError {
-    fn from(rejection: Rejection) -> Self {
-        let text = match rejection {
-            Rejection::Skipped(error) => return error,
-            Rejection::Protocol(text) | Rejection::Foreign(text) => text.into(),
-            Rejection::NoBulk(byte) => format!("expected '$', got '{}'", byte.escape_ascii()),
+impl From<ParseError> for CommandError {
+    fn from(parse_error: ParseError) -> Self {
+        let text = match parse_error {
+            ParseError::Skipped(error) => return error,
+            ParseError::Protocol(text) | ParseError::Foreign(text) => text.into(),
+            ParseError::NoBulk(byte) => format!("expected '$', got '{}'", byte.escape_ascii()),
         };
         Self::error(format!("Protocol error: {text}"))
     }
@@ -91,8 +91,8 @@ impl Parser {
     /// The next command, if all of it has arrived.
     ///
     /// # Errors
-    /// The parser can continue only after [`Rejection::Skipped`].
-    pub(crate) fn next(&mut self, limits: ParserLimits) -> Result<Option<Argv>, Rejection> {
+    /// The parser can continue only after [`ParseError::Skipped`].
+    pub(crate) fn next(&mut self, limits: ParserLimits) -> Result<Option<Argv>, ParseError> {
         while self.missing == 0 {
             // Redis allows empty lines between commands. `redis-cli --pipe` sends one.
             let is_empty = |byte: &u8| matches!(byte, b'\r' | b'\n');
@@ -112,10 +112,10 @@ impl Parser {
             };
             let count = usize::try_from(count).unwrap_or(0);
             if count > ARRAY_LENGTH_MAX {
-                return Err(Rejection::Protocol(invalid));
+                return Err(ParseError::Protocol(invalid));
             }
             if count > UNAUTHENTICATED_ARRAY_LENGTH_MAX && !limits.is_authenticated {
-                return Err(Rejection::Protocol("unauthenticated multibulk length"));
+                return Err(ParseError::Protocol("unauthenticated multibulk length"));
             }
             self.missing = count;
         }
@@ -127,7 +127,7 @@ impl Parser {
         }
         self.bytes = 0;
         if let Some(error) = self.skipping.take() {
-            return Err(Rejection::Skipped(error));
+            return Err(ParseError::Skipped(error));
         }
         let args = self.args.drain(..).collect();
         self.args.shrink_to(ARGUMENTS_KEPT);
@@ -135,7 +135,7 @@ impl Parser {
     }
 
     /// Continues reading a bulk string. Returns whether it is complete.
-    fn argument(&mut self, limits: ParserLimits) -> Result<bool, Rejection> {
+    fn argument(&mut self, limits: ParserLimits) -> Result<bool, ParseError> {
         if self.next.is_none() {
             self.begin_argument(limits)?;
         }
@@ -154,7 +154,7 @@ impl Parser {
             return Ok(false);
         }
         if self.received[..2] != *b"\r\n" {
-            return Err(Rejection::Protocol("expected CRLF after a bulk string"));
+            return Err(ParseError::Protocol("expected CRLF after a bulk string"));
         }
         self.received.advance(2);
         if self.skipping.is_none() {
@@ -166,19 +166,19 @@ impl Parser {
     }
 
     /// Reads the length of a bulk string, if it has arrived.
-    fn begin_argument(&mut self, limits: ParserLimits) -> Result<(), Rejection> {
+    fn begin_argument(&mut self, limits: ParserLimits) -> Result<(), ParseError> {
         if let Some(&byte) = self.received.first().filter(|first| **first != b'$') {
-            return Err(Rejection::NoBulk(byte));
+            return Err(ParseError::NoBulk(byte));
         }
         let invalid = "invalid bulk length";
         let Some(length) = self.number("too big bulk count string", invalid)? else {
             return Ok(());
         };
         let length = usize::try_from(length).ok().filter(|length| *length <= BULK_BYTES_MAX);
-        let length = length.ok_or(Rejection::Protocol(invalid))?;
+        let length = length.ok_or(ParseError::Protocol(invalid))?;
         let bytes = self.bytes + ARGUMENT_OVERHEAD_BYTES + length;
         if bytes > UNAUTHENTICATED_BYTES_MAX && !limits.is_authenticated {
-            return Err(Rejection::Protocol("unauthenticated bulk length"));
+            return Err(ParseError::Protocol("unauthenticated bulk length"));
         }
         let ParserLimits { argument_bytes, bytes: bytes_max, .. } = limits;
         if length > argument_bytes {
@@ -208,7 +208,7 @@ impl Parser {
     }
 
     /// The arguments of an inline command, if the whole line has arrived.
-    fn inline(&mut self, limits: ParserLimits) -> Result<Option<Argv>, Rejection> {
+    fn inline(&mut self, limits: ParserLimits) -> Result<Option<Argv>, ParseError> {
         let max =
             if limits.is_authenticated { INLINE_BYTES_MAX } else { UNAUTHENTICATED_BYTES_MAX };
         let Some(end) = self.line_end(max, "too big inline request")? else { return Ok(None) };
@@ -216,9 +216,9 @@ impl Parser {
         if is_http_request(&line) {
             return Err(HTTP);
         }
-        let args = split(&line).ok_or(Rejection::Protocol("unbalanced quotes in request"))?;
+        let args = split(&line).ok_or(ParseError::Protocol("unbalanced quotes in request"))?;
         if args.len() > UNAUTHENTICATED_ARRAY_LENGTH_MAX && !limits.is_authenticated {
-            return Err(Rejection::Protocol("unauthenticated multibulk length"));
+            return Err(ParseError::Protocol("unauthenticated multibulk length"));
         }
         Ok(Some(args.into()))
     }
@@ -239,27 +239,27 @@ impl Parser {
         &mut self,
         too_long: &'static str,
         invalid: &'static str,
-    ) -> Result<Option<i64>, Rejection> {
+    ) -> Result<Option<i64>, ParseError> {
         let Some(end) = self.line_end(LINE_BYTES_MAX, too_long)? else { return Ok(None) };
         let digits = self.received[1..end].strip_suffix(b"\r");
         let number = digits.and_then(|digits| std::str::from_utf8(digits).ok()?.parse().ok());
         self.received.advance(end + 1);
-        number.map(Some).ok_or(Rejection::Protocol(invalid))
+        number.map(Some).ok_or(ParseError::Protocol(invalid))
     }
 
     /// The index of the next line feed, which must be among the first `max` bytes.
-    fn line_end(&self, max: usize, too_long: &'static str) -> Result<Option<usize>, Rejection> {
+    fn line_end(&self, max: usize, too_long: &'static str) -> Result<Option<usize>, ParseError> {
         match self.received.iter().take(max).position(|byte| *byte == b'\n') {
-            None if self.received.len() >= max => Err(Rejection::Protocol(too_long)),
+            None if self.received.len() >= max => Err(ParseError::Protocol(too_long)),
             end => Ok(end),
         }
     }
 }
 
-const HTTP: Rejection = Rejection::Foreign("an HTTP request on a connection that began as Redis");
+const HTTP: ParseError = ParseError::Foreign("an HTTP request on a connection that began as Redis");
 
 /// Rejects lines of other protocols that look like commands.
-fn check_name(args: Argv) -> Result<Argv, Rejection> {
+fn check_name(args: Argv) -> Result<Argv, ParseError> {
     let name = args.first().map_or(&[][..], |name| name);
     let is_host = name.get(..5).is_some_and(|start| start.eq_ignore_ascii_case(b"host:"));
     if is_host || name.eq_ignore_ascii_case(b"post") {
@@ -267,7 +267,7 @@ fn check_name(args: Argv) -> Result<Argv, Rejection> {
     }
     if name == b"PROXY" {
         let text = "the PROXY protocol is not supported; turn it off in the load balancer";
-        return Err(Rejection::Foreign(text));
+        return Err(ParseError::Foreign(text));
     }
     Ok(args)
 }

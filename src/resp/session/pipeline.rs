@@ -87,7 +87,7 @@ impl<K: RedisKv> RespSession<K> {
                 break;
             }
             let plan =
-                self.plan(args).await.unwrap_or_else(|error| CommandPlan::Fail(self.reject(error)));
+                self.plan(args).await.unwrap_or_else(|error| CommandPlan::Fail(self.fail(error)));
             if !matches!(plan, CommandPlan::Manage(command) if Boundary::of(command.name).is_some())
             {
                 // The command may publish or change keys.
@@ -200,7 +200,7 @@ impl<K: RedisKv> RespSession<K> {
             reply = pushes.during(pin!(self.manage(command, args)), connection).await?;
             self.show();
         }
-        let reply = reply.map_err(|error| self.reject(error));
+        let reply = reply.map_err(|error| self.fail(error));
         self.reply(args, begun, reply, connection).await
     }
 
@@ -210,7 +210,7 @@ impl<K: RedisKv> RespSession<K> {
         (error, commands): (CommandError, usize),
         connection: &mut RespSocket<S>,
     ) -> io::Result<()> {
-        let reply = Err(self.reject(error));
+        let reply = Err(self.fail(error));
         for _ in 0..commands {
             self.reply(&Argv::default(), host::now(), reply.clone(), connection).await?;
         }
@@ -218,7 +218,7 @@ impl<K: RedisKv> RespSession<K> {
     }
 
     /// Records that a command has failed. After `MULTI`, that makes `EXEC` fail.
-    fn reject(&mut self, error: CommandError) -> CommandError {
+    fn fail(&mut self, error: CommandError) -> CommandError {
         if let Some(queue) = &mut self.queue {
             queue.is_broken = true;
         }

@@ -19,8 +19,8 @@ fn read(parser: &mut Parser) -> Result<Vec<Option<Argv>>, CommandError> {
         match parser.next(LIMITS) {
             Ok(None) => return Ok(commands),
             Ok(args) => commands.push(args),
-            Err(Rejection::Skipped(_)) => commands.push(None),
-            Err(rejection) => return Err(rejection.into()),
+            Err(ParseError::Skipped(_)) => commands.push(None),
+            Err(parse_error) => return Err(parse_error.into()),
         }
     }
 }
@@ -89,7 +89,7 @@ fn lines_of_other_protocols_are_no_commands() {
         "PROXY TCP4 10.0.0.1 10.0.0.2 1 2\r\n",
     ] {
         let next = Parser { received: sent.into(), ..Parser::default() }.next(LIMITS);
-        assert!(matches!(next, Err(Rejection::Foreign(_))), "{sent}: {next:?}");
+        assert!(matches!(next, Err(ParseError::Foreign(_))), "{sent}: {next:?}");
     }
 }
 
