@@ -6,6 +6,7 @@ pub(crate) mod failover;
 pub(crate) mod fencing;
 pub(crate) mod forming;
 pub(crate) mod growing;
+mod leases;
 pub(crate) mod members;
 pub(crate) mod no_majority;
 pub(crate) mod nodes;

@@ -88,3 +88,11 @@ async fn a_node_without_a_quorum_sends_its_redis_clients_elsewhere() {
     world.until_ready(&url).await;
     assert_eq!(redis(&url).get("k"), Ok(1));
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_error_of_a_script_that_has_written_is_never_turned_into_loading() {
+    let mut world = World::new();
+    let dev = world.start_dev(1).await;
+    let script = "redis.call('incr', 'n') return {err = 'UNAVAILABLE command not executed: no'}";
+    Raw::sending(&dev.url, format!("EVAL \"{script}\" 0\r\n")).expect("-UNAVAILABLE ");
+}

@@ -1,0 +1,119 @@
+//! Reads that need no other replica: under the leader's lease, and at a follower after `READONLY`.
+//!
+//! A busy machine can lose a lease at any time, so these tests wait for an attempt that had one.
+
+use redis::{Commands, cmd};
+use rustix::process::Signal;
+use sagedb::types::http::{ReplicaStatus, Role};
+
+use crate::cluster::nodes::nodes;
+use crate::common::metrics::Metrics;
+use crate::common::node::{Node, status};
+use crate::common::until::until;
+use crate::common::world::{World, redis};
+use crate::redis::connections::Raw;
+
+const STABLE: [&str; 4] = ["--election-timeout-min", "15s", "--election-timeout-max", "20s"];
+
+fn replica(node: &Node) -> String {
+    format!("{}/shards/shard-1", node.url)
+}
+
+async fn status_of(world: &World, node: &Node) -> ReplicaStatus {
+    status(&world.http.client, &replica(node)).await.expect("a status")
+}
+
+/// Three nodes with the key `k`. The first one leads.
+async fn leader_first(world: &mut World, flags: &[&str]) -> Vec<Node> {
+    let mut nodes = nodes(world, 3, &[&STABLE, flags].concat()).await;
+    redis(&nodes[0].url).set::<_, _, ()>("k", "v").expect("written");
+    for at in 1..3 {
+        if status_of(world, &nodes[at]).await.role == Role::Leader {
+            nodes.swap(0, at);
+        }
+    }
+    nodes
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_leader_reads_without_its_followers_only_while_its_lease_lasts() {
+    let mut world = World::new();
+    let mut group = world.start_group("group", 3, &STABLE).await;
+    let leader = group.leader().await;
+    let url = group.url(leader).to_owned();
+    until("the leader reads alone", async || {
+        group.others(leader).into_iter().for_each(|at| group.signal(at, Signal::CONT));
+        world.http.put(&url, "k", "committed").await.expect(200);
+        group.others(leader).into_iter().for_each(|at| group.signal(at, Signal::STOP));
+        world.http.put(&url, "k&timeout=100ms", "pending").await.check(504)?;
+        let read = world.http.get(&url, "k&timeout=100ms").await.check(200)?;
+        if read.json()["value"] == "committed" { Ok(()) } else { Err("stopped too late".into()) }
+    })
+    .await;
+    until("the lease ends", async || world.http.get(&url, "k&timeout=1s").await.check(503)).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn commands_without_effects_are_logged_only_without_a_lease() {
+    for (flags, expected) in [(&[][..], 0), (&["--no-lease-reads"], 9)] {
+        let mut world = World::new();
+        let nodes = leader_first(&mut world, flags).await;
+        let entries = async || status_of(&world, &nodes[0]).await.last_index.expect("a log");
+        until("the log grows as expected", async || {
+            let before = entries().await;
+            for node in &nodes {
+                Raw::sending(&node.url, "LPOP empty\r\n").expect("$-1");
+                Raw::sending(&node.url, "SETNX k w\r\n").expect(":0");
+                let script = "EVAL \"return redis.call('strlen', 'k')\" 0\r\n";
+                Raw::sending(&node.url, script).expect(":1");
+            }
+            let added = entries().await - before;
+            if added == expected { Ok(()) } else { Err(format!("{added} entries")) }
+        })
+        .await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_follower_reads_locally_after_readonly_while_it_is_in_contact() {
+    let mut world = World::new();
+    let mut nodes = leader_first(&mut world, &["--zone", "east"]).await;
+    let url = nodes[1].url.clone();
+    let info: String = cmd("INFO").query(&mut redis(&url)).expect("a reply");
+    assert!(info.contains("availability_zone:east\r\n"), "{info}");
+
+    let requests = async || {
+        let name = "sage_replica_request_duration_seconds_count";
+        Metrics::of(&world.http, &replica(&nodes[0])).await.value(name).expect("the metric")
+    };
+    let is_forwarded = async |setup: &[&str]| {
+        let mut client = Raw::connect(&url).expect("a connection");
+        for command in setup {
+            client.send(format!("{command}\r\n"));
+            client.expect("+");
+        }
+        let before = requests().await;
+        client.send("STRLEN k\r\n");
+        client.expect(":");
+        requests().await > before
+    };
+    until("the follower reads", async || {
+        if is_forwarded(&["READONLY"]).await { Err("forwarded".into()) } else { Ok(()) }
+    })
+    .await;
+    assert!(is_forwarded(&[]).await);
+    for command in ["READWRITE", "RESET", "WATCH k", "CLIENT TRACKING ON"] {
+        assert!(is_forwarded(&["READONLY", command]).await, "{command}");
+    }
+
+    let mut client = redis(&url);
+    cmd("READONLY").exec(&mut client).expect("accepted");
+    nodes[0].kill();
+    nodes[2].kill();
+    let lag_ms = async || status_of(&world, &nodes[1]).await.lag_ms;
+    until("the follower is out of contact", async || {
+        if lag_ms().await.is_none_or(|lag| lag > 1000) { Ok(()) } else { Err("fresh".into()) }
+    })
+    .await;
+    assert!(client.get::<_, Option<String>>("k").is_err());
+}
