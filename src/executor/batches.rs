@@ -8,6 +8,7 @@ use crate::executor::expiry::ExpiryDebt;
 use crate::executor::tip::Tip;
 use crate::limits::BATCH_COMMANDS_MAX;
 use crate::protocol::command::{Action, Batch, BatchId, Outcome, RaftCommand};
+use crate::protocol::output::Applied;
 use crate::store::state::State;
 use crate::types::ids::Index;
 use crate::types::item::Item;
@@ -78,6 +79,11 @@ impl Batches {
         self.open_bytes = self.open_bytes.map(|held| held + bytes);
         self.divergence_bytes += bytes + (1 + effects.len()) * COPIED_BYTES;
         index
+    }
+
+    /// Counts the memory of a reply that is not logged, but waits for the batches in flight.
+    pub(super) fn hold_reply(&mut self, reply: &Applied) {
+        self.divergence_bytes += usize::try_from(reply.bytes()).unwrap_or(DIVERGENCE_BYTES_MAX);
     }
 
     /// Applies a command to the tip, and adds it to the batch of [`Batches::reserve`].

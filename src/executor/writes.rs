@@ -99,7 +99,9 @@ impl Executor {
         };
         if logging == Logging::IfNeeded && writes.effects().is_empty() && !saw_expiry.get() {
             let index = self.batches.tip.index();
-            return Executed::Unlogged(index, Outcome::Applied(Applied { index, ts, result }));
+            let applied = Applied { index, ts, result };
+            self.batches.hold_reply(&applied);
+            return Executed::Unlogged(index, Outcome::Applied(applied));
         }
         if writes.effects().is_empty() && planted::bug(Bug::ForgetNoOp) {
             ids = Ids::default();

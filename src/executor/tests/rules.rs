@@ -1,5 +1,6 @@
 //! The rules in the header of [`crate::executor`], in their order.
 
+use std::sync::Arc;
 use std::time::Instant;
 
 use keyspace::redis::error::Abort;
@@ -128,6 +129,18 @@ fn a_first_attempt_is_logged_only_if_it_writes_or_sees_a_key_expire() {
     assert!(matches!(attempt(2, 1200, "EXISTS k"), (Executed::Logged(..), 1)));
     assert!(matches!(attempt(3, 1200, "EXISTS k"), (Executed::Unlogged(..), 0)));
     assert!(matches!(attempt(4, 1200, "SETNX k w"), (Executed::Logged(..), 1)));
+}
+
+#[test]
+fn unlogged_replies_that_wait_for_a_batch_stop_the_executor() {
+    let mut leader = Leader::new();
+    leader.execute(&redis("SETRANGE large 4000000 x"));
+    assert!(!leader.executor.must_rebase());
+    let ClientWrite::Redis(get) = pipeline(&["GET large"]) else { panic!("a pipeline") };
+    for slot in 0..10 {
+        leader.execute(&Job::FirstAttempt(Arc::clone(&get), write_id(slot)));
+    }
+    assert!(leader.executor.must_rebase());
 }
 
 #[test]

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::thread::available_parallelism;
 use std::time::Duration;
 
-use keyspace::redis::error::Abort;
+use keyspace::redis::error::{Abort, CommandError};
 use keyspace::redis::reply::Reply;
 use tokio::sync::Semaphore;
 use tokio::task::yield_now;
@@ -49,20 +49,20 @@ impl Replica {
         units: &[impl Borrow<Unit>],
         consistency: Consistency,
         deadline: Deadline,
-    ) -> Option<Vec<Reply>> {
+    ) -> Option<Result<Vec<Reply>, CommandError>> {
         match self.lease_index() {
             Some(index) => self.wait_applied(index, deadline).await.ok()?,
             None if consistency == Consistency::Stale && self.follows_closely() => {}
             None => return None,
         }
-        match self.read_units(client, units, deadline.hard()).await.ok()? {
-            Ok(replies) => Some(replies),
-            Err(
+        let _permit = self.permit().ok()?;
+        match self.read_units(client, units, deadline.hard()).await {
+            Ok(Err(
                 Abort::Locked(_) | Abort::Foreign(_) | Abort::ForeignSpan(_) | Abort::UnknownScript,
-            ) => None,
-            Err(
-                abort @ (Abort::Timeout | Abort::WriteLimit | Abort::ReplyLimit | Abort::Failed(_)),
-            ) => Some(vec![Reply::Error(abort.to_string())]),
+            )) => None,
+            Ok(result) => Some(result.map_err(CommandError::from)),
+            Err(error @ Error::Overloaded { .. }) => Some(Err(error.into())),
+            Err(_) => None,
         }
     }
 
@@ -79,7 +79,8 @@ impl Replica {
         let result = if may_wait {
             self.read_units(client, units, deadline).await?
         } else {
-            self.read_inline(|state, inputs| read::units(state, client, units, inputs)).await?
+            self.read_inline(deadline, |state, inputs| read::units(state, client, units, inputs))
+                .await?
         };
         if may_wait && matches!(result, Err(Abort::Locked(_))) || planted::bug(Bug::ReadTip) {
             let request = ClientWrite::Redis(Arc::clone(pipeline));
@@ -94,7 +95,7 @@ impl Replica {
         let own = txn.clone();
         let read =
             move |state: &State, inputs: &Inputs| (position(state), read::txn(state, &own, inputs));
-        let (at, result) = match self.read_inline(&read).await? {
+        let (at, result) = match self.read_inline(deadline, &read).await? {
             (_, Err(Abort::Timeout)) => self.read_long(read, deadline).await?,
             done => done,
         };
@@ -113,8 +114,9 @@ impl Replica {
         units: &[impl Borrow<Unit>],
         deadline: Deadline,
     ) -> Result<Result<Vec<Reply>, Abort>, Error> {
-        let result =
-            self.read_inline(|state, inputs| read::units(state, client, units, inputs)).await?;
+        let result = self
+            .read_inline(deadline, |state, inputs| read::units(state, client, units, inputs))
+            .await?;
         if !matches!(result, Err(Abort::Timeout)) {
             return Ok(result);
         }
@@ -125,9 +127,16 @@ impl Replica {
         Box::pin(self.read_long(read, deadline)).await
     }
 
-    async fn read_inline<T>(&self, read: impl FnOnce(&State, &Inputs) -> T) -> Result<T, Error> {
+    async fn read_inline<T>(
+        &self,
+        deadline: Deadline,
+        read: impl FnOnce(&State, &Inputs) -> T,
+    ) -> Result<T, Error> {
         let _permit = self.inline_reads.acquire().await;
         let started = host::now();
+        if started > deadline.instant() {
+            return Err(Error::Overloaded { queue: "the queue of reads".into() });
+        }
         // Not under the state's lock, for which Raft's threads would have to wait.
         let result = read(&self.state.frozen(), &self.read_inputs(inline_limit()));
         if host::now() - started > SHORT_READ_MAX {

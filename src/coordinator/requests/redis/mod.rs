@@ -192,8 +192,12 @@ impl<P: Peers> Router<P> {
             || units.iter().all(|unit| unit.borrow().access() == Access::Read);
         if only_reads
             && let Some(replica) = self.dispatcher.peers.replica(route.0)
-            && let Some(replies) = replica.query_locally(client, units, consistency, deadline).await
+            && let Some(result) = replica.query_locally(client, units, consistency, deadline).await
         {
+            let replies = match result {
+                Ok(replies) => replies,
+                Err(error) => return vec![Some(Err(error))],
+            };
             self.dispatcher.requests.single.inc_by(replies.len() as u64);
             return replies.into_iter().map(Ok).map(Some).collect();
         }
