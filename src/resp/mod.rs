@@ -175,18 +175,22 @@ impl<K: RedisKv> RespServer<K> {
         draining: &CancellationToken,
     ) -> io::Result<Disconnect> {
         let (mut admit, closing, mut close_by) = (Some(admit), session.closing(), None);
+        let mut closed = std::pin::pin!(closing.cancelled());
         let mut may_have_written = false;
         while !session.has_quit {
-            if draining.is_cancelled() {
-                if host::now() >= *close_by.get_or_insert(host::now() + PIPELINE_DRAIN_MAX) {
-                    break;
-                }
-            } else if closing.is_cancelled() {
+            // `closing` is a child of `draining`.
+            let is_draining = closing.is_cancelled();
+            if is_draining && !draining.is_cancelled() {
                 // `CLIENT KILL`
                 return Ok(Disconnect::Drop);
             }
+            if is_draining
+                && host::now() >= *close_by.get_or_insert(host::now() + PIPELINE_DRAIN_MAX)
+            {
+                break;
+            }
             let Some(batch) = connection.next_batch(session.limits(), session.user()) else {
-                if draining.is_cancelled() || connection.is_shedding() {
+                if is_draining || connection.is_shedding() {
                     if connection.read_rest().await {
                         continue;
                     }
@@ -202,7 +206,7 @@ impl<K: RedisKv> RespServer<K> {
                         connection.replies = messages?;
                         connection.flush(session.protocol, session.user()).await?;
                     }
-                    () = closing.cancelled() => {}
+                    () = &mut closed => {}
                 }
                 continue;
             };
@@ -217,8 +221,7 @@ impl<K: RedisKv> RespServer<K> {
                     if !self.is_isolated() || isolation::only_inspect(&commands) =>
                 {
                     may_have_written = may_have_written || !isolation::only_inspect(&commands);
-                    // Boxed, so that an idle connection stays small.
-                    Box::pin(session.answer(commands, connection)).await?;
+                    session.answer(commands, connection).await?;
                 }
                 // Earlier commands of the pipeline may have taken effect.
                 CommandBatch::Commands(commands) if may_have_written || draining.is_cancelled() => {

@@ -168,6 +168,14 @@ impl<K: RedisKv> RespSession<K> {
         self.server.clients.lock().insert(self.about.id, self.about());
     }
 
+    /// Publishes only the client's last command.
+    fn show_command(&mut self, command: &Command, now: Instant) {
+        (self.about.command, self.about.active) = (command.name, now);
+        let mut clients = self.server.clients.lock();
+        let shown = clients.entry(self.about.id).or_insert_with(|| self.about());
+        (shown.command, shown.active) = (command.name, now);
+    }
+
     /// Is cancelled by `CLIENT KILL`, and when the server stops.
     pub(super) fn closing(&self) -> CancellationToken {
         self.about.closing.clone()

@@ -66,6 +66,16 @@ pub(super) struct Tracked<S> {
     pub(super) traffic: Traffic,
 }
 
+impl<S> Tracked<S> {
+    fn record_sent(&self, sent: usize) {
+        if let Some(connection) = self.connection.upgrade() {
+            connection.active();
+            connection.reader.progress();
+        }
+        self.traffic.sent_bytes.inc_by(sent as u64);
+    }
+}
+
 impl<S: AsyncRead + Unpin> AsyncRead for Tracked<S> {
     fn poll_read(
         mut self: Pin<&mut Self>,
@@ -88,11 +98,13 @@ impl<S: AsyncRead + Unpin> AsyncRead for Tracked<S> {
 
 impl<S: AsyncWrite + Unpin> AsyncWrite for Tracked<S> {
     fn poll_write(
-        self: Pin<&mut Self>,
+        mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         buf: &[u8],
     ) -> Poll<io::Result<usize>> {
-        self.poll_write_vectored(cx, &[IoSlice::new(buf)])
+        let sent = ready!(Pin::new(&mut self.socket).poll_write(cx, buf))?;
+        self.record_sent(sent);
+        Poll::Ready(Ok(sent))
     }
 
     fn poll_write_vectored(
@@ -101,11 +113,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Tracked<S> {
         bufs: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let sent = ready!(Pin::new(&mut self.socket).poll_write_vectored(cx, bufs))?;
-        if let Some(connection) = self.connection.upgrade() {
-            connection.active();
-            connection.reader.progress();
-        }
-        self.traffic.sent_bytes.inc_by(sent as u64);
+        self.record_sent(sent);
         Poll::Ready(Ok(sent))
     }
 

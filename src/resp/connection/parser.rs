@@ -8,6 +8,7 @@
 use std::slice::Iter;
 
 use bytes::{Buf, Bytes, BytesMut};
+use keyspace::encoding::number::integer;
 
 use keyspace::redis::error::CommandError;
 
@@ -242,7 +243,7 @@ impl Parser {
     ) -> Result<Option<i64>, ParseError> {
         let Some(end) = self.line_end(LINE_BYTES_MAX, too_long)? else { return Ok(None) };
         let digits = self.received[1..end].strip_suffix(b"\r");
-        let number = digits.and_then(|digits| std::str::from_utf8(digits).ok()?.parse().ok());
+        let number = digits.and_then(integer);
         self.received.advance(end + 1);
         number.map(Some).ok_or(ParseError::Protocol(invalid))
     }

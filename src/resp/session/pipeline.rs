@@ -2,8 +2,10 @@
 
 use std::io;
 use std::pin::{Pin, pin};
+use std::task::Poll;
 use std::time::{Duration, Instant};
 
+use futures::poll;
 use keyspace::command::{Access, Command, Keys, Run};
 use keyspace::redis::error::CommandError;
 use keyspace::redis::reply::Reply;
@@ -80,7 +82,32 @@ impl<K: RedisKv> RespSession<K> {
         commands: Vec<Argv>,
         connection: &mut RespSocket<S>,
     ) -> io::Result<()> {
-        let (mut pipeline, mut barriers) = (PendingCommands::default(), Barriers::default());
+        // Boxed, so that an idle connection stays small.
+        let mut executing = Box::pin(self.execute_batch(commands, connection));
+        if let Poll::Ready(executed) = poll!(&mut executing) {
+            drop(executing);
+            executed?;
+            // Other ready connections execute first, as in the event loop of Redis. So none of them
+            // starves, and replies leave in bursts, which wake their clients less often.
+            yield_now().await;
+        } else {
+            executing.await?;
+        }
+        connection.flush(self.protocol, self.user()).await
+    }
+
+    /// Executes commands in order. The last replies stay in the connection's buffer.
+    async fn execute_batch<S: AsyncRead + AsyncWrite + Unpin>(
+        &mut self,
+        commands: Vec<Argv>,
+        connection: &mut RespSocket<S>,
+    ) -> io::Result<()> {
+        let mut barriers = Barriers::default();
+        let mut pipeline = PendingCommands {
+            commands: Vec::with_capacity(commands.len()),
+            units: Vec::with_capacity(commands.len()),
+        };
+        connection.replies.reserve(commands.len());
         self.begin_batch(&commands, connection).await?;
         for args in &commands {
             if self.has_quit {
@@ -135,7 +162,7 @@ impl<K: RedisKv> RespSession<K> {
         if self.caching.is_some() {
             Box::pin(self.append_invalidations(connection)).await?;
         }
-        self.flush(connection).await
+        Ok(())
     }
 
     async fn plan(&mut self, args: &Argv) -> Result<CommandPlan, CommandError> {
@@ -240,18 +267,21 @@ impl<K: RedisKv> RespSession<K> {
             if user != self.user && (self.caching.is_some() || self.monitor.is_some()) {
                 return Err(io::Error::other("the rights of the user have changed"));
             }
-            self.is_importing &= self.user == user;
-            self.user = user;
+            if user != self.user {
+                self.is_importing = false;
+                self.user = user;
+                self.show();
+            }
         }
         if self.is_subscribed() {
             // A client that always has commands to send gets its messages, too.
             self.send_backlog(connection).await?;
         }
+        self.yielded = host::now();
+        self.deadline = Deadline::after(REQUEST_TIMEOUT_DEFAULT);
         if let Some(command) = commands.last().and_then(Argv::command) {
-            (self.about.command, self.about.active) = (command.name, host::now());
-            self.show();
+            self.show_command(command, self.yielded);
         }
-        (self.deadline, self.yielded) = (Deadline::after(REQUEST_TIMEOUT_DEFAULT), host::now());
         Ok(())
     }
 
@@ -266,14 +296,15 @@ impl<K: RedisKv> RespSession<K> {
         let code = errors::code(&result);
         let loading = result.as_ref().err().and_then(errors::as_loading);
         let mut reply = result.unwrap_or_else(Reply::from);
-        self.record(args, begun, &reply, code);
+        let now = host::now();
+        self.record(args, now - begun, &reply, code);
         if let Some(loading) = loading
             && connection.may_resend().await
         {
             reply = loading;
         }
         // A pipeline of CPU-heavy commands, such as `HSCAN`, must not starve other tasks.
-        if host::now() - self.yielded > TIME_SLICE {
+        if now - self.yielded > TIME_SLICE {
             yield_now().await;
             self.yielded = host::now();
         }
@@ -359,6 +390,9 @@ impl<K: RedisKv> RespSession<K> {
         mut command: Pin<&mut impl Future<Output = T>>,
         connection: &mut RespSocket<S>,
     ) -> io::Result<T> {
+        if let Poll::Ready(output) = poll!(command.as_mut()) {
+            return Ok(output);
+        }
         loop {
             let waited = pin!(timeout(REQUEST_TIMEOUT_MAX, command.as_mut()));
             match self.pushes().during(waited, connection).await? {

@@ -1,6 +1,6 @@
 //! Counts commands, and logs slow and refused ones, as `api::routes` does for HTTP requests.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use tracing::field::display;
@@ -22,13 +22,12 @@ const REFUSALS_WINDOW: Duration = Duration::from_secs(1);
 const KEY_BYTES_MAX: usize = 512;
 
 impl<K: RedisKv> RespSession<K> {
-    /// Records the reply to a command that started at `begun`.
-    pub(super) fn record(&self, args: &Argv, begun: Instant, reply: &Reply, code: Option<Code>) {
+    /// Records the reply to a command.
+    pub(super) fn record(&self, args: &Argv, took: Duration, reply: &Reply, code: Option<Code>) {
         static SLOW: SlowLines = SlowLines::unused();
         static REFUSED: Mutex<Limit> = Mutex::new(Limit::new(REFUSALS_WINDOW));
         let command = args.command();
         let operation = OperationLabel::Redis(command.map_or("unknown", |command| command.name));
-        let took = host::now() - begun;
         let error = if let Reply::Error(text) = reply { Some(text) } else { None };
         let (status, counters) = (code.map_or(200, Code::status), &self.server.options.counters);
         counters.requests.observe(operation, status, took);

@@ -227,6 +227,7 @@ impl<K: RedisKv> RespSession<K> {
                 }
             });
         }
+        self.show();
         if configures_cache {
             // The reads came before `CLIENT TRACKING` or `CACHING`, so they may not be tracked.
             self.server.broker.tracking.flush_client(self.about.id);

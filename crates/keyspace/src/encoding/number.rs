@@ -15,7 +15,11 @@ pub fn integer(data: &[u8]) -> Option<i64> {
         [first, ..] => matches!(first, b'1'..=b'9'),
         [] => false,
     };
-    std::str::from_utf8(data).ok().filter(|_| is_canonical)?.parse().ok()
+    let sign = if digits.len() < data.len() { -1 } else { 1 };
+    let number = digits.iter().try_fold(0_i64, |number, digit| {
+        number.checked_mul(10)?.checked_add(sign * i64::from(char::from(*digit).to_digit(10)?))
+    });
+    number.filter(|_| is_canonical)
 }
 
 /// The number that bytes are. Redis accepts no white space, no `nan`, and nothing that overflows

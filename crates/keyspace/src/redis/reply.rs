@@ -165,7 +165,9 @@ fn line(out: &mut Vec<u8>, mark: char, rest: impl std::fmt::Display) {
 }
 
 fn bulk(out: &mut Vec<u8>, data: &[u8]) {
-    line(out, '$', data.len());
+    out.push(b'$');
+    out.extend_from_slice(itoa::Buffer::new().format(data.len()).as_bytes());
+    out.extend_from_slice(b"\r\n");
     out.extend_from_slice(data);
     out.extend_from_slice(b"\r\n");
 }

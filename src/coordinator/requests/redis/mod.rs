@@ -202,7 +202,7 @@ impl<P: Peers> Router<P> {
             return replies.into_iter().map(Ok).map(Some).collect();
         }
         let units = units.iter().map(Borrow::borrow).collect();
-        self.at_leader(client, route, units, only_reads, deadline).await
+        Box::pin(self.at_leader(client, route, units, only_reads, deadline)).await
     }
 
     /// Sends units to the leader of their group.
