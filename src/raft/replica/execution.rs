@@ -2,21 +2,22 @@
 //! blocked by a lock, proposes the batches to Raft, and releases the replies.
 //!
 //! Group commit: a round executes all queued jobs, so that they share an entry, a sync and a
-//! message to each follower. Rounds are pipelined: the next one doesn't wait for the commit.
+//! message to each follower. On a saturated CPU, the entry stays open for a few more rounds
+//! ([`BatchWindow`]). Rounds are pipelined: the next one doesn't wait for the commit.
 //!
 //! Most jobs take microseconds, and run in this task. One that takes longer is rolled back, and
 //! runs again on another thread, so that reads and connections need not wait for it.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 use std::{iter, mem};
 
+use futures::future::OptionFuture;
 use openraft::errors::ClientWriteError;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::yield_now;
-use tokio::time::{MissedTickBehavior, interval, timeout};
+use tokio::time::{MissedTickBehavior, interval, sleep_until, timeout};
 
 use crate::executor::{Executed, Executor, Inputs, Job, TimeLimit};
 use crate::limits::{BATCH_COMMANDS_MAX, EXECUTION_TIME_MAX, INLINE_TIME_MAX};
@@ -26,6 +27,8 @@ use crate::raft::adapter::type_config::{ResultSender, TypeConfig};
 use crate::raft::replica::Replica;
 use crate::raft::replica::chain::{Chain, ChainState};
 use crate::raft::replica::proposals::{JobAnswer, JobQueues, QueuedJob};
+use crate::raft::shared::batch_window::BatchWindow;
+use crate::raft::shared::cpu_pressure;
 use crate::rpc::Gatherer;
 use crate::store::apply::ApplyVerdict;
 use crate::store::blocking::blocking;
@@ -51,6 +54,7 @@ struct BatchWaiter {
 struct Task {
     replica: Replica,
     executor: Executor,
+    window: BatchWindow,
     chain: watch::Sender<Chain>,
     /// The jobs of the batches that are not proposed to Raft yet.
     waiters: VecDeque<BatchWaiter>,
@@ -68,6 +72,7 @@ pub(crate) async fn run(replica: Replica, queues: JobQueues<mpsc::Receiver<Queue
     let JobQueues { mut urgent, mut normal } = queues;
     let mut task = Task {
         executor: Executor::new(host::random()),
+        window: BatchWindow::new(Arc::clone(&replica.counters.proposals)),
         chain: watch::Sender::default(),
         waiters: VecDeque::new(),
         parked: VecDeque::new(),
@@ -75,8 +80,10 @@ pub(crate) async fn run(replica: Replica, queues: JobQueues<mpsc::Receiver<Queue
         has_ticked: false,
         replica,
     };
-    let mut ticks = interval(TICK);
+    let (mut is_saturated, mut ticks) = (cpu_pressure::detector(), interval(TICK));
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    // The end of the wait, while a batch stays open for more jobs.
+    let mut open_until = None;
     let (mut round, mut is_idle, mut gatherer) = (Vec::new(), true, Gatherer::default());
     loop {
         tokio::select! {
@@ -90,17 +97,23 @@ pub(crate) async fn run(replica: Replica, queues: JobQueues<mpsc::Receiver<Queue
                 }
                 round.push(first);
             }
+            Some(()) = OptionFuture::from(open_until.map(sleep_until)) => {}
         }
         round.extend(queued(&mut urgent).chain(queued(&mut normal)));
         let has_work = !round.is_empty() || !task.parked.is_empty();
         if has_work && task.round(&mut round, &mut urgent).await.is_none() {
             return;
         }
-        if task.submit().await.is_none() {
+        // Parked jobs may be waiting for a transaction in the batch.
+        let may_wait = || task.parked.is_empty() && is_saturated();
+        let size = task.waiters.iter().map(|waiter| waiter.clients).sum();
+        let is_open = size > 0 || open_until.is_some();
+        open_until = is_open.then(|| task.window.wait_until(size, may_wait)).flatten();
+        if open_until.is_none() && task.submit().await.is_none() {
             return;
         }
         let is_done = !task.chain.borrow().is_busy() || !task.replica.group.leads();
-        is_idle = !has_work && is_done;
+        is_idle = !has_work && open_until.is_none() && is_done;
         if is_idle {
             // The tip would keep replaced values alive.
             task.executor.release_tip();
@@ -329,7 +342,7 @@ impl Task {
                 self.waiters.iter().take_while(|waiter| waiter.index == batch.index).count();
             let mut waiters: Vec<BatchWaiter> = self.waiters.drain(..count).collect();
             let clients = waiters.iter().map(|waiter| waiter.clients).sum();
-            self.replica.counters.proposals.fetch_add(clients, Relaxed);
+            let in_flight = self.window.track(clients);
             let (sender, result) = ResultSender::new();
             if planted::bug(Bug::EarlyReply) && has_no_effects(&batch) {
                 for BatchWaiter { index, outcome, sender: early, .. } in waiters.drain(..) {
@@ -348,7 +361,7 @@ impl Task {
                     result.map(|written| written.data).map_err(|error| replica.write_failed(error));
                 // Before the answers, so that the next jobs of their clients find the chain ended.
                 chain.send_modify(|chain| chain.ended(index, &verdict));
-                replica.counters.proposals.fetch_sub(clients, Relaxed);
+                drop(in_flight);
                 for BatchWaiter { index, outcome, sender, .. } in waiters {
                     let answer = verdict.clone().map(|verdict| match verdict {
                         ApplyVerdict::Applied => JobAnswer::Applied(index, outcome, Some(progress)),

@@ -1,5 +1,6 @@
 //! The metrics of a replica. `docs/metrics.md` lists them.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use crate::metrics::{Counter, Family, Measured, MetricsReport, RequestDurations};
@@ -13,7 +14,7 @@ pub(crate) struct ReplicaCounters {
     /// The requests of clients, coordinators and other replicas.
     pub(crate) requests: RequestDurations,
     /// Commands that were submitted to Raft and have no result yet.
-    pub(crate) proposals: AtomicUsize,
+    pub(crate) proposals: Arc<AtomicUsize>,
     /// Elections in which this replica stood.
     pub(crate) elections: Counter,
     /// New leaders that this replica has seen.
@@ -50,7 +51,7 @@ impl Default for ReplicaCounters {
         }
         Self {
             requests: RequestDurations::default(),
-            proposals: AtomicUsize::new(0),
+            proposals: Arc::default(),
             elections: Counter::default(),
             leader_changes: Counter::default(),
             corruption_found,

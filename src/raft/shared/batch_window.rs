@@ -1,0 +1,109 @@
+//! Group commit: decides how long a batch of requests waits for more, as `commit_delay` and
+//! `commit_siblings` do in `PostgreSQL`.
+//!
+//! A batch costs its messages, syncs and wake-ups once, however many requests it has. Clients that
+//! wait for a reply before they send the next request tend to form two cohorts that are served
+//! alternately, so that each batch has less than half of the requests. So a batch waits until it
+//! has three quarters of the requests that were queued or in flight lately, and the cohorts merge.
+//!
+//! Waiting pays only if the CPU is saturated; otherwise a batch starts at once. It also does not
+//! pay for requests in flight that take longer than the wait: after a wait without success, only
+//! the size of recent batches counts for a while.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+/// A batch never waits to become larger than this.
+const SMALL_BATCH: usize = 4;
+/// The longest wait for more requests.
+const WAIT_MAX: Duration = Duration::from_millis(6);
+/// For this many batches after a wait without success, requests in flight don't count.
+const BACKOFF_BATCHES: u32 = 64;
+
+/// The recent number of concurrent writes.
+pub(crate) struct BatchWindow {
+    in_flight: Arc<AtomicUsize>,
+    /// The highest number of concurrent requests; shrinks by an eighth with each batch.
+    concurrent: usize,
+    /// The number of batches for which requests in flight don't count.
+    backoff: u32,
+    /// When the wait of the current batch ends.
+    end: Option<Instant>,
+}
+
+/// Guard that counts a number of requests as in flight.
+pub(crate) struct InFlight(Arc<AtomicUsize>, usize);
+
+impl Drop for InFlight {
+    fn drop(&mut self) {
+        self.0.fetch_sub(self.1, Ordering::Relaxed);
+    }
+}
+
+impl BatchWindow {
+    /// A window for entries of the log. It counts the requests in flight in `in_flight`.
+    pub(crate) fn new(in_flight: Arc<AtomicUsize>) -> Self {
+        Self { in_flight, concurrent: 0, backoff: 0, end: None }
+    }
+
+    /// Counts requests as in flight.
+    pub(crate) fn track(&self, requests: usize) -> InFlight {
+        self.in_flight.fetch_add(requests, Ordering::Relaxed);
+        InFlight(Arc::clone(&self.in_flight), requests)
+    }
+
+    /// Until when a batch with `size` requests should wait for more. After `None`, it must start.
+    /// `may_wait` says whether the CPU is saturated, and nothing in the batch is urgent.
+    pub(crate) fn wait_until(
+        &mut self,
+        size: usize,
+        may_wait: impl FnOnce() -> bool,
+    ) -> Option<Instant> {
+        let in_flight = if self.backoff == 0 { self.in_flight.load(Ordering::Relaxed) } else { 0 };
+        self.concurrent = self.concurrent.max(size + in_flight);
+        let enough = self.concurrent - self.concurrent / 4;
+        if size > 0 && enough > SMALL_BATCH && size < enough && may_wait() {
+            let now = Instant::now();
+            if now < *self.end.get_or_insert(now + WAIT_MAX) {
+                return self.end;
+            }
+            (self.concurrent, self.backoff) = (size, BACKOFF_BATCHES + 1);
+        }
+        (self.end, self.backoff) = (None, self.backoff.saturating_sub(1));
+        self.concurrent -= self.concurrent / 8;
+        None
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn on_a_saturated_cpu_a_batch_waits_for_most_of_the_recent_clients() {
+        let mut window = BatchWindow::new(Arc::default());
+        assert_eq!(window.wait_until(4, || true), None, "there were no other clients");
+        assert_eq!(window.wait_until(1, || true), None, "there are too few");
+        assert_eq!(window.wait_until(32, || true), None);
+        assert_eq!(window.wait_until(20, || true), Some(Instant::now() + WAIT_MAX));
+        assert_eq!(window.wait_until(32, || true), None, "they are back");
+        assert_eq!(window.wait_until(10, || false), None, "the CPU has idle time");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn requests_that_stay_in_flight_are_waited_for_only_now_and_then() {
+        let mut window = BatchWindow::new(Arc::default());
+        let _stuck = window.track(64);
+        let mut waits = 0;
+        for _ in 0..2 * BACKOFF_BATCHES {
+            while let Some(end) = window.wait_until(20, || true) {
+                tokio::time::sleep_until(end).await;
+                waits += 1;
+            }
+        }
+        assert_eq!(waits, 2);
+    }
+}

@@ -1,0 +1,58 @@
+//! Detects a saturated CPU: threads that are ready to run have to wait for a processor.
+
+use std::fs::File;
+use std::io::{self, Read};
+use std::thread::{self, ThreadId};
+use std::time::{Duration, Instant};
+
+use crate::types::host;
+
+/// How often the waiting time of the thread is read.
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(5);
+/// The CPU is saturated if a thread waits for `1 / WAITING_SHARE` of its time.
+const WAITING_SHARE: u32 = 10;
+
+#[derive(Clone, Copy)]
+struct Sample {
+    at: Instant,
+    thread: ThreadId,
+    waited: Duration,
+}
+
+/// Returns a function that reports whether the CPU is saturated, judged by the calling thread. Call
+/// it repeatedly: it compares samples. Always false in a simulation, and where the system does not
+/// report waiting times.
+pub(crate) fn detector() -> impl FnMut() -> bool {
+    let (mut last, mut saturated): (Option<Sample>, bool) = (None, false);
+    move || {
+        let now = host::now();
+        if host::is_simulated() || last.is_some_and(|last| now - last.at < SAMPLE_INTERVAL) {
+            return saturated;
+        }
+        let thread = thread::current().id();
+        let sample = waited().ok().map(|waited| Sample { at: now, thread, waited });
+        if let (Some(last), Some(sample)) = (last, sample)
+            && last.thread == thread
+        {
+            let waited = sample.waited.saturating_sub(last.waited);
+            saturated = waited * WAITING_SHARE >= now - last.at;
+        }
+        last = sample;
+        saturated
+    }
+}
+
+/// How long the thread has waited for a processor in its life: the second figure of `schedstat`
+/// (Linux, Documentation/scheduler/sched-stats).
+fn waited() -> io::Result<Duration> {
+    let mut text = String::new();
+    File::open("/proc/thread-self/schedstat")?.take(256).read_to_string(&mut text)?;
+    let ns = text.split_ascii_whitespace().nth(1).and_then(|waited| waited.parse().ok());
+    ns.map(Duration::from_nanos).ok_or_else(|| io::ErrorKind::InvalidData.into())
+}
+
+#[cfg(all(test, target_os = "linux"))]
+#[test]
+fn the_system_reports_waiting_times() {
+    assert!(waited().is_ok());
+}
