@@ -6,13 +6,17 @@
 //! until the timeout.
 
 use std::io;
+use std::time::Duration;
+
+use parking_lot::Mutex;
 
 use crate::limits::HANDSHAKE_BYTES_MAX;
+use crate::logs::Limit;
 use crate::protocol::peer::{Hello, Versions, Welcome};
 use crate::protocol::versions;
 use crate::rpc::connection::{FrameReader, FrameWriter};
 use crate::rpc::frame::{Frame, FrameKind};
-use crate::types::codec;
+use crate::types::{codec, host};
 
 /// Sends the hello and returns the server's reply, or why there is none.
 pub(super) async fn introduce(
@@ -64,9 +68,17 @@ pub(super) fn hello_in(frame: &Frame) -> Result<(Hello, u8), String> {
              they can't run in one cluster: stop the older one, and upgrade it",
             mine.oldest, mine.newest, theirs.oldest, theirs.newest
         )
-    })?;
+    }).inspect_err(|reason| log_mixed_cluster(reason))?;
     // Later versions may add fields.
     Ok((codec::decode_first(&frame.payload).map_err(malformed)?, version))
+}
+
+/// Otherwise, the operator would only see members that can't be reached.
+fn log_mixed_cluster(reason: &str) {
+    static LINES: Mutex<Limit> = Mutex::new(Limit::new(Duration::from_secs(60)));
+    if let Some(left_out) = LINES.lock().admit(host::now()) {
+        tracing::warn!(reason, left_out, "refused a process of another version");
+    }
 }
 
 pub(super) fn welcome_in(frame: &Frame) -> Result<Welcome, String> {
