@@ -134,10 +134,10 @@ fn a_first_attempt_is_logged_only_if_it_writes_or_sees_a_key_expire() {
 #[test]
 fn unlogged_replies_that_wait_for_a_batch_stop_the_executor() {
     let mut leader = Leader::new();
-    leader.execute(&redis("SETRANGE large 4000000 x"));
+    leader.execute(&redis("SETRANGE large 1000000 x"));
     assert!(!leader.executor.must_rebase());
     let ClientWrite::Redis(get) = pipeline(&["GET large"]) else { panic!("a pipeline") };
-    for slot in 0..10 {
+    for slot in 0..40 {
         leader.execute(&Job::FirstAttempt(Arc::clone(&get), write_id(slot)));
     }
     assert!(leader.executor.must_rebase());
