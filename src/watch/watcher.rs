@@ -34,7 +34,7 @@ use crate::protocol::watch::{
 };
 use crate::types::deadline::Deadline;
 use crate::types::error::Error;
-use crate::types::ids::GroupId;
+use crate::types::ids::{GroupId, Index};
 use crate::types::kv::consistency::GroupIndex;
 use crate::types::ring::hash::Token;
 use crate::types::ring::ranges::contains;
@@ -97,6 +97,9 @@ struct GroupCursor {
     silent_since: Option<Instant>,
     /// Whether the group owns nothing, and the client has received all of its changes.
     is_over: bool,
+    /// The last entry in which the group got keys, by the logs of other groups. A tail before this
+    /// entry may still say that the group owns nothing.
+    last_arrival: Index,
 }
 
 impl Watcher {
@@ -254,10 +257,14 @@ impl Watcher {
                     return Ok(false);
                 }
             }
-            (Scope::Ring, KeysMoved::Departed { target, first, .. })
-                if self.cursors.iter().all(|cursor| cursor.feed.group != *target) =>
-            {
-                self.cursors.push(self.hub.cursor(&self.watch, *target, at(*first)));
+            (Scope::Ring, KeysMoved::Departed { target, first, completed, .. }) => {
+                if self.cursors.iter().all(|cursor| cursor.feed.group != *target) {
+                    self.cursors.push(self.hub.cursor(&self.watch, *target, at(*first)));
+                }
+                for cursor in self.cursors.iter_mut().filter(|it| it.feed.group == *target) {
+                    cursor.last_arrival = cursor.last_arrival.max(*completed);
+                    cursor.is_over &= cursor.next.index > *completed;
+                }
             }
             (Scope::Token(token), KeysMoved::Departed { target, completed, ranges, .. })
                 if contains(&ranges.0, token) =>
@@ -336,7 +343,7 @@ impl Watcher {
         let Some(entry) = &cursor.entry else { return Box::pin(self.catch_up(number)).await };
         match tail.read(entry, &self.watch.filters, cursor.next) {
             TailRead::Changes { events, next, more, is_over } => {
-                cursor.is_over = is_over;
+                cursor.is_over = is_over && next.index > cursor.last_arrival;
                 let group = cursor.feed.group;
                 let is_short =
                     self.target.iter().any(|(id, target)| *id == group && next < *target);
@@ -425,7 +432,15 @@ impl Hub {
         let feed = self.feed(group);
         let selected_from = feed.tail.select(watch);
         self.join(&feed);
-        GroupCursor { feed, next, selected_from, entry: None, silent_since: None, is_over: false }
+        GroupCursor {
+            feed,
+            next,
+            selected_from,
+            entry: None,
+            silent_since: None,
+            is_over: false,
+            last_arrival: 0,
+        }
     }
 }
 
