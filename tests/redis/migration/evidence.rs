@@ -83,13 +83,14 @@ async fn a_replica_is_a_source_only_while_its_primary_confirms_it() {
     link("master_link_status:up").await;
     let first = migrate(&world, "first", &replica.url, &new.url);
     until_logged(&first.0, "no more writes").await;
-    for line in ["ACL SETUSER default -psync -sync", "CLIENT KILL TYPE replica", "SET missed 1"] {
+    call(&mut redis(&replica.url), "CONFIG SET masteruser later masterauth secret");
+    for line in ["CLIENT KILL TYPE replica", "SET missed 1"] {
         call(&mut redis(&primary.url), line);
     }
     assert_fails(first, "its link is down", || ()).await;
     world.sage(&new.url, &["migrate", &replica.url, "--compare"]).await.refused(&["link is down"]);
 
-    call(&mut redis(&primary.url), "ACL SETUSER default +@all");
+    call(&mut redis(&primary.url), "ACL SETUSER later on >secret +@all");
     link("master_link_status:up").await;
     primary.process.signal(Signal::STOP);
     world.sage(&new.url, &["migrate", &replica.url]).await.refused(&["may lack writes"]);
