@@ -1,4 +1,4 @@
-//! Requests about keys, and their replies. `protocol::call` pairs them.
+//! Requests about keys, and their replies. `retry::call` pairs them.
 
 use std::sync::Arc;
 

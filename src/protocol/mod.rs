@@ -12,7 +12,6 @@
 
 mod as_json;
 pub mod backup;
-pub(crate) mod call;
 pub mod command;
 pub mod cross_shard;
 #[cfg(any(test, feature = "fuzzing"))]

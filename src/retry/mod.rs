@@ -28,13 +28,15 @@
 //! exponentially from [`ROUTE_PAUSE_MIN`] to [`ROUTE_PAUSE_MAX`]. If the time left is shorter than
 //! the next pause, the request fails with the last reason.
 
+pub(crate) mod call;
+
 use std::sync::Arc;
 use std::time::Duration;
 
 use crate::limits::{IN_DOUBT_OUTAGE_MAX, READ_ATTEMPT_MIN, REQUEST_TIMEOUT_MAX, ROUTE_PAUSE_MAX};
 use crate::metrics::Counter;
 use crate::planted::{self, Bug};
-pub(crate) use crate::protocol::call::RequestKind;
+pub(crate) use crate::retry::call::RequestKind;
 use crate::rpc::CallError;
 use crate::types::deadline::{Deadline, SOFT_EXTENSION};
 use crate::types::error::Error;

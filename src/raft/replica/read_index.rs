@@ -2,8 +2,8 @@
 //! §6.4), which all waiting reads share.
 //!
 //! A round that starts after a read has arrived confirms that read. So one round at a time is
-//! enough, and costs one message to each follower, however many reads wait. The result of a round is
-//! the index that the state must have applied. Each read waits for that on its own.
+//! enough, and costs one message to each follower, however many reads wait. The result of a round
+//! is the index that the state must have applied. Each read waits for that on its own.
 
 use std::time::Duration;
 
