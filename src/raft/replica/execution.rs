@@ -14,8 +14,11 @@ use std::time::{Duration, Instant};
 use std::{iter, mem};
 
 use futures::future::OptionFuture;
+use openraft::alias::WatchSenderOf;
+use openraft::async_runtime::watch::{WatchReceiver, WatchSender};
 use openraft::errors::ClientWriteError;
-use tokio::sync::{mpsc, oneshot, watch};
+use openraft::type_config::TypeConfigExt;
+use tokio::sync::{mpsc, oneshot};
 use tokio::task::yield_now;
 use tokio::time::{MissedTickBehavior, interval, sleep_until, timeout};
 
@@ -55,7 +58,8 @@ struct Task {
     replica: Replica,
     executor: Executor,
     window: BatchWindow,
-    chain: watch::Sender<Chain>,
+    /// Not tokio's `watch`, which wakes receivers in an order that a simulation can't repeat.
+    chain: WatchSenderOf<TypeConfig, Chain>,
     /// The jobs of the batches that are not proposed to Raft yet.
     waiters: VecDeque<BatchWaiter>,
     /// Jobs that wait for locked keys, in FIFO order.
@@ -73,7 +77,7 @@ pub(crate) async fn run(replica: Replica, queues: JobQueues<mpsc::Receiver<Queue
     let mut task = Task {
         executor: Executor::new(host::random()),
         window: BatchWindow::new(Arc::clone(&replica.counters.proposals)),
-        chain: watch::Sender::default(),
+        chain: new_chain(),
         waiters: VecDeque::new(),
         parked: VecDeque::new(),
         wanted: BTreeSet::new(),
@@ -112,14 +116,18 @@ pub(crate) async fn run(replica: Replica, queues: JobQueues<mpsc::Receiver<Queue
         if open_until.is_none() && task.submit().await.is_none() {
             return;
         }
-        let is_done = !task.chain.borrow().is_busy() || !task.replica.group.leads();
+        let is_done = !task.chain.borrow_watched().is_busy() || !task.replica.group.leads();
         is_idle = !has_work && open_until.is_none() && is_done;
         if is_idle {
             // The tip would keep replaced values alive.
             task.executor.release_tip();
-            task.chain = watch::Sender::default();
+            task.chain = new_chain();
         }
     }
+}
+
+fn new_chain() -> WatchSenderOf<TypeConfig, Chain> {
+    TypeConfig::watch_channel(Chain::default()).0
 }
 
 /// The jobs that a queue has now.
@@ -204,7 +212,7 @@ impl Task {
     /// Starts a new chain on the applied state if that is possible or necessary, and otherwise
     /// continues the current one. Returns `None` if Raft has stopped.
     async fn rebase(&mut self) -> Option<()> {
-        let has_batches = match self.chain.borrow().state() {
+        let has_batches = match self.chain.borrow_watched().state() {
             ChainState::Pipelining if !planted::bug(Bug::LoseJobs) => true,
             ChainState::Pipelining | ChainState::Applied => !self.waiters.is_empty(),
             ChainState::Draining | ChainState::Broken => false,
@@ -223,8 +231,8 @@ impl Task {
                 break;
             }
         }
-        if chain.borrow().state() != ChainState::Applied {
-            self.chain = watch::Sender::default();
+        if chain.borrow_watched().state() != ChainState::Applied {
+            self.chain = new_chain();
         }
         self.executor.rebase(self.replica.state.frozen());
         Some(())
@@ -291,13 +299,15 @@ impl Task {
             return self.wait_for_batch(proposal, index, outcome);
         }
         let answer = JobAnswer::Applied(tip, outcome, None);
-        if self.chain.borrow().state() == ChainState::Applied || planted::bug(Bug::EarlyReply) {
+        if self.chain.borrow_watched().state() == ChainState::Applied
+            || planted::bug(Bug::EarlyReply)
+        {
             proposal.sender.send(Ok(answer)).ok();
             return;
         }
         let mut chain = self.chain.subscribe();
         self.replica.spawn(async move {
-            let ended = chain.wait_for(|chain| chain.has_applied(tip).is_some()).await;
+            let ended = chain.wait_until(|chain| chain.has_applied(tip).is_some()).await;
             let is_applied = ended.is_ok_and(|chain| chain.has_applied(tip) == Some(true));
             proposal.sender.send(Ok(if is_applied { answer } else { JobAnswer::Rejected })).ok();
         });
@@ -352,7 +362,10 @@ impl Task {
             #[cfg(feature = "planted-bugs")]
             let batch = self.replica.planted_next(batch);
             let index = batch.index;
-            self.chain.send_modify(Chain::proposed);
+            self.chain.send_if_modified(|chain| {
+                chain.proposed();
+                true
+            });
             self.replica.group.raft.client_write_ff(batch, Some(sender)).await.ok()?;
             let (replica, chain) = (self.replica.clone(), self.chain.clone());
             self.replica.spawn(async move {
@@ -360,7 +373,10 @@ impl Task {
                 let verdict =
                     result.map(|written| written.data).map_err(|error| replica.write_failed(error));
                 // Before the answers, so that the next jobs of their clients find the chain ended.
-                chain.send_modify(|chain| chain.ended(index, &verdict));
+                chain.send_if_modified(|chain| {
+                    chain.ended(index, &verdict);
+                    true
+                });
                 drop(in_flight);
                 for BatchWaiter { index, outcome, sender, .. } in waiters {
                     let answer = verdict.clone().map(|verdict| match verdict {

@@ -16,7 +16,8 @@
 
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
-use tokio::sync::watch;
+use parking_lot::Mutex;
+use tokio::sync::Notify;
 
 use crate::executor::headroom::Headroom;
 use crate::limits::memory_for_moves;
@@ -59,28 +60,36 @@ pub(crate) struct MemoryBudget {
     max: u64,
     /// Whether the log says that puts are refused.
     is_exceeded: AtomicBool,
-    eviction: watch::Sender<Eviction>,
+    eviction: Mutex<Eviction>,
+    eviction_changed: Notify,
 }
 
 impl MemoryBudget {
     /// A limit of `max` bytes.
     pub(crate) fn new(max: Option<u64>) -> Self {
-        let eviction = watch::Sender::new(Eviction::Impossible);
-        Self { max: max.unwrap_or(u64::MAX), is_exceeded: AtomicBool::new(false), eviction }
+        let eviction = Mutex::new(Eviction::Impossible);
+        Self {
+            max: max.unwrap_or(u64::MAX),
+            is_exceeded: AtomicBool::new(false),
+            eviction,
+            eviction_changed: Notify::new(),
+        }
     }
 
     pub(crate) fn set_eviction(&self, new: Eviction) {
-        self.eviction.send_if_modified(|eviction| std::mem::replace(eviction, new) != new);
+        if std::mem::replace(&mut *self.eviction.lock(), new) != new {
+            self.eviction_changed.notify_waiters();
+        }
     }
 
     /// Whether keys are evicted at the limit, instead of refusing writes.
     pub(crate) fn evicts(&self) -> bool {
-        matches!(*self.eviction.borrow(), Eviction::Possible | Eviction::Behind)
+        matches!(*self.eviction.lock(), Eviction::Possible | Eviction::Behind)
     }
 
     /// The memory beyond which puts are refused, in bytes.
     fn ceiling(&self) -> u64 {
-        match *self.eviction.borrow() {
+        match *self.eviction.lock() {
             Eviction::Impossible => self.max,
             // Otherwise keys would be evicted as soon as the migration is complete.
             Eviction::Suspended => memory_for_moves(self.max),
@@ -90,12 +99,18 @@ impl MemoryBudget {
 
     /// Whether writes must wait for [`MemoryBudget::caught_up`].
     pub(crate) fn is_behind(&self) -> bool {
-        *self.eviction.borrow() == Eviction::Behind
+        *self.eviction.lock() == Eviction::Behind
     }
 
     /// Waits until eviction has caught up with the writes.
     pub(crate) async fn caught_up(&self) {
-        self.eviction.subscribe().wait_for(|eviction| *eviction != Eviction::Behind).await.ok();
+        loop {
+            let changed = self.eviction_changed.notified();
+            if !self.is_behind() {
+                return;
+            }
+            changed.await;
+        }
     }
 
     /// The memory that the process uses, in bytes.
