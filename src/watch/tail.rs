@@ -212,7 +212,8 @@ impl Tail {
             }
             entry.first.store(NOTHING, Ordering::Relaxed);
         }
-        let is_over = state.over_at == Some(state.head) && events.is_empty();
+        // A watcher that is ahead of the tail may have seen keys arrive since.
+        let is_over = state.over_at == Some(state.head) && from <= state.head && events.is_empty();
         TailRead::Changes { events, next: from.max(state.head), more: false, is_over }
     }
 

@@ -263,7 +263,7 @@ impl Watcher {
                 }
                 for cursor in self.cursors.iter_mut().filter(|it| it.feed.group == *target) {
                     cursor.last_arrival = cursor.last_arrival.max(*completed);
-                    cursor.is_over &= cursor.next.index > *completed;
+                    cursor.is_over = false;
                 }
             }
             (Scope::Token(token), KeysMoved::Departed { target, completed, ranges, .. })
@@ -287,6 +287,7 @@ impl Watcher {
             _ => {}
         }
         self.cursors[number].next = next;
+        self.cursors[number].is_over = false;
         Ok(true)
     }
 
