@@ -310,3 +310,18 @@ fn a_command_allocates_in_proportion_to_its_change_and_its_reply() {
     }
     assert!(faults.is_empty(), "{faults:#?}");
 }
+
+/// Allocations stand for the work: a removal of one member builds a new leaf.
+#[test]
+fn removing_a_large_range_takes_no_work_for_each_member() {
+    const LEN: usize = 40_000;
+    let before = fixture("sorted-set", LEN, 8);
+    for removed in [LEN / 4, LEN / 2] {
+        let mut leader = before.clone();
+        let command = call(&format!("ZREMRANGEBYRANK a 1 {removed}"));
+        let memory = measure(|| {
+            assert_eq!(run(&mut leader, vec![Unit::Call(command)]).reply, Reply::count(removed));
+        });
+        assert!(memory.count_total < LEN as u64 / 4, "{removed} members: {memory:?}");
+    }
+}
