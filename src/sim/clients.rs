@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use checker::event::{Action, Event, Stage};
 use checker::value::Value as Seen;
+use futures::future::{Either, join_all};
 use parking_lot::{Mutex, MutexGuard};
 
 use crate::protocol::kv::{Get, KvReply, KvRequest, WriteRequest, Written};
@@ -109,7 +110,27 @@ impl KvClients {
     pub(in crate::sim) fn tasks(
         self: &Arc<Self>,
     ) -> impl Iterator<Item = impl Future<Output = ()> + Send + use<>> {
-        (0..CLIENTS).map(|_| Arc::clone(self).work())
+        let targets = if self.coordinators.is_empty() { self.replicas.clone() } else { 0..0 };
+        let probes = targets.map(|replica| Either::Left(Arc::clone(self).probe(replica)));
+        (0..CLIENTS).map(|_| Either::Right(Arc::clone(self).work())).chain(probes)
+    }
+
+    /// Writes at one replica as soon as it leads, and then reads that key at all replicas. The
+    /// other clients would miss a deposed leader with a valid lease: their writes are stuck there.
+    async fn probe(self: Arc<Self>, replica: HostAddr) {
+        let mut was_leader = false;
+        while !self.is_done.load(Ordering::SeqCst) {
+            tokio::time::sleep(Duration::from_millis(PAUSE_MS_MAX)).await;
+            let key = below(KEYS);
+            let next = self.request(replica, &[(key, KvOpKind::Read)]).await;
+            let is_leader = matches!(next, Next::Same);
+            if is_leader && !was_leader {
+                self.request(replica, &[(key, KvOpKind::Put)]).await;
+                let read = [(key, KvOpKind::Read)];
+                join_all(self.replicas.clone().map(|other| self.request(other, &read))).await;
+            }
+            was_leader = is_leader;
+        }
     }
 
     async fn work(self: Arc<Self>) {

@@ -3,7 +3,7 @@
 use std::io;
 use std::pin::{Pin, pin};
 use std::task::Poll;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use futures::poll;
 use keyspace::command::{Access, Command, Keys, Run};
