@@ -209,6 +209,11 @@ impl RequestDurations {
         self.0.get_or_create(&labels).observe(duration.as_secs_f64());
     }
 
+    /// The histogram of one kind of request, in seconds. Callers keep it to save the lookup.
+    pub(crate) fn histogram(&self, operation: OperationLabel, status: u16) -> Histogram {
+        self.0.get_or_create(&RequestLabels { operation, status }).clone()
+    }
+
     /// Adds the histograms.
     pub(crate) fn report(&self, name: &str, help: &str, report: &mut MetricsReport) {
         report.add(name, help, self.0.clone());

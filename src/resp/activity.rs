@@ -4,8 +4,8 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt::Write;
 use std::net::SocketAddr;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering::Relaxed};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -15,6 +15,7 @@ use parking_lot::Mutex;
 use rustc_hash::FxHashMap;
 use tokio::sync::broadcast;
 
+use crate::metrics::{Histogram, OperationLabel, RequestDurations};
 use crate::types::clock::SystemClock;
 
 /// The most distinct error codes that are counted. Scripts can invent any number of them.
@@ -31,6 +32,7 @@ const MONITOR_BYTES_MAX: usize = 2048;
 
 pub(super) struct ClientActivity {
     commands: FxHashMap<&'static str, CommandCounts>,
+    durations: RequestDurations,
     errors: Mutex<BTreeMap<String, u64>>,
     /// The newest slow commands first, and the number of all so far.
     slow: Mutex<(VecDeque<SlowCommand>, u64)>,
@@ -39,7 +41,7 @@ pub(super) struct ClientActivity {
     /// `slowlog-max-len`
     pub(super) slow_entries: AtomicI64,
     /// Allocated by the first `MONITOR`.
-    monitors: std::sync::OnceLock<broadcast::Sender<Arc<str>>>,
+    monitors: OnceLock<broadcast::Sender<Arc<str>>>,
 }
 
 #[derive(Default)]
@@ -47,6 +49,8 @@ struct CommandCounts {
     calls: AtomicU64,
     micros: AtomicU64,
     failures: AtomicU64,
+    /// The durations of the calls that have succeeded, for `GET /metrics`.
+    successes: OnceLock<Histogram>,
 }
 
 /// The client that sent a command.
@@ -61,9 +65,10 @@ struct SlowCommand {
     entry: Reply,
 }
 
-impl Default for ClientActivity {
-    fn default() -> Self {
+impl ClientActivity {
+    pub(super) fn new(durations: RequestDurations) -> Self {
         Self {
+            durations,
             commands: commands::all()
                 .map(|command| (command.name, CommandCounts::default()))
                 .collect(),
@@ -71,15 +76,25 @@ impl Default for ClientActivity {
             slow: Mutex::default(),
             slow_micros: 10_000.into(),
             slow_entries: 128.into(),
-            monitors: std::sync::OnceLock::new(),
+            monitors: OnceLock::new(),
         }
     }
-}
 
-impl ClientActivity {
-    /// Counts the reply to a command, which may be unknown.
-    pub(super) fn count(&self, name: Option<&str>, took: Duration, error: Option<&str>) {
-        if let Some(counts) = name.and_then(|name| self.commands.get(name)) {
+    /// Counts the reply to a command, which may be unknown. `status` is as in HTTP.
+    pub(super) fn count(
+        &self,
+        name: &'static str,
+        took: Duration,
+        status: u16,
+        error: Option<&str>,
+    ) {
+        let counts = self.commands.get(name);
+        let histogram = || self.durations.histogram(OperationLabel::Redis(name), status);
+        match counts.filter(|_| status == 200) {
+            Some(counts) => counts.successes.get_or_init(histogram).observe(took.as_secs_f64()),
+            None => histogram().observe(took.as_secs_f64()),
+        }
+        if let Some(counts) = counts {
             counts.calls.fetch_add(1, Relaxed);
             counts.micros.fetch_add(took.as_micros().try_into().unwrap_or(0), Relaxed);
             error.inspect(|_| _ = counts.failures.fetch_add(1, Relaxed));

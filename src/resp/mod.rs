@@ -93,6 +93,7 @@ impl<K: RedisKv> RespServer<K> {
     pub(crate) fn new(kv: Arc<K>, options: Options, discovery: DiscoveryOptions) -> Arc<Self> {
         let server = Arc::new(Self {
             kv,
+            activity: ClientActivity::new(options.counters.requests.clone()),
             options,
             started: host::now(),
             waiting: WaitQueue::default(),
@@ -100,7 +101,6 @@ impl<K: RedisKv> RespServer<K> {
             clients: ClientTable::default(),
             last_client: AtomicU64::new(0),
             libraries: Libraries::default(),
-            activity: ClientActivity::default(),
             broker: Arc::default(),
             isolation: Isolation::default(),
             discovery: ClientDiscovery::new(discovery),

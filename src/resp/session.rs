@@ -75,6 +75,9 @@ pub(super) struct RespSession<K> {
     /// The deadline of the current command. After a timeout it is not renewed, so the rest of the
     /// batch doesn't wait for an unreachable group again.
     deadline: Deadline,
+    /// When the last command has ended, or else the batch has begun. Replies that were computed
+    /// together share one reading of the clock.
+    now: Instant,
     /// When the connection last yielded to other tasks.
     yielded: Instant,
     /// How many of the next replies the client doesn't want; see `CLIENT REPLY`.
@@ -116,6 +119,7 @@ impl<K: RedisKv> RespSession<K> {
             is_importing: false,
             consistency: Consistency::Linearizable,
             deadline: Deadline::after(REQUEST_TIMEOUT_DEFAULT),
+            now: host::now(),
             yielded: host::now(),
             unanswered: 0,
             has_quit: false,
@@ -189,9 +193,9 @@ impl<K: RedisKv> RespSession<K> {
         self.user.clone()
     }
 
-    fn renew_deadline(&mut self) {
-        if !self.deadline.has_passed() {
-            self.deadline = Deadline::after(REQUEST_TIMEOUT_DEFAULT);
+    fn renew_deadline(&mut self, now: Instant) {
+        if now < self.deadline.instant() {
+            self.deadline = Deadline::at(now + REQUEST_TIMEOUT_DEFAULT);
         }
     }
 

@@ -81,7 +81,8 @@ fn count(bytes: i64) {
 /// powers of two.
 fn block(bytes: usize) -> i64 {
     let step = (bytes.next_power_of_two() / 8).clamp(16, 64 * 1024);
-    bytes.next_multiple_of(step).try_into().unwrap_or(i64::MAX)
+    // `next_multiple_of` would divide. A layout has at most `isize::MAX` bytes.
+    ((bytes + step - 1) & !(step - 1)).try_into().unwrap_or(i64::MAX)
 }
 
 // SAFETY: every call is passed on unchanged. Counting neither allocates nor panics.

@@ -21,7 +21,12 @@ pub const SOFT_EXTENSION: Duration = REQUEST_TIMEOUT_MAX.saturating_sub(REQUEST_
 impl Deadline {
     /// A deadline `timeout` from now.
     pub fn after(timeout: Duration) -> Self {
-        Self { at: host::now() + timeout, is_soft: false }
+        Self::at(host::now() + timeout)
+    }
+
+    /// A deadline at an instant of [`host::now`].
+    pub fn at(at: Instant) -> Self {
+        Self { at, is_soft: false }
     }
 
     /// The same time as a *soft* deadline, for clients that state no timeout. It ends a request

@@ -142,15 +142,16 @@ impl<K: RedisKv> RespSession<K> {
                 }
                 CommandPlan::Exec(None, committing) => {
                     self.send(&mut pipeline, connection).await?;
-                    let reply = self.complete(committing, Reply::Array(Vec::new())).await;
-                    self.reply(args, host::now(), Ok(reply), connection).await?;
+                    let reply = Box::pin(self.complete(committing, Reply::Array(Vec::new()))).await;
+                    self.now = host::now();
+                    self.reply(args, Duration::ZERO, Ok(reply), connection).await?;
                 }
                 CommandPlan::Block(call, timeout) => {
                     self.send(&mut pipeline, connection).await?;
                     self.flush(connection).await?;
                     let reply = Box::pin(self.wait_for(call, timeout, connection)).await?;
                     // Time spent blocked doesn't count for the slow log.
-                    self.reply(args, host::now(), reply, connection).await?;
+                    self.reply(args, Duration::ZERO, reply, connection).await?;
                 }
                 CommandPlan::Manage(command) => {
                     self.send(&mut pipeline, connection).await?;
@@ -208,7 +209,7 @@ impl<K: RedisKv> RespSession<K> {
         barriers: &mut Barriers,
         connection: &mut RespSocket<S>,
     ) -> io::Result<()> {
-        self.renew_deadline();
+        self.renew_deadline(host::now());
         let (boundary, mut reply) = (Boundary::of(command.name), Ok(Reply::Nil));
         if let Some(boundary) = boundary {
             reply = self.catch_up((boundary, &args[1..]), barriers, connection).await?.and(reply);
@@ -219,8 +220,8 @@ impl<K: RedisKv> RespSession<K> {
         }
         // Some commands never await. A thousand of them must not starve other tasks.
         consume_budget().await;
-        self.renew_deadline();
         let begun = host::now();
+        self.renew_deadline(begun);
         if reply.is_ok() {
             // No message of a new subscription may precede its confirmation.
             let pushes = if boundary.is_some() { Pushes::default() } else { self.pushes() };
@@ -228,7 +229,8 @@ impl<K: RedisKv> RespSession<K> {
             self.show();
         }
         let reply = reply.map_err(|error| self.fail(error));
-        self.reply(args, begun, reply, connection).await
+        self.now = host::now();
+        self.reply(args, self.now - begun, reply, connection).await
     }
 
     /// Replies with an error to a number of commands that are not executed.
@@ -239,7 +241,7 @@ impl<K: RedisKv> RespSession<K> {
     ) -> io::Result<()> {
         let reply = Err(self.fail(error));
         for _ in 0..commands {
-            self.reply(&Argv::default(), host::now(), reply.clone(), connection).await?;
+            self.reply(&Argv::default(), Duration::ZERO, reply.clone(), connection).await?;
         }
         self.flush(connection).await
     }
@@ -277,10 +279,11 @@ impl<K: RedisKv> RespSession<K> {
             // A client that always has commands to send gets its messages, too.
             self.send_backlog(connection).await?;
         }
-        self.yielded = host::now();
-        self.deadline = Deadline::after(REQUEST_TIMEOUT_DEFAULT);
+        self.now = host::now();
+        self.yielded = self.now;
+        self.deadline = Deadline::at(self.now + REQUEST_TIMEOUT_DEFAULT);
         if let Some(command) = commands.last().and_then(Argv::command) {
-            self.show_command(command, self.yielded);
+            self.show_command(command, self.now);
         }
         Ok(())
     }
@@ -289,22 +292,21 @@ impl<K: RedisKv> RespSession<K> {
     async fn reply<S: AsyncRead + AsyncWrite + Unpin>(
         &mut self,
         args: &Argv,
-        begun: Instant,
+        took: Duration,
         result: UnitResult,
         connection: &mut RespSocket<S>,
     ) -> io::Result<()> {
         let code = errors::code(&result);
         let loading = result.as_ref().err().and_then(errors::as_loading);
         let mut reply = result.unwrap_or_else(Reply::from);
-        let now = host::now();
-        self.record(args, now - begun, &reply, code);
+        self.record(args, took, &reply, code);
         if let Some(loading) = loading
             && connection.may_resend().await
         {
             reply = loading;
         }
         // A pipeline of CPU-heavy commands, such as `HSCAN`, must not starve other tasks.
-        if now - self.yielded > TIME_SLICE {
+        if self.now > self.yielded && self.now - self.yielded > TIME_SLICE {
             yield_now().await;
             self.yielded = host::now();
         }
@@ -337,20 +339,24 @@ impl<K: RedisKv> RespSession<K> {
         connection: &mut RespSocket<S>,
     ) -> io::Result<()> {
         let PendingCommands { commands, units } = std::mem::take(pipeline);
-        let (mut replies, mut next, mut begun) = (vec![None; units.len()], 0, host::now());
+        let mut replies = vec![None; units.len()];
+        let mut next = 0;
+        let mut took = Duration::ZERO;
         let consistency = self.consistency_of(&units);
         for (args, pending) in commands {
             if let PendingReply::Known(reply) = pending {
-                self.reply(args, begun, reply, connection).await?;
+                self.reply(args, Duration::ZERO, reply, connection).await?;
                 continue;
             }
             if replies[next].is_none() {
-                self.renew_deadline();
-                begun = host::now();
+                let begun = host::now();
+                self.renew_deadline(begun);
                 let executed = self.execute(&units[next..], &mut replies[next..], consistency);
                 self.until_executed(pin!(executed), connection).await?;
+                self.now = host::now();
+                took = self.now - begun;
                 if !replies[next].as_ref().is_some_and(errors::is_timeout) {
-                    self.deadline = Deadline::after(REQUEST_TIMEOUT_DEFAULT);
+                    self.deadline = Deadline::at(self.now + REQUEST_TIMEOUT_DEFAULT);
                 }
             }
             let mut result = replies[next].take().unwrap_or(Ok(Reply::Nil));
@@ -359,12 +365,12 @@ impl<K: RedisKv> RespSession<K> {
             }
             let reply = match (result, pending) {
                 (Ok(reply), PendingReply::Exec(committing)) => {
-                    Ok(self.complete(committing, reply).await)
+                    Ok(Box::pin(self.complete(committing, reply)).await)
                 }
                 (result, _) => result,
             };
             next += 1;
-            self.reply(args, begun, reply, connection).await?;
+            self.reply(args, took, reply, connection).await?;
         }
         Ok(())
     }

@@ -27,17 +27,17 @@ impl<K: RedisKv> RespSession<K> {
         static SLOW: SlowLines = SlowLines::unused();
         static REFUSED: Mutex<Limit> = Mutex::new(Limit::new(REFUSALS_WINDOW));
         let command = args.command();
-        let operation = OperationLabel::Redis(command.map_or("unknown", |command| command.name));
+        let name = command.map_or("unknown", |command| command.name);
+        let operation = OperationLabel::Redis(name);
         let error = if let Reply::Error(text) = reply { Some(text) } else { None };
         let (status, counters) = (code.map_or(200, Code::status), &self.server.options.counters);
-        counters.requests.observe(operation, status, took);
         if let Some(code) = code {
             counters.failed(code.as_str());
         }
 
         let (user, from) = (self.user().map(|user| &*user.name), display(self.from()));
         let activity = &self.server.activity;
-        activity.count(command.map(|command| command.name), took, error.map(String::as_str));
+        activity.count(name, took, status, error.map(String::as_str));
         if command.is_some() && self.is_known() {
             let ClientInfo { address, name, .. } = &self.about;
             activity.log_if_slow(

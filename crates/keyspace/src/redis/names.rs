@@ -50,11 +50,13 @@ pub fn database(word: &[u8]) -> Result<u8, CommandError> {
 
 /// The key for a client's key in a database.
 pub fn key(database: u8, name: &[u8]) -> Result<Key, KeyError> {
-    let text = std::str::from_utf8(name).ok().filter(|text| database == 0 && is_plain(text));
-    match text {
-        Some(text) => Key::new(text),
-        None => Key::new(prefix(database, name) + if name.is_empty() { "\u{10FF00}" } else { "" }),
+    if database == 0
+        && let Ok(key) = Key::new(name)
+        && is_plain(key.as_str())
+    {
+        return Ok(key);
     }
+    Key::new(prefix(database, name) + if name.is_empty() { "\u{10FF00}" } else { "" })
 }
 
 /// The key of all messages.
@@ -149,7 +151,7 @@ fn all_except(numbers: RangeInclusive<u8>) -> Vec<Span> {
 }
 
 fn is_plain(text: &str) -> bool {
-    !text.is_empty() && !text.contains(|character| escaped(character).is_some())
+    text.is_ascii() || !text.contains(|character| escaped(character).is_some())
 }
 
 /// The beginning of all keys in a database whose names begin with `name`.
