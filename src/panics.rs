@@ -40,7 +40,7 @@ pub(crate) fn contain<T>(work: impl FnOnce() -> T) -> T {
 }
 
 /// Runs `future`. The process survives its panics.
-pub(crate) fn contained<F: Future>(future: F) -> impl Future<Output = F::Output> {
+pub(crate) fn contained<F: Future>(future: F) -> impl Future<Output = F::Output> + Unpin {
     // Spawning moves a future several times, which costs more than a box. And pinned in an async
     // function, it would take its size twice.
     let mut future = Box::pin(future);

@@ -1,4 +1,4 @@
-//! Raft's own threads.
+//! Raft's own threads, and [`when_woken`].
 //!
 //! A server has two Tokio runtimes. The main one serves clients, and executes their commands. The
 //! other one runs openraft and the connections between the replicas of a group. No code of a client
@@ -8,12 +8,14 @@
 //! Without [`start`], as in simulations, Raft runs on the runtime of its caller.
 
 use std::cell::Cell;
-use std::future::pending;
+use std::future::{pending, poll_fn};
 use std::io::{self, IoSlice};
 use std::panic::resume_unwind;
 use std::pin::Pin;
-use std::sync::OnceLock;
-use std::task::{Context, Poll};
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::{Acquire, Release};
+use std::sync::{Arc, OnceLock};
+use std::task::{Context, Poll, Wake, Waker};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
@@ -49,6 +51,36 @@ pub(crate) async fn on_raft_threads<T: Send + 'static>(
         Err(Ok(panic)) => resume_unwind(panic),
         // The process is exiting.
         Err(Err(_)) => pending().await,
+    }
+}
+
+/// Polls a future only after it has woken its task itself.
+///
+/// `select!` polls all its branches at each wake-up. A connection waits for several rare events
+/// beside its socket, and each would take a lock for each request.
+pub(crate) fn when_woken<F: Future>(future: F) -> impl Future<Output = F::Output> + Unpin {
+    let mut future = Box::pin(future);
+    let mut flag: Option<Arc<WakeFlag>> = None;
+    poll_fn(move |cx| {
+        if flag.as_ref().is_some_and(|it| !it.is_set.load(Acquire) && it.task.will_wake(cx.waker()))
+        {
+            return Poll::Pending;
+        }
+        let new = Arc::new(WakeFlag { is_set: AtomicBool::new(false), task: cx.waker().clone() });
+        let waker = Waker::from(Arc::clone(flag.insert(new)));
+        future.as_mut().poll(&mut Context::from_waker(&waker))
+    })
+}
+
+struct WakeFlag {
+    is_set: AtomicBool,
+    task: Waker,
+}
+
+impl Wake for WakeFlag {
+    fn wake(self: Arc<Self>) {
+        self.is_set.store(true, Release);
+        self.task.wake_by_ref();
     }
 }
 

@@ -40,6 +40,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use futures::poll;
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_util::sync::CancellationToken;
@@ -54,6 +55,7 @@ use crate::resp::libraries::Libraries;
 use crate::resp::pubsub::Broker;
 use crate::resp::session::{ClientTable, RespSession};
 use crate::resp::wait_queue::WaitQueue;
+use crate::runtime::when_woken;
 use crate::scripts::{self, ScriptCache};
 use crate::types::host;
 use crate::types::key::Key;
@@ -146,7 +148,7 @@ impl<K: RedisKv> RespServer<K> {
             tokio::select! {
                 biased;
                 ending = answering.as_mut() => ending?,
-                () = isolated.cancelled() => {
+                () = when_woken(isolated.cancelled()) => {
                     draining.cancel();
                     answering.await?
                 }
@@ -175,11 +177,12 @@ impl<K: RedisKv> RespServer<K> {
         draining: &CancellationToken,
     ) -> io::Result<Disconnect> {
         let (mut admit, closing, mut close_by) = (Some(admit), session.closing(), None);
-        let mut closed = std::pin::pin!(closing.cancelled());
+        let mut closed = when_woken(closing.cancelled());
+        let mut is_draining = false;
         let mut may_have_written = false;
         while !session.has_quit {
             // `closing` is a child of `draining`.
-            let is_draining = closing.is_cancelled();
+            is_draining = is_draining || poll!(&mut closed).is_ready();
             if is_draining && !draining.is_cancelled() {
                 // `CLIENT KILL`
                 return Ok(Disconnect::Drop);
@@ -206,7 +209,7 @@ impl<K: RedisKv> RespServer<K> {
                         connection.replies = messages?;
                         connection.flush(session.protocol, session.user()).await?;
                     }
-                    () = &mut closed => {}
+                    () = &mut closed => is_draining = true,
                 }
                 continue;
             };

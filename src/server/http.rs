@@ -15,6 +15,8 @@ use axum::extract::Request;
 use axum::http::HeaderValue;
 use axum::http::header::CONNECTION;
 use axum::response::Response;
+use futures::FutureExt;
+use futures::future::select;
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
@@ -32,6 +34,7 @@ use crate::api::{
 use crate::limits::DRAIN_TIMEOUT;
 use crate::panics::contained;
 use crate::rpc::{Transport, is_upgrade};
+use crate::runtime::when_woken;
 use crate::server::connections::{ConnectionLimiter, ConnectionState, SILENCE_MAX};
 use crate::server::listener::BoundPort;
 use crate::server::opening::{OpenedSocket, WireProtocol, open};
@@ -155,9 +158,9 @@ async fn accept(
                 let from = users.as_ref().map(|_| ClientAddress(address.ip().to_canonical()));
                 let addresses = [address, socket.local_addr().unwrap_or(address)];
                 let accepted = Accepted { socket, tls: tls.clone(), addresses, from, is_local };
-                let too_slow = connection.reader.too_slow.clone();
+                let too_slow = when_woken(connection.reader.too_slow.clone().cancelled_owned());
                 let serving = serve(accepted, site, traffic, stopping.clone(), connection);
-                tasks.spawn(too_slow.run_until_cancelled_owned(contained(serving)));
+                tasks.spawn(select(contained(serving), too_slow).map(drop));
             }
             // Usually, the process has too many open files.
             Err(error) => {
@@ -286,10 +289,11 @@ async fn serve_redis(
     let mut serving =
         pin!(redis.serve(socket, addresses, (admit, refuse), idle.clone(), may_be_silent));
     let ended = tokio::select! {
+        biased;
         ended = serving.as_mut() => ended,
         // Redis keeps idle connections, and programs rely on that. The kernel finds hosts that are
         // gone. If another client needs the slot, a command in flight still ends.
-        () = connection.silent_too_long(Duration::MAX) => {
+        () = when_woken(connection.silent_too_long(Duration::MAX)) => {
             idle.cancel();
             serving.await
         }
