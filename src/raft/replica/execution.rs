@@ -62,13 +62,30 @@ struct Task {
     chain: WatchSenderOf<TypeConfig, Chain>,
     /// The jobs of the batches that are not proposed to Raft yet.
     waiters: VecDeque<BatchWaiter>,
-    /// Jobs that wait for locked keys, in FIFO order.
-    parked: VecDeque<(QueuedJob, BTreeSet<Key>)>,
-    /// The keys that they wait for. A transaction that would lock one waits behind them, so that
-    /// none of them starves.
+    parked: ParkedJobs,
+}
+
+/// The jobs that wait for locked keys.
+#[derive(Default)]
+struct ParkedJobs {
+    /// In FIFO order, each with the keys that it has waited for.
+    jobs: VecDeque<(QueuedJob, BTreeSet<Key>)>,
+    /// All those keys. A transaction that would lock one waits behind the jobs, so that none of
+    /// them starves.
     wanted: BTreeSet<Key>,
-    /// Whether subtransactions may have timed out since the last round.
-    has_ticked: bool,
+    /// Whether subtransactions may have timed out since the jobs were last tried.
+    may_be_free: bool,
+}
+
+/// What the task waits for between two rounds, besides new jobs.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Phase {
+    /// Nothing: no batch is in flight, and no job is parked.
+    Idle,
+    /// The next check of timeouts.
+    Active,
+    /// That check, and the end of the [`BatchWindow`]. Until then, the batch takes more jobs.
+    Batching { until: tokio::time::Instant },
 }
 
 /// Executes jobs until the replica stops.
@@ -79,20 +96,19 @@ pub(crate) async fn run(replica: Replica, queues: JobQueues<mpsc::Receiver<Queue
         window: BatchWindow::new(Arc::clone(&replica.counters.proposals)),
         chain: new_chain(),
         waiters: VecDeque::new(),
-        parked: VecDeque::new(),
-        wanted: BTreeSet::new(),
-        has_ticked: false,
+        parked: ParkedJobs::default(),
         replica,
     };
     let (mut is_saturated, mut ticks) = (cpu_pressure::detector(), interval(TICK));
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    // The end of the wait, while a batch stays open for more jobs.
-    let mut open_until = None;
-    let (mut round, mut is_idle, mut gatherer) = (Vec::new(), true, Gatherer::default());
+    let mut phase = Phase::Idle;
+    let mut round = Vec::new();
+    let mut gatherer = Gatherer::default();
     loop {
+        let open_until = if let Phase::Batching { until } = phase { Some(until) } else { None };
         tokio::select! {
             biased;
-            _ = ticks.tick(), if !is_idle => task.expire(),
+            _ = ticks.tick(), if phase != Phase::Idle => task.expire(),
             first = async { tokio::select! { biased; it = urgent.recv() => it, it = normal.recv() => it } } => {
                 let Some(first) = first else { return };
                 // The reply to a step waits for no batch.
@@ -104,21 +120,24 @@ pub(crate) async fn run(replica: Replica, queues: JobQueues<mpsc::Receiver<Queue
             Some(()) = OptionFuture::from(open_until.map(sleep_until)) => {}
         }
         round.extend(queued(&mut urgent).chain(queued(&mut normal)));
-        let has_work = !round.is_empty() || !task.parked.is_empty();
+        let has_work = !round.is_empty() || !task.parked.jobs.is_empty();
         if has_work && task.round(&mut round, &mut urgent).await.is_none() {
             return;
         }
         // Parked jobs may be waiting for a transaction in the batch.
-        let may_wait = || task.parked.is_empty() && is_saturated();
+        let may_wait = || task.parked.jobs.is_empty() && is_saturated();
         let size = task.waiters.iter().map(|waiter| waiter.clients).sum();
         let is_open = size > 0 || open_until.is_some();
-        open_until = is_open.then(|| task.window.wait_until(size, may_wait)).flatten();
-        if open_until.is_none() && task.submit().await.is_none() {
+        if is_open && let Some(until) = task.window.wait_until(size, may_wait) {
+            phase = Phase::Batching { until };
+            continue;
+        }
+        if task.submit().await.is_none() {
             return;
         }
-        let is_done = !task.chain.borrow_watched().is_busy() || !task.replica.group.leads();
-        is_idle = !has_work && open_until.is_none() && is_done;
-        if is_idle {
+        let has_batches = task.chain.borrow_watched().is_busy() && task.replica.group.leads();
+        phase = if has_work || has_batches { Phase::Active } else { Phase::Idle };
+        if phase == Phase::Idle {
             // The tip would keep replaced values alive.
             task.executor.release_tip();
             task.chain = new_chain();
@@ -149,7 +168,8 @@ impl Task {
         urgent: &mut mpsc::Receiver<QueuedJob>,
     ) -> Option<()> {
         self.rebase().await?;
-        let may_unlock = mem::take(&mut self.has_ticked) || proposals.iter().any(holds_locks);
+        let may_unlock =
+            mem::take(&mut self.parked.may_be_free) || proposals.iter().any(holds_locks);
         let mut started = host::now();
         let mut expired_at = started;
         for proposal in proposals.drain(..) {
@@ -172,8 +192,8 @@ impl Task {
     }
 
     async fn run_parked(&mut self, started: &mut Instant) -> Option<()> {
-        self.wanted.clear();
-        for (proposal, keys) in mem::take(&mut self.parked) {
+        self.parked.wanted.clear();
+        for (proposal, keys) in mem::take(&mut self.parked.jobs) {
             self.run(proposal, keys, started).await?;
         }
         Some(())
@@ -248,7 +268,10 @@ impl Task {
             self.executor.resign();
             Executed::Refused(Error::NotLeader { leader: group.leader() })
         } else if keys.iter().any(|key| self.executor.is_locked(key))
-            || self.executor.will_wait_for(&proposal.job).any(|key| self.wanted.contains(key))
+            || self
+                .executor
+                .will_wait_for(&proposal.job)
+                .any(|key| self.parked.wanted.contains(key))
         {
             Executed::Blocked(self.executor.will_wait_for(&proposal.job).cloned().collect())
         } else {
@@ -273,8 +296,8 @@ impl Task {
             }
             Executed::Blocked(more) => {
                 keys.extend(more);
-                self.wanted.extend(keys.iter().cloned());
-                self.parked.push_back((proposal, keys));
+                self.parked.wanted.extend(keys.iter().cloned());
+                self.parked.jobs.push_back((proposal, keys));
                 return Some(());
             }
             Executed::Provisional(reply) => Ok(JobAnswer::Provisional(reply)),
@@ -330,18 +353,18 @@ impl Task {
     /// Ends the subtransactions that block parked jobs for too long, and the jobs whose deadline
     /// has passed.
     fn expire(&mut self) {
-        self.has_ticked = true;
-        self.executor.expire_subtxns(self.wanted.iter(), self.replica.time.now().group_ms());
-        for (proposal, keys) in mem::take(&mut self.parked) {
+        self.parked.may_be_free = true;
+        self.executor.expire_subtxns(self.parked.wanted.iter(), self.replica.time.now().group_ms());
+        for (proposal, keys) in mem::take(&mut self.parked.jobs) {
             if proposal.deadline.left() > 2 * TICK {
-                self.parked.push_back((proposal, keys));
+                self.parked.jobs.push_back((proposal, keys));
             } else {
                 let late = Error::unavailable("a transaction has locked the key for too long");
                 proposal.sender.send(Err(late)).ok();
             }
         }
-        if self.parked.is_empty() {
-            self.wanted.clear();
+        if self.parked.jobs.is_empty() {
+            self.parked.wanted.clear();
         }
     }
 
