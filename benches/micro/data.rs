@@ -19,7 +19,7 @@ use sagedb::store::state::State;
 use sagedb::types::ids::{ClusterId, GroupId, Index, LogId, NodeId};
 use sagedb::types::item::{Expiry, Version};
 use sagedb::types::key::Key;
-use sagedb::types::ring::hash::Token;
+use sagedb::types::ring::partitioner::Partitioner;
 use sagedb::types::ring::topology::{Claim, Group, Topology};
 use sagedb::types::value::{Value, ValueKind};
 use tempfile::TempDir;
@@ -84,7 +84,7 @@ fn claim() -> Claim {
     let topology = Topology {
         cluster: ClusterId(1),
         epoch: 1,
-        vnodes: VNODES_DEFAULT,
+        partitioner: Partitioner::Sha256 { vnodes: VNODES_DEFAULT },
         home: GroupId(1),
         groups,
     };
@@ -95,7 +95,7 @@ fn claim() -> Claim {
 /// their numbers.
 pub(crate) fn state(count: usize, value: fn(u64) -> Value) -> (State, Vec<u64>) {
     let claim = claim();
-    let owned = (0..).filter(|number| claim.owns(Token::of_key(&key(*number))));
+    let owned = (0..).filter(|number| claim.owns(claim.topology.partitioner.token(&key(*number))));
     let mut numbers: Vec<u64> = owned.take(count).collect();
     numbers.shuffle(&mut SmallRng::seed_from_u64(1));
     let nodes = [1, 2, 3].map(NodeId);

@@ -18,14 +18,14 @@ pub(crate) fn benches(criterion: &mut Criterion) {
     let mut group = criterion.benchmark_group("ring");
     group.bench_function("hash", |bencher| {
         let mut keys = keys.iter().cycle();
-        bencher.iter(|| Token::of_key(keys.next().expect("an endless iterator")));
+        bencher.iter(|| Token::sha256(keys.next().expect("an endless iterator").hash_part()));
     });
     for groups in [3, 30] {
         let ring = Ring::new(&data::names(groups), VNODES_DEFAULT);
         group.bench_function(BenchmarkId::new("hash_and_look_up", groups), |bencher| {
             let mut keys = keys.iter().cycle();
             bencher.iter(|| {
-                let token = Token::of_key(keys.next().expect("an endless iterator"));
+                let token = Token::sha256(keys.next().expect("an endless iterator").hash_part());
                 black_box(&ring).owner(token)
             });
         });

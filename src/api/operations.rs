@@ -366,11 +366,11 @@ pub(super) const CHANGE_RING: ApiOperation = ApiOperation {
     method: "post",
     path: PATH_RING,
     id: "changeRing",
-    summary: "Add groups to the ring, or remove one",
+    summary: "Add or remove groups, or change how keys are hashed",
     description: "The keys move while the cluster serves. One request is enough: the ring does the \
                   rest by itself, and `GET` shows how far it is. A new group must have formed and \
-                  hold no keys.",
-    query: &["add", "remove", "timeout"],
+                  hold no keys. Only a ring of one group can change how keys are hashed.",
+    query: &["add", "remove", "partitioner", "colocate", "uncolocate", "timeout"],
     responses: &[(200, "the change is complete or under way", Content::Json("RingBody"), &[])],
     more_errors: CHANGE_MEMBERS.more_errors,
     ..PROCESS

@@ -14,10 +14,11 @@ use crate::cli::args;
 use crate::cli::output::print_line;
 use crate::cli::serve::node::check_data;
 use crate::cli::serve::replica_args::ReplicaArgs;
-use crate::cli::serve::server_args::{DiscoveryArgs, ServerArgs, SlowRequestArgs};
+use crate::cli::serve::server_args::{DiscoveryArgs, ServerArgs, ShardingArgs, SlowRequestArgs};
 use crate::limits::{GROUPS_MAX, MEMBERS_MAX, VNODES_MAX, WATCH_HISTORY_BYTES_DEFAULT};
 use crate::logs;
 use crate::server::{self, CoordinatorOptions, ReplicaOptions, ServerOptions, with_node};
+use crate::types::ring::partitioner::Partitioner;
 use crate::types::units::parse_bytes;
 
 /// Run a whole cluster in one process, with durable data
@@ -53,6 +54,8 @@ pub(super) struct DevArgs {
     slow: SlowRequestArgs,
     #[command(flatten)]
     discovery: DiscoveryArgs,
+    #[command(flatten)]
+    sharding: ShardingArgs,
 }
 
 impl DevArgs {
@@ -68,7 +71,7 @@ impl DevArgs {
     /// The nodes, which differ in their ports and directories.
     fn options(self) -> anyhow::Result<Vec<ServerOptions>> {
         ensure!(!self.data.as_os_str().is_empty(), "--data must name a directory");
-        let Self { shards, nodes, port, data, max_memory, policy, discovery, .. } = self;
+        let Self { shards, nodes, port, data, max_memory, policy, discovery, sharding, .. } = self;
         let Some(last) = port.checked_add(nodes - 1) else {
             bail!("--port {port} is too high for {nodes} nodes");
         };
@@ -96,7 +99,7 @@ impl DevArgs {
                 discovery: discovery.options(),
                 ..ServerOptions::default()
             };
-            with_node(server, &replica, shards, None)
+            with_node(server, &replica, shards, None, sharding.colocate.clone())
         };
         let servers: Vec<ServerOptions> = (1..).zip(port..=last).map(node).collect();
         let entries = std::fs::read_dir(&data).into_iter().flatten().flatten();
@@ -173,7 +176,7 @@ impl CoordinatorArgs {
         let server = self.server.options(self.port, &shards.iter().collect::<Vec<_>>())?;
         let coordinator = Some(CoordinatorOptions {
             shards,
-            vnodes: self.vnodes,
+            partitioner: self.vnodes.map(|vnodes| Partitioner::Sha256 { vnodes }),
             zone: self.server.zone,
             joining: Vec::new(),
         });
@@ -297,7 +300,7 @@ mod tests {
     fn a_coordinator_needs_shards_and_nothing_else() {
         let options = coordinator("--shards http://a:1,http://b:2/").expect("valid flags");
         let coordinator = options.coordinator.expect("a coordinator");
-        assert_eq!((options.port, coordinator.vnodes), (4000, None));
+        assert_eq!((options.port, coordinator.partitioner), (4000, None));
         assert_eq!(coordinator.shards, ["http://a:1", "http://b:2"]);
     }
 

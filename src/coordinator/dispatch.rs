@@ -46,7 +46,6 @@ use crate::types::host;
 use crate::types::ids::{Index, SessionId};
 use crate::types::key::Key;
 use crate::types::kv::write_id::WriteId;
-use crate::types::ring::hash::Token;
 
 /// The initial backoff of a request that waits for a newer ring because its key has no owner.
 const RING_PAUSE_MIN: Duration = Duration::from_millis(10);
@@ -98,7 +97,7 @@ impl<P: Peers> Dispatcher<P> {
         deadline: Deadline,
     ) -> Result<C::Reply, Error> {
         let send = |group: Arc<GroupView>| async move { self.send(&group, call, deadline).await };
-        self.follow(|ring| Ok(ring.owner(Token::of_key(key))), send, deadline).await
+        self.follow(|ring| Ok(ring.owner(key)), send, deadline).await
     }
 
     /// Sends a write to the group that owns its keys.
@@ -331,7 +330,7 @@ impl<P: Peers> Dispatcher<P> {
 
 /// The group that owns the keys of a write.
 fn owner<'a>(active: &'a RingSnapshot, write: &ClientWrite) -> Result<&'a Arc<GroupView>, Error> {
-    let owner = |key: &Key| active.owner(Token::of_key(key));
+    let owner = |key: &Key| active.owner(key);
     let of_all = |keys: &mut dyn Iterator<Item = &Key>| {
         let mut groups = keys.map(owner);
         let group = groups.next().ok_or(Error::MissingKey)?;

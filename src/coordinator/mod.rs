@@ -37,6 +37,7 @@ mod requests;
 pub mod ring;
 mod ring_snapshot;
 mod session;
+mod slots;
 mod topology;
 
 #[cfg(test)]
@@ -73,7 +74,7 @@ use crate::types::kv::scan::{Deleted, Scan, Scanned, Span};
 use crate::types::kv::statistics::ClusterNode;
 use crate::types::kv::txn::{Op, Txn};
 use crate::types::kv::write_id::WriteId;
-use crate::types::ring::hash::Token;
+use crate::types::ring::partitioner::Partitioner;
 #[cfg(test)]
 use crate::types::ring::topology::Topology;
 use crate::watch::{Hub, Watch, Watcher};
@@ -87,8 +88,8 @@ pub(crate) use self::topology::next_topology;
 pub struct CoordinatorOptions {
     /// The URLs of members, `http://host:port`: at least one of each group.
     pub shards: Vec<String>,
-    /// The tokens of each group if this coordinator creates the ring; `None` for the default.
-    pub vnodes: Option<u32>,
+    /// The partitioner if this coordinator creates the ring; `None` for the original's.
+    pub partitioner: Option<Partitioner>,
     /// The zone of the machine. Stale reads prefer replicas there.
     pub zone: Option<String>,
     /// The URL of a replica of each group that this coordinator adds to the ring, if the group has
@@ -298,8 +299,8 @@ impl<P: Peers> RedisKv for Coordinator<P> {
 impl<P: Peers> CoordinatorApi for Coordinator<P> {
     fn route(&self, key: &Key) -> Result<RouteBody, Error> {
         let active = self.dispatcher.ring.active()?;
-        let token = Token::of_key(key);
-        let group = active.owner(token);
+        let token = active.token(key);
+        let group = active.owner(key);
         let replicas: Vec<String> =
             group.members().iter().map(|member| member.url.to_string()).collect();
         let leader = group.leader().map(|leader| leader.url.to_string());

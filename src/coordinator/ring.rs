@@ -4,8 +4,11 @@
 //! first token at or after it; the hash space wraps around. If two tokens are equal, the smaller
 //! name wins. So the ring is the same on every machine, whatever the order of the groups. A new
 //! group takes points from the others, and nothing else moves.
+//!
+//! With the partitioner `slots`, the topology lists the tokens instead (`coordinator::slots`).
 
 use crate::types::ring::hash::{HashRange, Token};
+use crate::types::ring::partitioner::Partitioner;
 use crate::types::ring::topology::Topology;
 
 /// The owner of every point. Groups are numbered in the order of their names as given.
@@ -44,9 +47,20 @@ impl Ring {
     /// The ring that follows from a topology. Leaving groups have no tokens.
     pub(super) fn of(topology: &Topology) -> Self {
         let names: Vec<&str> = topology.groups.iter().map(|group| group.name.as_str()).collect();
-        let mut ring = Self::new(&names, topology.vnodes);
-        ring.points.retain(|point| !topology.groups[point.group].leaving);
-        ring
+        match &topology.partitioner {
+            Partitioner::Sha256 { vnodes } => {
+                let mut ring = Self::new(&names, *vnodes);
+                ring.points.retain(|point| !topology.groups[point.group].leaving);
+                ring
+            }
+            Partitioner::Slots(table) => {
+                let points = table.ranges.iter().map(|&(last, group)| RingPoint {
+                    token: Token::of_slot(last),
+                    group: group.into(),
+                });
+                Self::arrange(points.collect(), &names)
+            }
+        }
     }
 
     /// The ring that the groups report: `owned` has the ranges of each group, numbered as in this
@@ -143,12 +157,18 @@ mod tests {
     }
 
     fn key_tokens(count: u32) -> impl Iterator<Item = Token> {
-        (0..count).map(|n| Token::of_key(&Key::new(format!("user:{n}")).expect("key")))
+        (0..count).map(|n| Token::sha256(Key::new(format!("user:{n}")).expect("key").hash_part()))
     }
 
     fn claim(ring: &Ring, group: usize) -> Claim {
         let (cluster, home) = (ClusterId(1), GroupId(1));
-        let topology = Topology { cluster, epoch: 1, vnodes: 1, home, groups: Vec::new() };
+        let topology = Topology {
+            cluster,
+            epoch: 1,
+            partitioner: Partitioner::Sha256 { vnodes: 1 },
+            home,
+            groups: Vec::new(),
+        };
         Claim { topology, owned: ring.ranges_of(group), owner_since: 0 }
     }
 

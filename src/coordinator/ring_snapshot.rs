@@ -9,6 +9,7 @@ use crate::coordinator::reports::Reports;
 use crate::coordinator::ring::Ring;
 use crate::protocol::peer::Identity;
 use crate::types::ids::{GroupId, Index};
+use crate::types::key::Key;
 use crate::types::kv::scan::Span;
 use crate::types::kv::statistics::ClusterNode;
 use crate::types::ring::hash::{HashRange, Token};
@@ -45,7 +46,8 @@ pub(super) struct Owned {
 impl Owned {
     fn reported(report: &Identity, topology: &Topology) -> Option<Self> {
         let claim = report.claim.as_ref()?;
-        if claim.topology.cluster != topology.cluster {
+        let is_comparable = claim.topology.partitioner.hashes_like(&topology.partitioner);
+        if claim.topology.cluster != topology.cluster || !is_comparable {
             return None;
         }
         let knows_epoch = claim.topology.epoch >= topology.epoch;
@@ -113,7 +115,7 @@ impl RingSnapshot {
     /// `None` while some of the keys have no owner.
     pub(super) fn owner_since(&self, span: &Span) -> Option<Vec<Index>> {
         if let Some(key) = span.tag() {
-            let token = Token::of_key(&key);
+            let token = self.token(&key);
             let owned = self.owned[self.owners.owner(token)].as_ref()?;
             return ranges::contains(&owned.ranges, token).then(|| vec![owned.owner_since]);
         }
@@ -121,14 +123,18 @@ impl RingSnapshot {
         Some(owned.into_iter().map(|(_, owned)| owned.owner_since).collect())
     }
 
-    pub(super) fn owner(&self, token: Token) -> &Arc<GroupView> {
-        &self.groups[self.owners.owner(token)]
+    pub(super) fn token(&self, key: &Key) -> Token {
+        self.topology.partitioner.token(key)
+    }
+
+    pub(super) fn owner(&self, key: &Key) -> &Arc<GroupView> {
+        &self.groups[self.owners.owner(self.token(key))]
     }
 
     /// The groups that may have keys of a span: only one if all its keys share a hash tag.
     pub(super) fn groups_of(&self, span: &Span) -> &[Arc<GroupView>] {
         match span.tag() {
-            Some(key) => std::slice::from_ref(self.owner(Token::of_key(&key))),
+            Some(key) => std::slice::from_ref(self.owner(&key)),
             None => &self.groups,
         }
     }

@@ -4,8 +4,11 @@
 //! would have the same tokens.
 
 use crate::coordinator::ring::Ring;
+use crate::coordinator::slots;
 use crate::limits::{GROUP_NAME_BYTES_MAX, GROUPS_MAX, RANGES_MAX, VNODES_MAX};
 use crate::types::ids::{ClusterId, GroupId};
+use crate::types::ring::colocation::{ColocationRule, RULES_MAX};
+use crate::types::ring::partitioner::Partitioner;
 use crate::types::ring::topology::{Claim, Epoch, Group, Topology};
 
 /// The epoch of a ring's first topology.
@@ -15,11 +18,12 @@ const FIRST_EPOCH: Epoch = 1;
 pub(super) fn first_topology(
     mut groups: Vec<Group>,
     cluster: ClusterId,
-    vnodes: u32,
+    partitioner: &Partitioner,
 ) -> Result<Topology, String> {
     groups.sort_by(|a, b| a.name.cmp(&b.name));
     let home = groups.first().map_or(GroupId(0), |group| group.id);
-    let topology = Topology { cluster, epoch: FIRST_EPOCH, vnodes, home, groups };
+    let partitioner = allocated(partitioner, &[], &groups);
+    let topology = Topology { cluster, epoch: FIRST_EPOCH, partitioner, home, groups };
     check(&topology)?;
     Ok(topology)
 }
@@ -31,25 +35,57 @@ pub(crate) fn next_topology(old: &Topology, mut groups: Vec<Group>) -> Result<To
     let mut staying = groups.iter().filter(|group| !group.leaving);
     let home = staying.clone().find(|group| group.id == old.home).or_else(|| staying.next());
     let home = home.ok_or("the ring needs a group that stays")?.id;
-    let topology = Topology { epoch: old.epoch + 1, home, groups, ..old.clone() };
+    let partitioner = allocated(&old.partitioner, &old.groups, &groups);
+    let topology =
+        Topology { cluster: old.cluster, epoch: old.epoch + 1, partitioner, home, groups };
     check(&topology)?;
     Ok(topology)
 }
 
-pub(super) fn check(topology: &Topology) -> Result<(), String> {
-    let Topology { vnodes, groups, .. } = topology;
-    if *vnodes == 0 || *vnodes > VNODES_MAX {
-        return Err(format!("{vnodes} vnodes: a group has 1 to {VNODES_MAX}"));
+/// The topology after `old`, with slots and these rules; or why keys can't get other tokens.
+pub(super) fn with_slots(old: &Topology, rules: Vec<ColocationRule>) -> Result<Topology, String> {
+    if old.groups.len() > 1 {
+        return Err(format!(
+            "the ring has {} groups, but keys can get other slots only while it has one; shrink it \
+             with `sage ring remove`, or restore a backup into a new cluster",
+            old.groups.len()
+        ));
     }
+    let partitioner = allocated(&Partitioner::slots(rules), &[], &old.groups);
+    let topology = Topology { epoch: old.epoch + 1, partitioner, ..old.clone() };
+    check(&topology)?;
+    Ok(topology)
+}
+
+fn allocated(old: &Partitioner, old_groups: &[Group], groups: &[Group]) -> Partitioner {
+    match old {
+        Partitioner::Sha256 { .. } => old.clone(),
+        Partitioner::Slots(table) => {
+            Partitioner::Slots(slots::allocate(table, old_groups, groups).into())
+        }
+    }
+}
+
+pub(super) fn check(topology: &Topology) -> Result<(), String> {
+    let Topology { partitioner, groups, .. } = topology;
     if groups.is_empty() || groups.len() > GROUPS_MAX {
         return Err(format!("{} groups: a ring has 1 to {GROUPS_MAX}", groups.len()));
     }
-    let all_vnodes = groups.len() * *vnodes as usize;
-    if all_vnodes >= RANGES_MAX {
-        return Err(format!(
-            "{} groups with {vnodes} vnodes each: a ring has less than {RANGES_MAX} vnodes",
-            groups.len()
-        ));
+    match partitioner {
+        Partitioner::Sha256 { vnodes } if *vnodes == 0 || *vnodes > VNODES_MAX => {
+            return Err(format!("{vnodes} vnodes: a group has 1 to {VNODES_MAX}"));
+        }
+        Partitioner::Sha256 { vnodes } if groups.len() * *vnodes as usize >= RANGES_MAX => {
+            return Err(format!(
+                "{} groups with {vnodes} vnodes each: a ring has less than {RANGES_MAX} vnodes",
+                groups.len()
+            ));
+        }
+        Partitioner::Sha256 { .. } => {}
+        Partitioner::Slots(table) if table.rules.len() > RULES_MAX => {
+            return Err(format!("a ring has at most {RULES_MAX} colocation rules"));
+        }
+        Partitioner::Slots(table) => slots::check(table, groups)?,
     }
     for group in groups {
         if group.name.is_empty() || group.name.len() > GROUP_NAME_BYTES_MAX {
@@ -109,7 +145,7 @@ mod tests {
     }
 
     fn drafted(groups: Vec<Group>, vnodes: u32) -> Result<Topology, String> {
-        first_topology(groups, ClusterId(1), vnodes)
+        first_topology(groups, ClusterId(1), &Partitioner::Sha256 { vnodes })
     }
 
     #[test]

@@ -4,7 +4,6 @@ use keyspace::Keyspace;
 use keyspace::collections::{Collection, Element, PageBounds, Score, SortedSet, SortedSetMutation};
 use keyspace::event::KeyEvent;
 use keyspace::redis::error::{Abort, CommandError};
-use keyspace::redis::names;
 
 use crate::executor::recency;
 use crate::limits::TXN_READ_BYTES_MAX;
@@ -16,7 +15,7 @@ use crate::types::kv::txn::{
     Compare, Failure, Op, OpError, OpResult, Predicate, Txn, TxnOutcome, TxnPosition,
 };
 use crate::types::kv::write::{KeyWrite, KeyWritten, Lifetime, Merge, Restored, Write};
-use crate::types::ring::hash::{Token, sha256};
+use crate::types::ring::hash::sha256;
 use crate::types::value::{Value, ValueKind};
 
 /// The pages of a restore are deleted if no further one arrives for this long, in milliseconds.
@@ -218,10 +217,10 @@ fn restore(
     }
     // Only the last page decides which value wins, because the key may change between pages.
     if let Some(page) = restored.page.filter(|page| !page.is_last()) {
-        stage_page(db, &staging_key(key, &item, page), &item, page)?;
+        stage_page(db, &staging_key(db, key, &item, page), &item, page)?;
         return Ok(written(0, false, item.expires));
     }
-    let staging = restored.page.map(|page| (staging_key(key, &item, page), page));
+    let staging = restored.page.map(|page| (staging_key(db, key, &item, page), page));
     if let Some(held) = db.item(key)? {
         db.budget.step(held.value.data.len().min(item.value.data.len()))?;
         let records = held.value.as_collection().map(Collection::records);
@@ -258,11 +257,11 @@ fn restore(
 
 /// The key under which the pages of a collection are staged until the last one arrives, so that no
 /// client sees a partial collection.
-fn staging_key(key: &Key, item: &Item, page: PageBounds) -> Key {
+fn staging_key(db: &Keyspace<'_>, key: &Key, item: &Item, page: PageBounds) -> Key {
     let kind = item.value.as_collection().map(Collection::kind);
     let id = sha256(&codec::encode(&(key, item.ts, item.version, kind, page.of)));
     let id = u128::from_be_bytes(id.as_ref().first_chunk().copied().unwrap_or_default());
-    names::staging(Token::of_key(key).0, id)
+    db.staging_key(key, id)
 }
 
 /// Adds a page to a staging key, unless it is there already.

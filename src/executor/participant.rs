@@ -23,11 +23,11 @@ use crate::protocol::moves::KeyedWriteId;
 use crate::protocol::output::{Applied, Output};
 use crate::protocol::redis::{Invocation, Unit};
 use crate::store::apply::work::INLINE_WORK_MAX;
+use crate::store::state::State;
 use crate::types::clock::TimestampMs;
 use crate::types::error::{Decline, Error};
 use crate::types::ids::GroupId;
 use crate::types::key::Key;
-use crate::types::ring::hash::Token;
 use crate::types::ring::topology::WrongShard;
 
 /// The bytes of locked keys that a prepared transaction may have on top of the largest write.
@@ -129,7 +129,7 @@ impl Executor {
                 renewed: now,
             };
             // An earlier attempt has ended by now, because it had the same locks.
-            let keyed = step.key.as_ref().map(|key| keyed_id(key, &step.lock));
+            let keyed = step.key.as_ref().map(|key| keyed_id(key, &step.lock, tip));
             if let Some(recalled) = self.recall(&Ids { session: None, keyed }) {
                 return Err(recalled);
             }
@@ -224,7 +224,7 @@ impl Executor {
     ) -> Executed {
         let ids = Ids {
             session: Some(txn.write),
-            keyed: keyed.map(|(key, _)| keyed_id(key, &held.locked)),
+            keyed: keyed.map(|(key, _)| keyed_id(key, &held.locked, self.state())),
         };
         if let Some(recalled) = self.recall(&ids) {
             return recalled;
@@ -241,8 +241,8 @@ impl Executor {
 }
 
 /// The record of a transaction with an idempotency key. It moves with these keys.
-fn keyed_id(TxnKey { key, hash }: &TxnKey, keys: &BTreeSet<Key>) -> KeyedWriteId {
-    let tokens = keys.iter().map(Token::of_key).collect();
+fn keyed_id(TxnKey { key, hash }: &TxnKey, keys: &BTreeSet<Key>, state: &State) -> KeyedWriteId {
+    let tokens = keys.iter().map(|key| state.token(key)).collect();
     KeyedWriteId { key: key.clone(), write: Some(*hash), tokens, batch: None }
 }
 

@@ -217,6 +217,10 @@ impl Base for View<'_> {
         self.state.map.range(ranks.start + rank..ranks.end).next().map(|stored| stored.key)
     }
 
+    fn token_of(&self, key: &Key) -> u64 {
+        self.state.token(key).0
+    }
+
     fn version_floor(&self) -> Version {
         self.state.version_floor
     }

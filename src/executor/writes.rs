@@ -52,12 +52,13 @@ impl Executor {
         inputs: &Inputs,
     ) -> Executed {
         let mut ids = Ids::default();
+        let partitioner = self.state().partitioner();
         match write_id {
             None => {}
             Some(WriteId::Session(id)) => ids.session = Some(*id),
-            Some(WriteId::Key(key)) => ids.keyed = Some(keyed_id(key, None, write)),
+            Some(WriteId::Key(key)) => ids.keyed = Some(keyed_id(key, None, write, partitioner)),
             Some(WriteId::Part { key, batch }) => {
-                ids.keyed = Some(keyed_id(key, Some(*batch), write));
+                ids.keyed = Some(keyed_id(key, Some(*batch), write, partitioner));
             }
         }
         if let Some(recalled) = self.recall(&ids) {

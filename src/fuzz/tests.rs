@@ -33,6 +33,7 @@ use crate::types::kv::consistency::GroupIndex;
 use crate::types::kv::scan::{Cursor, Found, GroupScan, Listed};
 use crate::types::kv::write::{Condition, KeyWrite, Write};
 use crate::types::ring::hash::{HashRange, Token};
+use crate::types::ring::partitioner::Partitioner;
 use crate::types::ring::topology::{Claim, Group, Topology};
 
 /// Messages and log entries, one on each line: the name of the target, the bytes in base64, and the
@@ -143,7 +144,13 @@ fn membership(sets: usize, voters: usize, members: usize) -> Payload {
 fn claim(groups: usize, urls: usize, ranges: usize) -> Payload {
     let (id, urls) = (GroupId(0), vec![String::new(); urls]);
     let groups = vec![Group { id, name: String::new(), urls, leaving: false }; groups];
-    let topology = Topology { cluster: ClusterId(0), epoch: 0, vnodes: 0, home: id, groups };
+    let topology = Topology {
+        cluster: ClusterId(0),
+        epoch: 0,
+        partitioner: Partitioner::Sha256 { vnodes: 1 },
+        home: id,
+        groups,
+    };
     let owned = vec![HashRange { after: Token(0), upto: Token(0) }; ranges];
     action(Action::Claim(Box::new(Claim { topology, owned, owner_since: 0 })))
 }

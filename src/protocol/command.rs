@@ -5,7 +5,6 @@
 //!
 //! The encoding of these types is part of the log's format.
 
-use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::Arc;
 
@@ -27,7 +26,6 @@ use crate::types::kv::scan::Span;
 use crate::types::kv::txn::{Op, Txn};
 use crate::types::kv::write::{KeyWrite, Write};
 use crate::types::kv::write_id::SessionWriteId;
-use crate::types::ring::hash::Token;
 use crate::types::ring::topology::{Claim, Epoch, Topology};
 
 /// Identifies a batch. An executor counts up from a random number, so no two batches share one.
@@ -205,11 +203,6 @@ impl ClientWrite {
             Self::Txn(txn) => txn.writes().any(|(_, write)| write.grows()),
             Self::DeleteSpan { .. } | Self::RaiseVersions(_) | Self::Redis(_) => false,
         }
-    }
-
-    /// The hashes of its keys.
-    pub fn tokens(&self) -> BTreeSet<Token> {
-        self.keys().map(Token::of_key).collect()
     }
 
     /// Whether the write changes nothing, whatever the state.

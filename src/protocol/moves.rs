@@ -148,7 +148,7 @@ pub struct KeyedWriteId {
     /// The hash of the write. `None` if several groups had each applied a part of a batch, and the
     /// results are in one group now.
     pub write: Option<u64>,
-    /// The hashes of its keys.
+    /// The tokens of its keys. Empty if the partitioner has changed since: then it may have any.
     #[serde(deserialize_with = "bounded::<_, _, TXN_KEYS_MAX>")]
     pub tokens: BTreeSet<Token>,
     /// If it is a part of a batch, the hash of the whole batch. Its other parts may be in other
@@ -170,7 +170,8 @@ pub struct KeyedWrite {
 impl KeyedWrite {
     /// Whether a group that gets these ranges must remember the write.
     pub fn concerns(&self, ranges: &Ranges) -> bool {
-        self.named.tokens.iter().any(|token| ranges::contains(&ranges.0, *token))
+        let tokens = &self.named.tokens;
+        tokens.is_empty() || tokens.iter().any(|token| ranges::contains(&ranges.0, *token))
     }
 
     /// The memory that the write takes, in bytes.
@@ -280,9 +281,8 @@ impl Moves {
         self.hidden().next().is_some()
     }
 
-    /// Whether `key` may be in the map although the group does not serve it.
-    pub fn hide(&self, key: &Key) -> bool {
-        let token = Token::of_key(key);
+    /// Whether keys with this token may be in the map although the group does not serve them.
+    pub fn hide(&self, token: Token) -> bool {
         self.hidden().any(|hidden| ranges::contains(&hidden.0, token))
     }
 

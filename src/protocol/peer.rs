@@ -20,6 +20,7 @@ use crate::types::clock::TimestampMs;
 use crate::types::error::Error;
 use crate::types::http::ReplicaStatus;
 use crate::types::http::members::MemberChange;
+use crate::types::http::ring::ShardingAdvice;
 use crate::types::ids::{ClusterId, GroupId, Index, LogId, NodeId, RequestId, StateHash, Vote};
 use crate::types::kv::eviction::MemoryReport;
 use crate::types::kv::scan::{GroupScan, Scan};
@@ -244,6 +245,9 @@ pub struct Identity {
     pub level: u8,
     /// Its memory limit.
     pub memory: MemoryReport,
+    /// Its recent writes, if its group is the only one of the ring.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub advice: Option<ShardingAdvice>,
 }
 
 impl Identity {

@@ -24,6 +24,8 @@ use crate::types::key::Key;
 use crate::types::kv::consistency::GroupIndex;
 use crate::types::kv::scan::Span;
 use crate::types::ring::hash::Token;
+use crate::types::ring::partitioner::Partitioner;
+use crate::types::ring::ranges::contains;
 use crate::types::ring::topology::Epoch;
 use crate::types::value::Value;
 use keyspace::effect::Message;
@@ -188,10 +190,18 @@ pub enum KeysMoved {
         completed: Index,
         /// The ranges of their hashes.
         ranges: Ranges,
+        /// The partitioner at that time. It may have changed since a watch began.
+        partitioner: Partitioner,
     },
 }
 
 impl KeysMoved {
+    /// Whether the keys of a filter share a token, and have departed.
+    pub fn takes_away(&self, filter: &Filter) -> bool {
+        let Self::Departed { ranges, partitioner, .. } = self else { return false };
+        filter.representative().is_some_and(|key| contains(&ranges.0, partitioner.token(&key)))
+    }
+
     /// The memory that this counts for, in bytes.
     pub fn bytes(&self) -> usize {
         let ranges = if let Self::Departed { ranges, .. } = self { &ranges.0[..] } else { &[] };
@@ -330,11 +340,11 @@ impl Filter {
         }
     }
 
-    /// The hash of all of these keys, if they have the same.
-    pub fn token(&self) -> Option<Token> {
+    /// A key that has the token of all these keys, if they share one.
+    pub fn representative(&self) -> Option<Key> {
         match self {
-            Self::Key(key) => Some(Token::of_key(key)),
-            Self::Prefix(_) => self.span().tag().as_ref().map(Token::of_key),
+            Self::Key(key) => Some(key.clone()),
+            Self::Prefix(_) => self.span().tag(),
         }
     }
 
@@ -369,7 +379,7 @@ pub enum Scope {
     Group,
     /// All groups of the ring.
     Ring,
-    /// Keys with this hash, whatever group has them.
+    /// Keys whose hashed part has this SHA-256, whatever group has them.
     Token(Token),
 }
 

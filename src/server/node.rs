@@ -7,16 +7,20 @@ use std::path::Path;
 use crate::coordinator::CoordinatorOptions;
 use crate::raft::ReplicaOptions;
 use crate::server::{DiscoveryOptions, ServerOptions};
+use crate::types::ring::colocation::ColocationRule;
+use crate::types::ring::partitioner::Partitioner;
 
 /// Adds the replicas and the coordinator of a node to its server. `node` has the settings of all
 /// replicas, but its URL, the URLs of its peers and its directory are those of whole nodes.
 ///
-/// `into` is a node or a replica of another cluster, whose ring the groups join.
+/// `into` is a node or a replica of another cluster, whose ring the groups join. `rules` are for a
+/// new ring.
 pub(crate) fn with_node(
     server: ServerOptions,
     node: &ReplicaOptions,
     shards: u32,
     into: Option<&String>,
+    rules: Vec<ColocationRule>,
 ) -> ServerOptions {
     let found = || known_name(&node.data).unwrap_or_else(|| name_of(node));
     let prefix = into.map_or_else(|| "shard".into(), |_| found());
@@ -37,7 +41,7 @@ pub(crate) fn with_node(
         replicas.iter().flat_map(|replica| [&replica.url].into_iter().chain(&replica.peers));
     let mut coordinator = CoordinatorOptions {
         shards: members.cloned().collect(),
-        vnodes: None,
+        partitioner: Some(Partitioner::slots(rules)),
         zone: node.zone.clone(),
         joining: Vec::new(),
     };

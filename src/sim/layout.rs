@@ -7,6 +7,7 @@ use rand::rngs::StdRng;
 
 use crate::sim::net::{self, HostAddr};
 use crate::sim::node::NodeRole;
+use crate::types::ring::partitioner::Partitioner;
 
 /// The number of coordinators. A third of the runs have none, and so no Redis clients.
 const COORDINATORS: [usize; 6] = [0, 0, 1, 1, 2, 2];
@@ -57,7 +58,12 @@ impl ClusterLayout {
                 if rng.random() { vec![one] } else { members.clone() }
             });
             let shards = told.map(net::url).collect();
-            roles.push(NodeRole::Coordinator { shards, vnodes: rng.random_range(1..=VNODES_MAX) });
+            let partitioner = match rng.random_range(0..5) {
+                0 | 1 => Partitioner::Sha256 { vnodes: rng.random_range(1..=VNODES_MAX) },
+                2 | 3 => Partitioner::slots(Vec::new()),
+                _ => Partitioner::slots(vec!["*e".parse().expect("a valid rule")]),
+            };
+            roles.push(NodeRole::Coordinator { shards, partitioner });
         }
         roles
     }

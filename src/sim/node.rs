@@ -31,6 +31,7 @@ use crate::store::disk::simulated::Simulated;
 use crate::store::disk::{Disk, OpenMode};
 use crate::types::clock::Clock;
 use crate::types::host::{self, Host};
+use crate::types::ring::partitioner::Partitioner;
 use crate::types::ring::topology::Topology;
 
 /// The data directory of a replica.
@@ -47,7 +48,7 @@ pub(in crate::sim) enum NodeRole {
     /// A replica of the group with this number, and the URLs of the other replicas.
     Replica { group: usize, peers: Vec<String> },
     /// A coordinator, and the URLs that it gets on its command line.
-    Coordinator { shards: Vec<String>, vnodes: u32 },
+    Coordinator { shards: Vec<String>, partitioner: Partitioner },
 }
 
 /// A running or paused process.
@@ -179,10 +180,10 @@ impl SimNode {
                 let options = options(self.addr, group, peers, &self.config);
                 steps.spawn(process::shard(options, environment, outside));
             }
-            NodeRole::Coordinator { shards, vnodes } => {
+            NodeRole::Coordinator { shards, partitioner } => {
                 let options = CoordinatorOptions {
                     shards,
-                    vnodes: Some(vnodes),
+                    partitioner: Some(partitioner),
                     zone: None,
                     joining: Vec::new(),
                 };

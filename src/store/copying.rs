@@ -21,7 +21,6 @@ use crate::types::clock::TimestampMs;
 use crate::types::ids::Index;
 use crate::types::item::Item;
 use crate::types::key::Key;
-use crate::types::ring::hash::Token;
 use crate::types::ring::ranges::contains;
 
 /// Reads the keys of some ranges from successive states of a group.
@@ -76,7 +75,8 @@ impl Copying {
             Some(Bound::Excluded(last)) => key <= last,
             Some(Bound::Unbounded | Bound::Included(_)) => false,
         };
-        let is_moved = |key: &Key| is_reached(key) && contains(&self.ranges.0, Token::of_key(key));
+        let is_moved =
+            |key: &Key| is_reached(key) && contains(&self.ranges.0, self.state.token(key));
         let changed = state.map.changed_since(&self.state.map).into_iter().filter(is_moved);
         let mut items: BTreeMap<_, _> =
             changed.map(|key| (key.clone(), state.map.get(&key))).collect();
@@ -195,7 +195,7 @@ impl Copying {
             for stored in self.state.map.after(last) {
                 *unlooked = unlooked.checked_sub(1)?;
                 self.first_pass = Some(Bound::Excluded(stored.key.clone()));
-                if contains(&self.ranges.0, Token::of_key(&stored.key)) {
+                if contains(&self.ranges.0, self.state.token(&stored.key)) {
                     let chunks = Chunks::new(None, Some(stored.item()));
                     return Some((stored.key, chunks.peekable()));
                 }

@@ -85,6 +85,7 @@ mod tests {
     use crate::types::ids::{ClusterId, GroupId, LogId, NodeId};
     use crate::types::item::Expiry;
     use crate::types::ring::hash::{HashRange, Token};
+    use crate::types::ring::partitioner::Partitioner;
     use crate::types::ring::topology::{Claim, Group, Topology};
     use crate::types::value::Value;
 
@@ -135,7 +136,7 @@ mod tests {
             topology: Topology {
                 cluster: ClusterId(8),
                 epoch: 9,
-                vnodes: 10,
+                partitioner: Partitioner::Sha256 { vnodes: 10 },
                 home: GroupId(7),
                 groups: vec![Group {
                     id: GroupId(7),

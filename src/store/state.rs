@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 use keyspace::redis::names;
 
+use crate::limits::VNODES_DEFAULT;
 use crate::planted::{self, Bug};
 use crate::protocol::backup::GroupState;
 use crate::protocol::command::BatchId;
@@ -29,6 +30,7 @@ use crate::types::item::{Item, Version};
 use crate::types::key::Key;
 use crate::types::kv::scan::Span;
 use crate::types::ring::hash::Token;
+use crate::types::ring::partitioner::Partitioner;
 use crate::types::ring::ranges;
 use crate::types::ring::topology::{Claim, WrongShard};
 
@@ -92,7 +94,7 @@ impl State {
         }
         let event = event();
         // Only the group that serves a key reports its changes.
-        let is_hidden = self.hidden().is_some_and(|hidden| hidden.hide(&event.key))
+        let is_hidden = self.hidden().is_some_and(|hidden| hidden.hide(self.token(&event.key)))
             || names::staging_token(&event.key).is_some();
         if let Some(changes) = self.changes.as_mut().filter(|_| !is_hidden) {
             changes.events.push(HistoryEvent::Change(event));
@@ -159,7 +161,7 @@ impl State {
     /// Whether the group copies `key` from another group.
     pub fn is_copying(&self, key: &Key) -> bool {
         let incoming = self.moves.as_ref().and_then(|moves| moves.incoming.as_ref());
-        incoming.is_some_and(|it| ranges::contains(&it.ranges.0, Token::of_key(key)))
+        incoming.is_some_and(|it| ranges::contains(&it.ranges.0, self.token(key)))
     }
 
     /// Whether the group may have keys that it does not serve, because they move to another group
@@ -192,7 +194,8 @@ impl State {
         let ranks = if self.owns_nothing() { 0..0 } else { self.map.ranks(span) };
         let hidden = self.hidden();
         self.map.range(ranks).filter(move |Stored { key, .. }| {
-            hidden.is_none_or(|hidden| !hidden.hide(key)) && names::staging_token(key).is_none()
+            hidden.is_none_or(|hidden| !hidden.hide(self.token(key)))
+                && names::staging_token(key).is_none()
         })
     }
 
@@ -209,10 +212,21 @@ impl State {
         Some(self.map.ranks(span).len() - expired.count() - staging.count())
     }
 
+    /// The partitioner of the group's ring.
+    pub fn partitioner(&self) -> &Partitioner {
+        static UNCLAIMED: Partitioner = Partitioner::Sha256 { vnodes: VNODES_DEFAULT };
+        self.claim.as_ref().map_or(&UNCLAIMED, |claim| &claim.topology.partitioner)
+    }
+
+    /// The token of a key in the group's ring.
+    pub fn token(&self, key: &Key) -> Token {
+        self.partitioner().token(key)
+    }
+
     /// Checks that the group owns `key`. A group without a claim owns every key.
     pub fn check_owned(&self, key: &Key) -> Result<(), WrongShard> {
         let Some(claim) = self.claim.as_ref().filter(|it| !it.owns_all()) else { return Ok(()) };
-        let token = Token::of_key(key);
+        let token = self.token(key);
         if claim.owns(token) || planted::bug(Bug::IgnoreOwnership) {
             return Ok(());
         }
@@ -308,7 +322,8 @@ impl State {
 
     /// The number of keys that `claim` gives to other groups. Hashes every key.
     pub fn keys_foreign_to(&self, claim: &Claim) -> u64 {
-        self.map.keys().filter(|key| !claim.owns(Token::of_key(key))).count() as u64
+        self.map.keys().filter(|key| !claim.owns(claim.topology.partitioner.token(key))).count()
+            as u64
     }
 }
 

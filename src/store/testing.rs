@@ -14,6 +14,7 @@ use crate::types::ids::{ClusterId, GroupId, LogId, NodeId};
 use crate::types::item::{Expiry, Version};
 use crate::types::key::Key;
 use crate::types::ring::hash::{HashRange, Token};
+use crate::types::ring::partitioner::Partitioner;
 use crate::types::ring::topology::{Claim, Topology};
 use crate::types::value::Value;
 
@@ -65,6 +66,12 @@ pub(crate) fn claim(cluster: u64, epoch: u64, range: &str) -> Claim {
         other => panic!("no range is called {other}"),
     };
     let cluster = ClusterId(cluster);
-    let topology = Topology { cluster, epoch, vnodes: 1, home: GroupId(1), groups: vec![] };
+    let topology = Topology {
+        cluster,
+        epoch,
+        partitioner: Partitioner::Sha256 { vnodes: 1 },
+        home: GroupId(1),
+        groups: vec![],
+    };
     Claim { topology, owned, owner_since: 0 }
 }

@@ -36,8 +36,6 @@ use crate::types::deadline::Deadline;
 use crate::types::error::Error;
 use crate::types::ids::{GroupId, Index};
 use crate::types::kv::consistency::GroupIndex;
-use crate::types::ring::hash::Token;
-use crate::types::ring::ranges::contains;
 use crate::watch::tail::{SharedEvent, TailRead, WatcherEntry};
 use crate::watch::{GroupFeed, GroupPosition, Hub, Interest, Watch, index};
 
@@ -266,8 +264,8 @@ impl Watcher {
                     cursor.is_over = false;
                 }
             }
-            (Scope::Token(token), KeysMoved::Departed { target, completed, ranges, .. })
-                if contains(&ranges.0, token) =>
+            (Scope::Token(_), KeysMoved::Departed { target, completed, .. })
+                if self.watch.filters.iter().all(|filter| moved.takes_away(filter)) =>
             {
                 let cursor = self.hub.cursor(&self.watch, *target, at(*completed));
                 let left = std::mem::replace(&mut self.cursors[number], cursor);
@@ -275,10 +273,10 @@ impl Watcher {
                 left.leave(&self.watch);
                 return Ok(true);
             }
-            (Scope::Group, KeysMoved::Departed { ranges, .. }) => {
-                let has_moved = |filter: &Filter| match filter {
-                    Filter::Key(key) => contains(&ranges.0, Token::of_key(key)),
-                    Filter::Prefix(_) => false,
+            (Scope::Group | Scope::Token(_), KeysMoved::Departed { .. }) => {
+                let has_moved = |filter: &Filter| {
+                    let is_single = self.scope != Scope::Group || matches!(filter, Filter::Key(_));
+                    is_single && moved.takes_away(filter)
                 };
                 if self.watch.filters.iter().any(has_moved) {
                     return Err("a key has moved to another group".into());

@@ -74,7 +74,7 @@ async fn all_coordinators_agree_on_the_documented_ring() {
     assert_eq!(clusters.len(), 1, "{clusters:?}");
     let routes = stream::iter(0..500).map(async |number| {
         let key = format!("key-{number}");
-        let token = Token::of_key(&Key::new(key.clone()).expect("a key"));
+        let token = Token::sha256(Key::new(key.clone()).expect("a key").hash_part());
         for url in &urls {
             let route = http.json(&format!("{url}/route?key={key}")).await;
             assert_eq!(route["shard"], ring.owner(token), "{key} at {url}");

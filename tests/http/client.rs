@@ -247,7 +247,7 @@ async fn each_kind_of_server_has_its_own_calls() {
     let ([group], coordinator) = world.cluster([1]).await;
     let (shard, coordinator) = (client([group.url(0)]), client([&coordinator.url]));
     assert_eq!(coordinator.route("a").await.expect("a route").key, "a");
-    assert_eq!(coordinator.cluster().await.expect("a cluster").vnodes, 100);
+    assert_eq!(coordinator.cluster().await.expect("a cluster").vnodes, Some(100));
     assert_eq!(shard.status().await.expect("a status").role, Role::Leader);
     assert_eq!(shard.health().await.expect("health").role, "shard");
     assert!(shard.ready().await.expect("readiness").ready);

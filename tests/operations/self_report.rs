@@ -131,7 +131,7 @@ async fn a_route_leads_to_the_current_leader_of_the_owning_group() {
         let key = &owned[name][0];
         let route = route(key).await;
         assert_eq!(urls(&route["replicas"]), group.urls().into_iter().collect());
-        let hash = Token::of_key(&Key::new(key.clone()).expect("a key")).0;
+        let hash = Token::sha256(Key::new(key.clone()).expect("a key").hash_part()).0;
         assert_eq!((&route["key"], &route["shard"]), (&json!(key), &json!(name)));
         assert_eq!((&route["epoch"], &route["hash"]), (&json!(1), &json!(format!("{hash:016x}"))));
         // Every replica of the owning group accepts the key, and no other one.

@@ -50,6 +50,9 @@ impl Client {
         let query = match change {
             RingChange::Add(urls) => ("add", urls.join(",")),
             RingChange::Remove(name) => ("remove", name.clone()),
+            RingChange::UseSlots => ("partitioner", "slots".into()),
+            RingChange::Colocate(rule) => ("colocate", rule.to_string()),
+            RingChange::Uncolocate(rule) => ("uncolocate", rule.to_string()),
         };
         let request = HttpRequest::get(PATH_RING, [(query.0, &query.1)]);
         self.send(HttpRequest { method: Method::POST, ..request }).await?.body()

@@ -22,6 +22,7 @@ use crate::limits::PAGE_BYTES;
 use crate::redis::args::Args;
 use crate::redis::budget::Budget;
 use crate::redis::error::{Abort, CommandError, Result};
+use crate::redis::names;
 use crate::redis::reply::Reply;
 use crate::span::Span;
 use crate::value::{Data, Rope};
@@ -79,6 +80,11 @@ pub trait Base {
 
     /// A number that rises when an absent key is created and deleted again.
     fn floor_of(&self, key: &Key) -> Version;
+
+    /// The point of a key on the ring, if the state is part of one.
+    fn token_of(&self, _key: &Key) -> u64 {
+        0
+    }
 
     /// Whether all effects go to one log, so that one of them can refer to another key.
     fn has_one_log(&self) -> bool {
@@ -218,6 +224,11 @@ impl<'a> Keyspace<'a> {
             CommandError::Refused(text) if self.context.is_importing => Err(Abort::Failed(text)),
             error => error.into_reply(),
         }
+    }
+
+    /// The [staging key](crate::redis::names::staging) with this id, in the group of `key`.
+    pub fn staging_key(&self, key: &Key, id: u128) -> Key {
+        names::staging(self.base.token_of(key), id)
     }
 
     /// The lookups of the last command.

@@ -1,4 +1,4 @@
-//! The hash slots of Redis Cluster. They mean nothing to our groups, but clients compute them.
+//! The hash slots of Redis Cluster.
 
 use crc::{CRC_16_XMODEM, Crc};
 
@@ -12,7 +12,7 @@ pub fn slot_of(name: &[u8]) -> u16 {
 }
 
 /// The text between the first `{` and the next `}`, or the whole name if there is none.
-pub(crate) fn hash_part(name: &[u8]) -> &[u8] {
+pub fn hash_part(name: &[u8]) -> &[u8] {
     let open = name.iter().position(|&byte| byte == b'{');
     let tag = open.and_then(|open| {
         let rest = &name[open + 1..];

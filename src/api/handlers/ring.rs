@@ -23,7 +23,10 @@ pub(crate) async fn show<C: CoordinatorApi>(
 ) -> Result<Response, Error> {
     let _permit = acquire(&api.requests, 1)?;
     let kv = api.allow(|_any| Ok(()))?;
-    let ring = ask(call.query.deadline, |deadline| kv.ring(deadline)).await?;
+    let mut ring = ask(call.query.deadline, |deadline| kv.ring(deadline)).await?;
+    // Suggested rules contain prefixes of keys.
+    ring.advice
+        .take_if(|_| api.allow(|user| user.check_span(Right::Read, &Span::default())).is_err());
     Ok(json(StatusCode::OK, &ring))
 }
 
@@ -31,22 +34,32 @@ pub(crate) async fn change<C: CoordinatorApi>(
     api: Arc<Api<C>>,
     call: ApiCall,
 ) -> Result<Response, Error> {
-    let change = match (call.query.text("add"), call.query.text("remove")) {
-        (Some(urls), None) => {
-            let urls = urls.split(',').map(base_url).collect::<Result<_, _>>();
-            RingChange::Add(urls.map_err(|error| invalid("add", error.to_string()))?)
-        }
-        // Probably a variable that was not set.
-        (None, Some("")) => return Err(invalid("remove", "it must name a group")),
-        (None, Some(name)) => RingChange::Remove(name.to_owned()),
-        _ => {
-            let reason = "name either groups to add, by their URLs, or a group to remove";
-            return Err(Error::BadRequest(reason.into()));
-        }
-    };
+    let change = requested_change(&call)?;
     let kv = api.allow(|user| user.check_span(Right::Admin, &Span::default()))?;
     let _permit = acquire(&api.requests, 1)?;
     log_change("the ring", &change);
     let ring = ask(call.query.deadline, |deadline| kv.change_ring(change, deadline)).await?;
     Ok(json(StatusCode::OK, &ring))
+}
+
+fn requested_change(call: &ApiCall) -> Result<RingChange, Error> {
+    let names = ["add", "remove", "partitioner", "colocate", "uncolocate"];
+    let mut given = names.into_iter().filter_map(|name| Some((name, call.query.text(name)?)));
+    let (Some((name, value)), None) = (given.next(), given.next()) else {
+        return Err(Error::BadRequest(format!("give exactly one of {}", names.join(", "))));
+    };
+    let change = match name {
+        "add" => {
+            let urls = value.split(',').map(base_url).collect::<Result<_, _>>();
+            urls.map(RingChange::Add).map_err(|error| error.to_string())
+        }
+        // Probably a variable that was not set.
+        "remove" if value.is_empty() => Err("it must name a group".into()),
+        "remove" => Ok(RingChange::Remove(value.to_owned())),
+        "partitioner" if value == "slots" => Ok(RingChange::UseSlots),
+        "partitioner" => Err("a ring can switch only to slots".into()),
+        "colocate" => value.parse().map(RingChange::Colocate),
+        _ => value.parse().map(RingChange::Uncolocate),
+    };
+    change.map_err(|reason| invalid(name, reason))
 }

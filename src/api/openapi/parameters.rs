@@ -75,6 +75,9 @@ static QUERY: LazyLock<Json> = LazyLock::new(|| {
             "add": [text(&format!("{URL}(,{URL})*")),
                 "The URL of any replica of each new group, separated by commas."],
             "remove": [text(".+"), "The name of the group to remove."],
+            "partitioner": [text("slots"), "Switches to the slots of Redis Cluster."],
+            "colocate": [text(".+"), "A colocation rule to add, such as `bull:*:`."],
+            "uncolocate": [text(".+"), "A colocation rule to remove."],
         },
     })
 });

@@ -1,5 +1,6 @@
 //! `sage ring`: the groups of the ring, and changes of them.
 
+use std::cmp::Reverse;
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -12,8 +13,11 @@ use crate::cli::args::{self, RemoteArgs};
 use crate::cli::output::{Format, complain, end_progress, print_line, show_progress, table};
 use crate::client::{Client, ClientError};
 use crate::types::error::WriteOutcome;
-use crate::types::http::ring::{RingBody, RingChange, RingMove};
+use crate::types::http::ring::{RingBody, RingChange, RingMove, ShardingAdvice};
+use crate::types::ring::colocation::ColocationRule;
 
+/// The most colocation rules that are suggested.
+const SUGGESTIONS_MAX: usize = 5;
 /// The polling interval during a change.
 const PAUSE: Duration = Duration::from_millis(500);
 
@@ -36,6 +40,34 @@ enum RingCommand {
     Status(RingStatusArgs),
     Add(RingAddArgs),
     Remove(RingRemoveArgs),
+    Colocate(RingColocateArgs),
+    UseSlots(RingUseSlotsArgs),
+}
+
+/// Keep keys with a common prefix in one group, without hash tags
+///
+/// The prefix that a rule matches becomes the hash tag of keys that have none. A * matches as few
+/// characters as possible. Rules change only while the ring has one group, and make it use slots.
+/// `sage ring status` suggests some.
+#[derive(Args, Debug)]
+#[command(after_help = "\
+Example: each queue of BullMQ in one group
+  sage ring colocate 'bull:*:'")]
+struct RingColocateArgs {
+    /// The pattern of the prefix
+    rule: ColocationRule,
+    /// Remove the rule instead
+    #[arg(long)]
+    remove: bool,
+    #[command(flatten)]
+    remote: RemoteArgs,
+}
+
+/// Switch a ring of one group from SHA-256 to the slots of Redis Cluster. No key moves
+#[derive(Args, Debug)]
+struct RingUseSlotsArgs {
+    #[command(flatten)]
+    remote: RemoteArgs,
 }
 
 /// Show what each group owns, and keys that move
@@ -88,12 +120,23 @@ impl RingArgs {
             RingCommand::Remove(RingRemoveArgs { group, remote }) => {
                 (RingChange::Remove(group), remote)
             }
+            RingCommand::Colocate(RingColocateArgs { rule, remove, remote }) => (
+                if remove { RingChange::Uncolocate(rule) } else { RingChange::Colocate(rule) },
+                remote,
+            ),
+            RingCommand::UseSlots(RingUseSlotsArgs { remote }) => (RingChange::UseSlots, remote),
         };
         let (client, format) = (remote.client()?, remote.form.output);
         if let RingChange::Remove(name) = &change
             && !client.ring().await?.groups.iter().any(|group| group.name == *name)
         {
             complain(&format!("there is no group {name} in the ring"), None, format);
+            return Ok(ExitCode::FAILURE);
+        }
+        if let RingChange::Uncolocate(rule) = &change
+            && !client.ring().await?.rules.contains(&rule.to_string())
+        {
+            complain(&format!("the ring has no rule {rule}"), None, format);
             return Ok(ExitCode::FAILURE);
         }
         let ring = complete(&client, &change, &remote).await?;
@@ -197,5 +240,28 @@ fn show(ring: &RingBody) -> String {
         ]
     }));
     let moves = ring.moves.iter().map(|it| format!("moving from {}", show_move(it)));
-    [table(&rows)].into_iter().chain(moves).chain(show_waiting(ring)).collect::<Vec<_>>().join("\n")
+    let mut lines = vec![table(&rows), format!("partitioner: {}", ring.partitioner)];
+    lines.extend(ring.rules.iter().map(|rule| format!("colocation rule: {rule}")));
+    lines.extend(moves.chain(show_waiting(ring)));
+    lines.extend(ring.advice.iter().flat_map(show_advice));
+    lines.join("\n")
+}
+
+fn show_advice(
+    ShardingAdvice { sampled, cross_shard, suggestions }: &ShardingAdvice,
+) -> Vec<String> {
+    let percent = |count: &u32| (u64::from(*count) * 100).div_ceil(u64::from(*sampled).max(1));
+    let mut lines = vec![format!(
+        "with more groups, up to {}% of recent writes would be cross-shard ({sampled} sampled)",
+        percent(cross_shard)
+    )];
+    let mut suggestions: Vec<_> = suggestions.iter().filter(|it| !it.0.contains('\'')).collect();
+    suggestions.sort_by_key(|(_, count)| Reverse(**count));
+    for (rule, count) in suggestions.into_iter().take(SUGGESTIONS_MAX) {
+        lines.push(format!(
+            "  sage ring colocate '{rule}'  # keeps {}% in one group",
+            percent(count)
+        ));
+    }
+    lines
 }

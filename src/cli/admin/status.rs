@@ -125,7 +125,10 @@ fn show_cluster(body: &ClusterBody) -> String {
     let ClusterBody { cluster, epoch, vnodes, transactions, problems, groups } = body;
     let size = match groups.len() {
         1 => "1 group\n".to_owned(),
-        count => format!("{count} groups, {vnodes} vnodes each\n{}", show_share(*transactions)),
+        count => {
+            let vnodes = vnodes.map(|vnodes| format!(", {vnodes} vnodes each")).unwrap_or_default();
+            format!("{count} groups{vnodes}\n{}", show_share(*transactions))
+        }
     };
     let problems: String = problems.iter().map(show_problem).collect();
     format!("cluster {cluster}, epoch {epoch}, {size}\n{problems}{}", table(&rows))

@@ -9,7 +9,7 @@ use clap::{Args, value_parser};
 
 use crate::cli::args;
 use crate::cli::serve::replica_args::ReplicaArgs;
-use crate::cli::serve::server_args::{DiscoveryArgs, ServerArgs};
+use crate::cli::serve::server_args::{DiscoveryArgs, ServerArgs, ShardingArgs};
 use crate::limits::GROUPS_MAX;
 use crate::logs;
 use crate::server::{self, ReplicaOptions, ServerOptions, with_node};
@@ -54,6 +54,8 @@ pub(crate) struct NodeArgs {
     pub(crate) server: ServerArgs,
     #[command(flatten)]
     discovery: DiscoveryArgs,
+    #[command(flatten)]
+    sharding: ShardingArgs,
 }
 
 impl NodeArgs {
@@ -83,7 +85,7 @@ impl NodeArgs {
         let urls = node.peers.iter().chain([&node.url]).chain(&into).collect::<Vec<_>>();
         let server = self.server.options(self.port.unwrap_or(port), &urls)?;
         let server = ServerOptions { discovery: self.discovery.options(), ..server };
-        let server = with_node(server, &node, self.shards, into.as_ref());
+        let server = with_node(server, &node, self.shards, into.as_ref(), self.sharding.colocate);
         let flags = format!("--shards {} and --into", self.shards);
         check_data(&flags, &[node.data], &server.replicas)?;
         Ok(server)

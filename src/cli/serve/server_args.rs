@@ -10,6 +10,7 @@ use clap::{Args, value_parser};
 use crate::cli::args::{self, THREADS_MAX};
 use crate::server::{DiscoveryOptions, ServerOptions};
 use crate::tls::TlsFiles;
+use crate::types::ring::colocation::ColocationRule;
 use crate::types::units::{parse_bytes, parse_duration};
 
 /// Which requests a server logs.
@@ -38,6 +39,15 @@ impl DiscoveryArgs {
         let master_names = self.sentinel_names.clone();
         DiscoveryOptions { url: None, is_cluster: self.redis_cluster, master_names, zone: None }
     }
+}
+
+/// How nodes spread keys and clients over their groups.
+#[derive(Args, Debug)]
+pub(crate) struct ShardingArgs {
+    /// The colocation rules of a new ring, such as `bull:*:`, the same for all nodes. See `sage
+    /// ring colocate`
+    #[arg(long, env = "SAGE_COLOCATE", value_name = "RULE,RULE", value_delimiter = ',')]
+    pub(crate) colocate: Vec<ColocationRule>,
 }
 
 /// What replicas and coordinators have in common.

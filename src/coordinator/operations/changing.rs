@@ -8,13 +8,14 @@ use futures::future::join_all;
 use tokio::time::sleep;
 
 use crate::coordinator::dispatch::Dispatcher;
+use crate::coordinator::group_view::GroupView;
 use crate::coordinator::operations::cluster_status::status;
 use crate::coordinator::peers::Peers;
 use crate::coordinator::reports::{Reports, combine, ranges_with_keys};
 use crate::coordinator::ring::{Ring, share, width};
 use crate::coordinator::ring_snapshot::RingSnapshot;
-use crate::coordinator::topology::next_topology;
-use crate::limits::{REQUEST_TIMEOUT_DEFAULT, ROUTE_PAUSE_MAX, memory_for_moves};
+use crate::coordinator::topology::{next_topology, with_slots};
+use crate::limits::{ASK_TIMEOUT, REQUEST_TIMEOUT_DEFAULT, ROUTE_PAUSE_MAX, memory_for_moves};
 use crate::logs::Waiting;
 use crate::protocol::command::{Action, Outcome, Refusal};
 use crate::protocol::peer::Identity;
@@ -25,7 +26,7 @@ use crate::types::host;
 use crate::types::http::ring::{RingBody, RingChange, RingGroup, RingMove};
 use crate::types::ids::GroupId;
 use crate::types::ring::ranges::are_same;
-use crate::types::ring::topology::{Group, Topology};
+use crate::types::ring::topology::{Claim, Group, Topology};
 
 /// The pause before new groups try again to join the ring.
 const JOIN_PAUSE: Duration = Duration::from_secs(1);
@@ -55,20 +56,26 @@ async fn show_since<P: Peers>(
     body(newest, &reports, &full)
 }
 
-/// Changes the groups that the ring should have, unless they are those already.
+/// Changes the topology, unless that has happened already.
 pub(crate) async fn change<P: Peers>(
     dispatcher: &Dispatcher<P>,
     change: &RingChange,
     deadline: Deadline,
 ) -> Result<RingBody, Error> {
     let mut active = dispatcher.ring.active_by(deadline.at_most(deadline.left() / 2)).await?;
-    loop {
-        let groups = changed(dispatcher, &active.topology, change, deadline).await?;
-        if groups == active.topology.groups {
-            return Ok(show_since(dispatcher, &active, &active.topology, deadline).await);
+    // Whether a change is possible, or needed, may depend on one that was just acknowledged.
+    if let Some(leader) = active.group(active.topology.home).and_then(|home| home.leader())
+        && let Ok(home) = dispatcher.identify(&leader.url, deadline.at_most(ASK_TIMEOUT)).await
+        && let Some(claim) = home.claim.filter(|it| it.topology.cluster == active.topology.cluster)
+    {
+        while active.topology.epoch < claim.topology.epoch {
+            active = dispatcher.ring.refreshed(&active, ROUTE_PAUSE_MAX, deadline).await?;
         }
-        let refused = |reason| Error::ChangeRefused { reason };
-        let next = next_topology(&active.topology, groups).map_err(refused)?;
+    }
+    loop {
+        let Some(next) = changed(dispatcher, &active.topology, change, deadline).await? else {
+            return Ok(show_since(dispatcher, &active, &active.topology, deadline).await);
+        };
         let home = active.group(active.topology.home);
         let home = home.ok_or_else(|| Error::unavailable("the ring has no home group"))?;
         let action = || Action::ChangeRing(Box::new(next.clone()));
@@ -78,8 +85,11 @@ pub(crate) async fn change<P: Peers>(
                 dispatcher.ring.doubt(&active);
                 return Ok(show_since(dispatcher, &active, &next, deadline).await);
             }
-            // A concurrent request has changed the ring.
-            (_, Outcome::Refused(Refusal::OldEpoch { .. } | Refusal::NotHome)) => {
+            // A concurrent request has changed the ring, or the last move has not ended.
+            (
+                _,
+                Outcome::Refused(Refusal::OldEpoch { .. } | Refusal::NotHome | Refusal::NotNow),
+            ) => {
                 active = dispatcher.ring.refreshed(&active, ROUTE_PAUSE_MAX, deadline).await?;
             }
             (_, other) => return Err(refused(format!("{other:?}"))),
@@ -87,13 +97,18 @@ pub(crate) async fn change<P: Peers>(
     }
 }
 
-/// The groups of the ring after a change.
+fn refused(reason: String) -> Error {
+    Error::ChangeRefused { reason }
+}
+
+/// The topology after a change; `None` if it would be the same.
 async fn changed<P: Peers>(
     dispatcher: &Dispatcher<P>,
     topology: &Topology,
     change: &RingChange,
     deadline: Deadline,
-) -> Result<Vec<Group>, Error> {
+) -> Result<Option<Topology>, Error> {
+    let mut rules = topology.partitioner.rules().map(<[_]>::to_vec);
     let mut groups = topology.groups.clone();
     match change {
         RingChange::Add(urls) => {
@@ -102,8 +117,8 @@ async fn changed<P: Peers>(
                 let added = added.map_err(|reason| {
                     Error::unavailable(format!("{url} does not respond: {reason}"))
                 })?;
-                let group = new_group(topology, url, added);
-                let group = group.map_err(|reason| Error::ChangeRefused { reason })?;
+                let group = new_group(topology, url, added.clone()).map_err(refused)?;
+                update_partitioner(dispatcher, topology, &added, deadline).await?;
                 match groups.iter_mut().find(|known| known.id == group.id) {
                     Some(known) => known.leaving = false,
                     None => groups.push(group),
@@ -114,8 +129,48 @@ async fn changed<P: Peers>(
             let leaving = groups.iter_mut().filter(|group| group.name == *name);
             leaving.for_each(|group| group.leaving = true);
         }
+        RingChange::UseSlots => _ = rules.get_or_insert_default(),
+        RingChange::Colocate(rule) => {
+            let rules = rules.get_or_insert_default();
+            if !rules.contains(rule) {
+                rules.push(rule.clone());
+            }
+        }
+        RingChange::Uncolocate(rule) => {
+            if let Some(rules) = &mut rules {
+                rules.retain(|it| it != rule);
+            }
+        }
     }
-    Ok(groups)
+    let next = match rules {
+        Some(rules) if topology.partitioner.rules() != Some(&rules) => with_slots(topology, rules),
+        _ if groups == topology.groups => return Ok(None),
+        _ => next_topology(topology, groups),
+    };
+    next.map(Some).map_err(refused)
+}
+
+/// Tells a group that has left the ring how keys are hashed now, before it joins again. So the
+/// source and the target of a move always agree on the keys of a range.
+async fn update_partitioner<P: Peers>(
+    dispatcher: &Dispatcher<P>,
+    topology: &Topology,
+    report: &Identity,
+    deadline: Deadline,
+) -> Result<(), Error> {
+    let (Some(id), Some(old)) = (report.group, &report.claim) else { return Ok(()) };
+    if old.topology.partitioner.hashes_like(&topology.partitioner) {
+        return Ok(());
+    }
+    let claim = Claim { topology: topology.clone(), owned: Vec::new(), owner_since: 0 };
+    let action = || Action::Claim(Box::new(claim.clone()));
+    let group = GroupView::of(id, report);
+    match dispatcher.propose(&group, RequestKind::IdempotentWrite, &action, deadline).await? {
+        (_, Outcome::Done) => Ok(()),
+        _ => {
+            Err(refused(format!("group {} is still deleting its old keys; try again", group.name)))
+        }
+    }
 }
 
 /// Adds the groups of these replicas to the ring, except those that have been in one before.
@@ -251,6 +306,15 @@ fn body(topology: &Topology, reports: &Reports, full: &[String]) -> RingBody {
         epoch: topology.epoch,
         done: topology.groups.iter().enumerate().all(is_settled),
         waiting: (!waiting.is_empty()).then(|| waiting.join(", and for ")),
+        partitioner: topology.partitioner.name().into(),
+        rules: topology
+            .partitioner
+            .rules()
+            .into_iter()
+            .flatten()
+            .map(ToString::to_string)
+            .collect(),
+        advice: reports.get(&topology.home).and_then(|home| home.advice.clone()),
         groups,
         moves,
     }
@@ -261,16 +325,17 @@ mod tests {
     use crate::protocol::moves::{HandedOver, Incoming, Moves, Ranges};
     use crate::types::ids::ClusterId;
     use crate::types::ring::hash::{HashRange, Token};
-    use crate::types::ring::topology::{Claim, Member};
+    use crate::types::ring::topology::Member;
 
     use super::*;
+    use crate::types::ring::partitioner::Partitioner;
 
     const EVERYTHING: HashRange = HashRange { after: Token(0), upto: Token(0) };
 
     fn ring(cluster: u64) -> Topology {
         let (cluster, home) = (ClusterId(cluster), GroupId(1));
         let groups = vec![Group { id: home, name: "red".into(), urls: Vec::new(), leaving: false }];
-        Topology { cluster, epoch: 1, vnodes: 1, home, groups }
+        Topology { cluster, epoch: 1, partitioner: Partitioner::Sha256 { vnodes: 1 }, home, groups }
     }
 
     /// A group with a key that is not in the ring.

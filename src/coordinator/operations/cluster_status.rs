@@ -36,7 +36,7 @@ pub(crate) async fn cluster<P: Peers>(
     Ok(ClusterBody {
         cluster: active.topology.cluster,
         epoch: active.topology.epoch,
-        vnodes: active.topology.vnodes,
+        vnodes: active.topology.partitioner.vnodes(),
         transactions: Transactions {
             single_shard: dispatcher.requests.single.get(),
             cross_shard: dispatcher.requests.cross_shard.get(),

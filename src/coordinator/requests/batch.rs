@@ -18,7 +18,6 @@ use crate::types::ids::{GroupId, Index};
 use crate::types::kv::consistency::GroupIndex;
 use crate::types::kv::txn::{Op, OpError, OpResult, Txn};
 use crate::types::kv::write_id::WriteId;
-use crate::types::ring::hash::Token;
 
 /// Sends each group a request with its operations.
 pub(crate) async fn batch<P: Peers>(
@@ -42,7 +41,7 @@ pub(crate) async fn batch<P: Peers>(
         let active = coordinator.dispatcher.ring.active_by(deadline).await?;
         let mut parts: BTreeMap<GroupId, (Vec<usize>, Vec<Op>)> = BTreeMap::new();
         for (number, op) in left.drain(..) {
-            let group = active.owner(Token::of_key(op.key())).id;
+            let group = active.owner(op.key()).id;
             let (numbers, ops) = parts.entry(group).or_default();
             numbers.push(number);
             ops.push(op);

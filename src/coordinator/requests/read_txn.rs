@@ -30,7 +30,6 @@ use crate::types::item::Item;
 use crate::types::key::Key;
 use crate::types::kv::txn::Txn;
 use crate::types::kv::txn::TxnOutcome;
-use crate::types::ring::hash::Token;
 
 /// The maximum number of rounds. If keys still change, the transaction falls back to locking.
 const ROUNDS_MAX: usize = 3;
@@ -61,7 +60,7 @@ async fn read_rounds<P: Peers>(
 ) -> Result<Option<Written>, Error> {
     let mut groups: BTreeMap<GroupId, (&Arc<GroupView>, BTreeSet<&Key>)> = BTreeMap::new();
     for key in txn.keys() {
-        let group = active.owner(Token::of_key(key));
+        let group = active.owner(key);
         groups.entry(group.id).or_insert_with(|| (group, BTreeSet::new())).1.insert(key);
     }
     let groups: Vec<(&Arc<GroupView>, Vec<Key>)> = groups

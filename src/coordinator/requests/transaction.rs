@@ -28,7 +28,6 @@ use crate::types::error::{Decline, Error};
 use crate::types::ids::GroupId;
 use crate::types::key::Key;
 use crate::types::kv::consistency::GroupIndex;
-use crate::types::ring::hash::Token;
 
 /// After this time without a message, others may end a transaction, because its coordinator may
 /// have died. The time doubles with each attempt.
@@ -89,10 +88,10 @@ impl<'a, P: Peers> TxnRetries<'a, P> {
         loop {
             let mut first: BTreeMap<GroupId, BTreeSet<Key>> = BTreeMap::new();
             for key in &self.keys {
-                first.entry(ring.owner(Token::of_key(key)).id).or_default().insert(key.clone());
+                first.entry(ring.owner(key).id).or_default().insert(key.clone());
             }
             if first.is_empty() {
-                first.insert(ring.owner(Token::of_key(&names::messages())).id, BTreeSet::new());
+                first.insert(ring.owner(&names::messages()).id, BTreeSet::new());
             }
             let mut groups = first.keys().filter_map(|id| ring.group(*id));
             // Without a leader in one group, the others would lock their keys in vain.
@@ -178,7 +177,7 @@ pub(super) struct GroupStep {
 
 impl<P: Peers> TxnAttempt<P> {
     pub(super) fn group_of(&self, key: &Key) -> GroupId {
-        self.ring.owner(Token::of_key(key)).id
+        self.ring.owner(key).id
     }
 
     /// Whether a step was sent.

@@ -19,6 +19,7 @@ use crate::retry::RequestKind;
 use crate::types::deadline::Deadline;
 use crate::types::error::Error;
 use crate::types::ids::GroupId;
+use crate::types::ring::hash::Token;
 use crate::types::ring::topology::Epoch;
 use crate::watch::{ChangeSource, ChangesFuture, Followed, Hub, Watch, Watcher};
 
@@ -33,21 +34,20 @@ pub(crate) async fn watch<P: Peers>(
     watch: Watch,
     deadline: Deadline,
 ) -> Result<Watcher, Error> {
-    // Keys with the same hash belong to one group.
-    let mut tokens = watch.filters.iter().map(Filter::token);
-    let first = tokens.next().flatten();
-    let token = first.filter(|_| tokens.all(|token| token == first));
     let mut active = dispatcher.ring.active_by(deadline).await?;
     loop {
         // A watch can't start while some of its keys have no owner.
         if watch.filters.iter().all(|filter| active.owner_since(&filter.span()).is_some())
             && let Some(mut groups) = watched(&active)
         {
-            if let Some(token) = token {
-                let owner = active.owner(token).id;
-                groups.retain(|group| group.id == owner);
-            }
-            let scope = token.map_or(Scope::Ring, Scope::Token);
+            // Keys with the same token belong to one group.
+            let mut keys = watch.filters.iter().map(Filter::representative);
+            let only = keys.next().flatten().filter(|first| {
+                keys.all(|key| key.is_some_and(|key| active.token(&key) == active.token(first)))
+            });
+            groups.retain(|group| only.as_ref().is_none_or(|key| active.owner(key).id == group.id));
+            let scope =
+                only.map_or(Scope::Ring, |key| Scope::Token(Token::sha256(key.hash_part())));
             let followed = Followed { scope, groups };
             match hub.watch(watch.clone(), followed, deadline).await {
                 Err(Error::WrongShard(_)) => {}

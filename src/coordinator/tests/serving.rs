@@ -304,7 +304,7 @@ async fn the_cluster_is_shown_in_time_although_members_hang() {
     let begun = Instant::now();
     let cluster = coordinator.cluster(timeout(1000)).await.expect("a ring");
     assert!(begun.elapsed() < Duration::from_secs(1), "{:?}", begun.elapsed());
-    assert_eq!((cluster.epoch, cluster.vnodes, cluster.groups.len()), (1, 100, 2));
+    assert_eq!((cluster.epoch, cluster.vnodes, cluster.groups.len()), (1, Some(100), 2));
     let share: f64 = cluster.groups.iter().map(|group| group.share).sum();
     assert!((share - 1.0).abs() < 1e-5, "{share}");
     for (group, gone) in cluster.groups.iter().zip(["http://shard-1:2", "http://shard-2:3"]) {

@@ -26,6 +26,7 @@ use crate::raft::replica::group::RaftGroup;
 use crate::raft::replica::options::ReplicaOptions;
 use crate::raft::replica::proposals::{self, JobQueues, QueuedJob};
 use crate::raft::replica::read_index::{self, ReadWaiter};
+use crate::raft::replica::workload::Workload;
 use crate::raft::replica::{Replica, ReplicaInner, execution};
 use crate::raft::replication::abandoned_leader::AbandonedLeader;
 use crate::raft::replication::append_stream::Extras;
@@ -115,6 +116,7 @@ impl Replica {
             proposals,
             reads,
             permits: Semaphore::new(REQUESTS_IN_FLIGHT_MAX),
+            workload: Workload::default(),
             inline_reads: Semaphore::new(Handle::current().metrics().num_workers()),
             backups: Semaphore::new(BACKUPS_IN_FLIGHT_MAX),
             memory_budget: MemoryBudget::new(options.max_memory),

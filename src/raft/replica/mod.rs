@@ -16,6 +16,7 @@ pub(crate) mod read_index;
 #[cfg(test)]
 pub(crate) mod simulation;
 pub(crate) mod status;
+pub(crate) mod workload;
 
 use std::io;
 use std::ops::Deref;
@@ -32,6 +33,7 @@ use crate::raft::replica::metrics::ReplicaCounters;
 use crate::raft::replica::options::ReplicaOptions;
 use crate::raft::replica::proposals::{JobQueues, QueuedJob};
 use crate::raft::replica::read_index::ReadWaiter;
+use crate::raft::replica::workload::Workload;
 use crate::raft::replication::snapshot_stream::{SnapshotReceiver, SnapshotSends};
 use crate::raft::shared::change_feed::ChangeFeed;
 use crate::raft::shared::comparison::DivergenceCheck;
@@ -75,6 +77,7 @@ pub(crate) struct ReplicaInner {
     pub(crate) snapshot_sends: SnapshotSends,
 
     pub(crate) counters: Arc<ReplicaCounters>,
+    pub(crate) workload: Workload,
     pub(crate) stopping: CancellationToken,
     pub(crate) tasks: TaskTracker,
 }

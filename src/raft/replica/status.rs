@@ -44,6 +44,7 @@ impl Replica {
             zone: self.options.zone.clone(),
             protocol: versions::versions().newest,
             level: state.level,
+            advice: self.workload.advice(&state),
             memory: MemoryReport {
                 max: self.options.max_memory.unwrap_or(0),
                 policy: self.options.memory_policy,
@@ -167,6 +168,7 @@ impl Replica {
             quorum,
             keys: state.map.len() as u64,
             bytes: state.map.bytes(),
+            ops_per_sec: self.workload.rate(),
             memory: MemoryBudget::accounted(),
             max_memory: self.options.max_memory,
             evicts: self.memory_budget.evicts(),

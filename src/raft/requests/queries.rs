@@ -79,8 +79,10 @@ impl Replica {
         let result = if may_wait {
             self.read_units(client, units, deadline).await?
         } else {
-            self.read_inline(deadline, |state, inputs| read::units(state, client, units, inputs))
-                .await?
+            self.read_inline(units.len(), deadline, |state, inputs| {
+                read::units(state, client, units, inputs)
+            })
+            .await?
         };
         if may_wait && matches!(result, Err(Abort::Locked(_))) || planted::bug(Bug::ReadTip) {
             let request = ClientWrite::Redis(Arc::clone(pipeline));
@@ -95,7 +97,7 @@ impl Replica {
         let own = txn.clone();
         let read =
             move |state: &State, inputs: &Inputs| (position(state), read::txn(state, &own, inputs));
-        let (at, result) = match self.read_inline(deadline, &read).await? {
+        let (at, result) = match self.read_inline(1, deadline, &read).await? {
             (_, Err(Abort::Timeout)) => self.read_long(read, deadline).await?,
             done => done,
         };
@@ -115,7 +117,9 @@ impl Replica {
         deadline: Deadline,
     ) -> Result<Result<Vec<Reply>, Abort>, Error> {
         let result = self
-            .read_inline(deadline, |state, inputs| read::units(state, client, units, inputs))
+            .read_inline(units.len(), deadline, |state, inputs| {
+                read::units(state, client, units, inputs)
+            })
             .await?;
         if !matches!(result, Err(Abort::Timeout)) {
             return Ok(result);
@@ -129,6 +133,7 @@ impl Replica {
 
     async fn read_inline<T>(
         &self,
+        operations: usize,
         deadline: Deadline,
         read: impl FnOnce(&State, &Inputs) -> T,
     ) -> Result<T, Error> {
@@ -137,6 +142,7 @@ impl Replica {
         if started > deadline.instant() {
             return Err(Error::Overloaded { queue: "the queue of reads".into() });
         }
+        self.workload.count(operations, started);
         // Not under the state's lock, for which Raft's threads would have to wait.
         let result = read(&self.state.frozen(), &self.read_inputs(inline_limit()));
         if host::now() - started > SHORT_READ_MAX {

@@ -16,6 +16,7 @@ use crate::raft::replica::Replica;
 use crate::store::state::State;
 use crate::types::deadline::Deadline;
 use crate::types::error::{Decline, Error};
+use crate::types::host;
 use crate::types::ids::Index;
 use crate::types::item::Version;
 use crate::types::key::Key;
@@ -117,6 +118,7 @@ impl Replica {
     }
 
     fn look_up(&self, key: &Key, consistency: Consistency) -> Result<Read, Error> {
+        self.workload.count(1, host::now());
         // Before the state is read, so that the state is never older than reported.
         let lag_ms = if consistency == Consistency::Stale { self.lag_ms() } else { None };
         let (item, at) = self.state.read(|state| {

@@ -13,6 +13,7 @@ use crate::raft::replica::proposals::JobAnswer;
 use crate::raft::requests::locks::until;
 use crate::types::deadline::Deadline;
 use crate::types::error::Error;
+use crate::types::host;
 use crate::types::ids::Index;
 use crate::types::kv::consistency::GroupIndex;
 use crate::types::kv::write_id::WriteId;
@@ -27,6 +28,7 @@ impl Replica {
         deadline: Deadline,
     ) -> Result<Written, Error> {
         self.admit()?;
+        self.workload.record(write, &self.state);
         if write.restores() {
             self.memory_budget.check_for_restore()?;
         }
@@ -47,6 +49,7 @@ impl Replica {
         deadline: Deadline,
     ) -> Result<StepReply, Error> {
         let _permit = self.permit()?;
+        self.workload.count(1, host::now());
         match self.ask_executor(Job::Step(Arc::clone(step)), None, deadline).await? {
             JobAnswer::Provisional(reply) => Ok(reply),
             JobAnswer::Applied(index, outcome, _) => {

@@ -95,7 +95,8 @@ fn remove_expired_fields(state: &mut State) {
     let (now, mut left) = (state.clock, EXPIRIES_MAX);
     let due = state.map.field_expiries().take_while(|(expires, _)| *expires <= now);
     let due = due.filter(|(_, key)| !state.open_txns.locks(key)).take(EXPIRIES_MAX);
-    let is_served = |key: &Key| state.moves.as_ref().is_none_or(|moves| !moves.hide(key));
+    let is_served =
+        |key: &Key| state.moves.as_ref().is_none_or(|moves| !moves.hide(state.token(key)));
     for key in due.map(|(_, key)| key).filter(is_served).collect::<Vec<_>>() {
         let Some(item) = state.map.get_large(&key).filter(|it| !it.is_expired(now)) else {
             continue;
@@ -124,7 +125,7 @@ fn remove_expired_keys(state: &mut State) {
     let expired = expired.filter(|(_, key)| !state.open_txns.locks(key)).take(EXPIRIES_MAX);
     let expired: Vec<(TimestampMs, Key)> = expired.collect();
     for (_, key) in &expired {
-        if hidden.as_ref().is_none_or(|moves| !moves.hide(key)) {
+        if hidden.as_ref().is_none_or(|moves| !moves.hide(state.token(key))) {
             let version = state.map.header(key).map_or(0, |header| header.version + 1);
             let (key, op, event) = (key.clone(), EffectOp::Delete, Some(KeyEvent::Expired));
             apply(state, &Effect { key, op, version, event }, state.clock);

@@ -15,7 +15,7 @@ use crate::store::state::State;
 use crate::types::ids::{GroupId, Index};
 use crate::types::item::Item;
 use crate::types::key::Key;
-use crate::types::ring::hash::{HashRange, Token};
+use crate::types::ring::hash::HashRange;
 use crate::types::ring::ranges::{contains, difference, intersection, union};
 
 /// Applies one step, or refuses it and changes nothing.
@@ -40,7 +40,14 @@ pub(super) fn step(state: &mut State, step: &MoveStep) -> Result<(), Refusal> {
             moves.discard(&ranges.0);
             moves.last_ended_move = current(state);
             let Taken { completed, keys_since: first, .. } = *taken;
-            state.report_move(KeysMoved::Departed { target: *target, first, completed, ranges });
+            let partitioner = state.partitioner().clone();
+            state.report_move(KeysMoved::Departed {
+                target: *target,
+                first,
+                completed,
+                ranges,
+                partitioner,
+            });
         }),
         MoveStep::TakeBack { target, started } => moves.end(*target, *started).map(|ranges| {
             moves.last_ended_move = current(state);
@@ -223,7 +230,7 @@ pub(crate) fn is_locked(state: &State, ranges: &[HashRange]) -> bool {
     !planted::bug(Bug::MoveLocked)
         && !txns.is_empty()
         && (difference(owned(state), ranges).is_empty()
-            || txns.locked().any(|key| contains(ranges, Token::of_key(key))))
+            || txns.locked().any(|key| contains(ranges, state.token(key))))
 }
 
 /// Evicts the oldest record if there are as many as a ring can have groups.
@@ -244,7 +251,7 @@ pub(super) fn delete_some(state: &mut State) {
     let mut keys = state.map.after(moves.deleted_up_to.as_ref());
     let (mut away, mut last) = (Vec::new(), None);
     for Stored { key, .. } in keys.by_ref().take(LOOKED_KEYS_MAX) {
-        if contains(&moves.to_delete.0, Token::of_key(last.insert(key.clone()))) {
+        if contains(&moves.to_delete.0, state.token(last.insert(key.clone()))) {
             away.push(key);
             if away.len() == DELETED_KEYS_MAX {
                 break;
@@ -269,7 +276,7 @@ pub fn end_all(state: &mut State) {
     let Some(moves) = state.moves.take() else { return };
     let incoming = moves.incoming.as_ref().map_or(&[][..], |incoming| &incoming.ranges.0);
     let foreign = union(&moves.to_delete.0, incoming);
-    let away = state.map.keys().filter(|key| contains(&foreign, Token::of_key(key)));
+    let away = state.map.keys().filter(|key| contains(&foreign, state.token(key)));
     for key in away.collect::<Vec<Key>>() {
         state.map.remove(&key);
     }

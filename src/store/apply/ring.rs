@@ -5,6 +5,7 @@ use std::sync::Arc;
 use crate::protocol::command::Refusal;
 use crate::store::state::State;
 use crate::types::ids::{ClusterId, GroupId};
+use crate::types::ring::partitioner::Partitioner;
 use crate::types::ring::topology::{Claim, Topology};
 
 /// Sets the group's identity and name. Idempotent; a different identity is refused.
@@ -25,6 +26,7 @@ pub(super) fn take_claim(state: &mut State, claim: &Claim) -> Result<(), Refusal
         if keys > 0 {
             return Err(Refusal::ForeignKeys { keys });
         }
+        rehash(state, &claim.topology.partitioner)?;
         let owner_since = state.applied.map_or(0, |id| id.index);
         state.claim = Some(Arc::new(Claim { owner_since, ..claim.clone() }));
         return Ok(());
@@ -37,8 +39,7 @@ pub(super) fn take_claim(state: &mut State, claim: &Claim) -> Result<(), Refusal
     if ours.topology != claim.topology && claim.topology.epoch <= epoch {
         return Err(Refusal::OldEpoch { epoch });
     }
-    set_topology(state, &claim.topology);
-    Ok(())
+    set_topology(state, &claim.topology)
 }
 
 /// Decides about the next topology of the ring, in the log of the home group.
@@ -55,14 +56,29 @@ pub(super) fn change_ring(state: &mut State, topology: &Topology) -> Result<(), 
     if state.group.as_ref().is_none_or(|(group, _)| *group != ours.home) {
         return Err(Refusal::NotHome);
     }
-    set_topology(state, topology);
-    Ok(())
+    set_topology(state, topology)
 }
 
-fn set_topology(state: &mut State, topology: &Topology) {
+fn set_topology(state: &mut State, topology: &Topology) -> Result<(), Refusal> {
+    rehash(state, &topology.partitioner)?;
     if let Some(claim) = &mut state.claim {
         Arc::make_mut(claim).topology = topology.clone();
     }
+    Ok(())
+}
+
+/// Prepares for a partitioner under which keys may have other tokens. No range may then separate
+/// some of the group's keys from others.
+fn rehash(state: &mut State, partitioner: &Partitioner) -> Result<(), Refusal> {
+    if state.partitioner().hashes_like(partitioner) {
+        return Ok(());
+    }
+    let owns_all = state.claim.as_ref().is_none_or(|claim| claim.owns_all());
+    if state.is_hiding() || !owns_all && !state.owns_nothing() {
+        return Err(Refusal::NotNow);
+    }
+    state.dedup.keys.forget_tokens();
+    Ok(())
 }
 
 pub(super) fn confirm(state: &mut State, cluster: ClusterId) -> Result<(), Refusal> {

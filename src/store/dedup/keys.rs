@@ -63,7 +63,7 @@ impl IdempotencyKeys {
         }
         // Keys have moved, so the same batch is now split differently. This sub-batch is new if it
         // shares no key with those already executed.
-        (!kept.named.tokens.is_disjoint(&named.tokens))
+        (kept.named.tokens.is_empty() || !kept.named.tokens.is_disjoint(&named.tokens))
             .then_some(Outcome::Declined(Decline::Regrouped))
     }
 
@@ -92,6 +92,14 @@ impl IdempotencyKeys {
         self.kept.insert(kept.named.key.clone(), kept);
     }
 
+    /// Forgets the tokens of all records, which then follow every range that moves.
+    pub(in crate::store) fn forget_tokens(&mut self) {
+        for (_, mut kept) in self.kept.clone() {
+            kept.named.tokens.clear();
+            self.keep(kept);
+        }
+    }
+
     /// Records a write, merged with what is known about other sub-batches of the same batch.
     pub(super) fn add(&mut self, mut new: KeyedWrite) {
         if let Some(kept) = self.kept.get(&new.named.key) {
@@ -99,7 +107,8 @@ impl IdempotencyKeys {
             if is_other || kept.named == new.named {
                 return;
             }
-            let tokens = kept.named.tokens.union(&new.named.tokens);
+            let are_known = !kept.named.tokens.is_empty() && !new.named.tokens.is_empty();
+            let tokens = kept.named.tokens.union(&new.named.tokens).filter(|_| are_known);
             new.named.tokens = tokens.copied().take(TXN_KEYS_MAX).collect();
             new.named.write = None;
             new.since = new.since.max(kept.since);

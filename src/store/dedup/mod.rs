@@ -29,6 +29,7 @@ use crate::types::clock::TimestampMs;
 use crate::types::error::Decline;
 use crate::types::ids::{Index, SessionId};
 use crate::types::kv::write_id::{IdempotencyKey, SessionWriteId};
+use crate::types::ring::partitioner::Partitioner;
 
 /// The results that a group remembers.
 #[derive(Clone, PartialEq, Debug, Default)]
@@ -45,11 +46,12 @@ pub(crate) fn keyed_id(
     key: &IdempotencyKey,
     batch: Option<u64>,
     write: &ClientWrite,
+    partitioner: &Partitioner,
 ) -> KeyedWriteId {
     KeyedWriteId {
         key: key.clone(),
         write: Some(hash_of_write(write)),
-        tokens: write.tokens(),
+        tokens: write.keys().map(|key| partitioner.token(key)).collect(),
         batch,
     }
 }

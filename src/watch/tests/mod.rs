@@ -16,6 +16,7 @@ use crate::protocol::watch::{Change, Event, Filter, HistoryEvent, KeysMoved};
 use crate::types::ids::Index;
 use crate::types::key::Key;
 use crate::types::ring::hash::{HashRange, Token};
+use crate::types::ring::partitioner::Partitioner;
 use crate::types::value::Value;
 use crate::watch::tail::matches;
 
@@ -427,7 +428,7 @@ impl Moving {
         let mut scope = Scope::Ring;
         if let [Filter::Key(watched)] = filters {
             let number = KEYS.iter().position(|key| *key == watched.as_str()).expect("a key");
-            scope = Scope::Token(Token::of_key(watched));
+            scope = Scope::Token(Token::sha256(watched.hash_part()));
             groups.retain(|group| group.id.0 == self.owners[number] as u64);
         }
         let followed = Followed { scope, groups };
@@ -463,10 +464,11 @@ impl Moving {
         if std::mem::take(&mut target.is_empty) {
             target.keys_since = completed;
         }
-        let token = Token::of_key(&key(number));
+        let token = Token::sha256(key(number).hash_part());
         let ranges = Ranges(vec![HashRange { after: Token(token.0 - 1), upto: token }]);
         let (target, first) = (GroupId(to as u64), target.keys_since);
-        let departed = KeysMoved::Departed { target, first, completed, ranges };
+        let partitioner = Partitioner::Sha256 { vnodes: 1 };
+        let departed = KeysMoved::Departed { target, first, completed, ranges, partitioner };
         source.last_ended_move = source.append([HistoryEvent::Moved(departed)]);
         self.owners[number] = to;
         source.is_empty = !self.owners.contains(&from);

@@ -16,6 +16,7 @@
 //! So that names stay unique, a client's own character from this range is written byte by byte,
 //! too.
 
+use std::borrow::Cow;
 use std::ops::RangeInclusive;
 
 use bytes::Bytes;
@@ -166,9 +167,15 @@ fn prefix(database: u8, name: &[u8]) -> String {
 
 /// The database and the name of a key.
 pub fn name(key: &Key) -> (u8, Bytes) {
+    let (database, name) = split(key);
+    (database, name.into_owned().into())
+}
+
+/// As [`name`], but a plain name is borrowed.
+pub fn split(key: &Key) -> (u8, Cow<'_, [u8]>) {
     let text = key.as_str();
     if is_plain(text) {
-        return (0, Bytes::copy_from_slice(text.as_bytes()));
+        return (0, text.as_bytes().into());
     }
     let (mut database, mut name) = (0, Vec::with_capacity(text.len()));
     for (at, character) in text.char_indices() {

@@ -1,17 +1,26 @@
 //! Changes to the groups of the ring, and their progress.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
+use crate::ring::colocation::ColocationRule;
 use crate::ring::topology::Epoch;
 
-/// A change of the groups that the ring should have. What is done already is not done twice.
+/// A change of the ring. What is done already is not done twice.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum RingChange {
     /// Adds the groups with members at these URLs.
     Add(Vec<String>),
     /// Moves all keys out of the group with this name, and takes it out of the ring.
     Remove(String),
+    /// Switches a ring of one group to the slots of Redis Cluster.
+    UseSlots,
+    /// Adds a colocation rule to a ring of one group, and switches it to slots.
+    Colocate(ColocationRule),
+    /// Removes such a rule.
+    Uncolocate(ColocationRule),
 }
 
 /// Body of `/ring`.
@@ -24,10 +33,29 @@ pub struct RingBody {
     /// What the ring waits for, if it can't go on.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub waiting: Option<String>,
+    /// How keys are hashed: `slots`, as in Redis Cluster, or `sha256`.
+    pub partitioner: String,
+    /// The colocation rules, in the order in which they are tried.
+    pub rules: Vec<String>,
+    /// What more groups would mean for recent writes. Only a ring of one group has this, and only
+    /// for users who may read all keys.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub advice: Option<ShardingAdvice>,
     /// The groups, by name.
     pub groups: Vec<RingGroup>,
     /// The moves under way.
     pub moves: Vec<RingMove>,
+}
+
+/// A sample of a leader's recent commands, scripts and transactions that can write.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
+pub struct ShardingAdvice {
+    /// The size of the sample.
+    pub sampled: u32,
+    /// Those whose declared keys could belong to several groups.
+    pub cross_shard: u32,
+    /// Colocation rules, each with the number of those that it would keep in one group.
+    pub suggestions: BTreeMap<String, u32>,
 }
 
 /// One group of the ring.

@@ -97,6 +97,9 @@ pub struct ReplicaStatus {
     pub keys: u64,
     /// The length of all keys and values, in bytes.
     pub bytes: u64,
+    /// The operations of clients that it has recently served per second.
+    #[serde(default)]
+    pub ops_per_sec: u64,
     /// The memory that its process uses, in bytes.
     pub memory: u64,
     /// The limit of that memory (`--max-memory`), in bytes.
@@ -193,8 +196,8 @@ pub struct ClusterBody {
     pub cluster: ClusterId,
     /// The topology's epoch.
     pub epoch: Epoch,
-    /// The number of vnodes of each group.
-    pub vnodes: u32,
+    /// The number of vnodes of each group; `null` if the ring has slots.
+    pub vnodes: Option<u32>,
     /// What this coordinator has executed since its start.
     #[serde(default)]
     pub transactions: Transactions,

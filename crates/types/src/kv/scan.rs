@@ -255,7 +255,7 @@ mod tests {
             }
             let key = Key::new(key).expect("a key");
             if let Some(tag) = span.tag() && span.holds(&key) {
-                prop_assert_eq!(Token::of_key(&tag), Token::of_key(&key), "{:?} {}", span, key);
+                prop_assert_eq!(tag.hash_part(), key.hash_part(), "{:?} {}", span, key);
             }
         }
 

@@ -1,18 +1,14 @@
 //! SHA-256, and the tokens and ranges of the hash ring.
-//!
-//! The token of a key is the first 8 bytes, big-endian, of the SHA-256 of its hashed part. Vnode
-//! `i` of group `g` has the token of the text `g#i`. Tokens depend only on names, so every
-//! coordinator computes the same ring.
 
 use std::fmt::{self, Write as _};
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
-use keyspace::redis::names;
 use ring::digest::{Context, Digest, SHA256, digest};
 use serde::{Deserialize, Serialize};
 
-use crate::key::Key;
+/// The bits of a token below its slot.
+const SLOT_SHIFT: u32 = 50;
 
 /// Bytes as hex digits.
 ///
@@ -64,17 +60,23 @@ impl Checksum {
 pub struct Token(pub u64);
 
 impl Token {
-    /// The token of a key.
-    pub fn of_key(key: &Key) -> Self {
-        names::staging_token(key).map_or_else(|| Self::of(key.hash_part()), Self)
+    /// The token of all keys of a Redis slot: the last point with these top 14 bits.
+    pub fn of_slot(slot: u16) -> Self {
+        Self(u64::from(slot) << SLOT_SHIFT | ((1 << SLOT_SHIFT) - 1))
+    }
+
+    /// The Redis slot that contains this point.
+    pub fn slot(self) -> u16 {
+        (self.0 >> SLOT_SHIFT) as u16
     }
 
     /// The token of vnode `vnode` of the group called `name`.
     pub fn of_vnode(name: &str, vnode: u32) -> Self {
-        Self::of(format!("{name}#{vnode}").as_bytes())
+        Self::sha256(format!("{name}#{vnode}").as_bytes())
     }
 
-    fn of(bytes: &[u8]) -> Self {
+    /// The first 8 bytes of a SHA-256, big-endian.
+    pub fn sha256(bytes: &[u8]) -> Self {
         let mut first = [0; 8];
         first.copy_from_slice(&sha256(bytes).as_ref()[..8]);
         Self(u64::from_be_bytes(first))
@@ -129,9 +131,8 @@ mod tests {
 
     #[test]
     fn the_hash_never_changes() {
-        let key = Key::new("a").expect("key");
         // SHA-256("a") = ca978112ca1bbdca…
-        assert_eq!(Token::of_key(&key), Token(0xca97_8112_ca1b_bdca));
-        assert_eq!(Token::of_vnode("a", 0), Token::of_key(&Key::new("a#0").expect("key")));
+        assert_eq!(Token::sha256(b"a"), Token(0xca97_8112_ca1b_bdca));
+        assert_eq!(Token::of_vnode("a", 0), Token::sha256(b"a#0"));
     }
 }

@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 use crate::ids::{ClusterId, GroupId, Index, NodeId};
 use crate::limits::{GROUPS_MAX, MEMBERS_MAX, RANGES_MAX};
 use crate::ring::hash::{HashRange, Token};
+use crate::ring::partitioner::Partitioner;
 use crate::ring::ranges;
 use keyspace::encoding::bounded::bounded;
 
@@ -32,7 +33,7 @@ pub struct Member {
 pub struct Group {
     /// Its identity.
     pub id: GroupId,
-    /// Its name, from which its tokens are computed.
+    /// Its name.
     pub name: String,
     /// The URLs of its members when the topology was written. They may have changed since.
     #[serde(deserialize_with = "bounded::<_, _, MEMBERS_MAX>")]
@@ -48,8 +49,8 @@ pub struct Topology {
     pub cluster: ClusterId,
     /// Its version.
     pub epoch: Epoch,
-    /// Tokens of each group.
-    pub vnodes: u32,
+    /// How keys and groups get their tokens.
+    pub partitioner: Partitioner,
     /// The home group.
     pub home: GroupId,
     /// The groups, sorted by name. Names and ids are unique.

@@ -20,6 +20,7 @@ use crate::retry::RequestKind;
 use crate::types::deadline::Deadline;
 use crate::types::host;
 use crate::types::ids::ClusterId;
+use crate::types::ring::partitioner::Partitioner;
 use crate::types::ring::topology::Topology;
 
 /// The pause before a coordinator claims a group again that has refused its claim.
@@ -74,12 +75,9 @@ impl<P: Peers> Claimer<P> {
 
     /// Serves a ring that is active.
     fn adopt(&self, topology: &Topology, view: &mut ClaimView, reports: &Reports) {
-        let Topology { cluster, epoch, vnodes, .. } = *topology;
-        if let Some(given) = view.vnodes.filter(|given| view.served.is_none() && *given != vnodes) {
-            tracing::warn!(
-                "--vnodes {given} is ignored: the ring exists with {vnodes} virtual nodes per group, \
-                 which can't change; remove the flag, or restore a backup into a new cluster"
-            );
+        let Topology { cluster, epoch, ref partitioner, .. } = *topology;
+        if let Some(given) = view.partitioner.as_ref().filter(|_| view.served.is_none()) {
+            warn_of_ignored_flags(given, partitioner);
         }
         view.served = Some(topology.clone());
         let previous = self.dispatcher.ring.active().ok();
@@ -89,7 +87,7 @@ impl<P: Peers> Claimer<P> {
                 group.learn(report);
             }
         }
-        tracing::info!(%cluster, epoch, vnodes, groups = active.groups.len(), "serving the ring");
+        tracing::info!(%cluster, epoch, partitioner = partitioner.name(), groups = active.groups.len(), "serving the ring");
         self.dispatcher.ring.publish(Arc::new(active));
     }
 
@@ -135,5 +133,24 @@ impl<P: Peers> Claimer<P> {
         }
         tracing::info!(%cluster, changes = proposals.len(), "changed the claims of the groups");
         None
+    }
+}
+
+/// Flags shape only a new ring.
+fn warn_of_ignored_flags(given: &Partitioner, existing: &Partitioner) {
+    if let Some(given) = given.vnodes().filter(|given| existing.vnodes() != Some(*given)) {
+        let tokens =
+            existing.vnodes().map_or("slots".into(), |it| format!("{it} virtual nodes per group"));
+        tracing::warn!(
+            "--vnodes {given} is ignored: the ring exists with {tokens}, which can't change; remove \
+             the flag, or restore a backup into a new cluster"
+        );
+    }
+    for rule in given.rules().unwrap_or_default() {
+        if !existing.rules().unwrap_or_default().contains(rule) {
+            tracing::warn!(
+                "--colocate {rule} is ignored: the ring exists; use `sage ring colocate`"
+            );
+        }
     }
 }

@@ -9,6 +9,7 @@ use crate::limits::VNODES_DEFAULT;
 use crate::protocol::command::{Action, Outcome, Refusal};
 use crate::protocol::peer::Identity;
 use crate::types::ids::ClusterId;
+use crate::types::ring::partitioner::Partitioner;
 use crate::types::ring::topology::{Group, Topology};
 
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -233,8 +234,9 @@ fn begin(view: &ClaimView, reports: &Reports) -> ClaimStep {
         let urls = group.members.iter().map(|member| member.url.clone()).collect();
         members.push(Group { id: *id, name: name.clone(), urls, leaving: false });
     }
-    let vnodes = view.vnodes.unwrap_or(VNODES_DEFAULT);
-    match (topology::first_topology(members, view.new_cluster, vnodes), &view.refused) {
+    let partitioner =
+        view.partitioner.clone().unwrap_or(Partitioner::Sha256 { vnodes: VNODES_DEFAULT });
+    match (topology::first_topology(members, view.new_cluster, &partitioner), &view.refused) {
         (Err(reason), _) => ClaimStep::Refuse(reason),
         (Ok(_), Some(refused)) => ClaimStep::Wait(refused.reason.clone()),
         (Ok(topology), None) => claim(&topology, reports, |_| true),

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::coordinator::reports::{Reports, combine};
 use crate::protocol::peer::Identity;
 use crate::types::ids::ClusterId;
+use crate::types::ring::partitioner::Partitioner;
 use crate::types::ring::topology::Topology;
 
 #[derive(Clone, Debug, Default)]
@@ -13,8 +14,8 @@ pub(crate) struct ClaimView {
     pub(crate) given: Vec<String>,
     /// The URLs of replicas in this process.
     pub(crate) own: Vec<String>,
-    /// The tokens of each group in a new ring, if `--vnodes` has chosen them.
-    pub(crate) vnodes: Option<u32>,
+    /// The partitioner of a new ring, unless it is the original's.
+    pub(crate) partitioner: Option<Partitioner>,
     /// The last answer from each URL, or why there was none.
     pub(crate) answers: BTreeMap<String, Result<Identity, String>>,
     /// The topology that this coordinator serves.

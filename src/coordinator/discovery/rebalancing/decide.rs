@@ -189,6 +189,7 @@ mod tests {
     use crate::types::ids::ClusterId;
     use crate::types::key::Key;
     use crate::types::ring::hash::Token;
+    use crate::types::ring::partitioner::Partitioner;
 
     const NAMES: [&str; 4] = ["east", "north", "south", "west"];
     const EAST: GroupId = GroupId(0);
@@ -203,7 +204,13 @@ mod tests {
             Group { id: GroupId(id), leaving: text.starts_with('-'), name, urls: Vec::new() }
         };
         let groups = groups.split(' ').map(group).collect();
-        Topology { cluster: ClusterId(1), epoch, vnodes: 1, home: EAST, groups }
+        Topology {
+            cluster: ClusterId(1),
+            epoch,
+            partitioner: Partitioner::Sha256 { vnodes: 1 },
+            home: EAST,
+            groups,
+        }
     }
 
     /// Each group owns what follows from `before`, and knows `topology`.
@@ -245,7 +252,7 @@ mod tests {
         let [after, upto] = ["east", "north"].map(|name| Token::of_vnode(name, 0));
         let range = HashRange { after, upto };
         assert_eq!(it, Move { source: NORTH, target: SOUTH, ranges: Ranges(vec![range]) });
-        let key = Token::of_key(&Key::new("user:1").expect("a key"));
+        let key = Token::sha256(Key::new("user:1").expect("a key").hash_part());
         assert!(range.contains(key));
         assert_eq!([after, key, upto].map(|token| token.0 >> 56), [0x4a, 0xab, 0xc8]);
 

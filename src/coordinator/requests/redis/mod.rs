@@ -47,7 +47,6 @@ use crate::types::host;
 use crate::types::ids::GroupId;
 use crate::types::key::Key;
 use crate::types::kv::consistency::Consistency;
-use crate::types::ring::hash::Token;
 use crate::users::Right;
 
 /// The size limit for the units of one request, in bytes.
@@ -166,7 +165,7 @@ impl<P: Peers> Router<P> {
                 .iter()
                 .all(|call| call.script.is_none() && !gather::has_hidden_keys(call));
         let key = keys.pop().unwrap_or_else(names::messages);
-        let group_of = |key: &Key| ring.owner(Token::of_key(key)).id;
+        let group_of = |key: &Key| ring.owner(key).id;
         let group = group_of(&key);
         let is_known_to_cross = |sha| {
             let crossed = self.cross_shard_scripts.lock().get(sha).copied();

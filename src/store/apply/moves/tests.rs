@@ -18,6 +18,7 @@ use crate::store::testing::{apply_action, commit, next_effect};
 use crate::types::codec;
 use crate::types::ids::{ClusterId, LogId, NodeId};
 use crate::types::item::{Expiry, Version};
+use crate::types::ring::partitioner::Partitioner;
 use crate::types::ring::topology::{Claim, Group, Topology};
 use crate::types::value::Value;
 
@@ -79,7 +80,13 @@ impl World {
         };
         let groups = (0..3).map(member).collect();
         let (cluster, home) = (ClusterId(1), group(0));
-        let topology = Topology { cluster, epoch: 1, vnodes: 1, home, groups };
+        let topology = Topology {
+            cluster,
+            epoch: 1,
+            partitioner: Partitioner::Sha256 { vnodes: 1 },
+            home,
+            groups,
+        };
         let state = |owned| State {
             applied: Some(LogId { term: 1, leader: NodeId(1), index: 0 }),
             claim: Some(Arc::new(Claim { topology: topology.clone(), owned, owner_since: 0 })),
@@ -339,7 +346,7 @@ fn the_example_in_the_documentation_is_true() {
 
 #[test]
 fn expired_keys_that_are_moving_do_not_hold_up_others() {
-    let token = Token::of_key(&key());
+    let token = Token::sha256(key().hash_part());
     let ranges = Ranges(vec![HashRange { after: token, upto: Token(token.0 - 1) }]);
     let incoming =
         Incoming { source: group(1), started: 1, ranges, parts: 0, keys: 0, ahead_ms: 0 };

@@ -6,6 +6,7 @@ use crate::coordinator::topology;
 use crate::protocol::command::Action;
 use crate::protocol::peer::Identity;
 use crate::types::ids::{ClusterId, GroupId, NodeId};
+use crate::types::ring::partitioner::Partitioner;
 use crate::types::ring::topology::{Epoch, Group, Member, Topology};
 
 fn member(group: u64, replica: u64) -> Member {
@@ -33,7 +34,7 @@ fn ring(cluster: u64, epoch: Epoch, groups: &[u64]) -> Topology {
     };
     let (cluster, home) = (ClusterId(cluster), GroupId(groups[0]));
     let groups = groups.iter().map(group).collect();
-    Topology { cluster, epoch, vnodes: 2, home, groups }
+    Topology { cluster, epoch, partitioner: Partitioner::Sha256 { vnodes: 2 }, home, groups }
 }
 
 fn claimed(group: u64, topology: &Topology, confirmed: bool) -> Identity {
@@ -45,8 +46,11 @@ fn claimed(group: u64, topology: &Topology, confirmed: bool) -> Identity {
 /// A view of these answers. All URLs are given.
 fn view(answers: impl IntoIterator<Item = Identity>) -> ClaimView {
     let answers = answers.into_iter().map(|answer| (answer.member.url.clone(), Ok(answer)));
-    let mut view =
-        ClaimView { vnodes: Some(2), new_cluster: ClusterId(99), ..ClaimView::default() };
+    let mut view = ClaimView {
+        partitioner: Some(Partitioner::Sha256 { vnodes: 2 }),
+        new_cluster: ClusterId(99),
+        ..ClaimView::default()
+    };
     view.answers = answers.collect();
     view.given = view.answers.keys().cloned().collect();
     view
@@ -105,7 +109,7 @@ fn an_impossible_ring_is_refused_with_a_reason() {
     decides(&view([identity(1, 1), twin]), "refuse: two groups are called g1");
     let two = [claimed(1, &ring(7, 1, &[1]), true), claimed(2, &ring(8, 1, &[2]), true)];
     decides(&view(two), "refuse: the shards belong to more than one ring");
-    let invalid = Topology { vnodes: 0, ..ring(7, 1, &[1]) };
+    let invalid = Topology { partitioner: Partitioner::Sha256 { vnodes: 0 }, ..ring(7, 1, &[1]) };
     let mut answer = claimed(1, &ring(7, 1, &[1]), true);
     answer.claim.as_mut().expect("claimed").topology = invalid;
     decides(&view([answer]), "refuse: the claim of group g1 is invalid: 0 vnodes");

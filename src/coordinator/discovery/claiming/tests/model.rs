@@ -19,6 +19,7 @@ use crate::protocol::peer::Identity;
 use crate::store::state::State;
 use crate::store::testing::{apply_action, write};
 use crate::types::ids::{ClusterId, GroupId, NodeId};
+use crate::types::ring::partitioner::Partitioner;
 use crate::types::ring::topology::{Claim, Group, Member, Topology};
 
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Default)]
@@ -115,7 +116,13 @@ impl World {
     fn claim(&self, cluster: ClusterId) -> Claim {
         let groups: Vec<Group> = self.members(cluster).iter().copied().map(group).collect();
         let home = groups[0].id;
-        let topology = Topology { cluster, epoch: 1, vnodes: 1, home, groups };
+        let topology = Topology {
+            cluster,
+            epoch: 1,
+            partitioner: Partitioner::Sha256 { vnodes: 1 },
+            home,
+            groups,
+        };
         Claim { topology, owned: Vec::new(), owner_since: 0 }
     }
 
@@ -139,7 +146,7 @@ impl World {
         let mut view = ClaimView {
             given: coordinator.given.iter().map(|&group| member(group).url).collect(),
             own: Vec::new(),
-            vnodes: Some(1),
+            partitioner: Some(Partitioner::Sha256 { vnodes: 1 }),
             answers,
             served: coordinator.served.map(|cluster| self.claim(cluster).topology),
             refused: coordinator.refused.map(refused),
