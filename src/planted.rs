@@ -64,6 +64,9 @@ bugs! {
     /// A leader that hands over keeps its lease, although its successor doesn't wait. Breaks
     /// linearizability. Visible as stale reads from a leader that hears nothing after a handover.
     KeepLease = "keep-lease",
+    /// A node delivers a message without waiting for its predecessors in other groups. Visible as
+    /// messages of one connection that overtake each other.
+    UnorderedMessages = "unordered-messages",
     /// A replica replies with success to an append that it refused because the leader's term is
     /// over. Breaks: a leader of an older term can't commit anything. Visible when a leader that
     /// was paused or isolated returns: its acknowledged writes are lost, and its reads are stale.

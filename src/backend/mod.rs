@@ -21,6 +21,9 @@ mod pool;
 use std::future::Future;
 use std::sync::Arc;
 
+use keyspace::effect::Predecessors;
+use parking_lot::Mutex;
+
 use crate::metrics::Measured;
 use crate::protocol::command::ClientWrite;
 use crate::protocol::kv::{Batched, Get, Read, WriteRequest, Written};
@@ -30,6 +33,7 @@ use crate::types::error::Error;
 use crate::types::http::members::{GroupChange, MemberBody, MemberChange};
 use crate::types::http::ring::{RingBody, RingChange};
 use crate::types::http::{ClusterBody, ReadyBody, ReplicaStatus, RouteBody};
+use crate::types::ids::GroupId;
 use crate::types::key::Key;
 use crate::types::kv::consistency::Consistency;
 use crate::types::kv::eviction::MemoryReport;
@@ -37,7 +41,7 @@ use crate::types::kv::scan::{Deleted, Scan, Scanned, Span};
 use crate::types::kv::statistics::ClusterNode;
 use crate::types::kv::txn::Op;
 use crate::types::kv::write_id::WriteId;
-use crate::watch::{Watch, Watcher};
+use crate::watch::{Channels, MessageFeed, MessageSink, Watch, Watcher};
 
 pub use backup::GroupBackup;
 pub use counters::RouterCounters;
@@ -123,18 +127,39 @@ pub trait Kv: Measured + Send + Sync + 'static {
     ) -> impl Future<Output = Result<Vec<GroupChange>, Error>> + Send;
 }
 
+/// The Redis connection that sends units, and what it asks of their execution.
+#[derive(Clone, Copy, Debug)]
+pub struct Origin<'a> {
+    /// The client.
+    pub client: &'a Arc<RedisClient>,
+    /// Where it has published so far. Execution updates this.
+    pub published: &'a Mutex<Predecessors>,
+    /// The group that should execute units without keys.
+    pub group: Option<GroupId>,
+    /// How fresh reads must be.
+    pub consistency: Consistency,
+    /// The deadline.
+    pub deadline: Deadline,
+}
+
 /// A store that executes the commands of Redis clients.
 pub trait RedisKv: Kv {
     /// Executes the first unit, and perhaps others. Returns the reply of each unit, or `None` if it
     /// was not executed; the list may be shorter than `units`. A unit is never executed before an
-    /// earlier one with the same key. `consistency` applies to reads.
+    /// earlier one with the same key.
     fn execute(
         &self,
-        client: &Arc<RedisClient>,
+        origin: Origin<'_>,
         units: &[Unit],
-        consistency: Consistency,
-        deadline: Deadline,
     ) -> impl Future<Output = Vec<Option<UnitResult>>> + Send;
+
+    /// Starts to pass the messages of these channels to `sink`.
+    fn messages(
+        &self,
+        channels: Arc<Channels>,
+        sink: MessageSink,
+        deadline: Deadline,
+    ) -> impl Future<Output = Result<MessageFeed, Error>> + Send;
 
     /// Whether any group has a leader that this process knows, or responds with all its members.
     fn reaches_a_group(&self) -> bool;

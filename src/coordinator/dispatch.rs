@@ -113,7 +113,7 @@ impl<P: Peers> Dispatcher<P> {
 
     /// Calls `send` with the group that `owner` chooses. If the keys move meanwhile, the request
     /// follows them.
-    async fn follow<T, F: Future<Output = Result<T, Error>>>(
+    pub(super) async fn follow<T, F: Future<Output = Result<T, Error>>>(
         &self,
         owner: impl Fn(&RingSnapshot) -> Result<&Arc<GroupView>, Error>,
         send: impl Fn(Arc<GroupView>) -> F,

@@ -49,7 +49,7 @@ use std::sync::Arc;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::backend::{CoordinatorApi, GroupBackup, Kv, RedisKv};
+use crate::backend::{CoordinatorApi, GroupBackup, Kv, Origin, RedisKv};
 use crate::coordinator::discovery::RingDiscovery;
 use crate::coordinator::dispatch::{Dispatcher, RequestCounts};
 use crate::coordinator::operations::{changing, cluster_status, members};
@@ -60,7 +60,7 @@ use crate::limits::ROUTE_MARGIN;
 use crate::metrics::{Measured, MetricsReport};
 use crate::protocol::command::ClientWrite;
 use crate::protocol::kv::{Batched, Get, Read, WriteRequest, Written};
-use crate::protocol::redis::{RedisClient, Unit, UnitResult};
+use crate::protocol::redis::{Unit, UnitResult};
 use crate::rpc::Dialer;
 use crate::types::deadline::Deadline;
 use crate::types::error::Error;
@@ -68,7 +68,6 @@ use crate::types::http::members::{GroupChange, MemberBody, MemberChange};
 use crate::types::http::ring::{RingBody, RingChange};
 use crate::types::http::{ClusterBody, ReadyBody, RouteBody};
 use crate::types::key::Key;
-use crate::types::kv::consistency::Consistency;
 use crate::types::kv::eviction::MemoryReport;
 use crate::types::kv::scan::{Deleted, Scan, Scanned, Span};
 use crate::types::kv::statistics::ClusterNode;
@@ -77,7 +76,7 @@ use crate::types::kv::write_id::WriteId;
 use crate::types::ring::partitioner::Partitioner;
 #[cfg(test)]
 use crate::types::ring::topology::Topology;
-use crate::watch::{Hub, Watch, Watcher};
+use crate::watch::{Channels, Hub, MessageFeed, MessageSink, Watch, Watcher};
 
 pub(crate) use self::peers::{LocalReplica, Peers};
 #[cfg(test)]
@@ -266,14 +265,19 @@ impl<P: Peers> Kv for Coordinator<P> {
 }
 
 impl<P: Peers> RedisKv for Coordinator<P> {
-    async fn execute(
+    async fn execute(&self, origin: Origin<'_>, units: &[Unit]) -> Vec<Option<UnitResult>> {
+        let deadline = origin.deadline.earlier_by(ROUTE_MARGIN);
+        self.router.execute(Origin { deadline, ..origin }, units).await
+    }
+
+    async fn messages(
         &self,
-        client: &Arc<RedisClient>,
-        units: &[Unit],
-        consistency: Consistency,
+        channels: Arc<Channels>,
+        sink: MessageSink,
         deadline: Deadline,
-    ) -> Vec<Option<UnitResult>> {
-        self.router.execute(client, units, consistency, deadline.earlier_by(ROUTE_MARGIN)).await
+    ) -> Result<MessageFeed, Error> {
+        self.dispatcher.ring.active_by(deadline).await?;
+        MessageFeed::start(&self.watchers, channels, sink, deadline).await
     }
 
     fn reaches_a_group(&self) -> bool {

@@ -4,6 +4,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use keyspace::redis::names;
+
 use crate::coordinator::group_view::GroupView;
 use crate::coordinator::reports::Reports;
 use crate::coordinator::ring::Ring;
@@ -129,6 +131,12 @@ impl RingSnapshot {
 
     pub(super) fn owner(&self, key: &Key) -> &Arc<GroupView> {
         &self.groups[self.owners.owner(self.token(key))]
+    }
+
+    /// A key that routes a request to a group, unless that owns nothing.
+    pub(super) fn key_in(&self, group: GroupId) -> Option<Key> {
+        let number = self.groups.iter().position(|it| it.id == group)?;
+        Some(names::staging(self.owned[number].as_ref()?.ranges.first()?.upto.0, 0))
     }
 
     /// The groups that may have keys of a span: only one if all its keys share a hash tag.

@@ -57,6 +57,7 @@ fn deadlines(tip: &Tip, effect: &Effect) -> usize {
         | EffectOp::Splice { .. }
         | EffectOp::Delete
         | EffectOp::Publish(_)
+        | EffectOp::PublishAfter(..)
         | EffectOp::Notify => 0,
     }
 }

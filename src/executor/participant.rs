@@ -107,6 +107,11 @@ impl Executor {
         let (txn, now, tip) = (step.txn, self.now_ms(), self.batches.tip.state());
         let owned = step.lock.iter().try_for_each(|key| tip.check_owned(key));
         owned.map_err(|wrong| Executed::Refused(wrong.into()))?;
+        // The deciding group logs the messages, and subscribers don't follow one that has left.
+        if tip.owns_nothing() && tip.group.as_ref().is_some_and(|(id, _)| *id == txn.decides) {
+            let epoch = tip.claim.as_ref().map_or(0, |claim| claim.topology.epoch);
+            return Err(Executed::Refused(WrongShard { epoch, successor: None }.into()));
+        }
         let new = step.lock.iter().filter(|key| self.subtxns.holder(key) != Some(&txn));
         let new: Vec<Key> = new.cloned().collect();
         if let Some(key) = new.iter().find(|key| self.is_locked(key)) {

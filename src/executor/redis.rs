@@ -104,6 +104,7 @@ impl UnitRunner<'_> {
         call: &Invocation,
         inputs: &Inputs,
     ) -> Result<Reply, Abort> {
+        db.predecessors.0.clone_from(&call.after.0);
         match call.command() {
             Ok(Command { run: Run::Script, .. }) => self.script(db, call),
             Ok(command) => function(db, command, call, inputs),

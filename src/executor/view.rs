@@ -98,7 +98,7 @@ impl View<'_> {
             ViewRole::Writer { subtxns, .. } => {
                 self.state.open_txns.locks(key) || subtxns.holder(key).is_some()
             }
-            ViewRole::Reader => return Err(Abort::Failed("ERR the request may only read".into())),
+            ViewRole::Reader => return Err(only_reads()),
         };
         if self.state.check_owned(key).is_err() {
             return Err(Abort::Foreign(key.clone()));
@@ -157,6 +157,10 @@ impl View<'_> {
     }
 }
 
+fn only_reads() -> Abort {
+    Abort::Failed("ERR the request may only read".into())
+}
+
 /// Fails if a user lacks the right for something.
 pub(crate) fn check_rights(
     user: Option<&User>,
@@ -179,7 +183,11 @@ impl Base for View<'_> {
             Permission::Read(key) => self.check_key(key, Right::Read),
             Permission::Write(key) => self.check_key(key, Right::Write),
             Permission::List(span) | Permission::Flush(span) => self.check_span(span),
-            Permission::Publish(_) => self.check_key(&names::messages(), Right::Write),
+            // Any group logs messages. They need no lock, because no request reads them.
+            Permission::Publish(_) => match self.role {
+                ViewRole::Reader | ViewRole::Lister => Err(only_reads()),
+                ViewRole::Writer { .. } | ViewRole::Participant(_) => Ok(()),
+            },
         }?)
     }
 
@@ -215,6 +223,10 @@ impl Base for View<'_> {
     fn key_near(&self, span: &Span, rank: usize) -> Option<Key> {
         let ranks = self.state.map.ranks(span);
         self.state.map.range(ranks.start + rank..ranks.end).next().map(|stored| stored.key)
+    }
+
+    fn group(&self) -> Option<u64> {
+        self.state.group.as_ref().map(|(id, _)| id.0)
     }
 
     fn token_of(&self, key: &Key) -> u64 {

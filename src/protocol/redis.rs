@@ -5,9 +5,9 @@ use std::ops::Deref;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use keyspace::command::{Access, Command};
+use keyspace::command::{Access, Command, Run};
 use keyspace::commands;
-use keyspace::effect::Message;
+use keyspace::effect::{Message, Predecessors};
 use keyspace::encoding::bounded::bounded;
 use keyspace::redis::args::Args;
 use keyspace::redis::error::CommandError;
@@ -37,7 +37,7 @@ impl RedisClient {
     /// Whether a transaction of the client may lock a key, which keeps its writers waiting.
     pub fn may_lock(&self, key: &Key) -> bool {
         let may_read = |user: &User| user.check_key(Right::Read, key).is_ok();
-        self.user.as_ref().is_none_or(may_read) || *key == names::messages()
+        self.user.as_ref().is_none_or(may_read)
     }
 }
 
@@ -97,6 +97,8 @@ pub struct Invocation {
     ///
     /// [`Abort::UnknownScript`]: keyspace::redis::error::Abort::UnknownScript
     pub script: Option<Bytes>,
+    /// What its messages must follow. The coordinator sets this.
+    pub after: Predecessors,
 }
 
 /// The arguments of a call, the first of which names its command. Clones share them.
@@ -164,7 +166,7 @@ impl<'de> Deserialize<'de> for Argv {
 impl Invocation {
     /// A call of a command that is not a script.
     pub fn new(database: u8, args: Argv) -> Self {
-        Self { database, args, script: None }
+        Self { database, args, script: None, after: Predecessors::default() }
     }
 
     /// The command, if it exists and the number of arguments fits.
@@ -202,15 +204,21 @@ impl Invocation {
         (is_sharded || name.eq_ignore_ascii_case(b"publish")).then(message)
     }
 
+    /// Whether the call can publish a message.
+    pub fn may_publish(&self) -> bool {
+        self.args.command.is_some_and(|command| {
+            command.access > Access::Read
+                && (matches!(command.run, Run::Script) || command.name.ends_with("publish"))
+        })
+    }
+
     /// Adds the declared keys. Invalid ones are left out: the command will fail on them.
     pub fn add_keys(&self, keys: &mut Vec<Key>) {
         let Ok(command) = self.command() else { return };
         let names = command.keys_of(&self.args);
         keys.extend(names.filter_map(|name| names::key(self.database, name).ok()));
-        match command.name {
-            "publish" | "spublish" => keys.push(names::messages()),
-            "sage.checkpoint" => keys.push(names::checkpoint(&self.args[1])),
-            _ => {}
+        if command.name == "sage.checkpoint" {
+            keys.push(names::checkpoint(&self.args[1]));
         }
     }
 }
@@ -223,6 +231,24 @@ impl Unit {
             Self::Exec(exec) => &exec.calls,
             Self::Stamp(_) | Self::LastId(_) => &[],
         }
+    }
+
+    /// The same unit with other commands.
+    #[must_use]
+    pub fn map_calls(&self, map: impl Fn(&Invocation) -> Invocation) -> Self {
+        match self {
+            Self::Call(call) => Self::Call(map(call)),
+            Self::Exec(exec) => {
+                let calls = exec.calls.iter().map(map).collect();
+                Self::Exec(Arc::new(Exec { watched: exec.watched.clone(), calls }))
+            }
+            Self::Stamp(_) | Self::LastId(_) => self.clone(),
+        }
+    }
+
+    /// Whether one of its commands can publish a message.
+    pub fn may_publish(&self) -> bool {
+        self.calls().iter().any(Invocation::may_publish)
     }
 
     /// The keys that the unit declares. Scripts and a few commands can use others, too.
@@ -247,6 +273,7 @@ impl Unit {
         let args = self.calls().iter().flat_map(|call| call.args.iter());
         let watched = if let Self::Exec(exec) = self { &exec.watched[..] } else { &[] };
         let watched = watched.iter().map(|(key, stamp)| key.as_bytes().len() + stamp.len() + 4);
-        args.map(|arg| arg.len() + 4).chain(watched).sum()
+        let after = self.calls().iter().map(|call| call.after.bytes());
+        args.map(|arg| arg.len() + 4).chain(watched).chain(after).sum()
     }
 }

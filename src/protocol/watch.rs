@@ -28,7 +28,7 @@ use crate::types::ring::partitioner::Partitioner;
 use crate::types::ring::ranges::contains;
 use crate::types::ring::topology::Epoch;
 use crate::types::value::Value;
-use keyspace::effect::Message;
+use keyspace::effect::{Message, Predecessors};
 use keyspace::encoding::bounded::bounded;
 use keyspace::event::KeyEvent;
 
@@ -156,13 +156,20 @@ pub struct Event {
     pub version: Version,
     /// The keyspace event for Redis clients.
     pub notice: Option<KeyEvent>,
+    /// For a message: what it must follow in other groups.
+    pub after: Option<Arc<Predecessors>>,
 }
 
 impl Event {
     /// The memory that the event counts for, in bytes.
     pub fn bytes(&self) -> usize {
         let channel = self.change.channel().map_or(0, Bytes::len);
-        self.key.as_bytes().len() + channel + self.change.payload_bytes() + EVENT_OVERHEAD_BYTES
+        let after = self.after.as_deref().map_or(0, Predecessors::bytes);
+        self.key.as_bytes().len()
+            + channel
+            + after
+            + self.change.payload_bytes()
+            + EVENT_OVERHEAD_BYTES
     }
 }
 
@@ -277,6 +284,8 @@ pub struct WatchBatch {
     pub owner_since: Index,
     /// Whether the group owns nothing, and has no events after `next`.
     pub is_over: bool,
+    /// The replica's wall clock, which shows the age of an event's [`Event::ts`].
+    pub wall_ms: TimestampMs,
 }
 
 impl WatchBatch {

@@ -22,9 +22,11 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use keyspace::command::Command;
+use keyspace::effect::Predecessors;
 use keyspace::redis::error::CommandError;
 use keyspace::redis::names;
 use keyspace::redis::reply::{Protocol, Reply};
+use parking_lot::Mutex;
 use tokio::sync::broadcast;
 use tokio_util::sync::CancellationToken;
 
@@ -61,6 +63,8 @@ pub(super) struct RespSession<K> {
     /// What `CLIENT LIST` shows; see [`RespSession::about`].
     about: ClientInfo,
     subscriber: Arc<Subscriber>,
+    /// See [`Origin::published`](crate::backend::Origin::published).
+    published: Mutex<Predecessors>,
     /// The commands since `MULTI`.
     queue: Option<MultiQueue>,
     watched: WatchedKeys,
@@ -112,6 +116,7 @@ impl<K: RedisKv> RespSession<K> {
             user: None,
             database: 0,
             about,
+            published: Mutex::default(),
             queue: None,
             watched: WatchedKeys::default(),
             caching: None,
@@ -274,7 +279,9 @@ impl<K: RedisKv> RespSession<K> {
             }
             "reset" => {
                 let about = ClientInfo { name: Bytes::new(), ..self.about.clone() };
-                *self = Self::with(Arc::clone(&self.server), about);
+                let mut fresh = Self::with(Arc::clone(&self.server), about);
+                fresh.published = std::mem::take(&mut self.published);
+                *self = fresh;
                 Ok(Reply::Status("RESET".into()))
             }
             "role" => Ok(server.role().await),

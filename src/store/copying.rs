@@ -216,7 +216,7 @@ mod tests {
 
     use super::*;
     use crate::store::testing::{apply_action, commit, next_effect, write};
-    use crate::types::ring::hash::HashRange;
+    use crate::types::ring::hash::{HashRange, Token};
 
     fn begin(state: &State) -> Copying {
         let everything = HashRange { after: Token(0), upto: Token(0) };

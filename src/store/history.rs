@@ -243,7 +243,7 @@ impl ChangeHistory {
             }
             Some(_) | None => return None,
         };
-        Some(Event { key: event.key.clone(), change, ..*event })
+        Some(Event { key: event.key.clone(), change, after: event.after.clone(), ..*event })
     }
 }
 
@@ -261,7 +261,14 @@ mod tests {
     fn event(key: &str, version: u64) -> Event {
         let value = Value::text("v");
         let change = Change::Put { value, expires: None };
-        Event { key: Key::new(key).expect("a key"), change, ts: 0, version, notice: None }
+        Event {
+            key: Key::new(key).expect("a key"),
+            change,
+            ts: 0,
+            version,
+            notice: None,
+            after: None,
+        }
     }
 
     fn values_of(prefix: &[u8]) -> Selection {

@@ -94,7 +94,8 @@ impl State {
         }
         let event = event();
         // Only the group that serves a key reports its changes.
-        let is_hidden = self.hidden().is_some_and(|hidden| hidden.hide(self.token(&event.key)))
+        let is_hidden = event.change.channel().is_none()
+            && self.hidden().is_some_and(|hidden| hidden.hide(self.token(&event.key)))
             || names::staging_token(&event.key).is_some();
         if let Some(changes) = self.changes.as_mut().filter(|_| !is_hidden) {
             changes.events.push(HistoryEvent::Change(event));

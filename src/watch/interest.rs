@@ -9,12 +9,11 @@
 //! stream of new names starves no reader.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use tokio::sync::watch;
 use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
 
 use crate::protocol::selection::{NameFilter, NameHash, Selection};
 use crate::protocol::watch::{ChangePosition, Filter};
@@ -29,8 +28,6 @@ pub enum Interest {
     Keys,
     /// The changes with their values.
     Values,
-    /// The messages of these channels. All watchers of a process must share one set.
-    Messages(Arc<Channels>),
 }
 
 impl Interest {
@@ -40,20 +37,11 @@ impl Interest {
         match self {
             Self::Keys => Selection { keys: keys(), ..Selection::default() },
             Self::Values => Selection { values: keys(), ..Selection::default() },
-            Self::Messages(it) => Selection { channels: it.filter(), ..Selection::default() },
-        }
-    }
-
-    /// Reports whether the selection grows from now on.
-    pub(super) fn growth(&self) -> Growth {
-        match self {
-            Self::Keys | Self::Values => Growth::default(),
-            Self::Messages(channels) => Growth(vec![channels.0.lock().grown.subscribe()]),
         }
     }
 }
 
-/// The channels that have subscribers in this process. Its watchers get every message that is
+/// The channels that have subscribers in this process. Its feed gets every message that is
 /// published after its channel was added.
 #[derive(Debug, Default)]
 pub struct Channels(Mutex<NameSet>);
@@ -69,25 +57,26 @@ impl Channels {
         self.0.lock().remove(name);
     }
 
-    fn filter(&self) -> NameFilter {
-        self.0.lock().filter()
+    /// The selection of their messages.
+    pub(super) fn selection(&self) -> (Selection, Growth) {
+        let mut names = self.0.lock();
+        let growth = Growth(vec![names.grown.clone()]);
+        (Selection { channels: names.filter(), ..Selection::default() }, growth)
     }
 }
 
 /// Reports whether a selection has got new names. Take it before the selection.
 #[derive(Debug, Default)]
-pub(super) struct Growth(Vec<watch::Receiver<()>>);
+pub(super) struct Growth(Vec<CancellationToken>);
 
 impl Growth {
     pub(super) fn has_happened(&self) -> bool {
-        self.0.iter().any(|grown| grown.has_changed().unwrap_or(true))
+        self.0.iter().any(CancellationToken::is_cancelled)
     }
 
     /// Waits for a new name.
     pub(super) async fn wait(&self) {
-        let wait =
-            |mut grown: watch::Receiver<()>| Box::pin(async move { grown.changed().await.is_ok() });
-        futures::future::select_all(self.0.iter().cloned().map(wait)).await;
+        futures::future::select_all(self.0.iter().map(|grown| Box::pin(grown.cancelled()))).await;
     }
 }
 
@@ -96,8 +85,6 @@ impl Growth {
 pub(super) struct Interests {
     keys: NameSet,
     values: NameSet,
-    /// With the position from which they are selected.
-    channels: Option<(Arc<Channels>, ChangePosition)>,
 }
 
 impl Interests {
@@ -112,15 +99,6 @@ impl Interests {
         let names = match interest {
             Interest::Keys => &mut self.keys,
             Interest::Values => &mut self.values,
-            Interest::Messages(channels) => {
-                let (shared, since) = self.channels.get_or_insert_with(|| {
-                    // The request in flight doesn't observe these channels yet.
-                    self.keys.grown.send_replace(());
-                    (Arc::clone(channels), next)
-                });
-                assert!(Arc::ptr_eq(shared, channels), "a process has two sets of channels");
-                return *since;
-            }
         };
         filters.iter().map(|filter| names.add(filter.name(), next)).max().unwrap_or(next)
     }
@@ -129,7 +107,6 @@ impl Interests {
         let names = match interest {
             Interest::Keys => &mut self.keys,
             Interest::Values => &mut self.values,
-            Interest::Messages(_) => return,
         };
         for filter in filters {
             names.remove(filter.name());
@@ -138,13 +115,11 @@ impl Interests {
 
     /// The selection for all watchers.
     pub(super) fn selection(&mut self) -> (Selection, Growth) {
-        let channels = self.channels.as_ref().map(|(channels, _)| channels);
-        let mut growth = vec![self.keys.grown.subscribe(), self.values.grown.subscribe()];
-        growth.extend(channels.map(|channels| channels.0.lock().grown.subscribe()));
+        let growth = vec![self.keys.grown.clone(), self.values.grown.clone()];
         let selection = Selection {
             keys: self.keys.filter(),
             values: self.values.filter(),
-            channels: channels.map(|channels| channels.filter()).unwrap_or_default(),
+            channels: NameFilter::default(),
         };
         (selection, Growth(growth))
     }
@@ -155,7 +130,8 @@ impl Interests {
 struct NameSet {
     names: BTreeMap<NameHash, NameUse>,
     filter: NameFilter,
-    grown: watch::Sender<()>,
+    /// Is cancelled and replaced with each new name.
+    grown: CancellationToken,
     /// `None` while all names are in use.
     sweep_at: Option<Instant>,
 }
@@ -181,7 +157,7 @@ impl NameSet {
         } else {
             self.filter = NameFilter::of(self.names.keys().copied());
         }
-        self.grown.send_replace(());
+        std::mem::take(&mut self.grown).cancel();
         next
     }
 

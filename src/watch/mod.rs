@@ -31,9 +31,10 @@
 //!   the source has of them. When keys depart to a new group, the watcher follows that group, too.
 //!   It follows a group that leaves the ring until the group's last event.
 //!
-//! [`watcher`] has an example.
+//! [`watcher`] has an example. Published [`messages`] have a reader of their own.
 
 mod interest;
+mod messages;
 mod tail;
 mod watcher;
 
@@ -70,6 +71,7 @@ use crate::types::ring::topology::{Epoch, WrongShard};
 use crate::watch::tail::{Tail, matches};
 
 pub use crate::watch::interest::{Channels, Interest};
+pub use crate::watch::messages::{MessageFeed, MessageSink};
 pub(crate) use crate::watch::watcher::Notification;
 pub use crate::watch::watcher::Watcher;
 
@@ -108,6 +110,11 @@ pub(crate) trait ChangeSource: Send + Sync + 'static {
 
     /// The groups of the ring. `None` until all of them have answered.
     fn groups(&self) -> Option<Vec<WatchedGroup>>;
+
+    /// The groups of the ring, whether they answer or not.
+    fn group_ids(&self) -> Vec<GroupId> {
+        self.groups().into_iter().flatten().map(|group| group.id).collect()
+    }
 }
 
 /// What a new watch follows.
@@ -296,21 +303,9 @@ impl Hub {
         deadline: Deadline,
     ) -> Result<WatchBatch, Error> {
         let bytes = u32::try_from(WATCH_STEP_BYTES).unwrap_or(u32::MAX);
-        let read = || {
-            let selection = interest.selection(filters);
-            self.source.read_old(
-                group,
-                WatchRequest { selection, from, bytes, ..at_end() },
-                deadline,
-            )
-        };
-        let growth = interest.growth();
-        let mut batch = read().await?;
-        if growth.has_happened() {
-            let stale_end = batch.next;
-            batch = read().await?;
-            batch.truncate(stale_end);
-        }
+        let request =
+            WatchRequest { selection: interest.selection(filters), from, bytes, ..at_end() };
+        let mut batch = self.source.read_old(group, request, deadline).await?;
         batch.events.retain(|(_, event)| matches(filters, &event.key));
         Ok(batch)
     }

@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::TimestampMs;
 use crate::collections::{Collection, Mutation};
+use crate::encoding::bounded::bounded;
 use crate::event::KeyEvent;
 use crate::item::{Expiry, Item, Version};
 use crate::key::Key;
@@ -69,6 +70,42 @@ pub enum EffectOp {
         /// When the value expires.
         expires: Expiry,
     },
+    /// As [`EffectOp::Publish`], but after the messages of its connection in other logs.
+    PublishAfter(Box<Message>, Predecessors),
+}
+
+/// The most [`Predecessors`]: as many as a ring can have groups.
+const PREDECESSORS_MAX: usize = 1024;
+/// The longest encoding of one, in bytes.
+const PREDECESSOR_BYTES: usize = 20;
+
+/// An entry in the log of a group.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct LogPosition {
+    /// The id of the group.
+    pub group: u64,
+    /// The index of the entry.
+    pub index: u64,
+}
+
+/// The last entry of each group in which a connection may have published: a vector clock.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct Predecessors(
+    #[serde(deserialize_with = "bounded::<_, _, PREDECESSORS_MAX>")] pub Vec<LogPosition>,
+);
+
+impl Predecessors {
+    /// Replaces the position in one group. Beyond the limit, the least recent group is forgotten.
+    pub fn advance(&mut self, position: LogPosition) {
+        self.0.retain(|known| known.group != position.group);
+        self.0.truncate(PREDECESSORS_MAX - 1);
+        self.0.insert(0, position);
+    }
+
+    /// An upper bound on the memory and on the encoding of the positions, in bytes.
+    pub fn bytes(&self) -> usize {
+        self.0.len() * PREDECESSOR_BYTES
+    }
 }
 
 /// A message to the subscribers of a channel.
@@ -85,7 +122,7 @@ pub struct Message {
 impl EffectOp {
     /// Whether the key's item stays as it is.
     pub fn is_signal(&self) -> bool {
-        matches!(self, Self::Publish(_) | Self::Notify)
+        matches!(self, Self::Publish(_) | Self::PublishAfter(..) | Self::Notify)
     }
 }
 
@@ -101,6 +138,9 @@ impl Effect {
             EffectOp::Splice { data, .. } => data.len(),
             EffectOp::Mutate(mutation) => mutation.bytes(),
             EffectOp::Publish(message) => message.channel.len() + message.data.len(),
+            EffectOp::PublishAfter(message, after) => {
+                message.channel.len() + message.data.len() + after.bytes()
+            }
             EffectOp::Delete | EffectOp::SetExpiry(_) | EffectOp::Notify => 0,
         };
         EFFECT_OVERHEAD_BYTES + self.key.as_bytes().len() + data
@@ -147,7 +187,7 @@ impl Effect {
                 self.mutate(&mut item, ts);
                 Some(item)
             }
-            EffectOp::Publish(_) | EffectOp::Notify => input,
+            EffectOp::Publish(_) | EffectOp::PublishAfter(..) | EffectOp::Notify => input,
         }
     }
 

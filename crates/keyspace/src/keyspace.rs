@@ -15,7 +15,7 @@ use rand::{RngExt, SeedableRng};
 
 use crate::TimestampMs;
 use crate::collections::{CollectionType, HashMutation, Mutation};
-use crate::effect::{Effect, Message};
+use crate::effect::{Effect, Message, Predecessors};
 use crate::item::{Item, PACKED_BYTES_MAX, Version};
 use crate::key::Key;
 use crate::limits::PAGE_BYTES;
@@ -80,6 +80,11 @@ pub trait Base {
 
     /// A number that rises when an absent key is created and deleted again.
     fn floor_of(&self, key: &Key) -> Version;
+
+    /// The id of the state's group, if it has one.
+    fn group(&self) -> Option<u64> {
+        None
+    }
 
     /// The point of a key on the ring, if the state is part of one.
     fn token_of(&self, _key: &Key) -> u64 {
@@ -169,6 +174,8 @@ pub struct Keyspace<'a> {
     pub context: Context,
     /// Its remaining time and reply memory.
     pub budget: Budget,
+    /// What the messages of the current command must follow.
+    pub predecessors: Predecessors,
     base: &'a dyn Base,
     writes: WriteSet,
     random: RefCell<SmallRng>,
@@ -185,8 +192,19 @@ impl<'a> Keyspace<'a> {
     /// Continues `writes` on top of `base`.
     pub fn new(base: &'a dyn Base, writes: WriteSet, context: Context, budget: Budget) -> Self {
         let random = RefCell::new(SmallRng::seed_from_u64(context.seed));
-        let (loaded, loaded_bytes, trimmed, lookups) = Default::default();
-        Self { context, budget, base, writes, random, loaded, loaded_bytes, trimmed, lookups }
+        let (predecessors, loaded, loaded_bytes, trimmed, lookups) = Default::default();
+        Self {
+            context,
+            budget,
+            predecessors,
+            base,
+            writes,
+            random,
+            loaded,
+            loaded_bytes,
+            trimmed,
+            lookups,
+        }
     }
 
     /// The changes of the request.

@@ -88,7 +88,11 @@ impl<P: Peers> Groups<P> {
             known.insert(group, Arc::clone(view));
         }
         let view = known.get(&group).map(Arc::clone);
-        view.ok_or_else(|| Error::unavailable(format!("group {group} is not in the ring")))
+        view.ok_or_else(|| {
+            // The group may have just joined.
+            self.dispatcher.ring.doubt(&active);
+            Error::unavailable(format!("group {group} is not in the ring"))
+        })
     }
 
     /// Reads from the follower in this process, if there is one. The leader is asked at the same
@@ -190,6 +194,11 @@ impl<P: Peers> ChangeSource for Groups<P> {
 
     fn epoch(&self) -> Epoch {
         self.dispatcher.ring.active().map_or(0, |active| active.topology.epoch)
+    }
+
+    fn group_ids(&self) -> Vec<GroupId> {
+        let active = self.dispatcher.ring.active();
+        active.iter().flat_map(|ring| &ring.groups).map(|group| group.id).collect()
     }
 
     fn groups(&self) -> Option<Vec<WatchedGroup>> {

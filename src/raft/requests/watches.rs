@@ -153,7 +153,7 @@ impl Replica {
             Ok(batch) => {
                 let is_over =
                     batch.is_empty() && settled.is_some_and(|last| batch.next.index > last);
-                Ok(WatchBatch { owner_since, is_over, ..batch })
+                Ok(WatchBatch { owner_since, is_over, wall_ms: self.time.now().wall_ms, ..batch })
             }
             Err(Compacted { oldest }) => {
                 let oldest = GroupIndex { group: at.group, index: oldest.saturating_sub(1) };

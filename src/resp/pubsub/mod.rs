@@ -1,15 +1,15 @@
 //! Publish/subscribe: messages from any node to the subscribers of this one.
 //!
 //! ```text
-//! PUBLISH ──▶ log of one group ──▶ relay: a watch ──▶ Index ──▶ Inbox ──▶ Subscriber ──▶ client
+//! PUBLISH ──▶ log of any group ──▶ relay: a feed ───▶ Index ──▶ Inbox ──▶ Subscriber ──▶ client
 //!                                  in each process                        patterns, rights
 //! ```
 //!
-//! A message is an effect that changes no key. All messages go through the log
-//! of one group. So subscribers at all nodes get them in the same order, and none is lost when a
-//! leader fails. Each process with subscribers watches this log once, for their channels. A second
-//! watch, of all keys without their values, gives the keyspace events and the invalidations for
-//! [`tracking`], while a client needs them.
+//! A message is an effect that changes no key. The group that executes a command logs its messages,
+//! so none is lost when a leader fails. Each process with subscribers reads all logs once, for
+//! their channels ([`MessageFeed`](crate::watch::MessageFeed)). A watch of all keys without their
+//! values gives the keyspace events and the invalidations for [`tracking`], while a client needs
+//! them.
 //!
 //! **Subscriptions change at a position in the log.** The relay lags behind the log. So before a
 //! client's subscriptions change, it waits for a [barrier](Broker::barrier): the relay delivers

@@ -7,9 +7,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::sync::{Mutex, mpsc, oneshot};
 use tokio::task::coop::consume_budget;
-use tokio::time::{sleep, timeout_at};
+use tokio::time::{sleep, timeout, timeout_at};
 
-use crate::backend::Kv;
+use crate::backend::{Kv, RedisKv};
 use crate::limits::REQUEST_TIMEOUT_DEFAULT;
 use crate::protocol::watch::{Change, Event, Filter, Since};
 use crate::resp::pubsub::inbox::{Inbox, LocalMessage};
@@ -17,7 +17,7 @@ use crate::resp::pubsub::index::SubscriptionIndex;
 use crate::resp::pubsub::{Broker, ChannelKind, EVENTS};
 use crate::types::deadline::Deadline;
 use crate::types::error::Error;
-use crate::watch::{Interest, Notification, Watch, Watcher};
+use crate::watch::{Interest, MessageFeed, Notification, Watch, Watcher};
 use keyspace::effect::Message;
 use keyspace::redis::error::CommandError;
 use keyspace::redis::{glob, names};
@@ -26,6 +26,9 @@ use keyspace::redis::{glob, names};
 const CLASSES: [&str; 2] = ["g$lshzxetd", "KEmn"];
 /// The most clients that share a round of barriers. Others wait for the next one.
 const WAITERS_MAX: usize = 4096;
+
+/// After this time without a barrier, the feed of messages ends unless it has subscribers.
+const FEED_LINGER: Duration = Duration::from_secs(5);
 
 /// How often a process with trackers checks that it gets all changes, and how long that may take.
 const TRACKING_CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -40,23 +43,22 @@ pub(in crate::resp) enum RelaySource {
 
 impl RelaySource {
     pub(in crate::resp) const ALL: [Self; 2] = [Self::Publishers, Self::Keys];
+}
 
-    /// A watcher at the end of the source.
-    async fn watch<K: Kv>(
-        self,
-        broker: &Broker,
-        kv: &K,
-        deadline: Deadline,
-    ) -> Result<Watcher, Error> {
-        let (filter, interest) = match self {
-            Self::Publishers => {
-                (Filter::Key(names::messages()), Interest::Messages(broker.index.lock().selected()))
-            }
-            Self::Keys => (Filter::Prefix(String::new()), Interest::Keys),
-        };
-        let since = Some(Since::Acknowledged);
-        kv.watch(Watch { filters: vec![filter], interest, since }, deadline).await
-    }
+/// What reads a source.
+enum RelayReader {
+    Messages(MessageFeed),
+    Keys(Box<Watcher>),
+}
+
+/// A watcher of all keys, at the end of their changes.
+async fn watch_keys(kv: &impl Kv, deadline: Deadline) -> Result<Watcher, Error> {
+    let filters = vec![Filter::Prefix(String::new())];
+    kv.watch(
+        Watch { filters, interest: Interest::Keys, since: Some(Since::Acknowledged) },
+        deadline,
+    )
+    .await
 }
 
 /// The queue of barriers of the task that follows a source, while there is one. The task starts and
@@ -67,6 +69,7 @@ type BarrierWaiter = oneshot::Sender<Result<(), Error>>;
 
 /// Why a relay ends.
 enum RelayStop {
+    /// It may have no subscribers.
     Unneeded,
     Failed(String),
 }
@@ -77,7 +80,7 @@ impl Broker {
     ///
     /// # Errors
     /// If a group does not answer by the deadline.
-    pub(in crate::resp) async fn follow<K: Kv>(
+    pub(in crate::resp) async fn follow<K: RedisKv>(
         self: &Arc<Self>,
         kv: &Arc<K>,
         source: RelaySource,
@@ -86,10 +89,20 @@ impl Broker {
         let follow = async {
             let mut relay = self.relays[source as usize].lock().await;
             if relay.is_none() && self.needs(source) {
-                let watcher = source.watch(self, &**kv, deadline).await?;
+                let reader = match source {
+                    RelaySource::Publishers => {
+                        let broker = Arc::clone(self);
+                        let sink = Box::new(move |change| broker.deliver_published(change));
+                        let channels = self.index.lock().selected();
+                        RelayReader::Messages(kv.messages(channels, sink, deadline).await?)
+                    }
+                    RelaySource::Keys => {
+                        RelayReader::Keys(Box::new(watch_keys(&**kv, deadline).await?))
+                    }
+                };
                 let (barriers, queue) = mpsc::channel(WAITERS_MAX);
                 *relay = Some(barriers);
-                tokio::spawn(Arc::clone(self).relay(Arc::clone(kv), source, watcher, queue));
+                tokio::spawn(Arc::clone(self).relay(Arc::clone(kv), source, reader, queue));
             }
             Ok(())
         };
@@ -189,13 +202,20 @@ impl Broker {
         self: Arc<Self>,
         kv: Arc<K>,
         source: RelaySource,
-        mut watcher: Watcher,
+        mut reader: RelayReader,
         mut queue: mpsc::Receiver<BarrierWaiter>,
     ) {
         let mut waiters = Vec::new();
         loop {
-            let round = self.round(&*kv, source, &mut watcher, &mut queue, &mut waiters);
-            let Err(stop) = round.await else { continue };
+            let round = match &mut reader {
+                RelayReader::Messages(feed) => {
+                    self.message_round(feed, &mut queue, &mut waiters).await
+                }
+                RelayReader::Keys(watcher) => {
+                    self.key_round(&*kv, watcher, &mut queue, &mut waiters).await
+                }
+            };
+            let Err(stop) = round else { continue };
             // A client that subscribes now waits for this lock, and then starts another relay.
             let mut relay = self.relays[source as usize].lock().await;
             match stop {
@@ -211,29 +231,58 @@ impl Broker {
                     }
                 }
             }
+            drop(reader);
             *relay = None;
             return;
         }
     }
 
-    /// Delivers messages until a client requests a barrier, and then up to the end of the log. One
-    /// round serves all requests made before it began, like a round of `ReadIndex`.
-    async fn round<K: Kv>(
+    /// Waits until clients request a barrier, and passes one for all of them.
+    async fn message_round(
+        &self,
+        feed: &MessageFeed,
+        queue: &mut mpsc::Receiver<BarrierWaiter>,
+        waiters: &mut Vec<BarrierWaiter>,
+    ) -> Result<(), RelayStop> {
+        let barrier = async {
+            timeout(FEED_LINGER, queue.recv_many(waiters, WAITERS_MAX)).await.ok()?;
+            Some(feed.barrier(Deadline::after(REQUEST_TIMEOUT_DEFAULT)).await)
+        };
+        let result = tokio::select! {
+            biased;
+            reason = feed.failed() => return Err(RelayStop::Failed(reason)),
+            result = barrier => result.ok_or(RelayStop::Unneeded)?,
+        };
+        for waiter in waiters.drain(..) {
+            waiter.send(result.clone()).ok();
+        }
+        Ok(())
+    }
+
+    fn deliver_published(&self, change: Change) {
+        let is_lost = matches!(change, Change::DroppedMessage(_));
+        if let Change::Message(message) | Change::DroppedMessage(message) = change {
+            self.deliver(LocalMessage { is_lost, ..LocalMessage::published(message) });
+        }
+    }
+
+    /// Delivers key events until a client requests a barrier, and then up to the end of the log.
+    /// One round serves all requests made before it began, like a round of `ReadIndex`.
+    async fn key_round<K: Kv>(
         &self,
         kv: &K,
-        source: RelaySource,
         watcher: &mut Watcher,
         queue: &mut mpsc::Receiver<BarrierWaiter>,
         waiters: &mut Vec<BarrierWaiter>,
     ) -> Result<(), RelayStop> {
         if waiters.is_empty() {
-            self.deliver_during(source, watcher, queue.recv_many(waiters, WAITERS_MAX)).await?;
+            self.deliver_during(watcher, queue.recv_many(waiters, WAITERS_MAX)).await?;
         }
         let deadline = Deadline::after(REQUEST_TIMEOUT_DEFAULT);
-        let end = self.deliver_during(source, watcher, source.watch(self, kv, deadline)).await?;
+        let end = self.deliver_during(watcher, watch_keys(kv, deadline)).await?;
         let mut result = end.map(|end| watcher.set_target(end.resume()));
         while result.is_ok() && !watcher.has_reached_target() {
-            self.deliver_next(source, watcher).await?;
+            self.deliver_next(watcher).await?;
             if deadline.has_passed() {
                 result = Err(timed_out());
             }
@@ -246,7 +295,6 @@ impl Broker {
 
     async fn deliver_during<T>(
         &self,
-        source: RelaySource,
         watcher: &mut Watcher,
         event: impl Future<Output = T>,
     ) -> Result<T, RelayStop> {
@@ -255,36 +303,20 @@ impl Broker {
             tokio::select! {
                 biased;
                 event = &mut event => return Ok(event),
-                delivered = self.deliver_next(source, watcher) => delivered?,
+                delivered = self.deliver_next(watcher) => delivered?,
             }
         }
     }
 
     /// Waits for a notification, and delivers its messages. Cancel-safe.
-    async fn deliver_next(
-        &self,
-        source: RelaySource,
-        watcher: &mut Watcher,
-    ) -> Result<(), RelayStop> {
+    async fn deliver_next(&self, watcher: &mut Watcher) -> Result<(), RelayStop> {
         consume_budget().await;
         if let Notification::Change { event, .. } =
             watcher.next().await.map_err(RelayStop::Failed)?
         {
-            match (source, &event.change) {
-                (RelaySource::Publishers, Change::Message(message)) => {
-                    self.deliver(LocalMessage::published(message.clone()));
-                }
-                (RelaySource::Publishers, Change::DroppedMessage(message)) => {
-                    self.deliver(LocalMessage {
-                        is_lost: true,
-                        ..LocalMessage::published(message.clone())
-                    });
-                }
-                (RelaySource::Publishers, _) => {}
-                (RelaySource::Keys, _) => self.report(&event),
-            }
+            self.report(&event);
         }
-        if self.needs(source) { Ok(()) } else { Err(RelayStop::Unneeded) }
+        if self.needs(RelaySource::Keys) { Ok(()) } else { Err(RelayStop::Unneeded) }
     }
 
     /// Sends the invalidations and the events of a change.
@@ -322,7 +354,7 @@ impl Broker {
     /// Sets `notify-keyspace-events`: the classes of events that a pattern such as `*` matches.
     /// Subscriptions that begin with `__key` get all events in any case, because a client may set
     /// this at one node and subscribe at another.
-    pub(in crate::resp) async fn set_events<K: Kv>(
+    pub(in crate::resp) async fn set_events<K: RedisKv>(
         self: &Arc<Self>,
         kv: &Arc<K>,
         classes: &[u8],

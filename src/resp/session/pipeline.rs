@@ -14,7 +14,7 @@ use tokio::task::coop::consume_budget;
 use tokio::task::yield_now;
 use tokio::time::timeout;
 
-use crate::backend::RedisKv;
+use crate::backend::{Origin, RedisKv};
 use crate::executor::read::without_state;
 use crate::limits::{REQUEST_TIMEOUT_DEFAULT, REQUEST_TIMEOUT_MAX};
 use crate::protocol::redis::{Invocation, Unit, UnitResult};
@@ -419,11 +419,14 @@ impl<K: RedisKv> RespSession<K> {
         consistency: Consistency,
     ) {
         let count = replies.iter().take_while(|reply| reply.is_none()).count();
-        let executed = self
-            .server
-            .kv
-            .execute(&self.sender(), &units[..count], consistency, self.deadline.soft())
-            .await;
+        let origin = Origin {
+            client: &self.sender(),
+            published: &self.published,
+            group: None,
+            consistency,
+            deadline: self.deadline.soft(),
+        };
+        let executed = self.server.kv.execute(origin, &units[..count]).await;
         for (slot, reply) in replies.iter_mut().zip(executed) {
             *slot = reply;
         }

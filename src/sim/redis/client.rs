@@ -66,6 +66,8 @@ pub(super) struct SimClient<'a> {
     stream: Option<RespStream>,
     /// The coordinator of the connection.
     pub(super) node: HostAddr,
+    /// Identifies the connection.
+    pub(super) connection: u32,
     /// How long the client waits for the replies to one pipeline.
     pub(super) timeout: Duration,
     /// How long the client waits before it reads them.
@@ -75,7 +77,7 @@ pub(super) struct SimClient<'a> {
 impl<'a> SimClient<'a> {
     pub(super) fn new(shared: &'a ClientContext) -> Self {
         let timeout = Duration::from_millis(one_of(&TIMEOUTS_MS) as u64);
-        Self { shared, stream: None, node: 0, timeout, read_delay: Duration::ZERO }
+        Self { shared, stream: None, node: 0, connection: 0, timeout, read_delay: Duration::ZERO }
     }
 
     /// A request with a new id.
@@ -91,14 +93,58 @@ impl<'a> SimClient<'a> {
     /// Sends requests as one pipeline, on a new connection if necessary.
     pub(super) async fn send(&mut self, requests: &[SimRequest]) -> Vec<SimOutcome> {
         if self.stream.is_none() || percent(WANDER_PERCENT) {
-            self.node = one_of(&self.shared.coordinators);
-            let ClientContext { net, coordinators, .. } = self.shared;
-            let (from, url) =
-                (net::From { net: net.clone(), addr: coordinators.end }, net::url(self.node));
-            let connected = timeout(CONNECT_TIMEOUT, from.connect(&url)).await;
-            self.stream = connected.ok().and_then(Result::ok).map(BufReader::new);
+            self.connect().await;
         }
         self.send_connected(requests).await
+    }
+
+    async fn connect(&mut self) {
+        self.connection = self.shared.next_id();
+        self.node = one_of(&self.shared.coordinators);
+        let ClientContext { net, coordinators, .. } = self.shared;
+        let (from, url) =
+            (net::From { net: net.clone(), addr: coordinators.end }, net::url(self.node));
+        let connected = timeout(CONNECT_TIMEOUT, from.connect(&url)).await;
+        self.stream = connected.ok().and_then(Result::ok).map(BufReader::new);
+    }
+
+    /// Subscribes to plain and sharded channels on a new connection. Returns whether that worked.
+    pub(super) async fn subscribe(&mut self, channels: &[&str]) -> bool {
+        self.connect().await;
+        let Some(stream) = &mut self.stream else { return false };
+        let subscribe = async {
+            for command in ["SUBSCRIBE", "SSUBSCRIBE"] {
+                let args = [command].iter().chain(channels).map(ToString::to_string).collect();
+                let mut replies = Vec::new();
+                exchange(stream, &[vec![args]], Duration::ZERO, &mut replies).await.ok()?;
+                let mut reply = replies.pop()?;
+                // The last confirmation counts all channels. Messages may precede it.
+                loop {
+                    let Reply::Array(push) = reply else { return None };
+                    if push.last() == Some(&Reply::count(channels.len())) {
+                        break;
+                    }
+                    reply = read(stream).await.ok()?;
+                }
+            }
+            Some(())
+        };
+        timeout(self.timeout, subscribe).await == Ok(Some(()))
+    }
+
+    /// Waits up to `time` for a message, and adds it. Returns whether the connection is still open.
+    pub(super) async fn listen(&mut self, time: Duration, received: &mut Vec<u32>) -> bool {
+        let Some(stream) = &mut self.stream else { return false };
+        if timeout(time, stream.fill_buf()).await.is_err() {
+            return true;
+        }
+        let Ok(Ok(Reply::Array(push))) = timeout(self.timeout, read(stream)).await else {
+            return false;
+        };
+        let id = numbers(&push[2])[0].try_into().expect("an id");
+        self.shared.net.record(format_args!("r{id} is delivered at {}", self.node));
+        received.push(id);
+        true
     }
 
     /// Sends requests as one pipeline. They fail if the last connection has ended.

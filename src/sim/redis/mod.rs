@@ -6,6 +6,7 @@
 //! lists     appends and reads, which must be strictly serializable
 //! queues    pushes, pops and moves, also blocking ones
 //! units     random commands that add and remove data, which must take effect atomically
+//! messages  published messages, which keep the order of their connection
 //! time      TIME in scripts
 //! backlog   collections that are larger than a chunk
 //! ```
@@ -13,6 +14,7 @@
 mod backlog;
 mod client;
 mod lists;
+mod messages;
 mod queues;
 mod request;
 mod time;
@@ -33,6 +35,7 @@ use crate::sim::random::{below, one_of, percent};
 use crate::sim::redis::backlog::JobBacklog;
 use crate::sim::redis::client::{ClientContext, SimClient};
 use crate::sim::redis::lists::Lists;
+use crate::sim::redis::messages::Messages;
 use crate::sim::redis::queues::Queues;
 use crate::sim::redis::request::{Method, SimOutcome};
 use crate::sim::redis::time::Times;
@@ -58,6 +61,7 @@ const LARGE_READ: &str = "EVAL_RO return(string.rep('x',300000)) 0";
 pub(in crate::sim) struct RedisClients {
     shared: ClientContext,
     lists: Lists,
+    messages: Messages,
     queues: Queues,
     times: Times,
     units: Units,
@@ -78,6 +82,7 @@ impl RedisClients {
         Arc::new(Self {
             shared: ClientContext::new(net, coordinators, config),
             lists: Lists::default(),
+            messages: Messages::default(),
             queues: Queues::default(),
             times: Times::default(),
             units: Units::default(),
@@ -96,12 +101,14 @@ impl RedisClients {
                 if only_units { 100 } else { UNITS_PERCENT[below(UNITS_PERCENT.len())] };
             let has_backlog = !only_units && percent(BACKLOG_PERCENT);
             let clients = join_all((0..CLIENTS).map(|_| self.work(units_percent, has_backlog)));
-            tokio::join!(biased; clients, self.read_slowly());
+            let messages = self.messages.run(&self.shared, &self.is_ending);
+            tokio::join!(biased; clients, messages, self.read_slowly());
             let mut client = SimClient::new(&self.shared);
             if has_backlog {
                 self.backlog.read_all(&mut client).await;
             }
             self.units.read_all(&mut client).await;
+            self.messages.check_delivery(&self.shared).await;
             if !only_units {
                 self.lists.read_all(&mut client).await;
                 self.queues.read_all(&mut client).await;
@@ -169,7 +176,14 @@ impl RedisClients {
     pub(in crate::sim) fn violations(&self, evictions: &Evictions) -> Vec<String> {
         let seen = self.shared.violations.lock().clone();
         let units = self.units.violations(evictions);
-        [seen, units, self.lists.violations(), self.queues.violations(), self.times.violations()]
-            .concat()
+        [
+            seen,
+            units,
+            self.messages.violations(),
+            self.lists.violations(),
+            self.queues.violations(),
+            self.times.violations(),
+        ]
+        .concat()
     }
 }

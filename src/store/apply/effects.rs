@@ -21,7 +21,9 @@ pub(super) fn apply(state: &mut State, effect: &Effect, ts: TimestampMs) {
     let ts = if planted::bug(Bug::OwnClock) { SystemClock.now_ms() } else { ts };
     let Effect { key, op, version, event } = effect;
     let (mut change, ts) = match op {
-        EffectOp::Publish(message) => (Change::Message((**message).clone()), ts),
+        EffectOp::Publish(message) | EffectOp::PublishAfter(message, _) => {
+            (Change::Message((**message).clone()), ts)
+        }
         EffectOp::Notify => (Change::Notice, ts),
         EffectOp::Mutate(_) => {
             let mutate = |item: &mut Item| {
@@ -38,12 +40,29 @@ pub(super) fn apply(state: &mut State, effect: &Effect, ts: TimestampMs) {
         | EffectOp::SetExpiry(_)
         | EffectOp::Splice { .. } => replace(state, effect, state.map.get(effect.input()), ts),
     };
-    let is_logged =
-        matches!(op, EffectOp::Put { .. } | EffectOp::Restore(_) | EffectOp::Publish(_));
+    let is_logged = matches!(
+        op,
+        EffectOp::Put { .. }
+            | EffectOp::Restore(_)
+            | EffectOp::Publish(_)
+            | EffectOp::PublishAfter(..)
+    );
     if let Some(changes) = state.changes.as_mut().filter(|_| !is_logged) {
         changes.bound_derived(&mut change);
     }
-    state.report(|| Event { key: key.clone(), change, ts, version: *version, notice: *event });
+    let after = if let EffectOp::PublishAfter(_, after) = op {
+        Some(Arc::new(after.clone()))
+    } else {
+        None
+    };
+    state.report(|| Event {
+        key: key.clone(),
+        change,
+        ts,
+        version: *version,
+        notice: *event,
+        after,
+    });
 }
 
 /// Replaces or removes the item of a key. Returns what watchers see, and the time of that.

@@ -62,9 +62,11 @@ fn of_effects(state: &State, effects: &[Effect]) -> usize {
             EffectOp::Mutate(mutation) => {
                 return 1 + mutation.work(held().and_then(Value::as_collection));
             }
-            EffectOp::Delete | EffectOp::SetExpiry(_) | EffectOp::Publish(_) | EffectOp::Notify => {
-                0
-            }
+            EffectOp::Delete
+            | EffectOp::SetExpiry(_)
+            | EffectOp::Publish(_)
+            | EffectOp::PublishAfter(..)
+            | EffectOp::Notify => 0,
             EffectOp::Put { .. } | EffectOp::Restore(_) => effect.bytes(),
             EffectOp::Splice { data, .. } => {
                 let string = held().and_then(Value::as_string);

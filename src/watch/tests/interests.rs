@@ -54,21 +54,30 @@ impl Distant {
 async fn a_stream_of_new_channels_neither_loses_nor_delays_messages() {
     let (group, hub) = Distant::start();
     let channels = Arc::new(Channels::default());
-    let interest = Interest::Messages(Arc::clone(&channels));
-    let watch = Watch { filters: vec![Filter::Key(names::messages())], interest, since: None };
-    let followed = Followed { scope: Scope::Ring, groups: group.groups().unwrap() };
-    let mut watcher = hub.watch(watch, followed, Deadline::after(WATCH_LINGER)).await.unwrap();
+    let (sender, mut received) = tokio::sync::mpsc::unbounded_channel();
+    let sink = Box::new(move |change: Change| drop(sender.send(change.channel().cloned())));
+    let feed = MessageFeed::start(&hub, Arc::clone(&channels), sink, Deadline::after(WATCH_LINGER));
+    let _feed = feed.await.unwrap();
     let publisher = tokio::spawn(async move {
         for version in 0..600_u64 {
             let channel = Bytes::from(version.to_string());
             channels.add(NameHash::exact(&channel));
             let change = Change::Message(Message { channel, data: "m".into(), is_sharded: false });
             let key = names::messages();
-            group.record(HistoryEvent::Change(Event { key, change, ts: 0, version, notice: None }));
+            group.record(HistoryEvent::Change(Event {
+                key,
+                change,
+                ts: 0,
+                version,
+                notice: None,
+                after: None,
+            }));
             sleep(LATENCY / 5).await;
         }
     });
-    assert_eq!(changes(&mut watcher, 500).await, (0..500).collect::<Vec<_>>());
+    for number in 0..500 {
+        assert_eq!(received.recv().await.flatten(), Some(number.to_string().into()));
+    }
     assert!(!publisher.is_finished());
 }
 

@@ -61,6 +61,7 @@ fn change(key: &str, version: u64) -> HistoryEvent {
     let change = Change::Put { value: Value::text("v"), expires: None };
     HistoryEvent::Change(Event {
         notice: None,
+        after: None,
         key: Key::new(key).expect("a key"),
         change,
         ts: 0,

@@ -172,7 +172,13 @@ impl Keyspace<'_> {
     /// Publishes a message, atomically with the other effects.
     pub fn publish(&mut self, message: Message) -> Result<()> {
         self.base.check(Permission::Publish(&message))?;
-        let op = EffectOp::Publish(Box::new(message));
+        // The order of the own log needs no record.
+        self.predecessors.0.retain(|position| Some(position.group) != self.base.group());
+        let op = if self.predecessors.0.is_empty() {
+            EffectOp::Publish(Box::new(message))
+        } else {
+            EffectOp::PublishAfter(Box::new(message), self.predecessors.clone())
+        };
         self.push(Effect { key: names::messages(), op, version: 0, event: None }).map(drop)
     }
 

@@ -60,7 +60,8 @@ pub fn key(database: u8, name: &[u8]) -> Result<Key, KeyError> {
     Key::new(prefix(database, name) + if name.is_empty() { "\u{10FF00}" } else { "" })
 }
 
-/// The key of all messages.
+/// The key in the effects of all messages, whatever group logs them. Its owner executes commands
+/// without keys.
 ///
 /// # Panics
 /// Never: it is short.

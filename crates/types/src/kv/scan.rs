@@ -228,7 +228,6 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::ring::hash::Token;
 
     fn key(text: &str) -> Key {
         Key::new(text).expect("a key")

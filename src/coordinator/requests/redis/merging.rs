@@ -8,8 +8,8 @@ use std::collections::{BTreeSet, VecDeque};
 use std::mem;
 use std::sync::Arc;
 
+use keyspace::effect::LogPosition;
 use keyspace::redis::error::Abort;
-use keyspace::redis::reply::Reply;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::time::timeout_at;
@@ -29,6 +29,9 @@ use crate::types::key::Key;
 /// A transaction takes no further units once it has this many.
 pub(super) const UNITS_MAX: usize = 64;
 
+/// The replies to the first units of a connection, and the entry that has decided them.
+type TxnReplies = (Vec<UnitResult>, Option<LogPosition>);
+
 /// The units of one connection, which wait for a transaction.
 #[derive(Debug)]
 struct TxnWaiter {
@@ -37,8 +40,7 @@ struct TxnWaiter {
     /// Their declared keys.
     keys: BTreeSet<Key>,
     deadline: Deadline,
-    /// Gets the replies to the first units.
-    sender: oneshot::Sender<Vec<UnitResult>>,
+    sender: oneshot::Sender<TxnReplies>,
 }
 
 #[derive(Debug, Default)]
@@ -59,7 +61,7 @@ impl MergeQueue {
         for waiter in mem::take(&mut self.waiters) {
             if waiter.deadline.hard().has_passed() || waiter.sender.is_closed() {
                 let late = Error::unavailable("other transactions have kept the keys for too long");
-                waiter.sender.send(vec![error(late); waiter.units.len()]).ok();
+                waiter.sender.send((vec![error(late); waiter.units.len()], None)).ok();
                 continue;
             }
             let taken = || waiter.keys.iter().filter(|key| self.busy.contains(*key));
@@ -107,7 +109,7 @@ impl<P: Peers> Merger<P> {
         client: &Arc<RedisClient>,
         units: Vec<Unit>,
         deadline: Deadline,
-    ) -> Vec<Option<UnitResult>> {
+    ) -> TxnReplies {
         let (sender, mut replies) = oneshot::channel();
         let (keys, count) = (
             units
@@ -131,7 +133,8 @@ impl<P: Peers> Merger<P> {
                 self.start(&mut queue, Vec::new());
             }
         }
-        let stopped = |_| vec![error(Error::outcome_unknown("the coordinator is stopping")); count];
+        let stopped =
+            |_| (vec![error(Error::outcome_unknown("the coordinator is stopping")); count], None);
         let replies =
             if let Ok(replies) = timeout_at(deadline.hard().instant().into(), &mut replies).await {
                 replies
@@ -140,7 +143,7 @@ impl<P: Peers> Merger<P> {
                 self.start(&mut self.queue.lock(), Vec::new());
                 replies.await
             };
-        replies.unwrap_or_else(stopped).into_iter().map(Some).collect()
+        replies.unwrap_or_else(stopped)
     }
 
     /// Starts the transactions that are ready. Returns those of `running`, with more waiters.
@@ -170,31 +173,26 @@ impl<P: Peers> Merger<P> {
         let result = self.transact(merged, take_more).await;
         let waiters = mem::take(&mut merged.0);
         let units = || waiters.iter().flat_map(|waiter| &waiter.units);
-        let replies = match result {
-            Ok(replies) => replies.into_iter().map(Ok).collect(),
+        let (replies, at) = match result {
+            Ok(committed) => committed,
             Err(TxnStop::Failed(unknown @ Error::OutcomeUnknown { .. })) => {
-                units().map(|unit| failure(unit, unknown.clone())).collect()
+                (units().map(|unit| failure(unit, unknown.clone())).collect(), None)
             }
-            Err(stop) if units().count() == 1 => vec![failed(stop)],
+            Err(stop) if units().count() == 1 => (vec![failed(stop)], None),
             Err(_) => {
                 for mut waiter in waiters {
                     waiter.units.truncate(1);
                     let mut alone = (vec![waiter], BTreeSet::new());
                     let result = self.transact(&mut alone, |_| ()).await;
-                    let result = result.map(|replies| replies.into_iter().map(Ok).collect());
-                    alone
-                        .0
-                        .remove(0)
-                        .sender
-                        .send(result.unwrap_or_else(|stop| vec![failed(stop)]))
-                        .ok();
+                    let replies = result.unwrap_or_else(|stop| (vec![failed(stop)], None));
+                    alone.0.remove(0).sender.send(replies).ok();
                 }
                 return;
             }
         };
         let mut replies = replies.into_iter();
         for TxnWaiter { units, sender, .. } in waiters {
-            sender.send(replies.by_ref().take(units.len()).collect()).ok();
+            sender.send((replies.by_ref().take(units.len()).collect(), at)).ok();
         }
     }
 
@@ -204,9 +202,9 @@ impl<P: Peers> Merger<P> {
         &self,
         merged: &mut Merged,
         take_more: impl Fn(&mut Merged),
-    ) -> Result<Vec<Reply>, TxnStop> {
+    ) -> Result<TxnReplies, TxnStop> {
         let Some(first) = merged.0.iter().min_by_key(|it| it.deadline) else {
-            return Ok(Vec::new());
+            return Ok((Vec::new(), None));
         };
         let (client, mut needs_threads) = (Arc::clone(&first.client), false);
         let keys = merged.0.iter().flat_map(|waiter| waiter.keys.iter().cloned()).collect();
@@ -214,6 +212,7 @@ impl<P: Peers> Merger<P> {
         let mut is_first = true;
         loop {
             let mut transaction = attempts.begin().await?;
+            let group = transaction.id.decides.0;
             // A newcomer must not make the others wait for a group that they don't need.
             let is_open = mem::take(&mut is_first)
                 && transaction.ring.groups.iter().all(|group| group.leader().is_some());
@@ -234,9 +233,10 @@ impl<P: Peers> Merger<P> {
             };
             let stop = match executed.await {
                 Ok(replies) => match transaction.commit(None, |_| Output::Done).await {
-                    Ok(_) => {
+                    Ok(decided) => {
                         self.dispatcher.requests.cross_shard.inc_by(replies.len() as u64);
-                        return Ok(replies);
+                        let at = LogPosition { group, index: decided.at.index };
+                        return Ok((replies.into_iter().map(Ok).collect(), Some(at)));
                     }
                     Err(stop) => stop,
                 },

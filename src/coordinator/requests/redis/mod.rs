@@ -19,18 +19,20 @@ mod split;
 
 use std::borrow::Borrow;
 use std::collections::BTreeMap;
-use std::mem;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
+use std::{mem, slice};
 
 use bytes::Bytes;
 use futures::future::join_all;
 use keyspace::command::Access;
+use keyspace::effect::LogPosition;
 use keyspace::redis::error::{Abort, CommandError};
 use keyspace::redis::names;
 use keyspace::redis::reply::Reply;
 use parking_lot::Mutex;
 
+use crate::backend::Origin;
 use crate::coordinator::dispatch::Dispatcher;
 use crate::coordinator::peers::Peers;
 use crate::coordinator::requests::redis::merging::Merger;
@@ -40,13 +42,11 @@ use crate::coordinator::requests::transaction::not_applied;
 use crate::coordinator::ring_snapshot::RingSnapshot;
 use crate::limits::{PIPELINE_UNITS_MAX, WRITE_BYTES_MAX};
 use crate::protocol::output::PipelineReply;
-use crate::protocol::redis::{Exec, Invocation, Pipeline, RedisClient, Unit, UnitResult};
-use crate::types::deadline::Deadline;
+use crate::protocol::redis::{Invocation, Pipeline, Unit, UnitResult};
 use crate::types::error::Error;
 use crate::types::host;
 use crate::types::ids::GroupId;
 use crate::types::key::Key;
-use crate::types::kv::consistency::Consistency;
 use crate::users::Right;
 
 /// The size limit for the units of one request, in bytes.
@@ -91,48 +91,41 @@ impl<P: Peers> Router<P> {
     }
 
     /// See [`RedisKv::execute`](crate::backend::RedisKv::execute).
-    pub(crate) async fn execute(
-        &self,
-        client: &Arc<RedisClient>,
-        units: &[Unit],
-        consistency: Consistency,
-        deadline: Deadline,
-    ) -> Replies {
-        let ring = match self.dispatcher.ring.active_by(deadline).await {
+    pub(crate) async fn execute(&self, origin: Origin<'_>, units: &[Unit]) -> Replies {
+        let ring = match self.dispatcher.ring.active_by(origin.deadline).await {
             Ok(ring) => ring,
             Err(error) => return vec![Some(Err(error.into())); units.len()],
         };
+        let size = |unit: &Unit| {
+            let publishers = unit.calls().iter().filter(|call| call.may_publish());
+            unit.bytes() + publishers.map(|_| origin.published.lock().bytes()).sum::<usize>()
+        };
         let mut bytes = 0;
         let fitting = units.iter().take(PIPELINE_UNITS_MAX).take_while(|unit| {
-            bytes += unit.bytes();
+            bytes += size(unit);
             bytes <= REQUEST_BYTES
         });
         let units = match (fitting.count(), units) {
-            (0, [first, ..]) if first.bytes() <= WRITE_BYTES_MAX => &units[..1],
+            (0, [first, ..]) if size(first) <= WRITE_BYTES_MAX => &units[..1],
             (0, _) => return vec![Some(Err(Abort::WriteLimit.into()))],
             (count, _) => &units[..count],
         };
         if let [group] = &ring.groups[..] {
             let route = (group.id, names::messages());
-            return self.in_group(client, route, units, consistency, deadline).await;
+            return self.in_group(origin, route, units).await;
         }
-        Box::pin(self.in_ring(&ring, client, units, consistency, deadline)).await
+        Box::pin(self.in_ring(&ring, origin, units)).await
     }
 
     /// Executes the first units that can go out at once: those of one group, independent ones of
     /// several groups, or cross-shard ones.
-    async fn in_ring(
-        &self,
-        ring: &RingSnapshot,
-        client: &Arc<RedisClient>,
-        units: &[Unit],
-        consistency: Consistency,
-        deadline: Deadline,
-    ) -> Replies {
+    async fn in_ring(&self, ring: &RingSnapshot, origin: Origin<'_>, units: &[Unit]) -> Replies {
         let mut groups: BTreeMap<GroupId, (Key, Vec<usize>)> = BTreeMap::new();
         let mut are_independent = true;
         for (index, unit) in units.iter().enumerate() {
-            let Route { group: Some((group, key)), is_independent } = self.route(ring, unit) else {
+            let Route { group: Some((group, key)), is_independent } =
+                self.route(ring, origin, unit)
+            else {
                 break;
             };
             are_independent &= is_independent;
@@ -142,14 +135,12 @@ impl<P: Peers> Router<P> {
             groups.entry(group).or_insert_with(|| (key, Vec::new())).1.push(index);
         }
         if groups.is_empty() {
-            return self.cross_shard(ring, client, units, consistency, deadline).await;
+            return self.cross_shard(ring, origin, units).await;
         }
         let mut replies = vec![None; groups.values().map(|(_, indexes)| indexes.len()).sum()];
         let requests = groups.into_iter().map(async |(group, (key, indexes))| {
             let own: Vec<&Unit> = indexes.iter().map(|index| &units[*index]).collect();
-            indexes
-                .into_iter()
-                .zip(self.in_group(client, (group, key), &own, consistency, deadline).await)
+            indexes.into_iter().zip(self.in_group(origin, (group, key), &own).await)
         });
         for (index, reply) in join_all(requests).await.into_iter().flatten() {
             replies[index] = reply;
@@ -157,14 +148,19 @@ impl<P: Peers> Router<P> {
         replies
     }
 
-    fn route(&self, ring: &RingSnapshot, unit: &Unit) -> Route {
+    fn route(&self, ring: &RingSnapshot, origin: Origin<'_>, unit: &Unit) -> Route {
         let mut keys = unit.keys();
-        let is_independent = !keys.contains(&names::messages())
+        let is_independent = !unit.may_publish()
             && unit
                 .calls()
                 .iter()
                 .all(|call| call.script.is_none() && !gather::has_hidden_keys(call));
-        let key = keys.pop().unwrap_or_else(names::messages);
+        let channel = || {
+            let message = unit.calls().first()?.message().filter(|message| message.is_sharded)?;
+            names::key(0, &message.channel).ok()
+        };
+        let key = keys.pop().or_else(channel).or_else(|| ring.key_in(origin.group?));
+        let key = key.unwrap_or_else(names::messages);
         let group_of = |key: &Key| ring.owner(key).id;
         let group = group_of(&key);
         let is_known_to_cross = |sha| {
@@ -179,19 +175,19 @@ impl<P: Peers> Router<P> {
     /// Executes units in the group that owns the key of `route`.
     async fn in_group(
         &self,
-        client: &Arc<RedisClient>,
+        origin: Origin<'_>,
         route: (GroupId, Key),
         units: &[impl Borrow<Unit>],
-        consistency: Consistency,
-        deadline: Deadline,
     ) -> Replies {
-        let grants = client.user.as_ref().map(|user| &user.grants);
+        let grants = origin.client.user.as_ref().map(|user| &user.grants);
         let only_reads = grants
             .is_some_and(|all| all.iter().all(|grant| grant.right == Right::Read))
             || units.iter().all(|unit| unit.borrow().access() == Access::Read);
         if only_reads
             && let Some(replica) = self.dispatcher.peers.replica(route.0)
-            && let Some(result) = replica.query_locally(client, units, consistency, deadline).await
+            && let Some(result) = replica
+                .query_locally(origin.client, units, origin.consistency, origin.deadline)
+                .await
         {
             let replies = match result {
                 Ok(replies) => replies,
@@ -201,19 +197,19 @@ impl<P: Peers> Router<P> {
             return replies.into_iter().map(Ok).map(Some).collect();
         }
         let units = units.iter().map(Borrow::borrow).collect();
-        Box::pin(self.at_leader(client, route, units, only_reads, deadline)).await
+        Box::pin(self.at_leader(origin, route, units, only_reads)).await
     }
 
     /// Sends units to the leader of their group.
     async fn at_leader(
         &self,
-        client: &Arc<RedisClient>,
+        origin: Origin<'_>,
         (group, route): (GroupId, Key),
         units: Vec<&Unit>,
         only_reads: bool,
-        deadline: Deadline,
     ) -> Replies {
-        let bare = || units.iter().map(|unit| without_scripts(unit)).collect();
+        let Origin { client, deadline, .. } = origin;
+        let bare = || units.iter().map(|unit| without_scripts(origin, unit)).collect();
         let (mut sent, mut may_share): (Vec<Unit>, _) = (bare(), true);
         loop {
             let (count, has_texts) =
@@ -234,6 +230,10 @@ impl<P: Peers> Router<P> {
                 sent = bare();
                 continue;
             };
+            let result = result.map(|(reply, at)| {
+                record_position(origin, units.iter().copied(), at);
+                reply
+            });
             let abort = match result {
                 Ok(PipelineReply::Replies(replies)) => {
                     self.dispatcher.requests.single.inc_by(replies.len() as u64);
@@ -253,11 +253,10 @@ impl<P: Peers> Router<P> {
                 }
             };
             match abort {
-                Abort::UnknownScript if !has_texts => sent = with_scripts(&units),
+                Abort::UnknownScript if !has_texts => sent = with_scripts(origin, &units),
                 Abort::Foreign(_) | Abort::ForeignSpan(_) => {
                     self.note_cross_shard(units[0]);
-                    return Box::pin(self.merger.execute(client, vec![units[0].clone()], deadline))
-                        .await;
+                    return Box::pin(self.transact(origin, slice::from_ref(units[0]))).await;
                 }
                 abort => return vec![Some(Err(abort.into()))],
             }
@@ -278,33 +277,33 @@ impl<P: Peers> Router<P> {
     async fn cross_shard(
         &self,
         ring: &RingSnapshot,
-        client: &Arc<RedisClient>,
+        origin: Origin<'_>,
         units: &[Unit],
-        consistency: Consistency,
-        deadline: Deadline,
     ) -> Replies {
         let loose = |unit: &Unit| match unit {
             Unit::Call(call) => split::split(call).filter(|split| !split.needs_transaction),
             Unit::Exec(_) | Unit::Stamp(_) | Unit::LastId(_) => None,
         };
         if let Some(split) = loose(&units[0]) {
-            return vec![Some(self.key_by_key(client, split, consistency, deadline).await)];
+            return vec![Some(self.key_by_key(origin, split).await)];
         }
         let atomic = units.iter().take(merging::UNITS_MAX);
-        let atomic = atomic
-            .take_while(|unit| self.route(ring, unit).group.is_none() && loose(unit).is_none());
+        let atomic = atomic.take_while(|unit| {
+            self.route(ring, origin, unit).group.is_none() && loose(unit).is_none()
+        });
         // What is known about a script may have expired meanwhile.
-        self.merger.execute(client, units[..atomic.count().max(1)].to_vec(), deadline).await
+        self.transact(origin, &units[..atomic.count().max(1)]).await
+    }
+
+    async fn transact(&self, origin: Origin<'_>, units: &[Unit]) -> Replies {
+        let sent = units.iter().map(|unit| with_predecessors(origin, unit)).collect();
+        let (replies, at) = self.merger.execute(origin.client, sent, origin.deadline).await;
+        record_position(origin, units, at);
+        replies.into_iter().map(Some).collect()
     }
 
     /// Executes a command such as `MGET` as one command for each key, without a transaction.
-    async fn key_by_key(
-        &self,
-        client: &Arc<RedisClient>,
-        split: Split,
-        consistency: Consistency,
-        deadline: Deadline,
-    ) -> UnitResult {
+    async fn key_by_key(&self, origin: Origin<'_>, split: Split) -> UnitResult {
         let (Split { calls, merge, .. }, mut bytes) = (split, 0);
         let units: Vec<Unit> = calls.into_iter().map(Unit::Call).collect();
         let mut replies: Replies = vec![None; units.len()];
@@ -313,8 +312,7 @@ impl<P: Peers> Router<P> {
             let missing =
                 replies[next..].iter().take(PIPELINE_UNITS_MAX).take_while(|it| it.is_none());
             let end = next + if merge == ReplyMerge::First { 1 } else { missing.count() };
-            let executed =
-                Box::pin(self.execute(client, &units[next..end], consistency, deadline)).await;
+            let executed = Box::pin(self.execute(origin, &units[next..end])).await;
             bytes += executed.iter().flatten().flatten().map(Reply::held_bytes).sum::<usize>();
             if let Err(abort) = program::check_reply(bytes) {
                 return Err(abort.into());
@@ -345,25 +343,45 @@ fn scripts(unit: &Unit) -> impl Iterator<Item = &Bytes> {
 }
 
 /// The first units that fit into a request with the texts of their scripts; at least one.
-fn with_scripts(units: &[&Unit]) -> Vec<Unit> {
+fn with_scripts(origin: Origin<'_>, units: &[&Unit]) -> Vec<Unit> {
     let mut bytes = 0;
-    let fitting = units.iter().take_while(|unit| {
+    let units = units.iter().map(|unit| with_predecessors(origin, unit)).enumerate();
+    let fitting = units.take_while(|(index, unit)| {
         let texts = unit.calls().iter().filter_map(|call| call.script.as_ref());
         bytes += unit.bytes() + texts.map(Bytes::len).sum::<usize>();
-        bytes <= REQUEST_BYTES
+        *index == 0 || bytes <= REQUEST_BYTES
     });
-    units[..fitting.count().max(1)].iter().map(|unit| (*unit).clone()).collect()
+    fitting.map(|(_, unit)| unit).collect()
 }
 
 /// The unit without the texts of its scripts, which the leader usually knows.
-fn without_scripts(unit: &Unit) -> Unit {
-    let bare = |call: &Invocation| Invocation::new(call.database, call.args.clone());
-    match unit {
-        Unit::Call(call) => Unit::Call(bare(call)),
-        Unit::Exec(exec) if scripts(unit).next().is_some() => {
-            let calls = exec.calls.iter().map(bare).collect();
-            Unit::Exec(Arc::new(Exec { watched: exec.watched.clone(), calls }))
-        }
-        Unit::Exec(_) | Unit::Stamp(_) | Unit::LastId(_) => unit.clone(),
+fn without_scripts(origin: Origin<'_>, unit: &Unit) -> Unit {
+    if scripts(unit).next().is_none() {
+        return with_predecessors(origin, unit);
+    }
+    unit.map_calls(|call| Invocation { script: None, ..ordered(origin, call) })
+}
+
+fn with_predecessors(origin: Origin<'_>, unit: &Unit) -> Unit {
+    if unit.may_publish() { unit.map_calls(|call| ordered(origin, call)) } else { unit.clone() }
+}
+
+/// Makes the messages of a call follow the earlier ones of its connection.
+fn ordered(origin: Origin<'_>, call: &Invocation) -> Invocation {
+    let mut call = call.clone();
+    if call.may_publish() {
+        call.after = origin.published.lock().clone();
+    }
+    call
+}
+
+/// Records where units were executed, if they may have published.
+fn record_position<'a>(
+    origin: Origin<'_>,
+    units: impl IntoIterator<Item = &'a Unit>,
+    at: Option<LogPosition>,
+) {
+    if let Some(at) = at.filter(|_| units.into_iter().any(Unit::may_publish)) {
+        origin.published.lock().advance(at);
     }
 }

@@ -7,10 +7,12 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use keyspace::effect::LogPosition;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 use crate::coordinator::dispatch::Dispatcher;
+use crate::coordinator::group_view::GroupView;
 use crate::coordinator::peers::Peers;
 use crate::limits::REQUEST_TIMEOUT_DEFAULT;
 use crate::protocol::command::ClientWrite;
@@ -26,8 +28,10 @@ use crate::types::ids::GroupId;
 const UNITS_MAX: usize = 256;
 const BYTES_MAX: usize = 64 * 1024;
 
+/// A leader's reply and, unless the request only reads, its entry.
+type LoggedReply = (PipelineReply, Option<LogPosition>);
 /// The result for one client; `None` if none of its units was executed.
-type Share = Option<Result<PipelineReply, Error>>;
+type Share<T = LoggedReply> = Option<Result<T, Error>>;
 
 /// A request that still accepts units.
 #[derive(Debug)]
@@ -124,8 +128,10 @@ impl<P: Peers> Multiplexer<P> {
                     result = to_group(&dispatcher, group, pipeline, deadline) => result,
                     () = all_have_left => return,
                 };
-                for (sender, share) in senders.into_iter().zip(split(result, &counts)) {
-                    sender.send(share).ok();
+                let at = result.as_ref().ok().and_then(|(_, at)| *at);
+                let shares = split(result.map(|(reply, _)| reply), &counts);
+                for (sender, share) in senders.into_iter().zip(shares) {
+                    sender.send(share.map(|share| Ok((share?, at)))).ok();
                 }
             });
         }
@@ -137,12 +143,12 @@ pub(super) async fn alone<P: Peers>(
     dispatcher: &Dispatcher<P>,
     pipeline: Pipeline,
     deadline: Deadline,
-) -> Result<PipelineReply, Error> {
-    if pipeline.only_reads {
-        let query = Query(Arc::new(pipeline));
-        return dispatcher.read(&query.0.route, &query, deadline).await;
-    }
-    Ok(dispatcher.write(&request(pipeline), deadline).await?.typed()?.output)
+) -> Result<LoggedReply, Error> {
+    let pipeline = &Arc::new(pipeline);
+    let send = |group: Arc<GroupView>| async move {
+        send(dispatcher, &group, Arc::clone(pipeline), deadline).await
+    };
+    dispatcher.follow(|ring| Ok(ring.owner(&pipeline.route)), send, deadline).await
 }
 
 /// Sends a shared pipeline. It must not follow the keys of one client to another group.
@@ -151,21 +157,28 @@ async fn to_group<P: Peers>(
     group: GroupId,
     pipeline: Pipeline,
     deadline: Deadline,
-) -> Result<PipelineReply, Error> {
+) -> Result<LoggedReply, Error> {
     let ring = dispatcher.ring.active()?;
-    let group = ring.group(group).ok_or(Error::CrossShard)?;
-    if pipeline.only_reads {
-        return dispatcher.send(group, &Query(Arc::new(pipeline)), deadline).await;
-    }
-    Ok(dispatcher.write_in(group, &request(pipeline), deadline).await?.typed()?.output)
+    send(dispatcher, ring.group(group).ok_or(Error::CrossShard)?, Arc::new(pipeline), deadline)
+        .await
 }
 
-fn request(pipeline: Pipeline) -> WriteRequest {
-    WriteRequest { write: ClientWrite::Redis(Arc::new(pipeline)), write_id: None }
+async fn send<P: Peers>(
+    dispatcher: &Dispatcher<P>,
+    group: &GroupView,
+    pipeline: Arc<Pipeline>,
+    deadline: Deadline,
+) -> Result<LoggedReply, Error> {
+    if pipeline.only_reads {
+        return Ok((dispatcher.send(group, &Query(pipeline), deadline).await?, None));
+    }
+    let request = WriteRequest { write: ClientWrite::Redis(pipeline), write_id: None };
+    let written = dispatcher.write_in(group, &request, deadline).await?.typed()?;
+    Ok((written.output, Some(LogPosition { group: group.id.0, index: written.at.index })))
 }
 
 /// Splits the result of a request among clients that have these numbers of units in it.
-fn split(result: Result<PipelineReply, Error>, counts: &[usize]) -> Vec<Share> {
+fn split(result: Result<PipelineReply, Error>, counts: &[usize]) -> Vec<Share<PipelineReply>> {
     match result {
         Err(Error::WrongShard(_) | Error::CrossShard) => vec![None; counts.len()],
         _ if counts.len() == 1 => vec![Some(result)],

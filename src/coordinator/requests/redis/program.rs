@@ -183,7 +183,7 @@ impl<'a, P: Peers> Program<'a, P> {
                 yield_now().await;
                 self.yielded = host::now();
             }
-            let (call, allows_oom) = match remote.resume(reply).await {
+            let (mut inner, allows_oom) = match remote.resume(reply).await {
                 ScriptEvent::Call(call, allows_oom) => (call, allows_oom),
                 ScriptEvent::NeedsThread => {
                     *self.needs_threads = true;
@@ -196,7 +196,10 @@ impl<'a, P: Peers> Program<'a, P> {
                 }
             };
             self.allows_oom = allows_oom;
-            reply = Some(self.command(&call).await?);
+            if inner.may_publish() {
+                inner.after = call.after.clone();
+            }
+            reply = Some(self.command(&inner).await?);
         }
     }
 
@@ -379,7 +382,7 @@ impl<'a, P: Peers> Program<'a, P> {
         replies.collect::<Option<_>>().ok_or_else(TxnStop::unexpected)
     }
 
-    /// Work without keys goes to the deciding group.
+    /// Work without keys goes to the deciding group. So messages are logged with the decision.
     fn group_of(&self, keys: &[Key]) -> GroupId {
         keys.first().map_or(self.transaction.id.decides, |key| self.transaction.group_of(key))
     }

@@ -18,6 +18,7 @@ use crate::store::testing::{apply_action, commit, next_effect};
 use crate::types::codec;
 use crate::types::ids::{ClusterId, LogId, NodeId};
 use crate::types::item::{Expiry, Version};
+use crate::types::ring::hash::Token;
 use crate::types::ring::partitioner::Partitioner;
 use crate::types::ring::topology::{Claim, Group, Topology};
 use crate::types::value::Value;
