@@ -119,6 +119,8 @@ pub(crate) struct RunningServer {
     http: HttpServer,
     replicas: Vec<Hosted>,
     coordinator: Option<Arc<Coordinator>>,
+    /// Whether it has cluster ports.
+    needs_slots: bool,
     /// Ends the coordinator after its last request.
     stopping: CancellationToken,
 }
@@ -131,6 +133,12 @@ impl RunningServer {
         let unsent = backend::OutputBuffers::within(max_memory);
         let traffic = Traffic { tls: listener.tls.clone(), unsent, ..Traffic::default() };
         let (stopping, site) = (CancellationToken::new(), Site::default());
+        let mut cluster_ports = Vec::new();
+        for ReplicaOptions { url, cluster_port, .. } in &options.replicas {
+            if let Some(port) = cluster_port {
+                cluster_ports.push((listener.sibling(*port).await?, site.cluster_port(url)));
+            }
+        }
         let urls = options.replicas.iter().map(|replica| replica.url.clone());
         let slot = |url| (url, Arc::new(Mutex::new(Err(OPENING.to_owned()))));
         let slots: BTreeMap<String, LocalReplica> = urls.map(slot).collect();
@@ -175,16 +183,27 @@ impl RunningServer {
         };
         let replicas = options.replicas.into_iter().map(start).collect();
         let http = HttpServer::serve(listener, site, port.stopping().clone(), traffic);
-        Ok(Self { http, replicas, coordinator, stopping })
+        let needs_slots = !cluster_ports.is_empty();
+        for (listener, site) in cluster_ports {
+            http.add_port(listener, site);
+        }
+        Ok(Self { http, replicas, coordinator, needs_slots, stopping })
     }
 
-    /// Waits until a replica can't continue, and returns the reason. Can be cancelled and called
+    /// Waits until the server can't continue, and returns the reason. Can be cancelled and called
     /// again.
     pub(crate) async fn failed(&mut self) -> anyhow::Error {
         if self.replicas.is_empty() {
             return pending().await;
         }
-        select_all(self.replicas.iter_mut().map(|replica| Box::pin(replica.failed()))).await.0
+        let failed = select_all(self.replicas.iter_mut().map(|replica| Box::pin(replica.failed())));
+        let coordinator = self.coordinator.as_ref().filter(|_| self.needs_slots);
+        tokio::select! {
+            (error, ..) = failed => error,
+            Some(reason) = async { coordinator?.require_slots().await.err() } => {
+                anyhow::anyhow!("--redis-cluster-port needs slots, but this ring uses sha256: {reason}")
+            }
+        }
     }
 
     /// Waits until requests for every key can succeed. Returns at once without a coordinator.

@@ -17,6 +17,7 @@ mod limiter;
 mod options;
 mod output;
 mod pool;
+mod shards;
 
 use std::future::Future;
 use std::sync::Arc;
@@ -51,6 +52,7 @@ pub use output::OutputBuffers;
 pub(crate) use output::{OutputGuard, ReplyReader};
 pub use pool::Pool;
 pub(crate) use pool::{COUNTED_BYTES_MIN, Permit, RECEIVED};
+pub use shards::{LocalShard, Shard, ShardMember, Shards};
 
 /// A key-value store: a replica of one group, or a coordinator over all groups.
 ///
@@ -143,7 +145,7 @@ pub struct Origin<'a> {
 }
 
 /// A store that executes the commands of Redis clients.
-pub trait RedisKv: Kv {
+pub trait RedisKv: Kv + Shards {
     /// Executes the first unit, and perhaps others. Returns the reply of each unit, or `None` if it
     /// was not executed; the list may be shorter than `units`. A unit is never executed before an
     /// earlier one with the same key.

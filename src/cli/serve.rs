@@ -82,11 +82,15 @@ impl DevArgs {
             WATCH_HISTORY_BYTES_DEFAULT.min(max / 8 / (u64::from(shards) * u64::from(nodes)))
         });
         let url = |port| format!("http://127.0.0.1:{port}");
+        let first_port = sharding.first_port(shards * u32::from(nodes))?;
+        let mut cluster_ports =
+            first_port.into_iter().flat_map(|first| first..=u16::MAX).step_by(shards as usize);
         let node = |(number, own): (usize, u16)| {
             let replica = ReplicaOptions {
                 data: data.join(format!("node-{number}")),
                 url: url(own),
                 peers: (port..=last).filter(|other| *other != own).map(url).collect(),
+                cluster_port: cluster_ports.next(),
                 // All nodes are here, so they move together.
                 moved: true,
                 max_memory,
@@ -96,7 +100,7 @@ impl DevArgs {
             };
             let server = ServerOptions {
                 port: own,
-                discovery: discovery.options(),
+                discovery: sharding.discovery(&discovery),
                 ..ServerOptions::default()
             };
             with_node(server, &replica, shards, None, sharding.colocate.clone())

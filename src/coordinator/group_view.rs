@@ -11,6 +11,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
+use crate::backend::ShardMember;
 use crate::coordinator::session::GroupSession;
 use crate::protocol::peer::Identity;
 use crate::retry::{AttemptResult, Candidates, Contact, RequestKind};
@@ -25,6 +26,8 @@ pub(super) struct GroupView {
     pub(super) id: GroupId,
     pub(super) name: Arc<str>,
     pub(super) session: GroupSession,
+    /// When the leader was last asked to confirm its role, and its report if it did.
+    pub(super) confirmation: tokio::sync::Mutex<Option<(Instant, Option<Identity>)>>,
     state: Mutex<RoutingState>,
     /// The round-robin counter for stale reads.
     rotation: AtomicUsize,
@@ -48,6 +51,7 @@ struct MemberState {
     silent_since: Option<Instant>,
     /// Whether the member is in the zone of this coordinator.
     is_near: bool,
+    cluster_port: Option<u16>,
 }
 
 impl RoutingState {
@@ -60,25 +64,30 @@ impl RoutingState {
         Some(self.unreachable_since.get_or_insert_with(Instant::now).elapsed())
     }
 
-    fn is_near(&self, url: &str) -> bool {
-        self.members.iter().any(|member| *member.contact.url == *url && member.is_near)
+    fn member(&self, url: &str) -> Option<&MemberState> {
+        self.members.iter().find(|member| *member.contact.url == *url)
     }
 
     fn silent_since(&self, url: &str) -> Option<Instant> {
-        self.members.iter().find(|member| *member.contact.url == *url)?.silent_since
+        self.member(url)?.silent_since
     }
 }
 
 impl GroupView {
     pub(super) fn new(group: &Group) -> Self {
         let contact = |url: &String| Contact { url: url.as_str().into(), node: None };
-        let member =
-            |url| MemberState { contact: contact(url), silent_since: None, is_near: false };
+        let member = |url| MemberState {
+            contact: contact(url),
+            silent_since: None,
+            is_near: false,
+            cluster_port: None,
+        };
         let members = group.urls.iter().map(member).collect();
         Self {
             id: group.id,
             name: group.name.as_str().into(),
             session: GroupSession::default(),
+            confirmation: tokio::sync::Mutex::default(),
             state: Mutex::new(RoutingState {
                 leader: None,
                 members,
@@ -142,6 +151,15 @@ impl GroupView {
         self.state.lock().members.iter().map(|member| member.contact.clone()).collect()
     }
 
+    pub(super) fn shard_members(&self) -> Vec<ShardMember> {
+        let describe = |member: &MemberState| ShardMember {
+            url: Arc::clone(&member.contact.url),
+            cluster_port: member.cluster_port,
+            is_up: member.silent_since.is_none(),
+        };
+        self.state.lock().members.iter().map(describe).collect()
+    }
+
     /// The URLs of members that did not answer the last time.
     pub(super) fn unreachable(&self) -> Vec<String> {
         let state = self.state.lock();
@@ -183,7 +201,8 @@ impl GroupView {
         let members = report.members.iter().cloned();
         let members = members.map(|it| MemberState {
             silent_since: state.silent_since(&it.url),
-            is_near: state.is_near(&it.url),
+            is_near: state.member(&it.url).is_some_and(|known| known.is_near),
+            cluster_port: state.member(&it.url).and_then(|known| known.cluster_port),
             contact: it.into(),
         });
         let members = members.collect();
@@ -201,10 +220,12 @@ impl GroupView {
         self.doubt();
     }
 
-    pub(super) fn set_near(&self, url: &str, is_near: bool) {
+    /// Records what a member has said about itself.
+    pub(super) fn describe(&self, url: &str, is_near: bool, cluster_port: Option<u16>) {
         let mut state = self.state.lock();
         if let Some(member) = state.members.iter_mut().find(|member| *member.contact.url == *url) {
             member.is_near = is_near;
+            member.cluster_port = cluster_port;
         }
     }
 
@@ -281,9 +302,9 @@ mod tests {
             asked.collect::<std::collections::BTreeSet<_>>().len()
         };
         assert_eq!(first(), 3, "round-robin over all members");
-        group.set_near("http://b", true);
+        group.describe("http://b", true, None);
         assert_eq!(first(), 1);
-        group.set_near("http://c", true);
+        group.describe("http://c", true, None);
         assert_eq!(first(), 2, "round-robin within the zone");
         group.set_silent("http://b", true);
         group.set_silent("http://c", true);

@@ -37,6 +37,7 @@ mod requests;
 pub mod ring;
 mod ring_snapshot;
 mod session;
+mod shards;
 mod slots;
 mod topology;
 

@@ -43,6 +43,11 @@ pub(crate) trait Peers: Send + Sync + 'static {
         false
     }
 
+    /// The replica at this URL, if it is in this process and open.
+    fn replica_at(&self, _url: &str) -> Option<Replica> {
+        None
+    }
+
     /// This process's replica of a group, if it has one.
     fn replica(&self, _group: GroupId) -> Option<Replica> {
         None
@@ -67,7 +72,7 @@ impl PeerConnections {
 
     /// The replica at a target, if it is in this process and open.
     fn local(&self, target: &RpcTarget) -> Option<Replica> {
-        let replica = self.local.get(&target.url)?.lock().clone().ok()?;
+        let replica = self.replica_at(&target.url)?;
         let is_meant = target.node.is_none_or(|node| node == replica.group.me.node)
             && (target.group.is_none() || target.group == replica.group.id());
         is_meant.then_some(replica)
@@ -117,6 +122,10 @@ impl Peers for PeerConnections {
 
     fn is_here(&self, url: &str) -> bool {
         self.local.contains_key(url)
+    }
+
+    fn replica_at(&self, url: &str) -> Option<Replica> {
+        self.local.get(url)?.lock().clone().ok()
     }
 
     fn replica(&self, group: GroupId) -> Option<Replica> {

@@ -3,16 +3,22 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
 use tokio::sync::Notify;
-use tokio::time::{timeout, timeout_at};
+use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::coordinator::ring_snapshot::RingSnapshot;
 use crate::types::deadline::Deadline;
 use crate::types::error::Error;
 
+/// These bound the polls that clients cause by asking for leaders.
+const CLIENT_REFRESH_PAUSE_MIN: Duration = Duration::from_millis(500);
+const CLIENT_REFRESH_PAUSE_PER_GROUP: Duration = Duration::from_millis(100);
+
 #[derive(Debug)]
 pub(super) struct PublishedRing {
+    /// When a client last caused a round of discovery.
+    client_refresh: Mutex<Option<Instant>>,
     state: RwLock<RingState>,
     /// Starts a round of discovery at once.
     pub(super) refresh: Notify,
@@ -36,7 +42,12 @@ impl Default for PublishedRing {
     fn default() -> Self {
         let reason = "no shard has answered yet".into();
         let state = RingState { active: None, reason, needs_operator: false, unused: Vec::new() };
-        Self { state: RwLock::new(state), refresh: Notify::new(), changed: Notify::new() }
+        Self {
+            client_refresh: Mutex::default(),
+            state: RwLock::new(state),
+            refresh: Notify::new(),
+            changed: Notify::new(),
+        }
     }
 }
 
@@ -86,6 +97,18 @@ impl PublishedRing {
     pub(super) fn doubt(&self, ring: &RingSnapshot) {
         ring.groups.iter().for_each(|group| group.doubt());
         self.refresh.notify_one();
+    }
+
+    /// Makes discovery poll all groups, unless clients have asked for that lately.
+    pub(super) fn refresh_for_client(&self) {
+        let Ok(ring) = self.active() else { return };
+        let groups = u32::try_from(ring.groups.len()).unwrap_or(u32::MAX);
+        let pause = CLIENT_REFRESH_PAUSE_MIN.max(CLIENT_REFRESH_PAUSE_PER_GROUP * groups);
+        let mut last = self.client_refresh.lock();
+        if last.is_none_or(|last| last.elapsed() >= pause) {
+            *last = Some(Instant::now());
+            self.doubt(&ring);
+        }
     }
 
     /// Groups that `--shards` names, but that are not part of the ring: their names, and the URLs

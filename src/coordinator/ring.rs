@@ -7,6 +7,10 @@
 //!
 //! With the partitioner `slots`, the topology lists the tokens instead (`coordinator::slots`).
 
+use std::ops::RangeInclusive;
+
+use keyspace::slot::SLOTS;
+
 use crate::types::ring::hash::{HashRange, Token};
 use crate::types::ring::partitioner::Partitioner;
 use crate::types::ring::topology::Topology;
@@ -118,6 +122,17 @@ impl Ring {
             {
                 ranges.push(HashRange { after, upto: point.token });
             }
+        }
+        ranges
+    }
+
+    /// The ranges of Redis's slots with their owners, in ascending order.
+    pub(super) fn slots(&self) -> Vec<(RangeInclusive<u16>, usize)> {
+        let mut ranges: Vec<(RangeInclusive<u16>, usize)> = Vec::new();
+        for last in self.points.iter().map(|point| point.token.slot()).chain([SLOTS - 1]) {
+            let owner = self.owner(Token::of_slot(last));
+            ranges.pop_if(|(_, before)| *before == owner);
+            ranges.push((ranges.last().map_or(0, |(before, _)| before.end() + 1)..=last, owner));
         }
         ranges
     }

@@ -125,6 +125,10 @@ impl RingSnapshot {
         Some(owned.into_iter().map(|(_, owned)| owned.owner_since).collect())
     }
 
+    pub(super) fn has_slots(&self) -> bool {
+        self.topology.partitioner.rules().is_some()
+    }
+
     pub(super) fn token(&self, key: &Key) -> Token {
         self.topology.partitioner.token(key)
     }

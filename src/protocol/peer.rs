@@ -245,6 +245,9 @@ pub struct Identity {
     pub level: u8,
     /// Its memory limit.
     pub memory: MemoryReport,
+    /// Its port for clients of Redis Cluster, on the host of its URL.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cluster_port: Option<u16>,
     /// Its recent writes, if its group is the only one of the ring.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub advice: Option<ShardingAdvice>,

@@ -1,19 +1,22 @@
-//! Service discovery for Sentinel and Redis Cluster clients, so that they fail over automatically.
+//! Service discovery, so that clients of Sentinel and Redis Cluster fail over automatically.
 //!
-//! Every node serves every key, so the answer is only advice. It names one *primary* for all slots:
-//! the node that leads the home group. With one group, that saves clients a hop. With several,
-//! clients that scan or count on each primary see each key once. While no leader is known, a node
-//! names itself. `docs/decisions/discovery.md` compares the alternatives.
+//! Every main port serves every key, so for these ports the answer is only advice. It names one
+//! *primary*: the node that leads the home group. With one group, that saves clients a hop. While
+//! no leader is known, a node names itself. With cluster ports, [`cluster`] names each group's
+//! leader instead. `docs/decisions/discovery.md` has the reasons.
+
+mod cluster;
 
 use std::collections::BTreeSet;
-use std::fmt::Write;
 use std::net::SocketAddr;
+use std::ops::RangeInclusive;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use keyspace::redis::error::CommandError;
 use keyspace::redis::reply::Reply;
-use keyspace::slot::{SLOTS, slot_of};
+use keyspace::slot::SLOTS;
 use parking_lot::Mutex;
 use tokio::time::sleep;
 
@@ -21,6 +24,7 @@ use crate::backend::RedisKv;
 use crate::resp::call::{LocalCall, map};
 use crate::resp::pubsub::{Broker, SWITCH_MASTER};
 use crate::scripts::sha1;
+use crate::types::ids::GroupId;
 use crate::types::url::host_and_port;
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
@@ -33,12 +37,30 @@ const NAME_BYTES_MAX: usize = 256;
 pub(crate) struct DiscoveryOptions {
     /// The URL of this node. A separate coordinator has none, and names only itself.
     pub(crate) url: Option<String>,
-    /// Whether `INFO` and `HELLO` say that this is a Redis Cluster.
-    pub(crate) is_cluster: bool,
+    /// The URL of this node's first replica, if the replicas have cluster ports.
+    pub(crate) first_replica: Option<String>,
+    /// Whether the main port says `slave` while another node is the primary.
+    pub(crate) reports_replicas: bool,
     /// The names that `SENTINEL MASTERS` lists from the start.
     pub(crate) master_names: Vec<String>,
     /// The zone of this machine, by which clients choose a node for replica reads.
     pub(crate) zone: Option<String>,
+}
+
+/// The two ends of a client's connection.
+#[derive(Clone, Debug)]
+pub(crate) struct ClientEndpoint {
+    pub(crate) remote: SocketAddr,
+    pub(crate) local: SocketAddr,
+    /// For a cluster port, the URL of its replica.
+    pub(crate) replica: Option<Arc<str>>,
+}
+
+impl ClientEndpoint {
+    /// The value of `redis_mode`.
+    pub(super) fn mode(&self) -> &'static str {
+        if self.replica.is_some() { "cluster" } else { "standalone" }
+    }
 }
 
 pub(super) struct ClientDiscovery {
@@ -56,8 +78,10 @@ struct AdvertisedNode {
     is_own: bool,
 }
 
-/// This node's view of the cluster.
-struct AdvertisedTopology {
+/// A primary with its replicas, and the slots that it serves.
+struct AdvertisedShard {
+    id: GroupId,
+    slots: Vec<RangeInclusive<u16>>,
     primary: AdvertisedNode,
     replicas: Vec<AdvertisedNode>,
 }
@@ -65,11 +89,6 @@ struct AdvertisedTopology {
 impl ClientDiscovery {
     pub(super) fn new(options: DiscoveryOptions) -> Self {
         Self { names: Mutex::new(options.master_names.iter().cloned().collect()), options }
-    }
-
-    /// The value of `redis_mode`.
-    pub(super) fn mode(&self) -> &'static str {
-        if self.options.is_cluster { "cluster" } else { "standalone" }
     }
 
     /// Publishes `+switch-master` at this node whenever another node leads. Never returns.
@@ -92,21 +111,22 @@ impl ClientDiscovery {
     }
 
     /// `local` is the address at which the client has reached this process.
-    fn topology(&self, kv: &impl RedisKv, local: SocketAddr) -> AdvertisedTopology {
+    fn topology(&self, kv: &impl RedisKv, local: SocketAddr) -> AdvertisedShard {
         let node = |url: &str, is_up| {
             let ((host, port), is_own) =
                 (host_and_port(url), self.options.url.as_deref() == Some(url));
             AdvertisedNode { host: host.into(), port, is_up: is_up || is_own, is_own }
         };
+        let (id, slots) = (GroupId::default(), vec![0..=SLOTS - 1]);
         let Some(own) = &self.options.url else {
             let host = local.ip().to_canonical().to_string();
             let primary = AdvertisedNode { host, port: local.port(), is_up: true, is_own: true };
-            return AdvertisedTopology { primary, replicas: Vec::new() };
+            return AdvertisedShard { id, slots, primary, replicas: Vec::new() };
         };
         let all = kv.nodes();
         let primary = all.iter().find(|node| node.leads && node.is_up).map_or(own, |it| &it.url);
         let others = all.iter().filter(|it| it.url != *primary).map(|it| node(&it.url, it.is_up));
-        AdvertisedTopology { primary: node(primary, true), replicas: others.collect() }
+        AdvertisedShard { id, slots, primary: node(primary, true), replicas: others.collect() }
     }
 
     /// `SENTINEL`
@@ -116,8 +136,9 @@ impl ClientDiscovery {
         local: SocketAddr,
         call: &LocalCall<'_>,
     ) -> Result<Reply, CommandError> {
+        kv.refresh();
         let topology = self.topology(kv, local);
-        let AdvertisedTopology { primary, replicas } = &topology;
+        let AdvertisedShard { primary, replicas, .. } = &topology;
         Ok(match (&call.arg(1)?.to_ascii_lowercase()[..], &call.args[2..]) {
             (b"get-master-addr-by-name" | b"get-primary-addr-by-name", [name]) => {
                 self.learn(name);
@@ -153,48 +174,18 @@ impl ClientDiscovery {
         })
     }
 
-    /// `CLUSTER`
-    pub(super) fn cluster(
+    /// The primary of which a port says that it is a replica; `None` if it says `master`.
+    pub(super) fn primary_of(
         &self,
         kv: &impl RedisKv,
-        local: SocketAddr,
-        call: &LocalCall<'_>,
-    ) -> Result<Reply, CommandError> {
-        let topology = self.topology(kv, local);
-        let slots = || vec![Reply::Integer(0), Reply::count(SLOTS - 1)];
-        Ok(match (&call.arg(1)?.to_ascii_lowercase()[..], &call.args[2..]) {
-            (b"keyslot", [key]) => Reply::count(slot_of(key)),
-            (b"slots", []) => {
-                let nodes = topology.all().filter(|node| node.is_up).map(|node| {
-                    Reply::Array(vec![
-                        Reply::bulk(&node.host),
-                        Reply::count(node.port),
-                        Reply::bulk(node.id()),
-                        map([]),
-                    ])
-                });
-                Reply::Array(vec![Reply::Array(slots().into_iter().chain(nodes).collect())])
-            }
-            (b"shards", []) => {
-                let is_secure =
-                    self.options.url.as_ref().is_some_and(|url| url.starts_with("https"));
-                let nodes = topology.all().map(|node| topology.in_shard(node, is_secure)).collect();
-                Reply::Array(vec![map([
-                    ("slots", Reply::Array(slots())),
-                    ("nodes", Reply::Array(nodes)),
-                ])])
-            }
-            (b"nodes", []) => Reply::bulk(
-                topology.all().map(|node| topology.line(node) + "\n").collect::<String>(),
-            ),
-            (b"replicas" | b"slaves", [_]) => Reply::Array(
-                topology.replicas.iter().map(|node| Reply::bulk(topology.line(node))).collect(),
-            ),
-            (b"myid", []) => Reply::bulk(topology.own().id()),
-            (b"myshardid", []) => Reply::bulk(sha1(b"")),
-            (b"info", []) => Reply::bulk(topology.info(kv.ready().ready)),
-            _ => return Err(call.unknown_subcommand()),
-        })
+        endpoint: &ClientEndpoint,
+    ) -> Option<(String, u16)> {
+        let shard = if endpoint.replica.is_some() {
+            self.shards(kv, endpoint).into_iter().find(|shard| shard.all().any(|it| it.is_own))?
+        } else {
+            self.options.reports_replicas.then(|| self.topology(kv, endpoint.local))?
+        };
+        (!shard.primary.is_own).then_some((shard.primary.host, shard.primary.port))
     }
 
     /// Remembers a name of the master for `+switch-master`, and returns it.
@@ -231,7 +222,7 @@ impl AdvertisedNode {
     }
 }
 
-impl AdvertisedTopology {
+impl AdvertisedShard {
     fn all(&self) -> impl Iterator<Item = &AdvertisedNode> {
         [&self.primary].into_iter().chain(&self.replicas)
     }
@@ -252,50 +243,5 @@ impl AdvertisedTopology {
             "master",
             &counts.map(|(name, count)| (name, count.to_string())),
         )
-    }
-
-    /// A node in `CLUSTER SHARDS`.
-    fn in_shard(&self, node: &AdvertisedNode, is_secure: bool) -> Reply {
-        map([
-            ("id", Reply::bulk(node.id())),
-            (if is_secure { "tls-port" } else { "port" }, Reply::count(node.port)),
-            ("ip", Reply::bulk(&node.host)),
-            ("endpoint", Reply::bulk(&node.host)),
-            ("role", Reply::bulk(if *node == self.primary { "master" } else { "replica" })),
-            // Clients take 0 for a replica that is still loading.
-            ("replication-offset", Reply::Integer(1)),
-            ("health", Reply::bulk(if node.is_up { "online" } else { "fail" })),
-        ])
-    }
-
-    /// A node in `CLUSTER NODES`.
-    fn line(&self, node: &AdvertisedNode) -> String {
-        let own = if node.is_own { "myself," } else { "" };
-        let (failed, link) = if node.is_up { ("", "connected") } else { (",fail", "disconnected") };
-        let start = format!("{} {}@{} {own}", node.id(), node.address(), node.port);
-        if *node == self.primary {
-            return format!("{start}master - 0 0 1 {link} 0-{}", SLOTS - 1);
-        }
-        format!("{start}slave{failed} {} 0 0 1 {link}", self.primary.id())
-    }
-
-    /// `CLUSTER INFO`
-    fn info(&self, is_ready: bool) -> String {
-        let (all, nodes) = (usize::from(SLOTS), self.all().count());
-        let (state, served) = if is_ready { ("ok", all) } else { ("fail", 0) };
-        let mut text = format!("cluster_state:{state}\r\n");
-        for (name, count) in [
-            ("slots_assigned", all),
-            ("slots_ok", served),
-            ("slots_pfail", 0),
-            ("slots_fail", all - served),
-            ("known_nodes", nodes),
-            ("size", 1),
-            ("current_epoch", 1),
-            ("my_epoch", 1),
-        ] {
-            write!(text, "cluster_{name}:{count}\r\n").expect("a String accepts any text");
-        }
-        text
     }
 }

@@ -1,7 +1,8 @@
 //! `INFO`, `ROLE` and `WAIT`.
 //!
 //! Clients, commands and memory are those of this node. Keys, hits and replicas are those of the
-//! whole cluster, as its leaders report them. What isn't known is left out.
+//! whole cluster, as its leaders report them, or of its group on a cluster port. What isn't known
+//! is left out.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt::Write;
@@ -20,6 +21,7 @@ use crate::metrics::resident_memory;
 use crate::program;
 use crate::resp::RespServer;
 use crate::resp::call::LocalCall;
+use crate::resp::discovery::ClientEndpoint;
 use crate::scripts::REDIS_VERSION;
 use crate::store::footprint;
 use crate::types::deadline::Deadline;
@@ -79,34 +81,48 @@ impl<K: RedisKv> RespServer<K> {
     }
 
     /// `INFO [section...]`
-    pub(super) async fn info(&self, call: &LocalCall<'_>, user: Option<&User>) -> String {
+    pub(super) async fn info(
+        &self,
+        call: &LocalCall<'_>,
+        user: Option<&User>,
+        endpoint: &ClientEndpoint,
+    ) -> String {
         let needs_leaders = CLUSTER_SECTIONS.iter().any(|name| is_wanted(call, name));
-        let groups = if needs_leaders { self.statistics_if_quick().await } else { None };
-        self.show_info(call, user, groups.as_deref())
+        let groups = if needs_leaders { self.statistics_if_quick(endpoint).await } else { None };
+        self.show_info(call, user, Some(endpoint), groups.as_deref())
     }
 
-    /// `INFO` with these statistics.
+    /// `INFO` with these statistics. A script has no endpoint.
     pub(super) fn show_info(
         &self,
         call: &LocalCall<'_>,
         user: Option<&User>,
+        endpoint: Option<&ClientEndpoint>,
         groups: Option<&[GroupStatistics]>,
     ) -> String {
         let may_list =
             user.is_none_or(|user| user.check_span(Right::Read, &Span::default()).is_ok());
         let sections: [(&str, &dyn Fn() -> Option<InfoFields>); 10] = [
-            ("Server", &|| Some(self.server_fields())),
+            ("Server", &|| Some(self.server_fields(endpoint))),
             ("Clients", &|| Some(self.client_fields())),
             ("Memory", &|| Some(self.memory_fields())),
             ("Persistence", &|| {
                 Some(fields!["loading": u8::from(self.is_loading()), "aof_enabled": 1])
             }),
             ("Stats", &|| Some(self.stats_fields(groups))),
-            ("Replication", &|| Some(replication_fields(groups))),
+            ("Replication", &|| {
+                let primary = endpoint.and_then(|it| self.discovery.primary_of(&*self.kv, it));
+                Some(
+                    primary.map_or_else(
+                        || replication_fields(groups),
+                        |it| replica_fields(&it, groups),
+                    ),
+                )
+            }),
             ("Commandstats", &|| Some(self.activity.command_fields().into_iter().collect())),
             ("Errorstats", &|| Some(self.activity.error_fields().into_iter().collect())),
             ("Cluster", &|| {
-                let is_cluster = self.discovery.options.is_cluster;
+                let is_cluster = endpoint.is_some_and(|endpoint| endpoint.replica.is_some());
                 Some(
                     fields!["cluster_enabled": u8::from(is_cluster), "sagedb_isolated": u8::from(self.is_isolated())],
                 )
@@ -124,10 +140,21 @@ impl<K: RedisKv> RespServer<K> {
         text
     }
 
-    /// `ROLE`. Every node takes writes, so every node is a master.
-    pub(super) async fn role(&self) -> Reply {
-        let groups = self.statistics_if_quick().await;
+    /// `ROLE`
+    pub(super) async fn role(&self, endpoint: &ClientEndpoint) -> Reply {
+        let groups = self.statistics_if_quick(endpoint).await;
         let weakest = groups.as_deref().and_then(weakest);
+        let offset = Reply::count(weakest.map_or(0, |it| it.applied));
+        if let Some((host, port)) = self.discovery.primary_of(&*self.kv, endpoint) {
+            let link = Reply::bulk(if groups.is_some() { "connected" } else { "connecting" });
+            return Reply::Array(vec![
+                Reply::bulk("slave"),
+                Reply::bulk(host),
+                Reply::count(port),
+                link,
+                offset,
+            ]);
+        }
         let followers = weakest.iter().flat_map(|group| &group.followers).map(|follower| {
             let (host, port) = host_and_port(&follower.url);
             Reply::Array(
@@ -136,7 +163,6 @@ impl<K: RedisKv> RespServer<K> {
                     .into(),
             )
         });
-        let offset = Reply::count(weakest.map_or(0, |group| group.applied));
         Reply::Array(vec![Reply::bulk("master"), offset, Reply::Array(followers.collect())])
     }
 
@@ -182,20 +208,38 @@ impl<K: RedisKv> RespServer<K> {
         last.filter(|(at, _)| at.elapsed() < COPIES_KNOWN).map(|(_, groups)| groups)
     }
 
-    async fn statistics_if_quick(&self) -> Option<Arc<[GroupStatistics]>> {
+    async fn statistics_if_quick(
+        &self,
+        endpoint: &ClientEndpoint,
+    ) -> Option<Arc<[GroupStatistics]>> {
+        if let Some(replica) = &endpoint.replica {
+            return self.shard_statistics(replica).await;
+        }
         if self.kv.ready().reason.is_some() {
             return None;
         }
         self.statistics(Deadline::after(STATISTICS_TIMEOUT)).await.ok()
     }
 
+    /// The statistics of a replica's group, with the cluster ports of its followers.
+    async fn shard_statistics(&self, replica: &str) -> Option<Arc<[GroupStatistics]>> {
+        let deadline = Deadline::after(STATISTICS_TIMEOUT);
+        let found = self.kv.scan_shard(replica, statistics_scan(), deadline).await;
+        let Ok(Found::Statistics(mut groups)) = found else { return None };
+        let shards = self.kv.shards();
+        for Follower { url, .. } in groups.iter_mut().flat_map(|group| &mut group.followers) {
+            let member = shards.iter().flat_map(|shard| &shard.members).find(|it| *it.url == **url);
+            if let Some(port) = member.and_then(|member| member.cluster_port) {
+                *url =
+                    url.replacen(&format!(":{}/", host_and_port(url).1), &format!(":{port}/"), 1);
+            }
+        }
+        Some(groups.into())
+    }
+
     async fn statistics(&self, deadline: Deadline) -> Result<Arc<[GroupStatistics]>, Error> {
-        let scan = Scan {
-            span: Span::default(),
-            want: Want::Statistics,
-            consistency: Consistency::Linearizable,
-        };
-        let Found::Statistics(groups) = self.kv.scan(scan, deadline).await?.found else {
+        let Found::Statistics(groups) = self.kv.scan(statistics_scan(), deadline).await?.found
+        else {
             return Err(Error::unavailable("the reply does not match the request"));
         };
         Ok(Arc::clone(&self.samples.groups.lock().insert((host::now(), groups.into())).1))
@@ -207,13 +251,13 @@ impl<K: RedisKv> RespServer<K> {
         is_new && !self.is_isolated() && self.kv.ready().reason.is_some()
     }
 
-    fn server_fields(&self) -> InfoFields {
+    fn server_fields(&self, endpoint: Option<&ClientEndpoint>) -> InfoFields {
         let uptime = self.started.elapsed().as_secs();
         fields![
             "redis_version": REDIS_VERSION,
             "server_name": "sagedb",
             "sagedb_version": program::version(),
-            "redis_mode": self.discovery.mode(),
+            "redis_mode": endpoint.map_or("standalone", ClientEndpoint::mode),
             "os": std::env::consts::OS,
             "arch_bits": usize::BITS,
             "process_id": std::process::id(),
@@ -261,6 +305,7 @@ impl<K: RedisKv> RespServer<K> {
             "total_commands_processed": commands,
             "instantaneous_ops_per_sec": rate.unwrap_or(0),
             "total_error_replies": errors,
+            "sagedb_forwarded_commands": self.forwarded.load(Relaxed),
             "pubsub_channels": channels,
             "pubsub_patterns": patterns,
             "tracking_total_keys": self.broker.tracking.keys(),
@@ -293,6 +338,15 @@ fn sum(numbers: impl Iterator<Item = u64>) -> u64 {
 /// The group with the fewest connected followers. It stands for the cluster.
 fn weakest(groups: &[GroupStatistics]) -> Option<&GroupStatistics> {
     groups.iter().min_by_key(|group| group.followers.len())
+}
+
+fn statistics_scan() -> Scan {
+    Scan { span: Span::default(), want: Want::Statistics, consistency: Consistency::Linearizable }
+}
+
+fn replica_fields((host, port): &(String, u16), groups: Option<&[GroupStatistics]>) -> InfoFields {
+    let link = if groups.is_some() { "up" } else { "down" };
+    fields!["role": "slave", "master_host": host, "master_port": port, "master_link_status": link]
 }
 
 /// Offsets count the entries of the log.

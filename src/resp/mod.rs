@@ -63,7 +63,7 @@ use keyspace::redis::error::CommandError;
 use keyspace::redis::reply::Reply;
 
 pub(crate) use self::connection::parser::{INLINE_BYTES_MAX, is_http_request};
-pub(crate) use self::discovery::DiscoveryOptions;
+pub(crate) use self::discovery::{ClientEndpoint, DiscoveryOptions};
 
 /// How long a pipeline may continue once its connection should be closed. If it is cut off, its
 /// client may resend what was executed.
@@ -82,6 +82,11 @@ pub(crate) struct RespServer<K> {
     clients: ClientTable,
     /// The number of clients so far.
     last_client: AtomicU64,
+    /// Random, so that the id of a client at another node names no client here. Ids stay below
+    /// 2^53, which JavaScript can count to.
+    client_id_base: u64,
+    /// The commands that cluster ports have served although their replica didn't lead the slot.
+    forwarded: AtomicU64,
     activity: ClientActivity,
     broker: Arc<Broker>,
     isolation: Isolation,
@@ -102,6 +107,8 @@ impl<K: RedisKv> RespServer<K> {
             scripts: Mutex::default(),
             clients: ClientTable::default(),
             last_client: AtomicU64::new(0),
+            client_id_base: host::random() >> 16,
+            forwarded: AtomicU64::new(0),
             libraries: Libraries::default(),
             broker: Arc::default(),
             isolation: Isolation::default(),
@@ -127,20 +134,19 @@ impl<K: RedisKv> RespServer<K> {
     /// Serves one client until it leaves. If `stopping` is cancelled or this node becomes isolated,
     /// the connection is closed once it has no pipeline in flight.
     ///
-    /// The addresses are that of the client, and the one at which it has reached this process.
     /// After the first command, `admit` says whether a connection slot is free. `refuse` waits
     /// until the port refuses connections. `may_be_silent` exempts the client from the idle
     /// timeout.
     pub(crate) async fn serve(
         self: Arc<Self>,
         socket: impl AsyncRead + AsyncWrite + Unpin,
-        addresses: [SocketAddr; 2],
+        endpoint: ClientEndpoint,
         (admit, refuse): (impl Future<Output = bool>, impl Future<Output = ()>),
         stopping: CancellationToken,
         may_be_silent: Arc<AtomicBool>,
     ) -> io::Result<()> {
         let (isolated, draining) = (self.isolation.next(), stopping.child_token());
-        let mut session = RespSession::new(Arc::clone(&self), addresses, &draining, may_be_silent);
+        let mut session = RespSession::new(Arc::clone(&self), endpoint, &draining, may_be_silent);
         let mut connection = RespSocket::new(socket, session.limits(), self.options.unsent.clone());
         let ending = {
             let mut answering =

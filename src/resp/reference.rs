@@ -161,7 +161,12 @@ fn keys(args: &[Bytes]) -> Result<(Access, Vec<Reply>), CommandError> {
 
 /// A command as `COMMAND INFO` shows it.
 fn describe(command: &'static Command) -> Reply {
-    let Keys(first, last, step) = command.keys;
+    // Cluster clients route by these positions. A sharded channel has a slot, too.
+    let Keys(first, last, step) = match command.name {
+        "spublish" => Keys(1, 1, 1),
+        "ssubscribe" | "sunsubscribe" => Keys::ALL,
+        _ => command.keys,
+    };
     let flags = [
         Some(if command.access > Access::Read { "write" } else { "readonly" }),
         (command.access == Access::Grow).then_some("denyoom"),

@@ -10,6 +10,7 @@ mod pipeline;
 mod pubsub;
 mod pushes;
 mod record;
+mod redirects;
 mod scripts;
 mod server;
 mod transaction;
@@ -35,6 +36,7 @@ use crate::limits::REQUEST_TIMEOUT_DEFAULT;
 use crate::protocol::redis::{Argv, RedisClient};
 use crate::resp::call::LocalCall;
 use crate::resp::connection::parser::ParserLimits;
+use crate::resp::discovery::ClientEndpoint;
 use crate::resp::pubsub::Subscriber;
 use crate::resp::{RespServer, reference, unsupported};
 use crate::types::deadline::Deadline;
@@ -46,6 +48,7 @@ use crate::users::{Right, User};
 use self::caching::Caching;
 use self::clients::ClientInfo;
 pub(super) use self::clients::ClientTable;
+use self::redirects::Redirects;
 use self::transaction::{MultiQueue, WatchedKeys};
 
 /// The most memory of a command, in bytes: half of the budget for all clients.
@@ -68,6 +71,7 @@ pub(super) struct RespSession<K> {
     /// The commands since `MULTI`.
     queue: Option<MultiQueue>,
     watched: WatchedKeys,
+    redirects: Redirects,
     /// Set while the client has enabled tracking.
     caching: Option<Caching>,
     /// After `MONITOR`: the commands of all clients.
@@ -100,12 +104,12 @@ impl<K> Drop for RespSession<K> {
 impl<K: RedisKv> RespSession<K> {
     pub(super) fn new(
         server: Arc<RespServer<K>>,
-        addresses: [SocketAddr; 2],
+        endpoint: ClientEndpoint,
         stopping: &CancellationToken,
         may_be_silent: Arc<AtomicBool>,
     ) -> Self {
-        let id = server.last_client.fetch_add(1, Relaxed) + 1;
-        Self::with(server, ClientInfo::new(id, addresses, stopping.child_token(), may_be_silent))
+        let id = server.client_id_base + server.last_client.fetch_add(1, Relaxed) + 1;
+        Self::with(server, ClientInfo::new(id, endpoint, stopping.child_token(), may_be_silent))
     }
 
     fn with(server: Arc<RespServer<K>>, about: ClientInfo) -> Self {
@@ -119,6 +123,7 @@ impl<K: RedisKv> RespSession<K> {
             published: Mutex::default(),
             queue: None,
             watched: WatchedKeys::default(),
+            redirects: Redirects::default(),
             caching: None,
             monitor: None,
             is_importing: false,
@@ -159,7 +164,7 @@ impl<K: RedisKv> RespSession<K> {
 
     /// The client's IP address.
     fn from(&self) -> IpAddr {
-        self.about.address.ip().to_canonical()
+        self.about.endpoint.remote.ip().to_canonical()
     }
 
     /// A current copy of the client's metadata.
@@ -246,14 +251,14 @@ impl<K: RedisKv> RespSession<K> {
             "auth" => self.auth(&call),
             "client" if call.is(1, "tracking") => self.set_tracking(&call).await,
             "client" => self.client(&call),
-            "cluster" => server.discovery.cluster(&*server.kv, self.about.local, &call),
+            "cluster" => server.discovery.cluster(&*server.kv, &self.about.endpoint, &call),
             "command" => reference::command(&call),
             "config" => self.config(&call).await,
             "dbsize" => self.count().await,
             "flushall" | "flushdb" => self.flush_keys(args).await,
             "function" => self.function(&call).await,
             "hello" => self.hello(&call),
-            "info" => Ok(Reply::bulk(server.info(&call, self.user()).await)),
+            "info" => Ok(Reply::bulk(server.info(&call, self.user(), &self.about.endpoint).await)),
             "keys" => self.keys(call.arg(1)?).await,
             "module" if call.is(1, "list") => Ok(Reply::Array(Vec::new())),
             "module" => Err(call.unknown_subcommand()),
@@ -281,17 +286,18 @@ impl<K: RedisKv> RespSession<K> {
                 let about = ClientInfo { name: Bytes::new(), ..self.about.clone() };
                 let mut fresh = Self::with(Arc::clone(&self.server), about);
                 fresh.published = std::mem::take(&mut self.published);
+                fresh.redirects = std::mem::take(&mut self.redirects);
                 *self = fresh;
                 Ok(Reply::Status("RESET".into()))
             }
-            "role" => Ok(server.role().await),
+            "role" => Ok(server.role(&self.about.endpoint).await),
             "scan" => self.scan(args).await,
             "script" => self.script(&call).await,
             "select" => {
                 self.database = names::database(call.arg(1)?)?;
                 Ok(Reply::OK)
             }
-            "sentinel" => server.discovery.sentinel(&*server.kv, self.about.local, &call),
+            "sentinel" => server.discovery.sentinel(&*server.kv, self.about.endpoint.local, &call),
             "slowlog" => self.slowlog(&call),
             "unwatch" => {
                 self.watched = WatchedKeys::default();

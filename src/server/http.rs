@@ -33,12 +33,13 @@ use crate::api::{
 };
 use crate::limits::DRAIN_TIMEOUT;
 use crate::panics::contained;
+use crate::resp::ClientEndpoint;
 use crate::rpc::{Transport, is_upgrade};
 use crate::runtime::when_woken;
 use crate::server::connections::{ConnectionLimiter, ConnectionState, SILENCE_MAX};
 use crate::server::listener::BoundPort;
 use crate::server::opening::{OpenedSocket, WireProtocol, open};
-use crate::server::refusal::Schedule;
+use crate::server::refusal::{PortRefusal, Schedule};
 use crate::server::site::{Redis, Site};
 use crate::server::traffic::{Tracked, Traffic};
 use crate::server::unsent;
@@ -104,6 +105,13 @@ impl HttpServer {
             accept(listener, site, traffic.clone(), stopping.clone(), connections.clone());
         connections.spawn(accepting);
         Self { stopping, connections, traffic }
+    }
+
+    /// Serves another port, which starts and stops with the first.
+    pub(super) fn add_port(&self, listener: BoundPort, site: Site) {
+        let traffic = Traffic { refusal: PortRefusal::default(), ..self.traffic.clone() };
+        let (stopping, tasks) = (self.stopping.clone(), self.connections.clone());
+        self.connections.spawn(accept(listener, site, traffic, stopping, tasks));
     }
 
     /// Accepts no new connections, and waits until clients have closed theirs, up to
@@ -222,7 +230,10 @@ async fn serve(
     if protocol == WireProtocol::Redis
         && let Some(redis) = site.redis()
     {
-        return Box::pin(serve_redis(redis, socket, addresses, &connection, &traffic)).await;
+        let [remote, local] = addresses;
+        let endpoint = ClientEndpoint { remote, local, replica: site.replica };
+        let serving = serve_redis(redis, socket, endpoint, &connection, &traffic);
+        return Box::pin(serving).await;
     }
     let remote = match (is_member, is_local) {
         (false, _) => RemoteKind::Client,
@@ -272,7 +283,7 @@ async fn serve(
 async fn serve_redis(
     redis: Arc<Redis>,
     socket: impl Transport,
-    addresses: [SocketAddr; 2],
+    endpoint: ClientEndpoint,
     connection: &ConnectionState,
     traffic: &Traffic,
 ) {
@@ -287,7 +298,7 @@ async fn serve_redis(
     };
     let may_be_silent = Arc::clone(&connection.may_be_silent);
     let mut serving =
-        pin!(redis.serve(socket, addresses, (admit, refuse), idle.clone(), may_be_silent));
+        pin!(redis.serve(socket, endpoint, (admit, refuse), idle.clone(), may_be_silent));
     let ended = tokio::select! {
         biased;
         ended = serving.as_mut() => ended,

@@ -39,13 +39,19 @@ impl BoundPort {
         let secrets = options.tls.iter().map(|files| &files.key).chain(&options.users);
         secrets.for_each(|path| warn_of_exposure(path));
         let is_local = users.is_none() && tls.is_none() && !options.any_host;
-        let address = SocketAddr::new(options.listen, options.port);
-        let socket = TcpListener::bind(address).await;
-        let socket =
-            socket.with_context(|| format!("can't listen on {address}; is the port in use?"))?;
-        // This replaces tokio's backlog of 128.
-        rustix::net::listen(&socket, ACCEPT_QUEUE_MAX)?;
+        let socket = listen(SocketAddr::new(options.listen, options.port)).await?;
         Ok(Self { socket, tls, users, is_local })
+    }
+
+    /// Listens on another port of the same address, with the same TLS and users.
+    pub(super) async fn sibling(&self, port: u16) -> anyhow::Result<Self> {
+        let socket = listen(SocketAddr::new(self.socket.local_addr()?.ip(), port)).await?;
+        Ok(Self {
+            socket,
+            tls: self.tls.clone(),
+            users: self.users.clone(),
+            is_local: self.is_local,
+        })
     }
 
     /// The connections to other processes.
@@ -55,6 +61,15 @@ impl BoundPort {
             None => Dialer::new(proxy),
         }
     }
+}
+
+async fn listen(address: SocketAddr) -> anyhow::Result<TcpListener> {
+    let socket = TcpListener::bind(address).await;
+    let socket =
+        socket.with_context(|| format!("can't listen on {address}; is the port in use?"))?;
+    // This replaces tokio's backlog of 128.
+    rustix::net::listen(&socket, ACCEPT_QUEUE_MAX)?;
+    Ok(socket)
 }
 
 /// Warns if other users of this machine can read or change a file with secrets.

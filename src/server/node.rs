@@ -24,6 +24,7 @@ pub(crate) fn with_node(
 ) -> ServerOptions {
     let found = || known_name(&node.data).unwrap_or_else(|| name_of(node));
     let prefix = into.map_or_else(|| "shard".into(), |_| found());
+    let mut cluster_ports = node.cluster_port.into_iter().flat_map(|first| first..=u16::MAX);
     let replicas = (1..=shards).map(|number| {
         let name = format!("{prefix}-{number}");
         let at = |node: &String| format!("{node}/shards/{name}");
@@ -31,6 +32,7 @@ pub(crate) fn with_node(
             data: node.data.join(&name),
             url: at(&node.url),
             peers: node.peers.iter().map(at).collect(),
+            cluster_port: cluster_ports.next(),
             default_name: name.clone(),
             name: Some(name),
             ..node.clone()
@@ -51,7 +53,9 @@ pub(crate) fn with_node(
         coordinator.shards.push(replica);
         coordinator.joining = replicas.iter().map(|replica| replica.url.clone()).collect();
     }
-    let discovery = DiscoveryOptions { url: Some(node.url.clone()), ..server.discovery };
+    let first_replica = node.cluster_port.and(replicas.first()).map(|first| first.url.clone());
+    let discovery =
+        DiscoveryOptions { url: Some(node.url.clone()), first_replica, ..server.discovery };
     ServerOptions { replicas, coordinator: Some(coordinator), discovery, ..server }
 }
 

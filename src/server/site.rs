@@ -21,9 +21,20 @@ pub(super) struct Site {
     /// They can be replaced while the port serves.
     routers: Arc<RwLock<BTreeMap<String, Router>>>,
     redis: Arc<OnceLock<Arc<Redis>>>,
+    /// For a cluster port, the URL of its replica.
+    pub(super) replica: Option<Arc<str>>,
 }
 
 impl Site {
+    /// The cluster port of a replica. It serves only Redis clients.
+    pub(super) fn cluster_port(&self, replica: &str) -> Self {
+        Self {
+            routers: Arc::default(),
+            redis: Arc::clone(&self.redis),
+            replica: Some(replica.into()),
+        }
+    }
+
     /// Serves `router` at `path`, which is empty for `/`, instead of what was served there.
     pub(super) fn mount(&self, path: &str, router: Router) {
         self.routers.write().insert(path.to_owned(), router);

@@ -191,7 +191,8 @@ async fn serve_client(
     if let [b'*', b'0'..=b'9', ..] = first {
         let (address, port) =
             (SocketAddr::from((Ipv4Addr::LOCALHOST, 0)), (ready(true), ready(())));
-        drop(redis.serve(io, [address; 2], port, closing, Arc::default()).await);
+        let endpoint = resp::ClientEndpoint { remote: address, local: address, replica: None };
+        drop(redis.serve(io, endpoint, port, closing, Arc::default()).await);
     } else {
         serve(Box::new(io), front, closing).await;
     }

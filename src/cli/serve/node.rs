@@ -80,11 +80,13 @@ impl NodeArgs {
         let listen = host.parse().unwrap_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED));
         self.server.listen.get_or_insert(listen);
         let mut node = self.replica.options("--join", own, join)?;
+        node.cluster_port = self.sharding.first_port(self.shards)?;
         node.zone.clone_from(&self.server.zone);
         let into = self.into.as_ref().map(|into| args::url("--into", &place(into))).transpose()?;
         let urls = node.peers.iter().chain([&node.url]).chain(&into).collect::<Vec<_>>();
         let server = self.server.options(self.port.unwrap_or(port), &urls)?;
-        let server = ServerOptions { discovery: self.discovery.options(), ..server };
+        let server =
+            ServerOptions { discovery: self.sharding.discovery(&self.discovery), ..server };
         let server = with_node(server, &node, self.shards, into.as_ref(), self.sharding.colocate);
         let flags = format!("--shards {} and --into", self.shards);
         check_data(&flags, &[node.data], &server.replicas)?;

@@ -10,7 +10,7 @@ use clap::{Args, value_parser};
 use crate::cli::args::{self, THREADS_MAX};
 use crate::server::{DiscoveryOptions, ServerOptions};
 use crate::tls::TlsFiles;
-use crate::types::ring::colocation::ColocationRule;
+use crate::types::ring::colocation::{ColocationRule, RULES_MAX};
 use crate::types::units::{parse_bytes, parse_duration};
 
 /// Which requests a server logs.
@@ -21,13 +21,9 @@ pub(crate) struct SlowRequestArgs {
     pub(crate) slow_request: Duration,
 }
 
-/// How a server presents itself to clients of Redis Cluster and Sentinel.
+/// How a server presents itself to clients of Sentinel.
 #[derive(Args, Debug)]
 pub(crate) struct DiscoveryArgs {
-    /// Say `cluster_enabled:1` in INFO, for cluster clients that insist on it. CLUSTER commands
-    /// work without this
-    #[arg(long, env = "SAGE_REDIS_CLUSTER")]
-    redis_cluster: bool,
     /// The names in SENTINEL MASTERS, where redis-py looks for its master. Other clients may use
     /// any name
     #[arg(long, env = "SAGE_SENTINEL_NAMES", value_name = "NAME,NAME", value_delimiter = ',', default_value = "mymaster", value_parser = args::name)]
@@ -37,7 +33,7 @@ pub(crate) struct DiscoveryArgs {
 impl DiscoveryArgs {
     pub(crate) fn options(&self) -> DiscoveryOptions {
         let master_names = self.sentinel_names.clone();
-        DiscoveryOptions { url: None, is_cluster: self.redis_cluster, master_names, zone: None }
+        DiscoveryOptions { master_names, ..DiscoveryOptions::default() }
     }
 }
 
@@ -48,6 +44,30 @@ pub(crate) struct ShardingArgs {
     /// ring colocate`
     #[arg(long, env = "SAGE_COLOCATE", value_name = "RULE,RULE", value_delimiter = ',')]
     pub(crate) colocate: Vec<ColocationRule>,
+    /// Give each replica a port for clients of Redis Cluster, from this one upwards. These clients
+    /// then send each command straight to its leader. Use it on all nodes
+    #[arg(long, env = "SAGE_REDIS_CLUSTER_PORT", value_name = "PORT", value_parser = value_parser!(u16).range(1..))]
+    redis_cluster_port: Option<u16>,
+    /// Say `role:slave` on the main port of all nodes but the primary, for clients that look for
+    /// replicas. All nodes still accept writes
+    #[arg(long, env = "SAGE_REDIS_REPLICA_ROLE")]
+    redis_replica_role: bool,
+}
+
+impl ShardingArgs {
+    /// The first cluster port, after a check of the flags for this many replicas.
+    pub(crate) fn first_port(&self, replicas: u32) -> anyhow::Result<Option<u16>> {
+        ensure!(self.colocate.len() <= RULES_MAX, "--colocate has more than {RULES_MAX} rules");
+        if let Some(port) = self.redis_cluster_port {
+            let fits = replicas <= u32::from(u16::MAX - port) + 1;
+            ensure!(fits, "--redis-cluster-port {port} is too high for {replicas} replicas");
+        }
+        Ok(self.redis_cluster_port)
+    }
+
+    pub(crate) fn discovery(&self, args: &DiscoveryArgs) -> DiscoveryOptions {
+        DiscoveryOptions { reports_replicas: self.redis_replica_role, ..args.options() }
+    }
 }
 
 /// What replicas and coordinators have in common.

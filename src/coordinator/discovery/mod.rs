@@ -87,6 +87,7 @@ impl<P: Peers> RingDiscovery<P> {
         let rounds = async {
             loop {
                 let pause = self.round().await;
+                self.describe_members();
                 dispatcher.ring.changed.notify_waiters();
                 sleep(pause.min(ASK_PAUSE_MIN)).await;
                 let rest = pause.saturating_sub(ASK_PAUSE_MIN);
@@ -208,16 +209,23 @@ impl<P: Peers> RingDiscovery<P> {
         }
     }
 
-    /// Records which members of a group have replied, and their zones.
+    /// Records which members of a group have replied.
     fn note_answers(&self, group: &GroupView, asked: &BTreeSet<String>) {
         for member in group.members().iter().filter(|member| asked.contains(&*member.url)) {
             let answer = self.view.answers.get(&*member.url);
             // A replica that has lost its disk answers at the same URL, but is not the member.
             let is_replaced = matches!(answer, Some(Ok(it)) if it.group != Some(group.id));
             group.set_silent(&member.url, is_replaced || self.is_silent(&member.url));
-            if let Some(Ok(identity)) = answer {
+        }
+    }
+
+    /// Copies what members have said about themselves into the views of their groups.
+    fn describe_members(&self) {
+        let Ok(active) = self.dispatcher.ring.active() else { return };
+        for identity in self.view.answers.values().flatten() {
+            if let Some(group) = identity.group.and_then(|id| active.group(id)) {
                 let is_near = self.zone.is_some() && identity.zone == self.zone;
-                group.set_near(&member.url, is_near);
+                group.describe(&identity.member.url, is_near, identity.cluster_port);
             }
         }
     }

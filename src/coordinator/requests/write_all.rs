@@ -95,7 +95,7 @@ async fn write_once<P: Peers>(
 
 /// Sends the write to one group until it has nothing left to do. Returns the last entry, and adds
 /// the number of deleted keys to `deleted`.
-async fn write_in<P: Peers>(
+pub(crate) async fn write_in<P: Peers>(
     dispatcher: &Dispatcher<P>,
     group: &GroupView,
     write: ClientWrite,

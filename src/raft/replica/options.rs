@@ -19,6 +19,8 @@ pub(crate) struct ReplicaOptions {
     pub(crate) moved: bool,
     /// The URLs of the other members, for a group that is forming or has moved.
     pub(crate) peers: Vec<String>,
+    /// Its port for clients of Redis Cluster.
+    pub(crate) cluster_port: Option<u16>,
     /// The zone of the machine.
     pub(crate) zone: Option<String>,
     /// The group's name, if the user gave one.
@@ -56,6 +58,7 @@ impl Default for ReplicaOptions {
             url: String::new(),
             moved: false,
             peers: Vec::new(),
+            cluster_port: None,
             zone: None,
             name: None,
             default_name: String::new(),

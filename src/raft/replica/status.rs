@@ -44,6 +44,7 @@ impl Replica {
             zone: self.options.zone.clone(),
             protocol: versions::versions().newest,
             level: state.level,
+            cluster_port: self.options.cluster_port,
             advice: self.workload.advice(&state),
             memory: MemoryReport {
                 max: self.options.max_memory.unwrap_or(0),

@@ -14,6 +14,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::backend::RedisKv;
 use crate::resp::call::LocalCall;
+use crate::resp::discovery::ClientEndpoint;
 use crate::resp::pubsub::Invalidations;
 use crate::resp::session::RespSession;
 use crate::types::host;
@@ -32,9 +33,7 @@ pub(in crate::resp) type ClientTable = Mutex<BTreeMap<u64, ClientInfo>>;
 #[expect(clippy::struct_excessive_bools, reason = "two independent properties")]
 pub(in crate::resp) struct ClientInfo {
     pub(super) id: u64,
-    pub(super) address: SocketAddr,
-    /// The address at which it has reached this process.
-    pub(super) local: SocketAddr,
+    pub(super) endpoint: ClientEndpoint,
     pub(super) name: Bytes,
     /// The name and the version of the client's library.
     pub(super) library: [Bytes; 2],
@@ -60,15 +59,14 @@ pub(in crate::resp) struct ClientInfo {
 impl ClientInfo {
     pub(super) fn new(
         id: u64,
-        [address, local]: [SocketAddr; 2],
+        endpoint: ClientEndpoint,
         closing: CancellationToken,
         may_be_silent: Arc<AtomicBool>,
     ) -> Self {
         let now = host::now();
         Self {
             id,
-            address,
-            local,
+            endpoint,
             name: Bytes::new(),
             library: <[Bytes; 2]>::default(),
             user: None,
@@ -93,7 +91,8 @@ impl ClientInfo {
 
 impl fmt::Display for ClientInfo {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { id, address, local, name, library, database, command, .. } = self;
+        let Self { id, name, library, database, command, .. } = self;
+        let ClientEndpoint { remote: address, local, .. } = self.endpoint;
         let [age, idle] = [self.connected, self.active].map(|since| since.elapsed().as_secs());
         let flags = match () {
             () if self.unblock.is_some() => 'b',
@@ -305,7 +304,7 @@ impl ClientFilter {
     fn includes(&self, client: &ClientInfo) -> bool {
         match self {
             Self::Ids(ids) => ids.contains(&client.id),
-            Self::Address(address) => client.address.to_string().as_bytes() == address,
+            Self::Address(address) => client.endpoint.remote.to_string().as_bytes() == address,
             Self::User(name) => client.user_name().as_bytes() == name,
             Self::Subscribed(is_subscribed) => client.is_subscribed == *is_subscribed,
             Self::Age(seconds) => client.connected.elapsed().as_secs() >= *seconds,

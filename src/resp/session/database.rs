@@ -1,5 +1,6 @@
 //! Commands on all keys of a database, outside of transactions and scripts. They go through the
-//! groups page by page, so they block no writer and have no limit of their own.
+//! groups page by page, so they block no writer and have no limit of their own. On a cluster port,
+//! they cover only the group of its replica.
 
 use bytes::Bytes;
 use keyspace::redis::args::Args;
@@ -109,7 +110,11 @@ impl<K: RedisKv> RespSession<K> {
                 tracing::info!(user = user.name, from = %self.from(), ?span, "a Redis client deletes many keys");
             }
             let deadline = Deadline::after(REQUEST_TIMEOUT_MAX);
-            let deleted = self.server.kv.write_all(ClientWrite::delete(span), deadline).await;
+            let delete = ClientWrite::delete(span);
+            let deleted = match &self.about.endpoint.replica {
+                Some(replica) => self.server.kv.write_shard(replica, delete, deadline).await,
+                None => self.server.kv.write_all(delete, deadline).await.map(drop),
+            };
             let partly = |error: Error| {
                 if number > 0 { error.after("some keys were deleted") } else { error }
             };
@@ -166,6 +171,9 @@ impl<K: RedisKv> RespSession<K> {
         let deadline = self.deadline.soft();
         let _permit = self.server.options.scans.acquire(self.user(), deadline).await?;
         let request = Scan { span, want, consistency: Consistency::Linearizable };
-        Ok(self.server.kv.scan(request, deadline).await?.found)
+        Ok(match &self.about.endpoint.replica {
+            Some(replica) => self.server.kv.scan_shard(replica, request, deadline).await?,
+            None => self.server.kv.scan(request, deadline).await?.found,
+        })
     }
 }

@@ -77,13 +77,14 @@ impl<K: RedisKv> RespSession<K> {
         }
         self.protocol = protocol;
         let number = if protocol == Protocol::Resp3 { 3 } else { 2 };
+        let primary = self.server.discovery.primary_of(&*self.server.kv, &self.about.endpoint);
         let fields = [
             ("server", Reply::bulk("redis")),
             ("version", Reply::bulk(REDIS_VERSION)),
             ("proto", Reply::Integer(number)),
             ("id", Reply::count(self.about.id)),
-            ("mode", Reply::bulk(self.server.discovery.mode())),
-            ("role", Reply::bulk("master")),
+            ("mode", Reply::bulk(self.about.endpoint.mode())),
+            ("role", Reply::bulk(if primary.is_some() { "replica" } else { "master" })),
             ("modules", Reply::Array(Vec::new())),
         ];
         let zone = self.server.discovery.options.zone.as_ref();

@@ -168,7 +168,10 @@ impl<K: RedisKv> RespSession<K> {
 
     async fn plan(&mut self, args: &Argv) -> Result<CommandPlan, CommandError> {
         let command = self.find(args)?;
-        self.server.activity.show(args, self.database, self.about.address);
+        if self.about.endpoint.replica.is_some() {
+            self.check_slot(command, args).await?;
+        }
+        self.server.activity.show(args, self.database, self.about.endpoint.remote);
         if self.queue.is_some() && !IMMEDIATE.contains(&command.name) {
             return self.enqueue(command, args).await.map(CommandPlan::Reply);
         }
@@ -281,6 +284,7 @@ impl<K: RedisKv> RespSession<K> {
         }
         self.now = host::now();
         self.yielded = self.now;
+        self.reset_redirects();
         self.deadline = Deadline::at(self.now + REQUEST_TIMEOUT_DEFAULT);
         if let Some(command) = commands.last().and_then(Argv::command) {
             self.show_command(command, self.now);
@@ -422,7 +426,7 @@ impl<K: RedisKv> RespSession<K> {
         let origin = Origin {
             client: &self.sender(),
             published: &self.published,
-            group: None,
+            group: self.redirects.shard.as_ref().map(|shard| shard.group),
             consistency,
             deadline: self.deadline.soft(),
         };

@@ -39,11 +39,11 @@ impl<K: RedisKv> RespSession<K> {
         let activity = &self.server.activity;
         activity.count(name, took, status, error.map(String::as_str));
         if command.is_some() && self.is_known() {
-            let ClientInfo { address, name, .. } = &self.about;
+            let ClientInfo { endpoint, name, .. } = &self.about;
             activity.log_if_slow(
                 args,
                 took,
-                &CommandSender { address: *address, name, user: user.unwrap_or_default() },
+                &CommandSender { address: endpoint.remote, name, user: user.unwrap_or_default() },
             );
         }
         // The other arguments may be secret.

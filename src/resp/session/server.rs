@@ -192,7 +192,12 @@ impl<K: RedisKv> ScriptHost for RespServer<K> {
     ) -> Result<Reply, CommandError> {
         let call = LocalCall { args };
         if call.is(0, "info") {
-            return Ok(Reply::bulk(self.show_info(&call, user, self.last_statistics().as_deref())));
+            return Ok(Reply::bulk(self.show_info(
+                &call,
+                user,
+                None,
+                self.last_statistics().as_deref(),
+            )));
         }
         // It only yields now and then, and waits for nothing.
         let mut shown = pin!(unconstrained(self.show_subscriptions(&call, user)));

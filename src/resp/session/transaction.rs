@@ -63,6 +63,13 @@ pub(super) struct MultiQueue {
     pub(super) is_broken: bool,
 }
 
+impl MultiQueue {
+    /// Whether a command for a leader was queued.
+    pub(super) fn has_calls(&self) -> bool {
+        !self.calls.is_empty()
+    }
+}
+
 /// Where the reply to a queued command comes from.
 pub(super) enum ReplySource {
     Leader,

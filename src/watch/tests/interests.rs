@@ -54,8 +54,8 @@ impl Distant {
 async fn a_stream_of_new_channels_neither_loses_nor_delays_messages() {
     let (group, hub) = Distant::start();
     let channels = Arc::new(Channels::default());
-    let (sender, mut received) = tokio::sync::mpsc::unbounded_channel();
-    let sink = Box::new(move |change: Change| drop(sender.send(change.channel().cloned())));
+    let (sender, mut received) = tokio::sync::mpsc::channel(600);
+    let sink = Box::new(move |change: Change| drop(sender.try_send(change.channel().cloned())));
     let feed = MessageFeed::start(&hub, Arc::clone(&channels), sink, Deadline::after(WATCH_LINGER));
     let _feed = feed.await.unwrap();
     let publisher = tokio::spawn(async move {

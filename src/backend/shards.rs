@@ -1,0 +1,85 @@
+//! The groups of a ring as the shards of a Redis Cluster.
+
+use std::future::Future;
+use std::ops::RangeInclusive;
+use std::sync::Arc;
+
+use crate::protocol::command::ClientWrite;
+use crate::types::deadline::Deadline;
+use crate::types::error::Error;
+use crate::types::ids::GroupId;
+use crate::types::kv::scan::{Found, Scan};
+use crate::types::ring::hash::Token;
+use crate::types::ring::topology::Claim;
+
+/// What cluster ports need of a store. `replica` is the URL of a replica in this process.
+pub trait Shards {
+    /// All groups, as last reported. Empty while the ring is unknown, or has no slots.
+    fn shards(&self) -> Vec<Shard>;
+
+    /// Asks the groups for their leaders soon, because a client looks for them.
+    fn refresh(&self);
+
+    /// The state of a replica; `None` until it is open and its group is in a ring.
+    fn local_shard(&self, replica: &str) -> Option<LocalShard>;
+
+    /// The replica that has just confirmed that it leads the owner of a slot, if it has a cluster
+    /// port. Takes at most a fraction of a second.
+    fn slot_leader(&self, slot: u16) -> impl Future<Output = Option<ShardMember>> + Send;
+
+    /// As [`Kv::scan`](super::Kv::scan), but only in the group of a replica.
+    fn scan_shard(
+        &self,
+        replica: &str,
+        scan: Scan,
+        deadline: Deadline,
+    ) -> impl Future<Output = Result<Found, Error>> + Send;
+
+    /// As [`Kv::write_all`](super::Kv::write_all), but only in the group of a replica.
+    fn write_shard(
+        &self,
+        replica: &str,
+        write: ClientWrite,
+        deadline: Deadline,
+    ) -> impl Future<Output = Result<(), Error>> + Send;
+}
+
+/// One group.
+#[derive(Clone, Debug)]
+pub struct Shard {
+    /// Its identity.
+    pub id: GroupId,
+    /// The slots that it owns, in ascending order.
+    pub slots: Vec<RangeInclusive<u16>>,
+    /// Its leader first. Without one, a member that responds, because that waits for the leader.
+    pub members: Vec<ShardMember>,
+}
+
+/// One replica of a group.
+#[derive(Clone, Debug)]
+pub struct ShardMember {
+    /// Its URL.
+    pub url: Arc<str>,
+    /// Its cluster port, if it has reported one.
+    pub cluster_port: Option<u16>,
+    /// Whether it has answered the last request.
+    pub is_up: bool,
+}
+
+/// A replica in this process.
+#[derive(Clone, Debug)]
+pub struct LocalShard {
+    /// Its group.
+    pub group: GroupId,
+    /// Whether it takes itself for the leader.
+    pub leads: bool,
+    /// The claim that it has applied.
+    pub claim: Arc<Claim>,
+}
+
+impl LocalShard {
+    /// Whether its group owns a slot.
+    pub fn owns(&self, slot: u16) -> bool {
+        self.claim.owns(Token::of_slot(slot))
+    }
+}

@@ -1,0 +1,143 @@
+//! What cluster ports ask of the coordinator: the slot map, and requests to one group.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep};
+
+use crate::backend::{LocalShard, Shard, ShardMember, Shards};
+use crate::coordinator::Coordinator;
+use crate::coordinator::group_view::GroupView;
+use crate::coordinator::operations::changing;
+use crate::coordinator::peers::Peers;
+use crate::coordinator::requests::write_all::write_in;
+use crate::limits::{REQUEST_TIMEOUT_DEFAULT, ROUTE_PAUSE_MAX};
+use crate::protocol::command::ClientWrite;
+use crate::protocol::peer::Identity;
+use crate::types::deadline::Deadline;
+use crate::types::error::Error;
+use crate::types::http::ring::RingChange;
+use crate::types::kv::scan::{Found, Scan};
+use crate::types::ring::hash::Token;
+
+/// For how long a leader's report justifies redirections to it.
+const CONFIRMATION_VALID: Duration = Duration::from_millis(50);
+/// Without a report after this time, commands are forwarded.
+const CONFIRMATION_TIMEOUT: Duration = Duration::from_millis(250);
+
+impl<P: Peers> Coordinator<P> {
+    /// Waits for the ring, and switches it to slots if it has none.
+    ///
+    /// # Errors
+    /// If it hashes with SHA-256 and has several groups.
+    pub(crate) async fn require_slots(&self) -> Result<(), String> {
+        loop {
+            let deadline = Deadline::after(REQUEST_TIMEOUT_DEFAULT);
+            if self.dispatcher.ring.active_by(deadline).await.is_ok_and(|ring| ring.has_slots()) {
+                return Ok(());
+            }
+            match changing::change(&self.dispatcher, &RingChange::UseSlots, deadline).await {
+                Err(Error::ChangeRefused { reason }) => return Err(reason),
+                Ok(_) | Err(_) => sleep(ROUTE_PAUSE_MAX).await,
+            }
+        }
+    }
+
+    /// The group of a replica in this process, even if the ring doesn't list it.
+    fn group_of(&self, replica: &str) -> Result<Arc<GroupView>, Error> {
+        let not_ready = || Error::unavailable("the replica of this port has not joined its group");
+        let replica = self.dispatcher.peers.replica_at(replica).ok_or_else(not_ready)?;
+        let id = replica.group.id().ok_or_else(not_ready)?;
+        let listed = self.dispatcher.ring.active()?.group(id).cloned();
+        Ok(listed.unwrap_or_else(|| GroupView::of(id, &replica.identity())))
+    }
+
+    /// Asks the presumed leader of a group whether it leads.
+    async fn ask_leader(&self, group: &GroupView) -> Option<Identity> {
+        let url = self.leader_of(group)?;
+        let report = self.dispatcher.identify(&url, Deadline::after(CONFIRMATION_TIMEOUT)).await;
+        report
+            .ok()
+            .filter(|it| it.group == Some(group.id) && it.leader.as_ref() == Some(&it.member))
+    }
+
+    /// A replica in this process learns of an election before discovery does.
+    fn leader_of(&self, group: &GroupView) -> Option<Arc<str>> {
+        let local = self.dispatcher.peers.replica(group.id).and_then(|it| it.group.leader());
+        local.map(|leader| leader.url.into()).or_else(|| Some(group.leader()?.url))
+    }
+}
+
+impl<P: Peers> Shards for Coordinator<P> {
+    fn shards(&self) -> Vec<Shard> {
+        let ring = self.dispatcher.ring.active().ok();
+        let Some(ring) = ring.filter(|ring| ring.has_slots() || ring.groups.len() == 1) else {
+            return Vec::new();
+        };
+        let shards = ring.groups.iter().map(|group| {
+            let (leader, mut members) = (self.leader_of(group), group.shard_members());
+            members.sort_by_key(|member| (leader.as_ref() != Some(&member.url), !member.is_up));
+            Shard { id: group.id, slots: Vec::new(), members }
+        });
+        let mut shards: Vec<Shard> = shards.collect();
+        for (slots, owner) in ring.owners.slots() {
+            shards[owner].slots.push(slots);
+        }
+        shards
+    }
+
+    fn refresh(&self) {
+        self.dispatcher.ring.refresh_for_client();
+    }
+
+    fn local_shard(&self, replica: &str) -> Option<LocalShard> {
+        let replica = self.dispatcher.peers.replica_at(replica)?;
+        let (group, claim) =
+            replica.state.read(|it| Some((it.group.as_ref()?.0, it.claim.clone()?)))?;
+        Some(LocalShard { group, leads: replica.group.leads(), claim })
+    }
+
+    async fn slot_leader(&self, slot: u16) -> Option<ShardMember> {
+        let (ring, token) = (self.dispatcher.ring.active().ok()?, Token::of_slot(slot));
+        let group = &ring.groups[ring.owners.owner(token)];
+        // All connections share one request.
+        let mut last = group.confirmation.lock().await;
+        if last.as_ref().is_none_or(|(at, _)| at.elapsed() >= CONFIRMATION_VALID) {
+            let report = self.ask_leader(group).await;
+            *last = Some((Instant::now(), report));
+        }
+        let report = last.as_ref().and_then(|(_, report)| report.as_ref());
+        let Some(report) = report.filter(|it| it.claim.as_ref().is_some_and(|it| it.owns(token)))
+        else {
+            group.doubt();
+            self.dispatcher.ring.refresh.notify_one();
+            return None;
+        };
+        let cluster_port = Some(report.cluster_port?);
+        Some(ShardMember { url: report.member.url.as_str().into(), cluster_port, is_up: true })
+    }
+
+    async fn scan_shard(
+        &self,
+        replica: &str,
+        scan: Scan,
+        deadline: Deadline,
+    ) -> Result<Found, Error> {
+        Ok(self.dispatcher.send(&*self.group_of(replica)?, &scan, deadline).await?.found)
+    }
+
+    async fn write_shard(
+        &self,
+        replica: &str,
+        write: ClientWrite,
+        deadline: Deadline,
+    ) -> Result<(), Error> {
+        let (group, deleted) = (self.group_of(replica)?, AtomicU64::new(0));
+        let written = write_in(&self.dispatcher, &group, write, &deleted, deadline).await;
+        written.map(drop).map_err(|error| match deleted.load(Ordering::Relaxed) {
+            0 => error,
+            keys => error.after(&format!("{keys} keys were deleted")),
+        })
+    }
+}

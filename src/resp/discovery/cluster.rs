@@ -1,0 +1,168 @@
+//! `CLUSTER`: the slot map in the formats of Redis Cluster.
+
+use std::fmt::Write;
+use std::ops::RangeInclusive;
+
+use keyspace::redis::error::CommandError;
+use keyspace::redis::reply::Reply;
+use keyspace::slot::{SLOTS, slot_of};
+
+use crate::backend::{RedisKv, ShardMember};
+use crate::resp::call::{LocalCall, map};
+use crate::resp::discovery::{AdvertisedNode, AdvertisedShard, ClientDiscovery, ClientEndpoint};
+use crate::scripts::sha1;
+use crate::types::url::host_and_port;
+
+impl ClientDiscovery {
+    /// `CLUSTER`
+    pub(in crate::resp) fn cluster(
+        &self,
+        kv: &impl RedisKv,
+        endpoint: &ClientEndpoint,
+        call: &LocalCall<'_>,
+    ) -> Result<Reply, CommandError> {
+        if let ([_, _, key], true) = (call.args, call.is(1, "keyslot")) {
+            return Ok(Reply::count(slot_of(key)));
+        }
+        kv.refresh();
+        let shards = self.shards(kv, endpoint);
+        let own = shards.iter().find(|shard| shard.all().any(|node| node.is_own));
+        // The group of this port may not be in the ring.
+        let unlisted = || sha1(endpoint.local.to_string().as_bytes());
+        Ok(match (&call.arg(1)?.to_ascii_lowercase()[..], &call.args[2..]) {
+            (b"slots", []) => slots(&shards),
+            (b"shards", []) => {
+                let is_secure =
+                    self.options.url.as_ref().is_some_and(|url| url.starts_with("https"));
+                Reply::Array(shards.iter().map(|shard| shard.describe(is_secure)).collect())
+            }
+            (b"nodes", []) => {
+                let lines = shards.iter().flat_map(|it| it.all().map(|node| it.line(node) + "\n"));
+                Reply::bulk(lines.collect::<String>())
+            }
+            (b"replicas" | b"slaves", [id]) => {
+                let unknown =
+                    || CommandError::error(format!("Unknown node {}", LocalCall::show(id)));
+                let shard = shards.iter().find(|it| it.primary.id() == *id).ok_or_else(unknown)?;
+                Reply::Array(
+                    shard.replicas.iter().map(|node| Reply::bulk(shard.line(node))).collect(),
+                )
+            }
+            (b"myid", []) => Reply::bulk(own.map_or_else(unlisted, |shard| shard.own().id())),
+            (b"myshardid", []) => {
+                Reply::bulk(own.map_or_else(unlisted, |it| sha1(&it.id.0.to_le_bytes())))
+            }
+            (b"info", []) => Reply::bulk(info(&shards, kv.ready().ready)),
+            _ => return Err(call.unknown_subcommand()),
+        })
+    }
+
+    /// The groups by their cluster ports. Without those, all main ports form one shard.
+    pub(super) fn shards(
+        &self,
+        kv: &impl RedisKv,
+        endpoint: &ClientEndpoint,
+    ) -> Vec<AdvertisedShard> {
+        let Some(own) = endpoint.replica.as_deref().or(self.options.first_replica.as_deref())
+        else {
+            return vec![self.topology(kv, endpoint.local)];
+        };
+        let node = |member: &ShardMember| {
+            let (host, main_port) = host_and_port(&member.url);
+            let port = member.cluster_port.unwrap_or(main_port);
+            AdvertisedNode {
+                host: host.into(),
+                port,
+                is_up: member.is_up,
+                is_own: *member.url == *own,
+            }
+        };
+        let shards = kv.shards().into_iter().filter_map(|shard| {
+            // A main port never redirects, so its clients would stay. It is the last resort.
+            let mut nodes = shard.members.iter().filter(|it| it.cluster_port.is_some()).map(node);
+            let primary = nodes.next().or_else(|| shard.members.first().map(node))?;
+            Some(AdvertisedShard {
+                id: shard.id,
+                slots: shard.slots,
+                primary,
+                replicas: nodes.collect(),
+            })
+        });
+        shards.collect()
+    }
+}
+
+impl AdvertisedShard {
+    /// An element of `CLUSTER SHARDS`.
+    fn describe(&self, is_secure: bool) -> Reply {
+        let nodes = self.all().map(|node| {
+            map([
+                ("id", Reply::bulk(node.id())),
+                (if is_secure { "tls-port" } else { "port" }, Reply::count(node.port)),
+                ("ip", Reply::bulk(&node.host)),
+                ("endpoint", Reply::bulk(&node.host)),
+                ("role", Reply::bulk(if *node == self.primary { "master" } else { "replica" })),
+                // Clients take 0 for a replica that is still loading.
+                ("replication-offset", Reply::Integer(1)),
+                ("health", Reply::bulk(if node.is_up { "online" } else { "fail" })),
+            ])
+        });
+        let slots = self.slots.iter().flat_map(ends).collect();
+        map([("slots", Reply::Array(slots)), ("nodes", Reply::Array(nodes.collect()))])
+    }
+
+    /// A line of `CLUSTER NODES`.
+    fn line(&self, node: &AdvertisedNode) -> String {
+        let own = if node.is_own { "myself," } else { "" };
+        let (failed, link) = if node.is_up { ("", "connected") } else { (",fail", "disconnected") };
+        let start = format!("{} {}@{} {own}", node.id(), node.address(), node.port);
+        if *node != self.primary {
+            return format!("{start}slave{failed} {} 0 0 1 {link}", self.primary.id());
+        }
+        let slots = self.slots.iter().map(|slots| match (slots.start(), slots.end()) {
+            (first, last) if first == last => format!(" {first}"),
+            (first, last) => format!(" {first}-{last}"),
+        });
+        format!("{start}master{failed} - 0 0 1 {link}{}", slots.collect::<String>())
+    }
+}
+
+fn ends(slots: &RangeInclusive<u16>) -> [Reply; 2] {
+    [*slots.start(), *slots.end()].map(Reply::count)
+}
+
+/// `CLUSTER SLOTS`
+fn slots(shards: &[AdvertisedShard]) -> Reply {
+    let mut ranges = Vec::new();
+    for shard in shards {
+        let nodes = shard.all().filter(|node| node.is_up || **node == shard.primary).map(|node| {
+            let (host, id) = (Reply::bulk(&node.host), Reply::bulk(node.id()));
+            Reply::Array(vec![host, Reply::count(node.port), id, map([])])
+        });
+        let nodes: Vec<Reply> = nodes.collect();
+        ranges.extend(shard.slots.iter().map(|it| (it.start(), [&ends(it)[..], &nodes].concat())));
+    }
+    ranges.sort_by_key(|(first, _)| *first);
+    Reply::Array(ranges.into_iter().map(|(_, range)| Reply::Array(range)).collect())
+}
+
+/// `CLUSTER INFO`. As without `cluster-require-full-coverage`, one failed shard leaves it `ok`.
+fn info(shards: &[AdvertisedShard], is_ready: bool) -> String {
+    let all = usize::from(SLOTS);
+    let serving = shards.iter().filter(|shard| is_ready && shard.primary.is_up);
+    let served: usize = serving.flat_map(|shard| &shard.slots).map(ExactSizeIterator::len).sum();
+    let mut text = format!("cluster_state:{}\r\n", if served > 0 { "ok" } else { "fail" });
+    for (name, count) in [
+        ("slots_assigned", all),
+        ("slots_ok", served),
+        ("slots_pfail", 0),
+        ("slots_fail", all - served),
+        ("known_nodes", shards.iter().flat_map(AdvertisedShard::all).count()),
+        ("size", shards.iter().filter(|shard| !shard.slots.is_empty()).count()),
+        ("current_epoch", 1),
+        ("my_epoch", 1),
+    ] {
+        write!(text, "cluster_{name}:{count}\r\n").expect("a String accepts any text");
+    }
+    text
+}
