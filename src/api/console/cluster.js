@@ -6,6 +6,9 @@
 const WINDOW_MS = 120_000;
 /** Readings that are further apart leave a gap. */
 const GAP_MS = 5_000;
+/** A cluster with more groups gets a table instead of cards, and shows only the worst problems. */
+const CARDS_MAX = 6;
+const PROBLEMS_MAX = 3;
 const [WIDTH, HEIGHT] = [480, 96];
 
 /** The newest reading of /metrics, and what happened between earlier ones. */
@@ -21,8 +24,9 @@ function showCluster({ groups, problems }) {
   const summary = problems.length ? plural(problems.length, "problem") : "All is well";
   byId("health").className = state;
   show(byId("health"), summary, element("small", {}, size));
-  show(byId("problems"), problems.map(problemItem));
-  show(byId("groups"), groups.map(groupCard));
+  const isLarge = groups.length > CARDS_MAX;
+  show(byId("problems"), (isLarge ? problems.slice(0, PROBLEMS_MAX) : problems).map(problemItem));
+  show(byId("groups"), isLarge ? groupTable(groups) : groups.map(groupCard));
   document.title = problems.length ? `${plural(problems.length, "problem")} – SageDB` : "SageDB";
 }
 
@@ -38,6 +42,38 @@ function showNoCluster(error) {
 function problemItem({ severity, text, cure }) {
   return element("li", { class: severity }, element("strong", {}, text), " ", cure);
 }
+
+/** One row for each group. Hot groups come first. */
+function groupTable(groups) {
+  const columns = ["Group", "Leader", "Replicas up", "Keys", "Memory", "Load"];
+  const head = columns.map((name) => element("th", { scope: "col" }, name));
+  const rows = groups.toSorted((a, b) => b.hot - a.hot).map(groupRow);
+  return element(
+    "article",
+    { class: "group overview" },
+    element("table", {}, element("thead", {}, element("tr", {}, head)), element("tbody", {}, rows)),
+  );
+}
+
+function groupRow(group) {
+  const leader = group.replicas.find(({ url }) => url === group.leader);
+  const silent = group.unreachable.map(({ url }) => hostOf(url)).join(", ");
+  const cells = [
+    group.leader ? hostOf(group.leader) : "no leader",
+    `${group.replicas.length} of ${group.members.length}${silent && `, not ${silent}`}`,
+    figure(leader?.keys, EXACT.format),
+    figure(leader?.memory, formatBytes),
+    group.hot ? element("strong", {}, groupLoad(group)) : groupLoad(group),
+  ];
+  return element(
+    "tr",
+    { class: (silent !== "" || !leader) && "missing" },
+    element("th", { scope: "row" }, group.name),
+    cells.map((cell) => element("td", {}, cell)),
+  );
+}
+
+const groupLoad = ({ hot, ops_per_sec: rate }) => `${SHORT.format(rate)} ops/s${hot ? ", hot" : ""}`;
 
 function groupCard(group) {
   const replicas = new Map(group.replicas.map((replica) => [replica.url, replica]));
@@ -61,7 +97,7 @@ function groupCard(group) {
 function groupFacts(group, { keys, memory, max_memory: limit, term }) {
   const used = limit ? `${formatBytes(memory)} of ${formatBytes(limit)}` : formatBytes(memory);
   const share = `${(group.share * 100).toFixed(0)}% of the ring`;
-  return [plural(keys, "key"), used, share, `term ${term}`].join(" · ");
+  return [plural(keys, "key"), used, share, `term ${term}`, groupLoad(group)].join(" · ");
 }
 
 function replicaRow({ url, role, zone, lag_ms: lag }, leads) {

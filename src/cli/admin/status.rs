@@ -10,14 +10,20 @@ use crate::cli::args::RemoteArgs;
 use crate::cli::output::{Format, complain, or_dash, print_line, redraw, show_bytes, table};
 use crate::client::{Client, ClientError};
 use crate::types::http::{
-    ClusterBody, Problem, ReplicaStatus, Role, RouteBody, Severity, Transactions,
+    ClusterBody, GroupBody, Problem, ReplicaStatus, Role, RouteBody, Severity, Transactions,
 };
+use crate::types::url::node_of;
 
 /// The pause between two states that `--watch` shows.
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 /// From this share of cross-shard transactions on, hash tags are recommended.
 const CROSS_SHARD_HINT_PERCENT: u64 = 10;
 
+/// A cluster with more groups gets one row for each group, and shows only the worst problems.
+const DETAILED_GROUPS_MAX: usize = 5;
+const BRIEF_PROBLEMS_MAX: usize = 3;
+
+const GROUP_COLUMNS: [&str; 6] = ["GROUP", "LEADER", "UP", "KEYS", "MEMORY", "OPS/S"];
 const COLUMNS: [&str; 9] =
     ["GROUP", "REPLICA", "ROLE", "TERM", "APPLIED", "LAG", "KEYS", "BYTES", "MEMORY"];
 
@@ -31,10 +37,14 @@ const COLUMNS: [&str; 9] =
 Example: keep an eye on the cluster, and ask one replica
   sage status --watch
   sage status --url http://127.0.0.1:4101 -o json")]
+#[expect(clippy::struct_excessive_bools, reason = "independent flags")]
 pub(crate) struct StatusArgs {
     /// Show the state again every second, until Ctrl-C
     #[arg(long, short)]
     watch: bool,
+    /// Show each replica, even if there are more than five groups
+    #[arg(long)]
+    replicas: bool,
     #[command(flatten)]
     remote: RemoteArgs,
 }
@@ -44,9 +54,10 @@ impl StatusArgs {
         let client = self.remote.client()?;
         let format = self.remote.form.output;
         if self.watch {
-            return watch(format, || async { Ok(state(&client, format).await?.0) }).await;
+            return watch(format, || async { Ok(state(&client, format, self.replicas).await?.0) })
+                .await;
         }
-        let (text, leaderless) = state(&client, format).await?;
+        let (text, leaderless) = state(&client, format, self.replicas).await?;
         print_line(&text)?;
         if leaderless.is_empty() {
             return Ok(ExitCode::SUCCESS);
@@ -90,10 +101,14 @@ where
 }
 
 /// The state of the cluster or replica, and the groups without a leader.
-async fn state(client: &Client, format: Format) -> anyhow::Result<(String, Vec<String>)> {
+async fn state(
+    client: &Client,
+    format: Format,
+    lists_replicas: bool,
+) -> anyhow::Result<(String, Vec<String>)> {
     match client.cluster().await {
         Ok(cluster) => {
-            let text = format.render(&cluster, show_cluster)?;
+            let text = format.render(&cluster, |cluster| show_cluster(cluster, lists_replicas))?;
             let groups = cluster.groups.into_iter().filter(|group| group.leader.is_none());
             Ok((text, groups.map(|group| group.name).collect()))
         }
@@ -108,9 +123,9 @@ async fn state(client: &Client, format: Format) -> anyhow::Result<(String, Vec<S
     }
 }
 
-fn show_cluster(body: &ClusterBody) -> String {
+fn replica_rows(groups: &[GroupBody]) -> Vec<Vec<String>> {
     let mut rows = vec![COLUMNS.map(str::to_owned).to_vec()];
-    for group in &body.groups {
+    for group in groups {
         for replica in &group.replicas {
             rows.push(row(&group.name, replica));
         }
@@ -122,6 +137,26 @@ fn show_cluster(body: &ClusterBody) -> String {
             rows.push(vec![group.name.clone(), "-".into(), "no leader known".into()]);
         }
     }
+    rows
+}
+
+fn group_rows(groups: &[GroupBody]) -> Vec<Vec<String>> {
+    let mut rows = vec![GROUP_COLUMNS.map(str::to_owned).to_vec()];
+    for group in groups {
+        let leader = group.replicas.iter().find(|it| Some(&it.url) == group.leader.as_ref());
+        rows.push(vec![
+            group.name.clone(),
+            group.leader.as_deref().map_or("no leader known", node_of).to_owned(),
+            format!("{}/{}", group.replicas.len(), group.members.len()),
+            or_dash(leader.map(|leader| leader.keys)),
+            or_dash(leader.map(show_memory)),
+            format!("{}{}", group.ops_per_sec, if group.hot { " hot" } else { "" }),
+        ]);
+    }
+    rows
+}
+
+fn show_cluster(body: &ClusterBody, lists_replicas: bool) -> String {
     let ClusterBody { cluster, epoch, vnodes, transactions, problems, groups } = body;
     let size = match groups.len() {
         1 => "1 group\n".to_owned(),
@@ -130,8 +165,18 @@ fn show_cluster(body: &ClusterBody) -> String {
             format!("{count} groups{vnodes}\n{}", show_share(*transactions))
         }
     };
-    let problems: String = problems.iter().map(show_problem).collect();
-    format!("cluster {cluster}, epoch {epoch}, {size}\n{problems}{}", table(&rows))
+    let is_brief = !lists_replicas && groups.len() > DETAILED_GROUPS_MAX;
+    let rows = if is_brief { group_rows(groups) } else { replica_rows(groups) };
+    let shown = if is_brief { BRIEF_PROBLEMS_MAX } else { problems.len() };
+    let mut notes: Vec<String> = problems.iter().take(shown).map(show_problem).collect();
+    if problems.len() > shown {
+        notes.push(format!("and {} more problems; see --replicas\n\n", problems.len() - shown));
+    }
+    let hot = groups.iter().filter(|group| group.hot);
+    notes.extend(
+        hot.map(|it| format!("{} is hot: {} operations per second\n\n", it.name, it.ops_per_sec)),
+    );
+    format!("cluster {cluster}, epoch {epoch}, {size}\n{}{}", notes.concat(), table(&rows))
 }
 
 /// The share of cross-shard transactions, and a hint if it is high.
@@ -174,12 +219,15 @@ fn show_difference(replica: &ReplicaStatus) -> String {
     })
 }
 
-fn row(group: &str, replica: &ReplicaStatus) -> Vec<String> {
+fn show_memory(replica: &ReplicaStatus) -> String {
     let used = show_bytes(replica.memory);
-    let memory = match replica.max_memory.zip(replica.memory_percent()) {
+    match replica.max_memory.zip(replica.memory_percent()) {
         Some((max, percent)) => format!("{used} ({percent}% of {})", show_bytes(max)),
         None => used,
-    };
+    }
+}
+
+fn row(group: &str, replica: &ReplicaStatus) -> Vec<String> {
     vec![
         group.to_owned(),
         replica.url.clone(),
@@ -189,7 +237,7 @@ fn row(group: &str, replica: &ReplicaStatus) -> Vec<String> {
         or_dash(replica.lag_ms.map(|lag_ms| format!("{lag_ms} ms"))),
         replica.keys.to_string(),
         show_bytes(replica.bytes),
-        memory,
+        show_memory(replica),
     ]
 }
 

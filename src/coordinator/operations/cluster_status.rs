@@ -17,6 +17,8 @@ use crate::types::http::{ClusterBody, GroupBody, ReplicaStatus, Transactions, Un
 
 /// The least time for the replicas. With less, healthy ones might seem to be down.
 const STATUS_TIME_MIN: Duration = Duration::from_millis(100);
+/// A group with fewer operations per second is never called hot.
+const HOT_RATE_MIN: u128 = 100;
 
 pub(crate) async fn cluster<P: Peers>(
     dispatcher: &Dispatcher<P>,
@@ -32,7 +34,8 @@ pub(crate) async fn cluster<P: Peers>(
         let answers = members.map(|member| status(dispatcher, group, member, deadline));
         body(group, active.owners.share_of(number), join_all(answers).await)
     });
-    let groups = join_all(groups).await;
+    let mut groups = join_all(groups).await;
+    mark_hot(&mut groups);
     Ok(ClusterBody {
         cluster: active.topology.cluster,
         epoch: active.topology.epoch,
@@ -44,6 +47,15 @@ pub(crate) async fn cluster<P: Peers>(
         problems: problems(&groups, &dispatcher.ring.unused()),
         groups,
     })
+}
+
+fn mark_hot(groups: &mut [GroupBody]) {
+    let total: u128 = groups.iter().map(|group| u128::from(group.ops_per_sec)).sum();
+    let others = groups.len().saturating_sub(1) as u128;
+    for group in groups {
+        let rate = u128::from(group.ops_per_sec);
+        group.hot = rate >= HOT_RATE_MIN && rate * others > 2 * (total - rate);
+    }
 }
 
 pub(crate) async fn status<P: Peers>(
@@ -83,6 +95,8 @@ fn body(
         id: group.id,
         name: group.name.to_string(),
         share,
+        ops_per_sec: replicas.iter().map(|it| it.ops_per_sec).fold(0, u64::saturating_add),
+        hot: false,
         leader: leader.or_else(|| group.leader().map(|leader| leader.url.to_string())),
         members: group.members().iter().map(|member| member.url.to_string()).collect(),
         replicas,

@@ -320,6 +320,8 @@ mod tests {
             silent_ms: (at > 0).then_some(at as u64 * 90_000),
         };
         GroupBody {
+            ops_per_sec: 0,
+            hot: false,
             id: GroupId(1),
             name: "red".into(),
             share: 1.0,

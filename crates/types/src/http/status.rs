@@ -138,6 +138,12 @@ pub struct GroupBody {
     pub name: String,
     /// Its share of the ring, from 0 to 1, with six decimal places.
     pub share: f64,
+    /// The operations of clients that its replicas have recently served per second.
+    #[serde(default)]
+    pub ops_per_sec: u64,
+    /// Whether that is at least 100, and more than twice the mean of the other groups.
+    #[serde(default)]
+    pub hot: bool,
     /// Its leader's URL, if one is known.
     pub leader: Option<String>,
     /// The URLs of its members.
