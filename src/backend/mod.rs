@@ -169,6 +169,9 @@ pub trait RedisKv: Kv + Shards {
     /// The memory limit and the evictions, as the groups have last reported them.
     fn memory(&self) -> MemoryReport;
 
+    /// The URL of the replica that leads the home group.
+    fn home_leader(&self) -> Option<Arc<str>>;
+
     /// The nodes that have replicas, sorted by their URLs. Separate replicas are left out.
     fn nodes(&self) -> Vec<ClusterNode>;
 }

@@ -296,6 +296,11 @@ impl<P: Peers> RedisKv for Coordinator<P> {
             .unwrap_or_default()
     }
 
+    fn home_leader(&self) -> Option<Arc<str>> {
+        let active = self.dispatcher.ring.active().ok()?;
+        Some(active.group(active.topology.home)?.leader()?.url)
+    }
+
     fn nodes(&self) -> Vec<ClusterNode> {
         self.dispatcher.ring.active().map(|active| active.nodes()).unwrap_or_default()
     }

@@ -20,6 +20,7 @@ use crate::types::ring::topology::{Epoch, Topology};
 use crate::types::url::node_of;
 
 #[derive(Debug)]
+#[expect(clippy::struct_excessive_bools, reason = "two facts about the reports")]
 pub(super) struct RingSnapshot {
     pub(super) topology: Topology,
     /// Which group should own which range. This follows from the topology.
@@ -28,6 +29,8 @@ pub(super) struct RingSnapshot {
     pub(super) owners: Ring,
     /// Whether each point has one owner. Moving ranges briefly have none.
     is_whole: bool,
+    /// Whether all groups know the topology, and own what they should.
+    pub(super) is_settled: bool,
     /// The groups in the order of the topology, by which both rings number them.
     pub(super) groups: Vec<Arc<GroupView>>,
     /// What each group owns, in the same order. `None` if it has never reported that.
@@ -83,7 +86,12 @@ impl RingSnapshot {
         let ranges: Vec<&[HashRange]> = ranges.collect();
         let planned = Ring::of(&topology);
         let (owners, is_whole) = planned.owned(&ranges);
-        Self { topology, planned, owners, is_whole, groups, owned }
+        let is_settled = owned.iter().enumerate().all(|(number, owned)| {
+            let owned =
+                owned.as_ref().filter(|it| it.last_ended_move.is_some() && !it.ranges.is_empty());
+            owned.is_some_and(|owned| ranges::are_same(&owned.ranges, &planned.ranges_of(number)))
+        });
+        Self { topology, planned, owners, is_whole, is_settled, groups, owned }
     }
 
     /// What a group has reported, for a ring of `epoch`.

@@ -225,7 +225,7 @@ pub struct Identity {
     /// The leader, as it knows it.
     pub leader: Option<Member>,
     /// Its group's claim in a ring.
-    pub claim: Option<Claim>,
+    pub claim: Option<Arc<Claim>>,
     /// Whether that claim is final.
     pub confirmed: bool,
     /// Moves of ranges to and from its group.

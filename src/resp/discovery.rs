@@ -22,10 +22,10 @@ use tokio::time::sleep;
 
 use crate::backend::RedisKv;
 use crate::resp::call::{LocalCall, map};
-use crate::resp::pubsub::{Broker, SWITCH_MASTER};
+use crate::resp::pubsub::{Broker, ChannelKind, SWITCH_MASTER};
 use crate::scripts::sha1;
 use crate::types::ids::GroupId;
-use crate::types::url::host_and_port;
+use crate::types::url::{host_and_port, node_of};
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// The most master names that a node learns from its clients, and their maximum length in bytes.
@@ -99,8 +99,11 @@ impl ClientDiscovery {
         let mut primary = None;
         loop {
             sleep(CHECK_INTERVAL).await;
-            let Some(new) = kv.nodes().into_iter().find(|node| node.leads) else { continue };
-            let (host, port) = host_and_port(&new.url);
+            if broker.subscribers(ChannelKind::Channel, &SWITCH_MASTER.into()) > 0 {
+                kv.refresh();
+            }
+            let Some(new) = kv.home_leader().filter(|url| node_of(url) != &**url) else { continue };
+            let (host, port) = host_and_port(&new);
             let new = format!("{host} {port}");
             if let Some(old) = primary.replace(new.clone()).filter(|old| *old != new) {
                 for name in self.names.lock().iter() {

@@ -12,6 +12,10 @@
 //! Without a ring, a round polls all known URLs. With one, it polls the members of suspect groups,
 //! and all others once in [`ASK_ROUNDS_IDLE`] rounds. All of this is soft state: polling rebuilds
 //! it.
+//!
+//! In a large cluster, that would make the work of each node grow with the cluster. But the groups
+//! of other nodes are looked after by those nodes, and requests find a new leader by themselves. So
+//! while all is well, a node polls only one of those groups in each round.
 
 mod claiming;
 mod old_txns;
@@ -19,7 +23,7 @@ mod outages;
 mod rebalancing;
 mod unused_groups;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -41,6 +45,7 @@ use crate::coordinator::ring_snapshot::RingSnapshot;
 use crate::limits::ASK_TIMEOUT;
 use crate::rpc::RpcTarget;
 use crate::types::deadline::Deadline;
+use crate::types::url::node_of;
 
 /// The pause between two rounds of a coordinator that has no ring yet, or no leader of a group.
 const ASK_PAUSE_SEEKING: Duration = Duration::from_millis(250);
@@ -135,15 +140,19 @@ impl<P: Peers> RingDiscovery<P> {
     async fn ask_members(&mut self) -> BTreeSet<String> {
         let active = self.dispatcher.ring.active().ok();
         let known = self.urls(active.as_deref());
-        let mut asked: BTreeSet<String> =
-            known.into_iter().filter(|url| self.is_due(url, active.as_deref())).collect();
+        let remote = active.as_deref().map(|ring| self.remote_members(ring)).unwrap_or_default();
+        let is_due = |url: &String| {
+            remote.get(&**url).copied().unwrap_or_else(|| self.is_due(url, active.as_deref()))
+        };
+        let mut asked: BTreeSet<String> = known.into_iter().filter(is_due).collect();
         self.ask(&asked).await;
-        let known = self.urls(active.as_deref());
+        let mut known = self.urls(active.as_deref());
         let new = known.iter().filter(|url| !self.view.answers.contains_key(*url));
         let new: BTreeSet<String> = new.cloned().collect();
         self.ask(&new).await;
         asked.extend(new);
         self.view.answers.retain(|url, _| known.contains(url));
+        known.retain(|url| remote.get(&**url) != Some(&false));
         self.close_other_connections(known, active.as_deref());
         asked
     }
@@ -156,6 +165,29 @@ impl<P: Peers> RingDiscovery<P> {
         let mut urls = self.view.urls();
         urls.extend(members.map(|member| member.url.to_string()));
         urls
+    }
+
+    /// The members of the groups that are polled seldom, with whether this round polls each.
+    fn remote_members(&self, ring: &RingSnapshot) -> BTreeMap<Arc<str>, bool> {
+        let mut own =
+            ring.groups.iter().filter(|it| self.dispatcher.peers.replica(it.id).is_some());
+        // If its own groups are in doubt, this node may be cut off from all.
+        let is_calm = ring.is_settled && own.any(|group| !group.is_doubtful());
+        let mut remote = BTreeMap::new();
+        if !is_calm || ring.groups.len() <= ASK_ROUNDS_IDLE {
+            return remote;
+        }
+        for (number, group) in ring.groups.iter().enumerate() {
+            let urls: Vec<Arc<str>> =
+                group.members().into_iter().map(|member| member.url).collect();
+            let is_at_other_node =
+                |url: &Arc<str>| node_of(url) != &**url && !self.dispatcher.peers.is_here(url);
+            if !group.is_doubtful() && urls.iter().all(is_at_other_node) {
+                let is_due = (self.round + number).is_multiple_of(ring.groups.len());
+                remote.extend(urls.into_iter().map(|url| (url, is_due)));
+            }
+        }
+        remote
     }
 
     /// Whether this round polls the member at a URL.

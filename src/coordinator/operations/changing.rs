@@ -342,7 +342,7 @@ mod tests {
     fn outsider(claim: Option<Claim>) -> Identity {
         let (group, name) = (Some(GroupId(2)), Some("blue".into()));
         let leader = Some(Member::default());
-        Identity { group, name, leader, claim, keys: 1, ..Identity::default() }
+        Identity { group, name, leader, claim: claim.map(Arc::new), keys: 1, ..Identity::default() }
     }
 
     #[test]
@@ -369,7 +369,7 @@ mod tests {
         let handed_over = vec![HandedOver { target, started, ranges }];
         let gives = Moves { handed_over, ..Moves::default() };
         let claim = Some(Claim { topology: ring(1), owned: Vec::new(), owner_since: 0 });
-        let report = |moves, keys| Identity { claim: claim.clone(), moves, keys, ..outsider(None) };
+        let report = |moves, keys| Identity { moves, keys, ..outsider(claim.clone()) };
         let reports = Reports::from([(source, report(gives, 40)), (target, report(takes, 37))]);
         let [it] = &body(&ring(1), &reports, &[]).moves[..] else { panic!("one move") };
         assert_eq!((it.keys, it.total), (37, 40));

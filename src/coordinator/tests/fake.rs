@@ -175,7 +175,7 @@ impl Group {
                 name: Some(self.name.clone()),
                 members: self.replicas.iter().map(|replica| replica.member.clone()).collect(),
                 leader,
-                claim: self.state.claim.as_deref().cloned(),
+                claim: self.state.claim.clone(),
                 confirmed: self.state.confirmed,
                 ..Identity::default()
             })),

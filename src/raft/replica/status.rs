@@ -35,7 +35,7 @@ impl Replica {
             seeds: self.group.formation.lock().seeds.clone(),
             members: self.group.members(),
             leader: self.group.leader(),
-            claim: state.claim.as_deref().cloned(),
+            claim: state.claim.clone(),
             confirmed: state.confirmed,
             moves: state.moves.as_deref().cloned().unwrap_or_default(),
             old_txns: state.open_txns.old(self.time.now().group_ms()),

@@ -127,7 +127,9 @@ fn moves_to_start(view: &GrowthView<'_>) -> Vec<Move> {
         }
         // A group can't copy ranges while it still has old copies of their keys.
         let missing = difference(&view.planned.ranges_of(number), &ranges_with_keys(report, claim));
-        if let Some(largest) = largest_move(view, target.id, &missing, &busy) {
+        if !missing.is_empty()
+            && let Some(largest) = largest_move(view, target.id, &missing, &busy)
+        {
             busy.insert(largest.source);
             moves.push(largest);
         }
@@ -219,7 +221,10 @@ mod tests {
         let report = |(number, group): (usize, &Group)| {
             let owned = ring.ranges_of(number);
             let claim = Claim { topology: topology.clone(), owned, owner_since: 5 };
-            (group.id, Identity { claim: Some(claim), applied: Some(100), ..Identity::default() })
+            (
+                group.id,
+                Identity { claim: Some(claim.into()), applied: Some(100), ..Identity::default() },
+            )
         };
         groups.map(report).collect()
     }
@@ -322,7 +327,7 @@ mod tests {
         assert!(is_dropped(&all), "it need not respond");
         assert!(!is_dropped(&reports(&leaving, &ring(1, "east north south"))), "it owns something");
         let claim = all.get_mut(&NORTH).and_then(|report| report.claim.as_mut());
-        claim.expect("a claim").topology.epoch = 1;
+        std::sync::Arc::make_mut(claim.expect("a claim")).topology.epoch = 1;
         assert!(!is_dropped(&all), "another group does not know it yet");
     }
 }

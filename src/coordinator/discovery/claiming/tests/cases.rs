@@ -40,7 +40,7 @@ fn ring(cluster: u64, epoch: Epoch, groups: &[u64]) -> Topology {
 fn claimed(group: u64, topology: &Topology, confirmed: bool) -> Identity {
     let mut claims = topology::claims(topology);
     let (_, claim) = claims.find(|(it, _)| it.id == GroupId(group)).expect("in the ring");
-    Identity { claim: Some(claim), confirmed, ..identity(group, 1) }
+    Identity { claim: Some(claim.into()), confirmed, ..identity(group, 1) }
 }
 
 /// A view of these answers. All URLs are given.
@@ -111,7 +111,7 @@ fn an_impossible_ring_is_refused_with_a_reason() {
     decides(&view(two), "refuse: the shards belong to more than one ring");
     let invalid = Topology { partitioner: Partitioner::Sha256 { vnodes: 0 }, ..ring(7, 1, &[1]) };
     let mut answer = claimed(1, &ring(7, 1, &[1]), true);
-    answer.claim.as_mut().expect("claimed").topology = invalid;
+    std::sync::Arc::make_mut(answer.claim.as_mut().expect("claimed")).topology = invalid;
     decides(&view([answer]), "refuse: the claim of group g1 is invalid: 0 vnodes");
 }
 
@@ -136,7 +136,7 @@ fn a_cluster_at_the_url_of_a_lost_member_is_not_served() {
     opening.answers.insert("http://g1r3".into(), Ok(ours.clone()));
     decides(&opening, "adopt 7");
     let mut serving = view([ours.clone(), other("http://g1r2")]);
-    serving.served = ours.claim.map(|claim| claim.topology);
+    serving.served = ours.claim.map(|claim| claim.topology.clone());
     assert_eq!(serving.reports().len(), 1);
 }
 

@@ -135,7 +135,7 @@ impl World {
                 name: Some(name),
                 members: vec![member(at)],
                 leader: Some(member(at)),
-                claim: state.claim.map(|cluster| self.claim(cluster)),
+                claim: state.claim.map(|cluster| self.claim(cluster).into()),
                 confirmed: state.confirmed,
                 ..Identity::default()
             };
