@@ -166,7 +166,20 @@ impl Cluster {
             url: self.replica_url(replica),
         };
         let replicas = (0..layout.groups()).flat_map(|group| layout.replicas_of(group));
+        let mut cluster_ports = Vec::new();
+        for (Server { name, url }, ports) in
+            layout.all().filter_map(coordinator).zip(&layout.cluster_ports)
+        {
+            let host = url.trim_end_matches(char::is_numeric);
+            cluster_ports.extend(
+                ports.iter().map(|port| Server {
+                    name: name.as_ref().into(),
+                    url: format!("{host}{port}"),
+                }),
+            );
+        }
         Servers {
+            cluster_ports,
             coordinators: layout.all().filter_map(coordinator).collect(),
             replicas: replicas.map(replica).collect(),
             access: self.access.clone(),

@@ -38,6 +38,8 @@ pub(crate) struct Server {
 pub(crate) struct Servers {
     pub(crate) coordinators: Vec<Server>,
     pub(crate) replicas: Vec<Server>,
+    /// Each has the name of its node's coordinator.
+    pub(crate) cluster_ports: Vec<Server>,
     pub(crate) access: Access,
     /// The timeout that clients give them for each request.
     pub(crate) deadline: Duration,

@@ -5,6 +5,7 @@
 //! connection, the next call opens another. Replies name no versions, so the client compares
 //! values.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Result;
@@ -20,17 +21,29 @@ use crate::client::{Access, Compare, OVERDUE, Op, OpResult, Outcome, Reply, Requ
 /// How long a command may wait for a busy group (`docs/redis.md`, "Overload").
 const QUEUED_MAX: Duration = Duration::from_secs(60);
 
-/// A client with a connection of its own to one server.
+/// More redirections of one call are a loop.
+const REDIRECTS_MAX: usize = 16;
+
+/// A client with a connection of its own to one server, or to each cluster port. It has no slot
+/// map, so that it is redirected often.
 #[derive(Debug)]
 pub(crate) struct RedisClient {
-    client: redis::Client,
+    ports: Vec<RedisPort>,
+    /// The port of the last call.
+    current: usize,
     config: AsyncConnectionConfig,
+}
+
+#[derive(Debug)]
+struct RedisPort {
+    server: Server,
+    client: redis::Client,
     /// Open unless it has broken.
     connection: Option<MultiplexedConnection>,
 }
 
-impl RedisClient {
-    pub(crate) fn new(server: &Server, access: &Access) -> Result<Self> {
+impl RedisPort {
+    fn new(server: &Server, access: &Access) -> Result<Self> {
         let url = server.url.replacen("http", "redis", 1).into_connection_info()?;
         let login = access
             .token
@@ -44,10 +57,27 @@ impl RedisClient {
             }
             None => redis::Client::open(url)?,
         };
+        Ok(Self { server: server.clone(), client, connection: None })
+    }
+}
+
+impl RedisClient {
+    pub(crate) fn new(server: &Server, access: &Access) -> Result<Self> {
+        Self::of_ports(std::slice::from_ref(server), access)
+    }
+
+    /// A client that follows `-MOVED` between these ports.
+    pub(crate) fn of_ports(servers: &[Server], access: &Access) -> Result<Self> {
+        let ports = servers.iter().map(|it| RedisPort::new(it, access)).collect::<Result<_>>()?;
         let config = AsyncConnectionConfig::new()
             .set_connection_timeout(Some(OVERDUE))
             .set_response_timeout(Some(QUEUED_MAX + OVERDUE));
-        Ok(Self { client, config, connection: None })
+        Ok(Self { ports, current: 0, config })
+    }
+
+    /// The name of the server that got the last call.
+    pub(crate) fn server(&self) -> Arc<str> {
+        Arc::clone(&self.ports[self.current].server.name)
     }
 
     pub(crate) async fn send(&mut self, request: &Request) -> Outcome {
@@ -119,7 +149,7 @@ impl RedisClient {
             Ok(mut replies) => Ok(replies.split_off(2)),
             Err(outcome) => {
                 // Keys that are still watched would abort the next transaction.
-                self.connection = None;
+                self.ports[self.current].connection = None;
                 Err(outcome)
             }
         }
@@ -148,7 +178,8 @@ impl RedisClient {
 
     /// Sends a command on a new connection, which reads nothing by itself. `None` if that fails.
     pub(crate) async fn send_without_reading(&self, command: &Cmd) -> Option<redis::Connection> {
-        let (client, command) = (self.client.clone(), command.get_packed_command());
+        let (client, command) =
+            (self.ports[self.current].client.clone(), command.get_packed_command());
         let send = move || {
             let mut connection = client.get_connection_with_timeout(OVERDUE).ok()?;
             connection.send_packed_command(&command).ok().map(|()| connection)
@@ -159,34 +190,59 @@ impl RedisClient {
     /// Sends commands together, and returns a reply for each, unless one is an error. `writes` says
     /// whether they may have an effect if no reply comes.
     async fn call(&mut self, commands: Vec<Cmd>, writes: bool) -> Result<Vec<Value>, Outcome> {
-        let mut connection = if let Some(connection) = self.connection.take() {
-            connection
-        } else {
-            let opened = self.client.get_multiplexed_async_connection_with_config(&self.config);
-            opened.await.map_err(|error| Outcome::Failed(format!("no connection: {error}")))?
-        };
         let mut pipeline = redis::pipe();
         pipeline.ignore_errors();
         for command in commands {
             pipeline.add_command(command);
         }
-        match pipeline.query_async::<Vec<Value>>(&mut connection).await {
-            Ok(replies) => {
-                self.connection = Some(connection);
-                let error = replies.iter().enumerate().find_map(|(at, reply)| match reply {
-                    Value::ServerError(error) => Some((at, error)),
-                    _ => None,
-                });
-                match error {
-                    None if replies.len() == pipeline.len() => Ok(replies),
-                    // Only the last command writes: it is `EXEC`, or the only one.
-                    Some((at, error)) if !writes || at + 1 == pipeline.len() => {
-                        Err(refusal(error, writes))
-                    }
-                    Some(_) | None => {
-                        Err(Outcome::Invalid(format!("unexpected replies {replies:?}")))
-                    }
+        if self.ports[self.current].connection.is_none() {
+            self.current = (self.current + 1) % self.ports.len();
+        }
+        for _ in 0..REDIRECTS_MAX {
+            let replies = self.exchange(&pipeline, writes).await?;
+            let mut errors = replies.iter().filter_map(|reply| match reply {
+                Value::ServerError(error) => Some(error),
+                _ => None,
+            });
+            let first = errors.next();
+            // Only the last command writes: it is `EXEC`, or the only one.
+            let has_failed = matches!(replies.last(), Some(Value::ServerError(_)))
+                && errors.next_back().is_none_or(|last| last.code() == "EXECABORT");
+            let error = match first {
+                None if replies.len() == pipeline.len() => return Ok(replies),
+                Some(error) if !writes || has_failed => error,
+                Some(_) | None => {
+                    return Err(Outcome::Invalid(format!("unexpected replies {replies:?}")));
                 }
+            };
+            self.current = self.redirection(error).ok_or_else(|| refusal(error, writes))?;
+        }
+        Err(Outcome::Invalid("a loop of redirections".into()))
+    }
+
+    /// The port that a `-MOVED` names.
+    fn redirection(&self, error: &ServerError) -> Option<usize> {
+        let (_slot, address) =
+            error.details().filter(|_| error.code() == "MOVED")?.split_once(' ')?;
+        self.ports.iter().position(|port| port.server.url.ends_with(address))
+    }
+
+    async fn exchange(
+        &mut self,
+        pipeline: &redis::Pipeline,
+        writes: bool,
+    ) -> Result<Vec<Value>, Outcome> {
+        let port = &mut self.ports[self.current];
+        let mut connection = if let Some(connection) = port.connection.take() {
+            connection
+        } else {
+            let opened = port.client.get_multiplexed_async_connection_with_config(&self.config);
+            opened.await.map_err(|error| Outcome::Failed(format!("no connection: {error}")))?
+        };
+        match pipeline.query_async(&mut connection).await {
+            Ok(replies) => {
+                port.connection = Some(connection);
+                Ok(replies)
             }
             Err(error) if !error.is_io_error() || error.is_timeout() => {
                 Err(Outcome::Invalid(error.to_string()))

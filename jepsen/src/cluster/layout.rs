@@ -34,6 +34,8 @@ pub(crate) struct Layout {
     /// Whether the processes are `sage node`.
     has_nodes: bool,
     pub(crate) ports: Vec<u16>,
+    /// The consecutive cluster ports of each node; empty without `--cluster-ports`.
+    pub(crate) cluster_ports: Vec<Vec<u16>>,
     _held: Ports,
 }
 
@@ -42,11 +44,15 @@ impl Layout {
         let mut held = Ports::hold();
         let separate = |coordinators| setup.groups * setup.replicas + coordinators;
         let count = setup.coordinators.map_or(setup.replicas, separate);
+        let with_ports = 0..if setup.cluster_ports { count } else { 0 };
         Self {
             groups: setup.groups.into(),
             replicas: setup.replicas.into(),
             has_nodes: setup.coordinators.is_none(),
             ports: (0..count).map(|_| held.take()).collect(),
+            cluster_ports: with_ports
+                .map(|_| (0..setup.groups).map(|_| held.take()).collect())
+                .collect(),
             _held: held,
         }
     }
@@ -154,6 +160,9 @@ impl Layout {
             args.extend(["--advertise".into(), url(at)]);
             args.extend(["--shards".into(), self.groups.to_string()]);
             args.extend(["--data".into(), directory.join(&name).display().to_string()]);
+            if let Some(ports) = self.cluster_ports.get(at) {
+                args.extend(["--redis-cluster-port".into(), ports[0].to_string()]);
+            }
             args.extend(flags);
             let (program, directory) = (program.into(), directory.into());
             let launch = Launch { name, program, args, directory, env: Vec::new() };

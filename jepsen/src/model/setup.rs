@@ -73,6 +73,7 @@ pub(crate) enum Method {
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Args, Serialize, Deserialize)]
+#[expect(clippy::struct_excessive_bools, reason = "independent flags")]
 pub(crate) struct Setup {
     /// What the clients do.
     #[arg(long, value_enum, default_value = "register")]
@@ -97,6 +98,10 @@ pub(crate) struct Setup {
     /// Runs this many `sage coordinator`, and a `sage shard` per replica, instead of `sage node`.
     #[arg(long, value_parser = value_parser!(u16).range(1..=8))]
     pub(crate) coordinators: Option<u16>,
+    /// Sends Redis clients to the cluster ports of nodes, where they follow -MOVED.
+    #[arg(long, conflicts_with = "coordinators")]
+    #[serde(default)]
+    pub(crate) cluster_ports: bool,
     /// Concurrent clients.
     #[arg(long, default_value_t = 20, value_parser = value_parser!(u16).range(1..=1000))]
     pub(crate) clients: u16,
@@ -162,11 +167,12 @@ impl Setup {
         let (duration, deadline) = (self.duration.as_millis(), self.deadline.as_millis());
         let separate = coordinators.map(|count| format!(" --coordinators {count}"));
         let separate = separate.unwrap_or_default();
+        let ports = if self.cluster_ports { " --cluster-ports" } else { "" };
         let tls = if self.tls { " --tls" } else { "" };
         let bug = self.bug.as_ref().map(|bug| format!(" --bug {bug} --bug-on={bug_on}"));
         format!(
             "cargo run --release -p jepsen -- test --workload {workload} --nemesis {nemesis} \
-             --target {target} --groups {groups} --replicas {replicas}{separate} \
+             --target {target} --groups {groups} --replicas {replicas}{separate}{ports} \
              --clients {clients} --duration {duration}ms \
              --deadline {deadline}ms --seed {seed}{tls}{}",
             bug.unwrap_or_default()
@@ -187,6 +193,7 @@ pub(crate) fn setup(workload: Workload) -> Setup {
     Setup {
         workload,
         redis: Vec::new(),
+        cluster_ports: false,
         nemesis: vec![Nemesis::Kill],
         target: Target::Any,
         groups: 1,

@@ -73,7 +73,11 @@ impl Actor {
 
     /// Lets the client speak the protocol of Redis from now on, which only coordinators understand.
     pub(super) fn speak_redis(&mut self, servers: &Servers) -> Result<()> {
-        self.redis = Some(RedisClient::new(&self.coordinator, &servers.access)?);
+        let ports = match &servers.cluster_ports[..] {
+            [] => std::slice::from_ref(&self.coordinator),
+            ports => ports,
+        };
+        self.redis = Some(RedisClient::of_ports(ports, &servers.access)?);
         Ok(())
     }
 
@@ -192,7 +196,11 @@ impl Actor {
     }
 
     /// Records the completion of an operation and returns it.
-    pub(super) fn complete(&mut self, event: Event) -> Event {
+    pub(super) fn complete(&mut self, mut event: Event) -> Event {
+        if let Some(redis) = &self.redis {
+            // It may have been redirected.
+            event.node = redis.server();
+        }
         if event.stage == Stage::Info {
             self.process += self.clients;
         }
