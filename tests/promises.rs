@@ -13,3 +13,4 @@ mod readme;
 mod recipes;
 mod redis;
 mod security;
+mod sharding;

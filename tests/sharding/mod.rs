@@ -1,0 +1,20 @@
+//! Work stays in its shard: slots, cluster ports, colocation rules and messages.
+
+mod cluster_ports;
+mod colocation;
+mod messages;
+
+use serde_json::Value as Json;
+
+use crate::common::world::World;
+
+/// The name of the group that has a key.
+async fn group_of(world: &World, url: &str, key: &str) -> String {
+    let route = world.http.json(&format!("{url}/route?key={key}")).await;
+    route["shard"].as_str().expect("a name").to_owned()
+}
+
+/// The number of cross-shard transactions that a coordinator has run.
+async fn cross_shard_count(world: &World, url: &str) -> Json {
+    world.http.json(&format!("{url}/cluster")).await["transactions"]["cross_shard"].clone()
+}
