@@ -59,7 +59,12 @@ impl Fleet {
 
     /// CPU time that the processes have used so far, in microseconds.
     pub(crate) fn cpu_us(&self) -> Result<u64> {
-        self.processes.iter().map(|(_, process)| cpu_us(process.child.id())).sum()
+        Ok(self.cpu_us_of_each()?.into_iter().sum())
+    }
+
+    /// The same for each process.
+    pub(crate) fn cpu_us_of_each(&self) -> Result<Vec<u64>> {
+        self.processes.iter().map(|(_, process)| cpu_us(process.child.id())).collect()
     }
 
     /// The resident memory of each process, in bytes.

@@ -9,7 +9,7 @@
 //! `compare txn` measures transactions, `compare apps` what applications send to Redis, and
 //! `compare memory` the memory of their data. `docs/performance.md` explains the results.
 //!
-//! - `rounds`, `grow`, `txn`, `apps` and `memory` are the measurements, and `run` observes them;
+//! - `rounds`, `grow`, `txn`, `apps`, `memory` and `scale` measure, and `run` observes them;
 //! - `sage`, `etcd` and `redis` start a target and its clients, `fleet` has its processes;
 //! - `packets` is the client of `apps`;
 //! - `lab` has what all runs share, and `report` the results.
@@ -30,6 +30,7 @@ mod report;
 mod rounds;
 mod run;
 mod sage;
+mod scale;
 mod txn;
 
 use std::io::Write;
@@ -76,6 +77,8 @@ enum Command {
     Apps(Apps),
     /// Measure the memory that keys and collections take, beside Redis
     Memory,
+    /// Model the throughput of 1, 2, 4 and 8 shards, beside Redis Cluster
+    Scale,
 }
 
 fn main() -> ExitCode {
@@ -107,6 +110,7 @@ async fn run(Arguments { command, comparison, lab }: &Arguments) -> Result<()> {
                 Some(Command::Grow) => grow::grow(&lab, &mut runs).await,
                 Some(Command::Txn) => txn::txn(&lab, &mut runs).await,
                 Some(Command::Apps(arguments)) => arguments.run(&lab, &mut cells).await,
+                Some(Command::Scale) => scale::scale(&lab, &mut cells).await,
                 Some(Command::Memory) => memory::memory(&lab, &mut cells).await,
             }
         };
@@ -123,7 +127,11 @@ async fn run(Arguments { command, comparison, lab }: &Arguments) -> Result<()> {
         versions: lab.versions(),
         runs,
         cells,
-        unit: if let Some(Command::Memory) = command { "MiB" } else { "per second" },
+        unit: match command {
+            Some(Command::Memory) => "MiB",
+            Some(Command::Scale) => "per CPU second of the busiest node",
+            _ => "per second",
+        },
     };
     std::fs::write(json, serde_json::to_vec_pretty(&report)?)
         .with_context(|| json.display().to_string())?;

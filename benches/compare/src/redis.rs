@@ -133,7 +133,7 @@ pub(crate) fn port(address: &str) -> &str {
     address.rsplit(':').next().unwrap_or_default()
 }
 
-fn start_server(fleet: &mut Fleet, address: &str, flags: &str) -> Result<()> {
+pub(crate) fn start_server(fleet: &mut Fleet, address: &str, flags: &str) -> Result<()> {
     // Snapshots and rewrites of the file would run in child processes, whose CPU time is not
     // counted. Without a delay, replicas start to follow at once.
     let arguments = format!(

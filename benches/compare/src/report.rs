@@ -17,7 +17,7 @@ pub(crate) struct Report {
     pub(crate) machine: String,
     pub(crate) versions: BTreeMap<Target, String>,
     pub(crate) runs: Vec<Run>,
-    /// The results of `compare apps` and `compare memory`, which have no `runs`.
+    /// The results of `compare apps`, `memory` and `scale`, which have no `runs`.
     pub(crate) cells: Vec<Cell>,
     /// The unit of their figures.
     pub(crate) unit: &'static str,
