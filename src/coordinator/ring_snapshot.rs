@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use keyspace::redis::names;
+use tokio::time::Instant;
 
 use crate::coordinator::group_view::GroupView;
 use crate::coordinator::reports::Reports;
@@ -35,6 +36,7 @@ pub(super) struct RingSnapshot {
     pub(super) groups: Vec<Arc<GroupView>>,
     /// What each group owns, in the same order. `None` if it has never reported that.
     owned: Vec<Option<Owned>>,
+    pub(super) created: Instant,
 }
 
 /// What a group has reported about its keys.
@@ -91,7 +93,16 @@ impl RingSnapshot {
                 owned.as_ref().filter(|it| it.last_ended_move.is_some() && !it.ranges.is_empty());
             owned.is_some_and(|owned| ranges::are_same(&owned.ranges, &planned.ranges_of(number)))
         });
-        Self { topology, planned, owners, is_whole, is_settled, groups, owned }
+        Self {
+            topology,
+            planned,
+            owners,
+            is_whole,
+            is_settled,
+            groups,
+            owned,
+            created: Instant::now(),
+        }
     }
 
     /// What a group has reported, for a ring of `epoch`.
@@ -131,6 +142,24 @@ impl RingSnapshot {
         }
         let owned = self.reported().filter(|_| self.is_whole)?;
         Some(owned.into_iter().map(|(_, owned)| owned.owner_since).collect())
+    }
+
+    /// The entry with which a group's ranges last changed, if no keys are to move to or from it.
+    pub(super) fn settled_since(&self, group: GroupId) -> Option<Index> {
+        let number = self.groups.iter().position(|it| it.id == group)?;
+        let owned = self.owned[number].as_ref().filter(|it| it.last_ended_move.is_some())?;
+        ranges::are_same(&owned.ranges, &self.planned.ranges_of(number))
+            .then_some(owned.owner_since)
+    }
+
+    /// The key that routes requests without keys: always the same, unless its group is down.
+    pub(super) fn default_route(&self) -> Key {
+        let key = names::messages();
+        if self.owner(&key).outage().is_none() {
+            return key;
+        }
+        let mut serving = self.groups.iter().filter(|group| group.leader().is_some());
+        serving.find_map(|group| self.key_in(group.id)).unwrap_or(key)
     }
 
     pub(super) fn has_slots(&self) -> bool {

@@ -10,6 +10,7 @@ use keyspace::redis::error::CommandError;
 use keyspace::redis::reply::Reply;
 use parking_lot::RwLock;
 
+use crate::types::host;
 use crate::users::User;
 
 static NODE: RwLock<Option<Weak<dyn ScriptHost>>> = RwLock::new(None);
@@ -30,7 +31,10 @@ pub(crate) trait ScriptHost: Send + Sync {
 
 /// Makes a server known to the scripts of this process.
 pub(crate) fn register(node: Weak<dyn ScriptHost>) {
-    *NODE.write() = Some(node);
+    // Simulated nodes share this process, and must not depend on each other.
+    if !host::is_simulated() {
+        *NODE.write() = Some(node);
+    }
 }
 
 /// `None` in a process without Redis clients.

@@ -82,6 +82,12 @@ struct ReaderProgress {
     wanted: ChangePosition,
     /// Since when the reader waits for a reply.
     asked_at: Option<Instant>,
+    /// Since when it waits for another reader.
+    blocked_at: Option<Instant>,
+    /// Rule 4: the group no longer had the messages before this position.
+    compacted_before: ChangePosition,
+    /// Where the group first got keys after the start. No later message may be compacted.
+    needed_from: Option<ChangePosition>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Default)]
@@ -135,7 +141,7 @@ impl MessageFeed {
     }
 
     /// Waits until all messages that were acknowledged before this call are delivered, except those
-    /// of groups that are down.
+    /// of groups that are down or wait for one that is.
     ///
     /// # Errors
     /// [`Error::Unavailable`] at the deadline.
@@ -148,7 +154,7 @@ impl MessageFeed {
                 Ok::<_, Error>(())
             };
             let down = async {
-                while !reader.is_silent_for(DOWN_AFTER) || !readers.iter().any(|it| it.is_up()) {
+                while !reader.is_stalled() || !readers.iter().any(|it| it.is_up()) {
                     sleep(WATCH_PAUSE).await;
                 }
             };
@@ -262,7 +268,10 @@ impl MessageMerge {
                         oldest.parse().map(|it: GroupIndex| ChangePosition::behind(it.index));
                     let oldest =
                         oldest.ok().filter(|oldest| from < *oldest && *oldest <= backfill.end);
-                    reader.advance(oldest.ok_or_else(|| self.missed(reader))?);
+                    let oldest = oldest.ok_or_else(|| self.missed(reader))?;
+                    reader.progress.lock().compacted_before = oldest;
+                    self.check_complete(reader)?;
+                    reader.advance(oldest);
                     stale_end = None;
                 }
                 Err(_) if self.has_left(reader) && !is_over => return Err(self.missed(reader)),
@@ -317,7 +326,7 @@ impl MessageMerge {
             if let Some(after) = after.filter(|_| !planted::bug(Bug::UnorderedMessages)) {
                 reader.advance(position);
                 for before in &after.0 {
-                    self.wait_for(GroupId(before.group), before.index).await?;
+                    self.wait_for(reader, GroupId(before.group), before.index).await?;
                 }
             }
             (self.sink)(change);
@@ -328,10 +337,15 @@ impl MessageMerge {
                     index: batch.next.index,
                     part: batch.next.part.saturating_sub(1),
                 });
-                self.wait_for(source, last).await?;
+                self.wait_for(reader, source, last).await?;
             }
             Some(KeysMoved::Departed { target, completed, .. }) => {
-                self.reader(target, ChangePosition::behind(completed));
+                let arrival = ChangePosition::behind(completed);
+                let target = self.reader(target, arrival);
+                if batch.next > backfill.end && !target.is_initial {
+                    target.progress.lock().needed_from.get_or_insert(arrival);
+                    self.check_complete(&target)?;
+                }
             }
             None => {}
         }
@@ -340,7 +354,12 @@ impl MessageMerge {
     }
 
     /// Waits until no message up to an entry of another group can be delivered any more.
-    async fn wait_for(self: &Arc<Self>, group: GroupId, index: Index) -> Result<(), String> {
+    async fn wait_for(
+        self: &Arc<Self>,
+        waiter: &GroupReader,
+        group: GroupId,
+        index: Index,
+    ) -> Result<(), String> {
         let position = ChangePosition::behind(index);
         let other = self.reader(group, position);
         {
@@ -349,9 +368,20 @@ impl MessageMerge {
                 progress.next = progress.next.max(position);
             }
         }
-        timeout(WATCH_SILENCE_MAX, other.reach(position)).await.map_err(|_| {
+        waiter.progress.lock().blocked_at = Some(Instant::now());
+        let reached = timeout(WATCH_SILENCE_MAX, other.reach(position)).await;
+        waiter.progress.lock().blocked_at = None;
+        reached.map_err(|_| {
             format!("messages wait for group {}, which doesn't answer", self.hub.source.name(group))
         })
+    }
+
+    fn check_complete(&self, reader: &GroupReader) -> Result<(), String> {
+        let ReaderProgress { needed_from, compacted_before, .. } = *reader.progress.lock();
+        if needed_from.is_some_and(|needed| needed < compacted_before) {
+            return Err(self.missed(reader));
+        }
+        Ok(())
     }
 
     fn is_in_ring(&self, reader: &GroupReader) -> bool {
@@ -402,6 +432,11 @@ impl GroupReader {
 
     fn is_silent_for(&self, time: Duration) -> bool {
         self.progress.lock().asked_at.is_some_and(|asked_at| asked_at.elapsed() >= time)
+    }
+
+    fn is_stalled(&self) -> bool {
+        let progress = self.progress.lock();
+        progress.asked_at.or(progress.blocked_at).is_some_and(|since| since.elapsed() >= DOWN_AFTER)
     }
 
     /// Whether the group answers. The margin keeps groups that fail together from counting as up.

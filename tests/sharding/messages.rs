@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use crate::common::resp::connect;
+use crate::common::until::until;
 use crate::common::world::World;
 use crate::sharding::{cross_shard_count, group_of};
 
@@ -57,9 +58,18 @@ async fn a_group_that_is_down_delays_only_its_own_messages() {
     assert_eq!(subscriber.call(&format!("SSUBSCRIBE {other}")), format!("ssubscribe {other} 2"));
     assert_eq!(publisher.call(&format!("SPUBLISH {other} during")), "1");
     assert_eq!(subscriber.next(), format!("smessage {other} during"));
+    until("a message without a key finds a group", async || {
+        let reply = connect(&coordinator.url).call("PUBLISH unheard during");
+        if reply == "0" { Ok(()) } else { Err(reply) }
+    })
+    .await;
 
     groups[0].start(0);
-    world.until_ready(groups[0].url(0)).await;
-    assert_eq!(publisher.call(&format!("SPUBLISH {home} after")), "1");
+    world.until_ready(&coordinator.url).await;
+    until("the coordinator reaches the group", async || {
+        let reply = publisher.call(&format!("SPUBLISH {home} after"));
+        if reply == "1" { Ok(()) } else { Err(reply) }
+    })
+    .await;
     assert_eq!(subscriber.next(), format!("smessage {home} after"));
 }

@@ -40,7 +40,7 @@ use crate::coordinator::requests::redis::multiplexing::{Multiplexer, alone};
 use crate::coordinator::requests::redis::split::{ReplyMerge, Split};
 use crate::coordinator::requests::transaction::not_applied;
 use crate::coordinator::ring_snapshot::RingSnapshot;
-use crate::limits::{PIPELINE_UNITS_MAX, WRITE_BYTES_MAX};
+use crate::limits::{PIPELINE_UNITS_MAX, WATCH_SILENCE_MAX, WRITE_BYTES_MAX};
 use crate::protocol::output::PipelineReply;
 use crate::protocol::redis::{Invocation, Pipeline, Unit, UnitResult};
 use crate::types::error::Error;
@@ -96,6 +96,10 @@ impl<P: Peers> Router<P> {
             Ok(ring) => ring,
             Err(error) => return vec![Some(Err(error.into())); units.len()],
         };
+        // Subscribers have read the groups that left long ago, and new ones would look for them.
+        if units.iter().any(Unit::may_publish) && ring.created.elapsed() > WATCH_SILENCE_MAX {
+            origin.published.lock().0.retain(|at| ring.group(GroupId(at.group)).is_some());
+        }
         let size = |unit: &Unit| {
             let publishers = unit.calls().iter().filter(|call| call.may_publish());
             unit.bytes() + publishers.map(|_| origin.published.lock().bytes()).sum::<usize>()
@@ -160,7 +164,7 @@ impl<P: Peers> Router<P> {
             names::key(0, &message.channel).ok()
         };
         let key = keys.pop().or_else(channel).or_else(|| ring.key_in(origin.group?));
-        let key = key.unwrap_or_else(names::messages);
+        let key = key.unwrap_or_else(|| ring.default_route());
         let group_of = |key: &Key| ring.owner(key).id;
         let group = group_of(&key);
         let is_known_to_cross = |sha| {
