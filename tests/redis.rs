@@ -94,8 +94,8 @@ async fn a_transaction_holds_on_any_keys_and_fails_if_a_watched_key_has_changed(
     // A worker must not begin a job that another one has done meanwhile.
     let mut begin = |command: &str, is_done: bool| -> Option<Vec<i64>> {
         cmd("WATCH").arg("job").exec(&mut one).expect("watched");
-        two.set::<_, _, ()>("other job", "begun").expect("written");
-        two.del::<_, ()>("other job").expect("deleted");
+        two.set::<_, _, ()>("another job", "begun").expect("written");
+        two.del::<_, ()>("another job").expect("deleted");
         if is_done {
             two.set::<_, _, ()>("job", "begun").expect("written");
             two.del::<_, ()>("job").expect("deleted");

@@ -8,7 +8,7 @@ use crate::protocol::command::ClientWrite;
 use crate::types::deadline::Deadline;
 use crate::types::error::Error;
 use crate::types::ids::GroupId;
-use crate::types::kv::scan::{Found, Scan};
+use crate::types::kv::scan::{Found, Scan, Span};
 use crate::types::ring::hash::Token;
 use crate::types::ring::topology::Claim;
 
@@ -23,8 +23,8 @@ pub trait Shards {
     /// The state of a replica; `None` until it is open and its group is in a ring.
     fn local_shard(&self, replica: &str) -> Option<LocalShard>;
 
-    /// The replica that has just confirmed that it leads the owner of a slot, if it has a cluster
-    /// port. Takes at most a fraction of a second.
+    /// The replica that has just confirmed that it leads the owner of a slot. Takes at most a
+    /// fraction of a second.
     fn slot_leader(&self, slot: u16) -> impl Future<Output = Option<ShardMember>> + Send;
 
     /// As [`Kv::scan`](super::Kv::scan), but only in the group of a replica.
@@ -35,11 +35,12 @@ pub trait Shards {
         deadline: Deadline,
     ) -> impl Future<Output = Result<Found, Error>> + Send;
 
-    /// As [`Kv::write_all`](super::Kv::write_all), but only in the group of a replica.
-    fn write_shard(
+    /// Deletes a span in the group of a replica. Fails while keys move to or from that group: they
+    /// could reach a group that the client has flushed before.
+    fn flush_shard(
         &self,
         replica: &str,
-        write: ClientWrite,
+        span: Span,
         deadline: Deadline,
     ) -> impl Future<Output = Result<(), Error>> + Send;
 }

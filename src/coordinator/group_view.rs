@@ -26,7 +26,7 @@ pub(super) struct GroupView {
     pub(super) id: GroupId,
     pub(super) name: Arc<str>,
     pub(super) session: GroupSession,
-    /// When the leader was last asked to confirm its role, and its report if it did.
+    /// When to ask the leader again to confirm its role, and its last report if it did.
     pub(super) confirmation: tokio::sync::Mutex<Option<(Instant, Option<Identity>)>>,
     state: Mutex<RoutingState>,
     /// The round-robin counter for stale reads.

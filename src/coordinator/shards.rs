@@ -18,7 +18,7 @@ use crate::protocol::peer::Identity;
 use crate::types::deadline::Deadline;
 use crate::types::error::Error;
 use crate::types::http::ring::RingChange;
-use crate::types::kv::scan::{Found, Scan};
+use crate::types::kv::scan::{Found, Scan, Span};
 use crate::types::ring::hash::Token;
 
 /// For how long a leader's report justifies redirections to it.
@@ -103,9 +103,12 @@ impl<P: Peers> Shards for Coordinator<P> {
         let group = &ring.groups[ring.owners.owner(token)];
         // All connections share one request.
         let mut last = group.confirmation.lock().await;
-        if last.as_ref().is_none_or(|(at, _)| at.elapsed() >= CONFIRMATION_VALID) {
+        if last.as_ref().is_none_or(|(expiry, _)| Instant::now() >= *expiry) {
+            let asked_at = Instant::now();
             let report = self.ask_leader(group).await;
-            *last = Some((Instant::now(), report));
+            // Otherwise clients would spend most of their time waiting for a silent leader.
+            let backoff = if report.is_none() { 2 * asked_at.elapsed() } else { Duration::ZERO };
+            *last = Some((Instant::now() + CONFIRMATION_VALID + backoff, report));
         }
         let report = last.as_ref().and_then(|(_, report)| report.as_ref());
         let Some(report) = report.filter(|it| it.claim.as_ref().is_some_and(|it| it.owns(token)))
@@ -114,7 +117,7 @@ impl<P: Peers> Shards for Coordinator<P> {
             self.dispatcher.ring.refresh.notify_one();
             return None;
         };
-        let cluster_port = Some(report.cluster_port?);
+        let cluster_port = report.cluster_port;
         Some(ShardMember { url: report.member.url.as_str().into(), cluster_port, is_up: true })
     }
 
@@ -127,15 +130,33 @@ impl<P: Peers> Shards for Coordinator<P> {
         Ok(self.dispatcher.send(&*self.group_of(replica)?, &scan, deadline).await?.found)
     }
 
-    async fn write_shard(
+    async fn flush_shard(
         &self,
         replica: &str,
-        write: ClientWrite,
+        span: Span,
         deadline: Deadline,
     ) -> Result<(), Error> {
         let (group, deleted) = (self.group_of(replica)?, AtomicU64::new(0));
-        let written = write_in(&self.dispatcher, &group, write, &deleted, deadline).await;
-        written.map(drop).map_err(|error| match deleted.load(Ordering::Relaxed) {
+        let flushed = async {
+            let mut ring = self.dispatcher.ring.active()?;
+            let settled_by = deadline.at_most(REQUEST_TIMEOUT_DEFAULT);
+            while ring.group(group.id).is_some() {
+                if let Some(since) = ring.settled_since(group.id) {
+                    let write = ClientWrite::DeleteSpan {
+                        span: span.clone(),
+                        limit: u32::MAX,
+                        owner_since: Some(since),
+                    };
+                    match write_in(&self.dispatcher, &group, write, &deleted, deadline).await {
+                        Err(Error::WrongShard(_)) => {}
+                        written => return written.map(drop),
+                    }
+                }
+                ring = self.dispatcher.ring.refreshed(&ring, ROUTE_PAUSE_MAX, settled_by).await?;
+            }
+            Ok(())
+        };
+        flushed.await.map_err(|error| match deleted.load(Ordering::Relaxed) {
             0 => error,
             keys => error.after(&format!("{keys} keys were deleted")),
         })

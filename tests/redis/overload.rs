@@ -76,9 +76,9 @@ async fn idle_clients_keep_no_buffers() {
     for client in &mut clients {
         assert_eq!(client.call("GET page").len(), 50_000);
     }
-    until("a client takes under 16 kB", async || {
+    until("a client takes under 16 KiB", async || {
         let each = (metric(&world, &dev, "sage_memory_bytes").await - before) / f64::from(CLIENTS);
-        if each < 16_000.0 { Ok(()) } else { Err(format!("{each} bytes")) }
+        if each < 16_384.0 { Ok(()) } else { Err(format!("{each} bytes")) }
     })
     .await;
 }

@@ -71,6 +71,8 @@ async fn a_cluster_port_looks_like_an_instance_of_redis_cluster() {
     assert!(main.call("INFO").contains("role:master"));
 
     let mut raw = redirected(follower, leader).await;
+    raw.send("MSET b 0 c 0\r\n");
+    raw.expect("-MOVED 3300");
     raw.send("MULTI\r\nINCR b\r\nINCR c\r\nEXEC\r\nSPUBLISH b hello\r\n");
     for start in ["+OK", "-MOVED 3300", "", "-EXECABORT", "-MOVED 3300"] {
         raw.expect(start);

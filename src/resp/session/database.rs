@@ -110,10 +110,11 @@ impl<K: RedisKv> RespSession<K> {
                 tracing::info!(user = user.name, from = %self.from(), ?span, "a Redis client deletes many keys");
             }
             let deadline = Deadline::after(REQUEST_TIMEOUT_MAX);
-            let delete = ClientWrite::delete(span);
             let deleted = match &self.about.endpoint.replica {
-                Some(replica) => self.server.kv.write_shard(replica, delete, deadline).await,
-                None => self.server.kv.write_all(delete, deadline).await.map(drop),
+                Some(replica) => self.server.kv.flush_shard(replica, span, deadline).await,
+                None => {
+                    self.server.kv.write_all(ClientWrite::delete(span), deadline).await.map(drop)
+                }
             };
             let partly = |error: Error| {
                 if number > 0 { error.after("some keys were deleted") } else { error }

@@ -5,7 +5,8 @@
 //!    stale maps would make a loop. Without one, the command is forwarded, and waits.
 //! 2. Once a slot was redirected on a connection, its commands are not forwarded any more, and not
 //!    served in the same batch. They would overtake the one that the client sends again.
-//! 3. A command with several slots is served. So is a transaction whose first key was.
+//! 3. A command with several slots is served, unless rule 2 holds for the first, by which clients
+//!    route it. A transaction whose first key was served is served as a whole.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering::Relaxed;
@@ -70,13 +71,12 @@ impl<K: RedisKv> RespSession<K> {
     ) -> Result<(), CommandError> {
         let channel = args.get(1).filter(|_| command.name == "spublish");
         let mut first = None;
-        let mut must_serve =
-            !self.watched.is_empty() || self.queue.as_ref().is_some_and(MultiQueue::has_calls);
+        let mut has_other_slots = !self.watched.is_empty();
         for slot in command.keys_of(args).chain(channel).map(|name| slot_of(name)) {
             if let Some(error) = self.redirects.in_batch.get(&slot) {
                 return Err(error.clone());
             }
-            must_serve |= *first.get_or_insert(slot) != slot;
+            has_other_slots |= *first.get_or_insert(slot) != slot;
         }
         let Some(slot) = first else { return Ok(()) };
         let is_replica_read = self.consistency == Consistency::Stale
@@ -86,6 +86,9 @@ impl<K: RedisKv> RespSession<K> {
         if self.redirects.shard.as_ref().is_some_and(serves) {
             return Ok(());
         }
+        let has_begun = |queue: &MultiQueue| queue.has_calls() || !self.watched.is_empty();
+        let must_serve = self.queue.as_ref().is_some_and(has_begun)
+            || has_other_slots && !self.redirects.was_redirected(slot);
         if !must_serve && let Some(error) = Box::pin(self.redirection_of(slot)).await {
             self.redirects.record(slot, error.clone());
             return Err(error);
@@ -96,10 +99,12 @@ impl<K: RedisKv> RespSession<K> {
 
     async fn redirection_of(&self, slot: u16) -> Option<CommandError> {
         loop {
-            if let Some(ShardMember { url, cluster_port: Some(port), .. }) =
+            if let Some(ShardMember { url, cluster_port, .. }) =
                 self.server.kv.slot_leader(slot).await
                 && self.about.endpoint.replica.as_ref() != Some(&url)
             {
+                // A leader without a cluster port is reachable only through other replicas.
+                let port = cluster_port?;
                 let (host, _) = host_and_port(&url);
                 return Some(CommandError::Refused(format!("MOVED {slot} {host}:{port}")));
             }
