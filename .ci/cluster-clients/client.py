@@ -43,5 +43,7 @@ while not os.path.exists("stop"):
     except Exception as error:
         print(repr(error), file=sys.stderr)
     time.sleep(0.01)
+# valkey-glide repeats a shard if it had no connection to the replica that it chose.
+list(scan())
 for key in scan():
     print(key.decode(), "scanned")

@@ -138,6 +138,8 @@ pub struct Origin<'a> {
     pub published: &'a Mutex<Predecessors>,
     /// The group that should execute units without keys.
     pub group: Option<GroupId>,
+    /// Whether the client has routed the units: that group owns the slots of their declared keys.
+    pub is_routed: bool,
     /// How fresh reads must be.
     pub consistency: Consistency,
     /// The deadline.

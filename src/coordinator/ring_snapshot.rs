@@ -43,6 +43,8 @@ pub(super) struct RingSnapshot {
 #[derive(Clone, Debug)]
 pub(super) struct Owned {
     ranges: Vec<HashRange>,
+    /// A key in these ranges.
+    route: Option<Key>,
     /// The entry with which these ranges last changed.
     pub(super) owner_since: Index,
     /// The last entry that completed or abandoned a move. `None` while a move is pending, or if the
@@ -61,6 +63,7 @@ impl Owned {
         let last_ended_move = report.moves.last_ended_move.max(claim.owner_since);
         Some(Self {
             ranges: claim.owned.clone(),
+            route: claim.owned.first().map(|range| names::staging(range.upto.0, 0)),
             owner_since: claim.owner_since,
             last_ended_move: (knows_epoch && !report.moves.is_pending()).then_some(last_ended_move),
         })
@@ -166,6 +169,11 @@ impl RingSnapshot {
         self.topology.partitioner.rules().is_some()
     }
 
+    /// Whether each key has the slot that a client of Redis Cluster computes.
+    pub(super) fn hashes_like_clients(&self) -> bool {
+        self.topology.partitioner.rules().is_some_and(<[_]>::is_empty)
+    }
+
     pub(super) fn token(&self, key: &Key) -> Token {
         self.topology.partitioner.token(key)
     }
@@ -177,7 +185,7 @@ impl RingSnapshot {
     /// A key that routes a request to a group, unless that owns nothing.
     pub(super) fn key_in(&self, group: GroupId) -> Option<Key> {
         let number = self.groups.iter().position(|it| it.id == group)?;
-        Some(names::staging(self.owned[number].as_ref()?.ranges.first()?.upto.0, 0))
+        self.owned[number].as_ref()?.route.clone()
     }
 
     /// The groups that may have keys of a span: only one if all its keys share a hash tag.

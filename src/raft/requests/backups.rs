@@ -29,6 +29,7 @@ use crate::store::blocking::in_background;
 use crate::store::state::State;
 use crate::types::deadline::Deadline;
 use crate::types::error::Error;
+use crate::types::host;
 use crate::types::kv::consistency::Consistency;
 use crate::types::kv::scan::Span;
 
@@ -60,7 +61,10 @@ impl Replica {
         match frozen {
             Ok((state, start)) => {
                 sender.send(to_frame(&BackupReply::Ok(start))).await?;
-                let (chunks, rendered) = mpsc::channel(CHUNKS_READY_MAX);
+                // A simulation renders all chunks before it sends one.
+                let ready_max =
+                    if host::is_simulated() { usize::from(u16::MAX) } else { CHUNKS_READY_MAX };
+                let (chunks, rendered) = mpsc::channel(ready_max);
                 let rendering = in_background(move || render(&state, &span, &chunks));
                 let sending = async {
                     // Moved here, so that the thread ends if sending fails.

@@ -11,6 +11,7 @@ use crate::backend::{RedisKv, ShardMember};
 use crate::resp::call::{LocalCall, map};
 use crate::resp::discovery::{AdvertisedNode, AdvertisedShard, ClientDiscovery, ClientEndpoint};
 use crate::scripts::sha1;
+use crate::types::ids::Index;
 use crate::types::url::host_and_port;
 
 impl ClientDiscovery {
@@ -52,7 +53,12 @@ impl ClientDiscovery {
             (b"myshardid", []) => {
                 Reply::bulk(own.map_or_else(unlisted, |it| sha1(&it.id.0.to_le_bytes())))
             }
-            (b"info", []) => Reply::bulk(info(&shards, kv.ready().ready)),
+            (b"info", []) => {
+                // valkey-glide scans a shard again if its epoch has changed meanwhile.
+                let local = endpoint.replica.as_ref().and_then(|replica| kv.local_shard(replica));
+                let epoch = local.map_or(1, |shard| shard.claim.owner_since);
+                Reply::bulk(info(&shards, kv.ready().ready, epoch))
+            }
             _ => return Err(call.unknown_subcommand()),
         })
     }
@@ -147,7 +153,7 @@ fn slots(shards: &[AdvertisedShard]) -> Reply {
 }
 
 /// `CLUSTER INFO`. As without `cluster-require-full-coverage`, one failed shard leaves it `ok`.
-fn info(shards: &[AdvertisedShard], is_ready: bool) -> String {
+fn info(shards: &[AdvertisedShard], is_ready: bool, epoch: Index) -> String {
     let all = usize::from(SLOTS);
     let serving = shards.iter().filter(|shard| is_ready && shard.primary.is_up);
     let served: usize = serving.flat_map(|shard| &shard.slots).map(ExactSizeIterator::len).sum();
@@ -159,10 +165,8 @@ fn info(shards: &[AdvertisedShard], is_ready: bool) -> String {
         ("slots_fail", all - served),
         ("known_nodes", shards.iter().flat_map(AdvertisedShard::all).count()),
         ("size", shards.iter().filter(|shard| !shard.slots.is_empty()).count()),
-        ("current_epoch", 1),
-        ("my_epoch", 1),
     ] {
         write!(text, "cluster_{name}:{count}\r\n").expect("a String accepts any text");
     }
-    text
+    format!("{text}cluster_current_epoch:{epoch}\r\ncluster_my_epoch:{epoch}\r\n")
 }

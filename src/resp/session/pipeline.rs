@@ -426,6 +426,7 @@ impl<K: RedisKv> RespSession<K> {
         let origin = Origin {
             client: &self.sender(),
             published: &self.published,
+            is_routed: !self.redirects.has_foreign_slots,
             group: self.redirects.shard.as_ref().map(|shard| shard.group),
             consistency,
             deadline: self.deadline.soft(),

@@ -30,6 +30,8 @@ use crate::types::url::host_and_port;
 pub(super) struct Redirects {
     /// The replica of the port, as of this batch.
     pub(super) shard: Option<LocalShard>,
+    /// Whether this batch, or its transaction, may use slots of other replicas.
+    pub(super) has_foreign_slots: bool,
     /// The errors that slots have got in this batch.
     in_batch: BTreeMap<u16, CommandError>,
     /// A bit for each slot that was ever redirected.
@@ -53,6 +55,7 @@ impl<K: RedisKv> RespSession<K> {
     /// Starts a batch of commands.
     pub(super) fn reset_redirects(&mut self) {
         self.redirects.in_batch.clear();
+        self.redirects.has_foreign_slots &= self.queue.is_some() || !self.watched.is_empty();
         self.redirects.shard = self.local_shard();
     }
 
@@ -83,7 +86,9 @@ impl<K: RedisKv> RespSession<K> {
             && command.access == Access::Read
             && !matches!(command.run, Run::Session);
         let serves = |shard: &LocalShard| (shard.leads || is_replica_read) && shard.owns(slot);
-        if self.redirects.shard.as_ref().is_some_and(serves) {
+        let is_local = self.redirects.shard.as_ref().is_some_and(serves);
+        self.redirects.has_foreign_slots |= has_other_slots || !is_local;
+        if is_local {
             return Ok(());
         }
         let has_begun = |queue: &MultiQueue| queue.has_calls() || !self.watched.is_empty();

@@ -114,8 +114,12 @@ impl<P: Peers> Router<P> {
             (0, _) => return vec![Some(Err(Abort::WriteLimit.into()))],
             (count, _) => &units[..count],
         };
-        if let [group] = &ring.groups[..] {
-            let route = (group.id, names::messages());
+        // A wrong route only costs time, because a group refuses the keys of others.
+        let only_group = match &ring.groups[..] {
+            [only] => Some(only.id),
+            _ => origin.group.filter(|_| origin.is_routed && ring.hashes_like_clients()),
+        };
+        if let Some(route) = only_group.and_then(|group| Some((group, ring.key_in(group)?))) {
             return self.in_group(origin, route, units).await;
         }
         Box::pin(self.in_ring(&ring, origin, units)).await
