@@ -24,7 +24,8 @@ else:
         batch = glide.ClusterBatch(is_atomic=False)
         for number in numbers:
             batch.rpush(key, [str(number)])
-        client.exec(batch, raise_on_error=True)
+        # Without a route, each command picks its own connection while the primary is unreachable.
+        client.exec(batch, True, glide.ClusterBatchOptions(route=glide.SlotKeyRoute(glide.SlotType.PRIMARY, key)))
 
     def scan():
         cursor = glide.ClusterScanCursor()
