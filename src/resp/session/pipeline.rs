@@ -22,6 +22,7 @@ use crate::resp::connection::RespSocket;
 use crate::resp::connection::parser::Argv;
 use crate::resp::session::pubsub::{Barriers, Boundary};
 use crate::resp::session::pushes::Pushes;
+use crate::resp::session::record::Elapsed;
 use crate::resp::session::transaction::{Committing, IMMEDIATE};
 use crate::resp::session::{RespSession, database};
 use crate::resp::{errors, reference};
@@ -144,14 +145,14 @@ impl<K: RedisKv> RespSession<K> {
                     self.send(&mut pipeline, connection).await?;
                     let reply = Box::pin(self.complete(committing, Reply::Array(Vec::new()))).await;
                     self.now = host::now();
-                    self.reply(args, Duration::ZERO, Ok(reply), connection).await?;
+                    self.reply(args, Elapsed::default(), Ok(reply), connection).await?;
                 }
                 CommandPlan::Block(call, timeout) => {
                     self.send(&mut pipeline, connection).await?;
                     self.flush(connection).await?;
                     let reply = Box::pin(self.wait_for(call, timeout, connection)).await?;
                     // Time spent blocked doesn't count for the slow log.
-                    self.reply(args, Duration::ZERO, reply, connection).await?;
+                    self.reply(args, Elapsed::default(), reply, connection).await?;
                 }
                 CommandPlan::Manage(command) => {
                     self.send(&mut pipeline, connection).await?;
@@ -233,7 +234,7 @@ impl<K: RedisKv> RespSession<K> {
         }
         let reply = reply.map_err(|error| self.fail(error));
         self.now = host::now();
-        self.reply(args, self.now - begun, reply, connection).await
+        self.reply(args, Elapsed::shared_by(1, self.now - begun), reply, connection).await
     }
 
     /// Replies with an error to a number of commands that are not executed.
@@ -244,7 +245,7 @@ impl<K: RedisKv> RespSession<K> {
     ) -> io::Result<()> {
         let reply = Err(self.fail(error));
         for _ in 0..commands {
-            self.reply(&Argv::default(), Duration::ZERO, reply.clone(), connection).await?;
+            self.reply(&Argv::default(), Elapsed::default(), reply.clone(), connection).await?;
         }
         self.flush(connection).await
     }
@@ -296,7 +297,7 @@ impl<K: RedisKv> RespSession<K> {
     async fn reply<S: AsyncRead + AsyncWrite + Unpin>(
         &mut self,
         args: &Argv,
-        took: Duration,
+        took: Elapsed,
         result: UnitResult,
         connection: &mut RespSocket<S>,
     ) -> io::Result<()> {
@@ -345,20 +346,20 @@ impl<K: RedisKv> RespSession<K> {
         let PendingCommands { commands, units } = std::mem::take(pipeline);
         let mut replies = vec![None; units.len()];
         let mut next = 0;
-        let mut took = Duration::ZERO;
+        let mut took = Elapsed::default();
         let consistency = self.consistency_of(&units);
         for (args, pending) in commands {
             if let PendingReply::Known(reply) = pending {
-                self.reply(args, Duration::ZERO, reply, connection).await?;
+                self.reply(args, Elapsed::default(), reply, connection).await?;
                 continue;
             }
             if replies[next].is_none() {
                 let begun = host::now();
                 self.renew_deadline(begun);
                 let executed = self.execute(&units[next..], &mut replies[next..], consistency);
-                self.until_executed(pin!(executed), connection).await?;
+                let count = self.until_executed(pin!(executed), connection).await?;
                 self.now = host::now();
-                took = self.now - begun;
+                took = Elapsed::shared_by(count, self.now - begun);
                 if !replies[next].as_ref().is_some_and(errors::is_timeout) {
                     self.deadline = Deadline::at(self.now + REQUEST_TIMEOUT_DEFAULT);
                 }
@@ -415,13 +416,13 @@ impl<K: RedisKv> RespSession<K> {
         }
     }
 
-    /// Executes the first unit, and perhaps others that have no reply yet.
+    /// Executes the first unit, and perhaps others that have no reply yet. Returns their number.
     async fn execute(
         &self,
         units: &[Unit],
         replies: &mut [Option<UnitResult>],
         consistency: Consistency,
-    ) {
+    ) -> usize {
         let count = replies.iter().take_while(|reply| reply.is_none()).count();
         let origin = Origin {
             client: &self.sender(),
@@ -432,9 +433,11 @@ impl<K: RedisKv> RespSession<K> {
             deadline: self.deadline.soft(),
         };
         let executed = self.server.kv.execute(origin, &units[..count]).await;
+        let done = executed.iter().flatten().count();
         for (slot, reply) in replies.iter_mut().zip(executed) {
             *slot = reply;
         }
+        done
     }
 
     /// Executes units whose replies are short.

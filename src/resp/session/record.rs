@@ -21,11 +21,28 @@ const REFUSALS_WINDOW: Duration = Duration::from_secs(1);
 /// The most bytes of a key that the log repeats.
 const KEY_BYTES_MAX: usize = 512;
 
+/// The time of a command.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Elapsed {
+    /// How long its client has waited.
+    latency: Duration,
+    /// Its share of that, for `SLOWLOG`. Otherwise one long pipeline would fill the log.
+    share: Duration,
+}
+
+impl Elapsed {
+    /// For each of some commands that were executed together.
+    pub(super) fn shared_by(commands: usize, latency: Duration) -> Self {
+        Self { latency, share: latency / commands.max(1).try_into().unwrap_or(u32::MAX) }
+    }
+}
+
 impl<K: RedisKv> RespSession<K> {
     /// Records the reply to a command.
-    pub(super) fn record(&self, args: &Argv, took: Duration, reply: &Reply, code: Option<Code>) {
+    pub(super) fn record(&self, args: &Argv, elapsed: Elapsed, reply: &Reply, code: Option<Code>) {
         static SLOW: SlowLines = SlowLines::unused();
         static REFUSED: Mutex<Limit> = Mutex::new(Limit::new(REFUSALS_WINDOW));
+        let took = elapsed.latency;
         let command = args.command();
         let name = command.map_or("unknown", |command| command.name);
         let operation = OperationLabel::Redis(name);
@@ -42,7 +59,7 @@ impl<K: RedisKv> RespSession<K> {
             let ClientInfo { endpoint, name, .. } = &self.about;
             activity.log_if_slow(
                 args,
-                took,
+                elapsed.share,
                 &CommandSender { address: endpoint.remote, name, user: user.unwrap_or_default() },
             );
         }
