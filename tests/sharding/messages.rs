@@ -53,7 +53,7 @@ async fn a_group_that_is_down_delays_only_its_own_messages() {
     publisher.call(&format!("SPUBLISH {home} before"));
     connect(&coordinator.url).call(&format!("SPUBLISH {home} before"));
 
-    groups[0].kill(0);
+    groups[1].kill(0);
     assert_eq!(subscriber.call(&format!("SSUBSCRIBE {home}")), format!("ssubscribe {home} 1"));
     assert_eq!(subscriber.call(&format!("SSUBSCRIBE {other}")), format!("ssubscribe {other} 2"));
     assert_eq!(publisher.call(&format!("SPUBLISH {other} during")), "1");
@@ -64,7 +64,7 @@ async fn a_group_that_is_down_delays_only_its_own_messages() {
     })
     .await;
 
-    groups[0].start(0);
+    groups[1].start(0);
     world.until_ready(&coordinator.url).await;
     until("the coordinator reaches the group", async || {
         let reply = publisher.call(&format!("SPUBLISH {home} after"));
