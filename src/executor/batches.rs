@@ -108,7 +108,10 @@ impl Batches {
         // Moves and claims are identified by the index of their entry.
         let is_alone = !matches!(
             command.action,
-            Action::EndTxn(_) | Action::Expire | Action::OpenSession { .. }
+            Action::EndTxn(_)
+                | Action::EndTxnAfter(..)
+                | Action::Expire
+                | Action::OpenSession { .. }
         );
         if is_alone || !self.sealed.is_empty() {
             self.close();

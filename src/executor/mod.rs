@@ -52,6 +52,7 @@ mod writes;
 use std::sync::Arc;
 use std::time::Instant;
 
+use keyspace::effect::Predecessors;
 use keyspace::redis::budget::Budget;
 
 use crate::executor::batches::Batches;
@@ -62,6 +63,7 @@ use crate::planted::{self, Bug};
 use crate::protocol::command::{Action, Batch, ClientWrite, Outcome, RaftCommand};
 use crate::protocol::cross_shard::{StepReply, TxnMessage, TxnOperation, TxnStep};
 use crate::protocol::redis::Pipeline;
+use crate::store::apply::moves;
 use crate::store::apply::work::{self, INLINE_WORK_MAX};
 use crate::store::state::State;
 use crate::types::clock::TimestampMs;
@@ -106,7 +108,7 @@ impl Job {
         match self {
             Self::Write(write, _) => write.clients(),
             Self::FirstAttempt(pipeline, _) => pipeline.connections.into(),
-            Self::Action(Action::EndTxn(TxnStep::Forget { .. })) | Self::Evict(_) => 0,
+            Self::Action(Action::EndTxnAfter(TxnStep::Forget { .. }, _)) | Self::Evict(_) => 0,
             Self::Step(_) | Self::CrossShard(_) | Self::Action(_) => 1,
         }
     }
@@ -281,13 +283,24 @@ impl Executor {
                 Executed::Slow
             }
             Job::Action(action) => {
-                if let Action::EndTxn(TxnStep::Finish { txn, .. }) = action {
+                if let Some(TxnStep::Finish { txn, .. }) = action.txn_step() {
                     self.subtxns.remove(txn);
+                }
+                if let Action::Move(step) = action {
+                    self.depend_on(moves::dependencies(self.state(), step), inputs.wall_ms);
                 }
                 let (index, outcome) =
                     self.batches.append(self.command(action.clone(), inputs.wall_ms));
                 Executed::Logged(index, outcome)
             }
+        }
+    }
+
+    /// Logs that the next command depends on entries of other groups.
+    fn depend_on(&mut self, entries: Predecessors, ts: TimestampMs) {
+        if !entries.0.is_empty() {
+            self.batches.reserve(&[], entries.bytes());
+            self.batches.push_commit(self.command(Action::After(entries), ts), std::iter::empty());
         }
     }
 

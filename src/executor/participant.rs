@@ -173,14 +173,16 @@ impl Executor {
             self.subtxns.remove(txn).filter(|held| held.subtxn == *subtxn && self.is_valid(held));
         let (tip, ids) = (self.state(), Ids { session, keyed: None });
         let others = match phase {
-            Phase::Validate => &[][..],
+            Phase::Validate => Vec::new(),
             Phase::Prepare if tip.open_txns.has_prepared(txn) => {
                 return self.remember(ids, inputs.wall_ms, Ok(Output::Done));
             }
-            Phase::Prepare => &[txn.decides],
-            Phase::Decide { groups, .. } => groups,
+            Phase::Prepare => vec![txn.decides],
+            Phase::Decide { prepared, .. } => {
+                prepared.0.iter().map(|at| GroupId(at.group)).collect()
+            }
         };
-        let checked = self.check_known(others).map_err(Decline::from);
+        let checked = self.check_known(&others).map_err(Decline::from);
         let held = match checked.and(held.ok_or(Decline::Abandoned)) {
             Ok(_) if !others.is_empty() && tip.open_txns.is_full() => {
                 return Executed::Refused(too_many());
@@ -194,7 +196,10 @@ impl Executor {
         match phase {
             Phase::Validate => self.remember(ids, held.ts, Ok(Output::Done)),
             Phase::Prepare => self.prepare(*txn, held),
-            Phase::Decide { groups, keyed } => self.decide(*txn, held, groups, keyed.as_ref()),
+            Phase::Decide { prepared, keyed } => {
+                self.depend_on(prepared.clone(), held.ts);
+                self.decide(*txn, held, &others, keyed.as_ref())
+            }
         }
     }
 

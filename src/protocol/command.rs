@@ -9,6 +9,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use keyspace::Effect;
+use keyspace::effect::{LogPosition, Predecessors};
 use keyspace::encoding::bounded::bounded;
 use serde::{Deserialize, Serialize};
 
@@ -126,9 +127,26 @@ pub enum Action {
     Move(MoveStep),
     /// Ends a cross-shard transaction.
     EndTxn(TxnStep),
+    /// Records that the next commands depend on entries of other groups. A recovery that lacks
+    /// those must stop here.
+    After(Predecessors),
+    /// Both of the above, as one proposal.
+    EndTxnAfter(TxnStep, Predecessors),
     /// For `Bug::NextVersion`: another action, as a later version might encode it.
     #[cfg(feature = "planted-bugs")]
     Next(#[serde(deserialize_with = "crate::program::next")] Box<Action>),
+}
+
+impl Action {
+    /// The step with which it ends a cross-shard transaction, if it does.
+    pub fn txn_step(&self) -> Option<&TxnStep> {
+        if let Self::EndTxn(step) | Self::EndTxnAfter(step, _) = self { Some(step) } else { None }
+    }
+
+    /// The entries of other groups that it depends on.
+    pub fn dependencies(&self) -> &[LogPosition] {
+        if let Self::After(after) | Self::EndTxnAfter(_, after) = self { &after.0 } else { &[] }
+    }
 }
 
 /// The effects of a client's write on the state. None of them is conditional.

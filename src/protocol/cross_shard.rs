@@ -29,6 +29,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use keyspace::Effect;
+use keyspace::effect::Predecessors;
 use keyspace::encoding::bounded::bounded;
 use keyspace::redis::error::Abort;
 use keyspace::redis::reply::Reply;
@@ -228,9 +229,8 @@ pub enum Phase {
     Prepare,
     /// Commits the transaction, and applies the effects of the deciding group.
     Decide {
-        /// The groups that have prepared.
-        #[serde(deserialize_with = "bounded::<_, _, GROUPS_MAX>")]
-        groups: Vec<GroupId>,
+        /// The `Prepare` of each other group.
+        prepared: Predecessors,
         /// The client's idempotency key, and the result that a retry gets. If that is a failure,
         /// the effects are discarded.
         keyed: Option<(TxnKey, Result<Output, Decline>)>,

@@ -222,7 +222,7 @@ impl Service for Duplicating {
                     | KvRequest::CrossShard(_),
                 ..
             } | Request::Step { .. }
-                | Request::Propose { action: Action::EndTxn(_), .. }
+                | Request::Propose { action: Action::EndTxn(_) | Action::EndTxnAfter(..), .. }
         );
         let delay = is_retried.then(|| self.net.duplicate_after()).flatten();
         let duplicate = delay.map(|delay| (request.clone(), delay));

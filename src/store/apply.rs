@@ -78,12 +78,13 @@ pub fn apply(state: &mut State, entry: &Entry) -> ApplyVerdict {
 
 /// Applies one command of the entry [`State::applied`].
 pub fn apply_command(state: &mut State, command: &RaftCommand) -> Outcome {
-    state.clock = state.clock.max(command.group_ms());
+    advance_clocks(state, command);
     let mut done = Ok(());
     match &command.action {
         Action::Commit(commit) => apply_commit(state, commit, command.ts),
         Action::Prepare(txn, prepared) => state.open_txns.prepare(*txn, Arc::clone(prepared)),
-        Action::EndTxn(step) => return end_txn(state, step),
+        Action::EndTxn(step) | Action::EndTxnAfter(step, _) => return end_txn(state, step),
+        Action::After(_) => {}
         Action::CreateGroup { group, name } => done = ring::create_group(state, *group, name),
         Action::Claim(claim) => done = ring::take_claim(state, claim),
         Action::ChangeRing(topology) => done = ring::change_ring(state, topology),
@@ -104,6 +105,13 @@ pub fn apply_command(state: &mut State, command: &RaftCommand) -> Outcome {
     done.map_or_else(Outcome::Refused, |()| Outcome::Done)
 }
 
+fn advance_clocks(state: &mut State, command: &RaftCommand) {
+    state.clock = state.clock.max(command.group_ms());
+    for position in command.action.dependencies() {
+        Arc::make_mut(&mut state.dependencies).advance(*position);
+    }
+}
+
 fn apply_commit(state: &mut State, commit: &Commit, ts: TimestampMs) {
     let effects = &commit.effects;
     let is_torn =
@@ -117,7 +125,7 @@ fn apply_commit(state: &mut State, commit: &Commit, ts: TimestampMs) {
 /// Applies a commit to everything but the items. The executor keeps those in an overlay, and may
 /// add them later with [`set_item`].
 pub(crate) fn apply_without_items(state: &mut State, command: &RaftCommand) {
-    state.clock = state.clock.max(command.group_ms());
+    advance_clocks(state, command);
     if let Action::Commit(commit) = &command.action {
         for deletion in commit.effects.iter().filter(|it| matches!(it.op, EffectOp::Delete)) {
             effects::raise_floor(state, deletion);

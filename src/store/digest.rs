@@ -19,7 +19,7 @@ use crate::types::key::Key;
 use crate::types::value::{Data, ValueKind};
 
 /// The version of the state hash, including the encoding of everything that it covers.
-pub(crate) const VERSION: u32 = 7;
+pub(crate) const VERSION: u32 = 8;
 
 /// A sum of hashes. It does not depend on the order in which they were added and removed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -124,7 +124,7 @@ mod tests {
     #[test]
     fn another_hash_has_another_version() {
         let mut state = State::default();
-        assert_eq!((VERSION, state.hash().to_string().as_str()), (7, "ba5002d3c3ed6bc7"));
+        assert_eq!((VERSION, state.hash().to_string().as_str()), (8, "d0a66a65c7528968"));
         let voters = vec![[NodeId(1), NodeId(2)].into()];
         let urls = [(NodeId(1), "http://a".into()), (NodeId(3), "http://b".into())].into();
         state.membership = Arc::new(StoredMembership {
@@ -153,6 +153,6 @@ mod tests {
         for (at, value) in [("a", Value::text("text")), ("b", Value::bytes("bytes"))] {
             state.map.insert(&key(at), item(value, 1_755_248_123_456, 17));
         }
-        assert_eq!((VERSION, state.hash().to_string().as_str()), (7, "adacd0f70c76923f"));
+        assert_eq!((VERSION, state.hash().to_string().as_str()), (8, "50d0c27272042816"));
     }
 }

@@ -8,6 +8,7 @@
 
 use std::sync::Arc;
 
+use keyspace::effect::Predecessors;
 use keyspace::redis::names;
 
 use crate::limits::VNODES_DEFAULT;
@@ -64,6 +65,8 @@ pub struct State {
     pub floors: Floors,
     /// The latest group time of any command. Monotonic, even across leader changes.
     pub clock: TimestampMs,
+    /// The entries of other groups that the transactions and moves so far depend on.
+    pub dependencies: Arc<Predecessors>,
     /// The results of writes that may be retried, for deduplication.
     pub dedup: Dedup,
     /// Open cross-shard transactions and their key locks.
@@ -309,13 +312,14 @@ impl State {
             version_floor,
             floors,
             clock,
+            dependencies,
             dedup,
             open_txns,
             map,
             changes: _,
         } = self;
         let (claim, version_floor) = ((claim, moves), (version_floor, floors));
-        let records = (dedup.hash(), open_txns.hash());
+        let records = (dedup.hash(), open_txns.hash(), dependencies);
         let rest =
             (head, membership, group, level, claim, confirmed, version_floor, clock, records);
         StateHash(hash_with_seed(map.hash(), &rest))

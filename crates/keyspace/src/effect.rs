@@ -88,15 +88,24 @@ pub struct LogPosition {
     pub index: u64,
 }
 
-/// The last entry of each group in which a connection may have published: a vector clock.
+/// The last entry of each group that something must follow: a vector clock.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Predecessors(
     #[serde(deserialize_with = "bounded::<_, _, PREDECESSORS_MAX>")] pub Vec<LogPosition>,
 );
 
 impl Predecessors {
-    /// Replaces the position in one group. Beyond the limit, the least recent group is forgotten.
+    /// One entry of one group.
+    pub fn one(group: u64, index: u64) -> Self {
+        Self(vec![LogPosition { group, index }])
+    }
+
+    /// Raises the position in one group. Beyond the limit, the least recent group is forgotten.
     pub fn advance(&mut self, position: LogPosition) {
+        if self.0.iter().any(|known| known.group == position.group && known.index >= position.index)
+        {
+            return;
+        }
         self.0.retain(|known| known.group != position.group);
         self.0.truncate(PREDECESSORS_MAX - 1);
         self.0.insert(0, position);

@@ -9,9 +9,10 @@ use crate::coordinator::dispatch::Dispatcher;
 use crate::coordinator::group_view::GroupView;
 use crate::coordinator::peers::Peers;
 use crate::coordinator::reports::Reports;
-use crate::coordinator::requests::two_phase::{end_txn, finish};
+use crate::coordinator::requests::two_phase::{abort, end_txn};
 use crate::coordinator::ring_snapshot::RingSnapshot;
 use crate::protocol::cross_shard::{Decision, TxnId};
+use crate::types::ids::Index;
 
 /// The transactions that this coordinator is resolving.
 #[derive(Default)]
@@ -26,17 +27,17 @@ impl OldTxnsTasks {
         reports: &Reports,
     ) {
         self.0.retain(|_, task| !task.is_finished());
-        for (txn, (groups, is_committed)) in old_txns(active, reports) {
+        for (txn, (groups, committed_by)) in old_txns(active, reports) {
             self.0.entry(txn).or_insert_with(|| {
                 let (dispatcher, deciding) = (Arc::clone(dispatcher), active.group(txn.decides));
                 let deciding = deciding.cloned();
                 AbortOnDropHandle::new(tokio::spawn(async move {
                     match &deciding {
                         Some(deciding) => {
-                            end_txn(&dispatcher, deciding, txn, groups.clone(), is_committed).await;
+                            end_txn(&dispatcher, deciding, txn, groups.clone(), committed_by).await;
                         }
                         // It has left the ring without a decision.
-                        None => _ = finish(&dispatcher, txn, &groups, Decision::Abort).await,
+                        None => abort(&dispatcher, txn, &groups).await,
                     }
                     // Makes discovery poll these groups again soon.
                     groups.iter().chain(&deciding).for_each(|group| group.doubt());
@@ -46,12 +47,12 @@ impl OldTxnsTasks {
     }
 }
 
-/// The groups that have prepared each old transaction, and whether the deciding group has
-/// reported its commit.
+/// The groups that have prepared each old transaction, and the entry as of which the deciding
+/// group has reported its commit.
 fn old_txns(
     active: &RingSnapshot,
     reports: &Reports,
-) -> BTreeMap<TxnId, (Vec<Arc<GroupView>>, bool)> {
+) -> BTreeMap<TxnId, (Vec<Arc<GroupView>>, Option<Index>)> {
     // In a ring that is not older than the report, a group is missing only if it has left. Then no
     // transaction needs it any more: see `store::apply::moves::is_locked`.
     let known = reports.iter().filter(|(_, report)| {
@@ -67,7 +68,7 @@ fn old_txns(
         for (write, decided) in &report.old_txns.decided {
             let groups = decided.groups.iter().filter_map(|id| active.group(*id).cloned());
             let txn = TxnId { decides: *id, write: *write };
-            old.insert(txn, (groups.collect(), true));
+            old.insert(txn, (groups.collect(), report.applied));
         }
     }
     old

@@ -6,6 +6,7 @@ use std::mem;
 use std::sync::Arc;
 
 use futures::future::join_all;
+use keyspace::effect::{LogPosition, Predecessors};
 use keyspace::redis::error::Abort;
 use keyspace::redis::names;
 use tokio::time::timeout_at;
@@ -13,7 +14,7 @@ use tokio::time::timeout_at;
 use crate::coordinator::dispatch::Dispatcher;
 use crate::coordinator::group_view::GroupView;
 use crate::coordinator::peers::Peers;
-use crate::coordinator::requests::two_phase::{end_txn, finish};
+use crate::coordinator::requests::two_phase::{abort, end_txn};
 use crate::coordinator::ring_snapshot::RingSnapshot;
 use crate::coordinator::session::WriteSlot;
 use crate::limits::ROUTE_PAUSE_MAX;
@@ -267,7 +268,7 @@ impl<P: Peers> TxnAttempt<P> {
     /// Unlocks all keys in the background. That needs no decision, because `Decide` was not sent.
     pub(super) fn abort(self, stop: TxnStop) -> TxnStop {
         let (groups, Self { dispatcher, id, .. }) = (self.groups(|_| true), self);
-        tokio::spawn(async move { finish(&dispatcher, id, &groups, Decision::Abort).await });
+        tokio::spawn(async move { abort(&dispatcher, id, &groups).await });
         stop
     }
 
@@ -291,6 +292,10 @@ impl<P: Peers> TxnAttempt<P> {
         let phase = if writes { Phase::Prepare } else { Phase::Validate };
         let ended =
             join_all(others.iter().map(|group| self.end_subtxn(group, phase.clone()))).await;
+        let positions = others.iter().zip(ended.iter().flatten()).filter(|_| writes);
+        let positions =
+            positions.map(|(group, it)| LogPosition { group: group.id.0, index: it.at.index });
+        let positions = Predecessors(positions.collect());
         let elsewhere = ended.into_iter().map(|reply| Ok(reply.map_err(not_applied)?.at));
         let result = match elsewhere.collect() {
             Ok(elsewhere) => failure.map_or_else(|| Ok(output(elsewhere)), Err),
@@ -298,7 +303,7 @@ impl<P: Peers> TxnAttempt<P> {
         };
         let prepared = if writes { others } else { Vec::new() };
         let reply = if writes || self.key.is_some() {
-            self.decide(prepared, &result).await?
+            self.decide(prepared, positions, &result).await?
         } else {
             self.end_subtxn(&self.deciding, Phase::Validate).await.map_err(not_applied)?
         };
@@ -317,26 +322,27 @@ impl<P: Peers> TxnAttempt<P> {
     async fn decide(
         &self,
         prepared: Vec<Arc<GroupView>>,
+        positions: Predecessors,
         result: &Result<Output, Decline>,
     ) -> Result<Written, Error> {
-        let groups = prepared.iter().map(|group| group.id).collect();
         let keyed = self.key.clone().map(|key| (key, result.clone()));
-        let reply = self.end_subtxn(&self.deciding, Phase::Decide { groups, keyed }).await;
+        let reply =
+            self.end_subtxn(&self.deciding, Phase::Decide { prepared: positions, keyed }).await;
         if let Err(Error::NoSession) = reply {
             self.deciding.session.ended(&self.slot);
         }
         // With an idempotency key, this may be the reply to an earlier attempt.
-        let is_committed = reply.is_ok() && self.key.is_none();
+        let committed_by = reply.as_ref().ok().filter(|_| self.key.is_none()).map(|it| it.at.index);
         let (dispatcher, deciding, txn) =
             (Arc::clone(&self.dispatcher), Arc::clone(&self.deciding), self.id);
         if reply.is_err() {
             // The deciding group may still have the subtransaction. It has prepared nothing.
             let (dispatcher, deciding) = (Arc::clone(&dispatcher), [Arc::clone(&deciding)]);
-            tokio::spawn(async move { finish(&dispatcher, txn, &deciding, Decision::Abort).await });
+            tokio::spawn(async move { abort(&dispatcher, txn, &deciding).await });
         }
         if !prepared.is_empty() {
             tokio::spawn(async move {
-                end_txn(&dispatcher, &deciding, txn, prepared, is_committed).await;
+                end_txn(&dispatcher, &deciding, txn, prepared, committed_by).await;
             });
         }
         reply

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
+use keyspace::effect::{LogPosition, Predecessors};
 use tokio::time::sleep_until;
 
 use crate::coordinator::dispatch::Dispatcher;
@@ -27,31 +28,32 @@ const END_TIMEOUT: Duration = Duration::from_secs(5);
 /// only a group that leaves the ring.
 const FORGET_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Ends a transaction: asks for the decision unless it is known to be a commit, and has all
-/// participants finish.
-/// If a group does not respond, discovery tries again.
+/// Ends a transaction: asks for the decision unless it is known to have committed by an entry
+/// of the deciding group, and has all participants finish. If a group does not respond, discovery
+/// tries again.
 pub(crate) async fn end_txn<P: Peers>(
     dispatcher: &Dispatcher<P>,
     deciding: &GroupView,
     txn: TxnId,
     prepared: Vec<Arc<GroupView>>,
-    is_committed: bool,
+    committed_by: Option<Index>,
 ) {
-    if is_committed {
-        return commit(dispatcher, deciding, txn, &prepared).await;
+    if let Some(index) = committed_by {
+        return commit(dispatcher, deciding, txn, index, &prepared).await;
     }
-    match propose(dispatcher, deciding, TxnStep::Resolve { write: txn.write }).await {
-        Ok((_, Outcome::Decided(Decided { groups, .. }))) => {
+    match propose(dispatcher, deciding, Action::EndTxn(TxnStep::Resolve { write: txn.write })).await
+    {
+        Ok((index, Outcome::Decided(Decided { groups, .. }))) => {
             let Ok(active) = dispatcher.ring.active() else { return };
             let groups: Option<Vec<_>> =
                 groups.iter().map(|id| active.group(*id).cloned()).collect();
             match groups {
-                Some(groups) => commit(dispatcher, deciding, txn, &groups).await,
+                Some(groups) => commit(dispatcher, deciding, txn, index, &groups).await,
                 // Discovery finds out whether a group has left the ring.
-                None => _ = finish(dispatcher, txn, &prepared, Decision::Commit).await,
+                None => _ = finish(dispatcher, txn, index, &prepared).await,
             }
         }
-        Ok((_, Outcome::Done)) => _ = finish(dispatcher, txn, &prepared, Decision::Abort).await,
+        Ok((_, Outcome::Done)) => abort(dispatcher, txn, &prepared).await,
         _ => {}
     }
 }
@@ -61,37 +63,53 @@ async fn commit<P: Peers>(
     dispatcher: &Dispatcher<P>,
     deciding: &GroupView,
     txn: TxnId,
+    committed_by: Index,
     prepared: &[Arc<GroupView>],
 ) {
-    let forget = async || {
-        propose(dispatcher, deciding, TxnStep::Forget { write: txn.write }).await.ok();
+    let forget = async |finished| {
+        let action = Action::EndTxnAfter(TxnStep::Forget { write: txn.write }, finished);
+        propose(dispatcher, deciding, action).await.ok();
     };
     if planted::bug(Bug::ForgetEarly) {
-        forget().await;
+        forget(Predecessors::default()).await;
     }
-    if finish(dispatcher, txn, prepared, Decision::Commit).await {
+    if let Some(finished) = finish(dispatcher, txn, committed_by, prepared).await {
         sleep_until(dispatcher.next_tick(FORGET_INTERVAL)).await;
-        forget().await;
+        forget(finished).await;
     }
 }
 
-/// Sends the decision to groups that have prepared. Returns whether all have it.
-pub(crate) async fn finish<P: Peers>(
+/// Sends a commit to groups that have prepared. Returns their entries, if all have it.
+async fn finish<P: Peers>(
     dispatcher: &Dispatcher<P>,
     txn: TxnId,
+    committed_by: Index,
     prepared: &[Arc<GroupView>],
-    decision: Decision,
-) -> bool {
-    let step = TxnStep::Finish { txn, decision };
-    let finished = prepared.iter().map(|group| propose(dispatcher, group, step));
-    join_all(finished).await.iter().all(Result::is_ok)
+) -> Option<Predecessors> {
+    let step = TxnStep::Finish { txn, decision: Decision::Commit };
+    let finished = prepared.iter().map(async |group| {
+        let action = Action::EndTxnAfter(step, Predecessors::one(txn.decides.0, committed_by));
+        let (index, _) = propose(dispatcher, group, action).await.ok()?;
+        Some(LogPosition { group: group.id.0, index })
+    });
+    join_all(finished).await.into_iter().collect::<Option<_>>().map(Predecessors)
+}
+
+/// Tells groups to discard a transaction that can't commit any more.
+pub(crate) async fn abort<P: Peers>(
+    dispatcher: &Dispatcher<P>,
+    txn: TxnId,
+    groups: &[Arc<GroupView>],
+) {
+    let step = TxnStep::Finish { txn, decision: Decision::Abort };
+    join_all(groups.iter().map(|group| propose(dispatcher, group, Action::EndTxn(step)))).await;
 }
 
 async fn propose<P: Peers>(
     dispatcher: &Dispatcher<P>,
     group: &GroupView,
-    step: TxnStep,
+    action: Action,
 ) -> Result<(Index, Outcome), Error> {
     let (kind, deadline) = (RequestKind::IdempotentWrite, Deadline::after(END_TIMEOUT));
-    dispatcher.propose(group, kind, &|| Action::EndTxn(step), deadline).await
+    dispatcher.propose(group, kind, &|| action.clone(), deadline).await
 }

@@ -1,5 +1,6 @@
 //! The subtransactions of one participant; `two_phase` has whole transactions.
 
+use keyspace::effect::Predecessors;
 use keyspace::redis::error::Abort;
 
 use super::*;
@@ -39,7 +40,7 @@ fn subtxn(executed: Executed) -> Subtxn {
 
 /// The three ways to end the subtransaction of transaction 0 with a commit.
 fn commits(subtxn: Subtxn) -> [Job; 3] {
-    let decide = Phase::Decide { groups: Vec::new(), keyed: None };
+    let decide = Phase::Decide { prepared: Predecessors::default(), keyed: None };
     [Phase::Validate, Phase::Prepare, decide].map(|phase| end_subtxn(txn(0), subtxn, phase))
 }
 

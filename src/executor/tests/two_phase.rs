@@ -13,6 +13,7 @@ use crate::protocol::cross_shard::{Decision, TxnKey, TxnStep};
 use crate::store::apply::finish;
 use crate::types::kv::txn::{Compare, Op, Predicate, Txn};
 use crate::types::kv::write::Write;
+use keyspace::effect::{LogPosition, Predecessors};
 
 fn counter(at: usize) -> Key {
     key(&format!("key-{at}"))
@@ -69,7 +70,8 @@ impl Attempt {
             (2, _) => return end(Phase::Prepare),
             _ => {
                 let keyed = Some((key, Ok(Output::Done)));
-                return end(Phase::Decide { groups: (1..groups).map(group).collect(), keyed });
+                let prepared = (1..groups).map(|at| LogPosition { group: group(at).0, index: 1 });
+                return end(Phase::Decide { prepared: Predecessors(prepared.collect()), keyed });
             }
         };
         let (lock, work, key) = ([counter(at)].into(), Work::Txn(Txn::Batch { ops }), Some(key));
@@ -356,7 +358,7 @@ fn the_example_moves_50_between_two_groups() {
 
     assert_eq!(result(south.run(&end_subtxn(txn, in_south, Phase::Prepare))), Ok(Output::Done));
     assert_eq!((value(&north.state, &a), value(&south.state, &b)), (70, 10));
-    let decide = Phase::Decide { groups: vec![group(1)], keyed: None };
+    let decide = Phase::Decide { prepared: Predecessors::one(group(1).0, 1), keyed: None };
     assert_eq!(result(north.run(&end_subtxn(txn, in_north, decide))), Ok(Output::Done));
     assert_eq!((value(&north.state, &a), value(&south.state, &b)), (20, 10));
     assert!(south.read("GET b").is_err(), "readers of `b` wait");

@@ -11,7 +11,7 @@ use serde::ser::{self, Serialize, Serializer};
 /// [`OLDEST`](super::OLDEST). Sorted by name. Change it only together with that version.
 #[rustfmt::skip]
 const VARIANTS: &[(&str, u32)] = &[
-    ("Abort", 8), ("Action", 12), ("Chunk", 5), ("ClientWrite", 5), ("Collection", 5),
+    ("Abort", 8), ("Action", 14), ("Chunk", 5), ("ClientWrite", 5), ("Collection", 5),
     ("Condition", 3), ("Consistency", 2), ("Decision", 2), ("Decline", 7), ("EffectOp", 11),
     ("Encoded", 3), ("End", 2), ("GroupMutation", 5), ("HashMutation", 5), ("KeyEvent", 63),
     ("Kind", 5), ("KvRequest", 5), ("Lifetime", 2), ("ListMutation", 4), ("MemberChange", 3),

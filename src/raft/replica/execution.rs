@@ -157,7 +157,12 @@ fn queued(queue: &mut mpsc::Receiver<QueuedJob>) -> impl Iterator<Item = QueuedJ
 
 /// Whether other requests may be waiting for the transaction of a job.
 fn holds_locks(proposal: &QueuedJob) -> bool {
-    matches!(*proposal.job, Job::Step(_) | Job::CrossShard(_) | Job::Action(Action::EndTxn(_)))
+    matches!(
+        *proposal.job,
+        Job::Step(_)
+            | Job::CrossShard(_)
+            | Job::Action(Action::EndTxn(_) | Action::EndTxnAfter(..))
+    )
 }
 
 impl Task {

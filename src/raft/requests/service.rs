@@ -235,7 +235,8 @@ impl Replica {
             | Action::Release { .. }
             | Action::OpenSession { .. }
             | Action::Move(_)
-            | Action::EndTxn(_) => {
+            | Action::EndTxn(_)
+            | Action::EndTxnAfter(..) => {
                 if let Action::Move(MoveStep::Copy { copied, .. }) = &action {
                     self.check_capacity(copied)?;
                 }

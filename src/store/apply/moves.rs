@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use keyspace::chunk::CorruptChunks;
+use keyspace::effect::Predecessors;
 
 use crate::limits::{DELETED_KEYS_MAX, GROUPS_MAX, LOOKED_KEYS_MAX};
 use crate::planted::{self, Bug};
@@ -57,6 +58,20 @@ pub(super) fn step(state: &mut State, step: &MoveStep) -> Result<(), Refusal> {
     stepped.ok_or(Refusal::NotNow)?;
     keep(state, moves);
     Ok(())
+}
+
+/// The entry of another group without which a step would give a range two owners, or none.
+pub(crate) fn dependencies(state: &State, step: &MoveStep) -> Predecessors {
+    let incoming = state.moves.as_ref().and_then(|moves| moves.incoming.as_ref());
+    match (step, incoming) {
+        (MoveStep::Copy { started, copied, .. }, Some(incoming))
+            if incoming.started == *started && copied.last.is_some() =>
+        {
+            Predecessors::one(incoming.source.0, copied.handed_over.unwrap_or_default())
+        }
+        (MoveStep::Forget { target, taken }, _) => Predecessors::one(target.0, taken.completed),
+        _ => Predecessors::default(),
+    }
 }
 
 fn keep(state: &mut State, moves: Moves) {

@@ -28,7 +28,8 @@ pub(crate) fn of_action(state: &State, action: &Action) -> usize {
     match action {
         Action::Commit(commit) => 1 + of_effects(state, &commit.effects),
         Action::Prepare(_, prepared) => prepared.effects.len() + prepared.read.len(),
-        Action::EndTxn(TxnStep::Finish { txn, .. }) => {
+        Action::EndTxn(TxnStep::Finish { txn, .. })
+        | Action::EndTxnAfter(TxnStep::Finish { txn, .. }, _) => {
             let prepared = state.open_txns.prepared(txn);
             prepared.map_or(1, |it| it.read.len() + of_effects(state, &it.effects))
         }

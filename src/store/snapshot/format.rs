@@ -7,6 +7,7 @@
 use std::io;
 use std::sync::Arc;
 
+use keyspace::effect::Predecessors;
 use serde::{Deserialize, Serialize};
 
 use crate::limits::{SNAPSHOT_HEADER_BYTES_MAX, VERSION_MAX};
@@ -105,6 +106,8 @@ pub struct Header {
     pub remembered: u64,
     /// The number of open transactions.
     pub open_txns: u64,
+    /// The entries of other groups that the state depends on.
+    pub dependencies: Arc<Predecessors>,
 }
 
 impl Header {
@@ -125,6 +128,7 @@ impl Header {
             clock: state.clock,
             remembered: state.dedup.count(),
             open_txns: state.open_txns.count(),
+            dependencies: Arc::clone(&state.dependencies),
         }
     }
 
@@ -142,6 +146,7 @@ impl Header {
             version_floor: self.version_floor,
             floors: self.floors.clone(),
             clock: self.clock,
+            dependencies: Arc::clone(&self.dependencies),
             ..State::default()
         }
     }
@@ -178,8 +183,9 @@ impl Header {
         }
         let level = prefix[10];
         versions::check_level(level).map_err(ReadError::Unsupported)?;
-        // Its checksum is valid. Later versions may add fields.
-        let header: Self = codec::decode_first(header)
+        // Its checksum is valid. Later versions may add fields. The header of 0.1.0 ends before
+        // `dependencies`, and a zero is an empty list.
+        let header: Self = codec::decode_first(&[header, &[0]].concat())
             .map_err(|error| ReadError::Unsupported(format!("its header is {error}")))?;
         let header = Self { level, ..header };
         if header.version_floor > VERSION_MAX {

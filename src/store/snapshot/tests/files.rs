@@ -195,7 +195,9 @@ fn a_closed_replica_changes_nothing_even_while_it_writes_a_snapshot() {
 fn the_format_changes_only_with_its_version() {
     let fixtures = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/store/snapshot/tests/fixtures");
     let state = small();
-    let path = fixtures.join("v3.snap");
+    assert_eq!(decoded(&fs::read(fixtures.join("v3.snap")).unwrap()).unwrap(), state);
+    // A header may get more fields within a version.
+    let path = fixtures.join("v3-dependencies.snap");
     if std::env::var_os("UPDATE_GOLDEN").is_some() {
         fs::write(&path, encoded(&state)).unwrap();
     }
