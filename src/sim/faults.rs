@@ -86,9 +86,9 @@ const KINDS: [FaultKind; 24] = [
 
 /// Some runs have only these faults. Under all of them, a group is seldom healthy enough to elect a
 /// leader while the old one still has its lease.
-const CALM_KINDS: [FaultKind; 4] =
+const FAILOVER_KINDS: [FaultKind; 4] =
     [FaultKind::FirewallLeader, FaultKind::HandOver, FaultKind::Skew, FaultKind::HealNetwork];
-const CALM_RUNS_ONE_IN: u32 = 8;
+const FAILOVER_RUNS_ONE_IN: u32 = 8;
 
 /// The error of a wall clock that was set: up to five days.
 const CLOCK_STEP_MS: Range<i64> = -432_000_000..432_000_000;
@@ -126,8 +126,10 @@ impl Faults {
     pub(in crate::sim) fn new(seed: u64) -> Self {
         let mut rng = StdRng::seed_from_u64(seed);
         let mut mix = Vec::new();
-        let is_calm = rng.random_ratio(1, CALM_RUNS_ONE_IN);
-        for kind in KINDS.into_iter().filter(|kind| !is_calm || CALM_KINDS.contains(kind)) {
+        let only_fails_over = rng.random_ratio(1, FAILOVER_RUNS_ONE_IN);
+        for kind in
+            KINDS.into_iter().filter(|kind| !only_fails_over || FAILOVER_KINDS.contains(kind))
+        {
             let weight = rng.random_range(0..4_usize);
             mix.extend(std::iter::repeat_n(kind, weight));
         }

@@ -79,6 +79,10 @@ async fn a_cluster_port_looks_like_an_instance_of_redis_cluster() {
     }
     let mut at_leader = connect(&url_of(leader));
     assert_eq!(["MULTI", "INCR b", "INCR c", "EXEC"].map(|it| at_leader.call(it))[3], "3 4");
+    raw.send("WATCH a b\r\nEXISTS b\r\nUNWATCH\r\n");
+    for start in ["+OK", ":1", "+OK"] {
+        raw.expect(start);
+    }
     raw.send("READONLY\r\nEXISTS b\r\nINCR b\r\n");
     for start in ["+OK", ":", "-MOVED 3300"] {
         raw.expect(start);

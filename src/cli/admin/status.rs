@@ -188,7 +188,7 @@ fn show_share(Transactions { single_shard, cross_shard }: Transactions) -> Strin
     let hint = if percent < CROSS_SHARD_HINT_PERCENT {
         ""
     } else {
-        "These are slow. Give keys that are used together the same hash tag, as in {user1}:cart.\n"
+        "These are slow. Give keys that are used together the same hash tag, as in {user1}:cart, or see sage ring colocate.\n"
     };
     format!("cross-shard transactions at this node: {percent}% ({cross_shard} of {all})\n{hint}")
 }

@@ -6,7 +6,8 @@
 //! 2. Once a slot was redirected on a connection, its commands are not forwarded any more, and not
 //!    served in the same batch. They would overtake the one that the client sends again.
 //! 3. A command with several slots is served, unless rule 2 holds for the first, by which clients
-//!    route it. A transaction whose first key was served is served as a whole.
+//!    route it. A transaction whose first key was served is served as a whole, including
+//!    its reads after `WATCH`.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering::Relaxed;
@@ -20,7 +21,6 @@ use crate::backend::{LocalShard, RedisKv, ShardMember};
 use crate::limits::ROUTE_PAUSE_MAX;
 use crate::protocol::redis::Argv;
 use crate::resp::session::RespSession;
-use crate::resp::session::transaction::MultiQueue;
 use crate::types::error::Error;
 use crate::types::kv::consistency::Consistency;
 use crate::types::url::host_and_port;
@@ -91,9 +91,12 @@ impl<K: RedisKv> RespSession<K> {
         if is_local {
             return Ok(());
         }
-        let has_begun = |queue: &MultiQueue| queue.has_calls() || !self.watched.is_empty();
-        let must_serve = self.queue.as_ref().is_some_and(has_begun)
-            || has_other_slots && !self.redirects.was_redirected(slot);
+        let is_in_transaction = match &self.queue {
+            Some(queue) => queue.has_calls() || !self.watched.is_empty(),
+            None => !self.watched.is_empty() && command.access == Access::Read,
+        };
+        let must_serve =
+            is_in_transaction || has_other_slots && !self.redirects.was_redirected(slot);
         if !must_serve && let Some(error) = Box::pin(self.redirection_of(slot)).await {
             self.redirects.record(slot, error.clone());
             return Err(error);
