@@ -163,7 +163,9 @@ impl Hash {
     pub(super) fn apply(&mut self, mutation: &HashMutation) {
         match mutation {
             HashMutation::Set(pairs) => pairs.iter().for_each(|it| self.insert(&it.0, &it.1, None)),
-            HashMutation::Update(pairs) => pairs.iter().for_each(|it| self.0.set(&it.0, &it.1)),
+            HashMutation::Update(pairs) => {
+                self.0.set_all(pairs, |(name, value)| Record { name, value });
+            }
             HashMutation::Remove(fields) => fields.iter().for_each(|field| self.remove(field)),
             HashMutation::SetExpiry(fields) => {
                 for (field, at) in fields.iter().filter(|(field, _)| self.0.get(field).is_some()) {

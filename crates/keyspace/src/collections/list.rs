@@ -7,7 +7,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::collections::encoding::{self, Borrowed};
 use crate::collections::{ELEMENT_OVERHEAD_BYTES, Element, PageSpace};
-use crate::tree::{Record, Summary, Tree};
+use crate::tree::{APPENDED_RUN, Record, Summary, Tree};
 
 /// The default of `list-max-listpack-size` in Redis, in bytes.
 const LISTPACK_BYTES_MAX: usize = 8 * 1024;
@@ -105,6 +105,7 @@ impl List {
 
     pub(super) fn apply(&mut self, mutation: &ListMutation) {
         match mutation {
+            ListMutation::Push(End::Right, elements) if elements.len() > 1 => self.append(elements),
             ListMutation::Push(end, elements) => {
                 for element in elements {
                     self.insert(if *end == End::Left { 0 } else { usize::MAX }, element);
@@ -141,6 +142,12 @@ impl List {
         encoding::parse_array(json)
     }
 
+    fn append(&mut self, elements: &[impl Deref<Target = [u8]>]) {
+        for run in elements.chunks(APPENDED_RUN) {
+            self.0.append(&run.iter().map(|value| Record { name: &[], value }).collect::<Vec<_>>());
+        }
+    }
+
     fn insert(&mut self, index: usize, element: &[u8]) {
         self.0.insert_at(index, Record { name: &[], value: element });
     }
@@ -168,8 +175,9 @@ impl ListMutation {
 impl<T: Deref<Target = [u8]>> FromIterator<T> for List {
     fn from_iter<I: IntoIterator<Item = T>>(elements: I) -> Self {
         let mut list = Self::default();
-        for element in elements {
-            list.insert(usize::MAX, &element);
+        let mut elements = elements.into_iter().peekable();
+        while elements.peek().is_some() {
+            list.append(&elements.by_ref().take(APPENDED_RUN).collect::<Vec<_>>());
         }
         list
     }

@@ -97,7 +97,9 @@ impl Set {
 
     pub(super) fn apply(&mut self, mutation: &SetMutation) {
         match mutation {
-            SetMutation::Add(members) => members.iter().for_each(|member| self.0.set(member, &[])),
+            SetMutation::Add(members) => {
+                self.0.set_all(members, |name| Record { name, value: &[] });
+            }
             SetMutation::Remove(members) => {
                 let mut members = members.iter().peekable();
                 // `SPOP` lists its members in the order of the table.

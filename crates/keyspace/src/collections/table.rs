@@ -11,7 +11,7 @@ use std::ops::Range;
 
 use siphasher::sip::SipHasher13;
 
-use crate::tree::{Record, Summary, Tree};
+use crate::tree::{APPENDED_RUN, Record, Summary, Tree};
 
 /// The most records of a small table, and their most bytes. They include every listpack of Redis.
 const SMALL_LEN_MAX: usize = 512;
@@ -116,6 +116,28 @@ impl<const SORTED: bool> Table<SORTED> {
         }
         if !self.is_large && !self.could_be_small() {
             *self = Self::large(self.iter());
+        }
+    }
+
+    /// As [`Table::set`] for each, but faster if they continue the order of a large table, as the
+    /// chunks of a snapshot do.
+    pub(super) fn set_all<T>(&mut self, all: &[T], record: impl Fn(&T) -> Record<'_>) {
+        for run in all.chunks(APPENDED_RUN) {
+            let records = run.iter().map(&record);
+            if !self.is_large || run.len() == 1 {
+                records.for_each(|it| self.set(it.name, it.value));
+                continue;
+            }
+            let names: Vec<_> = records.clone().map(|it| hashed(it.name)).collect();
+            let records: Vec<_> =
+                records.zip(&names).map(|(it, name)| Record { name, ..it }).collect();
+            if names.is_sorted_by(|a, b| a < b) && self.records.rank(&names[0]) == self.len() {
+                self.records.append(&records);
+            } else {
+                for Record { name, value } in records {
+                    self.records.insert(name, value);
+                }
+            }
         }
     }
 

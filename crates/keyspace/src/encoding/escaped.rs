@@ -51,6 +51,9 @@ pub fn to_text(bytes: &[u8]) -> Cow<'_, str> {
 
 /// The bytes that a text stands for.
 pub fn to_bytes(text: &str) -> Vec<u8> {
+    if text.is_ascii() {
+        return text.into();
+    }
     let mut bytes = Vec::with_capacity(text.len());
     for character in text.chars() {
         match escaped(character) {

@@ -123,6 +123,33 @@ impl Leaf {
         Self::build(RecordRun::default(), Some(record), RecordRun::default(), record.summary())
     }
 
+    /// A leaf with these records. They must [fit](Leaf::fitting).
+    pub(super) fn of(all: &[Record<'_>]) -> Self {
+        let mut records = Vec::with_capacity(LEAF_BYTES_MAX);
+        let mut starts = Vec::with_capacity(all.len());
+        let mut summary = Summary::default();
+        for record in all {
+            starts.push(start(records.len()));
+            for part in [&Varint::new(record.name.len() as u64), record.name, record.value] {
+                records.extend_from_slice(part);
+            }
+            summary += record.summary();
+        }
+        let run = RecordRun { records: &records, starts: &starts };
+        Self::build(run, None, RecordRun::default(), summary)
+    }
+
+    /// How many of the first records fit into one leaf.
+    pub(super) fn fitting(records: &[Record<'_>]) -> usize {
+        let mut bytes = HEADER_BYTES;
+        let fits = |record: &&Record<'_>| {
+            bytes +=
+                Varint::new(record.name.len() as u64).len() + record.bytes() + size_of::<Start>();
+            bytes <= LEAF_BYTES_MAX
+        };
+        records.iter().take_while(fits).count()
+    }
+
     pub(super) fn from_bytes(bytes: &[u8]) -> Self {
         Self(bytes.into())
     }

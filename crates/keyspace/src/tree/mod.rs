@@ -39,6 +39,9 @@ pub use self::sweep::Sweep;
 /// [`Tree::retain`] visits about this many records in the time of one [`Tree::remove`].
 pub(crate) const VISITS_PER_REMOVAL: usize = 32;
 
+/// Callers of [`Tree::append`] buffer at most this many records.
+pub(crate) const APPENDED_RUN: usize = 1024;
+
 /// Records in an order.
 #[derive(Clone, Default)]
 pub struct Tree(Option<Node>);
@@ -110,6 +113,29 @@ impl Tree {
     /// Adds a record to a sequence, at this rank or else at the end.
     pub fn insert_at(&mut self, rank: usize, record: Record<'_>) {
         self.put(PutTarget::Before(rank.min(self.len())), record, &mut |_| {});
+    }
+
+    /// Adds records at the end, a whole leaf at a time. In a sorted tree, their names must ascend
+    /// from its last one.
+    pub fn append(&mut self, mut records: &[Record<'_>]) {
+        while let count = Leaf::fitting(records)
+            && count < records.len()
+        {
+            match &mut self.0 {
+                Some(root) if count > 1 => {
+                    let siblings = root.push(&Leaf::of(&records[..count]));
+                    root.grow(siblings);
+                    records = &records[count..];
+                }
+                _ => {
+                    self.insert_at(usize::MAX, records[0]);
+                    records = &records[1..];
+                }
+            }
+        }
+        for record in records {
+            self.insert_at(usize::MAX, *record);
+        }
     }
 
     /// Replaces the record of a sequence with this rank, if it exists.

@@ -134,6 +134,19 @@ impl Node {
         }
     }
 
+    /// Adds a leaf after the last one. Returns the nodes that must follow this one.
+    pub(super) fn push(&mut self, leaf: &Leaf) -> Vec<Child> {
+        match self {
+            Self::Leaf(last) => vec![Child::after(last, leaf)],
+            Self::Branch(branch) => {
+                let branch = Arc::make_mut(branch);
+                let last = branch.children.len() - 1;
+                let siblings = branch.edit(last, |child| child.push(leaf));
+                branch.adopt(last, siblings)
+            }
+        }
+    }
+
     /// Removes some of the records, but not all.
     pub(super) fn remove(&mut self, ranks: Range<usize>) {
         match self {
@@ -269,17 +282,18 @@ fn put_into_leaf(
     ];
     let parts: Vec<Leaf> = parts.into_iter().flatten().collect();
     *leaf = parts[0].clone();
-    let sibling = |pair: &[Leaf]| {
-        let (below, first) = (pair[0].record(pair[0].len() - 1).name, pair[1].record(0).name);
-        let common = common_prefix(below, first);
-        Child::new(first[..first.len().min(common + 1)].into(), Node::Leaf(pair[1].clone()))
-    };
-    parts.windows(2).map(sibling).collect()
+    parts.windows(2).map(|pair| Child::after(&pair[0], &pair[1])).collect()
 }
 
 impl Child {
     fn new(separator: Element, node: Node) -> Self {
         Self { separator, len: node.len(), node }
+    }
+
+    fn after(previous: &Leaf, leaf: &Leaf) -> Self {
+        let first = leaf.record(0).name;
+        let common = common_prefix(previous.record(previous.len() - 1).name, first);
+        Self::new(first[..first.len().min(common + 1)].into(), Node::Leaf(leaf.clone()))
     }
 
     /// Appends the records of the next child, if the two fill at most three quarters of a node.
@@ -357,6 +371,12 @@ impl Branch {
             }
         };
         let siblings = self.edit(index, |child| child.put(target, record, old));
+        self.adopt(index, siblings)
+    }
+
+    /// Inserts children after the one at `index`. Returns the upper half if this branch is split.
+    #[inline]
+    fn adopt(&mut self, index: usize, siblings: Vec<Child>) -> Vec<Child> {
         if siblings.is_empty() {
             return siblings;
         }
@@ -459,25 +479,4 @@ impl Drop for Branch {
 }
 
 #[cfg(test)]
-impl Node {
-    /// Checks the counts, the depth and the size of all nodes.
-    pub(super) fn assert_valid(&self) {
-        let sum = match self {
-            Self::Leaf(leaf) => {
-                assert!(leaf.len() == 1 || leaf.as_bytes().len() <= LEAF_BYTES_MAX);
-                let records = (0..leaf.len()).map(|index| leaf.record(index).summary());
-                records.fold(Summary::default(), Add::add)
-            }
-            Self::Branch(branch) => {
-                assert_eq!(branch.heads, heads_of(&branch.children));
-                assert_eq!(branch.memory, memory_of(&branch.children));
-                Branch::new(branch.children.clone()).summary
-            }
-        };
-        assert!(sum == self.summary() && sum.len > 0 && self.children().len() <= CHILDREN_MAX);
-        for Child { len, node, .. } in self.children() {
-            assert_eq!((*len, node.height() + 1), (node.len(), self.height()));
-            node.assert_valid();
-        }
-    }
-}
+mod invariants;

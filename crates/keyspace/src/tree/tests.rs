@@ -189,3 +189,19 @@ fn leaves_stay_well_filled_in_any_order() {
         assert!(average(&tree) > LEAF_BYTES_MAX / 5, "{} bytes after removals", average(&tree));
     }
 }
+
+proptest! {
+    #[test]
+    fn appending_equals_inserting(sizes in vec(prop_oneof![20 => 0..150_usize, 1 => 900..1200_usize], 0..300), run in 1..100_usize) {
+        let names: Vec<_> = (0..sizes.len()).map(usize::to_be_bytes).collect();
+        let records: Vec<_> = names.iter().zip(sizes).map(|(name, size)| Record { name, value: &[7; 1200][..size] }).collect();
+        let mut tree = Tree::default();
+        for run in records.chunks(run) {
+            tree.append(run);
+            tree.0.iter().for_each(Node::assert_valid);
+        }
+        prop_assert!(tree.iter().eq(records.iter().copied()));
+        prop_assert!(records.iter().all(|record| tree.get(record.name) == Some(record.value)));
+        prop_assert_eq!(tree.summary(), records.iter().fold(Summary::default(), |sum, it| sum + it.summary()));
+    }
+}
