@@ -27,6 +27,7 @@
 #![recursion_limit = "256"]
 
 pub mod api;
+mod archive;
 pub mod backend;
 pub mod bench;
 pub mod cli;
@@ -45,6 +46,7 @@ pub mod planted;
 pub mod program;
 pub mod protocol;
 mod raft;
+mod recovery;
 mod resp;
 mod retry;
 pub mod rpc;

@@ -57,7 +57,7 @@ static WATCHES: LazyLock<backend::Pool> = LazyLock::new(|| {
 });
 
 /// What a process serves on one port.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct ServerOptions {
     /// 0 for any free port.
     pub(crate) port: u16,

@@ -34,6 +34,12 @@ pub use crate::client::tls::{TlsError, explain, trusting};
 pub use rustls::ClientConfig;
 pub use tokio_rustls::client::TlsStream;
 
+/// Makes our cryptography the default, for libraries that build their own clients.
+pub(crate) fn install_provider() {
+    // It fails only if a provider is installed already.
+    drop(Arc::unwrap_or_clone(provider()).install_default());
+}
+
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 /// A server warns about its certificate when fewer days are left.
 const WARNING_DAYS: i64 = 30;

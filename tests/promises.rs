@@ -5,6 +5,7 @@
 
 mod common;
 
+mod archive;
 mod cluster;
 mod durability;
 mod http;

@@ -24,7 +24,7 @@ use crate::common::world::{World, port_of};
 pub(crate) mod lock;
 
 /// All pages. Each has a test below.
-const PAGES: [&str; 10] = [
+const PAGES: [&str; 11] = [
     "backup",
     "bullmq",
     "celery",
@@ -34,6 +34,7 @@ const PAGES: [&str; 10] = [
     "redlock",
     "registry",
     "transactions",
+    "undo",
     "web-page",
 ];
 /// The URL of the cluster on the pages.
@@ -75,6 +76,13 @@ async fn the_lock_works_as_documented() {
 #[tokio::test]
 async fn a_backup_works_as_documented() {
     follow("backup").await;
+}
+
+#[tokio::test]
+async fn a_flush_is_undone_as_documented() {
+    if is_installed("redis-cli") {
+        follow("undo").await;
+    }
 }
 
 #[tokio::test]
@@ -250,7 +258,9 @@ async fn follow(page: &str) -> (World, Node, Client) {
 
 async fn follow_after(setup: &str, page: &str) -> (World, Node, Client) {
     let mut world = World::new();
-    let mut node = world.dev(&[]);
+    let text = text_of(page);
+    let flags = text.lines().filter_map(|line| line.strip_prefix("sage dev "));
+    let mut node = world.dev(&flags.flat_map(str::split_whitespace).collect::<Vec<_>>());
     world.start(&mut node).await;
     // `docs/recipes/README.md` recommends these settings.
     let curlrc = world.directory().join(".curlrc");
@@ -260,7 +270,9 @@ async fn follow_after(setup: &str, page: &str) -> (World, Node, Client) {
     let port = world.port().to_string();
     let local = |text: &str| {
         // The port comes first, because the new address may contain the old port.
-        text.replace(PAGE_PORT, &port).replace(&address(PAGE_URL), &address(&node.url))
+        text.replace(PAGE_PORT, &port)
+            .replace(&address(PAGE_URL), &address(&node.url))
+            .replace("-p 4000", &format!("-p {}", port_of(&node.url)))
     };
     for Block { text, .. } in blocks(&text_of(page)).iter().filter(|block| block.is_file()) {
         let name = text.split_whitespace().nth(1).expect("a comment with the name");

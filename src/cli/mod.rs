@@ -30,7 +30,7 @@ use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
 
 use crate::cli::admin::{cert, check, dump, member, ring, status, user};
-use crate::cli::data::{backup, bench, lock, migrate, read, write};
+use crate::cli::data::{archive, backup, bench, lock, migrate, read, restore, write};
 use crate::cli::serve::node;
 use crate::logs;
 use crate::planted;
@@ -103,7 +103,8 @@ enum CliCommand {
     Cluster(member::ClusterArgs),
     Ring(ring::RingArgs),
     Backup(backup::BackupArgs),
-    Restore(backup::RestoreArgs),
+    Restore(restore::RestoreArgs),
+    Archive(archive::ArchiveArgs),
     Migrate(migrate::MigrateArgs),
     Bench(Box<bench::BenchArgs>),
     Cert(cert::CertArgs),
@@ -140,6 +141,7 @@ impl CliCommand {
             Self::Ring(args) => args.run().await,
             Self::Backup(args) => args.run().await,
             Self::Restore(args) => args.run().await,
+            Self::Archive(args) => args.run().await,
             Self::Migrate(args) => Box::pin(args.run()).await,
             Self::Bench(args) => args.run().await,
             Self::Cert(args) => args.run(),
@@ -191,6 +193,8 @@ fn start(cli: Cli, line: &CommandLine) -> anyhow::Result<ExitCode> {
         if matches!(cli.command, CliCommand::Dev(_)) { LOG_DEFAULT_DEV } else { LOG_DEFAULT };
     let log = cli.log.as_deref().unwrap_or(default);
     let filter: Targets = log.parse().with_context(|| format!("--log {log} is not a filter"))?;
+    // Its lines can contain credentials.
+    let filter = filter.with_target("object_store", tracing::level_filters::LevelFilter::OFF);
     let lines = tracing_subscriber::fmt::layer().with_writer(|| logs::Stderr);
     let lines = match cli.log_format {
         LogFormat::Text => lines.with_ansi(io::stderr().is_terminal()).boxed(),

@@ -11,6 +11,7 @@ use anyhow::{bail, ensure};
 use clap::{Args, value_parser};
 
 use crate::cli::args;
+use crate::cli::data::archive::ArchivingArgs;
 use crate::cli::output::print_line;
 use crate::cli::serve::node::check_data;
 use crate::cli::serve::replica_args::ReplicaArgs;
@@ -56,6 +57,8 @@ pub(super) struct DevArgs {
     discovery: DiscoveryArgs,
     #[command(flatten)]
     sharding: ShardingArgs,
+    #[command(flatten)]
+    archiving: ArchivingArgs,
 }
 
 impl DevArgs {
@@ -71,6 +74,7 @@ impl DevArgs {
     /// The nodes, which differ in their ports and directories.
     fn options(self) -> anyhow::Result<Vec<ServerOptions>> {
         ensure!(!self.data.as_os_str().is_empty(), "--data must name a directory");
+        let archive = self.archiving.options()?;
         let Self { shards, nodes, port, data, max_memory, policy, discovery, sharding, .. } = self;
         let Some(last) = port.checked_add(nodes - 1) else {
             bail!("--port {port} is too high for {nodes} nodes");
@@ -96,6 +100,7 @@ impl DevArgs {
                 max_memory,
                 memory_policy,
                 watch_history,
+                archive: archive.clone(),
                 ..ReplicaOptions::default()
             };
             let server = ServerOptions {

@@ -128,7 +128,18 @@ const NOWHERE: LogId = LogId { term: 0, leader: NodeId(0), index: 0 };
 fn append(payloads: Vec<Payload>) -> Vec<u8> {
     let entries = payloads.into_iter().map(|payload| Entry { id: NOWHERE, payload }).collect();
     let vote = Vote { term: 0, node: NodeId(0), committed: false };
-    message(2, &Append { vote, prev: None, entries, committed: None, as_of: None, group_ms: 0 })
+    message(
+        2,
+        &Append {
+            vote,
+            prev: None,
+            entries,
+            committed: None,
+            as_of: None,
+            group_ms: 0,
+            archived: None,
+        },
+    )
 }
 
 /// `sets` sets of `voters` voters, and `members` members with empty URLs.

@@ -34,6 +34,7 @@ use crate::types::json::render_text;
 use crate::types::key::Key;
 use crate::types::kv::scan::Span;
 use crate::types::kv::write::Restored;
+use crate::types::ring::colocation::{ColocationRule, RULES_MAX};
 use keyspace::encoding::bounded::bounded;
 
 /// The format of backups.
@@ -54,6 +55,9 @@ pub struct BackupHeader {
     pub ts: TimestampMs,
     /// The state of each group.
     pub groups: Vec<GroupState>,
+    /// The colocation rules of the ring.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub rules: Vec<ColocationRule>,
 }
 
 /// The state of one group in a backup.
@@ -116,6 +120,9 @@ pub struct BackupStart {
     pub cluster: Option<ClusterId>,
     /// The entry with which the group's ranges last changed.
     pub owner_since: Index,
+    /// The colocation rules of the ring.
+    #[serde(deserialize_with = "bounded::<_, _, RULES_MAX>")]
+    pub rules: Vec<ColocationRule>,
 }
 
 /// A key and its item, as one line.
@@ -182,6 +189,16 @@ pub fn render_line(key: &Key, (item, page): ItemPage, line: &mut Vec<u8>) {
     }
     render_times(item.ts, item.version, item.expires.at(), line);
     line.push(b'\n');
+}
+
+/// The key and the page of a line, without parsing its value.
+///
+/// # Errors
+/// The line is not valid.
+pub fn parse_position(line: &[u8]) -> Result<(Key, Option<PageBounds>), Error> {
+    let BackupLine { key, page, .. } =
+        serde_json::from_slice(line).map_err(|error| Error::InvalidJson(error.to_string()))?;
+    Ok((Key::new(key.as_bytes())?, page))
 }
 
 /// Parses the line of a key. The value may have at most `max_value_bytes` bytes.

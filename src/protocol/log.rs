@@ -7,7 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Deserializer, Serialize};
 
 use crate::limits::{NODES_MAX, VOTER_SETS_MAX};
-use crate::protocol::command::Batch;
+use crate::protocol::command::{Batch, RaftCommand};
+use crate::types::clock::TimestampMs;
 use crate::types::ids::{LogId, NodeId};
 use keyspace::encoding::bounded::bounded;
 
@@ -21,6 +22,16 @@ pub struct Entry {
 }
 
 impl Entry {
+    /// Its commands, if it is a batch.
+    pub fn commands(&self) -> &[RaftCommand] {
+        if let Payload::Batch(batch) = &self.payload { &batch.commands } else { &[] }
+    }
+
+    /// The group's time of its last command.
+    pub fn time(&self) -> Option<TimestampMs> {
+        self.commands().last().map(RaftCommand::group_ms)
+    }
+
     /// The number of keys that the entry names, as far as it can name many.
     pub fn keys(&self) -> usize {
         if let Payload::Batch(batch) = &self.payload { batch.keys() } else { 0 }

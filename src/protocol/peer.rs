@@ -312,6 +312,17 @@ pub struct Append {
     pub as_of: Option<(Index, TimestampMs)>,
     /// The group's time when the leader sent the message.
     pub group_ms: TimestampMs,
+    /// How far the group is archived, if the leader knows.
+    pub archived: Option<Archived>,
+}
+
+/// The progress of a group's archive.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct Archived {
+    /// The first entry that the archive still needs.
+    pub next: Index,
+    /// The newest restore point, in the group's time.
+    pub until: Option<TimestampMs>,
 }
 
 /// The reply to [`Append`].

@@ -115,7 +115,15 @@ impl World {
     fn append(&mut self, term: Term, newcomer: &Member, entries: Vec<Entry>) {
         let prev = entries[0].id.index.checked_sub(1).map(|index| id(1, index));
         let vote = Vote { term, node: ME, committed: true };
-        let append = Append { vote, prev, entries, committed: None, as_of: None, group_ms: 0 };
+        let append = Append {
+            vote,
+            prev,
+            entries,
+            committed: None,
+            as_of: None,
+            group_ms: 0,
+            archived: None,
+        };
         let connect = Arc::new(net::From { net: self.net.clone(), addr: LEADER });
         let target =
             RpcTarget { url: newcomer.url.clone(), node: Some(newcomer.node), group: Some(GROUP) };

@@ -25,7 +25,8 @@ fn documented(server: &str) -> BTreeMap<String, String> {
 #[tokio::test]
 async fn every_metric_is_documented_and_every_documented_one_is_served() {
     let mut world = World::new();
-    let group = world.start_group("red", 3, &["--max-memory", "64MiB"]).await;
+    let group =
+        world.start_group("red", 3, &["--max-memory", "64MiB", "--archive", "archive"]).await;
     let coordinator = world.start_coordinator([&group]).await;
     let leader = group.url(group.leader().await).to_owned();
     for (server, url) in [("replica", &leader), ("coordinator", &coordinator.url)] {

@@ -23,11 +23,19 @@ function showCluster({ groups, problems }) {
   const size = `${plural(groups.length, "group")}, ${plural(replicas, "replica")}`;
   const summary = problems.length ? plural(problems.length, "problem") : "All is well";
   byId("health").className = state;
-  show(byId("health"), summary, element("small", {}, size));
+  show(byId("health"), summary, element("small", {}, size + archiveAge(groups)));
   const isLarge = groups.length > CARDS_MAX;
   show(byId("problems"), (isLarge ? problems.slice(0, PROBLEMS_MAX) : problems).map(problemItem));
   show(byId("groups"), isLarge ? groupTable(groups) : groups.map(groupCard));
   document.title = problems.length ? `${plural(problems.length, "problem")} – SageDB` : "SageDB";
+}
+
+/** The age of the newest restore point, if the cluster has an archive. */
+function archiveAge(groups) {
+  if (!groups.some(({ replicas }) => replicas.some(({ archive }) => archive))) return "";
+  const known = ({ archive }) => (archive?.newest ? archive.age_ms : Infinity);
+  const age = Math.max(...groups.map(({ replicas }) => Math.min(...replicas.map(known))));
+  return age === Infinity ? ", no restore point known" : `, archived ${formatSpan(age)} ago`;
 }
 
 /** Shows why there is no state of the cluster. */

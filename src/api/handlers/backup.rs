@@ -103,6 +103,7 @@ impl BackupDownload {
             cluster: groups.first().and_then(|group| group.start.cluster),
             ts: SystemClock.now_ms(),
             groups: groups.iter().map(|group| group.start.state.clone()).collect(),
+            rules: groups.first().map(|group| group.start.rules.clone()).unwrap_or_default(),
         };
         let keys = header.groups.iter().map(|group| group.keys).sum();
         let (groups, digest) = (groups.into(), Some(Checksum::default()));
@@ -180,7 +181,9 @@ struct RestoreRequest {
 
 fn parse(lines: &[u8], merge: Merge, max_value_bytes: usize) -> Result<RestoreRequest, Error> {
     let mut parsed = RestoreRequest { ops: Vec::new(), versions: None };
-    for (number, line) in lines.split(|byte| *byte == b'\n').enumerate() {
+    let mut start = 0;
+    for (number, end) in memchr::memchr_iter(b'\n', lines).chain([lines.len()]).enumerate() {
+        let line = &lines[std::mem::replace(&mut start, end + 1)..end];
         if line.starts_with(br#"{"format":"#) {
             parsed.versions = Some(versions_of(line)?);
         } else if !line.is_empty() && !line.starts_with(br#"{"keys":"#) {

@@ -176,7 +176,16 @@ fn show_cluster(body: &ClusterBody, lists_replicas: bool) -> String {
     notes.extend(
         hot.map(|it| format!("{} is hot: {} operations per second\n\n", it.name, it.ops_per_sec)),
     );
-    format!("cluster {cluster}, epoch {epoch}, {size}\n{}{}", notes.concat(), table(&rows))
+    let archive = match groups.iter().filter_map(GroupBody::archive).min_by_key(|it| it.newest) {
+        None => String::new(),
+        Some(oldest) if oldest.newest.is_none() => {
+            "archive: no restore point is known yet\n".into()
+        }
+        Some(oldest) => {
+            format!("archive: the newest restore point is {} s old\n", oldest.age_ms / 1000)
+        }
+    };
+    format!("cluster {cluster}, epoch {epoch}, {size}{archive}\n{}{}", notes.concat(), table(&rows))
 }
 
 /// The share of cross-shard transactions, and a hint if it is high.

@@ -7,17 +7,20 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail, ensure};
 use bytes::BytesMut;
+use keyspace::collections::PageBounds;
 use keyspace::rdb::FileReader;
 use tempfile::NamedTempFile;
 
 use crate::limits::{BACKUP_LINE_BYTES_MAX, TXN_OPS_MAX, VALUE_BYTES_MAX};
 use crate::migrate::{self, Exporter};
 use crate::protocol::backup::{
-    BACKUP_FORMAT, BackupFooter, BackupHeader, is_continuation, pages, parse_line, render_line,
+    BACKUP_FORMAT, BackupFooter, BackupHeader, is_continuation, pages, parse_line, parse_position,
+    render_line,
 };
 use crate::types::clock::{Clock, SystemClock};
-use crate::types::item::Item;
+use crate::types::item::{Item, Version};
 use crate::types::key::Key;
+use crate::types::kv::scan::Span;
 use crate::types::kv::write::Restored;
 use crate::types::ring::hash::Checksum;
 
@@ -158,6 +161,14 @@ impl<W: FnMut(&[u8]) -> anyhow::Result<()>> Renderer<W> {
     }
 }
 
+/// What a file contains.
+pub(super) struct BackupSummary {
+    pub(super) keys: u64,
+    pub(super) header: Option<BackupHeader>,
+    /// The highest version of a value that expires.
+    pub(super) expiring: Version,
+}
+
 /// Checks the lines of a backup, one after the other.
 #[derive(Default)]
 pub(crate) struct Checker {
@@ -212,11 +223,17 @@ pub(crate) struct BackupInput {
     path: PathBuf,
     /// The content of a pipe, spooled to an anonymous temporary file.
     copy: Option<File>,
+    /// Other keys are checked, but skipped.
+    pub(crate) span: Span,
 }
 
 impl BackupInput {
     pub(crate) fn new(path: &Path) -> Self {
-        Self { path: path.to_owned(), copy: None }
+        Self { path: path.to_owned(), copy: None, span: Span::default() }
+    }
+
+    pub(crate) fn temporary(file: File) -> Self {
+        Self { copy: Some(file), ..Self::new(Path::new(STDIO)) }
     }
 
     /// An input that can be read again.
@@ -244,7 +261,8 @@ impl BackupInput {
     ) -> anyhow::Result<Self> {
         let mut copy = BufWriter::new(tempfile::tempfile()?);
         let (format, ts) = (BACKUP_FORMAT.to_owned(), SystemClock.now_ms());
-        let header = BackupHeader { format, cluster: None, ts, groups: Vec::new() };
+        let header =
+            BackupHeader { format, cluster: None, ts, groups: Vec::new(), rules: Vec::new() };
         let mut lines =
             Renderer::new(&header, |line| copy.write_all(line).context("a temporary file"))?;
         migrate::import(self.open()?, ts, value_bytes_max, |key, item| {
@@ -252,7 +270,7 @@ impl BackupInput {
             lines.add(key, item)
         })?;
         lines.finish()?;
-        Ok(Self { path: self.path.clone(), copy: Some(copy.into_inner()?) })
+        Ok(Self::temporary(copy.into_inner()?))
     }
 
     /// Reads it from the beginning.
@@ -274,6 +292,7 @@ pub(crate) struct Lines {
     reader: Box<dyn BufRead + Send>,
     line: Vec<u8>,
     number: u64,
+    span: Span,
     /// Where the next page of each incomplete collection must start.
     incomplete: BTreeMap<Key, usize>,
     pub(crate) checker: Checker,
@@ -283,11 +302,17 @@ impl Lines {
     pub(crate) fn open(input: &BackupInput) -> anyhow::Result<Self> {
         let reader = input.open()?;
         let (line, incomplete, checker) = Default::default();
-        Ok(Self { reader, line, number: 0, incomplete, checker })
+        Ok(Self { reader, line, number: 0, span: input.span.clone(), incomplete, checker })
     }
 
-    /// The next line of a key and its value; `None` at the end.
-    pub(crate) fn next(&mut self) -> anyhow::Result<Option<(&[u8], Restored)>> {
+    /// The value in the last line.
+    pub(crate) fn value(&self) -> anyhow::Result<Restored> {
+        let parsed = parse_line(&self.line, VALUE_BYTES_MAX);
+        Ok(parsed.with_context(|| format!("line {}", self.number))?.1)
+    }
+
+    /// The next line of a key, and which page it is; `None` at the end.
+    pub(crate) fn next(&mut self) -> anyhow::Result<Option<(&[u8], Option<PageBounds>)>> {
         loop {
             self.line.clear();
             self.number += 1;
@@ -309,14 +334,16 @@ impl Lines {
                 self.line.push(b'\n');
             }
             if self.line != b"\n" && self.checker.is_key(&self.line)? {
-                let parsed = parse_line(&self.line, VALUE_BYTES_MAX);
-                let (key, value) = parsed.with_context(|| format!("line {}", self.number))?;
+                let parsed = parse_position(&self.line);
+                let (key, page) = parsed.with_context(|| format!("line {}", self.number))?;
                 let expected = self.incomplete.remove(&key).unwrap_or(0);
-                let is_next = value.page.map_or(0, |page| page.from) == expected;
+                let is_next = page.map_or(0, |page| page.from) == expected;
                 ensure!(is_next, "line {}: a page of key {key:?} is missing", self.number);
-                self.incomplete
-                    .extend(value.page.filter(|it| !it.is_last()).map(|it| (key, it.to)));
-                return Ok(Some((&self.line, value)));
+                let is_wanted = self.span.holds(&key);
+                self.incomplete.extend(page.filter(|it| !it.is_last()).map(|it| (key, it.to)));
+                if is_wanted {
+                    return Ok(Some((&self.line, page)));
+                }
             }
         }
     }
@@ -349,8 +376,8 @@ impl RestoreChunks {
         let mut chunk = std::mem::take(&mut self.held);
         let mut keys = usize::from(!chunk.lines.is_empty());
         while keys < TXN_OPS_MAX && chunk.lines.len() < RESTORE_CHUNK_BYTES {
-            let Some((line, value)) = self.lines.next()? else { break };
-            let must_wait = value.page.is_some_and(|page| page.from > 0);
+            let Some((line, page)) = self.lines.next()? else { break };
+            let must_wait = page.is_some_and(|page| page.from > 0);
             if keys > 0 && (must_wait || chunk.lines.len() + line.len() > RESTORE_CHUNK_BYTES) {
                 self.held = RestoreChunk { lines: line.into(), must_wait };
                 break;

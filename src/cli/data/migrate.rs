@@ -11,7 +11,8 @@ use clap::Args;
 use tokio::time::Instant;
 
 use crate::cli::args::RemoteArgs;
-use crate::cli::data::backup::{progress_line, save};
+use crate::cli::data::backup::save;
+use crate::cli::data::progress::progress_line;
 use crate::cli::interrupted;
 use crate::cli::output::{end_progress, progress_interval, remark, show_bytes, show_progress};
 use crate::migrate::{self, DataComparison, Endpoint, Migrated, Migration, Status};

@@ -7,6 +7,7 @@ use anyhow::ensure;
 use clap::Args;
 
 use crate::cli::args;
+use crate::cli::data::archive::ArchivingArgs;
 use crate::limits::MEMBERS_MAX;
 use crate::server::{ReplicaOptions, Timing};
 use crate::types::units::{parse_bytes, parse_duration};
@@ -67,6 +68,8 @@ pub(crate) struct ReplicaArgs {
     /// The size of the change history, from which interrupted watches resume
     #[arg(long, env = "SAGE_WATCH_HISTORY", value_name = "SIZE", default_value = "32MiB", value_parser = parse_bytes)]
     watch_history: u64,
+    #[command(flatten)]
+    archiving: ArchivingArgs,
 }
 
 impl ReplicaArgs {
@@ -115,6 +118,7 @@ impl ReplicaArgs {
             min_free_disk: self.min_free_disk,
             scrub_interval: self.scrub_interval,
             watch_history: self.watch_history,
+            archive: self.archiving.options()?,
             ..ReplicaOptions::default()
         })
     }

@@ -11,7 +11,7 @@ use crate::coordinator::peers::Peers;
 use crate::coordinator::reports::Reports;
 use crate::coordinator::requests::two_phase::{abort, end_txn};
 use crate::coordinator::ring_snapshot::RingSnapshot;
-use crate::protocol::cross_shard::{Decision, TxnId};
+use crate::protocol::cross_shard::TxnId;
 use crate::types::ids::Index;
 
 /// The transactions that this coordinator is resolving.

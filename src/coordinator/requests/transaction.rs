@@ -19,7 +19,7 @@ use crate::coordinator::ring_snapshot::RingSnapshot;
 use crate::coordinator::session::WriteSlot;
 use crate::limits::ROUTE_PAUSE_MAX;
 use crate::protocol::cross_shard::{
-    Decision, Phase, StepReply, Subtxn, TxnId, TxnKey, TxnMessage, TxnOperation, Work, WorkResult,
+    Phase, StepReply, Subtxn, TxnId, TxnKey, TxnMessage, TxnOperation, Work, WorkResult,
 };
 use crate::protocol::kv::Written;
 use crate::protocol::output::Output;

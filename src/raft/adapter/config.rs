@@ -36,8 +36,12 @@ impl Default for Timing {
 }
 
 /// The settings for openraft. It keeps `keep_log_entries` behind each snapshot for followers that
-/// lag a little.
-pub(crate) fn config(timing: Timing, keep_log_entries: u64) -> Result<Arc<Config>, ConfigError> {
+/// lag a little. If the log `is_archived`, only `raft::tasks::compaction` purges it.
+pub(crate) fn config(
+    timing: Timing,
+    keep_log_entries: u64,
+    is_archived: bool,
+) -> Result<Arc<Config>, ConfigError> {
     let ms = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
     let election_timeout_max = ms(timing.election_timeout_max);
     let config = Config {
@@ -54,7 +58,7 @@ pub(crate) fn config(timing: Timing, keep_log_entries: u64) -> Result<Arc<Config
         max_payload_entries: APPEND_ENTRIES_MAX as u64,
         // `raft::tasks::compaction` decides by the size of the log.
         snapshot_policy: SnapshotPolicy::Never,
-        max_in_snapshot_log_to_keep: keep_log_entries,
+        max_in_snapshot_log_to_keep: if is_archived { u64::MAX } else { keep_log_entries },
         replication_lag_threshold: keep_log_entries.max(1),
         purge_batch_size: 1000.min(keep_log_entries.max(1)),
         api_channel_size: Some(REQUESTS_IN_FLIGHT_MAX as u64),

@@ -98,6 +98,7 @@ pub(crate) fn append(
         committed: theirs.leader_commit.as_ref().map(log_id),
         as_of,
         group_ms,
+        archived: None,
     }
 }
 

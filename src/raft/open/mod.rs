@@ -14,6 +14,7 @@ use tokio::sync::{Notify, RwLock, Semaphore, mpsc};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use crate::archive::progress::ArchiveProgress;
 use crate::limits::{BACKUPS_IN_FLIGHT_MAX, REQUESTS_IN_FLIGHT_MAX};
 use crate::raft::adapter::config::config;
 use crate::raft::adapter::log_store::LogStore;
@@ -41,8 +42,8 @@ use crate::raft::shared::memory_budget::MemoryBudget;
 use crate::raft::shared::storage::ReplicaStorage;
 use crate::raft::tasks::scrub::{self, Scrub};
 use crate::raft::tasks::{
-    balance, compaction, comparison, defragmentation, disk_space, elections, eviction, expiry,
-    leader_disk, leader_failure, outage,
+    archiving, balance, compaction, comparison, defragmentation, disk_space, elections, eviction,
+    expiry, leader_disk, leader_failure, outage,
 };
 use crate::runtime::on_raft_threads;
 use crate::types::ring::topology::Member;
@@ -59,6 +60,7 @@ impl Replica {
             recover(options.data.clone(), files).await?;
         let timing = options.timing;
         let time = Arc::new(GroupTime::new(Arc::clone(&clock), time));
+        let archive = Arc::new(ArchiveProgress::new(time.now().group_ms()));
         let leader_staleness = Arc::new(LeaderStaleness::new(Arc::clone(&clock)));
         let (dialer, addresses) = (dialer.of(Some(node)), Addresses::default());
         let snapshot_sends = SnapshotSends::new(options.keep_log_entries);
@@ -73,6 +75,7 @@ impl Replica {
                 staleness: Arc::clone(&leader_staleness),
                 time: Arc::clone(&time),
                 lease: Arc::clone(&lease),
+                archive: Arc::clone(&archive),
             },
             appended: log.last_appended(),
             awaited: machine.changes().awaited().subscribe(),
@@ -83,7 +86,8 @@ impl Replica {
         elsewhere::check(node, &options, (machine.state(), &wal), (&dialer, &addresses)).await?;
         let (state, changes) = (machine.state().clone(), machine.changes().clone());
         let comparison = Arc::new(DivergenceCheck::new(machine.checkpoints().clone()));
-        let config = config(timing, options.keep_log_entries).map_err(OpenError::internal)?;
+        let config = config(timing, options.keep_log_entries, options.archive.is_some())
+            .map_err(OpenError::internal)?;
         let raft = on_raft_threads(Box::pin(Raft::new(node, config, net, log, machine))).await;
         let raft = raft.map_err(OpenError::internal)?;
         addresses.watch(&raft);
@@ -113,6 +117,7 @@ impl Replica {
             changes,
             comparison,
             time,
+            archive,
             proposals,
             reads,
             permits: Semaphore::new(REQUESTS_IN_FLIGHT_MAX),
@@ -154,9 +159,12 @@ impl Replica {
         let group = || Arc::clone(&self.group);
         let (storage, state) = (|| Arc::clone(&self.storage), || self.state.clone());
         let (comparison, counters) = (Arc::clone(&self.comparison), Arc::clone(&self.counters));
+        if let Some(archive) = options.archive.clone() {
+            // It ends by itself, after a last upload.
+            self.tasks.spawn(archiving::run(self.clone(), archive));
+        }
         self.spawn(balance::run(group(), storage(), state()));
-        let (sends, limit) = (self.snapshot_sends.clone(), options.snapshot_log_bytes);
-        self.spawn(compaction::run(group(), storage(), state(), sends, limit));
+        self.spawn(compaction::run(self.clone()));
         self.spawn(comparison::run(group(), comparison, storage()));
         self.spawn(defragmentation::run(self.clone()));
         self.spawn(disk_space::run(storage()));

@@ -162,6 +162,9 @@ impl Replica {
         report.gauge("sage_snapshot_size_bytes", help, status.snapshot_bytes);
         let help = "Last entry in the newest snapshot";
         report.gauge("sage_snapshot_index", help, status.snapshot_index.unwrap_or(0));
+        let age =
+            status.archive.as_ref().map(|it| seconds(it.age_ms.try_into().unwrap_or(i64::MAX)));
+        report.gauge::<f64>("sage_archive_age_seconds", "Age of the newest restore point", age);
         let help = "Free space on the disk of the data directory";
         report.gauge("sage_disk_free_bytes", help, self.storage.reserve.free());
         let help = "Free space below which a leader refuses puts";

@@ -27,6 +27,7 @@ use tokio::sync::{RwLock, Semaphore, mpsc};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use crate::archive::progress::ArchiveProgress;
 use crate::limits::DRAIN_TIMEOUT;
 use crate::raft::replica::group::RaftGroup;
 use crate::raft::replica::metrics::ReplicaCounters;
@@ -57,6 +58,7 @@ pub(crate) struct ReplicaInner {
     pub(crate) changes: ChangeFeed,
     pub(crate) comparison: Arc<DivergenceCheck>,
     pub(crate) time: Arc<GroupTime>,
+    pub(crate) archive: Arc<ArchiveProgress>,
 
     /// The queue of jobs for the executor.
     pub(crate) proposals: JobQueues<mpsc::Sender<QueuedJob>>,

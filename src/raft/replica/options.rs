@@ -3,13 +3,14 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use crate::archive::progress::ArchiveOptions;
 use crate::limits::{MIN_FREE_DISK_DEFAULT, SCRUB_INTERVAL_DEFAULT, WATCH_HISTORY_BYTES_DEFAULT};
 use crate::raft::adapter::config::Timing;
 use crate::types::kv::eviction::MemoryPolicy;
 
 /// The settings of a replica.
 #[expect(clippy::struct_excessive_bools, reason = "independent settings")]
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct ReplicaOptions {
     /// The data directory; created if missing.
     pub(crate) data: PathBuf,
@@ -48,6 +49,8 @@ pub(crate) struct ReplicaOptions {
     pub(crate) scrub_interval: Duration,
     /// The changes that are kept for watchers, in bytes.
     pub(crate) watch_history: u64,
+    /// Where the leader uploads the log.
+    pub(crate) archive: Option<ArchiveOptions>,
 }
 
 /// A replica that is alone in its group, and still needs a URL and a directory.
@@ -72,6 +75,7 @@ impl Default for ReplicaOptions {
             min_free_disk: MIN_FREE_DISK_DEFAULT,
             scrub_interval: SCRUB_INTERVAL_DEFAULT,
             watch_history: WATCH_HISTORY_BYTES_DEFAULT,
+            archive: None,
         }
     }
 }

@@ -180,6 +180,7 @@ impl Replica {
             snapshot_bytes: snapshot.as_ref().map_or(0, |snapshot| snapshot.bytes),
             snapshot_index: snapshot.and_then(|snapshot| snapshot.last).map(|id| id.index),
             purged: metrics.purged.map(|id| id.index),
+            archive: self.options.archive.as_ref().map(|_| self.archive.status(time.group_ms())),
         }
     }
 

@@ -16,6 +16,7 @@ use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, StreamAppendRe
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, sleep_until};
 
+use crate::archive::progress::ArchiveProgress;
 use crate::limits::APPEND_ENTRIES_MAX;
 use crate::protocol::peer::{Append, AppendReply};
 use crate::raft::adapter::convert;
@@ -54,6 +55,7 @@ pub(crate) struct Extras {
     pub(crate) staleness: Arc<LeaderStaleness>,
     pub(crate) time: Arc<GroupTime>,
     pub(crate) lease: Arc<LeaderLease>,
+    pub(crate) archive: Arc<ArchiveProgress>,
 }
 
 impl Extras {
@@ -62,6 +64,7 @@ impl Extras {
         let entries = request.entries.len();
         assert!(entries <= APPEND_ENTRIES_MAX, "{entries} entries: no follower would accept them");
         let append = convert::append(request, self.staleness.as_of(), self.time.now().group_ms());
+        let append = Append { archived: *self.archive.archived.lock(), ..append };
         let stamp = self.lease.sending(&append);
         (append, stamp)
     }

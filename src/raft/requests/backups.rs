@@ -146,6 +146,7 @@ impl Replica {
             state: state.group_state(count(&state, span, deadline).await?),
             cluster: state.claim.as_ref().map(|claim| claim.topology.cluster),
             owner_since: state.owner_since(),
+            rules: state.partitioner().rules().unwrap_or_default().to_vec(),
         };
         self.check_trusted()?;
         Ok((state, start))

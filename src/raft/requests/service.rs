@@ -274,11 +274,15 @@ impl Replica {
     /// learn the group's time only here.
     async fn handle_append(&self, append: Append) -> io::Result<Response> {
         let (mark, vote, group_ms) = (Mark::new(&append), append.vote, append.group_ms);
+        let archived = append.archived;
         let request = convert::raft_append(append)?;
         let response = self.group.raft.append_entries(request).await.map_err(io::Error::other)?;
         if response.is_success() {
             self.group.follower_staleness.accepted(mark);
             self.group.abandoned_leader.heard(&vote, mark.received);
+            if archived.is_some() {
+                *self.archive.archived.lock() = archived;
+            }
             let waited_ms = u64::try_from(mark.received.elapsed().as_millis()).unwrap_or_default();
             self.time.continue_from(group_ms.saturating_add(waited_ms));
         }

@@ -197,7 +197,15 @@ mod tests {
     }
 
     fn heartbeat(vote: Vote) -> Append {
-        Append { vote, prev: None, entries: Vec::new(), committed: None, as_of: None, group_ms: 0 }
+        Append {
+            vote,
+            prev: None,
+            entries: Vec::new(),
+            committed: None,
+            as_of: None,
+            group_ms: 0,
+            archived: None,
+        }
     }
 
     fn state(last: LogId, sets: &[&[u64]]) -> State {

@@ -8,8 +8,9 @@
 //! that log in the meantime, the follower would have to start again, perhaps for ever. So a leader
 //! takes no snapshot until that follower has caught up, or until the log is [`HELD_SHARE`] times as
 //! long as the snapshot.
+//!
+//! All replicas keep what is not archived yet, up to a bound. Beyond that, the archive gets a gap.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use openraft::async_runtime::watch::WatchReceiver;
@@ -18,8 +19,7 @@ use tokio::time::MissedTickBehavior;
 use crate::limits::WAL_SEGMENT_BYTES_DEFAULT;
 use crate::raft::adapter::state_machine::Raft;
 use crate::raft::replica::group::RaftGroup;
-use crate::raft::replication::snapshot_stream::SnapshotSends;
-use crate::raft::shared::shared_state::SharedState;
+use crate::raft::replica::{Replica, ReplicaInner};
 use crate::raft::shared::storage::ReplicaStorage;
 use crate::store::state::State;
 use crate::types::host;
@@ -39,17 +39,14 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// snapshot.
 const HELD_SHARE: u64 = 2;
 
-/// Takes snapshots and purges the log for as long as the replica runs. A snapshot is due after
-/// `given` bytes of log, or else as [`default_limit`] says.
-pub(crate) async fn run(
-    group: Arc<RaftGroup>,
-    storage: Arc<ReplicaStorage>,
-    state: SharedState,
-    sends: SnapshotSends,
-    given: Option<u64>,
-) {
-    let ReplicaStorage { wal, snapshots, .. } = &*storage;
-    let limit = || given.unwrap_or_else(|| state.read(default_limit));
+/// For the archive, the log may exceed its usual size by this many times the limit.
+const ARCHIVE_SHARE: u64 = 16;
+
+/// Takes snapshots and purges the log for as long as the replica runs.
+pub(crate) async fn run(replica: Replica) {
+    let ReplicaInner { group, storage, state, snapshot_sends: sends, options, .. } = &*replica;
+    let ReplicaStorage { wal, snapshots, .. } = &**storage;
+    let limit = || options.snapshot_log_bytes.unwrap_or_else(|| state.read(default_limit));
     let mut ticks = tokio::time::interval(CHECK_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
     // The log of the previous process counts, too, once it is applied.
@@ -70,8 +67,8 @@ pub(crate) async fn run(
         }
         let bytes_max = schedule.limit.saturating_add(WAL_SEGMENT_BYTES_DEFAULT).saturating_mul(2);
         let needs_log =
-            group.leads() && sends.need_log(applied.unwrap_or(0), |node| matched(&group, node));
-        let held = if needs_log { held_bytes(&storage, schedule.bytes) } else { 0 };
+            group.leads() && sends.need_log(applied.unwrap_or(0), |node| matched(group, node));
+        let held = if needs_log { held_bytes(storage, schedule.bytes) } else { 0 };
         // The next snapshot is about as large as the newest one, or smaller if keys were deleted.
         let next_bytes = storage.snapshot_bytes().min(state.read(State::snapshot_bytes_max));
         // Repeated until there is a snapshot: openraft ignores the request while it works on
@@ -87,10 +84,31 @@ pub(crate) async fn run(
             schedule.started();
             sends.stop_retaining();
         }
-        if wal.bytes() > bytes_max.saturating_add(held) && purge(&group.raft).await.is_err() {
+        let excess = wal.bytes().saturating_sub(bytes_max.saturating_add(held));
+        let keep = if excess > 0 { 0 } else { options.keep_log_entries };
+        let unarchived = held_for_archive(&replica, excess, schedule.limit);
+        if (excess > 0 || options.archive.is_some())
+            && purge(&group.raft, keep, unarchived).await.is_err()
+        {
             return;
         }
     }
+}
+
+/// The first entry that the archive needs, as long as the log may keep it. The log is `excess`
+/// bytes longer than usual.
+fn held_for_archive(replica: &Replica, excess: u64, limit: u64) -> Option<Index> {
+    replica.options.archive.as_ref()?;
+    let storage = &replica.storage;
+    let first = storage.wal.purged().map_or(0, |purged| purged.index + 1);
+    let needed = replica.archive.archived.lock().map_or(first, |archived| archived.next);
+    // Writes must never be refused because of the archive.
+    let has_space = storage
+        .reserve
+        .has_space_for(storage.snapshot_bytes().saturating_add(limit).saturating_mul(2));
+    let is_affordable = excess == 0
+        || has_space && excess <= limit.saturating_mul(ARCHIVE_SHARE).min(LOG_HELD_BYTES_MAX);
+    (is_affordable && needed >= first).then_some(needed)
 }
 
 /// The log between snapshots grows with the state, so that writing snapshots takes a bounded share
@@ -164,16 +182,18 @@ fn randomized(limit: u64) -> u64 {
     limit - host::random() % (limit / 4 + 1)
 }
 
-/// Purges everything that the newest snapshot covers.
-pub(crate) async fn purge(raft: &Raft) -> Result<(), ()> {
+/// Purges what the newest snapshot covers, except for the last `keep` entries of that, and those
+/// from `needed` on.
+pub(crate) async fn purge(raft: &Raft, keep: u64, needed: Option<Index>) -> Result<(), ()> {
     let (snapshot, purged) = {
         let metrics = raft.data_metrics();
         let metrics = metrics.borrow_watched();
         (metrics.snapshot, metrics.purged)
     };
-    match snapshot {
-        Some(snapshot) if purged.is_none_or(|purged| purged.index < snapshot.index) => {
-            raft.trigger().purge_log(snapshot.index).await.map_err(|_| ())
+    let first = snapshot.map_or(0, |snapshot| (snapshot.index + 1).saturating_sub(keep));
+    match first.min(needed.unwrap_or(first)).checked_sub(1) {
+        Some(last) if purged.is_none_or(|purged| purged.index < last) => {
+            raft.trigger().purge_log(last).await.map_err(|_| ())
         }
         Some(_) | None => Ok(()),
     }

@@ -1,5 +1,6 @@
 //! Tasks that run in the background for as long as a replica does.
 
+pub(crate) mod archiving;
 pub(crate) mod balance;
 pub(crate) mod compaction;
 pub(crate) mod comparison;

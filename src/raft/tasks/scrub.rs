@@ -133,7 +133,7 @@ async fn replace_segment(scrub: &Scrub, segment: &Scrubbed, why: &str) -> Result
             return Ok(());
         }
         if snapshot.is_some_and(|snapshot| snapshot.index >= last) {
-            compaction::purge(&scrub.raft).await.map_err(|()| ScrubAbort::Stopping)?;
+            compaction::purge(&scrub.raft, 0, None).await.map_err(|()| ScrubAbort::Stopping)?;
         } else if applied >= Some(last) && asked != applied {
             asked = applied;
             let asked = scrub.raft.trigger().snapshot().await;

@@ -284,18 +284,5 @@ pub(super) fn delete_some(state: &mut State) {
     keep(state, moves);
 }
 
-/// Ends all moves of a group that will be in no ring. Deletes the keys that other groups have:
-/// those of an incomplete copy, and those that the group no longer needs. Keys that it has handed
-/// over stay, because the target may not have all of them yet.
-pub fn end_all(state: &mut State) {
-    let Some(moves) = state.moves.take() else { return };
-    let incoming = moves.incoming.as_ref().map_or(&[][..], |incoming| &incoming.ranges.0);
-    let foreign = union(&moves.to_delete.0, incoming);
-    let away = state.map.keys().filter(|key| contains(&foreign, state.token(key)));
-    for key in away.collect::<Vec<Key>>() {
-        state.map.remove(&key);
-    }
-}
-
 #[cfg(test)]
 mod tests;

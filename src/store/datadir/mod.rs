@@ -93,7 +93,7 @@ impl DataDir {
 
 /// Checks that no process uses a data directory, as long as the result is kept. Changes nothing. A
 /// directory that was never used has no lock.
-pub(in crate::store) fn unused(path: &Path) -> Result<Option<File>, DataDirError> {
+pub(crate) fn unused(path: &Path) -> Result<Option<File>, DataDirError> {
     let file = path.join(LOCK_FILE);
     at(path, fs::read_dir(path)).map_err(DataDirError::Unreadable)?;
     let lock = match at(&file, File::open(&file)) {

@@ -1,5 +1,4 @@
-//! Continues without corrupt data, for a replica that is the only member of its group. Also reads
-//! the state of a replica whose group is lost.
+//! Continues without corrupt data, for a replica that is the only member of its group.
 //!
 //! The operator must name the last entry to keep, and so accepts the loss that `sage check` has
 //! shown. A member of a larger group gets its data from the others instead.
@@ -12,14 +11,13 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use crate::store::apply::apply;
-use crate::store::apply::moves::end_all;
 use crate::store::datadir::check::{CheckError, CheckReport, LogReport, check};
-use crate::store::datadir::{self, DataDir, DataDirError, new_data};
+use crate::store::datadir::{DataDir, DataDirError, new_data};
 use crate::store::disk::Real;
 use crate::store::snapshot::Snapshots;
 use crate::store::state::State;
 use crate::store::wal::ReadLog;
-use crate::types::ids::{ClusterId, Index, NodeId};
+use crate::types::ids::{Index, NodeId};
 
 /// Why a data directory was not repaired.
 #[derive(Debug, thiserror::Error)]
@@ -58,23 +56,6 @@ impl From<DataDirError> for RepairError {
     }
 }
 
-/// Reads the state of the replica in `dir`, which no process uses, and the cluster that it belonged
-/// to. Applies the whole log, because uncommitted entries are indistinguishable from the last
-/// acknowledged ones. Keeps the data, but removes unfinished snapshots.
-pub(crate) fn last_state(dir: &Path) -> Result<(State, Option<ClusterId>), RepairError> {
-    let report = check(dir)?;
-    let _unused = datadir::unused(dir)?;
-    if !report.ok {
-        return Err(RepairError::refused(&report));
-    }
-    let last = report.log.last.map_or(0, |last| last.index);
-    let mut state = read(&report, last)?.ok_or_else(|| RepairError::Unstable(dir.into()))?;
-    end_all(&mut state);
-    // Without a claim, the group owns every key, also those that it has handed over.
-    let cluster = state.claim.take().map(|claim| claim.topology.cluster);
-    Ok((state, cluster))
-}
-
 /// Repairs the data directory `dir` and loses every entry after `lose_after`. Returns where the
 /// corrupt data is now.
 pub(crate) async fn repair(dir: &Path, lose_after: Index) -> Result<PathBuf, RepairError> {
@@ -83,7 +64,10 @@ pub(crate) async fn repair(dir: &Path, lose_after: Index) -> Result<PathBuf, Rep
     let _locked = DataDir::open(dir)?;
     // An earlier change may have been interrupted.
     new_data::put_in_place(dir)?;
-    let state = read(&report, lose_after)?.ok_or_else(|| RepairError::Unstable(dir.into()))?;
+    let mut state = read_snapshot(&report)?;
+    for (entry, _) in read_log(&report)?.view().cached(state.next_index()..lose_after + 1) {
+        apply(&mut state, entry);
+    }
     Ok(new_data::write(dir, (node, report.group), report.log.vote, &state).await?)
 }
 
@@ -100,20 +84,21 @@ fn accepted(report: &CheckReport, lose_after: Index) -> Result<NodeId, RepairErr
     }
 }
 
-/// Reads the state after entry `keep`. Returns `None` if the log is not the one in the report.
-fn read(report: &CheckReport, keep: Index) -> Result<Option<State>, CheckError> {
-    let mut state = State::default();
-    if report.snapshots.last().is_some_and(|newest| newest.ok) {
-        let snapshots = Snapshots::open(Arc::new(Real), &new_data::part(&report.dir, "snapshot"))?;
-        let newest = snapshots.newest().map(|newest| snapshots.read(&newest));
-        state = newest.transpose()?.unwrap_or_default();
+/// The state in the newest snapshot, if that is intact. Removes unfinished snapshots.
+pub(crate) fn read_snapshot(report: &CheckReport) -> Result<State, CheckError> {
+    if !report.snapshots.last().is_some_and(|newest| newest.ok) {
+        return Ok(State::default());
     }
-    let log = ReadLog::with_cache(Arc::new(Real), &new_data::part(&report.dir, "wal"), usize::MAX)?;
+    let snapshots = Snapshots::open(Arc::new(Real), &new_data::part(&report.dir, "snapshot"))?;
+    Ok(snapshots.newest().map(|newest| snapshots.read(&newest)).transpose()?.unwrap_or_default())
+}
+
+/// The log in a report, with all its entries in memory.
+pub(crate) fn read_log(report: &CheckReport) -> Result<ReadLog, RepairError> {
+    let log = ReadLog::with_cache(Arc::new(Real), &new_data::part(&report.dir, "wal"), usize::MAX);
+    let log = log.map_err(CheckError::from)?;
     if LogReport::of(&log) != report.log {
-        return Ok(None);
+        return Err(RepairError::Unstable(report.dir.clone()));
     }
-    for (entry, _) in log.view().cached(state.next_index()..keep + 1) {
-        apply(&mut state, entry);
-    }
-    Ok(Some(state))
+    Ok(log)
 }

@@ -133,7 +133,7 @@ impl Header {
     }
 
     /// Returns a state with this header and no records.
-    pub(super) fn to_state(&self) -> State {
+    pub(crate) fn to_state(&self) -> State {
         State {
             applied: self.last,
             head: self.head,

@@ -38,7 +38,9 @@ use crate::types::ids::{Index, LogId, Term};
 pub use crate::store::snapshot::format::Header;
 pub use crate::store::snapshot::inspect::{Inspected, inspect, show};
 pub use crate::store::snapshot::read::SnapshotElement;
+pub(crate) use crate::store::snapshot::read::{read_header, read_state, visit};
 pub use crate::store::snapshot::receive::{IncomingSnapshot, ReceivedSnapshot};
+pub(crate) use crate::store::snapshot::write::write_state;
 
 const EXTENSION: &str = "snap";
 /// The name of a snapshot before the first entry.
@@ -145,7 +147,7 @@ impl Snapshots {
         // may be purged because of that snapshot.
         disk.sync_dir(dir)?;
         let named = files.into_iter().filter_map(|path| Some((position_in_name(&path)?, path)));
-        let newest = named.max().map(|(position, path)| read_header(&*disk, path, position));
+        let newest = named.max().map(|(position, path)| describe_file(&*disk, path, position));
         let shared = SnapshotDir {
             disk,
             dir: dir.to_path_buf(),
@@ -191,7 +193,7 @@ impl Snapshots {
     pub fn write(&self, state: &State) -> Result<SnapshotFile, SnapshotError> {
         let begun = host::now();
         let mut file = TempFile::create(&self.shared)?;
-        write::write_state(state, BufWriter::new(&mut file))?;
+        write_state(state, BufWriter::new(&mut file))?;
         file.sync()?;
         self.shared.write_seconds.observe((host::now() - begun).as_secs_f64());
         match self.publish(file, state) {
@@ -204,8 +206,7 @@ impl Snapshots {
     pub fn read(&self, snapshot: &SnapshotFile) -> Result<State, SnapshotError> {
         let path = &snapshot.path;
         let (file, bytes) = open_file(&*self.shared.disk, path)?;
-        let state =
-            read::read_state(file, bytes).map_err(|error| SnapshotError::read(path, error))?;
+        let state = read_state(file, bytes).map_err(|error| SnapshotError::read(path, error))?;
         check_name(path, position(snapshot.last), state.applied)?;
         Ok(state)
     }
@@ -279,14 +280,13 @@ fn position_in_name(path: &Path) -> Option<SnapshotPosition> {
     (index.len() == 20).then_some(Some(position))
 }
 
-fn read_header(
+fn describe_file(
     disk: &dyn Disk,
     path: PathBuf,
     position: SnapshotPosition,
 ) -> Result<SnapshotFile, SnapshotError> {
     let (file, bytes) = open_file(disk, &path)?;
-    let header =
-        read::read_header(file, bytes).map_err(|error| SnapshotError::read(&path, error))?;
+    let header = read_header(file, bytes).map_err(|error| SnapshotError::read(&path, error))?;
     check_name(&path, position, header.last)?;
     Ok(SnapshotFile { path, last: header.last, membership: header.membership, bytes })
 }

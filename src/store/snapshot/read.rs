@@ -20,12 +20,12 @@ use crate::types::item::ItemHeader;
 use crate::types::key::Key;
 
 /// Reads the header of a file of `len` bytes. The rest of the file remains unchecked.
-pub(super) fn read_header(file: impl Read, len: u64) -> Result<Header, ReadError> {
+pub(crate) fn read_header(file: impl Read, len: u64) -> Result<Header, ReadError> {
     SectionReader::new(file, len).header()
 }
 
 /// Reads the whole state in a file of `len` bytes.
-pub(super) fn read_state(file: impl Read, len: u64) -> Result<State, ReadError> {
+pub(crate) fn read_state(file: impl Read, len: u64) -> Result<State, ReadError> {
     let mut state = State::default();
     let (mut refused, mut incomplete) = (Ok(()), None);
     visit(file, len, |part| match part {
@@ -63,7 +63,7 @@ pub enum SnapshotElement<'a> {
 
 /// Visits all elements of a file of `len` bytes, and returns its header. They are valid only if
 /// this succeeds, because only the end of the file shows whether something is missing.
-pub(super) fn visit(
+pub(crate) fn visit(
     file: impl Read,
     len: u64,
     mut visitor: impl FnMut(SnapshotElement<'_>),

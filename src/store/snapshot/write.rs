@@ -12,7 +12,7 @@ use crate::store::state::State;
 use crate::types::codec;
 
 /// Writes all of `state` to `out`. The caller syncs.
-pub(super) fn write_state(state: &State, out: impl Write) -> io::Result<()> {
+pub(crate) fn write_state(state: &State, out: impl Write) -> io::Result<()> {
     let mut file = SectionWriter::new(out);
     file.section(&[&Header::of(state).encode()])?;
     for (key, item) in state.map.items() {

@@ -26,8 +26,8 @@ use crate::ring::topology::Epoch;
 use crate::value::{Value, ValueKind};
 
 pub use crate::http::status::{
-    ClusterBody, DATA_CORRUPT, DISK_REPLACED, GroupBody, MemberStatus, Problem, ReplicaStatus,
-    Role, Severity, Target, TargetLabels, TargetsBody, Transactions, Unreachable,
+    ArchiveStatus, ClusterBody, DATA_CORRUPT, DISK_REPLACED, GroupBody, MemberStatus, Problem,
+    ReplicaStatus, Role, Severity, Target, TargetLabels, TargetsBody, Transactions, Unreachable,
 };
 
 /// What the process is; the console of a coordinator.

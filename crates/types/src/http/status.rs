@@ -120,6 +120,20 @@ pub struct ReplicaStatus {
     pub snapshot_index: Option<Index>,
     /// The last entry purged from its log.
     pub purged: Option<Index>,
+    /// The continuous backup of its group; absent without `--archive`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub archive: Option<ArchiveStatus>,
+}
+
+/// How far a group is archived, as one of its replicas knows it.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
+pub struct ArchiveStatus {
+    /// The newest restore point, in milliseconds since the epoch.
+    pub newest: Option<u64>,
+    /// Its age in milliseconds; without one, the time since the replica has started.
+    pub age_ms: u64,
+    /// Why the last request to the archive has failed. Only the leader knows this.
+    pub error: Option<String>,
 }
 
 impl ReplicaStatus {
@@ -152,6 +166,14 @@ pub struct GroupBody {
     pub replicas: Vec<ReplicaStatus>,
     /// The members that did not respond.
     pub unreachable: Vec<Unreachable>,
+}
+
+impl GroupBody {
+    /// The most recent report about its archive, if any replica has one.
+    pub fn archive(&self) -> Option<&ArchiveStatus> {
+        let reports = self.replicas.iter().filter_map(|replica| replica.archive.as_ref());
+        reports.max_by_key(|archive| (archive.newest, archive.age_ms))
+    }
 }
 
 /// Part of the reason if a replica runs at the URL of a member, but with another disk.

@@ -255,13 +255,6 @@ impl World {
                 "{item:?} is not {version}"
             );
         }
-        let alone = self.groups.iter().map(|state| {
-            let mut state = State { claim: None, ..state.clone() };
-            end_all(&mut state);
-            state.read(&key()).expect("it owns every key").map(|item| item.version)
-        });
-        let (version, deleted) = self.last;
-        assert!(deleted || alone.max() == Some(Some(version)), "no group would keep the key");
     }
 
     /// Drives the moves without further faults, and checks that they end as wanted.

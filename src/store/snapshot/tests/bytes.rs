@@ -41,7 +41,7 @@ fn a_file_of_another_length_is_detected() {
     for len in 0..file.len() {
         assert!(decoded(&file[..len]).is_err(), "{len} of {} bytes", file.len());
         // The file system may report a length whose bytes were never written.
-        let read = read::read_state(&file[..len], file.len() as u64);
+        let read = read_state(&file[..len], file.len() as u64);
         assert!(read.is_err(), "{len} bytes");
     }
     file.push(0);

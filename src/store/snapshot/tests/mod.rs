@@ -50,10 +50,10 @@ fn state_at(index: Index, keys: usize, value_bytes: usize) -> State {
 
 pub(crate) fn encoded(state: &State) -> Vec<u8> {
     let mut out = Vec::new();
-    write::write_state(state, &mut out).unwrap();
+    write_state(state, &mut out).unwrap();
     out
 }
 
 pub(crate) fn decoded(file: &[u8]) -> Result<State, ReadError> {
-    read::read_state(file, file.len() as u64)
+    read_state(file, file.len() as u64)
 }

@@ -1,0 +1,238 @@
+//! The place of an archive: a prefix in an S3 bucket, or a directory. Requests are retried with
+//! backoff. Errors never contain credentials.
+
+use std::future::ready;
+use std::sync::Arc;
+use std::time::Duration;
+use std::{env, fmt, fs};
+
+use anyhow::{Context, anyhow, bail, ensure};
+use futures::{StreamExt, TryStreamExt, stream};
+use object_store::aws::AmazonS3Builder;
+use object_store::local::LocalFileSystem;
+use object_store::path::Path;
+use object_store::prefix::PrefixStore;
+use object_store::{BackoffConfig, ObjectMeta, ObjectStore, ObjectStoreExt, PutMode, RetryConfig};
+
+use crate::archive::envelope::{self, ArchiveKey, OBJECT_BYTES_MAX};
+use crate::archive::names::{ArchiveObject, ObjectName};
+use crate::recovery::history::BadObject;
+use crate::store::blocking::blocking;
+use crate::tls;
+use crate::types::ids::{ClusterId, GroupId};
+
+/// The longest pause between two attempts of a request, and the time for all of them.
+const BACKOFF_MAX: Duration = Duration::from_secs(2);
+const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
+const LIST_RETRIES: usize = 8;
+/// A shorter value is a placeholder, and would be found within words.
+const SECRET_BYTES_MIN: usize = 4;
+const SECRET_VARIABLES: [&str; 3] =
+    ["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN"];
+
+/// The archives of any number of clusters. Clones share their connections.
+#[derive(Clone)]
+pub(crate) struct Bucket {
+    store: Arc<dyn ObjectStore>,
+    key: Option<Arc<ArchiveKey>>,
+}
+
+/// The objects of one cluster.
+#[derive(Clone, Debug)]
+pub(crate) struct ClusterArchive {
+    bucket: Bucket,
+    pub(crate) cluster: ClusterId,
+}
+
+impl Bucket {
+    /// Opens `s3://bucket/prefix`, or a directory that exists. Sends no request.
+    pub(crate) fn open(location: &str, key: Option<ArchiveKey>) -> anyhow::Result<Self> {
+        let store: Arc<dyn ObjectStore> = match location.split_once("://") {
+            Some(("s3", path)) => Arc::new(open_s3(path)?),
+            Some((scheme, _)) => {
+                bail!("an archive is s3://bucket/prefix or a directory, not {scheme}://")
+            }
+            None => {
+                fs::read_dir(location).with_context(|| location.to_owned())?;
+                Arc::new(LocalFileSystem::new_with_prefix(location)?.with_fsync(true))
+            }
+        };
+        Ok(Self { store, key: key.map(Arc::new) })
+    }
+
+    pub(crate) async fn clusters(&self) -> anyhow::Result<Vec<ClusterId>> {
+        self.folders(None).await
+    }
+
+    pub(crate) fn of(&self, cluster: ClusterId) -> ClusterArchive {
+        ClusterArchive { bucket: self.clone(), cluster }
+    }
+
+    async fn folders<T: std::str::FromStr>(&self, parent: Option<&Path>) -> anyhow::Result<Vec<T>> {
+        let folders = retrying(|| self.store.list_with_delimiter(parent)).await?.common_prefixes;
+        Ok(folders.iter().filter_map(|folder| folder.filename()?.parse().ok()).collect())
+    }
+}
+
+fn open_s3(path: &str) -> anyhow::Result<impl ObjectStore + use<>> {
+    ensure!(
+        !path.contains(['@', '?']),
+        "the URL of an archive takes no credentials or options; set the AWS_ variables"
+    );
+    let (bucket, prefix) = path.split_once('/').unwrap_or((path, ""));
+    let is_valid = |byte: u8| byte.is_ascii_alphanumeric() || b".-_".contains(&byte);
+    ensure!(
+        !bucket.is_empty() && bucket.bytes().all(is_valid),
+        "s3://{path} names no valid bucket"
+    );
+    // The library panics if these are not valid in a request.
+    for name in ["AWS_ENDPOINT", "AWS_ENDPOINT_URL", "AWS_ENDPOINT_URL_S3"] {
+        let is_url = |text: &str| text.parse::<http::Uri>().is_ok_and(|uri| uri.scheme().is_some());
+        ensure!(
+            env::var(name).ok().is_none_or(|text| is_url(&text)),
+            "{name} is not a URL such as https://host:9000"
+        );
+    }
+    for name in SECRET_VARIABLES.iter().chain(&["AWS_REGION", "AWS_DEFAULT_REGION"]) {
+        let text = env::var(name).unwrap_or_default();
+        ensure!(
+            text.bytes().all(|byte| byte.is_ascii_graphic()),
+            "{name} contains a space or a line break"
+        );
+    }
+    tls::install_provider();
+    let backoff = BackoffConfig { max_backoff: BACKOFF_MAX, ..BackoffConfig::default() };
+    let retry = RetryConfig { backoff, retry_timeout: RETRY_TIMEOUT, ..RetryConfig::default() };
+    // HTTP is used only if the endpoint says so.
+    let builder = AmazonS3Builder::from_env().with_bucket_name(bucket).with_allow_http(true);
+    Ok(PrefixStore::new(builder.with_retry(retry).build().map_err(redacted)?, Path::parse(prefix)?))
+}
+
+impl fmt::Debug for Bucket {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Bucket").finish_non_exhaustive()
+    }
+}
+
+impl ClusterArchive {
+    /// The path of an object or folder, relative to the bucket's prefix.
+    pub(crate) fn path(&self, name: impl fmt::Display) -> String {
+        format!("{}/{name}", self.cluster)
+    }
+
+    /// Stores an object durably. Returns its size in bytes.
+    pub(crate) async fn put(&self, name: ObjectName, content: Vec<u8>) -> anyhow::Result<u64> {
+        let path = self.path(name);
+        let location = Path::from(path.as_str());
+        let key = self.bucket.key.clone();
+        let object = blocking(move || envelope::seal(&path, &content, key.as_deref())).await??;
+        let bytes = object.len() as u64;
+        match self.bucket.store.put_opts(&location, object.into(), PutMode::Create.into()).await {
+            Ok(_) => Ok(bytes),
+            // An earlier attempt has succeeded, or is still in progress. Names determine contents.
+            Err(object_store::Error::AlreadyExists { .. }) => self.get(name).await.map(|_| bytes),
+            Err(error) => Err(redacted(error)),
+        }
+    }
+
+    /// The verified content of an object.
+    ///
+    /// # Errors
+    /// [`BadObject`] if it is missing or corrupt.
+    pub(crate) async fn get(&self, name: ObjectName) -> anyhow::Result<Vec<u8>> {
+        let path = self.path(name);
+        let response = match self.bucket.store.get(&path.as_str().into()).await {
+            Err(object_store::Error::NotFound { .. }) => {
+                return Err(BadObject::error(&path, "it is missing"));
+            }
+            response => response.map_err(redacted)?,
+        };
+        if response.meta.size > OBJECT_BYTES_MAX as u64 {
+            return Err(BadObject::error(&path, "it is larger than any object of an archive"));
+        }
+        let object = response.bytes().await.map_err(redacted)?;
+        let key = self.bucket.key.clone();
+        blocking(move || envelope::open(&path, object.into(), key.as_deref())).await?
+    }
+
+    /// The objects below a folder whose names sort after `after`, in order. Ignores other files.
+    pub(crate) async fn list(
+        &self,
+        folder: &str,
+        after: Option<&str>,
+    ) -> anyhow::Result<Vec<ArchiveObject>> {
+        let prefix = Path::from(self.path(folder));
+        let offset = after.map(|after| Path::from(self.path(after)));
+        let mut objects: Vec<ArchiveObject> = retrying(|| {
+            let listing = match &offset {
+                Some(offset) => self.bucket.store.list_with_offset(Some(&prefix), offset),
+                None => self.bucket.store.list(Some(&prefix)),
+            };
+            listing.try_filter_map(|meta| ready(Ok(parse(&meta)))).try_collect()
+        })
+        .await?;
+        Ok(blocking(move || {
+            objects.sort_unstable_by_key(|object| object.name);
+            objects
+        })
+        .await?)
+    }
+
+    /// The groups that have objects.
+    pub(crate) async fn groups(&self) -> anyhow::Result<Vec<GroupId>> {
+        self.bucket.folders(Some(&self.path("").into())).await
+    }
+
+    pub(crate) async fn delete(&self, names: Vec<ObjectName>) -> anyhow::Result<()> {
+        let archive = self.clone();
+        let paths = stream::iter(names).map(move |name| Ok(archive.path(name).into()));
+        let mut results = self.bucket.store.delete_stream(paths.boxed());
+        while let Some(result) = results.next().await {
+            match result {
+                Ok(_) | Err(object_store::Error::NotFound { .. }) => {}
+                Err(error) => return Err(redacted(error)),
+            }
+        }
+        Ok(())
+    }
+}
+
+fn parse(meta: &ObjectMeta) -> Option<ArchiveObject> {
+    let (_cluster, name) = meta.location.as_ref().split_once('/')?;
+    Some(ArchiveObject { name: ObjectName::parse(name)?, bytes: meta.size })
+}
+
+/// Repeats a listing whose response breaks off. The library does that only for downloads.
+async fn retrying<T, F: Future<Output = object_store::Result<T>>>(
+    list: impl Fn() -> F,
+) -> anyhow::Result<T> {
+    for _ in 0..LIST_RETRIES {
+        match list().await {
+            Err(error) if error.to_string().contains("list response body") => {}
+            result => return result.map_err(redacted),
+        }
+    }
+    list().await.map_err(redacted)
+}
+
+fn redacted(error: object_store::Error) -> anyhow::Error {
+    let error = anyhow::Error::new(error);
+    let mut text = error.to_string();
+    let cause = error.root_cause().to_string();
+    if !text.contains(&cause) {
+        text = format!("{text}: {cause}");
+    }
+    let secrets = SECRET_VARIABLES.iter().filter_map(|name| env::var(name).ok());
+    let secrets = secrets.filter(|secret| secret.len() >= SECRET_BYTES_MIN);
+    anyhow!(secrets.fold(redact(&text), |text, secret| text.replace(&secret, "…")))
+}
+
+/// Keeps only the code of an XML response, which can echo the signed request, and removes the
+/// queries and users of URLs.
+pub(super) fn redact(text: &str) -> String {
+    let (message, response) = text.split_once('<').unwrap_or((text, ""));
+    let code = response.split_once("<Code>").and_then(|(_, rest)| rest.split('<').next());
+    let words =
+        message.split_whitespace().filter_map(|word| word.split('?').next()?.rsplit('@').next());
+    words.chain(code).collect::<Vec<_>>().join(" ")
+}

@@ -1,0 +1,224 @@
+//! What can be restored, by the names of the objects alone.
+//!
+//! A time is restorable if each group of the ring at that time has a [`Chain`] that covers it. A
+//! missing segment ends a chain, and the next snapshot begins another one.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
+
+use crate::archive::bucket::ClusterArchive;
+use crate::archive::deletions::{self, Deletion, MASS_KEYS_MIN};
+use crate::archive::envelope::OBJECT_BYTES_MAX;
+use crate::archive::names::{ArchiveObject, ObjectName, SegmentName, SnapshotName};
+use crate::recovery::history::BadObject;
+use crate::types::clock::TimestampMs;
+use crate::types::codec;
+use crate::types::ids::{GroupId, Index};
+use crate::types::ring::topology::Topology;
+
+/// A range of restorable times.
+pub(crate) type Period = RangeInclusive<TimestampMs>;
+
+/// The listing of one cluster's archive.
+pub(crate) struct Catalog {
+    pub(crate) archive: ClusterArchive,
+    /// Sorted by name.
+    pub(crate) objects: Vec<ArchiveObject>,
+    /// The topologies, by the time from which they count.
+    pub(super) rings: BTreeMap<TimestampMs, Topology>,
+    pub(super) chains: Vec<Chain>,
+}
+
+/// A snapshot, all segments that continue it, and the later snapshots among them.
+#[derive(Debug)]
+pub(crate) struct Chain {
+    pub(crate) snapshots: Vec<SnapshotName>,
+    pub(super) segments: Vec<SegmentName>,
+    /// The entry after the last one.
+    pub(crate) next: Index,
+    pub(super) until: TimestampMs,
+    /// The segment after a hole, if one ends the chain.
+    pub(crate) after_hole: Option<SegmentName>,
+}
+
+/// The chains in a sorted listing; those of each group from the oldest to the newest.
+pub(crate) fn chains(objects: &[ArchiveObject]) -> Vec<Chain> {
+    let exists = |name| objects.binary_search_by_key(&name, |object| object.name).is_ok();
+    let snapshots = objects.iter().filter_map(ArchiveObject::snapshot);
+    let mut segments = objects.iter().filter_map(ArchiveObject::segment).peekable();
+    let mut chains: Vec<Chain> = Vec::new();
+    for snapshot in snapshots.filter(|it| (0..it.parts).all(|number| exists(it.part(number)))) {
+        let timeline = snapshot.timeline;
+        if let Some(chain) = chains.last_mut()
+            && chain.snapshots[0].timeline == timeline
+            && snapshot.next <= chain.next
+        {
+            chain.snapshots.push(snapshot);
+            continue;
+        }
+        let mut chain = Chain {
+            snapshots: vec![snapshot],
+            segments: Vec::new(),
+            next: snapshot.next,
+            until: snapshot.time,
+            after_hole: None,
+        };
+        while let Some(segment) =
+            segments.next_if(|it| (it.timeline, it.first) <= (timeline, chain.next))
+        {
+            if segment.timeline == timeline && segment.next >= chain.next {
+                chain.next = segment.next;
+                chain.until = chain.until.max(segment.until);
+                chain.segments.push(segment);
+            }
+        }
+        chain.after_hole = segments.peek().copied().filter(|it| it.timeline == timeline);
+        chains.push(chain);
+    }
+    chains
+}
+
+impl Chain {
+    pub(super) fn group(&self) -> GroupId {
+        self.snapshots[0].timeline.group
+    }
+
+    /// A chain from the empty state also covers the time before its group existed.
+    pub(super) fn period(&self) -> Period {
+        let first = self.snapshots[0];
+        (if first.next == 0 { 0 } else { first.time })..=self.until
+    }
+}
+
+impl Catalog {
+    /// Lists an archive, and reads its topologies.
+    pub(crate) async fn load(archive: ClusterArchive) -> anyhow::Result<Self> {
+        let objects = archive.list("", None).await?;
+        let mut rings = BTreeMap::new();
+        for object in &objects {
+            let ObjectName::Ring { time, .. } = object.name else { break };
+            match archive.get(object.name).await {
+                Ok(content) => drop(rings.insert(time, codec::decode(&content, OBJECT_BYTES_MAX)?)),
+                // The logs have the topologies, too, and a recovery checks the groups against them.
+                Err(error) if error.is::<BadObject>() => tracing::warn!("{error}"),
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(Self { chains: chains(&objects), archive, objects, rings })
+    }
+
+    /// Continues without the object at a path. Returns whether it was listed.
+    pub(super) fn discard(&mut self, path: &str) -> bool {
+        let name = path.split_once('/').and_then(|(_, name)| ObjectName::parse(name));
+        let before = self.objects.len();
+        self.objects.retain(|object| Some(object.name) != name);
+        self.chains = chains(&self.objects);
+        self.objects.len() < before
+    }
+
+    /// The groups of the ring at a time. Without a topology for it, all that existed by then.
+    pub(super) fn groups_at(&self, time: TimestampMs) -> BTreeSet<GroupId> {
+        if let Some((_, ring)) = self.rings.range(..=time).next_back() {
+            return ring.groups.iter().map(|group| group.id).collect();
+        }
+        let existing =
+            self.chains.iter().filter(|chain| chain.snapshots[0].time <= time).map(Chain::group);
+        let mut groups: BTreeSet<GroupId> = existing.collect();
+        if !groups.is_empty() {
+            groups
+                .extend(self.rings.values().take(1).flat_map(|ring| &ring.groups).map(|it| it.id));
+        }
+        groups
+    }
+
+    pub(super) fn name_of(&self, group: GroupId) -> String {
+        let listed = self.rings.values().find_map(|ring| ring.group(group));
+        listed.map_or_else(|| group.to_string(), |listed| listed.name.clone())
+    }
+
+    /// The chains of a group that cover a time, the oldest first.
+    pub(super) fn covering(
+        &self,
+        group: GroupId,
+        time: TimestampMs,
+    ) -> impl Iterator<Item = &Chain> {
+        self.chains.iter().filter(move |it| it.group() == group && it.period().contains(&time))
+    }
+
+    pub(super) fn is_restorable(&self, time: TimestampMs) -> bool {
+        let groups = self.groups_at(time);
+        !groups.is_empty()
+            && groups.iter().all(|group| self.covering(*group, time).next().is_some())
+    }
+
+    /// All restorable times, the oldest first.
+    pub(crate) fn periods(&self) -> Vec<Period> {
+        let ends = self.chains.iter().flat_map(|chain| [chain.snapshots[0].time, chain.until + 1]);
+        let changes: BTreeSet<TimestampMs> = ends.chain(self.rings.keys().copied()).collect();
+        let mut periods = Vec::new();
+        let mut start = None;
+        for time in changes {
+            if self.is_restorable(time) {
+                start.get_or_insert(time);
+            } else if let Some(start) = start.take() {
+                periods.push(start..=time - 1);
+            }
+        }
+        periods
+    }
+
+    /// The objects that others refer to, but that don't exist.
+    pub(crate) fn missing(&self) -> Vec<String> {
+        let exists =
+            |name: &ObjectName| self.objects.binary_search_by_key(name, |it| it.name).is_ok();
+        let snapshots = self.objects.iter().filter_map(ArchiveObject::snapshot);
+        let parts = snapshots.filter_map(|it| {
+            (0..it.parts).map(|number| it.part(number)).find(|part| !exists(part))
+        });
+        let holes = self.chains.iter().filter_map(|chain| {
+            let after = chain.after_hole?;
+            let path = self.archive.path(after.timeline.segment_prefix(after.first));
+            Some(format!("{path}-…: entries {} to {} are missing", chain.next, after.first - 1))
+        });
+        let baseless = self
+            .last_segments()
+            .into_values()
+            .map(|segment| segment.timeline)
+            .filter(|newest| self.chains.iter().all(|it| it.snapshots[0].timeline != *newest));
+        let baseless = baseless.map(|timeline| {
+            let path =
+                self.archive.path(format_args!("{}/snapshots/{:014}", timeline.group, timeline.id));
+            format!("{path}-…: it is missing, or its upload is not complete")
+        });
+        parts
+            .map(|part| format!("{}: it is missing", self.archive.path(part)))
+            .chain(holes)
+            .chain(baseless)
+            .collect()
+    }
+
+    pub(crate) fn flushes(&self) -> Vec<Deletion> {
+        deletions::events(self.segments().map(|segment| segment.deletions.flushed))
+    }
+
+    pub(crate) fn mass_deletions(&self) -> Vec<Deletion> {
+        let mut events =
+            deletions::events(self.segments().map(|segment| segment.deletions.deleted));
+        events.retain(|event| event.keys >= MASS_KEYS_MIN);
+        events
+    }
+
+    /// The most recent segment of each group.
+    pub(super) fn last_segments(&self) -> BTreeMap<GroupId, SegmentName> {
+        let mut all = BTreeMap::new();
+        for segment in self.segments() {
+            let last = all.entry(segment.timeline.group).or_insert(segment);
+            *last = std::cmp::max_by_key(*last, segment, |it| it.until);
+        }
+        all
+    }
+
+    fn segments(&self) -> impl Iterator<Item = SegmentName> {
+        self.objects.iter().filter_map(ArchiveObject::segment)
+    }
+}

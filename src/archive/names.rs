@@ -1,0 +1,160 @@
+//! The names of objects below a cluster's id. All times are [group
+//! time](crate::store::state::State::clock).
+//!
+//! ```text
+//! rings/TIME-EPOCH
+//! GROUP/snapshots/TIMELINE-NEXT-TIME-ID-PARTS-LEVEL
+//! GROUP/parts/TIMELINE-ID-NUMBER
+//! GROUP/log/TIMELINE-NEXT-FIRST-UNTIL[-AT-LAST-KEYS-AT-LAST-KEYS]
+//! ```
+
+use std::fmt;
+
+use crate::archive::deletions::{Deletion, Deletions};
+use crate::types::clock::TimestampMs;
+use crate::types::ids::{GroupId, Index};
+use crate::types::ring::topology::Epoch;
+
+/// The folder of [`ObjectName::Ring`].
+pub(crate) const RINGS: &str = "rings";
+
+/// An object in a listing.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ArchiveObject {
+    pub(crate) name: ObjectName,
+    pub(crate) bytes: u64,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(crate) enum ObjectName {
+    /// The topology that the home group had at a time.
+    Ring {
+        time: TimestampMs,
+        epoch: Epoch,
+    },
+    /// Says that all parts of a snapshot are stored.
+    Snapshot(SnapshotName),
+    /// A piece of the file of the snapshot with this id.
+    Part {
+        timeline: Timeline,
+        id: TimestampMs,
+        number: u64,
+    },
+    Log(SegmentName),
+}
+
+/// A log of one group without a gap.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(crate) struct Timeline {
+    pub(crate) group: GroupId,
+    /// When it began; higher than that of all earlier ones.
+    pub(crate) id: TimestampMs,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(crate) struct SnapshotName {
+    pub(crate) timeline: Timeline,
+    /// The entry after it. With 0, it is the empty state, and has no parts.
+    pub(crate) next: Index,
+    /// The time of its state.
+    pub(crate) time: TimestampMs,
+    /// When its upload began.
+    pub(crate) id: TimestampMs,
+    pub(crate) parts: u64,
+    /// The group's level of the protocol.
+    pub(crate) level: u8,
+}
+
+/// The entries `first..next`. A segment without entries is a *watermark*.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(crate) struct SegmentName {
+    pub(crate) timeline: Timeline,
+    pub(crate) first: Index,
+    pub(crate) next: Index,
+    /// No later entry was acknowledged before this time.
+    pub(crate) until: TimestampMs,
+    pub(crate) deletions: Deletions,
+}
+
+impl Timeline {
+    /// The beginning of the names of the segments that end before the entry `next`.
+    pub(crate) fn segment_prefix(self, next: Index) -> String {
+        format!("{}/log/{:014}-{next:020}", self.group, self.id)
+    }
+}
+
+impl SnapshotName {
+    pub(crate) fn part(self, number: u64) -> ObjectName {
+        ObjectName::Part { timeline: self.timeline, id: self.id, number }
+    }
+}
+
+impl ArchiveObject {
+    pub(crate) fn snapshot(&self) -> Option<SnapshotName> {
+        if let ObjectName::Snapshot(name) = self.name { Some(name) } else { None }
+    }
+
+    pub(crate) fn segment(&self) -> Option<SegmentName> {
+        if let ObjectName::Log(name) = self.name { Some(name) } else { None }
+    }
+}
+
+impl ObjectName {
+    /// `None` unless [`fmt::Display`] has written the text.
+    pub(super) fn parse(text: &str) -> Option<Self> {
+        let (folder, file) = text.rsplit_once('/')?;
+        // The bound leaves room for sums.
+        let number = |text: &str| text.parse().ok().filter(|number| *number < u64::MAX / 4);
+        let numbers: Vec<u64> = file.split('-').map(number).collect::<Option<_>>()?;
+        let (group, kind) = folder.split_once('/').unwrap_or(("", folder));
+        let timeline = group.parse().ok().map(|group| Timeline { group, id: numbers[0] });
+        let name = match (kind, &numbers[..]) {
+            (RINGS, &[time, epoch]) => Self::Ring { time, epoch },
+            ("snapshots", &[_, next, time, id, parts, level]) => Self::Snapshot(SnapshotName {
+                timeline: timeline?,
+                next,
+                time,
+                id,
+                parts,
+                level: level.try_into().ok()?,
+            }),
+            ("parts", &[_, id, number]) => Self::Part { timeline: timeline?, id, number },
+            ("log", &[_, next, first, until, ref rest @ ..]) if first <= next => {
+                let deletion = |[at, last, keys]: [u64; 3]| Deletion { at, last, keys };
+                let deletions = match *rest.as_chunks().0 {
+                    [flushed, deleted] => {
+                        Deletions { flushed: deletion(flushed), deleted: deletion(deleted) }
+                    }
+                    _ => Deletions::default(),
+                };
+                Self::Log(SegmentName { timeline: timeline?, first, next, until, deletions })
+            }
+            _ => return None,
+        };
+        (name.to_string() == text).then_some(name)
+    }
+}
+
+impl fmt::Display for ObjectName {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match *self {
+            Self::Ring { time, epoch } => write!(f, "{RINGS}/{time:014}-{epoch}"),
+            Self::Snapshot(SnapshotName { timeline, next, time, id, parts, level }) => {
+                write!(f, "{}/snapshots/{:014}", timeline.group, timeline.id)?;
+                write!(f, "-{next:020}-{time}-{id}-{parts}-{level}")
+            }
+            Self::Part { timeline, id, number } => {
+                write!(f, "{}/parts/{:014}-{id}-{number:06}", timeline.group, timeline.id)
+            }
+            Self::Log(SegmentName { timeline, first, next, until, deletions }) => {
+                write!(f, "{}-{first}-{until}", timeline.segment_prefix(next))?;
+                if deletions == Deletions::default() {
+                    return Ok(());
+                }
+                [deletions.flushed, deletions.deleted]
+                    .iter()
+                    .try_for_each(|Deletion { at, last, keys }| write!(f, "-{at}-{last}-{keys}"))
+            }
+        }
+    }
+}

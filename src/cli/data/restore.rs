@@ -1,0 +1,316 @@
+//! `sage restore`: writes the keys of an archive, a backup or another program to a cluster.
+
+use std::io::{BufWriter, Write};
+use std::path::PathBuf;
+use std::process::ExitCode;
+use std::time::Duration;
+
+use anyhow::{Context, bail, ensure};
+use bytes::Bytes;
+use clap::Args;
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
+use tokio::task::block_in_place;
+use tokio::time::{Instant, sleep};
+
+use crate::archive::restore::show_time;
+use crate::cli::args::{RemoteArgs, one_of};
+use crate::cli::data::archive::{ArchiveKeyArgs, parse_time};
+use crate::cli::data::backup::{Saved, verify};
+use crate::cli::data::backup_file::{BackupInput, BackupSummary, RestoreChunk, RestoreChunks};
+use crate::cli::data::progress::ProgressPrinter;
+use crate::cli::data::recovered::Selection;
+use crate::cli::interrupted;
+use crate::cli::output::end_progress;
+use crate::client::{Client, ClientError};
+use crate::types::clock::{Clock, SystemClock, TimestampMs};
+use crate::types::code::Code;
+use crate::types::error::WriteOutcome;
+use crate::types::http::RestoredBody;
+use crate::types::http::ring::RingChange;
+use crate::types::kv::scan::Span;
+use crate::types::kv::write::Merge;
+
+/// The requests with lines that are in flight.
+const RESTORES_IN_FLIGHT: usize = 8;
+/// How long a request is retried while the cluster can't accept it.
+const RESTORE_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Write the keys of an archive, a backup, an RDB file of Redis, or another program to a cluster
+///
+/// The cluster may have other groups and replicas than the one that was saved. Keys keep their
+/// versions, times and types. Nothing is written if the source is corrupt or incomplete. If the
+/// command is interrupted, run it again as its error says.
+///
+/// Other programs write a line of JSON for each key. It needs a `key` and a `value`, and may have a
+/// `ttl` such as "30s".
+#[derive(Args, Debug)]
+#[command(after_help = "\
+Example: fill an empty cluster from an archive; and bring back some keys as they were before
+  sage restore s3://backups/sage
+  sage restore s3://backups/sage --at '10m ago' --prefix user: --merge file
+Example: fill an empty cluster, also from a compressed file; and write what another program has
+  sage restore monday.jsonl
+  zstdcat monday.zst | sage restore -
+  sage restore dump.rdb
+  echo '{\"key\":\"user:1\",\"value\":{\"name\":\"Ann\"}}' | sage restore - --merge file")]
+#[expect(clippy::struct_excessive_bools, reason = "independent flags")]
+pub(crate) struct RestoreArgs {
+    /// An archive (`s3://bucket/prefix` or a directory), a file, or - for stdin
+    #[arg(value_name = "SOURCE")]
+    file: PathBuf,
+    /// The point in an archive, such as 2027-01-31T09:30:00Z or '10m ago'. By default the newest
+    #[arg(long, value_name = "TIME", value_parser = parse_time)]
+    at: Option<TimestampMs>,
+    /// Only keys with this prefix
+    #[arg(long, default_value = "", hide_default_value = true, allow_hyphen_values = true)]
+    prefix: String,
+    /// Write the keys of an archive to this file instead, as `sage backup` does
+    #[arg(long, value_name = "FILE", conflicts_with = "merge")]
+    to: Option<PathBuf>,
+    /// Give the keys of an archive the time to live that they had at that point. Otherwise those
+    /// that have expired since are not restored
+    #[arg(long)]
+    shift_expiry: bool,
+    /// If some groups of an archive end earlier, take what each has, although that can tear
+    /// transactions
+    #[arg(long)]
+    allow_partial: bool,
+    #[command(flatten)]
+    key: ArchiveKeyArgs,
+    /// Which value wins if a key has one. Required if the cluster holds keys
+    #[arg(long, value_name = "WINNER", value_parser = merges())]
+    merge: Option<Merge>,
+    #[command(flatten)]
+    remote: RemoteArgs,
+}
+
+fn merges() -> impl clap::builder::TypedValueParser<Value = Merge> {
+    one_of(&[
+        ("cluster", Merge::Cluster, "The value in the cluster"),
+        ("file", Merge::File, "The value in the file or archive"),
+        ("newest", Merge::Newest, "The value that was written last"),
+    ])
+}
+
+impl RestoreArgs {
+    pub(crate) async fn run(self) -> anyhow::Result<ExitCode> {
+        let archive = self.file.to_str().filter(|it| it.contains("://") || self.file.is_dir());
+        ensure!(
+            archive.is_some() || self.at.is_none() && self.to.is_none() && !self.shift_expiry,
+            "--at, --to and --shift-expiry need an archive, but {} is neither a directory nor s3://bucket/prefix",
+            self.file.display()
+        );
+        if let (Some(archive), Some(file)) = (archive, &self.to) {
+            return Saved::write(&self.recover(archive).await?, file)?.print(&self.remote.form);
+        }
+        let client = self.remote.client()?;
+        let (input, content) = match archive {
+            Some(archive) => {
+                // Before the download, which takes long.
+                self.check_target(&client).await?;
+                spool(&self.recover(archive).await?).context("a temporary file; set TMPDIR")?
+            }
+            None => self.read_file().await?,
+        };
+        self.check_target(&client).await?;
+        if self.merge.is_none() && self.prefix.is_empty() {
+            restore_rules(&client, &content).await?;
+        }
+        let (merge, again) = match (self.merge, &content.header) {
+            (Some(merge), _) => (merge, ""),
+            (None, Some(_)) => (Merge::Cluster, " with --merge cluster"),
+            // In the lines of another program, the last one of a key counts.
+            (None, None) => (Merge::File, " with --merge file"),
+        };
+        let written = tokio::select! {
+            written = write(&client, &input, merge, &content, &self.remote) => written,
+            _ = interrupted() => Err(anyhow::anyhow!("interrupted")),
+        };
+        // The newest point moves, and so does "10m ago".
+        let point = archive
+            .and(content.header)
+            .map(|it| format!(", for the same point: --at {}", show_time(it.ts)));
+        written.with_context(|| {
+            format!("to go on, run the same command again{again}{}", point.unwrap_or_default())
+        })
+    }
+
+    async fn check_target(&self, client: &Client) -> anyhow::Result<()> {
+        if self.merge.is_none() {
+            let held = client.count(&self.prefix).await?;
+            ensure!(
+                held == 0,
+                "the cluster holds {held} keys; --merge says which value wins: cluster, file or newest"
+            );
+        }
+        Ok(())
+    }
+
+    async fn recover(&self, location: &str) -> anyhow::Result<Selection> {
+        let mut catalogs = self.key.catalogs(location).await?;
+        if catalogs.len() > 1 {
+            let choices = catalogs.iter().map(|catalog| {
+                let until = catalog
+                    .periods()
+                    .last()
+                    .map(|last| format!(" (until {})", show_time(*last.end())));
+                format!(
+                    "{}/{}{}",
+                    location.trim_end_matches('/'),
+                    catalog.archive.cluster,
+                    until.unwrap_or_default()
+                )
+            });
+            bail!(
+                "the archive has several clusters; name one: {}",
+                choices.collect::<Vec<_>>().join(", ")
+            );
+        }
+        let span = Span::of_prefix(self.prefix.as_bytes());
+        let mut selection = block_in_place(|| {
+            Selection::from_archive(catalogs.remove(0), span, self.at, self.allow_partial)
+        })?;
+        if self.shift_expiry {
+            selection.expiry_shift_ms = SystemClock.now_ms().saturating_sub(selection.time);
+        }
+        Ok(selection)
+    }
+
+    async fn read_file(&self) -> anyhow::Result<(BackupInput, BackupSummary)> {
+        let named = || self.file.display().to_string();
+        // The file is verified first, so that nothing is written if it is corrupt.
+        let mut input = BackupInput::repeatable(&self.file).with_context(named)?;
+        if input.is_rdb().with_context(named)? {
+            let (limit, mut progress) =
+                (self.remote.target()?.value_bytes_max().await?, ProgressPrinter::new());
+            let converted = input.convert(limit, |keys| progress.show(keys, None));
+            end_progress();
+            input = converted.with_context(named)?;
+        }
+        input.span = Span::of_prefix(self.prefix.as_bytes());
+        let content = verify(&input).with_context(named)?;
+        ensure!(content.header.is_some() || content.keys > 0, "{} has no keys", named());
+        Ok((input, content))
+    }
+}
+
+fn spool(selection: &Selection) -> anyhow::Result<(BackupInput, BackupSummary)> {
+    let mut file = BufWriter::new(tempfile::tempfile()?);
+    let content = selection.render(|line| Ok(file.write_all(line)?))?;
+    Ok((BackupInput::temporary(file.into_inner()?), content))
+}
+
+/// Gives an empty cluster the colocation rules of a backup. The keys don't depend on that.
+async fn restore_rules(client: &Client, content: &BackupSummary) -> anyhow::Result<()> {
+    for rule in content.header.iter().flat_map(|header| &header.rules) {
+        match client.change_ring(&RingChange::Colocate(rule.clone())).await {
+            Err(error @ ClientError::Api { .. }) => {
+                tracing::warn!(
+                    "the rule {rule} is not restored; a new cluster takes it from --colocate: {error}"
+                );
+            }
+            changed => drop(changed?),
+        }
+    }
+    Ok(())
+}
+
+/// Sends all keys of a file to the cluster.
+async fn write(
+    client: &Client,
+    input: &BackupInput,
+    merge: Merge,
+    content: &BackupSummary,
+    remote: &RemoteArgs,
+) -> anyhow::Result<ExitCode> {
+    let mut restored = RestoredBody { ok: true, ..RestoredBody::default() };
+    let mut written = write_all(client, input, merge, content, &mut restored).await;
+    end_progress();
+    let done = restored.restored;
+    // The error describes only the last request, not what the command has done.
+    if restored.restored > 0
+        && let Err(error) = &mut written
+        && let Some(ClientError::Api { outcome, .. }) = error.downcast_mut()
+    {
+        *outcome = WriteOutcome::Unknown;
+    }
+    written.with_context(|| format!("{done} keys are written"))?;
+    remote.form.output.print(&restored, |RestoredBody { restored, kept, expired, .. }| {
+        let more = [(kept, "others stayed as they were"), (expired, "had expired")];
+        let more = more.iter().filter(|(keys, _)| **keys > 0);
+        let more = more.map(|(keys, what)| format!("; {keys} {what}"));
+        format!("{restored} keys{}", more.collect::<String>())
+    })?;
+    Ok(ExitCode::SUCCESS)
+}
+
+async fn write_all(
+    client: &Client,
+    input: &BackupInput,
+    merge: Merge,
+    content: &BackupSummary,
+    restored: &mut RestoredBody,
+) -> anyhow::Result<()> {
+    let (mut chunks, mut progress) = (RestoreChunks::open(input)?, ProgressPrinter::new());
+    let (mut running, mut next) = (FuturesUnordered::new(), chunks.next()?);
+    loop {
+        let in_flight = |chunk: &RestoreChunk| if chunk.must_wait { 1 } else { RESTORES_IN_FLIGHT };
+        if let Some(RestoreChunk { lines, .. }) =
+            next.take_if(|chunk| running.len() < in_flight(chunk))
+        {
+            progress.bytes += lines.len() as u64;
+            running.push(send(client, lines.freeze(), merge));
+            next = chunks.next()?;
+            continue;
+        }
+        let Some(sent) = running.next().await else { break };
+        let sent = sent?;
+        restored.restored += sent.restored;
+        restored.kept += sent.kept;
+        restored.expired += sent.expired;
+        let done = restored.restored + restored.kept + restored.expired;
+        progress.show(done, Some(content.keys));
+    }
+    let confirmed = restored.restored + restored.kept + restored.expired;
+    ensure!(
+        confirmed == content.keys,
+        "the cluster has confirmed {confirmed} of {} keys",
+        content.keys
+    );
+    if let Some(mut header) = chunks.lines.checker.header {
+        // Values that have expired since are not restored, and their versions must not come back.
+        if let Some(group) = header.groups.first_mut() {
+            group.version_floor = group.version_floor.max(content.expiring);
+        }
+        // The header comes last, because it would raise the versions of the restored keys, too.
+        match send(client, serde_json::to_vec(&header)?.into(), merge).await {
+            Err(ClientError::Api { code, .. }) if code == Code::Forbidden.as_str() => {
+                tracing::warn!(
+                    "deleted keys may get versions that they had before the backup: only a user \
+                     who administers all keys can prevent that"
+                );
+            }
+            sent => drop(sent?),
+        }
+    }
+    Ok(())
+}
+
+/// Sends lines, with retries, until the cluster has accepted them.
+async fn send(client: &Client, lines: Bytes, merge: Merge) -> Result<RestoredBody, ClientError> {
+    let (begun, mut pause) = (Instant::now(), Duration::from_millis(100));
+    loop {
+        match client.restore(lines.clone(), merge).await {
+            Err(error)
+                if (error.may_try_another() || error.outcome() == WriteOutcome::Unknown)
+                    && begun.elapsed() < RESTORE_TIMEOUT =>
+            {
+                tracing::debug!(%error, "sending the lines again");
+                sleep(pause).await;
+                pause = (pause * 2).min(Duration::from_secs(2));
+            }
+            sent => return sent,
+        }
+    }
+}

@@ -1,0 +1,206 @@
+//! The sentences for each kind of problem.
+
+use crate::types::http::MemberStatus;
+use crate::types::ids::{GroupId, NodeId};
+
+use super::*;
+
+const URLS: [&str; 5] = ["http://a", "http://b", "http://c", "http://d", "http://e"];
+
+fn replica(at: usize, members: usize) -> ReplicaStatus {
+    let member = |url: &&str| MemberStatus {
+        node: NodeId(1),
+        url: (*url).to_owned(),
+        voter: true,
+        matched: None,
+    };
+    ReplicaStatus {
+        url: URLS[at].to_owned(),
+        role: if at == 0 { Role::Leader } else { Role::Follower },
+        members: URLS[..members].iter().map(member).collect(),
+        lag_ms: Some(20),
+        ..ReplicaStatus::default()
+    }
+}
+
+/// A group of `members` replicas, of which the last `down` have not responded for a while.
+fn group(members: usize, down: usize) -> GroupBody {
+    let up = members - down;
+    let unreachable = |(at, url): (usize, &&str)| Unreachable {
+        url: (*url).to_owned(),
+        reason: "refused".into(),
+        silent_ms: (at > 0).then_some(at as u64 * 90_000),
+    };
+    GroupBody {
+        ops_per_sec: 0,
+        hot: false,
+        id: GroupId(1),
+        name: "red".into(),
+        share: 1.0,
+        leader: (up > members / 2).then(|| URLS[0].to_owned()),
+        members: URLS[..members].iter().map(ToString::to_string).collect(),
+        replicas: (0..up).map(|at| replica(at, members)).collect(),
+        unreachable: URLS[up..members].iter().enumerate().map(unreachable).collect(),
+    }
+}
+
+/// The problems of a group of three after a change to its second replica.
+fn changed(change: impl FnOnce(&mut ReplicaStatus)) -> GroupBody {
+    let mut group = group(3, 0);
+    change(&mut group.replicas[1]);
+    group
+}
+
+fn sentences(group: GroupBody) -> Vec<String> {
+    let problems = problems(&[group], &[]);
+    problems.into_iter().map(|it| format!("{:?}: {} {}", it.severity, it.text, it.cure)).collect()
+}
+
+#[test]
+fn a_healthy_group_has_no_problems() {
+    for members in [1, 3, 5] {
+        assert_eq!(sentences(group(members, 0)), Vec::<String>::new());
+    }
+}
+
+#[test]
+fn missing_replicas_are_named_with_what_the_group_can_still_lose() {
+    let start = "Start it again. If its disk is lost, start it with an empty data directory.";
+    let cases = [
+        (
+            group(5, 1),
+            "Warning: Group red has lost redundancy: 1 of its 5 replicas can't serve \
+                 (http://e). The group can lose 1 more.",
+            start,
+        ),
+        (
+            group(3, 1),
+            "Warning: Group red has lost redundancy: 1 of its 3 replicas can't serve \
+                 (http://c). If one more fails, the group is unavailable.",
+            start,
+        ),
+        (
+            group(3, 2),
+            "Critical: Group red is unavailable: 2 of its 3 replicas can't serve (http://b, \
+                 http://c for 90 s).",
+            "Start at least 1 of them again, or repair their network.",
+        ),
+        (
+            group(3, 3),
+            "Critical: Group red is unavailable: none of its 3 replicas can serve (http://a, \
+                 http://b for 90 s, http://c for 3 min).",
+            "Start at least 2 of them again, or repair their network.",
+        ),
+        (
+            group(1, 1),
+            "Critical: Group red is unavailable: its only replica can't serve (http://a).",
+            "Start it again, or repair its network.",
+        ),
+    ];
+    for (group, text, cure) in cases {
+        assert_eq!(sentences(group), [format!("{text} {cure}")]);
+    }
+}
+
+#[test]
+fn new_disks_do_not_bring_a_lost_majority_back() {
+    let replaced = |count: usize| {
+        let mut group = group(3, 2);
+        for member in group.unreachable.iter_mut().take(count) {
+            member.reason = format!("this is node 7, not 2; {DISK_REPLACED}");
+        }
+        sentences(group).concat()
+    };
+    assert!(replaced(1).contains("Start at least 1 of them again"), "{}", replaced(1));
+    assert!(replaced(2).contains("Save the keys that are left"), "{}", replaced(2));
+}
+
+#[test]
+fn a_group_repairs_corrupt_data_only_if_enough_others_can_start() {
+    let corrupt = |count: usize| {
+        let mut group = group(3, 2);
+        for member in group.unreachable.iter_mut().take(count) {
+            member.reason = format!("http://b: {DATA_CORRUPT}: a checksum is wrong");
+        }
+        sentences(group).concat()
+    };
+    let one = "(http://b with corrupt data, http://c for 90 s). Start at least 1 of them again";
+    assert!(corrupt(1).contains(one), "{}", corrupt(1));
+    assert!(corrupt(2).contains("see \"A disk is corrupt\""), "{}", corrupt(2));
+}
+
+#[test]
+fn a_quorum_beyond_the_majority_counts() {
+    let mut group = group(3, 1);
+    group.replicas[0].quorum = 3;
+    let found = sentences(group);
+    assert!(matches!(&found[..], [one] if one.starts_with("Critical")), "{found:?}");
+}
+
+#[test]
+fn each_problem_has_a_sentence_with_its_figures() {
+    let leaderless = GroupBody { leader: None, ..group(3, 0) };
+    let cases = [
+        (
+            GroupBody {
+                replicas: vec![ReplicaStatus { protocol: 3, level: 2, ..replica(0, 1) }],
+                ..group(1, 0)
+            },
+            "Warning: Group red uses version 2 of the protocol, although all replicas support 3.",
+        ),
+        (leaderless, "Critical: Group red has no leader, although 3 of 3 replicas respond."),
+        (
+            changed(|it| it.differs = Some(512)),
+            "Critical: The state of http://b differs from that of another replica of group \
+                 red at log index 512.",
+        ),
+        (
+            changed(|it| (it.disk_full, it.role) = (true, Role::Leader)),
+            "Critical: The disk of http://b is nearly full, so group red refuses new values.",
+        ),
+        (
+            changed(|it| it.disk_full = true),
+            "Warning: The disk of http://b, a replica of group red, is nearly full.",
+        ),
+        (
+            changed(|it| (it.memory, it.max_memory) = (93, Some(100))),
+            "Warning: http://b uses 93% of its memory limit",
+        ),
+        (
+            changed(|it| it.lag_ms = Some(12_000)),
+            "Warning: http://b is 12 s behind the leader of group red.",
+        ),
+        (
+            changed(|it| (it.lag_ms, it.committed) = (None, Some(2_000))),
+            "Warning: http://b is 2000 log entries behind the leader of group red.",
+        ),
+        (
+            changed(|it| it.clock_offset_ms = -7_200_000),
+            "Warning: The clock of http://b is 2 h ahead of the time of group red.",
+        ),
+        (
+            changed(|it| it.clock_offset_ms = 3_000),
+            "Warning: The clock of http://b is 3 s behind the time of group red.",
+        ),
+    ];
+    for (group, expected) in cases {
+        let found = sentences(group);
+        assert!(matches!(&found[..], [one] if one.starts_with(expected)), "{found:?}");
+    }
+}
+
+#[test]
+fn a_group_should_survive_as_many_failures_as_the_others() {
+    assert!(problems(&[group(3, 0), group(4, 0)], &[]).is_empty());
+    let found = problems(&[group(3, 0), group(1, 0)], &[]);
+    let text = "Group red has 1 replica instead of 3, and survives fewer failures.";
+    assert!(matches!(&found[..], [one] if one.text == text), "{found:?}");
+}
+
+#[test]
+fn the_worst_problem_comes_first() {
+    let lagging = changed(|it| it.lag_ms = Some(60_000));
+    let found = problems(&[lagging, group(3, 2)], &[]);
+    let severities: Vec<Severity> = found.iter().map(|problem| problem.severity).collect();
+    assert_eq!(severities, [Severity::Critical, Severity::Warning]);
+}

@@ -1,0 +1,332 @@
+//! The leader uploads its group's log to the [archive](crate::archive). The rules:
+//!
+//! 1. Only applied entries are uploaded. So the segments of two leaders agree where they overlap,
+//!    and no lock is needed.
+//! 2. A segment claims a later time than that of its last entry only after a linearizable read. So
+//!    a deposed leader can't declare the archive complete.
+//! 3. A leader continues a timeline only if its own log has the last archived entry. Otherwise it
+//!    begins a new one.
+//! 4. Clients never wait for the archive. `compaction` keeps the log for it, up to a bound.
+
+mod upkeep;
+
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::time::Duration;
+
+use anyhow::{Context, ensure};
+use parking_lot::Mutex;
+use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
+
+use crate::archive::bucket::ClusterArchive;
+use crate::archive::names::{ArchiveObject, ObjectName, RINGS, Timeline};
+use crate::archive::progress::ArchiveOptions;
+use crate::archive::segment::{self, Anchor, AppliedPosition, SegmentBuilder};
+use crate::limits::REQUEST_TIMEOUT_DEFAULT;
+use crate::raft::replica::Replica;
+use crate::raft::tasks::archiving::upkeep::LocalSnapshot;
+use crate::recovery::history::BadObject;
+use crate::store::blocking::blocking;
+use crate::types::clock::TimestampMs;
+use crate::types::codec;
+use crate::types::deadline::Deadline;
+use crate::types::ids::Index;
+use crate::types::ring::topology::Epoch;
+
+/// The time between two segments, and between two attempts.
+const UPLOAD_INTERVAL: Duration = Duration::from_secs(1);
+/// The time between two watermarks of an idle group. In a ring with others, the next restore point
+/// needs them sooner, because it has the writes of those.
+const WATERMARK_INTERVAL_MS: u64 = 10_000;
+const SHARED_WATERMARK_INTERVAL_MS: u64 = 2500;
+/// How often a replica checks whether it leads.
+const ROLE_INTERVAL: Duration = Duration::from_millis(250);
+/// The time for the last upload of a leader that steps down or stops.
+const LAST_UPLOAD_TIMEOUT: Duration = Duration::from_secs(2);
+/// The log is read in pieces of this size, because decoded entries take much more memory.
+const READ_BYTES: usize = 256 * 1024;
+
+/// One leader's work on one timeline.
+struct Archiver<'a> {
+    replica: &'a Replica,
+    options: &'a ArchiveOptions,
+    archive: ClusterArchive,
+    timeline: Timeline,
+    /// The last archived entry.
+    end: Mutex<Anchor>,
+    /// Whether a snapshot precedes the segments, so that they are restore points.
+    is_restorable: AtomicBool,
+    /// The size of the segments after the newest snapshot, in bytes.
+    log_bytes: AtomicU64,
+}
+
+/// Archives whenever this replica leads, until it stops.
+pub(crate) async fn run(replica: Replica, options: ArchiveOptions) {
+    let progress = &replica.archive;
+    let mut pause = ROLE_INTERVAL;
+    while replica.stopping.run_until_cancelled(sleep(pause)).await.is_some() {
+        pause = ROLE_INTERVAL;
+        if !replica.group.leads() || !replica.state.read(|state| state.confirmed) {
+            progress.log_error.lock().take();
+            progress.upkeep_error.lock().take();
+        } else if let Some(Err(error)) = Box::pin(lead(&replica, &options)).await
+            && replica.group.leads()
+        {
+            report(&progress.log_error, Err(error));
+            pause = UPLOAD_INTERVAL;
+        }
+    }
+}
+
+/// Returns `None` when this replica no longer leads.
+async fn lead(replica: &Replica, options: &ArchiveOptions) -> Option<anyhow::Result<()>> {
+    let (archiver, base) = match while_leading(replica, Archiver::open(replica, options)).await? {
+        Ok(opened) => opened,
+        Err(error) => return Some(Err(error)),
+    };
+    let work = async {
+        tokio::select! {
+            biased;
+            () = archiver.upkeep(base) => Ok(()),
+            failed = archiver.follow_log() => failed,
+        }
+    };
+    let ended = while_leading(replica, work).await;
+    if ended.is_none() {
+        // There may be no next leader. Otherwise that one makes up for a failure.
+        drop(timeout(LAST_UPLOAD_TIMEOUT, archiver.upload_log(None)).await);
+    }
+    ended
+}
+
+async fn while_leading<T>(replica: &Replica, work: impl Future<Output = T>) -> Option<T> {
+    let deposed = async {
+        while replica.group.leads() {
+            sleep(ROLE_INTERVAL).await;
+        }
+    };
+    tokio::select! {
+        biased;
+        _ = replica.stopping.run_until_cancelled(deposed) => None,
+        done = Box::pin(work) => Some(done),
+    }
+}
+
+/// Keeps the result of an attempt for the status, and logs when an outage begins or ends.
+fn report(last: &Mutex<Option<String>>, result: anyhow::Result<()>) {
+    let error = result.err().map(|error| format!("{error:#}"));
+    match (std::mem::replace(&mut *last.lock(), error.clone()), error) {
+        (None, Some(error)) => tracing::warn!(error, "archiving has failed; retrying"),
+        (Some(_), None) => tracing::info!("archiving has recovered"),
+        (None, None) | (Some(_), Some(_)) => {}
+    }
+}
+
+impl<'a> Archiver<'a> {
+    /// Finds the end of the archive. For a new timeline, also returns its first snapshot.
+    async fn open(
+        replica: &'a Replica,
+        options: &'a ArchiveOptions,
+    ) -> anyhow::Result<(Self, Option<LocalSnapshot>)> {
+        let ids = replica
+            .state
+            .read(|it| Some((it.claim.as_ref()?.topology.cluster, it.group.as_ref()?.0)));
+        let (cluster, group) = ids.context("the group is not part of a ring")?;
+        let archive = options.bucket.of(cluster);
+        // One key must open the objects of all groups.
+        if let Some(ring) = archive.list(RINGS, None).await?.last()
+            && let Err(error) = archive.get(ring.name).await
+            && !error.is::<BadObject>()
+        {
+            return Err(error);
+        }
+        let snapshots = archive.list(&format!("{group}/snapshots"), None).await?;
+        let newest = snapshots.last().and_then(ArchiveObject::snapshot);
+        let mut archiver = Self {
+            replica,
+            options,
+            archive,
+            timeline: newest.map_or(Timeline { group, id: 0 }, |it| it.timeline),
+            end: Mutex::default(),
+            is_restorable: AtomicBool::new(false),
+            log_bytes: AtomicU64::new(0),
+        };
+        let stored_end = match newest {
+            Some(snapshot) => archiver.archived_end(snapshot.next).await?,
+            None => None,
+        };
+        // From here on, this replica has applied everything that was listed.
+        let now = archiver.confirmed_time().await?;
+        if let Some(end) = stored_end
+            && archiver.own_anchor(end.next()).await?.is_some_and(|own| own.matches(end))
+        {
+            archiver.advance(end);
+            archiver.is_restorable.store(true, Relaxed);
+            return Ok((archiver, None));
+        }
+        let base = archiver.first_snapshot(newest.is_none(), now).await?;
+        // Two leaders that begin with the empty state choose the same timeline.
+        archiver.timeline.id = base.time.max(archiver.timeline.id + 1);
+        if newest.is_some() {
+            tracing::warn!(%group, timeline = archiver.timeline.id, "the log doesn't continue the archive, which may have a gap now");
+        }
+        archiver.advance(Anchor { entry: base.last, batch: None });
+        Ok((archiver, Some(base)))
+    }
+
+    /// The last archived entry of the timeline, whose newest snapshot ends before `snapshot_next`.
+    async fn archived_end(&self, snapshot_next: Index) -> anyhow::Result<Option<Anchor>> {
+        let folder = format!("{}/log", self.timeline.group);
+        let heard = self.replica.archive.archived.lock().map(|archived| archived.next);
+        // A listing of the whole log would take long.
+        for from in heard.into_iter().chain([snapshot_next, 0]) {
+            let listed =
+                self.archive.list(&folder, Some(&self.timeline.segment_prefix(from))).await?;
+            let segments = listed.iter().filter_map(ArchiveObject::segment);
+            if let Some(last) =
+                segments.filter(|it| it.timeline == self.timeline).max_by_key(|it| it.next)
+            {
+                return match self.archive.get(ObjectName::Log(last)).await {
+                    Err(error) if error.is::<BadObject>() => Ok(None),
+                    content => Ok(segment::end_of(&content?)),
+                };
+            }
+        }
+        Ok((snapshot_next == 0).then(Anchor::default))
+    }
+
+    /// The entry before `next`, if the own log has it and all later ones.
+    async fn own_anchor(&self, next: Index) -> anyhow::Result<Option<Anchor>> {
+        let wal = &self.replica.storage.wal;
+        let entries = wal.entries(next.saturating_sub(1)..next, READ_BYTES).await?;
+        let anchor =
+            entries.first().map_or(Anchor { entry: wal.purged(), batch: None }, Anchor::of);
+        Ok(Some(anchor).filter(|anchor| anchor.next() == next))
+    }
+
+    /// A time before which the state has every acknowledged write.
+    async fn confirmed_time(&self) -> anyhow::Result<TimestampMs> {
+        let now = self.now();
+        self.replica.confirm_read(Deadline::after(REQUEST_TIMEOUT_DEFAULT)).await?;
+        Ok(now)
+    }
+
+    fn watermark_interval_ms(&self) -> u64 {
+        let groups =
+            self.replica.state.read(|state| Some(state.claim.as_ref()?.topology.groups.len()));
+        if groups > Some(1) { SHARED_WATERMARK_INTERVAL_MS } else { WATERMARK_INTERVAL_MS }
+    }
+
+    fn now(&self) -> TimestampMs {
+        self.replica.time.now().group_ms()
+    }
+
+    fn advance(&self, end: Anchor) {
+        *self.end.lock() = end;
+        self.replica.archive.archived.lock().get_or_insert_default().next = end.next();
+    }
+
+    /// Uploads the log as it grows. Returns when the log no longer continues the archive.
+    async fn follow_log(&self) -> anyhow::Result<()> {
+        let mut ticks = interval(UPLOAD_INTERVAL);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut epoch = None;
+        let mut was_busy = true;
+        loop {
+            ticks.tick().await;
+            let next = self.end.lock().next();
+            ensure!(
+                self.replica.storage.wal.purged().is_none_or(|purged| purged.index < next),
+                "the archive fell too far behind, and the log was purged"
+            );
+            let is_busy = self.replica.state.next_index() > next;
+            let status = self.replica.archive.status(self.now());
+            let is_stale = status.newest.is_none() || status.age_ms >= self.watermark_interval_ms();
+            if std::mem::replace(&mut was_busy, is_busy)
+                || is_busy
+                || is_stale
+                || self.replica.archive.log_error.lock().is_some()
+            {
+                let uploaded = async {
+                    let now = self.confirmed_time().await;
+                    self.upload_log(now.as_ref().ok().copied()).await?;
+                    self.upload_ring(now?, &mut epoch).await
+                };
+                let uploaded = uploaded.await;
+                if self.replica.group.leads() {
+                    report(&self.replica.archive.log_error, uploaded);
+                }
+            }
+        }
+    }
+
+    /// Uploads all applied entries. With a `confirmed` time but no entries, uploads a watermark.
+    async fn upload_log(&self, confirmed: Option<TimestampMs>) -> anyhow::Result<()> {
+        self.replica.check_trusted()?;
+        let applied = {
+            let state = self.replica.state.frozen();
+            AppliedPosition {
+                next: state.next_index(),
+                hash: state.hash(),
+                until: state.clock.max(confirmed.unwrap_or(0)),
+            }
+        };
+        let mut has_news = confirmed.is_some();
+        while std::mem::take(&mut has_news) || self.end.lock().next() < applied.next {
+            let segment = self.read_segment(applied.next).await?;
+            let end = segment.end;
+            let (name, content) = segment.finish(self.timeline, applied);
+            let bytes = self.archive.put(ObjectName::Log(name), content).await?;
+            self.log_bytes.fetch_add(bytes, Relaxed);
+            self.advance(end);
+            if self.is_restorable.load(Relaxed)
+                && let Some(archived) = &mut *self.replica.archive.archived.lock()
+            {
+                archived.until = archived.until.max(Some(name.until));
+            }
+        }
+        Ok(())
+    }
+
+    async fn read_segment(&self, next: Index) -> anyhow::Result<SegmentBuilder> {
+        let mut segment = SegmentBuilder::after(*self.end.lock());
+        while segment.end.next() < next && !segment.is_full() {
+            let first = segment.end.next();
+            let entries = self.replica.storage.wal.entries(first..next, READ_BYTES).await?;
+            ensure!(
+                entries.first().is_some_and(|it| it.id.index == first),
+                "entry {first} was purged"
+            );
+            segment = blocking(move || {
+                for entry in entries {
+                    segment.push(&entry);
+                }
+                segment
+            })
+            .await?;
+        }
+        Ok(segment)
+    }
+
+    /// At the home group, uploads the topology unless the archive has it. `known` is the last epoch
+    /// for which this was done.
+    async fn upload_ring(
+        &self,
+        time: TimestampMs,
+        known: &mut Option<Epoch>,
+    ) -> anyhow::Result<()> {
+        let Some(claim) = self.replica.state.read(|state| state.claim.clone()) else {
+            return Ok(());
+        };
+        let epoch = claim.topology.epoch;
+        if claim.topology.home == self.timeline.group && *known != Some(epoch) {
+            let last = self.archive.list(RINGS, None).await?.pop().map(|object| object.name);
+            if !matches!(last, Some(ObjectName::Ring { epoch: stored, .. }) if stored == epoch) {
+                self.archive
+                    .put(ObjectName::Ring { time, epoch }, codec::encode(&claim.topology))
+                    .await?;
+            }
+            *known = Some(epoch);
+        }
+        Ok(())
+    }
+}

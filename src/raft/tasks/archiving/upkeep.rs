@@ -1,0 +1,247 @@
+//! Uploads snapshots, and deletes what is obsolete. A failure here doesn't delay the log.
+//!
+//! A snapshot is read from the replica's own file, so a slow bucket keeps no old values in memory.
+
+use std::io::{self, Read};
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
+use anyhow::{Context, anyhow, ensure};
+use tokio::time::{Instant, sleep};
+
+use crate::archive::catalog::chains;
+use crate::archive::envelope::OBJECT_BYTES;
+use crate::archive::names::{ObjectName, SnapshotName};
+use crate::archive::retention::obsolete;
+use crate::protocol::log::Entry;
+use crate::raft::adapter::state_machine::on_disk;
+use crate::raft::tasks::archiving::{Archiver, READ_BYTES, ROLE_INTERVAL, UPLOAD_INTERVAL, report};
+use crate::store::blocking::{blocking, in_background};
+use crate::store::disk::{FileStream, OpenFile};
+use crate::store::snapshot::visit;
+use crate::store::state::State;
+use crate::types::clock::TimestampMs;
+use crate::types::codec;
+use crate::types::ids::LogId;
+
+/// A snapshot is due after this many bytes of segments, or twice its own size if that is more.
+const LOG_BYTES_MIN: u64 = 64 * 1024 * 1024;
+/// The longest *round*, which is a quarter of the retention. The archive is listed once a round. A
+/// snapshot is due after two, and objects outlive the retention by one, for restores in progress.
+const ROUND_MAX: Duration = Duration::from_secs(6 * 60 * 60);
+/// After a failure, the pause doubles up to this.
+const BACKOFF_MAX: Duration = Duration::from_secs(30);
+
+/// A snapshot of this replica.
+pub(super) struct LocalSnapshot {
+    /// `None` for the empty state.
+    file: Option<OpenFile>,
+    bytes: u64,
+    pub(super) last: Option<LogId>,
+    pub(super) time: TimestampMs,
+    level: u8,
+    /// See [`SnapshotName::id`].
+    id: TimestampMs,
+    uploaded_parts: u64,
+}
+
+struct Upkeep {
+    /// The snapshot to upload next.
+    pending: Option<LocalSnapshot>,
+    /// The newest one that the archived log continues.
+    newest: Option<SnapshotName>,
+    next_round: Instant,
+    retention_error: Option<anyhow::Error>,
+}
+
+impl Archiver<'_> {
+    /// Never returns. A new timeline begins with the snapshot `pending`.
+    pub(super) async fn upkeep(&self, pending: Option<LocalSnapshot>) {
+        let mut upkeep =
+            Upkeep { pending, newest: None, next_round: Instant::now(), retention_error: None };
+        let mut pause = UPLOAD_INTERVAL;
+        loop {
+            let result = self.step(&mut upkeep).await;
+            pause = if result.is_ok() { UPLOAD_INTERVAL } else { BACKOFF_MAX.min(2 * pause) };
+            let retention = upkeep
+                .retention_error
+                .as_ref()
+                .map_or(Ok(()), |error| Err(anyhow!("retention: {error:#}")));
+            report(&self.replica.archive.upkeep_error, result.and(retention));
+            sleep(pause).await;
+        }
+    }
+
+    async fn step(&self, upkeep: &mut Upkeep) -> anyhow::Result<()> {
+        if let Some(snapshot) = &mut upkeep.pending {
+            let uploaded = self.upload_snapshot(snapshot).await;
+            // Only a failure of the bucket is worth another attempt with the same file.
+            if uploaded.as_ref().err().is_none_or(anyhow::Error::is::<io::Error>) {
+                upkeep.pending = None;
+            }
+            upkeep.newest = Some(uploaded?);
+        }
+        if Instant::now() >= upkeep.next_round {
+            upkeep.newest = self.audit().await?;
+            if upkeep.newest.is_none() {
+                tracing::warn!(group = %self.timeline.group, "objects of the archive are missing");
+                self.is_restorable.store(false, Relaxed);
+            }
+            // Snapshots go on, even if the bucket allows no deletions.
+            upkeep.retention_error = self.delete_obsolete().await.err();
+            upkeep.next_round = Instant::now() + self.round();
+        }
+        if upkeep.newest.is_none_or(|newest| self.is_snapshot_due(newest)) {
+            upkeep.pending = Some(self.take_snapshot().await?);
+        }
+        Ok(())
+    }
+
+    fn round(&self) -> Duration {
+        ROUND_MAX.min(self.options.retention / 4)
+    }
+
+    fn is_snapshot_due(&self, newest: SnapshotName) -> bool {
+        let age = Duration::from_millis(self.now().saturating_sub(newest.id));
+        let bytes_max = LOG_BYTES_MIN.max(newest.parts.saturating_mul(2 * OBJECT_BYTES as u64));
+        self.replica.state.next_index() > newest.next
+            && (age >= 2 * self.round()
+                || self.log_bytes.load(Relaxed) >= bytes_max
+                // Later versions may not replay the entries of an old level.
+                || self.replica.state.read(|state| state.level) != newest.level)
+    }
+
+    /// The newest snapshot, if the archive still has it and all segments after it.
+    async fn audit(&self) -> anyhow::Result<Option<SnapshotName>> {
+        let uploaded = self.end.lock().next();
+        let timeline = self.timeline;
+        let objects = self.archive.list(&timeline.group.to_string(), None).await?;
+        let found = blocking(move || {
+            let chain =
+                chains(&objects).into_iter().rfind(|it| it.snapshots[0].timeline == timeline);
+            let newest = chain.filter(|chain| chain.next >= uploaded)?.snapshots.pop()?;
+            let later = objects.iter().filter(|object| {
+                object
+                    .segment()
+                    .is_some_and(|it| it.timeline == timeline && it.first >= newest.next)
+            });
+            Some((newest, later.map(|object| object.bytes).fold(0, u64::saturating_add)))
+        });
+        let Some((newest, log_bytes)) = found.await? else { return Ok(None) };
+        self.log_bytes.store(log_bytes, Relaxed);
+        Ok(Some(newest))
+    }
+
+    /// Applies the retention to this group. The home group also does so for those that have left.
+    async fn delete_obsolete(&self) -> anyhow::Result<()> {
+        let kept = self.options.retention.saturating_add(self.round());
+        let horizon = self.now().saturating_sub(kept.as_millis().try_into().unwrap_or(u64::MAX));
+        let own = self.timeline.group;
+        let mut groups = vec![own];
+        let claim = self.replica.state.read(|state| state.claim.clone());
+        if let Some(claim) = claim.filter(|claim| claim.topology.home == own) {
+            let archived = self.archive.groups().await?.into_iter();
+            groups.extend(archived.filter(|group| claim.topology.group(*group).is_none()));
+        }
+        for group in groups {
+            let objects = self.archive.list(&group.to_string(), None).await?;
+            self.archive
+                .delete(blocking(move || obsolete(&objects, horizon, group == own)).await?)
+                .await?;
+        }
+        Ok(())
+    }
+
+    /// The first timeline of a group begins with the empty state if the log is complete. So a
+    /// group that joins the ring has no time in which it owns keys but can't be restored.
+    pub(super) async fn first_snapshot(
+        &self,
+        is_first_timeline: bool,
+        confirmed: TimestampMs,
+    ) -> anyhow::Result<LocalSnapshot> {
+        let wal = &self.replica.storage.wal;
+        if !is_first_timeline || wal.purged().is_some() {
+            // Before now, the group may have had another state, in another timeline.
+            let snapshot = self.take_snapshot().await?;
+            return Ok(LocalSnapshot { time: snapshot.time.max(confirmed), ..snapshot });
+        }
+        let entries = wal.entries(0..self.replica.state.next_index(), READ_BYTES).await?;
+        let time = entries.iter().find_map(Entry::time).unwrap_or(confirmed);
+        let level = self.replica.state.read(|state| state.level);
+        Ok(LocalSnapshot {
+            file: None,
+            bytes: 0,
+            last: None,
+            time,
+            level,
+            id: confirmed,
+            uploaded_parts: 0,
+        })
+    }
+
+    async fn take_snapshot(&self) -> anyhow::Result<LocalSnapshot> {
+        let storage = &self.replica.storage;
+        let applied = self.replica.state.read(|state| state.applied);
+        let bytes =
+            storage.snapshot_bytes().min(self.replica.state.read(State::snapshot_bytes_max));
+        while storage.snapshots.newest().and_then(|newest| newest.last) < applied {
+            ensure!(
+                storage.reserve.has_space_for_snapshot(bytes),
+                "the disk has no space for a snapshot"
+            );
+            // openraft ignores the request while it works on another one.
+            self.replica.group.raft.trigger().snapshot().await?;
+            sleep(ROLE_INTERVAL).await;
+        }
+        let snapshots = storage.snapshots.clone();
+        let (newest, file) =
+            on_disk(move || snapshots.open_newest()).await?.context("no snapshot")?;
+        let stream = FileStream::new(Arc::clone(&file));
+        // Retention will delete the older snapshots because of this one.
+        let header = in_background(move || visit(stream, newest.bytes, |_| ())).await??;
+        Ok(LocalSnapshot {
+            file: Some(file),
+            bytes: newest.bytes,
+            last: header.last,
+            time: header.clock,
+            level: header.level,
+            id: self.now(),
+            uploaded_parts: 0,
+        })
+    }
+
+    async fn upload_snapshot(&self, snapshot: &mut LocalSnapshot) -> anyhow::Result<SnapshotName> {
+        let covered_bytes = self.log_bytes.load(Relaxed);
+        let name = SnapshotName {
+            timeline: self.timeline,
+            next: snapshot.last.map_or(0, |last| last.index + 1),
+            time: snapshot.time,
+            id: snapshot.id,
+            parts: snapshot.bytes.div_ceil(OBJECT_BYTES as u64),
+            level: snapshot.level,
+        };
+        if let Some(mut file) = snapshot.file.clone().map(FileStream::new) {
+            for number in 0..name.parts {
+                let part;
+                (file, part) = blocking(move || {
+                    let mut part = Vec::new();
+                    file.by_ref()
+                        .take(OBJECT_BYTES as u64)
+                        .read_to_end(&mut part)
+                        .map(|_| (file, part))
+                })
+                .await??;
+                if number == snapshot.uploaded_parts {
+                    self.archive.put(name.part(number), part).await?;
+                    snapshot.uploaded_parts += 1;
+                }
+            }
+        }
+        self.replica.check_trusted()?;
+        self.archive.put(ObjectName::Snapshot(name), codec::encode(&snapshot.bytes)).await?;
+        self.log_bytes.fetch_sub(covered_bytes, Relaxed);
+        self.is_restorable.store(true, Relaxed);
+        Ok(name)
+    }
+}

@@ -1,0 +1,179 @@
+//! Offline recovery: turns the histories of all groups into one consistent set of keys.
+//!
+//! ```text
+//! archive ───────────┐
+//!                    ├─▶ cut ─▶ replay ─▶ resolve open transactions and moves ─▶ keys
+//! data directories ──┘
+//! ```
+//!
+//! The logs are read twice: once without a state, to find the [`cut`], and then group by group to
+//! replay them. So the machine needs memory for only one group. See `docs/decisions/archive.md`.
+
+mod cut;
+pub(crate) mod directories;
+pub(crate) mod history;
+mod resolve;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::{BufReader, BufWriter, Seek};
+
+use anyhow::{Context, bail};
+
+use crate::protocol::backup::{BACKUP_FORMAT, BackupHeader};
+use crate::recovery::cut::{GroupCut, move_back};
+use crate::recovery::history::{GroupHistory, Progress, replay};
+use crate::recovery::resolve::Resolution;
+use crate::store::snapshot::{read_state, write_state};
+use crate::store::state::State;
+use crate::types::clock::TimestampMs;
+use crate::types::ids::GroupId;
+use crate::types::kv::scan::Span;
+use crate::types::ring::topology::Topology;
+
+/// The first level of the protocol at which logs record their dependencies.
+const DEPENDENCIES_LEVEL: u8 = 2;
+/// A larger difference between a group's time and the wall clock gets a warning.
+const OFFSET_MS_MAX: u64 = 1000;
+
+/// The settings of a recovery.
+#[derive(Clone, Copy)]
+pub(crate) struct RecoveryOptions<'a> {
+    /// Later entries are left out.
+    pub(crate) until: Option<TimestampMs>,
+    /// Whether to keep all entries, even if that tears transactions, or if groups are missing.
+    pub(crate) allows_partial: bool,
+    /// Replayed states beyond this many bytes wait in temporary files.
+    pub(crate) memory_max: u64,
+    pub(crate) progress: Progress<'a>,
+}
+
+/// No consistent cut includes the snapshot of a group.
+#[derive(Debug, thiserror::Error)]
+#[error("the snapshot of group {name} depends on entries that another group lacks")]
+pub(crate) struct SnapshotTooNew {
+    pub(crate) group: GroupId,
+    name: String,
+}
+
+/// The states of all groups at a consistent cut.
+pub(crate) struct RecoveredCluster {
+    /// The time of the first entry that was left out for consistency, if any was.
+    pub(crate) cut_at: Option<TimestampMs>,
+    /// The latest time in any state.
+    pub(crate) clock: TimestampMs,
+    /// The names of the ring's groups that had no history. They count as empty.
+    pub(crate) missing: Vec<String>,
+    topology: Option<Topology>,
+    states: Vec<ReplayedState>,
+    resolution: Resolution,
+}
+
+enum ReplayedState {
+    InMemory(Box<State>),
+    Spilled(File),
+}
+
+/// Finds the latest consistent cut of these histories, and replays them up to it. Blocks.
+///
+/// # Errors
+/// [`SnapshotTooNew`]; an error of a history; or if some keys belong to a missing group.
+pub(crate) fn recover(
+    histories: &BTreeMap<GroupId, impl GroupHistory>,
+    options: RecoveryOptions<'_>,
+) -> anyhow::Result<RecoveredCluster> {
+    let mut cuts = BTreeMap::new();
+    for (group, history) in histories {
+        let cut = GroupCut::by_time(history, options.until, options.progress)?;
+        if options.until.is_some() && cut.offset_ms.unsigned_abs() > OFFSET_MS_MAX {
+            tracing::warn!(
+                "{} is cut by its own time, which differed from the wall clock by {:+} s",
+                history.name(),
+                cut.offset_ms / 1000
+            );
+        }
+        cuts.insert(*group, cut);
+    }
+    let topologies = || cuts.values().filter_map(|cut| cut.topology.as_ref());
+    let topology = topologies().max_by_key(|it| it.epoch).cloned();
+    let mut missing = Vec::new();
+    if let Some(newest) = &topology {
+        if let Some(other) = topologies().find(|it| it.cluster != newest.cluster) {
+            bail!("the groups belong to two clusters, {} and {}", newest.cluster, other.cluster);
+        }
+        for group in newest.groups.iter().filter(|it| !histories.contains_key(&it.id)) {
+            missing.push(group.name.clone());
+            cuts.insert(group.id, GroupCut::default());
+        }
+    }
+    let explain = |error: anyhow::Error| match &missing[..] {
+        [] => error,
+        names => error.context(format!("there is no data of {}", names.join(", "))),
+    };
+    if !options.allows_partial
+        && let Err(group) = move_back(&mut cuts)
+    {
+        return Err(explain(SnapshotTooNew { group, name: histories[&group].name() }.into()));
+    }
+
+    let mut resolution = Resolution::default();
+    let mut states = Vec::new();
+    let mut memory = 0;
+    let mut clock = 0;
+    for (group, history) in histories {
+        let state = replay(history, cuts[group].next, options.progress)?;
+        if state.group.is_some() && state.level < DEPENDENCIES_LEVEL && histories.len() > 1 {
+            tracing::warn!(
+                "{} has data of version 0.1.0, whose last cross-shard transactions may be torn",
+                history.name()
+            );
+        }
+        resolution.add(*group, &state);
+        clock = clock.max(state.clock);
+        memory += state.map.memory();
+        states.push(if memory <= options.memory_max || histories.len() == 1 {
+            ReplayedState::InMemory(Box::new(state))
+        } else {
+            let spilled = tempfile::tempfile()
+                .and_then(|file| write_state(&state, BufWriter::new(&file)).map(|()| file));
+            ReplayedState::Spilled(spilled.context("a temporary file; set TMPDIR")?)
+        });
+    }
+    if !options.allows_partial {
+        resolution.check_ownership().map_err(explain)?;
+    }
+    let cut_at = cuts.values().filter_map(|cut| cut.cut_at).min();
+    Ok(RecoveredCluster { cut_at, clock, missing, topology, states, resolution })
+}
+
+impl RecoveredCluster {
+    /// The state of each group. Together, their [spans](State::span) have each key once.
+    pub(crate) fn states(&self) -> impl Iterator<Item = anyhow::Result<State>> {
+        self.states.iter().map(|replayed| {
+            let state = match replayed {
+                ReplayedState::InMemory(state) => State::clone(state),
+                ReplayedState::Spilled(file) => {
+                    let mut reader = BufReader::new(file);
+                    reader.rewind()?;
+                    read_state(reader, file.metadata()?.len())?
+                }
+            };
+            Ok(self.resolution.resolve(state))
+        })
+    }
+
+    /// The header for a backup of a span, as of the time `ts`.
+    pub(crate) fn header(&self, span: &Span, ts: TimestampMs) -> anyhow::Result<BackupHeader> {
+        let describe = |state: State| state.group_state(state.span(span).count() as u64);
+        let rules = self.topology.as_ref().and_then(|it| it.partitioner.rules());
+        Ok(BackupHeader {
+            format: BACKUP_FORMAT.to_owned(),
+            cluster: self.topology.as_ref().map(|it| it.cluster),
+            ts,
+            groups: self.states().map(|state| state.map(describe)).collect::<Result<_, _>>()?,
+            rules: rules.unwrap_or_default().to_vec(),
+        })
+    }
+}

@@ -1,0 +1,70 @@
+//! Ends the transactions and moves that are open at a consistent cut.
+//!
+//! A prepared transaction commits if its deciding group has the decision. A range that was handed
+//! over belongs to the target if that has the last part of the copy, and otherwise to the source.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use anyhow::ensure;
+
+use crate::protocol::command::{Action, RaftCommand};
+use crate::protocol::cross_shard::{Decision, TxnId};
+use crate::protocol::moves::{HandedOver, MoveStep, Moves};
+use crate::store::apply::{apply_command, finish};
+use crate::store::state::State;
+use crate::types::ids::GroupId;
+use crate::types::ring::ranges::{intersection, union};
+use crate::types::ring::topology::Claim;
+
+/// What the groups need to know of each other.
+#[derive(Default)]
+pub(super) struct Resolution {
+    committed: BTreeSet<TxnId>,
+    claims: BTreeMap<GroupId, Arc<Claim>>,
+    moves: BTreeMap<GroupId, Arc<Moves>>,
+}
+
+impl Resolution {
+    pub(super) fn add(&mut self, group: GroupId, state: &State) {
+        self.committed.extend(state.open_txns.frozen(group).decided);
+        self.claims.extend(state.claim.clone().map(|claim| (group, claim)));
+        self.moves.extend(state.moves.clone().map(|moves| (group, moves)));
+    }
+
+    /// Checks that each key has exactly one owner.
+    pub(super) fn check_ownership(&self) -> anyhow::Result<()> {
+        let mut covered = Vec::new();
+        for (group, claim) in &self.claims {
+            for ranges in self.incomplete_moves(*group).map(|it| &it.ranges.0).chain([&claim.owned])
+            {
+                ensure!(intersection(&covered, ranges).is_empty(), "two groups own the same keys");
+                covered = union(&covered, ranges);
+            }
+        }
+        let is_whole = matches!(covered[..], [only] if only.after == only.upto);
+        ensure!(is_whole || self.claims.is_empty(), "some keys belong to none of these groups");
+        Ok(())
+    }
+
+    pub(super) fn resolve(&self, mut state: State) -> State {
+        let Some((group, _)) = state.group else { return state };
+        for txn in state.open_txns.frozen(group).prepared {
+            let commits = self.committed.contains(&txn);
+            finish(&mut state, txn, if commits { Decision::Commit } else { Decision::Abort });
+        }
+        for &HandedOver { target, started, .. } in self.incomplete_moves(group) {
+            let action = Action::Move(MoveStep::TakeBack { target, started });
+            apply_command(&mut state, &RaftCommand { ts: 0, offset_ms: 0, action });
+        }
+        state
+    }
+
+    fn incomplete_moves(&self, source: GroupId) -> impl Iterator<Item = &HandedOver> {
+        let handed_over = self.moves.get(&source).into_iter().flat_map(|it| &it.handed_over);
+        handed_over.filter(move |handed| {
+            let mut taken = self.moves.get(&handed.target).into_iter().flat_map(|it| &it.taken);
+            !taken.any(|taken| taken.source == source && taken.started == handed.started)
+        })
+    }
+}
