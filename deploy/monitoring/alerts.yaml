@@ -203,6 +203,16 @@ groups:
             Then clients and other servers can't connect to it any more. Renew the certificate, which needs no
             restart (see "Encryption").
 
+      - alert: SageArchiveStale
+        expr: max by (job, group) (sage_archive_age_seconds) > 60
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "Group {{ $labels.group }} was not archived for {{ $value | humanizeDuration }}"
+          description: >-
+            Newer writes can't be restored, and a long outage leaves a gap. `sage status` shows the error
+            (see "Continuous backup").
+
       # Something is set up wrong.
 
       - alert: SageClockOffset

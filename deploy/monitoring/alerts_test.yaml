@@ -297,3 +297,14 @@ tests:
         exp_samples:
           - labels: ALERTS{alertname="SageLogLinesLost",alertstate="firing",severity="warning",job="sage",instance="r1"}
             value: 1
+
+  - interval: 1m
+    input_series:
+      - {series: 'sage_archive_age_seconds{job="sage",group="red",instance="r1"}', values: 60x8 61+60x9}
+    promql_expr_test:
+      - {eval_time: 9m, expr: *firing}
+      - eval_time: 10m
+        expr: *firing
+        exp_samples:
+          - labels: ALERTS{alertname="SageArchiveStale",alertstate="firing",severity="critical",job="sage",group="red"}
+            value: 1
