@@ -242,8 +242,8 @@ impl Owners {
         let mut others =
             others.filter(|(_, other)| other.topology.cluster == claim.topology.cluster);
         match others.find(|(_, other)| !intersection(&other.owned, &claim.owned).is_empty()) {
-            Some((other, _)) => {
-                Err(format!("owners: groups {other} and {group} own the same keys"))
+            Some((other, theirs)) => {
+                Err(format!("owners: groups {other} and {group} share keys: {theirs:?}, {claim:?}"))
             }
             None => Ok(()),
         }

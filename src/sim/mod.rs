@@ -174,6 +174,12 @@ impl SimRun {
         }
         for node in &mut self.nodes {
             let Some(ended) = node.step() else { continue };
+            // In its last step, a leader may have handed over ranges and told their new owner.
+            if let Some(group) = node.group()
+                && let Some(claim) = node.inspect(None).and_then(|it| it.claim)
+            {
+                self.violations.extend(self.owners.check(group, &claim).err());
+            }
             let addr = node.addr;
             match ended {
                 ProcessExit::NoPower => {
@@ -217,7 +223,10 @@ impl SimRun {
                 let served = node.topology(|served| self.rings.check(node.addr, served));
                 served.unwrap_or(Ok(()))
             };
-            self.violations.extend(checked.err());
+            if let Err(violation) = checked {
+                self.net.record(format_args!("violation: {violation}"));
+                self.violations.push(violation);
+            }
         }
         self.redis.set_moves(self.owners.changes);
     }
