@@ -144,6 +144,9 @@ bugs! {
     /// groups don't respond: the participants discard their writes, and acknowledged writes are
     /// lost.
     ForgetEarly = "forget-early",
+    /// A cross-shard transaction without effects unlocks in one group before the writes that it has
+    /// read in another are committed. Breaks strict serializability. Visible with a slow group.
+    UnlockEarly = "unlock-early",
     /// A group hands over keys that a transaction has locked. Breaks: a transaction takes effect
     /// everywhere or nowhere. Visible when groups join or leave the ring under load: the new owner
     /// lacks acknowledged writes.

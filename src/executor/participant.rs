@@ -158,6 +158,11 @@ impl Executor {
     /// Validates, prepares or decides a transaction.
     pub(super) fn end_subtxn(&mut self, message: &TxnMessage, inputs: &Inputs) -> Executed {
         let TxnMessage { txn, subtxn, phase } = message;
+        if *phase == Phase::Barrier {
+            let index = self.batches.tip.index();
+            let applied = Applied { index, ts: inputs.wall_ms, result: Ok(Output::Done) };
+            return Executed::Unlogged(index, Outcome::Applied(applied));
+        }
         let work = |held: &SubtxnState| held.locked.len() + held.writes.effects().len();
         let work = self.subtxns.get(txn).map_or(0, work);
         if inputs.limit.is_inline() && work > INLINE_WORK_MAX
@@ -173,7 +178,7 @@ impl Executor {
             self.subtxns.remove(txn).filter(|held| held.subtxn == *subtxn && self.is_valid(held));
         let (tip, ids) = (self.state(), Ids { session, keyed: None });
         let others = match phase {
-            Phase::Validate => Vec::new(),
+            Phase::Validate | Phase::Barrier => Vec::new(),
             Phase::Prepare if tip.open_txns.has_prepared(txn) => {
                 return self.remember(ids, inputs.wall_ms, Ok(Output::Done));
             }
@@ -194,7 +199,7 @@ impl Executor {
             return Executed::Refused(error);
         }
         match phase {
-            Phase::Validate => self.remember(ids, held.ts, Ok(Output::Done)),
+            Phase::Validate | Phase::Barrier => self.remember(ids, held.ts, Ok(Output::Done)),
             Phase::Prepare => self.prepare(*txn, held),
             Phase::Decide { prepared, keyed } => {
                 self.depend_on(prepared.clone(), held.ts);

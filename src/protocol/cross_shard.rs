@@ -235,6 +235,8 @@ pub enum Phase {
         /// the effects are discarded.
         keyed: Option<(TxnKey, Result<Output, Decline>)>,
     },
+    /// Waits until the writes that the steps have read are committed, and keeps the locks.
+    Barrier,
 }
 
 /// A step that ends a transaction. It may be delayed, duplicated or lost.

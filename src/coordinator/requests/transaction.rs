@@ -18,6 +18,7 @@ use crate::coordinator::requests::two_phase::{abort, end_txn};
 use crate::coordinator::ring_snapshot::RingSnapshot;
 use crate::coordinator::session::WriteSlot;
 use crate::limits::ROUTE_PAUSE_MAX;
+use crate::planted::{self, Bug};
 use crate::protocol::cross_shard::{
     Phase, StepReply, Subtxn, TxnId, TxnKey, TxnMessage, TxnOperation, Work, WorkResult,
 };
@@ -289,6 +290,15 @@ impl<P: Peers> TxnAttempt<P> {
         }
         let writes = self.has_effects && failure.is_none();
         let others = self.groups(|id| id != self.id.decides);
+        if !writes && !others.is_empty() && !planted::bug(Bug::UnlockEarly) {
+            // Steps read writes that are not committed yet. If one group unlocked before another
+            // has committed those, a client could overwrite a key there, and then miss them.
+            let all = self.groups(|_| true);
+            let barriers = all.iter().map(|group| self.end_subtxn(group, Phase::Barrier));
+            if let Some(error) = join_all(barriers).await.into_iter().find_map(Result::err) {
+                return Err(self.abort(not_applied(error).into()));
+            }
+        }
         let phase = if writes { Phase::Prepare } else { Phase::Validate };
         let ended =
             join_all(others.iter().map(|group| self.end_subtxn(group, phase.clone()))).await;
