@@ -19,10 +19,10 @@ mod unsent;
 use std::collections::BTreeMap;
 use std::future::pending;
 use std::net::{IpAddr, Ipv4Addr};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, LazyLock};
 
-use futures::future::{join_all, select_all, try_join_all};
+use futures::future::{OptionFuture, join_all, select_all, try_join_all};
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
@@ -42,6 +42,7 @@ use crate::server::site::Site;
 use crate::server::traffic::Traffic;
 use crate::tls::TlsFiles;
 use crate::types::url::path_of;
+use crate::users::{UserTable, Users, seed};
 
 pub(crate) use self::node::with_node;
 pub(crate) use crate::coordinator::CoordinatorOptions;
@@ -58,6 +59,7 @@ static WATCHES: LazyLock<backend::Pool> = LazyLock::new(|| {
 
 /// What a process serves on one port.
 #[derive(Clone, Debug)]
+#[expect(clippy::struct_excessive_bools, reason = "independent flags")]
 pub(crate) struct ServerOptions {
     /// 0 for any free port.
     pub(crate) port: u16,
@@ -65,8 +67,10 @@ pub(crate) struct ServerOptions {
     /// For all outgoing connections.
     pub(crate) proxy: Option<String>,
     pub(crate) tls: Option<TlsFiles>,
-    /// Without this file, access is unrestricted.
+    /// The users of a cluster that has none yet.
     pub(crate) users: Option<PathBuf>,
+    /// Whether they also replace the cluster's users of the same names.
+    pub(crate) reseeds_users: bool,
     /// Whether a server without users and TLS may be addressed by any name.
     pub(crate) any_host: bool,
     pub(crate) max_value_bytes: usize,
@@ -85,6 +89,7 @@ impl Default for ServerOptions {
             proxy: None,
             tls: None,
             users: None,
+            reseeds_users: false,
             any_host: false,
             max_value_bytes: VALUE_BYTES_DEFAULT,
             discovery: DiscoveryOptions::default(),
@@ -128,6 +133,7 @@ pub(crate) struct RunningServer {
 impl RunningServer {
     /// Binds the port, and starts everything in the background.
     pub(crate) async fn start(options: ServerOptions) -> anyhow::Result<Self> {
+        let users = Arc::new(Users::new(options.users.as_deref().map(read_seed).transpose()?));
         let listener = BoundPort::bind(&options).await?;
         let max_memory = options.replicas.first().and_then(|replica| replica.max_memory);
         let unsent = backend::OutputBuffers::within(max_memory);
@@ -150,7 +156,7 @@ impl RunningServer {
                 stopping: stopping.child_token(),
                 server: Arc::new(traffic.clone()),
                 unsent: traffic.unsent.clone(),
-                users: listener.users.clone(),
+                users: Arc::clone(&users),
                 ..backend::Options::default()
             },
             traffic: traffic.clone(),
@@ -161,6 +167,7 @@ impl RunningServer {
             let coordinator =
                 Coordinator::start(it, port.dialer.clone(), slots.clone(), stopping.clone());
             let coordinator = Arc::new(coordinator);
+            users.set_store(Arc::<Coordinator>::downgrade(&coordinator));
             // `/ready` waits for the replicas of this process. Otherwise, a rolling restart could
             // stop the next node before they are back.
             let (slots, mut api) = (slots.clone(), port.api.clone());
@@ -187,6 +194,11 @@ impl RunningServer {
         for (listener, site) in cluster_ports {
             http.add_port(listener, site);
         }
+        let can_seed = coordinator.is_some();
+        tokio::spawn(stopping.clone().run_until_cancelled_owned(async move {
+            let seeding = can_seed.then(|| users.store_seed(options.reseeds_users));
+            tokio::join!(users.poll(), OptionFuture::from(seeding));
+        }));
         Ok(Self { http, replicas, coordinator, needs_slots, stopping })
     }
 
@@ -235,6 +247,13 @@ impl RunningServer {
         self.stopping.cancel();
         join_all(replicas.iter().map(Replica::shutdown)).await;
     }
+}
+
+fn read_seed(path: &Path) -> anyhow::Result<UserTable> {
+    let table = seed::read(path).map_err(anyhow::Error::msg)?;
+    let reason = "the default user must be off or have a password";
+    anyhow::ensure!(table.anonymous().is_none(), "{}: {reason}", path.display());
+    Ok(table)
 }
 
 /// Why the replica at `url` is not complete.
@@ -294,10 +313,7 @@ fn stop_requested(outlives_terminal: bool) -> anyhow::Result<impl Future<Output 
                 _ = user_1.recv() => "SIGUSR1",
                 _ = user_2.recv() => "SIGUSR2",
             };
-            tracing::info!(
-                signal,
-                "nothing to do: certificates and users are read again when they change"
-            );
+            tracing::info!(signal, "nothing to do: certificates are read again when they change");
         }
     })
 }

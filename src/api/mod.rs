@@ -6,6 +6,7 @@
 //! handlers/              one file for each group of paths
 //! query, headers, body   strict parsers for a request
 //! sender                 authenticates a request
+//! rights                 what each operation needs of its user
 //! state                  what the handlers share: the backend, behind a check of rights
 //! response, error        responses and their headers
 //! cross_origin           refuses requests from web pages of other sites
@@ -25,6 +26,7 @@ mod openapi;
 mod operations;
 mod query;
 mod response;
+mod rights;
 mod routes;
 mod sender;
 mod state;

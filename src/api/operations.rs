@@ -3,13 +3,18 @@
 //! Handlers refuse parameters and conditions that are not listed here, and the `OpenAPI` document
 //! is made from this table.
 
+mod keys;
+
 use crate::types::code::Code;
+use crate::types::http::users::PATH_USERS;
 use crate::types::http::{
     CONTENT_EVENTS, CONTENT_HTML, CONTENT_LINES, CONTENT_METRICS, PATH_BACKUP, PATH_BATCH,
     PATH_CLUSTER, PATH_COUNT, PATH_DOCS, PATH_HEALTH, PATH_INCR, PATH_INDEX, PATH_KEYS, PATH_KV,
     PATH_MEMBERS, PATH_METRICS, PATH_OPENAPI, PATH_READY, PATH_RESTORE, PATH_RING, PATH_ROUTE,
     PATH_RPC, PATH_STATS, PATH_STATUS, PATH_TARGETS, PATH_TOUCH, PATH_TXN, PATH_WATCH,
 };
+
+pub(super) use self::keys::*;
 
 /// One method of one path.
 pub(super) struct ApiOperation {
@@ -65,6 +70,11 @@ impl ApiOperation {
         ![PATH_HEALTH, PATH_READY, PATH_RPC].contains(&self.path)
     }
 
+    /// Whether it only shows the state of the process, which must work without a quorum.
+    pub(super) fn only_inspects(&self) -> bool {
+        !self.is_on_keys() && self.method == "get" && self.path != PATH_USERS
+    }
+
     /// The errors that the operation can return.
     pub(super) fn errors(&self) -> impl Iterator<Item = Code> {
         let accepts = |name| self.query.contains(&name) || self.headers.contains(&name);
@@ -108,209 +118,6 @@ const PROCESS: ApiOperation = ApiOperation {
     body: Content::None,
     responses: &[],
     more_errors: &[],
-};
-const ONE_KEY: ApiOperation = ApiOperation { tag: "one key", ..PROCESS };
-const MANY_KEYS: ApiOperation = ApiOperation { tag: "many keys", ..PROCESS };
-
-const LIST_QUERY: &[&str] = &[
-    "prefix",
-    "start",
-    "end",
-    "limit",
-    "reverse",
-    "keys_only",
-    "cursor",
-    "consistency",
-    "timeout",
-];
-const WRITE_HEADERS: &[&str] = &["If-Match", "If-None-Match", "Idempotency-Key"];
-
-pub(super) const GET_VALUE: ApiOperation = ApiOperation {
-    path: PATH_KV,
-    id: "getValue",
-    summary: "Read a key",
-    description: "`consistency` says how fresh the value must be. With `raw=true` the response is \
-                  the bare value with its content type. `If-None-Match` returns `304` if the key \
-                  still has one of the given versions. With `top=10`, it contains only the ten \
-                  members of a sorted set with the highest scores, and these first. A collection \
-                  of more than 256 KiB comes in pages: send `page.to` as `from` for the next one.",
-    query: &["key", "raw", "from", "top", "consistency", "timeout"],
-    headers: &["If-None-Match", "X-Sage-Min-Index"],
-    responses: &[
-        (
-            200,
-            "the value",
-            Content::Read,
-            &["ETag", "X-Sage-Ts", "X-Sage-Expires", "X-Sage-Type", "X-Sage-Page"],
-        ),
-        (
-            304,
-            "the key still has a version that the client named",
-            Content::None,
-            &["ETag", "X-Sage-Expires"],
-        ),
-        (404, "the key has no value", Content::Json("GetBody"), &[]),
-    ],
-    more_errors: &[Code::NotAnInteger],
-    ..ONE_KEY
-};
-
-pub(super) const PUT_VALUE: ApiOperation = ApiOperation {
-    method: "put",
-    path: PATH_KV,
-    id: "putValue",
-    summary: "Write a value",
-    description: "The content type says what the value is: `application/json` is checked and kept \
-                  byte for byte, `application/octet-stream` is bytes, anything else is UTF-8 text. \
-                  JSON that common parsers refuse must be stored as text or bytes.",
-    query: &["key", "ttl", "timeout"],
-    headers: WRITE_HEADERS,
-    body: Content::Value,
-    responses: &[(200, "a majority has the value on disk", Content::Json("WriteBody"), &["ETag"])],
-    ..ONE_KEY
-};
-
-pub(super) const DELETE_VALUE: ApiOperation = ApiOperation {
-    method: "delete",
-    path: PATH_KV,
-    id: "deleteValue",
-    summary: "Delete a value",
-    description: "Succeeds even if the key has no value; `existed` says whether it had one.",
-    query: &["key", "timeout"],
-    headers: WRITE_HEADERS,
-    responses: &[(200, "the key has no value", Content::Json("WriteBody"), &[])],
-    ..ONE_KEY
-};
-
-pub(super) const TOUCH: ApiOperation = ApiOperation {
-    method: "post",
-    path: PATH_TOUCH,
-    id: "touchValue",
-    summary: "Change the time to live of a value",
-    description: "The version and the time of the value stay the same.",
-    query: &["key", "ttl", "timeout"],
-    headers: WRITE_HEADERS,
-    responses: &[(200, "the time to live has changed", Content::Json("WriteBody"), &["ETag"])],
-    more_errors: &[Code::KeyNotFound],
-    ..ONE_KEY
-};
-
-pub(super) const INCR: ApiOperation = ApiOperation {
-    method: "post",
-    path: PATH_INCR,
-    id: "addToCounter",
-    summary: "Add to a counter",
-    description: "The value must be a JSON integer of 64 bits. A key without a value counts from 0, \
-                  and then gets the time to live `ttl`. With `member`, the number is added to the \
-                  score of a member of a sorted set, which is created if needed.",
-    query: &["key", "by", "member", "ttl", "timeout"],
-    headers: WRITE_HEADERS,
-    responses: &[(200, "`value` or `score` is the sum", Content::Json("WriteBody"), &["ETag"])],
-    more_errors: &[Code::NotAnInteger],
-    ..ONE_KEY
-};
-
-pub(super) const TXN: ApiOperation = ApiOperation {
-    method: "post",
-    path: PATH_TXN,
-    id: "transact",
-    summary: "Execute operations atomically, under conditions",
-    description: "Executes the operations in `then` if all conditions in `if` hold, otherwise \
-                  those in `else`: all of them atomically, or none.",
-    headers: &["Idempotency-Key"],
-    body: Content::Json("TxnBody"),
-    responses: &[(200, "all operations took effect", Content::Json("TxnAnswer"), &[])],
-    more_errors: &[Code::KeyNotFound, Code::NotAnInteger],
-    ..MANY_KEYS
-};
-
-pub(super) const BATCH: ApiOperation = ApiOperation {
-    method: "post",
-    path: PATH_BATCH,
-    id: "batch",
-    summary: "Execute operations on any keys",
-    description: "Operations succeed or fail one by one. Each result has a status of its own.",
-    headers: &["Idempotency-Key"],
-    body: Content::Json("BatchBody"),
-    responses: &[(200, "the result of each operation", Content::Json("BatchAnswer"), &[])],
-    ..MANY_KEYS
-};
-
-pub(super) const LIST_KEYS: ApiOperation = ApiOperation {
-    path: PATH_KEYS,
-    id: "listKeys",
-    summary: "List keys and values in order, one page at a time",
-    description: "Request the next page with the same parameters and the `cursor` of the last \
-                  page. Only `\"cursor\":null` means that there are no more keys.",
-    query: LIST_QUERY,
-    responses: &[(200, "a page", Content::Json("PageBody"), &[])],
-    ..MANY_KEYS
-};
-
-pub(super) const DELETE_KEYS: ApiOperation = ApiOperation {
-    method: "delete",
-    path: PATH_KEYS,
-    id: "deleteKeys",
-    summary: "Delete all keys with a prefix, or all keys",
-    description: "Requires a `prefix` that is not empty, or `all=true`. Keys are deleted in \
-                  several steps. After a `504` it is safe to send the request again.",
-    query: &["prefix", "all", "timeout"],
-    responses: &[(200, "the keys are deleted", Content::Json("DeletedBody"), &[])],
-    ..MANY_KEYS
-};
-
-pub(super) const COUNT: ApiOperation = ApiOperation {
-    path: PATH_COUNT,
-    id: "countKeys",
-    summary: "Count keys",
-    query: &["prefix", "consistency", "timeout"],
-    responses: &[(200, "the number of keys", Content::Json("CountBody"), &[])],
-    ..MANY_KEYS
-};
-
-pub(super) const WATCH: ApiOperation = ApiOperation {
-    path: PATH_WATCH,
-    id: "watch",
-    summary: "Stream changes of keys as server-sent events",
-    description: "Watches each `key`, and all keys with a `prefix`, which may be empty. `event` is \
-                  `put`, `delete` or `expire`; `data` is the key as in `/keys`; `id` is the \
-                  position to resume from, at any process. An event named `position` reports \
-                  progress while nothing changes. A stream that ends gives the reason in a \
-                  comment. `timeout` applies only to the start of the stream.",
-    query: &["key", "prefix", "since", "timeout"],
-    repeatable: &["key", "prefix"],
-    headers: &["Last-Event-ID"],
-    responses: &[(200, "the changes", Content::Text(CONTENT_EVENTS), &[])],
-    more_errors: &[Code::Compacted],
-    ..MANY_KEYS
-};
-
-pub(super) const BACKUP: ApiOperation = ApiOperation {
-    path: PATH_BACKUP,
-    id: "backup",
-    summary: "Stream all keys as a backup",
-    description: "One JSON object on each line: a header, the keys, and a footer with their number \
-                  and a checksum. All keys are those of one moment. A stream without a footer is \
-                  incomplete. `timeout` applies only to the start of the stream.",
-    query: &["prefix", "timeout"],
-    responses: &[(200, "the backup", Content::Text(CONTENT_LINES), &[])],
-    ..MANY_KEYS
-};
-
-pub(super) const RESTORE: ApiOperation = ApiOperation {
-    method: "post",
-    path: PATH_RESTORE,
-    id: "restore",
-    summary: "Write keys of a backup",
-    description: "The body has up to 1000 keys, and 16 MiB unless there is only one. Versions and \
-                  times are kept. Send the backup's header last: then keys that were deleted \
-                  before the backup continue above their last versions. It is safe to send the \
-                  request again, unless others write the same keys and `merge` is `file`.",
-    query: &["merge", "timeout"],
-    body: Content::Text(CONTENT_LINES),
-    responses: &[(200, "the keys are restored", Content::Json("RestoredBody"), &[])],
-    more_errors: &[Code::OutOfMemoryBudget, Code::DiskFull],
-    ..MANY_KEYS
 };
 
 pub(super) const INDEX: ApiOperation = ApiOperation {
@@ -407,6 +214,24 @@ pub(super) const CHANGE_MEMBERS: ApiOperation = ApiOperation {
         Code::Overloaded,
     ],
     ..PROCESS
+};
+
+pub(super) const LIST_USERS: ApiOperation = ApiOperation {
+    path: PATH_USERS,
+    id: "listUsers",
+    summary: "List the users, with their rules and the hashes of their passwords",
+    responses: &[(200, "the users", Content::Json("UsersBody"), &[])],
+    more_errors: &[Code::Forbidden, Code::Unavailable, Code::NoLeader, Code::Overloaded],
+    ..PROCESS
+};
+
+pub(super) const CHANGE_USERS: ApiOperation = ApiOperation {
+    method: "post",
+    id: "changeUsers",
+    summary: "Create, change or delete users",
+    description: "The rules are those of Redis's `ACL SETUSER`. All changes take effect, or none.",
+    body: Content::Json("UserChangesBody"),
+    ..LIST_USERS
 };
 
 pub(super) const STATUS: ApiOperation = ApiOperation {

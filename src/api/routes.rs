@@ -18,12 +18,12 @@ use crate::api::console::{self, Console};
 use crate::api::error::{RequestAccess, refuse};
 use crate::api::handlers::upgrade;
 use crate::api::handlers::upgrade::Rpc;
-use crate::api::handlers::{backup, keys, kv, members, metrics, ring, status, txn, watch};
+use crate::api::handlers::{backup, keys, kv, members, metrics, ring, status, txn, users, watch};
 use crate::api::headers::request_id;
 use crate::api::openapi;
 use crate::api::operations::{self as op, ApiOperation};
 use crate::api::query::ApiCall;
-use crate::api::sender::{RequestSender, answer};
+use crate::api::sender::{LoginFailures, RequestSender};
 use crate::api::state::Api;
 use crate::backend::Options;
 use crate::backend::RouterCounters;
@@ -71,6 +71,8 @@ pub fn coordinator_router<C: CoordinatorApi>(coordinator: Arc<C>, options: Optio
         .add(&op::CLUSTER, &api, status::cluster)
         .add(&op::LIST_MEMBERS, &api, members::list)
         .add(&op::CHANGE_MEMBERS, &api, members::change)
+        .add(&op::LIST_USERS, &api, users::list)
+        .add(&op::CHANGE_USERS, &api, users::change)
         .add(&op::SHOW_RING, &api, ring::show)
         .add(&op::CHANGE_RING, &api, ring::change)
         .add(&op::METRICS, &api, metrics::metrics)
@@ -91,7 +93,8 @@ pub(crate) fn refusing_router(reason: String) -> Router {
 }
 
 fn kv_routes<K: Kv>(api: &Arc<Api<K>>) -> Routes {
-    let (counters, users) = (api.options.counters.clone(), api.options.users.clone());
+    let counters = api.options.counters.clone();
+    let users = Some(Arc::clone(&api.options.users));
     Routes { counters, users, ..Routes::default() }
         .add(&op::GET_VALUE, api, kv::get)
         .add(&op::PUT_VALUE, api, kv::put)
@@ -119,6 +122,7 @@ struct Routes {
     served: Vec<&'static ApiOperation>,
     counters: RouterCounters,
     users: Option<Arc<Users>>,
+    failures: Arc<LoginFailures>,
 }
 
 impl Routes {
@@ -150,6 +154,7 @@ impl Routes {
     /// so it is compiled once, not for each operation.
     fn serve(mut self, operation: &'static ApiOperation, handler: Handler) -> Self {
         let counters = self.counters.clone();
+        let failures = Arc::clone(&self.failures);
         let users = self.users.clone().filter(|_| operation.needs_user());
         let handler = async move |request: Request| {
             let id = request_id(request.headers());
@@ -157,11 +162,18 @@ impl Routes {
             let responding = pin!(async {
                 let access = RequestAccess::of(request.method());
                 let (uri, begun) = (request.uri().clone(), Instant::now());
-                let call_handler = |request| {
-                    let called = ApiCall::of(request, operation).map(&*handler);
-                    async { called?.await }
+                let mut sender = RequestSender::of(&request);
+                let result = async {
+                    let call = ApiCall::of(request, operation)?;
+                    let Some(users) = &users else { return handler(call).await };
+                    if !operation.only_inspects() && !users.is_loaded() {
+                        users.load(call.query.consistency()?, call.query.deadline).await?;
+                    }
+                    let login =
+                        sender.authenticate(users, &failures, call.request.headers()).await?;
+                    sender.answer(login, handler(call)).await
                 };
-                let (sender, result) = answer(users.as_deref(), request, call_handler).await;
+                let result = result.await;
                 let response = result.unwrap_or_else(|error| {
                     counters.failed(error.code());
                     log_refusal(operation, &uri, &sender, &error);

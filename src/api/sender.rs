@@ -1,24 +1,37 @@
 //! Authentication: checks a request's token, and keeps its user until the response.
 
+use std::collections::HashMap;
 use std::fmt::Debug;
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use axum::extract::Request;
 use axum::http::HeaderMap;
 use axum::http::header::AUTHORIZATION;
 use axum::response::Response;
+use base64::Engine;
+use base64::prelude::BASE64_STANDARD;
+use parking_lot::Mutex;
 
 use crate::api::error::invalid;
 use crate::api::headers::single;
 use crate::backend::{Permit, Pool};
-use crate::types::error::Error;
+use crate::types::error::{Error, NotAllowed};
+use crate::types::host;
 use crate::types::http::HEADER_IDEMPOTENCY_KEY;
 use crate::types::kv::write_id::{IdempotencyKey, WriteId};
-use crate::users::{User, Users};
+use crate::users::denials::DenialReason;
+use crate::users::{DEFAULT_USER, Denial, Login, User, Users};
+
+/// The requests with a wrong token that one address may send in [`FAILURES_WINDOW`].
+const FAILURES_MAX: u32 = 10;
+const FAILURES_WINDOW: Duration = Duration::from_secs(60);
+/// The most addresses whose failures are counted.
+const ADDRESSES_MAX: usize = 4096;
 
 tokio::task_local! {
-    static USER: (Arc<User>, Option<IpAddr>);
+    static USER: (Login, Option<IpAddr>);
 }
 
 /// The address of a client, in the extensions of its requests.
@@ -33,30 +46,109 @@ pub(super) struct RequestSender {
     pub(super) from: Option<IpAddr>,
 }
 
-/// Answers a request as its user, if there are users.
-pub(super) async fn answer<F: Future<Output = Result<Response, Error>>>(
-    users: Option<&Users>,
-    request: Request,
-    handler: impl FnOnce(Request) -> F,
-) -> (RequestSender, F::Output) {
-    let from = request.extensions().get::<ClientAddress>().map(|address| address.0);
-    let Some(users) = users else {
-        return (RequestSender { user: None, from }, handler(request).await);
-    };
-    // A request with two headers has no valid token: a proxy may have checked only one of them.
-    let authorization = single(request.headers(), &AUTHORIZATION).ok().flatten();
-    match users.authenticate(authorization, from) {
-        Ok(user) => {
-            let answering = USER.scope((Arc::clone(&user), from), handler(request));
-            (RequestSender { user: Some(user), from }, Box::pin(answering).await)
-        }
-        Err(error) => (RequestSender { user: users.named(authorization), from }, Err(error)),
+/// For each address, how many requests had a wrong token, and when the first of them came.
+#[derive(Default)]
+pub(super) struct LoginFailures(Mutex<HashMap<IpAddr, (u32, Instant)>>);
+
+impl RequestSender {
+    pub(super) fn of(request: &Request) -> Self {
+        let from = request.extensions().get::<ClientAddress>().map(|address| address.0);
+        Self { user: None, from }
     }
+
+    /// Finds the user of a request. Returns `None` for an unrestricted one without credentials.
+    pub(super) async fn authenticate(
+        &mut self,
+        users: &Users,
+        failures: &LoginFailures,
+        headers: &HeaderMap,
+    ) -> Result<Option<Login>, Error> {
+        let table = users.table();
+        // A request with two headers has no valid token: a proxy may have checked only one of them.
+        let given = single(headers, &AUTHORIZATION).ok().flatten().and_then(credentials);
+        let anonymous = table.anonymous();
+        // If none are needed, the credentials of an unknown user are meant for a proxy.
+        let given = given.filter(|(name, _)| anonymous.is_none() || table.get(name).is_some());
+        let Some((name, token)) = given else {
+            let login = anonymous.ok_or(Error::NotAllowed(NotAllowed::Login))?;
+            return Ok(Some(login).filter(|login| login.user().is_some()));
+        };
+        if let Some(login) = users.log_in(&name, token.as_bytes()).await? {
+            return Ok(Some(login));
+        }
+        // Unknown names are not logged, because they may be tokens in the wrong place.
+        self.user = table.get(&name).map(|account| Arc::clone(&account.user));
+        let name = self.user.as_ref().map_or("", |user| &user.name);
+        log_denial_of(self.from, &Denial::new(name, DenialReason::Auth, b"AUTH"));
+        Err(failures.failed(self.from))
+    }
+
+    /// Answers a request as its user.
+    pub(super) async fn answer<F: Future>(
+        &mut self,
+        login: Option<Login>,
+        handler: F,
+    ) -> F::Output {
+        let Some(login) = login else { return handler.await };
+        self.user = Some(Arc::clone(&login.account.user));
+        USER.scope((login, self.from), handler).await
+    }
+}
+
+impl LoginFailures {
+    /// Counts a wrong token.
+    fn failed(&self, from: Option<IpAddr>) -> Error {
+        let Some(from) = from else { return Error::NotAllowed(NotAllowed::Login) };
+        let mut failures = self.0.lock();
+        if failures.len() >= ADDRESSES_MAX {
+            failures.retain(|_, (_, since)| since.elapsed() < FAILURES_WINDOW);
+            if failures.len() >= ADDRESSES_MAX {
+                return Error::NotAllowed(NotAllowed::TooManyAttempts);
+            }
+        }
+        let (count, since) = failures.entry(from).or_insert_with(|| (0, host::now()));
+        if since.elapsed() >= FAILURES_WINDOW {
+            (*count, *since) = (0, host::now());
+        }
+        *count += 1;
+        if *count > FAILURES_MAX {
+            return Error::NotAllowed(NotAllowed::TooManyAttempts);
+        }
+        Error::NotAllowed(NotAllowed::Login)
+    }
+}
+
+/// The user's name and the token of `Bearer TOKEN` or `Basic NAME:TOKEN`.
+fn credentials(authorization: &str) -> Option<(String, String)> {
+    let (scheme, text) = authorization.split_once(' ')?;
+    let text = text.trim();
+    if scheme.eq_ignore_ascii_case("bearer") {
+        return Some((DEFAULT_USER.into(), text.to_owned()));
+    }
+    let decoded =
+        BASE64_STANDARD.decode(text).ok().filter(|_| scheme.eq_ignore_ascii_case("basic"));
+    let decoded = String::from_utf8(decoded?).ok()?;
+    let (name, token) = decoded.split_once(':')?;
+    Some((name.to_owned(), token.to_owned()))
 }
 
 /// The user of the current request.
 pub(super) fn current_user() -> Option<Arc<User>> {
-    USER.try_with(|(user, _)| Arc::clone(user)).ok()
+    current_login()?.user().cloned()
+}
+
+/// The login of the current request; `None` for an unrestricted one without credentials.
+pub(super) fn current_login() -> Option<Login> {
+    USER.try_with(|(login, _)| login.clone()).ok()
+}
+
+/// Adds a refusal of the current request to `ACL LOG`.
+pub(super) fn log_denial(denial: &Denial) {
+    log_denial_of(USER.try_with(|(_, from)| *from).ok().flatten(), denial);
+}
+
+fn log_denial_of(from: Option<IpAddr>, denial: &Denial) {
+    denial.log("http", from.map(|from| format!("addr={from}")).unwrap_or_default());
 }
 
 /// Takes permits of a pool for the user of the current request.
@@ -66,8 +158,8 @@ pub(super) fn acquire(pool: &Pool, permits: usize) -> Result<Permit, Error> {
 
 /// Logs a change of more than single keys, if there are users.
 pub(super) fn log_change(what: &str, change: &impl Debug) {
-    if let Ok((user, from)) = USER.try_with(Clone::clone) {
-        tracing::info!(user = user.name, ?from, ?change, "a change of {what}");
+    if let Ok((login, from)) = USER.try_with(Clone::clone) {
+        tracing::info!(user = login.account.user.name, ?from, ?change, "a change of {what}");
     }
 }
 
@@ -81,4 +173,26 @@ pub(super) fn idempotency_key(headers: &HeaderMap) -> Result<Option<WriteId>, Er
         None => key,
     };
     Ok(key.map(WriteId::Key))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn wrong_tokens_are_counted_for_each_address() {
+        let failures = LoginFailures::default();
+        let fail = |host| failures.failed(Some([127, 0, 0, host].into())).code();
+        (0..FAILURES_MAX).for_each(|_| assert_eq!(fail(1), "unauthorized"));
+        assert_eq!([fail(1), fail(2)], ["too_many_attempts", "unauthorized"]);
+    }
+
+    #[test]
+    fn credentials_are_a_bearer_token_or_a_name_with_a_password() {
+        assert_eq!(credentials("bearer t"), Some(("default".into(), "t".into())));
+        assert_eq!(credentials("Basic YTpiOmM="), Some(("a".into(), "b:c".into())));
+        for malformed in ["", "Bearer", "Basic !", "Digest YTpi"] {
+            assert_eq!(credentials(malformed), None, "{malformed}");
+        }
+    }
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use tokio::time::timeout_at;
 
-use crate::api::sender::current_user;
+use crate::api::sender::{current_login, log_denial};
 use crate::backend::Kv;
 use crate::backend::Options;
 use crate::backend::Pool;
@@ -16,7 +16,7 @@ use crate::metrics::{Measured, MetricsReport};
 use crate::types::deadline::Deadline;
 use crate::types::error::{Error, NotAllowed};
 use crate::types::http::ReadyBody;
-use crate::users::User;
+use crate::users::{Denial, User};
 
 /// The HTTP server's deadline for a store is this much earlier than the client's, so that the
 /// store's own error, which says more, arrives in time.
@@ -45,15 +45,13 @@ impl<B> Api<B> {
     /// to it, so none can forget the check. Without users, every request passes.
     pub(super) fn allow(
         &self,
-        check: impl FnOnce(&User) -> Result<(), Error>,
+        check: impl FnOnce(&User) -> Result<(), Denial>,
     ) -> Result<&B, Error> {
-        match current_user() {
-            Some(user) => check(&user)?,
-            // Every request has a user here. A missing one is a bug, so fail closed.
-            None if self.options.users.is_some() => {
-                return Err(Error::NotAllowed(NotAllowed::Login));
-            }
-            None => {}
+        // Without a login, a request has only the rights of a client without credentials.
+        let login = current_login().or_else(|| self.options.users.table().anonymous());
+        let login = login.ok_or(Error::NotAllowed(NotAllowed::Login))?;
+        if let Some(user) = login.user() {
+            check(user).inspect_err(log_denial)?;
         }
         Ok(&self.backend)
     }

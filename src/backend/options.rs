@@ -23,8 +23,8 @@ pub struct Options {
     pub server: Arc<dyn Measured + Send + Sync>,
     /// The path below which the router is served; empty for `/`.
     pub base: String,
-    /// The users and their rights. Without users, access is unrestricted.
-    pub users: Option<Arc<Users>>,
+    /// The users and their rights. By default, access is unrestricted.
+    pub users: Arc<Users>,
     /// What the router counts.
     pub counters: RouterCounters,
     /// The watches of the process. There must be more connections, for other clients.
@@ -49,7 +49,7 @@ impl Default for Options {
             stopping,
             server,
             base,
-            users: None,
+            users: Arc::default(),
             counters,
             watches,
             scans,

@@ -145,7 +145,7 @@ impl CliCommand {
             Self::Migrate(args) => Box::pin(args.run()).await,
             Self::Bench(args) => args.run().await,
             Self::Cert(args) => args.run(),
-            Self::User(args) => args.run(),
+            Self::User(args) => args.run().await,
             Self::Check(args) => args.run(),
             Self::Dump(args) => args.run(),
             Self::Repair(args) => args.run().await,

@@ -41,6 +41,7 @@ struct RoutingState {
     leader: Option<Contact>,
     members: Vec<MemberState>,
     memory: MemoryReport,
+    users_version: u64,
     unreachable_since: Option<Instant>,
 }
 
@@ -92,6 +93,7 @@ impl GroupView {
                 leader: None,
                 members,
                 memory: MemoryReport::default(),
+                users_version: 0,
                 unreachable_since: None,
             }),
             rotation: AtomicUsize::new(0),
@@ -121,6 +123,11 @@ impl GroupView {
 
     pub(super) fn leader(&self) -> Option<Contact> {
         self.state.lock().leader.clone()
+    }
+
+    /// The newest version of the users that a member has reported.
+    pub(super) fn users_version(&self) -> u64 {
+        self.state.lock().users_version
     }
 
     /// For how long the group has been *unreachable*: without a known leader, and with a member
@@ -208,6 +215,7 @@ impl GroupView {
         let members = members.collect();
         state.members = members;
         state.memory = report.memory;
+        state.users_version = state.users_version.max(report.users_version);
         state.leader = report.leader.clone().map(Contact::from);
         state.outage();
         self.doubtful.store(state.leader.is_none(), Ordering::Relaxed);

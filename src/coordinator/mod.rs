@@ -47,13 +47,14 @@ mod tests;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use futures::future::BoxFuture;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::backend::{CoordinatorApi, GroupBackup, Kv, Origin, RedisKv};
 use crate::coordinator::discovery::RingDiscovery;
 use crate::coordinator::dispatch::{Dispatcher, RequestCounts};
-use crate::coordinator::operations::{changing, cluster_status, members};
+use crate::coordinator::operations::{changing, cluster_status, members, users};
 use crate::coordinator::peers::PeerConnections;
 use crate::coordinator::requests::redis::Router;
 use crate::coordinator::requests::{backup, batch, scan, transact, watch, write_all};
@@ -62,6 +63,7 @@ use crate::metrics::{Measured, MetricsReport};
 use crate::protocol::command::ClientWrite;
 use crate::protocol::kv::{Batched, Get, Read, WriteRequest, Written};
 use crate::protocol::redis::{Unit, UnitResult};
+use crate::retry::call::ReadUsers;
 use crate::rpc::Dialer;
 use crate::types::deadline::Deadline;
 use crate::types::error::Error;
@@ -69,6 +71,7 @@ use crate::types::http::members::{GroupChange, MemberBody, MemberChange};
 use crate::types::http::ring::{RingBody, RingChange};
 use crate::types::http::{ClusterBody, ReadyBody, RouteBody};
 use crate::types::key::Key;
+use crate::types::kv::consistency::Consistency;
 use crate::types::kv::eviction::MemoryReport;
 use crate::types::kv::scan::{Deleted, Scan, Scanned, Span};
 use crate::types::kv::statistics::ClusterNode;
@@ -77,6 +80,7 @@ use crate::types::kv::write_id::WriteId;
 use crate::types::ring::partitioner::Partitioner;
 #[cfg(test)]
 use crate::types::ring::topology::Topology;
+use crate::users::{StoredUsers, UserStore};
 use crate::watch::{Channels, Hub, MessageFeed, MessageSink, Watch, Watcher};
 
 pub(crate) use self::peers::{LocalReplica, Peers};
@@ -340,5 +344,24 @@ impl<P: Peers> CoordinatorApi for Coordinator<P> {
 
     async fn cluster(&self, deadline: Deadline) -> Result<ClusterBody, Error> {
         cluster_status::cluster(&self.dispatcher, deadline).await
+    }
+}
+
+impl<P: Peers> UserStore for Coordinator<P> {
+    fn read_users(
+        &self,
+        known: u64,
+        consistency: Consistency,
+        deadline: Deadline,
+    ) -> BoxFuture<'_, Result<Option<StoredUsers>, Error>> {
+        Box::pin(users::read(&self.dispatcher, ReadUsers { known, consistency }, deadline))
+    }
+
+    fn write_users(
+        &self,
+        users: StoredUsers,
+        deadline: Deadline,
+    ) -> BoxFuture<'_, Result<Option<StoredUsers>, Error>> {
+        Box::pin(users::write(&self.dispatcher, users, deadline))
     }
 }

@@ -122,7 +122,7 @@ impl UnitRunner<'_> {
             return Err(Abort::Timeout);
         }
         let environment = ScriptContext {
-            user: self.client.user.as_ref(),
+            user: self.client.user.as_deref(),
             seed: db.random(usize::MAX) as u64,
             deadline: db.budget.deadline(),
         };

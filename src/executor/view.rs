@@ -161,7 +161,8 @@ fn only_reads() -> Abort {
     Abort::Failed("ERR the request may only read".into())
 }
 
-/// Fails if a user lacks the right for something.
+/// Fails if a user lacks the right for something. Each call has passed [`User::check_call`]; this
+/// adds the keys that no argument names.
 pub(crate) fn check_rights(
     user: Option<&User>,
     permission: Permission<'_>,
@@ -169,16 +170,16 @@ pub(crate) fn check_rights(
     Ok(match (user, permission) {
         (_, Permission::Publish(message)) => return channels::check_publish(user, message),
         (None, _) => Ok(()),
-        (Some(user), Permission::Read(key)) => user.check_key(Right::Read, key),
-        (Some(user), Permission::Write(key)) => user.check_key(Right::Write, key),
-        (Some(user), Permission::List(span)) => user.check_span(Right::Read, span),
-        (Some(user), Permission::Flush(span)) => user.check_span(Right::Admin, span),
+        (Some(user), Permission::Read(key)) => user.check_key(&[], Right::Any, key),
+        (Some(user), Permission::Write(key)) => user.check_key(&[], Right::Write, key),
+        (Some(user), Permission::List(span)) => user.check_span(&[], Right::Read, span),
+        (Some(user), Permission::Flush(span)) => user.check_flush(span),
     }?)
 }
 
 impl Base for View<'_> {
     fn check(&self, permission: Permission<'_>) -> Result<(), CommandError> {
-        check_rights(self.client.and_then(|client| client.user.as_ref()), permission)?;
+        check_rights(self.client.and_then(|client| client.user.as_deref()), permission)?;
         Ok(match permission {
             Permission::Read(key) => self.check_key(key, Right::Read),
             Permission::Write(key) => self.check_key(key, Right::Write),

@@ -7,6 +7,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
@@ -21,6 +22,7 @@ use crate::protocol::output::SpanProgress;
 use crate::protocol::peer::{Lane, Request, Response};
 use crate::protocol::watch::Scope;
 use crate::raft::Replica;
+use crate::retry::call::ReadUsers;
 use crate::retry::call::{Attempt, Call};
 use crate::retry::{Candidates, Contact, ask_group, matching};
 use crate::rpc::{Caller, Dialer, RpcTarget, Service};
@@ -34,6 +36,7 @@ use crate::types::kv::scan::{Deleted, Scan, Scanned, Span};
 use crate::types::kv::txn::{Op, Txn};
 use crate::types::kv::write_id::WriteId;
 use crate::types::ring::topology::Member;
+use crate::users::{StoredUsers, UserStore};
 use crate::watch::{Followed, Hub, Watch, Watcher};
 
 /// How long a follower waits for the entries that a read needs before the leader serves the read.
@@ -277,5 +280,24 @@ impl Kv for ForwardingReplica {
 impl ReplicaApi for ForwardingReplica {
     fn status(&self) -> ReplicaStatus {
         self.group.replica.status()
+    }
+}
+
+impl UserStore for ForwardingReplica {
+    fn read_users(
+        &self,
+        known: u64,
+        consistency: Consistency,
+        deadline: Deadline,
+    ) -> BoxFuture<'_, Result<Option<StoredUsers>, Error>> {
+        Box::pin(async move { self.group.ask(&ReadUsers { known, consistency }, deadline).await })
+    }
+
+    fn write_users(
+        &self,
+        _: StoredUsers,
+        _: Deadline,
+    ) -> BoxFuture<'_, Result<Option<StoredUsers>, Error>> {
+        Box::pin(async { Err(Error::BadRequest("only a coordinator changes users".into())) })
     }
 }

@@ -58,6 +58,9 @@ pub struct BackupHeader {
     /// The colocation rules of the ring.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub rules: Vec<ColocationRule>,
+    /// The lines of `ACL LIST`, if an administrator has saved all keys.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub users: Vec<String>,
 }
 
 /// The state of one group in a backup.

@@ -28,6 +28,7 @@ use crate::types::kv::txn::{Op, Txn};
 use crate::types::kv::write::{KeyWrite, Write};
 use crate::types::kv::write_id::SessionWriteId;
 use crate::types::ring::topology::{Claim, Epoch, Topology};
+use crate::users::StoredUsers;
 
 /// Identifies a batch. An executor counts up from a random number, so no two batches share one.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -132,6 +133,10 @@ pub enum Action {
     After(Predecessors),
     /// Both of the above, as one proposal.
     EndTxnAfter(TxnStep, Predecessors),
+    /// Replaces the users, if this is the home group and has the previous version.
+    ChangeUsers(StoredUsers),
+    /// Takes users that the home group has accepted, if they are newer.
+    CopyUsers(StoredUsers),
     /// For `Bug::NextVersion`: another action, as a later version might encode it.
     #[cfg(feature = "planted-bugs")]
     Next(#[serde(deserialize_with = "crate::program::next")] Box<Action>),

@@ -22,9 +22,11 @@ use crate::types::http::ReplicaStatus;
 use crate::types::http::members::MemberChange;
 use crate::types::http::ring::ShardingAdvice;
 use crate::types::ids::{ClusterId, GroupId, Index, LogId, NodeId, RequestId, StateHash, Vote};
+use crate::types::kv::consistency::Consistency;
 use crate::types::kv::eviction::MemoryReport;
 use crate::types::kv::scan::{GroupScan, Scan};
 use crate::types::ring::topology::{Claim, Member};
+use crate::users::StoredUsers;
 use keyspace::encoding::bounded::bounded;
 
 /// The versions of the protocol that a process supports.
@@ -163,6 +165,15 @@ pub enum Request {
     },
     /// Asks the leader for the next step of a change of its group's members.
     ChangeMembers(MemberChange),
+    /// Asks for the group's copy of the users.
+    Users {
+        /// The version that the sender has.
+        known: u64,
+        /// How fresh the reply must be.
+        consistency: Consistency,
+        /// The remaining time, in milliseconds.
+        timeout_ms: u32,
+    },
     /// For `Bug::NextVersion`: another request, as a later version might encode it.
     #[cfg(feature = "planted-bugs")]
     Next(#[serde(deserialize_with = "crate::program::next")] Box<Request>),
@@ -201,6 +212,8 @@ pub enum Response {
     Watched(Result<WatchBatch, Error>),
     /// To `ChangeMembers`: what the group waits for; `None` if the change is complete.
     MembersChanged(Result<Option<String>, Error>),
+    /// To `Users`; `None` if they are not newer.
+    Users(Result<Option<StoredUsers>, Error>),
 }
 
 /// The identity of a replica.
@@ -251,6 +264,9 @@ pub struct Identity {
     /// Its recent writes, if its group is the only one of the ring.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub advice: Option<ShardingAdvice>,
+    /// The version of its users.
+    #[serde(default)]
+    pub users_version: u64,
 }
 
 impl Identity {

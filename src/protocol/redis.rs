@@ -17,7 +17,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::limits::{EFFECTS_MAX, PIPELINE_UNITS_MAX};
 use crate::types::key::Key;
-use crate::users::rights::{Right, User};
+use crate::users::{Right, User};
 
 /// The reply that the execution of a unit has produced, or why there is none.
 pub type UnitResult = Result<Reply, CommandError>;
@@ -25,8 +25,8 @@ pub type UnitResult = Result<Reply, CommandError>;
 /// The Redis client that sends commands.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct RedisClient {
-    /// `None` on a server without users.
-    pub user: Option<User>,
+    /// `None` if the client is unrestricted.
+    pub user: Option<Arc<User>>,
     /// The longest string, in bytes (`--max-value-size`).
     pub value_bytes_max: usize,
     /// See [`keyspace::Context::is_importing`].
@@ -36,8 +36,8 @@ pub struct RedisClient {
 impl RedisClient {
     /// Whether a transaction of the client may lock a key, which keeps its writers waiting.
     pub fn may_lock(&self, key: &Key) -> bool {
-        let may_read = |user: &User| user.check_key(Right::Read, key).is_ok();
-        self.user.as_ref().is_none_or(may_read)
+        let may_read = |user: &User| user.check_key(&[], Right::Any, key).is_ok();
+        self.user.as_deref().is_none_or(may_read)
     }
 }
 

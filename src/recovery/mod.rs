@@ -32,6 +32,7 @@ use crate::types::clock::TimestampMs;
 use crate::types::ids::GroupId;
 use crate::types::kv::scan::Span;
 use crate::types::ring::topology::Topology;
+use crate::users::StoredUsers;
 
 /// The first level of the protocol at which logs record their dependencies.
 const DEPENDENCIES_LEVEL: u8 = 2;
@@ -67,6 +68,7 @@ pub(crate) struct RecoveredCluster {
     /// The names of the ring's groups that had no history. They count as empty.
     pub(crate) missing: Vec<String>,
     topology: Option<Topology>,
+    users: StoredUsers,
     states: Vec<ReplayedState>,
     resolution: Resolution,
 }
@@ -122,6 +124,7 @@ pub(crate) fn recover(
     let mut states = Vec::new();
     let mut memory = 0;
     let mut clock = 0;
+    let mut users = StoredUsers::default();
     for (group, history) in histories {
         let state = replay(history, cuts[group].next, options.progress)?;
         if state.group.is_some() && state.level < DEPENDENCIES_LEVEL && histories.len() > 1 {
@@ -132,6 +135,7 @@ pub(crate) fn recover(
         }
         resolution.add(*group, &state);
         clock = clock.max(state.clock);
+        users = std::cmp::max_by_key(users, state.users.clone(), |it| it.version);
         memory += state.map.memory();
         states.push(if memory <= options.memory_max || histories.len() == 1 {
             ReplayedState::InMemory(Box::new(state))
@@ -145,7 +149,7 @@ pub(crate) fn recover(
         resolution.check_ownership().map_err(explain)?;
     }
     let cut_at = cuts.values().filter_map(|cut| cut.cut_at).min();
-    Ok(RecoveredCluster { cut_at, clock, missing, topology, states, resolution })
+    Ok(RecoveredCluster { cut_at, clock, missing, topology, users, states, resolution })
 }
 
 impl RecoveredCluster {
@@ -174,6 +178,13 @@ impl RecoveredCluster {
             ts,
             groups: self.states().map(|state| state.map(describe)).collect::<Result<_, _>>()?,
             rules: rules.unwrap_or_default().to_vec(),
+            users: self
+                .users
+                .text
+                .lines()
+                .filter(|_| *span == Span::default())
+                .map(Into::into)
+                .collect(),
         })
     }
 }

@@ -221,6 +221,11 @@ fn redacted(args: &[Bytes]) -> impl Iterator<Item = &[u8]> {
     let mut secret = secret.filter(|(name, _)| {
         args.first().is_some_and(|it| it.eq_ignore_ascii_case(name.as_bytes()))
     });
-    let first = secret.next().map_or(usize::MAX, |(_, first)| first);
+    let after_parameter = || {
+        args.first().filter(|name| name.eq_ignore_ascii_case(b"config"))?;
+        Some(args.iter().position(|arg| arg.eq_ignore_ascii_case(b"requirepass"))? + 1)
+    };
+    let first =
+        secret.next().map(|(_, first)| first).or_else(after_parameter).unwrap_or(usize::MAX);
     args.iter().enumerate().map(move |(at, arg)| if at < first { &arg[..] } else { b"(redacted)" })
 }

@@ -32,6 +32,7 @@ use crate::types::kv::eviction::MemoryReport;
 use crate::types::kv::scan::{Found, Scan, Span, Want};
 use crate::types::kv::statistics::{Follower, GroupStatistics};
 use crate::types::url::host_and_port;
+use crate::users::denials::{self, DenialReason};
 use crate::users::{Right, User};
 
 /// How long `INFO` and `ROLE` wait for the leaders.
@@ -100,8 +101,7 @@ impl<K: RedisKv> RespServer<K> {
         endpoint: Option<&ClientEndpoint>,
         groups: Option<&[GroupStatistics]>,
     ) -> String {
-        let may_list =
-            user.is_none_or(|user| user.check_span(Right::Read, &Span::default()).is_ok());
+        let may_list = user.is_none_or(User::reads_all_keys);
         let sections: [(&str, &dyn Fn() -> Option<InfoFields>); 10] = [
             ("Server", &|| Some(self.server_fields(endpoint))),
             ("Clients", &|| Some(self.client_fields())),
@@ -300,11 +300,16 @@ impl<K: RedisKv> RespServer<K> {
                 .checked_div(at.elapsed().as_millis())
         });
         let [channels, patterns] = self.broker.counts();
+        let denied = denials::LOG.lock().counts;
         let mut fields = fields![
             "total_connections_received": self.last_client.load(Relaxed),
             "total_commands_processed": commands,
             "instantaneous_ops_per_sec": rate.unwrap_or(0),
             "total_error_replies": errors,
+            "acl_access_denied_auth": denied[DenialReason::Auth as usize],
+            "acl_access_denied_cmd": denied[DenialReason::Command as usize],
+            "acl_access_denied_key": denied[DenialReason::Key as usize],
+            "acl_access_denied_channel": denied[DenialReason::Channel as usize],
             "sagedb_forwarded_commands": self.forwarded.load(Relaxed),
             "pubsub_channels": channels,
             "pubsub_patterns": patterns,

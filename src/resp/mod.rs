@@ -123,7 +123,8 @@ impl<K: RedisKv> RespServer<K> {
     pub(crate) async fn maintain(&self) {
         let announcing = self.discovery.announce(&*self.kv, &self.broker);
         let tracking = self.broker.monitor_tracking();
-        tokio::join!(biased; self.isolation.monitor(&*self.kv), announcing, tracking, self.sample());
+        let isolation = self.isolation.monitor(&*self.kv);
+        tokio::join!(biased; isolation, announcing, tracking, self.sample(), self.follow_users());
     }
 
     fn is_isolated(&self) -> bool {

@@ -13,6 +13,7 @@ use keyspace::redis::glob::{Pattern, Steps};
 use keyspace::redis::reply::Reply;
 
 use crate::resp::call::{LocalCall, map};
+use crate::users::commands::{AclCommand, CATEGORIES};
 
 /// One line of `reference.txt`.
 struct CommandDoc {
@@ -60,32 +61,15 @@ pub(super) fn help(command: &Command) -> Option<Reply> {
     (lines.len() > 1).then_some(Reply::Array(lines))
 }
 
-/// The categories of `ACL CAT`.
-pub(super) fn categories() -> impl Iterator<Item = &'static str> {
-    commands::all().flat_map(categories_of).collect::<BTreeSet<_>>().into_iter()
-}
-
-/// The commands of a category, if it exists.
+/// The commands and subcommands of a category, if it exists.
 pub(super) fn commands_of(category: &[u8]) -> Option<impl Iterator<Item = &'static str>> {
-    let category = categories().find(|name| category.eq_ignore_ascii_case(name.as_bytes()))?;
-    Some(
-        commands::all()
-            .filter(move |it| categories_of(it).any(|own| own == category))
-            .map(|it| it.name),
-    )
+    let category = CATEGORIES.iter().find(|name| category.eq_ignore_ascii_case(name.as_bytes()))?;
+    let names = ENTRIES.iter().map(|entry| entry.name);
+    Some(names.filter(move |name| categories_of(name).contains(category)))
 }
 
-fn categories_of(command: &Command) -> impl Iterator<Item = &'static str> + use<> {
-    let group = entry(command.name).map(|entry| match entry.group {
-        "generic" => "keyspace",
-        "sorted-set" => "sortedset",
-        "transactions" => "transaction",
-        "server" | "cluster" | "sentinel" => "admin",
-        group => group,
-    });
-    let uses_keys = matches!(command.run, Run::Function(_)) && command.keys != Keys::NONE;
-    let access = if command.access > Access::Read { "write" } else { "read" };
-    [group, uses_keys.then_some(access), command.timeout.map(|_| "blocking")].into_iter().flatten()
+fn categories_of(name: &str) -> &'static [&'static str] {
+    AclCommand::find(name).map_or(&[], |command| &command.categories)
 }
 
 /// `COMMAND`
@@ -182,7 +166,10 @@ fn describe(command: &'static Command) -> Reply {
         Reply::Integer(last),
         Reply::Integer(if step < 0 { first } else { step }),
         Reply::Set(
-            categories_of(command).map(|it| Reply::Status(format!("@{it}").into())).collect(),
+            categories_of(command.name)
+                .iter()
+                .map(|it| Reply::Status(format!("@{it}").into()))
+                .collect(),
         ),
         nothing(),
         nothing(),
@@ -290,6 +277,7 @@ mod tests {
         let all: BTreeSet<_> = commands::all().map(|command| command.name).collect();
         assert_eq!(listed.symmetric_difference(&all).collect::<Vec<_>>(), Vec::<&&str>::new());
         for CommandDoc { name, syntax, .. } in &*ENTRIES {
+            assert!(name.starts_with("sentinel|") || AclCommand::find(name).is_some(), "{name}");
             assert_eq!(
                 syntax.matches(['[', '<']).count(),
                 syntax.matches([']', '>']).count(),

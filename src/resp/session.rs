@@ -43,7 +43,7 @@ use crate::types::deadline::Deadline;
 use crate::types::host;
 use crate::types::kv::consistency::Consistency;
 use crate::types::kv::scan::Span;
-use crate::users::{Right, User};
+use crate::users::{Login, User};
 
 use self::caching::Caching;
 use self::clients::ClientInfo;
@@ -61,7 +61,12 @@ const ARGUMENT_BYTES_MIN: usize = 16 * 1024;
 pub(super) struct RespSession<K> {
     server: Arc<RespServer<K>>,
     pub(super) protocol: Protocol,
-    user: Option<Arc<User>>,
+    /// `None` until the client is authenticated.
+    login: Option<Login>,
+    /// The version of the users that `login` is from.
+    users_version: u64,
+    /// Whether `login` is set, and from the users of the cluster, not from provisional ones.
+    has_current_login: bool,
     database: u8,
     /// What `CLIENT LIST` shows; see [`RespSession::about`].
     about: ClientInfo,
@@ -117,7 +122,9 @@ impl<K: RedisKv> RespSession<K> {
             subscriber: Arc::new(Subscriber::new(&server.broker)),
             server,
             protocol: Protocol::default(),
-            user: None,
+            login: None,
+            users_version: 0,
+            has_current_login: false,
             database: 0,
             about,
             published: Mutex::default(),
@@ -136,9 +143,9 @@ impl<K: RedisKv> RespSession<K> {
         }
     }
 
-    /// Whether the client may send commands: it is authenticated, or authentication is off.
+    /// Whether the client may send commands: it is authenticated, or needs no password.
     pub(super) fn is_known(&self) -> bool {
-        self.user.is_some() || self.server.options.users.is_none()
+        self.login.is_some() || self.server.options.users.table().anonymous().is_some()
     }
 
     /// The largest command that the client may send now.
@@ -150,16 +157,16 @@ impl<K: RedisKv> RespSession<K> {
         }
     }
 
-    /// The client as leaders see it: without the hashes of its tokens.
+    /// The client as leaders see it.
     fn sender(&self) -> Arc<RedisClient> {
-        let user = self.user().map(|user| User { token_hashes: Vec::new(), ..user.clone() });
+        let user = self.shared_user();
         let value_bytes_max = self.server.options.max_value_bytes;
         Arc::new(RedisClient { user, value_bytes_max, is_importing: self.is_importing })
     }
 
-    /// Fails if the client may not change process-wide state.
-    fn check_admin(&self) -> Result<(), CommandError> {
-        Ok(self.user().map_or(Ok(()), |user| user.check_span(Right::Admin, &Span::default()))?)
+    /// Whether the client's rules allow a command or subcommand.
+    fn may_call(&self, command: &str) -> bool {
+        self.user().is_none_or(|user| user.check_command(command).is_ok())
     }
 
     /// The client's IP address.
@@ -169,9 +176,16 @@ impl<K: RedisKv> RespSession<K> {
 
     /// A current copy of the client's metadata.
     fn about(&self) -> ClientInfo {
-        let (user, database, protocol) = (self.user.clone(), self.database, self.protocol);
-        let (is_subscribed, is_tracking) = (self.is_subscribed(), self.caching.is_some());
-        ClientInfo { user, database, protocol, is_subscribed, is_tracking, ..self.about.clone() }
+        ClientInfo {
+            login: self.login.clone(),
+            database: self.database,
+            protocol: self.protocol,
+            subscriber: Arc::downgrade(&self.subscriber),
+            is_subscribed: self.is_subscribed(),
+            is_tracking: self.caching.is_some(),
+            is_monitor: self.monitor.is_some(),
+            ..self.about.clone()
+        }
     }
 
     /// Publishes the client's metadata for `CLIENT LIST`.
@@ -196,11 +210,11 @@ impl<K: RedisKv> RespSession<K> {
     }
 
     pub(super) fn user(&self) -> Option<&User> {
-        self.user.as_deref()
+        self.login.as_ref()?.user().map(Arc::as_ref)
     }
 
     pub(super) fn shared_user(&self) -> Option<Arc<User>> {
-        self.user.clone()
+        self.login.as_ref()?.user().cloned()
     }
 
     fn renew_deadline(&mut self, now: Instant) {
@@ -209,7 +223,7 @@ impl<K: RedisKv> RespSession<K> {
         }
     }
 
-    /// The command of a call, if the client may call it.
+    /// The command of a call, if it is valid now.
     fn find(&self, args: &Argv) -> Result<&'static Command, CommandError> {
         let command = args.command().ok_or_else(|| {
             if let Some(explained) = unsupported::explain(args) {
@@ -227,9 +241,6 @@ impl<K: RedisKv> RespSession<K> {
             ))
         })?;
         command.check_arity(args)?;
-        if !self.is_known() && !matches!(command.name, "auth" | "hello" | "quit" | "reset") {
-            return Err(CommandError::Refused("NOAUTH Authentication required.".into()));
-        }
         if self.only_listens()
             && !command.name.ends_with("subscribe")
             && !matches!(command.name, "ping" | "quit" | "reset")
@@ -247,8 +258,8 @@ impl<K: RedisKv> RespSession<K> {
         let (call, server) = (LocalCall { args }, &self.server);
         match command.name {
             "asking" => Ok(Reply::OK),
-            "acl" => self.acl(&call),
-            "auth" => self.auth(&call),
+            "acl" => self.acl(&call).await,
+            "auth" => self.auth(&call).await,
             "client" if call.is(1, "tracking") => self.set_tracking(&call).await,
             "client" => self.client(&call),
             "cluster" => server.discovery.cluster(&*server.kv, &self.about.endpoint, &call),
@@ -257,13 +268,12 @@ impl<K: RedisKv> RespSession<K> {
             "dbsize" => self.count().await,
             "flushall" | "flushdb" => self.flush_keys(args).await,
             "function" => self.function(&call).await,
-            "hello" => self.hello(&call),
+            "hello" => self.hello(&call).await,
             "info" => Ok(Reply::bulk(server.info(&call, self.user(), &self.about.endpoint).await)),
             "keys" => self.keys(call.arg(1)?).await,
             "module" if call.is(1, "list") => Ok(Reply::Array(Vec::new())),
             "module" => Err(call.unknown_subcommand()),
             "monitor" => {
-                self.check_admin()?;
                 self.monitor.get_or_insert_with(|| server.activity.monitor());
                 Ok(Reply::OK)
             }

@@ -15,6 +15,7 @@ use crate::types::http::members::MemberChange;
 use crate::types::ids::{Index, RequestId};
 use crate::types::kv::consistency::Consistency;
 use crate::types::kv::scan::{Found, GroupScan, Scan};
+use crate::users::StoredUsers;
 
 /// A request to a group.
 pub(crate) trait Call: Sync {
@@ -272,6 +273,29 @@ impl Call for Propose<'_> {
 
     fn reply(response: Response) -> Option<Result<(Index, Outcome), Error>> {
         if let Response::Proposed(result) = response { Some(result) } else { None }
+    }
+}
+
+/// Reads the users, if they are newer than a known version.
+pub(crate) struct ReadUsers {
+    pub(crate) known: u64,
+    pub(crate) consistency: Consistency,
+}
+
+impl Call for ReadUsers {
+    type Reply = Option<StoredUsers>;
+
+    fn kind(&self) -> RequestKind {
+        RequestKind::read(self.consistency)
+    }
+
+    fn request(&self, attempt: Attempt) -> Request {
+        let Self { known, consistency } = *self;
+        Request::Users { known, consistency, timeout_ms: attempt.timeout_ms }
+    }
+
+    fn reply(response: Response) -> Option<Result<Self::Reply, Error>> {
+        if let Response::Users(result) = response { Some(result) } else { None }
     }
 }
 

@@ -208,6 +208,10 @@ impl Commands {
         }
         let text = "Wrong number of args calling Redis command from script";
         command.check_arity(&args).map_err(|_| CommandError::error(text))?;
+        if let Some(Err(denial)) = user.map(|user| user.check_call(command, &args)) {
+            denial.log("lua", format!("cmd=eval user={}", denial.user));
+            return Err(CommandError::error(format!("ACL failure in script: {}", denial.brief())));
+        }
         if !matches!(command.run, Run::Function(_)) {
             return self.execute_here(command, &args, user, deadline).map(PreparedCall::Reply);
         }

@@ -63,7 +63,7 @@ impl AsyncScript {
         let permit = if host::is_simulated() { None } else { RUNNING.acquire().await.ok() };
         // The compiler can't be interrupted. Simulations have no threads, and no scripts for them.
         if host::is_simulated() || !needs_thread && script.is_compiled() {
-            let environment = ScriptContext { user: client.user.as_ref(), seed, deadline };
+            let environment = ScriptContext { user: client.user.as_deref(), seed, deadline };
             let started = start(&script, call, &environment);
             return Self(started.map_or_else(ScriptRunner::Failed, |(started, commands)| {
                 let (started, thread) = (Some(started), None);
@@ -82,7 +82,7 @@ impl AsyncScript {
         let ((sender, events), (replies, mut receiver)) = (mpsc::channel(1), mpsc::channel(1));
         let call = call.clone();
         tokio::task::spawn_blocking(move || {
-            let environment = ScriptContext { user: client.user.as_ref(), seed, deadline };
+            let environment = ScriptContext { user: client.user.as_deref(), seed, deadline };
             let mut execute = |_, call, allows_oom| {
                 sender.blocking_send(ScriptEvent::Call(call, allows_oom)).ok();
                 receiver.blocking_recv().ok_or(Abort::Timeout)
@@ -135,7 +135,7 @@ impl Coroutine {
         let outcome = loop {
             let prepared = match self.advance(&started, reply.as_ref()) {
                 Ok(Resumed::Called(values)) => {
-                    self.commands.prepare(&started.vm.lua, values, self.client.user.as_ref())
+                    self.commands.prepare(&started.vm.lua, values, self.client.user.as_deref())
                 }
                 Ok(Resumed::Ended(outcome)) => break Ok(outcome),
                 Err(error) => Err(error),

@@ -82,6 +82,11 @@ async fn run(
             permits: ConnectionLimiter::of_process().peers(),
         };
         let shard = Arc::new(ForwardingReplica::new(replica.clone(), stopping.clone()));
+        port.api.users.adopt(&replica.users())?;
+        // A port with a coordinator gets its users from the whole ring.
+        if port.site.redis().is_none() {
+            port.api.users.set_store(Arc::<ForwardingReplica>::downgrade(&shard));
+        }
         port.site.mount(base, replica_router(shard, api, rpc));
         let (member, data) = (&replica.group.me, options.data.display());
         tracing::info!(node = %member.node, url = %member.url, %data, "replica serves");

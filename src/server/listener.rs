@@ -1,4 +1,4 @@
-//! A port that a server listens on, with its TLS and its users.
+//! A port that a server listens on, with its TLS.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -24,7 +24,6 @@ pub(super) struct BoundPort {
     pub(super) socket: TcpListener,
     /// If it is set, the port refuses connections without TLS.
     pub(super) tls: Option<Tls>,
-    pub(super) users: Option<Arc<Users>>,
     /// Whether requests must name an IP address or `localhost`.
     pub(super) is_local: bool,
 }
@@ -34,24 +33,17 @@ impl BoundPort {
     pub(super) async fn bind(options: &ServerOptions) -> anyhow::Result<Self> {
         open_files::raise_limit();
         let tls = options.tls.as_ref().map(Tls::load).transpose()?;
-        let users = options.users.clone().map(Users::open).transpose();
-        let users = users.map_err(anyhow::Error::msg)?.map(Arc::new);
         let secrets = options.tls.iter().map(|files| &files.key).chain(&options.users);
         secrets.for_each(|path| warn_of_exposure(path));
-        let is_local = users.is_none() && tls.is_none() && !options.any_host;
+        let is_local = options.users.is_none() && tls.is_none() && !options.any_host;
         let socket = listen(SocketAddr::new(options.listen, options.port)).await?;
-        Ok(Self { socket, tls, users, is_local })
+        Ok(Self { socket, tls, is_local })
     }
 
-    /// Listens on another port of the same address, with the same TLS and users.
+    /// Listens on another port of the same address, with the same TLS.
     pub(super) async fn sibling(&self, port: u16) -> anyhow::Result<Self> {
         let socket = listen(SocketAddr::new(self.socket.local_addr()?.ip(), port)).await?;
-        Ok(Self {
-            socket,
-            tls: self.tls.clone(),
-            users: self.users.clone(),
-            is_local: self.is_local,
-        })
+        Ok(Self { socket, tls: self.tls.clone(), is_local: self.is_local })
     }
 
     /// The connections to other processes.

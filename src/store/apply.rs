@@ -84,7 +84,11 @@ pub fn apply_command(state: &mut State, command: &RaftCommand) -> Outcome {
         Action::Commit(commit) => apply_commit(state, commit, command.ts),
         Action::Prepare(txn, prepared) => state.open_txns.prepare(*txn, Arc::clone(prepared)),
         Action::EndTxn(step) | Action::EndTxnAfter(step, _) => return end_txn(state, step),
-        Action::After(_) => {}
+        Action::ChangeUsers(users) => done = ring::change_users(state, users),
+        Action::CopyUsers(users) if users.version > state.users.version => {
+            state.users = users.clone()
+        }
+        Action::After(_) | Action::CopyUsers(_) => {}
         Action::CreateGroup { group, name } => done = ring::create_group(state, *group, name),
         Action::Claim(claim) => done = ring::take_claim(state, claim),
         Action::ChangeRing(topology) => done = ring::change_ring(state, topology),

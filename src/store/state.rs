@@ -34,6 +34,7 @@ use crate::types::ring::hash::Token;
 use crate::types::ring::partitioner::Partitioner;
 use crate::types::ring::ranges;
 use crate::types::ring::topology::{Claim, WrongShard};
+use crate::users::StoredUsers;
 
 /// The most that an item takes in a snapshot besides its key and value, in bytes.
 const RECORD_OVERHEAD_BYTES: u64 = 48;
@@ -67,6 +68,8 @@ pub struct State {
     pub clock: TimestampMs,
     /// The entries of other groups that the transactions and moves so far depend on.
     pub dependencies: Arc<Predecessors>,
+    /// The users of the cluster.
+    pub users: StoredUsers,
     /// The results of writes that may be retried, for deduplication.
     pub dedup: Dedup,
     /// Open cross-shard transactions and their key locks.
@@ -313,13 +316,14 @@ impl State {
             floors,
             clock,
             dependencies,
+            users,
             dedup,
             open_txns,
             map,
             changes: _,
         } = self;
         let (claim, version_floor) = ((claim, moves), (version_floor, floors));
-        let records = (dedup.hash(), open_txns.hash(), dependencies);
+        let records = (dedup.hash(), open_txns.hash(), dependencies, users);
         let rest =
             (head, membership, group, level, claim, confirmed, version_floor, clock, records);
         StateHash(hash_with_seed(map.hash(), &rest))

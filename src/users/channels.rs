@@ -1,11 +1,10 @@
-//! Rights on channels. Each message is about one key, and needs a right on it:
+//! Keyspace events. Each is about one key, and needs a right on it besides that on its channel:
 //!
 //! | channel | key |
 //! |---|---|
 //! | `__keyspace@0__:shop:1` | `shop:1` in database 0 |
 //! | `__keyevent@0__:set` | the key in the message |
 //! | any other that begins with `__key` | all keys, because a pattern could take it for an event |
-//! | `news` | `news` in database 0 |
 //!
 //! So a user can forge only the events of keys that they may write anyway.
 
@@ -15,16 +14,17 @@ use keyspace::redis::names;
 
 use crate::limits::KEY_BYTES_MAX;
 use crate::types::kv::scan::Span;
-use crate::users::rights::{Right, User};
+use crate::users::commands::Right;
+use crate::users::user::User;
 
 /// The channels of keyspace events begin with this.
 pub(crate) const EVENTS: &[u8] = b"__key";
 /// The longest channel, in bytes: that of the events of the longest key.
 pub(crate) const CHANNEL_BYTES_MAX: usize = "__keyspace@15__:".len() + KEY_BYTES_MAX;
 
-/// What a channel, or the literal prefix of a pattern, says about keys.
-pub(crate) enum Subject<'a> {
-    /// A database, and the name of a key or its beginning.
+/// What a channel of events says about keys.
+enum Subject<'a> {
+    /// A database, and the name of a key.
     Name(u8, &'a [u8]),
     /// Each message names a key of this database.
     Payload(u8),
@@ -33,15 +33,13 @@ pub(crate) enum Subject<'a> {
 }
 
 impl<'a> Subject<'a> {
-    pub(crate) fn of(channel: &'a [u8]) -> Self {
+    fn of(channel: &'a [u8]) -> Self {
         let event = |start: &[u8]| {
             let rest = channel.strip_prefix(start)?;
             let (number, rest) = rest.split_at(rest.iter().position(|byte| *byte == b'_')?);
             Some((names::database(number).ok()?, rest.strip_prefix(b"__:")?))
         };
-        if !channel.starts_with(EVENTS) {
-            Self::Name(0, channel)
-        } else if let Some((database, name)) = event(b"__keyspace@") {
+        if let Some((database, name)) = event(b"__keyspace@") {
             Self::Name(database, name)
         } else if let Some((database, _)) = event(b"__keyevent@") {
             Self::Payload(database)
@@ -51,7 +49,7 @@ impl<'a> Subject<'a> {
     }
 }
 
-/// Fails if the channel is too long, or if the user may not publish the message.
+/// Fails if the channel is too long, or if the user would forge an event.
 pub(crate) fn check_publish(user: Option<&User>, message: &Message) -> Result<(), CommandError> {
     check_channel(&message.channel)?;
     user.map_or(Ok(()), |user| check_message(user, Right::Write, message))
@@ -63,6 +61,9 @@ pub(crate) fn check_message(
     right: Right,
     message: &Message,
 ) -> Result<(), CommandError> {
+    if !message.channel.starts_with(EVENTS) {
+        return Ok(());
+    }
     let key = match Subject::of(&message.channel) {
         Subject::Name(database, name) => names::key(database, name).ok(),
         Subject::Payload(database) if message.data.len() <= KEY_BYTES_MAX => {
@@ -71,8 +72,8 @@ pub(crate) fn check_message(
         Subject::Payload(_) | Subject::Unknown => None,
     };
     Ok(match key {
-        Some(key) => user.check_key(right, &key),
-        None => user.check_span(right, &Span::default()),
+        Some(key) => user.check_key(&[], right, &key),
+        None => user.check_span(&[], right, &Span::default()),
     }?)
 }
 

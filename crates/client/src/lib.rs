@@ -38,6 +38,7 @@ mod scan;
 pub mod tls;
 mod token;
 mod txn;
+mod users;
 mod watch;
 
 use std::collections::BTreeMap;

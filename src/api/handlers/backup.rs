@@ -10,6 +10,7 @@ use std::sync::{Arc, LazyLock};
 use axum::body::{Body, Bytes};
 use axum::http::{Method, StatusCode};
 use axum::response::Response;
+use futures::StreamExt;
 use futures::stream::try_unfold;
 use keyspace::collections::PageBounds;
 use serde::Serialize;
@@ -18,10 +19,10 @@ use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::api::body;
-use crate::api::handlers::txn::check_ops;
 use crate::api::query::ApiCall;
 use crate::api::response::{json, no_body, plain, set_index, to_json};
-use crate::api::sender::{acquire, log_change};
+use crate::api::rights;
+use crate::api::sender::{acquire, current_login, current_user, log_change};
 use crate::api::state::{Api, ask};
 use crate::backend::{GroupBackup, Kv};
 use crate::backend::{Permit, Pool, RECEIVED};
@@ -55,7 +56,7 @@ static BACKUPS: LazyLock<Pool> =
 
 pub(crate) async fn backup<K: Kv>(api: Arc<Api<K>>, call: ApiCall) -> Result<Response, Error> {
     let span = Span::of_prefix(call.query.bound("prefix")?.as_bytes());
-    let kv = api.allow(|user| user.check_span(Right::Read, &span))?;
+    let kv = api.allow(|user| rights::LIST_VALUES.on_span(user, &span))?;
     let permit = acquire(&BACKUPS, 1)?;
     let groups = ask(call.query.deadline, |deadline| start(&*kv, &span, deadline)).await?;
     let states = groups.iter().map(|group| &group.start.state);
@@ -64,8 +65,13 @@ pub(crate) async fn backup<K: Kv>(api: Arc<Api<K>>, call: ApiCall) -> Result<Res
     let body = if call.request.method() == Method::HEAD {
         no_body()
     } else {
-        let file = BackupDownload::new(groups, api.options.stopping.clone(), permit);
-        Body::from_stream(try_unfold(file, BackupDownload::next))
+        let users = &api.options.users;
+        let is_admin = current_user().is_none_or(|user| rights::admin(&user).is_ok());
+        let has_users = is_admin && span == Span::default() && users.version() > 0;
+        let lines = if has_users { users.table().lines() } else { Vec::new() };
+        let revoked = users.until_changed(current_login());
+        let file = BackupDownload::new(groups, lines, api.options.stopping.clone(), permit);
+        Body::from_stream(try_unfold(file, BackupDownload::next).take_until(revoked))
     };
     let mut response = plain(StatusCode::OK, CONTENT_LINES, body);
     set_index(response.headers_mut(), &at);
@@ -97,13 +103,19 @@ struct BackupDownload {
 }
 
 impl BackupDownload {
-    fn new(groups: Vec<GroupBackup>, stopping: CancellationToken, permit: Permit) -> Self {
+    fn new(
+        groups: Vec<GroupBackup>,
+        users: Vec<String>,
+        stopping: CancellationToken,
+        permit: Permit,
+    ) -> Self {
         let header = BackupHeader {
             format: BACKUP_FORMAT.to_owned(),
             cluster: groups.first().and_then(|group| group.start.cluster),
             ts: SystemClock.now_ms(),
             groups: groups.iter().map(|group| group.start.state.clone()).collect(),
             rules: groups.first().map(|group| group.start.rules.clone()).unwrap_or_default(),
+            users,
         };
         let keys = header.groups.iter().map(|group| group.keys).sum();
         let (groups, digest) = (groups.into(), Some(Checksum::default()));
@@ -228,9 +240,9 @@ pub(crate) async fn restore<K: Kv>(api: Arc<Api<K>>, call: ApiCall) -> Result<Re
     let kv = api.allow(|user| {
         if versions.is_some() {
             // This raises the versions of all keys.
-            user.check_span(Right::Admin, &Span::default())?;
+            rights::admin(user)?;
         }
-        check_ops(user, &ops)
+        rights::check_ops(user, &ops)
     })?;
     let mut restored = RestoredBody { ok: true, ..RestoredBody::default() };
     let mut at = Vec::new();

@@ -11,6 +11,7 @@ use axum::response::Response;
 use crate::api::error::invalid;
 use crate::api::query::{ApiCall, QueryParams};
 use crate::api::response::{json, plain, set_index, set_lag};
+use crate::api::rights;
 use crate::api::sender::{current_user, log_change};
 use crate::api::state::{Api, ask};
 use crate::backend::Kv;
@@ -52,7 +53,9 @@ async fn scan<K: Kv>(
     hash: u64,
 ) -> Result<Response, Error> {
     let consistency = query.consistency()?;
-    let kv = api.allow(|user| user.check_span(Right::Read, &span))?;
+    let has_values = matches!(want, Want::Page { keys_only: false, .. });
+    let needs = if has_values { rights::LIST_VALUES } else { rights::LIST_KEYS };
+    let kv = api.allow(|user| needs.on_span(user, &span))?;
     let request = Scan { span, want, consistency };
     let _permit = api.options.scans.acquire(current_user().as_deref(), query.deadline).await?;
     let scanned = ask(query.deadline, |deadline| kv.scan(request, deadline)).await?;
@@ -82,7 +85,7 @@ pub(crate) async fn delete<K: Kv>(api: Arc<Api<K>>, call: ApiCall) -> Result<Res
         (true, true) | (false, false) => {}
     }
     let span = Span::of_prefix(prefix.as_bytes());
-    let kv = api.allow(|user| user.check_span(Right::Admin, &span))?;
+    let kv = api.allow(|user| rights::DELETE_KEYS.on_span(user, &span))?;
     let delete = ClientWrite::delete(span);
     let _permit = api.options.scans.acquire(current_user().as_deref(), call.query.deadline).await?;
     log_change("many keys", &delete);

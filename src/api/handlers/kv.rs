@@ -11,6 +11,7 @@ use crate::api::body;
 use crate::api::headers::{condition, if_none_match, min_indexes, value_kind};
 use crate::api::query::ApiCall;
 use crate::api::response::{empty, json, plain, set_etag, set_index, set_lag, write_body};
+use crate::api::rights;
 use crate::api::sender::{acquire, idempotency_key};
 use crate::api::state::{Api, ask};
 use crate::backend::Kv;
@@ -47,10 +48,10 @@ struct KeyWriteRequest<'a, K> {
 }
 
 impl<'a, K: Kv> KeyWriteRequest<'a, K> {
-    fn of(api: &'a Api<K>, call: &ApiCall) -> Result<Self, Error> {
+    fn of(api: &'a Api<K>, call: &ApiCall, needs: rights::Needs) -> Result<Self, Error> {
         let (key, headers) = (call.query.key()?, call.request.headers());
         Ok(Self {
-            kv: api.allow(|user| user.check_key(Right::Write, &key))?,
+            kv: api.allow(|user| needs.on_key(user, &key))?,
             key,
             condition: condition(headers)?,
             write_id: idempotency_key(headers)?,
@@ -94,7 +95,7 @@ fn written(at: &GroupIndex, body: &WriteBody) -> Response {
 
 pub(crate) async fn put<K: Kv>(api: Arc<Api<K>>, call: ApiCall) -> Result<Response, Error> {
     let (ttl_ms, kind) = (call.query.ttl_ms()?, value_kind(call.request.headers())?);
-    let target = KeyWriteRequest::of(&api, &call)?;
+    let target = KeyWriteRequest::of(&api, &call, rights::PUT)?;
     let max = api.options.max_value_bytes;
     let body = body::read(call.request.into_body(), max, &RECEIVED, target.deadline).await?;
     let value = Value::new(kind, body.data)?;
@@ -103,7 +104,7 @@ pub(crate) async fn put<K: Kv>(api: Arc<Api<K>>, call: ApiCall) -> Result<Respon
 
 pub(crate) async fn touch<K: Kv>(api: Arc<Api<K>>, call: ApiCall) -> Result<Response, Error> {
     let write = Write::Touch { lifetime: call.query.new_ttl_ms()?.into() };
-    KeyWriteRequest::of(&api, &call)?.write(write).await
+    KeyWriteRequest::of(&api, &call, rights::TOUCH)?.write(write).await
 }
 
 pub(crate) async fn incr<K: Kv>(api: Arc<Api<K>>, call: ApiCall) -> Result<Response, Error> {
@@ -114,22 +115,23 @@ pub(crate) async fn incr<K: Kv>(api: Arc<Api<K>>, call: ApiCall) -> Result<Respo
         let by = call.query.number("by")?.unwrap_or(1.0);
         let by = Score::new(by).filter(|by| by.get().is_finite());
         let by = by.ok_or_else(|| invalid("by", "expected a finite number"))?;
-        return KeyWriteRequest::of(&api, &call)?.add_to_score(member, by).await;
+        return KeyWriteRequest::of(&api, &call, rights::ADD_SCORE)?.add_to_score(member, by).await;
     }
     let by = call.query.number("by")?.unwrap_or(1);
     let write = Write::Add { by, ttl_ms: call.query.ttl_ms()? };
-    KeyWriteRequest::of(&api, &call)?.write(write).await
+    KeyWriteRequest::of(&api, &call, rights::ADD)?.write(write).await
 }
 
 pub(crate) async fn delete<K: Kv>(api: Arc<Api<K>>, call: ApiCall) -> Result<Response, Error> {
-    KeyWriteRequest::of(&api, &call)?.write(Write::Delete).await
+    KeyWriteRequest::of(&api, &call, rights::DELETE)?.write(Write::Delete).await
 }
 
 pub(crate) async fn get<K: Kv>(api: Arc<Api<K>>, call: ApiCall) -> Result<Response, Error> {
     let (query, headers) = (&call.query, call.request.headers());
     let (key, raw, consistency) = (query.key()?, query.flag("raw")?, query.consistency()?);
     let known = if_none_match(headers)?;
-    let kv = api.allow(|user| user.check_key(Right::Read, &key))?;
+    let needs = if query.has("top") { rights::TOP } else { rights::GET };
+    let kv = api.allow(|user| needs.on_key(user, &key))?;
     let from = query.number("from")?.unwrap_or(0);
     if let Some(count) = query.number("top")? {
         if raw || from > 0 {

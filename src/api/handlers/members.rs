@@ -8,6 +8,7 @@ use axum::response::Response;
 use crate::api::error::invalid;
 use crate::api::query::{ApiCall, QueryParams};
 use crate::api::response::json;
+use crate::api::rights;
 use crate::api::sender::{acquire, log_change};
 use crate::api::state::{Api, ask};
 use crate::backend::Kv;
@@ -27,7 +28,7 @@ pub(crate) async fn list<K: Kv>(api: Arc<Api<K>>, call: ApiCall) -> Result<Respo
 pub(crate) async fn change<K: Kv>(api: Arc<Api<K>>, call: ApiCall) -> Result<Response, Error> {
     let change = parse(&call.query)?;
     let group = call.query.text("group").map(str::to_owned);
-    let kv = api.allow(|user| user.check_span(Right::Admin, &Span::default()))?;
+    let kv = api.allow(rights::admin)?;
     let _permit = acquire(&api.requests, 1)?;
     log_change("the members", &change);
     let changing = ask(call.query.deadline, |deadline| kv.change_members(change, group, deadline));

@@ -9,4 +9,5 @@ pub(super) mod ring;
 pub(super) mod status;
 pub(super) mod txn;
 pub(super) mod upgrade;
+pub(super) mod users;
 pub(super) mod watch;

@@ -8,7 +8,8 @@ use axum::response::Response;
 use crate::api::error::invalid;
 use crate::api::query::ApiCall;
 use crate::api::response::json;
-use crate::api::sender::{acquire, log_change};
+use crate::api::rights;
+use crate::api::sender::{acquire, current_user, log_change};
 use crate::api::state::{Api, ask};
 use crate::backend::CoordinatorApi;
 use crate::types::error::Error;
@@ -25,8 +26,7 @@ pub(crate) async fn show<C: CoordinatorApi>(
     let kv = api.allow(|_any| Ok(()))?;
     let mut ring = ask(call.query.deadline, |deadline| kv.ring(deadline)).await?;
     // Suggested rules contain prefixes of keys.
-    ring.advice
-        .take_if(|_| api.allow(|user| user.check_span(Right::Read, &Span::default())).is_err());
+    ring.advice.take_if(|_| current_user().is_some_and(|user| !user.reads_all_keys()));
     Ok(json(StatusCode::OK, &ring))
 }
 
@@ -35,7 +35,7 @@ pub(crate) async fn change<C: CoordinatorApi>(
     call: ApiCall,
 ) -> Result<Response, Error> {
     let change = requested_change(&call)?;
-    let kv = api.allow(|user| user.check_span(Right::Admin, &Span::default()))?;
+    let kv = api.allow(rights::admin)?;
     let _permit = acquire(&api.requests, 1)?;
     log_change("the ring", &change);
     let ring = ask(call.query.deadline, |deadline| kv.change_ring(change, deadline)).await?;

@@ -13,6 +13,7 @@ use crate::api::body;
 use crate::api::error::{RequestAccess, describe, error_body};
 use crate::api::query::ApiCall;
 use crate::api::response::{plain, set_index, to_json, write_body};
+use crate::api::rights;
 use crate::api::sender::{acquire, idempotency_key};
 use crate::api::state::{Api, ask};
 use crate::backend::Kv;
@@ -55,10 +56,15 @@ async fn parse<T: DeserializeOwned, K>(
 pub(crate) async fn txn<K: Kv>(api: Arc<Api<K>>, call: ApiCall) -> Result<Response, Error> {
     let parsed = parse::<TxnBody, K>(&api, call).await?;
     let txn = parsed.body.parse(api.options.max_value_bytes)?;
-    let kv = api.allow(|user| {
-        // Comparisons reveal values, as reads do.
-        txn.keys().try_for_each(|key| user.check_key(Right::Read, key))?;
-        txn.writes().try_for_each(|(key, _)| user.check_key(Right::Write, key))
+    let kv = api.allow(|user| match &txn {
+        Txn::Batch { ops } => rights::check_ops(user, ops),
+        Txn::Atomic { compare, then, otherwise } => {
+            user.check_command("multi")?;
+            // Comparisons reveal values, as reads do.
+            compare.iter().try_for_each(|compare| rights::GET.on_key(user, &compare.key))?;
+            rights::check_ops(user, then)?;
+            rights::check_ops(user, otherwise)
+        }
     })?;
     let writes = !txn.only_reads();
     let [then, otherwise] = match &txn {
@@ -82,7 +88,7 @@ pub(crate) async fn txn<K: Kv>(api: Arc<Api<K>>, call: ApiCall) -> Result<Respon
 pub(crate) async fn batch<K: Kv>(api: Arc<Api<K>>, call: ApiCall) -> Result<Response, Error> {
     let parsed = parse::<BatchBody, K>(&api, call).await?;
     let ops = parsed.body.parse(api.options.max_value_bytes)?;
-    let kv = api.allow(|user| check_ops(user, &ops))?;
+    let kv = api.allow(|user| rights::check_ops(user, &ops))?;
     let (kinds, write_id) =
         (OpKind::of(&ops), parsed.write_id.map(|write_id| write_id.for_parts_of(&ops)));
     let writes = kinds.iter().any(|kind| *kind != OpKind::Read);
@@ -90,14 +96,6 @@ pub(crate) async fn batch<K: Kv>(api: Arc<Api<K>>, call: ApiCall) -> Result<Resp
     let batched = reply.map_err(|error| settle(error, writes))?;
     let results = render(kinds, batched.results.into_iter());
     Ok(respond([br#"{"results":["#, &results[..], b"]}"].concat(), &batched.at))
-}
-
-/// Whether a user may execute the operations of a batch.
-pub(crate) fn check_ops(user: &User, ops: &[Op]) -> Result<(), Error> {
-    ops.iter().try_for_each(|op| match op {
-        Op::Get { key } | Op::Top { key, .. } => user.check_key(Right::Read, key),
-        Op::Write { key, .. } => user.check_key(Right::Write, key),
-    })
 }
 
 /// An operation that only reads has no unknown outcome.

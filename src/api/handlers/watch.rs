@@ -14,6 +14,7 @@ use axum::http::header::CACHE_CONTROL;
 use axum::http::{HeaderMap, HeaderValue, Method, StatusCode};
 use axum::response::Response;
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use futures::{StreamExt, stream};
 use tokio_util::sync::CancellationToken;
 
@@ -21,7 +22,8 @@ use crate::api::error::invalid;
 use crate::api::headers::positions;
 use crate::api::query::{ApiCall, QueryParams};
 use crate::api::response::{no_body, plain, set_index};
-use crate::api::sender::{acquire, current_user};
+use crate::api::rights;
+use crate::api::sender::{acquire, current_login};
 use crate::api::state::{Api, ask};
 use crate::backend::Kv;
 use crate::backend::Permit;
@@ -57,8 +59,8 @@ async fn open<K: Kv>(api: Arc<Api<K>>, call: ApiCall) -> Result<Response, Error>
     };
     let kv = api.allow(|user| {
         watch.filters.iter().try_for_each(|filter| match filter {
-            Filter::Key(key) => user.check_key(Right::Read, key),
-            Filter::Prefix(_) => user.check_span(Right::Read, &filter.span()),
+            Filter::Key(key) => rights::WATCH.on_key(user, key),
+            Filter::Prefix(_) => rights::WATCH.on_span(user, &filter.span()),
         })
     })?;
     let permits = [acquire(&api.options.watches, watch.filters.len())?, acquire(&api.watches, 1)?];
@@ -71,8 +73,8 @@ async fn open<K: Kv>(api: Arc<Api<K>>, call: ApiCall) -> Result<Response, Error>
     let body = if request.method() == Method::HEAD {
         no_body()
     } else {
-        let user = api.options.users.clone().zip(current_user());
-        events(watcher, api.options.stopping.clone(), user, permits)
+        let revoked = Box::pin(api.options.users.until_changed(current_login()));
+        events(watcher, api.options.stopping.clone(), revoked, permits)
     };
     let mut response = stream(body);
     set_index(response.headers_mut(), &at);
@@ -108,23 +110,22 @@ fn since(query: &QueryParams, headers: &HeaderMap) -> Result<Option<Since>, Erro
 fn events(
     watcher: Watcher,
     stopping: CancellationToken,
-    user: Option<(Arc<Users>, Arc<User>)>,
+    revoked: BoxFuture<'static, ()>,
     permits: [Permit; 2],
 ) -> Body {
     let start = vec![position(&watcher.resume())];
-    let events = stream::unfold(Some((watcher, stopping, user, permits)), async |state| {
-        let (mut watcher, stopping, user, permits) = state?;
+    let events = stream::unfold(Some((watcher, stopping, revoked, permits)), async |state| {
+        let (mut watcher, stopping, mut revoked, permits) = state?;
         let next = tokio::select! {
             biased;
             () = stopping.cancelled() => Err(STOPPING.to_owned()),
+            () = &mut revoked => Err("the rights of the user have changed".to_owned()),
             next = watcher.next() => next,
         };
-        let is_allowed = user.as_ref().is_none_or(|(users, user)| users.has(user));
-        let next = next.and_then(|next| {
-            if is_allowed { Ok(next) } else { Err("the rights of the user have changed".into()) }
-        });
         Some(match next {
-            Ok(notification) => (render(&notification), Some((watcher, stopping, user, permits))),
+            Ok(notification) => {
+                (render(&notification), Some((watcher, stopping, revoked, permits)))
+            }
             Err(reason) => (vec![format!(": {reason}\n\n").into()], None),
         })
     });

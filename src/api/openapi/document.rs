@@ -15,6 +15,7 @@ use crate::types::code::Code;
 use crate::types::http::members::{ChangeBody, MembersBody};
 use crate::types::http::ring::RingBody;
 use crate::types::http::txn::{BatchBody, TxnBody};
+use crate::types::http::users::{UserChangesBody, UsersBody};
 use crate::types::http::{
     CONTENT_BYTES, CONTENT_HTML, CONTENT_JSON, CONTENT_TEXT, ClusterBody, CountBody, DeletedBody,
     ErrorBody, GetBody, HealthBody, IndexBody, PATH_CLUSTER, PageBody, ReadyBody, ReplicaStatus,
@@ -173,6 +174,8 @@ fn response(description: &str, content: Option<Json>, headers: &[&str]) -> Json 
     ClusterBody,
     ReplicaStatus,
     TargetsBody,
+    UsersBody,
+    UserChangesBody,
     HealthBody,
     ReadyBody,
     MembersBody,

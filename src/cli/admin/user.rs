@@ -1,22 +1,33 @@
-//! `sage user`: the file of users, and their tokens.
+//! `sage user`: the users of a cluster, or of the file that seeds a new one.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use anyhow::{Context, ensure};
+use base64::Engine;
+use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use clap::{Args, Subcommand};
+use serde_json::json;
 
-use crate::cli::output::{print_line, remark, table};
-use crate::users::{self, Grant, Right, User};
+use crate::cli::args::RemoteArgs;
+use crate::cli::output::remark;
+use crate::client::ClientError;
+use crate::types::host;
+use crate::types::http::users::{UserChange, UsersBody};
+use crate::users::UserTable;
+use crate::users::seed::{self, Grant, UserRole};
+use crate::users::user::sha256;
 
-/// Manage the users of a cluster and their rights
+/// Manage users and their rights, as Redis's ACL command does
 #[derive(Args, Debug)]
 #[command(after_help = "\
-Example: a user who writes some keys, and one who may do everything
-  sage user add ci --prefix ci: --write
-  sage user add ann --all --admin
-  sage shard --users users.json --tls-cert m1.pem ...")]
+Example: create the first administrator, in a file that seeds a new cluster
+  sage user add ann --all --admin --users users.acl > ann.token
+  sage node --users users.acl --tls-cert m1.pem ...
+Example: add a user to the running cluster, and deny two commands
+  sage user add ci --prefix ci: --write --token-file ann.token
+  sage user set ci --token-file ann.token -- -keys -eval")]
 pub(crate) struct UserArgs {
     #[command(subcommand)]
     command: UserCommand,
@@ -25,203 +36,178 @@ pub(crate) struct UserArgs {
 #[derive(Subcommand, Debug)]
 enum UserCommand {
     Add(UserAddArgs),
-    Token(TokenArgs),
-    Remove(UserRemoveArgs),
-    /// List the users and their rights
-    List(FileArgs),
+    /// Create or change a user with the rules of ACL SETUSER
+    Set {
+        /// The name
+        name: String,
+        /// Such as `off`, `~cache:*` or `+@read`. Put `--` before rules that begin with a dash
+        #[arg(value_name = "RULE", required = true)]
+        rules: Vec<String>,
+        #[command(flatten)]
+        store: StoreArgs,
+    },
+    /// Print another token for a user. The old one stays valid until you run this with --drop-old
+    Token {
+        /// The name
+        name: String,
+        /// Remove all tokens and passwords except the newest, and make no new one
+        #[arg(long)]
+        drop_old: bool,
+        #[command(flatten)]
+        store: StoreArgs,
+    },
+    /// Remove a user, and end the user's connections
+    Remove {
+        /// The name
+        name: String,
+        #[command(flatten)]
+        store: StoreArgs,
+    },
+    /// List the users and their rules, as a file for --users
+    List(StoreArgs),
 }
 
 #[derive(Args, Debug)]
-struct FileArgs {
-    /// The file of users, for `--users` of all servers. Servers notice changes
-    #[arg(long, env = "SAGE_USERS", value_name = "FILE", default_value = "users.json")]
-    users: PathBuf,
+struct StoreArgs {
+    /// Use this file instead of a running cluster. It only seeds a new cluster
+    #[arg(long, value_name = "FILE")]
+    users: Option<PathBuf>,
+    #[command(flatten)]
+    remote: RemoteArgs,
 }
 
+/// Add a user, and print the token
 #[derive(Args, Debug)]
-struct KeysArgs {
-    /// The right for keys with this prefix
-    #[arg(long)]
-    prefix: Option<String>,
-    /// The right for all keys
-    #[arg(long, conflicts_with = "prefix")]
-    all: bool,
-}
-
-impl KeysArgs {
-    fn prefix(self) -> anyhow::Result<Option<String>> {
-        // An empty prefix is usually a variable that was not set.
-        ensure!(self.prefix.as_deref() != Some(""), "--prefix is empty; use --all for all keys");
-        Ok(self.prefix.or_else(|| self.all.then(String::new)))
-    }
-}
-
-/// Add a user and print the token, or give a user another right
-#[derive(Args, Debug)]
-#[expect(clippy::struct_excessive_bools, reason = "three flags of which one is given")]
+#[expect(clippy::struct_excessive_bools, reason = "flags")]
 struct UserAddArgs {
     /// The name
     name: String,
-    #[command(flatten)]
-    keys: KeysArgs,
+    /// Allow keys and channels with this prefix. Can be repeated
+    #[arg(long)]
+    prefix: Vec<String>,
+    /// Allow all keys and channels
+    #[arg(long, conflicts_with = "prefix")]
+    all: bool,
     /// Read, list, watch and back up keys. This is the default
     #[arg(long)]
     read: bool,
-    /// Also write keys
+    /// Also write keys, and publish
     #[arg(long, conflicts_with = "read")]
     write: bool,
-    /// Also delete many keys at once
+    /// Also delete many keys at once. With --all: do everything
     #[arg(long, conflicts_with_all = ["read", "write"])]
     admin: bool,
     #[command(flatten)]
-    file: FileArgs,
-}
-
-/// Print another token for a user. The old one stays valid until you run this with --drop-old
-#[derive(Args, Debug)]
-struct TokenArgs {
-    /// The name
-    name: String,
-    /// Remove all tokens except the newest, and make no new one
-    #[arg(long)]
-    drop_old: bool,
-    #[command(flatten)]
-    file: FileArgs,
-}
-
-/// Remove a user, or only one right with --prefix or --all
-#[derive(Args, Debug)]
-struct UserRemoveArgs {
-    /// The name
-    name: String,
-    #[command(flatten)]
-    keys: KeysArgs,
-    #[command(flatten)]
-    file: FileArgs,
+    store: StoreArgs,
 }
 
 impl UserArgs {
-    pub(crate) fn run(self) -> anyhow::Result<ExitCode> {
+    pub(crate) async fn run(self) -> anyhow::Result<ExitCode> {
+        let existing = |name| UserChange { name, exists: Some(true), ..UserChange::default() };
         match self.command {
-            UserCommand::Add(args) => {
-                let _lock = args.file.lock()?;
-                args.run()?;
+            UserCommand::Add(args) => args.store.add_token(args.change()?).await?,
+            UserCommand::Set { name, rules, store } => {
+                store.apply(UserChange { name, rules, ..UserChange::default() }).await?;
             }
-            UserCommand::Token(args) => {
-                let _lock = args.file.lock()?;
-                args.run()?;
+            UserCommand::Token { name, drop_old: false, store } => {
+                store.add_token(existing(name)).await?
             }
-            UserCommand::Remove(args) => {
-                let _lock = args.file.lock()?;
-                args.run()?;
+            UserCommand::Token { name, drop_old: true, store } => {
+                let table = store.read().await?;
+                let old =
+                    table.get(&name).into_iter().flat_map(|it| it.passwords.iter().rev().skip(1));
+                let rules = old.map(|hash| format!("!{hash}")).collect();
+                store.apply(UserChange { rules, ..existing(name) }).await?;
             }
-            UserCommand::List(file) => print_line(&rights(&file.read()?))?,
+            UserCommand::Remove { name, store } => {
+                store.apply(UserChange { delete: true, ..existing(name) }).await?;
+            }
+            UserCommand::List(store) => {
+                let body = UsersBody { users: store.read().await?.lines() };
+                store.remote.form.output.print(&body, |body| body.users.join("\n"))?;
+            }
         }
         Ok(ExitCode::SUCCESS)
     }
 }
 
-impl FileArgs {
-    /// Locks the file's directory against other commands. They replace the file, so the file itself
-    /// can't be locked.
-    fn lock(&self) -> anyhow::Result<File> {
-        let dir = self.users.parent().filter(|dir| !dir.as_os_str().is_empty());
-        let dir = dir.unwrap_or(Path::new("."));
-        let lock = File::open(dir).and_then(|dir| dir.lock().map(|()| dir));
-        lock.with_context(|| dir.display().to_string())
+impl UserAddArgs {
+    fn change(&self) -> anyhow::Result<UserChange> {
+        // HTTP's basic authentication ends the name there.
+        ensure!(!self.name.contains(':'), "a name must not contain a colon");
+        ensure!(self.all || !self.prefix.is_empty(), "use --prefix for some keys, or --all");
+        // An empty prefix is usually a variable that was not set.
+        ensure!(!self.prefix.contains(&String::new()), "--prefix is empty; use --all for all keys");
+        let role = match (self.admin, self.write) {
+            (true, _) => UserRole::Admin,
+            (false, true) => UserRole::Write,
+            (false, false) => UserRole::Read,
+        };
+        let prefixes = self.prefix.iter().cloned().chain(self.all.then(String::new));
+        let mut rules =
+            seed::rules(&prefixes.map(|prefix| Grant { prefix, role }).collect::<Vec<_>>());
+        rules.push("on".into());
+        Ok(UserChange { name: self.name.clone(), rules, delete: false, exists: Some(false) })
+    }
+}
+
+impl StoreArgs {
+    async fn read(&self) -> anyhow::Result<UserTable> {
+        match &self.users {
+            Some(file) => seed::read(file).map_err(anyhow::Error::msg),
+            None => parse(self.remote.client()?.users().await),
+        }
     }
 
-    fn read(&self) -> anyhow::Result<Vec<User>> {
-        users::read(&self.users).map_err(anyhow::Error::msg)
+    /// Applies a change that also adds a token of 256 random bits, and prints that.
+    async fn add_token(&self, mut change: UserChange) -> anyhow::Result<()> {
+        let bits: Vec<u8> = (0..4).flat_map(|_| host::random().to_le_bytes()).collect();
+        let token = BASE64_URL_SAFE_NO_PAD.encode(bits);
+        change.rules.push(format!("#{}", sha256(token.as_bytes())));
+        self.apply(change).await?;
+        self.remote.form.output.print(&json!({ "token": token }), |_| token.clone())
     }
 
-    /// Writes the file, and shows the rights that the user `changed` has now.
-    fn write(&self, users: &[User], changed: &str) -> anyhow::Result<()> {
-        users::write(&self.users, users).with_context(|| self.users.display().to_string())?;
-        if let Some(user) = users.iter().find(|user| user.name == changed) {
-            remark(&rights(std::slice::from_ref(user)));
+    /// Applies a change, and shows the user's rules after it.
+    async fn apply(&self, change: UserChange) -> anyhow::Result<()> {
+        let table = match &self.users {
+            Some(file) => change_file(file, &change)?,
+            None => parse(self.remote.client()?.change_users(std::slice::from_ref(&change)).await)?,
+        };
+        if let Some(account) = table.get(&change.name) {
+            let line = account.to_string();
+            let rules = line.split(' ').map(|it| if it.starts_with('#') { "#..." } else { it });
+            remark(&rules.collect::<Vec<_>>().join(" "));
+        }
+        if self.users.is_some() {
+            remark(
+                "this file only seeds a new cluster; to change a running one, leave out --users",
+            );
+        } else if table.anonymous().is_some() {
+            remark("clients need no password until you run `sage user set default off`");
         }
         Ok(())
     }
 }
 
-impl UserAddArgs {
-    fn run(self) -> anyhow::Result<()> {
-        let is_name = !self.name.is_empty() && !self.name.contains(':');
-        ensure!(is_name, "a name must not be empty or contain a colon");
-        let right = match (self.admin, self.write) {
-            (true, _) => Right::Admin,
-            (false, true) => Right::Write,
-            (false, false) => Right::Read,
-        };
-        let prefix = self.keys.prefix()?.context("use --prefix for some keys, or --all")?;
-        let grant = Grant { prefix, right };
-        let mut all = if self.file.users.exists() { self.file.read()? } else { Vec::new() };
-        if let Some(user) = all.iter_mut().find(|user| user.name == self.name) {
-            user.grants.retain(|old| old.prefix != grant.prefix);
-            user.grants.push(grant);
-            return self.file.write(&all, &self.name);
+fn parse(response: Result<UsersBody, ClientError>) -> anyhow::Result<UserTable> {
+    match response {
+        Ok(body) => UserTable::parse(&body.users.join("\n")).map_err(anyhow::Error::msg),
+        Err(error @ ClientError::Api { .. }) => Err(error.into()),
+        Err(error) => {
+            Err(error).context("this needs a running cluster, or --users FILE for a new one")
         }
-        let (mut user, token) = User::new(self.name.clone());
-        user.grants.push(grant);
-        all.push(user);
-        self.file.write(&all, &self.name)?;
-        print_line(&token)
     }
 }
 
-impl TokenArgs {
-    fn run(self) -> anyhow::Result<()> {
-        let mut all = self.file.read()?;
-        let user = find(&mut all, &self.name)?;
-        if self.drop_old {
-            user.token_hashes.drain(..user.token_hashes.len().saturating_sub(1));
-            return self.file.write(&all, &self.name);
-        }
-        let token = user.add_token();
-        self.file.write(&all, &self.name)?;
-        print_line(&token)
-    }
-}
-
-impl UserRemoveArgs {
-    fn run(self) -> anyhow::Result<()> {
-        let mut all = self.file.read()?;
-        let user = find(&mut all, &self.name)?;
-        if let Some(prefix) = self.keys.prefix()? {
-            let before = user.grants.len();
-            user.grants.retain(|grant| grant.prefix != prefix);
-            ensure!(user.grants.len() < before, "{} has no right for these keys", self.name);
-        } else {
-            all.retain(|user| user.name != self.name);
-        }
-        self.file.write(&all, &self.name)
-    }
-}
-
-fn find<'a>(users: &'a mut [User], name: &str) -> anyhow::Result<&'a mut User> {
-    let user = users.iter_mut().find(|user| user.name == name);
-    user.with_context(|| format!("there is no user {name}"))
-}
-
-/// A table with a line for each right.
-fn rights(users: &[User]) -> String {
-    let mut rows = Vec::new();
-    for user in users {
-        let tokens = match user.token_hashes.len() {
-            1 => String::new(),
-            several => format!("{several} tokens"),
-        };
-        let mut add = |right: &str, keys| {
-            rows.push(vec![user.name.clone(), right.into(), keys, tokens.clone()]);
-        };
-        for Grant { prefix, right } in &user.grants {
-            let keys = if prefix.is_empty() { "all keys".into() } else { format!("{prefix:?}") };
-            add(&format!("{right:?}").to_lowercase(), keys);
-        }
-        if user.grants.is_empty() {
-            add("no rights", String::new());
-        }
-    }
-    table(&rows).trim_end().to_owned()
+fn change_file(file: &Path, change: &UserChange) -> anyhow::Result<UserTable> {
+    // Other commands replace the file, so the file itself can't be locked.
+    let dir = file.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    let lock = File::open(dir).and_then(|dir| dir.lock().map(|()| dir));
+    let _lock = lock.with_context(|| dir.display().to_string())?;
+    let table = if file.exists() { seed::read(file) } else { UserTable::parse("") };
+    let mut table = table.map_err(anyhow::Error::msg)?;
+    table.apply(change).map_err(anyhow::Error::msg)?;
+    seed::write(file, &table).with_context(|| file.display().to_string())?;
+    Ok(table)
 }

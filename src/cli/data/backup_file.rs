@@ -261,8 +261,14 @@ impl BackupInput {
     ) -> anyhow::Result<Self> {
         let mut copy = BufWriter::new(tempfile::tempfile()?);
         let (format, ts) = (BACKUP_FORMAT.to_owned(), SystemClock.now_ms());
-        let header =
-            BackupHeader { format, cluster: None, ts, groups: Vec::new(), rules: Vec::new() };
+        let header = BackupHeader {
+            format,
+            cluster: None,
+            ts,
+            groups: Vec::new(),
+            rules: Vec::new(),
+            users: Vec::new(),
+        };
         let mut lines =
             Renderer::new(&header, |line| copy.write_all(line).context("a temporary file"))?;
         migrate::import(self.open()?, ts, value_bytes_max, |key, item| {

@@ -21,13 +21,14 @@ use crate::cli::data::backup_file::{BackupInput, BackupSummary, RestoreChunk, Re
 use crate::cli::data::progress::ProgressPrinter;
 use crate::cli::data::recovered::Selection;
 use crate::cli::interrupted;
-use crate::cli::output::end_progress;
+use crate::cli::output::{end_progress, remark};
 use crate::client::{Client, ClientError};
 use crate::types::clock::{Clock, SystemClock, TimestampMs};
 use crate::types::code::Code;
 use crate::types::error::WriteOutcome;
 use crate::types::http::RestoredBody;
 use crate::types::http::ring::RingChange;
+use crate::types::http::users::UserChange;
 use crate::types::kv::scan::Span;
 use crate::types::kv::write::Merge;
 
@@ -76,6 +77,9 @@ pub(crate) struct RestoreArgs {
     /// transactions
     #[arg(long)]
     allow_partial: bool,
+    /// Restore the users, too, in place of those with the same names
+    #[arg(long, conflicts_with_all = ["to", "prefix"])]
+    with_users: bool,
     #[command(flatten)]
     key: ArchiveKeyArgs,
     /// Which value wins if a key has one. Required if the cluster holds keys
@@ -114,6 +118,13 @@ impl RestoreArgs {
             None => self.read_file().await?,
         };
         self.check_target(&client).await?;
+        let users = content.header.as_ref().map(|header| header.users.clone()).unwrap_or_default();
+        if self.with_users {
+            ensure!(!users.is_empty(), "the source has no users; only an administrator saves them");
+            client.users().await.context("--with-users")?;
+        } else if !users.is_empty() {
+            remark("the source has users; --with-users restores them, too");
+        }
         if self.merge.is_none() && self.prefix.is_empty() {
             restore_rules(&client, &content).await?;
         }
@@ -131,9 +142,16 @@ impl RestoreArgs {
         let point = archive
             .and(content.header)
             .map(|it| format!(", for the same point: --at {}", show_time(it.ts)));
-        written.with_context(|| {
+        let code = written.with_context(|| {
             format!("to go on, run the same command again{again}{}", point.unwrap_or_default())
-        })
+        })?;
+        // Last, because it may revoke the token of this command.
+        if self.with_users {
+            restore_users(&client, &users)
+                .await
+                .context("the keys are written, but not the users")?;
+        }
+        Ok(code)
     }
 
     async fn check_target(&self, client: &Client) -> anyhow::Result<()> {
@@ -213,6 +231,17 @@ async fn restore_rules(client: &Client, content: &BackupSummary) -> anyhow::Resu
             changed => drop(changed?),
         }
     }
+    Ok(())
+}
+
+async fn restore_users(client: &Client, lines: &[String]) -> anyhow::Result<()> {
+    let change = |line: &String| {
+        let mut words = line.split(' ').skip(1).map(String::from);
+        let name = words.next().unwrap_or_default();
+        let rules = ["reset".into()].into_iter().chain(words).collect();
+        UserChange { name, rules, ..UserChange::default() }
+    };
+    client.change_users(&lines.iter().map(change).collect::<Vec<_>>()).await?;
     Ok(())
 }
 

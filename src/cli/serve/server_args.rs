@@ -96,9 +96,14 @@ pub(crate) struct ServerArgs {
     /// has no effect
     #[arg(long, env = "SAGE_TLS_CA", value_name = "FILE")]
     tls_ca: Option<PathBuf>,
-    /// The users and their rights, as made by `sage user`. By default everybody may do everything
+    /// The first users of the cluster: a file of `sage user --users`, or an ACL file of Redis.
+    /// Without users, everybody may do everything
     #[arg(long, env = "SAGE_USERS", value_name = "FILE")]
     users: Option<PathBuf>,
+    /// Recover a lost administrator: the users of --users replace those of the same names. Use it
+    /// for one start of one node or coordinator
+    #[arg(long, requires = "users")]
+    reseed_users: bool,
     /// The zone of this machine, such as a data centre. Stale reads prefer replicas in the
     /// same zone, and `sage member` warns if a zone has most of a group
     #[arg(long, env = "SAGE_ZONE", value_name = "NAME", value_parser = args::name)]
@@ -121,6 +126,7 @@ impl ServerArgs {
             proxy: args::proxy(self.proxy.as_deref())?,
             tls: self.tls(urls)?,
             users: self.users()?,
+            reseeds_users: self.reseed_users,
             any_host: self.insecure,
             max_value_bytes: args::max_value_bytes(self.max_value_size)?,
             ..ServerOptions::default()

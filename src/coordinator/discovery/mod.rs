@@ -6,6 +6,7 @@
 //! | [`Claimer`] | finds or claims the ring |
 //! | [`Rebalancing`] | moves keys to the groups that should own them |
 //! | [`OldTxnsTasks`] | ends transactions whose coordinator may have died |
+//! | [`UserRepair`] | copies the users to groups that have missed a change |
 //! | [`GroupView`] of each group | routes requests to the leader |
 //! | [`Outages`], [`UnusedGroups`] | log what an operator should know |
 //!
@@ -39,6 +40,7 @@ use crate::coordinator::discovery::rebalancing::Rebalancing;
 use crate::coordinator::discovery::unused_groups::UnusedGroups;
 use crate::coordinator::dispatch::Dispatcher;
 use crate::coordinator::group_view::GroupView;
+use crate::coordinator::operations::users::UserRepair;
 use crate::coordinator::peers::Peers;
 use crate::coordinator::reports::Reports;
 use crate::coordinator::ring_snapshot::RingSnapshot;
@@ -66,6 +68,7 @@ pub(crate) struct RingDiscovery<P> {
     outages: Outages,
     unused: UnusedGroups,
     old_txns: OldTxnsTasks,
+    users: UserRepair,
 }
 
 impl<P: Peers> RingDiscovery<P> {
@@ -83,6 +86,7 @@ impl<P: Peers> RingDiscovery<P> {
             outages: Outages::default(),
             unused: UnusedGroups::new(joining),
             old_txns: OldTxnsTasks::default(),
+            users: UserRepair::default(),
             dispatcher,
         }
     }
@@ -121,7 +125,10 @@ impl<P: Peers> RingDiscovery<P> {
                 active = Arc::new(newer);
                 self.dispatcher.ring.publish(Arc::clone(&active));
             }
-            self.growth.advance(&active, &reports);
+            // No group gets keys before it has the users.
+            if self.users.advance(&self.dispatcher, &active) {
+                self.growth.advance(&active, &reports);
+            }
             self.old_txns.advance(&self.dispatcher, &active, &reports);
         }
         match self.claimer.advance(&mut self.view, &reports).await {

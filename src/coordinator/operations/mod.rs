@@ -4,3 +4,4 @@ pub(crate) mod changing;
 pub(crate) mod cluster_status;
 pub(crate) mod members;
 mod problems;
+pub(crate) mod users;

@@ -17,6 +17,7 @@ use crate::types::http::{MemberStatus, ReadyBody, ReplicaStatus, Role};
 use crate::types::ids::{LogId, NodeId, Vote};
 use crate::types::kv::eviction::MemoryReport;
 use crate::types::kv::statistics::Follower;
+use crate::users::StoredUsers;
 
 /// A replica that makes no progress for this long is not ready. One that is busy lags by less, and
 /// an election takes less.
@@ -45,6 +46,7 @@ impl Replica {
             protocol: versions::versions().newest,
             level: state.level,
             cluster_port: self.options.cluster_port,
+            users_version: state.users.version,
             advice: self.workload.advice(&state),
             memory: MemoryReport {
                 max: self.options.max_memory.unwrap_or(0),
@@ -52,6 +54,11 @@ impl Replica {
                 evicted_keys: self.changes.evicted().get(),
             },
         }
+    }
+
+    /// The users, as far as this replica has applied its log.
+    pub(crate) fn users(&self) -> StoredUsers {
+        self.state.read(|state| state.users.clone())
     }
 
     /// Fails while the group has not formed, and once this replica is quarantined.

@@ -22,6 +22,7 @@ use crate::types::item::Version;
 use crate::types::key::Key;
 use crate::types::kv::consistency::{Consistency, GroupIndex};
 use crate::types::kv::txn::OpError;
+use crate::users::StoredUsers;
 
 /// How long a stale read waits until the replica has reached the positions it requires.
 const MIN_INDEX_TIMEOUT: Duration = Duration::from_secs(1);
@@ -77,6 +78,17 @@ impl Replica {
             expired.map(|item| item.version + 1).fold(state.version_floor, Version::max);
         self.check_trusted()?;
         Ok(ReadAll { at, now, items, version_floor })
+    }
+
+    /// Reads the users.
+    pub(crate) async fn read_users(
+        &self,
+        consistency: Consistency,
+        deadline: Deadline,
+    ) -> Result<StoredUsers, Error> {
+        self.check_formed()?;
+        self.make_fresh(consistency, deadline).await?;
+        Ok(self.users())
     }
 
     /// Makes sure that the state is fresh enough for this consistency level.

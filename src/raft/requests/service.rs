@@ -23,6 +23,7 @@ use crate::types::host;
 use crate::types::http::DISK_REPLACED;
 use crate::types::ids::{GroupId, Index, NodeId};
 use crate::types::kv::scan::Want;
+use crate::users::StoredUsers;
 
 impl Service for Replica {
     fn welcome(&self, hello: &Hello) -> Result<(), String> {
@@ -183,6 +184,12 @@ impl Replica {
                 let proposed = self.handle_propose(action.clone(), deadline(timeout_ms));
                 Response::Proposed(Box::pin(proposed).await)
             }
+            Request::Users { known, consistency, timeout_ms } => {
+                let deadline = deadline(timeout_ms);
+                let read = self.with_leader(deadline, || self.read_users(*consistency, deadline));
+                let newer = |users| Some(users).filter(|it: &StoredUsers| it.version > *known);
+                Response::Users(Box::pin(read).await.map(newer))
+            }
             Request::ChangeMembers(change) => {
                 Response::MembersChanged(Box::pin(self.change_group(change)).await)
             }
@@ -231,6 +238,8 @@ impl Replica {
         match action {
             Action::Claim(_)
             | Action::ChangeRing(_)
+            | Action::ChangeUsers(_)
+            | Action::CopyUsers(_)
             | Action::Confirm { .. }
             | Action::Release { .. }
             | Action::OpenSession { .. }

@@ -29,8 +29,6 @@ pub(super) struct LocalMessage {
     pub(super) key: Option<Key>,
     /// False for an event that `notify-keyspace-events` doesn't select.
     pub(super) is_for_all_patterns: bool,
-    /// Whether it needs no rights.
-    pub(super) is_public: bool,
     /// Whether its data is gone, so that the clients which would get it must be disconnected.
     pub(super) is_lost: bool,
     /// The number of inboxes that hold it. They share its memory.
@@ -43,7 +41,6 @@ impl LocalMessage {
             message,
             key: None,
             is_for_all_patterns: true,
-            is_public: false,
             is_lost: false,
             holders: AtomicUsize::new(0),
         }

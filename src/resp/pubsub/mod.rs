@@ -42,7 +42,7 @@ use keyspace::effect::Message;
 use keyspace::redis::glob::Steps;
 
 pub(super) use self::relay::RelaySource;
-pub(super) use self::rights::{check_subscribe, check_visible};
+pub(super) use self::rights::{check_length, is_visible, may_subscribe};
 pub(super) use self::subscriber::Subscriber;
 use self::tracking::Tracking;
 pub(super) use self::tracking::{Invalidations, PendingInvalidations, Tracker};
@@ -106,10 +106,7 @@ impl Broker {
     /// Sends a message to all subscribers of this process, whatever their rights.
     pub(super) fn publish_locally(&self, channel: &'static str, data: Bytes) {
         let message = Message { channel: channel.into(), data, is_sharded: false };
-        self.deliver(inbox::LocalMessage {
-            is_public: true,
-            ..inbox::LocalMessage::published(message)
-        });
+        self.deliver(inbox::LocalMessage { ..inbox::LocalMessage::published(message) });
     }
 
     /// Queues a message for the clients that may want it.

@@ -339,7 +339,6 @@ impl Broker {
                 message: Message { channel, data, is_sharded: false },
                 key: Some(event.key.clone()),
                 is_for_all_patterns: events.contains(kind) && events.contains([class, 'A']),
-                is_public: false,
                 is_lost: false,
                 holders: 0.into(),
             });

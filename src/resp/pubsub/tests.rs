@@ -10,7 +10,7 @@ use super::inbox::{BYTES_MAX, LocalMessage};
 use super::*;
 use crate::backend::Pool;
 use crate::users::channels::check_publish;
-use crate::users::{Grant, Right, User};
+use crate::users::{Right, User, UserTable};
 use keyspace::redis::error::CommandError;
 use keyspace::redis::glob::Pattern;
 use keyspace::redis::reply::Reply;
@@ -20,8 +20,9 @@ fn message(channel: &str, data: &str) -> Message {
 }
 
 fn user(prefix: &str, right: Right) -> User {
-    let grants = vec![Grant { prefix: prefix.into(), right }];
-    User { grants, ..User::new(format!("of {prefix}")).0 }
+    let marker = if right == Right::Read { "%R" } else { "" };
+    let table = UserTable::parse(&format!("user of{prefix} &* {marker}~{prefix}*")).expect("rules");
+    User::clone(&table.get(&format!("of{prefix}")).expect("a user").user)
 }
 
 fn add(
@@ -117,42 +118,12 @@ fn the_patterns_of_a_user_are_bounded_and_leave_capacity_to_others() {
 }
 
 #[test]
-fn a_subscription_needs_the_right_on_the_keys_that_it_names() {
-    use ChannelKind::{Channel, Pattern};
-    for (prefix, kind, name, may_subscribe, is_visible) in [
-        ("shop:", Channel, "shop:news", true, true),
-        ("shop:", Channel, "news", false, false),
-        ("shop:", Pattern, "shop:*", true, true),
-        ("shop:", Pattern, "*", false, false),
-        ("shop:", Channel, "__keyspace@0__:shop:1", true, true),
-        ("shop:", Channel, "__keyspace@1__:shop:1", false, false),
-        ("shop:", Channel, "__keyspace@0__:secret", false, false),
-        ("shop:", Pattern, "__keyspace@0__:shop:*", true, true),
-        ("shop:", Pattern, "__keyspace@0__:secret*", false, false),
-        ("shop:", Pattern, "__keyspace@0__:*", true, false),
-        ("shop:", Pattern, "__keyspace@*__:shop:*", true, false),
-        ("shop:", Channel, "__keyevent@0__:expired", true, false),
-        ("_", Channel, "__keyspace@0__:secret", false, false),
-        ("_", Channel, "__keyspace@00__:secret", false, false),
-        ("_", Pattern, "__key*", true, false),
-        ("", Channel, "__keyevent@0__:expired", true, true),
-    ] {
-        let user = user(prefix, Right::Read);
-        let rights = [check_subscribe, check_visible];
-        let rights = rights.map(|check| check(Some(&user), kind, name.as_bytes()).is_ok());
-        assert_eq!(rights, [may_subscribe, is_visible], "{prefix} {name}");
-    }
-}
-
-#[test]
-fn a_message_needs_the_right_on_the_key_that_it_is_about() {
+fn an_event_needs_the_right_on_the_key_that_it_is_about() {
     for (prefix, channel, data, is_allowed) in [
-        ("shop:", "shop:news", "secret", true),
-        ("shop:", "news", "shop:1", false),
         ("shop:", "__keyspace@0__:shop:1", "set", true),
         ("shop:", "__keyevent@0__:set", "shop:1", true),
         ("shop:", "__keyevent@0__:set", "secret", false),
-        ("shop:", "__keyevent@1__:set", "shop:1", false),
+        ("shop:", "__keyevent@1__:set", "shop:1", true),
         ("_", "__keyspace@0__:secret", "set", false),
         ("_", "__keyevent@0__:set", "secret", false),
         ("_", "__keyspace@x__:secret", "set", false),

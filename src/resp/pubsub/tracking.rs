@@ -170,7 +170,9 @@ impl Tracking {
             // A reader knows the name already, and may have read it in another database.
             if readers.contains(id)
                 || prefixes.iter().any(|prefix| name.starts_with(prefix))
-                    && user.as_ref().is_none_or(|user| user.check_key(Right::Read, key).is_ok())
+                    && user
+                        .as_ref()
+                        .is_none_or(|user| user.check_key(&[], Right::Read, key).is_ok())
             {
                 target.push(Some(&name), false);
             }

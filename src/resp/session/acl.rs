@@ -1,119 +1,176 @@
-//! The `ACL` commands that only read. `sage user` changes users.
+//! `ACL`. [`crate::users`] has the rules, and replicates the users.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
-use keyspace::command::Access;
 use keyspace::commands;
 use keyspace::redis::error::CommandError;
-use keyspace::redis::names;
 use keyspace::redis::reply::Reply;
 
 use crate::backend::RedisKv;
 use crate::resp::call::{LocalCall, map};
 use crate::resp::reference;
 use crate::resp::session::RespSession;
+use crate::types::clock::{Clock, SystemClock};
+use crate::types::error::Error;
 use crate::types::host;
 use crate::types::ring::hash::hex;
-use crate::users::{Grant, Right, User};
+use crate::users::commands::CATEGORIES;
+use crate::users::denials::{DenialEntry, LOG};
+use crate::users::user::ADMIN_COMMAND;
+use crate::users::{Account, DEFAULT_USER, Selector, User, UserTable};
 
 impl<K: RedisKv> RespSession<K> {
     /// `ACL`
-    pub(super) fn acl(&self, call: &LocalCall<'_>) -> Result<Reply, CommandError> {
-        let (users, list) = (self.visible_users(), |texts: Vec<String>| {
-            Reply::Array(texts.into_iter().map(Reply::bulk).collect())
-        });
-        let named = |name: &Bytes| users.iter().find(|user| user.name.as_bytes() == name);
+    pub(super) async fn acl(&mut self, call: &LocalCall<'_>) -> Result<Reply, CommandError> {
+        let table = self.server.options.users.table();
+        let named = |name: &Bytes| table.get(str::from_utf8(name).ok()?);
         Ok(match (&call.arg(1)?.to_ascii_lowercase()[..], &call.args[2..]) {
             (b"whoami", []) => Reply::bulk(self.about().user_name()),
-            (b"users", []) => list(users.iter().map(|user| user.name.clone()).collect()),
-            (b"list", []) => list(users.iter().map(|user| self.rules(user)).collect()),
-            (b"getuser", [name]) => named(name).map_or(Reply::Nil, |user| {
-                map([
-                    ("flags", Reply::Set(self.flags().split(' ').map(Reply::bulk).collect())),
-                    ("passwords", Reply::Array(Vec::new())),
-                    ("commands", Reply::bulk(command_rules(user))),
-                    ("keys", Reply::bulk(patterns(user, key_marker))),
-                    ("channels", Reply::bulk(patterns(user, |_| "&"))),
-                    ("selectors", Reply::Array(Vec::new())),
-                ])
-            }),
-            (b"cat", []) => list(reference::categories().map(Into::into).collect()),
+            (b"users", []) => list(table.accounts().map(|account| &account.user.name)),
+            (b"list", []) => list(table.accounts().map(|it| self.visible(it).to_string())),
+            (b"getuser", [name]) => {
+                named(name).map_or(Reply::Nil, |it| describe(&self.visible(it)))
+            }
+            (b"setuser", [name, rules @ ..]) => {
+                let name = str::from_utf8(name)
+                    .map_err(|_| CommandError::error("Usernames must be UTF-8"))?;
+                self.change_users(|table| table.set(name, rules)).await?;
+                Reply::OK
+            }
+            (b"deluser", names @ [_, ..]) => {
+                let delete = |table: &mut UserTable| {
+                    let names = names.iter().filter_map(|name| str::from_utf8(name).ok());
+                    names.map(|name| table.delete(name).map(usize::from)).sum()
+                };
+                Reply::count::<usize>(self.change_users(delete).await?)
+            }
+            (b"save", []) => Reply::OK,
+            (b"log", [_]) if call.is(2, "reset") => {
+                LOG.lock().entries.clear();
+                Reply::OK
+            }
+            (b"log", count @ ([] | [_])) => {
+                let count =
+                    if count.is_empty() { 10 } else { call.integer(2)?.try_into().unwrap_or(0) };
+                Reply::Array(LOG.lock().entries.iter().take(count).map(describe_denial).collect())
+            }
+            (b"cat", []) => list(CATEGORIES.iter()),
             (b"cat", [category]) => {
                 let unknown = || {
                     CommandError::error(format!("Unknown category '{}'", LocalCall::show(category)))
                 };
-                list(
-                    reference::commands_of(category).ok_or_else(unknown)?.map(Into::into).collect(),
-                )
+                list(reference::commands_of(category).ok_or_else(unknown)?)
             }
             (b"genpass", [] | [_]) => generate_password(call)?,
             (b"dryrun", [name, args @ ..]) if !args.is_empty() => {
                 let unknown =
                     || CommandError::error(format!("User '{}' not found", LocalCall::show(name)));
-                self.dry_run(named(name).ok_or_else(unknown)?, args)?
+                dry_run(&named(name).ok_or_else(unknown)?.user, args)?
+            }
+            (b"cat" | b"genpass" | b"log", _) => {
+                let text = "unknown subcommand or wrong number of arguments for";
+                let name = LocalCall::show(&call.args[1]);
+                return Err(CommandError::error(format!("{text} '{name}'. Try ACL HELP.")));
+            }
+            (name @ (b"help" | b"getuser" | b"setuser" | b"deluser" | b"dryrun"), _) => {
+                return Err(CommandError::arity(&format!("acl|{}", name.escape_ascii())));
             }
             _ => return Err(call.unknown_subcommand()),
         })
     }
 
-    /// All users for an administrator, and otherwise only the client's own.
-    fn visible_users(&self) -> Vec<Arc<User>> {
-        match &self.server.options.users {
-            Some(users) if self.check_admin().is_ok() => users.all(),
-            Some(_) => self.user.iter().cloned().collect(),
-            None => {
-                let grants = vec![Grant { prefix: String::new(), right: Right::Admin }];
-                vec![Arc::new(User { name: "default".into(), token_hashes: Vec::new(), grants })]
-            }
+    /// `CONFIG SET requirepass password`
+    pub(super) async fn require_password(&mut self, password: &[u8]) -> Result<(), CommandError> {
+        let checked = self.user().map_or(Ok(()), |user| user.check_command(ADMIN_COMMAND));
+        checked.map_err(|denial| self.deny(denial))?;
+        let rule = if password.is_empty() { b"nopass".into() } else { [b">", password].concat() };
+        self.change_users(|table| table.set(DEFAULT_USER, &[b"resetpass", &rule[..]])).await
+    }
+
+    /// Changes the users. As in Redis, this client stays logged in unless its user is deleted, and
+    /// gets its reply in any case.
+    async fn change_users<T>(
+        &mut self,
+        edit: impl Fn(&mut UserTable) -> Result<T, String>,
+    ) -> Result<T, CommandError> {
+        let server = Arc::clone(&self.server);
+        let login = self.login.clone().ok_or_else(CommandError::syntax)?;
+        // Hides it from `disconnect_revoked`.
+        server.clients.lock().remove(&self.about.id);
+        let changed = server.options.users.change(self.deadline, |table| {
+            // Another node may just have revoked this administrator.
+            let current = table.renew(&login).filter(|it| it.user() == login.user());
+            current.ok_or("the rights of the user have changed")?;
+            Ok((edit(table)?, table.get(&login.account.user.name).map(|it| login.with(it))))
+        });
+        let (output, new) = changed.await.map_err(|error| match error {
+            Error::BadRequest(reason) => CommandError::error(reason),
+            error => error.into(),
+        })?;
+        tracing::info!(user = login.account.user.name, from = %self.from(), "a change of users");
+        server.disconnect_revoked();
+        self.switch_to(new);
+        Ok(output)
+    }
+
+    /// Only administrators see the hashes of passwords.
+    fn visible(&self, account: &Account) -> Account {
+        let mut account = account.clone();
+        if !self.may_call(ADMIN_COMMAND) {
+            account.passwords.clear();
         }
-    }
-
-    fn flags(&self) -> &'static str {
-        if self.server.options.users.is_some() { "on" } else { "on nopass" }
-    }
-
-    /// A user's rights in Redis's notation. The hashes of tokens are never shown.
-    fn rules(&self, user: &User) -> String {
-        let rules =
-            [patterns(user, key_marker), patterns(user, |_| "&"), command_rules(user).into()];
-        let rules: Vec<_> = rules.into_iter().filter(|rule| !rule.is_empty()).collect();
-        format!("user {} {} {}", user.name, self.flags(), rules.join(" "))
-    }
-
-    /// Whether a user has the rights on the keys that a command declares.
-    fn dry_run(&self, user: &User, args: &[Bytes]) -> Result<Reply, CommandError> {
-        let unknown =
-            || CommandError::error(format!("Command '{}' not found", LocalCall::show(&args[0])));
-        let command = commands::find(&args[0]).ok_or_else(unknown)?;
-        command.check_arity(args)?;
-        let right = if command.access_of(args) > Access::Read { Right::Write } else { Right::Read };
-        for name in command.keys_of(args) {
-            if let Err(refused) = user.check_key(right, &names::key(self.database, name)?) {
-                return Ok(Reply::bulk(refused.to_string()));
-            }
-        }
-        Ok(Reply::OK)
+        account
     }
 }
 
-fn key_marker(right: Right) -> &'static str {
-    if right == Right::Read { "%R~" } else { "~" }
+fn list(texts: impl Iterator<Item = impl AsRef<str>>) -> Reply {
+    Reply::Array(texts.map(|text| Reply::bulk(text.as_ref())).collect())
 }
 
-fn patterns(user: &User, marker: fn(Right) -> &'static str) -> String {
-    let pattern = |Grant { prefix, right }: &Grant| {
-        let escaped = prefix
-            .chars()
-            .flat_map(|it| "*?[]\\".contains(it).then_some('\\').into_iter().chain([it]));
-        format!("{}{}*", marker(*right), escaped.collect::<String>())
+/// `ACL GETUSER`
+fn describe(account: &Account) -> Reply {
+    let rules = |selector: &Selector| {
+        [
+            ("commands", Reply::bulk(selector.command_rules())),
+            ("keys", Reply::bulk(selector.key_rules())),
+            ("channels", Reply::bulk(selector.channel_rules())),
+        ]
     };
-    user.grants.iter().map(pattern).collect::<Vec<_>>().join(" ")
+    let mut selectors = account.user.selectors.iter().map(rules);
+    let mut fields = vec![
+        ("flags", Reply::Set(account.flags().map(Reply::bulk).collect())),
+        ("passwords", list(account.passwords.iter())),
+    ];
+    fields.extend(selectors.next().into_iter().flatten());
+    fields.push(("selectors", Reply::Array(selectors.map(map).collect())));
+    map(fields)
 }
 
-fn command_rules(user: &User) -> &'static str {
-    let is_admin = user.grants.iter().any(|it| it.right == Right::Admin && it.prefix.is_empty());
-    if is_admin { "+@all" } else { "+@all -@admin" }
+fn describe_denial(entry: &DenialEntry) -> Reply {
+    let age = Duration::from_millis(SystemClock.now_ms().saturating_sub(entry.updated));
+    map([
+        ("count", Reply::count(entry.count)),
+        ("reason", Reply::bulk(entry.denial.reason.name())),
+        ("context", Reply::bulk(entry.context)),
+        ("object", Reply::bulk(&entry.denial.object)),
+        ("username", Reply::bulk(&entry.denial.user)),
+        ("age-seconds", Reply::Double(age.as_secs_f64())),
+        ("client-info", Reply::bulk(&entry.client)),
+        ("entry-id", Reply::count(entry.id)),
+        ("timestamp-created", Reply::count(entry.created)),
+        ("timestamp-last-updated", Reply::count(entry.updated)),
+    ])
+}
+
+/// `ACL DRYRUN`
+fn dry_run(user: &User, args: &[Bytes]) -> Result<Reply, CommandError> {
+    let unknown =
+        || CommandError::error(format!("Command '{}' not found", LocalCall::show(&args[0])));
+    let command = commands::find(&args[0]).ok_or_else(unknown)?;
+    command.check_arity(args)?;
+    Ok(user.check_call(command, args).map_or_else(|it| Reply::bulk(it.explain()), |()| Reply::OK))
 }
 
 /// `ACL GENPASS [bits]`

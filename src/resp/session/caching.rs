@@ -119,7 +119,7 @@ impl<K: RedisKv> RespSession<K> {
         server
             .broker
             .tracking
-            .set(self.about.id, Some(Tracker { user: self.user.clone(), prefixes, target }));
+            .set(self.about.id, Some(Tracker { user: self.shared_user(), prefixes, target }));
         self.caching = Some(new);
         let followed = server.broker.follow(&server.kv, RelaySource::Keys, self.deadline).await;
         followed.inspect_err(|_| self.stop_tracking()).map(|()| Reply::OK)
@@ -219,7 +219,7 @@ impl<K: RedisKv> RespSession<K> {
     /// # Errors
     /// If the client must be disconnected.
     pub(super) fn as_push(&mut self, pending: PendingInvalidations) -> io::Result<Option<Reply>> {
-        self.check_rights()?;
+        self.renew_login()?;
         self.has_quit |= pending.has_ended;
         let names = Reply::Array(pending.names.into_iter().map(Reply::Bulk).collect());
         let names = if pending.is_flush { Reply::Nil } else { names };

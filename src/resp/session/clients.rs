@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, Weak};
 use std::time::Instant;
 
 use bytes::Bytes;
@@ -14,10 +14,10 @@ use tokio_util::sync::CancellationToken;
 use crate::backend::RedisKv;
 use crate::resp::call::LocalCall;
 use crate::resp::discovery::ClientEndpoint;
-use crate::resp::pubsub::Invalidations;
+use crate::resp::pubsub::{Invalidations, Subscriber};
 use crate::resp::session::RespSession;
 use crate::types::host;
-use crate::users::User;
+use crate::users::{DEFAULT_USER, Login};
 use keyspace::redis::error::CommandError;
 use keyspace::redis::reply::{Protocol, Reply};
 
@@ -29,14 +29,16 @@ pub(in crate::resp) type ClientTable = Mutex<BTreeMap<u64, ClientInfo>>;
 
 /// The metadata of a client that `CLIENT LIST` shows.
 #[derive(Clone, Debug)]
-#[expect(clippy::struct_excessive_bools, reason = "two independent properties")]
+#[expect(clippy::struct_excessive_bools, reason = "independent properties")]
 pub(in crate::resp) struct ClientInfo {
     pub(super) id: u64,
     pub(super) endpoint: ClientEndpoint,
     pub(super) name: Bytes,
     /// The name and the version of the client's library.
     pub(super) library: [Bytes; 2],
-    pub(super) user: Option<Arc<User>>,
+    pub(super) login: Option<Login>,
+    pub(super) subscriber: Weak<Subscriber>,
+    pub(super) is_monitor: bool,
     pub(super) database: u8,
     pub(super) protocol: Protocol,
     pub(in crate::resp) is_subscribed: bool,
@@ -68,7 +70,9 @@ impl ClientInfo {
             endpoint,
             name: Bytes::new(),
             library: <[Bytes; 2]>::default(),
-            user: None,
+            login: None,
+            subscriber: Weak::new(),
+            is_monitor: false,
             database: 0,
             protocol: Protocol::default(),
             is_subscribed: false,
@@ -84,7 +88,7 @@ impl ClientInfo {
     }
 
     pub(super) fn user_name(&self) -> &str {
-        self.user.as_ref().map_or("default", |user| &user.name)
+        self.login.as_ref().map_or(DEFAULT_USER, |login| &login.account.user.name)
     }
 }
 
@@ -155,7 +159,6 @@ impl<K: RedisKv> RespSession<K> {
             () if call.is(1, "getredir") => Ok(self.redirection()),
             () if call.is(1, "trackinginfo") => Ok(self.tracking_info()),
             () if call.is(1, "import-source") && (call.is(2, "on") || call.is(2, "off")) => {
-                self.check_admin()?;
                 self.is_importing = call.is(2, "on");
                 Ok(Reply::OK)
             }
@@ -207,9 +210,9 @@ impl<K: RedisKv> RespSession<K> {
         self.others(&[ClientFilter::Ids(vec![id])]).pop()
     }
 
-    /// The connected clients that all filters include. Only administrators see those of others.
+    /// The connected clients that all filters include. Those of other users need `CLIENT KILL`.
     fn others(&self, filters: &[ClientFilter]) -> Vec<ClientInfo> {
-        let sees_all = self.check_admin().is_ok();
+        let sees_all = self.may_call("client|kill");
         let own = self.about();
         let is_shown = |client: &&ClientInfo| {
             !client.closing.is_cancelled()

@@ -105,8 +105,8 @@ impl<K: RedisKv> RespSession<K> {
     pub(super) async fn flush_keys(&mut self, args: &[Bytes]) -> Result<Reply, CommandError> {
         let spans = scan::flushed_spans(&mut Args::new(args, self.database))?;
         for (number, span) in spans.into_iter().enumerate() {
-            if let Some(user) = &self.user {
-                user.check_span(Right::Admin, &span)?;
+            if let Some(user) = self.user() {
+                user.check_flush(&span).map_err(|denial| self.deny(denial))?;
                 tracing::info!(user = user.name, from = %self.from(), ?span, "a Redis client deletes many keys");
             }
             let deadline = Deadline::after(REQUEST_TIMEOUT_MAX);
@@ -168,7 +168,8 @@ impl<K: RedisKv> RespSession<K> {
     }
 
     async fn find_in(&self, span: Span, want: Want) -> Result<Found, CommandError> {
-        self.user().map_or(Ok(()), |user| user.check_span(Right::Read, &span))?;
+        let checked = self.user().map_or(Ok(()), |user| user.check_span(&[], Right::Read, &span));
+        checked.map_err(|denial| self.deny(denial))?;
         let deadline = self.deadline.soft();
         let _permit = self.server.options.scans.acquire(self.user(), deadline).await?;
         let request = Scan { span, want, consistency: Consistency::Linearizable };

@@ -21,9 +21,6 @@ impl<K: RedisKv> RespSession<K> {
     /// `FUNCTION`
     pub(super) async fn function(&self, call: &LocalCall<'_>) -> Result<Reply, CommandError> {
         let subcommand = call.arg(1)?.to_ascii_lowercase();
-        if matches!(&subcommand[..], b"load" | b"restore" | b"delete" | b"flush") {
-            self.check_admin()?;
-        }
         match (&subcommand[..], &call.args[2..]) {
             (b"load", [options @ .., code]) => {
                 if let Some(unknown) =

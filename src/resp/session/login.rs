@@ -1,36 +1,51 @@
-//! `AUTH` and `HELLO`. If one of them fails, the connection is as it was before.
+//! Authentication and authorization. If `AUTH` or `HELLO` fails, the connection is as it was
+//! before.
+
+use std::io;
+use std::sync::Arc;
 
 use bytes::Bytes;
+use keyspace::command::Command;
 
 use crate::backend::RedisKv;
+use crate::protocol::redis::Argv;
+use crate::resp::RespServer;
 use crate::resp::call::{LocalCall, map};
+use crate::resp::pubsub::{ChannelKind, RelaySource, Subscriber, may_subscribe};
 use crate::resp::session::RespSession;
-use crate::resp::session::clients::plain;
+use crate::resp::session::clients::{ClientInfo, plain};
 use crate::scripts::REDIS_VERSION;
 use crate::types::error::{Error, NotAllowed};
+use crate::types::kv::consistency::Consistency;
+use crate::users::denials::DenialReason;
+use crate::users::user::UNRESTRICTED_COMMANDS;
+use crate::users::{DEFAULT_USER, Denial, Login};
 use keyspace::redis::error::CommandError;
 use keyspace::redis::reply::{Protocol, Reply};
 
-/// The user of a server without users. Clients also send this name if they know none.
-const DEFAULT_USER: &str = "default";
+/// The commands that a node answers before it has read the users, and so without a quorum.
+const PROVISIONAL: [&str; 5] = ["client", "command", "info", "ping", "select"];
 
 impl<K: RedisKv> RespSession<K> {
     /// `AUTH [name] token`
-    pub(super) fn auth(&mut self, call: &LocalCall<'_>) -> Result<Reply, CommandError> {
+    pub(super) async fn auth(&mut self, call: &LocalCall<'_>) -> Result<Reply, CommandError> {
+        if self.server.options.users.table().anonymous().is_some() {
+            self.server.options.users.load(Consistency::Linearizable, self.deadline).await?;
+        }
         match call.args {
-            [_, _] if self.server.options.users.is_none() => {
+            [_, token] if self.server.options.users.table().is_superfluous(token) => {
                 let text = "AUTH <password> called without any password configured for the default user. Are you sure your configuration is correct?";
                 return Err(CommandError::error(text));
             }
-            [_, token] => self.log_in(DEFAULT_USER.as_bytes(), token)?,
-            [_, name, token] => self.log_in(name, token)?,
+            [_, token] => self.log_in(DEFAULT_USER.as_bytes(), token).await?,
+            [_, name, token] => self.log_in(name, token).await?,
             _ => return Err(CommandError::syntax()),
         }
         Ok(Reply::OK)
     }
 
     /// `HELLO [version [AUTH name token] [SETNAME name]]`
-    pub(super) fn hello(&mut self, call: &LocalCall<'_>) -> Result<Reply, CommandError> {
+    pub(super) async fn hello(&mut self, call: &LocalCall<'_>) -> Result<Reply, CommandError> {
         let protocol = match call.args.get(1).map(|_| call.integer(1)) {
             None => self.protocol,
             Some(Ok(2)) => Protocol::Resp2,
@@ -67,7 +82,7 @@ impl<K: RedisKv> RespSession<K> {
             };
         }
         if let Some((name, token)) = login {
-            self.log_in(name, token)?;
+            self.log_in(name, token).await?;
         }
         if !self.is_known() {
             return Err(CommandError::Refused("NOAUTH HELLO must be called with the client already authenticated, otherwise the HELLO <proto> AUTH <user> <pass> option can be used to authenticate the client and select the RESP protocol version at the same time".into()));
@@ -91,22 +106,115 @@ impl<K: RedisKv> RespSession<K> {
         Ok(map(fields.into_iter().chain(zone.map(|zone| ("availability_zone", Reply::bulk(zone))))))
     }
 
-    fn log_in(&mut self, name: &[u8], token: &[u8]) -> Result<(), CommandError> {
-        let [name, token] = [name, token].map(String::from_utf8_lossy);
-        let name = Some(&*name).filter(|name| *name != DEFAULT_USER);
-        match (&self.server.options.users, name) {
-            (Some(users), _) => {
-                let user = Some(users.log_in(name, &token, Some(self.from()))?);
-                // Monitors and invalidations depend on the rights that they began with.
-                self.has_quit |=
-                    self.user != user && (self.monitor.is_some() || self.caching.is_some());
-                self.is_importing &= self.user == user;
-                self.user = user;
+    async fn log_in(&mut self, name: &[u8], password: &[u8]) -> Result<(), CommandError> {
+        let name = String::from_utf8_lossy(name);
+        let version = self.server.options.users.version();
+        let Some(login) = self.server.options.users.log_in(&name, password).await? else {
+            self.deny(Denial::new(&name, DenialReason::Auth, b"AUTH"));
+            return Err(Error::NotAllowed(NotAllowed::Login).into());
+        };
+        self.users_version = version;
+        self.switch_to(Some(login));
+        Ok(())
+    }
+
+    /// Changes the login. Ends the connection if there is none, or if it lacks the right for what
+    /// the client is listening to.
+    pub(super) fn switch_to(&mut self, login: Option<Login>) {
+        let login = login.filter(|login| self.about().can_become(login));
+        let Some(login) = login else {
+            self.has_quit = true;
+            return;
+        };
+        self.is_importing &= login.user().map(Arc::as_ref) == self.user();
+        self.login = Some(login);
+        self.show();
+    }
+
+    /// Applies changes of the client's user.
+    ///
+    /// # Errors
+    /// If the client must be disconnected.
+    pub(super) fn renew_login(&mut self) -> io::Result<()> {
+        let version = self.server.options.users.version();
+        if let Some(login) = self.login.as_ref().filter(|_| version != self.users_version) {
+            self.switch_to(self.server.options.users.table().renew(login));
+            if self.has_quit {
+                return Err(io::Error::other("the user was revoked"));
             }
-            // As in Redis, the default user has no password, and so accepts any.
-            (None, None) => {}
-            (None, Some(_)) => return Err(Error::NotAllowed(NotAllowed::Login).into()),
+            self.users_version = version;
         }
         Ok(())
+    }
+
+    /// Waits until this node knows the users, and logs a client in if that needs no password.
+    pub(super) async fn load_login(&mut self, command: &Command) -> Result<(), CommandError> {
+        let users = Arc::clone(&self.server.options.users);
+        let is_unrestricted = UNRESTRICTED_COMMANDS.contains(&command.name);
+        if !is_unrestricted && !PROVISIONAL.contains(&command.name) {
+            users.load(Consistency::Linearizable, self.deadline).await?;
+        }
+        let is_loaded = users.is_loaded();
+        if self.login.is_none() {
+            self.users_version = users.version();
+            self.login = users.table().anonymous();
+            self.show();
+        }
+        let is_valid = self.renew_login().is_ok() && self.login.is_some();
+        self.has_current_login = is_valid && is_loaded;
+        if is_valid || is_unrestricted {
+            return Ok(());
+        }
+        Err(CommandError::Refused("NOAUTH Authentication required.".into()))
+    }
+
+    /// Checks a call against the rules of the client's user.
+    pub(super) fn authorize(&self, args: &Argv) -> Result<(), CommandError> {
+        let (Some(user), Some(command)) = (self.user(), args.command()) else { return Ok(()) };
+        user.check_call(command, args).map_err(|denial| self.deny(denial))
+    }
+
+    /// Logs a denial, and returns its error.
+    pub(super) fn deny(&self, denial: Denial) -> CommandError {
+        let context = if self.queue.is_some() { "multi" } else { "toplevel" };
+        denial.log(context, self.about().to_string().trim_end().into());
+        denial.into()
+    }
+}
+
+impl ClientInfo {
+    /// Whether the connection can go on with other rights.
+    fn can_become(&self, login: &Login) -> bool {
+        let old = self.login.as_ref().and_then(Login::user);
+        let Some(user) = login.user().filter(|user| old != Some(user)) else { return true };
+        let keeps = |subscriber: Arc<Subscriber>| {
+            let kinds = [ChannelKind::Channel, ChannelKind::Pattern, ChannelKind::Sharded];
+            let keeps =
+                |kind| subscriber.names(kind).iter().all(|it| may_subscribe(user, kind, it));
+            !subscriber.needs(RelaySource::Keys) && kinds.into_iter().all(keeps)
+        };
+        // Monitors, invalidations and keyspace events depend on the rights that they began with.
+        !self.is_monitor && !self.is_tracking && self.subscriber.upgrade().is_none_or(keeps)
+    }
+}
+
+impl<K> RespServer<K> {
+    /// Ends connections whenever their users are revoked. Never returns.
+    pub(in crate::resp) async fn follow_users(&self) {
+        let mut changes = self.options.users.changes();
+        while changes.changed().await.is_ok() {
+            self.disconnect_revoked();
+        }
+    }
+
+    pub(super) fn disconnect_revoked(&self) {
+        let clients = self.clients.lock();
+        let table = self.options.users.table();
+        for client in clients.values() {
+            let goes_on = |login| table.renew(login).is_some_and(|new| client.can_become(&new));
+            if !client.login.as_ref().is_none_or(goes_on) {
+                client.closing.cancel();
+            }
+        }
     }
 }

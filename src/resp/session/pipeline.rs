@@ -169,6 +169,10 @@ impl<K: RedisKv> RespSession<K> {
 
     async fn plan(&mut self, args: &Argv) -> Result<CommandPlan, CommandError> {
         let command = self.find(args)?;
+        if !self.has_current_login {
+            Box::pin(self.load_login(command)).await?;
+        }
+        self.authorize(args)?;
         if self.about.endpoint.replica.is_some() {
             self.check_slot(command, args).await?;
         }
@@ -264,21 +268,7 @@ impl<K: RedisKv> RespSession<K> {
         commands: &[Argv],
         connection: &mut RespSocket<S>,
     ) -> io::Result<()> {
-        if self.is_subscribed() {
-            self.check_rights()?;
-        }
-        if let (Some(users), Some(user)) = (&self.server.options.users, &self.user) {
-            // The user's rights may have been changed or revoked.
-            let user = users.current_state(user);
-            if user != self.user && (self.caching.is_some() || self.monitor.is_some()) {
-                return Err(io::Error::other("the rights of the user have changed"));
-            }
-            if user != self.user {
-                self.is_importing = false;
-                self.user = user;
-                self.show();
-            }
-        }
+        self.renew_login()?;
         if self.is_subscribed() {
             // A client that always has commands to send gets its messages, too.
             self.send_backlog(connection).await?;

@@ -16,9 +16,8 @@ use crate::resp::RespServer;
 use crate::resp::call::LocalCall;
 use crate::resp::connection::RespSocket;
 use crate::resp::pace::pace;
-use crate::resp::pubsub::{ChannelKind, RelaySource, check_subscribe, check_visible};
+use crate::resp::pubsub::{ChannelKind, RelaySource, check_length, is_visible};
 use crate::resp::session::RespSession;
-use crate::resp::session::pushes::check_rights;
 use crate::types::deadline::Deadline;
 use crate::users::User;
 use keyspace::redis::error::CommandError;
@@ -77,16 +76,14 @@ impl<K: RedisKv> RespSession<K> {
     /// # Errors
     /// If the client must be disconnected.
     pub(in crate::resp) async fn messages(&mut self) -> io::Result<Vec<Reply>> {
+        let user = self.shared_user();
         let messages = tokio::select! {
             biased;
-            messages = self.subscriber.next(self.user.as_deref()) => messages?,
+            messages = self.subscriber.next(user.as_deref()) => messages?,
             pending = self.about.invalidations.next() => self.as_push(pending)?.into_iter().collect(),
-            lines = monitored(&mut self.monitor) => {
-                self.check_admin().map_err(|_| io::Error::other("the user has lost a right"))?;
-                lines?
-            }
+            lines = monitored(&mut self.monitor) => lines?,
         };
-        self.check_rights()?;
+        self.renew_login()?;
         Ok(messages)
     }
 
@@ -95,7 +92,7 @@ impl<K: RedisKv> RespSession<K> {
     /// # Errors
     /// If the client must be disconnected.
     pub(super) async fn send_backlog<S: AsyncRead + AsyncWrite + Unpin>(
-        &self,
+        &mut self,
         connection: &mut RespSocket<S>,
     ) -> io::Result<()> {
         let backlog = self.subscriber.backlog();
@@ -104,7 +101,7 @@ impl<K: RedisKv> RespSession<K> {
             if messages.is_empty() {
                 return Ok(());
             }
-            self.check_rights()?;
+            self.renew_login()?;
             connection.replies.extend(messages);
             connection.flush(self.protocol, self.user()).await?;
             yield_now().await;
@@ -117,7 +114,7 @@ impl<K: RedisKv> RespSession<K> {
     /// `Ok(Err(error))` if a subscription can't begin now. `Err` if the client must be
     /// disconnected, also if it could miss the last messages of a subscription.
     pub(super) async fn catch_up<S: AsyncRead + AsyncWrite + Unpin>(
-        &self,
+        &mut self,
         (boundary, names): (Boundary, &[Bytes]),
         Barriers(passed): &mut Barriers,
         connection: &mut RespSocket<S>,
@@ -146,12 +143,6 @@ impl<K: RedisKv> RespSession<K> {
             }
         }
         self.send_backlog(connection).await.map(Ok)
-    }
-
-    /// Fails if the user's rights have changed since the last command: a waiting client must not
-    /// receive anything that it may no longer read.
-    pub(super) fn check_rights(&self) -> io::Result<()> {
-        check_rights(self.server.options.users.as_deref(), self.user())
     }
 
     /// Executes a command about subscriptions, after [`RespSession::catch_up`].
@@ -183,7 +174,7 @@ impl<K: RedisKv> RespSession<K> {
         let (server, user, kind) = (&self.server, self.user(), kind_of(command));
         let (mut replies, mut steps) = (Vec::new(), Steps::default());
         for name in names {
-            check_subscribe(user, kind, name)?;
+            check_length(kind, name)?;
             let is_new =
                 self.subscriber.add((kind, name), (user, &server.options.watches), &mut steps)?;
             added.extend(is_new.then_some(name));
@@ -215,7 +206,7 @@ impl<K: RedisKv> RespSession<K> {
 }
 
 impl<K> RespServer<K> {
-    /// `PUBSUB`. It shows only what concerns keys that the user may read.
+    /// `PUBSUB`. It shows only what the user could subscribe to.
     pub(super) async fn show_subscriptions(
         &self,
         call: &LocalCall<'_>,
@@ -229,8 +220,11 @@ impl<K> RespServer<K> {
         let counts = async |kind| {
             let mut counts = Vec::new();
             for name in &call.args[2..] {
-                check_visible(user, kind, name)?;
-                let count = self.broker.subscribers(kind, name);
+                let count = if is_visible(user, kind, name) {
+                    self.broker.subscribers(kind, name)
+                } else {
+                    0
+                };
                 counts.extend([Reply::Bulk(name.clone()), Reply::count(count)]);
                 consume_budget().await;
             }
@@ -259,7 +253,7 @@ impl<K> RespServer<K> {
         let pattern = Pattern::new(pattern, &mut steps)?;
         for name in self.broker.names(kind) {
             steps.add(name.len());
-            if check_visible(user, kind, &name).is_ok() && pattern.matches(&name, &mut steps) {
+            if is_visible(user, kind, &name) && pattern.matches(&name, &mut steps) {
                 visible.push(name);
             }
             pace(&mut steps).await;

@@ -8,6 +8,7 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::Notify;
 use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
 
 use crate::backend::RedisKv;
 use crate::resp::connection::RespSocket;
@@ -27,15 +28,15 @@ pub(super) struct Pushes(Option<Recipient>);
 struct Recipient {
     subscriber: Arc<Subscriber>,
     user: Option<Arc<User>>,
-    users: Option<Arc<Users>>,
+    closing: CancellationToken,
 }
 
 impl<K: RedisKv> RespSession<K> {
     pub(super) fn pushes(&self) -> Pushes {
         Pushes((self.protocol == Protocol::Resp3 && self.is_subscribed()).then(|| Recipient {
             subscriber: Arc::clone(&self.subscriber),
-            user: self.user.clone(),
-            users: self.server.options.users.clone(),
+            user: self.shared_user(),
+            closing: self.closing(),
         }))
     }
 }
@@ -77,19 +78,11 @@ impl Recipient {
             let messages = tokio::select! {
                 biased;
                 () = &mut done => return Ok(()),
+                () = self.closing.cancelled() => return Ok(()),
                 messages = self.subscriber.next(user) => messages?,
             };
-            check_rights(self.users.as_deref(), user)?;
             connection.replies.extend(messages);
             connection.flush(Protocol::Resp3, user).await?;
         }
     }
-}
-
-/// Fails if the server has users, and this one is gone or no longer has the same token and rights.
-pub(super) fn check_rights(users: Option<&Users>, user: Option<&User>) -> io::Result<()> {
-    if users.is_none_or(|users| user.is_some_and(|user| users.has(user))) {
-        return Ok(());
-    }
-    Err(io::Error::other("the rights of the user have changed"))
 }

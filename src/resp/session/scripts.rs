@@ -23,7 +23,7 @@ use crate::types::host;
 use crate::types::kv::consistency::Consistency;
 use crate::types::kv::write::{KeyWrite, KeyWritten, Lifetime, Write};
 use crate::types::value::Value;
-use crate::users::Right;
+use crate::users::User;
 use keyspace::command::Command;
 use keyspace::redis::error::CommandError;
 use keyspace::redis::names;
@@ -64,7 +64,6 @@ impl<K: RedisKv> RespSession<K> {
                 Err(CommandError::error("SCRIPT FLUSH only support SYNC|ASYNC option"))
             }
             (b"flush", [] | [_]) => {
-                self.check_admin()?;
                 let delete = ClientWrite::delete(names::scripts());
                 self.server.kv.write_all(delete, self.deadline).await?;
                 *self.server.scripts.lock() = ScriptCache::default();
@@ -82,7 +81,6 @@ impl<K: RedisKv> RespSession<K> {
 
     /// `SCRIPT KILL`
     pub(super) fn kill_scripts(&self) -> Result<Reply, CommandError> {
-        self.check_admin()?;
         if !scripts::is_running() {
             return Err(CommandError::Refused("NOTBUSY No scripts in execution right now.".into()));
         }
@@ -185,8 +183,7 @@ impl<K: RedisKv> RespSession<K> {
     /// Stores a script, unless its user may only read and such users have exhausted their quota.
     async fn store_script(&self, script: &Script) -> Result<Origin, Error> {
         if self.stored_script(&script.sha, self.deadline).await?.is_none() {
-            let grants = self.user().map(|user| &user.grants);
-            if grants.is_some_and(|grants| grants.iter().all(|grant| grant.right == Right::Read)) {
+            if self.user().is_some_and(User::only_reads) {
                 let by = i64::try_from(script.text.len() + SCRIPT_OVERHEAD_BYTES).unwrap_or(0);
                 let used =
                     self.write_script_key("readers", Write::Add { by, ttl_ms: None }).await?;

@@ -23,10 +23,11 @@ use crate::resp::pace::pace;
 use crate::resp::session::RespSession;
 use crate::scripts::ScriptHost;
 use crate::types::deadline::Deadline;
-use crate::users::User;
+use crate::users::{User, denials};
 
 /// The parameters that can be set.
 const EVENTS: &str = "notify-keyspace-events";
+const DENIAL_ENTRIES: &str = "acllog-max-len";
 const SLOW_MICROS: &str = "slowlog-log-slower-than";
 const SLOW_ENTRIES: &str = "slowlog-max-len";
 /// Parameters that have no effect here. For example, scripts don't block other clients.
@@ -68,9 +69,12 @@ impl<K: RedisKv> RespSession<K> {
         Ok(if local.is_empty() { copies } else { Reply::Array(vec![Reply::Integer(1), copies]) })
     }
 
-    /// `SLOWLOG`. Only administrators see the commands of other users.
+    /// `SLOWLOG`. The commands of other users need the same rights as `MONITOR`.
     pub(super) fn slowlog(&self, call: &LocalCall<'_>) -> Result<Reply, CommandError> {
-        let user = self.user().filter(|_| self.check_admin().is_err()).map(|user| &*user.name);
+        let user = self
+            .user()
+            .filter(|user| !user.reads_all_keys() || !self.may_call("monitor"))
+            .map(|user| &*user.name);
         let (activity, count) =
             (&self.server.activity, call.args.get(2).map_or(Some(10), |it| number::integer(it)));
         match (&call.arg(1)?.to_ascii_lowercase()[..], &call.args[2..], count) {
@@ -92,7 +96,7 @@ impl<K: RedisKv> RespSession<K> {
     }
 
     /// `CONFIG`
-    pub(super) async fn config(&self, call: &LocalCall<'_>) -> Result<Reply, CommandError> {
+    pub(super) async fn config(&mut self, call: &LocalCall<'_>) -> Result<Reply, CommandError> {
         match (&call.arg(1)?.to_ascii_lowercase()[..], call.args[2..].as_chunks()) {
             (b"get", _) => {
                 let (parameters, mut known, mut steps) =
@@ -114,7 +118,6 @@ impl<K: RedisKv> RespSession<K> {
             }
             (b"set", _) => Err(CommandError::arity("config|set")),
             (b"resetstat", _) => {
-                self.check_admin()?;
                 self.server.activity.reset();
                 Ok(Reply::OK)
             }
@@ -129,6 +132,7 @@ impl<K: RedisKv> RespSession<K> {
             (EVENTS, server.broker.events()),
             (SLOW_MICROS, server.activity.slow_micros.load(Relaxed).to_string()),
             (SLOW_ENTRIES, server.activity.slow_entries.load(Relaxed).to_string()),
+            (DENIAL_ENTRIES, denials::LOG_ENTRIES.load(Relaxed).to_string()),
             ("availability-zone", server.discovery.options.zone.clone().unwrap_or_default()),
             ("maxmemory", memory.max.to_string()),
             ("maxmemory-policy", memory.policy.name().to_owned()),
@@ -137,7 +141,7 @@ impl<K: RedisKv> RespSession<K> {
         constants.chain(variables).collect()
     }
 
-    async fn set_parameter(&self, name: &Bytes, value: &Bytes) -> Result<(), CommandError> {
+    async fn set_parameter(&mut self, name: &Bytes, value: &Bytes) -> Result<(), CommandError> {
         let (server, lower) = (&self.server, String::from_utf8_lossy(name).to_lowercase());
         let failed = |why: &str| {
             CommandError::error(format!(
@@ -147,9 +151,10 @@ impl<K: RedisKv> RespSession<K> {
         };
         let (setting, range) = match &*lower {
             EVENTS => {
-                self.check_admin()?;
                 return server.broker.set_events(&server.kv, value, self.deadline).await;
             }
+            "requirepass" => return self.require_password(value).await,
+            DENIAL_ENTRIES => (&denials::LOG_ENTRIES, 0..=SLOW_ENTRIES_MAX),
             SLOW_MICROS => (&server.activity.slow_micros, -1..=i64::MAX),
             SLOW_ENTRIES => (&server.activity.slow_entries, 0..=SLOW_ENTRIES_MAX),
             _ if is_tuning(name)
@@ -163,7 +168,6 @@ impl<K: RedisKv> RespSession<K> {
                 ));
             }
         };
-        self.check_admin()?;
         let invalid = || {
             failed(&format!(
                 "argument must be between {} and {} inclusive",

@@ -21,6 +21,7 @@ use crate::protocol::redis::{Argv, Exec, Invocation, Unit};
 use crate::resp::connection::parser::held_bytes;
 use crate::resp::session::{COMMAND_BYTES_MAX, RespSession};
 use crate::types::key::Key;
+use crate::users::User;
 
 /// Commands that are executed at once after `MULTI`, instead of being queued.
 pub(super) const IMMEDIATE: &[&str] = &["discard", "exec", "multi", "quit", "reset", "watch"];
@@ -54,6 +55,9 @@ const WATCHED_OVERHEAD_BYTES: usize = 128;
 #[derive(Default)]
 pub(super) struct MultiQueue {
     calls: Vec<Invocation>,
+    /// All commands as they were sent, to check them again if the user changes.
+    sent: Vec<Argv>,
+    user: Option<Arc<User>>,
     /// For each queued command, where its reply comes from.
     sources: Vec<ReplySource>,
     /// The database of the next command.
@@ -127,7 +131,11 @@ impl<K: RedisKv> RespSession<K> {
         if self.queue.is_some() {
             return CommandError::error("MULTI calls can not be nested").into();
         }
-        self.queue = Some(MultiQueue { database: self.database, ..MultiQueue::default() });
+        self.queue = Some(MultiQueue {
+            database: self.database,
+            user: self.shared_user(),
+            ..MultiQueue::default()
+        });
         Reply::OK
     }
 
@@ -159,7 +167,11 @@ impl<K: RedisKv> RespSession<K> {
         command: &'static Command,
         args: &Argv,
     ) -> Result<(), CommandError> {
-        self.hold(&mut queue.memory, held_bytes(args) + size_of::<(ReplySource, Invocation)>())?;
+        self.hold(
+            &mut queue.memory,
+            held_bytes(args) + size_of::<(ReplySource, Invocation, Argv)>(),
+        )?;
+        queue.sent.push(args.clone());
         let call = match command.run {
             Run::Function(_) => Ok(Invocation::new(queue.database, args.clone())),
             Run::Script => Box::pin(self.script_call(command, args)).await,
@@ -197,12 +209,15 @@ impl<K: RedisKv> RespSession<K> {
 
     /// `EXEC`: ends the transaction. Returns its unit, unless it uses no keys.
     pub(super) fn exec(&mut self) -> Result<(Option<Unit>, Committing), CommandError> {
+        let changed = self.queue.iter().filter(|queue| queue.user.as_deref() != self.user());
+        let authorized = changed.flat_map(|it| &it.sent).try_for_each(|args| self.authorize(args));
         let queue = self.queue.take().ok_or_else(|| CommandError::error("EXEC without MULTI"))?;
         let watched: Vec<_> = mem::take(&mut self.watched).stamps.into_iter().collect();
         if queue.is_broken {
             let text = "EXECABORT Transaction discarded because of previous errors.";
             return Err(CommandError::Refused(text.into()));
         }
+        authorized?;
         let MultiQueue { calls, sources, memory, .. } = queue;
         let has_keys = !calls.is_empty() || !watched.is_empty();
         let unit = has_keys.then(|| Unit::Exec(Arc::new(Exec { watched, calls })));

@@ -134,6 +134,8 @@ impl<K: RedisKv> RespSession<K> {
     /// Executes the command once; `None` if it has found nothing. The command's timeout must not
     /// interrupt this: an element could be taken without a reply.
     async fn attempt(&self, unit: &Unit) -> Result<Option<Reply>, CommandError> {
+        // The rights may have changed while the client was blocked.
+        unit.calls().iter().try_for_each(|call| self.authorize(&call.args))?;
         let reply = self.execute_all(std::slice::from_ref(unit)).await?.pop();
         Ok(reply.filter(|reply| !matches!(reply, Reply::Nil | Reply::NilArray)))
     }
@@ -220,7 +222,7 @@ impl<K: RedisKv> RespSession<K> {
                     return Err(io::ErrorKind::ConnectionAborted.into());
                 }
                 () = closing.cancelled() => return Err(io::ErrorKind::ConnectionAborted.into()),
-                event = &mut event => return self.check_rights().map(|()| event),
+                event = &mut event => return self.renew_login().map(|()| event),
                 messages = self.messages() => messages?,
             };
             connection.replies.extend(messages);

@@ -22,6 +22,7 @@ use crate::types::codec;
 use crate::types::ids::{GroupId, LogId};
 use crate::types::item::Version;
 use crate::types::ring::topology::Claim;
+use crate::users::StoredUsers;
 
 const MAGIC: [u8; 8] = *b"SAGESNAP";
 const FORMAT_VERSION: u16 = 3;
@@ -108,6 +109,8 @@ pub struct Header {
     pub open_txns: u64,
     /// The entries of other groups that the state depends on.
     pub dependencies: Arc<Predecessors>,
+    /// The users of the cluster.
+    pub users: StoredUsers,
 }
 
 impl Header {
@@ -129,6 +132,7 @@ impl Header {
             remembered: state.dedup.count(),
             open_txns: state.open_txns.count(),
             dependencies: Arc::clone(&state.dependencies),
+            users: state.users.clone(),
         }
     }
 
@@ -147,6 +151,7 @@ impl Header {
             floors: self.floors.clone(),
             clock: self.clock,
             dependencies: Arc::clone(&self.dependencies),
+            users: self.users.clone(),
             ..State::default()
         }
     }
@@ -184,8 +189,8 @@ impl Header {
         let level = prefix[10];
         versions::check_level(level).map_err(ReadError::Unsupported)?;
         // Its checksum is valid. Later versions may add fields. The header of 0.1.0 ends before
-        // `dependencies`, and a zero is an empty list.
-        let header: Self = codec::decode_first(&[header, &[0]].concat())
+        // `dependencies`, and zeros are empty fields.
+        let header: Self = codec::decode_first(&[header, &[0; 3]].concat())
             .map_err(|error| ReadError::Unsupported(format!("its header is {error}")))?;
         let header = Self { level, ..header };
         if header.version_floor > VERSION_MAX {

@@ -139,6 +139,11 @@ impl Pattern {
         &self.prefix
     }
 
+    /// Whether it is its [prefix](Self::prefix), followed by one `*`.
+    pub fn is_prefix(&self) -> bool {
+        tokens(&self.source).skip(self.prefix.len()).eq([&b"*"[..]])
+    }
+
     /// Whether all of `text` matches. Adds at most [`Pattern::steps_max`] to `steps`.
     pub fn matches(&self, text: &[u8], steps: &mut Steps) -> bool {
         steps.add(OVERHEAD_STEPS);

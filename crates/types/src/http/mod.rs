@@ -6,6 +6,7 @@ pub mod members;
 pub mod ring;
 pub mod status;
 pub mod txn;
+pub mod users;
 
 use std::io::Write;
 

@@ -111,7 +111,7 @@ pub(super) fn without_keys(call: &Invocation) -> Reply {
 
 impl Base for Copies<'_> {
     fn check(&self, permission: Permission<'_>) -> Result<(), CommandError> {
-        check_rights(self.client.user.as_ref(), permission)?;
+        check_rights(self.client.user.as_deref(), permission)?;
         match permission {
             Permission::Read(key) | Permission::Write(key)
                 if !self.gathered.items.contains_key(key) =>

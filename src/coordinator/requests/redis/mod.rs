@@ -187,9 +187,7 @@ impl<P: Peers> Router<P> {
         route: (GroupId, Key),
         units: &[impl Borrow<Unit>],
     ) -> Replies {
-        let grants = origin.client.user.as_ref().map(|user| &user.grants);
-        let only_reads = grants
-            .is_some_and(|all| all.iter().all(|grant| grant.right == Right::Read))
+        let only_reads = origin.client.user.as_ref().is_some_and(|user| user.only_reads())
             || units.iter().all(|unit| unit.borrow().access() == Access::Read);
         if only_reads
             && let Some(replica) = self.dispatcher.peers.replica(route.0)

@@ -197,7 +197,7 @@ fn the_format_changes_only_with_its_version() {
     let state = small();
     assert_eq!(decoded(&fs::read(fixtures.join("v3.snap")).unwrap()).unwrap(), state);
     // A header may get more fields within a version.
-    let path = fixtures.join("v3-dependencies.snap");
+    let path = fixtures.join("v3-users.snap");
     if std::env::var_os("UPDATE_GOLDEN").is_some() {
         fs::write(&path, encoded(&state)).unwrap();
     }

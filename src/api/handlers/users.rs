@@ -1,0 +1,46 @@
+//! `/users`: the users of the cluster, and changes of them.
+
+use std::sync::Arc;
+
+use axum::http::StatusCode;
+use axum::response::Response;
+
+use crate::api::query::ApiCall;
+use crate::api::response::json;
+use crate::api::sender::{acquire, log_change};
+use crate::api::state::Api;
+use crate::api::{body, rights};
+use crate::backend::{Kv, RECEIVED};
+use crate::types::error::Error;
+use crate::types::http::users::{UserChangesBody, UsersBody};
+use crate::types::kv::consistency::Consistency;
+use crate::users::UserTable;
+
+/// The largest request, in bytes.
+const CHANGES_BYTES_MAX: usize = 2 * 1024 * 1024;
+
+pub(crate) async fn list<K: Kv>(api: Arc<Api<K>>, call: ApiCall) -> Result<Response, Error> {
+    api.allow(|user| rights::admin(user).and_then(|()| user.check_command("acl|list")))?;
+    let users = &api.options.users;
+    users.refresh(Consistency::Linearizable, call.query.deadline).await?;
+    Ok(json(StatusCode::OK, &UsersBody { users: users.table().lines() }))
+}
+
+pub(crate) async fn change<K: Kv>(api: Arc<Api<K>>, call: ApiCall) -> Result<Response, Error> {
+    api.allow(rights::admin)?;
+    let _permit = acquire(&api.requests, 1)?;
+    let deadline = call.query.deadline;
+    let read = body::read(call.request.into_body(), CHANGES_BYTES_MAX, &RECEIVED, deadline).await?;
+    let UserChangesBody { changes } = serde_json::from_slice(&read.data)
+        .map_err(|error| Error::InvalidJson(error.to_string()))?;
+    if changes.iter().any(|change| change.delete) {
+        api.allow(|user| user.check_command("acl|deluser"))?;
+    }
+    let edit = |table: &mut UserTable| {
+        changes.iter().try_for_each(|change| table.apply(change))?;
+        Ok(UsersBody { users: table.lines() })
+    };
+    let users = api.options.users.change(deadline, edit).await?;
+    log_change("users", &changes.iter().map(|change| &change.name).collect::<Vec<_>>());
+    Ok(json(StatusCode::OK, &users))
+}

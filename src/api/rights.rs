@@ -1,0 +1,72 @@
+//! Authorization: each HTTP operation needs the rights of the Redis commands that do the same.
+
+use keyspace::redis::names;
+
+use crate::types::key::Key;
+use crate::types::kv::scan::Span;
+use crate::types::kv::txn::Op;
+use crate::types::kv::write::Write;
+use crate::users::user::ADMIN_COMMAND;
+use crate::users::{Denial, Right, User};
+
+/// The commands that an operation stands for, and the right that it needs on its keys.
+#[derive(Clone, Copy)]
+pub(super) struct Needs(&'static [&'static str], Right);
+
+/// A read returns a value of any type, as `DUMP` does.
+pub(super) const GET: Needs = Needs(&["get", "dump"], Right::Read);
+pub(super) const TOP: Needs = Needs(&["zrange"], Right::Read);
+pub(super) const PUT: Needs = Needs(&["set"], Right::Write);
+pub(super) const DELETE: Needs = Needs(&["del"], Right::Write);
+pub(super) const TOUCH: Needs = Needs(&["expire", "persist"], Right::Write);
+pub(super) const ADD: Needs = Needs(&["incrby"], Right::ReadWrite);
+pub(super) const ADD_SCORE: Needs = Needs(&["zincrby"], Right::ReadWrite);
+pub(super) const LIST_KEYS: Needs = Needs(&["scan"], Right::Read);
+pub(super) const LIST_VALUES: Needs = Needs(&["scan", "get", "dump"], Right::Read);
+pub(super) const WATCH: Needs = Needs(&["subscribe", "get", "dump"], Right::Read);
+pub(super) const DELETE_KEYS: Needs = Needs(&["flushdb", "flushall"], Right::Write);
+const RESTORE: Needs = Needs(&["restore"], Right::Write);
+
+impl Needs {
+    pub(super) fn on_key(self, user: &User, key: &Key) -> Result<(), Denial> {
+        user.check_database(names::database_of(key).unwrap_or(0))?;
+        user.check_key(self.0, self.1, key)
+    }
+
+    pub(super) fn on_span(self, user: &User, span: &Span) -> Result<(), Denial> {
+        let overlaps = |other: Span| !other.within(span.clone()).is_empty();
+        for database in 1..names::DATABASES {
+            if names::spans(database, b"").into_iter().any(overlaps) {
+                user.check_database(database)?;
+            }
+        }
+        if self.1 == Right::Write && overlaps(Span::of_prefix(names::internal("").as_bytes())) {
+            admin(user)?;
+        }
+        user.check_span(self.0, self.1, span)
+    }
+}
+
+pub(super) fn admin(user: &User) -> Result<(), Denial> {
+    user.check_command(ADMIN_COMMAND)
+}
+
+/// Checks the operations of a batch or a transaction.
+pub(super) fn check_ops(user: &User, ops: &[Op]) -> Result<(), Denial> {
+    ops.iter().try_for_each(|op| match op {
+        Op::Get { key } => GET.on_key(user, key),
+        Op::Top { key, .. } => TOP.on_key(user, key),
+        Op::Write { key, write, .. } => of_write(write).on_key(user, key),
+    })
+}
+
+fn of_write(write: &Write) -> Needs {
+    match write {
+        Write::Put { .. } => PUT,
+        Write::Delete => DELETE,
+        Write::Touch { .. } => TOUCH,
+        Write::Add { .. } => ADD,
+        Write::AddScore { .. } => ADD_SCORE,
+        Write::Restore { .. } => RESTORE,
+    }
+}
