@@ -191,7 +191,8 @@ impl Commands {
         let args = values.into_iter().map(|value| match value {
             Value::String(text) => Some(Bytes::copy_from_slice(&text.as_bytes())),
             Value::Integer(number) => Some(number.to_string().into()),
-            Value::Number(number) => Some(show_double(number).into()),
+            // The sum turns -0 into 0.
+            Value::Number(number) => Some(show_double(number + 0.0).into()),
             _ => None,
         });
         let text = "Lua redis lib command arguments must be strings or integers";

@@ -10,7 +10,7 @@
 //! ```text
 //! script        the text of a script, and its bytecode
 //! library       libraries of functions, as scripts
-//! compiler      bounds the work of Luau's compiler
+//! compiler      adapts Lua 5.1 to Luau, and bounds the work of its compiler
 //! cache         the scripts that this process knows by their hashes
 //! interpreter   runs one script, and the commands that it calls
 //! remote        runs one as a coroutine or on a thread, for a cross-shard transaction
@@ -48,4 +48,4 @@ pub(crate) use self::remote::{AsyncScript, ScriptEvent};
 pub(crate) use self::script::{Script, no_script, parse_sha, sha1};
 
 /// The version of Redis whose commands the server has.
-pub(crate) const REDIS_VERSION: &str = "7.2.4";
+pub(crate) const REDIS_VERSION: &str = "7.4.0";

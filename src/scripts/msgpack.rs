@@ -45,10 +45,12 @@ fn pack(buffer: &mut Buffer<'_>, value: &Value, depth: usize) -> Result<()> {
     match value {
         Value::Boolean(value) => write_bool(out, *value).map_err(Error::runtime)?,
         Value::Integer(number) => drop(write_sint(out, *number).map_err(Error::runtime)?),
+        // Also -0.
+        Value::Number(0.0) => drop(write_sint(out, 0).map_err(Error::runtime)?),
         Value::Number(number) => {
             #[expect(clippy::cast_possible_truncation, reason = "used only if it is exact")]
             let short = *number as f32;
-            if f64::from(short).to_bits() == number.to_bits() {
+            if f64::from(short).to_bits() == number.to_bits() && !number.is_nan() {
                 write_f32(out, short).map_err(Error::runtime)?;
             } else {
                 write_f64(out, *number).map_err(Error::runtime)?;
@@ -91,6 +93,10 @@ fn unpack_some(
     let data = data.as_bytes();
     let start = usize::try_from(start.unwrap_or(0)).ok().filter(|start| *start <= data.len());
     let start = start.ok_or_else(|| Error::runtime("Start offset greater than input length."))?;
+    if limit == 0 && start == 0 {
+        // Redis takes that for `unpack`.
+        return Ok(unpack(lua, &data, 0, None)?.1);
+    }
     let (end, mut values) = unpack(lua, &data, start, Some(limit))?;
     let next = if end == data.len() { -1 } else { i64::try_from(end).unwrap_or(i64::MAX) };
     values.push_front(Value::Integer(next));

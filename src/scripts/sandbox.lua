@@ -20,10 +20,10 @@ local globals = pick(_G, [[
     type unpack]])
 globals._G, globals._VERSION = globals, "Lua 5.1"
 globals.math = pick(math, [[
-    abs acos asin atan atan2 ceil cos cosh deg exp floor fmod frexp huge ldexp log log10 max min modf
+    abs acos asin atan atan2 ceil cos cosh deg exp floor fmod frexp huge ldexp log10 max min modf
     pi pow rad sin sinh sqrt tan tanh]])
-globals.string = pick(string, "byte char format len lower rep reverse sub upper")
-globals.table = pick(table, "concat getn insert maxn remove")
+globals.string = pick(string, "char len lower rep reverse upper")
+globals.table = pick(table, "getn maxn remove")
 globals.os = pick(os, "clock")
 for name, value in pairs(pick(host, "bit cjson cmsgpack redis struct")) do
     globals[name] = value
@@ -34,6 +34,97 @@ globals.math.mod = math.fmod
 function globals.tostring(...)
     -- Luau would write up to 17 digits.
     return if type((...)) == "number" then format("%.14g", ...) else tostring(...)
+end
+
+---- Arguments that Luau reads differently
+
+-- Whether Luau would turn a value into other text than Lua 5.1 does.
+local function has_other_text(value)
+    return type(value) == "number" and not (value % 1 == 0 and value < 1e14 and value > -1e14)
+end
+
+local function as_text(value)
+    return if type(value) == "number" then format("%.14g", value) else value
+end
+
+-- Luau's positions in strings have 32 bits.
+local function position(value)
+    local number = tonumber(value)
+    return if number then math.clamp(number, -2 ^ 30, 2 ^ 30) else value
+end
+
+-- For dialect.rs.
+globals.__pack = table.pack
+function globals.__text(value)
+    return if has_other_text(value) then as_text(value) else value
+end
+
+for library, name in string.gmatch([[
+    string.len string.lower string.rep string.reverse string.upper cjson.decode redis.sha1hex
+]], "(%w+)%.(%w+)") do
+    local call = globals[library][name]
+    globals[library][name] = function(text, ...)
+        return call(as_text(text), ...)
+    end
+end
+
+function globals.string.sub(text, first, last)
+    return string.sub(as_text(text), position(first), position(last))
+end
+
+function globals.string.byte(text, first, last)
+    return string.byte(as_text(text), position(first), position(last))
+end
+
+-- Wraps a function whose format has `fields`, of which those that match `texts` take a string.
+local function formatting(call, fields, texts)
+    return function(layout, ...)
+        local values, at = table.pack(...), 0
+        local needs_text = false
+        for index = 1, values.n do
+            needs_text = needs_text or has_other_text(values[index])
+        end
+        if not needs_text then
+            return call(as_text(layout), ...)
+        end
+        for letter in string.gmatch(layout, fields) do
+            at += if letter == "%" then 0 else 1
+            values[at] = if find(letter, texts) then as_text(values[at]) else values[at]
+        end
+        return call(as_text(layout), unpack(values, 1, values.n))
+    end
+end
+globals.string.format = formatting(format, "%%[-+ #%d.]*(.?)", "[sq]")
+globals.struct.pack = formatting(globals.struct.pack, "[^x%A]", "[sc]")
+
+local unpack_struct = globals.struct.unpack
+function globals.struct.unpack(layout, text, first)
+    return unpack_struct(layout, as_text(text), first)
+end
+
+function globals.table.concat(values, separator, first, last)
+    local copy
+    for index, value in next, values do
+        if has_other_text(value) then
+            copy = copy or table.clone(values)
+            rawset(copy, index, as_text(value))
+        end
+    end
+    return table.concat(copy or values, as_text(separator), first, last)
+end
+
+function globals.table.insert(values, ...)
+    if select("#", ...) == 2 and (tonumber((...)) or 1) < 1 then
+        -- Lua 5.1 moves the elements up even then.
+        for index = rawlen(values), math.modf((...)), -1 do
+            rawset(values, index + 1, rawget(values, index))
+        end
+    end
+    table.insert(values, ...)
+end
+
+function globals.math.log(number)
+    return math.log(number)
 end
 
 ---- Functions with any number of arguments
@@ -108,23 +199,39 @@ local function check_sets(text, pattern)
     end
 end
 
+-- A search begins at the end of the text at the latest.
+local function start(text, first)
+    first = position(first)
+    return if type(first) == "number" then math.min(first, #text + 1) else first
+end
+
+-- Lua 5.1 has no class `%g`.
+local NO_CLASSES = { ["%g"] = "g", ["%G"] = "G" }
+local function as_pattern(pattern)
+    pattern = as_text(pattern)
+    return if find(pattern, "%%[gG]") then (gsub(pattern, "%%.", NO_CLASSES)) else pattern
+end
+
 -- The second one searches for a plain string.
 function globals.string.find(text, pattern, first, is_plain)
+    text, pattern = as_text(text), as_text(pattern)
+    first = start(text, first)
     if is_plain or is_long(text, pattern) and not find(pattern, "[%^%$%*%+%?%.%(%[%%%-]") then
         return (if is_long(text, pattern) then host.find else find)(text, pattern, first, true)
     end
     check_sets(text, pattern)
-    return find(text, pattern, first)
+    return find(text, as_pattern(pattern), first)
 end
 
 function globals.string.match(text, pattern, first)
     check_sets(text, pattern)
-    return string.match(text, pattern, first)
+    text = as_text(text)
+    return string.match(text, as_pattern(pattern), start(text, first))
 end
 
 function globals.string.gmatch(text, pattern)
     check_sets(text, pattern)
-    return string.gmatch(text, pattern)
+    return string.gmatch(as_text(text), as_pattern(pattern))
 end
 globals.string.gfind = globals.string.gmatch
 
@@ -135,8 +242,13 @@ function globals.string.gsub(text, pattern, replacement, most)
         replacement = gsub(replacement, "%%(%D)", function(escaped)
             return if escaped == "%" then "%%" else escaped
         end)
+    elseif type(replacement) == "function" or type(replacement) == "table" then
+        local given = replacement
+        replacement = function(...)
+            return as_text(if type(given) == "table" then given[...] else given(...))
+        end
     end
-    return gsub(text, pattern, replacement, most)
+    return gsub(as_text(text), as_pattern(pattern), as_text(replacement), most)
 end
 
 ---- Errors. `host.caught` raises its own if the script has exceeded a limit.
@@ -154,12 +266,15 @@ function globals.pcall(...)
     return unwrap(pcall(...))
 end
 
-function globals.xpcall(call, handle)
+function globals.xpcall(...)
+    assert(select("#", ...) > 1, "bad argument #2 to 'xpcall' (value expected)")
+    local call, handle = ...
     local function finish(is_ok, ...)
         if is_ok then
             return true, ...
         end
-        return false, (handle(host.caught((...))))
+        local is_handled, result = unwrap(pcall(handle, host.caught((...))))
+        return false, if is_handled then result else "error in error handling"
     end
     return finish(pcall(call))
 end

@@ -190,7 +190,7 @@ fn host(lua: &Lua) -> Result<Table> {
         ("sha1hex", lua.create_function(sha1_hex)?),
     ])?;
     redis.raw_set("REDIS_VERSION", REDIS_VERSION)?;
-    redis.raw_set("REDIS_VERSION_NUM", 0x0007_0204)?;
+    redis.raw_set("REDIS_VERSION_NUM", 0x0007_0400)?;
     let host = lua.create_table_from([
         ("caught", lua.create_function(caught)?),
         ("find", lua.create_function(|_, (text, pattern, at)| Ok(find(&text, &pattern, at)))?),

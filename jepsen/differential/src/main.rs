@@ -9,6 +9,7 @@ mod compare;
 mod episode;
 mod generate;
 mod known;
+mod libraries;
 mod resp;
 mod server;
 mod shrink;
@@ -58,7 +59,14 @@ fn main() -> Result<ExitCode> {
     let redis = Program::Redis(options.redis);
     let sage = options.sage.map(|path| Program::Sage { path, shards: options.shards });
     let subject = Server::start(sage.unwrap_or_else(|| redis.clone()))?;
-    let pair = Pair { oracle: Server::start(redis)?, subject, compare_events: !options.no_events };
+    let mut pair =
+        Pair { oracle: Server::start(redis)?, subject, compare_events: !options.no_events };
+    let (calls, differences) =
+        libraries::compare(&mut pair.oracle.inspector, &mut pair.subject.inspector)?;
+    println!("{calls} calls of Lua's libraries, {} functions differ", differences.len());
+    for difference in &differences {
+        println!("{difference}");
+    }
     let mut test = Test { pair, reported: BTreeSet::new() };
     let mut generator = Generator::new(seed);
     let (start, mut next_progress) = (Instant::now(), PROGRESS_INTERVAL);
@@ -77,7 +85,7 @@ fn main() -> Result<ExitCode> {
             );
         }
     }
-    Ok(if failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    Ok(if failed == 0 && differences.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
 struct Test {

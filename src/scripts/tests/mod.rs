@@ -324,6 +324,15 @@ fn scripts_for_lua_5_1_compute_what_they_do_in_redis() {
         ("return loadstring('return ARGV[1]')()", "$3 1.5"),
         ("return {xpcall(function() redis.call('incr', 'text') end, type)}", "*2 $-1 $5 table"),
         ("redis.call('set', 'n', 1e300) return redis.call('get', 'n')", "$6 1e+300"),
+        ("local function f(...) return arg.n end return f(1, 2)", ":2"),
+        (
+            "local function f(a, ...) return (function() return arg[1] end)() end return f(1, 7)",
+            ":7",
+        ),
+        ("local arg = 1 local function f(...) return type(arg), ... end return (f())", "$3 nil"),
+        ("return redis.call('incrby', 'n', -tonumber('0'))", ":10"),
+        ("return '' .. 0.1 + 0.2", "$3 0.3"),
+        ("return string.sub('hello', 1, 2^31)", "$5 hello"),
         ("local continue, type, export = 1, 2, 3 return continue + type + export", ":6"),
     ] {
         assert_eq!(sent(code, Protocol::Resp2), expected, "{code}");
