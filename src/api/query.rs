@@ -185,9 +185,7 @@ impl QueryParams {
 }
 
 fn check_bound(text: &str) -> Result<&str, Error> {
-    if text.len() > KEY_BYTES_MAX {
-        return Err(Error::KeyTooLarge { bytes: text.len() as u64 });
-    }
+    Key::check_length(text.as_bytes())?;
     Ok(text)
 }
 

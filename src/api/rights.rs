@@ -40,7 +40,7 @@ impl Needs {
                 user.check_database(database)?;
             }
         }
-        if self.1 == Right::Write && overlaps(Span::of_prefix(names::internal("").as_bytes())) {
+        if self.1 == Right::Write && overlaps(names::internal_keys()) {
             admin(user)?;
         }
         user.check_span(self.0, self.1, span)

@@ -64,6 +64,11 @@ pub(super) fn escaped(text: &[u8]) -> String {
     String::from_utf8_lossy(text).chars().map(escape).collect()
 }
 
+/// `1 key` or `2 keys`.
+pub(super) fn key_count(count: u64) -> String {
+    format!("{count} key{}", if count == 1 { "" } else { "s" })
+}
+
 /// Prints one line to stdout.
 pub(super) fn print_line(text: &str) -> anyhow::Result<()> {
     print(format!("{text}\n").as_bytes()).map(|_| ())

@@ -84,8 +84,7 @@ impl MigrationTarget {
 
     /// The number of keys in all databases.
     pub(super) async fn keys(&self) -> anyhow::Result<u64> {
-        let internal = self.client.count(names::internal("").as_str()).await?;
-        Ok(self.client.count("").await?.saturating_sub(internal))
+        Ok(self.client.count("").await?)
     }
 
     async fn get(&self, key: &Key) -> anyhow::Result<Option<String>> {

@@ -9,6 +9,7 @@ use serde::de::Visitor;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use smol_str::SmolStr;
 
+use crate::encoding::escaped::escaped;
 use crate::limits::KEY_BYTES_MAX;
 use crate::slot;
 use crate::tree::compare;
@@ -39,11 +40,25 @@ impl Key {
         if bytes.is_empty() {
             return Err(KeyError::Empty);
         }
-        if bytes.len() > KEY_BYTES_MAX {
-            return Err(KeyError::TooLarge(bytes.len()));
-        }
+        Self::check_length(bytes)?;
         let text = std::str::from_utf8(bytes).map_err(|_| KeyError::NotUtf8)?;
         Ok(Self(SmolStr::new(text)))
+    }
+
+    /// Checks the length of a key or prefix. It counts as Redis clients see it: without the
+    /// [encoding](crate::redis::names) of databases and bytes, which can take four times as much.
+    pub fn check_length(bytes: &[u8]) -> Result<(), KeyError> {
+        if bytes.len() <= KEY_BYTES_MAX {
+            return Ok(());
+        }
+        let width = |(at, character): (usize, char)| match escaped(character) {
+            Some(1..16) if at == 0 => 0,
+            Some(0x80..) => 1,
+            _ => character.len_utf8(),
+        };
+        let length =
+            str::from_utf8(bytes).map_or(bytes.len(), |it| it.char_indices().map(width).sum());
+        if length > KEY_BYTES_MAX { Err(KeyError::TooLarge(length)) } else { Ok(()) }
     }
 
     /// The key's bytes.

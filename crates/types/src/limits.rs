@@ -60,7 +60,7 @@ pub const SCAN_LIMIT_MAX: u32 = 10_000;
 /// The most keys that one group returns at a time. Larger pages are collected in several steps.
 pub const SCAN_PART_KEYS_MAX: usize = 8192;
 /// The longest cursor that is read, in bytes: the longest key in base64.
-pub const CURSOR_BYTES_MAX: usize = 6 * 1024;
+pub const CURSOR_BYTES_MAX: usize = 22 * 1024;
 
 // Transactions and batches.
 

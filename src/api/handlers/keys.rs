@@ -7,6 +7,10 @@ use std::sync::Arc;
 
 use axum::http::StatusCode;
 use axum::response::Response;
+use keyspace::encoding::escaped;
+use keyspace::redis::glob::Steps;
+use keyspace::redis::names;
+use keyspace::redis::scan::KeyPattern;
 
 use crate::api::error::invalid;
 use crate::api::query::{ApiCall, QueryParams};
@@ -19,7 +23,7 @@ use crate::limits::{SCAN_LIMIT_DEFAULT, SCAN_LIMIT_MAX, SCAN_PAGE_BYTES_MAX};
 use crate::protocol::command::ClientWrite;
 use crate::types::error::Error;
 use crate::types::http::{CONTENT_JSON, CountBody, DeletedBody, PageBody};
-use crate::types::kv::scan::{Cursor, Found, Scan, Span, Want, query_hash};
+use crate::types::kv::scan::{Cursor, Found, Scan, Scanned, Span, Want, query_hash};
 use crate::users::Right;
 
 pub(crate) async fn list<K: Kv>(api: Arc<Api<K>>, call: ApiCall) -> Result<Response, Error> {
@@ -30,50 +34,108 @@ pub(crate) async fn list<K: Kv>(api: Arc<Api<K>>, call: ApiCall) -> Result<Respo
     }
     let (reverse, keys_only) = (query.flag("reverse")?, query.flag("keys_only")?);
     let (prefix, start, end) = (query.bound("prefix")?, query.bound("start")?, query.bound("end")?);
-    let hash = query_hash(&(prefix, start, end, reverse, keys_only));
+    let hash = query_hash(&(
+        prefix,
+        start,
+        end,
+        reverse,
+        keys_only,
+        query.text("db"),
+        query.text("match"),
+    ));
     let mut span = Span::of_prefix(prefix.as_bytes()).within(Span::new(start, end));
     if let Some(last) = query.cursor(hash)? {
         span = span.behind(&last, reverse);
     }
+    let pattern = pattern(query)?;
+    if let Some(pattern) = &pattern {
+        // Database 0 has two spans, and the other databases are between them.
+        let spans: Vec<_> = pattern.spans().into_iter().map(|it| it.within(span.clone())).collect();
+        span = spans
+            .iter()
+            .filter(|it| !it.is_empty())
+            .cloned()
+            .reduce(Span::around)
+            .unwrap_or_else(|| spans[0].clone());
+    }
     let bytes = u32::try_from(SCAN_PAGE_BYTES_MAX).unwrap_or(u32::MAX);
-    scan(&api, query, span, Want::Page { limit, bytes, reverse, keys_only }, hash).await
+    let needs = if keys_only { rights::LIST_KEYS } else { rights::LIST_VALUES };
+    let kv = api.allow(|user| needs.on_span(user, &span))?;
+    let scanned =
+        scan(&api, kv, query, span, Want::Page { limit, bytes, reverse, keys_only }).await?;
+    let Found::Page { items, more } = &scanned.found else { return Err(mismatch()) };
+    let cursor =
+        items.last().filter(|_| *more).map(|last| Cursor::new(hash, last.key.clone()).text());
+    let mut steps = Steps::default();
+    let shows_internal = names_internal(prefix);
+    let shown = items.iter().filter(|item| {
+        (shows_internal || !names::is_internal(&item.key))
+            && pattern.as_ref().is_none_or(|it| it.name_of(&item.key, &mut steps).is_some())
+    });
+    let page = PageBody::render(&shown.cloned().collect::<Vec<_>>(), cursor.as_deref());
+    with_position(plain(StatusCode::OK, CONTENT_JSON, page), query, &scanned)
+}
+
+/// The filter of `db` and `match`, if one of them is given.
+fn pattern(query: &QueryParams) -> Result<Option<KeyPattern>, Error> {
+    let database = query.number("db")?.unwrap_or(0);
+    if database >= names::DATABASES {
+        return Err(invalid("db", "out of range; 0 to 15"));
+    }
+    let text = query.text("match").or(query.has("db").then_some("*"));
+    let pattern = text.map(|text| KeyPattern::new(database, &escaped::to_bytes(text)));
+    pattern.transpose().map_err(|_| invalid("match", "too long"))
+}
+
+/// Stored scripts and the like are listed and counted only under their own prefix.
+fn names_internal(prefix: &str) -> bool {
+    prefix.starts_with(names::internal("").as_str())
 }
 
 pub(crate) async fn count<K: Kv>(api: Arc<Api<K>>, call: ApiCall) -> Result<Response, Error> {
-    let span = Span::of_prefix(call.query.bound("prefix")?.as_bytes());
-    scan(&api, &call.query, span, Want::Count, 0).await
+    let query = &call.query;
+    let span = Span::of_prefix(query.bound("prefix")?.as_bytes());
+    let kv = api.allow(|user| rights::LIST_KEYS.on_span(user, &span))?;
+    let hidden = if span.is_everything() {
+        scan(&api, kv, query, names::internal_keys(), Want::Count).await?.found
+    } else {
+        Found::Count(0)
+    };
+    let scanned = scan(&api, kv, query, span, Want::Count).await?;
+    let (Found::Count(all), Found::Count(hidden)) = (&scanned.found, hidden) else {
+        return Err(mismatch());
+    };
+    with_position(
+        json(StatusCode::OK, &CountBody { count: all.saturating_sub(hidden) }),
+        query,
+        &scanned,
+    )
 }
 
-/// Scans a span. `hash` identifies the query in the cursor.
 async fn scan<K: Kv>(
     api: &Api<K>,
+    kv: &K,
     query: &QueryParams,
     span: Span,
     want: Want,
-    hash: u64,
-) -> Result<Response, Error> {
-    let consistency = query.consistency()?;
-    let has_values = matches!(want, Want::Page { keys_only: false, .. });
-    let needs = if has_values { rights::LIST_VALUES } else { rights::LIST_KEYS };
-    let kv = api.allow(|user| needs.on_span(user, &span))?;
-    let request = Scan { span, want, consistency };
+) -> Result<Scanned, Error> {
+    let request = Scan { span, want, consistency: query.consistency()? };
     let _permit = api.options.scans.acquire(current_user().as_deref(), query.deadline).await?;
-    let scanned = ask(query.deadline, |deadline| kv.scan(request, deadline)).await?;
-    let mut response = match (want, scanned.found) {
-        (Want::Count, Found::Count(count)) => json(StatusCode::OK, &CountBody { count }),
-        (Want::Page { .. }, Found::Page { items, more }) => {
-            let last = items.last().filter(|_| more);
-            let cursor = last.map(|last| Cursor::new(hash, last.key.clone()).text());
-            let page = PageBody::render(&items, cursor.as_deref());
-            plain(StatusCode::OK, CONTENT_JSON, page)
-        }
-        _ => {
-            return Err(Error::unavailable("the reply does not match the request"));
-        }
-    };
+    ask(query.deadline, |deadline| kv.scan(request, deadline)).await
+}
+
+fn with_position(
+    mut response: Response,
+    query: &QueryParams,
+    scanned: &Scanned,
+) -> Result<Response, Error> {
     set_index(response.headers_mut(), &scanned.at);
-    set_lag(response.headers_mut(), consistency, scanned.lag_ms);
+    set_lag(response.headers_mut(), query.consistency()?, scanned.lag_ms);
     Ok(response)
+}
+
+fn mismatch() -> Error {
+    Error::unavailable("the reply does not match the request")
 }
 
 pub(crate) async fn delete<K: Kv>(api: Arc<Api<K>>, call: ApiCall) -> Result<Response, Error> {

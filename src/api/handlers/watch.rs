@@ -16,6 +16,7 @@ use axum::response::Response;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::{StreamExt, stream};
+use keyspace::redis::names;
 use tokio_util::sync::CancellationToken;
 
 use crate::api::error::invalid;
@@ -141,9 +142,11 @@ fn position(resume: &Resume) -> Bytes {
 fn render(notification: &Notification) -> Vec<Bytes> {
     match notification {
         Notification::Progress(resume) => vec![position(resume)],
-        // Only Redis clients get messages.
+        // Only Redis clients get messages. Stored scripts are no keys to users.
         Notification::Change { event, .. }
-            if event.change.channel().is_some() || event.change == Change::Notice =>
+            if event.change.channel().is_some()
+                || event.change == Change::Notice
+                || names::is_internal(&event.key) =>
         {
             Vec::new()
         }
@@ -173,6 +176,11 @@ fn data(event: &Event) -> Bytes {
     let item = Listed { key: event.key.clone(), value, ts, version, expires, page: None };
     let mut text = b"data: ".to_vec();
     ItemBody::render_line(&item, &mut text);
+    if let Some(notice) = event.notice.filter(|it| !matches!(it.name(), "set" | "del" | "expired"))
+    {
+        text.pop();
+        text.extend(format!(r#","cause":"{}"}}"#, notice.name()).bytes());
+    }
     text.extend_from_slice(b"\n\n");
     text.into()
 }

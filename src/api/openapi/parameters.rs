@@ -38,6 +38,8 @@ static QUERY: LazyLock<Json> = LazyLock::new(|| {
         },
         "start": [bound, "The first key, inclusive; empty for no bound."],
         "end": [bound, "The end of the keys, exclusive; empty for no bound."],
+        "db": [{"type": "integer", "minimum": 0, "maximum": 15}, "Only keys of this Redis database."],
+        "match": [{"type": "string"}, "Only keys of `db` that match this pattern, as in Redis's `SCAN`."],
         "raw": [flag, "Return the bare value, which may be any JSON."],
         "all": [flag, "Delete all keys; can't be combined with a prefix."],
         "reverse": [flag, "List the keys in descending order."],

@@ -16,6 +16,8 @@ const LIST_QUERY: &[&str] = &[
     "prefix",
     "start",
     "end",
+    "db",
+    "match",
     "limit",
     "reverse",
     "keys_only",

@@ -5,6 +5,7 @@ use std::process::ExitCode;
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use clap::Args;
+use keyspace::redis::names;
 use serde::Serialize;
 use serde_json::value::RawValue;
 
@@ -160,7 +161,7 @@ fn write_item(item: &Listed, format: Format, line: &mut Vec<u8>) {
     if format == Format::Json {
         ItemBody::render_line(item, line);
     } else {
-        line.extend_from_slice(&visible(item.key.as_bytes()));
+        line.extend_from_slice(&visible(names::show(&item.key).as_bytes()));
         if let Some(value) = &item.value {
             line.push(b'\t');
             match value.kind {

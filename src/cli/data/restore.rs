@@ -21,7 +21,7 @@ use crate::cli::data::backup_file::{BackupInput, BackupSummary, RestoreChunk, Re
 use crate::cli::data::progress::ProgressPrinter;
 use crate::cli::data::recovered::Selection;
 use crate::cli::interrupted;
-use crate::cli::output::{end_progress, remark};
+use crate::cli::output::{end_progress, key_count, remark};
 use crate::client::{Client, ClientError};
 use crate::types::clock::{Clock, SystemClock, TimestampMs};
 use crate::types::code::Code;
@@ -159,7 +159,8 @@ impl RestoreArgs {
             let held = client.count(&self.prefix).await?;
             ensure!(
                 held == 0,
-                "the cluster holds {held} keys; --merge says which value wins: cluster, file or newest"
+                "the cluster holds {}; --merge says which value wins: cluster, file or newest",
+                key_count(held)
             );
         }
         Ok(())
@@ -269,7 +270,7 @@ async fn write(
         let more = [(kept, "others stayed as they were"), (expired, "had expired")];
         let more = more.iter().filter(|(keys, _)| **keys > 0);
         let more = more.map(|(keys, what)| format!("; {keys} {what}"));
-        format!("{restored} keys{}", more.collect::<String>())
+        format!("{}{}", key_count(*restored), more.collect::<String>())
     })?;
     Ok(ExitCode::SUCCESS)
 }

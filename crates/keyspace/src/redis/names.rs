@@ -26,6 +26,7 @@ use crate::encoding::escaped;
 use crate::encoding::escaped::{escape, escaped};
 use crate::encoding::number::integer;
 use crate::key::{Key, KeyError};
+use crate::limits::KEY_BYTES_MAX;
 use crate::redis::error::CommandError;
 use crate::span::Span;
 
@@ -51,6 +52,9 @@ pub fn database(word: &[u8]) -> Result<u8, CommandError> {
 
 /// The key for a client's key in a database.
 pub fn key(database: u8, name: &[u8]) -> Result<Key, KeyError> {
+    if name.len() > KEY_BYTES_MAX {
+        return Err(KeyError::TooLarge(name.len()));
+    }
     if database == 0
         && let Ok(key) = Key::new(name)
         && is_plain(key.as_str())
@@ -141,6 +145,11 @@ pub fn is_internal(key: &Key) -> bool {
     key.as_str().starts_with(escape(INTERNAL)) || staging_token(key).is_some()
 }
 
+/// All keys of [`internal`].
+pub fn internal_keys() -> Span {
+    Span::of_prefix(internal("").as_bytes())
+}
+
 /// The keys of all databases.
 pub fn all_databases() -> Vec<Span> {
     all_except(INTERNAL..=INTERNAL)
@@ -170,6 +179,17 @@ fn prefix(database: u8, name: &[u8]) -> String {
 pub fn name(key: &Key) -> (u8, Bytes) {
     let (database, name) = split(key);
     (database, name.into_owned().into())
+}
+
+/// A key for people, such as `[db 1] a\xff`.
+pub fn show(key: &Key) -> String {
+    let (database, name) = split(key);
+    let mut text = if database > 0 { format!("[db {database}] ") } else { String::new() };
+    for chunk in name.utf8_chunks() {
+        text.push_str(chunk.valid());
+        text.push_str(&chunk.invalid().escape_ascii().to_string());
+    }
+    text
 }
 
 /// As [`name`], but a plain name is borrowed.
@@ -239,6 +259,14 @@ mod tests {
                 prop_assert_eq!(spans(other, b"").iter().filter(|it| it.holds(&key)).count(), 0);
             }
         }
+    }
+
+    #[test]
+    fn the_encoding_does_not_count_for_the_length() {
+        assert!(key(15, &[0xff; KEY_BYTES_MAX]).is_ok());
+        assert_eq!(key(1, &[0xff; 4097]), Err(KeyError::TooLarge(4097)));
+        assert_eq!(Key::new("\u{10FFFF}".repeat(4097)), Err(KeyError::TooLarge(4097)));
+        assert_eq!(Key::new("\u{10FF01}".repeat(1026)), Err(KeyError::TooLarge(4100)));
     }
 
     #[test]

@@ -270,7 +270,7 @@ mod tests {
 
     #[test]
     fn a_cursor_is_valid_only_for_its_query_and_has_a_limit() {
-        let longest = key(&"k".repeat(4096));
+        let longest = key(&"\u{10FFFF}".repeat(4096));
         let text = Cursor::new(u64::MAX, longest.clone()).text();
         assert!(text.len() <= CURSOR_BYTES_MAX, "{} bytes", text.len());
         assert_eq!(Cursor::parse(text.as_bytes(), u64::MAX), Some(longest));
