@@ -118,12 +118,13 @@ impl LoginFailures {
     }
 }
 
-/// The user's name and the token of `Bearer TOKEN` or `Basic NAME:TOKEN`.
+/// The user's name and the token of `Bearer [NAME:]TOKEN` or `Basic NAME:TOKEN`.
 fn credentials(authorization: &str) -> Option<(String, String)> {
     let (scheme, text) = authorization.split_once(' ')?;
     let text = text.trim();
     if scheme.eq_ignore_ascii_case("bearer") {
-        return Some((DEFAULT_USER.into(), text.to_owned()));
+        let (name, token) = text.split_once(':').unwrap_or((DEFAULT_USER, text));
+        return Some((name.to_owned(), token.to_owned()));
     }
     let decoded =
         BASE64_STANDARD.decode(text).ok().filter(|_| scheme.eq_ignore_ascii_case("basic"));

@@ -7,6 +7,7 @@ use std::{env, fs};
 use anyhow::{Context, bail, ensure};
 use clap::Args;
 use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
+use percent_encoding::percent_decode_str;
 
 use crate::cli::memory;
 use crate::cli::output::Format;
@@ -20,6 +21,7 @@ use crate::types::kv::write_id::IdempotencyKey;
 use crate::types::units::parse_duration;
 use crate::types::url::host_and_port;
 use crate::types::url::{base_url, is_loopback, path_of};
+use crate::users::DEFAULT_USER;
 
 /// The environment variable with the token of a user.
 pub(super) const TOKEN: &str = "SAGE_TOKEN";
@@ -29,11 +31,12 @@ const MEMORY_BUDGET_BYTES_MIN: u64 = 1024 * 1024;
 /// The servers to contact, and the output format.
 #[derive(Args, Debug)]
 pub(super) struct RemoteArgs {
-    /// The URL or HOST:PORT of a coordinator. Separate several with commas; members of one group
-    /// work, too
+    /// A node or coordinator: HOST:PORT, or a URL with http, https, redis or rediss. Separate
+    /// several with commas; members of one group work, too
     #[arg(
         long,
         env = "SAGE_URL",
+        hide_env_values = true,
         value_name = "URL,URL",
         value_delimiter = ',',
         default_value = "http://127.0.0.1:4000"
@@ -42,7 +45,7 @@ pub(super) struct RemoteArgs {
     /// The authority that signed the certificate of an https server, in PEM
     #[arg(long, env = "SAGE_TLS_CA", value_name = "FILE")]
     pub(super) tls_ca: Option<PathBuf>,
-    /// The file with the token of a user. `SAGE_TOKEN` can have the token itself
+    /// The file with the token of a user, or with NAME:PASSWORD. `SAGE_TOKEN` can have that itself
     #[arg(long, env = "SAGE_TOKEN_FILE", value_name = "FILE")]
     token_file: Option<PathBuf>,
     /// How long each request may take
@@ -110,7 +113,8 @@ impl RemoteArgs {
     /// The URLs of the servers; at least one.
     pub(super) fn urls(&self) -> anyhow::Result<Vec<String>> {
         let scheme = if self.tls_ca.is_some() { "https://" } else { "http://" };
-        let given = self.url.iter().map(|text| with_scheme(scheme, text)).collect::<Vec<_>>();
+        let given = self.url.iter().map(|text| Ok(from_redis(&with_scheme(scheme, text))?.0));
+        let given = given.collect::<anyhow::Result<Vec<_>>>()?;
         let urls = urls("--url", &given)?;
         ensure!(!urls.is_empty(), "--url must name a server");
         Ok(urls)
@@ -138,7 +142,7 @@ impl RemoteArgs {
                 let token = fs::read_to_string(file);
                 Some(token.with_context(|| file.display().to_string())?)
             }
-            None => token,
+            None => token.or_else(|| self.url.iter().find_map(|url| from_redis(url).ok()?.1)),
         };
         let token = token.map(|token| token.trim().to_owned()).filter(|token| !token.is_empty());
         let urls = self.urls()?;
@@ -151,12 +155,22 @@ impl RemoteArgs {
 
     /// The cluster, for commands that also use the Redis protocol.
     pub(super) fn target(&self) -> anyhow::Result<MigrationTarget> {
-        let (client, password) = (self.client()?, self.token()?);
+        let client = self.client()?;
+        let token = self.token()?;
+        let login = token.as_deref().map(|it| it.split_once(':').unwrap_or((DEFAULT_USER, it)));
+        let (user, password) =
+            login.map(|(name, password)| (name.to_owned(), password.to_owned())).unzip();
         let tls = tls::trusting(self.tls_ca.as_deref())?;
         let endpoints = self.urls()?.into_iter().map(|url| {
             let ((host, port), tls) =
                 (host_and_port(&url), url.starts_with("https:").then(|| tls.clone()));
-            Endpoint { host: host.to_owned(), port, user: None, password: password.clone(), tls }
+            Endpoint {
+                host: host.to_owned(),
+                port,
+                user: user.clone(),
+                password: password.clone(),
+                tls,
+            }
         });
         Ok(MigrationTarget { client, endpoints: endpoints.collect() })
     }
@@ -176,6 +190,23 @@ impl RemoteArgs {
             None => client,
         })
     }
+}
+
+/// The HTTP URL of the port that a Redis URL names, and its `NAME:PASSWORD`. Other URLs stay.
+fn from_redis(given: &str) -> anyhow::Result<(String, Option<String>)> {
+    let scheme = match given.split_once("://") {
+        Some(("redis", _)) => "http",
+        Some(("rediss", _)) => "https",
+        _ => return Ok((given.to_owned(), None)),
+    };
+    let url = url::Url::parse(given).context("--url")?;
+    ensure!(matches!(url.path(), "" | "/" | "/0"), "--url: only database 0 can be named");
+    let name = if url.username().is_empty() { DEFAULT_USER } else { url.username() };
+    let login = url.password().map(|password| {
+        percent_decode_str(&format!("{name}:{password}")).decode_utf8_lossy().into_owned()
+    });
+    let host = url.host_str().context("--url has no host")?;
+    Ok((format!("{scheme}://{host}:{}", url.port().unwrap_or(6379)), login))
 }
 
 /// Whether an address, `host:port`, is on another machine.
@@ -281,6 +312,18 @@ pub(super) fn name(given: &str) -> anyhow::Result<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_redis_url_names_the_same_port() {
+        let parse = |url| from_redis(url).ok();
+        assert_eq!(parse("redis://h/0"), Some(("http://h:6379".into(), None)));
+        let login = Some("default:p@ss".into());
+        assert_eq!(
+            parse("rediss://:p%40ss@[::1]:4000"),
+            Some(("https://[::1]:4000".into(), login))
+        );
+        assert_eq!(parse("redis://h:4000/1"), None);
+    }
 
     #[test]
     fn sizes_and_names_have_bounds() {

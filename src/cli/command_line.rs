@@ -30,6 +30,25 @@ const REPLACE_DATA: [(&str, &str); 2] = [("put", "file"), ("del", "prefix")];
 /// How to pass data that looks like a flag.
 const HINT: &str = "write -- before a key or value that begins with a dash";
 
+/// The commands, as `sage --help` lists them.
+const SECTIONS: [(&str, &str); 6] = [
+    ("Run a server", "dev node shard coordinator"),
+    ("Read and write keys", "get put del touch incr txn batch scan count watch lock"),
+    ("Move and protect data", "migrate backup restore archive"),
+    ("Operate a cluster", "status user cert member ring cluster route bench"),
+    ("Inspect a stopped replica", "check dump repair"),
+    ("Set up a shell", "completions man"),
+];
+
+/// The list of commands. clap has no sections for them.
+pub(super) fn overview(all: &Command) -> String {
+    let line = |name| Some(format!("  {name:12} {}\n", all.find_subcommand(name)?.get_about()?));
+    let section = |(title, names): (&str, &'static str)| {
+        format!("{title}:\n{}", names.split(' ').filter_map(line).collect::<String>())
+    };
+    SECTIONS.map(section).join("\n")
+}
+
 /// The arguments of the process.
 pub(super) struct CommandLine {
     args: Vec<OsString>,
@@ -45,6 +64,10 @@ impl CommandLine {
         let mut line = Self { args, command: Cli::command(), ignored: BTreeSet::new() };
         let mut ignored = line.variables_without_effect();
         line.command = without_unusable_variables(line.command, &mut ignored);
+        let overview = overview(&line.command);
+        line.command = line.command.help_template(format!(
+            "{{about}}\n\n{{usage-heading}} {{usage}}\n\n{overview}\nOptions:\n{{options}}{{after-help}}"
+        ));
         line.command.build();
         line.ignored = ignored;
         line

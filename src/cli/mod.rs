@@ -39,7 +39,7 @@ use args::one_of;
 use command_line::CommandLine;
 use output::{Format, complain, usage_line};
 
-/// A sharded, replicated, in-memory key-value store
+/// An in-memory database that speaks Redis and HTTP, and never loses an acknowledged write
 #[derive(Parser, Debug)]
 #[command(
     name = "sage",
@@ -48,7 +48,7 @@ use output::{Format, complain, usage_line};
     after_help = "\
 Example: start a cluster on this machine and store a value
   sage dev
-  sage put greeting hello
+  redis-cli -p 4000 set greeting hello
   sage get greeting"
 )]
 struct Cli {
@@ -277,6 +277,8 @@ mod tests {
         Cli::command().debug_assert();
         for command in Cli::command().get_subcommands_mut() {
             let help = command.render_help().to_string();
+            let overview = command_line::overview(&Cli::command());
+            assert!(overview.contains(&format!("  {} ", command.get_name())), "{overview}");
             assert!(help.contains("Example"), "{help}");
             assert!(help.contains(&format!("sage {}", command.get_name())), "{help}");
             let examples = command.get_after_help().map(ToString::to_string).unwrap_or_default();

@@ -37,7 +37,7 @@ const RESTORES_IN_FLIGHT: usize = 8;
 /// How long a request is retried while the cluster can't accept it.
 const RESTORE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Write the keys of an archive, a backup, an RDB file of Redis, or another program to a cluster
+/// Write an archive, a backup or an RDB file of Redis to a cluster
 ///
 /// The cluster may have other groups and replicas than the one that was saved. Keys keep their
 /// versions, times and types. Nothing is written if the source is corrupt or incomplete. If the
