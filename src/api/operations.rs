@@ -6,6 +6,7 @@
 mod keys;
 
 use crate::types::code::Code;
+use crate::types::http::slowlog::PATH_SLOWLOG;
 use crate::types::http::users::PATH_USERS;
 use crate::types::http::{
     CONTENT_EVENTS, CONTENT_HTML, CONTENT_LINES, CONTENT_METRICS, PATH_BACKUP, PATH_BATCH,
@@ -232,6 +233,15 @@ pub(super) const CHANGE_USERS: ApiOperation = ApiOperation {
     description: "The rules are those of Redis's `ACL SETUSER`. All changes take effect, or none.",
     body: Content::Json("UserChangesBody"),
     ..LIST_USERS
+};
+
+pub(super) const SLOW_LOG: ApiOperation = ApiOperation {
+    path: PATH_SLOWLOG,
+    id: "slowLog",
+    summary: "Show the newest slow Redis commands of this node",
+    responses: &[(200, "the commands", Content::Json("SlowLogBody"), &[])],
+    more_errors: &[Code::Forbidden],
+    ..PROCESS
 };
 
 pub(super) const STATUS: ApiOperation = ApiOperation {

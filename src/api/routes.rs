@@ -76,6 +76,7 @@ pub fn coordinator_router<C: CoordinatorApi>(coordinator: Arc<C>, options: Optio
         .add(&op::SHOW_RING, &api, ring::show)
         .add(&op::CHANGE_RING, &api, ring::change)
         .add(&op::METRICS, &api, metrics::metrics)
+        .add(&op::SLOW_LOG, &api, status::slow_log)
         .add(&op::TARGETS, &api, metrics::targets)
         .document(&api.options.base)
         .finish()

@@ -18,6 +18,7 @@ mod options;
 mod output;
 mod pool;
 mod shards;
+mod slow_log;
 
 use std::future::Future;
 use std::sync::Arc;
@@ -53,6 +54,8 @@ pub(crate) use output::{OutputGuard, ReplyReader};
 pub use pool::Pool;
 pub(crate) use pool::{COUNTED_BYTES_MIN, Permit, RECEIVED};
 pub use shards::{LocalShard, Shard, ShardMember, Shards};
+pub(crate) use slow_log::SlowCommand;
+pub use slow_log::SlowLog;
 
 /// A key-value store: a replica of one group, or a coordinator over all groups.
 ///

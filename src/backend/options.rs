@@ -8,6 +8,7 @@ use crate::backend::counters::RouterCounters;
 use crate::backend::limiter::ConcurrencyLimit;
 use crate::backend::output::OutputBuffers;
 use crate::backend::pool::Pool;
+use crate::backend::slow_log::SlowLog;
 use crate::limits::{SCANS_IN_FLIGHT_MAX, VALUE_BYTES_DEFAULT};
 use crate::metrics::Measured;
 use crate::users::Users;
@@ -27,6 +28,8 @@ pub struct Options {
     pub users: Arc<Users>,
     /// What the router counts.
     pub counters: RouterCounters,
+    /// The slow Redis commands.
+    pub slow_log: SlowLog,
     /// The watches of the process. There must be more connections, for other clients.
     pub watches: Pool,
     /// Scans, counts and deletions of spans.
@@ -51,6 +54,7 @@ impl Default for Options {
             base,
             users: Arc::default(),
             counters,
+            slow_log: SlowLog::default(),
             watches,
             scans,
             unsent: OutputBuffers::default(),

@@ -12,6 +12,7 @@ use crate::executor::redis::UnitRunner;
 use crate::executor::view::{View, ViewRole};
 use crate::executor::{Executed, Executor, Inputs, http, recency};
 use crate::limits::SPAN_DELETES_MAX;
+use crate::limits::WRITE_BYTES_MAX;
 use crate::planted::{self, Bug};
 use crate::protocol::command::{Action, ClientWrite, Commit, Outcome};
 use crate::protocol::moves::KeyedWriteId;
@@ -157,6 +158,7 @@ impl Executor {
         let mut keys = tip.range(span).map(|stored| stored.key).peekable();
         let (mut visited, mut deleted) = (0, 0);
         while visited < (limit as usize).min(SPAN_DELETES_MAX)
+            && db.writes().bytes() < WRITE_BYTES_MAX / 2
             && let Some(key) = keys.next_if(|key| locked.as_ref().is_none_or(|locked| key < locked))
         {
             match db.delete(&key, None) {

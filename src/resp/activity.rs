@@ -15,6 +15,7 @@ use parking_lot::Mutex;
 use rustc_hash::FxHashMap;
 use tokio::sync::broadcast;
 
+use crate::backend::{SlowCommand, SlowLog};
 use crate::metrics::{Histogram, OperationLabel, RequestDurations};
 use crate::types::clock::SystemClock;
 
@@ -34,8 +35,9 @@ pub(super) struct ClientActivity {
     commands: FxHashMap<&'static str, CommandCounts>,
     durations: RequestDurations,
     errors: Mutex<BTreeMap<String, u64>>,
-    /// The newest slow commands first, and the number of all so far.
-    slow: Mutex<(VecDeque<SlowCommand>, u64)>,
+    slow: SlowLog,
+    /// The number of slow commands so far.
+    slow_count: AtomicU64,
     /// `slowlog-log-slower-than`, in microseconds; negative for none.
     pub(super) slow_micros: AtomicI64,
     /// `slowlog-max-len`
@@ -60,20 +62,16 @@ pub(super) struct CommandSender<'a> {
     pub(super) user: &'a str,
 }
 
-struct SlowCommand {
-    user: String,
-    entry: Reply,
-}
-
 impl ClientActivity {
-    pub(super) fn new(durations: RequestDurations) -> Self {
+    pub(super) fn new(durations: RequestDurations, slow: SlowLog) -> Self {
         Self {
             durations,
             commands: commands::all()
                 .map(|command| (command.name, CommandCounts::default()))
                 .collect(),
             errors: Mutex::default(),
-            slow: Mutex::default(),
+            slow,
+            slow_count: 0.into(),
             slow_micros: 10_000.into(),
             slow_entries: 128.into(),
             monitors: OnceLock::new(),
@@ -160,35 +158,20 @@ impl ClientActivity {
             } else {
                 format!("... ({} more bytes)", rest.len())
             };
-            Reply::Bulk([start, more.as_bytes()].concat().into())
+            Bytes::from([start, more.as_bytes()].concat())
         });
         let more = (kept < args.len())
-            .then(|| Reply::bulk(format!("... ({} more arguments)", args.len() - kept)));
-        let shown = Reply::Array(shown.chain(more).collect());
-        let (entries, count) = &mut *self.slow.lock();
-        let entry = Reply::Array(vec![
-            Reply::count(*count),
-            Reply::count(SystemClock::now_us() / 1_000_000),
-            Reply::count(took.as_micros()),
-            shown,
-            Reply::bulk(sender.address.to_string()),
-            Reply::Bulk(sender.name.clone()),
-        ]);
-        *count += 1;
-        entries.push_front(SlowCommand { user: sender.user.into(), entry });
-        entries.truncate(self.slow_entries.load(Relaxed).try_into().unwrap_or(0));
-    }
-
-    /// The slow commands of a user or of all, the newest first.
-    pub(super) fn slow_commands(&self, user: Option<&str>) -> Vec<Reply> {
-        let slow = self.slow.lock();
-        let own = slow.0.iter().filter(|it| user.is_none_or(|user| it.user == user));
-        own.map(|it| it.entry.clone()).collect()
-    }
-
-    /// Clears the slow log of one user or of all.
-    pub(super) fn reset_slow_commands(&self, user: Option<&str>) {
-        self.slow.lock().0.retain(|it| user.is_some_and(|user| it.user != user));
+            .then(|| Bytes::from(format!("... ({} more arguments)", args.len() - kept)));
+        let command = SlowCommand {
+            id: self.slow_count.fetch_add(1, Relaxed),
+            ended: SystemClock::now_us() / 1000,
+            took,
+            args: shown.chain(more).collect(),
+            address: sender.address,
+            client_name: sender.name.clone(),
+            user: sender.user.into(),
+        };
+        self.slow.add(command, self.slow_entries.load(Relaxed).try_into().unwrap_or(0));
     }
 
     /// Subscribes to the `MONITOR` feed.

@@ -99,7 +99,10 @@ impl<K: RedisKv> RespServer<K> {
     pub(crate) fn new(kv: Arc<K>, options: Options, discovery: DiscoveryOptions) -> Arc<Self> {
         let server = Arc::new(Self {
             kv,
-            activity: ClientActivity::new(options.counters.requests.clone()),
+            activity: ClientActivity::new(
+                options.counters.requests.clone(),
+                options.slow_log.clone(),
+            ),
             options,
             started: host::now(),
             waiting: WaitQueue::default(),

@@ -2,6 +2,7 @@
 //!
 //! The protocol is JSON over HTTP, and the tests need only a few of its commands.
 
+use base64::prelude::{BASE64_STANDARD, Engine};
 use serde_json::{Value as Json, json};
 
 use super::http::fetch;
@@ -68,6 +69,14 @@ impl Browser {
 
     pub(crate) async fn open(&self, url: &str) {
         self.call("POST", "/url", &json!({"url": url})).await.expect("the page opens");
+    }
+
+    /// Saves a picture of the page, if `SAGE_SCREENSHOTS` names a directory.
+    pub(crate) async fn screenshot(&self, name: &str) {
+        let Ok(directory) = std::env::var("SAGE_SCREENSHOTS") else { return };
+        let picture = self.call("GET", "/screenshot", &Json::Null).await.expect("a picture");
+        let picture = BASE64_STANDARD.decode(picture.as_str().expect("text")).expect("base64");
+        std::fs::write(format!("{directory}/{name}.png"), picture).expect("a file");
     }
 
     /// Runs the body of a function in the page, and returns its result.

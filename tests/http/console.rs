@@ -1,12 +1,15 @@
 //! The console, in a real browser.
 
+use std::sync::Arc;
+
 use rustix::process::Signal;
 use serde_json::{Value as Json, json};
 
 use crate::common::browser::Browser;
 use crate::common::http::Response;
+use crate::common::resp::connect;
 use crate::common::until::until;
-use crate::common::world::World;
+use crate::common::world::{World, redis};
 
 /// Stores a value with a content type and further parameters.
 async fn put(world: &World, url: &str, query: &str, kind: &str, value: &str) {
@@ -285,4 +288,87 @@ async fn the_page_of_the_api_sends_requests() {
     browser.enter(&format!("{operation} tr[data-param-name=key] input"), "greeting").await;
     browser.click(&format!("{operation} .execute")).await;
     browser.until_shows(&format!("{operation} .live-responses-table"), "hello").await;
+}
+
+/// Writes a key of each type to a database. The list needs several pages of the server.
+const ALL_TYPES: &str = r"
+    redis.call('select', ARGV[1])
+    local function call(command, key, ...) redis.call(command, key .. ARGV[1], ...) end
+    call('set', 'session:\255', 'hello', 'ex', 3600)
+    call('hset', 'user:', 'name', 'Ann', 'code', '\200')
+    call('hexpire', 'user:', 600, 'fields', 1, 'code')
+    call('sadd', 'tags:', 'red', 'green')
+    call('zadd', 'board:', 1.5, 'ann', 7, 'bob')
+    call('xadd', 'events:', '1-1', 'kind', 'login', 'user', 'ann')
+    for at = 1, 120 do call('rpush', 'jobs:', 'job-' .. at .. (' '):rep(3000)) end";
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_console_shows_the_load_and_the_data_of_redis_clients() {
+    let mut world = World::new();
+    let Some(browser) = Browser::start(&mut world).await else { return };
+    let dev = world.start_dev(3).await;
+    let script = redis::Script::new(ALL_TYPES);
+    for database in [0, 1] {
+        script.arg(database).invoke::<()>(&mut redis(&dev.url)).expect("written");
+    }
+    let mut client = connect(&dev.url);
+    client.call("CONFIG SET slowlog-log-slower-than 0");
+    let running = Arc::new(());
+    let is_running = Arc::downgrade(&running);
+    let mut reader = connect(&dev.url);
+    let load = std::thread::spawn(move || {
+        while is_running.strong_count() > 0 {
+            reader.call("HGET user:0 name");
+        }
+    });
+
+    browser.open(&dev.url).await;
+    browser.until_shows("#busiest", "HGET").await;
+    browser.until_shows("#slow", "HGET user:0 name").await;
+    let sample = browser.run("return samples.at(-1)", json!([])).await;
+    for field in ["rate", "memory", "clients"] {
+        assert!(sample[field].as_f64() > Some(0.0), "{sample}");
+    }
+    browser.screenshot("cluster").await;
+
+    browser.click("#to-data").await;
+    for database in [0, 1] {
+        browser.click(&format!("#database [value='{database}']")).await;
+        let keys = browser.until_shows("#keys", &format!(r"session:\xff{database}")).await;
+        assert!(
+            keys.is_ascii() && keys.contains("list\n120 items") && keys.contains("5 B\n"),
+            "{keys}"
+        );
+        // The stored script is not among them.
+        browser.until_shows("#keys-state", "6 keys.").await;
+        browser.screenshot("keys").await;
+        let rows = ["bob 7", "kind: login", "49 job-50", "", "green", r"code \xc8"];
+        for (at, row) in (1..).zip(rows).filter(|(_, row)| !row.is_empty()) {
+            browser.click(&format!("#keys li:nth-child({at}) a")).await;
+            browser.until_shows("#rows", row).await;
+            browser.screenshot(&format!("key-{at}")).await;
+        }
+        browser.click("#close").await;
+    }
+    browser.enter("#prefix", "*o?s:*").await;
+    browser.until_shows("#keys-state", "1 key.").await;
+    browser.click("#keys a").await;
+    browser.until_shows("#editor-title", "[db 1] jobs:1").await;
+    for (button, row) in
+        [("#next", "50 job-51"), ("#next", "119 job-120"), ("#previous", "50 job-51")]
+    {
+        browser.click(button).await;
+        browser.until_shows("#rows", row).await;
+    }
+
+    browser.click("#to-live").await;
+    browser.until_shows("#watch-state", "Waiting for changes").await;
+    for command in ["SCRIPT LOAD return", "SELECT 1", "LPOP jobs:1"] {
+        client.call(command);
+    }
+    browser.until_shows("#changes", "lpop\n[db 1] jobs:1").await;
+    browser.until_shows("#watch-state", "1 change ").await;
+    browser.screenshot("live").await;
+    drop(running);
+    load.join().expect("the load has run");
 }

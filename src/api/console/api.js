@@ -8,6 +8,9 @@ let clockAhead = 0;
 
 const serverNow = () => Date.now() + clockAhead;
 
+/** The time until a key or field expires; empty if it doesn't. */
+const timeLeft = (expires) => (expires ? formatSpan(expires - serverNow()) : "");
+
 /** A request that was refused, or got no answer: then `status` is 0. */
 class RequestError extends Error {
   constructor(status, message) {
@@ -53,8 +56,8 @@ const VALUE_TYPES = [
 ];
 
 /** The value of a key as it is stored, or null if the key has none. */
-async function readValue(key) {
-  const response = await read("kv", { key, raw: true }, { accept: [404] });
+async function readValue(key, query = {}) {
+  const response = await read("kv", { key, raw: true, ...query }, { accept: [404] });
   if (response.status === 404) return null;
   const header = (name) => response.headers.get(name);
   const bytes = new Uint8Array(await response.arrayBuffer());

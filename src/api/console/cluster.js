@@ -140,7 +140,7 @@ function showMetrics(metrics) {
   const durations = metrics === null ? null : readDurations(metrics);
   if (durations && reading && now - reading.at < GAP_MS) {
     const sample = compareDurations(reading.durations, durations, (now - reading.at) / 1000);
-    if (sample) samples.push({ at: now, ...sample });
+    if (sample) samples.push({ at: now, ...sample, ...readGauges(metrics) });
   }
   if (durations) reading = { at: now, durations };
   samples = samples.filter(({ at }) => now - at < WINDOW_MS);
@@ -157,7 +157,10 @@ function showMetrics(metrics) {
     byId("charts"),
     chart("Requests per second", counts, fromZero, SHORT.format, now),
     chart("Latency", { p50: "p50", p99: "p99" }, byPowers, formatLatency, now),
+    chart("Resident memory", { memory: "" }, inBytes, formatBytes, now),
+    chart("Redis clients", { clients: "" }, fromZero, EXACT.format, now),
   );
+  showBusiest(samples);
 }
 
 /** A chart of some fields of the samples. `names` has their names in the legend. */
@@ -211,6 +214,12 @@ function fromZero(values) {
   const most = Math.max(...values, 1);
   const power = 10 ** Math.floor(Math.log10(most));
   const top = power * [1, 2, 5, 10].find((step) => step * power >= most);
+  return { top, bottom: 0, height: (value) => value / top };
+}
+
+/** A scale from 0 to a power of two. */
+function inBytes(values) {
+  const top = 2 ** Math.ceil(Math.log2(Math.max(...values, 1)));
   return { top, bottom: 0, height: (value) => value / top };
 }
 

@@ -1,30 +1,35 @@
 "use strict";
 
-// The Data view: the keys with a prefix, one page at a time.
+// The Data view: the keys of a database that match a pattern, one page at a time.
 
 /** The keys of one page. */
 const PAGE_KEYS = 100;
 /** The most keys that the server returns at once. */
 const PAGE_KEYS_MAX = 10_000;
+/** A search for a rare pattern pauses after this many requests. */
+const SEARCH_REQUESTS_MAX = 50;
 /** The part of a value that the list shows, in characters. */
 const PREVIEW_CHARS = 200;
 
 const STALE = "This may be outdated, because a group has lost its majority.";
 
 /** The keys that are shown, and the cursor of the next page. */
-const list = { prefix: null, items: null, cursor: null, requests: 0 };
+const list = { db: 0, prefix: null, items: null, cursor: null, requests: 0 };
 
 /** The address of this view. Empty parameters are left out. */
-function dataRoute({ prefix = list.prefix, ...rest } = {}) {
-  const query = new URLSearchParams({ ...(prefix && { prefix }), ...rest }).toString();
+function dataRoute({ db = list.db, prefix = list.prefix, ...rest } = {}) {
+  const filter = { ...(Number(db) && { db }), ...(prefix && { prefix }) };
+  const query = new URLSearchParams({ ...filter, ...rest }).toString();
   return `#/data${query && `?${query}`}`;
 }
 
 /** Shows the keys with a prefix, and the key or form that the address names. */
 function showData(parameters) {
   const prefix = parameters.get("prefix") ?? "";
-  if (prefix !== list.prefix) {
-    list.prefix = prefix;
+  const db = Number(parameters.get("db"));
+  if (prefix !== list.prefix || db !== list.db) {
+    Object.assign(list, { db, prefix });
+    byId("database").value = db;
     if (byId("prefix").value !== prefix) byId("prefix").value = prefix;
     loadKeys();
   }
@@ -46,19 +51,25 @@ async function loadKeys({ more = false } = {}) {
   const request = (list.requests += 1);
   const shown = Math.min(list.items?.length ?? 0, PAGE_KEYS_MAX);
   const limit = more ? PAGE_KEYS : Math.max(PAGE_KEYS, shown);
-  const query = { prefix: list.prefix, limit, ...(more && { cursor: list.cursor }) };
+  const match = /[*?[]/.test(list.prefix) ? list.prefix : `${list.prefix.replaceAll("\\", "\\\\")}*`;
+  const items = [];
+  let cursor = more ? list.cursor : "";
+  let isStale = false;
   try {
-    const response = await read("keys", query);
-    const page = jsonMembers(await response.text());
-    if (request !== list.requests) return;
-    const items = jsonParts(page.items).map(listedItem);
-    list.items = more ? [...list.items, ...items] : items;
-    list.cursor = JSON.parse(page.cursor);
-    list.error = null;
-    list.isStale = response.headers.has("x-sage-lag");
+    // The server filters each page, so pages get larger while they have too few keys.
+    for (let sent = 1; cursor !== null && items.length < limit && sent <= SEARCH_REQUESTS_MAX; sent += 1) {
+      const query = { db: list.db, match, cursor, limit: Math.min(limit * sent, PAGE_KEYS_MAX) };
+      const response = await read("keys", query);
+      const page = jsonMembers(await response.text());
+      if (request !== list.requests) return;
+      items.push(...jsonParts(page.items).map(listedItem));
+      cursor = JSON.parse(page.cursor);
+      isStale ||= response.headers.has("x-sage-lag");
+    }
+    Object.assign(list, { items: more ? [...list.items, ...items] : items, cursor, isStale, error: null });
   } catch (error) {
     if (request !== list.requests) return;
-    list.items ??= [];
+    if (!more) Object.assign(list, { items: [], cursor: null });
     list.error = error;
   }
   showKeys();
@@ -66,13 +77,24 @@ async function loadKeys({ more = false } = {}) {
 
 /** An element of `GET /keys`, or the data of a change. The value stays as it is stored. */
 function listedItem(text) {
-  const { key, value = "", type, ts, expires } = jsonMembers(text);
+  const { key, value = "", type = '"string"', page = "{}", cause = "null", ts, expires } = jsonMembers(text);
+  const kind = JSON.parse(type);
   return {
     key: JSON.parse(key),
-    preview: `${type === '"bytes"' ? "base64 " : ""}${value.slice(0, PREVIEW_CHARS)}`,
+    type: kind in TABLES ? kind : "string",
+    size: sizeOf(kind, value, JSON.parse(page).of),
+    preview: `${kind === "bytes" ? "base64 " : ""}${readable(value.slice(0, PREVIEW_CHARS))}`,
+    cause: JSON.parse(cause),
     written: Number(ts),
     expires: Number(expires ?? 0),
   };
+}
+
+/** The elements of a collection, or the bytes of a string. */
+function sizeOf(kind, json, elements) {
+  if (kind in TABLES) return plural(elementCount(kind, json, elements), "item");
+  const text = json.startsWith('"') ? JSON.parse(json) : json;
+  return formatBytes((kind === "bytes" ? atob(text) : new TextEncoder().encode(text)).length);
 }
 
 function showKeys() {
@@ -81,31 +103,30 @@ function showKeys() {
   show(byId("keys-state"), listState());
   byId("keys-state").className = list.error || list.isStale ? "error" : "quiet";
   byId("more").hidden = !list.cursor;
+  byId("columns").hidden = !list.items.length;
 }
 
 function listState() {
   const { prefix, items, cursor, error, isStale } = list;
   if (error) return sentence(error.message);
   if (!items.length && !cursor)
-    return prefix ? "No key begins like this." : "There are no keys yet.";
+    return prefix ? "No key matches." : "This database has no keys.";
   return `${plural(items.length, "key")}${cursor ? " so far" : ""}.${isStale ? ` ${STALE}` : ""}`;
 }
 
-function keyRow({ key, preview, expires }) {
+function keyRow({ key, type, size, preview, expires }) {
   const current = key === openedKey && "true";
   return element(
     "li",
     {},
     element(
       "a",
-      { href: dataRoute({ key }), title: key, "aria-current": current },
-      element("span", { class: "key" }, key),
+      { href: dataRoute({ key }), title: nameOf(key), "aria-current": current },
+      element("span", { class: "key" }, nameOf(key)),
+      element("span", { class: "kind" }, type),
+      element("span", { class: "size" }, size),
+      element("span", { class: "left" }, timeLeft(expires)),
       element("span", { class: "preview" }, preview),
-      element(
-        "span",
-        { class: "quiet left" },
-        expires ? `${formatSpan(expires - serverNow())} left` : "",
-      ),
     ),
   );
 }
@@ -114,9 +135,11 @@ function keyRow({ key, preview, expires }) {
 function searchKeys() {
   const parameters = new URLSearchParams(location.hash.split("?")[1]);
   parameters.set("prefix", byId("prefix").value);
+  parameters.set("db", byId("database").value);
   list.prefix = null;
   replaceRoute(dataRoute(Object.fromEntries(parameters)));
 }
 
+for (let db = 0; db < DATABASES; db += 1) byId("database").append(new Option(db, db));
 onSearch(byId("search"), searchKeys);
 byId("more").addEventListener("click", () => loadKeys({ more: true }));

@@ -19,6 +19,14 @@ function graphic(name, attributes = {}, ...children) {
   return fill(document.createElementNS(SVG, name), attributes, children);
 }
 
+/** A table with these headings, and a list of cells for each row. */
+function table(columns, rows) {
+  const head = columns.map((name) => element("th", { scope: "col" }, name));
+  const body = rows.map((row) => element("tr", {}, row.map((cell) => element("td", {}, cell))));
+  const parts = [element("thead", {}, element("tr", {}, head)), element("tbody", {}, body)];
+  return element("table", { class: "rows" }, parts);
+}
+
 function fill(node, attributes, children) {
   for (const [name, value] of Object.entries(attributes)) {
     if (value !== false && value !== undefined) node.setAttribute(name, value);

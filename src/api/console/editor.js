@@ -39,7 +39,7 @@ async function openEditor(key) {
   if (key === undefined) document.querySelector("#keys [aria-current]")?.focus();
   byId("editor").hidden = key === undefined;
   load(noValue());
-  byId("new-key").value = key ?? "";
+  byId("new-key").value = key ? nameOf(key) : "";
   if (key === null) byId("new-key").focus();
   if (key === null || key === undefined) return;
   say("Loading…", "late");
@@ -61,7 +61,9 @@ function load(value) {
   opened = value;
   form = textForm(value);
   byId("new-type").value = value.type;
-  field.value = shownText(value);
+  openElements(value);
+  byId("value-label").hidden = collection !== null;
+  field.value = collection ? "" : shownText(value);
   // A text field can't hold every text. What it changes must not be saved.
   field.readOnly = !isEditable(value) || form.store(field.value) !== value.text;
   settle(field.value);
@@ -120,13 +122,14 @@ function showFacts() {
   const exists = version > 0;
   const names = { json: "JSON", text: "Text", bytes: "Bytes", zset: "Sorted set" };
   const name = names[type] ?? `${type[0].toUpperCase()}${type.slice(1)}`;
+  const size = collection ? sizeOf(type, opened.text, page?.[2]) : formatBytes(bytes.length);
   const facts = [
-    ["Type", `${name}, ${page ? `${page[2]} elements` : formatBytes(bytes.length)}`],
+    ["Type", `${name}, ${size}`],
     ["Version", String(version)],
     ["Written", DATE.format(written)],
     ["Expires", expires ? `in ${formatSpan(expires - serverNow())}` : "never"],
   ];
-  byId("editor-title").textContent = openedKey ?? "New key";
+  byId("editor-title").textContent = openedKey ? fullNameOf(openedKey) : "New key";
   byId("new-fields").hidden = exists;
   byId("new-key").required = !exists;
   byId("delete").hidden = !exists;
@@ -143,10 +146,7 @@ function showFacts() {
 }
 
 function note() {
-  if (opened.page) {
-    const [, shown, all] = opened.page;
-    return [`These are the first ${shown} of ${all} elements. Use a Redis client for the others.`];
-  }
+  if (collection) return [];
   if (field.readOnly) {
     const query = new URLSearchParams({ key: openedKey, raw: true });
     const link = element("a", { href: `kv?${query}`, download: "value" }, "Download it");
@@ -168,9 +168,15 @@ function write(action) {
   writing = writing.then(action).catch((error) => say(sentence(error.message), "error"));
 }
 
+/** The key that the form of a new value names. */
+function typedKey() {
+  const name = byId("new-key").value;
+  return openedKey && name === nameOf(openedKey) ? openedKey : keyIn(list.db, name);
+}
+
 async function save() {
   const exists = opened.version > 0;
-  const key = exists ? openedKey : byId("new-key").value;
+  const key = exists ? openedKey : typedKey();
   const type = exists ? opened.type : byId("new-type").value;
   const shown = field.value;
   if (exists && !isEdited()) return say("Everything is saved.");
@@ -237,7 +243,7 @@ function keepMine() {
 }
 
 function takeTheirs() {
-  openedKey ??= byId("new-key").value;
+  openedKey ??= typedKey();
   load(theirs ?? noValue());
   replaceRoute(dataRoute({ key: openedKey }));
 }
@@ -283,7 +289,7 @@ byId("editor").addEventListener("keydown", (event) => {
   }
 });
 byId("delete").addEventListener("click", async () => {
-  if (await confirmed(`Delete ${openedKey}? This can't be undone.`, "Delete")) write(remove);
+  if (await confirmed(`Delete ${fullNameOf(openedKey)}? This can't be undone.`, "Delete")) write(remove);
 });
 byId("keep-mine").addEventListener("click", () => write(keepMine));
 byId("take-theirs").addEventListener("click", takeTheirs);

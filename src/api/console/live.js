@@ -7,6 +7,9 @@ const CHANGES_MAX = 200;
 /** The pause before a refused watch is opened again, in milliseconds. */
 const REOPEN_MS = 1000;
 
+/** What Redis calls a change that names no other cause. */
+const KEYSPACE_EVENTS = { put: "set", delete: "del", expire: "expired" };
+
 /** The running watch, or null. */
 let watching = null;
 /** The newest changes first: their kinds and the text of their data. */
@@ -101,13 +104,14 @@ function showGap() {
 }
 
 function changeRow({ kind, data }) {
-  const { key, preview, written } = listedItem(data);
+  const { key, preview, written, cause } = listedItem(data);
+  const href = dataRoute({ db: databaseOf(key), prefix: "", key });
   return element(
     "li",
     { class: kind },
     element("time", {}, CLOCK.format(written)),
-    element("span", { class: "kind" }, kind),
-    element("a", { class: "key", href: dataRoute({ prefix: "", key }), title: key }, key),
+    element("span", { class: "kind" }, cause ?? KEYSPACE_EVENTS[kind]),
+    element("a", { class: "key", href, title: nameOf(key) }, fullNameOf(key)),
     element("span", { class: "preview" }, preview),
   );
 }

@@ -60,6 +60,7 @@ async function pollOnce() {
   const [cluster, metrics] = await Promise.allSettled([
     send("GET", "cluster", { timeout: "2s" }, options).then((response) => response.json()),
     send("GET", "metrics", {}, options).then((response) => response.text()),
+    pollSlowLog(options),
   ]);
   showMetrics(metrics.value ?? null);
   const isOffline = cluster.reason?.status === 0;

@@ -5,7 +5,7 @@
 const DURATIONS = /^sage_request_duration_seconds_bucket\{([^}]*)\} (\S+)/gm;
 const LABEL = /(\w+)="([^"]*)"/g;
 
-/** The operations on keys. The console's own requests for the state of the cluster don't count. */
+/** The HTTP operations on keys. The console's own requests for the cluster's state don't count. */
 const DATA_OPERATIONS = new Set([
   "getValue",
   "putValue",
@@ -19,12 +19,25 @@ const DATA_OPERATIONS = new Set([
   "countKeys",
 ]);
 
+/** Redis commands are in upper case. */
+const isCounted = (operation) => DATA_OPERATIONS.has(operation) || !/[a-z]/.test(operation);
+
+/** The memory and the Redis clients of the process. */
+function readGauges(metrics) {
+  const value = (line) => Number(metrics.match(line)?.[1] ?? 0);
+  return {
+    memory: value(/^process_resident_memory_bytes (\S+)/m),
+    clients: value(/^sage_connections\{.*kind="redis".*\} (\S+)/m),
+  };
+}
+
 /**
- * Adds up the histograms of all operations on keys: for each bound in seconds, how many requests
- * took at most that long; and how many have failed. Null if the server has no such histogram.
+ * Adds up the histograms of all commands: for each bound in seconds, how many took at most that
+ * long; how many have failed; and the calls of each. Null if the server has no such histogram.
  */
 function readDurations(metrics) {
   const buckets = new Map();
+  const calls = new Map();
   let failed = 0;
   let found = false;
   for (const [, list, count] of metrics.matchAll(DURATIONS)) {
@@ -32,12 +45,14 @@ function readDurations(metrics) {
     const labels = Object.fromEntries(
       [...list.matchAll(LABEL)].map(([, name, value]) => [name, value]),
     );
-    if (!DATA_OPERATIONS.has(labels.operation)) continue;
+    if (!isCounted(labels.operation)) continue;
     const bound = labels.le === "+Inf" ? Infinity : Number(labels.le);
     buckets.set(bound, (buckets.get(bound) ?? 0) + Number(count));
-    if (bound === Infinity && labels.status >= "500") failed += Number(count);
+    if (bound !== Infinity) continue;
+    calls.set(labels.operation, (calls.get(labels.operation) ?? 0) + Number(count));
+    if (labels.status >= "500") failed += Number(count);
   }
-  return found ? { buckets, failed } : null;
+  return found ? { buckets, calls, failed } : null;
 }
 
 /** What happened between two readings that are `seconds` apart. Null if the server has restarted. */
@@ -50,7 +65,9 @@ function compareDurations(before, after, seconds) {
   const requests = counts.at(-1)?.[1] ?? 0;
   const failed = after.failed - before.failed;
   if (requests < 0 || failed < 0) return null;
+  const rate = ([name, calls]) => [name, (calls - (before.calls.get(name) ?? 0)) / seconds];
   return {
+    commands: [...after.calls].map(rate),
     rate: requests / seconds,
     failures: failed / seconds,
     p50: quantile(counts, 0.5),

@@ -5,10 +5,13 @@
 //! console.css  the style, light and dark
 //! dom.js       makes and updates elements; all text goes through it
 //! format.js    numbers, sizes and times for people
+//! names.js     keys as Redis clients see them
 //! json.js      splits and indents JSON without changing a number or the order of keys
 //! api.js       requests to this server
 //! metrics.js   rates and percentiles from /metrics
 //! cluster.js   the Cluster view: problems, charts, groups
+//! activity.js  the busiest commands and the slow log in that view
+//! elements.js  a collection as a table with pages
 //! data.js      the Data view: the list of keys
 //! editor.js    the editor of one key beside it
 //! live.js      the Live view: changes as they happen
@@ -37,13 +40,16 @@ use crate::types::ring::hash::sha256_base64;
 const PAGE: &str = include_str!("index.html");
 const STYLE: (&str, &str) = ("console.css", include_str!("console.css"));
 /// In the order in which the page runs them.
-const SCRIPTS: [(&str, &str); 10] = [
+const SCRIPTS: [(&str, &str); 13] = [
     ("dom.js", include_str!("dom.js")),
     ("format.js", include_str!("format.js")),
+    ("names.js", include_str!("names.js")),
     ("json.js", include_str!("json.js")),
     ("api.js", include_str!("api.js")),
     ("metrics.js", include_str!("metrics.js")),
     ("cluster.js", include_str!("cluster.js")),
+    ("activity.js", include_str!("activity.js")),
+    ("elements.js", include_str!("elements.js")),
     ("data.js", include_str!("data.js")),
     ("editor.js", include_str!("editor.js")),
     ("live.js", include_str!("live.js")),

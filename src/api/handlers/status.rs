@@ -8,11 +8,12 @@ use axum::response::Response;
 
 use crate::api::query::ApiCall;
 use crate::api::response::json;
-use crate::api::sender::acquire;
+use crate::api::sender::{acquire, current_user};
 use crate::api::state::{Api, ask};
 use crate::backend::{CoordinatorApi, Kv, ReplicaApi};
 use crate::program;
 use crate::types::error::Error;
+use crate::types::http::slowlog::{SlowEntryBody, SlowLogBody};
 use crate::types::http::{HealthBody, IndexBody, PATH_DOCS, PATH_METRICS, PATH_OPENAPI, ReadyBody};
 
 /// `/` of a replica.
@@ -66,4 +67,15 @@ pub(crate) async fn cluster<C: CoordinatorApi>(
     let _permit = acquire(&api.requests, 1)?;
     let kv = api.allow(|_any| Ok(()))?;
     Ok(json(StatusCode::OK, &ask(call.query.deadline, |deadline| kv.cluster(deadline)).await?))
+}
+
+pub(crate) async fn slow_log<K: Kv>(api: Arc<Api<K>>, _: ApiCall) -> Result<Response, Error> {
+    api.allow(|user| user.check_command("slowlog|get"))?;
+    let commands = api.options.slow_log.commands(current_user().as_deref());
+    let entries = commands.iter().take(10).map(|command| SlowEntryBody {
+        ts: command.ended,
+        micros: command.took.as_micros().try_into().unwrap_or(u64::MAX),
+        args: command.args.iter().map(|arg| arg.escape_ascii().to_string()).collect(),
+    });
+    Ok(json(StatusCode::OK, &SlowLogBody { entries: entries.collect() }))
 }

@@ -14,7 +14,7 @@ use keyspace::redis::glob::{Pattern, Steps};
 use keyspace::redis::reply::Reply;
 use tokio::task::coop::unconstrained;
 
-use crate::backend::RedisKv;
+use crate::backend::{RedisKv, SlowCommand};
 use crate::limits::REQUEST_TIMEOUT_MAX;
 use crate::resp::RespServer;
 use crate::resp::activity::SLOW_ENTRIES_MAX;
@@ -69,26 +69,24 @@ impl<K: RedisKv> RespSession<K> {
         Ok(if local.is_empty() { copies } else { Reply::Array(vec![Reply::Integer(1), copies]) })
     }
 
-    /// `SLOWLOG`. The commands of other users need the same rights as `MONITOR`.
+    /// `SLOWLOG`
     pub(super) fn slowlog(&self, call: &LocalCall<'_>) -> Result<Reply, CommandError> {
-        let user = self
-            .user()
-            .filter(|user| !user.reads_all_keys() || !self.may_call("monitor"))
-            .map(|user| &*user.name);
-        let (activity, count) =
-            (&self.server.activity, call.args.get(2).map_or(Some(10), |it| number::integer(it)));
+        let log = &self.server.options.slow_log;
+        let count = call.args.get(2).map_or(Some(10), |it| number::integer(it));
         match (&call.arg(1)?.to_ascii_lowercase()[..], &call.args[2..], count) {
             (b"get", [] | [_], Some(count @ -1..)) => {
-                let mut entries = activity.slow_commands(user);
-                entries.truncate(count.try_into().unwrap_or(usize::MAX));
-                Ok(Reply::Array(entries))
+                let newest = log
+                    .commands(self.user())
+                    .into_iter()
+                    .take(count.try_into().unwrap_or(usize::MAX));
+                Ok(Reply::Array(newest.map(|command| slow_entry(&command)).collect()))
             }
             (b"get", [_], _) => {
                 Err(CommandError::error("count should be greater than or equal to -1"))
             }
-            (b"len", [], _) => Ok(Reply::count(activity.slow_commands(user).len())),
+            (b"len", [], _) => Ok(Reply::count(log.commands(self.user()).len())),
             (b"reset", [], _) => {
-                activity.reset_slow_commands(user);
+                log.reset(self.user());
                 Ok(Reply::OK)
             }
             _ => Err(call.unknown_subcommand()),
@@ -212,6 +210,17 @@ impl<K: RedisKv> ScriptHost for RespServer<K> {
         }
         Err(Abort::Timeout.into())
     }
+}
+
+fn slow_entry(command: &SlowCommand) -> Reply {
+    Reply::Array(vec![
+        Reply::count(command.id),
+        Reply::count(command.ended / 1000),
+        Reply::count(command.took.as_micros()),
+        Reply::Array(command.args.iter().cloned().map(Reply::Bulk).collect()),
+        Reply::bulk(command.address.to_string()),
+        Reply::Bulk(command.client_name.clone()),
+    ])
 }
 
 fn is_tuning(name: &[u8]) -> bool {

@@ -4,6 +4,7 @@
 
 pub mod members;
 pub mod ring;
+pub mod slowlog;
 pub mod status;
 pub mod txn;
 pub mod users;
