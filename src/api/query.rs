@@ -13,9 +13,7 @@ use axum::extract::Request;
 use crate::api::error::invalid;
 use crate::api::headers::refuse_unsupported;
 use crate::api::operations::ApiOperation;
-use crate::limits::{
-    KEY_BYTES_MAX, REQUEST_TIMEOUT_DEFAULT, REQUEST_TIMEOUT_MAX, TTL_MAX, WATCH_FILTERS_MAX,
-};
+use crate::limits::{REQUEST_TIMEOUT_DEFAULT, REQUEST_TIMEOUT_MAX, TTL_MAX, WATCH_FILTERS_MAX};
 use crate::protocol::watch::Filter;
 use crate::types::deadline::Deadline;
 use crate::types::error::Error;

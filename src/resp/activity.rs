@@ -1,7 +1,7 @@
 //! Statistics about this node's Redis clients: `INFO` counters, the slow log and the `MONITOR`
 //! feed.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 use std::fmt::Write;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering::Relaxed};
@@ -10,7 +10,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use keyspace::commands;
-use keyspace::redis::reply::Reply;
 use parking_lot::Mutex;
 use rustc_hash::FxHashMap;
 use tokio::sync::broadcast;

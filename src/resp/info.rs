@@ -32,8 +32,8 @@ use crate::types::kv::eviction::MemoryReport;
 use crate::types::kv::scan::{Found, Scan, Span, Want};
 use crate::types::kv::statistics::{Follower, GroupStatistics};
 use crate::types::url::host_and_port;
+use crate::users::User;
 use crate::users::denials::{self, DenialReason};
-use crate::users::{Right, User};
 
 /// How long `INFO` and `ROLE` wait for the leaders.
 const STATISTICS_TIMEOUT: Duration = Duration::from_millis(300);

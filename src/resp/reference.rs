@@ -6,7 +6,7 @@ use std::iter::Peekable;
 use std::sync::LazyLock;
 
 use bytes::Bytes;
-use keyspace::command::{Access, Command, Keys, Run};
+use keyspace::command::{Access, Command, Keys};
 use keyspace::commands;
 use keyspace::redis::error::CommandError;
 use keyspace::redis::glob::{Pattern, Steps};

@@ -42,7 +42,6 @@ use crate::resp::{RespServer, reference, unsupported};
 use crate::types::deadline::Deadline;
 use crate::types::host;
 use crate::types::kv::consistency::Consistency;
-use crate::types::kv::scan::Span;
 use crate::users::{Login, User};
 
 use self::caching::Caching;

@@ -136,7 +136,7 @@ impl HttpServer {
 }
 
 async fn accept(
-    BoundPort { socket: mut listener, tls, users, is_local }: BoundPort,
+    BoundPort { socket: mut listener, tls, is_local }: BoundPort,
     site: Site,
     traffic: Traffic,
     stopping: CancellationToken,
@@ -163,7 +163,7 @@ async fn accept(
         match accepted {
             Ok(((socket, address), connection)) => {
                 let (site, traffic) = (site.clone(), traffic.clone());
-                let from = users.as_ref().map(|_| ClientAddress(address.ip().to_canonical()));
+                let from = ClientAddress(address.ip().to_canonical());
                 let addresses = [address, socket.local_addr().unwrap_or(address)];
                 let accepted = Accepted { socket, tls: tls.clone(), addresses, from, is_local };
                 let too_slow = when_woken(connection.reader.too_slow.clone().cancelled_owned());
@@ -185,8 +185,7 @@ struct Accepted {
     tls: Option<Tls>,
     /// That of the client, and ours.
     addresses: [SocketAddr; 2],
-    /// Only a server with users needs it.
-    from: Option<ClientAddress>,
+    from: ClientAddress,
     is_local: bool,
 }
 
@@ -241,9 +240,7 @@ async fn serve(
         (true, false) => RemoteKind::Anybody,
     };
     let service = service_fn(async |mut request: Request<Incoming>| {
-        if let Some(from) = from {
-            request.extensions_mut().insert(from);
-        }
+        request.extensions_mut().insert(from);
         respond(&site, &connection, remote, &traffic, request).await
     });
     let http = http1::Builder::new()
@@ -385,7 +382,7 @@ mod tests {
             vec![0_u8; response]
         };
         let router = Router::new().route("/", any(respond));
-        let listener = BoundPort { socket: listener, tls: None, users: None, is_local: false };
+        let listener = BoundPort { socket: listener, tls: None, is_local: false };
         let site = Site::default();
         site.mount("", router);
         let http = HttpServer::serve(listener, site, CancellationToken::new(), Traffic::default());

@@ -4,7 +4,6 @@ use std::fs;
 use std::net::SocketAddr;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
-use std::sync::Arc;
 
 use anyhow::Context;
 use rustix::process::geteuid;
@@ -13,7 +12,6 @@ use tokio::net::TcpListener;
 use crate::rpc::Dialer;
 use crate::server::{ServerOptions, open_files};
 use crate::tls::Tls;
-use crate::users::Users;
 
 /// The length of the accept queue: enough for all clients at once. Linux caps it at
 /// `net.core.somaxconn`. A client that finds it full retries after a second.

@@ -86,7 +86,7 @@ pub fn apply_command(state: &mut State, command: &RaftCommand) -> Outcome {
         Action::EndTxn(step) | Action::EndTxnAfter(step, _) => return end_txn(state, step),
         Action::ChangeUsers(users) => done = ring::change_users(state, users),
         Action::CopyUsers(users) if users.version > state.users.version => {
-            state.users = users.clone()
+            state.users = users.clone();
         }
         Action::After(_) | Action::CopyUsers(_) => {}
         Action::CreateGroup { group, name } => done = ring::create_group(state, *group, name),

@@ -72,7 +72,7 @@ proptest! {
         }
         prop_assert!(UserTable::parse(&table.to_string()) == Ok(table.clone()), "{}", table);
         for account in table.accounts() {
-            let sent: User = codec::decode(&codec::encode(&account.user)).expect("a user");
+            let sent: User = codec::decode(&codec::encode(&account.user), usize::MAX).expect("a user");
             prop_assert_eq!(&User::new(sent.name, sent.selectors), &*account.user);
         }
     }

@@ -160,7 +160,7 @@ impl User {
         for selector in &self.selectors {
             match commands.iter().find(|command| !selector.may_call(command, b"")) {
                 Some(command) => {
-                    denied = denied.or(Some((DenialReason::Command, command.as_bytes())))
+                    denied = denied.or(Some((DenialReason::Command, command.as_bytes())));
                 }
                 None if has_keys(selector) => return Ok(()),
                 None => denied = Some((DenialReason::Key, name)),

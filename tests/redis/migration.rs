@@ -20,12 +20,12 @@ use crate::common::world::{World, redis, sage};
 const LIBRARY: &str = "#!lua name=lib\nredis.register_function('seven', function() return 7 end)";
 const LARGE: usize = 30_000;
 
-struct Redis {
-    url: String,
+pub(crate) struct Redis {
+    pub(crate) url: String,
     process: Process,
 }
 
-async fn start_redis(world: &mut World, flags: &[&str]) -> Option<Redis> {
+pub(crate) async fn start_redis(world: &mut World, flags: &[&str]) -> Option<Redis> {
     let port = world.port().to_string();
     let common = [
         "--port",

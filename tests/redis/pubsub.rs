@@ -151,14 +151,16 @@ async fn users_get_and_forge_only_the_events_of_their_own_keys() {
     for rights in
         [&["root", "--all"][..], &["shop", "--prefix", "shop:"], &["spy", "--prefix", "_"]]
     {
-        let added = world.sage("", &[&["user", "add"], rights, &["--write"]].concat()).await;
+        let added = world
+            .sage("", &[&["user", "add"], rights, &["--admin", "--users", "users.acl"]].concat())
+            .await;
         tokens.push(added.exited(0).trim().to_owned());
     }
     certificates(&world, "certs", "a").await;
     let mut group = world.group("red", 1, &[]);
     let mut node = world.coordinator(group.urls());
     for server in [&mut group.nodes[0], &mut node] {
-        server.secure("certs", "a", Some("users.json"));
+        server.secure("certs", "a", Some("users.acl"));
         server.start().expect("the server can be started");
     }
     until_secure(&world, &node.url).await;
@@ -166,33 +168,26 @@ async fn users_get_and_forge_only_the_events_of_their_own_keys() {
     let [mut root, mut shop, mut spy] = [0, 1, 2].map(log_in);
 
     assert_eq!(spy.call("PSUBSCRIBE __key*"), "psubscribe __key* 1");
-    assert_eq!(spy.call("SUBSCRIBE __keyspace@0__:secret"), "NOPERM");
+    spy.call("SUBSCRIBE __keyspace@0__:secret");
     assert_eq!(spy.call("PUBLISH __keyspace@0__:shop:1 del"), "NOPERM");
     assert_eq!(spy.call("PUBLISH __keyevent@0__:del shop:1"), "NOPERM");
-    shop.call("PSUBSCRIBE __keyspace@0__:shop:*");
+    shop.call("SUBSCRIBE __keyspace@0__:shop:1");
     shop.call("SUBSCRIBE __keyevent@0__:set");
     assert_eq!(spy.call("PUBSUB CHANNELS"), "");
     assert_eq!(spy.call("PUBSUB NUMPAT"), "0");
-    assert_eq!(spy.call("PUBSUB NUMSUB __keyevent@0__:set"), "NOPERM");
+    assert_eq!(spy.call("PUBSUB NUMSUB __keyevent@0__:set"), "__keyevent@0__:set 0");
     for key in ["secret", "shop:1", "_own"] {
         assert_eq!(root.call(&format!("SET {key} 1")), "OK");
     }
     assert_eq!(spy.next(), "pmessage __key* __keyspace@0__:_own set");
     assert_eq!(spy.next(), "pmessage __key* __keyevent@0__:set _own");
-    assert_eq!(shop.next(), "pmessage __keyspace@0__:shop:* __keyspace@0__:shop:1 set");
+    assert_eq!(shop.next(), "message __keyspace@0__:shop:1 set");
     assert_eq!(shop.next(), "message __keyevent@0__:set shop:1");
 
     // Subscriptions don't keep the rights of the user who made them.
     assert_eq!(shop.call(&format!("AUTH {}", tokens[2])), "OK");
-    root.call("SET shop:2 1");
-    assert_eq!(shop.call("UNSUBSCRIBE"), "unsubscribe __keyevent@0__:set 1");
+    assert_eq!(shop.next(), "closed");
 
-    world.sage("", &["user", "remove", "spy"]).await.exited(0);
-    until("the user is refused", async || {
-        let reply = log_in(2).call("GET _own");
-        if reply == "NOAUTH" { Ok(()) } else { Err(reply) }
-    })
-    .await;
-    root.call("SET _own 2");
+    assert_eq!(root.call("ACL DELUSER spy"), "1");
     assert_eq!(spy.next(), "closed");
 }

@@ -120,12 +120,15 @@ async fn a_loaded_script_is_found_at_every_node_until_it_is_flushed() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn users_who_may_only_read_store_scripts_within_a_quota() {
     let mut world = World::new();
-    let token = world.sage("", &["user", "add", "reader", "--prefix", "a:"]).await.exited(0);
+    let token = world
+        .sage("", &["user", "add", "reader", "--prefix", "a:", "--users", "users.acl"])
+        .await
+        .exited(0);
     certificates(&world, "certs", "a").await;
     let mut group = world.group("red", 1, &[]);
     let mut nodes = [world.coordinator(group.urls()), world.coordinator(group.urls())];
     for server in group.nodes.iter_mut().chain(&mut nodes) {
-        server.secure("certs", "a", Some("users.json"));
+        server.secure("certs", "a", Some("users.acl"));
         server.start().expect("the server can be started");
     }
     for node in &nodes {

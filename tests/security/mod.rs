@@ -1,5 +1,6 @@
 //! TLS, users, and clients that misbehave.
 
+mod acl;
 pub(crate) mod hostile_clients;
 pub(crate) mod overload;
 pub(crate) mod tls;

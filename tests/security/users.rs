@@ -6,7 +6,9 @@ use reqwest::header::{CONNECTION, UPGRADE};
 use sagedb::client::http;
 use sagedb::types::http::{PATH_RPC, UPGRADE_PROTOCOL};
 
+use crate::common::command::Ended;
 use crate::common::node::Node;
+use crate::common::resp::{log_in, until_secure};
 use crate::common::until::until;
 use crate::common::world::World;
 use crate::security::tls::certificates;
@@ -59,10 +61,17 @@ const DOORS: &[(&str, &str, &str, Level)] = &[
     ("GET", "/rpc", "", Peer),
 ];
 
-/// Adds a user and returns the token.
+/// Adds a user to the seed, and returns the token.
 async fn add(world: &World, name: &str, rights: &[&str]) -> String {
-    let added = world.sage("", &[&["user", "add", name], rights].concat()).await;
+    let added =
+        world.sage("", &[&["user", "add", name, "--users", "users.acl"], rights].concat()).await;
     added.exited(0).trim().to_owned()
+}
+
+/// Runs `sage user` on a cluster.
+async fn user(world: &World, url: &str, token: &str, args: &str) -> Ended {
+    let args: Vec<_> = ["user"].into_iter().chain(args.split(' ')).collect();
+    world.sage_with(url, &args, &[("SAGE_TLS_CA", "certs/ca.pem"), ("SAGE_TOKEN", token)]).await
 }
 
 /// A client that trusts the servers.
@@ -78,7 +87,7 @@ async fn start(world: &mut World) -> [Node; 2] {
     let mut coordinator = world.coordinator(group.urls());
     let mut shard = group.nodes.remove(0);
     for node in [&mut shard, &mut coordinator] {
-        node.secure("certs", "a", Some("users.json"));
+        node.secure("certs", "a", Some("users.acl"));
         node.launch.args.extend(["--log", "info,sagedb::requests=debug"].map(String::from));
         node.start().expect("the server can be started");
     }
@@ -138,6 +147,7 @@ async fn every_request_needs_the_right_for_its_keys() {
 async fn the_command_line_sends_a_token_and_a_removed_user_is_out() {
     let mut world = World::new();
     let token = add(&world, "ann", &["--prefix", "a", "--write"]).await;
+    let root = add(&world, "root", &["--all", "--admin"]).await;
     let [_shard, coordinator] = start(&mut world).await;
     let url = &coordinator.url;
     let trusted = ("SAGE_TLS_CA", "certs/ca.pem");
@@ -151,10 +161,11 @@ async fn the_command_line_sends_a_token_and_a_removed_user_is_out() {
     let get = ["get", "a1", "--token-file", "token"];
     assert_eq!(world.sage_with(url, &get, &[trusted]).await.exited(0), "v\n");
     world.sage_with(url, &["get", "a1"], &[trusted]).await.refused(&["token"]);
-    world.sage_with(url, &["get", "b"], &with_token).await.refused(&["ann may not read"]);
+    world.sage_with(url, &["get", "b"], &with_token).await.refused(&["ann has no permissions"]);
     world.sage_with(url, &get, &with_token).await.refused(&["SAGE_TOKEN and --token-file"]);
 
-    world.sage("", &["user", "remove", "ann"]).await.exited(0);
+    user(&world, url, &token, "remove root").await.refused(&["ann has no permissions"]);
+    user(&world, url, &root, "remove ann").await.exited(0);
     until("the user is refused", async || {
         let get = world.sage_with(url, &["get", "a1"], &with_token).await;
         if get.code == Some(2) { Ok(()) } else { Err(format!("{get:?}")) }
@@ -165,7 +176,7 @@ async fn the_command_line_sends_a_token_and_a_removed_user_is_out() {
 #[tokio::test]
 async fn a_token_works_until_it_is_dropped() {
     let mut world = World::new();
-    let old = add(&world, "ann", &["--all"]).await;
+    let old = add(&world, "ann", &["--all", "--admin"]).await;
     let [_shard, coordinator] = start(&mut world).await;
     let (client, url) = (client(&world), format!("{}/metrics", coordinator.url));
     let until_works = async |token: &str, expected: bool| {
@@ -177,15 +188,14 @@ async fn a_token_works_until_it_is_dropped() {
         .await;
     };
     until_works(&old, true).await;
-    let made = world.sage("", &["user", "token", "ann"]).await;
-    assert_eq!(made.stderr, "ann  read  all keys  2 tokens\n");
+    let made = user(&world, &coordinator.url, &old, "token ann").await;
+    assert_eq!(made.stderr, "user ann on sanitize-payload #... #... ~* &* +@all\n");
     let new = made.exited(0).trim().to_owned();
     until_works(&new, true).await;
     until_works(&old, true).await;
     let both = client.get(&url).bearer_auth(&old).bearer_auth(&new).send().await;
     assert_eq!(both.expect("a response").status(), 401, "one of them may be unchecked");
-    let dropped = world.sage("", &["user", "token", "ann", "--drop-old"]).await;
-    assert_eq!(dropped.stderr, "ann  read  all keys\n");
+    user(&world, &coordinator.url, &new, "token ann --drop-old").await.exited(0);
     until_works(&old, false).await;
     until_works(&new, true).await;
 }
@@ -236,31 +246,51 @@ async fn changes_of_users_at_the_same_time_are_all_kept() {
     let add_all =
         (0..8).map(async |number| add(&world, &format!("user{number}"), &["--all"]).await);
     futures::future::join_all(add_all).await;
-    add(&world, "ann", &["--all", "--read"]).await;
-    let users = world.sage("", &["user", "list"]).await.exited(0);
-    assert_eq!(users.lines().count(), 9, "{users}");
-    let ann = users.lines().find(|line| line.starts_with("ann")).expect("ann is listed");
-    assert!(ann.contains("read") && !ann.contains("admin"), "{ann}");
+    let users = world.sage("", &["user", "list", "--users", "users.acl"]).await.exited(0);
+    assert_eq!(users.lines().count(), 10, "{users}");
 }
 
 #[tokio::test]
-async fn only_all_gives_a_right_to_all_keys_and_each_change_shows_what_is_left() {
+async fn no_right_is_given_by_accident() {
     let world = World::new();
-    let user = async |args: &[&str]| world.sage("", &[&["user"], args].concat()).await;
-    user(&["add", "bob"]).await.refused(&["--prefix", "--all"]);
-    user(&["add", "bob", "--prefix", "", "--write"]).await.refused(&["--prefix is empty"]);
-    for (args, left) in [
-        (&["add", "bob", "--all"][..], "bob  read  all keys\n"),
-        (&["add", "bob", "--prefix", "a", "--write"], "bob  read   all keys\nbob  write  \"a\"\n"),
-        (&["remove", "bob", "--all"], "bob  write  \"a\"\n"),
-        (&["remove", "bob", "--prefix", "a"], "bob  no rights\n"),
-    ] {
-        let changed = user(args).await;
-        assert_eq!((changed.code, &*changed.stderr), (Some(0), left), "{args:?}");
+    let run = async |args: &[&str]| {
+        world.sage("", &[&["user"], args, &["--users", "users.acl"]].concat()).await
+    };
+    run(&["add", "bob"]).await.refused(&["--prefix", "--all"]);
+    run(&["add", "bob", "--prefix", "", "--write"]).await.refused(&["--prefix is empty"]);
+    run(&["add", "bob", "--prefix", "a* ~"]).await.refused(&["Syntax error"]);
+    run(&["token", "bob"]).await.refused(&["no user bob"]);
+    run(&["add", "bob", "--all", "--write"]).await.exited(0);
+    run(&["add", "bob", "--all", "--read"]).await.refused(&["bob exists"]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_file_only_seeds_a_cluster_unless_an_administrator_is_recovered() {
+    let mut world = World::new();
+    let ann = add(&world, "ann", &["--all", "--admin"]).await;
+    let [mut shard, mut coordinator] = start(&mut world).await;
+    let url = coordinator.url.clone();
+    until_secure(&world, &url).await;
+    let bob = user(&world, &url, &ann, "add bob --all").await.exited(0);
+    user(&world, &url, &ann, "set default on nopass").await.refused(&["must be off"]);
+    user(&world, &url, &ann, "remove ann").await.exited(0);
+    for node in [&mut shard, &mut coordinator] {
+        node.kill();
+        node.start().expect("the server can be started");
     }
-    user(&["remove", "bob", "--prefix", "a"]).await.refused(&["bob has no right"]);
-    user(&["remove", "bob", "--prefix", ""]).await.refused(&["--prefix is empty"]);
-    assert_eq!(user(&["list"]).await.exited(0), "bob  no rights\n");
+    until_secure(&world, &url).await;
+    let name = |token: &str| log_in(&world, &url, token.trim()).call("ACL WHOAMI");
+    assert_eq!([name(&ann), name(&bob)], ["NOAUTH", "bob"]);
+
+    coordinator.kill();
+    coordinator.launch.args.push("--reseed-users".into());
+    coordinator.start().expect("the server can be started");
+    until_secure(&world, &url).await;
+    until("ann is back", async || {
+        Some(name(&ann)).filter(|it| it == "ann").ok_or_else(String::new)
+    })
+    .await;
+    assert_eq!(name(&bob), "bob");
 }
 
 #[tokio::test]
@@ -276,5 +306,5 @@ async fn a_server_is_never_open_to_the_network_by_accident() {
     let world = World::new();
     let shard = ["shard", "--listen", "0.0.0.0", "--port", "1", "--data", "none"];
     world.sage("", &shard).await.refused(&["--users", "--insecure"]);
-    world.sage("", &["shard", "--users", "users.json"]).await.refused(&["--tls-cert"]);
+    world.sage("", &["shard", "--users", "users.acl"]).await.refused(&["--tls-cert"]);
 }

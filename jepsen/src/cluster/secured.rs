@@ -10,7 +10,7 @@ use crate::cluster::process::Launch;
 /// The host of all certificates.
 pub(super) const HOST: &str = "127.0.0.1";
 pub(super) const CERTIFICATES: &str = "certificates";
-pub(super) const USERS: &str = "users.json";
+pub(super) const USERS: &str = "users.acl";
 
 /// Writes the files into the working directory of the servers.
 pub(super) fn secure(program: &Path, directory: &Path) -> Result<Access> {

@@ -42,7 +42,6 @@ use crate::types::kv::scan::Span;
 use crate::types::kv::txn::{Op, OpError, OpResult};
 use crate::types::kv::write::{Merge, Write};
 use crate::types::ring::hash::Checksum;
-use crate::users::Right;
 
 /// The most backups that this process sends at a time. Further ones get `503`.
 const BACKUPS_MAX: usize = 4;

@@ -24,7 +24,6 @@ use crate::protocol::command::ClientWrite;
 use crate::types::error::Error;
 use crate::types::http::{CONTENT_JSON, CountBody, DeletedBody, PageBody};
 use crate::types::kv::scan::{Cursor, Found, Scan, Scanned, Span, Want, query_hash};
-use crate::users::Right;
 
 pub(crate) async fn list<K: Kv>(api: Arc<Api<K>>, call: ApiCall) -> Result<Response, Error> {
     let query = &call.query;

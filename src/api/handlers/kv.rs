@@ -34,7 +34,6 @@ use crate::types::kv::txn::{Op, OpResult, Txn};
 use crate::types::kv::write::{Condition, KeyWrite, Write};
 use crate::types::kv::write_id::WriteId;
 use crate::types::value::{Value, ValueKind};
-use crate::users::Right;
 use keyspace::collections::{PageBounds, Score};
 
 /// A write of one key, without the change itself.

@@ -14,9 +14,7 @@ use crate::api::state::{Api, ask};
 use crate::backend::Kv;
 use crate::types::error::Error;
 use crate::types::http::members::{ChangeBody, MemberChange, MembersBody};
-use crate::types::kv::scan::Span;
 use crate::types::url::base_url;
-use crate::users::Right;
 
 pub(crate) async fn list<K: Kv>(api: Arc<Api<K>>, call: ApiCall) -> Result<Response, Error> {
     let _permit = acquire(&api.requests, 1)?;

@@ -14,9 +14,7 @@ use crate::api::state::{Api, ask};
 use crate::backend::CoordinatorApi;
 use crate::types::error::Error;
 use crate::types::http::ring::RingChange;
-use crate::types::kv::scan::Span;
 use crate::types::url::base_url;
-use crate::users::Right;
 
 pub(crate) async fn show<C: CoordinatorApi>(
     api: Arc<Api<C>>,

@@ -30,7 +30,6 @@ use crate::types::kv::txn::TxnOutcome;
 use crate::types::kv::txn::{Op, OpResult, Txn};
 use crate::types::kv::write::Write;
 use crate::types::kv::write_id::WriteId;
-use crate::users::{Right, User};
 
 /// A request with operations in its body.
 struct OpsRequest<T> {

@@ -33,7 +33,6 @@ use crate::protocol::watch::{Change, Event, Filter, Resume, Since};
 use crate::types::error::Error;
 use crate::types::http::{CONTENT_EVENTS, HEADER_LAST_EVENT_ID, ItemBody};
 use crate::types::kv::scan::Listed;
-use crate::users::{Right, User, Users};
 use crate::watch::{Interest, Notification, Watch, Watcher};
 
 const STOPPING: &str = "the server is stopping";

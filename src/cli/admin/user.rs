@@ -110,7 +110,7 @@ impl UserArgs {
                 store.apply(UserChange { name, rules, ..UserChange::default() }).await?;
             }
             UserCommand::Token { name, drop_old: false, store } => {
-                store.add_token(existing(name)).await?
+                store.add_token(existing(name)).await?;
             }
             UserCommand::Token { name, drop_old: true, store } => {
                 let table = store.read().await?;

@@ -23,13 +23,13 @@ use crate::types::url::{host_and_port, path_of};
 #[command(after_help = "\
 Example: a cluster of three machines; run this on each of them
   sage node --join m1:4000,m2:4000,m3:4000 --data /var/lib/sage \\
-    --tls-ca ca.pem --tls-cert own.pem --tls-key own.key --users users.json
+    --tls-ca ca.pem --tls-cert own.pem --tls-key own.key --users users.acl
 Example: two nodes on one machine
   sage node --join 127.0.0.1:4000,127.0.0.2:4000 --listen 127.0.0.1 --data d1
   sage node --join 127.0.0.1:4000,127.0.0.2:4000 --listen 127.0.0.2 --data d2
 Example: three more machines for the cluster of m1; run this on each of them
   sage node --join m4:4000,m5:4000,m6:4000 --into m1:4000 --data /var/lib/sage \\
-    --tls-ca ca.pem --tls-cert own.pem --tls-key own.key --users users.json")]
+    --tls-ca ca.pem --tls-cert own.pem --tls-key own.key --users users.acl")]
 pub(crate) struct NodeArgs {
     /// All nodes of the cluster, including this one. By default there are no others
     #[arg(long, env = "SAGE_JOIN", value_name = "HOST:PORT,HOST:PORT", value_delimiter = ',')]

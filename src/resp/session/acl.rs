@@ -25,14 +25,12 @@ impl<K: RedisKv> RespSession<K> {
     /// `ACL`
     pub(super) async fn acl(&mut self, call: &LocalCall<'_>) -> Result<Reply, CommandError> {
         let table = self.server.options.users.table();
-        let named = |name: &Bytes| table.get(str::from_utf8(name).ok()?);
+        let find = |name: &Bytes| table.get(str::from_utf8(name).ok()?);
         Ok(match (&call.arg(1)?.to_ascii_lowercase()[..], &call.args[2..]) {
             (b"whoami", []) => Reply::bulk(self.about().user_name()),
             (b"users", []) => list(table.accounts().map(|account| &account.user.name)),
             (b"list", []) => list(table.accounts().map(|it| self.visible(it).to_string())),
-            (b"getuser", [name]) => {
-                named(name).map_or(Reply::Nil, |it| describe(&self.visible(it)))
-            }
+            (b"getuser", [name]) => find(name).map_or(Reply::Nil, |it| describe(&self.visible(it))),
             (b"setuser", [name, rules @ ..]) => {
                 let name = str::from_utf8(name)
                     .map_err(|_| CommandError::error("Usernames must be UTF-8"))?;
@@ -42,9 +40,9 @@ impl<K: RedisKv> RespSession<K> {
             (b"deluser", names @ [_, ..]) => {
                 let delete = |table: &mut UserTable| {
                     let names = names.iter().filter_map(|name| str::from_utf8(name).ok());
-                    names.map(|name| table.delete(name).map(usize::from)).sum()
+                    names.map(|name| table.delete(name).map(usize::from)).sum::<Result<usize, _>>()
                 };
-                Reply::count::<usize>(self.change_users(delete).await?)
+                Reply::count(self.change_users(delete).await?)
             }
             (b"save", []) => Reply::OK,
             (b"log", [_]) if call.is(2, "reset") => {
@@ -67,7 +65,7 @@ impl<K: RedisKv> RespSession<K> {
             (b"dryrun", [name, args @ ..]) if !args.is_empty() => {
                 let unknown =
                     || CommandError::error(format!("User '{}' not found", LocalCall::show(name)));
-                dry_run(&named(name).ok_or_else(unknown)?.user, args)?
+                dry_run(&find(name).ok_or_else(unknown)?.user, args)?
             }
             (b"cat" | b"genpass" | b"log", _) => {
                 let text = "unknown subcommand or wrong number of arguments for";

@@ -53,7 +53,7 @@ impl<K: RedisKv> RespSession<K> {
             }
             (b"dump", []) => Ok(Reply::Bulk(self.catalog().await?.dump())),
             (b"list", _) => list(&*self.catalog().await?, call),
-            (b"kill", []) => self.kill_scripts(),
+            (b"kill", []) => Self::kill_scripts(),
             (b"stats", []) => {
                 let Catalog(libraries) = &*self.catalog().await?;
                 let functions: usize = libraries.values().map(|it| it.functions.len()).sum();

@@ -14,7 +14,7 @@ use crate::backend::RedisKv;
 use crate::resp::connection::RespSocket;
 use crate::resp::pubsub::Subscriber;
 use crate::resp::session::RespSession;
-use crate::users::{User, Users};
+use crate::users::User;
 use keyspace::redis::reply::Protocol;
 
 /// How long messages wait for the reply of a command that doesn't block. As in Redis, a client

@@ -69,7 +69,7 @@ impl<K: RedisKv> RespSession<K> {
                 *self.server.scripts.lock() = ScriptCache::default();
                 Ok(Reply::OK)
             }
-            (b"kill", []) => self.kill_scripts(),
+            (b"kill", []) => Self::kill_scripts(),
             (b"debug", _) => Err(call.unknown_subcommand()),
             _ => {
                 let name = subcommand[..subcommand.len().min(128)].escape_ascii();
@@ -80,7 +80,7 @@ impl<K: RedisKv> RespSession<K> {
     }
 
     /// `SCRIPT KILL`
-    pub(super) fn kill_scripts(&self) -> Result<Reply, CommandError> {
+    pub(super) fn kill_scripts() -> Result<Reply, CommandError> {
         if !scripts::is_running() {
             return Err(CommandError::Refused("NOTBUSY No scripts in execution right now.".into()));
         }

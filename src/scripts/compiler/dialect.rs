@@ -120,7 +120,7 @@ impl<'a> Rewriter<'a> {
                 }
             }
             [b'0'..=b'9' | b'.', ..] | b"nil" | b"true" | b"false" => {
-                self.value(at, LastToken::Literal)
+                self.value(at, LastToken::Literal);
             }
             [b'a'..=b'z' | b'A'..=b'Z' | b'_', ..]
                 if !KEYWORDS.split(' ').any(|it| it.as_bytes() == text) =>

@@ -276,7 +276,7 @@ mod tests {
         assert_eq!(Cursor::parse(text.as_bytes(), u64::MAX), Some(longest));
         assert_eq!(Cursor::parse(text.as_bytes(), 7), None);
         assert_eq!(Cursor::parse(&text.as_bytes()[1..], u64::MAX), None);
-        assert_eq!(Cursor::parse(&[b'A'; CURSOR_BYTES_MAX + 1], u64::MAX), None);
+        assert_eq!(Cursor::parse(&vec![b'A'; CURSOR_BYTES_MAX + 1], u64::MAX), None);
         let other = Cursor { version: 2, query: 7, last: key("a") };
         assert_eq!(Cursor::parse(other.text().as_bytes(), 7), None);
     }

@@ -47,7 +47,6 @@ use crate::types::error::Error;
 use crate::types::host;
 use crate::types::ids::GroupId;
 use crate::types::key::Key;
-use crate::users::Right;
 
 /// The size limit for the units of one request, in bytes.
 const REQUEST_BYTES: usize = 1024 * 1024;
