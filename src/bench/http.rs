@@ -7,15 +7,21 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use hyper::StatusCode;
+use bytes::Bytes;
+use http_body_util::{BodyExt, Full, Limited};
+use hyper::client::conn::http1::{SendRequest, handshake};
+use hyper::header::{AUTHORIZATION, CONTENT_TYPE, HOST};
+use hyper::{Request, Response, StatusCode};
+use hyper_util::rt::TokioIo;
 use serde::Deserialize;
 use serde_json::{Value as Json, json};
+use tokio::net::TcpStream;
+use tokio_util::either::Either;
 
 use crate::bench::connection::{BenchFailure, BenchOperation, BenchOutcome, Connect, Connection};
-use crate::bench::http1::{Http1, Http1Response};
 use crate::client::AuthToken;
-use crate::limits::REQUEST_TIMEOUT_DEFAULT;
-use crate::tls::{ClientConfig, TlsError, trusting};
+use crate::limits::{FRAME_BYTES_MAX, REQUEST_TIMEOUT_DEFAULT};
+use crate::tls::{self, ClientConfig, TlsError, trusting};
 use crate::types::http::{CONTENT_JSON, CONTENT_TEXT, ErrorBody, PATH_BATCH, PATH_KV};
 use crate::types::kv::consistency::Consistency;
 use crate::types::url::{UrlError, base_url};
@@ -85,27 +91,94 @@ impl Connect for HttpConnect {
         let url = url.ok_or_else(|| BenchFailure::Broken("no URL was given".into()))?;
         let (scheme, address) = url.split_once("://").unwrap_or(("http", url));
         let tls = if scheme == "https" { self.tls.clone() } else { None };
-        let mut http = Http1::connect(address, tls).await?;
-        http.set_token(self.token.as_ref());
-        Ok(HttpConnection { http, path: String::new(), queries: self.queries.clone() })
+        let (address, base) = address.split_at(address.find('/').unwrap_or(address.len()));
+        Ok(HttpConnection {
+            sender: open(address, tls.as_deref()).await.map_err(|error| broken(address, &error))?,
+            address: address.into(),
+            base: base.into(),
+            tls,
+            token: self.token.clone(),
+            queries: self.queries.clone(),
+        })
     }
+}
+
+async fn open(
+    address: &str,
+    tls: Option<&ClientConfig>,
+) -> anyhow::Result<SendRequest<Full<Bytes>>> {
+    let socket = TcpStream::connect(address).await?;
+    socket.set_nodelay(true)?;
+    let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
+    let stream = match tls {
+        Some(config) => Either::Right(tls::connect(config, host, socket).await?),
+        None => Either::Left(socket),
+    };
+    let (sender, connection) = handshake(TokioIo::new(stream)).await?;
+    tokio::spawn(connection);
+    Ok(sender)
+}
+
+fn broken(address: &str, error: &anyhow::Error) -> BenchFailure {
+    BenchFailure::Broken(format!("{address}: {error:#}"))
 }
 
 /// An open connection to one server.
 #[derive(Debug)]
 pub struct HttpConnection {
-    http: Http1,
-    /// The path of the last request, kept to reuse its buffer.
-    path: String,
+    sender: SendRequest<Full<Bytes>>,
+    /// `host:port`.
+    address: String,
+    /// The path before that of each request; often empty.
+    base: String,
+    tls: Option<Arc<ClientConfig>>,
+    token: Option<AuthToken>,
     queries: Queries,
 }
 
 impl HttpConnection {
     /// Posts JSON, and returns the body of the response.
     pub async fn post(&mut self, path: &str, body: &Json) -> Result<Vec<u8>, BenchFailure> {
-        let body = body.to_string();
-        let response = self.http.send("POST", path, Some((CONTENT_JSON, body.as_bytes()))).await?;
-        if response.status == StatusCode::OK { Ok(response.body) } else { Err(refusal(&response)) }
+        let response =
+            self.send("POST", path, Some((CONTENT_JSON, body.to_string().into()))).await?;
+        if response.status() == StatusCode::OK {
+            Ok(response.into_body().into())
+        } else {
+            Err(refusal(&response))
+        }
+    }
+
+    /// Sends a request with a content type and a body. Reconnects first if the server has closed
+    /// the connection.
+    async fn send(
+        &mut self,
+        method: &str,
+        path: &str,
+        body: Option<(&str, Bytes)>,
+    ) -> Result<Response<Bytes>, BenchFailure> {
+        let mut request = Request::builder()
+            .method(method)
+            .uri([&self.base, path].concat())
+            .header(HOST, &self.address);
+        if let Some(AuthToken(token)) = &self.token {
+            request = request.header(AUTHORIZATION, format!("Bearer {token}"));
+        }
+        if let Some((kind, _)) = body {
+            request = request.header(CONTENT_TYPE, kind);
+        }
+        let request = request.body(Full::new(body.unwrap_or_default().1));
+        let exchange = async {
+            if self.sender.ready().await.is_err() {
+                self.sender = open(&self.address, self.tls.as_deref()).await?;
+            }
+            let (head, body) = self.sender.send_request(request?).await?.into_parts();
+            let body = Limited::new(body, FRAME_BYTES_MAX)
+                .collect()
+                .await
+                .map_err(anyhow::Error::from_boxed)?;
+            Ok(Response::from_parts(head, body.to_bytes()))
+        };
+        exchange.await.map_err(|error| broken(&self.address, &error))
     }
 }
 
@@ -114,12 +187,11 @@ impl Connection for HttpConnection {
         let (method, key, query, body) = match operation {
             BenchOperation::Read(key) => ("GET", key, &self.queries.read, None),
             BenchOperation::Update(key, value) => {
-                ("PUT", key, &self.queries.update, Some((CONTENT_TEXT, &value[..])))
+                ("PUT", key, &self.queries.update, Some((CONTENT_TEXT, value.clone())))
             }
         };
-        write_path(&mut self.path, key, query);
-        let response = self.http.send(method, &self.path, body).await?;
-        match (operation, response.status) {
+        let response = self.send(method, &path_of(key, query), body).await?;
+        match (operation, response.status()) {
             (_, StatusCode::OK) => Ok(BenchOutcome::Done),
             (BenchOperation::Read(_), StatusCode::NOT_FOUND) => Ok(BenchOutcome::NotFound),
             (_, _) => Err(refusal(&response)),
@@ -159,20 +231,18 @@ impl Connection for HttpConnection {
     }
 }
 
-fn refusal(response: &Http1Response) -> BenchFailure {
-    let status = response.status.as_u16();
-    let error = match serde_json::from_slice::<ErrorBody>(&response.body) {
+fn refusal(response: &Response<Bytes>) -> BenchFailure {
+    let status = response.status().as_u16();
+    let error = match serde_json::from_slice::<ErrorBody>(response.body()) {
         Ok(body) => body.error,
-        Err(_) => String::from_utf8_lossy(&response.body).chars().take(ERROR_CHARS_MAX).collect(),
+        Err(_) => String::from_utf8_lossy(response.body()).chars().take(ERROR_CHARS_MAX).collect(),
     };
     BenchFailure::Refused { status, text: format!("{status}: {error}") }
 }
 
-/// Writes the path of a request for `key`, percent-encoded where a query needs that.
-fn write_path(path: &mut String, key: &str, query: &str) {
-    path.clear();
-    path.push_str(PATH_KV);
-    path.push_str("?key=");
+/// The path of a request for `key`, percent-encoded where a query needs that.
+fn path_of(key: &str, query: &str) -> String {
+    let mut path = format!("{PATH_KV}?key=");
     for byte in key.bytes() {
         if byte.is_ascii_alphanumeric() || b"-._~/:".contains(&byte) {
             path.push(char::from(byte));
@@ -180,12 +250,11 @@ fn write_path(path: &mut String, key: &str, query: &str) {
             write!(path, "%{byte:02X}").expect("a String accepts any text");
         }
     }
-    path.push_str(query);
+    path + query
 }
 
 #[cfg(test)]
 mod tests {
-    use bytes::Bytes;
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tokio::net::TcpListener;
     use tokio::task::JoinHandle;

@@ -46,7 +46,6 @@
 
 mod connection;
 mod http;
-mod http1;
 mod keys;
 mod load;
 mod report;

@@ -3,11 +3,11 @@
 //! Those of `SCRIPT LOAD` are also stored in the cluster, where every node finds them again; see
 //! `resp/session/scripts.rs`.
 
-use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Instant;
 
 use keyspace::redis::error::{Abort, CommandError};
+use lru::LruCache;
 use parking_lot::Mutex;
 
 use crate::protocol::redis::Invocation;
@@ -36,18 +36,15 @@ pub(crate) fn find(call: &Invocation) -> Result<Arc<Script>, CommandError> {
     Ok(script)
 }
 
-#[derive(Default)]
 pub(crate) struct ScriptCache {
-    entries: HashMap<String, CachedScript>,
+    entries: LruCache<String, (Arc<Script>, Origin)>,
     bytes: usize,
-    uses: u64,
 }
 
-struct CachedScript {
-    script: Arc<Script>,
-    origin: Origin,
-    /// [`ScriptCache::uses`] at its last use.
-    used: u64,
+impl Default for ScriptCache {
+    fn default() -> Self {
+        Self { entries: LruCache::unbounded(), bytes: 0 }
+    }
 }
 
 /// Where a cached script is from.
@@ -62,32 +59,23 @@ pub(crate) enum Origin {
 impl ScriptCache {
     /// Adds a script, or changes its origin.
     pub(crate) fn add(&mut self, script: &Arc<Script>, origin: Origin) {
-        self.uses += 1;
-        if let Some(entry) = self.entries.get_mut(&script.sha) {
-            (entry.origin, entry.used) = (origin, self.uses);
-            return;
+        if self.entries.put(script.sha.clone(), (Arc::clone(script), origin)).is_none() {
+            self.bytes += script.text.len();
         }
-        let bytes = script.text.len();
-        while self.entries.len() >= SCRIPTS_MAX || self.bytes + bytes > SCRIPT_BYTES_MAX {
-            let oldest = self.entries.values().min_by_key(|entry| entry.used);
-            let Some(oldest) = oldest.map(|entry| Arc::clone(&entry.script)) else { break };
-            self.remove(&oldest.sha);
+        while (self.entries.len() > SCRIPTS_MAX || self.bytes > SCRIPT_BYTES_MAX)
+            && let Some((_, (oldest, _))) = self.entries.pop_lru()
+        {
+            self.bytes -= oldest.text.len();
         }
-        self.bytes += bytes;
-        let entry = CachedScript { script: Arc::clone(script), origin, used: self.uses };
-        self.entries.insert(script.sha.clone(), entry);
     }
 
     /// The script with a hash, in lower case.
     pub(crate) fn find(&mut self, sha: &str) -> Option<(Arc<Script>, Origin)> {
-        self.uses += 1;
-        let entry = self.entries.get_mut(sha)?;
-        entry.used = self.uses;
-        Some((Arc::clone(&entry.script), entry.origin))
+        self.entries.get(sha).cloned()
     }
 
     pub(crate) fn remove(&mut self, sha: &str) {
-        self.bytes -= self.entries.remove(sha).map_or(0, |entry| entry.script.text.len());
+        self.bytes -= self.entries.pop(sha).map_or(0, |(script, _)| script.text.len());
     }
 
     pub(crate) fn len(&self) -> usize {

@@ -2,11 +2,11 @@
 //! execute these commands on a [`Keyspace`](crate::Keyspace). Otherwise the server pages through
 //! the groups.
 
-use std::collections::BTreeMap;
-use std::mem;
-use std::sync::Arc;
+use std::num::NonZeroUsize;
+use std::sync::{Arc, LazyLock};
 
 use bytes::Bytes;
+use lru::LruCache;
 use parking_lot::Mutex;
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -17,44 +17,29 @@ use crate::redis::glob::{Pattern, Steps};
 use crate::redis::names;
 use crate::span::Span;
 
-/// The most cursors in each generation of [`Generations`].
-const GENERATION_CURSORS_MAX: usize = 4 * 1024;
+/// The most cursors in each cache.
+const CURSORS_MAX: NonZeroUsize = NonZeroUsize::new(8 * 1024).expect("not zero");
 /// Every client can hold such a number, also as a double.
 const CURSOR_MASK: u64 = (1 << 53) - 1;
 
 /// The last keys of unfinished scans, because clients accept only a number as a cursor. A cursor
 /// that was used is kept apart, for retries, so that a fast scan doesn't displace a slow one.
-static UNUSED: Mutex<Generations> = Mutex::new(Generations::EMPTY);
-static USED: Mutex<Generations> = Mutex::new(Generations::EMPTY);
+static UNUSED: Cursors = cursors();
+static USED: Cursors = cursors();
 /// The cursors that a leader keeps for other nodes. Most are never asked for.
-static SHARED: Mutex<Generations> = Mutex::new(Generations::EMPTY);
+static SHARED: Cursors = cursors();
 
-/// When the young generation is full, it replaces the old one.
-struct Generations {
-    young: BTreeMap<u64, Key>,
-    old: BTreeMap<u64, Key>,
-}
+type Cursors = LazyLock<Mutex<LruCache<u64, Key>>>;
 
-impl Generations {
-    const EMPTY: Self = Self { young: BTreeMap::new(), old: BTreeMap::new() };
-
-    fn insert(&mut self, cursor: u64, last: Key) {
-        if self.young.len() == GENERATION_CURSORS_MAX {
-            self.old = mem::take(&mut self.young);
-        }
-        self.young.insert(cursor, last);
-    }
-
-    fn remove(&mut self, cursor: u64) -> Option<Key> {
-        [self.young.remove(&cursor), self.old.remove(&cursor)].into_iter().flatten().next()
-    }
+const fn cursors() -> Cursors {
+    LazyLock::new(|| Mutex::new(LruCache::new(CURSORS_MAX)))
 }
 
 /// Returns the cursor for the keys after `last`, and remembers it in this process. It is the same
 /// in every process.
 pub fn save_cursor(last: Key) -> u64 {
     let cursor = cursor_after(last.as_bytes());
-    UNUSED.lock().insert(cursor, last);
+    UNUSED.lock().put(cursor, last);
     cursor
 }
 
@@ -63,11 +48,11 @@ pub fn share_cursor(span: &Span, last: Key) {
     let mut shared = SHARED.lock();
     // The span of a further step begins right after the key of its cursor.
     if let Some(previous) = span.from.strip_suffix(&[0]).map(cursor_after)
-        && let Some(key) = shared.remove(previous)
+        && let Some(key) = shared.pop(&previous)
     {
-        USED.lock().insert(previous, key);
+        USED.lock().put(previous, key);
     }
-    shared.insert(cursor_after(last.as_bytes()), last);
+    shared.put(cursor_after(last.as_bytes()), last);
 }
 
 fn cursor_after(last: &[u8]) -> u64 {
@@ -76,11 +61,11 @@ fn cursor_after(last: &[u8]) -> u64 {
 
 /// The last key before a cursor, if this process remembers it.
 pub fn use_cursor(cursor: u64) -> Option<Key> {
-    let unused = UNUSED.lock().remove(cursor);
-    let unused = SHARED.lock().remove(cursor).or(unused);
+    let unused = UNUSED.lock().pop(&cursor);
+    let unused = SHARED.lock().pop(&cursor).or(unused);
     let mut used = USED.lock();
-    let last = unused.or_else(|| used.remove(cursor))?;
-    used.insert(cursor, last.clone());
+    let last = unused.or_else(|| used.pop(&cursor))?;
+    used.put(cursor, last.clone());
     Some(last)
 }
 
