@@ -1,4 +1,4 @@
-//! The commands of the README work in their order, and so does the Kubernetes example.
+//! The commands of the README work in their order, and so does the Compose example.
 
 use std::fs;
 
@@ -112,41 +112,36 @@ async fn the_original_quick_start_works() {
 }
 
 #[tokio::test]
-async fn the_containers_of_the_examples_form_a_cluster_and_serve() {
-    for (example, names) in [
-        ("deploy/kubernetes.yaml", ["sage-0", "sage-1", "sage-2"]),
-        ("deploy/compose.yaml", ["m1", "m2", "m3"]),
-    ] {
-        let mut world = World::new();
-        let example = fs::read_to_string(example).expect("the example exists");
-        let example = example.replace(".sage-nodes.$(NAMESPACE).svc", "");
-        let ports = [world.port(), world.port(), world.port()];
-        let local = |text: &str| {
-            let places = names.iter().zip(&ports);
-            places.fold(text.to_owned(), |text, (name, port)| {
-                text.replace(&format!("{name}:4000"), &format!("127.0.0.1:{port}"))
-            })
-        };
-        let is_used = |line: &&str| !line.trim().starts_with('#') && *line != "---";
-        let lines = example.lines().filter(is_used);
-        let argv = lines.flat_map(str::split_whitespace);
-        let flags: Vec<&str> = argv.filter_map(|word| word.strip_prefix("--")).collect();
-        let own = |flag: &&str| !flag.starts_with("advertise") && !flag.starts_with("data");
-        let mut common: Vec<String> =
-            flags.into_iter().filter(own).map(|flag| format!("--{}", local(flag))).collect();
-        common.sort_unstable();
-        common.dedup();
-        let mut nodes: Vec<Node> = Vec::new();
-        for port in ports {
-            let (own, data) = (format!("--advertise=127.0.0.1:{port}"), format!("--data=d{port}"));
-            let mut line = vec!["node", &own, &data];
-            line.extend(common.iter().map(String::as_str));
-            let mut node = world.server(port, &line);
-            node.start().expect("sage can be started");
-            nodes.push(node);
-        }
-        world.until_ready(&nodes[0].url).await;
-        let put = world.http.put(&nodes[0].url, "k", "v").await.expect(200).json();
-        assert_eq!(put["quorum"], 2, "the nodes are no group of three: {put}");
+async fn the_containers_of_the_compose_example_form_a_cluster_and_serve() {
+    let names = ["m1", "m2", "m3"];
+    let mut world = World::new();
+    let example = fs::read_to_string("deploy/compose.yaml").expect("the example exists");
+    let ports = [world.port(), world.port(), world.port()];
+    let local = |text: &str| {
+        let places = names.iter().zip(&ports);
+        places.fold(text.to_owned(), |text, (name, port)| {
+            text.replace(&format!("{name}:4000"), &format!("127.0.0.1:{port}"))
+        })
+    };
+    let is_used = |line: &&str| !line.trim().starts_with('#');
+    let lines = example.lines().filter(is_used);
+    let argv = lines.flat_map(str::split_whitespace);
+    let flags: Vec<&str> = argv.filter_map(|word| word.strip_prefix("--")).collect();
+    let own = |flag: &&str| !flag.starts_with("advertise") && !flag.starts_with("data");
+    let mut common: Vec<String> =
+        flags.into_iter().filter(own).map(|flag| format!("--{}", local(flag))).collect();
+    common.sort_unstable();
+    common.dedup();
+    let mut nodes: Vec<Node> = Vec::new();
+    for port in ports {
+        let (own, data) = (format!("--advertise=127.0.0.1:{port}"), format!("--data=d{port}"));
+        let mut line = vec!["node", &own, &data];
+        line.extend(common.iter().map(String::as_str));
+        let mut node = world.server(port, &line);
+        node.start().expect("sage can be started");
+        nodes.push(node);
     }
+    world.until_ready(&nodes[0].url).await;
+    let put = world.http.put(&nodes[0].url, "k", "v").await.expect(200).json();
+    assert_eq!(put["quorum"], 2, "the nodes are no group of three: {put}");
 }

@@ -1,0 +1,40 @@
+{{- /* The rules that values.schema.json cannot express or explain. Renders nothing. */}}
+{{- $name := include "sagedb.name" . }}
+{{- if not (regexMatch "^[a-z][a-z0-9-]{0,51}$" $name) }}
+  {{- fail (printf "%s must be a DNS label of at most 52 characters; choose another release name" $name) }}
+{{- end }}
+
+{{- with .Values }}
+  {{- if and .insecure (or .tls.existingSecret .users.existingSecret) }}
+    {{- fail "insecure disables TLS and users; unset it or existingSecret" }}
+  {{- end }}
+  {{- if not ((.resources).limits).memory }}
+    {{- fail "set resources.limits.memory; otherwise the server takes half of the machine's memory" }}
+  {{- end }}
+  {{- $first := int .clusterPort }}
+  {{- $last := add $first .shards -1 }}
+  {{- if and $first (or (lt $first 1024) (gt $last 65535) (and (le $first 4000) (ge $last 4000))) }}
+    {{- fail (printf "clusterPort takes ports %d to %d; stay within 1024 to 65535, and avoid 4000" $first $last) }}
+  {{- end }}
+  {{- if and .archive.url .archive.existingClaim }}
+    {{- fail "set only one of archive.url and archive.existingClaim" }}
+  {{- end }}
+  {{- if and (or .archive.keySecret .archive.credentialsSecret) (not (or .archive.url .archive.existingClaim)) }}
+    {{- fail "the archive has secrets but no destination; set archive.url or archive.existingClaim" }}
+  {{- end }}
+  {{- range .extraArgs }}
+    {{- if regexMatch "^--(join|advertise|port|data|shards|redis-cluster-port|insecure|users|tls-[a-z]+|archive[a-z-]*)(=|$)" . }}
+      {{- fail (printf "the chart manages %s; remove it from extraArgs" .) }}
+    {{- end }}
+  {{- end }}
+{{- end }}
+
+{{- with lookup "apps/v1" "StatefulSet" .Release.Namespace $name }}
+  {{- if le (mul 2 $.Values.replicas) (int .spec.replicas) }}
+    {{- fail (printf "replicas=%v is no majority of the current %v nodes; see docs/kubernetes.md" $.Values.replicas .spec.replicas) }}
+  {{- end }}
+  {{- $shards := dig "annotations" "sagedb/shards" 1 .metadata | int }}
+  {{- if lt (int $.Values.shards) $shards }}
+    {{- fail (printf "shards cannot decrease from %d; use `sage ring remove` instead" $shards) }}
+  {{- end }}
+{{- end }}
