@@ -129,18 +129,27 @@ fn bitpos(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
     Ok(found.or(padding).map_or(Reply::Integer(-1), Reply::count))
 }
 
-/// `BITOP AND | OR | XOR | NOT target source...`
+/// `BITOP AND | OR | XOR | NOT | DIFF | DIFF1 | ANDOR | ONE target source...`
 fn bitop(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
-    let operator = ["and", "or", "xor", "not"].into_iter().find(|name| args.option(name));
+    let operators = ["and", "or", "xor", "not", "diff", "diff1", "andor", "one"];
+    let operator = operators.into_iter().find(|name| args.option(name));
     let (operator, target) = (operator.ok_or_else(CommandError::syntax)?, args.key()?);
     if operator == "not" && args.rest().len() != 1 {
         return Err(CommandError::error("BITOP NOT must be called with a single source key."));
+    }
+    // These combine the first source with the union of the others.
+    let is_asymmetric = matches!(operator, "diff" | "diff1" | "andor");
+    if is_asymmetric && args.rest().len() < 2 {
+        let name = operator.to_uppercase();
+        let text = format!("BITOP {name} must be called with at least two source keys.");
+        return Err(CommandError::error(text));
     }
     let sources = args.rest().iter().map(|name| string(db, &args.key_of(name)?));
     let sources: Vec<&Rope> = sources.collect::<Result<_>>()?;
     let length = sources.iter().map(|source| source.len()).max().unwrap_or(0);
     let mut result = vec![if matches!(operator, "and" | "not") { u8::MAX } else { 0 }; length];
-    for source in sources {
+    let mut seen = vec![0; if operator == "one" { length } else { 0 }];
+    for source in &sources[is_asymmetric.into()..] {
         db.budget.step(length)?;
         let source = source.contiguous();
         let (overlap, rest) = result.split_at_mut(source.len());
@@ -150,8 +159,25 @@ fn bitop(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
                 pairs.for_each(|(result, byte)| *result &= byte);
                 rest.fill(0);
             }
-            "or" => pairs.for_each(|(result, byte)| *result |= byte),
-            _ => pairs.for_each(|(result, byte)| *result ^= byte),
+            "xor" | "not" => pairs.for_each(|(result, byte)| *result ^= byte),
+            "one" => {
+                for ((result, byte), seen) in pairs.zip(&mut seen) {
+                    *result = (*result & !byte) | (byte & !*seen);
+                    *seen |= byte;
+                }
+            }
+            _ => pairs.for_each(|(result, byte)| *result |= byte),
+        }
+    }
+    if is_asymmetric {
+        db.budget.step(length)?;
+        let mut first = sources[0].contiguous().into_owned();
+        first.resize(length, 0);
+        let pairs = result.iter_mut().zip(first);
+        match operator {
+            "diff" => pairs.for_each(|(others, first)| *others = first & !*others),
+            "diff1" => pairs.for_each(|(others, first)| *others &= !first),
+            _ => pairs.for_each(|(others, first)| *others &= first),
         }
     }
     if length == 0 {
