@@ -76,7 +76,7 @@ pub(crate) fn excluded(command: &Command) -> bool {
         "EXPIRE" | "PEXPIRE" | "SETEX" | "PSETEX" => short(arg(2)),
         "SET" | "GETEX" if after("EX").chain(after("PX")).any(short) => true,
         // Redis 8.8 accepts these after a comparison, but not before one.
-        "SET" => (has("IFEQ") || has("IFNE")) && (has("NX") || has("XX")),
+        "SET" => args.iter().any(|arg| arg.starts_with("IF")) && (has("NX") || has("XX")),
         // Whether an entry has been idle for a few milliseconds depends on time.
         "XCLAIM" | "XAUTOCLAIM" => recent(arg(4)),
         "XPENDING" => after("IDLE").any(recent),
@@ -266,8 +266,6 @@ fn normalize_error(reply: &mut Reply) {
     let Reply::Scalar('-', text) = reply else { return };
     // The error names the server's own setting for the limit.
     *text = text.replace("--max-value-size", "proto-max-bulk-len");
-    // Conditions on digests are missing.
-    *text = text.replace("IFEQ, IFNE, IFDEQ, or IFDNE", "IFEQ or IFNE");
     // The option is quoted in another way.
     if text.starts_with("ERR Unknown option given") {
         text.truncate("ERR Unknown option".len());

@@ -8,6 +8,7 @@ use std::borrow::Cow;
 use std::ops::Range;
 
 use bytes::Bytes;
+use xxhash_rust::xxh3::xxh3_64;
 
 use crate::command::{Command, Keys};
 use crate::commands::common::at_least;
@@ -37,6 +38,9 @@ pub(super) const COMMANDS: &[Command] = &[
     Command::write("delifeq", 3, Keys::FIRST, |db, args| {
         let (key, condition) = (args.key()?, ValueCondition::Equal(args.bytes()?));
         Ok(Reply::count(condition.is_met(db, &key)? && db.delete(&key, KeyEvent::Del)?))
+    }),
+    Command::read("digest", 2, Keys::FIRST, |db, args| {
+        Ok(digest(db, &args.key()?)?.map_or(Reply::Nil, Reply::bulk))
     }),
     Command::read("get", 2, Keys::FIRST, |db, args| get(db, &args.key()?)),
     Command::write("getdel", 2, Keys::FIRST, getdel),
@@ -71,6 +75,8 @@ enum ValueCondition<'a> {
     Present,
     Equal(&'a Bytes),
     Different(&'a Bytes),
+    DigestEqual(&'a Bytes),
+    DigestDifferent(&'a Bytes),
 }
 
 impl<'a> ValueCondition<'a> {
@@ -81,6 +87,8 @@ impl<'a> ValueCondition<'a> {
             () if args.option("xx") => Self::Present,
             () if args.option("ifeq") => Self::Equal(args.bytes()?),
             () if args.option("ifne") => Self::Different(args.bytes()?),
+            () if args.option("ifdeq") => Self::DigestEqual(args.bytes()?),
+            () if args.option("ifdne") => Self::DigestDifferent(args.bytes()?),
             () => return Ok(None),
         }))
     }
@@ -91,8 +99,25 @@ impl<'a> ValueCondition<'a> {
             Self::Present => db.item(key)?.is_some(),
             Self::Equal(value) => db.string(key)?.is_some_and(|old| old == value),
             Self::Different(value) => db.string(key)?.is_none_or(|old| old != value),
+            Self::DigestEqual(given) => has_digest(db, key, given)?,
+            Self::DigestDifferent(given) => !has_digest(db, key, given)?,
         })
     }
+}
+
+/// The XXH3 hash of a string, in hexadecimal.
+fn digest(db: &Keyspace<'_>, key: &Key) -> Result<Option<String>> {
+    let Some(value) = db.string(key)? else { return Ok(None) };
+    db.budget.step(value.len())?;
+    Ok(Some(format!("{:016x}", xxh3_64(&value.contiguous()))))
+}
+
+fn has_digest(db: &Keyspace<'_>, key: &Key, given: &[u8]) -> Result<bool> {
+    let Some(digest) = digest(db, key)? else { return Ok(false) };
+    if given.len() != digest.len() {
+        return Err(CommandError::error("must be exactly 16 hexadecimal characters"));
+    }
+    Ok(given.eq_ignore_ascii_case(digest.as_bytes()))
 }
 
 /// The option of `SET` or `GETEX` that concerns the expiry.
@@ -149,8 +174,8 @@ fn put_until(db: &mut Keyspace<'_>, key: &Key, value: &[u8], at: TimestampMs) ->
     db.notify(key, KeyEvent::Expire)
 }
 
-/// `SET key value [NX | XX | IFEQ value | IFNE value] [GET] [EX s | PX ms | EXAT s | PXAT ms |
-/// KEEPTTL]`
+/// `SET key value [NX | XX | IFEQ value | IFNE value | IFDEQ digest | IFDNE digest] [GET] [EX s |
+/// PX ms | EXAT s | PXAT ms | KEEPTTL]`
 fn set(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
     let (key, value) = (args.key()?, args.bytes()?);
     let (mut condition, mut ttl, mut returns_old) = (None, None, false);
@@ -259,7 +284,7 @@ fn getex(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
     Ok(value)
 }
 
-/// `DELEX key [IFEQ value | IFNE value]`
+/// `DELEX key [IFEQ value | IFNE value | IFDEQ digest | IFDNE digest]`
 fn delex(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
     let key = args.key()?;
     if !matches!(args.rest().len(), 0 | 2) {
@@ -272,11 +297,10 @@ fn delex(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
                 "Key should be of string type if conditions are specified",
             ));
         }
-        let Some(condition @ (ValueCondition::Equal(_) | ValueCondition::Different(_))) =
-            ValueCondition::parse(args)?
-        else {
-            return Err(CommandError::error("Invalid condition. Use IFEQ or IFNE"));
-        };
+        let invalid = || CommandError::error("Invalid condition. Use IFEQ, IFNE, IFDEQ, or IFDNE");
+        let condition = ValueCondition::parse(args)?
+            .filter(|it| !matches!(it, ValueCondition::Absent | ValueCondition::Present))
+            .ok_or_else(invalid)?;
         if !condition.is_met(db, &key)? {
             return Ok(Reply::Integer(0));
         }
