@@ -3,7 +3,7 @@
 //! Only behaviour that is unspecified, depends on time or exceeds a limit belongs here.
 //! Some keys are reserved, so that their contents are known when a command is generated:
 //! `pop` is a set of unique members, `auto` a stream with generated ids, `lex` a sorted set with
-//! equal scores, `seq` a list, and `none` does not exist.
+//! equal scores, `seq` a list, `real` a short number, and `none` does not exist.
 
 use crate::resp::{Command, Reply};
 
@@ -74,7 +74,9 @@ pub(crate) fn excluded(command: &Command) -> bool {
         "SRANDMEMBER" | "HRANDFIELD" | "ZRANDMEMBER" => within(arg(2), -i64::MAX, -1000),
         // A key must not expire during the episode, and `GT` or `LT` must not see a near tie.
         "EXPIRE" | "PEXPIRE" | "SETEX" | "PSETEX" => short(arg(2)),
-        "SET" | "GETEX" if after("EX").chain(after("PX")).any(short) => true,
+        "SET" | "GETEX" | "INCREX" if after("EX").chain(after("PX")).any(short) => true,
+        // The reply has doubles, which have fewer digits than the numbers of Redis.
+        "INCREX" if has("BYFLOAT") => arg(1) != "REAL" || args.iter().any(|arg| arg.len() > 10),
         // Redis 8.8 accepts these after a comparison, but not before one.
         "SET" => args.iter().any(|arg| arg.starts_with("IF")) && (has("NX") || has("XX")),
         // Whether an entry has been idle for a few milliseconds depends on time.

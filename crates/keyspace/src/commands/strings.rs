@@ -2,9 +2,9 @@
 
 pub(super) mod bits;
 pub(super) mod cardinality;
+mod counters;
 pub(super) mod lcs;
 
-use std::borrow::Cow;
 use std::ops::Range;
 
 use bytes::Bytes;
@@ -13,8 +13,8 @@ use xxhash_rust::xxh3::xxh3_64;
 use crate::command::{Command, Keys};
 use crate::commands::common::at_least;
 use crate::commands::expiry::{self, TimeUnit};
+use crate::commands::strings::counters::{incrbyfloat, increment};
 use crate::commands::strings::lcs::lcs;
-use crate::encoding::number;
 use crate::event::KeyEvent;
 use crate::item::{Expiry, Item};
 use crate::key::Key;
@@ -23,9 +23,6 @@ use crate::redis::error::{CommandError, Result};
 use crate::redis::reply::Reply;
 use crate::value::{Rope, Value};
 use crate::{Keyspace, TimestampMs};
-
-/// The longest text that Redis parses as a number, in bytes.
-const NUMBER_BYTES_MAX: usize = 5 * 1024 - 1;
 
 pub(super) const COMMANDS: &[Command] = &[
     Command::grow("append", 3, Keys::FIRST, append),
@@ -52,6 +49,7 @@ pub(super) const COMMANDS: &[Command] = &[
         increment(db, &args.key()?, args.integer()?)
     }),
     Command::grow("incrbyfloat", 3, Keys::FIRST, incrbyfloat),
+    Command::grow("increx", -2, Keys::FIRST, counters::increx),
     Command::read("lcs", -3, Keys::TWO, lcs),
     Command::read("mget", -2, Keys::ALL, mget),
     Command::grow("mset", -3, Keys::PAIRS, mset),
@@ -337,34 +335,6 @@ fn msetnx(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
         }
     }
     mset(db, args).map(|_| Reply::Integer(1))
-}
-
-/// The text of a counter, which is 0 if the key is absent, and its expiry.
-fn counter<'a>(db: &'a Keyspace<'_>, key: &Key) -> Result<(Cow<'a, [u8]>, Expiry)> {
-    let Some(item) = db.item(key)? else { return Ok((b"0".into(), Expiry::NEVER)) };
-    let text = item.value.as_string().ok_or_else(CommandError::wrong_type)?;
-    // Like a longer text, an empty one is no number.
-    let text = if text.len() <= NUMBER_BYTES_MAX { text.contiguous() } else { Cow::default() };
-    db.budget.step(text.len())?;
-    Ok((text, item.expires))
-}
-
-fn increment(db: &mut Keyspace<'_>, key: &Key, by: i64) -> Result<Reply> {
-    let (old, expires) = counter(db, key)?;
-    let sum = number::integer(&old).ok_or_else(CommandError::not_an_integer)?.checked_add(by);
-    let sum = sum.ok_or_else(|| CommandError::error("increment or decrement would overflow"))?;
-    db.put(key, Value::integer(sum), expires, KeyEvent::Incrby)?;
-    Ok(Reply::Integer(sum))
-}
-
-fn incrbyfloat(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
-    let (key, by) = (args.key()?, args.bytes()?);
-    let (old, expires) = counter(db, &key)?;
-    number::float(&old).and(number::float(by)).ok_or_else(CommandError::not_a_float)?;
-    let not_finite = || CommandError::error("increment would produce NaN or Infinity");
-    let sum = Bytes::from(number::add_floats(&old, by).ok_or_else(not_finite)?);
-    db.put(&key, Value::string(sum.clone()), expires, KeyEvent::Incrbyfloat)?;
-    Ok(Reply::Bulk(sum))
 }
 
 fn append(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
