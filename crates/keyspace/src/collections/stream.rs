@@ -83,6 +83,11 @@ impl Stream {
         self.entries.len()
     }
 
+    /// The mean size of an entry with its id, in bytes.
+    pub(crate) fn mean_entry_bytes(&self) -> usize {
+        self.entries.summary().bytes / self.len().max(1)
+    }
+
     /// Whether there are no entries.
     pub fn is_empty(&self) -> bool {
         self.entries.is_empty()

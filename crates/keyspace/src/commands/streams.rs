@@ -8,6 +8,7 @@ mod info;
 mod reading;
 #[cfg(test)]
 mod tests;
+mod trimming;
 
 use crate::command::{Command, Keys};
 
@@ -30,5 +31,5 @@ pub(super) const COMMANDS: &[Command] = &[
         .blocking(reading::xreadgroup_timeout),
     Command::read("xrevrange", -4, Keys::FIRST, entries::xrange::<true>),
     Command::grow("xsetid", -3, Keys::FIRST, entries::xsetid),
-    Command::write("xtrim", -4, Keys::FIRST, entries::xtrim),
+    Command::write("xtrim", -4, Keys::FIRST, trimming::xtrim),
 ];

@@ -1,13 +1,10 @@
 //! Adding, listing and removing the entries of a stream.
-//!
-//! Approximate trimming (`~`) removes all entries or a multiple of [`NODE_ENTRIES`], as Redis does
-//! with a stream whose nodes are full.
 
-use super::common::{self, distinct_ids, entries_reply, id, id_reply, interval, valued};
+use super::common::{self, distinct_ids, entries_reply, id, id_reply, interval};
+use super::trimming::Trim;
 use crate::collections::stream::{EntryId, Fields, FieldsRef};
 use crate::collections::{Stream, StreamMutation};
 use crate::event::KeyEvent;
-use crate::key::Key;
 use crate::redis::args::Args;
 use crate::redis::error::{CommandError, Result};
 use crate::redis::reply::Reply;
@@ -38,20 +35,6 @@ pub(super) fn xadd(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> 
     db.mutate(&key, StreamMutation::Add(id, fields), KeyEvent::Xadd)?;
     trim.run(db, &key)?;
     id_reply(&db.budget, id)
-}
-
-pub(super) fn xtrim(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
-    let key = args.key()?;
-    let mut trim = Trim::default();
-    while trim.parse_option(args)? {
-        db.budget.step(0)?;
-    }
-    args.end()?;
-    if trim.threshold.is_none() && trim.limit.unwrap_or(0) == 0 {
-        return Err(syntax("XTRIM must be called with a trimming strategy"));
-    }
-    trim.check(db)?;
-    trim.run(db, &key).map(Reply::count)
 }
 
 pub(super) fn xlen(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
@@ -166,87 +149,4 @@ impl NewId {
         let small = "The ID specified in XADD is equal or smaller than the target stream top item";
         if id > last { Ok(id) } else { Err(CommandError::error(small)) }
     }
-}
-
-/// The default of `stream-node-max-entries` in Redis.
-const NODE_ENTRIES: usize = 100;
-
-/// The trimming options of `XADD` and `XTRIM`.
-#[derive(Default)]
-struct Trim {
-    threshold: Option<Threshold>,
-    is_approximate: bool,
-    /// The most entries to remove; 0 for any number.
-    limit: Option<usize>,
-}
-
-#[derive(Clone, Copy)]
-enum Threshold {
-    MaxLen(usize),
-    MinId(EntryId),
-}
-
-impl Trim {
-    /// Consumes a trimming option. Returns whether there was one.
-    fn parse_option(&mut self, args: &mut Args<'_>) -> Result<bool> {
-        let count = |args: &mut Args<'_>, name: &str| {
-            let negative = |_| CommandError::error(format!("The {name} argument must be >= 0."));
-            usize::try_from(args.integer()?).map_err(negative)
-        };
-        let is_max_len = valued(args, "maxlen");
-        if is_max_len || valued(args, "minid") {
-            if self.threshold.is_some() {
-                return Err(syntax("MAXLEN and MINID options at the same time are not compatible"));
-            }
-            self.is_approximate = !valued(args, "=") && valued(args, "~");
-            self.threshold = Some(if is_max_len {
-                Threshold::MaxLen(count(args, "MAXLEN")?)
-            } else {
-                Threshold::MinId(id(args.bytes()?)?)
-            });
-        } else if valued(args, "limit") {
-            self.limit = Some(count(args, "LIMIT")?);
-        } else {
-            return Ok(false);
-        }
-        Ok(true)
-    }
-
-    fn check(&self, db: &Keyspace<'_>) -> Result<()> {
-        match self.limit {
-            // Redis replicates `~` as `=` with the exact threshold, and leaves `LIMIT` in place.
-            _ if db.context.is_importing => Ok(()),
-            Some(1..) if self.threshold.is_none() => {
-                Err(syntax("LIMIT cannot be used without specifying a trimming strategy"))
-            }
-            Some(_) if !self.is_approximate => {
-                Err(syntax("LIMIT cannot be used without the special ~ option"))
-            }
-            _ => Ok(()),
-        }
-    }
-
-    /// Trims a stream. Returns the number of removed entries.
-    fn run(&self, db: &mut Keyspace<'_>, key: &Key) -> Result<usize> {
-        let Some(threshold) = self.threshold else { return Ok(0) };
-        let Some(stream) = db.get::<Stream>(key)? else { return Ok(0) };
-        let limit =
-            self.limit.filter(|limit| *limit > 0 && self.is_approximate).unwrap_or(usize::MAX);
-        let count = match threshold {
-            Threshold::MaxLen(kept) => stream.len().saturating_sub(kept).min(limit),
-            Threshold::MinId(kept) => {
-                (stream.len() - stream.range(kept..=EntryId::MAX).len()).min(limit)
-            }
-        };
-        let is_rounded = self.is_approximate && count < stream.len();
-        let count = count - if is_rounded { count % NODE_ENTRIES } else { 0 };
-        if count > 0 {
-            db.mutate(key, StreamMutation::Trim(count), KeyEvent::Xtrim)?;
-        }
-        Ok(count)
-    }
-}
-
-fn syntax(reason: &str) -> CommandError {
-    CommandError::error(format!("syntax error, {reason}"))
 }

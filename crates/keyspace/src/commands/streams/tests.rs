@@ -72,3 +72,14 @@ fn only_reads_of_new_entries_block() {
         assert_eq!(timeout(&mut Args::new(&args, 0)), Ok(expected), "{command}");
     }
 }
+
+#[test]
+fn approximate_trimming_keeps_as_many_large_entries_as_redis() {
+    for (bytes, expected) in [(1000, 23), (1024, 22), (5000, 20)] {
+        let mut db = TestDb::new();
+        for len in (1..=expected).chain([20]) {
+            db.run(&format!("XADD s MAXLEN ~ 20 * f {}", "v".repeat(bytes)));
+            assert_eq!(db.run("XLEN s"), Reply::Integer(len));
+        }
+    }
+}
