@@ -105,7 +105,9 @@ pub(crate) fn excluded(command: &Command) -> bool {
         // Lexicographical ranges are unspecified unless all scores are equal.
         "ZADD" => arg(1) == "LEX" && args.iter().skip(2).step_by(2).any(|score| score != "0"),
         "ZRANGESTORE" => has("BYLEX") && mixed_scores(2),
-        name => (name.contains("LEX") && name != "DELEX" || has("BYLEX")) && mixed_scores(1),
+        name => {
+            (name.contains("LEX") && !name.ends_with("DELEX") || has("BYLEX")) && mixed_scores(1)
+        }
     }
 }
 

@@ -2,6 +2,7 @@
 
 mod claiming;
 mod common;
+mod deleting;
 mod entries;
 mod groups;
 mod info;
@@ -17,10 +18,12 @@ const SECOND: Keys = Keys(2, 2, 1);
 
 pub(super) const COMMANDS: &[Command] = &[
     Command::write("xack", -4, Keys::FIRST, groups::xack),
+    Command::write("xackdel", -6, Keys::FIRST, deleting::xackdel),
     Command::grow("xadd", -5, Keys::FIRST, entries::xadd),
     Command::write("xautoclaim", -6, Keys::FIRST, claiming::xautoclaim),
     Command::write("xclaim", -6, Keys::FIRST, claiming::xclaim),
     Command::write("xdel", -3, Keys::FIRST, entries::xdel),
+    Command::write("xdelex", -5, Keys::FIRST, deleting::xdelex),
     Command::write("xgroup", -2, SECOND, groups::xgroup).with(groups::SUBCOMMANDS),
     Command::read("xinfo", -2, SECOND, info::xinfo).with(info::SUBCOMMANDS),
     Command::read("xlen", 2, Keys::FIRST, entries::xlen),
