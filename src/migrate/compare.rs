@@ -151,11 +151,11 @@ fn digest(value: &Value, now: TimestampMs) -> Option<u64> {
 }
 
 /// Leaves out what Redis doesn't replicate exactly: idle times, the number of entries that a group
-/// has read, and consumers that have never got an entry.
+/// has read, consumers that have never got an entry, and `IDMP` receipts, which expire.
 fn stream_digest(stream: &Stream) -> u64 {
     let entries = stream.range(EntryId::ALL).map(|(id, it)| (id, it.items().collect::<Vec<_>>()));
     let groups = stream.groups().map(|(name, group)| {
-        let pending = group.pending(EntryId::ALL).map(|(id, it)| (id, &it.consumer[..]));
+        let pending = group.pending(EntryId::ALL).map(|(id, it)| (id, it.owner_name()));
         (&name[..], group.position().last_delivered, unordered(pending))
     });
     hash((stream.last_id(), unordered(entries), unordered(groups)))

@@ -17,7 +17,7 @@ pub mod sorted_set;
 pub mod stream;
 mod table;
 
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
 use self::hash::deadlines::Deadlines;
 pub use self::hash::{Hash, HashMutation};
@@ -26,7 +26,7 @@ pub use self::patch::Patch;
 pub use self::score::Score;
 pub use self::set::{Set, SetMutation};
 pub use self::sorted_set::{SortedSet, SortedSetMutation};
-use self::stream::{Consumer, GroupMutation};
+use self::stream::{Consumer, Extension, GroupMutation};
 pub use self::stream::{Stream, StreamMutation};
 use self::table::Table;
 pub use crate::element::Element;
@@ -95,7 +95,7 @@ pub trait CollectionType {
 macro_rules! collections {
     ($($kind:ident $mutation:ident,)*) => {
         /// A collection of any type.
-        #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+        #[derive(Clone, PartialEq, Eq, Debug)]
         pub enum Collection { $(#[doc = concat!("A `", stringify!($kind), "`.")] $kind($kind),)* }
 
         /// A mutation of any type of collection.
@@ -197,6 +197,49 @@ collections! {
     Stream StreamMutation,
 }
 
+/// The binary encoding of a [`Collection`], which borrows or owns the content.
+#[derive(Serialize, Deserialize)]
+#[serde(rename = "Collection")]
+enum EncodedCollection<H, L, S, Z, X> {
+    Hash(H),
+    List(L),
+    Set(S),
+    SortedSet(Z),
+    Stream(X),
+    ExtendedStream(X, Extension),
+}
+
+impl Serialize for Collection {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let encoded = match self {
+            Self::Stream(it) if it.is_extended() => {
+                EncodedCollection::ExtendedStream(it, Extension::of(it))
+            }
+            Self::Hash(it) => EncodedCollection::Hash(it),
+            Self::List(it) => EncodedCollection::List(it),
+            Self::Set(it) => EncodedCollection::Set(it),
+            Self::SortedSet(it) => EncodedCollection::SortedSet(it),
+            Self::Stream(it) => EncodedCollection::Stream(it),
+        };
+        encoded.serialize(serializer)
+    }
+}
+
+impl<'de> Deserialize<'de> for Collection {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        Ok(match EncodedCollection::deserialize(deserializer)? {
+            EncodedCollection::Hash(it) => Self::Hash(it),
+            EncodedCollection::List(it) => Self::List(it),
+            EncodedCollection::Set(it) => Self::Set(it),
+            EncodedCollection::SortedSet(it) => Self::SortedSet(it),
+            EncodedCollection::Stream(it) => Self::Stream(it),
+            EncodedCollection::ExtendedStream(it, extension) => {
+                Self::Stream(extension.add_to(it).map_err(de::Error::custom)?)
+            }
+        })
+    }
+}
+
 impl Collection {
     /// Whether a key with this collection doesn't exist. Only a stream can be empty.
     pub fn is_absent(&self) -> bool {
@@ -213,8 +256,8 @@ impl Collection {
         self.summary().digest.wrapping_add(self.len() as u64)
     }
 
-    /// The number of elements. A stream also has a record for each consumer group, consumer and
-    /// pending entry.
+    /// The number of elements. A stream also has a record for each consumer group, consumer,
+    /// pending entry and receipt.
     pub fn records(&self) -> usize {
         if let Self::Stream(stream) = self { stream.records() } else { self.len() }
     }
@@ -333,6 +376,7 @@ impl Mutation {
                 .group(group)
                 .and_then(|it| it.consumer(name))
                 .map_or(0, Consumer::pending_count),
+            (Self::Stream(StreamMutation::Group(_, GroupMutation::Release(it))), _) => it.len(),
             _ => 0,
         };
         (self.bytes() / BYTES_PER_MICROSECOND).saturating_add(removed.min(u32::MAX as usize))

@@ -6,22 +6,26 @@ mod encoding;
 mod entry;
 mod group;
 mod json;
+mod pending;
+mod receipts;
 mod summary;
 #[cfg(test)]
 mod tests;
 
 use std::mem;
 use std::ops::RangeInclusive;
+use std::sync::Arc;
 
 use imbl::OrdMap;
 use imbl::ordmap::DiffItem;
 use serde::{Deserialize, Serialize};
 
+pub(super) use self::encoding::Extension;
 use self::entry::entries_in;
 pub use self::entry::{EntryId, Fields, FieldsRef};
-pub use self::group::{
-    Activity, Consumer, ConsumerGroup, Delivery, GroupMutation, PendingEntry, Position,
-};
+pub use self::group::{Activity, Consumer, ConsumerGroup, GroupMutation, Position};
+pub use self::pending::{Delivery, PendingEntry, ReleasedEntry};
+pub use self::receipts::{Idempotency, Receipt, ReceiptMutation, Receipts};
 use self::summary::{ID_BYTES, NUMBER_BYTES, summary_of};
 use crate::collections::{ELEMENT_OVERHEAD_BYTES, Element, PageSpace};
 use crate::encoding::bounded::bounded;
@@ -29,11 +33,13 @@ use crate::limits::ELEMENTS_MAX;
 use crate::tree::{Summary, Tree};
 
 /// About the memory of a consumer or a pending entry, in bytes.
-pub(super) const GROUP_RECORD_BYTES: usize = 128;
+pub(super) const GROUP_RECORD_BYTES: usize = 192;
 /// The same for the first nodes of the maps of a consumer group.
-const GROUP_BYTES: usize = 2048;
+const GROUP_BYTES: usize = 2560;
 
 /// Entries in the order of their ids, and consumer groups.
+///
+/// Serialize it as a `Collection`: its own encoding lacks released entries and receipts.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(try_from = "encoding::StreamRecord")]
 pub struct Stream {
@@ -45,6 +51,8 @@ pub struct Stream {
     groups: OrdMap<Element, ConsumerGroup>,
     #[serde(skip)]
     groups_summary: Summary,
+    #[serde(skip)]
+    receipts: Arc<Receipts>,
 }
 
 /// What a stream remembers of its past entries.
@@ -75,6 +83,8 @@ pub enum StreamMutation {
     DestroyGroup(Element),
     /// Stores entries of a copy. Of the metadata, only the last id can rise.
     Insert(#[serde(deserialize_with = "bounded::<_, _, ELEMENTS_MAX>")] Vec<(EntryId, Fields)>),
+    /// Changes the receipts of idempotent producers.
+    Receipts(ReceiptMutation),
 }
 
 impl Stream {
@@ -142,6 +152,16 @@ impl Stream {
         self.groups.iter()
     }
 
+    /// The receipts of idempotent producers.
+    pub fn receipts(&self) -> &Receipts {
+        &self.receipts
+    }
+
+    /// Whether the stream has state that older formats lack: of `XNACK`, `IDMP` or `XCFGSET`.
+    pub(crate) fn is_extended(&self) -> bool {
+        self.receipts.is_used() || self.groups.values().any(|group| group.released_count() > 0)
+    }
+
     /// The position of a group after it has read `next`, the first entry behind `position`.
     pub fn advance(&self, position: Position, next: EntryId) -> Position {
         let counted = self.reliable_count(position).map(|read| read.saturating_add(1));
@@ -188,21 +208,23 @@ impl Stream {
         let numbers = [last.ms, last.sequence, deleted.ms, deleted.sequence, entries_added];
         // An id takes up to two more bytes in the encoding than in the tree.
         let ids = Summary { bytes: 2 * self.len(), ..Summary::default() };
-        summary_of(&[], numbers) + self.entries.summary() + ids + self.groups_summary
+        let entries = self.entries.summary() + ids;
+        summary_of(&[], numbers) + entries + self.groups_summary + self.receipts.summary()
     }
 
     pub(super) fn memory(&self) -> usize {
         let Summary { len, bytes, .. } = self.groups_summary;
-        self.entries.memory() + self.groups.len() * GROUP_BYTES + len * GROUP_RECORD_BYTES + bytes
+        let groups = self.groups.len() * GROUP_BYTES + len * GROUP_RECORD_BYTES + bytes;
+        self.entries.memory() + groups + self.receipts.memory()
     }
 
     pub(super) fn entries(&self) -> &Tree {
         &self.entries
     }
 
-    /// The number of entries, groups, consumers and pending entries.
+    /// The number of entries, groups, consumers, pending entries and receipts.
     pub(super) fn records(&self) -> usize {
-        self.len() + self.groups_summary.len
+        self.len() + self.groups_summary.len + self.receipts.count()
     }
 
     /// The records that a page takes. It also has the metadata, and the group and consumer of each
@@ -211,7 +233,7 @@ impl Stream {
         let mut slice = Self { metadata: self.metadata, ..Self::default() };
         for entry in self.entries.range(from..usize::MAX) {
             if !space.takes(entry.bytes()) {
-                return slice;
+                break;
             }
             slice.entries.insert(entry.name, entry.value);
         }
@@ -227,10 +249,12 @@ impl Stream {
             let group = group.slice(mem::take(&mut skipped).saturating_sub(1), space);
             slice.insert_group(name.clone(), group);
         }
+        let skipped = from.saturating_sub(self.len() + self.groups_summary.len);
+        slice.receipts = Arc::new(self.receipts.slice(skipped, space));
         slice
     }
 
-    /// The mutations that give `old` the groups and the metadata of this stream.
+    /// The mutations that give `old` the groups, the receipts and the metadata of this stream.
     pub(super) fn changes_since(&self, old: &Self) -> Vec<StreamMutation> {
         let mut mutations = Vec::new();
         for change in old.groups.diff(&self.groups) {
@@ -244,6 +268,7 @@ impl Stream {
             };
             mutations.extend(changes.into_iter().map(|it| StreamMutation::Group(name.clone(), it)));
         }
+        mutations.extend(self.receipts.changes_since(&old.receipts).map(StreamMutation::Receipts));
         mutations.push(StreamMutation::SetMetadata(self.metadata));
         mutations
     }
@@ -282,6 +307,7 @@ impl Stream {
                     self.groups_summary -= group.summary(name);
                 }
             }
+            StreamMutation::Receipts(mutation) => Arc::make_mut(&mut self.receipts).apply(mutation),
             StreamMutation::Insert(entries) => {
                 for (id, fields) in entries.iter().filter(|(id, _)| *id > EntryId::MIN) {
                     self.insert(*id, fields);
@@ -316,6 +342,7 @@ impl StreamMutation {
                 Self::SetMetadata(_) => 2 * ID_BYTES + NUMBER_BYTES,
                 Self::Group(name, mutation) => name.len() + mutation.bytes(),
                 Self::DestroyGroup(name) => name.len(),
+                Self::Receipts(mutation) => mutation.bytes(),
                 Self::Insert(entries) => {
                     entries.iter().map(|(_, fields)| ID_BYTES + NUMBER_BYTES + fields.len()).sum()
                 }

@@ -105,10 +105,11 @@ impl From<CommandError> for RdbProblem {
 type RdbResult<T> = Result<T, RdbProblem>;
 
 /// Whether Redis before 8.8 would misread what we write for this value: a stream with a field or
-/// value of a length whose encoding has changed.
+/// value of a length whose encoding has changed, or with state of `XNACK` or `IDMP`.
 pub fn needs_redis_8_8(value: &Value) -> bool {
     let Some(Collection::Stream(stream)) = value.as_collection() else { return false };
-    stream.range(EntryId::ALL).any(|(_, entry)| entry.items().any(packed::was_padded))
+    stream.is_extended()
+        || stream.range(EntryId::ALL).any(|(_, entry)| entry.items().any(packed::was_padded))
 }
 
 /// The payload of `DUMP`.

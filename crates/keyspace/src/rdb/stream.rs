@@ -13,7 +13,8 @@ use super::input::RdbInput;
 use super::packed::{Container, Listpack};
 use super::{RdbProblem, RdbResult, output};
 use crate::collections::stream::{
-    Activity, Delivery, EntryId, Fields, FieldsRef, GroupMutation, Metadata, Position,
+    Activity, Delivery, EntryId, Fields, FieldsRef, GroupMutation, Idempotency, Metadata, Position,
+    Receipt, ReceiptMutation, Receipts, ReleasedEntry,
 };
 use crate::collections::{Element, Stream, StreamMutation};
 use crate::encoding::number;
@@ -25,7 +26,6 @@ const COUNTERS: u8 = 19;
 const ACTIVE_TIME: u8 = 21;
 const PRODUCERS: u8 = 26;
 const RELEASED: u8 = 27;
-pub(super) const WRITTEN_TYPE: u8 = ACTIVE_TIME;
 
 /// The flags of an entry.
 const DELETED: i64 = 1;
@@ -35,6 +35,11 @@ const NODE_LEN: usize = 100;
 const NODE_BYTES: usize = 4096;
 
 const INVALID: RdbProblem = RdbProblem::Corrupt("a stream is invalid");
+
+/// The oldest type that has all state of a stream, so that older servers can read it.
+pub(super) fn written_type(stream: &Stream) -> u8 {
+    if stream.is_extended() { RELEASED } else { ACTIVE_TIME }
+}
 
 pub(super) fn read(input: &mut RdbInput<'_, impl Read>, kind: u8) -> RdbResult<Stream> {
     let mut stream = Stream::default();
@@ -57,15 +62,27 @@ pub(super) fn read(input: &mut RdbInput<'_, impl Read>, kind: u8) -> RdbResult<S
         read_group(input, kind, &mut stream)?;
     }
     if kind >= PRODUCERS {
-        let (_duration, _limit) = (input.number()?, input.number()?);
-        if input.number()? > 0 {
-            return Err(RdbProblem::Unsupported(
-                "a stream with idempotent producers (IDMP)".into(),
-            ));
-        }
-        let (_added, _duplicates) = (input.number()?, input.number()?);
+        read_receipts(input, &mut stream)?;
     }
     Ok(stream)
+}
+
+fn read_receipts(input: &mut RdbInput<'_, impl Read>, stream: &mut Stream) -> RdbResult<()> {
+    let mut apply = |mutation| stream.apply(&StreamMutation::Receipts(mutation));
+    let (duration_s, max_size) = (input.number()?, input.number()?);
+    for _ in 0..input.number()? {
+        let producer = Element::from(&input.string()?[..]);
+        for _ in 0..input.number()? {
+            input.charge(producer.len() + size_of::<Receipt>())?;
+            let iid = Element::from(&input.string()?[..]);
+            let receipt = Receipt { id: id(input)?, producer: producer.clone(), iid };
+            apply(ReceiptMutation::Insert(receipt));
+        }
+    }
+    let (added, duplicates) = (input.number()?, input.number()?);
+    let settings = Idempotency { duration_s, max_size, added, duplicates };
+    apply(ReceiptMutation::Configure(settings));
+    settings.is_valid().then_some(()).ok_or(INVALID)
 }
 
 fn read_node(
@@ -130,8 +147,12 @@ fn read_group(input: &mut RdbInput<'_, impl Read>, kind: u8, stream: &mut Stream
         let activity = Activity { seen_time: seen.unwrap_or(0), active_time };
         apply(GroupMutation::SetConsumer { consumer, activity, claimed });
     }
-    if kind >= RELEASED && input.number()? > 0 {
-        return Err(RdbProblem::Unsupported("a pending entry without a consumer (XNACK)".into()));
+    if kind >= RELEASED {
+        for order in 0..input.number()? {
+            input.charge(name.len())?;
+            let (id, delivery) = unowned.remove_entry(&raw_id(input.array()?)).ok_or(INVALID)?;
+            apply(GroupMutation::Release(vec![ReleasedEntry { id, order, count: delivery.count }]));
+        }
     }
     unowned.is_empty().then_some(()).ok_or(INVALID)
 }
@@ -172,6 +193,7 @@ pub(super) fn write(stream: &Stream, out: &mut Vec<u8>) {
         write_id(id, out);
     }
     output::number(entries_added, out);
+    let is_extended = stream.is_extended();
     output::number(stream.groups().len(), out);
     for (name, group) in stream.groups() {
         output::string(name, out);
@@ -191,7 +213,32 @@ pub(super) fn write(stream: &Stream, out: &mut Vec<u8>) {
             output::number(consumer.pending_count(), out);
             group.pending_of(name, EntryId::ALL).for_each(|(id, _)| out.extend(raw(id)));
         }
+        if is_extended {
+            output::number(group.released_count(), out);
+            group.released().for_each(|entry| out.extend(raw(entry.id)));
+        }
     }
+    if is_extended {
+        write_receipts(stream.receipts(), out);
+    }
+}
+
+fn write_receipts(receipts: &Receipts, out: &mut Vec<u8>) {
+    let Idempotency { duration_s, max_size, added, duplicates } = receipts.settings();
+    output::number(duration_s, out);
+    output::number(max_size, out);
+    output::number(receipts.producers().len(), out);
+    for (producer, count) in receipts.producers() {
+        output::string(producer, out);
+        output::number(*count, out);
+        for Receipt { id, iid, .. } in receipts.of(producer) {
+            output::string(&iid, out);
+            output::number(id.ms, out);
+            output::number(id.sequence, out);
+        }
+    }
+    output::number(added, out);
+    output::number(duplicates, out);
 }
 
 fn write_node(entries: &[(EntryId, FieldsRef<'_>)]) -> Vec<u8> {

@@ -35,7 +35,7 @@ fn content(value: &Value) -> String {
             let groups = stream.groups().map(|(name, group)| {
                 let pending = group
                     .pending(EntryId::ALL)
-                    .map(|(id, it)| (id, &it.consumer, it.delivery.count));
+                    .map(|(id, it)| (id, it.consumer().expect("an owner"), it.delivery.count));
                 (
                     name,
                     group.position().last_delivered,

@@ -192,7 +192,7 @@ pub(super) fn kind_of(value: &Value) -> (u8, u16) {
         Some(Collection::SortedSet(_)) => (SORTED_SET, 9),
         Some(Collection::Hash(hash)) if hash.next_expiry(None).is_none() => (HASH, 9),
         Some(Collection::Hash(_)) => (EXPIRING_HASH, 12),
-        Some(Collection::Stream(_)) => (stream::WRITTEN_TYPE, 11),
+        Some(Collection::Stream(it)) => (stream::written_type(it), 11),
     }
 }
 

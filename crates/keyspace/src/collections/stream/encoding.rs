@@ -4,7 +4,10 @@
 use imbl::OrdMap;
 use serde::{Deserialize, Serialize, Serializer};
 
-use super::{Activity, ConsumerGroup, Delivery, EntryId, Fields, Metadata, Position, Stream};
+use super::{
+    Activity, ConsumerGroup, Delivery, EntryId, Fields, GroupMutation, Idempotency, Metadata,
+    Position, Receipt, ReceiptMutation, ReleasedEntry, Stream, StreamMutation,
+};
 use crate::collections::Element;
 use crate::collections::encoding::Borrowed;
 use crate::encoding::bounded::bounded;
@@ -32,6 +35,53 @@ pub(super) struct ConsumerRecord {
     pub(super) activity: Activity,
     #[serde(deserialize_with = "bounded::<_, _, ELEMENTS_MAX>")]
     pub(super) pending: Vec<(EntryId, Delivery)>,
+}
+
+/// The state that the encoding of SageDB 0.1.0 has no place for.
+#[derive(Default, Serialize, Deserialize)]
+pub(in crate::collections) struct Extension {
+    /// One for each group, in order.
+    #[serde(deserialize_with = "bounded::<_, _, ELEMENTS_MAX>")]
+    pub(super) groups: Vec<GroupExtension>,
+    pub(super) settings: Idempotency,
+    #[serde(deserialize_with = "bounded::<_, _, ELEMENTS_MAX>")]
+    pub(super) receipts: Vec<Receipt>,
+}
+
+#[derive(Default, Serialize, Deserialize)]
+pub(super) struct GroupExtension {
+    #[serde(deserialize_with = "bounded::<_, _, ELEMENTS_MAX>")]
+    pub(super) released: Vec<ReleasedEntry>,
+}
+
+impl Extension {
+    pub(in crate::collections) fn of(stream: &Stream) -> Self {
+        let groups = stream.groups.values();
+        Self {
+            groups: groups.map(|it| GroupExtension { released: it.released().collect() }).collect(),
+            settings: stream.receipts.settings(),
+            receipts: stream.receipts.iter().cloned().collect(),
+        }
+    }
+
+    pub(in crate::collections) fn add_to(self, mut stream: Stream) -> Result<Stream, &'static str> {
+        if self.groups.len() != stream.groups.len() || !self.settings.is_valid() {
+            return Err("a stream's groups or idempotency limits are invalid");
+        }
+        let mut expected = stream.records() + self.receipts.len();
+        let names: Vec<_> = stream.groups.keys().cloned().collect();
+        for (name, GroupExtension { released }) in names.into_iter().zip(self.groups) {
+            expected += released.len();
+            stream.apply(&StreamMutation::Group(name, GroupMutation::Release(released)));
+        }
+        stream.apply(&StreamMutation::Receipts(ReceiptMutation::Configure(self.settings)));
+        for receipt in self.receipts {
+            stream.apply(&StreamMutation::Receipts(ReceiptMutation::Insert(receipt)));
+        }
+        (stream.records() == expected)
+            .then_some(stream)
+            .ok_or("a pending entry or a receipt is repeated")
+    }
 }
 
 /// For `#[serde(serialize_with)]`: a map as a list of pairs.

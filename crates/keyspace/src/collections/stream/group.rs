@@ -1,5 +1,6 @@
 //! Consumer groups. A group delivers each entry to one of its consumers. The entry is then pending
-//! until it is acknowledged, and another consumer can claim it.
+//! until it is acknowledged, and another consumer can claim it. A consumer can also release it
+//! (`XNACK`): it then stays pending without an owner.
 
 use std::collections::BTreeMap;
 use std::mem;
@@ -10,6 +11,7 @@ use imbl::{OrdMap, OrdSet};
 use serde::{Deserialize, Serialize};
 
 use super::entry::{EntryId, entries_in};
+use super::pending::{Delivery, Owner, PendingEntry, Priority, ReleasedEntry};
 use super::summary::{ID_BYTES, NUMBER_BYTES, summary_of};
 use crate::TimestampMs;
 use crate::collections::{Element, PageSpace};
@@ -22,8 +24,6 @@ use crate::tree::{Summary, Tree};
 const CHUNK_ENTRIES_MAX: usize = CHUNK_BYTES / 64;
 /// A group with more consumers and pending entries is freed by another thread.
 const FREED_INLINE_MAX: usize = 4096;
-/// How much of its owner's name is hashed again for each pending entry, in bytes.
-const HASHED_NAME_BYTES_MAX: usize = 256;
 
 /// Consumers that share the entries of a stream.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -31,6 +31,9 @@ pub struct ConsumerGroup {
     pub(super) position: Position,
     consumers: OrdMap<Element, Consumer>,
     pending: OrdMap<EntryId, PendingEntry>,
+    /// An index of the pending entries, in the order in which they are claimed.
+    queue: OrdSet<(Priority, EntryId)>,
+    released_count: usize,
     /// Of the consumers and the pending entries.
     summary: Summary,
 }
@@ -60,24 +63,6 @@ pub struct Activity {
     pub seen_time: TimestampMs,
     /// When it last became the owner of an entry.
     pub active_time: Option<TimestampMs>,
-}
-
-/// An entry that was delivered and is not acknowledged. The stream may no longer have it.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct PendingEntry {
-    /// The name of its owner.
-    pub consumer: Element,
-    /// Its last delivery.
-    pub delivery: Delivery,
-}
-
-/// The last delivery of a pending entry.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Delivery {
-    /// When it happened.
-    pub time: TimestampMs,
-    /// The number of deliveries so far.
-    pub count: u64,
 }
 
 /// A change of a [`ConsumerGroup`].
@@ -110,6 +95,8 @@ pub enum GroupMutation {
     DeleteConsumer(Element),
     /// Removes pending entries.
     Acknowledge(#[serde(deserialize_with = "bounded::<_, _, ELEMENTS_MAX>")] Vec<EntryId>),
+    /// Makes entries pending without an owner.
+    Release(#[serde(deserialize_with = "bounded::<_, _, ELEMENTS_MAX>")] Vec<ReleasedEntry>),
 }
 
 impl ConsumerGroup {
@@ -158,6 +145,22 @@ impl ConsumerGroup {
         owned.filter_map(|id| Some((*id, self.pending.get(id)?)))
     }
 
+    /// The released entries, and then the other pending entries, the longest idle first.
+    pub fn claimable(&self) -> impl Iterator<Item = (EntryId, &PendingEntry)> {
+        self.queue.iter().filter_map(|(_, id)| Some((*id, self.pending.get(id)?)))
+    }
+
+    /// The released entries, in the order of their release.
+    pub fn released(&self) -> impl DoubleEndedIterator<Item = ReleasedEntry> {
+        let released = self.queue.range(..(Priority::Delivered(0), EntryId::MIN));
+        released.filter_map(|(_, id)| self.pending.get(id)?.as_released(*id))
+    }
+
+    /// The number of released entries.
+    pub fn released_count(&self) -> usize {
+        self.released_count
+    }
+
     pub(super) fn summary(&self, name: &[u8]) -> Summary {
         let Position { last_delivered: id, entries_read: read } = self.position;
         let read = read.map_or(0, |read| read.wrapping_add(1));
@@ -168,6 +171,7 @@ impl ConsumerGroup {
     /// The mutations that turn `old` into this group.
     pub(super) fn changes_since(&self, old: &Self) -> Vec<GroupMutation> {
         let (mut mutations, mut acknowledged) = (Vec::new(), Vec::new());
+        let mut released = Vec::new();
         let mut claims = BTreeMap::<&Element, Vec<(EntryId, Delivery)>>::new();
         for change in old.consumers.diff(&self.consumers) {
             match change {
@@ -183,12 +187,17 @@ impl ConsumerGroup {
             match change {
                 DiffItem::Remove(id, _) => acknowledged.push(*id),
                 DiffItem::Add(id, entry) | DiffItem::Update { new: (id, entry), .. } => {
-                    claims.entry(&entry.consumer).or_default().push((*id, entry.delivery));
+                    if let Some(consumer) = entry.consumer() {
+                        claims.entry(consumer).or_default().push((*id, entry.delivery));
+                    }
+                    released.extend(entry.as_released(*id));
                 }
             }
         }
         let acknowledged = acknowledged.chunks(CHUNK_ENTRIES_MAX);
         mutations.extend(acknowledged.map(|ids| GroupMutation::Acknowledge(ids.to_vec())));
+        let released = released.chunks(CHUNK_ENTRIES_MAX);
+        mutations.extend(released.map(|entries| GroupMutation::Release(entries.to_vec())));
         for (name, claimed) in claims {
             let activity = self.consumer(name).map(|it| it.activity).unwrap_or_default();
             let chunks =
@@ -220,6 +229,11 @@ impl ConsumerGroup {
             let pending = ids.filter_map(|id| Some((*id, self.pending.get(id)?.delivery)));
             slice.set_consumer(name, consumer.activity, pending);
         }
+        let released = self.queue.iter().take(self.released_count).skip(skipped);
+        let released = released.take_while(|_| space.takes(ID_BYTES + 2 * NUMBER_BYTES));
+        for entry in released.filter_map(|(_, id)| self.pending.get(id)?.as_released(*id)) {
+            slice.release(entry);
+        }
         slice
     }
 
@@ -248,6 +262,7 @@ impl ConsumerGroup {
                 }
             }
             GroupMutation::Acknowledge(ids) => ids.iter().for_each(|id| self.acknowledge(*id)),
+            GroupMutation::Release(entries) => entries.iter().for_each(|it| self.release(*it)),
         }
     }
 
@@ -268,20 +283,33 @@ impl ConsumerGroup {
         }
         self.summary += activity.summary(&name);
         for (id, delivery) in claimed {
-            self.acknowledge(id);
-            let entry = PendingEntry { consumer: name.clone(), delivery };
-            self.summary += entry.summary(id);
-            self.pending.insert(id, entry);
+            self.insert(id, PendingEntry { owner: Owner::Consumer(name.clone()), delivery });
             if let Some(consumer) = self.consumers.get_mut(&name) {
                 consumer.pending.insert(id);
             }
         }
     }
 
+    pub(super) fn release(&mut self, entry: ReleasedEntry) {
+        let ReleasedEntry { id, order, count } = entry;
+        let delivery = Delivery { time: 0, count };
+        self.insert(id, PendingEntry { owner: Owner::Released { order }, delivery });
+        self.released_count += 1;
+    }
+
+    fn insert(&mut self, id: EntryId, entry: PendingEntry) {
+        self.acknowledge(id);
+        self.summary += entry.summary(id);
+        self.queue.insert((entry.priority(), id));
+        self.pending.insert(id, entry);
+    }
+
     fn acknowledge(&mut self, id: EntryId) {
         let Some(entry) = self.pending.remove(&id) else { return };
         self.summary -= entry.summary(id);
-        if let Some(consumer) = self.consumers.get_mut(&entry.consumer) {
+        self.queue.remove(&(entry.priority(), id));
+        self.released_count -= usize::from(entry.consumer().is_none());
+        if let Some(consumer) = entry.consumer().and_then(|name| self.consumers.get_mut(name)) {
             consumer.pending.remove(&id);
         }
     }
@@ -291,6 +319,7 @@ impl Drop for ConsumerGroup {
     fn drop(&mut self) {
         if self.records() > FREED_INLINE_MAX {
             free::later((mem::take(&mut self.consumers), mem::take(&mut self.pending)));
+            free::later(mem::take(&mut self.queue));
         }
     }
 }
@@ -309,22 +338,6 @@ impl Activity {
     }
 }
 
-impl PendingEntry {
-    /// The owner's name doesn't count for the size, because it is stored and encoded only once.
-    fn summary(&self, id: EntryId) -> Summary {
-        let numbers = [id.ms, id.sequence, self.delivery.time, self.delivery.count];
-        let owner = &self.consumer[..self.consumer.len().min(HASHED_NAME_BYTES_MAX)];
-        Summary { bytes: numbers.len() * NUMBER_BYTES, ..summary_of(owner, numbers) }
-    }
-}
-
-impl Delivery {
-    /// The milliseconds since the delivery.
-    pub fn idle(self, now: TimestampMs) -> u64 {
-        now.saturating_sub(self.time)
-    }
-}
-
 impl GroupMutation {
     pub(super) fn bytes(&self) -> usize {
         match self {
@@ -335,6 +348,7 @@ impl GroupMutation {
             }
             Self::DeleteConsumer(name) => name.len() + NUMBER_BYTES,
             Self::Acknowledge(ids) => ids.len() * ID_BYTES + NUMBER_BYTES,
+            Self::Release(entries) => entries.len() * (ID_BYTES + 2 * NUMBER_BYTES) + NUMBER_BYTES,
         }
     }
 }

@@ -29,6 +29,11 @@ fn group_mutation() -> impl Strategy<Value = GroupMutation> {
             .prop_map(|(seen_time, active_time)| Activity { seen_time, active_time })
     };
     let delivery = (number(), number()).prop_map(|(time, count)| Delivery { time, count });
+    let released = (id(), number(), number()).prop_map(|(id, order, count)| ReleasedEntry {
+        id,
+        order,
+        count,
+    });
     prop_oneof![
         position().prop_map(GroupMutation::SetPosition),
         (name(), activity(), 0..4_usize, position()).prop_map(
@@ -43,8 +48,21 @@ fn group_mutation() -> impl Strategy<Value = GroupMutation> {
                 claimed
             }
         ),
+        vec(released, 0..4).prop_map(GroupMutation::Release),
         name().prop_map(GroupMutation::DeleteConsumer),
         vec(id(), 0..6).prop_map(GroupMutation::Acknowledge),
+    ]
+}
+
+fn receipt_mutation() -> impl Strategy<Value = ReceiptMutation> {
+    let receipt =
+        || (id(), name(), name()).prop_map(|(id, producer, iid)| Receipt { id, producer, iid });
+    let settings = number().prop_map(|added| Idempotency { added, ..Idempotency::default() });
+    prop_oneof![
+        4 => receipt().prop_map(ReceiptMutation::Insert),
+        1 => receipt().prop_map(ReceiptMutation::Remove),
+        1 => (0..3_usize).prop_map(ReceiptMutation::Expire),
+        1 => settings.prop_map(ReceiptMutation::Configure),
     ]
 }
 
@@ -59,6 +77,7 @@ fn mutation() -> impl Strategy<Value = StreamMutation> {
             StreamMutation::SetMetadata(Metadata { last_id, max_deleted_id, entries_added })
         }),
         8 => (name(), group_mutation()).prop_map(|(name, it)| StreamMutation::Group(name, it)),
+        4 => receipt_mutation().prop_map(StreamMutation::Receipts),
         1 => name().prop_map(StreamMutation::DestroyGroup),
     ]
 }
@@ -80,9 +99,10 @@ proptest! {
             let before = stream.clone();
             stream.apply(mutation);
             prop_assert_eq!(before == stream, before.summary() == stream.summary());
-            let encoded = postcard::to_stdvec(&stream).unwrap();
+            let whole = Collection::from(stream.clone());
+            let encoded = postcard::to_stdvec(&whole).unwrap();
             prop_assert!(encoded.len() <= content_bytes(stream.summary()));
-            prop_assert_eq!(&postcard::from_bytes::<Stream>(&encoded).unwrap(), &stream);
+            prop_assert_eq!(postcard::from_bytes::<Collection>(&encoded).unwrap(), whole);
         }
         prop_assert_eq!(Stream::parse_json(&json(&stream)).unwrap(), stream);
     }

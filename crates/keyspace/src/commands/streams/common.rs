@@ -86,7 +86,7 @@ impl<'a> GroupRef<'a> {
 
 /// Charges moving a pending entry away from its owner, whose name is hashed and compared.
 pub(super) fn charge_owner(budget: &Budget, group: &ConsumerGroup, id: EntryId) -> Result<()> {
-    budget.step(group.pending_entry(id).map_or(0, |entry| entry.consumer.len()))
+    budget.step(group.pending_entry(id).map_or(0, |entry| entry.owner_name().len()))
 }
 
 /// An argument in an error. Redis ends it at a zero byte. Here its length is limited, too.

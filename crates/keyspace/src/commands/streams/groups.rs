@@ -160,7 +160,7 @@ pub(super) fn xpending(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Rep
         budget.step(0)?;
         let idle = entry.delivery.idle(db.now());
         if idle >= min_idle_ms {
-            let (id, owner) = (id_reply(budget, id)?, budget.bulk(&entry.consumer)?);
+            let (id, owner) = (id_reply(budget, id)?, budget.bulk(entry.owner_name())?);
             let [idle, deliveries] = [idle, entry.delivery.count].map(Reply::count);
             rows.push(tuple(budget, [id, owner, idle, deliveries])?);
         }

@@ -108,7 +108,7 @@ fn full_group(
     let numbers = |delivery: Delivery| [delivery.time, delivery.count].map(Reply::count);
     let pending = group.pending(EntryId::ALL).take(count).map(|(id, entry)| {
         let [time, count] = numbers(entry.delivery);
-        tuple(budget, [id_reply(budget, id)?, budget.bulk(&entry.consumer)?, time, count])
+        tuple(budget, [id_reply(budget, id)?, budget.bulk(entry.owner_name())?, time, count])
     });
     let consumers = group.consumers().map(|(name, consumer)| {
         let pending = group.pending_of(name, EntryId::ALL).take(count).map(|(id, entry)| {
