@@ -43,9 +43,10 @@ pub(crate) fn excluded(command: &Command) -> bool {
             blocks(arg(args.len() - 1))
         }
         "BLMPOP" | "BZMPOP" => blocks(arg(1)),
-        // The same; and the id `+` is newer than Redis 7.2.
+        // The same; and the order of recently delivered entries depends on time.
         "XREAD" | "XREADGROUP" => {
-            has("+") || after("BLOCK").any(|ms| ms != "1" && within(ms, 0, i64::MAX))
+            after("CLAIM").any(|ms| within(ms, 0, 100_000))
+                || after("BLOCK").any(|ms| ms != "1" && within(ms, 0, i64::MAX))
         }
         // Values are limited to 8 MiB, and Redis would allocate up to 512 MiB.
         "SETRANGE" | "SETBIT" => large(arg(2)),
@@ -79,6 +80,8 @@ pub(crate) fn excluded(command: &Command) -> bool {
         "INCREX" if has("BYFLOAT") => arg(1) != "REAL" || args.iter().any(|arg| arg.len() > 10),
         // Redis 8.8 accepts these after a comparison, but not before one.
         "SET" => args.iter().any(|arg| arg.starts_with("IF")) && (has("NX") || has("XX")),
+        // `CLAIM` would return such entries, and orders those of one millisecond in another way.
+        "XCLAIM" if after("TIME").any(|ms| within(ms, 0, 100_000)) => true,
         // Whether an entry has been idle for a few milliseconds depends on time.
         "XCLAIM" | "XAUTOCLAIM" => recent(arg(4)),
         "XPENDING" => after("IDLE").any(recent),
@@ -184,6 +187,9 @@ fn normalize(command: &Command, mut reply: Reply) -> Reply {
     if name.starts_with('Z') || name.starts_with("BZ") {
         normalize_scores(&mut reply, name == "ZSCAN");
     }
+    if name == "XREADGROUP" {
+        normalize_times(&mut reply);
+    }
     normalize_error(&mut reply);
     match (&*name, &mut reply) {
         // The reply is random or depends on time, so only its shape is compared.
@@ -229,7 +235,7 @@ fn normalize(command: &Command, mut reply: Reply) -> Reply {
         ("XINFO STREAM", Reply::Aggregate(_, fields)) => {
             let known = |pair: &&[Reply]| STREAM_FIELDS.split(' ').any(|f| f == pair[0].text());
             *fields = fields.chunks(2).filter(known).flatten().cloned().collect();
-            normalize_groups(&mut reply);
+            normalize_times(&mut reply);
             sort_map(&mut reply);
         }
         // Idle times depend on time. -1 means never.
@@ -251,16 +257,13 @@ fn normalize(command: &Command, mut reply: Reply) -> Reply {
     reply
 }
 
-/// `XINFO STREAM FULL` has times, and a field that is newer than Redis 7.2.
-fn normalize_groups(reply: &mut Reply) {
+/// `XINFO STREAM FULL` has times, and so has `XREADGROUP` for released entries.
+fn normalize_times(reply: &mut Reply) {
     match reply {
         Reply::Scalar(':', number) if number.len() == TIME_DIGITS => number.clear(),
         Reply::Scalar(..) => {}
         Reply::Aggregate(_, items) => {
-            if let Some(at) = items.iter().position(|item| item.text() == "nacked-count") {
-                items.drain(at..at + 2);
-            }
-            items.iter_mut().for_each(normalize_groups);
+            items.iter_mut().for_each(normalize_times);
             sort_map(reply);
         }
     }

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::FutureExt;
+use keyspace::commands::claimed_after_ms;
 use keyspace::event::KeyEvent::{Lpop, Lrem, Rpop, Zpopmax, Zpopmin, Zrem};
 use keyspace::redis::error::CommandError;
 use keyspace::redis::names;
@@ -37,6 +38,8 @@ const TIMEOUT_MAX: Duration = Duration::from_secs(100 * 365 * 24 * 60 * 60);
 const FAIRNESS_TIMEOUT: Duration = Duration::from_secs(1);
 /// How often it checks whether they have.
 const FAIRNESS_PAUSE: Duration = Duration::from_millis(2);
+/// How often `XREADGROUP` with `CLAIM` retries. No event tells that an entry is idle or released.
+const CLAIM_PAUSE: Duration = Duration::from_millis(100);
 
 impl<K: RedisKv> RespSession<K> {
     /// Executes a blocking command.
@@ -150,13 +153,16 @@ impl<K: RedisKv> RespSession<K> {
         connection: &mut RespSocket<S>,
     ) -> io::Result<Result<Reply, CommandError>> {
         let args = &unit.calls()[0].args;
+        let claim = if name == "xreadgroup" { claimed_after_ms(args) } else { None };
         let competes_for: Bytes = match name {
             // `XREAD` consumes nothing, so its clients don't compete.
             "xread" => format!("client {}", self.about.id).into(),
             "xreadgroup" => {
                 let group =
                     args.iter().skip_while(|arg| !arg.eq_ignore_ascii_case(b"group")).nth(1);
-                [b"group ", &group.cloned().unwrap_or_default()[..]].concat().into()
+                // A client must not wait behind one that claims fewer entries.
+                let prefix = format!("group {claim:?} ");
+                [prefix.as_bytes(), &group.cloned().unwrap_or_default()[..]].concat().into()
             }
             name => popped_by(name).map_or("", |(wanted, _)| wanted).into(),
         };
@@ -167,6 +173,7 @@ impl<K: RedisKv> RespSession<K> {
         let mut watch = None;
         loop {
             if watch.is_some() || !waiter.is_first_of_any() {
+                let polls = claim.is_some() && watch.is_some();
                 let woken = async {
                     tokio::select! {
                         biased;
@@ -174,6 +181,7 @@ impl<K: RedisKv> RespSession<K> {
                         is_alive = changed(&mut watch) => Ok(is_alive),
                         () = waiter.moved.notified() => Ok(true),
                         () = sleep_until(until) => Err(Reply::NilArray),
+                        () = sleep(CLAIM_PAUSE), if polls => Ok(true),
                     }
                 };
                 match self.unless_left(woken, connection).await? {

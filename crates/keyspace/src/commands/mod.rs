@@ -20,6 +20,7 @@ use std::sync::LazyLock;
 
 use rustc_hash::FxHashMap;
 
+pub use self::streams::claimed_after_ms;
 use crate::command::{Access, Command, Keys};
 
 /// All commands, by name.

@@ -11,6 +11,7 @@ mod reading;
 mod tests;
 mod trimming;
 
+pub use self::reading::claimed_after_ms;
 use crate::command::{Command, Keys};
 
 /// The key follows a subcommand.
@@ -27,6 +28,7 @@ pub(super) const COMMANDS: &[Command] = &[
     Command::write("xgroup", -2, SECOND, groups::xgroup).with(groups::SUBCOMMANDS),
     Command::read("xinfo", -2, SECOND, info::xinfo).with(info::SUBCOMMANDS),
     Command::read("xlen", 2, Keys::FIRST, entries::xlen),
+    Command::write("xnack", -7, Keys::FIRST, claiming::xnack),
     Command::read("xpending", -3, Keys::FIRST, groups::xpending),
     Command::read("xrange", -4, Keys::FIRST, entries::xrange::<false>),
     Command::read("xread", -4, Keys::STREAMS, reading::xread).blocking(reading::xread_timeout),

@@ -90,6 +90,15 @@ impl PendingEntry {
 }
 
 impl Delivery {
+    /// The greatest count. `XNACK FATAL` marks an entry with it.
+    pub const COUNT_MAX: u64 = i64::MAX.unsigned_abs();
+
+    /// The delivery after this one.
+    #[must_use]
+    pub fn repeated(self, time: TimestampMs) -> Self {
+        Self { time, count: self.count.saturating_add(1).min(Self::COUNT_MAX) }
+    }
+
     /// The milliseconds since the delivery.
     pub fn idle(self, now: TimestampMs) -> u64 {
         now.saturating_sub(self.time)

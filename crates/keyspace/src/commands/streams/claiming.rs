@@ -1,4 +1,5 @@
 //! `XCLAIM` and `XAUTOCLAIM`: a consumer takes over pending entries that have been idle.
+//! `XNACK` releases entries, so that they can be claimed at once.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,8 +9,9 @@ use super::common::{
 };
 use crate::collections::Stream;
 use crate::collections::stream::{
-    Activity, ConsumerGroup, Delivery, EntryId, GroupMutation, Position,
+    Activity, ConsumerGroup, Delivery, EntryId, GroupMutation, Position, ReleasedEntry,
 };
+use crate::commands::common::at_least;
 use crate::redis::args::Args;
 use crate::redis::error::{CommandError, Result};
 use crate::redis::reply::Reply;
@@ -104,6 +106,58 @@ pub(super) fn xautoclaim(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<R
     Ok(Reply::Array(vec![id_reply(&db.budget, cursor)?, claim.commit(db, &target)?, deleted]))
 }
 
+/// `XNACK key group SILENT | FAIL | FATAL IDS count id... [RETRYCOUNT count] [FORCE]`
+pub(super) fn xnack(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
+    let target = GroupRef::parse(args)?;
+    let (stream, group) = target.get(db)?;
+    let recount: fn(u64) -> u64 = match () {
+        () if args.option("silent") => |count| count.saturating_sub(1),
+        () if args.option("fail") => |count| count,
+        () if args.option("fatal") => |_| Delivery::COUNT_MAX,
+        () => return Err(CommandError::error("mode must be SILENT, FAIL, or FATAL")),
+    };
+    let (mut ids, mut retry_count, mut is_forced) = (None, None, false);
+    while !args.is_empty() {
+        db.budget.step(0)?;
+        if valued(args, "ids") {
+            let invalid = "numids must be a positive integer";
+            let count = at_least(args, 1, invalid)?;
+            i32::try_from(count).map_err(|_| CommandError::error(invalid))?;
+            let too_few = |_| CommandError::error("number of IDs doesn't match numids");
+            ids = Some(args.take(count).map_err(too_few)?);
+        } else if valued(args, "retrycount") {
+            let negative = |_| CommandError::error("Invalid RETRYCOUNT value, must be >= 0");
+            retry_count = Some(u64::try_from(args.integer()?).map_err(negative)?);
+        } else if args.option("force") {
+            is_forced = true;
+        } else {
+            let option = shown(args.bytes()?);
+            return Err(CommandError::error(format!("Unrecognized XNACK option '{option}'")));
+        }
+    }
+    let ids = ids.ok_or_else(|| CommandError::error("syntax error, expected IDS keyword"))?;
+    let first_order = group.released().next_back().map_or(0, |last| last.order.saturating_add(1));
+    let (mut released, mut total) = (BTreeMap::<EntryId, ReleasedEntry>::new(), 0);
+    for arg in ids {
+        let id = id(arg)?;
+        charge_owner(&db.budget, group, id)?;
+        // An id can be repeated.
+        let repeated = released.get(&id).map(|entry| entry.count);
+        let count = match repeated.or(group.pending_entry(id).map(|entry| entry.delivery.count)) {
+            Some(count) => count,
+            None if is_forced && stream.get(id).is_some() => 0,
+            None => continue,
+        };
+        let count = retry_count.unwrap_or(recount(count));
+        released.insert(id, ReleasedEntry { id, order: first_order.saturating_add(total), count });
+        total += 1;
+    }
+    if total > 0 {
+        target.mutate(db, GroupMutation::Release(released.into_values().collect()), None)?;
+    }
+    Ok(Reply::count(total))
+}
+
 /// The options of a claim, and what it has found so far.
 #[derive(Default)]
 struct ClaimOptions<'a> {
@@ -145,12 +199,15 @@ impl<'a> ClaimOptions<'a> {
             return Ok(());
         };
         // An id can be repeated.
+        let is_released = !self.claimed.contains_key(&id)
+            && group.pending_entry(id).is_some_and(|entry| entry.consumer().is_none());
         let count = match self.claimed.get(&id).copied().or(pending) {
-            Some(last) if last.idle(db.now()) >= self.min_idle_ms => last.count,
+            Some(last) if is_released || last.idle(db.now()) >= self.min_idle_ms => last.count,
             None if is_forced => 1,
             _ => return Ok(()),
         };
-        let count = self.delivery_count.unwrap_or(count.saturating_add((!self.is_just_id).into()));
+        let count = count.saturating_add((!self.is_just_id).into()).min(Delivery::COUNT_MAX);
+        let count = self.delivery_count.unwrap_or(count);
         self.claimed.insert(id, Delivery { time: self.time, count });
         let budget = &db.budget;
         let reply =

@@ -158,10 +158,11 @@ pub(super) fn xpending(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Rep
         && let Some((id, entry)) = pending.next()
     {
         budget.step(0)?;
-        let idle = entry.delivery.idle(db.now());
-        if idle >= min_idle_ms {
+        let idle = entry.consumer().map(|_| entry.delivery.idle(db.now()));
+        if idle.is_none_or(|idle| idle >= min_idle_ms) {
             let (id, owner) = (id_reply(budget, id)?, budget.bulk(entry.owner_name())?);
-            let [idle, deliveries] = [idle, entry.delivery.count].map(Reply::count);
+            let idle = idle.map_or(Reply::Integer(-1), Reply::count);
+            let deliveries = Reply::count(entry.delivery.count);
             rows.push(tuple(budget, [id, owner, idle, deliveries])?);
         }
     }

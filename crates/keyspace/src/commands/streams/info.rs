@@ -128,6 +128,7 @@ fn full_group(
     let mut fields = vec![("name", budget.bulk(name)?)];
     fields.extend(position(budget, stream, group)?);
     fields.push(("pel-count", Reply::count(group.pending_count())));
+    fields.push(("nacked-count", Reply::count(group.released_count())));
     fields.push(("pending", array(pending)?));
     fields.push(("consumers", array(consumers)?));
     map(budget, fields)

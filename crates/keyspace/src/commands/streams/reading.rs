@@ -30,6 +30,8 @@ struct XreadOptions<'a> {
     /// The names of the group and of the consumer.
     group: Option<(&'a Bytes, &'a Bytes)>,
     is_no_ack: bool,
+    /// `CLAIM`: pending entries that have been idle for this long are delivered first.
+    min_idle_ms: Option<u64>,
     keys: &'a [Bytes],
     ids: &'a [Bytes],
 }
@@ -51,6 +53,9 @@ impl<'a> XreadOptions<'a> {
             } else if args.option("group") {
                 options.group = Some((args.bytes()?, args.bytes()?));
                 only_in_group("GROUP")?;
+            } else if common::valued(args, "claim") {
+                only_in_group("CLAIM")?;
+                options.min_idle_ms = Some(min_idle_ms(args)?);
             } else if args.option("noack") {
                 options.is_no_ack = true;
                 only_in_group("NOACK")?;
@@ -79,6 +84,18 @@ fn timeout(args: &mut Args<'_>) -> Result<Duration> {
         Ok(_) => Err(CommandError::error("timeout is out of range")),
         Err(_) => Err(CommandError::error("timeout is negative")),
     }
+}
+
+fn min_idle_ms(args: &mut Args<'_>) -> Result<u64> {
+    let invalid = |_| CommandError::error("min-idle-time is not an integer or out of range");
+    let negative = |_| CommandError::error("min-idle-time must be a positive integer");
+    args.integer().map_err(invalid)?.try_into().map_err(negative)
+}
+
+/// The `CLAIM` option of an `XREADGROUP`, in milliseconds. With it, a blocked command can succeed
+/// although its keys have not changed.
+pub fn claimed_after_ms(args: &[Bytes]) -> Option<u64> {
+    XreadOptions::parse(&mut Args::new(args, 0), true).ok()?.min_idle_ms
 }
 
 pub(super) fn xread_timeout(args: &mut Args<'_>) -> Result<Option<Duration>> {
@@ -137,9 +154,12 @@ pub(super) fn xreadgroup(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<R
     let mut found = Vec::new();
     for (name, target, after) in reads {
         let activity = target.join(db, consumer)?;
-        let read = GroupRead { target, consumer, activity, options: &options };
-        let entries =
-            if after == EntryId::MAX { read.deliver(db) } else { read.history(db, after) }?;
+        let mut read = GroupRead { target, consumer, activity, options: &options };
+        let entries = if after == EntryId::MAX {
+            read.claim_and_deliver(db)
+        } else {
+            read.history(db, after)
+        }?;
         if after != EntryId::MAX || !entries.is_empty() {
             found.push((db.budget.bulk(name)?, Reply::Array(entries)));
         }
@@ -165,15 +185,55 @@ struct GroupRead<'a> {
 }
 
 impl GroupRead<'_> {
-    /// Delivers entries that the group has not read.
-    fn deliver(&self, db: &mut Keyspace<'_>) -> Result<Vec<Reply>> {
+    /// Delivers idle pending entries if `CLAIM` asks for them, and then new entries.
+    fn claim_and_deliver(&mut self, db: &mut Keyspace<'_>) -> Result<Vec<Reply>> {
+        let count = self.options.count.unwrap_or(DELIVERED_DEFAULT_MAX);
+        let Some(min_idle_ms) = self.options.min_idle_ms else { return self.deliver(db, count) };
+        let (stream, group) = self.target.get(db)?;
+        let (mut entries, mut claimed) = (Vec::new(), Vec::new());
+        for (id, entry) in group.claimable() {
+            let idle = entry.delivery.idle(db.now());
+            if idle < min_idle_ms || entries.len() == count {
+                break;
+            }
+            db.budget.step(self.consumer.len() + entry.owner_name().len())?;
+            if let Some(fields) = stream.get(id) {
+                let reply = entry_reply(&db.budget, id, fields)?;
+                entries.push(self.with_delivery(db, reply, idle, entry.delivery.count)?);
+                claimed.push((id, entry.delivery.repeated(db.now())));
+            }
+        }
+        if !claimed.is_empty() {
+            self.activity = Activity { seen_time: db.now(), active_time: Some(db.now()) };
+            self.redeliver(db, claimed)?;
+        }
+        entries.extend(self.deliver(db, count - entries.len())?);
+        Ok(entries)
+    }
+
+    /// With `CLAIM`, each entry also has its idle time and the number of its earlier deliveries.
+    fn with_delivery(
+        &self,
+        db: &Keyspace<'_>,
+        mut entry: Reply,
+        idle_ms: u64,
+        count: u64,
+    ) -> Result<Reply> {
+        if let (Some(_), Reply::Array(items)) = (self.options.min_idle_ms, &mut entry) {
+            db.budget.reserve(size_of::<Reply>())?;
+            items.extend([idle_ms, count].map(Reply::count));
+        }
+        Ok(entry)
+    }
+
+    /// Delivers at most `count` entries that the group has not read.
+    fn deliver(&self, db: &mut Keyspace<'_>, count: usize) -> Result<Vec<Reply>> {
         let (stream, group) = self.target.get(db)?;
         let (mut position, mut entries) = (group.position(), Vec::new());
-        let count = self.options.count.unwrap_or(DELIVERED_DEFAULT_MAX);
         for (id, fields) in stream.after(position.last_delivered).take(count) {
             db.budget.step(self.consumer.len())?;
             charge_owner(&db.budget, group, id)?;
-            entries.push(entry_reply(&db.budget, id, fields)?);
+            entries.push(self.with_delivery(db, entry_reply(&db.budget, id, fields)?, 0, 0)?);
             position = stream.advance(position, id);
         }
         if entries.is_empty() {
@@ -202,8 +262,7 @@ impl GroupRead<'_> {
         for (id, entry) in group.pending_of(self.consumer, after.successors()).take(count) {
             budget.step(self.consumer.len())?;
             entries.push(if let Some(fields) = stream.get(id) {
-                let count = entry.delivery.count.saturating_add(1);
-                claimed.push((id, Delivery { time: db.now(), count }));
+                claimed.push((id, entry.delivery.repeated(db.now())));
                 entry_reply(budget, id, fields)?
             } else {
                 tuple(budget, [id_reply(budget, id)?, Reply::NilArray])?
