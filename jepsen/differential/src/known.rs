@@ -14,9 +14,6 @@ const TTL_TOLERANCE_S: u64 = 10;
 const ABSOLUTE_EXPIRY: &str = "41024448";
 /// The length of the current time in milliseconds.
 const TIME_DIGITS: usize = 13;
-/// The fields of `XINFO STREAM` in Redis 7.2, without those that describe the radix tree.
-const STREAM_FIELDS: &str = "length last-generated-id max-deleted-entry-id entries-added \
-                             recorded-first-entry-id groups first-entry last-entry entries";
 
 /// The name of a command in upper case, with its subcommand.
 pub(crate) fn name(command: &Command) -> String {
@@ -67,6 +64,9 @@ pub(crate) fn excluded(command: &Command) -> bool {
         }
         // Redis emits `expire` before `set` here, unlike for `SET`.
         "MSETEX" => has("EXAT") || has("PXAT"),
+        // An idempotent id must not expire during the episode. That of an old entry does at once.
+        "XCFGSET" => after("IDMP-DURATION").any(|seconds| within(seconds, 1, 99)),
+        "XIDMPRECORD" => !matches!(arg(4), "0-0" | "X"),
         // The counter would overflow in Redis.
         "XSETID" => after("ENTRIESADDED").any(|count| within(count, 1 << 62, i64::MAX)),
         // Redis 8.8 truncates such an index, and replaces some element.
@@ -231,9 +231,9 @@ fn normalize(command: &Command, mut reply: Reply) -> Reply {
             sort(reply, 1);
         }
         ("XINFO GROUPS", reply) => reply.items_mut().iter_mut().for_each(sort_map),
-        // Other fields describe Redis's data structure, or are newer than Redis 7.2.
+        // Two fields describe Redis's data structure.
         ("XINFO STREAM", Reply::Aggregate(_, fields)) => {
-            let known = |pair: &&[Reply]| STREAM_FIELDS.split(' ').any(|f| f == pair[0].text());
+            let known = |pair: &&[Reply]| !pair[0].text().starts_with("radix-tree");
             *fields = fields.chunks(2).filter(known).flatten().cloned().collect();
             normalize_times(&mut reply);
             sort_map(&mut reply);

@@ -5,6 +5,7 @@ mod common;
 mod deleting;
 mod entries;
 mod groups;
+mod idempotency;
 mod info;
 mod reading;
 #[cfg(test)]
@@ -22,10 +23,12 @@ pub(super) const COMMANDS: &[Command] = &[
     Command::write("xackdel", -6, Keys::FIRST, deleting::xackdel),
     Command::grow("xadd", -5, Keys::FIRST, entries::xadd),
     Command::write("xautoclaim", -6, Keys::FIRST, claiming::xautoclaim),
+    Command::write("xcfgset", -2, Keys::FIRST, idempotency::xcfgset),
     Command::write("xclaim", -6, Keys::FIRST, claiming::xclaim),
     Command::write("xdel", -3, Keys::FIRST, entries::xdel),
     Command::write("xdelex", -5, Keys::FIRST, deleting::xdelex),
     Command::write("xgroup", -2, SECOND, groups::xgroup).with(groups::SUBCOMMANDS),
+    Command::grow("xidmprecord", 5, Keys::FIRST, idempotency::xidmprecord),
     Command::read("xinfo", -2, SECOND, info::xinfo).with(info::SUBCOMMANDS),
     Command::read("xlen", 2, Keys::FIRST, entries::xlen),
     Command::write("xnack", -7, Keys::FIRST, claiming::xnack),

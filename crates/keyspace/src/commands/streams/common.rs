@@ -111,6 +111,10 @@ pub(super) fn count(args: &mut Args<'_>) -> Result<usize> {
     Ok(unsigned(args)?.try_into().unwrap_or(usize::MAX))
 }
 
+pub(super) fn syntax(reason: &str) -> CommandError {
+    CommandError::error(format!("syntax error, {reason}"))
+}
+
 pub(super) fn invalid_id() -> CommandError {
     CommandError::error("Invalid stream ID specified as stream command argument")
 }

@@ -1,6 +1,7 @@
 //! Adding, listing and removing the entries of a stream.
 
-use super::common::{self, distinct_ids, entries_reply, id, id_reply, interval};
+use super::common::{self, distinct_ids, entries_reply, id, id_reply, interval, syntax};
+use super::idempotency::{IdmpOption, count_duplicate};
 use super::trimming::Trim;
 use crate::collections::stream::{EntryId, Fields, FieldsRef};
 use crate::collections::{Stream, StreamMutation};
@@ -13,14 +14,20 @@ use crate::{Keyspace, TimestampMs};
 pub(super) fn xadd(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
     let key = args.key()?;
     let (mut trim, mut may_create) = (Trim::default(), true);
+    let mut idmp = None;
     let requested = loop {
         db.budget.step(0)?;
         if args.option("nomkstream") {
             may_create = false;
+        } else if let Some(option) = IdmpOption::parse(args, idmp)? {
+            idmp = Some(option);
         } else if !trim.parse_option(args)? {
             break args.bytes().map_or(Ok(NewId::Auto), |arg| NewId::parse(arg))?;
         }
     };
+    if idmp.is_some() && requested != NewId::Auto && !db.context.is_importing {
+        return Err(syntax("IDMP/IDMPAUTO can be used only with auto-generated IDs"));
+    }
     trim.check(db)?;
     args.rest().iter().try_for_each(|item| db.budget.step(item.len()))?;
     let fields = Fields::new(args.rest()).ok_or_else(|| CommandError::arity("xadd"))?;
@@ -31,8 +38,21 @@ pub(super) fn xadd(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> 
     if last_id.is_none() && !may_create {
         return Ok(Reply::Nil);
     }
+    let message = idmp.map(|option| option.message(args.rest()));
+    // Redis replicates a new message with its id, and a duplicate with `*`. An import follows
+    // that decision, because the receipt may expire at another time here.
+    if let (Some(message), NewId::Auto) = (&message, requested) {
+        let original = message.entry(db, &key)?;
+        if original.is_some() || db.context.is_importing {
+            count_duplicate(db, &key)?;
+            return original.map_or(Ok(Reply::Nil), |id| id_reply(&db.budget, id));
+        }
+    }
     let id = requested.after(last_id.unwrap_or_default(), db.now())?;
     db.mutate(&key, StreamMutation::Add(id, fields), KeyEvent::Xadd)?;
+    if let Some(message) = message {
+        message.record(db, &key, id)?;
+    }
     trim.run(db, &key)?;
     id_reply(&db.budget, id)
 }

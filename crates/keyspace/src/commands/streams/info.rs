@@ -5,6 +5,7 @@ use bytes::Bytes;
 use super::common::{
     self, GroupRef, array, entries_reply, entry_reply, id_reply, subcommand_syntax, tuple,
 };
+use super::idempotency;
 use crate::Keyspace;
 use crate::collections::stream::{Activity, ConsumerGroup, Delivery, EntryId};
 use crate::collections::{Element, Stream};
@@ -34,7 +35,7 @@ pub(super) fn xinfo(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply>
     let (key, budget) = (args.bytes()?, &db.budget);
     let stream = db.get::<Stream>(&args.key_of(key)?)?.ok_or_else(CommandError::no_such_key)?;
     match subcommand {
-        "stream" => stream_info(budget, stream, full_count(args)?),
+        "stream" => stream_info(db, stream, full_count(args)?),
         "groups" => array(stream.groups().map(|(name, group)| {
             let counts = [
                 ("name", budget.bulk(name)?),
@@ -74,7 +75,8 @@ fn full_count(args: &mut Args<'_>) -> Result<Option<usize>> {
     Ok(Some(if count == 0 { usize::MAX } else { count }))
 }
 
-fn stream_info(budget: &Budget, stream: &Stream, full_count: Option<usize>) -> Result<Reply> {
+fn stream_info(db: &Keyspace<'_>, stream: &Stream, full_count: Option<usize>) -> Result<Reply> {
+    let budget = &db.budget;
     let (metadata, nodes) = (stream.metadata(), stream.len().div_ceil(ENTRIES_PER_NODE));
     let mut fields = vec![
         ("length", Reply::count(stream.len())),
@@ -85,6 +87,7 @@ fn stream_info(budget: &Budget, stream: &Stream, full_count: Option<usize>) -> R
         ("entries-added", Reply::count(metadata.entries_added)),
         ("recorded-first-entry-id", id_reply(budget, stream.first_id())?),
     ];
+    fields.extend(idempotency::info(db, stream.receipts())?);
     if let Some(count) = full_count {
         let groups = stream.groups().map(|group| full_group(budget, stream, group, count));
         fields.push(("entries", entries_reply(budget, stream.range(EntryId::ALL).take(count))?));

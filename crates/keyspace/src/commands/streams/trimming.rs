@@ -3,7 +3,7 @@
 //! Approximate trimming (`~`) removes all entries or whole nodes, as Redis does. A stream has no
 //! such nodes here, so their length is estimated from the mean size of an entry.
 
-use super::common::{id, valued};
+use super::common::{id, syntax, valued};
 use super::deleting::{Policy, drop_references, is_referenced};
 use crate::Keyspace;
 use crate::collections::stream::EntryId;
@@ -172,8 +172,4 @@ fn remove(db: &mut Keyspace<'_>, key: &Key, policy: Policy, ids: Vec<EntryId>) -
         db.mutate(key, StreamMutation::SetMetadata(metadata), None)?;
     }
     Ok(count)
-}
-
-fn syntax(reason: &str) -> CommandError {
-    CommandError::error(format!("syntax error, {reason}"))
 }
