@@ -2,6 +2,7 @@
 //! `redis-server`.
 
 mod evidence;
+mod newer_writes;
 
 use std::fs;
 use std::sync::Arc;

@@ -4,10 +4,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
+use crate::collections::{Collection, Kind, Stream};
 use crate::redis::args::Args;
 use crate::redis::reply::Reply;
 use crate::testing::TestDb;
-use crate::{Effect, commands};
+use crate::{Effect, commands, rdb};
 
 #[test]
 fn commands_emit_the_events_of_redis() {
@@ -82,4 +83,81 @@ fn approximate_trimming_keeps_as_many_large_entries_as_redis() {
             assert_eq!(db.run("XLEN s"), Reply::Integer(len));
         }
     }
+}
+
+fn stream(db: &TestDb) -> &Stream {
+    let value = db.items.values().next().and_then(|item| item.value.as_collection());
+    let Some(Collection::Stream(stream)) = value else { panic!("{value:?} is no stream") };
+    stream
+}
+
+#[test]
+fn released_entries_are_claimed_first_and_then_the_longest_idle() {
+    let mut db = TestDb::new();
+    db.run("XGROUP CREATE s g $ MKSTREAM");
+    for id in 1..=5 {
+        db.run(&format!("XADD s {id} a b"));
+        db.run(&format!("XCLAIM s g ann 0 {id} FORCE IDLE {id} LASTID {id}"));
+    }
+    db.run("XNACK s g FAIL IDS 2 3 2");
+    let read = "XREADGROUP GROUP g bob COUNT 1 CLAIM 4 STREAMS s >";
+    for id in ["3", "2", "5", "4"] {
+        db.run(read);
+        let entry = stream(&db).group(b"g").unwrap().pending_entry(id.parse().unwrap());
+        assert_eq!(entry.unwrap().owner_name(), b"bob", "{id}");
+    }
+    assert_eq!(db.run(read), Reply::NilArray);
+}
+
+#[test]
+fn receipts_expire_and_later_writes_remove_them() {
+    let mut db = TestDb::new();
+    let first = db.run("XADD s IDMP p 1 * a b");
+    db.run("XADD s IDMP q 1 * a b");
+    db.context.now_us += 99_999_000;
+    assert_eq!(db.run("XADD s IDMP p 1 * a b"), first);
+    db.context.now_us += 1000;
+    assert_ne!(db.run("XADD s IDMP p 1 * a b"), first);
+    assert_eq!(stream(&db).receipts().count(), 1);
+}
+
+#[test]
+fn an_import_leaves_it_to_redis_what_a_duplicate_is() {
+    let mut db = TestDb::new();
+    db.context.is_importing = true;
+    for (id, len) in [("1", 1), ("*", 1), ("1700000000000", 2), ("1700000000001", 3)] {
+        let reply = db.run(&format!("XADD s IDMP p 1 {id} a b"));
+        assert!(!matches!(reply, Reply::Error(_)), "{reply:?}");
+        assert_eq!(stream(&db).len(), len);
+    }
+}
+
+#[test]
+fn an_automatic_idempotent_id_is_that_of_redis() {
+    let mut db = TestDb::new();
+    db.run("XADD s IDMPAUTO p * g w f v");
+    let expected = 0x845d_0993_5adc_e8c4_9c7b_2395_50de_2bcd_u128.to_be_bytes();
+    assert_eq!(stream(&db).receipts().iter().next().unwrap().iid[..], expected);
+}
+
+#[test]
+fn released_entries_and_receipts_survive_dumps_and_pages() {
+    let mut db = TestDb::new();
+    db.run("XGROUP CREATE s g $ MKSTREAM");
+    assert_eq!(rdb::dump(&db.items.values().next().unwrap().value)[0], 21, "the type of Redis 7.2");
+    for number in 0..6000 {
+        db.run(&format!("XADD s IDMP {} {number} * a b", number % 70));
+        db.run(&format!("XNACK s g FAIL IDS 1 1700000000000-{number} FORCE"));
+    }
+    let value = &db.items.values().next().unwrap().value;
+    assert!(rdb::restore(&rdb::dump(value), None).unwrap() == *value);
+    let whole = value.as_collection().unwrap();
+    assert_eq!(whole.records(), 18_001);
+    let mut copy = Collection::new(Kind::Stream);
+    while copy.records() < whole.records() {
+        let (page, bounds) = whole.page(copy.records());
+        copy.append(&page);
+        assert_eq!(copy.records(), bounds.to);
+    }
+    assert!(copy == *whole);
 }
