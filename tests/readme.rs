@@ -143,5 +143,5 @@ async fn the_containers_of_the_compose_example_form_a_cluster_and_serve() {
     }
     world.until_ready(&nodes[0].url).await;
     let put = world.http.put(&nodes[0].url, "k", "v").await.expect(200).json();
-    assert_eq!(put["quorum"], 2, "the nodes are no group of three: {put}");
+    assert_eq!(put["quorum"], 2, "the nodes are no shard of three: {put}");
 }

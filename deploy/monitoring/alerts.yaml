@@ -16,9 +16,9 @@ groups:
         for: 30s # a failover takes about two seconds at most
         labels: {severity: critical}
         annotations:
-          summary: Group {{ $labels.group }} has no leader
+          summary: Shard {{ $labels.group }} has no leader
           description: >-
-            Reads and writes of the keys in this group fail; other groups work. A majority of its replicas
+            Reads and writes of the keys in this shard fail; other shards work. A majority of its replicas
             is down or can't be reached, from each other or from a coordinator. `sage status` shows which.
             Start them, or repair the network.
 
@@ -79,9 +79,9 @@ groups:
         for: 5m # enough for a replica to restart
         labels: {severity: warning}
         annotations:
-          summary: Group {{ $labels.group }} works without {{ $value }} of its replicas
+          summary: Shard {{ $labels.group }} works without {{ $value }} of its replicas
           description: >-
-            A group needs more than half of its replicas, and with --quorum its writes may fail already.
+            A shard needs more than half of its replicas, and with --quorum its writes may fail already.
             Start the missing replica (see "A replica or its disk is lost").
 
       - alert: SageReplicaLags
@@ -98,7 +98,7 @@ groups:
         expr: max by (job, group) (increase(sage_raft_leader_changes_total[15m])) > 10
         labels: {severity: warning}
         annotations:
-          summary: Group {{ $labels.group }} changed its leader {{ $value | printf "%.0f" }} times in 15 minutes
+          summary: Shard {{ $labels.group }} changed its leader {{ $value | printf "%.0f" }} times in 15 minutes
           description: >-
             Each change delays requests for up to two seconds. Usual causes are slow disks, busy processors
             and an unreliable network. Two rolling restarts cause fewer changes than this.
@@ -146,9 +146,9 @@ groups:
         expr: max by (job, group) (max_over_time(sage_state_differs[15m])) == 1
         labels: {severity: critical}
         annotations:
-          summary: Replicas of group {{ $labels.group }} have different data
+          summary: Replicas of shard {{ $labels.group }} have different data
           description: >-
-            If this ends within 20 minutes, the group has replaced the wrong replica: test the memory of
+            If this ends within 20 minutes, the shard has replaced the wrong replica: test the memory of
             its machine. If it does not, stop writing and copy all data directories (see "Replicas differ").
 
       - alert: SageCorruptionFound
@@ -179,8 +179,8 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} uses {{ $value | humanizePercentage }} of --max-memory"
           description: >-
-            At 100 % the group refuses puts. Delete keys, let them expire, or raise --max-memory on all
-            replicas of the group (see "Memory").
+            At 100 % the shard refuses puts. Delete keys, let them expire, or raise --max-memory on all
+            replicas of the shard (see "Memory").
 
       - alert: SageSlowDisk
         expr: >-
@@ -208,7 +208,7 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "Group {{ $labels.group }} was not archived for {{ $value | humanizeDuration }}"
+          summary: "Shard {{ $labels.group }} was not archived for {{ $value | humanizeDuration }}"
           description: >-
             Newer writes can't be restored, and a long outage leaves a gap. `sage status` shows the error
             (see "Continuous backup").

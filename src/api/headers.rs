@@ -115,17 +115,17 @@ pub(super) fn min_indexes(headers: &HeaderMap) -> Result<Vec<GroupIndex>, Error>
     text.map_or(Ok(Vec::new()), |text| positions(HEADER_MIN_INDEX.as_str(), text, MIN_INDEXES_MAX))
 }
 
-/// Positions as in `X-Sage-Index`: `<group>:<index>`, separated by commas, at most `max`.
+/// Positions as in `X-Sage-Index`: `<shard>:<index>`, separated by commas, at most `max`.
 pub(super) fn positions(name: &str, text: &str, max: usize) -> Result<Vec<GroupIndex>, Error> {
     let mut positions: Vec<GroupIndex> = Vec::new();
     for position in text.split(',') {
-        let expected = |_| invalid(name, "expected <group>:<index>, separated by commas");
+        let expected = |_| invalid(name, "expected <shard>:<index>, separated by commas");
         let position: GroupIndex = position.trim().parse().map_err(expected)?;
         if positions.len() >= max {
             return Err(invalid(name, "too many positions"));
         }
         if positions.iter().any(|earlier| earlier.group == position.group) {
-            return Err(invalid(name, "two positions of one group"));
+            return Err(invalid(name, "two positions of one shard"));
         }
         positions.push(position);
     }

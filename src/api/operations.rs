@@ -144,9 +144,9 @@ pub(super) const CONSOLE: ApiOperation = ApiOperation {
 pub(super) const ROUTE: ApiOperation = ApiOperation {
     path: PATH_ROUTE,
     id: "route",
-    summary: "Show the group that owns a key",
+    summary: "Show the shard that owns a key",
     query: &["key", "timeout"],
-    responses: &[(200, "the group", Content::Json("RouteBody"), &[])],
+    responses: &[(200, "the shard", Content::Json("RouteBody"), &[])],
     more_errors: SERVING,
     ..PROCESS
 };
@@ -163,7 +163,7 @@ pub(super) const CLUSTER: ApiOperation = ApiOperation {
 pub(super) const SHOW_RING: ApiOperation = ApiOperation {
     path: PATH_RING,
     id: "showRing",
-    summary: "Show the groups of the ring, and keys that move between them",
+    summary: "Show the shards of the ring, and keys that move between them",
     responses: &[(200, "the ring", Content::Json("RingBody"), &[])],
     more_errors: SERVING,
     ..PROCESS
@@ -173,10 +173,10 @@ pub(super) const CHANGE_RING: ApiOperation = ApiOperation {
     method: "post",
     path: PATH_RING,
     id: "changeRing",
-    summary: "Add or remove groups, or change how keys are hashed",
+    summary: "Add or remove shards, or change how keys are hashed",
     description: "The keys move while the cluster serves. One request is enough: the ring does the \
-                  rest by itself, and `GET` shows how far it is. A new group must have formed and \
-                  hold no keys. Only a ring of one group can change how keys are hashed.",
+                  rest by itself, and `GET` shows how far it is. A new shard must have formed and \
+                  hold no keys. Only a ring of one shard can change how keys are hashed.",
     query: &["add", "remove", "partitioner", "colocate", "uncolocate", "timeout"],
     responses: &[(200, "the change is complete or under way", Content::Json("RingBody"), &[])],
     more_errors: CHANGE_MEMBERS.more_errors,
@@ -186,7 +186,7 @@ pub(super) const CHANGE_RING: ApiOperation = ApiOperation {
 pub(super) const LIST_MEMBERS: ApiOperation = ApiOperation {
     path: PATH_MEMBERS,
     id: "listMembers",
-    summary: "Show who is in which group",
+    summary: "Show who is in which shard",
     responses: &[(200, "the members", Content::Json("MembersBody"), &[])],
     more_errors: SERVING,
     ..PROCESS
@@ -198,10 +198,10 @@ pub(super) const CHANGE_MEMBERS: ApiOperation = ApiOperation {
     id: "changeMembers",
     summary: "Add, remove or replace replicas, choose a leader, or finalize an upgrade",
     description: "`add`, `remove` and `lead` are URLs: of a node, which has a replica of each \
-                  group, or of a single replica. `add` and `remove` together replace one by the \
+                  shard, or of a single replica. `add` and `remove` together replace one by the \
                   other. Each request does one step; send it again until `done`. A new replica \
                   must run with an empty data directory, and gets a vote when it has all data. \
-                  `force=true` removes a replica although the group does not survive another \
+                  `force=true` removes a replica although the shard does not survive another \
                   failure then. `finalize=true` ends an upgrade: after that, no member can go back \
                   to the previous version.",
     query: &["add", "remove", "lead", "force", "finalize", "group", "timeout"],
@@ -246,7 +246,7 @@ pub(super) const SLOW_LOG: ApiOperation = ApiOperation {
 pub(super) const STATUS: ApiOperation = ApiOperation {
     path: PATH_STATUS,
     id: "status",
-    summary: "Show the state of a replica and its group",
+    summary: "Show the state of a replica and its shard",
     responses: &[(200, "the replica", Content::Json("ReplicaStatus"), &[])],
     ..PROCESS
 };

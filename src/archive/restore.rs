@@ -61,7 +61,7 @@ pub(crate) fn restore(
             let ArchivedHistory { chain, snapshot, .. } = histories[group];
             ensure!(
                 snapshot != chain.snapshots[0],
-                "{error:#}; the clocks of the groups differed, so try a slightly later --at"
+                "{error:#}; the clocks of the shards differed, so try a slightly later --at"
             );
             catalog.archive.path(ObjectName::Snapshot(snapshot))
         } else {
@@ -106,7 +106,7 @@ fn newest(catalog: &Catalog, of_any_group: bool) -> TimestampMs {
     let newest = uploaded.max(catalog.periods().last().map(|last| *last.end())).unwrap_or(latest);
     if latest.saturating_sub(newest) > LAG_MS_MAX {
         tracing::warn!(
-            "some groups are archived up to {}, but others lag; see --allow-partial",
+            "some shards are archived up to {}, but others lag; see --allow-partial",
             show_time(latest)
         );
     }

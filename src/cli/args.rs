@@ -32,7 +32,7 @@ const MEMORY_BUDGET_BYTES_MIN: u64 = 1024 * 1024;
 #[derive(Args, Debug)]
 pub(super) struct RemoteArgs {
     /// A node or coordinator: HOST:PORT, or a URL with http, https, redis or rediss. Separate
-    /// several with commas; members of one group work, too
+    /// several with commas; members of one shard work, too
     #[arg(
         long,
         env = "SAGE_URL",
@@ -299,7 +299,7 @@ pub(super) fn cpus() -> usize {
     std::thread::available_parallelism().map_or(1, usize::from)
 }
 
-/// A name of a group or zone, which must fit into headers, logs and tables.
+/// A name of a shard or zone, which must fit into headers, logs and tables.
 pub(super) fn name(given: &str) -> anyhow::Result<String> {
     let is_valid = |byte: u8| byte.is_ascii_alphanumeric() || b".-_".contains(&byte);
     ensure!(

@@ -89,10 +89,10 @@ lock was not free in time, and with 125 if it was lost while the command ran. 1 
 | `batch` | an operation needed a value that does not exist; the others were executed |
 | `get` | the key has no value |
 | `scan` | there are no keys |
-| `status` | a group has no leader |
+| `status` | a shard has no leader |
 | `migrate --compare` | the two sides differ |
 | `check`, `dump` | the data is corrupt |
-| `member remove`, `member replace`, `member lead`, `ring remove` | there is no such member or group |
+| `member remove`, `member replace`, `member lead`, `ring remove` | there is no such member or shard |
 
 ## Flags
 

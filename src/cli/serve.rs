@@ -25,19 +25,19 @@ use crate::types::units::parse_bytes;
 /// Run a whole cluster in one process, with durable data
 #[derive(Args, Debug)]
 #[command(after_help = "\
-Example: start one group of three replicas, then store and read a value
+Example: start one shard of three replicas, then store and read a value
   sage dev
   curl -X PUT 'http://127.0.0.1:4000/kv?key=greeting' -d hello
   curl 'http://127.0.0.1:4000/kv?key=greeting'
   redis-cli -p 4000 get greeting
-Example: three groups, and which of them has a key
+Example: three shards, and which of them has a key
   sage dev --shards 3 --data sage-data-3
   curl 'http://127.0.0.1:4000/route?key=greeting'")]
 pub(super) struct DevArgs {
-    /// The number of groups
+    /// The number of shards
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = value_parser!(u32).range(1..=GROUPS_MAX as i64))]
     shards: u32,
-    /// The number of nodes, each with a replica of every group
+    /// The number of nodes, each with a replica of every shard
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = value_parser!(u16).range(1..=MEMBERS_MAX as i64))]
     nodes: u16,
     /// The port of the first node. The others have the next ports
@@ -138,19 +138,19 @@ fn greet(urls: &[String]) {
     }
 }
 
-/// Run a coordinator, which routes requests to the groups
+/// Run a coordinator, which routes requests to the shards
 ///
 /// Any number of coordinators may run side by side.
 #[derive(Args, Debug)]
 #[command(after_help = "\
-Example: three groups with one replica each
+Example: three shards with one replica each
   sage coordinator --port 4000 --vnodes 100 \\
     --shards http://127.0.0.1:4101,http://127.0.0.1:4102,http://127.0.0.1:4103")]
 pub(super) struct CoordinatorArgs {
     /// The port to listen on; 0 for any free port
     #[arg(long, env = "SAGE_PORT", default_value_t = 4000)]
     port: u16,
-    /// At least one replica of each group. With several of a group, the coordinator can start while
+    /// At least one replica of each shard. With several of a shard, the coordinator can start while
     /// some of them are down
     #[arg(
         long,
@@ -160,7 +160,7 @@ pub(super) struct CoordinatorArgs {
         required = true
     )]
     shards: Vec<String>,
-    /// The virtual nodes of each group in a new ring, 100 by default. An existing ring keeps its
+    /// The virtual nodes of each shard in a new ring, 100 by default. An existing ring keeps its
     /// number
     #[arg(long, env = "SAGE_VNODES", value_name = "N", value_parser = value_parser!(u32).range(1..=i64::from(VNODES_MAX)))]
     vnodes: Option<u32>,
@@ -179,7 +179,7 @@ impl CoordinatorArgs {
 
     fn options(self) -> anyhow::Result<ServerOptions> {
         let shards = args::urls("--shards", &self.shards)?;
-        ensure!(!shards.is_empty(), "--shards must name a replica of at least one group");
+        ensure!(!shards.is_empty(), "--shards must name a replica of at least one shard");
         let most = GROUPS_MAX * MEMBERS_MAX;
         ensure!(shards.len() <= most, "--shards lists more than {most} URLs");
         let server = self.server.options(self.port, &shards.iter().collect::<Vec<_>>())?;
@@ -193,10 +193,10 @@ impl CoordinatorArgs {
     }
 }
 
-/// Run one replica of a group
+/// Run one replica of a shard
 #[derive(Args, Debug)]
 #[command(after_help = "\
-Example: a group of three replicas on one machine
+Example: a shard of three replicas on one machine
   sage shard --port 4101 --data d1 --quorum 2 \\
     --replicas http://127.0.0.1:4102,http://127.0.0.1:4103
   sage shard --port 4102 --data d2 --quorum 2 \\
@@ -211,11 +211,11 @@ pub(super) struct ShardArgs {
     /// 127.0.0.1 if it listens on all addresses
     #[arg(long, env = "SAGE_ADVERTISE", value_name = "URL")]
     advertise: Option<String>,
-    /// The other replicas of the group. The list may include this replica, and is empty for a group
+    /// The other replicas of the shard. The list may include this replica, and is empty for a shard
     /// of one
     #[arg(long, env = "SAGE_REPLICAS", value_name = "URL,URL", value_delimiter = ',')]
     replicas: Vec<String>,
-    /// The name of the group. By default `shard-` and the port of the replica that forms the group
+    /// The name of the shard. By default `shard-` and the port of the replica that forms the shard
     #[arg(long, env = "SAGE_ID", value_name = "NAME", value_parser = args::name)]
     id: Option<String>,
     #[command(flatten)]
@@ -367,7 +367,7 @@ mod tests {
             coordinator,
             &[
                 ("", "--shards"),
-                ("--shards=", "at least one group"),
+                ("--shards=", "at least one shard"),
                 ("--shards a:1", "not an http URL"),
                 ("--shards http://a:1,", "--shards: "),
                 ("--shards http://a:1 --vnodes 0", "0 is not in 1..=4096"),
@@ -380,10 +380,10 @@ mod tests {
                 ("--port 0", "0 is not in 1..=65535"),
                 ("--listen localhost", "invalid IP address"),
                 ("--quorum 0", "--quorum must be at least 1"),
-                ("--quorum 2", "--quorum 2 is more than the group has: with --replicas it has 1"),
+                ("--quorum 2", "--quorum 2 is more than the shard has: with --replicas it has 1"),
                 ("--quorum 4 --replicas http://a:1,http://b:1", "it has 3"),
                 ("--quorum 2 --replicas http://127.0.0.1:4101", "it has 1"),
-                (&format!("--replicas {}", replicas.join(",")), "a group of 16; at most 15"),
+                (&format!("--replicas {}", replicas.join(",")), "a shard of 16; at most 15"),
                 ("--replicas http://a:1,http://a:1/", "lists http://a:1 twice"),
                 ("--replicas https://a:1", "https://a:1 needs --tls-cert"),
                 ("--proxy socks5://a:1", "--proxy: socks5://a:1 is not an http URL"),

@@ -255,7 +255,7 @@ impl<P: Peers> Dispatcher<P> {
                 () = sleep(ANSWER_TIMEOUT) => {}
             }
             if group.outage().is_some_and(|outage| outage >= IN_DOUBT_OUTAGE_MAX) {
-                return Err(CallError::Late(format!("group {} is unreachable", group.name)));
+                return Err(CallError::Late(format!("shard {} is unreachable", group.name)));
             }
         }
     }
@@ -281,7 +281,7 @@ impl<P: Peers> Dispatcher<P> {
             match group.session.slot() {
                 Ok(slot) => return Ok(slot),
                 Err(NoSlot::Full) => {
-                    let queue = format!("this coordinator's session with group {}", group.name);
+                    let queue = format!("this coordinator's session with shard {}", group.name);
                     return Err(Error::Overloaded { queue });
                 }
                 // Boxed, because it is rare and large.
@@ -291,7 +291,7 @@ impl<P: Peers> Dispatcher<P> {
     }
 
     async fn open_session(&self, group: &GroupView, deadline: Deadline) -> Result<(), Error> {
-        let late = || Error::unavailable(format!("group {} opened no session in time", group.name));
+        let late = || Error::unavailable(format!("shard {} opened no session in time", group.name));
         let opening =
             timeout_at(deadline.hard().instant().into(), group.session.opening.lock()).await;
         let _opening = opening.map_err(|_| late())?;
@@ -315,7 +315,7 @@ impl<P: Peers> Dispatcher<P> {
                     return Ok(());
                 }
                 Ok((_, other)) => {
-                    let reason = format!("group {} opens no session: {other:?}", group.name);
+                    let reason = format!("shard {} opens no session: {other:?}", group.name);
                     return Err(Error::unavailable(reason));
                 }
                 Err(Error::OutcomeUnknown { .. } | Error::Unavailable { .. })

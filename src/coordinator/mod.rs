@@ -173,20 +173,20 @@ impl<P: Peers> Coordinator<P> {
 impl<P: Peers> Measured for Coordinator<P> {
     fn report(&self, report: &mut MetricsReport) {
         report.process("coordinator");
-        let help = "Requests that were sent to a group again";
+        let help = "Requests that were sent to a shard again";
         report.add("sage_retries_total", help, self.dispatcher.retries.clone());
         let RequestCounts { single, cross_shard } = &self.dispatcher.requests;
-        let help = "Commands, scripts and transactions that one group has executed";
+        let help = "Commands, scripts and transactions that one shard has executed";
         report.add("sage_single_shard_transactions_total", help, single.clone());
         let help = "Commands, scripts and transactions that have needed two-phase commit";
         report.add("sage_cross_shard_transactions_total", help, cross_shard.clone());
         let Ok(active) = self.dispatcher.ring.active() else { return };
         report.gauge("sage_ring_epoch", "Epoch of the ring", active.topology.epoch);
-        report.gauge("sage_ring_groups", "Groups in the ring", active.groups.len());
+        report.gauge("sage_ring_groups", "Shards in the ring", active.groups.len());
         let has_leader = active.groups.iter().map(|group| {
             ([("group", group.name.to_string())], i64::from(group.leader().is_some()))
         });
-        let help = "Whether a leader of the group is known";
+        let help = "Whether a leader of the shard is known";
         report.gauges("sage_ring_group_has_leader", help, has_leader);
     }
 }

@@ -87,7 +87,7 @@ impl PublishedRing {
         drop(timeout(pause.min(deadline.left()), newer).await);
         if deadline.has_passed() {
             // A group that has not answered yet may own the keys.
-            let moving = || "keys are moving between groups; try again".into();
+            let moving = || "keys are moving between shards; try again".into();
             return Err(Error::unavailable(old.leaderless().unwrap_or_else(moving)));
         }
         self.active()

@@ -34,7 +34,7 @@ fn combine_group(reports: &[&Identity]) -> Identity {
         let leads = report.leader.as_ref() == Some(&report.member);
         (report.confirmed, claim.filter(|_| report.confirmed), report.applied, leads, claim)
     };
-    let best = reports.iter().max_by_key(weight).expect("a group has a report");
+    let best = reports.iter().max_by_key(weight).expect("a shard has a report");
     let mut members = best.members.clone();
     if members.is_empty() {
         members = reports.iter().map(|report| report.member.clone()).collect();

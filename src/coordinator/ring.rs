@@ -194,7 +194,7 @@ mod tests {
         for token in key_tokens(100_000) {
             let (before, after) = (three.owner(token), four.owner(token));
             if before != after {
-                assert_eq!(after, 3, "a key moved between old groups");
+                assert_eq!(after, 3, "a key moved between old shards");
                 moved += 1;
             }
         }

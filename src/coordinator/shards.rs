@@ -46,7 +46,7 @@ impl<P: Peers> Coordinator<P> {
 
     /// The group of a replica in this process, even if the ring doesn't list it.
     fn group_of(&self, replica: &str) -> Result<Arc<GroupView>, Error> {
-        let not_ready = || Error::unavailable("the replica of this port has not joined its group");
+        let not_ready = || Error::unavailable("the replica of this port has not joined its shard");
         let replica = self.dispatcher.peers.replica_at(replica).ok_or_else(not_ready)?;
         let id = replica.group.id().ok_or_else(not_ready)?;
         let listed = self.dispatcher.ring.active()?.group(id).cloned();

@@ -34,7 +34,7 @@ pub(crate) fn next_topology(old: &Topology, mut groups: Vec<Group>) -> Result<To
     groups.sort_by(|a, b| a.name.cmp(&b.name));
     let mut staying = groups.iter().filter(|group| !group.leaving);
     let home = staying.clone().find(|group| group.id == old.home).or_else(|| staying.next());
-    let home = home.ok_or("the ring needs a group that stays")?.id;
+    let home = home.ok_or("the ring needs a shard that stays")?.id;
     let partitioner = allocated(&old.partitioner, &old.groups, &groups);
     let topology =
         Topology { cluster: old.cluster, epoch: old.epoch + 1, partitioner, home, groups };
@@ -46,7 +46,7 @@ pub(crate) fn next_topology(old: &Topology, mut groups: Vec<Group>) -> Result<To
 pub(super) fn with_slots(old: &Topology, rules: Vec<ColocationRule>) -> Result<Topology, String> {
     if old.groups.len() > 1 {
         return Err(format!(
-            "the ring has {} groups, but keys can get other slots only while it has one; shrink it \
+            "the ring has {} shards, but keys can get other slots only while it has one; shrink it \
              with `sage ring remove`, or restore a backup into a new cluster",
             old.groups.len()
         ));
@@ -69,15 +69,15 @@ fn allocated(old: &Partitioner, old_groups: &[Group], groups: &[Group]) -> Parti
 pub(super) fn check(topology: &Topology) -> Result<(), String> {
     let Topology { partitioner, groups, .. } = topology;
     if groups.is_empty() || groups.len() > GROUPS_MAX {
-        return Err(format!("{} groups: a ring has 1 to {GROUPS_MAX}", groups.len()));
+        return Err(format!("{} shards: a ring has 1 to {GROUPS_MAX}", groups.len()));
     }
     match partitioner {
         Partitioner::Sha256 { vnodes } if *vnodes == 0 || *vnodes > VNODES_MAX => {
-            return Err(format!("{vnodes} vnodes: a group has 1 to {VNODES_MAX}"));
+            return Err(format!("{vnodes} vnodes: a shard has 1 to {VNODES_MAX}"));
         }
         Partitioner::Sha256 { vnodes } if groups.len() * *vnodes as usize >= RANGES_MAX => {
             return Err(format!(
-                "{} groups with {vnodes} vnodes each: a ring has less than {RANGES_MAX} vnodes",
+                "{} shards with {vnodes} vnodes each: a ring has less than {RANGES_MAX} vnodes",
                 groups.len()
             ));
         }
@@ -90,7 +90,7 @@ pub(super) fn check(topology: &Topology) -> Result<(), String> {
     for group in groups {
         if group.name.is_empty() || group.name.len() > GROUP_NAME_BYTES_MAX {
             return Err(format!(
-                "group {} has a name of {} bytes: use --id with 1 to {GROUP_NAME_BYTES_MAX}",
+                "shard {} has a name of {} bytes: use --id with 1 to {GROUP_NAME_BYTES_MAX}",
                 group.id,
                 group.name.len()
             ));
@@ -100,7 +100,7 @@ pub(super) fn check(topology: &Topology) -> Result<(), String> {
         let [a, b] = pair else { continue };
         if a.name == b.name {
             return Err(format!(
-                "two groups are called {}: {} at {} and {} at {}; give one another --id",
+                "two shards are called {}: {} at {} and {} at {}; give one another --id",
                 a.name,
                 a.id,
                 a.urls.join(", "),
@@ -109,13 +109,13 @@ pub(super) fn check(topology: &Topology) -> Result<(), String> {
             ));
         }
         if a.name > b.name {
-            return Err(format!("the groups {} and {} are not in order", a.name, b.name));
+            return Err(format!("the shards {} and {} are not in order", a.name, b.name));
         }
     }
     let mut ids: Vec<_> = groups.iter().map(|group| group.id).collect();
     ids.sort_unstable();
     match ids.windows(2).find(|pair| pair[0] == pair[1]) {
-        Some(pair) => Err(format!("group {} is listed twice", pair[0])),
+        Some(pair) => Err(format!("shard {} is listed twice", pair[0])),
         None => Ok(()),
     }
 }
@@ -161,9 +161,9 @@ mod tests {
     fn invalid_topologies_are_refused() {
         let refused = |groups, vnodes| drafted(groups, vnodes).expect_err("no ring");
         let twins = refused(vec![group(1, "a"), group(2, "a")], 3);
-        assert!(twins.contains("two groups are called a") && twins.contains("--id"), "{twins}");
+        assert!(twins.contains("two shards are called a") && twins.contains("--id"), "{twins}");
         assert!(refused(vec![group(1, "a"), group(1, "b")], 3).contains("listed twice"));
-        assert!(refused(vec![], 3).contains("0 groups"));
+        assert!(refused(vec![], 3).contains("0 shards"));
         assert!(refused(vec![group(1, "a")], 0).contains("vnodes: "));
         assert!(refused(vec![group(1, "a")], VNODES_MAX + 1).contains("vnodes: "));
         assert!(refused(vec![group(1, "")], 1).contains("--id"));

@@ -262,7 +262,7 @@ fn keyed_id(TxnKey { key, hash }: &TxnKey, keys: &BTreeSet<Key>, state: &State) 
 }
 
 fn too_many() -> Error {
-    Error::Overloaded { queue: "the group's list of transactions".into() }
+    Error::Overloaded { queue: "the shard's list of transactions".into() }
 }
 
 fn work(db: &mut Keyspace<'_>, work: &Work, inputs: &Inputs) -> Result<WorkResult, Abort> {

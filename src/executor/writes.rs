@@ -75,7 +75,7 @@ impl Executor {
         if let Err(wrong) = check_owned(tip, write) {
             // Such a write has to wait, and should not fill the log meanwhile.
             if write_id.is_some() && first_key(write).is_some_and(|key| tip.is_copying(&key)) {
-                return Executed::Refused(Error::unavailable("the key is moving to this group"));
+                return Executed::Refused(Error::unavailable("the key is moving to this shard"));
             }
             // A session remembers this refusal. Otherwise a duplicate could take effect after the
             // key has moved here, although the coordinator has sent the write to another group

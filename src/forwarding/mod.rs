@@ -148,7 +148,7 @@ impl GroupClient {
 
 impl Measured for ForwardingReplica {
     fn report(&self, report: &mut MetricsReport) {
-        let help = "Requests that were sent to a group again";
+        let help = "Requests that were sent to a shard again";
         report.add("sage_retries_total", help, self.group.retries.clone());
         self.group.replica.report(report);
     }

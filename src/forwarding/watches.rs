@@ -25,7 +25,7 @@ impl Replicated {
             let leader = match replica.confirm_read(deadline).await {
                 Err(Error::NotLeader { leader: Some(leader) }) => leader,
                 Err(Error::NotLeader { leader: None }) => {
-                    return Err(Error::unavailable("the group has no leader"));
+                    return Err(Error::unavailable("the shard has no leader"));
                 }
                 result => return result,
             };

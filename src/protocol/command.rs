@@ -265,7 +265,7 @@ pub enum Outcome {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, thiserror::Error)]
 pub enum Refusal {
     /// The group is part of another ring.
-    #[error("the group already belongs to cluster {cluster} (epoch {epoch})")]
+    #[error("the shard already belongs to cluster {cluster} (epoch {epoch})")]
     OtherCluster {
         /// That ring.
         cluster: ClusterId,
@@ -273,14 +273,14 @@ pub enum Refusal {
         epoch: Epoch,
     },
     /// The group already follows this topology's epoch or a newer one.
-    #[error("the group is already at epoch {epoch}")]
+    #[error("the shard is already at epoch {epoch}")]
     OldEpoch {
         /// The group's epoch.
         epoch: Epoch,
     },
     /// The group holds keys that the topology gives to other groups.
     #[error(
-        "the group holds {keys} keys that the ring gives to other groups; move or delete them first"
+        "the shard holds {keys} keys that the ring gives to other shards; move or delete them first"
     )]
     ForeignKeys {
         /// The number of such keys.
@@ -290,16 +290,16 @@ pub enum Refusal {
     #[error("this step of the move is not possible now")]
     NotNow,
     /// Another group decides about changes of the ring.
-    #[error("the group is not the home group of the ring")]
+    #[error("the shard is not the home shard of the ring")]
     NotHome,
     /// There is no such claim to confirm or release.
-    #[error("the group has no claim of that cluster")]
+    #[error("the shard has no claim of that cluster")]
     NotClaimed,
     /// The claim is final.
     #[error("the claim is confirmed and can't be released")]
     Confirmed,
     /// The group already has another identity.
-    #[error("the group already is {group}")]
+    #[error("the shard already is {group}")]
     Founded {
         /// That identity.
         group: GroupId,

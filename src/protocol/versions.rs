@@ -56,7 +56,7 @@ pub(crate) fn check_level(level: u8) -> Result<(), String> {
         return Ok(());
     }
     Err(format!(
-        "the group uses version {level} of the protocol, but this version of sage supports only \
+        "the shard uses version {level} of the protocol, but this version of sage supports only \
          {newest}; start a newer one, because an upgrade that was finalized can't be undone"
     ))
 }

@@ -53,7 +53,7 @@ pub(crate) struct RecoveryOptions<'a> {
 
 /// No consistent cut includes the snapshot of a group.
 #[derive(Debug, thiserror::Error)]
-#[error("the snapshot of group {name} depends on entries that another group lacks")]
+#[error("the snapshot of shard {name} depends on entries that another shard lacks")]
 pub(crate) struct SnapshotTooNew {
     pub(crate) group: GroupId,
     name: String,
@@ -103,7 +103,7 @@ pub(crate) fn recover(
     let mut missing = Vec::new();
     if let Some(newest) = &topology {
         if let Some(other) = topologies().find(|it| it.cluster != newest.cluster) {
-            bail!("the groups belong to two clusters, {} and {}", newest.cluster, other.cluster);
+            bail!("the shards belong to two clusters, {} and {}", newest.cluster, other.cluster);
         }
         for group in newest.groups.iter().filter(|it| !histories.contains_key(&it.id)) {
             missing.push(group.name.clone());

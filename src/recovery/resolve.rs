@@ -38,12 +38,12 @@ impl Resolution {
         for (group, claim) in &self.claims {
             for ranges in self.incomplete_moves(*group).map(|it| &it.ranges.0).chain([&claim.owned])
             {
-                ensure!(intersection(&covered, ranges).is_empty(), "two groups own the same keys");
+                ensure!(intersection(&covered, ranges).is_empty(), "two shards own the same keys");
                 covered = union(&covered, ranges);
             }
         }
         let is_whole = matches!(covered[..], [only] if only.after == only.upto);
-        ensure!(is_whole || self.claims.is_empty(), "some keys belong to none of these groups");
+        ensure!(is_whole || self.claims.is_empty(), "some keys belong to none of these shards");
         Ok(())
     }
 

@@ -250,8 +250,8 @@ impl RetryState {
         let group = &candidates.group;
         self.failed(match &self.last {
             Some(Error::Overloaded { queue }) => Error::Overloaded { queue: queue.clone() },
-            Some(error) => Error::unavailable(format!("group {group}: {error}")),
-            None => Error::unavailable(format!("group {group} has no leader")),
+            Some(error) => Error::unavailable(format!("shard {group}: {error}")),
+            None => Error::unavailable(format!("shard {group} has no leader")),
         })
     }
 }

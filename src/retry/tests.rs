@@ -186,7 +186,7 @@ fn a_named_write_that_was_refused_before_anything_was_lost_is_not_applied() {
         "unavailable: the session is not open"
     );
     let ends = |result| exhaust(Script::new(RequestKind::IdempotentWrite, None), &result).0;
-    assert_eq!(ends(no_leader()), "unavailable: group g has no leader");
+    assert_eq!(ends(no_leader()), "unavailable: shard g has no leader");
     assert!(ends(overloaded()).starts_with("overloaded: "));
 }
 
@@ -254,9 +254,9 @@ fn without_a_leader_it_ends_with_the_last_reason_as_not_applied() {
     let ends = |result: &AttemptResult<&'static str>| {
         exhaust(Script::new(RequestKind::Write, None), result).0
     };
-    assert_eq!(ends(&no_leader()), "unavailable: group g has no leader");
-    assert_eq!(ends(&unavailable()), "unavailable: group g: no quorum");
-    assert_eq!(ends(&not_sent()), "unavailable: group g: refused");
+    assert_eq!(ends(&no_leader()), "unavailable: shard g has no leader");
+    assert_eq!(ends(&unavailable()), "unavailable: shard g: no quorum");
+    assert_eq!(ends(&not_sent()), "unavailable: shard g: refused");
     assert!(ends(&overloaded()).starts_with("overloaded: "));
 }
 

@@ -147,14 +147,14 @@ async fn rejoin(
              data directory"
         };
         bail!(
-            "{corruption}; this replica has rejoined its group {REJOINS_MAX} times within {} hours \
+            "{corruption}; this replica has rejoined its shard {REJOINS_MAX} times within {} hours \
              because its data was wrong: {advice}; once the cause is gone, delete {} to let it \
              rejoin here",
             REJOIN_WINDOW.as_secs() / 3600,
             rejoins::file(&options.data).display()
         );
     }
-    tracing::error!(%corruption, "the data is corrupt; waiting until the group can do without this replica");
+    tracing::error!(%corruption, "the data is corrupt; waiting until the shard can do without this replica");
     let refusal = format!("{DATA_CORRUPT}: {corruption}");
     *current.lock() = Err(refusal.clone());
     port.refuse(&options.url, refusal);

@@ -165,7 +165,7 @@ impl MessageFeed {
             }
         });
         let passed = timeout_at(deadline.instant().into(), try_join_all(passed)).await;
-        passed.map_err(|_| Error::unavailable("a group has not answered in time"))?.map(drop)
+        passed.map_err(|_| Error::unavailable("a shard has not answered in time"))?.map(drop)
     }
 
     /// Waits until the feed can't go on without losing or reordering messages, and returns why.
@@ -372,7 +372,7 @@ impl MessageMerge {
         let reached = timeout(WATCH_SILENCE_MAX, other.reach(position)).await;
         waiter.progress.lock().blocked_at = None;
         reached.map_err(|_| {
-            format!("messages wait for group {}, which doesn't answer", self.hub.source.name(group))
+            format!("messages wait for shard {}, which doesn't answer", self.hub.source.name(group))
         })
     }
 
@@ -393,7 +393,7 @@ impl MessageMerge {
     }
 
     fn missed(&self, reader: &GroupReader) -> String {
-        format!("group {} no longer has all messages", self.hub.source.name(reader.group))
+        format!("shard {} no longer has all messages", self.hub.source.name(reader.group))
     }
 }
 

@@ -321,7 +321,7 @@ impl Hub {
     /// Why the watchers of a silent group end.
     fn silent(&self, group: GroupId, error: &Error) -> String {
         let (name, seconds) = (self.source.name(group), WATCH_SILENCE_MAX.as_secs());
-        format!("group {name} has not answered for {seconds} s: {error}")
+        format!("shard {name} has not answered for {seconds} s: {error}")
     }
 }
 
@@ -351,7 +351,7 @@ fn places(
 ) -> Result<Vec<(WatchedGroup, Option<ChangePosition>)>, Error> {
     let is_known = |at: &GroupIndex| groups.iter().any(|group| group.name == at.group);
     if !indexes.iter().any(is_known) {
-        let reason = "no position of a group of this watch".into();
+        let reason = "no position of a shard of this watch".into();
         return Err(Error::InvalidParameter { name: "since".into(), reason });
     }
     let place = |group: &WatchedGroup| {

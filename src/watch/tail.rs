@@ -446,7 +446,7 @@ impl Hub {
                 }
                 Err(error) => {
                     let group = self.source.name(feed.group);
-                    tracing::debug!(%error, %group, "could not read the changes of a group");
+                    tracing::debug!(%error, %group, "could not read the changes of a shard");
                     tokio::time::sleep(WATCH_PAUSE).await;
                 }
             }

@@ -279,7 +279,7 @@ impl Watcher {
                     is_single && moved.takes_away(filter)
                 };
                 if self.watch.filters.iter().any(has_moved) {
-                    return Err("a key has moved to another group".into());
+                    return Err("a key has moved to another shard".into());
                 }
             }
             _ => {}
@@ -296,7 +296,7 @@ impl Watcher {
             let has_left = groups.is_some_and(|all| all.iter().all(|it| it.id != group));
             // By now, the group should have reported where the keys are.
             if std::mem::replace(&mut self.has_left, has_left) && has_left {
-                return Err(format!("group {} has left the ring", self.hub.source.name(group)));
+                return Err(format!("shard {} has left the ring", self.hub.source.name(group)));
             }
         }
         Ok(Notification::Progress(self.resume()))

@@ -71,7 +71,7 @@ async fn a_stall_is_reported_and_a_failover_during_it_leaves_no_hole() {
     client.set::<_, _, ()>("during", 1).expect("written");
     let during = moment().await;
     client.set::<_, _, ()>("large", vec![0_u8; 100_000]).expect("written");
-    until_output(&world, &nodes[0].url, "sage status | grep 'Archiving group shard-1 fails'").await;
+    until_output(&world, &nodes[0].url, "sage status | grep 'Archiving shard shard-1 fails'").await;
     for node in &nodes {
         until("each replica has a snapshot, and knows of the stall", async || {
             let metrics = Metrics::of(&world.http, &format!("{}/shards/shard-1", node.url)).await;

@@ -169,7 +169,7 @@ async fn a_leader_does_not_flood_a_follower_that_is_down() {
     let begun = Instant::now();
     for _ in 0..CONNECTIONS {
         // Accepted and closed at once, as by a process that dies again and again.
-        drop(listener.accept().await.expect("the group tries to connect"));
+        drop(listener.accept().await.expect("the shard tries to connect"));
     }
     let took = begun.elapsed();
     assert!(took > Duration::from_millis(300), "{CONNECTIONS} connections in {took:?}");

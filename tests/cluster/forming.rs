@@ -55,7 +55,7 @@ async fn two_of_three_replicas_wait_for_the_third_and_log_its_url() {
         })
         .await;
         assert_eq!(group.status(at).await.expect("a status").role, Role::Forming);
-        world.http.ready(group.url(at)).await.expect_err("the group has not formed");
+        world.http.ready(group.url(at)).await.expect_err("the shard has not formed");
         let health = format!("{}/health", group.url(at));
         world.http.call("GET", &health, "").await.expect(200);
         let put = world.http.put(group.url(at), "k&timeout=500ms", "v").await.expect(503);
@@ -110,7 +110,7 @@ async fn assert_nothing_is_served(group: &Group, known: GroupId) {
         for at in 0..group.nodes.len() {
             let Ok(status) = group.status(at).await else { continue };
             assert_ne!(status.role, Role::Leader, "{status:?}");
-            assert!(status.group.is_none_or(|group| group == known), "a second group: {status:?}");
+            assert!(status.group.is_none_or(|group| group == known), "a second shard: {status:?}");
             let put = group.http.put(group.url(at), "intruder&timeout=200ms", "v").await;
             assert!([503, 504].contains(&put.status), "{put:?}");
         }
@@ -127,7 +127,7 @@ async fn two_wiped_replicas_of_three_never_form_a_second_group() {
         world.http.put(group.url(0), "later", &value.to_string()).await.expect(200);
     }
     let keeper = group.follower().await;
-    let known = group.until_caught_up(keeper).await.group.expect("the replica has a group");
+    let known = group.until_caught_up(keeper).await.group.expect("the replica has a shard");
     group.kill_all();
     for wiped in group.others(keeper) {
         group.wipe(wiped);

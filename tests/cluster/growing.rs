@@ -219,7 +219,7 @@ async fn groups_join_and_leave<const N: usize>(replicas: [usize; N], keys: usize
     }
     check(&url, keys, &counts).await;
     for group in [&groups[0], &yellow] {
-        until("a group that left has deleted its keys", async || {
+        until("a shard that left has deleted its keys", async || {
             match group.status(0).await?.keys {
                 0 => Ok(()),
                 keys => Err(format!("{keys} keys")),
@@ -280,7 +280,7 @@ async fn a_change_of_the_ring_is_done_once_no_group_has_keys_of_another() {
     let node = world.sage(url, &["ring", "add", url]).await;
     node.refused(&["does not respond", "/shards/NAME"]);
     http.call("POST", &format!("{url}/ring?add={}", blue.url(0)), "").await.expect(200);
-    let groups = until("the new group has its keys", async || {
+    let groups = until("the new shard has its keys", async || {
         let ring = http.json(&format!("{url}/ring")).await;
         if ring["done"] == true { Ok(ring["groups"].clone()) } else { Err(ring.to_string()) }
     });
@@ -318,7 +318,7 @@ async fn a_full_group_can_be_taken_out_again() {
         world.sage(&url, &["ring", change[0], change[1]]).await.exited(0);
     }
     check(&url, KEYS, &counts).await;
-    world.sage(&url, &["ring", "remove", "red"]).await.refused(&["a group that stays"]);
+    world.sage(&url, &["ring", "remove", "red"]).await.refused(&["a shard that stays"]);
 }
 
 #[tokio::test]
@@ -375,7 +375,7 @@ async fn keys_wait_for_new_groups(outage: Duration) {
     sleep(outage).await;
     workers.until_more(200).await;
     yellow.start_all();
-    until("both groups have their share", async || {
+    until("both shards have their share", async || {
         let ring = http.json(&format!("{url}/ring")).await;
         if ring["done"] == true { Ok(()) } else { Err(ring.to_string()) }
     })
@@ -420,7 +420,7 @@ async fn more_machines_bring_groups_of_their_own_into_a_cluster() {
     for node in &mut more {
         node.start().expect("the node can be started");
     }
-    until("the new group has its share", async || {
+    until("the new shard has its share", async || {
         let ring = world.http.json(&format!("{url}/ring")).await;
         let groups = ring["groups"].as_array().map_or(0, Vec::len);
         if groups == 2 && ring["done"] == true { Ok(()) } else { Err(ring.to_string()) }

@@ -108,7 +108,7 @@ async fn a_copy_from_before_a_replica_moved_never_takes_its_place() {
     }
     let [mut moved, mut old] = <[Node; 2]>::try_from(nodes).expect("two nodes");
     moved.start().expect("the server can be started");
-    until("the group has the new URL", async || {
+    until("the shard has the new URL", async || {
         let status = group.status(group.others(victim)[0]).await?;
         if urls(&status).contains(&&moved.url[..]) { Ok(()) } else { Err(format!("{status:?}")) }
     })
@@ -151,8 +151,8 @@ async fn a_group_whose_members_have_all_moved_serves_its_data_and_forgets_the_ol
     for at in [0, 1] {
         let status = moved.status(at).await.expect("a status");
         assert_ne!(status.role, Role::Leader, "{status:?}");
-        assert_eq!(status.last_index, before.last_index, "it got entries from the old group");
-        assert_eq!(status.term, before.term, "it has voted with the old group");
+        assert_eq!(status.last_index, before.last_index, "it got entries from the old shard");
+        assert_eq!(status.term, before.term, "it has voted with the old shard");
     }
 
     moved.start(2);

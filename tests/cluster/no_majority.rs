@@ -95,15 +95,15 @@ async fn a_follower_without_a_majority_serves_only_stale_reads() {
     .await;
 
     let logs = [group.nodes[left].launch.log(), coordinator.launch.log()];
-    let outage = ["WARN", "the group has no leader", group.url(other), group.url(leader)];
+    let outage = ["WARN", "the shard has no leader", group.url(other), group.url(leader)];
     for log in &logs {
         until_logged_once(log, &outage).await;
     }
     group.start_all();
     group.until_ready().await;
     for log in &logs {
-        until_logged_once(log, &["the group has a leader again"]).await;
-        until_logged_once(log, &["the group has no leader"]).await;
+        until_logged_once(log, &["the shard has a leader again"]).await;
+        until_logged_once(log, &["the shard has no leader"]).await;
     }
     let value = http.get(&url, "k").await.json()["value"].clone();
     assert!(value == "v" || !is_known, "a refused write was applied: {value}");
@@ -158,7 +158,7 @@ async fn a_coordinator_serves_the_other_groups_while_one_is_down() {
         assert_unavailable(&put, true);
     }
     red.start(0);
-    until("both groups accept writes", async || {
+    until("both shards accept writes", async || {
         for number in 0..20 {
             http.put(&first.url, &format!("key-{number}&timeout=1s"), "v").await.check(200)?;
         }

@@ -39,7 +39,7 @@ pub(crate) fn node(world: &World, host: u8, port: u16, join: &str, flags: &[&str
 async fn three_commands_make_a_cluster_that_survives_any_of_them() {
     let mut world = World::new();
     let mut nodes = nodes(&mut world, 3, &["--shards", "3"]).await;
-    until("each node leads one group", async || {
+    until("each node leads one shard", async || {
         let cluster = world.http.json(&format!("{}/cluster", nodes[0].url)).await;
         let groups = cluster["groups"].as_array().expect("groups");
         let mut leaders: Vec<_> =
@@ -185,7 +185,7 @@ async fn a_node_is_not_ready_while_its_replicas_do_not_hear_their_leader() {
     .await;
     drop(link);
     until("the last node is not ready", async || match world.http.ready(&nodes[2].url).await {
-        Err(reason) if reason.contains("has not followed the group's leader") => Ok(()),
+        Err(reason) if reason.contains("has not followed the shard's leader") => Ok(()),
         other => Err(format!("{other:?}")),
     })
     .await;
@@ -231,7 +231,7 @@ async fn nodes_bring_more_groups_after_a_restart_with_more_shards() {
         cluster["problems"].as_array().expect("problems").clone()
     };
     let mut add = String::new();
-    until("the status says how to use the new group", async || {
+    until("the status says how to use the new shard", async || {
         let problems = problems().await;
         let mut cures = problems.iter().filter_map(|problem| problem["cure"].as_str());
         let command = cures.find_map(|cure| cure.split('`').nth(1));
@@ -241,7 +241,7 @@ async fn nodes_bring_more_groups_after_a_restart_with_more_shards() {
     .await;
     let args: Vec<&str> = add.split(' ').skip(1).collect();
     world.sage(&url, &args).await.exited(0);
-    until("the group is used", async || match &problems().await[..] {
+    until("the shard is used", async || match &problems().await[..] {
         [] => Ok(()),
         problems => Err(format!("{problems:?}")),
     })
@@ -302,14 +302,14 @@ async fn nodes_join_leave_and_replace_each_other_while_the_cluster_serves() {
 
     // Leadership moves, and a leader can leave.
     world.sage(&url, &["member", "lead", fifth]).await.exited(0);
-    until("the last node leads both groups", async || {
+    until("the last node leads both shards", async || {
         let leaders = members(&world, &url).await;
         let leaders = leaders.into_iter().filter(|(_, role)| role == "leader");
         let leaders = hosts(leaders.collect());
         if leaders == ["127.0.0.5"; 2] { Ok(()) } else { Err(format!("{leaders:?}")) }
     })
     .await;
-    let second = ["member", "remove", fifth, "--group", "shard-2"];
+    let second = ["member", "remove", fifth, "--shard", "shard-2"];
     assert_eq!(world.sage(&url, &second).await.exited(0), "done: shard-2\n");
     assert_eq!(hosts(members(&world, &url).await), expected.concat()[..7]);
     world.sage(&url, &second).await.exited(1);
@@ -321,7 +321,7 @@ async fn nodes_join_leave_and_replace_each_other_while_the_cluster_serves() {
     nodes[0].start().expect("the node can be started");
     until("the node says that its --join is outdated", async || {
         let log = std::fs::read_to_string(nodes[0].launch.log()).expect("a log");
-        if log.contains("lists other members than the group has") { Ok(()) } else { Err(log) }
+        if log.contains("lists other members than the shard has") { Ok(()) } else { Err(log) }
     })
     .await;
     let fourth = &nodes[3].url;

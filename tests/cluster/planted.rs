@@ -195,7 +195,7 @@ mod on {
             foreign += u32::from(world.http.put(two.url(0), &key, "value").await.status == 421);
             world.http.put(one.url(0), &key, "value").await.expect(200);
         }
-        assert!((1..20).contains(&foreign), "{foreign} of 20 keys are the first group's");
+        assert!((1..20).contains(&foreign), "{foreign} of 20 keys are the first shard's");
     }
 
     #[tokio::test]

@@ -89,7 +89,7 @@ async fn all_coordinators_agree_on_the_documented_ring() {
     assert_eq!(
         (status.keys, status.epoch, status.cluster),
         (0, 0, None),
-        "the foreign group is unused"
+        "the foreign shard is unused"
     );
 }
 
@@ -121,7 +121,7 @@ async fn a_shard_refuses_a_key_it_does_not_own() {
     for group in &groups {
         keys += group.status(0).await.expect("a status").keys;
     }
-    assert_eq!(keys, 30, "each key is in one group");
+    assert_eq!(keys, 30, "each key is in one shard");
 }
 
 #[tokio::test]
@@ -172,7 +172,7 @@ async fn a_group_that_holds_keys_of_another_is_not_claimed() {
     coordinator.start().expect("the coordinator can be started");
     until("the coordinator gives the reason", async || {
         match world.http.ready(&coordinator.url).await {
-            Ok(()) => panic!("it claimed a group that holds keys of another"),
+            Ok(()) => panic!("it claimed a shard that holds keys of another"),
             Err(reason) if reason.contains("keys") => Ok(()),
             Err(reason) => Err(reason),
         }
@@ -181,7 +181,7 @@ async fn a_group_that_holds_keys_of_another_is_not_claimed() {
     for number in 0..40 {
         world.http.get(red.url(0), &format!("key-{number}")).await.expect(200);
     }
-    until("the claim on the other group is released", async || {
+    until("the claim on the other shard is released", async || {
         let status = green.status(0).await?;
         if status.epoch == 0 { Ok(()) } else { Err(format!("{status:?}")) }
     })

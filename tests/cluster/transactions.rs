@@ -210,7 +210,7 @@ async fn a_killed_coordinator_leaves_no_key_locked() {
         while fetch(transfer.try_clone().expect("the body is no stream")).await.is_ok() {}
     });
     // Only a prepared transaction blocks readers.
-    until("the other group has prepared, and waits for a decision", async || {
+    until("the other shard has prepared, and waits for a decision", async || {
         decides.signal(0, Signal::STOP);
         let got = http.get(url, &format!("{}&timeout=300ms", keys[1])).await.check(503);
         if got.is_err() {

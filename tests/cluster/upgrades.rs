@@ -61,7 +61,7 @@ async fn nodes_are_upgraded_and_downgraded_without_a_failed_request() {
     }
     assert_eq!(levels(&world, &nodes[0].url).await, [2; 6]);
     let done = world.sage(&nodes[0].url, &["cluster", "finalize"]).await.exited(0);
-    assert!(done.starts_with("done: all groups use version 3"), "{done}");
+    assert!(done.starts_with("done: all shards use version 3"), "{done}");
     writers.until_more(100).await;
     until("each replica knows that the upgrade is final", async || {
         let levels = levels(&world, &nodes[0].url).await;

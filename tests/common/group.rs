@@ -126,7 +126,7 @@ impl Group {
 
     /// Waits until a replica leads. If two claim to lead, the one with the higher term does.
     pub(crate) async fn leader(&self) -> usize {
-        until("the group has a leader", async || {
+        until("the shard has a leader", async || {
             let mut leaders = Vec::new();
             for at in 0..self.nodes.len() {
                 let status = self.status(at).await.ok();

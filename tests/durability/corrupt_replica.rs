@@ -39,7 +39,7 @@ const WATCHED: Duration = Duration::from_secs(3);
 /// Waits until a replica has reported corruption for some seconds. It must refuse all requests.
 async fn until_corrupt(group: &Group, at: usize) {
     let (http, url, start) = (&group.http, group.url(at), Instant::now());
-    until("the replica waits for its group", async || {
+    until("the replica waits for its shard", async || {
         let reason = http.ready(url).await.err().unwrap_or_default();
         let log = group.log(at);
         let waits = reason.contains("corrupt") && log.contains("waiting=");

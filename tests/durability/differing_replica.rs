@@ -43,7 +43,7 @@ async fn a_replica_whose_state_differs_rejoins_with_the_state_of_the_others() {
     // It is killed before it can discard its data, and must not return as if nothing had happened.
     group.kill(0);
     assert!(group.data(0).join("QUARANTINED").exists(), "the verdict was not written to disk");
-    assert!(!group.data(0).join("wal.corrupt-1").exists(), "the group may need the data");
+    assert!(!group.data(0).join("wal.corrupt-1").exists(), "the shard may need the data");
     // The other replicas exchange their results, so at least one of them knows.
     let witness = until("another replica reports the difference", async || {
         for at in [1, 2] {

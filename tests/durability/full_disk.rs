@@ -143,7 +143,7 @@ async fn a_follower_on_a_full_disk_exits_and_catches_up_when_the_disk_has_capaci
     group.until_ready().await;
     let before = group.status(FOLLOWER).await.expect("a status");
     let leader = group.url(group.leader().await).to_owned();
-    assert_ne!(leader, group.url(FOLLOWER), "the first replica founds the group and leads it");
+    assert_ne!(leader, group.url(FOLLOWER), "the first replica founds the shard and leads it");
     let ballast = group.data(FOLLOWER).join("ballast");
     fill_up(&ballast);
     let value = "x".repeat(1 << 20);

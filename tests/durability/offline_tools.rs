@@ -235,5 +235,5 @@ async fn the_first_member_of_a_group_that_has_grown_is_not_repaired() {
     assert_eq!(report["members"].as_array().map(Vec::len), Some(2), "{report}");
     let keep = report["loss"]["keep"].to_string();
     let repair = ["repair", text(&data), "--lose-after", &keep];
-    world.sage("", &repair).await.refused(&["its group has 2 members"]);
+    world.sage("", &repair).await.refused(&["its shard has 2 members"]);
 }

@@ -206,7 +206,7 @@ async fn the_page_shows_killed_servers_and_misses_no_change() {
     browser.until_shows("#watch-state", "21 changes").await;
 
     browser.click("#to-cluster").await;
-    browser.until_shows("#problems", "Group red has lost redundancy").await;
+    browser.until_shows("#problems", "Shard red has lost redundancy").await;
     browser.until_shows(".missing", &group.url(old).replace("http://", "")).await;
     browser.until_shows(".leader", &group.url(new).replace("http://", "")).await;
     group.start(old);

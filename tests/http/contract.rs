@@ -203,12 +203,12 @@ async fn a_reply_of_the_wrong_kind_is_an_error() {
 
 #[tokio::test]
 async fn a_server_that_is_not_ready_gives_the_reason() {
-    let fake = Fake::Fails(Error::unavailable("the group has not formed"));
+    let fake = Fake::Fails(Error::unavailable("the shard has not formed"));
     let http = Http::new();
     let coordinator = Server::coordinator(fake.clone()).await;
     for url in [&Server::shard(fake).await.url, &coordinator.url] {
         let ready = http.call("GET", &format!("{url}/ready"), "").await.expect(503);
-        assert_eq!(ready.json(), json!({"ready": false, "reason": "the group has not formed"}));
+        assert_eq!(ready.json(), json!({"ready": false, "reason": "the shard has not formed"}));
         assert_eq!(ready.header("retry-after"), Some("1"));
         http.call("GET", &format!("{url}/health"), "").await.expect(200);
     }

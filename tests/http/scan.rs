@@ -97,7 +97,7 @@ async fn a_prefix_is_deleted_while_a_leader_dies_and_each_key_counts_once() {
     };
     let (of_red, of_green) = (keys(red.url(0)).await, keys(green.url(0)).await);
     for url in red.urls() {
-        assert_eq!(keys(&url).await, of_red, "a replica lists the keys of its group");
+        assert_eq!(keys(&url).await, of_red, "a replica lists the keys of its shard");
     }
     assert_eq!(of_red.len() + of_green.len(), STAY + 1);
 

@@ -93,7 +93,7 @@ async fn a_coordinator_starts_from_any_members_while_others_are_down() {
     for shards in lists {
         let mut coordinator = world.coordinator(shards);
         world.start(&mut coordinator).await;
-        until("both groups accept writes", async || {
+        until("both shards accept writes", async || {
             for number in 0..20 {
                 let key = format!("key-{number}");
                 world.http.put(&coordinator.url, &key, "v").await.check(200)?;

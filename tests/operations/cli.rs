@@ -194,7 +194,7 @@ async fn status_and_route_show_the_cluster_and_groups_without_a_leader() {
     let text = run(&["route", "k"]).await.exited(0);
     assert!(text.contains(route["shard"].as_str().expect("a name")), "{text}");
     let table = run(&["status"]).await.exited(0);
-    for needle in ["GROUP  REPLICA", "leader", "red", "green", red.url(0), green.url(0)] {
+    for needle in ["SHARD  REPLICA", "leader", "red", "green", red.url(0), green.url(0)] {
         assert!(table.contains(needle), "{needle}: {table}");
     }
     let status = run(&["status", "-o", "json"]).await.json(0);

@@ -32,7 +32,7 @@ async fn ctrl_c_stops_it_and_a_second_start_finds_the_data() {
     let cluster = world.http.json(&format!("{}/cluster", node.url)).await;
     let groups = cluster["groups"].as_array().expect("groups").iter();
     let members: Vec<_> = groups.map(|group| group["members"].as_array().map(Vec::len)).collect();
-    assert_eq!(members, [Some(3)], "one group is the default: {cluster}");
+    assert_eq!(members, [Some(3)], "one shard is the default: {cluster}");
     for key in 0..20 {
         world.http.put(&node.url, &key.to_string(), "kept").await.expect(200);
     }

@@ -81,7 +81,7 @@ async fn a_replica_with_the_data_of_another_group_does_not_join_and_says_so() {
     group.start(follower);
     until("the log gives the reason", async || {
         let log = group.log(follower);
-        let is_named = log.contains("the data directory belongs to another group");
+        let is_named = log.contains("the data directory belongs to another shard");
         if is_named { Ok(()) } else { Err(log) }
     })
     .await;

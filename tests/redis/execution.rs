@@ -68,7 +68,7 @@ pub(crate) async fn pair(world: &World, url: &str, prefix: &str) -> [String; 2] 
     };
     let first = format!("{prefix}0");
     let own = group(&first).await;
-    assert!(!own.is_null(), "the route names no group");
+    assert!(!own.is_null(), "the route names no shard");
     for key in (1..40).map(|number| format!("{prefix}{number}")) {
         if group(&key).await != own {
             return [first, key];

@@ -125,7 +125,7 @@ async fn nodes_differ_in_their_roles_their_client_ids_and_their_load() {
     for id in ids {
         assert_eq!(clients[1][0].call(&format!("CLIENT TRACKING ON REDIRECT {id}")), "ERR");
     }
-    until("the busy group is called hot", async || {
+    until("the busy shard is called hot", async || {
         (0..500).for_each(|_| clients[0][0].send("INCR c"));
         (0..500).for_each(|_| drop(clients[0][0].next()));
         let status = world.sage(&nodes[0].url, &["status"]).await.stdout;
@@ -152,5 +152,5 @@ async fn a_sha256_ring_of_several_groups_refuses_cluster_ports() {
     let node = format!(
         "exec sage node --port {port} --data node --shards 2 --moved --redis-cluster-port {first}"
     );
-    world.shell("", &node).await.refused(&["--redis-cluster-port needs slots", "2 groups"]);
+    world.shell("", &node).await.refused(&["--redis-cluster-port needs slots", "2 shards"]);
 }

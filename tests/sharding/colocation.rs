@@ -19,7 +19,7 @@ async fn a_suggested_rule_keeps_each_queue_in_one_group() {
     let mut world = World::new();
     let dev = world.start_dev(2).await;
     let ring = async |args: &[&str]| world.sage(&dev.url, &[&["ring"], args].concat()).await;
-    ring(&["colocate", "bull:*:"]).await.refused(&["2 groups", "only while it has one"]);
+    ring(&["colocate", "bull:*:"]).await.refused(&["2 shards", "only while it has one"]);
     ring(&["colocate", "bull:*"]).await.refused(&["text must follow"]);
     assert_eq!(ring(&["status", "-o", "json"]).await.json(0)["epoch"], 1);
 

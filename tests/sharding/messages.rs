@@ -47,7 +47,7 @@ async fn a_group_that_is_down_delays_only_its_own_messages() {
         channels.insert(group_of(&world, &coordinator.url, &channel.to_string()).await, channel);
     }
     let [home, other] = channels.into_values().collect::<Vec<_>>()[..] else {
-        panic!("two groups")
+        panic!("two shards")
     };
     let (mut publisher, mut subscriber) = (connect(&coordinator.url), connect(&coordinator.url));
     publisher.call(&format!("SPUBLISH {home} before"));
@@ -58,7 +58,7 @@ async fn a_group_that_is_down_delays_only_its_own_messages() {
     assert_eq!(subscriber.call(&format!("SSUBSCRIBE {other}")), format!("ssubscribe {other} 2"));
     assert_eq!(publisher.call(&format!("SPUBLISH {other} during")), "1");
     assert_eq!(subscriber.next(), format!("smessage {other} during"));
-    until("a message without a key finds a group", async || {
+    until("a message without a key finds a shard", async || {
         let reply = connect(&coordinator.url).call("PUBLISH unheard during");
         if reply == "0" { Ok(()) } else { Err(reply) }
     })
@@ -66,7 +66,7 @@ async fn a_group_that_is_down_delays_only_its_own_messages() {
 
     groups[1].start(0);
     world.until_ready(&coordinator.url).await;
-    until("the coordinator reaches the group", async || {
+    until("the coordinator reaches the shard", async || {
         let reply = publisher.call(&format!("SPUBLISH {home} after"));
         if reply == "1" { Ok(()) } else { Err(reply) }
     })

@@ -84,7 +84,7 @@ fn if_unknown(outcome: WriteOutcome) -> &'static str {
     }
 }
 
-/// Whether an error code is the group's own decision about a write.
+/// Whether an error code is the shard's own decision about a write.
 pub(super) fn is_final(code: &str) -> bool {
     Code::parse(code).is_some_and(Code::is_from_state)
 }
@@ -102,7 +102,7 @@ impl ClientError {
         }
     }
 
-    /// Whether this is the group's own decision about a write. With an idempotency key, it applies
+    /// Whether this is the shard's own decision about a write. With an idempotency key, it applies
     /// to every attempt.
     pub fn is_final(&self) -> bool {
         matches!(self, Self::Api { code, .. } if is_final(code))

@@ -83,7 +83,7 @@ const CLIENT_IDLE_CONNECTIONS_MAX: usize = 1024;
 /// server's response arrives in time.
 const CLIENT_MARGIN: Duration = Duration::from_millis(200);
 
-/// A client of one cluster or one group. Clones share its connections.
+/// A client of one cluster or one shard. Clones share its connections.
 #[derive(Clone, Debug)]
 pub struct Client {
     http: reqwest::Client,
@@ -91,7 +91,7 @@ pub struct Client {
     /// The index of the server that responded last.
     preferred: Arc<AtomicUsize>,
     timeout: Duration,
-    /// The newest position of each group that this session has seen.
+    /// The newest position of each shard that this session has seen.
     session: Option<Arc<Positions>>,
     token: Option<AuthToken>,
 }
@@ -117,7 +117,7 @@ pub struct ReadOptions {
     /// The consistency level.
     pub consistency: Consistency,
     /// Positions that the replica must have applied, from [`WriteBody::index`]; at most one for
-    /// each group. Those of other groups are ignored.
+    /// each shard. Those of other shards are ignored.
     pub at_least: Vec<GroupIndex>,
 }
 
@@ -153,7 +153,7 @@ impl HttpRequest {
 
 impl Client {
     /// A client of the servers at `urls`, each `http://host:port`: coordinators, or replicas of one
-    /// group. It connects when it is first used.
+    /// shard. It connects when it is first used.
     pub fn new<I>(urls: I) -> Result<Self, ClientError>
     where
         I: IntoIterator<Item: AsRef<str>>,
@@ -330,17 +330,17 @@ impl Client {
         }
     }
 
-    /// Returns the group of a key. Needs a coordinator.
+    /// Returns the shard of a key. Needs a coordinator.
     pub async fn route(&self, key: &str) -> Result<RouteBody, ClientError> {
         self.send(HttpRequest::get(PATH_ROUTE, [("key", key)])).await?.body()
     }
 
-    /// Returns the state of all groups and replicas. Needs a coordinator.
+    /// Returns the state of all shards and replicas. Needs a coordinator.
     pub async fn cluster(&self) -> Result<ClusterBody, ClientError> {
         self.read(PATH_CLUSTER).await
     }
 
-    /// Returns the state of a replica and its group. Needs a replica.
+    /// Returns the state of a replica and its shard. Needs a replica.
     pub async fn status(&self) -> Result<ReplicaStatus, ClientError> {
         self.read(PATH_STATUS).await
     }

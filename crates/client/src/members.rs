@@ -8,14 +8,14 @@ use sagedb_types::http::ring::{RingBody, RingChange};
 use sagedb_types::http::{PATH_MEMBERS, PATH_RING};
 
 impl Client {
-    /// The members of all groups; those of one group if the server is a replica.
+    /// The members of all shards; those of one shard if the server is a replica.
     pub async fn members(&self) -> Result<Vec<MemberBody>, ClientError> {
         let body = self.send(HttpRequest::get(PATH_MEMBERS, [])).await?.body::<MembersBody>();
         body.map(|body| body.members)
     }
 
     /// Executes the next step of a membership change. Repeat it until [`ChangeBody::done`]. The URL
-    /// of a node means its replica in each group, unless `group` names one.
+    /// of a node means its replica in each shard, unless `group` names one.
     pub async fn change_members(
         &self,
         change: &MemberChange,
@@ -39,12 +39,12 @@ impl Client {
         self.send(request).await?.body()
     }
 
-    /// The groups of the ring, and keys that move between them.
+    /// The shards of the ring, and keys that move between them.
     pub async fn ring(&self) -> Result<RingBody, ClientError> {
         self.send(HttpRequest::get(PATH_RING, [])).await?.body()
     }
 
-    /// Changes the groups that the ring should have. Rebalancing is automatic: [`Self::ring`] shows
+    /// Changes the shards that the ring should have. Rebalancing is automatic: [`Self::ring`] shows
     /// its progress.
     pub async fn change_ring(&self, change: &RingChange) -> Result<RingBody, ClientError> {
         let query = match change {

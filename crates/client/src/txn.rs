@@ -25,7 +25,7 @@ pub struct TxnAnswer {
     pub succeeded: bool,
     /// The result of each operation, in order.
     pub results: Vec<OpAnswer>,
-    /// The log position in the group that decided the transaction. It increases from one
+    /// The log position in the shard that decided the transaction. It increases from one
     /// transaction on the same keys to the next.
     pub version: Index,
 }
@@ -63,7 +63,7 @@ impl Client {
         self.run(PATH_TXN, TxnBody::of(compare, then, otherwise), idempotency_key).await
     }
 
-    /// Applies each operation independently, with one round trip per group. Operations of one group
+    /// Applies each operation independently, with one round trip per shard. Operations of one shard
     /// are applied together.
     pub async fn batch(
         &self,

@@ -29,7 +29,7 @@ const WATCH_RETRY_MAX: Duration = Duration::from_secs(2);
 pub struct WatchOptions {
     /// Which keys to watch: those of any of these.
     pub keys: Vec<Watched>,
-    /// Start after this position: the id of an event, or [`WriteBody::index`], one for each group
+    /// Start after this position: the id of an event, or [`WriteBody::index`], one for each shard
     /// that is watched. By default the watch starts now.
     ///
     /// [`WriteBody::index`]: sagedb_types::http::WriteBody::index
@@ -116,7 +116,7 @@ type Progress = (String, Option<WatchEvent>);
 
 impl Client {
     /// Watches keys. The watch returns every change that is acknowledged from now on exactly once.
-    /// The changes of one group are in order.
+    /// The changes of one shard are in order.
     ///
     /// ```no_run
     /// # use sagedb_client::{Client, ClientError, WatchOptions, Watched};

@@ -52,24 +52,24 @@ codes! {
     KeyNotFound = "key_not_found", 404, "the key has no value whose time to live could be changed";
     MethodNotAllowed = "method_not_allowed", 405, "the path does not support this method; `Allow` lists those it supports";
     NotAnInteger = "not_an_integer", 409, "the value is not an integer of 64 bits, or the sum would not be";
-    ChangeRefused = "change_refused", 409, "the members of a group can't be changed in this way";
+    ChangeRefused = "change_refused", 409, "the members of a shard can't be changed in this way";
     Compacted = "compacted", 410, "the changes since that position are no longer kept; `oldest` is the oldest position at which a watch can begin";
     VersionMismatch = "version_mismatch", 412, "the condition of the write did not hold; `version` is the key's version, if it has a value";
     KeyTooLarge = "key_too_large", 413, "a key, or a limit of a range of keys, is too long";
     ValueTooLarge = "value_too_large", 413, "the value or the body is too long";
     AnswerTooLarge = "answer_too_large", 413, "the values to read are too long for one response";
     UnsupportedMediaType = "unsupported_media_type", 415, "the body is encoded, is a form with files, or is text that is not UTF-8";
-    WrongShard = "wrong_shard", 421, "a replica was asked for a key that its group does not own; `epoch` is the epoch of the group's claim";
+    WrongShard = "wrong_shard", 421, "a replica was asked for a key that its shard does not own; `epoch` is the epoch of the shard's claim";
     IdempotencyKeyReused = "idempotency_key_reused", 422, "the idempotency key was used for another write";
     UpgradeRequired = "upgrade_required", 426, "the path is for processes of the cluster, which use another protocol";
     TooManyAttempts = "too_many_attempts", 429, "too many wrong tokens came from this address";
     Unavailable = "unavailable", 503, "the request can't be served now and was not executed";
-    NoLeader = "no_leader", 503, "the group has no leader now; the request was not executed";
+    NoLeader = "no_leader", 503, "the shard has no leader now; the request was not executed";
     Overloaded = "overloaded", 503, "a queue is full; the request was not executed";
     OutcomeUnknown = "outcome_unknown", 504, "the write was sent; it may or may not take effect";
-    AnswerNotKept = "answer_not_kept", 504, "the transaction or batch was sent before, and its result is no longer known: it was too long to remember, or keys have moved between groups since";
+    AnswerNotKept = "answer_not_kept", 504, "the transaction or batch was sent before, and its result is no longer known: it was too long to remember, or keys have moved between shards since";
     OutOfMemoryBudget = "out_of_memory_budget", 507, "the leader uses more memory than `--max-memory`; reads and deletes still work";
-    DiskFull = "disk_full", 507, "the group's disks are nearly full; reads and deletes still work";
+    DiskFull = "disk_full", 507, "the shard's disks are nearly full; reads and deletes still work";
 }
 
 impl Code {

@@ -40,7 +40,7 @@ pub enum Space {
     },
     /// The leader's disk.
     #[error(
-        "the group's disks are nearly full: less than --min-free-disk is free; delete files or add space"
+        "the shard's disks are nearly full: less than --min-free-disk is free; delete files or add space"
     )]
     Disk,
 }
@@ -68,7 +68,7 @@ pub enum Decline {
     AnswerNotKept,
     /// `504`: the group remembers parts of a batch, but not these.
     #[error(
-        "the result is no longer known: keys have moved between groups since the batch was first sent, or its idempotency key was used for another one"
+        "the result is no longer known: keys have moved between shards since the batch was first sent, or its idempotency key was used for another one"
     )]
     Regrouped,
     /// `421`: the group does not own a key.
@@ -202,7 +202,7 @@ pub enum Error {
     },
     /// `503`: the keys of a transaction or batch belong to several groups. The coordinator then
     /// splits the request by group, so clients get this error only after the deadline.
-    #[error("keys are moving between groups; try again")]
+    #[error("keys are moving between shards; try again")]
     CrossShard,
     /// `503`: the session is not open in the group. Clients never get this error, because the
     /// coordinator opens another session.
@@ -217,7 +217,7 @@ pub enum Error {
         oldest: String,
     },
     /// `503`: a read asks for a position that the group has not reached.
-    #[error("the group has no entry {index} yet")]
+    #[error("the shard has no entry {index} yet")]
     NotReached {
         /// The position.
         index: Index,

@@ -20,7 +20,7 @@ function showCluster({ groups, problems }) {
   const replicas = groups.reduce((sum, group) => sum + group.members.length, 0);
   const critical = problems.filter(({ severity }) => severity === "critical").length;
   const state = critical ? "critical" : problems.length ? "warning" : "good";
-  const size = `${plural(groups.length, "group")}, ${plural(replicas, "replica")}`;
+  const size = `${plural(groups.length, "shard")}, ${plural(replicas, "replica")}`;
   const summary = problems.length ? plural(problems.length, "problem") : "All is well";
   byId("health").className = state;
   show(byId("health"), summary, element("small", {}, size + archiveAge(groups)));
@@ -53,7 +53,7 @@ function problemItem({ severity, text, cure }) {
 
 /** One row for each group. Hot groups come first. */
 function groupTable(groups) {
-  const columns = ["Group", "Leader", "Replicas up", "Keys", "Memory", "Load"];
+  const columns = ["Shard", "Leader", "Replicas up", "Keys", "Memory", "Load"];
   const head = columns.map((name) => element("th", { scope: "col" }, name));
   const rows = groups.toSorted((a, b) => b.hot - a.hot).map(groupRow);
   return element(

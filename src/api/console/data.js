@@ -11,7 +11,7 @@ const SEARCH_REQUESTS_MAX = 50;
 /** The part of a value that the list shows, in characters. */
 const PREVIEW_CHARS = 200;
 
-const STALE = "This may be outdated, because a group has lost its majority.";
+const STALE = "This may be outdated, because a shard has lost its majority.";
 
 /** The keys that are shown, and the cursor of the next page. */
 const list = { db: 0, prefix: null, items: null, cursor: null, requests: 0 };

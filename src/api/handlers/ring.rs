@@ -52,7 +52,7 @@ fn requested_change(call: &ApiCall) -> Result<RingChange, Error> {
             urls.map(RingChange::Add).map_err(|error| error.to_string())
         }
         // Probably a variable that was not set.
-        "remove" if value.is_empty() => Err("it must name a group".into()),
+        "remove" if value.is_empty() => Err("it must name a shard".into()),
         "remove" => Ok(RingChange::Remove(value.to_owned())),
         "partitioner" if value == "slots" => Ok(RingChange::UseSlots),
         "partitioner" => Err("a ring can switch only to slots".into()),

@@ -102,7 +102,7 @@ fn since(query: &QueryParams, headers: &HeaderMap) -> Result<Option<Since>, Erro
     if let Some(resume) = Resume::parse(text.as_bytes()) {
         return Ok(Some(Since::Resume(resume)));
     }
-    let expected = "expected the id of an event, or <group>:<index> as in x-sage-index";
+    let expected = "expected the id of an event, or <shard>:<index> as in x-sage-index";
     let indexes = positions(name, text, GROUPS_MAX).map_err(|_| invalid(name, expected))?;
     Ok(Some(Since::Indexes(indexes)))
 }

@@ -190,7 +190,7 @@ fn schemas() -> Json {
     let mut schemas = json!(Derived::openapi())["components"]["schemas"].take();
     let results = json!({"type": "array", "items": reference("Result")});
     let version = json!({"type": "integer", "minimum": 0, "maximum": VERSION_MAX,
-        "description": "the position of the transaction in the log of one of its groups"});
+        "description": "the position of the transaction in the log of one of its shards"});
     let succeeded = json!({"type": "boolean", "description": "whether all conditions held"});
     let status =
         json!({"type": "integer", "description": "the status of the same request on its own"});

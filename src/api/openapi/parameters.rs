@@ -44,10 +44,10 @@ static QUERY: LazyLock<Json> = LazyLock::new(|| {
         "all": [flag, "Delete all keys; can't be combined with a prefix."],
         "reverse": [flag, "List the keys in descending order."],
         "keys_only": [flag, "Leave out the values."],
-        "force": [flag, "Remove a replica although the group does not survive another failure then."],
-        "finalize": [flag, "Let the groups use the protocol that all of their members support."],
+        "force": [flag, "Remove a replica although the shard does not survive another failure then."],
+        "finalize": [flag, "Let the shards use the protocol that all of their members support."],
         "since": [text(&format!("([A-Za-z0-9_-]*|{POSITIONS})")),
-            "The id of an event, or a position of each group as in `X-Sage-Index`. The stream \
+            "The id of an event, or a position of each shard as in `X-Sage-Index`. The stream \
              starts with the changes after it; without it, with new changes."],
         "timeout": [with(text(DURATION), "default", format!("{timeout}s")),
             format!("The time limit of the request, at most {timeout_max}s.")],
@@ -72,11 +72,11 @@ static QUERY: LazyLock<Json> = LazyLock::new(|| {
         "add": [text(URL), "The node or replica to add."],
         "remove": [text(URL), "The node or replica to remove."],
         "lead": [text(URL), "The node or replica to lead."],
-        "group": [text(".*"), "The only group to change. URLs are those of its replicas."],
+        "group": [text(".*"), "The only shard to change. URLs are those of its replicas."],
         PATH_RING: {
             "add": [text(&format!("{URL}(,{URL})*")),
-                "The URL of any replica of each new group, separated by commas."],
-            "remove": [text(".+"), "The name of the group to remove."],
+                "The URL of any replica of each new shard, separated by commas."],
+            "remove": [text(".+"), "The name of the shard to remove."],
             "partitioner": [text("slots"), "Switches to the slots of Redis Cluster."],
             "colocate": [text(".+"), "A colocation rule to add, such as `bull:*:`."],
             "uncolocate": [text(".+"), "A colocation rule to remove."],
@@ -98,7 +98,7 @@ static REQUEST_HEADERS: LazyLock<Json> = LazyLock::new(|| {
             "A name for the write. If it is sent again under this name within {minutes} minutes, it \
              takes effect once, and returns the first response again.")],
         "X-Sage-Min-Index": [POSITIONS, format!(
-            "Positions as in `X-Sage-Index`, one of each group, at most {MIN_INDEXES_MAX}. The read \
+            "Positions as in `X-Sage-Index`, one of each shard, at most {MIN_INDEXES_MAX}. The read \
              sees at least the state at these positions.")],
         "Last-Event-ID": [format!("([A-Za-z0-9_-]*|{POSITIONS})"),
             "The same as `since`, and overrides it. Browsers send it when they reconnect."],
@@ -110,7 +110,7 @@ static RESPONSE_HEADERS: LazyLock<Json> = LazyLock::new(|| {
     let (string, number) = (json!({"type": "string"}), json!({"type": "integer", "minimum": 0}));
     json!({
         "ETag": [text(r#""[0-9]+""#), "The version of the key."],
-        "X-Sage-Index": [text(POSITIONS), "`<group>:<index>` of the state that was read or written."],
+        "X-Sage-Index": [text(POSITIONS), "`<shard>:<index>` of the state that was read or written."],
         "X-Sage-Lag": [text("([0-9]+|unknown)"),
             "For stale reads: the most that the state lags behind, in milliseconds."],
         "X-Sage-Ts": [number,

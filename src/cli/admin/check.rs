@@ -43,7 +43,7 @@ fn show(report: &CheckReport) -> String {
     let vote = log.vote.map(|vote| format!("term {}, {}", vote.term, vote.node));
     let mut rows = vec![
         ("node", or_dash(report.node)),
-        ("group", or_dash((!group.is_empty()).then(|| group.join(" ")))),
+        ("shard", or_dash((!group.is_empty()).then(|| group.join(" ")))),
         ("members", or_dash(members)),
         ("log", format!("{} segments, {}", log.segments, show_bytes(log.bytes))),
         ("first", or_dash(log.first)),
@@ -76,13 +76,13 @@ fn show_id(id: Option<LogId>) -> String {
     or_dash(id.map(|id| format!("entry {} of term {}", id.index, id.term)))
 }
 
-/// Accept the loss of corrupt data in a group of one
+/// Accept the loss of corrupt data in a shard of one
 ///
 /// The replica must not be running. Everything after --lose-after is lost: pass the entry that
 /// `sage check` shows. The corrupt files are moved aside, not deleted.
 #[derive(Args, Debug)]
 #[command(after_help = "\
-Example: the only replica of a group, without a backup
+Example: the only replica of a shard, without a backup
   sage check ./data
   sage repair ./data --lose-after 1041")]
 pub(crate) struct RepairArgs {

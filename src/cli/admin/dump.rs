@@ -171,7 +171,7 @@ fn show_part(part: &SnapshotElement<'_>) -> String {
     match part {
         SnapshotElement::Header(head) => {
             let last = head.last.map_or_else(|| "nothing".into(), |last| format!("entry {last}"));
-            let name = head.group.as_ref().map_or("no group", |(_, name)| name);
+            let name = head.group.as_ref().map_or("no shard", |(_, name)| name);
             let (keys, bytes) = (head.keys, show_bytes(head.bytes));
             format!("{name} up to {last}: {keys} keys, {bytes}")
         }

@@ -19,9 +19,9 @@ use crate::types::url::node_of;
 /// The pause between two steps of a change.
 const PAUSE: Duration = Duration::from_millis(200);
 
-/// List and change the members of groups
+/// List and change the members of shards
 ///
-/// URL is a node, which has a replica of each group, or a single replica. A command that is
+/// URL is a node, which has a replica of each shard, or a single replica. A command that is
 /// interrupted can be repeated: it goes on where the change is.
 #[derive(Args, Debug)]
 #[command(after_help = "\
@@ -42,14 +42,14 @@ enum MemberCommand {
     Lead(LeadArgs),
 }
 
-/// Show who is in which group
+/// Show who is in which shard
 #[derive(Args, Debug)]
 struct ListArgs {
     #[command(flatten)]
     remote: RemoteArgs,
 }
 
-/// Add a replica to its group. It gets a vote when it has all data
+/// Add a replica to its shard. It gets a vote when it has all data
 #[derive(Args, Debug)]
 struct MemberAddArgs {
     /// The new node or replica. It must run, with an empty data directory
@@ -59,13 +59,13 @@ struct MemberAddArgs {
     change: ChangeArgs,
 }
 
-/// Take a replica out of its group. A leader hands over first
+/// Take a replica out of its shard. A leader hands over first
 #[derive(Args, Debug)]
 struct MemberRemoveArgs {
     /// The node or replica that leaves
     #[arg(value_name = "URL")]
     old: String,
-    /// Remove the replica even if the group could not survive another failure afterwards
+    /// Remove the replica even if the shard could not survive another failure afterwards
     #[arg(long)]
     force: bool,
     #[command(flatten)]
@@ -83,7 +83,7 @@ struct ReplaceArgs {
     change: ChangeArgs,
 }
 
-/// Let a replica lead its group
+/// Let a replica lead its shard
 #[derive(Args, Debug)]
 struct LeadArgs {
     /// The node or replica
@@ -96,14 +96,14 @@ struct LeadArgs {
 /// What all changes have in common.
 #[derive(Args, Debug)]
 struct ChangeArgs {
-    /// Change only this group
-    #[arg(long, value_name = "NAME")]
+    /// Change only this shard
+    #[arg(long = "shard", alias = "group", value_name = "NAME")]
     group: Option<String>,
     #[command(flatten)]
     remote: RemoteArgs,
 }
 
-/// Change all groups at once
+/// Change all shards at once
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Example: end an upgrade, once all nodes run the new version
@@ -138,10 +138,10 @@ impl ClusterArgs {
         let done = complete(&client, &MemberChange::Finalize, None, &remote).await?;
         format.print(&done, |_| {
             if is_done {
-                return format!("nothing to do: all groups use version {newest} of the protocol");
+                return format!("nothing to do: all shards use version {newest} of the protocol");
             }
             format!(
-                "done: all groups use version {newest} of the protocol, and older programs can't \
+                "done: all shards use version {newest} of the protocol, and older programs can't \
                  read their data any more"
             )
         })?;
@@ -205,7 +205,7 @@ fn is_member(members: &[MemberBody], url: &str) -> bool {
     members.iter().any(|member| member.url == url || member.url.starts_with(&below))
 }
 
-/// A warning if a new node has no replica of groups that share nodes with those that it has joined:
+/// A warning if a new node has no replica of shards that share nodes with those that it has joined:
 /// the node that it replaces may have left them before.
 fn left_out(members: &[MemberBody], new: &str) -> Option<String> {
     let mut groups: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
@@ -219,14 +219,14 @@ fn left_out(members: &[MemberBody], new: &str) -> Option<String> {
     let left_out: Vec<&str> = left_out.collect();
     (!left_out.is_empty()).then(|| {
         format!(
-            "{new} has no replica of {}, unlike nodes that it shares groups with; `sage member add \
+            "{new} has no replica of {}, unlike nodes that it shares shards with; `sage member add \
              {new}` adds it",
             left_out.join(", ")
         )
     })
 }
 
-/// A warning for each group with most of its replicas in one zone.
+/// A warning for each shard with most of its replicas in one zone.
 fn crowded(members: &[MemberBody]) -> Vec<String> {
     let mut groups: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
     for member in members.iter().filter(|member| member.role.is_some()) {
@@ -294,7 +294,7 @@ async fn list(remote: &RemoteArgs) -> anyhow::Result<ExitCode> {
     let members = remote.client()?.members().await?;
     remote.form.output.print(&members, |members| {
         let mut rows =
-            vec![["GROUP", "MEMBER", "ROLE", "LAG", "ZONE", "VERSION"].map(str::to_owned).to_vec()];
+            vec![["SHARD", "MEMBER", "ROLE", "LAG", "ZONE", "VERSION"].map(str::to_owned).to_vec()];
         rows.extend(members.iter().map(row));
         table(&rows)
     })?;

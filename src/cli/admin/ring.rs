@@ -21,13 +21,13 @@ const SUGGESTIONS_MAX: usize = 5;
 /// The polling interval during a change.
 const PAUSE: Duration = Duration::from_millis(500);
 
-/// Grow and shrink the ring of groups while it serves
+/// Grow and shrink the ring of shards while it serves
 ///
-/// A group that joins takes its share of the keys from all others. A group that leaves gives its
+/// A shard that joins takes its share of the keys from all others. A shard that leaves gives its
 /// keys to them. The ring goes on by itself if a command is interrupted.
 #[derive(Args, Debug)]
 #[command(after_help = "\
-Example: a fourth group, whose replicas run already
+Example: a fourth shard, whose replicas run already
   sage ring add http://m4:4101
   sage ring status --watch")]
 pub(crate) struct RingArgs {
@@ -44,14 +44,14 @@ enum RingCommand {
     UseSlots(RingUseSlotsArgs),
 }
 
-/// Keep keys with a common prefix in one group, without hash tags
+/// Keep keys with a common prefix in one shard, without hash tags
 ///
 /// The prefix that a rule matches becomes the hash tag of keys that have none. A * matches as few
-/// characters as possible. Rules change only while the ring has one group, and make it use slots.
+/// characters as possible. Rules change only while the ring has one shard, and make it use slots.
 /// `sage ring status` suggests some.
 #[derive(Args, Debug)]
 #[command(after_help = "\
-Example: each queue of BullMQ in one group
+Example: each queue of BullMQ in one shard
   sage ring colocate 'bull:*:'")]
 struct RingColocateArgs {
     /// The pattern of the prefix
@@ -63,14 +63,14 @@ struct RingColocateArgs {
     remote: RemoteArgs,
 }
 
-/// Switch a ring of one group from SHA-256 to the slots of Redis Cluster. No key moves
+/// Switch a ring of one shard from SHA-256 to the slots of Redis Cluster. No key moves
 #[derive(Args, Debug)]
 struct RingUseSlotsArgs {
     #[command(flatten)]
     remote: RemoteArgs,
 }
 
-/// Show what each group owns, and keys that move
+/// Show what each shard owns, and keys that move
 #[derive(Args, Debug)]
 struct RingStatusArgs {
     /// Show the state again every second, until Ctrl-C
@@ -80,20 +80,20 @@ struct RingStatusArgs {
     remote: RemoteArgs,
 }
 
-/// Add groups. They must have formed, and hold no keys
+/// Add shards. They must have formed, and hold no keys
 #[derive(Args, Debug)]
 struct RingAddArgs {
-    /// The URL of any replica of each new group
+    /// The URL of any replica of each new shard
     #[arg(value_name = "URL", required = true, value_delimiter = ',')]
     urls: Vec<String>,
     #[command(flatten)]
     remote: RemoteArgs,
 }
 
-/// Move all keys out of a group, and take it out of the ring
+/// Move all keys out of a shard, and take it out of the ring
 #[derive(Args, Debug)]
 struct RingRemoveArgs {
-    /// The name of the group
+    /// The name of the shard
     #[arg(value_name = "NAME")]
     group: String,
     #[command(flatten)]
@@ -130,7 +130,7 @@ impl RingArgs {
         if let RingChange::Remove(name) = &change
             && !client.ring().await?.groups.iter().any(|group| group.name == *name)
         {
-            complain(&format!("there is no group {name} in the ring"), None, format);
+            complain(&format!("there is no shard {name} in the ring"), None, format);
             return Ok(ExitCode::FAILURE);
         }
         if let RingChange::Uncolocate(rule) = &change
@@ -226,7 +226,7 @@ fn show_move(it: &RingMove) -> String {
 }
 
 fn show(ring: &RingBody) -> String {
-    let mut rows = vec![["GROUP", "OWNS", "SHOULD OWN", "KEYS", ""].map(str::to_owned).to_vec()];
+    let mut rows = vec![["SHARD", "OWNS", "SHOULD OWN", "KEYS", ""].map(str::to_owned).to_vec()];
     rows.extend(ring.groups.iter().map(|group| {
         let percent = |share: f64| format!("{:.1}%", share * 100.0);
         let keys = group.keys.map_or_else(|| "no response".into(), |keys| keys.to_string());
@@ -252,14 +252,14 @@ fn show_advice(
 ) -> Vec<String> {
     let percent = |count: &u32| (u64::from(*count) * 100).div_ceil(u64::from(*sampled).max(1));
     let mut lines = vec![format!(
-        "with more groups, up to {}% of recent writes would be cross-shard ({sampled} sampled)",
+        "with more shards, up to {}% of recent writes would be cross-shard ({sampled} sampled)",
         percent(cross_shard)
     )];
     let mut suggestions: Vec<_> = suggestions.iter().filter(|it| !it.0.contains('\'')).collect();
     suggestions.sort_by_key(|(_, count)| Reverse(**count));
     for (rule, count) in suggestions.into_iter().take(SUGGESTIONS_MAX) {
         lines.push(format!(
-            "  sage ring colocate '{rule}'  # keeps {}% in one group",
+            "  sage ring colocate '{rule}'  # keeps {}% in one shard",
             percent(count)
         ));
     }

@@ -19,18 +19,18 @@ const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 /// From this share of cross-shard transactions on, hash tags are recommended.
 const CROSS_SHARD_HINT_PERCENT: u64 = 10;
 
-/// A cluster with more groups gets one row for each group, and shows only the worst problems.
+/// A cluster with more shards gets one row for each shard, and shows only the worst problems.
 const DETAILED_GROUPS_MAX: usize = 5;
 const BRIEF_PROBLEMS_MAX: usize = 3;
 
-const GROUP_COLUMNS: [&str; 6] = ["GROUP", "LEADER", "UP", "KEYS", "MEMORY", "OPS/S"];
+const GROUP_COLUMNS: [&str; 6] = ["SHARD", "LEADER", "UP", "KEYS", "MEMORY", "OPS/S"];
 const COLUMNS: [&str; 9] =
-    ["GROUP", "REPLICA", "ROLE", "TERM", "APPLIED", "LAG", "KEYS", "BYTES", "MEMORY"];
+    ["SHARD", "REPLICA", "ROLE", "TERM", "APPLIED", "LAG", "KEYS", "BYTES", "MEMORY"];
 
-/// Show groups, leaders and replicas
+/// Show shards, leaders and replicas
 ///
-/// Ask a coordinator for the whole cluster, or a replica for its own group. Exits with 1 if a group
-/// has no leader. With several groups, it also shows the share of cross-shard transactions at the
+/// Ask a coordinator for the whole cluster, or a replica for its own shard. Exits with 1 if a shard
+/// has no leader. With several shards, it also shows the share of cross-shard transactions at the
 /// coordinator that is asked.
 #[derive(Args, Debug)]
 #[command(after_help = "\
@@ -42,7 +42,7 @@ pub(crate) struct StatusArgs {
     /// Show the state again every second, until Ctrl-C
     #[arg(long, short)]
     watch: bool,
-    /// Show each replica, even if there are more than five groups
+    /// Show each replica, even if there are more than five shards
     #[arg(long)]
     replicas: bool,
     #[command(flatten)]
@@ -100,7 +100,7 @@ where
     }
 }
 
-/// The state of the cluster or replica, and the groups without a leader.
+/// The state of the cluster or replica, and the shards without a leader.
 async fn state(
     client: &Client,
     format: Format,
@@ -159,10 +159,10 @@ fn group_rows(groups: &[GroupBody]) -> Vec<Vec<String>> {
 fn show_cluster(body: &ClusterBody, lists_replicas: bool) -> String {
     let ClusterBody { cluster, epoch, vnodes, transactions, problems, groups } = body;
     let size = match groups.len() {
-        1 => "1 group\n".to_owned(),
+        1 => "1 shard\n".to_owned(),
         count => {
             let vnodes = vnodes.map(|vnodes| format!(", {vnodes} vnodes each")).unwrap_or_default();
-            format!("{count} groups{vnodes}\n{}", show_share(*transactions))
+            format!("{count} shards{vnodes}\n{}", show_share(*transactions))
         }
     };
     let is_brief = !lists_replicas && groups.len() > DETAILED_GROUPS_MAX;
@@ -261,13 +261,13 @@ pub(crate) fn role(role: Role) -> &'static str {
     }
 }
 
-/// Show which group has a key
+/// Show which shard has a key
 ///
-/// Also shows the leader and the replicas of the group. Needs a coordinator. The key need not
+/// Also shows the leader and the replicas of the shard. Needs a coordinator. The key need not
 /// exist.
 #[derive(Args, Debug)]
 #[command(after_help = "\
-Example: two keys with the same tag are in the same group
+Example: two keys with the same tag are in the same shard
   sage route '{user1}:cart'
   sage route '{user1}:name' -o json")]
 pub(crate) struct RouteArgs {

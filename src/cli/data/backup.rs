@@ -55,10 +55,10 @@ pub(crate) struct BackupArgs {
     #[arg(long, default_value = "", hide_default_value = true, allow_hyphen_values = true)]
     prefix: String,
     /// Save the keys in the data directories of stopped nodes or replicas instead, consistently.
-    /// For a cluster that has lost most of its disks. Each group needs at least one replica
+    /// For a cluster that has lost most of its disks. Each shard needs at least one replica
     #[arg(long, value_name = "DIR,DIR", value_delimiter = ',')]
     data: Vec<PathBuf>,
-    /// With --data, save all that is there, even if groups are missing or transactions are torn
+    /// With --data, save all that is there, even if shards are missing or transactions are torn
     #[arg(long, requires = "data")]
     allow_partial: bool,
     #[command(flatten)]

@@ -34,8 +34,8 @@ pub(crate) struct GetArgs {
     #[command(flatten)]
     read: ConsistencyArgs,
     /// Read a state that includes this position, as printed by `sage put -o json`. Separate the
-    /// positions of several groups with commas
-    #[arg(long, value_name = "GROUP:INDEX", value_delimiter = ',')]
+    /// positions of several shards with commas
+    #[arg(long, value_name = "SHARD:INDEX", value_delimiter = ',')]
     min_index: Vec<GroupIndex>,
     #[command(flatten)]
     remote: RemoteArgs,

@@ -37,7 +37,7 @@ fn options(progress: Progress<'_>) -> RecoveryOptions<'_> {
 
 fn left_out(cut: TimestampMs) -> String {
     format!(
-        "a group lagged, so some writes from {} on are left out for consistency",
+        "a shard lagged, so some writes from {} on are left out for consistency",
         show_time(cut)
     )
 }

@@ -39,7 +39,7 @@ const RESTORE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Write an archive, a backup or an RDB file of Redis to a cluster
 ///
-/// The cluster may have other groups and replicas than the one that was saved. Keys keep their
+/// The cluster may have other shards and replicas than the one that was saved. Keys keep their
 /// versions, times and types. Nothing is written if the source is corrupt or incomplete. If the
 /// command is interrupted, run it again as its error says.
 ///
@@ -73,7 +73,7 @@ pub(crate) struct RestoreArgs {
     /// that have expired since are not restored
     #[arg(long)]
     shift_expiry: bool,
-    /// If some groups of an archive end earlier, take what each has, although that can tear
+    /// If some shards of an archive end earlier, take what each has, although that can tear
     /// transactions
     #[arg(long)]
     allow_partial: bool,

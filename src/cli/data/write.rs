@@ -350,7 +350,7 @@ pub(crate) struct TxnArgs {
 
 /// Run several independent operations in one request
 ///
-/// The keys may belong to any groups. Exits with 2 if an operation failed, and with 1 if it only
+/// The keys may belong to any shards. Exits with 2 if an operation failed, and with 1 if it only
 /// lacked a value.
 #[derive(Args, Debug)]
 #[command(after_help = r#"Example: write one key and read another

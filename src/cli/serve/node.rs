@@ -16,7 +16,7 @@ use crate::server::{self, ReplicaOptions, ServerOptions, with_node};
 use crate::store::datadir::check::check;
 use crate::types::url::{host_and_port, path_of};
 
-/// Run a node of a cluster: a coordinator, and a replica of each group
+/// Run a node of a cluster: a coordinator, and a replica of each shard
 ///
 /// Start it with the same --join on each machine. Clients can use any node.
 #[derive(Args, Debug)]
@@ -41,11 +41,11 @@ pub(crate) struct NodeArgs {
     /// The port to listen on. By default the one in --advertise
     #[arg(long, env = "SAGE_PORT", value_parser = value_parser!(u16).range(1..))]
     port: Option<u16>,
-    /// The number of groups, the same for all nodes. Several groups use more cores, but make
-    /// transactions slower. A higher number later brings new groups for `sage ring add`
+    /// The number of shards, the same for all nodes. Several shards use more cores, but make
+    /// transactions slower. A higher number later brings new shards for `sage ring add`
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = value_parser!(u32).range(1..=GROUPS_MAX as i64))]
     shards: u32,
-    /// A node of an existing cluster. The groups of the new nodes join its ring
+    /// A node of an existing cluster. The shards of the new nodes join its ring
     #[arg(long, value_name = "HOST:PORT", requires = "join")]
     into: Option<String>,
     #[command(flatten)]

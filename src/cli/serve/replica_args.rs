@@ -73,7 +73,7 @@ pub(crate) struct ReplicaArgs {
 }
 
 impl ReplicaArgs {
-    /// The settings of a replica at `url`. `flag` lists all members of its group.
+    /// The settings of a replica at `url`. `flag` lists all members of its shard.
     pub(crate) fn options(
         self,
         flag: &str,
@@ -85,12 +85,12 @@ impl ReplicaArgs {
         let members = peers.len() + 1;
         ensure!(
             members <= MEMBERS_MAX,
-            "{flag} makes a group of {members}; at most {MEMBERS_MAX} are possible"
+            "{flag} makes a shard of {members}; at most {MEMBERS_MAX} are possible"
         );
         ensure!(self.quorum >= 1, "--quorum must be at least 1");
         ensure!(
             self.quorum as usize <= members,
-            "--quorum {} is more than the group has: with {flag} it has {members}",
+            "--quorum {} is more than the shard has: with {flag} it has {members}",
             self.quorum
         );
         ensure!(

@@ -37,7 +37,7 @@ impl DiscoveryArgs {
     }
 }
 
-/// How nodes spread keys and clients over their groups.
+/// How nodes spread keys and clients over their shards.
 #[derive(Args, Debug)]
 pub(crate) struct ShardingArgs {
     /// The colocation rules of a new ring, such as `bull:*:`, the same for all nodes. See `sage
@@ -105,7 +105,7 @@ pub(crate) struct ServerArgs {
     #[arg(long, requires = "users")]
     reseed_users: bool,
     /// The zone of this machine, such as a data centre. Stale reads prefer replicas in the
-    /// same zone, and `sage member` warns if a zone has most of a group
+    /// same zone, and `sage member` warns if a zone has most of a shard
     #[arg(long, env = "SAGE_ZONE", value_name = "NAME", value_parser = args::name)]
     pub(crate) zone: Option<String>,
     /// Serve a network without --users: listen on other addresses than 127.0.0.1, and answer to

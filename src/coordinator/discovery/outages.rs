@@ -19,10 +19,10 @@ impl Outages {
             let (group, now) = (&*view.name, Instant::now().into_std());
             match outage.observe(now, view.leader().is_some(), &view.unreachable()) {
                 Some(Notice::Lost { lasts, unreachable }) => {
-                    tracing::warn!(group, ?lasts, unreachable, "the group has no leader");
+                    tracing::warn!(group, ?lasts, unreachable, "the shard has no leader");
                 }
                 Some(Notice::Over { lasted }) => {
-                    tracing::info!(group, ?lasted, "the group has a leader again");
+                    tracing::info!(group, ?lasted, "the shard has a leader again");
                 }
                 None => {}
             }

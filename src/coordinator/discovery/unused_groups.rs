@@ -48,12 +48,12 @@ impl UnusedGroups {
             let (name, is_new) = (group.label(), self.logged.insert(id));
             if group.cluster() == Some(ring.cluster) {
                 if is_new {
-                    tracing::info!(group = name, %id, "the group has left the ring");
+                    tracing::info!(group = name, %id, "the shard has left the ring");
                 }
                 continue;
             }
             if is_new {
-                tracing::warn!(group = name, %id, "the group is not part of the ring");
+                tracing::warn!(group = name, %id, "the shard is not part of the ring");
             }
             // The ring can only take a group that has a leader.
             unused.extend(group.leader.as_ref().map(|leader| (name, leader.url.clone())));

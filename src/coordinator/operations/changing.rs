@@ -77,7 +77,7 @@ pub(crate) async fn change<P: Peers>(
             return Ok(show_since(dispatcher, &active, &active.topology, deadline).await);
         };
         let home = active.group(active.topology.home);
-        let home = home.ok_or_else(|| Error::unavailable("the ring has no home group"))?;
+        let home = home.ok_or_else(|| Error::unavailable("the ring has no home shard"))?;
         let action = || Action::ChangeRing(Box::new(next.clone()));
         // Not retried: a concurrent request may have reverted the change.
         match dispatcher.propose(home, RequestKind::Write, &action, deadline).await? {
@@ -168,7 +168,7 @@ async fn update_partitioner<P: Peers>(
     match dispatcher.propose(&group, RequestKind::IdempotentWrite, &action, deadline).await? {
         (_, Outcome::Done) => Ok(()),
         _ => {
-            Err(refused(format!("group {} is still deleting its old keys; try again", group.name)))
+            Err(refused(format!("shard {} is still deleting its old keys; try again", group.name)))
         }
     }
 }
@@ -206,23 +206,23 @@ pub(crate) async fn join<P: Peers>(dispatcher: Arc<Dispatcher<P>>, mut urls: Vec
 /// The group of the replica at a URL, as a new group of the ring, or why it can't join.
 fn new_group(topology: &Topology, url: &str, replica: Identity) -> Result<Group, String> {
     let (Some(id), Some(name)) = (replica.group, replica.name) else {
-        return Err(format!("the group at {url} has not formed yet; try again when it is ready"));
+        return Err(format!("the shard at {url} has not formed yet; try again when it is ready"));
     };
     if replica.leader.is_none() {
-        return Err(format!("group {name} at {url} has no leader; start most of its replicas"));
+        return Err(format!("shard {name} at {url} has no leader; start most of its replicas"));
     }
     if topology.group(id).is_none() {
         if let Some(claim) = &replica.claim
             && claim.topology.cluster != topology.cluster
         {
-            return Err(format!("group {name} at {url} belongs to another ring"));
+            return Err(format!("shard {name} at {url} belongs to another ring"));
         }
         // A group that has left this ring may still be deleting keys that it has handed over.
         let gave_all = replica.claim.is_some_and(|claim| claim.owned.is_empty());
         if replica.keys > 0 && !gave_all {
             let keys = replica.keys;
             return Err(format!(
-                "group {name} at {url} holds {keys} keys; only empty groups can join"
+                "shard {name} at {url} holds {keys} keys; only empty shards can join"
             ));
         }
     }
@@ -351,8 +351,8 @@ mod tests {
         let claim = |cluster, owned| Some(Claim { topology: ring(cluster), owned, owner_since: 0 });
         assert_eq!(joins(claim(1, Vec::new())), Ok("blue".into()));
         for (claim, reason) in [
-            (None, "only empty groups"),
-            (claim(1, vec![EVERYTHING]), "only empty groups"),
+            (None, "only empty shards"),
+            (claim(1, vec![EVERYTHING]), "only empty shards"),
             (claim(2, Vec::new()), "another ring"),
         ] {
             assert!(joins(claim).expect_err("refused").contains(reason), "{reason}");
@@ -379,7 +379,7 @@ mod tests {
     fn a_group_without_a_leader_is_not_called_unformed() {
         let refused = |replica| new_group(&ring(1), "http://b", replica).expect_err("refused");
         let leaderless = Identity { leader: None, ..outsider(None) };
-        assert!(refused(leaderless.clone()).contains("group blue at http://b has no leader"));
+        assert!(refused(leaderless.clone()).contains("shard blue at http://b has no leader"));
         assert!(refused(Identity { group: None, ..leaderless }).contains("has not formed yet"));
     }
 }

@@ -146,7 +146,7 @@ fn in_groups<'a>(
     if let Some(name) = group.or_else(|| urls.find_map(group_of)) {
         let group = groups().find(|group| *group.name == *name);
         let group = group.ok_or_else(|| Error::ChangeRefused {
-            reason: format!("there is no group {name} in the ring"),
+            reason: format!("there is no shard {name} in the ring"),
         })?;
         let members = group.members();
         let change = change.within(name, members.iter().map(|member| &*member.url));

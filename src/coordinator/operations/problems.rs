@@ -54,7 +54,7 @@ pub(crate) fn problems(groups: &[GroupBody], unused: &[(String, String)]) -> Vec
     problems.extend(unused.iter().map(|(name, url)| Problem {
         severity: Severity::Warning,
         group: name.clone(),
-        text: format!("Group {name} is not part of the ring."),
+        text: format!("Shard {name} is not part of the ring."),
         cure: format!(
             "Add it with `sage ring add {url}`. If you don't need it, start its nodes with fewer \
              --shards, and move its directories away."
@@ -101,7 +101,7 @@ fn redundancy(group: &GroupBody) -> Option<Finding> {
                  docs/operations.md."
                 .to_owned(),
             _ if lost > down - replaced - corrupt => "Too many replicas have corrupt data, so the \
-                 group can't repair itself: see \"A disk is corrupt\" in docs/operations.md."
+                 shard can't repair itself: see \"A disk is corrupt\" in docs/operations.md."
                 .to_owned(),
             (1, 1) => "Start it again, or repair its network.".to_owned(),
             _ if lost == down => "Start them again, or repair their network.".to_owned(),
@@ -109,22 +109,22 @@ fn redundancy(group: &GroupBody) -> Option<Finding> {
         };
         return Some((
             Severity::Critical,
-            format!("Group {name} is unavailable: {who} ({missing})."),
+            format!("Shard {name} is unavailable: {who} ({missing})."),
             cure,
         ));
     };
     let rest = match spare {
-        0 => "If one more fails, the group is unavailable.".to_owned(),
-        _ => format!("The group can lose {spare} more."),
+        0 => "If one more fails, the shard is unavailable.".to_owned(),
+        _ => format!("The shard can lose {spare} more."),
     };
     let cure = if corrupt == down {
-        "You need not do anything: a replica with corrupt data joins its group again."
+        "You need not do anything: a replica with corrupt data joins its shard again."
     } else {
         "Start it again. If its disk is lost, start it with an empty data directory."
     };
     Some((
         Severity::Warning,
-        format!("Group {name} has lost redundancy: {who} ({missing}). {rest}"),
+        format!("Shard {name} has lost redundancy: {who} ({missing}). {rest}"),
         cure.into(),
     ))
 }
@@ -152,7 +152,7 @@ fn leadership(group: &GroupBody) -> Option<Finding> {
     (group.leader.is_none() && up > all / 2).then(|| {
         (
             Severity::Critical,
-            format!("Group {} has no leader, although {up} of {all} replicas respond.", group.name),
+            format!("Shard {} has no leader, although {up} of {all} replicas respond.", group.name),
             "An election takes a few seconds at most. If this lasts, read the logs of the \
              replicas."
                 .into(),
@@ -168,7 +168,7 @@ fn fewer_replicas(group: &GroupBody, most: usize) -> Option<Finding> {
     (spare(all) < spare(most)).then(|| {
         (
             Severity::Warning,
-            format!("Group {name} has {replicas} instead of {most}, and survives fewer failures."),
+            format!("Shard {name} has {replicas} instead of {most}, and survives fewer failures."),
             "Add replicas with `sage member add`.".into(),
         )
     })
@@ -198,7 +198,7 @@ fn upgrade(group: &GroupBody) -> Option<Finding> {
         (
             Severity::Warning,
             format!(
-                "Group {} uses version {level} of the protocol, although all replicas support \
+                "Shard {} uses version {level} of the protocol, although all replicas support \
                  {newest}.",
                 group.name
             ),
@@ -214,7 +214,7 @@ fn differs(group: &str, replica: &ReplicaStatus) -> Option<Finding> {
         (
             Severity::Critical,
             format!(
-                "The state of {} differs from that of another replica of group {group} at log \
+                "The state of {} differs from that of another replica of shard {group} at log \
                  index {index}.",
                 replica.url
             ),
@@ -231,11 +231,11 @@ fn disk(group: &str, replica: &ReplicaStatus) -> Option<Finding> {
         _ if !replica.disk_full => return None,
         Role::Leader => (
             Severity::Critical,
-            format!("The disk of {url} is nearly full, so group {group} refuses new values."),
+            format!("The disk of {url} is nearly full, so shard {group} refuses new values."),
         ),
         Role::Follower | Role::Candidate | Role::Learner | Role::Forming => (
             Severity::Warning,
-            format!("The disk of {url}, a replica of group {group}, is nearly full."),
+            format!("The disk of {url}, a replica of shard {group}, is nearly full."),
         ),
     };
     Some((severity, text, "Free some space, or move the replica to a larger disk.".into()))
@@ -253,7 +253,7 @@ fn lag(group: &GroupBody, replica: &ReplicaStatus) -> Option<Finding> {
     };
     Some((
         Severity::Warning,
-        format!("{} is {behind} behind the leader of group {}.", replica.url, group.name),
+        format!("{} is {behind} behind the leader of shard {}.", replica.url, group.name),
         "It should catch up by itself; don't stop another replica before. If it does not, check its \
          disk and its network."
             .into(),
@@ -269,7 +269,7 @@ fn clock(group: &str, replica: &ReplicaStatus) -> Option<Finding> {
         (
             Severity::Warning,
             format!(
-                "The clock of {} is {} {direction} the time of group {group}.",
+                "The clock of {} is {} {direction} the time of shard {group}.",
                 replica.url,
                 show_duration(amount)
             ),
@@ -295,7 +295,7 @@ fn archive(group: &GroupBody, is_expected: bool) -> Option<Finding> {
     let name = &group.name;
     if let Some(replica) = group.replicas.iter().find(|it| is_expected && it.archive.is_none()) {
         let text =
-            format!("Group {name} is not archived while {} leads it.", node_of(&replica.url));
+            format!("Shard {name} is not archived while {} leads it.", node_of(&replica.url));
         return Some((Severity::Warning, text, "Start all nodes with the same --archive.".into()));
     }
     let age_ms = group.archive()?.age_ms;
@@ -304,10 +304,10 @@ fn archive(group: &GroupBody, is_expected: bool) -> Option<Finding> {
     let (severity, text) = if age_ms > ARCHIVE_AGE_MS_MAX {
         (
             Severity::Critical,
-            format!("Group {name} was not archived for {} s{reason}.", age_ms / 1000),
+            format!("Shard {name} was not archived for {} s{reason}.", age_ms / 1000),
         )
     } else {
-        (Severity::Warning, format!("Archiving group {name} fails: {}.", error?))
+        (Severity::Warning, format!("Archiving shard {name} fails: {}.", error?))
     };
     Some((
         severity,

@@ -86,7 +86,7 @@ async fn copy<P: Peers>(dispatcher: &Dispatcher<P>, users: &StoredUsers, to: Vec
 }
 
 fn no_group() -> Error {
-    Error::unavailable("the ring has no home group")
+    Error::unavailable("the ring has no home shard")
 }
 
 /// Anti-entropy: copies the newest users to the groups that were down, or are new.

@@ -26,7 +26,7 @@ pub(crate) async fn batch<P: Peers>(
     write_id: Option<WriteId>,
     deadline: Deadline,
 ) -> Result<Batched, Error> {
-    let unanswered = || Err(Error::outcome_unknown("the group returned no result"));
+    let unanswered = || Err(Error::outcome_unknown("the shard returned no result"));
     let mut results = Vec::new();
     results.resize_with(ops.len(), unanswered);
     // The last position of each group, because a group may be asked twice.

@@ -77,7 +77,7 @@ fn merge(parts: Vec<GroupScan>, want: Want) -> Result<Scanned, Error> {
                 sample = Found::either(sample, (key, keys));
             }
             (Want::Statistics, Found::Statistics(groups)) => statistics.extend(groups),
-            _ => return Err(Error::unavailable("the reply of a group does not match the request")),
+            _ => return Err(Error::unavailable("the reply of a shard does not match the request")),
         }
     }
     let found = match want {

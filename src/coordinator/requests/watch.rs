@@ -91,7 +91,7 @@ impl<P: Peers> Groups<P> {
         view.ok_or_else(|| {
             // The group may have just joined.
             self.dispatcher.ring.doubt(&active);
-            Error::unavailable(format!("group {group} is not in the ring"))
+            Error::unavailable(format!("shard {group} is not in the ring"))
         })
     }
 
@@ -159,7 +159,7 @@ impl<P: Peers> Groups<P> {
             let left = u32::try_from(members.len() - asked).unwrap_or(u32::MAX);
             let timeout = deadline.left() / left;
             if timeout < READ_ATTEMPT_MIN {
-                return Err(Error::unavailable("no time to ask all members of the group"));
+                return Err(Error::unavailable("no time to ask all members of the shard"));
             }
             let result = self.dispatcher.attempt(group, &request, member, timeout, false).await;
             // A member that lags behind the position returns nothing.

@@ -78,7 +78,7 @@ fn key(number: u32) -> Key {
 /// A key that belongs to the group with this name.
 fn key_of(coordinator: &Coordinator<Net>, shard: &str) -> Key {
     let belongs = |key: &Key| coordinator.route(key).expect("a ring").shard == shard;
-    (0..10_000).map(key).find(belongs).expect("every group has some")
+    (0..10_000).map(key).find(belongs).expect("every shard has some")
 }
 
 fn timeout(ms: u64) -> Deadline {

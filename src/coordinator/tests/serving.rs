@@ -167,7 +167,7 @@ async fn another_group_at_a_known_url_is_never_written_to() {
         let foreign = &mut net.lock()[0];
         (foreign.id, foreign.state) = (GroupId(77), State::default());
     }
-    let error = put(&coordinator, &at, 300).await.expect_err("not the group");
+    let error = put(&coordinator, &at, 300).await.expect_err("not the shard");
     assert_eq!(error.outcome(), WriteOutcome::NotApplied, "{error}");
     assert!(net.lock()[0].state.map.is_empty());
     let problems = coordinator.cluster(timeout(1000)).await.expect("a ring").problems;

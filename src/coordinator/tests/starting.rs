@@ -82,13 +82,13 @@ async fn requests_fail_at_once_if_only_an_operator_can_help() {
     net.lock()[1].name = "shard-1".into();
     let coordinator = start(&net, net.urls());
     until("it is refused", || {
-        coordinator.ready().reason.is_some_and(|text| text.starts_with("two groups are called"))
+        coordinator.ready().reason.is_some_and(|text| text.starts_with("two shards are called"))
     })
     .await;
     let deadline = timeout(60_000);
     let request = KeyWrite::delete(key(1)).into();
     let error = coordinator.write(&request, deadline).await.expect_err("no ring");
-    assert!(error.to_string().contains("two groups are called shard-1"), "{error}");
+    assert!(error.to_string().contains("two shards are called shard-1"), "{error}");
     assert!(deadline.left().as_secs() > 30, "it waited");
 }
 
@@ -100,8 +100,8 @@ async fn a_group_without_a_leader_keeps_no_others_out_of_the_ring() {
     let joining = shards.split_off(1);
     let options = CoordinatorOptions { shards, partitioner: None, zone: None, joining };
     let _coordinator = Coordinator::over(net.clone(), options, CancellationToken::new());
-    until("the second group has joined", || net.lock()[1].state.claim.is_some()).await;
+    until("the second shard has joined", || net.lock()[1].state.claim.is_some()).await;
     assert_eq!(net.lock()[2].state.claim, None);
     net.lock()[2].leader = Some(0);
-    until("the third group has joined", || net.lock()[2].state.claim.is_some()).await;
+    until("the third shard has joined", || net.lock()[2].state.claim.is_some()).await;
 }

@@ -277,7 +277,7 @@ impl World {
     fn check(&self, groups: &[State]) {
         let values = groups.iter().enumerate().map(|(at, state)| value(state, &counter(at)));
         let values: Vec<i64> = values.collect();
-        assert!(values.iter().all(|it| *it == values[0]), "only in some groups: {values:?}");
+        assert!(values.iter().all(|it| *it == values[0]), "only in some shards: {values:?}");
         assert!(values[0] >= self.seen, "the value {} is lost", self.seen);
         let clients: BTreeSet<u64> = self.attempts.iter().map(|attempt| attempt.client).collect();
         assert!(values[0] <= i64::try_from(clients.len()).expect("few"), "it took effect twice");
@@ -322,7 +322,7 @@ fn a_transaction_takes_effect_in_all_groups_or_in_none_whatever_fails() {
         (3, &[0], 2, 13, 1),
     ] {
         let (worlds, highest) = explore(World::new(groups, clients, faults), depth);
-        println!("{groups} groups, clients {clients:?}: {worlds} worlds");
+        println!("{groups} shards, clients {clients:?}: {worlds} worlds");
         assert!(worlds > 500 && highest == commits, "{worlds} worlds, {highest} commits");
     }
 }

@@ -221,7 +221,7 @@ impl Replica {
         match identify(&caller(&self.group.dialer, url), ASK_TIMEOUT).await {
             Ok(found) if found.member.node == *node => Ok(true),
             Ok(found) if found.fresh || found.group == self.group.id() => Ok(false),
-            Ok(_) => Err(format!("{url} {SILENT}: a replica of another group runs there")),
+            Ok(_) => Err(format!("{url} {SILENT}: a replica of another shard runs there")),
             Err(reason) => Err(format!("{url} {SILENT}: {reason}")),
         }
     }
@@ -247,17 +247,17 @@ impl Replica {
             if self.group.changes_members.load(Ordering::Acquire)
                 || self.group.configured_members().contains(&identity.member)
             {
-                return Ok(Err("the group completes another change".into()));
+                return Ok(Err("the shard completes another change".into()));
             }
             return Err(format!(
                 "{url} has data; start it with an empty data directory and the members of this \
-                 group in --replicas or --join"
+                 shard in --replicas or --join"
             ));
         }
         if identity.protocol < self.state.read(|state| state.level) {
-            return Err(format!("{url} runs an older version of sage than the group needs"));
+            return Err(format!("{url} runs an older version of sage than the shard needs"));
         }
-        let group = self.group.id().ok_or("the group has not formed yet")?;
+        let group = self.group.id().ok_or("the shard has not formed yet")?;
         let adopted = accepted(caller.call(&Request::Adopt { group }, deadline()).await);
         Ok(adopted.map(|()| identity.member).map_err(|reason| format!("{url}: {reason}")))
     }

@@ -66,8 +66,8 @@ impl Replica {
                     Err(reason) => reason,
                 },
                 FormationStep::Join(url) => match self.join(&url).await {
-                    Ok(()) => "the group is adding this replica".into(),
-                    Err(reason) => format!("waiting to join the group of {url}: {reason}"),
+                    Ok(()) => "the shard is adding this replica".into(),
+                    Err(reason) => format!("waiting to join the shard of {url}: {reason}"),
                 },
             };
             if log.admit(host::now(), &waiting) {
@@ -99,8 +99,8 @@ impl Replica {
             tracing::warn!(
                 ?listed,
                 ?members,
-                "--replicas or --join lists other members than the group has; `sage member` changes \
-                 the group"
+                "--replicas or --join lists other members than the shard has; `sage member` changes \
+                 the shard"
             );
         }
     }
@@ -130,7 +130,7 @@ impl Replica {
         };
         match &self.options.name {
             Some(given) if *given != name => Err(format!(
-                "--id {given} does not match the data directory, which belongs to group {name}"
+                "--id {given} does not match the data directory, which belongs to shard {name}"
             )),
             Some(_) | None => Ok(()),
         }
@@ -216,7 +216,7 @@ impl Replica {
             .collect();
         self.group.raft.initialize(nodes).await.map_err(|error| error.to_string())?;
         self.group.raft.trigger().elect(true).await.map_err(|error| error.to_string())?;
-        tracing::info!(%group, members = members.len(), "founded the group");
+        tracing::info!(%group, members = members.len(), "founded the shard");
         Ok(())
     }
 
@@ -226,11 +226,11 @@ impl Replica {
             return self.add_replica(&self.group.me, moved);
         }
         let identity = identify(&caller(&self.group.dialer, url), CONNECT_TIMEOUT).await?;
-        let group = identity.group.ok_or_else(|| format!("{url} has no group"))?;
+        let group = identity.group.ok_or_else(|| format!("{url} has no shard"))?;
         if self.is_fresh() {
             self.adopt(group).map_err(|error| error.to_string())?;
         } else if self.group.id() != Some(group) {
-            return Err(format!("{url} is not of this group"));
+            return Err(format!("{url} is not of this shard"));
         }
         if moved {
             formation_step::check_age(&self.me(), &identity)?;
@@ -266,7 +266,7 @@ pub(crate) async fn found(replica: Replica) {
             };
             match founded.await {
                 Ok(_) => continue,
-                Err(error) => tracing::debug!(%error, "could not name the group yet"),
+                Err(error) => tracing::debug!(%error, "could not name the shard yet"),
             }
         }
         // The metrics change when this replica becomes the leader, and when it applies an entry.
@@ -285,7 +285,7 @@ pub(crate) async fn stay_voter(replica: Replica) {
         let voter = replica.group.voters().contains(&replica.group.me.node);
         if !voter && std::mem::take(&mut replica.group.formation.lock().is_voter) {
             tracing::warn!(
-                "this replica is no longer a voter of its group: it was removed, or the entry that made \
+                "this replica is no longer a voter of its shard: it was removed, or the entry that made \
                  it one was lost"
             );
             if let Err(reason) = replica.form().await {

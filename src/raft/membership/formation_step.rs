@@ -43,7 +43,7 @@ impl FormationView {
         self.peers.iter().map(move |(url, answer)| {
             let answer = match answer {
                 Ok(peer) if standing != Standing::Fresh && peer.group != group => {
-                    Err("the replica there is not of this group".into())
+                    Err("the replica there is not of this shard".into())
                 }
                 Ok(peer) => Ok(peer),
                 Err(reason) => Err(reason.clone()),
@@ -146,7 +146,7 @@ pub(crate) fn next_formation_step(view: &FormationView) -> (FormationStep, Vec<S
         let known = formed.members.contains(&me.member) && formed.group == me.group;
         if fresh && known {
             return (
-                FormationStep::Wait("the group has formed; waiting for its leader".into()),
+                FormationStep::Wait("the shard has formed; waiting for its leader".into()),
                 seeds,
             );
         }
@@ -154,7 +154,7 @@ pub(crate) fn next_formation_step(view: &FormationView) -> (FormationStep, Vec<S
         return (FormationStep::Join(url.clone()), seeds);
     }
     if !fresh {
-        let missing = unreachable.unwrap_or_else(|| "no replica knows the group any more".into());
+        let missing = unreachable.unwrap_or_else(|| "no replica knows the shard any more".into());
         return (FormationStep::Wait(missing), seeds);
     }
     // Without a list from this replica, no other replica founds the group either.
@@ -173,7 +173,7 @@ fn next_voter_step(view: &FormationView, answered: &[&Identity]) -> FormationSte
         let url = &leader.member.url;
         if leader.members.iter().all(|member| member.node != me.member.node) {
             return FormationStep::Outdated(format!(
-                "{url} leads the group without this replica: its data is outdated, because it \
+                "{url} leads the shard without this replica: its data is outdated, because it \
                  was removed or replaced; start it with an empty data directory, or with its \
                  latest one, and add it with `sage member add` if it was removed"
             ));
@@ -191,7 +191,7 @@ fn next_voter_step(view: &FormationView, answered: &[&Identity]) -> FormationSte
     };
     if !view.peers.is_empty() && view.peers.iter().all(|(_, answer)| is_other(answer)) {
         return FormationStep::Wait(
-            "the data directory belongs to another group than all of --replicas; check --data and \
+            "the data directory belongs to another shard than all of --replicas; check --data and \
              --replicas"
                 .into(),
         );
@@ -213,7 +213,7 @@ fn next_voter_step(view: &FormationView, answered: &[&Identity]) -> FormationSte
 pub(crate) fn check_age(me: &Me, leader: &Identity) -> Result<(), String> {
     let url = &leader.member.url;
     if leader.leader.as_ref() != Some(&leader.member) {
-        return Err(format!("{url} does not lead the group"));
+        return Err(format!("{url} does not lead the shard"));
     }
     let known = leader.members.iter().find(|member| member.node == me.member.node);
     let is_old = |known: &&Member| {
@@ -221,7 +221,7 @@ pub(crate) fn check_age(me: &Me, leader: &Identity) -> Result<(), String> {
     };
     known.filter(is_old).map_or(Ok(()), |known| {
         Err(format!(
-            "{url} leads the group, and this replica has moved to {}; this data directory is an old \
+            "{url} leads the shard, and this replica has moved to {}; this data directory is an old \
              copy",
             known.url
         ))
@@ -280,7 +280,7 @@ fn found_or_wait(me: &Me, answered: &[&Identity], seeds: &[String]) -> Formation
         let others = answered.iter().map(|peer| peer.member.clone());
         return FormationStep::Found(others.chain([me.member.clone()]).collect());
     }
-    FormationStep::Wait(format!("waiting for {} to found the group", seeds[0]))
+    FormationStep::Wait(format!("waiting for {} to found the shard", seeds[0]))
 }
 
 /// Checks that this replica can be in one group with another one.

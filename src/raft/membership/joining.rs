@@ -77,7 +77,7 @@ pub(crate) fn decide_change(
         // An operator is adding it.
         None if known.is_some() => Ok(None),
         None => Err(format!(
-            "{} is not a member of this group; `sage member add` makes it one, but if it was removed \
+            "{} is not a member of this shard; `sage member add` makes it one, but if it was removed \
              before, start it with an empty data directory first",
             joiner.url
         )),

@@ -73,12 +73,12 @@ impl MembershipView {
                     // Another request may have replaced it already. The group should not grow.
                     Some((url, _)) if !has_voter && let Some(old) = remove => {
                         MemberStep::Refuse(format!(
-                            "{old} has no vote in this group: it may have been replaced already, or \
-                             the URL is wrong; `sage member add {url}` makes the group larger"
+                            "{old} has no vote in this shard: it may have been replaced already, or \
+                             the URL is wrong; `sage member add {url}` makes the shard larger"
                         ))
                     }
                     Some(_) if self.voters.len() >= MEMBERS_MAX && leaving.is_none() => {
-                        MemberStep::Refuse(format!("a group has at most {MEMBERS_MAX} replicas"))
+                        MemberStep::Refuse(format!("a shard has at most {MEMBERS_MAX} replicas"))
                     }
                     Some((_, None)) if self.members.len() >= NODES_MAX => MemberStep::Refuse(
                         "too many replicas are joining; remove one that is not needed".into(),
@@ -114,11 +114,11 @@ impl MembershipView {
         voters.extend(joiner.map(|joiner| joiner.node));
         if let Some(leaving) = leaving.filter(|leaving| voters.remove(leaving)) {
             if voters.is_empty() {
-                return MemberStep::Refuse("it is the only replica of the group".into());
+                return MemberStep::Refuse("it is the only replica of the shard".into());
             }
             if voters.len() < self.quorum {
                 return MemberStep::Refuse(format!(
-                    "the group needs {} replicas for each write; add one before, or restart it \
+                    "the shard needs {} replicas for each write; add one before, or restart it \
                      with a lower --quorum",
                     self.quorum
                 ));
@@ -129,12 +129,12 @@ impl MembershipView {
             match self.spare(&voters, &responding) {
                 None => {
                     return MemberStep::TooFew(
-                        "too few of the other replicas respond: the group could not serve".into(),
+                        "too few of the other replicas respond: the shard could not serve".into(),
                     );
                 }
                 Some(0) if !force && self.spare(&self.voters, &self.heard) > Some(0) => {
                     return MemberStep::TooFew(
-                        "the group would not survive the failure of another replica; add one \
+                        "the shard would not survive the failure of another replica; add one \
                          before, or use --force (force=true)"
                             .into(),
                     );

@@ -89,7 +89,7 @@ fn can_rejoin(
     };
     if !has_vote(leader) {
         return Err(format!(
-            "{} leads a group in which {url} has no vote; if this replica was removed, start it with \
+            "{} leads a shard in which {url} has no vote; if this replica was removed, start it with \
              an empty data directory; otherwise check --replicas and --advertise",
             leader.url
         ));
@@ -157,7 +157,7 @@ mod tests {
         let leads = || status(Role::Leader, Some(0));
         // Another cluster, which had a member at this URL before.
         let foreign = ReplicaStatus { group: Some(GroupId(8)), ..leads() };
-        assert!(decide(&[Ok(foreign.clone())], 5000).is_err(), "its group may need the data");
+        assert!(decide(&[Ok(foreign.clone())], 5000).is_err(), "its shard may need the data");
         assert_eq!(decide(&[Ok(foreign.clone()), Ok(leads()), Ok(foreign)], 5000), Ok(()));
         let mut other = leads();
         other.members[1].voter = false;

@@ -159,7 +159,7 @@ mod tests {
         let data = dir.path().join("data");
         let open = async || recover(data.clone(), ReplicaFiles::real()).await;
         let recovered = open().await.expect("a new directory");
-        recovered.meta.set_group(GroupId(7)).expect("the metadata takes a group");
+        recovered.meta.set_group(GroupId(7)).expect("the metadata takes a shard");
         let applied = Some(LogId { term: 1, leader: recovered.node, index: 3 });
         let state = State { applied, ..State::default() };
         let snapshot = recovered.snapshots.write(&state).expect("a snapshot is written").path;
@@ -205,7 +205,7 @@ mod tests {
         let data = dir.path().join("data");
         let open = |data: PathBuf| recover(data, ReplicaFiles::real());
         let recovered = open(data.clone()).await.expect("a new directory");
-        recovered.meta.set_group(GroupId(7)).expect("the metadata takes a group");
+        recovered.meta.set_group(GroupId(7)).expect("the metadata takes a shard");
         let id = |index| LogId { term: 1, leader: recovered.node, index };
         for index in 0..6 {
             let entry = Entry { id: id(index), payload: Payload::Blank };

@@ -90,7 +90,7 @@ impl Replica {
         self.report_raft(status, report);
         self.report_storage(status, report);
         report.gauge("sage_keys", "Keys", status.keys);
-        let help = "Idempotency keys that the group remembers";
+        let help = "Idempotency keys that the shard remembers";
         report.gauge("sage_idempotency_keys", help, self.state.read(State::idempotency_keys));
         report.gauge("sage_data_bytes", "Length of all keys and values", status.bytes);
         report.gauge("sage_memory_bytes", "Memory that the process uses", status.memory);
@@ -101,7 +101,7 @@ impl Replica {
         report.add("sage_evicted_keys_total", help, self.changes.evicted().clone());
         let help = "Whether this replica evicts keys at that limit, and so refuses no writes";
         report.gauge("sage_memory_evicting", help, u64::from(status.evicts));
-        let help = "The group's time minus this machine's wall clock";
+        let help = "The shard's time minus this machine's wall clock";
         report.gauge("sage_clock_offset_seconds", help, seconds(status.clock_offset_ms));
         let help = "How often this machine's wall clock was set";
         report.counter("sage_clock_steps_total", help, status.clock_steps);
@@ -126,7 +126,7 @@ impl Replica {
         let pending = counters.proposals.load(Ordering::Relaxed) as u64;
         report.gauge("sage_raft_proposals_pending", "Writes without a result yet", pending);
         let voters = status.members.iter().filter(|member| member.voter).count() as u64;
-        report.gauge("sage_raft_voters", "Voters in the group", voters);
+        report.gauge("sage_raft_voters", "Voters in the shard", voters);
         if leads {
             let help = "Voters that have answered the leader lately, including the leader";
             let in_sync = 1 + self.group.responding_voters() as u64;

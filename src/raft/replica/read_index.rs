@@ -142,7 +142,7 @@ impl Replica {
                 self.group.not_leader(&forward)
             }
             RaftError::APIError(LinearizableReadError::QuorumNotEnough(_)) => {
-                Error::unavailable("no quorum of the group answers")
+                Error::unavailable("no quorum of the shard answers")
             }
             RaftError::Fatal(fatal) => {
                 Error::unavailable(format!("the replica has stopped: {fatal}"))

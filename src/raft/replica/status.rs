@@ -69,7 +69,7 @@ impl Replica {
         }
         let waiting = self.group.formation.lock().waiting.clone();
         let reason = waiting.unwrap_or_else(|| "waiting for the first leader".into());
-        Err(Error::unavailable(format!("the group has not formed yet: {reason}")))
+        Err(Error::unavailable(format!("the shard has not formed yet: {reason}")))
     }
 
     /// Whether requests can succeed: the group has formed, a leader is known, and this replica has
@@ -117,7 +117,7 @@ impl Replica {
         // Heartbeats may be rare.
         let timeout = HANGS_AFTER.max(2 * self.group.timing.election_timeout_max);
         let age = age.filter(|age| has_leader && *age >= timeout)?;
-        Some(format!("it has not followed the group's leader for {} s", age.as_secs()))
+        Some(format!("it has not followed the shard's leader for {} s", age.as_secs()))
     }
 
     /// Why this replica may lack committed entries, after a start or an outage. Until it has them,

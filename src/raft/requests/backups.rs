@@ -136,7 +136,7 @@ impl Replica {
         // Now all groups are frozen.
         self.make_fresh(Consistency::Linearizable, deadline).await?;
         if self.state.next_index() != state.next_index() && !is_unpaused {
-            return Err(Error::unavailable("the group did not pause for long enough; try again"));
+            return Err(Error::unavailable("the shard did not pause for long enough; try again"));
         }
         drop(end_pause);
         for txn in decided {

@@ -147,7 +147,7 @@ impl Replica {
 /// The position of a state, as clients see it.
 pub(crate) fn position(state: &State) -> Result<GroupIndex, Error> {
     let Some((_, group)) = &state.group else {
-        return Err(Error::unavailable("the group has not formed yet"));
+        return Err(Error::unavailable("the shard has not formed yet"));
     };
     let index = state.applied.map_or(0, |id| id.index);
     Ok(GroupIndex { group: Arc::clone(group), index })

@@ -33,7 +33,7 @@ impl Service for Replica {
         if let (Some(theirs), Some(mine)) = groups
             && theirs != mine
         {
-            return Err(format!("a replica of another group runs there: of {mine}, not {theirs}"));
+            return Err(format!("a replica of another shard runs there: of {mine}, not {theirs}"));
         }
         if let Some(to) = hello.to
             && to != me
@@ -41,9 +41,9 @@ impl Service for Replica {
             return Err(format!("this is node {me}, not {to}; {DISK_REPLACED}"));
         }
         match groups {
-            (Some(theirs), None) => Err(format!("node {me} has no group yet, not {theirs}")),
+            (Some(theirs), None) => Err(format!("node {me} has no shard yet, not {theirs}")),
             (None, _) if hello.from.is_some() || hello.lane != Lane::Calls => {
-                Err("a peer must name its group".into())
+                Err("a peer must name its shard".into())
             }
             (Some(_), Some(_)) | (None, _) => Ok(()),
         }
@@ -126,7 +126,7 @@ fn status(reply: &Response) -> u16 {
     error.map_or(200, Error::status)
 }
 
-const NOT_ASKED: &str = "it has not asked its group yet";
+const NOT_ASKED: &str = "it has not asked its shard yet";
 
 impl Replica {
     /// Records the latency of a client's request. (Not async, because each async function would
@@ -305,7 +305,7 @@ impl Replica {
         // Locked, so that two groups can't adopt this replica at the same time.
         let formation = self.group.formation.lock();
         if formation.creates_group || !self.is_fresh() {
-            return Err("this replica already has a group".into());
+            return Err("this replica already has a shard".into());
         }
         self.adopt(group).map_err(|error| error.to_string())
     }

@@ -122,7 +122,7 @@ impl Replica {
         self.check_formed()?;
         self.state.read(|state| {
             let Some((id, name)) = &state.group else {
-                return Err(Error::unavailable("the group has not formed yet"));
+                return Err(Error::unavailable("the shard has not formed yet"));
             };
             for filter in filters {
                 if let Filter::Key(key) = filter {

@@ -82,7 +82,7 @@ impl Replica {
         deadline: Deadline,
     ) -> Result<Written, Error> {
         let group = self.state.group_name().cloned();
-        let group = group.ok_or_else(|| Error::outcome_unknown("the group has not formed yet"))?;
+        let group = group.ok_or_else(|| Error::outcome_unknown("the shard has not formed yet"))?;
         let Applied { index, ts, result } =
             applied(outcome, GroupIndex { group: Arc::clone(&group), index })?;
         let at = GroupIndex { group, index };
@@ -100,7 +100,7 @@ pub(super) fn applied(outcome: Outcome, at: GroupIndex) -> Result<Applied, Error
         Outcome::Superseded => Error::outcome_unknown("the coordinator no longer waits for it"),
         Outcome::Declined(why) => why.at(at),
         Outcome::KeysFull => {
-            Error::Overloaded { queue: "the group's memory of idempotency keys".into() }
+            Error::Overloaded { queue: "the shard's memory of idempotency keys".into() }
         }
         // The entry was applied, so nothing may be promised.
         Outcome::Done | Outcome::Decided(_) | Outcome::Refused(_) => {

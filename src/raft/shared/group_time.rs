@@ -183,7 +183,7 @@ impl GroupTime {
         *self.written.lock() = Some(now);
         let time = Arc::clone(self);
         if let Err(error) = blocking(move || time.file.write(now)).await.and_then(|done| done) {
-            tracing::warn!(%error, "the group's time was not written down");
+            tracing::warn!(%error, "the shard's time was not written down");
         }
     }
 }

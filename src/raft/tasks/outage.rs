@@ -38,14 +38,14 @@ pub(crate) async fn run(group: Arc<RaftGroup>) {
                 tracing::warn!(
                     ?lasts,
                     unreachable,
-                    "this replica does not follow the group's leader"
+                    "this replica does not follow the shard's leader"
                 );
             }
             Some(Notice::Lost { lasts, unreachable }) => {
-                tracing::warn!(?lasts, unreachable, "the group has no leader");
+                tracing::warn!(?lasts, unreachable, "the shard has no leader");
             }
             Some(Notice::Over { lasted }) => {
-                tracing::info!(?lasted, "the group has a leader again");
+                tracing::info!(?lasted, "the shard has a leader again");
             }
             None => {}
         }

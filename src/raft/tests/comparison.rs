@@ -32,7 +32,7 @@ async fn put(replica: &Replica, number: u64) -> Result<(), Error> {
 async fn checkpoints_are_exact_however_many_entries_are_applied_at_once() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let replica = open(alone(dir.path())).await;
-    replica.form().await.expect("the group forms");
+    replica.form().await.expect("the shard forms");
     // Each HTTP write of the same key starts a new entry.
     let writes = (0..WRITES).map(|_| put(&replica, 0));
     for written in futures::future::join_all(writes).await {
@@ -57,7 +57,7 @@ async fn checkpoints_are_exact_however_many_entries_are_applied_at_once() {
 async fn a_quarantined_replica_serves_nothing_and_its_directory_says_why() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let replica = open(alone(dir.path())).await;
-    replica.form().await.expect("the group forms");
+    replica.form().await.expect("the shard forms");
     put(&replica, 1).await.expect("it is written");
     let mine = replica.comparison.checkpoints.get().taken[0];
     let found = Difference { mine, theirs: Checkpoint { hash: StateHash(1), ..mine } };

@@ -64,7 +64,7 @@ impl Clocks {
 async fn open(data: &Path, clocks: &Arc<Clocks>) -> Replica {
     let replica = Replica::open(alone(data), machine(Arc::clone(clocks) as Arc<dyn Clock>)).await;
     let replica = replica.expect("the replica opens");
-    replica.form().await.expect("the group forms");
+    replica.form().await.expect("the shard forms");
     replica
 }
 

@@ -31,7 +31,7 @@ async fn the_future_of_a_call_is_small() {
 async fn a_restarted_replica_votes_only_after_it_has_asked_its_group() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let replica = open(alone(dir.path())).await;
-    replica.form().await.expect("the group forms");
+    replica.form().await.expect("the shard forms");
     replica.shutdown().await;
     drop(replica);
 
@@ -58,7 +58,7 @@ async fn a_restarted_replica_votes_only_after_it_has_asked_its_group() {
 async fn a_stopped_or_restarted_leader_has_no_lease() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let replica = open(alone(dir.path())).await;
-    replica.form().await.expect("the group forms");
+    replica.form().await.expect("the shard forms");
     replica.confirm_read(Deadline::after(Duration::from_secs(30))).await.expect("it leads");
     assert!(replica.lease_index().is_some());
     replica.shutdown().await;
@@ -75,7 +75,7 @@ async fn a_stopped_or_restarted_leader_has_no_lease() {
 async fn a_leader_completes_the_joint_change_of_its_predecessor() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let replica = open(alone(dir.path())).await;
-    replica.form().await.expect("the group forms");
+    replica.form().await.expect("the shard forms");
     // The configuration that a leader leaves if it fails halfway.
     let me = replica.group.me.clone();
     let nodes = BTreeMap::from([(me.node, BasicNode::new(me.url))]);

@@ -34,7 +34,7 @@ async fn find(replica: &Replica, request: &KvRequest) -> Result<Option<Item>, Er
 async fn reads_wait_for_a_transaction_that_may_have_been_acknowledged() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let replica = open(alone(dir.path())).await;
-    replica.form().await.expect("the group forms");
+    replica.form().await.expect("the shard forms");
     let key = Key::new("k").expect("a key");
     let write = Write::Put { value: Value::text("v"), lifetime: Lifetime::Forever };
     let ops = vec![Op::Write { key: key.clone(), write }];

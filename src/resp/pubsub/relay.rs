@@ -381,5 +381,5 @@ async fn within(
 }
 
 fn timed_out() -> Error {
-    Error::unavailable("a group has not answered in time")
+    Error::unavailable("a shard has not answered in time")
 }

@@ -161,7 +161,7 @@ impl<K: RedisKv> RespSession<K> {
                 let group =
                     args.iter().skip_while(|arg| !arg.eq_ignore_ascii_case(b"group")).nth(1);
                 // A client must not wait behind one that claims fewer entries.
-                let prefix = format!("group {claim:?} ");
+                let prefix = format!("shard {claim:?} ");
                 [prefix.as_bytes(), &group.cloned().unwrap_or_default()[..]].concat().into()
             }
             name => popped_by(name).map_or("", |(wanted, _)| wanted).into(),

@@ -182,7 +182,7 @@ async fn the_error_for_a_refused_connection_names_the_url() {
 
 #[tokio::test]
 async fn the_client_gets_the_reason_of_a_refusal() {
-    let sentence = "replica n3f1 belongs to group g9a2, not g771c; check --replicas";
+    let sentence = "replica n3f1 belongs to shard g9a2, not g771c; check --replicas";
     let server = Server::start(FakeService::with(Stream::Echo, Some(sentence))).await;
     let error = server.caller().call(&echo(1), long_deadline()).await.unwrap_err();
     assert_eq!(error, CallError::NotSent(sentence.into()));

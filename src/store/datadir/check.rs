@@ -27,7 +27,7 @@ pub(crate) enum CheckError {
     /// The directory is not one of a replica.
     #[error(
         "{0} holds no data of a replica: neither wal/ nor snapshot/ nor meta/; a node has a \
-         directory for each of its groups, such as {0}/shard-1"
+         directory for each of its shards, such as {0}/shard-1"
     )]
     Empty(PathBuf),
     /// The disk failed.
@@ -149,7 +149,7 @@ pub(crate) fn check(dir: &Path) -> Result<CheckReport, CheckError> {
         problems.push(error.to_string());
     }
     if let Some(reason) = datadir::quarantined(dir)? {
-        problems.push(format!("its group quarantined the data: {reason}"));
+        problems.push(format!("its shard quarantined the data: {reason}"));
         repairable = false;
     }
     if log.is_torn() {
@@ -224,7 +224,7 @@ impl CheckReport {
         };
         match loss.keep {
             _ if members > 1 => format!(
-                "its group has {members} members; start it with --replicas, and it gets its data \
+                "its shard has {members} members; start it with --replicas, and it gets its data \
                  from the others"
             ),
             Some(keep) if self.is_alone() => format!(
@@ -232,7 +232,7 @@ impl CheckReport {
                  --lose-after {keep}"
             ),
             Some(_) | None if members == 0 => format!(
-                "{dir} doesn't say who its group is. If the group has other members, start the \
+                "{dir} doesn't say who its shard is. If the shard has other members, start the \
                  replica, and it gets its data from them. Otherwise restore {dir} from a copy"
             ),
             Some(_) | None => format!(

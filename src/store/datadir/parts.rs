@@ -27,7 +27,7 @@ pub(crate) enum PartsError {
         purged: Index,
     },
     /// The replica has voted or has entries, but nothing says in which group.
-    #[error("the replica has a vote, but its group is unknown")]
+    #[error("the replica has a vote, but its shard is unknown")]
     GroupUnknown,
 }
 

@@ -43,7 +43,7 @@ fn named(number: usize, index: u64, since: TimestampMs) -> KeyedWrite {
 fn restored(dedup: &Dedup) -> Dedup {
     let mut restored = Dedup::default();
     for record in dedup.remembered() {
-        restored.restore(record).expect("a record of a group");
+        restored.restore(record).expect("a record of a shard");
     }
     restored
 }
@@ -155,7 +155,7 @@ fn a_sub_batch_is_executed_once_wherever_its_keys_meet() {
     let mut met = Dedup::default();
     for token in 1..=2 {
         let part = name(0, token, Some(5), token);
-        assert_eq!(met.look_up_key(&part, 0), None, "no group has executed it");
+        assert_eq!(met.look_up_key(&part, 0), None, "no shard has executed it");
         let write = KeyedWrite { named: part, since: 0, applied: applied(1) };
         // The copy contains a duplicate.
         assert!(met.copy(&[write.clone(), write], 5, 0, 0));
@@ -209,7 +209,7 @@ fn records_that_no_group_wrote_are_refused() {
     let kept = Remembered::Key(named(1, 1, 0));
     let mut dedup = Dedup::default();
     for good in [session.clone(), slot(1, 0), kept.clone()] {
-        dedup.restore(good).expect("a record of a group");
+        dedup.restore(good).expect("a record of a shard");
     }
     for bad in [session, slot(1, 0), slot(2, 0), slot(1, SESSION_SLOTS_MAX), kept] {
         assert!(dedup.restore(bad.clone()).is_err(), "{bad:?}");

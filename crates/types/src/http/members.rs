@@ -7,12 +7,12 @@ use crate::http::status::Role;
 use crate::ids::NodeId;
 use crate::url::path_of;
 
-/// What a group waits for if a replica does not answer it.
+/// What a shard waits for if a replica does not answer it.
 pub const SILENT: &str = "does not respond";
-/// In what a change waits for: the node has no replica of this group. Its groups are others.
+/// In what a change waits for: the node has no replica of this shard. Its shards are others.
 pub const NO_REPLICA: &str = "there is no such replica";
 
-/// A change of the members of one group. It can be asked for again at any time, and of another
+/// A change of the members of one shard. It can be asked for again at any time, and of another
 /// leader: what is done already is not done twice.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum MemberChange {
@@ -22,12 +22,12 @@ pub enum MemberChange {
         add: Option<String>,
         /// The URL of the voter that leaves.
         remove: Option<String>,
-        /// Whether a member may leave although the group does not survive another failure then.
+        /// Whether a member may leave although the shard does not survive another failure then.
         force: bool,
     },
     /// Makes the replica at this URL the leader.
     Lead(String),
-    /// Finalizes an upgrade: lets the group use the version of the protocol that all of its members
+    /// Finalizes an upgrade: lets the shard use the version of the protocol that all of its members
     /// support.
     Finalize,
 }
@@ -47,7 +47,7 @@ impl MemberChange {
         }
     }
 
-    /// The same change with the URLs of replicas of one group, whose members are at `members`. The
+    /// The same change with the URLs of replicas of one shard, whose members are at `members`. The
     /// URL of a node means its replica.
     #[must_use]
     pub fn within<'a>(&self, group: &str, members: impl IntoIterator<Item = &'a str>) -> Self {
@@ -78,12 +78,12 @@ impl MemberChange {
     }
 }
 
-/// How far a change is in one group.
+/// How far a change is in one shard.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct GroupChange {
-    /// The group's name.
+    /// The shard's name.
     pub group: String,
-    /// What the group waits for; absent once the change is complete.
+    /// What the shard waits for; absent once the change is complete.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub waiting: Option<String>,
 }
@@ -93,14 +93,14 @@ pub struct GroupChange {
 pub struct ChangeBody {
     /// Whether the change is complete. If not, send the request again.
     pub done: bool,
-    /// How far the change is in each group that it concerns.
+    /// How far the change is in each shard that it concerns.
     pub groups: Vec<GroupChange>,
 }
 
-/// One member of a group.
+/// One member of a shard.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct MemberBody {
-    /// The group's name.
+    /// The shard's name.
     pub group: String,
     /// The member's URL.
     pub url: String,
@@ -127,6 +127,6 @@ pub struct MemberBody {
 /// Body of `GET /members`.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct MembersBody {
-    /// The members, sorted by group and URL.
+    /// The members, sorted by shard and URL.
     pub members: Vec<MemberBody>,
 }

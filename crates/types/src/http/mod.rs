@@ -58,7 +58,7 @@ pub const PATH_RESTORE: &str = "/restore";
 pub const PATH_WATCH: &str = "/watch";
 /// Counts keys.
 pub const PATH_COUNT: &str = "/count";
-/// Finds the group of a key (coordinator).
+/// Finds the shard of a key (coordinator).
 pub const PATH_ROUTE: &str = "/route";
 /// Whether the process runs.
 pub const PATH_HEALTH: &str = "/health";
@@ -70,9 +70,9 @@ pub const PATH_STATUS: &str = "/status";
 pub const PATH_STATS: &str = "/stats";
 /// The topology and the status of every replica (coordinator).
 pub const PATH_CLUSTER: &str = "/cluster";
-/// Lists and changes the members of groups.
+/// Lists and changes the members of shards.
 pub const PATH_MEMBERS: &str = "/members";
-/// Shows and changes the groups of the ring.
+/// Shows and changes the shards of the ring.
 pub const PATH_RING: &str = "/ring";
 /// The API of this process as an `OpenAPI` document.
 pub const PATH_OPENAPI: &str = "/openapi.json";
@@ -376,7 +376,7 @@ pub struct ErrorBody {
     /// For writes: whether the write may have taken effect.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub outcome: Option<WriteOutcome>,
-    /// For `wrong_shard`: the epoch of the group's claim.
+    /// For `wrong_shard`: the epoch of the shard's claim.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub epoch: Option<Epoch>,
     /// For `version_mismatch`: the key's version; absent if the key has no value.
@@ -393,7 +393,7 @@ pub struct ErrorBody {
 pub struct RouteBody {
     /// The key.
     pub key: String,
-    /// The name of the group that owns it.
+    /// The name of the shard that owns it.
     pub shard: String,
     /// The leader's URL, or that of another member if no leader is known.
     pub url: String,

@@ -11,13 +11,13 @@ use crate::ring::topology::Epoch;
 /// A change of the ring. What is done already is not done twice.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum RingChange {
-    /// Adds the groups with members at these URLs.
+    /// Adds the shards with members at these URLs.
     Add(Vec<String>),
-    /// Moves all keys out of the group with this name, and takes it out of the ring.
+    /// Moves all keys out of the shard with this name, and takes it out of the ring.
     Remove(String),
-    /// Switches a ring of one group to the slots of Redis Cluster.
+    /// Switches a ring of one shard to the slots of Redis Cluster.
     UseSlots,
-    /// Adds a colocation rule to a ring of one group, and switches it to slots.
+    /// Adds a colocation rule to a ring of one shard, and switches it to slots.
     Colocate(ColocationRule),
     /// Removes such a rule.
     Uncolocate(ColocationRule),
@@ -28,7 +28,7 @@ pub enum RingChange {
 pub struct RingBody {
     /// The topology's epoch.
     pub epoch: Epoch,
-    /// Whether each group has the keys that it should, and no others, and none is leaving.
+    /// Whether each shard has the keys that it should, and no others, and none is leaving.
     pub done: bool,
     /// What the ring waits for, if it can't go on.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -37,11 +37,11 @@ pub struct RingBody {
     pub partitioner: String,
     /// The colocation rules, in the order in which they are tried.
     pub rules: Vec<String>,
-    /// What more groups would mean for recent writes. Only a ring of one group has this, and only
+    /// What more shards would mean for recent writes. Only a ring of one shard has this, and only
     /// for users who may read all keys.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub advice: Option<ShardingAdvice>,
-    /// The groups, by name.
+    /// The shards, by name.
     pub groups: Vec<RingGroup>,
     /// The moves under way.
     pub moves: Vec<RingMove>,
@@ -52,13 +52,13 @@ pub struct RingBody {
 pub struct ShardingAdvice {
     /// The size of the sample.
     pub sampled: u32,
-    /// Those whose declared keys could belong to several groups.
+    /// Those whose declared keys could belong to several shards.
     pub cross_shard: u32,
-    /// Colocation rules, each with the number of those that it would keep in one group.
+    /// Colocation rules, each with the number of those that it would keep in one shard.
     pub suggestions: BTreeMap<String, u32>,
 }
 
-/// One group of the ring.
+/// One shard of the ring.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct RingGroup {
     /// Its name.
@@ -76,12 +76,12 @@ pub struct RingGroup {
     pub leaving: bool,
 }
 
-/// Keys on their way from one group to another.
+/// Keys on their way from one shard to another.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct RingMove {
-    /// The name of the group that they leave.
+    /// The name of the shard that they leave.
     pub from: String,
-    /// The name of the group that they go to.
+    /// The name of the shard that they go to.
     pub to: String,
     /// Their share of the ring, from 0 to 1.
     pub share: f64,

@@ -8,7 +8,7 @@ use crate::limits::NODES_MAX;
 use crate::ring::topology::Epoch;
 use keyspace::encoding::bounded::bounded;
 
-/// The role of a replica in its group.
+/// The role of a replica in its shard.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum Role {
@@ -20,12 +20,12 @@ pub enum Role {
     Candidate,
     /// A member without a vote, which is joining or leaving.
     Learner,
-    /// A replica that waits for its group to form, or to join it.
+    /// A replica that waits for its shard to form, or to join it.
     #[default]
     Forming,
 }
 
-/// A member of a group, as the replying replica knows it.
+/// A member of a shard, as the replying replica knows it.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct MemberStatus {
     /// Its identity.
@@ -52,11 +52,11 @@ pub struct ReplicaStatus {
     pub version: String,
     /// The newest version of the protocol between processes that its program supports.
     pub protocol: u8,
-    /// The version of the protocol that its group uses. It rises when an upgrade is finalized.
+    /// The version of the protocol that its shard uses. It rises when an upgrade is finalized.
     pub level: u8,
-    /// Its group's identity, once the group has formed.
+    /// Its shard's identity, once the shard has formed.
     pub group: Option<GroupId>,
-    /// Its group's name, once the group has formed.
+    /// Its shard's name, once the shard has formed.
     pub name: Option<String>,
     /// Its role.
     pub role: Role,
@@ -83,12 +83,12 @@ pub struct ReplicaStatus {
     /// The most that its state may lag behind, in milliseconds. For a leader: the time since a
     /// quorum last followed it.
     pub lag_ms: Option<u64>,
-    /// The group's time minus this machine's wall clock, in milliseconds. It differs from 0 after a
+    /// The shard's time minus this machine's wall clock, in milliseconds. It differs from 0 after a
     /// clock was set, or if this clock differs from the leader's. It shrinks slowly.
     pub clock_offset_ms: i64,
     /// How often the wall clock was set since the process started.
     pub clock_steps: u64,
-    /// The group's members.
+    /// The shard's members.
     #[serde(deserialize_with = "bounded::<_, _, NODES_MAX>")]
     pub members: Vec<MemberStatus>,
     /// The number of voters that must have a write on disk before it is acknowledged.
@@ -108,7 +108,7 @@ pub struct ReplicaStatus {
     pub evicts: bool,
     /// Whether its disk is nearly full. If so, it refuses writes of values while it leads.
     pub disk_full: bool,
-    /// The ring that has claimed the group.
+    /// The ring that has claimed the shard.
     pub cluster: Option<ClusterId>,
     /// The epoch of that claim; 0 without a claim.
     pub epoch: Epoch,
@@ -120,12 +120,12 @@ pub struct ReplicaStatus {
     pub snapshot_index: Option<Index>,
     /// The last entry purged from its log.
     pub purged: Option<Index>,
-    /// The continuous backup of its group; absent without `--archive`.
+    /// The continuous backup of its shard; absent without `--archive`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub archive: Option<ArchiveStatus>,
 }
 
-/// How far a group is archived, as one of its replicas knows it.
+/// How far a shard is archived, as one of its replicas knows it.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct ArchiveStatus {
     /// The newest restore point, in milliseconds since the epoch.
@@ -143,7 +143,7 @@ impl ReplicaStatus {
     }
 }
 
-/// One group in the body of `GET /cluster`.
+/// One shard in the body of `GET /cluster`.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct GroupBody {
     /// Its identity.
@@ -155,7 +155,7 @@ pub struct GroupBody {
     /// The operations of clients that its replicas have recently served per second.
     #[serde(default)]
     pub ops_per_sec: u64,
-    /// Whether that is at least 100, and more than twice the mean of the other groups.
+    /// Whether that is at least 100, and more than twice the mean of the other shards.
     #[serde(default)]
     pub hot: bool,
     /// Its leader's URL, if one is known.
@@ -204,12 +204,12 @@ pub enum Severity {
     Warning,
 }
 
-/// Something that is wrong with a group.
+/// Something that is wrong with a shard.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct Problem {
     /// How bad it is.
     pub severity: Severity,
-    /// The group's name.
+    /// The shard's name.
     pub group: String,
     /// What is wrong.
     pub text: String,
@@ -224,23 +224,23 @@ pub struct ClusterBody {
     pub cluster: ClusterId,
     /// The topology's epoch.
     pub epoch: Epoch,
-    /// The number of vnodes of each group; `null` if the ring has slots.
+    /// The number of vnodes of each shard; `null` if the ring has slots.
     pub vnodes: Option<u32>,
     /// What this coordinator has executed since its start.
     #[serde(default)]
     pub transactions: Transactions,
     /// What is wrong, the worst first.
     pub problems: Vec<Problem>,
-    /// The groups, sorted by name. The first is the home group.
+    /// The shards, sorted by name. The first is the home shard.
     pub groups: Vec<GroupBody>,
 }
 
 /// The numbers of commands, scripts and transactions of clients, by how they were executed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
 pub struct Transactions {
-    /// In one group.
+    /// In one shard.
     pub single_shard: u64,
-    /// Across groups, which is several times slower. Hash tags avoid that.
+    /// Across shards, which is several times slower. Hash tags avoid that.
     pub cross_shard: u64,
 }
 

@@ -121,17 +121,17 @@ impl<P: Peers> Claimer<P> {
             match judge_claim(proposal, &outcome) {
                 ClaimVerdict::Continue => {}
                 ClaimVerdict::AskAgain => {
-                    tracing::info!(%cluster, group, ?outcome, "the groups have changed; asking again");
+                    tracing::info!(%cluster, group, ?outcome, "the shards have changed; asking again");
                     return None;
                 }
                 ClaimVerdict::Refused(reason) => {
-                    tracing::warn!(%cluster, reason, "a group refused the claim");
+                    tracing::warn!(%cluster, reason, "a shard refused the claim");
                     self.retry_at = Instant::now() + CLAIM_RETRY_PAUSE;
                     return Some(Refused { cluster, reason });
                 }
             }
         }
-        tracing::info!(%cluster, changes = proposals.len(), "changed the claims of the groups");
+        tracing::info!(%cluster, changes = proposals.len(), "changed the claims of the shards");
         None
     }
 }
@@ -140,7 +140,7 @@ impl<P: Peers> Claimer<P> {
 fn warn_of_ignored_flags(given: &Partitioner, existing: &Partitioner) {
     if let Some(given) = given.vnodes().filter(|given| existing.vnodes() != Some(*given)) {
         let tokens =
-            existing.vnodes().map_or("slots".into(), |it| format!("{it} virtual nodes per group"));
+            existing.vnodes().map_or("slots".into(), |it| format!("{it} virtual nodes per shard"));
         tracing::warn!(
             "--vnodes {given} is ignored: the ring exists with {tokens}, which can't change; remove \
              the flag, or restore a backup into a new cluster"

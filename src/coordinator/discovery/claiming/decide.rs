@@ -55,7 +55,7 @@ pub(crate) fn judge_claim(proposal: &ClaimProposal, outcome: &Outcome) -> ClaimV
             ClaimVerdict::Continue
         }
         Outcome::Refused(refusal @ Refusal::ForeignKeys { .. }) => {
-            ClaimVerdict::Refused(format!("group {}: {refusal}", proposal.group.name))
+            ClaimVerdict::Refused(format!("shard {}: {refusal}", proposal.group.name))
         }
         _ => ClaimVerdict::AskAgain,
     }
@@ -69,7 +69,7 @@ pub(crate) fn next_claim_step(view: &ClaimView) -> ClaimStep {
         let Some(topology) = group.claim.as_ref().map(|claim| &claim.topology) else { continue };
         if let Err(reason) = topology::check(topology) {
             let group = group.label();
-            return ClaimStep::Refuse(format!("the claim of group {group} is invalid: {reason}"));
+            return ClaimStep::Refuse(format!("the claim of shard {group} is invalid: {reason}"));
         }
         let rings = if group.confirmed { &mut active } else { &mut claimed };
         let newest = rings.entry(topology.cluster).or_insert(topology);
@@ -206,7 +206,7 @@ fn resume<'a>(rings: impl Iterator<Item = &'a &'a Topology>, reports: &Reports) 
             return claim(topology, reports, |_| true);
         };
         waiting = ClaimStep::Wait(format!(
-            "the claim of ring {} is unfinished, and group {} ({}) does not answer",
+            "the claim of ring {} is unfinished, and shard {} ({}) does not answer",
             topology.cluster,
             missing.name,
             missing.urls.join(", ")
@@ -227,7 +227,7 @@ fn begin(view: &ClaimView, reports: &Reports) -> ClaimStep {
     for (id, group) in reports.iter().filter(|(_, group)| view.is_given(group)) {
         let (Some(name), Some(_)) = (&group.name, &group.leader) else {
             return ClaimStep::Wait(format!(
-                "group {} has no name or no leader yet",
+                "shard {} has no name or no leader yet",
                 group.label()
             ));
         };

@@ -111,7 +111,7 @@ impl ClaimView {
         let is_member = |url: &str| groups.values().any(|group| group.has_member(url));
         self.given.iter().find_map(|url| match self.answers.get(url) {
             Some(Ok(identity)) if identity.group.is_some() => None,
-            Some(Ok(_)) => Some(format!("{url}: its group has not formed yet")),
+            Some(Ok(_)) => Some(format!("{url}: its shard has not formed yet")),
             Some(Err(_)) | None if is_member(url) => None,
             Some(Err(reason)) => Some(format!("{url} does not answer: {reason}")),
             None => Some(format!("{url} has not answered yet")),

@@ -274,10 +274,10 @@ mod tests {
         let ranges = Ranges(vec![Ring::of(&topology).ranges_of(0)[0]]);
         let mut all = reports(&topology, &topology);
         let handed_over = vec![HandedOver { target, started, ranges: ranges.clone() }];
-        all.get_mut(&source).expect("a group").moves.handed_over = handed_over;
+        all.get_mut(&source).expect("a shard").moves.handed_over = handed_over;
         let step_for = |moves, applied| {
             let mut all = all.clone();
-            let report = all.get_mut(&target).expect("a group");
+            let report = all.get_mut(&target).expect("a shard");
             (report.moves, report.applied) = (moves, Some(applied));
             steps(&topology, &all)
         };
@@ -299,7 +299,7 @@ mod tests {
         let mut reports = reports(&before, &topology);
         let (source, target, started, ranges) = (EAST, NORTH, 50, Ranges::default());
         let copy = Incoming { source, started, ranges, parts: 2, keys: 7, ahead_ms: 0 };
-        reports.get_mut(&target).expect("a group").moves.incoming = Some(copy);
+        reports.get_mut(&target).expect("a shard").moves.incoming = Some(copy);
         let steps = |reports: &Reports, idle| {
             let (planned, idle_copies) = (&Ring::of(&topology), BTreeMap::from([(target, idle)]));
             next_rebalance_steps(&GrowthView { topology: &topology, planned, reports, idle_copies })
@@ -310,7 +310,7 @@ mod tests {
         assert_eq!(steps(&reports, COPY_STALLED_AFTER), abandoned);
         // Ranges that were handed over are unavailable, so their timeout is shorter.
         let handed_over = vec![HandedOver { target, started, ranges: Ranges::default() }];
-        reports.get_mut(&source).expect("a group").moves.handed_over = handed_over;
+        reports.get_mut(&source).expect("a shard").moves.handed_over = handed_over;
         assert_eq!(steps(&reports, HAND_OVER_STALLED_AFTER), abandoned);
     }
 
@@ -328,6 +328,6 @@ mod tests {
         assert!(!is_dropped(&reports(&leaving, &ring(1, "east north south"))), "it owns something");
         let claim = all.get_mut(&NORTH).and_then(|report| report.claim.as_mut());
         std::sync::Arc::make_mut(claim.expect("a claim")).topology.epoch = 1;
-        assert!(!is_dropped(&all), "another group does not know it yet");
+        assert!(!is_dropped(&all), "another shard does not know it yet");
     }
 }

@@ -185,6 +185,6 @@ async fn propose<P: Peers>(
     let action = || Action::Move(step());
     match dispatcher.propose(group, kind, &action, Deadline::after(STEP_TIMEOUT)).await? {
         (index, Outcome::Done) => Ok(index),
-        (_, other) => Err(Error::unavailable(format!("group {}: {other:?}", group.name))),
+        (_, other) => Err(Error::unavailable(format!("shard {}: {other:?}", group.name))),
     }
 }

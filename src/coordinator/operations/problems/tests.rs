@@ -69,31 +69,31 @@ fn missing_replicas_are_named_with_what_the_group_can_still_lose() {
     let cases = [
         (
             group(5, 1),
-            "Warning: Group red has lost redundancy: 1 of its 5 replicas can't serve \
-                 (http://e). The group can lose 1 more.",
+            "Warning: Shard red has lost redundancy: 1 of its 5 replicas can't serve \
+                 (http://e). The shard can lose 1 more.",
             start,
         ),
         (
             group(3, 1),
-            "Warning: Group red has lost redundancy: 1 of its 3 replicas can't serve \
-                 (http://c). If one more fails, the group is unavailable.",
+            "Warning: Shard red has lost redundancy: 1 of its 3 replicas can't serve \
+                 (http://c). If one more fails, the shard is unavailable.",
             start,
         ),
         (
             group(3, 2),
-            "Critical: Group red is unavailable: 2 of its 3 replicas can't serve (http://b, \
+            "Critical: Shard red is unavailable: 2 of its 3 replicas can't serve (http://b, \
                  http://c for 90 s).",
             "Start at least 1 of them again, or repair their network.",
         ),
         (
             group(3, 3),
-            "Critical: Group red is unavailable: none of its 3 replicas can serve (http://a, \
+            "Critical: Shard red is unavailable: none of its 3 replicas can serve (http://a, \
                  http://b for 90 s, http://c for 3 min).",
             "Start at least 2 of them again, or repair their network.",
         ),
         (
             group(1, 1),
-            "Critical: Group red is unavailable: its only replica can't serve (http://a).",
+            "Critical: Shard red is unavailable: its only replica can't serve (http://a).",
             "Start it again, or repair its network.",
         ),
     ];
@@ -146,21 +146,21 @@ fn each_problem_has_a_sentence_with_its_figures() {
                 replicas: vec![ReplicaStatus { protocol: 3, level: 2, ..replica(0, 1) }],
                 ..group(1, 0)
             },
-            "Warning: Group red uses version 2 of the protocol, although all replicas support 3.",
+            "Warning: Shard red uses version 2 of the protocol, although all replicas support 3.",
         ),
-        (leaderless, "Critical: Group red has no leader, although 3 of 3 replicas respond."),
+        (leaderless, "Critical: Shard red has no leader, although 3 of 3 replicas respond."),
         (
             changed(|it| it.differs = Some(512)),
-            "Critical: The state of http://b differs from that of another replica of group \
+            "Critical: The state of http://b differs from that of another replica of shard \
                  red at log index 512.",
         ),
         (
             changed(|it| (it.disk_full, it.role) = (true, Role::Leader)),
-            "Critical: The disk of http://b is nearly full, so group red refuses new values.",
+            "Critical: The disk of http://b is nearly full, so shard red refuses new values.",
         ),
         (
             changed(|it| it.disk_full = true),
-            "Warning: The disk of http://b, a replica of group red, is nearly full.",
+            "Warning: The disk of http://b, a replica of shard red, is nearly full.",
         ),
         (
             changed(|it| (it.memory, it.max_memory) = (93, Some(100))),
@@ -168,19 +168,19 @@ fn each_problem_has_a_sentence_with_its_figures() {
         ),
         (
             changed(|it| it.lag_ms = Some(12_000)),
-            "Warning: http://b is 12 s behind the leader of group red.",
+            "Warning: http://b is 12 s behind the leader of shard red.",
         ),
         (
             changed(|it| (it.lag_ms, it.committed) = (None, Some(2_000))),
-            "Warning: http://b is 2000 log entries behind the leader of group red.",
+            "Warning: http://b is 2000 log entries behind the leader of shard red.",
         ),
         (
             changed(|it| it.clock_offset_ms = -7_200_000),
-            "Warning: The clock of http://b is 2 h ahead of the time of group red.",
+            "Warning: The clock of http://b is 2 h ahead of the time of shard red.",
         ),
         (
             changed(|it| it.clock_offset_ms = 3_000),
-            "Warning: The clock of http://b is 3 s behind the time of group red.",
+            "Warning: The clock of http://b is 3 s behind the time of shard red.",
         ),
     ];
     for (group, expected) in cases {
@@ -193,7 +193,7 @@ fn each_problem_has_a_sentence_with_its_figures() {
 fn a_group_should_survive_as_many_failures_as_the_others() {
     assert!(problems(&[group(3, 0), group(4, 0)], &[]).is_empty());
     let found = problems(&[group(3, 0), group(1, 0)], &[]);
-    let text = "Group red has 1 replica instead of 3, and survives fewer failures.";
+    let text = "Shard red has 1 replica instead of 3, and survives fewer failures.";
     assert!(matches!(&found[..], [one] if one.text == text), "{found:?}");
 }
 

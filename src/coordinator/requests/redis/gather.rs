@@ -120,7 +120,7 @@ impl Base for Copies<'_> {
                 missing.insert(key.clone());
                 if missing.len() + self.gathered.items.len() > KEYS_MAX {
                     let text =
-                        format!("ERR a command can use at most {KEYS_MAX} keys of several groups");
+                        format!("ERR a command can use at most {KEYS_MAX} keys of several shards");
                     return Err(Abort::Failed(text).into());
                 }
                 Ok(())

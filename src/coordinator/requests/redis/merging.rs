@@ -245,7 +245,7 @@ impl<P: Peers> Merger<P> {
                     if program.stalled > EXECUTION_TIME_MAX / 2 =>
                 {
                     let late =
-                        || Error::unavailable("the transaction's groups are too busy").into();
+                        || Error::unavailable("the transaction's shards are too busy").into();
                     let stop =
                         if transaction.deadline.has_passed() { late() } else { TxnStop::Lost };
                     transaction.abort(stop)

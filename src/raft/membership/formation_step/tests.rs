@@ -101,7 +101,7 @@ fn a_fresh_replica_joins_wherever_one_peer_is_not_fresh() {
     // Another replica has founded the group, and its entries are on their way.
     let mut adopted = view(2, vec![Ok(formed(1, &[1, 2, 3])), Ok(fresh(3))]);
     let join = FormationStep::Join("http://a".into());
-    assert_eq!(step(&adopted), join, "another group has adopted this replica since");
+    assert_eq!(step(&adopted), join, "another shard has adopted this replica since");
     adopted.me.group = Some(GroupId(7));
     waits(&adopted, "has formed");
 }
@@ -161,7 +161,7 @@ fn a_replica_with_outdated_data_waits() {
     former.me.standing = Standing::Voter;
     former.me.members = vec![member(1), member(2), member(3)];
     former.me.group = Some(GroupId(7));
-    waits(&former, "http://b leads the group without this replica");
+    waits(&former, "http://b leads the shard without this replica");
     assert!(matches!(step(&former), FormationStep::Outdated(_)), "it must not vote");
     // A follower may know less than this replica.
     if let (_, Ok(behind)) = &mut former.peers[0] {
@@ -211,7 +211,7 @@ fn a_new_replica_waits_while_another_one_does_not_fit() {
     let mut named = view(1, vec![Ok(Identity { name: Some("x".into()), ..fresh(2) })]);
     named.me.name = Some("y".into());
     waits(&named, "--id y does not match http://b, which is x");
-    assert!(next_formation_step(&named).1.is_empty(), "another one could found the group");
+    assert!(next_formation_step(&named).1.is_empty(), "another one could found the shard");
     let twin = Identity { member: Member { node: NodeId(9), ..member(1) }, ..fresh(2) };
     waits(&view(1, vec![Ok(twin)]), "--advertise");
     let mut elsewhere = view(1, vec![Ok(formed(2, &[2, 3]))]);

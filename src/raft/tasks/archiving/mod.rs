@@ -130,7 +130,7 @@ impl<'a> Archiver<'a> {
         let ids = replica
             .state
             .read(|it| Some((it.claim.as_ref()?.topology.cluster, it.group.as_ref()?.0)));
-        let (cluster, group) = ids.context("the group is not part of a ring")?;
+        let (cluster, group) = ids.context("the shard is not part of a ring")?;
         let archive = options.bucket.of(cluster);
         // One key must open the objects of all groups.
         if let Some(ring) = archive.list(RINGS, None).await?.last()

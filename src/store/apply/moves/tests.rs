@@ -123,7 +123,7 @@ impl World {
         for HandedOver { target, started, ranges } in &mine.handed_over {
             let (target, started) = (*target, *started);
             let theirs = (0..3).find(|other| group(*other) == target);
-            let theirs = moves(&self.groups[theirs.expect("a group")]);
+            let theirs = moves(&self.groups[theirs.expect("a shard")]);
             let is_meant = |taken: &&Taken| (taken.source, taken.started) == (group(at), started);
             let step = if let Some(taken) = theirs.taken.iter().find(is_meant) {
                 MoveStep::Forget { target, taken: *taken }
@@ -144,7 +144,7 @@ impl World {
             let begin = MoveStep::Begin { source: group(source), ranges: everything() };
             return (self.wanted == at && source != at).then_some((at, Action::Move(begin)));
         };
-        let source = (0..3).find(|other| group(*other) == source).expect("a group");
+        let source = (0..3).find(|other| group(*other) == source).expect("a shard");
         let driver = self.drivers[at].as_mut().filter(|driver| driver.started == started);
         let Some(driver) = driver else {
             return Some((at, Action::Move(MoveStep::Abandon { started })));
@@ -177,7 +177,7 @@ impl World {
             Action::Move(MoveStep::Begin { source, ranges }) if is_possible => {
                 let started =
                     moves(&self.groups[at]).incoming.map_or(0, |incoming| incoming.started);
-                let source = (0..3).find(|other| group(*other) == source).expect("a group");
+                let source = (0..3).find(|other| group(*other) == source).expect("a shard");
                 let copying = Copying::new(self.groups[source].clone(), ranges);
                 let driver = Driver { started, copying, part: None, number: 0, is_final: false };
                 self.drivers[at] = Some(driver);
@@ -245,7 +245,7 @@ impl World {
     /// Checks what must always be true.
     fn check(&self) {
         let owners = self.groups.iter().filter(|state| !owned(state).is_empty());
-        assert!(owners.count() < 2, "two groups serve the key");
+        assert!(owners.count() < 2, "two shards serve the key");
         for state in &self.groups {
             let Ok(item) = state.read(&key()) else { continue };
             let (version, deleted) = self.last;
@@ -321,7 +321,7 @@ fn the_example_in_the_documentation_is_true() {
         assert_eq!(world.groups[at].next_index(), index, "{line}");
         steps += 1;
         if step == "Write" {
-            world = world.write(at, put()).expect("the group serves the key");
+            world = world.write(at, put()).expect("the shard serves the key");
             continue;
         }
         match step {

@@ -94,9 +94,9 @@ fn a_ring_starts_only_when_every_url_is_known_and_every_group_has_formed() {
     let claims = "99: claim g1, claim g2, confirm g1, confirm g2";
     decides(&down(both(), "http://g2r2"), claims);
     let leaderless = Identity { leader: None, ..identity(2, 1) };
-    decides(&view([identity(1, 1), leaderless]), "wait: group g2 has no name or no leader yet");
+    decides(&view([identity(1, 1), leaderless]), "wait: shard g2 has no name or no leader yet");
     let forming = Identity { group: None, fresh: true, ..identity(2, 1) };
-    decides(&view([identity(1, 1), forming]), "wait: http://g2r1: its group has not formed yet");
+    decides(&view([identity(1, 1), forming]), "wait: http://g2r1: its shard has not formed yet");
     let mut silent = both();
     silent.given.push("http://y".into());
     decides(&silent, "wait: http://y has not answered yet");
@@ -106,13 +106,13 @@ fn a_ring_starts_only_when_every_url_is_known_and_every_group_has_formed() {
 fn an_impossible_ring_is_refused_with_a_reason() {
     decides(&ClaimView::default(), "refuse: no shards are given; use --shards");
     let twin = Identity { name: Some("g1".into()), ..identity(2, 1) };
-    decides(&view([identity(1, 1), twin]), "refuse: two groups are called g1");
+    decides(&view([identity(1, 1), twin]), "refuse: two shards are called g1");
     let two = [claimed(1, &ring(7, 1, &[1]), true), claimed(2, &ring(8, 1, &[2]), true)];
     decides(&view(two), "refuse: the shards belong to more than one ring");
     let invalid = Topology { partitioner: Partitioner::Sha256 { vnodes: 0 }, ..ring(7, 1, &[1]) };
     let mut answer = claimed(1, &ring(7, 1, &[1]), true);
     std::sync::Arc::make_mut(answer.claim.as_mut().expect("claimed")).topology = invalid;
-    decides(&view([answer]), "refuse: the claim of group g1 is invalid: 0 vnodes");
+    decides(&view([answer]), "refuse: the claim of shard g1 is invalid: 0 vnodes");
 }
 
 #[test]
@@ -160,7 +160,7 @@ fn the_newest_confirmed_topology_is_adopted() {
 #[test]
 fn an_unfinished_claim_is_completed_once_all_its_groups_respond() {
     let ring = ring(7, 1, &[1, 2]);
-    let waits = "wait: the claim of ring c0000000000000007 is unfinished, and group ";
+    let waits = "wait: the claim of ring c0000000000000007 is unfinished, and shard ";
     decides(&down(view([claimed(1, &ring, false)]), "http://g2r1"), &format!("{waits}g2"));
     decides(&down(view([claimed(2, &ring, false)]), "http://g1r1"), &format!("{waits}g1"));
     // The example in the header of `claiming`.

@@ -301,7 +301,7 @@ impl World {
         for state in self.groups.iter().filter(|state| state.confirmed) {
             let cluster = state.claim.expect("only a claim can be confirmed");
             if self.members(cluster).iter().any(|&at| self.groups[at].claim != Some(cluster)) {
-                return Err(format!("{cluster} is active, but does not have all its groups"));
+                return Err(format!("{cluster} is active, but does not have all its shards"));
             }
         }
         Ok(())
