@@ -109,7 +109,8 @@ impl Archive {
 /// Two holders, and the first one comes back too late.
 pub(crate) async fn run(client: &Client) -> Result<(), Box<dyn std::error::Error>> {
     let lock = || Key::new("{example}lock");
-    let (report, ttl) = (Key::new("{example}report")?, Duration::from_secs(30));
+    let report = Key::new("{example}report")?;
+    let ttl = Duration::from_secs(30);
     let mut archive = Archive::default();
 
     // Names must be unique, even across runs.

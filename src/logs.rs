@@ -58,7 +58,8 @@ pub(crate) fn line(level: Level, message: &str) -> String {
     }
     let mut timestamp = String::new();
     SystemTime.format_time(&mut Writer::new(&mut timestamp)).expect("a String takes all");
-    let (level, target) = (level.as_str(), "sagedb");
+    let level = level.as_str();
+    let target = "sagedb";
     let line = serde_json::json!({
         "timestamp": timestamp, "level": level, "target": target, "message": message,
     });

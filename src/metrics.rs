@@ -226,7 +226,8 @@ mod tests {
 
     #[test]
     fn a_report_has_full_names_and_leaves_out_unknown_figures() {
-        let (mut report, requests) = (MetricsReport::default(), RequestDurations::default());
+        let mut report = MetricsReport::default();
+        let requests = RequestDurations::default();
         requests.observe("getValue", 404, Duration::from_millis(3));
         requests.observe(OperationLabel::Redis("incr"), 200, Duration::from_millis(3));
         requests.report("sage_request_duration_seconds", "Requests", &mut report);

@@ -59,7 +59,6 @@ static WATCHES: LazyLock<backend::Pool> = LazyLock::new(|| {
 
 /// What a process serves on one port.
 #[derive(Clone, Debug)]
-#[expect(clippy::struct_excessive_bools, reason = "independent flags")]
 pub(crate) struct ServerOptions {
     /// 0 for any free port.
     pub(crate) port: u16,
@@ -138,7 +137,8 @@ impl RunningServer {
         let max_memory = options.replicas.first().and_then(|replica| replica.max_memory);
         let unsent = backend::OutputBuffers::within(max_memory);
         let traffic = Traffic { tls: listener.tls.clone(), unsent, ..Traffic::default() };
-        let (stopping, site) = (CancellationToken::new(), Site::default());
+        let stopping = CancellationToken::new();
+        let site = Site::default();
         let mut cluster_ports = Vec::new();
         for ReplicaOptions { url, cluster_port, .. } in &options.replicas {
             if let Some(port) = cluster_port {
@@ -170,7 +170,8 @@ impl RunningServer {
             users.set_store(Arc::<Coordinator>::downgrade(&coordinator));
             // `/ready` waits for the replicas of this process. Otherwise, a rolling restart could
             // stop the next node before they are back.
-            let (slots, mut api) = (slots.clone(), port.api.clone());
+            let slots = slots.clone();
+            let mut api = port.api.clone();
             let ring = Arc::clone(&coordinator);
             api.incomplete = Arc::new(move || {
                 // The replicas of a group that has left the ring are not needed.

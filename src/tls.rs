@@ -74,7 +74,8 @@ impl Tls {
     /// has expired or is of another authority.
     pub(crate) fn load(files: &TlsFiles) -> Result<Self, TlsError> {
         let failed = |error: rustls::Error| TlsError::new(&files.cert, error);
-        let (provider, roots) = (provider(), authorities(&files.authority)?);
+        let provider = provider();
+        let roots = authorities(&files.authority)?;
         let builder =
             WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), Arc::clone(&provider));
         let verifier = builder.allow_unauthenticated().build();
@@ -177,7 +178,8 @@ type Changed = [Option<SystemTime>; 2];
 
 impl TlsIdentity {
     fn load(files: TlsFiles, verifier: Arc<dyn ClientCertVerifier>) -> Result<Self, TlsError> {
-        let (changed, key) = (changed(&files), read(&files, &*verifier)?);
+        let changed = changed(&files);
+        let key = read(&files, &*verifier)?;
         let current = Mutex::new(Current { key, read: changed, refused: changed });
         Ok(Self { files, verifier, current })
     }

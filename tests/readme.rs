@@ -39,7 +39,8 @@ async fn every_command_of_the_readme_works_after_those_before_it() {
     let mut world = World::new();
     let first = world.port();
     let page = fs::read_to_string("README.md").expect("the README exists");
-    let (mut servers, mut run) = (Vec::new(), 0);
+    let mut servers = Vec::new();
+    let mut run = 0;
     for line in commands(&page) {
         let lacks_redis = line.starts_with("redis-cli") && !is_installed("redis-cli");
         if lacks_redis || SKIPPED.iter().any(|skipped| line.starts_with(skipped)) {
@@ -134,7 +135,8 @@ async fn the_containers_of_the_compose_example_form_a_cluster_and_serve() {
     common.dedup();
     let mut nodes: Vec<Node> = Vec::new();
     for port in ports {
-        let (own, data) = (format!("--advertise=127.0.0.1:{port}"), format!("--data=d{port}"));
+        let own = format!("--advertise=127.0.0.1:{port}");
+        let data = format!("--data=d{port}");
         let mut line = vec!["node", &own, &data];
         line.extend(common.iter().map(String::as_str));
         let mut node = world.server(port, &line);

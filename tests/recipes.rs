@@ -214,7 +214,8 @@ fn wrong_output_is_found() {
     }
     let page = "# T\n```sh\necho a\n```\n```text\na\n```\n```sh\ntrue\n```\n```rust\nx\n```\n";
     let step = |line, commands: &str, printed: &str| {
-        let (commands, printed) = (commands.into(), printed.into());
+        let commands = commands.into();
+        let printed = printed.into();
         Step { line, commands, printed }
     };
     assert_eq!(steps(page), [step(2, "echo a\n", "a\n"), step(8, "true\n", "")]);
@@ -301,7 +302,8 @@ async fn follow_after(setup: &str, page: &str) -> (World, Node, Client) {
 
 /// The first line that differs from the page.
 fn drift(page: &str, printed: &str) -> Option<String> {
-    let (mut said, mut came) = (page.lines(), printed.lines());
+    let mut said = page.lines();
+    let mut came = printed.lines();
     loop {
         match (said.next(), came.next()) {
             (None, None) => return None,
@@ -355,7 +357,8 @@ fn blocks(page: &str) -> Vec<Block> {
     for (at, text) in page.lines().enumerate() {
         match (text.strip_prefix("```"), &mut open) {
             (Some(language), None) => {
-                let (line, language) = (at + 1, language.to_owned());
+                let line = at + 1;
+                let language = language.to_owned();
                 open = Some(Block { line, language, text: String::new() });
             }
             (Some(_), Some(_)) => blocks.extend(open.take()),

@@ -130,7 +130,8 @@ async fn commands_that_arrive_together_keep_their_order() {
         pipeline.append(&key, "!").ttl(&key);
     }
     let replies: Vec<Value> = pipeline.query(&mut client).expect("replies");
-    let (ok, text) = (Value::Okay, |text: String| Value::BulkString(text.into()));
+    let ok = Value::Okay;
+    let text = |text: String| Value::BulkString(text.into());
     for (number, replies) in replies.chunks(6).enumerate() {
         let number = number.to_string();
         let expected = [
@@ -289,7 +290,8 @@ async fn a_new_client_does_not_overtake_those_that_are_blocked() {
     let mut world = World::new();
     let dev = world.start_dev(1).await;
     // They are served one after the other, so a new client would be faster than the last one.
-    let (mut blocked, mut new) = ([(); 4].map(|()| redis(&dev.url)), redis(&dev.url));
+    let mut blocked = [(); 4].map(|()| redis(&dev.url));
+    let mut new = redis(&dev.url);
     for client in &mut blocked {
         client.send_packed_command(b"BLPOP jobs 20\r\n").expect("sent");
     }
@@ -372,7 +374,8 @@ async fn scripts_and_transactions_succeed_while_others_write_their_key_all_the_t
     let port = port_of(&dev.url);
     let is_done = Arc::new(AtomicBool::new(false));
     let count = |number: u16| {
-        let (mut client, is_done) = (redis(&url_of(port + number)), Arc::clone(&is_done));
+        let mut client = redis(&url_of(port + number));
+        let is_done = Arc::clone(&is_done);
         let mut increments = pipe();
         for _ in 0..16 {
             increments.incr("count", 1);
@@ -408,7 +411,8 @@ async fn a_reader_of_a_stream_gets_every_entry_once() {
     let dev = world.start_dev(3).await;
     let mut reader = redis(&url_of(port_of(&dev.url) + 1));
     let reader = std::thread::spawn(move || {
-        let (mut last, mut numbers) = ("0".to_owned(), Vec::new());
+        let mut last = "0".to_owned();
+        let mut numbers = Vec::new();
         while numbers.len() < ENTRIES {
             let mut read = cmd("XREAD");
             read.arg("COUNT").arg(7).arg("BLOCK").arg(0).arg("STREAMS").arg("s").arg(&last);

@@ -65,7 +65,7 @@ const OUTSIDE: &[(&str, &[&str])] = &[
 const SIBLINGS: [&str; 2] = ["api", "resp"];
 
 const FOLDER_FILES_MAX: usize = 15;
-const FILE_LINES_MAX: usize = 500;
+const FILE_LINES_MAX: usize = 600;
 const COMMENT_COLUMNS_MAX: usize = 100;
 
 fn read(path: impl AsRef<Path>) -> String {

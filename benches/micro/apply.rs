@@ -86,11 +86,14 @@ impl Machine {
         self.named += u64::from(named);
         let first = self.state.next_index();
         let entry = |slot| {
-            let (index, ts) = (first + slot, data::TS);
+            let index = first + slot;
+            let ts = data::TS;
             let mut commit = data::put(self.random_key(), data::value(slot), index);
             commit.session = named.then(|| {
                 let slot = u32::try_from(slot).expect("few slots");
-                let (expires, value, score) = (None, None, None);
+                let expires = None;
+                let value = None;
+                let score = None;
                 let written = KeyWritten { version: index, existed: true, expires, value, score };
                 let applied = Applied { index, ts, result: Ok(Output::Written(written)) };
                 (SessionWriteId { session: SESSION, slot, seq: self.named }, applied)

@@ -43,7 +43,8 @@ pub(crate) fn value(_number: u64) -> Value {
 
 /// A JSON document of about 150 bytes.
 pub(crate) fn document(number: u64) -> Value {
-    let (age, visits) = (18 + number % 60, number * 7919 % 100_000);
+    let age = 18 + number % 60;
+    let visits = number * 7919 % 100_000;
     let text = format!(
         r#"{{"id":{number},"name":"user-{number}","email":"user-{number}@example.com","age":{age},"visits":{visits},"tags":["new","europe"],"active":{}}}"#,
         number.is_multiple_of(3)

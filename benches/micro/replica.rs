@@ -51,9 +51,11 @@ pub(crate) fn router() -> Router {
 impl Replica {
     fn new() -> Self {
         let at = GroupIndex { group: "shard-1".into(), index: 1_234_567 };
-        let (ts, version) = (1_755_248_123_456, 17);
+        let ts = 1_755_248_123_456;
+        let version = 17;
         let key = KeyWritten { version, existed: true, expires: None, value: None, score: None };
-        let (output, acks) = (Output::Written(key), Acks { acks: 2, quorum: 2 });
+        let output = Output::Written(key);
+        let acks = Acks { acks: 2, quorum: 2 };
         let written = Written { at: at.clone(), ts, output, acks };
         let item = Item { value: data::value(0), ts, version, expires: Expiry::NEVER };
         Self { written, read: Read { at, now: 0, item: Some(item), lag_ms: None, page: None } }

@@ -36,14 +36,16 @@ pub(crate) fn benches(criterion: &mut Criterion) {
     for count in BATCHES {
         group.throughput(Throughput::Elements(count));
         group.bench_function(BenchmarkId::new("encode", count), |bencher| {
-            let (entries, mut batch) = (data::puts(1, count), BatchBuilder::default());
+            let entries = data::puts(1, count);
+            let mut batch = BatchBuilder::default();
             bencher.iter(|| {
                 black_box(encode(&entries, &mut batch));
                 batch.clear();
             });
         });
         group.bench_function(BenchmarkId::new("bare_sync", count), |bencher| {
-            let (bare, mut batch) = (&*bare, BatchBuilder::default());
+            let bare = &*bare;
+            let mut batch = BatchBuilder::default();
             let bytes = encode(&data::puts(1, count), &mut batch);
             bencher.iter_custom(|rounds| bare.sync(bytes, rounds));
         });
@@ -117,7 +119,8 @@ struct Log {
 
 impl Log {
     fn new() -> Self {
-        let (dir, runtime) = (data::directory(), Builder::new_current_thread().build());
+        let dir = data::directory();
+        let runtime = Builder::new_current_thread().build();
         let wal = open(dir.path());
         Self { dir, wal, runtime: runtime.expect("a runtime"), next: 0 }
     }

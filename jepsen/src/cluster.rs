@@ -89,7 +89,8 @@ impl Cluster {
     pub(crate) fn start(
         setup: &Setup,
         layout: Layout,
-        (programs, directory): (Programs, &Path),
+        programs: Programs,
+        directory: &Path,
         environment: impl Fn(usize, &str) -> Result<Vec<(String, String)>>,
     ) -> Result<Self> {
         let program = &*programs.usual;
@@ -241,7 +242,8 @@ impl Cluster {
 
     /// Asks the coordinators to transfer leadership to a replica, and returns whether it leads.
     pub(crate) async fn transfer_leadership(&self, to: Replica) -> bool {
-        let (url, group) = (self.replica_url(to), group_name(to.group));
+        let url = self.replica_url(to);
+        let group = group_name(to.group);
         self.change(PATH_MEMBERS, &[("lead", &url), ("group", &group)]).await
     }
 

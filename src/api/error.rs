@@ -67,7 +67,8 @@ pub(super) fn error_body(
     error: impl Into<String>,
     outcome: Option<WriteOutcome>,
 ) -> ErrorBody {
-    let (error, code) = (error.into(), code.to_owned());
+    let error = error.into();
+    let code = code.to_owned();
     ErrorBody { error, code, outcome, epoch: None, version: None, oldest: None }
 }
 

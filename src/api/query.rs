@@ -96,7 +96,8 @@ impl QueryParams {
         let Some(text) = self.text(name) else { return Ok(None) };
         let duration = parse_duration(text).map_err(|error| invalid(name, error.to_string()))?;
         if duration.is_zero() || duration > max {
-            let (seconds, days) = (max.as_secs(), max.as_secs() / (24 * 60 * 60));
+            let seconds = max.as_secs();
+            let days = max.as_secs() / (24 * 60 * 60);
             let max = if days > 0 { format!("{days}d") } else { format!("{seconds}s") };
             return Err(invalid(name, format!("out of range; more than 0, at most {max}")));
         }

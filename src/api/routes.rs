@@ -162,7 +162,8 @@ impl Routes {
             // Pinned here, so that the future does not contain it twice.
             let responding = pin!(async {
                 let access = RequestAccess::of(request.method());
-                let (uri, begun) = (request.uri().clone(), Instant::now());
+                let uri = request.uri().clone();
+                let begun = Instant::now();
                 let mut sender = RequestSender::of(&request);
                 let result = async {
                     let call = ApiCall::of(request, operation)?;
@@ -180,7 +181,8 @@ impl Routes {
                     log_refusal(operation, &uri, &sender, &error);
                     refuse(error, access)
                 });
-                let (status, took) = (response.status().as_u16(), begun.elapsed());
+                let status = response.status().as_u16();
+                let took = begun.elapsed();
                 counters.requests.observe(operation.id, status, took);
                 log_request(operation, &uri, &sender, status, took);
                 response
@@ -234,7 +236,8 @@ fn log_request(
     took: Duration,
 ) {
     static SLOW: SlowLines = SlowLines::unused();
-    let (user, from) = (sender.user.as_ref().map(|user| &*user.name), sender.from.map(display));
+    let user = sender.user.as_ref().map(|user| &*user.name);
+    let from = sender.from.map(display);
     tracing::debug!(target: logs::REQUESTS, operation = operation.id, %uri, user, from, status, ?took, "request");
     if let Some(left_out) = SLOW.admit(took) {
         let uri = cut(uri);
@@ -248,7 +251,8 @@ fn log_refusal(operation: &ApiOperation, uri: &Uri, sender: &RequestSender, erro
     if matches!(error, Error::NotAllowed(NotAllowed::Login | NotAllowed::Forbidden { .. }))
         && let Some(left_out) = LIMIT.lock().admit(host::now())
     {
-        let (user, from) = (sender.user.as_ref().map(|user| &*user.name), sender.from.map(display));
+        let user = sender.user.as_ref().map(|user| &*user.name);
+        let from = sender.from.map(display);
         tracing::warn!(operation = operation.id, uri = cut(uri), user, from, %error, left_out, "refused a request");
     }
 }

@@ -103,14 +103,16 @@ impl GroupBackup {
     /// Reads all keys, and of a large collection the first page.
     #[cfg(test)]
     pub(crate) async fn items(mut self) -> io::Result<Vec<(Key, Item)>> {
-        let (mut lines, mut items) = (Vec::new(), Vec::new());
+        let mut lines = Vec::new();
+        let mut items = Vec::new();
         while let Some(more) = self.stream.1.next().await? {
             lines.extend_from_slice(&more);
         }
         for line in lines.split(|byte| *byte == b'\n').filter(|line| !line.is_empty()) {
             let (key, saved) =
                 crate::protocol::backup::parse_line(line, line.len()).map_err(io::Error::other)?;
-            let (ts, version) = (saved.ts.unwrap_or(0), saved.version.unwrap_or(0));
+            let ts = saved.ts.unwrap_or(0);
+            let version = saved.version.unwrap_or(0);
             let item = Item { value: saved.value, ts, version, expires: saved.expires.into() };
             items.extend(saved.page.is_none_or(|page| page.from == 0).then_some((key, item)));
         }

@@ -42,9 +42,12 @@ pub struct Options {
 
 impl Default for Options {
     fn default() -> Self {
-        let (stopping, server) = (CancellationToken::new(), Arc::new(()));
-        let (max_value_bytes, incomplete) = (VALUE_BYTES_DEFAULT, Arc::new(|| None));
-        let (base, counters) = (String::new(), RouterCounters::default());
+        let stopping = CancellationToken::new();
+        let server = Arc::new(());
+        let max_value_bytes = VALUE_BYTES_DEFAULT;
+        let incomplete = Arc::new(|| None);
+        let base = String::new();
+        let counters = RouterCounters::default();
         let watches = Pool::new("", usize::MAX);
         let scans = Arc::new(ConcurrencyLimit::new("the queue of scans", SCANS_IN_FLIGHT_MAX));
         Self {

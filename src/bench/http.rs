@@ -267,7 +267,8 @@ mod tests {
         let url = format!("http://{}", listener.local_addr().expect("an address"));
         let serving = tokio::spawn(async move {
             let (mut stream, _) = listener.accept().await.expect("a client");
-            let (mut requests, mut buffer) = (String::new(), [0; 4096]);
+            let mut requests = String::new();
+            let mut buffer = [0; 4096];
             for response in responses {
                 // Each request fits into one segment, and the next one waits for the response.
                 let bytes = stream.read(&mut buffer).await.expect("a request");

@@ -72,7 +72,8 @@ impl Values {
     /// Values of `size` bytes of printable ASCII, without quotes and backslashes, so that JSON does
     /// not make them longer.
     pub(super) fn new(settings: &Settings) -> Self {
-        let (size, mut rng) = (settings.value_size, SmallRng::seed_from_u64(settings.seed));
+        let size = settings.value_size;
+        let mut rng = SmallRng::seed_from_u64(settings.seed);
         let letters: Vec<u8> = (b' '..=b'~').filter(|byte| !b"\"\\".contains(byte)).collect();
         let letter = |_| letters[rng.random_range(0..letters.len())];
         Self { text: (0..size + BENCH_VALUES_SLACK).map(letter).collect(), size }
@@ -138,7 +139,8 @@ mod tests {
 
     #[test]
     fn zipfian_keys_are_drawn_as_often_as_theory_says() {
-        let (count, draws) = (1000, 1_000_000);
+        let count = 1000;
+        let draws = 1_000_000;
         let keys = KeySampler::new(count, Distribution::Zipfian);
         let seen = frequencies(&keys, draws);
         let weight = |rank: u64| to_f64(rank).powf(-ZIPF_EXPONENT);

@@ -91,7 +91,8 @@ impl<C: Connect> Loading<C> {
             let update =
                 |key| BenchOperation::Update(self.settings.key(key), self.values.draw(&mut rng));
             let updates: Vec<_> = (first..end).map(update).collect();
-            let (mut attempts, mut pause) = (1, BENCH_PAUSE_MIN);
+            let mut attempts = 1;
+            let mut pause = BENCH_PAUSE_MIN;
             while let Err(failure) = self.send(&mut connection, loader, &updates).await {
                 if attempts == BENCH_LOAD_TRIES {
                     return Err(failure);

@@ -168,7 +168,8 @@ impl ThreadCounts {
         self,
         workload: Workload,
         elapsed: Duration,
-        (target_ops_per_s, not_sent): (Option<u64>, u64),
+        target_ops_per_s: Option<u64>,
+        not_sent: u64,
     ) -> RunReport {
         let mut total = self.reads.clone();
         total.merge(&self.updates);
@@ -201,7 +202,8 @@ impl Tally {
     fn report(&self, operation: &'static str, elapsed: Duration) -> OperationReport {
         let us = |nanos: f64| tenths(nanos / 1000.0);
         let quantile = |quantile| us(to_f64(self.latencies_ns.value_at_quantile(quantile)));
-        let (ops, seconds) = (self.latencies_ns.len(), elapsed.as_secs_f64());
+        let ops = self.latencies_ns.len();
+        let seconds = elapsed.as_secs_f64();
         let in_time = to_f64(ops - self.late);
         OperationReport {
             operation,
@@ -245,11 +247,12 @@ mod tests {
 
     #[test]
     fn percentiles_are_those_of_the_histogram() {
-        let (read, update) =
-            (BenchOperation::Read("k".into()), BenchOperation::Update("k".into(), Bytes::new()));
+        let read = BenchOperation::Read("k".into());
+        let update = BenchOperation::Update("k".into(), Bytes::new());
         let mut counts = [ThreadCounts::default(), ThreadCounts::default()];
         for micros in 1..=10_000 {
-            let (latency, late) = (Duration::from_micros(micros), micros > 9_990);
+            let latency = Duration::from_micros(micros);
+            let late = micros > 9_990;
             let counts = &mut counts[usize::from(micros % 2 == 0)];
             counts.add(&read, &Ok(BenchOutcome::Done), latency, late);
             counts.add(&update, &Ok(BenchOutcome::NotFound), latency * 10, false);
@@ -258,7 +261,7 @@ mod tests {
         counts[1].add(&update, &Err(refused), Duration::ZERO, false);
         let [first, second] = counts;
         let elapsed = Duration::from_secs(2);
-        let report = first.merge(second).report(Workload::YcsbA, elapsed, (Some(20_000), 7));
+        let report = first.merge(second).report(Workload::YcsbA, elapsed, Some(20_000), 7);
         let [read, update] = &report.operations[..] else { panic!("{report:?}") };
         for (quantile, found) in
             [(0.5, read.p50_us), (0.95, read.p95_us), (0.99, read.p99_us), (0.999, read.p999_us)]
@@ -277,7 +280,7 @@ mod tests {
 
     #[test]
     fn a_run_without_operations_reports_zeros() {
-        let report = ThreadCounts::default().report(Workload::Get, Duration::ZERO, (None, 0));
+        let report = ThreadCounts::default().report(Workload::Get, Duration::ZERO, None, 0);
         assert_eq!((report.total.ops, report.total.ops_per_s), (0, 0.0));
         assert_eq!((report.total.p99_us, report.total.max_us), (0.0, 0.0));
     }

@@ -104,8 +104,8 @@ impl<C: Connect> BenchRun<C> {
 
     /// Runs the clients of one thread. Must be called in a [`LocalSet`].
     pub(super) async fn run_thread(self: Arc<Self>, thread: usize) -> ThreadCounts {
-        let (values, counts) =
-            (Values::new(&self.settings), Rc::<RefCell<ThreadCounts>>::default());
+        let values = Values::new(&self.settings);
+        let counts = Rc::<RefCell<ThreadCounts>>::default();
         let mut clients = JoinSet::new();
         for client in (thread..self.settings.clients).step_by(self.settings.threads) {
             let operations = Operations::new(&self.settings, self.workload, &values, client);
@@ -123,7 +123,8 @@ impl<C: Connect> BenchRun<C> {
         counts: Rc<RefCell<ThreadCounts>>,
     ) {
         let limit = self.settings.timeout;
-        let (mut connection, mut pause) = (None, BENCH_PAUSE_MIN);
+        let mut connection = None;
+        let mut pause = BENCH_PAUSE_MIN;
         for (phase, is_measured) in self.phases.iter().zip([false, true]) {
             loop {
                 let Some(open) = &mut connection else {
@@ -170,10 +171,11 @@ impl<C: Connect> BenchRun<C> {
 
     /// Adds up the counts of all threads, now that the run has ended.
     pub(super) fn report(&self, counts: Vec<ThreadCounts>) -> RunReport {
-        let (now, [_, measured]) = (Instant::now(), &self.phases);
+        let now = Instant::now();
+        let [_, measured] = &self.phases;
         let elapsed = now.min(measured.end).saturating_duration_since(measured.start);
         let counts = counts.into_iter().reduce(ThreadCounts::merge).unwrap_or_default();
-        counts.report(self.workload, elapsed, (self.settings.rate, measured.not_sent(now)))
+        counts.report(self.workload, elapsed, self.settings.rate, measured.not_sent(now))
     }
 }
 

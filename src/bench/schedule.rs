@@ -35,7 +35,8 @@ pub(super) struct RunPhase {
 
 impl RunPhase {
     pub(super) fn new(start: Instant, duration: Duration, rate: Option<u64>) -> Self {
-        let (released, taken) = (AtomicU64::new(0), AtomicU64::new(0));
+        let released = AtomicU64::new(0);
+        let taken = AtomicU64::new(0);
         Self { start, end: start + duration, rate, due: Semaphore::new(0), released, taken }
     }
 

@@ -140,7 +140,8 @@ impl Settings {
 
     /// The longest prefix that all keys have in common.
     pub fn common_prefix(&self) -> String {
-        let (first, last) = (self.key(0), self.key(self.keys.saturating_sub(1)));
+        let first = self.key(0);
+        let last = self.key(self.keys.saturating_sub(1));
         let common = first.chars().zip(last.chars()).take_while(|(first, last)| first == last);
         common.map(|(letter, _)| letter).collect()
     }

@@ -83,14 +83,16 @@ impl Connection for FakeConnection {
 }
 
 fn fake(fault: Fault) -> Arc<Fake> {
-    let (operations, connections) = (AtomicU64::new(0), AtomicU64::new(0));
+    let operations = AtomicU64::new(0);
+    let connections = AtomicU64::new(0);
     Arc::new(Fake { fault, start: Instant::now(), operations, connections })
 }
 
 /// Measures reads.
 async fn run(server: &Arc<Fake>, settings: Settings) -> RunReport {
     let connect = Arc::new(FakeConnect(Arc::clone(server)));
-    let (progress, stop) = (Arc::new(LiveCounters::default()), CancellationToken::new());
+    let progress = Arc::new(LiveCounters::default());
+    let stop = CancellationToken::new();
     let run = BenchRun::new(&connect, &settings, Workload::Get, &progress, &stop);
     let run = Arc::new(run.expect("valid settings"));
     let pace = async {
@@ -137,7 +139,8 @@ async fn a_server_that_can_not_keep_up_is_reported_at_its_own_rate() {
 async fn a_warm_up_is_not_counted() {
     let server = fake(Fault::None);
     let report = run(&server, Settings { warmup: SECOND, ..settings() }).await;
-    let (ops, all) = (report.total.ops, server.operations.load(Ordering::Relaxed));
+    let ops = report.total.ops;
+    let all = server.operations.load(Ordering::Relaxed);
     assert!(ops * 2 <= all + 10 && ops * 2 + 40 >= all, "{ops} of {all}");
     assert!((report.elapsed_s - 1.0).abs() < f64::EPSILON);
 }

@@ -162,8 +162,8 @@ impl RemoteArgs {
             login.map(|(name, password)| (name.to_owned(), password.to_owned())).unzip();
         let tls = tls::trusting(self.tls_ca.as_deref())?;
         let endpoints = self.urls()?.into_iter().map(|url| {
-            let ((host, port), tls) =
-                (host_and_port(&url), url.starts_with("https:").then(|| tls.clone()));
+            let (host, port) = host_and_port(&url);
+            let tls = url.starts_with("https:").then(|| tls.clone());
             Endpoint {
                 host: host.to_owned(),
                 port,

@@ -183,7 +183,8 @@ impl CommandLine {
             return Ok(self.args.clone());
         }
         let name = command.get_name();
-        let (mut flags, mut data) = (self.args[..=at].to_vec(), Vec::new());
+        let mut flags = self.args[..=at].to_vec();
+        let mut data = Vec::new();
         let mut wants_help = false;
         let mut args = self.args[at + 1..].iter().cloned();
         while let Some(word) = args.next() {
@@ -302,7 +303,8 @@ fn without_unusable_variables(command: Command, ignored: &mut BTreeSet<String>) 
 fn without_unusable_variable(arg: Arg, ignored: &mut BTreeSet<String>) -> Arg {
     let Some(variable) = arg.get_env() else { return arg };
     let Some(value) = env::var_os(variable) else { return arg };
-    let (variable, value) = (variable.to_string_lossy(), value.to_string_lossy());
+    let variable = variable.to_string_lossy();
+    let value = value.to_string_lossy();
     // With a service called `sage`, every pod has SAGE_PORT=tcp://10.96.0.12:4000.
     let is_service = variable.ends_with("_PORT") && value.contains("://");
     if is_service {

@@ -91,7 +91,8 @@ pub(super) fn print(bytes: &[u8]) -> anyhow::Result<bool> {
 /// Prints a text over the last one, on a terminal. Elsewhere, it follows the last one. Returns
 /// `false` on a broken pipe.
 pub(super) fn redraw(text: &str) -> anyhow::Result<bool> {
-    let (stdout, text) = (io::stdout(), format!("{text}\n"));
+    let stdout = io::stdout();
+    let text = format!("{text}\n");
     if !stdout.is_terminal() {
         return print(text.as_bytes());
     }
@@ -200,7 +201,8 @@ pub(super) fn table(rows: &[Vec<String>]) -> String {
 
 /// A size with a unit and one decimal place: `1.5 KiB`.
 pub(super) fn show_bytes(bytes: u64) -> String {
-    let (mut tenths, mut units) = (u128::from(bytes) * 10, ["KiB", "MiB", "GiB", "TiB"].iter());
+    let mut tenths = u128::from(bytes) * 10;
+    let mut units = ["KiB", "MiB", "GiB", "TiB"].iter();
     let mut unit = "B";
     while tenths >= 10_240
         && let Some(next) = units.next()

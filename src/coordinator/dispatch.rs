@@ -84,7 +84,8 @@ impl<P: Peers> Dispatcher<P> {
 
     /// An instant within `interval` that all callers until then share.
     pub(super) fn next_tick(&self, interval: Duration) -> Instant {
-        let (mut tick, now) = (self.tick.lock(), Instant::now());
+        let mut tick = self.tick.lock();
+        let now = Instant::now();
         let next = tick.filter(|tick| *tick > now).unwrap_or(now + interval);
         *tick.insert(next)
     }

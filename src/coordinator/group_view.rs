@@ -104,7 +104,8 @@ impl GroupView {
 
     /// A group that the topology does not list.
     pub(super) fn of(id: GroupId, report: &Identity) -> Arc<Self> {
-        let (name, urls) = (report.label(), Vec::new());
+        let name = report.label();
+        let urls = Vec::new();
         let view = Self::new(&Group { id, name, urls, leaving: true });
         view.learn(report);
         Arc::new(view)

@@ -77,7 +77,8 @@ impl Ring {
         let mut ranges: Vec<(Token, Token, usize)> = ranges.collect();
         ranges.sort_unstable();
         let Some((mut before, ..)) = ranges.last().copied() else { return (self.clone(), false) };
-        let (mut points, mut is_whole) = (Vec::new(), true);
+        let mut points = Vec::new();
+        let mut is_whole = true;
         for (upto, after, group) in ranges {
             let gap = HashRange { after: before, upto: after };
             if after != before {
@@ -176,7 +177,8 @@ mod tests {
     }
 
     fn claim(ring: &Ring, group: usize) -> Claim {
-        let (cluster, home) = (ClusterId(1), GroupId(1));
+        let cluster = ClusterId(1);
+        let home = GroupId(1);
         let topology = Topology {
             cluster,
             epoch: 1,
@@ -189,10 +191,12 @@ mod tests {
 
     #[test]
     fn a_new_group_takes_its_share_and_moves_nothing_else() {
-        let (three, four) = (Ring::new(&names(3), 100), Ring::new(&names(4), 100));
+        let three = Ring::new(&names(3), 100);
+        let four = Ring::new(&names(4), 100);
         let mut moved = 0;
         for token in key_tokens(100_000) {
-            let (before, after) = (three.owner(token), four.owner(token));
+            let before = three.owner(token);
+            let after = four.owner(token);
             if before != after {
                 assert_eq!(after, 3, "a key moved between old shards");
                 moved += 1;
@@ -248,7 +252,8 @@ mod tests {
             moved in any::<(u64, u64)>(),
         ) {
             // The groups own what they should own with other tokens, as if a move was under way.
-            let (planned, real) = (Ring::new(&names(3), vnodes), Ring::new(&names(3), vnodes + 1));
+            let planned = Ring::new(&names(3), vnodes);
+            let real = Ring::new(&names(3), vnodes + 1);
             let mut owned: Vec<Vec<HashRange>> = (0..3).map(|group| real.ranges_of(group)).collect();
             let slices = |owned: &[Vec<HashRange>]| {
                 let slices: Vec<&[HashRange]> = owned.iter().map(Vec::as_slice).collect();

@@ -21,7 +21,6 @@ use crate::types::ring::topology::{Epoch, Topology};
 use crate::types::url::node_of;
 
 #[derive(Debug)]
-#[expect(clippy::struct_excessive_bools, reason = "two facts about the reports")]
 pub(super) struct RingSnapshot {
     pub(super) topology: Topology,
     /// Which group should own which range. This follows from the topology.
@@ -78,7 +77,8 @@ impl Owned {
 impl RingSnapshot {
     /// The ring of `topology`. What the groups don't report now is taken from the previous ring.
     pub(super) fn new(topology: Topology, reports: &Reports, previous: Option<&Self>) -> Self {
-        let (mut groups, mut owned) = (Vec::new(), Vec::new());
+        let mut groups = Vec::new();
+        let mut owned = Vec::new();
         for group in &topology.groups {
             // The view of a group has its leader, and the session for writes.
             let view = previous.and_then(|ring| ring.group(group.id)).map(Arc::clone);

@@ -110,7 +110,8 @@ mod tests {
         let slots: Vec<_> = (0..3).map(|_| session.slot().expect("a slot")).collect();
         assert_eq!(slots.iter().map(id).collect::<Vec<_>>(), [(7, 0, 1), (7, 1, 1), (7, 2, 1)]);
         drop(slots);
-        let (one, two) = (session.slot().expect("a slot"), session.slot().expect("a slot"));
+        let one = session.slot().expect("a slot");
+        let two = session.slot().expect("a slot");
         assert_eq!((id(&one), id(&two)), ((7, 0, 2), (7, 1, 2)));
         drop(one);
         assert_eq!(session.slot().as_ref().map(id), Ok((7, 0, 3)));

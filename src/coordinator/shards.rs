@@ -76,7 +76,8 @@ impl<P: Peers> Shards for Coordinator<P> {
             return Vec::new();
         };
         let shards = ring.groups.iter().map(|group| {
-            let (leader, mut members) = (self.leader_of(group), group.shard_members());
+            let leader = self.leader_of(group);
+            let mut members = group.shard_members();
             members.sort_by_key(|member| (leader.as_ref() != Some(&member.url), !member.is_up));
             Shard { id: group.id, slots: Vec::new(), members }
         });
@@ -99,7 +100,8 @@ impl<P: Peers> Shards for Coordinator<P> {
     }
 
     async fn slot_leader(&self, slot: u16) -> Option<ShardMember> {
-        let (ring, token) = (self.dispatcher.ring.active().ok()?, Token::of_slot(slot));
+        let ring = self.dispatcher.ring.active().ok()?;
+        let token = Token::of_slot(slot);
         let group = &ring.groups[ring.owners.owner(token)];
         // All connections share one request.
         let mut last = group.confirmation.lock().await;
@@ -136,7 +138,8 @@ impl<P: Peers> Shards for Coordinator<P> {
         span: Span,
         deadline: Deadline,
     ) -> Result<(), Error> {
-        let (group, deleted) = (self.group_of(replica)?, AtomicU64::new(0));
+        let group = self.group_of(replica)?;
+        let deleted = AtomicU64::new(0);
         let flushed = async {
             let mut ring = self.dispatcher.ring.active()?;
             let settled_by = deadline.at_most(REQUEST_TIMEOUT_DEFAULT);

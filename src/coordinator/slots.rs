@@ -71,7 +71,9 @@ mod tests {
 
         #[test]
         fn shares_are_equal_and_no_group_both_gives_and_takes(rings in vec(btree_set(0..14_usize, 1..13), 5)) {
-            let (mut table, mut old_groups, mut before) = (SlotTable::default(), Vec::new(), Vec::new());
+            let mut table = SlotTable::default();
+            let mut old_groups = Vec::new();
+            let mut before = Vec::new();
             for ids in rings {
                 let ids = Vec::from_iter(ids);
                 let group = |id: &usize| Group { id: GroupId(*id as u64), name: String::new(), urls: Vec::new(), leaving: false };

@@ -117,7 +117,8 @@ impl Batches {
             self.close();
         }
         let bytes = if is_alone { BATCH_BYTES_MAX } else { 0 };
-        let (index, outcome) = (self.reserve(&[], bytes), self.push(command));
+        let index = self.reserve(&[], bytes);
+        let outcome = self.push(command);
         if is_alone {
             self.close();
         }

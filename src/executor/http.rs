@@ -83,7 +83,9 @@ pub(super) fn key_write(
 /// Executes a transaction or batch. A transaction that fails has no effects.
 pub(super) fn txn(db: &mut Keyspace<'_>, txn: &Txn) -> Result<Result<TxnOutcome, Failure>, Abort> {
     let mut unread = TXN_READ_BYTES_MAX;
-    let (mut succeeded, mut results, mut position) = (true, Vec::new(), None);
+    let mut succeeded = true;
+    let mut results = Vec::new();
+    let mut position = None;
     let done = attempt(db, |db| {
         match txn {
             Txn::Batch { ops } => {
@@ -160,7 +162,8 @@ fn change(db: &mut Keyspace<'_>, key: &Key, write: &Write) -> Result<KeyWritten,
         Lifetime::Ms(ttl_ms) => Expiry::after(now, ttl_ms),
     };
     let item = db.item(key)?;
-    let (existed, held_expiry) = (item.is_some(), item.map(|item| item.expires));
+    let existed = item.is_some();
+    let held_expiry = item.map(|item| item.expires);
     let written = |version, expires| written(version, existed, expires);
     Ok(match write {
         Write::Put { value, lifetime } => {

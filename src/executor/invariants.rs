@@ -48,7 +48,8 @@ impl Executor {
         let is_executed = matches!(&held.last_reply,
             Some(StepReply::Executed(done)) if !matches!(done.result, WorkResult::Full(_)));
         invariant!(is_executed, "a transaction commits although its last step was refused");
-        let (effects, acknowledged) = (held.writes.effects(), held.acknowledged_effects);
+        let effects = held.writes.effects();
+        let acknowledged = held.acknowledged_effects;
         invariant!(
             effects.len() == acknowledged,
             "a transaction commits {} effects, but its steps have acknowledged {acknowledged}",

@@ -250,7 +250,8 @@ impl Executor {
         let groups = self.state().claim.as_ref().map_or(1, |claim| claim.topology.groups.len());
         let headroom = self.reservations.deduct(inputs.headroom, groups, txn);
         let executed = self.dispatch(job, &Inputs { headroom, ..*inputs });
-        let (subtxns, tip) = (&self.subtxns, &self.batches.tip);
+        let subtxns = &self.subtxns;
+        let tip = &self.batches.tip;
         if let Some(txn) = txn
             && let Some(held) = subtxns.get(&txn)
         {

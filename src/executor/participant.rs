@@ -38,7 +38,8 @@ const SUBTXNS_BYTES_MAX: usize = 4 * WRITE_BYTES_MAX;
 impl Executor {
     /// Locks the keys of a step, and executes its work.
     pub(super) fn step(&mut self, step: &TxnOperation, inputs: &Inputs) -> Executed {
-        let (txn, now) = (step.txn, self.now_ms());
+        let txn = step.txn;
+        let now = self.now_ms();
         let lost = Executed::Provisional(StepReply::Lost);
         let done = step.subtxn.map_or(0, |subtxn| subtxn.steps);
         match self.subtxns.get(&txn) {
@@ -70,11 +71,13 @@ impl Executor {
             Work::Redis { client, .. } => (Some(&**client), ViewRole::Participant(&held.locked)),
             Work::Lock | Work::Txn(_) => (None, ViewRole::Participant(&held.locked)),
         };
-        let (ts, now_us, has_few_locks) =
-            (held.ts, held.instant.1, held.locked.len() <= EFFECTS_MAX);
+        let ts = held.ts;
+        let now_us = held.instant.1;
+        let has_few_locks = held.locked.len() <= EFFECTS_MAX;
         let tip = &self.batches.tip;
         let view = View { state: tip.state(), overlay: tip.overlay(), role, client, now_us };
-        let (writes, locked_bytes) = (mem::take(&mut held.writes), held.locked_bytes);
+        let writes = mem::take(&mut held.writes);
+        let locked_bytes = held.locked_bytes;
         let (result, writes, _) = view.run(writes, (held.ts, inputs), |db| {
             let result = work(db, &step.work, inputs)?;
             assert!(step.work.is_answered_by(&result), "a step has skipped some of its work");
@@ -104,7 +107,9 @@ impl Executor {
 
     /// Locks all keys of a step, or none. Opens the subtransaction if there is none.
     fn lock(&mut self, step: &TxnOperation, inputs: &Inputs) -> Result<(), Executed> {
-        let (txn, now, tip) = (step.txn, self.now_ms(), self.batches.tip.state());
+        let txn = step.txn;
+        let now = self.now_ms();
+        let tip = self.batches.tip.state();
         let owned = step.lock.iter().try_for_each(|key| tip.check_owned(key));
         owned.map_err(|wrong| Executed::Refused(wrong.into()))?;
         // The deciding group logs the messages, and subscribers don't follow one that has left.
@@ -176,7 +181,8 @@ impl Executor {
         }
         let held =
             self.subtxns.remove(txn).filter(|held| held.subtxn == *subtxn && self.is_valid(held));
-        let (tip, ids) = (self.state(), Ids { session, keyed: None });
+        let tip = self.state();
+        let ids = Ids { session, keyed: None };
         let others = match phase {
             Phase::Validate | Phase::Barrier => Vec::new(),
             Phase::Prepare if tip.open_txns.has_prepared(txn) => {
@@ -220,7 +226,9 @@ impl Executor {
 
     fn prepare(&mut self, txn: TxnId, held: SubtxnState) -> Executed {
         let timeout_at = self.now_ms().saturating_add(held.timeout_ms.into());
-        let (effects, mut read, ts) = (held.writes.into_effects(), held.locked, held.ts);
+        let effects = held.writes.into_effects();
+        let mut read = held.locked;
+        let ts = held.ts;
         for effect in &effects {
             read.remove(&effect.key);
         }

@@ -54,7 +54,8 @@ pub(super) fn forget(key: &Key) {
 }
 
 fn set_of<'a>(table: &'a RecencyTable, key: &Key) -> Option<(&'a CacheSet, u64)> {
-    let (table, hash) = (table.get()?, xxh3_64(key.as_bytes()));
+    let table = table.get()?;
+    let hash = xxh3_64(key.as_bytes());
     Some((&table[usize::try_from((hash & TIME) % table.len() as u64).ok()?], hash & !TIME))
 }
 

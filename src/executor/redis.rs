@@ -41,7 +41,8 @@ impl UnitRunner<'_> {
         let only_reads = access == Access::Read;
         // The group must be able to remember the replies to writes.
         let remembered_max = usize::try_from(SESSION_ANSWER_BYTES_MAX).unwrap_or(usize::MAX);
-        let (mut replies, mut bytes) = (Vec::with_capacity(units.len()), 0);
+        let mut replies = Vec::with_capacity(units.len());
+        let mut bytes = 0;
         for unit in units {
             let savepoint = db.savepoint();
             db.budget.set_reserved(bytes);
@@ -86,7 +87,8 @@ impl UnitRunner<'_> {
                 return Ok(Reply::NilArray);
             }
         }
-        let (mut replies, mut bytes) = (Vec::with_capacity(exec.calls.len()), db.budget.reserved());
+        let mut replies = Vec::with_capacity(exec.calls.len());
+        let mut bytes = db.budget.reserved();
         for call in &exec.calls {
             let reply = self.call(db, call, self.inputs)?;
             // Temporary buffers are free again, and a script's reply was not counted yet.

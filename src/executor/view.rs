@@ -69,7 +69,8 @@ impl View<'_> {
         let context =
             Context { now_us: self.now_us, ts, seed: inputs.seed, value_bytes_max, is_importing };
         let mut db = Keyspace::new(self, writes, context, inputs.limit.budget());
-        let (savepoint, earlier) = (db.savepoint(), db.writes().effects().len());
+        let savepoint = db.savepoint();
+        let earlier = db.writes().effects().len();
         let result = panics::contain(|| panic::catch_unwind(AssertUnwindSafe(|| work(&mut db))));
         let result = result.unwrap_or_else(|_| {
             Err(Abort::Failed("ERR internal error; see the server's log".into()))
@@ -109,7 +110,8 @@ impl View<'_> {
     /// Whether a key or field is due, but the log doesn't say so yet. A renewal may be in flight,
     /// so only the executor can tell whether the key expires.
     fn is_expiring(&self, key: &Key) -> bool {
-        let (logged, now) = (self.state.clock, self.now_us / 1000);
+        let logged = self.state.clock;
+        let now = self.now_us / 1000;
         now > logged
             && self.state.map.has_expired(now)
             && self.item(key).is_some_and(|item| self.expires_by(&item, now))

@@ -71,7 +71,8 @@ impl Executor {
             }
             self.batches.tip.merge();
         }
-        let (tip, ts) = (self.state(), inputs.wall_ms);
+        let tip = self.state();
+        let ts = inputs.wall_ms;
         if let Err(wrong) = check_owned(tip, write) {
             // Such a write has to wait, and should not fill the log meanwhile.
             if write_id.is_some() && first_key(write).is_some_and(|key| tip.is_copying(&key)) {
@@ -156,7 +157,8 @@ impl Executor {
         // A prepared transaction may create this key.
         let mut locked = tip.open_txns.first_locked(span).cloned();
         let mut keys = tip.range(span).map(|stored| stored.key).peekable();
-        let (mut visited, mut deleted) = (0, 0);
+        let mut visited = 0;
+        let mut deleted = 0;
         while visited < (limit as usize).min(SPAN_DELETES_MAX)
             && db.writes().bytes() < WRITE_BYTES_MAX / 2
             && let Some(key) = keys.next_if(|key| locked.as_ref().is_none_or(|locked| key < locked))

@@ -59,7 +59,8 @@ struct GroupClient {
 impl ForwardingReplica {
     /// Serves `replica`. Watches end with `stopping`.
     pub(crate) fn new(replica: Replica, stopping: CancellationToken) -> Self {
-        let (dialer, leaders) = (replica.group.dialer.of(None), Mutex::default());
+        let dialer = replica.group.dialer.of(None);
+        let leaders = Mutex::default();
         let here = Contact::from(replica.group.me.clone());
         let group = GroupClient { replica, here, dialer, leaders, retries: Counter::default() };
         let group = Arc::new(group);
@@ -116,7 +117,8 @@ impl GroupClient {
         let mut leaders = self.leaders.lock();
         leaders.retain(|contact, _| contact == leader);
         let open = || {
-            let (url, node) = (leader.url.to_string(), leader.node);
+            let url = leader.url.to_string();
+            let node = leader.node;
             Caller::new(
                 self.dialer.clone(),
                 RpcTarget { url, node, group: self.replica.group.id() },
@@ -200,7 +202,8 @@ impl Kv for ForwardingReplica {
         let group = &self.group;
         // The request uses a connection even if this replica is the leader.
         let dial = async |member: Contact, deadline| {
-            let (url, node) = (member.url.to_string(), member.node);
+            let url = member.url.to_string();
+            let node = member.node;
             let target = RpcTarget { url, node, group: group.replica.group.id() };
             group.dialer.of(None).open(&target, Lane::Backup, deadline).await
         };

@@ -108,7 +108,8 @@ proptest! {
     ) {
         for (name, target) in TARGETS {
             let seeds = seeds(name);
-            let (mut input, other) = (one.get(&seeds).clone(), other.get(&seeds));
+            let mut input = one.get(&seeds).clone();
+            let other = other.get(&seeds);
             for (at, byte) in &bytes {
                 let at = at.index(input.len());
                 input[at] = *byte;
@@ -153,7 +154,8 @@ fn membership(sets: usize, voters: usize, members: usize) -> Payload {
 
 /// `groups` groups with `urls` empty URLs each, and `ranges` ranges.
 fn claim(groups: usize, urls: usize, ranges: usize) -> Payload {
-    let (id, urls) = (GroupId(0), vec![String::new(); urls]);
+    let id = GroupId(0);
+    let urls = vec![String::new(); urls];
     let groups = vec![Group { id, name: String::new(), urls, leaving: false }; groups];
     let topology = Topology {
         cluster: ClusterId(0),
@@ -172,7 +174,8 @@ fn action(action: Action) -> Payload {
 
 /// A request that deletes a key if it has one of this many versions.
 fn versions(count: usize) -> Vec<u8> {
-    let (key, condition) = (Key::new("k").unwrap(), Some(Condition::Version(vec![0; count])));
+    let key = Key::new("k").unwrap();
+    let condition = Some(Condition::Version(vec![0; count]));
     let request = KvRequest::Write(KeyWrite { key, condition, write: Write::Delete }.into());
     message(0, &Request::Kv { request, timeout_ms: 0, id: None, is_first_attempt: false })
 }

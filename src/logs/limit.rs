@@ -69,7 +69,8 @@ mod tests {
     #[test]
     fn a_warning_is_limited_and_the_next_one_counts_those_left_out() {
         let window = Duration::from_secs(1);
-        let (mut limit, start) = (Limit::new(window), Instant::now());
+        let mut limit = Limit::new(window);
+        let start = Instant::now();
         let logged: Vec<_> = (0..LINES_MAX + 3).filter_map(|_| limit.admit(start)).collect();
         assert_eq!(logged, [0; LINES_MAX as usize]);
         assert_eq!([limit.admit(start + window), limit.admit(start + window)], [Some(3), Some(0)]);

@@ -77,7 +77,8 @@ mod tests {
 
     /// The log of a group that is checked every second: times and events.
     fn logged(seconds: u64, seen: impl Fn(u64) -> (bool, Vec<String>)) -> Vec<(u64, Notice)> {
-        let (mut outage, start) = (Outage::default(), Instant::now());
+        let mut outage = Outage::default();
+        let start = Instant::now();
         let checks = (0..seconds).filter_map(|second| {
             let (led, unreachable) = seen(second);
             let now = start + Duration::from_secs(second);

@@ -17,7 +17,6 @@ pub(super) fn moving() -> String {
 }
 
 /// A cluster according to one of its nodes.
-#[expect(clippy::struct_excessive_bools, reason = "independent facts")]
 pub(super) struct SlotMap {
     /// The primary of each set of slots.
     pub(super) primaries: BTreeMap<String, Endpoint>,

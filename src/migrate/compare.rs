@@ -59,7 +59,8 @@ pub(super) fn compare(
     target: File,
     now: TimestampMs,
 ) -> anyhow::Result<DataComparison> {
-    let (source, mut target) = (read(source, now)?, read(vec![target], now)?);
+    let source = read(source, now)?;
+    let mut target = read(vec![target], now)?;
     let mut comparison = DataComparison::default();
     let lives = |expires: TimestampMs| expires > now + TOLERANCE_MS;
     for (key, (digest, expires)) in source.keys {

@@ -25,7 +25,8 @@ pub(super) fn show_key(database: u8, name: &[u8]) -> String {
 
 /// Maps a Redis key to ours. Fails if a cluster with this limit can't store it.
 pub(super) fn checked_key(
-    (database, name): (u8, &[u8]),
+    database: u8,
+    name: &[u8],
     value: &Value,
     value_bytes_max: usize,
 ) -> anyhow::Result<Key> {
@@ -51,7 +52,8 @@ pub(crate) fn import(
     value_bytes_max: usize,
     mut each: impl FnMut(&Key, Item) -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {
-    let (mut reader, mut libraries) = (FileReader::new(file)?, Vec::new());
+    let mut reader = FileReader::new(file)?;
+    let mut libraries = Vec::new();
     let item = |value, expires: Option<TimestampMs>| Item {
         value,
         ts,
@@ -62,7 +64,7 @@ pub(crate) fn import(
         match record {
             RdbRecord::Key { database, name, value, expires } => {
                 each(
-                    &checked_key((database, &name), &value, value_bytes_max)?,
+                    &checked_key(database, &name, &value, value_bytes_max)?,
                     item(value, expires),
                 )?;
             }

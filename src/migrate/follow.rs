@@ -186,7 +186,8 @@ pub(super) async fn replay(
 
 impl Replay<'_, '_> {
     fn end_transaction(&mut self) {
-        let (commands, checkpoint) = (mem::take(&mut self.open), self.at.to_string());
+        let commands = mem::take(&mut self.open);
+        let checkpoint = self.at.to_string();
         self.batch.push(ImportTxn { commands, checkpoint });
     }
 

@@ -45,7 +45,8 @@ pub(super) async fn load(
         importer.execute(0, command).await.context("can't load a function or script")?;
     }
     file.rewind()?;
-    let ((sender, mut batches), attempt) = (mpsc::channel(2), attempt.to_owned());
+    let (sender, mut batches) = mpsc::channel(2);
+    let attempt = attempt.to_owned();
     let reader = spawn_blocking(move || read(file, &attempt, &sender));
     while let Some((batch, keys)) = batches.recv().await {
         importer.apply(&batch).await?;
@@ -56,11 +57,12 @@ pub(super) async fn load(
 }
 
 fn verify(file: &File, value_bytes_max: usize) -> anyhow::Result<RdbSummary> {
-    let (mut reader, mut summary) = (FileReader::new(BufReader::new(file))?, RdbSummary::default());
+    let mut reader = FileReader::new(BufReader::new(file))?;
+    let mut summary = RdbSummary::default();
     while let Some(record) = reader.next_record()? {
         match record {
             RdbRecord::Key { database, name, value, .. } => {
-                checked_key((database, &name), &value, value_bytes_max)?;
+                checked_key(database, &name, &value, value_bytes_max)?;
                 summary.keys += 1;
             }
             RdbRecord::Library(code) => {
@@ -86,7 +88,10 @@ fn read(
     batches: &mpsc::Sender<(Vec<ImportTxn>, u64)>,
 ) -> anyhow::Result<()> {
     let mut reader = FileReader::new(BufReader::new(file))?;
-    let (mut batch, mut bytes, mut keys, mut sequence) = (Vec::new(), 0, 0, 0_u64);
+    let mut batch = Vec::new();
+    let mut bytes = 0;
+    let mut keys = 0;
+    let mut sequence = 0_u64;
     while let Some(record) = reader.next_record()? {
         let RdbRecord::Key { database, name, value, expires } = record else { continue };
         for command in commands(name, value, expires) {
@@ -116,10 +121,11 @@ fn commands(
         let from = next?;
         let (slice, page) = value.clone().page(from);
         next = page.filter(|page| !page.is_last()).map(|page| page.to);
-        let (name, expires) = (name.clone(), expires.clone());
+        let name = name.clone();
+        let expires = expires.clone();
         Some(if slice.as_collection().is_some() {
-            let (ttl, mode) =
-                (expires.unwrap_or("0".into()), if from == 0 { "REPLACE" } else { "APPEND" });
+            let ttl = expires.unwrap_or("0".into());
+            let mode = if from == 0 { "REPLACE" } else { "APPEND" };
             vec![
                 "RESTORE".into(),
                 name,

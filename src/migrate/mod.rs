@@ -98,7 +98,8 @@ impl Migration {
     ) -> anyhow::Result<Self> {
         let (sources, nodes) = MigrationSource::discover(seed).await?;
         let mut connection = sources[0].connect().await?;
-        let (keys, phase) = (target.keys().await?, target.checkpoint(PHASE).await?);
+        let keys = target.keys().await?;
+        let phase = target.checkpoint(PHASE).await?;
         let value_bytes_max = target.value_bytes_max().await?;
         let sources =
             sources.into_iter().map(|source| (source, SourceCounters::default())).collect();
@@ -167,7 +168,8 @@ impl Migration {
         export: impl Future<Output = anyhow::Result<File>>,
         mut report: impl FnMut(Status),
     ) -> anyhow::Result<Migrated> {
-        let (mut monitor, copied) = (Monitor::new(&self.sources), Barrier::new(self.sources.len()));
+        let mut monitor = Monitor::new(&self.sources);
+        let copied = Barrier::new(self.sources.len());
         let supervise = async {
             let watch = async {
                 while self.sources.iter().any(|(_, it)| it.applied.load(Relaxed) != u64::MAX) {
@@ -235,8 +237,8 @@ impl Migration {
         side: &(MigrationSource, SourceCounters),
         copied: &Barrier,
     ) -> anyhow::Result<()> {
-        let ((source, counters), (sender, received)) =
-            (side, mpsc::channel(follow::BUFFER_COMMANDS));
+        let (source, counters) = side;
+        let (sender, received) = mpsc::channel(follow::BUFFER_COMMANDS);
         let follow = async |importer: &mut Importer<'_>, at: ReplayCheckpoint| {
             counters.applied.store(at.position.offset, Relaxed);
             counters.is_following.store(true, Relaxed);

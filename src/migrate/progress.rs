@@ -131,7 +131,8 @@ impl<'a> Monitor<'a> {
     }
 
     pub(super) async fn status(&mut self) -> Status {
-        let (copied, keys) = (self.sum(|it| &it.copied), self.sum(|it| &it.keys));
+        let copied = self.sum(|it| &it.copied);
+        let keys = self.sum(|it| &it.keys);
         if !self.is_following() {
             let downloading = Status::Downloading(self.sum(|it| &it.downloaded));
             return if keys == 0 { downloading } else { Status::Copying { copied, keys } };

@@ -265,13 +265,15 @@ async fn dump(
 ) -> anyhow::Result<Vec<RdbRecord>> {
     // Before version 7, Redis has only relative times.
     let is_absolute = connection.call(&["PEXPIRETIME", ""]).await.is_ok();
-    let (mut commands, expiry) = (Vec::new(), if is_absolute { "PEXPIRETIME" } else { "PTTL" });
+    let mut commands = Vec::new();
+    let expiry = if is_absolute { "PEXPIRETIME" } else { "PTTL" };
     for key in &keys {
         encode(&[b"DUMP", &**key], &mut commands);
         encode(&[expiry.as_bytes(), key], &mut commands);
     }
     let mut replies = connection.pipeline(&commands, 2 * keys.len()).await?.into_iter();
-    let (now, mut records) = (if is_absolute { 0 } else { SystemClock.now_ms() }, Vec::new());
+    let now = if is_absolute { 0 } else { SystemClock.now_ms() };
+    let mut records = Vec::new();
     for name in keys {
         let mut next = || succeeded(replies.next().unwrap_or(Reply::Nil));
         let named = || format!("key {}", show_key(database, &name));

@@ -116,7 +116,8 @@ impl MigrationTarget {
             for number in group * MARKERS_PER_GROUP..(group + 1) * MARKERS_PER_GROUP {
                 // The first marker is the one that is checked, so it expires before the others.
                 let seconds = PAUSE_MAX.as_secs() + if number == 0 { 0 } else { 60 };
-                let (key, ttl) = (names::retention(&number.to_string()), format!("{seconds}s"));
+                let key = names::retention(&number.to_string());
+                let ttl = format!("{seconds}s");
                 writeln!(lines, "{}", json!({ "key": key.as_str(), "value": "", "ttl": ttl }))?;
             }
             let lines = Bytes::from(lines);
@@ -170,7 +171,9 @@ impl<'a> Importer<'a> {
 
     async fn commit(&mut self, batch: &[ImportTxn]) -> anyhow::Result<()> {
         let Some(ImportTxn { checkpoint: next, .. }) = batch.last() else { return Ok(()) };
-        let (mut encoded, mut count, mut selected) = (Vec::new(), 3, None);
+        let mut encoded = Vec::new();
+        let mut count = 3;
+        let mut selected = None;
         encode(&["MULTI"], &mut encoded);
         encode(&["SAGE.CHECKPOINT", self.name, &self.checkpoint, next], &mut encoded);
         for (database, args) in batch.iter().flat_map(|it| &it.commands) {

@@ -47,7 +47,8 @@ pub type FuzzTarget = fn(&[u8], AllocationGuard<'_>) -> Option<Decoded>;
 /// survives a round trip through its encoding. Every checksum counts as valid.
 pub(crate) fn round_trip<T: PartialEq + Debug + 'static>(
     bytes: &[u8],
-    (watch, allowed): (AllocationGuard<'_>, usize),
+    watch: AllocationGuard<'_>,
+    allowed: usize,
     decode: impl Fn(&[u8]) -> Option<T>,
     encode: impl Fn(&T) -> Vec<u8>,
 ) -> Option<Decoded> {
@@ -87,7 +88,7 @@ pub fn rdb(bytes: &[u8], watch: AllocationGuard<'_>) -> Option<Decoded> {
         writer.finish(&mut file);
         file
     };
-    round_trip(bytes, (watch, (1 << 20) + BYTES_PER_BYTE * bytes.len()), decode, encode)
+    round_trip(bytes, watch, (1 << 20) + BYTES_PER_BYTE * bytes.len(), decode, encode)
 }
 
 fn message<T>(bytes: &[u8], watch: AllocationGuard<'_>) -> Option<Decoded>
@@ -96,7 +97,7 @@ where
 {
     let most = DECODED_BYTES_MAX + DECODED_BYTES_PER_BYTE * bytes.len();
     let decode = |bytes: &[u8]| codec::decode::<T>(bytes, FRAME_BYTES_MAX).ok();
-    round_trip(bytes, (watch, allowed(bytes.len()).min(most)), decode, codec::encode)
+    round_trip(bytes, watch, allowed(bytes.len()).min(most), decode, codec::encode)
 }
 
 /// Decodes messages between processes. The first byte selects the type.
@@ -153,5 +154,5 @@ pub fn cursor(bytes: &[u8], watch: AllocationGuard<'_>) -> Option<Decoded> {
         let text = Cursor::new(QUERY, last.clone()).text();
         BASE64_URL_SAFE_NO_PAD.decode(text).expect("our alphabet")
     };
-    round_trip(bytes, (watch, allowed(bytes.len())), decode, encode)
+    round_trip(bytes, watch, allowed(bytes.len()), decode, encode)
 }

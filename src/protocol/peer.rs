@@ -217,7 +217,6 @@ pub enum Response {
 }
 
 /// The identity of a replica.
-#[expect(clippy::struct_excessive_bools, reason = "two independent properties")]
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Identity {
     /// The replica's node id and URL.

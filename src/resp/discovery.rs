@@ -70,7 +70,6 @@ pub(super) struct ClientDiscovery {
 }
 
 #[derive(Clone, PartialEq, Eq)]
-#[expect(clippy::struct_excessive_bools, reason = "independent properties")]
 struct AdvertisedNode {
     host: String,
     port: u16,
@@ -116,11 +115,12 @@ impl ClientDiscovery {
     /// `local` is the address at which the client has reached this process.
     fn topology(&self, kv: &impl RedisKv, local: SocketAddr) -> AdvertisedShard {
         let node = |url: &str, is_up| {
-            let ((host, port), is_own) =
-                (host_and_port(url), self.options.url.as_deref() == Some(url));
+            let (host, port) = host_and_port(url);
+            let is_own = self.options.url.as_deref() == Some(url);
             AdvertisedNode { host: host.into(), port, is_up: is_up || is_own, is_own }
         };
-        let (id, slots) = (GroupId::default(), vec![0..=SLOTS - 1]);
+        let id = GroupId::default();
+        let slots = vec![0..=SLOTS - 1];
         let Some(own) = &self.options.url else {
             let host = local.ip().to_canonical().to_string();
             let primary = AdvertisedNode { host, port: local.port(), is_up: true, is_own: true };
@@ -193,7 +193,8 @@ impl ClientDiscovery {
 
     /// Remembers a name of the master for `+switch-master`, and returns it.
     fn learn(&self, name: &Bytes) -> String {
-        let (name, mut names) = (String::from_utf8_lossy(name).into_owned(), self.names.lock());
+        let name = String::from_utf8_lossy(name).into_owned();
+        let mut names = self.names.lock();
         if names.len() < NAMES_MAX && name.len() <= NAME_BYTES_MAX && !name.contains(' ') {
             names.insert(name.clone());
         }

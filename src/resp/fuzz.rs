@@ -13,7 +13,8 @@ const LIMITS: ParserLimits =
 /// If the parser breaks a rule.
 pub fn redis(bytes: &[u8], watch: AllocationGuard<'_>) -> Option<Decoded> {
     let decode = |bytes: &[u8]| {
-        let (mut parser, mut commands) = (Parser::default(), Vec::new());
+        let mut parser = Parser::default();
+        let mut commands = Vec::new();
         parser.received.extend_from_slice(bytes);
         loop {
             match parser.next(LIMITS) {
@@ -24,7 +25,7 @@ pub fn redis(bytes: &[u8], watch: AllocationGuard<'_>) -> Option<Decoded> {
         }
         (!commands.is_empty()).then_some(commands)
     };
-    round_trip(bytes, (watch, allowed(bytes.len())), decode, |commands| encode(commands))
+    round_trip(bytes, watch, allowed(bytes.len()), decode, |commands| encode(commands))
 }
 
 /// Commands as clients send them.

@@ -360,8 +360,9 @@ fn replication_fields(groups: Option<&[GroupStatistics]>) -> InfoFields {
     if let Some(GroupStatistics { followers, applied, .. }) = groups.and_then(weakest) {
         fields.extend(fields!["connected_slaves": followers.len()]);
         for (at, Follower { url, matched, silent_ms }) in followers.iter().enumerate() {
-            let ((host, port), offset, lag) =
-                (host_and_port(url), matched.min(applied), silent_ms / 1000);
+            let (host, port) = host_and_port(url);
+            let offset = matched.min(applied);
+            let lag = silent_ms / 1000;
             fields.push((
                 format!("slave{at}"),
                 format!("ip={host},port={port},state=online,offset={offset},lag={lag}"),
@@ -376,8 +377,8 @@ fn replication_fields(groups: Option<&[GroupStatistics]>) -> InfoFields {
 fn keyspace_fields(groups: &[GroupStatistics]) -> InfoFields {
     let fields = (0..usize::from(DATABASES)).filter_map(|database| {
         let counts = || groups.iter().map(|group| group.databases[database]);
-        let (keys, expiring) =
-            (sum(counts().map(|it| it.keys)), sum(counts().map(|it| it.expiring)));
+        let keys = sum(counts().map(|it| it.keys));
+        let expiring = sum(counts().map(|it| it.expiring));
         let value = format!("keys={keys},expires={},avg_ttl=0", expiring.min(keys));
         (keys > 0).then(|| (format!("db{database}"), value))
     });

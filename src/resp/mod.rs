@@ -148,7 +148,8 @@ impl<K: RedisKv> RespServer<K> {
         stopping: CancellationToken,
         may_be_silent: Arc<AtomicBool>,
     ) -> io::Result<()> {
-        let (isolated, draining) = (self.isolation.next(), stopping.child_token());
+        let isolated = self.isolation.next();
+        let draining = stopping.child_token();
         let mut session = RespSession::new(Arc::clone(&self), endpoint, &draining, may_be_silent);
         let mut connection = RespSocket::new(socket, session.limits(), self.options.unsent.clone());
         let ending = {
@@ -185,7 +186,9 @@ impl<K: RedisKv> RespServer<K> {
         admit: impl Future<Output = bool>,
         draining: &CancellationToken,
     ) -> io::Result<Disconnect> {
-        let (mut admit, closing, mut close_by) = (Some(admit), session.closing(), None);
+        let mut admit = Some(admit);
+        let closing = session.closing();
+        let mut close_by = None;
         let mut closed = when_woken(closing.cancelled());
         let mut is_draining = false;
         let mut may_have_written = false;
@@ -238,7 +241,7 @@ impl<K: RedisKv> RespServer<K> {
                 // Earlier commands of the pipeline may have taken effect.
                 CommandBatch::Commands(commands) if may_have_written || draining.is_cancelled() => {
                     draining.cancel();
-                    Box::pin(session.refuse((isolation::error(), commands.len()), connection))
+                    Box::pin(session.refuse(isolation::error(), commands.len(), connection))
                         .await?;
                 }
                 // This connection has changed nothing. Clients resend commands without a reply.
@@ -251,7 +254,7 @@ impl<K: RedisKv> RespServer<K> {
                     return Ok(ending(reply));
                 }
                 CommandBatch::Refused(error, commands) => {
-                    Box::pin(session.refuse((error, commands), connection)).await?;
+                    Box::pin(session.refuse(error, commands, connection)).await?;
                 }
                 CommandBatch::Fatal(error) => return Ok(Disconnect::Close(Some(error.into()))),
             }

@@ -25,7 +25,8 @@ struct CommandDoc {
 }
 
 static ENTRIES: LazyLock<Vec<CommandDoc>> = LazyLock::new(|| {
-    let (mut entries, mut group) = (Vec::new(), "");
+    let mut entries = Vec::new();
+    let mut group = "";
     for line in include_str!("reference.txt").lines().filter(|line| !line.starts_with('#')) {
         let Some((call, summary)) = line.split_once(" -- ") else {
             group = line.trim_matches(['[', ']']);
@@ -77,7 +78,8 @@ pub(super) fn command(call: &LocalCall<'_>) -> Result<Reply, CommandError> {
     let Some(subcommand) = call.args.get(1) else {
         return Ok(Reply::Array(commands::all().map(describe).collect()));
     };
-    let (names, mut known) = (&call.args[2..], BTreeSet::new());
+    let names = &call.args[2..];
+    let mut known = BTreeSet::new();
     Ok(match (&subcommand.to_ascii_lowercase()[..], names) {
         (b"count", []) => Reply::count(commands::all().len()),
         (b"list", _) => list(call)?,
@@ -113,7 +115,8 @@ pub(super) fn command(call: &LocalCall<'_>) -> Result<Reply, CommandError> {
 
 /// `COMMAND LIST [FILTERBY PATTERN pattern | ACLCAT category | MODULE name]`
 fn list(call: &LocalCall<'_>) -> Result<Reply, CommandError> {
-    let (all, mut steps) = (commands::all().map(|command| command.name), Steps::default());
+    let all = commands::all().map(|command| command.name);
+    let mut steps = Steps::default();
     let names: Vec<_> = match &call.args[2..] {
         [] => all.collect(),
         [_, _, pattern] if call.is(2, "filterby") && call.is(3, "pattern") => {

@@ -56,7 +56,6 @@ const COMMAND_BYTES_MAX: usize = 256 * 1024 * 1024;
 const ARGUMENT_BYTES_MIN: usize = 16 * 1024;
 
 /// The state of one connection.
-#[expect(clippy::struct_excessive_bools, reason = "independent properties")]
 pub(super) struct RespSession<K> {
     server: Arc<RespServer<K>>,
     pub(super) protocol: Protocol,
@@ -254,7 +253,8 @@ impl<K: RedisKv> RespSession<K> {
 
     /// Executes a command about the connection, its node, or all keys.
     async fn manage(&mut self, command: &Command, args: &[Bytes]) -> Result<Reply, CommandError> {
-        let (call, server) = (LocalCall { args }, &self.server);
+        let call = LocalCall { args };
+        let server = &self.server;
         match command.name {
             "asking" => Ok(Reply::OK),
             "acl" => self.acl(&call).await,

@@ -95,7 +95,8 @@ mod tests {
         let queue = WaitQueue::default();
         let key = |name| Key::new([name]).expect("a key");
         let keys = |names: &str| names.bytes().map(key).collect::<BTreeSet<_>>();
-        let (a, b) = (&key(b'a'), &key(b'b'));
+        let a = &key(b'a');
+        let b = &key(b'b');
         let [one, two, three] = ["a", "ab", "b"].map(|names| queue.join(keys(names)));
         assert!(one.is_first(a) && !two.is_first(a) && two.is_first(b) && !three.is_first(b));
         let told = async |waiter: &WaitGuard<'_, Key>| {

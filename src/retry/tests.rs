@@ -236,7 +236,8 @@ fn what_no_other_member_can_change_ends_a_request_at_once() {
 /// Runs a request whose attempts all have this result. Returns its final result and the number of
 /// attempts.
 fn exhaust(mut script: Script, result: &AttemptResult<&'static str>) -> (String, u32) {
-    let (mut asked, mut last) = (0, None);
+    let mut asked = 0;
+    let mut last = None;
     for _ in 0..10_000 {
         let step = script.after(last.take());
         if step.starts_with("ask") {
@@ -295,7 +296,8 @@ fn what_any_member_can_answer_leaves_time_for_another_and_the_rest_takes_it_all(
 
 #[test]
 fn a_soft_deadline_ends_a_write_in_doubt_only_after_a_long_outage() {
-    let (short, long) = (Some(IN_DOUBT_OUTAGE_MAX / 2), Some(IN_DOUBT_OUTAGE_MAX));
+    let short = Some(IN_DOUBT_OUTAGE_MAX / 2);
+    let long = Some(IN_DOUBT_OUTAGE_MAX);
     for (result, outage, left, expected) in [
         (no_leader(), short, REQUEST_TIMEOUT_MAX, "retried"),
         (no_leader(), short, SOFT_EXTENSION, "refused"),

@@ -136,7 +136,8 @@ async fn silence(pending: &InFlightCalls, opened: &Notify, received: &AtomicBool
     loop {
         opened.notified().await;
         received.store(false, Relaxed);
-        let (mut ticks, mut silent) = (ticks(), 0);
+        let mut ticks = ticks();
+        let mut silent = 0;
         while pending.open() > 0 {
             ticks.tick().await;
             silent = if received.swap(false, Relaxed) { 0 } else { silent + 1 };
@@ -182,7 +183,8 @@ async fn write(
     pending: &InFlightCalls,
     queued: &Notify,
 ) -> io::Result<()> {
-    let (mut batch, mut gatherer) = (Vec::new(), Gatherer::default());
+    let mut batch = Vec::new();
+    let mut gatherer = Gatherer::default();
     loop {
         queued.notified().await;
         // A single caller waits for its reply, so no further call will follow soon.

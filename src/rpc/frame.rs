@@ -128,7 +128,8 @@ pub(super) fn decode(buffer: &mut BytesMut) -> Result<Option<Frame>, FrameError>
     let id = header.get_u64_le();
     let crc = header.get_u32_le();
     let checked = crc32c::crc32c(&fields[..13]);
-    let (len, max) = (usize::try_from(length).unwrap_or(usize::MAX), kind.payload_max());
+    let len = usize::try_from(length).unwrap_or(usize::MAX);
+    let max = kind.payload_max();
     if len > max {
         return Err(FrameError::TooLong { kind, len, max });
     }

@@ -13,13 +13,14 @@ use crate::types::codec;
 /// If the decoder breaks a rule.
 pub fn frame(bytes: &[u8], watch: AllocationGuard<'_>) -> Option<Decoded> {
     let decode = |bytes: &[u8]| {
-        let (mut buffer, mut frames) = (BytesMut::from(bytes), Vec::new());
+        let mut buffer = BytesMut::from(bytes);
+        let mut frames = Vec::new();
         while let Ok(Some(frame)) = frame::decode(&mut buffer) {
             frames.push(frame);
         }
         (!frames.is_empty()).then_some(frames)
     };
-    round_trip(bytes, (watch, allowed(bytes.len())), decode, |frames| encode(frames))
+    round_trip(bytes, watch, allowed(bytes.len()), decode, |frames| encode(frames))
 }
 
 fn encode(frames: &[Frame]) -> Vec<u8> {
@@ -36,13 +37,13 @@ pub fn handshake(bytes: &[u8], watch: AllocationGuard<'_>) -> Option<Decoded> {
     let (selector, payload) = bytes.split_first()?;
     let frame = |kind, payload: &[u8]| Frame { kind, id: 0, payload: payload.to_vec().into() };
     // They may come from unknown peers, so they take little more memory than their length.
-    let limit = (watch, 1024 + 3 * payload.len());
+    let limit = 1024 + 3 * payload.len();
     if selector % 2 == 0 {
         let hello = |bytes: &[u8]| Some(hello_in(&frame(FrameKind::Hello, bytes)).ok()?.0);
-        round_trip(payload, limit, hello, codec::encode)
+        round_trip(payload, watch, limit, hello, codec::encode)
     } else {
         let welcome = |bytes: &[u8]| welcome_in(&frame(FrameKind::Welcome, bytes)).ok();
-        round_trip(payload, limit, welcome, codec::encode)
+        round_trip(payload, watch, limit, welcome, codec::encode)
     }
 }
 

@@ -60,7 +60,8 @@ pub(super) fn hello_in(frame: &Frame) -> Result<(Hello, u8), String> {
         return Err(format!("expected a hello, not a {:?} frame", frame.kind));
     }
     let malformed = |error| format!("the hello is {error}");
-    let (mine, theirs) = (versions::versions(), codec::decode_first(&frame.payload));
+    let mine = versions::versions();
+    let theirs = codec::decode_first(&frame.payload);
     let theirs: Versions = theirs.map_err(malformed)?;
     let version = mine.common(theirs).ok_or_else(|| {
         format!(

@@ -51,12 +51,13 @@ pub async fn serve<S: Service>(
         Ok(Err(error)) => return debug!(%error, "connection failed during the handshake"),
         Err(_late) => return debug!("no handshake in time"),
     };
-    let (from, lane) = (hello.from, hello.lane);
+    let from = hello.from;
+    let lane = hello.lane;
     let serving = async move {
         match lane {
-            Lane::Calls => serve_calls(from, (reader, writer), service, &shutdown).await,
+            Lane::Calls => serve_calls(from, reader, writer, service, &shutdown).await,
             Lane::Append | Lane::Snapshot | Lane::Backup | Lane::Copy => {
-                serve_stream(hello, (reader, writer), service, &shutdown).await;
+                serve_stream(hello, reader, writer, service, &shutdown).await;
                 Ok(())
             }
         }
@@ -72,7 +73,8 @@ pub async fn serve<S: Service>(
 
 async fn serve_stream<S: Service>(
     hello: Hello,
-    (reader, mut writer): (FrameReader, FrameWriter),
+    reader: FrameReader,
+    mut writer: FrameWriter,
     service: Arc<S>,
     shutdown: &CancellationToken,
 ) {
@@ -103,7 +105,8 @@ enum ServerFrame {
 
 async fn serve_calls<S: Service>(
     from: Option<NodeId>,
-    (mut reader, writer): (FrameReader, FrameWriter),
+    mut reader: FrameReader,
+    writer: FrameWriter,
     service: Arc<S>,
     shutdown: &CancellationToken,
 ) -> io::Result<()> {
@@ -158,7 +161,8 @@ async fn write(
     mut writer: FrameWriter,
     mut outgoing: mpsc::Receiver<ServerFrame>,
 ) -> io::Result<()> {
-    let (mut ticks, mut gatherer) = (ticks(), Gatherer::default());
+    let mut ticks = ticks();
+    let mut gatherer = Gatherer::default();
     loop {
         tokio::select! {
             biased;
@@ -240,7 +244,8 @@ impl<S: Service> RunningCalls<S> {
         self.next_id =
             id.checked_add(1).ok_or_else(|| malformed("the greatest id is used".into()))?;
         self.bytes += payload.len();
-        let (from, service) = (self.from, Arc::clone(&self.service));
+        let from = self.from;
+        let service = Arc::clone(&self.service);
         let answers = self.answers.clone();
         self.running.spawn(contained(async move {
             let bytes = payload.len();

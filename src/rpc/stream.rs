@@ -163,7 +163,8 @@ impl StreamWriter {
     /// Writes until the sender ends the stream (`true`) or is dropped (`false`).
     async fn write(&mut self) -> io::Result<bool> {
         let mut sent = 0;
-        let (mut permits, mut gatherer) = (Vec::new(), Gatherer::default());
+        let mut permits = Vec::new();
+        let mut gatherer = Gatherer::default();
         while let Some(first) = self.queued.recv().await {
             gatherer.gather(|| self.queued.len()).await;
             let mut next = Some(first);

@@ -161,7 +161,8 @@ fn compact<T>(mut items: Vec<T>) -> Vec<T> {
 
 /// The greatest index of a table and the number of its values, if all its keys are indexes.
 pub(super) fn array_length(table: &Table) -> Result<Option<(u64, u64)>> {
-    let (mut length, mut items) = (0, 0);
+    let mut length = 0;
+    let mut items = 0;
     for pair in table.pairs::<Value, Value>() {
         let index = pair?.0.as_integer().and_then(|index| u64::try_from(index).ok());
         let Some(index @ 1..) = index else { return Ok(None) };

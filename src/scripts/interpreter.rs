@@ -74,7 +74,8 @@ pub(super) fn start(
     call: &Invocation,
     environment: &ScriptContext<'_>,
 ) -> Result<(Started, Commands), CommandError> {
-    let (arguments, bytecode) = (call.script_arguments()?, script.bytecode()?);
+    let arguments = call.script_arguments()?;
+    let bytecode = script.bytecode()?;
     let running = Running::new();
     let mut vm = Vm::start(environment.deadline, environment.seed).map_err(failed)?;
     let function = vm.pass(arguments).and_then(|()| vm.load(&script.sha, bytecode));
@@ -177,7 +178,8 @@ impl Commands {
         if matches!(reply, Reply::Error(_)) {
             return reply;
         }
-        let (access, message) = (self.last.0, self.last.1.take());
+        let access = self.last.0;
+        let message = self.last.1.take();
         self.allows_oom |= access > Access::Read && message.is_none();
         message.and_then(|it| Some(node::current()?.receivers(&it))).map_or(reply, Reply::count)
     }

@@ -110,7 +110,8 @@ fn unpack(
     start: usize,
     limit: Option<usize>,
 ) -> Result<(usize, MultiValue)> {
-    let (mut rest, mut values) = (&data[start..], MultiValue::new());
+    let mut rest = &data[start..];
+    let mut values = MultiValue::new();
     while !rest.is_empty() && limit.is_none_or(|limit| values.len() < limit) {
         push_result(&mut values, value(lua, &mut rest, 0)?)?;
     }
@@ -141,11 +142,11 @@ fn value(lua: &Lua, data: &mut &[u8], depth: usize) -> Result<Value> {
         Marker::Bin8 | Marker::Bin16 | Marker::Bin32 => read_bin_len(data),
         Marker::FixArray(_) | Marker::Array16 | Marker::Array32 => {
             let length = read_array_len(data).map_err(|_| missing())?;
-            return table(lua, data, (length, false), depth);
+            return table(lua, data, length, false, depth);
         }
         Marker::FixMap(_) | Marker::Map16 | Marker::Map32 => {
             let length = read_map_len(data).map_err(|_| missing())?;
-            return table(lua, data, (length, true), depth);
+            return table(lua, data, length, true, depth);
         }
         _ => return Ok(Value::Number(read_int(data).map_err(bad)?)),
     };
@@ -153,12 +154,7 @@ fn value(lua: &Lua, data: &mut &[u8], depth: usize) -> Result<Value> {
     Ok(Value::String(lua.create_string(text)?))
 }
 
-fn table(
-    lua: &Lua,
-    data: &mut &[u8],
-    (length, is_map): (u32, bool),
-    depth: usize,
-) -> Result<Value> {
+fn table(lua: &Lua, data: &mut &[u8], length: u32, is_map: bool, depth: usize) -> Result<Value> {
     if depth == DEPTH_MAX {
         return Err(Error::runtime("too many tables inside each other"));
     }

@@ -58,7 +58,8 @@ impl AsyncScript {
         deadline: Option<Instant>,
         needs_thread: bool,
     ) -> Self {
-        let (client, seed) = (Arc::clone(client), host::seed());
+        let client = Arc::clone(client);
+        let seed = host::seed();
         // Simulations share this process, and must not depend on each other.
         let permit = if host::is_simulated() { None } else { RUNNING.acquire().await.ok() };
         // The compiler can't be interrupted. Simulations have no threads, and no scripts for them.
@@ -66,7 +67,8 @@ impl AsyncScript {
             let environment = ScriptContext { user: client.user.as_deref(), seed, deadline };
             let started = start(&script, call, &environment);
             return Self(started.map_or_else(ScriptRunner::Failed, |(started, commands)| {
-                let (started, thread) = (Some(started), None);
+                let started = Some(started);
+                let thread = None;
                 let coroutine = Coroutine {
                     started,
                     thread,
@@ -79,7 +81,8 @@ impl AsyncScript {
                 ScriptRunner::Coroutine(Box::new(coroutine))
             }));
         }
-        let ((sender, events), (replies, mut receiver)) = (mpsc::channel(1), mpsc::channel(1));
+        let (sender, events) = mpsc::channel(1);
+        let (replies, mut receiver) = mpsc::channel(1);
         let call = call.clone();
         tokio::task::spawn_blocking(move || {
             let environment = ScriptContext { user: client.user.as_deref(), seed, deadline };
@@ -160,7 +163,8 @@ impl Coroutine {
     }
 
     fn advance(&mut self, started: &Started, reply: Option<&Reply>) -> mlua::Result<Resumed> {
-        let (vm, lua) = (&started.vm, &started.vm.lua);
+        let vm = &started.vm;
+        let lua = &started.vm.lua;
         let (thread, input) = match (&self.thread, reply) {
             (Some(thread), Some(reply)) => (thread, to_lua(lua, reply, protocol(lua))?),
             _ => (&*self.thread.insert(vm.coroutine()?), Value::Function(started.function.clone())),

@@ -11,7 +11,6 @@ use keyspace::redis::error::CommandError;
 
 /// The flags in a script's shebang line.
 #[derive(Clone, Copy, Debug, Default)]
-#[expect(clippy::struct_excessive_bools, reason = "independent flags")]
 pub(super) struct Flags {
     pub(super) no_writes: bool,
     pub(super) allow_oom: bool,

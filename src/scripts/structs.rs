@@ -97,7 +97,8 @@ impl StructField {
 }
 
 fn size(format: &[u8]) -> Result<usize> {
-    let (mut format, mut size) = (StructFormat::new(format), 0_usize);
+    let mut format = StructFormat::new(format);
+    let mut size = 0_usize;
     while let Some((gap, field)) = format.next(size)? {
         if field.size == 0 {
             let name = if field.letter == b's' { "s" } else { "c0" };
@@ -110,7 +111,8 @@ fn size(format: &[u8]) -> Result<usize> {
 
 fn pack(lua: &Lua, (format, values): (LuaString, MultiValue)) -> Result<LuaString> {
     let format = format.as_bytes();
-    let (mut format, mut values) = (StructFormat::new(&format), values.into_iter());
+    let mut format = StructFormat::new(&format);
+    let mut values = values.into_iter();
     let mut buffer = Buffer::new(lua);
     while let Some((gap, field)) = format.next(buffer.len())? {
         buffer.limits().check()?;
@@ -158,8 +160,10 @@ fn unpack(
     lua: &Lua,
     (format, data, first): (LuaString, LuaString, Option<usize>),
 ) -> Result<MultiValue> {
-    let (format, data) = (format.as_bytes(), data.as_bytes());
-    let (mut format, mut values) = (StructFormat::new(&format), MultiValue::new());
+    let format = format.as_bytes();
+    let data = data.as_bytes();
+    let mut format = StructFormat::new(&format);
+    let mut values = MultiValue::new();
     let mut at = first.unwrap_or(1).saturating_sub(1);
     let short = || Error::runtime("data string too short");
     while let Some((gap, mut field)) = format.next(at)? {

@@ -248,7 +248,8 @@ pub(super) fn error_text(error: &Error) -> String {
 
 /// `string.find(text, pattern, first, true)`, in linear time.
 fn find(text: &LuaString, pattern: &LuaString, first: Option<f64>) -> Variadic<Option<usize>> {
-    let (text, pattern) = (text.as_bytes(), pattern.as_bytes());
+    let text = text.as_bytes();
+    let pattern = pattern.as_bytes();
     #[expect(clippy::cast_possible_truncation, reason = "as in Lua")]
     let first = first.map_or(1, |first| first as isize);
     let start = match usize::try_from(first) {

@@ -86,7 +86,8 @@ impl SlotPool {
 
 impl ConnectionLimiter {
     fn new(Shares { clients, new, peers }: Shares) -> Arc<Self> {
-        let (http, clients) = (SlotPool::new(clients + new), SlotPool::new(clients));
+        let http = SlotPool::new(clients + new);
+        let clients = SlotPool::new(clients);
         Arc::new(Self { http, clients, redis: Arc::default(), peers_max: peers })
     }
 
@@ -268,7 +269,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_new_client_evicts_an_idle_one_but_not_an_active_one() {
         let all = ConnectionLimiter::new(SHARES);
-        let (active, silent) = (client(&all).await, client(&all).await);
+        let active = client(&all).await;
+        let silent = client(&all).await;
         let serving = [serve(Arc::clone(&active)), serve(silent)];
         let next = all.admit().await;
         assert!(!next.become_client().await, "both have been active lately");

@@ -72,7 +72,8 @@ async fn run(
         *current.lock() = Ok(replica.clone());
         let stopping = port.stopping().child_token();
         let base = path_of(&options.url);
-        let (stopped, below) = (stopping.clone(), base.to_owned());
+        let stopped = stopping.clone();
+        let below = base.to_owned();
         let counters = backend::RouterCounters::default();
         let api = backend::Options { stopping: stopped, base: below, counters, ..port.api.clone() };
         let rpc = Rpc {
@@ -88,7 +89,8 @@ async fn run(
             port.api.users.set_store(Arc::<ForwardingReplica>::downgrade(&shard));
         }
         port.site.mount(base, replica_router(shard, api, rpc));
-        let (member, data) = (&replica.group.me, options.data.display());
+        let member = &replica.group.me;
+        let data = options.data.display();
         tracing::info!(node = %member.node, url = %member.url, %data, "replica serves");
 
         let reason = tokio::select! {
@@ -131,7 +133,8 @@ async fn rejoin(
     current: &LocalReplica,
     corruption: OpenError,
 ) -> anyhow::Result<Replica> {
-    let (data, now) = (options.data.clone(), SystemClock.now_ms());
+    let data = options.data.clone();
+    let now = SystemClock.now_ms();
     if options.peers.is_empty() {
         // No other replica has the data.
         let checked = spawn_blocking(move || check(&data)).await?;
@@ -162,7 +165,8 @@ async fn rejoin(
     let meta = options.data.join("meta");
     let group = spawn_blocking(move || Meta::peek(&meta)).await?.ok().and_then(|it| it.group);
     raft::wait_until_replaceable(url, group, peers, *timing, &port.dialer).await;
-    let (data, now) = (options.data.clone(), SystemClock.now_ms());
+    let data = options.data.clone();
+    let now = SystemClock.now_ms();
     let aside = spawn_blocking(move || set_aside(&data, now)).await??;
     tracing::warn!(?aside, "the corrupt data was set aside; rejoining as a new member");
     Ok(open(options, port).await?)

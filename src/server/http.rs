@@ -110,7 +110,8 @@ impl HttpServer {
     /// Serves another port, which starts and stops with the first.
     pub(super) fn add_port(&self, listener: BoundPort, site: Site) {
         let traffic = Traffic { refusal: PortRefusal::default(), ..self.traffic.clone() };
-        let (stopping, tasks) = (self.stopping.clone(), self.connections.clone());
+        let stopping = self.stopping.clone();
+        let tasks = self.connections.clone();
         self.connections.spawn(accept(listener, site, traffic, stopping, tasks));
     }
 
@@ -162,7 +163,8 @@ async fn accept(
         };
         match accepted {
             Ok(((socket, address), connection)) => {
-                let (site, traffic) = (site.clone(), traffic.clone());
+                let site = site.clone();
+                let traffic = traffic.clone();
                 let from = ClientAddress(address.ip().to_canonical());
                 let addresses = [address, socket.local_addr().unwrap_or(address)];
                 let accepted = Accepted { socket, tls: tls.clone(), addresses, from, is_local };

@@ -122,8 +122,10 @@ mod tests {
 
     #[test]
     fn the_port_mostly_listens_however_many_clients_come() {
-        let (mut schedule, start) = (Schedule::default(), Instant::now());
-        let (mut now, mut refusals) = (start, Vec::new());
+        let mut schedule = Schedule::default();
+        let start = Instant::now();
+        let mut now = start;
+        let mut refusals = Vec::new();
         for _ in 0..1000 {
             refusals.push(schedule.begin(now) - now);
             now = schedule.earliest().expect("there was a refusal");

@@ -40,8 +40,10 @@ impl Measured for Traffic {
         let help = "When the server's certificate expires, in seconds since the epoch";
         let expires = self.tls.as_ref().and_then(Tls::expires);
         report.gauge::<u64>("sage_certificate_expires_seconds", help, expires);
-        let (connections, peers) = (ConnectionLimiter::of_process(), self.upgrades.len());
-        let ((clients, new), redis) = (connections.count(), connections.redis_count());
+        let connections = ConnectionLimiter::of_process();
+        let peers = self.upgrades.len();
+        let (clients, new) = connections.count();
+        let redis = connections.redis_count();
         let kinds = [
             ("client", clients.saturating_sub(redis)),
             ("redis", redis),

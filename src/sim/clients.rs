@@ -134,7 +134,8 @@ impl KvClients {
     }
 
     async fn work(self: Arc<Self>) {
-        let (mut coordinator, mut leader) = (one_of(&self.coordinators), 0);
+        let mut coordinator = one_of(&self.coordinators);
+        let mut leader = 0;
         while !self.is_done.load(Ordering::SeqCst) {
             tokio::time::sleep(Duration::from_millis(host::random() % PAUSE_MS_MAX)).await;
             let first = below(KEYS);
@@ -322,7 +323,8 @@ fn conditional(event: &Event) -> Option<KvOpKind> {
 
 /// The request for these operations. `id` identifies all values that it writes.
 fn request(id: u32, ops: &[(usize, KvOpKind)]) -> KvRequest {
-    let (mut compare, mut then) = (Vec::new(), Vec::new());
+    let mut compare = Vec::new();
+    let mut then = Vec::new();
     for (key, kind) in ops {
         let key = Key::new(history::name(*key)).expect("a valid key");
         let put = |ttl_ms| Write::Put { value: value(id), lifetime: Lifetime::from(ttl_ms) };

@@ -250,7 +250,8 @@ impl Faults {
     }
 
     fn fill_disks(&mut self, at: HostAddr, now: u64, nodes: &mut [SimNode]) {
-        let (group, all) = (nodes[at].group(), self.rng.random::<bool>());
+        let group = nodes[at].group();
+        let all = self.rng.random::<bool>();
         for node in nodes.iter_mut().filter(|it| it.addr == at || all && it.group() == group) {
             node.fill_disk(Some([0, 10, 50, 100][self.rng.random_range(0..4)]));
             self.undo.push((now + self.rng.random_range(FULL_MS), Undo::FreeDisk(node.addr)));
@@ -372,7 +373,8 @@ fn cut_off_leader(kind: FaultKind, group: Option<usize>, net: &Net, nodes: &[Sim
         return;
     };
     for follower in members().filter(|node| node.addr != leader.addr) {
-        let (leader, follower) = (leader.addr, follower.addr);
+        let leader = leader.addr;
+        let follower = follower.addr;
         match kind {
             FaultKind::HandOver => net.refuse(follower, leader),
             FaultKind::FirewallLeader => {

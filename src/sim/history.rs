@@ -69,7 +69,8 @@ impl KvHistory {
         self.record(invocation.clone());
         if matches!(action, Action::Write | Action::Cas) {
             let ttl_ms = if let KvOpKind::PutFor(ttl_ms) = kind { Some(ttl_ms) } else { None };
-            let (process, value) = (EXPIRY, Value::Cas { from: to, to: 0 });
+            let process = EXPIRY;
+            let value = Value::Cas { from: to, to: 0 };
             let time = self.now * NS_PER_MS;
             let expiry = Event { process, action: Action::Cas, value, time, ..invocation.clone() };
             self.deletions.push((expiry, ttl_ms));

@@ -180,7 +180,8 @@ impl Net {
                 state.send(conn, side, Packet::Reset);
             }
             if let Some(conn) = state.conns.get_mut(&conn) {
-                let (mine, theirs) = (side, 1 - side);
+                let mine = side;
+                let theirs = 1 - side;
                 conn.ways[mine].closed = true;
                 conn.ways[theirs].arrived.clear();
                 conn.ways[theirs].wake();

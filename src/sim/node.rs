@@ -278,7 +278,8 @@ impl SimNode {
         let (path, used) = files[draw(files.len())];
         let at = draw(used);
         let cut = draw(3) == 0;
-        let (what, name) = (if cut { "cut" } else { "flipped" }, path.display());
+        let what = if cut { "cut" } else { "flipped" };
+        let name = path.display();
         self.net.record(format_args!("{name} of {} is {what} at {at} of {used}", self.addr));
         if cut {
             self.media.cut(path, at);

@@ -84,7 +84,8 @@ impl SimOperator {
                 continue;
             }
             let at = usize::try_from(host::random()).unwrap_or_default() % group.len();
-            let (replica, url) = (group.start + at, net::url(group.start + at));
+            let replica = group.start + at;
+            let url = net::url(group.start + at);
             if group.len() == 1 || host::random().is_multiple_of(3) {
                 let lead = MemberChange::Lead(url);
                 drop(timeout(CHANGE_TIMEOUT, self.complete(&group, &lead)).await);
@@ -92,7 +93,8 @@ impl SimOperator {
             }
             *self.changes.lock() = Some(number);
             let voters = |add, remove| MemberChange::Voters { add, remove, force: true };
-            let (leave, join) = (voters(None, Some(url.clone())), voters(Some(url), None));
+            let leave = voters(None, Some(url.clone()));
+            let join = voters(Some(url), None);
             let mut left = timeout(CHANGE_TIMEOUT, self.complete(&group, &leave)).await == Ok(true);
             loop {
                 if left {

@@ -82,7 +82,9 @@ pub(in crate::sim) async fn shard(
     environment: ReplicaEnv,
     outside: Outside,
 ) {
-    let (url, peers, timing) = (options.url.clone(), options.peers.clone(), options.timing);
+    let url = options.url.clone();
+    let peers = options.peers.clone();
+    let timing = options.timing;
     let dialer = environment.dialer.clone();
     let meta = environment.files.meta.clone();
     let replica = match Replica::open(options, environment).await {
@@ -167,7 +169,8 @@ pub(in crate::sim) async fn coordinator(
         Options { unsent: OutputBuffers::within(max_memory), ..Options::default() },
         resp::DiscoveryOptions::default(),
     );
-    let (front, monitored) = (Arc::new(Front(coordinator)), Arc::clone(&redis));
+    let front = Arc::new(Front(coordinator));
+    let monitored = Arc::clone(&redis);
     tokio::spawn(async move { monitored.maintain().await });
     outside.handles().coordinator = Some(Arc::clone(&front));
     let listener = SimListener::open(&outside, move |io, closing| {
@@ -189,8 +192,8 @@ async fn serve_client(
     let mut io = BufReader::new(io);
     let Some(Ok(first)) = closing.run_until_cancelled(io.fill_buf()).await else { return };
     if let [b'*', b'0'..=b'9', ..] = first {
-        let (address, port) =
-            (SocketAddr::from((Ipv4Addr::LOCALHOST, 0)), (ready(true), ready(())));
+        let address = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
+        let port = (ready(true), ready(()));
         let endpoint = resp::ClientEndpoint { remote: address, local: address, replica: None };
         drop(redis.serve(io, endpoint, port, closing, Arc::default()).await);
     } else {
@@ -319,8 +322,10 @@ impl SimListener {
         serve: impl Fn(Box<dyn Transport>, CancellationToken) -> F + Send + 'static,
     ) -> Self {
         let listener = Self { closing: CancellationToken::new(), connections: TaskTracker::new() };
-        let (net, addr) = (outside.net.clone(), outside.addr);
-        let (closing, connections) = (listener.closing.clone(), listener.connections.clone());
+        let net = outside.net.clone();
+        let addr = outside.addr;
+        let closing = listener.closing.clone();
+        let connections = listener.connections.clone();
         tokio::spawn(listener.closing.clone().run_until_cancelled_owned(async move {
             loop {
                 let io = net.accept(addr).await;

@@ -79,8 +79,10 @@ impl World {
         let mut node = SimNode::new(&net, NEWCOMER, role, SimConfig::default(), 2);
         node.start();
         net.listen(LEADER, Arc::default());
-        let (steps, leader) = (SteppedRuntime::new(&Machine::new(3)), Arc::<FakeLeader>::default());
-        let (ears, service) = (net.clone(), Arc::clone(&leader));
+        let steps = SteppedRuntime::new(&Machine::new(3));
+        let leader = Arc::<FakeLeader>::default();
+        let ears = net.clone();
+        let service = Arc::clone(&leader);
         steps.spawn(async move {
             loop {
                 let io = ears.accept(LEADER).await;
@@ -156,7 +158,8 @@ fn membership(term: Term, index: Index, voters: &[&Member], learners: &[&Member]
 
 #[test]
 fn a_new_replica_asks_again_if_its_membership_was_not_committed() {
-    let (mut world, leader) = (World::new(), me());
+    let mut world = World::new();
+    let leader = me();
     let newcomer = world.asks().expect("a new replica asks to join");
     world.append(1, &newcomer, vec![membership(1, 0, &[&leader], &[&newcomer])]);
     assert_eq!(world.asks(), Some(newcomer.clone()), "a learner keeps asking");

@@ -16,7 +16,8 @@ fn the_same_seed_gives_the_same_run() {
         let has_layout =
             |seed: &u64| ClusterLayout::draw(&mut StdRng::seed_from_u64(*seed)) == layout;
         let seed = (1..1000).find(has_layout).expect("a seed has this layout");
-        let (one, other) = (run(seed, FAULTS_MS), run(seed, FAULTS_MS));
+        let one = run(seed, FAULTS_MS);
+        let other = run(seed, FAULTS_MS);
         let differs = one.trace.iter().zip(&other.trace).position(|(one, other)| one != other);
         if let Some(at) = differs {
             panic!("seed {seed}: line {at} is {:?}, then {:?}", one.trace[at], other.trace[at]);

@@ -153,7 +153,8 @@ impl Copying {
     /// because each call visits a limited number of keys.
     pub(crate) fn next_part(&mut self, clock: TimestampMs) -> Copied {
         let mut copied = Copied { clock, handed_over: self.handed_over, ..Copied::default() };
-        let (mut bytes, mut unlooked) = (0, LOOKED_KEYS_MAX);
+        let mut bytes = 0;
+        let mut unlooked = LOOKED_KEYS_MAX;
         let most = if self.is_first_pass() { self.first_pass_items } else { MOVED_ITEMS_MAX };
         while let Some((key, mut chunks)) =
             self.current.take().or_else(|| self.next_key(&mut unlooked))
@@ -249,7 +250,8 @@ mod tests {
             keys in vec("[a-c]{1,2}", 0..12),
             steps in vec(("[a-c]{1,2}", 0..6_u8, [0..40_usize, 0..20], any::<bool>()), 0..40),
         ) {
-            let (mut state, mut target) = (State::default(), BTreeMap::new());
+            let mut state = State::default();
+            let mut target = BTreeMap::new();
             for key in &keys {
                 write(&mut state, key, Some("v"));
             }
@@ -278,7 +280,8 @@ mod tests {
 
     #[test]
     fn only_the_changes_of_a_busy_list_are_sent_again() {
-        let (mut state, mut target) = (State::default(), BTreeMap::new());
+        let mut state = State::default();
+        let mut target = BTreeMap::new();
         churn(&mut state, "jobs", 1000, 0);
         let mut copying = begin(&state);
         while !copying.is_complete() {

@@ -191,7 +191,9 @@ impl ChangeHistory {
             return Err(Compacted { oldest: self.oldest() });
         }
         let end = ChangePosition { index: self.to, part: 0 };
-        let (mut events, mut bytes, mut looked) = (Vec::new(), 0, 0);
+        let mut events = Vec::new();
+        let mut bytes = 0;
+        let mut looked = 0;
         let first = self.blocks.partition_point(|block| block.last < from);
         let blocks = self.blocks.range(first..).filter(|block| wants_keys || !block.has_only_keys);
         for block in blocks.map(Block::events).chain([self.newest[..].into()]) {
@@ -202,7 +204,8 @@ impl ChangeHistory {
                         self.select(selection, event, *position, *payload)
                     }
                     HistoryEvent::Moved(moved) if events.is_empty() => {
-                        let (moved, next) = (Some(moved.clone()), position.next());
+                        let moved = Some(moved.clone());
+                        let next = position.next();
                         return Ok(WatchBatch { moved, next, ..WatchBatch::default() });
                     }
                     HistoryEvent::Moved(_) => {
@@ -303,7 +306,8 @@ mod tests {
             prefix in "[ab]?",
         ) {
             let mut history = ChangeHistory::new(capacity * (EVENT_OVERHEAD_BYTES + 3), 3);
-            let (mut model, mut version) = (Vec::new(), 0);
+            let mut model = Vec::new();
+            let mut version = 0;
             for (index, keys) in (3..).zip(&entries) {
                 let mut events = Vec::new();
                 for (part, key) in (0..).zip(keys) {
@@ -315,7 +319,8 @@ mod tests {
                 prop_assert!(history.bytes <= history.bytes_max);
                 history.record(index, events.into_iter().map(HistoryEvent::Change));
             }
-            let (selection, from) = (values_of(prefix.as_bytes()), ChangePosition { index, part });
+            let selection = values_of(prefix.as_bytes());
+            let from = ChangePosition { index, part };
             let expected = model.iter().filter(|(place, key, _)| *place >= from && key.starts_with(&prefix));
             let expected: Vec<_> = expected.map(|(place, _, version)| (*place, *version)).collect();
             match all(&history, &selection, from) {

@@ -206,7 +206,8 @@ impl Map {
 
     /// Stores an item. Returns the header of the one that it replaces.
     pub(crate) fn insert(&mut self, key: &Key, item: Item) -> Option<ItemHeader> {
-        let (packed, mut replaced) = (item.pack(), None);
+        let packed = item.pack();
+        let mut replaced = None;
         let record = packed.as_deref().unwrap_or_default();
         self.records.replace(key.as_bytes(), record, |old| replaced = Some(small_header(old)));
         let old = replaced.and_then(|small| small.or_else(|| self.remove_large(key)));
@@ -378,9 +379,11 @@ mod tests {
     proptest! {
         #[test]
         fn a_map_depends_only_on_its_items(writes in vec(("[a-d]", op()), 0..60)) {
-            let (mut map, mut model) = (Map::default(), BTreeMap::<Key, Item>::new());
+            let mut map = Map::default();
+            let mut model = BTreeMap::<Key, Item>::new();
             for (version, (key, op)) in (1..).zip(writes) {
-                let (before, key) = (map.clone(), Key::new(key).unwrap());
+                let before = map.clone();
+                let key = Key::new(key).unwrap();
                 let effect = Effect { key: key.clone(), op, version, event: None };
                 let item = effect.apply(model.remove(&key), 0);
                 model.extend(item.clone().map(|item| (key.clone(), item)));

@@ -71,7 +71,8 @@ mod tests {
     #[test]
     fn a_crash_leaves_the_old_or_the_new_content() {
         const BYTES: usize = 1500; // Several sectors, so that a write can be torn.
-        let (disk, path) = (Simulated::new(), Path::new("/FILE"));
+        let disk = Simulated::new();
+        let path = Path::new("/FILE");
         let mut media = Media::default();
         for (old, new) in [(None, b'1'), (Some(b'1'), b'2'), (Some(b'2'), b'3')] {
             write(&disk, path, &[new; BYTES]).expect("a good disk");

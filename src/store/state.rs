@@ -322,7 +322,8 @@ impl State {
             map,
             changes: _,
         } = self;
-        let (claim, version_floor) = ((claim, moves), (version_floor, floors));
+        let claim = (claim, moves);
+        let version_floor = (version_floor, floors);
         let records = (dedup.hash(), open_txns.hash(), dependencies, users);
         let rest =
             (head, membership, group, level, claim, confirmed, version_floor, clock, records);

@@ -13,7 +13,6 @@ pub(crate) const DEFAULT_USER: &str = "default";
 
 /// A user, and how to log in.
 #[derive(Clone, PartialEq, Eq)]
-#[expect(clippy::struct_excessive_bools, reason = "independent flags")]
 pub(crate) struct Account {
     pub(crate) user: Arc<User>,
     is_on: bool,

@@ -211,7 +211,8 @@ impl MessageMerge {
             ..GroupReader::default()
         });
         readers.insert(group, Arc::clone(&reader));
-        let (merge, own) = (Arc::clone(self), Arc::clone(&reader));
+        let merge = Arc::clone(self);
+        let own = Arc::clone(&reader);
         tokio::spawn(self.ended.clone().run_until_cancelled_owned(async move {
             if let Err(reason) = merge.follow(&own).await {
                 merge.failure.get_or_init(|| reason);

@@ -320,7 +320,8 @@ impl Hub {
 
     /// Why the watchers of a silent group end.
     fn silent(&self, group: GroupId, error: &Error) -> String {
-        let (name, seconds) = (self.source.name(group), WATCH_SILENCE_MAX.as_secs());
+        let name = self.source.name(group);
+        let seconds = WATCH_SILENCE_MAX.as_secs();
         format!("shard {name} has not answered for {seconds} s: {error}")
     }
 }
@@ -371,7 +372,8 @@ fn index(group: Arc<str>, position: ChangePosition) -> GroupIndex {
 /// A request for the current end of a group's changes.
 fn at_end() -> WatchRequest {
     let bytes = u32::try_from(WATCH_BATCH_BYTES_MAX).unwrap_or(u32::MAX);
-    let (span, from) = (no_keys(), ChangePosition::END);
+    let span = no_keys();
+    let from = ChangePosition::END;
     let selection = Selection::default();
     WatchRequest {
         selection,

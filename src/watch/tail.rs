@@ -181,7 +181,8 @@ impl Tail {
             return TailRead::Ended(reason.clone());
         }
         let first = entry.first.load(Ordering::Relaxed);
-        let (mut events, mut bytes) = (Vec::new(), 0);
+        let mut events = Vec::new();
+        let mut bytes = 0;
         if first != NOTHING {
             let Some(skipped) = first.checked_sub(state.first) else { return TailRead::Behind };
             let skipped = usize::try_from(skipped).unwrap_or(usize::MAX).min(state.events.len());
@@ -391,7 +392,8 @@ impl Hub {
     /// Adds a new watcher of a group, and follows the group from now on.
     pub(super) fn join(self: &Arc<Self>, feed: &Arc<GroupFeed>) {
         if feed.tail.join() {
-            let (hub, feed) = (Arc::clone(self), Arc::clone(feed));
+            let hub = Arc::clone(self);
+            let feed = Arc::clone(feed);
             tokio::spawn(async move {
                 let ended = tokio::select! {
                     biased;
@@ -409,7 +411,8 @@ impl Hub {
     async fn follow(&self, feed: &GroupFeed) -> Result<(), String> {
         let tail = &feed.tail;
         let wait_ms = u32::try_from(WATCH_WAIT.as_millis()).unwrap_or(u32::MAX);
-        let (mut from, mut answered) = (ChangePosition::END, Instant::now());
+        let mut from = ChangePosition::END;
+        let mut answered = Instant::now();
         let poller = Some(host::random().to_le_bytes()[0]);
         // A new name interrupts only a request that waits. The next one doesn't wait.
         let mut waits = true;

@@ -292,7 +292,8 @@ impl Watcher {
     fn progress(&mut self) -> Result<Notification, String> {
         self.due = Instant::now() + WATCH_PROGRESS_INTERVAL;
         if matches!(self.scope, Scope::Token(_)) {
-            let (group, groups) = (self.cursors[0].feed.group, self.hub.source.groups());
+            let group = self.cursors[0].feed.group;
+            let groups = self.hub.source.groups();
             let has_left = groups.is_some_and(|all| all.iter().all(|it| it.id != group));
             // By now, the group should have reported where the keys are.
             if std::mem::replace(&mut self.has_left, has_left) && has_left {
@@ -378,7 +379,8 @@ impl Watcher {
 
     /// Reads changes from the group that its tail does not have.
     async fn catch_up(&mut self, number: usize) -> Result<bool, String> {
-        let (hub, cursor) = (Arc::clone(&self.hub), &mut self.cursors[number]);
+        let hub = Arc::clone(&self.hub);
+        let cursor = &mut self.cursors[number];
         let feed = Arc::clone(&cursor.feed);
         let permit = feed.catch_ups.acquire().await;
         if let Some(reason) = feed.tail.ended() {

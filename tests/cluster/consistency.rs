@@ -31,7 +31,8 @@ async fn a_stale_read_with_a_minimum_index_sees_that_write_on_every_server() {
     let (groups, coordinator) = world.cluster([3, 3]).await;
     let mut seen = BTreeMap::new();
     for number in 0..80_usize {
-        let (key, value) = (format!("k{}", number % 10), number.to_string());
+        let key = format!("k{}", number % 10);
+        let value = number.to_string();
         let put = world.http.put(&coordinator.url, &key, &value).await.expect(200);
         let (name, index) = put.position();
         seen.insert(name.to_owned(), index);

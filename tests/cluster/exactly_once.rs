@@ -16,9 +16,11 @@ use crate::common::world::World;
 async fn a_coordinator_hides_killed_and_paused_leaders_from_its_clients() {
     let mut world = World::new();
     let ([mut group], coordinator) = world.cluster([3]).await;
-    let (http, url) = (world.http.clone(), coordinator.url.clone());
+    let http = world.http.clone();
+    let url = coordinator.url.clone();
     let clients = Workers::start(8, move |client, number| {
-        let (http, url) = (http.clone(), url.clone());
+        let http = http.clone();
+        let url = url.clone();
         async move {
             let put = http.put(&url, &format!("{client}-{number}&timeout=30s"), "once").await;
             // A write that takes effect twice has version 2.
@@ -53,7 +55,9 @@ async fn no_conditional_update_is_lost_while_leaders_are_killed() {
     world.http.put(&coordinator.url, "counter", "0").await.expect(200);
     let unknown = Arc::<AtomicU64>::default();
     let clients = Workers::start(4, {
-        let (http, url, unknown) = (Http::new(), coordinator.url.clone(), Arc::clone(&unknown));
+        let http = Http::new();
+        let url = coordinator.url.clone();
+        let unknown = Arc::clone(&unknown);
         move |_, _| increment(http.clone(), url.clone(), Arc::clone(&unknown))
     });
     for _ in 0..3 {
@@ -96,7 +100,8 @@ async fn every_server_knows_an_idempotency_key_even_after_restarts() {
     let mut group = world.start_group("group", 3, &["--snapshot-log-size", "64KiB"]).await;
     let coordinator = world.start_coordinator([&group]).await;
     let other = world.start_coordinator([&group]).await;
-    let (http, urls) = (&world.http, [group.urls(), vec![coordinator.url, other.url]].concat());
+    let http = &world.http;
+    let urls = [group.urls(), vec![coordinator.url, other.url]].concat();
     let first = pay(http, &urls[3], "paid").await.expect(200);
     http.put(&urls[3], "order", "shipped").await.expect(200);
     let assert_known = async || {

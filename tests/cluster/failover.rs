@@ -157,7 +157,8 @@ async fn a_leader_does_not_flood_a_follower_that_is_down() {
     const CONNECTIONS: u32 = 50;
     let mut world = World::new();
     let mut group = world.start_group("group", 3, &[]).await;
-    let (leader, follower) = (group.leader().await, group.follower().await);
+    let leader = group.leader().await;
+    let follower = group.follower().await;
     group.kill(follower);
     // The leader wants to send this entry to the follower.
     world.http.put(group.url(leader), "key", "value").await.expect(200);

@@ -37,9 +37,13 @@ async fn fill(http: &Http, url: &str, keys: usize) {
 
 /// Counts up keys of its own. Sends each request twice, which must count once, and reads the key.
 fn count_up(http: &Http, url: &str, clients: usize, counts: &Counts) -> Workers {
-    let (http, url, counts) = (http.clone(), url.to_owned(), Arc::clone(counts));
+    let http = http.clone();
+    let url = url.to_owned();
+    let counts = Arc::clone(counts);
     Workers::start(clients, move |worker, number| {
-        let (http, url, counts) = (http.clone(), url.clone(), Arc::clone(&counts));
+        let http = http.clone();
+        let url = url.clone();
+        let counts = Arc::clone(&counts);
         let key = format!("count-{worker}-{}", number % COUNTERS);
         async move {
             let count = counts.lock().expect("no panic").get(&key).copied().unwrap_or(0) + 1;
@@ -72,7 +76,8 @@ async fn follow(mut watch: WatchStream, counts: Counts, stop: CancellationToken)
             event = in_time(watch.next()) => event.expect("the watch goes on"),
             () = stop.cancelled(), if !is_stopping => continue,
         };
-        let (key, count) = (event.item.key.to_string(), event.item.value.expect("a value"));
+        let key = event.item.key.to_string();
+        let count = event.item.value.expect("a value");
         let count = count.as_integer().expect("a number");
         let before = seen.insert(key.clone(), count).unwrap_or(0);
         assert_eq!(count, before + 1, "{key}");
@@ -116,10 +121,12 @@ async fn check(url: &str, keys: usize, counts: &Counts) {
     let counts = counts.lock().expect("no panic").clone();
     let client = Client::new([url]).expect("a client");
     let mut items = pin!(client.scan_all(ScanOptions::default()));
-    let (mut found, mut last) = (0, None);
+    let mut found = 0;
+    let mut last = None;
     while let Some(item) = items.next().await {
         let item = item.expect("the whole list");
-        let (key, value) = (item.key.to_string(), item.value.and_then(|value| value.as_integer()));
+        let key = item.key.to_string();
+        let value = item.value.and_then(|value| value.as_integer());
         let expected = counts.get(&key).copied().or_else(|| key.strip_prefix('k')?.parse().ok());
         // By a text.
         let is_replaced = value.is_none() && expected.is_some_and(|number| number % 7 == 1);
@@ -168,10 +175,12 @@ async fn groups_join_and_leave<const N: usize>(replicas: [usize; N], keys: usize
     let mut world = World::new();
     let (groups, cluster) = world.cluster(replicas).await;
     let yellow = world.start_group("yellow", replicas[0], &["--id", "yellow"]).await;
-    let (http, url) = (world.http.clone(), cluster.url.clone());
+    let http = world.http.clone();
+    let url = cluster.url.clone();
     fill(&http, &url, keys).await;
     let client = Client::new([&url]).expect("a client");
-    let (mut followers, stop) = (JoinSet::new(), CancellationToken::new());
+    let mut followers = JoinSet::new();
+    let stop = CancellationToken::new();
     let counts = Arc::default();
     for keys in [Watched::Prefix("count-".into()), Watched::Key("count-3-3".into())] {
         let watch =
@@ -275,7 +284,8 @@ async fn a_change_of_the_ring_is_done_once_no_group_has_keys_of_another() {
     let mut world = World::new();
     let (_groups, cluster) = world.cluster([1]).await;
     let blue = world.start_group("blue", 1, &["--id", "blue"]).await;
-    let (http, url) = (&world.http, &cluster.url);
+    let http = &world.http;
+    let url = &cluster.url;
     fill(http, url, KEYS).await;
     let node = world.sage(url, &["ring", "add", url]).await;
     node.refused(&["does not respond", "/shards/NAME"]);
@@ -303,7 +313,9 @@ async fn a_full_group_can_be_taken_out_again() {
     let mut world = World::new();
     let (groups, cluster) = world.cluster([1, 1]).await;
     let blue = world.start_group("blue", 1, &["--id", "blue", "--max-memory", "1MiB"]).await;
-    let (http, url, counts) = (world.http.clone(), cluster.url.clone(), Arc::default());
+    let http = world.http.clone();
+    let url = cluster.url.clone();
+    let counts = Arc::default();
     fill(&http, &url, KEYS).await;
     let workers = count_up(&http, &url, 8, &counts);
     let add = format!("{url}/ring?add={}", blue.url(0));
@@ -326,7 +338,8 @@ async fn a_group_that_leaves_can_stay_after_all_if_the_others_lack_capacity_for_
     let mut world = World::new();
     let (groups, cluster) = world.cluster([1]).await;
     let mut blue = world.start_group("blue", 1, &["--id", "blue"]).await;
-    let (http, url) = (&world.http, &cluster.url);
+    let http = &world.http;
+    let url = &cluster.url;
     world.sage(url, &["ring", "add", blue.url(0)]).await.exited(0);
     fill(http, url, KEYS).await;
     // Less than any server needs.
@@ -348,7 +361,9 @@ async fn keys_wait_for_new_groups(outage: Duration) {
     let flags = ["--id", "blue", "--min-free-disk", "1000000GiB"];
     let mut blue = world.start_group("blue", 1, &flags).await;
     let mut yellow = world.start_group("yellow", 3, &["--id", "yellow"]).await;
-    let (http, url, counts) = (world.http.clone(), cluster.url.clone(), Arc::default());
+    let http = world.http.clone();
+    let url = cluster.url.clone();
+    let counts = Arc::default();
     fill(&http, &url, KEYS).await;
     let expires = |put: Response| put.expect(200).json()["expires"].as_u64().expect("a time");
     let mut leases = BTreeMap::new();

@@ -51,8 +51,9 @@ async fn a_copied_data_directory_never_takes_the_place_of_the_original() {
     // Two list the originals, as if only the port in their command line had been changed.
     for at in [0, 1] {
         let peers: Vec<String> = group.others(at).iter().map(|at| group.url(*at).into()).collect();
-        let (name, port) = (copies.nodes[at].launch.name.clone(), port_of(copies.url(at)));
-        copies.nodes[at] = Node::shard(&sage(), world.directory(), (&name, port), &peers, &[]);
+        let name = copies.nodes[at].launch.name.clone();
+        let port = port_of(copies.url(at));
+        copies.nodes[at] = Node::shard(&sage(), world.directory(), &name, port, &peers, &[]);
     }
     let originals = group.urls();
     let refused = async |copies: &mut Group| {
@@ -102,9 +103,15 @@ async fn a_copy_from_before_a_replica_moved_never_takes_its_place() {
     let peers: Vec<String> = group.others(victim).iter().map(|at| group.url(*at).into()).collect();
     let mut nodes = Vec::new();
     for name in ["moved", "copy"] {
-        let place = (name, world.port());
         copy(&world, &group, victim, &world.directory().join(name)).await;
-        nodes.push(Node::shard(&sage(), world.directory(), place, &peers, &["--moved".into()]));
+        nodes.push(Node::shard(
+            &sage(),
+            world.directory(),
+            name,
+            world.port(),
+            &peers,
+            &["--moved".into()],
+        ));
     }
     let [mut moved, mut old] = <[Node; 2]>::try_from(nodes).expect("two nodes");
     moved.start().expect("the server can be started");
@@ -189,7 +196,8 @@ async fn the_keys_of_a_group_that_is_lost_come_from_any_of_its_disks() {
         read.as_object_mut().expect("an object").retain(|field, _| field != "shard");
         read
     };
-    let (k, expires) = (read(group.url(0), "k").await, read(group.url(0), "expires").await);
+    let k = read(group.url(0), "k").await;
+    let expires = read(group.url(0), "expires").await;
     let data = group.data(1).display().to_string();
     let backup = ["backup", "saved.jsonl", "--data", &data];
     world.sage("", &backup).await.refused(&["in use"]);

@@ -27,7 +27,8 @@ pub(crate) async fn nodes(world: &mut World, count: u8, flags: &[&str]) -> Vec<N
 
 /// A node at `127.0.0.<host>` that finds the others at `join`.
 pub(crate) fn node(world: &World, host: u8, port: u16, join: &str, flags: &[&str]) -> Node {
-    let (address, data) = (format!("127.0.0.{host}"), format!("node-{host}"));
+    let address = format!("127.0.0.{host}");
+    let data = format!("node-{host}");
     let args = ["node", "--listen", &address, "--join", join, "--data", &data];
     let mut node = world.server(port, &[&args, flags].concat());
     node.launch.name = data;
@@ -52,7 +53,8 @@ async fn three_commands_make_a_cluster_that_survives_any_of_them() {
 
     for dead in 0..3 {
         nodes[dead].kill();
-        let (key, other) = (format!("k{dead}"), &nodes[(dead + 1) % 3].url);
+        let key = format!("k{dead}");
+        let other = &nodes[(dead + 1) % 3].url;
         for key in (0..10).map(|number| format!("{key}-{number}")) {
             world.http.put(other, &key, "v").await.expect(200);
             world.http.get(&nodes[(dead + 2) % 3].url, &key).await.expect(200);
@@ -75,7 +77,8 @@ async fn restart(world: &World, servers: [&mut Node; 2]) {
 async fn servers_restart_whatever_answers_at_the_address_of_a_dead_node() {
     let mut world = World::new();
     let mut nodes = nodes(&mut world, 3, &["--shards", "1"]).await;
-    let (port, lost) = (port_of(&nodes[0].url), nodes[2].url.clone());
+    let port = port_of(&nodes[0].url);
+    let lost = nodes[2].url.clone();
     let replicas = nodes.iter().map(|node| format!("{}/shards/shard-1", node.url));
     let mut coordinator = world.coordinator(replicas);
     world.start(&mut coordinator).await;
@@ -120,7 +123,8 @@ async fn servers_restart_whatever_answers_at_the_address_of_a_dead_node() {
     }
 
     // The lists are outdated once another node has replaced the lost one.
-    let (join, new) = (format!("127.0.0.1:{port},127.0.0.2:{port}"), format!("127.0.0.4:{port}"));
+    let join = format!("127.0.0.1:{port},127.0.0.2:{port}");
+    let new = format!("127.0.0.4:{port}");
     let mut fourth = node(&world, 4, port, &join, &["--shards", "1", "--advertise", &new]);
     fourth.start().expect("the node can be started");
     world.sage(&nodes[0].url, &["member", "replace", &lost, &fourth.url]).await.exited(0);
@@ -157,12 +161,15 @@ async fn redis_clients_learn_that_a_cluster_is_starting() {
 async fn a_node_is_not_ready_while_its_replicas_do_not_hear_their_leader() {
     let mut world = World::new();
     // The member with the smallest URL leads, and the others reach the last one through a link.
-    let (port, linked, own) = (world.port(), world.port(), world.port());
+    let port = world.port();
+    let linked = world.port();
+    let own = world.port();
     let link = Link::open(linked, own, None).await;
     let join = format!("127.0.0.1:{port},127.0.0.1:{linked},127.0.0.2:{port}");
     let url = |port: u16| format!("127.0.0.1:{port}");
     let start = |port: u16, advertised: u16, host: u8| {
-        let (port_flag, advertise) = (port.to_string(), url(advertised));
+        let port_flag = port.to_string();
+        let advertise = url(advertised);
         let mut flags = vec!["--shards", "1", "--port", &port_flag];
         if host == 1 {
             flags.extend(["--advertise", &advertise]);
@@ -288,7 +295,9 @@ async fn nodes_join_leave_and_replace_each_other_while_the_cluster_serves() {
 
     // A lost node is replaced, and the group of three becomes one of four.
     nodes[2].kill();
-    let (lost, fourth, fifth) = (&nodes[2].url, &nodes[3].url, &nodes[4].url);
+    let lost = &nodes[2].url;
+    let fourth = &nodes[3].url;
+    let fifth = &nodes[4].url;
     for result in ["done: shard-1, shard-2", "nothing to do: "] {
         let replaced = world.sage(&url, &["member", "replace", lost, fourth]).await.exited(0);
         assert!(replaced.starts_with(result), "{replaced}");
@@ -348,7 +357,8 @@ fn documented(section: &str, port: u16) -> Vec<String> {
 
 /// Starts the node of a documented command on one of the machines.
 fn start_on(world: &World, host: u8, port: u16, command: &str) -> Node {
-    let (name, data) = (format!("certs/127.0.0.{host}."), format!("node-{host}"));
+    let name = format!("certs/127.0.0.{host}.");
+    let data = format!("node-{host}");
     let command = command.replace("certs/127.0.0.1.", &name).replace("/var/lib/sage", &data);
     let address = format!("127.0.0.{host}");
     let args = command.split_whitespace().skip(1).chain(["--listen", &address]);
@@ -363,12 +373,14 @@ fn start_on(world: &World, host: u8, port: u16, command: &str) -> Node {
 async fn the_manual_builds_a_secure_cluster_and_replaces_a_machine() {
     let mut world = World::new();
     let port = world.port();
-    let (install, replace) =
-        (documented("Three machines", port), documented("Replace a machine", port));
+    let install = documented("Three machines", port);
+    let replace = documented("Replace a machine", port);
     let grow = documented("Grow and shrink", port);
     let is_node = |command: &&String| command.starts_with("sage node");
-    let (first, second) = (install.iter().find(is_node), replace.iter().find(is_node));
-    let (first, second) = (first.expect("a node"), second.expect("a node"));
+    let first = install.iter().find(is_node);
+    let second = replace.iter().find(is_node);
+    let first = first.expect("a node");
+    let second = second.expect("a node");
     // What an operator types, in the shell of one machine.
     let shell = async |commands: &[&String]| {
         let setup = install.iter().filter(|command| command.starts_with("export "));

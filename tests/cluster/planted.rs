@@ -7,7 +7,8 @@ use crate::common::world::World;
 #[cfg(not(feature = "planted-bugs"))]
 #[tokio::test]
 async fn without_the_feature_the_variable_has_no_effect() {
-    let (world, env) = (World::new(), [("SAGE_BUG", "no-such-bug")]);
+    let world = World::new();
+    let env = [("SAGE_BUG", "no-such-bug")];
     let ended = world.sage_with("http://127.0.0.1:1", &["get", "k"], &env).await;
     assert!(!ended.stderr.contains("BUG"), "{ended:?}");
     assert!(!ended.stderr.contains("broken on purpose"), "{ended:?}");
@@ -230,7 +231,8 @@ mod on {
         let leader = group.leader().await;
         pause_others(&mut group, leader);
         let write = tokio::spawn({
-            let (http, url) = (world.http.clone(), coordinator.url.clone());
+            let http = world.http.clone();
+            let url = coordinator.url.clone();
             async move { http.put(&url, "key", "value").await }
         });
         until("the leader has logged the write", async || {

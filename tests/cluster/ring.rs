@@ -64,7 +64,8 @@ async fn all_coordinators_agree_on_the_documented_ring() {
     let wrong = world.start_coordinator(groups.iter().chain([&foreign])).await;
     coordinators.extend([partial, wrong]);
 
-    let (http, ring) = (&world.http, &Ring::of(["red", "green", "blue"]));
+    let http = &world.http;
+    let ring = &Ring::of(["red", "green", "blue"]);
     let urls: Vec<&str> = coordinators.iter().map(|coordinator| &*coordinator.url).collect();
     let clusters = stream::iter(&urls).then(async |url| {
         let cluster = http.json(&format!("{url}/cluster")).await;

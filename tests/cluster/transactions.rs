@@ -66,7 +66,8 @@ async fn one_key_each(http: &Http, url: &str, groups: &[&Group]) -> Vec<String> 
 async fn a_transaction_takes_effect_in_all_groups_or_in_none() {
     let mut world = World::new();
     let ([red, green, blue], coordinator) = world.cluster([1, 1, 1]).await;
-    let (http, url) = (&world.http, coordinator.url.as_str());
+    let http = &world.http;
+    let url = coordinator.url.as_str();
     let keys = one_key_each(http, url, &[&red, &green, &blue]).await;
     let mut expected = vec![100; 3];
     for rotation in 0..3 {
@@ -154,7 +155,9 @@ async fn money_is_neither_created_nor_lost_while_servers_are_killed() {
     post(&world.http, &first.url, "txn", &puts).await.expect(200);
     let urls = [first.url.clone(), second.url.clone()];
     let transfers = Workers::start(2 * ACCOUNTS, {
-        let (http, urls, accounts) = (Http::new(), urls.clone(), accounts.clone());
+        let http = Http::new();
+        let urls = urls.clone();
+        let accounts = accounts.clone();
         move |worker, number| {
             let amount = (number % 7).cast_signed();
             let [from, to] = [worker % ACCOUNTS, (worker + 1) % ACCOUNTS];
@@ -199,7 +202,8 @@ async fn a_killed_coordinator_leaves_no_key_locked() {
     let mut world = World::new();
     let ([red, green], mut first) = world.cluster([1, 1]).await;
     let second = world.start_coordinator([&red, &green]).await;
-    let (http, url) = (&world.http, second.url.as_str());
+    let http = &world.http;
+    let url = second.url.as_str();
     // With sessions in both groups, the first coordinator can begin a transaction at once.
     let keys = one_key_each(http, &first.url, &[&red, &green]).await;
     let red_decides = http.get(url, &keys[0]).await.position().0 == "red";
@@ -235,11 +239,14 @@ async fn transfers_in_opposite_directions_do_not_starve() {
     let ([red, green], coordinator) = world.cluster([1, 1]).await;
     let keys = one_key_each(&world.http, &coordinator.url, &[&red, &green]).await;
     let transfers = Workers::start(TRANSFERS, {
-        let (http, url, keys) = (Http::new(), coordinator.url.clone(), keys.clone());
+        let http = Http::new();
+        let url = coordinator.url.clone();
+        let keys = keys.clone();
         move |worker, _| {
             let [from, to] = [worker % 2, 1 - worker % 2];
             let body = json!({"then": [incr(&keys[from], -1), incr(&keys[to], 1)]});
-            let (http, url) = (http.clone(), url.clone());
+            let http = http.clone();
+            let url = url.clone();
             async move {
                 post(&http, &url, "txn?timeout=30s", &body).await.expect(200);
                 true
@@ -256,7 +263,8 @@ async fn transfers_in_opposite_directions_do_not_starve() {
 async fn transactions_and_batches_reach_all_groups() {
     let mut world = World::new();
     let ([one, mut other], coordinator) = world.cluster([1, 1]).await;
-    let (http, url) = (&world.http, coordinator.url.as_str());
+    let http = &world.http;
+    let url = coordinator.url.as_str();
     let keys: Vec<String> = (0..40).map(|number| format!("k{number}")).collect();
     let gets = |keys: &[String]| -> Vec<Json> {
         keys.iter().map(|key| json!({"op": "get", "key": key})).collect()
@@ -282,7 +290,8 @@ async fn transactions_and_batches_reach_all_groups() {
         read.header("x-sage-index").expect("an index").to_owned()
     };
     until("the last writes have ended, and reads add no entry", async || {
-        let (before, after) = (read().await, read().await);
+        let before = read().await;
+        let after = read().await;
         if before == after { Ok(()) } else { Err(format!("{before}, then {after}")) }
     })
     .await;

@@ -64,7 +64,8 @@ impl Response {
 /// Sends a request and reads the response. Fails only if no whole response arrives.
 pub(crate) async fn fetch(request: RequestBuilder) -> Result<Response, reqwest::Error> {
     let response = request.send().await?;
-    let (status, headers) = (response.status().as_u16(), response.headers().clone());
+    let status = response.status().as_u16();
+    let headers = response.headers().clone();
     Ok(Response { status, headers, body: response.bytes().await?.to_vec() })
 }
 

@@ -33,10 +33,12 @@ impl Workers {
     where
         F: Future<Output = bool> + Send + 'static,
     {
-        let (successes, stopping) = (Arc::<AtomicU64>::default(), Arc::<AtomicBool>::default());
+        let successes = Arc::<AtomicU64>::default();
+        let stopping = Arc::<AtomicBool>::default();
         let mut tasks = JoinSet::new();
         for worker in 0..count {
-            let (step, successes) = (step.clone(), Arc::clone(&successes));
+            let step = step.clone();
+            let successes = Arc::clone(&successes);
             let stopping = Arc::clone(&stopping);
             tasks.spawn(async move {
                 for number in 0.. {
@@ -117,7 +119,8 @@ impl Load {
             longest_gap: Duration::ZERO,
             last_ack: Instant::now(),
         }));
-        let (http, shared) = (Http::new(), Arc::clone(&written));
+        let http = Http::new();
+        let shared = Arc::clone(&written);
         let workers = Workers::start(clients, move |client, number| {
             let url = urls[client % urls.len()].clone();
             let key = format!("{name}-{client}-{number}");

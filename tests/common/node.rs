@@ -25,7 +25,8 @@ impl Node {
     pub(crate) fn shard(
         program: &Path,
         directory: &Path,
-        (name, port): (&str, u16),
+        name: &str,
+        port: u16,
         peers: &[String],
         flags: &[String],
     ) -> Self {
@@ -36,22 +37,23 @@ impl Node {
             args.extend(["--replicas".into(), peers.join(",")]);
         }
         args.extend_from_slice(flags);
-        Self::new(program, directory, (name, port), args)
+        Self::new(program, directory, name, port, args)
     }
 
     /// A coordinator that is not started.
     pub(crate) fn coordinator(
         program: &Path,
         directory: &Path,
-        (name, port): (&str, u16),
+        name: &str,
+        port: u16,
         shards: &[String],
     ) -> Self {
         let mut args = vec!["coordinator".into(), "--port".into(), port.to_string()];
         args.extend(["--shards".into(), shards.join(",")]);
-        Self::new(program, directory, (name, port), args)
+        Self::new(program, directory, name, port, args)
     }
 
-    fn new(program: &Path, directory: &Path, (name, port): (&str, u16), args: Vec<String>) -> Self {
+    fn new(program: &Path, directory: &Path, name: &str, port: u16, args: Vec<String>) -> Self {
         let launch = Launch {
             name: name.into(),
             program: program.into(),
@@ -69,7 +71,8 @@ impl Node {
             *text = text.replace("http://", "https://");
         }
         let file = |name: &str| format!("{directory}/{name}");
-        let (cert, key) = (file(&format!("{host}.pem")), file(&format!("{host}.key")));
+        let cert = file(&format!("{host}.pem"));
+        let key = file(&format!("{host}.key"));
         let tls = ["--tls-ca", &file("ca.pem"), "--tls-cert", &cert, "--tls-key", &key];
         let users = users.into_iter().flat_map(|users| ["--users", users]);
         self.launch.args.extend(tls.into_iter().chain(users).map(String::from));

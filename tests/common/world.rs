@@ -128,7 +128,7 @@ impl World {
             let peers = ports.iter().filter(|peer| *peer != port);
             let peers: Vec<String> = peers.copied().map(url_of).collect();
             let name = format!("{name}-{port}");
-            Node::shard(&sage(), self.directory(), (&name, *port), &peers, &flags)
+            Node::shard(&sage(), self.directory(), &name, *port, &peers, &flags)
         };
         Group { nodes: ports.iter().map(node).collect(), http: self.http.clone() }
     }
@@ -165,7 +165,7 @@ impl World {
         let shards: Vec<String> = shards.into_iter().map(Into::into).collect();
         let port = self.port();
         let name = format!("coordinator-{port}");
-        Node::coordinator(&sage(), self.directory(), (&name, port), &shards)
+        Node::coordinator(&sage(), self.directory(), &name, port, &shards)
     }
 
     /// A coordinator for these groups that is ready.

@@ -102,9 +102,11 @@ pub(crate) async fn torn_backup(backups: usize, plant: impl Fn(&mut Node)) -> Op
         group.until_ready().await;
     }
     let cluster = world.start_coordinator(&groups).await;
-    let (http, url) = (world.http.clone(), cluster.url.clone());
+    let http = world.http.clone();
+    let url = cluster.url.clone();
     let clients = Workers::start(CLIENTS, move |client, _| {
-        let (http, url) = (http.clone(), url.clone());
+        let http = http.clone();
+        let url = url.clone();
         async move {
             let incr = |key| json!({"op": "incr", "key": format!("{key}-{client}")});
             let txn = json!({"then": [incr("one"), incr("two")]}).to_string();
@@ -144,7 +146,8 @@ async fn a_backup_shows_one_moment_of_all_groups() {
 async fn a_restore_asks_what_wins_and_can_be_repeated() {
     let mut world = World::new();
     let (_groups, cluster) = world.cluster([1, 1]).await;
-    let (http, url) = (world.http.clone(), cluster.url.clone());
+    let http = world.http.clone();
+    let url = cluster.url.clone();
     for key in ["a", "b", "c", "deleted"] {
         http.put(&url, key, "old").await.expect(200);
     }
@@ -182,7 +185,8 @@ async fn a_restore_asks_what_wins_and_can_be_repeated() {
 async fn a_value_that_has_expired_since_replaces_nothing_and_its_version_never_comes_back() {
     let mut world = World::new();
     let (_groups, cluster) = world.cluster([1]).await;
-    let (http, url) = (world.http.clone(), cluster.url.clone());
+    let http = world.http.clone();
+    let url = cluster.url.clone();
     for value in ["one", "two"] {
         http.put(&url, "lock", value).await.expect(200);
     }
@@ -222,7 +226,8 @@ async fn a_restore_that_stops_halfway_does_not_deny_what_it_has_written() {
 async fn a_changed_or_incomplete_backup_is_refused_before_a_key_is_written() {
     let mut world = World::new();
     let (_groups, cluster) = world.cluster([1]).await;
-    let (http, url) = (world.http.clone(), cluster.url.clone());
+    let http = world.http.clone();
+    let url = cluster.url.clone();
     http.put(&url, "a", "one").await.expect(200);
     http.put(&url, "b", "two").await.expect(200);
     world.sage(&url, &["backup", "good"]).await.exited(0);
@@ -254,7 +259,8 @@ async fn a_changed_or_incomplete_backup_is_refused_before_a_key_is_written() {
 async fn keys_that_no_log_entry_can_hold_are_refused_and_stop_no_server() {
     let mut world = World::new();
     let group = world.start_group("red", 1, &[]).await;
-    let (http, url) = (&world.http, group.url(0));
+    let http = &world.http;
+    let url = group.url(0);
     let value = "x".repeat(7 * 1024 * 1024);
     let lines = |keys: usize| {
         let line = |key| format!("{{\"key\":\"{key}\",\"value\":\"{value}\"}}\n");

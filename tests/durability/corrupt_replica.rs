@@ -38,7 +38,9 @@ const WATCHED: Duration = Duration::from_secs(3);
 
 /// Waits until a replica has reported corruption for some seconds. It must refuse all requests.
 async fn until_corrupt(group: &Group, at: usize) {
-    let (http, url, start) = (&group.http, group.url(at), Instant::now());
+    let http = &group.http;
+    let url = group.url(at);
+    let start = Instant::now();
     until("the replica waits for its shard", async || {
         let reason = http.ready(url).await.err().unwrap_or_default();
         let log = group.log(at);
@@ -142,7 +144,8 @@ async fn corrupt_data_is_kept_until_the_group_does_not_need_it() {
     let load = Load::start("w", group.urls(), 8);
     load.until_more(200).await;
     let written = load.stop().await;
-    let (victim, leader) = (group.follower().await, group.leader().await);
+    let victim = group.follower().await;
+    let leader = group.leader().await;
     group.kill(leader);
     group.kill(victim);
     corrupt_log(&group.data(victim));
@@ -199,7 +202,8 @@ async fn random_corruption_while_another_replica_is_down_loses_nothing() {
     let mut world = World::new();
     let flags = ["--quorum", "2", "--snapshot-log-size", "64KiB", "--keep-log-entries", "50"];
     let mut group = world.start_group("group", 3, &flags).await;
-    let (mut refused, mut served) = (0, 0);
+    let mut refused = 0;
+    let mut served = 0;
     for round in 0..ROUNDS {
         let mut random = StdRng::seed_from_u64(round);
         let load = Load::start(&format!("r{round}"), group.urls(), 8);

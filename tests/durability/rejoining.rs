@@ -94,7 +94,8 @@ async fn a_replica_with_data_from_before_it_was_replaced_is_not_ready() {
     world.http.put(group.url(0), "a", "1").await.expect(200);
     let victim = group.follower().await;
     let data = group.data(victim);
-    let (old, new) = (data.with_extension("old"), data.with_extension("new"));
+    let old = data.with_extension("old");
+    let new = data.with_extension("new");
     group.kill(victim);
     std::fs::rename(&data, &old).expect("the directory exists");
     group.start(victim);
@@ -147,8 +148,8 @@ async fn a_new_member_that_never_responds_does_not_block_the_next() {
     let peers: Vec<String> =
         group.others(victim).into_iter().map(|at| group.url(at).to_owned()).collect();
     let flags = ["--advertise".to_owned(), group.url(victim).to_owned()];
-    let name = ("impostor", world.port());
-    let mut impostor = Node::shard(&sage(), world.directory(), name, &peers, &flags);
+    let mut impostor =
+        Node::shard(&sage(), world.directory(), "impostor", world.port(), &peers, &flags);
     impostor.start().expect("the replica can be started");
     until_members(&group, leader, 4).await;
     impostor.kill();

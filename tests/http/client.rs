@@ -245,7 +245,8 @@ async fn a_session_never_reads_an_older_state() {
 async fn each_kind_of_server_has_its_own_calls() {
     let mut world = World::new();
     let ([group], coordinator) = world.cluster([1]).await;
-    let (shard, coordinator) = (client([group.url(0)]), client([&coordinator.url]));
+    let shard = client([group.url(0)]);
+    let coordinator = client([&coordinator.url]);
     assert_eq!(coordinator.route("a").await.expect("a route").key, "a");
     assert_eq!(coordinator.cluster().await.expect("a cluster").vnodes, Some(100));
     assert_eq!(shard.status().await.expect("a status").role, Role::Leader);
@@ -301,7 +302,8 @@ async fn a_write_that_may_have_been_applied_is_never_sent_again() {
     let torn = "HTTP/1.1 200 OK\r\ncontent-length: 100\r\n\r\n{\"ok\":true";
     let replies = ["", "HTTP/1.1 2", proxy, moved, foreign, torn].map(Some);
     for (key, reply) in replies.into_iter().chain([None]).enumerate() {
-        let (key, rude) = (key.to_string(), Rude::start(reply).await);
+        let key = key.to_string();
+        let rude = Rude::start(reply).await;
         let client = client([&rude.base, group.url(0)]).with_timeout(Duration::from_secs(1));
         let error = in_time(client.put(&key, Value::text("x"))).await.expect_err("no response");
         assert_eq!(error.outcome(), WriteOutcome::Unknown, "{reply:?} {error:?}");

@@ -193,7 +193,8 @@ async fn an_event_source_comes_back_after_an_outage() {
 
 #[tokio::test]
 async fn a_reply_of_the_wrong_kind_is_an_error() {
-    let (http, server) = (Http::new(), Server::shard(Fake::Confused).await);
+    let http = Http::new();
+    let server = Server::shard(Fake::Confused).await;
     let write = http.put(&server.url, "a", "x").await.expect(504);
     assert_eq!(write.json()["outcome"], "unknown");
     for read in ["/keys", "/count"] {

@@ -20,7 +20,8 @@ async fn exists(http: &Http, url: &str, key: &str) -> bool {
 async fn an_expired_value_is_never_read_again_through_leader_failures() {
     let mut world = World::new();
     let ([mut group], coordinator) = world.cluster([3]).await;
-    let (http, url) = (&world.http, coordinator.url.as_str());
+    let http = &world.http;
+    let url = coordinator.url.as_str();
     http.put(url, "stays&ttl=1h", "v").await.expect(200);
     for number in 0..KEYS {
         let ttl = 500 + 50 * number;

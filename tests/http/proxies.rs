@@ -67,7 +67,8 @@ fn refusing_proxy() -> String {
 async fn an_error_of_a_proxy_names_the_proxy() {
     let world = World::new();
     let refusing = refusing_proxy();
-    let (url, get) = ("http://sage.invalid:4000", ["get", "k"]);
+    let url = "http://sage.invalid:4000";
+    let get = ["get", "k"];
     for (name, proxy) in
         [("http_proxy", UNREACHABLE), ("ALL_PROXY", UNREACHABLE), ("http_proxy", &refusing)]
     {

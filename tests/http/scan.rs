@@ -40,10 +40,12 @@ async fn a_scan_returns_every_lasting_key_once_and_in_order_while_servers_fail()
     let second = world.start_coordinator([&red, &green, &blue]).await;
     fill(&world.http, &first.url).await;
     let load = Load::start("w", [&second.url], 4);
-    let (http, url) = (world.http.clone(), second.url.clone());
+    let http = world.http.clone();
+    let url = second.url.clone();
     // Other clients write and delete keys between the lasting ones.
     let _passing = Workers::start(1, move |_, number| {
-        let (http, url) = (http.clone(), url.clone());
+        let http = http.clone();
+        let url = url.clone();
         async move {
             let key = format!("{}.", stays(usize::try_from(number).expect("small") * 7 % STAY));
             http.put(&url, &key, &key).await;
@@ -52,7 +54,9 @@ async fn a_scan_returns_every_lasting_key_once_and_in_order_while_servers_fail()
     });
     load.until_more(50).await;
     for reverse in [false, true] {
-        let (mut seen, mut cursor, mut pages) = (Vec::new(), String::new(), 0);
+        let mut seen = Vec::new();
+        let mut cursor = String::new();
+        let mut pages = 0;
         loop {
             let url = if first.is_up() { &first.url } else { &second.url };
             let query = format!("limit=40&reverse={reverse}&cursor={cursor}");
@@ -79,7 +83,8 @@ async fn a_scan_returns_every_lasting_key_once_and_in_order_while_servers_fail()
     }
     let written = load.stop().await;
     let count = world.http.json(&format!("{}/count?prefix=w-", second.url)).await;
-    let (count, acked) = (count["count"].as_u64().expect("a count"), written.acked.len() as u64);
+    let count = count["count"].as_u64().expect("a count");
+    let acked = written.acked.len() as u64;
     assert!((acked..=acked + written.unknown).contains(&count), "{count}, {acked} acknowledged");
     written.verify(&world.http, &second.url).await;
 }
@@ -95,14 +100,16 @@ async fn a_prefix_is_deleted_while_a_leader_dies_and_each_key_counts_once() {
         assert_eq!(page(&world.http, url, "limit=10000", &mut seen).await, None, "{url}");
         seen
     };
-    let (of_red, of_green) = (keys(red.url(0)).await, keys(green.url(0)).await);
+    let of_red = keys(red.url(0)).await;
+    let of_green = keys(green.url(0)).await;
     for url in red.urls() {
         assert_eq!(keys(&url).await, of_red, "a replica lists the keys of its shard");
     }
     assert_eq!(of_red.len() + of_green.len(), STAY + 1);
 
     let leader = red.leader().await;
-    let (http, url) = (world.http.clone(), coordinator.url.clone());
+    let http = world.http.clone();
+    let url = coordinator.url.clone();
     let deletion = tokio::spawn(async move {
         http.call("DELETE", &format!("{url}/keys?prefix=stay:&timeout=30s"), "").await
     });
@@ -116,7 +123,8 @@ async fn a_prefix_is_deleted_while_a_leader_dies_and_each_key_counts_once() {
 async fn keys_with_a_tag_are_listed_while_other_groups_are_down() {
     let mut world = World::new();
     let ([_red, mut green], coordinator) = world.cluster([1, 1]).await;
-    let (http, url) = (&world.http, coordinator.url.as_str());
+    let http = &world.http;
+    let url = coordinator.url.as_str();
     let mut tags = (0..).map(|number| format!("{{tag{number}}}"));
     let tag = until("red owns a tag", async || {
         let tag = tags.next().expect("more tags");

@@ -119,7 +119,8 @@ async fn a_watch_continues_at_another_replica() {
     let mut group = world.start_group("group", 3, &[]).await;
     let urls = group.urls();
     let writer = client(&[&urls[0], &urls[1], &urls[2]]);
-    let (mut since, mut version) = (None::<String>, 0);
+    let mut since = None::<String>;
+    let mut version = 0;
     for attempt in 0..4 {
         if attempt == 3 {
             group.restart_all().await;

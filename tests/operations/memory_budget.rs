@@ -29,7 +29,8 @@ async fn a_group_without_memory_refuses_puts_and_nothing_else() {
         node.launch.env.push(("SAGE_MAX_MEMORY".into(), FULL.into()));
     }
     group.restart_all().await;
-    let (leader, follower) = (group.leader().await, group.follower().await);
+    let leader = group.leader().await;
+    let follower = group.follower().await;
     let http = &world.http;
     until("the coordinator finds the leader", async || {
         http.get(&coordinator.url, "a").await.check(200)
@@ -57,7 +58,9 @@ async fn a_group_without_memory_refuses_puts_and_nothing_else() {
 async fn deletes_free_memory_for_puts() {
     let mut world = World::new();
     let group = world.start_group("group", 1, &["--max-memory", "64MiB"]).await;
-    let (http, url, value) = (&world.http, group.url(0), "v".repeat(1024 * 1024));
+    let http = &world.http;
+    let url = group.url(0);
+    let value = "v".repeat(1024 * 1024);
     let mut accepted = 0;
     until("puts are refused", async || {
         let put = http.put(url, &format!("k-{accepted}"), &value).await;

@@ -45,7 +45,8 @@ async fn each_alert_fires_on_its_condition_and_not_before() {
 /// Prometheus prints nothing for a label that does not exist.
 #[test]
 fn the_text_of_each_alert_names_labels_and_sections_that_exist() {
-    let (rules, tests) = (read("alerts.yaml"), read("alerts_test.yaml"));
+    let rules = read("alerts.yaml");
+    let tests = read("alerts_test.yaml");
     let manual = fs::read_to_string("docs/operations.md").expect("the manual exists");
     for rule in rules.split("- alert: ").skip(1) {
         let name = rule.lines().next().expect("a name");

@@ -42,7 +42,8 @@ async fn an_unusable_data_directory_is_named_in_the_error() {
 async fn data_that_is_in_use_or_of_another_group_is_refused_and_left_intact() {
     let mut world = World::new();
     let mut group = world.start_group("group", 1, &["--id", "red"]).await;
-    let (port, data) = (world.port().to_string(), group.data(0).display().to_string());
+    let port = world.port().to_string();
+    let data = group.data(0).display().to_string();
     let args = ["shard", "--port", &port, "--data", &data];
     world.sage("", &args).await.refused(&[&data, "use"]);
     world.http.put(group.url(0), "k", "v").await.expect(200);
@@ -71,7 +72,8 @@ async fn a_replica_with_the_data_of_another_group_does_not_join_and_says_so() {
     world.http.put(other.url(0), "k", "v").await.expect(200);
     other.kill_all();
     let follower = group.follower().await;
-    let (own_data, other_data) = (group.data(follower), other.data(0));
+    let own_data = group.data(follower);
+    let other_data = other.data(0);
     group.kill(follower);
     let original = group.nodes[follower].launch.clone();
     for arg in &mut group.nodes[follower].launch.args {

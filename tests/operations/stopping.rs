@@ -80,7 +80,8 @@ async fn a_server_that_stops_answers_all_requests_on_open_connections() {
     let read = head(&url, "GET", "/kv?key=k&consistency=stale", &[]) + "\r\n";
     let mut clients = JoinSet::new();
     for request in [write, read].iter().cycle().take(CLIENTS) {
-        let (request, mut connection) = (request.clone(), Connection::open(&url).await);
+        let request = request.clone();
+        let mut connection = Connection::open(&url).await;
         clients.spawn(async move {
             let mut is_open = true;
             while is_open {

@@ -48,7 +48,8 @@ async fn many_changes_of_a_long_string_take_little_memory() {
     let coordinator = world.start_coordinator([&group]).await;
     let mut client = redis(&coordinator.url);
     assert_eq!(client.setbit("filter", LAST_BIT, true), Ok(false));
-    let (mut one_key, mut many_keys) = (pipe(), pipe());
+    let mut one_key = pipe();
+    let mut many_keys = pipe();
     for number in 0..100 {
         one_key.setbit("filter", number * 300_007, true).append("filter", "@");
         many_keys.setbit(number, LAST_BIT, true);

@@ -29,7 +29,8 @@ fn while_others_send<T>(command: &str, url: &str, work: impl FnOnce() -> T) -> T
     let is_done = AtomicBool::new(false);
     thread::scope(|scope| {
         for _ in 0..3 {
-            let (mut other, is_done) = (redis(url), &is_done);
+            let mut other = redis(url);
+            let is_done = &is_done;
             scope.spawn(move || {
                 while !is_done.load(Relaxed) {
                     call::<Value>(&mut other, command).expect(command);

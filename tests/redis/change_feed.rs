@@ -63,7 +63,8 @@ fn wake(url: &str) {
 
 /// Writes large values to the key `loud`, and large messages to that channel.
 fn flood(url: &str) {
-    let (mut client, large) = (redis(url), "x".repeat(LARGE_BYTES as usize));
+    let mut client = redis(url);
+    let large = "x".repeat(LARGE_BYTES as usize);
     for _ in 0..FLOOD_ROUNDS {
         pipe().set("loud", &large).publish("loud", &large).exec(&mut client).expect("written");
     }
@@ -81,7 +82,8 @@ async fn a_flood_that_outruns_a_process_ends_only_the_clients_that_wanted_it() {
     let mut slow = world.start_coordinator([&group]).await;
     let other = world.start_coordinator([&group]).await;
     let bystanders = Bystanders::at(&slow.url).await;
-    let (mut subscriber, mut watch) = (connect(&slow.url), watch(&slow.url, "loud").await);
+    let mut subscriber = connect(&slow.url);
+    let mut watch = watch(&slow.url, "loud").await;
     subscriber.call("SUBSCRIBE loud");
 
     slow.process.as_mut().expect("it runs").signal(Signal::STOP);
@@ -120,7 +122,8 @@ async fn a_node_gets_changes_from_its_own_replica() {
     let urls = || nodes.iter().map(|node| &node.url);
     // The leader stands in for a follower that stalls, as on a busy machine.
     until("each value is sent only to the three watchers", async || {
-        let (mut watches, mut sent) = (Vec::new(), 0.0);
+        let mut watches = Vec::new();
+        let mut sent = 0.0;
         for url in urls() {
             watches.push(watch(url, "loud").await);
             sent -= sent_bytes(&world, url).await;

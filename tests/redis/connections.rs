@@ -97,7 +97,8 @@ async fn a_large_command_is_executed_or_refused_but_keeps_its_connection() {
     let many = cmd("DEL").arg(vec!["k"; 2_000_000]).get_packed_command();
     let sent = [b"INCR n\r\n", &*long, &many, b"MULTI\r\nINCR n\r\n", &long, b"EXEC\r\nINCR n\r\n"];
     let mut client = Raw::sending(&coordinator.url, sent.concat());
-    let (long, many) = ("-ERR value too large", "-ERR command too large");
+    let long = "-ERR value too large";
+    let many = "-ERR command too large";
     for reply in [":1", long, many, "+OK", "+QUEUED", long, "-EXECABORT", ":2"] {
         client.expect(reply);
     }

@@ -50,7 +50,8 @@ fn count(client: &mut Connection, name: &str, numbers: Range<usize>) -> usize {
 async fn allkeys_lru_keeps_what_is_read_and_replicas_agree() {
     let mut world = World::new();
     let (mut group, coordinator) = start(&mut world, 3, "allkeys-lru").await;
-    let (mut client, mut subscriber) = (redis(&coordinator.url), redis(&coordinator.url));
+    let mut client = redis(&coordinator.url);
+    let mut subscriber = redis(&coordinator.url);
     cmd("CONFIG").arg(&["SET", "notify-keyspace-events", "Ee"]).exec(&mut client).expect("set");
     let mut events = subscriber.as_pubsub();
     events.subscribe("__keyevent@0__:evicted").expect("subscribed");

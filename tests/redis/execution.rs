@@ -90,7 +90,8 @@ fn while_writing<W: FnMut()>(
             self.0.store(true, Relaxed);
         }
     }
-    let (is_done, write) = (&AtomicBool::new(false), &write);
+    let is_done = &AtomicBool::new(false);
+    let write = &write;
     thread::scope(|scope| {
         let _stop = Stop(is_done);
         for client in 0..clients {
@@ -176,7 +177,8 @@ async fn a_script_publishes_atomically_with_its_writes(groups: usize) {
     let mut world = World::new();
     let (mut groups, coordinator) = replicated(&mut world, groups).await;
     let [first, second] = pair(&world, &coordinator.url, "count").await;
-    let (mut subscriber, mut client) = (connect(&coordinator.url), connect(&coordinator.url));
+    let mut subscriber = connect(&coordinator.url);
+    let mut client = connect(&coordinator.url);
     assert_eq!(subscriber.call("SUBSCRIBE numbers"), "subscribe numbers 1");
     let get = format!("GET {first}");
     let mut count = async |above: u32| {
@@ -189,7 +191,8 @@ async fn a_script_publishes_atomically_with_its_writes(groups: usize) {
 
     // The publishers end with their channels, also if the test fails.
     let publishers = [(); 4].map(|()| {
-        let (mut client, keys) = (connect(&coordinator.url), [first.clone(), second.clone()]);
+        let mut client = connect(&coordinator.url);
+        let keys = [first.clone(), second.clone()];
         let (running, stop) = std::sync::mpsc::sync_channel::<()>(0);
         let publisher = thread::spawn(move || {
             while stop.try_recv() == Err(std::sync::mpsc::TryRecvError::Empty) {
@@ -322,7 +325,8 @@ async fn a_script_takes_effect_once_wherever_it_calls_commands(groups: usize) {
     let mut world = World::new();
     let dev = dev(&mut world, groups).await;
     let [counter, other] = pair(&world, &dev.url, "key").await;
-    let (mut client, mut count) = (connect(&dev.url), 0);
+    let mut client = connect(&dev.url);
+    let mut count = 0;
     client.call(&format!("SET {other} 1 EX 1000"));
     for (middle, reply) in [
         ("get()", None),
@@ -358,7 +362,8 @@ async fn concurrent_clients_get_their_own_replies(groups: usize) {
     let dev = dev(&mut world, groups).await;
     thread::scope(|scope| {
         for number in 0..16 {
-            let (mut client, key) = (connect(&dev.url), format!("counter{number}"));
+            let mut client = connect(&dev.url);
+            let key = format!("counter{number}");
             scope.spawn(move || {
                 for count in (1..=50).map(|round| (round * number).to_string()) {
                     // The leader doesn't know this script, so its request aborts.

@@ -151,7 +151,8 @@ async fn full_memory_refuses_only_what_redis_refuses(groups: usize) {
     dev.launch.env.push(("SAGE_MAX_MEMORY".into(), "1MiB".into()));
     world.start(&mut dev).await;
 
-    let (mut client, keys) = (connect(&dev.url), [&**first, second]);
+    let mut client = connect(&dev.url);
+    let keys = [&**first, second];
     assert_eq!(client.call("SET new 1"), "OOM");
     assert_eq!(client.eval(WRITE, &keys), "OOM");
     assert_eq!(client.eval(&format!("redis.call('LPOP', KEYS[1]) {WRITE}"), &keys), "1");

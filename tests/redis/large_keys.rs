@@ -71,9 +71,11 @@ async fn large_collections_survive_a_restart_a_new_disk_and_a_move_under_load() 
     red.until_all_vote().await;
     red.until_settled().await;
 
-    let (is_done, url) = (AtomicBool::new(false), &coordinator.url);
+    let is_done = AtomicBool::new(false);
+    let url = &coordinator.url;
     let rotate = || {
-        let (mut client, mut first) = (redis(url), 0);
+        let mut client = redis(url);
+        let mut first = 0;
         while !is_done.load(Relaxed) {
             let mut rotation = pipe();
             rotation.atomic().rpush("list", job(first + JOBS)).lpop("list", None);
@@ -104,7 +106,9 @@ async fn large_collections_are_read_backed_up_and_restored_in_pages() {
     let mut world = World::new();
     let (_group, source) = world.cluster([1]).await;
     fill(&mut redis(&source.url));
-    let (mut members, mut from, mut pages) = (Vec::new(), 0, 0);
+    let mut members = Vec::new();
+    let mut from = 0;
+    let mut pages = 0;
     while from < MEMBERS {
         let body = world.http.json(&format!("{}/kv?key=zset&from={from}", source.url)).await;
         let page = body["value"].as_array().expect("members");
@@ -145,7 +149,8 @@ async fn a_scan_continues_at_any_node_and_returns_each_element_once() {
     fill.zadd_multiple("z", &names.iter().map(|name| (1, name)).collect::<Vec<_>>());
     fill.exec(&mut clients[0]).expect("written");
     for scan in [&["SCAN"][..], &["HSCAN", "h"], &["SSCAN", "s"], &["ZSCAN", "z"]] {
-        let (mut seen, mut cursor) = (Vec::new(), 0_u64);
+        let mut seen = Vec::new();
+        let mut cursor = 0_u64;
         for nth in 0..KEYS {
             let mut step = cmd(scan[0]);
             step.arg(&scan[1..]).arg(cursor).arg(&["COUNT", "50"]);

@@ -180,7 +180,8 @@ async fn a_migration_survives_its_own_crash_and_a_failover_and_applies_each_writ
 async fn a_key_whose_life_is_extended_during_a_pause_is_not_lost() {
     let mut world = World::new();
     let Some(old) = start_redis(&mut world, &["--repl-diskless-sync", "no"]).await else { return };
-    let (dev, mut source) = (world.start_dev(1).await, redis(&old.url));
+    let dev = world.start_dev(1).await;
+    let mut source = redis(&old.url);
     let (launch, mut first) = migrate(&world, "first", &old.url, &dev.url);
     until_logged(&launch, "safe to switch").await;
     for line in ["SET flushed 1", "FLUSHALL", "SET session 1 PX 5000"] {
@@ -236,7 +237,8 @@ async fn rdb_files_and_dumps_work_in_both_directions_and_corrupt_files_write_not
     let flags = ["--dbfilename", "out.rdb", "--sanitize-dump-payload", "yes"];
     let back = start_redis(&mut world, &flags).await.expect("Redis");
     for (from, to) in [(&dev.url, &back.url), (&back.url, &dev.url)] {
-        let (mut from, mut to) = (redis(from), redis(to));
+        let mut from = redis(from);
+        let mut to = redis(to);
         for key in ["text", "list", "ints64", "ranks", "deadlines", "stream", "lengths", "large"] {
             let payload: Vec<u8> = cmd("DUMP").arg(key).query(&mut from).expect(key);
             cmd("RESTORE").arg((key, 0, payload, "REPLACE")).exec(&mut to).expect(key);

@@ -23,7 +23,8 @@ async fn only_a_command_outside_a_pipeline_is_answered_with_loading() {
         }
         0
     };
-    let (up, down): (u32, u32) = (key_of("red").await, key_of("green").await);
+    let up: u32 = key_of("red").await;
+    let down: u32 = key_of("green").await;
     redis(url).set::<_, _, ()>(up, "deleted below").expect("written");
     green.kill_all();
 

@@ -47,7 +47,8 @@ async fn slow_readers_are_disconnected_and_cost_no_other_client_its_reply() {
     for request in ["GET large\r\n", "GET /kv?key=large HTTP/1.1\r\nhost: localhost\r\n\r\n"] {
         let mut world = World::new();
         let dev = dev(&mut world, 1).await;
-        let (mut worker, job) = (redis(&dev.url), vec![b'j'; MB]);
+        let mut worker = redis(&dev.url);
+        let job = vec![b'j'; MB];
         worker.set::<_, _, ()>("large", vec![b'x'; 8 * MB]).expect("written");
         assert_eq!(worker.rpush("jobs", vec![&job; 3]), Ok(3));
         let mut slow = Vec::new();

@@ -13,7 +13,8 @@ async fn messages_reach_other_nodes_in_order_while_leaders_are_killed() {
     let mut world = World::new();
     let ([mut group], one) = world.cluster([3]).await;
     let two = world.start_coordinator([&group]).await;
-    let (mut listening, mut publisher) = (redis(&one.url), redis(&two.url));
+    let mut listening = redis(&one.url);
+    let mut publisher = redis(&two.url);
     let mut subscriber = listening.as_pubsub();
     subscriber.set_read_timeout(Some(TIMEOUT)).expect("a timeout");
     subscriber.subscribe("news").expect("subscribed");
@@ -43,7 +44,8 @@ async fn subscribers_learn_which_keys_change_and_expire() {
     let mut world = World::new();
     let (groups, one) = world.cluster([1, 1]).await;
     let two = world.start_coordinator(&groups).await;
-    let (mut listening, mut writer) = (redis(&one.url), redis(&two.url));
+    let mut listening = redis(&one.url);
+    let mut writer = redis(&two.url);
     let mut subscriber = listening.as_pubsub();
     subscriber.set_read_timeout(Some(TIMEOUT)).expect("a timeout");
     subscriber.psubscribe("__keyevent@0__:*").expect("subscribed");
@@ -102,7 +104,8 @@ async fn a_subscription_gets_exactly_the_messages_between_its_start_and_its_end(
 async fn a_resp3_subscriber_gets_pushes_while_its_command_waits() {
     let mut world = World::new();
     let (mut groups, node) = world.cluster([1, 1]).await;
-    let (mut client, mut other) = (connect(&node.url), connect(&node.url));
+    let mut client = connect(&node.url);
+    let mut other = connect(&node.url);
     client.call("HELLO 3");
     client.call("SUBSCRIBE news");
     other.call("XGROUP CREATE jobs all $ MKSTREAM");

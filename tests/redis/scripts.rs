@@ -44,7 +44,8 @@ async fn a_limiter_counts_exactly_on_all_nodes() {
         thread::spawn(move || requests(node, &client.to_string()))
     });
     let clients: Vec<_> = clients.collect();
-    let (mut numbers, mut total) = (Vec::new(), 0);
+    let mut numbers = Vec::new();
+    let mut total = 0;
     for (client, thread) in clients.into_iter().enumerate() {
         let own = thread.join().expect("no panic");
         let allowed: Option<usize> = connect(0).get(format!("allowed:{client}")).expect("a number");
@@ -90,7 +91,8 @@ async fn a_loaded_script_is_found_at_every_node_until_it_is_flushed() {
     let mut world = World::new();
     let (groups, first) = world.cluster([1, 1]).await;
     let second = world.start_coordinator(&groups).await;
-    let (mut one, mut other) = (redis(&first.url), redis(&second.url));
+    let mut one = redis(&first.url);
+    let mut other = redis(&second.url);
     let sha: String = cmd("SCRIPT").arg("LOAD").arg("return 7").query(&mut one).expect("a hash");
     let call = cmd("EVALSHA").arg(&sha).arg(0).clone();
 

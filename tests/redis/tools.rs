@@ -44,7 +44,8 @@ async fn sentinel_and_cluster_clients_are_pointed_at_the_leader() {
 async fn info_counts_the_keys_and_hits_of_all_groups_and_agrees_with_wait() {
     let mut world = World::new();
     let dev = world.start_dev(3).await;
-    let (mut client, mut monitor) = (connect(&dev.url), connect(&dev.url));
+    let mut client = connect(&dev.url);
+    let mut monitor = connect(&dev.url);
     for number in 0..30 {
         client.call(&format!("SET k{number} v{}", if number < 10 { " EX 1000" } else { "" }));
     }
@@ -74,7 +75,8 @@ async fn info_counts_the_keys_and_hits_of_all_groups_and_agrees_with_wait() {
 async fn a_function_is_replaced_at_all_nodes_at_once() {
     let mut world = World::new();
     let dev = world.start_dev(3).await;
-    let (mut admin, mut client) = (redis(&dev.url), connect(&node(&dev.url, 1)));
+    let mut admin = redis(&dev.url);
+    let mut client = connect(&node(&dev.url, 1));
     for step in [1, 10] {
         let add = format!("function(keys) return redis.call('INCRBY', keys[1], {step}) end");
         let code = format!("#!lua name=lib\nredis.register_function('add', {add})");
@@ -93,7 +95,8 @@ async fn a_cache_learns_of_writes_and_expiry_and_is_flushed_if_it_could_miss_the
     let mut group = world.start_group("group", 3, &[]).await;
     let [near, far] =
         [world.start_coordinator([&group]).await, world.start_coordinator([&group]).await];
-    let (mut cache, mut writer) = (connect(&near.url), connect(&far.url));
+    let mut cache = connect(&near.url);
+    let mut writer = connect(&far.url);
     cache.call("HELLO 3");
     assert_eq!(cache.call("CLIENT TRACKING ON"), "OK");
     writer.call("HSET h f v");

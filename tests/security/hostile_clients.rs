@@ -123,7 +123,8 @@ async fn ask(url: &str, config: &ClientConfig, bytes: &[u8]) -> String {
 #[tokio::test]
 async fn only_a_valid_certificate_opens_the_protocol_between_processes() {
     let mut world = World::new();
-    let (ours, other) = (Authority::new("ours"), Authority::new("other"));
+    let ours = Authority::new("ours");
+    let other = Authority::new("other");
     let (node, anonymous) = start(&mut world, &ours, 4000).await;
     let with = |(certificate, key): (Certificate, KeyPair)| {
         showing(&anonymous, certificate.der().to_vec(), &key)
@@ -255,7 +256,8 @@ fn hostile(seed: u64) -> (&'static str, Vec<u8>, usize) {
 async fn nothing_that_a_redis_client_sends_takes_much_memory() {
     let mut world = World::new();
     let (_group, mut coordinator) = world.cluster([1]).await;
-    let (port, large) = (port_of(&coordinator.url), "x".repeat(4 << 20));
+    let port = port_of(&coordinator.url);
+    let large = "x".repeat(4 << 20);
     world.http.put(&coordinator.url, "large", &large).await.expect(200);
     let attacks = (0..connections() as u64 / 10).map(async |seed| {
         let mut socket = TcpStream::connect(("127.0.0.1", port)).await.expect("it accepts");

@@ -102,7 +102,8 @@ async fn a_cluster_speaks_tls_with_its_clients_and_among_itself() {
 
 #[tokio::test]
 async fn a_server_warns_before_its_certificate_expires_and_if_others_can_read_its_key() {
-    let (mut world, ours) = (World::new(), Authority::new("ours"));
+    let mut world = World::new();
+    let ours = Authority::new("ours");
     let (node, _) = hostile_clients::start(&mut world, &ours, 20).await;
     let path = |name: &str| world.directory().join("certs").join(name);
     let client = http(Some(&path("ca.pem"))).expect("an authority").build().expect("a client");
@@ -133,7 +134,8 @@ async fn a_server_warns_before_its_certificate_expires_and_if_others_can_read_it
 
 #[tokio::test]
 async fn the_status_asks_for_a_new_certificate_if_that_of_a_member_has_expired() {
-    let (mut world, ours) = (World::new(), Authority::new("ours"));
+    let mut world = World::new();
+    let ours = Authority::new("ours");
     let (mut replica, _) = hostile_clients::start(&mut world, &ours, 4000).await;
     let mut coordinator = world.coordinator([&replica.url]);
     coordinator.secure("certs", "a", None);
@@ -180,7 +182,8 @@ async fn a_client_says_what_is_wrong_with_a_self_signed_certificate() {
     let key = PrivateKeyDer::from_pem_file(path("ca.key")).expect("a key");
     let port = world.port();
     show(own, key, port).await;
-    let (url, trusting) = (format!("https://127.0.0.1:{port}"), [("SAGE_TLS_CA", "certs/ca.pem")]);
+    let url = format!("https://127.0.0.1:{port}");
+    let trusting = [("SAGE_TLS_CA", "certs/ca.pem")];
     let ended = world.sage_with(&url, &["get", "k"], &trusting).await;
     ended.refused(&["self-signed", "sage cert new"]);
 }

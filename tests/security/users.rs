@@ -178,7 +178,8 @@ async fn a_token_works_until_it_is_dropped() {
     let mut world = World::new();
     let old = add(&world, "ann", &["--all", "--admin"]).await;
     let [_shard, coordinator] = start(&mut world).await;
-    let (client, url) = (client(&world), format!("{}/metrics", coordinator.url));
+    let client = client(&world);
+    let url = format!("{}/metrics", coordinator.url);
     let until_works = async |token: &str, expected: bool| {
         until("the token has the expected effect", async || {
             let response = client.get(&url).bearer_auth(token).send().await;

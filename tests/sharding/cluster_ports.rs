@@ -14,7 +14,8 @@ const STABLE: [&str; 4] = ["--election-timeout-min", "15s", "--election-timeout-
 async fn start(world: &mut World, flags: &[&str]) -> (Vec<Node>, [[u16; 3]; 3]) {
     let urls = [(); 3].map(|()| url_of(world.port()));
     let ports = [(); 3].map(|()| [(); 3].map(|()| world.port()));
-    let (join, mut nodes) = (urls.join(","), Vec::new());
+    let join = urls.join(",");
+    let mut nodes = Vec::new();
     for (url, [first, ..]) in urls.iter().zip(ports) {
         let line = format!(
             "node --shards 3 --join {join} --advertise {url} --data {first} --redis-cluster-port {first}"
@@ -56,7 +57,8 @@ async fn redirected(from: u16, to: u16) -> Raw {
 async fn a_cluster_port_looks_like_an_instance_of_redis_cluster() {
     let mut world = World::new();
     let (nodes, ports) = start(&mut world, &[]).await;
-    let (leader, follower) = (ports[0][0], ports[1][0]);
+    let leader = ports[0][0];
+    let follower = ports[1][0];
     let mut client = connect(&url_of(follower));
     assert_eq!(client.call("MSET a 1 b 2 c 3"), "OK", "several slots are served");
     assert_eq!(
@@ -137,7 +139,8 @@ async fn nodes_differ_in_their_roles_their_client_ids_and_their_load() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_sha256_ring_of_several_groups_refuses_cluster_ports() {
     let mut world = World::new();
-    let (port, mut groups) = (world.port(), Vec::new());
+    let port = world.port();
+    let mut groups = Vec::new();
     for name in ["shard-1", "shard-2"] {
         let port = world.port();
         let line = format!("shard --port {port} --id {name} --data node/{name}");

@@ -58,7 +58,8 @@ async fn a_ring_of_the_first_release_switches_to_slots_and_grows() {
     world.start(&mut old).await;
     let mut coordinator = world.coordinator([old.url.clone()]);
     world.start(&mut coordinator).await;
-    let (url, new) = (&coordinator.url, world.start_group("new", 1, &[]).await);
+    let url = &coordinator.url;
+    let new = world.start_group("new", 1, &[]).await;
 
     // Idempotency keys and blocked clients must follow their keys, whose tokens change.
     let put_once = async |number: u32| {

@@ -11,7 +11,8 @@ use crate::sharding::{cross_shard_count, group_of};
 async fn the_messages_of_a_connection_keep_their_order_while_the_ring_changes() {
     let mut world = World::new();
     let dev = world.start_dev(3).await;
-    let (mut publisher, mut subscriber) = (connect(&dev.url), connect(&dev.url));
+    let mut publisher = connect(&dev.url);
+    let mut subscriber = connect(&dev.url);
     subscriber.call("SUBSCRIBE news");
     let mut exchange = move || {
         for number in 0..30 {
@@ -49,7 +50,8 @@ async fn a_group_that_is_down_delays_only_its_own_messages() {
     let [home, other] = channels.into_values().collect::<Vec<_>>()[..] else {
         panic!("two shards")
     };
-    let (mut publisher, mut subscriber) = (connect(&coordinator.url), connect(&coordinator.url));
+    let mut publisher = connect(&coordinator.url);
+    let mut subscriber = connect(&coordinator.url);
     publisher.call(&format!("SPUBLISH {home} before"));
     connect(&coordinator.url).call(&format!("SPUBLISH {home} before"));
 

@@ -97,7 +97,8 @@ impl Apps {
             if is_wanted("bullmq") { install_bullmq(lab).await } else { Err(anyhow!("--only")) };
         let bullmq =
             bullmq.inspect_err(|error| show(&format!("bullmq is left out: {error:#}"))).ok();
-        let (mut setups, has_redis) = (SETUPS.to_vec(), lab.is_installed(Target::Redis));
+        let mut setups = SETUPS.to_vec();
+        let has_redis = lab.is_installed(Target::Redis);
         setups.retain(|(_, flags)| flags.is_some() || has_redis);
         for round in 1..=lab.rounds {
             let mut clusters = Vec::new();
@@ -148,7 +149,8 @@ async fn measure(
     (setup, cluster): (&'static str, &mut Cluster<Packets>),
     (workload, clients, pipeline, keys, commands): App,
 ) -> Result<Cell> {
-    let (mut packet, value) = (Packet::new(keys), "v".repeat(lab.settings.value_size));
+    let mut packet = Packet::new(keys);
+    let value = "v".repeat(lab.settings.value_size);
     for operation in 0..pipeline {
         for command in commands.split(' ') {
             let command = command.replace("@value", &value);
@@ -186,7 +188,8 @@ async fn measure_bullmq(
     setup: &'static str,
     addresses: &[String],
 ) -> Result<Vec<Cell>> {
-    let (milliseconds, addresses) = (lab.settings.duration.as_millis(), addresses.join(" "));
+    let milliseconds = lab.settings.duration.as_millis();
+    let addresses = addresses.join(" ");
     let arguments = format!("{} {milliseconds} {addresses}", script.display());
     let printed = run(Path::new("node"), &arguments).await?;
     let (rates, errors): ([f64; 2], u64) = serde_json::from_str(&printed)?;

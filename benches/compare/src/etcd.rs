@@ -130,7 +130,8 @@ fn broken(error: impl Display) -> BenchFailure {
 /// Starts three members, and connects to their leader.
 pub(crate) async fn start(lab: &Lab) -> Result<Cluster<EtcdConnect>> {
     let mut fleet = Fleet::new(&lab.data)?;
-    let (addresses, peers) = (fleet.addresses(3), fleet.addresses(3));
+    let addresses = fleet.addresses(3);
+    let peers = fleet.addresses(3);
     let cluster: Vec<_> = peers.iter().map(|peer| format!("{peer}=http://{peer}")).collect();
     for (client, peer) in addresses.iter().zip(&peers) {
         let arguments = format!(
@@ -158,9 +159,11 @@ async fn connect(address: &str) -> Result<EtcdConnection> {
 
 /// The member that leads, once all members agree.
 async fn leader(addresses: &[String]) -> Result<String> {
-    let (mut leaders, mut found) = (Vec::new(), None);
+    let mut leaders = Vec::new();
+    let mut found = None;
     for address in addresses {
-        let (method, request) = ("/etcdserverpb.Maintenance/Status", KeyRequest::default());
+        let method = "/etcdserverpb.Maintenance/Status";
+        let request = KeyRequest::default();
         let status: StatusResponse = connect(address).await?.call(method, request).await?;
         if status.header.is_some_and(|header| header.member_id == status.leader) {
             found = Some(address.clone());

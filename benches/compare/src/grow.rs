@@ -39,7 +39,8 @@ pub(crate) async fn grow(lab: &Lab, runs: &mut Vec<Run>) -> Result<()> {
         return Ok(());
     }
     let cluster = redis::start_cluster(lab, GROUPS).await?;
-    let (first, last) = (cluster.addresses[0].clone(), &cluster.addresses[GROUPS - 1]);
+    let first = cluster.addresses[0].clone();
+    let last = &cluster.addresses[GROUPS - 1];
     let last = redis::cli(&format!("-p {} cluster myid", redis::port(last))).await?;
     let change = async |joins| {
         let weight = format!("{}={}", last.trim(), u8::from(joins));

@@ -104,7 +104,8 @@ impl LabArgs {
         std::fs::create_dir_all(&data).with_context(|| data.display().to_string())?;
         let sage = self.sage.clone().map_or_else(build_sage, Ok)?;
         let sage = sage.canonicalize().with_context(|| sage.display().to_string())?;
-        let (rounds, stop) = (self.rounds.into(), CancellationToken::new());
+        let rounds = self.rounds.into();
+        let stop = CancellationToken::new();
         Ok(Lab { sage, data: data.canonicalize()?, settings, rounds, stop })
     }
 }

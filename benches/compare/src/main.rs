@@ -101,8 +101,10 @@ fn show(line: &str) {
 
 /// Measures until an error or a signal, and reports what it has until then.
 async fn run(Arguments { command, comparison, lab }: &Arguments) -> Result<()> {
-    let (json, lab) = (&lab.json, lab.prepare()?);
-    let (mut runs, mut cells) = (Vec::new(), Vec::new());
+    let json = &lab.json;
+    let lab = lab.prepare()?;
+    let mut runs = Vec::new();
+    let mut cells = Vec::new();
     let ended = {
         let measuring = async {
             match command {

@@ -63,7 +63,8 @@ impl Connect for Packets {
         let address = &self.addresses[client % self.addresses.len()];
         let stream = TcpStream::connect(address).await.map_err(broken)?;
         stream.set_nodelay(true).map_err(broken)?;
-        let (stream, packet) = (BufReader::new(stream), Arc::clone(&self.packet));
+        let stream = BufReader::new(stream);
+        let packet = Arc::clone(&self.packet);
         Ok(PacketConnection { stream, packet, buffer: Vec::new() })
     }
 }
@@ -89,7 +90,8 @@ impl PacketConnection {
             write!(&mut buffer[at..], "{:08}", (first + operation * STRIDE) % packet.keys)?;
         }
         stream.write_all(buffer).await?;
-        let (mut left, mut error) = (packet.commands, None);
+        let mut left = packet.commands;
+        let mut error = None;
         while left > 0 {
             left -= 1;
             buffer.clear();

@@ -118,7 +118,8 @@ async fn start_sage(lab: &Lab, shards: usize) -> Result<Cluster<Routed>> {
     for (shard, nodes) in addresses.chunks(3).enumerate() {
         let into = if shard > 0 { format!("--into {}", addresses[0]) } else { String::new() };
         for (address, cluster) in nodes.iter().zip(fleet.addresses(3)) {
-            let (join, cluster) = (nodes.join(","), port(&cluster));
+            let join = nodes.join(",");
+            let cluster = port(&cluster);
             let flags = format!("--advertise {address} --redis-cluster-port {cluster} {into}");
             fleet.start(&lab.sage, &format!("node --join {join} {flags}"))?;
         }
@@ -136,7 +137,8 @@ async fn start_sage(lab: &Lab, shards: usize) -> Result<Cluster<Routed>> {
 /// `redis-cli --cluster create` would refuse fewer than three shards.
 async fn start_redis(lab: &Lab, shards: usize) -> Result<Cluster<Routed>> {
     let mut fleet = Fleet::new(&lab.data)?;
-    let (addresses, buses) = (fleet.addresses(3 * shards), fleet.addresses(3 * shards));
+    let addresses = fleet.addresses(3 * shards);
+    let buses = fleet.addresses(3 * shards);
     let meet = format!("meet 127.0.0.1 {} {}", port(&addresses[0]), port(&buses[0]));
     let ask = async |at: usize, what: &str| {
         cli(&format!("-e -p {} cluster {what}", port(&addresses[at]))).await

@@ -23,7 +23,8 @@ impl Client {
     pub async fn backup(&self, prefix: &str) -> Result<Backup, ClientError> {
         let mut failure = ClientError::config("no URL was given");
         for server in self.servers_to_try() {
-            let (url, limit) = (server.name.clone(), self.timeout);
+            let url = server.name.clone();
+            let limit = self.timeout;
             let request = self.request(Method::GET, format!("{}{PATH_BACKUP}", server.url));
             let request = request.query(&[("prefix", prefix), ("timeout", &ms(limit))]);
             let sent = timeout(limit, request.send()).await;

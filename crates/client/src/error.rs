@@ -142,7 +142,8 @@ impl ClientError {
 
     /// A response that no `SageDB` server sends.
     pub(super) fn protocol(url: &str, is_write: bool, reason: impl Display) -> Self {
-        let (url, reason) = (url.to_owned(), reason.to_string());
+        let url = url.to_owned();
+        let reason = reason.to_string();
         Self::Protocol { url, reason, outcome: after_sending(is_write) }
     }
 
@@ -181,7 +182,8 @@ mod tests {
     use super::*;
 
     fn refused(status: u16, outcome: Option<WriteOutcome>) -> ClientError {
-        let (error, code) = ("why".into(), "code".into());
+        let error = "why".into();
+        let code = "code".into();
         let body = ErrorBody { error, code, outcome, epoch: None, version: None, oldest: None };
         ClientError::api(status, body, true)
     }

@@ -193,7 +193,8 @@ impl Client {
             .retry(reqwest::retry::never())
             .build()
             .map_err(|error| ClientError::config(error::reason(error)))?;
-        let (servers, preferred) = (servers.into(), Arc::default());
+        let servers = servers.into();
+        let preferred = Arc::default();
         Ok(Self {
             http,
             servers,
@@ -371,7 +372,8 @@ impl Client {
     /// another.
     async fn send(&self, request: HttpRequest) -> Result<HttpResponse, ClientError> {
         let deadline = Deadline::after(self.timeout);
-        let (first, count) = (self.preferred.load(Ordering::Relaxed), self.servers.len());
+        let first = self.preferred.load(Ordering::Relaxed);
+        let count = self.servers.len();
         let is_repeatable = request.is_repeatable();
         let is_unknown = |failure: &Option<ClientError>| {
             failure.as_ref().is_some_and(|failure| failure.outcome() == WriteOutcome::Unknown)

@@ -25,7 +25,8 @@ impl Client {
         key: &str,
         options: &ReadOptions,
     ) -> Result<Option<Item>, ClientError> {
-        let (mut consistency, mut at_least) = (options.consistency, options.at_least.clone());
+        let mut consistency = options.consistency;
+        let mut at_least = options.at_least.clone();
         if consistency == Consistency::Stale {
             self.add_positions(&mut at_least);
             // Too many groups for one header. A linearizable read needs no positions.

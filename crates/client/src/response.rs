@@ -21,7 +21,6 @@ use sagedb_types::limits::ANSWER_BYTES_MAX;
 use sagedb_types::value::{Value, ValueKind};
 
 /// A complete response.
-#[expect(clippy::struct_excessive_bools, reason = "two independent facts")]
 #[derive(Debug)]
 pub(super) struct HttpResponse {
     url: String,
@@ -42,7 +41,8 @@ impl HttpResponse {
         is_write: bool,
         timeout: Duration,
     ) -> Result<Self, ClientError> {
-        let (status, headers) = (response.status().as_u16(), response.headers().clone());
+        let status = response.status().as_u16();
+        let headers = response.headers().clone();
         let mut body = Vec::new();
         let lost = |error| ClientError::lost(error, url, is_write, timeout);
         while let Some(chunk) = response.chunk().await.map_err(lost)? {
@@ -52,7 +52,8 @@ impl HttpResponse {
             }
             body.extend_from_slice(&chunk);
         }
-        let (url, body) = (url.to_owned(), body.into());
+        let url = url.to_owned();
+        let body = body.into();
         Ok(Self { url, is_write, status, headers, body, follows_unknown: false })
     }
 

@@ -14,7 +14,6 @@ use sagedb_types::limits::{SCAN_LIMIT_DEFAULT, SCAN_LIMIT_MAX};
 use sagedb_types::value::Value;
 
 /// Which keys to list, and how. The default is all keys in ascending order.
-#[expect(clippy::struct_excessive_bools, reason = "two independent options")]
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ScanOptions {
     /// Only keys with this prefix.

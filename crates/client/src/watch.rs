@@ -224,7 +224,8 @@ impl WatchConnection {
 
     /// Opens a stream and reads its first position.
     async fn open(&self, server: &Server) -> Result<(EventStream, String), ClientError> {
-        let (limit, url) = (self.client.timeout, server.name.clone());
+        let limit = self.client.timeout;
+        let url = server.name.clone();
         let unreachable =
             |reason: &str| ClientError::Connect { url: server.name.clone(), reason: reason.into() };
         let keys = self.options.keys.iter().map(|keys| match keys {
@@ -301,7 +302,8 @@ impl EventStream {
 
     /// Parses the fields since the last event.
     fn take_event(&mut self) -> Result<Option<Progress>, ClientError> {
-        let (kind, data) = (std::mem::take(&mut self.kind), self.data.take());
+        let kind = std::mem::take(&mut self.kind);
+        let data = self.data.take();
         let Some(id) = self.id.take() else { return Ok(None) };
         // A newer server may send other kinds.
         let kind = EventKind::ALL.into_iter().find(|known| known.name() == kind);

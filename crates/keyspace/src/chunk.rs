@@ -122,7 +122,8 @@ impl Chunks {
         let Some((item, collection)) = new.as_ref().and_then(|it| Some((it, large(it)?))) else {
             return Self { first: Some(new.map_or(Chunk::Delete, Chunk::Put)), rest: None };
         };
-        let (Item { ts, version, expires, .. }, records) = (item.clone(), collection.records());
+        let Item { ts, version, expires, .. } = item.clone();
+        let records = collection.records();
         let end = Chunk::End { ts, version, expires, records, bytes: collection.bytes() };
         let (first, patch) = match old.and_then(|old| Patch::between(large(old)?, collection)) {
             Some(patch) => (None, patch),
@@ -212,7 +213,9 @@ mod tests {
             len in 0..4000_usize,
             rounds in vec(vec((0..9_usize, 1..3000_usize, 1..200_usize), 0..3), 1..4),
         ) {
-            let (mut db, mut sent, mut received) = (filled(kind, len), None, None);
+            let mut db = filled(kind, len);
+            let mut sent = None;
+            let mut received = None;
             for round in rounds {
                 for (command, first, count) in round {
                     let template = COMMANDS[kind][command % COMMANDS[kind].len()];
@@ -261,7 +264,8 @@ mod tests {
             db.run("xgroup create k h $");
             db.run("hexpire k 9 fields 2 1 9000");
             let value = item(&db).unwrap().value;
-            let (whole, mut from) = (value.as_collection().unwrap(), 0);
+            let whole = value.as_collection().unwrap();
+            let mut from = 0;
             let mut rebuilt = Collection::new(whole.kind());
             while from < whole.records() {
                 let (page, PageBounds { to, .. }) = whole.page(from);

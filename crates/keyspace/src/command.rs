@@ -145,7 +145,8 @@ impl Command {
     }
 
     pub(crate) const fn session(name: &'static str, arity: i64) -> Self {
-        let (keys, access) = (Keys::NONE, Access::Read);
+        let keys = Keys::NONE;
+        let access = Access::Read;
         Self { name, arity, keys, access, run: Run::Session, timeout: None, subcommands: &[] }
     }
 

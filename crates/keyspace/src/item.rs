@@ -127,7 +127,10 @@ impl ItemHeader {
 /// The header, the number of the type, and the content of a packed item.
 fn split(mut packed: &[u8]) -> (ItemHeader, usize, &[u8]) {
     let mut next = || varint::take(&mut packed).unwrap_or_default();
-    let (number, ts, version, expires) = (next(), next(), next(), Expiry(next().wrapping_sub(1)));
+    let number = next();
+    let ts = next();
+    let version = next();
+    let expires = Expiry(next().wrapping_sub(1));
     let number = usize::try_from(number).unwrap_or_default();
     let is_string = number < STRING_TYPES.len();
     let bytes = if is_string { packed.len() } else { content_bytes(Tree::packed_summary(packed)) };

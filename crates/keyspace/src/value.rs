@@ -221,7 +221,8 @@ impl Value {
     /// may differ in insignificant white space and in how strings are escaped, but not in the order
     /// of names or the form of numbers.
     pub fn is_same(&self, other: &Self) -> bool {
-        let (one, two) = (&*self.data.bytes(), &*other.data.bytes());
+        let one = &*self.data.bytes();
+        let two = &*other.data.bytes();
         let text = String::from_utf8_lossy;
         match (self.kind, other.kind) {
             (ValueKind::Json, ValueKind::Json) => {

@@ -56,7 +56,8 @@ impl Watchdog {
     /// If the ticker thread can't be started.
     pub fn new(lua: &Lua, check: fn(&Lua) -> Result<()>) -> Result<Self> {
         lua.set_interrupt(move |lua| check(lua).map(|()| VmState::Continue));
-        let (mut callbacks, mut dispatch) = (ptr::null_mut(), None);
+        let mut callbacks = ptr::null_mut();
+        let mut dispatch = None;
         // SAFETY: `state` is valid and locked during the call. Nothing here fails or uses its
         // stack.
         unsafe {

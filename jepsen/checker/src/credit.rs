@@ -25,7 +25,8 @@ pub(super) fn check(bank: &str, operations: &[Operation<'_>]) -> Vec<Anomaly> {
     for operation in operations {
         let Some((at, event)) = operation.ok() else { continue };
         for (account, state) in states(&operation.invocation.value, &event.value) {
-            let (name, Account { balance, by, version }) = (letter(account), state);
+            let name = letter(account);
+            let Account { balance, by, version } = state;
             let (same_version, first) =
                 *by_version.entry((account, version)).or_insert((state, at));
             let (same_payment, other) = *by_payment.entry((account, by)).or_insert((state, at));
@@ -65,7 +66,8 @@ fn states(sent: &Value, reply: &Value) -> Vec<(usize, Account)> {
             let both = |((account, change), put): ((usize, i64), &Put)| {
                 let version = put.version.unwrap_or(0);
                 let after = Account { balance: put.balance, by: payment.id, version };
-                let (balance, version) = (put.balance - change, version.saturating_sub(1));
+                let balance = put.balance - change;
+                let version = version.saturating_sub(1);
                 [(account, Account { balance, by: put.after, version }), (account, after)]
             };
             payment.changes().into_iter().zip(puts).flat_map(both).collect()
@@ -95,7 +97,8 @@ mod tests {
         fn apply(&mut self, id: u64) -> Vec<Put> {
             let put = |(account, change): (usize, i64)| {
                 let Account { balance, by: after, version } = self.accounts[account];
-                let (balance, version) = (balance + change, version + 1);
+                let balance = balance + change;
+                let version = version + 1;
                 self.accounts[account] = Account { balance, by: id, version };
                 Put { account, after, balance, version: Some(version) }
             };
@@ -104,7 +107,8 @@ mod tests {
 
         /// Applies a payment, and tells its client `stage`.
         fn pay(&mut self, id: u64, stage: Stage) {
-            let (sent, puts) = (Value::Payment(payment(id)), self.apply(id));
+            let sent = Value::Payment(payment(id));
+            let puts = self.apply(id);
             let reply =
                 if stage == Stage::Ok { Value::Transfer { id, puts } } else { sent.clone() };
             self.record(Action::Transfer, [(Stage::Invoke, sent), (stage, reply)]);

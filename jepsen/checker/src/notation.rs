@@ -19,7 +19,8 @@ use crate::value::Value;
 
 /// An event on the key `k`.
 pub fn event(time: u64, process: u32, stage: Stage, action: Action, value: Value) -> Event {
-    let (key, node) = ("k".into(), "coordinator-1".into());
+    let key = "k".into();
+    let node = "coordinator-1".into();
     Event { time, process, stage, action, key, value, node, ..Event::default() }
 }
 
@@ -29,7 +30,8 @@ pub fn history(steps: &str) -> Vec<Event> {
     for step in steps.split_whitespace() {
         let (process, step) = step.split_once(':').unwrap_or(("1", step));
         let (key, step) = step.split_once('/').unwrap_or(("k", step));
-        let (invokes, completes) = (!step.ends_with(')'), !step.ends_with('('));
+        let invokes = !step.ends_with(')');
+        let completes = !step.ends_with('(');
         let step = step.trim_end_matches(['(', ')']);
         let stage = match step.as_bytes().last() {
             Some(b'-') => Stage::Fail,

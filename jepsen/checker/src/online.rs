@@ -137,7 +137,8 @@ impl Online {
             let is_final = event.action == Action::FinalRead;
             let kind = if is_final { Kind::LostWrite } else { Kind::StaleRead };
             let lag = event.lag_ms.map(|lag| format!(", at most {lag} ms old,"));
-            let (value, lag) = (&event.value, lag.unwrap_or_default());
+            let value = &event.value;
+            let lag = lag.unwrap_or_default();
             let newer = floor.version;
             let detail = format!("{value} has version {version}{lag} after {newer} was seen");
             report(kind, detail, floor);

@@ -39,7 +39,8 @@ struct Version {
 pub(super) fn check(history: &[Event]) -> Option<Anomaly> {
     let (transactions, mut later) = in_real_time(history);
     for versions in versions(history, &transactions).values() {
-        let (mut writer, mut readers) = (None::<usize>, Vec::new());
+        let mut writer = None::<usize>;
+        let mut readers = Vec::new();
         for version in versions.values() {
             if let Some(next) = version.writer {
                 for before in readers.drain(..).chain(writer).filter(|before| *before != next) {

@@ -32,7 +32,8 @@ pub(crate) fn take_apart(history: &[Event]) -> Vec<(usize, Event)> {
             let action = if event.action.is_read() { event.action } else { Action::Read };
             for part in parts(event).into_iter().flatten() {
                 let read = Event { process, action, stage: Stage::Ok, ..part };
-                let (stage, time) = (Stage::Invoke, invocation.time);
+                let stage = Stage::Invoke;
+                let time = invocation.time;
                 let invoked =
                     Event { stage, time, value: Value::None, version: None, ..read.clone() };
                 events.extend([(invoked_at, invoked), (at, read)]);

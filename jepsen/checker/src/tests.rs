@@ -229,7 +229,8 @@ fn one_order_explains_all_transactions_on_lists() {
         found.iter().map(|anomaly| anomaly.kind).collect::<Vec<_>>()
     };
     let [none, both, first] = [[&[][..]; 2], [&[1][..]; 2], [&[1][..], &[]]].map(read);
-    let (sent, done) = (append(Stage::Invoke, 1, &[0, 1]), append(Stage::Ok, 1, &[0, 1]));
+    let sent = append(Stage::Invoke, 1, &[0, 1]);
+    let done = append(Stage::Ok, 1, &[0, 1]);
     assert_eq!(
         kinds(&[(1, &sent), (2, &begin), (2, &none), (1, &done), (2, &begin), (2, &both)]),
         []

@@ -152,7 +152,8 @@ impl Findings {
         // The last reply holds the results of a transaction or script.
         let last = requests.len() - 1;
         self.compare_each(&requests[..last], &expected, &actual);
-        let (expected, actual) = (&mut expected[last], &mut actual[last]);
+        let expected = &mut expected[last];
+        let actual = &mut actual[last];
         let script = matches!(step.mode, Mode::Script { .. });
         if script {
             known::normalize_script_result(expected);

@@ -66,7 +66,8 @@ impl Generator {
     /// Most commands of an episode are of one family, so that they build on each other.
     pub(crate) fn episode(&mut self) -> Episode {
         self.stream_time = 3;
-        let (resp3, focus) = (self.rng.random(), self.pick(&FAMILIES));
+        let resp3 = self.rng.random();
+        let focus = self.pick(&FAMILIES);
         let mut seeds = self.table["seed"].clone();
         seeds.retain(|_| self.rng.random_bool(0.85));
         let commands = seeds.into_iter().map(|template| self.instantiate(template)).collect();

@@ -69,8 +69,11 @@ fn main() -> Result<ExitCode> {
     }
     let mut test = Test { pair, reported: BTreeSet::new() };
     let mut generator = Generator::new(seed);
-    let (start, mut next_progress) = (Instant::now(), PROGRESS_INTERVAL);
-    let (mut commands, mut episodes, mut failed) = (0, 0, 0);
+    let start = Instant::now();
+    let mut next_progress = PROGRESS_INTERVAL;
+    let mut commands = 0;
+    let mut episodes = 0;
+    let mut failed = 0;
     while commands < options.commands {
         let episode = generator.episode();
         commands += episode.steps.iter().map(|step| step.commands.len()).sum::<usize>();
@@ -78,7 +81,8 @@ fn main() -> Result<ExitCode> {
         failed += usize::from(!test.check(&episode)?);
         if start.elapsed() >= next_progress || commands >= options.commands {
             next_progress = start.elapsed() + PROGRESS_INTERVAL;
-            let (seconds, kinds) = (start.elapsed().as_secs(), test.reported.len());
+            let seconds = start.elapsed().as_secs();
+            let kinds = test.reported.len();
             println!(
                 "{seconds} s: {commands} commands, {failed} of {episodes} episodes differ, \
                  {kinds} kinds of difference"

@@ -127,7 +127,8 @@ impl Connection {
         let mut line = Vec::new();
         self.0.read_until(b'\n', &mut line).context("no reply")?;
         let [marker, rest @ .., b'\r', b'\n'] = &line[..] else { bail!("connection closed") };
-        let (marker, rest) = (char::from(*marker), latin1(rest));
+        let marker = char::from(*marker);
+        let rest = latin1(rest);
         Ok(match marker {
             '$' | '*' if rest == "-1" => Reply::Scalar('_', format!("{marker}-1")),
             '+' | '-' | ':' | ',' | '#' | '(' | '_' => Reply::Scalar(marker, rest),

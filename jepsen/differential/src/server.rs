@@ -47,7 +47,8 @@ impl Server {
         inspector.call(vec!["SCRIPT".into(), "LOAD".into(), "return KEYS".into()])?;
         let mut subscriber = Connection::open(port)?;
         subscriber.call(command("PSUBSCRIBE __keyevent@*__:*"))?;
-        let (first, second) = (Connection::open(port)?, Connection::open(port)?);
+        let first = Connection::open(port)?;
+        let second = Connection::open(port)?;
         Ok(Self { program, first, second, subscriber, inspector, process })
     }
 
@@ -77,7 +78,8 @@ impl Server {
     /// The keyspace events since the last call as (database and key, event), in order per key.
     pub(crate) fn events(&mut self, expected: usize) -> Result<Vec<(String, String)>> {
         self.inspector.call(command("PUBLISH __keyevent@0__:marker end"))?;
-        let (mut events, mut marked) = (Vec::new(), false);
+        let mut events = Vec::new();
+        let mut marked = false;
         while !marked || (events.len() < expected && self.subscriber.poll(EVENT_GRACE)?) {
             let message = self.subscriber.read()?;
             let [_, _, channel, key] = message.items() else { bail!("invalid event: {message}") };

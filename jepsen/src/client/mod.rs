@@ -140,7 +140,8 @@ impl Client {
             Ok(response) => response,
             Err(error) => return broken(&error),
         };
-        let (status, headers) = (response.status(), response.headers().clone());
+        let status = response.status();
+        let headers = response.headers().clone();
         match response.bytes().await {
             Ok(body) => response::interpret(request, status, &headers, &body),
             Err(error) if matches!(status, StatusCode::OK | StatusCode::GATEWAY_TIMEOUT) => {

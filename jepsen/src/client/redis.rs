@@ -117,7 +117,8 @@ impl RedisClient {
     /// Watches the keys of the comparisons, and writes if they have the expected values until then.
     async fn transact(&mut self, txn: &Txn) -> Result<Reply, Outcome> {
         let mismatch = || Ok(Reply { mismatch: true, ..Reply::default() });
-        let (mut keys, mut expected) = (Vec::new(), Vec::new());
+        let mut keys = Vec::new();
+        let mut expected = Vec::new();
         for compare in &txn.compare {
             let Compare::Value { key, value } = compare else {
                 return Err(Outcome::Invalid("Redis clients see no versions".into()));
@@ -178,8 +179,8 @@ impl RedisClient {
 
     /// Sends a command on a new connection, which reads nothing by itself. `None` if that fails.
     pub(crate) async fn send_without_reading(&self, command: &Cmd) -> Option<redis::Connection> {
-        let (client, command) =
-            (self.ports[self.current].client.clone(), command.get_packed_command());
+        let client = self.ports[self.current].client.clone();
+        let command = command.get_packed_command();
         let send = move || {
             let mut connection = client.get_connection_with_timeout(OVERDUE).ok()?;
             connection.send_packed_command(&command).ok().map(|()| connection)

@@ -89,7 +89,8 @@ impl Layout {
 
     /// The processes that host a replica of this group or a coordinator.
     pub(crate) fn group_and_coordinators(&self, group: usize) -> Vec<usize> {
-        let (group, coordinators) = (self.group(group), self.coordinators());
+        let group = self.group(group);
+        let coordinators = self.coordinators();
         self.all().filter(|at| group.contains(at) || coordinators.contains(at)).collect()
     }
 
@@ -151,7 +152,8 @@ impl Layout {
 
     /// A process that is not started.
     pub(super) fn process(&self, at: usize, program: &Path, directory: &Path) -> Node {
-        let (name, port) = (self.name(at), self.ports[at]);
+        let name = self.name(at);
+        let port = self.ports[at];
         let url = |at: usize| url_of(self.ports[at]);
         let mut flags = LOG_FLAGS.map(String::from).to_vec();
         if self.has_nodes {
@@ -164,7 +166,8 @@ impl Layout {
                 args.extend(["--redis-cluster-port".into(), ports[0].to_string()]);
             }
             args.extend(flags);
-            let (program, directory) = (program.into(), directory.into());
+            let program = program.into();
+            let directory = directory.into();
             let launch = Launch { name, program, args, directory, env: Vec::new() };
             return Node { launch, url: url(at), process: None };
         }

@@ -38,7 +38,8 @@ pub(super) fn check(run: &Recording) -> (u64, Vec<Anomaly>) {
         matches!(run.setup.workload, Workload::Bank | Workload::ListAppend | Workload::Queue);
     let all: Vec<String> = (0..run.setup.groups).map(|at| group_name(at.into())).collect();
     let mut outages_of: BTreeMap<(Vec<&str>, &str), Vec<Span>> = BTreeMap::new();
-    let (mut excused, mut anomalies) = (0, Vec::new());
+    let mut excused = 0;
+    let mut anomalies = Vec::new();
     for operation in operations(&run.events) {
         let Some((_, event)) = operation.completion.filter(|(_, event)| is_unavailable(event))
         else {

@@ -85,7 +85,8 @@ impl Gaps {
                 let count = |time: u64| group.tries.partition_point(|tried| *tried < time);
                 let tries = count(to) - count(from);
                 if to - from > STALL && tries >= TRIES_MIN {
-                    let (from, to) = (from / NS_PER_MS, to / NS_PER_MS);
+                    let from = from / NS_PER_MS;
+                    let to = to / NS_PER_MS;
                     let detail = format!(
                         "none of {tries} writes was acknowledged from {from} to {to} ms, although \
                          nothing was broken"
@@ -111,7 +112,8 @@ fn longest_ms<'a>(gaps: impl Iterator<Item = &'a Span>) -> u64 {
 
 /// The longest part of a span that no other span overlaps. The others are sorted.
 pub(super) fn longest_free((from, to): Span, others: &[Span]) -> Span {
-    let (mut longest, mut free_since) = ((from, from), from);
+    let mut longest = (from, from);
+    let mut free_since = from;
     for (begin, end) in others.iter().copied().chain([(to, to)]) {
         let free_until = begin.min(to);
         if free_until.saturating_sub(free_since) > longest.1 - longest.0 {

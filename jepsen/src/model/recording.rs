@@ -59,7 +59,10 @@ impl Recording {
 
     pub(crate) fn load(path: &Path) -> Result<Self> {
         let file = File::open(path).with_context(|| path.display().to_string())?;
-        let (mut setup, mut faults, mut events, mut evidence) = (None, vec![], vec![], None);
+        let mut setup = None;
+        let mut faults = vec![];
+        let mut events = vec![];
+        let mut evidence = None;
         for (number, line) in (1..).zip(BufReader::new(file).lines()) {
             let line = serde_json::from_str(&line?).with_context(|| format!("line {number}"))?;
             match line {

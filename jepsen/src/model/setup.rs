@@ -73,7 +73,6 @@ pub(crate) enum Method {
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Args, Serialize, Deserialize)]
-#[expect(clippy::struct_excessive_bools, reason = "independent flags")]
 pub(crate) struct Setup {
     /// What the clients do.
     #[arg(long, value_enum, default_value = "register")]
@@ -162,9 +161,11 @@ impl Setup {
     /// The command that repeats the run.
     pub(crate) fn command_line(&self) -> String {
         let Self { groups, replicas, coordinators, clients, seed, bug_on, .. } = self;
-        let (workload, target) = (self.workload_options(), name_of(&self.target));
+        let workload = self.workload_options();
+        let target = name_of(&self.target);
         let nemesis = self.nemesis_names(",");
-        let (duration, deadline) = (self.duration.as_millis(), self.deadline.as_millis());
+        let duration = self.duration.as_millis();
+        let deadline = self.deadline.as_millis();
         let separate = coordinators.map(|count| format!(" --coordinators {count}"));
         let separate = separate.unwrap_or_default();
         let ports = if self.cluster_ports { " --cluster-ports" } else { "" };

@@ -141,7 +141,8 @@ impl Context {
         fault: Fault,
         end: u64,
         leader: Option<Leader>,
-        (failover_ms, effect): (Option<u64>, Effect),
+        failover_ms: Option<u64>,
+        effect: Effect,
     ) {
         let replaced = leader.is_none() || failover_ms.is_some();
         let effect = if replaced { effect } else { Effect::Unobserved };

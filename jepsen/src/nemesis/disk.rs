@@ -39,7 +39,8 @@ pub(super) async fn corrupt(context: &Context, mut rng: StdRng) -> Result<()> {
     let Some((replica, mut fault)) = begin(context, Nemesis::Corrupt, &mut rng).await else {
         return Ok(());
     };
-    let (cluster, victim) = (&context.cluster, replica.process);
+    let cluster = &context.cluster;
+    let victim = replica.process;
     let data = cluster.replica_data(replica);
     let Some(corruption) = corrupt_file(&data, &mut rng)? else {
         cluster.start_one(victim)?;

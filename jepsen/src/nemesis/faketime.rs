@@ -33,7 +33,8 @@ impl Clocks {
     /// The variables with which a process uses its clock file.
     pub(crate) fn environment(&self, at: usize, name: &str) -> Result<Vec<(String, String)>> {
         self.set(name, CORRECT)?;
-        let (library, file) = (self.library.display(), self.file(name));
+        let library = self.library.display();
+        let file = self.file(name);
         let mut environment = vec![
             ("LD_PRELOAD".to_string(), library.to_string()),
             ("FAKETIME_TIMESTAMP_FILE".to_string(), file.display().to_string()),

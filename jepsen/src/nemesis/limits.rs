@@ -69,7 +69,8 @@ pub(super) async fn fill_disks(context: &Context, mut rng: StdRng) -> Result<()>
         return Ok(());
     }
     let alone = context.injecting.write().await;
-    let (fills_all, is_complete) = (rng.random_bool(0.7), rng.random_bool(0.4));
+    let fills_all = rng.random_bool(0.7);
+    let is_complete = rng.random_bool(0.4);
     let (one, _) = context.victim(group, &mut rng).await;
     let victims = if fills_all { cluster.layout.replica_hosts().collect() } else { vec![one] };
     let (free_bytes, down) =
@@ -110,7 +111,8 @@ async fn has_stopped(context: &Context, at: usize) -> bool {
     let Some(exit) = context.cluster.until_exit(at, Duration::ZERO).await else { return false };
     let reason = context.cluster.last_output(at);
     if !reason.contains("No space left") {
-        let (name, detail) = (context.cluster.name(at), format!("{exit}: {reason}"));
+        let name = context.cluster.name(at);
+        let detail = format!("{exit}: {reason}");
         context.recorder.report(Anomaly::new(Kind::ServerDied, name, detail, []));
     }
     true
@@ -130,8 +132,11 @@ pub(super) async fn read_slowly(context: &Context, mut rng: StdRng) -> Result<()
     let readers_max =
         if context.cluster.layout.has_nodes() { NODE_READERS } else { COORDINATOR_READERS };
     let read = cmd("MGET").arg(vec![ballast(0); UNREAD_VALUES]).take();
-    let (mut readers, mut has_value, mut is_disconnected) = (Vec::new(), false, false);
-    let (mut control, ping) = (None, cmd("PING").get_packed_command());
+    let mut readers = Vec::new();
+    let mut has_value = false;
+    let mut is_disconnected = false;
+    let mut control = None;
+    let ping = cmd("PING").get_packed_command();
     let is_open = |reader: &mut redis::Connection| reader.send_packed_command(&ping).is_ok();
     while fault.goes_on(is_disconnected) {
         has_value = has_value || clients[at].command(write_ballast(0), true).await.is_ok();
@@ -200,7 +205,8 @@ impl<'a> Exhaustion<'a> {
 
     /// Reports the fault, during which these processes may have been down.
     fn end(self, down: &[usize]) {
-        let (effect, down) = (self.fault.effect, Some(self.context.servers_in(down)));
+        let effect = self.fault.effect;
+        let down = Some(self.context.servers_in(down));
         self.context.end(Fault { down, ..self.fault }, effect);
     }
 }

@@ -34,7 +34,8 @@ pub(super) async fn partition(context: &Context, mut rng: StdRng) -> Result<()> 
     let (cut, how) =
         if rng.random_bool(0.7) { (Cut::Silent, "silently") } else { (Cut::Reset, "by resets") };
     let choice = if context.target == Target::Leader { 9 } else { rng.random_range(0..10) };
-    let (name, victim_name) = (scope(affected), context.describe(victim, group, leader));
+    let name = scope(affected);
+    let victim_name = context.describe(victim, group, leader);
     let (what, links) = match choice {
         0 | 1 => (format!("halve {name}"), partitions::halves(&mut rng, &nodes)),
         2 => (format!("bridge {name}"), partitions::bridge(&mut rng, &replicas)),
@@ -59,7 +60,7 @@ pub(super) async fn partition(context: &Context, mut rng: StdRng) -> Result<()> 
         (effect, context.recorder.now())
     };
     let (failover_ms, (effect, end)) = context.failover_until(group, leader, heal).await;
-    context.end_failover(fault, end, leader, (failover_ms, effect));
+    context.end_failover(fault, end, leader, failover_ms, effect);
     Ok(())
 }
 

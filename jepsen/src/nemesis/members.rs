@@ -52,7 +52,8 @@ pub(super) async fn change(context: &Context, mut rng: StdRng) -> Result<()> {
     }
     let what = format!("remove {} and add again", context.names(&leaving).join(" "));
     let fault = context.begin(Nemesis::Members, cluster.layout.affected(group), what);
-    let (mut removed, mut effect) = (Vec::new(), Effect::Unobserved);
+    let mut removed = Vec::new();
+    let mut effect = Effect::Unobserved;
     for at in leaving {
         if until(CHANGE_MAX, || cluster.change_members("remove", at)).await {
             effect = Effect::Observed;

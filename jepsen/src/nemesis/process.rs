@@ -65,7 +65,7 @@ pub(super) async fn kill(context: &Context, mut rng: StdRng) -> Result<()> {
     };
     // A leader that restarts no longer leads, so another replica may also be elected later.
     let (failover_ms, end) = tokio::join!(context.failover(group, leader), restart);
-    context.end_failover(fault, end?, leader, (failover_ms, effect));
+    context.end_failover(fault, end?, leader, failover_ms, effect);
     Ok(())
 }
 
@@ -98,7 +98,7 @@ pub(super) async fn pause(context: &Context, mut rng: StdRng) -> Result<()> {
         (true, true) => Effect::Unobserved,
         (true, false) => Effect::Observed,
     };
-    context.end_failover(fault, end, leader, (failover_ms, effect));
+    context.end_failover(fault, end, leader, failover_ms, effect);
     Ok(())
 }
 
@@ -149,7 +149,8 @@ pub(super) async fn restart(context: &Context, mut rng: StdRng) -> Result<()> {
 /// Upgrades or downgrades some servers, one after the other.
 pub(super) async fn upgrade(context: &Context, mut rng: StdRng) -> Result<()> {
     let cluster = &context.cluster;
-    let (upgrades, some) = (rng.random(), rng.random_range(1..=cluster.layout.all().len()));
+    let upgrades = rng.random();
+    let some = rng.random_range(1..=cluster.layout.all().len());
     let servers = rand::seq::index::sample(&mut rng, cluster.layout.all().len(), some).into_vec();
     let verb = if upgrades { "upgrade" } else { "downgrade" };
     let what = format!("{verb} {}", context.names(&servers).join(" "));

@@ -186,7 +186,8 @@ impl LinkFault {
     fn counts(&self) -> (u64, u64) {
         self.links.iter().fold((0, 0), |(held, slowed), (from, to)| {
             let wire = self.wires.link(*from, *to);
-            let (more_held, more_slowed) = (&wire.held, &wire.slowed);
+            let more_held = &wire.held;
+            let more_slowed = &wire.slowed;
             (held + more_held.load(Ordering::Relaxed), slowed + more_slowed.load(Ordering::Relaxed))
         })
     }

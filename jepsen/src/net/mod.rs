@@ -97,7 +97,8 @@ async fn serve(mut client: TcpStream, from: usize, wires: &Wires) {
         client.write_all(BAD_GATEWAY).await.ok();
         return;
     };
-    let (there, back) = (wires.link(from, to), wires.link(to, from));
+    let there = wires.link(from, to);
+    let back = wires.link(to, from);
     if !passable(&client, [there, back]).await {
         return reset(&client);
     }
@@ -110,8 +111,8 @@ async fn serve(mut client: TcpStream, from: usize, wires: &Wires) {
     }
     let both = async {
         tokio::try_join!(
-            pipe::pump(&client, &target, head, (wires, there)),
-            pipe::pump(&target, &client, Vec::new(), (wires, back)),
+            pipe::pump(&client, &target, head, wires, there),
+            pipe::pump(&target, &client, Vec::new(), wires, back),
         )
     };
     tokio::select! {
@@ -168,7 +169,9 @@ async fn read_head(client: &mut TcpStream) -> io::Result<Vec<u8>> {
 fn route(head: &[u8], ports: &[u16]) -> Option<(usize, Vec<u8>)> {
     let (line, rest) = std::str::from_utf8(head).ok()?.split_once("\r\n")?;
     let mut fields = line.split(' ');
-    let (method, url, version) = (fields.next()?, fields.next()?, fields.next()?);
+    let method = fields.next()?;
+    let url = fields.next()?;
+    let version = fields.next()?;
     let address = url.trim_start_matches("http://").strip_prefix("127.0.0.1:")?;
     let (port, path) = address.split_once('/').unwrap_or((address, ""));
     let port: u16 = port.parse().ok()?;

@@ -30,21 +30,23 @@ pub(super) async fn pump(
     from: &TcpStream,
     to: &TcpStream,
     first: Vec<u8>,
-    (wires, wire): (&Wires, &Wire),
+    wires: &Wires,
+    wire: &Wire,
 ) -> io::Result<()> {
     let (sender, receiver) = mpsc::channel(PIECES_MAX);
     if !first.is_empty() {
         let piece = Piece { due: wires.due(wire.state()), bytes: first };
         sender.try_send(piece).map_err(broken)?;
     }
-    tokio::try_join!(read(from, sender, (wires, wire)), write(to, receiver, wire))?;
+    tokio::try_join!(read(from, sender, wires, wire), write(to, receiver, wire))?;
     Ok(())
 }
 
 async fn read(
     from: &TcpStream,
     pieces: mpsc::Sender<Piece>,
-    (wires, wire): (&Wires, &Wire),
+    wires: &Wires,
+    wire: &Wire,
 ) -> io::Result<()> {
     let mut buffer = vec![0; PIECE_BYTES_MAX];
     loop {

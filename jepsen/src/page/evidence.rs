@@ -70,7 +70,8 @@ pub(super) fn bars<'a>(anomaly: &Anomaly, operations: &[Operation<'a>]) -> Vec<B
 }
 
 fn bar<'a>(operation: &Operation<'a>, hit: bool) -> Bar<'a> {
-    let (invocation, last) = (operation.invocation, operation.last_event());
+    let invocation = operation.invocation;
+    let last = operation.last_event();
     Bar {
         process: invocation.process,
         label: format!(
@@ -125,7 +126,8 @@ pub(super) fn evidence(at: usize, anomaly: &Anomaly, operations: &[Operation<'_>
 }
 
 fn row(operation: &Operation<'_>) -> Markup {
-    let (invocation, last) = (operation.invocation, operation.last_event());
+    let invocation = operation.invocation;
+    let last = operation.last_event();
     let outcome = name_of(&operation.stage());
     let took = last.time.saturating_sub(invocation.time);
     html! {

@@ -63,7 +63,8 @@ pub(crate) fn render(run: &Recording, results: &Results) -> String {
         timelines: anomalies.iter().map(|anomaly| bars(anomaly, &operations)).collect(),
     };
     let json = serde_json::to_string(&data).expect("the data have a JSON form");
-    let (shown, total) = (data.points.len(), operations.len());
+    let shown = data.points.len();
+    let total = operations.len();
     let page = html! {
         (DOCTYPE)
         html lang="en" {

@@ -27,7 +27,8 @@ pub(super) fn points<'a>(operations: &[Operation<'a>], last: u64) -> Vec<Point<'
 }
 
 fn point<'a>(operation: &Operation<'a>, last: u64) -> Point<'a> {
-    let (invocation, end) = (operation.invocation, operation.last_event());
+    let invocation = operation.invocation;
+    let end = operation.last_event();
     let error = end.error.as_deref().unwrap_or_default();
     Point(
         invocation.time / 1_000,

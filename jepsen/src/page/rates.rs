@@ -32,7 +32,8 @@ pub(super) fn rates(operations: &[Operation<'_>], last: u64) -> Rates {
     let step_ms = step_ms.unwrap_or(last_ms / STEPS);
     let steps = usize::try_from(last_ms / step_ms + 1).expect("about as many as `STEPS`");
     let mut ok: BTreeMap<Action, Vec<u64>> = BTreeMap::new();
-    let (mut fail, mut info) = (vec![0; steps], vec![0; steps]);
+    let mut fail = vec![0; steps];
+    let mut info = vec![0; steps];
     let mut latencies: Vec<Vec<u64>> = vec![Vec::new(); steps];
     for operation in operations {
         let latency = latency(operation, last);

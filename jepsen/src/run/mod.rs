@@ -59,7 +59,8 @@ pub(crate) async fn run(options: Options) -> Result<Results> {
         Ok(evidence) => (Some(evidence), None),
         Err(error) => (None, Some(error)),
     };
-    let (events, faults) = (recorder.events(), recorder.faults());
+    let events = recorder.events();
+    let faults = recorder.faults();
     let recording = Recording { setup, faults, events, evidence };
     recording.save(&folder.join("history.jsonl")).context("history.jsonl can't be written")?;
     if let Some(failure) = failure {
@@ -110,14 +111,16 @@ impl Run {
             }
             Ok(environment)
         };
-        let cluster = Cluster::start(setup, layout, (programs, &servers), environment)?;
+        let cluster = Cluster::start(setup, layout, programs, &servers, environment)?;
         if setup.nemeses().contains(&Nemesis::FullDisk) && cluster.disks.is_empty() {
             say("a tmpfs can't be mounted, so no disk is filled; run this under `unshare -rm`");
         }
         let ready = cluster.until_ready(cluster.layout.all(), START_MAX).await;
         ready.with_context(|| format!("no cluster, see {}", servers.display()))?;
         let recorder = Recorder::new(setup.nemeses().contains(&Nemesis::Grow));
-        let (setup, cluster, recorder) = (setup.clone(), cluster.into(), recorder.into());
+        let setup = setup.clone();
+        let cluster = cluster.into();
+        let recorder = recorder.into();
         Ok(Self { setup, cluster, net, clocks, recorder })
     }
 
@@ -153,7 +156,8 @@ impl Run {
         }
         self.net.heal();
         cluster.resume_all()?;
-        let (mut recovered_ms, mut anomalies) = (None, Vec::new());
+        let mut recovered_ms = None;
+        let mut anomalies = Vec::new();
         if cluster.crashed().is_empty() {
             say("healed, checking the cluster");
             (recovered_ms, anomalies) = healing::check(cluster, setup, recorder, &watchers).await?;
@@ -186,7 +190,7 @@ impl Run {
                     let anomalies = self.recorder.anomalies() + self.cluster.crashed().len();
                     let elapsed = Duration::from_nanos(self.recorder.now());
                     let faults = self.recorder.active_faults();
-                    say(&progress(elapsed, (counts, before), &faults, anomalies));
+                    say(&progress(elapsed, counts, before, &faults, anomalies));
                     before = counts;
                     if anomalies > 0 && fail_fast {
                         return Ok(());
@@ -218,7 +222,8 @@ pub(crate) async fn interrupted() -> anyhow::Error {
 }
 
 fn create_folder(out: &Path, setup: &Setup) -> Result<PathBuf> {
-    let (workload, nemesis) = (name_of(&setup.workload), setup.nemesis_names("+"));
+    let workload = name_of(&setup.workload);
+    let nemesis = setup.nemesis_names("+");
     let name = format!("{workload}-{nemesis}-{}-{}", setup.seed, SystemClock.now_ms());
     let folder = out.join(name);
     std::fs::create_dir_all(&folder).with_context(|| folder.display().to_string())?;

@@ -6,7 +6,6 @@ use clap::Parser;
 
 use crate::model::setup::Setup;
 
-#[expect(clippy::struct_excessive_bools, reason = "two switches")]
 #[derive(Clone, Debug, Parser)]
 pub(crate) struct Options {
     #[command(flatten)]

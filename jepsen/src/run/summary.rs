@@ -72,12 +72,15 @@ pub(crate) fn verdict(results: &Results) -> String {
 /// One line during a run; `before` was counted a second ago.
 pub(super) fn progress(
     elapsed: Duration,
-    (counts, before): (Counts, Counts),
+    counts: Counts,
+    before: Counts,
     faults: &str,
     anomalies: usize,
 ) -> String {
-    let (elapsed, total) = (elapsed.as_secs(), counts.total());
-    let (rate, ok) = (total - before.total(), counts.ok * 100 / total.max(1));
+    let elapsed = elapsed.as_secs();
+    let total = counts.total();
+    let rate = total - before.total();
+    let ok = counts.ok * 100 / total.max(1);
     format!(
         "{elapsed:>4} s  {total:>7} operations ({ok} % ok)  {rate:>5}/s  anomalies {anomalies}  {faults}"
     )

@@ -119,7 +119,7 @@ impl Actor {
         value: Value,
         request: Request,
     ) -> Event {
-        self.perform(action, key, (value, request), |_| None).await
+        self.perform(action, key, value, request, |_| None).await
     }
 
     /// Reads a key, or all accounts of a bank or lists of a set.
@@ -131,7 +131,7 @@ impl Actor {
         let request =
             payload::read_all(key).map_or_else(|| Request::get(key, consistency), Request::Txn);
         let decode = |reply: &Reply| Some(payload::decode(key, reply));
-        self.perform(action, key, (Value::None, request), decode).await
+        self.perform(action, key, Value::None, request, decode).await
     }
 
     /// Sends a request and returns its completion. `result` may take the value from the reply.
@@ -139,7 +139,8 @@ impl Actor {
         &mut self,
         action: Action,
         key: &Arc<str>,
-        (value, request): (Value, Request),
+        value: Value,
+        request: Request,
         result: impl FnOnce(&Reply) -> Option<Value>,
     ) -> Event {
         let server = self.server_for(action);
@@ -230,7 +231,9 @@ impl Actor {
         key: &Arc<str>,
         value: Value,
     ) -> Event {
-        let (process, key, node) = (self.process, Arc::clone(key), Arc::clone(&server.name));
+        let process = self.process;
+        let key = Arc::clone(key);
+        let node = Arc::clone(&server.name);
         let event = Event { process, action, key, value, node, ..Event::default() };
         self.recorder.record(event.clone());
         event

@@ -91,7 +91,7 @@ async fn transfer(actor: &mut Actor, bank: &Arc<str>, puts: Vec<Put>, seen: &[Ac
         let puts = puts.iter().zip(versions).map(|(put, version)| Put { version, ..*put });
         Some(Value::Transfer { id, puts: puts.collect() })
     };
-    actor.perform(Action::Transfer, bank, (sent, Request::Txn(txn)), result).await
+    actor.perform(Action::Transfer, bank, sent, Request::Txn(txn), result).await
 }
 
 /// Writes `puts` if these accounts are still as `seen`; otherwise reads the bank.

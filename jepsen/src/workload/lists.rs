@@ -37,7 +37,7 @@ impl Lists {
         let at = actor.rng.random_range(0..LISTS);
         let event = match (actor.rng.random_range(0..10), known) {
             (0..6, Some(lists)) => append(actor, &set.name, lists).await,
-            (6, Some(lists)) => append_to_one(actor, &set.name, (at, &lists[at])).await,
+            (6, Some(lists)) => append_to_one(actor, &set.name, at, &lists[at]).await,
             (7, _) => actor.read(Action::Read, &part_key(&set.name, at).into()).await,
             _ => actor.read(Action::Read, &set.name).await,
         };
@@ -55,7 +55,8 @@ pub(super) fn sets() -> Arc<Keys> {
 
 /// The lists of a set that one transaction appends to.
 pub(super) fn draw_lists(rng: &mut StdRng) -> Vec<usize> {
-    let (first, count) = (rng.random_range(0..LISTS), rng.random_range(1..LISTS));
+    let first = rng.random_range(0..LISTS);
+    let count = rng.random_range(1..LISTS);
     (first..first + count).map(|list| list % LISTS).collect()
 }
 
@@ -89,10 +90,10 @@ async fn append(actor: &mut Actor, set: &Arc<str>, known: Vec<List>) -> Event {
             Some(OpResult::Read(_)) | None => None,
         }))
     };
-    actor.perform(Action::Append, set, (appends(&|_| None), Request::Txn(txn)), result).await
+    actor.perform(Action::Append, set, appends(&|_| None), Request::Txn(txn), result).await
 }
 
-async fn append_to_one(actor: &mut Actor, set: &str, (at, known): (usize, &List)) -> Event {
+async fn append_to_one(actor: &mut Actor, set: &str, at: usize, known: &List) -> Event {
     let number = actor.next_number();
     let key = part_key(set, at).into();
     let numbers = [&known.numbers[..], &[number]].concat();

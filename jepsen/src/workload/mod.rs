@@ -112,7 +112,8 @@ pub(crate) fn start(
         if setup.workload == Workload::Queue || setup.workload == Workload::Register && is_second {
             actor.speak_redis(servers)?;
         }
-        let (mut script, stop) = (shared.clone(), stop.clone());
+        let mut script = shared.clone();
+        let stop = stop.clone();
         tasks.spawn(async move {
             let mut backoff = Duration::ZERO;
             while !*stop.borrow() {

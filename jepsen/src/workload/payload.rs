@@ -65,8 +65,8 @@ impl Queue {
             let labelled = pairs.iter().filter(move |(name, _)| name == label);
             labelled.filter_map(move |(_, fields)| id(fields.get(at)?))
         };
-        let (passed, pending) =
-            (ids("group", 3).next(), ids("pending", 1).collect::<BTreeSet<_>>());
+        let passed = ids("group", 3).next();
+        let pending = ids("pending", 1).collect::<BTreeSet<_>>();
         let is_left = |entry| Some(entry) > passed || pending.contains(&entry);
         let left = pairs.iter().filter(|(name, _)| id(name).is_some_and(is_left));
         left.filter_map(|(_, fields)| fields.get(1).cloned()).collect()

@@ -66,12 +66,13 @@ impl Queue {
             held = job.map(|(held, _)| held).unwrap_or_default();
             Some(number.map_or_else(|| Value::Foreign(json.clone()), Value::Number))
         };
-        let event = actor.perform(Action::Take, name, (Value::None, take), found).await;
+        let event = actor.perform(Action::Take, name, Value::None, take, found).await;
         if event.error.as_ref().is_some_and(|error| error.starts_with("NOGROUP")) {
             let create = command(["XGROUP", "CREATE", name, GROUP, "0", "MKSTREAM"]);
             return queue.completed(&actor.write(Action::Read, name, Value::None, create).await);
         }
-        let (succeeded, job) = (queue.completed(&event), event.value);
+        let succeeded = queue.completed(&event);
+        let job = event.value;
         // Some workers fail before their job is done.
         if event.stage == Stage::Ok && job.number() > 0 && actor.rng.random_bool(0.9) {
             let finish = if is_stream {

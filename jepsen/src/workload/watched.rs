@@ -97,6 +97,5 @@ async fn write_pair(actor: &mut Actor, keys: &[Arc<str>; 2], if_version: Option<
         _ => None,
     };
     let (name, _) = keys[0].rsplit_once('-').expect("a key ends in its letter");
-    let sent = (pair([None; 2]), Request::Txn(txn));
-    actor.perform(Action::WritePair, &name.into(), sent, result).await
+    actor.perform(Action::WritePair, &name.into(), pair([None; 2]), Request::Txn(txn), result).await
 }

@@ -63,7 +63,8 @@ impl Watchers {
         recorder: &Arc<Recorder>,
     ) -> Result<Self> {
         let (goal, goals) = watch::channel(None);
-        let (mut tasks, mut all) = (JoinSet::new(), Vec::new());
+        let mut tasks = JoinSet::new();
+        let mut all = Vec::new();
         if setup.workload == Workload::Watch {
             for (process, (scope, group, watched)) in (FIRST_PROCESS..).zip(scopes(setup, servers))
             {
@@ -297,7 +298,8 @@ impl Watcher {
             next = timeout_at(until, watch.next()).await.ok();
         };
         self.position = watch.since().map(str::to_owned).or(self.position.take());
-        let (value, error) = (Value::Changes(changes), failed.as_ref().map(ToString::to_string));
+        let value = Value::Changes(changes);
+        let error = failed.as_ref().map(ToString::to_string);
         self.actor.recorder.record(Event { stage: Stage::Ok, value, error, ..event });
         if let Some(error) = failed {
             self.handle(&error);

@@ -117,7 +117,8 @@ impl BackupDownload {
             users,
         };
         let keys = header.groups.iter().map(|group| group.keys).sum();
-        let (groups, digest) = (groups.into(), Some(Checksum::default()));
+        let groups = groups.into();
+        let digest = Some(Checksum::default());
         Self { header: Some(header), groups, keys, digest, stopping, _permit: permit }
     }
 
@@ -229,7 +230,8 @@ fn after(restored: &RestoredBody, error: Error) -> Error {
 }
 
 pub(crate) async fn restore<K: Kv>(api: Arc<Api<K>>, call: ApiCall) -> Result<Response, Error> {
-    let (merge, deadline) = (call.query.merge()?, call.query.deadline);
+    let merge = call.query.merge()?;
+    let deadline = call.query.deadline;
     let _permit = acquire(&api.requests, 1)?;
     let max_value_bytes = api.options.max_value_bytes;
     // JSON may need six bytes for one byte of a text, as in `\u0000`.

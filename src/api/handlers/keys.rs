@@ -31,8 +31,11 @@ pub(crate) async fn list<K: Kv>(api: Arc<Api<K>>, call: ApiCall) -> Result<Respo
     if !(1..=SCAN_LIMIT_MAX).contains(&limit) {
         return Err(invalid("limit", format!("out of range; 1 to {SCAN_LIMIT_MAX}")));
     }
-    let (reverse, keys_only) = (query.flag("reverse")?, query.flag("keys_only")?);
-    let (prefix, start, end) = (query.bound("prefix")?, query.bound("start")?, query.bound("end")?);
+    let reverse = query.flag("reverse")?;
+    let keys_only = query.flag("keys_only")?;
+    let prefix = query.bound("prefix")?;
+    let start = query.bound("start")?;
+    let end = query.bound("end")?;
     let hash = query_hash(&(
         prefix,
         start,

@@ -48,7 +48,8 @@ struct KeyWriteRequest<'a, K> {
 
 impl<'a, K: Kv> KeyWriteRequest<'a, K> {
     fn of(api: &'a Api<K>, call: &ApiCall, needs: rights::Needs) -> Result<Self, Error> {
-        let (key, headers) = (call.query.key()?, call.request.headers());
+        let key = call.query.key()?;
+        let headers = call.request.headers();
         Ok(Self {
             kv: api.allow(|user| needs.on_key(user, &key))?,
             key,
@@ -93,7 +94,8 @@ fn written(at: &GroupIndex, body: &WriteBody) -> Response {
 }
 
 pub(crate) async fn put<K: Kv>(api: Arc<Api<K>>, call: ApiCall) -> Result<Response, Error> {
-    let (ttl_ms, kind) = (call.query.ttl_ms()?, value_kind(call.request.headers())?);
+    let ttl_ms = call.query.ttl_ms()?;
+    let kind = value_kind(call.request.headers())?;
     let target = KeyWriteRequest::of(&api, &call, rights::PUT)?;
     let max = api.options.max_value_bytes;
     let body = body::read(call.request.into_body(), max, &RECEIVED, target.deadline).await?;
@@ -126,8 +128,11 @@ pub(crate) async fn delete<K: Kv>(api: Arc<Api<K>>, call: ApiCall) -> Result<Res
 }
 
 pub(crate) async fn get<K: Kv>(api: Arc<Api<K>>, call: ApiCall) -> Result<Response, Error> {
-    let (query, headers) = (&call.query, call.request.headers());
-    let (key, raw, consistency) = (query.key()?, query.flag("raw")?, query.consistency()?);
+    let query = &call.query;
+    let headers = call.request.headers();
+    let key = query.key()?;
+    let raw = query.flag("raw")?;
+    let consistency = query.consistency()?;
     let known = if_none_match(headers)?;
     let needs = if query.has("top") { rights::TOP } else { rights::GET };
     let kv = api.allow(|user| needs.on_key(user, &key))?;
@@ -139,7 +144,7 @@ pub(crate) async fn get<K: Kv>(api: Arc<Api<K>>, call: ApiCall) -> Result<Respon
                 "not possible together with top",
             ));
         }
-        return top(&api, kv, (key, count), query.deadline).await;
+        return top(&api, kv, key, count, query.deadline).await;
     }
     let get = Get { key, consistency, at_least: min_indexes(headers)?, from };
     let _permit = acquire(&api.requests, 1)?;
@@ -168,7 +173,8 @@ pub(crate) async fn get<K: Kv>(api: Arc<Api<K>>, call: ApiCall) -> Result<Respon
 async fn top<K: Kv>(
     api: &Api<K>,
     kv: &K,
-    (key, count): (Key, u32),
+    key: Key,
+    count: u32,
     deadline: Deadline,
 ) -> Result<Response, Error> {
     if !(1..=SCAN_LIMIT_MAX).contains(&count) {

@@ -40,7 +40,9 @@ fn parse(query: &QueryParams) -> Result<MemberChange, Error> {
         let url = query.text(name).map(base_url).transpose();
         url.map_err(|error| invalid(name, error.to_string()))
     };
-    let (add, remove, lead) = (url("add")?, url("remove")?, url("lead")?);
+    let add = url("add")?;
+    let remove = url("remove")?;
+    let lead = url("lead")?;
     let force = query.flag("force")?;
     match (add, remove, lead, query.flag("finalize")?) {
         (None, None, None, true) => Ok(MemberChange::Finalize),

@@ -17,7 +17,8 @@ use crate::types::http::{CONTENT_METRICS, PATH_METRICS, Target, TargetLabels, Ta
 use crate::types::url::{node_of, path_of};
 
 pub(crate) async fn metrics<K: Kv>(api: Arc<Api<K>>, _: ApiCall) -> Result<Response, Error> {
-    let (kv, mut report) = (api.allow(|_any| Ok(()))?, MetricsReport::default());
+    let kv = api.allow(|_any| Ok(()))?;
+    let mut report = MetricsReport::default();
     report.gauge("sage_ready", "Whether requests can succeed", u64::from(kv.ready().ready));
     api.report(&mut report);
     api.options.server.report(&mut report);

@@ -30,7 +30,8 @@ pub(crate) fn index_body(role: &str, base: &str, status: &str) -> IndexBody {
 }
 
 pub(crate) async fn health(role: Arc<String>, _: ApiCall) -> Result<Response, Error> {
-    let (status, version) = ("ok".into(), program::version().into());
+    let status = "ok".into();
+    let version = program::version().into();
     Ok(json(StatusCode::OK, &HealthBody { status, role: role.to_string(), version }))
 }
 

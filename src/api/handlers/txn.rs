@@ -43,7 +43,8 @@ async fn parse<T: DeserializeOwned, K>(
     api: &Api<K>,
     ApiCall { query, request }: ApiCall,
 ) -> Result<OpsRequest<T>, Error> {
-    let (deadline, write_id) = (query.deadline, idempotency_key(request.headers())?);
+    let deadline = query.deadline;
+    let write_id = idempotency_key(request.headers())?;
     let permit = acquire(&api.requests, 1)?;
     let body = request.into_body();
     let read = body::read(body, TXN_BODY_BYTES_MAX, &RECEIVED, deadline).await?;
@@ -88,8 +89,8 @@ pub(crate) async fn batch<K: Kv>(api: Arc<Api<K>>, call: ApiCall) -> Result<Resp
     let parsed = parse::<BatchBody, K>(&api, call).await?;
     let ops = parsed.body.parse(api.options.max_value_bytes)?;
     let kv = api.allow(|user| rights::check_ops(user, &ops))?;
-    let (kinds, write_id) =
-        (OpKind::of(&ops), parsed.write_id.map(|write_id| write_id.for_parts_of(&ops)));
+    let kinds = OpKind::of(&ops);
+    let write_id = parsed.write_id.map(|write_id| write_id.for_parts_of(&ops));
     let writes = kinds.iter().any(|kind| *kind != OpKind::Read);
     let reply = ask(parsed.deadline, |deadline| kv.batch(ops, write_id, deadline)).await;
     let batched = reply.map_err(|error| settle(error, writes))?;

@@ -230,7 +230,8 @@ mod tests {
 
     #[test]
     fn every_code_of_the_code_is_in_the_document_and_no_other() {
-        let (one, others) = ([&op::GET_VALUE, &op::PUT_VALUE, &op::TOUCH, &op::INCR], [&op::TXN]);
+        let one = [&op::GET_VALUE, &op::PUT_VALUE, &op::TOUCH, &op::INCR];
+        let others = [&op::TXN];
         let more = [&op::WATCH, &op::CHANGE_MEMBERS, &op::RPC];
         let document = document(&[&one[..], &others, &more].concat(), "");
         let paths = document["paths"].as_object().into_iter().flat_map(|paths| paths.values());

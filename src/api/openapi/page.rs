@@ -23,7 +23,8 @@ pub(super) struct DocsPage {
 
 /// The same for all servers of a process.
 pub(super) static PAGE: LazyLock<DocsPage> = LazyLock::new(|| {
-    let (style, library) = (file("swagger-ui.css"), file("swagger-ui-bundle.js"));
+    let style = file("swagger-ui.css");
+    let library = file("swagger-ui-bundle.js");
     let hash = |text: &str| sha256_base64(text.as_bytes());
     let policy = format!(
         "default-src 'none'; script-src 'sha256-{}' 'sha256-{}'; style-src 'sha256-{}'; \

@@ -27,7 +27,8 @@ static QUERY: LazyLock<Json> = LazyLock::new(|| {
     // By default, an array is a parameter that is repeated.
     let several =
         |one: &Json| json!({"type": "array", "items": one, "maxItems": WATCH_FILTERS_MAX});
-    let (timeout, timeout_max) = (REQUEST_TIMEOUT_DEFAULT.as_secs(), REQUEST_TIMEOUT_MAX.as_secs());
+    let timeout = REQUEST_TIMEOUT_DEFAULT.as_secs();
+    let timeout_max = REQUEST_TIMEOUT_MAX.as_secs();
     let ttl = format!("How long the value lasts, at most {}d", TTL_MAX.as_secs() / (24 * 60 * 60));
     json!({
         "key": [key, format!("The key: 1 to {KEY_BYTES_MAX} bytes of UTF-8.")],
@@ -107,7 +108,8 @@ static REQUEST_HEADERS: LazyLock<Json> = LazyLock::new(|| {
 
 /// The schema and the description of each response header.
 static RESPONSE_HEADERS: LazyLock<Json> = LazyLock::new(|| {
-    let (string, number) = (json!({"type": "string"}), json!({"type": "integer", "minimum": 0}));
+    let string = json!({"type": "string"});
+    let number = json!({"type": "integer", "minimum": 0});
     json!({
         "ETag": [text(r#""[0-9]+""#), "The version of the key."],
         "X-Sage-Index": [text(POSITIONS), "`<shard>:<index>` of the state that was read or written."],

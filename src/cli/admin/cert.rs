@@ -66,7 +66,8 @@ impl CertArgs {
     pub(crate) fn run(self) -> anyhow::Result<ExitCode> {
         let CertCommand::New(NewArgs { dir, hosts, also }) = self.command;
         fs::create_dir_all(&dir).with_context(|| dir.display().to_string())?;
-        let (cert, key) = (dir.join("ca.pem"), dir.join("ca.key"));
+        let cert = dir.join("ca.pem");
+        let key = dir.join("ca.key");
         let authority = if key.exists() {
             let text = fs::read_to_string(&key).with_context(|| key.display().to_string())?;
             KeyPair::from_pem(&text).with_context(|| key.display().to_string())?

@@ -53,7 +53,8 @@ fn show(report: &CheckReport) -> String {
         ("vote", or_dash(vote)),
     ];
     rows.extend(report.snapshots.iter().map(|snapshot| {
-        let (keys, bytes) = (snapshot.keys, show_bytes(snapshot.bytes));
+        let keys = snapshot.keys;
+        let bytes = show_bytes(snapshot.bytes);
         let state = if snapshot.ok {
             format!("up to {}, {keys} keys, {bytes}", show_id(snapshot.last))
         } else {

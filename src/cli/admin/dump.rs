@@ -172,11 +172,14 @@ fn show_part(part: &SnapshotElement<'_>) -> String {
         SnapshotElement::Header(head) => {
             let last = head.last.map_or_else(|| "nothing".into(), |last| format!("entry {last}"));
             let name = head.group.as_ref().map_or("no shard", |(_, name)| name);
-            let (keys, bytes) = (head.keys, show_bytes(head.bytes));
+            let keys = head.keys;
+            let bytes = show_bytes(head.bytes);
             format!("{name} up to {last}: {keys} keys, {bytes}")
         }
         SnapshotElement::Chunk(key, Chunk::Put(item)) => {
-            let (version, ts, value) = (item.version, item.ts, short(&item.value));
+            let version = item.version;
+            let ts = item.ts;
+            let value = short(&item.value);
             format!("{key:?}  version {version}, at {ts}, {value}")
         }
         SnapshotElement::Chunk(key, chunk) => format!("{key:?}  {}", short(chunk)),

@@ -130,7 +130,8 @@ struct FinalizeArgs {
 impl ClusterArgs {
     pub(crate) async fn run(self) -> anyhow::Result<ExitCode> {
         let ClusterCommand::Finalize(FinalizeArgs { remote }) = self.command;
-        let (client, format) = (remote.client()?, remote.form.output);
+        let client = remote.client()?;
+        let format = remote.form.output;
         let cluster = client.cluster().await?;
         let replicas = || cluster.groups.iter().flat_map(|group| &group.replicas);
         let newest = replicas().map(|replica| replica.protocol).max().unwrap_or_default();
@@ -162,14 +163,16 @@ impl MemberArgs {
                 (MemberChange::Voters { add: None, remove: Some(url(&old)?), force }, change)
             }
             MemberCommand::Replace(ReplaceArgs { old, new, change }) => {
-                let (add, remove) = (Some(url(&new)?), Some(url(&old)?));
+                let add = Some(url(&new)?);
+                let remove = Some(url(&old)?);
                 (MemberChange::Voters { add, remove, force: false }, change)
             }
             MemberCommand::Lead(LeadArgs { leader, change }) => {
                 (MemberChange::Lead(url(&leader)?), change)
             }
         };
-        let (client, format) = (args.remote.client()?, args.remote.form.output);
+        let client = args.remote.client()?;
+        let format = args.remote.form.output;
         let mut members = client.members().await?;
         members.retain(|member| args.group.as_ref().is_none_or(|group| member.group == *group));
         let unknown = change.member().filter(|old| !is_member(&members, old));
@@ -249,7 +252,8 @@ async fn complete(
     group: Option<&str>,
     remote: &RemoteArgs,
 ) -> anyhow::Result<ChangeBody> {
-    let (mut shown, mut heard) = (String::new(), Instant::now());
+    let mut shown = String::new();
+    let mut heard = Instant::now();
     loop {
         let response = client.change_members(change, group).await;
         let is_late = heard.elapsed() > remote.timeout();
@@ -308,7 +312,8 @@ fn row(member: &MemberBody) -> Vec<String> {
         (None, None) => "-".into(),
     };
     let lag = or_dash(member.lag_ms.map(|lag_ms| format!("{lag_ms} ms")));
-    let (zone, version) = (or_dash(member.zone.as_ref()), or_dash(member.version.as_ref()));
+    let zone = or_dash(member.zone.as_ref());
+    let version = or_dash(member.version.as_ref());
     vec![member.group.clone(), member.url.clone(), state, lag, zone, version]
 }
 

@@ -104,7 +104,8 @@ impl RingArgs {
     pub(crate) async fn run(self) -> anyhow::Result<ExitCode> {
         let (change, remote) = match self.command {
             RingCommand::Status(RingStatusArgs { watch: watches, remote }) => {
-                let (client, format) = (remote.client()?, remote.form.output);
+                let client = remote.client()?;
+                let format = remote.form.output;
                 let state = || async { format.render(&client.ring().await?, show) };
                 if watches {
                     return watch(format, state).await;
@@ -126,7 +127,8 @@ impl RingArgs {
             ),
             RingCommand::UseSlots(RingUseSlotsArgs { remote }) => (RingChange::UseSlots, remote),
         };
-        let (client, format) = (remote.client()?, remote.form.output);
+        let client = remote.client()?;
+        let format = remote.form.output;
         if let RingChange::Remove(name) = &change
             && !client.ring().await?.groups.iter().any(|group| group.name == *name)
         {
@@ -151,11 +153,14 @@ async fn complete(
     change: &RingChange,
     remote: &RemoteArgs,
 ) -> anyhow::Result<RingBody> {
-    let (begun, mut heard) = (Instant::now(), Instant::now());
+    let begun = Instant::now();
+    let mut heard = Instant::now();
     // Requested only once: other operators may request another change meanwhile.
     let first = client.change_ring(change).await?;
-    let (epoch, all) = (first.epoch, left(&first));
-    let (mut least, mut shown) = (1.0, String::new());
+    let epoch = first.epoch;
+    let all = left(&first);
+    let mut least = 1.0;
+    let mut shown = String::new();
     let mut ring = Ok::<_, ClientError>(first);
     loop {
         let progress = match ring {

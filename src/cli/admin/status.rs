@@ -37,7 +37,6 @@ const COLUMNS: [&str; 9] =
 Example: keep an eye on the cluster, and ask one replica
   sage status --watch
   sage status --url http://127.0.0.1:4101 -o json")]
-#[expect(clippy::struct_excessive_bools, reason = "independent flags")]
 pub(crate) struct StatusArgs {
     /// Show the state again every second, until Ctrl-C
     #[arg(long, short)]
@@ -282,7 +281,8 @@ impl RouteArgs {
         let route = self.remote.client()?.route(&self.key).await?;
         self.remote.form.output.print(&route, |route| {
             let RouteBody { shard, url, replicas, hash, epoch, .. } = route;
-            let (replicas, epoch) = (replicas.join(" "), epoch.to_string());
+            let replicas = replicas.join(" ");
+            let epoch = epoch.to_string();
             let rows = [
                 ("shard", shard),
                 ("url", url),

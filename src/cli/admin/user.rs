@@ -78,7 +78,6 @@ struct StoreArgs {
 
 /// Add a user, and print the token
 #[derive(Args, Debug)]
-#[expect(clippy::struct_excessive_bools, reason = "flags")]
 struct UserAddArgs {
     /// The name
     name: String,

@@ -159,7 +159,8 @@ fn is_lost(error: &anyhow::Error) -> bool {
 async fn save_once(client: &Client, file: &Path, prefix: &str) -> anyhow::Result<Saved> {
     let mut backup = client.backup(prefix).await?;
     let mut output = BackupOutput::create(file)?;
-    let (mut checker, mut progress) = (Checker::default(), ProgressPrinter::new());
+    let mut checker = Checker::default();
+    let mut progress = ProgressPrinter::new();
     let mut unread = BytesMut::new();
     while let Some(chunk) = backup.next().await? {
         unread.extend_from_slice(&chunk);
@@ -195,7 +196,8 @@ impl VerifyArgs {
             since: String,
             header: BackupHeader,
         }
-        let (input, named) = (BackupInput::new(&self.file), || self.file.display().to_string());
+        let input = BackupInput::new(&self.file);
+        let named = || self.file.display().to_string();
         if !is_pipe(&self.file) && input.is_rdb().with_context(named)? {
             let mut keys = 0_u64;
             let count = |_: &_, _| {
@@ -225,8 +227,9 @@ impl VerifyArgs {
 /// Reads and checks a whole file.
 pub(super) fn verify(input: &BackupInput) -> anyhow::Result<BackupSummary> {
     let verify = || {
-        let (mut lines, mut progress, mut expiring) =
-            (Lines::open(input)?, ProgressPrinter::new(), 0);
+        let mut lines = Lines::open(input)?;
+        let mut progress = ProgressPrinter::new();
+        let mut expiring = 0;
         let mut keys = 0;
         while let Some((line, _)) = lines.next()? {
             progress.bytes += line.len() as u64;

@@ -260,7 +260,8 @@ impl BackupInput {
         mut progress: impl FnMut(u64),
     ) -> anyhow::Result<Self> {
         let mut copy = BufWriter::new(tempfile::tempfile()?);
-        let (format, ts) = (BACKUP_FORMAT.to_owned(), SystemClock.now_ms());
+        let format = BACKUP_FORMAT.to_owned();
+        let ts = SystemClock.now_ms();
         let header = BackupHeader {
             format,
             cluster: None,

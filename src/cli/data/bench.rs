@@ -43,7 +43,6 @@ below the highest throughput.
 
 ycsb-a is 50 % reads and 50 % updates, ycsb-b 95 % and 5 %, ycsb-c 100 % reads. Each key is --prefix \
 and ten digits.")]
-#[expect(clippy::struct_excessive_bools, reason = "two independent flags")]
 pub(crate) struct BenchArgs {
     /// The workloads to run, one after the other: put, get, ycsb-a, ycsb-b, ycsb-c
     #[arg(long, value_name = "NAME,NAME", value_delimiter = ',', default_value = "put,get")]
@@ -107,8 +106,10 @@ struct BenchReport {
 
 impl BenchArgs {
     pub(crate) async fn run(self) -> anyhow::Result<ExitCode> {
-        let (urls, settings) = (self.remote.urls()?, self.settings()?);
-        let (mut format, mut file) = (self.remote.form.output, None);
+        let urls = self.remote.urls()?;
+        let settings = self.settings()?;
+        let mut format = self.remote.form.output;
+        let mut file = None;
         match &self.json {
             Some(path) if path == Path::new("-") => format = Format::Json,
             // Created now, so that an invalid path fails before the measurement.
@@ -123,7 +124,8 @@ impl BenchArgs {
         let runs = self.measure(&urls, &settings, &stop).await;
         // Also if the run failed.
         let deleted = if self.cleanup { self.delete_keys(&settings).await } else { Ok(()) };
-        let (version, consistency) = (env!("CARGO_PKG_VERSION"), self.read.consistency.name());
+        let version = env!("CARGO_PKG_VERSION");
+        let consistency = self.read.consistency.name();
         let report = BenchReport { version, urls, consistency, settings, runs: runs? };
         if let Some(mut file) = file {
             serde_json::to_writer(&file, &report)?;
@@ -204,7 +206,8 @@ impl BenchArgs {
             let progress = Arc::new(LiveCounters::default());
             let mut last = (Duration::ZERO, 0);
             let line = |elapsed: Duration| {
-                let (ops, errors) = (progress.ops(), progress.errors());
+                let ops = progress.ops();
+                let errors = progress.errors();
                 let ms = elapsed.saturating_sub(last.0).as_millis().max(1);
                 let rate = u128::from(ops - last.1) * 1000 / ms;
                 last = (elapsed, ops);
@@ -228,7 +231,8 @@ async fn with_progress<T>(
     mut line: impl FnMut(Duration) -> String,
     work: impl Future<Output = T>,
 ) -> T {
-    let (start, interval) = (Instant::now(), progress_interval());
+    let start = Instant::now();
+    let interval = progress_interval();
     let mut ticks = interval_at(start + interval, interval);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
     let mut work = std::pin::pin!(work);

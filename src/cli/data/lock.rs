@@ -212,7 +212,8 @@ impl LockArgs {
             let taken = match client.put_with(&self.name, Value::text(own), absent).await {
                 Ok(written) => {
                     // An earlier attempt may have put the lock, and it may have expired since.
-                    let (version, expires) = (written.version, Instant::now() + self.ttl);
+                    let version = written.version;
+                    let expires = Instant::now() + self.ttl;
                     let own = self.write(Condition::Version(vec![version]));
                     let touched = client.touch(&self.name, Some(self.ttl), &own).await;
                     touched.map(|_| LockAttempt::Taken(version, expires))

@@ -31,7 +31,6 @@ use crate::tls;
 Example: migrate, and then check the result
   sage migrate redis://old:6379
   sage migrate redis://old:6379 --compare")]
-#[expect(clippy::struct_excessive_bools, reason = "two flags")]
 pub(crate) struct MigrateArgs {
     /// `redis://USER:PASSWORD@HOST:PORT`, or `rediss://` for TLS. Any node of a Redis Cluster.
     /// `SAGE_SOURCE_PASSWORD` can have the password, so that others don't see it
@@ -110,7 +109,9 @@ impl MigrateArgs {
 
 /// Shows each new kind of status at once, and its figures from time to time.
 fn reporter() -> impl FnMut(Status) {
-    let (mut last, mut shown, mut begun) = (None, Instant::now(), Instant::now());
+    let mut last = None;
+    let mut shown = Instant::now();
+    let mut begun = Instant::now();
     move |status| {
         if last.replace(discriminant(&status)) != Some(discriminant(&status)) {
             begun = Instant::now();

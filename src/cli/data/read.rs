@@ -93,7 +93,6 @@ Example: all keys with a prefix, the last ten keys, and a range of keys for a sc
   sage scan user:
   sage scan --reverse --limit 10 --keys-only
   sage scan --start user:100 --end user:200 -o json")]
-#[expect(clippy::struct_excessive_bools, reason = "two independent flags")]
 pub(crate) struct ScanKeysArgs {
     #[command(flatten)]
     prefix: PrefixArgs,
@@ -131,7 +130,8 @@ impl ScanKeysArgs {
             consistency: self.read.consistency,
             ..ScanOptions::default()
         };
-        let (mut exit, mut cursor) = (ExitCode::FAILURE, None);
+        let mut exit = ExitCode::FAILURE;
+        let mut cursor = None;
         while left > 0 {
             options.limit = u32::try_from(left).unwrap_or(u32::MAX).min(SCAN_LIMIT_MAX);
             let page = client.scan(&options, cursor.as_deref()).await?;

@@ -55,7 +55,6 @@ Example: fill an empty cluster, also from a compressed file; and write what anot
   zstdcat monday.zst | sage restore -
   sage restore dump.rdb
   echo '{\"key\":\"user:1\",\"value\":{\"name\":\"Ann\"}}' | sage restore - --merge file")]
-#[expect(clippy::struct_excessive_bools, reason = "independent flags")]
 pub(crate) struct RestoreArgs {
     /// An archive (`s3://bucket/prefix` or a directory), a file, or - for stdin
     #[arg(value_name = "SOURCE")]
@@ -201,8 +200,8 @@ impl RestoreArgs {
         // The file is verified first, so that nothing is written if it is corrupt.
         let mut input = BackupInput::repeatable(&self.file).with_context(named)?;
         if input.is_rdb().with_context(named)? {
-            let (limit, mut progress) =
-                (self.remote.target()?.value_bytes_max().await?, ProgressPrinter::new());
+            let limit = self.remote.target()?.value_bytes_max().await?;
+            let mut progress = ProgressPrinter::new();
             let converted = input.convert(limit, |keys| progress.show(keys, None));
             end_progress();
             input = converted.with_context(named)?;
@@ -282,8 +281,10 @@ async fn write_all(
     content: &BackupSummary,
     restored: &mut RestoredBody,
 ) -> anyhow::Result<()> {
-    let (mut chunks, mut progress) = (RestoreChunks::open(input)?, ProgressPrinter::new());
-    let (mut running, mut next) = (FuturesUnordered::new(), chunks.next()?);
+    let mut chunks = RestoreChunks::open(input)?;
+    let mut progress = ProgressPrinter::new();
+    let mut running = FuturesUnordered::new();
+    let mut next = chunks.next()?;
     loop {
         let in_flight = |chunk: &RestoreChunk| if chunk.must_wait { 1 } else { RESTORES_IN_FLIGHT };
         if let Some(RestoreChunk { lines, .. }) =
@@ -329,7 +330,8 @@ async fn write_all(
 
 /// Sends lines, with retries, until the cluster has accepted them.
 async fn send(client: &Client, lines: Bytes, merge: Merge) -> Result<RestoredBody, ClientError> {
-    let (begun, mut pause) = (Instant::now(), Duration::from_millis(100));
+    let begun = Instant::now();
+    let mut pause = Duration::from_millis(100);
     loop {
         match client.restore(lines.clone(), merge).await {
             Err(error)

@@ -100,7 +100,6 @@ Example: text, JSON, a file, and a value that no other client has changed since 
   sage put greeting hi --if-version 17
   sage put session:7 open --ttl 30m
   sage put order:7 paid --idempotency-key 8e03978e")]
-#[expect(clippy::struct_excessive_bools, reason = "flags that exclude each other")]
 pub(crate) struct PutArgs {
     /// The key
     key: String,
@@ -267,7 +266,6 @@ Example: a key, a key that still has version 17, all keys with a prefix, and eve
   sage del greeting --if-version 17
   sage del --prefix user:
   sage del --all")]
-#[expect(clippy::struct_excessive_bools, reason = "--yes belongs to --all")]
 pub(crate) struct DelArgs {
     /// The key
     #[arg(required_unless_present_any = ["prefix", "all"])]

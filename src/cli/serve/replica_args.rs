@@ -19,7 +19,6 @@ const ELECTION_TIMEOUT_MAX: Duration = Duration::from_secs(60);
 /// The smallest `--snapshot-log-size`, in bytes.
 const SNAPSHOT_LOG_BYTES_MIN: u64 = 64 * 1024;
 
-#[expect(clippy::struct_excessive_bools, reason = "independent flags")]
 #[derive(Args, Debug)]
 pub(crate) struct ReplicaArgs {
     /// The data directory. It is created if it does not exist
@@ -124,7 +123,8 @@ impl ReplicaArgs {
     }
 
     fn check_times(&self) -> anyhow::Result<()> {
-        let (min, max) = (self.election_timeout_min, self.election_timeout_max);
+        let min = self.election_timeout_min;
+        let max = self.election_timeout_max;
         ensure!(self.heartbeat >= HEARTBEAT_MIN, "--heartbeat must be at least {HEARTBEAT_MIN:?}");
         ensure!(
             min >= self.heartbeat.saturating_mul(3),

@@ -29,7 +29,8 @@ impl OldTxnsTasks {
         self.0.retain(|_, task| !task.is_finished());
         for (txn, (groups, committed_by)) in old_txns(active, reports) {
             self.0.entry(txn).or_insert_with(|| {
-                let (dispatcher, deciding) = (Arc::clone(dispatcher), active.group(txn.decides));
+                let dispatcher = Arc::clone(dispatcher);
+                let deciding = active.group(txn.decides);
                 let deciding = deciding.cloned();
                 AbortOnDropHandle::new(tokio::spawn(async move {
                     match &deciding {

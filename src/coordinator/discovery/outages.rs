@@ -16,7 +16,8 @@ impl Outages {
         self.0.retain(|group, _| active.group(*group).is_some());
         for view in &active.groups {
             let outage = self.0.entry(view.id).or_default();
-            let (group, now) = (&*view.name, Instant::now().into_std());
+            let group = &*view.name;
+            let now = Instant::now().into_std();
             match outage.observe(now, view.leader().is_some(), &view.unreachable()) {
                 Some(Notice::Lost { lasts, unreachable }) => {
                     tracing::warn!(group, ?lasts, unreachable, "the shard has no leader");

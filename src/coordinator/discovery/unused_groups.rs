@@ -45,7 +45,8 @@ impl UnusedGroups {
             if group.cluster().is_none() && group.members.iter().any(has_our_url) {
                 continue;
             }
-            let (name, is_new) = (group.label(), self.logged.insert(id));
+            let name = group.label();
+            let is_new = self.logged.insert(id);
             if group.cluster() == Some(ring.cluster) {
                 if is_new {
                     tracing::info!(group = name, %id, "the shard has left the ring");

@@ -177,7 +177,8 @@ async fn update_partitioner<P: Peers>(
 pub(crate) async fn join<P: Peers>(dispatcher: Arc<Dispatcher<P>>, mut urls: Vec<String>) {
     let mut log = Waiting::since(host::now());
     while !urls.is_empty() {
-        let (mut left, mut ready) = (Vec::new(), Vec::new());
+        let mut left = Vec::new();
+        let mut ready = Vec::new();
         for url in urls {
             let deadline = Deadline::after(REQUEST_TIMEOUT_DEFAULT);
             match dispatcher.identify(&url, deadline).await {
@@ -190,8 +191,8 @@ pub(crate) async fn join<P: Peers>(dispatcher: Arc<Dispatcher<P>>, mut urls: Vec
         }
         if !ready.is_empty() {
             // All at once, so that keys move only once.
-            let (add, deadline) =
-                (RingChange::Add(ready), Deadline::after(REQUEST_TIMEOUT_DEFAULT));
+            let add = RingChange::Add(ready);
+            let deadline = Deadline::after(REQUEST_TIMEOUT_DEFAULT);
             if let Err(error) = change(&dispatcher, &add, deadline).await
                 && log.admit(host::now(), &error.to_string())
             {
@@ -291,7 +292,8 @@ fn body(topology: &Topology, reports: &Reports, full: &[String]) -> RingBody {
             total: u64::try_from(total).unwrap_or(u64::MAX).max(incoming.keys),
         })
     });
-    let (groups, moves): (Vec<RingGroup>, Vec<RingMove>) = (groups.collect(), moves.collect());
+    let groups: Vec<RingGroup> = groups.collect();
+    let moves: Vec<RingMove> = moves.collect();
     let silent: Vec<&str> =
         groups.iter().filter(|group| group.keys.is_none()).map(|group| &*group.name).collect();
     let silent = (!silent.is_empty()).then(|| format!("{} to respond", silent.join(", ")));
@@ -333,14 +335,16 @@ mod tests {
     const EVERYTHING: HashRange = HashRange { after: Token(0), upto: Token(0) };
 
     fn ring(cluster: u64) -> Topology {
-        let (cluster, home) = (ClusterId(cluster), GroupId(1));
+        let cluster = ClusterId(cluster);
+        let home = GroupId(1);
         let groups = vec![Group { id: home, name: "red".into(), urls: Vec::new(), leaving: false }];
         Topology { cluster, epoch: 1, partitioner: Partitioner::Sha256 { vnodes: 1 }, home, groups }
     }
 
     /// A group with a key that is not in the ring.
     fn outsider(claim: Option<Claim>) -> Identity {
-        let (group, name) = (Some(GroupId(2)), Some("blue".into()));
+        let group = Some(GroupId(2));
+        let name = Some("blue".into());
         let leader = Some(Member::default());
         Identity { group, name, leader, claim: claim.map(Arc::new), keys: 1, ..Identity::default() }
     }
@@ -361,7 +365,9 @@ mod tests {
 
     #[test]
     fn the_size_of_a_move_is_known_after_the_source_has_handed_everything_over() {
-        let (source, target, started) = (GroupId(1), GroupId(2), 5);
+        let source = GroupId(1);
+        let target = GroupId(2);
+        let started = 5;
         let ranges = Ranges(vec![EVERYTHING]);
         let incoming =
             Incoming { source, started, ranges: ranges.clone(), parts: 1, keys: 37, ahead_ms: 0 };

@@ -81,7 +81,8 @@ fn body(
     share: f64,
     answers: Vec<Result<ReplicaStatus, Unreachable>>,
 ) -> GroupBody {
-    let (mut replicas, mut unreachable) = (Vec::new(), Vec::new());
+    let mut replicas = Vec::new();
+    let mut unreachable = Vec::new();
     for answer in answers {
         match answer {
             Ok(status) => replicas.push(status),

@@ -78,12 +78,15 @@ fn voters(group: &GroupBody) -> BTreeSet<&str> {
 
 /// Voters that can't serve.
 fn redundancy(group: &GroupBody) -> Option<Finding> {
-    let (name, voters) = (&group.name, voters(group));
+    let name = &group.name;
+    let voters = voters(group);
     let missing = group.unreachable.iter().filter(|member| voters.contains(&*member.url));
     let count = |reason: &str| missing.clone().filter(|it| it.reason.contains(reason)).count();
-    let (replaced, corrupt) = (count(DISK_REPLACED), count(DATA_CORRUPT));
+    let replaced = count(DISK_REPLACED);
+    let corrupt = count(DATA_CORRUPT);
     let missing: Vec<String> = missing.map(show_missing).collect();
-    let (all, down) = (voters.len(), missing.len());
+    let all = voters.len();
+    let down = missing.len();
     let who = match (down, all) {
         (0, _) => return None,
         (1, 1) => "its only replica can't serve".to_owned(),
@@ -148,7 +151,8 @@ fn show_missing(member: &Unreachable) -> String {
 
 /// A group without a leader whose majority responds.
 fn leadership(group: &GroupBody) -> Option<Finding> {
-    let (all, up) = (voters(group).len(), group.replicas.len());
+    let all = voters(group).len();
+    let up = group.replicas.len();
     (group.leader.is_none() && up > all / 2).then(|| {
         (
             Severity::Critical,
@@ -162,7 +166,8 @@ fn leadership(group: &GroupBody) -> Option<Finding> {
 
 /// A group that survives fewer failures than one with `most` replicas.
 fn fewer_replicas(group: &GroupBody, most: usize) -> Option<Finding> {
-    let (name, all) = (&group.name, voters(group).len());
+    let name = &group.name;
+    let all = voters(group).len();
     let spare = |voters: usize| voters.saturating_sub(1) / 2;
     let replicas = if all == 1 { "1 replica" } else { &format!("{all} replicas") };
     (spare(all) < spare(most)).then(|| {

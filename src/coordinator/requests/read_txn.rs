@@ -111,7 +111,8 @@ fn answer(
     keys: impl Iterator<Item = Key>,
     round: Vec<ReadAll>,
 ) -> Result<Written, Error> {
-    let (mut positions, mut now) = (Vec::new(), 0);
+    let mut positions = Vec::new();
+    let mut now = 0;
     let items = round.into_iter().flat_map(|read| {
         positions.push(read.at);
         now = read.now.max(now);

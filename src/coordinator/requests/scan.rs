@@ -64,7 +64,10 @@ fn share(want: Want, groups: usize) -> Want {
 fn merge(parts: Vec<GroupScan>, want: Want) -> Result<Scanned, Error> {
     let oldest = |oldest: u64, part: &GroupScan| Some(oldest.max(part.lag_ms?));
     let lag_ms = parts.iter().try_fold(0, oldest);
-    let (mut at, mut pages, mut count, mut sample) = (Vec::new(), Vec::new(), 0, (None, 0));
+    let mut at = Vec::new();
+    let mut pages = Vec::new();
+    let mut count = 0;
+    let mut sample = (None, 0);
     let mut statistics = Vec::new();
     for part in parts {
         at.push(part.at);
@@ -167,7 +170,8 @@ mod tests {
             if reverse {
                 expected.reverse();
             }
-            let (mut seen, mut span) = (Vec::new(), Span::default());
+            let mut seen = Vec::new();
+            let mut span = Span::default();
             // Without slack, so that shares run out.
             let even = limit.div_ceil(u32::try_from(groups).expect("few"));
             let want = Want::Page { limit: even, bytes, reverse, keys_only: true };

@@ -92,7 +92,8 @@ async fn execute<P: Peers>(
     };
     let numbered =
         outcomes.into_iter().flat_map(|(numbers, it)| numbers.into_iter().zip(it.results));
-    let (mut results, mut bytes) = (Vec::new(), 0);
+    let mut results = Vec::new();
+    let mut bytes = 0;
     for (number, result) in numbered.collect::<BTreeMap<_, _>>() {
         bytes += result.item().map_or(0, |item| item.value.data.len());
         if bytes > TXN_READ_BYTES_MAX {
@@ -127,7 +128,8 @@ async fn scatter<P: Peers, T: Clone>(
         (*group, GroupStep { work: Work::Txn(to_txn(entries.clone())), ..GroupStep::default() })
     });
     let mut results = transaction.step(steps.collect()).await?;
-    let (mut outcomes, mut failures) = (Vec::new(), BTreeMap::new());
+    let mut outcomes = Vec::new();
+    let mut failures = BTreeMap::new();
     for (group, (numbers, _)) in groups {
         match results.remove(&group) {
             Some(WorkResult::Txn(Ok(outcome))) => outcomes.push((numbers, outcome)),

@@ -85,7 +85,8 @@ impl<'a, P: Peers> TxnRetries<'a, P> {
 
     /// Starts an attempt. It sends nothing before its first step.
     pub(super) async fn begin(&self) -> Result<TxnAttempt<P>, Error> {
-        let (dispatcher, deadline) = (self.dispatcher, self.deadline);
+        let dispatcher = self.dispatcher;
+        let deadline = self.deadline;
         let mut ring = dispatcher.ring.active_by(deadline).await?;
         loop {
             let mut first: BTreeMap<GroupId, BTreeSet<Key>> = BTreeMap::new();
@@ -193,7 +194,8 @@ impl<P: Peers> TxnAttempt<P> {
         &mut self,
         mut steps: BTreeMap<GroupId, GroupStep>,
     ) -> Result<BTreeMap<GroupId, WorkResult>, TxnStop> {
-        let (mut results, is_first) = (BTreeMap::new(), self.subtxns.is_empty());
+        let mut results = BTreeMap::new();
+        let is_first = self.subtxns.is_empty();
         for (group, mut lock) in mem::take(&mut self.declared).into_iter().rev() {
             steps.entry(group).or_default().lock.append(&mut lock);
             if is_first && let Some(step) = steps.remove(&group) {
@@ -220,7 +222,10 @@ impl<P: Peers> TxnAttempt<P> {
         waits: bool,
     ) -> Arc<TxnOperation> {
         let subtxn = *self.subtxns.entry(group).or_default();
-        let (txn, ts, key, timeout_ms) = (self.id, self.ts, self.key.clone(), self.timeout_ms);
+        let txn = self.id;
+        let ts = self.ts;
+        let key = self.key.clone();
+        let timeout_ms = self.timeout_ms;
         Arc::new(TxnOperation {
             txn,
             subtxn,
@@ -268,7 +273,8 @@ impl<P: Peers> TxnAttempt<P> {
 
     /// Unlocks all keys in the background. That needs no decision, because `Decide` was not sent.
     pub(super) fn abort(self, stop: TxnStop) -> TxnStop {
-        let (groups, Self { dispatcher, id, .. }) = (self.groups(|_| true), self);
+        let groups = self.groups(|_| true);
+        let Self { dispatcher, id, .. } = self;
         tokio::spawn(async move { abort(&dispatcher, id, &groups).await });
         stop
     }
@@ -343,11 +349,13 @@ impl<P: Peers> TxnAttempt<P> {
         }
         // With an idempotency key, this may be the reply to an earlier attempt.
         let committed_by = reply.as_ref().ok().filter(|_| self.key.is_none()).map(|it| it.at.index);
-        let (dispatcher, deciding, txn) =
-            (Arc::clone(&self.dispatcher), Arc::clone(&self.deciding), self.id);
+        let dispatcher = Arc::clone(&self.dispatcher);
+        let deciding = Arc::clone(&self.deciding);
+        let txn = self.id;
         if reply.is_err() {
             // The deciding group may still have the subtransaction. It has prepared nothing.
-            let (dispatcher, deciding) = (Arc::clone(&dispatcher), [Arc::clone(&deciding)]);
+            let dispatcher = Arc::clone(&dispatcher);
+            let deciding = [Arc::clone(&deciding)];
             tokio::spawn(async move { abort(&dispatcher, txn, &deciding).await });
         }
         if !prepared.is_empty() {

@@ -110,6 +110,7 @@ async fn propose<P: Peers>(
     group: &GroupView,
     action: Action,
 ) -> Result<(Index, Outcome), Error> {
-    let (kind, deadline) = (RequestKind::IdempotentWrite, Deadline::after(END_TIMEOUT));
+    let kind = RequestKind::IdempotentWrite;
+    let deadline = Deadline::after(END_TIMEOUT);
     dispatcher.propose(group, kind, &|| action.clone(), deadline).await
 }

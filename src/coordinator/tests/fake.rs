@@ -67,7 +67,9 @@ impl Net {
             Replica { member, behavior: Behavior::Normal, asked: 0 }
         };
         let group = |id: u64| {
-            let (group, name, mut state) = (GroupId(id), format!("shard-{id}"), State::default());
+            let group = GroupId(id);
+            let name = format!("shard-{id}");
+            let mut state = State::default();
             propose(&mut state, Action::CreateGroup { group, name: name.clone() });
             let replicas = (1..=replicas).map(|number| replica(id, number)).collect();
             Group { id: group, name, replicas, leader: Some(0), state }
@@ -226,7 +228,8 @@ impl Group {
 
     fn count(&self, span: &Span) -> GroupScan {
         let found = Found::Count(self.state.span(span).count() as u64);
-        let (at, owner_since) = (self.at(self.state.next_index() - 1), self.state.owner_since());
+        let at = self.at(self.state.next_index() - 1);
+        let owner_since = self.state.owner_since();
         GroupScan { at, owner_since, lag_ms: Some(0), found }
     }
 
@@ -237,7 +240,8 @@ impl Group {
                 (_, Outcome::NoSession) => return Err(Error::NoSession),
                 (_, other) => panic!("unexpected outcome {other:?}"),
             };
-        let (at, acks) = (self.at(index), Acks::default());
+        let at = self.at(index);
+        let acks = Acks::default();
         let output = result.map_err(|why| why.at(at.clone()))?;
         Ok(KvReply::Written(Written { at, ts, output, acks }))
     }

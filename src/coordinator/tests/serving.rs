@@ -338,7 +338,8 @@ async fn a_scan_never_mixes_two_rings() {
         let both = union(&moved, &own(1 - from, Vec::new()));
         own(1 - from, both);
     };
-    let (span, consistency) = (Span::default(), Consistency::Linearizable);
+    let span = Span::default();
+    let consistency = Consistency::Linearizable;
     let count = Scan { span, want: Want::Count, consistency };
     let (counted, ()) = tokio::join!(coordinator.scan(count, timeout(3000)), later);
     assert_eq!(counted.expect("one ring").found, Found::Count(1));

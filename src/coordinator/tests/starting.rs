@@ -70,7 +70,8 @@ async fn a_ring_is_served_while_its_home_group_is_down() {
     })
     .await;
     put(&coordinator, &key_of(&coordinator, "shard-2"), 1000).await.expect("served");
-    let (span, consistency) = (Span::default(), Consistency::Linearizable);
+    let span = Span::default();
+    let consistency = Consistency::Linearizable;
     let count = Scan { span, want: Want::Count, consistency };
     let error = coordinator.scan(count, timeout(1000)).await.expect_err("some keys are missing");
     assert_eq!(error.to_string(), "no leader is known of shard-1");

@@ -108,7 +108,8 @@ fn txn() -> impl Strategy<Value = Txn> {
         4 => (key(), write()).prop_map(|(key, write)| Op::write(key, write)),
     ];
     (vec(op, 1..4), any::<bool>()).prop_map(|(ops, batch)| {
-        let (compare, otherwise) = (Vec::new(), Vec::new());
+        let compare = Vec::new();
+        let otherwise = Vec::new();
         if batch { Txn::Batch { ops } } else { Txn::Atomic { compare, then: ops, otherwise } }
     })
 }
@@ -184,7 +185,7 @@ impl Model {
                 Some((value.clone(), ts, expires(lifetime)))
             }
             (Ok(Output::Written(written)), Write::Restore { restored, merge }) => {
-                return self.restore(key, (restored, *merge), ts, written);
+                return self.restore(key, restored, *merge, ts, written);
             }
             (Ok(Output::Written(_)), Write::Delete) => None,
             (Ok(Output::Written(written)), Write::Touch { lifetime }) => {
@@ -223,11 +224,13 @@ impl Model {
     fn restore(
         &mut self,
         key: &Key,
-        (restored, merge): (&Restored, Merge),
+        restored: &Restored,
+        merge: Merge,
         ts: TimestampMs,
         written: &KeyWritten,
     ) {
-        let (value, at) = (&restored.value, restored.ts.unwrap_or(ts));
+        let value = &restored.value;
+        let at = restored.ts.unwrap_or(ts);
         let expires = restored.ttl_ms.map_or(restored.expires, |ttl_ms| Some(self.after(ttl_ms)));
         assert!(expires.is_none_or(|expires| expires > self.clock), "{restored:?}");
         let last = self.versions.entry(key.clone()).or_default();
@@ -263,7 +266,8 @@ impl Model {
 proptest! {
     #[test]
     fn the_same_inputs_give_the_same_state_and_outcomes(history in history()) {
-        let (mut one, mut two) = (State::default(), State::default());
+        let mut one = State::default();
+        let mut two = State::default();
         for (index, input) in (0_u64..).zip(&history) {
             // Readers hold clones: these must not change anything, nor change themselves.
             let frozen = two.clone();
@@ -277,7 +281,8 @@ proptest! {
 
     #[test]
     fn versions_rise_through_deletes_and_values_are_the_last_written(history in history()) {
-        let (mut state, mut model) = (State::default(), Model::default());
+        let mut state = State::default();
+        let mut model = Model::default();
         for (index, input) in (0_u64..).zip(&history) {
             let outcome = run(&mut state, input);
             model.at(state.clock);

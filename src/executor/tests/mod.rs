@@ -116,7 +116,8 @@ fn exec(calls: Vec<Invocation>) -> Unit {
 }
 
 fn pipeline_of(units: Vec<Unit>) -> ClientWrite {
-    let (client, route) = (client(), key("route"));
+    let client = client();
+    let route = key("route");
     ClientWrite::Redis(Arc::new(Pipeline {
         client,
         route,

@@ -82,7 +82,8 @@ proptest! {
     fn a_replica_gets_the_state_of_the_tip_and_what_the_transaction_has_seen(
         transactions in vec((vec(command(), 1..6), 0..4_u64, 0..8_u8), 1..30),
     ) {
-        let (mut leader, mut in_flight) = (Leader::new(), Vec::new());
+        let mut leader = Leader::new();
+        let mut in_flight = Vec::new();
         for (commands, pause_ms, choice) in transactions {
             leader.inputs.group_ms += pause_ms;
             let unit = exec(commands.iter().map(|it| call(it)).chain(reads()).collect());

@@ -156,7 +156,8 @@ fn readers_see_a_write_only_once_it_is_applied() {
 
 #[test]
 fn time_rises_with_each_command_also_across_leaders_whose_clocks_are_behind() {
-    let (mut leader, mut times) = (Leader::new(), Vec::new());
+    let mut leader = Leader::new();
+    let mut times = Vec::new();
     for group_ms in [5000, 5000, 10, 5001, 0] {
         leader.inputs.group_ms = group_ms;
         // More commands than a millisecond has microseconds.

@@ -77,8 +77,10 @@ fn key_write(args: &[&str]) -> KeyWrite {
                 "newest" => Merge::Newest,
                 _ => panic!("no such winner: {merge}"),
             };
-            let (value, expires) = (Value::text(value), None);
-            let (version, ts) = (version.parse().ok(), ts.parse().ok());
+            let value = Value::text(value);
+            let expires = None;
+            let version = version.parse().ok();
+            let ts = ts.parse().ok();
             (
                 at,
                 Write::Restore {
@@ -321,7 +323,8 @@ fn run_command(state: &mut State, line: &str, out: &mut String) {
 
 /// The script with the output of each block replaced by what its commands print now.
 fn replay(script: &str) -> String {
-    let (mut state, mut seen) = (State::default(), String::new());
+    let mut state = State::default();
+    let mut seen = String::new();
     for block in script.split("\n\n") {
         let commands = block.split("\n---").next().unwrap_or_default().trim_matches('\n');
         let mut out = String::new();

@@ -17,10 +17,12 @@ fn txn(slot: u32) -> TxnId {
 /// A step that locks the keys of a command, and executes it. Only a first step waits.
 fn step(slot: u32, subtxn: Option<Subtxn>, command: &str) -> Job {
     let unit = Unit::Call(call(command));
-    let (txn, lock) = (txn(slot), unit.keys().into_iter().collect());
+    let txn = txn(slot);
+    let lock = unit.keys().into_iter().collect();
     let work =
         Work::Redis { client: client(), allows_oom: false, work: RedisWork::Units(vec![unit]) };
-    let (waits, timeout_ms) = (subtxn.is_none(), TIMEOUT_MS);
+    let waits = subtxn.is_none();
+    let timeout_ms = TIMEOUT_MS;
     Job::Step(Arc::new(TxnOperation {
         txn,
         subtxn,

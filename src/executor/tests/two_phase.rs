@@ -56,12 +56,14 @@ impl Attempt {
     /// The next message, and its group. The attempt reads in all groups, and writes in the first
     /// one. Then it writes in the others, prepares them, and decides.
     fn next(&self) -> (usize, Job) {
-        let (txn, groups) = (self.txn, self.subtxns.len());
+        let txn = self.txn;
+        let groups = self.subtxns.len();
         let others = |round| (1..groups).map(move |at| (round, at));
         let mut plan = (0..groups).rev().map(|at| (0, at)).chain(others(1)).chain(others(2));
         let (round, at) = plan.nth(self.done).unwrap_or((3, 0));
         let name = IdempotencyKey::new(&format!("client-{}", self.client)).expect("a key");
-        let (subtxn, key) = (self.subtxns[at], TxnKey { key: name, hash: self.client });
+        let subtxn = self.subtxns[at];
+        let key = TxnKey { key: name, hash: self.client };
         let end = |phase| (at, end_subtxn(txn, subtxn.expect("a subtxn"), phase));
         let ops = match (round, at) {
             (0, 0) => vec![Op::Get { key: counter(at) }, add(counter(at), 1)],
@@ -74,7 +76,9 @@ impl Attempt {
                 return end(Phase::Decide { prepared: Predecessors(prepared.collect()), keyed });
             }
         };
-        let (lock, work, key) = ([counter(at)].into(), Work::Txn(Txn::Batch { ops }), Some(key));
+        let lock = [counter(at)].into();
+        let work = Work::Txn(Txn::Batch { ops });
+        let key = Some(key);
         let step = TxnOperation {
             txn,
             subtxn,
@@ -122,7 +126,9 @@ impl World {
     /// far as possible, because they would make the same worlds look different.
     fn deliver(&mut self, at: usize, job: &Job) -> Executed {
         let Leader { executor, state, inputs } = &mut self.groups[at];
-        let (applied, head, locks) = (state.applied, state.head, executor.subtxns.locked().count());
+        let applied = state.applied;
+        let head = state.head;
+        let locks = executor.subtxns.locked().count();
         executor.now_us = 0;
         let executed = executor.execute(job, inputs);
         inputs.seed += u64::from(executor.subtxns.locked().count() > locks);
@@ -294,7 +300,9 @@ impl World {
 
 /// Visits all states within `depth` steps. Returns their number, and the highest value in any.
 fn explore(first: World, depth: usize) -> (usize, i64) {
-    let (mut seen, mut worlds, mut highest) = (HashSet::new(), vec![first], 0);
+    let mut seen = HashSet::new();
+    let mut worlds = vec![first];
+    let mut highest = 0;
     for _ in 0..depth {
         let mut next = Vec::new();
         for mut world in worlds.iter().flat_map(World::successors) {
@@ -338,7 +346,8 @@ fn the_example_moves_50_between_two_groups() {
     let step = |compare, key: &Key, by| {
         let then = vec![add(key.clone(), by)];
         let work = Work::Txn(Txn::Atomic { compare, then, otherwise: Vec::new() });
-        let (subtxn, lock) = (None, [key.clone()].into());
+        let subtxn = None;
+        let lock = [key.clone()].into();
         let step = TxnOperation {
             txn,
             subtxn,

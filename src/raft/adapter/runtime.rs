@@ -139,7 +139,8 @@ impl watch::Watch for FifoWatch {
     type Ref<'a, T: OptionalSend + 'a> = tokio_watch::Ref<'a, T>;
 
     fn channel<T: OptionalSend + Sync>(init: T) -> (FifoSender<T>, FifoReceiver<T>) {
-        let ((sender, receiver), woken) = (tokio_watch::channel(init), Arc::new(Notify::new()));
+        let (sender, receiver) = tokio_watch::channel(init);
+        let woken = Arc::new(Notify::new());
         let wake = Wake(Arc::clone(&woken));
         (FifoSender { value: sender, wake }, FifoReceiver { value: receiver, woken })
     }
@@ -211,7 +212,8 @@ mod tests {
         let woken = Arc::new(Mutex::new(Vec::new()));
         let mut tasks = Vec::new();
         for number in 0..32 {
-            let (mut receiver, woken) = (receiver.clone(), Arc::clone(&woken));
+            let mut receiver = receiver.clone();
+            let woken = Arc::clone(&woken);
             tasks.push(tokio::spawn(async move {
                 receiver.changed().await.expect("there is a sender");
                 woken.lock().expect("no panic").push((number, *receiver.borrow_watched()));

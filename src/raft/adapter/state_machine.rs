@@ -126,7 +126,8 @@ impl StateMachine {
 
     /// Applies one large entry to a clone of the state, on another thread.
     async fn apply_aside(&self, (entry, responder): EntryResponder<TypeConfig>) -> io::Result<()> {
-        let (entry, mut next) = (convert::entry(entry), self.state.frozen());
+        let entry = convert::entry(entry);
+        let mut next = self.state.frozen();
         let index = entry.id.index;
         let (verdict, mut next) = blocking(move || (apply(&mut next, &entry), next)).await?;
         let changes = next.take_changes();
@@ -143,7 +144,9 @@ impl StateMachine {
     }
 
     fn apply_to(&self, state: &mut State, entries: &mut EntriesToApply) -> (ApplyResults, usize) {
-        let (mut results, mut changes, mut keys) = (Vec::new(), Vec::new(), 0);
+        let mut results = Vec::new();
+        let mut changes = Vec::new();
+        let mut keys = 0;
         while keys < KEYS_PER_LOCK
             && let Some(work) = entries.as_slice().first().map(|first| keys_of(state, first))
             && work <= INLINE_WORK_MAX
@@ -274,7 +277,8 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
 
     async fn build_snapshot(&mut self) -> io::Result<SnapshotOf> {
         let snapshot = loop {
-            let (state, snapshots) = (self.state.clone(), self.snapshots.clone());
+            let state = self.state.clone();
+            let snapshots = self.snapshots.clone();
             let write = move || {
                 let _others_wait = WRITING.lock();
                 // Frozen last, because a frozen state keeps overwritten values alive.

@@ -191,7 +191,8 @@ impl Replica {
         let answers =
             self.group.ask_members(|node| heard.contains(&node), LOOK_TIMEOUT).await.into_iter();
         let responding = answers.filter_map(|(member, answer)| answer.ok().map(|_| member.node));
-        let (members, voters) = (self.group.configured_members(), self.group.voters());
+        let members = self.group.configured_members();
+        let voters = self.group.voters();
         let metrics = self.group.raft.data_metrics();
         let metrics = metrics.borrow_watched();
         let last = metrics.last_log.map_or(0, |id| id.index);

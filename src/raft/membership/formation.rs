@@ -156,7 +156,8 @@ impl Replica {
     }
 
     fn me(&self) -> Me {
-        let (members, Member { node, url }) = (self.group.configured_members(), &self.group.me);
+        let members = self.group.configured_members();
+        let Member { node, url } = &self.group.me;
         // Once the URL is committed, no other leader can bring back the old one.
         let committed = self.state.frozen().membership;
         let committed = committed.membership.urls.get(node);

@@ -26,13 +26,16 @@ use crate::types::ids::{Index, NodeId};
 pub(crate) async fn check(
     node: NodeId,
     options: &ReplicaOptions,
-    (state, wal): (&SharedState, &Wal),
-    (dialer, addresses): (&Dialer, &Addresses),
+    state: &SharedState,
+    wal: &Wal,
+    dialer: &Dialer,
+    addresses: &Addresses,
 ) -> Result<(), OpenError> {
     let url = &options.url;
     let logged = logged_urls(node, state, wal).await.map_err(OpenError::internal)?;
     if let Some(old) = logged.last().filter(|old| *old != url) {
-        let (path, old) = (options.data.clone(), old.clone());
+        let path = options.data.clone();
+        let old = old.clone();
         let refused = if !options.moved {
             Some(OpenError::Elsewhere { path, old, new: url.clone() })
         } else if serves(node, &old, dialer).await {

@@ -62,7 +62,8 @@ impl Replica {
         let time = Arc::new(GroupTime::new(Arc::clone(&clock), time));
         let archive = Arc::new(ArchiveProgress::new(time.now().group_ms()));
         let leader_staleness = Arc::new(LeaderStaleness::new(Arc::clone(&clock)));
-        let (dialer, addresses) = (dialer.of(Some(node)), Addresses::default());
+        let dialer = dialer.of(Some(node));
+        let addresses = Addresses::default();
         let snapshot_sends = SnapshotSends::new(options.keep_log_entries);
         let lease = Arc::new(LeaderLease::new(node, Arc::clone(&clock)));
         let mut log = LogStore::new(wal.clone(), Arc::clone(&lease));
@@ -83,8 +84,9 @@ impl Replica {
             stall: timing.stall(),
         };
         replay(&mut machine, &mut log, wal.committed()).await.map_err(OpenError::internal)?;
-        elsewhere::check(node, &options, (machine.state(), &wal), (&dialer, &addresses)).await?;
-        let (state, changes) = (machine.state().clone(), machine.changes().clone());
+        elsewhere::check(node, &options, machine.state(), &wal, &dialer, &addresses).await?;
+        let state = machine.state().clone();
+        let changes = machine.changes().clone();
         let comparison = Arc::new(DivergenceCheck::new(machine.checkpoints().clone()));
         let config = config(timing, options.keep_log_entries, options.archive.is_some())
             .map_err(OpenError::internal)?;
@@ -109,7 +111,8 @@ impl Replica {
             is_cut_off: false.into(),
         };
         let storage = ReplicaStorage::new(directory, wal, snapshots.clone(), options.min_free_disk);
-        let ((proposals, commands), (reads, waiters)) = (proposals::queue(), read_index::queue());
+        let (proposals, commands) = proposals::queue();
+        let (reads, waiters) = read_index::queue();
         let replica = Self(Arc::new(ReplicaInner {
             storage: Arc::new(storage),
             group: Arc::new(group),
@@ -144,7 +147,8 @@ impl Replica {
         waiters: mpsc::Receiver<ReadWaiter>,
     ) {
         self.spawn(execution::run(self.clone(), commands));
-        let (replica, timeout) = (self.clone(), 2 * self.group.timing.election_timeout_max);
+        let replica = self.clone();
+        let timeout = 2 * self.group.timing.election_timeout_max;
         let round = move |deadline| {
             let replica = replica.clone();
             async move { replica.read_log_index(deadline).await }
@@ -157,8 +161,10 @@ impl Replica {
     fn start_tasks(&self) {
         let ReplicaInner { options, stopping, .. } = &*self.0;
         let group = || Arc::clone(&self.group);
-        let (storage, state) = (|| Arc::clone(&self.storage), || self.state.clone());
-        let (comparison, counters) = (Arc::clone(&self.comparison), Arc::clone(&self.counters));
+        let storage = || Arc::clone(&self.storage);
+        let state = || self.state.clone();
+        let comparison = Arc::clone(&self.comparison);
+        let counters = Arc::clone(&self.counters);
         if let Some(archive) = options.archive.clone() {
             // It ends by itself, after a last upload.
             self.tasks.spawn(archiving::run(self.clone(), archive));
@@ -177,7 +183,8 @@ impl Replica {
         self.spawn(leader_disk::run(group(), storage()));
         self.spawn(on_raft_threads(leader_failure::run(group())));
         self.spawn(outage::run(group()));
-        let (raft, stopping) = (self.group.raft.clone(), stopping.clone());
+        let raft = self.group.raft.clone();
+        let stopping = stopping.clone();
         let scrub = Scrub { storage: storage(), state: state(), raft, counters, stopping };
         self.spawn(scrub::run(scrub, options.scrub_interval));
     }

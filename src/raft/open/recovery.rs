@@ -133,7 +133,8 @@ fn open(path: &Path, files: ReplicaFiles) -> Result<Recovered, OpenError> {
     if log.corruption.is_none() {
         parts.check().map_err(|cause| OpenError::Parts { path: path.into(), cause })?;
     }
-    let (group, saved) = (parts.group(), parts.identity.node);
+    let group = parts.group();
+    let saved = parts.identity.node;
     let node = saved.or(log.node()).unwrap_or_else(|| NodeId(host::random().max(1)));
     let wal = log.open(node, segment_bytes)?;
     if saved.is_none() {
@@ -229,7 +230,8 @@ mod tests {
         let all = places.chain(
             (0..snapshot_bytes.len()).step_by(11).map(|at| (&snapshot, &snapshot_bytes, at)),
         );
-        let (mut corrupt, mut whole) = (0, 0);
+        let mut corrupt = 0;
+        let mut whole = 0;
         for (path, bytes, at) in all {
             let mut flipped = bytes.clone();
             flipped[at] ^= 4;

@@ -99,7 +99,8 @@ pub(crate) async fn run(replica: Replica, queues: JobQueues<mpsc::Receiver<Queue
         parked: ParkedJobs::default(),
         replica,
     };
-    let (mut is_saturated, mut ticks) = (cpu_pressure::detector(), interval(TICK));
+    let mut is_saturated = cpu_pressure::detector();
+    let mut ticks = interval(TICK);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut phase = Phase::Idle;
     let mut round = Vec::new();
@@ -347,7 +348,8 @@ impl Task {
             return Some(executed);
         }
         self.submit().await?;
-        let (mut executor, job) = (mem::take(&mut self.executor), Arc::clone(job));
+        let mut executor = mem::take(&mut self.executor);
+        let job = Arc::clone(job);
         let inputs = self.replica.inputs(blocking_limit());
         let (executed, executor) =
             blocking(move || (executor.execute(&job, &inputs), executor)).await.ok()?;
@@ -395,7 +397,8 @@ impl Task {
                 true
             });
             self.replica.group.raft.client_write_ff(batch, Some(sender)).await.ok()?;
-            let (replica, chain) = (self.replica.clone(), self.chain.clone());
+            let replica = self.replica.clone();
+            let chain = self.chain.clone();
             self.replica.spawn(async move {
                 let Ok((result, progress)) = result.await else { return };
                 let verdict =

@@ -57,7 +57,6 @@ pub(crate) struct RaftGroup {
 }
 
 /// What this replica knows about the formation of its group.
-#[expect(clippy::struct_excessive_bools, reason = "independent properties")]
 #[derive(Clone, Debug, Default)]
 pub(crate) struct FormationProgress {
     /// The advertised URLs of all listed members, sorted, once all have answered.

@@ -42,8 +42,8 @@ impl CorruptFile {
 
 impl Default for ReplicaCounters {
     fn default() -> Self {
-        let (corruption_found, corruption_repaired) =
-            (CorruptFiles::default(), CorruptFiles::default());
+        let corruption_found = CorruptFiles::default();
+        let corruption_repaired = CorruptFiles::default();
         // A counter that appears with its first event has no increase that an alert could see.
         for file in CorruptFile::ALL {
             drop(corruption_found.get_or_create(&file.label()));

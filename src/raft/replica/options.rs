@@ -9,7 +9,6 @@ use crate::raft::adapter::config::Timing;
 use crate::types::kv::eviction::MemoryPolicy;
 
 /// The settings of a replica.
-#[expect(clippy::struct_excessive_bools, reason = "independent settings")]
 #[derive(Clone, Debug)]
 pub(crate) struct ReplicaOptions {
     /// The data directory; created if missing.

@@ -54,7 +54,8 @@ pub(crate) struct JobQueues<T> {
 /// The queues of jobs.
 pub(crate) fn queue() -> (JobQueues<mpsc::Sender<QueuedJob>>, JobQueues<mpsc::Receiver<QueuedJob>>)
 {
-    let (urgent, normal) = (mpsc::channel(PROPOSALS_MAX), mpsc::channel(PROPOSALS_MAX));
+    let urgent = mpsc::channel(PROPOSALS_MAX);
+    let normal = mpsc::channel(PROPOSALS_MAX);
     (
         JobQueues { urgent: urgent.0, normal: normal.0 },
         JobQueues { urgent: urgent.1, normal: normal.1 },
@@ -113,8 +114,10 @@ impl Replica {
         deadline: Deadline,
     ) -> Result<JobAnswer, Error> {
         static SLOW: SlowLines = SlowLines::unused();
-        let (job, until) = (Arc::new(job), deadline.instant().into());
-        let (started, disk_time) = (host::now(), self.storage.wal.disk_time());
+        let job = Arc::new(job);
+        let until = deadline.instant().into();
+        let started = host::now();
+        let disk_time = self.storage.wal.disk_time();
         loop {
             self.check_trusted()?;
             if job.begins_request() && self.memory_budget.is_behind() {

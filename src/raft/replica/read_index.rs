@@ -184,7 +184,8 @@ mod tests {
         let (started, starts) = mpsc::channel(8);
         let state = Arc::new(Mutex::new((ends, 0)));
         let round = move |_| {
-            let (state, started) = (Arc::clone(&state), started.clone());
+            let state = Arc::clone(&state);
+            let started = started.clone();
             async move {
                 started.send(()).await.expect("the test runs");
                 let mut state = state.lock().await;

@@ -13,7 +13,6 @@ use crate::types::ids::{Index, LogId, NodeId, StateHash, Vote};
 use crate::types::ring::topology::Claim;
 
 /// The internal state of a replica.
-#[expect(clippy::struct_excessive_bools, reason = "independent facts, each with its name")]
 #[derive(Clone, Debug)]
 pub(crate) struct Inspection {
     pub(crate) node: NodeId,

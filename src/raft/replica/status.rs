@@ -217,7 +217,8 @@ impl Replica {
 
     /// The other members that have answered this leader within an election timeout.
     pub(crate) fn connected_followers(&self) -> Vec<Follower> {
-        let (members, metrics) = (self.member_status(), self.group.raft.data_metrics());
+        let members = self.member_status();
+        let metrics = self.group.raft.data_metrics();
         let metrics = metrics.borrow_watched();
         let others = members.into_iter().filter(|member| member.node != self.group.me.node);
         let followers = others.filter_map(|MemberStatus { node, url, matched, .. }| {

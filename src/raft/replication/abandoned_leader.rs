@@ -76,7 +76,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn an_abandoned_leader_is_back_after_a_new_message() {
         let vote = |term| Vote { term, node: NodeId(5), committed: true };
-        let (leader, timeout) = (vote(3), Duration::from_millis(250));
+        let leader = vote(3);
+        let timeout = Duration::from_millis(250);
         let abandoned = AbandonedLeader::new(timeout * 2 / 5);
         let state = || (abandoned.is_gone(&leader), abandoned.is_back(&leader));
         assert_eq!(state(), (false, false));

@@ -100,12 +100,15 @@ struct AppendPipeline<S> {
 pub(crate) fn pipeline(
     follower: NodeId,
     requests: impl Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
-    (sender, receiver): (FrameSender, FrameReceiver),
+    sender: FrameSender,
+    receiver: FrameReceiver,
     extras: Extras,
     commits: CommitDelay,
     stall: Duration,
 ) -> impl Stream<Item = AppendResult> + Send {
-    let (sent, awaits_reply_since, more) = (VecDeque::new(), Instant::now(), true);
+    let sent = VecDeque::new();
+    let awaits_reply_since = Instant::now();
+    let more = true;
     let pipeline = AppendPipeline {
         follower,
         requests,

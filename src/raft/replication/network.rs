@@ -140,7 +140,8 @@ pub(crate) struct PeerClient {
 impl PeerClient {
     /// The peer with its current URL.
     fn target(&mut self) -> Result<&RpcTarget, CallError> {
-        let (addresses, node) = (&self.shared.addresses, self.follower);
+        let addresses = &self.shared.addresses;
+        let node = self.follower;
         // First, because the configured URLs may come into use again between the two calls.
         let are_replaced = addresses.are_replaced();
         match addresses.url(node) {
@@ -221,13 +222,15 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
                     return Err(rpc_error(&error));
                 }
             };
-            let (extras, stall) = (self.shared.extras.clone(), self.shared.stall);
+            let extras = self.shared.extras.clone();
+            let stall = self.shared.stall;
             let commits =
                 CommitDelay::new(self.shared.appended.clone(), self.shared.awaited.clone());
             let replies = append_stream::pipeline(
                 self.follower,
                 input,
-                (sender, receiver),
+                sender,
+                receiver,
                 extras,
                 commits,
                 stall,
@@ -285,7 +288,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         self.shared.sends.begin(self.follower, file.last.map_or(0, |id| id.index));
         let vote = convert::vote(&vote);
         let stall = self.shared.stall;
-        let send = snapshot_stream::send(vote, (&file, open), (sender, receiver), stall);
+        let send = snapshot_stream::send(vote, &file, open, sender, receiver, stall);
         tokio::select! {
             biased;
             reply = send => match reply {

@@ -82,8 +82,10 @@ impl SnapshotSends {
 /// Sends `snapshot` and waits until it is installed. Returns the follower's vote.
 pub(crate) async fn send(
     vote: Vote,
-    (snapshot, file): (&SnapshotFile, OpenFile),
-    (mut sender, mut receiver): (FrameSender, FrameReceiver),
+    snapshot: &SnapshotFile,
+    file: OpenFile,
+    mut sender: FrameSender,
+    mut receiver: FrameReceiver,
     stall: Duration,
 ) -> io::Result<Vote> {
     let header = SnapshotHeader {
@@ -126,7 +128,8 @@ pub(crate) struct SnapshotReceiver {
 impl SnapshotReceiver {
     pub(crate) fn new(snapshots: Snapshots, stall: Duration) -> Self {
         let timeout = transfer_timeout(stall, IN_FLIGHT_BYTES);
-        let (receiving, installed) = (tokio::sync::Mutex::default(), Counter::default());
+        let receiving = tokio::sync::Mutex::default();
+        let installed = Counter::default();
         Self { snapshots, receiving, timeout, installed }
     }
 

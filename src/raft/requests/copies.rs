@@ -57,9 +57,10 @@ impl Replica {
             sender.send(to_frame(&CopyReply::Err(Error::Overloaded { queue }))).await?;
             return sender.finish().await;
         };
-        let (state, ranges) = (self.state.frozen(), request.ranges.clone());
+        let state = self.state.frozen();
+        let ranges = request.ranges.clone();
         let mut copying = blocking(move || Copying::new(state, ranges)).await?;
-        let served = self.send_parts(&request, &mut copying, (sender, receiver)).await;
+        let served = self.send_parts(&request, &mut copying, sender, receiver).await;
         // Dropping it can take long: it may hold the last copy of many replaced values.
         drop(tokio::spawn(in_background(move || drop(copying))));
         served
@@ -69,9 +70,11 @@ impl Replica {
         &self,
         request: &CopyRequest,
         copying: &mut Copying,
-        (mut sender, mut receiver): (FrameSender, FrameReceiver),
+        mut sender: FrameSender,
+        mut receiver: FrameReceiver,
     ) -> io::Result<()> {
-        let (mut rounds, mut sent) = (0, Instant::now());
+        let mut rounds = 0;
+        let mut sent = Instant::now();
         let mut memory = MemoryBudget::used();
         while self.wait_for_request(&mut receiver, copying, &mut memory).await? {
             // Later chunks don't wait: keys might change faster than they are copied.

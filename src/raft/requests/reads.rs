@@ -62,7 +62,8 @@ impl Replica {
         if keys.iter().any(|key| state.is_undecided(key, state.clock)) {
             return Err(Decline::Abandoned.at(at));
         }
-        let (mut budget, now) = (TXN_READ_BYTES_MAX, self.time.now().group_ms());
+        let mut budget = TXN_READ_BYTES_MAX;
+        let now = self.time.now().group_ms();
         let items = keys.iter().map(|key| {
             let item = state.read(key)?.inspect(|_| recency::touch(key, now));
             let bytes = item.as_ref().map_or(0, |item| item.value.data.len());

@@ -129,7 +129,8 @@ pub(crate) async fn count(state: &State, span: &Span, deadline: Deadline) -> Res
     if let Some(keys) = state.count(span, state.clock) {
         return Ok(keys as u64);
     }
-    let (mut items, mut counted) = (state.range(span), 0);
+    let mut items = state.range(span);
+    let mut counted = 0;
     loop {
         let mut seen = 0;
         for stored in items.by_ref().take(COUNT_STEP_KEYS) {

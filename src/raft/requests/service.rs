@@ -134,7 +134,8 @@ impl Replica {
     fn measure(&self, request: Option<ClientRequest>, reply: Response) -> Response {
         static SLOW: SlowLines = SlowLines::unused();
         let Some(ClientRequest { operation, is_write, at }) = request else { return reply };
-        let (status, took) = (status(&reply), host::now() - at);
+        let status = status(&reply);
+        let took = host::now() - at;
         self.counters.requests.observe(operation, status, took);
         tracing::debug!(target: logs::REQUESTS, operation, status, ?took, "request");
         // Slow writes are logged with more details.
@@ -206,7 +207,8 @@ impl Replica {
                 Response::NotReady("only a peer may send this".into())
             }
             Request::Compare(theirs) => {
-                let (node, mine) = (from.unwrap_or_default(), self.comparison.checkpoints.get());
+                let node = from.unwrap_or_default();
+                let mine = self.comparison.checkpoints.get();
                 if self.group.members().iter().any(|member| member.node == node) {
                     self.comparison.compare(node, &mine, theirs);
                 }
@@ -282,7 +284,9 @@ impl Replica {
     /// Handles a heartbeat. Entries come through a stream, where they may be delayed, so followers
     /// learn the group's time only here.
     async fn handle_append(&self, append: Append) -> io::Result<Response> {
-        let (mark, vote, group_ms) = (Mark::new(&append), append.vote, append.group_ms);
+        let mark = Mark::new(&append);
+        let vote = append.vote;
+        let group_ms = append.group_ms;
         let archived = append.archived;
         let request = convert::raft_append(append)?;
         let response = self.group.raft.append_entries(request).await.map_err(io::Error::other)?;

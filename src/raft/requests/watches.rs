@@ -129,7 +129,8 @@ impl Replica {
                     state.check_owned(key)?;
                 }
             }
-            let (name, owner_since) = (Arc::clone(name), state.owner_since());
+            let name = Arc::clone(name);
+            let owner_since = state.owner_since();
             Ok(WatchedGroup {
                 id: *id,
                 name,

@@ -101,7 +101,8 @@ pub(crate) struct MajorityVerdict {
 /// Judges the replica `me` by its own checkpoints and those of the others. `voters` are the sets of
 /// the configuration in force; a majority is a majority of each set.
 pub(crate) fn judge_replica(
-    (me, mine): (NodeId, &Checkpoints),
+    me: NodeId,
+    mine: &Checkpoints,
     others: &BTreeMap<NodeId, Checkpoints>,
     voters: &[BTreeSet<NodeId>],
 ) -> MajorityVerdict {

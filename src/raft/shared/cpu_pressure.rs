@@ -23,7 +23,8 @@ struct Sample {
 /// it repeatedly: it compares samples. Always false in a simulation, and where the system does not
 /// report waiting times.
 pub(crate) fn detector() -> impl FnMut() -> bool {
-    let (mut last, mut saturated): (Option<Sample>, bool) = (None, false);
+    let mut last: Option<Sample> = None;
+    let mut saturated: bool = false;
     move || {
         let now = host::now();
         if host::is_simulated() || last.is_some_and(|last| now - last.at < SAMPLE_INTERVAL) {

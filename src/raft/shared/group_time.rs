@@ -56,7 +56,7 @@ impl ClockReading {
     /// while no process ran. After a reboot only the wall clock can tell, and it is unknown whether
     /// its error is still the same. Of the two times that are possible then, this takes the earlier
     /// one, so that no key expires too soon.
-    fn first((wall_ms, steady_ms): (u64, u64), boot: Option<u128>, last: Option<Relation>) -> Self {
+    fn first(wall_ms: u64, steady_ms: u64, boot: Option<u128>, last: Option<Relation>) -> Self {
         let from = (steady_ms, wall_ms);
         let first = Self { wall_ms, offset_ms: 0, steps: 0, steady_ms, from };
         match last {
@@ -69,10 +69,11 @@ impl ClockReading {
     }
 
     /// The reading after this one.
-    fn next(self, (wall_ms, steady_ms): (u64, u64)) -> Self {
+    fn next(self, wall_ms: u64, steady_ms: u64) -> Self {
         let elapsed = steady_ms.saturating_sub(self.from.0);
         let by_steady = self.from.1.saturating_add(elapsed);
-        let (slew, rest) = (elapsed / SLEW_INTERVAL_MS, elapsed % SLEW_INTERVAL_MS);
+        let slew = elapsed / SLEW_INTERVAL_MS;
+        let rest = elapsed % SLEW_INTERVAL_MS;
         let drift_max = if self.offset_ms == 0 { STEP_MS } else { 0 };
         let (group_ms, rest) = if wall_ms.abs_diff(by_steady) <= drift_max + slew {
             (wall_ms, 0)
@@ -136,7 +137,7 @@ impl GroupTime {
     /// Continues the time in `file`.
     pub(crate) fn new(clock: Arc<dyn Clock>, file: TimeFile) -> Self {
         let written = file.read();
-        let first = ClockReading::first((clock.now_ms(), clock.steady_ms()), clock.boot(), written);
+        let first = ClockReading::first(clock.now_ms(), clock.steady_ms(), clock.boot(), written);
         Self { clock, file, last: Mutex::new(first), written: Mutex::new(written) }
     }
 
@@ -162,10 +163,11 @@ impl GroupTime {
 
     fn correct(&self, group_ms: impl FnOnce(TimestampMs) -> TimestampMs) -> ClockReading {
         let mut last = self.last.lock();
-        let now = last.next((self.clock.now_ms(), self.clock.steady_ms()));
+        let now = last.next(self.clock.now_ms(), self.clock.steady_ms());
         let corrected = now.corrected(group_ms(now.group_ms()));
         if now.steps > last.steps {
-            let (before_ms, offset_ms) = (last.offset_ms, now.offset_ms);
+            let before_ms = last.offset_ms;
+            let offset_ms = now.offset_ms;
             tracing::warn!(before_ms, offset_ms, "the wall clock was stepped");
         }
         *last = corrected;
@@ -200,7 +202,7 @@ mod tests {
     const DAY: i64 = 86_400_000;
 
     fn start() -> ClockReading {
-        ClockReading::first((NOW, 0), Some(1), None)
+        ClockReading::first(NOW, 0, Some(1), None)
     }
 
     #[test]
@@ -208,7 +210,7 @@ mod tests {
         let mut reading = start();
         // Two clocks that are truncated to milliseconds may differ by one.
         for (elapsed, jitter) in [(0, 1), (1, 0), (50, 1), (100, 0), (HOUR, 1), (HOUR + 1, 0)] {
-            reading = reading.next((NOW + elapsed + jitter, elapsed));
+            reading = reading.next(NOW + elapsed + jitter, elapsed);
             assert_eq!((reading.group_ms(), reading.offset_ms), (NOW + elapsed + jitter, 0));
         }
         assert_eq!(reading.steps, 0);
@@ -217,16 +219,16 @@ mod tests {
     #[test]
     fn after_a_step_it_approaches_the_wall_clock_by_less_than_two_seconds_an_hour() {
         for step in [DAY, -DAY] {
-            let mut reading = start().next((NOW.saturating_add_signed(step), 0));
+            let mut reading = start().next(NOW.saturating_add_signed(step), 0);
             assert_eq!((reading.group_ms(), reading.offset_ms, reading.steps), (NOW, -step, 1));
             for elapsed in (1..=HOUR).step_by(7) {
-                reading = reading.next((NOW.saturating_add_signed(step) + elapsed, elapsed));
+                reading = reading.next(NOW.saturating_add_signed(step) + elapsed, elapsed);
             }
             assert_eq!((reading.offset_ms.abs(), reading.steps), (DAY - 1799, 1), "{step}");
         }
-        let mut reading = start().next((NOW + 3000, 0));
+        let mut reading = start().next(NOW + 3000, 0);
         for elapsed in (0..10_000_000).step_by(1000) {
-            reading = reading.next((NOW + 3000 + elapsed, elapsed));
+            reading = reading.next(NOW + 3000 + elapsed, elapsed);
         }
         assert_eq!((reading.offset_ms, reading.steps), (0, 1), "until nothing is left of it");
     }
@@ -234,11 +236,12 @@ mod tests {
     #[test]
     fn the_next_process_goes_on_from_what_was_written_down() {
         let after = |step, wall, steady, boot| {
-            let stepped = start().next((NOW.saturating_add_signed(step), 0));
+            let stepped = start().next(NOW.saturating_add_signed(step), 0);
             let last = Some(stepped.relation(Some(1), None));
-            ClockReading::first((wall, steady), boot, last).group_ms()
+            ClockReading::first(wall, steady, boot, last).group_ms()
         };
-        let (right, ahead) = (NOW + 5000, NOW + 5000 + DAY.unsigned_abs());
+        let right = NOW + 5000;
+        let ahead = NOW + 5000 + DAY.unsigned_abs();
         for step in [0, DAY, -DAY] {
             assert_eq!(after(step, right, 5000, Some(1)), right);
             assert_eq!(after(step, ahead, 5000, Some(1)), right, "it was stepped meanwhile");
@@ -251,10 +254,10 @@ mod tests {
         // The group's time is 3 s behind when the clock is set back. The machine boots with the
         // right clock.
         let behind = Relation { boot: 1, over_steady_ms: 0, over_wall_ms: -3000 };
-        let reading = ClockReading::first((NOW, 0), Some(2), Some(behind));
-        let stepped = reading.next((NOW - DAY.unsigned_abs(), 0));
+        let reading = ClockReading::first(NOW, 0, Some(2), Some(behind));
+        let stepped = reading.next(NOW - DAY.unsigned_abs(), 0);
         let last = stepped.relation(Some(2), Some(behind));
-        assert_eq!(ClockReading::first((right, 10), Some(3), Some(last)).group_ms(), right - 3000);
+        assert_eq!(ClockReading::first(right, 10, Some(3), Some(last)).group_ms(), right - 3000);
     }
 
     proptest! {
@@ -262,11 +265,13 @@ mod tests {
         /// the slewing.
         #[test]
         fn steps_do_not_add_up(steps in vec((0..10_000_u64, 501..i64::from(i32::MAX), any::<bool>()), 0..50)) {
-            let (mut reading, mut wall, mut steady) = (start(), NOW, 0);
+            let mut reading = start();
+            let mut wall = NOW;
+            let mut steady = 0;
             for (elapsed, step, back) in steps {
                 steady += elapsed;
                 wall = (wall + elapsed).saturating_add_signed(if back { -step } else { step });
-                reading = reading.next((wall, steady));
+                reading = reading.next( wall, steady);
                 let off = difference(reading.group_ms(), NOW + steady).unsigned_abs();
                 prop_assert!(off <= steady / SLEW_INTERVAL_MS + 1, "{off} ms after {steady} ms");
             }
@@ -276,7 +281,7 @@ mod tests {
         fn no_clock_makes_it_panic(clocks in vec((any::<u64>(), any::<u64>(), any::<u64>()), 0..20)) {
             let mut reading = start();
             for (wall, steady, told) in clocks {
-                reading = reading.next((wall, steady)).corrected(told);
+                reading = reading.next( wall, steady).corrected(told);
                 reading.relation(None, None);
             }
         }

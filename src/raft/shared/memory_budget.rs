@@ -134,7 +134,8 @@ impl MemoryBudget {
     /// # Errors
     /// [`Error::NoCapacity`].
     pub(crate) fn check(&self) -> Result<(), Error> {
-        let (memory, max_memory) = (Self::accounted(), self.max);
+        let memory = Self::accounted();
+        let max_memory = self.max;
         let is_fragmented = fragmentation::REFUSE.is_raised();
         if is_fragmented || memory > memory_for_moves(max_memory) && memory > self.ceiling() {
             if !self.is_exceeded.swap(true, Relaxed) {

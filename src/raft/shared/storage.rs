@@ -31,7 +31,8 @@ impl ReplicaStorage {
         min_free: u64,
     ) -> Self {
         let recovered = wal.last().map(|id| id.index);
-        let (directory, reserve) = (Mutex::new(directory), DiskReserve::new(min_free));
+        let directory = Mutex::new(directory);
+        let reserve = DiskReserve::new(min_free);
         Self { directory, wal, snapshots, recovered, reserve }
     }
 

@@ -45,7 +45,8 @@ pub(crate) async fn run(group: Arc<RaftGroup>, storage: Arc<ReplicaStorage>, sta
 
 /// The URL of the preferred leader; `None` while the group is in no ring.
 fn preferred_leader(group: &RaftGroup, state: &SharedState) -> Option<String> {
-    let (claim, id) = (state.read(|state| state.claim.clone())?, group.id()?);
+    let claim = state.read(|state| state.claim.clone())?;
+    let id = group.id()?;
     let number = claim.topology.groups.iter().position(|other| other.id == id)?;
     let voters = group.voters();
     let members = group.members().into_iter().filter(|member| voters.contains(&member.node));

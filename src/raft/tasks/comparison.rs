@@ -67,7 +67,7 @@ pub(crate) async fn run(
         for (node, theirs) in &answers {
             comparison.compare(*node, &mine, theirs);
         }
-        let verdict = judge_replica((group.me.node, &mine), &answers, &group.voter_sets());
+        let verdict = judge_replica(group.me.node, &mine, &answers, &group.voter_sets());
         comparison.agree(verdict.agreed);
         if let Some(found) = verdict.wrong {
             return quarantine(group.me.node, &found, &comparison, &storage).await;
@@ -85,7 +85,8 @@ async fn exchange_checkpoints(
     callers.retain(|member, _| members.contains(member));
     for member in members {
         let open = || {
-            let (url, node) = (member.url.clone(), Some(member.node));
+            let url = member.url.clone();
+            let node = Some(member.node);
             Caller::new(group.dialer.clone(), RpcTarget { url, node, group: group.id() })
         };
         callers.entry(member.clone()).or_insert_with(open);

@@ -56,7 +56,8 @@ pub(crate) async fn run(replica: Replica) {
         margin: (max / 4).max(MARGIN_BYTES_MIN),
         ..ResidentGauge::default()
     };
-    let (mut pause, mut due) = (PAUSE_MIN, Instant::now());
+    let mut pause = PAUSE_MIN;
+    let mut due = Instant::now();
     loop {
         sleep(gauge.look_interval()).await;
         gauge.measure();
@@ -83,7 +84,8 @@ pub(crate) async fn run(replica: Replica) {
 }
 
 async fn pass(state: &SharedState, gauge: &mut ResidentGauge) {
-    let (mut pass, mut measured) = (Reallocation::default(), Instant::now());
+    let mut pass = Reallocation::default();
+    let mut measured = Instant::now();
     loop {
         if measured.elapsed() >= gauge.look_interval() {
             gauge.measure();

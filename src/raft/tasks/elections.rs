@@ -11,9 +11,11 @@ use crate::raft::replica::metrics::ReplicaCounters;
 /// Counts for as long as the replica runs.
 pub(crate) async fn run(raft: Raft, counters: Arc<ReplicaCounters>) {
     let mut metrics = raft.server_metrics();
-    let (mut stands, mut leader) = (false, None);
+    let mut stands = false;
+    let mut leader = None;
     loop {
-        let (stood, old) = (stands, leader);
+        let stood = stands;
+        let old = leader;
         {
             let now = metrics.borrow_and_update();
             stands = now.state == ServerState::Candidate;

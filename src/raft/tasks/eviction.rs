@@ -91,7 +91,8 @@ pub(crate) async fn run(replica: Replica) {
             bytes: state.map.memory(),
             can_shrink: policy == MemoryPolicy::AllkeysLru || state.map.next_expiry(0).is_some(),
         });
-        let (all, used) = (registration.update(own), MemoryBudget::used());
+        let all = registration.update(own);
+        let used = MemoryBudget::used();
         if used < max / 2 {
             // The caches for watchers and followers may not have filled yet.
             overhead.candidates.clear();
@@ -121,7 +122,8 @@ pub(crate) async fn run(replica: Replica) {
 impl Replica {
     /// Evicts keys of up to `excess` bytes. Returns whether the jobs were applied.
     async fn evict(&self, excess: u64, leads_since: TimestampMs) -> bool {
-        let (state, policy) = (self.state.frozen(), self.options.memory_policy);
+        let state = self.state.frozen();
+        let policy = self.options.memory_policy;
         let victims = blocking(move || victims(&state, policy, excess, leads_since))
             .await
             .unwrap_or_default();
@@ -206,7 +208,8 @@ fn victims(
 fn sample(len: usize, count: usize) -> impl Iterator<Item = usize> {
     let count = count.min(len);
     (0..count).map(move |part| {
-        let (from, to) = (part * len / count, (part + 1) * len / count);
+        let from = part * len / count;
+        let to = (part + 1) * len / count;
         from + usize::try_from(host::random()).unwrap_or(0) % (to - from)
     })
 }

@@ -39,12 +39,14 @@ const HAND_OVER_PAUSE: Duration = Duration::from_secs(30);
 pub(crate) async fn run(group: Arc<RaftGroup>, storage: Arc<ReplicaStorage>) {
     let mut ticks = tokio::time::interval(LOOK_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let (mut handed_over, mut asked): (Option<Instant>, Option<Instant>) = (None, None);
+    let mut handed_over: Option<Instant> = None;
+    let mut asked: Option<Instant> = None;
     // When the checks began to find too few voters with space.
     let mut short_of_space: Option<Instant> = None;
     loop {
         ticks.tick().await;
-        let (slow, full) = (storage.wal.slow_for(), storage.reserve.is_full());
+        let slow = storage.wal.slow_for();
+        let full = storage.reserve.is_full();
         let is_poor = slow >= SLOW_DISK_TIMEOUT || full;
         let is_healthy = !is_poor && !storage.reserve.refuses_puts();
         if !group.leads() {

@@ -23,7 +23,8 @@ pub(crate) async fn run(group: Arc<RaftGroup>) {
             continue;
         }
         let led = group.leader().is_some();
-        let (mut unreachable, mut is_cut_off) = (Vec::new(), false);
+        let mut unreachable = Vec::new();
+        let mut is_cut_off = false;
         if !led {
             for (member, answer) in group.ask_members(|_| true, ASK_TIMEOUT).await {
                 match answer {

@@ -78,7 +78,8 @@ async fn pass(scrub: &Scrub) -> Result<(), ScrubAbort> {
         after = segment.number;
         tokio::time::sleep(time_for(segment.bytes)).await;
     }
-    let (snapshots, stopping) = (scrub.storage.snapshots.clone(), scrub.stopping.clone());
+    let snapshots = scrub.storage.snapshots.clone();
+    let stopping = scrub.stopping.clone();
     let read = move || match snapshots.scrub(|bytes| paced(bytes, &stopping)) {
         Ok(()) => Ok(None),
         Err(_) if stopping.is_cancelled() => Err(ScrubAbort::Stopping),
@@ -146,7 +147,8 @@ async fn replace_segment(scrub: &Scrub, segment: &Scrubbed, why: &str) -> Result
 
 /// Writes the state as the newest snapshot.
 async fn write_state(scrub: &Scrub) -> Result<SnapshotFile, ScrubAbort> {
-    let (snapshots, state) = (scrub.storage.snapshots.clone(), scrub.state.frozen());
+    let snapshots = scrub.storage.snapshots.clone();
+    let state = scrub.state.frozen();
     let write =
         move || snapshots.write(&state).map_err(|error| ScrubAbort::Failed(error.to_string()));
     blocking(write).await

@@ -291,7 +291,9 @@ pub(crate) fn is_http_request(line: &[u8]) -> bool {
 /// Splits an inline command into arguments. A quoted one can contain spaces; in double quotes, also
 /// `\n` and `\x00`. `None` if a quote is unterminated, or if text directly follows a closing quote.
 pub(crate) fn split(line: &[u8]) -> Option<Vec<Bytes>> {
-    let (mut args, mut word, mut quote) = (Vec::new(), None::<Vec<u8>>, None);
+    let mut args = Vec::new();
+    let mut word = None::<Vec<u8>>;
+    let mut quote = None;
     let mut rest = line.iter();
     while let Some(&byte) = rest.next() {
         let next = rest.as_slice().first();

@@ -23,7 +23,6 @@ const PACKET_BYTES: usize = 1200;
 const FRAMING_BYTES: usize = 8;
 
 /// Tracks a client's recent bursts.
-#[expect(clippy::struct_excessive_bools, reason = "two facts about the last command")]
 #[derive(Debug, Default)]
 pub(crate) struct Pipelining {
     current: Burst,
@@ -73,7 +72,8 @@ impl Pipelining {
 
     /// Whether the last command or transaction was sent on its own, outside a pipeline.
     pub(crate) fn is_alone(&self) -> bool {
-        let (previous, current) = (self.previous.bytes, self.current.bytes);
+        let previous = self.previous.bytes;
+        let current = self.current.bytes;
         let may_be_split =
             previous > 0 && current > 0 && previous.saturating_add(current) > PACKET_BYTES;
         self.current.commands == 1 && !may_be_split

@@ -82,7 +82,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespSocket<S> {
         reader: &ReplyReader,
         user: Option<&User>,
     ) -> io::Result<()> {
-        let (mut wrote_at, mut is_open) = (Instant::now(), true);
+        let mut wrote_at = Instant::now();
+        let mut is_open = true;
         loop {
             let active_at = wrote_at.max(self.read_at);
             let deadline = (active_at + SLOW_READER_MAX).min(wrote_at + SEND_ONLY_MAX);

@@ -142,7 +142,8 @@ fn slots(shards: &[AdvertisedShard]) -> Reply {
     let mut ranges = Vec::new();
     for shard in shards {
         let nodes = shard.all().filter(|node| node.is_up || **node == shard.primary).map(|node| {
-            let (host, id) = (Reply::bulk(&node.host), Reply::bulk(node.id()));
+            let host = Reply::bulk(&node.host);
+            let id = Reply::bulk(node.id());
             Reply::Array(vec![host, Reply::count(node.port), id, map([])])
         });
         let nodes: Vec<Reply> = nodes.collect();

@@ -22,7 +22,6 @@ pub(super) const OVERHEAD_BYTES: usize = 256;
 
 /// A message on its way to the subscribers of this process.
 #[derive(Debug)]
-#[expect(clippy::struct_excessive_bools, reason = "independent properties")]
 pub(super) struct LocalMessage {
     pub(super) message: Message,
     /// The key that has changed, if this is a keyspace event.
@@ -194,7 +193,8 @@ mod tests {
 
     #[test]
     fn large_messages_to_many_clients_disconnect_none() {
-        let (used, inboxes) = (AtomicUsize::new(0), [(); 300].map(|()| Inbox::default()));
+        let used = AtomicUsize::new(0);
+        let inboxes = [(); 300].map(|()| Inbox::default());
         let data = vec![0; 1024 * 1024].into();
         let message = Message { channel: "news".into(), data, is_sharded: false };
         for sequence in [1, 2].map(MessageSeq) {

@@ -326,7 +326,8 @@ impl Broker {
         }
         self.tracking.invalidate(&event.key);
         let Some(notice) = event.notice else { return };
-        let (class, change) = (notice.class(), notice.name());
+        let class = notice.class();
+        let change = notice.name();
         let (database, key) = names::name(&event.key);
         let by_key = [format!("__keyspace@{database}__:").as_bytes(), &key].concat();
         let by_event = format!("__keyevent@{database}__:{change}");
@@ -359,7 +360,8 @@ impl Broker {
         classes: &[u8],
         deadline: Deadline,
     ) -> Result<(), CommandError> {
-        let ([all, others], classes) = (CLASSES, String::from_utf8_lossy(classes));
+        let [all, others] = CLASSES;
+        let classes = String::from_utf8_lossy(classes);
         if !classes.chars().all(|it| it == 'A' || all.contains(it) || others.contains(it)) {
             let text = "Invalid event class character. Use 'Ag$lshzxeKEtmdn'.";
             return Err(CommandError::error(text));

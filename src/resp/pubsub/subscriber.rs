@@ -98,7 +98,8 @@ impl Subscriber {
         (user, watches): (Option<&User>, &Pool),
         steps: &mut Steps,
     ) -> Result<bool, CommandError> {
-        let (mut state, memory) = (self.state.lock(), &self.broker.used_bytes);
+        let mut state = self.state.lock();
+        let memory = &self.broker.used_bytes;
         let permit = state.is_empty().then(|| watches.take_for(user, 1)).transpose()?;
         let reserve = |bytes| {
             let is_reserved = self.inbox.reserve(memory, bytes + OVERHEAD_BYTES);
@@ -164,7 +165,8 @@ impl Subscriber {
         InboxBacklog(last): InboxBacklog,
         user: Option<&User>,
     ) -> io::Result<Vec<Reply>> {
-        let (mut pushes, mut steps) = (Vec::new(), Steps::default());
+        let mut pushes = Vec::new();
+        let mut steps = Steps::default();
         while let Some(delivery) = self.inbox.front(last)? {
             if delivery.is_lost && !pushes.is_empty() {
                 break;

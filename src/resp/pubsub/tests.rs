@@ -31,7 +31,8 @@ fn add(
     kind: ChannelKind,
     name: &str,
 ) -> Result<bool, CommandError> {
-    let (name, watches) = (name.to_owned().into(), Pool::new("watches", 1));
+    let name = name.to_owned().into();
+    let watches = Pool::new("watches", 1);
     subscriber.add((kind, &name), (user, &watches), &mut Steps::default())
 }
 
@@ -45,7 +46,8 @@ fn subscriber(broker: &Arc<Broker>, kind: ChannelKind, names: &[impl AsRef<str>]
 
 /// All pushes that wait, and how often the task has yielded for them.
 fn drain(subscriber: &Subscriber) -> (Vec<Reply>, usize) {
-    let (mut pushes, mut yields) = (Vec::new(), 0);
+    let mut pushes = Vec::new();
+    let mut yields = 0;
     loop {
         // Cancels the call at each yield.
         match subscriber.take(subscriber.backlog(), None).now_or_never() {
@@ -130,7 +132,8 @@ fn an_event_needs_the_right_on_the_key_that_it_is_about() {
         ("", "__keyspace@x__:secret", "set", true),
     ] {
         let message = message(channel, data);
-        let (reader, writer) = (user(prefix, Right::Read), user(prefix, Right::Write));
+        let reader = user(prefix, Right::Read);
+        let writer = user(prefix, Right::Write);
         assert!(check_publish(Some(&reader), &message).is_err());
         assert_eq!(check_publish(Some(&writer), &message).is_ok(), is_allowed, "{message:?}");
         let delivery = LocalMessage::published(message);
@@ -145,7 +148,8 @@ proptest! {
         channel in "[abc]{0,4}",
         common in prop_oneof![Just(0), 126..130_usize],
     ) {
-        let (broker, common) = (Arc::new(Broker::default()), "a".repeat(common));
+        let broker = Arc::new(Broker::default());
+        let common = "a".repeat(common);
         let message = message(&(common.clone() + &channel), "text");
         let subscribe = |patterns: &std::collections::BTreeSet<String>| {
             let patterns: Vec<_> = patterns.iter().map(|it| common.clone() + it).collect();
@@ -153,7 +157,8 @@ proptest! {
         };
         let clients: Vec<_> = clients.iter().map(subscribe).collect();
         broker.deliver(LocalMessage::published(message.clone()));
-        let (mut all, steps) = (0, &mut Steps::default());
+        let mut all = 0;
+        let steps = &mut Steps::default();
         for (subscriber, patterns) in &clients {
             let matching = patterns.iter().filter(|pattern| {
                 let pattern = Pattern::new(pattern.as_bytes(), steps).expect("a short pattern");

@@ -34,7 +34,6 @@ pub(in crate::resp) struct Invalidations {
 
 /// The keys that a client must evict from its cache.
 #[derive(Debug, Default)]
-#[expect(clippy::struct_excessive_bools, reason = "independent properties")]
 pub(in crate::resp) struct PendingInvalidations {
     pub(in crate::resp) names: BTreeSet<Bytes>,
     /// Everything.
@@ -193,7 +192,8 @@ mod tests {
 
     #[test]
     fn a_full_table_or_queue_flushes_the_cache() {
-        let (tracking, target) = (Tracking::default(), Arc::new(Invalidations::default()));
+        let tracking = Tracking::default();
+        let target = Arc::new(Invalidations::default());
         let tracker =
             |prefixes| Some(Tracker { user: None, prefixes, target: Arc::clone(&target) });
         let name = |number: usize| format!("{number:04096}");

@@ -23,7 +23,6 @@ const FLAGS: [&str; 4] = ["bcast", "optin", "optout", "noloop"];
 
 /// A client's tracking options.
 #[derive(Default)]
-#[expect(clippy::struct_excessive_bools, reason = "two independent properties")]
 pub(super) struct Caching {
     /// Some of [`FLAGS`].
     flags: Vec<&'static str>,
@@ -43,7 +42,8 @@ impl Caching {
 
     /// Parses the options of `CLIENT TRACKING`.
     fn parse(call: &LocalCall<'_>) -> Result<Self, CommandError> {
-        let (mut caching, mut args) = (Self::default(), call.options(3));
+        let mut caching = Self::default();
+        let mut args = call.options(3);
         while !args.is_empty() {
             if let Some(flag) = FLAGS.into_iter().find(|flag| args.option(flag)) {
                 caching.flags.extend((!caching.has(flag)).then_some(flag));
@@ -63,7 +63,8 @@ impl Caching {
     /// Checks new options, which add to the `old` ones.
     fn check(&self, old: Option<&Self>) -> Result<(), CommandError> {
         let is_switched = |flag| old.is_some_and(|old| old.has(flag) != self.has(flag));
-        let (opts_in, opts_out) = (self.has("optin"), self.has("optout"));
+        let opts_in = self.has("optin");
+        let opts_out = self.has("optout");
         let switch = "before disabling tracking for this client, and then re-enabling it with a different mode.";
         let prefixes = self.prefixes.len() + old.map_or(0, |old| old.prefixes.len());
         Err(CommandError::error(match () {
@@ -115,7 +116,8 @@ impl<K: RedisKv> RespSession<K> {
         new.prefixes.extend(self.caching.take().into_iter().flat_map(|old| old.prefixes));
         new.prefixes.sort();
         new.prefixes.dedup();
-        let (server, prefixes) = (Arc::clone(&self.server), new.prefixes.clone());
+        let server = Arc::clone(&self.server);
+        let prefixes = new.prefixes.clone();
         server
             .broker
             .tracking
@@ -152,7 +154,8 @@ impl<K: RedisKv> RespSession<K> {
 
     /// `CLIENT TRACKINGINFO`
     pub(super) fn tracking_info(&self) -> Reply {
-        let (mut flags, mut prefixes) = (vec!["off"], Vec::new());
+        let mut flags = vec!["off"];
+        let mut prefixes = Vec::new();
         if let Some(caching) = &self.caching {
             let exception = if caching.has("optin") { "caching-yes" } else { "caching-no" };
             let is_broken = caching.redirect.is_some_and(|id| self.visible_client(id).is_none());

@@ -29,7 +29,6 @@ pub(in crate::resp) type ClientTable = Mutex<BTreeMap<u64, ClientInfo>>;
 
 /// The metadata of a client that `CLIENT LIST` shows.
 #[derive(Clone, Debug)]
-#[expect(clippy::struct_excessive_bools, reason = "independent properties")]
 pub(in crate::resp) struct ClientInfo {
     pub(super) id: u64,
     pub(super) endpoint: ClientEndpoint,
@@ -105,7 +104,8 @@ impl fmt::Display for ClientInfo {
         };
         let [name, library, version] =
             [name, &library[0], &library[1]].map(|it| String::from_utf8_lossy(it));
-        let (user, resp) = (self.user_name(), if self.protocol == Protocol::Resp3 { 3 } else { 2 });
+        let user = self.user_name();
+        let resp = if self.protocol == Protocol::Resp3 { 3 } else { 2 };
         writeln!(
             f,
             "id={id} addr={address} laddr={local} name={name} age={age} idle={idle} flags={flags} db={database} cmd={command} user={user} lib-name={library} lib-ver={version} resp={resp}"
@@ -224,7 +224,8 @@ impl<K: RedisKv> RespSession<K> {
 
     /// `CLIENT KILL address`, or with filters.
     fn kill(&mut self, call: &LocalCall<'_>) -> Result<Reply, CommandError> {
-        let (mut filters, mut skips_own) = (Vec::new(), true);
+        let mut filters = Vec::new();
+        let mut skips_own = true;
         match call.args.len() {
             2 => return Err(CommandError::arity("client|kill")),
             3 => {

@@ -45,7 +45,10 @@ impl<K: RedisKv> RespSession<K> {
     /// `KEYS pattern`
     pub(super) async fn keys(&self, pattern: &[u8]) -> Result<Reply, CommandError> {
         let pattern = KeyPattern::new(self.database, pattern)?;
-        let (mut names, mut bytes, mut last, mut steps) = (Vec::new(), 0, None, Steps::default());
+        let mut names = Vec::new();
+        let mut bytes = 0;
+        let mut last = None;
+        let mut steps = Steps::default();
         loop {
             let (mut keys, more) =
                 self.page(pattern.spans(), last.as_ref(), SCAN_LIMIT_MAX).await?;
@@ -73,7 +76,8 @@ impl<K: RedisKv> RespSession<K> {
         let limit = u32::try_from(count).unwrap_or(u32::MAX).min(SCAN_LIMIT_MAX);
         let (keys, more) = self.page(pattern.spans(), after.as_ref(), limit).await?;
         let cursor = keys.last().filter(|_| more).cloned().map_or(0, scan::save_cursor);
-        let (mut names, mut steps) = (Vec::new(), Steps::default());
+        let mut names = Vec::new();
+        let mut steps = Steps::default();
         for key in &keys {
             pace(&mut steps).await;
             names.extend(pattern.name_of(key, &mut steps));

@@ -37,8 +37,8 @@ impl<K: RedisKv> RespSession<K> {
             }
             (b"restore", [_] | [_, _]) => self.restore_libraries(call).await,
             (b"delete", [name]) => {
-                let (name, missing) =
-                    (String::from_utf8_lossy(name), || CommandError::error("Library not found"));
+                let name = String::from_utf8_lossy(name);
+                let missing = || CommandError::error("Library not found");
                 self.update(|catalog| catalog.0.remove(&*name).map(drop).ok_or_else(missing)).await
             }
             (b"flush", [_]) if !call.is(2, "sync") && !call.is(2, "async") => {
@@ -147,7 +147,9 @@ impl<K: RedisKv> RespSession<K> {
 
 /// `FUNCTION LIST [LIBRARYNAME pattern] [WITHCODE]`
 fn list(catalog: &Catalog, call: &LocalCall<'_>) -> Result<Reply, CommandError> {
-    let (mut args, mut pattern, mut with_code) = (call.options(2), None, false);
+    let mut args = call.options(2);
+    let mut pattern = None;
+    let mut with_code = false;
     while !args.is_empty() {
         if !with_code && args.option("withcode") {
             with_code = true;

@@ -60,7 +60,8 @@ impl<K: RedisKv> RespSession<K> {
             }
         };
         let is = |option: &Bytes, name: &str| option.eq_ignore_ascii_case(name.as_bytes());
-        let (mut login, mut client_name) = (None, None);
+        let mut login = None;
+        let mut client_name = None;
         let mut options = call.args.get(2..).unwrap_or_default();
         loop {
             options = match options {

@@ -218,9 +218,10 @@ impl<K: RedisKv> RespSession<K> {
         connection: &mut RespSocket<S>,
     ) -> io::Result<()> {
         self.renew_deadline(host::now());
-        let (boundary, mut reply) = (Boundary::of(command.name), Ok(Reply::Nil));
+        let boundary = Boundary::of(command.name);
+        let mut reply = Ok(Reply::Nil);
         if let Some(boundary) = boundary {
-            reply = self.catch_up((boundary, &args[1..]), barriers, connection).await?.and(reply);
+            reply = self.catch_up(boundary, &args[1..], barriers, connection).await?.and(reply);
         }
         if matches!(command.name, "hello" | "reset") {
             // The earlier replies have the earlier version of the protocol.
@@ -244,7 +245,8 @@ impl<K: RedisKv> RespSession<K> {
     /// Replies with an error to a number of commands that are not executed.
     pub(in crate::resp) async fn refuse<S: AsyncRead + AsyncWrite + Unpin>(
         &mut self,
-        (error, commands): (CommandError, usize),
+        error: CommandError,
+        commands: usize,
         connection: &mut RespSocket<S>,
     ) -> io::Result<()> {
         let reply = Err(self.fail(error));

@@ -115,7 +115,8 @@ impl<K: RedisKv> RespSession<K> {
     /// disconnected, also if it could miss the last messages of a subscription.
     pub(super) async fn catch_up<S: AsyncRead + AsyncWrite + Unpin>(
         &mut self,
-        (boundary, names): (Boundary, &[Bytes]),
+        boundary: Boundary,
+        names: &[Bytes],
         Barriers(passed): &mut Barriers,
         connection: &mut RespSocket<S>,
     ) -> io::Result<Result<(), CommandError>> {
@@ -154,7 +155,8 @@ impl<K: RedisKv> RespSession<K> {
         if command.ends_with("unsubscribe") {
             return Ok(self.unsubscribe(command, &args[1..]).await);
         }
-        let (kind, mut added) = (kind_of(command), Vec::new());
+        let kind = kind_of(command);
+        let mut added = Vec::new();
         let reply = self.subscribe(command, &args[1..], &mut added).await;
         if reply.is_err() {
             for name in added {
@@ -171,8 +173,11 @@ impl<K: RedisKv> RespSession<K> {
         names: &'a [Bytes],
         added: &mut Vec<&'a Bytes>,
     ) -> Result<Reply, CommandError> {
-        let (server, user, kind) = (&self.server, self.user(), kind_of(command));
-        let (mut replies, mut steps) = (Vec::new(), Steps::default());
+        let server = &self.server;
+        let user = self.user();
+        let kind = kind_of(command);
+        let mut replies = Vec::new();
+        let mut steps = Steps::default();
         for name in names {
             check_length(kind, name)?;
             let is_new =
@@ -249,7 +254,8 @@ impl<K> RespServer<K> {
         kind: ChannelKind,
         pattern: &[u8],
     ) -> Result<Vec<Bytes>, CommandError> {
-        let (mut visible, mut steps) = (Vec::new(), Steps::default());
+        let mut visible = Vec::new();
+        let mut steps = Steps::default();
         let pattern = Pattern::new(pattern, &mut steps)?;
         for name in self.broker.names(kind) {
             steps.add(name.len());

@@ -70,7 +70,8 @@ impl Recipient {
         done: &Notify,
         connection: &mut RespSocket<S>,
     ) -> io::Result<()> {
-        let (mut done, user) = (pin!(done.notified()), self.user.as_deref());
+        let mut done = pin!(done.notified());
+        let user = self.user.as_deref();
         if timeout(PUSH_DELAY_MAX, &mut done).await.is_ok() {
             return Ok(());
         }

@@ -47,12 +47,14 @@ impl<K: RedisKv> RespSession<K> {
         let name = command.map_or("unknown", |command| command.name);
         let operation = OperationLabel::Redis(name);
         let error = if let Reply::Error(text) = reply { Some(text) } else { None };
-        let (status, counters) = (code.map_or(200, Code::status), &self.server.options.counters);
+        let status = code.map_or(200, Code::status);
+        let counters = &self.server.options.counters;
         if let Some(code) = code {
             counters.failed(code.as_str());
         }
 
-        let (user, from) = (self.user().map(|user| &*user.name), display(self.from()));
+        let user = self.user().map(|user| &*user.name);
+        let from = display(self.from());
         let activity = &self.server.activity;
         activity.count(name, took, status, error.map(String::as_str));
         if command.is_some() && self.is_known() {

@@ -191,7 +191,8 @@ impl<K: RedisKv> RespSession<K> {
                     return Ok(Origin::Client);
                 }
             }
-            let (value, lifetime) = (Value::string(script.text.clone()), Lifetime::Forever);
+            let value = Value::string(script.text.clone());
+            let lifetime = Lifetime::Forever;
             self.write_script_key(&script.sha, Write::Put { value, lifetime }).await?;
         }
         Ok(Origin::Cluster(host::now()))

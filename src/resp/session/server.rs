@@ -97,8 +97,9 @@ impl<K: RedisKv> RespSession<K> {
     pub(super) async fn config(&mut self, call: &LocalCall<'_>) -> Result<Reply, CommandError> {
         match (&call.arg(1)?.to_ascii_lowercase()[..], call.args[2..].as_chunks()) {
             (b"get", _) => {
-                let (parameters, mut known, mut steps) =
-                    (self.parameters(), BTreeSet::new(), Steps::default());
+                let parameters = self.parameters();
+                let mut known = BTreeSet::new();
+                let mut steps = Steps::default();
                 for pattern in &call.args[2..] {
                     let pattern = Pattern::new(&pattern.to_ascii_lowercase(), &mut steps)?;
                     known.extend(
@@ -124,7 +125,8 @@ impl<K: RedisKv> RespSession<K> {
     }
 
     fn parameters(&self) -> Vec<(&'static str, String)> {
-        let (server, memory) = (&self.server, self.server.kv.memory());
+        let server = &self.server;
+        let memory = self.server.kv.memory();
         let constants = PARAMETERS.iter().map(|(name, value)| (*name, (*value).to_owned()));
         let variables = [
             (EVENTS, server.broker.events()),
@@ -140,7 +142,8 @@ impl<K: RedisKv> RespSession<K> {
     }
 
     async fn set_parameter(&mut self, name: &Bytes, value: &Bytes) -> Result<(), CommandError> {
-        let (server, lower) = (&self.server, String::from_utf8_lossy(name).to_lowercase());
+        let server = &self.server;
+        let lower = String::from_utf8_lossy(name).to_lowercase();
         let failed = |why: &str| {
             CommandError::error(format!(
                 "CONFIG SET failed (possibly related to argument '{}') - {why}",

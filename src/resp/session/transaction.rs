@@ -230,8 +230,11 @@ impl<K: RedisKv> RespSession<K> {
         if executed.len() == committing.sources.len() {
             return Reply::Array(executed);
         }
-        let (has_unit, mut configures_cache) = (!executed.is_empty(), false);
-        let (mut executed, mut replies, mut bytes) = (executed.into_iter(), Vec::new(), 0);
+        let has_unit = !executed.is_empty();
+        let mut configures_cache = false;
+        let mut executed = executed.into_iter();
+        let mut replies = Vec::new();
+        let mut bytes = 0;
         for source in committing.sources {
             replies.push(match source {
                 ReplySource::Leader => executed.next().unwrap_or(Reply::Nil),

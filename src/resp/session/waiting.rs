@@ -83,8 +83,8 @@ impl<K: RedisKv> RespSession<K> {
         let (unblock, unblocked) = mpsc::channel(1);
         self.about.unblock = Some(unblock);
         self.show();
-        let (keys, end) = (keys.into_iter().collect(), (until, unblocked));
-        let reply = self.block((name, &unit), keys, end, connection).await;
+        let keys = keys.into_iter().collect();
+        let reply = self.block(name, &unit, keys, until, unblocked, connection).await;
         self.about.unblock = None;
         self.show();
         // The rest of the batch gets a new deadline.
@@ -147,9 +147,11 @@ impl<K: RedisKv> RespSession<K> {
     /// key, only the one that has waited longest watches it. When that one leaves, the next tries.
     async fn block<S: AsyncRead + AsyncWrite + Unpin>(
         &mut self,
-        (name, unit): (&str, &Unit),
+        name: &str,
+        unit: &Unit,
         keys: BTreeSet<Key>,
-        (until, mut unblocked): (Instant, mpsc::Receiver<Reply>),
+        until: Instant,
+        mut unblocked: mpsc::Receiver<Reply>,
         connection: &mut RespSocket<S>,
     ) -> io::Result<Result<Reply, CommandError>> {
         let args = &unit.calls()[0].args;
@@ -221,7 +223,9 @@ impl<K: RedisKv> RespSession<K> {
         event: impl Future<Output = T>,
         connection: &mut RespSocket<S>,
     ) -> io::Result<T> {
-        let (closing, user, mut event) = (self.closing(), self.shared_user(), pin!(event));
+        let closing = self.closing();
+        let user = self.shared_user();
+        let mut event = pin!(event);
         loop {
             let messages = tokio::select! {
                 biased;

@@ -210,11 +210,13 @@ async fn servers_of_other_programs_are_recognised() {
 #[tokio::test]
 async fn connecting_to_a_silent_server_ends_by_the_deadline_and_the_timeout() {
     let url = listen(hang).await;
-    let (short, long) = (caller(&url), caller(&url));
+    let short = caller(&url);
+    let long = caller(&url);
     let started = Instant::now();
     assert!(is_not_sent(&short.call(&echo(1), short_deadline()).await));
     assert!(started.elapsed() < CONNECT_TIMEOUT / 2);
-    let (dialer, target) = (Dialer::new(None), target(&url));
+    let dialer = Dialer::new(None);
+    let target = target(&url);
     let request = echo(1);
     let (called, opened) = tokio::join!(
         long.call(&request, long_deadline()),

@@ -255,7 +255,8 @@ impl Front {
         if is_upgrade(request.headers()) {
             let upgrade = request.headers()[UPGRADE].clone();
             self.connections.send_modify(|connections| *connections += 1);
-            let (service, shutdown) = (Arc::clone(&self.service), self.shutdown.clone());
+            let service = Arc::clone(&self.service);
+            let shutdown = self.shutdown.clone();
             self.spawn(async move {
                 if let Ok(upgraded) = hyper::upgrade::on(request).await {
                     serve(TokioIo::new(upgraded), service, shutdown).await;

@@ -37,7 +37,6 @@ enum LastToken {
 
 /// A function whose `end` has not come yet.
 #[derive(Default)]
-#[expect(clippy::struct_excessive_bools, reason = "independent properties")]
 struct OpenFunction {
     /// The position behind its parameters, once they have ended.
     body: Option<usize>,

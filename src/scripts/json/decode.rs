@@ -67,7 +67,8 @@ impl Decoder<'_> {
         self.rest.split_off_first();
         let mut out = Buffer::new(self.lua);
         while let Some(at) = memchr::memchr2(b'"', b'\\', self.rest) {
-            let (plain, mark) = (&self.rest[..at], self.rest[at]);
+            let plain = &self.rest[..at];
+            let mark = self.rest[at];
             self.rest = &self.rest[at + 1..];
             if mark == b'"' && out.len() == 0 {
                 return self.lua.create_string(plain);

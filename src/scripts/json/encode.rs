@@ -8,7 +8,6 @@ use crate::scripts::limits::{Buffer, DEPTH_MAX};
 pub(super) const DIGITS_MAX: u8 = 14;
 
 /// Encoder settings, local to one script.
-#[expect(clippy::struct_excessive_bools, reason = "the library has these settings")]
 #[derive(Clone, Copy)]
 pub(in crate::scripts) struct JsonSettings {
     pub(super) encode_depth: usize,
@@ -23,7 +22,8 @@ pub(in crate::scripts) struct JsonSettings {
 
 impl Default for JsonSettings {
     fn default() -> Self {
-        let (encode_depth, decode_depth) = (DEPTH_MAX, DEPTH_MAX);
+        let encode_depth = DEPTH_MAX;
+        let decode_depth = DEPTH_MAX;
         Self {
             encode_depth,
             decode_depth,

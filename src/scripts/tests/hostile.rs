@@ -212,7 +212,8 @@ fn run_generated(seeds: Range<u64>, time: Duration) -> [u32; 3] {
     // After a crash, this file remains.
     let current = tempfile::Builder::new().prefix("sage-script-").tempfile().expect("a file");
     println!("the current script is in {}", current.path().display());
-    let (begun, mut counts) = (Instant::now(), [0; 3]);
+    let begun = Instant::now();
+    let mut counts = [0; 3];
     for seed in seeds.take_while(|_| begun.elapsed() < time) {
         let code = generator::script(seed);
         fs::write(&current, &code).expect("the file is writable");

@@ -20,7 +20,6 @@ pub(in crate::sim::net) enum Packet {
 }
 
 /// One direction.
-#[expect(clippy::struct_excessive_bools, reason = "three separate states")]
 #[derive(Default)]
 pub(in crate::sim::net) struct Way {
     pub(in crate::sim::net) flight: VecDeque<(u64, Packet)>,
@@ -79,11 +78,11 @@ impl Conn {
                 // A closed end resets the connection when more data arrives.
                 Some((_, Packet::Bytes(_))) if gone => reset = true,
                 Some((_, Packet::Bytes(bytes))) => {
-                    trace.bytes(now, (id, side), &bytes);
+                    trace.bytes(now, id, side, &bytes);
                     way.arrived.extend(bytes);
                 }
                 Some((_, Packet::End)) => {
-                    trace.bytes(now, (id, side), b"end");
+                    trace.bytes(now, id, side, b"end");
                     way.ended = true;
                 }
                 Some((_, Packet::Reset)) => reset = true,
@@ -94,7 +93,7 @@ impl Conn {
             }
         }
         if reset {
-            trace.bytes(now, (id, side), b"reset");
+            trace.bytes(now, id, side, b"reset");
             self.reset();
         }
     }

@@ -22,7 +22,7 @@ impl Trace {
     }
 
     /// Adds bytes that were delivered.
-    pub(in crate::sim) fn bytes(&mut self, at: u64, (conn, side): (u64, usize), bytes: &[u8]) {
+    pub(in crate::sim) fn bytes(&mut self, at: u64, conn: u64, side: usize, bytes: &[u8]) {
         self.hasher.write_u64(at);
         self.hasher.write_u64(conn);
         self.hasher.write_usize(side);

@@ -102,8 +102,8 @@ impl<'a> SimClient<'a> {
         self.connection = self.shared.next_id();
         self.node = one_of(&self.shared.coordinators);
         let ClientContext { net, coordinators, .. } = self.shared;
-        let (from, url) =
-            (net::From { net: net.clone(), addr: coordinators.end }, net::url(self.node));
+        let from = net::From { net: net.clone(), addr: coordinators.end };
+        let url = net::url(self.node);
         let connected = timeout(CONNECT_TIMEOUT, from.connect(&url)).await;
         self.stream = connected.ok().and_then(Result::ok).map(BufReader::new);
     }
@@ -152,7 +152,8 @@ impl<'a> SimClient<'a> {
         let Some(stream) = &mut self.stream else {
             return vec![SimOutcome::Failed; requests.len()];
         };
-        let (net, until) = (&self.shared.net, Instant::now() + self.read_delay + self.timeout);
+        let net = &self.shared.net;
+        let until = Instant::now() + self.read_delay + self.timeout;
         for request in requests {
             net.record(format_args!("{request} at {}", self.node));
         }
@@ -184,7 +185,8 @@ impl<'a> SimClient<'a> {
     }
 
     fn outcome(&self, request: &SimRequest, reply: Option<Reply>) -> SimOutcome {
-        let (ClientContext { net, answered, .. }, id) = (self.shared, request.id);
+        let ClientContext { net, answered, .. } = self.shared;
+        let id = request.id;
         match &reply {
             None => net.record(format_args!("r{id} gets no reply")),
             Some(Reply::Error(text)) => net.record(format_args!("r{id} {text}")),

@@ -77,7 +77,8 @@ impl Lists {
     fn draw(&self) -> ListTxn {
         let mut history = self.0.lock();
         history.transactions += 1;
-        let (first, count) = (below(LISTS), if percent(35) { 1 } else { 2 + below(LISTS - 1) });
+        let first = below(LISTS);
+        let count = if percent(35) { 1 } else { 2 + below(LISTS - 1) };
         let lists = (first..first + count).map(|list| list % LISTS);
         let (appends, reads) = match below(100) {
             0..15 => (Vec::new(), (0..LISTS).collect()),
@@ -157,7 +158,8 @@ impl Lists {
             return events.push(Event { value: lists.map_or(Value::None, Value::Lists), ..event });
         }
         for (at, read) in plan.reads.iter().enumerate() {
-            let (key, list) = (plan.key(*read).into(), list(at));
+            let key = plan.key(*read).into();
+            let list = list(at);
             let version = list.as_ref().map(|list| list.version);
             let value = list.map_or(Value::None, |list| Value::List(list.numbers));
             events.push(Event { key, value, version, ..event.clone() });

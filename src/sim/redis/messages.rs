@@ -59,7 +59,8 @@ impl Messages {
 
     /// Checks that a subscriber that stays connected gets all messages.
     pub(super) async fn check_delivery(&self, shared: &ClientContext) {
-        let (mut subscriber, mut publisher) = (SimClient::new(shared), SimClient::new(shared));
+        let mut subscriber = SimClient::new(shared);
+        let mut publisher = SimClient::new(shared);
         while !subscriber.subscribe(&NAMES).await {
             sleep(PAUSE).await;
         }
@@ -104,10 +105,12 @@ impl Messages {
     }
 
     pub(super) fn violations(&self) -> Vec<String> {
-        let (acknowledged, refused) = (self.acknowledged.lock(), self.refused.lock());
+        let acknowledged = self.acknowledged.lock();
+        let refused = self.refused.lock();
         let mut violations = Vec::new();
         for received in self.received.lock().iter() {
-            let (mut seen, mut last) = (BTreeSet::new(), BTreeMap::new());
+            let mut seen = BTreeSet::new();
+            let mut last = BTreeMap::new();
             for id in received {
                 if !seen.insert(id) || refused.contains(id) {
                     violations

@@ -66,7 +66,8 @@ pub(super) struct Queues(Mutex<QueueHistory>);
 impl Queues {
     /// Pushes or takes an element. Takes are more frequent, so that queues are often empty.
     pub(super) async fn act(&self, client: &mut SimClient<'_>) {
-        let (id, queue) = (client.shared.next_id(), below(MOVED.end));
+        let id = client.shared.next_id();
+        let queue = below(MOVED.end);
         let invoked = self.tick();
         if percent(45) {
             let commands = vec![format!("RPUSH {} {id}", name(queue))];
@@ -76,10 +77,12 @@ impl Queues {
             self.0.lock().pushes.insert(id.into(), push);
             return;
         }
-        let (source, seconds) = (name(queue), format!("0.{:03}", one_of(&BLOCK_MS)));
+        let source = name(queue);
+        let seconds = format!("0.{:03}", one_of(&BLOCK_MS));
         // With the hash tag of its queue, a target is in the same group.
         let target = format!("{}taken-{id}", if percent(60) { &source } else { "" });
-        let (mut queues, blocks) = (queue..queue + 1, percent(40));
+        let mut queues = queue..queue + 1;
+        let blocks = percent(40);
         let command = match (MOVED.contains(&queue), blocks) {
             (true, true) => format!("BLMOVE {source} {target} LEFT RIGHT {seconds}"),
             (true, false) => format!("LMOVE {source} {target} LEFT RIGHT"),
@@ -97,7 +100,8 @@ impl Queues {
             SimOutcome::Failed => (Some(Vec::new()), false),
             SimOutcome::Unknown => (None, false),
         };
-        let (target, during) = (MOVED.contains(&queue).then_some(target), invoked..self.tick());
+        let target = MOVED.contains(&queue).then_some(target);
+        let during = invoked..self.tick();
         self.0.lock().takes.push(Take { id, queues, target, during, taken, is_done });
     }
 
@@ -119,7 +123,8 @@ impl Queues {
         history.left = Some(queues.iter().flat_map(numbers).collect());
         for (take, target) in history.takes.iter_mut().filter(|it| it.target.is_some()).zip(targets)
         {
-            let (id, moved) = (take.id, numbers(target));
+            let id = take.id;
+            let moved = numbers(target);
             if take.taken.as_ref().map_or(moved.len() > 1, |taken| *taken != moved) {
                 let told = &take.taken;
                 client.shared.report(format!("queue-broken: r{id} moved {moved:?}, not {told:?}"));
@@ -183,7 +188,8 @@ fn name(queue: usize) -> String {
 
 /// Checks that a push wakes a blocked client.
 pub(super) async fn check_wake_up(shared: &ClientContext) {
-    let (mut waiter, mut pusher) = (SimClient::new(shared), SimClient::new(shared));
+    let mut waiter = SimClient::new(shared);
+    let mut pusher = SimClient::new(shared);
     waiter.timeout = 3 * WAKE_UP_MAX;
     let key = format!("wake-{}", shared.next_id());
     let seconds = (2 * WAKE_UP_MAX).as_secs();
@@ -207,12 +213,16 @@ mod tests {
     fn violations(pops: &[Option<&[u64]>], left: &[u64]) -> Vec<String> {
         let mut history = QueueHistory { left: Some(left.to_vec()), ..QueueHistory::default() };
         for element in [1, 2] {
-            let (during, outcome) = (2 * element..2 * element + 1, SimOutcome::Done(Vec::new()));
+            let during = 2 * element..2 * element + 1;
+            let outcome = SimOutcome::Done(Vec::new());
             history.pushes.insert(element, Push { queue: 0, during, outcome });
         }
         for (id, taken) in (5..).zip(pops) {
-            let (at, is_done, taken) = (2 * u64::from(id), taken.is_some(), taken.map(Vec::from));
-            let (queues, during) = (0..1, at..at + 1);
+            let at = 2 * u64::from(id);
+            let is_done = taken.is_some();
+            let taken = taken.map(Vec::from);
+            let queues = 0..1;
+            let during = at..at + 1;
             history.takes.push(Take { id, queues, target: None, during, taken, is_done });
         }
         history.violations()

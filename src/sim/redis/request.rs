@@ -76,7 +76,8 @@ impl SimRequest {
         let (name, declared, end) = match self.method {
             Method::Alone => return commands.collect(),
             Method::Multi => {
-                let (multi, exec) = (vec!["MULTI".into()], vec!["EXEC".into()]);
+                let multi = vec!["MULTI".into()];
+                let exec = vec!["EXEC".into()];
                 return [multi].into_iter().chain(commands).chain([exec]).collect();
             }
             Method::Script(declared) | Method::AllowOomScript(declared) => {

@@ -37,7 +37,8 @@ pub(super) struct Times {
 impl Times {
     /// Runs a pipeline of scripts.
     pub(super) async fn act(&self, client: &mut SimClient<'_>) {
-        let (script, moves) = (usize::from(percent(30)), self.moves.load(Ordering::SeqCst));
+        let script = usize::from(percent(30));
+        let moves = self.moves.load(Ordering::SeqCst);
         let commands: Vec<String> = SCRIPTS[script].iter().copied().map(String::from).collect();
         let request = |_| client.request(Method::Script(commands.len()), commands.clone());
         let requests: Vec<_> = (0..=below(PIPELINE_MAX)).map(request).collect();
@@ -47,7 +48,8 @@ impl Times {
                     replies.iter().flat_map(numbers).collect::<Vec<_>>()[..]
                 && moves == self.moves.load(Ordering::SeqCst)
             {
-                let (time_us, id) = (seconds * 1_000_000 + us, request.id);
+                let time_us = seconds * 1_000_000 + us;
+                let id = request.id;
                 self.readings.lock().push(TimeSample { script, moves, count, time_us, id });
             }
         }

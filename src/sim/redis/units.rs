@@ -240,7 +240,8 @@ impl UnitHistory {
             return self.draw_add(data_type);
         };
         let id = self.idle.remove(oldest);
-        let (element, finds) = (&self.elements[id], Some(id));
+        let element = &self.elements[id];
+        let finds = Some(id);
         match (below(100), data_type.transfer) {
             (0..20, _) => ElementOp {
                 command: element.command(data_type.read),
@@ -248,7 +249,8 @@ impl UnitHistory {
                 ..ElementOp::default()
             },
             (20..40, Some((template, removes))) => {
-                let (key, name) = (self.new_key(data_type), element.name.clone());
+                let key = self.new_key(data_type);
+                let name = element.name.clone();
                 let command = element.command(template).replace("$t", &key);
                 let adds = Some(self.elements.len());
                 self.elements.push(Element {
@@ -319,7 +321,8 @@ impl UnitHistory {
                 return Err(format!("lost-write: r{id} finds nothing with {}", op.command));
             }
         }
-        let (mut applied, mut missing) = (Vec::new(), Vec::new());
+        let mut applied = Vec::new();
+        let mut missing = Vec::new();
         for op in ops {
             for (element, is_added) in [(op.adds, true), (op.removes, false)] {
                 let is_last_write = |element: &ElementId| {

@@ -81,7 +81,8 @@ fn replace(
     if planted::bug(Bug::FlipBit) && planted::one_of(100) {
         item.value.data = planted::flip(&item.value.data.bytes()).into();
     }
-    let (expires, ts) = (item.expires.at(), item.ts);
+    let expires = item.expires.at();
+    let ts = item.ts;
     let change = match item.value.as_collection() {
         // Watchers would have to keep the whole collection after each change.
         Some(_) => Change::Collection { expires },
@@ -111,7 +112,8 @@ pub(super) fn remove_expired(state: &mut State) {
 }
 
 fn remove_expired_fields(state: &mut State) {
-    let (now, mut left) = (state.clock, EXPIRIES_MAX);
+    let now = state.clock;
+    let mut left = EXPIRIES_MAX;
     let due = state.map.field_expiries().take_while(|(expires, _)| *expires <= now);
     let due = due.filter(|(_, key)| !state.open_txns.locks(key)).take(EXPIRIES_MAX);
     let is_served =
@@ -122,15 +124,15 @@ fn remove_expired_fields(state: &mut State) {
         };
         let Some(hash) = item.value.as_hash().filter(|_| left > 0) else { break };
         let count = hash.count_expired(now).min(left);
-        let (version, is_last) = (item.version + count as u64, count == hash.len());
+        let version = item.version + count as u64;
+        let is_last = count == hash.len();
         left -= count;
-        let (op, event) = (
-            EffectOp::Mutate(HashMutation::Expire { now, count }.into()),
-            Some(KeyEvent::Hexpired),
-        );
+        let op = EffectOp::Mutate(HashMutation::Expire { now, count }.into());
+        let event = Some(KeyEvent::Hexpired);
         apply(state, &Effect { key: key.clone(), op, version, event }, now);
         if is_last {
-            let (op, event) = (EffectOp::Delete, Some(KeyEvent::Del));
+            let op = EffectOp::Delete;
+            let event = Some(KeyEvent::Del);
             apply(state, &Effect { key, op, version: version + 1, event }, now);
         }
     }
@@ -146,7 +148,9 @@ fn remove_expired_keys(state: &mut State) {
     for (_, key) in &expired {
         if hidden.as_ref().is_none_or(|moves| !moves.hide(state.token(key))) {
             let version = state.map.header(key).map_or(0, |header| header.version + 1);
-            let (key, op, event) = (key.clone(), EffectOp::Delete, Some(KeyEvent::Expired));
+            let key = key.clone();
+            let op = EffectOp::Delete;
+            let event = Some(KeyEvent::Expired);
             apply(state, &Effect { key, op, version, event }, state.clock);
         }
     }

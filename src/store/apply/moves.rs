@@ -35,7 +35,7 @@ pub(super) fn step(state: &mut State, step: &MoveStep) -> Result<(), Refusal> {
             })
         }
         MoveStep::HandOver { target, started, ranges } => {
-            hand_over(state, &mut moves, (*target, *started), ranges)
+            hand_over(state, &mut moves, *target, *started, ranges)
         }
         MoveStep::Forget { target, taken } => moves.end(*target, taken.started).map(|ranges| {
             moves.discard(&ranges.0);
@@ -122,7 +122,8 @@ fn begin(state: &State, moves: &mut Moves, source: GroupId, ranges: &Ranges) -> 
     {
         return None;
     }
-    let (started, ranges) = (current(state), ranges.clone());
+    let started = current(state);
+    let ranges = ranges.clone();
     moves.incoming = Some(Incoming { source, started, ranges, parts: 0, keys: 0, ahead_ms: 0 });
     Some(())
 }
@@ -170,10 +171,12 @@ fn copy(
         let source = incoming.source;
         moves.taken.retain(|taken| taken.source != source);
         evict_oldest(&mut moves.taken, |taken| taken.started);
-        let (completed, keys_since) = (current(state), moves.keys_since);
+        let completed = current(state);
+        let keys_since = moves.keys_since;
         moves.taken.push(Taken { source, started, completed, keys_since });
         moves.incoming = None;
-        let (first, last) = (last.keys_since, copied.handed_over.unwrap_or_default());
+        let first = last.keys_since;
+        let last = copied.handed_over.unwrap_or_default();
         state.report_move(KeysMoved::Arrived { source, first, last });
     }
     Some(())
@@ -200,7 +203,8 @@ fn assemble<'a>(
 fn hand_over(
     state: &mut State,
     moves: &mut Moves,
-    (target, started): (GroupId, Index),
+    target: GroupId,
+    started: Index,
     ranges: &Ranges,
 ) -> Option<()> {
     let handed = HandedOver { target, started, ranges: ranges.clone() };
@@ -264,7 +268,8 @@ pub(super) fn delete_some(state: &mut State) {
         return;
     }
     let mut keys = state.map.after(moves.deleted_up_to.as_ref());
-    let (mut away, mut last) = (Vec::new(), None);
+    let mut away = Vec::new();
+    let mut last = None;
     for Stored { key, .. } in keys.by_ref().take(LOOKED_KEYS_MAX) {
         if contains(&moves.to_delete.0, state.token(last.insert(key.clone()))) {
             away.push(key);

@@ -30,7 +30,8 @@ async fn append(store: &Store, index: Index) -> std::io::Result<()> {
 /// Runs the workload until the first error. Returns what was acknowledged, and whether there was an
 /// error.
 async fn work(disk: &Simulated) -> (LogSummary, bool) {
-    let (mut entries, mut term) = (0, None);
+    let mut entries = 0;
+    let mut term = None;
     let Ok(store) = try_open(disk) else { return ((0, None), true) };
     for index in 0..ENTRIES {
         if let Err(error) = append(&store, index).await {
@@ -159,7 +160,8 @@ fn a_flipped_bit_anywhere_is_noticed_or_harmless() {
         let disk = Simulated::new();
         let (acknowledged, _) = work(&disk).await;
         let whole = media(&disk).after_crash(CrashLoss::Nothing);
-        let (mut noticed, mut flips) = (0, 0);
+        let mut noticed = 0;
+        let mut flips = 0;
         for (path, bytes) in whole.contents() {
             // Some bytes of the long values, and most of the others.
             let is_sampled =
@@ -187,7 +189,8 @@ fn corruption_that_was_found_is_found_again_after_a_power_loss() {
     on_one_thread(async {
         let disk = Simulated::new();
         work(&disk).await;
-        let (left, mut found) = (media(&disk), 0);
+        let left = media(&disk);
+        let mut found = 0;
         for (path, bytes) in left.contents() {
             for offset in (0..bytes.len()).filter(|at| bytes[*at] != 0).step_by(41) {
                 let mut corrupt = left.clone();

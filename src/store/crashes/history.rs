@@ -215,7 +215,9 @@ impl StoreRun {
         promise(&history.promises, disk, |promise| promise.opening = true);
         let store = try_open(disk).expect("a good disk");
         promise(&history.promises, disk, |promise| promise.opening = false);
-        let (disk, log, state) = (disk.clone(), Log::default(), State::default());
+        let disk = disk.clone();
+        let log = Log::default();
+        let state = State::default();
         Self { disk, store, history, log, term: 1, state }
     }
 
@@ -231,7 +233,8 @@ impl StoreRun {
         let upto = before.matching(&store.0, expected).await?;
         let newest = store.1.newest().and_then(|newest| Some(newest.last?.index));
         promise(&promises, disk, |promise| {
-            let (submitted, acknowledged) = (upto, upto);
+            let submitted = upto;
+            let acknowledged = upto;
             *promise = Promise { submitted, acknowledged, snapshot: newest, opening: false };
         });
         let state = newest.and_then(|index| before.states.get(&index)).cloned().unwrap_or_default();
@@ -314,8 +317,10 @@ impl StoreRun {
             (next..next + entries).map(|index| entry(self.term, index, bytes)).collect();
         let changes: Vec<LogChange> = entries.iter().cloned().map(LogChange::Append).collect();
         self.submit(&changes);
-        let (disk, promises) = (self.disk.clone(), Arc::clone(&self.history.promises));
-        let (upto, (done, written)) = (self.history.changes.len(), oneshot::channel());
+        let disk = self.disk.clone();
+        let promises = Arc::clone(&self.history.promises);
+        let upto = self.history.changes.len();
+        let (done, written) = oneshot::channel();
         let callback = move |result: std::io::Result<()>| {
             result.expect("a good disk");
             promise(&promises, &disk, |it| it.acknowledged = it.acknowledged.max(upto));

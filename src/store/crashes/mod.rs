@@ -82,7 +82,8 @@ async fn explore(
     losses: &[CrashLoss],
     left_out: Option<&str>,
 ) -> Result<Explored, String> {
-    let (mut media, mut explored) = (start.clone(), Explored::default());
+    let mut media = start.clone();
+    let mut explored = Explored::default();
     for (at, (step, effect, promise)) in history.steps(start).enumerate() {
         if effect.is_none() || effect.as_deref() != left_out {
             media.take(step);
@@ -108,8 +109,10 @@ async fn explore_restarts(
     left_out: Option<&str>,
 ) -> Result<Explored, String> {
     const EACH_MAX: usize = 6;
-    let (mut media, mut explored) = (Media::default(), Explored::default());
-    let (mut ended, mut before) = (BTreeMap::<String, usize>::new(), Promise::default());
+    let mut media = Media::default();
+    let mut explored = Explored::default();
+    let mut ended = BTreeMap::<String, usize>::new();
+    let mut before = Promise::default();
     for (step, effect, promise) in history.steps(&Media::default()) {
         if let Some(effect) = effect.clone() {
             let ended = ended.entry(effect).or_default();

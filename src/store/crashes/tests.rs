@@ -53,7 +53,8 @@ async fn record(ops: &[StoreOp]) -> CrashHistory {
 /// Explores the first process, and restarts of it.
 async fn explore_all(
     history: &CrashHistory,
-    (first, later): (&[CrashLoss], &[CrashLoss]),
+    first: &[CrashLoss],
+    later: &[CrashLoss],
     left_out: Option<&str>,
 ) -> Result<Explored, String> {
     let mut all = explore(&Media::default(), history, first, left_out).await?;
@@ -67,7 +68,7 @@ async fn explore_all(
 fn nothing_acknowledged_is_lost_by_a_crash_after_any_step() {
     // With real threads, which interleave in other ways.
     let history = Runtime::new().expect("threads").block_on(record(SCRIPT));
-    let explored = on_one_thread(explore_all(&history, (&losses(10), &LATER), None));
+    let explored = on_one_thread(explore_all(&history, &losses(10), &LATER, None));
     let explored = explored.unwrap_or_else(|error| panic!("{error}"));
     assert!(explored.steps > 1000 && explored.crashes > 3000, "{explored:?}");
 }
@@ -102,10 +103,10 @@ fn no_sync_can_be_left_out() {
     on_one_thread(async {
         let history = record(SCRIPT).await;
         // Without losses, this only collects the syncs.
-        let syncs = explore_all(&history, (&[], &[]), None).await.expect("no crash").syncs;
+        let syncs = explore_all(&history, &[], &[], None).await.expect("no crash").syncs;
         assert!(syncs.len() > 10, "{syncs:?}");
         for sync in syncs.iter().filter(|sync| SPARE.iter().all(|(spare, _)| spare != sync)) {
-            let explored = explore_all(&history, (&losses(7), &LATER), Some(sync)).await;
+            let explored = explore_all(&history, &losses(7), &LATER, Some(sync)).await;
             assert!(explored.is_err(), "the store works without the sync {sync:?} of {syncs:#?}");
         }
     });

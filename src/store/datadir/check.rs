@@ -115,7 +115,8 @@ pub(crate) fn check(dir: &Path) -> Result<CheckReport, CheckError> {
     if ![&wal, &snapshots, &meta].into_iter().any(|part| part.is_dir()) {
         return Err(CheckError::Empty(dir.into()));
     }
-    let (mut problems, mut notes) = (Vec::new(), Vec::new());
+    let mut problems = Vec::new();
+    let mut notes = Vec::new();
     let identity = Meta::peek(&meta).unwrap_or_else(|error| {
         notes.push(format!("the metadata is corrupt, and a start restores it: {error}"));
         StoredIdentity::default()
@@ -123,7 +124,8 @@ pub(crate) fn check(dir: &Path) -> Result<CheckReport, CheckError> {
     let mut snapshots = snapshot::inspect(&Real, &snapshots)?;
     let reports = snapshots.iter().map(SnapshotReport::of).collect();
     let log = ReadLog::new(Arc::new(Real), &wal)?;
-    let (has_snapshot, newest) = (!snapshots.is_empty(), snapshots.pop().map(|(_, header)| header));
+    let has_snapshot = !snapshots.is_empty();
+    let newest = snapshots.pop().map(|(_, header)| header);
     let header = newest.as_ref().and_then(|header| header.as_ref().ok());
     let parts = DataDirParts {
         identity,
@@ -195,7 +197,9 @@ impl LogReport {
 
 impl SnapshotReport {
     fn of((file, header): &Inspected) -> Self {
-        let (file, ok, header) = (file.clone(), header.is_ok(), header.as_ref().ok());
+        let file = file.clone();
+        let ok = header.is_ok();
+        let header = header.as_ref().ok();
         let [keys, bytes] = header.map_or([0, 0], |header| [header.keys, header.bytes]);
         Self { file, ok, last: header.and_then(|header| header.last), keys, bytes }
     }
@@ -218,7 +222,8 @@ impl CheckReport {
 
     /// Describes the data loss and the operator's options.
     pub(crate) fn cure(&self) -> String {
-        let (dir, members) = (self.dir.display(), self.members.len());
+        let dir = self.dir.display();
+        let members = self.members.len();
         let Some(loss) = &self.loss else {
             return "this can't be repaired; see the problem above".into();
         };
@@ -245,7 +250,8 @@ impl CheckReport {
 
 impl RepairLoss {
     fn of(log: &ReadLog, snapshot: Option<LogId>) -> Self {
-        let (view, snapshot) = (log.view(), snapshot.map(|last| last.index));
+        let view = log.view();
+        let snapshot = snapshot.map(|last| last.index);
         let entries = view.span();
         let follows = match snapshot {
             Some(snapshot) => entries.start <= snapshot + 1,

@@ -147,7 +147,8 @@ fn decode(saved: &[u8]) -> Option<StoredIdentity> {
     let ids = unseal::<16>(MAGIC, saved)?;
     let mut ids = ids.as_chunks().0.iter().map(|id| u64::from_le_bytes(*id));
     let mut next = || ids.next().filter(|id| *id > 0);
-    let (node, group) = (next(), next());
+    let node = next();
+    let group = next();
     Some(StoredIdentity { node: node.map(NodeId), group: group.map(GroupId) })
 }
 
@@ -180,7 +181,8 @@ mod tests {
     #[test]
     fn corrupt_metadata_never_gives_another_identity_or_ends_the_process() {
         let dir = tempfile::tempdir().unwrap();
-        let (whole, corrupt) = (dir.path().join("whole"), dir.path().join("corrupt"));
+        let whole = dir.path().join("whole");
+        let corrupt = dir.path().join("corrupt");
         set(&whole);
         // Waits until `sled` has closed its files.
         assert_eq!(access(&whole, None).unwrap(), SET);

@@ -27,13 +27,15 @@ const OLD: &str = "old-data";
 /// where the old data is now.
 pub(crate) async fn write(
     data: &Path,
-    (node, group): (NodeId, Option<GroupId>),
+    node: NodeId,
+    group: Option<GroupId>,
     vote: Option<Vote>,
     state: &State,
 ) -> io::Result<PathBuf> {
     let last = state.applied.ok_or_else(|| io::Error::other("there is no entry to keep"))?;
     let new = data.join(UNFINISHED);
-    let (dir, state) = (new.clone(), state.clone());
+    let dir = new.clone();
+    let state = state.clone();
     let wal = blocking(move || {
         if dir.exists() {
             at(&dir, fs::remove_dir_all(&dir))?;
@@ -43,8 +45,9 @@ pub(crate) async fn write(
         group.map_or(Ok(()), |group| meta.set_group(group))?;
         let snapshots = Snapshots::open(Arc::new(Real), &dir.join("snapshot"));
         snapshots.and_then(|snapshots| snapshots.write(&state)).map_err(io::Error::other)?;
-        let (disk, dir, segment_bytes) =
-            (Arc::new(Real), dir.join("wal"), WAL_SEGMENT_BYTES_DEFAULT);
+        let disk = Arc::new(Real);
+        let dir = dir.join("wal");
+        let segment_bytes = WAL_SEGMENT_BYTES_DEFAULT;
         Wal::open(WalOptions { disk, dir, node, segment_bytes }).map_err(io::Error::other)
     })
     .await??;
@@ -76,7 +79,8 @@ pub(crate) fn put_in_place(data: &Path) -> Result<(), DataDirError> {
     disk::make_dir(&Real, &old)?;
     // A part that is missing is in place already.
     for name in ["meta", "snapshot", "wal"].into_iter().filter(|name| new.join(name).exists()) {
-        let (current, old) = (data.join(name), old.join(name));
+        let current = data.join(name);
+        let old = old.join(name);
         if current.exists() {
             if old.exists() {
                 at(&old, fs::remove_dir_all(&old))?;

@@ -54,7 +54,8 @@ impl DataDirParts<'_> {
 
     /// Checks that a replica can start on them.
     pub(crate) fn check(&self) -> Result<(), PartsError> {
-        let (log, view) = (self.log, self.log.view());
+        let log = self.log;
+        let view = self.log.view();
         if let (Some(meta), Some(log)) = (self.identity.node, log.node())
             && meta != log
         {

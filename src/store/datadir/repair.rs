@@ -68,7 +68,7 @@ pub(crate) async fn repair(dir: &Path, lose_after: Index) -> Result<PathBuf, Rep
     for (entry, _) in read_log(&report)?.view().cached(state.next_index()..lose_after + 1) {
         apply(&mut state, entry);
     }
-    Ok(new_data::write(dir, (node, report.group), report.log.vote, &state).await?)
+    Ok(new_data::write(dir, node, report.group, report.log.vote, &state).await?)
 }
 
 /// Returns the identity of the replica, if the operator has accepted the loss of every entry after

@@ -136,7 +136,8 @@ impl Sessions {
     /// All records: each session before its results.
     pub(super) fn remembered(&self) -> impl Iterator<Item = Remembered> + '_ {
         self.open.iter().flat_map(|(id, session)| {
-            let (id, used_min) = (*id, session.used_min);
+            let id = *id;
+            let used_min = session.used_min;
             let slots = session.slots.iter().map(move |(number, slot)| {
                 let write = SessionWriteId { session: id, slot: *number, seq: slot.seq };
                 Remembered::Slot { write, applied: slot.applied.clone() }

@@ -74,7 +74,8 @@ fn files_are_listed_replaced_and_removed() {
         assert!(disk.open(&dir.join("file"), OpenMode::New).is_err(), "no file can be in it");
         make_dir(disk, dir).unwrap();
         make_dir(disk, dir).unwrap();
-        let (new, old) = (dir.join("new"), dir.join("old"));
+        let new = dir.join("new");
+        let old = dir.join("old");
         write(disk, &old, b"old");
         write(disk, &new, b"new");
         let open = disk.open(&old, OpenMode::Read).unwrap();

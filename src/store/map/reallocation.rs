@@ -81,7 +81,8 @@ mod tests {
         let item = |value| Item { value, ts: 0, version: 1, expires: None.into() };
         let keys = (0..200).map(|number| Key::new(format!("{number:040}")).unwrap());
         let mut map: Map = keys.zip(values.into_iter().cycle().map(item)).collect();
-        let (old, mut pass) = (map.clone(), Reallocation::default());
+        let old = map.clone();
+        let mut pass = Reallocation::default();
         assert!(!pass.step(&mut map, 1) && pass.is_blocked());
         while !pass.step(&mut map, 4096) {}
         assert!(map == old && !pass.is_blocked());

@@ -13,9 +13,9 @@ const PER_BYTE: usize = 4096;
 /// # Panics
 /// If the decoder breaks a rule.
 pub fn snapshot(bytes: &[u8], watch: AllocationGuard<'_>) -> Option<Decoded> {
-    let limit = (watch, allowed(bytes.len()) + PER_BYTE * bytes.len());
+    let limit = allowed(bytes.len()) + PER_BYTE * bytes.len();
     let decode = |bytes: &[u8]| read::read_state(bytes, bytes.len() as u64).ok();
-    round_trip(bytes, limit, decode, encode)
+    round_trip(bytes, watch, limit, decode, encode)
 }
 
 fn encode(state: &State) -> Vec<u8> {

@@ -27,7 +27,8 @@ pub(crate) fn read_header(file: impl Read, len: u64) -> Result<Header, ReadError
 /// Reads the whole state in a file of `len` bytes.
 pub(crate) fn read_state(file: impl Read, len: u64) -> Result<State, ReadError> {
     let mut state = State::default();
-    let (mut refused, mut incomplete) = (Ok(()), None);
+    let mut refused = Ok(());
+    let mut incomplete = None;
     visit(file, len, |part| match part {
         SnapshotElement::Header(header) => state = header.to_state(),
         SnapshotElement::Chunk(key, chunk) => match chunk.apply(incomplete.take()) {
@@ -71,9 +72,13 @@ pub(crate) fn visit(
     let mut file = SectionReader::new(file, len);
     let header = file.header()?;
     visitor(SnapshotElement::Header(&header));
-    let (mut keys, mut bytes, mut remembered, mut open_txns) = (0, 0, 0, 0);
+    let mut keys = 0;
+    let mut bytes = 0;
+    let mut remembered = 0;
+    let mut open_txns = 0;
     // The last key, and whether more of its chunks follow.
-    let (mut last, mut is_open): (Option<Key>, _) = (None, false);
+    let mut last: Option<Key> = None;
+    let mut is_open = false;
     while file.block()? {
         let mut block = &file.block[..];
         while !block.is_empty() {
@@ -141,7 +146,8 @@ struct SectionReader<R> {
 
 impl<R: Read> SectionReader<R> {
     fn new(file: R, len: u64) -> Self {
-        let (packed, block) = (Vec::new(), Vec::new());
+        let packed = Vec::new();
+        let block = Vec::new();
         Self { file, left: len, checksum: RunningChecksum::default(), packed, block }
     }
 
@@ -155,7 +161,8 @@ impl<R: Read> SectionReader<R> {
     /// Reads and decompresses the next block. Returns `false` at the end of the file.
     fn block(&mut self) -> Result<bool, ReadError> {
         let [a, b, c, d, packed @ ..] = self.array::<BLOCK_HEAD_BYTES>()?;
-        let (raw, packed) = (u32::from_le_bytes([a, b, c, d]), u32::from_le_bytes(packed));
+        let raw = u32::from_le_bytes([a, b, c, d]);
+        let packed = u32::from_le_bytes(packed);
         self.fill_packed(packed)?;
         self.check("a block")?;
         if raw == 0 {

@@ -79,10 +79,12 @@ impl<'a> SegmentPieces<'a> {
         let batch =
             |at| batch_at(self.bytes, at, identity).filter(|batch| batch.sequence > self.sequence);
         if let Some(batch) = batch(offset) {
-            let (bytes, sequence) = ((batch.end - offset) as u64, batch.sequence);
+            let bytes = (batch.end - offset) as u64;
+            let sequence = batch.sequence;
             (self.offset, self.sequence) = (Some(batch.end), sequence);
             let records = WalRecords(batch.records).map(|record| record.map(|(record, _)| record));
-            let (offset, end) = (offset as u64, batch.end as u64);
+            let offset = offset as u64;
+            let end = batch.end as u64;
             return Some(match records.collect() {
                 Ok(records) => SegmentPiece::Batch { offset, bytes, sequence, records },
                 Err(why) => SegmentPiece::Unreadable { offset, end, why },

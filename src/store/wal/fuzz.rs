@@ -25,11 +25,12 @@ struct DecodedLog {
 /// If the decoder breaks a rule.
 pub fn wal(bytes: &[u8], watch: AllocationGuard<'_>) -> Option<Decoded> {
     let len = segments(bytes).iter().map(Vec::len).sum();
-    round_trip(bytes, (watch, allowed(len)), decode, encode)
+    round_trip(bytes, watch, allowed(len), decode, encode)
 }
 
 fn segments(bytes: &[u8]) -> Vec<Vec<u8>> {
-    let (mut bytes, mut segments) = (bytes.get(1..).unwrap_or_default(), Vec::new());
+    let mut bytes = bytes.get(1..).unwrap_or_default();
+    let mut segments = Vec::new();
     while let Some((len, rest)) = bytes.split_first_chunk() {
         let len =
             usize::try_from(u32::from_le_bytes(*len)).map_or(rest.len(), |len| len.min(rest.len()));
@@ -46,7 +47,8 @@ fn segments(bytes: &[u8]) -> Vec<Vec<u8>> {
 
 /// Recovers the log as `ReadLog` does. The first file has the number in its header as its name.
 fn decode(bytes: &[u8]) -> Option<DecodedLog> {
-    let (synced, segments) = (*bytes.first()?, segments(bytes));
+    let synced = *bytes.first()?;
+    let segments = segments(bytes);
     let mut recovery = Recovery::new(Path::new("wal"));
     recovery.view.set_cache_limit(usize::MAX);
     let first = segments.first().and_then(|segment| SegmentHeader::decode(segment).ok());
@@ -72,7 +74,8 @@ fn segment(number: u64, first: u64, batches: &[&[WalRecord<&Entry>]]) -> Vec<u8>
     let header = SegmentHeader { number, node: NodeId(2), identity: 3 + number };
     let mut segment = header.encode()[..HEADER_BYTES].to_vec();
     for (sequence, records) in (first..).zip(batches) {
-        let (mut batch, mut encoded) = (BatchBuilder::default(), Vec::new());
+        let mut batch = BatchBuilder::default();
+        let mut encoded = Vec::new();
         for record in *records {
             record.encode(&mut encoded);
         }

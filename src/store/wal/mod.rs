@@ -231,7 +231,8 @@ impl Wal {
             if state.view.purged().is_some_and(|purged| upto.index <= purged.index) {
                 return None;
             }
-            let (span, start) = (state.view.span(), upto.index + 1);
+            let span = state.view.span();
+            let start = upto.index + 1;
             let hole = !span.is_empty() && start < span.start;
             assert!(!hole, "hole in log: purged up to {upto}, the first entry is {}", span.start);
             state.view.purge(upto);

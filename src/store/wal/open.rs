@@ -134,7 +134,8 @@ impl ReadLog {
             "a segment has between {} and {WAL_SEGMENT_BYTES_MAX} bytes, not {segment_bytes}",
             2 * START
         );
-        let (disk, dir) = (Arc::clone(&self.disk), self.dir.clone());
+        let disk = Arc::clone(&self.disk);
+        let dir = self.dir.clone();
         if let Some(error) = self.corruption.take() {
             if let WalError::Corrupt { .. } = error {
                 sync_marker::sync(&*disk, &dir)?;
@@ -244,9 +245,10 @@ fn clean_up(
     last_batch: Option<u64>,
 ) -> io::Result<SegmentFiles> {
     let WalOptions { disk, dir, segment_bytes, .. } = options;
-    let (mut files, mut unused) = (SegmentFiles::new(), Vec::new());
+    let mut files = SegmentFiles::new();
+    let mut unused = Vec::new();
     for found in segments {
-        let segment = Segment::open(&**disk, dir, (found.number, found.identity))?;
+        let segment = Segment::open(&**disk, dir, found.number, found.identity)?;
         if found.has_remains {
             warn!(
                 segment = %segment.path().display(),

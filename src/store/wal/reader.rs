@@ -38,7 +38,8 @@ impl PartialRead {
     fn new(shared: &SharedWal, range: &Range<Index>, bytes_max: usize) -> Self {
         let state = shared.lock();
         let span = state.view.span();
-        let (next, end) = (range.start.max(span.start), range.end.min(span.end));
+        let next = range.start.max(span.start);
+        let end = range.end.min(span.end);
         let cuts = state.cuts;
         Self { entries: Vec::new(), next, end, bytes: 0, bytes_max, full: false, cuts }
     }

@@ -182,7 +182,9 @@ impl Recovery {
                 return Err(self.followed(number, offset, *found, batch.sequence));
             }
         }
-        let (identity, end, has_remains) = (header.identity, offset as u64, !remains.is_empty());
+        let identity = header.identity;
+        let end = offset as u64;
+        let has_remains = !remains.is_empty();
         self.segments.push(RecoveredSegment { number, identity, end, has_remains });
         Ok(())
     }
@@ -198,7 +200,8 @@ impl Recovery {
             };
             return Err(self.corruption(segment, offset, Why::EndMissing { synced }));
         }
-        let (span, number) = (self.view.span(), first.map_or(1, |first| first.number));
+        let span = self.view.span();
+        let number = first.map_or(1, |first| first.number);
         let begins = match self.view.purged() {
             Some(purged) => span.is_empty() || span.start == purged.index + 1,
             None => number == 1,
@@ -248,7 +251,8 @@ impl Recovery {
     }
 
     fn corrupt_batch(&self, sequence: u64, segment: u64, offset: u64, why: Why) -> WalError {
-        let (segment, last_good) = (segments::path(&self.dir, segment), self.view.last());
+        let segment = segments::path(&self.dir, segment);
+        let last_good = self.view.last();
         WalError::Corrupt { segment, offset, sequence, last_good, why }
     }
 
@@ -288,7 +292,8 @@ impl Recovery {
 
     pub(super) fn note_membership(&mut self, entry: &Entry) {
         if let Payload::Membership(membership) = &entry.payload {
-            let (id, membership) = (Some(entry.id), membership.clone());
+            let id = Some(entry.id);
+            let membership = membership.clone();
             self.membership = Some(StoredMembership { id, membership });
         }
     }
@@ -299,7 +304,8 @@ impl Recovery {
         bytes: usize,
         position: BatchPosition,
     ) -> Result<(), String> {
-        let (index, span) = (entry.id.index, self.view.span());
+        let index = entry.id.index;
+        let span = self.view.span();
         if !span.is_empty() && index != span.end {
             return Err(format!("entry {} follows {:?}", entry.id, self.view.last()));
         }

@@ -217,7 +217,8 @@ impl WalWriter {
     /// Prepares the next segment when the current one is half full.
     fn prepare_next(&mut self) {
         if self.next.is_none() && self.offset - START >= (self.len - START) / 2 {
-            let (options, number) = (self.options.clone(), self.segment.number + 1);
+            let options = self.options.clone();
+            let number = self.segment.number + 1;
             self.next = Some(start(move || Segment::create(&options, number, Fill::Zeros)));
         }
     }

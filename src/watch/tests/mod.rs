@@ -91,7 +91,8 @@ impl Groups {
         let group = usize::try_from(group.0).expect("small");
         let mut log = self.logs[group].lock();
         log.reads += 1;
-        let (owner_since, end) = (log.owner_since, ChangePosition::behind(log.last));
+        let owner_since = log.owner_since;
+        let end = ChangePosition::behind(log.last);
         let batch =
             |events, next| WatchBatch { events, next, owner_since, ..WatchBatch::default() };
         let from = match ask.from {
@@ -185,7 +186,8 @@ async fn watch(hub: &Arc<Hub>, prefixes: &[String], since: Option<Since>) -> Wat
 
 /// The versions of the next changes, at most `max`, until there are none for a while.
 async fn changes(watcher: &mut Watcher, max: usize) -> Vec<u64> {
-    let (mut versions, mut pauses) = (Vec::new(), 0);
+    let mut versions = Vec::new();
+    let mut pauses = 0;
     // The first pause may have begun before.
     while versions.len() < max && pauses < 2 {
         match watcher.next().await.expect("the watch goes on") {
@@ -313,7 +315,8 @@ proptest! {
         let (seen, written) = runtime.block_on(async {
             let groups = Groups::new(2);
             let mut watcher = watch(&groups.hub(), &prefixes, None).await;
-            let (mut seen, mut written) = (Vec::new(), Vec::new());
+            let mut seen = Vec::new();
+            let mut written = Vec::new();
             for (group, keys, max, reconnects) in &steps {
                 let keys: Vec<&str> = keys.iter().map(String::as_str).collect();
                 for _ in 0..entries {
@@ -420,7 +423,9 @@ impl Moving {
             log.lock().is_empty = at > 0;
         }
         groups.ring.lock().1.truncate(1);
-        let (hub, owners, written) = (groups.hub(), [0; KEYS.len()], Default::default());
+        let hub = groups.hub();
+        let owners = [0; KEYS.len()];
+        let written = Default::default();
         Self { groups, hub, owners, written, version: 0 }
     }
 
@@ -450,7 +455,8 @@ impl Moving {
         if from == to {
             return;
         }
-        let (mut source, mut target) = (self.groups.logs[from].lock(), self.groups.logs[to].lock());
+        let mut source = self.groups.logs[from].lock();
+        let mut target = self.groups.logs[to].lock();
         let mut ring = self.groups.ring.lock();
         if !ring.1.contains(&to) {
             ring.0 += 1;
@@ -458,7 +464,8 @@ impl Moving {
         }
         let handed_over = source.append([]);
         source.owner_since = handed_over;
-        let (first, last) = (source.keys_since, handed_over);
+        let first = source.keys_since;
+        let last = handed_over;
         let arrived = KeysMoved::Arrived { source: GroupId(from as u64), first, last };
         let completed = target.append([HistoryEvent::Moved(arrived)]);
         target.owner_since = completed;

@@ -5,7 +5,8 @@ use super::*;
 /// The versions of all changes up to the end of the logs.
 async fn up_to_the_end(world: &Moving, filters: &[Filter], watcher: &mut Watcher) -> Vec<u64> {
     watcher.set_target(world.watch(filters, Some(Since::Acknowledged)).await.resume());
-    let (mut versions, start) = (Vec::new(), Instant::now());
+    let mut versions = Vec::new();
+    let start = Instant::now();
     while !watcher.has_reached_target() {
         if let Notification::Change { event, .. } = watcher.next().await.expect("no error") {
             versions.push(event.version);
@@ -17,7 +18,8 @@ async fn up_to_the_end(world: &Moving, filters: &[Filter], watcher: &mut Watcher
 
 #[tokio::test(start_paused = true)]
 async fn a_watcher_reaches_its_target_without_waiting_for_a_long_poll() {
-    let (mut world, filters) = (Moving::new(), [Filter::Key(key(0))]);
+    let mut world = Moving::new();
+    let filters = [Filter::Key(key(0))];
     let mut watcher = world.watch(&filters, None).await;
     assert!(changes(&mut watcher, 1).await.is_empty());
     let start = Instant::now();

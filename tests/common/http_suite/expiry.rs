@@ -69,7 +69,8 @@ async fn a_value_expires_after_its_time_to_live(subject: &Subject) {
 async fn a_touch_changes_only_the_time_to_live(subject: &Subject) {
     assert_write_refused(&touch(subject, "touched", "1s", &[]).await, 404, "key_not_found");
     let written = put(subject, "touched", "1h").await;
-    let (version, first) = (number(&written, "version"), number(&written, "expires"));
+    let version = number(&written, "version");
+    let first = number(&written, "expires");
     let touched = touch(subject, "touched", "2h", &[]).await;
     assert!(number(&touched, "expires") >= first + 3_600_000, "{touched:?}");
     let tag = format!("\"{version}\"");

@@ -75,7 +75,8 @@ async fn a_cursor_continues_where_the_page_ended(subject: &Subject) {
     fill(subject).await;
     for reverse in [false, true] {
         for limit in [1, 2, 3, 7, 8, 10_000] {
-            let (mut seen, mut cursor) = (Vec::new(), String::new());
+            let mut seen = Vec::new();
+            let mut cursor = String::new();
             loop {
                 let rest = format!("&reverse={reverse}&limit={limit}&cursor={cursor}");
                 let page = page(subject, &rest).await;
@@ -103,7 +104,8 @@ async fn a_page_has_100_keys_by_default(subject: &Subject) {
     assert_eq!(subject.send("POST", "/batch", &[], body.as_bytes()).await.status, 200);
     let target = format!("/keys?prefix={}page:", subject.prefix);
     // A page that spans groups may be shorter.
-    let (mut seen, mut cursor) = (Vec::new(), String::new());
+    let mut seen = Vec::new();
+    let mut cursor = String::new();
     let first = subject.get(&target).await.json()["items"].as_array().map_or(0, Vec::len);
     assert!(first == 100 || subject.face == Face::Coordinator && first > 50, "{first} keys");
     loop {
@@ -183,7 +185,8 @@ async fn a_scan_returns_the_index_of_each_group(subject: &Subject) {
 
 async fn empty_parameters_have_no_effect(subject: &Subject) {
     let empty = "&start=&end=&limit=100&reverse=&keys_only=&cursor=";
-    let (bare, empty) = (page(subject, "").await, page(subject, empty).await);
+    let bare = page(subject, "").await;
+    let empty = page(subject, empty).await;
     assert_eq!(bare, empty);
 }
 

@@ -25,7 +25,8 @@ async fn a_write_with_an_idempotency_key_takes_effect_once(subject: &Subject) {
     let between = subject.put("once", &[], b"between").await;
     let again = send(subject, "PUT", "a", "one").await;
     let of = |response: &Response| {
-        let (body, index) = (response.json(), response.header("x-sage-index").map(str::to_owned));
+        let body = response.json();
+        let index = response.header("x-sage-index").map(str::to_owned);
         (response.status, body["version"].clone(), body["ts"].clone(), index)
     };
     assert_eq!(of(&again), of(&first), "the response to the first write");
@@ -79,7 +80,8 @@ async fn invalid_idempotency_keys_are_refused(subject: &Subject) {
 
 async fn a_reader_with_the_current_version_gets_304(subject: &Subject) {
     let version = subject.put("cached", &[], b"value").await;
-    let (tag, other) = (format!("\"{version}\""), format!("\"{}\"", version + 1));
+    let tag = format!("\"{version}\"");
+    let other = format!("\"{}\"", version + 1);
     let either = format!("{other}, {tag}");
     for target in [subject.kv("cached"), subject.kv("cached") + "&raw=true"] {
         for has in [tag.as_str(), either.as_str(), "*"] {

@@ -150,7 +150,8 @@ async fn headers_of_other_requests_are_refused(subject: &Subject) {
 /// Browsers send such requests for `fetch` with `mode: 'no-cors'`, without a preflight.
 async fn cross_origin_writes_are_refused(subject: &Subject) {
     let version = subject.put("own", &[JSON], b"1").await;
-    let (prefix, text) = (&subject.prefix, ("content-type", "text/plain;charset=UTF-8"));
+    let prefix = &subject.prefix;
+    let text = ("content-type", "text/plain;charset=UTF-8");
     let delete = format!(r#"{{"ops":[{{"op":"delete","key":"{prefix}own"}}]}}"#);
     let foreign = [("origin", "http://evil.example"), ("sec-fetch-site", "cross-site")];
     for from in foreign {

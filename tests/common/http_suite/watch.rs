@@ -54,7 +54,8 @@ impl Stream {
     async fn block(&mut self) -> Block {
         loop {
             if let Some((block, rest)) = self.text.split_once("\n\n") {
-                let (block, rest) = (block.to_owned(), rest.to_owned());
+                let block = block.to_owned();
+                let rest = rest.to_owned();
                 self.text = rest;
                 return parse(&block);
             }

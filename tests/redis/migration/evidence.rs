@@ -185,7 +185,8 @@ async fn a_migration_follows_the_successor_of_a_frozen_primary() {
         nodes.extend(start_redis(&mut world, &flags.split(' ').collect::<Vec<_>>()).await);
     }
     let [primary, replica] = &mut nodes[..] else { return };
-    let (mut first, mut second) = (redis(&primary.url), redis(&replica.url));
+    let mut first = redis(&primary.url);
+    let mut second = redis(&replica.url);
     let id: String = cmd("CLUSTER").arg("MYID").query(&mut first).expect("an id");
     call(&mut first, "CLUSTER ADDSLOTSRANGE 0 16383");
     call(&mut second, &format!("CLUSTER MEET 127.0.0.1 {} {}", port_of(&primary.url), buses[0]));

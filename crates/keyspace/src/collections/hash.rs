@@ -307,7 +307,8 @@ mod tests {
         fn a_small_hash_keeps_the_order_of_insertion(
             all in vec((vec((element(), element()), 0..6), vec(element(), 0..4)), 0..8),
         ) {
-            let (mut hash, mut model) = (Hash::default(), Vec::<(Element, Element)>::new());
+            let mut hash = Hash::default();
+            let mut model = Vec::<(Element, Element)>::new();
             for (pairs, removed) in all {
                 for (field, value) in pairs.clone() {
                     match model.iter_mut().find(|(other, _)| *other == field) {

@@ -122,7 +122,8 @@ impl List {
                 }
             }
             ListMutation::Remove(indexes) if self.0.prefers_retain(indexes.len()) => {
-                let (mut removed, mut all) = (indexes.iter().copied().peekable(), 0..);
+                let mut removed = indexes.iter().copied().peekable();
+                let mut all = 0..;
                 self.0
                     .retain(|_| all.next().and_then(|index| removed.next_if_eq(&index)).is_none());
             }

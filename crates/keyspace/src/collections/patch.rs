@@ -48,7 +48,8 @@ impl Patch {
             (Collection::Stream(old), Collection::Stream(new)) => new.changes_since(old),
             _ => Vec::new(),
         };
-        let (diff, rest) = (Diff::new(tree(old), tree(new)), rest.into_iter().map(Mutation::from));
+        let diff = Diff::new(tree(old), tree(new));
+        let rest = rest.into_iter().map(Mutation::from);
         let deadlines = match (old, new) {
             (Collection::Hash(old), Collection::Hash(new)) => {
                 Diff::new(&old.1.by_field, &new.1.by_field)
@@ -69,8 +70,9 @@ impl Patch {
     fn next_of_list(&mut self) -> Option<Vec<Mutation>> {
         let (replaced, records) = self.diff.next_splice(CHUNK_BYTES)?;
         let elements: Vec<Element> = records.map(|record| record.value.into()).collect();
-        let (index, removed, is_push) =
-            (replaced.start, replaced.len(), replaced.start == self.len);
+        let index = replaced.start;
+        let removed = replaced.len();
+        let is_push = replaced.start == self.len;
         self.len = self.len - removed + elements.len();
         Some(vec![Mutation::List(if is_push {
             ListMutation::Push(End::Right, elements)
@@ -85,7 +87,8 @@ impl Patch {
         }
         let Changes { removed, written } = self.diff.next_changes(CHUNK_BYTES)?;
         let is_needed = [!removed.is_empty(), !written.is_empty()];
-        let (removed, written) = (removed.into_iter(), written.into_iter());
+        let removed = removed.into_iter();
+        let written = written.into_iter();
         let name = |prefix: usize| move |record: Record<'_>| Element::from(&record.name[prefix..]);
         let mutations: [Mutation; 2] = match &self.new {
             Collection::Hash(hash) => {
@@ -96,7 +99,8 @@ impl Patch {
             }
             Collection::Set(set) => {
                 let name = name(set.0.prefix_bytes());
-                let (removed, added) = (removed.map(name).collect(), written.map(name).collect());
+                let removed = removed.map(name).collect();
+                let added = written.map(name).collect();
                 [SetMutation::Remove(removed), SetMutation::Add(added)].map(Mutation::from)
             }
             Collection::SortedSet(set) => {

@@ -174,7 +174,8 @@ mod tests {
         fn a_set_equals_its_rebuilt_copy(
             all in vec([vec(element(), 0..6), vec(element(), 0..4)], 0..8),
         ) {
-            let (mut set, mut model) = (Set::default(), BTreeSet::new());
+            let mut set = Set::default();
+            let mut model = BTreeSet::new();
             for [added, removed] in all {
                 model.extend(added.clone());
                 model.retain(|member| !removed.contains(member));

@@ -333,7 +333,8 @@ mod tests {
                 set.apply(mutation);
                 prop_assert!(set.scores.as_ref().map_or(is_small(&set.order), |it| *it == set.index()));
             }
-            let (encoded, mut json) = (postcard::to_stdvec(&set)?, Vec::new());
+            let encoded = postcard::to_stdvec(&set)?;
+            let mut json = Vec::new();
             prop_assert!(encoded.len() <= content_bytes(set.summary()) + 2);
             set.render_json(&mut json);
             let parsed = SortedSet::parse_json(std::str::from_utf8(&json)?)?;

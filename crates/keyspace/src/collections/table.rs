@@ -241,7 +241,8 @@ mod tests {
     fn a_scan_visits_each_lasting_record_once_while_the_table_grows_and_shrinks() {
         let mut table = Table::<false>::default();
         (0..250).for_each(|number| table.set(format!("lasting{number}").as_bytes(), b""));
-        let (mut cursor, mut visits) = (0, BTreeMap::<Vec<u8>, usize>::new());
+        let mut cursor = 0;
+        let mut visits = BTreeMap::<Vec<u8>, usize>::new();
         for call in 0.. {
             let mut visit = |record: Record<'_>| {
                 *visits.entry(record.name.to_vec()).or_default() += 1;

@@ -120,9 +120,13 @@ pub(super) fn scan<T: CollectionType>(
     args: &mut Args<'_>,
     page: impl FnOnce(&T, u64, usize, Visit<'_>) -> Result<u64>,
 ) -> Result<Reply> {
-    let (key, mut cursor, mut found) = (args.key()?, parse_cursor(args)?, Vec::new());
+    let key = args.key()?;
+    let mut cursor = parse_cursor(args)?;
+    let mut found = Vec::new();
     if let Some(collection) = db.get::<T>(&key)? {
-        let (mut pattern, mut count, mut with_values) = (&b"*"[..], 10, true);
+        let mut pattern = &b"*"[..];
+        let mut count = 10;
+        let mut with_values = true;
         while !args.is_empty() {
             if args.name() == "hscan" && args.option("novalues") {
                 with_values = false;

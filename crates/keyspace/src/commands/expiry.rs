@@ -91,7 +91,9 @@ pub(super) fn persist(db: &mut Keyspace<'_>, key: &Key) -> Result<bool> {
 
 /// `EXPIRE key time [NX | XX] [GT | LT]`
 fn expire(db: &mut Keyspace<'_>, args: &mut Args<'_>, unit: TimeUnit) -> Result<Reply> {
-    let (key, time, mut flags) = (args.key()?, args.bytes()?, [false; 4]);
+    let key = args.key()?;
+    let time = args.bytes()?;
+    let mut flags = [false; 4];
     while let Some(option) = args.rest().first() {
         let Some(flag) = ["nx", "xx", "gt", "lt"].iter().position(|name| args.option(name)) else {
             let shown = String::from_utf8_lossy(&option[..option.len().min(128)]);

@@ -38,7 +38,8 @@ pub(super) const COMMANDS: &[Command] = &[
 
 /// `GEOADD key [NX | XX] [CH] longitude latitude member...`
 fn geoadd(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
-    let (_key, mut flags) = (args.bytes()?, [false; 3]);
+    let _key = args.bytes()?;
+    let mut flags = [false; 3];
     while let Some(flag) = ["nx", "xx", "ch"].iter().position(|name| args.option(name)) {
         flags[flag] = true;
     }
@@ -56,7 +57,9 @@ fn geoadd(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
 
 /// `GEODIST key member member [unit]`
 fn geodist(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
-    let (key, one, other) = (args.key()?, args.bytes()?, args.bytes()?);
+    let key = args.key()?;
+    let one = args.bytes()?;
+    let other = args.bytes()?;
     let unit = if args.rest().len() == 1 { parse_unit(args)? } else { 1.0 };
     args.end()?;
     let set = db.get(&key)?;

@@ -75,7 +75,9 @@ fn hset(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
 
 /// `HSETNX key field value`
 fn hsetnx(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
-    let (key, field, new) = (args.key()?, args.bytes()?, args.bytes()?);
+    let key = args.key()?;
+    let field = args.bytes()?;
+    let new = args.bytes()?;
     let is_new = value(db, &key, field)?.is_none();
     if is_new {
         db.mutate(&key, set(field, new), KeyEvent::Hset)?;
@@ -106,7 +108,8 @@ fn hdel(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
 fn hgetdel(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
     let key = args.key()?;
     let hash = db.get::<Hash>(&key)?;
-    let (mut values, mut removed) = (Vec::new(), BTreeSet::new());
+    let mut values = Vec::new();
+    let mut removed = BTreeSet::new();
     for field in counted_fields(args)? {
         let value = hash.and_then(|hash| hash.get(field)).filter(|_| removed.insert(field));
         values.push(optional(db, value)?);
@@ -120,7 +123,9 @@ fn hgetdel(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
 
 /// `HINCRBY key field increment`
 fn hincrby(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
-    let (key, field, increment) = (args.key()?, args.bytes()?, args.integer()?);
+    let key = args.key()?;
+    let field = args.bytes()?;
+    let increment = args.integer()?;
     let old = value(db, &key, field)?.map_or(Some(0), number::integer);
     let old = old.ok_or_else(|| CommandError::error("hash value is not an integer"))?;
     let overflow = || CommandError::error("increment or decrement would overflow");
@@ -131,7 +136,9 @@ fn hincrby(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
 
 /// `HINCRBYFLOAT key field increment`
 fn hincrbyfloat(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
-    let (key, field, increment) = (args.key()?, args.bytes()?, args.bytes()?);
+    let key = args.key()?;
+    let field = args.bytes()?;
+    let increment = args.bytes()?;
     if number::float(increment).ok_or_else(CommandError::not_a_float)?.is_infinite() {
         return Err(CommandError::error("value is NaN or Infinity"));
     }

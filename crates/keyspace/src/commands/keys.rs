@@ -71,7 +71,8 @@ fn transfer(
 }
 
 fn rename(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
-    let (source, target) = (args.key()?, args.key()?);
+    let source = args.key()?;
+    let target = args.key()?;
     db.item(&source)?.ok_or_else(CommandError::no_such_key)?;
     if source != target {
         transfer(db, &source, &target, [KeyEvent::RenameFrom, KeyEvent::RenameTo])?;
@@ -80,7 +81,8 @@ fn rename(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
 }
 
 fn renamenx(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
-    let (source, target) = (args.key()?, args.key()?);
+    let source = args.key()?;
+    let target = args.key()?;
     db.item(&source)?.ok_or_else(CommandError::no_such_key)?;
     let is_free = db.item(&target)?.is_none();
     if is_free {
@@ -109,8 +111,10 @@ fn move_key(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
 
 /// `COPY source target [DB database] [REPLACE]`
 fn copy(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
-    let (source, name) = (args.key()?, args.bytes()?);
-    let (mut database, mut replaces) = (args.database, false);
+    let source = args.key()?;
+    let name = args.bytes()?;
+    let mut database = args.database;
+    let mut replaces = false;
     while !args.is_empty() {
         match () {
             () if args.option("replace") => replaces = true,
@@ -160,7 +164,8 @@ fn matching(db: &Keyspace<'_>, pattern: &KeyPattern, key: &Key) -> Result<Option
 }
 
 fn keys(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
-    let (pattern, mut found) = (KeyPattern::new(args.database, args.bytes()?)?, Vec::new());
+    let pattern = KeyPattern::new(args.database, args.bytes()?)?;
+    let mut found = Vec::new();
     for key in keys_in(db, pattern.spans())? {
         found.extend(matching(db, &pattern, &key?)?);
     }
@@ -174,7 +179,9 @@ fn scan(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
         let rest = spans.into_iter().map(|span| span.behind(&after, false));
         spans = rest.filter(|span| !span.is_empty()).collect();
     }
-    let (mut keys, mut found, mut last) = (keys_in(db, spans)?, Vec::new(), None);
+    let mut keys = keys_in(db, spans)?;
+    let mut found = Vec::new();
+    let mut last = None;
     for key in keys.by_ref().take(count) {
         let key = &*last.insert(key?);
         if kind.as_ref().map_or(Ok(true), |kind| type_name(db, key).map(|name| kind == name))? {
@@ -230,7 +237,8 @@ mod tests {
         for command in ["MSET a1 x b1 x b2 x c1 x d1 x", "ZADD e1 1 x", "MOVE c1 1"] {
             db.run(command);
         }
-        let (mut cursor, mut found) = ("0".to_owned(), Vec::new());
+        let mut cursor = "0".to_owned();
+        let mut found = Vec::new();
         for _ in 0..3 {
             let reply = db.run(&format!("SCAN {cursor} COUNT 2 MATCH *1 TYPE String"));
             let Reply::Array(reply) = reply else { panic!("{reply:?}") };

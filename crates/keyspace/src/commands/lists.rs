@@ -96,7 +96,8 @@ fn lmpop(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
 
 fn parse_lmpop<'a>(args: &mut Args<'a>) -> Result<(&'a [Bytes], End, usize)> {
     let keys = at_least(args, 1, "numkeys should be greater than 0")?;
-    let (names, end) = (args.take(keys)?, parse_end(args)?);
+    let names = args.take(keys)?;
+    let end = parse_end(args)?;
     let has_count = args.option("count");
     let count = if has_count { at_least(args, 1, "count should be greater than 0")? } else { 1 };
     args.end()?;
@@ -105,13 +106,14 @@ fn parse_lmpop<'a>(args: &mut Args<'a>) -> Result<(&'a [Bytes], End, usize)> {
 
 /// `LMOVE source destination LEFT|RIGHT LEFT|RIGHT`
 fn lmove(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
-    let (source, target) = (args.key()?, args.key()?);
-    transfer(db, (&source, parse_end(args)?), (&target, parse_end(args)?))
+    let source = args.key()?;
+    let target = args.key()?;
+    transfer(db, &source, parse_end(args)?, &target, parse_end(args)?)
 }
 
 /// `RPOPLPUSH source destination`
 fn rpoplpush(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
-    transfer(db, (&args.key()?, End::Right), (&args.key()?, End::Left))
+    transfer(db, &args.key()?, End::Right, &args.key()?, End::Left)
 }
 
 /// `LINDEX key index`
@@ -133,14 +135,18 @@ fn lset(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
 
 /// `LRANGE key start stop`
 fn lrange(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
-    let (key, start, stop) = (args.key()?, args.integer()?, args.integer()?);
+    let key = args.key()?;
+    let start = args.integer()?;
+    let stop = args.integer()?;
     let Some(list) = db.get::<List>(&key)? else { return Ok(Reply::Array(Vec::new())) };
     bulks(db, list.range(resolve_range(start, stop, list.len()))).map(Reply::Array)
 }
 
 /// `LTRIM key start stop`. As in Redis, it counts as a change even if it removes nothing.
 fn ltrim(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
-    let (key, start, stop) = (args.key()?, args.integer()?, args.integer()?);
+    let key = args.key()?;
+    let start = args.integer()?;
+    let stop = args.integer()?;
     let Some(list) = db.get::<List>(&key)? else { return Ok(Reply::OK) };
     let kept = resolve_range(start, stop, list.len());
     let trim = ListMutation::Trim { left: kept.start, right: list.len() - kept.end };
@@ -155,19 +161,23 @@ fn linsert(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
     if !is_after && !args.option("before") {
         return Err(CommandError::syntax());
     }
-    let (pivot, element) = (args.bytes()?, args.bytes()?);
+    let pivot = args.bytes()?;
+    let element = args.bytes()?;
     let Some(list) = db.get::<List>(&key)? else { return Ok(Reply::Integer(0)) };
     let found = find(db, list, pivot, End::Left, usize::MAX).next().transpose()?;
     let Some(index) = found else { return Ok(Reply::Integer(-1)) };
     let len = list.len();
-    let (index, elements) = (index + usize::from(is_after), vec![element.into()]);
+    let index = index + usize::from(is_after);
+    let elements = vec![element.into()];
     db.mutate(&key, ListMutation::Splice { index, removed: 0, elements }, KeyEvent::Linsert)?;
     Ok(Reply::count(len + 1))
 }
 
 /// `LREM key count element`
 fn lrem(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
-    let (key, count, element) = (args.key()?, signed_count(args)?, args.bytes()?);
+    let key = args.key()?;
+    let count = signed_count(args)?;
+    let element = args.bytes()?;
     let Some(list) = db.get::<List>(&key)? else { return Ok(Reply::Integer(0)) };
     let found = find(db, list, element, direction(count), usize::MAX);
     let mut indexes: Vec<_> = found.take(limit(magnitude(count))).collect::<Result<_>>()?;
@@ -183,8 +193,11 @@ fn lrem(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
 
 /// `LPOS key element [RANK rank] [COUNT count] [MAXLEN length]`
 fn lpos(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
-    let (key, element) = (args.key()?, args.bytes()?);
-    let (mut rank, mut count, mut depth) = (1, None, 0);
+    let key = args.key()?;
+    let element = args.bytes()?;
+    let mut rank = 1;
+    let mut count = None;
+    let mut depth = 0;
     while !args.is_empty() {
         if args.option("rank") {
             rank = signed_count(args)?;
@@ -250,8 +263,10 @@ fn parse_end(args: &mut Args<'_>) -> Result<End> {
 /// and the events are in Redis's order.
 fn transfer(
     db: &mut Keyspace<'_>,
-    (source, from): (&Key, End),
-    (target, to): (&Key, End),
+    source: &Key,
+    from: End,
+    target: &Key,
+    to: End,
 ) -> Result<Reply> {
     let Some(element) = peek(db, source, from)?.map(Element::from) else { return Ok(Reply::Nil) };
     let reply = db.budget.bulk(&element)?;

@@ -81,9 +81,12 @@ fn smismember(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
 
 /// `SMOVE source destination member`
 fn smove(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
-    let (source, target, member) = (args.key()?, args.key()?, args.bytes()?);
+    let source = args.key()?;
+    let target = args.key()?;
+    let member = args.bytes()?;
     let Some(set) = db.get::<Set>(&source)? else { return Ok(Reply::Integer(0)) };
-    let (is_in_source, is_in_target) = (set.contains(member), contains(db.get(&target)?, member));
+    let is_in_source = set.contains(member);
+    let is_in_target = contains(db.get(&target)?, member);
     if is_in_source && source != target {
         db.mutate(&source, SetMutation::Remove(vec![member.into()]), KeyEvent::Srem)?;
         if !is_in_target {

@@ -175,7 +175,8 @@ impl<'a> SortPattern<'a> {
         let Some(star) = memchr(b'*', text) else {
             return Ok(if text == b"#" { Self::Element } else { Self::Constant });
         };
-        let (prefix, rest) = (&text[..star], &text[star + 1..]);
+        let prefix = &text[..star];
+        let rest = &text[star + 1..];
         let (suffix, field) = match memmem::find(rest, b"->") {
             Some(arrow) if arrow + 2 < rest.len() => (&rest[..arrow], Some(&rest[arrow + 2..])),
             _ => (rest, None),

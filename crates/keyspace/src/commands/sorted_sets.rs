@@ -109,7 +109,8 @@ fn score(db: &Keyspace<'_>, set: Option<&SortedSet>, member: &[u8]) -> Result<Re
 /// `ZADD key [NX | XX] [GT | LT] [CH] [INCR] score member...`
 pub(super) fn zadd(db: &mut Keyspace<'_>, args: &mut Args<'_>, increments: bool) -> Result<Reply> {
     const FLAGS: [&str; 6] = ["nx", "xx", "gt", "lt", "ch", "incr"];
-    let (key, mut flags) = (args.key()?, [false, false, false, false, false, increments]);
+    let key = args.key()?;
+    let mut flags = [false, false, false, false, false, increments];
     while let Some(flag) = FLAGS.iter().position(|name| args.option(name)) {
         flags[flag] = true;
     }
@@ -130,7 +131,8 @@ pub(super) fn zadd(db: &mut Keyspace<'_>, args: &mut Args<'_>, increments: bool)
     let set = db.get::<SortedSet>(&key)?;
     // A member can occur several times.
     let mut changed = BTreeMap::<&[u8], Score>::new();
-    let (mut count, mut result) = (0, Reply::Nil);
+    let mut count = 0;
+    let mut result = Reply::Nil;
     for ([_, member], number) in pairs.iter().zip(numbers) {
         db.budget.step(member.len())?;
         let old = changed.get(&member[..]).copied().or_else(|| set?.score(member));
@@ -175,7 +177,8 @@ fn zrem(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
 
 /// `ZRANK key member [WITHSCORE]`
 fn zrank(db: &Keyspace<'_>, args: &mut Args<'_>, from: ScoreEnd) -> Result<Reply> {
-    let (key, member) = (args.key()?, args.bytes()?);
+    let key = args.key()?;
+    let member = args.bytes()?;
     if args.rest().len() > 1 {
         return Err(CommandError::arity(&args.name()));
     }

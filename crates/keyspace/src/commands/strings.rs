@@ -28,12 +28,14 @@ pub(super) const COMMANDS: &[Command] = &[
     Command::grow("append", 3, Keys::FIRST, append),
     Command::grow("decr", 2, Keys::FIRST, |db, args| increment(db, &args.key()?, -1)),
     Command::grow("decrby", 3, Keys::FIRST, |db, args| {
-        let (key, by) = (args.key()?, args.integer()?.checked_neg());
+        let key = args.key()?;
+        let by = args.integer()?.checked_neg();
         increment(db, &key, by.ok_or_else(|| CommandError::error("decrement would overflow"))?)
     }),
     Command::write("delex", -2, Keys::FIRST, delex),
     Command::write("delifeq", 3, Keys::FIRST, |db, args| {
-        let (key, condition) = (args.key()?, ValueCondition::Equal(args.bytes()?));
+        let key = args.key()?;
+        let condition = ValueCondition::Equal(args.bytes()?);
         Ok(Reply::count(condition.is_met(db, &key)? && db.delete(&key, KeyEvent::Del)?))
     }),
     Command::read("digest", 2, Keys::FIRST, |db, args| {
@@ -175,8 +177,11 @@ fn put_until(db: &mut Keyspace<'_>, key: &Key, value: &[u8], at: TimestampMs) ->
 /// `SET key value [NX | XX | IFEQ value | IFNE value | IFDEQ digest | IFDNE digest] [GET] [EX s |
 /// PX ms | EXAT s | PXAT ms | KEEPTTL]`
 fn set(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
-    let (key, value) = (args.key()?, args.bytes()?);
-    let (mut condition, mut ttl, mut returns_old) = (None, None, false);
+    let key = args.key()?;
+    let value = args.bytes()?;
+    let mut condition = None;
+    let mut ttl = None;
+    let mut returns_old = false;
     while !args.is_empty() {
         if let Some(new) = ValueCondition::parse(args)? {
             let kind = std::mem::discriminant;
@@ -205,7 +210,8 @@ fn msetex(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
         i32::try_from(at_least(args, 1, invalid)?).map_err(|_| CommandError::error(invalid))?;
     let too_few = |_| CommandError::error("wrong number of key-value pairs");
     let pairs = args.take(2 * count.unsigned_abs() as usize).map_err(too_few)?.as_chunks().0;
-    let (mut must_exist, mut ttl) = (None, None);
+    let mut must_exist = None;
+    let mut ttl = None;
     while !args.is_empty() {
         match [("nx", false), ("xx", true)].into_iter().find(|(name, _)| args.option(name)) {
             Some((_, new)) if must_exist.replace(new) == Some(!new) => {
@@ -246,7 +252,9 @@ fn expiry_of(item: Option<&Item>) -> Expiry {
 }
 
 fn setex(db: &mut Keyspace<'_>, args: &mut Args<'_>, unit: TimeUnit) -> Result<Reply> {
-    let (key, time, value) = (args.key()?, args.bytes()?, args.bytes()?);
+    let key = args.key()?;
+    let time = args.bytes()?;
+    let value = args.bytes()?;
     put_until(db, &key, value, unit.positive(db, args, time)?)?;
     Ok(Reply::OK)
 }
@@ -267,7 +275,8 @@ fn getdel(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
 
 /// `GETEX key [EX s | PX ms | EXAT s | PXAT ms | PERSIST]`
 fn getex(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
-    let (key, mut ttl) = (args.key()?, None);
+    let key = args.key()?;
+    let mut ttl = None;
     while !args.is_empty() {
         ttl = Some(ExpiryOption::parse(args, "persist", ttl)?);
     }
@@ -338,14 +347,17 @@ fn msetnx(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
 }
 
 fn append(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
-    let (key, data) = (args.key()?, args.bytes()?);
+    let key = args.key()?;
+    let data = args.bytes()?;
     let length = db.string(&key)?.map_or(0, Rope::len);
     db.splice(&key, length, data, KeyEvent::Append)?;
     Ok(Reply::count(length + data.len()))
 }
 
 fn setrange(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
-    let (key, offset, data) = (args.key()?, args.integer()?, args.bytes()?);
+    let key = args.key()?;
+    let offset = args.integer()?;
+    let data = args.bytes()?;
     let offset =
         usize::try_from(offset).map_err(|_| CommandError::error("offset is out of range"))?;
     if !data.is_empty() {
@@ -355,7 +367,9 @@ fn setrange(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
 }
 
 fn getrange(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
-    let (key, start, end) = (args.key()?, args.integer()?, args.integer()?);
+    let key = args.key()?;
+    let start = args.integer()?;
+    let end = args.integer()?;
     let is_reversed = start < 0 && start > end;
     let Some(value) = db.string(&key)?.filter(|_| !is_reversed) else { return db.budget.bulk(&[]) };
     let range = clamp(start, end, value.len());

@@ -9,7 +9,9 @@ use crate::testing::TestDb;
 
 #[test]
 fn replies_are_those_of_redis() {
-    let (mut db, mut seen, mut wrong) = (TestDb::new(), 0, Vec::new());
+    let mut db = TestDb::new();
+    let mut seen = 0;
+    let mut wrong = Vec::new();
     for part in include_str!("replies.txt").split("\n> ").skip(1) {
         let (command, expected) = part.split_once('\n').expect("a reply");
         let expected = expected.split("\n\n#").next().expect("text").trim_end_matches('\n');

@@ -33,8 +33,11 @@ fn dump(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
 /// `APPEND` is our own option. It adds the next [page](crate::collections::Collection::page) of a
 /// collection, so that a large one can arrive in several requests.
 fn restore(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
-    let (key, mut ttl) = (args.key()?, *args);
-    let (payload, mut flags, mut hint) = (&args.take(2)?[1], [false; 3], None);
+    let key = args.key()?;
+    let mut ttl = *args;
+    let payload = &args.take(2)?[1];
+    let mut flags = [false; 3];
+    let mut hint = None;
     while !args.is_empty() {
         match ["replace", "append", "absttl"].iter().position(|name| args.option(name)) {
             Some(flag) => flags[flag] = true,
@@ -88,7 +91,9 @@ fn bad_format() -> CommandError {
 /// `SAGE.CHECKPOINT name expected new`: compares and sets how far an import is. An absent
 /// checkpoint is empty.
 fn checkpoint(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
-    let (key, expected, new) = (names::checkpoint(args.bytes()?), args.bytes()?, args.bytes()?);
+    let key = names::checkpoint(args.bytes()?);
+    let expected = args.bytes()?;
+    let new = args.bytes()?;
     if db.string(&key)?.map_or(!expected.is_empty(), |held| held != expected) {
         return Err(CommandError::Refused("CHECKPOINT the checkpoint has another value".into()));
     }

@@ -93,7 +93,8 @@ impl Sketch {
         let register =
             &mut self.registers[usize::from(u16::from_le_bytes([low, high])) % REGISTERS];
         let zeros = (hash >> INDEX_BITS | 1 << RANK_BITS).trailing_zeros();
-        let (old, rank) = (*register, u8::try_from(zeros + 1).unwrap_or(u8::MAX));
+        let old = *register;
+        let rank = u8::try_from(zeros + 1).unwrap_or(u8::MAX);
         *register = old.max(rank);
         rank > old
     }
@@ -204,7 +205,8 @@ mod tests {
 
     #[test]
     fn the_estimate_is_close_in_both_encodings() {
-        let (mut sketch, mut added) = (Sketch::default(), 0_i64);
+        let mut sketch = Sketch::default();
+        let mut added = 0_i64;
         assert_eq!(sketch.count(), 0);
         for (count, is_dense) in [(3, false), (1000, false), (3000, true), (200_000, true)] {
             (added..count).for_each(|number| _ = sketch.add(&number.to_le_bytes()));

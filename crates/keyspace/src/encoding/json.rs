@@ -93,7 +93,8 @@ impl<'de> Visitor<'de> for JsonValidator {
 /// decoded escapes (§7), which are UTF-16, too. The `bool` tells the inside of a string from its
 /// quotes and from other tokens.
 pub fn content(json: &str) -> impl Iterator<Item = (bool, u16)> {
-    let (mut units, mut in_string) = (json.encode_utf16(), false);
+    let mut units = json.encode_utf16();
+    let mut in_string = false;
     from_fn(move || {
         loop {
             let unit = units.next()?;

@@ -53,7 +53,8 @@ impl Keyspace<'_> {
     /// The keys of a span that the request has written, with whether each exists.
     fn written(&self, span: Span) -> impl Iterator<Item = (&Key, bool)> {
         let from = (Bound::Included(&span.from[..]), Bound::Unbounded);
-        let (written, now) = (self.writes.items.range::<[u8], _>(from), self.expiry_time());
+        let written = self.writes.items.range::<[u8], _>(from);
+        let now = self.expiry_time();
         let written = written.take_while(move |(key, _)| span.holds(key));
         written.map(move |(key, item)| (key, item.as_ref().is_ok_and(|it| !it.is_expired(now))))
     }
@@ -75,7 +76,8 @@ pub fn merge_keys<T>(
     upper: impl Iterator<Item = (Key, T)>,
     lower: impl Iterator<Item = (Key, T)>,
 ) -> impl Iterator<Item = (Key, T)> {
-    let (mut upper, mut lower) = (upper.peekable(), lower.peekable());
+    let mut upper = upper.peekable();
+    let mut lower = lower.peekable();
     iter::from_fn(move || match (upper.peek(), lower.peek()) {
         (Some((ours, _)), Some((theirs, _))) if theirs < ours => lower.next(),
         (Some((ours, _)), _) => {

@@ -232,12 +232,13 @@ impl Keyspace<'_> {
     fn begin_write(&mut self, key: &Key) -> Result<Option<Version>> {
         self.base.check(Permission::Write(key))?;
         let Some(item) = self.stored(key) else { return Ok(None) };
-        let (mut version, mut event) = (item.version + 1, Some(KeyEvent::Expired));
+        let mut version = item.version + 1;
+        let mut event = Some(KeyEvent::Expired);
         if !item.is_expired(self.expiry_time()) {
             let Some(count) = self.expired_fields(item) else { return Ok(Some(item.version)) };
             version = item.version + count as u64;
-            let (op, expired) =
-                (EffectOp::Mutate(self.field_expiry(count)?), Some(KeyEvent::Hexpired));
+            let op = EffectOp::Mutate(self.field_expiry(count)?);
+            let expired = Some(KeyEvent::Hexpired);
             self.push(Effect { key: key.clone(), op, version, event: expired })?;
             if self.stored(key).and_then(|it| it.value.as_hash()).is_some_and(|it| !it.is_empty()) {
                 return Ok(Some(version));
@@ -249,7 +250,8 @@ impl Keyspace<'_> {
     }
 
     fn push(&mut self, effect: Effect) -> Result<Version> {
-        let (version, bytes) = (effect.version, self.cost(&effect));
+        let version = effect.version;
+        let bytes = self.cost(&effect);
         if self.writes.bytes + bytes > WRITE_BYTES_MAX {
             return Err(Abort::WriteLimit.into());
         }
@@ -294,7 +296,8 @@ impl Keyspace<'_> {
         self.writes.bytes += self.cost(&effect);
         self.writes.unallocated_bytes = self.unallocated_after(&effect);
         if !effect.op.is_signal() {
-            let (key, ts) = (&effect.key, self.context.ts);
+            let key = &effect.key;
+            let ts = self.context.ts;
             if let (EffectOp::Mutate(_), Some(Ok(item))) =
                 (&effect.op, self.writes.items.get_mut(key))
             {

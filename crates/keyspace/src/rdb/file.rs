@@ -79,7 +79,8 @@ impl<R: Read> FileReader<R> {
     }
 
     fn read(&mut self) -> RdbResult<Option<RdbRecord>> {
-        let (input, mut expires) = (&mut self.input, None);
+        let input = &mut self.input;
+        let mut expires = None;
         loop {
             match input.byte()? {
                 END => return self.end().map(|()| None),
@@ -113,7 +114,8 @@ impl<R: Read> FileReader<R> {
                 }
                 kind => {
                     let name = self.key.insert(input.string()?.into()).clone();
-                    let (value, database) = (values::read(input, kind)?, self.database);
+                    let value = values::read(input, kind)?;
+                    let database = self.database;
                     self.key = None;
                     match value {
                         Some(value) => {

@@ -82,7 +82,8 @@ impl<'a, R: Read> RdbInput<'a, R> {
     }
 
     pub(super) fn bytes(&mut self, length: u64) -> RdbResult<Vec<u8>> {
-        let (length, mut bytes) = (self.string_length(length)?, Vec::new());
+        let length = self.string_length(length)?;
+        let mut bytes = Vec::new();
         while bytes.len() < length {
             let filled = bytes.len();
             bytes.resize(length.min(filled + STEP_BYTES), 0);
@@ -111,8 +112,10 @@ impl<'a, R: Read> RdbInput<'a, R> {
             Prefix::Encoding(1) => i16::from_le_bytes(self.array()?).into(),
             Prefix::Encoding(2) => i32::from_le_bytes(self.array()?),
             Prefix::Encoding(3) => {
-                let (compressed, length) = (self.number()?, self.number()?);
-                let (compressed, length) = (self.bytes(compressed)?, self.string_length(length)?);
+                let compressed = self.number()?;
+                let length = self.number()?;
+                let compressed = self.bytes(compressed)?;
+                let length = self.string_length(length)?;
                 let string = decompress(&compressed, length).filter(|it| it.len() == length);
                 return string.ok_or(RdbProblem::Corrupt("a compressed string is invalid"));
             }

@@ -24,7 +24,8 @@ pub(super) enum Container {
 impl Container {
     /// The elements in a container of this type. After an error, nothing follows.
     pub(super) fn items(self, bytes: &[u8]) -> impl Iterator<Item = RdbResult<PackedItem<'_>>> {
-        let (mut rest, mut count) = (Some(self.body(bytes)), 0);
+        let mut rest = Some(self.body(bytes));
+        let mut count = 0;
         iter::from_fn(move || {
             let item = rest.take()?.and_then(|(mut body, width)| {
                 if body.is_empty() {
@@ -48,8 +49,8 @@ impl Container {
         let field = |at: usize| Some(u32::from_le_bytes(*bytes.get(at..)?.first_chunk()?) as usize);
         let header = match self {
             Self::Intset => {
-                let (width, body) =
-                    (field(0).filter(|it| [2, 4, 8].contains(it))?, bytes.get(8..)?);
+                let width = field(0).filter(|it| [2, 4, 8].contains(it))?;
+                let body = bytes.get(8..)?;
                 return (field(4)?.checked_mul(width)? == body.len()).then_some((body, width));
             }
             Self::Zipmap => 1,

@@ -48,7 +48,8 @@ pub(super) fn read(input: &mut RdbInput<'_, impl Read>, kind: u8) -> RdbResult<S
         let node = input.string()?;
         read_node(input, base, &node, &mut stream)?;
     }
-    let (len, last_id) = (input.number()?, id(input)?);
+    let len = input.number()?;
+    let last_id = id(input)?;
     let mut metadata = Metadata { last_id, max_deleted_id: EntryId::MIN, entries_added: len };
     if kind >= COUNTERS {
         (_, metadata.max_deleted_id, metadata.entries_added) =
@@ -69,7 +70,8 @@ pub(super) fn read(input: &mut RdbInput<'_, impl Read>, kind: u8) -> RdbResult<S
 
 fn read_receipts(input: &mut RdbInput<'_, impl Read>, stream: &mut Stream) -> RdbResult<()> {
     let mut apply = |mutation| stream.apply(&StreamMutation::Receipts(mutation));
-    let (duration_s, max_size) = (input.number()?, input.number()?);
+    let duration_s = input.number()?;
+    let max_size = input.number()?;
     for _ in 0..input.number()? {
         let producer = Element::from(&input.string()?[..]);
         for _ in 0..input.number()? {
@@ -79,7 +81,8 @@ fn read_receipts(input: &mut RdbInput<'_, impl Read>, stream: &mut Stream) -> Rd
             apply(ReceiptMutation::Insert(receipt));
         }
     }
-    let (added, duplicates) = (input.number()?, input.number()?);
+    let added = input.number()?;
+    let duplicates = input.number()?;
     let settings = Idempotency { duration_s, max_size, added, duplicates };
     apply(ReceiptMutation::Configure(settings));
     settings.is_valid().then_some(()).ok_or(INVALID)
@@ -122,7 +125,8 @@ fn read_node(
 }
 
 fn read_group(input: &mut RdbInput<'_, impl Read>, kind: u8, stream: &mut Stream) -> RdbResult<()> {
-    let (name, last_delivered) = (Element::from(&input.string()?[..]), id(input)?);
+    let name = Element::from(&input.string()?[..]);
+    let last_delivered = id(input)?;
     let entries_read = match (kind >= COUNTERS).then(|| input.number()).transpose()? {
         Some(count) => Some(count).filter(|count| *count != u64::MAX),
         None => stream.added_up_to(last_delivered),
@@ -135,11 +139,13 @@ fn read_group(input: &mut RdbInput<'_, impl Read>, kind: u8, stream: &mut Stream
     let mut unowned = BTreeMap::new();
     for _ in 0..input.number()? {
         input.charge(0)?;
-        let (id, time) = (raw_id(input.array()?), input.time()?.unwrap_or(0));
+        let id = raw_id(input.array()?);
+        let time = input.time()?.unwrap_or(0);
         unowned.insert(id, Delivery { time, count: input.number()? });
     }
     for _ in 0..input.number()? {
-        let (consumer, seen) = (Element::from(&input.string()?[..]), input.time()?);
+        let consumer = Element::from(&input.string()?[..]);
+        let seen = input.time()?;
         let active_time = if kind >= ACTIVE_TIME { input.time()? } else { seen };
         let claimed = (0..input.number()?)
             .map(|_| unowned.remove_entry(&raw_id(input.array()?)).ok_or(INVALID))
@@ -171,10 +177,12 @@ fn raw(id: EntryId) -> Vec<u8> {
 }
 
 pub(super) fn write(stream: &Stream, out: &mut Vec<u8>) {
-    let (mut nodes, mut count, mut entries) =
-        (Vec::new(), 0, stream.range(EntryId::ALL).peekable());
+    let mut nodes = Vec::new();
+    let mut count = 0;
+    let mut entries = stream.range(EntryId::ALL).peekable();
     while entries.peek().is_some() {
-        let (mut node, mut bytes) = (Vec::new(), 0);
+        let mut node = Vec::new();
+        let mut bytes = 0;
         while let Some(entry) = entries.next_if(|_| node.len() < NODE_LEN && bytes < NODE_BYTES) {
             bytes += entry.1.bytes();
             node.push(entry);
@@ -243,7 +251,8 @@ fn write_receipts(receipts: &Receipts, out: &mut Vec<u8>) {
 
 fn write_node(entries: &[(EntryId, FieldsRef<'_>)]) -> Vec<u8> {
     let count = |count: usize| i64::try_from(count).unwrap_or(i64::MAX);
-    let (base, fields) = (entries[0].0, entries[0].1.items().step_by(2).collect::<Vec<_>>());
+    let base = entries[0].0;
+    let fields = entries[0].1.items().step_by(2).collect::<Vec<_>>();
     let mut node = Listpack::default();
     for number in [entries.len(), 0, fields.len()] {
         node.integer(count(number));

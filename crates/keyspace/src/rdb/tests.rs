@@ -78,7 +78,8 @@ fn the_files_of_real_servers_have_what_their_commands_have_stored() {
 
 #[test]
 fn a_written_file_has_the_same_records() {
-    let (records, mut file) = (read(&fixture("redis-8.8")).expect("valid"), Vec::new());
+    let records = read(&fixture("redis-8.8")).expect("valid");
+    let mut file = Vec::new();
     assert!(records.iter().any(|record| matches!(record, RdbRecord::Library(_))));
     let mut writer = FileWriter::new(&mut file);
     for record in &records {

@@ -50,7 +50,8 @@ pub(super) fn read(input: &mut RdbInput<'_, impl Read>, kind: u8) -> RdbResult<O
         SORTED_SET | SORTED_SET_TEXT => read_sorted_set(input, kind)?,
         LIST | SET | LIST_OF_ZIPLISTS | LIST_OF_LISTPACKS => read_elements(input, kind)?,
         EXPIRING_HASH_LISTPACK => {
-            let (_first_expiry, mut hash) = (input.time()?, Collection::new(Kind::Hash));
+            let _first_expiry = input.time()?;
+            let mut hash = Collection::new(Kind::Hash);
             add_packed(input, Container::Listpack, &mut hash, true).map(|()| hash)?
         }
         _ if stream::TYPES.contains(&kind) => stream::read(input, kind)?.into(),
@@ -95,7 +96,8 @@ fn read_hash(input: &mut RdbInput<'_, impl Read>, kind: u8) -> RdbResult<Collect
     for _ in 0..input.number()? {
         // 0 means never, and 1 the first time.
         let delay = if kind == EXPIRING_HASH { input.number()?.checked_sub(1) } else { None };
-        let (field, value) = (input.string()?, input.string()?);
+        let field = input.string()?;
+        let value = input.string()?;
         let at = first.zip(delay).map(|(first, delay)| first.saturating_add(delay));
         add_field(
             &mut hash,
@@ -138,7 +140,8 @@ fn add_packed(
         };
         match collection {
             Collection::Hash(hash) => {
-                let (value, at) = (next()?, has_deadlines.then(next).transpose()?);
+                let value = next()?;
+                let at = has_deadlines.then(next).transpose()?;
                 let at = at.map(|at| number::integer(&at).and_then(|at| u64::try_from(at).ok()));
                 let at =
                     at.map(|at| at.ok_or(RdbProblem::Corrupt("a time is invalid"))).transpose()?;
@@ -152,7 +155,8 @@ fn add_packed(
 }
 
 fn add_element(collection: &mut Collection, element: &[u8]) -> RdbResult<()> {
-    let (before, elements) = (collection.len(), vec![element.into()]);
+    let before = collection.len();
+    let elements = vec![element.into()];
     collection.apply(&match collection.kind() {
         Kind::Set => SetMutation::Add(elements).into(),
         _ => ListMutation::Push(End::Right, elements).into(),

@@ -113,7 +113,8 @@ impl<'a> Args<'a> {
     /// The error for a first argument that names no subcommand.
     pub fn unknown_subcommand(&self) -> CommandError {
         let shown = self.all.get(1).map(|arg| String::from_utf8_lossy(&arg[..arg.len().min(128)]));
-        let (shown, name) = (shown.unwrap_or_default(), self.name().to_uppercase());
+        let shown = shown.unwrap_or_default();
+        let name = self.name().to_uppercase();
         CommandError::error(format!("unknown subcommand '{shown}'. Try {name} HELP."))
     }
 }

@@ -236,10 +236,13 @@ impl Automaton {
     fn new(segments: &[&[&[u8]]], steps: &mut Steps) -> Self {
         let count: usize = segments.iter().map(|segment| segment.len()).sum();
         let lanes = count.div_ceil(LANE_BITS);
-        let (mut table, mut sticky, mut number) = (vec![0; 256 * lanes], vec![0; lanes], 0);
+        let mut table = vec![0; 256 * lanes];
+        let mut sticky = vec![0; lanes];
+        let mut number = 0;
         for segment in segments {
             for (at, token) in segment.iter().enumerate() {
-                let (lane, bit) = (number / LANE_BITS, 1 << (number % LANE_BITS));
+                let lane = number / LANE_BITS;
+                let bit = 1 << (number % LANE_BITS);
                 let bytes = literal(token).map_or(0..=u8::MAX, |byte| byte..=byte);
                 steps.add(bytes.len() * token.len());
                 for byte in bytes.filter(|byte| match_byte(token, *byte).0) {

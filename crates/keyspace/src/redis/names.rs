@@ -42,7 +42,8 @@ const STAGING_DIGITS: usize = 48;
 pub fn database(word: &[u8]) -> Result<u8, CommandError> {
     let number = integer(word).ok_or_else(CommandError::not_an_integer)?;
     if i32::try_from(number).is_err() {
-        let (min, max) = (i32::MIN, i32::MAX);
+        let min = i32::MIN;
+        let max = i32::MAX;
         let text = format!("value is out of range, value must between {min} and {max}");
         return Err(CommandError::error(text));
     }
@@ -198,7 +199,8 @@ pub fn split(key: &Key) -> (u8, Cow<'_, [u8]>) {
     if is_plain(text) {
         return (0, text.as_bytes().into());
     }
-    let (mut database, mut name) = (0, Vec::with_capacity(text.len()));
+    let mut database = 0;
+    let mut name = Vec::with_capacity(text.len());
     for (at, character) in text.char_indices() {
         match escaped(character) {
             None => name.extend_from_slice(character.encode_utf8(&mut [0; 4]).as_bytes()),

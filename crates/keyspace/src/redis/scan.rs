@@ -121,7 +121,9 @@ impl ScanArgs {
     /// Parses the arguments after the command's name.
     pub fn parse(args: &mut Args<'_>) -> Result<Self> {
         let cursor = parse_cursor(args)?;
-        let (mut pattern, mut count, mut kind) = (&b"*"[..], 10, None);
+        let mut pattern = &b"*"[..];
+        let mut count = 10;
+        let mut kind = None;
         while !args.is_empty() {
             if args.option("type") {
                 kind = Some(args.bytes()?.to_ascii_lowercase().into());

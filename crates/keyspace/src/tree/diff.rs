@@ -43,7 +43,8 @@ pub struct Changes<'a> {
 impl Diff {
     /// Finds the gaps between two trees. Unrelated trees are one gap.
     pub fn new(old: &Tree, new: &Tree) -> Self {
-        let (mut gaps, mut next) = (VecDeque::new(), (0, 0));
+        let mut gaps = VecDeque::new();
+        let mut next = (0, 0);
         for (old, new, len) in shared_nodes(old, new).into_iter().chain([(old.len(), new.len(), 0)])
         {
             if new >= next.1 {
@@ -59,7 +60,9 @@ impl Diff {
     /// none although more follow. Returns `None` at the end.
     pub fn next_changes(&mut self, bytes_max: usize) -> Option<Changes<'_>> {
         self.gaps.front()?;
-        let (mut changes, mut bytes, mut unchanged) = (Changes::default(), 0, 0);
+        let mut changes = Changes::default();
+        let mut bytes = 0;
+        let mut unchanged = 0;
         while let Some(gap) = self.gaps.front_mut() {
             let mut old = self.old.range(gap.old.clone()).peekable();
             let mut new = self.new.range(gap.new.clone()).peekable();

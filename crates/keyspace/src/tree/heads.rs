@@ -24,7 +24,8 @@ impl<const N: usize> Heads<N> {
         let first = separators.clone().next().unwrap_or_default();
         let last = separators.clone().next_back().unwrap_or_default();
         let common = common_prefix(first, last);
-        let (mut words, mut len) = ([u32::MAX; N], 0);
+        let mut words = [u32::MAX; N];
+        let mut len = 0;
         for (slot, separator) in words.iter_mut().zip(separators) {
             // Those of a sequence have no order, and are never searched.
             (*slot, len) = (head(separator.get(common..).unwrap_or_default()), len + 1);
@@ -42,7 +43,8 @@ impl<const N: usize> Heads<N> {
             Ordering::Greater => self.len..self.len,
             Ordering::Equal => {
                 let own = head(rest);
-                let (mut below, mut above) = (0_u32, 0_u32);
+                let mut below = 0_u32;
+                let mut above = 0_u32;
                 for other in self.words {
                     // Without overflow checks, the loop is vectorized.
                     below = below.wrapping_add(u32::from(other < own));

@@ -73,7 +73,8 @@ impl Summary {
         else {
             return Self::default();
         };
-        let (bytes, len) = (u32::from_le_bytes([b0, b1, b2, b3]), u16::from_le_bytes([low, high]));
+        let bytes = u32::from_le_bytes([b0, b1, b2, b3]);
+        let len = u16::from_le_bytes([low, high]);
         Self { len: len.into(), bytes: bytes as usize, digest: u64::from_le_bytes(digest) }
     }
 }
@@ -180,7 +181,8 @@ impl Leaf {
     pub(super) fn search(&self, name: &[u8]) -> Result<usize, usize> {
         prefetch(&self.0[..self.0.len().min(LEAF_BYTES_MAX)]);
         let RecordRun { records, starts } = self.run(0..self.len());
-        let (mut low, mut high) = (0, starts.len());
+        let mut low = 0;
+        let mut high = starts.len();
         while low < high {
             let middle = low.midpoint(high);
             let found = varint::take_bytes(&mut &records[offset(starts[middle])..]);
@@ -216,7 +218,8 @@ impl Leaf {
 
     /// A copy in which `record`, or nothing, replaces these records.
     pub(super) fn splice(&self, replaced: Range<usize>, record: Option<Record<'_>>) -> Self {
-        let (before, after) = (self.run(0..replaced.start), self.run(replaced.end..self.len()));
+        let before = self.run(0..replaced.start);
+        let after = self.run(replaced.end..self.len());
         let kept = self.summary() - self.summary_of(replaced);
         Self::build(before, record, after, kept + record.map(Record::summary).unwrap_or_default())
     }
@@ -337,7 +340,8 @@ pub(crate) fn allocated(bytes: usize) -> usize {
 #[expect(clippy::inline_always, reason = "measured")]
 pub(crate) fn compare(one: &[u8], other: &[u8]) -> Ordering {
     let len = one.len().min(other.len());
-    let (a, b) = (&one[..len], &other[..len]);
+    let a = &one[..len];
+    let b = &other[..len];
     for (a, b) in iter::zip(a.as_chunks().0, b.as_chunks().0) {
         if a != b {
             return u64::from_be_bytes(*a).cmp(&u64::from_be_bytes(*b));
@@ -364,7 +368,8 @@ fn tail(bytes: &[u8]) -> u64 {
 /// Reads each cache line, so that their misses overlap. Those of a binary search would not.
 #[inline]
 fn prefetch(bytes: &[u8]) {
-    let (mut at, mut sum) = (0, 0);
+    let mut at = 0;
+    let mut sum = 0;
     while at < bytes.len() {
         (at, sum) = (at + CACHE_LINE_BYTES, sum ^ bytes[at]);
     }

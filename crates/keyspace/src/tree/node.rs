@@ -337,7 +337,8 @@ impl Branch {
     /// The index of the child that a name belongs to.
     fn child_of(&self, name: &[u8]) -> usize {
         let candidates = self.heads.candidates(name);
-        let (mut low, mut high) = (candidates.start + 1, candidates.end + 1);
+        let mut low = candidates.start + 1;
+        let mut high = candidates.end + 1;
         while low < high {
             let middle = low.midpoint(high);
             if compare(&self.children[middle].separator, name).is_le() {
@@ -351,7 +352,8 @@ impl Branch {
 
     /// The index of the child with this rank, or else of the last, and its first rank.
     fn child_at(&self, rank: usize) -> (usize, usize) {
-        let (mut index, mut start) = (0, 0);
+        let mut index = 0;
+        let mut start = 0;
         while index + 1 < self.children.len() && start + self.children[index].len <= rank {
             (index, start) = (index + 1, start + self.children[index].len);
         }
@@ -400,7 +402,8 @@ impl Branch {
 
     fn remove(&mut self, ranks: &Range<usize>) {
         let (first, mut start) = self.child_at(ranks.start);
-        let (mut index, children) = (first, self.children.len());
+        let mut index = first;
+        let children = self.children.len();
         while start < ranks.end {
             let len = self.children[index].len;
             let own = ranks.start.saturating_sub(start)..len.min(ranks.end - start);
@@ -419,7 +422,8 @@ impl Branch {
     }
 
     fn take(&mut self, name: &[u8], old: Replaced<'_>) {
-        let (index, children) = (self.child_of(name), self.children.len());
+        let index = self.child_of(name);
+        let children = self.children.len();
         if self.edit(index, |child| child.take(name, old)) {
             self.summary -= self.children.remove(index).node.summary();
         }
@@ -443,7 +447,8 @@ impl Branch {
 
     /// Merges these children with their neighbours, where both are small.
     fn merge(&mut self, changed: Range<usize>) {
-        let (mut next, mut last) = (changed.start.max(1), changed.end);
+        let mut next = changed.start.max(1);
+        let mut last = changed.end;
         while next <= last && next < self.children.len() {
             let (before, after) = self.children.split_at_mut(next);
             if before[next - 1].absorb(&after[0]) {

@@ -21,7 +21,8 @@ enum Op {
 
 fn ops() -> impl Strategy<Value = Vec<Op>> {
     let length = || prop_oneof![4 => 0..9_usize, 4 => 0..600_usize, 1 => Just(70_000)];
-    let (position, count) = (|| 0..400_usize, || prop_oneof![1..3_usize, 1..150_usize]);
+    let position = || 0..400_usize;
+    let count = || prop_oneof![1..3_usize, 1..150_usize];
     let op = prop_oneof![
         4 => (position(), count(), length()).prop_map(|(at, count, length)| {
             Op::Insert(at, if length > 600 { 1 } else { count }, length)
@@ -66,14 +67,16 @@ proptest! {
 
     #[test]
     fn a_tree_retains_what_a_map_retains(length in 0..600_usize, runs in vec(1..200_usize, 1..5)) {
-        let (mut tree, mut model) = (Tree::default(), BTreeMap::new());
+        let mut tree = Tree::default();
+        let mut model = BTreeMap::new();
         for run in runs {
             for (name, value) in (0..3 * run).map(|it| record(it, length)) {
                 tree.insert(&name, &value);
                 model.insert(name, value);
             }
             let choices = || (0..).map(|rank| rank / (run % 90 + 1) % 3 == 1);
-            let (mut own, mut expected) = (choices(), choices());
+            let mut own = choices();
+            let mut expected = choices();
             tree.retain(|_| own.next().unwrap());
             model.retain(|_, _| expected.next().unwrap());
             assert_equal(&tree, &Vec::from_iter(model.clone()));
@@ -83,9 +86,11 @@ proptest! {
 
     #[test]
     fn a_sorted_tree_behaves_like_a_map(ops in ops(), bytes_max in 0..5000_usize) {
-        let (mut tree, mut model) = (Tree::default(), BTreeMap::new());
+        let mut tree = Tree::default();
+        let mut model = BTreeMap::new();
         for op in ops {
-            let (before, mut patched) = (tree.clone(), model.clone());
+            let before = tree.clone();
+            let mut patched = model.clone();
             match op {
                 Op::Insert(first, count, length) => {
                     for (name, value) in (first..first + count).map(|it| record(it, length)) {
@@ -136,8 +141,10 @@ proptest! {
 
     #[test]
     fn a_sequence_behaves_like_a_vector(ops in ops(), bytes_max in 0..5000_usize) {
-        let (mut tree, mut model) = (Tree::default(), Vec::new());
-        let (mut before, mut patched) = (Tree::default(), Vec::new());
+        let mut tree = Tree::default();
+        let mut model = Vec::new();
+        let mut before = Tree::default();
+        let mut patched = Vec::new();
         for (step, op) in ops.into_iter().enumerate() {
             let len = model.len();
             match op {

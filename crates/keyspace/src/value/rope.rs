@@ -89,7 +89,8 @@ impl Rope {
 
     /// The bytes of a range, as far as they exist, in consecutive slices that are not empty.
     pub fn pieces(&self, range: Range<usize>) -> impl Iterator<Item = &[u8]> {
-        let (mut start, end) = (range.start, range.end.min(self.len()));
+        let mut start = range.start;
+        let end = range.end.min(self.len());
         iter::from_fn(move || {
             let piece = match &self.0 {
                 _ if start >= end => return None,
@@ -216,7 +217,8 @@ impl LongString {
 
     /// The contiguous bytes at the start of a range. Zeros follow the end of the string.
     fn first_piece(&self, range: Range<usize>) -> &[u8] {
-        let (index, within) = (range.start / BLOCK_BYTES, range.start % BLOCK_BYTES);
+        let index = range.start / BLOCK_BYTES;
+        let within = range.start % BLOCK_BYTES;
         let base = self.base.get(range.start..).unwrap_or_default();
         let piece = match self.blocks.get(&index.to_be_bytes()) {
             Some(block) => &block[within..],
@@ -267,7 +269,8 @@ impl LongString {
         let old = self.sums_of(affected.clone());
         for index in blocks_of(offset..end) {
             let start = index * BLOCK_BYTES;
-            let (from, to) = (offset.max(start), end.min(start + BLOCK_BYTES));
+            let from = offset.max(start);
+            let to = end.min(start + BLOCK_BYTES);
             let mut block = self.block(index);
             block[from - start..to - start].copy_from_slice(&data[from - offset..to - offset]);
             self.blocks.insert(&index.to_be_bytes(), &block);
@@ -388,7 +391,8 @@ mod tests {
             let mut model = vec![b'x'; len];
             let mut rope = Rope::from(Bytes::from(model.clone()));
             for (offset, data) in splices {
-                let (old, old_bytes) = (rope.clone(), Bytes::from(model.clone()));
+                let old = rope.clone();
+                let old_bytes = Bytes::from(model.clone());
                 rope.splice(offset, &data);
                 model.resize(model.len().max(offset + data.len()), 0);
                 model[offset..][..data.len()].copy_from_slice(&data);

@@ -39,7 +39,6 @@ pub struct MemberStatus {
 }
 
 /// Body of `GET /status` and `GET /stats` of a replica.
-#[expect(clippy::struct_excessive_bools, reason = "independent properties")]
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
 pub struct ReplicaStatus {
     /// The identity of its data directory.

@@ -130,7 +130,8 @@ impl Found {
 
     /// A page of the first `items`, at most `limit` of them and `bytes` bytes.
     pub fn page(items: impl Iterator<Item = Listed>, limit: usize, bytes: usize) -> Self {
-        let (mut page, mut left) = (Vec::new(), bytes);
+        let mut page = Vec::new();
+        let mut left = bytes;
         for item in items {
             let fits = page.is_empty() || item.bytes() <= left;
             if page.len() == limit || !fits {

@@ -59,7 +59,6 @@ pub struct Follower {
 
 /// A node that serves Redis clients, as a coordinator knows it.
 #[derive(Clone, PartialEq, Eq, Debug)]
-#[expect(clippy::struct_excessive_bools, reason = "independent properties")]
 pub struct ClusterNode {
     /// Its URL.
     pub url: String,

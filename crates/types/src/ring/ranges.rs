@@ -81,10 +81,12 @@ mod tests {
     proptest! {
         #[test]
         fn each_token_is_in_the_result_as_it_should_be(a in set(), b in set()) {
-            let (both, either) = (intersection(&a, &b), union(&a, &b));
+            let both = intersection(&a, &b);
+            let either = union(&a, &b);
             let only = difference(&a, &b);
             for token in (0..14).chain([u64::MAX - 1, u64::MAX]).map(Token) {
-                let (in_a, in_b) = (contains(&a, token), contains(&b, token));
+                let in_a = contains(&a, token);
+                let in_b = contains(&b, token);
                 prop_assert_eq!(contains(&either, token), in_a || in_b);
                 prop_assert_eq!(contains(&both, token), in_a && in_b);
                 prop_assert_eq!(contains(&only, token), in_a && !in_b);

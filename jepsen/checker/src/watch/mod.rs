@@ -139,7 +139,8 @@ impl<'a> Checker<'a> {
 
     /// Records what an operation says about a key.
     fn learn(&mut self, operation: &Operation<'a>) {
-        let (sent, event) = (operation.invocation, operation.last_event());
+        let sent = operation.invocation;
+        let event = operation.last_event();
         let writes: Vec<(&str, u64, Option<u64>)> = match (&sent.value, &event.value) {
             (Value::Pair(pair), answer) => {
                 let [first, second] = pair;
@@ -202,7 +203,7 @@ impl<'a> Checker<'a> {
         for (at, session) in watcher.sessions.iter().enumerate() {
             let is_last = at + 1 == watcher.sessions.len();
             let finished = watcher.finished.filter(|_| is_last);
-            self.check_missing(process, watcher, session, (finished, &received));
+            self.check_missing(process, watcher, session, finished, &received);
             if !watches_one_key(watcher.scope) && !self.keys_move {
                 self.check_pairs(process, session);
             }
@@ -253,7 +254,8 @@ impl<'a> Checker<'a> {
         process: u32,
         watcher: &Watcher<'_>,
         session: &Session<'_>,
-        (finished, received): (Option<usize>, &HashSet<(&str, u64)>),
+        finished: Option<usize>,
+        received: &HashSet<(&str, u64)>,
     ) {
         let mut found = Vec::new();
         for (name, key) in self.keys.iter().filter(|(name, key)| watcher.watches(name, key)) {
@@ -263,7 +265,8 @@ impl<'a> Checker<'a> {
                 .map(|(_, change)| *change)
                 .filter(|change| *change.key == **name)
                 .collect();
-            let (first, last) = (changes.first(), changes.last());
+            let first = changes.first();
+            let last = changes.last();
             let read = session.read.get(name).copied();
             let from = read.into_iter().chain(first.map(|change| change.version)).min();
             // A watcher does not wait for keys without a final read.

@@ -83,19 +83,13 @@ impl History {
         self.watcher(watcher, Action::WatchPoll, ALL, Value::Changes(changes));
     }
 
-    fn read(
-        &mut self,
-        process: u32,
-        action: Action,
-        (key, number): (&str, u64),
-        version: Option<u64>,
-    ) {
+    fn read(&mut self, process: u32, action: Action, key: &str, number: u64, version: Option<u64>) {
         self.watcher(process, action, key, Value::Number(number)).version = version;
     }
 
     /// The last read of `a` finds `number`; after that the watcher finishes.
     fn finish(&mut self, watcher: u32, number: u64, version: Option<u64>) {
-        self.read(1, Action::FinalRead, ("a", number), version);
+        self.read(1, Action::FinalRead, "a", number, version);
         self.watcher(watcher, Action::WatchEnd, ALL, Value::None);
     }
 
@@ -116,7 +110,7 @@ fn kinds(changes: &str) -> Vec<Kind> {
     }
     history.write("b", 4, Ok(1));
     history.receive(100, changes);
-    history.read(1, Action::FinalRead, ("b", 4), Some(1));
+    history.read(1, Action::FinalRead, "b", 4, Some(1));
     history.finish(100, 3, Some(3));
     history.kinds()
 }
@@ -205,7 +199,7 @@ fn a_change_before_the_watch_need_not_be_received() {
         history.write("a", 1, Ok(1));
         history.watch(100, ALL);
         if let Some(version) = read {
-            history.read(100, Action::Read, ("a", version), Some(version));
+            history.read(100, Action::Read, "a", version, Some(version));
         }
         history.complete(2, "a", 2, Ok(2));
         history.write("a", 3, Ok(3));

@@ -254,7 +254,8 @@ impl<'a> Search<'a> {
     /// just before it and reads of the new value. Undoes all of that and returns false if the memo
     /// has the resulting state.
     fn choose(&mut self, choice: usize) -> bool {
-        let (value_before, last_before) = (self.value, self.last);
+        let value_before = self.value;
+        let last_before = self.last;
         let input = self.ops[self.nodes[choice].op].input;
         let mut nodes = Vec::new();
         if matches!(input, Input::Write(_)) {
@@ -374,7 +375,8 @@ impl<'a> Search<'a> {
             at = self.nodes[at].next;
         }
         let first = if at == HEAD { self.ops.len() } else { self.nodes[at].op };
-        let (from, to) = (first / 64, self.last / 64);
+        let from = first / 64;
+        let to = self.last / 64;
         let bits = if from <= to { &self.taken[from..=to] } else { &[] };
         let open = self.open.iter().copied().collect();
         Memo { first, bits: bits.into(), open, value: self.value }

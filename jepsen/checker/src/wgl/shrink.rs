@@ -16,7 +16,8 @@ pub(super) fn shrink(ops: &[Op], steps_max: u64) -> Vec<usize> {
         Search::new(&part).run(steps_max) == Some(false)
     };
     // Find the shortest non-linearizable prefix, by bisection.
-    let (mut fine, mut enough) = (0, ops.len());
+    let mut fine = 0;
+    let mut enough = ops.len();
     let mut kept: Vec<usize> = (0..ops.len()).collect();
     while fine + 1 < enough {
         let middle = fine.midpoint(enough);

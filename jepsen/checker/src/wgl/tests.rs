@@ -89,7 +89,8 @@ fn simulated(seed: u64, clients: usize, count: usize) -> Vec<Op> {
         let call = free_at[client] + rng.random_range(1..100);
         let effect = call + rng.random_range(1..1_000);
         let kind = rng.random_range(0..10);
-        let (mut when, mut ret) = (Some(effect), Some(effect + rng.random_range(1..1_000)));
+        let mut when = Some(effect);
+        let mut ret = Some(effect + rng.random_range(1..1_000));
         if kind < 4 && rng.random_ratio(1, 50) {
             ret = None;
             when = rng.random_bool(0.5).then(|| effect + rng.random_range(0..100_000));

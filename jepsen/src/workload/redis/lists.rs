@@ -56,7 +56,8 @@ impl RedisLists {
 
 /// Appends a number to some lists of a set.
 async fn append(actor: &mut Actor, set: &Arc<str>) -> Event {
-    let (number, lists) = (actor.next_number(), draw_lists(&mut actor.rng));
+    let number = actor.next_number();
+    let lists = draw_lists(&mut actor.rng);
     let keys: Vec<String> = lists.iter().map(|list| part_key(set, *list)).collect();
     let appends = |lengths: &[u64]| {
         let append =

@@ -45,9 +45,9 @@ pub(super) async fn read(actor: &mut Actor, action: Action, name: &Arc<str>) -> 
         if is_list(name) {
             lists::read_one(redis, name).await
         } else if is_credit_bank(name) {
-            bank::decode(read_all(redis, method, (name, ACCOUNTS), bank::QUERY).await?)
+            bank::decode(read_all(redis, method, name, ACCOUNTS, bank::QUERY).await?)
         } else {
-            lists::decode(read_all(redis, method, (name, LISTS), lists::QUERY).await?)
+            lists::decode(read_all(redis, method, name, LISTS, lists::QUERY).await?)
         }
     };
     let result = result.await;
@@ -58,7 +58,8 @@ pub(super) async fn read(actor: &mut Actor, action: Action, name: &Arc<str>) -> 
 async fn read_all(
     redis: &mut RedisClient,
     method: Method,
-    (name, count): (&str, usize),
+    name: &str,
+    count: usize,
     query: Query,
 ) -> Result<redis::Value, Outcome> {
     let keys: Vec<String> = (0..count).map(|part| part_key(name, part)).collect();

@@ -108,7 +108,8 @@ impl<P: Peers> Claimer<P> {
             }
             // The proposal makes the members' reports stale.
             view.doubt();
-            let (group, kind) = (&*view.name, RequestKind::Write);
+            let group = &*view.name;
+            let kind = RequestKind::Write;
             let action = || proposal.action.clone();
             let deadline = Deadline::after(REQUEST_TIMEOUT_DEFAULT);
             let outcome = match self.dispatcher.propose(&view, kind, &action, deadline).await {

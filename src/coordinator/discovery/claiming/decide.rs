@@ -64,7 +64,8 @@ pub(crate) fn judge_claim(proposal: &ClaimProposal, outcome: &Outcome) -> ClaimV
 pub(crate) fn next_claim_step(view: &ClaimView) -> ClaimStep {
     let reports = view.reports();
     // The newest topology of each active ring, and the rings that are only claimed.
-    let (mut active, mut claimed) = (BTreeMap::new(), BTreeMap::new());
+    let mut active = BTreeMap::new();
+    let mut claimed = BTreeMap::new();
     for group in reports.values() {
         let Some(topology) = group.claim.as_ref().map(|claim| &claim.topology) else { continue };
         if let Err(reason) = topology::check(topology) {

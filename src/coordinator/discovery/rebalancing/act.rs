@@ -97,7 +97,8 @@ impl<P: Peers> Rebalancing<P> {
 
 /// Proposes one step. If it fails, the next round decides again.
 async fn propose<P: Peers>(dispatcher: Arc<Dispatcher<P>>, group: Arc<GroupView>, action: Action) {
-    let (kind, deadline) = (RequestKind::Write, Deadline::after(ASK_TIMEOUT));
+    let kind = RequestKind::Write;
+    let deadline = Deadline::after(ASK_TIMEOUT);
     let outcome = dispatcher.propose(&group, kind, &|| action.clone(), deadline).await;
     tracing::debug!(group = %group.name, ?action, ?outcome, "proposed a change of the ring");
     group.doubt();
@@ -113,7 +114,9 @@ async fn execute<P: Peers>(
 ) {
     let started = Instant::now();
     let result = transfer_keys(&dispatcher, &source, &target, ranges).await;
-    let (from, to, took) = (&*source.name, &*target.name, started.elapsed());
+    let from = &*source.name;
+    let to = &*target.name;
+    let took = started.elapsed();
     match result {
         Ok(MoveResult { keys, pause }) => {
             tracing::info!(from, to, keys, ?took, ?pause, "moved a part of the ring");

@@ -217,7 +217,8 @@ mod tests {
 
     /// Each group owns what follows from `before`, and knows `topology`.
     fn reports(topology: &Topology, before: &Topology) -> Reports {
-        let (ring, groups) = (Ring::of(before), topology.groups.iter().enumerate());
+        let ring = Ring::of(before);
+        let groups = topology.groups.iter().enumerate();
         let report = |(number, group): (usize, &Group)| {
             let owned = ring.ranges_of(number);
             let claim = Claim { topology: topology.clone(), owned, owner_since: 5 };
@@ -230,7 +231,8 @@ mod tests {
     }
 
     fn steps(topology: &Topology, reports: &Reports) -> Vec<RebalanceStep> {
-        let (planned, idle_copies) = (&Ring::of(topology), BTreeMap::new());
+        let planned = &Ring::of(topology);
+        let idle_copies = BTreeMap::new();
         next_rebalance_steps(&GrowthView { topology, planned, reports, idle_copies })
     }
 
@@ -252,7 +254,8 @@ mod tests {
     #[test]
     fn the_keys_of_a_leaving_group_move_while_no_other_group_should_get_them() {
         // The example in `mod.rs`.
-        let (before, leaving) = (ring(1, "east north south"), ring(2, "east -north south"));
+        let before = ring(1, "east north south");
+        let leaving = ring(2, "east -north south");
         let it = only_move(&before, &leaving);
         let [after, upto] = ["east", "north"].map(|name| Token::of_vnode(name, 0));
         let range = HashRange { after, upto };
@@ -270,7 +273,9 @@ mod tests {
     #[test]
     fn the_log_of_the_target_decides_what_becomes_of_ranges_that_were_handed_over() {
         let topology = ring(1, "east north");
-        let (source, target, started) = (EAST, NORTH, 50);
+        let source = EAST;
+        let target = NORTH;
+        let started = 50;
         let ranges = Ranges(vec![Ring::of(&topology).ranges_of(0)[0]]);
         let mut all = reports(&topology, &topology);
         let handed_over = vec![HandedOver { target, started, ranges: ranges.clone() }];
@@ -295,13 +300,18 @@ mod tests {
 
     #[test]
     fn a_stalled_copy_is_abandoned_even_if_its_target_has_left_the_ring() {
-        let (before, topology) = (ring(1, "east north"), ring(2, "east"));
+        let before = ring(1, "east north");
+        let topology = ring(2, "east");
         let mut reports = reports(&before, &topology);
-        let (source, target, started, ranges) = (EAST, NORTH, 50, Ranges::default());
+        let source = EAST;
+        let target = NORTH;
+        let started = 50;
+        let ranges = Ranges::default();
         let copy = Incoming { source, started, ranges, parts: 2, keys: 7, ahead_ms: 0 };
         reports.get_mut(&target).expect("a shard").moves.incoming = Some(copy);
         let steps = |reports: &Reports, idle| {
-            let (planned, idle_copies) = (&Ring::of(&topology), BTreeMap::from([(target, idle)]));
+            let planned = &Ring::of(&topology);
+            let idle_copies = BTreeMap::from([(target, idle)]);
             next_rebalance_steps(&GrowthView { topology: &topology, planned, reports, idle_copies })
         };
         let abandoned =
@@ -316,7 +326,8 @@ mod tests {
 
     #[test]
     fn a_group_leaves_once_the_others_know_it_and_own_everything() {
-        let (leaving, without) = (ring(2, "east north -south"), ring(3, "east north"));
+        let leaving = ring(2, "east north -south");
+        let without = ring(3, "east north");
         let is_dropped = |reports: &Reports| {
             let drop = Action::ChangeRing(Box::new(without.clone()));
             steps(&leaving, reports).contains(&RebalanceStep::Propose(EAST, drop))

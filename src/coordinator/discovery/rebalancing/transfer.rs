@@ -63,7 +63,8 @@ async fn copy_all<P: Peers>(
 ) -> Result<MoveResult, Error> {
     let mut parts = CopyStream::open(dispatcher, source, request).await?;
     let mut copy = Copy { dispatcher, source, target, started: request.started, next: 0 };
-    let (mut keys, mut asked) = (0, Instant::now());
+    let mut keys = 0;
+    let mut asked = Instant::now();
     // When the first chunk after the handover was requested from the source.
     let mut handing_over = None;
     loop {
@@ -146,7 +147,8 @@ impl<P: Peers> Copy<'_, P> {
             match self.propose(part, &part.copied).await {
                 Err(Error::NoCapacity(space)) => {
                     if !is_waiting {
-                        let (from, to) = (&self.source.name, &self.target.name);
+                        let from = &self.source.name;
+                        let to = &self.target.name;
                         tracing::warn!(%from, %to, "the move waits: {space}");
                     }
                     is_waiting = true;
@@ -160,7 +162,8 @@ impl<P: Peers> Copy<'_, P> {
     }
 
     async fn propose(&mut self, part: &CopyChunk, copied: &Copied) -> Result<(), Error> {
-        let (started, number) = (self.started, self.next);
+        let started = self.started;
+        let number = self.next;
         let step = || {
             // The target compares the source's time with its own, so each attempt needs the current
             // one.

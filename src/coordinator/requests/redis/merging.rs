@@ -111,14 +111,12 @@ impl<P: Peers> Merger<P> {
         deadline: Deadline,
     ) -> TxnReplies {
         let (sender, mut replies) = oneshot::channel();
-        let (keys, count) = (
-            units
-                .iter()
-                .flat_map(Unit::keys)
-                .filter(|key| client.may_lock(key))
-                .collect::<BTreeSet<_>>(),
-            units.len(),
-        );
+        let keys = units
+            .iter()
+            .flat_map(Unit::keys)
+            .filter(|key| client.may_lock(key))
+            .collect::<BTreeSet<_>>();
+        let count = units.len();
         {
             let mut queue = self.queue.lock();
             let is_blocked = !keys.is_disjoint(&queue.busy);
@@ -206,7 +204,8 @@ impl<P: Peers> Merger<P> {
         let Some(first) = merged.0.iter().min_by_key(|it| it.deadline) else {
             return Ok((Vec::new(), None));
         };
-        let (client, mut needs_threads) = (Arc::clone(&first.client), false);
+        let client = Arc::clone(&first.client);
+        let mut needs_threads = false;
         let keys = merged.0.iter().flat_map(|waiter| waiter.keys.iter().cloned()).collect();
         let mut attempts = TxnRetries::new(&self.dispatcher, keys, None, first.deadline);
         let mut is_first = true;
@@ -218,7 +217,8 @@ impl<P: Peers> Merger<P> {
                 && transaction.ring.groups.iter().all(|group| group.leader().is_some());
             let mut program = Program::new(&mut transaction, &client, &mut needs_threads);
             let executed = async {
-                let (mut replies, mut done) = (Vec::new(), 0);
+                let mut replies = Vec::new();
+                let mut done = 0;
                 while done < merged.0.len() {
                     let units: Vec<_> = merged.0[done..].iter().flat_map(|it| &it.units).collect();
                     replies.append(&mut program.units(&units).await?);

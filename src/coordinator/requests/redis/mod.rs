@@ -80,7 +80,8 @@ struct Route {
 
 impl<P: Peers> Router<P> {
     pub(in crate::coordinator) fn new(dispatcher: &Arc<Dispatcher<P>>) -> Self {
-        let (merger, cross_shard_scripts) = (Merger::new(dispatcher), Mutex::default());
+        let merger = Merger::new(dispatcher);
+        let cross_shard_scripts = Mutex::default();
         Self {
             dispatcher: Arc::clone(dispatcher),
             merger,
@@ -215,10 +216,11 @@ impl<P: Peers> Router<P> {
     ) -> Replies {
         let Origin { client, deadline, .. } = origin;
         let bare = || units.iter().map(|unit| without_scripts(origin, unit)).collect();
-        let (mut sent, mut may_share): (Vec<Unit>, _) = (bare(), true);
+        let mut sent: Vec<Unit> = bare();
+        let mut may_share = true;
         loop {
-            let (count, has_texts) =
-                (sent.len(), sent.first().is_some_and(|it| scripts(it).next().is_some()));
+            let count = sent.len();
+            let has_texts = sent.first().is_some_and(|it| scripts(it).next().is_some());
             let pipeline = Pipeline {
                 client: Arc::clone(client),
                 route: route.clone(),
@@ -309,7 +311,8 @@ impl<P: Peers> Router<P> {
 
     /// Executes a command such as `MGET` as one command for each key, without a transaction.
     async fn key_by_key(&self, origin: Origin<'_>, split: Split) -> UnitResult {
-        let (Split { calls, merge, .. }, mut bytes) = (split, 0);
+        let Split { calls, merge, .. } = split;
+        let mut bytes = 0;
         let units: Vec<Unit> = calls.into_iter().map(Unit::Call).collect();
         let mut replies: Replies = vec![None; units.len()];
         let mut next = 0;

@@ -215,7 +215,8 @@ mod tests {
         let replies = |all: &[i64]| {
             Ok(PipelineReply::Replies(all.iter().copied().map(Reply::Integer).collect()))
         };
-        let (lost, counts) = (|count| Ok(PipelineReply::RepliesLost(count)), [1, 3, 2]);
+        let lost = |count| Ok(PipelineReply::RepliesLost(count));
+        let counts = [1, 3, 2];
         let shares = [Some(replies(&[1])), Some(replies(&[2, 3])), None];
         assert_eq!(split(replies(&[1, 2, 3]), &counts), shares);
         assert_eq!(split(lost(3), &counts), [Some(lost(1)), Some(lost(2)), None]);

@@ -175,7 +175,8 @@ impl<'a, P: Peers> Program<'a, P> {
         let queued = host::now();
         let remote =
             AsyncScript::start((script, call), self.client, self.time_limit, *self.needs_threads);
-        let (mut remote, mut reply) = (remote.await, None);
+        let mut remote = remote.await;
+        let mut reply = None;
         self.stalled += host::now() - queued;
         loop {
             // Not every command waits for a group.
@@ -232,7 +233,8 @@ impl<'a, P: Peers> Program<'a, P> {
         let reads = calls.iter().filter(|call| call.args[0].eq_ignore_ascii_case(b"xreadgroup"));
         let probes = reads.map(|call| {
             let group = call.args.iter().skip_while(|it| !it.eq_ignore_ascii_case(b"group")).nth(1);
-            let (key, group) = (&call.args[call.args.len() - 2], group.unwrap_or(&call.args[0]));
+            let key = &call.args[call.args.len() - 2];
+            let group = group.unwrap_or(&call.args[0]);
             like(call, "xpending", &[key, group, &"-".into(), &"+".into(), &"0".into()])
         });
         let replies = self.each(probes.collect::<Vec<_>>()).await?;
@@ -296,10 +298,13 @@ impl<'a, P: Peers> Program<'a, P> {
 
     /// Executes a command on copies of its keys, and sends its effects to their groups.
     async fn gather(&mut self, call: &Invocation) -> Result<Reply, TxnStop> {
-        let (mut gathered, seed) = (Gathered::default(), host::seed());
+        let mut gathered = Gathered::default();
+        let seed = host::seed();
         loop {
-            let (client, call_copy) = (Arc::clone(self.client), call.clone());
-            let (inputs, limit) = ((self.transaction.now_us, seed), self.time_limit);
+            let client = Arc::clone(self.client);
+            let call_copy = call.clone();
+            let inputs = (self.transaction.now_us, seed);
+            let limit = self.time_limit;
             let executed = blocking(move || {
                 (gathered.execute((&client, &call_copy), inputs, limit), gathered)
             });
@@ -424,7 +429,8 @@ impl<'a, P: Peers> Program<'a, P> {
         &mut self,
         steps: BTreeMap<GroupId, GroupStep>,
     ) -> Result<BTreeMap<GroupId, WorkResult>, TxnStop> {
-        let (sent, is_first) = (host::now(), !self.transaction.has_begun());
+        let sent = host::now();
+        let is_first = !self.transaction.has_begun();
         let results = self.transaction.step(steps).await?;
         let waited = host::now() - sent;
         if is_first {

@@ -30,7 +30,8 @@ pub(super) enum ReplyMerge {
 
 /// Splits a command, if it treats each key on its own and its arguments are valid.
 pub(super) fn split(call: &Invocation) -> Option<Split> {
-    let (command, args) = (call.command().ok()?, &call.args[..]);
+    let command = call.command().ok()?;
+    let args = &call.args[..];
     let keys: Vec<&Bytes> = command.keys_of(args).collect();
     let with = |parts: &[&[Bytes]]| Invocation::new(call.database, parts.concat().into());
     let each = |before: &[Bytes], after: &[Bytes]| {
@@ -87,7 +88,8 @@ pub(super) fn is_nothing(reply: &Reply) -> bool {
 impl ReplyMerge {
     /// The reply to the whole command, which has this access.
     pub(super) fn apply(self, results: Vec<UnitResult>, access: Access) -> UnitResult {
-        let (mut replies, mut errors) = (Vec::new(), Vec::new());
+        let mut replies = Vec::new();
+        let mut errors = Vec::new();
         for result in results {
             match result {
                 Ok(Reply::Error(text)) => errors.push(CommandError::Refused(text)),

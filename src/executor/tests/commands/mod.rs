@@ -107,7 +107,8 @@ fn show(call: &Invocation) -> String {
 
 /// The state in a snapshot of this one, and the memory that it takes, in bytes.
 fn reload(state: &State) -> (State, u64) {
-    let (file, mut loaded) = (encoded(state), State::default());
+    let file = encoded(state);
+    let mut loaded = State::default();
     let memory = measure(|| loaded = decoded(&file).expect("a valid snapshot"));
     (loaded, memory.bytes_current.try_into().unwrap_or(0))
 }
@@ -145,7 +146,8 @@ fn every_command_has_generated_calls_that_work() {
 
 #[test]
 fn a_refused_request_changes_nothing() {
-    let (all, mut generator) = (syntax::all(), generator(8, &[1, 2, 3]));
+    let all = syntax::all();
+    let mut generator = generator(8, &[1, 2, 3]);
     let aborting = call(&format!("EVALSHA {} 0", "0".repeat(40)));
     for kind in TYPES {
         let mut before = fixture(kind, 8, 8);
@@ -153,14 +155,16 @@ fn a_refused_request_changes_nothing() {
         before.run(&redis(if kind == "set" { "SET new 1" } else { "SADD new 1" }));
         for (syntax, round) in all.iter().flat_map(|it| (0..6).map(move |round| (it, round))) {
             before.inputs.full = (round == 0).then_some(Space::Memory { max: 1 });
-            let (call, mut alone) = (generator.call(syntax), before.clone());
+            let call = generator.call(syntax);
+            let mut alone = before.clone();
             let observed = run(&mut alone, vec![Unit::Call(call.clone())]);
             if let Reply::Error(error) = observed.reply {
                 let is_same = observed.effect_bytes == 0 && alone.state.map == before.state.map;
                 assert!(is_same, "{} on a {kind}: {error}", show(&call));
                 continue;
             }
-            let (next, mut followed) = (generator.call(syntax), before.clone());
+            let next = generator.call(syntax);
+            let mut followed = before.clone();
             let aborted = exec(vec![next.clone(), aborting.clone()]);
             run(&mut followed, vec![Unit::Call(call), aborted]);
             assert!(followed.state == alone.state, "{} on a {kind} was aborted", show(&next));
@@ -213,9 +217,11 @@ fn snapshots_and_moves_restore_the_same_state() {
 /// Calls on some or all elements of `a`: one for each size that they give it, in steps of 3 %.
 fn resizing_calls(start: &Leader, all: &[&Syntax], len: usize, width: usize) -> Vec<Invocation> {
     let size = |leader: &Leader| leader.state.map.header(&key("a")).map_or(0, |it| it.bytes);
-    let (mut calls, mut generator) = (BTreeMap::new(), generator(width, &[len / 16 + 1, len]));
+    let mut calls = BTreeMap::new();
+    let mut generator = generator(width, &[len / 16 + 1, len]);
     for syntax in all.iter().flat_map(|syntax| [syntax; 8]) {
-        let (call, mut leader) = (generator.call(syntax), start.clone());
+        let call = generator.call(syntax);
+        let mut leader = start.clone();
         if run(&mut leader, vec![Unit::Call(call.clone())]).effect_bytes > 0 {
             calls.insert(32 * size(&leader) / size(start), call);
         }
@@ -244,7 +250,8 @@ fn check_copies(old: &State, state: &State) -> Result<(), String> {
 #[test]
 fn what_was_accepted_loads_within_the_memory_limit() {
     const LIMIT: u64 = 2 << 20;
-    let (all, mut faults) = (syntax::all(), Vec::new());
+    let all = syntax::all();
+    let mut faults = Vec::new();
     for kind in TYPES {
         let mut start = fixture(kind, 64, 4 * KIB);
         start.inputs.headroom = Headroom::new(LIMIT, LIMIT - start.state.map.memory());
@@ -286,7 +293,8 @@ fn copies_in_flight_count_against_the_memory_limit() {
 fn a_command_allocates_in_proportion_to_its_change_and_its_reply() {
     /// For the paths through the trees. The values have 1 MiB.
     const FIXED_BYTES: usize = 128 * KIB;
-    let (mut all, mut faults) = (syntax::all(), Vec::new());
+    let mut all = syntax::all();
+    let mut faults = Vec::new();
     all.retain(|it| !AGGREGATES.iter().any(|prefix| it.name.starts_with(prefix)));
     for kind in TYPES {
         let small = fixture(kind, 8, 128);
@@ -295,7 +303,8 @@ fn a_command_allocates_in_proportion_to_its_change_and_its_reply() {
             let calls = working_calls(&small, syntax, generator(128, &[1, 2]), 8);
             let fault = calls.iter().flat_map(|it| large.iter().zip([it; 2])).find_map(|it| {
                 let (before, call) = it;
-                let (mut leader, mut bytes) = (before.clone(), 0);
+                let mut leader = before.clone();
+                let mut bytes = 0;
                 let memory = measure(|| {
                     let observed = run(&mut leader, vec![Unit::Call(call.clone())]);
                     bytes = observed.effect_bytes + observed.reply.held_bytes();

@@ -34,7 +34,8 @@ enum Term {
 pub(super) fn all() -> Vec<Syntax> {
     let is_function = |command: &&Command| matches!(command.run, Run::Function(_));
     let lines = include_str!("../../../resp/reference.txt").lines();
-    let (mut all, mut group) = (Vec::new(), "");
+    let mut all = Vec::new();
+    let mut group = "";
     for line in lines.filter(|line| !line.starts_with('#')) {
         let Some((line, _summary)) = line.split_once(" -- ") else {
             group = line.trim_matches(['[', ']']);

@@ -23,7 +23,7 @@ fn voters(sets: &[&[u64]]) -> Vec<BTreeSet<NodeId>> {
 /// The verdict about node 1. Nodes 2, 3, … have answered.
 fn judged(mine: &[(Index, u64)], others: &[&[(Index, u64)]], sets: &[&[u64]]) -> MajorityVerdict {
     let others = (2..).map(NodeId).zip(others.iter().map(|at| checkpoints(at))).collect();
-    judge_replica((NodeId(1), &checkpoints(mine)), &others, &voters(sets))
+    judge_replica(NodeId(1), &checkpoints(mine), &others, &voters(sets))
 }
 
 /// The index where a majority agrees, and the checkpoint of a majority that node 1 contradicts.
@@ -92,7 +92,7 @@ fn another_entry_at_the_same_index_is_a_difference() {
     other.taken[0].id.term = 2;
     let others = [(NodeId(2), other.clone()), (NodeId(3), other.clone())].into();
     let mine = checkpoints(&[(512, 1)]);
-    let verdict = judge_replica((NodeId(1), &mine), &others, &voters(&[&[1, 2, 3]]));
+    let verdict = judge_replica(NodeId(1), &mine, &others, &voters(&[&[1, 2, 3]]));
     assert_eq!(verdict.wrong.map(|found| found.theirs), Some(other.taken[0]));
     assert!(matches!(compare(&mine, &other), Compared::Differ(_)));
 }
@@ -103,7 +103,7 @@ fn hashes_of_another_version_are_ignored() {
     other.digest += 1;
     let others = [(NodeId(2), other.clone()), (NodeId(3), other.clone())].into();
     let mine = checkpoints(&[(512, 2)]);
-    let verdict = judge_replica((NodeId(1), &mine), &others, &voters(&[&[1, 2, 3]]));
+    let verdict = judge_replica(NodeId(1), &mine, &others, &voters(&[&[1, 2, 3]]));
     assert_eq!(verdict, MajorityVerdict::default());
     assert_eq!(compare(&mine, &other), Compared::Nothing);
 }

@@ -34,7 +34,9 @@ proptest! {
         let commands: Vec<Argv> =
             commands.into_iter().map(|args| args.into_iter().map(Bytes::from).collect()).collect();
         let sent = encode(&commands);
-        let (mut parser, mut arrived, mut rest) = (Parser::default(), Vec::new(), &sent[..]);
+        let mut parser = Parser::default();
+        let mut arrived = Vec::new();
+        let mut rest = &sent[..];
         for cut in cuts.iter().cycle() {
             let (part, later) = rest.split_at((*cut).min(rest.len()));
             parser.received.extend_from_slice(part);

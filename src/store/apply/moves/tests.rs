@@ -80,7 +80,8 @@ impl World {
             leaving: false,
         };
         let groups = (0..3).map(member).collect();
-        let (cluster, home) = (ClusterId(1), group(0));
+        let cluster = ClusterId(1);
+        let home = group(0);
         let topology = Topology {
             cluster,
             epoch: 1,
@@ -121,7 +122,8 @@ impl World {
     fn next(&mut self, at: usize) -> Option<(usize, Action)> {
         let mine = moves(&self.groups[at]);
         for HandedOver { target, started, ranges } in &mine.handed_over {
-            let (target, started) = (*target, *started);
+            let target = *target;
+            let started = *started;
             let theirs = (0..3).find(|other| group(*other) == target);
             let theirs = moves(&self.groups[theirs.expect("a shard")]);
             let is_meant = |taken: &&Taken| (taken.source, taken.started) == (group(at), started);
@@ -165,7 +167,8 @@ impl World {
             }
             driver.part = Some(driver.copying.next_part(1));
         }
-        let (number, copied) = (driver.number, Box::new(driver.part.clone()?));
+        let number = driver.number;
+        let copied = Box::new(driver.part.clone()?);
         Some((at, Action::Move(MoveStep::Copy { started, number, copied })))
     }
 
@@ -230,7 +233,8 @@ impl World {
     /// A client's write, if this group accepts it.
     fn write(&self, at: usize, write: EffectOp) -> Option<Self> {
         let mut world = Self { writes: self.writes - 1, ..self.clone() };
-        let (deletes, state) = (write == EffectOp::Delete, &self.groups[at]);
+        let deletes = write == EffectOp::Delete;
+        let state = &self.groups[at];
         let exists = state.read(&key()).ok()?.is_some();
         if exists || !deletes {
             world.apply(at, commit(vec![next_effect(state, "key", write)]));
@@ -312,7 +316,8 @@ fn explore(depth: usize, writes: u32, reassigns: u32) -> usize {
 /// Executes the steps listed in the documentation of `protocol::moves`.
 #[test]
 fn the_example_in_the_documentation_is_true() {
-    let (mut world, mut steps) = (World::new(2, 0), 0);
+    let mut world = World::new(2, 0);
+    let mut steps = 0;
     for line in include_str!("../../../protocol/moves.rs").lines() {
         let fields: Vec<&str> = line.split_whitespace().collect();
         let ["//!", name, index, step, ..] = fields[..] else { continue };

@@ -128,7 +128,8 @@ fn records_that_can_not_be_are_refused() {
 /// The checksums are valid, as after a bug in the writer.
 #[test]
 fn a_collection_with_a_missing_repeated_or_truncated_chunk_is_refused() {
-    let (key, list) = (Key::new("jobs").unwrap(), List::from_iter(vec![&[7; 1000][..]; 500]));
+    let key = Key::new("jobs").unwrap();
+    let list = List::from_iter(vec![&[7; 1000][..]; 500]);
     let item = Item { value: Value::collection(list.into()), ..item(vec![]) };
     let state = State::of_items([(key.clone(), item.clone())]);
     let read = |chunks: &[Chunk]| {

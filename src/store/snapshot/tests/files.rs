@@ -169,11 +169,13 @@ fn an_older_snapshot_never_replaces_a_newer_one() {
 
 #[test]
 fn a_closed_replica_changes_nothing_even_while_it_writes_a_snapshot() {
-    let (disk, dir) = (Simulated::new(), Path::new("/snapshot"));
+    let disk = Simulated::new();
+    let dir = Path::new("/snapshot");
     let former = Snapshots::open(Arc::new(disk.clone()), dir).unwrap();
     let received = send(&former, &encoded(&state_at(30, 3, 10))).unwrap();
     let writing = {
-        let (former, state) = (former.clone(), state_at(20, 3000, 10_000));
+        let former = former.clone();
+        let state = state_at(20, 3000, 10_000);
         thread::spawn(move || former.write(&state))
     };
     while disk.used() < 1_000_000 && !writing.is_finished() {

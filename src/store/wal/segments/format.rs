@@ -79,7 +79,9 @@ impl SegmentHeader {
         let field = |at| u64_at(header, at).ok_or(HeaderError::Corrupt);
         match u32_at(header, 8) {
             Some(FORMAT_VERSION) => {
-                let (number, node, identity) = (field(16)?, NodeId(field(24)?), field(32)?);
+                let number = field(16)?;
+                let node = NodeId(field(24)?);
+                let identity = field(32)?;
                 let possible = number <= COUNTER_MAX && identity != 0;
                 possible.then_some(Self { number, node, identity }).ok_or(HeaderError::Corrupt)
             }
@@ -314,7 +316,8 @@ mod tests {
     use crate::store::wal::tests::{entry, id};
 
     fn sealed(records: &[WalRecord<&Entry>], sequence: u64, identity: u64) -> Vec<u8> {
-        let (mut encoded, mut batch) = (Vec::new(), BatchBuilder::default());
+        let mut encoded = Vec::new();
+        let mut batch = BatchBuilder::default();
         for record in records {
             record.encode(&mut encoded);
         }

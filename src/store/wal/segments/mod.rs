@@ -72,7 +72,8 @@ pub(crate) fn remove_unfinished(disk: &dyn Disk, dir: &Path) -> io::Result<()> {
 impl Segment {
     /// Creates a segment, durably.
     pub(crate) fn create(options: &WalOptions, number: u64, fill: Fill) -> io::Result<Self> {
-        let (disk, path) = (&*options.disk, path(&options.dir, number));
+        let disk = &*options.disk;
+        let path = path(&options.dir, number);
         let temp = path.with_extension("tmp");
         let opened = disk.open(&temp, OpenMode::Truncate)?;
         let identity = host::random().max(1);
@@ -84,7 +85,7 @@ impl Segment {
             return Err(error);
         }
         // Errors of an open file name the path that it was opened with.
-        Self::open(disk, &options.dir, (number, identity))
+        Self::open(disk, &options.dir, number, identity)
     }
 
     /// Preallocates the file and writes the header, durably.
@@ -103,7 +104,8 @@ impl Segment {
     pub(crate) fn open(
         disk: &dyn Disk,
         dir: &Path,
-        (number, identity): (u64, u64),
+        number: u64,
+        identity: u64,
     ) -> io::Result<Self> {
         let path = path(dir, number);
         let file = disk.open(&path, OpenMode::Edit)?;

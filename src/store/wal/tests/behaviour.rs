@@ -96,7 +96,8 @@ async fn concurrent_appends_share_syncs_and_are_all_acknowledged() {
     let next = Arc::new(tokio::sync::Mutex::new(1));
     let mut tasks = JoinSet::new();
     for _ in 0..16 {
-        let (wal, next) = (wal.clone(), Arc::clone(&next));
+        let wal = wal.clone();
+        let next = Arc::clone(&next);
         tasks.spawn(async move {
             for _ in 0..20 {
                 let mut next = next.lock().await;

@@ -35,7 +35,8 @@ fn recover(files: &[Vec<u8>]) -> Result<Option<LogId>, WalError> {
 #[tokio::test]
 async fn a_flipped_bit_before_the_last_batch_is_corruption_wherever_it_is() {
     let dir = several_segments().await;
-    let (files, all) = (files(&dir), batches(dir.path()));
+    let files = files(&dir);
+    let all = batches(dir.path());
     assert_eq!(recover(&files).unwrap(), Some(id(2, 10)));
     let (last, before) = all.split_last().unwrap();
     for batch in before {
@@ -131,7 +132,8 @@ async fn another_format_version_is_refused_with_what_to_do() {
 fn numbers_that_no_log_reaches_are_corruption_and_never_overflow() {
     let recover = |number: u64, sequence, index| {
         let header = SegmentHeader { number, node: NODE, identity: 9 };
-        let (mut records, mut batch) = (Vec::new(), BatchBuilder::default());
+        let mut records = Vec::new();
+        let mut batch = BatchBuilder::default();
         WalRecord::Entry(&entry(1, index, 3)).encode(&mut records);
         batch.push(&records);
         let file = [&header.encode()[..], batch.seal(sequence, 9)].concat();

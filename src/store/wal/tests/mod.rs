@@ -108,7 +108,8 @@ fn batches(dir: &Path) -> Vec<StoredBatch> {
         let identity = SegmentHeader::decode(&bytes).unwrap().identity;
         let mut offset = SEGMENT_START;
         while let Some(batch) = batch_at(&bytes, offset, identity) {
-            let (path, range) = (path.clone(), offset..batch.end);
+            let path = path.clone();
+            let range = offset..batch.end;
             found.push(StoredBatch { sequence: batch.sequence, path, segment, range });
             offset = batch.end;
         }

@@ -170,7 +170,8 @@ impl ConsumerGroup {
 
     /// The mutations that turn `old` into this group.
     pub(super) fn changes_since(&self, old: &Self) -> Vec<GroupMutation> {
-        let (mut mutations, mut acknowledged) = (Vec::new(), Vec::new());
+        let mut mutations = Vec::new();
+        let mut acknowledged = Vec::new();
         let mut released = Vec::new();
         let mut claims = BTreeMap::<&Element, Vec<(EntryId, Delivery)>>::new();
         for change in old.consumers.diff(&self.consumers) {

@@ -90,7 +90,8 @@ impl Stream {
     }
 
     pub(in crate::collections) fn parse_json(json: &str) -> serde_json::Result<Self> {
-        let (mut record, mut metadata) = (StreamRecord::default(), None);
+        let mut record = StreamRecord::default();
+        let mut metadata = None;
         let mut extension = Extension::default();
         for (label, items) in serde_json::from_str::<Vec<(String, Vec<String>)>>(json)? {
             parse_pair(&label, &items, &mut record, &mut extension, &mut metadata).ok_or_else(
@@ -145,7 +146,8 @@ fn parse_pair(
     let element = |text: &str| Element::from(&escaped::to_bytes(text)[..]);
     let optional = |text: &str| if text.is_empty() { Some(None) } else { parse(text).map(Some) };
     if let Some([last, deleted, added]) = values(label, items, STREAM) {
-        let (last_id, max_deleted_id) = (parse(last)?, parse(deleted)?);
+        let last_id = parse(last)?;
+        let max_deleted_id = parse(deleted)?;
         *metadata = Some(Metadata { last_id, max_deleted_id, entries_added: parse(added)? });
     } else if let Some([name, id, read]) = values(label, items, GROUP) {
         let position = Position { last_delivered: parse(id)?, entries_read: optional(read)? };

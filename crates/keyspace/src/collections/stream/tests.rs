@@ -116,7 +116,8 @@ proptest! {
         mutations[0].iter().for_each(|mutation| old.apply(mutation));
         let mut new = if is_derived { old.clone() } else { Stream::default() };
         mutations[1].iter().for_each(|mutation| new.apply(mutation));
-        let (mut old, new) = (Collection::from(old), Collection::from(new));
+        let mut old = Collection::from(old);
+        let new = Collection::from(new);
         Patch::between(&old, &new).unwrap().flatten().for_each(|mutation| old.apply(&mutation));
         prop_assert_eq!(old, new);
     }

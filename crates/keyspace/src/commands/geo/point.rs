@@ -156,7 +156,8 @@ mod tests {
             .score();
             let point = Point::of_score(score);
             let corner = Point { latitude: point.latitude, ..centre };
-            let (width, height) = (2.0 * point.distance(corner), 2.0 * centre.distance(corner));
+            let width = 2.0 * point.distance(corner);
+            let height = 2.0 * centre.distance(corner);
             let circle = Shape::Circle { radius: centre.distance(point) };
             let shape = if is_circle { circle } else { Shape::Rectangle { width, height } };
             let cells: Vec<_> = centre.cover(shape).collect();

@@ -114,8 +114,8 @@ impl Search {
         form: Form,
         set: Option<&SortedSet>,
     ) -> Result<()> {
-        let (values, is_search) =
-            (args.rest().len() - 1, matches!(form, Form::Search | Form::Store));
+        let values = args.rest().len() - 1;
+        let is_search = matches!(form, Form::Search | Form::Store);
         let option = args.bytes()?.to_ascii_lowercase();
         let may_store = !is_search && !args.name().ends_with("_ro");
         let is_free = |name| is_search && self.centre.is_none_or(|(earlier, _)| earlier == name);
@@ -141,7 +141,8 @@ impl Search {
                 self.parse_circle(args)?;
             }
             (b"bybox", 3..) if is_search && is_circle != Some(true) => {
-                let (width, height) = (length(args, "width")?, length(args, "height")?);
+                let width = length(args, "width")?;
+                let height = length(args, "height")?;
                 if width.min(height) < 0.0 {
                     return Err(CommandError::error("height or width cannot be negative"));
                 }
@@ -175,7 +176,8 @@ impl Search {
         let (Some(set), Some((_, centre)), Some(shape)) = (set, self.centre, self.shape) else {
             return Ok(Vec::new());
         };
-        let (mut found, takes_any) = (Vec::new(), self.flags.contains("any"));
+        let mut found = Vec::new();
+        let takes_any = self.flags.contains("any");
         let rank = |score| Score::new(score).map_or(0, |score| set.rank(score, b""));
         let candidates =
             centre.cover(shape).flat_map(|cell| set.range(rank(cell.start)..rank(cell.end)));
@@ -204,7 +206,8 @@ impl Search {
 
     #[expect(clippy::cast_possible_truncation, reason = "a geohash is an integer")]
     fn show(&self, db: &Keyspace<'_>, found: &GeoMatch<'_>) -> Result<Reply> {
-        let (member, score) = (db.budget.bulk(found.member)?, found.score.get());
+        let member = db.budget.bulk(found.member)?;
+        let score = found.score.get();
         if !self.has_details() {
             return Ok(member);
         }

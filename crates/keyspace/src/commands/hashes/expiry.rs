@@ -26,7 +26,9 @@ const NO_TTL: Reply = Reply::Integer(-1);
 pub(super) fn expire(db: &mut Keyspace<'_>, args: &mut Args<'_>, unit: TimeUnit) -> Result<Reply> {
     let key = args.key()?;
     let hash = db.get::<Hash>(&key)?;
-    let (at, mut conditions, mut fields) = (time(db, args, unit)?, BTreeSet::new(), None);
+    let at = time(db, args, unit)?;
+    let mut conditions = BTreeSet::new();
+    let mut fields = None;
     while !args.is_empty() {
         if let Some(condition) = ["nx", "xx", "gt", "lt"].into_iter().find(|it| args.option(it)) {
             conditions.insert(condition);
@@ -42,7 +44,9 @@ pub(super) fn expire(db: &mut Keyspace<'_>, args: &mut Args<'_>, unit: TimeUnit)
     if conditions.len() > 1 {
         return Err(CommandError::error("Multiple condition flags specified"));
     }
-    let (mut changed, mut replies, is_past) = (BTreeSet::new(), Vec::new(), db.has_passed(at));
+    let mut changed = BTreeSet::new();
+    let mut replies = Vec::new();
+    let is_past = db.has_passed(at);
     for field in fields {
         db.budget.reserve(0)?;
         let is_repeated = changed.contains(field);
@@ -81,7 +85,9 @@ pub(super) fn ttl(db: &Keyspace<'_>, args: &mut Args<'_>, unit: TimeUnit) -> Res
 /// `HPERSIST key FIELDS count field...`
 pub(super) fn persist(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
     let key = args.key()?;
-    let (hash, mut changed, mut replies) = (db.get::<Hash>(&key)?, BTreeSet::new(), Vec::new());
+    let hash = db.get::<Hash>(&key)?;
+    let mut changed = BTreeSet::new();
+    let mut replies = Vec::new();
     for field in counted_fields(args)? {
         db.budget.reserve(0)?;
         replies.push(match hash.filter(|hash| hash.get(field).is_some()) {
@@ -101,7 +107,8 @@ pub(super) fn getex(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply>
     let key = args.key()?;
     let hash = db.get::<Hash>(&key)?;
     let FieldExpiryArgs { fields, at, flags } = FieldExpiryArgs::parse(db, args, 1, "PERSIST")?;
-    let (mut changed, mut values) = (BTreeSet::new(), Vec::new());
+    let mut changed = BTreeSet::new();
+    let mut values = Vec::new();
     for field in fields {
         let is_deleted = at.is_some_and(|at| db.has_passed(at)) && changed.contains(field);
         let value = hash.and_then(|hash| hash.get(field)).filter(|_| !is_deleted);
@@ -117,7 +124,8 @@ pub(super) fn getex(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply>
 pub(super) fn setex(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
     let key = args.key()?;
     let FieldExpiryArgs { fields, at, flags } = FieldExpiryArgs::parse(db, args, 2, "KEEPTTL")?;
-    let (hash, pairs) = (db.get::<Hash>(&key)?, fields.as_chunks().0);
+    let hash = db.get::<Hash>(&key)?;
+    let pairs = fields.as_chunks().0;
     for [field, _] in pairs {
         db.budget.step(field.len())?;
         let exists = hash.is_some_and(|hash| hash.get(field).is_some());
@@ -148,7 +156,8 @@ impl<'a> FieldExpiryArgs<'a> {
             CommandError::error(format!("Only one of {names} arguments can be specified"))
         };
         let conflict = || only_one(&format!("EX, PX, EXAT, PXAT or {own}"));
-        let (mut fields, mut at) = (None, None);
+        let mut fields = None;
+        let mut at = None;
         // The flags by their classes: those of a class exclude each other.
         let mut flags = BTreeMap::new();
         while !args.is_empty() {
@@ -172,7 +181,8 @@ impl<'a> FieldExpiryArgs<'a> {
                 fields = Some(take_fields(args, width, "invalid number of fields")?);
             }
         }
-        let (fields, flags) = (fields.ok_or_else(no_fields)?, flags.into_values().collect());
+        let fields = fields.ok_or_else(no_fields)?;
+        let flags = flags.into_values().collect();
         let options = Self { fields, at, flags };
         if options.flags.iter().any(|flag| (*flag == "persist") != (own == "PERSIST")) {
             return Err(CommandError::error("unknown argument"));

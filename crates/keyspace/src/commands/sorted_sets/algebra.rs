@@ -112,7 +112,9 @@ fn evaluate(
     operator: ZsetOp,
     stores: bool,
 ) -> Result<(SortedSet, bool)> {
-    let (mut inputs, mut aggregate, mut with_scores) = (inputs(db, args)?, sum as Aggregate, false);
+    let mut inputs = inputs(db, args)?;
+    let mut aggregate = sum as Aggregate;
+    let mut with_scores = false;
     while !args.is_empty() {
         if operator != ZsetOp::Diff && args.rest().len() > inputs.len() && args.option("weights") {
             for input in &mut inputs {
@@ -192,7 +194,8 @@ pub(super) fn read(db: &Keyspace<'_>, args: &mut Args<'_>, operator: ZsetOp) -> 
 
 /// `ZUNIONSTORE`, `ZINTERSTORE` and `ZDIFFSTORE`
 pub(super) fn store(db: &mut Keyspace<'_>, args: &mut Args<'_>, operator: ZsetOp) -> Result<Reply> {
-    let (target, (result, _)) = (args.key()?, evaluate(db, args, operator, true)?);
+    let target = args.key()?;
+    let (result, _) = evaluate(db, args, operator, true)?;
     let count = result.len();
     let event = match operator {
         ZsetOp::Union => KeyEvent::Zunionstore,
@@ -205,7 +208,9 @@ pub(super) fn store(db: &mut Keyspace<'_>, args: &mut Args<'_>, operator: ZsetOp
 
 /// `ZINTERCARD numkeys key... [LIMIT limit]`
 pub(super) fn zintercard(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
-    let (mut inputs, mut limit, mut count) = (inputs(db, args)?, 0, 0);
+    let mut inputs = inputs(db, args)?;
+    let mut limit = 0;
+    let mut count = 0;
     while args.option("limit") {
         let parsed = number::integer(args.bytes()?).filter(|limit| *limit >= 0);
         limit = parsed.ok_or_else(|| CommandError::error("LIMIT can't be negative"))?;

@@ -119,8 +119,8 @@ impl Range {
                     return Ok(start.rank(set, low)..end.rank(set, low));
                 }
                 Some(((low, _), (high, _))) if end.is_after(low) && !start.is_after(high) => {
-                    let (precedes, follows) =
-                        (|it: &_| start.is_after(it), |it: &_| !end.is_after(it));
+                    let precedes = |it: &_| start.is_after(it);
+                    let follows = |it: &_| !end.is_after(it);
                     match direction {
                         Direction::Ascending => first_run(db, set.iter(), precedes, follows)?,
                         Direction::Descending => {
@@ -171,9 +171,12 @@ struct ZrangeQuery {
 impl ZrangeQuery {
     /// The names of the older commands imply an `order`.
     fn parse(args: &mut Args<'_>, order: Option<(By, Direction)>, stores: bool) -> Result<Self> {
-        let (mut min, mut max) = (args.bytes()?, args.bytes()?);
-        let ((mut by, mut direction), mut with_scores) = (order.unzip(), false);
-        let (mut offset, mut count) = (0, -1);
+        let mut min = args.bytes()?;
+        let mut max = args.bytes()?;
+        let (mut by, mut direction) = order.unzip();
+        let mut with_scores = false;
+        let mut offset = 0;
+        let mut count = -1;
         while !args.is_empty() {
             match () {
                 () if !stores && args.option("withscores") => with_scores = true,
@@ -188,7 +191,8 @@ impl ZrangeQuery {
                 () => return Err(CommandError::syntax()),
             }
         }
-        let (by, direction) = (by.unwrap_or(By::Rank), direction.unwrap_or(Direction::Ascending));
+        let by = by.unwrap_or(By::Rank);
+        let direction = direction.unwrap_or(Direction::Ascending);
         match by {
             By::Rank if count != -1 => {
                 return Err(CommandError::error(
@@ -234,13 +238,16 @@ pub(super) fn read(
     args: &mut Args<'_>,
     order: Option<(By, Direction)>,
 ) -> Result<Reply> {
-    let (key, query) = (args.key()?, ZrangeQuery::parse(args, order, false)?);
+    let key = args.key()?;
+    let query = ZrangeQuery::parse(args, order, false)?;
     reply(db, query.members(db, db.get(&key)?)?, query.with_scores)
 }
 
 /// `ZRANGESTORE`
 pub(super) fn store(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
-    let (target, source, query) = (args.key()?, args.key()?, ZrangeQuery::parse(args, None, true)?);
+    let target = args.key()?;
+    let source = args.key()?;
+    let query = ZrangeQuery::parse(args, None, true)?;
     let mut result = SortedSet::default();
     for (member, score) in query.members(db, db.get(&source)?)? {
         db.budget.step(member.len())?;

@@ -33,7 +33,8 @@ pub(super) fn xclaim(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply
         db.budget.step(args.bytes()?.len())?;
         ids.push(id);
     }
-    let (mut is_forced, mut last_delivered) = (false, EntryId::MIN);
+    let mut is_forced = false;
+    let mut last_delivered = EntryId::MIN;
     while !args.is_empty() {
         db.budget.step(0)?;
         let integer = |args: &mut Args<'_>, option: &str| {
@@ -62,7 +63,7 @@ pub(super) fn xclaim(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply
         }
     }
     for id in ids {
-        claim.attempt(db, (stream, group), id, is_forced)?;
+        claim.attempt(db, stream, group, id, is_forced)?;
     }
     let position = group.position();
     if last_delivered > position.last_delivered {
@@ -78,7 +79,8 @@ pub(super) fn xclaim(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply
 pub(super) fn xautoclaim(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
     let target = GroupRef::parse(args)?;
     let mut claim = ClaimOptions::parse(args, db.now(), "XAUTOCLAIM")?;
-    let (start, mut count) = (interval_start(args.bytes()?)?, COUNT_DEFAULT);
+    let start = interval_start(args.bytes()?)?;
+    let mut count = COUNT_DEFAULT;
     while !args.is_empty() {
         db.budget.step(0)?;
         if valued(args, "count") {
@@ -100,7 +102,7 @@ pub(super) fn xautoclaim(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<R
             cursor = id;
             break;
         }
-        claim.attempt(db, (stream, group), id, false)?;
+        claim.attempt(db, stream, group, id, false)?;
     }
     let deleted = array(claim.deleted.iter().map(|id| id_reply(&db.budget, *id)))?;
     Ok(Reply::Array(vec![id_reply(&db.budget, cursor)?, claim.commit(db, &target)?, deleted]))
@@ -116,7 +118,9 @@ pub(super) fn xnack(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply>
         () if args.option("fatal") => |_| Delivery::COUNT_MAX,
         () => return Err(CommandError::error("mode must be SILENT, FAIL, or FATAL")),
     };
-    let (mut ids, mut retry_count, mut is_forced) = (None, None, false);
+    let mut ids = None;
+    let mut retry_count = None;
+    let mut is_forced = false;
     while !args.is_empty() {
         db.budget.step(0)?;
         if valued(args, "ids") {
@@ -137,7 +141,8 @@ pub(super) fn xnack(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply>
     }
     let ids = ids.ok_or_else(|| CommandError::error("syntax error, expected IDS keyword"))?;
     let first_order = group.released().next_back().map_or(0, |last| last.order.saturating_add(1));
-    let (mut released, mut total) = (BTreeMap::<EntryId, ReleasedEntry>::new(), 0);
+    let mut released = BTreeMap::<EntryId, ReleasedEntry>::new();
+    let mut total = 0;
     for arg in ids {
         let id = id(arg)?;
         charge_owner(&db.budget, group, id)?;
@@ -179,7 +184,8 @@ impl<'a> ClaimOptions<'a> {
     fn parse(args: &mut Args<'a>, time: TimestampMs, command: &str) -> Result<Self> {
         let invalid =
             |_| CommandError::error(format!("Invalid min-idle-time argument for {command}"));
-        let (consumer, min_idle_ms) = (args.bytes()?, unsigned(args).map_err(invalid)?);
+        let consumer = args.bytes()?;
+        let min_idle_ms = unsigned(args).map_err(invalid)?;
         Ok(Self { consumer, min_idle_ms, time, ..Self::default() })
     }
 
@@ -187,7 +193,8 @@ impl<'a> ClaimOptions<'a> {
     fn attempt(
         &mut self,
         db: &Keyspace<'_>,
-        (stream, group): (&Stream, &ConsumerGroup),
+        stream: &Stream,
+        group: &ConsumerGroup,
         id: EntryId,
         is_forced: bool,
     ) -> Result<()> {

@@ -30,7 +30,8 @@ impl<'a> GroupRef<'a> {
 
     /// Consumes a key and the name of a group.
     pub(super) fn parse(args: &mut Args<'a>) -> Result<Self> {
-        let (key_name, name) = (args.bytes()?, args.bytes()?);
+        let key_name = args.bytes()?;
+        let name = args.bytes()?;
         Self::new(args, key_name, name)
     }
 
@@ -192,7 +193,8 @@ pub(super) fn subcommand(args: &mut Args<'_>, all: &[Subcommand]) -> Result<&'st
 
 /// The error for invalid options of a subcommand.
 pub(super) fn subcommand_syntax(args: &Args<'_>) -> CommandError {
-    let (subcommand, command) = (shown(&args.all[1]), args.name().to_uppercase());
+    let subcommand = shown(&args.all[1]);
+    let command = args.name().to_uppercase();
     CommandError::error(format!(
         "unknown subcommand or wrong number of arguments for '{subcommand}'. Try {command} HELP."
     ))

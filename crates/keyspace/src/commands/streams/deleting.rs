@@ -47,7 +47,8 @@ pub(super) fn xdelex(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply
     let stream = db.get::<Stream>(&key)?;
     let (policy, ids) = parse_options(&db.budget, args)?;
     let Some(stream) = stream else { return Ok(Reply::Array(vec![NOT_FOUND; ids.len()])) };
-    let (mut deleted, mut replies) = (BTreeSet::new(), Vec::new());
+    let mut deleted = BTreeSet::new();
+    let mut replies = Vec::new();
     for arg in ids {
         db.budget.step(arg.len())?;
         let id = id(arg)?;
@@ -97,7 +98,8 @@ pub(super) fn xackdel(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Repl
 
 /// Returns the policy and the ids, and reserves a reply for each id.
 fn parse_options<'a>(budget: &Budget, args: &mut Args<'a>) -> Result<(Policy, &'a [Bytes])> {
-    let (mut policy, mut ids) = (None, None);
+    let mut policy = None;
+    let mut ids = None;
     while !args.is_empty() {
         budget.step(0)?;
         if valued(args, "ids") {

@@ -13,7 +13,8 @@ use crate::{Keyspace, TimestampMs};
 
 pub(super) fn xadd(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
     let key = args.key()?;
-    let (mut trim, mut may_create) = (Trim::default(), true);
+    let mut trim = Trim::default();
+    let mut may_create = true;
     let mut idmp = None;
     let requested = loop {
         db.budget.step(0)?;
@@ -65,7 +66,9 @@ pub(super) fn xrange<const REVERSE: bool>(
     db: &mut Keyspace<'_>,
     args: &mut Args<'_>,
 ) -> Result<Reply> {
-    let (key, first, second) = (args.key()?, args.bytes()?, args.bytes()?);
+    let key = args.key()?;
+    let first = args.bytes()?;
+    let second = args.bytes()?;
     let ids = if REVERSE { interval(second, first) } else { interval(first, second) }?;
     let mut count = usize::MAX;
     while args.option("count") {
@@ -101,8 +104,10 @@ pub(super) fn xsetid(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply
     let too_small = |what: &str, than: &str| {
         Err(CommandError::error(format!("The {what} specified in XSETID is smaller than {than}")))
     };
-    let (key, last_id) = (args.key()?, id(args.bytes()?)?);
-    let (mut entries_added, mut max_deleted_id) = (None, EntryId::MIN);
+    let key = args.key()?;
+    let last_id = id(args.bytes()?)?;
+    let mut entries_added = None;
+    let mut max_deleted_id = EntryId::MIN;
     while !args.is_empty() {
         db.budget.step(0)?;
         if args.option("entriesadded") {

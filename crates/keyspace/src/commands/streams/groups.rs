@@ -68,8 +68,10 @@ fn set_position(
     target: &GroupRef<'_>,
     is_create: bool,
 ) -> Result<Reply> {
-    let (id, option_count) = (args.bytes()?, args.rest().len());
-    let (mut may_create_stream, mut entries_read) = (false, None);
+    let id = args.bytes()?;
+    let option_count = args.rest().len();
+    let mut may_create_stream = false;
+    let mut entries_read = None;
     while !args.is_empty() {
         db.budget.step(0)?;
         if is_create && args.option("mkstream") {
@@ -138,14 +140,17 @@ pub(super) fn xack(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> 
 }
 
 pub(super) fn xpending(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
-    let (target, budget) = (GroupRef::parse(args)?, &db.budget);
+    let target = GroupRef::parse(args)?;
+    let budget = &db.budget;
     match args.rest().len() {
         0 => return pending_summary(budget, target.get(db)?.1),
         3..=6 => {}
         _ => return Err(CommandError::syntax()),
     }
     let min_idle_ms = if args.option("idle") { common::unsigned(args)? } else { 0 };
-    let (start, end, count) = (args.bytes()?, args.bytes()?, common::count(args)?);
+    let start = args.bytes()?;
+    let end = args.bytes()?;
+    let count = common::count(args)?;
     let ids = common::interval(start, end)?;
     let (_, group) = target.get(db)?;
     // Redis ignores arguments after the consumer.
@@ -160,7 +165,8 @@ pub(super) fn xpending(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Rep
         budget.step(0)?;
         let idle = entry.consumer().map(|_| entry.delivery.idle(db.now()));
         if idle.is_none_or(|idle| idle >= min_idle_ms) {
-            let (id, owner) = (id_reply(budget, id)?, budget.bulk(entry.owner_name())?);
+            let id = id_reply(budget, id)?;
+            let owner = budget.bulk(entry.owner_name())?;
             let idle = idle.map_or(Reply::Integer(-1), Reply::count);
             let deliveries = Reply::count(entry.delivery.count);
             rows.push(tuple(budget, [id, owner, idle, deliveries])?);

@@ -57,7 +57,8 @@ impl<'a> IdmpOption<'a> {
 /// so that a producer can retry across a migration.
 fn content_hash(items: &[Bytes]) -> Element {
     let pairs = items.as_chunks().0;
-    let (mut sums, mut xors) = ([0_u64; 2], [0_u64; 2]);
+    let mut sums = [0_u64; 2];
+    let mut xors = [0_u64; 2];
     for [field, value] in pairs {
         let mut hasher = Xxh3Default::new();
         hasher.update(field);
@@ -141,7 +142,8 @@ pub(super) fn xcfgset(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Repl
     if args.is_empty() {
         return Err(CommandError::error("At least one parameter must be specified"));
     }
-    let (mut duration_s, mut max_size) = (None, None);
+    let mut duration_s = None;
+    let mut max_size = None;
     while !args.is_empty() {
         let (name, given, range, unit) = if valued(args, "idmp-duration") {
             ("IDMP-DURATION", &mut duration_s, Idempotency::DURATIONS_S, "seconds")

@@ -32,7 +32,8 @@ pub(super) fn xinfo(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply>
     if subcommand == "help" {
         return Ok(common::help(args, HELP));
     }
-    let (key, budget) = (args.bytes()?, &db.budget);
+    let key = args.bytes()?;
+    let budget = &db.budget;
     let stream = db.get::<Stream>(&args.key_of(key)?)?.ok_or_else(CommandError::no_such_key)?;
     match subcommand {
         "stream" => stream_info(db, stream, full_count(args)?),
@@ -77,7 +78,8 @@ fn full_count(args: &mut Args<'_>) -> Result<Option<usize>> {
 
 fn stream_info(db: &Keyspace<'_>, stream: &Stream, full_count: Option<usize>) -> Result<Reply> {
     let budget = &db.budget;
-    let (metadata, nodes) = (stream.metadata(), stream.len().div_ceil(ENTRIES_PER_NODE));
+    let metadata = stream.metadata();
+    let nodes = stream.len().div_ceil(ENTRIES_PER_NODE);
     let mut fields = vec![
         ("length", Reply::count(stream.len())),
         ("radix-tree-keys", Reply::count(nodes)),

@@ -190,7 +190,8 @@ impl GroupRead<'_> {
         let count = self.options.count.unwrap_or(DELIVERED_DEFAULT_MAX);
         let Some(min_idle_ms) = self.options.min_idle_ms else { return self.deliver(db, count) };
         let (stream, group) = self.target.get(db)?;
-        let (mut entries, mut claimed) = (Vec::new(), Vec::new());
+        let mut entries = Vec::new();
+        let mut claimed = Vec::new();
         for (id, entry) in group.claimable() {
             let idle = entry.delivery.idle(db.now());
             if idle < min_idle_ms || entries.len() == count {
@@ -229,7 +230,8 @@ impl GroupRead<'_> {
     /// Delivers at most `count` entries that the group has not read.
     fn deliver(&self, db: &mut Keyspace<'_>, count: usize) -> Result<Vec<Reply>> {
         let (stream, group) = self.target.get(db)?;
-        let (mut position, mut entries) = (group.position(), Vec::new());
+        let mut position = group.position();
+        let mut entries = Vec::new();
         for (id, fields) in stream.after(position.last_delivered).take(count) {
             db.budget.step(self.consumer.len())?;
             charge_owner(&db.budget, group, id)?;
@@ -244,8 +246,8 @@ impl GroupRead<'_> {
         } else {
             (entries.len(), Some(db.now()))
         };
-        let (consumer, activity) =
-            (self.consumer.into(), Activity { seen_time: db.now(), active_time });
+        let consumer = self.consumer.into();
+        let activity = Activity { seen_time: db.now(), active_time };
         self.target.mutate(
             db,
             GroupMutation::Deliver { consumer, activity, pending, position },
@@ -256,8 +258,10 @@ impl GroupRead<'_> {
 
     /// Delivers the consumer's pending entries again. A deleted entry has no fields.
     fn history(&self, db: &mut Keyspace<'_>, after: EntryId) -> Result<Vec<Reply>> {
-        let ((stream, group), budget) = (self.target.get(db)?, &db.budget);
-        let (mut entries, mut claimed) = (Vec::new(), Vec::new());
+        let (stream, group) = self.target.get(db)?;
+        let budget = &db.budget;
+        let mut entries = Vec::new();
+        let mut claimed = Vec::new();
         let count = self.options.count.unwrap_or(usize::MAX);
         for (id, entry) in group.pending_of(self.consumer, after.successors()).take(count) {
             budget.step(self.consumer.len())?;

@@ -23,7 +23,8 @@ pub(crate) const COMMANDS: &[Command] = &[
     Command::grow("bitop", -4, Keys(2, -1, 1), bitop),
     Command::read("bitpos", -3, Keys::FIRST, bitpos),
     Command::read("getbit", 3, Keys::FIRST, |db, args| {
-        let (key, offset) = (args.key()?, bit_offset(number::integer(args.bytes()?))?);
+        let key = args.key()?;
+        let offset = bit_offset(number::integer(args.bytes()?))?;
         Ok(Reply::count(string(db, &key)?.byte(offset / 8) & mask(offset) != 0))
     }),
     Command::grow("setbit", 4, Keys::FIRST, setbit),
@@ -46,7 +47,8 @@ fn bit_offset(offset: Option<i64>) -> Result<usize> {
 }
 
 fn setbit(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
-    let (key, offset) = (args.key()?, bit_offset(number::integer(args.bytes()?))?);
+    let key = args.key()?;
+    let offset = bit_offset(number::integer(args.bytes()?))?;
     let Some(bit @ 0..=1) = number::integer(args.bytes()?) else {
         return Err(CommandError::error("bit is not an integer or out of range"));
     };
@@ -111,7 +113,9 @@ fn bitpos(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
         0 => (0, None, 8),
         1 => (args.integer()?, None, 8),
         2 | 3 => {
-            let (start, end, unit) = (args.integer()?, args.bytes()?, index_unit(args)?);
+            let start = args.integer()?;
+            let end = args.bytes()?;
+            let unit = index_unit(args)?;
             (start, Some(number::integer(end).ok_or_else(CommandError::not_an_integer)?), unit)
         }
         _ => return Err(CommandError::syntax()),
@@ -133,7 +137,8 @@ fn bitpos(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
 fn bitop(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
     let operators = ["and", "or", "xor", "not", "diff", "diff1", "andor", "one"];
     let operator = operators.into_iter().find(|name| args.option(name));
-    let (operator, target) = (operator.ok_or_else(CommandError::syntax)?, args.key()?);
+    let operator = operator.ok_or_else(CommandError::syntax)?;
+    let target = args.key()?;
     if operator == "not" && args.rest().len() != 1 {
         return Err(CommandError::error("BITOP NOT must be called with a single source key."));
     }
@@ -242,7 +247,8 @@ impl BitField {
 }
 
 fn parse_field_ops(args: &mut Args<'_>) -> Result<Vec<(BitField, FieldOp)>> {
-    let (mut ops, mut overflow) = (Vec::new(), Overflow::Wrap);
+    let mut ops = Vec::new();
+    let mut overflow = Overflow::Wrap;
     while !args.is_empty() {
         let left = args.rest().len();
         if left > 2 && args.option("get") {
@@ -304,7 +310,8 @@ impl BitOverlay {
 /// `BITFIELD key [GET type offset | SET type offset value | INCRBY type offset increment |
 /// OVERFLOW WRAP | SAT | FAIL]...`
 fn bitfield(db: &mut Keyspace<'_>, args: &mut Args<'_>, access: Access) -> Result<Reply> {
-    let (key, ops) = (args.key()?, parse_field_ops(args)?);
+    let key = args.key()?;
+    let ops = parse_field_ops(args)?;
     let writes = ops.iter().filter(|(_, op)| !matches!(op, FieldOp::Get));
     let length = writes.map(|(field, _)| field.bits.end.div_ceil(8)).max().unwrap_or(0);
     if length > 0 && access == Access::Read {
@@ -314,7 +321,9 @@ fn bitfield(db: &mut Keyspace<'_>, args: &mut Args<'_>, access: Access) -> Resul
     // The string grows even if all writes fail.
     let grows = length > stored.len();
     let written = grows.then(|| (length - 1, 0)).into_iter().collect();
-    let (mut overlay, mut replies, mut event) = (BitOverlay { stored, written }, Vec::new(), None);
+    let mut overlay = BitOverlay { stored, written };
+    let mut replies = Vec::new();
+    let mut event = None;
     for (field, op) in ops {
         db.budget.reserve(0)?;
         let old = overlay.get(&field);

@@ -25,7 +25,8 @@ pub(crate) const COMMANDS: &[Command] = &[
 fn pfadd(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
     let key = args.key()?;
     let held = load(db, &key)?;
-    let (mut has_changed, mut sketch) = (held.is_none(), held.unwrap_or_default());
+    let mut has_changed = held.is_none();
+    let mut sketch = held.unwrap_or_default();
     for element in args.rest() {
         db.budget.step(element.len())?;
         has_changed |= sketch.add(element);
@@ -38,7 +39,8 @@ fn pfadd(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
 
 /// `PFMERGE target [source...]`
 fn pfmerge(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
-    let (target, sketch) = (args.key_of(&args.all[1])?, union(db, args)?);
+    let target = args.key_of(&args.all[1])?;
+    let sketch = union(db, args)?;
     store(db, &target, &sketch)?;
     Ok(Reply::OK)
 }
@@ -66,7 +68,8 @@ fn load(db: &Keyspace<'_>, key: &Key) -> Result<Option<Sketch>> {
 
 /// Logs only the bytes from the first change to the last one, if the length has stayed.
 fn store(db: &mut Keyspace<'_>, key: &Key, sketch: &Sketch) -> Result<()> {
-    let (new, item) = (sketch.to_bytes(), db.item(key)?);
+    let new = sketch.to_bytes();
+    let item = db.item(key)?;
     let Some(old) = item.map(|item| item.value.data.bytes()).filter(|old| old.len() == new.len())
     else {
         let expires = item.map_or(Expiry::NEVER, |item| item.expires);

@@ -37,7 +37,8 @@ pub(super) fn increment(db: &mut Keyspace<'_>, key: &Key, by: i64) -> Result<Rep
 }
 
 pub(super) fn incrbyfloat(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
-    let (key, by) = (args.key()?, args.bytes()?);
+    let key = args.key()?;
+    let by = args.bytes()?;
     let (old, expires) = counter(db, &key)?;
     number::float(&old).and(number::float(by)).ok_or_else(CommandError::not_a_float)?;
     let not_finite = || CommandError::error("increment would produce NaN or Infinity");
@@ -118,8 +119,13 @@ const A_FLOAT: &str = "a valid float";
 
 impl<'a> IncrexOptions<'a> {
     fn parse(db: &Keyspace<'_>, args: &mut Args<'a>) -> Result<Self> {
-        let (mut integer, mut float, mut ttl, mut bounds) = (None, None, None, [None; 2]);
-        let (mut saturates, mut keeps_expiry, mut persists) = (false, false, false);
+        let mut integer = None;
+        let mut float = None;
+        let mut ttl = None;
+        let mut bounds = [None; 2];
+        let mut saturates = false;
+        let mut keeps_expiry = false;
+        let mut persists = false;
         let invalid = |kind| CommandError::error(format!("Increment is not {kind}"));
         args.rest().iter().try_for_each(|arg| db.budget.step(arg.len()))?;
         while !args.is_empty() {

@@ -23,8 +23,10 @@ pub(crate) fn lcs(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
         }
         string => Ok(string?.cloned().unwrap_or_default()),
     };
-    let (one, other) = (string()?, string()?);
-    let (mut flags, mut len_min) = ([false; 3], 0);
+    let one = string()?;
+    let other = string()?;
+    let mut flags = [false; 3];
+    let mut len_min = 0;
     while !args.is_empty() {
         match ["len", "idx", "withmatchlen"].iter().position(|name| args.option(name)) {
             Some(flag) => flags[flag] = true,
@@ -38,7 +40,8 @@ pub(crate) fn lcs(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
         return Err(CommandError::error(text));
     }
     db.budget.step(one.len() + other.len())?;
-    let (one, other) = (one.contiguous(), other.contiguous());
+    let one = one.contiguous();
+    let other = other.contiguous();
     let matches = matches(&db.budget, &one, &other)?;
     let len = Reply::count(matches.iter().map(|it| it.len).sum::<usize>());
     if only_len {
@@ -73,7 +76,8 @@ fn matches(budget: &Budget, one: &[u8], other: &[u8]) -> Result<Vec<Match>> {
         }
         mem::swap(&mut above, &mut lengths);
     }
-    let (mut matches, mut ends) = (Vec::<Match>::new(), [one.len(), other.len()]);
+    let mut matches = Vec::<Match>::new();
+    let mut ends = [one.len(), other.len()];
     while let [Some(i), Some(j)] = ends.map(|end| end.checked_sub(1)) {
         if one[i] != other[j] {
             ends[usize::from(shortens_one[i * row_bytes + j / 8] >> (j % 8) & 1 == 0)] -= 1;

@@ -52,7 +52,8 @@ fn patterns_match_as_in_redis() {
 
 #[test]
 fn no_pattern_takes_more_than_a_few_steps_for_each_byte() {
-    let (run, text) = ("a".repeat(1000), vec![b'a'; 100_000]);
+    let run = "a".repeat(1000);
+    let text = vec![b'a'; 100_000];
     for (pattern, steps_per_byte) in [
         (format!("*{run}b"), 0),
         (format!("*{run}b*"), 1),
@@ -79,7 +80,8 @@ fn a_command_that_cannot_yield_has_a_limit() {
 proptest! {
     #[test]
     fn a_star_matches_any_bytes(pattern in r"([ab*?\[\]\\^-]|\*){0,8}", text in r"[ab*\[\\]{0,8}") {
-        let (pattern, text) = (pattern.as_bytes(), text.as_bytes());
+        let pattern = pattern.as_bytes();
+        let text = text.as_bytes();
         let is_match = matches(pattern, text);
         prop_assert_eq!(is_match, matches_slowly(pattern, text));
         prop_assert!(!is_match || text.starts_with(&literal_prefix(pattern)));
@@ -89,7 +91,8 @@ proptest! {
     fn segments_are_found_in_order(
         pattern in r"[ab?]?(\*(a|b|\?|\[\^a\]){0,3}){1,4}", text in "[ab]{0,12}",
     ) {
-        let (pattern, text) = (pattern.as_bytes(), text.as_bytes());
+        let pattern = pattern.as_bytes();
+        let text = text.as_bytes();
         prop_assert_eq!(matches(pattern, text), matches_slowly(pattern, text));
     }
 
@@ -97,7 +100,8 @@ proptest! {
     fn segments_may_be_longer_than_a_lane(
         pattern in r"(\*a{0,70}[b?]a{0,70}){1,2}\*", text in "(a{0,150}b){1,3}a{0,70}",
     ) {
-        let (pattern, text) = (pattern.as_bytes(), text.as_bytes());
+        let pattern = pattern.as_bytes();
+        let text = text.as_bytes();
         prop_assert_eq!(matches(pattern, text), matches_slowly(pattern, text));
     }
 

@@ -32,7 +32,8 @@ fn ring(cluster: u64, epoch: Epoch, groups: &[u64]) -> Topology {
         urls: vec![member(group, 1).url, member(group, 2).url],
         leaving: false,
     };
-    let (cluster, home) = (ClusterId(cluster), GroupId(groups[0]));
+    let cluster = ClusterId(cluster);
+    let home = GroupId(groups[0]);
     let groups = groups.iter().map(group).collect();
     Topology { cluster, epoch, partitioner: Partitioner::Sha256 { vnodes: 2 }, home, groups }
 }
@@ -142,7 +143,8 @@ fn a_cluster_at_the_url_of_a_lost_member_is_not_served() {
 
 #[test]
 fn the_newest_confirmed_topology_is_adopted() {
-    let (old, new) = (ring(7, 1, &[1, 2]), ring(7, 2, &[1, 2, 3]));
+    let old = ring(7, 1, &[1, 2]);
+    let new = ring(7, 2, &[1, 2, 3]);
     decides(&down(view([claimed(2, &old, true)]), "http://g1r1"), "adopt 7 at 1");
     let mut both = view([claimed(1, &new, true), claimed(2, &old, true)]);
     decides(&both, "adopt 7 at 2");
@@ -180,7 +182,8 @@ fn a_lagging_follower_is_outvoted() {
 #[test]
 fn a_group_that_answers_is_not_looked_for_at_its_urls_in_the_ring() {
     let new = Member { url: "http://new".into(), ..member(1, 1) };
-    let (members, leader) = (vec![new.clone()], Some(new.clone()));
+    let members = vec![new.clone()];
+    let leader = Some(new.clone());
     let moved = Identity { member: new, members, leader, ..claimed(1, &ring(7, 1, &[1, 2]), true) };
     let urls: Vec<String> = view([moved]).urls().into_iter().collect();
     assert_eq!(urls, ["http://g2r1", "http://g2r2", "http://new"]);

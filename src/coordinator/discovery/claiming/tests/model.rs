@@ -88,7 +88,8 @@ fn member(group: usize) -> Member {
 }
 
 fn group(group: usize) -> Group {
-    let (id, name) = (GroupId(group as u64 + 1), format!("g{group}"));
+    let id = GroupId(group as u64 + 1);
+    let name = format!("g{group}");
     Group { id, name, urls: vec![member(group).url], leaving: false }
 }
 
