@@ -103,14 +103,19 @@ function globals.struct.unpack(layout, text, first)
 end
 
 function globals.table.concat(values, separator, first, last)
-    local copy
-    for index, value in next, values do
-        if has_other_text(value) then
-            copy = copy or table.clone(values)
-            rawset(copy, index, as_text(value))
+    -- This also checks the arguments.
+    local text = table.concat(values, as_text(separator), first, last)
+    first, last = math.modf(first or 1), (math.modf(last or rawlen(values)))
+    for index = first, last do
+        if has_other_text(rawget(values, index)) then
+            local texts = {}
+            for at = first, last do
+                table.insert(texts, (as_text(rawget(values, at))))
+            end
+            return table.concat(texts, as_text(separator))
         end
     end
-    return table.concat(copy or values, as_text(separator), first, last)
+    return text
 end
 
 function globals.table.insert(values, ...)

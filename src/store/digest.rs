@@ -19,7 +19,7 @@ use crate::types::key::Key;
 use crate::types::value::{Data, ValueKind};
 
 /// The version of the state hash, including the encoding of everything that it covers.
-pub(crate) const VERSION: u32 = 8;
+pub(crate) const VERSION: u32 = 9;
 
 /// A sum of hashes. It does not depend on the order in which they were added and removed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]

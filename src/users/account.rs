@@ -161,8 +161,13 @@ impl Login {
     /// Whether a change of the account has switched it off, or removed the client's password.
     pub(super) fn is_revoked_by(&self, new: &Account) -> bool {
         let password = self.password.as_deref();
-        self.account.is_on && !new.is_on
-            || self.account.has_password(password) && !new.has_password(password)
+        let is_removed = if self.account.has_password(password) {
+            !new.has_password(password)
+        } else {
+            // The client has replaced its own password, and may know any of the new ones.
+            self.account.passwords.iter().any(|it| !new.has_password(Some(it)))
+        };
+        is_removed || self.account.is_on && !new.is_on
     }
 }
 

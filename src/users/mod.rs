@@ -25,7 +25,7 @@ use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::limits::REQUEST_TIMEOUT_DEFAULT;
@@ -42,6 +42,8 @@ pub(crate) use self::user::User;
 
 /// The pause between two polls, and the timeout of one. Together, they stay below a second.
 const POLL_INTERVAL: Duration = Duration::from_millis(400);
+/// While polls fail, one in so many has the timeout of a request.
+const POLLS_PER_LONG_ONE: u32 = 5;
 /// The longest text of all users, in bytes.
 const TABLE_BYTES_MAX: usize = 512 * 1024;
 
@@ -94,6 +96,8 @@ pub struct Users {
     store: Mutex<Option<Weak<dyn UserStore>>>,
     /// Serializes the changes of this server, so that they don't conflict.
     changing: tokio::sync::Mutex<()>,
+    /// Limits wrong passwords to one read at a time.
+    rechecking: tokio::sync::Mutex<()>,
 }
 
 impl Default for Users {
@@ -114,6 +118,7 @@ impl Users {
             seed,
             store: Mutex::default(),
             changing: tokio::sync::Mutex::default(),
+            rechecking: tokio::sync::Mutex::default(),
         }
     }
 
@@ -182,7 +187,9 @@ impl Users {
         }
         if self.is_loaded() {
             let deadline = Deadline::after(POLL_INTERVAL);
-            Box::pin(self.refresh(Consistency::Linearizable, deadline)).await.ok();
+            if let Ok(_turn) = timeout(POLL_INTERVAL, self.rechecking.lock()).await {
+                Box::pin(self.refresh(Consistency::Linearizable, deadline)).await.ok();
+            }
         }
         self.load(Consistency::Linearizable, Deadline::after(REQUEST_TIMEOUT_DEFAULT)).await?;
         Ok(self.table().log_in(name, password))
@@ -198,7 +205,7 @@ impl Users {
             Error::unavailable("this version can't read the users of the cluster")
         })?;
         let seed = self.seed.as_ref().filter(|_| new.anonymous().is_some());
-        seed.inspect(|seed| new.merge(seed));
+        seed.inspect(|seed| new.close_with(seed));
         self.table.send_if_modified(|table| {
             let is_newer =
                 self.version.fetch_max(stored.version, Ordering::AcqRel) < stored.version;
@@ -247,8 +254,16 @@ impl Users {
 
     /// Polls for changes. Never returns.
     pub(crate) async fn poll(&self) {
+        let mut failures = 0_u32;
         loop {
-            self.refresh(Consistency::Linearizable, Deadline::after(POLL_INTERVAL)).await.ok();
+            // Short timeouts get past a group that is down. A slow network needs a long one.
+            let is_patient = failures % POLLS_PER_LONG_ONE == POLLS_PER_LONG_ONE - 1;
+            let limit = if is_patient { REQUEST_TIMEOUT_DEFAULT } else { POLL_INTERVAL };
+            let polled = self.refresh(Consistency::Linearizable, Deadline::after(limit)).await;
+            failures = if polled.is_ok() { 0 } else { failures.wrapping_add(1) };
+            if failures == POLLS_PER_LONG_ONE && self.version() > 0 {
+                tracing::warn!("the users can't be read; changes of them don't reach this node");
+            }
             sleep(POLL_INTERVAL).await;
         }
     }
@@ -280,11 +295,7 @@ impl Users {
     pub(crate) fn until_changed(&self, login: Option<Login>) -> impl Future<Output = ()> + use<> {
         let mut changes = self.changes();
         async move {
-            let has_changed = |table: &Arc<UserTable>| match &login {
-                Some(old) => table.renew(old).is_none_or(|new| new.user() != old.user()),
-                None => table.anonymous().is_none_or(|login| login.user().is_some()),
-            };
-            changes.wait_for(has_changed).await.ok();
+            changes.wait_for(|table| table.check_unchanged(login.as_ref()).is_err()).await.ok();
         }
     }
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use crate::types::http::users::UserChange;
 use crate::users::account::{Account, DEFAULT_USER, Login};
-use crate::users::user::sha256;
+use crate::users::user::{ADMIN_COMMAND, sha256};
 
 /// A password of this many bytes is a *token*: it identifies its user without a name.
 const TOKEN_BYTES_MIN: usize = 32;
@@ -86,6 +86,15 @@ impl UserTable {
         self.0.extend(other.0.clone());
     }
 
+    /// Replaces an open default user by that of a seed. The seed's other users are added only if
+    /// no administrator would be left: they may have been revoked.
+    pub(super) fn close_with(&mut self, seed: &Self) {
+        self.0.extend(seed.get(DEFAULT_USER).map(|it| (DEFAULT_USER.into(), Arc::clone(it))));
+        if !self.accounts().any(|it| it.is_on && it.user.check_command(ADMIN_COMMAND).is_ok()) {
+            self.merge(seed);
+        }
+    }
+
     /// The login of a client without credentials, if the default user needs none.
     pub(crate) fn anonymous(&self) -> Option<Login> {
         let account = self.get(DEFAULT_USER).filter(|account| account.accepts(None))?;
@@ -117,6 +126,14 @@ impl UserTable {
     pub(crate) fn renew(&self, login: &Login) -> Option<Login> {
         let account = self.get(&login.account.user.name)?;
         (!login.is_revoked_by(account)).then(|| login.with(account))
+    }
+
+    /// Checks that a login has the same rights in this table. `None` is an unrestricted client
+    /// without credentials.
+    pub(crate) fn check_unchanged(&self, login: Option<&Login>) -> Result<(), String> {
+        let new = login.map_or_else(|| self.anonymous(), |login| self.renew(login));
+        let new = new.filter(|new| new.user() == login.and_then(Login::user));
+        new.map(drop).ok_or_else(|| "the rights of the user have changed".into())
     }
 }
 

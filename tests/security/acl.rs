@@ -1,6 +1,7 @@
 //! Replicated users: no command or route bypasses a rule, and a change reaches all nodes.
 
 use std::collections::BTreeSet;
+use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
 
 use keyspace::commands;
@@ -205,6 +206,42 @@ async fn a_revoked_user_loses_its_connections_at_all_nodes() {
         assert!(watch.text().await.expect("an end").contains("rights of the user have changed"));
         assert_eq!(connect(&other).call("AUTH ann pass"), "WRONGPASS");
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_client_cannot_outlast_its_revocation() {
+    let mut world = World::new();
+    let dev = world.start_dev(1).await;
+    let mut root = connect(&dev.url);
+    root.call("ACL SETUSER ann on >pass ~* &* +@all");
+    root.call("SETRANGE large 4000000 x");
+    let begin = |request: String, awaited: &str| {
+        let mut socket = TcpStream::connect(("127.0.0.1", port_of(&dev.url))).expect("a socket");
+        socket.write_all(request.as_bytes()).expect("sent");
+        let mut socket = BufReader::new(socket);
+        assert!(socket.by_ref().lines().any(|line| line.expect("a line").contains(awaited)));
+        socket
+    };
+    // It reads slowly, withholds a body, or replaces its own password.
+    let gets = "GET large\r\nCLIENT ID\r\n".repeat(20);
+    let pipeline = begin(format!("AUTH ann pass\r\n{gets}FLUSHALL\r\n"), "$4000001");
+    let body = r#"{"changes": [{"name": "eve", "rules": ["on"]}]}"#;
+    let head = format!(
+        "POST /users?timeout=60s HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\
+         authorization: Bearer ann:pass\r\nexpect: 100-continue\r\n\
+         content-type: application/json\r\ncontent-length: {}\r\n\r\n",
+        body.len()
+    );
+    let mut post = begin(head, "100 Continue");
+    let mut thief = log_in(&dev.url, "ann");
+    assert_eq!(thief.call("ACL SETUSER ann resetpass >own"), "OK");
+
+    root.call("ACL SETUSER ann resetpass >new");
+    assert_eq!(thief.next(), "closed");
+    post.get_mut().write_all(body.as_bytes()).expect("sent");
+    assert!(std::io::read_to_string(post).expect("a response").contains("have changed"));
+    std::io::read_to_string(pipeline).ok();
+    assert_eq!(root.call("EXISTS large"), "1");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

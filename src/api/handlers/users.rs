@@ -7,7 +7,7 @@ use axum::response::Response;
 
 use crate::api::query::ApiCall;
 use crate::api::response::json;
-use crate::api::sender::{acquire, log_change};
+use crate::api::sender::{acquire, current_login, log_change};
 use crate::api::state::Api;
 use crate::api::{body, rights};
 use crate::backend::{Kv, RECEIVED};
@@ -23,7 +23,9 @@ pub(crate) async fn list<K: Kv>(api: Arc<Api<K>>, call: ApiCall) -> Result<Respo
     api.allow(|user| rights::admin(user).and_then(|()| user.check_command("acl|list")))?;
     let users = &api.options.users;
     users.refresh(Consistency::Linearizable, call.query.deadline).await?;
-    Ok(json(StatusCode::OK, &UsersBody { users: users.table().lines() }))
+    let table = users.table();
+    table.check_unchanged(current_login().as_ref()).map_err(Error::BadRequest)?;
+    Ok(json(StatusCode::OK, &UsersBody { users: table.lines() }))
 }
 
 pub(crate) async fn change<K: Kv>(api: Arc<Api<K>>, call: ApiCall) -> Result<Response, Error> {
@@ -37,6 +39,8 @@ pub(crate) async fn change<K: Kv>(api: Arc<Api<K>>, call: ApiCall) -> Result<Res
         api.allow(|user| user.check_command("acl|deluser"))?;
     }
     let edit = |table: &mut UserTable| {
+        // The sender may have been revoked while the body was on its way.
+        table.check_unchanged(current_login().as_ref())?;
         changes.iter().try_for_each(|change| table.apply(change))?;
         Ok(UsersBody { users: table.lines() })
     };

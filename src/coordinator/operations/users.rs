@@ -37,7 +37,17 @@ pub(in crate::coordinator) async fn read<P: Peers>(
         (is_up, version, !group.is_doubtful(), is_own, group.id == ring.topology.home)
     };
     let group = ring.groups.iter().max_by_key(rank);
-    dispatcher.send(group.ok_or_else(no_group)?, &call, deadline).await
+    let users = dispatcher.send(group.ok_or_else(no_group)?, &call, deadline).await?;
+    // A group without a leader may have a later change. A starting node must not miss it.
+    let known = users.as_ref().map_or(call.known, |users| users.version);
+    let later = ring.groups.iter().filter(|group| group.users_version() > known);
+    let Some(later) = later.max_by_key(|group| group.users_version()) else { return Ok(users) };
+    let stale = ReadUsers { known, consistency: Consistency::Stale };
+    match dispatcher.send(later, &stale, deadline).await {
+        Ok(Some(users)) => Ok(Some(users)),
+        _ if call.known > 0 => Ok(users),
+        _ => Err(Error::unavailable("no available shard has the newest users")),
+    }
 }
 
 /// See [`UserStore::write_users`](crate::users::UserStore::write_users).

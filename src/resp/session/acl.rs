@@ -99,8 +99,7 @@ impl<K: RedisKv> RespSession<K> {
         server.clients.lock().remove(&self.about.id);
         let changed = server.options.users.change(self.deadline, |table| {
             // Another node may just have revoked this administrator.
-            let current = table.renew(&login).filter(|it| it.user() == login.user());
-            current.ok_or("the rights of the user have changed")?;
+            table.check_unchanged(Some(&login))?;
             Ok((edit(table)?, table.get(&login.account.user.name).map(|it| login.with(it))))
         });
         let (output, new) = changed.await.map_err(|error| match error {

@@ -24,7 +24,10 @@ use keyspace::redis::error::CommandError;
 use keyspace::redis::reply::{Protocol, Reply};
 
 /// The commands that a node answers before it has read the users, and so without a quorum.
-const PROVISIONAL: [&str; 5] = ["client", "command", "info", "ping", "select"];
+const PROVISIONAL: [&str; 4] = ["command", "info", "ping", "select"];
+/// The same for the subcommands of `CLIENT`: those of a handshake.
+const PROVISIONAL_CLIENT: [&str; 5] =
+    ["getname", "id", "maint_notifications", "setinfo", "setname"];
 
 impl<K: RedisKv> RespSession<K> {
     /// `AUTH [name] token`
@@ -148,11 +151,30 @@ impl<K: RedisKv> RespSession<K> {
         Ok(())
     }
 
+    /// Fails if the rights have changed since the pending commands were authorized.
+    pub(super) fn check_login_unchanged(&self) -> io::Result<()> {
+        let users = &self.server.options.users;
+        if users.version() == self.users_version {
+            return Ok(());
+        }
+        users.table().check_unchanged(self.login.as_ref()).map_err(io::Error::other)
+    }
+
     /// Waits until this node knows the users, and logs a client in if that needs no password.
-    pub(super) async fn load_login(&mut self, command: &Command) -> Result<(), CommandError> {
+    pub(super) async fn load_login(
+        &mut self,
+        command: &Command,
+        args: &Argv,
+    ) -> Result<(), CommandError> {
         let users = Arc::clone(&self.server.options.users);
         let is_unrestricted = UNRESTRICTED_COMMANDS.contains(&command.name);
-        if !is_unrestricted && !PROVISIONAL.contains(&command.name) {
+        let is_provisional = match (command.name, args.get(1)) {
+            ("client", Some(name)) => {
+                PROVISIONAL_CLIENT.iter().any(|it| name.eq_ignore_ascii_case(it.as_bytes()))
+            }
+            (name, _) => PROVISIONAL.contains(&name),
+        };
+        if !is_unrestricted && !is_provisional {
             users.load(Consistency::Linearizable, self.deadline).await?;
         }
         let is_loaded = users.is_loaded();

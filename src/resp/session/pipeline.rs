@@ -114,6 +114,9 @@ impl<K: RedisKv> RespSession<K> {
             if self.has_quit {
                 break;
             }
+            if pipeline.units.is_empty() {
+                self.renew_login()?;
+            }
             let plan =
                 self.plan(args).await.unwrap_or_else(|error| CommandPlan::Fail(self.fail(error)));
             if !matches!(plan, CommandPlan::Manage(command) if Boundary::of(command.name).is_some())
@@ -170,7 +173,7 @@ impl<K: RedisKv> RespSession<K> {
     async fn plan(&mut self, args: &Argv) -> Result<CommandPlan, CommandError> {
         let command = self.find(args)?;
         if !self.has_current_login {
-            Box::pin(self.load_login(command)).await?;
+            Box::pin(self.load_login(command, args)).await?;
         }
         self.authorize(args)?;
         if self.about.endpoint.replica.is_some() {
@@ -346,6 +349,8 @@ impl<K: RedisKv> RespSession<K> {
                 continue;
             }
             if replies[next].is_none() {
+                // A client that reads slowly chooses when the rest of its pipeline executes.
+                self.check_login_unchanged()?;
                 let begun = host::now();
                 self.renew_deadline(begun);
                 let executed = self.execute(&units[next..], &mut replies[next..], consistency);

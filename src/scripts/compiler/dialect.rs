@@ -148,7 +148,9 @@ impl<'a> Rewriter<'a> {
         };
         if first + 1 < at || !matches!(self.text(first), [b'"' | b'\'' | b'[', ..]) {
             self.insert(self.tokens[first].start, " __text(");
-            self.insert(self.tokens[at - 1].end, ")");
+            // The next statement must not call the result.
+            let is_ambiguous = at < self.tokens.len() && self.text(at) == b"(";
+            self.insert(self.tokens[at - 1].end, if is_ambiguous { ");" } else { ")" });
         }
     }
 

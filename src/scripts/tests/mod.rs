@@ -325,6 +325,7 @@ fn scripts_for_lua_5_1_compute_what_they_do_in_redis() {
         ("return {xpcall(function() redis.call('incr', 'text') end, type)}", "*2 $-1 $5 table"),
         ("redis.call('set', 'n', 1e300) return redis.call('get', 'n')", "$6 1e+300"),
         ("local function f(...) return arg.n end return f(1, 2)", ":2"),
+        ("local text = 'a' .. 1 (type)(1) return #text", ":2"),
         (
             "local function f(a, ...) return (function() return arg[1] end)() end return f(1, 7)",
             ":7",
