@@ -118,7 +118,7 @@ async fn a_bad_object_is_named_with_the_nearest_point_and_nothing_is_written() {
     }
     let partial = "bad --allow-partial";
     assert_eq!(names(&world, partial).await, "first");
-    assert_eq!(connect(&target.url).call("DBSIZE"), "0");
+    assert_eq!(connect(&target.url).call("DBSIZE"), ":0");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

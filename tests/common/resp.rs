@@ -34,16 +34,17 @@ impl<S: Read + Write> Client<S> {
         self.0.write_all(&command.get_packed_command()).expect("sent");
     }
 
-    /// The next reply or push as a line of text, or `closed`.
+    /// The next reply or push as a line of text, or `closed`. Its type shows: `1` is a string,
+    /// `:1` an integer, and `[1]` an array. A push has no brackets.
     pub(crate) fn next(&mut self) -> String {
         fn show(value: &Value) -> String {
             let list = |items: &[Value]| items.iter().map(show).collect::<Vec<_>>().join(" ");
             match value {
-                Value::Array(items) => list(items),
+                Value::Array(items) => format!("[{}]", list(items)),
                 Value::Push { kind, data } => format!("{kind} {}", list(data)),
                 Value::BulkString(text) => String::from_utf8_lossy(text).into_owned(),
                 Value::SimpleString(text) => text.clone(),
-                Value::Int(number) => number.to_string(),
+                Value::Int(number) => format!(":{number}"),
                 Value::Okay => "OK".into(),
                 Value::ServerError(error) => error.code().into(),
                 other => format!("{other:?}"),

@@ -29,8 +29,8 @@ impl Bystanders {
     async fn at(url: &str) -> Self {
         let [mut subscriber, mut events, mut tracker, mut blocked] = [url; 4].map(connect);
         blocked.send("BLPOP jobs 0");
-        assert_eq!(subscriber.call("SUBSCRIBE quiet"), "subscribe quiet 1");
-        assert_eq!(subscriber.call("PSUBSCRIBE other.*"), "psubscribe other.* 2");
+        assert_eq!(subscriber.call("SUBSCRIBE quiet"), "[subscribe quiet :1]");
+        assert_eq!(subscriber.call("PSUBSCRIBE other.*"), "[psubscribe other.* :2]");
         events.call("SUBSCRIBE __keyspace@0__:quiet");
         tracker.call("HELLO 3");
         assert_eq!(tracker.call("CLIENT TRACKING ON"), "OK");
@@ -40,10 +40,10 @@ impl Bystanders {
 
     /// Checks that all get what [`wake`] has sent.
     async fn check(mut self) {
-        assert_eq!(self.subscriber.next(), format!("message quiet {}", "m".repeat(2000)));
-        assert_eq!(self.events.next(), "message __keyspace@0__:quiet set");
+        assert_eq!(self.subscriber.next(), format!("[message quiet {}]", "m".repeat(2000)));
+        assert_eq!(self.events.next(), "[message __keyspace@0__:quiet set]");
         assert!(self.tracker.next().starts_with("invalidate"));
-        assert_eq!(self.blocked.next(), "jobs job");
+        assert_eq!(self.blocked.next(), "[jobs job]");
         let event = in_time(self.watch.next()).await.expect("a change");
         assert_eq!(event.item.value.map(|value| value.data.len()), Some(2000));
     }

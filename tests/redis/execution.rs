@@ -121,7 +121,7 @@ async fn scripts_never_see_the_same_time(groups: usize) {
             }
         });
         let members = connect(&dev.url).call(&format!("SCARD {}", keys[0]));
-        assert_eq!(members, (20 * calls).to_string(), "{keys:?}");
+        assert_eq!(members, format!(":{}", 20 * calls), "{keys:?}");
     }
 }
 
@@ -163,8 +163,8 @@ async fn a_script_reads_one_state_and_does_not_starve(groups: usize) {
         format!("return redis.call('GET', '{first}') == redis.call('GET', '{second}')");
     while_writing(2, set, || {
         for _ in 0..25 {
-            assert_eq!(client.eval(declared, &[first, second]), "1");
-            assert_eq!(client.eval(&undeclared, &[]), "1");
+            assert_eq!(client.eval(declared, &[first, second]), ":1");
+            assert_eq!(client.eval(&undeclared, &[]), ":1");
         }
     });
 }
@@ -179,7 +179,7 @@ async fn a_script_publishes_atomically_with_its_writes(groups: usize) {
     let [first, second] = pair(&world, &coordinator.url, "count").await;
     let mut subscriber = connect(&coordinator.url);
     let mut client = connect(&coordinator.url);
-    assert_eq!(subscriber.call("SUBSCRIBE numbers"), "subscribe numbers 1");
+    assert_eq!(subscriber.call("SUBSCRIBE numbers"), "[subscribe numbers :1]");
     let get = format!("GET {first}");
     let mut count = async |above: u32| {
         until("scripts commit", async || {
@@ -212,7 +212,7 @@ async fn a_script_publishes_atomically_with_its_writes(groups: usize) {
         publisher.join().expect("no panic");
     }
     for number in 1..=count(0).await {
-        assert_eq!(subscriber.next(), format!("message numbers {number}"));
+        assert_eq!(subscriber.next(), format!("[message numbers {number}]"));
     }
 }
 
@@ -224,8 +224,8 @@ async fn a_bad_argument_fails_only_its_command_in_a_transaction(groups: usize) {
     assert_eq!(client.call("MULTI"), "OK");
     assert_eq!(client.call(&format!("INCR {number}")), "QUEUED");
     assert_eq!(client.call(&format!("SET {other} v EX 0")), "QUEUED");
-    assert_eq!(client.call("EXEC"), "1 ERR");
-    assert_eq!(client.call(&format!("MGET {number} {other}")), "1 nil");
+    assert_eq!(client.call("EXEC"), "[:1 ERR]");
+    assert_eq!(client.call(&format!("MGET {number} {other}")), "[1 nil]");
 }
 
 async fn watch_notices_a_change_that_was_undone(groups: usize) {
@@ -234,11 +234,11 @@ async fn watch_notices_a_change_that_was_undone(groups: usize) {
     let [watched, written] = pair(&world, &dev.url, "key").await;
     let [mut client, mut other] = [connect(&dev.url), connect(&dev.url)];
     other.call(&format!("SET {watched} v"));
-    for (is_changed, reply) in [(true, "nil"), (false, "1")] {
+    for (is_changed, reply) in [(true, "nil"), (false, "[:1]")] {
         assert_eq!(client.call(&format!("WATCH {watched}")), "OK");
         if is_changed {
-            assert_eq!(other.call(&format!("EXPIRE {watched} 100")), "1");
-            assert_eq!(other.call(&format!("PERSIST {watched}")), "1");
+            assert_eq!(other.call(&format!("EXPIRE {watched} 100")), ":1");
+            assert_eq!(other.call(&format!("PERSIST {watched}")), ":1");
         }
         client.call("MULTI");
         client.call(&format!("INCR {written}"));
@@ -278,7 +278,7 @@ async fn keyspace_events_have_the_names_of_redis(groups: usize) {
     ] {
         client.call(&command.replace('$', &key).replace('%', &other));
         for event in events.split(' ') {
-            assert_eq!(subscriber.next(), format!("message {channel} {event}"), "{command}");
+            assert_eq!(subscriber.next(), format!("[message {channel} {event}]"), "{command}");
         }
     }
 }
@@ -296,11 +296,11 @@ async fn scripts_and_transactions_can_use_commands_without_keys(groups: usize) {
         let mut client = connect(&url);
         let [first, second] = pair(&world, &url, "job").await;
         for (command, expected) in [
-            ("DBSIZE", "2".to_owned()),
-            (&format!("SCAN 0 MATCH {second} COUNT 100"), format!("0 {second}")),
+            ("DBSIZE", ":2".to_owned()),
+            (&format!("SCAN 0 MATCH {second} COUNT 100"), format!("[0 [{second}]]")),
             ("RANDOMKEY", "job".to_owned()),
             ("INFO server", "# Server".to_owned()),
-            ("PUBSUB NUMSUB news", "news 1".to_owned()),
+            ("PUBSUB NUMSUB news", "[news :1]".to_owned()),
             ("FLUSHDB", "OK".to_owned()),
         ] {
             let script = format!("return redis.call('{}')", command.replace(' ', "', '"));
@@ -311,10 +311,10 @@ async fn scripts_and_transactions_can_use_commands_without_keys(groups: usize) {
                 } else {
                     client.call("MULTI");
                     client.call(command);
-                    client.call("EXEC")
+                    client.call("EXEC").strip_prefix('[').expect("an array").to_owned()
                 };
                 assert!(reply.starts_with(&expected), "{command}, script {is_script}: {reply}");
-                assert_eq!(client.call("DBSIZE"), if command == "FLUSHDB" { "0" } else { "2" });
+                assert_eq!(client.call("DBSIZE"), if command == "FLUSHDB" { ":0" } else { ":2" });
             }
         }
     }
@@ -374,7 +374,7 @@ async fn concurrent_clients_get_their_own_replies(groups: usize) {
                     } else {
                         client.call(&format!("INCRBY {key} {number}"))
                     };
-                    assert_eq!([reply, client.call(&format!("GET {key}"))], [&*count; 2]);
+                    assert_eq!([reply, client.call(&format!("GET {key}"))], [format!(":{count}"), count]);
                 }
             });
         }
@@ -389,7 +389,7 @@ async fn a_script_notices_the_type_of_a_key_that_it_only_writes(groups: usize) {
     let node = dev(&mut world, groups).await;
     let mut client = connect(&node.url);
     assert_eq!(client.call("MSET job:2 text job:5 text"), "OK");
-    assert_eq!(client.eval(STORE, &[]), "OK WRONGTYPE OK OK WRONGTYPE OK OK OK 8");
-    assert_eq!(client.call("MGET stored job:2 job:5"), "1 text text");
+    assert_eq!(client.eval(STORE, &[]), "[OK WRONGTYPE OK OK WRONGTYPE OK OK OK 8]");
+    assert_eq!(client.call("MGET stored job:2 job:5"), "[1 text text]");
     assert_eq!(client.call("HGET job:1 a"), "1");
 }

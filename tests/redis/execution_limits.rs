@@ -145,7 +145,7 @@ async fn full_memory_refuses_only_what_redis_refuses(groups: usize) {
     let mut world = World::new();
     let mut dev = dev(&mut world, groups).await;
     let [first, second] = &pair(&world, &dev.url, "key").await;
-    assert_eq!(connect(&dev.url).call(&format!("RPUSH {first} a b c")), "3");
+    assert_eq!(connect(&dev.url).call(&format!("RPUSH {first} a b c")), ":3");
     dev.kill();
     // Less than any server uses.
     dev.launch.env.push(("SAGE_MAX_MEMORY".into(), "1MiB".into()));
@@ -155,10 +155,10 @@ async fn full_memory_refuses_only_what_redis_refuses(groups: usize) {
     let keys = [&**first, second];
     assert_eq!(client.call("SET new 1"), "OOM");
     assert_eq!(client.eval(WRITE, &keys), "OOM");
-    assert_eq!(client.eval(&format!("redis.call('LPOP', KEYS[1]) {WRITE}"), &keys), "1");
-    assert_eq!(client.eval(&format!("#!lua flags=allow-oom\n{WRITE}"), &keys), "2");
+    assert_eq!(client.eval(&format!("redis.call('LPOP', KEYS[1]) {WRITE}"), &keys), ":1");
+    assert_eq!(client.eval(&format!("#!lua flags=allow-oom\n{WRITE}"), &keys), ":2");
     assert_eq!(client.call(&format!("RENAME {first} {second}")), "OK");
-    assert_eq!(client.call(&format!("LRANGE {second} 0 -1")), "b c");
+    assert_eq!(client.call(&format!("LRANGE {second} 0 -1")), "[b c]");
 }
 
 async fn scripts_keep_all_their_writes_at_full_memory(groups: usize) {
@@ -180,7 +180,7 @@ async fn scripts_keep_all_their_writes_at_full_memory(groups: usize) {
             scope.spawn(move || {
                 for _ in 0..JOBS / WORKERS {
                     let job = client.eval(TAKE, &["jobs", &format!("worker:{worker}")]);
-                    assert_eq!(client.call(&format!("EXISTS taken:{job}")), "1", "job {job}");
+                    assert_eq!(client.call(&format!("EXISTS taken:{job}")), ":1", "job {job}");
                 }
             });
         }

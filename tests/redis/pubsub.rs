@@ -66,7 +66,7 @@ async fn a_subscription_gets_exactly_the_messages_between_its_start_and_its_end(
     let two = world.start_coordinator(&groups).await;
     // These keep the node's watches running.
     let mut other = connect(&one.url);
-    assert_eq!(other.call("SUBSCRIBE __keyevent@0__:del"), "subscribe __keyevent@0__:del 1");
+    assert_eq!(other.call("SUBSCRIBE __keyevent@0__:del"), "[subscribe __keyevent@0__:del :1]");
     let mut writer = connect(&two.url);
     // The keys of this transaction belong to both groups.
     let mset = "MSET a# 1 b# 1 c# 1 d# 1 e# 1 f# 1 g# 1 h# 1";
@@ -82,10 +82,10 @@ async fn a_subscription_gets_exactly_the_messages_between_its_start_and_its_end(
             let mut client = connect(&one.url);
             writer.call(&write.replace('#', "before"));
             let subscribe = format!("{kind}subscribe {name}");
-            assert_eq!(client.call(&subscribe), format!("{subscribe} 1"));
+            assert_eq!(client.call(&subscribe), format!("[{subscribe} :1]"));
             writer.call(&write.replace('#', "during"));
             let (end, reply) = match round % 3 {
-                0 => (format!("{kind}unsubscribe"), format!("{kind}unsubscribe {name} 0")),
+                0 => (format!("{kind}unsubscribe"), format!("[{kind}unsubscribe {name} :0]")),
                 1 => ("RESET".into(), "RESET".into()),
                 _ => ("QUIT".into(), "OK".into()),
             };
@@ -94,7 +94,7 @@ async fn a_subscription_gets_exactly_the_messages_between_its_start_and_its_end(
             let mut got: Vec<_> =
                 std::iter::repeat_with(|| client.next()).take_while(is_message).collect();
             got.sort();
-            let expected: Vec<_> = expected.iter().map(|it| it.replace('#', "during")).collect();
+            let expected: Vec<_> = expected.iter().map(|it| format!("[{it}]").replace('#', "during")).collect();
             assert_eq!(got, expected, "{subscribe}, {end}");
         }
     }
@@ -122,7 +122,7 @@ async fn a_resp3_subscriber_gets_pushes_while_its_command_waits() {
             if info.contains("blocked_clients:1") { Ok(()) } else { Err(info) }
         })
         .await;
-        assert_eq!(other.call("PUBLISH news hello"), "1");
+        assert_eq!(other.call("PUBLISH news hello"), ":1");
         assert_eq!(client.next(), "message news hello", "{blocking}");
         other.call(release);
         assert!(client.next().contains("done"), "{blocking}");
@@ -133,7 +133,7 @@ async fn a_resp3_subscriber_gets_pushes_while_its_command_waits() {
     for group in &mut groups {
         group.signal(0, Signal::STOP);
         client.send("FLUSHALL");
-        let is_published = other.call("PUBLISH news hello") == "1";
+        let is_published = other.call("PUBLISH news hello") == ":1";
         if is_published {
             assert_eq!(client.next(), "message news hello");
             pushed += 1;
@@ -170,15 +170,15 @@ async fn users_get_and_forge_only_the_events_of_their_own_keys() {
     let log_in = |user: usize| log_in(&world, &node.url, &tokens[user]);
     let [mut root, mut shop, mut spy] = [0, 1, 2].map(log_in);
 
-    assert_eq!(spy.call("PSUBSCRIBE __key*"), "psubscribe __key* 1");
+    assert_eq!(spy.call("PSUBSCRIBE __key*"), "psubscribe __key* :1");
     spy.call("SUBSCRIBE __keyspace@0__:secret");
     assert_eq!(spy.call("PUBLISH __keyspace@0__:shop:1 del"), "NOPERM");
     assert_eq!(spy.call("PUBLISH __keyevent@0__:del shop:1"), "NOPERM");
     shop.call("SUBSCRIBE __keyspace@0__:shop:1");
     shop.call("SUBSCRIBE __keyevent@0__:set");
-    assert_eq!(spy.call("PUBSUB CHANNELS"), "");
-    assert_eq!(spy.call("PUBSUB NUMPAT"), "0");
-    assert_eq!(spy.call("PUBSUB NUMSUB __keyevent@0__:set"), "__keyevent@0__:set 0");
+    assert_eq!(spy.call("PUBSUB CHANNELS"), "[]");
+    assert_eq!(spy.call("PUBSUB NUMPAT"), ":0");
+    assert_eq!(spy.call("PUBSUB NUMSUB __keyevent@0__:set"), "[__keyevent@0__:set :0]");
     for key in ["secret", "shop:1", "_own"] {
         assert_eq!(root.call(&format!("SET {key} 1")), "OK");
     }
@@ -191,6 +191,6 @@ async fn users_get_and_forge_only_the_events_of_their_own_keys() {
     assert_eq!(shop.call(&format!("AUTH {}", tokens[2])), "OK");
     assert_eq!(shop.next(), "closed");
 
-    assert_eq!(root.call("ACL DELUSER spy"), "1");
+    assert_eq!(root.call("ACL DELUSER spy"), ":1");
     assert_eq!(spy.next(), "closed");
 }

@@ -141,7 +141,7 @@ async fn users_who_may_only_read_store_scripts_within_a_quota() {
     for number in 0..18 {
         let sha = one.call(&format!("SCRIPT LOAD return({number})--{}", "x".repeat(1_000_000)));
         let call = format!("EVALSHA_RO {sha} 0");
-        assert_eq!(one.call(&call), number.to_string());
+        assert_eq!(one.call(&call), format!(":{number}"));
         is_stored.push(other.call(&call) != "NOSCRIPT");
     }
     assert_eq!(is_stored, [&[true; 16][..], &[false; 2]].concat());

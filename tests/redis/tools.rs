@@ -25,19 +25,19 @@ async fn sentinel_and_cluster_clients_are_pointed_at_the_leader() {
     let mut world = World::new();
     let dev = world.start_dev(1).await;
     let mut subscriber = connect(&dev.url);
-    assert_eq!(subscriber.call("SUBSCRIBE +switch-master"), "subscribe +switch-master 1");
+    assert_eq!(subscriber.call("SUBSCRIBE +switch-master"), "[subscribe +switch-master :1]");
     for number in [1, 2] {
         let leader = node(&dev.url, number);
         world.sage(&dev.url, &["member", "lead", &leader]).await.exited(0);
         let address = format!("127.0.0.1 {}", port_of(&leader));
         for url in [0, 1, 2].map(|number| node(&dev.url, number)) {
             until_reply(&url, "SENTINEL get-master-addr-by-name shop", &address).await;
-            until_reply(&url, "CLUSTER SLOTS", &format!("0 16383 {address}")).await;
+            until_reply(&url, "CLUSTER SLOTS", &format!(":0 :16383 [127.0.0.1 :{}", port_of(&leader))).await;
         }
     }
-    let end = format!(" 127.0.0.1 {}", port_of(&dev.url) + 2);
+    let end = format!(" 127.0.0.1 {}]", port_of(&dev.url) + 2);
     while !Some(subscriber.next()).is_some_and(|it| it.contains(" shop ") && it.ends_with(&end)) {}
-    assert_eq!(connect(&dev.url).call("CLUSTER KEYSLOT {foo}.bar"), "12182");
+    assert_eq!(connect(&dev.url).call("CLUSTER KEYSLOT {foo}.bar"), ":12182");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -68,7 +68,7 @@ async fn info_counts_the_keys_and_hits_of_all_groups_and_agrees_with_wait() {
         assert!(info.contains(line), "{line}: {info}");
     }
     until_reply(&dev.url, "INFO replication", "connected_slaves:2\r").await;
-    assert_eq!([client.call("WAIT 2 0"), client.call("WAITAOF 1 2 0")], ["2", "1 2"]);
+    assert_eq!([client.call("WAIT 2 0"), client.call("WAITAOF 1 2 0")], [":2", "[:1 :2]"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -104,7 +104,7 @@ async fn a_cache_learns_of_writes_and_expiry_and_is_flushed_if_it_could_miss_the
         while cache.call("HGET h f") != "v" {}
         writer.call("SET unread 1");
         writer.call(change);
-        while cache.next() != "invalidate h" {}
+        while cache.next() != "invalidate [h]" {}
     }
     group.restart_leader().await;
     let mut cache = connect(&near.url);

@@ -55,7 +55,7 @@ fn with_keys(call: &str, odd: &str) -> Vec<String> {
 fn assert_denied(client: &mut Client<TcpStream>, call: &str) {
     assert_eq!(client.call(call), "NOPERM", "{call}");
     let replies = ["MULTI", call, "EXEC"].map(|line| client.call(line));
-    assert!(replies.contains(&"NOPERM".into()), "{call}: {replies:?}");
+    assert!(replies.iter().any(|it| it.contains("NOPERM")), "{call}: {replies:?}");
     if call == "exec" {
         client.call("DISCARD");
     }
@@ -90,9 +90,9 @@ async fn no_command_bypasses_a_denied_command_or_key() {
     {
         assert_denied(&mut keys, call);
     }
-    assert_eq!(root.call("KEYS *"), "secret");
+    assert_eq!(root.call("KEYS *"), "[secret]");
     let replies = ["SELECT 3", "SET own 1", "KEYS own*", "GET secret"].map(|call| keys.call(call));
-    assert_eq!(replies, ["OK", "OK", "own", "NOPERM"]);
+    assert_eq!(replies, ["OK", "OK", "[own]", "NOPERM"]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -102,7 +102,7 @@ async fn rules_allow_the_same_calls_as_in_redis() {
     let dev = world.start_dev(1).await;
     let mut both = [&oracle.url, &dev.url].map(|url| connect(url));
     let categories = both[1].call("ACL CAT");
-    let rules = categories.split(' ').map(|category| (format!("~* +@{category}"), "own"));
+    let rules = categories.trim_matches(['[', ']']).split(' ').map(|category| (format!("~* +@{category}"), "own"));
     let by_key = ["read", "write"].map(|key| ("~own %R~read %W~write +@all".into(), key));
     let mut different = BTreeSet::new();
     for (rules, key) in rules.chain(by_key) {
@@ -241,7 +241,7 @@ async fn a_client_cannot_outlast_its_revocation() {
     post.get_mut().write_all(body.as_bytes()).expect("sent");
     assert!(std::io::read_to_string(post).expect("a response").contains("have changed"));
     std::io::read_to_string(pipeline).ok();
-    assert_eq!(root.call("EXISTS large"), "1");
+    assert_eq!(root.call("EXISTS large"), ":1");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -27,8 +27,8 @@ async fn start(world: &mut World, flags: &[&str]) -> (Vec<Node>, [[u16; 3]; 3]) 
     }
     for url in &urls {
         world.until_ready(url).await;
-        for (group, slots) in ["0 5461", "5462 10922", "10923 16383"].iter().enumerate() {
-            let primary = format!("{slots} 127.0.0.1 {}", ports[group][group]);
+        for (group, slots) in [":0 :5461", ":5462 :10922", ":10923 :16383"].iter().enumerate() {
+            let primary = format!("{slots} [127.0.0.1 :{}", ports[group][group]);
             until_reply(port_of(url), "CLUSTER SLOTS", &primary).await;
         }
     }
@@ -63,13 +63,13 @@ async fn a_cluster_port_looks_like_an_instance_of_redis_cluster() {
     assert_eq!(client.call("MSET a 1 b 2 c 3"), "OK", "several slots are served");
     assert_eq!(
         [client.call("SCAN 0"), client.call("KEYS *"), client.call("DBSIZE")],
-        ["0 b", "b", "1"]
+        ["[0 [b]]", "[b]", ":1"]
     );
-    assert!(client.call("ROLE").starts_with(&format!("slave 127.0.0.1 {leader}")));
+    assert!(client.call("ROLE").starts_with(&format!("[slave 127.0.0.1 :{leader}")));
     assert!(client.call("INFO").contains("cluster_enabled:1"));
     until_reply(leader, "INFO replication", &format!("port={follower},state=online")).await;
     let mut main = connect(&nodes[1].url);
-    assert_eq!([main.call("GET b"), main.call("DBSIZE")], ["2", "3"]);
+    assert_eq!([main.call("GET b"), main.call("DBSIZE")], ["2", ":3"]);
     assert!(main.call("INFO").contains("role:master"));
 
     let mut raw = redirected(follower, leader).await;
@@ -80,7 +80,7 @@ async fn a_cluster_port_looks_like_an_instance_of_redis_cluster() {
         raw.expect(start);
     }
     let mut at_leader = connect(&url_of(leader));
-    assert_eq!(["MULTI", "INCR b", "INCR c", "EXEC"].map(|it| at_leader.call(it))[3], "3 4");
+    assert_eq!(["MULTI", "INCR b", "INCR c", "EXEC"].map(|it| at_leader.call(it))[3], "[:3 :4]");
     raw.send("WATCH a b\r\nEXISTS b\r\nUNWATCH\r\n");
     for start in ["+OK", ":1", "+OK"] {
         raw.expect(start);
@@ -91,7 +91,7 @@ async fn a_cluster_port_looks_like_an_instance_of_redis_cluster() {
     }
 
     assert_eq!(client.call("FLUSHALL"), "OK");
-    assert_eq!(main.call("KEYS *"), "a c");
+    assert_eq!(main.call("KEYS *"), "[a c]");
     if is_installed("redis-cli") {
         let check = format!("redis-cli --cluster check 127.0.0.1:{leader}");
         assert!(world.shell("", &check).await.exited(0).contains("2 keys in 3 masters"));
@@ -112,7 +112,7 @@ async fn a_redirected_slot_is_not_forwarded_while_its_leader_is_replaced() {
         if successors.contains(&reply) { Ok(()) } else { Err(reply) }
     })
     .await;
-    assert_eq!(connect(&nodes[1].url).call("EXISTS b"), "0");
+    assert_eq!(connect(&nodes[1].url).call("EXISTS b"), ":0");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -125,6 +125,7 @@ async fn nodes_differ_in_their_roles_their_client_ids_and_their_load() {
     let mut clients = [1, 2].map(|at| [(); 20].map(|()| connect(&nodes[at].url)));
     let [ids, _] = clients.each_mut().map(|all| all.each_mut().map(|it| it.call("CLIENT ID")));
     for id in ids {
+let id = id.strip_prefix(':').expect("an integer");
         assert_eq!(clients[1][0].call(&format!("CLIENT TRACKING ON REDIRECT {id}")), "ERR");
     }
     until("the busy shard is called hot", async || {

@@ -28,7 +28,7 @@ async fn a_suggested_rule_keeps_each_queue_in_one_group() {
     let mut add_jobs = |length: &str| {
         for queue in 0..20 {
             let keys = ["id", "wait"].map(|key| format!("bull:{queue}:{key}"));
-            assert_eq!(client.eval(ADD_JOB, &[&keys[0], &keys[1]]), length);
+            assert_eq!(client.eval(ADD_JOB, &[&keys[0], &keys[1]]), format!(":{length}"));
         }
     };
     add_jobs("1");
@@ -37,7 +37,7 @@ async fn a_suggested_rule_keeps_each_queue_in_one_group() {
     ring(&["colocate", "bull:*:"]).await.exited(0);
     ring(&["add", &format!("{}/shards/shard-2", dev.url)]).await.exited(0);
     // A scan waits until the coordinator knows the new owners.
-    assert_eq!(connect(&dev.url).call("DBSIZE"), "60");
+    assert_eq!(connect(&dev.url).call("DBSIZE"), ":60");
     let before = cross_shard_count(&world, &dev.url).await;
     add_jobs("2");
     assert_eq!(cross_shard_count(&world, &dev.url).await, before);
@@ -88,10 +88,10 @@ async fn a_ring_of_the_first_release_switches_to_slots_and_grows() {
     assert_eq!(join_all((0..20).map(put_once)).await, versions);
     for (queue, waiting) in &mut blocked {
         client.call(&format!("RPUSH queue-{queue} job"));
-        assert_eq!(waiting.next(), format!("queue-{queue} job"));
+        assert_eq!(waiting.next(), format!("[queue-{queue} job]"));
     }
     old.kill();
     world.start(&mut old).await;
     assert_eq!(client.call("KEYS *"), keys);
-    assert_eq!(client.call("FCALL one 0"), "1");
+    assert_eq!(client.call("FCALL one 0"), ":1");
 }

@@ -20,7 +20,7 @@ async fn the_messages_of_a_connection_keep_their_order_while_the_ring_changes() 
         }
         for number in 0..30 {
             assert_eq!(publisher.next(), "nil");
-            assert_eq!(subscriber.next(), format!("message news {number}"));
+            assert_eq!(subscriber.next(), format!("[message news {number}]"));
         }
     };
     exchange();
@@ -56,13 +56,13 @@ async fn a_group_that_is_down_delays_only_its_own_messages() {
     connect(&coordinator.url).call(&format!("SPUBLISH {home} before"));
 
     groups[1].kill(0);
-    assert_eq!(subscriber.call(&format!("SSUBSCRIBE {home}")), format!("ssubscribe {home} 1"));
-    assert_eq!(subscriber.call(&format!("SSUBSCRIBE {other}")), format!("ssubscribe {other} 2"));
-    assert_eq!(publisher.call(&format!("SPUBLISH {other} during")), "1");
-    assert_eq!(subscriber.next(), format!("smessage {other} during"));
+    assert_eq!(subscriber.call(&format!("SSUBSCRIBE {home}")), format!("[ssubscribe {home} :1]"));
+    assert_eq!(subscriber.call(&format!("SSUBSCRIBE {other}")), format!("[ssubscribe {other} :2]"));
+    assert_eq!(publisher.call(&format!("SPUBLISH {other} during")), ":1");
+    assert_eq!(subscriber.next(), format!("[smessage {other} during]"));
     until("a message without a key finds a shard", async || {
         let reply = connect(&coordinator.url).call("PUBLISH unheard during");
-        if reply == "0" { Ok(()) } else { Err(reply) }
+        if reply == ":0" { Ok(()) } else { Err(reply) }
     })
     .await;
 
@@ -70,8 +70,8 @@ async fn a_group_that_is_down_delays_only_its_own_messages() {
     world.until_ready(&coordinator.url).await;
     until("the coordinator reaches the shard", async || {
         let reply = publisher.call(&format!("SPUBLISH {home} after"));
-        if reply == "1" { Ok(()) } else { Err(reply) }
+        if reply == ":1" { Ok(()) } else { Err(reply) }
     })
     .await;
-    assert_eq!(subscriber.next(), format!("smessage {home} after"));
+    assert_eq!(subscriber.next(), format!("[smessage {home} after]"));
 }
