@@ -352,7 +352,7 @@ fn tests(code: &str) -> HashSet<&str> {
     for line in code.lines().map(str::trim) {
         is_test |= line == "#[test]" || line.starts_with("#[tokio::test");
         // A macro runs these with one group and with three.
-        is_test |= line.starts_with("async fn ") && line.ends_with("(shards: usize) {");
+        is_test |= line.starts_with("async fn ") && line.ends_with("(groups: usize) {");
         if let Some((_, rest)) = line.split_once("fn ") {
             tests.extend(rest.split('(').next().filter(|_| is_test));
             is_test = false;

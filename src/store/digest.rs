@@ -124,7 +124,7 @@ mod tests {
     #[test]
     fn another_hash_has_another_version() {
         let mut state = State::default();
-        assert_eq!((VERSION, state.hash().to_string().as_str()), (8, "d0a66a65c7528968"));
+        assert_eq!((VERSION, state.hash().to_string().as_str()), (9, "ff7821ddf836d020"));
         let voters = vec![[NodeId(1), NodeId(2)].into()];
         let urls = [(NodeId(1), "http://a".into()), (NodeId(3), "http://b".into())].into();
         state.membership = Arc::new(StoredMembership {

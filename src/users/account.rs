@@ -15,7 +15,7 @@ pub(crate) const DEFAULT_USER: &str = "default";
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) struct Account {
     pub(crate) user: Arc<User>,
-    is_on: bool,
+    pub(super) is_on: bool,
     /// `nopass`
     accepts_any_password: bool,
     /// SHA-256, in hex digits, the newest last.

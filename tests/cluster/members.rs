@@ -104,11 +104,12 @@ async fn a_copy_from_before_a_replica_moved_never_takes_its_place() {
     let mut nodes = Vec::new();
     for name in ["moved", "copy"] {
         copy(&world, &group, victim, &world.directory().join(name)).await;
+        let port = world.port();
         nodes.push(Node::shard(
             &sage(),
             world.directory(),
             name,
-            world.port(),
+            port,
             &peers,
             &["--moved".into()],
         ));

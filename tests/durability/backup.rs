@@ -300,7 +300,7 @@ async fn lines_of_another_program_can_be_restored() {
         panic!("{stdout}")
     };
     assert_eq!([imported, repeated, last, count], ["2 keys", "2502 keys", "last", "2502"]);
-    assert_eq!([living, expired], ["1 keys", "1 keys; 1 had expired"]);
+    assert_eq!([living, expired], ["1 key", "1 key; 1 had expired"]);
     assert!(wrong.contains("line 2501") && wrong.contains("milliseconds"), "{wrong}");
     let line: Json = serde_json::from_str(line).expect("JSON");
     assert_eq!((&line["key"], &line["value"]), (&json!("a"), &json!({"n": 1})));

@@ -148,8 +148,8 @@ async fn a_new_member_that_never_responds_does_not_block_the_next() {
     let peers: Vec<String> =
         group.others(victim).into_iter().map(|at| group.url(at).to_owned()).collect();
     let flags = ["--advertise".to_owned(), group.url(victim).to_owned()];
-    let mut impostor =
-        Node::shard(&sage(), world.directory(), "impostor", world.port(), &peers, &flags);
+    let port = world.port();
+    let mut impostor = Node::shard(&sage(), world.directory(), "impostor", port, &peers, &flags);
     impostor.start().expect("the replica can be started");
     until_members(&group, leader, 4).await;
     impostor.kill();

@@ -94,7 +94,7 @@ async fn missing_keys_and_refused_requests_are_counted_separately() {
     bench(&world, small.url(0), &["--workload", "get"]).await.refused(&["can't load the keys"]);
     let dead_url = "http://127.0.0.1:1";
     let both = format!("{},{dead_url}", small.url(0));
-    bench(&world, &both, &["--workload", "put"]).await.refused(&[dead_url]);
+    bench(&world, &both, &["--workload", "put"]).await.refused(&["127.0.0.1:1:"]);
 }
 
 #[tokio::test]

@@ -374,7 +374,10 @@ async fn concurrent_clients_get_their_own_replies(groups: usize) {
                     } else {
                         client.call(&format!("INCRBY {key} {number}"))
                     };
-                    assert_eq!([reply, client.call(&format!("GET {key}"))], [format!(":{count}"), count]);
+                    assert_eq!(
+                        [reply, client.call(&format!("GET {key}"))],
+                        [format!(":{count}"), count]
+                    );
                 }
             });
         }

@@ -94,7 +94,8 @@ async fn a_subscription_gets_exactly_the_messages_between_its_start_and_its_end(
             let mut got: Vec<_> =
                 std::iter::repeat_with(|| client.next()).take_while(is_message).collect();
             got.sort();
-            let expected: Vec<_> = expected.iter().map(|it| format!("[{it}]").replace('#', "during")).collect();
+            let expected: Vec<_> =
+                expected.iter().map(|it| format!("[{it}]").replace('#', "during")).collect();
             assert_eq!(got, expected, "{subscribe}, {end}");
         }
     }

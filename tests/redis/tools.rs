@@ -32,7 +32,12 @@ async fn sentinel_and_cluster_clients_are_pointed_at_the_leader() {
         let address = format!("127.0.0.1 {}", port_of(&leader));
         for url in [0, 1, 2].map(|number| node(&dev.url, number)) {
             until_reply(&url, "SENTINEL get-master-addr-by-name shop", &address).await;
-            until_reply(&url, "CLUSTER SLOTS", &format!(":0 :16383 [127.0.0.1 :{}", port_of(&leader))).await;
+            until_reply(
+                &url,
+                "CLUSTER SLOTS",
+                &format!(":0 :16383 [127.0.0.1 :{}", port_of(&leader)),
+            )
+            .await;
         }
     }
     let end = format!(" 127.0.0.1 {}]", port_of(&dev.url) + 2);

@@ -102,7 +102,10 @@ async fn rules_allow_the_same_calls_as_in_redis() {
     let dev = world.start_dev(1).await;
     let mut both = [&oracle.url, &dev.url].map(|url| connect(url));
     let categories = both[1].call("ACL CAT");
-    let rules = categories.trim_matches(['[', ']']).split(' ').map(|category| (format!("~* +@{category}"), "own"));
+    let rules = categories
+        .trim_matches(['[', ']'])
+        .split(' ')
+        .map(|category| (format!("~* +@{category}"), "own"));
     let by_key = ["read", "write"].map(|key| ("~own %R~read %W~write +@all".into(), key));
     let mut different = BTreeSet::new();
     for (rules, key) in rules.chain(by_key) {

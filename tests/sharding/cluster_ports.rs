@@ -125,7 +125,7 @@ async fn nodes_differ_in_their_roles_their_client_ids_and_their_load() {
     let mut clients = [1, 2].map(|at| [(); 20].map(|()| connect(&nodes[at].url)));
     let [ids, _] = clients.each_mut().map(|all| all.each_mut().map(|it| it.call("CLIENT ID")));
     for id in ids {
-let id = id.strip_prefix(':').expect("an integer");
+        let id = id.strip_prefix(':').expect("an integer");
         assert_eq!(clients[1][0].call(&format!("CLIENT TRACKING ON REDIRECT {id}")), "ERR");
     }
     until("the busy shard is called hot", async || {

@@ -173,11 +173,11 @@ impl Layout {
         }
         let Some(Replica { group, .. }) = self.replicas_in(at).next() else {
             let replicas: Vec<String> = self.replica_hosts().map(url).collect();
-            return Node::coordinator(program, directory, (&name, port), &replicas);
+            return Node::coordinator(program, directory, &name, port, &replicas);
         };
         let peers: Vec<String> = self.group(group).filter(|peer| *peer != at).map(url).collect();
         flags.extend(["--id".into(), group_name(group)]);
-        Node::shard(program, directory, (&name, port), &peers, &flags)
+        Node::shard(program, directory, &name, port, &peers, &flags)
     }
 }
 

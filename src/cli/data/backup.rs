@@ -7,7 +7,6 @@ use std::time::Duration;
 use anyhow::{Context, bail, ensure};
 use bytes::BytesMut;
 use clap::{Args, Subcommand};
-use futures::StreamExt;
 use serde::Serialize;
 use tokio::time::sleep;
 
