@@ -29,7 +29,6 @@
 pub mod api;
 mod archive;
 pub mod backend;
-pub mod bench;
 pub mod cli;
 pub mod coordinator;
 mod executor;
@@ -37,28 +36,23 @@ mod forwarding;
 #[cfg(any(test, feature = "fuzzing"))]
 #[doc(hidden)]
 pub mod fuzz;
-pub mod limits;
-mod logs;
 pub mod metrics;
-mod migrate;
-mod panics;
-pub mod planted;
-pub mod program;
-pub mod protocol;
 mod raft;
 mod recovery;
 mod resp;
 mod retry;
-pub mod rpc;
-mod runtime;
-mod scripts;
 mod server;
 #[cfg(test)]
 mod sim;
 pub mod store;
-pub mod tls;
-mod users;
 pub mod watch;
 
+pub use sagedb_bench as bench;
 pub use sagedb_client as client;
+pub use sagedb_common::{limits, planted, program, protocol, tls};
+pub use sagedb_rpc as rpc;
 pub use sagedb_types as types;
+
+use sagedb_common::{logs, panics, runtime, users};
+use sagedb_migrate as migrate;
+use sagedb_scripts as scripts;

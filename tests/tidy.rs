@@ -4,7 +4,8 @@ use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// The modules of `src/`. Each imports only from those before it.
+/// The modules of `src/` and `crates/common`, and the crates that `src/lib.rs` imports. Each
+/// imports only from those before it.
 const LAYERS: &[&str] = &[
     "limits",
     "program",
@@ -54,12 +55,7 @@ const HOMES: &[(&str, &[&str])] = &[
 ];
 
 /// The modules of the library that other programs may use.
-const OUTSIDE: &[(&str, &[&str])] = &[
-    ("jepsen", &[]),
-    ("examples", &[]),
-    ("fuzz", &["fuzz"]),
-    ("benches/compare", &["bench", "limits"]),
-];
+const OUTSIDE: &[(&str, &[&str])] = &[("jepsen", &[]), ("examples", &[]), ("fuzz", &["fuzz"])];
 
 /// The two client protocols. Neither imports the other.
 const SIBLINGS: [&str; 2] = ["api", "resp"];
@@ -143,7 +139,9 @@ fn faults(path: &Path, text: &str) -> Vec<String> {
         faults.push(format!("has a comment wider than {COMMENT_COLUMNS_MAX} columns: {line}"));
     }
     let code = code(text);
-    if let Some(layer) = path.strip_prefix("src").ok().and_then(layer_of) {
+    if let Some(layer) =
+        path.strip_prefix("src").or(path.strip_prefix("crates/common/src")).ok().and_then(layer_of)
+    {
         let below = LAYERS.iter().position(|name| *name == layer);
         if below.is_none() {
             faults.push(format!("`{layer}` is not in LAYERS"));
@@ -200,8 +198,9 @@ fn uses(code: &str, path: &str) -> bool {
 fn modules_do_not_import_each_other_in_circles() {
     let tools =
         ["jepsen/src", "jepsen/checker/src", "jepsen/differential/src", "benches/compare/src"];
-    let crates = ["src", "crates/client/src", "crates/keyspace/src", "crates/types/src"];
-    for root in crates.into_iter().chain(tools) {
+    let crates = ["bench", "client", "common", "keyspace", "migrate", "rpc", "scripts", "types"]
+        .map(|name| format!("crates/{name}/src"));
+    for root in crates.iter().map(String::as_str).chain(["src"]).chain(tools) {
         let files = sources(root).into_iter().map(|path| {
             let module = path.strip_prefix(root).expect("in the root").with_extension("");
             let names = module.iter().map(|name| name.to_string_lossy().into_owned());

@@ -289,7 +289,7 @@ impl<K: RedisKv> RespServer<K> {
             fields.extend(bytes.map(|bytes| (name.to_owned(), bytes.to_string())));
             fields.extend(bytes.map(|bytes| (format!("{name}_human"), human(bytes))));
         }
-        fields.extend(fields!["maxmemory_policy": policy.name(), "number_of_cached_scripts": self.scripts.lock().len()]);
+        fields.extend(fields!["maxmemory_policy": policy.name(), "number_of_cached_scripts": self.scripts.lock().count()]);
         fields
     }
 

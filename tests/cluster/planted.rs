@@ -1,4 +1,4 @@
-//! Each bug of `src/planted.rs` can be switched on and has the documented effect.
+//! Each bug of `crates/common/src/planted.rs` can be switched on and has the documented effect.
 //!
 //! Most tests need the feature: `cargo test --features planted-bugs --test promises planted`.
 

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use anyhow::{Context, Result, anyhow};
 use clap::Args;
-use sagedb::bench::{Connect, Settings, Workload};
+use sagedb_bench::{Connect, Settings, Workload};
 
 use crate::fleet::run;
 use crate::lab::{Lab, Target};

@@ -9,7 +9,7 @@ use std::path::Path;
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use prost::Message;
-use sagedb::bench::{BenchFailure, BenchOperation, BenchOutcome, Connect, Connection};
+use sagedb_bench::{BenchFailure, BenchOperation, BenchOutcome, Connect, Connection};
 use tonic::Request;
 use tonic::client::Grpc;
 use tonic::codegen::http::uri::PathAndQuery;

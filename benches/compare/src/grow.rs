@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use sagedb::bench::{Connect, Settings, Workload};
+use sagedb_bench::{Connect, Settings, Workload};
 use tokio::time::{Instant, sleep};
 
 use crate::fleet::run;

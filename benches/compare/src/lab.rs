@@ -10,8 +10,8 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use clap::{Args, ValueEnum, value_parser};
 use procfs::Current;
-use sagedb::bench::{Distribution, Settings};
-use sagedb::types::units::{parse_bytes, parse_duration};
+use sagedb_bench::{Distribution, Settings};
+use sagedb_types::units::{parse_bytes, parse_duration};
 use serde::Serialize;
 use tokio_util::sync::CancellationToken;
 

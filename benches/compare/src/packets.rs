@@ -4,7 +4,7 @@
 use std::io::{self, Write};
 use std::sync::Arc;
 
-use sagedb::bench::{BenchFailure, BenchOperation, BenchOutcome, Connect, Connection};
+use sagedb_bench::{BenchFailure, BenchOperation, BenchOutcome, Connect, Connection};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
 

@@ -18,7 +18,7 @@ use redis::aio::{ConnectionLike, MultiplexedConnection};
 use redis::cluster::ClusterClient;
 use redis::cluster_async::ClusterConnection;
 use redis::{AsyncConnectionConfig, Client, cmd, pipe};
-use sagedb::bench::{BenchFailure, BenchOperation, BenchOutcome, Connect, Connection};
+use sagedb_bench::{BenchFailure, BenchOperation, BenchOutcome, Connect, Connection};
 
 use crate::fleet::{Fleet, run};
 use crate::lab::{Lab, Target};

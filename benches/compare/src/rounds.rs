@@ -6,7 +6,7 @@
 
 use anyhow::{Result, ensure};
 use clap::Args;
-use sagedb::bench::{Connect, Settings, Workload};
+use sagedb_bench::{Connect, Settings, Workload};
 
 use crate::lab::{Lab, Target};
 use crate::run::{Case, Cluster, Run};

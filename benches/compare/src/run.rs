@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use bytes::Bytes;
-use sagedb::bench::{
+use sagedb_bench::{
     BenchFailure, Connect, Connection, LiveCounters, RunReport, Settings, Workload, load, measure,
 };
 use serde::Serialize;

@@ -2,10 +2,10 @@
 
 use anyhow::Result;
 use bytes::Bytes;
-use sagedb::bench::{BenchFailure, HttpConnect, HttpConnection};
-use sagedb::limits::REQUEST_TIMEOUT_DEFAULT;
-use sagedb::types::http::PATH_TXN;
-use sagedb::types::kv::consistency::Consistency;
+use sagedb_bench::{BenchFailure, HttpConnect, HttpConnection};
+use sagedb_common::limits::REQUEST_TIMEOUT_DEFAULT;
+use sagedb_types::http::PATH_TXN;
+use sagedb_types::kv::consistency::Consistency;
 use serde_json::json;
 
 use crate::fleet::Fleet;

@@ -8,9 +8,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use sagedb::bench::{BenchFailure, Connect, Settings, Workload};
-use sagedb::types::key::Key;
-use sagedb::types::ring::partitioner::Partitioner;
+use sagedb_bench::{BenchFailure, Connect, Settings, Workload};
+use sagedb_types::key::Key;
+use sagedb_types::ring::partitioner::Partitioner;
 use serde_json::Value as Json;
 
 use crate::fleet::{Fleet, run};
@@ -94,22 +94,29 @@ pub(crate) async fn scale(lab: &Lab, cells: &mut Vec<Cell>) -> Result<()> {
     Ok(())
 }
 
-/// Sends each client to the primary of its tag, as a cluster client would.
+/// Sends each client to the primary of its tag, as a cluster client would. All primaries get
+/// equally many clients: so few tags would otherwise load them unevenly.
 async fn route(seed: &str, clients: usize, pipeline: u32, command: &str) -> Result<Routed> {
     let ranges = cli(&format!("-p {} --json cluster slots", port(seed))).await?;
     let ranges: Vec<Json> = serde_json::from_str(&ranges)?;
-    let routes = (0..clients).map(|client| {
-        let tag = format!("{{{client:04}}}");
+    let mut routes: Vec<Packets> = Vec::new();
+    for number in 0..SLOTS {
+        let tag = format!("{{{number:04}}}");
         let slot = Some(Partitioner::slots(Vec::new()).token(&Key::new(&tag)?).slot().into());
         let range = ranges.iter().find(|it| (it[0].as_u64()..=it[1].as_u64()).contains(&slot));
         let primary = &range.context("a slot has no owner")?[2][1];
+        let addresses = vec![format!("127.0.0.1:{primary}")];
+        if routes.iter().filter(|it| it.addresses == addresses).count() == CLIENTS_PER_SHARD {
+            continue;
+        }
         let mut packet = Packet::new(KEYS_PER_CLIENT);
         for operation in 0..pipeline {
             packet.push(operation.into(), &command.replace("@tag", &tag));
         }
-        Ok(Packets { addresses: vec![format!("127.0.0.1:{primary}")], packet: packet.into() })
-    });
-    routes.collect::<Result<_>>().map(Routed)
+        routes.push(Packets { addresses, packet: packet.into() });
+    }
+    ensure!(routes.len() == clients, "not every shard has a primary");
+    Ok(Routed(routes))
 }
 
 async fn start_sage(lab: &Lab, shards: usize) -> Result<Cluster<Routed>> {

@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use anyhow::Result;
-use sagedb::bench::{
+use sagedb_bench::{
     BenchFailure, BenchOperation, BenchOutcome, Connect, Connection, Settings, Workload,
 };
-use sagedb::client::Client;
+use sagedb_client::Client;
 
 use crate::lab::{Lab, Target};
 use crate::run::{Case, Cluster, Run, Transact};

@@ -85,7 +85,7 @@ impl BackupOutput {
             let handle = Synced { file: file.reopen().with_context(context)?, unsynced: 0 };
             (Some((file, target)), Box::new(handle))
         };
-        let exporter = path.extension().is_some_and(|it| it == "rdb").then(Exporter::new);
+        let exporter = path.extension().is_some_and(|it| it == "rdb").then(Exporter::default);
         Ok(Self { file, writer: BufWriter::new(handle), exporter, bytes: 0 })
     }
 

@@ -30,30 +30,34 @@ pub(super) fn step(state: &mut State, step: &MoveStep) -> Result<(), Refusal> {
         MoveStep::Abandon { started } => {
             let incoming = moves.incoming.take_if(|incoming| incoming.started == *started);
             incoming.map(|incoming| {
-                moves.discard(&incoming.ranges.0);
+                discard(&mut moves, &incoming.ranges.0);
                 moves.last_ended_move = current(state);
             })
         }
         MoveStep::HandOver { target, started, ranges } => {
             hand_over(state, &mut moves, *target, *started, ranges)
         }
-        MoveStep::Forget { target, taken } => moves.end(*target, taken.started).map(|ranges| {
-            moves.discard(&ranges.0);
-            moves.last_ended_move = current(state);
-            let Taken { completed, keys_since: first, .. } = *taken;
-            let partitioner = state.partitioner().clone();
-            state.report_move(KeysMoved::Departed {
-                target: *target,
-                first,
-                completed,
-                ranges,
-                partitioner,
-            });
-        }),
-        MoveStep::TakeBack { target, started } => moves.end(*target, *started).map(|ranges| {
-            moves.last_ended_move = current(state);
-            own(state, union(owned(state), &ranges.0));
-        }),
+        MoveStep::Forget { target, taken } => {
+            end(&mut moves, *target, taken.started).map(|ranges| {
+                discard(&mut moves, &ranges.0);
+                moves.last_ended_move = current(state);
+                let Taken { completed, keys_since: first, .. } = *taken;
+                let partitioner = state.partitioner().clone();
+                state.report_move(KeysMoved::Departed {
+                    target: *target,
+                    first,
+                    completed,
+                    ranges,
+                    partitioner,
+                });
+            })
+        }
+        MoveStep::TakeBack { target, started } => {
+            end(&mut moves, *target, *started).map(|ranges| {
+                moves.last_ended_move = current(state);
+                own(state, union(owned(state), &ranges.0));
+            })
+        }
     };
     stepped.ok_or(Refusal::NotNow)?;
     keep(state, moves);
@@ -78,20 +82,18 @@ fn keep(state: &mut State, moves: Moves) {
     state.moves = (moves != Moves::default()).then(|| Arc::new(moves));
 }
 
-impl Moves {
-    /// Ends a move from this group, and returns its ranges.
-    fn end(&mut self, target: GroupId, started: Index) -> Option<Ranges> {
-        let is_meant = |it: &&mut HandedOver| (it.target, it.started) == (target, started);
-        let handed_over = self.handed_over.iter_mut().find(is_meant)?;
-        Some(std::mem::take(&mut handed_over.ranges)).filter(|ranges| !ranges.0.is_empty())
-    }
+/// Ends a move from this group, and returns its ranges.
+fn end(moves: &mut Moves, target: GroupId, started: Index) -> Option<Ranges> {
+    let is_meant = |it: &&mut HandedOver| (it.target, it.started) == (target, started);
+    let handed_over = moves.handed_over.iter_mut().find(is_meant)?;
+    Some(std::mem::take(&mut handed_over.ranges)).filter(|ranges| !ranges.0.is_empty())
+}
 
-    /// Lets [`delete_some`] delete the keys in these ranges.
-    fn discard(&mut self, ranges: &[HashRange]) {
-        if !ranges.is_empty() {
-            self.to_delete = Ranges(union(&self.to_delete.0, ranges));
-            self.deleted_up_to = None;
-        }
+/// Lets [`delete_some`] delete the keys in these ranges.
+fn discard(moves: &mut Moves, ranges: &[HashRange]) {
+    if !ranges.is_empty() {
+        moves.to_delete = Ranges(union(&moves.to_delete.0, ranges));
+        moves.deleted_up_to = None;
     }
 }
 

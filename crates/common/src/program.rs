@@ -1,0 +1,35 @@
+//! The version of this program.
+
+use std::sync::OnceLock;
+#[cfg(feature = "planted-bugs")]
+use std::sync::atomic::{AtomicBool, Ordering};
+
+#[cfg(feature = "planted-bugs")]
+use serde::{Deserialize, Deserializer};
+
+/// For `Bug::NextVersion`: whether this process knows the next version of the protocol.
+#[cfg(feature = "planted-bugs")]
+pub static KNOWS_NEXT: AtomicBool = AtomicBool::new(false);
+
+/// For serde: decodes what only the next version of the protocol has.
+#[cfg(feature = "planted-bugs")]
+pub fn next<'de, T: Deserialize<'de>, D: Deserializer<'de>>(from: D) -> Result<Box<T>, D::Error> {
+    if KNOWS_NEXT.load(Ordering::Relaxed) {
+        return Box::deserialize(from);
+    }
+    Err(serde::de::Error::custom("this version does not know it"))
+}
+
+static VERSION: OnceLock<String> = OnceLock::new();
+
+/// Adds the commit that this program was built from to its version. Does nothing if it is empty.
+pub fn set_commit(commit: &str) {
+    if !commit.is_empty() {
+        VERSION.get_or_init(|| format!("{} ({commit})", env!("CARGO_PKG_VERSION")));
+    }
+}
+
+/// The version, such as `1.2.0 (8c4215d)`, or `1.2.0` if the commit is not known.
+pub fn version() -> &'static str {
+    VERSION.get().map_or(env!("CARGO_PKG_VERSION"), String::as_str)
+}

@@ -1,0 +1,315 @@
+//! Backups: the lines of the file, and the messages between the processes that make one.
+//!
+//! A file is newline-delimited JSON: a [`BackupHeader`], one line for each key, and a
+//! [`BackupFooter`]. `docs/formats.md` describes the lines.
+//!
+//! A coordinator opens a stream to the leader of each group. The two sides alternate:
+//!
+//! | the coordinator sends | the leader replies |
+//! |---|---|
+//! | [`BackupRequest`] | `Ok(())` when it is ready |
+//! | an empty message | [`FrozenTxns`], when it has paused writes and frozen its state |
+//! | [`Decisions`], when all groups are frozen | [`BackupReply`], and the lines |
+
+use std::borrow::Cow;
+use std::collections::BTreeSet;
+use std::fmt::Display;
+use std::iter;
+use std::ops::RangeInclusive;
+
+use keyspace::collections::PageBounds;
+use sagedb_types::clock::TimestampMs;
+use sagedb_types::error::Error;
+use sagedb_types::http::txn::{TypeName, render_value, ttl_ms, value_of};
+use sagedb_types::http::{PageSchema, render_page, render_times};
+use sagedb_types::ids::{ClusterId, Index};
+use sagedb_types::item::{Item, Version};
+use sagedb_types::json::render_text;
+use sagedb_types::key::Key;
+use sagedb_types::kv::scan::Span;
+use sagedb_types::kv::write::Restored;
+use sagedb_types::ring::colocation::{ColocationRule, RULES_MAX};
+use serde::{Deserialize, Serialize};
+use serde_json::value::RawValue;
+use utoipa::ToSchema;
+
+use crate::limits::{OPEN_TXNS_MAX, RESTORED_VERSION_MAX, VERSION_MAX};
+use crate::protocol::cross_shard::TxnId;
+use keyspace::encoding::bounded::bounded;
+
+/// The format of backups.
+pub const BACKUP_FORMAT: &str = "sage-backup/1";
+
+/// The timestamps accepted in lines from other programs: the years 2001 to 9999. Values outside are
+/// usually not in milliseconds.
+const FOREIGN_TIMES: RangeInclusive<TimestampMs> = 978_307_200_000..=253_402_300_799_999;
+
+/// The first line of a backup.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct BackupHeader {
+    /// Always [`BACKUP_FORMAT`].
+    pub format: String,
+    /// The cluster.
+    pub cluster: Option<ClusterId>,
+    /// When the backup began, in milliseconds since the epoch.
+    pub ts: TimestampMs,
+    /// The state of each group.
+    pub groups: Vec<GroupState>,
+    /// The colocation rules of the ring.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub rules: Vec<ColocationRule>,
+    /// The lines of `ACL LIST`, if an administrator has saved all keys.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub users: Vec<String>,
+}
+
+/// The state of one group in a backup.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct GroupState {
+    /// The group's name.
+    pub name: String,
+    /// The last log entry that the state includes.
+    pub index: Index,
+    /// The number of keys in the backup.
+    pub keys: u64,
+    /// The highest version of any deleted key. New keys get higher ones.
+    pub version_floor: Version,
+}
+
+/// The last line of a backup.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct BackupFooter {
+    /// The number of keys.
+    pub keys: u64,
+    /// The SHA-256 of all bytes before this line, in hex digits.
+    pub sha256: String,
+}
+
+/// Asks the leader of a group for its keys: the first message of a stream for a backup.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct BackupRequest {
+    /// The keys.
+    pub span: Span,
+    /// The time until the reply, in milliseconds.
+    pub timeout_ms: u32,
+}
+
+/// The cross-shard transactions that are open in the frozen state of a group.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct FrozenTxns {
+    /// Those that the group has prepared.
+    #[serde(deserialize_with = "bounded::<_, _, OPEN_TXNS_MAX>")]
+    pub prepared: Vec<TxnId>,
+    /// Those that it has decided to commit.
+    #[serde(deserialize_with = "bounded::<_, _, OPEN_TXNS_MAX>")]
+    pub decided: BTreeSet<TxnId>,
+}
+
+/// Tells a group which of the transactions that it has prepared were committed.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct Decisions(
+    #[serde(deserialize_with = "bounded::<_, _, OPEN_TXNS_MAX>")] pub BTreeSet<TxnId>,
+);
+
+/// The last reply. The lines of the group's keys follow, in messages of any length.
+pub type BackupReply = Result<BackupStart, Error>;
+
+/// The state that a group's part of a backup is read from.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct BackupStart {
+    /// The state.
+    pub state: GroupState,
+    /// The ring that the group is part of.
+    pub cluster: Option<ClusterId>,
+    /// The entry with which the group's ranges last changed.
+    pub owner_since: Index,
+    /// The colocation rules of the ring.
+    #[serde(deserialize_with = "bounded::<_, _, RULES_MAX>")]
+    pub rules: Vec<ColocationRule>,
+}
+
+/// A key and its item, as one line.
+#[derive(Debug, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct BackupLine<'a> {
+    /// The key.
+    #[serde(borrow)]
+    #[schema(value_type = String, min_length = 1, max_length = 4096)]
+    key: Cow<'a, str>,
+    /// The value: JSON as it is, text as a JSON string.
+    #[serde(borrow)]
+    #[schema(value_type = serde_json::Value)]
+    value: &'a RawValue,
+    /// The type of the value, if `value` is a string that is not text.
+    #[serde(default, rename = "type")]
+    kind: Option<TypeName>,
+    /// When the value was written, in milliseconds since the epoch. By default now.
+    ts: Option<TimestampMs>,
+    /// The key's version. By default the next one.
+    version: Option<Version>,
+    /// When the value expires, in milliseconds since the epoch. By default never.
+    expires: Option<TimestampMs>,
+    /// The time to live from now on, such as `30s`, instead of `expires`.
+    ttl: Option<String>,
+    /// If `value` is a page of a large collection: which one. Its pages come in order.
+    #[schema(value_type = Option<PageSchema>, inline)]
+    page: Option<PageBounds>,
+}
+
+/// An item, or a page of its collection: the content of one line.
+pub type ItemPage = (Item, Option<PageBounds>);
+
+/// The content of each line of an item.
+pub fn pages(item: Item) -> impl Iterator<Item = ItemPage> {
+    let mut next = Some(0);
+    iter::from_fn(move || {
+        let (value, page) = item.value.clone().page(next?);
+        next = page.filter(|page| !page.is_last()).map(|page| page.to);
+        Some((Item { value, ..item }, page))
+    })
+}
+
+/// Whether a line of [`render_line`] has a further page of a key.
+pub fn is_continuation(line: &[u8]) -> bool {
+    line.strip_prefix(br#"{"page":{"from":"#).is_some_and(|rest| !rest.starts_with(b"0"))
+}
+
+/// Appends a line of a key.
+///
+/// # Panics
+/// Never: keys and values always have a JSON form.
+pub fn render_line(key: &Key, (item, page): ItemPage, line: &mut Vec<u8>) {
+    line.push(b'{');
+    if let Some(page) = page {
+        render_page(page, line);
+        line.push(b',');
+    }
+    line.extend_from_slice(br#""key":"#);
+    render_text(key.as_str(), line);
+    line.extend_from_slice(br#","value":"#);
+    if let Some(kind) = render_value(&item.value, line) {
+        line.extend_from_slice(format!(r#","type":"{}""#, kind.as_str()).as_bytes());
+    }
+    render_times(item.ts, item.version, item.expires.at(), line);
+    line.push(b'\n');
+}
+
+/// The key and the page of a line, without parsing its value.
+///
+/// # Errors
+/// The line is not valid.
+pub fn parse_position(line: &[u8]) -> Result<(Key, Option<PageBounds>), Error> {
+    let BackupLine { key, page, .. } =
+        serde_json::from_slice(line).map_err(|error| Error::InvalidJson(error.to_string()))?;
+    Ok((Key::new(key.as_bytes())?, page))
+}
+
+/// Parses the line of a key. The value may have at most `max_value_bytes` bytes.
+///
+/// # Errors
+/// The line is not valid.
+pub fn parse_line(line: &[u8], max_value_bytes: usize) -> Result<(Key, Restored), Error> {
+    let line: BackupLine<'_> =
+        serde_json::from_slice(line).map_err(|error| Error::InvalidJson(error.to_string()))?;
+    let BackupLine { key, value, kind, ts, version, expires, ttl, page } = line;
+    // Lines of `SageDB` have versions. Their times may be those of a machine without a clock.
+    let times = if version.is_some() { 0..=VERSION_MAX } else { FOREIGN_TIMES };
+    let checked = |name: &str, time: Option<TimestampMs>| match time {
+        Some(time) if !times.contains(&time) => {
+            Err(invalid(name, "expected milliseconds since 1970, not seconds: 1797853615202"))
+        }
+        time => Ok(time),
+    };
+    if expires.is_some() && ttl.is_some() {
+        return Err(invalid("ttl", "can't be combined with expires"));
+    }
+    let restored = Restored {
+        value: value_of(value, kind, max_value_bytes)?,
+        ts: checked("ts", ts)?,
+        version: version.map(|version| version.min(RESTORED_VERSION_MAX)),
+        expires: checked("expires", expires)?,
+        ttl_ms: ttl.as_deref().map(ttl_ms).transpose()?,
+        page,
+    };
+    let is_in_order = |PageBounds { from, to, of }| from < to && to <= of;
+    let can_have_pages = restored.value.as_collection().is_some() && ts.is_some() && ttl.is_none();
+    if page.is_some_and(|page| !is_in_order(page) || !can_have_pages) {
+        return Err(invalid("page", "expected from < to <= of, a collection, a ts and no ttl"));
+    }
+    Ok((Key::new(key.as_bytes())?, restored))
+}
+
+fn invalid(name: &str, reason: impl Display) -> Error {
+    Error::InvalidParameter { name: name.to_owned(), reason: reason.to_string() }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+    use sagedb_types::item::Expiry;
+    use sagedb_types::value::{Value, ValueKind};
+
+    fn value() -> impl Strategy<Value = Value> {
+        let json = prop::sample::select(vec![
+            "null",
+            "\"text\"",
+            "{\"b\": 1e-400,\r\n \"a\":\"\\u00eb\"}",
+            "[12345678901234567890123]",
+            " 1",
+        ]);
+        prop_oneof![
+            any::<String>().prop_map(Value::text),
+            prop::collection::vec(any::<u8>(), 0..40).prop_map(Value::bytes),
+            json.prop_map(|json| Value::new(ValueKind::Json, json.into()).expect("JSON")),
+        ]
+    }
+
+    proptest! {
+        #[test]
+        fn a_line_keeps_everything_about_a_key(
+            key in "\\PC{1,40}",
+            value in value(),
+            version in 1..=VERSION_MAX,
+            ts in 0..=VERSION_MAX,
+            expires in prop::option::of(0..=VERSION_MAX),
+        ) {
+            let key = Key::new(key).expect("a key");
+            let item = Item { value, ts, version, expires: Expiry::from(expires) };
+            let mut line = Vec::new();
+            render_line(&key, (item.clone(), None), &mut line);
+            prop_assert_eq!(line.iter().position(|byte| *byte == b'\n'), Some(line.len() - 1));
+            let Item { value, .. } = item;
+            let version = Some(version.min(RESTORED_VERSION_MAX));
+            let restored = Restored { value, ts: Some(ts), version, expires, ttl_ms: None, page: None };
+            prop_assert_eq!(parse_line(&line, 1000), Ok((key, restored)));
+        }
+    }
+
+    #[test]
+    fn what_is_not_a_line_of_a_backup_is_refused() {
+        for (line, reason) in [
+            ("{\"key\":\"a\"}", "missing field `value`"),
+            (r#"{"page":{"from":0,"to":1,"of":2},"key":"a","value":1}"#, "a collection"),
+            ("{\"key\":\"\",\"value\":1}", "missing key"),
+            ("{\"key\":\"a\",\"value\":1,\"ttl\":30}", "a string"),
+            ("{\"key\":\"a\",\"value\":1,\"ttl\":\"30\"}", "not a duration"),
+            ("{\"key\":\"a\",\"value\":1,\"ttl\":\"1s\",\"expires\":1797853615202}", "expires"),
+            ("{\"key\":\"a\",\"value\":1,\"time\":1}", "unknown field `time`"),
+            ("{\"key\":\"a\",\"value\":1,\"type\":\"bytes\"}", "base64"),
+            ("{\"key\":\"a\",\"value\":\"{\",\"type\":\"json\"}", "value"),
+            ("{\"key\":\"a\",\"value\":1e999}", "store it as text"),
+            (
+                "{\"key\":\"a\",\"value\":1,\"expires\":1797853615}",
+                "expires: expected milliseconds",
+            ),
+            ("{\"key\":\"a\",\"value\":1,\"ts\":1797853615202000}", "ts: expected milliseconds"),
+            ("{\"key\":\"a\",\"value\":1,\"version\":1,\"ts\":9007199254740992}", "ts"),
+            ("{\"key\":\"a\",\"value\":\"too long\"}", "value too large"),
+        ] {
+            let error = parse_line(line.as_bytes(), 5).expect_err(line).to_string();
+            assert!(error.contains(reason), "{error}");
+        }
+    }
+}

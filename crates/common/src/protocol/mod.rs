@@ -1,0 +1,36 @@
+//! The protocol between processes: the messages that they exchange, and the entries of their logs.
+//!
+//! These are plain data. Their encoding is frozen, so read [`versions`] before you change one.
+//!
+//! ```text
+//! peer          every request and reply between processes
+//! kv, redis     requests of clients on their way to a leader;  output: the result of a write
+//! log, command  the entries of a log
+//! cross_shard   two-phase locking and two-phase commit
+//! moves, watch, backup   messages of moves between groups, of watches and of backups
+//! ```
+
+mod as_json;
+pub mod backup;
+pub mod command;
+pub mod cross_shard;
+#[cfg(any(test, feature = "fuzzing"))]
+pub mod fuzz;
+pub mod kv;
+pub mod log;
+pub mod moves;
+pub mod output;
+pub mod peer;
+pub mod redis;
+pub mod selection;
+pub mod versions;
+pub mod watch;
+
+/// Whether a checksum is right. A fuzzer can't guess checksums, so its targets accept any.
+pub fn is_intact(stored: u32, computed: u32) -> bool {
+    #[cfg(any(test, feature = "fuzzing"))]
+    if fuzz::is_fuzzing() {
+        return true;
+    }
+    stored == computed
+}

@@ -1,0 +1,143 @@
+//! The result of a client's write.
+//!
+//! The encoding of these types is part of the formats of logs and snapshots.
+
+use std::sync::Arc;
+
+use keyspace::encoding::bounded::bounded;
+use keyspace::redis::error::Abort;
+use keyspace::redis::reply::Reply;
+use sagedb_types::clock::TimestampMs;
+use sagedb_types::error::Decline;
+use sagedb_types::ids::Index;
+use sagedb_types::kv::txn::{OpResult, TxnOutcome};
+use sagedb_types::kv::write::KeyWritten;
+use serde::{Deserialize, Serialize};
+
+use crate::limits::{PIPELINE_UNITS_MAX, RESULT_OVERHEAD_BYTES};
+
+/// A client's write that a group has executed or declined. The group remembers the result for
+/// writes that may be sent again.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Applied {
+    /// The entry of the write.
+    pub index: Index,
+    /// The leader's wall clock when it accepted the write.
+    pub ts: TimestampMs,
+    /// The result.
+    pub result: Result<Output, Decline>,
+}
+
+/// What a client's write returns.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum Output {
+    /// One key was written.
+    Written(KeyWritten),
+    /// A transaction or batch was executed.
+    Txn(Arc<TxnOutcome>),
+    /// Keys of a span were deleted; or none, if only versions were raised.
+    Deleted {
+        /// The number of keys.
+        keys: u32,
+        /// Whether the span still has keys.
+        more: bool,
+    },
+    /// The replies to the first units of a Redis pipeline. The others were not executed.
+    Replies(Arc<Vec<Reply>>),
+    /// This many units of a Redis pipeline were executed, but their replies were not remembered.
+    RepliesLost(usize),
+    /// The first unit of a Redis pipeline was rolled back, and no other was executed.
+    Aborted(Box<Abort>),
+    /// A message of a cross-shard transaction was executed, and has no result.
+    Done,
+}
+
+/// The output of one kind of write.
+pub trait FromOutput: Sized {
+    /// `None` for the output of another kind.
+    fn from_output(output: Output) -> Option<Self>;
+}
+
+impl FromOutput for KeyWritten {
+    fn from_output(output: Output) -> Option<Self> {
+        if let Output::Written(written) = output { Some(written) } else { None }
+    }
+}
+
+impl FromOutput for Arc<TxnOutcome> {
+    fn from_output(output: Output) -> Option<Self> {
+        if let Output::Txn(outcome) = output { Some(outcome) } else { None }
+    }
+}
+
+/// See [`Output::Deleted`].
+pub struct SpanProgress {
+    /// The number of keys.
+    pub keys: u32,
+    /// Whether keys are left.
+    pub more: bool,
+}
+
+impl FromOutput for SpanProgress {
+    fn from_output(output: Output) -> Option<Self> {
+        if let Output::Deleted { keys, more } = output { Some(Self { keys, more }) } else { None }
+    }
+}
+
+/// The output of a Redis pipeline.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum PipelineReply {
+    /// See [`Output::Replies`].
+    Replies(#[serde(deserialize_with = "bounded::<_, _, PIPELINE_UNITS_MAX>")] Vec<Reply>),
+    /// See [`Output::RepliesLost`].
+    RepliesLost(usize),
+    /// See [`Output::Aborted`].
+    Aborted(Box<Abort>),
+}
+
+impl FromOutput for PipelineReply {
+    fn from_output(output: Output) -> Option<Self> {
+        match output {
+            Output::Replies(replies) if !replies.is_empty() => {
+                Some(Self::Replies(Arc::unwrap_or_clone(replies)))
+            }
+            Output::RepliesLost(executed) => Some(Self::RepliesLost(executed)),
+            Output::Aborted(abort) => Some(Self::Aborted(abort)),
+            _ => None,
+        }
+    }
+}
+
+/// How many voters have a write on disk.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct Acks {
+    /// The voters that are known to have it.
+    pub acks: u32,
+    /// The voters that the reply had to wait for: `max(majority, --quorum)`.
+    pub quorum: u32,
+}
+
+impl Applied {
+    /// The memory that remembering this result takes beyond a fixed size, in bytes.
+    pub fn bytes(&self) -> u64 {
+        match &self.result {
+            Ok(Output::Txn(outcome)) => {
+                let positions = outcome.elsewhere.len() as u64 * RESULT_OVERHEAD_BYTES;
+                outcome.results.iter().map(bytes).sum::<u64>() + positions
+            }
+            Ok(Output::Replies(replies)) => {
+                replies.iter().map(Reply::held_bytes).sum::<usize>() as u64
+            }
+            Ok(Output::Aborted(abort)) => abort.to_string().len() as u64,
+            Ok(
+                Output::Written(_) | Output::Deleted { .. } | Output::RepliesLost(_) | Output::Done,
+            )
+            | Err(_) => 0,
+        }
+    }
+}
+
+fn bytes(result: &OpResult) -> u64 {
+    let value = result.item().map_or(0, |item| item.value.data.len() as u64);
+    RESULT_OVERHEAD_BYTES + value
+}

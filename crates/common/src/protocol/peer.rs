@@ -1,0 +1,405 @@
+//! The messages between processes of a cluster.
+//!
+//! A connection opens with [`Hello`] and [`Welcome`]. Then it carries either calls ([`Request`] →
+//! [`Response`], many in flight) or one stream: a leader's append messages to one follower, or one
+//! snapshot. `protocol::versions` says how messages can change in a rolling upgrade.
+
+use std::sync::Arc;
+
+use sagedb_types::clock::TimestampMs;
+use sagedb_types::error::Error;
+use sagedb_types::http::ReplicaStatus;
+use sagedb_types::http::members::MemberChange;
+use sagedb_types::http::ring::ShardingAdvice;
+use sagedb_types::ids::{ClusterId, GroupId, Index, LogId, NodeId, RequestId, StateHash, Vote};
+use sagedb_types::kv::consistency::Consistency;
+use sagedb_types::kv::eviction::MemoryReport;
+use sagedb_types::kv::scan::{GroupScan, Scan};
+use sagedb_types::ring::topology::{Claim, Member};
+use serde::{Deserialize, Serialize};
+
+use crate::limits::{APPEND_ENTRIES_MAX, CHECKPOINTS_MAX, MEMBERS_MAX, NODES_MAX};
+use crate::protocol::as_json;
+use crate::protocol::command::{Action, Outcome};
+use crate::protocol::cross_shard::{OldTxns, StepReply, TxnOperation};
+use crate::protocol::kv::{KvReply, KvRequest};
+use crate::protocol::log::{Entry, StoredMembership};
+use crate::protocol::moves::Moves;
+use crate::protocol::watch::{WatchBatch, WatchRequest};
+use crate::users::StoredUsers;
+use keyspace::encoding::bounded::bounded;
+
+/// The versions of the protocol that a process supports.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Versions {
+    /// The oldest one.
+    pub oldest: u8,
+    /// The newest one.
+    pub newest: u8,
+}
+
+impl Versions {
+    /// The newest version that both sides support, if there is one.
+    pub fn common(self, other: Self) -> Option<u8> {
+        let newest = self.newest.min(other.newest);
+        (newest >= self.oldest.max(other.oldest)).then_some(newest)
+    }
+}
+
+/// The purpose of a connection.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum Lane {
+    /// [`Request`]s and their [`Response`]s, many in flight.
+    Calls,
+    /// A stream of [`Append`] messages, and their [`AppendReply`]s in the same order.
+    Append,
+    /// One [`SnapshotHeader`] and the snapshot file in chunks, then one [`SnapshotReply`].
+    Snapshot,
+    /// The messages that `protocol::backup` describes, and then lines of a backup.
+    Backup,
+    /// One [`CopyRequest`], then an empty message for each [`CopyReply`].
+    ///
+    /// [`CopyRequest`]: crate::protocol::moves::CopyRequest
+    /// [`CopyReply`]: crate::protocol::moves::CopyReply
+    Copy,
+}
+
+/// The first frame of a connection, from the side that opened it. Every version begins with these
+/// fields.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Hello {
+    /// The versions that the client supports.
+    pub versions: Versions,
+    /// The purpose of the connection.
+    pub lane: Lane,
+    /// The replica that opens it; `None` for a coordinator.
+    pub from: Option<NodeId>,
+    /// The node that the connection is for. Any other node refuses it.
+    pub to: Option<NodeId>,
+    /// The group whose messages follow. Members of other groups refuse the connection.
+    pub group: Option<GroupId>,
+}
+
+/// The reply to [`Hello`]: the version of the connection, or the reason of a refusal.
+pub type Welcome = Result<u8, String>;
+
+/// A call.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum Request {
+    /// Asks for the replica's identity. Replicas reply in every state.
+    Identify,
+    /// Makes a fresh replica a member of a group that is about to form.
+    Adopt {
+        /// The group's identity.
+        group: GroupId,
+    },
+    /// Asks the leader to add a replica that replaces the member with the same URL, or to record
+    /// the new URL of a member.
+    Join {
+        /// The replica.
+        member: Member,
+        /// Whether it is a member that has moved. Without this, no member's URL changes.
+        moved: bool,
+    },
+    /// A client's request. The replica serves it itself or refuses it.
+    Kv {
+        /// The request.
+        request: KvRequest,
+        /// The remaining time, in milliseconds.
+        timeout_ms: u32,
+        /// The id that the client gave the request.
+        id: Option<RequestId>,
+        /// Whether the sender has not sent this request before, and will ignore the reply if it
+        /// sends it again. Then a write without effects need not be remembered.
+        is_first_attempt: bool,
+    },
+    /// Asks the leader to change the group's claim or topology, to take a step of a move, or to
+    /// open a session.
+    Propose {
+        /// The change.
+        action: Action,
+        /// The remaining time, in milliseconds.
+        timeout_ms: u32,
+    },
+    /// Executes a step of a cross-shard transaction. It is safe to retry.
+    Step {
+        /// The step.
+        step: Arc<TxnOperation>,
+        /// The remaining time, in milliseconds.
+        timeout_ms: u32,
+    },
+    /// Asks for the replica's status.
+    Status,
+    /// Raft's request for a vote.
+    Vote(VoteRequest),
+    /// Raft's pre-vote: asks whether the replica would vote for the candidate.
+    PreVote(VoteRequest),
+    /// Raft's entries or heartbeat, outside of an append stream.
+    Append(Append),
+    /// Asks a follower to stand for election at once (Raft thesis §3.10).
+    TransferLeader(TransferLeader),
+    /// Sends this replica's checkpoints and asks for the other's.
+    Compare(Checkpoints),
+    /// Asks the leader for the index that a replica must have applied to serve a linearizable read
+    /// (`ReadIndex`, Raft thesis §6.4).
+    ReadIndex {
+        /// The remaining time, in milliseconds.
+        timeout_ms: u32,
+    },
+    /// A client's scan. The replica serves it itself or refuses it.
+    Scan {
+        /// The scan.
+        scan: Scan,
+        /// The remaining time, in milliseconds.
+        timeout_ms: u32,
+        /// The id that the client gave the request.
+        id: Option<RequestId>,
+    },
+    /// Asks for the changes of watched keys. Every replica can return changes that it has applied,
+    /// but only the leader can confirm that there are no others.
+    Watch {
+        /// The request.
+        request: WatchRequest,
+        /// The remaining time, in milliseconds.
+        timeout_ms: u32,
+    },
+    /// Asks the leader for the next step of a change of its group's members.
+    ChangeMembers(MemberChange),
+    /// Asks for the group's copy of the users.
+    Users {
+        /// The version that the sender has.
+        known: u64,
+        /// How fresh the reply must be.
+        consistency: Consistency,
+        /// The remaining time, in milliseconds.
+        timeout_ms: u32,
+    },
+    /// For `Bug::NextVersion`: another request, as a later version might encode it.
+    #[cfg(feature = "planted-bugs")]
+    Next(#[serde(deserialize_with = "crate::program::next")] Box<Request>),
+}
+
+/// The reply to a [`Request`].
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum Response {
+    /// To `Identify`.
+    Identity(#[serde(with = "as_json")] Box<Identity>),
+    /// To `Adopt` and `Join`, with the reason of a refusal.
+    Accepted(Result<(), String>),
+    /// To `Kv`.
+    Kv(Result<KvReply, Error>),
+    /// To `Propose`: the entry and its outcome.
+    Proposed(Result<(Index, Outcome), Error>),
+    /// To `Step`.
+    Stepped(Result<StepReply, Error>),
+    /// To `Status`.
+    Status(#[serde(with = "as_json")] Box<ReplicaStatus>),
+    /// To `Vote` and `PreVote`.
+    Vote(VoteReply),
+    /// To `Append`.
+    Append(AppendReply),
+    /// To `TransferLeader`, with the reason of a refusal.
+    TransferLeader(Result<(), String>),
+    /// The replica can't process Raft messages now, because it is forming or stopping.
+    NotReady(String),
+    /// To `Compare`.
+    Compared(Checkpoints),
+    /// To `ReadIndex`.
+    ReadIndex(Result<Index, Error>),
+    /// To `Scan`.
+    Scanned(Result<GroupScan, Error>),
+    /// To `Watch`.
+    Watched(Result<WatchBatch, Error>),
+    /// To `ChangeMembers`: what the group waits for; `None` if the change is complete.
+    MembersChanged(Result<Option<String>, Error>),
+    /// To `Users`; `None` if they are not newer.
+    Users(Result<Option<StoredUsers>, Error>),
+}
+
+/// The identity of a replica.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct Identity {
+    /// The replica's node id and URL.
+    pub member: Member,
+    /// Its group, once it belongs to one.
+    pub group: Option<GroupId>,
+    /// The group's name. Before the group has formed, the replica's own `--id`.
+    pub name: Option<String>,
+    /// Whether its log and state are empty and it has never voted.
+    pub fresh: bool,
+    /// While the group forms: the advertised URLs of all its future members, sorted; empty until
+    /// all of them have replied.
+    #[serde(deserialize_with = "bounded::<_, _, MEMBERS_MAX>")]
+    pub seeds: Vec<String>,
+    /// The members of its group, as it knows them.
+    #[serde(deserialize_with = "bounded::<_, _, NODES_MAX>")]
+    pub members: Vec<Member>,
+    /// The leader, as it knows it.
+    pub leader: Option<Member>,
+    /// Its group's claim in a ring.
+    pub claim: Option<Arc<Claim>>,
+    /// Whether that claim is final.
+    pub confirmed: bool,
+    /// Moves of ranges to and from its group.
+    pub moves: Moves,
+    /// Cross-shard transactions that have been open for a long time.
+    #[serde(default)]
+    pub old_txns: OldTxns,
+    /// The number of keys that it holds.
+    pub keys: u64,
+    /// The last entry that it has applied.
+    pub applied: Option<Index>,
+    /// The zone of its machine (`--zone`).
+    pub zone: Option<String>,
+    /// The newest version of the protocol that it supports.
+    pub protocol: u8,
+    /// The version that its group's log may use.
+    pub level: u8,
+    /// Its memory limit.
+    pub memory: MemoryReport,
+    /// Its port for clients of Redis Cluster, on the host of its URL.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cluster_port: Option<u16>,
+    /// Its recent writes, if its group is the only one of the ring.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub advice: Option<ShardingAdvice>,
+    /// The version of its users.
+    #[serde(default)]
+    pub users_version: u64,
+}
+
+impl Identity {
+    /// The ring that its group is claimed for.
+    pub fn cluster(&self) -> Option<ClusterId> {
+        self.claim.as_ref().map(|claim| claim.topology.cluster)
+    }
+
+    /// The name of its group, or the group's id before it has a name.
+    pub fn label(&self) -> String {
+        self.name.clone().unwrap_or_else(|| self.group.unwrap_or_default().to_string())
+    }
+
+    /// Whether a member of its group has this URL.
+    pub fn has_member(&self, url: &str) -> bool {
+        self.members.iter().any(|member| member.url == url)
+    }
+}
+
+/// Raft's request for a vote or pre-vote.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct VoteRequest {
+    /// The candidate's vote for itself.
+    pub vote: Vote,
+    /// The candidate's last entry.
+    pub last: Option<LogId>,
+    /// Whether the previous leader has transferred leadership to the candidate.
+    pub leadership_transfer: bool,
+}
+
+/// The reply to a request for a vote.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct VoteReply {
+    /// The replying replica's vote.
+    pub vote: Vote,
+    /// Whether it votes for the candidate.
+    pub granted: bool,
+    /// Its last entry.
+    pub last: Option<LogId>,
+    /// The group's time, as it knows it.
+    pub group_ms: TimestampMs,
+}
+
+/// Entries from a leader; none for a heartbeat.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Append {
+    /// The leader's vote.
+    pub vote: Vote,
+    /// The entry before the first of these.
+    pub prev: Option<LogId>,
+    /// The entries, in order.
+    #[serde(deserialize_with = "bounded::<_, _, APPEND_ENTRIES_MAX>")]
+    pub entries: Vec<Entry>,
+    /// The last committed entry, as the leader knows it.
+    pub committed: Option<LogId>,
+    /// The leader's newest commit position, and its clock when a quorum last confirmed its
+    /// leadership. A state with this position is at least as new. Followers compute their lag from
+    /// it.
+    pub as_of: Option<(Index, TimestampMs)>,
+    /// The group's time when the leader sent the message.
+    pub group_ms: TimestampMs,
+    /// How far the group is archived, if the leader knows.
+    pub archived: Option<Archived>,
+}
+
+/// The progress of a group's archive.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct Archived {
+    /// The first entry that the archive still needs.
+    pub next: Index,
+    /// The newest restore point, in the group's time.
+    pub until: Option<TimestampMs>,
+}
+
+/// The reply to [`Append`].
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum AppendReply {
+    /// All entries are on disk.
+    Success,
+    /// A prefix of the entries is on disk.
+    Partial {
+        /// The last entry on disk.
+        upto: Option<LogId>,
+    },
+    /// The follower does not have the entry before the first.
+    Conflict,
+    /// The follower has voted for a newer leader or candidate.
+    HigherVote(Vote),
+}
+
+/// Raft's leadership transfer.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct TransferLeader {
+    /// The current leader's vote.
+    pub from: Vote,
+    /// The replica that should stand for election.
+    pub to: NodeId,
+    /// The entry that its log must contain.
+    pub last: Option<LogId>,
+    /// Whether the leases of this leader and of all earlier ones are over.
+    pub is_released: bool,
+}
+
+/// The first frame of a snapshot stream.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct SnapshotHeader {
+    /// The leader's vote.
+    pub vote: Vote,
+    /// The last entry in the snapshot.
+    pub last: Option<LogId>,
+    /// The membership as of that entry.
+    pub membership: StoredMembership,
+    /// The length of the snapshot file, in bytes.
+    pub bytes: u64,
+}
+
+/// The receiver's reply to a snapshot: its vote, or the reason of a failure.
+pub type SnapshotReply = Result<Vote, String>;
+
+/// The hash of a replica's state after one entry.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+pub struct Checkpoint {
+    /// The entry.
+    pub id: LogId,
+    /// The hash of the state.
+    pub hash: StateHash,
+}
+
+/// The newest checkpoints of a replica.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct Checkpoints {
+    /// The version of the hash. Hashes of different versions are not comparable.
+    pub digest: u32,
+    /// The checkpoints, in ascending order.
+    #[serde(deserialize_with = "bounded::<_, _, CHECKPOINTS_MAX>")]
+    pub taken: Vec<Checkpoint>,
+}

@@ -1,0 +1,84 @@
+//! The versions of the protocol: of the messages between processes, and of the entries of logs.
+//!
+//! A program supports its own version and the previous one, so that the processes of a cluster can
+//! be upgraded one by one, and back (`docs/decisions/upgrades.md`):
+//!
+//! - Each connection uses the newest version that both sides support ([`Versions::common`]). A
+//!   request is sent only if the other side knows it.
+//! - Each group has a *level*, the version that its log may use. An entry is proposed only if
+//!   the level allows it. The level rises when an operator finalizes the upgrade. From then on, a
+//!   program that does not support it refuses the group's data.
+//!
+//! **To change the protocol**, increase [`NEWEST`], unless that has happened since the last
+//! release.
+//!
+//! - Never change a message or an action that a release has, or anything in it. Append a variant
+//!   to an enum, at any depth: [`check_variants`] finds it. `src/fuzz/messages.txt` has samples
+//!   of all; after a release, its lines never change.
+//! - A reply contains nothing that its request could not have got in the version of the request,
+//!   such as a new kind of error. Descriptions like [`ReplicaStatus`] are JSON, and can get new
+//!   fields at any time.
+//! - What an existing action does, and what a snapshot contains, may change only from a level on
+//!   (`store::state::State::level`).
+//! - A program whose [`OLDEST`] version has increased must refuse groups with a lower level.
+//!
+//! Version 1 (SageDB 0.1.0) is an exception: its data is read, but its processes are refused.
+//!
+//! [`ReplicaStatus`]: sagedb_types::http::ReplicaStatus
+
+mod variants;
+
+use sagedb_types::error::Error;
+use serde::Serialize;
+
+use crate::planted::{self, Bug};
+use crate::protocol::peer::Versions;
+use crate::protocol::versions::variants::NewVariant;
+
+/// The oldest version that this program supports.
+pub const OLDEST: u8 = 2;
+/// The newest version that this program supports.
+const NEWEST: u8 = 2;
+
+/// The versions that this program supports.
+pub fn versions() -> Versions {
+    let newest = if planted::bug(Bug::NextVersion) { NEWEST + 1 } else { NEWEST };
+    Versions { oldest: OLDEST, newest }
+}
+
+/// Checks that this program supports a group's level.
+///
+/// # Errors
+/// The error says what the group needs.
+pub fn check_level(level: u8) -> Result<(), String> {
+    let newest = versions().newest;
+    if level <= newest {
+        return Ok(());
+    }
+    Err(format!(
+        "the shard uses version {level} of the protocol, but this version of sage supports only \
+         {newest}; start a newer one, because an upgrade that was finalized can't be undone"
+    ))
+}
+
+/// Checks that programs of this version can decode a request, or a piece of a log entry.
+///
+/// In a release, this has a cost only during an upgrade. A debug build always looks, so that tests
+/// fail if a variant was added without a new version.
+///
+/// # Errors
+/// The first variant, at any depth, that needs a newer version.
+pub fn check_variants(version: u8, value: &(impl Serialize + ?Sized)) -> Result<(), NewVariant> {
+    let may_have_new = cfg!(any(debug_assertions, feature = "planted-bugs")) || NEWEST > OLDEST;
+    if version <= OLDEST && may_have_new { variants::check(value) } else { Ok(()) }
+}
+
+/// Checks that a group with this level may log `value`.
+///
+/// # Errors
+/// [`Error::Unavailable`] until the upgrade is finalized.
+pub fn check_loggable(level: u8, value: &(impl Serialize + ?Sized)) -> Result<(), Error> {
+    check_variants(level, value).map_err(|variant| {
+        Error::unavailable(format!("{variant} needs a newer protocol; run `sage cluster finalize`"))
+    })
+}

@@ -1,0 +1,83 @@
+//! Keyspace events. Each is about one key, and needs a right on it besides that on its channel:
+//!
+//! | channel | key |
+//! |---|---|
+//! | `__keyspace@0__:shop:1` | `shop:1` in database 0 |
+//! | `__keyevent@0__:set` | the key in the message |
+//! | any other that begins with `__key` | all keys, because a pattern could take it for an event |
+//!
+//! So a user can forge only the events of keys that they may write anyway.
+
+use keyspace::effect::Message;
+use keyspace::redis::error::CommandError;
+use keyspace::redis::names;
+use sagedb_types::kv::scan::Span;
+
+use crate::limits::KEY_BYTES_MAX;
+use crate::users::commands::Right;
+use crate::users::user::User;
+
+/// The channels of keyspace events begin with this.
+pub const EVENTS: &[u8] = b"__key";
+/// The longest channel, in bytes: that of the events of the longest key.
+pub const CHANNEL_BYTES_MAX: usize = "__keyspace@15__:".len() + KEY_BYTES_MAX;
+
+/// What a channel of events says about keys.
+enum Subject<'a> {
+    /// A database, and the name of a key.
+    Name(u8, &'a [u8]),
+    /// Each message names a key of this database.
+    Payload(u8),
+    /// Any key.
+    Unknown,
+}
+
+impl<'a> Subject<'a> {
+    fn of(channel: &'a [u8]) -> Self {
+        let event = |start: &[u8]| {
+            let rest = channel.strip_prefix(start)?;
+            let (number, rest) = rest.split_at(rest.iter().position(|byte| *byte == b'_')?);
+            Some((names::database(number).ok()?, rest.strip_prefix(b"__:")?))
+        };
+        if let Some((database, name)) = event(b"__keyspace@") {
+            Self::Name(database, name)
+        } else if let Some((database, _)) = event(b"__keyevent@") {
+            Self::Payload(database)
+        } else {
+            Self::Unknown
+        }
+    }
+}
+
+/// Fails if the channel is too long, or if the user would forge an event.
+pub fn check_publish(user: Option<&User>, message: &Message) -> Result<(), CommandError> {
+    check_channel(&message.channel)?;
+    user.map_or(Ok(()), |user| check_message(user, Right::Write, message))
+}
+
+/// Fails if the user lacks a right on the key that a message is about.
+pub fn check_message(user: &User, right: Right, message: &Message) -> Result<(), CommandError> {
+    if !message.channel.starts_with(EVENTS) {
+        return Ok(());
+    }
+    let key = match Subject::of(&message.channel) {
+        Subject::Name(database, name) => names::key(database, name).ok(),
+        Subject::Payload(database) if message.data.len() <= KEY_BYTES_MAX => {
+            names::key(database, &message.data).ok()
+        }
+        Subject::Payload(_) | Subject::Unknown => None,
+    };
+    Ok(match key {
+        Some(key) => user.check_key(&[], right, &key),
+        None => user.check_span(&[], right, &Span::default()),
+    }?)
+}
+
+/// Fails if the name of a channel is too long.
+pub fn check_channel(name: &[u8]) -> Result<(), CommandError> {
+    let most = if name.starts_with(EVENTS) { CHANNEL_BYTES_MAX } else { KEY_BYTES_MAX };
+    if name.len() > most {
+        return Err(CommandError::error(format!("a channel can have at most {most} bytes")));
+    }
+    Ok(())
+}

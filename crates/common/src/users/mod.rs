@@ -1,0 +1,298 @@
+//! Users, with the ACL rules of Redis.
+//!
+//! Each group's state has a versioned copy of all users. A change is a compare-and-set in the home
+//! group, and is then copied to the others. Each process polls one group, and authenticates from
+//! its own copy. Until it has read the users once, it serves no keys: it can't know whether clients
+//! need a password. `docs/decisions/users.md` has the reasons.
+
+mod account;
+pub mod channels;
+pub mod commands;
+pub mod denials;
+pub mod seed;
+mod selector;
+mod table;
+#[cfg(test)]
+mod tests;
+pub mod user;
+
+use std::fmt;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use parking_lot::Mutex;
+use sagedb_types::deadline::Deadline;
+use sagedb_types::error::Error;
+use sagedb_types::kv::consistency::Consistency;
+use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+use tokio_util::sync::CancellationToken;
+
+use crate::limits::REQUEST_TIMEOUT_DEFAULT;
+
+pub use self::account::{Account, DEFAULT_USER, Login};
+pub use self::commands::Right;
+pub use self::denials::Denial;
+pub use self::selector::Selector;
+pub use self::table::UserTable;
+pub use self::user::User;
+
+/// The pause between two polls, and the timeout of one. Together, they stay below a second.
+const POLL_INTERVAL: Duration = Duration::from_millis(400);
+/// While polls fail, one in so many has the timeout of a request.
+const POLLS_PER_LONG_ONE: u32 = 5;
+/// The longest text of all users, in bytes.
+const TABLE_BYTES_MAX: usize = 512 * 1024;
+
+/// The users, as a group stores them.
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StoredUsers {
+    /// The number of changes so far.
+    pub version: u64,
+    /// An ACL file. Empty before the first change.
+    pub text: Arc<str>,
+}
+
+impl fmt::Debug for StoredUsers {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("StoredUsers").field("version", &self.version).finish_non_exhaustive()
+    }
+}
+
+/// The groups, as a coordinator or a replica reaches them.
+pub trait UserStore: Send + Sync {
+    /// The users of some group, if their version is above `known`.
+    fn read_users(
+        &self,
+        known: u64,
+        consistency: Consistency,
+        deadline: Deadline,
+    ) -> BoxFuture<'_, Result<Option<StoredUsers>, Error>>;
+
+    /// Stores the next version. If another change came first, returns the current users instead.
+    fn write_users(
+        &self,
+        users: StoredUsers,
+        deadline: Deadline,
+    ) -> BoxFuture<'_, Result<Option<StoredUsers>, Error>>;
+}
+
+/// A server's copy of the users.
+pub struct Users {
+    table: watch::Sender<Arc<UserTable>>,
+    /// The version of `table`. It changes only under the lock of that.
+    version: AtomicU64,
+    /// Cancelled after the first linearizable read.
+    loaded: CancellationToken,
+    /// The same, without a lock.
+    is_loaded: AtomicBool,
+    /// The users of `--users`. They apply while the cluster admits clients without a password.
+    seed: Option<UserTable>,
+    /// Whether `table` includes the seed, which the cluster lacks.
+    is_seed_pending: AtomicBool,
+    store: Mutex<Option<Weak<dyn UserStore>>>,
+    /// Serializes the changes of this server, so that they don't conflict.
+    changing: tokio::sync::Mutex<()>,
+    /// Limits wrong passwords to one read at a time.
+    rechecking: tokio::sync::Mutex<()>,
+}
+
+impl Default for Users {
+    /// Unrestricted access, without a store.
+    fn default() -> Self {
+        Self { is_loaded: true.into(), ..Self::new(None) }
+    }
+}
+
+impl Users {
+    /// Users that are not loaded yet. `seed` has those of `--users`.
+    pub fn new(seed: Option<UserTable>) -> Self {
+        Self {
+            table: watch::Sender::new(Arc::new(seed.clone().unwrap_or_else(UserTable::open))),
+            version: AtomicU64::new(0),
+            loaded: CancellationToken::new(),
+            is_loaded: false.into(),
+            is_seed_pending: seed.is_some().into(),
+            seed,
+            store: Mutex::default(),
+            changing: tokio::sync::Mutex::default(),
+            rechecking: tokio::sync::Mutex::default(),
+        }
+    }
+
+    /// Sets where the users are read and changed.
+    pub fn set_store(&self, store: Weak<dyn UserStore>) {
+        *self.store.lock() = Some(store);
+    }
+
+    fn store(&self) -> Result<Arc<dyn UserStore>, Error> {
+        let store = self.store.lock().as_ref().and_then(Weak::upgrade);
+        store.ok_or_else(|| Error::unavailable("the users are not available yet"))
+    }
+
+    /// The newest users that this process knows.
+    pub fn table(&self) -> Arc<UserTable> {
+        Arc::clone(&self.table.borrow())
+    }
+
+    /// A later call of [`Self::table`] returns this version or a newer one.
+    pub fn version(&self) -> u64 {
+        self.version.load(Ordering::Acquire)
+    }
+
+    /// Subscribes to new versions of [`Self::table`].
+    pub fn changes(&self) -> watch::Receiver<Arc<UserTable>> {
+        self.table.subscribe()
+    }
+
+    /// Whether a linearizable read of the users has succeeded.
+    pub fn is_loaded(&self) -> bool {
+        self.is_loaded.load(Ordering::Acquire)
+    }
+
+    /// Reads the users, unless that has happened. Stale users suffice for a stale read.
+    pub async fn load(&self, consistency: Consistency, deadline: Deadline) -> Result<(), Error> {
+        if self.is_loaded() {
+            return Ok(());
+        }
+        let refreshed = self.loaded.run_until_cancelled(self.refresh(consistency, deadline));
+        Box::pin(refreshed).await.unwrap_or(Ok(()))
+    }
+
+    /// Reads the users now.
+    pub async fn refresh(&self, consistency: Consistency, deadline: Deadline) -> Result<(), Error> {
+        if let Some(stored) =
+            self.store()?.read_users(self.version(), consistency, deadline).await?
+        {
+            self.adopt(&stored)?;
+        }
+        if consistency == Consistency::Linearizable {
+            self.is_loaded.store(true, Ordering::Release);
+            self.loaded.cancel();
+        }
+        Ok(())
+    }
+
+    /// Checks a password. Before it refuses one, it looks for a change that has just been made, so
+    /// that a new password works at all nodes at once.
+    pub async fn log_in(&self, name: &str, password: &[u8]) -> Result<Option<Login>, Error> {
+        if let Some(login) = self.table().log_in(name, password) {
+            return Ok(Some(login));
+        }
+        if self.is_loaded() {
+            let deadline = Deadline::after(POLL_INTERVAL);
+            if let Ok(_turn) = timeout(POLL_INTERVAL, self.rechecking.lock()).await {
+                Box::pin(self.refresh(Consistency::Linearizable, deadline)).await.ok();
+            }
+        }
+        self.load(Consistency::Linearizable, Deadline::after(REQUEST_TIMEOUT_DEFAULT)).await?;
+        Ok(self.table().log_in(name, password))
+    }
+
+    /// Switches to these users if they are newer.
+    pub fn adopt(&self, stored: &StoredUsers) -> Result<(), Error> {
+        if stored.version <= self.version() {
+            return Ok(());
+        }
+        let mut new = UserTable::parse(&stored.text).map_err(|reason| {
+            tracing::error!(reason, "the stored users are invalid; upgrade this node");
+            Error::unavailable("this version can't read the users of the cluster")
+        })?;
+        let seed = self.seed.as_ref().filter(|_| new.anonymous().is_some());
+        seed.inspect(|seed| new.close_with(seed));
+        self.table.send_if_modified(|table| {
+            let is_newer =
+                self.version.fetch_max(stored.version, Ordering::AcqRel) < stored.version;
+            if is_newer {
+                tracing::info!(version = stored.version, "the users have changed");
+                self.is_seed_pending.store(seed.is_some(), Ordering::Release);
+                *table = Arc::new(new);
+            }
+            is_newer
+        });
+        Ok(())
+    }
+
+    /// Changes the users of the cluster atomically. `edit` is called again after a conflict.
+    ///
+    /// # Errors
+    /// [`Error::BadRequest`] with the error of `edit`, or an error of the home group.
+    pub async fn change<T>(
+        &self,
+        deadline: Deadline,
+        edit: impl Fn(&mut UserTable) -> Result<T, String>,
+    ) -> Result<T, Error> {
+        let _changing = self.changing.lock().await;
+        self.refresh(Consistency::Linearizable, deadline).await?;
+        while !deadline.has_passed() {
+            // If the table is newer than this version, the write conflicts.
+            let version = self.version().saturating_add(1);
+            let mut table = UserTable::clone(&self.table());
+            let output = edit(&mut table).map_err(Error::BadRequest)?;
+            let stored = StoredUsers { version, text: table.to_string().into() };
+            if stored.text.len() > TABLE_BYTES_MAX {
+                let reason = format!("all users together can have at most {TABLE_BYTES_MAX} bytes");
+                return Err(Error::BadRequest(reason));
+            }
+            if self.seed.is_some() && table.anonymous().is_some() {
+                let reason = "with --users, the default user must be off or have a password";
+                return Err(Error::BadRequest(reason.into()));
+            }
+            match self.store()?.write_users(stored.clone(), deadline).await? {
+                Some(current) => self.adopt(&current)?,
+                None => return self.adopt(&stored).map(|()| output),
+            }
+        }
+        Err(Error::unavailable("other changes of the users came first"))
+    }
+
+    /// Polls for changes. Never returns.
+    pub async fn poll(&self) {
+        let mut failures = 0_u32;
+        loop {
+            // Short timeouts get past a group that is down. A slow network needs a long one.
+            let is_patient = failures % POLLS_PER_LONG_ONE == POLLS_PER_LONG_ONE - 1;
+            let limit = if is_patient { REQUEST_TIMEOUT_DEFAULT } else { POLL_INTERVAL };
+            let polled = self.refresh(Consistency::Linearizable, Deadline::after(limit)).await;
+            failures = if polled.is_ok() { 0 } else { failures.wrapping_add(1) };
+            if failures == POLLS_PER_LONG_ONE && self.version() > 0 {
+                tracing::warn!("the users can't be read; changes of them don't reach this node");
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Stores the seed if the cluster has no users yet, or if that is forced.
+    pub async fn store_seed(&self, is_forced: bool) {
+        let Some(seed) = &self.seed else { return };
+        self.loaded.cancelled().await;
+        if !is_forced && !self.is_seed_pending.load(Ordering::Acquire) && *seed != *self.table() {
+            tracing::info!("the cluster has its own users; --users only seeds a new one");
+        }
+        while is_forced || self.is_seed_pending.load(Ordering::Acquire) {
+            let edit = |table: &mut UserTable| {
+                if is_forced {
+                    table.merge(seed);
+                }
+                Ok(())
+            };
+            match self.change(Deadline::after(REQUEST_TIMEOUT_DEFAULT), edit).await {
+                Ok(()) => return tracing::info!("the users of --users are stored in the cluster"),
+                Err(error) => tracing::warn!(%error, "the users of --users are not stored yet"),
+            }
+            sleep(REQUEST_TIMEOUT_DEFAULT).await;
+        }
+    }
+
+    /// Waits until a login is revoked, or its rights change. `None` is an unrestricted client
+    /// without credentials.
+    pub fn until_changed(&self, login: Option<Login>) -> impl Future<Output = ()> + use<> {
+        let mut changes = self.changes();
+        async move {
+            changes.wait_for(|table| table.check_unchanged(login.as_ref()).is_err()).await.ok();
+        }
+    }
+}

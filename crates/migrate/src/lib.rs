@@ -1,0 +1,304 @@
+//! Moves the data of a Redis into a cluster, as a replica would: a snapshot, and then the stream of
+//! writes. `docs/decisions/migration.md` explains the design.
+//!
+//! ```text
+//! connection   a client of the Redis protocol
+//! probe        whether a server has the current data
+//! cluster      the slots of a Redis Cluster
+//! source       Redis: its primaries, snapshots and streams
+//! target       SageDB: transactions with checkpoints
+//! load         the first phase: the snapshot
+//! follow       the second phase: the stream
+//! progress     lag, and whether clients still write
+//! compare      whether both sides are equal
+//! cutover      the last phase: the evidence that the migration is complete
+//! convert      RDB files for `sage backup` and `sage restore`
+//! ```
+
+mod cluster;
+mod compare;
+mod connection;
+mod convert;
+mod cutover;
+mod follow;
+mod load;
+mod probe;
+mod progress;
+mod source;
+mod target;
+
+use std::fs::File;
+use std::io;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
+use anyhow::{Context, bail, ensure};
+use futures::future::try_join_all;
+use parking_lot::Mutex;
+use sagedb_types::clock::{Clock, SystemClock};
+use tokio::sync::{Barrier, mpsc};
+use tokio::task::spawn_blocking;
+use tokio::time::sleep;
+
+use self::cluster::{SlotMap, moving};
+pub use self::compare::DataComparison;
+pub use self::connection::Endpoint;
+pub use self::convert::{Exporter, import};
+use self::follow::ReplayCheckpoint;
+pub use self::progress::Status;
+use self::progress::{Monitor, SourceCounters};
+use self::source::{MigrationSource, SourceSnapshot};
+pub use self::target::MigrationTarget;
+use self::target::{ImportTxn, Importer};
+
+/// A batch takes no further commands once it has this many, or this many bytes.
+const BATCH_COMMANDS: usize = 2000;
+const BATCH_BYTES: usize = 512 * 1024;
+const STATUS_INTERVAL: Duration = Duration::from_millis(500);
+const SLOTS_INTERVAL: Duration = Duration::from_secs(2);
+/// A smaller `repl-backlog-size` is worth a warning.
+const BACKLOG_BYTES_MIN: u64 = 16 * 1024 * 1024;
+/// The checkpoint of the whole migration. It begins with [`COPYING`] until all snapshots are
+/// loaded. Until then, no client has switched, so the keys can be deleted.
+const PHASE: &str = "phase";
+const COPYING: &str = "copying";
+const RESTART: &str =
+    "run the command with --restart, which deletes all keys in SageDB and starts a new copy";
+
+/// A migration that is ready to run.
+pub struct Migration {
+    target: MigrationTarget,
+    sources: Vec<(MigrationSource, SourceCounters)>,
+    /// The nodes of the source, if it is a Redis Cluster.
+    nodes: Mutex<Vec<Endpoint>>,
+    value_bytes_max: usize,
+    /// The unique name of a new copy; `None` if the migration is resumed.
+    attempt: Option<String>,
+}
+
+/// A complete migration.
+#[derive(serde::Serialize)]
+pub struct Migrated {
+    /// The keys that this run has copied from snapshots.
+    copied: u64,
+    /// The keys that both sides have.
+    pub equal: u64,
+}
+
+impl Migration {
+    /// Resumes the target's migration, or prepares a new one.
+    ///
+    /// # Errors
+    /// A side is unreachable. Or `restart` is not set, and the target has keys that clients may
+    /// have written.
+    pub async fn prepare(
+        seed: &Endpoint,
+        target: MigrationTarget,
+        restart: bool,
+    ) -> anyhow::Result<Self> {
+        let (sources, nodes) = MigrationSource::discover(seed).await?;
+        let mut connection = sources[0].connect().await?;
+        let keys = target.keys().await?;
+        let phase = target.checkpoint(PHASE).await?;
+        let value_bytes_max = target.value_bytes_max().await?;
+        let sources =
+            sources.into_iter().map(|source| (source, SourceCounters::default())).collect();
+        let mut migration =
+            Self { target, sources, nodes: nodes.into(), value_bytes_max, attempt: None };
+        if restart || phase.starts_with(COPYING) || phase.is_empty() {
+            // A copy that was abandoned long ago may have been written to since.
+            let deletes =
+                restart || !phase.is_empty() && migration.target.retains_expired().await?;
+            ensure!(
+                deletes || keys == 0,
+                "SageDB is not empty (keys: {keys}). If a migration is complete, nothing is left to do. \
+                 Otherwise {RESTART}"
+            );
+            migration.begin(deletes).await?;
+        } else {
+            ensure!(
+                phase == migration.following(),
+                "the source or its slots have changed; {RESTART}"
+            );
+            ensure!(
+                migration.target.retains_expired().await?,
+                "the migration has paused for too long; {RESTART}"
+            );
+        }
+        migration.target.retain_expired().await?;
+        let backlog = connection.number("replication", "repl_backlog_size").await?;
+        if backlog.is_some_and(|bytes| bytes < BACKLOG_BYTES_MIN) {
+            tracing::warn!(
+                "under load, an interruption will need a new copy; to avoid that, run CONFIG SET \
+                 repl-backlog-size 256mb on Redis"
+            );
+        }
+        Ok(migration)
+    }
+
+    /// The value of [`PHASE`] after the copy.
+    fn following(&self) -> String {
+        let slots: Vec<_> = self.sources.iter().map(|(source, _)| source.slots.as_str()).collect();
+        format!("following {}", slots.join(" "))
+    }
+
+    async fn begin(&mut self, deletes: bool) -> anyhow::Result<()> {
+        let attempt = format!("{COPYING} {:016x}", getrandom::u64()?);
+        self.target.set_checkpoint(PHASE, &attempt).await?;
+        for (source, _) in &self.sources {
+            self.target.set_checkpoint(&source.slots, &attempt).await?;
+        }
+        if deletes {
+            let mut importer = Importer::new(&self.target, PHASE, attempt.clone());
+            importer.execute(0, &["FLUSHALL"]).await?;
+            importer.execute(0, &["FUNCTION", "FLUSH"]).await?;
+        }
+        self.attempt = Some(attempt);
+        Ok(())
+    }
+
+    /// Copies, follows until `interrupted` completes, and then [verifies](cutover) the result.
+    /// Without `PSYNC`, it verifies right after the copy. `export` saves the cluster as RDB.
+    ///
+    /// # Errors
+    /// The migration is incomplete. Its checkpoints stay, so that it can be resumed.
+    pub async fn run<F: Future<Output = io::Result<()>>>(
+        self,
+        interrupted: impl Fn() -> F,
+        export: impl Future<Output = anyhow::Result<File>>,
+        mut report: impl FnMut(Status),
+    ) -> anyhow::Result<Migrated> {
+        let mut monitor = Monitor::new(&self.sources);
+        let copied = Barrier::new(self.sources.len());
+        let supervise = async {
+            let watch = async {
+                while self.sources.iter().any(|(_, it)| it.applied.load(Relaxed) != u64::MAX) {
+                    report(monitor.status().await);
+                    sleep(STATUS_INTERVAL).await;
+                }
+            };
+            tokio::select! {
+                () = watch => {}
+                stopped = interrupted() => stopped?,
+            }
+            let sources = self.sources.iter().map(|(source, _)| source).collect();
+            let comparison = async {
+                report(Status::Comparing);
+                compare_sources(sources, export).await
+            };
+            tokio::select! {
+                verified = cutover::verify(&mut monitor, comparison) => verified,
+                _ = interrupted() => bail!("interrupted before both sides were compared; run the command again to go on"),
+            }
+        };
+        let sources = try_join_all(self.sources.iter().map(|it| self.migrate(it, &copied)));
+        let equal = tokio::select! {
+            Err(error) = sources => return Err(error),
+            Err(error) = self.target.keep_retaining() => return Err(error),
+            Err(error) = self.watch_slots() => return Err(error),
+            verified = Box::pin(supervise) => verified?,
+        };
+        ensure!(
+            self.check_slots().await?,
+            "the Redis Cluster has changed or doesn't respond; run the command again"
+        );
+        self.target.end_migration().await?;
+        Ok(Migrated { copied: monitor.sum(|it| &it.copied), equal })
+    }
+
+    /// Follows the failovers of a Redis Cluster. Returns only if slots move.
+    async fn watch_slots(&self) -> anyhow::Result<()> {
+        loop {
+            sleep(SLOTS_INTERVAL).await;
+            self.check_slots().await?;
+        }
+    }
+
+    /// Updates the primaries of a Redis Cluster. Returns whether it has confirmed the known ones.
+    async fn check_slots(&self) -> anyhow::Result<bool> {
+        let nodes = self.nodes.lock().clone();
+        let Some(mut map) = SlotMap::newest(&nodes).await? else { return Ok(nodes.is_empty()) };
+        ensure!(map.primaries.len() == self.sources.len(), moving());
+        let mut is_confirmed = true;
+        for (source, _) in &self.sources {
+            let primary = map.primaries.remove(&source.slots).with_context(moving)?;
+            if primary.to_string() != source.primary().to_string() {
+                source.fail_over(primary);
+                is_confirmed = false;
+            }
+        }
+        *self.nodes.lock() = map.nodes;
+        Ok(is_confirmed)
+    }
+
+    /// Migrates one source. `copied` waits for the snapshots of all.
+    async fn migrate(
+        &self,
+        side: &(MigrationSource, SourceCounters),
+        copied: &Barrier,
+    ) -> anyhow::Result<()> {
+        let (source, counters) = side;
+        let (sender, received) = mpsc::channel(follow::BUFFER_COMMANDS);
+        let follow = async |importer: &mut Importer<'_>, at: ReplayCheckpoint| {
+            counters.applied.store(at.position.offset, Relaxed);
+            counters.is_following.store(true, Relaxed);
+            follow::replay(side, importer, at, received).await
+        };
+        let Some(attempt) = &self.attempt else {
+            let stored = self.target.checkpoint(&source.slots).await?;
+            let at = ReplayCheckpoint::parse(&stored)
+                .with_context(|| format!("a checkpoint is missing; {RESTART}"))?;
+            let mut importer = Importer::new(&self.target, &source.slots, stored);
+            let receive = follow::receive(side, None, at.position.clone(), sender);
+            return tokio::try_join!(receive, follow(&mut importer, at)).map(drop);
+        };
+        let progress = |bytes| _ = counters.downloaded.fetch_add(bytes as u64, Relaxed);
+        let snapshot = source.until_failover(source.snapshot(progress)).await;
+        let SourceSnapshot { file, stream } =
+            snapshot.with_context(|| source.primary().to_string())?;
+        let mut importer = Importer::new(&self.target, &source.slots, attempt.clone());
+        let load = (attempt.as_str(), self.value_bytes_max);
+        let Some((connection, position)) = stream else {
+            load::load(file, &mut importer, load, counters).await?;
+            copied.wait().await;
+            counters.is_following.store(true, Relaxed);
+            counters.applied.store(u64::MAX, Relaxed);
+            return Ok(());
+        };
+        let receive = follow::receive(side, Some(connection), position.clone(), sender);
+        let apply = async {
+            let database = load::load(file, &mut importer, load, counters).await?;
+            let at = ReplayCheckpoint { position, database };
+            importer
+                .apply(&[ImportTxn { commands: Vec::new(), checkpoint: at.to_string() }])
+                .await?;
+            if copied.wait().await.is_leader() {
+                let phase = ImportTxn { commands: Vec::new(), checkpoint: self.following() };
+                Importer::new(&self.target, PHASE, attempt.clone()).apply(&[phase]).await?;
+            }
+            follow(&mut importer, at).await
+        };
+        tokio::try_join!(receive, apply).map(drop)
+    }
+}
+
+/// Compares a Redis with the RDB file that `export` makes of a cluster.
+pub async fn compare(
+    seed: &Endpoint,
+    export: impl Future<Output = anyhow::Result<File>>,
+) -> anyhow::Result<DataComparison> {
+    let (sources, _) = MigrationSource::discover(seed).await?;
+    compare_sources(sources.iter().collect(), export).await
+}
+
+async fn compare_sources(
+    sources: Vec<&MigrationSource>,
+    export: impl Future<Output = anyhow::Result<File>>,
+) -> anyhow::Result<DataComparison> {
+    let mut snapshots = Vec::new();
+    for source in sources {
+        snapshots.push(source.until_failover(async { Ok(source.snapshot(drop).await?.file) }));
+    }
+    let (files, target) = tokio::try_join!(try_join_all(snapshots), export)?;
+    spawn_blocking(move || compare::compare(files, target, SystemClock.now_ms())).await?
+}

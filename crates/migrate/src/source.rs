@@ -1,0 +1,289 @@
+//! The servers that are copied: their snapshots, and the streams of their writes.
+//!
+//! <https://redis.io/docs/latest/operate/oss_and_stack/management/replication/> describes `PSYNC`.
+
+use std::collections::BTreeSet;
+use std::fs::File;
+use std::io::{self, BufWriter, Seek, Write};
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context, bail, ensure};
+use bytes::Bytes;
+use keyspace::rdb::{self, FileWriter, RdbRecord};
+use keyspace::redis::names;
+use keyspace::redis::reply::Reply;
+use sagedb_types::clock::{Clock, SystemClock};
+use tokio::io::AsyncBufReadExt;
+use tokio::sync::watch;
+
+use super::cluster::SlotMap;
+use super::connection::{
+    Endpoint, ErrorReply, Reader, RespClient, array, closed, encode, invalid, is_transient, string,
+    strings, succeeded,
+};
+use super::convert::show_key;
+use super::probe::{PROBE_TIMEOUT, SourceInfo, write_position};
+
+/// Redis's default `repl-timeout`. An idle primary sends `PING` every ten seconds.
+const SILENCE_MAX: Duration = Duration::from_secs(60);
+const SCAN_COUNT: &str = "500";
+
+/// A single server, or the primary of some slots of a Redis Cluster.
+pub(super) struct MigrationSource {
+    /// The ranges of slots; empty for a single server.
+    pub(super) slots: String,
+    primary: watch::Sender<Endpoint>,
+}
+
+/// A position in the replication stream.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(super) struct StreamOffset {
+    /// The replication ID.
+    pub(super) history: Arc<str>,
+    /// The number of bytes before it.
+    pub(super) offset: u64,
+}
+
+/// The data of a source.
+pub(super) struct SourceSnapshot {
+    /// An anonymous temporary RDB file. It has not been verified.
+    pub(super) file: File,
+    /// The later writes; `None` if the source forbids `PSYNC`.
+    pub(super) stream: Option<(RespClient, StreamOffset)>,
+}
+
+impl MigrationSource {
+    /// The server itself, or all primaries of its cluster. Also returns the nodes of that cluster.
+    ///
+    /// # Errors
+    /// A source is unreachable, or may not have the current data.
+    pub(super) async fn discover(seed: &Endpoint) -> anyhow::Result<(Vec<Self>, Vec<Endpoint>)> {
+        let mut connection = seed.connect(PROBE_TIMEOUT).await.context("can't read from Redis")?;
+        let refused = |server: &Endpoint| format!("can't read from {server}");
+        let info = SourceInfo::read(&mut connection).await.with_context(|| refused(seed))?;
+        let (primaries, nodes) = if info.number("cluster_enabled") == Some(1) {
+            let map = SlotMap::read(seed).await.with_context(|| refused(seed))?;
+            ensure!(map.is_up, "{seed} says that its cluster is down; try again when it is up");
+            (map.primaries, map.nodes)
+        } else {
+            ([(String::new(), seed.clone())].into(), Vec::new())
+        };
+        let mut sources = Vec::new();
+        for (slots, primary) in primaries {
+            let mut connection = primary.connect(PROBE_TIMEOUT).await?;
+            write_position(&primary, &mut connection).await.with_context(|| refused(&primary))?;
+            sources.push(Self { slots, primary: watch::Sender::new(primary) });
+        }
+        Ok((sources, nodes))
+    }
+
+    pub(super) fn primary(&self) -> Endpoint {
+        self.primary.borrow().clone()
+    }
+
+    pub(super) fn fail_over(&self, primary: Endpoint) {
+        self.primary.send_replace(primary);
+    }
+
+    /// Runs `work`, but fails with a transient error at a failover. A frozen primary doesn't close
+    /// its connections.
+    pub(super) async fn until_failover<T>(
+        &self,
+        work: impl Future<Output = anyhow::Result<T>>,
+    ) -> anyhow::Result<T> {
+        let mut primary = self.primary.subscribe();
+        tokio::select! {
+            done = work => done,
+            _ = primary.changed() => bail!(io::Error::other("the cluster has replaced a primary")),
+        }
+    }
+
+    pub(super) async fn connect(&self) -> anyhow::Result<RespClient> {
+        self.primary().connect(SILENCE_MAX).await
+    }
+
+    /// Sends `PSYNC` for the stream from an offset on. Returns the fields of the reply.
+    async fn psync(
+        &self,
+        history: &str,
+        offset: &str,
+    ) -> anyhow::Result<(RespClient, Vec<String>)> {
+        let mut connection = self.connect().await?;
+        // Without a version, Valkey refuses to send hashes with fields that expire.
+        for args in
+            [&["REPLCONF", "capa", "eof", "capa", "psync2"][..], &["REPLCONF", "version", "9.0.0"]]
+        {
+            connection.writer.send(args).await?;
+            connection.reader.reply().await?;
+        }
+        let Reply::Status(reply) = connection.call(&["PSYNC", history, offset]).await? else {
+            bail!(invalid());
+        };
+        Ok((connection, reply.split(' ').map(str::to_owned).collect()))
+    }
+
+    /// Continues the stream. After a failover, `position` gets the new history. Returns `None` if
+    /// the source doesn't have all writes since then.
+    pub(super) async fn resume(
+        &self,
+        position: &mut StreamOffset,
+    ) -> anyhow::Result<Option<RespClient>> {
+        let next = (position.offset + 1).to_string();
+        let (connection, reply) = self.psync(&position.history, &next).await?;
+        if reply[0] != "CONTINUE" {
+            return Ok(None);
+        }
+        if let Some(history) = reply.get(1) {
+            position.history = history.as_str().into();
+        }
+        Ok(Some(connection))
+    }
+
+    /// Takes a snapshot. `progress` gets the number of further bytes.
+    pub(super) async fn snapshot(
+        &self,
+        progress: impl Fn(usize),
+    ) -> anyhow::Result<SourceSnapshot> {
+        let mut file = BufWriter::new(tempfile::tempfile().context("a temporary file")?);
+        let write = |bytes: &[u8]| {
+            progress(bytes.len());
+            file.write_all(bytes).context("a temporary file; TMPDIR says where")
+        };
+        let stream = match self.psync("?", "-1").await {
+            Ok((mut connection, reply)) => {
+                let [_, history, offset] = &reply[..] else { bail!(invalid()) };
+                let position =
+                    StreamOffset { history: history.as_str().into(), offset: offset.parse()? };
+                download(&mut connection.reader, write).await?;
+                Some((connection, position))
+            }
+            Err(error) if is_forbidden(&error) => {
+                tracing::warn!(
+                    "{} refuses PSYNC ({error}); reading its keys with SCAN",
+                    self.primary()
+                );
+                scan(self.connect().await?, write).await?;
+                None
+            }
+            Err(error) => return Err(error),
+        };
+        let mut file = file.into_inner()?;
+        file.rewind()?;
+        Ok(SourceSnapshot { file, stream })
+    }
+}
+
+/// Whether a command is disabled or denied. Hosted services use their own error texts for that.
+fn is_forbidden(error: &anyhow::Error) -> bool {
+    const PHRASES: [&str; 7] = [
+        "noperm",
+        "unknown",
+        "disabled",
+        "not allowed",
+        "supported",
+        "not available",
+        "restricted",
+    ];
+    let reply = error.downcast_ref::<ErrorReply>().map(|it| it.0.to_lowercase());
+    reply.is_some_and(|reply| PHRASES.iter().any(|phrase| reply.contains(phrase)))
+}
+
+/// Reads the file that follows `+FULLRESYNC`. It has a length in front, or a random mark on both
+/// sides. In that case nothing follows it until we acknowledge.
+async fn download(
+    reader: &mut Reader,
+    mut write: impl FnMut(&[u8]) -> anyhow::Result<()>,
+) -> anyhow::Result<()> {
+    let header = reader.line().await?;
+    let (mark, mut left) = match header.strip_prefix(b"$EOF:") {
+        Some(mark) => (mark, usize::MAX),
+        None => (&[][..], str::from_utf8(header.strip_prefix(b"$").ok_or_else(invalid)?)?.parse()?),
+    };
+    let mut unwritten = Vec::new();
+    while left > 0 && (mark.is_empty() || unwritten != mark) {
+        let chunk = reader.input.fill_buf().await?;
+        ensure!(!chunk.is_empty(), closed());
+        let len = chunk.len().min(left);
+        unwritten.extend_from_slice(&chunk[..len]);
+        reader.input.consume(len);
+        left -= len;
+        let certain = unwritten.len().saturating_sub(mark.len());
+        write(unwritten.drain(..certain).as_slice())?;
+    }
+    Ok(())
+}
+
+/// Builds an RDB file with `SCAN` and `DUMP`. A key may be in it twice.
+async fn scan(
+    mut connection: RespClient,
+    mut write: impl FnMut(&[u8]) -> anyhow::Result<()>,
+) -> anyhow::Result<()> {
+    // Without the stream, nothing shows how far a replica lags.
+    let is_replica = SourceInfo::read(&mut connection).await?.is_replica();
+    ensure!(!is_replica, "it is a replica that refuses PSYNC; give the URL of its primary");
+    let mut encoded = Vec::new();
+    let mut writer = FileWriter::new(&mut encoded);
+    match connection.call(&["FUNCTION", "DUMP"]).await {
+        Ok(payload) => {
+            for code in rdb::restore_libraries(&string(payload)?)? {
+                writer.write(&RdbRecord::Library(code), &mut encoded);
+            }
+        }
+        Err(error) if is_transient(&error) => return Err(error),
+        Err(error) => tracing::warn!("no functions are copied: {error}"),
+    }
+    let listed = connection.info("keyspace").await?;
+    let listed = listed.iter().filter_map(|(name, _)| name.strip_prefix("db"));
+    // A proxy may list no database.
+    for number in listed.chain(["0"]).collect::<BTreeSet<_>>() {
+        let database = names::database(number.as_bytes()).ok();
+        let database = database.with_context(|| format!("database {number} is not supported"))?;
+        if database > 0 {
+            connection.call(&["SELECT", number]).await?;
+        }
+        let mut cursor = Some(Bytes::from("0"));
+        while let Some(next) = cursor {
+            let page = connection.call(&[b"SCAN", &*next, b"COUNT", SCAN_COUNT.as_bytes()]).await?;
+            let [next, keys] = array(page)?.try_into().map_err(|_| invalid())?;
+            for record in dump(&mut connection, database, strings(keys)?).await? {
+                writer.write(&record, &mut encoded);
+            }
+            write(&std::mem::take(&mut encoded))?;
+            cursor = Some(string(next)?).filter(|next| next != "0");
+        }
+    }
+    writer.finish(&mut encoded);
+    write(&encoded)
+}
+
+/// Reads those of some keys that still exist.
+async fn dump(
+    connection: &mut RespClient,
+    database: u8,
+    keys: Vec<Bytes>,
+) -> anyhow::Result<Vec<RdbRecord>> {
+    // Before version 7, Redis has only relative times.
+    let is_absolute = connection.call(&["PEXPIRETIME", ""]).await.is_ok();
+    let mut commands = Vec::new();
+    let expiry = if is_absolute { "PEXPIRETIME" } else { "PTTL" };
+    for key in &keys {
+        encode(&[b"DUMP", &**key], &mut commands);
+        encode(&[expiry.as_bytes(), key], &mut commands);
+    }
+    let mut replies = connection.pipeline(&commands, 2 * keys.len()).await?.into_iter();
+    let now = if is_absolute { 0 } else { SystemClock.now_ms() };
+    let mut records = Vec::new();
+    for name in keys {
+        let mut next = || succeeded(replies.next().unwrap_or(Reply::Nil));
+        let named = || format!("key {}", show_key(database, &name));
+        if let (Reply::Bulk(payload), Reply::Integer(ttl @ -1..)) =
+            (next().with_context(named)?, next()?)
+        {
+            let value = rdb::restore(&payload, None).with_context(named)?;
+            let expires = u64::try_from(ttl).ok().map(|ttl| now.saturating_add(ttl));
+            records.push(RdbRecord::Key { database, name, value, expires });
+        }
+    }
+    Ok(records)
+}

@@ -1,0 +1,199 @@
+//! Opens a connection for calls when it is needed, and again after it was lost.
+//!
+//! The first call opens the connection, and further calls wait for the same attempt. After a failed
+//! attempt, or a connection that broke at once, there is an exponential backoff. Calls during the
+//! backoff fail immediately with the last error, because their sender can try another member.
+//! Without calls, no connection is attempted. Dropping the last clone closes the connection and
+//! ends its tasks.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::future::{BoxFuture, FutureExt, Shared};
+use parking_lot::Mutex;
+use sagedb_common::limits::CONNECT_TIMEOUT;
+use sagedb_common::protocol::peer::{Lane, Request, Response};
+use sagedb_common::protocol::versions;
+use sagedb_types::deadline::Deadline;
+use sagedb_types::{codec, host};
+use tokio::time::{Instant, timeout_at};
+use tokio_util::task::AbortOnDropHandle;
+
+use crate::calls::CallConnection;
+use crate::dial::Dialer;
+use crate::frame::PAYLOAD_BYTES_MAX;
+use crate::pending::Closed;
+use crate::{CallError, RpcTarget};
+
+/// The first backoff before a connection is opened again. It doubles.
+const RECONNECT_BACKOFF_MIN: Duration = Duration::from_millis(20);
+/// The longest backoff before a connection is opened again.
+const RECONNECT_BACKOFF_MAX: Duration = Duration::from_secs(1);
+
+/// A connection for calls to one target. It opens with the first call, and again, with backoff,
+/// after it was lost.
+#[derive(Clone, Debug)]
+pub struct Caller {
+    inner: Arc<Inner>,
+}
+
+#[derive(Debug)]
+struct Inner {
+    dialer: Dialer,
+    target: RpcTarget,
+    /// `None` before the first call.
+    link: Mutex<Option<Link>>,
+}
+
+impl Caller {
+    /// A connection that opens with the first call.
+    pub fn new(dialer: Dialer, target: RpcTarget) -> Self {
+        Self { inner: Arc::new(Inner { dialer, target, link: Mutex::default() }) }
+    }
+
+    /// Sends `request` and waits for its reply until `deadline`. If the future is dropped after the
+    /// request was sent, the request may still be executed.
+    ///
+    /// # Errors
+    /// See [`CallError`]. During the backoff this is [`CallError::NotSent`], immediately.
+    pub async fn call(&self, request: &Request, deadline: Deadline) -> Result<Response, CallError> {
+        let url = &self.inner.target.url;
+        let calls = self.inner.connected(deadline).await?;
+        #[cfg(feature = "planted-bugs")]
+        let request = &planted_next(request, calls.version);
+        if let Err(variant) = versions::check_variants(calls.version, request) {
+            return Err(CallError::NotSent(format!(
+                "{url} runs an older version of sage, which does not know {variant}; upgrade it"
+            )));
+        }
+        let request = Bytes::from(codec::encode(request));
+        if request.len() > PAYLOAD_BYTES_MAX {
+            let len = request.len();
+            let text =
+                format!("a call of {len} bytes to {url}, at most {PAYLOAD_BYTES_MAX} are possible");
+            return Err(CallError::NotSent(text));
+        }
+        calls.call(request, deadline).await
+    }
+}
+
+/// For [`Bug::NextVersion`](sagedb_common::planted::Bug::NextVersion): the request in the new encoding.
+#[cfg(feature = "planted-bugs")]
+fn planted_next(request: &Request, version: u8) -> Request {
+    let next = Request::Next(Box::new(request.clone()));
+    if versions::check_variants(version, &next).is_ok() { next } else { request.clone() }
+}
+
+impl Inner {
+    /// The open connection. Opens it if necessary.
+    async fn connected(&self, deadline: Deadline) -> Result<Arc<CallConnection>, CallError> {
+        let url = &self.target.url;
+        if deadline.has_passed() {
+            return Err(CallError::NotSent(format!("no time was left for a call to {url}")));
+        }
+        match timeout_at(deadline.instant().into(), self.attempt()?).await {
+            Ok(ended) => ended.result,
+            Err(_late) => Err(CallError::NotSent(format!("{url} did not respond in time"))),
+        }
+    }
+
+    /// The last attempt, while it lasts or its connection is open. Otherwise a new one.
+    fn attempt(&self) -> Result<ConnectAttempt, CallError> {
+        let mut link = self.link.lock();
+        let mut number = 1;
+        if let Some(last) = &*link {
+            let ended = last.attempt.clone().now_or_never();
+            let Some((since, closed)) = ended.and_then(|ended| Some((ended.at, ended.closed()?)))
+            else {
+                return Ok(last.attempt.clone());
+            };
+            if closed.at.duration_since(since) < RECONNECT_BACKOFF_MAX {
+                if Instant::now() < closed.at + last.pause {
+                    return Err(CallError::NotSent(closed.reason));
+                }
+                number = last.number.saturating_add(1);
+            }
+        }
+        let attempt = dial(self.dialer.clone(), self.target.clone());
+        let pause = backoff(number, host::jitter());
+        *link = Some(Link { attempt: attempt.clone(), number, pause });
+        Ok(attempt)
+    }
+}
+
+/// The last attempt to connect.
+#[derive(Debug)]
+struct Link {
+    attempt: ConnectAttempt,
+    /// Counts consecutive failed attempts and connections that break at once.
+    number: u32,
+    /// The backoff if this one fails, too.
+    pause: Duration,
+}
+
+/// An attempt to connect, which several calls can wait for.
+type ConnectAttempt = Shared<BoxFuture<'static, ConnectOutcome>>;
+
+/// The result of an attempt, and when it ended.
+#[derive(Clone, Debug)]
+struct ConnectOutcome {
+    result: Result<Arc<CallConnection>, CallError>,
+    at: Instant,
+}
+
+impl ConnectOutcome {
+    /// Why and since when there is no connection, if there is none.
+    fn closed(&self) -> Option<Closed> {
+        match &self.result {
+            Ok(calls) => calls.closed(),
+            Err(error) => Some(Closed { reason: error.to_string(), at: self.at }),
+        }
+    }
+}
+
+/// Connects in a task of its own, so that no call's deadline ends the attempt.
+fn dial(dialer: Dialer, target: RpcTarget) -> ConnectAttempt {
+    let dialing = tokio::spawn(async move {
+        let deadline = Deadline::after(CONNECT_TIMEOUT);
+        let connected = dialer.connect(&target, Lane::Calls, deadline).await;
+        if let Err(error) = &connected {
+            tracing::debug!(url = target.url, %error, "connecting failed");
+        }
+        let result =
+            connected.map(|connection| Arc::new(CallConnection::start(connection, target.url)));
+        ConnectOutcome { result, at: Instant::now() }
+    });
+    let cancelled = |_| {
+        let text = "the attempt to connect was cancelled".into();
+        ConnectOutcome { result: Err(CallError::NotSent(text)), at: Instant::now() }
+    };
+    AbortOnDropHandle::new(dialing)
+        .map(move |ended| ended.unwrap_or_else(cancelled))
+        .boxed()
+        .shared()
+}
+
+/// The backoff after this many failures. It doubles from [`RECONNECT_BACKOFF_MIN`] to
+/// [`RECONNECT_BACKOFF_MAX`]. `jitter`, from 0 to 1, shortens it by up to a half, so that clients
+/// don't reconnect at the same time.
+fn backoff(failures: u32, jitter: f64) -> Duration {
+    let doublings = failures.saturating_sub(1).min(16);
+    let full = RECONNECT_BACKOFF_MIN.saturating_mul(1 << doublings).min(RECONNECT_BACKOFF_MAX);
+    full.mul_f64(1.0 - jitter.clamp(0.0, 1.0) / 2.0)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_backoff_doubles_up_to_its_limit_and_is_at_most_halved() {
+        assert_eq!(backoff(1, 0.0), RECONNECT_BACKOFF_MIN);
+        assert_eq!(backoff(2, 0.0), RECONNECT_BACKOFF_MIN * 2);
+        assert_eq!(backoff(3, 1.0), RECONNECT_BACKOFF_MIN * 2);
+        assert_eq!(backoff(7, 0.0), RECONNECT_BACKOFF_MAX);
+        assert_eq!(backoff(u32::MAX, 0.0), RECONNECT_BACKOFF_MAX);
+        assert_eq!(backoff(u32::MAX, 1.0), RECONNECT_BACKOFF_MAX / 2);
+    }
+}

@@ -1,0 +1,205 @@
+//! The client's side of a connection for calls.
+//!
+//! One task drives the connection. It writes all queued calls together, and passes each reply to
+//! its caller. It ends with the connection, when the server is silent, or when [`CallConnection`]
+//! is dropped. Then every in-flight call gets an error, which [`pending`](super::pending) chooses.
+
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+
+use bytes::Bytes;
+use sagedb_common::limits::{KEEP_ALIVE_INTERVAL, SILENCE_MAX};
+use sagedb_common::protocol::peer::Response;
+use sagedb_types::codec;
+use sagedb_types::deadline::Deadline;
+use tokio::sync::Notify;
+use tokio::time::timeout_at;
+use tokio_util::task::AbortOnDropHandle;
+
+use crate::CallError;
+use crate::connection::{FrameReader, FrameWriter, Gatherer, ticks};
+use crate::frame::{FrameKind, PAYLOAD_BYTES_MAX};
+use crate::pending::{Closed, InFlightCalls};
+
+/// An open connection for calls. Dropping it closes the connection.
+#[derive(Debug)]
+pub(super) struct CallConnection {
+    /// The version of the protocol that both sides use.
+    pub(super) version: u8,
+    pending: Arc<InFlightCalls>,
+    signals: Arc<Signals>,
+    _driver: AbortOnDropHandle<()>,
+}
+
+/// Wakes the task of a connection when there is a new call.
+#[derive(Debug, Default)]
+struct Signals {
+    /// For the writer.
+    queued: Notify,
+    /// For [`silence`].
+    opened: Notify,
+}
+
+impl CallConnection {
+    /// Starts the task for a connection to `url`, after the handshake.
+    pub(super) fn start(
+        (reader, writer, version): (FrameReader, FrameWriter, u8),
+        url: String,
+    ) -> Self {
+        let pending = Arc::new(InFlightCalls::new(url));
+        let signals = Arc::new(Signals::default());
+        let driver = drive(reader, writer, CloseOnDrop(Arc::clone(&pending)), Arc::clone(&signals));
+        Self { version, pending, signals, _driver: AbortOnDropHandle::new(tokio::spawn(driver)) }
+    }
+
+    /// Sends an encoded request and waits for its reply until `deadline`.
+    pub(super) async fn call(
+        &self,
+        request: Bytes,
+        deadline: Deadline,
+    ) -> Result<Response, CallError> {
+        let (id, mut result) = self.pending.queue(request)?;
+        let mut call = OpenCall { pending: &self.pending, id, ended: false };
+        self.signals.queued.notify_one();
+        self.signals.opened.notify_one();
+        let reply = match timeout_at(deadline.instant().into(), &mut result).await {
+            Ok(reply) => {
+                call.ended = true;
+                reply
+            }
+            Err(_late) => match call.pending.withdraw(id) {
+                Some(error) => return Err(error),
+                None => result.await,
+            },
+        };
+        let reply = reply.expect("a call in the table gets a result or is withdrawn")?;
+        codec::decode(&reply, PAYLOAD_BYTES_MAX)
+            .map_err(|error| CallError::Lost(format!("the reply is {error}")))
+    }
+
+    /// Why the connection accepts no more calls, once it does not.
+    pub(super) fn closed(&self) -> Option<Closed> {
+        self.pending.closed()
+    }
+}
+
+/// Cancels a call when its future is dropped.
+struct OpenCall<'a> {
+    pending: &'a InFlightCalls,
+    id: u64,
+    ended: bool,
+}
+
+impl Drop for OpenCall<'_> {
+    fn drop(&mut self) {
+        if !self.ended {
+            self.pending.withdraw(self.id);
+        }
+    }
+}
+
+/// Fails all in-flight calls when the task ends for any reason.
+struct CloseOnDrop(Arc<InFlightCalls>);
+
+impl Drop for CloseOnDrop {
+    fn drop(&mut self) {
+        self.0.close("closed by this process");
+    }
+}
+
+async fn drive(
+    mut reader: FrameReader,
+    mut writer: FrameWriter,
+    pending: CloseOnDrop,
+    signals: Arc<Signals>,
+) {
+    let CloseOnDrop(pending) = &pending;
+    let received = AtomicBool::new(false);
+    let ended = tokio::select! {
+        biased;
+        ended = read(&mut reader, pending, &received) => ended,
+        ended = write(&mut writer, pending, &signals.queued) => ended,
+        () = silence(pending, &signals.opened, &received) => Err(io::Error::other(format!("silent for {SILENCE_MAX:?}"))),
+    };
+    match ended {
+        Ok(()) => pending.close("closed by the peer"),
+        Err(error) => pending.close(&error.to_string()),
+    }
+}
+
+/// Returns when calls have waited for [`SILENCE_MAX`] without any bytes from the server: its
+/// process is paused, its machine has failed, or the network drops all packets. A server that works
+/// on a call sends a keep-alive frame every [`KEEP_ALIVE_INTERVAL`].
+async fn silence(pending: &InFlightCalls, opened: &Notify, received: &AtomicBool) {
+    let intervals = SILENCE_MAX.as_millis().div_ceil(KEEP_ALIVE_INTERVAL.as_millis());
+    loop {
+        opened.notified().await;
+        received.store(false, Relaxed);
+        let mut ticks = ticks();
+        let mut silent = 0;
+        while pending.open() > 0 {
+            ticks.tick().await;
+            silent = if received.swap(false, Relaxed) { 0 } else { silent + 1 };
+            if silent == intervals {
+                return;
+            }
+        }
+    }
+}
+
+/// Reads replies until the peer closes the connection, or has announced its end and sent all
+/// replies.
+async fn read(
+    reader: &mut FrameReader,
+    pending: &InFlightCalls,
+    received: &AtomicBool,
+) -> io::Result<()> {
+    loop {
+        while let Some(frame) = reader.buffered()? {
+            match frame.kind {
+                FrameKind::Answer => pending.reply(frame.id, frame.payload),
+                FrameKind::KeepAlive => {}
+                FrameKind::GoAway => pending.go_away(frame.id, "the process is stopping"),
+                FrameKind::Hello
+                | FrameKind::Welcome
+                | FrameKind::Call
+                | FrameKind::Data
+                | FrameKind::End => {
+                    let text = format!("unexpected {:?} frame", frame.kind);
+                    return Err(io::Error::new(io::ErrorKind::InvalidData, text));
+                }
+            }
+        }
+        if pending.has_ended() || reader.fill().await? == 0 {
+            return Ok(());
+        }
+        received.store(true, Relaxed);
+    }
+}
+
+async fn write(
+    writer: &mut FrameWriter,
+    pending: &InFlightCalls,
+    queued: &Notify,
+) -> io::Result<()> {
+    let mut batch = Vec::new();
+    let mut gatherer = Gatherer::default();
+    loop {
+        queued.notified().await;
+        // A single caller waits for its reply, so no further call will follow soon.
+        if pending.open() > 1 {
+            gatherer.gather(|| pending.queued().saturating_sub(1)).await;
+        }
+        loop {
+            pending.take(&mut batch);
+            for (id, request) in batch.drain(..) {
+                writer.push(FrameKind::Call, id, request);
+            }
+            if writer.pushed_bytes() == 0 {
+                break;
+            }
+            writer.flush().await?;
+        }
+    }
+}

@@ -1,0 +1,227 @@
+//! Reads and writes the frames of a connection.
+//!
+//! Reading is cancel-safe. The read buffer grows with the bytes that arrive, never because of an
+//! announced length. Frames are written in batches. A write without progress for [`STALL_TIMEOUT`]
+//! fails.
+
+use std::fmt;
+use std::io;
+use std::time::Duration;
+
+use bytes::{Buf, Bytes, BytesMut};
+use sagedb_common::limits::{KEEP_ALIVE_INTERVAL, STALL_TIMEOUT};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::time::{Instant, MissedTickBehavior};
+
+use crate::frame::{self, Frame, FrameKind};
+
+/// A connection of any kind.
+pub trait Transport: AsyncRead + AsyncWrite + Send + Unpin + 'static {}
+
+impl<T: AsyncRead + AsyncWrite + Send + Unpin + 'static> Transport for T {}
+
+/// The least free space in the buffer for each read, in bytes.
+const READ_BYTES: usize = 64 * 1024;
+/// Shorter payloads are copied into one buffer with other frames. Longer ones are written directly.
+/// In bytes.
+const COPY_BYTES_MAX: usize = 16 * 1024;
+/// The most times that [`gather`] lets other tasks run.
+const GATHER_MAX: usize = 4;
+/// [`gather`] stops at this queue length. Larger batches don't fit into the CPU's caches.
+const GATHERED_ENOUGH: usize = 96;
+/// After this many lone items in a row, a [`Gatherer`] yields only for one item in
+/// [`PROBE_INTERVAL`].
+const LONE_ITEMS_MAX: u64 = 64;
+const PROBE_INTERVAL: u64 = 16;
+
+/// Splits a connection into its two directions.
+pub(super) fn split(io: impl Transport) -> (FrameReader, FrameWriter) {
+    let (read, write) = tokio::io::split(io);
+    let reader = FrameReader { io: Box::new(read), buffer: BytesMut::new() };
+    let writer = FrameWriter {
+        io: Box::new(write),
+        buffer: BytesMut::new(),
+        full: Vec::new(),
+        bytes: 0,
+        timeout: STALL_TIMEOUT,
+    };
+    (reader, writer)
+}
+
+/// The reading side of a connection.
+pub(super) struct FrameReader {
+    io: Box<dyn AsyncRead + Send + Unpin>,
+    buffer: BytesMut,
+}
+
+impl FrameReader {
+    /// The next frame; `None` if the peer closed the connection after a whole frame. Cancel-safe.
+    pub(super) async fn next(&mut self) -> io::Result<Option<Frame>> {
+        loop {
+            if let Some(frame) = self.buffered()? {
+                return Ok(Some(frame));
+            }
+            if self.fill().await? == 0 {
+                return if self.buffer.is_empty() {
+                    Ok(None)
+                } else {
+                    let text = "the connection ended in the middle of a frame";
+                    Err(io::Error::new(io::ErrorKind::UnexpectedEof, text))
+                };
+            }
+        }
+    }
+
+    /// The next frame, if all of it has arrived.
+    pub(super) fn buffered(&mut self) -> io::Result<Option<Frame>> {
+        frame::decode(&mut self.buffer)
+            .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
+    }
+
+    /// Waits for more bytes; 0 at the end of the connection. Cancel-safe.
+    pub(super) async fn fill(&mut self) -> io::Result<usize> {
+        self.buffer.reserve(READ_BYTES);
+        self.io.read_buf(&mut self.buffer).await
+    }
+
+    /// The capacity of the buffer, in bytes.
+    #[cfg(test)]
+    pub(super) fn capacity(&self) -> usize {
+        self.buffer.capacity()
+    }
+
+    /// Reads and discards input until the peer closes the connection. If a socket were closed with
+    /// unread input, the kernel would reset the connection, and replies could be lost.
+    pub(super) async fn discard(&mut self) {
+        loop {
+            self.buffer.clear();
+            if !matches!(self.fill().await, Ok(1..)) {
+                return;
+            }
+        }
+    }
+}
+
+impl fmt::Debug for FrameReader {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("FrameReader").field("buffered", &self.buffer.len()).finish_non_exhaustive()
+    }
+}
+
+/// The writing side of a connection.
+pub(super) struct FrameWriter {
+    io: Box<dyn AsyncWrite + Send + Unpin>,
+    /// Frames for the next write.
+    buffer: BytesMut,
+    /// Pieces to write before `buffer`.
+    full: Vec<Bytes>,
+    /// The length of all of them.
+    bytes: usize,
+    /// A write fails after this long without progress.
+    pub(super) timeout: Duration,
+}
+
+impl FrameWriter {
+    /// Adds a frame to the next write.
+    pub(super) fn push(&mut self, kind: FrameKind, id: u64, payload: Bytes) {
+        let header = frame::header(kind, id, &payload);
+        self.bytes += header.len() + payload.len();
+        self.buffer.extend_from_slice(&header);
+        if payload.len() < COPY_BYTES_MAX {
+            self.buffer.extend_from_slice(&payload);
+        } else {
+            self.full.extend([self.buffer.split().freeze(), payload]);
+        }
+    }
+
+    /// The length of the next write, in bytes.
+    pub(super) fn pushed_bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// Writes all added frames. After a cancelled write the connection can't be used any more.
+    pub(super) async fn flush(&mut self) -> io::Result<()> {
+        self.full.push(self.buffer.split().freeze());
+        for mut piece in self.full.drain(..) {
+            while piece.has_remaining() {
+                if progress(self.timeout, self.io.write_buf(&mut piece)).await? == 0 {
+                    return Err(io::ErrorKind::WriteZero.into());
+                }
+            }
+        }
+        self.bytes = 0;
+        progress(self.timeout, self.io.flush()).await
+    }
+
+    /// Closes the writing side of the connection.
+    pub(super) async fn close(&mut self) -> io::Result<()> {
+        progress(self.timeout, self.io.shutdown()).await
+    }
+}
+
+impl fmt::Debug for FrameWriter {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("FrameWriter").field("pushed", &self.bytes).finish_non_exhaustive()
+    }
+}
+
+/// Yields to other tasks until they stop adding to a queue, whose length is `queued`. This
+/// coalesces writes.
+///
+/// The first item in a queue wakes the task that writes it. That task would run before the tasks
+/// that are about to add more items, and each item would get a write of its own. Writes to sockets
+/// are most of the cost of a small request, so the writing task first yields. It uses no timer: if
+/// no other task can run, it continues at once.
+///
+/// Any other event that wakes the writing task ends its yield early, so it should wait for little
+/// else.
+pub async fn gather(queued: impl Fn() -> usize) {
+    let mut before = queued();
+    for _ in 0..GATHER_MAX {
+        if before >= GATHERED_ENOUGH {
+            break;
+        }
+        tokio::task::yield_now().await;
+        let now = queued();
+        if now == before {
+            break;
+        }
+        before = now;
+    }
+}
+
+/// Calls [`gather`], unless the queue seems to have a single client. For that client, each yield
+/// would only add a system call to its latency.
+#[derive(Debug, Default)]
+pub struct Gatherer {
+    lone_items: u64,
+}
+
+impl Gatherer {
+    /// `others` is the number of queued items besides the first.
+    pub async fn gather(&mut self, others: impl Fn() -> usize) {
+        if self.lone_items < LONE_ITEMS_MAX || self.lone_items.is_multiple_of(PROBE_INTERVAL) {
+            gather(&others).await;
+        }
+        self.lone_items = if others() == 0 { self.lone_items + 1 } else { 0 };
+    }
+}
+
+async fn progress<T>(
+    timeout: Duration,
+    step: impl Future<Output = io::Result<T>>,
+) -> io::Result<T> {
+    tokio::time::timeout(timeout, step).await.unwrap_or_else(|_| {
+        let text = format!("the peer read nothing for {timeout:?}");
+        Err(io::Error::new(io::ErrorKind::TimedOut, text))
+    })
+}
+
+/// Ticks every [`KEEP_ALIVE_INTERVAL`]. A process that was paused gets only one tick for the whole
+/// pause, so that it does not mistake its own pause for the silence of its peers.
+pub(super) fn ticks() -> tokio::time::Interval {
+    let mut ticks =
+        tokio::time::interval_at(Instant::now() + KEEP_ALIVE_INTERVAL, KEEP_ALIVE_INTERVAL);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    ticks
+}

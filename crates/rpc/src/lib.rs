@@ -1,0 +1,97 @@
+//! Connections between the processes of a cluster. Replicas exchange Raft messages over them, and
+//! coordinators and followers forward requests to leaders.
+//!
+//! A connection begins as HTTP on the replica's port and is upgraded ([`dial`]). Both sides then
+//! exchange a hello and a welcome ([`handshake`]), and after that frames ([`frame`],
+//! [`connection`]). Each connection has one purpose, its *lane*, so that a snapshot never delays a
+//! heartbeat:
+//!
+//! - **Calls.** [`Caller::call`] queues a request under an id ([`pending`]). Calls are multiplexed:
+//!   one task writes all queued requests together and returns the replies, which arrive in any
+//!   order ([`calls`]). The connection opens with the first call, and again after it was lost
+//!   ([`caller`]).
+//! - **Append** and **Snapshot.** [`Dialer::open`] opens a stream of messages in both directions
+//!   ([`stream`]).
+//!
+//! [`serve()`] is the server's side of all lanes, in front of a [`Service`].
+//!
+//! Errors state reliably whether a call was sent. After [`CallError::NotSent`] and
+//! [`CallError::Overloaded`] it was not. After [`CallError::Lost`] and [`CallError::Late`] it may
+//! have been. This module never sends a call twice; retries are decided in `retry`. Every queue
+//! and every wait has a limit, and a peer that falls silent is detected. No input makes it panic.
+
+mod caller;
+mod calls;
+mod connection;
+mod dial;
+mod frame;
+#[cfg(any(test, feature = "fuzzing"))]
+pub mod fuzz;
+mod handshake;
+mod pending;
+mod serve;
+mod stream;
+
+#[cfg(test)]
+mod tests;
+
+use std::future::Future;
+
+pub use self::caller::Caller;
+pub use self::connection::Transport;
+pub use self::connection::{Gatherer, gather};
+pub use self::dial::{Connecting, Connector, Dialer, is_upgrade};
+pub use self::serve::serve;
+pub use self::stream::{FrameReceiver, FrameSender, exchange, from_frame, to_frame};
+
+use sagedb_common::protocol::peer::{Hello, Request, Response};
+use sagedb_types::ids::{GroupId, NodeId};
+
+/// The replica that a connection is for.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub struct RpcTarget {
+    /// Its URL: `http://host:port`, with a path if it belongs to a node.
+    pub url: String,
+    /// The node that must be there; `None` for any.
+    pub node: Option<NodeId>,
+    /// The group that the node must belong to; `None` for any.
+    pub group: Option<GroupId>,
+}
+
+/// Why a call has no reply, and whether it may have been executed.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+pub enum CallError {
+    /// The call was not sent, or the server did not accept it. It will never be executed.
+    #[error("{0}")]
+    NotSent(String),
+    /// Too many calls are in flight or too many bytes are queued. The call was not sent.
+    #[error("too many calls in flight to {0}")]
+    Overloaded(String),
+    /// The connection broke before the reply arrived. The call may have been executed.
+    #[error("{0}")]
+    Lost(String),
+    /// The reply did not arrive in time, although the connection works. The call may have been
+    /// executed.
+    #[error("{0}")]
+    Late(String),
+}
+
+/// A server behind connections.
+pub trait Service: Send + Sync + 'static {
+    /// Accepts or refuses a connection. The client logs the reason of a refusal.
+    fn welcome(&self, hello: &Hello) -> Result<(), String>;
+
+    /// Serves one call. The calls of one connection run concurrently. When the connection ends, the
+    /// future is dropped. A panic ends the connection.
+    fn call(&self, from: Option<NodeId>, request: Request)
+    -> impl Future<Output = Response> + Send;
+
+    /// Serves one stream. When the process stops, the receiver returns an error. If the future has
+    /// not ended [`DRAIN_TIMEOUT`](sagedb_common::limits::DRAIN_TIMEOUT) later, it is dropped.
+    fn stream(
+        &self,
+        hello: Hello,
+        sender: FrameSender,
+        receiver: FrameReceiver,
+    ) -> impl Future<Output = ()> + Send;
+}

@@ -1,0 +1,290 @@
+//! The server's side of a connection.
+//!
+//! Calls run concurrently, and each reply is sent when its call ends. Above [`CALLS_IN_FLIGHT_MAX`]
+//! calls, or [`CALL_BYTES_IN_FLIGHT_MAX`], the server stops reading (backpressure). Invalid input,
+//! a call that panics, and a client disconnect all end the connection with its calls, but no other
+//! connection. The kernel notices clients that are gone without closing it. When the process stops,
+//! the server announces the first call that it will not serve, finishes the others within
+//! [`DRAIN_TIMEOUT`], and closes the connection.
+
+use std::io;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use sagedb_common::limits::{
+    BACKUP_TIMEOUT, CALL_BYTES_IN_FLIGHT_MAX, CALLS_IN_FLIGHT_MAX, CONNECT_TIMEOUT, DRAIN_TIMEOUT,
+    LINGER_MAX, WRITE_BATCH_BYTES,
+};
+use sagedb_common::panics::contained;
+use sagedb_common::protocol::peer::{Hello, Lane, Response};
+use sagedb_common::runtime::on_raft_threads;
+use sagedb_types::codec;
+use sagedb_types::ids::NodeId;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::sync::mpsc;
+use tokio::task::{JoinError, JoinSet};
+use tokio::time::{sleep, timeout};
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::AbortOnDropHandle;
+use tracing::{debug, error};
+
+use crate::connection::{self, FrameReader, FrameWriter, Gatherer, ticks};
+use crate::frame::{Frame, FrameKind, PAYLOAD_BYTES_MAX};
+use crate::{Service, handshake, stream};
+
+/// Serves one accepted connection until it ends, violates the protocol, or `shutdown` is cancelled.
+pub async fn serve<S: Service>(
+    io: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
+    service: Arc<S>,
+    shutdown: CancellationToken,
+) {
+    let (mut reader, mut writer) = connection::split(io);
+    let shaking = handshake::receive(&mut reader, &mut writer, |hello| service.welcome(hello));
+    let shaken = tokio::select! {
+        biased;
+        shaken = timeout(CONNECT_TIMEOUT, shaking) => shaken,
+        () = shutdown.cancelled() => return,
+    };
+    let hello = match shaken {
+        Ok(Ok(Ok(hello))) => hello,
+        Ok(Ok(Err(refusal))) => return debug!(refusal, "connection refused"),
+        Ok(Err(error)) => return debug!(%error, "connection failed during the handshake"),
+        Err(_late) => return debug!("no handshake in time"),
+    };
+    let from = hello.from;
+    let lane = hello.lane;
+    let serving = async move {
+        match lane {
+            Lane::Calls => serve_calls(from, reader, writer, service, &shutdown).await,
+            Lane::Append | Lane::Snapshot | Lane::Backup | Lane::Copy => {
+                serve_stream(hello, reader, writer, service, &shutdown).await;
+                Ok(())
+            }
+        }
+    };
+    // Only Raft peers name themselves.
+    let ended =
+        if from.is_some() { on_raft_threads(contained(serving)).await } else { serving.await };
+    match ended {
+        Ok(()) => debug!(?from, ?lane, "connection ended"),
+        Err(reason) => debug!(?from, ?lane, %reason, "connection ended"),
+    }
+}
+
+async fn serve_stream<S: Service>(
+    hello: Hello,
+    reader: FrameReader,
+    mut writer: FrameWriter,
+    service: Arc<S>,
+    shutdown: &CancellationToken,
+) {
+    if hello.lane == Lane::Backup {
+        // A backup reads its groups one at a time, at the pace of its client.
+        writer.timeout = BACKUP_TIMEOUT;
+    }
+    let (sender, receiver, writing) = stream::start(reader, writer, Some(shutdown.clone()));
+    let overdue = async {
+        shutdown.cancelled().await;
+        sleep(DRAIN_TIMEOUT).await;
+    };
+    let serving = async {
+        tokio::select! {
+            biased;
+            () = service.stream(hello, sender, receiver) => {}
+            () = overdue => debug!("stream cancelled: it did not end in time while the process stops"),
+        }
+    };
+    tokio::join!(serving, writing);
+}
+
+/// The frames that a connection for calls sends.
+enum ServerFrame {
+    Answer(u64, Response),
+    GoAway(u64),
+}
+
+async fn serve_calls<S: Service>(
+    from: Option<NodeId>,
+    mut reader: FrameReader,
+    writer: FrameWriter,
+    service: Arc<S>,
+    shutdown: &CancellationToken,
+) -> io::Result<()> {
+    let (answers, outgoing) = mpsc::channel(CALLS_IN_FLIGHT_MAX);
+    let calls =
+        RunningCalls { from, service, answers, running: JoinSet::new(), bytes: 0, next_id: 0 };
+    // Writing has its own task, because every call that ends wakes this one: see
+    // `connection::gather`.
+    let writing = AbortOnDropHandle::new(tokio::spawn(contained(write(writer, outgoing))));
+    let written = async { writing.await.map_err(io::Error::other)? };
+    tokio::try_join!(take(&mut reader, calls, shutdown), written)?;
+    // Both the peer's end and the timeout end the connection.
+    timeout(LINGER_MAX, reader.discard()).await.ok();
+    Ok(())
+}
+
+/// Reads calls and runs them. Returns `Ok` only when the process stops.
+async fn take<S: Service>(
+    reader: &mut FrameReader,
+    mut calls: RunningCalls<S>,
+    shutdown: &CancellationToken,
+) -> io::Result<()> {
+    let stopping = shutdown.cancelled();
+    tokio::pin!(stopping);
+    loop {
+        while calls.has_capacity()
+            && let Some(frame) = reader.buffered()?
+        {
+            calls.take(frame)?;
+        }
+        let has_capacity = calls.has_capacity();
+        tokio::select! {
+            biased;
+            () = &mut stopping => break,
+            Some(ended) = calls.running.join_next() => {
+                calls.ended(ended)?;
+                while let Some(ended) = calls.running.try_join_next() {
+                    calls.ended(ended)?;
+                }
+            }
+            read = reader.fill(), if has_capacity => if read? == 0 {
+                return Err(io::Error::other("closed by the peer"));
+            },
+        }
+    }
+    let text = "the calls in flight did not end in time";
+    timeout(DRAIN_TIMEOUT, calls.drain()).await.unwrap_or_else(|_| Err(io::Error::other(text)))
+}
+
+/// Writes all available replies together, until no more can follow.
+async fn write(
+    mut writer: FrameWriter,
+    mut outgoing: mpsc::Receiver<ServerFrame>,
+) -> io::Result<()> {
+    let mut ticks = ticks();
+    let mut gatherer = Gatherer::default();
+    loop {
+        tokio::select! {
+            biased;
+            // An idle server needs no keep-alive: no call is waiting.
+            _ = ticks.tick() => {
+                if outgoing.sender_strong_count() == 1 {
+                    continue;
+                }
+                writer.push(FrameKind::KeepAlive, 0, Bytes::new());
+            }
+            next = outgoing.recv() => match next {
+                Some(next) => push(&mut writer, next)?,
+                None => return writer.close().await,
+            },
+        }
+        // Each running call has a sender, and the reader of calls has one. Without running calls,
+        // no further reply will follow soon.
+        if outgoing.sender_strong_count() > 1 {
+            gatherer.gather(|| outgoing.len()).await;
+        }
+        while writer.pushed_bytes() < WRITE_BATCH_BYTES
+            && let Ok(next) = outgoing.try_recv()
+        {
+            push(&mut writer, next)?;
+        }
+        writer.flush().await?;
+    }
+}
+
+fn push(writer: &mut FrameWriter, outgoing: ServerFrame) -> io::Result<()> {
+    match outgoing {
+        ServerFrame::Answer(id, reply) => {
+            let reply = Bytes::from(codec::encode(&reply));
+            if reply.len() > PAYLOAD_BYTES_MAX {
+                let len = reply.len();
+                error!(len, max = PAYLOAD_BYTES_MAX, "a reply is too long for a frame");
+                return Err(io::Error::other("a reply is too long for a frame"));
+            }
+            writer.push(FrameKind::Answer, id, reply);
+        }
+        ServerFrame::GoAway(first) => writer.push(FrameKind::GoAway, first, Bytes::new()),
+    }
+    Ok(())
+}
+
+/// The running calls of one connection.
+struct RunningCalls<S> {
+    from: Option<NodeId>,
+    service: Arc<S>,
+    answers: mpsc::Sender<ServerFrame>,
+    running: JoinSet<io::Result<usize>>,
+    /// The length of all running requests, in bytes.
+    bytes: usize,
+    /// The least id that the next call may have.
+    next_id: u64,
+}
+
+impl<S: Service> RunningCalls<S> {
+    fn has_capacity(&self) -> bool {
+        self.running.len() < CALLS_IN_FLIGHT_MAX && self.bytes < CALL_BYTES_IN_FLIGHT_MAX
+    }
+
+    /// Starts a call.
+    fn take(&mut self, frame: Frame) -> io::Result<()> {
+        let Frame { kind, id, payload } = frame;
+        match kind {
+            FrameKind::Call if id >= self.next_id => {}
+            FrameKind::Call
+            | FrameKind::Hello
+            | FrameKind::Welcome
+            | FrameKind::Answer
+            | FrameKind::KeepAlive
+            | FrameKind::GoAway
+            | FrameKind::Data
+            | FrameKind::End => {
+                return Err(malformed(format!("unexpected {kind:?} frame with id {id}")));
+            }
+        }
+        self.next_id =
+            id.checked_add(1).ok_or_else(|| malformed("the greatest id is used".into()))?;
+        self.bytes += payload.len();
+        let from = self.from;
+        let service = Arc::clone(&self.service);
+        let answers = self.answers.clone();
+        self.running.spawn(contained(async move {
+            let bytes = payload.len();
+            let request = codec::decode(&payload, PAYLOAD_BYTES_MAX)
+                .map_err(|error| malformed(format!("the call is {error}")))?;
+            drop(payload);
+            let reply = service.call(from, request).await;
+            // The receiver is gone if the connection has ended.
+            answers.send(ServerFrame::Answer(id, reply)).await.ok();
+            Ok(bytes)
+        }));
+        Ok(())
+    }
+
+    /// Handles a finished call. If it was malformed or panicked, the connection ends.
+    fn ended(&mut self, ended: Result<io::Result<usize>, JoinError>) -> io::Result<()> {
+        match ended {
+            Ok(bytes) => {
+                self.bytes -= bytes?;
+                Ok(())
+            }
+            Err(failure) if failure.is_cancelled() => Err(io::Error::other("a call was cancelled")),
+            Err(failure) => {
+                error!(%failure, "a call panicked; its connection ends");
+                Err(io::Error::other("a call panicked"))
+            }
+        }
+    }
+
+    /// Sends `GoAway` and waits for the running calls.
+    async fn drain(mut self) -> io::Result<()> {
+        self.answers.send(ServerFrame::GoAway(self.next_id)).await.ok();
+        while let Some(ended) = self.running.join_next().await {
+            self.ended(ended)?;
+        }
+        Ok(())
+    }
+}
+
+fn malformed(text: String) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, text)
+}

@@ -1,0 +1,172 @@
+//! Replies as values of Lua, and back.
+
+use bytes::Bytes;
+use mlua::{Lua, LuaString, Result, Table, Value};
+
+use crate::limits::{DEPTH_MAX, Limits, MEMORY_MAX};
+use keyspace::redis::error::Abort;
+use keyspace::redis::reply::{Protocol, Reply, show_double};
+
+/// What a command returns to a script that has chosen this version of the protocol.
+pub(super) fn to_lua(lua: &Lua, reply: &Reply, protocol: Protocol) -> Result<Value> {
+    // A reply may contain the same long string many times.
+    Limits::of(lua).check()?;
+    let is_3 = protocol == Protocol::Resp3;
+    let string = |data: &[u8]| Ok(Value::String(lua.create_string(data)?));
+    let list = |items: &[Reply]| {
+        let list = lua.create_table_with_capacity(items.len(), 0)?;
+        // A nil keeps its index.
+        (1..)
+            .zip(items)
+            .try_for_each(|(at, item)| list.raw_set(at, to_lua(lua, item, protocol)?))?;
+        Ok(Value::Table(list))
+    };
+    let named =
+        |name: &str, value: Value| Ok(Value::Table(lua.create_table_from([(name, value)])?));
+    match reply {
+        Reply::Status(text) => named("ok", string(text.as_bytes())?),
+        Reply::Error(text) => named("err", string(text.as_bytes())?),
+        Reply::Integer(number) => Ok(Value::Integer(*number)),
+        Reply::Bulk(data) => string(data),
+        Reply::Nil | Reply::NilArray if is_3 => Ok(Value::Nil),
+        Reply::Nil | Reply::NilArray => Ok(Value::Boolean(false)),
+        Reply::Boolean(is_true) if is_3 => Ok(Value::Boolean(*is_true)),
+        Reply::Boolean(is_true) => Ok(Value::Integer((*is_true).into())),
+        Reply::Set(items) if is_3 => {
+            let set = lua.create_table()?;
+            items.iter().try_for_each(|item| set.raw_set(to_lua(lua, item, protocol)?, true))?;
+            named("set", Value::Table(set))
+        }
+        Reply::Array(items) | Reply::Push(items) | Reply::Set(items) | Reply::Several(items) => {
+            list(items)
+        }
+        Reply::Map(pairs) | Reply::Named(pairs) if is_3 => {
+            let map = lua.create_table()?;
+            for (name, value) in pairs {
+                map.raw_set(to_lua(lua, name, protocol)?, to_lua(lua, value, protocol)?)?;
+            }
+            named("map", Value::Table(map))
+        }
+        Reply::Pairs(pairs) | Reply::Named(pairs) if is_3 == matches!(reply, Reply::Pairs(_)) => {
+            let pair =
+                |(one, other): &(Reply, Reply)| Reply::Array(vec![one.clone(), other.clone()]);
+            list(&pairs.iter().map(pair).collect::<Vec<_>>())
+        }
+        Reply::Map(pairs) | Reply::Pairs(pairs) | Reply::Named(pairs) => {
+            let items = pairs.iter().flat_map(|(name, value)| [name.clone(), value.clone()]);
+            list(&items.collect::<Vec<_>>())
+        }
+        Reply::Double(number) if is_3 => named("double", Value::Number(*number)),
+        Reply::Double(number) => string(show_double(*number).as_bytes()),
+    }
+}
+
+/// The reply of a script that has returned `value`, and has chosen this version of the protocol.
+pub(super) fn to_reply(lua: &Lua, value: &Value, protocol: Protocol) -> Result<Reply> {
+    ReplyBuilder { protocol, limits: &Limits::of(lua), bytes: 0 }.reply(value, 0)
+}
+
+struct ReplyBuilder<'a> {
+    protocol: Protocol,
+    limits: &'a Limits,
+    /// The memory of the reply so far, in bytes.
+    bytes: usize,
+}
+
+impl ReplyBuilder<'_> {
+    fn reply(&mut self, value: &Value, depth: usize) -> Result<Reply> {
+        self.add(size_of::<Reply>())?;
+        Ok(match value {
+            Value::String(text) => Reply::Bulk(self.bytes(text)?),
+            Value::Boolean(is_true) if self.protocol == Protocol::Resp3 => Reply::Boolean(*is_true),
+            Value::Boolean(true) => Reply::Integer(1),
+            Value::Integer(number) => Reply::Integer(*number),
+            #[expect(clippy::cast_possible_truncation, reason = "as in Redis")]
+            Value::Number(number) => Reply::Integer(*number as i64),
+            Value::Table(_) if depth == DEPTH_MAX => {
+                Reply::Error("ERR reached lua stack limit".into())
+            }
+            Value::Table(table) => self.table(table, depth + 1)?,
+            _ => Reply::Nil,
+        })
+    }
+
+    fn table(&mut self, table: &Table, depth: usize) -> Result<Reply> {
+        if let Value::String(text) = table.raw_get("err")? {
+            return Ok(Reply::Error(self.line(&text)?));
+        }
+        if let Value::String(text) = table.raw_get("ok")? {
+            return Ok(Reply::Status(self.line(&text)?.into()));
+        }
+        match table.raw_get("double")? {
+            Value::Number(number) => return Ok(Reply::Double(number)),
+            #[expect(clippy::cast_precision_loss, reason = "Lua has made it from a float")]
+            Value::Integer(number) => return Ok(Reply::Double(number as f64)),
+            _ => {}
+        }
+        if let number @ Value::String(_) = table.raw_get("big_number")? {
+            return self.reply(&number, depth);
+        }
+        if let Value::Table(text) = table.raw_get("verbatim_string")? {
+            return self.reply(&text.raw_get("string")?, depth);
+        }
+        if let Value::Table(map) = table.raw_get("map")? {
+            let pairs = map.pairs().map(|pair| {
+                let (name, value) = pair?;
+                Ok((self.reply(&name, depth)?, self.reply(&value, depth)?))
+            });
+            return Ok(Reply::Map(compact(pairs.collect::<Result<_>>()?)));
+        }
+        if let Value::Table(set) = table.raw_get("set")? {
+            let items = set.pairs::<Value, Value>().map(|pair| self.reply(&pair?.0, depth));
+            return Ok(Reply::Set(compact(items.collect::<Result<_>>()?)));
+        }
+        let mut items = Vec::new();
+        loop {
+            match table.raw_get(items.len() + 1)? {
+                Value::Nil => return Ok(Reply::Array(compact(items))),
+                item => items.push(self.reply(&item, depth)?),
+            }
+        }
+    }
+
+    /// The text of a status or an error.
+    fn line(&mut self, text: &LuaString) -> Result<String> {
+        // A byte that is not UTF-8 becomes a character of three bytes.
+        self.add(3 * text.as_bytes().len())?;
+        Ok(text.to_string_lossy().replace(['\r', '\n'], " "))
+    }
+
+    fn bytes(&mut self, text: &LuaString) -> Result<Bytes> {
+        let text = text.as_bytes();
+        self.add(text.len())?;
+        Ok(Bytes::copy_from_slice(&text))
+    }
+
+    fn add(&mut self, bytes: usize) -> Result<()> {
+        self.limits.check()?;
+        self.bytes += bytes;
+        if self.bytes <= MEMORY_MAX {
+            return Ok(());
+        }
+        Err(self.limits.abort(Abort::ReplyLimit))
+    }
+}
+
+/// Frees the spare capacity, which [`ReplyBuilder::add`] doesn't count.
+fn compact<T>(mut items: Vec<T>) -> Vec<T> {
+    items.shrink_to_fit();
+    items
+}
+
+/// The greatest index of a table and the number of its values, if all its keys are indexes.
+pub(super) fn array_length(table: &Table) -> Result<Option<(u64, u64)>> {
+    let mut length = 0;
+    let mut items = 0;
+    for pair in table.pairs::<Value, Value>() {
+        let index = pair?.0.as_integer().and_then(|index| u64::try_from(index).ok());
+        let Some(index @ 1..) = index else { return Ok(None) };
+        (length, items) = (index.max(length), items + 1);
+    }
+    Ok(Some((length, items)))
+}

@@ -1,0 +1,60 @@
+//! The library `cjson`. As in Redis, its strings are bytes, and need not be UTF-8.
+
+mod decode;
+mod encode;
+
+use mlua::{Lua, LuaString, Result, Table, Value};
+
+pub(super) use self::encode::JsonSettings;
+use crate::limits::DEPTH_MAX;
+
+/// Changes a setting to what a script has chosen.
+type Choose = fn(&mut JsonSettings, &Value);
+
+pub(super) fn library(lua: &Lua) -> Result<Table> {
+    let cjson = lua.create_table()?;
+    cjson.raw_set("null", Value::NULL)?;
+    let encode = |lua: &Lua, value: Value| encode::encode(lua, &value, settings(lua));
+    cjson.raw_set("encode", lua.create_function(encode)?)?;
+    let decode = |lua: &Lua, text: LuaString| {
+        decode::decode(lua, &text.as_bytes(), settings(lua).decode_depth)
+    };
+    cjson.raw_set("decode", lua.create_function(decode)?)?;
+    let choices: [(&str, Choose); 7] = [
+        ("encode_number_precision", |it, value| {
+            let digits = value.as_integer().and_then(|digits| u8::try_from(digits).ok());
+            it.digits = digits.map_or(it.digits, |digits| digits.clamp(1, encode::DIGITS_MAX));
+        }),
+        ("encode_max_depth", |it, value| it.encode_depth = depth(value, it.encode_depth)),
+        ("decode_max_depth", |it, value| it.decode_depth = depth(value, it.decode_depth)),
+        ("encode_invalid_numbers", |it, value| it.invalid_numbers = is_true(value)),
+        ("encode_sparse_array", |it, value| it.sparse_arrays = is_true(value)),
+        // Nothing to choose: the buffer is never kept, and `nan` and `inf` are always decoded.
+        ("encode_keep_buffer", |_, _| {}),
+        ("decode_invalid_numbers", |_, _| {}),
+    ];
+    for (name, choose) in choices {
+        let set = move |lua: &Lua, value: Value| {
+            if let Some(mut settings) = lua.app_data_mut() {
+                choose(&mut settings, &value);
+            }
+            Ok(value)
+        };
+        cjson.raw_set(name, lua.create_function(set)?)?;
+    }
+    Ok(cjson)
+}
+
+/// The settings of the current script.
+fn settings(lua: &Lua) -> JsonSettings {
+    lua.app_data_ref().map(|settings| *settings).unwrap_or_default()
+}
+
+fn depth(value: &Value, old: usize) -> usize {
+    let depth = value.as_integer().and_then(|depth| usize::try_from(depth).ok());
+    depth.map_or(old, |depth| depth.min(DEPTH_MAX))
+}
+
+fn is_true(value: &Value) -> bool {
+    !matches!(value, Value::Nil | Value::Boolean(false))
+}

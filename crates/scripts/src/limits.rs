@@ -1,0 +1,174 @@
+//! The time and memory of one script. Exceeding either aborts it, whatever errors it catches.
+
+use std::cell::OnceCell;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Instant;
+
+use mlua::{AppDataRef, Error, Lua, LuaString, MultiValue, Result, Value};
+
+use keyspace::redis::error::Abort;
+
+/// The most memory of a script, in bytes: its Lua values, and the buffers of the library function
+/// that it is calling. Its reply may have the same size.
+pub(super) const MEMORY_MAX: usize = 64 * 1024 * 1024;
+/// The deepest nesting of tables in what a script returns, encodes or decodes.
+pub(super) const DEPTH_MAX: usize = 100;
+/// The most arguments or results of one call of a library function.
+pub(super) const VALUES_MAX: usize = 64 * 1024;
+
+/// The number of `SCRIPT KILL` commands so far. Each aborts all scripts that are running.
+static KILLS: AtomicU64 = AtomicU64::new(0);
+
+/// The number of scripts that are running.
+static RUNNING: AtomicU64 = AtomicU64::new(0);
+
+/// Aborts all scripts that this process is running.
+pub fn kill() {
+    KILLS.fetch_add(1, Relaxed);
+}
+
+/// Whether this process is running a script.
+pub fn is_running() -> bool {
+    RUNNING.load(Relaxed) > 0
+}
+
+/// Counts a script as running until it is dropped.
+pub(super) struct Running(());
+
+impl Running {
+    pub(super) fn new() -> Self {
+        RUNNING.fetch_add(1, Relaxed);
+        Self(())
+    }
+}
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        RUNNING.fetch_sub(1, Relaxed);
+    }
+}
+
+pub(super) struct Limits {
+    /// [`KILLS`] when the script began.
+    kills: u64,
+    deadline: Option<Instant>,
+    /// Why the script was aborted.
+    abort: OnceCell<Abort>,
+}
+
+impl Limits {
+    /// Limits for a script that starts now.
+    pub(super) fn new(deadline: Option<Instant>) -> Self {
+        Self { kills: KILLS.load(Relaxed), deadline, abort: OnceCell::new() }
+    }
+
+    /// The limits of the script that a VM is running.
+    pub(super) fn of(lua: &Lua) -> AppDataRef<'_, Self> {
+        lua.app_data_ref().expect("a VM gets limits before it runs a script")
+    }
+
+    /// Sets when the script that a VM is running times out.
+    pub(super) fn set_deadline(lua: &Lua, deadline: Option<Instant>) {
+        if let Some(mut limits) = lua.app_data_mut::<Self>() {
+            limits.deadline = deadline;
+        }
+    }
+
+    pub(super) fn deadline(&self) -> Option<Instant> {
+        self.deadline
+    }
+
+    /// Aborts the script. Returns the error to raise in it.
+    pub(super) fn abort(&self, abort: Abort) -> Error {
+        self.abort.get_or_init(|| abort);
+        Error::runtime("the script was aborted")
+    }
+
+    /// Aborts the script, because it needs more than [`MEMORY_MAX`].
+    pub(super) fn out_of_memory(&self) -> Error {
+        let text = format!("ERR the script needs more than {} MiB of memory", MEMORY_MAX >> 20);
+        self.abort(Abort::Failed(text))
+    }
+
+    /// Why the script was aborted, if it was.
+    pub(super) fn aborted(&self) -> Option<Abort> {
+        self.abort.get().cloned()
+    }
+
+    /// Fails if the script was aborted or has no time left. The watchdog can't interrupt a Rust
+    /// function, so each one that walks over values calls this for every value.
+    pub(super) fn check(&self) -> Result<()> {
+        if KILLS.load(Relaxed) != self.kills {
+            return Err(
+                self.abort(Abort::Failed("ERR Script killed by user with SCRIPT KILL...".into()))
+            );
+        }
+        if self.abort.get().is_none() && self.deadline.is_none_or(|at| Instant::now() < at) {
+            return Ok(());
+        }
+        Err(self.abort(Abort::Timeout))
+    }
+
+    /// Like [`Self::check`], but also fails unless the script has `bytes` to spare. A Rust function
+    /// calls this before its buffers grow to that size.
+    pub(super) fn reserve(&self, lua: &Lua, bytes: usize) -> Result<()> {
+        self.check()?;
+        let fits = || lua.used_memory().saturating_add(bytes) <= MEMORY_MAX;
+        if !fits() {
+            lua.gc_collect()?;
+        }
+        if fits() { Ok(()) } else { Err(self.out_of_memory()) }
+    }
+}
+
+/// A string that a library function builds. It counts against the memory of the script.
+pub(super) struct Buffer<'a> {
+    lua: &'a Lua,
+    limits: AppDataRef<'a, Limits>,
+    bytes: Vec<u8>,
+}
+
+impl<'a> Buffer<'a> {
+    pub(super) fn new(lua: &'a Lua) -> Self {
+        Self { lua, limits: Limits::of(lua), bytes: Vec::new() }
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.bytes.len()
+    }
+
+    pub(super) fn limits(&self) -> &Limits {
+        &self.limits
+    }
+
+    /// The bytes so far, with capacity for `more`.
+    pub(super) fn grow(&mut self, more: usize) -> Result<&mut Vec<u8>> {
+        let needed = self.bytes.len().saturating_add(more);
+        if needed > self.bytes.capacity() {
+            let capacity = needed.max(self.bytes.len() + self.bytes.len() / 4).max(256);
+            self.limits.reserve(self.lua, capacity)?;
+            self.bytes.reserve_exact(capacity - self.bytes.len());
+        }
+        Ok(&mut self.bytes)
+    }
+
+    pub(super) fn push(&mut self, bytes: &[u8]) -> Result<()> {
+        self.grow(bytes.len()).map(|buffer| buffer.extend_from_slice(bytes))
+    }
+
+    /// Copies the string into the VM.
+    pub(super) fn finish(self) -> Result<LuaString> {
+        self.limits.reserve(self.lua, self.bytes.capacity() + self.bytes.len())?;
+        self.lua.create_string(&self.bytes)
+    }
+}
+
+/// Adds a result of a library function, unless it has too many.
+pub(super) fn push_result(results: &mut MultiValue, result: Value) -> Result<()> {
+    if results.len() == VALUES_MAX {
+        return Err(Error::runtime("too many results"));
+    }
+    results.push_back(result);
+    Ok(())
+}

@@ -1,0 +1,183 @@
+//! A script whose commands an async task executes, in a cross-shard transaction.
+//!
+//! It runs as a coroutine in that task, because two thread handoffs would cost as much as the
+//! command's round trip. Only a script that needs much time or memory, or calls a command where it
+//! can't be suspended, needs a thread of its own.
+
+use std::panic::{self, AssertUnwindSafe};
+use std::sync::Arc;
+use std::time::Instant;
+
+use keyspace::redis::error::{Abort, CommandError};
+use keyspace::redis::reply::Reply;
+use mlua::{Thread, Value};
+use sagedb_common::limits::INLINE_TIME_MAX;
+use sagedb_common::panics;
+use sagedb_common::protocol::redis::{Invocation, RedisClient};
+use sagedb_types::host;
+use tokio::sync::{Semaphore, SemaphorePermit, mpsc};
+
+use crate::convert::to_lua;
+use crate::interpreter::{Commands, PreparedCall, ScriptContext, Started, end, run, start};
+use crate::limits::Limits;
+use crate::script::Script;
+use crate::vm::{Resumed, protocol};
+
+/// Bounds the memory of such scripts, and their threads.
+static RUNNING: Semaphore = Semaphore::const_new(32);
+
+/// A script with more memory needs a thread: collecting its garbage can't be interrupted. In bytes.
+const INLINE_BYTES_MAX: usize = 8 * 1024 * 1024;
+
+/// What a script does next.
+pub enum ScriptEvent {
+    /// It waits for the reply to a command. The flag is that of
+    /// [`Execute`](super::interpreter::Execute).
+    Call(Invocation, bool),
+    /// The script has returned, or was aborted.
+    Ended(Result<Reply, Abort>),
+    /// It was aborted, and must start again with a thread.
+    NeedsThread,
+}
+
+/// A script that is running. Dropping this aborts it.
+pub struct AsyncScript(ScriptRunner);
+
+enum ScriptRunner {
+    Coroutine(Box<Coroutine>),
+    Thread { events: mpsc::Receiver<ScriptEvent>, replies: mpsc::Sender<Reply> },
+    Failed(CommandError),
+}
+
+impl AsyncScript {
+    /// Starts a script that must end by `deadline`.
+    pub async fn start(
+        (script, call): (Arc<Script>, &Invocation),
+        client: &Arc<RedisClient>,
+        deadline: Option<Instant>,
+        needs_thread: bool,
+    ) -> Self {
+        let client = Arc::clone(client);
+        let seed = host::seed();
+        // Simulations share this process, and must not depend on each other.
+        let permit = if host::is_simulated() { None } else { RUNNING.acquire().await.ok() };
+        // The compiler can't be interrupted. Simulations have no threads, and no scripts for them.
+        if host::is_simulated() || !needs_thread && script.is_compiled() {
+            let environment = ScriptContext { user: client.user.as_deref(), seed, deadline };
+            let started = start(&script, call, &environment);
+            return Self(started.map_or_else(ScriptRunner::Failed, |(started, commands)| {
+                let started = Some(started);
+                let thread = None;
+                let coroutine = Coroutine {
+                    started,
+                    thread,
+                    commands,
+                    script,
+                    client,
+                    deadline,
+                    _permit: permit,
+                };
+                ScriptRunner::Coroutine(Box::new(coroutine))
+            }));
+        }
+        let (sender, events) = mpsc::channel(1);
+        let (replies, mut receiver) = mpsc::channel(1);
+        let call = call.clone();
+        tokio::task::spawn_blocking(move || {
+            let environment = ScriptContext { user: client.user.as_deref(), seed, deadline };
+            let mut execute = |_, call, allows_oom| {
+                sender.blocking_send(ScriptEvent::Call(call, allows_oom)).ok();
+                receiver.blocking_recv().ok_or(Abort::Timeout)
+            };
+            let result = panics::contain(|| run(&script, &call, &environment, &mut execute));
+            drop(permit);
+            sender.blocking_send(ScriptEvent::Ended(result)).ok();
+        });
+        Self(ScriptRunner::Thread { events, replies })
+    }
+
+    /// Runs the script until its next event. After [`ScriptEvent::Call`], it needs the `reply`.
+    pub async fn resume(&mut self, reply: Option<Reply>) -> ScriptEvent {
+        let event = match &mut self.0 {
+            ScriptRunner::Coroutine(coroutine) => {
+                let resume = AssertUnwindSafe(|| coroutine.resume(reply));
+                panics::contain(|| panic::catch_unwind(resume)).ok().flatten()
+            }
+            ScriptRunner::Thread { events, replies } => {
+                if let Some(reply) = reply {
+                    replies.try_send(reply).ok();
+                }
+                events.recv().await
+            }
+            ScriptRunner::Failed(error) => Some(ScriptEvent::Ended(error.clone().into_reply())),
+        };
+        let failed = || Abort::Failed("ERR internal error; see the server's log".into());
+        event.unwrap_or_else(|| ScriptEvent::Ended(Err(failed())))
+    }
+}
+
+struct Coroutine {
+    /// `None` once the script has ended.
+    started: Option<Started>,
+    /// `None` before it has begun.
+    thread: Option<Thread>,
+    commands: Commands,
+    script: Arc<Script>,
+    client: Arc<RedisClient>,
+    deadline: Option<Instant>,
+    _permit: Option<SemaphorePermit<'static>>,
+}
+
+impl Coroutine {
+    fn resume(&mut self, reply: Option<Reply>) -> Option<ScriptEvent> {
+        let started = self.started.take()?;
+        let slice_end = self.deadline.map(|at| at.min(Instant::now() + INLINE_TIME_MAX));
+        Limits::set_deadline(&started.vm.lua, slice_end);
+        let mut reply = reply.map(|reply| self.commands.finish(reply));
+        let outcome = loop {
+            let prepared = match self.advance(&started, reply.as_ref()) {
+                Ok(Resumed::Called(values)) => {
+                    self.commands.prepare(&started.vm.lua, values, self.client.user.as_deref())
+                }
+                Ok(Resumed::Ended(outcome)) => break Ok(outcome),
+                Err(error) => Err(error),
+            };
+            match prepared {
+                Ok(PreparedCall::Reply(known)) => reply = Some(known),
+                Ok(PreparedCall::Call(..)) if started.vm.lua.used_memory() > INLINE_BYTES_MAX => {
+                    return Some(ScriptEvent::NeedsThread);
+                }
+                Ok(PreparedCall::Call(_, call)) => {
+                    self.started = Some(started);
+                    return Some(ScriptEvent::Call(call, self.commands.allows_oom));
+                }
+                Err(error) => break Err(error),
+            }
+        };
+        self.thread = None;
+        Some(match end(started.vm, outcome, &self.script) {
+            Err(Abort::Timeout) if slice_end < self.deadline => ScriptEvent::NeedsThread,
+            result => ScriptEvent::Ended(result),
+        })
+    }
+
+    fn advance(&mut self, started: &Started, reply: Option<&Reply>) -> mlua::Result<Resumed> {
+        let vm = &started.vm;
+        let lua = &started.vm.lua;
+        let (thread, input) = match (&self.thread, reply) {
+            (Some(thread), Some(reply)) => (thread, to_lua(lua, reply, protocol(lua))?),
+            _ => (&*self.thread.insert(vm.coroutine()?), Value::Function(started.function.clone())),
+        };
+        vm.resume(thread, input)
+    }
+}
+
+impl Drop for Coroutine {
+    /// Lock conflicts are routine, and a suspended script leaves no state behind.
+    fn drop(&mut self) {
+        self.thread = None;
+        if let Some(Started { vm, .. }) = self.started.take() {
+            vm.release();
+        }
+    }
+}

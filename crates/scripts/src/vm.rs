@@ -1,0 +1,339 @@
+//! Luau VMs that run one script after another, for any users.
+//!
+//! A script leaves nothing to the next one: all tables that it didn't create are read-only
+//! (`sandbox.lua`), and [`Vm::start`] resets the state of the libraries.
+
+use std::collections::HashMap;
+use std::sync::LazyLock;
+use std::time::Instant;
+
+use bytes::Bytes;
+use memchr::memmem;
+use mlua::chunk::{ChunkMode, Compiler};
+use mlua::{
+    Error, FromLuaMulti, Function, IntoLuaMulti, Lua, LuaOptions, LuaString, MultiValue, Result,
+    StdLib, Table, Thread, Value, Variadic,
+};
+use parking_lot::Mutex;
+use rand::rngs::SmallRng;
+use rand::{RngExt, SeedableRng};
+use watchdog::Watchdog;
+
+use crate::REDIS_VERSION;
+use crate::compiler::compile;
+use crate::limits::{Limits, MEMORY_MAX, VALUES_MAX};
+use crate::script::sha1;
+use crate::{bits, json, msgpack, structs};
+use keyspace::redis::error::Abort;
+use keyspace::redis::reply::Protocol;
+
+/// The most VMs that are kept for later scripts, and the most memory of each, in bytes.
+const IDLE_MAX: usize = 64;
+const IDLE_BYTES_MAX: usize = 2 * 1024 * 1024;
+/// The most arguments of `redis.log` that the log repeats, and the most bytes of each.
+const LOGGED_ARGUMENTS_MAX: usize = 16;
+const LOGGED_BYTES_MAX: usize = 1024;
+/// The longest name of a chunk that `loadstring` keeps, in bytes.
+const CHUNK_NAME_BYTES_MAX: usize = 60;
+
+static IDLE: Mutex<Vec<Vm>> = Mutex::new(Vec::new());
+
+/// The bytecode of `sandbox.lua`. It has no line numbers, so that errors name none of its lines.
+static SANDBOX: LazyLock<Vec<u8>> = LazyLock::new(|| {
+    let bytecode = Compiler::new().set_debug_level(0).compile(include_str!("sandbox.lua"));
+    bytecode.expect("the sandbox is valid")
+});
+
+pub(super) struct Vm {
+    pub(super) lua: Lua,
+    watchdog: Watchdog,
+    globals: Table,
+    /// The function of `sandbox.lua` that runs a script.
+    run: Function,
+    /// The scripts that this VM has loaded, by their hashes.
+    scripts: HashMap<String, Function>,
+}
+
+/// How a script has ended.
+pub(super) enum ScriptOutcome {
+    Returned(Value),
+    /// It has raised an error. The table has the fields `err` and, usually, `line`.
+    Raised(Table),
+}
+
+/// Why a script's coroutine has yielded or returned.
+pub(super) enum Resumed {
+    /// It has called `redis.pcall` with these arguments.
+    Called(MultiValue),
+    Ended(ScriptOutcome),
+}
+
+impl Vm {
+    /// An idle or a new VM for a script that starts now. `seed` seeds its random numbers.
+    pub(super) fn start(deadline: Option<Instant>, seed: u64) -> Result<Self> {
+        let idle = IDLE.lock().pop();
+        let vm = idle.map_or_else(Self::new, Ok)?;
+        vm.lua.set_app_data(Limits::new(deadline));
+        vm.lua.set_app_data(SmallRng::seed_from_u64(seed));
+        vm.lua.set_app_data(json::JsonSettings::default());
+        vm.lua.set_app_data(Protocol::Resp2);
+        Ok(vm)
+    }
+
+    fn new() -> Result<Self> {
+        let libraries = StdLib::MATH | StdLib::OS | StdLib::STRING | StdLib::TABLE;
+        let libraries = libraries | StdLib::COROUTINE | StdLib::DEBUG;
+        let lua = Lua::new_with(libraries, LuaOptions::default())?;
+        let sandbox = lua.load(&SANDBOX[..]).set_name("=sandbox").set_mode(ChunkMode::Binary);
+        let (globals, run): (Table, Function) = sandbox.call(host(&lua)?)?;
+        lua.set_globals(globals.clone())?;
+        lua.set_memory_limit(MEMORY_MAX)?;
+        let watchdog = Watchdog::new(&lua, |lua| Limits::of(lua).check())?;
+        Ok(Self { lua, watchdog, globals, run, scripts: HashMap::new() })
+    }
+
+    /// The function of a script. Its bytecode must come from [`compile`].
+    pub(super) fn load(&mut self, sha: &str, bytecode: &[u8]) -> Result<Function> {
+        if let Some(script) = self.scripts.get(sha) {
+            return Ok(script.clone());
+        }
+        let chunk = self.lua.load(bytecode).set_name("@user_script").set_mode(ChunkMode::Binary);
+        let script = chunk.into_function()?;
+        self.scripts.insert(sha.to_owned(), script.clone());
+        Ok(script)
+    }
+
+    /// Sets `KEYS` and `ARGV`.
+    pub(super) fn pass(&self, [keys, arguments]: [&[Bytes]; 2]) -> Result<()> {
+        let list = |items: &[Bytes]| {
+            let list = self.lua.create_table_with_capacity(items.len(), 0)?;
+            items.iter().try_for_each(|item| list.raw_push(self.lua.create_string(item)?))?;
+            Ok::<_, Error>(Some(list))
+        };
+        self.set_arguments(list(keys)?, list(arguments)?)
+    }
+
+    /// Runs a script. `execute` is its `redis.pcall`.
+    ///
+    /// # Errors
+    /// If the script was aborted.
+    pub(super) fn run(
+        &self,
+        script: &Function,
+        execute: impl FnMut(&Lua, MultiValue) -> Result<Value>,
+    ) -> Result<ScriptOutcome> {
+        let _watching = self.watchdog.watch();
+        let ended =
+            self.lua.scope(|scope| self.run.call((script, scope.create_function_mut(execute)?)));
+        self.outcome(ended?)
+    }
+
+    /// A coroutine for [`Vm::resume`].
+    pub(super) fn coroutine(&self) -> Result<Thread> {
+        self.lua.create_thread(self.run.clone())
+    }
+
+    /// Runs a script until its next command. The first `input` is the script, and each later one is
+    /// the reply to a command.
+    ///
+    /// # Errors
+    /// If the script was aborted: with [`Abort::Timeout`] also if it can't be suspended.
+    pub(super) fn resume(&self, coroutine: &Thread, input: impl IntoLuaMulti) -> Result<Resumed> {
+        let _watching = self.watchdog.watch();
+        let values: MultiValue = coroutine.resume(input)?;
+        if coroutine.is_resumable() {
+            return Ok(Resumed::Called(values));
+        }
+        self.outcome(FromLuaMulti::from_lua_multi(values, &self.lua)?).map(Resumed::Ended)
+    }
+
+    fn outcome(&self, ended: (bool, Value)) -> Result<ScriptOutcome> {
+        match ended {
+            (true, value) => Ok(ScriptOutcome::Returned(value)),
+            (false, Value::Table(error)) => Ok(ScriptOutcome::Raised(error)),
+            // The error handler has failed, too.
+            (false, error) => Err(Error::runtime(caught(&self.lua, error)?.to_string()?)),
+        }
+    }
+
+    fn set_arguments(&self, keys: Option<Table>, arguments: Option<Table>) -> Result<()> {
+        self.globals.set_readonly(false);
+        let set = self.globals.raw_set("KEYS", keys).and(self.globals.raw_set("ARGV", arguments));
+        self.globals.set_readonly(true);
+        set
+    }
+
+    /// Keeps the VM for a later script, unless it holds too much memory. That also bounds the
+    /// scripts that it has loaded.
+    pub(super) fn release(self) {
+        let is_small = |max| self.lua.used_memory() <= max;
+        let is_reusable = self.set_arguments(None, None).is_ok()
+            && (is_small(IDLE_BYTES_MAX)
+                || self.lua.gc_collect().is_ok() && is_small(IDLE_BYTES_MAX * 3 / 4));
+        let mut idle = IDLE.lock();
+        if is_reusable && idle.len() < IDLE_MAX {
+            idle.push(self);
+        }
+    }
+}
+
+/// The version of the protocol that the current script has chosen with `redis.setresp`.
+pub(super) fn protocol(lua: &Lua) -> Protocol {
+    lua.app_data_ref().map(|protocol| *protocol).unwrap_or_default()
+}
+
+/// The argument of `sandbox.lua`: all functions that are written in Rust.
+fn host(lua: &Lua) -> Result<Table> {
+    let redis = lua.create_table_from([
+        ("log", lua.create_function(log)?),
+        ("setresp", lua.create_function(|lua, version| set_protocol(lua, &version))?),
+        ("sha1hex", lua.create_function(sha1_hex)?),
+    ])?;
+    redis.raw_set("REDIS_VERSION", REDIS_VERSION)?;
+    redis.raw_set("REDIS_VERSION_NUM", 0x0007_0400)?;
+    let host = lua.create_table_from([
+        ("caught", lua.create_function(caught)?),
+        ("find", lua.create_function(|_, (text, pattern, at)| Ok(find(&text, &pattern, at)))?),
+        ("loadstring", lua.create_function(load_string)?),
+        (
+            "needs_thread",
+            lua.create_function(|lua, ()| Err::<(), _>(Limits::of(lua).abort(Abort::Timeout)))?,
+        ),
+        ("random", lua.create_function(random)?),
+        ("randomseed", lua.create_function(seed)?),
+    ])?;
+    host.raw_set("MEMORY_MAX", MEMORY_MAX)?;
+    host.raw_set("VALUES_MAX", VALUES_MAX)?;
+    host.raw_set("redis", redis)?;
+    host.raw_set("bit", bits::library(lua)?)?;
+    host.raw_set("cjson", json::library(lua)?)?;
+    host.raw_set("cmsgpack", msgpack::library(lua)?)?;
+    host.raw_set("struct", structs::library(lua)?)?;
+    Ok(host)
+}
+
+/// An error as a script sees it. Fails if the script may not catch it.
+fn caught(lua: &Lua, error: Value) -> Result<Value> {
+    /// The Luau messages that are translated to Redis's wording are shorter than this, in bytes.
+    const MESSAGE_BYTES_MAX: usize = 256;
+    let limits = Limits::of(lua);
+    limits.check()?;
+    let text = match &error {
+        Value::Error(error) => error_text(error),
+        Value::String(text) if text.as_bytes().len() < MESSAGE_BYTES_MAX => match text.to_str() {
+            Ok(text) => text.to_owned(),
+            Err(_) => return Ok(error),
+        },
+        _ => return Ok(error),
+    };
+    if text == "not enough memory" {
+        return Err(limits.out_of_memory());
+    }
+    let text = text.strip_prefix("sandbox:0: ").unwrap_or(&text);
+    let text = text.replace("attempt to modify a readonly", "Attempt to modify a readonly");
+    lua.create_string(text).map(Value::String)
+}
+
+/// The message of an error, without mlua's traceback.
+pub(super) fn error_text(error: &Error) -> String {
+    match error {
+        Error::CallbackError { cause, .. } => error_text(cause),
+        Error::BadArgument { cause, .. } if matches!(**cause, Error::MemoryError(_)) => {
+            error_text(cause)
+        }
+        Error::RuntimeError(text) | Error::MemoryError(text) => text.clone(),
+        other => other.to_string(),
+    }
+}
+
+/// `string.find(text, pattern, first, true)`, in linear time.
+fn find(text: &LuaString, pattern: &LuaString, first: Option<f64>) -> Variadic<Option<usize>> {
+    let text = text.as_bytes();
+    let pattern = pattern.as_bytes();
+    #[expect(clippy::cast_possible_truncation, reason = "as in Lua")]
+    let first = first.map_or(1, |first| first as isize);
+    let start = match usize::try_from(first) {
+        Ok(first) => first.saturating_sub(1).min(text.len()),
+        Err(_) => text.len().saturating_add_signed(first),
+    };
+    match memmem::find(&text[start..], &pattern) {
+        Some(at) => Variadic::from_iter([Some(start + at + 1), Some(start + at + pattern.len())]),
+        None => Variadic::from_iter([None]),
+    }
+}
+
+/// `loadstring(text, name)`. It never accepts bytecode, which Luau doesn't verify.
+fn load_string(
+    lua: &Lua,
+    (text, name): (LuaString, Option<LuaString>),
+) -> Result<(Option<Function>, Option<String>)> {
+    let name = name.map_or_else(|| "=loadstring".into(), |name| head(&name, CHUNK_NAME_BYTES_MAX));
+    match compile(&text.as_bytes()) {
+        Ok(bytecode) => {
+            let chunk = lua.load(bytecode).set_name(name).set_mode(ChunkMode::Binary);
+            Ok((Some(chunk.into_function()?), None))
+        }
+        Err(why) => Ok((None, Some(format!("{}:{why}", name.trim_start_matches(['=', '@']))))),
+    }
+}
+
+/// `math.random`. Luau's own generator would let one script choose the numbers of the next.
+fn random(lua: &Lua, (first, last): (Option<f64>, Option<f64>)) -> Result<f64> {
+    let number = lua.app_data_mut::<SmallRng>().map_or(0.0, |mut rng| rng.random());
+    let (first, last) = match (first, last) {
+        (None, _) => return Ok(number),
+        (Some(last), None) => (1.0, last.trunc()),
+        (Some(first), Some(last)) => (first.trunc(), last.trunc()),
+    };
+    if first > last {
+        return Err(Error::runtime("bad argument to 'random' (interval is empty)"));
+    }
+    Ok((number * (last - first + 1.0)).floor() + first)
+}
+
+/// `math.randomseed`
+#[expect(clippy::unnecessary_wraps, reason = "mlua calls it")]
+fn seed(lua: &Lua, seed: f64) -> Result<()> {
+    if let Some(mut rng) = lua.app_data_mut() {
+        *rng = SmallRng::seed_from_u64(seed.to_bits());
+    }
+    Ok(())
+}
+
+/// `redis.setresp`
+fn set_protocol(lua: &Lua, version: &Value) -> Result<()> {
+    let chosen = match version.as_integer() {
+        Some(2) => Protocol::Resp2,
+        Some(3) => Protocol::Resp3,
+        _ => return Err(Error::runtime("RESP version must be 2 or 3.")),
+    };
+    if let Some(mut protocol) = lua.app_data_mut() {
+        *protocol = chosen;
+    }
+    Ok(())
+}
+
+/// `redis.sha1hex`
+fn sha1_hex(_: &Lua, text: Option<LuaString>) -> Result<String> {
+    let text = text.ok_or_else(|| Error::runtime("wrong number of arguments"))?;
+    Ok(sha1(&text.as_bytes()))
+}
+
+/// `redis.log`
+fn log(lua: &Lua, (level, arguments): (i64, Variadic<Value>)) -> Result<()> {
+    if !(0..=3).contains(&level) {
+        return Err(Error::runtime("Invalid debug level."));
+    }
+    // Redis leaves out what is not text, too.
+    let arguments = arguments.into_iter().take(LOGGED_ARGUMENTS_MAX);
+    let texts = arguments.filter_map(|argument| lua.coerce_string(argument).ok().flatten());
+    let texts: Vec<String> = texts.map(|text| head(&text, LOGGED_BYTES_MAX)).collect();
+    tracing::debug!(level, text = texts.join(" "), "a script logs");
+    Ok(())
+}
+
+/// The first bytes of a string, as text.
+fn head(text: &LuaString, bytes: usize) -> String {
+    let text = text.as_bytes();
+    String::from_utf8_lossy(&text[..text.len().min(bytes)]).into_owned()
+}
