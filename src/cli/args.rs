@@ -201,6 +201,7 @@ fn from_redis(given: &str) -> anyhow::Result<(String, Option<String>)> {
     };
     let url = url::Url::parse(given).context("--url")?;
     ensure!(matches!(url.path(), "" | "/" | "/0"), "--url: only database 0 can be named");
+    ensure!(url.query().is_none(), "--url: options after `?` are not supported");
     let name = if url.username().is_empty() { DEFAULT_USER } else { url.username() };
     let login = url.password().map(|password| {
         percent_decode_str(&format!("{name}:{password}")).decode_utf8_lossy().into_owned()
@@ -323,6 +324,7 @@ mod tests {
             Some(("https://[::1]:4000".into(), login))
         );
         assert_eq!(parse("redis://h:4000/1"), None);
+        assert_eq!(parse("redis://h:4000?db=1"), None);
     }
 
     #[test]

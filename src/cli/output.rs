@@ -118,7 +118,9 @@ fn fit(text: &str, rows: usize, columns: usize) -> String {
 pub(super) fn complain(message: &str, error: Option<&ClientError>, format: Format) {
     let message = message.lines().map(str::trim).collect::<Vec<_>>().join(" ");
     if format == Format::Text {
-        return logs::write_last(&logs::line(Level::ERROR, &message));
+        let needs_token = matches!(error, Some(ClientError::Api { status: 401, .. }));
+        let hint = if needs_token { "; set --token-file or SAGE_TOKEN" } else { "" };
+        return logs::write_last(&logs::line(Level::ERROR, &(message + hint)));
     }
     let code = match error {
         Some(ClientError::Api { code, .. }) => code,
@@ -183,7 +185,8 @@ pub(super) fn table(rows: &[Vec<String>]) -> String {
     let mut widths = Vec::new();
     for row in rows {
         widths.resize(row.len().max(widths.len()), 0);
-        for (cell, width) in row.iter().zip(&mut widths) {
+        // The last cell of a short row extends over the other columns.
+        for (cell, width) in row.iter().zip(&mut widths).take(row.len().saturating_sub(1)) {
             *width = cell.chars().count().max(*width);
         }
     }

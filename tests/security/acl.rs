@@ -121,8 +121,9 @@ async fn rules_allow_the_same_calls_as_in_redis() {
             }
         }
     }
-    // These show all keys, and change a consumer group.
-    assert_eq!(different, ["monitor".into(), "xreadgroup".into()].into());
+    // These show or delete all keys, or change a consumer group.
+    let stricter = "dbsize flushall flushdb keys monitor randomkey scan xreadgroup";
+    assert_eq!(Vec::from_iter(different).join(" "), stricter);
 }
 
 /// Each operation that needs a right, with `K` for its keys, and the commands that it stands for.

@@ -141,5 +141,6 @@ function searchKeys() {
 }
 
 for (let db = 0; db < DATABASES; db += 1) byId("database").append(new Option(db, db));
+byId("database").addEventListener("change", () => byId("search").requestSubmit());
 onSearch(byId("search"), searchKeys);
 byId("more").addEventListener("click", () => loadKeys({ more: true }));

@@ -173,6 +173,9 @@ impl StoreArgs {
             Some(file) => change_file(file, &change)?,
             None => parse(self.remote.client()?.change_users(std::slice::from_ref(&change)).await)?,
         };
+        if self.users.is_none() && !table.has_admin() {
+            remark("warning: no administrator is left; --reseed-users of a node recovers one");
+        }
         if let Some(account) = table.get(&change.name) {
             let line = account.to_string();
             let rules = line.split(' ').map(|it| if it.starts_with('#') { "#..." } else { it });

@@ -17,6 +17,7 @@ use crate::cli::data::backup_file::{
 use crate::cli::data::progress::ProgressPrinter;
 use crate::cli::data::recovered::Selection;
 use crate::cli::interrupted;
+use crate::cli::output::key_count;
 use crate::cli::output::{end_progress, show_bytes};
 use crate::client::{Client, ClientError};
 use crate::limits::{BACKUP_LINE_BYTES_MAX, VALUE_BYTES_MAX};
@@ -97,7 +98,7 @@ impl Saved {
     pub(super) fn print(&self, form: &FormArgs) -> anyhow::Result<ExitCode> {
         if self.file != Path::new(STDIO) {
             form.output.print(self, |Self { file, keys, bytes }| {
-                format!("{}: {keys} keys, {}", file.display(), show_bytes(*bytes))
+                format!("{}: {}, {}", file.display(), key_count(*keys), show_bytes(*bytes))
             })?;
         }
         Ok(ExitCode::SUCCESS)
@@ -205,7 +206,7 @@ impl VerifyArgs {
             };
             migrate::import(input.open()?, 0, VALUE_BYTES_MAX, count).with_context(named)?;
             let verified = serde_json::json!({ "keys": keys });
-            self.form.output.print(&verified, |_| format!("{keys} keys, all intact"))?;
+            self.form.output.print(&verified, |_| format!("{}, all intact", key_count(keys)))?;
             return Ok(ExitCode::SUCCESS);
         }
         let verified = verify(&input).with_context(named);
@@ -216,7 +217,8 @@ impl VerifyArgs {
         let verified = Verified { keys, since, header };
         self.form.output.print(&verified, |Verified { keys, since, .. }| {
             format!(
-                "{keys} keys, all intact\nchanges since then: sage watch --prefix '' --since {since}"
+                "{}, all intact\nchanges since then: sage watch --prefix '' --since {since}",
+                key_count(*keys)
             )
         })?;
         Ok(ExitCode::SUCCESS)

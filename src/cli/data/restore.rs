@@ -31,6 +31,7 @@ use crate::types::http::ring::RingChange;
 use crate::types::http::users::UserChange;
 use crate::types::kv::scan::Span;
 use crate::types::kv::write::Merge;
+use crate::users::{DEFAULT_USER, UserTable};
 
 /// The requests with lines that are in flight.
 const RESTORES_IN_FLIGHT: usize = 8;
@@ -241,7 +242,16 @@ async fn restore_users(client: &Client, lines: &[String]) -> anyhow::Result<()> 
         let rules = ["reset".into()].into_iter().chain(words).collect();
         UserChange { name, rules, ..UserChange::default() }
     };
-    client.change_users(&lines.iter().map(change).collect::<Vec<_>>()).await?;
+    let mut changes: Vec<_> = lines.iter().map(change).collect();
+    let is_open = |lines: &[String]| {
+        UserTable::parse(&lines.join("\n")).is_ok_and(|table| table.anonymous().is_some())
+    };
+    if is_open(lines) && !is_open(&client.users().await?.users) {
+        remark("the default user is not restored, because it would need no password");
+        changes.retain(|change| change.name != DEFAULT_USER);
+    }
+    client.change_users(&changes).await?;
+    remark("the users are restored, with the passwords that they had then");
     Ok(())
 }
 
@@ -266,7 +276,7 @@ async fn write(
     }
     written.with_context(|| format!("{done} keys are written"))?;
     remote.form.output.print(&restored, |RestoredBody { restored, kept, expired, .. }| {
-        let more = [(kept, "others stayed as they were"), (expired, "had expired")];
+        let more = [(kept, "kept the value of the cluster"), (expired, "had expired")];
         let more = more.iter().filter(|(keys, _)| **keys > 0);
         let more = more.map(|(keys, what)| format!("; {keys} {what}"));
         format!("{}{}", key_count(*restored), more.collect::<String>())

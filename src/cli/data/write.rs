@@ -277,7 +277,7 @@ pub(crate) struct DelArgs {
         allow_hyphen_values = true
     )]
     prefix: Option<String>,
-    /// Delete every key of the cluster instead. Asks for confirmation
+    /// Delete every key, script and function library instead. Asks for confirmation
     #[arg(long, conflicts_with_all = ["key", "prefix", "if_version", "idempotency_key"])]
     all: bool,
     /// Confirm --all. Required without a terminal, as in a script

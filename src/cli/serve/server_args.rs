@@ -97,7 +97,7 @@ pub(crate) struct ServerArgs {
     #[arg(long, env = "SAGE_TLS_CA", value_name = "FILE")]
     tls_ca: Option<PathBuf>,
     /// The first users of the cluster: a file of `sage user --users`, or an ACL file of Redis.
-    /// Without users, everybody may do everything
+    /// Needs TLS. Without users, everybody may do everything
     #[arg(long, env = "SAGE_USERS", value_name = "FILE")]
     users: Option<PathBuf>,
     /// Recover a lost administrator: the users of --users replace those of the same names. Use it

@@ -51,7 +51,6 @@ use crate::types::ring::topology::Member;
 impl Replica {
     /// Opens the data directory and starts Raft. The replica serves nothing until its group has
     /// formed: see [`Replica::form`].
-    #[expect(clippy::too_many_lines, reason = "it only connects the components")]
     pub(crate) async fn open(
         options: ReplicaOptions,
         ReplicaEnv { clock, dialer, files }: ReplicaEnv,

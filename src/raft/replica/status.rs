@@ -3,6 +3,7 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use keyspace::redis::names;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::{Instant as _, ServerState};
 
@@ -40,7 +41,7 @@ impl Replica {
             confirmed: state.confirmed,
             moves: state.moves.as_deref().cloned().unwrap_or_default(),
             old_txns: state.open_txns.old(self.time.now().group_ms()),
-            keys: state.keys(),
+            keys: state.keys() - state.map.ranks(&names::internal_keys()).len() as u64,
             applied: state.applied.map(|id| id.index),
             zone: self.options.zone.clone(),
             protocol: versions::versions().newest,

@@ -12,6 +12,7 @@ use crate::backend::RedisKv;
 use crate::resp::call::{LocalCall, map};
 use crate::resp::reference;
 use crate::resp::session::RespSession;
+use crate::resp::session::database::check_spans;
 use crate::types::clock::{Clock, SystemClock};
 use crate::types::error::Error;
 use crate::types::host;
@@ -167,7 +168,9 @@ fn dry_run(user: &User, args: &[Bytes]) -> Result<Reply, CommandError> {
         || CommandError::error(format!("Command '{}' not found", LocalCall::show(&args[0])));
     let command = commands::find(&args[0]).ok_or_else(unknown)?;
     command.check_arity(args)?;
-    Ok(user.check_call(command, args).map_or_else(|it| Reply::bulk(it.explain()), |()| Reply::OK))
+    let checked =
+        user.check_call(command, args).and_then(|()| check_spans(user, command.name, args));
+    Ok(checked.map_or_else(|it| Reply::bulk(it.explain()), |()| Reply::OK))
 }
 
 /// `ACL GENPASS [bits]`

@@ -24,11 +24,25 @@ use crate::types::error::Error;
 use crate::types::key::Key;
 use crate::types::kv::consistency::Consistency;
 use crate::types::kv::scan::{Found, Scan, Span, Want};
-use crate::users::Right;
+use crate::users::{Denial, Right, User};
 
 /// The commands of this file.
 pub(super) const COMMANDS: &[&str] =
     &["dbsize", "flushall", "flushdb", "keys", "randomkey", "scan"];
+
+/// For `ACL DRYRUN`: checks the rights on the keys that one of [`COMMANDS`] would list or delete.
+pub(super) fn check_spans(user: &User, command: &str, args: &[Bytes]) -> Result<(), Denial> {
+    let spans = match command {
+        "flushall" | "flushdb" => {
+            return names::spans(0, b"").iter().try_for_each(|span| user.check_flush(span));
+        }
+        "dbsize" | "randomkey" => Some(names::spans(0, b"")),
+        "keys" => KeyPattern::new(0, &args[1]).ok().map(|pattern| pattern.spans()),
+        "scan" => ScanArgs::parse(&mut Args::new(args, 0)).ok().map(|scan| scan.pattern.spans()),
+        _ => None,
+    };
+    spans.iter().flatten().try_for_each(|span| user.check_span(&[], Right::Read, span))
+}
 
 impl<K: RedisKv> RespSession<K> {
     /// `RANDOMKEY`

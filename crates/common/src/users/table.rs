@@ -92,9 +92,14 @@ impl UserTable {
     /// no administrator would be left: they may have been revoked.
     pub(super) fn close_with(&mut self, seed: &Self) {
         self.0.extend(seed.get(DEFAULT_USER).map(|it| (DEFAULT_USER.into(), Arc::clone(it))));
-        if !self.accounts().any(|it| it.is_on && it.user.check_command(ADMIN_COMMAND).is_ok()) {
+        if !self.has_admin() {
             self.merge(seed);
         }
+    }
+
+    /// Whether some user can change users.
+    pub fn has_admin(&self) -> bool {
+        self.accounts().any(|it| it.is_on && it.user.check_command(ADMIN_COMMAND).is_ok())
     }
 
     /// The login of a client without credentials, if the default user needs none.
