@@ -17,6 +17,7 @@ use crate::resp::session::clients::{ClientInfo, plain};
 use crate::scripts::REDIS_VERSION;
 use crate::types::error::{Error, NotAllowed};
 use crate::types::kv::consistency::Consistency;
+use crate::users::commands::AclCommand;
 use crate::users::denials::DenialReason;
 use crate::users::user::UNRESTRICTED_COMMANDS;
 use crate::users::{DEFAULT_USER, Denial, Login};
@@ -194,7 +195,13 @@ impl<K: RedisKv> RespSession<K> {
     /// Checks a call against the rules of the client's user.
     pub(super) fn authorize(&self, args: &Argv) -> Result<(), CommandError> {
         let (Some(user), Some(command)) = (self.user(), args.command()) else { return Ok(()) };
-        user.check_call(command, args).map_err(|denial| self.deny(denial))
+        user.check_call(command, args).map_err(|denial| {
+            // Clients try newer subcommands when they connect. That is not worth an entry of the
+            // log.
+            let is_unknown =
+                AclCommand::of(command, args).is_some_and(|it| !it.subcommands.is_empty());
+            if is_unknown && args.len() > 1 { denial.into() } else { self.deny(denial) }
+        })
     }
 
     /// Logs a denial, and returns its error.

@@ -41,7 +41,8 @@ pub struct AclCommand {
     pub name: &'static str,
     /// Without their `@`.
     pub categories: Vec<&'static str>,
-    pub(super) subcommands: Vec<&'static str>,
+    /// Their full names.
+    pub subcommands: Vec<&'static str>,
     first_key: Right,
     other_keys: Right,
 }
@@ -87,7 +88,7 @@ impl AclCommand {
     }
 
     /// The command or subcommand of a call.
-    pub(super) fn of(command: &Command, args: &[Bytes]) -> Option<&'static Self> {
+    pub fn of(command: &Command, args: &[Bytes]) -> Option<&'static Self> {
         let parent = Self::find(command.name)?;
         let given = args.get(1).map_or(&[][..], |arg| arg);
         let is_called =
