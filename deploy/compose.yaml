@@ -4,7 +4,7 @@ x-node: &node
   build:
     context: ..
     dockerfile: deploy/Containerfile
-  image: sagedb:0.1.0
+  image: sagedb:0.2.0
   restart: unless-stopped
   stop_grace_period: 30s
   mem_limit: 1g # the server uses half of it

@@ -1,4 +1,4 @@
-//! This version opens the data directories and backups of all releases.
+//! This version opens the data directories, backups and archives of all releases.
 //!
 //! `tests/releases/` has them, and the script that adds a release. They never change.
 
@@ -59,5 +59,18 @@ async fn the_backup_of_every_release_is_restored_with_all_its_keys() {
         let expected = fs::read_to_string(&backup).expect("it is readable");
         let found = world.sage(&cluster.url, &["backup", "-"]).await.exited(0);
         assert_eq!(items(&found, &["version"]), items(&expected, &["version"]), "{backup}");
+    }
+}
+
+#[tokio::test]
+async fn the_archive_of_every_release_has_all_its_keys() {
+    for release in releases().iter().filter(|release| !release.ends_with("0.1.0")) {
+        let world = World::new();
+        let unpack = format!("tar xzf '{}/archive.tar.gz'", release.display());
+        world.shell("", &format!("{unpack} && sage archive verify archive")).await.exited(0);
+
+        let expected = fs::read_to_string(release.join("backup.jsonl")).expect("it is readable");
+        let found = world.shell("", "sage restore archive --to -").await.exited(0);
+        assert_eq!(items(&found, &[]), items(&expected, &[]), "{}", release.display());
     }
 }
