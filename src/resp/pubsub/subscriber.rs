@@ -5,6 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::ops::Bound;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -27,6 +29,8 @@ pub(in crate::resp) struct Subscriber {
     broker: Arc<Broker>,
     inbox: Arc<Inbox>,
     state: Mutex<SubscriberState>,
+    /// Most clients never subscribe. Their requests take no lock here, and don't poll the inbox.
+    has_subscribed: AtomicBool,
 }
 
 #[derive(Default)]
@@ -48,7 +52,12 @@ pub(in crate::resp) struct InboxBacklog(MessageSeq);
 
 impl Subscriber {
     pub(in crate::resp) fn new(broker: &Arc<Broker>) -> Self {
-        Self { broker: Arc::clone(broker), inbox: Arc::default(), state: Mutex::default() }
+        Self {
+            broker: Arc::clone(broker),
+            inbox: Arc::default(),
+            state: Mutex::default(),
+            has_subscribed: false.into(),
+        }
     }
 
     /// The number of subscriptions, as reported to clients. `SSUBSCRIBE` has a number of its own.
@@ -62,8 +71,13 @@ impl Subscriber {
         }
     }
 
+    /// Whether the inbox can have messages.
+    pub(in crate::resp) fn has_subscribed(&self) -> bool {
+        self.has_subscribed.load(Relaxed)
+    }
+
     pub(in crate::resp) fn is_empty(&self) -> bool {
-        self.state.lock().is_empty()
+        !self.has_subscribed() || self.state.lock().is_empty()
     }
 
     pub(in crate::resp) fn names(&self, kind: ChannelKind) -> Vec<Bytes> {
@@ -98,6 +112,7 @@ impl Subscriber {
         (user, watches): (Option<&User>, &Pool),
         steps: &mut Steps,
     ) -> Result<bool, CommandError> {
+        self.has_subscribed.store(true, Relaxed);
         let mut state = self.state.lock();
         let memory = &self.broker.used_bytes;
         let permit = state.is_empty().then(|| watches.take_for(user, 1)).transpose()?;

@@ -79,7 +79,7 @@ impl<K: RedisKv> RespSession<K> {
         let user = self.shared_user();
         let messages = tokio::select! {
             biased;
-            messages = self.subscriber.next(user.as_deref()) => messages?,
+            messages = self.subscriber.next(user.as_deref()), if self.subscriber.has_subscribed() => messages?,
             pending = self.about.invalidations.next() => self.as_push(pending)?.into_iter().collect(),
             lines = monitored(&mut self.monitor) => lines?,
         };
