@@ -153,6 +153,6 @@ mod tests {
         for (at, value) in [("a", Value::text("text")), ("b", Value::bytes("bytes"))] {
             state.map.insert(&key(at), item(value, 1_755_248_123_456, 17));
         }
-        assert_eq!((VERSION, state.hash().to_string().as_str()), (8, "50d0c27272042816"));
+        assert_eq!((VERSION, state.hash().to_string().as_str()), (9, "2e692af150a84070"));
     }
 }

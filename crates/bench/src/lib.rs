@@ -14,10 +14,10 @@
 //! use std::sync::Arc;
 //! use std::time::Duration;
 //!
-//! use sagedb::bench::{
+//! use sagedb_bench::{
 //!     BenchError, Distribution, HttpConnect, LiveCounters, Settings, Workload, load, measure,
 //! };
-//! use sagedb::types::kv::consistency::Consistency;
+//! use sagedb_types::kv::consistency::Consistency;
 //! use tokio_util::sync::CancellationToken;
 //!
 //! # async fn example() -> Result<(), Box<dyn std::error::Error>> {

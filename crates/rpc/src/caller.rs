@@ -78,7 +78,7 @@ impl Caller {
     }
 }
 
-/// For [`Bug::NextVersion`](sagedb_common::planted::Bug::NextVersion): the request in the new encoding.
+/// For [`Bug::NextVersion`](sagedb_common::planted::Bug::NextVersion): its encoding of the request.
 #[cfg(feature = "planted-bugs")]
 fn planted_next(request: &Request, version: u8) -> Request {
     let next = Request::Next(Box::new(request.clone()));
