@@ -26,7 +26,7 @@ pub use self::patch::Patch;
 pub use self::score::Score;
 pub use self::set::{Set, SetMutation};
 pub use self::sorted_set::{SortedSet, SortedSetMutation};
-use self::stream::{Consumer, Extension, GroupMutation};
+use self::stream::{Consumer, Extension, GroupMutation, Receipt, ReceiptMutation};
 pub use self::stream::{Stream, StreamMutation};
 use self::table::Table;
 pub use crate::element::Element;
@@ -377,6 +377,13 @@ impl Mutation {
                 .and_then(|it| it.consumer(name))
                 .map_or(0, Consumer::pending_count),
             (Self::Stream(StreamMutation::Group(_, GroupMutation::Release(it))), _) => it.len(),
+            (
+                Self::Stream(StreamMutation::Receipts(ReceiptMutation::Expire(count))),
+                Some(Collection::Stream(stream)),
+            ) if *count < stream.receipts().count() => {
+                let expired = stream.receipts().iter().take(*count);
+                expired.map(Receipt::bytes).sum::<usize>() / BYTES_PER_MICROSECOND
+            }
             _ => 0,
         };
         (self.bytes() / BYTES_PER_MICROSECOND).saturating_add(removed.min(u32::MAX as usize))

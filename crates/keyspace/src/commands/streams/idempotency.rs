@@ -16,6 +16,8 @@ use crate::redis::reply::Reply;
 
 /// A new receipt removes at most this many expired ones.
 const EXPIRED_PER_WRITE_MAX: usize = 16;
+/// `XINFO STREAM` leaves at most this many expired receipts out of its counts.
+const EXPIRED_PER_INFO_MAX: usize = 10_000;
 
 /// `IDMP producer iid`, or `IDMPAUTO producer`.
 #[derive(Clone, Copy)]
@@ -177,7 +179,7 @@ pub(super) fn xcfgset(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Repl
 pub(super) fn info(db: &Keyspace<'_>, receipts: &Receipts) -> Result<[(&'static str, Reply); 6]> {
     let mut stale = BTreeMap::<&Element, usize>::new();
     let mut producers = receipts.producers().len();
-    for Receipt { producer, .. } in expired(db, receipts) {
+    for Receipt { producer, .. } in expired(db, receipts).take(EXPIRED_PER_INFO_MAX) {
         db.budget.step(producer.len())?;
         let count = stale.entry(producer).or_default();
         *count += 1;

@@ -20,6 +20,9 @@ const SEEN_TIME_STALENESS_MS_MAX: u64 = 1000;
 /// Without `COUNT`, a group delivers at most this many entries of a stream. A whole backlog might
 /// not fit into a reply, so its consumers could never go on.
 const DELIVERED_DEFAULT_MAX: usize = 10_000;
+/// If `CLAIM` has to skip this many pending entries that the stream no longer has, it acknowledges
+/// them, as `XAUTOCLAIM` would. Otherwise each call would visit all of them again.
+const SKIPPED_MAX: usize = 1000;
 /// Redis adds a timeout to the current time, in 63 bits of milliseconds.
 const TIMEOUT_MS_MAX: u64 = 9_223_370_000_000_000_000;
 
@@ -192,9 +195,10 @@ impl GroupRead<'_> {
         let (stream, group) = self.target.get(db)?;
         let mut entries = Vec::new();
         let mut claimed = Vec::new();
+        let mut skipped = Vec::new();
         for (id, entry) in group.claimable() {
             let idle = entry.delivery.idle(db.now());
-            if idle < min_idle_ms || entries.len() == count {
+            if idle < min_idle_ms || entries.len() == count || skipped.len() == SKIPPED_MAX {
                 break;
             }
             db.budget.step(self.consumer.len() + entry.owner_name().len())?;
@@ -202,7 +206,12 @@ impl GroupRead<'_> {
                 let reply = entry_reply(&db.budget, id, fields)?;
                 entries.push(self.with_delivery(db, reply, idle, entry.delivery.count)?);
                 claimed.push((id, entry.delivery.repeated(db.now())));
+            } else {
+                skipped.push(id);
             }
+        }
+        if skipped.len() == SKIPPED_MAX {
+            self.target.mutate(db, GroupMutation::Acknowledge(skipped), None)?;
         }
         if !claimed.is_empty() {
             self.activity = Activity { seen_time: db.now(), active_time: Some(db.now()) };

@@ -161,3 +161,19 @@ fn released_entries_and_receipts_survive_dumps_and_pages() {
     }
     assert!(copy == *whole);
 }
+
+#[test]
+fn claiming_does_not_visit_many_deleted_entries_twice() {
+    let mut db = TestDb::new();
+    db.run("XGROUP CREATE s g $ MKSTREAM");
+    for _ in 0..2500 {
+        db.run("XADD s * a b");
+    }
+    db.run("XREADGROUP GROUP g ann STREAMS s >");
+    db.run("XTRIM s MAXLEN 1");
+    for is_empty in [true, true, false] {
+        let reply = db.run("XREADGROUP GROUP g ann CLAIM 0 STREAMS s >");
+        assert_eq!(reply == Reply::NilArray, is_empty);
+    }
+    assert_eq!(stream(&db).group(b"g").unwrap().claimable().count(), 500);
+}
