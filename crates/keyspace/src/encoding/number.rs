@@ -51,6 +51,11 @@ pub fn add_floats(value: &[u8], increment: &[u8]) -> Option<String> {
     Some(rounded.map_or_else(|| sum.to_string(), |rounded| rounded.to_string()))
 }
 
+/// Whether one [float] is less than another, with the precision of [`add_floats`].
+pub(crate) fn is_less(left: &[u8], right: &[u8]) -> bool {
+    decimal(left).zip(decimal(right)).map_or_else(|| float(left) < float(right), |(a, b)| a < b)
+}
+
 fn decimal(data: &[u8]) -> Option<Decimal> {
     let text = std::str::from_utf8(data).ok().filter(|text| text.len() <= DECIMAL_BYTES_MAX)?;
     let exact = Decimal::from_str_exact(text).or_else(|_| Decimal::from_scientific(text));

@@ -94,10 +94,10 @@ enum ExpiryChange {
     SetIfPersistent(TimestampMs),
 }
 
-/// An increment. A float remains text, because it is added in decimal.
+/// An increment. Floats remain text, because they are added and compared in decimal.
 enum Step<'a> {
     Integer(i64, Bounds<i64>),
-    Float(&'a [u8], Bounds<f64>),
+    Float(&'a [u8], Bounds<Option<&'a Bytes>>),
 }
 
 #[derive(Clone, Copy)]
@@ -157,7 +157,8 @@ impl<'a> IncrexOptions<'a> {
         }
         let step = if let Some(by) = float {
             let widest = Bounds { lower: f64::MIN, upper: f64::MAX, saturates };
-            Step::Float(by, widest.with(bounds, number::float, A_FLOAT)?)
+            widest.with(bounds, number::float, A_FLOAT)?;
+            Step::Float(by, Bounds { lower: bounds[0], upper: bounds[1], saturates })
         } else {
             let widest = Bounds { lower: i64::MIN, upper: i64::MAX, saturates };
             Step::Integer(integer.unwrap_or(1), widest.with(bounds, number::integer, AN_INTEGER)?)
@@ -207,7 +208,7 @@ fn add_integer(old: &[u8], by: i64, bounds: Bounds<i64>) -> Result<Sum> {
     Ok(Sum { value: Some(Value::integer(new)), reply: [new, applied].map(Reply::Integer) })
 }
 
-fn add_float(text: &[u8], by: &[u8], bounds: Bounds<f64>) -> Result<Sum> {
+fn add_float(text: &[u8], by: &[u8], bounds: Bounds<Option<&Bytes>>) -> Result<Sum> {
     let float = |text: &[u8]| number::float(text).ok_or_else(CommandError::not_a_float);
     let add = |left: &[u8], right: &[u8]| {
         let infinite = || CommandError::error("applied increment would be Infinity");
@@ -219,14 +220,31 @@ fn add_float(text: &[u8], by: &[u8], bounds: Bounds<f64>) -> Result<Sum> {
     }
     let mut new = add(text, by)?;
     let mut applied = add(b"0", by)?;
-    let sum = float(&new)?;
-    if !(bounds.lower..=bounds.upper).contains(&sum) {
+    let lower = bounds.lower.filter(|lower| number::is_less(&new, lower));
+    let upper = bounds.upper.filter(|upper| number::is_less(upper, &new));
+    if let Some(bound) = lower.or(upper) {
         if !bounds.saturates {
             return Ok(Sum { value: None, reply: [old, 0.0].map(Reply::Double) });
         }
-        new = add(b"0", sum.clamp(bounds.lower, bounds.upper).to_string().as_bytes())?;
+        new = add(b"0", bound)?;
         applied = add(&new, (-old).to_string().as_bytes())?;
     }
     let reply = [float(&new)?, float(&applied)?].map(Reply::Double);
     Ok(Sum { value: Some(Value::string(new)), reply })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::TestDb;
+
+    #[test]
+    fn a_sum_never_exceeds_its_bound_by_less_than_a_double_can_show() {
+        let mut db = TestDb::new();
+        db.run("SET k 1000000000");
+        for option in ["", " SATURATE"] {
+            db.run(&format!("INCREX k BYFLOAT 0.00000001 UBOUND 1000000000{option}"));
+            assert_eq!(db.run("GET k"), Reply::Bulk("1000000000".into()));
+        }
+    }
 }
