@@ -3,10 +3,12 @@
 use bytes::Bytes;
 
 use crate::Keyspace;
-use crate::collections::Patch;
+use crate::collections::stream::{ConsumerGroup, GroupMutation};
+use crate::collections::{Collection, Mutation, Patch, Stream, StreamMutation};
 use crate::command::{Command, Keys};
 use crate::event::KeyEvent;
 use crate::item::Expiry;
+use crate::key::Key;
 use crate::rdb::{self, RdbProblem};
 use crate::redis::args::Args;
 use crate::redis::error::{CommandError, Result};
@@ -59,9 +61,7 @@ fn restore(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
         RdbProblem::Io(_) | RdbProblem::Truncated | RdbProblem::Corrupt(_) => bad_format(),
     })?;
     if appends {
-        for mutation in Patch::of(value.as_collection().ok_or_else(bad_format)?).flatten() {
-            db.mutate(&key, mutation, None)?;
-        }
+        append(db, &key, value.as_collection().ok_or_else(bad_format)?)?;
         return Ok(Reply::OK);
     }
     let expires = Expiry::after(if is_absolute { 0 } else { db.now() }, ttl);
@@ -70,6 +70,23 @@ fn restore(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
         at => _ = db.put(&key, value, at.into(), KeyEvent::Restore)?,
     }
     Ok(Reply::OK)
+}
+
+fn append(db: &mut Keyspace<'_>, key: &Key, page: &Collection) -> Result<()> {
+    let mut mutations: Vec<_> = Patch::of(page).flatten().collect();
+    for mutation in &mut mutations {
+        // The dump of each page numbers its released entries from 0.
+        if let Mutation::Stream(StreamMutation::Group(name, GroupMutation::Release(entries))) =
+            mutation
+        {
+            let group = db.get::<Stream>(key)?.and_then(|stream| stream.group(name));
+            let first = group.map_or(0, ConsumerGroup::next_release_order);
+            for entry in entries {
+                entry.order = entry.order.saturating_add(first);
+            }
+        }
+    }
+    mutations.into_iter().try_for_each(|mutation| db.mutate(key, mutation, None).map(drop))
 }
 
 /// Parses a hint for eviction, which we don't use. Returns its name.

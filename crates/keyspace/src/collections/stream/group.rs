@@ -156,6 +156,11 @@ impl ConsumerGroup {
         released.filter_map(|(_, id)| self.pending.get(id)?.as_released(*id))
     }
 
+    /// The place in that order for the next released entry.
+    pub(crate) fn next_release_order(&self) -> u64 {
+        self.released().next_back().map_or(0, |last| last.order.saturating_add(1))
+    }
+
     /// The number of released entries.
     pub fn released_count(&self) -> usize {
         self.released_count

@@ -140,7 +140,7 @@ pub(super) fn xnack(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply>
         }
     }
     let ids = ids.ok_or_else(|| CommandError::error("syntax error, expected IDS keyword"))?;
-    let first_order = group.released().next_back().map_or(0, |last| last.order.saturating_add(1));
+    let first_order = group.next_release_order();
     let mut released = BTreeMap::<EntryId, ReleasedEntry>::new();
     let mut total = 0;
     for arg in ids {

@@ -8,6 +8,7 @@ use crate::collections::{Collection, Kind, Stream};
 use crate::redis::args::Args;
 use crate::redis::reply::Reply;
 use crate::testing::TestDb;
+use crate::value::Value;
 use crate::{Effect, commands, rdb};
 
 #[test]
@@ -154,11 +155,16 @@ fn released_entries_and_receipts_survive_dumps_and_pages() {
     let whole = value.as_collection().unwrap();
     assert_eq!(whole.records(), 18_001);
     let mut copy = Collection::new(Kind::Stream);
+    let mut target = TestDb::new();
     while copy.records() < whole.records() {
         let (page, bounds) = whole.page(copy.records());
         copy.append(&page);
         assert_eq!(copy.records(), bounds.to);
+        let dump = rdb::dump(&Value::collection(page)).into();
+        let restore = ["RESTORE".into(), "s".into(), "0".into(), dump, "APPEND".into()];
+        assert_eq!(target.call(&restore), Reply::OK);
     }
+    assert!(stream(&target) == stream(&db));
     assert!(copy == *whole);
 }
 
