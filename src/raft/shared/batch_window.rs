@@ -5,6 +5,8 @@
 //! wait for a reply before they send the next request tend to form two cohorts that are served
 //! alternately, so that each batch has less than half of the requests. So a batch waits until it
 //! has three quarters of the requests that were queued or in flight lately, and the cohorts merge.
+//! The other cohort needs its commit, and about as long again for its replies and next requests. So
+//! the timeout is twice the latency of the last commit, which grows with the load.
 //!
 //! Waiting pays only if the CPU is saturated; otherwise a batch starts at once. It also does not
 //! pay for requests in flight that take longer than the wait: after a wait without success, only
@@ -14,18 +16,22 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 /// A batch never waits to become larger than this.
 const SMALL_BATCH: usize = 4;
-/// The longest wait for more requests.
-const WAIT_MAX: Duration = Duration::from_millis(6);
+/// The bounds of the timeout for more requests.
+const TIMEOUT_MIN: Duration = Duration::from_millis(6);
+const TIMEOUT_MAX: Duration = Duration::from_millis(30);
 /// For this many batches after a wait without success, requests in flight don't count.
 const BACKOFF_BATCHES: u32 = 64;
 
 /// The recent number of concurrent writes.
 pub(crate) struct BatchWindow {
     in_flight: Arc<AtomicUsize>,
+    /// How long the last batch was in flight.
+    latency: Arc<Mutex<Duration>>,
     /// The highest number of concurrent requests; shrinks by an eighth with each batch.
     concurrent: usize,
     /// The number of batches for which requests in flight don't count.
@@ -35,24 +41,35 @@ pub(crate) struct BatchWindow {
 }
 
 /// Guard that counts a number of requests as in flight.
-pub(crate) struct InFlight(Arc<AtomicUsize>, usize);
+pub(crate) struct InFlight {
+    total: Arc<AtomicUsize>,
+    requests: usize,
+    since: Instant,
+    latency: Arc<Mutex<Duration>>,
+}
 
 impl Drop for InFlight {
     fn drop(&mut self) {
-        self.0.fetch_sub(self.1, Ordering::Relaxed);
+        self.total.fetch_sub(self.requests, Ordering::Relaxed);
+        *self.latency.lock() = self.since.elapsed();
     }
 }
 
 impl BatchWindow {
     /// A window for entries of the log. It counts the requests in flight in `in_flight`.
     pub(crate) fn new(in_flight: Arc<AtomicUsize>) -> Self {
-        Self { in_flight, concurrent: 0, backoff: 0, end: None }
+        Self { in_flight, latency: Arc::default(), concurrent: 0, backoff: 0, end: None }
     }
 
     /// Counts requests as in flight.
     pub(crate) fn track(&self, requests: usize) -> InFlight {
         self.in_flight.fetch_add(requests, Ordering::Relaxed);
-        InFlight(Arc::clone(&self.in_flight), requests)
+        InFlight {
+            total: Arc::clone(&self.in_flight),
+            requests,
+            since: Instant::now(),
+            latency: Arc::clone(&self.latency),
+        }
     }
 
     /// Until when a batch with `size` requests should wait for more. After `None`, it must start.
@@ -67,7 +84,8 @@ impl BatchWindow {
         let enough = self.concurrent - self.concurrent / 4;
         if size > 0 && enough > SMALL_BATCH && size < enough && may_wait() {
             let now = Instant::now();
-            if now < *self.end.get_or_insert(now + WAIT_MAX) {
+            let timeout = (*self.latency.lock() * 2).clamp(TIMEOUT_MIN, TIMEOUT_MAX);
+            if now < *self.end.get_or_insert(now + timeout) {
                 return self.end;
             }
             (self.concurrent, self.backoff) = (size, BACKOFF_BATCHES + 1);
@@ -88,7 +106,7 @@ mod tests {
         assert_eq!(window.wait_until(4, || true), None, "there were no other clients");
         assert_eq!(window.wait_until(1, || true), None, "there are too few");
         assert_eq!(window.wait_until(32, || true), None);
-        assert_eq!(window.wait_until(20, || true), Some(Instant::now() + WAIT_MAX));
+        assert_eq!(window.wait_until(20, || true), Some(Instant::now() + TIMEOUT_MIN));
         assert_eq!(window.wait_until(32, || true), None, "they are back");
         assert_eq!(window.wait_until(10, || false), None, "the CPU has idle time");
     }
@@ -105,5 +123,18 @@ mod tests {
             }
         }
         assert_eq!(waits, 2);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_timeout_follows_the_latency_of_commits() {
+        for milliseconds in [[1, 6], [10, 20], [5000, 30]] {
+            let [latency, timeout] = milliseconds.map(Duration::from_millis);
+            let mut window = BatchWindow::new(Arc::default());
+            let first = window.track(20);
+            let _second = window.track(20);
+            tokio::time::advance(latency).await;
+            drop(first);
+            assert_eq!(window.wait_until(1, || true), Some(Instant::now() + timeout));
+        }
     }
 }
