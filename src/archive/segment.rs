@@ -31,7 +31,7 @@ struct SegmentFooter {
     hash: Option<(u32, StateHash)>,
 }
 
-/// The leader's state at one moment.
+/// The leader's state at a point in time.
 #[derive(Clone, Copy)]
 pub(crate) struct AppliedPosition {
     pub(crate) next: Index,

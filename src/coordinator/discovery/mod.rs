@@ -179,9 +179,9 @@ impl<P: Peers> RingDiscovery<P> {
         let mut own =
             ring.groups.iter().filter(|it| self.dispatcher.peers.replica(it.id).is_some());
         // If its own groups are in doubt, this node may be cut off from all.
-        let is_calm = ring.is_settled && own.any(|group| !group.is_doubtful());
+        let is_idle = ring.is_settled && own.any(|group| !group.is_doubtful());
         let mut remote = BTreeMap::new();
-        if !is_calm || ring.groups.len() <= ASK_ROUNDS_IDLE {
+        if !is_idle || ring.groups.len() <= ASK_ROUNDS_IDLE {
             return remote;
         }
         for (number, group) in ring.groups.iter().enumerate() {
