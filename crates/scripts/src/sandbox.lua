@@ -16,7 +16,7 @@ local function pick(library, names)
 end
 
 local globals = pick(_G, [[
-    assert error getmetatable ipairs next pairs rawequal rawget rawset select setmetatable tonumber
+    assert error getmetatable ipairs next pairs rawequal rawget rawset select setmetatable
     type unpack]])
 globals._G, globals._VERSION = globals, "Lua 5.1"
 globals.math = pick(math, [[
@@ -45,6 +45,14 @@ end
 
 local function as_text(value)
     return if type(value) == "number" then format("%.14g", value) else value
+end
+
+function globals.tonumber(...)
+    local value, base = ...
+    if base == nil or tonumber(base) == 10 then
+        return tonumber(...)
+    end
+    return tonumber(as_text(value), base)
 end
 
 -- Luau's positions in strings have 32 bits.
