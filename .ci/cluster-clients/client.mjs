@@ -16,7 +16,9 @@ if (name == "ioredis") {
   };
   scans = () => client.nodes("master").map((node) => node.scanStream({ match: `${name}:*`, count: 3 }));
 } else {
-  const client = await createCluster({ rootNodes: nodes.map((socket) => ({ socket })) }).on("error", report).connect();
+  // See "Cluster ports" in docs/redis.md.
+  const defaults = { socket: { reconnectStrategy: (retries) => retries < 20 && 500 } };
+  const client = await createCluster({ rootNodes: nodes.map((socket) => ({ socket })), defaults }).on("error", report).connect();
   push = (key, numbers) => Promise.all(numbers.map((number) => client.rPush(key, `${number}`)));
   scans = () => client.masters.map(async (node) => (await client.nodeClient(node)).scanIterator({ MATCH: `${name}:*`, COUNT: 3 }));
 }
