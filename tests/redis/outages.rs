@@ -91,6 +91,21 @@ async fn a_node_without_a_quorum_sends_its_redis_clients_elsewhere() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_transaction_is_atomic_at_a_node_that_has_yet_to_read_the_users() {
+    let mut world = World::new();
+    let ([mut group], mut coordinator) = world.cluster([1]).await;
+    group.kill_all();
+    coordinator.kill();
+    coordinator.start().expect("the server can be started");
+    let connect = async || Raw::connect(&coordinator.url).map_err(|error| error.to_string());
+    let mut client = until("it listens", connect).await;
+    client.send("MULTI\r\nDISCARD\r\nMULTI\r\nINCR k\r\nEXEC\r\n");
+    for reply in ["+OK", "+OK", "+OK", "-UNAVAILABLE ", "-EXECABORT "] {
+        client.expect(reply);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_error_of_a_script_that_has_written_is_never_turned_into_loading() {
     let mut world = World::new();
     let dev = world.start_dev(1).await;

@@ -25,7 +25,8 @@ use keyspace::redis::error::CommandError;
 use keyspace::redis::reply::{Protocol, Reply};
 
 /// The commands that a node answers before it has read the users, and so without a quorum.
-const PROVISIONAL: [&str; 4] = ["command", "info", "ping", "select"];
+/// If it refused `MULTI` or `SELECT`, the rest of a pipeline could execute without them.
+const PROVISIONAL: [&str; 7] = ["command", "discard", "exec", "info", "multi", "ping", "select"];
 /// The same for the subcommands of `CLIENT`: those of a handshake.
 const PROVISIONAL_CLIENT: [&str; 5] =
     ["getname", "id", "maint_notifications", "setinfo", "setname"];
