@@ -192,6 +192,8 @@ impl<K: RedisKv> RespServer<K> {
         let mut closed = when_woken(closing.cancelled());
         let mut is_draining = false;
         let mut may_have_written = false;
+        // Refused commands may include `MULTI` or `SELECT`, so later ones must not execute either.
+        let mut has_refused = false;
         while !session.has_quit {
             // `closing` is a child of `draining`.
             is_draining = is_draining || poll!(&mut closed).is_ready();
@@ -233,13 +235,15 @@ impl<K: RedisKv> RespServer<K> {
             }
             match batch {
                 CommandBatch::Commands(commands)
-                    if !self.is_isolated() || isolation::only_inspect(&commands) =>
+                    if !has_refused
+                        && (!self.is_isolated() || isolation::only_inspect(&commands)) =>
                 {
                     may_have_written = may_have_written || !isolation::only_inspect(&commands);
                     session.answer(commands, connection).await?;
                 }
                 // Earlier commands of the pipeline may have taken effect.
                 CommandBatch::Commands(commands) if may_have_written || draining.is_cancelled() => {
+                    has_refused = true;
                     draining.cancel();
                     Box::pin(session.refuse(isolation::error(), commands.len(), connection))
                         .await?;

@@ -105,6 +105,28 @@ async fn a_transaction_is_atomic_at_a_node_that_has_yet_to_read_the_users() {
     }
 }
 
+/// The refused part may have had a `MULTI` or a `SELECT`.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_rest_of_a_refused_pipeline_is_refused_even_if_the_quorum_returns() {
+    let mut world = World::new();
+    let ([mut group], coordinator) = world.cluster([1]).await;
+    // An incomplete command keeps the connection open.
+    let mut client = Raw::sending(&coordinator.url, "SET k 1\r\nPI");
+    client.expect("+OK");
+    let mut ping_until = async |what, earlier: &str| {
+        until(what, async || {
+            client.send("NG\r\nPI");
+            let reply = client.line();
+            if reply.starts_with(earlier) { Err(reply) } else { Ok(reply) }
+        })
+        .await
+    };
+    group.kill_all();
+    ping_until("the node is isolated", "+PONG").await;
+    group.start_all();
+    assert_eq!(ping_until("the connection is closed", "-UNAVAILABLE ").await, "");
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_error_of_a_script_that_has_written_is_never_turned_into_loading() {
     let mut world = World::new();
