@@ -12,6 +12,7 @@ use crate::common::node::url_of;
 use crate::common::resp::{Client, connect};
 use crate::common::until::until;
 use crate::common::world::{World, port_of, redis};
+use crate::redis::connections::Raw;
 use crate::redis::migration::start_redis;
 
 fn log_in(url: &str, name: &str) -> Client<TcpStream> {
@@ -302,6 +303,31 @@ async fn a_group_that_was_down_gets_the_users_and_serves_them_without_the_home_g
     assert_ne!(early.next(), "default");
     until_refused(&coordinator.url).await;
     assert_eq!(log_in(&coordinator.url, "ann").call("ACL WHOAMI"), "ann");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn no_command_follows_a_password_that_could_not_be_checked() {
+    let mut world = World::new();
+    let down = world.group("down", 1, &[]);
+    for login in ["AUTH ann pass", "HELLO 2 AUTH ann pass"] {
+        let mut coordinator = world.coordinator(down.urls());
+        coordinator.start().expect("the server can be started");
+        let connect = async || Raw::connect(&coordinator.url).map_err(|error| error.to_string());
+        let mut client = until("it listens", connect).await;
+        client.send(format!("{login}\r\nINFO\r\n"));
+        client.expect("-UNAVAILABLE ");
+        assert_eq!(client.line(), "", "after {login}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_denied_exec_discards_its_transaction() {
+    let mut world = World::new();
+    let dev = world.start_dev(1).await;
+    assert_eq!(connect(&dev.url).call("ACL SETUSER ann on >pass ~* +@all -exec"), "OK");
+    let mut ann = log_in(&dev.url, "ann");
+    let replies = ["MULTI", "INCR k", "EXEC", "INCR k"].map(|command| ann.call(command));
+    assert_eq!(replies, ["OK", "QUEUED", "NOPERM", ":1"]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

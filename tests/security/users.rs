@@ -1,5 +1,6 @@
 //! Authorization: every endpoint of a server with users requires the right permission.
 
+use std::net::TcpStream;
 use std::os::unix::fs::PermissionsExt;
 
 use reqwest::header::{CONNECTION, UPGRADE};
@@ -10,7 +11,7 @@ use crate::common::command::Ended;
 use crate::common::node::Node;
 use crate::common::resp::{log_in, until_secure};
 use crate::common::until::until;
-use crate::common::world::World;
+use crate::common::world::{World, port_of};
 use crate::security::tls::certificates;
 
 /// What a request needs, and what a user has: each level includes those before it.
@@ -263,6 +264,22 @@ async fn no_right_is_given_by_accident() {
     run(&["token", "bob"]).await.refused(&["no user bob"]);
     run(&["add", "bob", "--all", "--write"]).await.exited(0);
     run(&["add", "bob", "--all", "--read"]).await.refused(&["bob exists"]);
+}
+
+/// The users of the cluster may allow `SELECT`, and the writes after it.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn no_command_follows_a_select_that_only_the_seed_denies() {
+    let mut world = World::new();
+    let seed = "user default on >pass ~* +@all -select";
+    std::fs::write(world.directory().join("users.acl"), seed).expect("a file");
+    let [mut shard, mut coordinator] = start(&mut world).await;
+    shard.kill();
+    coordinator.kill();
+    coordinator.start().expect("the server can be started");
+    let address = ("127.0.0.1", port_of(&coordinator.url));
+    until("it listens", async || TcpStream::connect(address).map_err(|it| it.to_string())).await;
+    let mut client = log_in(&world, &coordinator.url, "pass");
+    assert_eq!(["SELECT 1", "CLIENT ID"].map(|command| client.call(command)), ["NOPERM", "closed"]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

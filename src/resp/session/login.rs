@@ -35,7 +35,9 @@ impl<K: RedisKv> RespSession<K> {
     /// `AUTH [name] token`
     pub(super) async fn auth(&mut self, call: &LocalCall<'_>) -> Result<Reply, CommandError> {
         if self.server.options.users.table().anonymous().is_some() {
-            self.server.options.users.load(Consistency::Linearizable, self.deadline).await?;
+            let loaded = self.server.options.users.load(Consistency::Linearizable, self.deadline);
+            // See `log_in`.
+            loaded.await.inspect_err(|_| self.has_quit = true)?;
         }
         match call.args {
             [_, token] if self.server.options.users.table().is_superfluous(token) => {
@@ -115,7 +117,9 @@ impl<K: RedisKv> RespSession<K> {
     async fn log_in(&mut self, name: &[u8], password: &[u8]) -> Result<(), CommandError> {
         let name = String::from_utf8_lossy(name);
         let version = self.server.options.users.version();
-        let Some(login) = self.server.options.users.log_in(&name, password).await? else {
+        let login = self.server.options.users.log_in(&name, password).await;
+        // If the password can't be checked, later commands must not execute as another user.
+        let Some(login) = login.inspect_err(|_| self.has_quit = true)? else {
             self.deny(Denial::new(&name, DenialReason::Auth, b"AUTH"));
             return Err(Error::NotAllowed(NotAllowed::Login).into());
         };
@@ -203,6 +207,16 @@ impl<K: RedisKv> RespSession<K> {
                 AclCommand::of(command, args).is_some_and(|it| !it.subcommands.is_empty());
             if is_unknown && args.len() > 1 { denial.into() } else { self.deny(denial) }
         })
+    }
+
+    /// Protects the later commands of a pipeline from the denial of this one.
+    pub(super) fn after_denial(&mut self, command: &Command) {
+        match command.name {
+            "exec" => drop(self.discard()),
+            // The users of the cluster may allow what the provisional ones deny.
+            "multi" | "select" if !self.has_current_login => self.has_quit = true,
+            _ => {}
+        }
     }
 
     /// Logs a denial, and returns its error.

@@ -175,7 +175,7 @@ impl<K: RedisKv> RespSession<K> {
         if !self.has_current_login {
             Box::pin(self.load_login(command, args)).await?;
         }
-        self.authorize(args)?;
+        self.authorize(args).inspect_err(|_| self.after_denial(command))?;
         if self.about.endpoint.replica.is_some() {
             self.check_slot(command, args).await?;
         }
