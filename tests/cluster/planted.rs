@@ -30,6 +30,7 @@ mod on {
     use crate::common::load::Load;
     use crate::common::node::Node;
     use crate::common::until::until;
+    use crate::redis::slow_shard;
 
     /// Attempts for bugs that show only sometimes.
     const TRIES: u32 = 2_000;
@@ -82,6 +83,11 @@ mod on {
         }
         let seen = group.until_settled().await;
         seen.iter().map(|status| status.hash.to_string()).collect()
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn unlock_early_lets_a_read_miss_what_an_earlier_transaction_saw() {
+        assert_ne!(slow_shard::anomalies(|node| plant("unlock-early", node)).await, 0);
     }
 
     #[tokio::test]

@@ -29,6 +29,13 @@ async fn metric(world: &World, dev: &Node, name: &str) -> f64 {
     metrics.value(name).expect("the metric exists")
 }
 
+/// Builds `./stall.so`.
+pub(super) async fn build_disk_faults(world: &World) {
+    let source = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/redis/stalled_disk.c");
+    let built = world.shell("", &format!("cc -shared -fPIC -o stall.so '{source}'")).await;
+    assert_eq!(built.code, Some(0), "{built:?}");
+}
+
 /// Clients that have all sent a command, and are spread over the nodes.
 fn crowd(nodes: &[Node], clients: usize, command: &str) -> Vec<Raw> {
     let connected = nodes.iter().cycle().take(clients).map(|it| Raw::sending(&it.url, "PING\r\n"));
@@ -88,9 +95,7 @@ async fn idle_clients_keep_no_buffers() {
 async fn jobs_are_delivered_late_when_all_disks_stall() {
     const JOBS: usize = 12;
     let mut world = World::new();
-    let source = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/redis/stalled_disk.c");
-    let built = world.shell("", &format!("cc -shared -fPIC -o stall.so '{source}'")).await;
-    assert_eq!(built.code, Some(0), "{built:?}");
+    build_disk_faults(&world).await;
     let mut nodes = nodes(&mut world, 3, &[]).await;
     for node in &mut nodes {
         node.kill();

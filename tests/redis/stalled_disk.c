@@ -1,9 +1,12 @@
 // For LD_PRELOAD: syncs hang while the working directory has a file named "stall".
+// With the environment variable SLOW_DISK, each takes 20 ms longer.
+#include <stdlib.h>
 #include <sys/syscall.h>
 #include <unistd.h>
 
 static int stalled(long call, int file) {
     while (access("stall", F_OK) == 0) usleep(10000);
+    if (getenv("SLOW_DISK")) usleep(20000);
     return syscall(call, file);
 }
 
