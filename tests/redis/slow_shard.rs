@@ -16,7 +16,7 @@ async fn a_read_after_a_transaction_sees_what_that_has_read_in_a_slow_shard() {
     assert_eq!(anomalies(|_| {}).await, 0);
 }
 
-/// Slows down each of two shards in turn, because only one of them decides transactions.
+/// Slows down one shard and then the other, because only one of them decides transactions.
 pub(crate) async fn anomalies(configure_coordinator: impl FnOnce(&mut Node)) -> usize {
     let mut world = World::new();
     build_disk_faults(&world).await;
