@@ -300,7 +300,9 @@ const ALL_TYPES: &str = r"
     call('sadd', 'tags:', 'red', 'green')
     call('zadd', 'board:', 1.5, 'ann', 7, 'bob')
     call('xadd', 'events:', '1-1', 'kind', 'login', 'user', 'ann')
-    for at = 1, 120 do call('rpush', 'jobs:', 'job-' .. at .. (' '):rep(3000)) end";
+    local jobs = {}
+    for at = 1, 120 do jobs[at] = 'job-' .. at .. (' '):rep(3000) end
+    call('rpush', 'jobs:', unpack(jobs))";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_console_shows_the_load_and_the_data_of_redis_clients() {
