@@ -14,7 +14,6 @@ pub(crate) mod outages;
 pub(crate) mod overload;
 pub(crate) mod pubsub;
 pub(crate) mod scripts;
-pub(crate) mod slow_shard;
 pub(crate) mod tools;
 
 use std::io::Write;

@@ -30,7 +30,7 @@ mod on {
     use crate::common::load::Load;
     use crate::common::node::Node;
     use crate::common::until::until;
-    use crate::redis::slow_shard;
+    use crate::sharding::slow_shard;
 
     /// Attempts for bugs that show only sometimes.
     const TRIES: u32 = 2_000;

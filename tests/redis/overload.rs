@@ -30,7 +30,7 @@ async fn metric(world: &World, dev: &Node, name: &str) -> f64 {
 }
 
 /// Builds `./stall.so`.
-pub(super) async fn build_disk_faults(world: &World) {
+pub(crate) async fn build_disk_faults(world: &World) {
     let source = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/redis/stalled_disk.c");
     let built = world.shell("", &format!("cc -shared -fPIC -o stall.so '{source}'")).await;
     assert_eq!(built.code, Some(0), "{built:?}");

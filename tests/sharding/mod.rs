@@ -3,6 +3,7 @@
 mod cluster_ports;
 mod colocation;
 mod messages;
+pub(crate) mod slow_shard;
 
 use serde_json::Value as Json;
 
