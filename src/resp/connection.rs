@@ -31,6 +31,7 @@ use crate::resp::connection::parser::{Argv, ParseError, Parser, ParserLimits, he
 use crate::resp::connection::pipelining::{PAUSE, Pipelining};
 use crate::types::error::Error;
 use crate::users::User;
+use keyspace::command::Command;
 use keyspace::redis::error::CommandError;
 use keyspace::redis::reply::Reply;
 
@@ -191,6 +192,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespSocket<S> {
             ParseError::Skipped(error) => CommandBatch::Refused(error, 1),
             parse_error => CommandBatch::Fatal(parse_error.into()),
         }
+    }
+
+    /// The last command that was skipped because of its size, if its name is known.
+    pub(super) fn take_skipped(&mut self) -> Option<&'static Command> {
+        self.parser.skipped.take()
     }
 
     /// Moves a chunk of the backlog to the parser. Returns whether there was one.

@@ -9,22 +9,64 @@ use crate::common::until::until;
 use crate::common::world::{World, redis};
 use crate::redis::connections::Raw;
 
+async fn key_of(world: &World, url: &str, group: &str) -> u32 {
+    let mut key = 0;
+    while world.http.json(&format!("{url}/route?key={key}")).await["shard"] != group {
+        key += 1;
+    }
+    key
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_transaction_is_discarded_if_its_watch_has_failed() {
+    let mut world = World::new();
+    let ([_red, mut green], coordinator) = world.cluster([1, 1]).await;
+    let url = &coordinator.url;
+    let up = key_of(&world, url, "red").await;
+    let down = key_of(&world, url, "green").await;
+    let commit = |client: &mut Raw, reply| {
+        client.send(format!("MULTI\r\nINCR {up}\r\nEXEC\r\n"));
+        for reply in ["+OK", "+QUEUED", reply] {
+            client.expect(reply);
+        }
+    };
+
+    // The first is too long for a key, the second for any argument.
+    for bytes in [5000, 9 << 20] {
+        let key = "k".repeat(bytes);
+        let mut client = Raw::sending(url, format!("*2\r\n$5\r\nWATCH\r\n${bytes}\r\n{key}\r\n"));
+        client.expect("-ERR ");
+        commit(&mut client, "-EXECABORT ");
+        commit(&mut client, "*1");
+    }
+
+    green.kill_all();
+    let watch = format!("WATCH {down}\r\n");
+    let [mut careless, mut retrying] = [&watch; 2].map(|watch| Raw::sending(url, watch));
+    careless.expect("-LOADING ");
+    retrying.expect("-LOADING ");
+    green.start_all();
+    until("WATCH succeeds", async || {
+        retrying.send(&watch);
+        let reply = retrying.line();
+        if reply.starts_with("+OK") { Ok(()) } else { Err(reply) }
+    })
+    .await;
+    commit(&mut retrying, "*1");
+    careless.send(format!("WATCH {up}\r\n"));
+    careless.expect("+OK");
+    commit(&mut careless, "-EXECABORT ");
+    assert_eq!(redis(url).get(up), Ok(3));
+}
+
 /// On `-LOADING`, some clients resend their whole pipeline.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn only_a_command_outside_a_pipeline_is_answered_with_loading() {
     let mut world = World::new();
     let ([_red, mut green], coordinator) = world.cluster([1, 1]).await;
     let url = &coordinator.url;
-    let key_of = async |group: &str| {
-        for key in 0.. {
-            if world.http.json(&format!("{url}/route?key={key}")).await["shard"] == group {
-                return key;
-            }
-        }
-        0
-    };
-    let up: u32 = key_of("red").await;
-    let down: u32 = key_of("green").await;
+    let up = key_of(&world, url, "red").await;
+    let down = key_of(&world, url, "green").await;
     redis(url).set::<_, _, ()>(up, "deleted below").expect("written");
     green.kill_all();
 
@@ -99,8 +141,8 @@ async fn a_transaction_is_atomic_at_a_node_that_has_yet_to_read_the_users() {
     coordinator.start().expect("the server can be started");
     let connect = async || Raw::connect(&coordinator.url).map_err(|error| error.to_string());
     let mut client = until("it listens", connect).await;
-    client.send("MULTI\r\nDISCARD\r\nMULTI\r\nINCR k\r\nEXEC\r\n");
-    for reply in ["+OK", "+OK", "+OK", "-UNAVAILABLE ", "-EXECABORT "] {
+    client.send("MULTI\r\nDISCARD\r\nMULTI\r\nINCR k\r\nEXEC\r\nWATCH k\r\nMULTI\r\nEXEC\r\n");
+    for reply in "+OK +OK +OK -UNAVAILABLE -EXECABORT -UNAVAILABLE +OK -EXECABORT".split(' ') {
         client.expect(reply);
     }
 }

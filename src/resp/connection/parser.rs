@@ -8,8 +8,9 @@
 use std::slice::Iter;
 
 use bytes::{Buf, Bytes, BytesMut};
+use keyspace::command::Command;
+use keyspace::commands;
 use keyspace::encoding::number::integer;
-
 use keyspace::redis::error::CommandError;
 
 pub(crate) use crate::protocol::redis::Argv;
@@ -86,6 +87,8 @@ pub(crate) struct Parser {
     bytes: usize,
     /// The error of a command whose remaining bytes are discarded.
     skipping: Option<CommandError>,
+    /// The last command that was skipped after its name had arrived.
+    pub(super) skipped: Option<&'static Command>,
 }
 
 impl Parser {
@@ -203,6 +206,9 @@ impl Parser {
     pub(crate) fn skip(&mut self, why: impl FnOnce() -> CommandError) {
         if self.missing > 0 {
             self.skipping.get_or_insert_with(why);
+            if let Some(name) = self.args.first() {
+                self.skipped = commands::find(name);
+            }
             (self.args, self.bytes) = (Vec::new(), 0);
             self.next = self.next.take().map(|(missing, _)| (missing, Vec::new()));
         }

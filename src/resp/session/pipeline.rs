@@ -117,8 +117,15 @@ impl<K: RedisKv> RespSession<K> {
             if pipeline.units.is_empty() {
                 self.renew_login()?;
             }
-            let plan =
-                self.plan(args).await.unwrap_or_else(|error| CommandPlan::Fail(self.fail(error)));
+            let plan = self.plan(args).await.unwrap_or_else(|error| {
+                // Redis refuses commands too, as with `-MOVED` and `-NOPERM`.
+                if !matches!(error, CommandError::Refused(_))
+                    && let Some(command) = args.command()
+                {
+                    self.watched.record_failure(command);
+                }
+                CommandPlan::Fail(self.fail(error))
+            });
             if !matches!(plan, CommandPlan::Manage(command) if Boundary::of(command.name).is_some())
             {
                 // The command may publish or change keys.
@@ -252,6 +259,9 @@ impl<K: RedisKv> RespSession<K> {
         commands: usize,
         connection: &mut RespSocket<S>,
     ) -> io::Result<()> {
+        if let Some(command) = connection.take_skipped() {
+            self.watched.record_failure(command);
+        }
         let reply = Err(self.fail(error));
         for _ in 0..commands {
             self.reply(&Argv::default(), Elapsed::default(), reply.clone(), connection).await?;

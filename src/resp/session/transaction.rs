@@ -3,7 +3,7 @@
 //! The connection only queues the commands. At `EXEC`, those on keys go to the leader as one unit.
 //! The others concern the connection or its node, and run here once that unit has committed.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
 use std::sync::Arc;
 
@@ -82,15 +82,36 @@ pub(super) enum ReplySource {
 }
 
 /// The watched keys and their stamps.
+///
+/// A valid `WATCH` can't fail in Redis, so clients pipeline it, or ignore its reply. If it fails
+/// here, `EXEC` must fail too, or the transaction would commit without its condition.
 #[derive(Default)]
 pub(super) struct WatchedKeys {
-    stamps: BTreeMap<Key, Bytes>,
+    /// `None` if the stamp could not be read. Another `WATCH` of the key tries again.
+    stamps: BTreeMap<Key, Option<Bytes>>,
     memory: Memory,
+    /// Whether a `WATCH` has failed before its keys were added.
+    pub(super) is_broken: bool,
+    /// The slots whose last `WATCH` was redirected.
+    pub(super) redirected: BTreeSet<u16>,
 }
 
 impl WatchedKeys {
     pub(super) fn is_empty(&self) -> bool {
         self.stamps.is_empty()
+    }
+
+    /// Records that this node could not execute a valid command.
+    pub(super) fn record_failure(&mut self, command: &Command) {
+        self.is_broken |= command.name == "watch";
+    }
+
+    /// Returns `None` if a key is not watched although the client has asked for it.
+    fn into_stamps(self) -> Option<Vec<(Key, Bytes)>> {
+        if self.is_broken {
+            return None;
+        }
+        self.stamps.into_iter().map(|(key, stamp)| Some((key, stamp?))).collect()
     }
 }
 
@@ -212,12 +233,14 @@ impl<K: RedisKv> RespSession<K> {
         let changed = self.queue.iter().filter(|queue| queue.user.as_deref() != self.user());
         let authorized = changed.flat_map(|it| &it.sent).try_for_each(|args| self.authorize(args));
         let queue = self.queue.take().ok_or_else(|| CommandError::error("EXEC without MULTI"))?;
-        let watched: Vec<_> = mem::take(&mut self.watched).stamps.into_iter().collect();
+        let watched = mem::take(&mut self.watched).into_stamps();
         if queue.is_broken {
             let text = "EXECABORT Transaction discarded because of previous errors.";
             return Err(CommandError::Refused(text.into()));
         }
         authorized?;
+        let text = "EXECABORT Transaction discarded because WATCH has failed.";
+        let watched = watched.ok_or_else(|| CommandError::Refused(text.into()))?;
         let MultiQueue { calls, sources, memory, .. } = queue;
         let has_keys = !calls.is_empty() || !watched.is_empty();
         let unit = has_keys.then(|| Unit::Exec(Arc::new(Exec { watched, calls })));
@@ -266,22 +289,28 @@ impl<K: RedisKv> RespSession<K> {
             // This error doesn't end the transaction.
             return Ok(CommandError::error("WATCH inside MULTI is not allowed").into());
         }
-        let mut keys = Args::new(args, self.database).keys(args.len() - 1)?;
-        // The first stamp counts if a key is watched twice.
-        keys.retain(|key| !self.watched.stamps.contains_key(key));
+        let keys = self.add_watched(args).inspect_err(|_| self.watched.is_broken = true)?;
         let stamps =
             self.execute_all(&keys.iter().cloned().map(Unit::Stamp).collect::<Vec<_>>()).await?;
-        let mut memory = mem::take(&mut self.watched.memory);
-        let held = self.hold(
-            &mut memory,
-            keys.iter().map(|key| key.as_bytes().len() + WATCHED_OVERHEAD_BYTES).sum(),
-        );
-        self.watched.memory = memory;
-        held?;
         for (key, stamp) in keys.into_iter().zip(stamps) {
             let stamp = if let Reply::Bulk(stamp) = stamp { stamp } else { Bytes::new() };
-            self.watched.stamps.insert(key, stamp);
+            self.watched.stamps.insert(key, Some(stamp));
         }
         Ok(Reply::OK)
+    }
+
+    /// Adds the keys of a `WATCH`. Returns those that need a stamp.
+    fn add_watched(&mut self, args: &[Bytes]) -> Result<Vec<Key>, CommandError> {
+        let mut keys = Args::new(args, self.database).keys(args.len() - 1)?;
+        // The first stamp counts if a key is watched twice.
+        keys.retain(|key| self.watched.stamps.get(key).is_none_or(Option::is_none));
+        let new = keys.iter().filter(|key| !self.watched.stamps.contains_key(*key));
+        let bytes = new.map(|key| key.as_bytes().len() + WATCHED_OVERHEAD_BYTES).sum();
+        let mut memory = mem::take(&mut self.watched.memory);
+        let held = self.hold(&mut memory, bytes);
+        self.watched.memory = memory;
+        held?;
+        self.watched.stamps.extend(keys.iter().map(|key| (key.clone(), None)));
+        Ok(keys)
     }
 }
