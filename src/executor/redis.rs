@@ -124,7 +124,7 @@ impl UnitRunner<'_> {
             return Err(Abort::Timeout);
         }
         let environment = ScriptContext {
-            user: self.client.user.as_deref(),
+            user: self.client.user.as_ref(),
             seed: db.random(usize::MAX) as u64,
             deadline: db.budget.deadline(),
         };

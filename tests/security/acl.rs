@@ -127,6 +127,32 @@ async fn rules_allow_the_same_calls_as_in_redis() {
     assert_eq!(Vec::from_iter(different).join(" "), stricter);
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_script_checks_the_rights_of_its_user_as_in_redis() {
+    let mut world = World::new();
+    let Some(oracle) = start_redis(&mut world, &[]).await else { return };
+    let dev = world.start_dev(3).await;
+    let calls = "'get','own' 'get','other' 'del','own' 'set','own',1 'publish','news',1 'get' \
+        'unknown' 'object','unknown','own' 'get',{} ";
+    let [expected, actual] = [&oracle.url, &dev.url].map(|url| {
+        let mut root = connect(url);
+        root.call("ACL SETUSER ann on >pass ~own* +@all -del");
+        let mut clients = [root, log_in(url, "ann")];
+        let mut replies = Vec::new();
+        for call in calls.split(' ') {
+            let script = format!(
+                "local ok, result = pcall(function() return redis.acl_check_cmd({call}) end)
+                return ok and tostring(result)"
+            );
+            for keys in [&[][..], &["own1", "own2", "own3", "own4"]] {
+                replies.push((call, clients.each_mut().map(|client| client.eval(&script, keys))));
+            }
+        }
+        replies
+    });
+    assert_eq!(actual, expected);
+}
+
 /// Each operation that needs a right, with `K` for its keys, and the commands that it stands for.
 const ROUTES: &[(&str, &str, &str)] = &[
     ("GET /kv?key=K", "", "get dump"),

@@ -1,10 +1,11 @@
-//! Replies as values of Lua, and back.
+//! Replies as values of Lua, and values of Lua as replies and arguments.
 
 use bytes::Bytes;
-use mlua::{Lua, LuaString, Result, Table, Value};
+use mlua::{Lua, LuaString, MultiValue, Result, Table, Value};
+use sagedb_common::protocol::redis::Argv;
 
 use crate::limits::{DEPTH_MAX, Limits, MEMORY_MAX};
-use keyspace::redis::error::Abort;
+use keyspace::redis::error::{Abort, CommandError};
 use keyspace::redis::reply::{Protocol, Reply, show_double};
 
 /// What a command returns to a script that has chosen this version of the protocol.
@@ -169,4 +170,28 @@ pub(super) fn array_length(table: &Table) -> Result<Option<(u64, u64)>> {
         (length, items) = (index.max(length), items + 1);
     }
     Ok(Some((length, items)))
+}
+
+/// Charges a script for the arguments of a command. They are copied by [`to_arguments`], and again
+/// into the effects.
+pub(super) fn reserve_arguments(lua: &Lua, values: &MultiValue) -> Result<()> {
+    let length = |value: &Value| value.as_string().map_or(0, |text| text.as_bytes().len());
+    Limits::of(lua).reserve(lua, 2 * values.iter().map(length).sum::<usize>())
+}
+
+/// The arguments of a command, of which there is at least one.
+pub(super) fn to_arguments(values: MultiValue) -> std::result::Result<Argv, CommandError> {
+    if values.is_empty() {
+        let text = "Please specify at least one argument for this redis.call() call";
+        return Err(CommandError::error(text));
+    }
+    let args = values.into_iter().map(|value| match value {
+        Value::String(text) => Some(Bytes::copy_from_slice(&text.as_bytes())),
+        Value::Integer(number) => Some(number.to_string().into()),
+        // The sum turns -0 into 0.
+        Value::Number(number) => Some(show_double(number + 0.0).into()),
+        _ => None,
+    });
+    let text = "Lua redis lib command arguments must be strings or integers";
+    args.collect::<Option<_>>().ok_or_else(|| CommandError::error(text))
 }

@@ -1,5 +1,6 @@
 //! Runs one script, and passes on the commands that it calls.
 
+use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::Bytes;
@@ -7,12 +8,12 @@ use keyspace::command::{Access, Command, Run};
 use keyspace::effect::Message;
 use keyspace::redis::error::{Abort, CommandError};
 use keyspace::redis::names;
-use keyspace::redis::reply::{Reply, show_double};
+use keyspace::redis::reply::Reply;
 use mlua::{Function, Lua, MultiValue, Value};
-use sagedb_common::protocol::redis::{Argv, Invocation};
+use sagedb_common::protocol::redis::Invocation;
 use sagedb_common::users::User;
 
-use crate::convert::{to_lua, to_reply};
+use crate::convert::{reserve_arguments, to_arguments, to_lua, to_reply};
 use crate::limits::{Limits, Running};
 use crate::node;
 use crate::script::Script;
@@ -21,7 +22,7 @@ use crate::vm::{ScriptOutcome, Vm, error_text, protocol};
 /// The inputs of a script besides its arguments.
 pub struct ScriptContext<'a> {
     /// Whose ACL rules apply; `None` for an unrestricted client.
-    pub user: Option<&'a User>,
+    pub user: Option<&'a Arc<User>>,
     /// Seeds the random number generator.
     pub seed: u64,
     /// When the script is interrupted.
@@ -50,7 +51,7 @@ pub fn run(
             Err(error) => return error.into_reply(),
         };
     let outcome = vm.run(&function, |lua: &Lua, values| {
-        let reply = match commands.prepare(lua, values, environment.user)? {
+        let reply = match commands.prepare(lua, values, environment.user.map(Arc::as_ref))? {
             PreparedCall::Reply(reply) => reply,
             PreparedCall::Call(command, call) => {
                 // The script can't catch an abort.
@@ -79,7 +80,8 @@ pub(super) fn start(
     let arguments = call.script_arguments()?;
     let bytecode = script.bytecode()?;
     let running = Running::new();
-    let mut vm = Vm::start(environment.deadline, environment.seed).map_err(failed)?;
+    let mut vm = Vm::start(environment.deadline, environment.seed, environment.user.cloned())
+        .map_err(failed)?;
     let function = vm.pass(arguments).and_then(|()| vm.load(&script.sha, bytecode));
     let function = function.map_err(|error| aborted(&vm, &error))?;
     let is_read_only =
@@ -167,9 +169,7 @@ impl Commands {
         user: Option<&User>,
     ) -> mlua::Result<PreparedCall> {
         let limits = Limits::of(lua);
-        let length = |value: &Value| value.as_string().map_or(0, |text| text.as_bytes().len());
-        // The arguments are copied here, and again into the effects.
-        limits.reserve(lua, 2 * values.iter().map(length).sum::<usize>())?;
+        reserve_arguments(lua, &values)?;
         self.parse(values, user, limits.deadline())
             .or_else(|error| error.into_reply().map(PreparedCall::Reply))
             .map_err(|abort| limits.abort(abort))
@@ -192,17 +192,8 @@ impl Commands {
         user: Option<&User>,
         deadline: Option<Instant>,
     ) -> Result<PreparedCall, CommandError> {
-        let args = values.into_iter().map(|value| match value {
-            Value::String(text) => Some(Bytes::copy_from_slice(&text.as_bytes())),
-            Value::Integer(number) => Some(number.to_string().into()),
-            // The sum turns -0 into 0.
-            Value::Number(number) => Some(show_double(number + 0.0).into()),
-            _ => None,
-        });
-        let text = "Lua redis lib command arguments must be strings or integers";
-        let args: Argv = args.collect::<Option<_>>().ok_or_else(|| CommandError::error(text))?;
-        let text = "Please specify at least one argument for this redis.call() call";
-        let name = args.first().ok_or_else(|| CommandError::error(text))?;
+        let args = to_arguments(values)?;
+        let name = &args[0];
         let command = args.command().ok_or_else(|| {
             let name = name[..name.len().min(128)].escape_ascii();
             CommandError::error(format!("Unknown Redis command called from script: '{name}'"))

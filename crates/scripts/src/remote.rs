@@ -63,7 +63,7 @@ impl AsyncScript {
         let permit = if host::is_simulated() { None } else { RUNNING.acquire().await.ok() };
         // The compiler can't be interrupted. Simulations have no threads, and no scripts for them.
         if host::is_simulated() || !needs_thread && script.is_compiled() {
-            let environment = ScriptContext { user: client.user.as_deref(), seed, deadline };
+            let environment = ScriptContext { user: client.user.as_ref(), seed, deadline };
             let started = start(&script, call, &environment);
             return Self(started.map_or_else(ScriptRunner::Failed, |(started, commands)| {
                 let started = Some(started);
@@ -84,7 +84,7 @@ impl AsyncScript {
         let (replies, mut receiver) = mpsc::channel(1);
         let call = call.clone();
         tokio::task::spawn_blocking(move || {
-            let environment = ScriptContext { user: client.user.as_deref(), seed, deadline };
+            let environment = ScriptContext { user: client.user.as_ref(), seed, deadline };
             let mut execute = |_, call, allows_oom| {
                 sender.blocking_send(ScriptEvent::Call(call, allows_oom)).ok();
                 receiver.blocking_recv().ok_or(Abort::Timeout)

@@ -163,7 +163,7 @@ end
 
 for library, name in string.gmatch([[
     math.max math.min string.char string.format bit.band bit.bor bit.bxor cmsgpack.pack struct.pack
-    redis.log]], "(%w+)%.(%w+)") do
+    redis.acl_check_cmd redis.log]], "(%w+)%.(%S+)") do
     globals[library][name] = bounded(globals[library][name])
 end
 

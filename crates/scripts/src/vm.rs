@@ -4,7 +4,7 @@
 //! (`sandbox.lua`), and [`Vm::start`] resets the state of the libraries.
 
 use std::collections::HashMap;
-use std::sync::LazyLock;
+use std::sync::{Arc, LazyLock};
 use std::time::Instant;
 
 use bytes::Bytes;
@@ -17,10 +17,13 @@ use mlua::{
 use parking_lot::Mutex;
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
+use sagedb_common::users::User;
+use sagedb_common::users::commands::AclCommand;
 use watchdog::Watchdog;
 
 use crate::REDIS_VERSION;
 use crate::compiler::compile;
+use crate::convert::{reserve_arguments, to_arguments};
 use crate::limits::{Limits, MEMORY_MAX, VALUES_MAX};
 use crate::script::sha1;
 use crate::{bits, json, msgpack, structs};
@@ -70,13 +73,18 @@ pub(super) enum Resumed {
 
 impl Vm {
     /// An idle or a new VM for a script that starts now. `seed` seeds its random numbers.
-    pub(super) fn start(deadline: Option<Instant>, seed: u64) -> Result<Self> {
+    pub(super) fn start(
+        deadline: Option<Instant>,
+        seed: u64,
+        user: Option<Arc<User>>,
+    ) -> Result<Self> {
         let idle = IDLE.lock().pop();
         let vm = idle.map_or_else(Self::new, Ok)?;
         vm.lua.set_app_data(Limits::new(deadline));
         vm.lua.set_app_data(SmallRng::seed_from_u64(seed));
         vm.lua.set_app_data(json::JsonSettings::default());
         vm.lua.set_app_data(Protocol::Resp2);
+        vm.lua.set_app_data(user);
         Ok(vm)
     }
 
@@ -185,6 +193,7 @@ pub(super) fn protocol(lua: &Lua) -> Protocol {
 /// The argument of `sandbox.lua`: all functions that are written in Rust.
 fn host(lua: &Lua) -> Result<Table> {
     let redis = lua.create_table_from([
+        ("acl_check_cmd", lua.create_function(check_acl)?),
         ("log", lua.create_function(log)?),
         ("setresp", lua.create_function(|lua, version| set_protocol(lua, &version))?),
         ("sha1hex", lua.create_function(sha1_hex)?),
@@ -311,6 +320,21 @@ fn set_protocol(lua: &Lua, version: &Value) -> Result<()> {
         *protocol = chosen;
     }
     Ok(())
+}
+
+/// `redis.acl_check_cmd`
+fn check_acl(lua: &Lua, values: MultiValue) -> Result<bool> {
+    reserve_arguments(lua, &values)?;
+    let invalid = || Error::runtime("Invalid command passed to redis.acl_check_cmd()");
+    let args = to_arguments(values).map_err(|_| invalid())?;
+    let command = args.command().ok_or_else(invalid)?;
+    if AclCommand::is_unknown_subcommand(command, &args) {
+        return Err(invalid());
+    }
+    let text = "Wrong number of args for redis.acl_check_cmd()";
+    command.check_arity(&args).map_err(|_| Error::runtime(text))?;
+    let user = lua.app_data_ref::<Option<Arc<User>>>().expect("set when the script started");
+    Ok(user.as_ref().is_none_or(|user| user.check_call(command, &args).is_ok()))
 }
 
 /// `redis.sha1hex`

@@ -203,9 +203,11 @@ impl<K: RedisKv> RespSession<K> {
         user.check_call(command, args).map_err(|denial| {
             // Clients try newer subcommands when they connect. That is not worth an entry of the
             // log.
-            let is_unknown =
-                AclCommand::of(command, args).is_some_and(|it| !it.subcommands.is_empty());
-            if is_unknown && args.len() > 1 { denial.into() } else { self.deny(denial) }
+            if AclCommand::is_unknown_subcommand(command, args) {
+                denial.into()
+            } else {
+                self.deny(denial)
+            }
         })
     }
 

@@ -96,6 +96,11 @@ impl AclCommand {
         parent.subcommands.iter().find(is_called).map_or(Some(parent), |name| Self::find(name))
     }
 
+    /// Whether a command has subcommands, and the call names another one.
+    pub fn is_unknown_subcommand(command: &Command, args: &[Bytes]) -> bool {
+        args.len() > 1 && Self::of(command, args).is_some_and(|it| !it.subcommands.is_empty())
+    }
+
     /// The keys that a call names, with the right that it needs on each.
     pub(super) fn keys<'a>(
         &self,
