@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
+use redis::{Commands, cmd};
 use serde_json::{Value as Json, json};
 
 use crate::common::http::Http;
@@ -10,7 +11,7 @@ use crate::common::link::Link;
 use crate::common::load::{Load, Workers};
 use crate::common::node::Node;
 use crate::common::until::until;
-use crate::common::world::{World, port_of};
+use crate::common::world::{World, port_of, redis};
 
 /// The lines of a file without its header and footer, by key.
 fn lines(file: &Path) -> BTreeMap<String, Json> {
@@ -140,6 +141,29 @@ pub(crate) async fn torn_backup(backups: usize, plant: impl Fn(&mut Node)) -> Op
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_backup_shows_one_moment_of_all_groups() {
     assert_eq!(torn_backup(20, |_| {}).await, None);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn scripts_and_functions_are_restored_but_not_counted_as_keys() {
+    let mut world = World::new();
+    let (_source_groups, source) = world.cluster([1, 1]).await;
+    let (_target_groups, target) = world.cluster([1]).await;
+    let mut client = redis(&source.url);
+    client.mset::<_, _, ()>(&[("a", 1), ("b", 2)]).expect("written");
+    let library = "#!lua name=one\nredis.register_function('f', function() return 1 end)";
+    cmd("FUNCTION").arg(("LOAD", library)).exec(&mut client).expect("loaded");
+    let sha: String = cmd("SCRIPT").arg(("LOAD", "return 2")).query(&mut client).expect("loaded");
+
+    for file in ["all.jsonl", "all.rdb"] {
+        for command in [&["backup"][..], &["backup", "verify"]] {
+            let args = [command, &[file, "-o", "json"]].concat();
+            assert_eq!(world.sage(&source.url, &args).await.json(0)["keys"], 2, "{args:?}");
+        }
+    }
+    assert_eq!(world.sage(&target.url, &["restore", "all.jsonl"]).await.exited(0), "2 keys\n");
+    let mut client = redis(&target.url);
+    assert_eq!(cmd("FCALL").arg(("f", 0)).query(&mut client), Ok(1));
+    assert_eq!(cmd("EVALSHA").arg((sha, 0)).query(&mut client), Ok(2));
 }
 
 #[tokio::test]

@@ -7,6 +7,7 @@ use std::time::Duration;
 use anyhow::{Context, bail, ensure};
 use bytes::BytesMut;
 use clap::{Args, Subcommand};
+use keyspace::redis::names;
 use serde::Serialize;
 use tokio::time::sleep;
 
@@ -22,7 +23,7 @@ use crate::cli::output::{end_progress, show_bytes};
 use crate::client::{Client, ClientError};
 use crate::limits::{BACKUP_LINE_BYTES_MAX, VALUE_BYTES_MAX};
 use crate::migrate;
-use crate::protocol::backup::BackupHeader;
+use crate::protocol::backup::{BackupHeader, is_internal};
 use crate::types::kv::scan::Span;
 
 /// The most attempts at a backup.
@@ -161,6 +162,7 @@ async fn save_once(client: &Client, file: &Path, prefix: &str) -> anyhow::Result
     let mut output = BackupOutput::create(file)?;
     let mut checker = Checker::default();
     let mut progress = ProgressPrinter::new();
+    let mut internal = 0;
     let mut unread = BytesMut::new();
     while let Some(chunk) = backup.next().await? {
         unread.extend_from_slice(&chunk);
@@ -172,6 +174,7 @@ async fn save_once(client: &Client, file: &Path, prefix: &str) -> anyhow::Result
         while let Some(end) = unread.iter().position(|byte| *byte == b'\n') {
             let line = unread.split_to(end + 1);
             checker.is_key(&line)?;
+            internal += u64::from(is_internal(&line));
             output.write(&line)?;
             progress.bytes += line.len() as u64;
         }
@@ -179,7 +182,7 @@ async fn save_once(client: &Client, file: &Path, prefix: &str) -> anyhow::Result
     }
     ensure!(checker.header.is_some(), "the response is not a backup; check --url");
     checker.finish()?;
-    Ok(Saved { file: file.to_owned(), keys: checker.keys, bytes: output.finish()? })
+    Ok(Saved { file: file.to_owned(), keys: checker.keys - internal, bytes: output.finish()? })
 }
 
 /// The number of keys in a backup.
@@ -200,8 +203,8 @@ impl VerifyArgs {
         let named = || self.file.display().to_string();
         if !is_pipe(&self.file) && input.is_rdb().with_context(named)? {
             let mut keys = 0_u64;
-            let count = |_: &_, _| {
-                keys += 1;
+            let count = |key: &_, _| {
+                keys += u64::from(!names::is_internal(key));
                 Ok(())
             };
             migrate::import(input.open()?, 0, VALUE_BYTES_MAX, count).with_context(named)?;
@@ -230,18 +233,19 @@ pub(super) fn verify(input: &BackupInput) -> anyhow::Result<BackupSummary> {
     let verify = || {
         let mut lines = Lines::open(input)?;
         let mut progress = ProgressPrinter::new();
-        let mut expiring = 0;
-        let mut keys = 0;
-        while let Some((line, _)) = lines.next()? {
+        let mut summary = BackupSummary::default();
+        while let Some((line, page)) = lines.next()? {
             progress.bytes += line.len() as u64;
+            if page.is_none_or(|page| page.from == 0) {
+                summary.count(is_internal(line));
+            }
             let value = lines.value()?;
-            keys += u64::from(value.page.is_none_or(|page| page.from == 0));
             let version = value.version.filter(|_| value.expires.is_some());
-            expiring = expiring.max(version.unwrap_or_default());
+            summary.expiring = summary.expiring.max(version.unwrap_or_default());
             let header = lines.checker.header.as_ref();
             progress.show(lines.checker.keys, header.map(total));
         }
-        Ok(BackupSummary { keys, header: lines.checker.header, expiring })
+        Ok(BackupSummary { header: lines.checker.header, ..summary })
     };
     let verified = verify();
     end_progress();

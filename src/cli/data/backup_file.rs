@@ -14,8 +14,8 @@ use tempfile::NamedTempFile;
 use crate::limits::{BACKUP_LINE_BYTES_MAX, TXN_OPS_MAX, VALUE_BYTES_MAX};
 use crate::migrate::{self, Exporter};
 use crate::protocol::backup::{
-    BACKUP_FORMAT, BackupFooter, BackupHeader, is_continuation, pages, parse_line, parse_position,
-    render_line,
+    BACKUP_FORMAT, BackupFooter, BackupHeader, is_continuation, is_internal, pages, parse_line,
+    parse_position, render_line,
 };
 use crate::types::clock::{Clock, SystemClock};
 use crate::types::item::{Item, Version};
@@ -162,11 +162,29 @@ impl<W: FnMut(&[u8]) -> anyhow::Result<()>> Renderer<W> {
 }
 
 /// What a file contains.
+#[derive(Default)]
 pub(super) struct BackupSummary {
+    /// The keys of all databases.
     pub(super) keys: u64,
+    /// The other items, such as scripts and functions. Reports don't count them.
+    pub(super) internal: u64,
     pub(super) header: Option<BackupHeader>,
     /// The highest version of a value that expires.
     pub(super) expiring: Version,
+}
+
+impl BackupSummary {
+    pub(super) fn count(&mut self, is_internal: bool) {
+        if is_internal {
+            self.internal += 1;
+        } else {
+            self.keys += 1;
+        }
+    }
+
+    pub(super) fn items(&self) -> u64 {
+        self.keys + self.internal
+    }
 }
 
 /// Checks the lines of a backup, one after the other.
@@ -379,13 +397,16 @@ impl RestoreChunks {
 
     /// The lines of the next request; `None` at the end of the file. A long line gets a request of
     /// its own, and so does each page, because other writes wait while its elements are added.
+    /// Either all of its keys are internal, or none.
     pub(crate) fn next(&mut self) -> anyhow::Result<Option<RestoreChunk>> {
         let mut chunk = std::mem::take(&mut self.held);
         let mut keys = usize::from(!chunk.lines.is_empty());
         while keys < TXN_OPS_MAX && chunk.lines.len() < RESTORE_CHUNK_BYTES {
             let Some((line, page)) = self.lines.next()? else { break };
             let must_wait = page.is_some_and(|page| page.from > 0);
-            if keys > 0 && (must_wait || chunk.lines.len() + line.len() > RESTORE_CHUNK_BYTES) {
+            let fits = chunk.lines.len() + line.len() <= RESTORE_CHUNK_BYTES
+                && is_internal(line) == is_internal(&chunk.lines);
+            if keys > 0 && (must_wait || !fits) {
                 self.held = RestoreChunk { lines: line.into(), must_wait };
                 break;
             }

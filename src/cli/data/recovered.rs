@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use anyhow::ensure;
 use keyspace::collections::HashMutation;
+use keyspace::redis::names;
 use keyspace::value::Data;
 
 use crate::archive::catalog::Catalog;
@@ -99,15 +100,15 @@ impl Selection {
         }
         let mut lines = Renderer::new(&header, write)?;
         let mut progress = ProgressPrinter::new();
-        let mut summary = BackupSummary { keys: 0, header: Some(header), expiring: 0 };
+        let mut summary = BackupSummary { header: Some(header), ..BackupSummary::default() };
         for state in self.cluster.states() {
             for stored in state?.span(&self.span) {
                 if stored.header.expires.at().is_some() {
                     summary.expiring = summary.expiring.max(stored.header.version);
                 }
                 lines.add(&stored.key, self.shifted(stored.item()))?;
-                summary.keys += 1;
-                progress.show(summary.keys, Some(total));
+                summary.count(names::is_internal(&stored.key));
+                progress.show(summary.items(), Some(total));
             }
         }
         end_progress();

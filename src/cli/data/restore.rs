@@ -23,6 +23,7 @@ use crate::cli::data::recovered::Selection;
 use crate::cli::interrupted;
 use crate::cli::output::{end_progress, key_count, remark};
 use crate::client::{Client, ClientError};
+use crate::protocol::backup::is_internal;
 use crate::types::clock::{Clock, SystemClock, TimestampMs};
 use crate::types::code::Code;
 use crate::types::error::WriteOutcome;
@@ -209,7 +210,7 @@ impl RestoreArgs {
         }
         input.span = Span::of_prefix(self.prefix.as_bytes());
         let content = verify(&input).with_context(named)?;
-        ensure!(content.header.is_some() || content.keys > 0, "{} has no keys", named());
+        ensure!(content.header.is_some() || content.items() > 0, "{} has no keys", named());
         Ok((input, content))
     }
 }
@@ -255,6 +256,13 @@ async fn restore_users(client: &Client, lines: &[String]) -> anyhow::Result<()> 
     Ok(())
 }
 
+/// What the cluster has confirmed, divided as in [`BackupSummary`].
+#[derive(Default)]
+struct RestoreCounts {
+    keys: RestoredBody,
+    internal: RestoredBody,
+}
+
 /// Sends all keys of a file to the cluster.
 async fn write(
     client: &Client,
@@ -263,12 +271,13 @@ async fn write(
     content: &BackupSummary,
     remote: &RemoteArgs,
 ) -> anyhow::Result<ExitCode> {
-    let mut restored = RestoredBody { ok: true, ..RestoredBody::default() };
-    let mut written = write_all(client, input, merge, content, &mut restored).await;
+    let mut counts = RestoreCounts::default();
+    let mut written = write_all(client, input, merge, content, &mut counts).await;
     end_progress();
+    let restored = RestoredBody { ok: true, ..counts.keys };
     let done = restored.restored;
     // The error describes only the last request, not what the command has done.
-    if restored.restored > 0
+    if done + counts.internal.restored > 0
         && let Err(error) = &mut written
         && let Some(ClientError::Api { outcome, .. }) = error.downcast_mut()
     {
@@ -289,11 +298,12 @@ async fn write_all(
     input: &BackupInput,
     merge: Merge,
     content: &BackupSummary,
-    restored: &mut RestoredBody,
+    counts: &mut RestoreCounts,
 ) -> anyhow::Result<()> {
     let mut chunks = RestoreChunks::open(input)?;
     let mut progress = ProgressPrinter::new();
     let mut running = FuturesUnordered::new();
+    let mut confirmed = 0;
     let mut next = chunks.next()?;
     loop {
         let in_flight = |chunk: &RestoreChunk| if chunk.must_wait { 1 } else { RESTORES_IN_FLIGHT };
@@ -301,24 +311,22 @@ async fn write_all(
             next.take_if(|chunk| running.len() < in_flight(chunk))
         {
             progress.bytes += lines.len() as u64;
-            running.push(send(client, lines.freeze(), merge));
+            let is_internal = is_internal(&lines);
+            running.push(async move { (send(client, lines.freeze(), merge).await, is_internal) });
             next = chunks.next()?;
             continue;
         }
-        let Some(sent) = running.next().await else { break };
+        let Some((sent, is_internal)) = running.next().await else { break };
         let sent = sent?;
-        restored.restored += sent.restored;
-        restored.kept += sent.kept;
-        restored.expired += sent.expired;
-        let done = restored.restored + restored.kept + restored.expired;
-        progress.show(done, Some(content.keys));
+        confirmed += sent.restored + sent.kept + sent.expired;
+        let count = if is_internal { &mut counts.internal } else { &mut counts.keys };
+        count.restored += sent.restored;
+        count.kept += sent.kept;
+        count.expired += sent.expired;
+        progress.show(confirmed, Some(content.items()));
     }
-    let confirmed = restored.restored + restored.kept + restored.expired;
-    ensure!(
-        confirmed == content.keys,
-        "the cluster has confirmed {confirmed} of {} keys",
-        content.keys
-    );
+    let expected = content.items();
+    ensure!(confirmed == expected, "the cluster has confirmed {confirmed} of {expected} items");
     if let Some(mut header) = chunks.lines.checker.header {
         // Values that have expired since are not restored, and their versions must not come back.
         if let Some(group) = header.groups.first_mut() {

@@ -18,6 +18,7 @@ use std::iter;
 use std::ops::RangeInclusive;
 
 use keyspace::collections::PageBounds;
+use keyspace::redis::names;
 use sagedb_types::clock::TimestampMs;
 use sagedb_types::error::Error;
 use sagedb_types::http::txn::{TypeName, render_value, ttl_ms, value_of};
@@ -172,6 +173,11 @@ pub fn pages(item: Item) -> impl Iterator<Item = ItemPage> {
 /// Whether a line of [`render_line`] has a further page of a key.
 pub fn is_continuation(line: &[u8]) -> bool {
     line.strip_prefix(br#"{"page":{"from":"#).is_some_and(|rest| !rest.starts_with(b"0"))
+}
+
+/// Whether a line of [`render_line`] has an [internal](names::internal) key, such as a script.
+pub fn is_internal(line: &[u8]) -> bool {
+    line.strip_prefix(br#"{"key":""#).is_some_and(names::has_internal_prefix)
 }
 
 /// Appends a line of a key.

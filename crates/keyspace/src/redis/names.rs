@@ -146,6 +146,11 @@ pub fn is_internal(key: &Key) -> bool {
     key.as_str().starts_with(escape(INTERNAL)) || staging_token(key).is_some()
 }
 
+/// Whether a text begins with a key of [`internal`].
+pub fn has_internal_prefix(text: &[u8]) -> bool {
+    text.starts_with(escape(INTERNAL).encode_utf8(&mut [0; 4]).as_bytes())
+}
+
 /// All keys of [`internal`].
 pub fn internal_keys() -> Span {
     Span::of_prefix(internal("").as_bytes())
