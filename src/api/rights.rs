@@ -26,10 +26,15 @@ pub(super) const LIST_VALUES: Needs = Needs(&["scan", "get", "dump"], Right::Rea
 pub(super) const WATCH: Needs = Needs(&["subscribe", "get", "dump"], Right::Read);
 pub(super) const DELETE_KEYS: Needs = Needs(&["flushdb", "flushall"], Right::Write);
 const RESTORE: Needs = Needs(&["restore"], Right::Write);
+/// The command for the internal keys, which have the code of scripts and functions.
+const READ_CODE: &str = "function|dump";
 
 impl Needs {
     pub(super) fn on_key(self, user: &User, key: &Key) -> Result<(), Denial> {
         user.check_database(names::database_of(key).unwrap_or(0))?;
+        if names::internal_keys().holds(key) {
+            user.check_command(READ_CODE)?;
+        }
         user.check_key(self.0, self.1, key)
     }
 
@@ -45,6 +50,15 @@ impl Needs {
         }
         user.check_span(self.0, self.1, span)
     }
+}
+
+/// Unlike a list or a watch, a backup includes the internal keys.
+pub(super) fn backup(user: &User, span: &Span) -> Result<(), Denial> {
+    LIST_VALUES.on_span(user, span)?;
+    if names::internal_keys().within(span.clone()).is_empty() {
+        return Ok(());
+    }
+    user.check_command(READ_CODE)
 }
 
 pub(super) fn admin(user: &User) -> Result<(), Denial> {

@@ -272,6 +272,11 @@ impl State {
         self.map.len() as u64
     }
 
+    /// The same without stored scripts and other internal keys.
+    pub fn client_keys(&self) -> u64 {
+        self.keys() - self.map.ranks(&names::internal_keys()).len() as u64
+    }
+
     /// The backup metadata for this state, given that the backup contains `keys` of its keys.
     pub fn group_state(&self, keys: u64) -> GroupState {
         GroupState {

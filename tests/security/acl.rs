@@ -5,6 +5,7 @@ use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
 
 use keyspace::commands;
+use keyspace::redis::names;
 use redis::cmd;
 
 use crate::common::http::fetch;
@@ -217,6 +218,33 @@ async fn no_http_route_bypasses_a_denied_command_or_key() {
             assert_eq!(status(&format!("-{command}"), "own").await, 403, "{route} {command}");
         }
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn stored_scripts_are_no_ordinary_keys_over_http() {
+    let mut world = World::new();
+    let dev = world.start_dev(1).await;
+    let mut root = connect(&dev.url);
+    root.call("ACL SETUSER ann on >pass ~* +@all -acl -@scripting +script|load");
+    let sha = log_in(&dev.url, "ann").call("SCRIPT LOAD return(1)");
+    let key = names::script(&sha);
+    let key = key.as_str();
+    let as_ann = dev.url.replace("http://", "redis://ann:pass@");
+    for args in [&["get", key][..], &["put", key, "x"], &["del", key], &["backup", "-"]] {
+        world.sage(&as_ann, args).await.refused(&["function|dump"]);
+    }
+    assert_eq!(world.sage(&as_ann, &["scan", key]).await.exited(1), "");
+    root.call("ACL SETUSER ann +function|dump");
+    assert_eq!(world.sage(&as_ann, &["get", key]).await.exited(0).trim(), "return(1)");
+    world.sage(&as_ann, &["del", key]).await.refused(&["acl|setuser"]);
+
+    assert_eq!(world.sage(&dev.url, &["count", key]).await.exited(0), "0\n");
+    let status = world.http.json(&format!("{}/shards/shard-1/status", dev.url)).await;
+    assert_eq!(status["keys"], 0);
+    assert_eq!(
+        world.sage(&dev.url, &["del", "--all", "--yes"]).await.exited(0),
+        "ok (0 deleted)\n"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -55,7 +55,7 @@ static BACKUPS: LazyLock<Pool> =
 
 pub(crate) async fn backup<K: Kv>(api: Arc<Api<K>>, call: ApiCall) -> Result<Response, Error> {
     let span = Span::of_prefix(call.query.bound("prefix")?.as_bytes());
-    let kv = api.allow(|user| rights::LIST_VALUES.on_span(user, &span))?;
+    let kv = api.allow(|user| rights::backup(user, &span))?;
     let permit = acquire(&BACKUPS, 1)?;
     let groups = ask(call.query.deadline, |deadline| start(&*kv, &span, deadline)).await?;
     let states = groups.iter().map(|group| &group.start.state);

@@ -69,9 +69,8 @@ pub(crate) async fn list<K: Kv>(api: Arc<Api<K>>, call: ApiCall) -> Result<Respo
     let cursor =
         items.last().filter(|_| *more).map(|last| Cursor::new(hash, last.key.clone()).text());
     let mut steps = Steps::default();
-    let shows_internal = names_internal(prefix);
     let shown = items.iter().filter(|item| {
-        (shows_internal || !names::is_internal(&item.key))
+        !names::is_internal(&item.key)
             && pattern.as_ref().is_none_or(|it| it.name_of(&item.key, &mut steps).is_some())
     });
     let page = PageBody::render(&shown.cloned().collect::<Vec<_>>(), cursor.as_deref());
@@ -89,29 +88,35 @@ fn pattern(query: &QueryParams) -> Result<Option<KeyPattern>, Error> {
     pattern.transpose().map_err(|_| invalid("match", "too long"))
 }
 
-/// Stored scripts and the like are listed and counted only under their own prefix.
-fn names_internal(prefix: &str) -> bool {
-    prefix.starts_with(names::internal("").as_str())
-}
-
 pub(crate) async fn count<K: Kv>(api: Arc<Api<K>>, call: ApiCall) -> Result<Response, Error> {
     let query = &call.query;
     let span = Span::of_prefix(query.bound("prefix")?.as_bytes());
     let kv = api.allow(|user| rights::LIST_KEYS.on_span(user, &span))?;
-    let hidden = if span.is_everything() {
-        scan(&api, kv, query, names::internal_keys(), Want::Count).await?.found
-    } else {
-        Found::Count(0)
-    };
+    let hidden = count_internal(&api, kv, query, &span).await?;
     let scanned = scan(&api, kv, query, span, Want::Count).await?;
-    let (Found::Count(all), Found::Count(hidden)) = (&scanned.found, hidden) else {
-        return Err(mismatch());
-    };
+    let Found::Count(all) = scanned.found else { return Err(mismatch()) };
     with_position(
         json(StatusCode::OK, &CountBody { count: all.saturating_sub(hidden) }),
         query,
         &scanned,
     )
+}
+
+/// The number of stored scripts and the like in a span. They are no keys to users.
+async fn count_internal<K: Kv>(
+    api: &Api<K>,
+    kv: &K,
+    query: &QueryParams,
+    span: &Span,
+) -> Result<u64, Error> {
+    let internal = names::internal_keys().within(span.clone());
+    if internal.is_empty() {
+        return Ok(0);
+    }
+    match scan(api, kv, query, internal, Want::Count).await?.found {
+        Found::Count(count) => Ok(count),
+        _ => Err(mismatch()),
+    }
 }
 
 async fn scan<K: Kv>(
@@ -150,11 +155,13 @@ pub(crate) async fn delete<K: Kv>(api: Arc<Api<K>>, call: ApiCall) -> Result<Res
     }
     let span = Span::of_prefix(prefix.as_bytes());
     let kv = api.allow(|user| rights::DELETE_KEYS.on_span(user, &span))?;
+    let hidden = count_internal(&api, kv, &call.query, &span).await?;
     let delete = ClientWrite::delete(span);
     let _permit = api.options.scans.acquire(current_user().as_deref(), call.query.deadline).await?;
     log_change("many keys", &delete);
     let deleted = ask(call.query.deadline, |deadline| kv.write_all(delete, deadline)).await?;
-    let mut response = json(StatusCode::OK, &DeletedBody { ok: true, deleted: deleted.keys });
+    let body = DeletedBody { ok: true, deleted: deleted.keys.saturating_sub(hidden) };
+    let mut response = json(StatusCode::OK, &body);
     set_index(response.headers_mut(), &deleted.at);
     Ok(response)
 }

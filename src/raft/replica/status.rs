@@ -3,7 +3,6 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use keyspace::redis::names;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::{Instant as _, ServerState};
 
@@ -41,7 +40,7 @@ impl Replica {
             confirmed: state.confirmed,
             moves: state.moves.as_deref().cloned().unwrap_or_default(),
             old_txns: state.open_txns.old(self.time.now().group_ms()),
-            keys: state.keys() - state.map.ranks(&names::internal_keys()).len() as u64,
+            keys: state.client_keys(),
             applied: state.applied.map(|id| id.index),
             zone: self.options.zone.clone(),
             protocol: versions::versions().newest,
@@ -175,7 +174,7 @@ impl Replica {
             clock_steps: time.steps,
             members,
             quorum,
-            keys: state.map.len() as u64,
+            keys: state.client_keys(),
             bytes: state.map.bytes(),
             ops_per_sec: self.workload.rate(),
             memory: MemoryBudget::accounted(),

@@ -99,7 +99,7 @@ impl User {
     pub fn check_key(&self, commands: &[&str], right: Right, key: &Key) -> Result<(), Denial> {
         if names::is_internal(key) {
             // Functions run with the rights of their callers, and a migration can suspend expiry.
-            if right.includes(Right::Write) && !names::scripts().holds(key) {
+            if right.includes(Right::Write) {
                 self.check_command(ADMIN_COMMAND)?;
             }
             return self.check(commands, b"*", |selector| selector.has_all_keys(right));
