@@ -5,8 +5,9 @@ use std::time::Duration;
 use std::{env, fs};
 
 use anyhow::{Context, bail, ensure};
-use clap::Args;
 use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
+use clap::{Args, value_parser};
+use keyspace::redis::names;
 use percent_encoding::percent_decode_str;
 
 use crate::cli::memory;
@@ -61,6 +62,31 @@ pub(super) struct FormArgs {
     /// The form of the result
     #[arg(short, long, value_name = "FORM", value_enum, default_value = "text")]
     pub(super) output: Format,
+}
+
+/// The Redis database of keys and prefixes.
+#[derive(Args, Clone, Copy, Debug)]
+pub(super) struct DatabaseArgs {
+    /// Only keys of this Redis database. By default 0, or all if there is no key or prefix
+    #[arg(long, value_name = "NUMBER", value_parser = value_parser!(u8).range(..i64::from(names::DATABASES)))]
+    db: Option<u8>,
+}
+
+impl DatabaseArgs {
+    /// A key as HTTP names it. An empty one stays empty, and so invalid.
+    pub(super) fn key(self, key: &str) -> String {
+        names::in_database(self.db.filter(|_| !key.is_empty()).unwrap_or(0), key)
+    }
+
+    /// A prefix as HTTP names it; empty for all databases.
+    pub(super) fn prefix(self, prefix: &str) -> anyhow::Result<String> {
+        // The keys of database 0 have no common prefix.
+        ensure!(
+            self.db != Some(0) || !prefix.is_empty(),
+            "--db 0 needs a key or a prefix; for the whole database, use redis-cli"
+        );
+        Ok(names::in_database(self.db.unwrap_or(0), prefix))
+    }
 }
 
 /// How fresh a read must be.
@@ -200,7 +226,7 @@ fn from_redis(given: &str) -> anyhow::Result<(String, Option<String>)> {
         _ => return Ok((given.to_owned(), None)),
     };
     let url = url::Url::parse(given).context("--url")?;
-    ensure!(matches!(url.path(), "" | "/" | "/0"), "--url: only database 0 can be named");
+    ensure!(matches!(url.path(), "" | "/" | "/0"), "--url: name the database with --db");
     ensure!(url.query().is_none(), "--url: options after `?` are not supported");
     let name = if url.username().is_empty() { DEFAULT_USER } else { url.username() };
     let login = url.password().map(|password| {

@@ -3,6 +3,7 @@
 pub(crate) mod addresses;
 pub(crate) mod bench;
 pub(crate) mod cli;
+mod databases;
 pub(crate) mod dev;
 pub(crate) mod locking;
 pub(crate) mod logs;

@@ -33,23 +33,35 @@ pub(crate) async fn list<K: Kv>(api: Arc<Api<K>>, call: ApiCall) -> Result<Respo
     }
     let reverse = query.flag("reverse")?;
     let keys_only = query.flag("keys_only")?;
-    let prefix = query.bound("prefix")?;
-    let start = query.bound("start")?;
-    let end = query.bound("end")?;
+    let database = query.number("db")?.unwrap_or(0);
+    if database >= names::DATABASES {
+        return Err(invalid("db", "out of range; 0 to 15"));
+    }
+    let bound = |name| {
+        let text = query.bound(name)?;
+        Ok::<_, Error>(if text.is_empty() {
+            String::new()
+        } else {
+            names::in_database(database, text)
+        })
+    };
+    let prefix = bound("prefix")?;
+    let start = bound("start")?;
+    let end = bound("end")?;
     let hash = query_hash(&(
-        prefix,
-        start,
-        end,
+        &prefix,
+        &start,
+        &end,
         reverse,
         keys_only,
         query.text("db"),
         query.text("match"),
     ));
-    let mut span = Span::of_prefix(prefix.as_bytes()).within(Span::new(start, end));
+    let mut span = Span::of_prefix(prefix.as_bytes()).within(Span::new(&start, &end));
     if let Some(last) = query.cursor(hash)? {
         span = span.behind(&last, reverse);
     }
-    let pattern = pattern(query)?;
+    let pattern = pattern(query, database)?;
     if let Some(pattern) = &pattern {
         // Database 0 has two spans, and the other databases are between them.
         let spans: Vec<_> = pattern.spans().into_iter().map(|it| it.within(span.clone())).collect();
@@ -78,11 +90,7 @@ pub(crate) async fn list<K: Kv>(api: Arc<Api<K>>, call: ApiCall) -> Result<Respo
 }
 
 /// The filter of `db` and `match`, if one of them is given.
-fn pattern(query: &QueryParams) -> Result<Option<KeyPattern>, Error> {
-    let database = query.number("db")?.unwrap_or(0);
-    if database >= names::DATABASES {
-        return Err(invalid("db", "out of range; 0 to 15"));
-    }
+fn pattern(query: &QueryParams, database: u8) -> Result<Option<KeyPattern>, Error> {
     let text = query.text("match").or(query.has("db").then_some("*"));
     let pattern = text.map(|text| KeyPattern::new(database, &escaped::to_bytes(text)));
     pattern.transpose().map_err(|_| invalid("match", "too long"))

@@ -11,7 +11,7 @@ use keyspace::redis::names;
 use serde::Serialize;
 use tokio::time::sleep;
 
-use crate::cli::args::{FormArgs, RemoteArgs};
+use crate::cli::args::{DatabaseArgs, FormArgs, RemoteArgs};
 use crate::cli::data::backup_file::{
     BackupInput, BackupOutput, BackupSummary, Checker, Lines, STDIO, is_pipe,
 };
@@ -55,6 +55,8 @@ pub(crate) struct BackupArgs {
     /// Only keys with this prefix
     #[arg(long, default_value = "", hide_default_value = true, allow_hyphen_values = true)]
     prefix: String,
+    #[command(flatten)]
+    database: DatabaseArgs,
     /// Save the keys in the data directories of stopped nodes or replicas instead, consistently.
     /// For a cluster that has lost most of its disks. Each shard needs at least one replica
     #[arg(long, value_name = "DIR,DIR", value_delimiter = ',')]
@@ -107,7 +109,8 @@ impl Saved {
 }
 
 impl BackupArgs {
-    pub(crate) async fn run(self) -> anyhow::Result<ExitCode> {
+    pub(crate) async fn run(mut self) -> anyhow::Result<ExitCode> {
+        self.prefix = self.database.prefix(&self.prefix)?;
         let Some(file) = self.file else {
             let Some(BackupCommand::Verify(verify)) = self.command else { bail!("no file") };
             return verify.run();

@@ -9,7 +9,7 @@ use keyspace::redis::names;
 use serde::Serialize;
 use serde_json::value::RawValue;
 
-use crate::cli::args::{ConsistencyArgs, RemoteArgs};
+use crate::cli::args::{ConsistencyArgs, DatabaseArgs, RemoteArgs};
 use crate::cli::output::{Format, complain, print, print_line, visible};
 use crate::client::{ReadOptions, ScanOptions, WatchEvent, WatchOptions, Watched};
 use crate::limits::SCAN_LIMIT_MAX;
@@ -32,6 +32,8 @@ pub(crate) struct GetArgs {
     /// The key
     key: String,
     #[command(flatten)]
+    database: DatabaseArgs,
+    #[command(flatten)]
     read: ConsistencyArgs,
     /// Read a state that includes this position, as printed by `sage put -o json`. Separate the
     /// positions of several shards with commas
@@ -44,7 +46,7 @@ pub(crate) struct GetArgs {
 impl GetArgs {
     pub(crate) async fn run(self) -> anyhow::Result<ExitCode> {
         let options = ReadOptions { consistency: self.read.consistency, at_least: self.min_index };
-        let found = self.remote.client()?.get_with(&self.key, &options).await?;
+        let found = self.remote.client()?.get_with(&self.database.key(&self.key), &options).await?;
         let format = self.remote.form.output;
         let Some(item) = found else {
             if format == Format::Json {
@@ -75,12 +77,19 @@ struct PrefixArgs {
     /// The prefix, as a flag
     #[arg(long, conflicts_with = "plain", allow_hyphen_values = true)]
     prefix: Option<String>,
+    #[command(flatten)]
+    database: DatabaseArgs,
 }
 
 impl PrefixArgs {
-    /// The prefix; empty for all keys.
-    fn get(self) -> String {
-        self.plain.or(self.prefix).unwrap_or_default()
+    /// The prefix as it was given; empty for all keys.
+    fn text(&self) -> &str {
+        self.plain.as_deref().or(self.prefix.as_deref()).unwrap_or_default()
+    }
+
+    /// The prefix as HTTP names it.
+    fn get(&self) -> anyhow::Result<String> {
+        self.database.prefix(self.text())
     }
 }
 
@@ -122,9 +131,9 @@ impl ScanKeysArgs {
         let client = self.remote.client()?;
         let mut left = self.limit.unwrap_or(u64::MAX);
         let mut options = ScanOptions {
-            prefix: self.prefix.get(),
-            start: self.start.unwrap_or_default(),
-            end: self.end.unwrap_or_default(),
+            prefix: self.prefix.get()?,
+            start: self.prefix.database.key(&self.start.unwrap_or_default()),
+            end: self.prefix.database.key(&self.end.unwrap_or_default()),
             reverse: self.reverse,
             keys_only: self.keys_only,
             consistency: self.read.consistency,
@@ -149,7 +158,7 @@ impl ScanKeysArgs {
         }
         if exit == ExitCode::FAILURE && options.prefix.ends_with('*') {
             let message =
-                format!("no key begins with {}; give the prefix without *", options.prefix);
+                format!("no key begins with {}; give the prefix without *", self.prefix.text());
             complain(&message, None, self.remote.form.output);
         }
         Ok(exit)
@@ -195,7 +204,7 @@ pub(crate) struct CountArgs {
 
 impl CountArgs {
     pub(crate) async fn run(self) -> anyhow::Result<ExitCode> {
-        let count = self.remote.client()?.count(&self.prefix.get()).await?;
+        let count = self.remote.client()?.count(&self.prefix.get()?).await?;
         self.remote.form.output.print(&CountBody { count }, |body| body.count.to_string())?;
         Ok(ExitCode::SUCCESS)
     }
@@ -218,6 +227,8 @@ pub(crate) struct WatchArgs {
     /// Watch all keys with this prefix; can be repeated. An empty prefix means all keys
     #[arg(long, allow_hyphen_values = true)]
     prefix: Vec<String>,
+    #[command(flatten)]
+    database: DatabaseArgs,
     /// Start after this event id or `X-Sage-Index` position instead of now
     #[arg(long, value_name = "ID")]
     since: Option<String>,
@@ -230,8 +241,11 @@ pub(crate) struct WatchArgs {
 
 impl WatchArgs {
     pub(crate) async fn run(self) -> anyhow::Result<ExitCode> {
-        let keys = self.keys.into_iter().map(Watched::Key);
-        let keys = keys.chain(self.prefix.into_iter().map(Watched::Prefix)).collect();
+        let mut keys: Vec<_> =
+            self.keys.iter().map(|key| Watched::Key(self.database.key(key))).collect();
+        for prefix in &self.prefix {
+            keys.push(Watched::Prefix(self.database.prefix(prefix)?));
+        }
         let client = self.remote.client()?;
         let mut watch = client.watch(WatchOptions { keys, since: self.since }).await?;
         for _ in 0..self.limit.unwrap_or(u64::MAX) {

@@ -14,7 +14,7 @@ use tokio::task::block_in_place;
 use tokio::time::{Instant, sleep};
 
 use crate::archive::restore::show_time;
-use crate::cli::args::{RemoteArgs, one_of};
+use crate::cli::args::{DatabaseArgs, RemoteArgs, one_of};
 use crate::cli::data::archive::{ArchiveKeyArgs, parse_time};
 use crate::cli::data::backup::{Saved, verify};
 use crate::cli::data::backup_file::{BackupInput, BackupSummary, RestoreChunk, RestoreChunks};
@@ -67,6 +67,8 @@ pub(crate) struct RestoreArgs {
     /// Only keys with this prefix
     #[arg(long, default_value = "", hide_default_value = true, allow_hyphen_values = true)]
     prefix: String,
+    #[command(flatten)]
+    database: DatabaseArgs,
     /// Write the keys of an archive to this file instead, as `sage backup` does
     #[arg(long, value_name = "FILE", conflicts_with = "merge")]
     to: Option<PathBuf>,
@@ -79,7 +81,7 @@ pub(crate) struct RestoreArgs {
     #[arg(long)]
     allow_partial: bool,
     /// Restore the users, too, in place of those with the same names
-    #[arg(long, conflicts_with_all = ["to", "prefix"])]
+    #[arg(long, conflicts_with_all = ["to", "prefix", "db"])]
     with_users: bool,
     #[command(flatten)]
     key: ArchiveKeyArgs,
@@ -99,7 +101,8 @@ fn merges() -> impl clap::builder::TypedValueParser<Value = Merge> {
 }
 
 impl RestoreArgs {
-    pub(crate) async fn run(self) -> anyhow::Result<ExitCode> {
+    pub(crate) async fn run(mut self) -> anyhow::Result<ExitCode> {
+        self.prefix = self.database.prefix(&self.prefix)?;
         let archive = self.file.to_str().filter(|it| it.contains("://") || self.file.is_dir());
         ensure!(
             archive.is_some() || self.at.is_none() && self.to.is_none() && !self.shift_expiry,

@@ -10,7 +10,7 @@ use anyhow::{Context, ensure};
 use clap::Args;
 use serde::Deserialize;
 
-use crate::cli::args::{OnceArgs, RemoteArgs};
+use crate::cli::args::{DatabaseArgs, OnceArgs, RemoteArgs};
 use crate::cli::output::{Format, complain, print_json, print_line};
 use crate::client::{Client, ClientError, WriteOptions};
 use crate::limits::{TXN_BODY_BYTES_MAX, VALUE_BYTES_MAX};
@@ -31,6 +31,8 @@ struct WriteArgs {
     /// nothing changes, and the exit code is 1
     #[arg(long, value_name = "VERSION")]
     if_version: Option<Version>,
+    #[command(flatten)]
+    database: DatabaseArgs,
     #[command(flatten)]
     remote: RemoteArgs,
 }
@@ -139,7 +141,8 @@ impl PutArgs {
         if self.if_absent {
             options.condition = Some(Condition::Absent);
         }
-        let written = client.put_with(&self.key, value, &options).await;
+        let key = self.write.database.key(&self.key);
+        let written = client.put_with(&key, value, &options).await;
         self.write.finish(written, |written| format!("ok (version {})", written.version))
     }
 
@@ -207,7 +210,8 @@ impl TouchArgs {
     pub(crate) async fn run(self) -> anyhow::Result<ExitCode> {
         let client = self.write.remote.client()?;
         let options = self.write.options(OnceArgs { idempotency_key: None });
-        let written = client.touch(&self.key, self.ttl.0, &options).await;
+        let key = self.write.database.key(&self.key);
+        let written = client.touch(&key, self.ttl.0, &options).await;
         self.write.finish(written, |written| match written.expires {
             Some(expires) => format!("ok (until {expires} ms)"),
             None => "ok (for ever)".into(),
@@ -244,10 +248,11 @@ impl IncrArgs {
     pub(crate) async fn run(self) -> anyhow::Result<ExitCode> {
         let client = self.write.remote.client()?;
         let options = WriteOptions { ttl: self.ttl, ..self.write.options(self.once) };
-        let written = client.incr(&self.key, self.by, &options).await;
+        let key = self.write.database.key(&self.key);
+        let written = client.incr(&key, self.by, &options).await;
         if let Err(error @ ClientError::Api { code, .. }) = &written
             && code == Code::NotAnInteger.as_str()
-            && let Ok(Some(item)) = client.get(&self.key).await
+            && let Ok(Some(item)) = client.get(&key).await
             && item.value.kind == ValueKind::Text
         {
             return Err(error.clone()).context("the value is text; store numbers with --json");
@@ -277,7 +282,8 @@ pub(crate) struct DelArgs {
         allow_hyphen_values = true
     )]
     prefix: Option<String>,
-    /// Delete every key, script and function library instead. Asks for confirmation
+    /// Delete every key, script and function library instead, or every key of --db. Asks for
+    /// confirmation
     #[arg(long, conflicts_with_all = ["key", "prefix", "if_version", "idempotency_key"])]
     all: bool,
     /// Confirm --all. Required without a terminal, as in a script
@@ -293,20 +299,26 @@ impl DelArgs {
     pub(crate) async fn run(self) -> anyhow::Result<ExitCode> {
         let client = self.write.remote.client()?;
         if let Some(key) = &self.key {
-            let written = client.delete_with(key, &self.write.options(self.once)).await;
+            let key = self.write.database.key(key);
+            let written = client.delete_with(&key, &self.write.options(self.once)).await;
             return self.write.finish(written, |written| match written.existed {
                 Some(false) => "ok (was not there)".into(),
                 Some(true) | None => "ok (deleted)".into(),
             });
         }
-        let deleted = if let Some(prefix) = &self.prefix {
-            ensure!(!prefix.is_empty(), "--prefix is empty; to delete every key, use --all");
-            client.delete_prefix(prefix).await?
-        } else {
-            if !self.yes {
-                confirm(&client).await?;
-            }
+        let prefix = self.prefix.unwrap_or_default();
+        ensure!(
+            self.all || !prefix.is_empty(),
+            "--prefix is empty; to delete every key, use --all"
+        );
+        let prefix = self.write.database.prefix(&prefix)?;
+        if self.all && !self.yes {
+            confirm(&client, &prefix).await?;
+        }
+        let deleted = if prefix.is_empty() {
             client.delete_all().await?
+        } else {
+            client.delete_prefix(&prefix).await?
         };
         let body = DeletedBody { ok: true, deleted };
         self.write.remote.form.output.print(&body, |_| format!("ok ({deleted} deleted)"))?;
@@ -314,11 +326,11 @@ impl DelArgs {
     }
 }
 
-/// Fails unless the user confirms that every key may be deleted.
-async fn confirm(client: &Client) -> anyhow::Result<()> {
+/// Fails unless the user confirms that every key with the prefix may be deleted.
+async fn confirm(client: &Client, prefix: &str) -> anyhow::Result<()> {
     let can_ask = io::stdin().is_terminal() && io::stderr().is_terminal();
     ensure!(can_ask, "--all deletes every key; without a terminal, confirm with --yes");
-    let keys = client.count("").await?;
+    let keys = client.count(prefix).await?;
     let answer = tokio::task::spawn_blocking(move || {
         write!(io::stderr(), "Delete all {keys} keys? Type yes to continue: ")?;
         let mut answer = String::new();

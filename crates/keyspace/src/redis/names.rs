@@ -181,6 +181,11 @@ fn prefix(database: u8, name: &[u8]) -> String {
     text
 }
 
+/// A key or a prefix as HTTP clients write it for database 0, in any database.
+pub fn in_database(database: u8, text: &str) -> String {
+    prefix(database, b"") + text
+}
+
 /// The database and the name of a key.
 pub fn name(key: &Key) -> (u8, Bytes) {
     let (database, name) = split(key);
