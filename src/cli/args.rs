@@ -146,6 +146,12 @@ impl RemoteArgs {
         Ok(urls)
     }
 
+    /// The URL of another server of the cluster, given in any form that `--url` accepts.
+    pub(super) fn peer(&self, given: &str) -> anyhow::Result<String> {
+        let scheme = if self.urls()?[0].starts_with("https:") { "https://" } else { "http://" };
+        url("URL", &from_redis(&with_scheme(scheme, given))?.0)
+    }
+
     /// How long a command waits for a cluster change while no server responds.
     pub(super) fn timeout(&self) -> Duration {
         6 * self.timeout
@@ -338,6 +344,8 @@ pub(super) fn name(given: &str) -> anyhow::Result<String> {
 
 #[cfg(test)]
 mod tests {
+    use clap::FromArgMatches;
+
     use super::*;
 
     #[test]
@@ -351,6 +359,16 @@ mod tests {
         );
         assert_eq!(parse("redis://h:4000/1"), None);
         assert_eq!(parse("redis://h:4000?db=1"), None);
+    }
+
+    #[test]
+    fn a_peer_has_the_scheme_of_the_cluster() {
+        let command = RemoteArgs::augment_args(clap::Command::new("sage"));
+        let matches = command.get_matches_from(["sage", "--url", "rediss://a:1"]);
+        let remote = RemoteArgs::from_arg_matches(&matches).expect("valid");
+        for given in ["b:2", "rediss://b:2", "https://b:2/"] {
+            assert_eq!(remote.peer(given).expect(given), "https://b:2");
+        }
     }
 
     #[test]

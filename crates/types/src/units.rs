@@ -29,14 +29,14 @@ pub fn parse_duration(text: &str) -> Result<Duration, UnitError> {
     number.checked_mul(unit_ms).map(Duration::from_millis).ok_or(UnitError::Duration)
 }
 
-/// Parses `4096`, `64KiB`, `8MiB`, `1GiB`; `1g` and, as in Redis, `1gb` mean the same.
+/// Parses `4096`, `64KiB`, `8MiB`, `1GiB`; `1g`, `1Gi` and, as in Redis, `1gb` mean the same.
 pub fn parse_bytes(text: &str) -> Result<u64, UnitError> {
     let (number, unit) = split(text).ok_or(UnitError::Size)?;
     let unit_bytes = match unit.to_ascii_lowercase().as_str() {
         "" | "b" => 1,
-        "k" | "kb" | "kib" => 1 << 10,
-        "m" | "mb" | "mib" => 1 << 20,
-        "g" | "gb" | "gib" => 1 << 30,
+        "k" | "kb" | "ki" | "kib" => 1 << 10,
+        "m" | "mb" | "mi" | "mib" => 1 << 20,
+        "g" | "gb" | "gi" | "gib" => 1 << 30,
         _ => return Err(UnitError::Size),
     };
     number.checked_mul(unit_bytes).ok_or(UnitError::Size)
@@ -70,6 +70,7 @@ mod tests {
         assert_eq!(parse_bytes("4096"), Ok(4096));
         assert_eq!(parse_bytes("64KiB"), Ok(64 * 1024));
         assert_eq!(parse_bytes("2gb"), Ok(2 << 30));
+        assert_eq!(parse_bytes("2Gi"), Ok(2 << 30));
         assert_eq!(parse_bytes("8m"), Ok(8 * 1024 * 1024));
         for bad in ["", "MiB", "8MB2", "-1", "1.5M", "18446744073709551615G"] {
             assert_eq!(parse_bytes(bad), Err(UnitError::Size), "{bad}");

@@ -9,7 +9,7 @@ use clap::{Args, Subcommand};
 use tokio::time::{Instant, sleep};
 
 use crate::cli::admin::status::role;
-use crate::cli::args::{self, RemoteArgs};
+use crate::cli::args::RemoteArgs;
 use crate::cli::output::{Format, complain, end_progress, or_dash, show_progress, table};
 use crate::client::Client;
 use crate::types::error::WriteOutcome;
@@ -152,23 +152,23 @@ impl ClusterArgs {
 
 impl MemberArgs {
     pub(crate) async fn run(self) -> anyhow::Result<ExitCode> {
-        let url = |url: &String| args::url("URL", url);
         let (change, args) = match self.command {
             MemberCommand::List(args) => return list(&args.remote).await,
             MemberCommand::Add(MemberAddArgs { new, change }) => {
-                let add = Some(url(&new)?);
+                let add = Some(change.remote.peer(&new)?);
                 (MemberChange::Voters { add, remove: None, force: false }, change)
             }
-            MemberCommand::Remove(MemberRemoveArgs { old, force, change }) => {
-                (MemberChange::Voters { add: None, remove: Some(url(&old)?), force }, change)
-            }
+            MemberCommand::Remove(MemberRemoveArgs { old, force, change }) => (
+                MemberChange::Voters { add: None, remove: Some(change.remote.peer(&old)?), force },
+                change,
+            ),
             MemberCommand::Replace(ReplaceArgs { old, new, change }) => {
-                let add = Some(url(&new)?);
-                let remove = Some(url(&old)?);
+                let add = Some(change.remote.peer(&new)?);
+                let remove = Some(change.remote.peer(&old)?);
                 (MemberChange::Voters { add, remove, force: false }, change)
             }
             MemberCommand::Lead(LeadArgs { leader, change }) => {
-                (MemberChange::Lead(url(&leader)?), change)
+                (MemberChange::Lead(change.remote.peer(&leader)?), change)
             }
         };
         let client = args.remote.client()?;

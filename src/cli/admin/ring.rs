@@ -9,7 +9,7 @@ use clap::{Args, Subcommand};
 use tokio::time::{Instant, sleep};
 
 use crate::cli::admin::status::watch;
-use crate::cli::args::{self, RemoteArgs};
+use crate::cli::args::RemoteArgs;
 use crate::cli::output::{Format, complain, end_progress, print_line, show_progress, table};
 use crate::client::{Client, ClientError};
 use crate::types::error::WriteOutcome;
@@ -114,8 +114,7 @@ impl RingArgs {
                 return Ok(ExitCode::SUCCESS);
             }
             RingCommand::Add(RingAddArgs { urls, remote }) => {
-                let urls =
-                    urls.iter().map(|url| args::url("URL", url)).collect::<Result<_, _>>()?;
+                let urls = urls.iter().map(|url| remote.peer(url)).collect::<Result<_, _>>()?;
                 (RingChange::Add(urls), remote)
             }
             RingCommand::Remove(RingRemoveArgs { group, remote }) => {

@@ -46,7 +46,7 @@ impl fmt::Display for GroupIndex {
 
 /// The text is not a position.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("expected <group>:<index>, as in x-sage-index")]
+#[error("expected <shard>:<index>, as in x-sage-index")]
 pub struct GroupIndexError;
 
 impl FromStr for GroupIndex {
