@@ -197,6 +197,17 @@ impl ClientActivity {
     }
 }
 
+/// The parameters of Redis, Valkey and Sentinel whose values are passwords.
+const SECRET_PARAMETERS: &[&str] = &[
+    "auth-pass",
+    "masterauth",
+    "primaryauth",
+    "requirepass",
+    "sentinel-pass",
+    "tls-client-key-file-pass",
+    "tls-key-file-pass",
+];
+
 /// The arguments with tokens redacted, also for commands that are rejected.
 fn redacted(args: &[Bytes]) -> impl Iterator<Item = &[u8]> {
     let secret = [("auth", 1), ("hello", 2), ("acl", 2), ("migrate", 1)].into_iter();
@@ -204,10 +215,33 @@ fn redacted(args: &[Bytes]) -> impl Iterator<Item = &[u8]> {
         args.first().is_some_and(|it| it.eq_ignore_ascii_case(name.as_bytes()))
     });
     let after_parameter = || {
-        args.first().filter(|name| name.eq_ignore_ascii_case(b"config"))?;
-        Some(args.iter().position(|arg| arg.eq_ignore_ascii_case(b"requirepass"))? + 1)
+        args.first().filter(|name| is_any(name, &["config", "sentinel"]))?;
+        Some(args.iter().position(|arg| is_any(arg, SECRET_PARAMETERS))? + 1)
     };
     let first =
         secret.next().map(|(_, first)| first).or_else(after_parameter).unwrap_or(usize::MAX);
     args.iter().enumerate().map(move |(at, arg)| if at < first { &arg[..] } else { b"(redacted)" })
+}
+
+fn is_any(arg: &[u8], names: &[&str]) -> bool {
+    names.iter().any(|name| arg.eq_ignore_ascii_case(name.as_bytes()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn passwords_are_redacted() {
+        for line in [
+            "AUTH secret",
+            "CONFIG SET port 1 MasterAuth secret",
+            "sentinel set m auth-pass secret",
+            "SET masterauth 1",
+        ] {
+            let args: Vec<Bytes> = line.split(' ').map(Bytes::from).collect();
+            let shown = redacted(&args).collect::<Vec<_>>().join(&b' ');
+            assert_eq!(String::from_utf8_lossy(&shown), line.replace("secret", "(redacted)"));
+        }
+    }
 }
