@@ -63,6 +63,13 @@ end
 
 -- For dialect.rs.
 globals.__pack = table.pack
+function globals.__reverse(count, ...)
+    local values = { ... }
+    for at = 1, count // 2 do
+        values[at], values[count + 1 - at] = values[count + 1 - at], values[at]
+    end
+    return unpack(values, 1, count)
+end
 function globals.__text(value)
     return if has_other_text(value) then as_text(value) else value
 end

@@ -5,10 +5,11 @@
 //! | `a + 1 .. 'x'` | `__text(a + 1) .. 'x'` | a number gets 14 digits, not 17 |
 //! | `function(...) f(arg)` | `function(...) local arg = __pack(...); f(arg)` | Luau has no `arg` |
 //! | `'\x41'` | `'x41'` | `\x`, `\u` and `\z` are no escape sequences |
+//! | `a[i], a[j] = 1, 2` | `a[j], a[i] = __reverse(2, 1, 2)` | the last is stored first |
 //!
 //! This needs no syntax tree, and so no recursion. An *operand* of `..` is a run of values, their
 //! suffixes, and the operators that bind more tightly. Invalid code gives invalid code, or some
-//! other script, which is as harmless as any. `sandbox.lua` defines the two functions.
+//! other script, which is as harmless as any. `sandbox.lua` defines the functions.
 
 use std::ops::Range;
 
@@ -24,6 +25,7 @@ struct Level {
     /// Whether the operand follows `..`.
     is_concatenated: bool,
     last: LastToken,
+    assignment: Assignment,
 }
 
 #[derive(Clone, Copy, PartialEq, Default)]
@@ -34,6 +36,25 @@ enum LastToken {
     Prefix,
     Literal,
 }
+
+/// How much of an assignment has been read.
+enum Assignment {
+    /// Brackets contain no statements.
+    Impossible,
+    /// The tokens of a list of operands, which are targets if `=` follows.
+    Targets(Vec<Range<usize>>),
+    /// The values for reversed targets.
+    Values,
+}
+
+impl Default for Assignment {
+    fn default() -> Self {
+        Self::Targets(Vec::new())
+    }
+}
+
+/// A range of the code, and what replaces it.
+type Replacement = (Range<usize>, Vec<u8>);
 
 /// A function whose `end` has not come yet.
 #[derive(Default)]
@@ -54,13 +75,15 @@ struct Rewriter<'a> {
     outer: Vec<Level>,
     functions: Vec<OpenFunction>,
     args: usize,
-    /// Ranges of the code, and what replaces them.
-    edits: Vec<(Range<usize>, &'static str)>,
+    /// The last token that has begun a function, or the arguments of a call.
+    last_call: Option<usize>,
+    edits: Vec<Replacement>,
 }
 
 /// The code for Luau. The compiler's recursion in it is at most twice as deep.
 pub(super) fn rewrite(code: &[u8], mut tokens: Vec<Range<usize>>) -> Vec<u8> {
-    tokens.retain(|token| !code[token.clone()].starts_with(b"--"));
+    // Lua counts a vertical tab as white space.
+    tokens.retain(|token| !matches!(code[token.clone()], [b'-', b'-', ..] | [0x0b]));
     let count = tokens.len();
     let mut rewriter = Rewriter {
         code,
@@ -69,30 +92,43 @@ pub(super) fn rewrite(code: &[u8], mut tokens: Vec<Range<usize>>) -> Vec<u8> {
         outer: Vec::new(),
         functions: Vec::new(),
         args: 0,
+        last_call: None,
         edits: Vec::new(),
     };
     (0..count).for_each(|at| rewriter.visit(at));
     rewriter.end_operand(count, false);
-    rewriter.edits.sort_by_key(|(range, _)| range.start);
-    let mut rewritten = Vec::with_capacity(code.len());
-    let mut copied = 0;
-    for (range, text) in rewriter.edits {
-        rewritten.extend(&code[copied..range.start]);
-        rewritten.extend(text.as_bytes());
-        copied = range.end;
+    render(code, 0..code.len(), rewriter.edits)
+}
+
+/// A range of the code, after replacements within it.
+fn render(code: &[u8], mut rest: Range<usize>, mut edits: Vec<Replacement>) -> Vec<u8> {
+    edits.sort_by_key(|(range, _)| (range.start, range.end));
+    let mut rendered = Vec::with_capacity(rest.len());
+    for (range, text) in edits {
+        // In invalid code, they can overlap.
+        if rest.start <= range.start && range.end <= rest.end {
+            rendered.extend(&code[rest.start..range.start]);
+            rendered.extend(text);
+            rest.start = range.end;
+        }
     }
-    rewritten.extend(&code[copied..]);
-    rewritten
+    rendered.extend(&code[rest]);
+    rendered
 }
 
 impl<'a> Rewriter<'a> {
+    /// The text of a token; empty after the last one.
     fn text(&self, at: usize) -> &'a [u8] {
-        &self.code[self.tokens[at].clone()]
+        &self.code[self.tokens.get(at).cloned().unwrap_or_default()]
     }
 
     fn visit(&mut self, at: usize) {
         let text = self.text(at);
         let ends_function = self.track_functions(at);
+        let is_argument = matches!(text, [b'(' | b'{' | b'"' | b'\'', ..] | [b'[', _, ..]);
+        if text == b"function" || is_argument && self.level.last == LastToken::Prefix {
+            self.last_call = Some(at);
+        }
         match text {
             b".." => self.end_operand(at, true),
             b"+" | b"-" | b"*" | b"/" | b"%" | b"^" | b"#" | b"." | b":" | b"not" => {
@@ -107,10 +143,17 @@ impl<'a> Rewriter<'a> {
                     );
                 }
                 self.outer.push(std::mem::take(&mut self.level));
+                if text != b"function" {
+                    self.level.assignment = Assignment::Impossible;
+                }
             }
             _ if ends_function || matches!(text, b")" | b"]" | b"}") => {
                 self.end_operand(at, false);
                 self.level = self.outer.pop().unwrap_or_default();
+                if self.functions.last().is_some_and(|it| it.body == Some(self.tokens[at].end)) {
+                    // A statement follows the parameters, even if it begins with `(`.
+                    self.level = Level::default();
+                }
             }
             [b'"' | b'\'' | b'[', ..] => {
                 self.remove_escapes(at);
@@ -143,15 +186,64 @@ impl<'a> Rewriter<'a> {
     fn end_operand(&mut self, at: usize, concatenates: bool) {
         let next = Level { is_concatenated: concatenates, ..Level::default() };
         let level = std::mem::replace(&mut self.level, next);
-        let Some(first) = level.operand.filter(|_| concatenates || level.is_concatenated) else {
-            return;
-        };
-        if first + 1 < at || !matches!(self.text(first), [b'"' | b'\'' | b'[', ..]) {
+        self.level.assignment = level.assignment;
+        let Some(first) = level.operand else { return };
+        let end = self.tokens[at - 1].end;
+        let is_string = first + 1 == at && matches!(self.text(first), [b'"' | b'\'' | b'[', ..]);
+        if (concatenates || level.is_concatenated) && !is_string {
             self.insert(self.tokens[first].start, " __text(");
-            // The next statement must not call the result.
-            let is_ambiguous = at < self.tokens.len() && self.text(at) == b"(";
-            self.insert(self.tokens[at - 1].end, if is_ambiguous { ");" } else { ")" });
+            self.insert(end, ")");
         }
+        self.track_assignment(first..at);
+        if self.text(at) == b"(" {
+            // The next statement must not call the result of an inserted function.
+            self.insert(end, ";");
+        }
+    }
+
+    /// Must be called with the tokens of each operand.
+    fn track_assignment(&mut self, operand: Range<usize>) {
+        let at = operand.end;
+        self.level.assignment = match (std::mem::take(&mut self.level.assignment), self.text(at)) {
+            (Assignment::Impossible, _) => Assignment::Impossible,
+            (Assignment::Targets(mut targets), b",") => {
+                targets.push(operand);
+                Assignment::Targets(targets)
+            }
+            (Assignment::Targets(mut targets), b"=") if self.text(at + 1) != b"=" => {
+                targets.push(operand);
+                // The order matters if two fields are the same. Calls must not change their order.
+                let fields = targets.iter().filter(|target| target.len() > 1).count();
+                if fields < 2 || self.last_call >= Some(targets[0].start) {
+                    return;
+                }
+                self.reverse(&targets);
+                self.insert(self.tokens[at].end, &format!(" __reverse({},", targets.len()));
+                Assignment::Values
+            }
+            (Assignment::Targets(_), _) => Assignment::default(),
+            (Assignment::Values, b"," | b".." | b"and" | b"or" | b"<" | b">" | b"=" | b"~") => {
+                Assignment::Values
+            }
+            (Assignment::Values, _) => {
+                self.insert(self.tokens[at - 1].end, ")");
+                Assignment::default()
+            }
+        };
+    }
+
+    /// Reverses the order of the last operands, which are the targets of an assignment.
+    fn reverse(&mut self, targets: &[Range<usize>]) {
+        let bytes = |it: &Range<usize>| self.tokens[it.start].start..self.tokens[it.end - 1].end;
+        let mut moved = Vec::new();
+        for (from, to) in targets.iter().rev().map(bytes).zip(targets.iter().map(bytes)) {
+            let within = self.edits.iter().rev().take_while(|it| it.0.start > from.start).count();
+            let edits = self.edits.split_off(self.edits.len() - within);
+            // A new first target must not continue the previous statement.
+            let separator: &[u8] = if moved.is_empty() { b" do end " } else { b"" };
+            moved.push((to, [separator, &render(self.code, from, edits)].concat()));
+        }
+        self.edits.extend(moved);
     }
 
     /// Returns whether the token ends a function.
@@ -196,20 +288,37 @@ impl<'a> Rewriter<'a> {
         let mut bytes = self.tokens[at].clone();
         while let Some(backslash) = bytes.find(|at| self.code[*at] == b'\\') {
             if bytes.next().is_some_and(|next| b"xuz".contains(&self.code[next])) {
-                self.edits.push((backslash..backslash + 1, ""));
+                self.edits.push((backslash..backslash + 1, Vec::new()));
             }
         }
     }
 
-    fn insert(&mut self, at: usize, text: &'static str) {
-        self.edits.push((at..at, text));
+    fn insert(&mut self, at: usize, text: &str) {
+        self.edits.push((at..at, text.into()));
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use rand::rngs::SmallRng;
+    use rand::{RngExt, SeedableRng};
+
     use super::*;
     use crate::compiler::lexer::tokenize;
+
+    #[test]
+    fn invalid_code_causes_no_panic() {
+        let parts: Vec<_> = r"a[1], a.b, a[1]= a , = . .. [ ] ( ) { } function end '\x' ... arg"
+            .split(' ')
+            .collect();
+        let mut rng = SmallRng::seed_from_u64(1);
+        for _ in 0..50_000 {
+            let code: String = (0..12).map(|_| parts[rng.random_range(..parts.len())]).collect();
+            if let Ok(tokens) = tokenize(code.as_bytes()) {
+                rewrite(code.as_bytes(), tokens);
+            }
+        }
+    }
 
     /// `<` and `>` mark the operands.
     #[test]

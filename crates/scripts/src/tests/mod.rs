@@ -325,6 +325,13 @@ fn scripts_for_lua_5_1_compute_what_they_do_in_redis() {
         ("return {xpcall(function() redis.call('incr', 'text') end, type)}", "*2 $-1 $5 table"),
         ("redis.call('set', 'n', 1e300) return redis.call('get', 'n')", "$6 1e+300"),
         ("local function f(...) return arg.n end return f(1, 2)", ":2"),
+        ("local t = {1, 2, 3} t[#t], t[3] = nil, t[#t] return t", "*2 :1 :2"),
+        ("local t, i = {}, 1 i, t[i], t[1] = 2, 'a' .. i, 1 == 1 return {i, t[1]}", "*2 :2 $2 a1"),
+        ("local t = {} t.a, t['a'] = unpack {1, 2} t.b, t.b = t.a or 0; return t.b", ":1"),
+        ("return (function(t) (t)[1], t[1] = 1, 2 return t[1] end)({})", ":1"),
+        ("local t = {} local function f(...)t[1],t[2]=arg[1],2 end f(1) return t", "*2 :1 :2"),
+        ("local t, n = {}, 0 t[n], t.x = (function() n = 1 return 7 end)() return t[1]", ":7"),
+        ("local t = {1} return {t[1], t[1], a = 2, t[1], t[1] == 1}", "*4 :1 :1 :1 :1"),
         ("local text = 'a' .. 1 (type)(1) return #text", ":2"),
         (
             "local function f(a, ...) return (function() return arg[1] end)() end return f(1, 7)",
