@@ -3,7 +3,9 @@
 
 use std::time::{Duration, Instant};
 
+use rustix::process::Signal;
 use tokio::net::TcpListener;
+use tokio::time::sleep;
 
 use crate::common::group::Group;
 use crate::common::load::Load;
@@ -125,6 +127,40 @@ async fn a_killed_leader_is_replaced_long_before_its_election_timeout() {
     let took = replaced(&group, old).await;
     assert!(took < Duration::from_secs(14), "{took:?}");
     world.http.get(group.url(group.others(old)[0]), "before").await.expect(200);
+}
+
+/// The third replica sees the streams of the old leader end, but must not stand for election.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes a minute or two"]
+async fn leadership_stays_with_the_successor_although_processes_stall() {
+    let mut world = World::new();
+    let timeouts = ["--election-timeout-min", "15s", "--election-timeout-max", "20s"];
+    let mut group = world.start_group("group", 3, &timeouts).await;
+    let mut leader = group.leader().await;
+    for round in 0..500 {
+        let successor = group.others(leader)[round % 2];
+        let url = format!("{}/members?lead={}", group.url(leader), group.url(successor));
+        let hand_over = until("the handover begins", async || {
+            let reply = world.http.call("POST", &url, "").await.check(200)?.json().to_string();
+            if reply.contains("takes over leadership") { Ok(()) } else { Err(reply) }
+        });
+        let stall = async {
+            for _ in 0..3 {
+                sleep(Duration::from_micros(rand::random_range(0..3000))).await;
+                group.signal(successor, Signal::STOP);
+                sleep(Duration::from_millis(30)).await;
+                group.signal(successor, Signal::CONT);
+            }
+        };
+        tokio::join!(hand_over, stall);
+        until("another replica leads", async || {
+            if group.leader().await == leader { Err("the old one".into()) } else { Ok(()) }
+        })
+        .await;
+        group.until_settled().await;
+        leader = group.leader().await;
+        assert_eq!(leader, successor, "round {round}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

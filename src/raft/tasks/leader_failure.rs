@@ -17,6 +17,9 @@
 //! If only the connection between A and B is broken, C finds in step 3 that A answers, and keeps
 //! refusing. B stops asking after two election timeouts. So one broken link never removes a leader.
 //!
+//! The streams also end if A hands over to B. Then A still answers, and C gives B a head start.
+//! Otherwise C could stand in the same term as B, and depose it.
+//!
 //! Safety does not depend on any of this.
 
 use std::sync::Arc;
@@ -58,6 +61,15 @@ impl FollowedLeader {
     }
 }
 
+/// How a leadership has ended.
+#[derive(Clone, Copy)]
+enum LeaderEnd {
+    /// The process refuses or closes connections.
+    Exited,
+    /// It answers, but no longer leads.
+    SteppedDown,
+}
+
 /// How far the election of a new leader has got.
 enum ElectionState {
     /// There is no candidate yet.
@@ -74,12 +86,12 @@ pub(crate) async fn run(group: Arc<RaftGroup>) {
     loop {
         group.leader_suspected.notified().await;
         let Some(leader) = group.followed_leader() else { continue };
-        if group.has_ended(&leader).await {
+        if let Some(end) = group.end_of(&leader).await {
             // Without a majority, the leader is not replaced, and is suspected again and again.
             if last.replace(leader.vote) != Some(leader.vote) {
                 tracing::info!(leader = %leader.node(), "the leader has ended or handed over");
             }
-            group.replace_leader(&leader).await;
+            group.replace_leader(&leader, end).await;
         }
     }
 }
@@ -117,35 +129,39 @@ impl RaftGroup {
         Some(FollowedLeader { vote, url: self.addresses.url(node)? })
     }
 
-    /// Whether the leader's process has exited or no longer leads. Tries twice, because whatever
-    /// broke the stream may break the first attempt, too.
-    async fn has_ended(&self, leader: &FollowedLeader) -> bool {
-        if !self.seems_ended(leader).await {
-            return false;
-        }
+    /// How the leadership has ended, if it has. Probes twice, because whatever broke the stream
+    /// may break the first attempt, too.
+    async fn end_of(&self, leader: &FollowedLeader) -> Option<LeaderEnd> {
+        self.probe(leader).await?;
         tokio::time::sleep(PROBE_PAUSE).await;
-        self.seems_ended(leader).await
+        self.probe(leader).await
     }
 
-    async fn seems_ended(&self, leader: &FollowedLeader) -> bool {
+    async fn probe(&self, leader: &FollowedLeader) -> Option<LeaderEnd> {
         let target =
             RpcTarget { url: leader.url.clone(), node: Some(leader.node()), group: self.id() };
         let caller = Caller::new(self.dialer.clone(), target);
         // The call has a later deadline, so that an error of the call is never a timeout.
         let call = caller.call(&Request::Status, Deadline::after(PROBE_TIMEOUT * 2));
         match tokio::time::timeout(PROBE_TIMEOUT, call).await {
-            Ok(Ok(Response::Status(status))) => status.leader != Some(leader.node()),
-            Ok(Err(CallError::NotSent(_) | CallError::Lost(_))) => true,
-            Ok(Ok(_) | Err(CallError::Overloaded(_) | CallError::Late(_))) | Err(_) => false,
+            Ok(Ok(Response::Status(status))) => {
+                (status.leader != Some(leader.node())).then_some(LeaderEnd::SteppedDown)
+            }
+            Ok(Err(CallError::NotSent(_) | CallError::Lost(_))) => Some(LeaderEnd::Exited),
+            Ok(Ok(_) | Err(CallError::Overloaded(_) | CallError::Late(_))) | Err(_) => None,
         }
     }
 
     /// Stands for election until there is a new leader, for a while.
-    async fn replace_leader(&self, leader: &FollowedLeader) {
+    async fn replace_leader(&self, leader: &FollowedLeader, end: LeaderEnd) {
         let timing = self.timing;
         let vote = convert::vote(&leader.vote);
         let start = Instant::now();
         let until = start + timing.election_timeout_max * 2;
+        let head_start = match end {
+            LeaderEnd::Exited => Duration::ZERO,
+            LeaderEnd::SteppedDown => timing.election_timeout_min / 2,
+        };
         let mut metrics = self.raft.server_metrics();
         self.abandoned_leader.abandon(vote);
         while Instant::now() < until {
@@ -155,8 +171,11 @@ impl RaftGroup {
                     return tracing::info!(took = ?start.elapsed(), "there is a new leader");
                 }
                 ElectionState::Candidate => timing.election_timeout_min / 2,
+                ElectionState::OldLeader if start.elapsed() < head_start => {
+                    head_start.saturating_sub(start.elapsed())
+                }
                 ElectionState::OldLeader => {
-                    if self.abandoned_leader.is_back(&vote) && !self.has_ended(leader).await {
+                    if self.abandoned_leader.is_back(&vote) && self.end_of(leader).await.is_none() {
                         return;
                     }
                     if self.start_pre_vote(leader).await.is_err() {
