@@ -85,16 +85,6 @@ async fn a_cluster_port_looks_like_an_instance_of_redis_cluster() {
     for start in ["+OK", ":1", "+OK"] {
         raw.expect(start);
     }
-    // A redirected `WATCH` stops only a transaction that uses its slot.
-    for (write, reply) in [("MSET a 1 b 0", "-EXECABORT"), ("MSET a 1 c 4", "*1")] {
-        let mut raw = redirected(follower, leader).await;
-        raw.send("WATCH b\r\n");
-        raw.expect("-MOVED 3300");
-        raw.send(format!("MULTI\r\n{write}\r\nEXEC\r\n"));
-        for start in ["+OK", "+QUEUED", reply] {
-            raw.expect(start);
-        }
-    }
     raw.send("READONLY\r\nEXISTS b\r\nINCR b\r\n");
     for start in ["+OK", ":", "-MOVED 3300"] {
         raw.expect(start);

@@ -8,8 +8,6 @@
 //! 3. A command with several slots is served, unless rule 2 holds for the first, by which clients
 //!    route it. A transaction whose first key was served is served as a whole, including
 //!    its reads after `WATCH`.
-//! 4. If rule 3 serves a slot whose `WATCH` was redirected, the transaction is discarded. Redis
-//!    Cluster would refuse it, too. Other transactions of a pooled connection are not affected.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering::Relaxed;
@@ -74,26 +72,6 @@ impl<K: RedisKv> RespSession<K> {
         command: &Command,
         args: &Argv,
     ) -> Result<(), CommandError> {
-        let routed = self.route(command, args).await;
-        let mut slots = command.keys_of(args).map(|name| slot_of(name));
-        let redirected = &mut self.watched.redirected;
-        if self.queue.is_some() {
-            self.watched.is_broken |=
-                self.redirects.has_foreign_slots && slots.any(|slot| redirected.contains(&slot));
-        } else if command.name == "watch" {
-            for slot in slots {
-                if routed.is_ok() {
-                    redirected.remove(&slot);
-                } else {
-                    redirected.insert(slot);
-                }
-            }
-        }
-        routed
-    }
-
-    /// Applies rules 1 to 3.
-    async fn route(&mut self, command: &Command, args: &Argv) -> Result<(), CommandError> {
         let channel = args.get(1).filter(|_| command.name == "spublish");
         let mut first = None;
         let mut has_other_slots = !self.watched.is_empty();

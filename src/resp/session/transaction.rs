@@ -3,7 +3,7 @@
 //! The connection only queues the commands. At `EXEC`, those on keys go to the leader as one unit.
 //! The others concern the connection or its node, and run here once that unit has committed.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::mem;
 use std::sync::Arc;
 
@@ -91,9 +91,7 @@ pub(super) struct WatchedKeys {
     stamps: BTreeMap<Key, Option<Bytes>>,
     memory: Memory,
     /// Whether a `WATCH` has failed before its keys were added.
-    pub(super) is_broken: bool,
-    /// The slots whose last `WATCH` was redirected.
-    pub(super) redirected: BTreeSet<u16>,
+    is_broken: bool,
 }
 
 impl WatchedKeys {
