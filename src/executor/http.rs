@@ -1,25 +1,20 @@
 //! The writes and transactions of the HTTP API, as functions on the key space.
 
 use keyspace::Keyspace;
-use keyspace::collections::{Collection, Element, PageBounds, Score, SortedSet, SortedSetMutation};
+use keyspace::collections::{Element, Score, SortedSet, SortedSetMutation};
 use keyspace::event::KeyEvent;
 use keyspace::redis::error::{Abort, CommandError};
 
-use crate::executor::recency;
+use crate::executor::restore::restore;
 use crate::limits::TXN_READ_BYTES_MAX;
-use crate::types::codec;
 use crate::types::error::Decline;
 use crate::types::item::{Expiry, Item, Version};
 use crate::types::key::Key;
 use crate::types::kv::txn::{
     Compare, Failure, Op, OpError, OpResult, Predicate, Txn, TxnOutcome, TxnPosition,
 };
-use crate::types::kv::write::{KeyWrite, KeyWritten, Lifetime, Merge, Restored, Write};
-use crate::types::ring::hash::sha256;
+use crate::types::kv::write::{KeyWrite, KeyWritten, Lifetime, Write};
 use crate::types::value::{Value, ValueKind};
-
-/// The pages of a restore are deleted if no further one arrives for this long, in milliseconds.
-const STAGING_TTL_MS: u64 = 10 * 60 * 1000;
 
 /// Why an operation ends early.
 enum EarlyExit {
@@ -196,98 +191,8 @@ fn change(db: &mut Keyspace<'_>, key: &Key, write: &Write) -> Result<KeyWritten,
                 ..written(version, held_expiry.unwrap_or(Expiry::NEVER))
             }
         }
-        Write::Restore { restored, merge } => restore(db, key, restored, *merge)?,
+        Write::Restore { restored, merge } => restore(db, key, restored, *merge)??,
     })
-}
-
-/// Restores a value from a backup, unless the key's current value wins the merge. An identical
-/// value stays, so that restoring a line is idempotent. An expired value replaces nothing.
-fn restore(
-    db: &mut Keyspace<'_>,
-    key: &Key,
-    restored: &Restored,
-    merge: Merge,
-) -> Result<KeyWritten, EarlyExit> {
-    let ttl = restored.ttl_ms.map(|ttl_ms| Expiry::after(db.now(), ttl_ms));
-    let item = Item {
-        value: restored.value.clone(),
-        ts: restored.ts.unwrap_or(db.context.ts),
-        version: restored.version.unwrap_or_default(),
-        expires: ttl.unwrap_or(restored.expires.into()),
-    };
-    if item.is_expired(db.now()) {
-        return Err(OpError::Expired.into());
-    }
-    // Only the last page decides which value wins, because the key may change between pages.
-    if let Some(page) = restored.page.filter(|page| !page.is_last()) {
-        stage_page(db, &staging_key(db, key, &item, page), &item, page)?;
-        return Ok(written(0, false, item.expires));
-    }
-    let staging = restored.page.map(|page| (staging_key(db, key, &item, page), page));
-    if let Some(held) = db.item(key)? {
-        db.budget.step(held.value.data.len().min(item.value.data.len()))?;
-        let records = held.value.as_collection().map(Collection::records);
-        let is_same = held.expires == item.expires
-            && match restored.page {
-                Some(page) => (held.ts, records) == (item.ts, Some(page.of)),
-                None => held.value == item.value,
-            };
-        let counts = match merge {
-            Merge::Cluster => true,
-            Merge::File => false,
-            Merge::Newest => held.ts >= item.ts,
-        };
-        if counts || is_same {
-            let kept = written(held.version, !is_same, held.expires);
-            if let Some((staging, _)) = &staging {
-                db.delete(staging, None)?;
-            }
-            return Ok(kept);
-        }
-    }
-    let expires = item.expires;
-    let version = match staging {
-        Some((staging, page)) => {
-            stage_page(db, &staging, &item, page)?;
-            db.restore_staged(key, &staging, (item.ts, item.version, item.expires))?
-        }
-        None => db.restore(key, item)?,
-    };
-    // With only its old time, it would be evicted first.
-    recency::touch(key, db.now());
-    Ok(written(version, false, expires))
-}
-
-/// The key under which the pages of a collection are staged until the last one arrives, so that no
-/// client sees a partial collection.
-fn staging_key(db: &Keyspace<'_>, key: &Key, item: &Item, page: PageBounds) -> Key {
-    let kind = item.value.as_collection().map(Collection::kind);
-    let id = sha256(&codec::encode(&(key, item.ts, item.version, kind, page.of)));
-    let id = u128::from_be_bytes(id.as_ref().first_chunk().copied().unwrap_or_default());
-    db.staging_key(key, id)
-}
-
-/// Adds a page to a staging key, unless it is there already.
-fn stage_page(
-    db: &mut Keyspace<'_>,
-    staging: &Key,
-    item: &Item,
-    page: PageBounds,
-) -> Result<(), EarlyExit> {
-    let elements = item.value.as_collection().ok_or(OpError::WrongType)?;
-    let staged = |db: &Keyspace<'_>| {
-        let held = db.item(staging)?.and_then(|item| item.value.as_collection());
-        Ok::<_, CommandError>(held.map_or(0, Collection::records))
-    };
-    if staged(db)? == page.from {
-        db.stage(staging, elements, Expiry::after(db.now(), STAGING_TTL_MS))?;
-        if staged(db)? != page.to {
-            return Err(OpError::MissingPage.into());
-        }
-    } else if staged(db)? < page.to {
-        return Err(OpError::MissingPage.into());
-    }
-    Ok(())
 }
 
 fn written(version: Version, existed: bool, expires: Expiry) -> KeyWritten {

@@ -42,6 +42,7 @@ mod participant;
 pub(crate) mod read;
 pub(crate) mod recency;
 mod redis;
+mod restore;
 mod subtxns;
 #[cfg(test)]
 pub(crate) mod tests;

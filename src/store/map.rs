@@ -335,7 +335,7 @@ fn reindex(index: &mut Tree, key: &Key, old: Option<TimestampMs>, new: Option<Ti
     }
 }
 
-/// A staging key keeps all fields, because its pages are counted.
+/// A staging key keeps all fields, because a restore checks their number.
 fn first_field_expiry(key: &Key, item: &Item) -> Option<TimestampMs> {
     item.value.as_hash()?.next_expiry(None).filter(|_| names::staging_token(key).is_none())
 }

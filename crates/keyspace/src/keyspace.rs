@@ -298,7 +298,8 @@ impl<'a> Keyspace<'a> {
             return Err(Abort::ReplyLimit.into());
         }
         let mut item = self.stored(key).filter(|item| !item.is_expired(self.expiry_time()));
-        if let Some((stale, count)) = item.and_then(|it| Some((it, self.expired_fields(it)?))) {
+        if let Some((stale, count)) = item.and_then(|it| Some((it, self.expired_fields(key, it)?)))
+        {
             self.loaded_bytes.update(|it| it + stale.value.data.len().min(PAGE_BYTES));
             item = self.trim(stale.clone(), count)?.map(|it| self.trimmed.push_get(Box::new(it)));
         }
@@ -313,7 +314,7 @@ impl<'a> Keyspace<'a> {
         let written = self.writes.items.get(key);
         let item = written.map_or_else(|| self.base.item(key), |written| written.clone().ok());
         let mut item = item.filter(|item| !item.is_expired(self.expiry_time()));
-        if let Some(count) = item.as_ref().and_then(|item| self.expired_fields(item)) {
+        if let Some(count) = item.as_ref().and_then(|item| self.expired_fields(key, item)) {
             item = item.map(|stale| self.trim(stale, count)).transpose()?.flatten();
         }
         self.count_lookup(key, item.is_some());
@@ -360,9 +361,10 @@ impl<'a> Keyspace<'a> {
         }
     }
 
-    /// The number of expired fields in an item, if it has any.
-    fn expired_fields(&self, item: &Item) -> Option<usize> {
-        Some(item.value.as_hash()?.count_expired(self.expiry_time())).filter(|count| *count > 0)
+    /// The number of expired fields in an item, if it has any. Those of a staging key don't expire.
+    fn expired_fields(&self, key: &Key, item: &Item) -> Option<usize> {
+        let count = item.value.as_hash()?.count_expired(self.expiry_time());
+        (count > 0 && names::staging_token(key).is_none()).then_some(count)
     }
 
     /// The mutation that removes them, if there is time for that.

@@ -17,7 +17,7 @@ use std::fmt::Display;
 use std::iter;
 use std::ops::RangeInclusive;
 
-use keyspace::collections::PageBounds;
+use keyspace::collections::{Collection, Kind, PageBounds};
 use keyspace::redis::names;
 use sagedb_types::clock::TimestampMs;
 use sagedb_types::error::Error;
@@ -34,7 +34,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 use utoipa::ToSchema;
 
-use crate::limits::{OPEN_TXNS_MAX, RESTORED_VERSION_MAX, VERSION_MAX};
+use crate::limits::{OPEN_TXNS_MAX, RESTORED_VERSION_MAX, VALUE_BYTES_MAX, VERSION_MAX};
 use crate::protocol::cross_shard::TxnId;
 use keyspace::encoding::bounded::bounded;
 
@@ -157,6 +157,25 @@ pub struct BackupLine<'a> {
     page: Option<PageBounds>,
 }
 
+/// What all pages of one collection have in common.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct CollectionId {
+    kind: Kind,
+    records: usize,
+    ts: Option<TimestampMs>,
+    version: Option<Version>,
+    expires: Option<TimestampMs>,
+}
+
+impl CollectionId {
+    /// `None` unless the line has a page.
+    pub fn of(line: &Restored) -> Option<Self> {
+        let Restored { ts, version, expires, .. } = *line;
+        let kind = line.value.as_collection()?.kind();
+        Some(Self { kind, records: line.page?.of, ts, version, expires })
+    }
+}
+
 /// An item, or a page of its collection: the content of one line.
 pub type ItemPage = (Item, Option<PageBounds>);
 
@@ -210,7 +229,8 @@ pub fn parse_position(line: &[u8]) -> Result<(Key, Option<PageBounds>), Error> {
     Ok((Key::new(key.as_bytes())?, page))
 }
 
-/// Parses the line of a key. The value may have at most `max_value_bytes` bytes.
+/// Parses the line of a key. A string may have at most `max_value_bytes` bytes, unless its key is
+/// internal: commands don't apply that limit to all functions together.
 ///
 /// # Errors
 /// The line is not valid.
@@ -218,10 +238,12 @@ pub fn parse_line(line: &[u8], max_value_bytes: usize) -> Result<(Key, Restored)
     let line: BackupLine<'_> =
         serde_json::from_slice(line).map_err(|error| Error::InvalidJson(error.to_string()))?;
     let BackupLine { key, value, kind, ts, version, expires, ttl, page } = line;
-    // Lines of `SageDB` have versions. Their times may be those of a machine without a clock.
-    let times = if version.is_some() { 0..=VERSION_MAX } else { FOREIGN_TIMES };
-    let checked = |name: &str, time: Option<TimestampMs>| match time {
-        Some(time) if !times.contains(&time) => {
+    let key = Key::new(key.as_bytes())?;
+    // Lines of `SageDB` have versions. Their times may be those of a machine without a clock, and
+    // commands accept any deadline.
+    let is_own = version.is_some();
+    let checked = |name: &str, time: Option<TimestampMs>, own_max| match time {
+        Some(time) if time > own_max || !is_own && !FOREIGN_TIMES.contains(&time) => {
             Err(invalid(name, "expected milliseconds since 1970, not seconds: 1797853615202"))
         }
         time => Ok(time),
@@ -229,20 +251,31 @@ pub fn parse_line(line: &[u8], max_value_bytes: usize) -> Result<(Key, Restored)
     if expires.is_some() && ttl.is_some() {
         return Err(invalid("ttl", "can't be combined with expires"));
     }
+    let max_value_bytes = if names::is_internal(&key) { VALUE_BYTES_MAX } else { max_value_bytes };
     let restored = Restored {
         value: value_of(value, kind, max_value_bytes)?,
-        ts: checked("ts", ts)?,
+        ts: checked("ts", ts, VERSION_MAX)?,
         version: version.map(|version| version.min(RESTORED_VERSION_MAX)),
-        expires: checked("expires", expires)?,
+        expires: checked("expires", expires, TimestampMs::MAX)?,
         ttl_ms: ttl.as_deref().map(ttl_ms).transpose()?,
         page,
     };
-    let is_in_order = |PageBounds { from, to, of }| from < to && to <= of;
-    let can_have_pages = restored.value.as_collection().is_some() && ts.is_some() && ttl.is_none();
-    if page.is_some_and(|page| !is_in_order(page) || !can_have_pages) {
-        return Err(invalid("page", "expected from < to <= of, a collection, a ts and no ttl"));
+    if let Some(page) = page {
+        let elements = restored.value.as_collection().filter(|_| ts.is_some() && ttl.is_none());
+        if !elements.is_some_and(|elements| fills(elements, page)) {
+            let expected = "expected from < to <= of, a collection of that size, a ts and no ttl";
+            return Err(invalid("page", expected));
+        }
     }
-    Ok((Key::new(key.as_bytes())?, restored))
+    Ok((key, restored))
+}
+
+/// Whether a page has the records that its bounds name. That of a stream may also repeat the group
+/// and the consumer of its first record.
+fn fills(page: &Collection, PageBounds { from, to, of }: PageBounds) -> bool {
+    let repeated_max = if page.kind() == Kind::Stream { 2 } else { 0 };
+    let repeated = || page.records().checked_sub(to - from);
+    from < to && to <= of && repeated().is_some_and(|repeated| repeated <= repeated_max)
 }
 
 fn invalid(name: &str, reason: impl Display) -> Error {
@@ -279,7 +312,7 @@ mod tests {
             value in value(),
             version in 1..=VERSION_MAX,
             ts in 0..=VERSION_MAX,
-            expires in prop::option::of(0..=VERSION_MAX),
+            expires in prop::option::of(0..u64::MAX),
         ) {
             let key = Key::new(key).expect("a key");
             let item = Item { value, ts, version, expires: Expiry::from(expires) };
@@ -298,6 +331,10 @@ mod tests {
         for (line, reason) in [
             ("{\"key\":\"a\"}", "missing field `value`"),
             (r#"{"page":{"from":0,"to":1,"of":2},"key":"a","value":1}"#, "a collection"),
+            (
+                r#"{"page":{"from":0,"to":2,"of":3},"key":"a","value":["x"],"type":"set","ts":1,"version":1}"#,
+                "of that size",
+            ),
             ("{\"key\":\"\",\"value\":1}", "missing key"),
             ("{\"key\":\"a\",\"value\":1,\"ttl\":30}", "a string"),
             ("{\"key\":\"a\",\"value\":1,\"ttl\":\"30\"}", "not a duration"),

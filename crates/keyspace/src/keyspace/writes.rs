@@ -53,16 +53,31 @@ impl Keyspace<'_> {
 
     /// Adds a page of a backup to a [staging key](names::staging). Such a key has no version.
     pub fn stage(&mut self, staging: &Key, page: &Collection, expires: Expiry) -> Result<()> {
-        self.begin_write(staging)?;
         self.budget.afford(page.len())?;
-        let mutations = Patch::of(page).flatten().map(EffectOp::Mutate);
-        for op in mutations.chain([EffectOp::SetExpiry(expires)]) {
-            self.push(Effect { key: staging.clone(), op, version: 0, event: None })?;
-        }
-        Ok(())
+        let mut mutations = Patch::of(page).flatten().map(EffectOp::Mutate);
+        mutations.try_for_each(|op| self.change_staging(staging, op))?;
+        self.change_staging(staging, EffectOp::SetExpiry(expires))
     }
 
-    /// Moves the value of a staging key to `key`, in O(1). Otherwise like [`Keyspace::restore`].
+    /// Replaces the value of a staging key.
+    pub fn stage_value(&mut self, staging: &Key, value: Value, expires: Expiry) -> Result<()> {
+        self.change_staging(staging, EffectOp::Put { value, expires })
+    }
+
+    /// Deletes a staging key, also if it has expired.
+    pub fn unstage(&mut self, staging: &Key) -> Result<()> {
+        if self.stored(staging).is_none() {
+            return Ok(());
+        }
+        self.change_staging(staging, EffectOp::Delete)
+    }
+
+    fn change_staging(&mut self, staging: &Key, op: EffectOp) -> Result<()> {
+        self.base.check(Permission::Write(staging))?;
+        self.push(Effect { key: staging.clone(), op, version: 0, event: None }).map(drop)
+    }
+
+    /// Copies the value of a staging key to `key`, in O(1). Otherwise like [`Keyspace::restore`].
     pub fn restore_staged(
         &mut self,
         key: &Key,
@@ -71,9 +86,7 @@ impl Keyspace<'_> {
     ) -> Result<Version> {
         let version = self.next_version(key)?.max(version);
         let op = EffectOp::RestoreFrom { source: staging.clone(), ts, expires };
-        self.push(Effect { key: key.clone(), op, version, event: Some(KeyEvent::Set) })?;
-        self.push(Effect { key: staging.clone(), op: EffectOp::Delete, version: 0, event: None })?;
-        Ok(version)
+        self.push(Effect { key: key.clone(), op, version, event: Some(KeyEvent::Set) })
     }
 
     /// Gives `target` the value and the expiry of `source`, in O(1).
@@ -235,7 +248,7 @@ impl Keyspace<'_> {
         let mut version = item.version + 1;
         let mut event = Some(KeyEvent::Expired);
         if !item.is_expired(self.expiry_time()) {
-            let Some(count) = self.expired_fields(item) else { return Ok(Some(item.version)) };
+            let Some(count) = self.expired_fields(key, item) else { return Ok(Some(item.version)) };
             version = item.version + count as u64;
             let op = EffectOp::Mutate(self.field_expiry(count)?);
             let expired = Some(KeyEvent::Hexpired);

@@ -121,8 +121,8 @@ pub fn database_of(key: &Key) -> Option<u8> {
     }
 }
 
-/// The key in which a restore collects the pages of a collection. Clients don't see it. It belongs
-/// to the group that owns `token`, and `id` stands for the collection.
+/// A key in which a restore keeps the pages of a collection, or its progress. Clients don't see it.
+/// It belongs to the group that owns `token`, and `id` stands for the collection's key.
 ///
 /// # Panics
 /// Never: it is short.

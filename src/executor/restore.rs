@@ -1,0 +1,290 @@
+//! Installs the values of a backup.
+//!
+//! A large collection arrives in pages. They are collected in a staging key, so that no client sees
+//! a partial collection. A second staging key has the [`Progress`].
+//!
+//! # Rules
+//!
+//! 1. The result depends on the time only by what has expired. Pages are counted by their bounds,
+//!    not by the fields that are left of them.
+//! 2. A retry needs no more memory than the first attempt. The first page discards what earlier
+//!    attempts have staged for its key, and nothing is staged for a value that will not change.
+//! 3. An expired value replaces nothing.
+
+use std::sync::Arc;
+
+use keyspace::Keyspace;
+use keyspace::collections::{Collection, HashMutation, PageBounds};
+use keyspace::redis::error::CommandError;
+use serde::{Deserialize, Serialize};
+
+use crate::executor::recency;
+use crate::protocol::backup::CollectionId;
+use crate::types::clock::TimestampMs;
+use crate::types::codec;
+use crate::types::item::{Expiry, Item, Version};
+use crate::types::key::Key;
+use crate::types::kv::txn::OpError;
+use crate::types::kv::write::{KeyWritten, Merge, Restored};
+use crate::types::ring::hash::sha256;
+use crate::types::value::{Data, Value};
+
+/// The pages of a restore are deleted if no further one arrives for this long, in milliseconds.
+const STAGING_TTL_MS: u64 = 10 * 60 * 1000;
+
+/// The inner error is that of the line. In both cases, the caller rolls the effects back.
+type Restoration = Result<Result<KeyWritten, OpError>, CommandError>;
+
+/// Restores a value or a page, unless the key's current value wins the merge. An identical value
+/// stays, so that restoring a line is idempotent.
+pub(super) fn restore(
+    db: &mut Keyspace<'_>,
+    key: &Key,
+    restored: &Restored,
+    merge: Merge,
+) -> Restoration {
+    let ttl = restored.ttl_ms.map(|ttl_ms| Expiry::after(db.now(), ttl_ms));
+    let item = Item {
+        value: restored.value.clone(),
+        ts: restored.ts.unwrap_or(db.context.ts),
+        version: restored.version.unwrap_or_default(),
+        expires: ttl.unwrap_or(restored.expires.into()),
+    };
+    if item.is_expired(db.now()) {
+        return Ok(Err(OpError::Expired));
+    }
+    let Some(bounds) = restored.page else { return restore_whole(db, key, item, merge) };
+    let (Some(elements), Some(id)) = (restored.value.as_collection(), CollectionId::of(restored))
+    else {
+        return Ok(Err(OpError::WrongType));
+    };
+    let [collected, progress] = staging_keys(db, key);
+    Page { key, item, elements, bounds, id, merge, collected, progress }.restore(db)
+}
+
+fn restore_whole(db: &mut Keyspace<'_>, key: &Key, mut item: Item, merge: Merge) -> Restoration {
+    if has_only_expired_fields(&item.value, db.now()) {
+        return Ok(Err(OpError::Expired));
+    }
+    remove_expired_fields(db, &mut item.value)?;
+    if let Some(held) = db.item(key)? {
+        db.budget.step(held.value.data.len().min(item.value.data.len()))?;
+        if held.expires == item.expires && held.value == item.value {
+            return Ok(Ok(restored(held.version, held.expires)));
+        }
+        if wins(held, &item, merge) {
+            return Ok(Ok(kept(held.version, held.expires)));
+        }
+    }
+    let expires = item.expires;
+    let version = db.restore(key, item)?;
+    // With only its old time, it would be evicted first.
+    recency::touch(key, db.now());
+    Ok(Ok(restored(version, expires)))
+}
+
+/// How far the restore of a collection is. Only leaders decode it, and they start over if they
+/// can't.
+#[derive(Serialize, Deserialize)]
+struct Progress {
+    id: CollectionId,
+    /// Where the next page starts.
+    next: usize,
+    plan: Plan,
+}
+
+/// What happens to the pages of a collection.
+#[derive(Clone, Copy, Serialize, Deserialize)]
+enum Plan {
+    /// They are staged. The staging key has this many records.
+    Stage { records: usize },
+    /// So far, they equal those of the key's value, which has this version.
+    Compare { version: Version },
+    /// They are skipped, because the key's value has won the merge.
+    Skip,
+}
+
+/// One page of a collection.
+struct Page<'a> {
+    key: &'a Key,
+    /// Its value is the page.
+    item: Item,
+    elements: &'a Collection,
+    bounds: PageBounds,
+    id: CollectionId,
+    merge: Merge,
+    /// The staging key with the earlier pages.
+    collected: Key,
+    /// The staging key with the [`Progress`].
+    progress: Key,
+}
+
+impl Page<'_> {
+    fn restore(&self, db: &mut Keyspace<'_>) -> Restoration {
+        let pending = restored(0, self.item.expires);
+        let plan = match self.load_progress(db)? {
+            _ if self.bounds.from == 0 => self.begin(db)?,
+            Some(progress) if progress.next == self.bounds.from => progress.plan,
+            Some(progress) if progress.next >= self.bounds.to => return Ok(Ok(pending)),
+            None if self.bounds.is_last() => return self.repeat_last(db),
+            Some(_) | None => return Ok(Err(OpError::MissingPage)),
+        };
+        let Some(plan) = self.follow(db, plan)? else { return Ok(Err(OpError::MissingPage)) };
+        if self.bounds.is_last() {
+            return self.finish(db, plan);
+        }
+        let progress = codec::encode(&Progress { id: self.id, next: self.bounds.to, plan });
+        db.stage_value(&self.progress, Value::bytes(progress), self.staging_expiry(db))?;
+        Ok(Ok(pending))
+    }
+
+    fn load_progress(&self, db: &Keyspace<'_>) -> Result<Option<Progress>, CommandError> {
+        let encoded = db.item(&self.progress)?.map(|item| item.value.data.bytes());
+        let progress = encoded.and_then(|bytes| codec::decode(&bytes, bytes.len()).ok());
+        Ok(progress.filter(|progress: &Progress| progress.id == self.id))
+    }
+
+    /// Discards the pages of earlier attempts, and chooses the plan.
+    fn begin(&self, db: &mut Keyspace<'_>) -> Result<Plan, CommandError> {
+        db.unstage(&self.collected)?;
+        Ok(match db.item(self.key)? {
+            Some(held) if self.resembles(held) => Plan::Compare { version: held.version },
+            Some(held) if wins(held, &self.item, self.merge) => Plan::Skip,
+            Some(_) | None => Plan::Stage { records: 0 },
+        })
+    }
+
+    /// Whether an item has all that the first page says about its collection.
+    fn resembles(&self, held: &Item) -> bool {
+        let shape = held.value.as_collection().map(|held| (held.kind(), held.records()));
+        held.ts == self.item.ts
+            && held.expires == self.item.expires
+            && shape == Some((self.elements.kind(), self.bounds.of))
+    }
+
+    /// Returns the plan for the next page; `None` if the earlier pages are lost.
+    fn follow(&self, db: &mut Keyspace<'_>, plan: Plan) -> Result<Option<Plan>, CommandError> {
+        match plan {
+            Plan::Skip => return Ok(Some(plan)),
+            Plan::Stage { records } if records != self.staged_records(db)? => return Ok(None),
+            Plan::Stage { .. } => {}
+            Plan::Compare { version } => {
+                let held = db.fetch(self.key)?;
+                let held = held.filter(|held| held.version == version && self.resembles(held));
+                let held = held.as_ref().and_then(|held| held.value.as_collection());
+                db.budget.step(self.elements.bytes())?;
+                let page = held.map(|held| held.page(self.bounds.from));
+                if page.is_some_and(|(own, bounds)| bounds == self.bounds && own == *self.elements)
+                {
+                    return Ok(Some(plan));
+                }
+                // Both values were written at the same time, so only `file` replaces the key's.
+                if self.merge != Merge::File {
+                    return Ok(Some(Plan::Skip));
+                }
+                let Some(held) = held else { return Ok(None) };
+                let mut from = 0;
+                while from < self.bounds.from {
+                    let (equal, bounds) = held.page(from);
+                    db.stage(&self.collected, &equal, self.staging_expiry(db))?;
+                    from = bounds.to;
+                }
+            }
+        }
+        let mut live = self.item.value.clone();
+        remove_expired_fields(db, &mut live)?;
+        if let Some(live) = live.as_collection() {
+            db.stage(&self.collected, live, self.staging_expiry(db))?;
+        }
+        Ok(Some(Plan::Stage { records: self.staged_records(db)? }))
+    }
+
+    /// Ends the restore of the collection, after its last page.
+    fn finish(&self, db: &mut Keyspace<'_>, plan: Plan) -> Restoration {
+        let Item { ts, version, expires, .. } = self.item;
+        // A client may have written the key since the first page.
+        let held_wins = db.item(self.key)?.is_some_and(|held| wins(held, &self.item, self.merge));
+        let written = match plan {
+            Plan::Compare { version } => restored(version, expires),
+            Plan::Skip => kept(0, expires),
+            Plan::Stage { .. } if held_wins => kept(0, expires),
+            Plan::Stage { .. } => {
+                let staged = db.item(&self.collected)?;
+                if staged.is_none_or(|staged| has_only_expired_fields(&staged.value, db.now())) {
+                    return Ok(Err(OpError::Expired));
+                }
+                recency::touch(self.key, db.now());
+                let version =
+                    db.restore_staged(self.key, &self.collected, (ts, version, expires))?;
+                restored(version, expires)
+            }
+        };
+        db.unstage(&self.collected)?;
+        db.unstage(&self.progress)?;
+        Ok(Ok(written))
+    }
+
+    /// Answers the last page without earlier ones. It may be a retry after a lost response.
+    fn repeat_last(&self, db: &Keyspace<'_>) -> Restoration {
+        Ok(match db.item(self.key)? {
+            Some(held) if self.resembles(held) => Ok(restored(held.version, held.expires)),
+            Some(held) if wins(held, &self.item, self.merge) => {
+                Ok(kept(held.version, held.expires))
+            }
+            Some(_) | None => Err(OpError::MissingPage),
+        })
+    }
+
+    fn staged_records(&self, db: &Keyspace<'_>) -> Result<usize, CommandError> {
+        let staged = db.item(&self.collected)?.and_then(|item| item.value.as_collection());
+        Ok(staged.map_or(0, Collection::records))
+    }
+
+    /// The pages of a collection that expires meanwhile expire with it.
+    fn staging_expiry(&self, db: &Keyspace<'_>) -> Expiry {
+        let limit = db.now().saturating_add(STAGING_TTL_MS);
+        Some(self.item.expires.at().map_or(limit, |at| at.min(limit))).into()
+    }
+}
+
+/// The two staging keys of a key.
+fn staging_keys(db: &Keyspace<'_>, key: &Key) -> [Key; 2] {
+    let hash = sha256(key.as_bytes());
+    let id = u128::from_be_bytes(hash.as_ref().first_chunk().copied().unwrap_or_default());
+    [id & !1, id | 1].map(|id| db.staging_key(key, id))
+}
+
+/// Whether the value in the cluster wins over that of the backup.
+fn wins(held: &Item, saved: &Item, merge: Merge) -> bool {
+    match merge {
+        Merge::Cluster => true,
+        Merge::File => false,
+        Merge::Newest => held.ts >= saved.ts,
+    }
+}
+
+fn has_only_expired_fields(value: &Value, now: TimestampMs) -> bool {
+    value.as_hash().is_some_and(|hash| hash.count_expired(now) == hash.len())
+}
+
+fn remove_expired_fields(db: &Keyspace<'_>, value: &mut Value) -> Result<(), CommandError> {
+    let now = db.now();
+    let count = value.as_hash().map_or(0, |hash| hash.count_expired(now));
+    if let Data::Collection(hash) = &mut value.data
+        && count > 0
+    {
+        db.budget.afford(count)?;
+        Arc::make_mut(hash).apply(&HashMutation::Expire { now, count }.into());
+    }
+    Ok(())
+}
+
+/// The result if the key has the value of the backup.
+fn restored(version: Version, expires: Expiry) -> KeyWritten {
+    KeyWritten { version, existed: false, expires: expires.at(), value: None, score: None }
+}
+
+/// The result if the value in the cluster has won.
+fn kept(version: Version, expires: Expiry) -> KeyWritten {
+    KeyWritten { existed: true, ..restored(version, expires) }
+}
