@@ -8,7 +8,7 @@ use bytes::Bytes;
 use keyspace::collections::Collection;
 use keyspace::rdb::{self, FileReader, FileWriter, RdbRecord};
 use keyspace::redis::names;
-use sagedb_common::limits::{VALUE_BYTES_MAX, VERSION_MAX};
+use sagedb_common::limits::VALUE_BYTES_MAX;
 use sagedb_common::protocol::backup::parse_line;
 use sagedb_types::clock::TimestampMs;
 use sagedb_types::item::Item;
@@ -40,40 +40,46 @@ pub(super) fn checked_key(
     check().with_context(|| format!("key {}", show_key(database, name)))
 }
 
-/// Reads an RDB file, and passes on each key, as written at `ts`. Its functions become one key.
+/// The property of an RDB file that says when it was saved, in seconds since the epoch.
+const SAVED_AT: &str = "ctime";
+
+/// Reads an RDB file, and passes on each key. Its functions become one key. The file doesn't say
+/// when a key was written, so all get the time at which it was saved, or `default_ts`.
 ///
 /// # Errors
 /// The file is corrupt, or has something that the cluster can't store. Keys may have been passed on
 /// before that shows.
 pub fn import(
     file: impl Read,
-    ts: TimestampMs,
-    value_bytes_max: usize,
+    default_ts: TimestampMs,
     mut each: impl FnMut(&Key, Item) -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {
     let mut reader = FileReader::new(file)?;
     let mut libraries = Vec::new();
-    let item = |value, expires: Option<TimestampMs>| Item {
+    let mut ts = default_ts;
+    let item = |value, ts, expires: Option<TimestampMs>| Item {
         value,
         ts,
         version: 1,
-        expires: expires.map(|at| at.clamp(1, VERSION_MAX)).into(),
+        expires: expires.into(),
     };
     while let Some(record) = reader.next_record()? {
         match record {
             RdbRecord::Key { database, name, value, expires } => {
-                each(
-                    &checked_key(database, &name, &value, value_bytes_max)?,
-                    item(value, expires),
-                )?;
+                let key = checked_key(database, &name, &value, VALUE_BYTES_MAX)?;
+                each(&key, item(value, ts, expires))?;
             }
             RdbRecord::Library(code) => libraries.push(code),
+            RdbRecord::Property(name, seconds) if name == SAVED_AT => {
+                let seconds = str::from_utf8(&seconds).ok().and_then(|text| text.parse().ok());
+                ts = seconds.map_or(ts, |seconds: u32| u64::from(seconds) * 1000);
+            }
             RdbRecord::Property(..) => {}
         }
     }
     if !libraries.is_empty() {
         let payload = rdb::dump_libraries(libraries.iter().map(Bytes::as_ref));
-        each(&names::functions(), item(Value::bytes(payload), None))?;
+        each(&names::functions(), item(Value::bytes(payload), ts, None))?;
     }
     Ok(())
 }
@@ -94,6 +100,12 @@ impl Default for Exporter {
 }
 
 impl Exporter {
+    /// Records the time of the state, in milliseconds since the epoch. Call it before the first key.
+    pub fn date(&mut self, ts: TimestampMs) {
+        let property = RdbRecord::Property(SAVED_AT.into(), (ts / 1000).to_string().into());
+        self.writer.write(&property, &mut self.encoded);
+    }
+
     /// Takes the line of a key. Returns the next bytes of the file.
     pub fn push(&mut self, line: &[u8]) -> anyhow::Result<Vec<u8>> {
         let (key, Restored { mut value, expires, page, .. }) = parse_line(line, VALUE_BYTES_MAX)?;

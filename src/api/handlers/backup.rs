@@ -30,7 +30,9 @@ use crate::limits::{
     RESTORED_VERSION_MAX, ROUTE_PAUSE_MAX, STALL_TIMEOUT, TXN_BODY_BYTES_MAX, TXN_OPS_MAX,
     WRITE_BYTES_MAX,
 };
-use crate::protocol::backup::{BACKUP_FORMAT, BackupFooter, BackupHeader, GroupState, parse_line};
+use crate::protocol::backup::{
+    BACKUP_FORMAT, BackupFooter, BackupHeader, GroupState, parse_line, parse_position,
+};
 use crate::protocol::command::ClientWrite;
 use crate::types::clock::{Clock, SystemClock};
 use crate::types::deadline::Deadline;
@@ -199,8 +201,11 @@ fn parse(lines: &[u8], merge: Merge, max_value_bytes: usize) -> Result<RestoreRe
         if line.starts_with(br#"{"format":"#) {
             parsed.versions = Some(versions_of(line)?);
         } else if !line.is_empty() && !line.starts_with(br#"{"keys":"#) {
-            let (key, restored) = parse_line(line, max_value_bytes)
-                .map_err(|error| Error::BadRequest(format!("line {}: {error}", number + 1)))?;
+            let (key, restored) = parse_line(line, max_value_bytes).map_err(|error| {
+                let place = parse_position(line).map(|(key, _)| format!(", key {key:?}"));
+                let place = place.unwrap_or_default();
+                Error::BadRequest(format!("line {}{place}: {error}", number + 1))
+            })?;
             let write = Write::Restore { restored: Box::new(restored), merge };
             parsed.ops.push(Op::write(key, write));
         }
@@ -248,18 +253,24 @@ pub(crate) async fn restore<K: Kv>(api: Arc<Api<K>>, call: ApiCall) -> Result<Re
     let mut restored = RestoredBody { ok: true, ..RestoredBody::default() };
     let mut at = Vec::new();
     if !ops.is_empty() {
-        let ends_key: Vec<bool> = ops.iter().map(ends_key).collect();
+        let lines: Vec<_> = ops.iter().map(|op| (op.key().clone(), ends_key(op))).collect();
         let batched = ask(deadline, |deadline| kv.batch(ops, None, deadline)).await?;
         at = batched.at;
         let mut failed: Option<Error> = None;
-        for (result, ends_key) in batched.results.into_iter().zip(ends_key) {
+        for (result, (key, ends_key)) in batched.results.into_iter().zip(lines) {
             match result.map(|done| done.result) {
                 Ok(OpResult::Failed(error)) if error != OpError::Expired => {
-                    failed = failed.or(Some(Error::BadRequest(error.to_string())));
+                    failed = failed.or(Some(Error::BadRequest(format!("key {key:?}: {error}"))));
                 }
                 Ok(_) if !ends_key => {}
-                Ok(OpResult::Written(written)) if written.existed => restored.kept += 1,
-                Ok(OpResult::Failed(_)) => restored.expired += 1,
+                Ok(OpResult::Written(written)) if written.existed => {
+                    restored.kept += 1;
+                    restored.kept_keys.push(key.to_string());
+                }
+                Ok(OpResult::Failed(_)) => {
+                    restored.expired += 1;
+                    restored.expired_keys.push(key.to_string());
+                }
                 Ok(_) => restored.restored += 1,
                 // An unknown outcome of one key makes the whole outcome unknown.
                 Err(error) if error.outcome() == WriteOutcome::Unknown => failed = Some(error),

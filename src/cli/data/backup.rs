@@ -1,5 +1,6 @@
 //! Backups of a whole cluster: `sage backup`.
 
+use std::collections::{BTreeMap, HashSet};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
@@ -7,13 +8,15 @@ use std::time::Duration;
 use anyhow::{Context, bail, ensure};
 use bytes::BytesMut;
 use clap::{Args, Subcommand};
+use keyspace::collections::PageBounds;
 use keyspace::redis::names;
 use serde::Serialize;
 use tokio::time::sleep;
+use xxhash_rust::xxh3::xxh3_64;
 
 use crate::cli::args::{DatabaseArgs, FormArgs, RemoteArgs};
 use crate::cli::data::backup_file::{
-    BackupInput, BackupOutput, BackupSummary, Checker, Lines, STDIO, is_pipe,
+    BackupInput, BackupOutput, BackupSummary, Checker, Line, Lines, STDIO,
 };
 use crate::cli::data::progress::ProgressPrinter;
 use crate::cli::data::recovered::Selection;
@@ -21,10 +24,13 @@ use crate::cli::interrupted;
 use crate::cli::output::key_count;
 use crate::cli::output::{end_progress, show_bytes};
 use crate::client::{Client, ClientError};
-use crate::limits::{BACKUP_LINE_BYTES_MAX, VALUE_BYTES_MAX};
-use crate::migrate;
-use crate::protocol::backup::{BackupHeader, is_internal};
+use crate::limits::BACKUP_LINE_BYTES_MAX;
+use crate::protocol::backup::{BackupHeader, CollectionId, is_internal};
+use crate::types::clock::{Clock, SystemClock, TimestampMs};
+use crate::types::item::Item;
+use crate::types::key::Key;
 use crate::types::kv::scan::Span;
+use crate::types::kv::write::Restored;
 
 /// The most attempts at a backup.
 const BACKUP_ATTEMPTS: u32 = 5;
@@ -73,7 +79,7 @@ enum BackupCommand {
     Verify(VerifyArgs),
 }
 
-/// Check every byte of a backup. Needs no server
+/// Check every byte of a backup, and decode each key as a restore does. Needs no server
 #[derive(Args, Debug)]
 struct VerifyArgs {
     /// The file, or - for stdin
@@ -202,21 +208,13 @@ impl VerifyArgs {
             since: String,
             header: BackupHeader,
         }
-        let input = BackupInput::new(&self.file);
-        let named = || self.file.display().to_string();
-        if !is_pipe(&self.file) && input.is_rdb().with_context(named)? {
-            let mut keys = 0_u64;
-            let count = |key: &_, _| {
-                keys += u64::from(!names::is_internal(key));
-                Ok(())
-            };
-            migrate::import(input.open()?, 0, VALUE_BYTES_MAX, count).with_context(named)?;
+        let source = CheckedSource::of_file(&self.file, Span::default())?;
+        let BackupSummary { keys, header, .. } = source.content;
+        if source.is_rdb {
             let verified = serde_json::json!({ "keys": keys });
             self.form.output.print(&verified, |_| format!("{}, all intact", key_count(keys)))?;
             return Ok(ExitCode::SUCCESS);
         }
-        let verified = verify(&input).with_context(named);
-        let BackupSummary { keys, header, .. } = verified?;
         let header = header.context("it is not a backup: its first line is missing")?;
         let positions = header.groups.iter().map(|group| format!("{}:{}", group.name, group.index));
         let since = positions.collect::<Vec<_>>().join(",");
@@ -231,26 +229,108 @@ impl VerifyArgs {
     }
 }
 
-/// Reads and checks a whole file.
+/// The lines that a restore sends, after they have been verified.
+pub(super) struct CheckedSource {
+    pub(super) input: BackupInput,
+    pub(super) content: BackupSummary,
+    /// Whether they were converted from an RDB file.
+    pub(super) is_rdb: bool,
+}
+
+impl CheckedSource {
+    /// Verifies a backup, an RDB file or the lines of another program, and selects a span.
+    pub(super) fn of_file(file: &Path, span: Span) -> anyhow::Result<Self> {
+        let read = || {
+            let mut input = BackupInput::repeatable(file)?;
+            let is_rdb = input.is_rdb()?;
+            if is_rdb {
+                let mut progress = ProgressPrinter::new();
+                let converted = input.convert(|keys| progress.show(keys, None));
+                end_progress();
+                input = converted?;
+            }
+            input.span = span;
+            anyhow::Ok(Self { content: verify(&input)?, input, is_rdb })
+        };
+        read().with_context(|| file.display().to_string())
+    }
+}
+
+/// Reads a whole file, and decodes each line as a server does. If that succeeds, a cluster that is
+/// large enough accepts all lines from an administrator.
 pub(super) fn verify(input: &BackupInput) -> anyhow::Result<BackupSummary> {
     let verify = || {
         let mut lines = Lines::open(input)?;
         let mut progress = ProgressPrinter::new();
-        let mut summary = BackupSummary::default();
-        while let Some((line, page)) = lines.next()? {
-            progress.bytes += line.len() as u64;
-            if page.is_none_or(|page| page.from == 0) {
-                summary.count(is_internal(line));
-            }
-            let value = lines.value()?;
-            let version = value.version.filter(|_| value.expires.is_some());
-            summary.expiring = summary.expiring.max(version.unwrap_or_default());
+        let mut tally = Tally { now: SystemClock.now_ms(), ..Tally::default() };
+        while let Some(Line { text, key, .. }) = lines.next()? {
+            progress.bytes += text.len() as u64;
             let header = lines.checker.header.as_ref();
+            tally.add(lines.value(&key)?, key, header.is_none())?;
             progress.show(lines.checker.keys, header.map(total));
         }
-        Ok(BackupSummary { header: lines.checker.header, ..summary })
+        Ok(BackupSummary { header: lines.checker.header, ..tally.summary })
     };
     let verified = verify();
     end_progress();
     verified
+}
+
+/// Builds a [`BackupSummary`] from the lines of a file.
+#[derive(Default)]
+struct Tally {
+    summary: BackupSummary,
+    now: TimestampMs,
+    /// The collections whose last page is still to come, each with its memory so far.
+    incomplete: BTreeMap<Key, (CollectionId, u64)>,
+    /// The hashes of all keys, if the file may repeat them.
+    seen: HashSet<u64>,
+}
+
+impl Tally {
+    fn add(&mut self, line: Restored, key: Key, may_repeat: bool) -> anyhow::Result<()> {
+        let summary = &mut self.summary;
+        let id = CollectionId::of(&line);
+        let is_last = line.page.is_none_or(PageBounds::is_last);
+        let earlier = self.incomplete.remove(&key);
+        let fits = earlier.is_none_or(|(first, _)| Some(first) == id);
+        ensure!(fits, "the pages of key {key:?} belong to different values");
+
+        if line.expires.is_some() {
+            summary.expiring = summary.expiring.max(line.version.unwrap_or_default());
+        }
+        summary.undated += u64::from(line.ts.is_none());
+        if let Some(database) = names::database_of(&key) {
+            summary.first_keys.entry(database).or_insert_with(|| key.clone());
+            let longest = summary.longest_string.as_ref().map_or(0, |(_, bytes)| *bytes);
+            if let Some(string) = line.value.as_string().filter(|string| string.len() > longest) {
+                summary.longest_string = Some((key.clone(), string.len()));
+            }
+        }
+
+        let memory = earlier.map_or(0, |(_, memory)| memory) + lasting_memory(line, self.now);
+        if let Some(id) = id.filter(|_| !is_last) {
+            self.incomplete.insert(key, (id, memory));
+            return Ok(());
+        }
+        summary.count(names::internal_keys().holds(&key));
+        if memory > 0 && (!may_repeat || self.seen.insert(xxh3_64(key.as_bytes()))) {
+            let memory = memory + key.as_bytes().len() as u64;
+            summary.memory += memory;
+            summary.largest_memory = summary.largest_memory.max(memory);
+        }
+        Ok(())
+    }
+}
+
+/// About the memory that the value of a line takes in a server, in bytes; 0 if it, or any of its
+/// fields, has expired.
+fn lasting_memory(line: Restored, now: TimestampMs) -> u64 {
+    let Restored { value, ts, version, expires, .. } = line;
+    let ts = ts.unwrap_or(now);
+    let item = Item { value, ts, version: version.unwrap_or(1), expires: expires.into() };
+    if item.next_expiry(0).is_some_and(|first| first <= now) {
+        return 0;
+    }
+    item.pack().map_or_else(|| item.value.memory(), |packed| packed.len()) as u64
 }

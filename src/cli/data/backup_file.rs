@@ -4,18 +4,18 @@ use std::collections::BTreeMap;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, BufRead, BufReader, BufWriter, Read, Seek, Write};
 use std::path::{Path, PathBuf};
+use std::time::UNIX_EPOCH;
 
 use anyhow::{Context, bail, ensure};
-use bytes::BytesMut;
 use keyspace::collections::PageBounds;
 use keyspace::rdb::FileReader;
 use tempfile::NamedTempFile;
 
-use crate::limits::{BACKUP_LINE_BYTES_MAX, TXN_OPS_MAX, VALUE_BYTES_MAX};
+use crate::limits::{BACKUP_LINE_BYTES_MAX, VALUE_BYTES_MAX};
 use crate::migrate::{self, Exporter};
 use crate::protocol::backup::{
-    BACKUP_FORMAT, BackupFooter, BackupHeader, is_continuation, is_internal, pages, parse_line,
-    parse_position, render_line,
+    BACKUP_FORMAT, BackupFooter, BackupHeader, is_continuation, pages, parse_line, parse_position,
+    render_line,
 };
 use crate::types::clock::{Clock, SystemClock};
 use crate::types::item::{Item, Version};
@@ -25,7 +25,7 @@ use crate::types::kv::write::Restored;
 use crate::types::ring::hash::Checksum;
 
 /// A request with lines takes no further ones once it has this many bytes.
-const RESTORE_CHUNK_BYTES: usize = 1024 * 1024;
+pub(super) const RESTORE_CHUNK_BYTES: usize = 1024 * 1024;
 /// The most bytes that are written between two syncs.
 const SYNC_BYTES: usize = 4 * 1024 * 1024;
 
@@ -91,9 +91,12 @@ impl BackupOutput {
 
     /// Writes a line of a backup.
     pub(crate) fn write(&mut self, line: &[u8]) -> anyhow::Result<()> {
-        let is_frame = [HEADER_START, FOOTER_START].iter().any(|start| line.starts_with(start));
         let converted = match &mut self.exporter {
-            Some(_) if is_frame => return Ok(()),
+            Some(exporter) if line.starts_with(HEADER_START) => {
+                exporter.date(serde_json::from_slice::<BackupHeader>(line)?.ts);
+                return Ok(());
+            }
+            Some(_) if line.starts_with(FOOTER_START) => return Ok(()),
             exporter => exporter.as_mut().map(|it| it.push(line)).transpose()?,
         };
         self.append(converted.as_deref().unwrap_or(line))
@@ -171,6 +174,16 @@ pub(super) struct BackupSummary {
     pub(super) header: Option<BackupHeader>,
     /// The highest version of a value that expires.
     pub(super) expiring: Version,
+    /// About the memory of all values that have not expired, with their keys, in bytes.
+    pub(super) memory: u64,
+    /// The most memory of one of them.
+    pub(super) largest_memory: u64,
+    /// The key with the longest string, and that length in bytes.
+    pub(super) longest_string: Option<(Key, usize)>,
+    /// The first key of each database.
+    pub(super) first_keys: BTreeMap<u8, Key>,
+    /// The number of lines without a time of writing.
+    pub(super) undated: u64,
 }
 
 impl BackupSummary {
@@ -232,7 +245,7 @@ impl Checker {
 }
 
 /// Whether the content can be read only once.
-pub(crate) fn is_pipe(path: &Path) -> bool {
+fn is_pipe(path: &Path) -> bool {
     path == Path::new(STDIO) || (path.exists() && !path.is_file())
 }
 
@@ -272,14 +285,15 @@ impl BackupInput {
 
     /// Verifies an RDB file, and converts it to a temporary backup. `progress` gets the number of
     /// keys so far.
-    pub(crate) fn convert(
-        &self,
-        value_bytes_max: usize,
-        mut progress: impl FnMut(u64),
-    ) -> anyhow::Result<Self> {
+    pub(crate) fn convert(&self, mut progress: impl FnMut(u64)) -> anyhow::Result<Self> {
         let mut copy = BufWriter::new(tempfile::tempfile()?);
         let format = BACKUP_FORMAT.to_owned();
-        let ts = SystemClock.now_ms();
+        // Each attempt of a restore should give the keys the same time.
+        let modified = fs::metadata(&self.path).and_then(|file| file.modified()).ok();
+        let modified = modified.filter(|_| self.copy.is_none());
+        let since_epoch = modified.and_then(|time| time.duration_since(UNIX_EPOCH).ok());
+        let ts = since_epoch.and_then(|time| time.as_millis().try_into().ok());
+        let ts = ts.unwrap_or_else(|| SystemClock.now_ms());
         let header = BackupHeader {
             format,
             cluster: None,
@@ -290,7 +304,7 @@ impl BackupInput {
         };
         let mut lines =
             Renderer::new(&header, |line| copy.write_all(line).context("a temporary file"))?;
-        migrate::import(self.open()?, ts, value_bytes_max, |key, item| {
+        migrate::import(self.open()?, ts, |key, item| {
             progress(lines.keys);
             lines.add(key, item)
         })?;
@@ -312,6 +326,14 @@ impl BackupInput {
     }
 }
 
+/// The line of a key.
+pub(crate) struct Line<'a> {
+    /// With its line break.
+    pub(crate) text: &'a [u8],
+    pub(crate) key: Key,
+    pub(crate) page: Option<PageBounds>,
+}
+
 /// The lines of a file or of stdin.
 pub(crate) struct Lines {
     reader: Box<dyn BufRead + Send>,
@@ -330,14 +352,14 @@ impl Lines {
         Ok(Self { reader, line, number: 0, span: input.span.clone(), incomplete, checker })
     }
 
-    /// The value in the last line.
-    pub(crate) fn value(&self) -> anyhow::Result<Restored> {
+    /// The value in the last line, which is that of `key`.
+    pub(crate) fn value(&self, key: &Key) -> anyhow::Result<Restored> {
         let parsed = parse_line(&self.line, VALUE_BYTES_MAX);
-        Ok(parsed.with_context(|| format!("line {}", self.number))?.1)
+        Ok(parsed.with_context(|| format!("line {}, key {key:?}", self.number))?.1)
     }
 
-    /// The next line of a key, and which page it is; `None` at the end.
-    pub(crate) fn next(&mut self) -> anyhow::Result<Option<(&[u8], Option<PageBounds>)>> {
+    /// The next line of a key; `None` at the end.
+    pub(crate) fn next(&mut self) -> anyhow::Result<Option<Line<'_>>> {
         loop {
             self.line.clear();
             self.number += 1;
@@ -364,57 +386,13 @@ impl Lines {
                 let expected = self.incomplete.remove(&key).unwrap_or(0);
                 let is_next = page.map_or(0, |page| page.from) == expected;
                 ensure!(is_next, "line {}: a page of key {key:?} is missing", self.number);
-                let is_wanted = self.span.holds(&key);
-                self.incomplete.extend(page.filter(|it| !it.is_last()).map(|it| (key, it.to)));
-                if is_wanted {
-                    return Ok(Some((&self.line, page)));
+                if let Some(page) = page.filter(|page| !page.is_last()) {
+                    self.incomplete.insert(key.clone(), page.to);
+                }
+                if self.span.holds(&key) {
+                    return Ok(Some(Line { text: &self.line, key, page }));
                 }
             }
         }
-    }
-}
-
-/// The lines of a file, in requests.
-pub(crate) struct RestoreChunks {
-    pub(crate) lines: Lines,
-    /// A line that did not fit into the last request.
-    held: RestoreChunk,
-}
-
-/// The lines of one request.
-#[derive(Default)]
-pub(crate) struct RestoreChunk {
-    pub(crate) lines: BytesMut,
-    /// Whether all earlier requests must be complete first. In the files of other programs, the
-    /// last line of a key counts. A backup has each key once, but its pages must arrive in order.
-    pub(crate) must_wait: bool,
-}
-
-impl RestoreChunks {
-    pub(crate) fn open(input: &BackupInput) -> anyhow::Result<Self> {
-        Ok(Self { lines: Lines::open(input)?, held: RestoreChunk::default() })
-    }
-
-    /// The lines of the next request; `None` at the end of the file. A long line gets a request of
-    /// its own, and so does each page, because other writes wait while its elements are added.
-    /// Either all of its keys are internal, or none.
-    pub(crate) fn next(&mut self) -> anyhow::Result<Option<RestoreChunk>> {
-        let mut chunk = std::mem::take(&mut self.held);
-        let mut keys = usize::from(!chunk.lines.is_empty());
-        while keys < TXN_OPS_MAX && chunk.lines.len() < RESTORE_CHUNK_BYTES {
-            let Some((line, page)) = self.lines.next()? else { break };
-            let must_wait = page.is_some_and(|page| page.from > 0);
-            let fits = chunk.lines.len() + line.len() <= RESTORE_CHUNK_BYTES
-                && is_internal(line) == is_internal(&chunk.lines);
-            if keys > 0 && (must_wait || !fits) {
-                self.held = RestoreChunk { lines: line.into(), must_wait };
-                break;
-            }
-            chunk.lines.extend_from_slice(line);
-            chunk.must_wait |= must_wait;
-            keys += 1;
-        }
-        chunk.must_wait |= self.lines.checker.header.is_none();
-        Ok((!chunk.lines.is_empty()).then_some(chunk))
     }
 }

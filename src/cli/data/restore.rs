@@ -6,26 +6,21 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
-use bytes::Bytes;
 use clap::Args;
-use futures::StreamExt;
-use futures::stream::FuturesUnordered;
 use tokio::task::block_in_place;
-use tokio::time::{Instant, sleep};
 
 use crate::archive::restore::show_time;
 use crate::cli::args::{DatabaseArgs, RemoteArgs, one_of};
 use crate::cli::data::archive::{ArchiveKeyArgs, parse_time};
-use crate::cli::data::backup::{Saved, verify};
-use crate::cli::data::backup_file::{BackupInput, BackupSummary, RestoreChunk, RestoreChunks};
-use crate::cli::data::progress::ProgressPrinter;
+use crate::cli::data::backup::{CheckedSource, Saved, verify};
+use crate::cli::data::backup_file::{BackupInput, BackupSummary};
+use crate::cli::data::preflight;
 use crate::cli::data::recovered::Selection;
+use crate::cli::data::upload::{Confirmed, upload};
 use crate::cli::interrupted;
 use crate::cli::output::{end_progress, key_count, remark};
 use crate::client::{Client, ClientError};
-use crate::protocol::backup::is_internal;
 use crate::types::clock::{Clock, SystemClock, TimestampMs};
-use crate::types::code::Code;
 use crate::types::error::WriteOutcome;
 use crate::types::http::RestoredBody;
 use crate::types::http::ring::RingChange;
@@ -34,16 +29,15 @@ use crate::types::kv::scan::Span;
 use crate::types::kv::write::Merge;
 use crate::users::{DEFAULT_USER, UserTable};
 
-/// The requests with lines that are in flight.
-const RESTORES_IN_FLIGHT: usize = 8;
-/// How long a request is retried while the cluster can't accept it.
-const RESTORE_TIMEOUT: Duration = Duration::from_secs(60);
+/// The least timeout of a request with lines. Several share the link, and one may be very large.
+const LINES_TIMEOUT_MIN: Duration = Duration::from_secs(30);
 
 /// Write an archive, a backup or an RDB file of Redis to a cluster
 ///
 /// The cluster may have other shards and replicas than the one that was saved. Keys keep their
-/// versions, times and types. Nothing is written if the source is corrupt or incomplete. If the
-/// command is interrupted, run it again as its error says.
+/// versions, times and types. Nothing is written if the source is corrupt or incomplete, if the
+/// user lacks a right, or if the cluster is clearly too small. If the command is interrupted, run
+/// it again as its error says.
 ///
 /// Other programs write a line of JSON for each key. It needs a `key` and a `value`, and may have a
 /// `ttl` such as "30s".
@@ -113,15 +107,19 @@ impl RestoreArgs {
             return Saved::write(&self.recover(archive).await?, file)?.print(&self.remote.form);
         }
         let client = self.remote.client()?;
-        let (input, content) = match archive {
+        let source = match archive {
             Some(archive) => {
                 // Before the download, which takes long.
                 self.check_target(&client).await?;
-                spool(&self.recover(archive).await?).context("a temporary file; set TMPDIR")?
+                let spooled = spool(&self.recover(archive).await?);
+                let (input, _) = spooled.context("a temporary file; set TMPDIR")?;
+                CheckedSource { content: verify(&input)?, input, is_rdb: false }
             }
-            None => self.read_file().await?,
+            None => self.read_file()?,
         };
         self.check_target(&client).await?;
+        let client = client.with_timeout(self.remote.timeout.max(LINES_TIMEOUT_MIN));
+        let content = &source.content;
         let users = content.header.as_ref().map(|header| header.users.clone()).unwrap_or_default();
         if self.with_users {
             ensure!(!users.is_empty(), "the source has no users; only an administrator saves them");
@@ -129,22 +127,27 @@ impl RestoreArgs {
         } else if !users.is_empty() {
             remark("the source has users; --with-users restores them, too");
         }
-        if self.merge.is_none() && self.prefix.is_empty() {
-            restore_rules(&client, &content).await?;
-        }
         let (merge, again) = match (self.merge, &content.header) {
             (Some(merge), _) => (merge, ""),
             (None, Some(_)) => (Merge::Cluster, " with --merge cluster"),
             // In the lines of another program, the last one of a key counts.
             (None, None) => (Merge::File, " with --merge file"),
         };
+        let checked = preflight::check(&client, &source.input, content, merge).await;
+        checked.context("nothing was written")?;
+        if merge == Merge::Newest {
+            remark_undated(&source);
+        }
+        if self.prefix.is_empty() {
+            restore_rules(&client, content, self.merge.is_none()).await?;
+        }
         let written = tokio::select! {
-            written = write(&client, &input, merge, &content, &self.remote) => written,
+            written = write(&client, &source, merge, &self.remote) => written,
             _ = interrupted() => Err(anyhow::anyhow!("interrupted")),
         };
         // The newest point moves, and so does "10m ago".
         let point = archive
-            .and(content.header)
+            .and(content.header.as_ref())
             .map(|it| format!(", for the same point: --at {}", show_time(it.ts)));
         let code = written.with_context(|| {
             format!("to go on, run the same command again{again}{}", point.unwrap_or_default())
@@ -200,21 +203,21 @@ impl RestoreArgs {
         Ok(selection)
     }
 
-    async fn read_file(&self) -> anyhow::Result<(BackupInput, BackupSummary)> {
-        let named = || self.file.display().to_string();
-        // The file is verified first, so that nothing is written if it is corrupt.
-        let mut input = BackupInput::repeatable(&self.file).with_context(named)?;
-        if input.is_rdb().with_context(named)? {
-            let limit = self.remote.target()?.value_bytes_max().await?;
-            let mut progress = ProgressPrinter::new();
-            let converted = input.convert(limit, |keys| progress.show(keys, None));
-            end_progress();
-            input = converted.with_context(named)?;
-        }
-        input.span = Span::of_prefix(self.prefix.as_bytes());
-        let content = verify(&input).with_context(named)?;
-        ensure!(content.header.is_some() || content.items() > 0, "{} has no keys", named());
-        Ok((input, content))
+    fn read_file(&self) -> anyhow::Result<CheckedSource> {
+        let source = CheckedSource::of_file(&self.file, Span::of_prefix(self.prefix.as_bytes()))?;
+        let has_content = source.content.header.is_some() || source.content.items() > 0;
+        ensure!(has_content, "{} has no keys", self.file.display());
+        Ok(source)
+    }
+}
+
+/// Says what `--merge newest` assumes about keys without a time of writing.
+fn remark_undated(source: &CheckedSource) {
+    if source.is_rdb {
+        remark("an RDB file doesn't date its keys; they count as written when it was saved");
+    } else if source.content.undated > 0 {
+        let keys = key_count(source.content.undated);
+        remark(&format!("keys without a `ts` count as written now, so they win: {keys}"));
     }
 }
 
@@ -225,8 +228,18 @@ fn spool(selection: &Selection) -> anyhow::Result<(BackupInput, BackupSummary)> 
 }
 
 /// Gives an empty cluster the colocation rules of a backup. The keys don't depend on that.
-async fn restore_rules(client: &Client, content: &BackupSummary) -> anyhow::Result<()> {
+async fn restore_rules(
+    client: &Client,
+    content: &BackupSummary,
+    is_empty: bool,
+) -> anyhow::Result<()> {
     for rule in content.header.iter().flat_map(|header| &header.rules) {
+        if !is_empty {
+            if !client.ring().await.is_ok_and(|ring| ring.rules.contains(&rule.to_string())) {
+                remark(&format!("not restored with --merge: the colocation rule {rule}"));
+            }
+            continue;
+        }
         match client.change_ring(&RingChange::Colocate(rule.clone())).await {
             Err(error @ ClientError::Api { .. }) => {
                 tracing::warn!(
@@ -259,111 +272,33 @@ async fn restore_users(client: &Client, lines: &[String]) -> anyhow::Result<()> 
     Ok(())
 }
 
-/// What the cluster has confirmed, divided as in [`BackupSummary`].
-#[derive(Default)]
-struct RestoreCounts {
-    keys: RestoredBody,
-    internal: RestoredBody,
-}
-
-/// Sends all keys of a file to the cluster.
+/// Sends all keys of a file to the cluster, and prints the result.
 async fn write(
     client: &Client,
-    input: &BackupInput,
+    source: &CheckedSource,
     merge: Merge,
-    content: &BackupSummary,
     remote: &RemoteArgs,
 ) -> anyhow::Result<ExitCode> {
-    let mut counts = RestoreCounts::default();
-    let mut written = write_all(client, input, merge, content, &mut counts).await;
+    let mut confirmed = Confirmed::default();
+    let mut written = upload(client, &source.input, merge, &source.content, &mut confirmed).await;
     end_progress();
-    let restored = RestoredBody { ok: true, ..counts.keys };
-    let done = restored.restored;
+    let RestoredBody { restored, kept, expired, .. } = confirmed.keys;
     // The error describes only the last request, not what the command has done.
-    if done + counts.internal.restored > 0
+    if restored + confirmed.internal > 0
         && let Err(error) = &mut written
         && let Some(ClientError::Api { outcome, .. }) = error.downcast_mut()
     {
         *outcome = WriteOutcome::Unknown;
     }
-    written.with_context(|| format!("{done} keys are written"))?;
-    remote.form.output.print(&restored, |RestoredBody { restored, kept, expired, .. }| {
+    written.with_context(|| format!("{restored} keys are written"))?;
+    confirmed.remark();
+    preflight::remark_if_full(client).await;
+    let counts = RestoredBody { ok: true, restored, kept, expired, ..RestoredBody::default() };
+    remote.form.output.print(&counts, |_| {
         let more = [(kept, "kept the value of the cluster"), (expired, "had expired")];
-        let more = more.iter().filter(|(keys, _)| **keys > 0);
+        let more = more.iter().filter(|(keys, _)| *keys > 0);
         let more = more.map(|(keys, what)| format!("; {keys} {what}"));
-        format!("{}{}", key_count(*restored), more.collect::<String>())
+        format!("{}{}", key_count(restored), more.collect::<String>())
     })?;
     Ok(ExitCode::SUCCESS)
-}
-
-async fn write_all(
-    client: &Client,
-    input: &BackupInput,
-    merge: Merge,
-    content: &BackupSummary,
-    counts: &mut RestoreCounts,
-) -> anyhow::Result<()> {
-    let mut chunks = RestoreChunks::open(input)?;
-    let mut progress = ProgressPrinter::new();
-    let mut running = FuturesUnordered::new();
-    let mut confirmed = 0;
-    let mut next = chunks.next()?;
-    loop {
-        let in_flight = |chunk: &RestoreChunk| if chunk.must_wait { 1 } else { RESTORES_IN_FLIGHT };
-        if let Some(RestoreChunk { lines, .. }) =
-            next.take_if(|chunk| running.len() < in_flight(chunk))
-        {
-            progress.bytes += lines.len() as u64;
-            let is_internal = is_internal(&lines);
-            running.push(async move { (send(client, lines.freeze(), merge).await, is_internal) });
-            next = chunks.next()?;
-            continue;
-        }
-        let Some((sent, is_internal)) = running.next().await else { break };
-        let sent = sent?;
-        confirmed += sent.restored + sent.kept + sent.expired;
-        let count = if is_internal { &mut counts.internal } else { &mut counts.keys };
-        count.restored += sent.restored;
-        count.kept += sent.kept;
-        count.expired += sent.expired;
-        progress.show(confirmed, Some(content.items()));
-    }
-    let expected = content.items();
-    ensure!(confirmed == expected, "the cluster has confirmed {confirmed} of {expected} items");
-    if let Some(mut header) = chunks.lines.checker.header {
-        // Values that have expired since are not restored, and their versions must not come back.
-        if let Some(group) = header.groups.first_mut() {
-            group.version_floor = group.version_floor.max(content.expiring);
-        }
-        // The header comes last, because it would raise the versions of the restored keys, too.
-        match send(client, serde_json::to_vec(&header)?.into(), merge).await {
-            Err(ClientError::Api { code, .. }) if code == Code::Forbidden.as_str() => {
-                tracing::warn!(
-                    "deleted keys may get versions that they had before the backup: only a user \
-                     who administers all keys can prevent that"
-                );
-            }
-            sent => drop(sent?),
-        }
-    }
-    Ok(())
-}
-
-/// Sends lines, with retries, until the cluster has accepted them.
-async fn send(client: &Client, lines: Bytes, merge: Merge) -> Result<RestoredBody, ClientError> {
-    let begun = Instant::now();
-    let mut pause = Duration::from_millis(100);
-    loop {
-        match client.restore(lines.clone(), merge).await {
-            Err(error)
-                if (error.may_try_another() || error.outcome() == WriteOutcome::Unknown)
-                    && begun.elapsed() < RESTORE_TIMEOUT =>
-            {
-                tracing::debug!(%error, "sending the lines again");
-                sleep(pause).await;
-                pause = (pause * 2).min(Duration::from_secs(2));
-            }
-            sent => return sent,
-        }
-    }
 }

@@ -13,6 +13,7 @@ use crate::raft::adapter::convert;
 use crate::raft::replica::Replica;
 use crate::raft::shared::memory_budget::MemoryBudget;
 use crate::types::error::Error;
+use crate::types::host::{self, ProcessLocal};
 use crate::types::http::{MemberStatus, ReadyBody, ReplicaStatus, Role};
 use crate::types::ids::{LogId, NodeId, Vote};
 use crate::types::kv::eviction::MemoryReport;
@@ -22,6 +23,9 @@ use crate::users::StoredUsers;
 /// A replica that makes no progress for this long is not ready. One that is busy lags by less, and
 /// an election takes less.
 const HANGS_AFTER: Duration = Duration::from_secs(5);
+
+/// See [`ReplicaStatus::process`].
+static PROCESS_ID: ProcessLocal<u64> = ProcessLocal::new(host::random);
 
 impl Replica {
     /// This replica's identity and group.
@@ -177,6 +181,7 @@ impl Replica {
             keys: state.client_keys(),
             bytes: state.map.bytes(),
             ops_per_sec: self.workload.rate(),
+            process: Some(format!("{:016x}", *PROCESS_ID.get())),
             memory: MemoryBudget::accounted(),
             max_memory: self.options.max_memory,
             evicts: self.memory_budget.evicts(),

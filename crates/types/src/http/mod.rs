@@ -353,7 +353,7 @@ pub struct DeletedBody {
 }
 
 /// Body of `POST /restore`.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
 pub struct RestoredBody {
     /// Always true.
     pub ok: bool,
@@ -363,6 +363,12 @@ pub struct RestoredBody {
     pub kept: u64,
     /// The number of lines whose value has expired. They change nothing.
     pub expired: u64,
+    /// The keys that `kept` counts; absent if there are none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub kept_keys: Vec<String>,
+    /// The keys that `expired` counts; absent if there are none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub expired_keys: Vec<String>,
 }
 
 /// Body of every error.

@@ -99,6 +99,9 @@ pub struct ReplicaStatus {
     /// The operations of clients that it has recently served per second.
     #[serde(default)]
     pub ops_per_sec: u64,
+    /// A random id of its process. Replicas with the same id share their memory.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub process: Option<String>,
     /// The memory that its process uses, in bytes.
     pub memory: u64,
     /// The limit of that memory (`--max-memory`), in bytes.

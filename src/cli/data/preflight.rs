@@ -1,0 +1,186 @@
+//! Checks that a cluster will accept all keys of a restore, before the first one is written.
+//!
+//! The cluster itself judges the user's rights and the size of values. It gets *probes*: lines
+//! whose values expired long ago. They pass the same checks as other lines, and change nothing.
+
+use std::collections::BTreeMap;
+use std::io::Write;
+
+use anyhow::{Context, bail};
+use bytes::Bytes;
+use keyspace::redis::names;
+use serde_json::json;
+
+use crate::cli::data::backup_file::{BackupInput, BackupSummary, Lines, RESTORE_CHUNK_BYTES};
+use crate::cli::data::upload::{is_forbidden, send};
+use crate::cli::output::{remark, show_bytes};
+use crate::client::{Client, ClientError};
+use crate::limits::TXN_OPS_MAX;
+use crate::types::http::{ReplicaStatus, Role};
+use crate::types::key::Key;
+use crate::types::kv::write::Merge;
+
+/// A restore needs at least this percentage of [`BackupSummary::memory`], which is an estimate.
+const CERTAIN_MEMORY_PERCENT: u64 = 90;
+
+/// Fails if the restore would fail halfway.
+pub(super) async fn check(
+    client: &Client,
+    input: &BackupInput,
+    content: &BackupSummary,
+    merge: Merge,
+) -> anyhow::Result<()> {
+    check_rights(client, input, content).await?;
+    check_memory(&replicas(client).await, content, merge)?;
+    let Some((key, bytes)) = &content.longest_string else { return Ok(()) };
+    match send(client, probe(key, *bytes), Merge::Cluster).await {
+        Err(error @ ClientError::Api { status: 400, .. }) => Err(error).context(format!(
+            "a string has {}; start the cluster with a larger --max-value-size",
+            show_bytes(*bytes as u64)
+        )),
+        sent => Ok(sent.map(drop)?),
+    }
+}
+
+/// Says so if a restore has filled the cluster beyond its limit.
+pub(super) async fn remark_if_full(client: &Client) {
+    let replicas = replicas(client).await;
+    let is_full = |replica: &&ReplicaStatus| replica.memory_percent() >= Some(100);
+    let mut leaders = replicas.iter().map(|(_, replica)| replica).filter(|own| is_leader(own));
+    if let Some(full) = leaders.find(is_full) {
+        let effect = if full.evicts { "it will evict keys" } else { "it may refuse writes" };
+        let memory = show_bytes(full.memory);
+        remark(&format!("{} uses {memory}, more than its --max-memory, so {effect}", full.url));
+    }
+}
+
+async fn check_rights(
+    client: &Client,
+    input: &BackupInput,
+    content: &BackupSummary,
+) -> anyhow::Result<()> {
+    // A user who may write internal keys may write all keys, but perhaps not select each database.
+    match send(client, probe(&names::functions(), 0), Merge::Cluster).await {
+        Ok(_) => return probe_keys(client, content.first_keys.values().cloned().map(Ok)).await,
+        Err(error) if is_forbidden(&error) && content.internal > 0 => {
+            let advice = "restore as an administrator, or only the keys of a --prefix";
+            return Err(error).context(format!("the source has scripts or functions; {advice}"));
+        }
+        Err(error) if is_forbidden(&error) => {}
+        Err(error) => return Err(error.into()),
+    }
+    let mut lines = Lines::open(input)?;
+    let keys = std::iter::from_fn(|| lines.next().map(|line| Some(line?.key)).transpose());
+    probe_keys(client, keys).await
+}
+
+async fn probe_keys(
+    client: &Client,
+    keys: impl Iterator<Item = anyhow::Result<Key>>,
+) -> anyhow::Result<()> {
+    let mut keys = keys.peekable();
+    while keys.peek().is_some() {
+        let mut lines = Vec::new();
+        for key in keys.by_ref().take(TXN_OPS_MAX) {
+            lines.write_all(&probe(&key?, 0))?;
+            if lines.len() >= RESTORE_CHUNK_BYTES {
+                break;
+            }
+        }
+        send(client, lines.into(), Merge::Cluster).await?;
+    }
+    Ok(())
+}
+
+/// A line with an expired string of this many bytes.
+fn probe(key: &Key, bytes: usize) -> Bytes {
+    let value = "x".repeat(bytes);
+    let line = json!({"key": key.as_str(), "value": value, "version": 1, "expires": 1});
+    format!("{line}\n").into()
+}
+
+/// The replicas that respond, each with its shard's share of the ring.
+async fn replicas(client: &Client) -> Vec<(f64, ReplicaStatus)> {
+    let Ok(cluster) = client.cluster().await else {
+        // The server may be a replica without a coordinator.
+        return client.status().await.into_iter().map(|replica| (1.0, replica)).collect();
+    };
+    let groups = cluster.groups.into_iter();
+    groups.flat_map(|group| std::iter::repeat(group.share).zip(group.replicas)).collect()
+}
+
+fn is_leader(replica: &ReplicaStatus) -> bool {
+    replica.role == Role::Leader
+}
+
+/// Fails if the keys don't fit, however they are distributed: each leader would be too small.
+#[expect(
+    clippy::cast_precision_loss,
+    clippy::cast_possible_truncation,
+    clippy::cast_sign_loss,
+    reason = "an estimate"
+)]
+fn check_memory(
+    replicas: &[(f64, ReplicaStatus)],
+    content: &BackupSummary,
+    merge: Merge,
+) -> anyhow::Result<()> {
+    let leaders = || replicas.iter().map(|(_, replica)| replica).filter(|own| is_leader(own));
+    // Each key in the cluster may win over a large one of the source.
+    let winners = leaders().map(|leader| leader.keys).fold(0, u64::saturating_add);
+    let winners = if merge == Merge::File { 0 } else { winners };
+    let total = content.memory.saturating_sub(winners.saturating_mul(content.largest_memory));
+    let mut shares = BTreeMap::<&str, f64>::new();
+    for (share, replica) in replicas {
+        *shares.entry(process(replica)).or_default() += share;
+    }
+    let needed = |leader: &ReplicaStatus| {
+        let spread = (total as f64 * shares[process(leader)]) as u64;
+        spread.max(content.largest_memory.min(total))
+    };
+    let is_too_small = |leader: &ReplicaStatus| {
+        leader.max_memory.is_some_and(|max| needed(leader) / 100 * CERTAIN_MEMORY_PERCENT > max)
+    };
+    if let Some(leader) = leaders().next().filter(|_| leaders().all(is_too_small)) {
+        bail!(
+            "the keys need about {} at {}, whose --max-memory is {}; raise it, or add shards",
+            show_bytes(needed(leader)),
+            leader.url,
+            show_bytes(leader.max_memory.unwrap_or(0))
+        );
+    }
+    Ok(())
+}
+
+/// Names the process of a replica. SageDB 0.2.0 doesn't report it.
+fn process(replica: &ReplicaStatus) -> &str {
+    replica.process.as_deref().unwrap_or(&replica.url)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_cluster_that_is_certainly_too_small_is_refused() {
+        // Each replica: its process, its shard's share, and its limit. Each has `keys` keys.
+        let fits = |layout: &[(&str, f64, u64)], keys, largest_memory, merge| {
+            let replica = |&(process, share, max): &(&str, f64, u64)| {
+                let process = Some(process.to_owned());
+                let base = ReplicaStatus { role: Role::Leader, ..ReplicaStatus::default() };
+                (share, ReplicaStatus { process, keys, max_memory: Some(max), ..base })
+            };
+            let content = BackupSummary { memory: 1000, largest_memory, ..Default::default() };
+            check_memory(&layout.iter().map(replica).collect::<Vec<_>>(), &content, merge).is_ok()
+        };
+        assert!(fits(&[], 0, 100, Merge::File), "nothing is known");
+        assert!(fits(&[("a", 1.0, 950)], 0, 100, Merge::File));
+        assert!(!fits(&[("a", 1.0, 800)], 0, 100, Merge::Cluster));
+        assert!(fits(&[("a", 1.0, 800)], 2, 100, Merge::Cluster), "two keys may be skipped");
+        assert!(!fits(&[("a", 1.0, 800)], 2, 100, Merge::File));
+        assert!(fits(&[("a", 0.5, 600), ("b", 0.5, 600)], 0, 100, Merge::File));
+        assert!(!fits(&[("a", 0.5, 600), ("a", 0.5, 600)], 0, 100, Merge::File), "one process");
+        assert!(!fits(&[("a", 0.5, 600), ("b", 0.5, 600)], 0, 900, Merge::File), "one large key");
+        assert!(fits(&[("a", 0.5, 100), ("b", 0.5, 2000)], 0, 100, Merge::File), "hash tags");
+    }
+}
