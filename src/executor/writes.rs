@@ -21,7 +21,7 @@ use crate::protocol::versions::check_loggable;
 use crate::store::dedup::keyed_id;
 use crate::store::state::State;
 use crate::types::clock::TimestampMs;
-use crate::types::error::{Decline, Error};
+use crate::types::error::{Decline, Error, Space};
 use crate::types::ids::Index;
 use crate::types::item::Version;
 use crate::types::key::Key;
@@ -83,7 +83,9 @@ impl Executor {
             // under another id. Idempotency keys move together with the keys.
             return self.remember(Ids { keyed: None, ..ids }, ts, Err(wrong.into()));
         }
-        if let Some(space) = inputs.full.filter(|_| write.grows()) {
+        // A restore has a memory limit of its own, which the replica has checked.
+        let applies = |space: &Space| write.grows() && (*space == Space::Disk || !write.restores());
+        if let Some(space) = inputs.full.filter(applies) {
             return Executed::Refused(Error::NoCapacity(space));
         }
         let client =
@@ -151,9 +153,14 @@ impl Executor {
         })
     }
 
-    /// Deletes the first keys of a span, up to the first locked one.
+    /// Deletes the first keys of a span, up to the first locked one. A flush also frees the pages
+    /// that an interrupted restore has left.
     fn delete_span(&self, db: &mut Keyspace<'_>, span: &Span, limit: u32) -> Result<Output, Abort> {
         let tip = self.state();
+        let staged = tip.staging_keys(span).filter(|key| tip.check_owned(key).is_ok());
+        for staging in staged.take(SPAN_DELETES_MAX) {
+            db.unstage(&staging)?;
+        }
         // A prepared transaction may create this key.
         let mut locked = tip.open_txns.first_locked(span).cloned();
         let mut keys = tip.range(span).map(|stored| stored.key).peekable();

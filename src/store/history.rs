@@ -133,9 +133,15 @@ impl ChangeHistory {
     /// Drops payloads or blocks until the window is within its limit. Call it before new entries
     /// are recorded, so that the last ones always remain.
     pub(crate) fn trim(&mut self) {
-        while self.bytes + self.payloads.bytes() > self.bytes_max {
-            if self.bytes <= self.bytes_max / 3 {
-                self.payloads.drop_one(self.bytes_max / 2);
+        self.shrink(1);
+    }
+
+    /// The same for a fraction of the limit.
+    pub(crate) fn shrink(&mut self, divisor: usize) {
+        let bytes_max = self.bytes_max / divisor;
+        while self.bytes + self.payloads.bytes() > bytes_max {
+            if self.bytes <= bytes_max / 3 {
+                self.payloads.drop_one(bytes_max / 2);
                 continue;
             }
             let Some(block) = self.blocks.pop_front() else { return };

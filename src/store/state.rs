@@ -214,9 +214,13 @@ impl State {
         }
         let is_staging = |key: &Key| names::staging_token(key).is_some();
         let expired = self.map.expired(now).filter(|key| span.holds(key) && !is_staging(key));
-        let staging = self.map.range(self.map.ranks(&names::staging_keys().within(span.clone())));
-        let staging = staging.filter(|stored| is_staging(&stored.key));
-        Some(self.map.ranks(span).len() - expired.count() - staging.count())
+        Some(self.map.ranks(span).len() - expired.count() - self.staging_keys(span).count())
+    }
+
+    /// The [staging keys](names::staging) of a span.
+    pub(crate) fn staging_keys(&self, span: &Span) -> impl Iterator<Item = Key> + use<'_> {
+        let stored = self.map.range(self.map.ranks(&names::staging_keys().within(span.clone())));
+        stored.map(|stored| stored.key).filter(|key| names::staging_token(key).is_some())
     }
 
     /// The partitioner of the group's ring.
@@ -274,7 +278,8 @@ impl State {
 
     /// The same without stored scripts and other internal keys.
     pub fn client_keys(&self) -> u64 {
-        self.keys() - self.map.ranks(&names::internal_keys()).len() as u64
+        let internal = self.map.ranks(&names::internal_keys()).len();
+        self.keys() - (internal + self.staging_keys(&Span::default()).count()) as u64
     }
 
     /// The backup metadata for this state, given that the backup contains `keys` of its keys.

@@ -237,11 +237,20 @@ async fn a_restore_that_stops_halfway_does_not_deny_what_it_has_written() {
     let mut world = World::new();
     let group = world.start_group("red", 1, &["--max-memory", "48MiB"]).await;
     let value = "x".repeat(20_000);
-    let lines: Vec<String> = (0..2500)
-        .map(|number| json!({"key": format!("k{number}"), "value": value}).to_string())
-        .collect();
-    std::fs::write(world.directory().join("lines"), lines.join("\n")).expect("a file");
-    let restore = world.sage(group.url(0), &["restore", "lines", "-o", "json"]).await;
+    // Each file fits by itself, so only the server can tell that all of them don't.
+    let mut file = 0;
+    let restore = loop {
+        let lines: Vec<String> = (0..2000)
+            .map(|number| json!({"key": format!("{file}:{number}"), "value": value}).to_string())
+            .collect();
+        std::fs::write(world.directory().join("lines"), lines.join("\n")).expect("a file");
+        let args = ["restore", "lines", "--merge", "file", "-o", "json"];
+        let restore = world.sage(group.url(0), &args).await;
+        file += 1;
+        if restore.code != Some(0) || file == 3 {
+            break restore;
+        }
+    };
     assert_eq!(restore.code, Some(2));
     assert!(restore.stderr.contains(r#""outcome":"unknown""#), "{restore:?}");
 }

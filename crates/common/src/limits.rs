@@ -28,7 +28,7 @@ pub const MOVED_BYTES_MAX: usize = 256 * 1024;
 
 /// The share of a memory limit that incoming keys of a move may fill. Clients need the rest: a move
 /// takes extra memory until its source, perhaps in the same process, has deleted the keys.
-/// The same applies to a restore or a migration into a cache.
+/// The same applies to a migration into a cache.
 pub const fn memory_for_moves(max: u64) -> u64 {
     max / 10 * 9
 }

@@ -43,7 +43,7 @@ use crate::raft::shared::storage::ReplicaStorage;
 use crate::raft::tasks::scrub::{self, Scrub};
 use crate::raft::tasks::{
     archiving, balance, compaction, comparison, defragmentation, disk_space, elections, eviction,
-    expiry, leader_disk, leader_failure, outage,
+    expiry, leader_disk, leader_failure, outage, shedding,
 };
 use crate::runtime::on_raft_threads;
 use crate::types::ring::topology::Member;
@@ -176,6 +176,7 @@ impl Replica {
         self.spawn(elections::run(self.group.raft.clone(), Arc::clone(&counters)));
         self.spawn(eviction::run(self.clone()));
         self.spawn(expiry::run(self.clone()));
+        self.spawn(shedding::run(self.clone()));
         self.spawn(formation::found(self.clone()));
         self.spawn(formation::stay_voter(self.clone()));
         self.spawn(joining::complete_changes(group()));

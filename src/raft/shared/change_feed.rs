@@ -65,6 +65,11 @@ impl ChangeFeed {
         }
     }
 
+    /// Drops the oldest changes, down to a fraction of the limit.
+    pub(crate) fn shrink(&self, divisor: usize) {
+        self.0.history.lock().shrink(divisor);
+    }
+
     /// The number of values that have expired.
     pub(crate) fn expired(&self) -> &Counter {
         &self.0.expired

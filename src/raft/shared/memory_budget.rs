@@ -15,6 +15,7 @@
 //!   may hold 40 MiB of values that were replaced since, and puts would soon fail.
 
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -24,7 +25,7 @@ use crate::limits::memory_for_moves;
 use crate::raft::shared::fragmentation;
 use crate::store::footprint;
 use crate::types::error::{Error, Space};
-use crate::types::host;
+use crate::types::host::{self, ProcessLocal};
 
 /// The percentage of the limit that must be free before the log reports that memory is available
 /// again (hysteresis). So a server that stays full is reported once.
@@ -34,6 +35,10 @@ const MEMORY_FREE_PERCENT: u64 = 5;
 const OLD_VALUES_BYTES_MAX: u64 = 32 * 1024 * 1024;
 /// See [`cache_ceiling`].
 const CACHE_MARGIN_BYTES_MIN: u64 = 128 * 1024 * 1024;
+/// See [`resident_margin`].
+const RESIDENT_MARGIN_BYTES_MIN: u64 = 128 * 1024 * 1024;
+/// A restore has ended if none of its requests has arrived for this long.
+const RESTORE_GAP_MAX: Duration = Duration::from_secs(5);
 
 /// Whether eviction frees enough memory for writes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -51,6 +56,30 @@ pub(crate) enum Eviction {
 /// that a snapshot, a backup or a move still reads.
 pub(crate) fn cache_ceiling(max: u64) -> u64 {
     max.saturating_add((max / 2).max(CACHE_MARGIN_BYTES_MIN))
+}
+
+/// By how many bytes the resident memory may exceed a limit of `max` bytes.
+pub(crate) fn resident_margin(max: u64) -> u64 {
+    (max / 4).max(RESIDENT_MARGIN_BYTES_MIN)
+}
+
+/// The restores that write to the replicas of this process.
+pub(crate) static RESTORES: ProcessLocal<Restores> = ProcessLocal::new(Restores::default);
+
+/// See [`RESTORES`].
+#[derive(Default)]
+pub(crate) struct Restores {
+    last_request: Mutex<Option<Instant>>,
+    /// Signals each request that finds the process above its limit.
+    pub(crate) over_limit: Notify,
+}
+
+impl Restores {
+    /// Whether a restore is running. A cache evicts nothing meanwhile, because the victims would be
+    /// other restored keys.
+    pub(crate) fn are_running(&self) -> bool {
+        self.last_request.lock().is_some_and(|last| host::now() - last < RESTORE_GAP_MAX)
+    }
 }
 
 /// The memory limit of the process.
@@ -168,13 +197,21 @@ impl MemoryBudget {
         Ok(())
     }
 
-    /// Checks that restored keys don't make a cache evict, because the victims would be other
-    /// restored keys.
+    /// Checks that there is capacity for restored keys. They may use half of the
+    /// [`resident_margin`]: a state that has filled one server must fit into another of the same
+    /// size, beside the requests that carry it.
     ///
     /// # Errors
     /// [`Error::NoCapacity`].
     pub(crate) fn check_for_restore(&self) -> Result<(), Error> {
-        if self.evicts() && Self::accounted() > memory_for_moves(self.max) {
+        let restores = RESTORES.get();
+        *restores.last_request.lock() = Some(host::now());
+        let memory = Self::accounted();
+        if memory > self.max {
+            restores.over_limit.notify_waiters();
+        }
+        let ceiling = self.max.saturating_add(resident_margin(self.max) / 2);
+        if fragmentation::REFUSE.is_raised() || memory > ceiling {
             return Err(Error::NoCapacity(Space::Memory { max: self.max }));
         }
         Ok(())

@@ -20,15 +20,13 @@ use tokio::time::{Instant, sleep};
 use crate::metrics;
 use crate::raft::replica::Replica;
 use crate::raft::shared::fragmentation::{DELAY, DemandGuard, REFUSE};
-use crate::raft::shared::memory_budget::cache_ceiling;
+use crate::raft::shared::memory_budget::{cache_ceiling, resident_margin};
 use crate::raft::shared::pause::pause_after;
 use crate::raft::shared::shared_state::SharedState;
 use crate::store::map::reallocation::Reallocation;
 use crate::types::host;
 use crate::types::kv::eviction::MemoryPolicy;
 
-/// The margin is a quarter of the limit, and at least this.
-const MARGIN_BYTES_MIN: u64 = 128 * 1024 * 1024;
 /// The parts of the margin beyond which entries are delayed, and puts are refused.
 const DELAY_EIGHTHS: u64 = 3;
 const REFUSE_EIGHTHS: u64 = 5;
@@ -53,7 +51,7 @@ pub(crate) async fn run(replica: Replica) {
     let is_cache = replica.options.memory_policy != MemoryPolicy::Noeviction;
     let mut gauge = ResidentGauge {
         limit: if is_cache { cache_ceiling(max) } else { max },
-        margin: (max / 4).max(MARGIN_BYTES_MIN),
+        margin: resident_margin(max),
         ..ResidentGauge::default()
     };
     let mut pause = PAUSE_MIN;

@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::executor::{Job, recency};
 use crate::raft::replica::Replica;
-use crate::raft::shared::memory_budget::{Eviction, MemoryBudget};
+use crate::raft::shared::memory_budget::{Eviction, MemoryBudget, RESTORES};
 use crate::store::blocking::blocking;
 use crate::store::map::{Map, Stored};
 use crate::store::state::State;
@@ -103,10 +103,11 @@ pub(crate) async fn run(replica: Replica) {
         // A little stays free, so that a group with nothing to evict can still write.
         let budget = max - max / 64 - overhead.min(max / 2);
         let excess = own.bytes.saturating_sub(fair_share(&all, budget));
+        let may_evict = leads_since.is_some() && !RESTORES.get().are_running();
         let has_evicted = if is_migrating {
             replica.memory_budget.set_eviction(Eviction::Suspended);
             false
-        } else if own.can_shrink && excess > 0 && leads_since.is_some() {
+        } else if own.can_shrink && excess > 0 && may_evict {
             replica.evict(excess, since).await
         } else {
             let eviction = if own.can_shrink { Eviction::Possible } else { Eviction::Impossible };

@@ -13,3 +13,4 @@ pub(crate) mod leader_disk;
 pub(crate) mod leader_failure;
 pub(crate) mod outage;
 pub(crate) mod scrub;
+pub(crate) mod shedding;

@@ -262,6 +262,11 @@ impl Wal {
         self.shared().lock().bytes_appended
     }
 
+    /// Frees cached entries that are on disk, down to a fraction of the cache's limit.
+    pub(crate) fn shrink_cache(&self, divisor: usize) {
+        self.shared().lock().view.shrink_cache(divisor);
+    }
+
     /// Metrics about the batches, for `GET /metrics`.
     pub fn metrics(&self) -> &dyn Measured {
         &self.shared().metrics

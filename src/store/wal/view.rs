@@ -153,8 +153,13 @@ impl LogView {
     }
 
     fn evict(&mut self) {
+        self.shrink_cache(1);
+    }
+
+    /// Drops the oldest entries from the cache, down to a fraction of its limit.
+    pub(super) fn shrink_cache(&mut self, divisor: usize) {
         let written = self.written;
-        while self.bytes > self.bytes_max
+        while self.bytes > self.bytes_max / divisor
             && self.cached.front().is_some_and(|front| front.request <= written)
         {
             self.forget(VecDeque::pop_front);
