@@ -15,7 +15,7 @@ use crate::common::until::until;
 use crate::common::world::World;
 
 /// A cluster of one node.
-async fn start_node(world: &mut World, flags: &str) -> Node {
+pub(crate) async fn start_node(world: &mut World, flags: &str) -> Node {
     let port = world.port();
     let line = format!("node --port {port} --data data-{port} {flags}");
     let mut node = world.server(port, &line.split_whitespace().collect::<Vec<_>>());
@@ -44,7 +44,7 @@ fn keys_in(backup: &str) -> BTreeMap<String, Json> {
 }
 
 /// Waits for a restore point that has all writes so far, and returns it.
-async fn until_archived(world: &World, archive: &str) -> String {
+pub(crate) async fn until_archived(world: &World, archive: &str) -> String {
     let now = moment().await;
     until("the archive catches up", async || {
         let ended =

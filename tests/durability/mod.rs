@@ -11,4 +11,6 @@ mod formats;
 pub(crate) mod full_disk;
 pub(crate) mod offline_tools;
 pub(crate) mod rejoining;
+mod restore;
+mod round_trips;
 pub(crate) mod scrub;

@@ -66,6 +66,7 @@ fn fill(url: &str) {
     let jobs: Vec<_> = (0..LARGE).map(|number| format!("{number:020}")).collect();
     cmd("RPUSH").arg("large").arg(jobs).exec(&mut client).expect("pushed");
     cmd("SET").arg(b"\xff\0").arg(b"\xfe").exec(&mut client).expect("set");
+    call(&mut client, "SET forever 1 EX 9007199254740991");
     // Redis 8.8 has changed the back-length of the second value.
     for len in 16_377..16_380 {
         call(&mut client, &format!("XADD lengths * field {}", "v".repeat(len)));

@@ -1,6 +1,7 @@
 //! Properties of every command in the table. A new command is covered by its line in
 //! `resp/reference.txt`; the first test fails if no call that is generated from it works.
 
+mod generator;
 mod syntax;
 
 use std::collections::BTreeMap;
@@ -12,7 +13,8 @@ use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
 
-use self::syntax::{Generator, Syntax, element};
+use self::generator::{Generator, element};
+use self::syntax::Syntax;
 use super::*;
 use crate::executor::headroom::Headroom;
 use crate::store::snapshot::tests::{decoded, encoded};
