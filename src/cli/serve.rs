@@ -13,12 +13,13 @@ use clap::{Args, value_parser};
 use crate::cli::args;
 use crate::cli::data::archive::ArchivingArgs;
 use crate::cli::output::print_line;
-use crate::cli::serve::node::check_data;
+use crate::cli::serve::node::{check_data, check_lost};
 use crate::cli::serve::replica_args::ReplicaArgs;
 use crate::cli::serve::server_args::{DiscoveryArgs, ServerArgs, ShardingArgs, SlowRequestArgs};
 use crate::limits::{GROUPS_MAX, MEMBERS_MAX, VNODES_MAX, WATCH_HISTORY_BYTES_DEFAULT};
 use crate::logs;
 use crate::server::{self, CoordinatorOptions, ReplicaOptions, ServerOptions, with_node};
+use crate::store::datadir::marker;
 use crate::types::ring::partitioner::Partitioner;
 use crate::types::units::parse_bytes;
 
@@ -108,13 +109,20 @@ impl DevArgs {
                 discovery: sharding.discovery(&discovery),
                 ..ServerOptions::default()
             };
-            with_node(server, &replica, shards, None, sharding.colocate.clone())
+            let mut server = with_node(server, &replica, shards, None, sharding.colocate.clone());
+            // The directory of a whole node may get lost, too.
+            for replica in &mut server.replicas {
+                let name = format!("node-{number}-{}", replica.default_name);
+                replica.marker = Some(marker::path(&data, &name));
+            }
+            server
         };
         let servers: Vec<ServerOptions> = (1..).zip(port..=last).map(node).collect();
         let entries = std::fs::read_dir(&data).into_iter().flatten().flatten();
         let directories: Vec<PathBuf> = entries.map(|it| it.path()).collect();
         let replicas: Vec<_> = servers.iter().flat_map(|it| it.replicas.clone()).collect();
         check_data(&format!("--shards {shards} and --nodes {nodes}"), &directories, &replicas)?;
+        check_lost(&replicas)?;
         Ok(servers)
     }
 }

@@ -18,7 +18,7 @@ use crate::server::Port;
 use crate::server::connections::ConnectionLimiter;
 use crate::store::datadir::check::check;
 use crate::store::datadir::meta::Meta;
-use crate::store::datadir::{rejoins, set_aside};
+use crate::store::datadir::{marker, rejoins, set_aside};
 use crate::types::clock::{Clock, SystemClock};
 use crate::types::http::DATA_CORRUPT;
 use crate::types::url::path_of;
@@ -62,6 +62,11 @@ async fn run(
     current: LocalReplica,
 ) -> anyhow::Result<anyhow::Error> {
     let mut opened = open(&options, &port).await;
+    if let Some(path) = options.marker.clone().filter(|_| opened.is_ok())
+        && let Err(error) = spawn_blocking(move || marker::create(&path)).await?
+    {
+        tracing::warn!(%error, "a loss of the replica's directory would not be noticed");
+    }
     loop {
         let replica = match opened {
             Ok(replica) => replica,

@@ -7,6 +7,7 @@ use std::path::Path;
 use crate::coordinator::CoordinatorOptions;
 use crate::raft::ReplicaOptions;
 use crate::server::{DiscoveryOptions, ServerOptions};
+use crate::store::datadir::marker;
 use crate::types::ring::colocation::ColocationRule;
 use crate::types::ring::partitioner::Partitioner;
 
@@ -30,6 +31,7 @@ pub(crate) fn with_node(
         let at = |node: &String| format!("{node}/shards/{name}");
         ReplicaOptions {
             data: node.data.join(&name),
+            marker: Some(marker::path(&node.data, &name)),
             url: at(&node.url),
             peers: node.peers.iter().map(at).collect(),
             cluster_port: cluster_ports.next(),

@@ -3,6 +3,7 @@
 use std::net::TcpListener;
 
 use crate::common::command::exit_code;
+use crate::common::resp::connect;
 use crate::common::until::until;
 use crate::common::world::{World, port_of};
 
@@ -62,6 +63,41 @@ async fn data_that_is_in_use_or_of_another_group_is_refused_and_left_intact() {
     world.shell("", &format!("set -e; rm -r {data}; mv {data}-old {data}")).await.exited(0);
     group.restart_all().await;
     assert_eq!(world.http.get(group.url(0), "k").await.expect(200).json()["value"], "v");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_shard_whose_only_directory_is_gone_starts_empty_only_on_request() {
+    let mut world = World::new();
+    let port = world.port();
+    let command = format!("node --port {port} --data data");
+    let command: Vec<&str> = command.split(' ').collect();
+    let mut node = world.server(port, &command);
+    world.start(&mut node).await;
+    connect(&node.url).call("SET k v");
+    node.kill();
+    // The second is a volume that is not mounted.
+    for loss in ["mv data/shard-1 aside", "mkdir data/shard-1"] {
+        world.shell("", loss).await.exited(0);
+        world.sage("", &command).await.refused(&["data/shard-1 is gone", "data/shard-1.created"]);
+    }
+    world.shell("", "rm data/shard-1.created").await.exited(0);
+    world.start(&mut node).await;
+    assert_eq!(connect(&node.url).call("DBSIZE"), ":0");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn sage_dev_replaces_a_lost_directory_but_refuses_to_start_without_any_of_a_shard() {
+    let mut world = World::new();
+    let mut dev = world.start_dev(2).await;
+    connect(&dev.url).call("MSET a 1 b 2 c 3 d 4");
+    dev.kill();
+    world.shell("", "rm -r dev-data/node-1/shard-2").await.exited(0);
+    world.start(&mut dev).await;
+    assert_eq!(connect(&dev.url).call("DBSIZE"), ":4");
+    dev.kill();
+    world.shell("", "rm -r dev-data/node-*/shard-2").await.exited(0);
+    let command: Vec<&str> = dev.launch.args.iter().map(String::as_str).collect();
+    world.sage("", &command).await.refused(&["shard-2 is gone"]);
 }
 
 #[tokio::test]

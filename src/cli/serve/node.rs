@@ -14,6 +14,7 @@ use crate::limits::GROUPS_MAX;
 use crate::logs;
 use crate::server::{self, ReplicaOptions, ServerOptions, with_node};
 use crate::store::datadir::check::check;
+use crate::store::datadir::marker;
 use crate::types::url::{host_and_port, path_of};
 
 /// Run a node of a cluster: a coordinator, and a replica of each shard
@@ -27,8 +28,9 @@ Example: a cluster of three machines; run this on each of them
 Example: two nodes on one machine
   sage node --join 127.0.0.1:4000,127.0.0.2:4000 --listen 127.0.0.1 --data d1
   sage node --join 127.0.0.1:4000,127.0.0.2:4000 --listen 127.0.0.2 --data d2
-Example: three more machines for the cluster of m1; run this on each of them
+Example: three more machines for the cluster of m1; run this on each of them, with its --archive
   sage node --join m4:4000,m5:4000,m6:4000 --into m1:4000 --data /var/lib/sage \\
+    --archive s3://backups/sage \\
     --tls-ca ca.pem --tls-cert own.pem --tls-key own.key --users users.acl")]
 pub(crate) struct NodeArgs {
     /// All nodes of the cluster, including this one. By default there are no others
@@ -45,7 +47,8 @@ pub(crate) struct NodeArgs {
     /// transactions slower. A higher number later brings new shards for `sage ring add`
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = value_parser!(u32).range(1..=GROUPS_MAX as i64))]
     shards: u32,
-    /// A node of an existing cluster. The shards of the new nodes join its ring
+    /// A node of an existing cluster. The shards of the new nodes join its ring, so give them its
+    /// --archive, too
     #[arg(long, value_name = "HOST:PORT", requires = "join")]
     into: Option<String>,
     #[command(flatten)]
@@ -90,6 +93,7 @@ impl NodeArgs {
         let server = with_node(server, &node, self.shards, into.as_ref(), self.sharding.colocate);
         let flags = format!("--shards {} and --into", self.shards);
         check_data(&flags, &[node.data], &server.replicas)?;
+        check_lost(&server.replicas)?;
         Ok(server)
     }
 }
@@ -122,6 +126,28 @@ pub(crate) fn check_data(
          directories of replicas that were never used",
         left_out.join(", ")
     );
+    Ok(())
+}
+
+/// Checks that no group of this process would start empty because all its directories are gone. A
+/// replica whose group has other members gets its data from them.
+pub(crate) fn check_lost(replicas: &[ReplicaOptions]) -> anyhow::Result<()> {
+    let lost = replicas.iter().filter_map(|replica| {
+        let marker = replica.marker.as_ref()?;
+        marker::is_lost(marker, &replica.data).then_some((replica, marker))
+    });
+    let lost: Vec<_> = lost.collect();
+    for (replica, marker) in &lost {
+        let data = replica.data.display();
+        let is_lost = |url: &String| lost.iter().any(|(other, _)| other.url == *url);
+        ensure!(
+            !replica.peers.iter().all(is_lost),
+            "the data in {data} is gone, and no other replica has it: put it back, or restore a \
+             backup into a new --data; to start without its keys, delete {}",
+            marker.display()
+        );
+        tracing::warn!(%data, "the data of this replica is gone; it needs a copy from the others");
+    }
     Ok(())
 }
 

@@ -13,6 +13,8 @@ use crate::types::kv::eviction::MemoryPolicy;
 pub(crate) struct ReplicaOptions {
     /// The data directory; created if missing.
     pub(crate) data: PathBuf,
+    /// A file outside of that directory. Once it exists, a missing directory is a loss.
+    pub(crate) marker: Option<PathBuf>,
     /// The URL at which others reach the replica.
     pub(crate) url: String,
     /// Whether the operator confirms that the replica has moved here from another URL.
@@ -57,6 +59,7 @@ impl Default for ReplicaOptions {
     fn default() -> Self {
         Self {
             data: PathBuf::new(),
+            marker: None,
             url: String::new(),
             moved: false,
             peers: Vec::new(),

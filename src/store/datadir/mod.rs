@@ -5,6 +5,7 @@
 
 pub(crate) mod check;
 pub(crate) mod held;
+pub(crate) mod marker;
 pub(crate) mod meta;
 pub(crate) mod new_data;
 pub(crate) mod parts;
