@@ -208,10 +208,41 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "Shard {{ $labels.group }} was not archived for {{ $value | humanizeDuration }}"
+          summary: "Shard {{ $labels.group }} has confirmed no restore point for {{ $value | humanizeDuration }}"
           description: >-
             Newer writes can't be restored, and a long outage leaves a gap. `sage status` shows the error
             (see "Continuous backup").
+
+      - alert: SageArchiveFailing
+        expr: sage_archive_failing == 1
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} can't write the archive, or can't read it back"
+          description: >-
+            `sage status` shows the error. All nodes need the same bucket or shared directory, and the same
+            key (see "Continuous backup").
+
+      - alert: SageArchiveLostObjects
+        expr: increase(sage_archive_losses_total[1h]) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "The archive of shard {{ $labels.group }} has lost objects"
+          description: >-
+            The leader replaces them with a new snapshot, but earlier restore points may be lost. Run
+            `sage archive verify`, and find out what has deleted or changed them (see "Continuous backup").
+
+      - alert: SageNotArchived
+        expr: >-
+          (sage_raft_has_leader unless on (job, instance) sage_archive_age_seconds)
+          and on (job) sage_archive_age_seconds
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} runs without --archive, unlike other replicas"
+          description: >-
+            While it leads its shard, the cluster gets no new restore points. Start all nodes with the same
+            --archive (see "Continuous backup").
 
       # Something is set up wrong.
 

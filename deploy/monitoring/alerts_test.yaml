@@ -308,3 +308,40 @@ tests:
         exp_samples:
           - labels: ALERTS{alertname="SageArchiveStale",alertstate="firing",severity="critical",job="sage",group="red"}
             value: 1
+
+  - interval: 1m
+    input_series:
+      - {series: 'sage_archive_failing{job="sage",group="red",instance="r1"}', values: 0x3 1 0x3 1x9}
+    promql_expr_test:
+      - {eval_time: 5m, expr: *firing}
+      - {eval_time: 9m, expr: *firing}
+      - eval_time: 10m
+        expr: *firing
+        exp_samples:
+          - labels: ALERTS{alertname="SageArchiveFailing",alertstate="firing",severity="warning",job="sage",group="red",instance="r1"}
+            value: 1
+
+  - interval: 1m
+    input_series:
+      - {series: 'sage_archive_losses_total{job="sage",group="red",instance="r1"}', values: 0x9 1x9}
+    promql_expr_test:
+      - {eval_time: 9m, expr: *firing}
+      - eval_time: 10m
+        expr: *firing
+        exp_samples:
+          - labels: ALERTS{alertname="SageArchiveLostObjects",alertstate="firing",severity="critical",job="sage",group="red",instance="r1"}
+            value: 1
+
+  - interval: 1m
+    input_series:
+      - {series: 'sage_raft_has_leader{job="sage",group="red",instance="r1"}', values: 1x19}
+      - {series: 'sage_archive_age_seconds{job="sage",group="red",instance="r1"}', values: 5x19}
+      - {series: 'sage_raft_has_leader{job="sage",group="blue",instance="b1"}', values: _x9 1x9}
+      - {series: 'sage_raft_has_leader{job="other-sage",group="red",instance="o1"}', values: 1x19}
+    promql_expr_test:
+      - {eval_time: 9m, expr: *firing}
+      - eval_time: 10m
+        expr: *firing
+        exp_samples:
+          - labels: ALERTS{alertname="SageNotArchived",alertstate="firing",severity="critical",job="sage",group="blue",instance="b1"}
+            value: 1

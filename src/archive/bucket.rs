@@ -2,9 +2,12 @@
 //! backoff. Errors never contain credentials.
 
 use std::future::ready;
+use std::hash::{DefaultHasher, Hash, Hasher};
+use std::io::ErrorKind::NotFound;
+use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Duration;
-use std::{env, fmt, fs};
+use std::time::{Duration, SystemTime};
+use std::{env, fmt, fs, io};
 
 use anyhow::{Context, anyhow, bail, ensure};
 use futures::{StreamExt, TryStreamExt, stream};
@@ -34,6 +37,8 @@ const SECRET_VARIABLES: [&str; 3] =
 #[derive(Clone)]
 pub(crate) struct Bucket {
     store: Arc<dyn ObjectStore>,
+    /// The place of the store, if that is a directory.
+    directory: Option<PathBuf>,
     key: Option<Arc<ArchiveKey>>,
 }
 
@@ -57,7 +62,8 @@ impl Bucket {
                 Arc::new(LocalFileSystem::new_with_prefix(location)?.with_fsync(true))
             }
         };
-        Ok(Self { store, key: key.map(Arc::new) })
+        let directory = (!location.contains("://")).then(|| fs::canonicalize(location));
+        Ok(Self { store, directory: directory.transpose()?, key: key.map(Arc::new) })
     }
 
     pub(crate) async fn clusters(&self) -> anyhow::Result<Vec<ClusterId>> {
@@ -120,18 +126,24 @@ impl ClusterArchive {
         format!("{}/{name}", self.cluster)
     }
 
-    /// Stores an object durably. Returns its size in bytes.
-    pub(crate) async fn put(&self, name: ObjectName, content: Vec<u8>) -> anyhow::Result<u64> {
+    /// Stores an object durably, with a conditional write that never replaces another.
+    pub(crate) async fn put(&self, name: ObjectName, content: Vec<u8>) -> anyhow::Result<()> {
         let path = self.path(name);
         let location = Path::from(path.as_str());
         let key = self.bucket.key.clone();
         let object = blocking(move || envelope::seal(&path, &content, key.as_deref())).await??;
-        let bytes = object.len() as u64;
         match self.bucket.store.put_opts(&location, object.into(), PutMode::Create.into()).await {
-            Ok(_) => Ok(bytes),
+            Ok(_) => Ok(()),
             // An earlier attempt has succeeded, or is still in progress. Names determine contents.
-            Err(object_store::Error::AlreadyExists { .. }) => self.get(name).await.map(|_| bytes),
-            Err(error) => Err(redacted(error)),
+            Err(object_store::Error::AlreadyExists { .. }) => self.get(name).await.map(drop),
+            Err(error) => {
+                let error = redacted(error);
+                let text = error.to_string();
+                if text.contains("NotImplemented") || text.contains("not yet implemented") {
+                    bail!("the store must support conditional writes (If-None-Match): {text}");
+                }
+                Err(error)
+            }
         }
     }
 
@@ -155,12 +167,22 @@ impl ClusterArchive {
         blocking(move || envelope::open(&path, object.into(), key.as_deref())).await?
     }
 
-    /// The objects below a folder whose names sort after `after`, in order. Ignores other files.
+    /// The objects below a folder, in order. Ignores other files. With `after`, only those with
+    /// higher names; then the folder must have no subfolders.
     pub(crate) async fn list(
         &self,
         folder: &str,
         after: Option<&str>,
     ) -> anyhow::Result<Vec<ArchiveObject>> {
+        if let Some((directory, after)) = self.bucket.directory.clone().zip(after) {
+            let path = directory.join(self.path(folder));
+            let folder = folder.to_owned();
+            let after = after.to_owned();
+            let listed = blocking(move || {
+                list_files(&path, &folder, &after).with_context(|| path.display().to_string())
+            });
+            return listed.await?;
+        }
         let prefix = Path::from(self.path(folder));
         let offset = after.map(|after| Path::from(self.path(after)));
         let mut objects: Vec<ArchiveObject> = retrying(|| {
@@ -199,7 +221,45 @@ impl ClusterArchive {
 
 fn parse(meta: &ObjectMeta) -> Option<ArchiveObject> {
     let (_cluster, name) = meta.location.as_ref().split_once('/')?;
-    Some(ArchiveObject { name: ObjectName::parse(name)?, bytes: meta.size })
+    Some(listed(ObjectName::parse(name)?, meta.size, meta.last_modified.into()))
+}
+
+fn listed(name: ObjectName, bytes: u64, modified: SystemTime) -> ArchiveObject {
+    ArchiveObject { name, bytes, stamp: fingerprint((bytes, modified)) }
+}
+
+/// A hash for use within this process.
+pub(super) fn fingerprint(value: impl Hash) -> u64 {
+    let mut hasher = DefaultHasher::new();
+    value.hash(&mut hasher);
+    hasher.finish()
+}
+
+/// Lists the end of a folder in a directory. A directory has no order, so all its names are read.
+/// The library would make a URL of each, which is too slow for the log of a week.
+fn list_files(path: &std::path::Path, folder: &str, after: &str) -> io::Result<Vec<ArchiveObject>> {
+    let after = after.rsplit('/').next().unwrap_or_default();
+    let entries = match fs::read_dir(path) {
+        Err(error) if error.kind() == NotFound => return Ok(Vec::new()),
+        entries => entries?,
+    };
+    let mut objects = Vec::new();
+    for entry in entries {
+        let entry = entry?;
+        let file = entry.file_name();
+        let file = file.to_str().filter(|file| *file > after);
+        let Some(name) = file.and_then(|file| ObjectName::parse(&format!("{folder}/{file}")))
+        else {
+            continue;
+        };
+        match fs::metadata(entry.path()) {
+            Ok(metadata) => objects.push(listed(name, metadata.len(), metadata.modified()?)),
+            Err(error) if error.kind() == NotFound => {}
+            Err(error) => return Err(error),
+        }
+    }
+    objects.sort_unstable_by_key(|object| object.name);
+    Ok(objects)
 }
 
 /// Repeats a listing whose response breaks off. The library does that only for downloads.

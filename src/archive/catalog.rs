@@ -20,6 +20,7 @@ use crate::types::ring::topology::Topology;
 pub(crate) type Period = RangeInclusive<TimestampMs>;
 
 /// The listing of one cluster's archive.
+#[derive(Clone)]
 pub(crate) struct Catalog {
     pub(crate) archive: ClusterArchive,
     /// Sorted by name.
@@ -30,7 +31,7 @@ pub(crate) struct Catalog {
 }
 
 /// A snapshot, all segments that continue it, and the later snapshots among them.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Chain {
     pub(crate) snapshots: Vec<SnapshotName>,
     pub(super) segments: Vec<SegmentName>,
@@ -97,14 +98,35 @@ impl Catalog {
         let mut rings = BTreeMap::new();
         for object in &objects {
             let ObjectName::Ring { time, .. } = object.name else { break };
-            match archive.get(object.name).await {
-                Ok(content) => drop(rings.insert(time, codec::decode(&content, OBJECT_BYTES_MAX)?)),
+            match Self::read_ring(&archive, object.name).await {
+                Ok(topology) => drop(rings.insert(time, topology)),
                 // The logs have the topologies, too, and a recovery checks the groups against them.
                 Err(error) if error.is::<BadObject>() => tracing::warn!("{error}"),
                 Err(error) => return Err(error),
             }
         }
-        Ok(Self { chains: chains(&objects), archive, objects, rings })
+        Ok(Self::new(archive, objects, rings))
+    }
+
+    /// The catalog of some sorted objects of an archive.
+    pub(super) fn new(
+        archive: ClusterArchive,
+        objects: Vec<ArchiveObject>,
+        rings: BTreeMap<TimestampMs, Topology>,
+    ) -> Self {
+        Self { chains: chains(&objects), archive, objects, rings }
+    }
+
+    pub(super) async fn read_ring(
+        archive: &ClusterArchive,
+        name: ObjectName,
+    ) -> anyhow::Result<Topology> {
+        Ok(codec::decode(&archive.get(name).await?, OBJECT_BYTES_MAX)?)
+    }
+
+    /// Whether it says which groups a restore needs.
+    pub(crate) fn has_topology(&self) -> bool {
+        !self.rings.is_empty()
     }
 
     /// Continues without the object at a path. Returns whether it was listed.

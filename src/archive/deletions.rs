@@ -19,7 +19,7 @@ pub(super) const MASS_KEYS_MIN: u64 = 1000;
 const PAUSE_MS_MAX: u64 = 500;
 
 /// A number of deleted keys, and the times of the first and the last.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub(crate) struct Deletion {
     pub(crate) at: TimestampMs,
     pub(crate) last: TimestampMs,
@@ -27,7 +27,7 @@ pub(crate) struct Deletion {
 }
 
 /// The notable deletions in a segment.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub(crate) struct Deletions {
     pub(crate) flushed: Deletion,
     pub(crate) deleted: Deletion,

@@ -23,9 +23,11 @@ pub(crate) const RINGS: &str = "rings";
 pub(crate) struct ArchiveObject {
     pub(crate) name: ObjectName,
     pub(crate) bytes: u64,
+    /// Changes if the object is overwritten or truncated.
+    pub(crate) stamp: u64,
 }
 
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub(crate) enum ObjectName {
     /// The topology that the home group had at a time.
     Ring {
@@ -44,14 +46,14 @@ pub(crate) enum ObjectName {
 }
 
 /// A log of one group without a gap.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub(crate) struct Timeline {
     pub(crate) group: GroupId,
     /// When it began; higher than that of all earlier ones.
     pub(crate) id: TimestampMs,
 }
 
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub(crate) struct SnapshotName {
     pub(crate) timeline: Timeline,
     /// The entry after it. With 0, it is the empty state, and has no parts.
@@ -66,7 +68,7 @@ pub(crate) struct SnapshotName {
 }
 
 /// The entries `first..next`. A segment without entries is a *watermark*.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub(crate) struct SegmentName {
     pub(crate) timeline: Timeline,
     pub(crate) first: Index,
@@ -81,15 +83,35 @@ impl Timeline {
     pub(crate) fn segment_prefix(self, next: Index) -> String {
         format!("{}/log/{:014}-{next:020}", self.group, self.id)
     }
+
+    /// The name of a watermark. The segments that continue it have higher names.
+    pub(super) fn watermark(self, next: Index, until: TimestampMs) -> String {
+        format!("{}-{next}-{until}", self.segment_prefix(next))
+    }
 }
 
 impl SnapshotName {
+    /// The beginning of its name. Later snapshots have higher names than that.
+    pub(super) fn prefix(self) -> String {
+        format!("{}/snapshots/{:014}-{:020}", self.timeline.group, self.timeline.id, self.next)
+    }
+
+    /// The beginning of the names of its parts.
+    pub(super) fn parts_prefix(self) -> String {
+        format!("{}/parts/{:014}-{}", self.timeline.group, self.timeline.id, self.id)
+    }
+
     pub(crate) fn part(self, number: u64) -> ObjectName {
         ObjectName::Part { timeline: self.timeline, id: self.id, number }
     }
 }
 
 impl ArchiveObject {
+    /// An object of which only the name is known.
+    pub(super) fn named(name: ObjectName) -> Self {
+        Self { name, bytes: 0, stamp: 0 }
+    }
+
     pub(crate) fn snapshot(&self) -> Option<SnapshotName> {
         if let ObjectName::Snapshot(name) = self.name { Some(name) } else { None }
     }

@@ -3,8 +3,10 @@
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use tokio::time::Instant;
 
 use crate::archive::bucket::Bucket;
+use crate::archive::read_back::Audit;
 use crate::protocol::peer::Archived;
 use crate::types::clock::TimestampMs;
 use crate::types::http::ArchiveStatus;
@@ -16,29 +18,63 @@ pub(crate) struct ArchiveOptions {
     pub(crate) retention: Duration,
 }
 
-/// The leader updates this, and its heartbeats update the followers.
 #[derive(Default)]
 pub(crate) struct ArchiveProgress {
-    /// `None` until a leader has reached the archive.
+    /// The leader updates this, and its heartbeats update the followers. `None` until a leader has
+    /// reached the archive.
     pub(crate) archived: Mutex<Option<Archived>>,
     /// Why this replica's last upload of the log has failed.
     pub(crate) log_error: Mutex<Option<String>>,
     /// The same for snapshots and retention.
     pub(crate) upkeep_error: Mutex<Option<String>>,
-    opened: TimestampMs,
+    /// The problem that this replica has found by reading the archive back.
+    pub(crate) check_error: Mutex<Option<String>>,
+    /// The result of a leader's last check, and when that began.
+    pub(crate) audit: Mutex<Option<(Instant, Audit)>>,
+    point: Mutex<RestorePoint>,
+}
+
+/// The last restore point that was read back; before the first, the start of the replica.
+#[derive(Clone, Copy, Default)]
+struct RestorePoint {
+    time: TimestampMs,
+    /// Whether the last check has found it.
+    is_confirmed: bool,
 }
 
 impl ArchiveProgress {
     pub(crate) fn new(now: TimestampMs) -> Self {
-        Self { opened: now, ..Self::default() }
+        let point = RestorePoint { time: now, is_confirmed: false };
+        Self { point: Mutex::new(point), ..Self::default() }
+    }
+
+    /// Records the newest restore point that a check has found.
+    pub(crate) fn confirm(&self, newest: Option<TimestampMs>) {
+        let mut point = self.point.lock();
+        *point =
+            RestorePoint { time: newest.unwrap_or(point.time), is_confirmed: newest.is_some() };
+        if let Some(archived) = &mut *self.archived.lock() {
+            archived.until = newest.or(archived.until);
+        }
     }
 
     pub(crate) fn status(&self, now: TimestampMs) -> ArchiveStatus {
-        let newest = self.archived.lock().and_then(|archived| archived.until);
+        let point = *self.point.lock();
+        let errors = [&self.log_error, &self.upkeep_error, &self.check_error];
         ArchiveStatus {
-            newest,
-            age_ms: now.saturating_sub(newest.unwrap_or(self.opened)),
-            error: self.log_error.lock().clone().or_else(|| self.upkeep_error.lock().clone()),
+            newest: point.is_confirmed.then_some(point.time),
+            age_ms: now.saturating_sub(point.time),
+            error: errors.into_iter().find_map(|error| error.lock().clone()),
         }
+    }
+}
+
+/// Keeps the error of the last attempt at a task for the status, and logs when an outage begins or
+/// ends.
+pub(crate) fn report(last: &Mutex<Option<String>>, task: &str, error: Option<String>) {
+    match (std::mem::replace(&mut *last.lock(), error.clone()), error) {
+        (None, Some(error)) => tracing::warn!(error, "{task} has failed; retrying"),
+        (Some(_), None) => tracing::info!("{task} has recovered"),
+        (None, None) | (Some(_), Some(_)) => {}
     }
 }

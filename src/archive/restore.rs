@@ -43,6 +43,9 @@ pub(crate) fn restore(
     options: RecoveryOptions<'_>,
 ) -> anyhow::Result<(RecoveredCluster, TimestampMs)> {
     let time = options.until.unwrap_or_else(|| newest(&catalog, options.allows_partial));
+    if options.until.is_none() && !options.allows_partial {
+        warn_of_lag(&catalog);
+    }
     let mut reasons = catalog.missing();
     while catalog.is_restorable(time) || options.allows_partial {
         let histories = choose_histories(&catalog, time, options.allows_partial);
@@ -50,7 +53,16 @@ pub(crate) fn restore(
             break;
         }
         let error = match recover(&histories, RecoveryOptions { until: Some(time), ..options }) {
-            Ok(recovered) => return Ok((recovered, time)),
+            Ok(recovered) => {
+                for history in histories.values().filter(|history| history.chain.until < time) {
+                    tracing::warn!(
+                        "{} is restored only up to {}; its later writes are missing",
+                        history.name(),
+                        show_time(history.chain.until)
+                    );
+                }
+                return Ok((recovered, time));
+            }
             Err(error) => error,
         };
         let unusable = if let Some(bad) = error.downcast_ref::<BadObject>() {
@@ -69,6 +81,20 @@ pub(crate) fn restore(
         };
         ensure!(catalog.discard(&unusable), error);
     }
+    Err(unrestorable(&catalog, time, reasons))
+}
+
+/// The time that [`restore`] chooses by default. Sends no request.
+///
+/// # Errors
+/// If the catalog lacks an object for that time.
+pub(super) fn newest_point(catalog: &Catalog) -> anyhow::Result<TimestampMs> {
+    let time = newest(catalog, false);
+    ensure!(catalog.is_restorable(time), unrestorable(catalog, time, catalog.missing()));
+    Ok(time)
+}
+
+fn unrestorable(catalog: &Catalog, time: TimestampMs, mut reasons: Vec<String>) -> anyhow::Error {
     let nearest =
         catalog.periods().into_iter().map(|period| time.clamp(*period.start(), *period.end()));
     let advice = match nearest.min_by_key(|nearest| nearest.abs_diff(time)) {
@@ -86,7 +112,7 @@ pub(crate) fn restore(
             reasons.push("the archive of an idle cluster lags by up to 11 s".into());
         }
     }
-    Err(anyhow!("{} can't be restored: {}; {advice}", show_time(time), reasons.join("; ")))
+    anyhow!("{} can't be restored: {}; {advice}", show_time(time), reasons.join("; "))
 }
 
 /// The time up to which all groups have uploaded, or any group. It is not restorable if objects
@@ -103,14 +129,25 @@ fn newest(catalog: &Catalog, of_any_group: bool) -> TimestampMs {
         .map(|group| ends.get(group).map(|it| it.until))
         .min()
         .flatten();
-    let newest = uploaded.max(catalog.periods().last().map(|last| *last.end())).unwrap_or(latest);
-    if latest.saturating_sub(newest) > LAG_MS_MAX {
+    uploaded.max(catalog.periods().last().map(|last| *last.end())).unwrap_or(latest)
+}
+
+/// Names the groups that keep the newest point behind the archives of the others.
+fn warn_of_lag(catalog: &Catalog) {
+    let ends = catalog.last_segments();
+    let latest = newest(catalog, true);
+    for group in catalog.groups_at(latest) {
+        let lag = match ends.get(&group) {
+            Some(end) if latest - end.until <= LAG_MS_MAX => continue,
+            Some(end) => format!("only up to {}", show_time(end.until)),
+            None => "not at all".into(),
+        };
         tracing::warn!(
-            "some shards are archived up to {}, but others lag; see --allow-partial",
-            show_time(latest)
+            "some shards are archived up to {}, but {} {lag}; see --allow-partial",
+            show_time(latest),
+            catalog.name_of(group)
         );
     }
-    newest
 }
 
 /// The history of each group that has one for this time.
@@ -168,9 +205,6 @@ pub(crate) fn verify(catalog: &mut Catalog, progress: Progress<'_>) -> anyhow::R
     for (path, problem) in bad {
         catalog.discard(&path);
         problems.push(problem);
-    }
-    if catalog.periods().is_empty() {
-        problems.push("the archive has no restorable point".into());
     }
     Ok(problems)
 }

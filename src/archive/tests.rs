@@ -40,7 +40,7 @@ fn history(steps: &[u8]) -> Vec<ArchiveObject> {
         }
     }
     names.sort();
-    names.into_iter().map(|name| ArchiveObject { name, bytes: 0 }).collect()
+    names.into_iter().map(ArchiveObject::named).collect()
 }
 
 fn covers(objects: &[ArchiveObject], time: u64) -> bool {

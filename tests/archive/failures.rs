@@ -90,8 +90,12 @@ async fn a_stall_is_reported_and_a_failover_during_it_leaves_no_hole() {
     toggle_outage(&world);
     until_archived(&world, "archive").await;
     assert_eq!(names(&world, &format!("archive --at {during}")).await, "during");
-    until_output(&world, &nodes[1].url, "sage status | grep 'newest restore point is [0-9] s old'")
-        .await;
+    until_output(
+        &world,
+        &nodes[1].url,
+        "sage status | grep 'newest restore point is [0-9]* s old'",
+    )
+    .await;
 }
 
 /// apple/foundationdb#2428

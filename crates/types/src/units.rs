@@ -29,6 +29,17 @@ pub fn parse_duration(text: &str) -> Result<Duration, UnitError> {
     number.checked_mul(unit_ms).map(Duration::from_millis).ok_or(UnitError::Duration)
 }
 
+/// A duration of this many milliseconds in its largest unit, rounded down, such as `3 min`.
+pub fn show_duration(ms: u64) -> String {
+    let seconds = ms / 1000;
+    match seconds {
+        0..120 => format!("{seconds} s"),
+        120..7200 => format!("{} min", seconds / 60),
+        7200..172_800 => format!("{} h", seconds / 3600),
+        _ => format!("{} days", seconds / 86_400),
+    }
+}
+
 /// Parses `4096`, `64KiB`, `8MiB`, `1GiB`; `1g`, `1Gi` and, as in Redis, `1gb` mean the same.
 pub fn parse_bytes(text: &str) -> Result<u64, UnitError> {
     let (number, unit) = split(text).ok_or(UnitError::Size)?;

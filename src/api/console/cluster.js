@@ -16,14 +16,14 @@ let reading = null;
 let samples = [];
 
 /** Shows the body of `GET /cluster`. */
-function showCluster({ groups, problems }) {
+function showCluster({ groups, problems, archive }) {
   const replicas = groups.reduce((sum, group) => sum + group.members.length, 0);
   const critical = problems.filter(({ severity }) => severity === "critical").length;
   const state = critical ? "critical" : problems.length ? "warning" : "good";
   const size = `${plural(groups.length, "shard")}, ${plural(replicas, "replica")}`;
   const summary = problems.length ? plural(problems.length, "problem") : "All is well";
   byId("health").className = state;
-  show(byId("health"), summary, element("small", {}, size + archiveAge(groups)));
+  show(byId("health"), summary, element("small", {}, size + archiveAge(archive)));
   const isLarge = groups.length > CARDS_MAX;
   show(byId("problems"), (isLarge ? problems.slice(0, PROBLEMS_MAX) : problems).map(problemItem));
   show(byId("groups"), isLarge ? groupTable(groups) : groups.map(groupCard));
@@ -31,11 +31,9 @@ function showCluster({ groups, problems }) {
 }
 
 /** The age of the newest restore point, if the cluster has an archive. */
-function archiveAge(groups) {
-  if (!groups.some(({ replicas }) => replicas.some(({ archive }) => archive))) return "";
-  const known = ({ archive }) => (archive?.newest ? archive.age_ms : Infinity);
-  const age = Math.max(...groups.map(({ replicas }) => Math.min(...replicas.map(known))));
-  return age === Infinity ? ", no restore point known" : `, archived ${formatSpan(age)} ago`;
+function archiveAge(archive) {
+  if (!archive) return "";
+  return archive.newest ? `, restorable up to ${formatSpan(archive.age_ms)} ago` : ", no restore point confirmed";
 }
 
 /** Shows why there is no state of the cluster. */

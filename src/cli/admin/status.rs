@@ -156,7 +156,7 @@ fn group_rows(groups: &[GroupBody]) -> Vec<Vec<String>> {
 }
 
 fn show_cluster(body: &ClusterBody, lists_replicas: bool) -> String {
-    let ClusterBody { cluster, epoch, vnodes, transactions, problems, groups } = body;
+    let ClusterBody { cluster, epoch, vnodes, transactions, archive, problems, groups } = body;
     let size = match groups.len() {
         1 => "1 shard\n".to_owned(),
         count => {
@@ -175,13 +175,12 @@ fn show_cluster(body: &ClusterBody, lists_replicas: bool) -> String {
     notes.extend(
         hot.map(|it| format!("{} is hot: {} operations per second\n\n", it.name, it.ops_per_sec)),
     );
-    let archive = match groups.iter().filter_map(GroupBody::archive).min_by_key(|it| it.newest) {
+    let archive = match archive {
         None => String::new(),
-        Some(oldest) if oldest.newest.is_none() => {
-            "archive: no restore point is known yet\n".into()
-        }
-        Some(oldest) => {
-            format!("archive: the newest restore point is {} s old\n", oldest.age_ms / 1000)
+        Some(point) if point.newest.is_none() => "archive: no restore point is confirmed\n".into(),
+        Some(point) => {
+            let seconds = point.age_ms / 1000;
+            format!("archive: the newest restore point is {seconds} s old, as last read back\n")
         }
     };
     format!("cluster {cluster}, epoch {epoch}, {size}{archive}\n{}{}", notes.concat(), table(&rows))

@@ -7,13 +7,15 @@ use futures::future::join_all;
 
 use crate::coordinator::dispatch::Dispatcher;
 use crate::coordinator::group_view::GroupView;
-use crate::coordinator::operations::problems::problems;
+use crate::coordinator::operations::problems::{has_archive, problems};
 use crate::coordinator::peers::Peers;
 use crate::protocol::peer::{Request, Response};
 use crate::retry::Contact;
 use crate::types::deadline::Deadline;
 use crate::types::error::Error;
-use crate::types::http::{ClusterBody, GroupBody, ReplicaStatus, Transactions, Unreachable};
+use crate::types::http::{
+    ArchiveStatus, ClusterBody, GroupBody, ReplicaStatus, Transactions, Unreachable,
+};
 
 /// The least time for the replicas. With less, healthy ones might seem to be down.
 const STATUS_TIME_MIN: Duration = Duration::from_millis(100);
@@ -44,9 +46,20 @@ pub(crate) async fn cluster<P: Peers>(
             single_shard: dispatcher.requests.single.get(),
             cross_shard: dispatcher.requests.cross_shard.get(),
         },
+        archive: has_archive(&groups).then(|| restore_point(&groups)),
         problems: problems(&groups, &dispatcher.ring.unused()),
         groups,
     })
+}
+
+/// The oldest of the restore points that the groups confirm; none unless each confirms one.
+fn restore_point(groups: &[GroupBody]) -> ArchiveStatus {
+    let reports = || groups.iter().map(GroupBody::archive);
+    ArchiveStatus {
+        newest: reports().map(|report| report?.newest).min().flatten(),
+        age_ms: reports().flatten().map(|report| report.age_ms).max().unwrap_or_default(),
+        error: reports().flatten().find_map(|report| report.error.clone()),
+    }
 }
 
 fn mark_hot(groups: &mut [GroupBody]) {

@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use crate::types::http::{
     DATA_CORRUPT, DISK_REPLACED, GroupBody, Problem, ReplicaStatus, Role, Severity, Unreachable,
 };
+use crate::types::units::show_duration;
 use crate::types::url::node_of;
 
 /// The longest lag of a follower that is normal, in milliseconds.
@@ -30,7 +31,7 @@ type Finding = (Severity, String, String);
 /// each with the URL of a replica.
 pub(crate) fn problems(groups: &[GroupBody], unused: &[(String, String)]) -> Vec<Problem> {
     let most = groups.iter().map(|group| voters(group).len()).max().unwrap_or_default();
-    let is_archived = groups.iter().any(|group| group.archive().is_some());
+    let is_archived = has_archive(groups);
     let of_group = |group: &GroupBody| {
         let name = group.name.clone();
         let problem =
@@ -65,6 +66,11 @@ pub(crate) fn problems(groups: &[GroupBody], unused: &[(String, String)]) -> Vec
     problems.retain(|problem| known.insert(problem.text.clone()));
     problems.sort_by_key(|problem| problem.severity);
     problems
+}
+
+/// Whether any replica runs with `--archive`.
+pub(super) fn has_archive(groups: &[GroupBody]) -> bool {
+    groups.iter().flat_map(|group| &group.replicas).any(|replica| replica.archive.is_some())
 }
 
 /// The URLs of the voters, as the replica with the latest term knows them.
@@ -284,42 +290,38 @@ fn clock(group: &str, replica: &ReplicaStatus) -> Option<Finding> {
     })
 }
 
-/// A duration in its largest unit.
-fn show_duration(ms: u64) -> String {
-    let seconds = ms / 1000;
-    match seconds {
-        0..120 => format!("{seconds} s"),
-        120..7200 => format!("{} min", seconds / 60),
-        7200..172_800 => format!("{} h", seconds / 3600),
-        _ => format!("{} days", seconds / 86_400),
-    }
-}
-
 /// An archive that is stale or failing, or that some replicas lack. `is_expected` if any has one.
 fn archive(group: &GroupBody, is_expected: bool) -> Option<Finding> {
     let name = &group.name;
-    if let Some(replica) = group.replicas.iter().find(|it| is_expected && it.archive.is_none()) {
-        let text =
-            format!("Shard {name} is not archived while {} leads it.", node_of(&replica.url));
-        return Some((Severity::Warning, text, "Start all nodes with the same --archive.".into()));
+    let lacking = group.replicas.iter().filter(|replica| is_expected && replica.archive.is_none());
+    if let Some(replica) = lacking.max_by_key(|replica| replica.role == Role::Leader) {
+        let node = node_of(&replica.url);
+        let (severity, text) = if replica.role == Role::Leader {
+            (Severity::Critical, format!("Shard {name} is not archived, because {node} leads it."))
+        } else {
+            (Severity::Warning, format!("Shard {name} is not archived while {node} leads it."))
+        };
+        return Some((severity, text, "Start all nodes with the same --archive.".into()));
     }
     let age_ms = group.archive()?.age_ms;
-    let error = group.replicas.iter().find_map(|it| it.archive.as_ref()?.error.as_ref());
-    let reason = error.map_or_else(String::new, |error| format!(": {error}"));
+    let errors = group.replicas.iter().filter_map(|replica| {
+        let error = replica.archive.as_ref()?.error.as_ref()?;
+        Some((replica.role == Role::Leader, format!(" at {}: {error}", node_of(&replica.url))))
+    });
+    let error = errors.max().map(|(_, error)| error);
     let (severity, text) = if age_ms > ARCHIVE_AGE_MS_MAX {
+        let age = show_duration(age_ms);
+        let error = error.unwrap_or_default();
         (
             Severity::Critical,
-            format!("Shard {name} was not archived for {} s{reason}.", age_ms / 1000),
+            format!("Shard {name} has confirmed no restore point for {age}{error}."),
         )
     } else {
-        (Severity::Warning, format!("Archiving shard {name} fails: {}.", error?))
+        (Severity::Warning, format!("Archiving shard {name} fails{}.", error?))
     };
-    Some((
-        severity,
-        text,
-        "Check the endpoint, the bucket and the credentials: see \"Continuous backup\" in docs/operations.md."
-            .into(),
-    ))
+    let cure = "All nodes need the same bucket or shared directory, the same key, and access to it. \
+                A new snapshot replaces lost objects. See \"Continuous backup\" in docs/operations.md.";
+    Some((severity, text, cure.into()))
 }
 
 #[cfg(test)]

@@ -165,6 +165,7 @@ impl Replica {
         let comparison = Arc::clone(&self.comparison);
         let counters = Arc::clone(&self.counters);
         if let Some(archive) = options.archive.clone() {
+            self.spawn(archiving::checks::run(self.clone(), archive.clone()));
             // It ends by itself, after a last upload.
             self.tasks.spawn(archiving::run(self.clone(), archive));
         }

@@ -19,6 +19,8 @@ pub(crate) struct ReplicaCounters {
     pub(crate) elections: Counter,
     /// New leaders that this replica has seen.
     pub(crate) leader_changes: Counter,
+    /// How often this replica, as the leader, has found that the archive has lost objects.
+    pub(crate) archive_losses: Counter,
     corruption_found: CorruptFiles,
     corruption_repaired: CorruptFiles,
 }
@@ -54,6 +56,7 @@ impl Default for ReplicaCounters {
             proposals: Arc::default(),
             elections: Counter::default(),
             leader_changes: Counter::default(),
+            archive_losses: Counter::default(),
             corruption_found,
             corruption_repaired,
         }
@@ -162,9 +165,14 @@ impl Replica {
         report.gauge("sage_snapshot_size_bytes", help, status.snapshot_bytes);
         let help = "Last entry in the newest snapshot";
         report.gauge("sage_snapshot_index", help, status.snapshot_index.unwrap_or(0));
-        let age =
-            status.archive.as_ref().map(|it| seconds(it.age_ms.try_into().unwrap_or(i64::MAX)));
-        report.gauge::<f64>("sage_archive_age_seconds", "Age of the newest restore point", age);
+        if let Some(archive) = &status.archive {
+            let age = seconds(archive.age_ms.try_into().unwrap_or(i64::MAX));
+            report.gauge::<f64>("sage_archive_age_seconds", "Age of the newest restore point", age);
+            let help = "Whether uploading to the archive or reading it back fails";
+            report.gauge("sage_archive_failing", help, u64::from(archive.error.is_some()));
+            let help = "Times that objects of the archive were missing or corrupt";
+            report.add("sage_archive_losses_total", help, self.counters.archive_losses.clone());
+        }
         let help = "Free space on the disk of the data directory";
         report.gauge("sage_disk_free_bytes", help, self.storage.reserve.free());
         let help = "Free space below which a leader refuses puts";

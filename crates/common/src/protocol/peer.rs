@@ -336,7 +336,8 @@ pub struct Append {
 pub struct Archived {
     /// The first entry that the archive still needs.
     pub next: Index,
-    /// The newest restore point, in the group's time.
+    /// The last restore point that the leader has read back, in the group's time. Only followers of
+    /// version 0.2.0 report it; later ones read the archive themselves.
     pub until: Option<TimestampMs>,
 }
 

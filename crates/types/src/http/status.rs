@@ -127,14 +127,16 @@ pub struct ReplicaStatus {
     pub archive: Option<ArchiveStatus>,
 }
 
-/// How far a shard is archived, as one of its replicas knows it.
+/// The newest restore point that was found by reading the archive back. A replica reports that of
+/// its shard, but the leader of the home shard that of the whole ring.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct ArchiveStatus {
-    /// The newest restore point, in milliseconds since the epoch.
+    /// Its time in milliseconds since the epoch; `null` if the last check has found none.
     pub newest: Option<u64>,
-    /// Its age in milliseconds; without one, the time since the replica has started.
+    /// Its age in milliseconds. Without one, the age of the last that was found, or else the time
+    /// since the replica has started.
     pub age_ms: u64,
-    /// Why the last request to the archive has failed. Only the leader knows this.
+    /// Why an upload has failed, or the problem that the last check has found.
     pub error: Option<String>,
 }
 
@@ -171,10 +173,13 @@ pub struct GroupBody {
 }
 
 impl GroupBody {
-    /// The most recent report about its archive, if any replica has one.
+    /// The worst report about its archive, among those of its leader and those with an error.
     pub fn archive(&self) -> Option<&ArchiveStatus> {
-        let reports = self.replicas.iter().filter_map(|replica| replica.archive.as_ref());
-        reports.max_by_key(|archive| (archive.newest, archive.age_ms))
+        let reports = self.replicas.iter().filter_map(|replica| {
+            let archive = replica.archive.as_ref()?;
+            (replica.role == Role::Leader || archive.error.is_some()).then_some(archive)
+        });
+        reports.max_by_key(|archive| (archive.newest.is_none(), archive.age_ms))
     }
 }
 
@@ -231,6 +236,9 @@ pub struct ClusterBody {
     /// What this coordinator has executed since its start.
     #[serde(default)]
     pub transactions: Transactions,
+    /// The newest restore point that all shards confirm; absent if no replica has `--archive`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub archive: Option<ArchiveStatus>,
     /// What is wrong, the worst first.
     pub problems: Vec<Problem>,
     /// The shards, sorted by name. The first is the home shard.

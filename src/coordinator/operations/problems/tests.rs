@@ -1,6 +1,6 @@
 //! The sentences for each kind of problem.
 
-use crate::types::http::MemberStatus;
+use crate::types::http::{ArchiveStatus, MemberStatus};
 use crate::types::ids::{GroupId, NodeId};
 
 use super::*;
@@ -203,4 +203,34 @@ fn the_worst_problem_comes_first() {
     let found = problems(&[lagging, group(3, 2)], &[]);
     let severities: Vec<Severity> = found.iter().map(|problem| problem.severity).collect();
     assert_eq!(severities, [Severity::Critical, Severity::Warning]);
+}
+
+#[test]
+fn the_worst_report_about_an_archive_counts() {
+    let report = |age_ms, error: Option<&str>| {
+        let newest = error.is_none().then_some(1);
+        Some(ArchiveStatus { newest, age_ms, error: error.map(Into::into) })
+    };
+    let fresh = || report(5000, None);
+    let cases = [
+        ([fresh(), fresh(), fresh()], ""),
+        ([fresh(), None, fresh()], "Warning: Shard red is not archived while http://b leads it"),
+        ([None, fresh(), None], "Critical: Shard red is not archived, because http://a leads it"),
+        (
+            [fresh(), report(9000, Some("no key")), fresh()],
+            "Warning: Archiving shard red fails at http://b: no key",
+        ),
+        (
+            [report(61_000, None), fresh(), fresh()],
+            "Critical: Shard red has confirmed no restore point for 61 s",
+        ),
+    ];
+    for (reports, expected) in cases {
+        let mut group = group(3, 0);
+        for (replica, report) in group.replicas.iter_mut().zip(reports) {
+            replica.archive = report;
+        }
+        let found = sentences(group).concat();
+        assert_eq!(found.split('.').next(), Some(expected));
+    }
 }

@@ -7,10 +7,11 @@
 //! 3. A leader continues a timeline only if its own log has the last archived entry. Otherwise it
 //!    begins a new one.
 //! 4. Clients never wait for the archive. `compaction` keeps the log for it, up to a bound.
+//! 5. Only [`checks`] report a restore point. An upload is no evidence.
 
+pub(crate) mod checks;
 mod upkeep;
 
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
@@ -18,8 +19,9 @@ use parking_lot::Mutex;
 use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
 
 use crate::archive::bucket::ClusterArchive;
-use crate::archive::names::{ArchiveObject, ObjectName, RINGS, Timeline};
-use crate::archive::progress::ArchiveOptions;
+use crate::archive::names::{ArchiveObject, ObjectName, RINGS, SnapshotName, Timeline};
+use crate::archive::progress::{self, ArchiveOptions};
+use crate::archive::read_back::stored_ring;
 use crate::archive::segment::{self, Anchor, AppliedPosition, SegmentBuilder};
 use crate::limits::REQUEST_TIMEOUT_DEFAULT;
 use crate::raft::replica::Replica;
@@ -53,10 +55,10 @@ struct Archiver<'a> {
     timeline: Timeline,
     /// The last archived entry.
     end: Mutex<Anchor>,
-    /// Whether a snapshot precedes the segments, so that they are restore points.
-    is_restorable: AtomicBool,
-    /// The size of the segments after the newest snapshot, in bytes.
-    log_bytes: AtomicU64,
+    /// The newest snapshot of the timeline when this leader began.
+    inherited: Option<SnapshotName>,
+    /// At the home group, the last epoch whose topology is known to be in the archive.
+    ring: Mutex<Option<Epoch>>,
 }
 
 /// Archives whenever this replica leads, until it stops.
@@ -111,14 +113,8 @@ async fn while_leading<T>(replica: &Replica, work: impl Future<Output = T>) -> O
     }
 }
 
-/// Keeps the result of an attempt for the status, and logs when an outage begins or ends.
 fn report(last: &Mutex<Option<String>>, result: anyhow::Result<()>) {
-    let error = result.err().map(|error| format!("{error:#}"));
-    match (std::mem::replace(&mut *last.lock(), error.clone()), error) {
-        (None, Some(error)) => tracing::warn!(error, "archiving has failed; retrying"),
-        (Some(_), None) => tracing::info!("archiving has recovered"),
-        (None, None) | (Some(_), Some(_)) => {}
-    }
+    progress::report(last, "archiving", result.err().map(|error| format!("{error:#}")));
 }
 
 impl<'a> Archiver<'a> {
@@ -147,8 +143,8 @@ impl<'a> Archiver<'a> {
             archive,
             timeline: newest.map_or(Timeline { group, id: 0 }, |it| it.timeline),
             end: Mutex::default(),
-            is_restorable: AtomicBool::new(false),
-            log_bytes: AtomicU64::new(0),
+            inherited: None,
+            ring: Mutex::default(),
         };
         let stored_end = match newest {
             Some(snapshot) => archiver.archived_end(snapshot.next).await?,
@@ -160,7 +156,7 @@ impl<'a> Archiver<'a> {
             && archiver.own_anchor(end.next()).await?.is_some_and(|own| own.matches(end))
         {
             archiver.advance(end);
-            archiver.is_restorable.store(true, Relaxed);
+            archiver.inherited = newest;
             return Ok((archiver, None));
         }
         let base = archiver.first_snapshot(newest.is_none(), now).await?;
@@ -168,6 +164,10 @@ impl<'a> Archiver<'a> {
         archiver.timeline.id = base.time.max(archiver.timeline.id + 1);
         if newest.is_some() {
             tracing::warn!(%group, timeline = archiver.timeline.id, "the log doesn't continue the archive, which may have a gap now");
+        }
+        let heard = replica.archive.archived.lock().and_then(|archived| archived.until);
+        if newest.is_none() && heard.is_some() {
+            archiver.count_loss();
         }
         archiver.advance(Anchor { entry: base.last, batch: None });
         Ok((archiver, Some(base)))
@@ -220,6 +220,12 @@ impl<'a> Archiver<'a> {
         self.replica.time.now().group_ms()
     }
 
+    fn count_loss(&self) {
+        let group = self.timeline.group;
+        tracing::warn!(%group, "the archive has lost objects; earlier restore points may be lost");
+        self.replica.counters.archive_losses.inc();
+    }
+
     fn advance(&self, end: Anchor) {
         *self.end.lock() = end;
         self.replica.archive.archived.lock().get_or_insert_default().next = end.next();
@@ -229,7 +235,7 @@ impl<'a> Archiver<'a> {
     async fn follow_log(&self) -> anyhow::Result<()> {
         let mut ticks = interval(UPLOAD_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut epoch = None;
+        let mut last_upload = 0;
         let mut was_busy = true;
         loop {
             ticks.tick().await;
@@ -239,17 +245,18 @@ impl<'a> Archiver<'a> {
                 "the archive fell too far behind, and the log was purged"
             );
             let is_busy = self.replica.state.next_index() > next;
-            let status = self.replica.archive.status(self.now());
-            let is_stale = status.newest.is_none() || status.age_ms >= self.watermark_interval_ms();
+            let is_stale = self.now().saturating_sub(last_upload) >= self.watermark_interval_ms();
             if std::mem::replace(&mut was_busy, is_busy)
                 || is_busy
                 || is_stale
+                || self.lacks_ring()
                 || self.replica.archive.log_error.lock().is_some()
             {
                 let uploaded = async {
                     let now = self.confirmed_time().await;
                     self.upload_log(now.as_ref().ok().copied()).await?;
-                    self.upload_ring(now?, &mut epoch).await
+                    last_upload = now?;
+                    self.upload_ring(last_upload).await
                 };
                 let uploaded = uploaded.await;
                 if self.replica.group.leads() {
@@ -275,14 +282,8 @@ impl<'a> Archiver<'a> {
             let segment = self.read_segment(applied.next).await?;
             let end = segment.end;
             let (name, content) = segment.finish(self.timeline, applied);
-            let bytes = self.archive.put(ObjectName::Log(name), content).await?;
-            self.log_bytes.fetch_add(bytes, Relaxed);
+            self.archive.put(ObjectName::Log(name), content).await?;
             self.advance(end);
-            if self.is_restorable.load(Relaxed)
-                && let Some(archived) = &mut *self.replica.archive.archived.lock()
-            {
-                archived.until = archived.until.max(Some(name.until));
-            }
         }
         Ok(())
     }
@@ -307,26 +308,25 @@ impl<'a> Archiver<'a> {
         Ok(segment)
     }
 
-    /// At the home group, uploads the topology unless the archive has it. `known` is the last epoch
-    /// for which this was done.
-    async fn upload_ring(
-        &self,
-        time: TimestampMs,
-        known: &mut Option<Epoch>,
-    ) -> anyhow::Result<()> {
-        let Some(claim) = self.replica.state.read(|state| state.claim.clone()) else {
-            return Ok(());
-        };
+    /// Whether this is the home group, and the archive may lack its topology.
+    fn lacks_ring(&self) -> bool {
+        let known = *self.ring.lock();
+        let claim = self.replica.state.read(|state| state.claim.clone());
+        claim.is_some_and(|claim| {
+            claim.topology.home == self.timeline.group && known != Some(claim.topology.epoch)
+        })
+    }
+
+    /// At the home group, uploads the topology unless the archive has it.
+    async fn upload_ring(&self, time: TimestampMs) -> anyhow::Result<()> {
+        let claim = self.replica.state.read(|state| state.claim.clone());
+        let Some(claim) = claim.filter(|_| self.lacks_ring()) else { return Ok(()) };
         let epoch = claim.topology.epoch;
-        if claim.topology.home == self.timeline.group && *known != Some(epoch) {
-            let last = self.archive.list(RINGS, None).await?.pop().map(|object| object.name);
-            if !matches!(last, Some(ObjectName::Ring { epoch: stored, .. }) if stored == epoch) {
-                self.archive
-                    .put(ObjectName::Ring { time, epoch }, codec::encode(&claim.topology))
-                    .await?;
-            }
-            *known = Some(epoch);
+        if stored_ring(&self.archive, epoch).await?.is_none() {
+            let content = codec::encode(&claim.topology);
+            self.archive.put(ObjectName::Ring { time, epoch }, content).await?;
         }
+        *self.ring.lock() = Some(epoch);
         Ok(())
     }
 }

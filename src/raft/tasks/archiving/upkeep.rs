@@ -1,18 +1,18 @@
-//! Uploads snapshots, and deletes what is obsolete. A failure here doesn't delay the log.
+//! Uploads snapshots, also to replace lost objects, and deletes what is obsolete. A failure here
+//! doesn't delay the log.
 //!
 //! A snapshot is read from the replica's own file, so a slow bucket keeps no old values in memory.
 
 use std::io::{self, Read};
 use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, ensure};
 use tokio::time::{Instant, sleep};
 
-use crate::archive::catalog::chains;
 use crate::archive::envelope::OBJECT_BYTES;
 use crate::archive::names::{ObjectName, SnapshotName};
+use crate::archive::read_back::Audit;
 use crate::archive::retention::obsolete;
 use crate::protocol::log::Entry;
 use crate::raft::adapter::state_machine::on_disk;
@@ -27,7 +27,7 @@ use crate::types::ids::LogId;
 
 /// A snapshot is due after this many bytes of segments, or twice its own size if that is more.
 const LOG_BYTES_MIN: u64 = 64 * 1024 * 1024;
-/// The longest *round*, which is a quarter of the retention. The archive is listed once a round. A
+/// The longest *round*, which is a quarter of the retention. Retention runs once a round. A
 /// snapshot is due after two, and objects outlive the retention by one, for restores in progress.
 const ROUND_MAX: Duration = Duration::from_secs(6 * 60 * 60);
 /// After a failure, the pause doubles up to this.
@@ -51,6 +51,10 @@ struct Upkeep {
     pending: Option<LocalSnapshot>,
     /// The newest one that the archived log continues.
     newest: Option<SnapshotName>,
+    /// When this leader began, or last uploaded a snapshot. Earlier audits are outdated.
+    changed: Instant,
+    /// The size of the segments after the newest snapshot, in bytes, as of the last audit.
+    log_bytes: u64,
     next_round: Instant,
     retention_error: Option<anyhow::Error>,
 }
@@ -58,8 +62,14 @@ struct Upkeep {
 impl Archiver<'_> {
     /// Never returns. A new timeline begins with the snapshot `pending`.
     pub(super) async fn upkeep(&self, pending: Option<LocalSnapshot>) {
-        let mut upkeep =
-            Upkeep { pending, newest: None, next_round: Instant::now(), retention_error: None };
+        let mut upkeep = Upkeep {
+            pending,
+            newest: self.inherited,
+            changed: Instant::now(),
+            log_bytes: 0,
+            next_round: Instant::now(),
+            retention_error: None,
+        };
         let mut pause = UPLOAD_INTERVAL;
         loop {
             let result = self.step(&mut upkeep).await;
@@ -81,19 +91,20 @@ impl Archiver<'_> {
                 upkeep.pending = None;
             }
             upkeep.newest = Some(uploaded?);
+            upkeep.changed = Instant::now();
+            upkeep.log_bytes = 0;
+        }
+        let audit = self.replica.archive.audit.lock().take();
+        if let Some((_, audit)) = audit.filter(|(began, _)| *began > upkeep.changed) {
+            self.heed(audit, upkeep);
         }
         if Instant::now() >= upkeep.next_round {
-            upkeep.newest = self.audit().await?;
-            if upkeep.newest.is_none() {
-                tracing::warn!(group = %self.timeline.group, "objects of the archive are missing");
-                self.is_restorable.store(false, Relaxed);
-            }
             // Snapshots go on, even if the bucket allows no deletions.
             upkeep.retention_error = self.delete_obsolete().await.err();
             upkeep.next_round = Instant::now() + self.round();
         }
-        if upkeep.newest.is_none_or(|newest| self.is_snapshot_due(newest)) {
-            upkeep.pending = Some(self.take_snapshot().await?);
+        if upkeep.newest.is_none_or(|newest| self.is_snapshot_due(newest, upkeep.log_bytes)) {
+            upkeep.pending = Some(self.take_snapshot(self.confirmed_time().await?).await?);
         }
         Ok(())
     }
@@ -102,35 +113,33 @@ impl Archiver<'_> {
         ROUND_MAX.min(self.options.retention / 4)
     }
 
-    fn is_snapshot_due(&self, newest: SnapshotName) -> bool {
+    fn is_snapshot_due(&self, newest: SnapshotName, log_bytes: u64) -> bool {
         let age = Duration::from_millis(self.now().saturating_sub(newest.id));
         let bytes_max = LOG_BYTES_MIN.max(newest.parts.saturating_mul(2 * OBJECT_BYTES as u64));
         self.replica.state.next_index() > newest.next
             && (age >= 2 * self.round()
-                || self.log_bytes.load(Relaxed) >= bytes_max
+                || log_bytes >= bytes_max
                 // Later versions may not replay the entries of an old level.
                 || self.replica.state.read(|state| state.level) != newest.level)
     }
 
-    /// The newest snapshot, if the archive still has it and all segments after it.
-    async fn audit(&self) -> anyhow::Result<Option<SnapshotName>> {
-        let uploaded = self.end.lock().next();
-        let timeline = self.timeline;
-        let objects = self.archive.list(&timeline.group.to_string(), None).await?;
-        let found = blocking(move || {
-            let chain =
-                chains(&objects).into_iter().rfind(|it| it.snapshots[0].timeline == timeline);
-            let newest = chain.filter(|chain| chain.next >= uploaded)?.snapshots.pop()?;
-            let later = objects.iter().filter(|object| {
-                object
-                    .segment()
-                    .is_some_and(|it| it.timeline == timeline && it.first >= newest.next)
-            });
-            Some((newest, later.map(|object| object.bytes).fold(0, u64::saturating_add)))
-        });
-        let Some((newest, log_bytes)) = found.await? else { return Ok(None) };
-        self.log_bytes.store(log_bytes, Relaxed);
-        Ok(Some(newest))
+    /// Makes the next uploads replace what the archive has lost.
+    fn heed(&self, audit: Audit, upkeep: &mut Upkeep) {
+        // Another copy of this cluster has written that. A snapshot here would not outrank it.
+        if audit.snapshot.is_some_and(|found| found.timeline > self.timeline) {
+            return;
+        }
+        let is_lost =
+            upkeep.newest.is_some() && (!audit.is_intact || audit.snapshot < upkeep.newest);
+        let is_ring_lost = audit.lacks_ring && !self.lacks_ring();
+        if is_lost || is_ring_lost {
+            self.count_loss();
+        }
+        if is_ring_lost {
+            self.ring.lock().take();
+        }
+        upkeep.newest = upkeep.newest.and(audit.snapshot).filter(|_| !is_lost);
+        upkeep.log_bytes = audit.log_bytes;
     }
 
     /// Applies the retention to this group. The home group also does so for those that have left.
@@ -162,9 +171,7 @@ impl Archiver<'_> {
     ) -> anyhow::Result<LocalSnapshot> {
         let wal = &self.replica.storage.wal;
         if !is_first_timeline || wal.purged().is_some() {
-            // Before now, the group may have had another state, in another timeline.
-            let snapshot = self.take_snapshot().await?;
-            return Ok(LocalSnapshot { time: snapshot.time.max(confirmed), ..snapshot });
+            return self.take_snapshot(confirmed).await;
         }
         let entries = wal.entries(0..self.replica.state.next_index(), READ_BYTES).await?;
         let time = entries.iter().find_map(Entry::time).unwrap_or(confirmed);
@@ -180,7 +187,9 @@ impl Archiver<'_> {
         })
     }
 
-    async fn take_snapshot(&self) -> anyhow::Result<LocalSnapshot> {
+    /// A snapshot that counts from the `confirmed` time on. Before that, the group may have had
+    /// another state, in another timeline.
+    async fn take_snapshot(&self, confirmed: TimestampMs) -> anyhow::Result<LocalSnapshot> {
         let storage = &self.replica.storage;
         let applied = self.replica.state.read(|state| state.applied);
         let bytes =
@@ -204,7 +213,7 @@ impl Archiver<'_> {
             file: Some(file),
             bytes: newest.bytes,
             last: header.last,
-            time: header.clock,
+            time: header.clock.max(confirmed),
             level: header.level,
             id: self.now(),
             uploaded_parts: 0,
@@ -212,7 +221,6 @@ impl Archiver<'_> {
     }
 
     async fn upload_snapshot(&self, snapshot: &mut LocalSnapshot) -> anyhow::Result<SnapshotName> {
-        let covered_bytes = self.log_bytes.load(Relaxed);
         let name = SnapshotName {
             timeline: self.timeline,
             next: snapshot.last.map_or(0, |last| last.index + 1),
@@ -240,8 +248,6 @@ impl Archiver<'_> {
         }
         self.replica.check_trusted()?;
         self.archive.put(ObjectName::Snapshot(name), codec::encode(&snapshot.bytes)).await?;
-        self.log_bytes.fetch_sub(covered_bytes, Relaxed);
-        self.is_restorable.store(true, Relaxed);
         Ok(name)
     }
 }

@@ -1,0 +1,104 @@
+//! Each replica [reads the archive back](crate::archive::read_back), for its status. At a leader,
+//! the result also tells `upkeep` when the archive needs a snapshot.
+//!
+//! A fault is reported at most [`CHECK_INTERVAL`] and [`GRACE`] after a check can see it.
+
+use std::pin::pin;
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::archive::progress::{ArchiveOptions, report};
+use crate::archive::read_back::{Evidence, ReadBack, Viewpoint};
+use crate::raft::replica::Replica;
+use crate::types::ids::GroupId;
+use crate::types::ring::topology::{Epoch, Topology};
+
+/// The time between the beginnings of two checks.
+const CHECK_INTERVAL: Duration = Duration::from_secs(20);
+/// A new problem is reported only if it lasts this long. After a start, a snapshot or a change of
+/// the ring, the groups need a few seconds for a common restore point.
+const GRACE: Duration = Duration::from_secs(8);
+/// The pause between two checks during that time, and the shortest pause.
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
+/// A check that takes longer is a problem.
+const CHECK_TIME_MAX: Duration = Duration::from_secs(25);
+/// How often a replica looks whether its [`Duty`] has changed.
+const DUTY_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Determines what a replica reads. Evidence for another duty doesn't count.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct Duty {
+    group: GroupId,
+    /// The epoch of the ring, if the replica leads.
+    leads_in: Option<Epoch>,
+}
+
+/// Never returns.
+pub(crate) async fn run(replica: Replica, options: ArchiveOptions) {
+    let progress = &replica.archive;
+    let mut reader = ReadBack::default();
+    let mut failing_since = None;
+    loop {
+        let claim = replica.state.read(|state| state.claim.clone());
+        let Some((duty, claim)) = duty_of(&replica).zip(claim) else {
+            sleep(DUTY_INTERVAL).await;
+            continue;
+        };
+        let began = Instant::now();
+        let Evidence { newest, problem, audit } =
+            check(&replica, &options, &mut reader, duty, &claim.topology).await;
+        progress.confirm(newest);
+        failing_since = problem.as_ref().and(failing_since.or(Some(began)));
+        let mut next = began + CHECK_INTERVAL;
+        if failing_since.is_some_and(|since| since.elapsed() < GRACE) {
+            next = began;
+        } else {
+            report(&progress.check_error, "reading the archive back", problem);
+            *progress.audit.lock() = audit.map(|audit| (began, audit));
+        }
+        let next = next.max(Instant::now() + RETRY_PAUSE);
+        while Instant::now() < next && duty_of(&replica) == Some(duty) {
+            sleep(DUTY_INTERVAL).await;
+        }
+        if duty_of(&replica) != Some(duty) {
+            progress.confirm(None);
+        }
+    }
+}
+
+/// `None` until the group is part of a ring.
+fn duty_of(replica: &Replica) -> Option<Duty> {
+    let leads = replica.group.leads();
+    replica.state.read(|state| {
+        let epoch = state.claim.as_ref().filter(|_| state.confirmed)?.topology.epoch;
+        Some(Duty { group: state.group.as_ref()?.0, leads_in: leads.then_some(epoch) })
+    })
+}
+
+async fn check(
+    replica: &Replica,
+    options: &ArchiveOptions,
+    reader: &mut ReadBack,
+    duty: Duty,
+    topology: &Topology,
+) -> Evidence {
+    let progress = &replica.archive;
+    let uploaded = progress.archived.lock().map_or(0, |archived| archived.next);
+    let from = Viewpoint {
+        topology,
+        group: duty.group,
+        uploaded: duty.leads_in.map(|_| uploaded),
+        now: replica.time.now().group_ms(),
+    };
+    let archive = options.bucket.of(topology.cluster);
+    let mut checking = pin!(reader.check(&archive, &from));
+    if let Ok(evidence) = timeout(CHECK_TIME_MAX, &mut checking).await {
+        return evidence;
+    }
+    progress.confirm(None);
+    let problem = format!("reading the archive takes more than {CHECK_TIME_MAX:?}");
+    report(&progress.check_error, "reading the archive back", Some(problem));
+    // A read of a mount that hangs can't be cancelled, so each new check would block a thread.
+    checking.await
+}
