@@ -30,7 +30,7 @@ use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
 
 use crate::cli::admin::{cert, check, dump, member, ring, status, user};
-use crate::cli::data::{archive, backup, bench, lock, migrate, read, restore, write};
+use crate::cli::data::{backup, bench, inspect, lock, migrate, read, restore, write};
 use crate::cli::serve::node;
 use crate::logs;
 use crate::planted;
@@ -104,7 +104,7 @@ enum CliCommand {
     Ring(ring::RingArgs),
     Backup(backup::BackupArgs),
     Restore(restore::RestoreArgs),
-    Archive(archive::ArchiveArgs),
+    Archive(inspect::ArchiveArgs),
     Migrate(migrate::MigrateArgs),
     Bench(Box<bench::BenchArgs>),
     Cert(cert::CertArgs),

@@ -27,8 +27,8 @@ use crate::types::ring::topology::Topology;
 pub(super) struct GroupCut {
     /// The first entry after it.
     pub(super) next: Index,
-    /// The time of that entry, if the cut has moved back.
-    pub(super) cut_at: Option<TimestampMs>,
+    /// What the cut has lost by moving back.
+    pub(super) left_out: Option<LeftOut>,
     /// The group's time minus its leader's wall clock, at the last entry.
     pub(super) offset_ms: i64,
     /// The newest topology before the cut has moved.
@@ -37,6 +37,14 @@ pub(super) struct GroupCut {
     is_confirmed: bool,
     /// For each other group, the dependencies on it. Both of their indexes ascend.
     dependencies: BTreeMap<GroupId, Vec<Dependency>>,
+}
+
+/// The end of a log that is not restored, because it depends on entries that another log lacks.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct LeftOut {
+    pub(crate) entries: u64,
+    /// The time of the first one.
+    pub(crate) since: TimestampMs,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -125,6 +133,11 @@ impl GroupCut {
         }
     }
 
+    /// Whether it has entries that depend on some that the other cuts don't include.
+    pub(super) fn is_torn(&self, cuts: &BTreeMap<GroupId, Self>) -> bool {
+        self.first_unmet(cuts).is_some()
+    }
+
     /// Its first dependency that the other cuts don't include. A group without a cut has left the
     /// ring, which it does only without ranges and open transactions.
     fn first_unmet(&self, cuts: &BTreeMap<GroupId, Self>) -> Option<Dependency> {
@@ -145,8 +158,10 @@ pub(super) fn move_back(cuts: &mut BTreeMap<GroupId, GroupCut>) -> Result<(), Gr
         cuts.iter().find_map(|(group, cut)| Some((*group, cut.first_unmet(cuts)?)))
     {
         let cut = cuts.entry(group).or_default();
-        cut.next = unmet.entry.ok_or(group)?;
-        cut.cut_at = Some(unmet.time);
+        let next = unmet.entry.ok_or(group)?;
+        let entries = cut.left_out.map_or(0, |earlier| earlier.entries) + (cut.next - next);
+        cut.left_out = Some(LeftOut { entries, since: unmet.time });
+        cut.next = next;
     }
     Ok(())
 }

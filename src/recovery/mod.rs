@@ -9,7 +9,7 @@
 //! The logs are read twice: once without a state, to find the [`cut`], and then group by group to
 //! replay them. So the machine needs memory for only one group. See `docs/decisions/archive.md`.
 
-mod cut;
+pub(crate) mod cut;
 pub(crate) mod directories;
 pub(crate) mod history;
 mod resolve;
@@ -23,7 +23,7 @@ use std::io::{BufReader, BufWriter, Seek};
 use anyhow::{Context, bail};
 
 use crate::protocol::backup::{BACKUP_FORMAT, BackupHeader};
-use crate::recovery::cut::{GroupCut, move_back};
+use crate::recovery::cut::{GroupCut, LeftOut, move_back};
 use crate::recovery::history::{GroupHistory, Progress, replay};
 use crate::recovery::resolve::Resolution;
 use crate::store::snapshot::{read_state, write_state};
@@ -61,16 +61,26 @@ pub(crate) struct SnapshotTooNew {
 
 /// The states of all groups at a consistent cut.
 pub(crate) struct RecoveredCluster {
-    /// The time of the first entry that was left out for consistency, if any was.
-    pub(crate) cut_at: Option<TimestampMs>,
-    /// The latest time in any state.
-    pub(crate) clock: TimestampMs,
+    /// The groups that had a history.
+    pub(crate) groups: Vec<RecoveredGroup>,
+    /// Why keys may be missing or doubled, if the options allow that.
+    pub(crate) ownership_error: Option<anyhow::Error>,
     /// The names of the ring's groups that had no history. They count as empty.
     pub(crate) missing: Vec<String>,
     topology: Option<Topology>,
     users: StoredUsers,
     states: Vec<ReplayedState>,
     resolution: Resolution,
+}
+
+/// Where the recovery of a group has ended.
+pub(crate) struct RecoveredGroup {
+    pub(crate) name: String,
+    /// The time of its state; 0 without any write.
+    pub(crate) clock: TimestampMs,
+    pub(crate) left_out: Option<LeftOut>,
+    /// Whether it has parts of transactions or moves that other groups lack.
+    pub(crate) is_torn: bool,
 }
 
 enum ReplayedState {
@@ -123,7 +133,7 @@ pub(crate) fn recover(
     let mut resolution = Resolution::default();
     let mut states = Vec::new();
     let mut memory = 0;
-    let mut clock = 0;
+    let mut groups = Vec::new();
     let mut users = StoredUsers::default();
     for (group, history) in histories {
         let state = replay(history, cuts[group].next, options.progress)?;
@@ -134,7 +144,12 @@ pub(crate) fn recover(
             );
         }
         resolution.add(*group, &state);
-        clock = clock.max(state.clock);
+        groups.push(RecoveredGroup {
+            name: history.name(),
+            clock: state.clock,
+            left_out: cuts[group].left_out,
+            is_torn: cuts[group].is_torn(&cuts),
+        });
         users = std::cmp::max_by_key(users, state.users.clone(), |it| it.version);
         memory += state.map.memory();
         states.push(if memory <= options.memory_max || histories.len() == 1 {
@@ -145,14 +160,19 @@ pub(crate) fn recover(
             ReplayedState::Spilled(spilled.context("a temporary file; set TMPDIR")?)
         });
     }
-    if !options.allows_partial {
-        resolution.check_ownership().map_err(explain)?;
-    }
-    let cut_at = cuts.values().filter_map(|cut| cut.cut_at).min();
-    Ok(RecoveredCluster { cut_at, clock, missing, topology, users, states, resolution })
+    let ownership_error = match resolution.check_ownership() {
+        Err(error) if !options.allows_partial => return Err(explain(error)),
+        checked => checked.err(),
+    };
+    Ok(RecoveredCluster { groups, ownership_error, missing, topology, users, states, resolution })
 }
 
 impl RecoveredCluster {
+    /// The number of cross-shard transactions that are rolled back, because they have no decision.
+    pub(crate) fn undecided_txns(&self) -> usize {
+        self.resolution.undecided_txns()
+    }
+
     /// The state of each group. Together, their [spans](State::span) have each key once.
     pub(crate) fn states(&self) -> impl Iterator<Item = anyhow::Result<State>> {
         self.states.iter().map(|replayed| {

@@ -20,6 +20,7 @@ use crate::types::ring::topology::Claim;
 /// What the groups need to know of each other.
 #[derive(Default)]
 pub(super) struct Resolution {
+    prepared: BTreeSet<TxnId>,
     committed: BTreeSet<TxnId>,
     claims: BTreeMap<GroupId, Arc<Claim>>,
     moves: BTreeMap<GroupId, Arc<Moves>>,
@@ -27,9 +28,15 @@ pub(super) struct Resolution {
 
 impl Resolution {
     pub(super) fn add(&mut self, group: GroupId, state: &State) {
-        self.committed.extend(state.open_txns.frozen(group).decided);
+        let open = state.open_txns.frozen(group);
+        self.prepared.extend(open.prepared);
+        self.committed.extend(open.decided);
         self.claims.extend(state.claim.clone().map(|claim| (group, claim)));
         self.moves.extend(state.moves.clone().map(|moves| (group, moves)));
+    }
+
+    pub(super) fn undecided_txns(&self) -> usize {
+        self.prepared.difference(&self.committed).count()
     }
 
     /// Checks that each key has exactly one owner.

@@ -1,5 +1,6 @@
 //! Continuous backup to a directory, and recovery. `.ci/archive` does the same with an S3 server.
 
+mod evidence;
 mod failures;
 mod restores;
 

@@ -118,6 +118,8 @@ async fn a_bad_object_is_named_with_the_nearest_point_and_nothing_is_written() {
     }
     let partial = "bad --allow-partial";
     assert_eq!(names(&world, partial).await, "first");
+    let remarks = world.shell("", &format!("sage restore {partial} --to -")).await.stderr;
+    assert!(remarks.contains("shard-1 is restored only up to"), "{remarks}");
     assert_eq!(connect(&target.url).call("DBSIZE"), ":0");
 }
 

@@ -4,6 +4,7 @@ pub(super) mod archive;
 pub(super) mod backup;
 pub(super) mod backup_file;
 pub(super) mod bench;
+pub(super) mod inspect;
 pub(super) mod lock;
 pub(super) mod migrate;
 mod preflight;

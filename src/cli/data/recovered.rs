@@ -15,11 +15,13 @@ use crate::cli::data::progress::ProgressPrinter;
 use crate::cli::memory;
 use crate::cli::output::{end_progress, remark};
 use crate::limits::VERSION_MAX;
+use crate::recovery::cut::LeftOut;
 use crate::recovery::history::Progress;
-use crate::recovery::{RecoveredCluster, RecoveryOptions, directories, recover};
-use crate::types::clock::TimestampMs;
+use crate::recovery::{RecoveredCluster, RecoveredGroup, RecoveryOptions, directories, recover};
+use crate::types::clock::{Clock, SystemClock, TimestampMs};
 use crate::types::item::Item;
 use crate::types::kv::scan::Span;
+use crate::types::units::show_duration;
 
 /// The keys of a recovered cluster that the user wants.
 pub(super) struct Selection {
@@ -36,11 +38,38 @@ fn options(progress: Progress<'_>) -> RecoveryOptions<'_> {
     RecoveryOptions { until: None, allows_partial: false, memory_max, progress }
 }
 
-fn left_out(cut: TimestampMs) -> String {
-    format!(
-        "a shard lagged, so some writes from {} on are left out for consistency",
-        show_time(cut)
-    )
+fn show_age(time: TimestampMs) -> String {
+    show_duration(SystemClock.now_ms().saturating_sub(time))
+}
+
+/// Says what the result lacks.
+fn remark_omissions(cluster: &RecoveredCluster) {
+    for name in &cluster.missing {
+        remark(&format!("{name}: there is no data, so all its keys are missing"));
+    }
+    if let Some(error) = &cluster.ownership_error {
+        remark(&format!("keys may be missing or outdated: {error}"));
+    }
+    for RecoveredGroup { name, left_out, is_torn, .. } in &cluster.groups {
+        if let Some(LeftOut { entries, since }) = left_out {
+            remark(&format!(
+                "{name}: the writes from {} on are left out to keep transactions whole \
+                 (log entries: {entries})",
+                show_time(*since)
+            ));
+        }
+        if *is_torn {
+            remark(&format!(
+                "{name}: transactions or moves of keys are torn, because other shards lack their parts"
+            ));
+        }
+    }
+    let undecided = cluster.undecided_txns();
+    if undecided > 0 {
+        remark(&format!(
+            "cross-shard transactions without a decision are rolled back: {undecided}"
+        ));
+    }
 }
 
 impl Selection {
@@ -58,9 +87,8 @@ impl Selection {
         end_progress();
         let (cluster, time) = restored?;
         remark(&format!("restoring --at {}", show_time(time)));
-        if let Some(cut) = cluster.cut_at.filter(|cut| time.saturating_sub(*cut) > 1000) {
-            remark(&left_out(cut));
-        }
+        remark(&format!("that point is {} old", show_age(time)));
+        remark_omissions(&cluster);
         Ok(Self { cluster, span, time, expiry_shift_ms: 0 })
     }
 
@@ -82,10 +110,21 @@ impl Selection {
             "there is no data of {}; {advice}",
             cluster.missing.join(", ")
         );
-        if let Some(time) = cluster.cut_at {
-            remark(&left_out(time));
+        for RecoveredGroup { name, clock, .. } in &cluster.groups {
+            if *clock == 0 {
+                remark(&format!("{name}: it has no writes, so its age is unknown"));
+            } else {
+                let time = show_time(*clock);
+                remark(&format!("{name}: its last write is of {time} ({} ago)", show_age(*clock)));
+            }
         }
-        Ok(Self { time: cluster.clock, cluster, span, expiry_shift_ms: 0 })
+        remark_omissions(&cluster);
+        remark(
+            "these directories can't tell whether other replicas had later writes, nor whether \
+             their own last writes were acknowledged",
+        );
+        let time = cluster.groups.iter().map(|group| group.clock).max().unwrap_or_default();
+        Ok(Self { cluster, span, time, expiry_shift_ms: 0 })
     }
 
     /// Passes each line to `write`.

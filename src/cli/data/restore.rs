@@ -221,7 +221,7 @@ fn remark_undated(source: &CheckedSource) {
     }
 }
 
-fn spool(selection: &Selection) -> anyhow::Result<(BackupInput, BackupSummary)> {
+pub(super) fn spool(selection: &Selection) -> anyhow::Result<(BackupInput, BackupSummary)> {
     let mut file = BufWriter::new(tempfile::tempfile()?);
     let content = selection.render(|line| Ok(file.write_all(line)?))?;
     Ok((BackupInput::temporary(file.into_inner()?), content))
