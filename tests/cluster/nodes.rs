@@ -348,6 +348,7 @@ fn documented(section: &str, port: u16) -> Vec<String> {
     let commands = blocks
         .flat_map(|block| block.replace("\\\n", "").lines().map(String::from).collect::<Vec<_>>());
     let local = |command: String| {
+        let command = command.replace("s3://backups/sage", "archive");
         (1..=5).fold(command.replace(":4000", &format!(":{port}")), |command, host| {
             command.replace(&format!("m{host}"), &format!("127.0.0.{host}"))
         })
