@@ -1,6 +1,7 @@
 //! Backups of a whole cluster: `sage backup`.
 
 use std::collections::{BTreeMap, HashSet};
+use std::io::{BufWriter, Write};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
@@ -100,7 +101,7 @@ impl Saved {
     /// Saves recovered keys to a file.
     pub(super) fn write(selection: &Selection, file: &Path) -> anyhow::Result<Self> {
         let mut output = BackupOutput::create(file)?;
-        let keys = selection.render(|line| output.write(line))?.keys;
+        let keys = selection.render(|line| output.write(line))?;
         Ok(Self { file: file.to_owned(), keys, bytes: output.finish()? })
     }
 
@@ -254,11 +255,20 @@ impl CheckedSource {
         };
         read().with_context(|| file.display().to_string())
     }
+
+    /// Writes recovered keys to a temporary file, and verifies that.
+    pub(super) fn of_selection(selection: &Selection) -> anyhow::Result<Self> {
+        let context = "a temporary file; set TMPDIR";
+        let mut file = BufWriter::new(tempfile::tempfile().context(context)?);
+        selection.render(|line| file.write_all(line).context(context))?;
+        let input = BackupInput::temporary(file.into_inner().context(context)?);
+        Ok(Self { content: verify(&input)?, input, is_rdb: false })
+    }
 }
 
 /// Reads a whole file, and decodes each line as a server does. If that succeeds, a cluster that is
 /// large enough accepts all lines from an administrator.
-pub(super) fn verify(input: &BackupInput) -> anyhow::Result<BackupSummary> {
+fn verify(input: &BackupInput) -> anyhow::Result<BackupSummary> {
     let verify = || {
         let mut lines = Lines::open(input)?;
         let mut progress = ProgressPrinter::new();

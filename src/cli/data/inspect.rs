@@ -2,7 +2,6 @@
 
 use std::process::ExitCode;
 
-use anyhow::Context;
 use clap::{Args, Subcommand};
 use serde::Serialize;
 use tokio::task::block_in_place;
@@ -13,10 +12,9 @@ use crate::archive::names::RINGS;
 use crate::archive::restore::{show_time, verify};
 use crate::cli::args::FormArgs;
 use crate::cli::data::archive::ArchiveKeyArgs;
-use crate::cli::data::backup;
+use crate::cli::data::backup::CheckedSource;
 use crate::cli::data::progress::ProgressPrinter;
 use crate::cli::data::recovered::Selection;
-use crate::cli::data::restore::spool;
 use crate::cli::output::{end_progress, key_count, show_bytes, table};
 use crate::types::ids::ClusterId;
 use crate::types::kv::scan::Span;
@@ -123,8 +121,7 @@ impl ArchiveArgs {
 /// Does all that `sage restore` does before it writes. Blocks.
 fn restore_into_nothing(catalog: Catalog) -> anyhow::Result<RestoredReport> {
     let selection = Selection::from_archive(catalog, Span::default(), None, false)?;
-    let (input, _) = spool(&selection).context("a temporary file; set TMPDIR")?;
-    let keys = backup::verify(&input)?.keys;
+    let keys = CheckedSource::of_selection(&selection)?.content.keys;
     Ok(RestoredReport { at: show_time(selection.time), keys })
 }
 

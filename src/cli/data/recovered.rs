@@ -10,7 +10,7 @@ use keyspace::value::Data;
 
 use crate::archive::catalog::Catalog;
 use crate::archive::restore::{restore, show_time};
-use crate::cli::data::backup_file::{BackupSummary, Renderer};
+use crate::cli::data::backup_file::Renderer;
 use crate::cli::data::progress::ProgressPrinter;
 use crate::cli::memory;
 use crate::cli::output::{end_progress, remark};
@@ -127,11 +127,11 @@ impl Selection {
         Ok(Self { cluster, span, time, expiry_shift_ms: 0 })
     }
 
-    /// Passes each line to `write`.
+    /// Passes each line to `write`. Returns the number of keys, without internal ones.
     pub(super) fn render(
         &self,
         write: impl FnMut(&[u8]) -> anyhow::Result<()>,
-    ) -> anyhow::Result<BackupSummary> {
+    ) -> anyhow::Result<u64> {
         let header = self.cluster.header(&self.span, self.time)?;
         let total = header.groups.iter().map(|group| group.keys).sum();
         if total == 0 {
@@ -139,20 +139,17 @@ impl Selection {
         }
         let mut lines = Renderer::new(&header, write)?;
         let mut progress = ProgressPrinter::new();
-        let mut summary = BackupSummary { header: Some(header), ..BackupSummary::default() };
+        let mut keys = 0;
         for state in self.cluster.states() {
             for stored in state?.span(&self.span) {
-                if stored.header.expires.at().is_some() {
-                    summary.expiring = summary.expiring.max(stored.header.version);
-                }
                 lines.add(&stored.key, self.shifted(stored.item()))?;
-                summary.count(names::is_internal(&stored.key));
-                progress.show(summary.items(), Some(total));
+                keys += u64::from(!names::is_internal(&stored.key));
+                progress.show(keys, Some(total));
             }
         }
         end_progress();
         lines.finish()?;
-        Ok(summary)
+        Ok(keys)
     }
 
     fn shifted(&self, mut item: Item) -> Item {

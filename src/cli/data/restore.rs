@@ -1,6 +1,5 @@
 //! `sage restore`: writes the keys of an archive, a backup or another program to a cluster.
 
-use std::io::{BufWriter, Write};
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
@@ -12,8 +11,8 @@ use tokio::task::block_in_place;
 use crate::archive::restore::show_time;
 use crate::cli::args::{DatabaseArgs, RemoteArgs, one_of};
 use crate::cli::data::archive::{ArchiveKeyArgs, parse_time};
-use crate::cli::data::backup::{CheckedSource, Saved, verify};
-use crate::cli::data::backup_file::{BackupInput, BackupSummary};
+use crate::cli::data::backup::{CheckedSource, Saved};
+use crate::cli::data::backup_file::BackupSummary;
 use crate::cli::data::preflight;
 use crate::cli::data::recovered::Selection;
 use crate::cli::data::upload::{Confirmed, upload};
@@ -111,9 +110,7 @@ impl RestoreArgs {
             Some(archive) => {
                 // Before the download, which takes long.
                 self.check_target(&client).await?;
-                let spooled = spool(&self.recover(archive).await?);
-                let (input, _) = spooled.context("a temporary file; set TMPDIR")?;
-                CheckedSource { content: verify(&input)?, input, is_rdb: false }
+                CheckedSource::of_selection(&self.recover(archive).await?)?
             }
             None => self.read_file()?,
         };
@@ -219,12 +216,6 @@ fn remark_undated(source: &CheckedSource) {
         let keys = key_count(source.content.undated);
         remark(&format!("keys without a `ts` count as written now, so they win: {keys}"));
     }
-}
-
-pub(super) fn spool(selection: &Selection) -> anyhow::Result<(BackupInput, BackupSummary)> {
-    let mut file = BufWriter::new(tempfile::tempfile()?);
-    let content = selection.render(|line| Ok(file.write_all(line)?))?;
-    Ok((BackupInput::temporary(file.into_inner()?), content))
 }
 
 /// Gives an empty cluster the colocation rules of a backup. The keys don't depend on that.
