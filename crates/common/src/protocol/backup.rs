@@ -266,6 +266,9 @@ pub fn parse_line(line: &[u8], max_value_bytes: usize) -> Result<(Key, Restored)
             let expected = "expected from < to <= of, a collection of that size, a ts and no ttl";
             return Err(invalid("page", expected));
         }
+        if elements.is_some_and(|elements| repeated_bytes(elements) > VALUE_BYTES_MAX / 16 * 15) {
+            return Err(invalid("page", "too many consumers for so long a name of their group"));
+        }
     }
     Ok((key, restored))
 }
@@ -276,6 +279,12 @@ fn fills(page: &Collection, PageBounds { from, to, of }: PageBounds) -> bool {
     let repeated_max = if page.kind() == Kind::Stream { 2 } else { 0 };
     let repeated = || page.records().checked_sub(to - from);
     from < to && to <= of && repeated().is_some_and(|repeated| repeated <= repeated_max)
+}
+
+/// The bytes that the log needs for a page beyond its size: a group's name for each consumer.
+fn repeated_bytes(page: &Collection) -> usize {
+    let Collection::Stream(stream) = page else { return 0 };
+    stream.groups().map(|(name, group)| name.len() * (1 + group.consumers().len())).sum()
 }
 
 fn invalid(name: &str, reason: impl Display) -> Error {

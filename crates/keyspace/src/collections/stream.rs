@@ -246,7 +246,7 @@ impl Stream {
             if skipped == 0 && !space.takes(name.len() + 2 * ID_BYTES) {
                 break;
             }
-            let group = group.slice(mem::take(&mut skipped).saturating_sub(1), space);
+            let group = group.slice(name, mem::take(&mut skipped).saturating_sub(1), space);
             slice.insert_group(name.clone(), group);
         }
         let skipped = from.saturating_sub(self.len() + self.groups_summary.len);

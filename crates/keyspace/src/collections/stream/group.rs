@@ -17,11 +17,14 @@ use crate::TimestampMs;
 use crate::collections::{Element, PageSpace};
 use crate::encoding::bounded::bounded;
 use crate::free;
-use crate::limits::{CHUNK_BYTES, ELEMENTS_MAX};
+use crate::limits::{CHUNK_BYTES, ELEMENTS_MAX, PAGE_BYTES, WRITE_BYTES_MAX};
 use crate::tree::{Summary, Tree};
 
 /// The most pending entries in one mutation of a patch.
 const CHUNK_ENTRIES_MAX: usize = CHUNK_BYTES / 64;
+/// The mutation of each consumer repeats the name of its group, and those of a page must fit into
+/// one request. So this many bytes of repetitions count as one byte of the page.
+const NAME_REPETITIONS_PER_BYTE: usize = WRITE_BYTES_MAX / PAGE_BYTES / 4;
 /// A group with more consumers and pending entries is freed by another thread.
 const FREED_INLINE_MAX: usize = 4096;
 
@@ -219,7 +222,8 @@ impl ConsumerGroup {
     }
 
     /// The consumers and pending entries that a page takes, after `skipped` of them.
-    pub(super) fn slice(&self, mut skipped: usize, space: &mut PageSpace) -> Self {
+    pub(super) fn slice(&self, own_name: &[u8], mut skipped: usize, space: &mut PageSpace) -> Self {
+        let repeated_bytes = own_name.len() / NAME_REPETITIONS_PER_BYTE;
         let mut slice = Self::default();
         slice.position = self.position;
         for (name, consumer) in &self.consumers {
@@ -227,7 +231,8 @@ impl ConsumerGroup {
                 skipped = left;
                 continue;
             }
-            if skipped == 0 && !space.takes(consumer.activity.summary(name).bytes) {
+            if skipped == 0 && !space.takes(consumer.activity.summary(name).bytes + repeated_bytes)
+            {
                 break;
             }
             let ids = consumer.pending.iter().skip(mem::take(&mut skipped).saturating_sub(1));
