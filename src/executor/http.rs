@@ -85,7 +85,14 @@ pub(super) fn txn(db: &mut Keyspace<'_>, txn: &Txn) -> Result<Result<TxnOutcome,
         match txn {
             Txn::Batch { ops } => {
                 for op in ops {
-                    let result = attempt(db, |db| operation(db, op, &mut unread));
+                    let result = attempt(db, |db| match op {
+                        // A page that fails may have recorded why.
+                        Op::Write { key, write: Write::Restore { restored, merge } } => {
+                            let result = restore(db, key, restored, *merge)?;
+                            Ok(result.map_or_else(OpResult::Failed, OpResult::Written))
+                        }
+                        op => operation(db, op, &mut unread),
+                    });
                     results
                         .push(result.map_err(EarlyExit::Aborted)?.unwrap_or_else(OpResult::Failed));
                 }

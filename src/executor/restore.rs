@@ -9,7 +9,8 @@
 //!    not by the fields that are left of them.
 //! 2. A retry needs no more memory than the first attempt. The first page discards what earlier
 //!    attempts have staged for its key, and nothing is staged for a value that will not change.
-//! 3. An expired value replaces nothing.
+//! 3. An expired value replaces nothing. An expired page discards the staged ones.
+//! 4. After [`OpError::MissingPage`], sending all pages again succeeds.
 
 use std::sync::Arc;
 
@@ -32,7 +33,7 @@ use crate::types::value::{Data, Value};
 /// The pages of a restore are deleted if no further one arrives for this long, in milliseconds.
 const STAGING_TTL_MS: u64 = 10 * 60 * 1000;
 
-/// The inner error is that of the line. In both cases, the caller rolls the effects back.
+/// The inner error is that of the line. A batch keeps its effects, which change only staging keys.
 type Restoration = Result<Result<KeyWritten, OpError>, CommandError>;
 
 /// Restores a value or a page, unless the key's current value wins the merge. An identical value
@@ -51,6 +52,9 @@ pub(super) fn restore(
         expires: ttl.unwrap_or(restored.expires.into()),
     };
     if item.is_expired(db.now()) {
+        if restored.page.is_some() {
+            staging_keys(db, key).iter().try_for_each(|staging| db.unstage(staging))?;
+        }
         return Ok(Err(OpError::Expired));
     }
     let Some(bounds) = restored.page else { return restore_whole(db, key, item, merge) };
@@ -88,6 +92,7 @@ fn restore_whole(db: &mut Keyspace<'_>, key: &Key, mut item: Item, merge: Merge)
 #[derive(Serialize, Deserialize)]
 struct Progress {
     id: CollectionId,
+    merge: Merge,
     /// Where the next page starts.
     next: usize,
     plan: Plan,
@@ -102,6 +107,8 @@ enum Plan {
     Compare { version: Version },
     /// They are skipped, because the key's value has won the merge.
     Skip,
+    /// They must be sent again, to be staged: some were not, and then the key's value has differed.
+    Restart,
 }
 
 /// One page of a collection.
@@ -121,34 +128,44 @@ struct Page<'a> {
 
 impl Page<'_> {
     fn restore(&self, db: &mut Keyspace<'_>) -> Restoration {
-        let pending = restored(0, self.item.expires);
+        let pending = Ok(restored(0, self.item.expires));
         let plan = match self.load_progress(db)? {
-            _ if self.bounds.from == 0 => self.begin(db)?,
+            earlier if self.bounds.from == 0 => self.begin(db, earlier.map(|own| own.plan))?,
             Some(progress) if progress.next == self.bounds.from => progress.plan,
-            Some(progress) if progress.next >= self.bounds.to => return Ok(Ok(pending)),
+            Some(Progress { plan: Plan::Restart, .. }) => Plan::Restart,
+            Some(progress) if progress.next >= self.bounds.to => return Ok(pending),
             None if self.bounds.is_last() => return self.repeat_last(db),
             Some(_) | None => return Ok(Err(OpError::MissingPage)),
         };
-        let Some(plan) = self.follow(db, plan)? else { return Ok(Err(OpError::MissingPage)) };
-        if self.bounds.is_last() {
-            return self.finish(db, plan);
+        let plan = self.follow(db, plan)?;
+        let must_restart = matches!(plan, Plan::Restart);
+        if self.bounds.is_last() && !must_restart {
+            let result = self.finish(db, plan)?;
+            db.unstage(&self.collected)?;
+            db.unstage(&self.progress)?;
+            return Ok(result);
         }
-        let progress = codec::encode(&Progress { id: self.id, next: self.bounds.to, plan });
-        db.stage_value(&self.progress, Value::bytes(progress), self.staging_expiry(db))?;
-        Ok(Ok(pending))
+        let progress = Progress { id: self.id, merge: self.merge, next: self.bounds.to, plan };
+        let progress = Value::bytes(codec::encode(&progress));
+        db.stage_value(&self.progress, progress, self.staging_expiry(db))?;
+        Ok(if must_restart { Err(OpError::MissingPage) } else { pending })
     }
 
     fn load_progress(&self, db: &Keyspace<'_>) -> Result<Option<Progress>, CommandError> {
         let encoded = db.item(&self.progress)?.map(|item| item.value.data.bytes());
         let progress = encoded.and_then(|bytes| codec::decode(&bytes, bytes.len()).ok());
-        Ok(progress.filter(|progress: &Progress| progress.id == self.id))
+        Ok(progress
+            .filter(|progress: &Progress| progress.id == self.id && progress.merge == self.merge))
     }
 
     /// Discards the pages of earlier attempts, and chooses the plan.
-    fn begin(&self, db: &mut Keyspace<'_>) -> Result<Plan, CommandError> {
+    fn begin(&self, db: &mut Keyspace<'_>, earlier: Option<Plan>) -> Result<Plan, CommandError> {
         db.unstage(&self.collected)?;
+        let may_compare = !matches!(earlier, Some(Plan::Restart));
         Ok(match db.item(self.key)? {
-            Some(held) if self.resembles(held) => Plan::Compare { version: held.version },
+            Some(held) if may_compare && self.resembles(held) => {
+                Plan::Compare { version: held.version }
+            }
             Some(held) if wins(held, &self.item, self.merge) => Plan::Skip,
             Some(_) | None => Plan::Stage { records: 0 },
         })
@@ -162,66 +179,53 @@ impl Page<'_> {
             && shape == Some((self.elements.kind(), self.bounds.of))
     }
 
-    /// Returns the plan for the next page; `None` if the earlier pages are lost.
-    fn follow(&self, db: &mut Keyspace<'_>, plan: Plan) -> Result<Option<Plan>, CommandError> {
+    /// Returns the plan for the next page.
+    fn follow(&self, db: &mut Keyspace<'_>, plan: Plan) -> Result<Plan, CommandError> {
         match plan {
-            Plan::Skip => return Ok(Some(plan)),
-            Plan::Stage { records } if records != self.staged_records(db)? => return Ok(None),
-            Plan::Stage { .. } => {}
-            Plan::Compare { version } => {
-                let held = db.fetch(self.key)?;
-                let held = held.filter(|held| held.version == version && self.resembles(held));
-                let held = held.as_ref().and_then(|held| held.value.as_collection());
-                db.budget.step(self.elements.bytes())?;
-                let page = held.map(|held| held.page(self.bounds.from));
-                if page.is_some_and(|(own, bounds)| bounds == self.bounds && own == *self.elements)
-                {
-                    return Ok(Some(plan));
-                }
-                // Both values were written at the same time, so only `file` replaces the key's.
-                if self.merge != Merge::File {
-                    return Ok(Some(Plan::Skip));
-                }
-                let Some(held) = held else { return Ok(None) };
-                let mut from = 0;
-                while from < self.bounds.from {
-                    let (equal, bounds) = held.page(from);
-                    db.stage(&self.collected, &equal, self.staging_expiry(db))?;
-                    from = bounds.to;
-                }
+            Plan::Skip | Plan::Restart => return Ok(plan),
+            Plan::Stage { records } if records != self.staged_records(db)? => {
+                return Ok(Plan::Restart);
             }
+            Plan::Compare { version } if self.is_held(db, version)? => return Ok(plan),
+            // Both values were written at the same time, so only `file` replaces the key's.
+            Plan::Compare { .. } if self.merge != Merge::File => return Ok(Plan::Skip),
+            Plan::Compare { .. } if self.bounds.from > 0 => return Ok(Plan::Restart),
+            Plan::Compare { .. } | Plan::Stage { .. } => {}
         }
         let mut live = self.item.value.clone();
         remove_expired_fields(db, &mut live)?;
         if let Some(live) = live.as_collection() {
             db.stage(&self.collected, live, self.staging_expiry(db))?;
         }
-        Ok(Some(Plan::Stage { records: self.staged_records(db)? }))
+        Ok(Plan::Stage { records: self.staged_records(db)? })
     }
 
-    /// Ends the restore of the collection, after its last page.
+    /// Whether the key still has this version, and this page.
+    fn is_held(&self, db: &Keyspace<'_>, version: Version) -> Result<bool, CommandError> {
+        db.budget.step(self.elements.bytes())?;
+        let held = db.item(self.key)?.filter(|held| held.version == version);
+        let page = held.and_then(|held| Some(held.value.as_collection()?.page(self.bounds.from)));
+        Ok(page.is_some_and(|(page, bounds)| bounds == self.bounds && page == *self.elements))
+    }
+
+    /// The result for the whole collection, after its last page.
     fn finish(&self, db: &mut Keyspace<'_>, plan: Plan) -> Restoration {
         let Item { ts, version, expires, .. } = self.item;
+        if let Plan::Compare { version } = plan {
+            return Ok(Ok(restored(version, expires)));
+        }
         // A client may have written the key since the first page.
         let held_wins = db.item(self.key)?.is_some_and(|held| wins(held, &self.item, self.merge));
-        let written = match plan {
-            Plan::Compare { version } => restored(version, expires),
-            Plan::Skip => kept(0, expires),
-            Plan::Stage { .. } if held_wins => kept(0, expires),
-            Plan::Stage { .. } => {
-                let staged = db.item(&self.collected)?;
-                if staged.is_none_or(|staged| has_only_expired_fields(&staged.value, db.now())) {
-                    return Ok(Err(OpError::Expired));
-                }
-                recency::touch(self.key, db.now());
-                let version =
-                    db.restore_staged(self.key, &self.collected, (ts, version, expires))?;
-                restored(version, expires)
-            }
-        };
-        db.unstage(&self.collected)?;
-        db.unstage(&self.progress)?;
-        Ok(Ok(written))
+        if held_wins || matches!(plan, Plan::Skip) {
+            return Ok(Ok(kept(0, expires)));
+        }
+        let staged = db.item(&self.collected)?;
+        if staged.is_none_or(|staged| has_only_expired_fields(&staged.value, db.now())) {
+            return Ok(Err(OpError::Expired));
+        }
+        recency::touch(self.key, db.now());
+        let version = db.restore_staged(self.key, &self.collected, (ts, version, expires))?;
+        Ok(Ok(restored(version, expires)))
     }
 
     /// Answers the last page without earlier ones. It may be a retry after a lost response.

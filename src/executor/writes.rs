@@ -84,8 +84,9 @@ impl Executor {
             return self.remember(Ids { keyed: None, ..ids }, ts, Err(wrong.into()));
         }
         // A restore has a memory limit of its own, which the replica has checked.
-        let applies = |space: &Space| write.grows() && (*space == Space::Disk || !write.restores());
-        if let Some(space) = inputs.full.filter(applies) {
+        let restores = write.restored().next().is_some();
+        let is_refused = |space: &Space| write.grows() && (*space == Space::Disk || !restores);
+        if let Some(space) = inputs.full.filter(is_refused) {
             return Executed::Refused(Error::NoCapacity(space));
         }
         let client =

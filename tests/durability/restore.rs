@@ -167,8 +167,66 @@ async fn a_collection_that_differs_only_in_a_later_page_is_replaced() {
     let last = pages.last_mut().expect("a page");
     *last = last.replace(&format!("{:060}", 4999), &changed);
     *expected.last_mut().expect("an element") = changed;
-    post(&world, &node, "file", &pages.join("\n")).await;
+    fs::write(world.directory().join("lines"), pages.join("\n")).expect("a file");
+    let restored = world.sage(&node.url, &["restore", "lines", "--merge", "file"]).await;
+    assert_eq!(restored.exited(0), "1 key\n");
     assert!(read() == expected);
+}
+
+#[tokio::test]
+async fn a_restore_that_fails_frees_its_pages() {
+    let mut world = World::new();
+    let node = start_node(&mut world, "--max-memory 64MiB").await;
+    // Each list fits by itself, so only the server can tell that all of them don't.
+    for key in 0..3 {
+        let line = |from: usize| {
+            let page = json!({"from": from, "to": from + 1, "of": 50});
+            let value = ["x".repeat(1 << 20)];
+            let key = key.to_string();
+            json!({"page": page, "key": key, "value": value, "type": "list", "ts": 1, "version": 1})
+        };
+        let lines: Vec<_> = (0..50).map(|from| line(from).to_string()).collect();
+        fs::write(world.directory().join("lines"), lines.join("\n")).expect("a file");
+        let before = stored_bytes(&world, &node).await;
+        let restored = world.sage(&node.url, &["restore", "lines", "--merge", "cluster"]).await;
+        if restored.code != Some(0) {
+            restored.refused(&["--max-memory", "keys are written"]);
+            return assert_eq!(stored_bytes(&world, &node).await, before);
+        }
+    }
+    panic!("all lists fit");
+}
+
+#[tokio::test]
+async fn many_consumers_of_a_group_with_a_long_name_are_restored() {
+    let mut world = World::new();
+    let source = start_node(&mut world, "").await;
+    let mut client = redis(&source.url);
+    let group = "g".repeat(40_000);
+    cmd("XADD").arg(("stream", 1, "f", "x".repeat(300_000))).exec(&mut client).expect("added");
+    cmd("XGROUP").arg(("CREATE", "stream", &group, 0)).exec(&mut client).expect("created");
+    for consumer in 0..1800 {
+        let args = ("CREATECONSUMER", "stream", &group, consumer);
+        cmd("XGROUP").arg(args).exec(&mut client).expect("created");
+    }
+    world.sage(&source.url, &["backup", "all.jsonl"]).await.exited(0);
+    let target = start_node(&mut world, "").await;
+    world.sage(&target.url, &["restore", "all.jsonl"]).await.exited(0);
+    let dump = |node: &Node| cmd("DUMP").arg("stream").query::<Vec<u8>>(&mut redis(&node.url));
+    assert!(dump(&target).expect("a dump") == dump(&source).expect("a dump"));
+}
+
+#[tokio::test]
+async fn a_cache_keeps_serving_its_clients_during_a_restore() {
+    let mut world = World::new();
+    let node = start_node(&mut world, "--max-memory 48MiB --max-memory-policy allkeys-lru").await;
+    let mut client = redis(&node.url);
+    for number in 0..200 {
+        // This may be refused while a snapshot holds evicted values.
+        let url = format!("{}/restore", node.url);
+        world.http.call("POST", &url, r#"{"key":"restored","value":1}"#).await;
+        client.set::<_, _, ()>(number, "x".repeat(1 << 20)).expect("written");
+    }
 }
 
 #[tokio::test]
@@ -247,29 +305,16 @@ async fn a_cluster_at_its_memory_limit_fits_into_one_of_the_same_size() {
     }
 }
 
-/// Copies share their memory and take little log, so the caches of the source stay empty.
+/// The history has a copy of each small value. That of the source may have been nearly empty.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_caches_of_many_shards_give_way_to_a_restore() {
     let mut world = World::new();
-    let flags = "--max-memory 112MiB --shards 6";
-    let source = start_node(&mut world, flags).await;
-    let mut client = redis(&source.url);
-    let mut copies = 0;
-    for tag in 0..30 {
-        let elements = vec!["x".repeat(500); 1000];
-        client.rpush::<_, _, ()>(format!("{{{tag}}}"), elements).expect("written");
-    }
-    while cmd("COPY")
-        .arg((format!("{{{}}}", copies % 30), format!("{{{}}}{copies}", copies % 30)))
-        .exec(&mut client)
-        .is_ok()
-    {
-        copies += 1;
-    }
-    world.sage(&source.url, &["backup", "full.jsonl"]).await.exited(0);
-    let target = start_node(&mut world, flags).await;
-    let restored = world.sage(&target.url, &["restore", "full.jsonl", "-o", "json"]).await;
-    assert_eq!(restored.json(0)["restored"], 30 + copies);
+    let value = "x".repeat(1000);
+    let line = |number| format!("{{\"key\":\"{number}\",\"value\":\"{value}\"}}\n");
+    let lines: String = (0..65_000).map(line).collect();
+    fs::write(world.directory().join("lines"), lines).expect("a file");
+    let node = start_node(&mut world, "--max-memory 96MiB --shards 4 --watch-history 32MiB").await;
+    assert_eq!(world.sage(&node.url, &["restore", "lines"]).await.exited(0), "65000 keys\n");
 }
 
 /// Changes a line at random, as a bug in a backup or a careless edit would.

@@ -28,10 +28,9 @@ pub(super) async fn check(
     client: &Client,
     input: &BackupInput,
     content: &BackupSummary,
-    merge: Merge,
 ) -> anyhow::Result<()> {
     check_rights(client, input, content).await?;
-    check_memory(&replicas(client).await, content, merge)?;
+    check_memory(&replicas(client).await, content)?;
     let Some((key, bytes)) = &content.longest_string else { return Ok(()) };
     match send(client, probe(key, *bytes), Merge::Cluster).await {
         Err(error @ ClientError::Api { status: 400, .. }) => Err(error).context(format!(
@@ -48,7 +47,7 @@ pub(super) async fn remark_if_full(client: &Client) {
     let is_full = |replica: &&ReplicaStatus| replica.memory_percent() >= Some(100);
     let mut leaders = replicas.iter().map(|(_, replica)| replica).filter(|own| is_leader(own));
     if let Some(full) = leaders.find(is_full) {
-        let effect = if full.evicts { "it will evict keys" } else { "it may refuse writes" };
+        let effect = if full.evicts { "it evicts keys" } else { "it may refuse writes" };
         let memory = show_bytes(full.memory);
         remark(&format!("{} uses {memory}, more than its --max-memory, so {effect}", full.url));
     }
@@ -95,7 +94,7 @@ async fn probe_keys(
 /// A line with an expired string of this many bytes.
 fn probe(key: &Key, bytes: usize) -> Bytes {
     let value = "x".repeat(bytes);
-    let line = json!({"key": key.as_str(), "value": value, "version": 1, "expires": 1});
+    let line = json!({"key": key.as_str(), "value": value, "version": 1, "expires": 0});
     format!("{line}\n").into()
 }
 
@@ -120,30 +119,22 @@ fn is_leader(replica: &ReplicaStatus) -> bool {
     clippy::cast_sign_loss,
     reason = "an estimate"
 )]
-fn check_memory(
-    replicas: &[(f64, ReplicaStatus)],
-    content: &BackupSummary,
-    merge: Merge,
-) -> anyhow::Result<()> {
+fn check_memory(replicas: &[(f64, ReplicaStatus)], content: &BackupSummary) -> anyhow::Result<()> {
     let leaders = || replicas.iter().map(|(_, replica)| replica).filter(|own| is_leader(own));
-    // Each key in the cluster may win over a large one of the source.
-    let winners = leaders().map(|leader| leader.keys).fold(0, u64::saturating_add);
-    let winners = if merge == Merge::File { 0 } else { winners };
-    let total = content.memory.saturating_sub(winners.saturating_mul(content.largest_memory));
     let mut shares = BTreeMap::<&str, f64>::new();
     for (share, replica) in replicas {
         *shares.entry(process(replica)).or_default() += share;
     }
     let needed = |leader: &ReplicaStatus| {
-        let spread = (total as f64 * shares[process(leader)]) as u64;
-        spread.max(content.largest_memory.min(total))
+        let spread = (content.memory as f64 * shares[process(leader)]) as u64;
+        spread.max(content.largest_memory)
     };
     let is_too_small = |leader: &ReplicaStatus| {
         leader.max_memory.is_some_and(|max| needed(leader) / 100 * CERTAIN_MEMORY_PERCENT > max)
     };
     if let Some(leader) = leaders().next().filter(|_| leaders().all(is_too_small)) {
         bail!(
-            "the keys need about {} at {}, whose --max-memory is {}; raise it, or add shards",
+            "the keys need about {} at {}, whose --max-memory is {}; raise it, add shards, or choose a --prefix",
             show_bytes(needed(leader)),
             leader.url,
             show_bytes(leader.max_memory.unwrap_or(0))
@@ -163,24 +154,22 @@ mod tests {
 
     #[test]
     fn only_a_cluster_that_is_certainly_too_small_is_refused() {
-        // Each replica: its process, its shard's share, and its limit. Each has `keys` keys.
-        let fits = |layout: &[(&str, f64, u64)], keys, largest_memory, merge| {
+        // Each replica: its process, its shard's share, and its limit.
+        let fits = |layout: &[(&str, f64, u64)], largest_memory| {
             let replica = |&(process, share, max): &(&str, f64, u64)| {
                 let process = Some(process.to_owned());
                 let base = ReplicaStatus { role: Role::Leader, ..ReplicaStatus::default() };
-                (share, ReplicaStatus { process, keys, max_memory: Some(max), ..base })
+                (share, ReplicaStatus { process, max_memory: Some(max), ..base })
             };
             let content = BackupSummary { memory: 1000, largest_memory, ..Default::default() };
-            check_memory(&layout.iter().map(replica).collect::<Vec<_>>(), &content, merge).is_ok()
+            check_memory(&layout.iter().map(replica).collect::<Vec<_>>(), &content).is_ok()
         };
-        assert!(fits(&[], 0, 100, Merge::File), "nothing is known");
-        assert!(fits(&[("a", 1.0, 950)], 0, 100, Merge::File));
-        assert!(!fits(&[("a", 1.0, 800)], 0, 100, Merge::Cluster));
-        assert!(fits(&[("a", 1.0, 800)], 2, 100, Merge::Cluster), "two keys may be skipped");
-        assert!(!fits(&[("a", 1.0, 800)], 2, 100, Merge::File));
-        assert!(fits(&[("a", 0.5, 600), ("b", 0.5, 600)], 0, 100, Merge::File));
-        assert!(!fits(&[("a", 0.5, 600), ("a", 0.5, 600)], 0, 100, Merge::File), "one process");
-        assert!(!fits(&[("a", 0.5, 600), ("b", 0.5, 600)], 0, 900, Merge::File), "one large key");
-        assert!(fits(&[("a", 0.5, 100), ("b", 0.5, 2000)], 0, 100, Merge::File), "hash tags");
+        assert!(fits(&[], 100), "nothing is known");
+        assert!(fits(&[("a", 1.0, 950)], 100));
+        assert!(!fits(&[("a", 1.0, 800)], 100));
+        assert!(fits(&[("a", 0.5, 600), ("b", 0.5, 600)], 100));
+        assert!(!fits(&[("a", 0.5, 600), ("a", 0.5, 600)], 100), "one process");
+        assert!(!fits(&[("a", 0.5, 600), ("b", 0.5, 600)], 900), "one large key");
+        assert!(fits(&[("a", 0.5, 100), ("b", 0.5, 2000)], 100), "hash tags");
     }
 }

@@ -15,7 +15,7 @@ use crate::cli::data::backup::{CheckedSource, Saved};
 use crate::cli::data::backup_file::BackupSummary;
 use crate::cli::data::preflight;
 use crate::cli::data::recovered::Selection;
-use crate::cli::data::upload::{Confirmed, upload};
+use crate::cli::data::upload::Upload;
 use crate::cli::interrupted;
 use crate::cli::output::{end_progress, key_count, remark};
 use crate::client::{Client, ClientError};
@@ -130,7 +130,7 @@ impl RestoreArgs {
             // In the lines of another program, the last one of a key counts.
             (None, None) => (Merge::File, " with --merge file"),
         };
-        let checked = preflight::check(&client, &source.input, content, merge).await;
+        let checked = preflight::check(&client, &source.input, content).await;
         checked.context("nothing was written")?;
         if merge == Merge::Newest {
             remark_undated(&source);
@@ -138,10 +138,7 @@ impl RestoreArgs {
         if self.prefix.is_empty() {
             restore_rules(&client, content, self.merge.is_none()).await?;
         }
-        let written = tokio::select! {
-            written = write(&client, &source, merge, &self.remote) => written,
-            _ = interrupted() => Err(anyhow::anyhow!("interrupted")),
-        };
+        let written = write(&client, &source, merge, &self.remote).await;
         // The newest point moves, and so does "10m ago".
         let point = archive
             .and(content.header.as_ref())
@@ -270,9 +267,14 @@ async fn write(
     merge: Merge,
     remote: &RemoteArgs,
 ) -> anyhow::Result<ExitCode> {
-    let mut confirmed = Confirmed::default();
-    let mut written = upload(client, &source.input, merge, &source.content, &mut confirmed).await;
+    let mut upload = Upload::new(client, &source.content, merge);
+    let mut written = tokio::select! {
+        written = upload.run(&source.input) => written,
+        _ = interrupted() => Err(anyhow::anyhow!("interrupted")),
+    };
     end_progress();
+    upload.discard_incomplete().await;
+    let confirmed = upload.confirmed;
     let RestoredBody { restored, kept, expired, .. } = confirmed.keys;
     // The error describes only the last request, not what the command has done.
     if restored + confirmed.internal > 0

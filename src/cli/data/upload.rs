@@ -1,19 +1,22 @@
 //! Sends the lines of a backup to a cluster, and counts what the cluster does with them.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use anyhow::ensure;
 use bytes::{Bytes, BytesMut};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
+use keyspace::collections::PageBounds;
 use keyspace::redis::names;
+use serde_json::json;
 use tokio::time::{Instant, sleep};
 
 use crate::cli::data::backup_file::{BackupInput, BackupSummary, Line, Lines, RESTORE_CHUNK_BYTES};
 use crate::cli::data::progress::ProgressPrinter;
 use crate::cli::output::{escaped, remark};
 use crate::client::{Client, ClientError};
-use crate::limits::TXN_OPS_MAX;
+use crate::limits::{REQUEST_TIMEOUT_DEFAULT, TXN_OPS_MAX};
 use crate::protocol::backup::is_internal;
 use crate::types::code::Code;
 use crate::types::error::WriteOutcome;
@@ -27,6 +30,8 @@ const RESTORES_IN_FLIGHT: usize = 8;
 const RESTORE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The same while its memory is full. Other requests and snapshots hold memory for a while.
 const FULL_MEMORY_TIMEOUT: Duration = Duration::from_secs(10);
+/// The most times that the pages of a collection are sent.
+const PASSES_MAX: usize = 4;
 /// The most keys that a remark names.
 const NAMES_MAX: usize = 10;
 
@@ -80,45 +85,47 @@ impl Confirmed {
     }
 }
 
-/// Sends all keys of a file to the cluster, and then its header.
-pub(super) async fn upload(
-    client: &Client,
-    input: &BackupInput,
+/// One attempt to write the keys of a file.
+pub(super) struct Upload<'a> {
+    client: &'a Client,
+    content: &'a BackupSummary,
     merge: Merge,
-    content: &BackupSummary,
-    confirmed: &mut Confirmed,
-) -> anyhow::Result<()> {
-    let mut chunks = RestoreChunks { lines: Lines::open(input)?, held: RestoreChunk::default() };
-    let mut progress = ProgressPrinter::new();
-    let mut running = FuturesUnordered::new();
-    let mut items = 0;
-    let mut next = chunks.next()?;
-    loop {
-        let in_flight = |chunk: &RestoreChunk| if chunk.must_wait { 1 } else { RESTORES_IN_FLIGHT };
-        if let Some(RestoreChunk { lines, .. }) =
-            next.take_if(|chunk| running.len() < in_flight(chunk))
-        {
-            progress.bytes += lines.len() as u64;
-            let is_internal = is_internal(&lines);
-            running.push(async move { (send(client, lines.freeze(), merge).await, is_internal) });
-            next = chunks.next()?;
-            continue;
-        }
-        let Some((sent, is_internal)) = running.next().await else { break };
-        let sent = sent?;
-        items += sent.restored + sent.kept + sent.expired;
-        confirmed.add(sent, is_internal);
-        progress.show(items, Some(content.items()));
+    pub(super) confirmed: Confirmed,
+    /// The number of keys and internal items that the cluster has answered for.
+    items: u64,
+    /// The collections of which the cluster may have staged pages.
+    incomplete: BTreeSet<Key>,
+    progress: ProgressPrinter,
+}
+
+impl<'a> Upload<'a> {
+    pub(super) fn new(client: &'a Client, content: &'a BackupSummary, merge: Merge) -> Self {
+        let confirmed = Confirmed::default();
+        let progress = ProgressPrinter::new();
+        Self { client, content, merge, confirmed, items: 0, incomplete: BTreeSet::new(), progress }
     }
-    let expected = content.items();
-    ensure!(items == expected, "the cluster has confirmed {items} of {expected} items");
-    if let Some(mut header) = chunks.lines.checker.header {
+
+    /// Sends all keys, and then the header.
+    pub(super) async fn run(&mut self, input: &BackupInput) -> anyhow::Result<()> {
+        let mut lost = self.pass(input, None).await?;
+        for _ in 1..PASSES_MAX {
+            if !lost.is_empty() {
+                lost = self.pass(input, Some(lost.into_keys().collect())).await?;
+            }
+        }
+        if let Some((_, error)) = lost.pop_first() {
+            return Err(error.into());
+        }
+        let items = self.items;
+        let expected = self.content.items();
+        ensure!(items == expected, "the cluster has confirmed {items} of {expected} items");
+        let Some(mut header) = self.content.header.clone() else { return Ok(()) };
         // Values that have expired since are not restored, and their versions must not come back.
         if let Some(group) = header.groups.first_mut() {
-            group.version_floor = group.version_floor.max(content.expiring);
+            group.version_floor = group.version_floor.max(self.content.expiring);
         }
         // The header comes last, because it would raise the versions of the restored keys, too.
-        match send(client, serde_json::to_vec(&header)?.into(), merge).await {
+        match send(self.client, serde_json::to_vec(&header)?.into(), self.merge).await {
             Err(error) if is_forbidden(&error) => {
                 tracing::warn!(
                     "deleted keys may get versions that they had before the backup: only a user \
@@ -127,8 +134,71 @@ pub(super) async fn upload(
             }
             sent => drop(sent?),
         }
+        Ok(())
     }
-    Ok(())
+
+    /// Sends the lines of all keys, or `only` of some. Returns the collections that the cluster
+    /// needs again from their first page.
+    async fn pass(
+        &mut self,
+        input: &BackupInput,
+        only: Option<BTreeSet<Key>>,
+    ) -> anyhow::Result<BTreeMap<Key, ClientError>> {
+        let mut chunks = RestoreChunks { lines: Lines::open(input)?, only, held: None };
+        let mut lost = BTreeMap::new();
+        let mut running = FuturesUnordered::new();
+        let mut next = chunks.next()?;
+        let Self { client, merge, .. } = *self;
+        loop {
+            let limit = |chunk: &RestoreChunk| if chunk.must_wait { 1 } else { RESTORES_IN_FLIGHT };
+            if let Some(RestoreChunk { lines, page, .. }) =
+                next.take_if(|chunk| running.len() < limit(chunk))
+            {
+                if page.as_ref().is_none_or(|(key, _)| !lost.contains_key(key)) {
+                    self.progress.bytes += lines.len() as u64;
+                    self.incomplete.extend(page.as_ref().map(|(key, _)| key.clone()));
+                    running.push(async move {
+                        let is_internal = is_internal(&lines);
+                        (send(client, lines.freeze(), merge).await, page, is_internal)
+                    });
+                }
+                next = chunks.next()?;
+                continue;
+            }
+            let Some((sent, page, is_internal)) = running.next().await else { return Ok(lost) };
+            match (sent, page) {
+                // The page is valid, so the earlier ones are missing.
+                (Err(error), Some((key, _))) if has_code(&error, Code::BadRequest) => {
+                    lost.insert(key, error);
+                }
+                (sent, page) => {
+                    let sent = sent?;
+                    if let Some((key, _)) = page.filter(|(_, bounds)| bounds.is_last()) {
+                        self.incomplete.remove(&key);
+                    }
+                    self.items += sent.restored + sent.kept + sent.expired;
+                    self.confirmed.add(sent, is_internal);
+                }
+            }
+            self.progress.show(self.items, Some(self.content.items()));
+        }
+    }
+
+    /// Frees the pages that a failed upload has left, if the cluster responds. They would fill its
+    /// memory until they expire.
+    pub(super) async fn discard_incomplete(&self) {
+        let expired_page = |key: &Key| {
+            let page = json!({"from": 0, "to": 1, "of": 2});
+            let line = json!({"page": page, "key": key.as_str(), "value": [""], "type": "list",
+                              "ts": 0, "version": 1, "expires": 0});
+            format!("{line}\n")
+        };
+        let lines: String = self.incomplete.iter().take(TXN_OPS_MAX).map(expired_page).collect();
+        if !lines.is_empty() {
+            let client = self.client.clone().with_timeout(REQUEST_TIMEOUT_DEFAULT);
+            client.restore(lines.into(), self.merge).await.ok();
+        }
+    }
 }
 
 /// Sends lines, with retries, until the cluster has accepted them.
@@ -172,14 +242,18 @@ fn has_code(error: &ClientError, expected: Code) -> bool {
 /// The lines of a file, in requests.
 struct RestoreChunks {
     lines: Lines,
+    /// If set, the lines of other keys are skipped.
+    only: Option<BTreeSet<Key>>,
     /// A line that did not fit into the last request.
-    held: RestoreChunk,
+    held: Option<RestoreChunk>,
 }
 
 /// The lines of one request.
 #[derive(Default)]
 struct RestoreChunk {
     lines: BytesMut,
+    /// If its only line is a page.
+    page: Option<(Key, PageBounds)>,
     /// Whether all earlier requests must be complete first. In the files of other programs, the
     /// last line of a key counts. A backup has each key once, but its pages must arrive in order.
     must_wait: bool,
@@ -190,22 +264,28 @@ impl RestoreChunks {
     /// its own, and so does each page, because other writes wait while its elements are added.
     /// Either all of its keys are internal, or none.
     fn next(&mut self) -> anyhow::Result<Option<RestoreChunk>> {
-        let mut chunk = std::mem::take(&mut self.held);
+        let mut chunk = self.held.take().unwrap_or_default();
         let mut keys = usize::from(!chunk.lines.is_empty());
-        while keys < TXN_OPS_MAX && chunk.lines.len() < RESTORE_CHUNK_BYTES {
-            let Some(Line { text, page, .. }) = self.lines.next()? else { break };
-            let must_wait = page.is_some_and(|page| page.from > 0);
-            let fits = chunk.lines.len() + text.len() <= RESTORE_CHUNK_BYTES
+        while chunk.page.is_none() && keys < TXN_OPS_MAX && chunk.lines.len() < RESTORE_CHUNK_BYTES
+        {
+            let Some(Line { text, key, page }) = self.lines.next()? else { break };
+            if self.only.as_ref().is_some_and(|only| !only.contains(&key)) {
+                continue;
+            }
+            let fits = page.is_none()
+                && chunk.lines.len() + text.len() <= RESTORE_CHUNK_BYTES
                 && is_internal(text) == is_internal(&chunk.lines);
-            if keys > 0 && (must_wait || !fits) {
-                self.held = RestoreChunk { lines: text.into(), must_wait };
+            let page = page.map(|page| (key, page));
+            if keys > 0 && !fits {
+                self.held = Some(RestoreChunk { lines: text.into(), page, must_wait: false });
                 break;
             }
             chunk.lines.extend_from_slice(text);
-            chunk.must_wait |= must_wait;
+            chunk.page = page;
             keys += 1;
         }
-        chunk.must_wait |= self.lines.checker.header.is_none();
+        chunk.must_wait = self.lines.checker.header.is_none()
+            || chunk.page.as_ref().is_some_and(|(_, page)| page.from > 0);
         Ok((!chunk.lines.is_empty()).then_some(chunk))
     }
 }

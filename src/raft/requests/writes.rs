@@ -29,7 +29,8 @@ impl Replica {
     ) -> Result<Written, Error> {
         self.admit()?;
         self.workload.record(write, &self.state);
-        if write.restores() {
+        // A line that expired at time 0 adds nothing, and may free staged pages.
+        if write.restored().any(|line| line.expires != Some(0)) {
             self.memory_budget.check_for_restore()?;
         }
         let job = match (write, write_id) {

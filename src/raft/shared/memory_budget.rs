@@ -75,10 +75,12 @@ pub(crate) struct Restores {
 }
 
 impl Restores {
-    /// Whether a restore is running. A cache evicts nothing meanwhile, because the victims would be
-    /// other restored keys.
-    pub(crate) fn are_running(&self) -> bool {
-        self.last_request.lock().is_some_and(|last| host::now() - last < RESTORE_GAP_MAX)
+    /// By how many bytes a cache may exceed a limit of `max` bytes before it evicts. While a restore
+    /// runs, the victims could be restored keys. It is less than what the restore may use.
+    pub(crate) fn allowance(&self, max: u64) -> u64 {
+        let last = *self.last_request.lock();
+        let is_running = last.is_some_and(|last| host::now() - last < RESTORE_GAP_MAX);
+        if is_running { resident_margin(max) / 8 * 3 } else { 0 }
     }
 }
 

@@ -102,12 +102,12 @@ pub(crate) async fn run(replica: Replica) {
         let overhead = overhead.with(used.saturating_sub(all.iter().map(|it| it.bytes).sum()));
         // A little stays free, so that a group with nothing to evict can still write.
         let budget = max - max / 64 - overhead.min(max / 2);
+        let budget = budget.saturating_add(RESTORES.get().allowance(max));
         let excess = own.bytes.saturating_sub(fair_share(&all, budget));
-        let may_evict = leads_since.is_some() && !RESTORES.get().are_running();
         let has_evicted = if is_migrating {
             replica.memory_budget.set_eviction(Eviction::Suspended);
             false
-        } else if own.can_shrink && excess > 0 && may_evict {
+        } else if own.can_shrink && excess > 0 && leads_since.is_some() {
             replica.evict(excess, since).await
         } else {
             let eviction = if own.can_shrink { Eviction::Possible } else { Eviction::Impossible };

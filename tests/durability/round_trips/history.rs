@@ -135,9 +135,6 @@ impl Family {
         fill.cmd("SELECT").arg(family.database);
         for (key, len) in [(family.key("a"), len), (family.key("b"), 2)] {
             let elements: Vec<_> = (0..len).map(|number| family.element(number)).collect();
-            let with = |value: &'static str| -> Vec<_> {
-                elements.iter().map(|element| (value, element)).collect()
-            };
             match kind {
                 "string" | "bitmap" => _ = fill.set(&key, elements.concat()),
                 "hyperloglog" => _ = fill.pfadd(&key, &elements),
@@ -147,7 +144,10 @@ impl Family {
                 }
                 "list" => _ = fill.rpush(&key, &elements),
                 "set" => _ = fill.sadd(&key, &elements),
-                "sorted-set" | "geo" => _ = fill.zadd_multiple(&key, &with("1")),
+                "sorted-set" | "geo" => {
+                    let members: Vec<_> = elements.iter().map(|member| (1, member)).collect();
+                    fill.zadd_multiple(&key, &members);
+                }
                 _ => {
                     for (id, element) in (1..).zip(&elements) {
                         fill.cmd("XADD").arg((&key, id, "", element));

@@ -18,7 +18,7 @@ use sagedb_types::item::Version;
 use sagedb_types::key::Key;
 use sagedb_types::kv::scan::Span;
 use sagedb_types::kv::txn::{Op, Txn};
-use sagedb_types::kv::write::{KeyWrite, Write};
+use sagedb_types::kv::write::{KeyWrite, Restored, Write};
 use sagedb_types::kv::write_id::SessionWriteId;
 use sagedb_types::ring::topology::{Claim, Epoch, Topology};
 use serde::{Deserialize, Serialize};
@@ -200,10 +200,13 @@ impl ClientWrite {
         if let Self::Redis(pipeline) = self { pipeline.connections.max(1).into() } else { 1 }
     }
 
-    /// Whether it writes keys of a backup.
-    pub fn restores(&self) -> bool {
-        let restores = |op: &Op| matches!(op, Op::Write { write: Write::Restore { .. }, .. });
-        matches!(self, Self::Txn(Txn::Batch { ops }) if ops.iter().any(restores))
+    /// The values of a backup that it writes.
+    pub fn restored(&self) -> impl Iterator<Item = &Restored> {
+        let ops = if let Self::Txn(Txn::Batch { ops }) = self { &ops[..] } else { &[] };
+        ops.iter().filter_map(|op| match op {
+            Op::Write { write: Write::Restore { restored, .. }, .. } => Some(&**restored),
+            Op::Write { .. } | Op::Get { .. } | Op::Top { .. } => None,
+        })
     }
 
     /// Deletes as many keys of a span as one entry may.
