@@ -6,12 +6,13 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use rand::distr::{Alphanumeric, SampleString};
+use redis::{Commands, cmd};
 
 use crate::common::command::exit_code;
 use crate::common::group::Group;
 use crate::common::http::Http;
 use crate::common::until::until;
-use crate::common::world::World;
+use crate::common::world::{World, redis};
 
 /// A value of `--min-free-disk` that is more than any disk has.
 const FULL: &str = "1000000GiB";
@@ -163,6 +164,46 @@ async fn a_follower_on_a_full_disk_exits_and_catches_up_when_the_disk_has_capaci
     for key in ["k0&timeout=30s", "k39&timeout=30s"] {
         let got = world.http.get(group.url(FOLLOWER), key).await.expect(200);
         assert_eq!(got.json()["value"], value.as_str(), "{key}");
+    }
+}
+
+/// Writes values that LZ4 can't compress, until the disk is full. Returns their number.
+fn write_until_full(url: &str) -> usize {
+    let value: Vec<u8> = (0..1 << 20).map(|_| rand::random()).collect();
+    let mut client = redis(url);
+    let refused = (0..1000).find_map(|key| Some((key, client.set::<_, _, ()>(key, &value).err()?)));
+    let (keys, error) = refused.expect("a write is refused");
+    assert_eq!(error.code(), Some("MISCONF"), "{error}");
+    keys
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn deleting_keys_frees_a_full_disk() {
+    for (nodes, shards, size) in [("1", "1", "300m"), ("1", "3", "400m"), ("3", "1", "500m")] {
+        let mut world = World::new();
+        let Some(_mounted) = Mounted::new(world.directory().join("dev-data"), size) else {
+            println!("skipped: this user may not mount a file system");
+            return;
+        };
+        let mut dev = world.dev(&["--nodes", nodes, "--shards", shards]);
+        world.start(&mut dev).await;
+        let until_written = || {
+            until("writes succeed again", async || {
+                redis(&dev.url).set::<_, _, ()>("after", 1).map_err(|error| error.to_string())
+            })
+        };
+        until_written().await;
+        let first = write_until_full(&dev.url);
+        cmd("FLUSHALL").exec(&mut redis(&dev.url)).expect("flushed");
+        until_written().await;
+        let mut keys = 0;
+        until("half as many values fit again", async || {
+            keys = write_until_full(&dev.url);
+            if keys > first / 2 { Ok(()) } else { Err(format!("{keys} of {first}")) }
+        })
+        .await;
+        redis(&dev.url).del::<_, ()>((0..keys).collect::<Vec<_>>()).expect("deleted");
+        until_written().await;
     }
 }
 

@@ -40,7 +40,7 @@ pub enum Space {
     },
     /// The leader's disk.
     #[error(
-        "the shard's disks are nearly full: less than --min-free-disk is free; delete files or add space"
+        "the shard's disks are nearly full: less than --min-free-disk is free; delete keys or add space"
     )]
     Disk,
 }

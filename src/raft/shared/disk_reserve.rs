@@ -5,13 +5,21 @@
 //! of another snapshot is free. Reads, deletes, votes and the group's own entries continue and use
 //! the reserve. When it is nearly used up, deletes are refused, too. A follower whose disk fills up
 //! stops, and `raft::tasks::leader_disk` makes sure that the group does not need it.
+//! `raft::tasks::compaction` turns deleted keys into free space.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
+use parking_lot::Mutex;
+
 use crate::limits::WAL_SEGMENT_BYTES_DEFAULT;
+use crate::types::host::ProcessLocal;
 
 /// Deletes of single keys are refused while less than this is free: two log segments.
 const DELETE_SPACE_MIN: u64 = 2 * WAL_SEGMENT_BYTES_DEFAULT;
+
+/// Has a clone for each replica of this process whose disk is full.
+static FULL_REPLICAS: ProcessLocal<Arc<()>> = ProcessLocal::new(Arc::default);
 
 /// Whether the disk has space for puts.
 #[derive(Debug)]
@@ -21,6 +29,8 @@ pub(crate) struct DiskReserve {
     /// check.
     free: AtomicU64,
     full: AtomicBool,
+    /// The clone of [`FULL_REPLICAS`], while the disk is full.
+    counted: Mutex<Option<Arc<()>>>,
     /// Whether the group depends on the replicas whose disks are full.
     group_full: AtomicBool,
     used_up: AtomicBool,
@@ -29,13 +39,25 @@ pub(crate) struct DiskReserve {
 impl DiskReserve {
     /// Keeps `reserve` bytes free.
     pub(crate) fn new(reserve: u64) -> Self {
-        let (full, group_full, used_up) = Default::default();
-        Self { reserve, free: AtomicU64::new(u64::MAX), full, group_full, used_up }
+        let (full, counted, group_full, used_up) = Default::default();
+        Self { reserve, free: AtomicU64::new(u64::MAX), full, counted, group_full, used_up }
+    }
+
+    /// Whether any replica of this process has no space for puts. The replicas usually share a
+    /// disk, and the one with the largest snapshot runs out of space first.
+    pub(crate) fn is_any_full() -> bool {
+        Arc::strong_count(&FULL_REPLICAS.get()) > 1
     }
 
     /// Whether this disk has no space for puts.
     pub(crate) fn is_full(&self) -> bool {
         self.full.load(Ordering::Relaxed)
+    }
+
+    /// Whether this disk is full, or will be after as many further bytes as the reserve has. The
+    /// newest snapshot has `snapshot` bytes.
+    pub(crate) fn is_tight(&self, snapshot: u64) -> bool {
+        !self.has_space_for(snapshot.saturating_add(self.reserve))
     }
 
     /// Whether a leader refuses puts.
@@ -68,9 +90,10 @@ impl DiskReserve {
     }
 
     /// Whether a snapshot of `bytes` fits on the disk. It may use the reserve, but not the space
-    /// that the log needs next.
+    /// that the log needs next. A small one needs only twice its size, so that an emptied replica
+    /// can always free its disk.
     pub(crate) fn has_space_for_snapshot(&self, bytes: u64) -> bool {
-        self.free() >= bytes.saturating_add(self.reserve.min(DELETE_SPACE_MIN))
+        self.free() >= bytes.saturating_add(self.reserve.min(DELETE_SPACE_MIN).min(bytes))
     }
 
     /// Records the free space and the size of the newest snapshot, both in bytes.
@@ -78,6 +101,7 @@ impl DiskReserve {
         self.free.store(free, Ordering::Relaxed);
         let needed = self.reserve.saturating_add(snapshot);
         let full = free < needed;
+        *self.counted.lock() = full.then(|| Arc::clone(&FULL_REPLICAS.get()));
         self.used_up.store(free < self.reserve.min(DELETE_SPACE_MIN), Ordering::Relaxed);
         match (full, self.full.swap(full, Ordering::Relaxed)) {
             (true, false) => tracing::warn!(free, needed, "the disk is nearly full: refusing puts"),

@@ -10,16 +10,22 @@
 //! long as the snapshot.
 //!
 //! All replicas keep what is not archived yet, up to a bound. Beyond that, the archive gets a gap.
+//!
+//! A full disk stops the log from growing, and deleting keys frees no space by itself. So while a
+//! disk is full or nearly so, a snapshot is due as soon as it would free space, and the log before
+//! it is purged once followers and the archive have it. A full disk waits only
+//! [`FULL_DISK_GRACE`] for them.
 
 use std::time::Duration;
 
 use openraft::async_runtime::watch::WatchReceiver;
-use tokio::time::MissedTickBehavior;
+use tokio::time::{Instant, MissedTickBehavior};
 
 use crate::limits::WAL_SEGMENT_BYTES_DEFAULT;
 use crate::raft::adapter::state_machine::Raft;
 use crate::raft::replica::group::RaftGroup;
 use crate::raft::replica::{Replica, ReplicaInner};
+use crate::raft::shared::disk_reserve::DiskReserve;
 use crate::raft::shared::storage::ReplicaStorage;
 use crate::store::state::State;
 use crate::types::host;
@@ -42,6 +48,13 @@ const HELD_SHARE: u64 = 2;
 /// For the archive, the log may exceed its usual size by this many times the limit.
 const ARCHIVE_SHARE: u64 = 16;
 
+/// How long a full disk keeps entries of the newest snapshot for followers and the archive.
+const FULL_DISK_GRACE: Duration = Duration::from_secs(10);
+/// On a full disk, a snapshot is due once it frees one part in this many of the state's size, and
+/// the state has shrunk by this many bytes or the log would by a segment.
+const FREED_RATIO: u64 = 16;
+const SHRUNK_BYTES_MIN: u64 = 1024 * 1024;
+
 /// Takes snapshots and purges the log for as long as the replica runs.
 pub(crate) async fn run(replica: Replica) {
     let ReplicaInner { group, storage, state, snapshot_sends: sends, options, .. } = &*replica;
@@ -54,6 +67,8 @@ pub(crate) async fn run(replica: Replica) {
     let newest = || snapshots.newest()?.last.map(|id| id.index);
     let mut before = newest();
     let mut seen = wal.bytes_appended();
+    // Since when a disk is full, or since the newest snapshot if that is later.
+    let mut full_since: Option<Instant> = None;
     loop {
         ticks.tick().await;
         let appended = wal.bytes_appended();
@@ -64,19 +79,27 @@ pub(crate) async fn run(replica: Replica) {
             before = newest();
             schedule.limit = limit();
             schedule.completed();
+            full_since = None;
         }
+        full_since = DiskReserve::is_any_full().then(|| full_since.unwrap_or_else(Instant::now));
+        let is_tight = full_since.is_some() || storage.reserve.is_tight(storage.snapshot_bytes());
+        let state_bytes = state.read(State::snapshot_bytes_max);
+        schedule.observe(state_bytes);
         let bytes_max = schedule.limit.saturating_add(WAL_SEGMENT_BYTES_DEFAULT).saturating_mul(2);
         let needs_log =
             group.leads() && sends.need_log(applied.unwrap_or(0), |node| matched(group, node));
         let held = if needs_log { held_bytes(storage, schedule.bytes) } else { 0 };
         // The next snapshot is about as large as the newest one, or smaller if keys were deleted.
-        let next_bytes = storage.snapshot_bytes().min(state.read(State::snapshot_bytes_max));
+        let next_bytes = storage.snapshot_bytes().min(state_bytes);
+        let is_due = schedule.is_due(held) && storage.reserve.has_space_for_snapshot(next_bytes);
+        // On a full disk, it must fit even if the whole log since then has added data.
+        let grown_bytes = storage.snapshot_bytes().saturating_add(schedule.bytes).min(state_bytes);
+        let frees_space = is_tight
+            && schedule.frees_space(storage.snapshot_bytes())
+            && storage.reserve.has_space_for_snapshot(grown_bytes);
         // Repeated until there is a snapshot: openraft ignores the request while it works on
         // another one.
-        if schedule.is_due(held)
-            && (applied > before && applied >= storage.recovered)
-            && storage.reserve.has_space_for_snapshot(next_bytes)
-        {
+        if (is_due || frees_space) && applied > before && applied >= storage.recovered {
             tracing::debug!(bytes = schedule.bytes, "a snapshot is due");
             if group.raft.trigger().snapshot().await.is_err() {
                 return;
@@ -85,11 +108,20 @@ pub(crate) async fn run(replica: Replica) {
             sends.stop_retaining();
         }
         let excess = wal.bytes().saturating_sub(bytes_max.saturating_add(held));
-        let keep = if excess > 0 { 0 } else { options.keep_log_entries };
         let unarchived = held_for_archive(&replica, excess, schedule.limit);
-        if (excess > 0 || options.archive.is_some())
-            && purge(&group.raft, keep, unarchived).await.is_err()
-        {
+        let (keep, needed) = if full_since.is_some_and(|at| at.elapsed() >= FULL_DISK_GRACE) {
+            // Not beyond the snapshot that has had its grace period.
+            (0, Some(before.map_or(0, |last| last + 1)))
+        } else if excess > 0 {
+            (0, unarchived)
+        } else if is_tight {
+            (0, unarchived.into_iter().chain(first_unreplicated(group)).min())
+        } else if options.archive.is_some() {
+            (options.keep_log_entries, unarchived)
+        } else {
+            continue;
+        };
+        if purge(&group.raft, keep, needed).await.is_err() {
             return;
         }
     }
@@ -128,6 +160,14 @@ fn matched(group: &RaftGroup, follower: NodeId) -> Index {
     }
 }
 
+/// The first entry that any follower lacks, if this replica leads.
+fn first_unreplicated(group: &RaftGroup) -> Option<Index> {
+    let metrics = group.raft.data_metrics();
+    let metrics = metrics.borrow_watched();
+    let matched = metrics.replication.as_ref()?.values();
+    matched.map(|last| last.as_ref().map_or(0, |last| last.index + 1)).min()
+}
+
 /// The bytes of log that a leader keeps beyond its limit for a follower that receives a snapshot.
 /// `uncovered` is the length of the log since the newest snapshot: the next one may be larger by
 /// that much, and must fit on the disk.
@@ -150,12 +190,41 @@ struct SnapshotSchedule {
     covered: Option<u64>,
     /// The next snapshot is due after this many bytes.
     due: u64,
+    /// The size of the state now, and its least and greatest size since the newest snapshot began.
+    state_bytes: u64,
+    state_range: Option<(u64, u64)>,
 }
 
 impl SnapshotSchedule {
     /// For a replica that starts with `bytes` of log.
     fn new(limit: u64, bytes: u64) -> Self {
-        Self { limit, bytes: bytes.min(limit), covered: None, due: randomized(limit) }
+        Self {
+            limit,
+            bytes: bytes.min(limit),
+            covered: None,
+            due: randomized(limit),
+            state_bytes: 0,
+            state_range: None,
+        }
+    }
+
+    /// Records the size of the state, as [`State::snapshot_bytes_max`] estimates it.
+    fn observe(&mut self, bytes: u64) {
+        let (least, greatest) = self.state_range.unwrap_or((bytes, bytes));
+        self.state_bytes = bytes;
+        self.state_range = Some((least.min(bytes), greatest.max(bytes)));
+    }
+
+    /// Whether a snapshot would free space, if the newest one has `snapshot_bytes`: the state has
+    /// shrunk, or a part of the log has added no data.
+    fn frees_space(&self, snapshot_bytes: u64) -> bool {
+        let Some((least, greatest)) = self.state_range else { return false };
+        let greatest = greatest.max(snapshot_bytes);
+        let shrunk = greatest - self.state_bytes;
+        let grown = self.state_bytes - least;
+        let least_freed = greatest / FREED_RATIO;
+        shrunk >= least_freed.max(SHRUNK_BYTES_MIN)
+            || self.bytes.saturating_sub(grown) >= least_freed.max(WAL_SEGMENT_BYTES_DEFAULT)
     }
 
     /// Whether a snapshot is due if `held` more bytes of log are kept for a follower.
@@ -165,7 +234,10 @@ impl SnapshotSchedule {
 
     /// Records that a snapshot was started, unless one is in progress.
     fn started(&mut self) {
-        self.covered.get_or_insert(self.bytes);
+        if self.covered.is_none() {
+            self.covered = Some(self.bytes);
+            self.state_range = Some((self.state_bytes, self.state_bytes));
+        }
     }
 
     /// Records a new snapshot: the one that was started, or else one from the leader or from a
@@ -220,5 +292,26 @@ mod tests {
         schedule.completed();
         assert_eq!(schedule.bytes, 0, "the leader sent a snapshot");
         assert!(SnapshotSchedule::new(LIMIT, 7 * LIMIT).is_due(0));
+    }
+
+    #[test]
+    fn a_snapshot_frees_space_after_deletions_and_overwrites_but_not_after_insertions() {
+        const MIB: u64 = 1024 * 1024;
+        // The new log, the sizes of the state, and the size of the newest snapshot.
+        for (log, sizes, snapshot, frees_space) in [
+            (0, &[100][..], 100, false),
+            (50, &[100, 150], 100, false),
+            (50, &[100], 100, true),
+            (0, &[100, 99], 100, false),
+            (0, &[100, 90], 10, true),
+            (10, &[0, 10, 0], 0, true),
+            (0, &[0], 100, true),
+        ] {
+            let mut schedule = SnapshotSchedule::new(u64::MAX, log * MIB);
+            for size in sizes {
+                schedule.observe(size * MIB);
+            }
+            assert_eq!(schedule.frees_space(snapshot * MIB), frees_space, "{log} {sizes:?}");
+        }
     }
 }

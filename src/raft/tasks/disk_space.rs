@@ -4,20 +4,21 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::time::MissedTickBehavior;
+use tokio::time::sleep;
 
 use crate::raft::shared::storage::ReplicaStorage;
 use crate::store::blocking::blocking;
 
 /// The interval at which a replica checks the free space of its disk.
 const DISK_LOOK_INTERVAL: Duration = Duration::from_millis(500);
+/// The interval while puts are accepted, and less than [`SCARCE_BYTES`] are left for them. Between
+/// two checks, they must not use up the reserve: then not even deletes would be accepted.
+const SCARCE_LOOK_INTERVAL: Duration = Duration::from_millis(50);
+const SCARCE_BYTES: u64 = 1024 * 1024 * 1024;
 
 /// Updates the disk reserve for as long as the replica runs.
 pub(crate) async fn run(storage: Arc<ReplicaStorage>) {
-    let mut ticks = tokio::time::interval(DISK_LOOK_INTERVAL);
-    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
-        ticks.tick().await;
         // A simulation has no directory.
         let locked = storage.directory.lock().as_ref().map(|directory| directory.disk.clone());
         let snapshots = storage.snapshots.clone();
@@ -31,5 +32,7 @@ pub(crate) async fn run(storage: Arc<ReplicaStorage>) {
             Ok(free) => storage.reserve.update(free, storage.snapshot_bytes()),
             Err(error) => tracing::debug!(%error, "can't determine the free disk space"),
         }
+        let is_scarce = !storage.reserve.is_full() && !storage.reserve.has_space_for(SCARCE_BYTES);
+        sleep(if is_scarce { SCARCE_LOOK_INTERVAL } else { DISK_LOOK_INTERVAL }).await;
     }
 }
