@@ -16,7 +16,7 @@ use crate::cli::output::print_line;
 use crate::cli::serve::node::{check_data, check_lost};
 use crate::cli::serve::replica_args::ReplicaArgs;
 use crate::cli::serve::server_args::{DiscoveryArgs, ServerArgs, ShardingArgs, SlowRequestArgs};
-use crate::limits::{GROUPS_MAX, MEMBERS_MAX, VNODES_MAX, WATCH_HISTORY_BYTES_DEFAULT};
+use crate::limits::{GROUPS_MAX, MEMBERS_MAX, VNODES_MAX};
 use crate::logs;
 use crate::server::{self, CoordinatorOptions, ReplicaOptions, ServerOptions, with_node};
 use crate::store::datadir::marker;
@@ -82,10 +82,7 @@ impl DevArgs {
         };
         let max_memory = args::max_memory(max_memory)?;
         let memory_policy = policy.with(max_memory)?;
-        // All replicas share one limit, and a machine may be small.
-        let watch_history = max_memory.map_or(WATCH_HISTORY_BYTES_DEFAULT, |max| {
-            WATCH_HISTORY_BYTES_DEFAULT.min(max / 8 / (u64::from(shards) * u64::from(nodes)))
-        });
+        let defaults = ReplicaOptions::sharing(max_memory, shards * u32::from(nodes));
         let url = |port| format!("http://127.0.0.1:{port}");
         let first_port = sharding.first_port(shards * u32::from(nodes))?;
         let mut cluster_ports =
@@ -98,11 +95,9 @@ impl DevArgs {
                 cluster_port: cluster_ports.next(),
                 // All nodes are here, so they move together.
                 moved: true,
-                max_memory,
                 memory_policy,
-                watch_history,
                 archive: archive.clone(),
-                ..ReplicaOptions::default()
+                ..defaults.clone()
             };
             let server = ServerOptions {
                 port: own,
@@ -245,7 +240,7 @@ impl ShardArgs {
             None => self.server.url(self.port),
         };
         let replicas = args::urls("--replicas", &self.replicas)?;
-        let replica = self.replica.options("--replicas", advertise, replicas)?;
+        let replica = self.replica.options("--replicas", advertise, replicas, 1)?;
         let urls = replica.peers.iter().chain([&replica.url]).collect::<Vec<_>>();
         let server = self.server.options(self.port, &urls)?;
         let replica = ReplicaOptions {

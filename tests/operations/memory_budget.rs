@@ -1,5 +1,8 @@
 //! A server that uses more memory than `--max-memory` refuses puts and nothing else.
 
+use redis::Commands;
+
+use crate::cluster::nodes::nodes;
 use crate::common::http::Response;
 use crate::common::until::until;
 use crate::common::world::{World, redis};
@@ -88,6 +91,26 @@ async fn deletes_free_memory_for_puts() {
         })
         .await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_recent_changes_of_many_shards_leave_memory_after_a_flush() {
+    let mut world = World::new();
+    let nodes = nodes(&mut world, 1, &["--shards", "8", "--max-memory", "160MiB"]).await;
+    let mut client = redis(&nodes[0].url);
+    let value = vec![b'v'; 200_000];
+    let mut fill = || {
+        let keys = (0..2000).take_while(|key| client.set::<_, _, ()>(key, &value).is_ok()).count();
+        redis::cmd("FLUSHALL").exec(&mut client).expect("flushed");
+        keys
+    };
+    let first = fill();
+    assert!((100..2000).contains(&first), "{first} values fit");
+    until("half as many values fit again", async || match fill() {
+        again if again > first / 2 => Ok(()),
+        again => Err(format!("{again} of {first}")),
+    })
+    .await;
 }
 
 #[cfg(target_os = "linux")]

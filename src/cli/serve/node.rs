@@ -82,7 +82,7 @@ impl NodeArgs {
         // A name may have other addresses here than elsewhere.
         let listen = host.parse().unwrap_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED));
         self.server.listen.get_or_insert(listen);
-        let mut node = self.replica.options("--join", own, join)?;
+        let mut node = self.replica.options("--join", own, join, self.shards)?;
         node.cluster_port = self.sharding.first_port(self.shards)?;
         node.zone.clone_from(&self.server.zone);
         let into = self.into.as_ref().map(|into| args::url("--into", &place(into))).transpose()?;

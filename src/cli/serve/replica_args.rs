@@ -64,20 +64,23 @@ pub(crate) struct ReplicaArgs {
     /// How often to verify the log and the snapshot on disk and repair corruption; 0s for never
     #[arg(long, env = "SAGE_SCRUB_INTERVAL", value_name = "TIME", default_value = "6h", value_parser = parse_duration)]
     scrub_interval: Duration,
-    /// The size of the change history, from which interrupted watches resume
-    #[arg(long, env = "SAGE_WATCH_HISTORY", value_name = "SIZE", default_value = "32MiB", value_parser = parse_bytes)]
-    watch_history: u64,
+    /// The size of the change history, from which interrupted watches resume. By default 32 MiB,
+    /// but at most an eighth of `--max-memory` for all shards together
+    #[arg(long, env = "SAGE_WATCH_HISTORY", value_name = "SIZE", value_parser = parse_bytes)]
+    watch_history: Option<u64>,
     #[command(flatten)]
     archiving: ArchivingArgs,
 }
 
 impl ReplicaArgs {
-    /// The settings of a replica at `url`. `flag` lists all members of its shard.
+    /// The settings of a replica at `url`. `flag` lists all members of its shard. The process has
+    /// a replica of this many `shards`.
     pub(crate) fn options(
         self,
         flag: &str,
         url: String,
         mut peers: Vec<String>,
+        shards: u32,
     ) -> anyhow::Result<ReplicaOptions> {
         self.check_times()?;
         peers.retain(|peer| *peer != url);
@@ -98,6 +101,7 @@ impl ReplicaArgs {
         );
         ensure!(!self.data.as_os_str().is_empty(), "--data must name a directory");
         let max_memory = args::max_memory(self.max_memory)?;
+        let defaults = ReplicaOptions::sharing(max_memory, shards);
         Ok(ReplicaOptions {
             data: self.data,
             url,
@@ -112,13 +116,12 @@ impl ReplicaArgs {
             lease_reads: !self.no_lease_reads,
             snapshot_log_bytes: self.snapshot_log_size,
             keep_log_entries: self.keep_log_entries,
-            max_memory,
             memory_policy: self.policy.with(max_memory)?,
             min_free_disk: self.min_free_disk,
             scrub_interval: self.scrub_interval,
-            watch_history: self.watch_history,
+            watch_history: self.watch_history.unwrap_or(defaults.watch_history),
             archive: self.archiving.options()?,
-            ..ReplicaOptions::default()
+            ..defaults
         })
     }
 

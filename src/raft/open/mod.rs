@@ -57,6 +57,7 @@ impl Replica {
     ) -> Result<Self, OpenError> {
         let Recovered { directory, meta, node, wal, snapshots, state, time } =
             recover(options.data.clone(), files).await?;
+        wal.set_cache_limit(options.log_cache);
         let timing = options.timing;
         let time = Arc::new(GroupTime::new(Arc::clone(&clock), time));
         let archive = Arc::new(ArchiveProgress::new(time.now().group_ms()));

@@ -6,6 +6,7 @@ use std::time::Duration;
 use crate::archive::progress::ArchiveOptions;
 use crate::limits::{MIN_FREE_DISK_DEFAULT, SCRUB_INTERVAL_DEFAULT, WATCH_HISTORY_BYTES_DEFAULT};
 use crate::raft::adapter::config::Timing;
+use crate::store::wal::WAL_CACHE_BYTES_MAX;
 use crate::types::kv::eviction::MemoryPolicy;
 
 /// The settings of a replica.
@@ -50,8 +51,27 @@ pub(crate) struct ReplicaOptions {
     pub(crate) scrub_interval: Duration,
     /// The changes that are kept for watchers, in bytes.
     pub(crate) watch_history: u64,
+    /// The newest entries that are kept in memory for followers, in bytes.
+    pub(crate) log_cache: u64,
     /// Where the leader uploads the log.
     pub(crate) archive: Option<ArchiveOptions>,
+}
+
+impl ReplicaOptions {
+    /// The defaults for one of this many replicas in a process with this memory limit.
+    ///
+    /// Deleting keys empties no cache, so full caches must leave memory for writes. The change
+    /// histories of all replicas get at most an eighth of the limit, and so do their log caches.
+    pub(crate) fn sharing(max_memory: Option<u64>, replicas: u32) -> Self {
+        let default = Self::default();
+        let share = max_memory.map_or(u64::MAX, |max| max / 8 / u64::from(replicas.max(1)));
+        Self {
+            max_memory,
+            watch_history: default.watch_history.min(share),
+            log_cache: default.log_cache.min(share),
+            ..default
+        }
+    }
 }
 
 /// A replica that is alone in its group, and still needs a URL and a directory.
@@ -77,6 +97,7 @@ impl Default for ReplicaOptions {
             min_free_disk: MIN_FREE_DISK_DEFAULT,
             scrub_interval: SCRUB_INTERVAL_DEFAULT,
             watch_history: WATCH_HISTORY_BYTES_DEFAULT,
+            log_cache: WAL_CACHE_BYTES_MAX as u64,
             archive: None,
         }
     }

@@ -57,6 +57,10 @@ pub use crate::store::wal::segments::format::BatchBuilder;
 pub use crate::store::wal::segments::format::WalRecord;
 pub use crate::store::wal::view::LogView;
 
+/// The bytes of written entries that stay in memory for replication. Followers that lag further
+/// behind are served from disk.
+pub const WAL_CACHE_BYTES_MAX: usize = 16 * 1024 * 1024;
+
 /// How a log is opened.
 #[derive(Clone, Debug)]
 pub struct WalOptions {
@@ -111,6 +115,12 @@ impl Wal {
 
     fn new(shared: Arc<SharedWal>) -> Self {
         Self { handle: Arc::new(Handle { shared }) }
+    }
+
+    /// Keeps about this many bytes of written entries in memory, instead of
+    /// [`WAL_CACHE_BYTES_MAX`].
+    pub fn set_cache_limit(&self, bytes: u64) {
+        self.shared().lock().view.set_cache_limit(bytes.try_into().unwrap_or(usize::MAX));
     }
 
     /// Whether the log has neither failed nor been closed.

@@ -22,12 +22,8 @@ use crate::store::wal::segments::{self, Fill, START, Segment};
 use crate::store::wal::shared_state::{SharedWal, StoredSegment};
 use crate::store::wal::view::LogView;
 use crate::store::wal::writer::WalWriter;
-use crate::store::wal::{Wal, WalOptions};
+use crate::store::wal::{WAL_CACHE_BYTES_MAX, Wal, WalOptions};
 use crate::types::ids::{GroupId, Index, NodeId, Vote};
-
-/// The bytes of written entries that stay in memory for replication. Followers that lag further
-/// behind are served from disk.
-const WAL_CACHE_BYTES_MAX: usize = 16 * 1024 * 1024;
 
 /// The content of a log on disk, up to the corruption if there is any.
 #[derive(Debug)]
