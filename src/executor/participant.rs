@@ -9,6 +9,7 @@ use keyspace::{Keyspace, WriteSet};
 
 use crate::executor::redis::UnitRunner;
 use crate::executor::subtxns::SubtxnState;
+use crate::executor::subtxns::expiring_fields::ExpiringFields;
 use crate::executor::view::{View, ViewRole};
 use crate::executor::writes::Ids;
 use crate::executor::{Executed, Executor, Inputs, http};
@@ -64,6 +65,7 @@ impl Executor {
             return executed;
         }
         let Some(held) = self.subtxns.get_mut(&txn) else { return lost };
+        held.fields.observe(&step.work, held.instant.1 / 1000);
         let (client, role) = match &step.work {
             Work::Redis { client, work: RedisWork::List(_), .. } => {
                 (Some(&**client), ViewRole::Lister)
@@ -135,6 +137,7 @@ impl Executor {
                 ts: step.ts.unwrap_or(inputs.wall_ms),
                 owner_since: tip.owner_since(),
                 first_expiry: TimestampMs::MAX,
+                fields: ExpiringFields::default(),
                 timeout_ms: step.timeout_ms,
                 renewed: now,
             };
@@ -150,14 +153,41 @@ impl Executor {
         let now = self.subtxns.get(&txn).map_or(now, |held| held.instant.1 / 1000);
         for key in &new {
             let item = self.batches.tip.item(key).filter(|item| !item.is_expired(now));
-            self.subtxns.lock(txn, key, item.and_then(|item| item.next_expiry(now)));
+            self.subtxns.lock(txn, key, item.as_ref(), now);
         }
         Ok(())
     }
 
     /// Whether everything that the transaction has read here is still current.
     fn is_valid(&self, held: &SubtxnState) -> bool {
-        held.owner_since == self.state().owner_since() && self.now_ms() < held.first_expiry
+        let now = self.now_ms();
+        held.owner_since == self.state().owner_since()
+            && now < held.first_expiry
+            && held.fields.are_unaffected(now)
+    }
+
+    /// Moves a write set onto the tip, if fields of its hashes were removed since they were locked.
+    /// Each removal has raised the version of its key, so the versions of the effects rise, too.
+    fn rebase_writes(&self, held: &mut SubtxnState, inputs: &Inputs) {
+        let tip = &self.batches.tip;
+        let raised = held.fields.raised_versions(|key| Some(tip.item(key)?.version));
+        if raised.is_empty() {
+            return;
+        }
+        let effects = mem::take(&mut held.writes).into_effects().into_iter().map(|mut effect| {
+            if !effect.op.is_signal() {
+                effect.version += raised.get(&effect.key).copied().unwrap_or(0);
+            }
+            effect
+        });
+        let now_us = held.instant.1;
+        let role = ViewRole::Participant(&held.locked);
+        let view = View { state: tip.state(), overlay: tip.overlay(), role, client: None, now_us };
+        let (_, writes, _) = view.run(WriteSet::default(), (held.ts, inputs), |db| {
+            db.rebase(effects);
+            Ok(())
+        });
+        held.writes = writes;
     }
 
     /// Validates, prepares or decides a transaction.
@@ -194,13 +224,14 @@ impl Executor {
             }
         };
         let checked = self.check_known(&others).map_err(Decline::from);
-        let held = match checked.and(held.ok_or(Decline::Abandoned)) {
+        let mut held = match checked.and(held.ok_or(Decline::Abandoned)) {
             Ok(_) if !others.is_empty() && tip.open_txns.is_full() => {
                 return Executed::Refused(too_many());
             }
             Ok(held) => held,
             Err(why) => return self.remember(ids, inputs.wall_ms, Err(why)),
         };
+        self.rebase_writes(&mut held, inputs);
         if let Err(error) = self.assert_complete(&held) {
             return Executed::Refused(error);
         }

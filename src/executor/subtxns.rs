@@ -1,14 +1,18 @@
 //! The locks and write sets of cross-shard transactions that have not prepared yet. They are only
 //! in the leader's memory; see [`crate::protocol::cross_shard`].
 
+pub(super) mod expiring_fields;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use keyspace::WriteSet;
 
+use crate::executor::subtxns::expiring_fields::ExpiringFields;
 use crate::limits::{OPEN_TXNS_MAX, REQUEST_TIMEOUT_MAX};
 use crate::protocol::cross_shard::{StepReply, Subtxn, TxnId};
 use crate::types::clock::TimestampMs;
 use crate::types::ids::Index;
+use crate::types::item::Item;
 use crate::types::key::Key;
 
 /// The leader's state for one transaction.
@@ -33,6 +37,8 @@ pub(super) struct SubtxnState {
     /// When the first locked key expires. Readers don't wait for a subtransaction, so they may see
     /// that. Then the transaction must not commit.
     pub(super) first_expiry: TimestampMs,
+    /// The same for the fields of hashes.
+    pub(super) fields: ExpiringFields,
     pub(super) timeout_ms: u32,
     /// The group's time at the last step.
     pub(super) renewed: TimestampMs,
@@ -79,12 +85,16 @@ impl Subtxns {
         self.held.len() < OPEN_TXNS_MAX && self.held.insert(txn, held).is_none()
     }
 
-    /// Locks a key that no transaction has locked, and that expires at this time.
-    pub(super) fn lock(&mut self, txn: TxnId, key: &Key, expires: Option<TimestampMs>) {
+    /// Locks a key that no transaction has locked, and that has this item at the time `now`.
+    pub(super) fn lock(&mut self, txn: TxnId, key: &Key, item: Option<&Item>, now: TimestampMs) {
         let Some(held) = self.held.get_mut(&txn) else { return };
         held.locked.insert(key.clone());
         held.locked_bytes += key.as_bytes().len() + size_of::<u16>();
-        held.first_expiry = held.first_expiry.min(expires.unwrap_or(TimestampMs::MAX));
+        if let Some(item) = item {
+            held.first_expiry =
+                held.first_expiry.min(item.expires.at().unwrap_or(TimestampMs::MAX));
+            held.fields.lock(key, item, now);
+        }
         self.holders.insert(key.clone(), txn);
     }
 

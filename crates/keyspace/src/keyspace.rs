@@ -271,6 +271,13 @@ impl<'a> Keyspace<'a> {
         }
     }
 
+    /// Records effects that were computed on an earlier state of the base, without any check.
+    pub fn rebase(&mut self, effects: impl IntoIterator<Item = Effect>) {
+        for effect in effects {
+            self.append(effect);
+        }
+    }
+
     /// The group's time, in milliseconds.
     pub fn now(&self) -> TimestampMs {
         self.context.now_us / 1000

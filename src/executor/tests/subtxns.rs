@@ -137,6 +137,57 @@ fn a_locked_key_that_expires_aborts_the_transaction() {
     assert_eq!(leader.run(&step(0, Some(held), "GET a")), LOST);
 }
 
+/// A leader with a hash whose field `due` expires in 100 ms, and `later` in 900 ms.
+fn leader_with_expiring_fields() -> Leader {
+    let mut leader = Leader::new();
+    leader.run(&redis("HSET h due 1 later 1 a 1 b 1 c 1 d 1"));
+    leader.run(&redis("HPEXPIRE h 100 FIELDS 1 due"));
+    leader.run(&redis("HPEXPIRE h 900 FIELDS 1 later"));
+    leader
+}
+
+#[test]
+fn an_expiring_field_aborts_only_a_transaction_that_depends_on_it() {
+    for (command, is_independent) in [
+        ("RENAME h g", true),
+        ("COPY h g", true),
+        ("DEL h", true),
+        ("HGET h later", true),
+        ("HINCRBY h a 1", true),
+        ("HGET h due", false),
+        ("HPERSIST h FIELDS 1 due", false),
+        ("HLEN h", false),
+        ("HGETALL h", false),
+        ("DUMP h", false),
+        ("HDEL h later a b c d", false),
+    ] {
+        let mut leader = leader_with_expiring_fields();
+        let held = subtxn(leader.run(&step(0, None, command)));
+        leader.inputs.group_ms += 100;
+        for job in commits(held) {
+            let expected = if is_independent { Ok(Output::Done) } else { ABANDONED };
+            assert_eq!(result(leader.clone().run(&job)), expected, "{command}");
+        }
+    }
+}
+
+#[test]
+fn a_transaction_commits_on_top_of_the_fields_that_have_expired_meanwhile() {
+    let mut leader = leader_with_expiring_fields();
+    let held = subtxn(leader.run(&step(0, None, "HINCRBY h a 1")));
+    leader.inputs.group_ms += 100;
+    leader.run(&Job::Action(Action::Expire));
+    let item = |leader: &Leader| leader.executor.batches.tip.item(&key("h")).expect("it exists");
+    let before = item(&leader);
+    assert_eq!(before.value.as_hash().map(|hash| hash.get(b"due")), Some(None));
+    let [_, _, decide] = commits(held);
+    assert_eq!(result(leader.run(&decide)), Ok(Output::Done));
+    let after = item(&leader);
+    let hash = after.value.as_hash().expect("a hash");
+    assert_eq!((hash.get(b"a"), hash.get(b"due")), (Some(&b"2"[..]), None));
+    assert_eq!(after.version, before.version + 1);
+}
+
 #[test]
 fn a_subtxn_blocks_writers_and_a_prepared_write_blocks_readers_too() {
     let mut leader = Leader::new();

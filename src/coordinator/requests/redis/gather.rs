@@ -47,6 +47,14 @@ struct Copies<'a> {
 }
 
 impl Gathered {
+    /// The hashes with expiring fields that a command may have looked into. Only `SORT` does that.
+    pub(super) fn read_hashes(&self, call: &Invocation) -> impl Iterator<Item = Key> + use<'_> {
+        let sorts = call.command().is_ok_and(|command| command.name.starts_with("sort"));
+        self.items.iter().filter(move |_| sorts).filter_map(|(key, item)| {
+            item.as_ref()?.value.as_hash()?.next_expiry(None).map(|_| key.clone())
+        })
+    }
+
     /// Executes a command at the time `now_us`, with this seed.
     pub(super) fn execute(
         &self,

@@ -314,6 +314,9 @@ impl<'a, P: Peers> Program<'a, P> {
                 Try::NeedsKeys(keys) => self.fetch(keys, &mut gathered).await?,
                 Try::NeedsSpan(span) => self.list(span, &mut gathered).await?,
                 Try::Done(reply, effects) => {
+                    // A participant assumes that the command uses no fields of a fetched hash.
+                    let stamps = gathered.read_hashes(call).map(Unit::Stamp).collect();
+                    self.scatter(stamps).await?;
                     let grows = call.grows();
                     let effects =
                         self.by_group(effects, |effect: &Effect| vec![effect.key.clone()]);
