@@ -50,7 +50,7 @@ pub use counters::RouterCounters;
 pub use limiter::ConcurrencyLimit;
 pub use options::Options;
 pub use output::OutputBuffers;
-pub(crate) use output::{OutputGuard, ReplyReader};
+pub(crate) use output::{OutputGuard, ReplyReader, Reservation};
 pub use pool::Pool;
 pub(crate) use pool::{COUNTED_BYTES_MIN, Permit, RECEIVED};
 pub use shards::{LocalShard, Shard, ShardMember, Shards};

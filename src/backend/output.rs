@@ -1,10 +1,13 @@
-//! Bounds the memory of replies that clients have not read yet, by disconnecting slow readers.
+//! Bounds the memory of replies that clients have not read yet.
 //!
-//! A reply is never refused, because its command has taken effect. As with Redis's
+//! Replies [share](keyspace::redis::shared) their large buffers, and each buffer counts once.
+//!
+//! The reply to a write is never refused, because its command has taken effect. As with Redis's
 //! `maxmemory-clients`, the clients that hold the memory pay instead: first the one with the
 //! greatest product of bytes and time without progress.
 //!
-//! - Above the *soft limit*, clients that have read nothing for [`GRACE`] are disconnected.
+//! - Above the *soft limit*, clients that have read nothing for [`GRACE`] are disconnected. A read
+//!   with a large reply discards it, waits for a [`Reservation`], and executes again.
 //! - Above [`HARD_LIMIT_BYTES`], there is no grace period.
 //! - A lone reply may have any size.
 
@@ -13,24 +16,40 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use parking_lot::Mutex;
-use tokio::time::{Instant, sleep};
+use tokio::sync::Notify;
+use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 const HARD_LIMIT_BYTES: usize = 512 * 1024 * 1024;
 const GRACE: Duration = Duration::from_secs(2);
 /// The interval of the checks while the soft limit is exceeded.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
+/// Reads with smaller replies never wait, in bytes.
+const RESERVED_BYTES_MIN: usize = 512 * 1024;
 
 /// The unread replies of all clients of a server. Clones share them.
 #[derive(Clone, Debug)]
-pub struct OutputBuffers(Arc<Mutex<UnreadReplies>>);
+pub struct OutputBuffers(Arc<SharedBuffers>);
+
+#[derive(Debug, Default)]
+struct SharedBuffers {
+    unread: Mutex<UnreadReplies>,
+    /// The reads that wait for a reservation, in their order. The first one holds the lock.
+    queue: tokio::sync::Mutex<()>,
+    freed: Notify,
+}
 
 #[derive(Debug, Default)]
 struct UnreadReplies {
     soft_limit_bytes: usize,
     replies: BTreeMap<u64, UnreadReply>,
+    /// How often the replies contain each buffer.
+    holders: BTreeMap<BufferId, usize>,
+    /// The size of these buffers.
     bytes: usize,
+    reserved_bytes: usize,
     last_id: u64,
     /// Whether a task enforces the soft limit.
     is_monitored: bool,
@@ -38,10 +57,27 @@ struct UnreadReplies {
 
 #[derive(Debug)]
 struct UnreadReply {
-    bytes: usize,
+    buffers: Vec<Bytes>,
     since: Instant,
     reader: Arc<ReplyReader>,
 }
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+struct BufferId {
+    address: usize,
+    len: usize,
+}
+
+impl BufferId {
+    fn of(buffer: &Bytes) -> Self {
+        Self { address: buffer.as_ptr().addr(), len: buffer.len() }
+    }
+}
+
+/// Memory for the reply to a read, until [`OutputBuffers::hold`] counts it. Dropping it releases
+/// the memory.
+#[derive(Debug, Default)]
+pub(crate) struct Reservation(Option<(OutputBuffers, usize)>);
 
 /// A connection whose client reads replies.
 #[derive(Debug, Default)]
@@ -76,17 +112,48 @@ impl OutputBuffers {
     pub fn within(max_memory: Option<u64>) -> Self {
         let share = max_memory.and_then(|max| usize::try_from(max / 4).ok());
         let soft_limit_bytes = share.unwrap_or(usize::MAX).min(HARD_LIMIT_BYTES / 2);
-        Self(Arc::new(Mutex::new(UnreadReplies { soft_limit_bytes, ..UnreadReplies::default() })))
+        let unread = Mutex::new(UnreadReplies { soft_limit_bytes, ..UnreadReplies::default() });
+        Self(Arc::new(SharedBuffers { unread, ..SharedBuffers::default() }))
     }
 
-    /// Counts a reply. That may disconnect any reader.
-    pub(crate) fn hold(&self, bytes: usize, reader: &Arc<ReplyReader>) -> OutputGuard {
-        let reader = Arc::clone(reader);
-        let mut unread = self.0.lock();
-        unread.last_id += 1;
-        unread.bytes += bytes;
-        let id = unread.last_id;
-        unread.replies.insert(id, UnreadReply { bytes, since: Instant::now(), reader });
+    /// Reserves memory for a reply of this many bytes. `None` means that the caller must discard
+    /// the reply, and call [`OutputBuffers::reserve`].
+    pub(crate) fn try_reserve(&self, bytes: usize) -> Option<Reservation> {
+        if bytes < RESERVED_BYTES_MIN {
+            return Some(Reservation::default());
+        }
+        let _first = self.0.queue.try_lock().ok()?;
+        self.has_capacity().then(|| self.take(bytes))
+    }
+
+    /// Waits until replies are within the soft limit, and reserves memory for another one. The
+    /// first in the queue waits at most [`GRACE`], because a slow reader may never stall.
+    pub(crate) async fn reserve(&self, bytes: usize) -> Reservation {
+        let _first = self.0.queue.lock().await;
+        let capacity = async {
+            while !self.has_capacity() {
+                self.0.freed.notified().await;
+            }
+        };
+        timeout(GRACE, capacity).await.ok();
+        self.take(bytes)
+    }
+
+    fn has_capacity(&self) -> bool {
+        let unread = self.0.unread.lock();
+        unread.bytes + unread.reserved_bytes <= unread.soft_limit_bytes
+    }
+
+    fn take(&self, bytes: usize) -> Reservation {
+        self.0.unread.lock().reserved_bytes += bytes;
+        Reservation(Some((self.clone(), bytes)))
+    }
+
+    /// Counts a reply that consists of these buffers. That may disconnect any reader.
+    pub(crate) fn hold(&self, buffers: Vec<Bytes>, reader: &Arc<ReplyReader>) -> OutputGuard {
+        let reply = UnreadReply { buffers, since: Instant::now(), reader: Arc::clone(reader) };
+        let mut unread = self.0.unread.lock();
+        let id = unread.insert(reply);
         unread.enforce(HARD_LIMIT_BYTES, Duration::ZERO);
         if unread.bytes > unread.soft_limit_bytes && !unread.is_monitored {
             unread.is_monitored = true;
@@ -98,7 +165,7 @@ impl OutputBuffers {
     async fn monitor(self) {
         loop {
             sleep(CHECK_INTERVAL).await;
-            let mut unread = self.0.lock();
+            let mut unread = self.0.unread.lock();
             let limit = unread.soft_limit_bytes;
             unread.enforce(limit, GRACE);
             if unread.bytes <= limit {
@@ -119,29 +186,70 @@ impl UnreadReplies {
         let ranked = self.replies.iter().map(|(id, reply)| {
             let waited =
                 now - reply.reader.read_at.lock().map_or(reply.since, |at| at.max(reply.since));
-            (Reverse(waited.as_micros() * reply.bytes as u128), *id, waited)
+            let bytes = self.share_of(reply);
+            (Reverse(waited.as_micros() * bytes as u128), *id, waited, bytes)
         });
         let mut ranked: Vec<_> = ranked.collect();
         ranked.sort_unstable();
-        for (_, id, waited) in ranked {
+        for (_, id, waited, bytes) in ranked {
             if self.bytes <= limit || waited < grace || self.replies.len() == 1 {
                 return;
             }
-            if let Some(UnreadReply { bytes, reader, .. }) = self.remove(id) {
+            if let Some(UnreadReply { reader, .. }) = self.remove(id) {
                 tracing::warn!(bytes, ?waited, limit, "slow reader disconnected");
                 reader.too_slow.cancel();
             }
         }
     }
 
+    /// The bytes of a reply, with each buffer divided among its holders.
+    fn share_of(&self, reply: &UnreadReply) -> usize {
+        let holders = |buffer| self.holders.get(&BufferId::of(buffer)).copied().unwrap_or(1);
+        reply.buffers.iter().map(|buffer| buffer.len() / holders(buffer)).sum()
+    }
+
+    fn insert(&mut self, reply: UnreadReply) -> u64 {
+        for buffer in &reply.buffers {
+            let holders = self.holders.entry(BufferId::of(buffer)).or_default();
+            if *holders == 0 {
+                self.bytes += buffer.len();
+            }
+            *holders += 1;
+        }
+        self.last_id += 1;
+        self.replies.insert(self.last_id, reply);
+        self.last_id
+    }
+
     fn remove(&mut self, id: u64) -> Option<UnreadReply> {
-        self.replies.remove(&id).inspect(|reply| self.bytes -= reply.bytes)
+        let reply = self.replies.remove(&id)?;
+        for buffer in reply.buffers.iter().map(BufferId::of) {
+            if let Some(holders) = self.holders.get_mut(&buffer).filter(|holders| **holders > 1) {
+                *holders -= 1;
+            } else {
+                self.holders.remove(&buffer);
+                self.bytes -= buffer.len;
+            }
+        }
+        Some(reply)
     }
 }
 
 impl Drop for OutputGuard {
     fn drop(&mut self) {
-        self.buffers.0.lock().remove(self.id);
+        let reply = self.buffers.0.unread.lock().remove(self.id);
+        // Not under the lock: freeing large buffers takes time.
+        drop(reply);
+        self.buffers.0.freed.notify_one();
+    }
+}
+
+impl Drop for Reservation {
+    fn drop(&mut self) {
+        if let Some((buffers, bytes)) = &self.0 {
+            buffers.0.unread.lock().reserved_bytes -= bytes;
+            buffers.0.freed.notify_one();
+        }
     }
 }
 
@@ -153,7 +261,8 @@ mod tests {
     async fn the_clients_that_hold_the_memory_are_disconnected() {
         let buffers = OutputBuffers::within(Some(400));
         let clients: [Arc<ReplyReader>; 4] = Default::default();
-        let hold = |client: usize, bytes| buffers.hold(bytes, &clients[client]);
+        let hold =
+            |client: usize, bytes| buffers.hold(vec![vec![0; bytes].into()], &clients[client]);
         let disconnected = || clients.each_ref().map(|it| it.too_slow.is_cancelled());
 
         let _held = [hold(0, 10), hold(1, 80), hold(2, 70)];
@@ -167,5 +276,28 @@ mod tests {
         assert_eq!(disconnected(), [true, true, true, false]);
         sleep(2 * GRACE).await;
         assert!(!clients[3].too_slow.is_cancelled(), "a lone reply may have any size");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_shared_buffer_counts_once_and_large_reads_wait_above_the_limit() {
+        let buffers = OutputBuffers::within(Some(400));
+        let client = Arc::default();
+        let shared = Bytes::from(vec![0; 100]);
+        let _held = [(); 9].map(|()| buffers.hold(vec![shared.clone()], &client));
+        assert!(buffers.try_reserve(RESERVED_BYTES_MIN).is_some());
+
+        let other = buffers.hold(vec![vec![0].into()], &client);
+        assert!(buffers.try_reserve(RESERVED_BYTES_MIN).is_none());
+        assert!(buffers.try_reserve(RESERVED_BYTES_MIN - 1).is_some());
+        let begun = Instant::now();
+        let read = async {
+            sleep(GRACE / 2).await;
+            drop(other);
+        };
+        let (_first, ()) = tokio::join!(buffers.reserve(RESERVED_BYTES_MIN), read);
+        assert_eq!(begun.elapsed(), GRACE / 2);
+        let _second = buffers.reserve(RESERVED_BYTES_MIN).await;
+        assert_eq!(begun.elapsed(), GRACE / 2 + GRACE);
+        assert!(!client.too_slow.is_cancelled());
     }
 }

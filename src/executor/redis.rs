@@ -8,6 +8,7 @@ use keyspace::collections::Stream;
 use keyspace::command::{Access, Command, Run};
 use keyspace::redis::error::{Abort, CommandError};
 use keyspace::redis::reply::Reply;
+use keyspace::redis::shared::SHARED_BYTES_MIN;
 
 use crate::executor::{Inputs, lookups};
 use crate::limits::SESSION_ANSWER_BYTES_MAX;
@@ -46,8 +47,12 @@ impl UnitRunner<'_> {
         for unit in units {
             let savepoint = db.savepoint();
             db.budget.set_reserved(bytes);
-            let reply = self.unit(db, unit.borrow());
-            bytes += reply.as_ref().map_or(0, Reply::held_bytes);
+            let mut reply = self.unit(db, unit.borrow());
+            let held = reply.as_ref().map_or(0, Reply::held_bytes);
+            if let (Ok(reply), SHARED_BYTES_MIN..) = (&mut reply, held) {
+                reply.share();
+            }
+            bytes += held;
             match reply {
                 Err(abort) if replies.is_empty() => return Err(abort),
                 Ok(reply) if replies.is_empty() || only_reads || bytes <= remembered_max => {

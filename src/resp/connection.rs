@@ -25,7 +25,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf, cop
 use tokio::task::yield_now;
 use tokio::time::{Instant, timeout_at};
 
-use crate::backend::{COUNTED_BYTES_MIN, OutputBuffers, Permit, RECEIVED};
+use crate::backend::{COUNTED_BYTES_MIN, OutputBuffers, Permit, RECEIVED, Reservation};
 use crate::limits::{BODY_LINGER_BYTES_MAX, LINGER_MAX, REQUEST_TIMEOUT_MAX};
 use crate::resp::connection::parser::{Argv, ParseError, Parser, ParserLimits, held_bytes};
 use crate::resp::connection::pipelining::{PAUSE, Pipelining};
@@ -70,6 +70,8 @@ pub(super) struct RespSocket<S> {
     /// Replies that were not sent yet, and the memory of those from [`RespSocket::push`].
     pub(super) replies: Vec<Reply>,
     pushed_bytes: usize,
+    /// The memory for the replies to the last reads.
+    pub(super) reserved: Reservation,
     unsent: OutputBuffers,
 }
 
@@ -117,6 +119,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespSocket<S> {
             read_at: Instant::now(),
             replies: Vec::new(),
             pushed_bytes: 0,
+            reserved: Reservation::default(),
             unsent,
         }
     }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use axum::body::{Body, Bytes, HttpBody, to_bytes};
 use axum::response::Response;
 use futures::stream;
+use keyspace::redis::shared::share;
 
 use crate::backend::{COUNTED_BYTES_MIN, OutputBuffers, OutputGuard, ReplyReader};
 
@@ -31,7 +32,8 @@ pub(super) async fn count(
     let (head, body) = response.into_parts();
     let body = match to_bytes(body, bytes).await {
         Ok(data) => {
-            let counted = Counted { data, _guard: buffers.hold(bytes, reader) };
+            let data = share(data);
+            let counted = Counted { _guard: buffers.hold(vec![data.clone()], reader), data };
             Body::from(Bytes::from_owner(counted))
         }
         Err(error) => Body::from_stream(stream::iter([Err::<Bytes, _>(error)])),

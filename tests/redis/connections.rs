@@ -46,6 +46,12 @@ impl Raw {
         assert!(line.starts_with(start), "{line:.200} instead of {start}");
     }
 
+    /// Discards everything until the server closes the connection. Returns the number of bytes.
+    pub(crate) fn drain(&mut self) -> usize {
+        let bytes = std::io::copy(&mut self.0, &mut std::io::sink()).expect("closed");
+        bytes.try_into().expect("it fits")
+    }
+
     /// Everything until the server closes the connection.
     pub(crate) fn rest(&mut self) -> String {
         let mut rest = String::new();

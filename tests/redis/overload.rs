@@ -2,10 +2,11 @@
 
 use std::collections::BTreeSet;
 use std::fs;
+use std::thread;
 use std::time::Duration;
 
 use futures::future::join_all;
-use redis::{Commands, cmd};
+use redis::{Commands, cmd, pipe};
 use sagedb::limits::REQUEST_TIMEOUT_DEFAULT;
 
 use crate::cluster::nodes::nodes;
@@ -16,6 +17,7 @@ use crate::common::until::until;
 use crate::common::world::{World, redis};
 use crate::redis::connections::Raw;
 use crate::redis::execution::dev;
+use crate::security::hostile_clients::memory_kb;
 
 const MB: usize = 1_000_000;
 /// Longer than the deadline of a request.
@@ -59,7 +61,9 @@ async fn slow_readers_are_disconnected_and_cost_no_other_client_its_reply() {
         worker.set::<_, _, ()>("large", vec![b'x'; 8 * MB]).expect("written");
         assert_eq!(worker.rpush("jobs", vec![&job; 3]), Ok(3));
         let mut slow = Vec::new();
-        for _ in 0..70 {
+        for _ in 0..40 {
+            // Equal replies would share their memory.
+            worker.append::<_, _, ()>("large", "x").expect("written");
             let mut client = Raw::sending(&dev.url, request);
             client.line();
             slow.push(client);
@@ -67,9 +71,83 @@ async fn slow_readers_are_disconnected_and_cost_no_other_client_its_reply() {
         for _ in 0..3 {
             assert!(worker.lpop::<_, Vec<u8>>("jobs", None).expect("a job") == job);
         }
+        until("a slow reader is disconnected", async || {
+            let log = fs::read_to_string(dev.launch.log()).expect("a log");
+            if log.contains("slow reader disconnected") { Ok(()) } else { Err(log) }
+        })
+        .await;
         assert!(slow[0].rest().len() < 8 * MB);
-        let log = fs::read_to_string(dev.launch.log()).expect("a log");
-        assert!(log.contains("slow reader disconnected"), "{log}");
+    }
+}
+
+/// The size of each reply, and the number of clients that ask for one at once.
+const LARGE: usize = 6 * MB;
+const READERS: usize = 80;
+
+/// Two nodes. One leads, and the other gets its replies from there.
+async fn with_large_values(world: &mut World, max_memory: &str) -> Vec<Node> {
+    let nodes = nodes(world, 2, &["--shards", "1", "--max-memory", max_memory]).await;
+    let large = vec![b'x'; LARGE];
+    let mut fill = pipe();
+    fill.set("string", &large).hset("hash", "field", &large);
+    fill.rpush("list", large.chunks(6000).collect::<Vec<_>>());
+    fill.exec(&mut redis(&nodes[0].url)).expect("written");
+    nodes
+}
+
+/// Fails if a node has ever needed half as much memory as all replies have together.
+#[track_caller]
+fn assert_no_copies(nodes: &[Node], before_kb: &[u64], request: &str) {
+    for (node, before) in nodes.iter().zip(before_kb) {
+        let grown = memory_kb(node).saturating_sub(*before);
+        let name = &node.launch.name;
+        assert!(grown < (READERS * LARGE / 2 / 1024) as u64, "{request}: {name} took {grown} kB");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn clients_that_read_the_same_data_share_its_memory() {
+    let mut world = World::new();
+    let nodes = with_large_values(&mut world, "512MiB").await;
+    let before: Vec<_> = nodes.iter().map(memory_kb).collect();
+    for Node { url, .. } in &nodes {
+        for request in [
+            "GET string\r\nQUIT\r\n",
+            "HGET hash field\r\nQUIT\r\n",
+            "LRANGE list 0 -1\r\nQUIT\r\n",
+            "EVAL \"return redis.call('get', KEYS[1])\" 1 string\r\nQUIT\r\n",
+            "GET /kv?key=string&raw=true&timeout=30s HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n",
+        ] {
+            let mut clients: Vec<_> = (0..READERS).map(|_| Raw::sending(url, request)).collect();
+            // All replies are unread at once.
+            let starts: Vec<_> = clients.iter_mut().map(Raw::line).collect();
+            assert_no_copies(&nodes, &before, request);
+            for (client, start) in clients.iter_mut().zip(starts) {
+                assert!(client.drain() > LARGE, "{request}: {start}");
+            }
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn reads_of_different_large_replies_wait_for_memory() {
+    let mut world = World::new();
+    let nodes = with_large_values(&mut world, "128MiB").await;
+    let before: Vec<_> = nodes.iter().map(memory_kb).collect();
+    for Node { url, .. } in &nodes {
+        let read = |from: usize| {
+            let mut client = Raw::sending(url, format!("GETRANGE string {from} -1\r\nQUIT\r\n"));
+            client.expect(&format!("${}", LARGE - from));
+            // A network that is slower than the server.
+            thread::sleep(Duration::from_millis(200));
+            assert!(client.drain() > LARGE - from);
+        };
+        thread::scope(|scope| {
+            for from in 0..READERS {
+                scope.spawn(move || read(from));
+            }
+        });
+        assert_no_copies(&nodes, &before, "GETRANGE");
     }
 }
 

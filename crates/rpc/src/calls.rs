@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use bytes::Bytes;
-use sagedb_common::limits::{KEEP_ALIVE_INTERVAL, SILENCE_MAX};
+use sagedb_common::limits::{KEEP_ALIVE_INTERVAL, SILENCE_MAX, WRITE_BATCH_BYTES};
 use sagedb_common::protocol::peer::Response;
 use sagedb_types::codec;
 use sagedb_types::deadline::Deadline;
@@ -158,7 +158,14 @@ async fn read(
     loop {
         while let Some(frame) = reader.buffered()? {
             match frame.kind {
-                FrameKind::Answer => pending.reply(frame.id, frame.payload),
+                FrameKind::Answer => {
+                    let is_large = frame.payload.len() >= WRITE_BATCH_BYTES;
+                    pending.reply(frame.id, frame.payload);
+                    // Its caller decodes and counts it before further ones pile up.
+                    if is_large {
+                        tokio::task::yield_now().await;
+                    }
+                }
                 FrameKind::KeepAlive => {}
                 FrameKind::GoAway => pending.go_away(frame.id, "the process is stopping"),
                 FrameKind::Hello

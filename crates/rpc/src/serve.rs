@@ -6,6 +6,9 @@
 //! connection. The kernel notices clients that are gone without closing it. When the process stops,
 //! the server announces the first call that it will not serve, finishes the others within
 //! [`DRAIN_TIMEOUT`], and closes the connection.
+//!
+//! A small query can have a large reply. If too many of those wait for the socket, a further one is
+//! discarded, and its query is executed again when there is memory for it.
 
 use std::io;
 use std::sync::Arc;
@@ -16,12 +19,13 @@ use sagedb_common::limits::{
     LINGER_MAX, WRITE_BATCH_BYTES,
 };
 use sagedb_common::panics::contained;
-use sagedb_common::protocol::peer::{Hello, Lane, Response};
+use sagedb_common::protocol::kv::{KvReply, KvRequest};
+use sagedb_common::protocol::peer::{Hello, Lane, Request, Response};
 use sagedb_common::runtime::on_raft_threads;
 use sagedb_types::codec;
 use sagedb_types::ids::NodeId;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::sync::mpsc;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::task::{JoinError, JoinSet};
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -31,6 +35,11 @@ use tracing::{debug, error};
 use crate::connection::{self, FrameReader, FrameWriter, Gatherer, ticks};
 use crate::frame::{Frame, FrameKind, PAYLOAD_BYTES_MAX};
 use crate::{Service, handshake, stream};
+
+/// The most memory of the replies to queries that wait for one socket, in bytes.
+const QUEUED_REPLY_BYTES_MAX: u32 = 32 * 1024 * 1024;
+/// Smaller replies are not counted, in bytes.
+const COUNTED_REPLY_BYTES_MIN: usize = 64 * 1024;
 
 /// Serves one accepted connection until it ends, violates the protocol, or `shutdown` is cancelled.
 pub async fn serve<S: Service>(
@@ -99,7 +108,8 @@ async fn serve_stream<S: Service>(
 
 /// The frames that a connection for calls sends.
 enum ServerFrame {
-    Answer(u64, Response),
+    /// With the permits for its memory.
+    Answer(u64, Response, Option<OwnedSemaphorePermit>),
     GoAway(u64),
 }
 
@@ -111,8 +121,16 @@ async fn serve_calls<S: Service>(
     shutdown: &CancellationToken,
 ) -> io::Result<()> {
     let (answers, outgoing) = mpsc::channel(CALLS_IN_FLIGHT_MAX);
-    let calls =
-        RunningCalls { from, service, answers, running: JoinSet::new(), bytes: 0, next_id: 0 };
+    let memory = Arc::new(Semaphore::new(QUEUED_REPLY_BYTES_MAX as usize));
+    let calls = RunningCalls {
+        from,
+        service,
+        answers,
+        memory,
+        running: JoinSet::new(),
+        bytes: 0,
+        next_id: 0,
+    };
     // Writing has its own task, because every call that ends wakes this one: see
     // `connection::gather`.
     let writing = AbortOnDropHandle::new(tokio::spawn(contained(write(writer, outgoing))));
@@ -194,7 +212,7 @@ async fn write(
 
 fn push(writer: &mut FrameWriter, outgoing: ServerFrame) -> io::Result<()> {
     match outgoing {
-        ServerFrame::Answer(id, reply) => {
+        ServerFrame::Answer(id, reply, _memory) => {
             let reply = Bytes::from(codec::encode(&reply));
             if reply.len() > PAYLOAD_BYTES_MAX {
                 let len = reply.len();
@@ -213,6 +231,8 @@ struct RunningCalls<S> {
     from: Option<NodeId>,
     service: Arc<S>,
     answers: mpsc::Sender<ServerFrame>,
+    /// A permit for each byte of the replies to queries in `answers`.
+    memory: Arc<Semaphore>,
     running: JoinSet<io::Result<usize>>,
     /// The length of all running requests, in bytes.
     bytes: usize,
@@ -247,14 +267,26 @@ impl<S: Service> RunningCalls<S> {
         let from = self.from;
         let service = Arc::clone(&self.service);
         let answers = self.answers.clone();
+        let memory = Arc::clone(&self.memory);
         self.running.spawn(contained(async move {
             let bytes = payload.len();
             let request = codec::decode(&payload, PAYLOAD_BYTES_MAX)
                 .map_err(|error| malformed(format!("the call is {error}")))?;
             drop(payload);
-            let reply = service.call(from, request).await;
+            let is_query = matches!(request, Request::Kv { request: KvRequest::Query(_), .. });
+            let query = is_query.then(|| request.clone());
+            let mut reply = service.call(from, request).await;
+            let mut permits = None;
+            if let Some((query, held)) = query.zip(counted_bytes(&reply)) {
+                permits = Arc::clone(&memory).try_acquire_many_owned(held).ok();
+                if permits.is_none() {
+                    drop(reply);
+                    permits = memory.acquire_many_owned(held).await.ok();
+                    reply = Box::pin(service.call(from, query)).await;
+                }
+            }
             // The receiver is gone if the connection has ended.
-            answers.send(ServerFrame::Answer(id, reply)).await.ok();
+            answers.send(ServerFrame::Answer(id, reply, permits)).await.ok();
             Ok(bytes)
         }));
         Ok(())
@@ -283,6 +315,13 @@ impl<S: Service> RunningCalls<S> {
         }
         Ok(())
     }
+}
+
+/// The permits that the reply to a query needs, unless it is small.
+fn counted_bytes(reply: &Response) -> Option<u32> {
+    let Response::Kv(Ok(KvReply::Queried(replies))) = reply else { return None };
+    let bytes = Some(replies.held_bytes()).filter(|bytes| *bytes >= COUNTED_REPLY_BYTES_MIN)?;
+    Some(u32::try_from(bytes).unwrap_or(u32::MAX).min(QUEUED_REPLY_BYTES_MAX))
 }
 
 fn malformed(text: String) -> io::Error {

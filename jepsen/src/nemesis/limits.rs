@@ -131,7 +131,13 @@ pub(super) async fn read_slowly(context: &Context, mut rng: StdRng) -> Result<()
     let mut fault = Exhaustion::begin(context, alone, Nemesis::SlowReaders, what, &mut rng);
     let readers_max =
         if context.cluster.layout.has_nodes() { NODE_READERS } else { COORDINATOR_READERS };
-    let read = cmd("MGET").arg(vec![ballast(0); UNREAD_VALUES]).take();
+    // Equal replies would share their memory.
+    let mut unique = 0;
+    let mut next_read = || {
+        unique += 1;
+        let script = "return string.rep(redis.call('GET', KEYS[1]), ARGV[1]) .. ARGV[2]";
+        cmd("EVAL_RO").arg((script, 1, ballast(0), UNREAD_VALUES, unique)).take()
+    };
     let mut readers = Vec::new();
     let mut has_value = false;
     let mut is_disconnected = false;
@@ -144,7 +150,7 @@ pub(super) async fn read_slowly(context: &Context, mut rng: StdRng) -> Result<()
             readers.clear();
             control = clients[at].send_without_reading(&cmd("PING")).await;
         } else if has_value && readers.len() < readers_max {
-            readers.extend(clients[at].send_without_reading(&read).await);
+            readers.extend(clients[at].send_without_reading(&next_read()).await);
         }
         let count = readers.len();
         readers.retain_mut(is_open);

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use axum::http::header::X_CONTENT_TYPE_OPTIONS;
 use axum::http::{HeaderValue, StatusCode};
 use axum::response::Response;
+use tokio::time::timeout;
 
 use crate::api::body;
 use crate::api::headers::{condition, if_none_match, min_indexes, value_kind};
@@ -15,10 +16,10 @@ use crate::api::rights;
 use crate::api::sender::{acquire, idempotency_key};
 use crate::api::state::{Api, ask};
 use crate::backend::Kv;
-use crate::backend::{Permit, RECEIVED};
+use crate::backend::{Permit, RECEIVED, Reservation};
 use crate::limits::SCAN_LIMIT_MAX;
 use crate::protocol::command::ClientWrite;
-use crate::protocol::kv::{Get, WriteRequest, Written};
+use crate::protocol::kv::{Get, Read, WriteRequest, Written};
 use crate::types::deadline::Deadline;
 use crate::types::error::{Decline, Error};
 use crate::types::escaped;
@@ -148,7 +149,7 @@ pub(crate) async fn get<K: Kv>(api: Arc<Api<K>>, call: ApiCall) -> Result<Respon
     }
     let get = Get { key, consistency, at_least: min_indexes(headers)?, from };
     let _permit = acquire(&api.requests, 1)?;
-    let read = ask(query.deadline, |deadline| kv.get(&get, deadline)).await?;
+    let (read, _reserved) = read_within_limit(&api, kv, &get, query.deadline).await?;
     let is_known = |item: &Item| known.as_ref().is_some_and(|it| it.holds(Some(item.version)));
     let mut response = match &read.item {
         None => plain(StatusCode::NOT_FOUND, CONTENT_JSON, GetBody::NOT_FOUND),
@@ -167,6 +168,26 @@ pub(crate) async fn get<K: Kv>(api: Arc<Api<K>>, call: ApiCall) -> Result<Respon
     }
     set_lag(headers, consistency, read.lag_ms);
     Ok(response)
+}
+
+/// Reads a key, and reserves the memory for the response.
+async fn read_within_limit<K: Kv>(
+    api: &Api<K>,
+    kv: &K,
+    get: &Get,
+    deadline: Deadline,
+) -> Result<(Read, Reservation), Error> {
+    let read = ask(deadline, |deadline| kv.get(get, deadline)).await?;
+    let bytes = read.item.as_ref().map_or(0, |item| item.value.data.len());
+    if let Some(reserved) = api.options.unsent.try_reserve(bytes) {
+        return Ok((read, reserved));
+    }
+    drop(read);
+    let reserved = timeout(deadline.left() * 3 / 4, Box::pin(api.options.unsent.reserve(bytes)));
+    let reserved = reserved
+        .await
+        .map_err(|_| Error::Overloaded { queue: "the memory for responses".into() })?;
+    Ok((Box::pin(ask(deadline, |deadline| kv.get(get, deadline))).await?, reserved))
 }
 
 /// The members of a sorted set with the highest scores.

@@ -1,7 +1,7 @@
 //! Sends replies, and reads further commands while the client takes none.
 
 use std::future::poll_fn;
-use std::io;
+use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -14,10 +14,13 @@ use crate::backend::ReplyReader;
 use crate::limits::SLOW_READER_MAX;
 use crate::resp::connection::RespSocket;
 use crate::users::User;
+use keyspace::redis::encoded::Encoded;
 use keyspace::redis::reply::{Protocol, Reply};
 
 /// Replies are sent once they have this many bytes.
 const SEND_BYTES: usize = 64 * 1024;
+/// The most buffers in one write.
+const BUFFERS_MAX: usize = 16;
 /// A client with a full backlog that reads nothing for this long is taken to be deadlocked. Some
 /// clients time out after 5 s.
 const DEADLOCK_TIMEOUT: Duration = Duration::from_secs(2);
@@ -45,6 +48,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespSocket<S> {
         protocol: Protocol,
         user: Option<&User>,
     ) -> io::Result<()> {
+        let reserved = std::mem::take(&mut self.reserved);
         if self.replies.is_empty() {
             return Ok(());
         }
@@ -52,33 +56,31 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespSocket<S> {
             // What arrives before the replies leave belongs to the same pipeline.
             self.try_read();
         }
-        let mut out = Vec::with_capacity(std::mem::take(&mut self.pushed_bytes));
+        let mut out = Encoded::with_capacity(std::mem::take(&mut self.pushed_bytes));
         for reply in std::mem::take(&mut self.replies) {
             reply.write(protocol, &mut out);
         }
         // Most replies fit into the socket at once.
-        let mut sent = 0;
         while let Poll::Ready(progress) =
-            poll_fn(|cx| Poll::Ready(self.poll_progress(cx, &out[sent..], false))).await
+            poll_fn(|cx| Poll::Ready(self.poll_progress(cx, &out, false))).await
         {
             match progress? {
-                IoProgress::Wrote(bytes @ 1..) => sent += bytes,
+                IoProgress::Wrote(bytes @ 1..) => out.advance(bytes),
                 IoProgress::Flushed => return Ok(()),
                 IoProgress::Wrote(0) | IoProgress::Read(_) => break,
             }
         }
-        out.shrink_to_fit();
         let reader = Arc::<ReplyReader>::default();
-        let _counted = self.unsent.hold(out.len(), &reader);
-        let sending =
-            Box::pin(reader.too_slow.run_until_cancelled(self.send(&out[sent..], &reader, user)));
+        let _counted = self.unsent.hold(out.share(), &reader);
+        drop(reserved);
+        let sending = Box::pin(reader.too_slow.run_until_cancelled(self.send(out, &reader, user)));
         sending.await.ok_or_else(|| io::Error::other("the client reads too slowly"))?
     }
 
     /// Sends the bytes of replies. While the client doesn't read them, its commands are read.
     async fn send(
         &mut self,
-        mut out: &[u8],
+        mut out: Encoded,
         reader: &ReplyReader,
         user: Option<&User>,
     ) -> io::Result<()> {
@@ -87,10 +89,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespSocket<S> {
         loop {
             let active_at = wrote_at.max(self.read_at);
             let deadline = (active_at + SLOW_READER_MAX).min(wrote_at + SEND_ONLY_MAX);
-            match timeout_at(deadline, self.until_progress(out, is_open, user)).await?? {
+            match timeout_at(deadline, self.until_progress(&out, is_open, user)).await?? {
                 IoProgress::Wrote(0) => return Err(io::ErrorKind::WriteZero.into()),
                 IoProgress::Wrote(bytes) => {
-                    (out, wrote_at) = (&out[bytes..], Instant::now());
+                    out.advance(bytes);
+                    wrote_at = Instant::now();
                     reader.progress();
                 }
                 IoProgress::Read(bytes) => is_open = bytes > 0,
@@ -102,7 +105,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespSocket<S> {
     /// Waits until the client has read or sent something. `is_open` says whether it can still send.
     async fn until_progress(
         &mut self,
-        out: &[u8],
+        out: &Encoded,
         is_open: bool,
         user: Option<&User>,
     ) -> io::Result<IoProgress> {
@@ -125,13 +128,18 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespSocket<S> {
     fn poll_progress(
         &mut self,
         cx: &mut Context<'_>,
-        out: &[u8],
+        out: &Encoded,
         reads: bool,
     ) -> Poll<io::Result<IoProgress>> {
         let socket = Pin::new(&mut self.socket);
-        let progress = match out {
-            [] => socket.poll_flush(cx).map_ok(|()| IoProgress::Flushed),
-            unsent => socket.poll_write(cx, unsent).map_ok(IoProgress::Wrote),
+        let mut unsent = out.unsent();
+        let progress = match [unsent.next(), unsent.next()] {
+            [None, _] => socket.poll_flush(cx).map_ok(|()| IoProgress::Flushed),
+            [Some(only), None] => socket.poll_write(cx, only).map_ok(IoProgress::Wrote),
+            [Some(_), Some(_)] => {
+                let slices: Vec<_> = out.unsent().take(BUFFERS_MAX).map(IoSlice::new).collect();
+                socket.poll_write_vectored(cx, &slices).map_ok(IoProgress::Wrote)
+            }
         };
         if progress.is_pending() && reads {
             return self.poll_read(cx).map_ok(IoProgress::Read);

@@ -14,7 +14,7 @@ use tokio::task::coop::consume_budget;
 use tokio::task::yield_now;
 use tokio::time::timeout;
 
-use crate::backend::{Origin, RedisKv};
+use crate::backend::{Origin, RedisKv, Reservation};
 use crate::executor::read::without_state;
 use crate::limits::{REQUEST_TIMEOUT_DEFAULT, REQUEST_TIMEOUT_MAX};
 use crate::protocol::redis::{Invocation, Unit, UnitResult};
@@ -364,7 +364,8 @@ impl<K: RedisKv> RespSession<K> {
                 let begun = host::now();
                 self.renew_deadline(begun);
                 let executed = self.execute(&units[next..], &mut replies[next..], consistency);
-                let count = self.until_executed(pin!(executed), connection).await?;
+                let (count, reserved) = self.until_executed(pin!(executed), connection).await?;
+                connection.reserved = reserved;
                 self.now = host::now();
                 took = Elapsed::shared_by(count, self.now - begun);
                 if !replies[next].as_ref().is_some_and(errors::is_timeout) {
@@ -423,14 +424,15 @@ impl<K: RedisKv> RespSession<K> {
         }
     }
 
-    /// Executes the first unit, and perhaps others that have no reply yet. Returns their number.
+    /// Executes the first unit, and perhaps others that have no reply yet. Returns their number,
+    /// and the memory that is reserved for their replies.
     async fn execute(
         &self,
         units: &[Unit],
         replies: &mut [Option<UnitResult>],
         consistency: Consistency,
-    ) -> usize {
-        let count = replies.iter().take_while(|reply| reply.is_none()).count();
+    ) -> (usize, Reservation) {
+        let units = &units[..replies.iter().take_while(|reply| reply.is_none()).count()];
         let origin = Origin {
             client: &self.sender(),
             published: &self.published,
@@ -439,12 +441,25 @@ impl<K: RedisKv> RespSession<K> {
             consistency,
             deadline: self.deadline.soft(),
         };
-        let executed = self.server.kv.execute(origin, &units[..count]).await;
+        let mut executed = self.server.kv.execute(origin, units).await;
+        let bytes = executed.iter().flatten().flatten().map(Reply::held_bytes).sum();
+        let unsent = &self.server.options.unsent;
+        let mut reserved = unsent.try_reserve(bytes);
+        let is_repeatable = |(unit, reply): (&Unit, &Option<UnitResult>)| {
+            reply.is_none() || unit.access() == Access::Read
+        };
+        if reserved.is_none() && units.iter().zip(&executed).all(is_repeatable) {
+            let reads = &units[..executed.iter().take_while(|reply| reply.is_some()).count()];
+            drop(executed);
+            reserved = Some(Box::pin(unsent.reserve(bytes)).await);
+            let deadline = Deadline::after(REQUEST_TIMEOUT_DEFAULT).soft();
+            executed = Box::pin(self.server.kv.execute(Origin { deadline, ..origin }, reads)).await;
+        }
         let done = executed.iter().flatten().count();
         for (slot, reply) in replies.iter_mut().zip(executed) {
             *slot = reply;
         }
-        done
+        (done, reserved.unwrap_or_default())
     }
 
     /// Executes units whose replies are short.

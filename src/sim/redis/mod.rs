@@ -54,8 +54,8 @@ const PERIOD_MS: u128 = 3000;
 /// The number of slow readers, and how long they leave their replies unread, in milliseconds.
 const SLOW_READERS: usize = 3;
 const UNREAD_MS: Range<usize> = 1000..5000;
-/// Its reply is larger than the window of a connection.
-const LARGE_READ: &str = "EVAL_RO return(string.rep('x',300000)) 0";
+/// Their replies are larger than the window of a connection, in bytes.
+const LARGE_REPLY_BYTES: usize = 300_000;
 
 /// The Redis clients of a run.
 pub(in crate::sim) struct RedisClients {
@@ -140,11 +140,15 @@ impl RedisClients {
     async fn read_slowly(&self) {
         while self.shared.config.has(Limit::Output) && !self.is_ending.load(Ordering::SeqCst) {
             sleep(Duration::from_millis(one_of(&UNREAD_MS) as u64) / 4).await;
-            let read_delay = Duration::from_millis(one_of(&UNREAD_MS) as u64);
-            let readers = (0..SLOW_READERS).map(|_| async move {
+            let unread_ms = one_of(&UNREAD_MS);
+            let read_delay = Duration::from_millis(unread_ms as u64);
+            let readers = (0..SLOW_READERS).map(|reader| async move {
                 let mut client = SimClient::new(&self.shared);
                 client.read_delay = read_delay;
-                let read = client.request(Method::Alone, vec![LARGE_READ.into()]);
+                // Equal replies would share their memory.
+                let bytes = LARGE_REPLY_BYTES + unread_ms * SLOW_READERS + reader;
+                let command = format!("EVAL_RO return(string.rep('x',{bytes})) 0");
+                let read = client.request(Method::Alone, vec![command]);
                 (self.units.act(&mut client, Some(read)).await, client.node)
             });
             let outcomes = join_all(readers).await;

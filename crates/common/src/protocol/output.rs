@@ -95,6 +95,16 @@ pub enum PipelineReply {
     Aborted(Box<Abort>),
 }
 
+impl PipelineReply {
+    /// The memory of the replies, in bytes.
+    pub fn held_bytes(&self) -> usize {
+        match self {
+            Self::Replies(replies) => replies.iter().map(Reply::held_bytes).sum(),
+            Self::RepliesLost(_) | Self::Aborted(_) => 0,
+        }
+    }
+}
+
 impl FromOutput for PipelineReply {
     fn from_output(output: Output) -> Option<Self> {
         match output {

@@ -2,8 +2,10 @@
 
 pub mod args;
 pub mod budget;
+pub mod encoded;
 pub mod error;
 pub mod glob;
 pub mod names;
 pub mod reply;
 pub mod scan;
+pub mod shared;

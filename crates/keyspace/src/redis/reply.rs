@@ -1,12 +1,14 @@
 //! Replies, and how the two versions of the protocol write them.
 
 use std::borrow::Cow;
-use std::io::Write;
+use std::mem;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::encoding::bounded::nested;
+use crate::redis::encoded::Encoded;
+use crate::redis::shared;
 
 /// The version of the protocol that a connection speaks. `HELLO 3` changes it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -30,7 +32,7 @@ pub enum Reply {
     /// 1 or 0 in RESP2.
     Boolean(bool),
     /// A string.
-    Bulk(Bytes),
+    Bulk(#[serde(deserialize_with = "shared::deserialize")] Bytes),
     /// No value.
     Nil,
     /// No value where there would be an array. In RESP3, it is the same as [`Reply::Nil`].
@@ -92,36 +94,56 @@ impl Reply {
             }
     }
 
+    /// [Shares](shared::share) the large strings with those of other replies.
+    pub fn share(&mut self) {
+        match self {
+            Self::Bulk(data) => *data = shared::share(mem::take(data)),
+            Self::Array(items) | Self::Set(items) | Self::Push(items) | Self::Several(items) => {
+                items.iter_mut().for_each(Self::share);
+            }
+            Self::Map(pairs) | Self::Pairs(pairs) | Self::Named(pairs) => {
+                pairs.iter_mut().flat_map(|(name, value)| [name, value]).for_each(Self::share);
+            }
+            Self::Status(_)
+            | Self::Error(_)
+            | Self::Integer(_)
+            | Self::Boolean(_)
+            | Self::Nil
+            | Self::NilArray
+            | Self::Double(_) => {}
+        }
+    }
+
     /// Appends the reply to `out`.
-    pub fn write(&self, protocol: Protocol, out: &mut Vec<u8>) {
+    pub fn write(&self, protocol: Protocol, out: &mut Encoded) {
         let is_3 = protocol == Protocol::Resp3;
-        let aggregate = |mark: char, items: &[Self], out: &mut Vec<u8>| {
-            line(out, if is_3 { mark } else { '*' }, items.len());
+        let aggregate = |mark: char, items: &[Self], out: &mut Encoded| {
+            out.line(if is_3 { mark } else { '*' }, items.len());
             for item in items {
                 item.write(protocol, out);
             }
         };
-        let listed = |mark: char, pairs: &[(Self, Self)], are_arrays: bool, out: &mut Vec<u8>| {
-            line(out, mark, pairs.len());
+        let listed = |mark: char, pairs: &[(Self, Self)], are_arrays: bool, out: &mut Encoded| {
+            out.line(mark, pairs.len());
             for (first, second) in pairs {
                 if are_arrays {
-                    line(out, '*', 2);
+                    out.line('*', 2);
                 }
                 first.write(protocol, out);
                 second.write(protocol, out);
             }
         };
         match self {
-            Self::Status(text) => line(out, '+', text),
+            Self::Status(text) => out.line('+', text),
             // A line break would end the reply.
-            Self::Error(text) => line(out, '-', text.replace(['\r', '\n'], " ")),
-            Self::Integer(number) => line(out, ':', number),
-            Self::Boolean(is_true) if is_3 => line(out, '#', if *is_true { 't' } else { 'f' }),
-            Self::Boolean(is_true) => line(out, ':', u8::from(*is_true)),
-            Self::Bulk(data) => bulk(out, data),
-            Self::Nil | Self::NilArray if is_3 => out.extend_from_slice(b"_\r\n"),
-            Self::Nil => out.extend_from_slice(b"$-1\r\n"),
-            Self::NilArray => out.extend_from_slice(b"*-1\r\n"),
+            Self::Error(text) => out.line('-', text.replace(['\r', '\n'], " ")),
+            Self::Integer(number) => out.line(':', number),
+            Self::Boolean(is_true) if is_3 => out.line('#', if *is_true { 't' } else { 'f' }),
+            Self::Boolean(is_true) => out.line(':', u8::from(*is_true)),
+            Self::Bulk(data) => out.bulk(data),
+            Self::Nil | Self::NilArray if is_3 => out.raw(b"_\r\n"),
+            Self::Nil => out.raw(b"$-1\r\n"),
+            Self::NilArray => out.raw(b"*-1\r\n"),
             Self::Array(items) => aggregate('*', items, out),
             Self::Set(items) => aggregate('~', items, out),
             Self::Push(items) => aggregate('>', items, out),
@@ -129,15 +151,18 @@ impl Reply {
             Self::Pairs(pairs) if is_3 => listed('*', pairs, true, out),
             Self::Named(pairs) => listed('*', pairs, true, out),
             Self::Map(pairs) | Self::Pairs(pairs) => {
-                line(out, '*', 2 * pairs.len());
+                out.line('*', 2 * pairs.len());
                 for (first, second) in pairs {
                     first.write(protocol, out);
                     second.write(protocol, out);
                 }
             }
             Self::Several(replies) => replies.iter().for_each(|reply| reply.write(protocol, out)),
-            Self::Double(number) if is_3 => line(out, ',', show_double(*number)),
-            Self::Double(number) => bulk(out, show_double(*number).as_bytes()),
+            Self::Double(number) if is_3 => out.line(',', show_double(*number)),
+            Self::Double(number) => {
+                let text = show_double(*number);
+                out.line('$', format_args!("{}\r\n{text}", text.len()));
+            }
         }
     }
 }
@@ -158,18 +183,6 @@ pub fn show_double(number: f64) -> String {
         return number.to_string();
     }
     format!("{mantissa}e{exponent:+}")
-}
-
-fn line(out: &mut Vec<u8>, mark: char, rest: impl std::fmt::Display) {
-    write!(out, "{mark}{rest}\r\n").expect("memory takes any text");
-}
-
-fn bulk(out: &mut Vec<u8>, data: &[u8]) {
-    out.push(b'$');
-    out.extend_from_slice(itoa::Buffer::new().format(data.len()).as_bytes());
-    out.extend_from_slice(b"\r\n");
-    out.extend_from_slice(data);
-    out.extend_from_slice(b"\r\n");
 }
 
 #[cfg(test)]
@@ -201,8 +214,9 @@ mod tests {
             (Reply::Push(vec![bulk("")]), "*1\r\n$0\r\n\r\n", ">1\r\n$0\r\n\r\n"),
         ] {
             for (protocol, expected) in [(Protocol::Resp2, resp2), (Protocol::Resp3, resp3)] {
-                let mut out = Vec::new();
+                let mut out = Encoded::default();
                 reply.write(protocol, &mut out);
+                let out = out.share().concat();
                 assert_eq!(String::from_utf8_lossy(&out), expected, "{reply:?}");
             }
         }

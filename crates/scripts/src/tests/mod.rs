@@ -87,8 +87,9 @@ fn try_run(code: &str, time: Duration) -> Result<Reply, Abort> {
 
 /// What a client gets.
 fn sent(code: &str, version: Protocol) -> String {
-    let mut out = Vec::new();
+    let mut out = keyspace::redis::encoded::Encoded::default();
     try_run(code, TIME_MAX).expect(code).write(version, &mut out);
+    let out = out.share().concat();
     String::from_utf8_lossy(&out).replace("\r\n", " ").trim_end().into()
 }
 
