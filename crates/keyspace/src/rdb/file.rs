@@ -6,11 +6,14 @@ use bytes::Bytes;
 use crc::{Digest, Table};
 
 use super::input::RdbInput;
+use super::templates::{self, Templates};
 use super::{CRC, LIBRARY, RdbError, RdbProblem, RdbResult, output, values};
 use crate::TimestampMs;
 use crate::redis::names::DATABASES;
 use crate::value::Value;
 
+/// Types count up from 0, and opcodes down from 255.
+const OPCODE_MIN: u8 = 128;
 /// In Redis, the metadata of a module for a key. In Valkey, a migration of slots.
 const METADATA: u8 = 243;
 const SLOT_SIZES: u8 = 244;
@@ -25,6 +28,9 @@ const DATABASE: u8 = 254;
 const END: u8 = 255;
 /// The first version whose files end with a checksum.
 const CHECKSUM_VERSION: u16 = 5;
+/// Diskless replication ends a file with this many hexadecimal digits. `redis-cli --rdb -` can't
+/// remove them from its output.
+const EOF_MARK_BYTES: usize = 40;
 
 /// What a file contains.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -51,6 +57,7 @@ pub enum RdbRecord {
 pub struct FileReader<R> {
     input: RdbInput<'static, R>,
     database: u8,
+    templates: Templates,
     /// The key whose value is being read.
     key: Option<Bytes>,
 }
@@ -67,10 +74,12 @@ impl<R: Read> FileReader<R> {
         let header = input.array::<9>().and_then(|header| {
             let digits = header.strip_prefix(b"REDIS").or_else(|| header.strip_prefix(b"VALKEY"));
             let version = digits.and_then(|digits| str::from_utf8(digits).ok()?.parse().ok());
-            input.set_version(version.ok_or(RdbProblem::Corrupt("the header is not that of RDB"))?)
+            input.is_valkey = header.starts_with(b"VALKEY");
+            input.version = version.ok_or(RdbProblem::Corrupt("the header is not that of RDB"))?;
+            Ok(())
         });
         header.map_err(|problem| input.error(None, problem))?;
-        Ok(Self { input, database: 0, key: None })
+        Ok(Self { input, database: 0, templates: Templates::default(), key: None })
     }
 
     /// The next record; `None` after the checksum. It must not be called again then.
@@ -106,15 +115,17 @@ impl<R: Read> FileReader<R> {
                 }
                 LIBRARY => return Ok(Some(RdbRecord::Library(input.string()?.into()))),
                 MODULE_DATA => return Err(values::module(input, "the global data")),
-                METADATA if input.is_valkey() => {
+                METADATA if input.is_valkey => {
                     return Err(RdbProblem::Unsupported("an unfinished migration of slots".into()));
                 }
                 METADATA => {
                     return Err(RdbProblem::Unsupported("a key's metadata of a module".into()));
                 }
+                templates::OPCODE if input.has_templates() => self.templates.define(input)?,
+                opcode @ OPCODE_MIN.. => return Err(input.unknown("opcode", opcode)),
                 kind => {
                     let name = self.key.insert(input.string()?.into()).clone();
-                    let value = values::read(input, kind)?;
+                    let value = values::read(input, kind, &self.templates)?;
                     let database = self.database;
                     self.key = None;
                     match value {
@@ -136,11 +147,15 @@ impl<R: Read> FileReader<R> {
                 return Err(RdbProblem::Checksum);
             }
         }
-        match self.input.byte() {
-            Err(RdbProblem::Truncated) => Ok(()),
-            // Such as the commands of an append-only file.
-            other => other.and(Err(RdbProblem::Corrupt("there is more after its end"))),
+        let mut rest = Vec::new();
+        let mut reader = self.input.reader.by_ref().take(EOF_MARK_BYTES as u64 + 1);
+        reader.read_to_end(&mut rest).map_err(RdbProblem::Io)?;
+        let is_mark = rest.len() == EOF_MARK_BYTES && rest.iter().all(u8::is_ascii_hexdigit);
+        if rest.is_empty() || is_mark {
+            return Ok(());
         }
+        // Such as the commands of an append-only file, which would be lost.
+        Err(RdbProblem::Corrupt("there is more after its end"))
     }
 }
 

@@ -5,17 +5,21 @@ use std::io::{ErrorKind, Read};
 use bytes::Bytes;
 use crc::{Digest, Table};
 
-use super::{CRC, REDIS_VERSION_MAX, RdbError, RdbProblem, RdbResult, VALKEY_VERSION};
+use super::{CRC, RdbError, RdbProblem, RdbResult};
 use crate::redis::budget::Budget;
 
 /// The longest string of Redis, in bytes.
 const STRING_BYTES_MAX: u64 = 512 * 1024 * 1024;
 /// A string is read in steps of this many bytes.
 const STEP_BYTES: usize = 64 * 1024;
+/// The first version with templates. Builds before it may use their numbers for other types.
+const TEMPLATES_VERSION: u16 = 15;
 
 pub(super) struct RdbInput<'a, R> {
     pub(super) reader: R,
     pub(super) version: u16,
+    /// Whether numbers from 22 on have the meaning that Valkey gives them.
+    pub(super) is_valkey: bool,
     budget: Option<&'a Budget>,
     offset: u64,
     digest: Digest<'static, u64, Table<16>>,
@@ -29,18 +33,21 @@ enum Prefix {
 
 impl<'a, R: Read> RdbInput<'a, R> {
     pub(super) fn new(reader: R, budget: Option<&'a Budget>) -> Self {
-        Self { reader, version: 0, budget, offset: 0, digest: CRC.digest() }
+        Self { reader, version: 0, is_valkey: false, budget, offset: 0, digest: CRC.digest() }
     }
 
-    pub(super) fn set_version(&mut self, version: u16) -> RdbResult<()> {
-        self.version = version;
-        let is_known = version <= REDIS_VERSION_MAX || self.is_valkey();
-        is_known.then_some(()).ok_or(RdbProblem::Version(version))
+    /// Whether the format has templates of hashes.
+    pub(super) fn has_templates(&self) -> bool {
+        !self.is_valkey && self.version >= TEMPLATES_VERSION
     }
 
-    /// Whether numbers from 22 on have the meaning that Valkey gives them.
-    pub(super) fn is_valkey(&self) -> bool {
-        self.version == VALKEY_VERSION
+    /// The problem with an unknown type or opcode. It has no length, so it can't be skipped.
+    pub(super) fn unknown(&self, what: &str, number: u8) -> RdbProblem {
+        let server = if self.is_valkey { "Valkey" } else { "Redis" };
+        RdbProblem::Unsupported(format!(
+            "{what} {number} of {server}'s RDB format {}",
+            self.version
+        ))
     }
 
     pub(super) fn error(&self, key: Option<Bytes>, problem: RdbProblem) -> RdbError {

@@ -6,14 +6,17 @@
 //! payload   type │ value │ version: u16 │ CRC-64
 //! ```
 //!
-//! We read what Redis 2 to 8.8 and Valkey 7 to 9 write, and write the oldest encoding that can hold
-//! a value. `docs/decisions/migration.md` says why this is our own code.
+//! We read the encodings of Redis 2 to 8.10 and Valkey 7 to 9, and write the oldest one that can
+//! hold a value. A new version adds types and opcodes, but keeps the old ones. So files of any
+//! version are read, up to a type or opcode that is unknown. `docs/decisions/migration.md` says why
+//! this is our own code.
 //!
 //! ```text
 //! input     lengths and strings, with the offset and the checksum
 //! packed    the containers within strings: listpacks, ziplists, intsets and zipmaps
 //! values    the encodings of strings, lists, sets, sorted sets and hashes
 //! stream    those of streams
+//! templates those of hashes that share their fields
 //! file      the records of a file
 //! output    lengths and strings, written
 //! ```
@@ -23,10 +26,12 @@ mod input;
 mod output;
 mod packed;
 mod stream;
+mod templates;
 #[cfg(test)]
 mod tests;
 mod values;
 
+use std::ops::Range;
 use std::{fmt, io};
 
 use bytes::Bytes;
@@ -34,6 +39,7 @@ use crc::{CRC_64_REDIS, Crc, Table};
 
 pub use self::file::{FileReader, FileWriter, RdbRecord};
 use self::input::RdbInput;
+use self::templates::Templates;
 use crate::collections::Collection;
 use crate::collections::stream::EntryId;
 use crate::redis::budget::Budget;
@@ -41,9 +47,9 @@ use crate::redis::error::{Abort, CommandError};
 use crate::value::Value;
 
 static CRC: Crc<u64, Table<16>> = Crc::<u64, Table<16>>::new(&CRC_64_REDIS);
-/// The newest version of Redis's format that we know, and the only one of Valkey's own.
-const REDIS_VERSION_MAX: u16 = 14;
-const VALKEY_VERSION: u16 = 80;
+/// A payload has only a version to tell Valkey's format from Redis's: Valkey counts from 80. A
+/// version beyond these belongs to neither.
+const VALKEY_VERSIONS: Range<u16> = 80..100;
 /// Older servers refuse a payload with this version.
 const REDIS_8_8_VERSION: u16 = 14;
 /// The opcode of a library of functions, and the version that has introduced it.
@@ -65,7 +71,7 @@ pub enum RdbProblem {
     /// Their checksum is wrong.
     #[error("it is corrupt: the checksum is wrong")]
     Checksum,
-    /// They have a version that we don't know.
+    /// A payload has a version that is neither Redis's nor Valkey's.
     #[error("version {0} of the RDB format is not supported")]
     Version(u16),
     /// They have something that `SageDB` can't store.
@@ -124,7 +130,8 @@ pub fn dump(value: &Value) -> Vec<u8> {
 pub fn restore(payload: &[u8], budget: Option<&Budget>) -> Result<Value, RdbError> {
     let read = |input: &mut RdbInput<'_, &[u8]>| {
         let kind = input.byte()?;
-        values::read(input, kind)?.ok_or(RdbProblem::Corrupt("a collection is empty"))
+        let value = values::read(input, kind, &Templates::default())?;
+        value.ok_or(RdbProblem::Corrupt("a collection is empty"))
     };
     open(payload, budget, read)
 }
@@ -166,11 +173,17 @@ fn open<T>(
     read: impl FnOnce(&mut RdbInput<'_, &[u8]>) -> RdbResult<T>,
 ) -> Result<T, RdbError> {
     let at_start = |problem| RdbError { offset: 0, key: None, problem };
-    let sealed =
-        payload.split_last_chunk().filter(|(rest, crc)| CRC.checksum(rest).to_le_bytes() == **crc);
+    // As in a file, 0 stands for no checksum. Redis replicates `HIMPORT` with such a payload.
+    let sealed = payload
+        .split_last_chunk()
+        .filter(|(rest, crc)| [0, CRC.checksum(rest)].contains(&u64::from_le_bytes(**crc)));
     let sealed = sealed.and_then(|(rest, _)| rest.split_last_chunk());
     let (body, version) = sealed.ok_or_else(|| at_start(RdbProblem::Checksum))?;
     let mut input = RdbInput::new(body, budget);
-    input.set_version(u16::from_le_bytes(*version)).map_err(at_start)?;
+    input.version = u16::from_le_bytes(*version);
+    input.is_valkey = VALKEY_VERSIONS.contains(&input.version);
+    if input.version >= VALKEY_VERSIONS.end {
+        return Err(at_start(RdbProblem::Version(input.version)));
+    }
     read(&mut input).map_err(|problem| input.error(None, problem))
 }

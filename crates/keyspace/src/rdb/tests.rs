@@ -92,16 +92,90 @@ fn a_written_file_has_the_same_records() {
 #[test]
 fn an_error_names_the_offset_and_the_key() {
     let module = b"REDIS0011\x07\x03doc\x81\x45\xe2\x52\x38\xdf\x91\x2c\x03";
-    let errors = [&module[..], &module[..12], b"REDIS0099", b"REDIS0011\xfe\x10"];
+    let errors = [
+        &module[..],
+        &module[..12],
+        b"REDIS0016\x23\x01k",
+        b"REDIS0014\x1c\x01k",
+        b"REDIS0014\x1d\x01k",
+        b"VALKEY081\x18\x01k",
+        b"REDIS0017\xf0\x01k",
+        b"VALKEY081\xf2",
+        b"REDIS0015\x20\x01k\x05",
+        b"REDIS0011\xfe\x10",
+    ];
     assert_eq!(
         errors.map(|file| read(file).expect_err("invalid").to_string()),
         [
             "key \"doc\" at offset 23: a value of the module type ReJSON-RL is not supported",
             "at offset 12: it is truncated",
-            "at offset 9: version 99 of the RDB format is not supported",
+            "key \"k\" at offset 12: type 35 of Redis's RDB format 16 is not supported",
+            "key \"k\" at offset 12: the array type 28 of Redis's RDB format 14 is not supported",
+            "key \"k\" at offset 12: type 29 of Redis's RDB format 14 is not supported",
+            "key \"k\" at offset 12: type 24 of Valkey's RDB format 81 is not supported",
+            "at offset 10: opcode 240 of Redis's RDB format 17 is not supported",
+            "at offset 10: opcode 242 of Valkey's RDB format 81 is not supported",
+            "key \"k\" at offset 13: it is corrupt: the template of a hash is missing",
             "at offset 11: database 16 is not supported",
         ]
     );
+}
+
+#[test]
+fn newer_versions_are_read() {
+    for (server, header) in
+        [("redis-8.8", b"REDIS0015"), ("redis-8.8", b"REDIS0123"), ("valkey-9.1", b"VALKEY081")]
+    {
+        let file = fixture(server);
+        let newer = [header, &file[9..file.len() - 8], &[0; 8]].concat();
+        assert!(read(&newer).expect(server) == read(&file).expect(server));
+    }
+    let payload = |version| restore(&seal(b"\0\x01v".to_vec(), version), None);
+    assert_eq!(
+        [15, 79, 81, 100].map(|version| payload(version).is_ok()),
+        [true, true, true, false]
+    );
+}
+
+/// No server has written these bytes. They follow the payloads in Redis's tests of templates.
+#[test]
+fn hashes_with_templates_are_read() {
+    let packed_fields = b"\0\x0d\x0d\0\0\0\x02\0\x81a\x02\x81b\x02\xff";
+    let plain_fields = b"\x01\x02\x01a\x01b";
+    let packed_values = b"\x0e\x0e\0\0\0\x03\0\x05\x01\x01\x01\x81x\x02\xff";
+    let plain_values = b"\xc0\x01\x01x";
+    let mut db = TestDb::new();
+    db.run("hset h a 1 b x");
+    let expected = &db.items.values().next().expect("a hash").value;
+    let footer = b"\x0f\0\0\0\0\0\0\0\0\0";
+    for fields in [&packed_fields[..], plain_fields] {
+        for (kind, values) in [(29, &packed_values[..]), (31, plain_values)] {
+            let payload = [&[kind], fields, values, footer].concat();
+            assert_eq!(&restore(&payload, None).expect("valid"), expected);
+        }
+    }
+    let too_few_fields = [&b"\x1d\x01\x01\x01a"[..], packed_values, footer].concat();
+    assert!(restore(&too_few_fields, None).is_err());
+
+    let start = b"REDIS0015\xf2\x05\x02\x01a\x01b\x1e\x01p";
+    let file = [&start[..], packed_values, b"\x20\x01q\x05", plain_values, b"\xff", &[0; 8]];
+    let keys = ["p", "q"].map(|name| RdbRecord::Key {
+        database: 0,
+        name: name.into(),
+        value: expected.clone(),
+        expires: None,
+    });
+    assert_eq!(read(&file.concat()).expect("valid"), keys);
+}
+
+#[test]
+fn only_the_mark_of_diskless_replication_may_follow_a_file() {
+    let mark = "0123456789abcdef0123456789abcdef01234567";
+    let is_read = |rest: &str| read(&[&fixture("redis-8.8"), rest.as_bytes()].concat()).is_ok();
+    assert!(is_read(mark));
+    for rest in [&mark[1..], &format!("{mark}0"), &"*1\r\n$4\r\nPING\r\n".repeat(3)[..40]] {
+        assert!(!is_read(rest), "{rest}");
+    }
 }
 
 proptest! {

@@ -5,6 +5,7 @@ use std::iter;
 
 use super::input::RdbInput;
 use super::packed::{Container, PackedItem};
+use super::templates::{self, Templates};
 use super::{RdbProblem, RdbResult, output, stream};
 use crate::TimestampMs;
 use crate::collections::list::End;
@@ -24,6 +25,7 @@ const LIST_OF_LISTPACKS: u8 = 18;
 const VALKEY_EXPIRING_HASH: u8 = 22;
 const EXPIRING_HASH: u8 = 24;
 const EXPIRING_HASH_LISTPACK: u8 = 25;
+const ARRAY: u8 = 28;
 /// The types whose value is one container.
 const PACKED: [(u8, Kind, Container); 8] = [
     (9, Kind::Hash, Container::Zipmap),
@@ -39,13 +41,22 @@ const PACKED: [(u8, Kind, Container); 8] = [
 const PLAIN_NODE: u64 = 1;
 
 /// Reads a value of a type. Returns `None` for an empty collection, which old versions could write.
-pub(super) fn read(input: &mut RdbInput<'_, impl Read>, kind: u8) -> RdbResult<Option<Value>> {
-    let unknown = || RdbProblem::Unsupported(format!("type {kind} of the RDB format"));
+pub(super) fn read(
+    input: &mut RdbInput<'_, impl Read>,
+    kind: u8,
+    templates: &Templates,
+) -> RdbResult<Option<Value>> {
     let collection = match kind {
         STRING => return input.string().map(|string| Some(Value::string(string))),
         _ if MODULE.contains(&kind) => return Err(module(input, "a value")),
-        VALKEY_EXPIRING_HASH if input.is_valkey() => read_hash(input, kind)?,
-        VALKEY_EXPIRING_HASH.. if input.is_valkey() => return Err(unknown()),
+        VALKEY_EXPIRING_HASH if input.is_valkey => read_hash(input, kind)?,
+        VALKEY_EXPIRING_HASH.. if input.is_valkey => return Err(input.unknown("type", kind)),
+        ARRAY => return Err(input.unknown("the array type", kind)),
+        _ if templates::TYPES.contains(&kind) && input.has_templates() => {
+            let mut hash = Hash::default();
+            templates.read_hash(input, kind, |pair| add_field(&mut hash, pair, None))?;
+            hash.into()
+        }
         HASH | EXPIRING_HASH => read_hash(input, kind)?,
         SORTED_SET | SORTED_SET_TEXT => read_sorted_set(input, kind)?,
         LIST | SET | LIST_OF_ZIPLISTS | LIST_OF_LISTPACKS => read_elements(input, kind)?,
@@ -56,7 +67,8 @@ pub(super) fn read(input: &mut RdbInput<'_, impl Read>, kind: u8) -> RdbResult<O
         }
         _ if stream::TYPES.contains(&kind) => stream::read(input, kind)?.into(),
         _ => {
-            let (_, kind, container) = PACKED.iter().find(|it| it.0 == kind).ok_or_else(unknown)?;
+            let packed = PACKED.iter().find(|(number, ..)| *number == kind);
+            let (_, kind, container) = packed.ok_or_else(|| input.unknown("type", kind))?;
             let mut collection = Collection::new(*kind);
             add_packed(input, *container, &mut collection, false).map(|()| collection)?
         }
