@@ -2,7 +2,7 @@
 //!
 //! <https://redis.io/docs/latest/operate/oss_and_stack/management/replication/> describes `PSYNC`.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, BufWriter, Seek, Write};
 use std::sync::Arc;
@@ -215,6 +215,9 @@ async fn download(
 }
 
 /// Builds an RDB file with `SCAN` and `DUMP`. A key may be in it twice.
+///
+/// # Errors
+/// The source has something that these commands can't read.
 async fn scan(
     mut connection: RespClient,
     mut write: impl FnMut(&[u8]) -> anyhow::Result<()>,
@@ -224,37 +227,92 @@ async fn scan(
     ensure!(!is_replica, "it is a replica that refuses PSYNC; give the URL of its primary");
     let mut encoded = Vec::new();
     let mut writer = FileWriter::new(&mut encoded);
-    match connection.call(&["FUNCTION", "DUMP"]).await {
-        Ok(payload) => {
-            for code in rdb::restore_libraries(&string(payload)?)? {
-                writer.write(&RdbRecord::Library(code), &mut encoded);
-            }
-        }
-        Err(error) if is_transient(&error) => return Err(error),
-        Err(error) => tracing::warn!("no functions are copied: {error}"),
+    for code in libraries(&mut connection).await? {
+        writer.write(&RdbRecord::Library(code), &mut encoded);
     }
-    let listed = connection.info("keyspace").await?;
-    let listed = listed.iter().filter_map(|(name, _)| name.strip_prefix("db"));
-    // A proxy may list no database.
-    for number in listed.chain(["0"]).collect::<BTreeSet<_>>() {
-        let database = names::database(number.as_bytes()).ok();
-        let database = database.with_context(|| format!("database {number} is not supported"))?;
+    refuse_search_indexes(&mut connection).await?;
+    let before = persistent_keys(&mut connection).await?;
+    for (&database, &listed) in &before {
         if database > 0 {
-            connection.call(&["SELECT", number]).await?;
+            let selected = connection.call(&["SELECT", &database.to_string()]).await;
+            selected.with_context(|| format!("can't read database {database}"))?;
         }
+        let mut found = 0;
         let mut cursor = Some(Bytes::from("0"));
         while let Some(next) = cursor {
-            let page = connection.call(&[b"SCAN", &*next, b"COUNT", SCAN_COUNT.as_bytes()]).await?;
+            let page = connection.call(&[b"SCAN", &*next, b"COUNT", SCAN_COUNT.as_bytes()]).await;
+            let page =
+                page.with_context(|| format!("can't list the keys of database {database}"))?;
             let [next, keys] = array(page)?.try_into().map_err(|_| invalid())?;
             for record in dump(&mut connection, database, strings(keys)?).await? {
+                found += u64::from(matches!(record, RdbRecord::Key { expires: None, .. }));
                 writer.write(&record, &mut encoded);
             }
             write(&std::mem::take(&mut encoded))?;
             cursor = Some(string(next)?).filter(|next| next != "0");
         }
+        let after = persistent_keys(&mut connection).await?.get(&database).copied();
+        let expected = listed.min(after.unwrap_or(0));
+        ensure!(
+            found >= expected,
+            "database {database} has {expected} keys without an expiry, but SCAN and DUMP return \
+             only {found}; stop the writers, and log in as a user who may read all keys"
+        );
     }
     writer.finish(&mut encoded);
     write(&encoded)
+}
+
+/// The number of keys without an expiry in each database. Redis also counts the expired keys that
+/// `SCAN` hides, so only these keys can show that a scan is incomplete.
+async fn persistent_keys(connection: &mut RespClient) -> anyhow::Result<BTreeMap<u8, u64>> {
+    // A proxy may list no database.
+    let mut counts = BTreeMap::from([(0, 0)]);
+    for (name, fields) in connection.info("keyspace").await? {
+        let Some(number) = name.strip_prefix("db") else { continue };
+        let database = names::database(number.as_bytes()).ok();
+        let database = database.with_context(|| format!("database {number} is not supported"))?;
+        let field = |name: &str| {
+            fields.split(',').find_map(|field| field.strip_prefix(name)?.parse::<u64>().ok())
+        };
+        let keys = field("keys=").zip(field("expires="));
+        counts.insert(database, keys.map_or(0, |(all, expiring)| all.saturating_sub(expiring)));
+    }
+    Ok(counts)
+}
+
+/// The code of all libraries of functions.
+///
+/// # Errors
+/// The server denies reading them, and nothing shows that it has none.
+async fn libraries(connection: &mut RespClient) -> anyhow::Result<Vec<Bytes>> {
+    let error = match connection.call(&["FUNCTION", "DUMP"]).await {
+        Ok(payload) => return Ok(rdb::restore_libraries(&string(payload)?)?),
+        Err(error) if is_transient(&error) => return Err(error),
+        Err(error) => error,
+    };
+    let count = connection.number("memory", "number_of_libraries").await?;
+    // Before version 7, Redis has neither the command nor the count.
+    let is_unknown = error.to_string().to_lowercase().contains("unknown command");
+    if count.map_or(is_unknown, |count| count == 0) {
+        return Ok(Vec::new());
+    }
+    let count = count.map_or("unknown".into(), |count| count.to_string());
+    Err(error.context(format!(
+        "can't read the functions (libraries: {count}); allow PSYNC or FUNCTION DUMP"
+    )))
+}
+
+/// Indexes are not keys, so `SCAN` would miss them. In a snapshot, they are refused as the data of
+/// a module.
+async fn refuse_search_indexes(connection: &mut RespClient) -> anyhow::Result<()> {
+    match connection.call(&["FT._LIST"]).await {
+        Ok(Reply::Array(indexes)) if !indexes.is_empty() => {
+            bail!("search indexes are not supported, and FT._LIST shows {}", indexes.len())
+        }
+        Err(error) if is_transient(&error) => Err(error),
+        Ok(_) | Err(_) => Ok(()),
+    }
 }
 
 /// Reads those of some keys that still exist.
@@ -278,7 +336,7 @@ async fn dump(
         let mut next = || succeeded(replies.next().unwrap_or(Reply::Nil));
         let named = || format!("key {}", show_key(database, &name));
         if let (Reply::Bulk(payload), Reply::Integer(ttl @ -1..)) =
-            (next().with_context(named)?, next()?)
+            (next().with_context(named)?, next().with_context(named)?)
         {
             let value = rdb::restore(&payload, None).with_context(named)?;
             let expires = u64::try_from(ttl).ok().map(|ttl| now.saturating_add(ttl));

@@ -65,7 +65,7 @@ impl MigrateArgs {
         let migrated = Box::pin(migration.run(interrupted, self.export(), reporter())).await;
         end_progress();
         self.remote.form.output.print(&migrated?, |Migrated { equal, .. }| {
-            format!("the migration is complete: both sides have the same {equal} keys; later writes to Redis are not copied")
+            format!("the migration is complete: both sides have the same {equal} keys; users, cached scripts and later writes to Redis are not copied")
         })?;
         Ok(ExitCode::SUCCESS)
     }

@@ -8,7 +8,9 @@ use std::time::{Duration, Instant};
 use redis::{Commands, cmd};
 use rustix::process::Signal;
 
-use super::{Redis, call, finish, migrate, start_redis, until_logged};
+use super::{
+    LIBRARY, Redis, assert_equal, call, check, fill, finish, migrate, start_redis, until_logged,
+};
 use crate::common::node::Node;
 use crate::common::process::{Launch, Process};
 use crate::common::until::until;
@@ -172,6 +174,58 @@ async fn a_migration_is_complete_only_if_both_sides_agree() {
     assert_fails(first, "\"counter\" has another value", || ()).await;
     call(&mut redis(&new.url), "DECR counter");
     finish(migrate(&world, "second", &old.url, &new.url)).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn what_the_source_denies_is_named_and_is_no_success() {
+    let mut world = World::new();
+    let Some(old) = start_redis(&mut world, &[]).await else { return };
+    let new = start_node(&mut world, &[]).await;
+    let mut source = redis(&old.url);
+    for line in ["SET public 1", "SET secret 1", "SELECT 3", "SET public 1"] {
+        call(&mut source, line);
+    }
+    cmd("FUNCTION").arg(("LOAD", LIBRARY)).exec(&mut source).expect("loaded");
+    let url = old.url.replace("//", "//scan:pass@");
+    for (rules, named) in [
+        ("~* -function", "can't read the functions (libraries: 1)"),
+        ("~public", "key \"secret\""),
+        ("~* -select", "can't read database 3"),
+        ("~* -scan", "can't list the keys of database 0"),
+        ("~* -dump", "'dump'"),
+        ("~* -pttl -pexpiretime", "'pttl'"),
+    ] {
+        call(&mut source, &format!("ACL SETUSER scan reset on >pass +@all -psync {rules}"));
+        for flags in [&[][..], &["--compare"]] {
+            let args = [&["migrate", &url], flags].concat();
+            world.sage(&new.url, &args).await.refused(&[named, "NOPERM"]);
+        }
+        assert_eq!(cmd("DBSIZE").query(&mut redis(&new.url)), Ok(0), "{rules}");
+    }
+    // Without functions, none is left out.
+    for line in ["FUNCTION FLUSH", "ACL SETUSER scan +@all -psync -function"] {
+        call(&mut source, line);
+    }
+    assert!(world.sage(&new.url, &["migrate", &url]).await.exited(0).contains("same 3 keys"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn files_from_redis_cli_and_from_newer_versions_are_restored() {
+    let mut world = World::new();
+    let Some(old) = start_redis(&mut world, &[]).await else { return };
+    fill(&old.url);
+    let piped = format!("redis-cli -p {} --rdb - > piped.rdb", port_of(&old.url));
+    call(&mut redis(&old.url), "SAVE");
+    world.shell("", &piped).await.exited(0);
+    let file = fs::read(world.directory().join("dump.rdb")).expect("a file");
+    let newer = [b"REDIS0015", &file[9..file.len() - 8], &[0; 8]].concat();
+    fs::write(world.directory().join("newer.rdb"), newer).expect("written");
+    for name in ["piped.rdb", "newer.rdb"] {
+        let new = start_node(&mut world, &[]).await;
+        world.sage(&new.url, &["restore", name]).await.exited(0);
+        assert_equal(&world, &old.url, &new.url).await;
+        check(&new.url);
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
