@@ -13,6 +13,7 @@ use crate::common::group::Group;
 use crate::common::http::Http;
 use crate::common::until::until;
 use crate::common::world::{World, redis};
+use crate::durability::disk::files;
 
 /// A value of `--min-free-disk` that is more than any disk has.
 const FULL: &str = "1000000GiB";
@@ -205,6 +206,39 @@ async fn deleting_keys_frees_a_full_disk() {
         redis(&dev.url).del::<_, ()>((0..keys).collect::<Vec<_>>()).expect("deleted");
         until_written().await;
     }
+}
+
+/// Only writing a snapshot shows its size.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_snapshot_that_does_not_fit_leaves_space_for_deletes() {
+    let mut world = World::new();
+    let flags = ["--min-free-disk", "64MiB", "--snapshot-log-size", "110MiB"];
+    let mut group = world.group("group", 1, &flags);
+    // Space for the log and for the reserve, but not for a snapshot of that log.
+    let Some(_mounted) = Mounted::new(group.data(0), "200m") else {
+        println!("skipped: this user may not mount a file system");
+        return;
+    };
+    group.start_all();
+    group.until_ready().await;
+    let coordinator = world.start_coordinator([&group]).await;
+    let mut client = redis(&coordinator.url);
+    let value: Vec<u8> = (0..1 << 20).map(|_| rand::random()).collect();
+    let mut key = 0;
+    until("a snapshot is given up", async || {
+        key += usize::from(client.set::<_, _, ()>(key, &value).is_ok());
+        client.del::<_, ()>("none").expect("deletes succeed");
+        let log = group.log(0);
+        if log.contains("no space for a snapshot") { Ok(()) } else { Err(log) }
+    })
+    .await;
+    assert!(!group.log(0).contains("No space left on device"), "{}", group.log(0));
+    cmd("FLUSHALL").exec(&mut client).expect("flushed");
+    until("the log is purged", async || {
+        let segments = files(&group.data(0), "wal", "log").len();
+        if (1..=3).contains(&segments) { Ok(()) } else { Err(format!("{segments} segments")) }
+    })
+    .await;
 }
 
 /// Writes a file until the disk is full.

@@ -72,6 +72,8 @@ pub(crate) struct StateMachine {
     checkpoints: RecentCheckpoints,
     changes: ChangeFeed,
     snapshots: Snapshots,
+    /// The space that a new snapshot leaves free, in bytes.
+    pub(crate) snapshot_margin: u64,
     /// For openraft's storage test suite, which leaves gaps in the log.
     #[cfg(test)]
     pub(crate) allows_holes: bool,
@@ -92,6 +94,7 @@ impl StateMachine {
             checkpoints: RecentCheckpoints::default(),
             changes,
             snapshots: snapshots.clone(),
+            snapshot_margin: 0,
             #[cfg(test)]
             allows_holes: false,
         }
@@ -217,7 +220,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     }
 
     async fn get_snapshot_builder(&mut self) -> SnapshotBuilder {
-        SnapshotBuilder { state: self.state.clone(), snapshots: self.snapshots.clone() }
+        let margin = self.snapshot_margin;
+        SnapshotBuilder { state: self.state.clone(), snapshots: self.snapshots.clone(), margin }
     }
 
     async fn install_snapshot(
@@ -270,6 +274,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
 pub(crate) struct SnapshotBuilder {
     state: SharedState,
     snapshots: Snapshots,
+    margin: u64,
 }
 
 impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
@@ -279,16 +284,18 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
         let snapshot = loop {
             let state = self.state.clone();
             let snapshots = self.snapshots.clone();
+            let margin = self.margin;
+            let state_bytes = self.state.read(State::snapshot_bytes_max);
             let write = move || {
                 let _others_wait = WRITING.lock();
                 // Frozen last, because a frozen state keeps overwritten values alive.
-                snapshots.write(&state.frozen())
+                snapshots.write_leaving(&state.frozen(), margin)
             };
             match in_background(write).await? {
                 // An error would stop the replica, but it can work without a new snapshot.
                 Err(SnapshotError::Io(error)) if disk::is_full(&error) => {
                     tracing::warn!(%error, "the disk has no space for a snapshot");
-                    more_space(&self.snapshots).await;
+                    more_space(&self.snapshots, &self.state, state_bytes).await;
                 }
                 written => break written.map_err(io::Error::other)?,
             }
@@ -298,14 +305,15 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
     }
 }
 
-/// Waits until the disk has a quarter more free space than now, or for a while. Deleted
-/// keys make the next snapshot smaller, but free no space before.
-async fn more_space(snapshots: &Snapshots) {
+/// Waits until the disk has a quarter more free space than now, or the state is an eighth smaller
+/// than `state_bytes`, or for a while.
+async fn more_space(snapshots: &Snapshots, state: &SharedState, state_bytes: u64) {
     let free = || snapshots.free_bytes().unwrap_or(0);
     let before = free();
     for _ in 0..FULL_DISK_PAUSE_SECS {
         sleep(Duration::from_secs(1)).await;
-        if free() > before.saturating_add(before / 4) {
+        let has_shrunk = state.read(State::snapshot_bytes_max) < state_bytes - state_bytes / 8;
+        if has_shrunk || free() > before.saturating_add(before / 4) {
             return;
         }
     }

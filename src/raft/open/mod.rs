@@ -36,6 +36,7 @@ use crate::raft::replication::leader_staleness::LeaderStaleness;
 use crate::raft::replication::network::{Addresses, Network};
 use crate::raft::replication::snapshot_stream::{SnapshotReceiver, SnapshotSends};
 use crate::raft::shared::comparison::DivergenceCheck;
+use crate::raft::shared::disk_reserve::snapshot_margin;
 use crate::raft::shared::group_time::GroupTime;
 use crate::raft::shared::lease::LeaderLease;
 use crate::raft::shared::memory_budget::MemoryBudget;
@@ -68,6 +69,7 @@ impl Replica {
         let lease = Arc::new(LeaderLease::new(node, Arc::clone(&clock)));
         let mut log = LogStore::new(wal.clone(), Arc::clone(&lease));
         let mut machine = StateMachine::new(state, &snapshots, options.watch_history);
+        machine.snapshot_margin = snapshot_margin(options.min_free_disk);
         let net = Network {
             dialer: dialer.clone(),
             meta: meta.clone(),

@@ -21,6 +21,12 @@ const DELETE_SPACE_MIN: u64 = 2 * WAL_SEGMENT_BYTES_DEFAULT;
 /// Has a clone for each replica of this process whose disk is full.
 static FULL_REPLICAS: ProcessLocal<Arc<()>> = ProcessLocal::new(Arc::default);
 
+/// The space that a snapshot leaves free of a reserve, in bytes: that for deletes, and for one more
+/// log segment meanwhile.
+pub(crate) fn snapshot_margin(reserve: u64) -> u64 {
+    reserve.min(DELETE_SPACE_MIN + WAL_SEGMENT_BYTES_DEFAULT)
+}
+
 /// Whether the disk has space for puts.
 #[derive(Debug)]
 pub(crate) struct DiskReserve {
@@ -93,7 +99,7 @@ impl DiskReserve {
     /// that the log needs next. A small one needs only twice its size, so that an emptied replica
     /// can always free its disk.
     pub(crate) fn has_space_for_snapshot(&self, bytes: u64) -> bool {
-        self.free() >= bytes.saturating_add(self.reserve.min(DELETE_SPACE_MIN).min(bytes))
+        self.free() >= bytes.saturating_add(snapshot_margin(self.reserve).min(bytes))
     }
 
     /// Records the free space and the size of the newest snapshot, both in bytes.

@@ -191,8 +191,15 @@ impl Snapshots {
     ///
     /// If a newer snapshot was installed meanwhile, returns that one.
     pub fn write(&self, state: &State) -> Result<SnapshotFile, SnapshotError> {
+        self.write_leaving(state, 0)
+    }
+
+    /// As [`Snapshots::write`], but fails as on a full disk once less than `margin` bytes are free.
+    /// A smaller file only has to leave its own size free.
+    pub fn write_leaving(&self, state: &State, margin: u64) -> Result<SnapshotFile, SnapshotError> {
         let begun = host::now();
         let mut file = TempFile::create(&self.shared)?;
+        file.margin = margin;
         write_state(state, BufWriter::new(&mut file))?;
         file.sync()?;
         self.shared.write_seconds.observe((host::now() - begun).as_secs_f64());

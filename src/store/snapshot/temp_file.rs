@@ -25,6 +25,9 @@ pub(super) struct TempFile {
     path: PathBuf,
     file: FileStream,
     unsynced: u64,
+    written: u64,
+    /// Writing fails as on a full disk if less is free than this, and than the file has. In bytes.
+    pub(super) margin: u64,
 }
 
 impl TempFile {
@@ -33,7 +36,7 @@ impl TempFile {
         let path = shared.dir.join(format!("{:016x}.{EXTENSION}", host::random()));
         let file = shared.enter().and_then(|_open| shared.disk.open(&path, OpenMode::New))?;
         let file = FileStream::new(file);
-        Ok(Self { shared: Arc::clone(shared), path, file, unsynced: 0 })
+        Ok(Self { shared: Arc::clone(shared), path, file, unsynced: 0, written: 0, margin: 0 })
     }
 
     pub(super) fn path(&self) -> &Path {
@@ -62,8 +65,13 @@ impl Write for TempFile {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let written = self.shared.enter().and_then(|_open| self.file.write(bytes))?;
         self.unsynced += written as u64;
+        self.written += written as u64;
         if self.unsynced >= SNAPSHOT_SYNC_BYTES {
             self.sync()?;
+            let free = self.shared.disk.free_bytes(&self.shared.dir);
+            if free.is_ok_and(|free| free < self.margin.min(self.written)) {
+                return Err(io::ErrorKind::StorageFull.into());
+            }
         }
         Ok(written)
     }
