@@ -21,6 +21,8 @@ const MAGIC: &[u8] = b"SAGEARCH";
 const FORMAT_VERSION: u8 = 1;
 /// The magic, the version, whether it is encrypted, and the hash of the name.
 const HEAD_BYTES: usize = 18;
+/// The head, the length of the content, and the checksum.
+pub(super) const OBJECT_BYTES_MIN: u64 = HEAD_BYTES as u64 + 8;
 const KEY_FILE_BYTES_MIN: usize = 32;
 
 /// The key of an encrypted archive.

@@ -4,18 +4,29 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::time::Instant;
+use xxhash_rust::xxh3::xxh3_64;
 
 use crate::archive::bucket::Bucket;
 use crate::archive::read_back::Audit;
 use crate::protocol::peer::Archived;
 use crate::types::clock::TimestampMs;
 use crate::types::http::ArchiveStatus;
+use crate::types::ids::ClusterId;
 
 #[derive(Clone, Debug)]
 pub(crate) struct ArchiveOptions {
     pub(crate) bucket: Bucket,
     /// How long restore points are kept.
+    /// The value of `--archive`.
+    pub(crate) location: String,
     pub(crate) retention: Duration,
+}
+
+impl ArchiveOptions {
+    /// Identifies the archive of a cluster at this location.
+    pub(crate) fn id(&self, cluster: ClusterId) -> u64 {
+        xxh3_64(format!("{}/{cluster}", self.location.trim_end_matches('/')).as_bytes())
+    }
 }
 
 #[derive(Default)]

@@ -21,6 +21,7 @@ use futures::future::join_all;
 use crate::archive::bucket::{ClusterArchive, fingerprint};
 use crate::archive::catalog::{Catalog, Chain, chains};
 use crate::archive::deletions::Deletions;
+use crate::archive::envelope::OBJECT_BYTES_MIN;
 use crate::archive::names::{ArchiveObject, ObjectName, RINGS, SegmentName, SnapshotName};
 use crate::archive::restore::{self, show_time};
 use crate::recovery::history::BadObject;
@@ -86,10 +87,19 @@ struct GroupReader {
     snapshot: Option<SnapshotName>,
     /// The latest time that any check has found.
     until: Option<TimestampMs>,
-    /// The [stamps](ArchiveObject::stamp) of the objects whose content was read, by the
-    /// [`fingerprint`] of their names; `None` if that has failed.
-    stamps: BTreeMap<u64, Option<u64>>,
+    /// The listed objects, by the [`fingerprint`] of their names, each with its
+    /// [stamp](ArchiveObject::stamp).
+    stamps: BTreeMap<u64, (u64, Content)>,
     audit: Option<Audit>,
+}
+
+/// What is known of the content of an object. Later variants are read first.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Content {
+    Intact,
+    Unread,
+    /// The object has changed, is too short, or could not be read.
+    Suspect,
 }
 
 impl ReadBack {
@@ -209,9 +219,12 @@ impl GroupReader {
             });
         }
         let Chain { next, until, .. } = verified?;
-        // Segments after a hole, or of a timeline whose first snapshot is being uploaded.
+        // Segments after a hole, or of a timeline whose first snapshot is being uploaded. A
+        // timeline that a deposed leader has begun ends earlier than the one that goes on.
         let mut segments = objects.iter().filter_map(ArchiveObject::segment);
-        if segments.any(|name| name.timeline != snapshot.timeline || name.first > next) {
+        if segments.any(|name| {
+            if name.timeline == snapshot.timeline { name.first > next } else { name.until > until }
+        }) {
             let missing = Catalog::new(archive.clone(), objects, BTreeMap::new()).missing();
             bail!(missing.into_iter().next().unwrap_or_else(|| "its log has a gap".into()));
         }
@@ -276,15 +289,23 @@ impl GroupReader {
         mut objects: Vec<&ArchiveObject>,
     ) -> anyhow::Result<()> {
         let key = |object: &ArchiveObject| fingerprint(object.name);
-        let kept = objects.iter().filter_map(|object| self.stamps.remove_entry(&key(object)));
-        self.stamps = kept.collect();
-        objects.retain(|object| self.stamps.get(&key(object)) != Some(&Some(object.stamp)));
-        objects.sort_by_cached_key(|object| self.stamps.contains_key(&key(object)));
+        let classify = |object: &&ArchiveObject| {
+            let content = match self.stamps.get(&key(object)) {
+                Some((stamp, content)) if *stamp == object.stamp => *content,
+                None if object.bytes >= OBJECT_BYTES_MIN => Content::Unread,
+                Some(_) | None => Content::Suspect,
+            };
+            (key(object), (object.stamp, content))
+        };
+        self.stamps = objects.iter().map(classify).collect();
+        let content = |object: &ArchiveObject| self.stamps.get(&key(object)).map(|known| known.1);
+        objects.retain(|object| content(object) != Some(Content::Intact));
+        objects.sort_by_cached_key(|object| content(object));
         let mut bytes: u64 = 0;
         for object in objects.into_iter().rev().take(CONTENT_OBJECTS_MAX) {
-            self.stamps.insert(key(object), None);
+            self.stamps.insert(key(object), (object.stamp, Content::Suspect));
             archive.get(object.name).await?;
-            self.stamps.insert(key(object), Some(object.stamp));
+            self.stamps.insert(key(object), (object.stamp, Content::Intact));
             bytes = bytes.saturating_add(object.bytes);
             if bytes >= CONTENT_BYTES_MAX {
                 break;

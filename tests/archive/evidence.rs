@@ -107,6 +107,44 @@ async fn lost_objects_are_reported_and_replaced_in_an_idle_cluster() {
     tokio::join!(join_all(faults.map(|(fault, reason)| heals_after(fault, reason))), hangs());
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_archive_that_is_emptied_during_a_restart_is_a_loss_but_a_new_one_is_not() {
+    let mut world = World::new();
+    let mut node = start_node(&mut world, "--archive first").await;
+    for (next, losses) in [("first", 1.0), ("second", 0.0)] {
+        until("the archive is recorded", async || {
+            let listed = world.shell("", "sleep 0.1; ls data-*/shard-1/ARCHIVED").await;
+            if listed.code == Some(0) { Ok(()) } else { Err(listed.stderr) }
+        })
+        .await;
+        node.kill();
+        world.shell("", "rm -r first").await.exited(0);
+        *node.launch.args.last_mut().expect("the archive") = next.into();
+        world.start(&mut node).await;
+        until_healthy(&world, &node).await;
+        assert_eq!(metric(&world, &node, "sage_archive_losses_total").await, Some(losses));
+    }
+}
+
+/// A leader may upload log of a new timeline, and be deposed before its first snapshot.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_log_of_an_abandoned_timeline_is_no_problem() {
+    let mut world = World::new();
+    let mut node = start_node(&mut world, "--archive archive").await;
+    let last = |folder| format!("$(ls archive/*/*/{folder}/* | tail -n 1)");
+    for change in [
+        format!("echo {} > name; cp $(cat name) intact; truncate -s -1 $(cat name)", last("log")),
+        format!("rm {}; cp intact $(cat name)", last("snapshots")),
+    ] {
+        connect(&node.url).call("INCR starts");
+        until_archived(&world, "archive").await;
+        node.kill();
+        world.shell("", &change).await.exited(0);
+        world.start(&mut node).await;
+    }
+    until_healthy(&world, &node).await;
+}
+
 async fn own_directories_with_one_shard() {
     let mut world = World::new();
     let mut nodes = three_nodes(&mut world, |host| format!("--archive archive-{host}")).await;

@@ -54,6 +54,7 @@ impl ArchivingArgs {
         }
         Ok(Some(ArchiveOptions {
             bucket: self.key.open(location)?,
+            location: location.to_owned(),
             retention: self.archive_retention,
         }))
     }

@@ -142,8 +142,9 @@ pub(crate) fn check_lost(replicas: &[ReplicaOptions]) -> anyhow::Result<()> {
         let is_lost = |url: &String| lost.iter().any(|(other, _)| other.url == *url);
         ensure!(
             !replica.peers.iter().all(is_lost),
-            "the data in {data} is gone, and no other replica has it: put it back, or restore a \
-             backup into a new --data; to start without its keys, delete {}",
+            "the data in {data} is gone, and this command names no other replica that has it: put \
+             it back, name the shard's other members with --join, or restore a backup into a new \
+             --data; if the shard had no keys, or to start without them, delete {}",
             marker.display()
         );
         tracing::warn!(%data, "the data of this replica is gone; it needs a copy from the others");

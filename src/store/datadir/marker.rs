@@ -1,5 +1,7 @@
-//! The file beside the directory of a node's replica, which says that the replica has existed.
-//! Without it, a lost directory would look like a first start.
+//! Files that say what has existed. Without them, a loss would look like a first start.
+//!
+//! `<group>.created` is beside the directory of a node's replica. `ARCHIVED` is in it, and names the
+//! archive in which the replica has last found a restore point.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -7,6 +9,7 @@ use std::path::{Path, PathBuf};
 use crate::store::disk::Real;
 use crate::store::small_file;
 
+const ARCHIVE_FILE: &str = "ARCHIVED";
 const CONTENT: &[u8] = b"This shard had data here. Delete this file to let it start without.\n";
 
 /// The marker of a group in the directory of `--data`.
@@ -23,4 +26,18 @@ pub(crate) fn create(marker: &Path) -> io::Result<()> {
 pub(crate) fn is_lost(marker: &Path, data: &Path) -> bool {
     let lacks = |part: &str| data.join(part).try_exists().is_ok_and(|exists| !exists);
     marker.exists() && ["wal", "snapshot", "meta", "new-data"].into_iter().all(lacks)
+}
+
+/// Records durably that the replica in `data` has found a restore point in the archive `id`.
+pub(crate) fn record_archive(data: &Path, id: u64) -> io::Result<()> {
+    if has_archive(data, id) {
+        return Ok(());
+    }
+    small_file::write(&Real, &data.join(ARCHIVE_FILE), &id.to_be_bytes())
+}
+
+/// Whether that was the last archive to be recorded. A file that can't be read counts as missing.
+pub(crate) fn has_archive(data: &Path, id: u64) -> bool {
+    let recorded = small_file::read(&Real, &data.join(ARCHIVE_FILE), size_of::<u64>() as u64);
+    recorded.is_ok_and(|recorded| recorded.is_some_and(|bytes| bytes == id.to_be_bytes()))
 }

@@ -11,6 +11,8 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::archive::progress::{ArchiveOptions, report};
 use crate::archive::read_back::{Evidence, ReadBack, Viewpoint};
 use crate::raft::replica::Replica;
+use crate::store::blocking::blocking;
+use crate::store::datadir::marker;
 use crate::types::ids::GroupId;
 use crate::types::ring::topology::{Epoch, Topology};
 
@@ -48,10 +50,19 @@ pub(crate) async fn run(replica: Replica, options: ArchiveOptions) {
         let began = Instant::now();
         let Evidence { newest, problem, audit } =
             check(&replica, &options, &mut reader, duty, &claim.topology).await;
-        progress.confirm(newest);
         failing_since = problem.as_ref().and(failing_since.or(Some(began)));
+        let is_in_grace = failing_since.is_some_and(|since| since.elapsed() < GRACE);
+        if newest.is_some() || !is_in_grace {
+            progress.confirm(newest);
+        }
+        if newest.is_some() {
+            let data = replica.options.data.clone();
+            let id = options.id(claim.topology.cluster);
+            // The next check tries again.
+            blocking(move || marker::record_archive(&data, id)).await.ok();
+        }
         let mut next = began + CHECK_INTERVAL;
-        if failing_since.is_some_and(|since| since.elapsed() < GRACE) {
+        if is_in_grace {
             next = began;
         } else {
             report(&progress.check_error, "reading the archive back", problem);

@@ -28,6 +28,7 @@ use crate::raft::replica::Replica;
 use crate::raft::tasks::archiving::upkeep::LocalSnapshot;
 use crate::recovery::history::BadObject;
 use crate::store::blocking::blocking;
+use crate::store::datadir::marker;
 use crate::types::clock::TimestampMs;
 use crate::types::codec;
 use crate::types::deadline::Deadline;
@@ -165,8 +166,9 @@ impl<'a> Archiver<'a> {
         if newest.is_some() {
             tracing::warn!(%group, timeline = archiver.timeline.id, "the log doesn't continue the archive, which may have a gap now");
         }
-        let heard = replica.archive.archived.lock().and_then(|archived| archived.until);
-        if newest.is_none() && heard.is_some() {
+        let data = replica.options.data.clone();
+        let id = options.id(cluster);
+        if newest.is_none() && blocking(move || marker::has_archive(&data, id)).await? {
             archiver.count_loss();
         }
         archiver.advance(Anchor { entry: base.last, batch: None });
