@@ -47,8 +47,8 @@ const HASHES_MAX: usize = 64;
 pub(in crate::executor) struct ExpiringFields {
     /// Each hash as the transaction got it, and the time of that.
     hashes: Vec<(Value, TimestampMs)>,
-    /// The versions of the locked ones at that time.
-    versions: Vec<(Key, Version)>,
+    /// The version of each locked one at that time, and the number of its fields that had expired.
+    versions: Vec<(Key, Version, u64)>,
     /// When the first field expires that the transaction depends on.
     first_expiry: Option<TimestampMs>,
     /// At least the number of fields that the transaction has deleted.
@@ -59,7 +59,8 @@ impl ExpiringFields {
     /// Records the item of a key that is locked at the time `now`.
     pub(super) fn lock(&mut self, key: &Key, item: &Item, now: TimestampMs) {
         if self.track(&item.value, now) {
-            self.versions.push((key.clone(), item.version));
+            let expired = item.value.as_hash().map_or(0, |hash| hash.count_expired(now));
+            self.versions.push((key.clone(), item.version, expired as u64));
         }
     }
 
@@ -97,13 +98,15 @@ impl ExpiringFields {
         self.first_expiry.is_none_or(|at| now < at) && self.each().all(stays)
     }
 
-    /// By how much the version of each locked hash has risen, given the versions now.
+    /// The locked hashes that have lost fields, given the versions now, and by how much the versions
+    /// of their effects must rise. Those count the fields that had expired before the lock already.
     pub(in crate::executor) fn raised_versions(
         &self,
         version_of: impl Fn(&Key) -> Option<Version>,
     ) -> BTreeMap<Key, Version> {
-        let raised = self.versions.iter().filter_map(|(key, locked)| {
-            Some((key.clone(), version_of(key)?.checked_sub(*locked).filter(|by| *by > 0)?))
+        let raised = self.versions.iter().filter_map(|(key, locked, expired)| {
+            let removed = version_of(key)?.checked_sub(*locked).filter(|removed| *removed > 0)?;
+            Some((key.clone(), removed.saturating_sub(*expired)))
         });
         raised.collect()
     }

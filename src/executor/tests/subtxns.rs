@@ -189,6 +189,22 @@ fn a_transaction_commits_on_top_of_the_fields_that_have_expired_meanwhile() {
 }
 
 #[test]
+fn a_field_that_expired_before_the_lock_raises_the_version_once() {
+    let versions = [false, true].map(|is_removed_meanwhile| {
+        let mut leader = leader_with_expiring_fields();
+        leader.inputs.group_ms += 100;
+        let held = subtxn(leader.run(&step(0, None, "HINCRBY h a 1")));
+        if is_removed_meanwhile {
+            leader.run(&Job::Action(Action::Expire));
+        }
+        let [_, _, decide] = commits(held);
+        assert_eq!(result(leader.run(&decide)), Ok(Output::Done));
+        leader.executor.batches.tip.item(&key("h")).expect("it exists").version
+    });
+    assert_eq!(versions[0], versions[1]);
+}
+
+#[test]
 fn a_subtxn_blocks_writers_and_a_prepared_write_blocks_readers_too() {
     let mut leader = Leader::new();
     let blocked = Executed::Blocked(vec![key("a")]);
