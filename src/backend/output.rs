@@ -50,6 +50,9 @@ struct UnreadReplies {
     /// The size of these buffers.
     bytes: usize,
     reserved_bytes: usize,
+    /// What slow readers hold above the soft limit: the least of `bytes` and `reserved_bytes`
+    /// together, since a read last waited in vain.
+    stuck_bytes: usize,
     last_id: u64,
     /// Whether a task enforces the soft limit.
     is_monitored: bool,
@@ -127,7 +130,8 @@ impl OutputBuffers {
     }
 
     /// Waits until replies are within the soft limit, and reserves memory for another one. The
-    /// first in the queue waits at most [`GRACE`], because a slow reader may never stall.
+    /// first in the queue waits at most [`GRACE`], because a slow reader may never stall. After that,
+    /// reads go on one at a time, beside the slow readers.
     pub(crate) async fn reserve(&self, bytes: usize) -> Reservation {
         let _first = self.0.queue.lock().await;
         let capacity = async {
@@ -135,13 +139,18 @@ impl OutputBuffers {
                 self.0.freed.notified().await;
             }
         };
-        timeout(GRACE, capacity).await.ok();
+        if timeout(GRACE, capacity).await.is_err() {
+            let mut unread = self.0.unread.lock();
+            unread.stuck_bytes = unread.bytes + unread.reserved_bytes;
+        }
         self.take(bytes)
     }
 
     fn has_capacity(&self) -> bool {
-        let unread = self.0.unread.lock();
-        unread.bytes + unread.reserved_bytes <= unread.soft_limit_bytes
+        let mut unread = self.0.unread.lock();
+        let used = unread.bytes + unread.reserved_bytes;
+        unread.stuck_bytes = unread.stuck_bytes.min(used);
+        used <= unread.soft_limit_bytes.max(unread.stuck_bytes)
     }
 
     fn take(&self, bytes: usize) -> Reservation {
@@ -296,8 +305,11 @@ mod tests {
         };
         let (_first, ()) = tokio::join!(buffers.reserve(RESERVED_BYTES_MIN), read);
         assert_eq!(begun.elapsed(), GRACE / 2);
-        let _second = buffers.reserve(RESERVED_BYTES_MIN).await;
-        assert_eq!(begun.elapsed(), GRACE / 2 + GRACE);
+        for _ in 0..3 {
+            let _next = buffers.reserve(RESERVED_BYTES_MIN).await;
+            assert_eq!(begun.elapsed(), GRACE / 2 + GRACE, "only the first waits in vain");
+            assert!(buffers.try_reserve(RESERVED_BYTES_MIN).is_none());
+        }
         assert!(!client.too_slow.is_cancelled());
     }
 }
