@@ -102,7 +102,7 @@ impl DiskReserve {
         self.free() >= bytes.saturating_add(snapshot_margin(self.reserve).min(bytes))
     }
 
-    /// Records the free space and the size of the newest snapshot, both in bytes.
+    /// Records the free space, and what the next snapshot still needs of it, both in bytes.
     pub(crate) fn update(&self, free: u64, snapshot: u64) {
         self.free.store(free, Ordering::Relaxed);
         let needed = self.reserve.saturating_add(snapshot);

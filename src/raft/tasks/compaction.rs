@@ -95,6 +95,7 @@ pub(crate) async fn run(replica: Replica) {
         // On a full disk, it must fit even if the whole log since then has added data.
         let grown_bytes = storage.snapshot_bytes().saturating_add(schedule.bytes).min(state_bytes);
         let frees_space = is_tight
+            && (held == 0 || full_since.is_some())
             && schedule.frees_space(storage.snapshot_bytes())
             && storage.reserve.has_space_for_snapshot(grown_bytes);
         // Repeated until there is a snapshot: openraft ignores the request while it works on

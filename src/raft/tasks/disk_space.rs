@@ -23,13 +23,15 @@ pub(crate) async fn run(storage: Arc<ReplicaStorage>) {
         let locked = storage.directory.lock().as_ref().map(|directory| directory.disk.clone());
         let snapshots = storage.snapshots.clone();
         let look = move || (locked.map(|disk| disk.check()).transpose(), snapshots.free_bytes());
+        // A snapshot that is being written uses the space that was kept for it.
+        let unwritten = storage.snapshot_bytes().saturating_sub(storage.snapshots.temp_bytes());
         // An error means that the runtime is shutting down.
         let Ok((held, free)) = blocking(look).await else { return };
         if let Err(error) = held {
             return storage.wal.fail(&error);
         }
         match free {
-            Ok(free) => storage.reserve.update(free, storage.snapshot_bytes()),
+            Ok(free) => storage.reserve.update(free, unwritten),
             Err(error) => tracing::debug!(%error, "can't determine the free disk space"),
         }
         let is_scarce = !storage.reserve.is_full() && !storage.reserve.has_space_for(SCARCE_BYTES);

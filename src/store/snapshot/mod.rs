@@ -24,6 +24,7 @@ mod write;
 
 use std::io::{self, BufReader, BufWriter};
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard};
 
 use crate::metrics::{Histogram, durations};
@@ -122,6 +123,8 @@ struct SnapshotDir {
     /// Every step that changes the disk holds a read lock.
     closed: RwLock<bool>,
     write_seconds: Histogram,
+    /// The size of all temporary files.
+    temp_bytes: AtomicU64,
 }
 
 impl SnapshotDir {
@@ -155,6 +158,7 @@ impl Snapshots {
             newest: Mutex::new(newest.transpose()?),
             closed: RwLock::new(false),
             write_seconds: durations(),
+            temp_bytes: AtomicU64::new(0),
         };
         Ok(Self { shared: Arc::new(shared) })
     }
@@ -167,6 +171,11 @@ impl Snapshots {
     /// The free space of the disk, in bytes.
     pub(crate) fn free_bytes(&self) -> io::Result<u64> {
         self.shared.disk.free_bytes(self.dir())
+    }
+
+    /// How much of the next snapshot is written already, in bytes.
+    pub(crate) fn temp_bytes(&self) -> u64 {
+        self.shared.temp_bytes.load(Relaxed)
     }
 
     /// The newest snapshot, if there is one. Does not touch the disk.

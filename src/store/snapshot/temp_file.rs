@@ -6,6 +6,7 @@
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 
 use crate::store::disk::{self, FileStream, OpenFile, OpenMode};
 use crate::store::snapshot::SnapshotDir;
@@ -66,6 +67,7 @@ impl Write for TempFile {
         let written = self.shared.enter().and_then(|_open| self.file.write(bytes))?;
         self.unsynced += written as u64;
         self.written += written as u64;
+        self.shared.temp_bytes.fetch_add(written as u64, Relaxed);
         if self.unsynced >= SNAPSHOT_SYNC_BYTES {
             self.sync()?;
             let free = self.shared.disk.free_bytes(&self.shared.dir);
@@ -83,6 +85,7 @@ impl Write for TempFile {
 
 impl Drop for TempFile {
     fn drop(&mut self) {
+        self.shared.temp_bytes.fetch_sub(self.written, Relaxed);
         let removed = self.shared.enter().and_then(|_open| self.shared.disk.remove(&self.path));
         if let Err(error) = removed
             && error.kind() != io::ErrorKind::NotFound
