@@ -311,6 +311,12 @@ async fn refuse_search_indexes(connection: &mut RespClient) -> anyhow::Result<()
             bail!("search indexes are not supported, and FT._LIST shows {}", indexes.len())
         }
         Err(error) if is_transient(&error) => Err(error),
+        Err(error) if error.to_string().contains("NOPERM") => {
+            tracing::warn!(
+                "search indexes are not copied, and the source doesn't say if it has any"
+            );
+            Ok(())
+        }
         Ok(_) | Err(_) => Ok(()),
     }
 }
