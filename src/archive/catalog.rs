@@ -167,7 +167,7 @@ impl Catalog {
         self.chains.iter().filter(move |it| it.group() == group && it.period().contains(&time))
     }
 
-    pub(super) fn is_restorable(&self, time: TimestampMs) -> bool {
+    pub(crate) fn is_restorable(&self, time: TimestampMs) -> bool {
         let groups = self.groups_at(time);
         !groups.is_empty()
             && groups.iter().all(|group| self.covering(*group, time).next().is_some())

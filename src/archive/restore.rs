@@ -88,7 +88,7 @@ pub(crate) fn restore(
 ///
 /// # Errors
 /// If the catalog lacks an object for that time.
-pub(super) fn newest_point(catalog: &Catalog) -> anyhow::Result<TimestampMs> {
+pub(crate) fn newest_point(catalog: &Catalog) -> anyhow::Result<TimestampMs> {
     let time = newest(catalog, false);
     ensure!(catalog.is_restorable(time), unrestorable(catalog, time, catalog.missing()));
     Ok(time)

@@ -9,7 +9,7 @@ use tokio::task::block_in_place;
 use crate::archive::catalog::Catalog;
 use crate::archive::deletions::Deletion;
 use crate::archive::names::RINGS;
-use crate::archive::restore::{show_time, verify};
+use crate::archive::restore::{newest_point, show_time, verify};
 use crate::cli::args::FormArgs;
 use crate::cli::data::archive::ArchiveKeyArgs;
 use crate::cli::data::backup::CheckedSource;
@@ -86,6 +86,8 @@ struct PeriodReport {
 struct DeletionReport {
     /// The last restore point before it.
     before: String,
+    /// Whether the archive still has that point.
+    restorable: bool,
     kind: &'static str,
     keys: u64,
 }
@@ -99,7 +101,11 @@ impl ArchiveArgs {
             reports.push(if verifies {
                 block_in_place(|| ArchiveReport::verified(catalog))?
             } else {
-                ArchiveReport::of(&catalog, catalog.missing())
+                let mut problems = catalog.missing();
+                if problems.is_empty() {
+                    problems.extend(newest_point(&catalog).err().map(|error| format!("{error:#}")));
+                }
+                ArchiveReport::of(&catalog, problems)
             });
         }
         let restores = reports.iter().all(|report| report.restored.is_some());
@@ -147,6 +153,7 @@ impl ArchiveReport {
         let report = |kind| {
             move |Deletion { at, keys, .. }| DeletionReport {
                 before: show_time(at.saturating_sub(1)),
+                restorable: catalog.is_restorable(at.saturating_sub(1)),
                 kind,
                 keys,
             }
@@ -193,8 +200,14 @@ impl ArchiveReport {
         if hidden > 0 {
             lines.push(format!("{hidden} earlier deletions are shown only with -o json"));
         }
-        let rows = self.deletions[hidden..].iter().map(|DeletionReport { before, kind, keys }| {
-            vec![format!("{kind} of {keys} keys:"), format!("to undo it, restore --at {before}")]
+        let rows = self.deletions[hidden..].iter().map(|deletion| {
+            let DeletionReport { before, restorable, kind, keys } = deletion;
+            let advice = if *restorable {
+                format!("to undo it, restore --at {before}")
+            } else {
+                format!("the point before it is lost: {before}")
+            };
+            vec![format!("{kind} of {keys} keys:"), advice]
         });
         lines.push(table(&rows.collect::<Vec<_>>()));
         lines.join("\n")

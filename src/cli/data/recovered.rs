@@ -86,8 +86,6 @@ impl Selection {
         );
         end_progress();
         let (cluster, time) = restored?;
-        remark(&format!("restoring --at {}", show_time(time)));
-        remark(&format!("that point is {} old", show_age(time)));
         remark_omissions(&cluster);
         Ok(Self { cluster, span, time, expiry_shift_ms: 0 })
     }
@@ -125,6 +123,12 @@ impl Selection {
         );
         let time = cluster.groups.iter().map(|group| group.clock).max().unwrap_or_default();
         Ok(Self { cluster, span, time, expiry_shift_ms: 0 })
+    }
+
+    /// Says which point of an archive this is.
+    pub(super) fn remark_point(&self) {
+        remark(&format!("restoring --at {}", show_time(self.time)));
+        remark(&format!("that point is {} old", show_age(self.time)));
     }
 
     /// Passes each line to `write`. Returns the number of keys, without internal ones.

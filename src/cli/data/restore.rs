@@ -144,7 +144,10 @@ impl RestoreArgs {
             .and(content.header.as_ref())
             .map(|it| format!(", for the same point: --at {}", show_time(it.ts)));
         let code = written.with_context(|| {
-            format!("to go on, run the same command again{again}{}", point.unwrap_or_default())
+            let point = point.unwrap_or_default();
+            format!(
+                "the restore is incomplete (to go on, run the same command again{again}{point})"
+            )
         })?;
         // Last, because it may revoke the token of this command.
         if self.with_users {
@@ -191,6 +194,7 @@ impl RestoreArgs {
         let mut selection = block_in_place(|| {
             Selection::from_archive(catalogs.remove(0), span, self.at, self.allow_partial)
         })?;
+        selection.remark_point();
         if self.shift_expiry {
             selection.expiry_shift_ms = SystemClock.now_ms().saturating_sub(selection.time);
         }

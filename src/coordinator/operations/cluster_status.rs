@@ -14,7 +14,7 @@ use crate::retry::Contact;
 use crate::types::deadline::Deadline;
 use crate::types::error::Error;
 use crate::types::http::{
-    ArchiveStatus, ClusterBody, GroupBody, ReplicaStatus, Transactions, Unreachable,
+    ArchiveStatus, ClusterBody, GroupBody, ReplicaStatus, Role, Transactions, Unreachable,
 };
 
 /// The least time for the replicas. With less, healthy ones might seem to be down.
@@ -55,8 +55,11 @@ pub(crate) async fn cluster<P: Peers>(
 /// The oldest of the restore points that the groups confirm; none unless each confirms one.
 fn restore_point(groups: &[GroupBody]) -> ArchiveStatus {
     let reports = || groups.iter().map(GroupBody::archive);
+    // SageDB 0.2.0, which reports no process, would report its last upload.
+    let mut replicas = groups.iter().flat_map(|group| &group.replicas);
+    let is_read_back = replicas.all(|own| own.role != Role::Leader || own.process.is_some());
     ArchiveStatus {
-        newest: reports().map(|report| report?.newest).min().flatten(),
+        newest: reports().map(|report| report?.newest).min().flatten().filter(|_| is_read_back),
         age_ms: reports().flatten().map(|report| report.age_ms).max().unwrap_or_default(),
         error: reports().flatten().find_map(|report| report.error.clone()),
     }
