@@ -130,8 +130,8 @@ impl OutputBuffers {
     }
 
     /// Waits until replies are within the soft limit, and reserves memory for another one. The
-    /// first in the queue waits at most [`GRACE`], because a slow reader may never stall. After that,
-    /// reads go on one at a time, beside the slow readers.
+    /// first in the queue waits at most [`GRACE`], because a slow reader may never stall. After
+    /// that, reads go on one at a time, beside the slow readers.
     pub(crate) async fn reserve(&self, bytes: usize) -> Reservation {
         let _first = self.0.queue.lock().await;
         let capacity = async {

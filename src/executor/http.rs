@@ -1,11 +1,13 @@
 //! The writes and transactions of the HTTP API, as functions on the key space.
 
+mod restore;
+
 use keyspace::Keyspace;
 use keyspace::collections::{Element, Score, SortedSet, SortedSetMutation};
 use keyspace::event::KeyEvent;
 use keyspace::redis::error::{Abort, CommandError};
 
-use crate::executor::restore::restore;
+use self::restore::restore;
 use crate::limits::TXN_READ_BYTES_MAX;
 use crate::types::error::Decline;
 use crate::types::item::{Expiry, Item, Version};

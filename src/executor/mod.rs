@@ -42,7 +42,6 @@ mod participant;
 pub(crate) mod read;
 pub(crate) mod recency;
 mod redis;
-mod restore;
 mod subtxns;
 #[cfg(test)]
 pub(crate) mod tests;

@@ -100,7 +100,7 @@ impl Default for Exporter {
 }
 
 impl Exporter {
-    /// Records the time of the state, in milliseconds since the epoch. Call it before the first key.
+    /// Records the time of the state, in milliseconds since the epoch. Call it before any key.
     pub fn date(&mut self, ts: TimestampMs) {
         let property = RdbRecord::Property(SAVED_AT.into(), (ts / 1000).to_string().into());
         self.writer.write(&property, &mut self.encoded);

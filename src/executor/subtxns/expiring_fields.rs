@@ -98,8 +98,8 @@ impl ExpiringFields {
         self.first_expiry.is_none_or(|at| now < at) && self.each().all(stays)
     }
 
-    /// The locked hashes that have lost fields, given the versions now, and by how much the versions
-    /// of their effects must rise. Those count the fields that had expired before the lock already.
+    /// The locked hashes that have lost fields, given the versions now, and by how much their
+    /// effects' versions must rise. Those already count the fields that expired before the lock.
     pub(in crate::executor) fn raised_versions(
         &self,
         version_of: impl Fn(&Key) -> Option<Version>,

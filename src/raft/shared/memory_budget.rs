@@ -75,8 +75,8 @@ pub(crate) struct Restores {
 }
 
 impl Restores {
-    /// By how many bytes a cache may exceed a limit of `max` bytes before it evicts. While a restore
-    /// runs, the victims could be restored keys. It is less than what the restore may use.
+    /// By how many bytes a cache may exceed a limit of `max` bytes before it evicts. While a
+    /// restore runs, the victims could be restored keys. It is less than what the restore may use.
     pub(crate) fn allowance(&self, max: u64) -> u64 {
         let last = *self.last_request.lock();
         let is_running = last.is_some_and(|last| host::now() - last < RESTORE_GAP_MAX);

@@ -1,7 +1,7 @@
 //! Files that say what has existed. Without them, a loss would look like a first start.
 //!
-//! `<group>.created` is beside the directory of a node's replica. `ARCHIVED` is in it, and names the
-//! archive in which the replica has last found a restore point.
+//! `<group>.created` is beside the directory of a node's replica. `ARCHIVED` is in it, and names
+//! the archive in which the replica has last found a restore point.
 
 use std::io;
 use std::path::{Path, PathBuf};
