@@ -8,7 +8,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::time::sleep;
+use tokio::time::timeout;
 
 use crate::limits::ASK_TIMEOUT;
 use crate::protocol::peer::{Request, Response};
@@ -25,9 +25,17 @@ const PAUSE: Duration = Duration::from_millis(200);
 /// Runs until this replica leads, or another one should.
 pub(crate) async fn run(group: Arc<RaftGroup>, storage: Arc<ReplicaStorage>, state: SharedState) {
     loop {
-        sleep(PAUSE).await;
+        // Also a short time as the leader counts.
+        let leading = async {
+            while !group.leads() {
+                group.leadership_changed().await;
+            }
+        };
+        if timeout(PAUSE, leading).await.is_ok() {
+            return;
+        }
         let Some(preferred) = preferred_leader(&group, &state) else { continue };
-        if preferred != group.me.url || group.leads() {
+        if preferred != group.me.url {
             return;
         }
         let is_fit = group.follower_staleness.has_caught_up(false)
