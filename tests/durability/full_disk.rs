@@ -225,7 +225,7 @@ async fn a_snapshot_that_does_not_fit_leaves_space_for_deletes() {
     let mut client = redis(&coordinator.url);
     let value: Vec<u8> = (0..1 << 20).map(|_| rand::random()).collect();
     let mut key = 0;
-    until("a snapshot is given up", async || {
+    until("a snapshot is aborted", async || {
         key += usize::from(client.set::<_, _, ()>(key, &value).is_ok());
         client.del::<_, ()>("none").expect("deletes succeed");
         let log = group.log(0);
