@@ -130,6 +130,7 @@ async fn clients_that_read_the_same_data_share_its_memory() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[expect(clippy::disallowed_methods, reason = "the pause stands for a slow network")]
 async fn reads_of_different_large_replies_wait_for_memory() {
     let mut world = World::new();
     let nodes = with_large_values(&mut world, "128MiB").await;
