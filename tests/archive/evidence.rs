@@ -236,13 +236,13 @@ async fn an_archive_with_one_shard_of_three_is_not_intact_and_a_restore_names_th
     assert_eq!(whole[0]["restored"]["keys"], 4);
     let status = world.sage("", &["archive", "status", "own"]).await.exited(0);
     assert!(status.contains("the topology is missing"), "{status}");
-    world.shell("", "cp -r archive/*/rings own/*/").await.exited(0);
-    let status = world.sage("", &["archive", "status", "own"]).await.exited(0);
-    assert!(status.contains("PROBLEM") && status.contains("shard-3"), "{status}");
     let partial = world.shell("", "sage restore own --allow-partial --to -").await;
     for omission in ["shard-1: there is no data", "shard-3: there is no data", "are torn"] {
         assert!(partial.stderr.contains(omission), "{partial:?}");
     }
+    world.shell("", "cp -r archive/*/rings own/*/").await.exited(0);
+    let status = world.sage("", &["archive", "status", "own"]).await.exited(0);
+    assert!(status.contains("outside the archive of shard-1"), "{status}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

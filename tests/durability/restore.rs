@@ -219,10 +219,12 @@ async fn many_consumers_of_a_group_with_a_long_name_are_restored() {
 #[tokio::test]
 async fn a_cache_keeps_serving_its_clients_during_a_restore() {
     let mut world = World::new();
-    let node = start_node(&mut world, "--max-memory 48MiB --max-memory-policy allkeys-lru").await;
+    // A snapshot would hold evicted values, for which any cache may refuse writes.
+    let flags = "--max-memory 48MiB --max-memory-policy allkeys-lru --snapshot-log-size 1GiB";
+    let node = start_node(&mut world, flags).await;
     let mut client = redis(&node.url);
     for number in 0..200 {
-        // This may be refused while a snapshot holds evicted values.
+        // This may be refused until eviction has caught up.
         let url = format!("{}/restore", node.url);
         world.http.call("POST", &url, r#"{"key":"restored","value":1}"#).await;
         client.set::<_, _, ()>(number, "x".repeat(1 << 20)).expect("written");
