@@ -242,7 +242,9 @@ async fn an_archive_with_one_shard_of_three_is_not_intact_and_a_restore_names_th
     }
     world.shell("", "cp -r archive/*/rings own/*/").await.exited(0);
     let status = world.sage("", &["archive", "status", "own"]).await.exited(0);
-    assert!(status.contains("outside the archive of shard-1"), "{status}");
+    // It names the missing shard with the lowest id, and ids are random.
+    let is_named = |name| status.contains(&format!("outside the archive of {name}"));
+    assert!(is_named("shard-1") || is_named("shard-3"), "{status}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
