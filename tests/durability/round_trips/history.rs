@@ -20,13 +20,14 @@ use super::syntax::{self, Syntax, Term};
 const TYPES: [&str; 9] =
     ["string", "bitmap", "hyperloglog", "hash", "list", "set", "sorted-set", "geo", "stream"];
 /// The sizes of key `a`, in bytes, give or take two elements.
-const SIZES: [usize; 6] = [1024, 1024, CHUNK_BYTES, PAGE_BYTES, PAGE_BYTES * 5 / 4, 2 * PAGE_BYTES];
+const SIZES: [usize; 6] =
+    [2 * PAGE_BYTES, 1024, PAGE_BYTES, PAGE_BYTES * 5 / 4, CHUNK_BYTES, 2 * PAGE_BYTES];
 /// The lengths of its elements, in bytes.
 const WIDTHS: [usize; 6] = [60, 60, 60, 500, PAGE_BYTES / 4, PAGE_BYTES];
 /// What an element counts for in a page besides its bytes.
 const ELEMENT_BYTES: usize = keyspace::collections::ELEMENT_OVERHEAD_BYTES;
-/// The accepted calls of each family, and the most that are tried for each.
-const CALLS: usize = 10;
+/// The most accepted calls of a family, and the most that are tried for each.
+const CALLS_MAX: usize = 40;
 const TRIES_MAX: usize = 200;
 /// Many deadlines are in this time after their command, in milliseconds.
 const SOON_MS: u64 = 25_000;
@@ -84,14 +85,26 @@ pub(super) fn build(client: &mut Connection, random: &mut SmallRng) -> Vec<Famil
         }
     }
     let mut unused: BTreeSet<&str> = writers.iter().map(|syntax| syntax.name).collect();
-    for family in &mut families {
-        cmd("SELECT").arg(family.database).exec(client).expect("selected");
-        let own: Vec<_> = writers.iter().filter(|syntax| syntax.group == family.kind).collect();
-        let any: Vec<_> = writers.iter().filter(|syntax| !TYPES.contains(&syntax.group)).collect();
-        // Most generic commands replace a value, so some families get none (swarm testing).
-        let generic_share = pick(random, &[0.0, 0.0, 0.4]);
-        for _ in 0..CALLS {
-            let choices = if random.random_bool(generic_share) { &any } else { &own };
+    // Many commands replace or shrink a value, so some families get few calls, and most no generic
+    // ones (swarm testing).
+    let mixes = [(5, 0.0), (CALLS_MAX, 0.0), (CALLS_MAX, 0.0), (10, 0.4)];
+    let mixes: Vec<_> = families.iter().map(|_| pick(random, &mixes)).collect();
+    // All histories end together, so that each has deadlines that are still to come.
+    for left in (0..CALLS_MAX).rev() {
+        for (family, &(calls, generic_share)) in families.iter_mut().zip(&mixes) {
+            if left >= calls {
+                continue;
+            }
+            cmd("SELECT").arg(family.database).exec(client).expect("selected");
+            let is_generic = random.random_bool(generic_share);
+            let fits = |syntax: &&Syntax| {
+                if is_generic {
+                    !TYPES.contains(&syntax.group)
+                } else {
+                    syntax.group == family.kind
+                }
+            };
+            let choices: Vec<_> = writers.iter().filter(fits).collect();
             let fresh = choices.iter().find(|syntax| unused.contains(syntax.name));
             let syntax = fresh.or(choices.choose(random)).expect("a command");
             if (0..TRIES_MAX).any(|_| family.try_call(client, random, syntax)) {
