@@ -10,10 +10,12 @@ mod syntax;
 use std::fmt::Write;
 use std::ops::Range;
 
+use futures::future::join_all;
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 use redis::cmd;
 use sagedb::types::clock::{Clock, SystemClock};
+use tokio::process::Command;
 
 use self::history::{Family, pick};
 use self::state::State;
@@ -129,18 +131,19 @@ impl Case {
         self.compare(&command.join(" "), &State::read(url));
     }
 
-    /// Shrinks a failure: runs a restore for each family by itself.
+    /// Shrinks a failure: runs a restore for each family by itself. One that fails may retry for a
+    /// minute, so they run at once, and without the timeout of tests.
     async fn failing_families(&self, command: &[&str]) -> String {
-        let mut text = String::new();
-        for Family { database, prefix, history, .. } in &self.families {
+        let failure = async |Family { database, prefix, history, .. }: &Family| {
             let database = database.to_string();
-            let command = [command, &["--prefix", prefix, "--db", &database]].concat();
-            let ended = self.world.sage("", &command).await;
-            if ended.code != Some(0) {
-                writeln!(text, "{prefix} {history:#?}\n{:.500}", ended.stderr).expect("a string");
-            }
-        }
-        text
+            let args = [command, &["--prefix", prefix, "--db", &database]].concat();
+            let launch = self.world.launch("family", sage(), &args);
+            let ended = Command::from(launch.command()).output().await.expect("it can be started");
+            let stderr = String::from_utf8_lossy(&ended.stderr);
+            let error = stderr.lines().last().filter(|_| !ended.status.success())?;
+            Some(format!("{prefix} {history:#?}\n{error}\n"))
+        };
+        join_all(self.families.iter().map(failure)).await.into_iter().flatten().collect()
     }
 
     fn compare(&self, way: &str, found: &State) {
