@@ -57,7 +57,7 @@ pub const BODY_LINGER_BYTES_MAX: usize = VALUE_BYTES_MAX;
 
 // Routing: how a coordinator finds groups and their leaders.
 
-/// The timeout of a coordinator's status request to one replica.
+/// The timeout of a coordinator's status request to one replica, over an open connection.
 pub const ASK_TIMEOUT: Duration = Duration::from_secs(1);
 /// The longest pause before a request is sent to the members of a group again.
 pub const ROUTE_PAUSE_MAX: Duration = Duration::from_millis(200);
@@ -105,6 +105,11 @@ pub const KEEP_ALIVE_INTERVAL: Duration = Duration::from_millis(500);
 /// A connection with open calls is broken after this long without a frame, rounded up to whole
 /// [`KEEP_ALIVE_INTERVAL`]s. So calls to a paused leader fail by the time it is replaced.
 pub const SILENCE_MAX: Duration = Duration::from_millis(1500);
+/// The timeout of an attempt to connect: DNS, TCP, TLS, the upgrade and the handshake.
+pub const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long calls wait for an attempt to connect, from its start. That is enough for its four round
+/// trips wherever a vote arrives in time. Later calls fail at once, and the attempt continues.
+pub const DIAL_WAIT: Duration = Duration::from_secs(2);
 /// How long a closing connection reads and discards input, so that the kernel does not reset it and
 /// drop the last replies.
 pub const LINGER_MAX: Duration = Duration::from_secs(1);

@@ -1,10 +1,10 @@
 //! Opens a connection for calls when it is needed, and again after it was lost.
 //!
-//! The first call opens the connection, and further calls wait for the same attempt. After a failed
-//! attempt, or a connection that broke at once, there is an exponential backoff. Calls during the
-//! backoff fail immediately with the last error, because their sender can try another member.
-//! Without calls, no connection is attempted. Dropping the last clone closes the connection and
-//! ends its tasks.
+//! The first call opens the connection, and further calls wait for the same attempt, for up to
+//! [`DIAL_WAIT`]. The attempt outlives them. After a failed attempt, or a connection that broke at
+//! once, there is an exponential backoff. Calls during the backoff fail immediately with the last
+//! error, because their sender can try another member. Dropping the last clone closes the
+//! connection and ends its tasks.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,9 +12,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::{BoxFuture, FutureExt, Shared};
 use parking_lot::Mutex;
-use sagedb_common::limits::CONNECT_TIMEOUT;
+use sagedb_common::limits::{DIAL_TIMEOUT, DIAL_WAIT};
 use sagedb_common::protocol::peer::{Lane, Request, Response};
 use sagedb_common::protocol::versions;
+use sagedb_common::runtime::on_raft_threads;
 use sagedb_types::deadline::Deadline;
 use sagedb_types::{codec, host};
 use tokio::time::{Instant, timeout_at};
@@ -50,6 +51,19 @@ impl Caller {
     /// A connection that opens with the first call.
     pub fn new(dialer: Dialer, target: RpcTarget) -> Self {
         Self { inner: Arc::new(Inner { dialer, target, link: Mutex::default() }) }
+    }
+
+    /// Starts to open the connection, so that a later call need not wait for it.
+    pub fn connect(&self) {
+        drop(self.inner.attempt());
+    }
+
+    /// Makes the next call try to connect, even during a backoff or an attempt that seems to hang.
+    pub fn retry_now(&self) {
+        self.inner.link.lock().take_if(|link| match link.attempt.clone().now_or_never() {
+            Some(ended) => ended.closed().is_some(),
+            None => link.started.elapsed() >= DIAL_WAIT,
+        });
     }
 
     /// Sends `request` and waits for its reply until `deadline`. If the future is dropped after the
@@ -92,21 +106,24 @@ impl Inner {
         if deadline.has_passed() {
             return Err(CallError::NotSent(format!("no time was left for a call to {url}")));
         }
-        match timeout_at(deadline.instant().into(), self.attempt()?).await {
+        let (attempt, started) = self.attempt()?;
+        let until = Instant::from(deadline.instant()).min(started + DIAL_WAIT);
+        match timeout_at(until, attempt).await {
             Ok(ended) => ended.result,
             Err(_late) => Err(CallError::NotSent(format!("{url} did not respond in time"))),
         }
     }
 
-    /// The last attempt, while it lasts or its connection is open. Otherwise a new one.
-    fn attempt(&self) -> Result<ConnectAttempt, CallError> {
+    /// The last attempt, while it lasts or its connection is open. Otherwise a new one. Returns its
+    /// start, too.
+    fn attempt(&self) -> Result<(ConnectAttempt, Instant), CallError> {
         let mut link = self.link.lock();
         let mut number = 1;
         if let Some(last) = &*link {
             let ended = last.attempt.clone().now_or_never();
             let Some((since, closed)) = ended.and_then(|ended| Some((ended.at, ended.closed()?)))
             else {
-                return Ok(last.attempt.clone());
+                return Ok((last.attempt.clone(), last.started));
             };
             if closed.at.duration_since(since) < RECONNECT_BACKOFF_MAX {
                 if Instant::now() < closed.at + last.pause {
@@ -117,8 +134,9 @@ impl Inner {
         }
         let attempt = dial(self.dialer.clone(), self.target.clone());
         let pause = backoff(number, host::jitter());
-        *link = Some(Link { attempt: attempt.clone(), number, pause });
-        Ok(attempt)
+        let started = Instant::now();
+        *link = Some(Link { attempt: attempt.clone(), started, number, pause });
+        Ok((attempt, started))
     }
 }
 
@@ -126,6 +144,7 @@ impl Inner {
 #[derive(Debug)]
 struct Link {
     attempt: ConnectAttempt,
+    started: Instant,
     /// Counts consecutive failed attempts and connections that break at once.
     number: u32,
     /// The backoff if this one fails, too.
@@ -154,8 +173,10 @@ impl ConnectOutcome {
 
 /// Connects in a task of its own, so that no call's deadline ends the attempt.
 fn dial(dialer: Dialer, target: RpcTarget) -> ConnectAttempt {
-    let dialing = tokio::spawn(async move {
-        let deadline = Deadline::after(CONNECT_TIMEOUT);
+    // Only Raft peers name themselves. Their connections must not wait for clients.
+    let is_peer = dialer.from.is_some();
+    let dialing = async move {
+        let deadline = Deadline::after(DIAL_TIMEOUT);
         let connected = dialer.connect(&target, Lane::Calls, deadline).await;
         if let Err(error) = &connected {
             tracing::debug!(url = target.url, %error, "connecting failed");
@@ -163,7 +184,9 @@ fn dial(dialer: Dialer, target: RpcTarget) -> ConnectAttempt {
         let result =
             connected.map(|connection| Arc::new(CallConnection::start(connection, target.url)));
         ConnectOutcome { result, at: Instant::now() }
-    });
+    };
+    let dialing =
+        if is_peer { tokio::spawn(on_raft_threads(dialing)) } else { tokio::spawn(dialing) };
     let cancelled = |_| {
         let text = "the attempt to connect was cancelled".into();
         ConnectOutcome { result: Err(CallError::NotSent(text)), at: Instant::now() }

@@ -6,6 +6,8 @@
 
 use std::fmt;
 use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
 use bytes::{Buf, Bytes, BytesMut};
@@ -37,7 +39,7 @@ const PROBE_INTERVAL: u64 = 16;
 /// Splits a connection into its two directions.
 pub(super) fn split(io: impl Transport) -> (FrameReader, FrameWriter) {
     let (read, write) = tokio::io::split(io);
-    let reader = FrameReader { io: Box::new(read), buffer: BytesMut::new() };
+    let reader = FrameReader { io: Box::new(read), buffer: BytesMut::new(), received: None };
     let writer = FrameWriter {
         io: Box::new(write),
         buffer: BytesMut::new(),
@@ -52,6 +54,8 @@ pub(super) fn split(io: impl Transport) -> (FrameReader, FrameWriter) {
 pub(super) struct FrameReader {
     io: Box<dyn AsyncRead + Send + Unpin>,
     buffer: BytesMut,
+    /// Counts the bytes that arrive.
+    pub(super) received: Option<Arc<AtomicU64>>,
 }
 
 impl FrameReader {
@@ -81,7 +85,11 @@ impl FrameReader {
     /// Waits for more bytes; 0 at the end of the connection. Cancel-safe.
     pub(super) async fn fill(&mut self) -> io::Result<usize> {
         self.buffer.reserve(READ_BYTES);
-        self.io.read_buf(&mut self.buffer).await
+        let bytes = self.io.read_buf(&mut self.buffer).await?;
+        if let Some(received) = &self.received {
+            received.fetch_add(bytes as u64, Relaxed);
+        }
+        Ok(bytes)
     }
 
     /// The capacity of the buffer, in bytes.

@@ -3,7 +3,7 @@
 //! A connection begins as `GET {url}/rpc` with `Upgrade: sage-rpc/1`. So it needs no port of its
 //! own and can pass HTTP proxies. It uses a proxy only if the command line names one, because the
 //! proxies in the environment are for destinations outside of the cluster. Redirects are not
-//! followed. All steps together take at most [`CONNECT_TIMEOUT`], and end by the caller's deadline.
+//! followed. All steps together take at most [`DIAL_TIMEOUT`], and end by the caller's deadline.
 //! Every failure is [`CallError::NotSent`].
 
 use std::error::Error;
@@ -13,7 +13,7 @@ use std::sync::Arc;
 
 use hyper::header::{CONNECTION, HeaderMap, UPGRADE};
 use reqwest::{Client, Proxy, Response, StatusCode, redirect};
-use sagedb_common::limits::{CONNECT_TIMEOUT, HANDSHAKE_BYTES_MAX};
+use sagedb_common::limits::{DIAL_TIMEOUT, HANDSHAKE_BYTES_MAX};
 use sagedb_common::protocol::peer::{Hello, Lane};
 use sagedb_common::protocol::versions;
 use sagedb_common::tls::{ClientConfig, trusting};
@@ -21,11 +21,12 @@ use sagedb_types::deadline::Deadline;
 use sagedb_types::http::members::NO_REPLICA;
 use sagedb_types::http::{ErrorBody, PATH_RPC, UPGRADE_PROTOCOL};
 use sagedb_types::ids::NodeId;
-use tokio::time::timeout_at;
+use tokio::time::{Instant, timeout_at};
 
 use crate::connection::{self, FrameReader, FrameWriter, Transport};
+use crate::names::Names;
 use crate::stream::{self, FrameReceiver, FrameSender};
-use crate::{CallError, RpcTarget, handshake};
+use crate::{CallError, RpcTarget, distance, handshake};
 
 /// A future connection, or the reason why there is none.
 pub type Connecting<'a> =
@@ -87,7 +88,7 @@ impl Connector for HttpConnector {
 /// Opens the connections of one process.
 #[derive(Clone, Debug)]
 pub struct Dialer {
-    from: Option<NodeId>,
+    pub(super) from: Option<NodeId>,
     connect: Arc<dyn Connector>,
 }
 
@@ -114,7 +115,7 @@ impl Dialer {
             .http1_only()
             .tls_backend_preconfigured(tls)
             .tcp_nodelay(true)
-            .connect_timeout(CONNECT_TIMEOUT)
+            .dns_resolver(Names::of_system())
             .pool_max_idle_per_host(0)
             .redirect(redirect::Policy::none())
             .referer(false)
@@ -165,7 +166,7 @@ impl Dialer {
             to: target.node,
             group: target.group,
         };
-        let until = deadline.at_most(CONNECT_TIMEOUT).instant().into();
+        let until = deadline.at_most(DIAL_TIMEOUT).instant().into();
         timeout_at(until, self.attempt(&target.url, &hello))
             .await
             .unwrap_or_else(|_| Err(format!("{} did not respond in time", target.url)))
@@ -179,9 +180,11 @@ impl Dialer {
     ) -> Result<(FrameReader, FrameWriter, u8), String> {
         let io = self.connect.connect(url).await?;
         let (mut reader, mut writer) = connection::split(io);
+        let sent = Instant::now();
         let version = handshake::introduce(&mut reader, &mut writer, hello)
             .await
             .map_err(|reason| format!("no handshake with {url}: {reason}"))??;
+        distance::record(url, sent.elapsed());
         Ok((reader, writer, version))
     }
 }

@@ -13,6 +13,8 @@
 //! - **Append** and **Snapshot.** [`Dialer::open`] opens a stream of messages in both directions
 //!   ([`stream`]).
 //!
+//! Host names keep their last addresses ([`names`]), and handshakes measure the [`distance`].
+//!
 //! [`serve()`] is the server's side of all lanes, in front of a [`Service`].
 //!
 //! Errors state reliably whether a call was sent. After [`CallError::NotSent`] and
@@ -24,10 +26,12 @@ mod caller;
 mod calls;
 mod connection;
 mod dial;
+pub mod distance;
 mod frame;
 #[cfg(any(test, feature = "fuzzing"))]
 pub mod fuzz;
 mod handshake;
+mod names;
 mod pending;
 mod serve;
 mod stream;

@@ -8,6 +8,7 @@
 
 use std::fmt;
 use std::io;
+use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
@@ -221,6 +222,13 @@ pub struct FrameReceiver {
 }
 
 impl FrameReceiver {
+    /// Adds all bytes that arrive from now on to `received`, even those of incomplete messages.
+    pub fn count_into(&mut self, received: Arc<AtomicU64>) {
+        if let Some(reader) = &mut self.reader {
+            reader.received = Some(received);
+        }
+    }
+
     /// The next message; `None` at the end of the stream. Cancel-safe.
     ///
     /// # Errors

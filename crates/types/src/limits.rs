@@ -46,7 +46,7 @@ pub const DECODED_BYTES_PER_BYTE: usize = 64;
 /// The most memory that decoding a message takes on top of [`DECODED_BYTES_PER_BYTE`], in bytes:
 /// enough for [`APPEND_ENTRIES_MAX`] small entries.
 pub const DECODED_BYTES_MAX: usize = 512 * 1024;
-/// The timeout for opening a connection, handshake included.
+/// The timeout of a client for TCP and TLS, and of a server for each step of a handshake.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// A connection is broken if a write to it makes no progress for this long.
 pub const STALL_TIMEOUT: Duration = Duration::from_secs(10);

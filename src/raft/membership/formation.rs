@@ -15,7 +15,7 @@ use openraft::async_runtime::watch::WatchReceiver;
 use openraft::impls::BasicNode;
 use tokio::time::MissedTickBehavior;
 
-use crate::limits::CONNECT_TIMEOUT;
+use crate::limits::DIAL_TIMEOUT;
 use crate::logs::Waiting;
 use crate::protocol::command::Action;
 use crate::protocol::peer::{Identity, Request, Response};
@@ -141,7 +141,7 @@ impl Replica {
         let asked = callers
             .iter()
             .zip(&self.options.peers)
-            .map(async |(caller, url)| (url.clone(), identify(caller, CONNECT_TIMEOUT).await));
+            .map(async |(caller, url)| (url.clone(), identify(caller, DIAL_TIMEOUT).await));
         let led = async {
             while self.standing() != Standing::Led {
                 tokio::time::sleep(ASK_INTERVAL).await;
@@ -207,7 +207,7 @@ impl Replica {
             let target =
                 RpcTarget { url: member.url.clone(), node: Some(member.node), group: None };
             let call = Caller::new(self.group.dialer.of(None), target);
-            let deadline = Deadline::after(CONNECT_TIMEOUT);
+            let deadline = Deadline::after(DIAL_TIMEOUT);
             accepted(call.call(&Request::Adopt { group }, deadline).await)
                 .map_err(|reason| format!("{}: {reason}", member.url))?;
         }
@@ -226,7 +226,7 @@ impl Replica {
         if self.group.leads() {
             return self.add_replica(&self.group.me, moved);
         }
-        let identity = identify(&caller(&self.group.dialer, url), CONNECT_TIMEOUT).await?;
+        let identity = identify(&caller(&self.group.dialer, url), DIAL_TIMEOUT).await?;
         let group = identity.group.ok_or_else(|| format!("{url} has no shard"))?;
         if self.is_fresh() {
             self.adopt(group).map_err(|error| error.to_string())?;
@@ -238,7 +238,7 @@ impl Replica {
         }
         let leader = identity.leader.ok_or_else(|| format!("{url} knows no leader"))?;
         let request = Request::Join { member: self.group.me.clone(), moved };
-        let deadline = Deadline::after(CONNECT_TIMEOUT);
+        let deadline = Deadline::after(DIAL_TIMEOUT);
         accepted(caller(&self.group.dialer, &leader.url).call(&request, deadline).await)
     }
 }

@@ -10,7 +10,7 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::coordinator::dispatch::Dispatcher;
 use crate::coordinator::group_view::GroupView;
 use crate::coordinator::peers::Peers;
-use crate::limits::{CONNECT_TIMEOUT, STALL_TIMEOUT};
+use crate::limits::{DIAL_TIMEOUT, STALL_TIMEOUT};
 use crate::protocol::command::{Action, Outcome};
 use crate::protocol::moves::{Copied, CopyReply, CopyRequest, MoveStep, Ranges};
 use crate::protocol::peer::Lane;
@@ -105,7 +105,7 @@ impl CopyStream {
     ) -> Result<Self, Error> {
         let leader = source.leader();
         let leader = leader.ok_or_else(|| Error::unavailable("the source has no leader"))?;
-        let deadline = Deadline::after(CONNECT_TIMEOUT);
+        let deadline = Deadline::after(DIAL_TIMEOUT);
         let opened = dispatcher.peers.open(&source.target(&leader), Lane::Copy, deadline).await;
         let (sender, receiver) = opened.map_err(|error| Error::unavailable(error.to_string()))?;
         let mut parts = Self { url: leader.url.to_string(), sender, receiver };

@@ -1,0 +1,58 @@
+//! The round-trip times from this process to others, and timeouts that allow for them.
+//!
+//! Handshakes and pings give the samples. A busy process only ever answers later, so the least of
+//! the last samples is the distance.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+
+use parking_lot::RwLock;
+use sagedb_types::host::ProcessLocal;
+use sagedb_types::url::node_of;
+
+/// The number of samples that are kept for each process.
+const SAMPLES_MAX: usize = 5;
+/// A longer sample shows a pause, not a distance.
+const SAMPLE_MAX: Duration = Duration::from_secs(1);
+/// The most processes that are remembered.
+const PROCESSES_MAX: usize = 4096;
+/// The round trips of a request to a group: to the leader, up to two from there to a majority, and
+/// one to spare.
+const REQUEST_ROUND_TRIPS: u32 = 4;
+
+static DISTANCES: ProcessLocal<RwLock<Distances>> = ProcessLocal::new(RwLock::default);
+
+#[derive(Default)]
+struct Distances {
+    samples: BTreeMap<String, VecDeque<Duration>>,
+    farthest: Duration,
+}
+
+/// Records the time of one round trip to the process at `url`.
+pub fn record(url: &str, round_trip: Duration) {
+    let distances = DISTANCES.get();
+    let Distances { samples, farthest } = &mut *distances.write();
+    if samples.len() >= PROCESSES_MAX {
+        samples.pop_first();
+    }
+    let last = samples.entry(node_of(url).to_owned()).or_default();
+    last.truncate(SAMPLES_MAX - 1);
+    last.push_front(round_trip.min(SAMPLE_MAX));
+    let least = samples.values().filter_map(|last| last.iter().min());
+    *farthest = least.max().copied().unwrap_or_default();
+}
+
+/// The round-trip time to the process at `url`, if it was measured.
+pub fn to(url: &str) -> Option<Duration> {
+    DISTANCES.get().read().samples.get(node_of(url))?.iter().min().copied()
+}
+
+/// The greatest round-trip time to another process.
+pub fn farthest() -> Duration {
+    DISTANCES.get().read().farthest
+}
+
+/// The timeout of a request to a group, if `nearby` is enough within one site.
+pub fn timeout(nearby: Duration) -> Duration {
+    nearby + farthest() * REQUEST_ROUND_TRIPS
+}
