@@ -15,6 +15,7 @@ use crate::coordinator::requests::write_all::write_in;
 use crate::limits::{REQUEST_TIMEOUT_DEFAULT, ROUTE_PAUSE_MAX};
 use crate::protocol::command::ClientWrite;
 use crate::protocol::peer::Identity;
+use crate::rpc::distance;
 use crate::types::deadline::Deadline;
 use crate::types::error::Error;
 use crate::types::http::ring::RingChange;
@@ -56,7 +57,10 @@ impl<P: Peers> Coordinator<P> {
     /// Asks the presumed leader of a group whether it leads.
     async fn ask_leader(&self, group: &GroupView) -> Option<Identity> {
         let url = self.leader_of(group)?;
-        let report = self.dispatcher.identify(&url, Deadline::after(CONFIRMATION_TIMEOUT)).await;
+        let report = self
+            .dispatcher
+            .identify(&url, Deadline::after(distance::timeout(CONFIRMATION_TIMEOUT)))
+            .await;
         report
             .ok()
             .filter(|it| it.group == Some(group.id) && it.leader.as_ref() == Some(&it.member))

@@ -25,7 +25,7 @@ use crate::raft::Replica;
 use crate::retry::call::ReadUsers;
 use crate::retry::call::{Attempt, Call};
 use crate::retry::{Candidates, Contact, ask_group, matching};
-use crate::rpc::{Caller, Dialer, RpcTarget, Service};
+use crate::rpc::{Caller, Dialer, RpcTarget, Service, distance};
 use crate::types::deadline::{Deadline, whole_ms};
 use crate::types::error::Error;
 use crate::types::http::members::{GroupChange, MemberBody, MemberChange};
@@ -141,7 +141,7 @@ impl GroupClient {
     /// this replica must have applied.
     async fn read_here(&self, get: &Get, deadline: Deadline) -> Option<Read> {
         let leader = self.other_leader()?;
-        let deadline = deadline.at_most(FOLLOWER_READ_TIMEOUT);
+        let deadline = deadline.at_most(distance::timeout(FOLLOWER_READ_TIMEOUT));
         let index = self.read_index(leader, deadline).await.ok()?;
         self.replica.wait_applied(index, deadline).await.ok()?;
         self.replica.read(get, deadline).await.ok()

@@ -22,6 +22,7 @@ use crate::program;
 use crate::resp::RespServer;
 use crate::resp::call::LocalCall;
 use crate::resp::discovery::ClientEndpoint;
+use crate::rpc::distance;
 use crate::scripts::REDIS_VERSION;
 use crate::store::footprint;
 use crate::types::deadline::Deadline;
@@ -218,12 +219,12 @@ impl<K: RedisKv> RespServer<K> {
         if self.kv.ready().reason.is_some() {
             return None;
         }
-        self.statistics(Deadline::after(STATISTICS_TIMEOUT)).await.ok()
+        self.statistics(Deadline::after(distance::timeout(STATISTICS_TIMEOUT))).await.ok()
     }
 
     /// The statistics of a replica's group, with the cluster ports of its followers.
     async fn shard_statistics(&self, replica: &str) -> Option<Arc<[GroupStatistics]>> {
-        let deadline = Deadline::after(STATISTICS_TIMEOUT);
+        let deadline = Deadline::after(distance::timeout(STATISTICS_TIMEOUT));
         let found = self.kv.scan_shard(replica, statistics_scan(), deadline).await;
         let Ok(Found::Statistics(mut groups)) = found else { return None };
         let shards = self.kv.shards();

@@ -28,6 +28,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use crate::limits::{REQUEST_TIMEOUT_DEFAULT, WATCH_PAUSE, WATCH_SILENCE_MAX, WATCH_WAIT};
 use crate::planted::{self, Bug};
 use crate::protocol::watch::{Change, ChangePosition, Event, KeysMoved, WatchBatch, WatchRequest};
+use crate::rpc::distance;
 use crate::types::clock::TimestampMs;
 use crate::types::deadline::{Deadline, whole_ms};
 use crate::types::error::Error;
@@ -390,7 +391,7 @@ impl MessageMerge {
     }
 
     fn has_left(&self, reader: &GroupReader) -> bool {
-        reader.is_silent_for(LEFT_AFTER) && !self.is_in_ring(reader)
+        reader.is_silent_for(distance::timeout(LEFT_AFTER)) && !self.is_in_ring(reader)
     }
 
     fn missed(&self, reader: &GroupReader) -> String {
@@ -437,11 +438,15 @@ impl GroupReader {
 
     fn is_stalled(&self) -> bool {
         let progress = self.progress.lock();
-        progress.asked_at.or(progress.blocked_at).is_some_and(|since| since.elapsed() >= DOWN_AFTER)
+        progress
+            .asked_at
+            .or(progress.blocked_at)
+            .is_some_and(|since| since.elapsed() >= distance::timeout(DOWN_AFTER))
     }
 
     /// Whether the group answers. The margin keeps groups that fail together from counting as up.
     fn is_up(&self) -> bool {
-        !self.is_silent_for(DOWN_AFTER / 2) && self.progress.lock().phase == ReaderPhase::Following
+        !self.is_silent_for(distance::timeout(DOWN_AFTER) / 2)
+            && self.progress.lock().phase == ReaderPhase::Following
     }
 }

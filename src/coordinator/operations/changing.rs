@@ -20,6 +20,7 @@ use crate::logs::Waiting;
 use crate::protocol::command::{Action, Outcome, Refusal};
 use crate::protocol::peer::Identity;
 use crate::retry::RequestKind;
+use crate::rpc::distance;
 use crate::types::deadline::Deadline;
 use crate::types::error::Error;
 use crate::types::host;
@@ -65,7 +66,8 @@ pub(crate) async fn change<P: Peers>(
     let mut active = dispatcher.ring.active_by(deadline.at_most(deadline.left() / 2)).await?;
     // Whether a change is possible, or needed, may depend on one that was just acknowledged.
     if let Some(leader) = active.group(active.topology.home).and_then(|home| home.leader())
-        && let Ok(home) = dispatcher.identify(&leader.url, deadline.at_most(ASK_TIMEOUT)).await
+        && let Ok(home) =
+            dispatcher.identify(&leader.url, deadline.at_most(distance::timeout(ASK_TIMEOUT))).await
         && let Some(claim) = home.claim.filter(|it| it.topology.cluster == active.topology.cluster)
     {
         while active.topology.epoch < claim.topology.epoch {

@@ -13,6 +13,7 @@ use crate::coordinator::operations::cluster_status::cluster;
 use crate::coordinator::peers::Peers;
 use crate::coordinator::ring_snapshot::RingSnapshot;
 use crate::limits::ASK_TIMEOUT;
+use crate::rpc::distance;
 use crate::types::deadline::Deadline;
 use crate::types::error::Error;
 use crate::types::http::GroupBody;
@@ -35,7 +36,9 @@ async fn ask_for_members<P: Peers>(
     deadline: Deadline,
 ) -> Result<Arc<RingSnapshot>, Error> {
     let active = dispatcher.ring.active_by(deadline).await?;
-    for (id, report) in ask_leaders(dispatcher, &active, deadline.at_most(ASK_TIMEOUT)).await {
+    for (id, report) in
+        ask_leaders(dispatcher, &active, deadline.at_most(distance::timeout(ASK_TIMEOUT))).await
+    {
         active.group(id).into_iter().for_each(|group| group.learn(&report));
     }
     Ok(active)

@@ -14,6 +14,7 @@ use crate::limits::ROUTE_PAUSE_MAX;
 use crate::protocol::command::{Action, Outcome, Refusal};
 use crate::retry::RequestKind;
 use crate::retry::call::ReadUsers;
+use crate::rpc::distance;
 use crate::types::deadline::Deadline;
 use crate::types::error::Error;
 use crate::types::kv::consistency::Consistency;
@@ -89,7 +90,7 @@ pub(in crate::coordinator) async fn write<P: Peers>(
 }
 
 async fn copy<P: Peers>(dispatcher: &Dispatcher<P>, users: &StoredUsers, to: Vec<Arc<GroupView>>) {
-    let deadline = Deadline::after(COPY_TIMEOUT);
+    let deadline = Deadline::after(distance::timeout(COPY_TIMEOUT));
     let action = || Action::CopyUsers(users.clone());
     let kind = RequestKind::IdempotentWrite;
     join_all(to.iter().map(|group| dispatcher.propose(group, kind, &action, deadline))).await;
@@ -134,7 +135,7 @@ async fn repair<P: Peers>(
 ) {
     let read = async |group: &GroupView, known| {
         let call = ReadUsers { known, consistency: Consistency::Linearizable };
-        dispatcher.send(group, &call, Deadline::after(COPY_TIMEOUT)).await
+        dispatcher.send(group, &call, Deadline::after(distance::timeout(COPY_TIMEOUT))).await
     };
     let Ok(Some(users)) = read(&newest, 0).await else { return };
     for group in behind {

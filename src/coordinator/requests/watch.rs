@@ -16,6 +16,7 @@ use crate::protocol::watch::{
     ChangePosition, Filter, Scope, ServedBy, WatchBatch, WatchRequest, WatchedGroup,
 };
 use crate::retry::RequestKind;
+use crate::rpc::distance;
 use crate::types::deadline::Deadline;
 use crate::types::error::Error;
 use crate::types::ids::GroupId;
@@ -115,7 +116,7 @@ impl<P: Peers> Groups<P> {
             if batch != WatchBatch::withheld() {
                 return Ok(batch);
             }
-            tokio::time::sleep(FOLLOWER_TIMEOUT.min(deadline.left() / 2)).await;
+            tokio::time::sleep(distance::timeout(FOLLOWER_TIMEOUT).min(deadline.left() / 2)).await;
             self.read_leader(group, request.clone(), deadline).await
         };
         let from_follower = tokio::select! {

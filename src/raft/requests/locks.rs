@@ -13,6 +13,7 @@ use crate::protocol::command::{Action, Outcome};
 use crate::protocol::cross_shard::TxnId;
 use crate::protocol::moves::MoveStep;
 use crate::raft::replica::Replica;
+use crate::rpc::distance;
 use crate::store::apply::moves;
 use crate::store::state::State;
 use crate::types::deadline::Deadline;
@@ -62,7 +63,7 @@ impl Replica {
             self.state.after_txns(is_free).await;
             opening
         };
-        match timeout(LOCK_TIMEOUT, free).await {
+        match timeout(distance::timeout(LOCK_TIMEOUT), free).await {
             Ok(_opening) => self.propose(Action::Move(step), deadline).await.map(Some),
             Err(_) => Ok(None),
         }

@@ -15,6 +15,7 @@ use crate::protocol::watch::{Change, Event, Filter, Since};
 use crate::resp::pubsub::inbox::{Inbox, LocalMessage};
 use crate::resp::pubsub::index::SubscriptionIndex;
 use crate::resp::pubsub::{Broker, ChannelKind, EVENTS};
+use crate::rpc::distance;
 use crate::types::deadline::Deadline;
 use crate::types::error::Error;
 use crate::watch::{Interest, MessageFeed, Notification, Watch, Watcher};
@@ -192,7 +193,7 @@ impl Broker {
         loop {
             sleep(TRACKING_CHECK_INTERVAL).await;
             if self.tracking.is_used() {
-                self.sync_tracking(Deadline::after(TRACKING_TIMEOUT)).await;
+                self.sync_tracking(Deadline::after(distance::timeout(TRACKING_TIMEOUT))).await;
             }
         }
     }

@@ -15,6 +15,7 @@ use crate::protocol::kv::Get;
 use crate::protocol::redis::{Argv, Invocation};
 use crate::resp::call::LocalCall;
 use crate::resp::session::RespSession;
+use crate::rpc::distance;
 use crate::scripts::{self, Origin, Script, ScriptCache};
 use crate::store::blocking::blocking;
 use crate::types::deadline::Deadline;
@@ -150,7 +151,10 @@ impl<K: RedisKv> RespSession<K> {
             Some((script, Origin::Cluster(checked))) if host::now() > checked + RECHECK_AFTER => {
                 // Other clients need not check, too.
                 self.server.scripts.lock().add(&script, Origin::Cluster(host::now()));
-                if let Ok(None) = self.stored_script(&sha, Deadline::after(RECHECK_TIMEOUT)).await {
+                if let Ok(None) = self
+                    .stored_script(&sha, Deadline::after(distance::timeout(RECHECK_TIMEOUT)))
+                    .await
+                {
                     self.server.scripts.lock().remove(&sha);
                     return Ok(None);
                 }

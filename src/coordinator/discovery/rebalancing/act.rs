@@ -21,6 +21,7 @@ use crate::limits::ASK_TIMEOUT;
 use crate::protocol::command::Action;
 use crate::protocol::moves::{Incoming, Ranges};
 use crate::retry::RequestKind;
+use crate::rpc::distance;
 use crate::types::deadline::Deadline;
 use crate::types::ids::GroupId;
 
@@ -98,7 +99,7 @@ impl<P: Peers> Rebalancing<P> {
 /// Proposes one step. If it fails, the next round decides again.
 async fn propose<P: Peers>(dispatcher: Arc<Dispatcher<P>>, group: Arc<GroupView>, action: Action) {
     let kind = RequestKind::Write;
-    let deadline = Deadline::after(ASK_TIMEOUT);
+    let deadline = Deadline::after(distance::timeout(ASK_TIMEOUT));
     let outcome = dispatcher.propose(&group, kind, &|| action.clone(), deadline).await;
     tracing::debug!(group = %group.name, ?action, ?outcome, "proposed a change of the ring");
     group.doubt();

@@ -9,6 +9,7 @@ use crate::coordinator::topology::next_topology;
 use crate::protocol::command::Action;
 use crate::protocol::moves::{HandedOver, Incoming, MoveStep, Ranges};
 use crate::protocol::peer::Identity;
+use crate::rpc::distance;
 use crate::types::ids::GroupId;
 use crate::types::ring::hash::HashRange;
 use crate::types::ring::ranges::{difference, intersection, union};
@@ -68,7 +69,12 @@ impl GrowthView<'_> {
             let mut handed_over = source.moves.handed_over.iter();
             handed_over.any(|it| (it.target, it.started) == (target, copy.started))
         });
-        *idle >= if is_handed_over { HAND_OVER_STALLED_AFTER } else { COPY_STALLED_AFTER }
+        *idle
+            >= distance::timeout(if is_handed_over {
+                HAND_OVER_STALLED_AFTER
+            } else {
+                COPY_STALLED_AFTER
+            })
     }
 }
 
