@@ -11,6 +11,7 @@ mod listener;
 mod node;
 mod open_files;
 mod opening;
+mod peer_router;
 mod refusal;
 mod site;
 mod traffic;
@@ -27,17 +28,18 @@ use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::api::{coordinator_router, refusing_router};
+use crate::api::{Rpc, coordinator_router, peers_router, refusing_router};
 use crate::backend;
 use crate::coordinator::{Coordinator, LocalReplica};
 use crate::limits::VALUE_BYTES_DEFAULT;
-use crate::raft::Replica;
+use crate::raft::{PATH_PEERS, Replica};
 use crate::resp;
 use crate::rpc::Dialer;
 use crate::server::connections::ConnectionLimiter;
 use crate::server::hosted::{Hosted, OPENING};
 use crate::server::http::HttpServer;
 use crate::server::listener::BoundPort;
+use crate::server::peer_router::PeerRouter;
 use crate::server::site::Site;
 use crate::server::traffic::Traffic;
 use crate::tls::TlsFiles;
@@ -102,6 +104,7 @@ impl Default for ServerOptions {
 struct Port {
     site: Site,
     dialer: Dialer,
+    peers: Arc<PeerRouter>,
     traffic: Traffic,
     api: backend::Options,
 }
@@ -110,6 +113,12 @@ impl Port {
     /// The token that ends requests and connections when it is cancelled.
     fn stopping(&self) -> &CancellationToken {
         &self.api.stopping
+    }
+
+    /// Serves the connections of other processes with `service`, until `shutdown` is cancelled.
+    fn rpc<S>(&self, service: Arc<S>, shutdown: CancellationToken) -> Rpc<S> {
+        let permits = ConnectionLimiter::of_process().peers();
+        Rpc { service, shutdown, tracker: self.traffic.upgrades.clone(), permits }
     }
 
     /// Refuses all requests to the replica at `url`.
@@ -150,6 +159,7 @@ impl RunningServer {
         let slots: BTreeMap<String, LocalReplica> = urls.map(slot).collect();
         let port = Arc::new(Port {
             dialer: listener.dialer(options.proxy.as_deref()),
+            peers: Arc::default(),
             api: backend::Options {
                 watches: WATCHES.clone(),
                 max_value_bytes: options.max_value_bytes,
@@ -162,6 +172,8 @@ impl RunningServer {
             traffic: traffic.clone(),
             site: site.clone(),
         });
+        let peers = port.rpc(Arc::clone(&port.peers), port.stopping().clone());
+        site.mount(PATH_PEERS, peers_router(peers));
         let coordinator = options.coordinator.map(|it| {
             let discovery = DiscoveryOptions { zone: it.zone.clone(), ..options.discovery };
             let coordinator =

@@ -82,6 +82,11 @@ pub fn coordinator_router<C: CoordinatorApi>(coordinator: Arc<C>, options: Optio
         .finish()
 }
 
+/// The RPC endpoint that the replicas of a node share.
+pub(crate) fn peers_router<R: rpc::Service>(rpc: Rpc<R>) -> Router {
+    Routes::default().add(&op::RPC, &Arc::new(rpc), upgrade::upgrade).finish()
+}
+
 /// The HTTP API of a replica that can't serve yet: it is alive, but not ready, and refuses all
 /// other requests with `reason`.
 pub(crate) fn refusing_router(reason: String) -> Router {

@@ -16,7 +16,7 @@
 //! If `user:1` has moved to south meanwhile, north answers `WrongShard` in step 3 and names south.
 //! Then step 2 follows again, with south.
 
-use std::future::Future;
+use std::future::{Future, pending};
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -39,7 +39,7 @@ use crate::protocol::kv::{WriteRequest, Written};
 use crate::protocol::peer::{Identity, Request, Response};
 use crate::retry::call::{Attempt, Call, Propose};
 use crate::retry::{AttemptResult, Contact, RequestKind, ask_group, matching};
-use crate::rpc::{CallError, RpcTarget};
+use crate::rpc::{CallError, RpcTarget, distance};
 use crate::types::deadline::{Deadline, whole_ms};
 use crate::types::error::Error;
 use crate::types::host;
@@ -242,15 +242,24 @@ impl<P: Peers> Dispatcher<P> {
         if let Ok(reply) = timeout(ANSWER_TIMEOUT, &mut reply).await {
             return reply;
         }
+        let lost = || CallError::Lost(format!("{} no longer leads", leader.url));
+        // Boxed, because few requests get here.
+        let mut replaced = Box::pin(async {
+            let Some(replica) = self.peers.replica(group.id) else { return pending().await };
+            replica.group.succession.replaced(&leader.url).await
+        });
         loop {
             group.doubt();
             self.ring.refresh.notify_one();
             tokio::select! {
                 biased;
                 reply = &mut reply => return reply,
+                successor = &mut replaced => {
+                    group.set_leader(successor.into());
+                    return Err(lost());
+                }
                 () = group.leader_other_than(leader) => {
                     // After a handover, the reply is on its way. A retry can't recover a long one.
-                    let lost = || CallError::Lost(format!("{} no longer leads", leader.url));
                     return timeout(ANSWER_TIMEOUT, reply).await.map_err(|_| lost())?;
                 }
                 () = sleep(ANSWER_TIMEOUT) => {}
@@ -309,7 +318,7 @@ impl<P: Peers> Dispatcher<P> {
             let deadline = if group.outage().is_none() { deadline.hard() } else { deadline };
             // Other writes wait for the session, so an unresponsive member must not use up the
             // deadline.
-            let soon = deadline.at_most(SESSION_OPENING);
+            let soon = deadline.at_most(distance::timeout(SESSION_OPENING));
             match self.propose(group, RequestKind::IdempotentWrite, &action, soon).await {
                 Ok((_, Outcome::Done)) => {
                     group.session.opened(SessionId(newest.load(Ordering::Relaxed)));

@@ -223,6 +223,12 @@ impl GroupView {
         self.leader_changed.notify_waiters();
     }
 
+    /// Records a new leader that a replica in this process has seen.
+    pub(super) fn set_leader(&self, leader: Contact) {
+        self.state.lock().leader = Some(leader);
+        self.leader_changed.notify_waiters();
+    }
+
     /// No member answers.
     pub(super) fn forget_leader(&self) {
         self.state.lock().leader = None;

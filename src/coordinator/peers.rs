@@ -35,6 +35,9 @@ pub(crate) trait Peers: Send + Sync + 'static {
         deadline: Deadline,
     ) -> impl Future<Output = Result<(FrameSender, FrameReceiver), CallError>> + Send;
 
+    /// Starts to connect, so that a later call need not wait for that.
+    fn connect(&self, _target: &RpcTarget) {}
+
     /// Closes the connections to all other targets.
     fn keep(&self, targets: &BTreeSet<RpcTarget>);
 
@@ -114,6 +117,14 @@ impl Peers for PeerConnections {
         deadline: Deadline,
     ) -> Result<(FrameSender, FrameReceiver), CallError> {
         self.dialer.open(target, lane, deadline).await
+    }
+
+    fn connect(&self, target: &RpcTarget) {
+        if !self.is_here(&target.url)
+            && let Some(caller) = self.caller(target)
+        {
+            caller.connect();
+        }
     }
 
     fn keep(&self, targets: &BTreeSet<RpcTarget>) {

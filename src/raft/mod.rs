@@ -34,3 +34,4 @@ pub(crate) use replica::Replica;
 pub(crate) use replica::options::ReplicaOptions;
 #[cfg(test)]
 pub(crate) use replica::simulation::Inspection;
+pub(crate) use replication::peers::PATH_PEERS;

@@ -8,14 +8,13 @@ use std::sync::Arc;
 use anyhow::{anyhow, bail};
 use tokio::task::{JoinHandle, spawn_blocking};
 
-use crate::api::{Rpc, replica_router};
+use crate::api::replica_router;
 use crate::backend;
 use crate::coordinator::LocalReplica;
 use crate::forwarding::ForwardingReplica;
 use crate::limits::{REJOIN_WINDOW, REJOINS_MAX};
 use crate::raft::{self, OpenError, Replica, ReplicaEnv, ReplicaOptions};
 use crate::server::Port;
-use crate::server::connections::ConnectionLimiter;
 use crate::store::datadir::check::check;
 use crate::store::datadir::meta::Meta;
 use crate::store::datadir::{marker, rejoins, set_aside};
@@ -81,12 +80,7 @@ async fn run(
         let below = base.to_owned();
         let counters = backend::RouterCounters::default();
         let api = backend::Options { stopping: stopped, base: below, counters, ..port.api.clone() };
-        let rpc = Rpc {
-            service: Arc::new(replica.clone()),
-            shutdown: stopping.clone(),
-            tracker: port.traffic.upgrades.clone(),
-            permits: ConnectionLimiter::of_process().peers(),
-        };
+        let rpc = port.rpc(Arc::new(replica.clone()), stopping.clone());
         let shard = Arc::new(ForwardingReplica::new(replica.clone(), stopping.clone()));
         port.api.users.adopt(&replica.users())?;
         // A port with a coordinator gets its users from the whole ring.
@@ -95,6 +89,7 @@ async fn run(
         }
         port.site.mount(base, replica_router(shard, api, rpc));
         let member = &replica.group.me;
+        port.peers.replicas.write().insert(member.node, replica.clone());
         let data = options.data.display();
         tracing::info!(node = %member.node, url = %member.url, %data, "replica serves");
 
@@ -104,6 +99,7 @@ async fn run(
         };
         let refusal = format!("this replica is quarantined: {reason}");
         port.refuse(&options.url, refusal.clone());
+        port.peers.replicas.write().remove(&member.node);
         stopping.cancel();
         replica.shutdown().await;
         *current.lock() = Err(refusal);

@@ -254,7 +254,14 @@ impl<P: Peers> RingDiscovery<P> {
             let answer = self.view.answers.get(&*member.url);
             // A replica that has lost its disk answers at the same URL, but is not the member.
             let is_replaced = matches!(answer, Some(Ok(it)) if it.group != Some(group.id));
-            group.set_silent(&member.url, is_replaced || self.is_silent(&member.url));
+            let is_silent = is_replaced || self.is_silent(&member.url);
+            group.set_silent(&member.url, is_silent);
+            // Any member may lead next. A node of a large cluster prepares only for its own groups.
+            let is_near =
+                self.view.own.is_empty() || self.dispatcher.peers.replica(group.id).is_some();
+            if is_near && !is_silent {
+                self.dispatcher.peers.connect(&group.target(member));
+            }
         }
     }
 

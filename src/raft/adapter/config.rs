@@ -46,7 +46,10 @@ pub(crate) fn config(
     let election_timeout_max = ms(timing.election_timeout_max);
     let config = Config {
         cluster_name: "sage".into(),
-        heartbeat_interval: ms(timing.heartbeat),
+        // openraft uses this as the timeout of a heartbeat, so no follower could be farther away.
+        // `raft::tasks::heartbeats` triggers them instead.
+        heartbeat_interval: ms(timing.election_timeout_min).saturating_sub(1),
+        enable_heartbeat: false,
         election_timeout_min: ms(timing.election_timeout_min),
         election_timeout_max,
         enable_pre_vote: Some(true),

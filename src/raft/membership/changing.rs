@@ -13,7 +13,7 @@ use futures::future::join_all;
 use openraft::async_runtime::watch::WatchReceiver;
 use tokio::time::{Instant, sleep};
 
-use crate::limits::ASK_TIMEOUT;
+use crate::limits::{ASK_TIMEOUT, DIAL_TIMEOUT};
 use crate::protocol::command::Action;
 use crate::protocol::peer::{Identity, Request, Response};
 use crate::protocol::versions;
@@ -23,6 +23,7 @@ use crate::raft::membership::joining::{IN_DOUBT, MembershipChange};
 use crate::raft::membership::member_step::{MemberStep, MembershipView};
 use crate::raft::replica::Replica;
 use crate::raft::replica::group::RaftGroup;
+use crate::rpc::distance;
 use crate::types::deadline::Deadline;
 use crate::types::error::Error;
 use crate::types::http::members::{MemberChange, SILENT};
@@ -33,12 +34,6 @@ use crate::types::ring::topology::Member;
 const LAG_MAX: u64 = 1000;
 /// The pause before a leader checks again which members respond.
 const LOOK_PAUSE: Duration = Duration::from_millis(20);
-/// How long a leader repeats this check while members are silent. A new leader has not heard from
-/// all members yet, and a busy replica may answer late. Clients with several URLs wait little
-/// longer.
-const SILENCE_TIMEOUT: Duration = Duration::from_millis(600);
-/// The timeout of each check.
-const LOOK_TIMEOUT: Duration = Duration::from_millis(300);
 
 impl Replica {
     /// Starts the next step of a change, and returns what the group waits for; `None` if the change
@@ -105,7 +100,9 @@ impl Replica {
         change: &MemberChange,
     ) -> Result<Result<(MembershipView, MemberStep), String>, Error> {
         let refused = |reason| Error::ChangeRefused { reason };
-        let deadline = Instant::now() + SILENCE_TIMEOUT;
+        // A new leader has not heard from all members yet, and a busy replica may answer late.
+        let timing = self.group.timing;
+        let deadline = Instant::now() + timing.election_timeout_min + timing.heartbeat;
         loop {
             self.check_formed()?;
             let mut group = self.look_at_group().await;
@@ -155,7 +152,7 @@ impl Replica {
     /// If the members support different versions.
     async fn finalize(&self) -> Result<Option<String>, Error> {
         let newest = versions::versions().newest;
-        for (Member { url, .. }, answer) in self.group.ask_members(|_| true, LOOK_TIMEOUT).await {
+        for (Member { url, .. }, answer) in self.group.identify_members().await {
             match answer {
                 Ok(Identity { protocol, .. }) if protocol != newest => {
                     let reason = format!(
@@ -179,7 +176,7 @@ impl Replica {
     /// The reply to a change that is complete, as far as this replica knows. A partitioned leader
     /// may have a stale membership, and does not know that it was deposed.
     async fn is_done(&self) -> Result<Option<String>, Error> {
-        self.confirm_read(Deadline::after(ASK_TIMEOUT)).await?;
+        self.confirm_read(Deadline::after(distance::timeout(ASK_TIMEOUT))).await?;
         Ok(None)
     }
 
@@ -188,9 +185,8 @@ impl Replica {
         // A member that has answered a heartbeat may have failed since, and the group may depend on
         // it after the change.
         let heard = self.group.responding();
-        let answers =
-            self.group.ask_members(|node| heard.contains(&node), LOOK_TIMEOUT).await.into_iter();
-        let responding = answers.filter_map(|(member, answer)| answer.ok().map(|_| member.node));
+        let pongs = self.group.ping_members(|node| heard.contains(&node)).await;
+        let responding = pongs.into_iter().map(|(node, _)| node);
         let members = self.group.configured_members();
         let voters = self.group.voters();
         let metrics = self.group.raft.data_metrics();
@@ -219,7 +215,7 @@ impl Replica {
         if group.responding.contains(node) {
             return Ok(true);
         }
-        match identify(&caller(&self.group.dialer, url), ASK_TIMEOUT).await {
+        match identify(&caller(&self.group.dialer, url), DIAL_TIMEOUT).await {
             Ok(found) if found.member.node == *node => Ok(true),
             Ok(found) if found.fresh || found.group == self.group.id() => Ok(false),
             Ok(_) => Err(format!("{url} {SILENT}: a replica of another shard runs there")),
@@ -234,7 +230,7 @@ impl Replica {
     /// If it can't become a member.
     async fn find_joiner(&self, url: &str) -> Result<Result<Member, String>, String> {
         let caller = caller(&self.group.dialer, url);
-        let deadline = || Deadline::after(ASK_TIMEOUT);
+        let deadline = || Deadline::after(DIAL_TIMEOUT);
         let identity = match caller.call(&Request::Identify, deadline()).await {
             Ok(Response::Identity(identity)) => identity,
             Ok(other) => return Ok(Err(format!("{url} is not ready: {other:?}"))),
@@ -277,16 +273,12 @@ impl Replica {
 }
 
 impl RaftGroup {
-    /// Asks other members of the group for their identities.
-    pub(crate) async fn ask_members(
-        &self,
-        which: impl Fn(NodeId) -> bool,
-        timeout: Duration,
-    ) -> Vec<(Member, Result<Identity, String>)> {
+    /// Asks the other members of the group for their identities.
+    async fn identify_members(&self) -> Vec<(Member, Result<Identity, String>)> {
         let mut members = self.members();
-        members.retain(|member| member.node != self.me.node && which(member.node));
+        members.retain(|member| member.node != self.me.node);
         let asked = members.into_iter().map(async |member| {
-            let answer = identify(&caller(&self.dialer, &member.url), timeout).await;
+            let answer = identify(&caller(&self.dialer, &member.url), DIAL_TIMEOUT).await;
             let answer = answer.and_then(|identity| match identity.member.node {
                 node if node == member.node => Ok(identity),
                 other => Err(format!("{other} runs there")),

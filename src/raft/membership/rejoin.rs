@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::limits::CONNECT_TIMEOUT;
+use crate::limits::DIAL_TIMEOUT;
 use crate::logs::Waiting;
 use crate::protocol::peer::{Request, Response};
 use crate::raft::adapter::config::Timing;
@@ -48,7 +48,7 @@ pub(crate) async fn wait_until_replaceable(
     let mut log = Waiting::since(host::now());
     loop {
         let asked = callers.iter().zip(peers).map(async |(caller, peer)| {
-            match caller.call(&Request::Status, Deadline::after(CONNECT_TIMEOUT)).await {
+            match caller.call(&Request::Status, Deadline::after(DIAL_TIMEOUT)).await {
                 Ok(Response::Status(status)) => Ok(*status),
                 Ok(other) => Err(format!("{peer}: unexpected reply {other:?}")),
                 Err(error) => Err(format!("{peer} does not answer: {error}")),
@@ -116,7 +116,7 @@ mod tests {
             node: NodeId(node),
             url: url.into(),
             voter,
-            matched: None,
+            ..MemberStatus::default()
         };
         ReplicaStatus {
             url: "http://a".into(),

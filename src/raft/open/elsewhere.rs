@@ -7,12 +7,12 @@
 use std::collections::BTreeMap;
 use std::io;
 
-use crate::limits::{APPEND_BYTES_MAX, CONNECT_TIMEOUT};
+use crate::limits::{APPEND_BYTES_MAX, DIAL_TIMEOUT};
 use crate::protocol::log::{Membership, Payload};
 use crate::raft::membership::formation::{caller, identify};
 use crate::raft::open::recovery::OpenError;
 use crate::raft::replica::options::ReplicaOptions;
-use crate::raft::replication::network::Addresses;
+use crate::raft::replication::addresses::Addresses;
 use crate::raft::shared::shared_state::SharedState;
 use crate::rpc::Dialer;
 use crate::store::wal::Wal;
@@ -74,6 +74,6 @@ async fn logged_urls(node: NodeId, state: &SharedState, wal: &Wal) -> io::Result
 
 /// Whether the process at `url` is this replica, too.
 async fn serves(node: NodeId, url: &str, dialer: &Dialer) -> bool {
-    let answer = identify(&caller(dialer, url), CONNECT_TIMEOUT).await;
+    let answer = identify(&caller(dialer, url), DIAL_TIMEOUT).await;
     answer.is_ok_and(|identity| identity.member.node == node)
 }

@@ -30,11 +30,15 @@ use crate::raft::replica::read_index::{self, ReadWaiter};
 use crate::raft::replica::workload::Workload;
 use crate::raft::replica::{Replica, ReplicaInner, execution};
 use crate::raft::replication::abandoned_leader::AbandonedLeader;
+use crate::raft::replication::addresses::Addresses;
 use crate::raft::replication::append_stream::Extras;
 use crate::raft::replication::follower_staleness::FollowerStaleness;
 use crate::raft::replication::leader_staleness::LeaderStaleness;
-use crate::raft::replication::network::{Addresses, Network};
+use crate::raft::replication::network::Network;
+use crate::raft::replication::peers::{Local, Peers};
 use crate::raft::replication::snapshot_stream::{SnapshotReceiver, SnapshotSends};
+use crate::raft::replication::stalls::Stalls;
+use crate::raft::replication::succession::Succession;
 use crate::raft::shared::comparison::DivergenceCheck;
 use crate::raft::shared::disk_reserve::snapshot_margin;
 use crate::raft::shared::group_time::GroupTime;
@@ -44,7 +48,7 @@ use crate::raft::shared::storage::ReplicaStorage;
 use crate::raft::tasks::scrub::{self, Scrub};
 use crate::raft::tasks::{
     archiving, balance, compaction, comparison, defragmentation, disk_space, elections, eviction,
-    expiry, leader_disk, leader_failure, outage, shedding,
+    expiry, heartbeats, leader_disk, leader_failure, outage, shedding,
 };
 use crate::runtime::on_raft_threads;
 use crate::types::ring::topology::Member;
@@ -70,15 +74,22 @@ impl Replica {
         let mut log = LogStore::new(wal.clone(), Arc::clone(&lease));
         let mut machine = StateMachine::new(state, &snapshots, options.watch_history);
         machine.snapshot_margin = snapshot_margin(options.min_free_disk);
-        let net = Network {
+        let stalls = Arc::new(Stalls::new(timing));
+        let peers = Arc::new(Peers::new(Local {
+            node,
             dialer: dialer.clone(),
             meta: meta.clone(),
             addresses: addresses.clone(),
+            state: machine.state().clone(),
+        }));
+        let net = Network {
+            peers: Arc::clone(&peers),
             extras: Extras {
                 staleness: Arc::clone(&leader_staleness),
                 time: Arc::clone(&time),
                 lease: Arc::clone(&lease),
                 archive: Arc::clone(&archive),
+                stalls: Arc::clone(&stalls),
             },
             appended: log.last_appended(),
             awaited: machine.changes().awaited().subscribe(),
@@ -103,12 +114,16 @@ impl Replica {
             timing,
             dialer,
             addresses,
+            peers,
             formation: Mutex::default(),
             changes_members: false.into(),
             lease,
             leader_staleness,
             follower_staleness: FollowerStaleness::new(clock, state.clone()),
             abandoned_leader: AbandonedLeader::new(timing.heartbeat),
+            stalls,
+            succession: Succession::new(timing.election_timeout_max),
+            received: Arc::default(),
             leader_suspected: Notify::new(),
             is_cut_off: false.into(),
         };
@@ -177,13 +192,14 @@ impl Replica {
         self.spawn(comparison::run(group(), comparison, storage()));
         self.spawn(defragmentation::run(self.clone()));
         self.spawn(disk_space::run(storage()));
-        self.spawn(elections::run(self.group.raft.clone(), Arc::clone(&counters)));
+        self.spawn(elections::run(group(), Arc::clone(&counters)));
         self.spawn(eviction::run(self.clone()));
         self.spawn(expiry::run(self.clone()));
         self.spawn(shedding::run(self.clone()));
         self.spawn(formation::found(self.clone()));
         self.spawn(formation::stay_voter(self.clone()));
         self.spawn(joining::complete_changes(group()));
+        self.spawn(on_raft_threads(heartbeats::run(group())));
         self.spawn(leader_disk::run(group(), storage()));
         self.spawn(on_raft_threads(leader_failure::run(group())));
         self.spawn(outage::run(group()));

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::Duration;
 
 use futures::future::join_all;
@@ -12,25 +12,25 @@ use openraft::errors::ForwardToLeader;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use crate::protocol::peer::{Request, Response};
+use crate::protocol::peer::Pong;
 use crate::raft::adapter::config::Timing;
 use crate::raft::adapter::convert;
 use crate::raft::adapter::state_machine::Raft;
 use crate::raft::adapter::type_config::TypeConfig;
 use crate::raft::replication::abandoned_leader::AbandonedLeader;
+use crate::raft::replication::addresses::Addresses;
 use crate::raft::replication::follower_staleness::FollowerStaleness;
 use crate::raft::replication::leader_staleness::LeaderStaleness;
-use crate::raft::replication::network::Addresses;
+use crate::raft::replication::peers::Peers;
+use crate::raft::replication::stalls::Stalls;
+use crate::raft::replication::succession::{LeaderEnd, Succession};
 use crate::raft::shared::lease::LeaderLease;
-use crate::rpc::{Caller, Dialer, RpcTarget};
+use crate::rpc::{Dialer, distance};
 use crate::store::datadir::meta::Meta;
 use crate::types::deadline::Deadline;
 use crate::types::error::Error;
 use crate::types::ids::{GroupId, NodeId};
 use crate::types::ring::topology::Member;
-
-/// How long a leader waits for the other voters to report whether their disks have space.
-const SPACE_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// The group of one replica.
 pub(crate) struct RaftGroup {
@@ -42,6 +42,7 @@ pub(crate) struct RaftGroup {
     pub(crate) timing: Timing,
     pub(crate) dialer: Dialer,
     pub(crate) addresses: Addresses,
+    pub(crate) peers: Arc<Peers>,
     pub(crate) formation: Mutex<FormationProgress>,
     /// Set while the leader changes the membership: one change at a time.
     pub(crate) changes_members: AtomicBool,
@@ -50,6 +51,10 @@ pub(crate) struct RaftGroup {
     pub(crate) leader_staleness: Arc<LeaderStaleness>,
     pub(crate) follower_staleness: FollowerStaleness,
     pub(crate) abandoned_leader: AbandonedLeader,
+    pub(crate) stalls: Arc<Stalls>,
+    pub(crate) succession: Succession,
+    /// The bytes of entries and snapshots that have arrived.
+    pub(crate) received: Arc<AtomicU64>,
     /// Wakes the task that checks whether the leader's process has ended.
     pub(crate) leader_suspected: Notify,
     /// Whether this replica is partitioned from a leader that other members follow.
@@ -113,23 +118,35 @@ impl RaftGroup {
     /// those that respond and have none.
     pub(crate) async fn voters_with_space(&self) -> (Vec<NodeId>, usize) {
         let voters = self.voters();
-        let others = self.members().into_iter();
-        let others = others.filter(|it| it.node != self.me.node && voters.contains(&it.node));
-        let asked = others.map(async |Member { node, url }| {
-            let target = RpcTarget { url, node: Some(node), group: self.id() };
-            let caller = Caller::new(self.dialer.clone(), target);
-            let answer = caller.call(&Request::Status, Deadline::after(SPACE_TIMEOUT)).await;
-            let Ok(Response::Status(status)) = answer else { return None };
-            Some((node, status.disk_full))
-        });
-        let answers = join_all(asked).await.into_iter().flatten();
-        let (full, with_space): (Vec<_>, Vec<_>) = answers.partition(|(_, is_full)| *is_full);
+        let pongs = self.ping_members(|node| voters.contains(&node)).await.into_iter();
+        let (full, with_space): (Vec<_>, Vec<_>) = pongs.partition(|(_, pong)| pong.disk_full);
         (with_space.into_iter().map(|(node, _)| node).collect(), full.len())
+    }
+
+    /// Pings some of the other members now, and returns those that reply in time.
+    pub(crate) async fn ping_members(&self, which: impl Fn(NodeId) -> bool) -> Vec<(NodeId, Pong)> {
+        let deadline = Deadline::after(self.timing.election_timeout_min);
+        let mut members = self.members();
+        members.retain(|member| member.node != self.me.node && which(member.node));
+        let asked = members.into_iter().map(async |Member { node, url }| {
+            let peer = self.peers.get(node, &url).ok()?;
+            Some((node, peer.ping(deadline).await.ok()?))
+        });
+        join_all(asked).await.into_iter().flatten().collect()
+    }
+
+    /// Why this replica can't reach other members; empty if it reaches all.
+    pub(crate) fn unreachable(&self) -> String {
+        let members = self.members().into_iter();
+        let reasons = members.filter_map(|member| self.peers.health(member.node)?.err());
+        reasons.collect::<Vec<_>>().join("; ")
     }
 
     /// Transfers leadership to a voter, and waits briefly for it to take over.
     pub(crate) async fn transfer_leadership_to(&self, successor: NodeId) {
-        tracing::info!(%successor, "handing over leadership");
+        let url = self.addresses.url(successor).unwrap_or_default();
+        tracing::info!(successor = %url, "handing over leadership");
+        self.succession.suspect(LeaderEnd::HandedOver);
         if self.raft.trigger().transfer_leader(successor).await.is_err() {
             return;
         }
@@ -145,7 +162,7 @@ impl RaftGroup {
         };
         let timeout = self.timing.election_timeout_max;
         if tokio::time::timeout(timeout, handed_over).await.is_err() {
-            tracing::warn!(%successor, "no other replica took over leadership in time");
+            tracing::warn!(successor = %url, "no other replica took over leadership in time");
         }
     }
 
@@ -179,7 +196,8 @@ impl RaftGroup {
 
     /// The other members that have answered this leader within an election timeout.
     pub(crate) fn responding(&self) -> Vec<NodeId> {
-        let timeout = self.timing.election_timeout_min;
+        // The time is that of the sending, and the next heartbeat waits for the reply.
+        let timeout = self.timing.election_timeout_min + distance::farthest() * 2;
         let metrics = self.raft.data_metrics();
         let metrics = metrics.borrow_watched();
         let heard = metrics.heartbeat.iter().flatten().filter(|(node, heard)| {

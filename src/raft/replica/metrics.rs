@@ -128,6 +128,12 @@ impl Replica {
         report.gauge::<u64>("sage_raft_applied_index", "Last applied entry", applied);
         let pending = counters.proposals.load(Ordering::Relaxed) as u64;
         report.gauge("sage_raft_proposals_pending", "Writes without a result yet", pending);
+        let age = seconds(status.pending_write_ms.try_into().unwrap_or(i64::MAX));
+        let help = "Age of the oldest write that the leader has not applied";
+        report.gauge::<f64>("sage_raft_pending_write_age_seconds", help, age);
+        let stalled = status.members.iter().filter(|member| member.stalled).count() as u64;
+        let help = "Members that recently stepped down because their entries reached no majority";
+        report.gauge("sage_raft_stalled_members", help, stalled);
         let voters = status.members.iter().filter(|member| member.voter).count() as u64;
         report.gauge("sage_raft_voters", "Voters in the shard", voters);
         if leads {

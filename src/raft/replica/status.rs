@@ -7,17 +7,19 @@ use openraft::async_runtime::watch::WatchReceiver;
 use openraft::{Instant as _, ServerState};
 
 use crate::program;
-use crate::protocol::peer::Identity;
+use crate::protocol::peer::{Identity, Pong};
 use crate::protocol::versions;
 use crate::raft::adapter::convert;
 use crate::raft::replica::Replica;
 use crate::raft::shared::memory_budget::MemoryBudget;
+use crate::rpc::distance;
 use crate::types::error::Error;
 use crate::types::host::{self, ProcessLocal};
 use crate::types::http::{MemberStatus, ReadyBody, ReplicaStatus, Role};
 use crate::types::ids::{LogId, NodeId, Vote};
 use crate::types::kv::eviction::MemoryReport;
 use crate::types::kv::statistics::Follower;
+use crate::types::ring::topology::Member;
 use crate::users::StoredUsers;
 
 /// A replica that makes no progress for this long is not ready. One that is busy lags by less, and
@@ -60,6 +62,25 @@ impl Replica {
         }
     }
 
+    /// This replica's health, for the other members.
+    pub(crate) fn pong(&self) -> Pong {
+        let leader = self.group.raft.server_metrics().borrow_watched().current_leader;
+        Pong {
+            leader,
+            has_leader: self.group.leader().is_some(),
+            received: self.group.received.load(Ordering::Relaxed),
+            is_idle: self.storage.wal.hangs_for().is_none() && !self.snapshot_receiver.is_busy(),
+            disk_full: self.storage.reserve.is_full(),
+            stalled: self.group.stalls.has_penalty(),
+            pending_write_ms: self.own_pending_write_ms(),
+        }
+    }
+
+    fn own_pending_write_ms(&self) -> u64 {
+        let age = self.group.stalls.oldest_pending().map_or(0, |(_, age)| age.as_millis());
+        age.try_into().unwrap_or(u64::MAX)
+    }
+
     /// The users, as far as this replica has applied its log.
     pub(crate) fn users(&self) -> StoredUsers {
         self.state.read(|state| state.users.clone())
@@ -83,7 +104,10 @@ impl Replica {
             Err(error) => Some(error.to_string()),
             Ok(()) if self.group.leader().is_none() => {
                 let waiting = self.group.formation.lock().waiting.clone();
-                Some(waiting.unwrap_or_else(|| "no leader is known".into()))
+                Some(waiting.unwrap_or_else(|| match &*self.group.unreachable() {
+                    "" => "no leader is known".into(),
+                    why => format!("no leader is known: {why}"),
+                }))
             }
             Ok(()) => self.catching_up().or_else(|| self.hangs()),
         };
@@ -148,6 +172,10 @@ impl Replica {
         let lag_ms = self.lag_ms();
         let quorum = self.quorum();
         let leader = self.group.leader();
+        let reported =
+            leader.as_ref().and_then(|leader| self.group.peers.health(leader.node)?.ok());
+        let pending_write_ms = reported
+            .map_or_else(|| self.own_pending_write_ms(), |leader| leader.pong.pending_write_ms);
         let members = self.member_status();
         let snapshot = self.storage.snapshots.newest();
         let time = self.time.now();
@@ -178,6 +206,7 @@ impl Replica {
             clock_steps: time.steps,
             members,
             quorum,
+            pending_write_ms,
             keys: state.client_keys(),
             bytes: state.map.bytes(),
             ops_per_sec: self.workload.rate(),
@@ -246,11 +275,20 @@ impl Replica {
         };
         members
             .into_iter()
-            .map(|member| MemberStatus {
-                voter: voters.contains(&member.node),
-                matched: matched(member.node),
-                node: member.node,
-                url: member.url,
+            .map(|Member { node, url }| {
+                let health = self.group.peers.health(node);
+                let pong = health.as_ref().and_then(|health| Some(&health.as_ref().ok()?.pong));
+                let round_trip = pong.and_then(|_| distance::to(&url)?.as_micros().try_into().ok());
+                let has_own_penalty = node == self.group.me.node && self.group.stalls.has_penalty();
+                MemberStatus {
+                    voter: voters.contains(&node),
+                    matched: matched(node),
+                    round_trip_us: round_trip,
+                    stalled: has_own_penalty || pong.is_some_and(|pong| pong.stalled),
+                    unreachable: health.and_then(Result::err),
+                    node,
+                    url,
+                }
             })
             .collect()
     }

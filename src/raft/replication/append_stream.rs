@@ -3,7 +3,8 @@
 //!
 //! [`pipeline`] is the leader's end, [`follow`] the follower's. The stream ends at the first reply
 //! that is not a success, when either side closes it, or when a reply takes too long. openraft then
-//! starts another stream after the last entry that it knows the follower has.
+//! starts another stream after the last entry that it knows the follower has. If openraft has no
+//! more requests, the stream stays open for later ones.
 
 use std::collections::VecDeque;
 use std::io;
@@ -26,10 +27,12 @@ use crate::raft::replication::abandoned_leader::AbandonedLeader;
 use crate::raft::replication::commit_delay::CommitDelay;
 use crate::raft::replication::follower_staleness::{FollowerStaleness, Mark};
 use crate::raft::replication::leader_staleness::LeaderStaleness;
+use crate::raft::replication::peers::{OpenStream, Peer};
+use crate::raft::replication::stalls::Stalls;
 use crate::raft::shared::group_time::GroupTime;
 use crate::raft::shared::lease::{self, LeaderLease, SendStamp};
 use crate::rpc::{FrameReceiver, FrameSender, from_frame, to_frame};
-use crate::types::ids::{NodeId, Vote};
+use crate::types::ids::Vote;
 
 /// The slowest link over which replication makes progress, in bytes per second. One message may
 /// contain one largest value.
@@ -56,17 +59,41 @@ pub(crate) struct Extras {
     pub(crate) time: Arc<GroupTime>,
     pub(crate) lease: Arc<LeaderLease>,
     pub(crate) archive: Arc<ArchiveProgress>,
+    pub(crate) stalls: Arc<Stalls>,
 }
 
 impl Extras {
     /// The message that goes to the follower, and the stamp for its reply.
-    pub(crate) fn message(&self, request: AppendEntriesRequest<TypeConfig>) -> (Append, SendStamp) {
+    ///
+    /// # Errors
+    /// If the leader has stalled, and must be silent.
+    pub(crate) fn message(
+        &self,
+        request: AppendEntriesRequest<TypeConfig>,
+    ) -> io::Result<(Append, SendStamp)> {
+        if self.stalls.is_muted(convert::vote(&request.vote)) {
+            return Err(io::Error::other("this leader has stalled"));
+        }
         let entries = request.entries.len();
         assert!(entries <= APPEND_ENTRIES_MAX, "{entries} entries: no follower would accept them");
         let append = convert::append(request, self.staleness.as_of(), self.time.now().group_ms());
         let append = Append { archived: *self.archive.archived.lock(), ..append };
         let stamp = self.lease.sending(&append);
-        (append, stamp)
+        Ok((append, stamp))
+    }
+
+    /// Waits until the leader with this vote may learn that a follower has the entry `last`.
+    ///
+    /// openraft has no commit gate. But it commits nothing until it learns that followers have an
+    /// entry of this leader.
+    pub(crate) async fn wait_to_commit(&self, last: Option<LogIdOf>, vote: Vote) {
+        if last.is_some_and(|last| lease::is_of(convert::log_id(&last), vote)) {
+            while let wait = self.lease.commit_wait()
+                && !wait.is_zero()
+            {
+                sleep(wait).await;
+            }
+        }
     }
 }
 
@@ -74,7 +101,7 @@ type AppendResult = Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>
 
 /// The leader's end of a stream.
 struct AppendPipeline<S> {
-    follower: NodeId,
+    follower: Arc<Peer>,
     requests: S,
     sender: FrameSender,
     receiver: FrameReceiver,
@@ -98,10 +125,9 @@ struct AppendPipeline<S> {
 /// the second one is there. And it takes requests only while openraft waits for a reply, so that
 /// nothing is sent between the two checks of what is in flight.
 pub(crate) fn pipeline(
-    follower: NodeId,
+    follower: Arc<Peer>,
     requests: impl Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
-    sender: FrameSender,
-    receiver: FrameReceiver,
+    (sender, receiver): OpenStream,
     extras: Extras,
     commits: CommitDelay,
     stall: Duration,
@@ -126,10 +152,10 @@ pub(crate) fn pipeline(
         match pipeline.next().await {
             Ok(Some(Ok(upto))) => Some((Ok(Ok(upto)), Some(pipeline))),
             Ok(Some(Err(refusal))) => Some((Ok(Err(refusal)), None)),
-            Ok(None) => match pipeline.sender.finish().await {
-                Ok(()) => None,
-                Err(error) => Some((Err(network(&error)), None)),
-            },
+            Ok(None) => {
+                pipeline.follower.keep_stream((pipeline.sender, pipeline.receiver));
+                None
+            }
             Err(error) => Some((Err(network(&error)), None)),
         }
     })
@@ -180,7 +206,7 @@ impl<S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin> AppendPipeline<
         if let Some(last) = last {
             self.commits.sent(last.index);
         }
-        let (append, stamp) = self.extras.message(request);
+        let (append, stamp) = self.extras.message(request)?;
         if self.sent.is_empty() {
             self.awaits_reply_since = Instant::now();
         }
@@ -200,16 +226,8 @@ impl<S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin> AppendPipeline<
         if about.last != about.prev {
             self.commits.answered();
         }
-        self.extras.lease.answered(self.follower, about.stamp, reply);
-        // openraft has no commit gate. But it commits nothing until it learns that followers have
-        // an entry of this leader.
-        if about.last.is_some_and(|last| lease::is_of(convert::log_id(&last), about.stamp.vote)) {
-            while let wait = self.extras.lease.commit_wait()
-                && !wait.is_zero()
-            {
-                sleep(wait).await;
-            }
-        }
+        self.extras.lease.answered(self.follower.node, about.stamp, reply);
+        self.extras.wait_to_commit(about.last, about.stamp.vote).await;
         let reply = convert::raft_append_reply(reply);
         if reply == AppendEntriesResponse::Conflict && about.prev.is_none() {
             return Err(io::Error::other("the follower has a conflict at the start of its log"));
@@ -274,7 +292,7 @@ fn network(error: &(impl std::error::Error + 'static)) -> RPCError<TypeConfig> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::ids::{Index, LogId};
+    use crate::types::ids::{Index, LogId, NodeId};
 
     fn sent(last: Option<Index>) -> Sent {
         let leader = NodeId(1);

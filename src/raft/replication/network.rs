@@ -1,18 +1,16 @@
 //! openraft's network on top of `rpc`.
 //!
-//! For each peer, openraft uses separate clients for replication, heartbeats and snapshots. Each
-//! client has its own connection, to avoid head-of-line blocking: entries go through a stream
-//! ([`Lane::Append`]), each snapshot through a stream of its own ([`Lane::Snapshot`]), heartbeats
-//! and votes are calls. Each connection names the node and the group that it is for, so that
-//! another process at the same address is never mistaken for the peer.
+//! Heartbeats, votes, transfers and probes are calls on the standing connection to a
+//! [`Peer`]. To avoid head-of-line blocking, entries go through a stream ([`Lane::Append`]), and each
+//! snapshot through a stream of its own ([`Lane::Snapshot`]). Each call or stream names the node and
+//! the group that it is for, so that another process at the same address is never mistaken for the
+//! peer.
 
-use std::collections::BTreeMap;
 use std::io;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::Duration;
 
-use futures::Stream;
-use openraft::async_runtime::watch::WatchReceiver;
+use futures::{Stream, StreamExt, stream};
 use openraft::base::{BoxFuture, BoxStream};
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::impls::BasicNode;
@@ -23,78 +21,27 @@ use openraft::raft::{
     TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::{OptionalSend, RaftTypeConfig};
-use parking_lot::Mutex;
 use tokio::sync::watch;
-use tokio::time::sleep;
 
 use crate::protocol::peer::{AppendReply, Lane, Request, Response, TransferLeader};
 use crate::raft::adapter::convert;
 use crate::raft::adapter::log_store::LastAppended;
-use crate::raft::adapter::state_machine::{Raft, SnapshotData, SnapshotOf};
-use crate::raft::adapter::type_config::{TypeConfig, VoteOf};
+use crate::raft::adapter::state_machine::{SnapshotData, SnapshotOf};
+use crate::raft::adapter::type_config::{LogIdOf, TypeConfig, VoteOf};
 use crate::raft::replication::append_stream::{self, Extras};
 use crate::raft::replication::commit_delay::CommitDelay;
+use crate::raft::replication::peers::{Peer, Peers};
 use crate::raft::replication::snapshot_stream::{self, SnapshotSends};
-use crate::rpc::{CallError, Caller, Dialer, FrameReceiver, FrameSender, RpcTarget};
-use crate::store::datadir::meta::Meta;
+use crate::rpc::CallError;
 use crate::types::deadline::Deadline;
 use crate::types::ids::NodeId;
 
-/// How long a leader waits before it opens another stream to a follower that does not accept one.
-const REOPEN_PAUSE: Duration = Duration::from_millis(50);
-
-type ServerMetrics =
-    openraft::alias::WatchReceiverOf<TypeConfig, openraft::metrics::RaftServerMetrics<TypeConfig>>;
 type RpcResult<T> = Result<T, RPCError<TypeConfig>>;
-
-/// Where this replica reaches the members of its group. Every connection to a member resolves its
-/// URL here, because URLs change while clients exist. Clones share it.
-///
-/// Usually these are the URLs in the newest configuration. A replica that has moved must not use
-/// them: if all members have moved, the old URLs may belong to the originals of a copied group,
-/// which have the same identities. Until the group has committed its new URL, it connects only to
-/// where it has found the members itself.
-#[derive(Clone, Default)]
-pub(crate) struct Addresses {
-    configured: Arc<OnceLock<ServerMetrics>>,
-    /// `None` unless this replica has moved.
-    found: Arc<Mutex<Option<BTreeMap<NodeId, String>>>>,
-}
-
-impl Addresses {
-    /// Starts to watch `raft`.
-    pub(crate) fn watch(&self, raft: &Raft) {
-        self.configured.get_or_init(|| raft.server_metrics());
-    }
-
-    /// Uses these URLs instead of the configured ones, or the configured ones again.
-    pub(crate) fn replace(&self, found: Option<BTreeMap<NodeId, String>>) {
-        *self.found.lock() = found;
-    }
-
-    /// Whether the group does not know yet that this replica has moved.
-    pub(crate) fn are_replaced(&self) -> bool {
-        self.found.lock().is_some()
-    }
-
-    /// The URL of a member, if it is known. The caller must not hold a borrow of the metrics: a
-    /// second one can deadlock.
-    pub(crate) fn url(&self, node: NodeId) -> Option<String> {
-        if let Some(found) = &*self.found.lock() {
-            return found.get(&node).cloned();
-        }
-        let metrics = self.configured.get()?.borrow_watched();
-        metrics.membership_config.get_node(&node).map(|node| node.addr.clone())
-    }
-}
 
 /// What all clients of one replica share.
 #[derive(Clone)]
 pub(crate) struct Network {
-    pub(crate) dialer: Dialer,
-    /// Records which group the replica belongs to.
-    pub(crate) meta: Meta,
-    pub(crate) addresses: Addresses,
+    pub(crate) peers: Arc<Peers>,
     pub(crate) extras: Extras,
     pub(crate) appended: LastAppended,
     /// Signals that watchers wait for a commit.
@@ -106,13 +53,8 @@ pub(crate) struct Network {
 
 impl Network {
     fn client(&self, follower: NodeId, node: &BasicNode, pipelined: bool) -> PeerClient {
-        let target = RpcTarget {
-            url: node.addr.clone(),
-            node: Some(follower),
-            group: self.meta.identity().group,
-        };
-        let caller = Caller::new(self.dialer.clone(), target.clone());
-        PeerClient { shared: self.clone(), follower, target, caller, pipelined }
+        let url = node.addr.clone();
+        PeerClient { shared: self.clone(), follower, url, matched: None, pipelined }
     }
 }
 
@@ -132,49 +74,62 @@ impl RaftNetworkFactory<TypeConfig> for Network {
 pub(crate) struct PeerClient {
     shared: Network,
     follower: NodeId,
-    target: RpcTarget,
-    caller: Caller,
+    url: String,
+    /// The last entry that this client has reported as being in the follower's log.
+    matched: Option<LogIdOf>,
     pipelined: bool,
 }
 
 impl PeerClient {
-    /// The peer with its current URL.
-    fn target(&mut self) -> Result<&RpcTarget, CallError> {
-        let addresses = &self.shared.addresses;
-        let node = self.follower;
-        // First, because the configured URLs may come into use again between the two calls.
-        let are_replaced = addresses.are_replaced();
-        match addresses.url(node) {
-            Some(url) if url != self.target.url => {
-                self.target.url = url;
-                self.caller = Caller::new(self.shared.dialer.clone(), self.target.clone());
-            }
-            None if are_replaced => {
-                return Err(CallError::NotSent(format!("the new URL of {node} is not known yet")));
-            }
-            Some(_) | None => {}
-        }
-        Ok(&self.target)
+    fn peer(&self) -> Result<Arc<Peer>, CallError> {
+        self.shared.peers.get(self.follower, &self.url)
     }
 
-    /// Opens a stream to the peer.
-    async fn open(
-        &mut self,
-        lane: Lane,
-        deadline: Deadline,
-    ) -> Result<(FrameSender, FrameReceiver), CallError> {
-        let dialer = self.shared.dialer.clone();
-        dialer.open(self.target()?, lane, deadline).await
-    }
-
-    async fn call(&mut self, request: Request, option: &RPCOption) -> RpcResult<Response> {
-        self.target().map_err(|error| rpc_error(&error))?;
-        let deadline = Deadline::after(option.hard_ttl());
-        match self.caller.call(&request, deadline).await {
+    async fn call(&self, request: Request, option: &RPCOption) -> RpcResult<Response> {
+        let peer = self.peer().map_err(|error| rpc_error(&error))?;
+        match peer.call(&request, Deadline::after(option.hard_ttl())).await {
             Ok(Response::NotReady(reason)) => Err(unreachable(reason)),
             Ok(reply) => Ok(reply),
             Err(error) => Err(rpc_error(&error)),
         }
+    }
+
+    /// Finds out whether the follower has the entry before those of `request`, which are not sent.
+    ///
+    /// A new leader's openraft looks for the end of each follower's log by a binary search, with a
+    /// round trip for each step. But a follower that has voted for it has told it that end, so most
+    /// steps need no message. Such a result acknowledges no entry of the request, so openraft does
+    /// not count it as a confirmation of the leader.
+    async fn probe(
+        &mut self,
+        request: AppendEntriesRequest<TypeConfig>,
+    ) -> RpcResult<StreamAppendResult<TypeConfig>> {
+        let (vote, prev) = (convert::vote(&request.vote), request.prev_log_id);
+        let prefix = *self.peer().map_err(|error| rpc_error(&error))?.prefix.lock();
+        if let Some(((term, last), known)) = prefix.zip(prev)
+            && term == vote.term
+            && known.index <= last
+        {
+            return Ok(Ok(prev));
+        }
+        let request = AppendEntriesRequest { entries: Vec::new(), ..request };
+        let reply = self.append_entries(request, RPCOption::new(self.shared.stall)).await?;
+        self.shared.extras.wait_to_commit(prev, vote).await;
+        Ok(reply.into_stream_result(prev, prev))
+    }
+
+    /// Sends `first` and the further `requests` through a stream, and yields the replies.
+    async fn stream(
+        &self,
+        first: AppendEntriesRequest<TypeConfig>,
+        requests: impl Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
+    ) -> Result<BoxStream<'static, RpcResult<StreamAppendResult<TypeConfig>>>, CallError> {
+        let Network { extras, appended, awaited, stall, .. } = self.shared.clone();
+        let peer = self.peer()?;
+        let open = peer.open(Lane::Append, Deadline::after(stall)).await?;
+        let requests = stream::iter([first]).chain(requests);
+        let commits = CommitDelay::new(appended, awaited);
+        Ok(Box::pin(append_stream::pipeline(peer, requests, open, extras, commits, stall)))
     }
 }
 
@@ -187,7 +142,8 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         option: RPCOption,
     ) -> RpcResult<AppendEntriesResponse<TypeConfig>> {
         let first = rpc.prev_log_id.is_none();
-        let (append, stamp) = self.shared.extras.message(rpc);
+        let message = self.shared.extras.message(rpc);
+        let (append, stamp) = message.map_err(|error| unreachable(error.to_string()))?;
         match self.call(Request::Append(append), &option).await? {
             // openraft can't represent this reply, and no correct peer sends it.
             Response::Append(AppendReply::Conflict) if first => {
@@ -203,7 +159,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
 
     fn stream_append<'s, S>(
         &'s mut self,
-        input: S,
+        mut input: S,
         option: RPCOption,
     ) -> BoxFuture<'s, RpcResult<BoxStream<'s, RpcResult<StreamAppendResult<TypeConfig>>>>>
     where
@@ -213,29 +169,21 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
             return stream_append_sequential(self, input, option);
         }
         Box::pin(async move {
-            let deadline = Deadline::after(option.hard_ttl().max(self.shared.stall));
-            let (sender, receiver) = match self.open(Lane::Append, deadline).await {
-                Ok(stream) => stream,
-                Err(error) => {
-                    // openraft's backoff delays requests, but it opens another stream at once.
-                    sleep(REOPEN_PAUSE).await;
-                    return Err(rpc_error(&error));
+            // openraft's backoff delays the first request, and so the attempt to connect.
+            let replies: BoxStream<'static, _> = match input.next().await {
+                None => Box::pin(stream::empty()),
+                Some(first) if first.prev_log_id > self.matched && !first.entries.is_empty() => {
+                    Box::pin(stream::iter([self.probe(first).await]))
+                }
+                Some(first) => {
+                    self.stream(first, input).await.map_err(|error| rpc_error(&error))?
                 }
             };
-            let extras = self.shared.extras.clone();
-            let stall = self.shared.stall;
-            let commits =
-                CommitDelay::new(self.shared.appended.clone(), self.shared.awaited.clone());
-            let replies = append_stream::pipeline(
-                self.follower,
-                input,
-                sender,
-                receiver,
-                extras,
-                commits,
-                stall,
-            );
-            let replies: BoxStream<'s, _> = Box::pin(replies);
+            let replies: BoxStream<'s, _> = Box::pin(replies.inspect(move |reply| {
+                if let Ok(Ok(upto)) = reply {
+                    self.matched = *upto;
+                }
+            }));
             Ok(replies)
         })
     }
@@ -245,11 +193,19 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         rpc: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> RpcResult<VoteResponse<TypeConfig>> {
-        match self.call(Request::Vote(convert::vote_request(&rpc)), &option).await? {
+        let request = convert::vote_request(&rpc);
+        match self.call(Request::Vote(request.clone()), &option).await? {
             Response::Vote(reply) => {
                 // Without a log, it has never heard of the group's time.
-                if reply.granted && reply.last.is_some() {
+                if let Some(last) = reply.last.filter(|_| reply.granted) {
                     self.shared.extras.time.at_most(reply.group_ms);
+                    // Its log is not longer. If both end with entries of one leader, it is a prefix.
+                    let own = request.last.map(|own| (own.term, own.leader));
+                    if let Ok(peer) = self.peer()
+                        && own == Some((last.term, last.leader))
+                    {
+                        *peer.prefix.lock() = Some((request.vote.term, last.index));
+                    }
                 }
                 Ok(convert::raft_vote_reply(&reply))
             }
@@ -262,6 +218,9 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         rpc: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> RpcResult<VoteResponse<TypeConfig>> {
+        if !self.shared.extras.stalls.may_stand() {
+            return Err(unreachable("this replica has stalled as the leader".into()));
+        }
         match self.call(Request::PreVote(convert::vote_request(&rpc)), &option).await? {
             Response::Vote(reply) => Ok(convert::raft_vote_reply(&reply)),
             other => Err(unexpected(&other)),
@@ -278,7 +237,8 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         // There is no deadline for the whole snapshot: after a timeout it would start again and be
         // as slow.
         let connect = Deadline::after(self.shared.stall);
-        let opened = self.open(Lane::Snapshot, connect).await;
+        let peer = self.peer().map_err(|error| streaming(&error))?;
+        let opened = peer.open(Lane::Snapshot, connect).await;
         let (sender, receiver) = opened.map_err(|error| streaming(&error))?;
         let SnapshotData::Local(file, open) = snapshot.snapshot else {
             return Err(streaming(&io::Error::other(

@@ -133,6 +133,11 @@ impl SnapshotReceiver {
         Self { snapshots, receiving, timeout, installed }
     }
 
+    /// Whether a snapshot is being received or installed.
+    pub(crate) fn is_busy(&self) -> bool {
+        self.receiving.try_lock().is_err()
+    }
+
     /// Serves one stream: receives a file, has Raft install it, and replies.
     pub(crate) async fn receive(
         &self,

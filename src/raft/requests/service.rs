@@ -5,6 +5,7 @@
 //! that is forming. They may send requests like a client, but no Raft messages.
 
 use std::io;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crate::limits::REQUEST_TIMEOUT_MAX;
@@ -16,6 +17,7 @@ use crate::raft::adapter::convert;
 use crate::raft::replica::Replica;
 use crate::raft::replication::append_stream;
 use crate::raft::replication::follower_staleness::Mark;
+use crate::raft::replication::succession::LeaderEnd;
 use crate::rpc::{FrameReceiver, FrameSender, Service};
 use crate::types::deadline::Deadline;
 use crate::types::error::Error;
@@ -67,8 +69,11 @@ impl Service for Replica {
         }
     }
 
-    async fn stream(&self, hello: Hello, sender: FrameSender, receiver: FrameReceiver) {
+    async fn stream(&self, hello: Hello, sender: FrameSender, mut receiver: FrameReceiver) {
         let group = &self.group;
+        if matches!(hello.lane, Lane::Append | Lane::Snapshot) {
+            receiver.count_into(Arc::clone(&group.received));
+        }
         let ended: io::Result<()> = match hello.lane {
             Lane::Append => {
                 let heard = (&group.follower_staleness, &group.abandoned_leader);
@@ -152,11 +157,16 @@ impl Replica {
             let timeout = Duration::from_millis(u64::from(*timeout_ms));
             Deadline::after(timeout.min(REQUEST_TIMEOUT_MAX))
         };
+        if let (Some(peer), Request::Ping | Request::Status) = (from, request) {
+            self.group.peers.heard_from(peer);
+        }
         match request {
             #[cfg(feature = "planted-bugs")]
             Request::Next(request) => Box::pin(self.answer(from, request)).await,
             Request::Identify => Response::Identity(Box::new(self.identity())),
             Request::Status => Response::Status(Box::new(self.status())),
+            Request::Ping => Response::Pong(self.pong()),
+            Request::Routed { .. } => Response::NotReady("only a node routes calls".into()),
             Request::Adopt { group } => Response::Accepted(self.handle_adopt(*group)),
             Request::Join { member, moved } => Response::Accepted(self.add_replica(member, *moved)),
             Request::Kv { request, timeout_ms, is_first_attempt, .. } => {
@@ -222,6 +232,7 @@ impl Replica {
     }
 
     async fn handle_transfer(&self, transfer: &TransferLeader) -> Response {
+        self.group.succession.suspect(LeaderEnd::HandedOver);
         if transfer.is_released {
             self.group.lease.released_by(transfer.from);
         }
@@ -261,6 +272,9 @@ impl Replica {
         if !self.group.formation.lock().has_asked {
             return Response::NotReady(NOT_ASKED.into());
         }
+        let end =
+            if request.leadership_transfer { LeaderEnd::HandedOver } else { LeaderEnd::Silent };
+        self.group.succession.suspect(end);
         let vote = self.group.raft.vote(convert::raft_vote_request(request)).await;
         reply(
             vote.map(|vote| Response::Vote(convert::vote_reply(&vote, self.time.now().group_ms()))),

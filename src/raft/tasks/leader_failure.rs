@@ -1,9 +1,9 @@
-//! Fast failover: replaces a leader whose process has exited, without waiting for an election
-//! timeout.
+//! Replaces a leader that has failed, sooner than openraft would.
 //!
 //! When a process exits, its host closes its connections and refuses new ones. A follower that sees
 //! this abandons the leader, and asks the others for their votes (pre-vote, Raft thesis §9.6).
-//! Everything else is left to the election timeouts, because silence proves nothing.
+//! Silence proves nothing, so then a follower waits for the longest election timeout, during which
+//! no other follower would vote. openraft would wait for another election timeout after that.
 //!
 //! Example: A leads, and B and C follow.
 //!
@@ -26,25 +26,21 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use openraft::async_runtime::watch::WatchReceiver;
-use openraft::errors::Fatal;
 use openraft::raft::TransferLeaderRequest;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
-use crate::protocol::peer::{Request, Response};
 use crate::raft::adapter::convert;
-use crate::raft::adapter::type_config::{TypeConfig, VoteOf};
+use crate::raft::adapter::type_config::VoteOf;
 use crate::raft::replica::group::RaftGroup;
-use crate::rpc::{CallError, Caller, RpcTarget};
+use crate::raft::replication::succession::LeaderEnd;
+use crate::rpc::{CallError, distance};
 use crate::types::deadline::Deadline;
 use crate::types::host;
 use crate::types::ids::NodeId;
 
-/// The timeout of a probe that checks whether a suspected leader is alive. A probe that times out
-/// proves nothing.
-const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 /// The pause before a second probe confirms that a leader's process has exited.
 const PROBE_PAUSE: Duration = Duration::from_millis(5);
-/// The shortest pause between two candidacies of a replica after its leader's process has exited.
+/// The shortest pause between two pre-votes of a replica, besides the time for the distance.
 const STAND_PAUSE_MIN: Duration = Duration::from_millis(10);
 /// The maximum jitter added to that pause.
 const STAND_PAUSE_JITTER: Duration = Duration::from_millis(30);
@@ -61,15 +57,6 @@ impl FollowedLeader {
     }
 }
 
-/// How a leadership has ended.
-#[derive(Clone, Copy)]
-enum LeaderEnd {
-    /// The process refuses or closes connections.
-    Exited,
-    /// It answers, but no longer leads.
-    SteppedDown,
-}
-
 /// How far the election of a new leader has got.
 enum ElectionState {
     /// There is no candidate yet.
@@ -80,23 +67,68 @@ enum ElectionState {
     NewLeader,
 }
 
-/// Checks the leader whenever it is suspected to have exited, for as long as the replica runs.
+/// Watches the leader for as long as the replica runs.
 pub(crate) async fn run(group: Arc<RaftGroup>) {
-    let mut last = None;
+    // Without a majority, a silent leader is not replaced. openraft's timer takes over then.
+    let mut last_attempt = None;
     loop {
-        group.leader_suspected.notified().await;
-        let Some(leader) = group.followed_leader() else { continue };
-        if let Some(end) = group.end_of(&leader).await {
-            // Without a majority, the leader is not replaced, and is suspected again and again.
-            if last.replace(leader.vote) != Some(leader.vote) {
-                tracing::info!(leader = %leader.node(), "the leader has ended or handed over");
+        let (leader, end) = tokio::select! {
+            biased;
+            ended = group.ended_leader() => ended,
+            leader = group.silent_leader(last_attempt) => {
+                last_attempt = Some(Instant::now());
+                (leader, LeaderEnd::Silent)
             }
-            group.replace_leader(&leader, end).await;
-        }
+        };
+        group.succession.suspect(end);
+        group.replace_leader(&leader, end).await;
     }
 }
 
 impl RaftGroup {
+    /// Waits until a suspected leader turns out to have exited or handed over.
+    async fn ended_leader(&self) -> (FollowedLeader, LeaderEnd) {
+        loop {
+            self.leader_suspected.notified().await;
+            if let Some(leader) = self.followed_leader()
+                && let Some(end) = self.end_of(&leader).await
+            {
+                return (leader, end);
+            }
+        }
+    }
+
+    /// Waits until a leader has been silent for the longest election timeout. A silence that began
+    /// before `after` does not count.
+    async fn silent_leader(&self, after: Option<Instant>) -> FollowedLeader {
+        let timeout = self.timing.election_timeout_max;
+        let silence = || {
+            let silence = self.follower_staleness.silence();
+            silence.filter(|silence| after.is_none_or(|after| *silence < after.elapsed()))
+        };
+        loop {
+            let left = timeout.saturating_sub(silence().unwrap_or_default());
+            let due = Instant::now() + left;
+            sleep(left).await;
+            if silence().is_none_or(|silence| silence < timeout) {
+                continue;
+            }
+            // If this process woke up late, messages may wait in its sockets.
+            let late = due.elapsed().min(self.timing.election_timeout_min);
+            sleep(late + self.timing.heartbeat.mul_f64(host::jitter())).await;
+            match self.followed_leader() {
+                Some(leader) if self.is_leader_silent() => return leader,
+                Some(_) => {}
+                None => sleep(timeout).await,
+            }
+        }
+    }
+
+    fn is_leader_silent(&self) -> bool {
+        let silence = self.follower_staleness.silence();
+        silence.is_some_and(|silence| silence >= self.timing.election_timeout_max)
+    }
+
     /// Records that the stream from a peer has ended.
     pub(crate) fn stream_ended(&self, from: Option<NodeId>) {
         if self.followed_leader().is_some_and(|leader| Some(leader.node()) == from) {
@@ -133,22 +165,20 @@ impl RaftGroup {
     /// may break the first attempt, too.
     async fn end_of(&self, leader: &FollowedLeader) -> Option<LeaderEnd> {
         self.probe(leader).await?;
-        tokio::time::sleep(PROBE_PAUSE).await;
+        sleep(PROBE_PAUSE).await;
         self.probe(leader).await
     }
 
     async fn probe(&self, leader: &FollowedLeader) -> Option<LeaderEnd> {
-        let target =
-            RpcTarget { url: leader.url.clone(), node: Some(leader.node()), group: self.id() };
-        let caller = Caller::new(self.dialer.clone(), target);
-        // The call has a later deadline, so that an error of the call is never a timeout.
-        let call = caller.call(&Request::Status, Deadline::after(PROBE_TIMEOUT * 2));
-        match tokio::time::timeout(PROBE_TIMEOUT, call).await {
-            Ok(Ok(Response::Status(status))) => {
-                (status.leader != Some(leader.node())).then_some(LeaderEnd::SteppedDown)
-            }
+        let peer = self.peers.get(leader.node(), &leader.url).ok()?;
+        // An earlier failure proves nothing, and neither does a timeout. The ping has a later
+        // deadline, so that its error is never a timeout.
+        peer.retry_now();
+        let timeout = self.timing.election_timeout_min;
+        match tokio::time::timeout(timeout, peer.ping(Deadline::after(timeout * 2))).await {
+            Ok(Ok(pong)) => (pong.leader != Some(leader.node())).then_some(LeaderEnd::HandedOver),
             Ok(Err(CallError::NotSent(_) | CallError::Lost(_))) => Some(LeaderEnd::Exited),
-            Ok(Ok(_) | Err(CallError::Overloaded(_) | CallError::Late(_))) | Err(_) => None,
+            Ok(Err(CallError::Overloaded(_) | CallError::Late(_))) | Err(_) => None,
         }
     }
 
@@ -158,30 +188,26 @@ impl RaftGroup {
         let vote = convert::vote(&leader.vote);
         let start = Instant::now();
         let until = start + timing.election_timeout_max * 2;
-        let head_start = match end {
-            LeaderEnd::Exited => Duration::ZERO,
-            LeaderEnd::SteppedDown => timing.election_timeout_min / 2,
-        };
+        let round_trip = distance::farthest();
+        let election = timing.election_timeout_min / 2 + round_trip * 2;
+        let head_start = if end == LeaderEnd::HandedOver { election } else { Duration::ZERO };
         let mut metrics = self.raft.server_metrics();
-        self.abandoned_leader.abandon(vote);
+        if end != LeaderEnd::Silent {
+            self.abandoned_leader.abandon(vote);
+        }
         while Instant::now() < until {
             metrics.borrow_and_update();
             let pause = match self.election_state(leader) {
-                ElectionState::NewLeader => {
-                    return tracing::info!(took = ?start.elapsed(), "there is a new leader");
-                }
-                ElectionState::Candidate => timing.election_timeout_min / 2,
+                ElectionState::NewLeader => return,
+                ElectionState::Candidate => election,
                 ElectionState::OldLeader if start.elapsed() < head_start => {
                     head_start.saturating_sub(start.elapsed())
                 }
                 ElectionState::OldLeader => {
-                    if self.abandoned_leader.is_back(&vote) && self.end_of(leader).await.is_none() {
+                    if !self.start_pre_vote(leader, end).await {
                         return;
                     }
-                    if self.start_pre_vote(leader).await.is_err() {
-                        return;
-                    }
-                    STAND_PAUSE_MIN + STAND_PAUSE_JITTER.mul_f64(host::jitter())
+                    round_trip / 2 + STAND_PAUSE_MIN + STAND_PAUSE_JITTER.mul_f64(host::jitter())
                 }
             };
             let changed = tokio::time::timeout(pause, metrics.changed()).await;
@@ -201,13 +227,20 @@ impl RaftGroup {
         }
     }
 
-    /// Ends openraft's lease for the leader and starts a pre-vote.
-    async fn start_pre_vote(&self, leader: &FollowedLeader) -> Result<(), Fatal<TypeConfig>> {
-        // A leadership transfer ends the lease. This one names the old leader as its own successor,
-        // so no other replica stands for election because of it.
+    /// Starts a pre-vote. Returns `false` instead if the leader is back, or if Raft has stopped.
+    async fn start_pre_vote(&self, leader: &FollowedLeader, end: LeaderEnd) -> bool {
+        if end == LeaderEnd::Silent {
+            return self.is_leader_silent() && self.raft.trigger().elect(true).await.is_ok();
+        }
+        let is_back = self.abandoned_leader.is_back(&convert::vote(&leader.vote));
+        if is_back && self.end_of(leader).await.is_none() {
+            return false;
+        }
+        // A leadership transfer ends openraft's lease for the leader. This one names the old leader
+        // as its own successor, so no other replica stands for election because of it.
         let end_lease = TransferLeaderRequest::new(leader.vote, leader.node(), None);
-        drop(self.raft.handle_transfer_leader(end_lease).await?);
-        self.raft.trigger().elect(true).await
+        self.raft.handle_transfer_leader(end_lease).await.is_ok()
+            && self.raft.trigger().elect(true).await.is_ok()
     }
 
     fn election_state(&self, leader: &FollowedLeader) -> ElectionState {

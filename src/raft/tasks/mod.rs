@@ -9,6 +9,7 @@ pub(crate) mod disk_space;
 pub(crate) mod elections;
 pub(crate) mod eviction;
 pub(crate) mod expiry;
+pub(crate) mod heartbeats;
 pub(crate) mod leader_disk;
 pub(crate) mod leader_failure;
 pub(crate) mod outage;

@@ -1,5 +1,5 @@
-//! Logs that the group has lost its leader, and which members this replica can't reach. A group
-//! that is still forming logs its own progress.
+//! Logs that the group has lost its leader, and which members this replica can't reach, and why.
+//! A group that is still forming logs its own progress.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::limits::ASK_TIMEOUT;
 use crate::logs::outage::{Notice, Outage};
 use crate::raft::replica::group::RaftGroup;
+use crate::raft::replication::peers::Health;
 
 /// The interval at which a replica checks whether its group has a leader.
 const OUTAGE_LOOK_INTERVAL: Duration = Duration::from_secs(1);
@@ -25,12 +25,13 @@ pub(crate) async fn run(group: Arc<RaftGroup>) {
         let led = group.leader().is_some();
         let mut unreachable = Vec::new();
         let mut is_cut_off = false;
-        if !led {
-            for (member, answer) in group.ask_members(|_| true, ASK_TIMEOUT).await {
-                match answer {
-                    Ok(it) => is_cut_off |= it.leader.is_some_and(|it| it != group.me),
-                    Err(_) => unreachable.push(member.url),
+        for member in group.members().into_iter().filter(|_| !led) {
+            match group.peers.health(member.node) {
+                Some(Ok(Health { pong, .. })) => {
+                    is_cut_off |= pong.has_leader && pong.leader != Some(group.me.node);
                 }
+                Some(Err(_)) => unreachable.push(member.url),
+                None => {}
             }
         }
         group.is_cut_off.store(is_cut_off, Ordering::Relaxed);
@@ -39,11 +40,13 @@ pub(crate) async fn run(group: Arc<RaftGroup>) {
                 tracing::warn!(
                     ?lasts,
                     unreachable,
+                    why = group.unreachable(),
                     "this replica does not follow the shard's leader"
                 );
             }
             Some(Notice::Lost { lasts, unreachable }) => {
-                tracing::warn!(?lasts, unreachable, "the shard has no leader");
+                let why = group.unreachable();
+                tracing::warn!(?lasts, unreachable, why, "the shard has no leader");
             }
             Some(Notice::Over { lasted }) => {
                 tracing::info!(?lasted, "the shard has a leader again");

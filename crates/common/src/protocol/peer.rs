@@ -174,6 +174,19 @@ pub enum Request {
         /// The remaining time, in milliseconds.
         timeout_ms: u32,
     },
+    /// Keeps a standing connection alive, and asks for the replica's health. Since version 3.
+    Ping,
+    /// A call on the connection that all replicas of two nodes share. Since version 3.
+    Routed {
+        /// The replica that calls.
+        from: NodeId,
+        /// The replica that is called.
+        to: NodeId,
+        /// Their group.
+        group: GroupId,
+        /// The encoded request, so that decoding does not recurse.
+        request: Vec<u8>,
+    },
     /// For `Bug::NextVersion`: another request, as a later version might encode it.
     #[cfg(feature = "planted-bugs")]
     Next(#[serde(deserialize_with = "crate::program::next")] Box<Request>),
@@ -214,6 +227,29 @@ pub enum Response {
     MembersChanged(Result<Option<String>, Error>),
     /// To `Users`; `None` if they are not newer.
     Users(Result<Option<StoredUsers>, Error>),
+    /// To `Ping`.
+    Pong(#[serde(with = "as_json")] Pong),
+}
+
+/// The health of a replica. It must stay far smaller than a network packet.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Pong {
+    /// The leader that it has voted for or heard from last. A leader names itself.
+    pub leader: Option<NodeId>,
+    /// Whether that leader has recently been heard, or has recently heard a majority.
+    pub has_leader: bool,
+    /// The bytes of entries and snapshots that it has received since it started.
+    pub received: u64,
+    /// Whether it would acknowledge entries now. It doesn't while it waits for its disk or receives
+    /// a snapshot.
+    pub is_idle: bool,
+    /// Whether its disk is nearly full.
+    pub disk_full: bool,
+    /// Whether it has recently stepped down because its entries reached no majority.
+    pub stalled: bool,
+    /// If it leads, the age of the oldest entry that it has not applied, in milliseconds.
+    pub pending_write_ms: u64,
 }
 
 /// The identity of a replica.

@@ -38,7 +38,7 @@ use crate::protocol::versions::variants::NewVariant;
 /// The oldest version that this program supports.
 pub const OLDEST: u8 = 2;
 /// The newest version that this program supports.
-const NEWEST: u8 = 2;
+const NEWEST: u8 = 3;
 
 /// The versions that this program supports.
 pub fn versions() -> Versions {

@@ -26,7 +26,7 @@ pub enum Role {
 }
 
 /// A member of a shard, as the replying replica knows it.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
 pub struct MemberStatus {
     /// Its identity.
     pub node: NodeId,
@@ -36,6 +36,15 @@ pub struct MemberStatus {
     pub voter: bool,
     /// The last entry that it has on disk. Only the leader knows this.
     pub matched: Option<Index>,
+    /// The round-trip time from the replying replica, in microseconds.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub round_trip_us: Option<u64>,
+    /// Why the replying replica can't reach it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub unreachable: Option<String>,
+    /// Whether it has recently stepped down as the leader, because its entries reached no majority.
+    #[serde(default)]
+    pub stalled: bool,
 }
 
 /// Body of `GET /status` and `GET /stats` of a replica.
@@ -92,6 +101,10 @@ pub struct ReplicaStatus {
     pub members: Vec<MemberStatus>,
     /// The number of voters that must have a write on disk before it is acknowledged.
     pub quorum: u32,
+    /// The age of the oldest write that the leader has logged but not applied, in milliseconds.
+    /// Followers repeat what the leader has told them.
+    #[serde(default)]
+    pub pending_write_ms: u64,
     /// The number of keys.
     pub keys: u64,
     /// The length of all keys and values, in bytes.
@@ -141,6 +154,11 @@ pub struct ArchiveStatus {
 }
 
 impl ReplicaStatus {
+    /// Whether a write has been pending for longer than clients wait by default.
+    pub fn writes_are_stuck(&self) -> bool {
+        u128::from(self.pending_write_ms) >= crate::limits::REQUEST_TIMEOUT_DEFAULT.as_millis()
+    }
+
     /// The share of the memory limit that its process uses, in percent; `None` without a limit.
     pub fn memory_percent(&self) -> Option<u64> {
         Some(self.memory.saturating_mul(100) / self.max_memory?.max(1))

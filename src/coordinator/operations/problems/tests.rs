@@ -12,7 +12,7 @@ fn replica(at: usize, members: usize) -> ReplicaStatus {
         node: NodeId(1),
         url: (*url).to_owned(),
         voter: true,
-        matched: None,
+        ..MemberStatus::default()
     };
     ReplicaStatus {
         url: URLS[at].to_owned(),

@@ -1,0 +1,301 @@
+//! The standing connections of a replica to the other members of its group.
+//!
+//! A new connection takes four round trips and a lookup in DNS, and an election has no time for
+//! that. So each replica, also a follower, keeps open to each member:
+//!
+//! - **A connection for small calls:** votes, heartbeats, probes, transfers and pings. All replicas
+//!   of one node share their connection to another node, and each call names its group and replica
+//!   ([`Request::Routed`]). Until an upgrade from 0.2.0 is finalized, each has its own.
+//! - **A spare stream** for entries, which it needs as soon as it leads.
+//!
+//! `raft::tasks::heartbeats` checks each member regularly ([`Peer::check`]).
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use futures::FutureExt;
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+use tokio::time::Instant;
+
+use crate::limits::{DIAL_TIMEOUT, KEEP_ALIVE_INTERVAL, SILENCE_MAX};
+use crate::protocol::peer::{Lane, Pong, Request, Response};
+use crate::raft::replication::addresses::Addresses;
+use crate::raft::shared::shared_state::SharedState;
+use crate::rpc::{CallError, Caller, Dialer, FrameReceiver, FrameSender, RpcTarget, distance};
+use crate::store::datadir::meta::Meta;
+use crate::types::codec;
+use crate::types::deadline::Deadline;
+use crate::types::host::ProcessLocal;
+use crate::types::ids::{Index, NodeId, Term};
+use crate::types::url::node_of;
+
+/// The path below which a node accepts the connection that its replicas share.
+pub(crate) const PATH_PEERS: &str = "/peers";
+/// The level from which all members of a group know pings and routed calls.
+const PING_LEVEL: u8 = 3;
+/// The timeout of a regular ping. It outlasts [`SILENCE_MAX`], so that a dead connection ends.
+const CHECK_TIMEOUT: Duration = SILENCE_MAX.saturating_add(KEEP_ALIVE_INTERVAL.saturating_mul(2));
+
+/// The shared connections of this process, by the URL of the other node.
+static SHARED: ProcessLocal<Mutex<BTreeMap<String, Weak<Caller>>>> =
+    ProcessLocal::new(Mutex::default);
+
+/// Both halves of a stream.
+pub(crate) type OpenStream = (FrameSender, FrameReceiver);
+
+/// The other members, as one replica reaches them.
+pub(crate) struct Peers {
+    local: Arc<Local>,
+    known: Mutex<BTreeMap<NodeId, Arc<Peer>>>,
+}
+
+/// What the connections need to know about this replica.
+pub(crate) struct Local {
+    pub(crate) node: NodeId,
+    pub(crate) dialer: Dialer,
+    pub(crate) meta: Meta,
+    pub(crate) addresses: Addresses,
+    pub(crate) state: SharedState,
+}
+
+impl Local {
+    fn knows_pings(&self) -> bool {
+        self.state.read(|state| state.level) >= PING_LEVEL
+    }
+}
+
+impl Peers {
+    pub(crate) fn new(local: Local) -> Self {
+        Self { local: Arc::new(local), known: Mutex::default() }
+    }
+
+    /// The member `node` at its current URL. `url` counts only if that is unknown.
+    ///
+    /// # Errors
+    /// If this replica has moved, and has not found the member yet.
+    pub(crate) fn get(&self, node: NodeId, url: &str) -> Result<Arc<Peer>, CallError> {
+        // First, because the configured URLs may come into use again between the two calls.
+        let are_replaced = self.local.addresses.are_replaced();
+        let url = match self.local.addresses.url(node) {
+            Some(current) => current,
+            None if are_replaced => {
+                return Err(CallError::NotSent(format!("the new URL of {node} is not known yet")));
+            }
+            None => url.to_owned(),
+        };
+        let target = RpcTarget { url, node: Some(node), group: self.local.meta.identity().group };
+        let mut known = self.known.lock();
+        if known.get(&node).is_none_or(|peer| peer.target != target) {
+            known.insert(node, Arc::new(Peer::new(Arc::clone(&self.local), node, target)));
+        }
+        Ok(Arc::clone(&known[&node]))
+    }
+
+    /// Closes the connections to all replicas but these.
+    pub(crate) fn retain(&self, is_member: impl Fn(NodeId) -> bool) {
+        self.known.lock().retain(|node, _| is_member(*node));
+    }
+
+    /// The result of the last check of a member.
+    pub(crate) fn health(&self, node: NodeId) -> Option<Result<Health, String>> {
+        self.known.lock().get(&node)?.health.lock().clone()
+    }
+
+    /// Records a call from a member. If it was unreachable, it has probably just started.
+    pub(crate) fn heard_from(&self, node: NodeId) {
+        let peer = self.known.lock().get(&node).cloned();
+        if let Some(peer) = peer.filter(|peer| matches!(*peer.health.lock(), Some(Err(_)))) {
+            peer.retry_now();
+            peer.has_returned.notify_one();
+        }
+    }
+}
+
+/// What a member that responds has last reported.
+#[derive(Clone, Debug)]
+pub(crate) struct Health {
+    pub(crate) pong: Pong,
+    /// Since when it has been idle, and has received no byte of entries.
+    pub(crate) starved_since: Instant,
+}
+
+/// Another member.
+pub(crate) struct Peer {
+    local: Arc<Local>,
+    pub(crate) node: NodeId,
+    target: RpcTarget,
+    /// The connection to its node, if it is a replica of a node.
+    shared: Option<Arc<Caller>>,
+    /// A connection to the replica itself. Calls use it while it exists.
+    direct: Mutex<Option<Caller>>,
+    spare: Mutex<Option<OpenStream>>,
+    health: Mutex<Option<Result<Health, String>>>,
+    /// Notified if it calls although it was unreachable.
+    pub(crate) has_returned: Notify,
+    /// The term in which it has voted for this replica, and its last entry then, if its log was a
+    /// prefix of this replica's.
+    pub(crate) prefix: Mutex<Option<(Term, Index)>>,
+}
+
+impl Peer {
+    fn new(local: Arc<Local>, node: NodeId, target: RpcTarget) -> Self {
+        let process = node_of(&target.url);
+        let shared = (process != target.url).then(|| shared_connection(&local.dialer, process));
+        let is_routed = shared.is_some() && local.knows_pings();
+        let direct = (!is_routed).then(|| Caller::new(local.dialer.clone(), target.clone()));
+        Self {
+            local,
+            node,
+            target,
+            shared,
+            direct: Mutex::new(direct),
+            spare: Mutex::default(),
+            health: Mutex::default(),
+            has_returned: Notify::new(),
+            prefix: Mutex::default(),
+        }
+    }
+
+    /// Sends a small request with a small reply over the standing connection.
+    pub(crate) async fn call(
+        &self,
+        request: &Request,
+        deadline: Deadline,
+    ) -> Result<Response, CallError> {
+        let direct = self.direct.lock().clone();
+        match direct {
+            Some(direct) => direct.call(request, deadline).await,
+            None => self.call_routed(request, deadline).await,
+        }
+    }
+
+    async fn call_routed(
+        &self,
+        request: &Request,
+        deadline: Deadline,
+    ) -> Result<Response, CallError> {
+        let (Some(shared), Some(group)) = (&self.shared, self.target.group) else {
+            return Err(CallError::NotSent("this replica has no shard yet".into()));
+        };
+        let request = codec::encode(request);
+        let routed = Request::Routed { from: self.local.node, to: self.node, group, request };
+        shared.call(&routed, deadline).await
+    }
+
+    /// Asks for the member's health.
+    pub(crate) async fn ping(&self, deadline: Deadline) -> Result<Pong, CallError> {
+        let request = if self.local.knows_pings() { Request::Ping } else { Request::Status };
+        let sent = Instant::now();
+        let pong = match self.call(&request, deadline).await? {
+            Response::Pong(pong) => pong,
+            Response::Status(status) => Pong {
+                leader: status.leader,
+                has_leader: status.leader_url.is_some(),
+                disk_full: status.disk_full,
+                pending_write_ms: status.pending_write_ms,
+                ..Pong::default()
+            },
+            Response::NotReady(reason) => {
+                return Err(CallError::NotSent(format!("{}: {reason}", self.target.url)));
+            }
+            _ => return Err(CallError::Lost("the reply does not match the request".into())),
+        };
+        distance::record(&self.target.url, sent.elapsed());
+        Ok(pong)
+    }
+
+    /// Makes the next call try to connect, whatever has failed before.
+    pub(crate) fn retry_now(&self) {
+        let direct = self.direct.lock().clone();
+        direct.iter().chain(self.shared.as_deref()).for_each(Caller::retry_now);
+    }
+
+    /// Pings the member, and opens the connections that are missing. Returns whether it responds
+    /// again after it was unreachable.
+    pub(crate) async fn check(&self) -> bool {
+        self.choose_connection().await;
+        let pong = self.ping(Deadline::after(CHECK_TIMEOUT)).await;
+        let responds = pong.is_ok();
+        let before = self.record(pong);
+        if !responds {
+            self.spare.lock().take();
+        } else if let Some(spare) = self.take_spare() {
+            self.keep_stream(spare);
+        } else if let Ok(spare) = self.open(Lane::Append, Deadline::after(DIAL_TIMEOUT)).await {
+            self.keep_stream(spare);
+        }
+        responds && matches!(before, Some(Err(_)))
+    }
+
+    /// Changes to the shared connection once it works. Changes back while it leads to a node that
+    /// lacks the replica: the name of the node may have another address by now.
+    async fn choose_connection(&self) {
+        let is_routed = self.direct.lock().is_none();
+        let has_failed = matches!(*self.health.lock(), Some(Err(_)));
+        if !self.local.knows_pings() || is_routed && !has_failed {
+            return;
+        }
+        match self.call_routed(&Request::Ping, Deadline::after(CHECK_TIMEOUT)).await {
+            Ok(Response::Pong(_)) => *self.direct.lock() = None,
+            Ok(_) if is_routed => {
+                let direct = Caller::new(self.local.dialer.clone(), self.target.clone());
+                *self.direct.lock() = Some(direct);
+            }
+            Ok(_) | Err(_) => {}
+        }
+    }
+
+    /// Records the result of a check, and returns the one before.
+    fn record(&self, pong: Result<Pong, CallError>) -> Option<Result<Health, String>> {
+        let mut health = self.health.lock();
+        let result = pong.map_err(|error| error.to_string()).map(|pong| {
+            let starved_since = match &*health {
+                Some(Ok(last)) if pong.is_idle && pong.received == last.pong.received => {
+                    last.starved_since
+                }
+                _ => Instant::now(),
+            };
+            Health { pong, starved_since }
+        });
+        health.replace(result)
+    }
+
+    /// Opens a stream. One for entries is usually open already.
+    pub(crate) async fn open(
+        &self,
+        lane: Lane,
+        deadline: Deadline,
+    ) -> Result<OpenStream, CallError> {
+        match (lane == Lane::Append).then(|| self.take_spare()).flatten() {
+            Some(spare) => Ok(spare),
+            None => self.local.dialer.open(&self.target, lane, deadline).await,
+        }
+    }
+
+    /// Keeps a stream for entries that has nothing in flight.
+    pub(crate) fn keep_stream(&self, stream: OpenStream) {
+        *self.spare.lock() = Some(stream);
+    }
+
+    fn take_spare(&self) -> Option<OpenStream> {
+        let (sender, mut receiver) = self.spare.lock().take()?;
+        // No reply is owed, so only the end of the stream can arrive.
+        receiver.next().now_or_never().is_none().then_some((sender, receiver))
+    }
+}
+
+/// The connection of this process to the node at `url`.
+fn shared_connection(dialer: &Dialer, url: &str) -> Arc<Caller> {
+    let shared = SHARED.get();
+    let mut shared = shared.lock();
+    shared.retain(|_, caller| caller.strong_count() > 0);
+    if let Some(caller) = shared.get(url).and_then(Weak::upgrade) {
+        return caller;
+    }
+    let target = RpcTarget { url: format!("{url}{PATH_PEERS}"), node: None, group: None };
+    let caller = Arc::new(Caller::new(dialer.clone(), target));
+    shared.insert(url.to_owned(), Arc::downgrade(&caller));
+    caller
+}

@@ -1,0 +1,105 @@
+//! A leader's heartbeats, and the pings between all members.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use openraft::async_runtime::watch::WatchReceiver;
+use tokio::time::{MissedTickBehavior, interval, timeout};
+use tokio_util::task::AbortOnDropHandle;
+
+use crate::raft::adapter::convert;
+use crate::raft::replica::group::RaftGroup;
+use crate::raft::replication::stalls::{self, Voter};
+use crate::raft::replication::succession::LeaderEnd;
+use crate::types::ring::topology::Member;
+
+/// Runs for as long as the replica does.
+pub(crate) async fn run(group: Arc<RaftGroup>) {
+    tokio::join!(send_heartbeats(&group), ping_members(&group));
+}
+
+async fn send_heartbeats(group: &RaftGroup) {
+    let mut server = group.raft.server_metrics();
+    let data = group.raft.data_metrics();
+    let mut ticks = interval(group.timing.heartbeat);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    loop {
+        ticks.tick().await;
+        while server.borrow_and_update().current_leader != Some(group.me.node) {
+            group.stalls.observe(None, None);
+            if server.changed().await.is_err() {
+                return;
+            }
+        }
+        if group.raft.trigger().heartbeat().await.is_err() {
+            return;
+        }
+        let (last, applied) = {
+            let data = data.borrow_watched();
+            (data.last_log.map(|id| id.index), data.last_applied.map(|id| id.index))
+        };
+        group.stalls.observe(last, applied);
+        if is_stalled(group) {
+            let vote = convert::vote(&server.borrow_watched().vote);
+            group.succession.suspect(LeaderEnd::Stalled);
+            tracing::warn!(
+                penalty = ?group.stalls.stall(vote),
+                "stepping down: followers answer, but get no entries; check the MTU and firewalls"
+            );
+        }
+    }
+}
+
+fn is_stalled(group: &RaftGroup) -> bool {
+    let timeout = group.stalls.timeout;
+    let pending = group.stalls.oldest_pending().filter(|(_, age)| *age >= timeout);
+    let Some((pending, _)) = pending else { return false };
+    // If no other replica has won after a stall, this one serves reads for a while.
+    if group.stalls.has_stalled_within(2 * timeout) {
+        return false;
+    }
+    let matched =
+        group.raft.data_metrics().borrow_watched().replication.clone().unwrap_or_default();
+    let others = group.voters().into_iter().filter(|node| *node != group.me.node);
+    let others = others.map(|node| {
+        let has_entry = matched.get(&node).copied().flatten().is_some_and(|id| id.index >= pending);
+        match group.peers.health(node) {
+            Some(Ok(health)) if has_entry || health.starved_since.elapsed() < timeout => {
+                Voter::Progressing
+            }
+            Some(Ok(_)) => Voter::Starving,
+            Some(Err(_)) | None => Voter::Unreachable,
+        }
+    });
+    stalls::is_stalled(&others.collect::<Vec<_>>())
+}
+
+/// Keeps a task for each other member, so that a silent one delays no other.
+async fn ping_members(group: &Arc<RaftGroup>) {
+    let mut tasks = BTreeMap::new();
+    loop {
+        let mut members = group.members();
+        members.retain(|member| member.node != group.me.node);
+        tasks.retain(|member, _| members.contains(member));
+        group.peers.retain(|node| members.iter().any(|member| member.node == node));
+        for member in members {
+            let start = |member: &Member| tokio::spawn(ping(Arc::clone(group), member.clone()));
+            tasks.entry(member).or_insert_with_key(|member| AbortOnDropHandle::new(start(member)));
+        }
+        drop(timeout(group.timing.election_timeout_max, group.leadership_changed()).await);
+    }
+}
+
+async fn ping(group: Arc<RaftGroup>, member: Member) {
+    let pause = group.timing.election_timeout_max;
+    loop {
+        let Ok(peer) = group.peers.get(member.node, &member.url) else {
+            tokio::time::sleep(pause).await;
+            continue;
+        };
+        if peer.check().await {
+            drop(group.raft.trigger().reset_backoff([member.node]).await);
+        }
+        drop(timeout(pause, peer.has_returned.notified()).await);
+    }
+}

@@ -1,0 +1,49 @@
+//! Serves the connection that all replicas of another node share, and passes each call to the
+//! replica that it names.
+
+use std::collections::BTreeMap;
+
+use parking_lot::RwLock;
+
+use crate::limits::HANDSHAKE_BYTES_MAX;
+use crate::protocol::peer::{Hello, Lane, Request, Response};
+use crate::protocol::versions::versions;
+use crate::raft::Replica;
+use crate::rpc::{FrameReceiver, FrameSender, Service};
+use crate::types::codec;
+use crate::types::ids::NodeId;
+
+/// The open replicas of a node. They stay here while they hand over, because their votes count.
+#[derive(Default)]
+pub(super) struct PeerRouter {
+    pub(super) replicas: RwLock<BTreeMap<NodeId, Replica>>,
+}
+
+impl PeerRouter {
+    async fn route(&self, request: Request) -> Result<Response, String> {
+        #[cfg(feature = "planted-bugs")]
+        let request = if let Request::Next(request) = request { *request } else { request };
+        let Request::Routed { from, to, group, request } = request else {
+            return Err("a call to a node must name a replica".into());
+        };
+        let replica = self.replicas.read().get(&to).cloned();
+        let replica = replica.ok_or_else(|| format!("replica {to} does not run there"))?;
+        let (from, to, group) = (Some(from), Some(to), Some(group));
+        replica.welcome(&Hello { versions: versions(), lane: Lane::Calls, from, to, group })?;
+        let request = codec::decode(&request, HANDSHAKE_BYTES_MAX)
+            .map_err(|error| format!("the call is {error}"))?;
+        Ok(Service::call(&replica, from, request).await)
+    }
+}
+
+impl Service for PeerRouter {
+    fn welcome(&self, hello: &Hello) -> Result<(), String> {
+        if hello.lane == Lane::Calls { Ok(()) } else { Err("a node has no streams".into()) }
+    }
+
+    async fn call(&self, _: Option<NodeId>, request: Request) -> Response {
+        self.route(request).await.unwrap_or_else(Response::NotReady)
+    }
+
+    async fn stream(&self, _: Hello, _: FrameSender, _: FrameReceiver) {}
+}
