@@ -22,6 +22,15 @@ groups:
             is down or can't be reached, from each other or from a coordinator. `sage status` shows which.
             Start them, or repair the network.
 
+      - alert: SageWritesStuck
+        expr: max by (job, group) (sage_raft_pending_write_age_seconds) >= 5
+        labels: {severity: critical}
+        annotations:
+          summary: A write to shard {{ $labels.group }} has waited for {{ $value | humanizeDuration }}
+          description: >-
+            The shard has a leader, but commits nothing, or too slowly. Check the disks, and whether large
+            packets get from the leader to the other replicas (see "When something is wrong").
+
       - alert: SageDown
         expr: max by (job) (up{job=~".*sage.*"}) == 0
         for: 1m
@@ -102,6 +111,14 @@ groups:
           description: >-
             Each change delays requests for up to two seconds. Usual causes are slow disks, busy processors
             and an unreliable network. Two rolling restarts cause fewer changes than this.
+
+      - alert: SageLeaderStalled
+        expr: max by (job, group) (sage_raft_stalled_members) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: A leader of shard {{ $labels.group }} could not replicate, and has stepped down
+          description: >-
+            Its small packets arrive, but not its log. `sage status` names it. Check its MTU and the firewalls.
 
       - alert: SageNotReady
         expr: sage_ready == 0

@@ -137,6 +137,28 @@ tests:
           - labels: ALERTS{alertname="SageReplicaLags",alertstate="firing",severity="warning",job="sage",group="red",instance="r1"}
             value: 1
 
+  - interval: 1m
+    input_series:
+      - {series: 'sage_raft_pending_write_age_seconds{job="sage",group="red",instance="r1"}', values: 0 4 8}
+    promql_expr_test:
+      - {eval_time: 1m, expr: *firing}
+      - eval_time: 2m
+        expr: *firing
+        exp_samples:
+          - labels: ALERTS{alertname="SageWritesStuck",alertstate="firing",severity="critical",job="sage",group="red"}
+            value: 1
+
+  - interval: 1m
+    input_series:
+      - {series: 'sage_raft_stalled_members{job="sage",group="red",instance="r1"}', values: 0 0 1}
+    promql_expr_test:
+      - {eval_time: 1m, expr: *firing}
+      - eval_time: 2m
+        expr: *firing
+        exp_samples:
+          - labels: ALERTS{alertname="SageLeaderStalled",alertstate="firing",severity="warning",job="sage",group="red"}
+            value: 1
+
   # Ten changes within a few minutes, as in two rolling restarts, and later one every minute.
   - interval: 1m
     input_series:

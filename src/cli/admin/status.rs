@@ -1,6 +1,7 @@
 //! `sage status` and `sage route`: the state of the cluster, and where a key is.
 
 use std::process::ExitCode;
+use std::slice::from_ref;
 use std::time::Duration;
 
 use clap::Args;
@@ -24,14 +25,17 @@ const DETAILED_GROUPS_MAX: usize = 5;
 const BRIEF_PROBLEMS_MAX: usize = 3;
 
 const GROUP_COLUMNS: [&str; 6] = ["SHARD", "LEADER", "UP", "KEYS", "MEMORY", "OPS/S"];
-const COLUMNS: [&str; 9] =
-    ["SHARD", "REPLICA", "ROLE", "TERM", "APPLIED", "LAG", "KEYS", "BYTES", "MEMORY"];
+const COLUMNS: [&str; 11] = [
+    "SHARD", "REPLICA", "ROLE", "TERM", "APPLIED", "LAG", "KEYS", "BYTES", "MEMORY", "ZONE",
+    "DISTANCE",
+];
 
 /// Show shards, leaders and replicas
 ///
 /// Ask a coordinator for the whole cluster, or a replica for its own shard. Exits with 1 if a shard
-/// has no leader. With several shards, it also shows the share of cross-shard transactions at the
-/// coordinator that is asked.
+/// has no leader, or if its writes are stuck. DISTANCE is the round-trip time to the leader. With
+/// several shards, it also shows the share of cross-shard transactions at the coordinator that is
+/// asked.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Example: keep an eye on the cluster, and ask one replica
@@ -56,12 +60,12 @@ impl StatusArgs {
             return watch(format, || async { Ok(state(&client, format, self.replicas).await?.0) })
                 .await;
         }
-        let (text, leaderless) = state(&client, format, self.replicas).await?;
+        let (text, failures) = state(&client, format, self.replicas).await?;
         print_line(&text)?;
-        if leaderless.is_empty() {
+        if failures.is_empty() {
             return Ok(ExitCode::SUCCESS);
         }
-        complain(&format!("no leader is known for {}", leaderless.join(", ")), None, format);
+        complain(&failures.join("; "), None, format);
         Ok(ExitCode::FAILURE)
     }
 }
@@ -99,7 +103,7 @@ where
     }
 }
 
-/// The state of the cluster or replica, and the shards without a leader.
+/// The state of the cluster or replica, and why shards can't serve.
 async fn state(
     client: &Client,
     format: Format,
@@ -108,18 +112,33 @@ async fn state(
     match client.cluster().await {
         Ok(cluster) => {
             let text = format.render(&cluster, |cluster| show_cluster(cluster, lists_replicas))?;
-            let groups = cluster.groups.into_iter().filter(|group| group.leader.is_none());
-            Ok((text, groups.map(|group| group.name).collect()))
+            let failures = cluster
+                .groups
+                .iter()
+                .filter_map(|group| failure(&group.name, group.leader.as_deref(), &group.replicas));
+            Ok((text, failures.collect()))
         }
         // A replica has no /cluster.
         Err(ClientError::Api { status: 404, .. }) => {
             let status = client.status().await?;
             let text = format.render(&status, show_replica)?;
-            let name = status.name.unwrap_or_else(|| "this replica".into());
-            Ok((text, if status.leader_url.is_some() { Vec::new() } else { vec![name] }))
+            let name = status.name.as_deref().unwrap_or("this replica");
+            let failure = failure(name, status.leader_url.as_deref(), from_ref(&status));
+            Ok((text, failure.into_iter().collect()))
         }
         Err(error) => Err(error.into()),
     }
+}
+
+/// Why a shard can't serve.
+fn failure(name: &str, leader: Option<&str>, replicas: &[ReplicaStatus]) -> Option<String> {
+    if leader.is_none() {
+        return Some(format!("no leader is known for {name}"));
+    }
+    replicas
+        .iter()
+        .any(ReplicaStatus::writes_are_stuck)
+        .then(|| format!("writes to {name} are stuck"))
 }
 
 fn replica_rows(groups: &[GroupBody]) -> Vec<Vec<String>> {
@@ -235,6 +254,8 @@ fn show_memory(replica: &ReplicaStatus) -> String {
 }
 
 fn row(group: &str, replica: &ReplicaStatus) -> Vec<String> {
+    let leader = replica.members.iter().find(|member| Some(member.node) == replica.leader);
+    let distance = leader.and_then(|leader| leader.round_trip_us);
     vec![
         group.to_owned(),
         replica.url.clone(),
@@ -245,6 +266,8 @@ fn row(group: &str, replica: &ReplicaStatus) -> Vec<String> {
         replica.keys.to_string(),
         show_bytes(replica.bytes),
         show_memory(replica),
+        or_dash(replica.zone.as_ref()),
+        or_dash(distance.map(|us| format!("{}.{} ms", us / 1000, us % 1000 / 100))),
     ]
 }
 

@@ -44,6 +44,8 @@ pub(crate) fn problems(groups: &[GroupBody], unused: &[(String, String)]) -> Vec
             redundancy(group)
                 .map(|(severity, text, cure)| (severity, text, renewal(group).unwrap_or(cure))),
             leadership(group),
+            stuck_writes(group),
+            stalled_leader(group),
             fewer_replicas(group, most),
             memory(group),
             upgrade(group),
@@ -160,14 +162,42 @@ fn leadership(group: &GroupBody) -> Option<Finding> {
     let all = voters(group).len();
     let up = group.replicas.len();
     (group.leader.is_none() && up > all / 2).then(|| {
+        let mut links = group.replicas.iter().flat_map(|from| {
+            let reasons = from.members.iter().filter_map(|member| member.unreachable.as_ref());
+            reasons.map(|reason| format!(" At {}: {reason}.", node_of(&from.url)))
+        });
+        let (name, why) = (&group.name, links.next().unwrap_or_default());
         (
             Severity::Critical,
-            format!("Shard {} has no leader, although {up} of {all} replicas respond.", group.name),
+            format!("Shard {name} has no leader, although {up} of {all} replicas respond.{why}"),
             "An election takes a few seconds at most. If this lasts, read the logs of the \
              replicas."
                 .into(),
         )
     })
+}
+
+/// A leader that commits nothing, or too slowly for its clients.
+fn stuck_writes(group: &GroupBody) -> Option<Finding> {
+    let stuck = group.replicas.iter().filter(|replica| replica.writes_are_stuck());
+    let age = show_duration(stuck.map(|replica| replica.pending_write_ms).max()?);
+    Some((
+        Severity::Critical,
+        format!("Writes to shard {} are stuck: the oldest has waited for {age}.", group.name),
+        "Check the disks, and whether large packets get from the leader to the other replicas."
+            .into(),
+    ))
+}
+
+/// A replica that has stepped down because its entries reached no majority.
+fn stalled_leader(group: &GroupBody) -> Option<Finding> {
+    let mut members = group.replicas.iter().flat_map(|replica| &replica.members);
+    let node = node_of(&members.find(|member| member.stalled)?.url);
+    Some((
+        Severity::Warning,
+        format!("{node} could not replicate shard {}, and has stepped down.", group.name),
+        "Its small packets arrive, but not its log. Check its MTU and the firewalls.".into(),
+    ))
 }
 
 /// A group that survives fewer failures than one with `most` replicas.
