@@ -10,6 +10,7 @@ use keyspace::redis::error::Abort;
 use rand::RngExt;
 use rand::rngs::StdRng;
 
+use crate::sim::net::ZONES;
 use crate::types::key::Key;
 use crate::types::kv::eviction::MemoryPolicy;
 
@@ -25,6 +26,10 @@ const MEMORY_POLICIES: [MemoryPolicy; 6] = [
 /// Disk reserves, in bytes. The log outruns the small one. Within the large one, deletes work.
 const DISK_RESERVES: [usize; 2] = [32 * KIB, 128 * KIB * KIB];
 
+/// The greatest round-trip times between zones, in milliseconds. Near zones are frequent, because
+/// a run with them has more requests.
+const DISTANCES_MS_MAX: [u64; 6] = [0, 0, 0, 20, 150, 300];
+
 /// The limits of every machine in a run; `None` for no limit.
 #[derive(Clone, Copy, Debug, Default)]
 pub(in crate::sim) struct SimConfig {
@@ -38,6 +43,8 @@ pub(in crate::sim) struct SimConfig {
     pub(in crate::sim) steps_max: Option<usize>,
     /// The memory of a coordinator, in bytes. Unread replies may take a share of it.
     pub(in crate::sim) coordinator_memory: Option<u64>,
+    /// The round-trip times between the zones, in milliseconds.
+    pub(in crate::sim) distances: [u64; ZONES],
 }
 
 impl SimConfig {
@@ -46,7 +53,9 @@ impl SimConfig {
         let max_memory = rng.random_bool(0.6).then(|| log_uniform(rng, 2 * KIB, 6) as u64);
         let policy = MEMORY_POLICIES[rng.random_range(0..MEMORY_POLICIES.len())];
         let min_free_disk = DISK_RESERVES[rng.random_range(0..DISK_RESERVES.len())];
+        let farthest = DISTANCES_MS_MAX[rng.random_range(0..DISTANCES_MS_MAX.len())];
         Self {
+            distances: [(); ZONES].map(|()| rng.random_range(farthest / 2..=farthest)),
             max_memory,
             memory_policy: max_memory.map_or(MemoryPolicy::Noeviction, |_| policy),
             disk_bytes: rng

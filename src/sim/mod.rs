@@ -4,7 +4,7 @@
 //! ```text
 //! run         steps the cluster by one millisecond at a time
 //! layout      the groups and coordinators of a run
-//! config      the limits of a run: memory, eviction, disks, output buffers, execution
+//! config      the limits of a run: memory, eviction, disks, output buffers, execution, distance
 //! node        a machine with its disk and clocks
 //! process     the real replica or coordinator on a machine
 //! net         connections that behave like TCP: delayed, blocked or reset; the trace of a run
@@ -52,14 +52,17 @@ use crate::sim::faults::Faults;
 use crate::sim::invariants::{Invariants, Owners, Rings};
 use crate::sim::layout::ClusterLayout;
 use crate::sim::machine::{Machine, SteppedRuntime};
-use crate::sim::net::Net;
+use crate::sim::net::{Net, ZONES};
 use crate::sim::node::{CrashKind, SimNode};
 use crate::sim::operator::SimOperator;
 use crate::sim::process::ProcessExit;
 use crate::sim::redis::RedisClients;
+use crate::types::ids::LogId;
 
 /// After the last fault, the cluster must recover within this time, in milliseconds.
 const HEALING_MS_MAX: u64 = 60_000;
+/// A connected majority must commit within this time after its leader has gone silent.
+const FAILOVER_MS_MAX: u64 = 5_000;
 /// Keys with a time to live of two seconds are written and gone after this time.
 const EXPIRY_MS_MAX: u64 = 20_000;
 /// When clients and coordinators have stopped, new coordinators end all open transactions within
@@ -134,6 +137,7 @@ impl SimRun {
         let steps = SteppedRuntime::new(&Machine::new(rng.next_u64()));
         // The clients and the operator share an address in the network.
         let addr = layout.replicas() + layout.coordinators;
+        net.set_distances(config.distances, addr);
         let redis = RedisClients::new(&net, layout.replicas()..addr, config);
         let operator = SimOperator::new(&net, addr, layout.groups);
         let faults = Faults::new(rng.next_u64());
@@ -248,6 +252,9 @@ impl SimRun {
             let back = back && self.operator.changes.lock().is_none();
             let served = [&*served, &self.redis.has_ended].map(|it| it.load(Ordering::SeqCst));
             if served == [true; 2] && back {
+                self.check_failover();
+                // No far group commits between the kills of that check.
+                self.net.set_distances([0; ZONES], self.nodes.len());
                 return self.check_expiry();
             }
             if self.now >= until {
@@ -264,6 +271,40 @@ impl SimRun {
             if self.nodes.iter().any(|node| !node.is_up()) {
                 self.faults.stop(&self.net, &mut self.nodes);
             }
+        }
+    }
+
+    /// Checks liveness: cuts off the leader of each group that can spare one, without a reset of any
+    /// connection. Another leader must commit an entry in time.
+    fn check_failover(&mut self) {
+        for group in 0..self.invariants.len() {
+            let members = |run: &Self| {
+                let members = run.nodes.iter().filter(|node| node.group() == Some(group));
+                let seen = members.filter_map(|node| Some((node.addr, node.inspect(None)?)));
+                seen.filter(|(_, seen)| seen.voter).collect::<Vec<_>>()
+            };
+            let before = members(self);
+            let leader = before.iter().find(|(_, seen)| seen.leads).filter(|_| before.len() >= 3);
+            let Some((leader, old)) = leader else { continue };
+            self.net.record(format_args!("the leader {leader} goes silent"));
+            for other in 0..=self.nodes.len() {
+                self.net.block(*leader, other, true);
+                self.net.block(other, *leader, true);
+            }
+            let until = self.now + FAILOVER_MS_MAX;
+            let is_new = |id: LogId| id.term >= old.vote.term && id.leader != old.node;
+            while !members(self).iter().any(|(_, seen)| seen.committed.is_some_and(is_new)) {
+                if self.now >= until {
+                    let what = format!("liveness: no commit {FAILOVER_MS_MAX} ms after a failure");
+                    return self.violations.push(what);
+                }
+                self.advance(false);
+                // A machine may have lost its power since.
+                if self.nodes.iter().any(|node| !node.is_up()) {
+                    break;
+                }
+            }
+            self.faults.stop(&self.net, &mut self.nodes);
         }
     }
 

@@ -5,6 +5,9 @@
 //! both directions, and its bytes wait until it opens; a connection is *reset*; or it is refused
 //! because no process listens. Each direction has a window, and writers wait while it is full.
 //!
+//! Hosts are in three zones, which may be far apart. A new connection takes as many round trips as
+//! with TLS.
+//!
 //! When a process is killed, its host resets its connections. When a machine loses its power, it
 //! sends nothing more. After it has booted, it resets the connections that it does not know.
 
@@ -44,6 +47,12 @@ pub(in crate::sim) struct Delay {
 /// The delay of a link without faults.
 pub(in crate::sim) const FAULT_FREE: Delay = Delay { min: 1, max: 3 };
 
+/// The number of zones. A host's zone is its address modulo this.
+pub(in crate::sim) const ZONES: usize = 3;
+
+/// The round trips of a new connection after that of TCP: for TLS, and for the HTTP upgrade.
+const OPENING_ROUND_TRIPS: u32 = 2;
+
 /// Bounds on the delay of a duplicate. Longer ones mostly meet a slot that is used again.
 const DUPLICATE_DELAYS_MS: [u64; 4] = [5, 50, 100, 2000];
 
@@ -63,6 +72,10 @@ struct NetState {
     /// Links on which a firewall refuses new connections.
     refused: BTreeSet<(HostAddr, HostAddr)>,
     slow: BTreeMap<(HostAddr, HostAddr), Delay>,
+    /// The round-trip time between the two zones other than each, in milliseconds.
+    distances: [u64; ZONES],
+    /// The host of the clients. It is near all zones.
+    clients: HostAddr,
     /// The percentage of requests that arrive at a replica again, after their reply.
     duplicates_percent: u32,
 }
@@ -86,6 +99,8 @@ struct Dial {
     to: HostAddr,
     /// When the request or its reply arrives.
     due: u64,
+    /// The round trips before the process sees the connection.
+    round_trips_left: u32,
     /// Whether the connection was accepted, once the host has replied.
     answer: Option<bool>,
     waker: Option<Waker>,
@@ -94,7 +109,9 @@ struct Dial {
 impl NetState {
     fn delay(&mut self, from: HostAddr, to: HostAddr) -> u64 {
         let Delay { min, max } = self.slow.get(&(from, to)).copied().unwrap_or(FAULT_FREE);
-        self.rng.random_range(min..max.max(min + 1))
+        let is_near = from % ZONES == to % ZONES || from.max(to) == self.clients;
+        let distance = if is_near { 0 } else { self.distances[ZONES - from % ZONES - to % ZONES] };
+        distance / 2 + self.rng.random_range(min..max.max(min + 1))
     }
 
     fn is_off(&self, addr: HostAddr) -> bool {
@@ -135,6 +152,8 @@ impl Net {
             blocked: BTreeSet::new(),
             refused: BTreeSet::new(),
             slow: BTreeMap::new(),
+            distances: [0; ZONES],
+            clients: 0,
             duplicates_percent: 0,
         };
         Self(Arc::new(Mutex::new(state)))
@@ -230,6 +249,12 @@ impl Net {
     /// Sets the delay of the link from one host to another.
     pub(in crate::sim) fn slow(&self, from: HostAddr, to: HostAddr, delay: Delay) {
         self.lock().slow.insert((from, to), delay);
+    }
+
+    /// Sets the round-trip times between the zones, in milliseconds.
+    pub(in crate::sim) fn set_distances(&self, distances: [u64; ZONES], clients: HostAddr) {
+        let mut state = self.lock();
+        (state.distances, state.clients) = (distances, clients);
     }
 
     /// Makes this percentage of requests arrive again.
@@ -334,6 +359,11 @@ impl NetState {
             let delay = self.delay(to, from);
             let host = self.hosts.entry(to).or_default();
             let accepted = host.listens && !self.refused.contains(&(from, to));
+            if accepted && self.dials[at].round_trips_left > 0 {
+                self.dials[at].round_trips_left -= 1;
+                self.dials[at].due = self.now + delay + self.delay(from, to);
+                continue;
+            }
             if accepted {
                 host.backlog.push_back(conn);
                 let acceptor = host.acceptor.take();

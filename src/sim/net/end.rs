@@ -9,7 +9,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use crate::rpc::{Connecting, Connector, Transport};
 use crate::sim::net::conn::Packet;
-use crate::sim::net::{Dial, HostAddr, Net, addr_of};
+use crate::sim::net::{Dial, HostAddr, Net, OPENING_ROUND_TRIPS, addr_of};
 
 /// The most bytes in flight in one direction of a connection.
 const WINDOW_BYTES: usize = 256 * 1024;
@@ -139,7 +139,16 @@ impl Net {
             let due = state.now + state.delay(from, to);
             let conn = state.next;
             state.next += 1;
-            state.dials.push(Dial { conn, from, to, due, answer: None, waker: None });
+            let round_trips_left = OPENING_ROUND_TRIPS;
+            state.dials.push(Dial {
+                conn,
+                from,
+                to,
+                due,
+                round_trips_left,
+                answer: None,
+                waker: None,
+            });
             conn
         };
         let mut dialing = Dialing { net: self, conn, done: false };

@@ -15,7 +15,7 @@ async fn connected(net: &Net) -> (Box<dyn Transport>, impl Transport + use<>) {
     let end = {
         let accepting = net.accept(1);
         tokio::pin!(accepting);
-        for now in 1..10 {
+        for now in 1..20 {
             tokio::task::yield_now().await;
             net.advance(now);
         }
