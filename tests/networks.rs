@@ -85,7 +85,8 @@ async fn a_leader_whose_entries_vanish_reports_it_and_steps_down() {
     for at in group.others(old) {
         links[at].conditions.lock().mtu = Some(1400);
     }
-    let large = "x".repeat(4096);
+    // The header of so large a message is a packet of its own, and arrives at each attempt.
+    let large = "x".repeat(20_000);
     let reported = until("the stuck write is reported", async || {
         let ended = world.sage(group.url(follower), &["status"]).await;
         let is_reported = ended.code == Some(1) && ended.stderr.contains("are stuck");

@@ -242,6 +242,10 @@ impl<P: Peers> Dispatcher<P> {
         if let Ok(reply) = timeout(ANSWER_TIMEOUT, &mut reply).await {
             return reply;
         }
+        // The way to the leader, and from there to a majority.
+        if let Ok(reply) = timeout(distance::farthest() * 2, &mut reply).await {
+            return reply;
+        }
         let lost = || CallError::Lost(format!("{} no longer leads", leader.url));
         // Boxed, because few requests get here.
         let mut replaced = Box::pin(async {
@@ -273,8 +277,12 @@ impl<P: Peers> Dispatcher<P> {
     /// Requests the identity of the replica at a URL.
     pub(super) async fn identify(&self, url: &str, deadline: Deadline) -> Result<Identity, String> {
         let target = RpcTarget { url: url.into(), node: None, group: None };
+        let sent = Instant::now();
         match self.peers.call(&target, &Request::Identify, deadline).await {
-            Ok(Response::Identity(identity)) => Ok(*identity),
+            Ok(Response::Identity(identity)) => {
+                distance::record(url, sent.elapsed());
+                Ok(*identity)
+            }
             Ok(Response::NotReady(reason)) => Err(reason),
             Ok(other) => Err(format!("unexpected reply {other:?}")),
             Err(error) => Err(error.to_string()),

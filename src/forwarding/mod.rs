@@ -47,12 +47,12 @@ pub(crate) struct ForwardingReplica {
     watchers: Arc<Hub>,
 }
 
-/// A replica, and connections to the leader of its group.
+/// A replica, and connections to the other members of its group.
 struct GroupClient {
     replica: Replica,
     here: Contact,
     dialer: Dialer,
-    leaders: Mutex<HashMap<Contact, Caller>>,
+    callers: Mutex<HashMap<Contact, Caller>>,
     retries: Counter,
 }
 
@@ -60,9 +60,9 @@ impl ForwardingReplica {
     /// Serves `replica`. Watches end with `stopping`.
     pub(crate) fn new(replica: Replica, stopping: CancellationToken) -> Self {
         let dialer = replica.group.dialer.of(None);
-        let leaders = Mutex::default();
+        let callers = Mutex::default();
         let here = Contact::from(replica.group.me.clone());
-        let group = GroupClient { replica, here, dialer, leaders, retries: Counter::default() };
+        let group = GroupClient { replica, here, dialer, callers, retries: Counter::default() };
         let group = Arc::new(group);
         let watchers = Hub::new(Replicated(Arc::clone(&group)), stopping);
         Self { group, watchers }
@@ -112,19 +112,25 @@ impl GroupClient {
         self.replica.group.leader().filter(|leader| Some(leader.node) != self.here.node)
     }
 
-    /// A connection to the leader. Connections to previous leaders are closed.
+    /// A connection to the leader. The other members get one, too, because any may lead next.
     fn caller(&self, leader: &Contact) -> Caller {
-        let mut leaders = self.leaders.lock();
-        leaders.retain(|contact, _| contact == leader);
-        let open = || {
-            let url = leader.url.to_string();
-            let node = leader.node;
-            Caller::new(
-                self.dialer.clone(),
-                RpcTarget { url, node, group: self.replica.group.id() },
-            )
+        if let Some(caller) = self.callers.lock().get(leader) {
+            return caller.clone();
+        }
+        let group = &self.replica.group;
+        let open = |member: &Contact| {
+            let target =
+                RpcTarget { url: member.url.to_string(), node: member.node, group: group.id() };
+            Caller::new(self.dialer.clone(), target)
         };
-        leaders.entry(leader.clone()).or_insert_with(open).clone()
+        let mut members: Vec<Contact> = group.members().into_iter().map(Contact::from).collect();
+        members.retain(|member| *member != self.here);
+        let mut callers = self.callers.lock();
+        callers.retain(|contact, _| members.contains(contact));
+        for member in members {
+            callers.entry(member).or_insert_with_key(open).connect();
+        }
+        callers.entry(leader.clone()).or_insert_with_key(open).clone()
     }
 
     /// The last entry that the leader had applied at some moment after this call began.
@@ -141,7 +147,8 @@ impl GroupClient {
     /// this replica must have applied.
     async fn read_here(&self, get: &Get, deadline: Deadline) -> Option<Read> {
         let leader = self.other_leader()?;
-        let deadline = deadline.at_most(distance::timeout(FOLLOWER_READ_TIMEOUT));
+        let deadline =
+            deadline.at_most(distance::timeout(FOLLOWER_READ_TIMEOUT).min(deadline.left() / 2));
         let index = self.read_index(leader, deadline).await.ok()?;
         self.replica.wait_applied(index, deadline).await.ok()?;
         self.replica.read(get, deadline).await.ok()

@@ -13,7 +13,7 @@ use std::sync::Arc;
 
 use hyper::header::{CONNECTION, HeaderMap, UPGRADE};
 use reqwest::{Client, Proxy, Response, StatusCode, redirect};
-use sagedb_common::limits::{DIAL_TIMEOUT, HANDSHAKE_BYTES_MAX};
+use sagedb_common::limits::{DIAL_TIMEOUT, DIAL_WAIT, HANDSHAKE_BYTES_MAX};
 use sagedb_common::protocol::peer::{Hello, Lane};
 use sagedb_common::protocol::versions;
 use sagedb_common::tls::{ClientConfig, trusting};
@@ -115,6 +115,8 @@ impl Dialer {
             .http1_only()
             .tls_backend_preconfigured(tls)
             .tcp_nodelay(true)
+            // The addresses of a name share this time, so that a dead one does not hide the others.
+            .connect_timeout(DIAL_WAIT)
             .dns_resolver(Names::of_system())
             .pool_max_idle_per_host(0)
             .redirect(redirect::Policy::none())

@@ -1,19 +1,21 @@
 //! The round-trip times from this process to others, and timeouts that allow for them.
 //!
-//! Handshakes and pings give the samples. A busy process only ever answers later, so the least of
+//! Handshakes, pings and polls give the samples. A busy process only ever answers later, so the least of
 //! the last samples is the distance.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use parking_lot::RwLock;
-use sagedb_types::host::ProcessLocal;
+use sagedb_types::host::{self, ProcessLocal};
 use sagedb_types::url::node_of;
 
 /// The number of samples that are kept for each process.
 const SAMPLES_MAX: usize = 5;
 /// A longer sample shows a pause, not a distance.
 const SAMPLE_MAX: Duration = Duration::from_secs(1);
+/// A process without a sample for this long has left the cluster.
+const SAMPLE_AGE_MAX: Duration = Duration::from_secs(5 * 60);
 /// The most processes that are remembered.
 const PROCESSES_MAX: usize = 4096;
 /// The round trips of a request to a group: to the leader, up to two from there to a majority, and
@@ -24,7 +26,8 @@ static DISTANCES: ProcessLocal<RwLock<Distances>> = ProcessLocal::new(RwLock::de
 
 #[derive(Default)]
 struct Distances {
-    samples: BTreeMap<String, VecDeque<Duration>>,
+    /// By URL: the time of the newest sample, and the samples.
+    samples: BTreeMap<String, (Instant, VecDeque<Duration>)>,
     farthest: Duration,
 }
 
@@ -32,19 +35,22 @@ struct Distances {
 pub fn record(url: &str, round_trip: Duration) {
     let distances = DISTANCES.get();
     let Distances { samples, farthest } = &mut *distances.write();
+    let now = host::now();
+    samples.retain(|_, (newest, _)| now - *newest < SAMPLE_AGE_MAX);
     if samples.len() >= PROCESSES_MAX {
         samples.pop_first();
     }
-    let last = samples.entry(node_of(url).to_owned()).or_default();
+    let (newest, last) = samples.entry(node_of(url).to_owned()).or_insert((now, VecDeque::new()));
+    *newest = now;
     last.truncate(SAMPLES_MAX - 1);
     last.push_front(round_trip.min(SAMPLE_MAX));
-    let least = samples.values().filter_map(|last| last.iter().min());
+    let least = samples.values().filter_map(|(_, last)| last.iter().min());
     *farthest = least.max().copied().unwrap_or_default();
 }
 
 /// The round-trip time to the process at `url`, if it was measured.
 pub fn to(url: &str) -> Option<Duration> {
-    DISTANCES.get().read().samples.get(node_of(url))?.iter().min().copied()
+    DISTANCES.get().read().samples.get(node_of(url))?.1.iter().min().copied()
 }
 
 /// The greatest round-trip time to another process.

@@ -35,10 +35,12 @@ pub(crate) struct ReplicaArgs {
     /// The time between two heartbeats of the leader
     #[arg(long, env = "SAGE_HEARTBEAT", value_name = "TIME", default_value = "100ms", value_parser = parse_duration)]
     heartbeat: Duration,
-    /// The shortest time without a leader before a follower starts an election
+    /// The timeout of a vote or a heartbeat, and the shortest pause between two elections. It must
+    /// exceed the round-trip time between replicas
     #[arg(long, env = "SAGE_ELECTION_TIMEOUT_MIN", value_name = "TIME", default_value = "500ms", value_parser = parse_duration)]
     election_timeout_min: Duration,
-    /// The longest time without a leader before a follower starts an election
+    /// How long a leader may be silent before it is replaced, and the longest pause between two
+    /// elections
     #[arg(long, env = "SAGE_ELECTION_TIMEOUT_MAX", value_name = "TIME", default_value = "1s", value_parser = parse_duration)]
     election_timeout_max: Duration,
     /// Confirm every read with a quorum. That costs a round trip, but is safe even if the clock of

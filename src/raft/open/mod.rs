@@ -120,7 +120,7 @@ impl Replica {
             lease,
             leader_staleness,
             follower_staleness: FollowerStaleness::new(clock, state.clone()),
-            abandoned_leader: AbandonedLeader::new(timing.heartbeat),
+            abandoned_leader: AbandonedLeader::new(timing.election_timeout_min),
             stalls,
             succession: Succession::new(timing.election_timeout_max),
             received: Arc::default(),

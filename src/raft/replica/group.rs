@@ -25,7 +25,7 @@ use crate::raft::replication::peers::Peers;
 use crate::raft::replication::stalls::Stalls;
 use crate::raft::replication::succession::{LeaderEnd, Succession};
 use crate::raft::shared::lease::LeaderLease;
-use crate::rpc::{Dialer, distance};
+use crate::rpc::Dialer;
 use crate::store::datadir::meta::Meta;
 use crate::types::deadline::Deadline;
 use crate::types::error::Error;
@@ -146,7 +146,7 @@ impl RaftGroup {
     pub(crate) async fn transfer_leadership_to(&self, successor: NodeId) {
         let url = self.addresses.url(successor).unwrap_or_default();
         tracing::info!(successor = %url, "handing over leadership");
-        self.succession.suspect(LeaderEnd::HandedOver);
+        self.succession.suspect(self.me.node, LeaderEnd::HandedOver);
         if self.raft.trigger().transfer_leader(successor).await.is_err() {
             return;
         }
@@ -197,7 +197,7 @@ impl RaftGroup {
     /// The other members that have answered this leader within an election timeout.
     pub(crate) fn responding(&self) -> Vec<NodeId> {
         // The time is that of the sending, and the next heartbeat waits for the reply.
-        let timeout = self.timing.election_timeout_min + distance::farthest() * 2;
+        let timeout = self.timing.election_timeout_min + self.peers.distance() * 2;
         let metrics = self.raft.data_metrics();
         let metrics = metrics.borrow_watched();
         let heard = metrics.heartbeat.iter().flatten().filter(|(node, heard)| {

@@ -29,8 +29,8 @@ pub(crate) struct AbandonedLeader {
 }
 
 impl AbandonedLeader {
-    pub(crate) fn new(heartbeat: Duration) -> Self {
-        Self { timeout: heartbeat * 5 / 2, newest: Mutex::default() }
+    pub(crate) fn new(timeout: Duration) -> Self {
+        Self { timeout, newest: Mutex::default() }
     }
 
     /// Abandons the leader that has this vote.
@@ -78,7 +78,7 @@ mod tests {
         let vote = |term| Vote { term, node: NodeId(5), committed: true };
         let leader = vote(3);
         let timeout = Duration::from_millis(250);
-        let abandoned = AbandonedLeader::new(timeout * 2 / 5);
+        let abandoned = AbandonedLeader::new(timeout);
         let state = || (abandoned.is_gone(&leader), abandoned.is_back(&leader));
         assert_eq!(state(), (false, false));
         abandoned.abandon(leader);

@@ -37,6 +37,8 @@ pub(crate) const PATH_PEERS: &str = "/peers";
 const PING_LEVEL: u8 = 3;
 /// The timeout of a regular ping. It outlasts [`SILENCE_MAX`], so that a dead connection ends.
 const CHECK_TIMEOUT: Duration = SILENCE_MAX.saturating_add(KEEP_ALIVE_INTERVAL.saturating_mul(2));
+/// Fewer bytes are no progress: each attempt to send a large message gets its header through.
+const PROGRESS_BYTES: u64 = 4096;
 
 /// The shared connections of this process, by the URL of the other node.
 static SHARED: ProcessLocal<Mutex<BTreeMap<String, Weak<Caller>>>> =
@@ -103,6 +105,12 @@ impl Peers {
         self.known.lock().get(&node)?.health.lock().clone()
     }
 
+    /// The greatest round-trip time to a member.
+    pub(crate) fn distance(&self) -> Duration {
+        let known = self.known.lock();
+        known.values().filter_map(|peer| distance::to(&peer.target.url)).max().unwrap_or_default()
+    }
+
     /// Records a call from a member. If it was unreachable, it has probably just started.
     pub(crate) fn heard_from(&self, node: NodeId) {
         let peer = self.known.lock().get(&node).cloned();
@@ -117,8 +125,10 @@ impl Peers {
 #[derive(Clone, Debug)]
 pub(crate) struct Health {
     pub(crate) pong: Pong,
-    /// Since when it has been idle, and has received no byte of entries.
+    /// Since when it has been idle, and has received next to nothing.
     pub(crate) starved_since: Instant,
+    /// What it had received by then, in bytes.
+    received_before: u64,
 }
 
 /// Another member.
@@ -229,8 +239,8 @@ impl Peer {
         responds && matches!(before, Some(Err(_)))
     }
 
-    /// Changes to the shared connection once it works. Changes back while it leads to a node that
-    /// lacks the replica: the name of the node may have another address by now.
+    /// Changes to the shared connection once it works. Changes back while it does not: it may lead
+    /// to an old address of the node, or through a proxy that knows only the paths of replicas.
     async fn choose_connection(&self) {
         let is_routed = self.direct.lock().is_none();
         let has_failed = matches!(*self.health.lock(), Some(Err(_)));
@@ -239,7 +249,7 @@ impl Peer {
         }
         match self.call_routed(&Request::Ping, Deadline::after(CHECK_TIMEOUT)).await {
             Ok(Response::Pong(_)) => *self.direct.lock() = None,
-            Ok(_) if is_routed => {
+            Ok(_) | Err(_) if is_routed => {
                 let direct = Caller::new(self.local.dialer.clone(), self.target.clone());
                 *self.direct.lock() = Some(direct);
             }
@@ -251,13 +261,15 @@ impl Peer {
     fn record(&self, pong: Result<Pong, CallError>) -> Option<Result<Health, String>> {
         let mut health = self.health.lock();
         let result = pong.map_err(|error| error.to_string()).map(|pong| {
-            let starved_since = match &*health {
-                Some(Ok(last)) if pong.is_idle && pong.received == last.pong.received => {
-                    last.starved_since
+            let received = pong.received;
+            match &*health {
+                Some(Ok(last))
+                    if pong.is_idle && received.abs_diff(last.received_before) < PROGRESS_BYTES =>
+                {
+                    Health { pong, ..last.clone() }
                 }
-                _ => Instant::now(),
-            };
-            Health { pong, starved_since }
+                _ => Health { pong, starved_since: Instant::now(), received_before: received },
+            }
         });
         health.replace(result)
     }

@@ -6,7 +6,7 @@
 //! # Rules
 //!
 //! 1. A follower *starves* if it lacks the leader's oldest pending entry, and has been idle without
-//!    receiving a byte of entries. A slow link, a slow disk and a snapshot are not starvation.
+//!    receiving any entries, or parts of one. A slow link, a slow disk and a snapshot are not starvation.
 //! 2. A leader *stalls* if too many followers starve for a majority to remain, and if a majority
 //!    without the leader responds. It sends nothing more in that term, unless no other replica wins.
 //! 3. Then it has a *penalty*, which doubles with each stall. It is not preferred as a leader, and

@@ -7,6 +7,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
+use crate::types::ids::NodeId;
 use crate::types::ring::topology::Member;
 
 /// How a leadership has ended.
@@ -37,34 +38,47 @@ impl fmt::Display for LeaderEnd {
 pub(crate) struct Succession {
     /// How long a piece of evidence counts.
     validity: Duration,
-    /// The first evidence that the current leadership ends.
-    suspected: Mutex<Option<(Instant, LeaderEnd)>>,
-    /// The URL of the last leader and its successor, if the last one won't reply to requests.
-    lost: Mutex<Option<(Instant, String, Member)>>,
+    state: Mutex<SuccessionState>,
     changed: Notify,
+}
+
+#[derive(Default)]
+struct SuccessionState {
+    leader: Option<Member>,
+    /// The first evidence that its leadership ends.
+    suspected: Option<(Instant, LeaderEnd)>,
+    /// When it has replaced a leader that won't reply to requests, and the URL of that one.
+    lost: Option<(Instant, String)>,
 }
 
 impl Succession {
     pub(crate) fn new(election_timeout: Duration) -> Self {
-        let (suspected, lost, changed) = Default::default();
-        Self { validity: election_timeout * 4, suspected, lost, changed }
+        Self { validity: election_timeout * 4, state: Mutex::default(), changed: Notify::new() }
     }
 
-    /// Records evidence that the current leadership ends. Each end leads to silence, so the first
+    /// The last known leader.
+    pub(crate) fn leader(&self) -> Option<Member> {
+        self.state.lock().leader.clone()
+    }
+
+    /// Records evidence that the leadership of `node` ends. Each end leads to silence, so the first
     /// evidence counts.
-    pub(crate) fn suspect(&self, end: LeaderEnd) {
-        let mut suspected = self.suspected.lock();
-        if suspected.is_none_or(|(at, _)| at.elapsed() >= self.validity) {
-            *suspected = Some((Instant::now(), end));
+    pub(crate) fn suspect(&self, node: NodeId, end: LeaderEnd) {
+        let mut state = self.state.lock();
+        if state.leader.as_ref().is_some_and(|leader| leader.node == node)
+            && state.suspected.is_none_or(|(at, _)| at.elapsed() >= self.validity)
+        {
+            state.suspected = Some((Instant::now(), end));
         }
     }
 
-    /// Records that `new` leads after the replica at `old`, and returns why.
-    pub(crate) fn elected(&self, old: Option<&str>, new: &Member) -> LeaderEnd {
-        let suspected = self.suspected.lock().take();
-        let end = suspected.map_or(LeaderEnd::Silent, |(_, end)| end);
-        let old = old.filter(|old| end != LeaderEnd::HandedOver && *old != new.url);
-        *self.lost.lock() = old.map(|old| (Instant::now(), old.to_owned(), new.clone()));
+    /// Records that `new` leads, and returns how the leadership before has ended.
+    pub(crate) fn elected(&self, new: &Member) -> LeaderEnd {
+        let mut state = self.state.lock();
+        let end = state.suspected.take().map_or(LeaderEnd::Silent, |(_, end)| end);
+        let old = state.leader.replace(new.clone());
+        let old = old.filter(|old| end != LeaderEnd::HandedOver && old.url != new.url);
+        state.lost = old.map(|old| (Instant::now(), old.url));
         self.changed.notify_waiters();
         end
     }
@@ -75,7 +89,8 @@ impl Succession {
         loop {
             // Created before the check, so that no change is missed.
             let changed = self.changed.notified();
-            if let Some((at, old, new)) = &*self.lost.lock()
+            if let SuccessionState { lost: Some((at, old)), leader: Some(new), .. } =
+                &*self.state.lock()
                 && old == url
                 && at.elapsed() < self.validity
             {

@@ -232,7 +232,7 @@ impl Replica {
     }
 
     async fn handle_transfer(&self, transfer: &TransferLeader) -> Response {
-        self.group.succession.suspect(LeaderEnd::HandedOver);
+        self.group.succession.suspect(transfer.from.node, LeaderEnd::HandedOver);
         if transfer.is_released {
             self.group.lease.released_by(transfer.from);
         }
@@ -272,9 +272,10 @@ impl Replica {
         if !self.group.formation.lock().has_asked {
             return Response::NotReady(NOT_ASKED.into());
         }
-        let end =
-            if request.leadership_transfer { LeaderEnd::HandedOver } else { LeaderEnd::Silent };
-        self.group.succession.suspect(end);
+        // The request of the successor may overtake the transfer.
+        if let Some(old) = self.group.succession.leader().filter(|_| request.leadership_transfer) {
+            self.group.succession.suspect(old.node, LeaderEnd::HandedOver);
+        }
         let vote = self.group.raft.vote(convert::raft_vote_request(request)).await;
         reply(
             vote.map(|vote| Response::Vote(convert::vote_reply(&vote, self.time.now().group_ms()))),

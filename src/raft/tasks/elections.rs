@@ -7,13 +7,15 @@ use openraft::async_runtime::watch::WatchReceiver;
 
 use crate::raft::replica::group::RaftGroup;
 use crate::raft::replica::metrics::ReplicaCounters;
+use crate::raft::replication::succession::LeaderEnd;
+use crate::types::ids::Term;
 use crate::types::ring::topology::Member;
 
 /// Runs for as long as the replica does.
 pub(crate) async fn run(group: Arc<RaftGroup>, counters: Arc<ReplicaCounters>) {
     let mut metrics = group.raft.server_metrics();
     let mut stood = false;
-    let mut last: Option<(u64, Member)> = None;
+    let mut logged = None;
     loop {
         let (stands, term, leader) = {
             let now = metrics.borrow_and_update();
@@ -25,23 +27,27 @@ pub(crate) async fn run(group: Arc<RaftGroup>, counters: Arc<ReplicaCounters>) {
         stood = stands;
         if let Some(node) = leader
             && let Some(url) = group.addresses.url(node)
-            && last.as_ref().is_none_or(|(known, old)| (*known, old.node) != (term, node))
+            && logged.replace((term, node)) != Some((term, node))
         {
-            let new = Member { node, url };
-            let old = last.replace((term, new.clone())).map(|(_, old)| old);
-            if old.as_ref().is_none_or(|old| old.node != node) {
-                counters.leader_changes.inc();
-            }
-            let reason = group.succession.elected(old.as_ref().map(|old| &*old.url), &new);
-            let leader = new.url;
-            if let Some(Member { url: previous, .. }) = old {
-                tracing::info!(term, %leader, %previous, %reason, "the shard has a new leader");
-            } else {
-                tracing::info!(term, %leader, "the last known leader of the shard");
-            }
+            record(&group, &counters, term, &Member { node, url });
         }
         if metrics.changed().await.is_err() {
             return;
         }
     }
+}
+
+fn record(group: &RaftGroup, counters: &ReplicaCounters, term: Term, new: &Member) {
+    let old = group.succession.leader();
+    if old.as_ref().is_none_or(|old| old.node != new.node) {
+        counters.leader_changes.inc();
+    }
+    let end = group.succession.elected(new);
+    let leader = &new.url;
+    let Some(Member { node, url: previous }) = old else {
+        return tracing::info!(term, %leader, "the last known leader of the shard");
+    };
+    let has_stalled = matches!(group.peers.health(node), Some(Ok(health)) if health.pong.stalled);
+    let reason = if end == LeaderEnd::Silent && has_stalled { LeaderEnd::Stalled } else { end };
+    tracing::info!(term, %leader, %previous, %reason, "the shard has a new leader");
 }

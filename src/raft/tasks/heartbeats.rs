@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use openraft::async_runtime::watch::WatchReceiver;
 use tokio::time::{MissedTickBehavior, interval, timeout};
@@ -11,6 +12,7 @@ use crate::raft::adapter::convert;
 use crate::raft::replica::group::RaftGroup;
 use crate::raft::replication::stalls::{self, Voter};
 use crate::raft::replication::succession::LeaderEnd;
+use crate::types::ids::Index;
 use crate::types::ring::topology::Member;
 
 /// Runs for as long as the replica does.
@@ -23,6 +25,8 @@ async fn send_heartbeats(group: &RaftGroup) {
     let data = group.raft.data_metrics();
     let mut ticks = interval(group.timing.heartbeat);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    // The oldest pending entry, and the time for it in ticks: a pause of this process is no stall.
+    let mut waiting = (None, Duration::ZERO);
     loop {
         ticks.tick().await;
         while server.borrow_and_update().current_leader != Some(group.me.node) {
@@ -39,9 +43,14 @@ async fn send_heartbeats(group: &RaftGroup) {
             (data.last_log.map(|id| id.index), data.last_applied.map(|id| id.index))
         };
         group.stalls.observe(last, applied);
-        if is_stalled(group) {
+        let pending = group.stalls.oldest_pending().map(|(index, _)| index);
+        let waited = if pending == waiting.0 { waiting.1 } else { Duration::ZERO };
+        waiting = (pending, waited + group.timing.heartbeat);
+        if pending
+            .is_some_and(|pending| waited >= group.stalls.timeout && is_stalled(group, pending))
+        {
             let vote = convert::vote(&server.borrow_watched().vote);
-            group.succession.suspect(LeaderEnd::Stalled);
+            group.succession.suspect(group.me.node, LeaderEnd::Stalled);
             tracing::warn!(
                 penalty = ?group.stalls.stall(vote),
                 "stepping down: followers answer, but get no entries; check the MTU and firewalls"
@@ -50,10 +59,9 @@ async fn send_heartbeats(group: &RaftGroup) {
     }
 }
 
-fn is_stalled(group: &RaftGroup) -> bool {
+/// Whether the entry `pending`, which is overdue, won't reach a majority.
+fn is_stalled(group: &RaftGroup, pending: Index) -> bool {
     let timeout = group.stalls.timeout;
-    let pending = group.stalls.oldest_pending().filter(|(_, age)| *age >= timeout);
-    let Some((pending, _)) = pending else { return false };
     // If no other replica has won after a stall, this one serves reads for a while.
     if group.stalls.has_stalled_within(2 * timeout) {
         return false;

@@ -29,11 +29,12 @@ use openraft::async_runtime::watch::WatchReceiver;
 use openraft::raft::TransferLeaderRequest;
 use tokio::time::{Instant, sleep};
 
+use crate::limits::DIAL_WAIT;
 use crate::raft::adapter::convert;
 use crate::raft::adapter::type_config::VoteOf;
 use crate::raft::replica::group::RaftGroup;
 use crate::raft::replication::succession::LeaderEnd;
-use crate::rpc::{CallError, distance};
+use crate::rpc::CallError;
 use crate::types::deadline::Deadline;
 use crate::types::host;
 use crate::types::ids::NodeId;
@@ -80,7 +81,7 @@ pub(crate) async fn run(group: Arc<RaftGroup>) {
                 (leader, LeaderEnd::Silent)
             }
         };
-        group.succession.suspect(end);
+        group.succession.suspect(leader.node(), end);
         group.replace_leader(&leader, end).await;
     }
 }
@@ -174,7 +175,7 @@ impl RaftGroup {
         // An earlier failure proves nothing, and neither does a timeout. The ping has a later
         // deadline, so that its error is never a timeout.
         peer.retry_now();
-        let timeout = self.timing.election_timeout_min;
+        let timeout = self.timing.election_timeout_min.min(DIAL_WAIT / 2);
         match tokio::time::timeout(timeout, peer.ping(Deadline::after(timeout * 2))).await {
             Ok(Ok(pong)) => (pong.leader != Some(leader.node())).then_some(LeaderEnd::HandedOver),
             Ok(Err(CallError::NotSent(_) | CallError::Lost(_))) => Some(LeaderEnd::Exited),
@@ -188,7 +189,7 @@ impl RaftGroup {
         let vote = convert::vote(&leader.vote);
         let start = Instant::now();
         let until = start + timing.election_timeout_max * 2;
-        let round_trip = distance::farthest();
+        let round_trip = self.peers.distance();
         let election = timing.election_timeout_min / 2 + round_trip * 2;
         let head_start = if end == LeaderEnd::HandedOver { election } else { Duration::ZERO };
         let mut metrics = self.raft.server_metrics();
