@@ -46,6 +46,9 @@ fn main() -> ExitCode {
 }
 
 fn execute(arguments: Arguments) -> Result<Verdict> {
+    if arguments.command.breaks_dns() {
+        net::dns::isolate()?;
+    }
     let runtime = tokio::runtime::Runtime::new()?;
     let verdict = runtime.block_on(async {
         // In a task, so that a panic is a failure like any other.

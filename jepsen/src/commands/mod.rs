@@ -41,6 +41,16 @@ pub(crate) enum Command {
     },
 }
 
+impl Command {
+    pub(crate) fn breaks_dns(&self) -> bool {
+        match self {
+            Self::Test(options) => options.setup.nemeses().contains(&Nemesis::Dns),
+            Self::All(_) => true,
+            Self::Planted(_) | Self::Check { .. } => false,
+        }
+    }
+}
+
 pub(crate) async fn execute(command: Command) -> Result<Verdict> {
     match command {
         Command::Test(options) => Ok(run(options).await?.verdict),
@@ -56,11 +66,13 @@ async fn all(options: Options) -> Result<Verdict> {
     let mut worst = Verdict::Valid;
     for workload in workloads(&options.setup) {
         for nemesis in Nemesis::value_variants().iter().filter(|one| **one != Nemesis::None) {
-            let setup = Setup { nemesis: vec![*nemesis], ..workload.clone() };
+            let mut setup = Setup { nemesis: vec![*nemesis], ..workload.clone() };
+            // Servers resolve a name only to open a connection.
+            setup.nemesis.extend((*nemesis == Nemesis::Dns).then_some(Nemesis::Kill));
             let results = run(Options { setup, ..options.clone() }).await?;
             let faults: u64 = results.faults.values().map(|figures| figures.observed).sum();
             rows.push(format!(
-                "{:<38} {:<12} {:>8} ok  {faults:>4} faults  longest gap {:>6} ms  {}",
+                "{:<38} {:<13} {:>8} ok  {faults:>4} faults  longest gap {:>6} ms  {}",
                 workload.workload_options(),
                 name_of(nemesis),
                 results.counts.ok,

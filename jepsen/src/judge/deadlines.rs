@@ -32,6 +32,7 @@ const AVAILABLE_MIN: u64 = 1_500 * NS_PER_MS;
 /// The number of allowed failures, and an anomaly for each failure that was not allowed.
 pub(super) fn check(run: &Recording) -> (u64, Vec<Anomaly>) {
     let owners = Owners::new(&run.events);
+    let faults = prolonged_by_dns(&run.faults);
     let spare = usize::from((run.setup.replicas - 1) / 2);
     // A transaction needs all groups, and locks keys that others want.
     let has_txns =
@@ -61,7 +62,7 @@ pub(super) fn check(run: &Recording) -> (u64, Vec<Anomaly>) {
             let outages = outages_of.entry((groups.clone(), &event.node)).or_insert_with(|| {
                 let all = groups.iter();
                 let mut all: Vec<Span> =
-                    all.flat_map(|group| outages(group, &event.node, spare, &run.faults)).collect();
+                    all.flat_map(|group| outages(group, &event.node, spare, &faults)).collect();
                 all.sort_unstable();
                 all
             });
@@ -94,6 +95,24 @@ pub(super) fn check(run: &Recording) -> (u64, Vec<Anomaly>) {
         anomalies.push(Anomaly::new(Kind::EarlyTimeout, &event.key, detail, operation.positions()));
     }
     (excused, anomalies)
+}
+
+/// Servers keep addresses only in memory. So a fault that starts a process while DNS fails, or just
+/// before, lasts until DNS works again.
+pub(super) fn prolonged_by_dns(faults: &[Fault]) -> Vec<Fault> {
+    let mut prolonged = faults.to_vec();
+    let starts_nothing = [Nemesis::Pause, Nemesis::Partition, Nemesis::Slow];
+    for fault in &mut prolonged {
+        if fault.nemesis.is_condition() || starts_nothing.contains(&fault.nemesis) {
+            continue;
+        }
+        for dns in faults.iter().filter(|other| other.nemesis == Nemesis::Dns) {
+            if dns.begin < fault.end + RESUME {
+                fault.end = fault.end.max(dns.end);
+            }
+        }
+    }
+    prolonged
 }
 
 struct Owners<'a> {

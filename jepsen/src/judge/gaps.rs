@@ -3,11 +3,13 @@
 //! transactions count as the writes of one more group.
 
 use std::collections::{BTreeMap, HashMap};
+use std::time::Duration;
 
 use checker::anomaly::{Anomaly, Kind};
 use checker::event::{Event, NS_PER_MS, Stage};
 
-use crate::model::fault::{Effect, Fault};
+use crate::model::fault::{Effect, Fault, LARGE_PACKETS_GAP_MAX};
+use crate::model::setup::Nemesis;
 
 /// From and to, in nanoseconds since the run started.
 pub(super) type Span = (u64, u64);
@@ -73,23 +75,30 @@ impl Gaps {
         }))
     }
 
-    /// Groups that acknowledged nothing for long although nothing was broken.
+    /// Groups that acknowledged nothing for long although nothing was broken. A condition of the
+    /// network is no excuse, but a leader may take longer to notice that large packets are lost.
     pub(super) fn stalls(&self, faults: &[Fault]) -> Vec<Anomaly> {
         let mut stalls = Vec::new();
         for (name, group) in &self.0 {
             for gap in group.gaps.iter().filter(|(from, to)| to - from > STALL) {
                 let broken = faults.iter().filter(|fault| fault.effect != Effect::Skipped);
+                let broken = broken.filter(|fault| !fault.nemesis.is_condition());
                 let mut broken: Vec<Span> = broken.map(|fault| (fault.begin, fault.end)).collect();
                 broken.sort_unstable();
                 let (from, to) = longest_free(*gap, &broken);
                 let count = |time: u64| group.tries.partition_point(|tried| *tried < time);
                 let tries = count(to) - count(from);
-                if to - from > STALL && tries >= TRIES_MIN {
+                let drops = |fault: &Fault| {
+                    fault.nemesis == Nemesis::LargePackets && fault.begin < to && from < fault.end
+                };
+                let is_allowed = faults.iter().any(drops)
+                    && Duration::from_nanos(to - from) <= LARGE_PACKETS_GAP_MAX;
+                if to - from > STALL && tries >= TRIES_MIN && !is_allowed {
                     let from = from / NS_PER_MS;
                     let to = to / NS_PER_MS;
                     let detail = format!(
                         "none of {tries} writes was acknowledged from {from} to {to} ms, although \
-                         nothing was broken"
+                         the group could serve"
                     );
                     stalls.push(Anomaly::new(Kind::NotRecovered, name, detail, []));
                 }

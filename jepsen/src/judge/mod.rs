@@ -37,7 +37,7 @@ pub(crate) fn judge(run: &Recording) -> Results {
     });
     anomalies.extend(evidence.anomalies);
     let gaps = Gaps::new(events, evidence.healed);
-    anomalies.extend(gaps.stalls(faults));
+    anomalies.extend(gaps.stalls(&deadlines::prolonged_by_dns(faults)));
     let (excused, unexcused) = deadlines::check(run);
     anomalies.extend(unexcused);
     let mut actions: BTreeMap<Action, Counts> = BTreeMap::new();

@@ -155,6 +155,26 @@ fn a_group_that_stalls_while_nothing_is_broken_has_failed() {
     assert_eq!(verdict(30, (100, 10_000)), Verdict::Valid);
 }
 
+#[test]
+fn a_group_must_serve_under_each_condition_of_the_network() {
+    let of = |nemesis, span| Fault { nemesis, ..fault(Effect::Observed, span) };
+    let stalls = |gap_ms: u64, faults: &[Fault]| {
+        let refused = (1..gap_ms / 100).map(|at| (at * 100, Stage::Fail));
+        let ends: Vec<_> = refused.chain([(gap_ms, Stage::Ok)]).collect();
+        let gaps = Gaps::new(&writes(&ends), gap_ms * NS_PER_MS);
+        !gaps.stalls(&deadlines::prolonged_by_dns(faults)).is_empty()
+    };
+    let always = (0, 60_000);
+    let kill = of(Nemesis::Kill, (1_000, 2_000));
+    assert!(stalls(15_000, &[of(Nemesis::Distance, always), kill.clone()]));
+    assert!(stalls(15_000, &[of(Nemesis::Dns, always), of(Nemesis::Pause, (1_000, 2_000))]));
+    assert!(!stalls(15_000, &[of(Nemesis::Dns, always), kill.clone()]), "it knows no address");
+    assert!(stalls(15_000, &[of(Nemesis::Dns, (5_000, 60_000)), kill]), "it has the addresses");
+    assert!(!stalls(29_000, &[of(Nemesis::LargePackets, always)]));
+    assert!(stalls(31_000, &[of(Nemesis::LargePackets, always)]));
+    assert!(stalls(15_000, &[of(Nemesis::LargePackets, (20_000, 60_000))]));
+}
+
 /// How a write through `coordinator-1` is judged that gets `error` after so many milliseconds, of
 /// which the client gave it 10,000. It starts at 10,000 ms.
 fn is_anomaly(error: &str, (after_ms, stage): (u64, Stage), faults: &[Fault]) -> bool {

@@ -1,8 +1,13 @@
 //! The record of a fault.
 
+use std::time::Duration;
+
 use serde::{Deserialize, Serialize};
 
 use crate::model::setup::Nemesis;
+
+/// How long a group may acknowledge no write while the large packets of its leader are lost.
+pub(crate) const LARGE_PACKETS_GAP_MAX: Duration = Duration::from_secs(30);
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct Fault {

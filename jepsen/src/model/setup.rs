@@ -44,8 +44,21 @@ pub(crate) enum Nemesis {
     FullDisk,
     /// Ask for large replies without reading them, until the server disconnects such clients.
     SlowReaders,
+    /// Put up to 300 ms of round trip between each two processes.
+    Distance,
+    /// Let DNS hang, or deny that names exist (needs `unshare` and `ip`). Combine it with `kill`.
+    Dns,
+    /// Drop the packets above 1,400 bytes from a leader, as with a wrong MTU.
+    LargePackets,
     /// Break nothing.
     None,
+}
+
+impl Nemesis {
+    /// Whether its faults are lasting conditions of the network, under which a cluster must serve.
+    pub(crate) fn is_condition(self) -> bool {
+        matches!(self, Self::Distance | Self::Dns | Self::LargePackets)
+    }
 }
 
 /// The victims of faults.

@@ -38,7 +38,7 @@ pub(crate) struct Context {
     pub(crate) stop: watch::Receiver<bool>,
     /// Held while a group is out of the ring, and while a node is out of its groups.
     pub(crate) ring: Mutex<()>,
-    /// Held for writing while a resource fills up, and for reading by the faults that may overlap.
+    /// Held for writing by a fault that must strike alone, and for reading by those that overlap.
     pub(crate) injecting: RwLock<()>,
     /// One lock for each process, held while a fault strikes it.
     pub(crate) locks: Vec<Arc<Mutex<()>>>,
@@ -153,11 +153,20 @@ impl Context {
     /// How long it takes until another replica leads the group, in milliseconds; `None` if none
     /// does.
     pub(super) async fn failover(&self, group: usize, old: Option<Leader>) -> Option<u64> {
-        let old = old?;
+        self.failover_within(group, old?, FAILOVER_MAX).await
+    }
+
+    /// As [`failover`](Self::failover), with another timeout.
+    pub(super) async fn failover_within(
+        &self,
+        group: usize,
+        old: Leader,
+        within: Duration,
+    ) -> Option<u64> {
         let start = Instant::now();
         let next = tokio::select! {
             next = self.cluster.leader_after(group, old) => next,
-            _ = self.stopped_within(FAILOVER_MAX) => return None,
+            _ = self.stopped_within(within) => return None,
         };
         let took = u64::try_from(start.elapsed().as_millis()).ok()?;
         (next.process != old.process).then_some(took)

@@ -7,6 +7,7 @@
 //! The seed decides which faults are chosen, but not which replica leads at that time.
 
 mod clock;
+mod conditions;
 mod context;
 mod disk;
 mod faketime;
@@ -40,6 +41,8 @@ pub(crate) async fn run(context: Context, nemeses: BTreeSet<Nemesis>, seed: u64)
     let (limits, nemeses): (Vec<_>, Vec<_>) = nemeses.into_iter().partition(|nemesis| {
         matches!(nemesis, Nemesis::FullMemory | Nemesis::FullDisk | Nemesis::SlowReaders)
     });
+    let (conditions, nemeses): (Vec<_>, Vec<_>) =
+        nemeses.into_iter().partition(|nemesis| nemesis.is_condition());
     let nemeses: Arc<[Nemesis]> = nemeses.into();
     // Faults of disks hold the lock for writing, all others for reading.
     let disks = Arc::new(RwLock::new(()));
@@ -48,7 +51,11 @@ pub(crate) async fn run(context: Context, nemeses: BTreeSet<Nemesis>, seed: u64)
         let rng = StdRng::seed_from_u64(seed ^ (0x5eed << (8 * task)));
         tasks.spawn(inject(Arc::clone(&context), Arc::clone(&nemeses), Arc::clone(&disks), rng));
     }
-    tasks.spawn(exhaust(context, limits, disks, StdRng::seed_from_u64(seed)));
+    for condition in conditions {
+        let rng = StdRng::seed_from_u64(seed ^ ((condition as u64) << 32));
+        tasks.spawn(cycle(Arc::clone(&context), vec![condition], Arc::clone(&disks), rng));
+    }
+    tasks.spawn(cycle(context, limits, disks, StdRng::seed_from_u64(seed)));
     while let Some(ended) = tasks.join_next().await {
         ended??;
     }
@@ -77,8 +84,8 @@ async fn inject(
     Ok(())
 }
 
-/// Exhausts one resource after the other, beside the other faults.
-async fn exhaust(
+/// Injects a fault of one nemesis after the other, beside the other faults.
+async fn cycle(
     context: Arc<Context>,
     nemeses: Vec<Nemesis>,
     disks: Arc<RwLock<()>>,
@@ -114,6 +121,9 @@ async fn strike(context: &Context, nemesis: Nemesis, rng: StdRng) -> Result<()> 
         Nemesis::FullMemory => limits::fill_memory(context, rng).await,
         Nemesis::FullDisk => limits::fill_disks(context, rng).await,
         Nemesis::SlowReaders => limits::read_slowly(context, rng).await,
+        Nemesis::Distance => conditions::distance(context, rng).await,
+        Nemesis::Dns => conditions::dns(context, rng).await,
+        Nemesis::LargePackets => conditions::large_packets(context, rng).await,
         Nemesis::Mix | Nemesis::None => unreachable!("the setup spells {nemesis:?} out"),
     }
 }

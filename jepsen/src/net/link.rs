@@ -28,17 +28,21 @@ pub(crate) struct Link {
     /// Additional delay, drawn for each piece.
     pub(crate) jitter: Duration,
     pub(crate) bytes_per_second: Option<u64>,
+    /// A larger piece waits until the link is healed.
+    pub(crate) packet_bytes_max: Option<usize>,
 }
 
 impl Link {
     /// Combines two faults: the worse value of each property counts.
     pub(super) fn and(self, other: Self) -> Self {
         let rates = [self.bytes_per_second, other.bytes_per_second];
+        let sizes = [self.packet_bytes_max, other.packet_bytes_max];
         Self {
             cut: self.cut.max(other.cut),
             delay: self.delay.max(other.delay),
             jitter: self.jitter.max(other.jitter),
             bytes_per_second: rates.into_iter().flatten().min(),
+            packet_bytes_max: sizes.into_iter().flatten().min(),
         }
     }
 }
@@ -109,6 +113,15 @@ impl Wire {
             self.held.fetch_add(1, Ordering::Relaxed);
         }
         self.until(|link| link.cut != Cut::Silent).await;
+    }
+
+    /// Waits while the link drops packets of this length.
+    pub(super) async fn until_fits(&self, bytes: usize) {
+        let fits = |link: &Link| link.packet_bytes_max.is_none_or(|max| bytes <= max);
+        if !fits(&self.state()) {
+            self.held.fetch_add(1, Ordering::Relaxed);
+            self.until(fits).await;
+        }
     }
 
     pub(super) async fn until_reset(&self) {

@@ -8,10 +8,14 @@
 //! - A silent cut holds bytes back until the link is healed, as TCP does when packets are dropped.
 //!   A new connection hangs.
 //! - A reset breaks connections at once, new ones too.
-//! - A slow link adds latency or jitter, or limits bandwidth. It never reorders bytes.
+//! - A slow link adds latency or jitter, or limits bandwidth. It never reorders bytes. A new
+//!   connection first waits one round trip, for the handshake of TCP.
+//! - A link that drops large packets holds back a larger piece, and with it the rest of that
+//!   connection. Other connections go on.
 //!
 //! If several faults affect one link, the worst value of each property counts.
 
+pub(crate) mod dns;
 mod link;
 pub(crate) mod partitions;
 mod pipe;
@@ -25,8 +29,9 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
+use crate::net::dns::Dns;
 pub(crate) use crate::net::link::{Cut, Link, LinkFault};
 use crate::net::link::{Wire, Wires};
 
@@ -42,12 +47,14 @@ const CONNECTED: &[u8] = b"HTTP/1.1 200 OK\r\n\r\n";
 pub(crate) struct Net {
     wires: Arc<Wires>,
     proxies: Arc<Vec<u16>>,
+    /// With it, servers know their proxies by name.
+    pub(crate) dns: Option<Dns>,
     _tasks: Arc<JoinSet<()>>,
 }
 
 impl Net {
     /// Starts a proxy for each process; process `at` listens on `ports[at]`.
-    pub(crate) async fn start(ports: Vec<u16>, seed: u64) -> io::Result<Self> {
+    pub(crate) async fn start(ports: Vec<u16>, dns: Option<Dns>, seed: u64) -> io::Result<Self> {
         let wires = Arc::new(Wires::new(ports, seed));
         let mut tasks = JoinSet::new();
         let mut proxies = Vec::new();
@@ -56,11 +63,12 @@ impl Net {
             proxies.push(listener.local_addr()?.port());
             tasks.spawn(listen(listener, from, Arc::clone(&wires)));
         }
-        Ok(Self { wires, proxies: Arc::new(proxies), _tasks: Arc::new(tasks) })
+        Ok(Self { wires, proxies: Arc::new(proxies), dns, _tasks: Arc::new(tasks) })
     }
 
     pub(crate) fn proxy_url(&self, at: usize) -> String {
-        format!("http://127.0.0.1:{}", self.proxies[at])
+        let host = if self.dns.is_some() { dns::HOST } else { "127.0.0.1" };
+        format!("http://{host}:{}", self.proxies[at])
     }
 
     /// Gives these links, each (from, to), the fault `link` until the result is dropped.
@@ -101,6 +109,10 @@ async fn serve(mut client: TcpStream, from: usize, wires: &Wires) {
     let back = wires.link(to, from);
     if !passable(&client, [there, back]).await {
         return reset(&client);
+    }
+    let round_trip = there.state().delay + back.state().delay;
+    if !round_trip.is_zero() {
+        sleep(round_trip).await;
     }
     let Ok(target) = TcpStream::connect(("127.0.0.1", wires.ports[to])).await else {
         return reset(&client);

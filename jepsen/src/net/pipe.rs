@@ -76,6 +76,7 @@ async fn write(to: &TcpStream, mut pieces: mpsc::Receiver<Piece>, wire: &Wire) -
         if bytes.is_empty() {
             return socket2::SockRef::from(to).shutdown(std::net::Shutdown::Write);
         }
+        wire.until_fits(bytes.len()).await;
         wire.until_passed(bytes.len()).await;
         let mut rest = &bytes[..];
         while !rest.is_empty() {

@@ -33,7 +33,7 @@ impl World {
                 }
             });
         }
-        let net = Net::start(ports, 1).await.expect("proxies start");
+        let net = Net::start(ports, None, 1).await.expect("proxies start");
         Self { net, _echo: echo }
     }
 
@@ -132,6 +132,35 @@ async fn a_reset_breaks_old_and_new_connections() {
     let mut stream = world.connect().await;
     send(&mut stream, "after").await;
     receive(&mut stream, "after").await;
+}
+
+#[tokio::test]
+async fn a_new_connection_costs_a_round_trip_of_its_own() {
+    let world = World::new().await;
+    let _far = world.net.impose(vec![(0, 1), (1, 0)], Link { delay: A_WHILE, ..Link::default() });
+    let start = tokio::time::Instant::now();
+    let mut stream = world.connect().await;
+    send(&mut stream, "far").await;
+    receive(&mut stream, "far").await;
+    assert!(start.elapsed() >= 4 * A_WHILE, "{:?}", start.elapsed());
+}
+
+#[tokio::test]
+async fn a_large_packet_stalls_only_its_own_connection() {
+    let (world, mut stream) = World::connected().await;
+    let link = Link { packet_bytes_max: Some(100), ..Link::default() };
+    let fault = world.net.impose(vec![(0, 1)], link);
+    let large = "x".repeat(101);
+    for text in [&large, "behind"] {
+        send(&mut stream, text).await;
+        receive_nothing(&mut stream).await;
+    }
+    let mut other = world.connect().await;
+    send(&mut other, "small").await;
+    receive(&mut other, "small").await;
+    assert!(fault.has_held());
+    drop(fault);
+    receive(&mut stream, &format!("{large}behind")).await;
 }
 
 #[tokio::test]

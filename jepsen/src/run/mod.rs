@@ -26,6 +26,7 @@ use crate::model::results::Results;
 use crate::model::setup::{Nemesis, Setup};
 use crate::nemesis::{self, Clocks, Context};
 use crate::net::Net;
+use crate::net::dns::Dns;
 use crate::page;
 use crate::recorder::Recorder;
 use crate::run::options::Options;
@@ -92,9 +93,14 @@ struct Run {
 impl Run {
     async fn start(setup: &Setup, programs: Programs, folder: &Path) -> Result<Self> {
         let layout = Layout::new(setup);
-        let net = Net::start(layout.ports.clone(), setup.seed).await?;
         let servers = folder.join("servers");
         std::fs::create_dir_all(&servers)?;
+        let breaks_dns = setup.nemeses().contains(&Nemesis::Dns);
+        let dns = if breaks_dns { Dns::start(&servers).await? } else { None };
+        if breaks_dns && dns.is_none() {
+            say("`unshare -rmn ip link set lo up` fails: DNS is left alone");
+        }
+        let net = Net::start(layout.ports.clone(), dns, setup.seed).await?;
         let sets_clocks = setup.nemeses().contains(&Nemesis::Clock);
         let clocks = Clocks::find(&servers).filter(|_| sets_clocks);
         if sets_clocks && clocks.is_none() {
