@@ -21,5 +21,7 @@ jobs:
       options: --init --privileged
     steps:
       - uses: actions/checkout@v4
+        with:
+          fetch-depth: 0 # `.ci/long upgrade` builds the last release
       - uses: ./.github/actions/check
       - run: .ci/${{ matrix.script }}

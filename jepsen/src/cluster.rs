@@ -47,9 +47,17 @@ const MEMORY_FLAGS: [&str; 2] = ["--max-memory", "128MiB"];
 /// The programs to test.
 #[derive(Debug)]
 pub(crate) struct Programs {
+    /// The program that all processes start with.
     pub(crate) usual: PathBuf,
-    /// Another version, for upgrades.
-    pub(crate) other: Option<PathBuf>,
+    /// The program that they are upgraded to.
+    pub(crate) new: Option<PathBuf>,
+}
+
+/// The program of a process during an upgrade.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Version {
+    Old,
+    New,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -258,6 +266,11 @@ impl Cluster {
         self.change(PATH_RING, &[(change, &of)]).await
     }
 
+    /// Asks the coordinators to finalize an upgrade, and returns whether that is complete.
+    pub(crate) async fn finalize(&self) -> bool {
+        self.change(PATH_MEMBERS, &[("finalize", "true")]).await
+    }
+
     /// Sends a change to one coordinator after the other, until one responds. Returns whether the
     /// change is complete.
     async fn change(&self, path: &str, query: &[(&str, &str)]) -> bool {
@@ -295,13 +308,13 @@ impl Cluster {
         Ok(())
     }
 
-    /// Has a process use the other version, or the usual one, from its next start on.
-    pub(crate) fn use_other(&self, at: usize, other: bool) {
+    /// Has a process use this version from its next start on.
+    pub(crate) fn use_version(&self, at: usize, version: Version) {
         const NEXT: (&str, &str) = ("SAGE_BUG", "next-version");
         let launch = &mut self.lock().nodes[at].launch;
         launch.env.retain(|(name, value)| (&**name, &**value) != NEXT);
-        match &self.programs.other {
-            Some(program) if other => {
+        match &self.programs.new {
+            Some(program) if version == Version::New => {
                 launch.program.clone_from(program);
                 // A program without planted bugs ignores this.
                 launch.env.push((NEXT.0.into(), NEXT.1.into()));

@@ -61,6 +61,8 @@ pub enum Kind {
     ServerDied,
     /// The healed cluster did not serve in time.
     NotRecovered,
+    /// An upgrade could not be finalized, or the old version did not refuse the data afterwards.
+    UpgradeFailed,
 }
 
 impl Anomaly {

@@ -127,6 +127,11 @@ fn harmless(setup: &Setup, faults: &[Fault]) -> Vec<String> {
     if effects.is_empty() && !setup.nemeses().is_empty() {
         reasons.push("nothing was broken".into());
     }
+    let is_left_out =
+        |fault: &&Fault| (fault.nemesis, fault.effect) == (Nemesis::Upgrade, Effect::Unobserved);
+    if let Some(step) = faults.iter().find(is_left_out) {
+        reasons.push(format!("the upgrade ended before the step: {}", step.what));
+    }
     let mut of_leaders = faults.iter().filter(|fault| fault.leader).peekable();
     if of_leaders.peek().is_some() && of_leaders.all(|fault| fault.failover_ms.is_none()) {
         reasons.push("no leader was replaced".into());

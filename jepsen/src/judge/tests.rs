@@ -77,6 +77,12 @@ fn a_run_without_proof_says_why() {
     assert_eq!(void(|run| run.faults[0].failover_ms = None), "no leader was replaced");
     let pause = void(|run| run.setup.nemesis.push(Nemesis::Pause));
     assert_eq!(pause, "no fault of pause had an effect");
+    let upgrade = void(|run| {
+        let step = |effect| Fault { nemesis: Nemesis::Upgrade, ..fault(effect, (1, 2)) };
+        run.faults.push(step(Effect::Observed));
+        run.faults.push(Fault { what: "finalize".into(), ..step(Effect::Unobserved) });
+    });
+    assert_eq!(upgrade, "the upgrade ended before the step: finalize");
     // Which nemeses of a mix are drawn is left to the seed.
     let mut mix = good.clone();
     mix.setup.nemesis = vec![Nemesis::Mix];

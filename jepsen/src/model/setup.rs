@@ -36,7 +36,7 @@ pub(crate) enum Nemesis {
     Grow,
     /// All of the above.
     Mix,
-    /// Restart servers one by one with another version (`--other-sage`), and back.
+    /// Upgrade the servers one by one (see `--old-sage`), roll one back and forward, and finalize.
     Upgrade,
     /// Write large values until the servers refuse writes.
     FullMemory,

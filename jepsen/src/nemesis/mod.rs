@@ -16,8 +16,8 @@ mod limits;
 mod links;
 mod members;
 mod process;
+mod upgrade;
 
-use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,7 +28,7 @@ use rand::{RngExt, SeedableRng};
 use tokio::sync::RwLock;
 use tokio::task::JoinSet;
 
-use crate::model::setup::Nemesis;
+use crate::model::setup::{Nemesis, Setup};
 pub(crate) use crate::nemesis::context::Context;
 pub(crate) use crate::nemesis::faketime::Clocks;
 
@@ -36,7 +36,10 @@ pub(crate) use crate::nemesis::faketime::Clocks;
 const PAUSE: Range<Duration> = Duration::from_millis(300)..Duration::from_secs(2);
 
 /// Injects faults until the attack ends.
-pub(crate) async fn run(context: Context, nemeses: BTreeSet<Nemesis>, seed: u64) -> Result<()> {
+pub(crate) async fn run(context: Context, setup: Setup) -> Result<()> {
+    let seed = setup.seed;
+    let mut nemeses = setup.nemeses();
+    let upgrades = nemeses.remove(&Nemesis::Upgrade);
     let context = Arc::new(context);
     let (limits, nemeses): (Vec<_>, Vec<_>) = nemeses.into_iter().partition(|nemesis| {
         matches!(nemesis, Nemesis::FullMemory | Nemesis::FullDisk | Nemesis::SlowReaders)
@@ -50,6 +53,10 @@ pub(crate) async fn run(context: Context, nemeses: BTreeSet<Nemesis>, seed: u64)
     for task in 0..nemeses.len().min(2) {
         let rng = StdRng::seed_from_u64(seed ^ (0x5eed << (8 * task)));
         tasks.spawn(inject(Arc::clone(&context), Arc::clone(&nemeses), Arc::clone(&disks), rng));
+    }
+    if upgrades {
+        let rng = StdRng::seed_from_u64(seed);
+        tasks.spawn(upgrade::run(Arc::clone(&context), Arc::clone(&disks), setup.duration, rng));
     }
     for condition in conditions {
         let rng = StdRng::seed_from_u64(seed ^ ((condition as u64) << 32));
@@ -117,13 +124,13 @@ async fn strike(context: &Context, nemesis: Nemesis, rng: StdRng) -> Result<()> 
         Nemesis::Clock => clock::skew(context, rng).await,
         Nemesis::Members => members::change(context, rng).await,
         Nemesis::Grow => grow::change(context, rng).await,
-        Nemesis::Upgrade => process::upgrade(context, rng).await,
         Nemesis::FullMemory => limits::fill_memory(context, rng).await,
         Nemesis::FullDisk => limits::fill_disks(context, rng).await,
         Nemesis::SlowReaders => limits::read_slowly(context, rng).await,
         Nemesis::Distance => conditions::distance(context, rng).await,
         Nemesis::Dns => conditions::dns(context, rng).await,
         Nemesis::LargePackets => conditions::large_packets(context, rng).await,
+        Nemesis::Upgrade => unreachable!("an upgrade has a task of its own"),
         Nemesis::Mix | Nemesis::None => unreachable!("the setup spells {nemesis:?} out"),
     }
 }

@@ -146,28 +146,13 @@ pub(super) async fn restart(context: &Context, mut rng: StdRng) -> Result<()> {
     Ok(())
 }
 
-/// Upgrades or downgrades some servers, one after the other.
-pub(super) async fn upgrade(context: &Context, mut rng: StdRng) -> Result<()> {
-    let cluster = &context.cluster;
-    let upgrades = rng.random();
-    let some = rng.random_range(1..=cluster.layout.all().len());
-    let servers = rand::seq::index::sample(&mut rng, cluster.layout.all().len(), some).into_vec();
-    let verb = if upgrades { "upgrade" } else { "downgrade" };
-    let what = format!("{verb} {}", context.names(&servers).join(" "));
-    let fault = context.begin(Nemesis::Upgrade, None, what);
-    let mut effect = Effect::Skipped;
-    for at in servers {
-        if restart_one(context, at, || cluster.use_other(at, upgrades)).await? {
-            effect = Effect::Observed;
-        }
-    }
-    context.end(fault, effect);
-    Ok(())
-}
-
 /// Stops a server regularly, calls `change`, and starts the server again. Returns whether it
 /// stopped.
-async fn restart_one(context: &Context, at: usize, change: impl FnOnce()) -> Result<bool> {
+pub(super) async fn restart_one(
+    context: &Context,
+    at: usize,
+    change: impl FnOnce(),
+) -> Result<bool> {
     let cluster = &context.cluster;
     let _guards = context.lock(&[at]).await;
     // A process handles SIGTERM only once it serves.

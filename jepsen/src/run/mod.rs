@@ -46,9 +46,11 @@ pub(crate) async fn run(options: Options) -> Result<Results> {
     );
     let name = if setup.bug.is_some() { SAGE_PLANTED } else { SAGE };
     let program = program::find(options.sage.as_deref(), name)?;
-    let other = setup.nemeses().contains(&Nemesis::Upgrade);
-    let other = other.then(|| program::find(options.other_sage.as_deref(), SAGE_PLANTED));
-    let programs = Programs { usual: program, other: other.transpose()? };
+    let programs = match &options.old_sage {
+        _ if !setup.nemeses().contains(&Nemesis::Upgrade) => Programs { usual: program, new: None },
+        Some(old) => Programs { usual: program::find(Some(old), SAGE)?, new: Some(program) },
+        None => Programs { usual: program, new: Some(program::find(None, SAGE_PLANTED)?) },
+    };
     let folder = create_folder(&options.out, &setup)?;
     say(&format!("{}\n{}", setup.command_line(), folder.display()));
 
@@ -148,7 +150,7 @@ impl Run {
             injecting: RwLock::default(),
             locks: cluster.layout.all().map(|_| Arc::default()).collect(),
         };
-        tasks.spawn(nemesis::run(context, setup.nemeses(), setup.seed));
+        tasks.spawn(nemesis::run(context, setup.clone()));
         let watchers = Watchers::start(setup, &servers, recorder)?;
         let (stop_monitor, monitor_stopped) = watch::channel(false);
         let monitor = monitor::run(Arc::clone(cluster), Arc::clone(recorder), monitor_stopped);

@@ -16,10 +16,10 @@ pub(crate) struct Options {
     /// The server to test; by default the `sage` beside the harness.
     #[arg(long, value_name = "PATH")]
     pub(crate) sage: Option<PathBuf>,
-    /// The other version for `--nemesis upgrade`; by default a `sage` that uses the next version of
-    /// the protocol.
+    /// The release that `--nemesis upgrade` starts from. Without it, the server is upgraded to a
+    /// `sage` that simulates the next version of the protocol.
     #[arg(long, value_name = "PATH")]
-    pub(crate) other_sage: Option<PathBuf>,
+    pub(crate) old_sage: Option<PathBuf>,
     /// Gets a directory for each run, with its history, results, report and logs.
     #[arg(long, value_name = "DIR", default_value = "jepsen-runs")]
     pub(crate) out: PathBuf,

@@ -16,7 +16,7 @@ pub(crate) const SAGE_PLANTED: &str = "sage-planted";
 /// The program at `path`, or the one of this name beside the harness.
 pub(crate) fn find(path: Option<&Path>, name: &str) -> Result<PathBuf> {
     if let Some(path) = path {
-        return path.canonicalize().with_context(|| format!("--sage {}", path.display()));
+        return path.canonicalize().with_context(|| path.display().to_string());
     }
     let harness = std::env::current_exe().context("the harness does not find itself")?;
     let directory = harness.parent().context("the harness is in no directory")?;

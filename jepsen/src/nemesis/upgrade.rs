@@ -1,0 +1,138 @@
+//! An upgrade, as the manual describes it: each process restarts with the new version, one is
+//! rolled back and upgraded again, and the upgrade is finalized. Only then may the level of the
+//! groups rise, and the old version must refuse the data.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Result;
+use checker::anomaly::{Anomaly, Kind};
+use futures::future::join_all;
+use rand::rngs::StdRng;
+use rand::seq::SliceRandom;
+use sagedb_client::types::http::ReplicaStatus;
+use tokio::sync::RwLock;
+use tokio::time::Instant;
+
+use crate::cluster::{Cluster, Version};
+use crate::model::fault::Effect;
+use crate::model::setup::Nemesis;
+use crate::nemesis::context::{Context, until};
+use crate::nemesis::process::restart_one;
+
+/// How long a step may take while no other fault strikes.
+const STEP_MAX: Duration = Duration::from_secs(30);
+/// The exit code of a server that refuses to start.
+const REFUSED: i32 = 2;
+
+#[derive(Clone, Copy, Debug)]
+enum Step {
+    Restart(usize, Version),
+    Finalize,
+    TryOld(usize),
+}
+
+/// Spreads the steps over the first three quarters of the attack. A step that the attack has no
+/// time for is reported as unobserved.
+pub(super) async fn run(
+    context: Arc<Context>,
+    disks: Arc<RwLock<()>>,
+    duration: Duration,
+    mut rng: StdRng,
+) -> Result<()> {
+    let cluster = &context.cluster;
+    let mut order: Vec<usize> = cluster.layout.all().collect();
+    order.shuffle(&mut rng);
+    let mut steps: Vec<Step> = order.iter().map(|at| Step::Restart(*at, Version::New)).collect();
+    // The rolled back process gets entries from new leaders, and reads files of the new version.
+    steps.extend([Version::Old, Version::New].map(|version| Step::Restart(order[0], version)));
+    let host = order.iter().find(|at| cluster.layout.replica_hosts().contains(at));
+    steps.extend([Step::Finalize, Step::TryOld(*host.expect("a process has a replica"))]);
+    let interval = duration * 3 / 4 / u32::try_from(steps.len())?;
+    let mut due = Instant::now();
+    for step in steps {
+        due += interval;
+        context.stopped_within(due.saturating_duration_since(Instant::now())).await;
+        let _shared = disks.read().await;
+        // Kills and partitions would make the checks of the last steps fail.
+        let is_restart = matches!(step, Step::Restart(..));
+        let _alone = if is_restart { None } else { Some(context.injecting.write().await) };
+        let what = match step {
+            Step::Restart(at, Version::New) => format!("upgrade {}", cluster.name(at)),
+            Step::Restart(at, Version::Old) => format!("roll {} back", cluster.name(at)),
+            Step::Finalize => "finalize the upgrade".into(),
+            Step::TryOld(at) => format!("try the old version on {}", cluster.name(at)),
+        };
+        let fault = context.begin(Nemesis::Upgrade, None, what);
+        let is_done = !context.stopped() && execute(&context, step).await?;
+        context.end(fault, if is_done { Effect::Observed } else { Effect::Unobserved });
+        if !is_done {
+            break;
+        }
+    }
+    Ok(())
+}
+
+/// Returns whether the step is complete.
+async fn execute(context: &Context, step: Step) -> Result<bool> {
+    let cluster = &context.cluster;
+    let checked = match step {
+        Step::Restart(at, version) => {
+            return restart_one(context, at, || cluster.use_version(at, version)).await;
+        }
+        Step::Finalize => finalize(cluster).await,
+        Step::TryOld(at) => try_old(context, at).await?,
+    };
+    if let Err(detail) = &checked {
+        context.recorder.report(Anomaly::new(Kind::UpgradeFailed, "cluster", detail, []));
+    }
+    Ok(checked.is_ok())
+}
+
+async fn finalize(cluster: &Cluster) -> Result<(), String> {
+    let is_pending = |status: &ReplicaStatus| status.level < status.protocol;
+    if !until(STEP_MAX, || all_report(cluster, is_pending)).await {
+        return Err("a replica is down, or uses the new protocol before it was finalized".into());
+    }
+    if !until(STEP_MAX, || cluster.finalize()).await {
+        return Err(format!("the upgrade is not finalized after {STEP_MAX:?}"));
+    }
+    if !until(STEP_MAX, || all_report(cluster, |status| !is_pending(status))).await {
+        return Err("the level of a replica has not risen".into());
+    }
+    Ok(())
+}
+
+async fn all_report(cluster: &Cluster, condition: impl Fn(&ReplicaStatus) -> bool) -> bool {
+    let groups = join_all((0..cluster.layout.groups()).map(|at| cluster.group_status(at))).await;
+    groups.iter().flatten().all(|status| status.as_ref().is_some_and(&condition))
+}
+
+/// The old version must exit and say why. It must not take the data for corrupt, because the
+/// replica would then discard them and join as another member.
+async fn try_old(context: &Context, at: usize) -> Result<Result<(), String>> {
+    let cluster = &context.cluster;
+    let _guards = context.lock(&[at]).await;
+    let groups = join_all((0..cluster.layout.groups()).map(|at| cluster.group_status(at))).await;
+    let statuses = groups.iter().flatten().flatten();
+    let members: Vec<_> =
+        statuses.flat_map(|status| &status.members).map(|member| member.node).collect();
+    let restart = |version| {
+        cluster.kill(at);
+        cluster.use_version(at, version);
+        cluster.start_one(at)
+    };
+    cluster.allow_exit(at);
+    restart(Version::Old)?;
+    let code = cluster.until_exit(at, STEP_MAX).await.and_then(|status| status.code());
+    let line = cluster.last_output(at);
+    restart(Version::New)?;
+    cluster.forbid_exit(at);
+    if code != Some(REFUSED) || !line.contains("version of sage") {
+        return Ok(Err(format!("the old version has not refused the data: exit {code:?}: {line}")));
+    }
+    if !until(STEP_MAX, || all_report(cluster, |status| members.contains(&status.node))).await {
+        return Ok(Err("a replica has not returned with its data after the old version".into()));
+    }
+    Ok(Ok(()))
+}
