@@ -13,9 +13,9 @@ LIBC = ctypes.CDLL(None, use_errno=True)
 
 def isolate():
     """Restarts the script in namespaces of its own, in which names are resolved by `Network`."""
-    if not os.environ.get("SAGE_ISOLATED"):
+    if not os.environ.get("NETWORK_ISOLATED"):
         direct = {name: value for name, value in os.environ.items() if not name.lower().endswith("_proxy")}
-        os.execvpe("unshare", ["unshare", "-rmn", sys.executable, *sys.argv], direct | {"SAGE_ISOLATED": "1"})
+        os.execvpe("unshare", ["unshare", "-rmn", sys.executable, *sys.argv], direct | {"NETWORK_ISOLATED": "1"})
     for path, text in [("/etc/resolv.conf", "nameserver 127.0.0.53\n"), ("/etc/nsswitch.conf", "hosts: files dns\n")]:
         with tempfile.NamedTemporaryFile("w") as file:
             print(text, file=file, flush=True)
