@@ -6,6 +6,10 @@ use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
 use redis::{Commands, cmd};
+use sagedb::limits::FRAME_BYTES_MAX;
+use sagedb::protocol::backup::parse_line;
+use sagedb::types::codec;
+use sagedb::types::kv::write::Restored;
 use sagedb::types::ring::hash::Checksum;
 use serde_json::{Value as Json, json};
 
@@ -214,6 +218,36 @@ async fn many_consumers_of_a_group_with_a_long_name_are_restored() {
     world.sage(&target.url, &["restore", "all.jsonl"]).await.exited(0);
     let dump = |node: &Node| cmd("DUMP").arg("stream").query::<Vec<u8>>(&mut redis(&node.url));
     assert!(dump(&target).expect("a dump") == dump(&source).expect("a dump"));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn names_that_fit_into_a_log_entry_only_once_are_restored() {
+    let mut world = World::new();
+    let name = "n".repeat(33 << 20);
+    let line = |key: &str, value: String| {
+        format!(r#"{{"key":"{key}","value":{value},"type":"{key}","ts":1,"version":1}}"#)
+    };
+    let hash = format!(r#"{{"{name}":{{"value":"v","expires":9000000000000}}}}"#);
+    let group =
+        format!(r#"["group",["name","{name}","last-delivered-id","0-0","entries-read",""]]"#);
+    let consumer = r#"["consumer",["name","ann","seen-time","1","active-time",""]]"#;
+    let lines = [line("hash", hash), line("stream", format!("[{group},{consumer}]"))];
+    fs::write(world.directory().join("lines"), lines.join("\n")).expect("a file");
+
+    // A coordinator in another process could forward them.
+    for line in &lines {
+        let (_, restored) = parse_line(line.as_bytes(), 0).expect("a valid line");
+        let decoded = codec::decode::<Restored>(&codec::encode(&restored), FRAME_BYTES_MAX);
+        assert!(decoded.is_ok_and(|decoded| decoded == restored));
+    }
+
+    let target = start_node(&mut world, "--max-value-size 64MiB").await;
+    assert_eq!(world.sage(&target.url, &["restore", "lines"]).await.exited(0), "2 keys\n");
+    let mut client = redis(&target.url);
+    let deadline = cmd("HPEXPIRETIME").arg(("hash", "FIELDS", 1, &name)).query(&mut client);
+    assert_eq!(deadline, Ok(vec![9_000_000_000_000_u64]));
+    let consumers = cmd("XINFO").arg(("CONSUMERS", "stream", &name)).query(&mut client);
+    assert_eq!(consumers.map(|all: Vec<redis::Value>| all.len()), Ok(1));
 }
 
 #[tokio::test]

@@ -190,7 +190,7 @@ pub const BACKUP_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 /// get `503`, and further moves wait.
 pub const BACKUPS_IN_FLIGHT_MAX: usize = 16;
 /// The longest line, in bytes: a text that is all escapes.
-pub const BACKUP_LINE_BYTES_MAX: usize = 6 * VALUE_BYTES_MAX + 1024 * 1024;
+pub const BACKUP_LINE_BYTES_MAX: usize = 6 * PAGE_BYTES_MAX + 1024 * 1024;
 
 // The executor.
 

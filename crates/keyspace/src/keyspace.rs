@@ -18,7 +18,7 @@ use crate::collections::{CollectionType, HashMutation, Mutation};
 use crate::effect::{Effect, Message, Predecessors};
 use crate::item::{Item, PACKED_BYTES_MAX, Version};
 use crate::key::Key;
-use crate::limits::PAGE_BYTES;
+use crate::limits::{PAGE_BYTES, WRITE_BYTES_MAX};
 use crate::redis::args::Args;
 use crate::redis::budget::Budget;
 use crate::redis::error::{Abort, CommandError, Result};
@@ -178,6 +178,8 @@ pub struct Keyspace<'a> {
     pub predecessors: Predecessors,
     base: &'a dyn Base,
     writes: WriteSet,
+    /// The limit of `writes`, in bytes.
+    write_bytes_max: usize,
     random: RefCell<SmallRng>,
     /// The items of the base that the current command has borrowed. The base stores them packed.
     loaded: FrozenVec<Box<(Key, Option<Item>)>>,
@@ -199,6 +201,7 @@ impl<'a> Keyspace<'a> {
             predecessors,
             base,
             writes,
+            write_bytes_max: WRITE_BYTES_MAX,
             random,
             loaded,
             loaded_bytes,

@@ -14,6 +14,9 @@ pub const PAGE_BYTES: usize = 256 * 1024;
 /// The most bytes that one request writes: the largest value, and its key. It fits into one entry
 /// of the log.
 pub const WRITE_BYTES_MAX: usize = VALUE_BYTES_MAX + 64 * 1024;
+/// The largest page, in bytes: the largest write as context, such as a stream's group and consumer,
+/// and further records. It fits into one message, and each of its mutations into one entry.
+pub const PAGE_BYTES_MAX: usize = WRITE_BYTES_MAX + 2 * PAGE_BYTES;
 /// The most memory of the replies to one command or transaction, in bytes.
 pub const REPLY_BYTES_MAX: usize = WRITE_BYTES_MAX;
 /// What an effect counts for besides its key and data, in bytes. Its encoding is not longer.

@@ -27,8 +27,8 @@ use crate::api::state::{Api, ask};
 use crate::backend::{GroupBackup, Kv};
 use crate::backend::{Permit, Pool, RECEIVED};
 use crate::limits::{
-    RESTORED_VERSION_MAX, ROUTE_PAUSE_MAX, STALL_TIMEOUT, TXN_BODY_BYTES_MAX, TXN_OPS_MAX,
-    WRITE_BYTES_MAX,
+    PAGE_BYTES_MAX, RESTORED_VERSION_MAX, ROUTE_PAUSE_MAX, STALL_TIMEOUT, TXN_BODY_BYTES_MAX,
+    TXN_OPS_MAX,
 };
 use crate::protocol::backup::{
     BACKUP_FORMAT, BackupFooter, BackupHeader, GroupState, parse_line, parse_position,
@@ -240,7 +240,7 @@ pub(crate) async fn restore<K: Kv>(api: Arc<Api<K>>, call: ApiCall) -> Result<Re
     let _permit = acquire(&api.requests, 1)?;
     let max_value_bytes = api.options.max_value_bytes;
     // JSON may need six bytes for one byte of a text, as in `\u0000`.
-    let max = 6 * WRITE_BYTES_MAX + HEAD_BYTES_MAX;
+    let max = 6 * PAGE_BYTES_MAX + HEAD_BYTES_MAX;
     let read = body::read(call.request.into_body(), max, &RECEIVED, deadline).await?;
     let RestoreRequest { ops, versions } = parse(&read.data, merge, max_value_bytes)?;
     let kv = api.allow(|user| {
@@ -261,6 +261,9 @@ pub(crate) async fn restore<K: Kv>(api: Arc<Api<K>>, call: ApiCall) -> Result<Re
             match result.map(|done| done.result) {
                 Ok(OpResult::Failed(error)) if error != OpError::Expired => {
                     failed = failed.or(Some(Error::BadRequest(format!("key {key:?}: {error}"))));
+                }
+                Ok(OpResult::Written(written)) if written.value.is_some() => {
+                    restored.unfinished_keys.push(key.to_string());
                 }
                 Ok(_) if !ends_key => {}
                 Ok(OpResult::Written(written)) if written.existed => {

@@ -201,10 +201,24 @@ impl<'a> Upload<'a> {
     }
 }
 
-/// Sends lines, with retries, until the cluster has accepted them.
+/// Sends lines, with retries, until the cluster has accepted all of them.
 pub(super) async fn send(
     client: &Client,
     lines: Bytes,
+    merge: Merge,
+) -> Result<RestoredBody, ClientError> {
+    loop {
+        let restored = send_once(client, &lines, merge).await?;
+        if restored.unfinished_keys.is_empty() {
+            return Ok(restored);
+        }
+    }
+}
+
+/// Sends lines, with retries, until the cluster has executed one request with them.
+async fn send_once(
+    client: &Client,
+    lines: &Bytes,
     merge: Merge,
 ) -> Result<RestoredBody, ClientError> {
     let begun = Instant::now();

@@ -11,6 +11,8 @@
 //!    attempts have staged for its key, and nothing is staged for a value that will not change.
 //! 3. An expired value replaces nothing. An expired page discards the staged ones.
 //! 4. After [`OpError::MissingPage`], sending all pages again succeeds.
+//! 5. A request writes one log entry. The client repeats a page that needs more, and each request
+//!    stages its next mutations.
 
 use std::sync::Arc;
 
@@ -70,7 +72,7 @@ fn restore_whole(db: &mut Keyspace<'_>, key: &Key, mut item: Item, merge: Merge)
     if has_only_expired_fields(&item.value, db.now()) {
         return Ok(Err(OpError::Expired));
     }
-    remove_expired_fields(db, &mut item.value)?;
+    remove_expired_fields(db, &mut item.value, db.now())?;
     if let Some(held) = db.item(key)? {
         db.budget.step(held.value.data.len().min(item.value.data.len()))?;
         if held.expires == item.expires && held.value == item.value {
@@ -101,14 +103,29 @@ struct Progress {
 /// What happens to the pages of a collection.
 #[derive(Clone, Copy, Serialize, Deserialize)]
 enum Plan {
-    /// They are staged. The staging key has this many records.
-    Stage { records: usize },
+    /// They are staged. The staging key has this many records, and perhaps part of the next page.
+    Stage { records: usize, partial: Option<PartialPage> },
     /// So far, they equal those of the key's value, which has this version.
     Compare { version: Version },
     /// They are skipped, because the key's value has won the merge.
     Skip,
     /// They must be sent again, to be staged: some were not, and then the key's value has differed.
     Restart,
+}
+
+/// A page of which only some mutations are staged.
+#[derive(Clone, Copy, Serialize, Deserialize)]
+struct PartialPage {
+    staged: usize,
+    remaining: usize,
+    /// The mutations are those of the fields that had not expired by this time.
+    as_of: TimestampMs,
+}
+
+impl Plan {
+    fn partial(self) -> Option<PartialPage> {
+        if let Self::Stage { partial, .. } = self { partial } else { None }
+    }
 }
 
 /// One page of a collection.
@@ -128,27 +145,38 @@ struct Page<'a> {
 
 impl Page<'_> {
     fn restore(&self, db: &mut Keyspace<'_>) -> Restoration {
-        let pending = Ok(restored(0, self.item.expires));
+        let pending = restored(0, self.item.expires);
         let plan = match self.load_progress(db)? {
+            Some(Progress { next: 0, plan: plan @ Plan::Stage { .. }, .. })
+                if self.bounds.from == 0 =>
+            {
+                plan
+            }
             earlier if self.bounds.from == 0 => self.begin(db, earlier.map(|own| own.plan))?,
             Some(progress) if progress.next == self.bounds.from => progress.plan,
             Some(Progress { plan: Plan::Restart, .. }) => Plan::Restart,
-            Some(progress) if progress.next >= self.bounds.to => return Ok(pending),
+            Some(progress) if progress.next >= self.bounds.to => return Ok(Ok(pending)),
             None if self.bounds.is_last() => return self.repeat_last(db),
             Some(_) | None => return Ok(Err(OpError::MissingPage)),
         };
         let plan = self.follow(db, plan)?;
         let must_restart = matches!(plan, Plan::Restart);
-        if self.bounds.is_last() && !must_restart {
+        let remaining = plan.partial().map(|page| page.remaining);
+        if self.bounds.is_last() && !must_restart && remaining.is_none() {
             let result = self.finish(db, plan)?;
             db.unstage(&self.collected)?;
             db.unstage(&self.progress)?;
             return Ok(result);
         }
-        let progress = Progress { id: self.id, merge: self.merge, next: self.bounds.to, plan };
+        let next = if remaining.is_some() { self.bounds.from } else { self.bounds.to };
+        let progress = Progress { id: self.id, merge: self.merge, next, plan };
         let progress = Value::bytes(codec::encode(&progress));
         db.stage_value(&self.progress, progress, self.staging_expiry(db))?;
-        Ok(if must_restart { Err(OpError::MissingPage) } else { pending })
+        if must_restart {
+            return Ok(Err(OpError::MissingPage));
+        }
+        let value = remaining.and_then(|remaining| remaining.try_into().ok());
+        Ok(Ok(KeyWritten { value, ..pending }))
     }
 
     fn load_progress(&self, db: &Keyspace<'_>) -> Result<Option<Progress>, CommandError> {
@@ -167,7 +195,7 @@ impl Page<'_> {
                 Plan::Compare { version: held.version }
             }
             Some(held) if wins(held, &self.item, self.merge) => Plan::Skip,
-            Some(_) | None => Plan::Stage { records: 0 },
+            Some(_) | None => Plan::Stage { records: 0, partial: None },
         })
     }
 
@@ -183,7 +211,7 @@ impl Page<'_> {
     fn follow(&self, db: &mut Keyspace<'_>, plan: Plan) -> Result<Plan, CommandError> {
         match plan {
             Plan::Skip | Plan::Restart => return Ok(plan),
-            Plan::Stage { records } if records != self.staged_records(db)? => {
+            Plan::Stage { records, .. } if records != self.staged_records(db)? => {
                 return Ok(Plan::Restart);
             }
             Plan::Compare { version } if self.is_held(db, version)? => return Ok(plan),
@@ -192,12 +220,16 @@ impl Page<'_> {
             Plan::Compare { .. } if self.bounds.from > 0 => return Ok(Plan::Restart),
             Plan::Compare { .. } | Plan::Stage { .. } => {}
         }
+        let (staged, as_of) =
+            plan.partial().map_or((0, db.now()), |page| (page.staged, page.as_of));
         let mut live = self.item.value.clone();
-        remove_expired_fields(db, &mut live)?;
-        if let Some(live) = live.as_collection() {
-            db.stage(&self.collected, live, self.staging_expiry(db))?;
-        }
-        Ok(Plan::Stage { records: self.staged_records(db)? })
+        remove_expired_fields(db, &mut live, as_of)?;
+        let live = live.as_collection().unwrap_or(self.elements);
+        let (added, remaining) =
+            db.stage(&self.collected, live, staged, self.staging_expiry(db))?;
+        let partial =
+            (remaining > 0).then_some(PartialPage { staged: staged + added, remaining, as_of });
+        Ok(Plan::Stage { records: self.staged_records(db)?, partial })
     }
 
     /// Whether the key still has this version, and this page.
@@ -271,8 +303,11 @@ fn has_only_expired_fields(value: &Value, now: TimestampMs) -> bool {
     value.as_hash().is_some_and(|hash| hash.count_expired(now) == hash.len())
 }
 
-fn remove_expired_fields(db: &Keyspace<'_>, value: &mut Value) -> Result<(), CommandError> {
-    let now = db.now();
+fn remove_expired_fields(
+    db: &Keyspace<'_>,
+    value: &mut Value,
+    now: TimestampMs,
+) -> Result<(), CommandError> {
     let count = value.as_hash().map_or(0, |hash| hash.count_expired(now));
     if let Data::Collection(hash) = &mut value.data
         && count > 0

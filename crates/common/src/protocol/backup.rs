@@ -252,7 +252,7 @@ pub fn parse_line(line: &[u8], max_value_bytes: usize) -> Result<(Key, Restored)
         return Err(invalid("ttl", "can't be combined with expires"));
     }
     let max_value_bytes = if names::is_internal(&key) { VALUE_BYTES_MAX } else { max_value_bytes };
-    let restored = Restored {
+    let mut restored = Restored {
         value: value_of(value, kind, max_value_bytes)?,
         ts: checked("ts", ts, VERSION_MAX)?,
         version: version.map(|version| version.min(RESTORED_VERSION_MAX)),
@@ -266,9 +266,15 @@ pub fn parse_line(line: &[u8], max_value_bytes: usize) -> Result<(Key, Restored)
             let expected = "expected from < to <= of, a collection of that size, a ts and no ttl";
             return Err(invalid("page", expected));
         }
-        if elements.is_some_and(|elements| repeated_bytes(elements) > VALUE_BYTES_MAX / 16 * 15) {
-            return Err(invalid("page", "too many consumers for so long a name of their group"));
+    }
+    let elements = restored.value.as_collection();
+    if let Some(large) = elements.filter(|elements| elements.bytes() > VALUE_BYTES_MAX) {
+        if !large.fits_page() {
+            return Err(Error::ValueTooLarge { max: VALUE_BYTES_MAX as u64 });
         }
+        // A backup has no pages for one record, but only a page can take several log entries.
+        let of = large.records();
+        restored.page = page.or(Some(PageBounds { from: 0, to: of, of }));
     }
     Ok((key, restored))
 }
@@ -279,12 +285,6 @@ fn fills(page: &Collection, PageBounds { from, to, of }: PageBounds) -> bool {
     let repeated_max = if page.kind() == Kind::Stream { 2 } else { 0 };
     let repeated = || page.records().checked_sub(to - from);
     from < to && to <= of && repeated().is_some_and(|repeated| repeated <= repeated_max)
-}
-
-/// The bytes that the log needs for a page beyond its size: a group's name for each consumer.
-fn repeated_bytes(page: &Collection) -> usize {
-    let Collection::Stream(stream) = page else { return 0 };
-    stream.groups().map(|(name, group)| name.len() * (1 + group.consumers().len())).sum()
 }
 
 fn invalid(name: &str, reason: impl Display) -> Error {

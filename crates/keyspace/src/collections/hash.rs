@@ -15,8 +15,9 @@ use self::deadlines::{DEADLINE_BYTES, Deadlines};
 use crate::TimestampMs;
 use crate::collections::encoding::{self, Borrowed, SerializeIter};
 use crate::collections::table::Table;
-use crate::collections::{ELEMENT_OVERHEAD_BYTES, Element, PageSpace};
+use crate::collections::{ELEMENT_OVERHEAD_BYTES, Element, PageSpace, content_bytes};
 use crate::encoding::escaped;
+use crate::limits::PAGE_BYTES_MAX;
 use crate::tree::{Record, Summary};
 
 /// The default of `hash-max-listpack-entries` in Redis.
@@ -52,7 +53,17 @@ pub enum HashMutation {
 enum Encoded<P, D> {
     Small(P),
     Large(P),
-    Expiring { is_large: bool, pairs: P, deadlines: D },
+    Expiring {
+        is_large: bool,
+        pairs: P,
+        deadlines: D,
+    },
+    /// One field, which no message could hold twice. Too large for the log and for snapshots.
+    ExpiringField {
+        is_large: bool,
+        pairs: P,
+        at: TimestampMs,
+    },
 }
 
 /// A list of pairs as it is decoded.
@@ -264,12 +275,14 @@ impl Serialize for Hash {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let pairs = || self.0.iter().map(|it| (Borrowed(it.name), Borrowed(it.value)));
         let deadlines = SerializeIter(|| self.1.iter().map(|(field, at)| (Borrowed(field), at)));
-        let encoded = match (self.0.is_large(), SerializeIter(pairs)) {
-            (is_large, pairs) if self.has_deadlines() => {
-                Encoded::Expiring { is_large, pairs, deadlines }
+        let is_huge_field = self.len() == 1 && content_bytes(self.summary()) > PAGE_BYTES_MAX;
+        let encoded = match (self.0.is_large(), SerializeIter(pairs), self.next_expiry(None)) {
+            (is_large, pairs, Some(at)) if is_huge_field => {
+                Encoded::ExpiringField { is_large, pairs, at }
             }
-            (false, pairs) => Encoded::Small(pairs),
-            (true, pairs) => Encoded::Large(pairs),
+            (is_large, pairs, Some(_)) => Encoded::Expiring { is_large, pairs, deadlines },
+            (false, pairs, None) => Encoded::Small(pairs),
+            (true, pairs, None) => Encoded::Large(pairs),
         };
         encoded.serialize(serializer)
     }
@@ -282,6 +295,10 @@ impl<'de> Deserialize<'de> for Hash {
             Encoded::Small(pairs) => (false, pairs, Vec::new()),
             Encoded::Large(pairs) => (true, pairs, Vec::new()),
             Encoded::Expiring { is_large, pairs, deadlines } => (is_large, pairs, deadlines.0),
+            Encoded::ExpiringField { is_large, pairs, at } => {
+                let deadlines = pairs.0.iter().map(|(field, _)| (field.clone(), at)).collect();
+                (is_large, pairs, deadlines)
+            }
         };
         let records = pairs.iter().map(|(name, value)| Record { name, value });
         let table = Table::decoded(is_large, records).map_err(D::Error::custom)?;

@@ -30,7 +30,7 @@ use self::stream::{Consumer, Extension, GroupMutation, Receipt, ReceiptMutation}
 pub use self::stream::{Stream, StreamMutation};
 use self::table::Table;
 pub use crate::element::Element;
-use crate::limits::PAGE_BYTES;
+use crate::limits::{PAGE_BYTES, PAGE_BYTES_MAX};
 use crate::tree::{Summary, Sweep, Tree, VISITS_PER_REMOVAL};
 
 /// What an element counts for besides its bytes. Its encoding is not longer.
@@ -275,6 +275,16 @@ impl Collection {
     /// Whether the collection is more than one page.
     pub fn has_pages(&self) -> bool {
         self.bytes() > PAGE_BYTES
+    }
+
+    /// Whether the collection is within [`PAGE_BYTES_MAX`], as each page of any collection is.
+    pub fn fits_page(&self) -> bool {
+        let bytes = match self {
+            // Its encoding need not repeat the field for its deadline.
+            Self::Hash(hash) if hash.len() == 1 => content_bytes(hash.0.summary()),
+            _ => self.bytes(),
+        };
+        bytes <= PAGE_BYTES_MAX
     }
 
     /// The page that starts after `from` records.

@@ -9,10 +9,16 @@ use crate::event::KeyEvent;
 use crate::item::{Expiry, Item, Version};
 use crate::key::Key;
 use crate::keyspace::{Keyspace, Permission};
-use crate::limits::WRITE_BYTES_MAX;
+use crate::limits::PAGE_BYTES_MAX;
 use crate::redis::error::{Abort, CommandError, Result};
 use crate::redis::names;
 use crate::value::Value;
+
+/// One request stages the size of a page and at most this many further bytes. Mutations repeat
+/// names: of a stream's group for each consumer, and of a field for its deadline.
+const REPEATED_BYTES_MAX: usize = 8 * 1024 * 1024;
+/// What a restore writes besides the mutations of a page, in bytes: keys and its progress.
+const STAGING_OVERHEAD_BYTES: usize = 64 * 1024;
 
 impl Keyspace<'_> {
     /// Replaces the value of a key, whatever its type.
@@ -52,11 +58,29 @@ impl Keyspace<'_> {
     }
 
     /// Adds a page of a backup to a [staging key](names::staging). Such a key has no version.
-    pub fn stage(&mut self, staging: &Key, page: &Collection, expires: Expiry) -> Result<()> {
-        self.budget.afford(page.len())?;
-        let mut mutations = Patch::of(page).flatten().map(EffectOp::Mutate);
-        mutations.try_for_each(|op| self.change_staging(staging, op))?;
-        self.change_staging(staging, EffectOp::SetExpiry(expires))
+    ///
+    /// A page may need several requests. This one skips the `staged` mutations of the earlier ones.
+    /// Returns the number of mutations that it has added, and of those that remain.
+    pub fn stage(
+        &mut self,
+        staging: &Key,
+        page: &Collection,
+        staged: usize,
+        expires: Expiry,
+    ) -> Result<(usize, usize)> {
+        self.budget.afford(page.records())?;
+        self.write_bytes_max = PAGE_BYTES_MAX + STAGING_OVERHEAD_BYTES;
+        let max = (self.writes.bytes + page.bytes() + REPEATED_BYTES_MAX).min(PAGE_BYTES_MAX);
+        let mut mutations = Patch::of(page).flatten().skip(staged).peekable();
+        let mut added = 0;
+        while let Some(mutation) =
+            mutations.next_if(|mutation| added == 0 || self.writes.bytes + mutation.bytes() <= max)
+        {
+            self.change_staging(staging, EffectOp::Mutate(mutation))?;
+            added += 1;
+        }
+        self.change_staging(staging, EffectOp::SetExpiry(expires))?;
+        Ok((added, mutations.count()))
     }
 
     /// Replaces the value of a staging key.
@@ -265,7 +289,7 @@ impl Keyspace<'_> {
     fn push(&mut self, effect: Effect) -> Result<Version> {
         let version = effect.version;
         let bytes = self.cost(&effect);
-        if self.writes.bytes + bytes > WRITE_BYTES_MAX {
+        if self.writes.bytes + bytes > self.write_bytes_max {
             return Err(Abort::WriteLimit.into());
         }
         self.budget.step(bytes)?;

@@ -369,6 +369,10 @@ pub struct RestoredBody {
     /// The keys that `expired` counts; absent if there are none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub expired_keys: Vec<String>,
+    /// The keys whose line needs several log entries, and must be sent again; absent if there are
+    /// none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub unfinished_keys: Vec<String>,
 }
 
 /// Body of every error.

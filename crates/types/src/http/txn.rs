@@ -17,7 +17,7 @@ use crate::json::render_text;
 use crate::key::Key;
 use crate::kv::txn::{Compare, Op, Predicate, Txn};
 use crate::kv::write::{Lifetime, Write};
-use crate::limits::{TTL_MAX, TXN_OPS_MAX, WRITE_BYTES_MAX};
+use crate::limits::{TTL_MAX, TXN_OPS_MAX};
 use crate::units::parse_duration;
 use crate::value::{Value, ValueKind};
 use keyspace::collections::{Collection, Kind};
@@ -370,7 +370,7 @@ impl CompareBody {
     }
 }
 
-/// The value in a body, of at most `max` bytes.
+/// The value in a body. A string may have at most `max` bytes.
 ///
 /// # Errors
 /// The value is invalid or too long.
@@ -398,8 +398,7 @@ pub fn value_of(json: &RawValue, kind: Option<TypeName>, max: usize) -> Result<V
             None => checked(json.get().to_owned())?,
         },
     };
-    let max = if value.as_collection().is_some() { WRITE_BYTES_MAX } else { max };
-    if value.data.len() > max {
+    if value.as_collection().is_none() && value.data.len() > max {
         return Err(Error::ValueTooLarge { max: max as u64 });
     }
     Ok(value)

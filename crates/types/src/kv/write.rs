@@ -163,7 +163,8 @@ pub struct KeyWritten {
     pub existed: bool,
     /// When the value expires, in the group's time.
     pub expires: Option<TimestampMs>,
-    /// The new value of a counter.
+    /// The new value of a counter. After [`Write::Restore`] of a page that needs further requests,
+    /// the number of its mutations that remain.
     pub value: Option<i64>,
     /// The new score after [`Write::AddScore`].
     pub score: Option<Score>,
