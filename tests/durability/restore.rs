@@ -1,5 +1,6 @@
 //! A restore installs whatever a cluster has accepted, at any later time, or it writes nothing.
 
+use std::collections::BTreeMap;
 use std::fs;
 
 use rand::rngs::SmallRng;
@@ -157,6 +158,41 @@ async fn a_retry_of_a_large_collection_stages_no_second_copy() {
     send("cluster", &pages[..2]).await;
     client.call("FLUSHALL");
     assert_eq!(stored_bytes(&world, &target).await, 0, "a flush frees staged pages");
+}
+
+#[tokio::test]
+async fn a_retry_stages_no_second_copy_of_a_hash_whose_fields_expire() {
+    let mut world = World::new();
+    let node = start_node(&mut world, "").await;
+    fill(&node, "HSET", "hash", |field| vec![field, "v".repeat(60)]);
+    let mut client = connect(&node.url);
+    for (field, ttl_ms) in [(1, 2000), (2, 5000), (3, 3_600_000)] {
+        client.call(&format!("HPEXPIRE hash {ttl_ms} FIELDS 1 {field:060}"));
+    }
+    let one_copy = stored_bytes(&world, &node).await + 1000;
+    let pages = saved_lines(&world, &node).await;
+    fs::write(world.directory().join("lines"), pages.join("\n")).expect("a file");
+
+    // One field expires before the retry, and one after its first page.
+    let mut last = Json::Null;
+    for (number, page) in pages.iter().enumerate() {
+        until_reply(&node, &format!("HEXISTS hash {:060}", 1 + number.min(1)), ":0").await;
+        last = post(&world, &node, "file", page).await;
+        assert!(stored_bytes(&world, &node).await < one_copy, "page {number}");
+    }
+    assert_eq!(last["restored"], 1);
+
+    // Any other difference is still replaced.
+    let content = || redis(&node.url).hgetall::<_, BTreeMap<String, String>>("hash").expect("read");
+    let expected = content();
+    let field = format!("{:060}", 3);
+    for change in ["HSET hash other v", "HDEL hash @", "HSET hash @ w", "HPERSIST hash FIELDS 1 @"]
+    {
+        client.call(&change.replace('@', &field));
+        world.sage(&node.url, &["restore", "lines", "--merge", "file"]).await.exited(0);
+        assert!(content() == expected, "{change}");
+        assert!(!client.call(&format!("HTTL hash FIELDS 1 {field}")).contains('-'), "{change}");
+    }
 }
 
 #[tokio::test]

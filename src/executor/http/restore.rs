@@ -17,7 +17,7 @@
 use std::sync::Arc;
 
 use keyspace::Keyspace;
-use keyspace::collections::{Collection, HashMutation, PageBounds};
+use keyspace::collections::{Collection, Hash, HashMutation, PageBounds};
 use keyspace::redis::error::CommandError;
 use serde::{Deserialize, Serialize};
 
@@ -107,6 +107,8 @@ enum Plan {
     Stage { records: usize, partial: Option<PartialPage> },
     /// So far, they equal those of the key's value, which has this version.
     Compare { version: Version },
+    /// So far, their fields are in the key's hash, or have expired.
+    CompareFields(UnmatchedFields),
     /// They are skipped, because the key's value has won the merge.
     Skip,
     /// They must be sent again, to be staged: some were not, and then the key's value has differed.
@@ -120,6 +122,16 @@ struct PartialPage {
     remaining: usize,
     /// The mutations are those of the fields that had not expired by this time.
     as_of: TimestampMs,
+}
+
+/// The fields of the key's hash that no page has had yet. Fields expire during the comparison, so
+/// all are counted at one time.
+#[derive(Clone, Copy, Serialize, Deserialize)]
+struct UnmatchedFields {
+    as_of: TimestampMs,
+    count: usize,
+    /// Their [`Hash::deadlines_digest`]. It covers those that expire before their page arrives.
+    deadlines: u64,
 }
 
 impl Plan {
@@ -191,8 +203,17 @@ impl Page<'_> {
         db.unstage(&self.collected)?;
         let may_compare = !matches!(earlier, Some(Plan::Restart));
         Ok(match db.item(self.key)? {
-            Some(held) if may_compare && self.resembles(held) => {
-                Plan::Compare { version: held.version }
+            Some(held)
+                if may_compare && (self.resembles(held) || self.may_have_lost_fields(held)) =>
+            {
+                match held.value.as_hash() {
+                    Some(hash) => Plan::CompareFields(UnmatchedFields {
+                        as_of: db.now(),
+                        count: hash.len(),
+                        deadlines: hash.deadlines_digest(),
+                    }),
+                    None => Plan::Compare { version: held.version },
+                }
             }
             Some(held) if wins(held, &self.item, self.merge) => Plan::Skip,
             Some(_) | None => Plan::Stage { records: 0, partial: None },
@@ -207,21 +228,40 @@ impl Page<'_> {
             && shape == Some((self.elements.kind(), self.bounds.of))
     }
 
+    /// Whether an item that would be replaced may be this hash without its expired fields. Their
+    /// removal changes the item's time.
+    fn may_have_lost_fields(&self, held: &Item) -> bool {
+        self.merge == Merge::File
+            && held.expires == self.item.expires
+            && held.value.as_hash().is_some_and(|held| held.len() < self.bounds.of)
+    }
+
     /// Returns the plan for the next page.
     fn follow(&self, db: &mut Keyspace<'_>, plan: Plan) -> Result<Plan, CommandError> {
-        match plan {
+        let still_equal = match plan {
             Plan::Skip | Plan::Restart => return Ok(plan),
             Plan::Stage { records, .. } if records != self.staged_records(db)? => {
                 return Ok(Plan::Restart);
             }
-            Plan::Compare { version } if self.is_held(db, version)? => return Ok(plan),
+            Plan::Stage { partial, .. } => return self.stage(db, partial),
+            Plan::Compare { version } => self.is_held(db, version)?.then_some(plan),
+            Plan::CompareFields(unmatched) => self.compare_fields(db, unmatched)?,
+        };
+        match still_equal {
+            Some(plan) => Ok(plan),
             // Both values were written at the same time, so only `file` replaces the key's.
-            Plan::Compare { .. } if self.merge != Merge::File => return Ok(Plan::Skip),
-            Plan::Compare { .. } if self.bounds.from > 0 => return Ok(Plan::Restart),
-            Plan::Compare { .. } | Plan::Stage { .. } => {}
+            None if self.merge != Merge::File => Ok(Plan::Skip),
+            None if self.bounds.from > 0 => Ok(Plan::Restart),
+            None => self.stage(db, None),
         }
-        let (staged, as_of) =
-            plan.partial().map_or((0, db.now()), |page| (page.staged, page.as_of));
+    }
+
+    fn stage(
+        &self,
+        db: &mut Keyspace<'_>,
+        partial: Option<PartialPage>,
+    ) -> Result<Plan, CommandError> {
+        let (staged, as_of) = partial.map_or((0, db.now()), |page| (page.staged, page.as_of));
         let mut live = self.item.value.clone();
         remove_expired_fields(db, &mut live, as_of)?;
         let live = live.as_collection().unwrap_or(self.elements);
@@ -238,6 +278,26 @@ impl Page<'_> {
         let held = db.item(self.key)?.filter(|held| held.version == version);
         let page = held.and_then(|held| Some(held.value.as_collection()?.page(self.bounds.from)));
         Ok(page.is_some_and(|(page, bounds)| bounds == self.bounds && page == *self.elements))
+    }
+
+    /// The plan for the next page, unless the key's hash differs from the pages so far.
+    fn compare_fields(
+        &self,
+        db: &Keyspace<'_>,
+        UnmatchedFields { as_of, count, deadlines }: UnmatchedFields,
+    ) -> Result<Option<Plan>, CommandError> {
+        db.budget.step(self.elements.bytes())?;
+        let mut page = self.item.value.clone();
+        remove_expired_fields(db, &mut page, as_of)?;
+        let Some(item) = db.item(self.key)? else { return Ok(None) };
+        let Some((held, page)) = item.value.as_hash().zip(page.as_hash()) else { return Ok(None) };
+        let count = count.checked_sub(page.len()).filter(|_| contains(held, page, db.now()));
+        let Some(count) = count else { return Ok(None) };
+        let deadlines = deadlines.wrapping_sub(page.deadlines_digest());
+        if !self.bounds.is_last() {
+            return Ok(Some(Plan::CompareFields(UnmatchedFields { as_of, count, deadlines })));
+        }
+        Ok((count == 0 && deadlines == 0).then_some(Plan::Compare { version: item.version }))
     }
 
     /// The result for the whole collection, after its last page.
@@ -297,6 +357,14 @@ fn wins(held: &Item, saved: &Item, merge: Merge) -> bool {
         Merge::File => false,
         Merge::Newest => held.ts >= saved.ts,
     }
+}
+
+/// Whether a hash has all fields of a page that have not expired, with their values and deadlines.
+fn contains(hash: &Hash, page: &Hash, now: TimestampMs) -> bool {
+    page.iter().all(|(field, value)| {
+        let at = page.expiry(field);
+        at.is_some_and(|at| at <= now) || hash.get(field) == Some(value) && hash.expiry(field) == at
+    })
 }
 
 fn has_only_expired_fields(value: &Value, now: TimestampMs) -> bool {

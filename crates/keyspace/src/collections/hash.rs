@@ -110,6 +110,11 @@ impl Hash {
         self.1.count_due(now)
     }
 
+    /// The wrapping sum of a hash of each deadline with its field, in O(1).
+    pub fn deadlines_digest(&self) -> u64 {
+        self.1.summary().digest
+    }
+
     /// All fields with their values.
     pub fn iter(&self) -> impl Iterator<Item = (&[u8], &[u8])> {
         self.range(0..usize::MAX)
