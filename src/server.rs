@@ -199,6 +199,7 @@ impl RunningServer {
         });
         let start = |replica: ReplicaOptions| {
             let slot = Arc::clone(&slots[&replica.url]);
+            let replica = ReplicaOptions { tls: listener.tls.clone(), ..replica };
             Hosted::start(replica, slot, Arc::clone(&port))
         };
         let replicas = options.replicas.into_iter().map(start).collect();

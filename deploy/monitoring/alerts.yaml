@@ -215,7 +215,7 @@ groups:
         expr: sage_certificate_expires_seconds{instance!~".+/shards/.+"} - time() < 14 * 24 * 3600
         labels: {severity: warning}
         annotations:
-          summary: "The certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"
+          summary: "The {{ $labels.certificate }} certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"
           description: >-
             Then clients and other servers can't connect to it any more. Renew the certificate, which needs no
             restart (see "Encryption").

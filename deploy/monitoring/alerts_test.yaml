@@ -287,14 +287,14 @@ tests:
   # The clock of these tests starts at 0.
   - interval: 1m
     input_series:
-      - {series: 'sage_certificate_expires_seconds{job="sage",instance="r1"}', values: 1210140x20}
-      - {series: 'sage_certificate_expires_seconds{job="sage",instance="r1/shards/red"}', values: 1210140x20}
+      - {series: 'sage_certificate_expires_seconds{certificate="intermediate",job="sage",instance="r1"}', values: 1210140x20}
+      - {series: 'sage_certificate_expires_seconds{certificate="intermediate",job="sage",instance="r1/shards/red"}', values: 1210140x20}
     promql_expr_test:
       - {eval_time: 9m, expr: *firing}
       - eval_time: 10m
         expr: *firing
         exp_samples:
-          - labels: ALERTS{alertname="SageCertificateExpires",alertstate="firing",severity="warning",job="sage",instance="r1"}
+          - labels: ALERTS{alertname="SageCertificateExpires",alertstate="firing",severity="warning",certificate="intermediate",job="sage",instance="r1"}
             value: 1
 
   - interval: 1m

@@ -37,9 +37,13 @@ impl Measured for Traffic {
         report.add("sage_received_bytes_total", help, self.received_bytes.clone());
         let help = "Bytes sent on the server's port";
         report.add("sage_sent_bytes_total", help, self.sent_bytes.clone());
-        let help = "When the server's certificate expires, in seconds since the epoch";
-        let expires = self.tls.as_ref().and_then(Tls::expires);
-        report.gauge::<u64>("sage_certificate_expires_seconds", help, expires);
+        if let Some(expiry) = self.tls.as_ref().and_then(Tls::expiry) {
+            let help =
+                "When the first certificate of the chain expires, in seconds since the epoch";
+            let labels = [("certificate", expiry.kind.as_str().to_owned())];
+            let series = [(labels, expiry.expires.cast_signed())];
+            report.gauges("sage_certificate_expires_seconds", help, series);
+        }
         let connections = ConnectionLimiter::of_process();
         let peers = self.upgrades.len();
         let (clients, new) = connections.count();

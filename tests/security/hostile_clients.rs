@@ -4,7 +4,7 @@
 use std::fs;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use futures::StreamExt;
 use rand::rngs::StdRng;
@@ -39,27 +39,40 @@ const UPGRADE: &str =
 /// Signs certificates.
 pub(crate) struct Authority {
     issuer: Issuer<'static, KeyPair>,
-    own: Certificate,
+    pub(crate) own: Certificate,
 }
 
 impl Authority {
     pub(crate) fn new(name: &str) -> Self {
+        Self::expiring(name, 10_000, None)
+    }
+
+    /// An authority that expires in so many days. With a parent, it is an intermediate one.
+    pub(crate) fn expiring(name: &str, days: i64, parent: Option<&Self>) -> Self {
         let key = KeyPair::generate().expect("a key");
         let mut params = CertificateParams::default();
         params.distinguished_name.push(DnType::CommonName, name);
-        params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
-        let own = params.self_signed(&key).expect("a certificate");
-        Self { issuer: Issuer::new(params, key), own }
+        params.is_ca = IsCa::Ca(BasicConstraints::Constrained(1));
+        params.not_after = in_days(days).into();
+        let own = match parent {
+            Some(parent) => params.signed_by(&key, &parent.issuer),
+            None => params.self_signed(&key),
+        };
+        Self { own: own.expect("a certificate"), issuer: Issuer::new(params, key) }
     }
 
     /// A certificate for this machine that expires in so many days.
     pub(crate) fn sign(&self, days: i64) -> (Certificate, KeyPair) {
         let key = KeyPair::generate().expect("a key");
         let mut params = CertificateParams::new(["127.0.0.1".into()]).expect("an address");
-        let expires = SystemClock.now_ms().saturating_add_signed(days * 24 * 60 * 60 * 1000);
-        params.not_after = (UNIX_EPOCH + Duration::from_millis(expires)).into();
+        params.not_after = in_days(days).into();
         (params.signed_by(&key, &self.issuer).expect("a certificate"), key)
     }
+}
+
+fn in_days(days: i64) -> SystemTime {
+    let time = SystemClock.now_ms().saturating_add_signed(days * 24 * 60 * 60 * 1000);
+    UNIX_EPOCH + Duration::from_millis(time)
 }
 
 /// The settings of a client that shows a certificate.

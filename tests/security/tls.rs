@@ -91,7 +91,7 @@ async fn a_cluster_speaks_tls_with_its_clients_and_among_itself() {
     renew("a.pem");
     assert_eq!(world.sage_with(&url, &["get", "k"], &deceived).await.exited(0), "v\n");
     let log = fs::read_to_string(coordinator.launch.log()).expect("a log");
-    assert!(log.contains("the certificate was renewed"), "{log}");
+    assert!(log.contains("the certificates were reloaded"), "{log}");
 
     // Then the servers need the old authority no more.
     renew("ca.pem");
@@ -130,6 +130,96 @@ async fn a_server_warns_before_its_certificate_expires_and_if_others_can_read_it
     let left = days_left().await;
     assert!((9.9..10.0).contains(&left), "{left} days");
     until_warned(2).await;
+}
+
+#[tokio::test]
+async fn the_first_certificate_to_expire_that_the_chain_needs_is_reported() {
+    let mut world = World::new();
+    let directory = world.directory().join("certs");
+    fs::create_dir(&directory).expect("a directory");
+    let unused = Authority::expiring("unused", 3, None).own.pem();
+    let install = |[server, intermediate, authority]: [i64; 3]| {
+        let root = Authority::expiring("root", authority, None);
+        let middle = Authority::expiring("middle", intermediate, Some(&root));
+        let (certificate, key) = middle.sign(server);
+        let chain = [certificate.pem(), unused.clone(), middle.own.pem()].concat();
+        let trusted = [unused.clone(), root.own.pem()].concat();
+        for (name, text) in [("ca.pem", trusted), ("a.pem", chain), ("a.key", key.serialize_pem())]
+        {
+            fs::write(directory.join(name), text).expect("a file");
+        }
+    };
+    install([365, 20, 400]);
+    let port = world.port();
+    let mut node = world.server(port, &["node", "--port", &port.to_string(), "--data", "data"]);
+    node.secure("certs", "a", None);
+    node.start().expect("the node can be started");
+
+    for (days, kind, first) in [
+        (None, "intermediate", 20),
+        (Some([365, 400, 10]), "authority", 10),
+        (Some([5, 20, 10]), "server", 5),
+    ] {
+        days.into_iter().for_each(install);
+        until_ready(&world, &node).await;
+        let client = http(Some(&directory.join("ca.pem"))).expect("an authority");
+        let client = client.build().expect("a client");
+        let metrics = Metrics::of(&Http { client }, &node.url).await;
+        let expires = metrics.value("sage_certificate_expires_seconds").expect("a certificate");
+        let left = (expires - Duration::from_millis(SystemClock.now_ms()).as_secs_f64()) / 86400.0;
+        assert!((f64::from(first) - left).abs() < 0.1, "{kind}: {left} days");
+        assert!(metrics.text.contains(&format!(r#"{{certificate="{kind}"}}"#)), "{kind}");
+
+        let status = world.sage_with(&node.url, &["status"], &[("SAGE_TLS_CA", "certs/ca.pem")]);
+        let status = status.await.exited(0);
+        let warning = format!("The {kind} certificate of {} expires in", node.url);
+        assert!(status.contains(&warning), "{status}");
+        let log = fs::read_to_string(node.launch.log()).expect("a log");
+        assert!(log.contains(&format!("the {kind} certificate expires soon")), "{log}");
+    }
+}
+
+#[tokio::test]
+async fn the_authority_is_replaced_without_a_restart_and_a_bad_file_is_ignored() {
+    let mut world = World::new();
+    certificates(&world, "certs", "a").await;
+    certificates(&world, "new", "a").await;
+    world.shell("", "cp -r certs old && cp -r certs peer").await.exited(0);
+    let mut replica = world.group("red", 1, &[]).nodes.remove(0);
+    let mut coordinator = world.coordinator([&replica.url]);
+    replica.secure("peer", "a", None);
+    coordinator.secure("certs", "a", None);
+    replica.start().expect("the replica can be started");
+    coordinator.start().expect("the coordinator can be started");
+    until_ready(&world, &coordinator).await;
+
+    // Outgoing: the coordinator reaches a replica of the new authority.
+    let both = "cat old/ca.pem new/ca.pem | tee certs/ca.pem > peer/ca.pem && cp new/a.* peer";
+    world.shell("", both).await.exited(0);
+    replica.kill();
+    replica.start().expect("the replica can be started");
+    until_ready(&world, &coordinator).await;
+
+    // Incoming: the replica refuses a coordinator of the old authority.
+    world.shell("", "cp new/ca.pem peer").await.exited(0);
+    coordinator.kill();
+    coordinator.start().expect("the coordinator can be started");
+    until("the coordinator is refused", async || {
+        let log = fs::read_to_string(coordinator.launch.log()).expect("a log");
+        if log.contains("UnknownCA") { Ok(()) } else { Err(log) }
+    })
+    .await;
+    world.shell("", "cp new/a.* certs").await.exited(0);
+    until_ready(&world, &coordinator).await;
+
+    for (warnings, bad) in [(1, "cp old/ca.pem peer"), (2, "echo > peer/ca.pem")] {
+        world.shell("", bad).await.exited(0);
+        coordinator.kill();
+        coordinator.start().expect("the coordinator can be started");
+        until_ready(&world, &coordinator).await;
+        let log = fs::read_to_string(replica.launch.log()).expect("a log");
+        assert!(log.matches("keeping the previous certificates").count() >= warnings, "{log}");
+    }
 }
 
 #[tokio::test]

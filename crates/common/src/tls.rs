@@ -4,8 +4,9 @@
 //! presents its certificate to clients, and to the processes that it connects to (mutual TLS).
 //! Clients need none, but without one they can't use the protocol between processes.
 //!
-//! A process reloads its certificate and key when their files change, without closing connections.
-//! It warns before the certificate expires.
+//! A process reloads its certificate, its key and its authorities when their files change, without
+//! closing connections. It uses new files only if all three fit together. It warns before any
+//! certificate of its chain expires.
 
 use std::fmt;
 use std::fs;
@@ -14,17 +15,18 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use parking_lot::Mutex;
-use rustls::client::{ResolvesClientCert, verify_server_name};
+use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::client::{ResolvesClientCert, WebPkiServerVerifier, verify_server_name};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::server::danger::ClientCertVerifier;
-use rustls::server::{
-    ClientHello, NoServerSessionStorage, ParsedCertificate, ResolvesServerCert,
-    WebPkiClientVerifier,
+use rustls::server::{NoServerSessionStorage, ParsedCertificate, WebPkiClientVerifier};
+use rustls::sign::{CertifiedKey, SingleCertAndKey};
+use rustls::{
+    CertificateError, DigitallySignedStruct, RootCertStore, ServerConfig, SignatureScheme,
 };
-use rustls::sign::CertifiedKey;
-use rustls::{CertificateError, RootCertStore, ServerConfig, SignatureScheme};
 use sagedb_client::tls::{authorities, certificates, provider, without_resumption};
+use sagedb_types::http::{CertificateKind, CertificateStatus};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::sleep;
 use tokio_rustls::{Accept, TlsAcceptor, TlsConnector};
@@ -40,8 +42,6 @@ pub fn install_provider() {
 }
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
-/// A server warns about its certificate when fewer days are left.
-const WARNING_DAYS: i64 = 30;
 
 /// Whether a client that connects to `host` accepts the names in this certificate.
 pub fn is_valid_for(certificate: &CertificateDer<'_>, host: &str) -> bool {
@@ -64,59 +64,44 @@ pub struct TlsFiles {
 /// The TLS of one process.
 #[derive(Clone, Debug)]
 pub struct Tls {
-    server: Arc<ServerConfig>,
     client: ClientConfig,
-    identity: Arc<TlsIdentity>,
+    files: Arc<WatchedFiles>,
 }
 
 impl Tls {
     /// Reads the files. Fails if the key does not belong to the certificate, or if the certificate
     /// has expired or is of another authority.
     pub fn load(files: &TlsFiles) -> Result<Self, TlsError> {
-        let failed = |error: rustls::Error| TlsError::new(&files.cert, error);
-        let provider = provider();
-        let roots = authorities(&files.authority)?;
-        let builder =
-            WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), Arc::clone(&provider));
-        let verifier = builder.allow_unauthenticated().build();
-        let verifier = verifier.map_err(|error| TlsError::new(&files.authority, error))?;
-        let identity = Arc::new(TlsIdentity::load(files.clone(), Arc::clone(&verifier))?);
-        let mut server = ServerConfig::builder_with_provider(Arc::clone(&provider))
+        let watched = Arc::new(WatchedFiles::load(files.clone())?);
+        let client = ClientConfig::builder_with_provider(provider())
             .with_safe_default_protocol_versions()
-            .map_err(failed)?
-            .with_client_cert_verifier(verifier)
-            .with_cert_resolver(Arc::clone(&identity) as _);
-        // A resumed session would outlive its certificate. Clients keep their connections, so
-        // handshakes are rare anyway.
-        server.session_storage = Arc::new(NoServerSessionStorage {});
-        server.send_tls13_tickets = 0;
-        let client = ClientConfig::builder_with_provider(provider)
-            .with_safe_default_protocol_versions()
-            .map_err(failed)?
-            .with_root_certificates(roots)
-            .with_client_cert_resolver(Arc::clone(&identity) as _);
-        Ok(Self { server: Arc::new(server), client: without_resumption(client), identity })
+            .map_err(|error| TlsError::new(&files.cert, error))?
+            // The verifier is the standard one, with the current authorities.
+            .dangerous()
+            .with_custom_certificate_verifier(Arc::clone(&watched) as _)
+            .with_client_cert_resolver(Arc::clone(&watched) as _);
+        Ok(Self { client: without_resumption(client), files: watched })
     }
 
-    /// The settings for connections to other processes.
+    /// The settings for connections to other processes. They follow changes of the files.
     pub fn client(&self) -> ClientConfig {
         self.client.clone()
     }
 
     /// The server's side of a handshake.
     pub fn accept<S: AsyncRead + AsyncWrite + Unpin>(&self, socket: S) -> Accept<S> {
-        TlsAcceptor::from(Arc::clone(&self.server)).accept(socket)
+        TlsAcceptor::from(Arc::clone(&self.files.current().server)).accept(socket)
     }
 
-    /// When the certificate expires, in seconds since the epoch.
-    pub fn expires(&self) -> Option<u64> {
-        self.identity.expires(&self.identity.current())
+    /// The certificate of the chain that expires first.
+    pub fn expiry(&self) -> Option<CertificateStatus> {
+        self.files.current().expiry()
     }
 
-    /// Warns now, and then once a day, while the certificate expires soon or has expired.
+    /// Warns now, and then once a day, while a certificate expires soon or has expired.
     pub async fn watch_expiry(self) {
         loop {
-            self.identity.warn_of_expiry(&self.identity.current());
+            self.files.warn_of_expiry(&self.files.current());
             sleep(DAY).await;
         }
     }
@@ -159,122 +144,241 @@ pub async fn connect<S: AsyncRead + AsyncWrite + Unpin>(
     TlsConnector::from(Arc::new(config.clone())).connect(name, socket).await
 }
 
-/// The certificate and the key of a process, as they were when their files last changed.
-struct TlsIdentity {
+/// The files of a process, and their last valid content.
+struct WatchedFiles {
     files: TlsFiles,
-    /// Checks the certificate as other processes do.
-    verifier: Arc<dyn ClientCertVerifier>,
     current: Mutex<Current>,
 }
 
 struct Current {
-    key: Arc<CertifiedKey>,
-    /// The modification times of the files when `key` was read from them.
+    credentials: Arc<Credentials>,
+    /// The state of the files when `credentials` were read from them.
     read: Changed,
-    /// The modification times of the last files that could not be used.
+    /// The state of the last files that could not be used.
     refused: Changed,
 }
 
-/// The modification times of the certificate and of its key.
-type Changed = [Option<SystemTime>; 2];
+/// The modification time and the length of each file.
+type Changed = [Option<(SystemTime, u64)>; 3];
 
-impl TlsIdentity {
-    fn load(files: TlsFiles, verifier: Arc<dyn ClientCertVerifier>) -> Result<Self, TlsError> {
+impl WatchedFiles {
+    fn load(files: TlsFiles) -> Result<Self, TlsError> {
         let changed = changed(&files);
-        let key = read(&files, &*verifier)?;
-        let current = Mutex::new(Current { key, read: changed, refused: changed });
-        Ok(Self { files, verifier, current })
+        let credentials = Arc::new(Credentials::read(&files)?);
+        let current = Mutex::new(Current { credentials, read: changed, refused: changed });
+        Ok(Self { files, current })
     }
 
-    fn current(&self) -> Arc<CertifiedKey> {
+    /// Reads the files again if they have changed.
+    fn current(&self) -> Arc<Credentials> {
         let mut current = self.current.lock();
         let changed = changed(&self.files);
         if changed != current.read {
-            match read(&self.files, &*self.verifier) {
-                Ok(key) => {
-                    tracing::info!(cert = %self.files.cert.display(), "the certificate was renewed");
-                    self.warn_of_expiry(&key);
-                    (current.key, current.read) = (key, changed);
+            match Credentials::read(&self.files) {
+                Ok(credentials) => {
+                    let cert = self.files.cert.display();
+                    let ca = self.files.authority.display();
+                    tracing::info!(%cert, %ca, "the certificates were reloaded");
+                    self.warn_of_expiry(&credentials);
+                    (current.credentials, current.read) = (Arc::new(credentials), changed);
                 }
-                // Perhaps only one of the two files is new, or not complete. The next connection
-                // reads them again.
+                // Perhaps only some of the files are new, or one is not complete. The next
+                // connection reads them again.
                 Err(error) if changed != current.refused => {
-                    tracing::warn!(%error, "keeping the previous certificate");
+                    tracing::warn!(%error, "keeping the previous certificates");
                     current.refused = changed;
                 }
                 Err(_) => {}
             }
         }
-        Arc::clone(&current.key)
+        Arc::clone(&current.credentials)
     }
 
-    /// When a certificate expires. rustls reveals this only in the error of a check at a later
-    /// time.
-    fn expires(&self, key: &CertifiedKey) -> Option<u64> {
-        let later = UnixTime::since_unix_epoch(Duration::MAX);
-        match self.verifier.verify_client_cert(&key.cert[0], &[], later) {
-            Err(rustls::Error::InvalidCertificate(CertificateError::ExpiredContext {
-                not_after,
-                ..
-            })) => Some(not_after.as_secs()),
-            _ => None,
-        }
+    /// The verifier of servers, without a look at the files.
+    fn verifier(&self) -> Arc<WebPkiServerVerifier> {
+        Arc::clone(&self.current.lock().credentials.server_verifier)
     }
 
-    fn warn_of_expiry(&self, key: &CertifiedKey) {
-        let Some(expires) = self.expires(key) else { return };
-        let seconds_left = expires.cast_signed() - UnixTime::now().as_secs().cast_signed();
-        let days_left = seconds_left.div_euclid(DAY.as_secs().cast_signed());
-        if days_left < WARNING_DAYS {
-            let state = if days_left < 0 { "has expired" } else { "expires soon" };
-            tracing::warn!(
-                cert = %self.files.cert.display(),
-                days_left,
-                "the certificate {state}; replace it and its key with new ones from \
-                 `sage cert new`, without a restart"
-            );
-        }
+    fn warn_of_expiry(&self, credentials: &Credentials) {
+        let Some(expiry) = credentials.expiry().filter(CertificateStatus::needs_renewal) else {
+            return;
+        };
+        let file = match expiry.kind {
+            CertificateKind::Server | CertificateKind::Intermediate => &self.files.cert,
+            CertificateKind::Authority => &self.files.authority,
+        };
+        let state = if expiry.days_left < 0 { "has expired" } else { "expires soon" };
+        tracing::warn!(
+            file = %file.display(),
+            days_left = expiry.days_left,
+            "the {} certificate {state}; replace it without a restart, see \"Encryption\" in \
+             docs/operations.md",
+            expiry.kind.as_str()
+        );
     }
 }
 
 fn changed(files: &TlsFiles) -> Changed {
-    [&files.cert, &files.key].map(|path| fs::metadata(path).and_then(|file| file.modified()).ok())
+    [&files.cert, &files.key, &files.authority].map(|path| {
+        let file = fs::metadata(path).ok()?;
+        Some((file.modified().ok()?, file.len()))
+    })
 }
 
-fn read(
-    files: &TlsFiles,
-    verifier: &dyn ClientCertVerifier,
-) -> Result<Arc<CertifiedKey>, TlsError> {
-    let failed = |error| TlsError::new(&files.cert, error);
-    let key = PrivateKeyDer::from_pem_file(&files.key);
-    let key = key.map_err(|error| TlsError::new(&files.key, error))?;
-    let chain = certificates(&files.cert)?;
-    verifier.verify_client_cert(&chain[0], &chain[1..], UnixTime::now()).map_err(failed)?;
-    CertifiedKey::from_der(chain, key, &provider()).map(Arc::new).map_err(failed)
-}
-
-impl fmt::Debug for TlsIdentity {
+impl fmt::Debug for WatchedFiles {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("TlsIdentity").field("files", &self.files).finish_non_exhaustive()
+        f.debug_struct("WatchedFiles").field("files", &self.files).finish_non_exhaustive()
     }
 }
 
-impl ResolvesServerCert for TlsIdentity {
-    fn resolve(&self, _hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
-        Some(self.current())
-    }
-}
-
-impl ResolvesClientCert for TlsIdentity {
+impl ResolvesClientCert for WatchedFiles {
     fn resolve(
         &self,
         _root_hint_subjects: &[&[u8]],
         _sigschemes: &[SignatureScheme],
     ) -> Option<Arc<CertifiedKey>> {
-        Some(self.current())
+        Some(Arc::clone(&self.current().key))
     }
 
     fn has_certs(&self) -> bool {
         true
+    }
+}
+
+impl ServerCertVerifier for WatchedFiles {
+    fn verify_server_cert(
+        &self,
+        end_entity: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        name: &ServerName<'_>,
+        ocsp_response: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, rustls::Error> {
+        let verifier = &self.current().server_verifier;
+        verifier.verify_server_cert(end_entity, intermediates, name, ocsp_response, now)
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        cert: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        self.verifier().verify_tls12_signature(message, cert, signature)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        cert: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        self.verifier().verify_tls13_signature(message, cert, signature)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.verifier().supported_verify_schemes()
+    }
+}
+
+/// The content of the files at one time.
+struct Credentials {
+    key: Arc<CertifiedKey>,
+    server: Arc<ServerConfig>,
+    server_verifier: Arc<WebPkiServerVerifier>,
+    /// See [`first_to_expire`].
+    first_to_expire: Option<(CertificateKind, UnixTime)>,
+}
+
+impl Credentials {
+    fn read(files: &TlsFiles) -> Result<Self, TlsError> {
+        let failed = |error: rustls::Error| TlsError::new(&files.cert, error);
+        let trusted = certificates(&files.authority)?;
+        let mut roots = RootCertStore::empty();
+        let added = trusted.iter().try_for_each(|authority| roots.add(authority.clone()));
+        added.map_err(|error| TlsError::new(&files.authority, error))?;
+        let roots = Arc::new(roots);
+        let unusable = |error| TlsError::new(&files.authority, error);
+        let client_verifier = client_verifier(Arc::clone(&roots)).map_err(unusable)?;
+        let server_verifier = WebPkiServerVerifier::builder_with_provider(roots, provider());
+        let server_verifier = server_verifier.build().map_err(unusable)?;
+
+        let key = PrivateKeyDer::from_pem_file(&files.key);
+        let key = key.map_err(|error| TlsError::new(&files.key, error))?;
+        let chain = certificates(&files.cert)?;
+        // Other processes check the certificate in the same way.
+        let now = UnixTime::now();
+        client_verifier.verify_client_cert(&chain[0], &chain[1..], now).map_err(failed)?;
+        let first_to_expire = first_to_expire(&chain, &trusted, &*client_verifier, now);
+        let key = Arc::new(CertifiedKey::from_der(chain, key, &provider()).map_err(failed)?);
+
+        let mut server = ServerConfig::builder_with_provider(provider())
+            .with_safe_default_protocol_versions()
+            .map_err(failed)?
+            .with_client_cert_verifier(client_verifier)
+            .with_cert_resolver(Arc::new(SingleCertAndKey::from(Arc::clone(&key))));
+        // A resumed session would outlive its certificate. Clients keep their connections, so
+        // handshakes are rare anyway.
+        server.session_storage = Arc::new(NoServerSessionStorage {});
+        server.send_tls13_tickets = 0;
+        Ok(Self { key, server: Arc::new(server), server_verifier, first_to_expire })
+    }
+
+    fn expiry(&self) -> Option<CertificateStatus> {
+        let (kind, expires) = self.first_to_expire?;
+        let expires = expires.as_secs();
+        let seconds_left = expires.cast_signed() - UnixTime::now().as_secs().cast_signed();
+        let days_left = seconds_left.div_euclid(DAY.as_secs().cast_signed());
+        Some(CertificateStatus { kind, expires, days_left })
+    }
+}
+
+fn client_verifier(
+    roots: Arc<RootCertStore>,
+) -> Result<Arc<dyn ClientCertVerifier>, rustls::server::VerifierBuilderError> {
+    WebPkiClientVerifier::builder_with_provider(roots, provider()).allow_unauthenticated().build()
+}
+
+/// The first certificate to expire that a valid chain can't do without. The files may have others,
+/// such as the previous authority, or the intermediate certificates of another path.
+///
+/// rustls ignores the expiry of an authority, but OpenSSL, and so most clients, don't.
+fn first_to_expire(
+    chain: &[CertificateDer<'static>],
+    trusted: &[CertificateDer<'static>],
+    verifier: &dyn ClientCertVerifier,
+    now: UnixTime,
+) -> Option<(CertificateKind, UnixTime)> {
+    let (own, intermediates) = chain.split_first()?;
+    let intermediates = intermediates.iter().map(|cert| (CertificateKind::Intermediate, cert));
+    let authorities = trusted.iter().map(|cert| (CertificateKind::Authority, cert));
+    let all = [(CertificateKind::Server, own)].into_iter().chain(intermediates).chain(authorities);
+    let mut all: Vec<_> = all.map(|(kind, cert)| (not_after(cert, verifier), kind, cert)).collect();
+    all.sort_by_key(|(expires, ..)| expires.map_or(u64::MAX, |time| time.as_secs()));
+
+    let is_needed = |expired: usize| {
+        let left = |wanted| {
+            let left = all[expired + 1..].iter().filter(move |(_, kind, _)| *kind == wanted);
+            left.map(|(.., cert)| CertificateDer::clone(cert))
+        };
+        let mut roots = RootCertStore::empty();
+        roots.add_parsable_certificates(left(CertificateKind::Authority));
+        let intermediates: Vec<_> = left(CertificateKind::Intermediate).collect();
+        let is_valid = client_verifier(Arc::new(roots))
+            .is_ok_and(|verifier| verifier.verify_client_cert(own, &intermediates, now).is_ok());
+        all[expired].1 == CertificateKind::Server || !is_valid
+    };
+    let (expires, kind, _) = all[(0..all.len()).find(|expired| is_needed(*expired))?];
+    Some((kind, expires?))
+}
+
+/// When a certificate expires. rustls reveals this only in the error of a check at a later time.
+fn not_after(cert: &CertificateDer<'_>, verifier: &dyn ClientCertVerifier) -> Option<UnixTime> {
+    match verifier.verify_client_cert(cert, &[], UnixTime::since_unix_epoch(Duration::MAX)) {
+        Err(rustls::Error::InvalidCertificate(CertificateError::ExpiredContext {
+            not_after,
+            ..
+        })) => Some(not_after),
+        _ => None,
     }
 }

@@ -6,7 +6,8 @@
 use std::collections::BTreeSet;
 
 use crate::types::http::{
-    DATA_CORRUPT, DISK_REPLACED, GroupBody, Problem, ReplicaStatus, Role, Severity, Unreachable,
+    CertificateStatus, DATA_CORRUPT, DISK_REPLACED, GroupBody, Problem, ReplicaStatus, Role,
+    Severity, Unreachable,
 };
 use crate::types::units::show_duration;
 use crate::types::url::node_of;
@@ -38,7 +39,13 @@ pub(crate) fn problems(groups: &[GroupBody], unused: &[(String, String)]) -> Vec
             move |(severity, text, cure)| Problem { severity, group: name.clone(), text, cure };
         let replicas = group.replicas.iter().flat_map(|replica| {
             let name = &group.name;
-            [differs(name, replica), disk(name, replica), lag(group, replica), clock(name, replica)]
+            [
+                differs(name, replica),
+                disk(name, replica),
+                lag(group, replica),
+                clock(name, replica),
+                certificate(replica),
+            ]
         });
         let findings = [
             redundancy(group)
@@ -318,6 +325,21 @@ fn clock(group: &str, replica: &ReplicaStatus) -> Option<Finding> {
                 .into(),
         )
     })
+}
+
+fn certificate(replica: &ReplicaStatus) -> Option<Finding> {
+    let expiry = replica.certificate.filter(CertificateStatus::needs_renewal)?;
+    let (severity, state) = match expiry.days_left {
+        ..0 => (Severity::Critical, "has expired".to_owned()),
+        0..2 => (Severity::Critical, "expires within 2 days".to_owned()),
+        days => (Severity::Warning, format!("expires in {days} days")),
+    };
+    let kind = expiry.kind.as_str();
+    Some((
+        severity,
+        format!("The {kind} certificate of {} {state}.", node_of(&replica.url)),
+        "Replace it, which needs no restart: see \"Encryption\" in docs/operations.md.".into(),
+    ))
 }
 
 /// An archive that is stale or failing, or that some replicas lack. `is_expected` if any has one.

@@ -7,6 +7,7 @@ use crate::archive::progress::ArchiveOptions;
 use crate::limits::{MIN_FREE_DISK_DEFAULT, SCRUB_INTERVAL_DEFAULT, WATCH_HISTORY_BYTES_DEFAULT};
 use crate::raft::adapter::config::Timing;
 use crate::store::wal::WAL_CACHE_BYTES_MAX;
+use crate::tls::Tls;
 use crate::types::kv::eviction::MemoryPolicy;
 
 /// The settings of a replica.
@@ -16,6 +17,8 @@ pub(crate) struct ReplicaOptions {
     pub(crate) data: PathBuf,
     /// A file outside of that directory. Once it exists, a missing directory is a loss.
     pub(crate) marker: Option<PathBuf>,
+    /// The TLS of the process, whose expiry the status shows.
+    pub(crate) tls: Option<Tls>,
     /// The URL at which others reach the replica.
     pub(crate) url: String,
     /// Whether the operator confirms that the replica has moved here from another URL.
@@ -80,6 +83,7 @@ impl Default for ReplicaOptions {
         Self {
             data: PathBuf::new(),
             marker: None,
+            tls: None,
             url: String::new(),
             moved: false,
             peers: Vec::new(),

@@ -13,6 +13,7 @@ use crate::raft::adapter::convert;
 use crate::raft::replica::Replica;
 use crate::raft::shared::memory_budget::MemoryBudget;
 use crate::rpc::distance;
+use crate::tls::Tls;
 use crate::types::error::Error;
 use crate::types::host::{self, ProcessLocal};
 use crate::types::http::{MemberStatus, ReadyBody, ReplicaStatus, Role};
@@ -179,6 +180,7 @@ impl Replica {
         let members = self.member_status();
         let snapshot = self.storage.snapshots.newest();
         let time = self.time.now();
+        let certificate = self.options.tls.as_ref().and_then(Tls::expiry);
         let metrics = self.group.raft.metrics();
         let metrics = metrics.borrow_watched();
         ReplicaStatus {
@@ -215,6 +217,7 @@ impl Replica {
             max_memory: self.options.max_memory,
             evicts: self.memory_budget.evicts(),
             disk_full: self.storage.reserve.is_full(),
+            certificate,
             cluster: state.claim.as_ref().map(|claim| claim.topology.cluster),
             epoch: state.claim.as_ref().map_or(0, |claim| claim.topology.epoch),
             wal_bytes: self.storage.wal.bytes(),

@@ -28,8 +28,9 @@ use crate::ring::topology::Epoch;
 use crate::value::{Value, ValueKind};
 
 pub use crate::http::status::{
-    ArchiveStatus, ClusterBody, DATA_CORRUPT, DISK_REPLACED, GroupBody, MemberStatus, Problem,
-    ReplicaStatus, Role, Severity, Target, TargetLabels, TargetsBody, Transactions, Unreachable,
+    ArchiveStatus, CertificateKind, CertificateStatus, ClusterBody, DATA_CORRUPT, DISK_REPLACED,
+    GroupBody, MemberStatus, Problem, ReplicaStatus, Role, Severity, Target, TargetLabels,
+    TargetsBody, Transactions, Unreachable,
 };
 
 /// What the process is; the console of a coordinator.

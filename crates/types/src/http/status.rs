@@ -123,6 +123,9 @@ pub struct ReplicaStatus {
     pub evicts: bool,
     /// Whether its disk is nearly full. If so, it refuses writes of values while it leads.
     pub disk_full: bool,
+    /// The first certificate in the chain of its process to expire; absent without TLS.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub certificate: Option<CertificateStatus>,
     /// The ring that has claimed the shard.
     pub cluster: Option<ClusterId>,
     /// The epoch of that claim; 0 without a claim.
@@ -151,6 +154,50 @@ pub struct ArchiveStatus {
     pub age_ms: u64,
     /// Why an upload has failed, or the problem that the last check has found.
     pub error: Option<String>,
+}
+
+/// When a certificate expires.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
+pub struct CertificateStatus {
+    /// Its position in the chain.
+    pub kind: CertificateKind,
+    /// When it expires, in seconds since the epoch.
+    pub expires: u64,
+    /// The whole days until then; negative if it has expired.
+    pub days_left: i64,
+}
+
+/// The position of a certificate in the chain of a server.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum CertificateKind {
+    /// The first one in `--tls-cert`.
+    Server,
+    /// A further one in `--tls-cert`.
+    Intermediate,
+    /// One in `--tls-ca`.
+    Authority,
+}
+
+impl CertificateStatus {
+    /// Servers and the status warn when fewer days are left.
+    const WARNING_DAYS: i64 = 30;
+
+    /// Whether it expires soon, or has expired.
+    pub fn needs_renewal(&self) -> bool {
+        self.days_left < Self::WARNING_DAYS
+    }
+}
+
+impl CertificateKind {
+    /// Its name in JSON, metrics and logs.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Server => "server",
+            Self::Intermediate => "intermediate",
+            Self::Authority => "authority",
+        }
+    }
 }
 
 impl ReplicaStatus {
