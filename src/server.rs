@@ -23,7 +23,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, LazyLock};
 
-use futures::future::{OptionFuture, join_all, select_all, try_join_all};
+use futures::future::{OptionFuture, join_all, select_all};
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
@@ -140,9 +140,9 @@ pub(crate) struct RunningServer {
 
 impl RunningServer {
     /// Binds the port, and starts everything in the background.
-    pub(crate) async fn start(options: ServerOptions) -> anyhow::Result<Self> {
+    pub(crate) fn start(options: ServerOptions) -> anyhow::Result<Self> {
         let users = Arc::new(Users::new(options.users.as_deref().map(read_seed).transpose()?));
-        let listener = BoundPort::bind(&options).await?;
+        let listener = BoundPort::bind(&options)?;
         let max_memory = options.replicas.first().and_then(|replica| replica.max_memory);
         let unsent = backend::OutputBuffers::within(max_memory);
         let traffic = Traffic { tls: listener.tls.clone(), unsent, ..Traffic::default() };
@@ -151,7 +151,7 @@ impl RunningServer {
         let mut cluster_ports = Vec::new();
         for ReplicaOptions { url, cluster_port, .. } in &options.replicas {
             if let Some(port) = cluster_port {
-                cluster_ports.push((listener.sibling(*port).await?, site.cluster_port(url)));
+                cluster_ports.push((listener.sibling(*port)?, site.cluster_port(url)));
             }
         }
         let urls = options.replicas.iter().map(|replica| replica.url.clone());
@@ -289,7 +289,8 @@ pub(crate) async fn run(
     // over to.
     let hand_over = ready.is_none();
     let stop = stop_requested(hand_over)?;
-    let mut servers = try_join_all(servers.into_iter().map(RunningServer::start)).await?;
+    let mut servers =
+        servers.into_iter().map(RunningServer::start).collect::<Result<Vec<_>, _>>()?;
     let _waiting = ready.map(|ready| {
         let are_ready = join_all(servers.iter().map(RunningServer::ready));
         AbortOnDropHandle::new(tokio::spawn(async {

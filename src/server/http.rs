@@ -165,8 +165,10 @@ async fn accept(
             Ok(((socket, address), connection)) => {
                 let site = site.clone();
                 let traffic = traffic.clone();
-                let from = ClientAddress(address.ip().to_canonical());
-                let addresses = [address, socket.local_addr().unwrap_or(address)];
+                // A socket of IPv6 shows addresses of IPv4 as `::ffff:a.b.c.d`.
+                let addresses = [address, socket.local_addr().unwrap_or(address)]
+                    .map(|address| SocketAddr::new(address.ip().to_canonical(), address.port()));
+                let from = ClientAddress(addresses[0].ip());
                 let accepted = Accepted { socket, tls: tls.clone(), addresses, from, is_local };
                 let too_slow = when_woken(connection.reader.too_slow.clone().cancelled_owned());
                 let serving = serve(accepted, site, traffic, stopping.clone(), connection);
@@ -395,7 +397,7 @@ mod tests {
     #[tokio::test]
     async fn a_thousand_clients_can_connect_at_once() {
         let options = ServerOptions { port: 0, ..ServerOptions::default() };
-        let listener = BoundPort::bind(&options).await.expect("a port");
+        let listener = BoundPort::bind(&options).expect("a port");
         let address = listener.socket.local_addr().expect("an address");
         let connecting = join_all((0..1000).map(|_| TcpStream::connect(address)));
         let connected = timeout(Duration::from_secs(10), connecting).await.expect("all at once");

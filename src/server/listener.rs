@@ -1,13 +1,15 @@
 //! A port that a server listens on, with its TLS.
 
 use std::fs;
-use std::net::SocketAddr;
+use std::io;
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use anyhow::Context;
+use rustix::net::sockopt::set_ipv6_v6only;
 use rustix::process::geteuid;
-use tokio::net::TcpListener;
+use tokio::net::{TcpListener, TcpSocket};
 
 use crate::rpc::Dialer;
 use crate::server::{ServerOptions, open_files};
@@ -28,19 +30,19 @@ pub(super) struct BoundPort {
 
 impl BoundPort {
     /// Listens on a port, with as many open files as the system allows.
-    pub(super) async fn bind(options: &ServerOptions) -> anyhow::Result<Self> {
+    pub(super) fn bind(options: &ServerOptions) -> anyhow::Result<Self> {
         open_files::raise_limit();
         let tls = options.tls.as_ref().map(Tls::load).transpose()?;
         let secrets = options.tls.iter().map(|files| &files.key).chain(&options.users);
         secrets.for_each(|path| warn_of_exposure(path));
         let is_local = options.users.is_none() && tls.is_none() && !options.any_host;
-        let socket = listen(SocketAddr::new(options.listen, options.port)).await?;
+        let socket = listen(SocketAddr::new(options.listen, options.port))?;
         Ok(Self { socket, tls, is_local })
     }
 
     /// Listens on another port of the same address, with the same TLS.
-    pub(super) async fn sibling(&self, port: u16) -> anyhow::Result<Self> {
-        let socket = listen(SocketAddr::new(self.socket.local_addr()?.ip(), port)).await?;
+    pub(super) fn sibling(&self, port: u16) -> anyhow::Result<Self> {
+        let socket = listen(SocketAddr::new(self.socket.local_addr()?.ip(), port))?;
         Ok(Self { socket, tls: self.tls.clone(), is_local: self.is_local })
     }
 
@@ -53,13 +55,30 @@ impl BoundPort {
     }
 }
 
-async fn listen(address: SocketAddr) -> anyhow::Result<TcpListener> {
-    let socket = TcpListener::bind(address).await;
-    let socket =
-        socket.with_context(|| format!("can't listen on {address}; is the port in use?"))?;
-    // This replaces tokio's backlog of 128.
-    rustix::net::listen(&socket, ACCEPT_QUEUE_MAX)?;
-    Ok(socket)
+fn listen(address: SocketAddr) -> anyhow::Result<TcpListener> {
+    let listener = match try_listen(address) {
+        // The machine may have no IPv6.
+        Err(error)
+            if address.ip() == Ipv6Addr::UNSPECIFIED
+                && error.kind() != io::ErrorKind::AddrInUse =>
+        {
+            tracing::info!(%error, "listening only on IPv4");
+            try_listen((Ipv4Addr::UNSPECIFIED, address.port()).into())
+        }
+        listener => listener,
+    };
+    listener.with_context(|| format!("can't listen on {address}; is the port in use?"))
+}
+
+fn try_listen(address: SocketAddr) -> io::Result<TcpListener> {
+    let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+    if address.is_ipv6() {
+        // The default depends on `net.ipv6.bindv6only`.
+        set_ipv6_v6only(&socket, false)?;
+    }
+    socket.set_reuseaddr(true)?;
+    socket.bind(address)?;
+    socket.listen(ACCEPT_QUEUE_MAX.cast_unsigned())
 }
 
 /// Warns if other users of this machine can read or change a file with secrets.

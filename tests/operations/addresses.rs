@@ -5,6 +5,7 @@ use std::net::Ipv4Addr;
 use serde_json::json;
 use tokio::net::TcpStream;
 
+use crate::common::resp::connect;
 use crate::common::until::until;
 use crate::common::world::{World, port_of};
 
@@ -47,6 +48,20 @@ async fn a_server_listens_on_the_address_of_its_flag() {
     for url in [&shard, &router] {
         assert!(!listens(Ipv4Addr::LOCALHOST, url).await, "{url} listens on 127.0.0.1 too");
     }
+}
+
+/// Such a socket, like one on `::`, gets its clients with mapped addresses.
+#[cfg(target_os = "linux")]
+#[tokio::test]
+async fn a_socket_of_ipv6_serves_clients_of_ipv4_and_shows_their_plain_addresses() {
+    let mut world = World::new();
+    let port = world.port();
+    let flags = format!("--listen ::ffff:127.0.0.1 --advertise 127.0.0.1:{port}");
+    let args = format!("node --data data {flags}");
+    let mut node = world.server(port, &args.split(' ').collect::<Vec<_>>());
+    world.start(&mut node).await;
+    let clients = connect(&node.url).call("CLIENT LIST");
+    assert!(clients.contains(" addr=127.0.0.1:") && !clients.contains("ffff:"), "{clients}");
 }
 
 #[tokio::test]

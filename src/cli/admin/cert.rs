@@ -36,7 +36,7 @@ const EVERYBODY: u32 = 0o644;
 Example: certificates for three machines, and a replica that uses one
   sage cert new certs --hosts m1,m2,m3
   sage shard --tls-ca certs/ca.pem --tls-cert certs/m1.pem \\
-    --tls-key certs/m1.key --advertise https://m1:4101 --listen 0.0.0.0")]
+    --tls-key certs/m1.key --advertise https://m1:4101 --listen ::")]
 pub(crate) struct CertArgs {
     #[command(subcommand)]
     command: CertCommand,

@@ -1,6 +1,6 @@
 //! `sage node`: one process for each machine of a cluster.
 
-use std::net::{IpAddr, Ipv4Addr, ToSocketAddrs, UdpSocket};
+use std::net::{IpAddr, Ipv6Addr, ToSocketAddrs, UdpSocket};
 use std::path::PathBuf;
 use std::process::ExitCode;
 
@@ -79,8 +79,8 @@ impl NodeArgs {
         };
         ensure!(path_of(&own).is_empty(), "{own} has a path; a node is HOST:PORT");
         let (host, port) = host_and_port(&own);
-        // A name may have other addresses here than elsewhere.
-        let listen = host.parse().unwrap_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED));
+        // A name may have other addresses here than elsewhere. `::` includes those of IPv4.
+        let listen = host.parse().unwrap_or(IpAddr::V6(Ipv6Addr::UNSPECIFIED));
         self.server.listen.get_or_insert(listen);
         let mut node = self.replica.options("--join", own, join, self.shards)?;
         node.cluster_port = self.sharding.first_port(self.shards)?;
@@ -210,6 +210,8 @@ mod tests {
 
         let found = node("--join 198.51.100.1:4000,127.0.0.1:4001").expect("one is here");
         assert_eq!((found.port, found.listen.is_loopback()), (4001, true));
+        let named = node("--advertise m1:4000 --insecure").expect("valid flags");
+        assert_eq!(named.listen, Ipv6Addr::UNSPECIFIED, "the addresses of both families");
         assert_eq!(node("").expect("a node alone").replicas[0].peers, Vec::<String>::new());
     }
 

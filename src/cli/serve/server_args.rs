@@ -73,8 +73,8 @@ impl ShardingArgs {
 /// What replicas and coordinators have in common.
 #[derive(Args, Debug)]
 pub(crate) struct ServerArgs {
-    /// The address to listen on. By default 127.0.0.1. A node with --join uses its IP address
-    /// there, or all addresses if it has a name there
+    /// The address to listen on; `::` for all of IPv4 and IPv6. By default 127.0.0.1. A node with
+    /// --join uses its IP address there, or `::` if it has a name there
     #[arg(long, env = "SAGE_LISTEN", value_name = "ADDR")]
     pub(crate) listen: Option<IpAddr>,
     /// Connect to other servers through this HTTP proxy, even on the same machine
