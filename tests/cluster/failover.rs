@@ -1,9 +1,11 @@
 //! Servers are killed: no acknowledged write is lost, writes soon succeed again, and the killed
 //! replica catches up.
 
+use std::fs;
 use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
+use sagedb::types::http::Role;
 use tokio::net::TcpListener;
 use tokio::time::sleep;
 
@@ -11,6 +13,7 @@ use crate::common::group::Group;
 use crate::common::load::Load;
 use crate::common::until::until;
 use crate::common::world::{World, port_of};
+use crate::redis::overload::build_disk_faults;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_acknowledged_write_survives_killing_the_leader_again_and_again() {
@@ -210,4 +213,41 @@ async fn a_leader_does_not_flood_a_follower_that_is_down() {
     }
     let took = begun.elapsed();
     assert!(took > Duration::from_millis(300), "{CONNECTIONS} connections in {took:?}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_status_shows_one_leader_and_warns_of_one_that_was_replaced_on_a_stalled_disk() {
+    let mut world = World::new();
+    build_disk_faults(&world).await;
+    let mut group = world.group("red", 3, &[]);
+    for (at, node) in group.nodes.iter_mut().enumerate() {
+        node.launch.directory = world.directory().join(format!("home-{at}"));
+        fs::create_dir(&node.launch.directory).expect("a directory");
+        node.launch.env.push(("LD_PRELOAD".into(), "../stall.so".into()));
+    }
+    group.start_all();
+    group.until_all_vote().await;
+    let coordinator = world.start_coordinator([&group]).await;
+    let old = group.leader().await;
+    let stall = group.nodes[old].launch.directory.join("stall");
+    fs::write(&stall, "").expect("a file");
+
+    let warning = format!("{} still believes that it leads", group.url(old));
+    let status = until("the status warns", async || {
+        world.http.put(&coordinator.url, "k", "v").await;
+        let status = world.sage(&coordinator.url, &["status"]).await.stdout;
+        if status.contains(&warning) { Ok(status) } else { Err(status) }
+    })
+    .await;
+    let is_leader = |row: &&str| row.split_whitespace().nth(2) == Some("leader");
+    let leaders: Vec<_> = status.lines().filter(is_leader).collect();
+    assert!(matches!(leaders[..], [row] if !row.contains(group.url(old))), "{status}");
+    assert_eq!(group.status(old).await.expect("a status").role, Role::Follower);
+
+    fs::remove_file(stall).expect("removed");
+    until("the warning ends", async || {
+        let status = world.sage(&coordinator.url, &["status"]).await.stdout;
+        if status.contains(&warning) { Err(status) } else { Ok(()) }
+    })
+    .await;
 }

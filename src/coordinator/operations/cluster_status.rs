@@ -105,9 +105,7 @@ fn body(
             Err(member) => unreachable.push(member),
         }
     }
-    // If members name different leaders, the latest term is right.
-    let newest = replicas.iter().filter(|it| it.leader_url.is_some()).max_by_key(|it| it.term);
-    let leader = newest.and_then(|status| status.leader_url.clone());
+    let leader = settle_leader(&mut replicas);
     GroupBody {
         id: group.id,
         name: group.name.to_string(),
@@ -118,5 +116,47 @@ fn body(
         members: group.members().iter().map(|member| member.url.to_string()).collect(),
         replicas,
         unreachable,
+    }
+}
+
+/// The URL of the latest leader that any replica follows. Replicas that report an earlier
+/// leadership of their own become followers. A term can have two leaders, the greater id last.
+fn settle_leader(replicas: &mut [ReplicaStatus]) -> Option<String> {
+    let led = replicas.iter().filter(|replica| replica.leader_url.is_some());
+    let latest = led.max_by_key(|replica| (replica.term, replica.leader))?;
+    let term = latest.term;
+    let leader = latest.leader_url.clone()?;
+    for replica in replicas {
+        if replica.role == Role::Leader && replica.url != leader && replica.term <= term {
+            replica.role = Role::Follower;
+        }
+    }
+    Some(leader)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::types::ids::NodeId;
+
+    #[test]
+    fn only_the_latest_leadership_counts() {
+        // The term of each replica, and whether a quorum still seems to follow it.
+        for (claims, expected) in
+            [([(3, true), (2, true)], 0), ([(3, true), (3, true)], 1), ([(3, true), (3, false)], 0)]
+        {
+            let claim = |((term, is_followed), node): ((u64, bool), u64)| ReplicaStatus {
+                url: node.to_string(),
+                role: Role::Leader,
+                term,
+                leader: Some(NodeId(node)),
+                leader_url: is_followed.then(|| node.to_string()),
+                ..ReplicaStatus::default()
+            };
+            let mut replicas: Vec<_> = claims.into_iter().zip(0..).map(claim).collect();
+            assert_eq!(settle_leader(&mut replicas), Some(expected.to_string()), "{claims:?}");
+            let leaders = replicas.iter().filter(|replica| replica.role == Role::Leader);
+            assert!(leaders.map(|leader| &leader.url).eq([&expected.to_string()]), "{claims:?}");
+        }
     }
 }

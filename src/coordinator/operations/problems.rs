@@ -16,6 +16,8 @@ use crate::types::url::node_of;
 const LAG_MS_MAX: u64 = 5_000;
 /// The same for a follower that does not know its lag, in log entries.
 const LAG_ENTRIES_MAX: u64 = 1_000;
+/// The longest time that a replaced leader normally takes to step down, in milliseconds.
+const STEP_DOWN_MS_MAX: u64 = 1_000;
 /// The largest offset of a clock that is normal, in milliseconds.
 const CLOCK_OFFSET_MS_MAX: u64 = 1_000;
 /// The greatest age of the newest restore point that is normal, in milliseconds.
@@ -42,7 +44,7 @@ pub(crate) fn problems(groups: &[GroupBody], unused: &[(String, String)]) -> Vec
             [
                 differs(name, replica),
                 disk(name, replica),
-                lag(group, replica),
+                deposed(group, replica).or_else(|| lag(group, replica)),
                 clock(name, replica),
                 certificate(replica),
             ]
@@ -287,6 +289,25 @@ fn disk(group: &str, replica: &ReplicaStatus) -> Option<Finding> {
         ),
     };
     Some((severity, text, "Free some space, or move the replica to a larger disk.".into()))
+}
+
+/// A leader that was replaced, and has not stepped down.
+fn deposed(group: &GroupBody, replica: &ReplicaStatus) -> Option<Finding> {
+    let leader = group.leader.as_ref().filter(|leader| **leader != replica.url)?;
+    let is_late = replica.lag_ms.is_none_or(|lag| lag > STEP_DOWN_MS_MAX);
+    let believes = replica.role == Role::Follower && replica.leader == Some(replica.node);
+    (believes && is_late).then(|| {
+        (
+            Severity::Warning,
+            format!(
+                "{} still believes that it leads shard {}, but {leader} has replaced it.",
+                replica.url, group.name
+            ),
+            "It can't acknowledge writes. Check its disk and its network; don't stop another \
+             replica before it has caught up."
+                .into(),
+        )
+    })
 }
 
 fn lag(group: &GroupBody, replica: &ReplicaStatus) -> Option<Finding> {

@@ -183,6 +183,16 @@ impl Replica {
         let certificate = self.options.tls.as_ref().and_then(Tls::expiry);
         let metrics = self.group.raft.metrics();
         let metrics = metrics.borrow_watched();
+        // openraft updates its metrics only after a new vote is on disk, which may hang.
+        let vote = self.storage.wal.vote();
+        let is_outdated = vote
+            .zip(metrics.current_leader)
+            .is_some_and(|(vote, leader)| (vote.term, vote.node) > (metrics.current_term, leader));
+        let role = match role(metrics.state) {
+            _ if state.group.is_none() => Role::Forming,
+            Role::Leader if is_outdated => Role::Follower,
+            role => role,
+        };
         ReplicaStatus {
             node: self.group.me.node,
             url: self.group.me.url.clone(),
@@ -192,11 +202,11 @@ impl Replica {
             level: state.level,
             group: self.group.id(),
             name: state.group.as_ref().map(|(_, name)| name.to_string()),
-            role: if state.group.is_none() { Role::Forming } else { role(metrics.state) },
+            role,
             // openraft reports 0 until it has read the vote from the log.
-            term: metrics.current_term.max(self.storage.wal.vote().map_or(0, |vote| vote.term)),
+            term: metrics.current_term.max(vote.map_or(0, |vote| vote.term)),
             leader: metrics.current_leader,
-            leader_url: leader.map(|leader| leader.url),
+            leader_url: leader.filter(|_| !is_outdated).map(|leader| leader.url),
             last_index: metrics.last_log_index,
             committed: metrics.local_committed.map(|id| id.index),
             applied: state.applied,
