@@ -5,9 +5,12 @@
 use std::fs;
 use std::path::PathBuf;
 
+use redis::cmd;
 use serde_json::Value as Json;
 
-use crate::common::world::World;
+use crate::archive::start_node;
+use crate::common::resp::connect;
+use crate::common::world::{World, redis};
 
 fn releases() -> Vec<PathBuf> {
     let entries = fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/releases"));
@@ -72,5 +75,29 @@ async fn the_archive_of_every_release_has_all_its_keys() {
         let expected = fs::read_to_string(release.join("backup.jsonl")).expect("it is readable");
         let found = world.shell("", "sage restore archive --to -").await.exited(0);
         assert_eq!(items(&found, &[]), items(&expected, &[]), "{}", release.display());
+    }
+}
+
+/// Version 0.2.0 has made this backup and this archive, but could restore neither. They have:
+///
+/// - `hash`, with 5,000 fields of 60 digits, of which field 7 has expired since;
+/// - `forever`, from `SET forever 1 EX 9007199254740991`;
+/// - `stream`, with 1,800 consumers in a group whose name has 40,000 bytes.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn what_0_2_0_has_saved_but_could_not_restore_is_restored() {
+    let mut world = World::new();
+    let file = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/releases/0.2.0/unrestorable.tar.gz");
+    let verify = "sage backup verify backup.jsonl && sage archive verify archive";
+    world.shell("", &format!("tar xzf '{file}' && {verify}")).await.exited(0);
+    for source in ["backup.jsonl", "archive"] {
+        let node = start_node(&mut world, "").await;
+        assert_eq!(world.sage(&node.url, &["restore", source]).await.exited(0), "3 keys\n");
+        let mut client = connect(&node.url);
+        assert_eq!(client.call("HLEN hash"), ":4999", "{source}");
+        assert_eq!(client.call("PEXPIRETIME forever"), ":9007201053261563523", "{source}");
+        let mut consumers = cmd("XINFO");
+        consumers.arg(("CONSUMERS", "stream", "g".repeat(40_000)));
+        let consumers: Vec<redis::Value> = consumers.query(&mut redis(&node.url)).expect("a group");
+        assert_eq!(consumers.len(), 1800, "{source}");
     }
 }
