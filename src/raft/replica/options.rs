@@ -29,6 +29,8 @@ pub(crate) struct ReplicaOptions {
     pub(crate) cluster_port: Option<u16>,
     /// The zone of the machine.
     pub(crate) zone: Option<String>,
+    /// The zones in which leaders should be; empty for no preference.
+    pub(crate) leader_zones: Vec<String>,
     /// The group's name, if the user gave one.
     pub(crate) name: Option<String>,
     /// The group's name if the user gave none and this replica founds the group.
@@ -89,6 +91,7 @@ impl Default for ReplicaOptions {
             peers: Vec::new(),
             cluster_port: None,
             zone: None,
+            leader_zones: Vec::new(),
             name: None,
             default_name: String::new(),
             quorum: 1,
