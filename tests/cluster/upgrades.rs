@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex};
 
 use rustix::process::Signal;
 use sagedb::client::Client;
+use sagedb::protocol::versions::NEWEST;
 use sagedb::types::value::Value;
 
 use crate::cluster::nodes::nodes;
@@ -55,17 +56,17 @@ async fn nodes_are_upgraded_and_downgraded_without_a_failed_request() {
             writers.until_more(50).await;
             if at == 0 {
                 let mixed = world.sage(&nodes[1].url, &["cluster", "finalize"]).await;
-                mixed.refused(&["supports only version 2", "upgrade it first"]);
+                mixed.refused(&[&format!("supports only version {NEWEST}"), "upgrade it first"]);
             }
         }
     }
-    assert_eq!(levels(&world, &nodes[0].url).await, [2; 6]);
+    assert_eq!(levels(&world, &nodes[0].url).await, [u64::from(NEWEST); 6]);
     let done = world.sage(&nodes[0].url, &["cluster", "finalize"]).await.exited(0);
-    assert!(done.starts_with("done: all shards use version 3"), "{done}");
+    assert!(done.starts_with(&format!("done: all shards use version {}", NEWEST + 1)), "{done}");
     writers.until_more(100).await;
     until("each replica knows that the upgrade is final", async || {
         let levels = levels(&world, &nodes[0].url).await;
-        if levels == [3; 6] { Ok(()) } else { Err(format!("{levels:?}")) }
+        if levels == [u64::from(NEWEST + 1); 6] { Ok(()) } else { Err(format!("{levels:?}")) }
     })
     .await;
 

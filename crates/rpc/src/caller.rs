@@ -95,8 +95,8 @@ impl Caller {
 /// For [`Bug::NextVersion`](sagedb_common::planted::Bug::NextVersion): its encoding of the request.
 #[cfg(feature = "planted-bugs")]
 fn planted_next(request: &Request, version: u8) -> Request {
-    let next = Request::Next(Box::new(request.clone()));
-    if versions::check_variants(version, &next).is_ok() { next } else { request.clone() }
+    let request = request.clone();
+    if version > versions::NEWEST { Request::Next(Box::new(request)) } else { request }
 }
 
 impl Inner {

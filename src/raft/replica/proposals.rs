@@ -154,7 +154,7 @@ impl Replica {
         &self,
         mut batch: crate::protocol::command::Batch,
     ) -> crate::protocol::command::Batch {
-        if self.check_level(&Action::Next(Box::new(Action::Expire))).is_ok() {
+        if self.state.read(|state| state.level) > versions::NEWEST {
             for command in &mut batch.commands {
                 command.action = Action::Next(Box::new(command.action.clone()));
             }

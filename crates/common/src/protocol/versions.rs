@@ -23,6 +23,7 @@
 //! - A program whose [`OLDEST`] version has increased must refuse groups with a lower level.
 //!
 //! Version 1 (SageDB 0.1.0) is an exception: its data is read, but its processes are refused.
+//! Version 2 is that of SageDB 0.2.0.
 //!
 //! [`ReplicaStatus`]: sagedb_types::http::ReplicaStatus
 
@@ -38,7 +39,7 @@ use crate::protocol::versions::variants::NewVariant;
 /// The oldest version that this program supports.
 pub const OLDEST: u8 = 2;
 /// The newest version that this program supports.
-const NEWEST: u8 = 3;
+pub const NEWEST: u8 = 3;
 
 /// The versions that this program supports.
 pub fn versions() -> Versions {
