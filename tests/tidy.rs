@@ -15,6 +15,7 @@ const LAYERS: &[&str] = &[
     "metrics",
     "planted",
     "tls",
+    "documents",
     "users",
     "protocol",
     "rpc",

@@ -54,10 +54,11 @@ use tokio_util::task::AbortOnDropHandle;
 use crate::backend::{CoordinatorApi, GroupBackup, Kv, Origin, RedisKv};
 use crate::coordinator::discovery::RingDiscovery;
 use crate::coordinator::dispatch::{Dispatcher, RequestCounts};
-use crate::coordinator::operations::{changing, cluster_status, members, users};
+use crate::coordinator::operations::{changing, cluster_status, documents, members};
 use crate::coordinator::peers::PeerConnections;
 use crate::coordinator::requests::redis::Router;
 use crate::coordinator::requests::{backup, batch, scan, transact, watch, write_all};
+use crate::documents::Document;
 use crate::limits::ROUTE_MARGIN;
 use crate::metrics::{Measured, MetricsReport};
 use crate::protocol::command::ClientWrite;
@@ -80,7 +81,7 @@ use crate::types::kv::write_id::WriteId;
 use crate::types::ring::partitioner::Partitioner;
 #[cfg(test)]
 use crate::types::ring::topology::Topology;
-use crate::users::{StoredUsers, UserStore};
+use crate::users::UserStore;
 use crate::watch::{Channels, Hub, MessageFeed, MessageSink, Watch, Watcher};
 
 pub(crate) use self::peers::{LocalReplica, Peers};
@@ -353,15 +354,15 @@ impl<P: Peers> UserStore for Coordinator<P> {
         known: u64,
         consistency: Consistency,
         deadline: Deadline,
-    ) -> BoxFuture<'_, Result<Option<StoredUsers>, Error>> {
-        Box::pin(users::read(&self.dispatcher, ReadUsers { known, consistency }, deadline))
+    ) -> BoxFuture<'_, Result<Option<Document>, Error>> {
+        Box::pin(documents::read(&self.dispatcher, ReadUsers { known, consistency }, deadline))
     }
 
     fn write_users(
         &self,
-        users: StoredUsers,
+        users: Document,
         deadline: Deadline,
-    ) -> BoxFuture<'_, Result<Option<StoredUsers>, Error>> {
-        Box::pin(users::write(&self.dispatcher, users, deadline))
+    ) -> BoxFuture<'_, Result<Option<Document>, Error>> {
+        Box::pin(documents::write(&self.dispatcher, users, deadline))
     }
 }

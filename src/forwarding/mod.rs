@@ -12,6 +12,7 @@ use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
 use crate::backend::{GroupBackup, Kv, ReplicaApi};
+use crate::documents::Document;
 use crate::forwarding::watches::Replicated;
 use crate::limits::ROUTE_MARGIN;
 use crate::logs;
@@ -36,7 +37,7 @@ use crate::types::kv::scan::{Deleted, Scan, Scanned, Span};
 use crate::types::kv::txn::{Op, Txn};
 use crate::types::kv::write_id::WriteId;
 use crate::types::ring::topology::Member;
-use crate::users::{StoredUsers, UserStore};
+use crate::users::UserStore;
 use crate::watch::{Followed, Hub, Watch, Watcher};
 
 /// How long a follower waits for the entries that a read needs before the leader serves the read.
@@ -299,15 +300,15 @@ impl UserStore for ForwardingReplica {
         known: u64,
         consistency: Consistency,
         deadline: Deadline,
-    ) -> BoxFuture<'_, Result<Option<StoredUsers>, Error>> {
+    ) -> BoxFuture<'_, Result<Option<Document>, Error>> {
         Box::pin(async move { self.group.ask(&ReadUsers { known, consistency }, deadline).await })
     }
 
     fn write_users(
         &self,
-        _: StoredUsers,
+        _: Document,
         _: Deadline,
-    ) -> BoxFuture<'_, Result<Option<StoredUsers>, Error>> {
+    ) -> BoxFuture<'_, Result<Option<Document>, Error>> {
         Box::pin(async { Err(Error::BadRequest("only a coordinator changes users".into())) })
     }
 }

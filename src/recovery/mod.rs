@@ -22,6 +22,7 @@ use std::io::{BufReader, BufWriter, Seek};
 
 use anyhow::{Context, bail};
 
+use crate::documents::Document;
 use crate::protocol::backup::{BACKUP_FORMAT, BackupHeader};
 use crate::recovery::cut::{GroupCut, LeftOut, move_back};
 use crate::recovery::history::{GroupHistory, Progress, replay};
@@ -32,7 +33,6 @@ use crate::types::clock::TimestampMs;
 use crate::types::ids::GroupId;
 use crate::types::kv::scan::Span;
 use crate::types::ring::topology::Topology;
-use crate::users::StoredUsers;
 
 /// The first level of the protocol at which logs record their dependencies.
 const DEPENDENCIES_LEVEL: u8 = 2;
@@ -68,7 +68,7 @@ pub(crate) struct RecoveredCluster {
     /// The names of the ring's groups that had no history. They count as empty.
     pub(crate) missing: Vec<String>,
     topology: Option<Topology>,
-    users: StoredUsers,
+    users: Document,
     states: Vec<ReplayedState>,
     resolution: Resolution,
 }
@@ -134,7 +134,7 @@ pub(crate) fn recover(
     let mut states = Vec::new();
     let mut memory = 0;
     let mut groups = Vec::new();
-    let mut users = StoredUsers::default();
+    let mut users = Document::default();
     for (group, history) in histories {
         let state = replay(history, cuts[group].next, options.progress)?;
         if state.group.is_some() && state.level < DEPENDENCIES_LEVEL && histories.len() > 1 {

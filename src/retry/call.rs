@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 
+use crate::documents::Document;
 use crate::protocol::command::{Action, Outcome};
 use crate::protocol::cross_shard::{StepReply, TxnMessage, TxnOperation};
 use crate::protocol::kv::{Get, GetAll, KvReply, KvRequest, Read, ReadAll, WriteRequest, Written};
@@ -15,7 +16,6 @@ use crate::types::http::members::MemberChange;
 use crate::types::ids::{Index, RequestId};
 use crate::types::kv::consistency::Consistency;
 use crate::types::kv::scan::{Found, GroupScan, Scan};
-use crate::users::StoredUsers;
 
 /// A request to a group.
 pub(crate) trait Call: Sync {
@@ -283,7 +283,7 @@ pub(crate) struct ReadUsers {
 }
 
 impl Call for ReadUsers {
-    type Reply = Option<StoredUsers>;
+    type Reply = Option<Document>;
 
     fn kind(&self) -> RequestKind {
         RequestKind::read(self.consistency)

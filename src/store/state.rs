@@ -11,6 +11,7 @@ use std::sync::Arc;
 use keyspace::effect::Predecessors;
 use keyspace::redis::names;
 
+use crate::documents::Document;
 use crate::limits::VNODES_DEFAULT;
 use crate::planted::{self, Bug};
 use crate::protocol::backup::GroupState;
@@ -34,7 +35,6 @@ use crate::types::ring::hash::Token;
 use crate::types::ring::partitioner::Partitioner;
 use crate::types::ring::ranges;
 use crate::types::ring::topology::{Claim, WrongShard};
-use crate::users::StoredUsers;
 
 /// The most that an item takes in a snapshot besides its key and value, in bytes.
 const RECORD_OVERHEAD_BYTES: u64 = 48;
@@ -69,7 +69,7 @@ pub struct State {
     /// The entries of other groups that the transactions and moves so far depend on.
     pub dependencies: Arc<Predecessors>,
     /// The users of the cluster.
-    pub users: StoredUsers,
+    pub users: Document,
     /// The results of writes that may be retried, for deduplication.
     pub dedup: Dedup,
     /// Open cross-shard transactions and their key locks.

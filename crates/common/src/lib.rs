@@ -1,6 +1,7 @@
 //! What the parts of a SageDB server share: limits, logs, TLS, users, and the messages between
 //! processes. `docs/architecture.md` lists the layers.
 
+pub mod documents;
 pub mod limits;
 pub mod logs;
 pub mod panics;

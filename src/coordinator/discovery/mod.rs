@@ -40,7 +40,7 @@ use crate::coordinator::discovery::rebalancing::Rebalancing;
 use crate::coordinator::discovery::unused_groups::UnusedGroups;
 use crate::coordinator::dispatch::Dispatcher;
 use crate::coordinator::group_view::GroupView;
-use crate::coordinator::operations::users::UserRepair;
+use crate::coordinator::operations::documents::UserRepair;
 use crate::coordinator::peers::Peers;
 use crate::coordinator::reports::Reports;
 use crate::coordinator::ring_snapshot::RingSnapshot;

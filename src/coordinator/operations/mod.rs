@@ -2,6 +2,6 @@
 
 pub(crate) mod changing;
 pub(crate) mod cluster_status;
+pub(crate) mod documents;
 pub(crate) mod members;
 mod problems;
-pub(crate) mod users;

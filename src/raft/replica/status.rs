@@ -6,6 +6,7 @@ use std::time::Duration;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::{Instant as _, ServerState};
 
+use crate::documents::Document;
 use crate::program;
 use crate::protocol::peer::{Identity, Pong};
 use crate::protocol::versions;
@@ -21,7 +22,6 @@ use crate::types::ids::{LogId, NodeId, Vote};
 use crate::types::kv::eviction::MemoryReport;
 use crate::types::kv::statistics::Follower;
 use crate::types::ring::topology::Member;
-use crate::users::StoredUsers;
 
 /// A replica that makes no progress for this long is not ready. One that is busy lags by less, and
 /// an election takes less.
@@ -83,7 +83,7 @@ impl Replica {
     }
 
     /// The users, as far as this replica has applied its log.
-    pub(crate) fn users(&self) -> StoredUsers {
+    pub(crate) fn users(&self) -> Document {
         self.state.read(|state| state.users.clone())
     }
 

@@ -9,6 +9,7 @@ use std::iter;
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::documents::Document;
 use crate::executor::recency;
 use crate::limits::TXN_READ_BYTES_MAX;
 use crate::protocol::kv::{Get, Read, ReadAll};
@@ -22,7 +23,6 @@ use crate::types::item::Version;
 use crate::types::key::Key;
 use crate::types::kv::consistency::{Consistency, GroupIndex};
 use crate::types::kv::txn::OpError;
-use crate::users::StoredUsers;
 
 /// How long a stale read waits until the replica has reached the positions it requires.
 const MIN_INDEX_TIMEOUT: Duration = Duration::from_secs(1);
@@ -86,7 +86,7 @@ impl Replica {
         &self,
         consistency: Consistency,
         deadline: Deadline,
-    ) -> Result<StoredUsers, Error> {
+    ) -> Result<Document, Error> {
         self.check_formed()?;
         self.make_fresh(consistency, deadline).await?;
         Ok(self.users())

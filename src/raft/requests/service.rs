@@ -8,6 +8,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use crate::documents::Document;
 use crate::limits::REQUEST_TIMEOUT_MAX;
 use crate::logs::{self, SlowLines};
 use crate::protocol::command::{Action, Outcome};
@@ -25,7 +26,6 @@ use crate::types::host;
 use crate::types::http::DISK_REPLACED;
 use crate::types::ids::{GroupId, Index, NodeId};
 use crate::types::kv::scan::Want;
-use crate::users::StoredUsers;
 
 impl Service for Replica {
     fn welcome(&self, hello: &Hello) -> Result<(), String> {
@@ -198,7 +198,7 @@ impl Replica {
             Request::Users { known, consistency, timeout_ms } => {
                 let deadline = deadline(timeout_ms);
                 let read = self.with_leader(deadline, || self.read_users(*consistency, deadline));
-                let newer = |users| Some(users).filter(|it: &StoredUsers| it.version > *known);
+                let newer = |users| Some(users).filter(|it: &Document| it.version > *known);
                 Response::Users(Box::pin(read).await.map(newer))
             }
             Request::ChangeMembers(change) => {

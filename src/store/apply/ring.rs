@@ -2,12 +2,12 @@
 
 use std::sync::Arc;
 
+use crate::documents::Document;
 use crate::protocol::command::Refusal;
 use crate::store::state::State;
 use crate::types::ids::{ClusterId, GroupId};
 use crate::types::ring::partitioner::Partitioner;
 use crate::types::ring::topology::{Claim, Topology};
-use crate::users::StoredUsers;
 
 /// Sets the group's identity and name. Idempotent; a different identity is refused.
 pub(super) fn create_group(state: &mut State, group: GroupId, name: &str) -> Result<(), Refusal> {
@@ -61,7 +61,7 @@ pub(super) fn change_ring(state: &mut State, topology: &Topology) -> Result<(), 
 }
 
 /// Decides about the next version of the users, in the log of the home group.
-pub(super) fn change_users(state: &mut State, users: &StoredUsers) -> Result<(), Refusal> {
+pub(super) fn change_users(state: &mut State, users: &Document) -> Result<(), Refusal> {
     let home = state.claim.as_ref().filter(|_| state.confirmed).map(|claim| claim.topology.home);
     if state.group.as_ref().is_none_or(|(group, _)| Some(*group) != home) {
         return Err(Refusal::NotHome);

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use keyspace::effect::Predecessors;
 use serde::{Deserialize, Serialize};
 
+use crate::documents::Document;
 use crate::limits::{SNAPSHOT_HEADER_BYTES_MAX, VERSION_MAX};
 use crate::protocol::command::BatchId;
 use crate::protocol::log::StoredMembership;
@@ -22,7 +23,6 @@ use crate::types::codec;
 use crate::types::ids::{GroupId, LogId};
 use crate::types::item::Version;
 use crate::types::ring::topology::Claim;
-use crate::users::StoredUsers;
 
 const MAGIC: [u8; 8] = *b"SAGESNAP";
 const FORMAT_VERSION: u16 = 3;
@@ -110,7 +110,7 @@ pub struct Header {
     /// The entries of other groups that the state depends on.
     pub dependencies: Arc<Predecessors>,
     /// The users of the cluster.
-    pub users: StoredUsers,
+    pub users: Document,
 }
 
 impl Header {

@@ -23,12 +23,12 @@ use sagedb_types::kv::write_id::SessionWriteId;
 use sagedb_types::ring::topology::{Claim, Epoch, Topology};
 use serde::{Deserialize, Serialize};
 
+use crate::documents::Document;
 use crate::limits::{BATCH_COMMANDS_MAX, EFFECTS_MAX, SPAN_DELETES_MAX};
 use crate::protocol::cross_shard::{Decided, Prepared, TxnId, TxnStep};
 use crate::protocol::moves::{KeyedWriteId, MoveStep};
 use crate::protocol::output::Applied;
 use crate::protocol::redis::Pipeline;
-use crate::users::StoredUsers;
 
 /// Identifies a batch. An executor counts up from a random number, so no two batches share one.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -134,9 +134,9 @@ pub enum Action {
     /// Both of the above, as one proposal.
     EndTxnAfter(TxnStep, Predecessors),
     /// Replaces the users, if this is the home group and has the previous version.
-    ChangeUsers(StoredUsers),
+    ChangeUsers(Document),
     /// Takes users that the home group has accepted, if they are newer.
-    CopyUsers(StoredUsers),
+    CopyUsers(Document),
     /// For `Bug::NextVersion`: another action, as a later version might encode it.
     #[cfg(feature = "planted-bugs")]
     Next(#[serde(deserialize_with = "crate::program::next")] Box<Action>),

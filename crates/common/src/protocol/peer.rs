@@ -18,6 +18,7 @@ use sagedb_types::kv::scan::{GroupScan, Scan};
 use sagedb_types::ring::topology::{Claim, Member};
 use serde::{Deserialize, Serialize};
 
+use crate::documents::Document;
 use crate::limits::{APPEND_ENTRIES_MAX, CHECKPOINTS_MAX, MEMBERS_MAX, NODES_MAX};
 use crate::protocol::as_json;
 use crate::protocol::command::{Action, Outcome};
@@ -26,7 +27,6 @@ use crate::protocol::kv::{KvReply, KvRequest};
 use crate::protocol::log::{Entry, StoredMembership};
 use crate::protocol::moves::Moves;
 use crate::protocol::watch::{WatchBatch, WatchRequest};
-use crate::users::StoredUsers;
 use keyspace::encoding::bounded::bounded;
 
 /// The versions of the protocol that a process supports.
@@ -226,7 +226,7 @@ pub enum Response {
     /// To `ChangeMembers`: what the group waits for; `None` if the change is complete.
     MembersChanged(Result<Option<String>, Error>),
     /// To `Users`; `None` if they are not newer.
-    Users(Result<Option<StoredUsers>, Error>),
+    Users(Result<Option<Document>, Error>),
     /// To `Ping`.
     Pong(#[serde(with = "as_json")] Pong),
 }

@@ -1,9 +1,8 @@
 //! Users, with the ACL rules of Redis.
 //!
-//! Each group's state has a versioned copy of all users. A change is a compare-and-set in the home
-//! group, and is then copied to the others. Each process polls one group, and authenticates from
-//! its own copy. Until it has read the users once, it serves no keys: it can't know whether clients
-//! need a password. `docs/decisions/users.md` has the reasons.
+//! All users are one [document](crate::documents), an ACL file. Each process polls one group, and
+//! authenticates from its own copy. Until it has read the users once, it serves no keys: it can't
+//! know whether clients need a password. `docs/decisions/users.md` has the reasons.
 
 mod account;
 pub mod channels;
@@ -16,7 +15,6 @@ mod table;
 mod tests;
 pub mod user;
 
-use std::fmt;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -26,11 +24,11 @@ use parking_lot::Mutex;
 use sagedb_types::deadline::Deadline;
 use sagedb_types::error::Error;
 use sagedb_types::kv::consistency::Consistency;
-use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
+use crate::documents::Document;
 use crate::limits::REQUEST_TIMEOUT_DEFAULT;
 
 pub use self::account::{Account, DEFAULT_USER, Login};
@@ -47,21 +45,6 @@ const POLLS_PER_LONG_ONE: u32 = 5;
 /// The longest text of all users, in bytes.
 const TABLE_BYTES_MAX: usize = 512 * 1024;
 
-/// The users, as a group stores them.
-#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct StoredUsers {
-    /// The number of changes so far.
-    pub version: u64,
-    /// An ACL file. Empty before the first change.
-    pub text: Arc<str>,
-}
-
-impl fmt::Debug for StoredUsers {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("StoredUsers").field("version", &self.version).finish_non_exhaustive()
-    }
-}
-
 /// The groups, as a coordinator or a replica reaches them.
 pub trait UserStore: Send + Sync {
     /// The users of some group, if their version is above `known`.
@@ -70,14 +53,14 @@ pub trait UserStore: Send + Sync {
         known: u64,
         consistency: Consistency,
         deadline: Deadline,
-    ) -> BoxFuture<'_, Result<Option<StoredUsers>, Error>>;
+    ) -> BoxFuture<'_, Result<Option<Document>, Error>>;
 
     /// Stores the next version. If another change came first, returns the current users instead.
     fn write_users(
         &self,
-        users: StoredUsers,
+        users: Document,
         deadline: Deadline,
-    ) -> BoxFuture<'_, Result<Option<StoredUsers>, Error>>;
+    ) -> BoxFuture<'_, Result<Option<Document>, Error>>;
 }
 
 /// A server's copy of the users.
@@ -193,7 +176,7 @@ impl Users {
     }
 
     /// Switches to these users if they are newer.
-    pub fn adopt(&self, stored: &StoredUsers) -> Result<(), Error> {
+    pub fn adopt(&self, stored: &Document) -> Result<(), Error> {
         if stored.version <= self.version() {
             return Ok(());
         }
@@ -232,7 +215,7 @@ impl Users {
             let version = self.version().saturating_add(1);
             let mut table = UserTable::clone(&self.table());
             let output = edit(&mut table).map_err(Error::BadRequest)?;
-            let stored = StoredUsers { version, text: table.to_string().into() };
+            let stored = Document { version, text: table.to_string().into() };
             if stored.text.len() > TABLE_BYTES_MAX {
                 let reason = format!("all users together can have at most {TABLE_BYTES_MAX} bytes");
                 return Err(Error::BadRequest(reason));

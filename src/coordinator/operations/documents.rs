@@ -10,6 +10,7 @@ use crate::coordinator::dispatch::Dispatcher;
 use crate::coordinator::group_view::GroupView;
 use crate::coordinator::peers::Peers;
 use crate::coordinator::ring_snapshot::RingSnapshot;
+use crate::documents::Document;
 use crate::limits::ROUTE_PAUSE_MAX;
 use crate::protocol::command::{Action, Outcome, Refusal};
 use crate::retry::RequestKind;
@@ -18,7 +19,6 @@ use crate::rpc::distance;
 use crate::types::deadline::Deadline;
 use crate::types::error::Error;
 use crate::types::kv::consistency::Consistency;
-use crate::users::StoredUsers;
 
 /// How long a change waits for the other groups. [`UserRepair`] updates those that are late.
 const COPY_TIMEOUT: Duration = Duration::from_millis(500);
@@ -29,7 +29,7 @@ pub(in crate::coordinator) async fn read<P: Peers>(
     dispatcher: &Dispatcher<P>,
     call: ReadUsers,
     deadline: Deadline,
-) -> Result<Option<StoredUsers>, Error> {
+) -> Result<Option<Document>, Error> {
     let ring = dispatcher.ring.active_by(deadline).await?;
     let rank = |group: &&Arc<GroupView>| {
         let is_up = (group.leader().is_some(), group.unreachable().len() < group.members().len());
@@ -54,9 +54,9 @@ pub(in crate::coordinator) async fn read<P: Peers>(
 /// See [`UserStore::write_users`](crate::users::UserStore::write_users).
 pub(in crate::coordinator) async fn write<P: Peers>(
     dispatcher: &Dispatcher<P>,
-    users: StoredUsers,
+    users: Document,
     deadline: Deadline,
-) -> Result<Option<StoredUsers>, Error> {
+) -> Result<Option<Document>, Error> {
     let mut ring = dispatcher.ring.active_by(deadline).await?;
     let conflict = ReadUsers { known: users.version - 1, consistency: Consistency::Linearizable };
     loop {
@@ -89,7 +89,7 @@ pub(in crate::coordinator) async fn write<P: Peers>(
     }
 }
 
-async fn copy<P: Peers>(dispatcher: &Dispatcher<P>, users: &StoredUsers, to: Vec<Arc<GroupView>>) {
+async fn copy<P: Peers>(dispatcher: &Dispatcher<P>, users: &Document, to: Vec<Arc<GroupView>>) {
     let deadline = Deadline::after(distance::timeout(COPY_TIMEOUT));
     let action = || Action::CopyUsers(users.clone());
     let kind = RequestKind::IdempotentWrite;
