@@ -49,7 +49,7 @@ pub mod watch;
 
 pub use sagedb_bench as bench;
 pub use sagedb_client as client;
-pub use sagedb_common::{limits, planted, program, protocol, tls};
+pub use sagedb_common::{limits, planted, program, protocol, settings, tls};
 pub use sagedb_rpc as rpc;
 pub use sagedb_types as types;
 

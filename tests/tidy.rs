@@ -16,6 +16,7 @@ const LAYERS: &[&str] = &[
     "planted",
     "tls",
     "documents",
+    "settings",
     "users",
     "protocol",
     "rpc",

@@ -11,6 +11,7 @@ use sagedb::protocol::kv::{Acks, Batched, Get, KvReply, KvRequest, Read, WriteRe
 use sagedb::protocol::output::Output;
 use sagedb::protocol::peer::{Hello, Request, Response};
 use sagedb::rpc::{FrameReceiver, FrameSender, Service};
+use sagedb::settings::Settings;
 use sagedb::types::deadline::Deadline;
 use sagedb::types::error::Error;
 use sagedb::types::http::members::{GroupChange, MemberBody, MemberChange};
@@ -110,6 +111,10 @@ impl Kv for Replica {
 
     fn ready(&self) -> ReadyBody {
         ReadyBody { ready: true, reason: None }
+    }
+
+    async fn read_settings(&self, _deadline: Deadline) -> Result<Settings, Error> {
+        Err(not_here())
     }
 
     async fn members(&self, _deadline: Deadline) -> Result<Vec<MemberBody>, Error> {

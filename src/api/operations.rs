@@ -6,6 +6,7 @@
 mod keys;
 
 use crate::types::code::Code;
+use crate::types::http::settings::PATH_SETTINGS;
 use crate::types::http::slowlog::PATH_SLOWLOG;
 use crate::types::http::users::PATH_USERS;
 use crate::types::http::{
@@ -232,6 +233,39 @@ pub(super) const CHANGE_USERS: ApiOperation = ApiOperation {
     description: "The rules are those of Redis's `ACL SETUSER`. All changes take effect, or none.",
     body: Content::Json("UserChangesBody"),
     ..LIST_USERS
+};
+
+pub(super) const LIST_SETTINGS: ApiOperation = ApiOperation {
+    path: PATH_SETTINGS,
+    id: "listSettings",
+    summary: "List the cluster settings, with their effective values",
+    responses: &[(200, "the settings", Content::Json("SettingsBody"), &[])],
+    more_errors: &[
+        Code::Forbidden,
+        Code::Unavailable,
+        Code::NoLeader,
+        Code::Overloaded,
+        Code::OutcomeUnknown,
+    ],
+    ..PROCESS
+};
+
+pub(super) const CHANGE_SETTINGS: ApiOperation = ApiOperation {
+    method: "post",
+    id: "changeSettings",
+    summary: "Set or unset cluster settings",
+    description: "All changes are stored, or none. After `200`, they apply in every shard. During \
+                  an upgrade from 0.2.0, they are refused until it is finalized.",
+    body: Content::Json("SettingChanges"),
+    more_errors: &[
+        Code::ChangeRefused,
+        Code::Forbidden,
+        Code::Unavailable,
+        Code::NoLeader,
+        Code::Overloaded,
+        Code::OutcomeUnknown,
+    ],
+    ..LIST_SETTINGS
 };
 
 pub(super) const SLOW_LOG: ApiOperation = ApiOperation {

@@ -18,7 +18,9 @@ use crate::api::console::{self, Console};
 use crate::api::error::{RequestAccess, refuse};
 use crate::api::handlers::upgrade;
 use crate::api::handlers::upgrade::Rpc;
-use crate::api::handlers::{backup, keys, kv, members, metrics, ring, status, txn, users, watch};
+use crate::api::handlers::{
+    backup, keys, kv, members, metrics, ring, settings, status, txn, users, watch,
+};
 use crate::api::headers::request_id;
 use crate::api::openapi;
 use crate::api::operations::{self as op, ApiOperation};
@@ -73,6 +75,8 @@ pub fn coordinator_router<C: CoordinatorApi>(coordinator: Arc<C>, options: Optio
         .add(&op::CHANGE_MEMBERS, &api, members::change)
         .add(&op::LIST_USERS, &api, users::list)
         .add(&op::CHANGE_USERS, &api, users::change)
+        .add(&op::LIST_SETTINGS, &api, settings::list)
+        .add(&op::CHANGE_SETTINGS, &api, settings::change)
         .add(&op::SHOW_RING, &api, ring::show)
         .add(&op::CHANGE_RING, &api, ring::change)
         .add(&op::METRICS, &api, metrics::metrics)

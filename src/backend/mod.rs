@@ -30,10 +30,12 @@ use crate::metrics::Measured;
 use crate::protocol::command::ClientWrite;
 use crate::protocol::kv::{Batched, Get, Read, WriteRequest, Written};
 use crate::protocol::redis::{RedisClient, Unit, UnitResult};
+use crate::settings::Settings;
 use crate::types::deadline::Deadline;
 use crate::types::error::Error;
 use crate::types::http::members::{GroupChange, MemberBody, MemberChange};
 use crate::types::http::ring::{RingBody, RingChange};
+use crate::types::http::settings::SettingChanges;
 use crate::types::http::{ClusterBody, ReadyBody, ReplicaStatus, RouteBody};
 use crate::types::ids::GroupId;
 use crate::types::key::Key;
@@ -117,6 +119,12 @@ pub trait Kv: Measured + Send + Sync + 'static {
     /// Whether requests can succeed now.
     fn ready(&self) -> ReadyBody;
 
+    /// Reads the cluster settings. A replica returns those that it has applied.
+    fn read_settings(
+        &self,
+        deadline: Deadline,
+    ) -> impl Future<Output = Result<Settings, Error>> + Send;
+
     /// The members of all groups that this process knows, sorted by group and URL.
     fn members(
         &self,
@@ -150,7 +158,7 @@ pub struct Origin<'a> {
 }
 
 /// A store that executes the commands of Redis clients.
-pub trait RedisKv: Kv + Shards {
+pub trait RedisKv: CoordinatorApi + Shards {
     /// Executes the first unit, and perhaps others. Returns the reply of each unit, or `None` if it
     /// was not executed; the list may be shorter than `units`. A unit is never executed before an
     /// earlier one with the same key.
@@ -173,6 +181,9 @@ pub trait RedisKv: Kv + Shards {
 
     /// The memory limit and the evictions, as the groups have last reported them.
     fn memory(&self) -> MemoryReport;
+
+    /// The newest cluster settings that this process has read, or that a group has reported.
+    fn settings(&self) -> Settings;
 
     /// The URL of the replica that leads the home group.
     fn home_leader(&self) -> Option<Arc<str>>;
@@ -204,6 +215,13 @@ pub trait CoordinatorApi: Kv {
         change: RingChange,
         deadline: Deadline,
     ) -> impl Future<Output = Result<RingBody, Error>> + Send;
+
+    /// Changes cluster settings atomically, and waits until they apply in every group.
+    fn change_settings(
+        &self,
+        changes: &SettingChanges,
+        deadline: Deadline,
+    ) -> impl Future<Output = Result<Settings, Error>> + Send;
 
     /// The topology, and the status of every replica that answers before `deadline`.
     fn cluster(

@@ -13,8 +13,9 @@ use percent_encoding::percent_decode_str;
 use crate::cli::memory;
 use crate::cli::output::Format;
 use crate::client::Client;
-use crate::limits::{GROUP_NAME_BYTES_MAX, REQUEST_TIMEOUT_MAX, VALUE_BYTES_MAX};
+use crate::limits::{REQUEST_TIMEOUT_MAX, VALUE_BYTES_MAX};
 use crate::migrate::{Endpoint, MigrationTarget};
+use crate::settings;
 use crate::tls;
 use crate::types::kv::consistency::Consistency;
 use crate::types::kv::eviction::MemoryPolicy;
@@ -103,26 +104,26 @@ pub(super) struct ConsistencyArgs {
 /// What happens at the memory limit.
 #[derive(Args, Clone, Copy, Debug)]
 pub(super) struct MemoryPolicyArgs {
-    /// What happens at the memory limit
-    #[arg(long, env = "SAGE_MAX_MEMORY_POLICY", value_name = "POLICY", default_value = "noeviction", value_parser = one_of(&[
+    /// What happens at the memory limit, until `sage config` sets it. By default `noeviction`
+    #[arg(long, env = "SAGE_MAX_MEMORY_POLICY", value_name = "POLICY", value_parser = one_of(&[
         ("noeviction", MemoryPolicy::Noeviction, "Refuse writes that add data, and serve reads and deletes"),
         ("allkeys-lru", MemoryPolicy::AllkeysLru, "Evict the least recently used keys"),
         ("volatile-lru", MemoryPolicy::VolatileLru, "Evict the least recently used of the keys that expire"),
         ("volatile-ttl", MemoryPolicy::VolatileTtl, "Evict the keys that expire next"),
     ]))]
-    max_memory_policy: MemoryPolicy,
+    max_memory_policy: Option<MemoryPolicy>,
 }
 
 impl MemoryPolicyArgs {
     /// The policy for a memory limit.
-    pub(super) fn with(self, max_memory: Option<u64>) -> anyhow::Result<MemoryPolicy> {
-        let policy = self.max_memory_policy;
+    pub(super) fn with(self, max_memory: Option<u64>) -> anyhow::Result<Option<MemoryPolicy>> {
+        let policy = self.max_memory_policy.unwrap_or_default();
         ensure!(
             max_memory.is_some() || policy == MemoryPolicy::Noeviction,
             "--max-memory-policy {} needs a limit; set --max-memory",
             policy.name()
         );
-        Ok(policy)
+        Ok(self.max_memory_policy)
     }
 }
 
@@ -334,11 +335,7 @@ pub(super) fn cpus() -> usize {
 
 /// A name of a shard or zone, which must fit into headers, logs and tables.
 pub(super) fn name(given: &str) -> anyhow::Result<String> {
-    let is_valid = |byte: u8| byte.is_ascii_alphanumeric() || b".-_".contains(&byte);
-    ensure!(
-        (1..=GROUP_NAME_BYTES_MAX).contains(&given.len()) && given.bytes().all(is_valid),
-        "a name has 1 to {GROUP_NAME_BYTES_MAX} letters, digits, dots, dashes or underscores"
-    );
+    settings::check_name(given).map_err(anyhow::Error::msg)?;
     Ok(given.to_owned())
 }
 

@@ -29,7 +29,7 @@ use tracing_subscriber::filter::Targets;
 use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
 
-use crate::cli::admin::{cert, check, dump, member, ring, status, user};
+use crate::cli::admin::{cert, check, config, dump, member, ring, status, user};
 use crate::cli::data::{backup, bench, inspect, lock, migrate, read, restore, write};
 use crate::cli::serve::node;
 use crate::logs;
@@ -109,6 +109,7 @@ enum CliCommand {
     Bench(Box<bench::BenchArgs>),
     Cert(cert::CertArgs),
     User(user::UserArgs),
+    Config(config::ConfigArgs),
     Check(check::CheckArgs),
     Dump(dump::DumpArgs),
     Repair(check::RepairArgs),
@@ -146,6 +147,7 @@ impl CliCommand {
             Self::Bench(args) => args.run().await,
             Self::Cert(args) => args.run(),
             Self::User(args) => args.run().await,
+            Self::Config(args) => args.run().await,
             Self::Check(args) => args.run(),
             Self::Dump(args) => args.run(),
             Self::Repair(args) => args.run().await,

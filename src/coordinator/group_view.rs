@@ -13,9 +13,11 @@ use tokio::time::Instant;
 
 use crate::backend::ShardMember;
 use crate::coordinator::session::GroupSession;
+use crate::documents::DocumentKind;
 use crate::protocol::peer::Identity;
 use crate::retry::{AttemptResult, Candidates, Contact, RequestKind};
 use crate::rpc::{CallError, RpcTarget};
+use crate::settings::Settings;
 use crate::types::error::Error;
 use crate::types::ids::GroupId;
 use crate::types::kv::eviction::MemoryReport;
@@ -42,6 +44,8 @@ struct RoutingState {
     members: Vec<MemberState>,
     memory: MemoryReport,
     users_version: u64,
+    settings: Settings,
+    level: u8,
     unreachable_since: Option<Instant>,
 }
 
@@ -94,6 +98,8 @@ impl GroupView {
                 members,
                 memory: MemoryReport::default(),
                 users_version: 0,
+                settings: Settings::default(),
+                level: 0,
                 unreachable_since: None,
             }),
             rotation: AtomicUsize::new(0),
@@ -126,9 +132,29 @@ impl GroupView {
         self.state.lock().leader.clone()
     }
 
-    /// The newest version of the users that a member has reported.
-    pub(super) fn users_version(&self) -> u64 {
-        self.state.lock().users_version
+    /// The newest version of a document that a member has reported.
+    pub(super) fn version(&self, kind: DocumentKind) -> u64 {
+        let state = self.state.lock();
+        match kind {
+            DocumentKind::Users => state.users_version,
+            DocumentKind::Settings => state.settings.document.version,
+        }
+    }
+
+    /// The newest settings that a member has reported, with that member's flags.
+    pub(super) fn settings(&self) -> Settings {
+        self.state.lock().settings.clone()
+    }
+
+    /// The highest level that a member has reported; 0 if that is unknown.
+    pub(super) fn level(&self) -> u8 {
+        self.state.lock().level
+    }
+
+    /// Records the level that a member has reported.
+    pub(super) fn raise_level(&self, level: u8) {
+        let mut state = self.state.lock();
+        state.level = state.level.max(level);
     }
 
     /// For how long the group has been *unreachable*: without a known leader, and with a member
@@ -217,6 +243,10 @@ impl GroupView {
         state.members = members;
         state.memory = report.memory;
         state.users_version = state.users_version.max(report.users_version);
+        if report.settings.document.version >= state.settings.document.version {
+            state.settings.clone_from(&report.settings);
+        }
+        state.level = state.level.max(report.level);
         state.leader = report.leader.clone().map(Contact::from);
         state.outage();
         self.doubtful.store(state.leader.is_none(), Ordering::Relaxed);

@@ -54,22 +54,25 @@ use tokio_util::task::AbortOnDropHandle;
 use crate::backend::{CoordinatorApi, GroupBackup, Kv, Origin, RedisKv};
 use crate::coordinator::discovery::RingDiscovery;
 use crate::coordinator::dispatch::{Dispatcher, RequestCounts};
+use crate::coordinator::operations::settings::ClusterSettings;
 use crate::coordinator::operations::{changing, cluster_status, documents, members};
 use crate::coordinator::peers::PeerConnections;
 use crate::coordinator::requests::redis::Router;
 use crate::coordinator::requests::{backup, batch, scan, transact, watch, write_all};
-use crate::documents::Document;
+use crate::documents::{Document, DocumentKind};
 use crate::limits::ROUTE_MARGIN;
 use crate::metrics::{Measured, MetricsReport};
 use crate::protocol::command::ClientWrite;
 use crate::protocol::kv::{Batched, Get, Read, WriteRequest, Written};
 use crate::protocol::redis::{Unit, UnitResult};
-use crate::retry::call::ReadUsers;
+use crate::retry::call::ReadDocument;
 use crate::rpc::Dialer;
+use crate::settings::Settings;
 use crate::types::deadline::Deadline;
 use crate::types::error::Error;
 use crate::types::http::members::{GroupChange, MemberBody, MemberChange};
 use crate::types::http::ring::{RingBody, RingChange};
+use crate::types::http::settings::SettingChanges;
 use crate::types::http::{ClusterBody, ReadyBody, RouteBody};
 use crate::types::key::Key;
 use crate::types::kv::consistency::Consistency;
@@ -107,6 +110,7 @@ pub struct CoordinatorOptions {
 pub(crate) struct Coordinator<P = PeerConnections> {
     dispatcher: Arc<Dispatcher<P>>,
     router: Router<P>,
+    settings: ClusterSettings<P>,
     watchers: Arc<Hub>,
     _tasks: [AbortOnDropHandle<()>; 2],
 }
@@ -137,6 +141,7 @@ impl<P: Peers> Coordinator<P> {
         let tasks = [tokio::spawn(discovery.run(shutdown)), tokio::spawn(joining)];
         Self {
             router: Router::new(&dispatcher),
+            settings: ClusterSettings::new(&dispatcher),
             dispatcher,
             watchers,
             _tasks: tasks.map(AbortOnDropHandle::new),
@@ -255,6 +260,10 @@ impl<P: Peers> Kv for Coordinator<P> {
         }
     }
 
+    async fn read_settings(&self, deadline: Deadline) -> Result<Settings, Error> {
+        self.settings.read(deadline.earlier_by(ROUTE_MARGIN)).await
+    }
+
     async fn members(&self, deadline: Deadline) -> Result<Vec<MemberBody>, Error> {
         members::list(&self.dispatcher, deadline).await
     }
@@ -301,6 +310,10 @@ impl<P: Peers> RedisKv for Coordinator<P> {
             .unwrap_or_default()
     }
 
+    fn settings(&self) -> Settings {
+        self.settings.known()
+    }
+
     fn home_leader(&self) -> Option<Arc<str>> {
         let active = self.dispatcher.ring.active().ok()?;
         Some(active.group(active.topology.home)?.leader()?.url)
@@ -343,6 +356,14 @@ impl<P: Peers> CoordinatorApi for Coordinator<P> {
         changing::change(&self.dispatcher, &change, deadline.earlier_by(ROUTE_MARGIN)).await
     }
 
+    async fn change_settings(
+        &self,
+        changes: &SettingChanges,
+        deadline: Deadline,
+    ) -> Result<Settings, Error> {
+        self.settings.change(changes, deadline.earlier_by(ROUTE_MARGIN)).await
+    }
+
     async fn cluster(&self, deadline: Deadline) -> Result<ClusterBody, Error> {
         cluster_status::cluster(&self.dispatcher, deadline).await
     }
@@ -355,7 +376,8 @@ impl<P: Peers> UserStore for Coordinator<P> {
         consistency: Consistency,
         deadline: Deadline,
     ) -> BoxFuture<'_, Result<Option<Document>, Error>> {
-        Box::pin(documents::read(&self.dispatcher, ReadUsers { known, consistency }, deadline))
+        let call = ReadDocument { kind: DocumentKind::Users, known, consistency };
+        Box::pin(documents::read(&self.dispatcher, call, deadline))
     }
 
     fn write_users(
@@ -363,6 +385,6 @@ impl<P: Peers> UserStore for Coordinator<P> {
         users: Document,
         deadline: Deadline,
     ) -> BoxFuture<'_, Result<Option<Document>, Error>> {
-        Box::pin(documents::write(&self.dispatcher, users, deadline))
+        Box::pin(documents::write(&self.dispatcher, DocumentKind::Users, users, deadline))
     }
 }

@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
 use crate::backend::{GroupBackup, Kv, ReplicaApi};
-use crate::documents::Document;
+use crate::documents::{Document, DocumentKind};
 use crate::forwarding::watches::Replicated;
 use crate::limits::ROUTE_MARGIN;
 use crate::logs;
@@ -23,10 +23,11 @@ use crate::protocol::output::SpanProgress;
 use crate::protocol::peer::{Lane, Request, Response};
 use crate::protocol::watch::Scope;
 use crate::raft::Replica;
-use crate::retry::call::ReadUsers;
+use crate::retry::call::ReadDocument;
 use crate::retry::call::{Attempt, Call};
 use crate::retry::{Candidates, Contact, ask_group, matching};
 use crate::rpc::{Caller, Dialer, RpcTarget, Service, distance};
+use crate::settings::Settings;
 use crate::types::deadline::{Deadline, whole_ms};
 use crate::types::error::Error;
 use crate::types::http::members::{GroupChange, MemberBody, MemberChange};
@@ -244,6 +245,10 @@ impl Kv for ForwardingReplica {
         self.group.replica.ready()
     }
 
+    async fn read_settings(&self, _deadline: Deadline) -> Result<Settings, Error> {
+        Ok(self.group.replica.settings())
+    }
+
     async fn members(&self, _deadline: Deadline) -> Result<Vec<MemberBody>, Error> {
         let status = self.group.replica.status();
         let group = status.name.clone().unwrap_or_default();
@@ -301,7 +306,8 @@ impl UserStore for ForwardingReplica {
         consistency: Consistency,
         deadline: Deadline,
     ) -> BoxFuture<'_, Result<Option<Document>, Error>> {
-        Box::pin(async move { self.group.ask(&ReadUsers { known, consistency }, deadline).await })
+        let call = ReadDocument { kind: DocumentKind::Users, known, consistency };
+        Box::pin(async move { self.group.ask(&call, deadline).await })
     }
 
     fn write_users(

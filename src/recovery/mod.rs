@@ -27,6 +27,7 @@ use crate::protocol::backup::{BACKUP_FORMAT, BackupHeader};
 use crate::recovery::cut::{GroupCut, LeftOut, move_back};
 use crate::recovery::history::{GroupHistory, Progress, replay};
 use crate::recovery::resolve::Resolution;
+use crate::settings::Settings;
 use crate::store::snapshot::{read_state, write_state};
 use crate::store::state::State;
 use crate::types::clock::TimestampMs;
@@ -69,6 +70,7 @@ pub(crate) struct RecoveredCluster {
     pub(crate) missing: Vec<String>,
     topology: Option<Topology>,
     users: Document,
+    settings: Document,
     states: Vec<ReplayedState>,
     resolution: Resolution,
 }
@@ -135,6 +137,7 @@ pub(crate) fn recover(
     let mut memory = 0;
     let mut groups = Vec::new();
     let mut users = Document::default();
+    let mut settings = Document::default();
     for (group, history) in histories {
         let state = replay(history, cuts[group].next, options.progress)?;
         if state.group.is_some() && state.level < DEPENDENCIES_LEVEL && histories.len() > 1 {
@@ -151,6 +154,7 @@ pub(crate) fn recover(
             is_torn: cuts[group].is_torn(&cuts),
         });
         users = std::cmp::max_by_key(users, state.users.clone(), |it| it.version);
+        settings = std::cmp::max_by_key(settings, state.settings.clone(), |it| it.version);
         memory += state.map.memory();
         states.push(if memory <= options.memory_max || histories.len() == 1 {
             ReplayedState::InMemory(Box::new(state))
@@ -164,7 +168,16 @@ pub(crate) fn recover(
         Err(error) if !options.allows_partial => return Err(explain(error)),
         checked => checked.err(),
     };
-    Ok(RecoveredCluster { groups, ownership_error, missing, topology, users, states, resolution })
+    Ok(RecoveredCluster {
+        groups,
+        ownership_error,
+        missing,
+        topology,
+        users,
+        settings,
+        states,
+        resolution,
+    })
 }
 
 impl RecoveredCluster {
@@ -192,19 +205,16 @@ impl RecoveredCluster {
     pub(crate) fn header(&self, span: &Span, ts: TimestampMs) -> anyhow::Result<BackupHeader> {
         let describe = |state: State| state.group_state(state.span(span).count() as u64);
         let rules = self.topology.as_ref().and_then(|it| it.partitioner.rules());
+        let is_whole = *span == Span::default();
+        let document = if is_whole { self.settings.clone() } else { Document::default() };
         Ok(BackupHeader {
             format: BACKUP_FORMAT.to_owned(),
             cluster: self.topology.as_ref().map(|it| it.cluster),
             ts,
             groups: self.states().map(|state| state.map(describe)).collect::<Result<_, _>>()?,
             rules: rules.unwrap_or_default().to_vec(),
-            users: self
-                .users
-                .text
-                .lines()
-                .filter(|_| *span == Span::default())
-                .map(Into::into)
-                .collect(),
+            users: self.users.text.lines().filter(|_| is_whole).map(Into::into).collect(),
+            settings: Settings { document, ..Settings::default() }.stored(),
         })
     }
 }

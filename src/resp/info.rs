@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
+use futures::future::OptionFuture;
 use keyspace::redis::error::CommandError;
 use keyspace::redis::names::DATABASES;
 use keyspace::redis::reply::Reply;
@@ -29,7 +30,6 @@ use crate::types::deadline::Deadline;
 use crate::types::error::Error;
 use crate::types::host;
 use crate::types::kv::consistency::Consistency;
-use crate::types::kv::eviction::MemoryReport;
 use crate::types::kv::scan::{Found, Scan, Span, Want};
 use crate::types::kv::statistics::{Follower, GroupStatistics};
 use crate::types::url::host_and_port;
@@ -90,7 +90,10 @@ impl<K: RedisKv> RespServer<K> {
         endpoint: &ClientEndpoint,
     ) -> String {
         let needs_leaders = CLUSTER_SECTIONS.iter().any(|name| is_wanted(call, name));
-        let groups = if needs_leaders { self.statistics_if_quick(endpoint).await } else { None };
+        let groups =
+            async { if needs_leaders { self.statistics_if_quick(endpoint).await } else { None } };
+        let settings = is_wanted(call, "Memory").then(|| self.refresh_settings(STATISTICS_TIMEOUT));
+        let (groups, _) = tokio::join!(groups, OptionFuture::from(settings));
         self.show_info(call, user, Some(endpoint), groups.as_deref())
     }
 
@@ -209,6 +212,14 @@ impl<K: RedisKv> RespServer<K> {
         last.filter(|(at, _)| at.elapsed() < COPIES_KNOWN).map(|(_, groups)| groups)
     }
 
+    /// Looks for a change of the settings that another node has just made. If that fails, the
+    /// groups report it soon.
+    pub(super) async fn refresh_settings(&self, timeout: Duration) {
+        if self.kv.ready().ready {
+            Box::pin(self.kv.read_settings(Deadline::after(timeout))).await.ok();
+        }
+    }
+
     async fn statistics_if_quick(
         &self,
         endpoint: &ClientEndpoint,
@@ -280,7 +291,8 @@ impl<K: RedisKv> RespServer<K> {
     }
 
     fn memory_fields(&self) -> InfoFields {
-        let MemoryReport { max, policy, .. } = self.kv.memory();
+        let max = self.kv.memory().max;
+        let policy = self.kv.settings().memory_policy();
         let mut fields = Vec::new();
         for (name, bytes) in [
             ("used_memory", Some(heap::bytes_in_use().max(footprint::total()))),

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use crate::documents::Document;
+use crate::documents::{Document, DocumentKind};
 use crate::protocol::command::{Action, Outcome};
 use crate::protocol::cross_shard::{StepReply, TxnMessage, TxnOperation};
 use crate::protocol::kv::{Get, GetAll, KvReply, KvRequest, Read, ReadAll, WriteRequest, Written};
@@ -276,13 +276,15 @@ impl Call for Propose<'_> {
     }
 }
 
-/// Reads the users, if they are newer than a known version.
-pub(crate) struct ReadUsers {
+/// Reads a document, if it is newer than a known version.
+#[derive(Clone, Copy)]
+pub(crate) struct ReadDocument {
+    pub(crate) kind: DocumentKind,
     pub(crate) known: u64,
     pub(crate) consistency: Consistency,
 }
 
-impl Call for ReadUsers {
+impl Call for ReadDocument {
     type Reply = Option<Document>;
 
     fn kind(&self) -> RequestKind {
@@ -290,12 +292,16 @@ impl Call for ReadUsers {
     }
 
     fn request(&self, attempt: Attempt) -> Request {
-        let Self { known, consistency } = *self;
-        Request::Users { known, consistency, timeout_ms: attempt.timeout_ms }
+        let Self { kind, known, consistency } = *self;
+        let timeout_ms = attempt.timeout_ms;
+        match kind {
+            DocumentKind::Users => Request::Users { known, consistency, timeout_ms },
+            DocumentKind::Settings => Request::Settings { known, consistency, timeout_ms },
+        }
     }
 
     fn reply(response: Response) -> Option<Result<Self::Reply, Error>> {
-        if let Response::Users(result) = response { Some(result) } else { None }
+        if let Response::Document(result) = response { Some(result) } else { None }
     }
 }
 

@@ -421,7 +421,7 @@ fn options(addr: HostAddr, group: usize, peers: Vec<String>, config: &SimConfig)
         snapshot_log_bytes: Some(SNAPSHOT_LOG_BYTES),
         keep_log_entries: KEEP_LOG_ENTRIES,
         max_memory: config.max_memory,
-        memory_policy: config.memory_policy,
+        memory_policy: Some(config.memory_policy),
         min_free_disk: config.min_free_disk as u64,
         scrub_interval: Duration::ZERO,
         ..ReplicaOptions::default()

@@ -20,8 +20,9 @@ use std::sync::Arc;
 use keyspace::effect::EffectOp;
 use serde::{Deserialize, Serialize};
 
+use crate::documents::Document;
 use crate::planted::{self, Bug};
-use crate::protocol::command::{Action, Commit, Outcome, RaftCommand};
+use crate::protocol::command::{Action, Commit, Outcome, RaftCommand, Refusal};
 use crate::protocol::cross_shard::{Decision, TxnId, TxnStep};
 use crate::protocol::log::{Entry, Payload, StoredMembership};
 use crate::store::state::State;
@@ -84,11 +85,15 @@ pub fn apply_command(state: &mut State, command: &RaftCommand) -> Outcome {
         Action::Commit(commit) => apply_commit(state, commit, command.ts),
         Action::Prepare(txn, prepared) => state.open_txns.prepare(*txn, Arc::clone(prepared)),
         Action::EndTxn(step) | Action::EndTxnAfter(step, _) => return end_txn(state, step),
-        Action::ChangeUsers(users) => done = ring::change_users(state, users),
-        Action::CopyUsers(users) if users.version > state.users.version => {
-            state.users = users.clone();
+        Action::ChangeUsers(new) => {
+            done = ring::check_home(state).and_then(|()| change_document(&mut state.users, new));
         }
-        Action::After(_) | Action::CopyUsers(_) => {}
+        Action::ChangeSettings(new) => {
+            done = ring::check_home(state).and_then(|()| change_document(&mut state.settings, new));
+        }
+        Action::CopyUsers(new) => copy_document(&mut state.users, new),
+        Action::CopySettings(new) => copy_document(&mut state.settings, new),
+        Action::After(_) => {}
         Action::CreateGroup { group, name } => done = ring::create_group(state, *group, name),
         Action::Claim(claim) => done = ring::take_claim(state, claim),
         Action::ChangeRing(topology) => done = ring::change_ring(state, topology),
@@ -107,6 +112,21 @@ pub fn apply_command(state: &mut State, command: &RaftCommand) -> Outcome {
         }
     }
     done.map_or_else(Outcome::Refused, |()| Outcome::Done)
+}
+
+/// A compare-and-set: only the next version replaces a document.
+fn change_document(stored: &mut Document, new: &Document) -> Result<(), Refusal> {
+    if stored.version.checked_add(1) != Some(new.version) {
+        return Err(Refusal::NotNow);
+    }
+    stored.clone_from(new);
+    Ok(())
+}
+
+fn copy_document(stored: &mut Document, new: &Document) {
+    if new.version > stored.version {
+        stored.clone_from(new);
+    }
 }
 
 fn advance_clocks(state: &mut State, command: &RaftCommand) {

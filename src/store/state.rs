@@ -70,6 +70,8 @@ pub struct State {
     pub dependencies: Arc<Predecessors>,
     /// The users of the cluster.
     pub users: Document,
+    /// The stored settings of the cluster.
+    pub settings: Document,
     /// The results of writes that may be retried, for deduplication.
     pub dedup: Dedup,
     /// Open cross-shard transactions and their key locks.
@@ -327,6 +329,7 @@ impl State {
             clock,
             dependencies,
             users,
+            settings,
             dedup,
             open_txns,
             map,
@@ -337,7 +340,9 @@ impl State {
         let records = (dedup.hash(), open_txns.hash(), dependencies, users);
         let rest =
             (head, membership, group, level, claim, confirmed, version_floor, clock, records);
-        StateHash(hash_with_seed(map.hash(), &rest))
+        let hash = hash_with_seed(map.hash(), &rest);
+        // Without settings, the hash is that of 0.2.0, so replicas compare it during an upgrade.
+        StateHash(if settings.is_initial() { hash } else { hash_with_seed(hash, settings) })
     }
 
     /// The number of keys that `claim` gives to other groups. Hashes every key.

@@ -11,10 +11,12 @@ use sagedb::protocol::kv::{Acks, Batched, Get, Read, WriteRequest, Written};
 use sagedb::protocol::output::Output;
 use sagedb::protocol::peer::{Hello, Request, Response};
 use sagedb::rpc::{FrameReceiver, FrameSender, Service};
+use sagedb::settings::Settings;
 use sagedb::types::deadline::Deadline;
 use sagedb::types::error::Error;
 use sagedb::types::http::members::{GroupChange, MemberBody, MemberChange};
 use sagedb::types::http::ring::{RingBody, RingChange};
+use sagedb::types::http::settings::SettingChanges;
 use sagedb::types::http::{ClusterBody, ReadyBody, ReplicaStatus, RouteBody};
 use sagedb::types::ids::NodeId;
 use sagedb::types::key::Key;
@@ -99,6 +101,10 @@ impl Kv for Fake {
         ReadyBody { ready: false, reason: Some(reason) }
     }
 
+    async fn read_settings(&self, _deadline: Deadline) -> Result<Settings, Error> {
+        self.fail().await
+    }
+
     async fn members(&self, _deadline: Deadline) -> Result<Vec<MemberBody>, Error> {
         self.fail().await
     }
@@ -133,6 +139,14 @@ impl CoordinatorApi for Fake {
     }
 
     async fn ring(&self, _deadline: Deadline) -> Result<RingBody, Error> {
+        self.fail().await
+    }
+
+    async fn change_settings(
+        &self,
+        _changes: &SettingChanges,
+        _deadline: Deadline,
+    ) -> Result<Settings, Error> {
         self.fail().await
     }
 

@@ -11,5 +11,6 @@ pub(crate) mod memory_budget;
 pub(crate) mod metrics;
 pub(crate) mod monitoring;
 pub(crate) mod self_report;
+mod settings;
 pub(crate) mod startup;
 pub(crate) mod stopping;

@@ -23,7 +23,7 @@ async fn start(world: &mut World, replicas: usize, policy: &str) -> (Group, Node
 }
 
 /// Writes the keys `{name}{number}` with these options of `SET`.
-fn write(
+pub(crate) fn write(
     client: &mut Connection,
     name: &str,
     numbers: Range<usize>,

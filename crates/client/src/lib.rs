@@ -35,6 +35,7 @@ mod proxy;
 mod read;
 mod response;
 mod scan;
+mod settings;
 pub mod tls;
 mod token;
 mod txn;

@@ -1,4 +1,4 @@
-//! Documents: small texts that belong to the whole cluster, such as its users.
+//! Documents: small texts that belong to the whole cluster, namely its users and its settings.
 //!
 //! Each group's state has a versioned copy of each document. A change is a compare-and-set in the
 //! home group, and is then copied to the others. `docs/decisions/users.md` has the reasons.
@@ -8,6 +8,15 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+/// Names a document.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum DocumentKind {
+    /// An ACL file of Redis.
+    Users,
+    /// A JSON object with the stored settings.
+    Settings,
+}
+
 /// A document, as a group stores it.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Document {
@@ -15,6 +24,13 @@ pub struct Document {
     pub version: u64,
     /// Empty before the first change.
     pub text: Arc<str>,
+}
+
+impl Document {
+    /// Whether it has never been changed.
+    pub fn is_initial(&self) -> bool {
+        self.version == 0
+    }
 }
 
 impl fmt::Debug for Document {

@@ -9,5 +9,6 @@ pub mod planted;
 pub mod program;
 pub mod protocol;
 pub mod runtime;
+pub mod settings;
 pub mod tls;
 pub mod users;

@@ -52,7 +52,7 @@ codes! {
     KeyNotFound = "key_not_found", 404, "the key has no value whose time to live could be changed";
     MethodNotAllowed = "method_not_allowed", 405, "the path does not support this method; `Allow` lists those it supports";
     NotAnInteger = "not_an_integer", 409, "the value is not an integer of 64 bits, or the sum would not be";
-    ChangeRefused = "change_refused", 409, "the members of a shard can't be changed in this way";
+    ChangeRefused = "change_refused", 409, "the members of a shard, or the settings, can't be changed in this way";
     Compacted = "compacted", 410, "the changes since that position are no longer kept; `oldest` is the oldest position at which a watch can begin";
     VersionMismatch = "version_mismatch", 412, "the condition of the write did not hold; `version` is the key's version, if it has a value";
     KeyTooLarge = "key_too_large", 413, "a key, or a limit of a range of keys, is too long";

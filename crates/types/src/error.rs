@@ -225,7 +225,7 @@ pub enum Error {
     /// `401`, `403` or `429`: the user may not do this.
     #[error("{0}")]
     NotAllowed(NotAllowed),
-    /// `409`: the members of a group can't be changed in this way.
+    /// `409`: the members of a group, or the settings, can't be changed in this way.
     #[error("{reason}")]
     ChangeRefused {
         /// The reason.

@@ -34,6 +34,7 @@ use crate::protocol::backup::{
     BACKUP_FORMAT, BackupFooter, BackupHeader, GroupState, parse_line, parse_position,
 };
 use crate::protocol::command::ClientWrite;
+use crate::settings::SettingValues;
 use crate::types::clock::{Clock, SystemClock};
 use crate::types::deadline::Deadline;
 use crate::types::error::{Error, WriteOutcome};
@@ -59,6 +60,13 @@ pub(crate) async fn backup<K: Kv>(api: Arc<Api<K>>, call: ApiCall) -> Result<Res
     let span = Span::of_prefix(call.query.bound("prefix")?.as_bytes());
     let kv = api.allow(|user| rights::backup(user, &span))?;
     let permit = acquire(&BACKUPS, 1)?;
+    let is_admin = current_user().is_none_or(|user| rights::admin(&user).is_ok());
+    let is_whole = is_admin && span == Span::default();
+    let settings = if is_whole {
+        ask(call.query.deadline, |deadline| kv.read_settings(deadline)).await?.stored()
+    } else {
+        SettingValues::new()
+    };
     let groups = ask(call.query.deadline, |deadline| start(&*kv, &span, deadline)).await?;
     let states = groups.iter().map(|group| &group.start.state);
     let at = |state: &GroupState| GroupIndex { group: (*state.name).into(), index: state.index };
@@ -67,11 +75,11 @@ pub(crate) async fn backup<K: Kv>(api: Arc<Api<K>>, call: ApiCall) -> Result<Res
         no_body()
     } else {
         let users = &api.options.users;
-        let is_admin = current_user().is_none_or(|user| rights::admin(&user).is_ok());
-        let has_users = is_admin && span == Span::default() && users.version() > 0;
+        let has_users = is_whole && users.version() > 0;
         let lines = if has_users { users.table().lines() } else { Vec::new() };
         let revoked = users.until_changed(current_login());
-        let file = BackupDownload::new(groups, lines, api.options.stopping.clone(), permit);
+        let file =
+            BackupDownload::new(groups, lines, settings, api.options.stopping.clone(), permit);
         Body::from_stream(try_unfold(file, BackupDownload::next).take_until(revoked))
     };
     let mut response = plain(StatusCode::OK, CONTENT_LINES, body);
@@ -107,6 +115,7 @@ impl BackupDownload {
     fn new(
         groups: Vec<GroupBackup>,
         users: Vec<String>,
+        settings: SettingValues,
         stopping: CancellationToken,
         permit: Permit,
     ) -> Self {
@@ -117,6 +126,7 @@ impl BackupDownload {
             groups: groups.iter().map(|group| group.start.state.clone()).collect(),
             rules: groups.first().map(|group| group.start.rules.clone()).unwrap_or_default(),
             users,
+            settings,
         };
         let keys = header.groups.iter().map(|group| group.keys).sum();
         let groups = groups.into();

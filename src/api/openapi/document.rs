@@ -14,6 +14,7 @@ use crate::limits::VERSION_MAX;
 use crate::types::code::Code;
 use crate::types::http::members::{ChangeBody, MembersBody};
 use crate::types::http::ring::RingBody;
+use crate::types::http::settings::{SettingChanges, SettingsBody};
 use crate::types::http::slowlog::SlowLogBody;
 use crate::types::http::txn::{BatchBody, TxnBody};
 use crate::types::http::users::{UserChangesBody, UsersBody};
@@ -178,6 +179,8 @@ fn response(description: &str, content: Option<Json>, headers: &[&str]) -> Json 
     SlowLogBody,
     UsersBody,
     UserChangesBody,
+    SettingsBody,
+    SettingChanges,
     HealthBody,
     ReadyBody,
     MembersBody,

@@ -1,7 +1,8 @@
-//! The commands of operators: members, the ring, users, certificates and data directories.
+//! The commands of operators: members, the ring, users, settings, certificates and directories.
 
 pub(super) mod cert;
 pub(super) mod check;
+pub(super) mod config;
 pub(super) mod dump;
 pub(super) mod member;
 pub(super) mod ring;

@@ -17,6 +17,7 @@ use crate::protocol::backup::{
     BACKUP_FORMAT, BackupFooter, BackupHeader, is_continuation, pages, parse_line, parse_position,
     render_line,
 };
+use crate::settings::SettingValues;
 use crate::types::clock::{Clock, SystemClock};
 use crate::types::item::{Item, Version};
 use crate::types::key::Key;
@@ -301,6 +302,7 @@ impl BackupInput {
             groups: Vec::new(),
             rules: Vec::new(),
             users: Vec::new(),
+            settings: SettingValues::new(),
         };
         let mut lines =
             Renderer::new(&header, |line| copy.write_all(line).context("a temporary file"))?;

@@ -19,10 +19,12 @@ use crate::cli::data::upload::Upload;
 use crate::cli::interrupted;
 use crate::cli::output::{end_progress, key_count, remark};
 use crate::client::{Client, ClientError};
+use crate::protocol::backup::BackupHeader;
 use crate::types::clock::{Clock, SystemClock, TimestampMs};
 use crate::types::error::WriteOutcome;
 use crate::types::http::RestoredBody;
 use crate::types::http::ring::RingChange;
+use crate::types::http::settings::SettingChanges;
 use crate::types::http::users::UserChange;
 use crate::types::kv::scan::Span;
 use crate::types::kv::write::Merge;
@@ -76,6 +78,9 @@ pub(crate) struct RestoreArgs {
     /// Restore the users, too, in place of those with the same names
     #[arg(long, conflicts_with_all = ["to", "prefix", "db"])]
     with_users: bool,
+    /// Restore the stored cluster settings, too, before the keys
+    #[arg(long, conflicts_with_all = ["to", "prefix", "db"])]
+    with_settings: bool,
     #[command(flatten)]
     key: ArchiveKeyArgs,
     /// Which value wins if a key has one. Required if the cluster holds keys
@@ -135,6 +140,7 @@ impl RestoreArgs {
         if merge == Merge::Newest {
             remark_undated(&source);
         }
+        self.restore_settings(&client, content.header.as_ref()).await?;
         if self.prefix.is_empty() {
             restore_rules(&client, content, self.merge.is_none()).await?;
         }
@@ -156,6 +162,22 @@ impl RestoreArgs {
                 .context("the keys are written, but not the users")?;
         }
         Ok(code)
+    }
+
+    async fn restore_settings(
+        &self,
+        client: &Client,
+        header: Option<&BackupHeader>,
+    ) -> anyhow::Result<()> {
+        let stored = header.map(|header| header.settings.clone()).unwrap_or_default();
+        if self.with_settings {
+            ensure!(!stored.is_empty(), "the source has no stored settings; nothing was written");
+            let changes = stored.into_iter().map(|(name, value)| (name, Some(value))).collect();
+            client.change_settings(&SettingChanges { changes }).await.context("--with-settings")?;
+        } else if !stored.is_empty() {
+            remark("the source has cluster settings; --with-settings restores them, too");
+        }
+        Ok(())
     }
 
     async fn check_target(&self, client: &Client) -> anyhow::Result<()> {

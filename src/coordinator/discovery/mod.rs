@@ -6,7 +6,7 @@
 //! | [`Claimer`] | finds or claims the ring |
 //! | [`Rebalancing`] | moves keys to the groups that should own them |
 //! | [`OldTxnsTasks`] | ends transactions whose coordinator may have died |
-//! | [`UserRepair`] | copies the users to groups that have missed a change |
+//! | [`DocumentRepair`] | copies the users and the settings to groups that have missed a change |
 //! | [`GroupView`] of each group | routes requests to the leader |
 //! | [`Outages`], [`UnusedGroups`] | log what an operator should know |
 //!
@@ -40,10 +40,11 @@ use crate::coordinator::discovery::rebalancing::Rebalancing;
 use crate::coordinator::discovery::unused_groups::UnusedGroups;
 use crate::coordinator::dispatch::Dispatcher;
 use crate::coordinator::group_view::GroupView;
-use crate::coordinator::operations::documents::UserRepair;
+use crate::coordinator::operations::documents::DocumentRepair;
 use crate::coordinator::peers::Peers;
 use crate::coordinator::reports::Reports;
 use crate::coordinator::ring_snapshot::RingSnapshot;
+use crate::documents::DocumentKind;
 use crate::limits::ASK_TIMEOUT;
 use crate::rpc::RpcTarget;
 use crate::types::deadline::Deadline;
@@ -68,7 +69,8 @@ pub(crate) struct RingDiscovery<P> {
     outages: Outages,
     unused: UnusedGroups,
     old_txns: OldTxnsTasks,
-    users: UserRepair,
+    users: DocumentRepair,
+    settings: DocumentRepair,
 }
 
 impl<P: Peers> RingDiscovery<P> {
@@ -86,7 +88,8 @@ impl<P: Peers> RingDiscovery<P> {
             outages: Outages::default(),
             unused: UnusedGroups::new(joining),
             old_txns: OldTxnsTasks::default(),
-            users: UserRepair::default(),
+            users: DocumentRepair::new(DocumentKind::Users),
+            settings: DocumentRepair::new(DocumentKind::Settings),
             dispatcher,
         }
     }
@@ -125,8 +128,10 @@ impl<P: Peers> RingDiscovery<P> {
                 active = Arc::new(newer);
                 self.dispatcher.ring.publish(Arc::clone(&active));
             }
-            // No group gets keys before it has the users.
-            if self.users.advance(&self.dispatcher, &active) {
+            // No group gets keys before it has the users and the settings.
+            let has_users = self.users.advance(&self.dispatcher, &active);
+            let has_settings = self.settings.advance(&self.dispatcher, &active);
+            if has_users && has_settings {
                 self.growth.advance(&active, &reports);
             }
             self.old_txns.advance(&self.dispatcher, &active, &reports);

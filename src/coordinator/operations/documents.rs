@@ -1,4 +1,4 @@
-//! Reads and changes the users in the groups. [`crate::users`] has the design.
+//! Reads and changes the documents in the groups. [`crate::documents`] has the design.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,55 +10,60 @@ use crate::coordinator::dispatch::Dispatcher;
 use crate::coordinator::group_view::GroupView;
 use crate::coordinator::peers::Peers;
 use crate::coordinator::ring_snapshot::RingSnapshot;
-use crate::documents::Document;
+use crate::documents::{Document, DocumentKind};
 use crate::limits::ROUTE_PAUSE_MAX;
 use crate::protocol::command::{Action, Outcome, Refusal};
 use crate::retry::RequestKind;
-use crate::retry::call::ReadUsers;
+use crate::retry::call::ReadDocument;
 use crate::rpc::distance;
 use crate::types::deadline::Deadline;
 use crate::types::error::Error;
 use crate::types::kv::consistency::Consistency;
 
-/// How long a change waits for the other groups. [`UserRepair`] updates those that are late.
+/// How long a change of the users, or a repair, waits for the other groups.
 const COPY_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Reads from a group that has the newest known users. A node prefers its own groups, so that no
+/// Reads from a group that has the newest known version. A node prefers its own groups, so that no
 /// group is polled by all nodes of a large cluster.
 pub(in crate::coordinator) async fn read<P: Peers>(
     dispatcher: &Dispatcher<P>,
-    call: ReadUsers,
+    call: ReadDocument,
     deadline: Deadline,
 ) -> Result<Option<Document>, Error> {
     let ring = dispatcher.ring.active_by(deadline).await?;
     let rank = |group: &&Arc<GroupView>| {
         let is_up = (group.leader().is_some(), group.unreachable().len() < group.members().len());
         let is_own = dispatcher.peers.replica(group.id).is_some();
-        let version = group.users_version().max(call.known);
+        let version = group.version(call.kind).max(call.known);
         (is_up, version, !group.is_doubtful(), is_own, group.id == ring.topology.home)
     };
     let group = ring.groups.iter().max_by_key(rank);
-    let users = dispatcher.send(group.ok_or_else(no_group)?, &call, deadline).await?;
+    let document = dispatcher.send(group.ok_or_else(no_group)?, &call, deadline).await?;
     // A group without a leader may have a later change. A starting node must not miss it.
-    let known = users.as_ref().map_or(call.known, |users| users.version);
-    let later = ring.groups.iter().filter(|group| group.users_version() > known);
-    let Some(later) = later.max_by_key(|group| group.users_version()) else { return Ok(users) };
-    let stale = ReadUsers { known, consistency: Consistency::Stale };
+    let known = document.as_ref().map_or(call.known, |document| document.version);
+    let later = ring.groups.iter().filter(|group| group.version(call.kind) > known);
+    let Some(later) = later.max_by_key(|group| group.version(call.kind)) else {
+        return Ok(document);
+    };
+    let stale = ReadDocument { known, consistency: Consistency::Stale, ..call };
     match dispatcher.send(later, &stale, deadline).await {
-        Ok(Some(users)) => Ok(Some(users)),
-        _ if call.known > 0 => Ok(users),
-        _ => Err(Error::unavailable("no available shard has the newest users")),
+        Ok(Some(document)) => Ok(Some(document)),
+        _ if call.known > 0 => Ok(document),
+        _ => Err(Error::unavailable("no available shard has the newest users or settings")),
     }
 }
 
-/// See [`UserStore::write_users`](crate::users::UserStore::write_users).
+/// Stores the next version of a document. If another change came first, returns the current
+/// version instead.
 pub(in crate::coordinator) async fn write<P: Peers>(
     dispatcher: &Dispatcher<P>,
-    users: Document,
+    kind: DocumentKind,
+    document: Document,
     deadline: Deadline,
 ) -> Result<Option<Document>, Error> {
     let mut ring = dispatcher.ring.active_by(deadline).await?;
-    let conflict = ReadUsers { known: users.version - 1, consistency: Consistency::Linearizable };
+    let known = document.version - 1;
+    let conflict = ReadDocument { kind, known, consistency: Consistency::Linearizable };
     loop {
         // A former home group may have a change that its successor lacks. It stays in the ring
         // until that is repaired.
@@ -70,12 +75,15 @@ pub(in crate::coordinator) async fn write<P: Peers>(
             }
         }
         let home = ring.group(ring.topology.home).ok_or_else(no_group)?;
-        let change = || Action::ChangeUsers(users.clone());
+        let change = || match kind {
+            DocumentKind::Users => Action::ChangeUsers(document.clone()),
+            DocumentKind::Settings => Action::ChangeSettings(document.clone()),
+        };
         match dispatcher.propose(home, RequestKind::Write, &change, deadline).await?.1 {
             Outcome::Done => {
                 let others = ring.groups.iter().filter(|group| group.id != home.id);
-                copy(dispatcher, &users, others.cloned().collect()).await;
-                return Ok(None);
+                let others: Vec<_> = others.cloned().collect();
+                return spread(dispatcher, kind, &document, &others, deadline).await.map(|()| None);
             }
             Outcome::Refused(Refusal::NotHome) => {}
             _ => {
@@ -89,40 +97,76 @@ pub(in crate::coordinator) async fn write<P: Peers>(
     }
 }
 
-async fn copy<P: Peers>(dispatcher: &Dispatcher<P>, users: &Document, to: Vec<Arc<GroupView>>) {
-    let deadline = Deadline::after(distance::timeout(COPY_TIMEOUT));
-    let action = || Action::CopyUsers(users.clone());
-    let kind = RequestKind::IdempotentWrite;
-    join_all(to.iter().map(|group| dispatcher.propose(group, kind, &action, deadline))).await;
+/// Copies a change to the other groups. [`DocumentRepair`] updates those that are late. A node
+/// reads the users from any group, but the settings apply to a group only once it has them.
+async fn spread<P: Peers>(
+    dispatcher: &Dispatcher<P>,
+    kind: DocumentKind,
+    document: &Document,
+    groups: &[Arc<GroupView>],
+    deadline: Deadline,
+) -> Result<(), Error> {
+    let needs_all = kind == DocumentKind::Settings;
+    let deadline =
+        if needs_all { deadline } else { Deadline::after(distance::timeout(COPY_TIMEOUT)) };
+    let copies = groups.iter().map(|group| copy(dispatcher, kind, document, group, deadline));
+    match join_all(copies).await.into_iter().zip(groups).find(|(copied, _)| copied.is_err()) {
+        Some((_, late)) if needs_all => Err(Error::outcome_unknown(format!(
+            "the change is stored, but applies to shard {} only when that is available",
+            late.name
+        ))),
+        _ => Ok(()),
+    }
+}
+
+async fn copy<P: Peers>(
+    dispatcher: &Dispatcher<P>,
+    kind: DocumentKind,
+    document: &Document,
+    group: &GroupView,
+    deadline: Deadline,
+) -> Result<(), Error> {
+    let action = || match kind {
+        DocumentKind::Users => Action::CopyUsers(document.clone()),
+        DocumentKind::Settings => Action::CopySettings(document.clone()),
+    };
+    dispatcher.propose(group, RequestKind::IdempotentWrite, &action, deadline).await.map(drop)
 }
 
 fn no_group() -> Error {
     Error::unavailable("the ring has no home shard")
 }
 
-/// Anti-entropy: copies the newest users to the groups that were down, or are new.
-#[derive(Default)]
-pub(in crate::coordinator) struct UserRepair(Option<AbortOnDropHandle<()>>);
+/// Anti-entropy: copies the newest version of a document to the groups that were down, or are new.
+pub(in crate::coordinator) struct DocumentRepair {
+    kind: DocumentKind,
+    task: Option<AbortOnDropHandle<()>>,
+}
 
-impl UserRepair {
-    /// Returns whether all groups with a leader have the same users.
+impl DocumentRepair {
+    pub(in crate::coordinator) fn new(kind: DocumentKind) -> Self {
+        Self { kind, task: None }
+    }
+
+    /// Returns whether all groups with a leader have the same version.
     pub(in crate::coordinator) fn advance<P: Peers>(
         &mut self,
         dispatcher: &Arc<Dispatcher<P>>,
         ring: &RingSnapshot,
     ) -> bool {
+        let kind = self.kind;
         let led = || ring.groups.iter().filter(|group| group.leader().is_some());
-        let Some(newest) = led().max_by_key(|group| group.users_version()).cloned() else {
+        let Some(newest) = led().max_by_key(|group| group.version(kind)).cloned() else {
             return true;
         };
-        let behind = led().filter(|group| group.users_version() < newest.users_version());
+        let behind = led().filter(|group| group.version(kind) < newest.version(kind));
         let behind: Vec<_> = behind.cloned().collect();
         if behind.is_empty() {
             return true;
         }
-        if self.0.as_ref().is_none_or(AbortOnDropHandle::is_finished) {
-            let task = repair(Arc::clone(dispatcher), newest, behind);
-            self.0 = Some(AbortOnDropHandle::new(tokio::spawn(task)));
+        if self.task.as_ref().is_none_or(AbortOnDropHandle::is_finished) {
+            let task = repair(Arc::clone(dispatcher), kind, newest, behind);
+            self.task = Some(AbortOnDropHandle::new(tokio::spawn(task)));
         }
         false
     }
@@ -130,18 +174,27 @@ impl UserRepair {
 
 async fn repair<P: Peers>(
     dispatcher: Arc<Dispatcher<P>>,
+    kind: DocumentKind,
     newest: Arc<GroupView>,
     behind: Vec<Arc<GroupView>>,
 ) {
     let read = async |group: &GroupView, known| {
-        let call = ReadUsers { known, consistency: Consistency::Linearizable };
+        let call = ReadDocument { kind, known, consistency: Consistency::Linearizable };
         dispatcher.send(group, &call, Deadline::after(distance::timeout(COPY_TIMEOUT))).await
     };
-    let Ok(Some(users)) = read(&newest, 0).await else { return };
+    let Ok(Some(document)) = read(&newest, 0).await else { return };
     for group in behind {
         // Usually only its last report is old.
-        if let Ok(None) = read(&group, users.version - 1).await {
-            copy(&dispatcher, &users, vec![Arc::clone(&group)]).await;
+        if let Ok(None) = read(&group, document.version - 1).await {
+            copy(
+                &dispatcher,
+                kind,
+                &document,
+                &group,
+                Deadline::after(distance::timeout(COPY_TIMEOUT)),
+            )
+            .await
+            .ok();
         }
         group.doubt();
     }

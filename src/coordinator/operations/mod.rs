@@ -5,3 +5,4 @@ pub(crate) mod cluster_status;
 pub(crate) mod documents;
 pub(crate) mod members;
 mod problems;
+pub(crate) mod settings;

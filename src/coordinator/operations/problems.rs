@@ -35,6 +35,8 @@ type Finding = (Severity, String, String);
 pub(crate) fn problems(groups: &[GroupBody], unused: &[(String, String)]) -> Vec<Problem> {
     let most = groups.iter().map(|group| voters(group).len()).max().unwrap_or_default();
     let is_archived = has_archive(groups);
+    let replicas = groups.iter().flat_map(|group| &group.replicas);
+    let highest_level = replicas.map(|replica| replica.level).max().unwrap_or_default();
     let of_group = |group: &GroupBody| {
         let name = group.name.clone();
         let problem =
@@ -57,10 +59,11 @@ pub(crate) fn problems(groups: &[GroupBody], unused: &[(String, String)]) -> Vec
             stalled_leader(group),
             fewer_replicas(group, most),
             memory(group),
-            upgrade(group),
+            upgrade(group).or_else(|| outdated(group, highest_level)),
             archive(group, is_archived),
         ];
-        findings.into_iter().chain(replicas).flatten().map(problem).collect::<Vec<_>>()
+        let flags = group.replicas.iter().flat_map(overridden_flags);
+        findings.into_iter().chain(replicas).flatten().chain(flags).map(problem).collect::<Vec<_>>()
     };
     let mut problems: Vec<Problem> = groups.iter().flat_map(of_group).collect();
     problems.extend(unused.iter().map(|(name, url)| Problem {
@@ -255,6 +258,35 @@ fn upgrade(group: &GroupBody) -> Option<Finding> {
             "When you are sure that you will not go back to the previous version of sage, run \
              `sage cluster finalize`."
                 .into(),
+        )
+    })
+}
+
+/// A group with a lower level than another. It may be unable to store the settings, and no keys
+/// move before all groups have those.
+fn outdated(group: &GroupBody, highest_level: u8) -> Option<Finding> {
+    let level = group.replicas.iter().map(|replica| replica.level).max()?;
+    (1..highest_level).contains(&level).then(|| {
+        (
+            Severity::Warning,
+            format!(
+                "Shard {} uses version {level} of the protocol, and others {highest_level}.",
+                group.name
+            ),
+            "Upgrade its replicas, and run `sage cluster finalize`. Until then, cluster settings \
+             don't reach it, and keys may not move."
+                .into(),
+        )
+    })
+}
+
+fn overridden_flags(replica: &ReplicaStatus) -> impl Iterator<Item = Finding> {
+    let server = node_of(&replica.url);
+    replica.overridden_flags.iter().map(move |(name, flag)| {
+        (
+            Severity::Warning,
+            format!("The cluster setting {name} overrides the flag of {server}, which is {flag}."),
+            format!("Remove the flag. To use it instead, run `sage config unset {name}`."),
         )
     })
 }

@@ -195,6 +195,7 @@ impl Replica {
         self.spawn(elections::run(group(), Arc::clone(&counters)));
         self.spawn(eviction::run(self.clone()));
         self.spawn(expiry::run(self.clone()));
+        self.spawn(self.clone().warn_of_overridden_flags());
         self.spawn(shedding::run(self.clone()));
         self.spawn(formation::found(self.clone()));
         self.spawn(formation::stay_voter(self.clone()));

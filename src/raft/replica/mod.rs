@@ -13,6 +13,7 @@ pub(crate) mod options;
 pub(crate) mod proposals;
 pub(crate) mod quorum;
 pub(crate) mod read_index;
+mod settings;
 #[cfg(test)]
 pub(crate) mod simulation;
 pub(crate) mod status;

@@ -48,8 +48,8 @@ pub(crate) struct ReplicaOptions {
     /// The memory that keys and values of all replicas in the process may take, in bytes; unlimited
     /// without it.
     pub(crate) max_memory: Option<u64>,
-    /// What happens at that limit.
-    pub(crate) memory_policy: MemoryPolicy,
+    /// What happens at that limit, if the user gave a policy. A cluster setting overrides it.
+    pub(crate) memory_policy: Option<MemoryPolicy>,
     /// The space that stays free on the disk, in bytes.
     pub(crate) min_free_disk: u64,
     /// How often the replica reads its files to find corruption; zero means never.
@@ -100,7 +100,7 @@ impl Default for ReplicaOptions {
             snapshot_log_bytes: None,
             keep_log_entries: 50_000,
             max_memory: None,
-            memory_policy: MemoryPolicy::default(),
+            memory_policy: None,
             min_free_disk: MIN_FREE_DISK_DEFAULT,
             scrub_interval: SCRUB_INTERVAL_DEFAULT,
             watch_history: WATCH_HISTORY_BYTES_DEFAULT,

@@ -54,10 +54,11 @@ impl Replica {
             level: state.level,
             cluster_port: self.options.cluster_port,
             users_version: state.users.version,
+            settings: self.settings(),
             advice: self.workload.advice(&state),
             memory: MemoryReport {
                 max: self.options.max_memory.unwrap_or(0),
-                policy: self.options.memory_policy,
+                policy: self.options.memory_policy.unwrap_or_default(),
                 evicted_keys: self.changes.evicted().get(),
             },
         }
@@ -226,6 +227,8 @@ impl Replica {
             memory: MemoryBudget::accounted(),
             max_memory: self.options.max_memory,
             evicts: self.memory_budget.evicts(),
+            leader_zones: self.leader_zones(),
+            overridden_flags: self.settings().overridden_flags(),
             disk_full: self.storage.reserve.is_full(),
             certificate,
             cluster: state.claim.as_ref().map(|claim| claim.topology.cluster),

@@ -9,7 +9,7 @@ use std::iter;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::documents::Document;
+use crate::documents::{Document, DocumentKind};
 use crate::executor::recency;
 use crate::limits::TXN_READ_BYTES_MAX;
 use crate::protocol::kv::{Get, Read, ReadAll};
@@ -81,15 +81,21 @@ impl Replica {
         Ok(ReadAll { at, now, items, version_floor })
     }
 
-    /// Reads the users.
-    pub(crate) async fn read_users(
+    /// Reads a document, if its version is above `known`.
+    pub(crate) async fn read_document(
         &self,
+        kind: DocumentKind,
+        known: u64,
         consistency: Consistency,
         deadline: Deadline,
-    ) -> Result<Document, Error> {
+    ) -> Result<Option<Document>, Error> {
         self.check_formed()?;
         self.make_fresh(consistency, deadline).await?;
-        Ok(self.users())
+        let document = self.state.read(|state| match kind {
+            DocumentKind::Users => state.users.clone(),
+            DocumentKind::Settings => state.settings.clone(),
+        });
+        Ok((document.version > known).then_some(document))
     }
 
     /// Makes sure that the state is fresh enough for this consistency level.

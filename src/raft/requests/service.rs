@@ -8,7 +8,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crate::documents::Document;
+use crate::documents::DocumentKind;
 use crate::limits::REQUEST_TIMEOUT_MAX;
 use crate::logs::{self, SlowLines};
 use crate::protocol::command::{Action, Outcome};
@@ -195,11 +195,13 @@ impl Replica {
                 let proposed = self.handle_propose(action.clone(), deadline(timeout_ms));
                 Response::Proposed(Box::pin(proposed).await)
             }
-            Request::Users { known, consistency, timeout_ms } => {
+            Request::Users { known, consistency, timeout_ms }
+            | Request::Settings { known, consistency, timeout_ms } => {
+                let is_users = matches!(request, Request::Users { .. });
+                let kind = if is_users { DocumentKind::Users } else { DocumentKind::Settings };
                 let deadline = deadline(timeout_ms);
-                let read = self.with_leader(deadline, || self.read_users(*consistency, deadline));
-                let newer = |users| Some(users).filter(|it: &Document| it.version > *known);
-                Response::Users(Box::pin(read).await.map(newer))
+                let read = || self.read_document(kind, *known, *consistency, deadline);
+                Response::Document(Box::pin(self.with_leader(deadline, read)).await)
             }
             Request::ChangeMembers(change) => {
                 Response::MembersChanged(Box::pin(self.change_group(change)).await)
@@ -263,6 +265,10 @@ impl Replica {
                     self.check_capacity(copied)?;
                 }
                 self.propose(action, deadline).await
+            }
+            Action::ChangeSettings(_) | Action::CopySettings(_) => {
+                let proposed = self.propose(action, deadline).await?;
+                self.until_settings_apply(deadline).await.map(|()| proposed)
             }
             _ => Err(Error::BadRequest("neither a change of the ring nor a session".into())),
         }

@@ -18,7 +18,7 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 
 use crate::executor::headroom::Headroom;
 use crate::limits::memory_for_moves;
@@ -26,6 +26,7 @@ use crate::raft::shared::fragmentation;
 use crate::store::footprint;
 use crate::types::error::{Error, Space};
 use crate::types::host::{self, ProcessLocal};
+use crate::types::kv::eviction::MemoryPolicy;
 
 /// The percentage of the limit that must be free before the log reports that memory is available
 /// again (hysteresis). So a server that stays full is reported once.
@@ -93,6 +94,8 @@ pub(crate) struct MemoryBudget {
     is_exceeded: AtomicBool,
     eviction: Mutex<Eviction>,
     eviction_changed: Notify,
+    /// The policy by which the eviction task has last decided.
+    pub(crate) policy: watch::Sender<Option<MemoryPolicy>>,
 }
 
 impl MemoryBudget {
@@ -104,6 +107,7 @@ impl MemoryBudget {
             is_exceeded: AtomicBool::new(false),
             eviction,
             eviction_changed: Notify::new(),
+            policy: watch::Sender::new(None),
         }
     }
 

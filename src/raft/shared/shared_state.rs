@@ -8,7 +8,7 @@
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, RwLock};
 
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 
 use crate::store::footprint::Footprint;
 use crate::store::state::State;
@@ -31,6 +31,8 @@ struct LockedState {
     has_open_txns: AtomicBool,
     /// Notified when a cross-shard transaction may have finished here.
     finished_txn: Notify,
+    /// Signals each new version of the settings.
+    settings_changed: watch::Sender<()>,
     /// The group's name, which never changes.
     group_name: OnceLock<Arc<str>>,
 }
@@ -86,6 +88,11 @@ impl SharedState {
         }
     }
 
+    /// Subscribes to new versions of the settings.
+    pub(crate) fn settings_changes(&self) -> watch::Receiver<()> {
+        self.0.settings_changed.subscribe()
+    }
+
     /// Changes the state atomically.
     ///
     /// # Panics
@@ -93,7 +100,11 @@ impl SharedState {
     pub(crate) fn change<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
         let mut state = self.0.state.write().expect(HALF_CHANGED);
         let had_open_txns = !state.open_txns.is_empty();
+        let settings_version = state.settings.version;
         let changed = change(&mut state);
+        if state.settings.version != settings_version {
+            self.0.settings_changed.send_replace(());
+        }
         self.0.footprint.update(&state.map);
         self.0.has_open_txns.store(!state.open_txns.is_empty(), Ordering::Release);
         if had_open_txns {

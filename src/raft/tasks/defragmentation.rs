@@ -48,16 +48,17 @@ pub(crate) async fn run(replica: Replica) {
         return;
     }
     let max = replica.options.max_memory.unwrap_or(u64::MAX);
-    let is_cache = replica.options.memory_policy != MemoryPolicy::Noeviction;
-    let mut gauge = ResidentGauge {
-        limit: if is_cache { cache_ceiling(max) } else { max },
-        margin: resident_margin(max),
-        ..ResidentGauge::default()
+    let limit = || match replica.memory_policy() {
+        MemoryPolicy::Noeviction => max,
+        _ => cache_ceiling(max),
     };
+    let mut gauge =
+        ResidentGauge { limit: limit(), margin: resident_margin(max), ..ResidentGauge::default() };
     let mut pause = PAUSE_MIN;
     let mut due = Instant::now();
     loop {
         sleep(gauge.look_interval()).await;
+        gauge.limit = limit();
         gauge.measure();
         if gauge.delay.is_none() && (gauge.wasted == 0 || Instant::now() < due) {
             continue;

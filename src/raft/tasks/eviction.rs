@@ -74,16 +74,27 @@ impl Drop for Registration {
 
 /// Evicts keys for as long as the replica runs, if it has a limit and a policy that allows it.
 pub(crate) async fn run(replica: Replica) {
-    let policy = replica.options.memory_policy;
-    let Some(max) = replica.options.max_memory.filter(|_| policy != MemoryPolicy::Noeviction)
-    else {
-        return;
-    };
+    let mut changes = replica.state.settings_changes();
+    loop {
+        let policy = replica.memory_policy();
+        if let Some(max) = replica.options.max_memory.filter(|_| policy != MemoryPolicy::Noeviction)
+        {
+            enforce(&replica, policy, max).await;
+        } else {
+            replica.memory_budget.set_eviction(Eviction::Impossible);
+            replica.memory_budget.policy.send_replace(Some(policy));
+            changes.changed().await.ok();
+        }
+    }
+}
+
+/// Keeps the process within `max` bytes, until the policy changes.
+async fn enforce(replica: &Replica, policy: MemoryPolicy, max: u64) {
     let registration = Registration(replica.group.me.node);
     let window = SNAPSHOT_TIME_MIN + Duration::from_secs(max / SNAPSHOT_BYTES_PER_SECOND);
     let mut overhead = Minimum { window, candidates: VecDeque::new() };
     let mut leads_since = None;
-    loop {
+    while replica.memory_policy() == policy {
         let since = leads_since.unwrap_or_else(|| replica.time.now().wall_ms);
         leads_since = replica.group.leads().then_some(since);
         let is_migrating = replica.state.read(State::retains_expired);
@@ -108,12 +119,13 @@ pub(crate) async fn run(replica: Replica) {
             replica.memory_budget.set_eviction(Eviction::Suspended);
             false
         } else if own.can_shrink && excess > 0 && leads_since.is_some() {
-            replica.evict(excess, since).await
+            replica.evict(policy, excess, since).await
         } else {
             let eviction = if own.can_shrink { Eviction::Possible } else { Eviction::Impossible };
             replica.memory_budget.set_eviction(eviction);
             false
         };
+        replica.memory_budget.policy.send_replace(Some(policy));
         if !has_evicted || excess < EXCESS_BYTES_MAX / 8 {
             sleep(CHECK_INTERVAL).await;
         }
@@ -122,9 +134,8 @@ pub(crate) async fn run(replica: Replica) {
 
 impl Replica {
     /// Evicts keys of up to `excess` bytes. Returns whether the jobs were applied.
-    async fn evict(&self, excess: u64, leads_since: TimestampMs) -> bool {
+    async fn evict(&self, policy: MemoryPolicy, excess: u64, leads_since: TimestampMs) -> bool {
         let state = self.state.frozen();
-        let policy = self.options.memory_policy;
         let victims = blocking(move || victims(&state, policy, excess, leads_since))
             .await
             .unwrap_or_default();

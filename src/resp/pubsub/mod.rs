@@ -41,7 +41,7 @@ use crate::users::channels::EVENTS;
 use keyspace::effect::Message;
 use keyspace::redis::glob::Steps;
 
-pub(super) use self::relay::RelaySource;
+pub(super) use self::relay::{RelaySource, check_event_classes};
 pub(super) use self::rights::{check_length, is_visible, may_subscribe};
 pub(super) use self::subscriber::Subscriber;
 use self::tracking::Tracking;

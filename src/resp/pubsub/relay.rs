@@ -358,15 +358,10 @@ impl Broker {
     pub(in crate::resp) async fn set_events<K: RedisKv>(
         self: &Arc<Self>,
         kv: &Arc<K>,
-        classes: &[u8],
+        classes: &str,
         deadline: Deadline,
     ) -> Result<(), CommandError> {
         let [all, others] = CLASSES;
-        let classes = String::from_utf8_lossy(classes);
-        if !classes.chars().all(|it| it == 'A' || all.contains(it) || others.contains(it)) {
-            let text = "Invalid event class character. Use 'Ag$lshzxeKEtmdn'.";
-            return Err(CommandError::error(text));
-        }
         let chosen = |from: &str| -> String { from.matches(|it| classes.contains(it)).collect() };
         let has_all = classes.contains('A') || chosen(all) == all;
         // Earlier changes get the earlier setting.
@@ -374,6 +369,15 @@ impl Broker {
         *self.events.lock() = if has_all { "A".into() } else { chosen(all) } + &chosen(others);
         self.follow(kv, RelaySource::Keys, deadline).await
     }
+}
+
+/// Checks a value of `notify-keyspace-events`.
+pub(in crate::resp) fn check_event_classes(classes: &str) -> Result<(), &'static str> {
+    let is_class = |letter| letter == 'A' || CLASSES.iter().any(|known| known.contains(letter));
+    if classes.chars().all(is_class) {
+        return Ok(());
+    }
+    Err("Invalid event class character. Use 'Ag$lshzxeKEtmdn'.")
 }
 
 async fn within(

@@ -80,10 +80,14 @@ impl<K: RedisKv> RespSession<K> {
         })
     }
 
-    /// `CONFIG SET requirepass password`
-    pub(super) async fn require_password(&mut self, password: &[u8]) -> Result<(), CommandError> {
+    /// Fails unless the user is an administrator.
+    pub(super) fn check_admin(&self) -> Result<(), CommandError> {
         let checked = self.user().map_or(Ok(()), |user| user.check_command(ADMIN_COMMAND));
-        checked.map_err(|denial| self.deny(denial))?;
+        checked.map_err(|denial| self.deny(denial))
+    }
+
+    /// `CONFIG SET requirepass password`, of an administrator.
+    pub(super) async fn require_password(&mut self, password: &[u8]) -> Result<(), CommandError> {
         let rule = if password.is_empty() { b"nopass".into() } else { [b">", password].concat() };
         self.change_users(|table| table.set(DEFAULT_USER, &[b"resetpass", &rule[..]])).await
     }

@@ -1,7 +1,9 @@
-//! Commands about the settings and the activity of this node.
+//! Commands about the settings of the cluster and of this node, and about its activity.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::AtomicI64;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
@@ -20,12 +22,19 @@ use crate::resp::RespServer;
 use crate::resp::activity::SLOW_ENTRIES_MAX;
 use crate::resp::call::{LocalCall, map};
 use crate::resp::pace::pace;
+use crate::resp::pubsub::check_event_classes;
 use crate::resp::session::RespSession;
 use crate::scripts::ScriptHost;
+use crate::settings;
 use crate::types::deadline::Deadline;
+use crate::types::error::Error;
+use crate::types::http::settings::SettingChanges;
+use crate::users::user::ADMIN_COMMAND;
 use crate::users::{User, denials};
 
-/// The parameters that can be set.
+/// How long `CONFIG GET` waits for the newest cluster settings.
+const SETTINGS_TIMEOUT: Duration = Duration::from_secs(2);
+/// The parameters of one node that can be set.
 const EVENTS: &str = "notify-keyspace-events";
 const DENIAL_ENTRIES: &str = "acllog-max-len";
 const SLOW_MICROS: &str = "slowlog-log-slower-than";
@@ -49,6 +58,15 @@ const PARAMETERS: &[(&str, &str)] = &[
     ("save", ""),
     ("timeout", "0"),
 ];
+
+/// The valid arguments of one `CONFIG SET`.
+#[derive(Default)]
+struct ConfigChanges<'a> {
+    cluster: SettingChanges,
+    password: Option<&'a [u8]>,
+    events: Option<&'a str>,
+    numbers: Vec<(&'a AtomicI64, i64)>,
+}
 
 impl<K: RedisKv> RespSession<K> {
     /// `WAIT replicas timeout`, and `WAITAOF local replicas timeout`. A follower acknowledges only
@@ -103,18 +121,22 @@ impl<K: RedisKv> RespSession<K> {
                 for pattern in &call.args[2..] {
                     let pattern = Pattern::new(&pattern.to_ascii_lowercase(), &mut steps)?;
                     known.extend(
-                        parameters.iter().filter(|it| pattern.matches(it.0.as_bytes(), &mut steps)),
+                        parameters
+                            .keys()
+                            .copied()
+                            .filter(|name| pattern.matches(name.as_bytes(), &mut steps)),
                     );
                     pace(&mut steps).await;
                 }
-                Ok(map(known.into_iter().map(|(name, value)| (*name, Reply::bulk(value)))))
-            }
-            (b"set", (pairs @ [_, ..], [])) => {
-                for [name, value] in pairs {
-                    self.set_parameter(name, value).await?;
+                if settings::names().any(|name| known.contains(name)) {
+                    self.server.refresh_settings(SETTINGS_TIMEOUT).await;
                 }
-                Ok(Reply::OK)
+                let mut values = self.parameters();
+                values.retain(|name, _| known.contains(name));
+                Ok(map(values.into_iter().map(|(name, value)| (name, Reply::bulk(value)))))
             }
+            (b"set", (pairs @ [_, ..], [])) => self.set_parameters(pairs).await.map(|()| Reply::OK),
+            (b"set", ([_, ..], _)) => Err(CommandError::syntax()),
             (b"set", _) => Err(CommandError::arity("config|set")),
             (b"resetstat", _) => {
                 self.server.activity.reset();
@@ -124,9 +146,10 @@ impl<K: RedisKv> RespSession<K> {
         }
     }
 
-    fn parameters(&self) -> Vec<(&'static str, String)> {
+    fn parameters(&self) -> BTreeMap<&'static str, String> {
         let server = &self.server;
-        let memory = self.server.kv.memory();
+        let cluster = server.kv.settings();
+        let cluster = settings::names().map(|name| (name, cluster.get(name)));
         let constants = PARAMETERS.iter().map(|(name, value)| (*name, (*value).to_owned()));
         let variables = [
             (EVENTS, server.broker.events()),
@@ -134,52 +157,109 @@ impl<K: RedisKv> RespSession<K> {
             (SLOW_ENTRIES, server.activity.slow_entries.load(Relaxed).to_string()),
             (DENIAL_ENTRIES, denials::LOG_ENTRIES.load(Relaxed).to_string()),
             ("availability-zone", server.discovery.options.zone.clone().unwrap_or_default()),
-            ("maxmemory", memory.max.to_string()),
-            ("maxmemory-policy", memory.policy.name().to_owned()),
+            ("maxmemory", server.kv.memory().max.to_string()),
             ("proto-max-bulk-len", server.options.max_value_bytes.to_string()),
         ];
-        constants.chain(variables).collect()
+        constants.chain(variables).chain(cluster).collect()
     }
 
-    async fn set_parameter(&mut self, name: &Bytes, value: &Bytes) -> Result<(), CommandError> {
-        let server = &self.server;
-        let lower = String::from_utf8_lossy(name).to_lowercase();
-        let failed = |why: &str| {
-            CommandError::error(format!(
-                "CONFIG SET failed (possibly related to argument '{}') - {why}",
-                LocalCall::show(name)
-            ))
+    /// `CONFIG SET`. An invalid argument or a missing right changes nothing. The changes that can
+    /// fail in an outage come first.
+    async fn set_parameters(&mut self, pairs: &[[Bytes; 2]]) -> Result<(), CommandError> {
+        let server = Arc::clone(&self.server);
+        let current = self.parameters();
+        let mut changes = ConfigChanges::default();
+        let mut names = BTreeSet::new();
+        for [name, value] in pairs {
+            let lower = String::from_utf8_lossy(name).to_lowercase();
+            let added = if names.insert(lower.clone()) {
+                changes.add(&server, &current, &lower, value)
+            } else {
+                Err("duplicate parameter".into())
+            };
+            added.map_err(|reason| {
+                CommandError::error(format!(
+                    "CONFIG SET failed (possibly related to argument '{}') - {reason}",
+                    LocalCall::show(name)
+                ))
+            })?;
+        }
+        if changes.password.is_some() {
+            self.check_admin()?;
+        }
+        self.change_settings(&changes.cluster).await?;
+        if let Some(password) = changes.password {
+            self.require_password(password).await?;
+        }
+        if let Some(classes) = changes.events {
+            server.broker.set_events(&server.kv, classes, self.deadline).await?;
+        }
+        for (parameter, number) in changes.numbers {
+            parameter.store(number, Relaxed);
+        }
+        Ok(())
+    }
+
+    /// Stores cluster settings. Programs set what they need at their start. So confirming the
+    /// effective values succeeds, without storing them, even if a change would be refused.
+    async fn change_settings(&self, changes: &SettingChanges) -> Result<(), CommandError> {
+        if changes.changes.is_empty() {
+            return Ok(());
+        }
+        let kv = &self.server.kv;
+        let is_unchanged = || {
+            let current = kv.settings();
+            changes.changes.iter().all(|(name, value)| *value == Some(current.get(name)))
         };
-        let (setting, range) = match &*lower {
+        if !self.may_call(ADMIN_COMMAND) {
+            kv.read_settings(self.deadline).await?;
+            return if is_unchanged() { Ok(()) } else { self.check_admin() };
+        }
+        match kv.change_settings(changes, self.deadline).await {
+            Ok(_) => {
+                let user = self.login.as_ref().map(|login| &*login.account.user.name);
+                let change = &changes.changes;
+                tracing::info!(user, from = %self.from(), ?change, "a change of settings");
+                Ok(())
+            }
+            Err(Error::ChangeRefused { .. }) if is_unchanged() => Ok(()),
+            Err(error) => Err(error.into()),
+        }
+    }
+}
+
+impl<'a> ConfigChanges<'a> {
+    /// Adds a parameter with a name in lower case, or returns why it can't have this value.
+    fn add<K>(
+        &mut self,
+        server: &'a RespServer<K>,
+        current: &BTreeMap<&str, String>,
+        name: &str,
+        value: &'a [u8],
+    ) -> Result<(), String> {
+        let text = || str::from_utf8(value).map_err(|_| "argument must be valid UTF-8");
+        let mut add_number = |parameter, min, max| {
+            let number = number::integer(value).filter(|number| (min..=max).contains(number));
+            let invalid = || format!("argument must be between {min} and {max} inclusive");
+            number.map(|number| self.numbers.push((parameter, number))).ok_or_else(invalid)
+        };
+        match name {
+            DENIAL_ENTRIES => add_number(&denials::LOG_ENTRIES, 0, SLOW_ENTRIES_MAX)?,
+            SLOW_MICROS => add_number(&server.activity.slow_micros, -1, i64::MAX)?,
+            SLOW_ENTRIES => add_number(&server.activity.slow_entries, 0, SLOW_ENTRIES_MAX)?,
             EVENTS => {
-                return server.broker.set_events(&server.kv, value, self.deadline).await;
+                check_event_classes(text()?)?;
+                self.events = Some(text()?);
             }
-            "requirepass" => return self.require_password(value).await,
-            DENIAL_ENTRIES => (&denials::LOG_ENTRIES, 0..=SLOW_ENTRIES_MAX),
-            SLOW_MICROS => (&server.activity.slow_micros, -1..=i64::MAX),
-            SLOW_ENTRIES => (&server.activity.slow_entries, 0..=SLOW_ENTRIES_MAX),
-            _ if is_tuning(name)
-                || self.parameters().iter().any(|it| it.0 == lower && it.1 == *value) =>
-            {
-                return Ok(());
+            "requirepass" => self.password = Some(value),
+            _ if settings::names().any(|setting| setting == name) => {
+                let value = settings::normalize(name, text()?)?;
+                self.cluster.changes.insert(name.to_owned(), Some(value));
             }
-            _ => {
-                return Err(failed(
-                    "can't set immutable config; see the flags in sage node --help",
-                ));
-            }
-        };
-        let invalid = || {
-            failed(&format!(
-                "argument must be between {} and {} inclusive",
-                range.start(),
-                range.end()
-            ))
-        };
-        setting.store(
-            number::integer(value).filter(|it| range.contains(it)).ok_or_else(invalid)?,
-            Relaxed,
-        );
+            _ if is_tuning(name.as_bytes())
+                || current.get(name).is_some_and(|current| current.as_bytes() == value) => {}
+            _ => return Err("can't set immutable config; see the flags in sage node --help".into()),
+        }
         Ok(())
     }
 }

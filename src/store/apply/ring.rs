@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use crate::documents::Document;
 use crate::protocol::command::Refusal;
 use crate::store::state::State;
 use crate::types::ids::{ClusterId, GroupId};
@@ -60,16 +59,12 @@ pub(super) fn change_ring(state: &mut State, topology: &Topology) -> Result<(), 
     set_topology(state, topology)
 }
 
-/// Decides about the next version of the users, in the log of the home group.
-pub(super) fn change_users(state: &mut State, users: &Document) -> Result<(), Refusal> {
+/// Checks that this is the home group, whose log orders the versions of documents.
+pub(super) fn check_home(state: &State) -> Result<(), Refusal> {
     let home = state.claim.as_ref().filter(|_| state.confirmed).map(|claim| claim.topology.home);
     if state.group.as_ref().is_none_or(|(group, _)| Some(*group) != home) {
         return Err(Refusal::NotHome);
     }
-    if state.users.version.checked_add(1) != Some(users.version) {
-        return Err(Refusal::NotNow);
-    }
-    state.users = users.clone();
     Ok(())
 }
 

@@ -111,6 +111,9 @@ pub struct Header {
     pub dependencies: Arc<Predecessors>,
     /// The users of the cluster.
     pub users: Document,
+    /// The stored settings of the cluster. Without them, the header is that of 0.2.0.
+    #[serde(skip_serializing_if = "Document::is_initial")]
+    pub settings: Document,
 }
 
 impl Header {
@@ -133,6 +136,7 @@ impl Header {
             open_txns: state.open_txns.count(),
             dependencies: Arc::clone(&state.dependencies),
             users: state.users.clone(),
+            settings: state.settings.clone(),
         }
     }
 
@@ -152,6 +156,7 @@ impl Header {
             clock: self.clock,
             dependencies: Arc::clone(&self.dependencies),
             users: self.users.clone(),
+            settings: self.settings.clone(),
             ..State::default()
         }
     }
@@ -189,8 +194,8 @@ impl Header {
         let level = prefix[10];
         versions::check_level(level).map_err(ReadError::Unsupported)?;
         // Its checksum is valid. Later versions may add fields. The header of 0.1.0 ends before
-        // `dependencies`, and zeros are empty fields.
-        let header: Self = codec::decode_first(&[header, &[0; 3]].concat())
+        // `dependencies`, others may end before `settings`, and zeros are empty fields.
+        let header: Self = codec::decode_first(&[header, &[0; 5]].concat())
             .map_err(|error| ReadError::Unsupported(format!("its header is {error}")))?;
         let header = Self { level, ..header };
         if header.version_floor > VERSION_MAX {

@@ -36,6 +36,7 @@ use utoipa::ToSchema;
 
 use crate::limits::{OPEN_TXNS_MAX, RESTORED_VERSION_MAX, VALUE_BYTES_MAX, VERSION_MAX};
 use crate::protocol::cross_shard::TxnId;
+use crate::settings::SettingValues;
 use keyspace::encoding::bounded::bounded;
 
 /// The format of backups.
@@ -62,6 +63,9 @@ pub struct BackupHeader {
     /// The lines of `ACL LIST`, if an administrator has saved all keys.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub users: Vec<String>,
+    /// The stored cluster settings, on the same condition.
+    #[serde(default, skip_serializing_if = "SettingValues::is_empty")]
+    pub settings: SettingValues,
 }
 
 /// The state of one group in a backup.

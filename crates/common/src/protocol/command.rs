@@ -137,6 +137,10 @@ pub enum Action {
     ChangeUsers(Document),
     /// Takes users that the home group has accepted, if they are newer.
     CopyUsers(Document),
+    /// As [`Self::ChangeUsers`], for the settings.
+    ChangeSettings(Document),
+    /// As [`Self::CopyUsers`], for the settings.
+    CopySettings(Document),
     /// For `Bug::NextVersion`: another action, as a later version might encode it.
     #[cfg(feature = "planted-bugs")]
     Next(#[serde(deserialize_with = "crate::program::next")] Box<Action>),

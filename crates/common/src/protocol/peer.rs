@@ -27,6 +27,7 @@ use crate::protocol::kv::{KvReply, KvRequest};
 use crate::protocol::log::{Entry, StoredMembership};
 use crate::protocol::moves::Moves;
 use crate::protocol::watch::{WatchBatch, WatchRequest};
+use crate::settings::Settings;
 use keyspace::encoding::bounded::bounded;
 
 /// The versions of the protocol that a process supports.
@@ -174,6 +175,15 @@ pub enum Request {
         /// The remaining time, in milliseconds.
         timeout_ms: u32,
     },
+    /// Asks for the group's copy of the settings.
+    Settings {
+        /// The version that the sender has.
+        known: u64,
+        /// How fresh the reply must be.
+        consistency: Consistency,
+        /// The remaining time, in milliseconds.
+        timeout_ms: u32,
+    },
     /// Keeps a standing connection alive, and asks for the replica's health. Since version 3.
     Ping,
     /// A call on the connection that all replicas of two nodes share. Since version 3.
@@ -225,8 +235,8 @@ pub enum Response {
     Watched(Result<WatchBatch, Error>),
     /// To `ChangeMembers`: what the group waits for; `None` if the change is complete.
     MembersChanged(Result<Option<String>, Error>),
-    /// To `Users`; `None` if they are not newer.
-    Users(Result<Option<Document>, Error>),
+    /// To `Users` and `Settings`; `None` if they are not newer.
+    Document(Result<Option<Document>, Error>),
     /// To `Ping`.
     Pong(#[serde(with = "as_json")] Pong),
 }
@@ -302,6 +312,9 @@ pub struct Identity {
     /// The version of its users.
     #[serde(default)]
     pub users_version: u64,
+    /// Its settings.
+    #[serde(default)]
+    pub settings: Settings,
 }
 
 impl Identity {

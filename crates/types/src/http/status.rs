@@ -1,5 +1,7 @@
 //! The status of replicas and of the cluster: the bodies of `/status` and `/cluster`.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -119,8 +121,14 @@ pub struct ReplicaStatus {
     pub memory: u64,
     /// The limit of that memory (`--max-memory`), in bytes.
     pub max_memory: Option<u64>,
-    /// Whether it evicts keys at that limit: `--max-memory-policy` allows it, and it has such keys.
+    /// Whether it evicts keys at that limit: `maxmemory-policy` allows it, and it has such keys.
     pub evicts: bool,
+    /// The effective value of the setting `leader-zones`.
+    #[serde(default)]
+    pub leader_zones: Vec<String>,
+    /// The values of its flags that differ from stored cluster settings, by the setting's name.
+    #[serde(default)]
+    pub overridden_flags: BTreeMap<String, String>,
     /// Whether its disk is nearly full. If so, it refuses writes of values while it leads.
     pub disk_full: bool,
     /// The first certificate in the chain of its process to expire; absent without TLS.

@@ -19,6 +19,15 @@ pub enum MemoryPolicy {
 }
 
 impl MemoryPolicy {
+    /// All policies, in the order in which Redis lists them.
+    pub const ALL: [Self; 4] =
+        [Self::VolatileLru, Self::VolatileTtl, Self::AllkeysLru, Self::Noeviction];
+
+    /// The policy with this name, in any case.
+    pub fn named(name: &str) -> Option<Self> {
+        Self::ALL.into_iter().find(|policy| policy.name().eq_ignore_ascii_case(name))
+    }
+
     /// The value of Redis's `maxmemory-policy`.
     pub fn name(self) -> &'static str {
         match self {
@@ -35,7 +44,7 @@ impl MemoryPolicy {
 pub struct MemoryReport {
     /// `--max-memory`, in bytes; 0 without a limit.
     pub max: u64,
-    /// `--max-memory-policy`
+    /// `--max-memory-policy`, which a cluster setting may override.
     pub policy: MemoryPolicy,
     /// The evictions that the reporting replicas have applied since they started.
     pub evicted_keys: u64,

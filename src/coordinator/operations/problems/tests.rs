@@ -138,6 +138,16 @@ fn a_quorum_beyond_the_majority_counts() {
 }
 
 #[test]
+fn a_group_with_a_lower_level_than_another_is_a_problem() {
+    let at_level = |level| GroupBody {
+        replicas: vec![ReplicaStatus { protocol: level, level, ..replica(0, 1) }],
+        ..group(1, 0)
+    };
+    let found = problems(&[at_level(2), at_level(3)], &[]);
+    assert!(matches!(&found[..], [one] if one.text.contains("and others 3")), "{found:?}");
+}
+
+#[test]
 fn each_problem_has_a_sentence_with_its_figures() {
     let leaderless = GroupBody { leader: None, ..group(3, 0) };
     let cases = [
@@ -147,6 +157,10 @@ fn each_problem_has_a_sentence_with_its_figures() {
                 ..group(1, 0)
             },
             "Warning: Shard red uses version 2 of the protocol, although all replicas support 3.",
+        ),
+        (
+            changed(|it| it.overridden_flags = [("leader-zones".into(), "a".into())].into()),
+            "Warning: The cluster setting leader-zones overrides the flag of http://b, which is a.",
         ),
         (leaderless, "Critical: Shard red has no leader, although 3 of 3 replicas respond."),
         (

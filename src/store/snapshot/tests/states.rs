@@ -8,6 +8,7 @@ use keyspace::redis::reply::Reply;
 use proptest::collection::vec;
 use proptest::prelude::*;
 
+use crate::documents::Document;
 use crate::protocol::command::{Action, BatchId, Commit};
 use crate::protocol::cross_shard::{Decided, Prepared, TxnId};
 use crate::protocol::log::{Entry, Membership, Payload};
@@ -104,6 +105,7 @@ pub(in crate::store::snapshot) fn states() -> impl Strategy<Value = State> {
         for (key, op, ts, slot) in writes {
             let action = match slot {
                 0 => Action::Expire,
+                39 => Action::CopySettings(Document { version: ts, text: "{}".into() }),
                 1..6 if is_founded => remembered(slot, Ok(Output::Done)),
                 _ => commit(vec![next_effect(&state, &key, op)]),
             };

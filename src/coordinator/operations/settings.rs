@@ -1,0 +1,117 @@
+//! Reads and changes the cluster settings. [`crate::settings`] has the design.
+
+use std::sync::Arc;
+
+use futures::future::join_all;
+use parking_lot::Mutex;
+
+use crate::coordinator::dispatch::Dispatcher;
+use crate::coordinator::group_view::GroupView;
+use crate::coordinator::operations::documents;
+use crate::coordinator::peers::Peers;
+use crate::documents::{Document, DocumentKind};
+use crate::retry::call::ReadDocument;
+use crate::settings::{MAXMEMORY_POLICY, SETTINGS_LEVEL, Settings};
+use crate::types::deadline::Deadline;
+use crate::types::error::Error;
+use crate::types::http::settings::SettingChanges;
+use crate::types::kv::consistency::Consistency;
+
+const KIND: DocumentKind = DocumentKind::Settings;
+
+/// The settings at a coordinator.
+#[derive(Debug)]
+pub(in crate::coordinator) struct ClusterSettings<P> {
+    dispatcher: Arc<Dispatcher<P>>,
+    /// The newest version that this coordinator has read or written. Reports may be older.
+    newest: Mutex<Document>,
+}
+
+impl<P: Peers> ClusterSettings<P> {
+    pub(in crate::coordinator) fn new(dispatcher: &Arc<Dispatcher<P>>) -> Self {
+        Self { dispatcher: Arc::clone(dispatcher), newest: Mutex::default() }
+    }
+
+    /// The newest known settings, with the flags that the home group has reported.
+    pub(in crate::coordinator) fn known(&self) -> Settings {
+        let Ok(ring) = self.dispatcher.ring.active() else { return Settings::default() };
+        let Some(home) = ring.group(ring.topology.home) else { return Settings::default() };
+        if let Some(group) = ring.groups.iter().max_by_key(|group| group.version(KIND)) {
+            self.learn(group.settings().document);
+        }
+        let mut flags = home.settings().flags;
+        // Replicas of 0.2.0 report this flag only here.
+        flags.insert(MAXMEMORY_POLICY.into(), home.memory().policy.name().into());
+        Settings { document: self.newest.lock().clone(), flags }
+    }
+
+    /// The settings, including every change that has succeeded.
+    pub(in crate::coordinator) async fn read(&self, deadline: Deadline) -> Result<Settings, Error> {
+        if self.unfinalized_group(deadline).await?.is_none() {
+            let call =
+                ReadDocument { kind: KIND, known: 0, consistency: Consistency::Linearizable };
+            self.learn(
+                documents::read(&self.dispatcher, call, deadline).await?.unwrap_or_default(),
+            );
+        }
+        Ok(self.known())
+    }
+
+    /// See [`CoordinatorApi::change_settings`](crate::backend::CoordinatorApi::change_settings).
+    pub(in crate::coordinator) async fn change(
+        &self,
+        changes: &SettingChanges,
+        deadline: Deadline,
+    ) -> Result<Settings, Error> {
+        if let Some(name) = self.unfinalized_group(deadline).await? {
+            let reason = format!(
+                "shard {name} can't store settings yet; upgrade all nodes, and run \
+                 `sage cluster finalize`"
+            );
+            return Err(Error::ChangeRefused { reason });
+        }
+        while !deadline.has_passed() {
+            // If the known version is old, the write conflicts.
+            let next = self.known().changed(changes)?;
+            let current = documents::write(&self.dispatcher, KIND, next.clone(), deadline).await?;
+            let Some(current) = current else {
+                self.learn(next);
+                return Ok(self.known());
+            };
+            self.learn(current);
+        }
+        Err(Error::unavailable("other changes of the settings came first"))
+    }
+
+    fn learn(&self, document: Document) {
+        let mut newest = self.newest.lock();
+        if document.version > newest.version {
+            *newest = document;
+        }
+    }
+
+    /// The name of a group whose level is too low for settings. Reports may be older than the end
+    /// of an upgrade, so this asks the leader of one such group, and then those of the others.
+    async fn unfinalized_group(&self, deadline: Deadline) -> Result<Option<Arc<str>>, Error> {
+        let ring = self.dispatcher.ring.active_by(deadline).await?;
+        let is_low = |group: &GroupView| (1..SETTINGS_LEVEL).contains(&group.level());
+        let Some(first) = ring.groups.iter().find(|group| is_low(group)) else { return Ok(None) };
+        self.ask_level(first, deadline).await;
+        if !is_low(first) {
+            let others = ring.groups.iter().filter(|group| is_low(group));
+            let asked: Vec<_> = others.map(|group| self.ask_level(group, deadline)).collect();
+            join_all(asked).await;
+        }
+        Ok(ring.groups.iter().find(|group| is_low(group)).map(|group| Arc::clone(&group.name)))
+    }
+
+    async fn ask_level(&self, group: &GroupView, deadline: Deadline) {
+        let deadline = deadline.at_most(deadline.left() / 2);
+        if let Some(leader) = group.leader()
+            && let Ok(identity) = self.dispatcher.identify(&leader.url, deadline).await
+            && identity.group == Some(group.id)
+        {
+            group.raise_level(identity.level);
+        }
+    }
+}

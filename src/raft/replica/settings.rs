@@ -1,0 +1,57 @@
+//! The cluster settings at one replica: those in its state, and else its flags.
+
+use tokio::time::timeout_at;
+
+use crate::raft::replica::Replica;
+use crate::settings::{LEADER_ZONES, MAXMEMORY_POLICY, Settings};
+use crate::types::deadline::Deadline;
+use crate::types::error::Error;
+use crate::types::kv::eviction::MemoryPolicy;
+
+impl Replica {
+    /// The settings, as far as this replica has applied its log.
+    pub(crate) fn settings(&self) -> Settings {
+        let zones = &self.options.leader_zones;
+        let flags = [
+            (LEADER_ZONES, (!zones.is_empty()).then(|| zones.join(","))),
+            (MAXMEMORY_POLICY, self.options.memory_policy.map(|policy| policy.name().to_owned())),
+        ];
+        let given = flags.into_iter().filter_map(|(name, flag)| Some((name.to_owned(), flag?)));
+        let document = self.state.read(|state| state.settings.clone());
+        Settings { document, flags: given.collect() }
+    }
+
+    /// The zones in which leaders should be; empty for no preference.
+    pub(crate) fn leader_zones(&self) -> Vec<String> {
+        self.settings().leader_zones()
+    }
+
+    /// What happens at the memory limit.
+    pub(crate) fn memory_policy(&self) -> MemoryPolicy {
+        self.settings().memory_policy()
+    }
+
+    /// Waits until the settings in the state apply to the next write.
+    pub(crate) async fn until_settings_apply(&self, deadline: Deadline) -> Result<(), Error> {
+        let mut enforced = self.memory_budget.policy.subscribe();
+        let applies = enforced.wait_for(|policy| *policy == Some(self.memory_policy()));
+        let late = |_| Error::outcome_unknown("the settings are stored, but don't apply yet");
+        timeout_at(deadline.instant().into(), applies).await.map(drop).map_err(late)
+    }
+
+    /// Warns of flags that the settings override, at the start and after each change.
+    pub(crate) async fn warn_of_overridden_flags(self) {
+        let mut changes = self.state.settings_changes();
+        loop {
+            let settings = self.settings();
+            for (setting, flag) in settings.overridden_flags() {
+                let stored = settings.get(&setting);
+                tracing::warn!(setting, flag, stored, "a cluster setting overrides a flag");
+            }
+            if changes.changed().await.is_err() {
+                return;
+            }
+            tracing::info!(stored = %self.settings().document.text, "the settings have changed");
+        }
+    }
+}
