@@ -185,8 +185,9 @@ pub trait RedisKv: CoordinatorApi + Shards {
     /// The newest cluster settings that this process has read, or that a group has reported.
     fn settings(&self) -> Settings;
 
-    /// The URL of the replica that leads the home group.
-    fn home_leader(&self) -> Option<Arc<str>>;
+    /// The URL of the replica whose node is the primary: the leader of the home group, or its last
+    /// leader during an election. `None` until this process has known one.
+    fn primary(&self) -> Option<Arc<str>>;
 
     /// The nodes that have replicas, sorted by their URLs. Separate replicas are left out.
     fn nodes(&self) -> Vec<ClusterNode>;

@@ -51,7 +51,8 @@ pub struct Shard {
     pub id: GroupId,
     /// The slots that it owns, in ascending order.
     pub slots: Vec<RangeInclusive<u16>>,
-    /// Its leader first. Without one, a member that responds, because that waits for the leader.
+    /// Its leader first, or its last leader during an election. If this process has never known
+    /// one, a member of another node.
     pub members: Vec<ShardMember>,
 }
 

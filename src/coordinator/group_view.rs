@@ -41,6 +41,8 @@ pub(super) struct GroupView {
 #[derive(Debug)]
 struct RoutingState {
     leader: Option<Contact>,
+    /// The URL of the last leader that was known. It stays while none is.
+    last_leader: Option<Arc<str>>,
     members: Vec<MemberState>,
     memory: MemoryReport,
     users_version: u64,
@@ -69,6 +71,13 @@ impl RoutingState {
         Some(self.unreachable_since.get_or_insert_with(Instant::now).elapsed())
     }
 
+    fn set_leader(&mut self, leader: Option<Contact>) {
+        if let Some(leader) = &leader {
+            self.last_leader = Some(Arc::clone(&leader.url));
+        }
+        self.leader = leader;
+    }
+
     fn member(&self, url: &str) -> Option<&MemberState> {
         self.members.iter().find(|member| *member.contact.url == *url)
     }
@@ -95,6 +104,7 @@ impl GroupView {
             confirmation: tokio::sync::Mutex::default(),
             state: Mutex::new(RoutingState {
                 leader: None,
+                last_leader: None,
                 members,
                 memory: MemoryReport::default(),
                 users_version: 0,
@@ -130,6 +140,11 @@ impl GroupView {
 
     pub(super) fn leader(&self) -> Option<Contact> {
         self.state.lock().leader.clone()
+    }
+
+    /// The URL of the leader, or of the last one while none is known.
+    pub(super) fn last_leader(&self) -> Option<Arc<str>> {
+        self.state.lock().last_leader.clone()
     }
 
     /// The newest version of a document that a member has reported.
@@ -247,7 +262,7 @@ impl GroupView {
             state.settings.clone_from(&report.settings);
         }
         state.level = state.level.max(report.level);
-        state.leader = report.leader.clone().map(Contact::from);
+        state.set_leader(report.leader.clone().map(Contact::from));
         state.outage();
         self.doubtful.store(state.leader.is_none(), Ordering::Relaxed);
         self.leader_changed.notify_waiters();
@@ -255,7 +270,7 @@ impl GroupView {
 
     /// Records a new leader that a replica in this process has seen.
     pub(super) fn set_leader(&self, leader: Contact) {
-        self.state.lock().leader = Some(leader);
+        self.state.lock().set_leader(Some(leader));
         self.leader_changed.notify_waiters();
     }
 
@@ -308,11 +323,11 @@ impl GroupView {
         let mut state = self.state.lock();
         let led = state.leader.as_ref().is_some_and(|leader| leader.url == member.url);
         if leads.is_some_and(|leads| leads != led) {
-            state.leader = match result {
+            state.set_leader(match result {
                 Ok(Ok(_)) => Some(member.clone()),
                 Ok(Err(Error::NotLeader { leader })) => leader.clone().map(Contact::from),
                 _ => None,
-            };
+            });
             self.leader_changed.notify_waiters();
         }
         let doubtful = state.leader.is_none();

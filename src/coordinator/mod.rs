@@ -314,9 +314,8 @@ impl<P: Peers> RedisKv for Coordinator<P> {
         self.settings.known()
     }
 
-    fn home_leader(&self) -> Option<Arc<str>> {
-        let active = self.dispatcher.ring.active().ok()?;
-        Some(active.group(active.topology.home)?.leader()?.url)
+    fn primary(&self) -> Option<Arc<str>> {
+        self.primary_replica()
     }
 
     fn nodes(&self) -> Vec<ClusterNode> {

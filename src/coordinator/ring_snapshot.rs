@@ -213,7 +213,7 @@ impl RingSnapshot {
         }
         let nodes = nodes.into_iter().map(|(url, is_up)| {
             let leads = leader.as_ref().is_some_and(|leader| node_of(&leader.url) == url);
-            ClusterNode { url, leads, is_up: is_up || leads }
+            ClusterNode { url, is_up: is_up || leads }
         });
         nodes.collect()
     }

@@ -21,11 +21,14 @@ use crate::types::error::Error;
 use crate::types::http::ring::RingChange;
 use crate::types::kv::scan::{Found, Scan, Span};
 use crate::types::ring::hash::Token;
+use crate::types::url::node_of;
 
 /// For how long a leader's report justifies redirections to it.
 const CONFIRMATION_VALID: Duration = Duration::from_millis(50);
 /// Without a report after this time, commands are forwarded.
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_millis(250);
+/// After an outage of this length, a group no longer provides the primary. Longer than a failover.
+const PRIMARY_OUTAGE_MAX: Duration = Duration::from_secs(10);
 
 impl<P: Peers> Coordinator<P> {
     /// Waits for the ring, and switches it to slots if it has none.
@@ -71,6 +74,26 @@ impl<P: Peers> Coordinator<P> {
         let local = self.dispatcher.peers.replica(group.id).and_then(|it| it.group.leader());
         local.map(|leader| leader.url.into()).or_else(|| Some(group.leader()?.url))
     }
+
+    /// The leader that clients are told. It changes only when another leader is known, so that one
+    /// failover makes them switch once.
+    fn advertised_leader(&self, group: &GroupView) -> Option<Arc<str>> {
+        self.leader_of(group).or_else(|| group.last_leader())
+    }
+
+    /// See [`RedisKv::primary`](crate::backend::RedisKv::primary). If the home group is lost or has
+    /// no nodes, the next group takes its place, so that clients still reach the other keys.
+    pub(super) fn primary_replica(&self) -> Option<Arc<str>> {
+        let ring = self.dispatcher.ring.active().ok()?;
+        let home = ring.group(ring.topology.home)?;
+        let groups = [home].into_iter().chain(&ring.groups);
+        let serving = groups.filter(|group| group.outage() < Some(PRIMARY_OUTAGE_MAX));
+        let mut leaders = serving.map(|group| self.advertised_leader(group));
+        let is_at_node = |url: &Arc<str>| node_of(url) != &**url;
+        // A leader that is not known yet is waited for.
+        let first = leaders.find(|leader| leader.as_ref().is_none_or(is_at_node));
+        first.unwrap_or_else(|| self.advertised_leader(home))
+    }
 }
 
 impl<P: Peers> Shards for Coordinator<P> {
@@ -80,9 +103,12 @@ impl<P: Peers> Shards for Coordinator<P> {
             return Vec::new();
         };
         let shards = ring.groups.iter().map(|group| {
-            let leader = self.leader_of(group);
+            let leader = self.advertised_leader(group);
             let mut members = group.shard_members();
-            members.sort_by_key(|member| (leader.as_ref() != Some(&member.url), !member.is_up));
+            members.sort_by_key(|member| {
+                let is_here = self.dispatcher.peers.is_here(&member.url);
+                (leader.as_ref() != Some(&member.url), is_here, !member.is_up)
+            });
             Shard { id: group.id, slots: Vec::new(), members }
         });
         let mut shards: Vec<Shard> = shards.collect();

@@ -1,9 +1,10 @@
 //! Service discovery, so that clients of Sentinel and Redis Cluster fail over automatically.
 //!
 //! Every main port serves every key, so for these ports the answer is only advice. It names one
-//! *primary*: the node that leads the home group. With one group, that saves clients a hop. While
-//! no leader is known, a node names itself. With cluster ports, [`cluster`] names each group's
-//! leader instead. `docs/decisions/discovery.md` has the reasons.
+//! *primary*: the node that leads the home group. With one group, that saves clients a hop. During
+//! an election it stays the last leader, and a node that has never known one names none. With
+//! cluster ports, [`cluster`] names each group's leader instead. `docs/decisions/discovery.md` has
+//! the reasons.
 
 mod cluster;
 
@@ -101,7 +102,7 @@ impl ClientDiscovery {
             if broker.subscribers(ChannelKind::Channel, &SWITCH_MASTER.into()) > 0 {
                 kv.refresh();
             }
-            let Some(new) = kv.home_leader().filter(|url| node_of(url) != &**url) else { continue };
+            let Some(new) = kv.primary().filter(|url| node_of(url) != &**url) else { continue };
             let (host, port) = host_and_port(&new);
             let new = format!("{host} {port}");
             if let Some(old) = primary.replace(new.clone()).filter(|old| *old != new) {
@@ -112,8 +113,9 @@ impl ClientDiscovery {
         }
     }
 
-    /// `local` is the address at which the client has reached this process.
-    fn topology(&self, kv: &impl RedisKv, local: SocketAddr) -> AdvertisedShard {
+    /// `local` is the address at which the client has reached this process. `None` if no primary is
+    /// known yet.
+    fn topology(&self, kv: &impl RedisKv, local: SocketAddr) -> Option<AdvertisedShard> {
         let node = |url: &str, is_up| {
             let (host, port) = host_and_port(url);
             let is_own = self.options.url.as_deref() == Some(url);
@@ -124,12 +126,16 @@ impl ClientDiscovery {
         let Some(own) = &self.options.url else {
             let host = local.ip().to_canonical().to_string();
             let primary = AdvertisedNode { host, port: local.port(), is_up: true, is_own: true };
-            return AdvertisedShard { id, slots, primary, replicas: Vec::new() };
+            return Some(AdvertisedShard { id, slots, primary, replicas: Vec::new() });
         };
+        let leader = kv.primary()?;
+        // A separate replica serves no Redis clients, so no node is better than this one.
+        let primary = if node_of(&leader) == &*leader { own.as_str() } else { node_of(&leader) };
         let all = kv.nodes();
-        let primary = all.iter().find(|node| node.leads && node.is_up).map_or(own, |it| &it.url);
-        let others = all.iter().filter(|it| it.url != *primary).map(|it| node(&it.url, it.is_up));
-        AdvertisedShard { id, slots, primary: node(primary, true), replicas: others.collect() }
+        let is_up = all.iter().all(|node| node.is_up || node.url != primary);
+        let others = all.iter().filter(|it| it.url != primary).map(|it| node(&it.url, it.is_up));
+        let primary = node(primary, is_up);
+        Some(AdvertisedShard { id, slots, primary, replicas: others.collect() })
     }
 
     /// `SENTINEL`
@@ -141,20 +147,29 @@ impl ClientDiscovery {
     ) -> Result<Reply, CommandError> {
         kv.refresh();
         let topology = self.topology(kv, local);
-        let AdvertisedShard { primary, replicas, .. } = &topology;
+        // The replies of a Sentinel that monitors no master. Clients then ask the next one.
+        let known = || {
+            topology.as_ref().ok_or_else(|| CommandError::error("No such master with that name"))
+        };
         Ok(match (&call.arg(1)?.to_ascii_lowercase()[..], &call.args[2..]) {
             (b"get-master-addr-by-name" | b"get-primary-addr-by-name", [name]) => {
                 self.learn(name);
-                Reply::Array(vec![
-                    Reply::bulk(&primary.host),
-                    Reply::bulk(primary.port.to_string()),
-                ])
+                topology.as_ref().map_or(Reply::NilArray, |AdvertisedShard { primary, .. }| {
+                    Reply::Array(vec![
+                        Reply::bulk(&primary.host),
+                        Reply::bulk(primary.port.to_string()),
+                    ])
+                })
             }
-            (b"master" | b"primary", [name]) => topology.as_master(&self.learn(name)),
-            (b"masters" | b"primaries", []) => Reply::Array(
-                self.names.lock().iter().map(|name| topology.as_master(name)).collect(),
-            ),
+            (b"master" | b"primary", [name]) => known()?.as_master(&self.learn(name)),
+            (b"masters" | b"primaries", []) => {
+                let names = self.names.lock();
+                let masters =
+                    names.iter().filter_map(|name| Some(topology.as_ref()?.as_master(name)));
+                Reply::Array(masters.collect())
+            }
             (b"replicas" | b"slaves", [_]) => {
+                let AdvertisedShard { primary, replicas, .. } = known()?;
                 let link = [
                     ("master-link-status", "ok".into()),
                     ("master-host", primary.host.clone()),
@@ -165,10 +180,10 @@ impl ClientDiscovery {
                 )
             }
             (b"sentinels", [_]) => {
-                let others = topology.all().filter(|node| !node.is_own);
+                let others = known()?.all().filter(|node| !node.is_own);
                 Reply::Array(others.map(|it| it.describe(&it.id(), "sentinel", &[])).collect())
             }
-            (b"myid", []) => Reply::bulk(topology.own().id()),
+            (b"myid", []) => Reply::bulk(known()?.own().id()),
             (b"ckquorum", [_]) if kv.ready().ready => {
                 Reply::Status("OK a quorum is reachable".into())
             }
@@ -184,10 +199,17 @@ impl ClientDiscovery {
         endpoint: &ClientEndpoint,
     ) -> Option<(String, u16)> {
         let shard = if endpoint.replica.is_some() {
-            self.shards(kv, endpoint).into_iter().find(|shard| shard.all().any(|it| it.is_own))?
+            let shards = self.shards(kv, endpoint);
+            if shards.is_empty() {
+                None
+            } else {
+                Some(shards.into_iter().find(|shard| shard.all().any(|it| it.is_own))?)
+            }
         } else {
             self.options.reports_replicas.then(|| self.topology(kv, endpoint.local))?
         };
+        // Redis shows an unknown address like this.
+        let Some(shard) = shard else { return Some(("?".into(), 0)) };
         (!shard.primary.is_own).then_some((shard.primary.host, shard.primary.port))
     }
 

@@ -71,7 +71,7 @@ impl ClientDiscovery {
     ) -> Vec<AdvertisedShard> {
         let Some(own) = endpoint.replica.as_deref().or(self.options.first_replica.as_deref())
         else {
-            return vec![self.topology(kv, endpoint.local)];
+            return self.topology(kv, endpoint.local).into_iter().collect();
         };
         let node = |member: &ShardMember| {
             let (host, main_port) = host_and_port(&member.url);

@@ -62,8 +62,6 @@ pub struct Follower {
 pub struct ClusterNode {
     /// Its URL.
     pub url: String,
-    /// Whether it leads the home group.
-    pub leads: bool,
     /// Whether it has answered the last request.
     pub is_up: bool,
 }
