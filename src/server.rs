@@ -32,7 +32,7 @@ use crate::api::{Rpc, coordinator_router, peers_router, refusing_router};
 use crate::backend;
 use crate::coordinator::{Coordinator, LocalReplica};
 use crate::limits::VALUE_BYTES_DEFAULT;
-use crate::raft::{PATH_PEERS, Replica};
+use crate::raft::{PATH_PEERS, Replica, Siblings};
 use crate::resp;
 use crate::rpc::Dialer;
 use crate::server::connections::ConnectionLimiter;
@@ -107,6 +107,7 @@ struct Port {
     peers: Arc<PeerRouter>,
     traffic: Traffic,
     api: backend::Options,
+    siblings: Siblings,
 }
 
 impl Port {
@@ -171,6 +172,7 @@ impl RunningServer {
             },
             traffic: traffic.clone(),
             site: site.clone(),
+            siblings: Siblings::default(),
         });
         let peers = port.rpc(Arc::clone(&port.peers), port.stopping().clone());
         site.mount(PATH_PEERS, peers_router(peers));
@@ -246,11 +248,12 @@ impl RunningServer {
     pub(crate) async fn stop(self, hand_over: bool) {
         let replicas: Vec<_> = self.replicas.into_iter().filter_map(Hosted::release).collect();
         join_all(replicas.iter().map(async |replica| {
+            replica.health.retire();
             if replica.is_quarantined() {
                 // A quarantined leader would send its wrong state to others.
                 replica.shutdown().await;
             } else if hand_over {
-                replica.group.transfer_leadership().await;
+                replica.transfer_leadership().await;
             }
         }))
         .await;

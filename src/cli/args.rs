@@ -209,13 +209,18 @@ impl RemoteArgs {
     }
 
     pub(super) fn client(&self) -> anyhow::Result<Client> {
+        self.client_of(self.urls()?)
+    }
+
+    /// A client of these servers instead of those of `--url`.
+    pub(super) fn client_of(&self, urls: Vec<String>) -> anyhow::Result<Client> {
         ensure!(
             !self.timeout.is_zero() && self.timeout <= REQUEST_TIMEOUT_MAX,
             "--timeout must be more than 0 and at most {REQUEST_TIMEOUT_MAX:?}"
         );
         let client = match &self.tls_ca {
-            Some(authority) => Client::trusting(self.urls()?, authority)?,
-            None => Client::new(self.urls()?)?,
+            Some(authority) => Client::trusting(urls, authority)?,
+            None => Client::new(urls)?,
         };
         let client = client.with_timeout(self.timeout);
         Ok(match self.token()? {

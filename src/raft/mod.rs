@@ -32,6 +32,8 @@ pub(crate) use open::environment::ReplicaFiles;
 pub(crate) use open::recovery::OpenError;
 pub(crate) use replica::Replica;
 pub(crate) use replica::options::ReplicaOptions;
+pub(crate) use replica::siblings::Siblings;
 #[cfg(test)]
 pub(crate) use replica::simulation::Inspection;
 pub(crate) use replication::peers::PATH_PEERS;
+pub(crate) use tasks::placement::rule::Layout;

@@ -123,6 +123,7 @@ async fn failure(replica: &Replica) -> anyhow::Error {
 
 async fn open(options: &ReplicaOptions, port: &Port) -> Result<Replica, OpenError> {
     let environment = ReplicaEnv::real(Arc::new(SystemClock), port.dialer.clone());
+    let environment = ReplicaEnv { siblings: port.siblings.clone(), ..environment };
     Replica::open(options.clone(), environment).await
 }
 

@@ -19,7 +19,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::coordinator::CoordinatorOptions;
 use crate::protocol::log::Entry;
-use crate::raft::{Inspection, Replica, ReplicaEnv, ReplicaFiles, ReplicaOptions};
+use crate::raft::{Inspection, Replica, ReplicaEnv, ReplicaFiles, ReplicaOptions, Siblings};
 use crate::rpc::Dialer;
 use crate::sim::config::SimConfig;
 use crate::sim::machine::{Machine, SteppedRuntime, Wall};
@@ -176,6 +176,7 @@ impl SimNode {
                         meta: Some(self.meta.clone()),
                         segment_bytes: SEGMENT_BYTES,
                     },
+                    siblings: Siblings::default(),
                 };
                 let options = options(self.addr, group, peers, &self.config);
                 steps.spawn(process::shard(options, environment, outside));
@@ -356,7 +357,7 @@ impl SimNode {
         if let Some(process) = &self.process
             && let Some(replica) = process.handles.lock().replica.clone()
         {
-            process.steps.spawn(async move { replica.group.transfer_leadership().await });
+            process.steps.spawn(async move { replica.transfer_leadership().await });
         }
     }
 

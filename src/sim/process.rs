@@ -127,7 +127,8 @@ pub(in crate::sim) async fn shard(
         return;
     }
     forming.abort();
-    replica.group.transfer_leadership().await;
+    replica.health.retire();
+    replica.transfer_leadership().await;
     listener.close(&outside).await;
     replica.shutdown().await;
     outside.handles().ended = Some(ProcessExit::Stopped);

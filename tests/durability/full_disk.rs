@@ -59,7 +59,7 @@ async fn nearly_full_disks_refuse_puts_and_nothing_else_until_most_have_space() 
     .await;
     let new = group.leader().await;
     assert_ne!(new, leader);
-    // A replica that starts takes over if it is the preferred leader, but not with a full disk.
+    // The replica with the full disk does not take over again.
     group.restart(leader);
     group.until_ready().await;
     for _ in 0..100 {

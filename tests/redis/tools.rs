@@ -24,12 +24,6 @@ async fn until_reply(url: &str, line: &str, expected: &str) {
 async fn sentinel_and_cluster_clients_are_pointed_at_the_leader() {
     let mut world = World::new();
     let dev = world.start_dev(1).await;
-    // The first node takes the lead once after its start.
-    until("the first node leads", async || {
-        let status = world.http.json(&format!("{}/shards/shard-1/status", dev.url)).await;
-        if status["role"] == "leader" { Ok(()) } else { Err(status.to_string()) }
-    })
-    .await;
     let mut subscriber = connect(&dev.url);
     assert_eq!(subscriber.call("SUBSCRIBE +switch-master"), "[subscribe +switch-master :1]");
     for number in [1, 2] {

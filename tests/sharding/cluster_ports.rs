@@ -27,6 +27,21 @@ async fn start(world: &mut World, flags: &[&str]) -> (Vec<Node>, [[u16; 3]; 3]) 
     }
     for url in &urls {
         world.until_ready(url).await;
+    }
+    // This layout is balanced, so it stays. A node may spread its leaders on the way to it.
+    until("node n leads group n", async || {
+        let cluster = world.http.json(&format!("{}/cluster", urls[0])).await;
+        for (group, url) in urls.iter().enumerate() {
+            let replica = format!("{url}/shards/shard-{}", group + 1);
+            if cluster["groups"][group]["leader"] != *replica {
+                world.sage(url, &["member", "lead", &replica]).await;
+                return Err(cluster.to_string());
+            }
+        }
+        Ok(())
+    })
+    .await;
+    for url in &urls {
         for (group, slots) in [":0 :5461", ":5462 :10922", ":10923 :16383"].iter().enumerate() {
             let primary = format!("{slots} [127.0.0.1 :{}", ports[group][group]);
             until_reply(port_of(url), "CLUSTER SLOTS", &primary).await;

@@ -6,13 +6,16 @@ use std::time::Duration;
 
 use anyhow::bail;
 use clap::{Args, Subcommand};
+use futures::future::join_all;
 use tokio::time::{Instant, sleep};
 
 use crate::cli::admin::status::role;
 use crate::cli::args::RemoteArgs;
 use crate::cli::output::{Format, complain, end_progress, or_dash, show_progress, table};
 use crate::client::Client;
+use crate::raft::Layout;
 use crate::types::error::WriteOutcome;
+use crate::types::http::ReplicaStatus;
 use crate::types::http::members::{ChangeBody, MemberBody, MemberChange, SILENT};
 use crate::types::url::node_of;
 
@@ -84,6 +87,8 @@ struct ReplaceArgs {
 }
 
 /// Let a replica lead its shard
+///
+/// Warns if leadership will move again, because of the leader zones or to balance the nodes.
 #[derive(Args, Debug)]
 struct LeadArgs {
     /// The node or replica
@@ -198,8 +203,47 @@ impl MemberArgs {
         for warning in crowded(&members).into_iter().chain(left_out) {
             tracing::warn!("{warning}");
         }
+        if matches!(change, MemberChange::Lead(_)) {
+            for warning in undone(&statuses(&client, &members, &args.remote).await, &done) {
+                tracing::warn!("{warning}");
+            }
+        }
         Ok(ExitCode::SUCCESS)
     }
+}
+
+/// The statuses of the replicas that respond, for each shard.
+async fn statuses(
+    client: &Client,
+    members: &[MemberBody],
+    remote: &RemoteArgs,
+) -> Vec<Vec<ReplicaStatus>> {
+    if let Ok(cluster) = client.cluster().await {
+        return cluster.groups.into_iter().map(|group| group.replicas).collect();
+    }
+    // A replica has no /cluster.
+    let asked = members
+        .iter()
+        .map(async |member| remote.client_of(vec![member.url.clone()]).ok()?.status().await.ok());
+    vec![join_all(asked).await.into_iter().flatten().collect()]
+}
+
+/// A warning for each shard of a change whose leader will not stay.
+fn undone(statuses: &[Vec<ReplicaStatus>], change: &ChangeBody) -> Vec<String> {
+    let moves = Layout::new(statuses.iter().map(Vec::as_slice)).forecast();
+    let first_moves = change
+        .groups
+        .iter()
+        .filter_map(|changed| moves.iter().find(|next| next.group == changed.group));
+    let warnings = first_moves.map(|next| {
+        format!(
+            "the leader of {} will move again, to {}, because {}",
+            next.group,
+            node_of(&next.to.url),
+            next.reason
+        )
+    });
+    warnings.collect()
 }
 
 /// Whether a replica, or any replica of a node, is a member.

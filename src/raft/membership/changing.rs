@@ -24,14 +24,13 @@ use crate::raft::membership::member_step::{MemberStep, MembershipView};
 use crate::raft::replica::Replica;
 use crate::raft::replica::group::RaftGroup;
 use crate::rpc::distance;
+use crate::raft::replica::succession::LAG_MAX;
 use crate::types::deadline::Deadline;
 use crate::types::error::Error;
 use crate::types::http::members::{MemberChange, SILENT};
 use crate::types::ids::NodeId;
 use crate::types::ring::topology::Member;
 
-/// A member that lags by at most this many entries is up to date. Under load, each lags by a few.
-const LAG_MAX: u64 = 1000;
 /// The pause before a leader checks again which members respond.
 const LOOK_PAUSE: Duration = Duration::from_millis(20);
 
@@ -185,8 +184,7 @@ impl Replica {
         // A member that has answered a heartbeat may have failed since, and the group may depend on
         // it after the change.
         let heard = self.group.responding();
-        let pongs = self.group.ping_members(|node| heard.contains(&node)).await;
-        let responding = pongs.into_iter().map(|(node, _)| node);
+        let responding = self.group.ping_members(|node| heard.contains(&node)).await.into_iter();
         let members = self.group.configured_members();
         let voters = self.group.voters();
         let metrics = self.group.raft.data_metrics();

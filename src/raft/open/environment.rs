@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use crate::limits::WAL_SEGMENT_BYTES_DEFAULT;
+use crate::raft::replica::siblings::Siblings;
 use crate::rpc::Dialer;
 use crate::store::datadir::meta::Meta;
 use crate::store::disk::{Disk, Real};
@@ -13,12 +14,14 @@ pub(crate) struct ReplicaEnv {
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) dialer: Dialer,
     pub(crate) files: ReplicaFiles,
+    /// The replicas of its node.
+    pub(crate) siblings: Siblings,
 }
 
 impl ReplicaEnv {
-    /// This machine, with this clock and dialer.
+    /// This machine, with this clock and dialer, for a replica that is alone on its node.
     pub(crate) fn real(clock: Arc<dyn Clock>, dialer: Dialer) -> Self {
-        Self { clock, dialer, files: ReplicaFiles::real() }
+        Self { clock, dialer, files: ReplicaFiles::real(), siblings: Siblings::default() }
     }
 }
 

@@ -27,6 +27,7 @@ use crate::raft::replica::group::RaftGroup;
 use crate::raft::replica::options::ReplicaOptions;
 use crate::raft::replica::proposals::{self, JobQueues, QueuedJob};
 use crate::raft::replica::read_index::{self, ReadWaiter};
+use crate::raft::replica::succession::Health;
 use crate::raft::replica::workload::Workload;
 use crate::raft::replica::{Replica, ReplicaInner, execution};
 use crate::raft::replication::abandoned_leader::AbandonedLeader;
@@ -47,8 +48,8 @@ use crate::raft::shared::memory_budget::MemoryBudget;
 use crate::raft::shared::storage::ReplicaStorage;
 use crate::raft::tasks::scrub::{self, Scrub};
 use crate::raft::tasks::{
-    archiving, balance, compaction, comparison, defragmentation, disk_space, elections, eviction,
-    expiry, heartbeats, leader_disk, leader_failure, outage, shedding,
+    archiving, compaction, comparison, defragmentation, disk_space, elections, eviction, expiry,
+    heartbeats, leader_disk, leader_failure, outage, placement, shedding,
 };
 use crate::runtime::on_raft_threads;
 use crate::types::ring::topology::Member;
@@ -58,11 +59,12 @@ impl Replica {
     /// formed: see [`Replica::form`].
     pub(crate) async fn open(
         options: ReplicaOptions,
-        ReplicaEnv { clock, dialer, files }: ReplicaEnv,
+        ReplicaEnv { clock, dialer, files, siblings }: ReplicaEnv,
     ) -> Result<Self, OpenError> {
         let Recovered { directory, meta, node, wal, snapshots, state, time } =
             recover(options.data.clone(), files).await?;
         wal.set_cache_limit(options.log_cache);
+        let health = Health::new(wal.last().is_none());
         let timing = options.timing;
         let time = Arc::new(GroupTime::new(Arc::clone(&clock), time));
         let archive = Arc::new(ArchiveProgress::new(time.now().group_ms()));
@@ -115,6 +117,7 @@ impl Replica {
             dialer,
             addresses,
             peers,
+            status_callers: Mutex::default(),
             formation: Mutex::default(),
             changes_members: false.into(),
             lease,
@@ -138,6 +141,8 @@ impl Replica {
             comparison,
             time,
             archive,
+            siblings,
+            health,
             proposals,
             reads,
             permits: Semaphore::new(REQUESTS_IN_FLIGHT_MAX),
@@ -153,6 +158,7 @@ impl Replica {
             tasks: TaskTracker::new(),
             options,
         }));
+        replica.siblings.add(&replica);
         replica.start(commands, waiters);
         Ok(replica)
     }
@@ -187,7 +193,6 @@ impl Replica {
             // It ends by itself, after a last upload.
             self.tasks.spawn(archiving::run(self.clone(), archive));
         }
-        self.spawn(balance::run(group(), storage(), state()));
         self.spawn(compaction::run(self.clone()));
         self.spawn(comparison::run(group(), comparison, storage()));
         self.spawn(defragmentation::run(self.clone()));
@@ -201,9 +206,10 @@ impl Replica {
         self.spawn(formation::stay_voter(self.clone()));
         self.spawn(joining::complete_changes(group()));
         self.spawn(on_raft_threads(heartbeats::run(group())));
-        self.spawn(leader_disk::run(group(), storage()));
+        self.spawn(leader_disk::run(self.clone()));
         self.spawn(on_raft_threads(leader_failure::run(group())));
         self.spawn(outage::run(group()));
+        self.spawn(placement::run(self.clone()));
         let raft = self.group.raft.clone();
         let stopping = stopping.clone();
         let scrub = Scrub { storage: storage(), state: state(), raft, counters, stopping };

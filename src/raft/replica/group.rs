@@ -1,6 +1,6 @@
 //! The group as one of its replicas sees it: its members, its leader, and how to reach them.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::Duration;
@@ -12,7 +12,7 @@ use openraft::errors::ForwardToLeader;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use crate::protocol::peer::Pong;
+use crate::protocol::peer::{Request, Response};
 use crate::raft::adapter::config::Timing;
 use crate::raft::adapter::convert;
 use crate::raft::adapter::state_machine::Raft;
@@ -25,12 +25,17 @@ use crate::raft::replication::peers::Peers;
 use crate::raft::replication::stalls::Stalls;
 use crate::raft::replication::succession::{LeaderEnd, Succession};
 use crate::raft::shared::lease::LeaderLease;
-use crate::rpc::Dialer;
+use crate::rpc::{Caller, Dialer, RpcTarget};
 use crate::store::datadir::meta::Meta;
 use crate::types::deadline::Deadline;
 use crate::types::error::Error;
-use crate::types::ids::{GroupId, NodeId};
+use crate::types::http::ReplicaStatus;
+use crate::types::ids::{GroupId, NodeId, Term};
 use crate::types::ring::topology::Member;
+
+/// The longest wait for the status of a voter, however long the election timeout is. A graceful
+/// stop waits for it.
+const POLL_TIMEOUT_MAX: Duration = Duration::from_secs(2);
 
 /// The group of one replica.
 pub(crate) struct RaftGroup {
@@ -43,6 +48,8 @@ pub(crate) struct RaftGroup {
     pub(crate) dialer: Dialer,
     pub(crate) addresses: Addresses,
     pub(crate) peers: Arc<Peers>,
+    /// The connections of [`Self::poll_voters`].
+    pub(crate) status_callers: Mutex<BTreeMap<Member, Caller>>,
     pub(crate) formation: Mutex<FormationProgress>,
     /// Set while the leader changes the membership: one change at a time.
     pub(crate) changes_members: AtomicBool,
@@ -87,50 +94,39 @@ impl RaftGroup {
         self.meta.identity().group
     }
 
-    /// If this replica leads, transfers leadership to another voter, if possible to one that
-    /// responds and has space on its disk.
-    pub(crate) async fn transfer_leadership(&self) {
-        if self.leads() {
-            self.transfer_leadership_to_one_of(&self.voters_with_space().await.0).await;
-        }
-    }
-
-    /// Transfers leadership to the voter with the longest log, if possible one of these.
-    pub(crate) async fn transfer_leadership_to_one_of(&self, preferred: &[NodeId]) {
-        let responding = self.responding();
-        let successor = {
-            let metrics = self.raft.data_metrics();
-            let metrics = metrics.borrow_watched();
-            let voters = self.voters();
-            let others = metrics.replication.iter().flatten();
-            let others = others.filter(|(node, _)| **node != self.me.node && voters.contains(node));
-            let best = others.max_by_key(|(node, matched)| {
-                (preferred.contains(node), responding.contains(node), **matched)
-            });
-            best.map(|(node, _)| *node)
-        };
-        if let Some(successor) = successor {
-            self.transfer_leadership_to(successor).await;
-        }
-    }
-
-    /// The other voters that respond and have space for puts on their disks, and the number of
-    /// those that respond and have none.
-    pub(crate) async fn voters_with_space(&self) -> (Vec<NodeId>, usize) {
+    /// The statuses of the other voters that respond in time. The connections stay open, because a
+    /// new one takes several round trips.
+    pub(crate) async fn poll_voters(&self) -> Vec<ReplicaStatus> {
         let voters = self.voters();
-        let pongs = self.ping_members(|node| voters.contains(&node)).await.into_iter();
-        let (full, with_space): (Vec<_>, Vec<_>) = pongs.partition(|(_, pong)| pong.disk_full);
-        (with_space.into_iter().map(|(node, _)| node).collect(), full.len())
+        let mut others = self.members();
+        others.retain(|member| member.node != self.me.node && voters.contains(&member.node));
+        let callers: Vec<Caller> = {
+            let mut open = self.status_callers.lock();
+            open.retain(|member, _| others.contains(member));
+            for member in others {
+                let url = member.url.clone();
+                let target = RpcTarget { url, node: Some(member.node), group: self.id() };
+                open.entry(member).or_insert_with(|| Caller::new(self.dialer.clone(), target));
+            }
+            open.values().cloned().collect()
+        };
+        let deadline = Deadline::after(self.timing.election_timeout_min.min(POLL_TIMEOUT_MAX));
+        let asked = callers.iter().map(async |caller| {
+            let answer = caller.call(&Request::Status, deadline).await;
+            let Ok(Response::Status(status)) = answer else { return None };
+            Some(*status)
+        });
+        join_all(asked).await.into_iter().flatten().collect()
     }
 
     /// Pings some of the other members now, and returns those that reply in time.
-    pub(crate) async fn ping_members(&self, which: impl Fn(NodeId) -> bool) -> Vec<(NodeId, Pong)> {
+    pub(crate) async fn ping_members(&self, which: impl Fn(NodeId) -> bool) -> Vec<NodeId> {
         let deadline = Deadline::after(self.timing.election_timeout_min);
         let mut members = self.members();
         members.retain(|member| member.node != self.me.node && which(member.node));
         let asked = members.into_iter().map(async |Member { node, url }| {
             let peer = self.peers.get(node, &url).ok()?;
-            Some((node, peer.ping(deadline).await.ok()?))
+            peer.ping(deadline).await.ok().map(|_| node)
         });
         join_all(asked).await.into_iter().flatten().collect()
     }
@@ -168,7 +164,17 @@ impl RaftGroup {
 
     /// Whether this replica leads its group, as far as it knows.
     pub(crate) fn leads(&self) -> bool {
-        self.raft.server_metrics().borrow_watched().current_leader == Some(self.me.node)
+        self.leader_id() == Some(self.me.node)
+    }
+
+    /// The leader of this replica's term, even if it has been silent for long.
+    pub(crate) fn leader_id(&self) -> Option<NodeId> {
+        self.raft.server_metrics().borrow_watched().current_leader
+    }
+
+    /// This replica's term.
+    pub(crate) fn term(&self) -> Term {
+        convert::vote(&self.raft.server_metrics().borrow_watched().vote).term
     }
 
     /// The leader: this replica if a quorum has answered it within an election timeout, or the

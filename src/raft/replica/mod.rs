@@ -14,9 +14,11 @@ pub(crate) mod proposals;
 pub(crate) mod quorum;
 pub(crate) mod read_index;
 mod settings;
+pub(crate) mod siblings;
 #[cfg(test)]
 pub(crate) mod simulation;
 pub(crate) mod status;
+pub(crate) mod succession;
 pub(crate) mod workload;
 
 use std::io;
@@ -35,6 +37,8 @@ use crate::raft::replica::metrics::ReplicaCounters;
 use crate::raft::replica::options::ReplicaOptions;
 use crate::raft::replica::proposals::{JobQueues, QueuedJob};
 use crate::raft::replica::read_index::ReadWaiter;
+use crate::raft::replica::siblings::Siblings;
+use crate::raft::replica::succession::Health;
 use crate::raft::replica::workload::Workload;
 use crate::raft::replication::snapshot_stream::{SnapshotReceiver, SnapshotSends};
 use crate::raft::shared::change_feed::ChangeFeed;
@@ -60,6 +64,8 @@ pub(crate) struct ReplicaInner {
     pub(crate) comparison: Arc<DivergenceCheck>,
     pub(crate) time: Arc<GroupTime>,
     pub(crate) archive: Arc<ArchiveProgress>,
+    pub(crate) siblings: Siblings,
+    pub(crate) health: Health,
 
     /// The queue of jobs for the executor.
     pub(crate) proposals: JobQueues<mpsc::Sender<QueuedJob>>,

@@ -179,6 +179,7 @@ impl Replica {
         let pending_write_ms = reported
             .map_or_else(|| self.own_pending_write_ms(), |leader| leader.pong.pending_write_ms);
         let members = self.member_status();
+        let placement = Some(self.placement_status());
         let snapshot = self.storage.snapshots.newest();
         let time = self.time.now();
         let certificate = self.options.tls.as_ref().and_then(Tls::expiry);
@@ -238,6 +239,7 @@ impl Replica {
             snapshot_index: snapshot.and_then(|snapshot| snapshot.last).map(|id| id.index),
             purged: metrics.purged.map(|id| id.index),
             archive: self.options.archive.as_ref().map(|_| self.archive.status(time.group_ms())),
+            placement,
         }
     }
 

@@ -13,16 +13,13 @@
 //! Example: the disk of A is full, and B and C have space. B takes over. When B has no space
 //! either, it keeps leading and refuses puts, because only C has space. C would refuse them, too.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::{Instant, MissedTickBehavior};
 
-use crate::raft::replica::group::RaftGroup;
-use crate::raft::shared::storage::ReplicaStorage;
+use crate::raft::replica::Replica;
+use crate::raft::replica::succession::SLOW_DISK_TIMEOUT;
 
-/// A leader transfers leadership after its syncs have been slow for this long without a break.
-const SLOW_DISK_TIMEOUT: Duration = Duration::from_secs(2);
 /// The interval at which a leader checks its disk.
 const LOOK_INTERVAL: Duration = Duration::from_millis(250);
 /// The interval at which a leader asks the other voters whether their disks have space: usually,
@@ -36,7 +33,9 @@ const SILENCE_MAX: Duration = Duration::from_secs(60);
 const HAND_OVER_PAUSE: Duration = Duration::from_secs(30);
 
 /// Checks the disk for as long as the replica runs.
-pub(crate) async fn run(group: Arc<RaftGroup>, storage: Arc<ReplicaStorage>) {
+pub(crate) async fn run(replica: Replica) {
+    let group = &replica.group;
+    let storage = &replica.storage;
     let mut ticks = tokio::time::interval(LOOK_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut handed_over: Option<Instant> = None;
@@ -59,21 +58,23 @@ pub(crate) async fn run(group: Arc<RaftGroup>, storage: Arc<ReplicaStorage>) {
             continue;
         }
         asked = Some(Instant::now());
-        let (successors, others_full) = group.voters_with_space().await;
+        let answers = group.poll_voters().await;
+        let others_full = answers.iter().filter(|status| status.disk_full).count();
+        let successors = answers.len() - others_full;
         let voters = group.voters().len();
         let full_disks = others_full + usize::from(full);
-        let with_space = successors.len() + usize::from(!full);
+        let with_space = successors + usize::from(!full);
         let is_short = full_disks > 0 && with_space <= voters / 2;
         short_of_space = is_short.then(|| short_of_space.unwrap_or_else(Instant::now));
         let lasts = short_of_space.is_some_and(|at| at.elapsed() >= SILENCE_MAX);
         storage.reserve.set_group_full(voters <= full_disks + voters / 2 || lasts);
         let is_recent = handed_over.is_some_and(|at| at.elapsed() < HAND_OVER_PAUSE);
-        if !is_poor || is_recent || successors.len() <= voters / 2 {
+        if !is_poor || is_recent || successors <= voters / 2 {
             continue;
         }
         tracing::warn!(?slow, full, "the disk is slow or full: handing over leadership");
         // Counts even if it fails: openraft refuses writes from the attempt until the next term.
         handed_over = Some(Instant::now());
-        group.transfer_leadership_to_one_of(&successors).await;
+        replica.transfer_leadership_to_one_of(&answers).await;
     }
 }

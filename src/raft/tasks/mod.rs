@@ -1,7 +1,6 @@
 //! Tasks that run in the background for as long as a replica does.
 
 pub(crate) mod archiving;
-pub(crate) mod balance;
 pub(crate) mod compaction;
 pub(crate) mod comparison;
 pub(crate) mod defragmentation;
@@ -13,5 +12,6 @@ pub(crate) mod heartbeats;
 pub(crate) mod leader_disk;
 pub(crate) mod leader_failure;
 pub(crate) mod outage;
+pub(crate) mod placement;
 pub(crate) mod scrub;
 pub(crate) mod shedding;

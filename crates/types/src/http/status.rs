@@ -149,6 +149,27 @@ pub struct ReplicaStatus {
     /// The continuous backup of its shard; absent without `--archive`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub archive: Option<ArchiveStatus>,
+    /// What decides whether it should lead; absent in version 0.2.0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub placement: Option<PlacementStatus>,
+}
+
+/// What decides whether a replica should lead its shard.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
+pub struct PlacementStatus {
+    /// Whether it has been healthy for long enough to take over.
+    pub fit: bool,
+    /// The zones in which it prefers leaders; empty for no preference.
+    pub leader_zones: Vec<String>,
+    /// The number of shards of the ring that its node leads.
+    pub node_leads: u32,
+    /// Whether its shard is the home shard.
+    pub home: bool,
+}
+
+/// Whether a machine in `zone` is in one of the preferred zones. Without a preference, each is.
+pub fn is_in_zones(zone: Option<&str>, preferred: &[String]) -> bool {
+    preferred.is_empty() || preferred.iter().any(|name| Some(name.as_str()) == zone)
 }
 
 /// The newest restore point that was found by reading the archive back. A replica reports that of

@@ -1,0 +1,42 @@
+//! The replicas of one node. They share its machine, so their leaderships are balanced together.
+
+use std::sync::{Arc, Weak};
+
+use parking_lot::Mutex;
+
+use crate::raft::replica::{Replica, ReplicaInner};
+
+/// The replicas of one node, in the order in which they were opened. Clones share them.
+#[derive(Clone, Default)]
+pub(crate) struct Siblings(Arc<Mutex<Vec<Weak<ReplicaInner>>>>);
+
+impl Siblings {
+    /// Adds a replica that has just been opened.
+    pub(crate) fn add(&self, replica: &Replica) {
+        let mut all = self.0.lock();
+        all.retain(|other| other.strong_count() > 0);
+        all.push(Arc::downgrade(&replica.0));
+    }
+
+    /// The replicas that have not been shut down.
+    pub(crate) fn running(&self) -> Vec<Replica> {
+        let all: Vec<_> = self.0.lock().iter().filter_map(Weak::upgrade).map(Replica).collect();
+        all.into_iter().filter(|replica| !replica.stopping.is_cancelled()).collect()
+    }
+
+    /// Whether `replica` is the first that runs. It does the work of the whole node.
+    pub(crate) fn is_first(&self, replica: &Replica) -> bool {
+        let all = self.0.lock();
+        let first = all.iter().filter_map(Weak::upgrade).find(|one| !one.stopping.is_cancelled());
+        first.is_some_and(|first| Arc::ptr_eq(&first, &replica.0))
+    }
+
+    /// The number of groups that the node leads. Groups outside a ring serve no requests, and don't
+    /// count.
+    pub(crate) fn leads(&self) -> u32 {
+        let counts = |replica: &Replica| {
+            replica.group.leads() && replica.state.read(|state| state.claim.is_some())
+        };
+        self.running().iter().map(|replica| u32::from(counts(replica))).sum()
+    }
+}
