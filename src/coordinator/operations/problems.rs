@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 
 use crate::types::http::{
     CertificateStatus, DATA_CORRUPT, DISK_REPLACED, GroupBody, Problem, ReplicaStatus, Role,
-    Severity, Unreachable,
+    Severity, Unreachable, is_in_zones,
 };
 use crate::types::units::show_duration;
 use crate::types::url::node_of;
@@ -57,6 +57,7 @@ pub(crate) fn problems(groups: &[GroupBody], unused: &[(String, String)]) -> Vec
             leadership(group),
             stuck_writes(group),
             stalled_leader(group),
+            leader_zones(group),
             fewer_replicas(group, most),
             memory(group),
             upgrade(group).or_else(|| outdated(group, highest_level)),
@@ -210,6 +211,29 @@ fn stalled_leader(group: &GroupBody) -> Option<Finding> {
         format!("{node} could not replicate shard {}, and has stepped down.", group.name),
         "Its small packets arrive, but not its log. Check its MTU and the firewalls.".into(),
     ))
+}
+
+/// A group whose leader can never be in a preferred zone. A voter that is silent may be in one.
+fn leader_zones(group: &GroupBody) -> Option<Finding> {
+    let leader =
+        group.replicas.iter().find(|replica| Some(&replica.url) == group.leader.as_ref())?;
+    let zones = &leader.placement.as_ref()?.leader_zones;
+    let is_outside = |url: &&str| {
+        let status = group.replicas.iter().find(|replica| replica.url == *url);
+        status.is_some_and(|status| !is_in_zones(status.zone.as_deref(), zones))
+    };
+    voters(group).iter().all(is_outside).then(|| {
+        (
+            Severity::Warning,
+            format!(
+                "No voter of shard {} is in a leader zone ({}), so its leader stays where it is.",
+                group.name,
+                zones.join(", ")
+            ),
+            "Correct leader-zones, or the --zone of the nodes. `sage member list` shows their zones."
+                .into(),
+        )
+    })
 }
 
 /// A group that survives fewer failures than one with `most` replicas.

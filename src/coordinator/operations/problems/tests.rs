@@ -1,6 +1,6 @@
 //! The sentences for each kind of problem.
 
-use crate::types::http::{ArchiveStatus, MemberStatus};
+use crate::types::http::{ArchiveStatus, MemberStatus, PlacementStatus};
 use crate::types::ids::{GroupId, NodeId};
 
 use super::*;
@@ -60,6 +60,23 @@ fn sentences(group: GroupBody) -> Vec<String> {
 fn a_healthy_group_has_no_problems() {
     for members in [1, 3, 5] {
         assert_eq!(sentences(group(members, 0)), Vec::<String>::new());
+    }
+}
+
+#[test]
+fn leader_zones_without_a_voter_are_reported_unless_a_voter_is_silent() {
+    for (zone, down, warns) in [("west", 0, true), ("east", 0, false), ("west", 1, false)] {
+        let mut group = group(3, down);
+        let leader_zones = vec!["east".into()];
+        group.replicas[0].placement =
+            Some(PlacementStatus { leader_zones, ..PlacementStatus::default() });
+        group.replicas[1].zone = Some(zone.into());
+        let text = sentences(group).concat();
+        assert_eq!(
+            text.contains("No voter of shard red is in a leader zone (east)"),
+            warns,
+            "{text}"
+        );
     }
 }
 
