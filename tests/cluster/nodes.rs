@@ -1,5 +1,7 @@
 //! `sage node`: one process for each machine, and any of them may fail.
 
+mod placement;
+
 use redis::cmd;
 use sagedb::types::http::Role;
 use tokio::io::AsyncWriteExt;
