@@ -104,7 +104,6 @@ impl Default for ServerOptions {
 struct Port {
     site: Site,
     dialer: Dialer,
-    peers: Arc<PeerRouter>,
     traffic: Traffic,
     api: backend::Options,
     siblings: Siblings,
@@ -160,7 +159,6 @@ impl RunningServer {
         let slots: BTreeMap<String, LocalReplica> = urls.map(slot).collect();
         let port = Arc::new(Port {
             dialer: listener.dialer(options.proxy.as_deref()),
-            peers: Arc::default(),
             api: backend::Options {
                 watches: WATCHES.clone(),
                 max_value_bytes: options.max_value_bytes,
@@ -174,7 +172,7 @@ impl RunningServer {
             site: site.clone(),
             siblings: Siblings::default(),
         });
-        let peers = port.rpc(Arc::clone(&port.peers), port.stopping().clone());
+        let peers = port.rpc(Arc::new(PeerRouter(port.siblings.clone())), port.stopping().clone());
         site.mount(PATH_PEERS, peers_router(peers));
         let coordinator = options.coordinator.map(|it| {
             let discovery = DiscoveryOptions { zone: it.zone.clone(), ..options.discovery };

@@ -89,7 +89,6 @@ async fn run(
         }
         port.site.mount(base, replica_router(shard, api, rpc));
         let member = &replica.group.me;
-        port.peers.replicas.write().insert(member.node, replica.clone());
         let data = options.data.display();
         tracing::info!(node = %member.node, url = %member.url, %data, "replica serves");
 
@@ -99,7 +98,6 @@ async fn run(
         };
         let refusal = format!("this replica is quarantined: {reason}");
         port.refuse(&options.url, refusal.clone());
-        port.peers.replicas.write().remove(&member.node);
         stopping.cancel();
         replica.shutdown().await;
         *current.lock() = Err(refusal);

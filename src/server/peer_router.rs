@@ -1,23 +1,16 @@
 //! Serves the connection that all replicas of another node share, and passes each call to the
 //! replica that it names.
 
-use std::collections::BTreeMap;
-
-use parking_lot::RwLock;
-
 use crate::limits::HANDSHAKE_BYTES_MAX;
 use crate::protocol::peer::{Hello, Lane, Request, Response};
 use crate::protocol::versions::versions;
-use crate::raft::Replica;
+use crate::raft::Siblings;
 use crate::rpc::{FrameReceiver, FrameSender, Service};
 use crate::types::codec;
 use crate::types::ids::NodeId;
 
-/// The open replicas of a node. They stay here while they hand over, because their votes count.
-#[derive(Default)]
-pub(super) struct PeerRouter {
-    pub(super) replicas: RwLock<BTreeMap<NodeId, Replica>>,
-}
+/// The replicas of a node. They get calls until they are shut down: their votes count in a handover.
+pub(super) struct PeerRouter(pub(super) Siblings);
 
 impl PeerRouter {
     async fn route(&self, request: Request) -> Result<Response, String> {
@@ -26,8 +19,7 @@ impl PeerRouter {
         let Request::Routed { from, to, group, request } = request else {
             return Err("a call to a node must name a replica".into());
         };
-        let replica = self.replicas.read().get(&to).cloned();
-        let replica = replica.ok_or_else(|| format!("replica {to} does not run there"))?;
+        let replica = self.0.find(to).ok_or_else(|| format!("replica {to} does not run there"))?;
         let (from, to, group) = (Some(from), Some(to), Some(group));
         replica.welcome(&Hello { versions: versions(), lane: Lane::Calls, from, to, group })?;
         let request = codec::decode(&request, HANDSHAKE_BYTES_MAX)

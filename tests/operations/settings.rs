@@ -23,7 +23,11 @@ fn error(url: &str, line: &str) -> String {
 async fn until_zones(world: &World, group: &Group, zones: &[&str]) {
     until("the replica has the zones", async || {
         let found = world.http.json(&format!("{}/status", group.url(0))).await;
-        if found["leader_zones"] == json!(zones) { Ok(()) } else { Err(found.to_string()) }
+        if found["placement"]["leader_zones"] == json!(zones) {
+            Ok(())
+        } else {
+            Err(found.to_string())
+        }
     })
     .await;
 }
@@ -64,7 +68,7 @@ async fn a_setting_overrides_the_flags_of_all_nodes_and_survives_restarts() {
     for url in &urls {
         world.until_ready(url).await;
     }
-    assert_eq!(world.http.json(&home).await["leader_zones"], json!(["b", "c"]));
+    assert_eq!(world.http.json(&home).await["placement"]["leader_zones"], json!(["b", "c"]));
     assert_eq!(connect(&urls[0]).call(both), expected);
 
     // Only the flag that was given warns.

@@ -33,8 +33,8 @@ struct Distances {
 
 /// Records the time of one round trip to the process at `url`.
 pub fn record(url: &str, round_trip: Duration) {
-    let distances = DISTANCES.get();
-    let Distances { samples, farthest } = &mut *distances.write();
+    let table = DISTANCES.get();
+    let Distances { samples, farthest } = &mut *table.write();
     let now = host::now();
     samples.retain(|_, (newest, _)| now - *newest < SAMPLE_AGE_MAX);
     if samples.len() >= PROCESSES_MAX {
@@ -44,8 +44,8 @@ pub fn record(url: &str, round_trip: Duration) {
     *newest = now;
     last.truncate(SAMPLES_MAX - 1);
     last.push_front(round_trip.min(SAMPLE_MAX));
-    let least = samples.values().filter_map(|(_, last)| last.iter().min());
-    *farthest = least.max().copied().unwrap_or_default();
+    let distances = samples.values().filter_map(|(_, last)| last.iter().min());
+    *farthest = distances.max().copied().unwrap_or_default();
 }
 
 /// The round-trip time to the process at `url`, if it was measured.

@@ -44,7 +44,7 @@ pub(crate) struct ReplicaArgs {
     #[arg(long, env = "SAGE_ELECTION_TIMEOUT_MAX", value_name = "TIME", default_value = "1s", value_parser = parse_duration)]
     election_timeout_max: Duration,
     /// The zones in which leaders should be, all equally preferred. By default any zone
-    #[arg(long, env = "SAGE_LEADER_ZONES", value_name = "NAME,NAME", value_delimiter = ',', value_parser = args::name)]
+    #[arg(long, env = "SAGE_LEADER_ZONES", value_name = "NAME,NAME", value_delimiter = ',', value_parser = zone_or_empty)]
     leader_zones: Vec<String>,
     /// Confirm every read with a quorum. That costs a round trip, but is safe even if the clock of
     /// a machine stops
@@ -118,7 +118,7 @@ impl ReplicaArgs {
                 election_timeout_min: self.election_timeout_min,
                 election_timeout_max: self.election_timeout_max,
             },
-            leader_zones: self.leader_zones,
+            leader_zones: self.leader_zones.into_iter().filter(|zone| !zone.is_empty()).collect(),
             lease_reads: !self.no_lease_reads,
             snapshot_log_bytes: self.snapshot_log_size,
             keep_log_entries: self.keep_log_entries,
@@ -151,4 +151,9 @@ impl ReplicaArgs {
         );
         Ok(())
     }
+}
+
+/// An empty list of zones is parsed as one empty name.
+fn zone_or_empty(given: &str) -> anyhow::Result<String> {
+    if given.is_empty() { Ok(String::new()) } else { args::name(given) }
 }

@@ -34,12 +34,12 @@ use crate::raft::replication::abandoned_leader::AbandonedLeader;
 use crate::raft::replication::addresses::Addresses;
 use crate::raft::replication::append_stream::Extras;
 use crate::raft::replication::follower_staleness::FollowerStaleness;
+use crate::raft::replication::leader_changes::LeaderChanges;
 use crate::raft::replication::leader_staleness::LeaderStaleness;
 use crate::raft::replication::network::Network;
-use crate::raft::replication::peers::{Local, Peers};
+use crate::raft::replication::peers::Peers;
 use crate::raft::replication::snapshot_stream::{SnapshotReceiver, SnapshotSends};
 use crate::raft::replication::stalls::Stalls;
-use crate::raft::replication::succession::Succession;
 use crate::raft::shared::comparison::DivergenceCheck;
 use crate::raft::shared::disk_reserve::snapshot_margin;
 use crate::raft::shared::group_time::GroupTime;
@@ -77,13 +77,8 @@ impl Replica {
         let mut machine = StateMachine::new(state, &snapshots, options.watch_history);
         machine.snapshot_margin = snapshot_margin(options.min_free_disk);
         let stalls = Arc::new(Stalls::new(timing));
-        let peers = Arc::new(Peers::new(Local {
-            node,
-            dialer: dialer.clone(),
-            meta: meta.clone(),
-            addresses: addresses.clone(),
-            state: machine.state().clone(),
-        }));
+        let state = machine.state().clone();
+        let peers = Arc::new(Peers::new(node, &dialer, &meta, &addresses, &state));
         let net = Network {
             peers: Arc::clone(&peers),
             extras: Extras {
@@ -100,7 +95,6 @@ impl Replica {
         };
         replay(&mut machine, &mut log, wal.committed()).await.map_err(OpenError::internal)?;
         elsewhere::check(node, &options, machine.state(), &wal, &dialer, &addresses).await?;
-        let state = machine.state().clone();
         let changes = machine.changes().clone();
         let comparison = Arc::new(DivergenceCheck::new(machine.checkpoints().clone()));
         let config = config(timing, options.keep_log_entries, options.archive.is_some())
@@ -125,7 +119,7 @@ impl Replica {
             follower_staleness: FollowerStaleness::new(clock, state.clone()),
             abandoned_leader: AbandonedLeader::new(timing.election_timeout_min),
             stalls,
-            succession: Succession::new(timing.election_timeout_max),
+            leader_changes: LeaderChanges::new(timing.election_timeout_max),
             received: Arc::default(),
             leader_suspected: Notify::new(),
             is_cut_off: false.into(),

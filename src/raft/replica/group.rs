@@ -20,10 +20,10 @@ use crate::raft::adapter::type_config::TypeConfig;
 use crate::raft::replication::abandoned_leader::AbandonedLeader;
 use crate::raft::replication::addresses::Addresses;
 use crate::raft::replication::follower_staleness::FollowerStaleness;
+use crate::raft::replication::leader_changes::{LeaderChanges, LeaderEnd};
 use crate::raft::replication::leader_staleness::LeaderStaleness;
 use crate::raft::replication::peers::Peers;
 use crate::raft::replication::stalls::Stalls;
-use crate::raft::replication::succession::{LeaderEnd, Succession};
 use crate::raft::shared::lease::LeaderLease;
 use crate::rpc::{Caller, Dialer, RpcTarget};
 use crate::store::datadir::meta::Meta;
@@ -59,7 +59,7 @@ pub(crate) struct RaftGroup {
     pub(crate) follower_staleness: FollowerStaleness,
     pub(crate) abandoned_leader: AbandonedLeader,
     pub(crate) stalls: Arc<Stalls>,
-    pub(crate) succession: Succession,
+    pub(crate) leader_changes: LeaderChanges,
     /// The bytes of entries and snapshots that have arrived.
     pub(crate) received: Arc<AtomicU64>,
     /// Wakes the task that checks whether the leader's process has ended.
@@ -142,7 +142,7 @@ impl RaftGroup {
     pub(crate) async fn transfer_leadership_to(&self, successor: NodeId) {
         let url = self.addresses.url(successor).unwrap_or_default();
         tracing::info!(successor = %url, "handing over leadership");
-        self.succession.suspect(self.me.node, LeaderEnd::HandedOver);
+        self.leader_changes.suspect(self.me.node, LeaderEnd::HandedOver);
         if self.raft.trigger().transfer_leader(successor).await.is_err() {
             return;
         }

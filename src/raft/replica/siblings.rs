@@ -5,6 +5,7 @@ use std::sync::{Arc, Weak};
 use parking_lot::Mutex;
 
 use crate::raft::replica::{Replica, ReplicaInner};
+use crate::types::ids::NodeId;
 
 /// The replicas of one node, in the order in which they were opened. Clones share them.
 #[derive(Clone, Default)]
@@ -22,6 +23,11 @@ impl Siblings {
     pub(crate) fn running(&self) -> Vec<Replica> {
         let all: Vec<_> = self.0.lock().iter().filter_map(Weak::upgrade).map(Replica).collect();
         all.into_iter().filter(|replica| !replica.stopping.is_cancelled()).collect()
+    }
+
+    /// The replica with this identity, unless it has been shut down.
+    pub(crate) fn find(&self, node: NodeId) -> Option<Replica> {
+        self.running().into_iter().find(|replica| replica.group.me.node == node)
     }
 
     /// Whether `replica` is the first that runs. It does the work of the whole node.

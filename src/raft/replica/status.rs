@@ -72,7 +72,6 @@ impl Replica {
             has_leader: self.group.leader().is_some(),
             received: self.group.received.load(Ordering::Relaxed),
             is_idle: self.storage.wal.hangs_for().is_none() && !self.snapshot_receiver.is_busy(),
-            disk_full: self.storage.reserve.is_full(),
             stalled: self.group.stalls.has_penalty(),
             pending_write_ms: self.own_pending_write_ms(),
         }
@@ -228,7 +227,6 @@ impl Replica {
             memory: MemoryBudget::accounted(),
             max_memory: self.options.max_memory,
             evicts: self.memory_budget.evicts(),
-            leader_zones: self.leader_zones(),
             overridden_flags: self.settings().overridden_flags(),
             disk_full: self.storage.reserve.is_full(),
             certificate,

@@ -97,6 +97,7 @@ impl Replica {
         };
         let is_healthy = is_in_contact
             && !self.health.is_retiring()
+            && !self.group.stalls.has_penalty()
             && !self.storage.reserve.is_full()
             && self.storage.wal.slow_for() < SLOW_DISK_TIMEOUT
             && self.incomplete().is_none();
@@ -149,7 +150,9 @@ impl Replica {
                 let is_preferred =
                     is_in_zones(status.and_then(|status| status.zone.as_deref()), &zones);
                 let responds = responding.contains(node);
-                (has_space, responds, is_up_to_date, is_fit, is_preferred, **matched)
+                let report = self.group.peers.health(**node).and_then(Result::ok);
+                let replicates = report.is_none_or(|report| !report.pong.stalled);
+                (has_space, responds, replicates, is_up_to_date, is_fit, is_preferred, **matched)
             });
             best.map(|(node, _)| *node)
         };

@@ -54,12 +54,12 @@ pub(crate) struct Peers {
 }
 
 /// What the connections need to know about this replica.
-pub(crate) struct Local {
-    pub(crate) node: NodeId,
-    pub(crate) dialer: Dialer,
-    pub(crate) meta: Meta,
-    pub(crate) addresses: Addresses,
-    pub(crate) state: SharedState,
+struct Local {
+    node: NodeId,
+    dialer: Dialer,
+    meta: Meta,
+    addresses: Addresses,
+    state: SharedState,
 }
 
 impl Local {
@@ -69,7 +69,21 @@ impl Local {
 }
 
 impl Peers {
-    pub(crate) fn new(local: Local) -> Self {
+    /// The peers of the replica `node`. No connection is open yet.
+    pub(crate) fn new(
+        node: NodeId,
+        dialer: &Dialer,
+        meta: &Meta,
+        addresses: &Addresses,
+        state: &SharedState,
+    ) -> Self {
+        let local = Local {
+            node,
+            dialer: dialer.clone(),
+            meta: meta.clone(),
+            addresses: addresses.clone(),
+            state: state.clone(),
+        };
         Self { local: Arc::new(local), known: Mutex::default() }
     }
 
@@ -101,7 +115,7 @@ impl Peers {
     }
 
     /// The result of the last check of a member.
-    pub(crate) fn health(&self, node: NodeId) -> Option<Result<Health, String>> {
+    pub(crate) fn health(&self, node: NodeId) -> Option<Result<Report, String>> {
         self.known.lock().get(&node)?.health.lock().clone()
     }
 
@@ -123,7 +137,7 @@ impl Peers {
 
 /// What a member that responds has last reported.
 #[derive(Clone, Debug)]
-pub(crate) struct Health {
+pub(crate) struct Report {
     pub(crate) pong: Pong,
     /// Since when it has been idle, and has received next to nothing.
     pub(crate) starved_since: Instant,
@@ -141,7 +155,7 @@ pub(crate) struct Peer {
     /// A connection to the replica itself. Calls use it while it exists.
     direct: Mutex<Option<Caller>>,
     spare: Mutex<Option<OpenStream>>,
-    health: Mutex<Option<Result<Health, String>>>,
+    health: Mutex<Option<Result<Report, String>>>,
     /// Notified if it calls although it was unreachable.
     pub(crate) has_returned: Notify,
     /// The term in which it has voted for this replica, and its last entry then, if its log was a
@@ -203,7 +217,6 @@ impl Peer {
             Response::Status(status) => Pong {
                 leader: status.leader,
                 has_leader: status.leader_url.is_some(),
-                disk_full: status.disk_full,
                 pending_write_ms: status.pending_write_ms,
                 ..Pong::default()
             },
@@ -258,7 +271,7 @@ impl Peer {
     }
 
     /// Records the result of a check, and returns the one before.
-    fn record(&self, pong: Result<Pong, CallError>) -> Option<Result<Health, String>> {
+    fn record(&self, pong: Result<Pong, CallError>) -> Option<Result<Report, String>> {
         let mut health = self.health.lock();
         let result = pong.map_err(|error| error.to_string()).map(|pong| {
             let received = pong.received;
@@ -266,9 +279,9 @@ impl Peer {
                 Some(Ok(last))
                     if pong.is_idle && received.abs_diff(last.received_before) < PROGRESS_BYTES =>
                 {
-                    Health { pong, ..last.clone() }
+                    Report { pong, ..last.clone() }
                 }
-                _ => Health { pong, starved_since: Instant::now(), received_before: received },
+                _ => Report { pong, starved_since: Instant::now(), received_before: received },
             }
         });
         health.replace(result)

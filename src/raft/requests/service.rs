@@ -18,7 +18,7 @@ use crate::raft::adapter::convert;
 use crate::raft::replica::Replica;
 use crate::raft::replication::append_stream;
 use crate::raft::replication::follower_staleness::Mark;
-use crate::raft::replication::succession::LeaderEnd;
+use crate::raft::replication::leader_changes::LeaderEnd;
 use crate::rpc::{FrameReceiver, FrameSender, Service};
 use crate::types::deadline::Deadline;
 use crate::types::error::Error;
@@ -234,7 +234,7 @@ impl Replica {
     }
 
     async fn handle_transfer(&self, transfer: &TransferLeader) -> Response {
-        self.group.succession.suspect(transfer.from.node, LeaderEnd::HandedOver);
+        self.group.leader_changes.suspect(transfer.from.node, LeaderEnd::HandedOver);
         if transfer.is_released {
             self.group.lease.released_by(transfer.from);
         }
@@ -279,8 +279,10 @@ impl Replica {
             return Response::NotReady(NOT_ASKED.into());
         }
         // The request of the successor may overtake the transfer.
-        if let Some(old) = self.group.succession.leader().filter(|_| request.leadership_transfer) {
-            self.group.succession.suspect(old.node, LeaderEnd::HandedOver);
+        if let Some(old) =
+            self.group.leader_changes.leader().filter(|_| request.leadership_transfer)
+        {
+            self.group.leader_changes.suspect(old.node, LeaderEnd::HandedOver);
         }
         let vote = self.group.raft.vote(convert::raft_vote_request(request)).await;
         reply(

@@ -7,7 +7,7 @@ use openraft::async_runtime::watch::WatchReceiver;
 
 use crate::raft::replica::group::RaftGroup;
 use crate::raft::replica::metrics::ReplicaCounters;
-use crate::raft::replication::succession::LeaderEnd;
+use crate::raft::replication::leader_changes::LeaderEnd;
 use crate::types::ids::Term;
 use crate::types::ring::topology::Member;
 
@@ -38,11 +38,11 @@ pub(crate) async fn run(group: Arc<RaftGroup>, counters: Arc<ReplicaCounters>) {
 }
 
 fn record(group: &RaftGroup, counters: &ReplicaCounters, term: Term, new: &Member) {
-    let old = group.succession.leader();
+    let old = group.leader_changes.leader();
     if old.as_ref().is_none_or(|old| old.node != new.node) {
         counters.leader_changes.inc();
     }
-    let end = group.succession.elected(new);
+    let end = group.leader_changes.elected(new);
     let leader = &new.url;
     let Some(Member { node, url: previous }) = old else {
         return tracing::info!(term, %leader, "the last known leader of the shard");

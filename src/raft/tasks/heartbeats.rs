@@ -10,8 +10,8 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::raft::adapter::convert;
 use crate::raft::replica::group::RaftGroup;
+use crate::raft::replication::leader_changes::LeaderEnd;
 use crate::raft::replication::stalls::{self, Voter};
-use crate::raft::replication::succession::LeaderEnd;
 use crate::types::ids::Index;
 use crate::types::ring::topology::Member;
 
@@ -50,7 +50,7 @@ async fn send_heartbeats(group: &RaftGroup) {
             .is_some_and(|pending| waited >= group.stalls.timeout && is_stalled(group, pending))
         {
             let vote = convert::vote(&server.borrow_watched().vote);
-            group.succession.suspect(group.me.node, LeaderEnd::Stalled);
+            group.leader_changes.suspect(group.me.node, LeaderEnd::Stalled);
             tracing::warn!(
                 penalty = ?group.stalls.stall(vote),
                 "stepping down: followers answer, but get no entries; check the MTU and firewalls"

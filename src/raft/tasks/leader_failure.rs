@@ -33,7 +33,7 @@ use crate::limits::DIAL_WAIT;
 use crate::raft::adapter::convert;
 use crate::raft::adapter::type_config::VoteOf;
 use crate::raft::replica::group::RaftGroup;
-use crate::raft::replication::succession::LeaderEnd;
+use crate::raft::replication::leader_changes::LeaderEnd;
 use crate::rpc::CallError;
 use crate::types::deadline::Deadline;
 use crate::types::host;
@@ -81,7 +81,7 @@ pub(crate) async fn run(group: Arc<RaftGroup>) {
                 (leader, LeaderEnd::Silent)
             }
         };
-        group.succession.suspect(leader.node(), end);
+        group.leader_changes.suspect(leader.node(), end);
         group.replace_leader(&leader, end).await;
     }
 }

@@ -9,7 +9,7 @@ use tokio::time::Instant;
 
 use crate::logs::outage::{Notice, Outage};
 use crate::raft::replica::group::RaftGroup;
-use crate::raft::replication::peers::Health;
+use crate::raft::replication::peers::Report;
 
 /// The interval at which a replica checks whether its group has a leader.
 const OUTAGE_LOOK_INTERVAL: Duration = Duration::from_secs(1);
@@ -27,7 +27,7 @@ pub(crate) async fn run(group: Arc<RaftGroup>) {
         let mut is_cut_off = false;
         for member in group.members().into_iter().filter(|_| !led) {
             match group.peers.health(member.node) {
-                Some(Ok(Health { pong, .. })) => {
+                Some(Ok(Report { pong, .. })) => {
                     is_cut_off |= pong.has_leader && pong.leader != Some(group.me.node);
                 }
                 Some(Err(_)) => unreachable.push(member.url),

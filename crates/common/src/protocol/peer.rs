@@ -254,8 +254,6 @@ pub struct Pong {
     /// Whether it would acknowledge entries now. It doesn't while it waits for its disk or receives
     /// a snapshot.
     pub is_idle: bool,
-    /// Whether its disk is nearly full.
-    pub disk_full: bool,
     /// Whether it has recently stepped down because its entries reached no majority.
     pub stalled: bool,
     /// If it leads, the age of the oldest entry that it has not applied, in milliseconds.

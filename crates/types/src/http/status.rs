@@ -123,9 +123,6 @@ pub struct ReplicaStatus {
     pub max_memory: Option<u64>,
     /// Whether it evicts keys at that limit: `maxmemory-policy` allows it, and it has such keys.
     pub evicts: bool,
-    /// The effective value of the setting `leader-zones`.
-    #[serde(default)]
-    pub leader_zones: Vec<String>,
     /// The values of its flags that differ from stored cluster settings, by the setting's name.
     #[serde(default)]
     pub overridden_flags: BTreeMap<String, String>,

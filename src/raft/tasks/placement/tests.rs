@@ -42,6 +42,7 @@ impl Cluster {
                 url: format!("http://{node}:1/shards/{number}"),
                 voter: true,
                 matched: Some(5000),
+                ..MemberStatus::default()
             };
             let status = |node: &char| ReplicaStatus {
                 node: member(node).node,

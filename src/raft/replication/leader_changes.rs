@@ -35,15 +35,15 @@ impl fmt::Display for LeaderEnd {
 }
 
 /// The changes of leader that one replica sees.
-pub(crate) struct Succession {
+pub(crate) struct LeaderChanges {
     /// How long a piece of evidence counts.
     validity: Duration,
-    state: Mutex<SuccessionState>,
+    state: Mutex<ChangeState>,
     changed: Notify,
 }
 
 #[derive(Default)]
-struct SuccessionState {
+struct ChangeState {
     leader: Option<Member>,
     /// The first evidence that its leadership ends.
     suspected: Option<(Instant, LeaderEnd)>,
@@ -51,7 +51,7 @@ struct SuccessionState {
     lost: Option<(Instant, String)>,
 }
 
-impl Succession {
+impl LeaderChanges {
     pub(crate) fn new(election_timeout: Duration) -> Self {
         Self { validity: election_timeout * 4, state: Mutex::default(), changed: Notify::new() }
     }
@@ -89,7 +89,7 @@ impl Succession {
         loop {
             // Created before the check, so that no change is missed.
             let changed = self.changed.notified();
-            if let SuccessionState { lost: Some((at, old)), leader: Some(new), .. } =
+            if let ChangeState { lost: Some((at, old)), leader: Some(new), .. } =
                 &*self.state.lock()
                 && old == url
                 && at.elapsed() < self.validity
