@@ -95,7 +95,7 @@ async fn a_leader_whose_entries_vanish_reports_it_and_steps_down() {
     let (response, ()) = tokio::join!(world.http.put(group.url(old), "key", &large), reported);
     assert_ne!(response.status, 200);
     let metrics = Metrics::of(&world.http, group.url(old)).await;
-    assert!(metrics.value("sage_raft_pending_write_age_seconds") >= Some(5.0), "{}", metrics.text);
+    assert!(metrics.value("sage_raft_pending_write_age_seconds") >= Some(4.0), "{}", metrics.text);
 
     until_logged_change(&group, old, &links[old].url, "reached no majority").await;
     let new = group.leader().await;

@@ -23,7 +23,7 @@ groups:
             Start them, or repair the network.
 
       - alert: SageWritesStuck
-        expr: max by (job, group) (sage_raft_pending_write_age_seconds) >= 5
+        expr: max by (job, group) (sage_raft_pending_write_age_seconds) >= 4 # the default timeout of a request
         labels: {severity: critical}
         annotations:
           summary: A write to shard {{ $labels.group }} has waited for {{ $value | humanizeDuration }}

@@ -139,7 +139,7 @@ tests:
 
   - interval: 1m
     input_series:
-      - {series: 'sage_raft_pending_write_age_seconds{job="sage",group="red",instance="r1"}', values: 0 4 8}
+      - {series: 'sage_raft_pending_write_age_seconds{job="sage",group="red",instance="r1"}', values: 0 3 8}
     promql_expr_test:
       - {eval_time: 1m, expr: *firing}
       - eval_time: 2m

@@ -178,6 +178,8 @@ const ROUTES: &[(&str, &str, &str)] = &[
     ("GET /slowlog", "", "slowlog"),
     ("GET /users", "", "acl|list acl|setuser"),
     ("POST /users", r#"{"changes":[{"name":"x","delete":true}]}"#, "acl|setuser acl|deluser"),
+    ("GET /settings", "", "config|get"),
+    ("POST /settings", r#"{"changes":{"leader-zones":"a"}}"#, "@admin config|set"),
     ("POST /members?remove=http://127.0.0.1:9", "", "@admin"),
     ("POST /ring?remove=none", "", "@admin"),
 ];

@@ -169,10 +169,11 @@ async fn no_node_names_itself_as_the_primary_for_lack_of_a_leader() {
     nodes[1].kill();
     nodes[0].kill();
     let has_no_claim = |node: &Node| {
-        assert!(primary(node).is_none_or(|primary| primary == host(0)), "{}", node.url);
         let info = connect(node).and_then(|mut node| redis::cmd("INFO").query::<String>(&mut node));
         let info = info.map_err(|error| error.to_string())?;
         assert!(info.contains("role:slave"), "{info}");
+        // Last, because an isolated node then closes its port for a moment.
+        assert!(primary(node).is_none_or(|primary| primary == host(0)), "{}", node.url);
         if info.contains("sagedb_isolated:1") { Ok(()) } else { Err(info) }
     };
     until("the last node is isolated", async || has_no_claim(&nodes[2])).await;
