@@ -29,6 +29,9 @@ use crate::types::kv::scan::Span;
 use crate::types::kv::write_id::{SessionWriteId, WriteId};
 use crate::types::ring::topology::WrongShard;
 
+/// Below this level, a node could report a page that is partly staged as restored.
+const PARTIAL_PAGE_LEVEL: u8 = 3;
+
 /// The ids that deduplicate a write.
 #[derive(Default)]
 pub(super) struct Ids {
@@ -140,6 +143,13 @@ impl Executor {
             ClientWrite::Key(write) => http::key_write(db, write)?.map(Output::Written),
             ClientWrite::Txn(txn) => {
                 let outcome = http::txn(db, txn)?.map_err(Decline::Impossible);
+                if self.state().level < PARTIAL_PAGE_LEVEL
+                    && write.restored().next().is_some()
+                    && outcome.as_ref().is_ok_and(http::has_partial_page)
+                {
+                    let reason = "this page needs a newer protocol; run `sage cluster finalize`";
+                    return Err(Error::unavailable(reason).into());
+                }
                 outcome.map(|outcome| Output::Txn(Arc::new(outcome)))
             }
             ClientWrite::DeleteSpan { span, limit, .. } => Ok(self.delete_span(db, span, *limit)?),

@@ -118,6 +118,8 @@ enum Plan {
 /// A page of which only some mutations are staged.
 #[derive(Clone, Copy, Serialize, Deserialize)]
 struct PartialPage {
+    /// Identifies the page. A line without a time has little else that does.
+    digest: u64,
     staged: usize,
     remaining: usize,
     /// The mutations are those of the fields that had not expired by this time.
@@ -160,7 +162,8 @@ impl Page<'_> {
         let pending = restored(0, self.item.expires);
         let plan = match self.load_progress(db)? {
             Some(Progress { next: 0, plan: plan @ Plan::Stage { .. }, .. })
-                if self.bounds.from == 0 =>
+                if self.bounds.from == 0
+                    && plan.partial().is_some_and(|page| page.digest == self.elements.digest()) =>
             {
                 plan
             }
@@ -267,8 +270,12 @@ impl Page<'_> {
         let live = live.as_collection().unwrap_or(self.elements);
         let (added, remaining) =
             db.stage(&self.collected, live, staged, self.staging_expiry(db))?;
-        let partial =
-            (remaining > 0).then_some(PartialPage { staged: staged + added, remaining, as_of });
+        let partial = (remaining > 0).then(|| PartialPage {
+            digest: self.elements.digest(),
+            staged: staged + added,
+            remaining,
+            as_of,
+        });
         Ok(Plan::Stage { records: self.staged_records(db)?, partial })
     }
 
