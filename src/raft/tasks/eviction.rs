@@ -94,6 +94,8 @@ async fn enforce(replica: &Replica, policy: MemoryPolicy, max: u64) {
     let window = SNAPSHOT_TIME_MIN + Duration::from_secs(max / SNAPSHOT_BYTES_PER_SECOND);
     let mut overhead = Minimum { window, candidates: VecDeque::new() };
     let mut leads_since = None;
+    // A new leader may not have applied the last change of the policy yet.
+    let is_current = || replica.knows_all_writes() && replica.memory_policy() == policy;
     while replica.memory_policy() == policy {
         let since = leads_since.unwrap_or_else(|| replica.time.now().wall_ms);
         leads_since = replica.group.leads().then_some(since);
@@ -118,7 +120,7 @@ async fn enforce(replica: &Replica, policy: MemoryPolicy, max: u64) {
         let has_evicted = if is_migrating {
             replica.memory_budget.set_eviction(Eviction::Suspended);
             false
-        } else if own.can_shrink && excess > 0 && leads_since.is_some() {
+        } else if own.can_shrink && excess > 0 && leads_since.is_some() && is_current() {
             replica.evict(policy, excess, since).await
         } else {
             let eviction = if own.can_shrink { Eviction::Possible } else { Eviction::Impossible };
