@@ -177,6 +177,9 @@ async fn settings_wait_until_the_upgrade_is_finalized() {
     assert!(refused.contains("run `sage cluster finalize`"), "{refused}");
     assert_eq!(connect(url).call("CONFIG SET maxmemory-policy noeviction"), "OK");
     assert_eq!(world.sage(url, &["config", "get", "leader-zones"]).await.exited(0), "\n");
+    let new = world.start_group("new", 1, &[]).await;
+    let add = ["ring", "add", new.url(0)];
+    world.sage(url, &add).await.refused(&["prevent a rollback", "sage cluster finalize"]);
     // The coordinator takes no part in this.
     world
         .http
@@ -184,6 +187,7 @@ async fn settings_wait_until_the_upgrade_is_finalized() {
         .await
         .expect(200);
     assert_eq!(connect(url).call("CONFIG SET maxmemory-policy allkeys-lru"), "OK");
+    world.sage(url, &add).await.exited(0);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

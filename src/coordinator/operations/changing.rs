@@ -120,6 +120,7 @@ async fn changed<P: Peers>(
                     Error::unavailable(format!("{url} does not respond: {reason}"))
                 })?;
                 let group = new_group(topology, url, added.clone()).map_err(refused)?;
+                check_level(dispatcher, topology, &added, deadline).await?;
                 update_partitioner(dispatcher, topology, &added, deadline).await?;
                 match groups.iter_mut().find(|known| known.id == group.id) {
                     Some(known) => known.leaving = false,
@@ -150,6 +151,30 @@ async fn changed<P: Peers>(
         _ => next_topology(topology, groups),
     };
     next.map(Some).map_err(refused)
+}
+
+/// Refuses a group that uses a newer protocol than the cluster. It would prevent a rollback.
+async fn check_level<P: Peers>(
+    dispatcher: &Dispatcher<P>,
+    topology: &Topology,
+    added: &Identity,
+    deadline: Deadline,
+) -> Result<(), Error> {
+    let ring = dispatcher.ring.active()?;
+    let home = ring.group(topology.home).filter(|home| home.level() < added.level);
+    let Some(home) = home else { return Ok(()) };
+    // The last report may be older than the end of the upgrade.
+    let Some(leader) = home.leader() else {
+        return Err(Error::unavailable("the home shard has no leader"));
+    };
+    let home = dispatcher.identify(&leader.url, deadline).await.map_err(Error::unavailable)?;
+    if added.level <= home.level {
+        return Ok(());
+    }
+    Err(refused(format!(
+        "shard {} would prevent a rollback of the last upgrade; run `sage cluster finalize` first",
+        added.label()
+    )))
 }
 
 /// Tells a group that has left the ring how keys are hashed now, before it joins again. So the
