@@ -9,7 +9,7 @@ use crate::rpc::{FrameReceiver, FrameSender, Service};
 use crate::types::codec;
 use crate::types::ids::NodeId;
 
-/// The replicas of a node. They get calls until they are shut down: their votes count in a handover.
+/// The replicas of a node. They get calls until they are shut down, because a handover needs them.
 pub(super) struct PeerRouter(pub(super) Siblings);
 
 impl PeerRouter {

@@ -274,8 +274,8 @@ impl SimRun {
         }
     }
 
-    /// Checks liveness: cuts off the leader of each group that can spare one, without a reset of any
-    /// connection. Another leader must commit an entry in time.
+    /// Checks liveness: cuts off the leader of each group that can spare one, without a reset of
+    /// any connection. Another leader must commit an entry in time.
     fn check_failover(&mut self) {
         for group in 0..self.invariants.len() {
             let members = |run: &Self| {

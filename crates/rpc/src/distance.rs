@@ -1,7 +1,7 @@
 //! The round-trip times from this process to others, and timeouts that allow for them.
 //!
-//! Handshakes, pings and polls give the samples. A busy process only ever answers later, so the least of
-//! the last samples is the distance.
+//! Handshakes, pings and polls give the samples. A busy process only ever answers later, so the
+//! least of the last samples is the distance.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};

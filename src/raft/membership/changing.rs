@@ -184,7 +184,7 @@ impl Replica {
         // A member that has answered a heartbeat may have failed since, and the group may depend on
         // it after the change.
         let heard = self.group.responding();
-        let responding = self.group.ping_members(|node| heard.contains(&node)).await.into_iter();
+        let responding = self.group.ping_members(|node| heard.contains(&node)).await.into_keys();
         let members = self.group.configured_members();
         let voters = self.group.voters();
         let metrics = self.group.raft.data_metrics();

@@ -12,7 +12,7 @@ use openraft::errors::ForwardToLeader;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use crate::protocol::peer::{Request, Response};
+use crate::protocol::peer::{Pong, Request, Response};
 use crate::raft::adapter::config::Timing;
 use crate::raft::adapter::convert;
 use crate::raft::adapter::state_machine::Raft;
@@ -120,13 +120,16 @@ impl RaftGroup {
     }
 
     /// Pings some of the other members now, and returns those that reply in time.
-    pub(crate) async fn ping_members(&self, which: impl Fn(NodeId) -> bool) -> Vec<NodeId> {
-        let deadline = Deadline::after(self.timing.election_timeout_min);
+    pub(crate) async fn ping_members(
+        &self,
+        which: impl Fn(NodeId) -> bool,
+    ) -> BTreeMap<NodeId, Pong> {
+        let deadline = Deadline::after(self.timing.election_timeout_min.min(POLL_TIMEOUT_MAX));
         let mut members = self.members();
         members.retain(|member| member.node != self.me.node && which(member.node));
         let asked = members.into_iter().map(async |Member { node, url }| {
             let peer = self.peers.get(node, &url).ok()?;
-            peer.ping(deadline).await.ok().map(|_| node)
+            Some((node, peer.ping(deadline).await.ok()?))
         });
         join_all(asked).await.into_iter().flatten().collect()
     }

@@ -1,9 +1,9 @@
 //! openraft's network on top of `rpc`.
 //!
-//! Heartbeats, votes, transfers and probes are calls on the standing connection to a
-//! [`Peer`]. To avoid head-of-line blocking, entries go through a stream ([`Lane::Append`]), and each
-//! snapshot through a stream of its own ([`Lane::Snapshot`]). Each call or stream names the node and
-//! the group that it is for, so that another process at the same address is never mistaken for the
+//! Heartbeats, votes, transfers and probes are calls on the standing connection to a [`Peer`]. To
+//! avoid head-of-line blocking, entries go through a stream ([`Lane::Append`]), and each snapshot
+//! through a stream of its own ([`Lane::Snapshot`]). Each call or stream names the node and the
+//! group that it is for, so that another process at the same address is never mistaken for the
 //! peer.
 
 use std::io;

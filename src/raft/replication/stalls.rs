@@ -6,7 +6,8 @@
 //! # Rules
 //!
 //! 1. A follower *starves* if it lacks the leader's oldest pending entry, and has been idle without
-//!    receiving any entries, or parts of one. A slow link, a slow disk and a snapshot are not starvation.
+//!    receiving any entries, or parts of one. A slow link, a slow disk and a snapshot are not
+//!    starvation.
 //! 2. A leader *stalls* if too many followers starve for a majority to remain, and if a majority
 //!    without the leader responds. It sends nothing more in that term, unless no other replica wins.
 //! 3. Then it has a *penalty*, which doubles with each stall. It is not preferred as a leader, and
@@ -34,7 +35,7 @@ const PENDING_MARKS_MAX: usize = 256;
 pub(crate) struct Stalls {
     /// How long the others may take to elect a leader.
     chance: Duration,
-    /// How long followers must starve. They report that once in an election timeout.
+    /// How long followers must starve.
     pub(crate) timeout: Duration,
     /// The last entry of the log at several times, unless it is applied. Oldest first.
     pending: Mutex<VecDeque<(Index, Instant)>>,

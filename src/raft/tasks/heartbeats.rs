@@ -15,6 +15,9 @@ use crate::raft::replication::stalls::{self, Voter};
 use crate::types::ids::Index;
 use crate::types::ring::topology::Member;
 
+/// The pause between two pings of one member.
+const PING_PAUSE: Duration = Duration::from_secs(1);
+
 /// Runs for as long as the replica does.
 pub(crate) async fn run(group: Arc<RaftGroup>) {
     tokio::join!(send_heartbeats(&group), ping_members(&group));
@@ -94,20 +97,19 @@ async fn ping_members(group: &Arc<RaftGroup>) {
             let start = |member: &Member| tokio::spawn(ping(Arc::clone(group), member.clone()));
             tasks.entry(member).or_insert_with_key(|member| AbortOnDropHandle::new(start(member)));
         }
-        drop(timeout(group.timing.election_timeout_max, group.leadership_changed()).await);
+        drop(timeout(PING_PAUSE, group.leadership_changed()).await);
     }
 }
 
 async fn ping(group: Arc<RaftGroup>, member: Member) {
-    let pause = group.timing.election_timeout_max;
     loop {
         let Ok(peer) = group.peers.get(member.node, &member.url) else {
-            tokio::time::sleep(pause).await;
+            tokio::time::sleep(PING_PAUSE).await;
             continue;
         };
         if peer.check().await {
             drop(group.raft.trigger().reset_backoff([member.node]).await);
         }
-        drop(timeout(pause, peer.has_returned.notified()).await);
+        drop(timeout(PING_PAUSE, peer.has_returned.notified()).await);
     }
 }

@@ -1,6 +1,7 @@
 //! Logs that the group has lost its leader, and which members this replica can't reach, and why.
 //! A group that is still forming logs its own progress.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -9,7 +10,6 @@ use tokio::time::Instant;
 
 use crate::logs::outage::{Notice, Outage};
 use crate::raft::replica::group::RaftGroup;
-use crate::raft::replication::peers::Report;
 
 /// The interval at which a replica checks whether its group has a leader.
 const OUTAGE_LOOK_INTERVAL: Duration = Duration::from_secs(1);
@@ -23,17 +23,12 @@ pub(crate) async fn run(group: Arc<RaftGroup>) {
             continue;
         }
         let led = group.leader().is_some();
-        let mut unreachable = Vec::new();
-        let mut is_cut_off = false;
-        for member in group.members().into_iter().filter(|_| !led) {
-            match group.peers.health(member.node) {
-                Some(Ok(Report { pong, .. })) => {
-                    is_cut_off |= pong.has_leader && pong.leader != Some(group.me.node);
-                }
-                Some(Err(_)) => unreachable.push(member.url),
-                None => {}
-            }
-        }
+        let me = group.me.node;
+        let pongs = if led { BTreeMap::new() } else { group.ping_members(|_| true).await };
+        let is_cut_off = pongs.values().any(|pong| pong.has_leader && pong.leader != Some(me));
+        let mut silent = if led { Vec::new() } else { group.members() };
+        silent.retain(|member| member.node != me && !pongs.contains_key(&member.node));
+        let unreachable: Vec<String> = silent.into_iter().map(|member| member.url).collect();
         group.is_cut_off.store(is_cut_off, Ordering::Relaxed);
         match outage.observe(Instant::now().into_std(), led, &unreachable) {
             Some(Notice::Lost { lasts, unreachable }) if is_cut_off => {
