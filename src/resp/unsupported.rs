@@ -59,7 +59,7 @@ const UNSUPPORTED: &[(&[&str], &str)] = &[
     ),
     (&["acl load"], "users are stored in the cluster; use ACL SETUSER"),
     (&["module load", "module loadex", "module unload"], "it has no modules"),
-    (&["config rewrite"], "its settings are flags; see `sage node --help`"),
+    (&["config rewrite"], "CONFIG SET stores cluster settings at once, and the rest are flags"),
     (
         &["latency", "commandlog", "debug", "pfdebug", "pfselftest", "lolwut", "script debug"],
         "use SLOWLOG, `GET /metrics` or the log",

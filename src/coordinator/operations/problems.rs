@@ -370,7 +370,7 @@ fn lag(group: &GroupBody, replica: &ReplicaStatus) -> Option<Finding> {
     let committed = group.replicas.iter().filter_map(|it| it.committed).max().unwrap_or_default();
     let missing = committed.saturating_sub(replica.applied.map_or(0, |id| id.index));
     let behind = match replica.lag_ms {
-        _ if replica.role != Role::Follower => return None,
+        _ if replica.role != Role::Follower || group.leader.is_none() => return None,
         Some(lag) if lag > LAG_MS_MAX => show_duration(lag),
         // It has not caught up since it started.
         None if missing > LAG_ENTRIES_MAX => format!("{missing} log entries"),
