@@ -199,7 +199,8 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
                 // Without a log, it has never heard of the group's time.
                 if let Some(last) = reply.last.filter(|_| reply.granted) {
                     self.shared.extras.time.at_most(reply.group_ms);
-                    // Its log is not longer. If both end with entries of one leader, it is a prefix.
+                    // Its log is not longer. If one leader has made both last entries, it is a
+                    // prefix.
                     let own = request.last.map(|own| (own.term, own.leader));
                     if let Ok(peer) = self.peer()
                         && own == Some((last.term, last.leader))

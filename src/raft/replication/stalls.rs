@@ -9,7 +9,7 @@
 //!    receiving any entries, or parts of one. A slow link, a slow disk and a snapshot are not
 //!    starvation.
 //! 2. A leader *stalls* if too many followers starve for a majority to remain, and if a majority
-//!    without the leader responds. It sends nothing more in that term, unless no other replica wins.
+//!    without the leader responds. It sends nothing more, unless no other replica wins.
 //! 3. Then it has a *penalty*, which doubles with each stall. It is not preferred as a leader, and
 //!    stands for election only after the others have had their chance.
 //!
