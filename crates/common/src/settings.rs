@@ -188,8 +188,8 @@ mod tests {
             ("other", None, None),
         ] {
             let changes = [(name.to_owned(), value.map(str::to_owned))].into();
-            let changed = settings.changed(&SettingChanges { changes }).ok();
-            assert_eq!(changed.as_ref().map(|document| &*document.text), expected, "{name}");
+            let result = settings.changed(&SettingChanges { changes }).ok();
+            assert_eq!(result.as_ref().map(|document| &*document.text), expected, "{name}");
         }
         assert!(settings.body().settings["later"].stored);
     }
