@@ -219,6 +219,11 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         rpc: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> RpcResult<VoteResponse<TypeConfig>> {
+        // The trigger of a pre-vote may have been overtaken by a vote. The candidate would grant
+        // it, and be deposed by a replica that can't win.
+        if self.shared.extras.lease.has_just_voted(self.shared.stall / 8) {
+            return Err(unreachable("this replica has just voted for another one".into()));
+        }
         if !self.shared.extras.stalls.may_stand() {
             return Err(unreachable("this replica has stalled as the leader".into()));
         }
