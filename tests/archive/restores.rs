@@ -173,9 +173,9 @@ async fn transfers_are_whole_in_the_archive_and_on_the_disks_of_replicas_that_la
             &world.shell("", &format!("sage backup - --data {data}")).await.exited(0),
         ));
     }
-    for accounts in results {
+    for (source, accounts) in results.into_iter().enumerate() {
         let balances = accounts.values().map(|it| it.to_string().trim_matches('"').parse::<i64>());
-        assert_eq!(balances.sum::<Result<i64, _>>(), Ok(0), "{accounts:?}");
+        assert_eq!(balances.sum::<Result<i64, _>>(), Ok(0), "source {source}: {accounts:?}");
         assert!(accounts.len() > 10);
     }
     let one_group = "sage backup - --data node-1/shard-1";

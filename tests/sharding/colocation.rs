@@ -59,6 +59,7 @@ async fn a_ring_of_the_first_release_switches_to_slots_and_grows() {
     let mut coordinator = world.coordinator([old.url.clone()]);
     world.start(&mut coordinator).await;
     let url = &coordinator.url;
+    world.sage(url, &["cluster", "finalize"]).await.exited(0);
     let new = world.start_group("new", 1, &[]).await;
 
     // Idempotency keys and blocked clients must follow their keys, whose tokens change.
