@@ -261,6 +261,8 @@ impl ArchivedHistory<'_> {
 }
 
 impl GroupHistory for ArchivedHistory<'_> {
+    const IS_COMMITTED: bool = true;
+
     fn name(&self) -> String {
         self.catalog.name_of(self.chain.group())
     }

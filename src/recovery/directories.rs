@@ -73,6 +73,8 @@ impl StoppedReplica {
 }
 
 impl GroupHistory for StoppedReplica {
+    const IS_COMMITTED: bool = false;
+
     fn name(&self) -> String {
         self.report.name.clone().unwrap_or_default()
     }

@@ -13,6 +13,9 @@ pub(crate) type Progress<'a> = &'a dyn Fn(std::fmt::Arguments<'_>);
 
 /// A snapshot of a group, and the log after it. All methods may block.
 pub(crate) trait GroupHistory {
+    /// Whether the log has only committed entries.
+    const IS_COMMITTED: bool;
+
     /// The group's name, for people.
     fn name(&self) -> String;
 

@@ -12,6 +12,7 @@
 pub(crate) mod cut;
 pub(crate) mod directories;
 pub(crate) mod history;
+mod overwritten;
 mod resolve;
 #[cfg(test)]
 mod tests;
@@ -94,8 +95,8 @@ enum ReplayedState {
 ///
 /// # Errors
 /// [`SnapshotTooNew`]; an error of a history; or if some keys belong to a missing group.
-pub(crate) fn recover(
-    histories: &BTreeMap<GroupId, impl GroupHistory>,
+pub(crate) fn recover<H: GroupHistory>(
+    histories: &BTreeMap<GroupId, H>,
     options: RecoveryOptions<'_>,
 ) -> anyhow::Result<RecoveredCluster> {
     let mut cuts = BTreeMap::new();
@@ -109,6 +110,11 @@ pub(crate) fn recover(
             );
         }
         cuts.insert(*group, cut);
+    }
+    if !H::IS_COMMITTED && histories.len() > 1 {
+        for (group, first) in overwritten::find(histories, options.progress)? {
+            cuts.entry(group).and_modify(|cut| cut.next = cut.next.min(first));
+        }
     }
     let topologies = || cuts.values().filter_map(|cut| cut.topology.as_ref());
     let topology = topologies().max_by_key(|it| it.epoch).cloned();

@@ -24,6 +24,9 @@ const NORTH: GroupId = GroupId(1);
 const SOUTH: GroupId = GroupId(2);
 /// The entries that create a group and its accounts.
 const SETUP: usize = 3;
+/// In which `a` pays 50 to `b`.
+const TXN: TxnId =
+    TxnId { decides: NORTH, write: SessionWriteId { session: SessionId(1), slot: 0, seq: 1 } };
 
 #[derive(Clone, Default)]
 struct TestHistory {
@@ -55,6 +58,41 @@ impl TestHistory {
         index
     }
 
+    fn prepare(&mut self) -> Index {
+        let prepared =
+            Prepared { effects: vec![set("b", 60)], read: [].into(), ts: 1, timeout_at: 1 };
+        self.append(Action::Prepare(TXN, Arc::new(prepared)))
+    }
+
+    fn decide(&mut self, prepared: Index) -> Index {
+        self.append(Action::After(Predecessors::one(SOUTH.0, prepared)));
+        self.append(Action::Commit(Arc::new(Commit {
+            effects: vec![set("a", 20)],
+            session: Some((TXN.write, Applied { index: 0, ts: 1, result: Ok(Output::Done) })),
+            decided: Some(Decided { groups: vec![SOUTH], timeout_at: 1 }),
+            ..Commit::default()
+        })))
+    }
+
+    fn commit(&mut self, decided: Index) -> Index {
+        let finish = TxnStep::Finish { txn: TXN, decision: Decision::Commit };
+        self.append(Action::EndTxnAfter(finish, Predecessors::one(NORTH.0, decided)))
+    }
+
+    fn forget(&mut self, finished: Index) {
+        let forget = TxnStep::Forget { write: TXN.write };
+        self.append(Action::EndTxnAfter(forget, Predecessors::one(SOUTH.0, finished)));
+    }
+
+    /// The disk of a leader that was deposed now, with entries that its successor never had.
+    fn deposed(&self) -> Self {
+        let mut deposed = self.clone();
+        for _ in 0..4 {
+            deposed.append(Action::Expire);
+        }
+        deposed
+    }
+
     /// The first `length` entries, of which a snapshot covers `covered`.
     fn prefix(&self, covered: usize, length: usize) -> Self {
         let entries: Vec<Entry> = self.chunk.entries[..length].to_vec();
@@ -67,6 +105,8 @@ impl TestHistory {
 }
 
 impl GroupHistory for TestHistory {
+    const IS_COMMITTED: bool = false;
+
     fn name(&self) -> String {
         String::new()
     }
@@ -92,24 +132,11 @@ fn set(account: &str, amount: i64) -> keyspace::Effect {
 fn transfer_and_move() -> [TestHistory; 2] {
     let mut north = TestHistory::new(NORTH, "high", &[("a", 70)]);
     let mut south = TestHistory::new(SOUTH, "low", &[("b", 10)]);
-    let write = SessionWriteId { session: SessionId(1), slot: 0, seq: 1 };
-    let txn = TxnId { decides: NORTH, write };
-    north.append(Action::OpenSession { session: write.session });
-    let prepared = Prepared { effects: vec![set("b", 60)], read: [].into(), ts: 1, timeout_at: 1 };
-    let prepared = south.append(Action::Prepare(txn, Arc::new(prepared)));
-    north.append(Action::After(Predecessors::one(SOUTH.0, prepared)));
-    let decided = north.append(Action::Commit(Arc::new(Commit {
-        effects: vec![set("a", 20)],
-        session: Some((write, Applied { index: 0, ts: 1, result: Ok(Output::Done) })),
-        decided: Some(Decided { groups: vec![SOUTH], timeout_at: 1 }),
-        ..Commit::default()
-    })));
-    let finish = TxnStep::Finish { txn, decision: Decision::Commit };
-    let finished = south.append(Action::EndTxnAfter(finish, Predecessors::one(NORTH.0, decided)));
-    north.append(Action::EndTxnAfter(
-        TxnStep::Forget { write },
-        Predecessors::one(SOUTH.0, finished),
-    ));
+    north.append(Action::OpenSession { session: TXN.write.session });
+    let prepared = south.prepare();
+    let decided = north.decide(prepared);
+    let finished = south.commit(decided);
+    north.forget(finished);
 
     let ranges = Ranges(claim(1, 1, "low").owned);
     let started =
@@ -163,6 +190,38 @@ fn no_pair_of_truncated_logs_changes_the_total() {
         }
     }
     assert_eq!(seen, [vec![70, 10], vec![20, 60], vec![80]].into());
+}
+
+#[test]
+fn the_overwritten_entries_of_a_deposed_leader_do_not_change_the_total() {
+    let mut north = TestHistory::new(NORTH, "high", &[("a", 70)]);
+    let mut south = TestHistory::new(SOUTH, "low", &[("b", 10)]);
+    north.append(Action::OpenSession { session: TXN.write.session });
+    let without_prepare = south.deposed();
+    let prepared = south.prepare();
+    let without_decide = north.deposed();
+    let without_finish = south.deposed();
+    let decided = north.decide(prepared);
+    let mut aborted = south.clone();
+    aborted.append(Action::EndTxn(TxnStep::Finish { txn: TXN, decision: Decision::Abort }));
+    let only_decided = north.clone();
+    north.forget(south.commit(decided));
+
+    let whole =
+        |history: &TestHistory, covered| history.prefix(covered, history.chunk.entries.len());
+    let before = [70, 10];
+    let after = [20, 60];
+    for (case, north, south, expected) in [
+        ("prepare", &north, whole(&without_prepare, 0), before),
+        ("decide", &without_decide, whole(&south, 0), before),
+        ("finish", &north, whole(&without_finish, 0), after),
+        ("abort", &only_decided, whole(&aborted, 0), before),
+        ("abort in a snapshot", &only_decided, whole(&aborted, SETUP + 2), before),
+        ("commit in a snapshot", &only_decided, whole(&south, SETUP + 2), after),
+    ] {
+        let histories = [(NORTH, whole(north, 0)), (SOUTH, south)];
+        assert_eq!(balances(&histories.into(), u64::MAX).unwrap(), expected, "{case}");
+    }
 }
 
 #[test]
