@@ -62,6 +62,34 @@ const OUTSIDE: &[(&str, &[&str])] = &[("jepsen", &[]), ("examples", &[]), ("fuzz
 /// The two client protocols. Neither imports the other.
 const SIBLINGS: [&str; 2] = ["api", "resp"];
 
+/// The state machine of a Redis connection, and what it must not contain: I/O, locks and clocks.
+const PURE: (&str, &[&str]) = (
+    "src/resp/session",
+    &[
+        "async ",
+        ".await",
+        "tokio",
+        "Mutex",
+        "RwLock",
+        "Atomic",
+        ".lock(",
+        "Instant",
+        "Clock",
+        "host::",
+        "Deadline",
+        "Socket",
+        "RespServer",
+        "std::io",
+        "std::net",
+    ],
+);
+
+/// Within `src/resp`, each of these may occur only below these paths.
+const SOCKET: &[(&str, &[&str])] = &[
+    ("RespSocket", &["src/resp/driver.rs", "src/resp/connection.rs", "src/resp/connection"]),
+    ("poll_write", &["src/resp/connection/sending.rs"]),
+];
+
 const FOLDER_FILES_MAX: usize = 15;
 const FILE_LINES_MAX: usize = 600;
 const COMMENT_COLUMNS_MAX: usize = 100;
@@ -115,6 +143,8 @@ fn files_that_break_a_rule_are_found() {
         ("src/attic/mod.rs", "//! H.", "not in LAYERS"),
         ("src/protocol/log.rs", "//! H.\nuse crate::rpc::frame;", "imports `rpc`"),
         ("src/resp/info.rs", "//! H.\nuse crate::api::Rpc;", "its sibling"),
+        ("src/resp/session/mod.rs", "//! H.\nasync fn poll() {}", "free of I/O"),
+        ("src/resp/info.rs", "//! H.\nfn show(socket: RespSocket) {}", "has `RespSocket`"),
         ("src/store/wal/mod.rs", "//! H.\nuse openraft::Vote;", "uses `openraft`"),
         ("jepsen/src/run.rs", "//! H.\nuse sagedb::raft::Replica;", "uses `raft`"),
     ] {
@@ -160,6 +190,14 @@ fn faults(path: &Path, text: &str) -> Vec<String> {
             if uses(&code, name) && !homes.contains(&layer.as_str()) {
                 faults.push(format!("uses `{name}`, which only {homes:?} may use"));
             }
+        }
+    }
+    for word in PURE.1.iter().filter(|word| path.starts_with(PURE.0) && code.contains(*word)) {
+        faults.push(format!("has `{word}`, but must be free of I/O, locks and clocks"));
+    }
+    for (word, homes) in SOCKET.iter().filter(|_| path.starts_with("src/resp")) {
+        if code.contains(word) && !homes.iter().any(|home| path.starts_with(home)) {
+            faults.push(format!("has `{word}`, which only {homes:?} may use"));
         }
     }
     for (directory, allowed) in OUTSIDE.iter().filter(|(directory, _)| path.starts_with(directory))

@@ -178,9 +178,13 @@ impl ClientActivity {
         self.monitors.get_or_init(|| broadcast::channel(MONITOR_LINES_MAX).0).subscribe()
     }
 
+    pub(super) fn has_monitors(&self) -> bool {
+        self.monitors.get().is_some_and(|monitors| monitors.receiver_count() > 0)
+    }
+
     /// Shows a command to the monitors, if there are any.
     pub(super) fn show(&self, args: &[Bytes], database: u8, address: SocketAddr) {
-        let Some(monitors) = self.monitors.get().filter(|it| it.receiver_count() > 0) else {
+        let Some(monitors) = self.monitors.get() else {
             return;
         };
         let now = SystemClock::now_us();

@@ -9,7 +9,6 @@
 //! Large buffers count against the process's memory budget for all clients, including HTTP ones.
 
 pub(super) mod parser;
-pub(super) mod pipelining;
 mod sending;
 
 use std::collections::VecDeque;
@@ -18,6 +17,7 @@ use std::io;
 use std::mem::{self, MaybeUninit};
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
+use std::time::Duration;
 
 use bytes::BytesMut;
 use futures::FutureExt;
@@ -28,13 +28,14 @@ use tokio::time::{Instant, timeout_at};
 use crate::backend::{COUNTED_BYTES_MIN, OutputBuffers, Permit, RECEIVED, Reservation};
 use crate::limits::{BODY_LINGER_BYTES_MAX, LINGER_MAX, REQUEST_TIMEOUT_MAX};
 use crate::resp::connection::parser::{Argv, ParseError, Parser, ParserLimits, held_bytes};
-use crate::resp::connection::pipelining::{PAUSE, Pipelining};
 use crate::types::error::Error;
 use crate::users::User;
 use keyspace::command::Command;
 use keyspace::redis::error::CommandError;
 use keyspace::redis::reply::Reply;
 
+/// A client that has sent nothing for this long is not in the middle of a pipeline.
+pub(super) const PAUSE: Duration = Duration::from_secs(1);
 /// The free space for a read, and the size of each chunk of the backlog, in bytes.
 const READ_BYTES: usize = 16 * 1024;
 /// The most bytes that are read at once, so that their commands can be executed together.
@@ -48,8 +49,10 @@ const BATCH_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// The next input from a client.
 pub(super) enum CommandBatch {
     Commands(Vec<Argv>),
-    /// This many commands were discarded. Each gets the error as its reply.
-    Refused(CommandError, usize),
+    /// A command was discarded because of its size. Its name may be unknown.
+    Skipped(Option<&'static Command>, CommandError),
+    /// This many commands were shed. Each gets the error as its reply.
+    Shed(usize, CommandError),
     /// The connection must be closed after this error.
     Fatal(CommandError),
 }
@@ -65,7 +68,8 @@ pub(super) struct RespSocket<S> {
     intake: Intake,
     activity: Activity,
     memory: InputMemory,
-    pipelining: Pipelining,
+    /// See [`RespSocket::take_silence`].
+    silence: Option<Duration>,
     read_at: Instant,
     /// Replies that were not sent yet, and the memory of those from [`RespSocket::push`].
     pub(super) replies: Vec<Reply>,
@@ -115,7 +119,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespSocket<S> {
             intake: Intake::Executing,
             activity: Activity::Busy,
             memory: InputMemory::default(),
-            pipelining: Pipelining::default(),
+            silence: None,
             read_at: Instant::now(),
             replies: Vec::new(),
             pushed_bytes: 0,
@@ -162,7 +166,6 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespSocket<S> {
         while commands.len() < max && self.memory.batch_bytes < BATCH_BYTES_MAX {
             match self.parser.next(self.limits) {
                 Ok(Some(args)) => {
-                    self.pipelining.record(&args);
                     self.memory.batch_bytes += held_bytes(&args);
                     commands.push(args);
                 }
@@ -190,16 +193,15 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespSocket<S> {
     }
 
     fn report(&mut self, parse_error: ParseError) -> CommandBatch {
-        self.pipelining.record(&[]);
         match parse_error {
-            ParseError::Skipped(error) => CommandBatch::Refused(error, 1),
+            ParseError::Skipped(error) => CommandBatch::Skipped(self.parser.skipped.take(), error),
             parse_error => CommandBatch::Fatal(parse_error.into()),
         }
     }
 
-    /// The last command that was skipped because of its size, if its name is known.
-    pub(super) fn take_skipped(&mut self) -> Option<&'static Command> {
-        self.parser.skipped.take()
+    /// For how long the client was idle before the last batch, unless that continues a burst.
+    pub(super) fn take_silence(&mut self) -> Option<Duration> {
+        self.silence.take()
     }
 
     /// Moves a chunk of the backlog to the parser. Returns whether there was one.
@@ -245,13 +247,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespSocket<S> {
         self.has_input() && self.read_within_pause().await.is_some_and(|bytes| bytes > 0)
     }
 
-    /// Whether the client may be told to resend the last command; see
-    /// [`pipelining`](super::pipelining). Can take a [`PAUSE`].
-    pub(super) async fn may_resend(&mut self) -> bool {
-        self.pipelining.is_alone()
-            && !self.is_shedding()
-            && !self.has_input()
-            && self.read_within_pause().await.is_none()
+    /// Whether the client sends nothing for a [`PAUSE`] after the last batch.
+    pub(super) async fn has_paused(&mut self) -> bool {
+        !self.is_shedding() && !self.has_input() && self.read_within_pause().await.is_none()
     }
 
     /// Returns `None` if the client pauses, and 0 bytes if the connection has ended.
@@ -279,7 +277,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespSocket<S> {
         buffer.extend_from_slice(read.filled());
         self.read_at = Instant::now();
         if let Activity::Idle { since } = mem::replace(&mut self.activity, Activity::Busy) {
-            self.pipelining.end_burst(self.read_at - since);
+            self.silence = self.silence.max(Some(self.read_at - since));
         }
         Poll::Ready(Ok(read.filled().len()))
     }
@@ -384,7 +382,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespSocket<S> {
             if let Intake::Shedding { unanswered: left @ 1.. } = &mut self.intake {
                 let commands = BATCH_COMMANDS_MAX.min(*left);
                 *left -= commands;
-                return Some(CommandBatch::Refused(backlog_full(), commands));
+                return Some(CommandBatch::Shed(commands, backlog_full()));
             }
             if !self.feed_parser() {
                 return None;
@@ -394,14 +392,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespSocket<S> {
 
     /// Closes the connection. Unless the client has been idle for a while, discards what still
     /// arrives: otherwise, the kernel would reset the connection and drop the last replies.
-    pub(super) async fn close(mut self) -> io::Result<()> {
+    pub(super) async fn close(&mut self) {
         let deadline = self.idle_since() + LINGER_MAX;
         let linger = async {
             self.socket.shutdown().await?;
-            copy(&mut self.socket.take(BODY_LINGER_BYTES_MAX as u64), &mut sink()).await
+            copy(&mut (&mut self.socket).take(BODY_LINGER_BYTES_MAX as u64), &mut sink()).await
         };
         timeout_at(deadline, linger).await.ok();
-        Ok(())
     }
 }
 

@@ -7,15 +7,15 @@ use crate::protocol::redis::UnitResult;
 use crate::types::code::Code;
 
 /// For `-UNAVAILABLE`, the same error as `-LOADING`. On that, clients resend their whole pipeline;
-/// see [`pipelining`](super::pipelining).
+/// see [`pipelining`](super::session::pipelining).
 pub(super) fn as_loading(error: &CommandError) -> Option<Reply> {
     let CommandError::Unavailable(reason) = error else { return None };
     Some(Reply::Error(format!("LOADING command not executed: {reason}")))
 }
 
 /// Whether a command has failed because its group did not respond in time.
-pub(super) fn is_timeout(result: &UnitResult) -> bool {
-    matches!(result, Err(CommandError::Unavailable(_) | CommandError::OutcomeUnknown(_)))
+pub(super) fn is_timeout(error: &CommandError) -> bool {
+    matches!(error, CommandError::Unavailable(_) | CommandError::OutcomeUnknown(_))
 }
 
 /// The code that an error has in metrics, as over HTTP. Error replies of commands and scripts have

@@ -12,17 +12,10 @@ use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 use crate::backend::RedisKv;
-use crate::resp::connection::parser::Argv;
-use crate::types::error::Error;
-use keyspace::redis::error::CommandError;
 
 /// Longer than an election.
 const ISOLATED_AFTER: Duration = Duration::from_secs(3);
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
-/// The commands that an isolated node still executes, for operators. Not `PING`: health checks
-/// send it.
-const INSPECTION: &[&str] =
-    &["acl", "auth", "client", "command", "config", "hello", "info", "quit", "select", "slowlog"];
 
 #[derive(Debug, Default)]
 pub(super) struct Isolation(Mutex<IsolationState>);
@@ -65,23 +58,4 @@ impl Isolation {
     pub(super) fn next(&self) -> CancellationToken {
         self.0.lock().next.clone()
     }
-}
-
-/// Whether an isolated node executes these commands.
-pub(super) fn only_inspect(commands: &[Argv]) -> bool {
-    commands.iter().all(|command| INSPECTION.iter().any(|name| is(command, name)))
-}
-
-/// Whether these commands are a health check, which should learn why it fails.
-pub(super) fn is_health_check(commands: &[Argv]) -> bool {
-    matches!(commands, [command] if is(command, "ping"))
-}
-
-fn is(command: &Argv, name: &str) -> bool {
-    command.first().is_some_and(|first| first.eq_ignore_ascii_case(name.as_bytes()))
-}
-
-/// The error of commands at an isolated node.
-pub(super) fn error() -> CommandError {
-    Error::unavailable("this node reaches no quorum; connect to another node").into()
 }

@@ -1,11 +1,11 @@
 //! Redis clients: the commands of Redis, on the port that serves HTTP.
 //!
 //! ```text
-//! parser           commands as they arrive
-//! connection       the socket of a client, and the memory that it may take
-//! pipelining       whether a client may resend a command that has failed
+//! driver           runs a connection: the only user of its socket
+//! connection       that socket, its parser, and the memory that it may take
+//! session          the rules of a connection, without I/O: login, database, MULTI, refusals
+//! commands         what the node executes itself, and how commands on keys reach their leaders
 //! isolation        whether this node reaches no quorum, and sends its clients elsewhere
-//! session          one client: login, database, MULTI; and what commands arrive together
 //! wait_queue       clients that wait for elements
 //! pubsub           hands messages to subscribers, and invalidations to clients with caches
 //! libraries        the functions of the cluster
@@ -18,8 +18,10 @@
 
 mod activity;
 mod call;
+mod commands;
 mod connection;
 mod discovery;
+mod driver;
 mod errors;
 #[cfg(any(test, feature = "fuzzing"))]
 pub(crate) mod fuzz;
@@ -36,37 +38,29 @@ mod wait_queue;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use bytes::Bytes;
-use futures::poll;
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_util::sync::CancellationToken;
 
 use crate::backend::{Options, RedisKv};
 use crate::resp::activity::ClientActivity;
-use crate::resp::connection::{CommandBatch, RespSocket};
+use crate::resp::commands::{Client, ClientTable};
 use crate::resp::discovery::ClientDiscovery;
+use crate::resp::driver::Driver;
 use crate::resp::info::Samples;
 use crate::resp::isolation::Isolation;
 use crate::resp::libraries::Libraries;
 use crate::resp::pubsub::Broker;
-use crate::resp::session::{ClientTable, RespSession};
 use crate::resp::wait_queue::WaitQueue;
-use crate::runtime::when_woken;
 use crate::scripts::{self, ScriptCache};
 use crate::types::host;
 use crate::types::key::Key;
-use keyspace::redis::error::CommandError;
-use keyspace::redis::reply::Reply;
 
 pub(crate) use self::connection::parser::{INLINE_BYTES_MAX, is_http_request};
 pub(crate) use self::discovery::{ClientEndpoint, DiscoveryOptions};
-
-/// How long a pipeline may continue once its connection should be closed. If it is cut off, its
-/// client may resend what was executed.
-const PIPELINE_DRAIN_MAX: Duration = Duration::from_secs(3);
 
 /// State shared by all Redis connections of a server.
 pub(crate) struct RespServer<K> {
@@ -149,130 +143,8 @@ impl<K: RedisKv> RespServer<K> {
         may_be_silent: Arc<AtomicBool>,
     ) -> io::Result<()> {
         let isolated = self.isolation.next();
-        let draining = stopping.child_token();
-        let mut session = RespSession::new(Arc::clone(&self), endpoint, &draining, may_be_silent);
-        let mut connection = RespSocket::new(socket, session.limits(), self.options.unsent.clone());
-        let ending = {
-            let mut answering =
-                std::pin::pin!(self.answer(&mut session, &mut connection, admit, &draining));
-            tokio::select! {
-                biased;
-                ending = answering.as_mut() => ending?,
-                () = when_woken(isolated.cancelled()) => {
-                    draining.cancel();
-                    answering.await?
-                }
-            }
-        };
-        let last_reply = match ending {
-            Disconnect::Drop => return Ok(()),
-            Disconnect::Close(last_reply) => last_reply,
-            Disconnect::SendAway(last_reply) => {
-                refuse.await;
-                last_reply
-            }
-        };
-        connection.replies.extend(last_reply);
-        connection.flush(session.protocol, session.user()).await?;
-        drop(session);
-        connection.close().await
+        let stopped = async move { _ = isolated.run_until_cancelled(stopping.cancelled()).await };
+        let mut driver = Driver::new(Client::new(self, endpoint, may_be_silent), socket, stopped);
+        driver.run(admit, refuse).await
     }
-
-    /// Answers commands until the connection must end.
-    async fn answer<S: AsyncRead + AsyncWrite + Unpin>(
-        &self,
-        session: &mut RespSession<K>,
-        connection: &mut RespSocket<S>,
-        admit: impl Future<Output = bool>,
-        draining: &CancellationToken,
-    ) -> io::Result<Disconnect> {
-        let mut admit = Some(admit);
-        let closing = session.closing();
-        let mut close_by = None;
-        let mut closed = when_woken(closing.cancelled());
-        let mut is_draining = false;
-        let mut may_have_written = false;
-        // Refused commands may include `MULTI` or `SELECT`, so later ones must not execute either.
-        let mut has_refused = false;
-        while !session.has_quit {
-            // `closing` is a child of `draining`.
-            is_draining = is_draining || poll!(&mut closed).is_ready();
-            if is_draining && !draining.is_cancelled() {
-                // `CLIENT KILL`
-                return Ok(Disconnect::Drop);
-            }
-            if is_draining
-                && host::now() >= *close_by.get_or_insert(host::now() + PIPELINE_DRAIN_MAX)
-            {
-                break;
-            }
-            let Some(batch) = connection.next_batch(session.limits(), session.user()) else {
-                if is_draining || connection.is_shedding() {
-                    if connection.read_rest().await {
-                        continue;
-                    }
-                    break;
-                }
-                let user = session.shared_user();
-                tokio::select! {
-                    biased;
-                    is_open = connection.read(user.as_deref()) => if !is_open? {
-                        return Ok(Disconnect::Drop);
-                    },
-                    messages = session.messages() => {
-                        connection.replies = messages?;
-                        connection.flush(session.protocol, session.user()).await?;
-                    }
-                    () = &mut closed => is_draining = true,
-                }
-                continue;
-            };
-            if let Some(admit) = admit.take()
-                && !admit.await
-            {
-                let full = CommandError::error("max number of clients reached");
-                return Ok(Disconnect::Close(Some(full.into())));
-            }
-            match batch {
-                CommandBatch::Commands(commands)
-                    if !has_refused
-                        && (!self.is_isolated() || isolation::only_inspect(&commands)) =>
-                {
-                    may_have_written = may_have_written || !isolation::only_inspect(&commands);
-                    session.answer(commands, connection).await?;
-                }
-                // Earlier commands of the pipeline may have taken effect.
-                CommandBatch::Commands(commands) if may_have_written || draining.is_cancelled() => {
-                    has_refused = true;
-                    draining.cancel();
-                    Box::pin(session.refuse(isolation::error(), commands.len(), connection))
-                        .await?;
-                }
-                // This connection has changed nothing. Clients resend commands without a reply.
-                CommandBatch::Commands(commands) => {
-                    let loading = errors::as_loading(&isolation::error());
-                    let reply = loading.filter(|_| isolation::is_health_check(&commands));
-                    // An unauthenticated client must not close the port for others.
-                    let ending =
-                        if session.is_known() { Disconnect::SendAway } else { Disconnect::Close };
-                    return Ok(ending(reply));
-                }
-                CommandBatch::Refused(error, commands) => {
-                    Box::pin(session.refuse(error, commands, connection)).await?;
-                }
-                CommandBatch::Fatal(error) => return Ok(Disconnect::Close(Some(error.into()))),
-            }
-        }
-        Ok(Disconnect::Close(None))
-    }
-}
-
-/// How a connection ends, and with which last reply.
-enum Disconnect {
-    /// At once.
-    Drop,
-    /// Gracefully, so that the client can read all replies.
-    Close(Option<Reply>),
-    /// Like `Close`, but only once the port refuses the client's next connection.
-    SendAway(Option<Reply>),
 }

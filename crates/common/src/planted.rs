@@ -179,6 +179,18 @@ bugs! {
     /// `EXEC` does not notice that a watched key has changed. Breaks: `WATCH` finds every write.
     /// Visible when Redis clients compare and set the same keys: an acknowledged write is lost.
     IgnoreWatch = "ignore-watch",
+    /// A connection goes on after the node has refused its `MULTI`. The commands of the transaction
+    /// execute one by one.
+    LoseMulti = "lose-multi",
+    /// A connection goes on after the node has refused its `AUTH` or `SELECT`. Its writes execute
+    /// as another user, or in another database.
+    LoseLogin = "lose-login",
+    /// A transaction commits without its condition after the node has refused its `WATCH`.
+    LoseWatch = "lose-watch",
+    /// The rest of a refused pipeline executes if the quorum returns, without its context.
+    ResumePipeline = "resume-pipeline",
+    /// A redirected `WATCH` discards a later, unrelated transaction of a pooled connection.
+    KeepRedirect = "keep-redirect",
     /// The groups of a backup are read one after the other while writes go on. Breaks: a backup
     /// shows one instant. Visible when cross-shard transactions run during a backup: some writes of
     /// one are missing.

@@ -30,6 +30,31 @@ pub struct Command {
     pub timeout: Option<Timeout>,
     /// If there are any, the first argument must name one of them.
     pub subcommands: &'static [Subcommand],
+    /// When a connection may call it.
+    pub flags: &'static [Flag],
+}
+
+/// A property of a command that matters to its connection.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Flag {
+    /// It needs neither a login nor a rule.
+    NoAuth,
+    /// A node answers it before it has read the users, and so without a quorum.
+    Provisional,
+    /// The same for only these subcommands.
+    ProvisionalFor(&'static [&'static str]),
+    /// An isolated node still executes it, for operators.
+    Inspects,
+    /// Later commands of the connection depend on it.
+    SetsContext,
+    /// After `MULTI`, it is executed at once instead of being queued.
+    Immediate,
+    /// After `MULTI`, it is refused.
+    NoMulti,
+    /// A subscriber may call it in RESP2.
+    WhileSubscribed,
+    /// Outside of transactions and scripts, the node goes through all keys page by page.
+    AllKeys,
 }
 
 /// The name, the arity and the access of a subcommand.
@@ -96,6 +121,7 @@ impl Command {
             run: Run::Function(run),
             timeout: None,
             subcommands: &[],
+            flags: &[],
         }
     }
 
@@ -121,6 +147,17 @@ impl Command {
         Self { subcommands, ..self }
     }
 
+    /// Gives this command flags.
+    #[must_use]
+    pub const fn flagged(self, flags: &'static [Flag]) -> Self {
+        Self { flags, ..self }
+    }
+
+    /// Whether the command has a flag.
+    pub fn has(&self, flag: Flag) -> bool {
+        self.flags.contains(&flag)
+    }
+
     /// The subcommand that a call names.
     pub fn subcommand(&self, args: &[Bytes]) -> Option<&'static Subcommand> {
         let given = args.get(1)?;
@@ -141,13 +178,18 @@ impl Command {
             run: Run::Script,
             timeout: None,
             subcommands: &[],
+            flags: &[],
         }
     }
 
-    pub(crate) const fn session(name: &'static str, arity: i64) -> Self {
-        let keys = Keys::NONE;
-        let access = Access::Read;
-        Self { name, arity, keys, access, run: Run::Session, timeout: None, subcommands: &[] }
+    pub(crate) const fn session(name: &'static str, arity: i64, flags: &'static [Flag]) -> Self {
+        Self {
+            arity,
+            keys: Keys::NONE,
+            run: Run::Session,
+            flags,
+            ..Self::script(name, Access::Read)
+        }
     }
 
     /// Fails if a call has too many or too few arguments, or an unknown subcommand.

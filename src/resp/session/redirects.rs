@@ -8,122 +8,151 @@
 //! 3. A command with several slots is served, unless rule 2 holds for the first, by which clients
 //!    route it. A transaction whose first key was served is served as a whole, including
 //!    its reads after `WATCH`.
+//! 4. After a redirected `WATCH`, the next transaction is redirected if it uses a watched slot, as
+//!    in Redis Cluster. It is discarded if the client has sent it before it could see the error.
+//!    Other transactions commit, because the client may have left the connection to a pool.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::Ordering::Relaxed;
+use std::mem;
 
+use bytes::Bytes;
 use keyspace::command::{Access, Command, Run};
 use keyspace::redis::error::CommandError;
 use keyspace::slot::slot_of;
-use tokio::time::sleep;
 
-use crate::backend::{LocalShard, RedisKv, ShardMember};
-use crate::limits::ROUTE_PAUSE_MAX;
-use crate::protocol::redis::Argv;
-use crate::resp::session::RespSession;
-use crate::types::error::Error;
+use crate::backend::LocalShard;
+use crate::planted::{self, Bug};
+use crate::resp::session::refuse::{Cause, Refusal};
+use crate::resp::session::{Check, NodeView, Notice, Session, Verdict};
 use crate::types::kv::consistency::Consistency;
-use crate::types::url::host_and_port;
 
 /// The redirections of one connection.
 #[derive(Default)]
 pub(super) struct Redirects {
-    /// The replica of the port, as of this batch.
-    pub(super) shard: Option<LocalShard>,
     /// Whether this batch, or its transaction, may use slots of other replicas.
     pub(super) has_foreign_slots: bool,
     /// The errors that slots have got in this batch.
     in_batch: BTreeMap<u16, CommandError>,
     /// A bit for each slot that was ever redirected.
     ever: Vec<u8>,
+    /// The slots of redirected `WATCH`es, until the next transaction ends.
+    unwatched: BTreeMap<u16, CommandError>,
+    /// Whether one of those is in this batch.
+    has_unseen_watch: bool,
 }
 
 impl Redirects {
+    pub(super) fn begin_batch(&mut self, is_in_transaction: bool) {
+        self.in_batch.clear();
+        self.has_foreign_slots &= is_in_transaction;
+        self.has_unseen_watch &= planted::bug(Bug::KeepRedirect);
+    }
+
+    /// Whether a `WATCH` was redirected, and the client can't know that yet.
+    pub(super) fn has_unseen_watch(&self) -> bool {
+        self.has_unseen_watch
+    }
+
+    pub(super) fn forget_watches(&mut self) {
+        self.unwatched.clear();
+        self.has_unseen_watch = false;
+    }
+
+    /// Records that a `WATCH` of these keys is served.
+    pub(super) fn forget_watches_of(&mut self, names: &[Bytes]) {
+        if !self.unwatched.is_empty() {
+            for name in names {
+                self.unwatched.remove(&slot_of(name));
+            }
+        }
+    }
+
     fn was_redirected(&self, slot: u16) -> bool {
         self.ever.get(usize::from(slot / 8)).is_some_and(|bits| bits & 1 << (slot % 8) != 0)
     }
-
-    fn record(&mut self, slot: u16, error: CommandError) {
-        let index = usize::from(slot / 8);
-        self.ever.resize(self.ever.len().max(index + 1), 0);
-        self.ever[index] |= 1 << (slot % 8);
-        self.in_batch.insert(slot, error);
-    }
 }
 
-impl<K: RedisKv> RespSession<K> {
-    /// Starts a batch of commands.
-    pub(super) fn reset_redirects(&mut self) {
-        self.redirects.in_batch.clear();
-        self.redirects.has_foreign_slots &= self.queue.is_some() || !self.watched.is_empty();
-        self.redirects.shard = self.local_shard();
-    }
-
-    fn local_shard(&self) -> Option<LocalShard> {
-        self.server.kv.local_shard(self.about.endpoint.replica.as_ref()?)
-    }
-
+impl Session {
     /// Decides whether a cluster port serves a command.
-    ///
-    /// # Errors
-    /// `-MOVED`; or `-UNAVAILABLE` if rule 2 needs a leader, and there is none in time.
-    pub(super) async fn check_slot(
+    pub(super) fn check_slot(
         &mut self,
         command: &Command,
-        args: &Argv,
-    ) -> Result<(), CommandError> {
-        let channel = args.get(1).filter(|_| command.name == "spublish");
+        args: &[Bytes],
+        node: &NodeView,
+    ) -> Verdict {
+        if !node.is_cluster_port {
+            return Ok(None);
+        }
+        let Redirects { in_batch, unwatched, .. } = &self.redirects;
         let mut first = None;
-        let mut has_other_slots = !self.watched.is_empty();
-        for slot in command.keys_of(args).chain(channel).map(|name| slot_of(name)) {
-            if let Some(error) = self.redirects.in_batch.get(&slot) {
-                return Err(error.clone());
+        let mut has_other_slots = !self.watch.is_empty();
+        for slot in slots(command, args) {
+            let unwatched = unwatched.get(&slot).filter(|_| self.queue.is_some());
+            if let Some(error) = in_batch.get(&slot).or(unwatched) {
+                return Err(refusal(error.clone()));
             }
             has_other_slots |= *first.get_or_insert(slot) != slot;
         }
-        let Some(slot) = first else { return Ok(()) };
-        let is_replica_read = self.consistency == Consistency::Stale
+        let Some(slot) = first else { return Ok(None) };
+        let is_in_transaction = match &mut self.queue {
+            Some(queue) => mem::replace(&mut queue.has_slots, true) || !self.watch.is_empty(),
+            None => !self.watch.is_empty() && command.access == Access::Read,
+        };
+        let is_replica_read = self.context.consistency == Consistency::Stale
             && command.access == Access::Read
             && !matches!(command.run, Run::Session);
         let serves = |shard: &LocalShard| (shard.leads || is_replica_read) && shard.owns(slot);
-        let is_local = self.redirects.shard.as_ref().is_some_and(serves);
+        let is_local = node.shard.as_ref().is_some_and(serves);
         self.redirects.has_foreign_slots |= has_other_slots || !is_local;
         if is_local {
-            return Ok(());
+            return Ok(None);
         }
-        let is_in_transaction = match &self.queue {
-            Some(queue) => queue.has_calls() || !self.watched.is_empty(),
-            None => !self.watched.is_empty() && command.access == Access::Read,
-        };
-        let must_serve =
-            is_in_transaction || has_other_slots && !self.redirects.was_redirected(slot);
-        if !must_serve && let Some(error) = Box::pin(self.redirection_of(slot)).await {
-            self.redirects.record(slot, error.clone());
-            return Err(error);
+        let was_redirected = self.redirects.was_redirected(slot);
+        if is_in_transaction || has_other_slots && !was_redirected {
+            self.notify(Notice::Forwarded);
+            return Ok(None);
         }
-        self.server.forwarded.fetch_add(1, Relaxed);
-        Ok(())
+        Ok(Some(Check::Redirect { slot, was_redirected }))
     }
 
-    async fn redirection_of(&self, slot: u16) -> Option<CommandError> {
-        loop {
-            if let Some(ShardMember { url, cluster_port, .. }) =
-                self.server.kv.slot_leader(slot).await
-                && self.about.endpoint.replica.as_ref() != Some(&url)
-            {
-                // A leader without a cluster port is reachable only through other replicas.
-                let port = cluster_port?;
-                let (host, _) = host_and_port(&url);
-                return Some(CommandError::Refused(format!("MOVED {slot} {host}:{port}")));
-            }
-            let leads_now = self.local_shard().is_some_and(|shard| shard.leads && shard.owns(slot));
-            if leads_now || !self.redirects.was_redirected(slot) {
-                return None;
-            }
-            if self.deadline.has_passed() {
-                return Some(Error::unavailable(format!("slot {slot} has no leader")).into());
-            }
-            sleep(ROUTE_PAUSE_MAX).await;
+    /// Records the error of [`Check::Redirect`].
+    pub(super) fn record_redirection(
+        &mut self,
+        command: &Command,
+        args: &[Bytes],
+        error: CommandError,
+    ) -> Refusal {
+        let Redirects { in_batch, ever, .. } = &mut self.redirects;
+        if let Some(slot) = slots(command, args).next() {
+            let index = usize::from(slot / 8);
+            ever.resize(ever.len().max(index + 1), 0);
+            ever[index] |= 1 << (slot % 8);
+            in_batch.insert(slot, error.clone());
+        }
+        refusal(error)
+    }
+
+    /// Records that a `WATCH` was redirected (rule 4).
+    pub(super) fn redirect_watch(&mut self, args: &[Bytes], error: &CommandError) {
+        // The client has begun its transaction on this connection.
+        if !self.watch.is_empty() {
+            return self.watch.fail();
+        }
+        self.redirects.has_unseen_watch = true;
+        for name in args.iter().skip(1) {
+            self.redirects.unwatched.insert(slot_of(name), error.clone());
         }
     }
+}
+
+/// The slots of a call's keys, or of its sharded channel.
+fn slots<'a>(command: &Command, args: &'a [Bytes]) -> impl Iterator<Item = u16> + use<'a> {
+    let channel = args.get(1).filter(|_| command.name == "spublish");
+    command.keys_of(args).chain(channel).map(|name| slot_of(name))
+}
+
+/// `-MOVED`, or `-UNAVAILABLE` if rule 2 needs a leader and there is none.
+fn refusal(error: CommandError) -> Refusal {
+    let is_moved = matches!(error, CommandError::Refused(_));
+    Refusal { cause: if is_moved { Cause::Redirect } else { Cause::Server }, error }
 }

@@ -1,148 +1,162 @@
 //! `MULTI`, `EXEC`, `DISCARD` and `WATCH`.
 //!
-//! The connection only queues the commands. At `EXEC`, those on keys go to the leader as one unit.
-//! The others concern the connection or its node, and run here once that unit has committed.
+//! The session only queues the commands. At `EXEC`, those on keys go to the leader as one unit.
+//! The others concern the connection or its node, and run once that unit has committed.
 
-use std::collections::BTreeMap;
-use std::mem;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
+use std::{mem, vec};
 
 use bytes::Bytes;
-use keyspace::command::{Command, Run};
+use keyspace::command::{Command, Flag, Run};
 use keyspace::redis::args::Args;
 use keyspace::redis::error::{Abort, CommandError};
 use keyspace::redis::names;
 use keyspace::redis::reply::Reply;
-use tokio::task::coop::consume_budget;
 
-use crate::backend::{Permit, RECEIVED, RedisKv};
+use crate::backend::COUNTED_BYTES_MIN;
 use crate::limits::REPLY_BYTES_MAX;
-use crate::protocol::redis::{Argv, Exec, Invocation, Unit};
+use crate::protocol::redis::{Argv, Exec, Invocation, Unit, UnitResult};
 use crate::resp::connection::parser::held_bytes;
-use crate::resp::session::{COMMAND_BYTES_MAX, RespSession};
+use crate::resp::session::refuse::{Cause, Refusal};
+use crate::resp::session::{
+    Action, COMMAND_BYTES_MAX, Check, Position, Request, Session, Source, Verdict,
+};
 use crate::types::key::Key;
 use crate::users::User;
 
-/// Commands that are executed at once after `MULTI`, instead of being queued.
-pub(super) const IMMEDIATE: &[&str] = &["discard", "exec", "multi", "quit", "reset", "watch"];
-/// Commands on the connection that a transaction can contain.
-const QUEUED: &[&str] = &[
-    "acl",
-    "asking",
-    "client",
-    "cluster",
-    "command",
-    "config",
-    "function",
-    "info",
-    "module",
-    "ping",
-    "pubsub",
-    "readonly",
-    "readwrite",
-    "role",
-    "script",
-    "select",
-    "slowlog",
-    "unwatch",
-    "wait",
-    "waitaof",
-];
 /// The memory charged for a watched key besides its name, in bytes.
 const WATCHED_OVERHEAD_BYTES: usize = 128;
 
 /// The commands since `MULTI`.
 #[derive(Default)]
-pub(super) struct MultiQueue {
+pub(super) struct Queue {
     calls: Vec<Invocation>,
-    /// All commands as they were sent, to check them again if the user changes.
-    sent: Vec<Argv>,
+    /// All commands as they were sent, and where their replies come from.
+    commands: VecDeque<(Argv, ReplyFrom)>,
+    /// The user whose rights have admitted the first command.
     user: Option<Arc<User>>,
-    /// For each queued command, where its reply comes from.
-    sources: Vec<ReplySource>,
     /// The database of the next command.
     database: u8,
-    memory: Memory,
-    /// Whether a command was refused, so that `EXEC` must fail.
-    pub(super) is_broken: bool,
-}
-
-impl MultiQueue {
-    /// Whether a command for a leader was queued.
-    pub(super) fn has_calls(&self) -> bool {
-        !self.calls.is_empty()
-    }
+    pub(super) bytes: usize,
+    /// Whether a cluster port has seen a command with a slot.
+    pub(super) has_slots: bool,
+    /// Whether later commands of the connection depend on this transaction.
+    pub(super) sets_context: bool,
+    /// Why a command was refused, so that `EXEC` must fail.
+    pub(super) failure: Option<Cause>,
 }
 
 /// Where the reply to a queued command comes from.
-pub(super) enum ReplySource {
+enum ReplyFrom {
     Leader,
-    Session(&'static Command, Vec<Bytes>),
-    Known(Reply),
+    Local(&'static Command),
+    /// The command has failed with this error.
+    Error(String),
 }
 
-/// The watched keys and their stamps.
+/// The watched keys.
 ///
 /// A valid `WATCH` can't fail in Redis, so clients pipeline it, or ignore its reply. If it fails
 /// here, `EXEC` must fail too, or the transaction would commit without its condition.
 #[derive(Default)]
-pub(super) struct WatchedKeys {
+pub(super) struct Watch {
     /// `None` if the stamp could not be read. Another `WATCH` of the key tries again.
     stamps: BTreeMap<Key, Option<Bytes>>,
-    memory: Memory,
+    pub(super) bytes: usize,
     /// Whether a `WATCH` has failed before its keys were added.
-    is_broken: bool,
-}
-
-impl WatchedKeys {
-    pub(super) fn is_empty(&self) -> bool {
-        self.stamps.is_empty()
-    }
-
-    /// Records that this node could not execute a valid command.
-    pub(super) fn record_failure(&mut self, command: &Command) {
-        self.is_broken |= command.name == "watch";
-    }
-
-    /// Returns `None` if a key is not watched although the client has asked for it.
-    fn into_stamps(self) -> Option<Vec<(Key, Bytes)>> {
-        if self.is_broken {
-            return None;
-        }
-        self.stamps.into_iter().map(|(key, stamp)| Some((key, stamp?))).collect()
-    }
-}
-
-/// Memory that counts against the limit of all requests.
-#[derive(Default)]
-pub(super) struct Memory {
-    bytes: usize,
-    permit: Option<Permit>,
+    has_failed: bool,
 }
 
 /// A transaction after `EXEC`.
 pub(super) struct Committing {
-    pub(super) sources: Vec<ReplySource>,
-    _memory: Memory,
+    /// The commands without a reply.
+    commands: VecDeque<(Argv, ReplyFrom)>,
+    /// The replies of the unit; `None` until it has executed.
+    executed: Option<vec::IntoIter<Reply>>,
+    replies: Vec<Reply>,
+    /// The memory of the replies of local commands, in bytes.
+    local_bytes: usize,
+    /// In force again if the unit is not executed.
+    watch: Watch,
+    has_calls: bool,
+    sets_context: bool,
+    /// Whether the outcome can change the session, so that later commands must wait for it.
+    pub(super) is_barrier: bool,
 }
 
-impl Committing {
-    /// Whether it has commands that change the session, so that later ones must wait for it.
-    pub(super) fn needs_session(&self) -> bool {
-        self.sources.iter().any(|source| matches!(source, ReplySource::Session(..)))
+impl Queue {
+    pub(super) fn fail(&mut self, cause: Cause) {
+        let Self { sets_context, has_slots, failure, .. } = *self;
+        *self =
+            Self { sets_context, has_slots, failure: failure.max(Some(cause)), ..Self::default() };
     }
 }
 
-impl<K: RedisKv> RespSession<K> {
-    fn hold(&self, memory: &mut Memory, bytes: usize) -> Result<(), CommandError> {
-        if memory.bytes + bytes > COMMAND_BYTES_MAX {
-            return Err(CommandError::error(
-                "the transaction is too large; send its commands without MULTI",
-            ));
+impl Watch {
+    pub(super) fn is_empty(&self) -> bool {
+        self.stamps.is_empty()
+    }
+
+    pub(super) fn fail(&mut self) {
+        self.has_failed = true;
+    }
+
+    /// Stores the stamps of keys, and returns the reply to `WATCH`.
+    pub(super) fn set(&mut self, keys: Vec<Key>, stamps: Reply) -> Reply {
+        let stamps = if let Reply::Array(stamps) = stamps { stamps } else { Vec::new() };
+        for (key, stamp) in keys.into_iter().zip(stamps) {
+            self.stamps
+                .insert(key, if let Reply::Bulk(stamp) = stamp { Some(stamp) } else { None });
         }
-        RECEIVED.hold(&mut memory.permit, self.user(), memory.bytes + bytes)?;
-        memory.bytes += bytes;
-        Ok(())
+        Reply::OK
+    }
+
+    /// Returns `None` if a key is not watched although the client has asked for it.
+    fn all_stamps(&self) -> Option<Vec<(Key, Bytes)>> {
+        if self.has_failed {
+            return None;
+        }
+        self.stamps.iter().map(|(key, stamp)| Some((key.clone(), stamp.clone()?))).collect()
+    }
+}
+
+impl Committing {
+    pub(super) fn has_local_commands(&self) -> bool {
+        self.commands.iter().any(|(_, from)| matches!(from, ReplyFrom::Local(_)))
+    }
+
+    /// Adds the result of a local command.
+    pub(super) fn add(&mut self, result: UnitResult) {
+        let reply = result.unwrap_or_else(Reply::from);
+        self.local_bytes += reply.held_bytes();
+        self.replies.push(reply);
+    }
+}
+
+impl Session {
+    /// Checks that a command which the session keeps fits into memory.
+    pub(super) fn check_memory(&self, command: &Command, args: &[Bytes]) -> Verdict {
+        let (held, more) = match &self.queue {
+            Some(queue) if queue.failure.is_none() && !command.has(Flag::Immediate) => {
+                (queue.bytes, queued_bytes(args))
+            }
+            None if command.name == "watch" => {
+                let is_new = |name: &&Bytes| {
+                    let key = names::key(self.context.database, name);
+                    !key.is_ok_and(|key| self.watch.stamps.contains_key(&key))
+                };
+                let new = args[1..].iter().filter(is_new);
+                (self.watch.bytes, new.map(|name| name.len() + WATCHED_OVERHEAD_BYTES).sum())
+            }
+            Some(_) | None => return Ok(None),
+        };
+        if held + more > COMMAND_BYTES_MAX {
+            let text = "the transaction is too large; send its commands without MULTI";
+            return Err(Refusal { cause: Cause::Server, error: CommandError::error(text) });
+        }
+        let total = self.held_bytes() + more;
+        Ok((total >= COUNTED_BYTES_MIN).then_some(Check::Reserve(total)))
     }
 
     /// `MULTI`
@@ -150,165 +164,191 @@ impl<K: RedisKv> RespSession<K> {
         if self.queue.is_some() {
             return CommandError::error("MULTI calls can not be nested").into();
         }
-        self.queue = Some(MultiQueue {
-            database: self.database,
-            user: self.shared_user(),
-            ..MultiQueue::default()
-        });
+        let user = self.context.user().cloned();
+        self.queue = Some(Queue { database: self.context.database, user, ..Queue::default() });
         Reply::OK
     }
 
     /// `DISCARD`
     pub(super) fn discard(&mut self) -> Result<Reply, CommandError> {
-        self.queue.take().ok_or_else(|| CommandError::error("DISCARD without MULTI"))?;
-        self.watched = WatchedKeys::default();
+        self.queue.as_ref().ok_or_else(|| CommandError::error("DISCARD without MULTI"))?;
+        self.end_transaction();
         Ok(Reply::OK)
     }
 
-    /// Adds a command to the transaction that `MULTI` has begun.
-    pub(super) async fn enqueue(
-        &mut self,
-        command: &'static Command,
-        args: &Argv,
-    ) -> Result<Reply, CommandError> {
-        let Some(mut queue) = self.queue.take() else { return Err(CommandError::syntax()) };
-        let queued = self.add(&mut queue, command, args).await;
-        if queued.is_err() || queue.is_broken {
-            queue = MultiQueue { is_broken: true, ..MultiQueue::default() };
-        }
-        self.queue = Some(queue);
-        queued.map(|()| Reply::Status("QUEUED".into()))
+    pub(super) fn end_transaction(&mut self) {
+        self.queue = None;
+        self.unwatch();
     }
 
-    async fn add(
-        &self,
-        queue: &mut MultiQueue,
-        command: &'static Command,
-        args: &Argv,
-    ) -> Result<(), CommandError> {
-        self.hold(
-            &mut queue.memory,
-            held_bytes(args) + size_of::<(ReplySource, Invocation, Argv)>(),
-        )?;
-        queue.sent.push(args.clone());
-        let call = match command.run {
-            Run::Function(_) => Ok(Invocation::new(queue.database, args.clone())),
-            Run::Script => Box::pin(self.script_call(command, args)).await,
-            Run::Session if QUEUED.contains(&command.name) => {
-                // Later commands of the transaction depend on these. Errors show at `EXEC`.
-                match (command.name, &args[..]) {
-                    ("select", [_, name]) => {
-                        queue.database = names::database(name).unwrap_or(queue.database);
-                    }
-                    ("script", [_, load, text]) if load.eq_ignore_ascii_case(b"load") => {
-                        drop(Box::pin(self.compile(text)).await);
-                    }
-                    _ => {}
-                }
-                queue.sources.push(ReplySource::Session(command, args.to_vec()));
-                return Ok(());
-            }
-            Run::Session => {
-                return Err(CommandError::error("Command not allowed inside a transaction"));
-            }
-        };
-        match call {
-            Ok(call) => {
-                queue.calls.push(Invocation { database: queue.database, ..call });
-                queue.sources.push(ReplySource::Leader);
-            }
-            // A script that could not be looked up must not be left out of the transaction.
-            Err(CommandError::Refused(text)) if !self.is_importing => {
-                queue.sources.push(ReplySource::Known(Reply::Error(text)));
-            }
-            Err(error) => return Err(error),
-        }
-        Ok(())
-    }
-
-    /// `EXEC`: ends the transaction. Returns its unit, unless it uses no keys.
-    pub(super) fn exec(&mut self) -> Result<(Option<Unit>, Committing), CommandError> {
-        let changed = self.queue.iter().filter(|queue| queue.user.as_deref() != self.user());
-        let authorized = changed.flat_map(|it| &it.sent).try_for_each(|args| self.authorize(args));
-        let queue = self.queue.take().ok_or_else(|| CommandError::error("EXEC without MULTI"))?;
-        let watched = mem::take(&mut self.watched).into_stamps();
-        if queue.is_broken {
-            let text = "EXECABORT Transaction discarded because of previous errors.";
-            return Err(CommandError::Refused(text.into()));
-        }
-        authorized?;
-        let text = "EXECABORT Transaction discarded because WATCH has failed.";
-        let watched = watched.ok_or_else(|| CommandError::Refused(text.into()))?;
-        let MultiQueue { calls, sources, memory, .. } = queue;
-        let has_keys = !calls.is_empty() || !watched.is_empty();
-        let unit = has_keys.then(|| Unit::Exec(Arc::new(Exec { watched, calls })));
-        Ok((unit, Committing { sources, _memory: memory }))
-    }
-
-    /// The reply to `EXEC`, from that of its unit.
-    pub(super) async fn complete(&mut self, committing: Committing, reply: Reply) -> Reply {
-        let Reply::Array(executed) = reply else { return reply };
-        if executed.len() == committing.sources.len() {
-            return Reply::Array(executed);
-        }
-        let has_unit = !executed.is_empty();
-        let mut configures_cache = false;
-        let mut executed = executed.into_iter();
-        let mut replies = Vec::new();
-        let mut bytes = 0;
-        for source in committing.sources {
-            replies.push(match source {
-                ReplySource::Leader => executed.next().unwrap_or(Reply::Nil),
-                ReplySource::Known(reply) => reply,
-                ReplySource::Session(..) if bytes > REPLY_BYTES_MAX => {
-                    CommandError::from(Abort::ReplyLimit).into()
-                }
-                ReplySource::Session(command, args) => {
-                    consume_budget().await;
-                    configures_cache |= command.name == "client" && has_unit;
-                    let reply =
-                        Box::pin(self.manage(command, &args)).await.unwrap_or_else(Reply::from);
-                    bytes += reply.held_bytes();
-                    reply
-                }
-            });
-        }
-        self.show();
-        if configures_cache {
-            // The reads came before `CLIENT TRACKING` or `CACHING`, so they may not be tracked.
-            self.server.broker.tracking.flush_client(self.about.id);
-        }
-        Reply::Array(replies)
+    /// `UNWATCH`
+    pub(super) fn unwatch(&mut self) {
+        self.watch = Watch::default();
+        self.redirects.forget_watches();
     }
 
     /// `WATCH key…`
-    pub(super) async fn watch(&mut self, args: &[Bytes]) -> Result<Reply, CommandError> {
+    pub(super) fn watch(&mut self, args: &[Bytes]) -> Result<Source, Refusal> {
         if self.queue.is_some() {
-            // This error doesn't end the transaction.
-            return Ok(CommandError::error("WATCH inside MULTI is not allowed").into());
+            // This error doesn't fail the transaction.
+            let error = CommandError::error("WATCH inside MULTI is not allowed");
+            return Ok(Source::Known(Ok(error.into())));
         }
-        let keys = self.add_watched(args).inspect_err(|_| self.watched.is_broken = true)?;
-        let stamps =
-            self.execute_all(&keys.iter().cloned().map(Unit::Stamp).collect::<Vec<_>>()).await?;
-        for (key, stamp) in keys.into_iter().zip(stamps) {
-            let stamp = if let Reply::Bulk(stamp) = stamp { stamp } else { Bytes::new() };
-            self.watched.stamps.insert(key, Some(stamp));
+        let keys = Args::new(args, self.context.database).keys(args.len() - 1);
+        // Redis has no limit for keys.
+        let mut keys = keys.map_err(|error| Refusal { cause: Cause::Server, error })?;
+        self.redirects.forget_watches_of(&args[1..]);
+        // The first stamp counts if a key is watched twice.
+        keys.retain(|key| self.watch.stamps.get(key).is_none_or(Option::is_none));
+        for key in &keys {
+            if self.watch.stamps.insert(key.clone(), None).is_none() {
+                self.watch.bytes += key.as_bytes().len() + WATCHED_OVERHEAD_BYTES;
+            }
         }
-        Ok(Reply::OK)
+        Ok(Source::Watch(keys))
     }
 
-    /// Adds the keys of a `WATCH`. Returns those that need a stamp.
-    fn add_watched(&mut self, args: &[Bytes]) -> Result<Vec<Key>, CommandError> {
-        let mut keys = Args::new(args, self.database).keys(args.len() - 1)?;
-        // The first stamp counts if a key is watched twice.
-        keys.retain(|key| self.watched.stamps.get(key).is_none_or(Option::is_none));
-        let new = keys.iter().filter(|key| !self.watched.stamps.contains_key(*key));
-        let bytes = new.map(|key| key.as_bytes().len() + WATCHED_OVERHEAD_BYTES).sum();
-        let mut memory = mem::take(&mut self.watched.memory);
-        let held = self.hold(&mut memory, bytes);
-        self.watched.memory = memory;
-        held?;
-        self.watched.stamps.extend(keys.iter().map(|key| (key.clone(), None)));
-        Ok(keys)
+    /// Adds a command to the transaction that `MULTI` has begun.
+    pub(super) fn enqueue(
+        &mut self,
+        command: &'static Command,
+        args: &Argv,
+        script: Option<Result<Invocation, CommandError>>,
+    ) -> Result<Reply, CommandError> {
+        const QUEUED: Reply = Reply::Status(std::borrow::Cow::Borrowed("QUEUED"));
+        let queue = self.queue.as_mut().expect("a transaction is open");
+        if command.has(Flag::NoMulti) {
+            return Err(CommandError::error("Command not allowed inside a transaction"));
+        }
+        queue.sets_context |= command.has(Flag::SetsContext);
+        if queue.failure.is_some() {
+            return Ok(QUEUED);
+        }
+        let from = match (command.run, script) {
+            (Run::Session, _) => {
+                if command.name == "select" {
+                    // An error shows at `EXEC`.
+                    queue.database = names::database(&args[1]).unwrap_or(queue.database);
+                }
+                ReplyFrom::Local(command)
+            }
+            (_, Some(Err(CommandError::Refused(text)))) if !self.context.is_importing => {
+                ReplyFrom::Error(text)
+            }
+            // A script that could not be looked up must not be left out of the transaction.
+            (_, Some(Err(error))) => return Err(error),
+            (_, Some(Ok(call))) => {
+                queue.calls.push(Invocation { database: queue.database, ..call });
+                ReplyFrom::Leader
+            }
+            (_, None) => {
+                queue.calls.push(Invocation::new(queue.database, args.clone()));
+                ReplyFrom::Leader
+            }
+        };
+        queue.commands.push_back((args.clone(), from));
+        queue.bytes += queued_bytes(args);
+        Ok(QUEUED)
     }
+
+    /// `EXEC`: ends the transaction. Returns its unit, unless it fails or uses no keys.
+    pub(super) fn exec(&mut self) -> (Source, Option<Unit>) {
+        let fail = |error| (Source::Known(Err(error)), None);
+        let authorized = self.authorize_queue();
+        let Some(queue) = self.queue.take() else {
+            return fail(CommandError::error("EXEC without MULTI"));
+        };
+        let watch = mem::take(&mut self.watch);
+        let watched = watch.all_stamps().filter(|_| !self.redirects.has_unseen_watch());
+        self.end_transaction();
+        if queue.sets_context && (queue.failure >= Some(Cause::Server) || watched.is_none()) {
+            self.refuse_all();
+        }
+        let abort =
+            |why| CommandError::Refused(format!("EXECABORT Transaction discarded because {why}."));
+        let watched = match (queue.failure, authorized, watched) {
+            (Some(_), ..) => return fail(abort("of previous errors")),
+            (None, Err(denied), _) => return fail(denied),
+            (None, Ok(()), None) => return fail(abort("WATCH has failed")),
+            (None, Ok(()), Some(watched)) => watched,
+        };
+        let Queue { calls, commands, bytes, sets_context, .. } = queue;
+        self.replies.transaction_bytes += bytes + watch.bytes;
+        let has_calls = !calls.is_empty();
+        let unit = (has_calls || !watched.is_empty())
+            .then(|| Unit::Exec(Arc::new(Exec { watched, calls })));
+        let mut committing = Committing {
+            commands,
+            executed: unit.is_none().then(vec::IntoIter::default),
+            replies: Vec::new(),
+            local_bytes: 0,
+            is_barrier: !watch.is_empty(),
+            watch,
+            has_calls,
+            sets_context,
+        };
+        committing.is_barrier |= committing.has_local_commands();
+        (Source::Exec(Box::new(committing)), unit)
+    }
+
+    /// Checks the queued commands again if the user has changed since `MULTI`.
+    fn authorize_queue(&mut self) -> Result<(), CommandError> {
+        let changed = self.queue.iter().filter(|queue| queue.user.as_ref() != self.context.user());
+        let sent = changed.flat_map(|queue| &queue.commands).map(|(args, _)| args.clone());
+        sent.collect::<Vec<_>>().iter().try_for_each(|args| self.authorize(args))
+    }
+
+    /// Takes the next step towards the reply to `EXEC`.
+    pub(super) fn commit(&mut self, mut committing: Box<Committing>) -> (Source, Option<Action>) {
+        if committing.executed.is_none() {
+            match self.replies.take_result() {
+                None => return (Source::Exec(committing), Some(Action::Execute)),
+                Some(Ok(Reply::Array(all))) if all.len() < committing.commands.len() => {
+                    committing.executed = Some(all.into_iter());
+                }
+                Some(result) => return (Source::Done(self.conclude(*committing, result)), None),
+            }
+        }
+        while let Some((args, from)) = committing.commands.pop_front() {
+            match from {
+                ReplyFrom::Leader => {
+                    committing
+                        .replies
+                        .extend(committing.executed.as_mut().and_then(Iterator::next));
+                }
+                ReplyFrom::Error(text) => committing.replies.push(Reply::Error(text)),
+                ReplyFrom::Local(_) if committing.local_bytes > REPLY_BYTES_MAX => {
+                    committing.add(Err(Abort::ReplyLimit.into()));
+                }
+                ReplyFrom::Local(command) => {
+                    if let Some(result) = self.run_here(command, &args) {
+                        committing.add(result);
+                        // The node must learn the new context before its next command.
+                        return (Source::Exec(committing), None);
+                    }
+                    let position = Position::InTransaction { has_calls: committing.has_calls };
+                    let request = Request::Command(command, args, position);
+                    return (Source::Exec(committing), Some(Action::Run(request)));
+                }
+            }
+        }
+        (Source::Done(Ok(Reply::Array(committing.replies))), None)
+    }
+
+    /// Ends a transaction whose reply is that of its unit.
+    fn conclude(&mut self, committing: Committing, result: UnitResult) -> UnitResult {
+        if result.is_err() && committing.sets_context {
+            self.refuse_all();
+        }
+        // The client may send the transaction again, without its `WATCH` (rule 3).
+        if matches!(result, Err(CommandError::Unavailable(_))) && !committing.watch.is_empty() {
+            self.watch = committing.watch;
+        }
+        result
+    }
+}
+
+/// The memory charged for a queued command, in bytes.
+fn queued_bytes(args: &[Bytes]) -> usize {
+    held_bytes(args) + size_of::<(Argv, ReplyFrom, Invocation)>()
 }

@@ -4,7 +4,7 @@
 use std::fmt;
 
 use bytes::Bytes;
-use keyspace::command::Command;
+use keyspace::command::{Command, Flag};
 use keyspace::redis::names;
 use sagedb_types::key::Key;
 use sagedb_types::kv::scan::Span;
@@ -18,8 +18,6 @@ use crate::users::selector::Selector;
 
 /// The longest text of one user's rules, in bytes.
 pub(super) const RULES_BYTES_MAX: usize = 16 * 1024;
-/// The commands that need neither a login nor a rule.
-pub const UNRESTRICTED_COMMANDS: [&str; 4] = ["auth", "hello", "quit", "reset"];
 /// A user who may call this can get any right, and so is an administrator.
 pub const ADMIN_COMMAND: &str = "acl|setuser";
 
@@ -57,7 +55,7 @@ impl User {
 
     /// Checks a call's command, and the keys and channels that it names.
     pub fn check_call(&self, command: &Command, args: &[Bytes]) -> Result<(), Denial> {
-        if self.is_unrestricted() || UNRESTRICTED_COMMANDS.contains(&command.name) {
+        if self.is_unrestricted() || command.has(Flag::NoAuth) {
             return Ok(());
         }
         let Some(called) = AclCommand::of(command, args) else {

@@ -21,6 +21,9 @@ use std::sync::LazyLock;
 use rustc_hash::FxHashMap;
 
 pub use self::streams::claimed_after_ms;
+use crate::command::Flag::{
+    Immediate, Inspects, NoAuth, NoMulti, Provisional, ProvisionalFor, SetsContext, WhileSubscribed,
+};
 use crate::command::{Access, Command, Keys};
 
 /// All commands, by name.
@@ -45,50 +48,53 @@ static TABLE: LazyLock<FxHashMap<&'static [u8], &'static Command>> = LazyLock::n
     all.into_iter().flatten().map(|command| (command.name.as_bytes(), command)).collect()
 });
 
+/// The subcommands of `CLIENT` that clients send when they connect.
+const HANDSHAKE: &[&str] = &["getname", "id", "maint_notifications", "setinfo", "setname"];
+
 /// The commands that the server executes itself: they concern a connection, its node or Lua.
 const SESSION: &[Command] = &[
-    Command::session("acl", -2),
-    Command::session("asking", 1),
-    Command::session("auth", -2),
-    Command::session("client", -2),
-    Command::session("cluster", -2),
-    Command::session("command", -1),
-    Command::session("config", -2),
-    Command::session("discard", 1),
+    Command::session("acl", -2, &[Inspects]),
+    Command::session("asking", 1, &[]),
+    Command::session("auth", -2, &[NoAuth, Inspects, SetsContext, NoMulti]),
+    Command::session("client", -2, &[ProvisionalFor(HANDSHAKE), Inspects]),
+    Command::session("cluster", -2, &[]),
+    Command::session("command", -1, &[Provisional, Inspects]),
+    Command::session("config", -2, &[Inspects]),
+    Command::session("discard", 1, &[Provisional, Immediate]),
     Command::script("eval", Access::Write),
     Command::script("eval_ro", Access::Read),
     Command::script("evalsha", Access::Write),
     Command::script("evalsha_ro", Access::Read),
-    Command::session("exec", 1),
+    Command::session("exec", 1, &[Provisional, Immediate]),
     Command::script("fcall", Access::Write),
     Command::script("fcall_ro", Access::Read),
-    Command::session("function", -2),
-    Command::session("hello", -1),
-    Command::session("info", -1),
-    Command::session("module", -2),
-    Command::session("monitor", 1),
-    Command::session("multi", 1),
-    Command::session("ping", -1),
-    Command::session("psubscribe", -2),
-    Command::session("pubsub", -2),
-    Command::session("punsubscribe", -1),
-    Command::session("quit", -1),
-    Command::session("readonly", 1),
-    Command::session("readwrite", 1),
-    Command::session("reset", 1),
-    Command::session("role", 1),
-    Command::session("script", -2),
-    Command::session("select", 2),
-    Command::session("sentinel", -2),
-    Command::session("slowlog", -2),
-    Command::session("ssubscribe", -2),
-    Command::session("subscribe", -2),
-    Command::session("sunsubscribe", -1),
-    Command::session("unsubscribe", -1),
-    Command::session("unwatch", 1),
-    Command::session("wait", 3),
-    Command::session("waitaof", 4),
-    Command { keys: Keys::ALL, ..Command::session("watch", -2) },
+    Command::session("function", -2, &[]),
+    Command::session("hello", -1, &[NoAuth, Inspects, SetsContext, NoMulti]),
+    Command::session("info", -1, &[Provisional, Inspects]),
+    Command::session("module", -2, &[]),
+    Command::session("monitor", 1, &[NoMulti]),
+    Command::session("multi", 1, &[Provisional, SetsContext, Immediate]),
+    Command::session("ping", -1, &[Provisional, WhileSubscribed]),
+    Command::session("psubscribe", -2, &[NoMulti, WhileSubscribed]),
+    Command::session("pubsub", -2, &[]),
+    Command::session("punsubscribe", -1, &[NoMulti, WhileSubscribed]),
+    Command::session("quit", -1, &[NoAuth, Inspects, Immediate, WhileSubscribed]),
+    Command::session("readonly", 1, &[]),
+    Command::session("readwrite", 1, &[SetsContext]),
+    Command::session("reset", 1, &[NoAuth, SetsContext, Immediate, WhileSubscribed]),
+    Command::session("role", 1, &[]),
+    Command::session("script", -2, &[]),
+    Command::session("select", 2, &[Provisional, Inspects, SetsContext]),
+    Command::session("sentinel", -2, &[NoMulti]),
+    Command::session("slowlog", -2, &[Inspects]),
+    Command::session("ssubscribe", -2, &[NoMulti, WhileSubscribed]),
+    Command::session("subscribe", -2, &[NoMulti, WhileSubscribed]),
+    Command::session("sunsubscribe", -1, &[NoMulti, WhileSubscribed]),
+    Command::session("unsubscribe", -1, &[NoMulti, WhileSubscribed]),
+    Command::session("unwatch", 1, &[]),
+    Command::session("wait", 3, &[]),
+    Command::session("waitaof", 4, &[]),
+    Command { keys: Keys::ALL, ..Command::session("watch", -2, &[Immediate]) },
 ];
 
 /// The command with this name, in any case.

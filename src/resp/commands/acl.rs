@@ -10,9 +10,9 @@ use keyspace::redis::reply::Reply;
 
 use crate::backend::RedisKv;
 use crate::resp::call::{LocalCall, map};
+use crate::resp::commands::Client;
+use crate::resp::commands::database::check_spans;
 use crate::resp::reference;
-use crate::resp::session::RespSession;
-use crate::resp::session::database::check_spans;
 use crate::types::clock::{Clock, SystemClock};
 use crate::types::error::Error;
 use crate::types::host;
@@ -22,7 +22,7 @@ use crate::users::denials::{DenialEntry, LOG};
 use crate::users::user::ADMIN_COMMAND;
 use crate::users::{Account, DEFAULT_USER, Selector, User, UserTable};
 
-impl<K: RedisKv> RespSession<K> {
+impl<K: RedisKv> Client<K> {
     /// `ACL`
     pub(super) async fn acl(&mut self, call: &LocalCall<'_>) -> Result<Reply, CommandError> {
         let table = self.server.options.users.table();
@@ -99,7 +99,7 @@ impl<K: RedisKv> RespSession<K> {
         edit: impl Fn(&mut UserTable) -> Result<T, String>,
     ) -> Result<T, CommandError> {
         let server = Arc::clone(&self.server);
-        let login = self.login.clone().ok_or_else(CommandError::syntax)?;
+        let login = self.context.login.clone().ok_or_else(CommandError::syntax)?;
         // Hides it from `disconnect_revoked`.
         server.clients.lock().remove(&self.about.id);
         let changed = server.options.users.change(self.deadline, |table| {

@@ -12,12 +12,12 @@ use keyspace::redis::reply::Reply;
 use crate::backend::RedisKv;
 use crate::protocol::redis::Invocation;
 use crate::resp::call::{LocalCall, map};
+use crate::resp::commands::Client;
 use crate::resp::libraries::Catalog;
-use crate::resp::session::RespSession;
 use crate::scripts::Library;
 use crate::types::host;
 
-impl<K: RedisKv> RespSession<K> {
+impl<K: RedisKv> Client<K> {
     /// `FUNCTION`
     pub(super) async fn function(&self, call: &LocalCall<'_>) -> Result<Reply, CommandError> {
         let subcommand = call.arg(1)?.to_ascii_lowercase();
@@ -87,7 +87,7 @@ impl<K: RedisKv> RespSession<K> {
         }
         let (library, function) =
             catalog.find(&args[1]).ok_or_else(|| CommandError::error("Function not found"))?;
-        let call = Invocation::new(self.database, args.to_vec().into());
+        let call = Invocation::new(self.context.database, args.to_vec().into());
         LocalCall { args }
             .integer(2)
             .map_err(|_| CommandError::error("Bad number of keys provided"))?;

@@ -14,7 +14,7 @@ use crate::protocol::command::ClientWrite;
 use crate::protocol::kv::Get;
 use crate::protocol::redis::{Argv, Invocation};
 use crate::resp::call::LocalCall;
-use crate::resp::session::RespSession;
+use crate::resp::commands::Client;
 use crate::rpc::distance;
 use crate::scripts::{self, Origin, Script, ScriptCache};
 use crate::store::blocking::blocking;
@@ -44,7 +44,7 @@ const READERS_BYTES_MAX: i64 = 16 * 1024 * 1024;
 /// The memory charged for a stored script besides its text, in bytes.
 const SCRIPT_OVERHEAD_BYTES: usize = 512;
 
-impl<K: RedisKv> RespSession<K> {
+impl<K: RedisKv> Client<K> {
     /// `SCRIPT LOAD | EXISTS | FLUSH | KILL | SHOW`
     pub(super) async fn script(&self, call: &LocalCall<'_>) -> Result<Reply, CommandError> {
         let subcommand = call.arg(1)?.to_ascii_lowercase();
@@ -90,7 +90,7 @@ impl<K: RedisKv> RespSession<K> {
     }
 
     /// The call of a script as leaders get it: with its hash as the first argument, and its text.
-    pub(super) async fn script_call(
+    pub(in crate::resp) async fn script_call(
         &self,
         command: &Command,
         args: &Argv,
@@ -98,7 +98,7 @@ impl<K: RedisKv> RespSession<K> {
         if command.name.starts_with("fcall") {
             return self.function_call(command, args).await;
         }
-        let mut call = Invocation::new(self.database, args.clone());
+        let mut call = Invocation::new(self.context.database, args.clone());
         let has_hash = command.name.starts_with("evalsha");
         if has_hash && args[1].len() != SHA_BYTES {
             return Err(scripts::no_script());
@@ -122,7 +122,7 @@ impl<K: RedisKv> RespSession<K> {
     }
 
     /// Checks the syntax of a script, and caches it.
-    pub(super) async fn compile(&self, text: &[u8]) -> Result<Arc<Script>, CommandError> {
+    pub(in crate::resp) async fn compile(&self, text: &[u8]) -> Result<Arc<Script>, CommandError> {
         static COMPILING: Semaphore = Semaphore::const_new(1);
         let script = Arc::new(Script::new(text)?);
         let busy = |_| Error::unavailable("too many scripts are being compiled");

@@ -15,8 +15,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-/// A client that has sent nothing for this long is not in the middle of a pipeline.
-pub(crate) const PAUSE: Duration = Duration::from_secs(1);
+use crate::resp::connection::PAUSE;
+
 /// Neither clients nor networks split a pipeline of fewer bytes.
 const PACKET_BYTES: usize = 1200;
 /// The bytes around an argument, about: `$3\r\n` and `\r\n`.
@@ -24,11 +24,10 @@ const FRAMING_BYTES: usize = 8;
 
 /// Tracks a client's recent bursts.
 #[derive(Debug, Default)]
-pub(crate) struct Pipelining {
+pub(super) struct Pipelining {
     current: Burst,
     /// The burst before, unless there was a pause after it.
     previous: Burst,
-    is_in_transaction: bool,
     /// Whether the next command begins a burst.
     has_ended: bool,
 }
@@ -41,37 +40,32 @@ struct Burst {
 }
 
 impl Pipelining {
-    /// Records a command. A skipped one has no arguments.
-    pub(crate) fn record(&mut self, arguments: &[Bytes]) {
+    /// Records a command, or with `None` the start of a transaction. A skipped command has no
+    /// arguments.
+    pub(super) fn record(&mut self, arguments: Option<&[Bytes]>) {
         if std::mem::take(&mut self.has_ended) {
             self.previous = std::mem::take(&mut self.current);
         }
-        let is = |name: &[u8]| arguments.first().is_some_and(|it| it.eq_ignore_ascii_case(name));
-        if self.is_in_transaction {
-            self.is_in_transaction = !(is(b"exec") || is(b"discard") || is(b"reset"));
-            return;
-        }
-        self.is_in_transaction = is(b"multi") && arguments.len() == 1;
         let bytes = match arguments {
-            _ if self.is_in_transaction => 0,
-            [] => PACKET_BYTES,
-            _ => arguments.iter().map(|it| it.len() + FRAMING_BYTES).sum(),
+            None => 0,
+            Some([]) => PACKET_BYTES,
+            Some(arguments) => arguments.iter().map(|arg| arg.len() + FRAMING_BYTES).sum(),
         };
         self.current.commands = self.current.commands.saturating_add(1);
         self.current.bytes = self.current.bytes.saturating_add(bytes);
     }
 
     /// Records that all commands were answered, and that no other had begun to arrive by then. The
-    /// next bytes came after this `silence`.
-    pub(crate) fn end_burst(&mut self, silence: Duration) {
-        self.has_ended = !self.is_in_transaction;
-        if self.has_ended && silence >= PAUSE {
+    /// next bytes came after this `silence`. No transaction may be open.
+    pub(super) fn end_burst(&mut self, silence: Duration) {
+        self.has_ended = true;
+        if silence >= PAUSE {
             self.current = Burst::default();
         }
     }
 
     /// Whether the last command or transaction was sent on its own, outside a pipeline.
-    pub(crate) fn is_alone(&self) -> bool {
+    pub(super) fn is_alone(&self) -> bool {
         let previous = self.previous.bytes;
         let current = self.current.bytes;
         let may_be_split =
@@ -97,21 +91,20 @@ mod tests {
             ("incr | large", false),
             ("large ... large", true),
             ("large | incr | incr", true),
-            ("multi incr large exec", true),
-            ("multi | incr ... incr | exec", true),
-            ("large | multi large exec", true),
-            ("multi large exec | large", true),
-            ("incr multi | incr | exec", false),
-            ("multi incr exec multi incr exec", false),
-            ("multi discard incr", false),
+            ("multi", true),
+            ("large | multi", true),
+            ("multi | large", true),
+            ("incr multi", false),
+            ("multi multi", false),
         ] {
             let mut pipelining = Pipelining::default();
             for event in sent.split(' ') {
                 match event {
                     "|" => pipelining.end_burst(Duration::ZERO),
                     "..." => pipelining.end_burst(PAUSE),
-                    "large" => pipelining.record(&["rpush".into(), vec![0; PACKET_BYTES].into()]),
-                    name => pipelining.record(&[name.into()]),
+                    "large" => pipelining.record(Some(&[vec![0; PACKET_BYTES].into()])),
+                    "multi" => pipelining.record(None),
+                    name => pipelining.record(Some(&[name.into()])),
                 }
             }
             assert_eq!(pipelining.is_alone(), is_alone, "{sent}");

@@ -12,13 +12,11 @@ use keyspace::redis::scan;
 use keyspace::redis::scan::{KeyPattern, ScanArgs};
 
 use crate::backend::RedisKv;
-use crate::limits::{
-    REPLY_BYTES_MAX, REQUEST_TIMEOUT_DEFAULT, REQUEST_TIMEOUT_MAX, SCAN_LIMIT_MAX,
-};
+use crate::limits::{REPLY_BYTES_MAX, REQUEST_TIMEOUT_MAX, SCAN_LIMIT_MAX};
 use crate::protocol::command::ClientWrite;
 use crate::protocol::redis::{Invocation, Unit};
+use crate::resp::commands::Client;
 use crate::resp::pace::pace;
-use crate::resp::session::RespSession;
 use crate::types::deadline::Deadline;
 use crate::types::error::Error;
 use crate::types::key::Key;
@@ -26,11 +24,7 @@ use crate::types::kv::consistency::Consistency;
 use crate::types::kv::scan::{Found, Scan, Span, Want};
 use crate::users::{Denial, Right, User};
 
-/// The commands of this file.
-pub(super) const COMMANDS: &[&str] =
-    &["dbsize", "flushall", "flushdb", "keys", "randomkey", "scan"];
-
-/// For `ACL DRYRUN`: checks the rights on the keys that one of [`COMMANDS`] would list or delete.
+/// For `ACL DRYRUN`: checks the rights on the keys that a command of this file would list or delete.
 pub(super) fn check_spans(user: &User, command: &str, args: &[Bytes]) -> Result<(), Denial> {
     let spans = match command {
         "flushall" | "flushdb" => {
@@ -44,11 +38,11 @@ pub(super) fn check_spans(user: &User, command: &str, args: &[Bytes]) -> Result<
     spans.iter().flatten().try_for_each(|span| user.check_span(&[], Right::Read, span))
 }
 
-impl<K: RedisKv> RespSession<K> {
+impl<K: RedisKv> Client<K> {
     /// `RANDOMKEY`
     pub(super) async fn random_key(&self) -> Result<Reply, CommandError> {
         let mut sample = (None, 0);
-        for span in names::spans(self.database, b"") {
+        for span in names::spans(self.context.database, b"") {
             if let Found::Sample(key, keys) = self.find_in(span, Want::Random).await? {
                 sample = Found::either(sample, (key, keys));
             }
@@ -58,7 +52,7 @@ impl<K: RedisKv> RespSession<K> {
 
     /// `KEYS pattern`
     pub(super) async fn keys(&self, pattern: &[u8]) -> Result<Reply, CommandError> {
-        let pattern = KeyPattern::new(self.database, pattern)?;
+        let pattern = KeyPattern::new(self.context.database, pattern)?;
         let mut names = Vec::new();
         let mut bytes = 0;
         let mut last = None;
@@ -85,7 +79,7 @@ impl<K: RedisKv> RespSession<K> {
     /// `SCAN cursor [MATCH pattern] [COUNT count] [TYPE type]`
     pub(super) async fn scan(&self, args: &[Bytes]) -> Result<Reply, CommandError> {
         let ScanArgs { cursor, pattern, count, kind } =
-            ScanArgs::parse(&mut Args::new(args, self.database))?;
+            ScanArgs::parse(&mut Args::new(args, self.context.database))?;
         let after = self.find_cursor(cursor, &pattern).await?;
         let limit = u32::try_from(count).unwrap_or(u32::MAX).min(SCAN_LIMIT_MAX);
         let (keys, more) = self.page(pattern.spans(), after.as_ref(), limit).await?;
@@ -98,7 +92,10 @@ impl<K: RedisKv> RespSession<K> {
         }
         if let Some(kind) = kind {
             let look = |name: &Bytes| {
-                Unit::Call(Invocation::new(self.database, vec!["type".into(), name.clone()].into()))
+                Unit::Call(Invocation::new(
+                    self.context.database,
+                    vec!["type".into(), name.clone()].into(),
+                ))
             };
             let mut types =
                 self.execute_all(&names.iter().map(look).collect::<Vec<_>>()).await?.into_iter();
@@ -111,7 +108,7 @@ impl<K: RedisKv> RespSession<K> {
     /// `DBSIZE`
     pub(super) async fn count(&self) -> Result<Reply, CommandError> {
         let mut all = 0;
-        for span in names::spans(self.database, b"") {
+        for span in names::spans(self.context.database, b"") {
             if let Found::Count(keys) = self.find_in(span, Want::Count).await? {
                 all += keys;
             }
@@ -120,8 +117,8 @@ impl<K: RedisKv> RespSession<K> {
     }
 
     /// `FLUSHDB [ASYNC | SYNC]`, or the same with `FLUSHALL`
-    pub(super) async fn flush_keys(&mut self, args: &[Bytes]) -> Result<Reply, CommandError> {
-        let spans = scan::flushed_spans(&mut Args::new(args, self.database))?;
+    pub(super) async fn flush_keys(&self, args: &[Bytes]) -> Result<Reply, CommandError> {
+        let spans = scan::flushed_spans(&mut Args::new(args, self.context.database))?;
         for (number, span) in spans.into_iter().enumerate() {
             if let Some(user) = self.user() {
                 user.check_flush(&span).map_err(|denial| self.deny(denial))?;
@@ -139,8 +136,6 @@ impl<K: RedisKv> RespSession<K> {
             };
             deleted.map_err(partly)?;
         }
-        // This may have taken long, so the rest of the batch gets a new deadline.
-        self.deadline = Deadline::after(REQUEST_TIMEOUT_DEFAULT);
         Ok(Reply::OK)
     }
 

@@ -1,39 +1,31 @@
 //! Subscriptions of a client, and `PUBSUB`, which shows those of all clients of this node.
 
 use std::io;
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::sync::broadcast;
 use tokio::task::coop::consume_budget;
-use tokio::task::yield_now;
 
 use crate::backend::RedisKv;
 use crate::limits::REQUEST_TIMEOUT_DEFAULT;
 use crate::resp::RespServer;
 use crate::resp::call::LocalCall;
-use crate::resp::connection::RespSocket;
+use crate::resp::commands::Client;
 use crate::resp::pace::pace;
 use crate::resp::pubsub::{ChannelKind, RelaySource, check_length, is_visible};
-use crate::resp::session::RespSession;
 use crate::types::deadline::Deadline;
 use crate::users::User;
 use keyspace::redis::error::CommandError;
 use keyspace::redis::glob::{Pattern, Steps};
-use keyspace::redis::reply::{Protocol, Reply};
+use keyspace::redis::reply::Reply;
 
 /// How long the `PING` of a subscriber waits for earlier messages. Health checks must not fail
 /// while a leader is replaced.
 const PING_WAIT_MAX: Duration = Duration::from_secs(1);
 
-/// The most lines that a monitor gets at a time.
-const MONITOR_BATCH_MAX: usize = 1024;
-
 /// A command whose reply follows all messages that were acknowledged before it.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Boundary {
+pub(in crate::resp) enum Boundary {
     Subscribe(ChannelKind),
     /// Ends some subscriptions or all.
     Unsubscribe,
@@ -41,7 +33,7 @@ pub(super) enum Boundary {
 }
 
 impl Boundary {
-    pub(super) fn of(command: &str) -> Option<Self> {
+    pub(in crate::resp) fn of(command: &str) -> Option<Self> {
         match command {
             "subscribe" | "psubscribe" | "ssubscribe" => Some(Self::Subscribe(kind_of(command))),
             "unsubscribe" | "punsubscribe" | "sunsubscribe" | "quit" | "reset" => {
@@ -56,69 +48,24 @@ impl Boundary {
 /// The sources whose barrier has passed. Consecutive [`Boundary`] commands that arrived together
 /// share these barriers.
 #[derive(Default)]
-pub(super) struct Barriers([bool; 2]);
+pub(in crate::resp) struct Barriers([bool; 2]);
 
-impl<K: RedisKv> RespSession<K> {
+impl<K: RedisKv> Client<K> {
     /// Whether the client has subscriptions, which exempts it from the idle timeout.
     pub(in crate::resp) fn is_subscribed(&self) -> bool {
         !self.subscriber.is_empty()
     }
 
-    /// Whether the client may call only a few commands: in RESP2, it could not tell a reply from a
-    /// message.
-    pub(super) fn only_listens(&self) -> bool {
-        self.is_subscribed() && self.protocol == Protocol::Resp2
-    }
-
-    /// Waits for messages, invalidations, or the lines of a monitor. Can be cancelled and called
-    /// again at any time.
-    ///
-    /// # Errors
-    /// If the client must be disconnected.
-    pub(in crate::resp) async fn messages(&mut self) -> io::Result<Vec<Reply>> {
-        let user = self.shared_user();
-        let messages = tokio::select! {
-            biased;
-            messages = self.subscriber.next(user.as_deref()), if self.subscriber.has_subscribed() => messages?,
-            pending = self.about.invalidations.next() => self.as_push(pending)?.into_iter().collect(),
-            lines = monitored(&mut self.monitor) => lines?,
-        };
-        self.renew_login()?;
-        Ok(messages)
-    }
-
-    /// Sends the messages that are in the client's inbox now.
-    ///
-    /// # Errors
-    /// If the client must be disconnected.
-    pub(super) async fn send_backlog<S: AsyncRead + AsyncWrite + Unpin>(
-        &mut self,
-        connection: &mut RespSocket<S>,
-    ) -> io::Result<()> {
-        let backlog = self.subscriber.backlog();
-        loop {
-            let messages = self.subscriber.take(backlog, self.user()).await?;
-            if messages.is_empty() {
-                return Ok(());
-            }
-            self.renew_login()?;
-            connection.replies.extend(messages);
-            connection.flush(self.protocol, self.user()).await?;
-            yield_now().await;
-        }
-    }
-
-    /// Sends all messages that were acknowledged before a command, ahead of its reply.
+    /// Waits until the client's inbox has all messages that were acknowledged before a command.
     ///
     /// # Errors
     /// `Ok(Err(error))` if a subscription can't begin now. `Err` if the client must be
     /// disconnected, also if it could miss the last messages of a subscription.
-    pub(super) async fn catch_up<S: AsyncRead + AsyncWrite + Unpin>(
-        &mut self,
+    pub(in crate::resp) async fn catch_up(
+        &self,
         boundary: Boundary,
         names: &[Bytes],
         Barriers(passed): &mut Barriers,
-        connection: &mut RespSocket<S>,
     ) -> io::Result<Result<(), CommandError>> {
         let broker = &self.server.broker;
         let deadline = match boundary {
@@ -143,10 +90,10 @@ impl<K: RedisKv> RespSession<K> {
                 (Err(_), Boundary::Ping) => {}
             }
         }
-        self.send_backlog(connection).await.map(Ok)
+        Ok(Ok(()))
     }
 
-    /// Executes a command about subscriptions, after [`RespSession::catch_up`].
+    /// Executes a command about subscriptions, after [`Client::catch_up`].
     pub(super) async fn listen(
         &self,
         command: &str,
@@ -266,17 +213,6 @@ impl<K> RespServer<K> {
         }
         Ok(visible)
     }
-}
-
-/// The next lines for a monitor. Cancel-safe.
-async fn monitored(monitor: &mut Option<broadcast::Receiver<Arc<str>>>) -> io::Result<Vec<Reply>> {
-    let Some(monitor) = monitor else { return std::future::pending().await };
-    let too_slow = || io::Error::other("the monitor reads too slowly");
-    let mut lines = vec![monitor.recv().await.map_err(|_| too_slow())?];
-    for _ in 0..monitor.len().min(MONITOR_BATCH_MAX) {
-        lines.push(monitor.try_recv().map_err(|_| too_slow())?);
-    }
-    Ok(lines.iter().map(|line| Reply::Status(line.to_string().into())).collect())
 }
 
 /// The kind of names that a subscription command takes.

@@ -1,21 +1,18 @@
 //! `CLIENT TRACKING` and its relatives. [`tracking`](crate::resp::pubsub) has the table of keys.
 
-use std::io;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use keyspace::command::{Access, Run};
 use keyspace::limits::KEY_BYTES_MAX;
 use keyspace::redis::error::CommandError;
-use keyspace::redis::reply::{Protocol, Reply};
-use tokio::io::{AsyncRead, AsyncWrite};
+use keyspace::redis::reply::Reply;
 
 use crate::backend::RedisKv;
 use crate::protocol::redis::{Argv, Unit};
 use crate::resp::call::{LocalCall, map};
-use crate::resp::connection::RespSocket;
-use crate::resp::pubsub::{INVALIDATIONS, PendingInvalidations, RelaySource, Tracker};
-use crate::resp::session::RespSession;
+use crate::resp::commands::Client;
+use crate::resp::pubsub::{RelaySource, Tracker};
 
 /// The most prefixes of a client. Each change of a key is compared with all of them.
 const PREFIXES_MAX: usize = 64;
@@ -89,7 +86,7 @@ impl Caching {
     }
 }
 
-impl<K: RedisKv> RespSession<K> {
+impl<K: RedisKv> Client<K> {
     /// `CLIENT TRACKING ON | OFF [option...]`
     pub(super) async fn set_tracking(
         &mut self,
@@ -173,7 +170,7 @@ impl<K: RedisKv> RespSession<K> {
     }
 
     /// Tracks the keys that a command is about to read. It must be called for each command.
-    pub(super) fn track(&mut self, args: &Argv, unit: Option<&Unit>) {
+    pub(super) fn track(&mut self, args: &Argv, unit: Option<&Unit>, is_in_transaction: bool) {
         let Some(caching) = &mut self.caching else { return };
         let call = LocalCall { args };
         if call.is(0, "client") {
@@ -182,10 +179,10 @@ impl<K: RedisKv> RespSession<K> {
         // Commands without a unit, such as `FLUSHDB` and `BLPOP`, can write too.
         let command = args.command();
         caching.has_written |=
-            self.queue.is_none() && command.is_some_and(|it| it.access > Access::Read);
+            !is_in_transaction && command.is_some_and(|it| it.access > Access::Read);
         // `CLIENT CACHING` counts for a whole transaction.
         let is_exception = caching.is_exception;
-        caching.is_exception &= self.queue.is_some();
+        caching.is_exception &= is_in_transaction;
         let Some(unit) = unit else { return };
         caching.has_written |= unit.access() > Access::Read;
         if caching.has("bcast") || caching.has("optin") != is_exception {
@@ -199,44 +196,19 @@ impl<K: RedisKv> RespSession<K> {
         self.server.broker.tracking.track(self.about.id, reads.flatten());
     }
 
-    /// Appends pending invalidations to the replies of a batch. They include those of the batch's
-    /// own writes, which gives the client read-your-writes consistency.
-    ///
-    /// # Errors
-    /// If the client must be disconnected.
-    pub(super) async fn append_invalidations<S: AsyncRead + AsyncWrite + Unpin>(
-        &mut self,
-        connection: &mut RespSocket<S>,
-    ) -> io::Result<()> {
-        if self.caching.as_mut().is_some_and(|it| std::mem::take(&mut it.has_written)) {
+    /// Waits for the invalidations of the writes that the client has sent since the last call.
+    pub(in crate::resp) async fn sync_tracking(&mut self) {
+        if self.caching.as_mut().is_some_and(|caching| std::mem::take(&mut caching.has_written)) {
             self.server.broker.sync_tracking(self.deadline).await;
         }
-        if let Some(pending) = self.about.invalidations.take() {
-            connection.replies.extend(self.as_push(pending)?);
-        }
-        Ok(())
     }
 
-    /// The message for invalidations, if this connection can get one.
-    ///
-    /// # Errors
-    /// If the client must be disconnected.
-    pub(super) fn as_push(&mut self, pending: PendingInvalidations) -> io::Result<Option<Reply>> {
-        self.renew_login()?;
-        self.has_quit |= pending.has_ended;
-        let names = Reply::Array(pending.names.into_iter().map(Reply::Bulk).collect());
-        let names = if pending.is_flush { Reply::Nil } else { names };
-        Ok(match self.protocol {
-            Protocol::Resp3 => Some(Reply::Push(vec![Reply::bulk("invalidate"), names])),
-            Protocol::Resp2 => {
-                let message = vec![Reply::bulk("message"), Reply::bulk(INVALIDATIONS), names];
-                self.is_subscribed().then_some(Reply::Push(message))
-            }
-        })
+    pub(in crate::resp) fn is_tracking(&self) -> bool {
+        self.caching.is_some()
     }
 }
 
-impl<K> RespSession<K> {
+impl<K> Client<K> {
     pub(super) fn stop_tracking(&mut self) {
         if self.caching.take().is_some() {
             self.server.broker.tracking.set(self.about.id, None);

@@ -10,8 +10,8 @@ use crate::logs::{Limit, REQUESTS, SlowLines};
 use crate::metrics::OperationLabel;
 use crate::protocol::redis::Argv;
 use crate::resp::activity::CommandSender;
-use crate::resp::session::RespSession;
-use crate::resp::session::clients::ClientInfo;
+use crate::resp::commands::Client;
+use crate::resp::commands::clients::ClientInfo;
 use crate::types::code::Code;
 use crate::types::host;
 use keyspace::redis::reply::Reply;
@@ -23,7 +23,7 @@ const KEY_BYTES_MAX: usize = 512;
 
 /// The time of a command.
 #[derive(Clone, Copy, Default)]
-pub(super) struct Elapsed {
+pub(in crate::resp) struct Elapsed {
     /// How long its client has waited.
     latency: Duration,
     /// Its share of that, for `SLOWLOG`. Otherwise one long pipeline would fill the log.
@@ -32,14 +32,20 @@ pub(super) struct Elapsed {
 
 impl Elapsed {
     /// For each of some commands that were executed together.
-    pub(super) fn shared_by(commands: usize, latency: Duration) -> Self {
+    pub(in crate::resp) fn shared_by(commands: usize, latency: Duration) -> Self {
         Self { latency, share: latency / commands.max(1).try_into().unwrap_or(u32::MAX) }
     }
 }
 
-impl<K: RedisKv> RespSession<K> {
+impl<K: RedisKv> Client<K> {
     /// Records the reply to a command.
-    pub(super) fn record(&self, args: &Argv, elapsed: Elapsed, reply: &Reply, code: Option<Code>) {
+    pub(in crate::resp) fn record(
+        &self,
+        args: &Argv,
+        elapsed: Elapsed,
+        reply: &Reply,
+        code: Option<Code>,
+    ) {
         static SLOW: SlowLines = SlowLines::unused();
         static REFUSED: Mutex<Limit> = Mutex::new(Limit::new(REFUSALS_WINDOW));
         let took = elapsed.latency;
@@ -57,7 +63,7 @@ impl<K: RedisKv> RespSession<K> {
         let from = display(self.from());
         let activity = &self.server.activity;
         activity.count(name, took, status, error.map(String::as_str));
-        if command.is_some() && self.is_known() {
+        if command.is_some() && self.context.login.is_some() {
             let ClientInfo { endpoint, name, .. } = &self.about;
             activity.log_if_slow(
                 args,

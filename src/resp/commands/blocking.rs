@@ -2,8 +2,6 @@
 //! Each attempt is an ordinary request, so a failover needs no special case.
 
 use std::collections::BTreeSet;
-use std::io;
-use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,17 +12,16 @@ use keyspace::event::KeyEvent::{Lpop, Lrem, Rpop, Zpopmax, Zpopmin, Zrem};
 use keyspace::redis::error::CommandError;
 use keyspace::redis::names;
 use keyspace::redis::reply::Reply;
-use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, sleep_until};
+use tokio_util::sync::CancellationToken;
 
 use crate::backend::{Permit, RedisKv};
 use crate::limits::{REQUEST_TIMEOUT_DEFAULT, WATCH_FILTERS_MAX};
-use crate::protocol::redis::{Invocation, Unit};
+use crate::protocol::redis::{Invocation, Unit, UnitResult};
 use crate::protocol::watch::{Change, Filter};
 use crate::resp::RespServer;
-use crate::resp::connection::RespSocket;
-use crate::resp::session::RespSession;
+use crate::resp::commands::Client;
 use crate::types::deadline::Deadline;
 use crate::types::key::Key;
 use crate::users::User;
@@ -41,23 +38,20 @@ const FAIRNESS_PAUSE: Duration = Duration::from_millis(2);
 /// How often `XREADGROUP` with `CLAIM` retries. No event tells that an entry is idle or released.
 const CLAIM_PAUSE: Duration = Duration::from_millis(100);
 
-impl<K: RedisKv> RespSession<K> {
-    /// Executes a blocking command.
-    ///
-    /// # Errors
-    /// If the client has left, or must be disconnected.
-    pub(super) async fn wait_for<S: AsyncRead + AsyncWrite + Unpin>(
+impl<K: RedisKv> Client<K> {
+    /// Executes a blocking command. Returns `None` if `cancel` has ended it without an effect.
+    pub(in crate::resp) async fn block(
         &mut self,
         mut call: Invocation,
         timeout: Duration,
-        connection: &mut RespSocket<S>,
-    ) -> io::Result<Result<Reply, CommandError>> {
+        cancel: &CancellationToken,
+    ) -> Option<UnitResult> {
         let until = Instant::now() + timeout.min(TIMEOUT_MAX);
         let mut keys = Vec::new();
         call.add_keys(&mut keys);
         if keys.len() > WATCH_FILTERS_MAX {
             let most = format!("a client can wait for at most {WATCH_FILTERS_MAX} keys");
-            return Ok(Err(CommandError::error(most)));
+            return Some(Err(CommandError::error(most)));
         }
         self.deadline = Deadline::after(REQUEST_TIMEOUT_DEFAULT);
         let name = call.command().map_or("", |command| command.name);
@@ -65,7 +59,7 @@ impl<K: RedisKv> RespSession<K> {
             "blmove" | "brpoplpush" => keys.truncate(1),
             "xread" => {
                 if let Err(error) = self.pin_last_ids(&mut call, &keys).await {
-                    return Ok(Err(error));
+                    return Some(Err(error));
                 }
             }
             _ => {}
@@ -73,23 +67,19 @@ impl<K: RedisKv> RespSession<K> {
         let unit = Unit::Call(call);
         let fair_until = Instant::now() + FAIRNESS_TIMEOUT;
         while self.would_overtake(name, &keys).await && Instant::now() < fair_until {
-            self.unless_left(sleep(FAIRNESS_PAUSE), connection).await?;
+            cancel.run_until_cancelled(sleep(FAIRNESS_PAUSE)).await?;
         }
-        let found = self.until_executed(pin!(self.attempt(&unit)), connection).await?;
-        self.deadline = Deadline::after(REQUEST_TIMEOUT_DEFAULT);
-        if let Some(reply) = found.transpose() {
-            return Ok(reply);
+        if let Some(result) = self.attempt(&unit).await.transpose() {
+            return Some(result);
         }
         let (unblock, unblocked) = mpsc::channel(1);
         self.about.unblock = Some(unblock);
         self.show();
         let keys = keys.into_iter().collect();
-        let reply = self.block(name, &unit, keys, until, unblocked, connection).await;
+        let result = self.wait_and_retry(name, &unit, keys, until, unblocked, cancel).await;
         self.about.unblock = None;
         self.show();
-        // The rest of the batch gets a new deadline.
-        self.deadline = Deadline::after(REQUEST_TIMEOUT_DEFAULT);
-        reply
+        result
     }
 
     /// Whether a pop would take an element that is due to a client which is already blocked.
@@ -136,24 +126,23 @@ impl<K: RedisKv> RespSession<K> {
 
     /// Executes the command once; `None` if it has found nothing. The command's timeout must not
     /// interrupt this: an element could be taken without a reply.
-    async fn attempt(&self, unit: &Unit) -> Result<Option<Reply>, CommandError> {
-        // The rights may have changed while the client was blocked.
-        unit.calls().iter().try_for_each(|call| self.authorize(&call.args))?;
+    async fn attempt(&mut self, unit: &Unit) -> Result<Option<Reply>, CommandError> {
+        unit.calls().iter().try_for_each(|call| self.authorize_again(call))?;
         let reply = self.execute_all(std::slice::from_ref(unit)).await?.pop();
         Ok(reply.filter(|reply| !matches!(reply, Reply::Nil | Reply::NilArray)))
     }
 
     /// Repeats a command whenever it may succeed. Of the clients of this node that compete for a
     /// key, only the one that has waited longest watches it. When that one leaves, the next tries.
-    async fn block<S: AsyncRead + AsyncWrite + Unpin>(
+    async fn wait_and_retry(
         &mut self,
         name: &str,
         unit: &Unit,
         keys: BTreeSet<Key>,
         until: Instant,
         mut unblocked: mpsc::Receiver<Reply>,
-        connection: &mut RespSocket<S>,
-    ) -> io::Result<Result<Reply, CommandError>> {
+        cancel: &CancellationToken,
+    ) -> Option<UnitResult> {
         let args = &unit.calls()[0].args;
         let claim = if name == "xreadgroup" { claimed_after_ms(args) } else { None };
         let competes_for: Bytes = match name {
@@ -186,63 +175,41 @@ impl<K: RedisKv> RespSession<K> {
                         () = sleep(CLAIM_PAUSE), if polls => Ok(true),
                     }
                 };
-                match self.unless_left(woken, connection).await? {
+                match cancel.run_until_cancelled(woken).await? {
                     Ok(true) => {}
                     Ok(false) => watch = None,
-                    Err(reply) => return Ok(Ok(reply)),
+                    Err(reply) => return Some(Ok(reply)),
                 }
             }
             self.deadline = Deadline::after(REQUEST_TIMEOUT_DEFAULT);
             if watch.is_none() && waiter.is_first_of_any() {
                 let started = start_watch(&server, self.shared_user(), &keys, self.deadline);
-                match self.unless_left(started, connection).await? {
+                match cancel.run_until_cancelled(started).await? {
                     Ok(started) => watch = Some(started),
-                    Err(error) => return Ok(Err(error)),
+                    Err(error) => return Some(Err(error)),
                 }
             }
             // As in Redis, a client goes on waiting if its key gets another type. A move fails on
             // its target, and a consumer group is gone.
             let waits_for_type = !matches!(name, "blmove" | "brpoplpush" | "xreadgroup");
-            match self.until_executed(pin!(self.attempt(unit)), connection).await?.transpose() {
+            match self.attempt(unit).await.transpose() {
                 Some(Err(error)) if waits_for_type && error == CommandError::wrong_type() => {}
-                Some(reply) => return Ok(reply),
+                Some(reply) => return Some(reply),
                 None => {}
             }
             if Instant::now() >= until {
-                return Ok(Ok(Reply::NilArray));
+                return Some(Ok(Reply::NilArray));
             }
         }
     }
 
-    /// Waits for an event. Meanwhile, a RESP3 subscriber gets its messages.
-    ///
-    /// # Errors
-    /// If the client leaves first, or must be disconnected.
-    async fn unless_left<S: AsyncRead + AsyncWrite + Unpin, T>(
-        &mut self,
-        event: impl Future<Output = T>,
-        connection: &mut RespSocket<S>,
-    ) -> io::Result<T> {
-        let closing = self.closing();
-        let user = self.shared_user();
-        let mut event = pin!(event);
-        loop {
-            let messages = tokio::select! {
-                biased;
-                left = connection.until_closed(user.as_deref()) => {
-                    left?;
-                    return Err(io::ErrorKind::ConnectionAborted.into());
-                }
-                () = closing.cancelled() => return Err(io::ErrorKind::ConnectionAborted.into()),
-                event = &mut event => return self.renew_login().map(|()| event),
-                messages = self.messages() => messages?,
-            };
-            connection.replies.extend(messages);
-            connection.flush(self.protocol, self.user()).await?;
-            if self.has_quit {
-                return Err(io::ErrorKind::ConnectionAborted.into());
-            }
-        }
+    /// Checks a call with the current rights, which may have changed while the client was blocked.
+    fn authorize_again(&mut self, call: &Invocation) -> Result<(), CommandError> {
+        let Some(login) = &self.context.login else { return Ok(()) };
+        let revoked = || CommandError::Refused("NOAUTH Authentication required.".into());
+        self.context.log_in(self.server.options.users.table().renew(login).ok_or_else(revoked)?);
+        let (Some(user), Some(command)) = (self.user(), call.args.command()) else { return Ok(()) };
+        user.check_call(command, &call.args).map_err(|denial| self.deny(denial))
     }
 }
 

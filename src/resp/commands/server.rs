@@ -21,9 +21,9 @@ use crate::limits::REQUEST_TIMEOUT_MAX;
 use crate::resp::RespServer;
 use crate::resp::activity::SLOW_ENTRIES_MAX;
 use crate::resp::call::{LocalCall, map};
+use crate::resp::commands::Client;
 use crate::resp::pace::pace;
 use crate::resp::pubsub::check_event_classes;
-use crate::resp::session::RespSession;
 use crate::scripts::ScriptHost;
 use crate::settings;
 use crate::types::deadline::Deadline;
@@ -68,7 +68,7 @@ struct ConfigChanges<'a> {
     numbers: Vec<(&'a AtomicI64, i64)>,
 }
 
-impl<K: RedisKv> RespSession<K> {
+impl<K: RedisKv> Client<K> {
     /// `WAIT replicas timeout`, and `WAITAOF local replicas timeout`. A follower acknowledges only
     /// what is on its disk, so both count the same.
     pub(super) async fn wait(&self, call: &LocalCall<'_>) -> Result<Reply, CommandError> {
@@ -217,7 +217,7 @@ impl<K: RedisKv> RespSession<K> {
         }
         match kv.change_settings(changes, self.deadline).await {
             Ok(_) => {
-                let user = self.login.as_ref().map(|login| &*login.account.user.name);
+                let user = self.context.login.as_ref().map(|login| &*login.account.user.name);
                 let change = &changes.changes;
                 tracing::info!(user, from = %self.from(), ?change, "a change of settings");
                 Ok(())

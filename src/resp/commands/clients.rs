@@ -13,9 +13,10 @@ use tokio_util::sync::CancellationToken;
 
 use crate::backend::RedisKv;
 use crate::resp::call::LocalCall;
+use crate::resp::commands::Client;
 use crate::resp::discovery::ClientEndpoint;
 use crate::resp::pubsub::{Invalidations, Subscriber};
-use crate::resp::session::RespSession;
+use crate::resp::session::Change;
 use crate::types::host;
 use crate::users::{DEFAULT_USER, Login};
 use keyspace::redis::error::CommandError;
@@ -30,8 +31,8 @@ pub(in crate::resp) type ClientTable = Mutex<BTreeMap<u64, ClientInfo>>;
 /// The metadata of a client that `CLIENT LIST` shows.
 #[derive(Clone, Debug)]
 pub(in crate::resp) struct ClientInfo {
-    pub(super) id: u64,
-    pub(super) endpoint: ClientEndpoint,
+    pub(in crate::resp) id: u64,
+    pub(in crate::resp) endpoint: ClientEndpoint,
     pub(super) name: Bytes,
     /// The name and the version of the client's library.
     pub(super) library: [Bytes; 2],
@@ -57,12 +58,7 @@ pub(in crate::resp) struct ClientInfo {
 }
 
 impl ClientInfo {
-    pub(super) fn new(
-        id: u64,
-        endpoint: ClientEndpoint,
-        closing: CancellationToken,
-        may_be_silent: Arc<AtomicBool>,
-    ) -> Self {
+    pub(super) fn new(id: u64, endpoint: ClientEndpoint, may_be_silent: Arc<AtomicBool>) -> Self {
         let now = host::now();
         Self {
             id,
@@ -81,7 +77,7 @@ impl ClientInfo {
             command: "NULL",
             active: now,
             connected: now,
-            closing,
+            closing: CancellationToken::new(),
             may_be_silent,
         }
     }
@@ -113,7 +109,7 @@ impl fmt::Display for ClientInfo {
     }
 }
 
-impl<K: RedisKv> RespSession<K> {
+impl<K: RedisKv> Client<K> {
     /// `CLIENT`
     pub(super) fn client(&mut self, call: &LocalCall<'_>) -> Result<Reply, CommandError> {
         match () {
@@ -144,24 +140,10 @@ impl<K: RedisKv> RespSession<K> {
             () if call.is(1, "info") => Ok(Reply::bulk(self.about().to_string())),
             () if call.is(1, "list") => self.list_clients(call),
             () if call.is(1, "kill") => self.kill(call),
-            () if call.is(1, "reply") => {
-                self.unanswered = match () {
-                    () if call.is(2, "on") => 0,
-                    () if call.is(2, "off") => u64::MAX,
-                    // This one and the next.
-                    () if call.is(2, "skip") => self.unanswered.max(2),
-                    () => return Err(CommandError::syntax()),
-                };
-                Ok(Reply::OK)
-            }
             () if call.is(1, "unblock") => self.unblock(call),
             () if call.is(1, "caching") => self.set_caching(call),
             () if call.is(1, "getredir") => Ok(self.redirection()),
             () if call.is(1, "trackinginfo") => Ok(self.tracking_info()),
-            () if call.is(1, "import-source") && (call.is(2, "on") || call.is(2, "off")) => {
-                self.is_importing = call.is(2, "on");
-                Ok(Reply::OK)
-            }
             () if ["capa", "no-evict", "no-touch"].iter().any(|it| call.is(1, it)) => Ok(Reply::OK),
             () => Err(call.unknown_subcommand()),
         }
@@ -248,7 +230,7 @@ impl<K: RedisKv> RespSession<K> {
         killed.retain(|client| !skips_own || client.id != self.about.id);
         for client in &killed {
             if client.id == self.about.id {
-                self.has_quit = true;
+                self.changes.push(Change::Quit);
             } else {
                 client.closing.cancel();
             }

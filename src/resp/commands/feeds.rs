@@ -1,0 +1,91 @@
+//! What a client gets without a request: messages, invalidations, and the lines of `MONITOR`.
+
+use std::io;
+use std::sync::Arc;
+
+use keyspace::redis::reply::{Protocol, Reply};
+use tokio::sync::broadcast;
+
+use crate::resp::commands::Client;
+use crate::resp::pubsub::{INVALIDATIONS, Invalidations, PendingInvalidations, Subscriber};
+use crate::users::User;
+
+/// The most lines that a monitor gets at a time.
+const MONITOR_BATCH_MAX: usize = 1024;
+
+/// The receiving ends of a [`Client`]. They can be read while one of its commands runs.
+pub(in crate::resp) struct Feeds {
+    /// The id of the client.
+    pub(in crate::resp) client: u64,
+    pub(in crate::resp) subscriber: Arc<Subscriber>,
+    invalidations: Arc<Invalidations>,
+    monitor: Option<broadcast::Receiver<Arc<str>>>,
+    /// Whether invalidations have ended, so that the connection must be closed.
+    pub(in crate::resp) has_ended: bool,
+}
+
+impl Feeds {
+    pub(in crate::resp) fn of<K>(client: &Client<K>) -> Self {
+        Self {
+            client: client.about.id,
+            subscriber: Arc::clone(&client.subscriber),
+            invalidations: Arc::clone(&client.about.invalidations),
+            monitor: None,
+            has_ended: false,
+        }
+    }
+
+    /// Applies `MONITOR` and `RESET`.
+    pub(in crate::resp) fn follow<K>(&mut self, client: &Client<K>) {
+        self.subscriber.clone_from(&client.subscriber);
+        if client.about.is_monitor != self.monitor.is_some() {
+            self.monitor = client.about.is_monitor.then(|| client.server.activity.monitor());
+        }
+    }
+
+    /// Waits for pushes. Cancel-safe.
+    ///
+    /// # Errors
+    /// If the client must be disconnected.
+    pub(in crate::resp) async fn next(
+        &mut self,
+        protocol: Protocol,
+        user: Option<&User>,
+    ) -> io::Result<Vec<Reply>> {
+        tokio::select! {
+            biased;
+            messages = self.subscriber.next(user), if self.subscriber.has_subscribed() => messages,
+            pending = self.invalidations.next() => Ok(self.render(pending, protocol)),
+            lines = monitored(&mut self.monitor) => lines,
+        }
+    }
+
+    /// The pending invalidations.
+    pub(in crate::resp) fn take_invalidations(&mut self, protocol: Protocol) -> Vec<Reply> {
+        self.invalidations.take().map(|pending| self.render(pending, protocol)).unwrap_or_default()
+    }
+
+    /// The message for invalidations, if this connection can get one.
+    fn render(&mut self, pending: PendingInvalidations, protocol: Protocol) -> Vec<Reply> {
+        self.has_ended |= pending.has_ended;
+        let names = Reply::Array(pending.names.into_iter().map(Reply::Bulk).collect());
+        let names = if pending.is_flush { Reply::Nil } else { names };
+        let message = match protocol {
+            Protocol::Resp3 => vec![Reply::bulk("invalidate"), names],
+            Protocol::Resp2 if self.subscriber.is_empty() => return Vec::new(),
+            Protocol::Resp2 => vec![Reply::bulk("message"), Reply::bulk(INVALIDATIONS), names],
+        };
+        vec![Reply::Push(message)]
+    }
+}
+
+/// The next lines for a monitor. Cancel-safe.
+async fn monitored(monitor: &mut Option<broadcast::Receiver<Arc<str>>>) -> io::Result<Vec<Reply>> {
+    let Some(monitor) = monitor else { return std::future::pending().await };
+    let too_slow = || io::Error::other("the monitor reads too slowly");
+    let mut lines = vec![monitor.recv().await.map_err(|_| too_slow())?];
+    for _ in 0..monitor.len().min(MONITOR_BATCH_MAX) {
+        lines.push(monitor.try_recv().map_err(|_| too_slow())?);
+    }
+    Ok(lines.iter().map(|line| Reply::Status(line.to_string().into())).collect())
+}

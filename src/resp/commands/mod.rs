@@ -1,0 +1,254 @@
+//! The commands that a node executes itself: about a connection, the node, or all keys.
+//!
+//! They are methods of [`Client`], which can't touch the [session](super::session). It has a copy
+//! of the session's context, and reports a [`Change`] of it.
+
+mod acl;
+mod blocking;
+mod caching;
+mod clients;
+mod database;
+mod feeds;
+mod functions;
+mod login;
+mod pubsub;
+mod record;
+mod scripts;
+mod server;
+mod units;
+
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::time::Instant;
+
+use bytes::Bytes;
+use keyspace::command::Command;
+use keyspace::effect::Predecessors;
+use keyspace::redis::error::CommandError;
+use keyspace::redis::reply::{Protocol, Reply};
+use parking_lot::Mutex;
+
+use crate::backend::{LocalShard, RedisKv};
+use crate::limits::REQUEST_TIMEOUT_DEFAULT;
+use crate::protocol::redis::UnitResult;
+use crate::resp::call::LocalCall;
+use crate::resp::discovery::ClientEndpoint;
+use crate::resp::pubsub::Subscriber;
+use crate::resp::session::{Change, Context, Notice, Position};
+use crate::resp::{RespServer, reference};
+use crate::types::deadline::Deadline;
+use crate::users::User;
+
+use self::caching::Caching;
+use self::clients::ClientInfo;
+pub(super) use self::clients::ClientTable;
+pub(super) use self::feeds::Feeds;
+pub(super) use self::pubsub::{Barriers, Boundary};
+pub(super) use self::record::Elapsed;
+
+/// What a node keeps for one connection.
+pub(super) struct Client<K> {
+    pub(super) server: Arc<RespServer<K>>,
+    context: Context,
+    /// What the last command has changed about the context.
+    pub(super) changes: Vec<Change>,
+    /// What `CLIENT LIST` shows; see [`Client::about`].
+    pub(super) about: ClientInfo,
+    subscriber: Arc<Subscriber>,
+    /// See [`Origin::published`](crate::backend::Origin::published).
+    published: Mutex<Predecessors>,
+    /// Set while the client has enabled tracking.
+    caching: Option<Caching>,
+    /// The replica of a cluster port, as of this batch.
+    pub(super) shard: Option<LocalShard>,
+    /// The deadline of the current request.
+    pub(super) deadline: Deadline,
+}
+
+impl<K> Drop for Client<K> {
+    fn drop(&mut self) {
+        self.stop_tracking();
+        self.server.clients.lock().remove(&self.about.id);
+    }
+}
+
+impl<K: RedisKv> Client<K> {
+    pub(super) fn new(
+        server: Arc<RespServer<K>>,
+        endpoint: ClientEndpoint,
+        may_be_silent: Arc<AtomicBool>,
+    ) -> Self {
+        let id = server.client_id_base + server.last_client.fetch_add(1, Relaxed) + 1;
+        Self {
+            subscriber: Arc::new(Subscriber::new(&server.broker)),
+            server,
+            context: Context::default(),
+            changes: Vec::new(),
+            about: ClientInfo::new(id, endpoint, may_be_silent),
+            published: Mutex::default(),
+            caching: None,
+            shard: None,
+            deadline: Deadline::after(REQUEST_TIMEOUT_DEFAULT),
+        }
+    }
+
+    /// Starts a batch of commands, and publishes the last one for `CLIENT LIST`.
+    pub(super) fn begin_batch(&mut self, last: Option<&Command>, now: Instant) {
+        self.shard = self.local_shard();
+        let Some(command) = last else { return };
+        (self.about.command, self.about.active) = (command.name, now);
+        let mut clients = self.server.clients.lock();
+        let shown = clients.entry(self.about.id).or_insert_with(|| self.about());
+        (shown.command, shown.active) = (command.name, now);
+    }
+
+    fn local_shard(&self) -> Option<LocalShard> {
+        self.server.kv.local_shard(self.about.endpoint.replica.as_ref()?)
+    }
+
+    pub(super) fn record_notice(&mut self, notice: Notice) {
+        match notice {
+            Notice::Context(context) => {
+                self.context = context;
+                self.show();
+            }
+            Notice::Admitted(args) => {
+                self.server.activity.show(&args, self.context.database, self.about.endpoint.remote);
+            }
+            Notice::Tracked { args, unit, is_in_transaction } => {
+                self.track(&args, unit.as_ref(), is_in_transaction);
+            }
+            Notice::Denied { denial, is_in_transaction } => {
+                self.log_denial(&denial, if is_in_transaction { "multi" } else { "toplevel" });
+            }
+            Notice::Forwarded => _ = self.server.forwarded.fetch_add(1, Relaxed),
+        }
+    }
+
+    /// Frees all that the client holds, while its connection is being closed.
+    pub(super) fn leave(&mut self) {
+        self.stop_listening();
+        self.server.clients.lock().remove(&self.about.id);
+    }
+
+    fn stop_listening(&mut self) {
+        self.stop_tracking();
+        self.subscriber = Arc::new(Subscriber::new(&self.server.broker));
+        self.about.is_monitor = false;
+    }
+
+    /// Whether the client's rules allow a command or subcommand.
+    fn may_call(&self, command: &str) -> bool {
+        self.user().is_none_or(|user| user.check_command(command).is_ok())
+    }
+
+    /// The client's IP address.
+    fn from(&self) -> IpAddr {
+        self.about.endpoint.remote.ip().to_canonical()
+    }
+
+    /// A current copy of the client's metadata.
+    fn about(&self) -> ClientInfo {
+        ClientInfo {
+            login: self.context.login.clone(),
+            database: self.context.database,
+            protocol: self.context.protocol,
+            subscriber: Arc::downgrade(&self.subscriber),
+            is_subscribed: self.is_subscribed(),
+            is_tracking: self.caching.is_some(),
+            ..self.about.clone()
+        }
+    }
+
+    /// Publishes the client's metadata for `CLIENT LIST`.
+    fn show(&self) {
+        let may_be_silent =
+            self.is_subscribed() || self.about.unblock.is_some() || self.about.is_monitor;
+        self.about.may_be_silent.store(may_be_silent, Relaxed);
+        self.server.clients.lock().insert(self.about.id, self.about());
+    }
+
+    pub(super) fn user(&self) -> Option<&User> {
+        self.context.user().map(Arc::as_ref)
+    }
+
+    fn shared_user(&self) -> Option<Arc<User>> {
+        self.context.user().cloned()
+    }
+
+    /// Executes a command about the connection, its node, or all keys.
+    pub(super) async fn run(
+        &mut self,
+        command: &Command,
+        args: &[Bytes],
+        position: Position,
+    ) -> UnitResult {
+        let result = self.dispatch(command, args).await;
+        if command.name == "client" && position == (Position::InTransaction { has_calls: true }) {
+            // The reads came before `CLIENT TRACKING` or `CACHING`, so they may not be tracked.
+            self.server.broker.tracking.flush_client(self.about.id);
+        }
+        self.show();
+        result
+    }
+
+    async fn dispatch(&mut self, command: &Command, args: &[Bytes]) -> UnitResult {
+        let call = LocalCall { args };
+        let server = &self.server;
+        match command.name {
+            "acl" => self.acl(&call).await,
+            "auth" => self.auth(&call).await,
+            "client" if call.is(1, "tracking") => self.set_tracking(&call).await,
+            "client" => self.client(&call),
+            "cluster" => server.discovery.cluster(&*server.kv, &self.about.endpoint, &call),
+            "command" => reference::command(&call),
+            "config" => self.config(&call).await,
+            "dbsize" => self.count().await,
+            "flushall" | "flushdb" => self.flush_keys(args).await,
+            "function" => self.function(&call).await,
+            "hello" => self.hello(&call).await,
+            "info" => Ok(Reply::bulk(server.info(&call, self.user(), &self.about.endpoint).await)),
+            "keys" => self.keys(call.arg(1)?).await,
+            "module" if call.is(1, "list") => Ok(Reply::Array(Vec::new())),
+            "module" => Err(call.unknown_subcommand()),
+            "monitor" => {
+                self.about.is_monitor = true;
+                Ok(Reply::OK)
+            }
+            "ping" => self.ping(args),
+            "pubsub" => self.server.show_subscriptions(&call, self.user()).await,
+            "quit" => {
+                self.changes.push(Change::Quit);
+                Ok(Reply::OK)
+            }
+            "randomkey" => self.random_key().await,
+            "reset" => {
+                self.stop_listening();
+                self.about.name = Bytes::new();
+                self.changes.push(Change::Reset);
+                Ok(Reply::Status("RESET".into()))
+            }
+            "role" => Ok(server.role(&self.about.endpoint).await),
+            "scan" => self.scan(args).await,
+            "script" => self.script(&call).await,
+            "sentinel" => server.discovery.sentinel(&*server.kv, self.about.endpoint.local, &call),
+            "slowlog" => self.slowlog(&call),
+            "wait" | "waitaof" => self.wait(&call).await,
+            name => self.listen(name, args).await,
+        }
+    }
+
+    fn ping(&self, args: &[Bytes]) -> Result<Reply, CommandError> {
+        let text = match args {
+            [_] => None,
+            [_, text] => Some(Reply::Bulk(text.clone())),
+            _ => return Err(CommandError::arity("ping")),
+        };
+        if self.is_subscribed() && self.context.protocol == Protocol::Resp2 {
+            let text = text.unwrap_or_else(|| Reply::bulk(""));
+            return Ok(Reply::Array(vec![Reply::bulk("pong"), text]));
+        }
+        Ok(text.unwrap_or(Reply::Status("PONG".into())))
+    }
+}

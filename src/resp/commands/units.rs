@@ -1,0 +1,141 @@
+//! Sends a client's commands on keys to their leaders, or tells it where to send them.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+
+use keyspace::command::Access;
+use keyspace::redis::error::CommandError;
+use keyspace::redis::reply::Reply;
+use tokio::time::sleep;
+
+use crate::backend::{Origin, RedisKv, Reservation, ShardMember};
+use crate::limits::{REQUEST_TIMEOUT_DEFAULT, ROUTE_PAUSE_MAX};
+use crate::protocol::redis::{RedisClient, Unit, UnitResult};
+use crate::resp::commands::Client;
+use crate::resp::session::Execution;
+use crate::types::deadline::Deadline;
+use crate::types::error::Error;
+use crate::types::key::Key;
+use crate::types::kv::consistency::Consistency;
+use crate::types::url::host_and_port;
+
+impl<K: RedisKv> Client<K> {
+    /// Executes the first unit, and perhaps others. Returns their results, and the memory that is
+    /// reserved for them.
+    pub(in crate::resp) async fn execute(
+        &self,
+        Execution { units, consistency, is_routed }: Execution<'_>,
+    ) -> (Vec<Option<UnitResult>>, Reservation) {
+        let origin = Origin {
+            client: &self.sender(),
+            published: &self.published,
+            is_routed,
+            group: self.shard.as_ref().map(|shard| shard.group),
+            consistency,
+            deadline: self.deadline.soft(),
+        };
+        let mut executed = self.server.kv.execute(origin, units).await;
+        let bytes = executed.iter().flatten().flatten().map(Reply::held_bytes).sum();
+        let unsent = &self.server.options.unsent;
+        let mut reserved = unsent.try_reserve(bytes);
+        let is_repeatable = |(unit, reply): (&Unit, &Option<UnitResult>)| {
+            reply.is_none() || unit.access() == Access::Read
+        };
+        if reserved.is_none() && units.iter().zip(&executed).all(is_repeatable) {
+            let reads = &units[..executed.iter().take_while(|reply| reply.is_some()).count()];
+            drop(executed);
+            reserved = Some(Box::pin(unsent.reserve(bytes)).await);
+            let deadline = Deadline::after(REQUEST_TIMEOUT_DEFAULT).soft();
+            executed = Box::pin(self.server.kv.execute(Origin { deadline, ..origin }, reads)).await;
+        }
+        for (unit, result) in units.iter().zip(&mut executed) {
+            if let Some(Ok(reply)) = result {
+                self.count_receivers(unit, reply);
+            }
+        }
+        (executed, reserved.unwrap_or_default())
+    }
+
+    /// Executes units whose replies are short.
+    ///
+    /// # Errors
+    /// The first error reply.
+    pub(super) async fn execute_all(&self, units: &[Unit]) -> Result<Vec<Reply>, CommandError> {
+        let mut results = vec![None; units.len()];
+        let mut next = 0;
+        while next < units.len() {
+            match &results[next] {
+                None => {
+                    let missing = results[next..].iter().take_while(|result| result.is_none());
+                    let units = &units[next..next + missing.count()];
+                    let consistency = Consistency::Linearizable;
+                    let (executed, _) =
+                        self.execute(Execution { units, consistency, is_routed: false }).await;
+                    results.splice(next..next + executed.len(), executed);
+                }
+                Some(Ok(Reply::Error(text))) => return Err(CommandError::Refused(text.clone())),
+                Some(Err(error)) => return Err(error.clone()),
+                Some(Ok(_)) => next += 1,
+            }
+        }
+        results.into_iter().flatten().collect()
+    }
+
+    /// The stamps of keys, for `WATCH`.
+    pub(in crate::resp) async fn stamps(&self, keys: Vec<Key>) -> UnitResult {
+        let units: Vec<Unit> = keys.into_iter().map(Unit::Stamp).collect();
+        self.execute_all(&units).await.map(Reply::Array)
+    }
+
+    /// Finds out whether a cluster port forwards a command on a slot that it doesn't lead.
+    ///
+    /// # Errors
+    /// `-MOVED`; or `-UNAVAILABLE` if the slot was redirected before, and gets no leader in time.
+    pub(in crate::resp) async fn redirect(
+        &self,
+        slot: u16,
+        was_redirected: bool,
+    ) -> Result<(), CommandError> {
+        loop {
+            if let Some(ShardMember { url, cluster_port, .. }) =
+                self.server.kv.slot_leader(slot).await
+                && self.about.endpoint.replica.as_ref() != Some(&url)
+            {
+                // A leader without a cluster port is reachable only through other replicas.
+                let Some(port) = cluster_port else { break };
+                let (host, _) = host_and_port(&url);
+                return Err(CommandError::Refused(format!("MOVED {slot} {host}:{port}")));
+            }
+            let leads_now = self.local_shard().is_some_and(|shard| shard.leads && shard.owns(slot));
+            if leads_now || !was_redirected {
+                break;
+            }
+            if self.deadline.has_passed() {
+                return Err(Error::unavailable(format!("slot {slot} has no leader")).into());
+            }
+            sleep(ROUTE_PAUSE_MAX).await;
+        }
+        self.server.forwarded.fetch_add(1, Relaxed);
+        Ok(())
+    }
+
+    /// The client as leaders see it.
+    pub(super) fn sender(&self) -> Arc<RedisClient> {
+        let user = self.shared_user();
+        let value_bytes_max = self.server.options.max_value_bytes;
+        Arc::new(RedisClient { user, value_bytes_max, is_importing: self.context.is_importing })
+    }
+
+    /// Makes `PUBLISH` return the number of receivers at this node, which the leader doesn't know.
+    fn count_receivers(&self, unit: &Unit, reply: &mut Reply) {
+        let replies = match (unit, reply) {
+            (Unit::Exec(_), Reply::Array(replies)) => &mut replies[..],
+            (_, reply) => std::slice::from_mut(reply),
+        };
+        for (call, reply) in unit.calls().iter().zip(replies) {
+            if let (Reply::Integer(_), Some(message)) = (&*reply, call.message()) {
+                *reply = Reply::count(self.server.broker.receivers(&message));
+            }
+        }
+    }
+}

@@ -1,0 +1,589 @@
+//! Runs a connection: feeds its [`Session`], executes the session's actions, and sends the replies.
+//!
+//! Only this module uses the client's socket. While a request is in flight, it also sends the
+//! client's messages, and notices if the client leaves.
+
+use std::io;
+use std::pin::{Pin, pin};
+use std::sync::Arc;
+use std::task::Poll;
+use std::time::{Duration, Instant};
+
+use futures::poll;
+use keyspace::redis::error::CommandError;
+use keyspace::redis::reply::{Protocol, Reply};
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::sync::Notify;
+use tokio::task::coop::consume_budget;
+use tokio::task::yield_now;
+use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
+
+use crate::backend::{Permit, RECEIVED, RedisKv};
+use crate::executor::read::without_state;
+use crate::limits::{REQUEST_TIMEOUT_DEFAULT, REQUEST_TIMEOUT_MAX};
+use crate::protocol::redis::{Argv, UnitResult};
+use crate::resp::commands::{Barriers, Boundary, Client, Elapsed, Feeds};
+use crate::resp::connection::parser::ParserLimits;
+use crate::resp::connection::{CommandBatch, RespSocket};
+use crate::resp::session::{
+    Action, Answer, COMMAND_BYTES_MAX, Check, Disconnect, Input, NodeView, Notice, Position,
+    Request, Session,
+};
+use crate::resp::{RespServer, errors};
+use crate::runtime::when_woken;
+use crate::types::clock::SystemClock;
+use crate::types::deadline::Deadline;
+use crate::types::host;
+use crate::users::User;
+
+/// An argument may have this many bytes, however small `--max-value-size` is.
+const ARGUMENT_BYTES_MIN: usize = 16 * 1024;
+/// After this time, a connection lets other tasks run before it executes more commands.
+const TIME_SLICE: Duration = Duration::from_millis(10);
+/// How long a pipeline may continue once its connection should be closed. If it is cut off, its
+/// client may resend what was executed.
+const PIPELINE_DRAIN_MAX: Duration = Duration::from_secs(3);
+/// How long messages wait for the reply of a command that doesn't block. As in Redis, a client
+/// then gets the reply to its own `PUBLISH` before the message, unless that is very slow.
+const PUSH_DELAY_MAX: Duration = Duration::from_millis(500);
+
+/// One connection.
+pub(super) struct Driver<K, S> {
+    session: Session,
+    node: NodeView,
+    client: Client<K>,
+    link: Link<K, S>,
+    /// Covers [`Session::held_bytes`].
+    memory: Option<Permit>,
+    barriers: Barriers,
+    /// Whether a request of this batch has timed out. Its deadline then stays, so that the rest of
+    /// the batch doesn't wait for an unreachable group again.
+    is_late: bool,
+    /// The time of the last request.
+    took: Elapsed,
+    /// When the last request has ended, or else the batch has begun.
+    now: Instant,
+    /// When the connection last yielded to other tasks.
+    yielded: Instant,
+}
+
+/// The part of a connection that stays in use while a request is in flight.
+struct Link<K, S> {
+    server: Arc<RespServer<K>>,
+    socket: RespSocket<S>,
+    feeds: Feeds,
+    /// Copies from the context.
+    protocol: Protocol,
+    user: Option<Arc<User>>,
+    /// The version of the users that allows what the client listens to.
+    users_version: u64,
+    /// Resolves after `CLIENT KILL`, or if the user is revoked.
+    killed: Signal,
+    /// Resolves when the server stops, or becomes isolated.
+    stopped: Signal,
+    /// Set once the connection should be closed after its current pipeline.
+    close_by: Option<Instant>,
+}
+
+type Signal = Pin<Box<dyn Future<Output = ()> + Send>>;
+
+impl<K: RedisKv, S: AsyncRead + AsyncWrite + Unpin> Driver<K, S> {
+    pub(super) fn new(
+        client: Client<K>,
+        socket: S,
+        stopped: impl Future<Output = ()> + Send + 'static,
+    ) -> Self {
+        let server = Arc::clone(&client.server);
+        let session = Session::default();
+        let users = &server.options.users;
+        let node = NodeView {
+            has_loaded_users: users.is_loaded(),
+            users_version: users.version(),
+            users: users.table(),
+            is_revoked: false,
+            is_isolated: false,
+            is_draining: false,
+            is_cluster_port: client.about.endpoint.replica.is_some(),
+            shard: None,
+            has_monitors: false,
+            is_subscribed: false,
+            is_tracking: false,
+        };
+        let limits = parser_limits(&server, session.is_known(&node));
+        let link = Link {
+            socket: RespSocket::new(socket, limits, server.options.unsent.clone()),
+            feeds: Feeds::of(&client),
+            protocol: Protocol::default(),
+            user: None,
+            users_version: node.users_version,
+            killed: Box::pin(when_woken(client.about.closing.clone().cancelled_owned())),
+            stopped: Box::pin(when_woken(stopped)),
+            close_by: None,
+            server,
+        };
+        let now = host::now();
+        Self {
+            session,
+            node,
+            client,
+            link,
+            memory: None,
+            barriers: Barriers::default(),
+            is_late: false,
+            took: Elapsed::default(),
+            now,
+            yielded: now,
+        }
+    }
+
+    /// Serves the client until the connection ends; see [`RespServer::serve`].
+    pub(super) async fn run(
+        &mut self,
+        admit: impl Future<Output = bool>,
+        refuse: impl Future<Output = ()>,
+    ) -> io::Result<()> {
+        let last_reply = match self.answer(admit).await? {
+            Disconnect::Drop => return Ok(()),
+            Disconnect::Close(last_reply) => last_reply,
+            Disconnect::SendAway(last_reply) => {
+                refuse.await;
+                last_reply
+            }
+        };
+        self.link.socket.replies.extend(last_reply);
+        self.link.flush().await?;
+        self.client.leave();
+        self.link.feeds = Feeds::of(&self.client);
+        self.link.socket.close().await;
+        Ok(())
+    }
+
+    /// Answers commands until the connection must end.
+    async fn answer(&mut self, admit: impl Future<Output = bool>) -> io::Result<Disconnect> {
+        let mut admit = Some(admit);
+        loop {
+            if self.link.is_killed().await {
+                return Ok(Disconnect::Drop);
+            }
+            if self.link.close_by.is_some_and(|close_by| host::now() >= close_by) {
+                return Ok(Disconnect::Close(None));
+            }
+            self.refresh_users();
+            let limits = parser_limits(&self.link.server, self.session.is_known(&self.node));
+            let Some(batch) = self.link.socket.next_batch(limits, self.link.user.as_deref()) else {
+                let is_ending = self.link.close_by.is_some()
+                    || self.session.is_refusing()
+                    || self.link.socket.is_shedding();
+                if is_ending && !self.link.socket.read_rest().await {
+                    return Ok(Disconnect::Close(None));
+                }
+                if !is_ending && !self.link.idle().await? {
+                    return Ok(Disconnect::Drop);
+                }
+                continue;
+            };
+            if let Some(admit) = admit.take()
+                && !admit.await
+            {
+                let full = CommandError::error("max number of clients reached");
+                return Ok(Disconnect::Close(Some(full.into())));
+            }
+            // Boxed, so that an idle connection stays small.
+            let mut executing = Box::pin(self.execute_batch(batch));
+            let disconnect = if let Poll::Ready(executed) = poll!(&mut executing) {
+                drop(executing);
+                // Other ready connections execute first, as in the event loop of Redis. So none of
+                // them starves, and replies leave in bursts, which wake their clients less often.
+                yield_now().await;
+                executed?
+            } else {
+                executing.await?
+            };
+            match disconnect {
+                Some(disconnect) => return Ok(disconnect),
+                None => self.link.flush().await?,
+            }
+        }
+    }
+
+    /// Executes commands that have arrived together. The last replies stay in the buffer.
+    async fn execute_batch(&mut self, batch: CommandBatch) -> io::Result<Option<Disconnect>> {
+        self.now = host::now();
+        self.yielded = self.now;
+        self.is_late = false;
+        self.barriers = Barriers::default();
+        let input = match batch {
+            CommandBatch::Commands(commands) => {
+                self.client.begin_batch(commands.last().and_then(Argv::command), self.now);
+                self.link.socket.replies.reserve(commands.len());
+                Input::Commands(commands)
+            }
+            CommandBatch::Skipped(command, error) => Input::Skipped(command, error),
+            CommandBatch::Shed(commands, error) => Input::Shed(commands, error),
+            CommandBatch::Fatal(error) => return Ok(Some(Disconnect::Close(Some(error.into())))),
+        };
+        if self.node.is_subscribed {
+            // A client that always has commands to send gets its messages, too.
+            Box::pin(self.link.send_backlog()).await?;
+        }
+        self.node.is_isolated = self.link.server.is_isolated();
+        self.node.is_draining = self.link.close_by.is_some();
+        self.node.shard.clone_from(&self.client.shard);
+        self.node.has_monitors = self.link.server.activity.has_monitors();
+        if let Some(silence) = self.link.socket.take_silence() {
+            self.session.handle(Input::Silence(silence), &self.node);
+        }
+        self.session.handle(input, &self.node);
+        loop {
+            self.refresh_users();
+            let outcome = match self.session.poll(&self.node) {
+                Some(Action::Reply(answer)) => {
+                    self.reply(answer).await?;
+                    continue;
+                }
+                Some(Action::Notify(notice)) => {
+                    Box::pin(self.notify(notice)).await?;
+                    continue;
+                }
+                Some(Action::Execute) => self.execute().await?,
+                Some(Action::Check(check)) => Box::pin(self.check(check)).await,
+                Some(Action::Run(request)) => Box::pin(self.request(request)).await?,
+                Some(Action::Close(disconnect)) => return Ok(Some(disconnect)),
+                None => break,
+            };
+            self.refresh_users();
+            self.session.handle(outcome, &self.node);
+        }
+        if self.memory.is_some() {
+            RECEIVED.hold(&mut self.memory, None, self.session.held_bytes()).ok();
+        }
+        if self.node.is_tracking {
+            Box::pin(self.append_invalidations()).await?;
+        }
+        Ok(None)
+    }
+
+    fn refresh_users(&mut self) {
+        let users = &self.link.server.options.users;
+        self.node.has_loaded_users = users.is_loaded();
+        let version = users.version();
+        if version != self.node.users_version {
+            self.node.users_version = version;
+            self.node.users = users.table();
+            self.node.is_revoked = self.link.server.is_revoked(self.client.about.id);
+        }
+    }
+
+    /// Gives the next request its deadline, and returns the time.
+    fn begin_request(&mut self) -> Instant {
+        let now = host::now();
+        if !self.is_late {
+            self.client.deadline = Deadline::at(now + REQUEST_TIMEOUT_DEFAULT);
+        }
+        now
+    }
+
+    /// Records the end of a request that has executed this many commands.
+    fn end_request(&mut self, begun: Instant, commands: usize, error: Option<&CommandError>) {
+        self.now = host::now();
+        self.took = Elapsed::shared_by(commands, self.now - begun);
+        self.is_late |= error.is_some_and(errors::is_timeout)
+            && self.client.deadline.left() < REQUEST_TIMEOUT_DEFAULT / 2;
+    }
+
+    async fn execute(&mut self) -> io::Result<Input> {
+        self.barriers = Barriers::default();
+        let begun = self.begin_request();
+        let (results, reserved) = {
+            let executing = pin!(self.client.execute(self.session.execution(&self.node)));
+            self.link.until_done(executing, self.node.is_subscribed).await?
+        };
+        self.link.socket.reserved = reserved;
+        let error = results.first().and_then(|first| first.as_ref()?.as_ref().err());
+        self.is_late &= error.is_some();
+        self.end_request(begun, results.iter().flatten().count(), error);
+        Ok(Input::Executed(results))
+    }
+
+    async fn check(&mut self, check: Check) -> Input {
+        let begun = self.begin_request();
+        let client = &self.client;
+        let outcome = match check {
+            Check::LoadUsers => client.load_users().await.map(|()| None),
+            Check::Redirect { slot, was_redirected } => {
+                client.redirect(slot, was_redirected).await.map(|()| None)
+            }
+            Check::Reserve(bytes) => RECEIVED
+                .hold(&mut self.memory, client.user(), bytes)
+                .map(|()| None)
+                .map_err(Into::into),
+            Check::Script(command, args) => client.script_call(command, &args).await.map(Some),
+            Check::Compile(text) => client.compile(&text).await.map(|_| None).or(Ok(None)),
+        };
+        if let Err(error) = &outcome {
+            self.end_request(begun, 1, Some(error));
+        }
+        Input::Checked(outcome)
+    }
+
+    async fn request(&mut self, request: Request) -> io::Result<Input> {
+        // Some commands never await. A thousand of them must not starve other tasks.
+        consume_budget().await;
+        let boundary = match &request {
+            Request::Command(command, args, Position::Alone) => {
+                Boundary::of(command.name).map(|boundary| (boundary, args))
+            }
+            _ => None,
+        };
+        // No message of a new subscription may precede its confirmation.
+        let sends_messages = self.node.is_subscribed && boundary.is_none();
+        if let Some((boundary, args)) = boundary {
+            let begun = self.begin_request();
+            if let Err(error) =
+                self.client.catch_up(boundary, &args[1..], &mut self.barriers).await?
+            {
+                self.end_request(begun, 1, Some(&error));
+                return Ok(Input::Done(Err(error), Vec::new()));
+            }
+            self.link.send_backlog().await?;
+        } else {
+            // The command may publish or change keys.
+            self.barriers = Barriers::default();
+        }
+        let mut begun = self.begin_request();
+        let result = match request {
+            Request::Function(call) => Ok(without_state(&call, SystemClock::now_us())),
+            Request::Stamps(keys) => {
+                self.link.until_done(pin!(self.client.stamps(keys)), sends_messages).await?
+            }
+            Request::Command(command, args, position) => {
+                let running = self.client.run(command, &args, position);
+                let result = self.link.with_messages(pin!(running), sends_messages).await?;
+                self.link.feeds.follow(&self.client);
+                self.node.is_subscribed = self.client.is_subscribed();
+                self.node.is_tracking = self.client.is_tracking();
+                self.node.has_monitors = self.link.server.activity.has_monitors();
+                result
+            }
+            Request::Blocking(call, timeout) => {
+                self.link.flush().await?;
+                let cancel = CancellationToken::new();
+                let blocked = pin!(self.client.block(call, timeout, &cancel));
+                let result = self.link.while_blocked(blocked, &cancel).await?;
+                // Time spent blocked doesn't count for the slow log.
+                begun = host::now();
+                self.is_late = false;
+                result
+            }
+        };
+        self.end_request(begun, 1, result.as_ref().err());
+        Ok(Input::Done(result, std::mem::take(&mut self.client.changes)))
+    }
+
+    async fn notify(&mut self, notice: Notice) -> io::Result<()> {
+        if let Notice::Context(context) = &notice {
+            if context.protocol != self.link.protocol {
+                // The earlier replies have the earlier version of the protocol.
+                self.link.flush().await?;
+            }
+            self.link.protocol = context.protocol;
+            self.link.user = context.user().cloned();
+        }
+        self.client.record_notice(notice);
+        Ok(())
+    }
+
+    /// Buffers a reply, unless the client has switched it off.
+    async fn reply(&mut self, answer: Answer) -> io::Result<()> {
+        let Answer { args, result, was_executed, is_muted, is_alone } = answer;
+        let code = errors::code(&result);
+        let loading = result.as_ref().err().filter(|_| is_alone).and_then(errors::as_loading);
+        let mut reply = result.unwrap_or_else(Reply::from);
+        let took = if was_executed { self.took } else { Elapsed::default() };
+        self.client.record(&args, took, &reply, code);
+        if let Some(loading) = loading
+            && self.link.socket.has_paused().await
+        {
+            reply = loading;
+        }
+        // A pipeline of CPU-heavy commands, such as `HSCAN`, must not starve other tasks.
+        if self.now > self.yielded && self.now - self.yielded > TIME_SLICE {
+            yield_now().await;
+            self.yielded = host::now();
+        }
+        // The next request goes out only when the client has taken the large replies of the last
+        // one, which bounds their memory.
+        if !is_muted && self.link.socket.push(reply) { self.link.flush().await } else { Ok(()) }
+    }
+
+    /// Appends pending invalidations to the replies of a batch. They include those of the batch's
+    /// own writes, which gives the client read-your-writes consistency.
+    async fn append_invalidations(&mut self) -> io::Result<()> {
+        self.begin_request();
+        self.client.sync_tracking().await;
+        let pushes = self.link.feeds.take_invalidations(self.link.protocol);
+        self.link.add(pushes)
+    }
+}
+
+impl<K: RedisKv, S: AsyncRead + AsyncWrite + Unpin> Link<K, S> {
+    /// Waits until the client has read the replies so far.
+    async fn flush(&mut self) -> io::Result<()> {
+        self.socket.flush(self.protocol, self.user.as_deref()).await
+    }
+
+    /// Buffers messages.
+    ///
+    /// # Errors
+    /// If the client has lost the right to get them.
+    fn add(&mut self, messages: Vec<Reply>) -> io::Result<()> {
+        let version = self.server.options.users.version();
+        if version != self.users_version && self.server.is_revoked(self.feeds.client) {
+            return Err(io::Error::other("the user was revoked"));
+        }
+        self.users_version = version;
+        self.socket.replies.extend(messages);
+        if self.feeds.has_ended {
+            self.close_by = Some(host::now());
+        }
+        Ok(())
+    }
+
+    /// Sends the messages that are in the client's inbox now.
+    async fn send_backlog(&mut self) -> io::Result<()> {
+        let backlog = self.feeds.subscriber.backlog();
+        loop {
+            let messages = self.feeds.subscriber.take(backlog, self.user.as_deref()).await?;
+            if messages.is_empty() {
+                return Ok(());
+            }
+            self.add(messages)?;
+            self.flush().await?;
+            yield_now().await;
+        }
+    }
+
+    /// Checks both signals, without waiting.
+    async fn is_killed(&mut self) -> bool {
+        if self.close_by.is_none() && poll!(&mut self.stopped).is_ready() {
+            self.close_by = Some(host::now() + PIPELINE_DRAIN_MAX);
+        }
+        poll!(&mut self.killed).is_ready()
+    }
+
+    /// Waits for input, messages or a signal. Returns whether the connection is still open.
+    async fn idle(&mut self) -> io::Result<bool> {
+        let user = self.user.as_deref();
+        tokio::select! {
+            biased;
+            is_open = self.socket.read(user) => return is_open,
+            messages = self.feeds.next(self.protocol, user) => {
+                self.add(messages?)?;
+                self.flush().await?;
+            }
+            () = &mut self.killed => return Ok(false),
+            () = &mut self.stopped => self.close_by = Some(host::now() + PIPELINE_DRAIN_MAX),
+        }
+        Ok(true)
+    }
+
+    /// Waits for a request. A late one is abandoned if its client disconnects. (Not sooner: a
+    /// client may close its side after its last command.)
+    async fn until_done<T>(
+        &mut self,
+        mut request: Pin<&mut impl Future<Output = T>>,
+        sends_messages: bool,
+    ) -> io::Result<T> {
+        if let Poll::Ready(output) = poll!(request.as_mut()) {
+            return Ok(output);
+        }
+        loop {
+            let waited = pin!(timeout(REQUEST_TIMEOUT_MAX, request.as_mut()));
+            match self.with_messages(waited, sends_messages).await? {
+                Ok(output) => return Ok(output),
+                Err(_) if self.socket.has_closed() => {
+                    return Err(io::ErrorKind::ConnectionAborted.into());
+                }
+                Err(_) => {}
+            }
+        }
+    }
+
+    /// Runs a request to its end. If it takes long, a RESP3 subscriber gets its messages meanwhile.
+    /// A slow reader doesn't stall the request, which may hold locks.
+    async fn with_messages<T>(
+        &mut self,
+        request: Pin<&mut impl Future<Output = T>>,
+        sends_messages: bool,
+    ) -> io::Result<T> {
+        if !sends_messages || self.protocol == Protocol::Resp2 {
+            return Ok(request.await);
+        }
+        let done = Notify::new();
+        let sending = Box::pin(async {
+            let mut done = pin!(done.notified());
+            if timeout(PUSH_DELAY_MAX, &mut done).await.is_ok() {
+                return Ok(());
+            }
+            loop {
+                let messages = tokio::select! {
+                    biased;
+                    () = &mut done => return Ok(()),
+                    messages = self.feeds.subscriber.next(self.user.as_deref()) => messages?,
+                };
+                self.add(messages)?;
+                self.flush().await?;
+            }
+        });
+        let (output, sent): (T, io::Result<()>) = tokio::join!(notifying(request, &done), sending);
+        sent.map(|()| output)
+    }
+
+    /// Runs a blocking command, and sends messages meanwhile. Cancels the command if the client
+    /// leaves or must be disconnected. It may still return a reply then.
+    async fn while_blocked(
+        &mut self,
+        command: Pin<&mut impl Future<Output = Option<UnitResult>>>,
+        cancel: &CancellationToken,
+    ) -> io::Result<UnitResult> {
+        let done = Notify::new();
+        let attending = async {
+            let _cancels = cancel.drop_guard_ref();
+            let mut done = pin!(done.notified());
+            while self.close_by.is_none() {
+                let user = self.user.as_deref();
+                tokio::select! {
+                    biased;
+                    () = &mut done => break,
+                    closed = self.socket.until_closed(user) => return closed,
+                    () = &mut self.killed => return Err(io::ErrorKind::ConnectionAborted.into()),
+                    () = &mut self.stopped => self.close_by = Some(host::now() + PIPELINE_DRAIN_MAX),
+                    messages = self.feeds.next(self.protocol, user) => {
+                        self.add(messages?)?;
+                        self.flush().await?;
+                    }
+                }
+            }
+            Ok(())
+        };
+        let (attended, result) = tokio::join!(biased; attending, notifying(command, &done));
+        attended?;
+        result.ok_or_else(|| io::ErrorKind::ConnectionAborted.into())
+    }
+}
+
+async fn notifying<T>(future: impl Future<Output = T>, done: &Notify) -> T {
+    let output = future.await;
+    done.notify_one();
+    output
+}
+
+/// The largest command that a client may send.
+fn parser_limits<K>(server: &RespServer<K>, is_authenticated: bool) -> ParserLimits {
+    ParserLimits {
+        argument_bytes: server.options.max_value_bytes.max(ARGUMENT_BYTES_MIN),
+        bytes: COMMAND_BYTES_MAX,
+        is_authenticated,
+    }
+}

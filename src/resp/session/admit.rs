@@ -1,0 +1,299 @@
+//! Admits a command: one ordered list of checks, as in Valkey's `processCommand`.
+
+use bytes::Bytes;
+use keyspace::command::{Access, Command, Flag, Keys, Run};
+use keyspace::redis::error::CommandError;
+use keyspace::redis::reply::Protocol;
+
+use crate::protocol::redis::{Argv, Invocation, Unit};
+use crate::resp::session::refuse::{Cause, Refusal};
+use crate::resp::session::{
+    Action, Check, Disconnect, NodeView, Notice, Phase, Request, Session, Source, Verdict,
+};
+use crate::resp::{errors, reference, unsupported};
+use crate::types::error::Error;
+use crate::users::commands::AclCommand;
+
+/// A valid command during its checks.
+pub(super) struct Admission {
+    args: Argv,
+    command: &'static Command,
+    stage: Stage,
+    /// The outcome of [`Stage::Script`].
+    script: Option<Result<Invocation, CommandError>>,
+}
+
+/// The checks, in their order.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Stage {
+    Users,
+    Rights,
+    Slot,
+    Memory,
+    Script,
+    Passed,
+}
+
+impl Admission {
+    pub(super) fn is_authorized(&self) -> bool {
+        self.stage > Stage::Rights
+    }
+
+    fn pass(&mut self) {
+        self.stage = match self.stage {
+            Stage::Users => Stage::Rights,
+            Stage::Rights => Stage::Slot,
+            Stage::Slot => Stage::Memory,
+            Stage::Memory => Stage::Script,
+            Stage::Script | Stage::Passed => Stage::Passed,
+        };
+    }
+}
+
+impl Session {
+    pub(super) fn admit(&mut self, args: Argv, node: &NodeView) {
+        let command = args.command();
+        if self.queue.is_none() {
+            let begins_transaction = command.is_some_and(|command| command.name == "multi");
+            self.pipelining.record(if begins_transaction { None } else { Some(&args) });
+        }
+        if let Phase::Refusing(error) = &self.phase {
+            let refusal = Refusal { cause: Cause::Connection, error: error.clone() };
+            return self.reject(args, refusal, node);
+        }
+        if node.is_isolated && !command.is_some_and(|command| command.has(Flag::Inspects)) {
+            return self.turn_away(args, node);
+        }
+        match self.find(&args, node) {
+            Ok(command) => {
+                self.check(Admission { args, command, stage: Stage::Users, script: None }, node);
+            }
+            Err(error) => self.reject(args, error.into(), node),
+        }
+    }
+
+    /// Continues with the outcome of the check that a command has waited for.
+    pub(super) fn resume(
+        &mut self,
+        mut call: Admission,
+        outcome: Result<Option<Invocation>, CommandError>,
+        node: &NodeView,
+    ) {
+        let refusal = match (call.stage, outcome) {
+            (Stage::Script, outcome) => {
+                call.script = outcome.transpose();
+                None
+            }
+            (Stage::Slot, Err(error)) => {
+                Some(self.record_redirection(call.command, &call.args, error))
+            }
+            (_, Err(error)) => Some(Refusal { cause: Cause::Server, error }),
+            (_, Ok(_)) => None,
+        };
+        if let Some(refusal) = refusal {
+            return self.reject(call.args, refusal, node);
+        }
+        call.pass();
+        self.check(call, node);
+    }
+
+    fn check(&mut self, mut call: Admission, node: &NodeView) {
+        loop {
+            let Admission { args, command, stage, .. } = &call;
+            let verdict = match stage {
+                Stage::Users => Ok(needs_users(command, args, node).then_some(Check::LoadUsers)),
+                Stage::Rights => self.check_rights(command, args, node),
+                Stage::Slot => self.check_slot(command, args, node),
+                Stage::Memory => self.check_memory(command, args),
+                Stage::Script => Ok(self.check_script(command, args)),
+                Stage::Passed => break,
+            };
+            match verdict {
+                Ok(None) => call.pass(),
+                Ok(Some(check)) => {
+                    self.admitting = Some(call);
+                    return self.decided.push_back(Action::Check(check));
+                }
+                Err(refusal) => return self.reject(call.args, refusal, node),
+            }
+        }
+        let Admission { args, command, script, .. } = call;
+        if node.has_monitors {
+            self.notify(Notice::Admitted(args.clone()));
+        }
+        self.may_have_written |= !command.has(Flag::Inspects);
+        match self.plan(command, &args, script) {
+            Ok((source, unit)) => self.push(args, source, unit, node),
+            Err(refusal) => self.reject(args, refusal, node),
+        }
+    }
+
+    /// Refuses a command at a node without a quorum.
+    fn turn_away(&mut self, args: Argv, node: &NodeView) {
+        let error =
+            Error::unavailable("this node reaches no quorum; connect to another node").into();
+        if self.may_have_written || node.is_draining {
+            return self.reject(args, Refusal { cause: Cause::Connection, error }, node);
+        }
+        // Clients resend commands without a reply. A health check should learn why it fails.
+        let is_health_check = self.received.is_empty()
+            && args.command().is_some_and(|command| command.name == "ping");
+        let reply = errors::as_loading(&error).filter(|_| is_health_check);
+        // An unauthenticated client must not close the port for others.
+        let disconnect = if self.is_known(node) { Disconnect::SendAway } else { Disconnect::Close };
+        self.close(disconnect(reply));
+    }
+
+    /// The command of a call, if it is valid now.
+    fn find(&self, args: &Argv, node: &NodeView) -> Result<&'static Command, CommandError> {
+        let command = args.command().ok_or_else(|| unknown_command(args))?;
+        command.check_arity(args)?;
+        // In RESP2, a subscriber could not tell a reply from a message.
+        let only_listens = node.is_subscribed && self.context.protocol == Protocol::Resp2;
+        if only_listens && !command.has(Flag::WhileSubscribed) {
+            return Err(CommandError::error(format!(
+                "Can't execute '{}': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET are allowed in this context",
+                command.name
+            )));
+        }
+        Ok(command)
+    }
+
+    fn check_rights(&mut self, command: &Command, args: &Argv, node: &NodeView) -> Verdict {
+        if self.context.login.is_none()
+            && let Some(login) = node.users.anonymous()
+        {
+            self.change_context(|context| context.log_in(login));
+        }
+        let has_login = self.context.login.is_some() || command.has(Flag::NoAuth);
+        let checked = if has_login && !self.is_closed() {
+            self.authorize(args)
+        } else {
+            Err(CommandError::Refused("NOAUTH Authentication required.".into()))
+        };
+        // The users of the cluster may allow what the provisional ones deny.
+        let cause = if node.has_loaded_users { Cause::Client } else { Cause::Server };
+        checked.map(|()| None).map_err(|error| Refusal { cause, error })
+    }
+
+    /// Checks a call against the rules of the client's user.
+    pub(super) fn authorize(&mut self, args: &Argv) -> Result<(), CommandError> {
+        let (Some(user), Some(command)) = (self.context.user(), args.command()) else {
+            return Ok(());
+        };
+        let Err(denial) = user.check_call(command, args) else { return Ok(()) };
+        // Clients try newer subcommands when they connect. That is not worth an entry of the log.
+        if !AclCommand::is_unknown_subcommand(command, args) {
+            let is_in_transaction = self.queue.is_some();
+            self.notify(Notice::Denied { denial: denial.clone(), is_in_transaction });
+        }
+        Err(denial.into())
+    }
+
+    fn check_script(&self, command: &'static Command, args: &Argv) -> Option<Check> {
+        match (command.run, &args[..]) {
+            (Run::Function(_), _) => None,
+            _ if self.queue.as_ref().is_some_and(|queue| queue.failure.is_some()) => None,
+            (Run::Script, _) => Some(Check::Script(command, args.clone())),
+            // Later commands of the transaction may call it. An error shows at `EXEC`.
+            (Run::Session, [_, load, text])
+                if self.queue.is_some()
+                    && command.name == "script"
+                    && load.eq_ignore_ascii_case(b"load") =>
+            {
+                Some(Check::Compile(text.clone()))
+            }
+            (Run::Session, _) => None,
+        }
+    }
+
+    /// Decides how an admitted command gets its reply.
+    fn plan(
+        &mut self,
+        command: &'static Command,
+        args: &Argv,
+        script: Option<Result<Invocation, CommandError>>,
+    ) -> Result<(Source, Option<Unit>), Refusal> {
+        let known = |reply| Ok((Source::Known(Ok(reply)), None));
+        if self.queue.is_some() && !command.has(Flag::Immediate) {
+            return known(self.enqueue(command, args, script)?);
+        }
+        if matches!(&args[..], [_, help] if help.eq_ignore_ascii_case(b"help"))
+            && let Some(help) = reference::help(command).filter(|_| command.subcommands.is_empty())
+        {
+            return known(help);
+        }
+        let call = match (command.run, command.name) {
+            (Run::Session, "multi") => return known(self.multi()),
+            (Run::Session, "discard") => return known(self.discard()?),
+            (Run::Session, "exec") => return Ok(self.exec()),
+            (Run::Session, "watch") => return Ok((self.watch(args)?, None)),
+            (Run::Session, _) => return Ok((Source::Local(command), None)),
+            (Run::Script, _) => script.expect("the script was looked up")?,
+            (Run::Function(_), _) => Invocation::new(self.context.database, args.clone()),
+        };
+        if command.has(Flag::AllKeys) {
+            return Ok((Source::Local(command), None));
+        }
+        if command.keys == Keys::NONE && command.access == Access::Read {
+            return Ok((Source::request(Request::Function(call)), None));
+        }
+        // If the timeout is invalid, the command returns the right one of its errors.
+        Ok(match command.timeout.and_then(|parse| parse(&mut call.cursor()).ok()?) {
+            Some(timeout) => (Source::request(Request::Blocking(call, timeout)), None),
+            None => (Source::Unit, Some(Unit::Call(call))),
+        })
+    }
+
+    fn reject(&mut self, args: Argv, refusal: Refusal, node: &NodeView) {
+        let error = self.refuse(args.command(), &args, refusal);
+        self.push(args, Source::Known(Err(error)), None, node);
+    }
+
+    /// Refuses a command whose arguments were discarded.
+    pub(super) fn reject_discarded(&mut self, command: Option<&Command>, refusal: Refusal) {
+        if self.queue.is_none() {
+            self.pipelining.record(Some(&[]));
+        }
+        let error = self.refuse(command, &[], refusal);
+        self.replies.push(Argv::default(), Source::Known(Err(error)), None);
+    }
+
+    fn push(&mut self, args: Argv, source: Source, unit: Option<Unit>, node: &NodeView) {
+        if node.is_tracking {
+            let is_in_transaction = self.queue.is_some();
+            self.notify(Notice::Tracked {
+                args: args.clone(),
+                unit: unit.clone(),
+                is_in_transaction,
+            });
+        }
+        self.replies.push(args, source, unit);
+    }
+}
+
+/// Whether a command must wait until the node has read the users of the cluster.
+fn needs_users(command: &Command, args: &[Bytes], node: &NodeView) -> bool {
+    let is_exempt = |flag: &Flag| match flag {
+        Flag::NoAuth | Flag::Provisional => true,
+        Flag::ProvisionalFor(subcommands) => {
+            let is_called = |name: &&str| args[1].eq_ignore_ascii_case(name.as_bytes());
+            subcommands.iter().any(is_called)
+        }
+        _ => false,
+    };
+    !node.has_loaded_users && !command.flags.iter().any(is_exempt)
+}
+
+fn unknown_command(args: &[Bytes]) -> CommandError {
+    if let Some(explained) = unsupported::explain(args) {
+        return explained;
+    }
+    let shown = |arg: &Bytes| format!("'{}'", arg[..arg.len().min(128)].escape_ascii());
+    let rest: Vec<String> = args.iter().skip(1).take(8).map(shown).collect();
+    let name = args.first().map(shown).unwrap_or_default();
+    CommandError::error(format!(
+        "unknown command {name}, with args beginning with: {}",
+        rest.join(" ")
+    ))
+}

@@ -1,0 +1,440 @@
+//! The state of one Redis connection, as a state machine without I/O.
+//!
+//! ```text
+//!            handle(Input)                                  poll() → Action
+//! commands ──▶ admit: the checks, in order ──▶ replies: one per command ──▶ Execute, Block, Ask
+//!                   └──▶ refuse ─────────────────▶ (an error)            ──▶ Reply, Close
+//! ```
+//!
+//! The [driver](super::driver) executes each action, and hands the outcome back. At most one
+//! request is in flight. Consecutive commands on keys share it. A command that can change the
+//! [`Context`] is a *barrier*: it runs after all earlier commands, and no later one is admitted
+//! until it has its reply.
+//!
+//! # Rules
+//!
+//! 1. Each command gets one reply, in order, until the connection closes.
+//! 2. **After the server refuses a command that sets the context (`MULTI`, `WATCH`, `SELECT`,
+//!    `AUTH`), no later command executes without that context.** Redis never refuses these for a
+//!    reason of its own, so clients don't check their replies. [`Session::refuse`] enforces this.
+//! 3. An error that invites a retry leaves all guards in force.
+//! 4. A command executes with the rights under which it was admitted, or not at all.
+//!
+//! See `docs/decisions/session.md`.
+
+mod admit;
+pub(super) mod pipelining;
+mod redirects;
+mod refuse;
+mod replies;
+#[cfg(test)]
+mod tests;
+mod transaction;
+
+use std::collections::VecDeque;
+use std::mem;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use keyspace::command::Command;
+use keyspace::redis::error::CommandError;
+use keyspace::redis::reply::{Protocol, Reply};
+
+use crate::backend::LocalShard;
+use crate::protocol::redis::{Argv, Invocation, Unit, UnitResult};
+use crate::types::key::Key;
+use crate::types::kv::consistency::Consistency;
+use crate::users::{Denial, Login, User, UserTable};
+
+use self::admit::Admission;
+use self::pipelining::Pipelining;
+use self::redirects::Redirects;
+use self::refuse::{Cause, Refusal};
+use self::replies::Replies;
+use self::transaction::{Committing, Queue, Watch};
+
+/// The most memory of a command or transaction, in bytes: half of the budget for all clients.
+pub(super) const COMMAND_BYTES_MAX: usize = 256 * 1024 * 1024;
+
+/// The state of one connection.
+#[derive(Default)]
+pub(super) struct Session {
+    phase: Phase,
+    context: Context,
+    /// The version of the users with which the login was last compared.
+    users_version: Option<u64>,
+    /// The commands since `MULTI`.
+    queue: Option<Queue>,
+    watch: Watch,
+    redirects: Redirects,
+    pipelining: Pipelining,
+    /// Whether a client that resends its commands could apply one twice.
+    may_have_written: bool,
+    /// Commands that are not admitted yet.
+    received: VecDeque<Argv>,
+    /// The command whose check waits for an outcome.
+    admitting: Option<Admission>,
+    replies: Replies,
+    /// Actions that are decided, and precede all others.
+    decided: VecDeque<Action>,
+}
+
+#[derive(Default)]
+enum Phase {
+    #[default]
+    Open,
+    /// All further commands get this error. The connection closes when the client pauses.
+    Refusing(CommandError),
+    /// The connection ends after the replies so far.
+    Closed(Disconnect),
+}
+
+/// Where the reply to a command comes from.
+enum Source {
+    /// The command needs no execution.
+    Known(UnitResult),
+    /// The result of the last request.
+    Done(UnitResult),
+    /// The next unit.
+    Unit,
+    Exec(Box<Committing>),
+    /// The stamps of these keys.
+    Watch(Vec<Key>),
+    /// A command about the connection, its node, or all keys.
+    Local(&'static Command),
+    /// This request; `None` once it is in flight.
+    Request(Option<Box<Request>>),
+}
+
+/// The result of a check: it has passed, has to wait for the node, or has failed.
+type Verdict = Result<Option<Check>, Refusal>;
+
+/// What the commands of a connection execute with.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Context {
+    /// `None` until the client is authenticated.
+    pub(super) login: Option<Login>,
+    pub(super) database: u8,
+    pub(super) protocol: Protocol,
+    /// Stale after `READONLY`.
+    pub(super) consistency: Consistency,
+    /// See [`RedisClient::is_importing`](crate::protocol::redis::RedisClient::is_importing).
+    pub(super) is_importing: bool,
+}
+
+/// What a session needs to know of its node.
+#[derive(Clone)]
+pub(super) struct NodeView {
+    pub(super) users: Arc<UserTable>,
+    pub(super) users_version: u64,
+    /// Whether `users` are those of the cluster, and not provisional ones.
+    pub(super) has_loaded_users: bool,
+    /// Whether `users` end this connection, also because of what it listens to.
+    pub(super) is_revoked: bool,
+    pub(super) is_isolated: bool,
+    /// Whether the connection will be closed after its current pipeline.
+    pub(super) is_draining: bool,
+    pub(super) is_cluster_port: bool,
+    /// The replica of that port.
+    pub(super) shard: Option<LocalShard>,
+    /// Whether any client has sent `MONITOR`.
+    pub(super) has_monitors: bool,
+    /// Whether this client has subscriptions.
+    pub(super) is_subscribed: bool,
+    /// Whether this client has enabled tracking.
+    pub(super) is_tracking: bool,
+}
+
+/// An event for a session. Commands may follow only after [`Session::poll`] has returned `None`.
+pub(super) enum Input {
+    /// The client had all its replies, and then sent nothing for this long.
+    Silence(Duration),
+    /// Commands that have arrived together.
+    Commands(Vec<Argv>),
+    /// A command that exceeds a limit, if its name is known.
+    Skipped(Option<&'static Command>, CommandError),
+    /// This many unknown commands were discarded, and so are all later ones.
+    Shed(usize, CommandError),
+    /// The outcome of [`Action::Execute`]: `None` for a unit that was not executed.
+    Executed(Vec<Option<UnitResult>>),
+    /// The outcome of [`Action::Check`]; for a script, with its call.
+    Checked(Result<Option<Invocation>, CommandError>),
+    /// The outcome of [`Action::Run`].
+    Done(UnitResult, Vec<Change>),
+}
+
+/// What a command of the node has changed about the connection.
+pub(super) enum Change {
+    Login(Login),
+    Protocol(Protocol),
+    Reset,
+    /// The connection ends after this reply.
+    Quit,
+}
+
+/// Work for the driver.
+pub(super) enum Action {
+    Reply(Answer),
+    /// Execute the first units of [`Session::execution`].
+    Execute,
+    /// The admission of a command needs this.
+    Check(Check),
+    Run(Request),
+    /// This needs no outcome.
+    Notify(Notice),
+    Close(Disconnect),
+}
+
+/// The reply to a command.
+pub(super) struct Answer {
+    /// Empty if the command was discarded.
+    pub(super) args: Argv,
+    pub(super) result: UnitResult,
+    /// Whether the result is that of the last request.
+    pub(super) was_executed: bool,
+    /// Whether the client has switched this reply off.
+    pub(super) is_muted: bool,
+    /// Whether the command is not part of a pipeline, as far as its commands have arrived.
+    pub(super) is_alone: bool,
+}
+
+/// The units that wait for a leader.
+pub(super) struct Execution<'a> {
+    pub(super) units: &'a [Unit],
+    pub(super) consistency: Consistency,
+    /// See [`Origin::is_routed`](crate::backend::Origin::is_routed).
+    pub(super) is_routed: bool,
+}
+
+/// What the admission of a command waits for. Earlier commands may not have executed yet.
+pub(super) enum Check {
+    /// Read the users of the cluster.
+    LoadUsers,
+    /// Fail with `-MOVED` if another replica leads the slot.
+    Redirect { slot: u16, was_redirected: bool },
+    /// Hold this many bytes for the transaction and the watched keys.
+    Reserve(usize),
+    /// Find the script of a call.
+    Script(&'static Command, Argv),
+    /// Cache a script, if it is valid.
+    Compile(Bytes),
+}
+
+/// A command for the node. All earlier commands have their replies.
+pub(super) enum Request {
+    /// A command about the connection, its node, or all keys.
+    Command(&'static Command, Argv, Position),
+    /// A function that uses no key, such as `TIME`.
+    Function(Invocation),
+    /// The stamps of keys, as an array.
+    Stamps(Vec<Key>),
+    /// A blocking command, with its timeout.
+    Blocking(Invocation, Duration),
+}
+
+/// Where a command of the node stands.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Position {
+    Alone,
+    /// In a transaction, whose commands on keys have executed if it has any.
+    InTransaction {
+        has_calls: bool,
+    },
+}
+
+/// An event that the node records.
+pub(super) enum Notice {
+    /// The context has changed.
+    Context(Context),
+    /// For `MONITOR`.
+    Admitted(Argv),
+    /// For `CLIENT TRACKING`: a command, and the unit that it is about to execute.
+    Tracked { args: Argv, unit: Option<Unit>, is_in_transaction: bool },
+    /// For `ACL LOG`.
+    Denied { denial: Denial, is_in_transaction: bool },
+    /// A cluster port serves a slot of another replica.
+    Forwarded,
+}
+
+/// How a connection ends, and with which last reply.
+#[derive(Clone)]
+pub(super) enum Disconnect {
+    /// At once.
+    Drop,
+    /// Gracefully, so that the client can read all replies.
+    Close(Option<Reply>),
+    /// Like `Close`, but only once the port refuses the client's next connection.
+    SendAway(Option<Reply>),
+}
+
+impl Source {
+    fn request(request: Request) -> Self {
+        Self::Request(Some(Box::new(request)))
+    }
+}
+
+impl Context {
+    /// `None` if the client is unrestricted.
+    pub(super) fn user(&self) -> Option<&Arc<User>> {
+        self.login.as_ref()?.user()
+    }
+
+    /// Changes the login. An import ends with the rights that have begun it.
+    pub(super) fn log_in(&mut self, login: Login) {
+        self.is_importing &= login.user() == self.user();
+        self.login = Some(login);
+    }
+}
+
+impl Session {
+    /// Takes an event.
+    ///
+    /// # Panics
+    /// If an outcome belongs to no request, or commands arrive before earlier ones have replies.
+    pub(super) fn handle(&mut self, input: Input, node: &NodeView) {
+        if matches!(input, Input::Commands(_) | Input::Skipped(..) | Input::Shed(..)) {
+            assert!(self.is_idle(), "commands have arrived while others have no reply");
+        }
+        match input {
+            Input::Silence(silence) if self.queue.is_none() => self.pipelining.end_burst(silence),
+            Input::Silence(_) => {}
+            Input::Commands(commands) => {
+                self.redirects.begin_batch(self.queue.is_some() || !self.watch.is_empty());
+                self.replies.reserve(commands.len());
+                self.received = commands.into();
+            }
+            Input::Skipped(command, error) => {
+                self.reject_discarded(command, Refusal { cause: Cause::Server, error });
+            }
+            Input::Shed(commands, error) => {
+                for _ in 0..commands {
+                    let refusal = Refusal { cause: Cause::Connection, error: error.clone() };
+                    self.reject_discarded(None, refusal);
+                }
+            }
+            Input::Executed(results) => self.replies.executed(results),
+            Input::Checked(outcome) => {
+                self.follow_users(node);
+                let call = self.admitting.take().expect("a command waits for a check");
+                self.resume(call, outcome, node);
+            }
+            Input::Done(result, changes) => {
+                changes.into_iter().for_each(|change| self.apply(change));
+                self.finish_request(result);
+            }
+        }
+    }
+
+    /// The next action, or `None` if the session needs commands. The outcome of a request must be
+    /// handled before the next call.
+    pub(super) fn poll(&mut self, node: &NodeView) -> Option<Action> {
+        loop {
+            self.follow_users(node);
+            if let Some(action) = self.decided.pop_front() {
+                return Some(action);
+            }
+            assert!(self.admitting.is_none(), "a check has no outcome");
+            match self.phase {
+                Phase::Closed(Disconnect::Drop) => return Some(Action::Close(Disconnect::Drop)),
+                Phase::Closed(_) => {
+                    self.received.drain(..).for_each(|args| self.pipelining.record(Some(&args)));
+                }
+                Phase::Open | Phase::Refusing(_) => {}
+            }
+            if !self.replies.has_barrier()
+                && let Some(args) = self.received.pop_front()
+            {
+                self.admit(args, node);
+            } else if !self.replies.is_empty() {
+                if let Some(action) = self.advance() {
+                    return Some(action);
+                }
+            } else if let Phase::Closed(disconnect) = &self.phase {
+                return Some(Action::Close(disconnect.clone()));
+            } else {
+                // An idle connection holds no buffers.
+                self.received = VecDeque::new();
+                self.decided = VecDeque::new();
+                self.replies.release();
+                return None;
+            }
+        }
+    }
+
+    /// Whether the client may send commands: it is authenticated, or needs no password.
+    pub(super) fn is_known(&self, node: &NodeView) -> bool {
+        self.context.login.is_some() || node.users.anonymous().is_some()
+    }
+
+    /// Whether the connection must be closed as soon as the client pauses.
+    pub(super) fn is_refusing(&self) -> bool {
+        matches!(self.phase, Phase::Refusing(_))
+    }
+
+    /// The memory of transactions and watched keys, in bytes.
+    pub(super) fn held_bytes(&self) -> usize {
+        self.queue.as_ref().map_or(0, |queue| queue.bytes)
+            + self.watch.bytes
+            + self.replies.transaction_bytes
+    }
+
+    fn is_idle(&self) -> bool {
+        self.received.is_empty() && self.admitting.is_none() && self.replies.is_empty()
+    }
+
+    fn is_closed(&self) -> bool {
+        matches!(self.phase, Phase::Closed(_))
+    }
+
+    fn close(&mut self, disconnect: Disconnect) {
+        if !self.is_closed() {
+            self.phase = Phase::Closed(disconnect);
+        }
+    }
+
+    fn notify(&mut self, notice: Notice) {
+        self.decided.push_back(Action::Notify(notice));
+    }
+
+    fn change_context(&mut self, change: impl FnOnce(&mut Context)) {
+        change(&mut self.context);
+        self.notify(Notice::Context(self.context.clone()));
+    }
+
+    fn apply(&mut self, change: Change) {
+        match change {
+            Change::Login(login) => {
+                self.change_context(|context| context.log_in(login));
+                self.users_version = None;
+            }
+            Change::Protocol(protocol) => {
+                self.change_context(|context| context.protocol = protocol)
+            }
+            Change::Reset => {
+                self.change_context(|context| drop(mem::take(context)));
+                self.end_transaction();
+                self.replies.unmute();
+            }
+            Change::Quit => self.close(Disconnect::Close(None)),
+        }
+    }
+
+    /// Applies changes of the client's user (rule 4).
+    fn follow_users(&mut self, node: &NodeView) {
+        if self.users_version.replace(node.users_version) == Some(node.users_version) {
+            return;
+        }
+        let Some(login) = self.context.login.as_ref().filter(|_| !self.is_closed()) else { return };
+        // A client that reads slowly chooses when the rest of its pipeline executes.
+        let has_admitted = self.replies.has_unexecuted()
+            || self.admitting.as_ref().is_some_and(Admission::is_authorized);
+        match node.users.renew(login).filter(|_| !node.is_revoked) {
+            Some(new) if new.user() == login.user() || !has_admitted => {
+                self.change_context(|context| context.log_in(new));
+            }
+            _ if has_admitted => self.close(Disconnect::Drop),
+            _ => self.close(Disconnect::Close(None)),
+        }
+    }
+}

@@ -1,0 +1,233 @@
+//! The admitted commands, in order, and how each gets its reply.
+
+use std::collections::VecDeque;
+
+use bytes::Bytes;
+use keyspace::command::{Access, Command};
+use keyspace::redis::error::CommandError;
+use keyspace::redis::names;
+use keyspace::redis::reply::Reply;
+
+use crate::protocol::redis::{Argv, Unit, UnitResult};
+use crate::resp::session::{
+    Action, Answer, Execution, NodeView, Position, Request, Session, Source,
+};
+use crate::types::kv::consistency::Consistency;
+
+/// The commands that are admitted, and have no reply yet.
+#[derive(Default)]
+pub(super) struct Replies {
+    pending: VecDeque<(Argv, Source)>,
+    /// The units of those commands that have one, and their results.
+    units: Vec<Unit>,
+    results: Vec<Option<UnitResult>>,
+    /// The first unit whose result is not taken yet.
+    next: usize,
+    /// The memory of the transactions among them, in bytes.
+    pub(super) transaction_bytes: usize,
+    mode: ReplyMode,
+}
+
+/// See `CLIENT REPLY`.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+enum ReplyMode {
+    #[default]
+    On,
+    Off,
+    /// This many more commands get no reply.
+    Skip(u8),
+}
+
+impl Replies {
+    pub(super) fn reserve(&mut self, commands: usize) {
+        self.pending.reserve(commands);
+        self.units.reserve(commands);
+    }
+
+    pub(super) fn release(&mut self) {
+        *self = Self { mode: self.mode, ..Self::default() };
+    }
+
+    pub(super) fn unmute(&mut self) {
+        self.mode = ReplyMode::On;
+    }
+
+    pub(super) fn push(&mut self, args: Argv, source: Source, unit: Option<Unit>) {
+        self.pending.push_back((args, source));
+        self.units.extend(unit);
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.pending.is_empty()
+    }
+
+    /// Whether the last command must have its reply before another one is admitted.
+    pub(super) fn has_barrier(&self) -> bool {
+        self.pending.back().is_some_and(|(_, source)| match source {
+            Source::Known(_) | Source::Unit => false,
+            Source::Exec(committing) => committing.is_barrier,
+            Source::Request(Some(request)) => !matches!(**request, Request::Function(_)),
+            Source::Done(_) | Source::Watch(_) | Source::Local(_) | Source::Request(None) => true,
+        })
+    }
+
+    /// Whether some admitted command has yet to execute.
+    pub(super) fn has_unexecuted(&self) -> bool {
+        let waits = |(_, source): &(Argv, Source)| match source {
+            Source::Known(_) | Source::Done(_) | Source::Unit => false,
+            Source::Exec(committing) => committing.has_local_commands(),
+            Source::Watch(_) | Source::Local(_) | Source::Request(_) => true,
+        };
+        let executed = self.results.iter().skip(self.next).flatten().count();
+        self.next + executed < self.units.len() || self.pending.iter().any(waits)
+    }
+
+    /// The units up to the first one that has executed out of order.
+    fn unexecuted(&self) -> &[Unit] {
+        let executed = self.results.iter().skip(self.next).position(Option::is_some);
+        &self.units[self.next..executed.map_or(self.units.len(), |count| self.next + count)]
+    }
+
+    pub(super) fn executed(&mut self, results: Vec<Option<UnitResult>>) {
+        let asked = self.unexecuted().len();
+        assert!(results.len() <= asked, "{} results for {asked} units", results.len());
+        if self.results.is_empty() {
+            self.results = results;
+        } else {
+            let end = self.next + results.len();
+            self.results.resize(self.results.len().max(end), None);
+            self.results.splice(self.next..end, results);
+        }
+    }
+
+    /// The result of the next unit, if it has executed.
+    pub(super) fn take_result(&mut self) -> Option<UnitResult> {
+        let result = self.results.get_mut(self.next)?.take()?;
+        self.next += 1;
+        if self.next == self.units.len() {
+            self.units.clear();
+            self.results.clear();
+            self.next = 0;
+        }
+        Some(result)
+    }
+
+    /// Whether the client has switched off the next reply.
+    fn is_muted(&mut self) -> bool {
+        let mode = self.mode;
+        if let ReplyMode::Skip(commands) = mode {
+            self.mode = if commands > 1 { ReplyMode::Skip(commands - 1) } else { ReplyMode::On };
+        }
+        mode != ReplyMode::On
+    }
+}
+
+impl Session {
+    /// The units for [`Action::Execute`].
+    pub(in crate::resp) fn execution(&self, node: &NodeView) -> Execution<'_> {
+        // A stale read could miss an earlier write of its pipeline, precede the stamp of a `WATCH`,
+        // or fill a cache after the key's invalidation.
+        let is_plain_read = |unit: &Unit| {
+            unit.access() == Access::Read
+                && !matches!(unit, Unit::Exec(exec) if !exec.watched.is_empty())
+        };
+        let may_be_stale = self.context.consistency == Consistency::Stale
+            && !node.is_tracking
+            && self.watch.is_empty()
+            && self.replies.units.iter().all(is_plain_read);
+        Execution {
+            units: self.replies.unexecuted(),
+            consistency: if may_be_stale { Consistency::Stale } else { Consistency::Linearizable },
+            is_routed: !self.redirects.has_foreign_slots,
+        }
+    }
+
+    /// Takes the next step towards the reply of the first command.
+    pub(super) fn advance(&mut self) -> Option<Action> {
+        let (args, source) = self.replies.pending.pop_front()?;
+        let (source, action) = match source {
+            Source::Known(result) => return Some(self.answer(args, result, false)),
+            Source::Done(result) => return Some(self.answer(args, result, true)),
+            Source::Unit => match self.replies.take_result() {
+                Some(result) => return Some(self.answer(args, result, true)),
+                None => (Source::Unit, Some(Action::Execute)),
+            },
+            Source::Exec(committing) => self.commit(committing),
+            Source::Watch(keys) => {
+                (Source::Watch(keys.clone()), Some(Action::Run(Request::Stamps(keys))))
+            }
+            Source::Local(command) => match self.run_here(command, &args) {
+                Some(result) => (Source::Known(result), None),
+                None => {
+                    let request = Request::Command(command, args.clone(), Position::Alone);
+                    (Source::Local(command), Some(Action::Run(request)))
+                }
+            },
+            Source::Request(request) => (
+                Source::Request(None),
+                Some(Action::Run(*request.expect("a request has no outcome"))),
+            ),
+        };
+        self.replies.pending.push_front((args, source));
+        action
+    }
+
+    /// Takes the outcome of [`Action::Run`].
+    pub(super) fn finish_request(&mut self, result: UnitResult) {
+        let (args, source) = self.replies.pending.pop_front().expect("a request is in flight");
+        let source = match source {
+            Source::Exec(mut committing) => {
+                committing.add(result);
+                Source::Exec(committing)
+            }
+            Source::Watch(keys) => Source::Done(result.map(|stamps| self.watch.set(keys, stamps))),
+            Source::Local(command) => Source::Done(
+                result.map_err(|error| self.refuse(Some(command), &args, error.into())),
+            ),
+            Source::Request(None) => Source::Done(result),
+            Source::Known(_) | Source::Done(_) | Source::Unit | Source::Request(Some(_)) => {
+                panic!("an outcome belongs to no request")
+            }
+        };
+        self.replies.pending.push_front((args, source));
+    }
+
+    /// Executes a command that changes only the session. Returns `None` for one of the node.
+    pub(super) fn run_here(&mut self, command: &Command, args: &[Bytes]) -> Option<UnitResult> {
+        let is = |at: usize, name: &str| {
+            args.get(at).is_some_and(|arg| arg.eq_ignore_ascii_case(name.as_bytes()))
+        };
+        match command.name {
+            "asking" => {}
+            "client" if is(1, "reply") => {
+                self.replies.mode = match self.replies.mode {
+                    _ if is(2, "on") => ReplyMode::On,
+                    _ if is(2, "off") => ReplyMode::Off,
+                    ReplyMode::Off if is(2, "skip") => ReplyMode::Off,
+                    // This command and the next.
+                    _ if is(2, "skip") => ReplyMode::Skip(2),
+                    _ => return Some(Err(CommandError::syntax())),
+                };
+            }
+            "client" if is(1, "import-source") && (is(2, "on") || is(2, "off")) => {
+                self.change_context(|context| context.is_importing = is(2, "on"));
+            }
+            "readonly" => self.context.consistency = Consistency::Stale,
+            "readwrite" => self.context.consistency = Consistency::Linearizable,
+            "select" => match names::database(&args[1]) {
+                Ok(database) => self.change_context(|context| context.database = database),
+                Err(error) => return Some(Err(error)),
+            },
+            "unwatch" => self.unwatch(),
+            _ => return None,
+        }
+        Some(Ok(Reply::OK))
+    }
+
+    fn answer(&mut self, args: Argv, result: UnitResult, was_executed: bool) -> Action {
+        // Clients always get the confirmations of subscriptions.
+        let is_muted = self.replies.is_muted() && !matches!(result, Ok(Reply::Several(_)));
+        let is_alone = self.is_idle() && self.pipelining.is_alone();
+        Action::Reply(Answer { args, result, was_executed, is_muted, is_alone })
+    }
+}
