@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use keyspace::Effect;
 
+use crate::store::history::SharedHistory;
 use crate::executor::expiry::ExpiryDebt;
 use crate::executor::tip::Tip;
 use crate::limits::BATCH_COMMANDS_MAX;
@@ -39,13 +40,15 @@ pub(super) struct Batches {
 }
 
 impl Batches {
-    pub(super) fn new(random: u64) -> Self {
-        Self { last_id: BatchId(random), ..Self::default() }
+    pub(super) fn new(random: u64, history: Option<SharedHistory>) -> Self {
+        Self { last_id: BatchId(random), tip: Tip::new(history), ..Self::default() }
     }
 
     pub(super) fn rebase(&mut self, applied: State) {
         let Self { last_id, expiry_debt, .. } = *self;
-        *self = Self { tip: Tip::new(applied), expiry_debt, last_id, ..Self::default() };
+        let mut tip = std::mem::take(&mut self.tip);
+        tip.rebase(applied);
+        *self = Self { tip, expiry_debt, last_id, ..Self::default() };
     }
 
     pub(super) fn has_diverged(&self) -> bool {

@@ -55,6 +55,7 @@ use std::time::Instant;
 use keyspace::effect::Predecessors;
 use keyspace::redis::budget::Budget;
 
+use crate::store::history::SharedHistory;
 use crate::executor::batches::Batches;
 use crate::executor::headroom::{Headroom, Reservations};
 use crate::executor::subtxns::Subtxns;
@@ -199,9 +200,9 @@ pub(crate) struct Executor {
 }
 
 impl Executor {
-    /// An executor whose batch ids follow `random`.
-    pub(crate) fn new(random: u64) -> Self {
-        Self { batches: Batches::new(random), ..Self::default() }
+    /// An executor whose batch ids follow `random`. `history` has the changes of the applied state.
+    pub(crate) fn new(random: u64, history: Option<SharedHistory>) -> Self {
+        Self { batches: Batches::new(random, history), ..Self::default() }
     }
 
     /// Continues on the applied state. If batches are still in flight, later ones will be rejected.

@@ -77,7 +77,7 @@ impl Executor {
         let now_us = held.instant.1;
         let has_few_locks = held.locked.len() <= EFFECTS_MAX;
         let tip = &self.batches.tip;
-        let view = View { state: tip.state(), overlay: tip.overlay(), role, client, now_us };
+        let view = View { state: tip.state(), tip: Some(tip), role, client, now_us };
         let writes = mem::take(&mut held.writes);
         let locked_bytes = held.locked_bytes;
         let (result, writes, _) = view.run(writes, (held.ts, inputs), |db| {
@@ -182,7 +182,7 @@ impl Executor {
         });
         let now_us = held.instant.1;
         let role = ViewRole::Participant(&held.locked);
-        let view = View { state: tip.state(), overlay: tip.overlay(), role, client: None, now_us };
+        let view = View { state: tip.state(), tip: Some(tip), role, client: None, now_us };
         let (_, writes, _) = view.run(WriteSet::default(), (held.ts, inputs), |db| {
             db.rebase(effects);
             Ok(())

@@ -8,7 +8,6 @@ use keyspace::redis::reply::Reply;
 use keyspace::{Keyspace, WriteSet};
 
 use crate::executor::redis::UnitRunner;
-use crate::executor::tip::Overlay;
 use crate::executor::view::{View, ViewRole};
 use crate::executor::{Inputs, http};
 use crate::protocol::redis::{Invocation, RedisClient, Unit};
@@ -53,7 +52,7 @@ fn run<T>(
     read: impl FnOnce(&mut Keyspace<'_>) -> Result<T, Abort>,
 ) -> Result<T, Abort> {
     let now_us = inputs.group_ms.max(state.clock).saturating_mul(1000);
-    let view = View { state, overlay: &Overlay::new(), role: ViewRole::Reader, client, now_us };
+    let view = View { state, tip: None, role: ViewRole::Reader, client, now_us };
     view.run(WriteSet::default(), (0, inputs), read).0
 }
 
@@ -62,7 +61,7 @@ pub(crate) fn without_state(call: &Invocation, now_us: u64) -> Reply {
     let state = State::default();
     let view = View {
         state: &state,
-        overlay: &Overlay::new(),
+        tip: None,
         role: ViewRole::Reader,
         client: None,
         now_us,

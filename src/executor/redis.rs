@@ -2,7 +2,6 @@
 
 use std::borrow::Borrow;
 
-use bytes::Bytes;
 use keyspace::Keyspace;
 use keyspace::collections::Stream;
 use keyspace::command::{Access, Command, Run};
@@ -16,7 +15,6 @@ use crate::planted::{self, Bug};
 use crate::protocol::redis::{Exec, Invocation, RedisClient, Unit};
 use crate::scripts::{self, ScriptContext};
 use crate::types::error::Error;
-use crate::types::key::Key;
 
 /// A read-only pipeline ends once its replies have this many bytes.
 const READ_REPLY_BYTES: usize = 1024 * 1024;
@@ -75,7 +73,7 @@ impl UnitRunner<'_> {
         let reply = match unit {
             Unit::Call(call) => return self.call(db, call, self.inputs),
             Unit::Exec(exec) => self.exec(db, exec),
-            Unit::Stamp(key) => stamp(db, key).map(Reply::Bulk),
+            Unit::Stamp(key) => db.stamp(key).map(Reply::Bulk),
             Unit::LastId(key) => db.get::<Stream>(key).map(|stream| {
                 Reply::bulk(stream.map(Stream::last_id).unwrap_or_default().to_string())
             }),
@@ -88,7 +86,7 @@ impl UnitRunner<'_> {
             return Err(Error::NoCapacity(space).into());
         }
         for (key, watched) in &exec.watched {
-            if stamp(db, key)? != watched && !planted::bug(Bug::IgnoreWatch) {
+            if db.has_changed(key, watched)? && !planted::bug(Bug::IgnoreWatch) {
                 return Ok(Reply::NilArray);
             }
         }
@@ -167,14 +165,4 @@ fn function(
             CommandError::error(format!("'{}' can't be used here", command.name)).into_reply()
         }
     }
-}
-
-/// Bytes that differ after any change of a key.
-fn stamp(db: &Keyspace<'_>, key: &Key) -> Result<Bytes, CommandError> {
-    let fields = match db.item(key)? {
-        // A renewal over HTTP keeps the version.
-        Some(item) => [item.version, item.expires.at().unwrap_or(u64::MAX)],
-        None => [db.absent_version(key), 0],
-    };
-    Ok(fields.map(u64::to_le_bytes).concat().into())
 }

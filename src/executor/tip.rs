@@ -9,7 +9,9 @@
 use std::collections::BTreeMap;
 use std::mem;
 
-use crate::protocol::command::{BatchId, Outcome, RaftCommand};
+use crate::protocol::cross_shard::{Decision, Prepared, TxnStep};
+use crate::store::history::SharedHistory;
+use crate::protocol::command::{Action, BatchId, Outcome, RaftCommand};
 use crate::store::apply::{apply_command, apply_without_items, set_item, work};
 use crate::store::map::Map;
 use crate::store::state::State;
@@ -30,11 +32,35 @@ pub(super) struct Tip {
     merged_in: Option<Index>,
     /// The overlay has no items of batches before this one.
     oldest: Index,
+    /// The keys that batches in flight have changed below the overlay, with those batches.
+    merged: Vec<(Index, Key)>,
+    /// The changes of the applied entries.
+    history: Option<SharedHistory>,
 }
 
 impl Tip {
-    pub(super) fn new(applied: State) -> Self {
-        Self { state: State { changes: None, ..applied }, ..Self::default() }
+    pub(super) fn new(history: Option<SharedHistory>) -> Self {
+        Self { history, ..Self::default() }
+    }
+
+    /// Starts anew on the applied state.
+    pub(super) fn rebase(&mut self, applied: State) {
+        *self = Self { state: State { changes: None, ..applied }, ..Self::new(self.history.take()) };
+    }
+
+    /// Whether a key may have got a value in entry `from` or later.
+    pub(super) fn may_have_written(&self, key: &Key, from: Index) -> bool {
+        self.overlay.get(key).is_some_and(|(index, _)| *index >= from)
+            || self.merged.iter().any(|(index, merged)| *index >= from && merged == key)
+            || self.history.as_ref().is_none_or(|history| history.lock().may_have_written(key, from))
+    }
+
+    /// The keys that a command changes by finishing a transaction.
+    pub(super) fn finished_by(&self, action: &Action) -> Vec<Key> {
+        let Some(TxnStep::Finish { txn, decision: Decision::Commit }) = action.txn_step() else {
+            return Vec::new();
+        };
+        self.state.open_txns.prepared(txn).into_iter().flat_map(Prepared::written).cloned().collect()
     }
 
     /// The state below the overlay.
@@ -55,6 +81,7 @@ impl Tip {
     /// leader's batches were applied, the tip is garbage, but no batch on top of it can apply.
     pub(super) fn borrow_items(&mut self, applied: &State) {
         let next = applied.next_index();
+        self.merged.retain(|(index, _)| *index >= next);
         if self.merged_in.is_some_and(|index| index >= next) {
             return;
         }
@@ -99,14 +126,17 @@ impl Tip {
     /// Applies any command.
     pub(super) fn apply(&mut self, command: &RaftCommand) -> Outcome {
         self.merge();
+        let index = self.index();
+        self.merged.extend(self.finished_by(&command.action).into_iter().map(|key| (index, key)));
         apply_command(&mut self.state, command)
     }
 
     /// Moves all items of the overlay into the state.
     pub(super) fn merge(&mut self) {
         self.merged_in = Some(self.index());
-        for (key, (_, item)) in mem::take(&mut self.overlay) {
+        for (key, (index, item)) in mem::take(&mut self.overlay) {
             set_item(&mut self.state, &key, item);
+            self.merged.push((index, key));
         }
     }
 

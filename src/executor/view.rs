@@ -5,12 +5,13 @@ use std::collections::BTreeSet;
 use std::ops::Bound;
 use std::panic::{self, AssertUnwindSafe};
 
+use keyspace::effect::LogPosition;
 use keyspace::redis::error::{Abort, CommandError};
 use keyspace::redis::names;
 use keyspace::{Base, Context, Keyspace, Permission, WriteSet, merge_keys};
 
 use crate::executor::subtxns::Subtxns;
-use crate::executor::tip::Overlay;
+use crate::executor::tip::{Overlay, Tip};
 use crate::executor::{Inputs, recency};
 use crate::limits::{PIPELINE_UNITS_MAX, VALUE_BYTES_MAX};
 use crate::panics;
@@ -26,6 +27,9 @@ use crate::users::{Right, User, channels};
 
 /// How far the time can advance during a request: by a microsecond with each unit.
 const PIPELINE_MS_MAX: u64 = PIPELINE_UNITS_MAX.div_ceil(1000) as u64;
+
+/// Below this level, a coordinator may compare whole stamps, so they can't have a position.
+const POSITION_LEVEL: u8 = 3;
 
 /// Who uses a state.
 #[derive(Clone, Copy)]
@@ -47,8 +51,8 @@ pub(super) enum ViewRole<'a> {
 
 pub(super) struct View<'a> {
     pub(super) state: &'a State,
-    /// Items that replace those of `state`. None is locked by a prepared transaction.
-    pub(super) overlay: &'a Overlay,
+    /// If `state` is that of the tip. No item of its overlay is locked by a prepared transaction.
+    pub(super) tip: Option<&'a Tip>,
     pub(super) role: ViewRole<'a>,
     /// `None` for HTTP, where the rights on all keys were checked in advance.
     pub(super) client: Option<&'a RedisClient>,
@@ -84,6 +88,12 @@ impl View<'_> {
         }
         let now_us = db.context.now_us;
         (result, db.finish(), now_us)
+    }
+
+    /// Items that replace those of `state`.
+    fn overlay(&self) -> &Overlay {
+        static NONE: Overlay = Overlay::new();
+        self.tip.map_or(&NONE, Tip::overlay)
     }
 
     fn check_key(&self, key: &Key, right: Right) -> Result<(), Abort> {
@@ -134,7 +144,7 @@ impl View<'_> {
     /// The keys of a span in the overlay, with whether each exists at the time `now`.
     fn written(&self, span: Span, now: TimestampMs) -> impl Iterator<Item = (&Key, bool)> {
         let written =
-            self.overlay.range::<[u8], _>((Bound::Included(&span.from[..]), Bound::Unbounded));
+            self.overlay().range::<[u8], _>((Bound::Included(&span.from[..]), Bound::Unbounded));
         let written = written.take_while(move |(key, _)| span.holds(key));
         let visible = written.filter(|(key, _)| names::staging_token(key).is_none());
         visible
@@ -195,7 +205,7 @@ impl Base for View<'_> {
     }
 
     fn item(&self, key: &Key) -> Option<Item> {
-        let written = self.overlay.get(key);
+        let written = self.overlay().get(key);
         let item = written.map_or_else(|| self.state.map.get(key), |(_, item)| item.clone());
         if let ViewRole::Writer { saw_expiry, .. } = self.role
             && item
@@ -226,6 +236,20 @@ impl Base for View<'_> {
     fn key_near(&self, span: &Span, rank: usize) -> Option<Key> {
         let ranks = self.state.map.ranks(span);
         self.state.map.range(ranks.start + rank..ranks.end).next().map(|stored| stored.key)
+    }
+
+    fn position(&self) -> Option<LogPosition> {
+        // The last batch of the tip may still be open.
+        let index = self.tip.map_or(self.state.next_index(), Tip::index);
+        Some(LogPosition { group: self.group()?, index }).filter(|_| self.state.level >= POSITION_LEVEL)
+    }
+
+    fn may_have_existed(&self, key: &Key, since: LogPosition) -> Result<bool, CommandError> {
+        // The executor has the history.
+        let Some(tip) = self.tip else { return Err(Abort::Locked(key.clone()).into()) };
+        // The history lacks the changes that a key has had in another group.
+        let has_moved = self.group() != Some(since.group) || self.state.owner_since() >= since.index;
+        Ok(has_moved || tip.may_have_written(key, since.index))
     }
 
     fn group(&self) -> Option<u64> {

@@ -96,8 +96,7 @@ impl Executor {
             if let ClientWrite::Redis(pipeline) = write { Some(&*pipeline.client) } else { None };
         let saw_expiry = Cell::new(false);
         let role = ViewRole::Writer { subtxns: &self.subtxns, saw_expiry: &saw_expiry };
-        let overlay = self.batches.tip.overlay();
-        let view = View { state: tip, overlay, role, client, now_us: self.now_us };
+        let view = View { state: tip, tip: Some(&self.batches.tip), role, client, now_us: self.now_us };
         let (result, writes, now_us) =
             view.run(WriteSet::default(), (ts, inputs), |db| self.run(db, write, inputs));
         self.now_us = now_us;
@@ -200,8 +199,7 @@ impl Executor {
     pub(super) fn evict(&mut self, victims: &[(Key, Version)], inputs: &Inputs) -> Executed {
         let saw_expiry = Cell::new(false);
         let role = ViewRole::Writer { subtxns: &self.subtxns, saw_expiry: &saw_expiry };
-        let overlay = self.batches.tip.overlay();
-        let view = View { state: self.state(), overlay, role, client: None, now_us: self.now_us };
+        let view = View { state: self.state(), tip: Some(&self.batches.tip), role, client: None, now_us: self.now_us };
         let (result, writes, _) = view.run(WriteSet::default(), (inputs.wall_ms, inputs), |db| {
             for (key, version) in victims {
                 // A key that is locked or has moved stays.

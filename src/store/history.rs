@@ -14,9 +14,13 @@ mod payloads;
 use std::borrow::Cow;
 use std::collections::VecDeque;
 use std::mem;
+use std::sync::Arc;
 
+use memchr::memmem;
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
+use crate::types::key::Key;
 use crate::limits::{WATCH_BATCH_BYTES_MAX, WATCH_BATCH_EVENTS_MAX, WATCH_LOOK_EVENTS};
 use crate::protocol::selection::Selection;
 use crate::protocol::watch::{Change, ChangePosition, Event, HistoryEvent, WatchBatch};
@@ -79,6 +83,9 @@ pub(crate) struct Compacted {
     /// The first entry whose changes are complete.
     pub(crate) oldest: Index,
 }
+
+/// A window that the state machine extends, and others read.
+pub(crate) type SharedHistory = Arc<Mutex<ChangeHistory>>;
 
 /// The latest changes.
 #[derive(Debug, Default)]
@@ -229,6 +236,25 @@ impl ChangeHistory {
         }
         let next = if from == ChangePosition::END { end } else { from.max(end) };
         Ok(WatchBatch { events, next, ..WatchBatch::default() })
+    }
+
+    /// Whether a key may have got a value in entry `from` or later: the window shows that, or
+    /// doesn't reach back so far.
+    pub(crate) fn may_have_written(&self, key: &Key, from: Index) -> bool {
+        if from < self.from {
+            return true;
+        }
+        let writes = |recorded: &RecordedEvent| {
+            let HistoryEvent::Change(event) = &recorded.event else { return false };
+            recorded.position.index >= from
+                && event.key == *key
+                && !matches!(event.change, Change::Delete | Change::Expire)
+        };
+        let first = self.blocks.partition_point(|block| block.last.index < from);
+        // Searching a block is far cheaper than decoding it.
+        let finder = memmem::Finder::new(key.as_bytes());
+        let mut blocks = self.blocks.range(first..).filter(|block| finder.find(&block.encoded).is_some());
+        self.newest.iter().any(writes) || blocks.any(|block| block.events().iter().any(writes))
     }
 
     /// As much of a recorded event as a selection wants.

@@ -75,7 +75,7 @@ impl OpenTxns {
     }
 
     /// What the transaction has prepared, if it is open.
-    pub(in crate::store) fn prepared(&self, txn: &TxnId) -> Option<&Prepared> {
+    pub(crate) fn prepared(&self, txn: &TxnId) -> Option<&Prepared> {
         self.prepared.get(txn).map(|prepared| &**prepared)
     }
 

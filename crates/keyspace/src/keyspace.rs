@@ -1,6 +1,7 @@
 //! The data as a request sees it: its own uncommitted writes on top of a read-only state.
 
 mod listing;
+mod stamps;
 mod writes;
 
 pub use self::listing::merge_keys;
@@ -15,7 +16,7 @@ use rand::{RngExt, SeedableRng};
 
 use crate::TimestampMs;
 use crate::collections::{CollectionType, HashMutation, Mutation};
-use crate::effect::{Effect, Message, Predecessors};
+use crate::effect::{Effect, LogPosition, Message, Predecessors};
 use crate::item::{Item, PACKED_BYTES_MAX, Version};
 use crate::key::Key;
 use crate::limits::{PAGE_BYTES, WRITE_BYTES_MAX};
@@ -80,6 +81,19 @@ pub trait Base {
 
     /// A number that rises when an absent key is created and deleted again.
     fn floor_of(&self, key: &Key) -> Version;
+
+    /// The first entry that may have changes which this state lacks, if stamps may name it.
+    fn position(&self) -> Option<LogPosition> {
+        None
+    }
+
+    /// Whether an absent key may have been created at a [position](Base::position) or later.
+    ///
+    /// # Errors
+    /// If the request must be executed again to find that out.
+    fn may_have_existed(&self, _key: &Key, _since: LogPosition) -> Result<bool> {
+        Ok(true)
+    }
 
     /// The id of the state's group, if it has one.
     fn group(&self) -> Option<u64> {

@@ -92,7 +92,7 @@ enum Phase {
 pub(crate) async fn run(replica: Replica, queues: JobQueues<mpsc::Receiver<QueuedJob>>) {
     let JobQueues { mut urgent, mut normal } = queues;
     let mut task = Task {
-        executor: Executor::new(host::random()),
+        executor: Executor::new(host::random(), Some(replica.changes.history())),
         window: BatchWindow::new(Arc::clone(&replica.counters.proposals)),
         chain: new_chain(),
         waiters: VecDeque::new(),

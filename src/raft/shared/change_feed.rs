@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep_until};
 
 use crate::metrics::Counter;
 use crate::protocol::watch::{Change, ChangePosition, HistoryEvent, WatchBatch, WatchRequest};
-use crate::store::history::{ChangeHistory, Compacted};
+use crate::store::history::{ChangeHistory, Compacted, SharedHistory};
 use crate::types::ids::Index;
 
 /// The newest changes. Clones share them.
@@ -20,7 +20,7 @@ pub(crate) struct ChangeFeed(Arc<FeedState>);
 
 #[derive(Debug)]
 struct FeedState {
-    history: Mutex<ChangeHistory>,
+    history: SharedHistory,
     changed: Notify,
     /// For each [`WatchRequest::poller`].
     superseded: Box<[Notify]>,
@@ -33,10 +33,14 @@ impl ChangeFeed {
     /// Keeps `bytes_max` bytes of changes, from entry `next` on.
     pub(crate) fn new(bytes_max: u64, next: Index) -> Self {
         let bytes_max = usize::try_from(bytes_max).unwrap_or(usize::MAX);
-        let history = Mutex::new(ChangeHistory::new(bytes_max, next));
+        let history = Arc::new(Mutex::new(ChangeHistory::new(bytes_max, next)));
         let (changed, awaited, expired, evicted) = Default::default();
         let superseded = (0..=u8::MAX).map(|_| Notify::new()).collect();
         Self(Arc::new(FeedState { history, changed, superseded, awaited, expired, evicted }))
+    }
+
+    pub(crate) fn history(&self) -> SharedHistory {
+        Arc::clone(&self.0.history)
     }
 
     /// Adds the changes of entries. Call this before readers can see the new state, so that no

@@ -19,7 +19,7 @@ use crate::coordinator::requests::transaction::{GroupStep, TxnAttempt, TxnStop};
 use crate::limits::{EXECUTION_TIME_MAX, INLINE_TIME_MAX, REPLY_BYTES_MAX};
 use crate::planted::{self, Bug};
 use crate::protocol::cross_shard::{RedisWork, Work, WorkResult};
-use crate::protocol::redis::{Invocation, RedisClient, Unit};
+use crate::protocol::redis::{Exec, Invocation, RedisClient, Unit};
 use crate::scripts::{self, AsyncScript, ScriptEvent};
 use crate::store::blocking::blocking;
 use crate::types::host;
@@ -114,10 +114,9 @@ impl<'a, P: Peers> Program<'a, P> {
     }
 
     async fn are_unchanged(&mut self, watched: Vec<(Key, Bytes)>) -> Result<bool, TxnStop> {
-        let (keys, stamps): (Vec<_>, Vec<_>) = watched.into_iter().unzip();
-        let now = self.scatter(keys.into_iter().map(Unit::Stamp).collect()).await?;
-        Ok(now.into_iter().eq(stamps.into_iter().map(Reply::Bulk))
-            || planted::bug(Bug::IgnoreWatch))
+        let check = |watched| Unit::Exec(Arc::new(Exec { watched: vec![watched], calls: Vec::new() }));
+        let replies = self.scatter(watched.into_iter().map(check).collect()).await?;
+        Ok(replies.iter().all(|reply| matches!(reply, Reply::Array(_))))
     }
 
     /// Executes commands in order. Consecutive ones with one group each share a step.

@@ -1,0 +1,48 @@
+//! The stamps by which `EXEC` finds out whether a watched key has changed.
+//!
+//! | the key | its stamp, in numbers of 8 bytes |
+//! |---|---|
+//! | exists | its version, and when it expires |
+//! | is absent | [`Keyspace::absent_version`], 0, and perhaps a group and an index of its log |
+//!
+//! Absent keys share their versions, so for them a different version is only a filter. The changes
+//! since the index decide.
+
+use bytes::Bytes;
+
+use crate::effect::LogPosition;
+use crate::key::Key;
+use crate::keyspace::Keyspace;
+use crate::redis::error::Result;
+
+/// The part of a stamp that changes with its key, in bytes.
+const VERSION_BYTES: usize = 16;
+
+impl Keyspace<'_> {
+    /// The stamp of a key.
+    pub fn stamp(&self, key: &Key) -> Result<Bytes> {
+        let fields = if let Some(item) = self.item(key)? {
+            // A renewal over HTTP keeps the version.
+            vec![item.version, item.expires.at().unwrap_or(u64::MAX)]
+        } else {
+            let position = self.base.position().into_iter().flat_map(|at| [at.group, at.index]);
+            [self.absent_version(key), 0].into_iter().chain(position).collect()
+        };
+        Ok(fields.into_iter().flat_map(u64::to_le_bytes).collect())
+    }
+
+    /// Whether a key has changed since it had a stamp, or that can't be ruled out.
+    pub fn has_changed(&self, key: &Key, stamp: &[u8]) -> Result<bool> {
+        if self.stamp(key)?.get(..VERSION_BYTES) == stamp.get(..VERSION_BYTES) {
+            return Ok(false);
+        }
+        let is_untouched = self.item(key)?.is_none() && !self.writes.items.contains_key(key);
+        match stamp.as_chunks() {
+            ([_, _, group, index], []) if is_untouched => {
+                let [group, index] = [*group, *index].map(u64::from_le_bytes);
+                self.base.may_have_existed(key, LogPosition { group, index })
+            }
+            _ => Ok(true),
+        }
+    }
+}
