@@ -21,6 +21,7 @@ mod shards;
 mod slow_log;
 
 use std::future::Future;
+use std::pin::Pin;
 use std::sync::Arc;
 
 use keyspace::effect::Predecessors;
@@ -29,7 +30,7 @@ use parking_lot::Mutex;
 use crate::metrics::Measured;
 use crate::protocol::command::ClientWrite;
 use crate::protocol::kv::{Batched, Get, Read, WriteRequest, Written};
-use crate::protocol::redis::{RedisClient, Unit, UnitResult};
+use crate::protocol::redis::{Invocation, RedisClient, Unit, UnitResult};
 use crate::settings::Settings;
 use crate::types::deadline::Deadline;
 use crate::types::error::Error;
@@ -157,6 +158,27 @@ pub struct Origin<'a> {
     pub deadline: Deadline,
 }
 
+/// How a connection follows a command that it parks.
+pub struct Parking<'a> {
+    /// Resolves when the command should end.
+    pub stop: Pin<&'a mut (dyn Future<Output = ()> + Send)>,
+    /// Called once the leader has parked it.
+    pub on_parked: &'a (dyn Fn() + Sync),
+}
+
+/// How a parked command has ended.
+#[derive(Debug)]
+pub enum ParkOutcome {
+    /// With this result, which is not nil.
+    Done(UnitResult),
+    /// Without an effect: it was stopped, or has to be parked again.
+    Nothing,
+    /// Without an effect, because it can't wait at a leader.
+    NotParked,
+    /// It may have taken effect.
+    Unknown,
+}
+
 /// A store that executes the commands of Redis clients.
 pub trait RedisKv: CoordinatorApi + Shards {
     /// Executes the first unit, and perhaps others. Returns the reply of each unit, or `None` if it
@@ -167,6 +189,15 @@ pub trait RedisKv: CoordinatorApi + Shards {
         origin: Origin<'_>,
         units: &[Unit],
     ) -> impl Future<Output = Vec<Option<UnitResult>>> + Send;
+
+    /// Lets a blocking command wait at the leader of its keys, through failovers, until it finds
+    /// something or is stopped.
+    fn park(
+        &self,
+        client: Arc<RedisClient>,
+        call: &Invocation,
+        parking: Parking<'_>,
+    ) -> impl Future<Output = ParkOutcome> + Send;
 
     /// Starts to pass the messages of these channels to `sink`.
     fn messages(

@@ -52,6 +52,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::backend::{CoordinatorApi, GroupBackup, Kv, Origin, RedisKv};
+use crate::backend::{ParkOutcome, Parking};
 use crate::coordinator::discovery::RingDiscovery;
 use crate::coordinator::dispatch::{Dispatcher, RequestCounts};
 use crate::coordinator::operations::settings::ClusterSettings;
@@ -64,6 +65,7 @@ use crate::limits::ROUTE_MARGIN;
 use crate::metrics::{Measured, MetricsReport};
 use crate::protocol::command::ClientWrite;
 use crate::protocol::kv::{Batched, Get, Read, WriteRequest, Written};
+use crate::protocol::redis::{Invocation, RedisClient};
 use crate::protocol::redis::{Unit, UnitResult};
 use crate::retry::call::ReadDocument;
 use crate::rpc::Dialer;
@@ -283,6 +285,15 @@ impl<P: Peers> RedisKv for Coordinator<P> {
     async fn execute(&self, origin: Origin<'_>, units: &[Unit]) -> Vec<Option<UnitResult>> {
         let deadline = origin.deadline.earlier_by(ROUTE_MARGIN);
         self.router.execute(Origin { deadline, ..origin }, units).await
+    }
+
+    async fn park(
+        &self,
+        client: Arc<RedisClient>,
+        call: &Invocation,
+        parking: Parking<'_>,
+    ) -> ParkOutcome {
+        self.router.park(client, call, parking).await
     }
 
     async fn messages(

@@ -4,12 +4,12 @@ use std::collections::BTreeSet;
 
 use keyspace::Effect;
 
-use crate::store::history::SharedHistory;
 use crate::executor::expiry::ExpiryDebt;
 use crate::executor::tip::Tip;
 use crate::limits::BATCH_COMMANDS_MAX;
 use crate::protocol::command::{Action, Batch, BatchId, Outcome, RaftCommand};
 use crate::protocol::output::Applied;
+use crate::store::history::SharedHistory;
 use crate::store::state::State;
 use crate::types::ids::Index;
 use crate::types::item::Item;

@@ -55,17 +55,20 @@ use std::time::Instant;
 use keyspace::effect::Predecessors;
 use keyspace::redis::budget::Budget;
 
-use crate::store::history::SharedHistory;
 use crate::executor::batches::Batches;
 use crate::executor::headroom::{Headroom, Reservations};
+use crate::executor::redis::redelivery::RedeliveredKeys;
 use crate::executor::subtxns::Subtxns;
 use crate::executor::writes::Logging;
+use crate::executor::writes::blocked::Blocked;
 use crate::planted::{self, Bug};
 use crate::protocol::command::{Action, Batch, ClientWrite, Outcome, RaftCommand};
 use crate::protocol::cross_shard::{StepReply, TxnMessage, TxnOperation, TxnStep};
 use crate::protocol::redis::Pipeline;
+use crate::protocol::redis::blocking::{Cancel, Park, PollerId};
 use crate::store::apply::moves;
 use crate::store::apply::work::{self, INLINE_WORK_MAX};
+use crate::store::history::SharedHistory;
 use crate::store::state::State;
 use crate::types::clock::TimestampMs;
 use crate::types::error::{Error, Space};
@@ -74,6 +77,8 @@ use crate::types::ids::Index;
 use crate::types::item::Version;
 use crate::types::key::Key;
 use crate::types::kv::write_id::{SessionWriteId, WriteId};
+
+pub(crate) use self::writes::blocked::Woken;
 
 /// Work for the executor.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -86,6 +91,13 @@ pub(crate) enum Job {
     Step(Arc<TxnOperation>),
     /// The end of its subtransaction.
     CrossShard(Arc<TxnMessage>),
+    /// A blocking command, which waits in the executor if it finds nothing.
+    Park(Park),
+    Cancel(Cancel),
+    /// A sign of life of the node with such commands.
+    Heard(PollerId),
+    /// Its connection has ended.
+    Gone(PollerId),
     /// Evicts those of these keys that still have this version and are not locked.
     Evict(Vec<(Key, Version)>),
     /// A change that needs no execution.
@@ -97,10 +109,15 @@ impl Job {
     /// transaction holds locks.
     pub(crate) fn is_urgent(&self) -> bool {
         match self {
-            Self::Write(..) | Self::FirstAttempt(..) => false,
+            Self::Write(..) | Self::FirstAttempt(..) | Self::Park(_) => false,
             // The first group of a transaction chooses its time.
             Self::Step(step) => step.ts.is_some(),
-            Self::CrossShard(_) | Self::Evict(_) | Self::Action(_) => true,
+            Self::CrossShard(_)
+            | Self::Cancel(_)
+            | Self::Heard(_)
+            | Self::Gone(_)
+            | Self::Evict(_)
+            | Self::Action(_) => true,
         }
     }
 
@@ -109,17 +126,29 @@ impl Job {
         match self {
             Self::Write(write, _) => write.clients(),
             Self::FirstAttempt(pipeline, _) => pipeline.connections.into(),
-            Self::Action(Action::EndTxnAfter(TxnStep::Forget { .. }, _)) | Self::Evict(_) => 0,
-            Self::Step(_) | Self::CrossShard(_) | Self::Action(_) => 1,
+            Self::Action(Action::EndTxnAfter(TxnStep::Forget { .. }, _))
+            | Self::Heard(_)
+            | Self::Gone(_)
+            | Self::Evict(_) => 0,
+            Self::Step(_)
+            | Self::CrossShard(_)
+            | Self::Park(_)
+            | Self::Cancel(_)
+            | Self::Action(_) => 1,
         }
     }
 
     /// Whether it is a client's new work for this group, to which backpressure applies.
     pub(crate) fn begins_request(&self) -> bool {
         match self {
-            Self::Write(..) | Self::FirstAttempt(..) => true,
+            Self::Write(..) | Self::FirstAttempt(..) | Self::Park(_) => true,
             Self::Step(step) => step.subtxn.is_none(),
-            Self::CrossShard(_) | Self::Evict(_) | Self::Action(_) => false,
+            Self::CrossShard(_)
+            | Self::Cancel(_)
+            | Self::Heard(_)
+            | Self::Gone(_)
+            | Self::Evict(_)
+            | Self::Action(_) => false,
         }
     }
 }
@@ -175,6 +204,10 @@ impl TimeLimit {
 pub(crate) enum Executed {
     /// It has this outcome once the batch with this index is applied.
     Logged(Index, Outcome),
+    /// The same, but some of its effects are in earlier batches, which can apply without this one.
+    Spanning(Index, Outcome),
+    /// It has changed only the parked commands.
+    Parked,
     /// It has only read the tip, which ends with this entry. The outcome counts once that entry is
     /// applied, if a linearizable read needs no later one.
     Unlogged(Index, Outcome),
@@ -195,6 +228,8 @@ pub(crate) struct Executor {
     batches: Batches,
     subtxns: Subtxns,
     reservations: Reservations,
+    blocked: Blocked,
+    redelivered: RedeliveredKeys,
     /// The time of the last command, in microseconds.
     now_us: u64,
 }
@@ -211,6 +246,7 @@ impl Executor {
             // Subtransactions have read another history, and its leader may have used any
             // microsecond.
             self.subtxns = Subtxns::default();
+            self.blocked.mark_all();
             self.now_us = self.now_us.max(applied.clock.saturating_mul(1000).saturating_add(999));
         }
         self.reservations.release_before(Index::MAX);
@@ -234,8 +270,9 @@ impl Executor {
         self.batches.rebase(State { head: self.state().head, ..State::default() });
     }
 
-    /// Ends all subtransactions, because this replica no longer leads.
+    /// Ends all subtransactions and parked commands, because this replica no longer leads.
     pub(crate) fn resign(&mut self) {
+        self.blocked.release(|_| true);
         self.subtxns = Subtxns::default();
     }
 
@@ -250,7 +287,9 @@ impl Executor {
         let txn = if let Job::Step(step) = job { Some(step.txn) } else { None };
         let groups = self.state().claim.as_ref().map_or(1, |claim| claim.topology.groups.len());
         let headroom = self.reservations.deduct(inputs.headroom, groups, txn);
-        let executed = self.dispatch(job, &Inputs { headroom, ..*inputs });
+        let inputs = Inputs { headroom, ..*inputs };
+        let executed = self.dispatch(job, &inputs);
+        self.serve_after_job(&inputs);
         let subtxns = &self.subtxns;
         let tip = &self.batches.tip;
         if let Some(txn) = txn
@@ -280,6 +319,17 @@ impl Executor {
             }
             Job::Step(step) => self.step(step, inputs),
             Job::CrossShard(message) => self.end_subtxn(message, inputs),
+            Job::Park(park) => self.park(park, inputs),
+            Job::Cancel(cancel) => self.cancel(*cancel, inputs),
+            Job::Heard(poller) => {
+                self.blocked.hear(*poller, self.now_ms());
+                self.blocked.release_silent(self.now_ms());
+                Executed::Parked
+            }
+            Job::Gone(gone) => {
+                self.blocked.release(|poller| poller == *gone);
+                Executed::Parked
+            }
             Job::Evict(victims) => self.evict(victims, inputs),
             Job::Action(action) if self.is_slow(inputs, work::of_action(self.state(), action)) => {
                 Executed::Slow
@@ -291,8 +341,15 @@ impl Executor {
                 if let Action::Move(step) = action {
                     self.depend_on(moves::dependencies(self.state(), step), inputs.wall_ms);
                 }
+                self.blocked.mark(self.batches.tip.finished_by(action));
+                let owner_since = self.state().owner_since();
                 let (index, outcome) =
                     self.batches.append(self.command(action.clone(), inputs.wall_ms));
+                if self.state().owner_since() != owner_since {
+                    self.blocked.mark_all();
+                } else if *action == Action::Expire {
+                    self.mark_expired();
+                }
                 Executed::Logged(index, outcome)
             }
         }

@@ -143,7 +143,7 @@ impl Executor {
             };
             // An earlier attempt has ended by now, because it had the same locks.
             let keyed = step.key.as_ref().map(|key| keyed_id(key, &step.lock, tip));
-            if let Some(recalled) = self.recall(&Ids { session: None, keyed }) {
+            if let Some(recalled) = self.recall(&Ids::new(None, keyed)) {
                 return Err(recalled);
             }
             if !self.subtxns.open(txn, held) {
@@ -206,13 +206,13 @@ impl Executor {
             return Executed::Slow;
         }
         let session = matches!(phase, Phase::Decide { .. }).then_some(txn.write);
-        if let Some(recalled) = self.recall(&Ids { session, keyed: None }) {
+        if let Some(recalled) = self.recall(&Ids::new(session, None)) {
             return recalled;
         }
         let held =
             self.subtxns.remove(txn).filter(|held| held.subtxn == *subtxn && self.is_valid(held));
         let tip = self.state();
-        let ids = Ids { session, keyed: None };
+        let ids = Ids::new(session, None);
         let others = match phase {
             Phase::Validate | Phase::Barrier => Vec::new(),
             Phase::Prepare if tip.open_txns.has_prepared(txn) => {
@@ -276,10 +276,10 @@ impl Executor {
         groups: &[GroupId],
         keyed: Option<&(TxnKey, Result<Output, Decline>)>,
     ) -> Executed {
-        let ids = Ids {
-            session: Some(txn.write),
-            keyed: keyed.map(|(key, _)| keyed_id(key, &held.locked, self.state())),
-        };
+        let ids = Ids::new(
+            Some(txn.write),
+            keyed.map(|(key, _)| keyed_id(key, &held.locked, self.state())),
+        );
         if let Some(recalled) = self.recall(&ids) {
             return recalled;
         }
@@ -324,7 +324,7 @@ fn work(db: &mut Keyspace<'_>, work: &Work, inputs: &Inputs) -> Result<WorkResul
     if let Some(space) = inputs.full.filter(|_| grows && !allows_oom) {
         return Ok(WorkResult::Full(space));
     }
-    let runner = UnitRunner { client, inputs: &Inputs { full: None, ..*inputs } };
+    let runner = UnitRunner { client, inputs: &Inputs { full: None, ..*inputs }, redelivered: &[] };
     redis_work(db, work, &runner).map_err(Abort::from)
 }
 

@@ -29,7 +29,13 @@ pub(crate) fn units(
     inputs: &Inputs,
 ) -> Result<Vec<Reply>, Abort> {
     run(state, Some(client), inputs, |db| {
-        UnitRunner { client, inputs }.pipeline(db, units, Access::Read)
+        UnitRunner { client, inputs, redelivered: &[] }.pipeline(
+            db,
+            units,
+            Access::Read,
+            Vec::new(),
+            |_| false,
+        )
     })
 }
 
@@ -59,13 +65,7 @@ fn run<T>(
 /// Executes a command that uses no keys, such as `ECHO`, at the time `now_us`.
 pub(crate) fn without_state(call: &Invocation, now_us: u64) -> Reply {
     let state = State::default();
-    let view = View {
-        state: &state,
-        tip: None,
-        role: ViewRole::Reader,
-        client: None,
-        now_us,
-    };
+    let view = View { state: &state, tip: None, role: ViewRole::Reader, client: None, now_us };
     let (reply, ..) = view.run(WriteSet::default(), (0, &Inputs::default()), |db| {
         match call.command().map(|command| command.run) {
             Ok(Run::Function(function)) => db.call(function, call.cursor()),

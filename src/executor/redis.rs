@@ -1,13 +1,16 @@
 //! Pipelines, transactions and scripts of Redis clients, on one key space.
 
+pub(super) mod redelivery;
+
 use std::borrow::Borrow;
 
-use keyspace::Keyspace;
 use keyspace::collections::Stream;
 use keyspace::command::{Access, Command, Run};
 use keyspace::redis::error::{Abort, CommandError};
+use keyspace::redis::glob::Pattern;
 use keyspace::redis::reply::Reply;
 use keyspace::redis::shared::SHARED_BYTES_MIN;
+use keyspace::{Effect, Keyspace};
 
 use crate::executor::{Inputs, lookups};
 use crate::limits::SESSION_ANSWER_BYTES_MAX;
@@ -23,11 +26,13 @@ const READ_REPLY_BYTES: usize = 1024 * 1024;
 pub(super) struct UnitRunner<'a> {
     pub(super) client: &'a RedisClient,
     pub(super) inputs: &'a Inputs,
+    /// The lists whose pops are kept.
+    pub(super) redelivered: &'a [Pattern],
 }
 
 impl UnitRunner<'_> {
-    /// Executes the first units of a pipeline: until one aborts, or the replies are long. The
-    /// coordinator sends the others again.
+    /// Executes the next units of a pipeline that has these `replies` so far: until one aborts, the
+    /// replies are long, or `pauses` says so for an effect. The coordinator sends the others again.
     ///
     /// # Errors
     /// If the first unit aborts.
@@ -36,13 +41,17 @@ impl UnitRunner<'_> {
         db: &mut Keyspace<'_>,
         units: &[impl Borrow<Unit>],
         access: Access,
+        mut replies: Vec<Reply>,
+        pauses: impl Fn(&Effect) -> bool,
     ) -> Result<Vec<Reply>, Abort> {
         let only_reads = access == Access::Read;
         // The group must be able to remember the replies to writes.
         let remembered_max = usize::try_from(SESSION_ANSWER_BYTES_MAX).unwrap_or(usize::MAX);
-        let mut replies = Vec::with_capacity(units.len());
-        let mut bytes = 0;
+        let units = &units[replies.len()..];
+        replies.reserve_exact(units.len());
+        let mut bytes = replies.iter().map(Reply::held_bytes).sum();
         for unit in units {
+            let earlier = db.writes().effects().len();
             let savepoint = db.savepoint();
             db.budget.set_reserved(bytes);
             let mut reply = self.unit(db, unit.borrow());
@@ -65,6 +74,9 @@ impl UnitRunner<'_> {
                 break;
             }
             db.context.now_us += 1;
+            if db.writes().effects()[earlier..].iter().any(&pauses) {
+                break;
+            }
         }
         Ok(replies)
     }
@@ -72,6 +84,14 @@ impl UnitRunner<'_> {
     pub(super) fn unit(&self, db: &mut Keyspace<'_>, unit: &Unit) -> Result<Reply, Abort> {
         let reply = match unit {
             Unit::Call(call) => return self.call(db, call, self.inputs),
+            Unit::Pop(call) => {
+                let first = db.writes().effects().len();
+                let reply = self.call(db, call, self.inputs)?;
+                // The pop must not commit without its copy.
+                return Ok(redelivery::keep(db, self.redelivered, first, reply)?);
+            }
+            Unit::Confirm(kept) => redelivery::confirm(db, kept),
+            Unit::Return(kept) => return Ok(redelivery::give_back(db, kept)?),
             Unit::Exec(exec) => self.exec(db, exec),
             Unit::Stamp(key) => db.stamp(key).map(Reply::Bulk),
             Unit::LastId(key) => db.get::<Stream>(key).map(|stream| {

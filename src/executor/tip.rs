@@ -9,10 +9,10 @@
 use std::collections::BTreeMap;
 use std::mem;
 
-use crate::protocol::cross_shard::{Decision, Prepared, TxnStep};
-use crate::store::history::SharedHistory;
 use crate::protocol::command::{Action, BatchId, Outcome, RaftCommand};
+use crate::protocol::cross_shard::{Decision, Prepared, TxnStep};
 use crate::store::apply::{apply_command, apply_without_items, set_item, work};
+use crate::store::history::SharedHistory;
 use crate::store::map::Map;
 use crate::store::state::State;
 use crate::types::ids::{Index, LogId, NodeId};
@@ -45,14 +45,18 @@ impl Tip {
 
     /// Starts anew on the applied state.
     pub(super) fn rebase(&mut self, applied: State) {
-        *self = Self { state: State { changes: None, ..applied }, ..Self::new(self.history.take()) };
+        *self =
+            Self { state: State { changes: None, ..applied }, ..Self::new(self.history.take()) };
     }
 
     /// Whether a key may have got a value in entry `from` or later.
     pub(super) fn may_have_written(&self, key: &Key, from: Index) -> bool {
         self.overlay.get(key).is_some_and(|(index, _)| *index >= from)
             || self.merged.iter().any(|(index, merged)| *index >= from && merged == key)
-            || self.history.as_ref().is_none_or(|history| history.lock().may_have_written(key, from))
+            || self
+                .history
+                .as_ref()
+                .is_none_or(|history| history.lock().may_have_written(key, from))
     }
 
     /// The keys that a command changes by finishing a transaction.
@@ -60,7 +64,13 @@ impl Tip {
         let Some(TxnStep::Finish { txn, decision: Decision::Commit }) = action.txn_step() else {
             return Vec::new();
         };
-        self.state.open_txns.prepared(txn).into_iter().flat_map(Prepared::written).cloned().collect()
+        self.state
+            .open_txns
+            .prepared(txn)
+            .into_iter()
+            .flat_map(Prepared::written)
+            .cloned()
+            .collect()
     }
 
     /// The state below the overlay.

@@ -182,6 +182,8 @@ pub(crate) fn check_rights(
     Ok(match (user, permission) {
         (_, Permission::Publish(message)) => return channels::check_publish(user, message),
         (None, _) => Ok(()),
+        // No client can name such a key.
+        (_, Permission::Write(key)) if names::is_kept(key) => Ok(()),
         (Some(user), Permission::Read(key)) => user.check_key(&[], Right::Any, key),
         (Some(user), Permission::Write(key)) => user.check_key(&[], Right::Write, key),
         (Some(user), Permission::List(span)) => user.check_span(&[], Right::Read, span),
@@ -241,14 +243,16 @@ impl Base for View<'_> {
     fn position(&self) -> Option<LogPosition> {
         // The last batch of the tip may still be open.
         let index = self.tip.map_or(self.state.next_index(), Tip::index);
-        Some(LogPosition { group: self.group()?, index }).filter(|_| self.state.level >= POSITION_LEVEL)
+        Some(LogPosition { group: self.group()?, index })
+            .filter(|_| self.state.level >= POSITION_LEVEL)
     }
 
     fn may_have_existed(&self, key: &Key, since: LogPosition) -> Result<bool, CommandError> {
         // The executor has the history.
         let Some(tip) = self.tip else { return Err(Abort::Locked(key.clone()).into()) };
         // The history lacks the changes that a key has had in another group.
-        let has_moved = self.group() != Some(since.group) || self.state.owner_since() >= since.index;
+        let has_moved =
+            self.group() != Some(since.group) || self.state.owner_since() >= since.index;
         Ok(has_moved || tip.may_have_written(key, since.index))
     }
 

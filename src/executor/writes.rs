@@ -1,12 +1,16 @@
 //! Executes a client's write in one group, and logs its effects and its result.
 
+pub(super) mod blocked;
+
 use std::cell::Cell;
 use std::sync::Arc;
 
 use keyspace::command::Access;
 use keyspace::event::KeyEvent;
 use keyspace::redis::error::{Abort, CommandError};
-use keyspace::{Keyspace, WriteSet};
+use keyspace::redis::names;
+use keyspace::redis::reply::Reply;
+use keyspace::{KeptPop, Keyspace, WriteSet};
 
 use crate::executor::redis::UnitRunner;
 use crate::executor::view::{View, ViewRole};
@@ -32,11 +36,22 @@ use crate::types::ring::topology::WrongShard;
 /// Below this level, a node could report a page that is partly staged as restored.
 const PARTIAL_PAGE_LEVEL: u8 = 3;
 
+/// How often one pipeline pauses for parked commands. Each pause logs its replies so far.
+const PAUSES_MAX: usize = 64;
+
 /// The ids that deduplicate a write.
 #[derive(Default)]
 pub(super) struct Ids {
     pub(super) session: Option<SessionWriteId>,
     pub(super) keyed: Option<KeyedWriteId>,
+    /// Whether the commit continues a pipeline, and replaces the result of that.
+    continues: bool,
+}
+
+impl Ids {
+    pub(super) fn new(session: Option<SessionWriteId>, keyed: Option<KeyedWriteId>) -> Self {
+        Self { session, keyed, continues: false }
+    }
 }
 
 /// Whether a write without effects gets an entry in the log.
@@ -45,6 +60,9 @@ pub(super) enum Logging {
     Always,
     /// Only if it has seen a key expire, which a leader with an earlier clock must not undo.
     IfNeeded,
+    /// For a blocking command: nothing if it finds nothing, else as [`Logging::Always`] unless it
+    /// only reads.
+    IfFound,
 }
 
 impl Executor {
@@ -92,20 +110,23 @@ impl Executor {
         if let Some(space) = inputs.full.filter(is_refused) {
             return Executed::Refused(Error::NoCapacity(space));
         }
-        let client =
-            if let ClientWrite::Redis(pipeline) = write { Some(&*pipeline.client) } else { None };
-        let saw_expiry = Cell::new(false);
-        let role = ViewRole::Writer { subtxns: &self.subtxns, saw_expiry: &saw_expiry };
-        let view = View { state: tip, tip: Some(&self.batches.tip), role, client, now_us: self.now_us };
-        let (result, writes, now_us) =
-            view.run(WriteSet::default(), (ts, inputs), |db| self.run(db, write, inputs));
-        self.now_us = now_us;
+        let (result, writes, saw_expiry) = self.evaluate(write, Vec::new(), inputs);
         let result = match conclude(result, write, inputs) {
             Ok(result) => result,
             Err(Abort::Locked(key)) => return Executed::Blocked(vec![key]),
             Err(_) => return Executed::Slow,
         };
-        if logging == Logging::IfNeeded && writes.effects().is_empty() && !saw_expiry.get() {
+        let is_optional = match (logging, &result) {
+            (Logging::IfFound, Ok(Output::Replies(replies)))
+                if replies.iter().all(Reply::is_nil) =>
+            {
+                return Executed::Parked;
+            }
+            (Logging::IfFound, _) => write.only_reads(),
+            (Logging::IfNeeded, _) => true,
+            (Logging::Always, _) => false,
+        };
+        if is_optional && writes.effects().is_empty() && !saw_expiry {
             let index = self.batches.tip.index();
             let applied = Applied { index, ts, result };
             self.batches.hold_reply(&applied);
@@ -116,6 +137,8 @@ impl Executor {
         }
         let version_floor =
             if let ClientWrite::RaiseVersions(it) = write { Some(*it) } else { None };
+        let session = ids.session;
+        let may_continue = ids.keyed.is_none();
         let unallocated = writes.unallocated_bytes();
         let executed =
             self.commit(Commit { version_floor, ..Commit::default() }, writes, ids, ts, result);
@@ -124,20 +147,93 @@ impl Executor {
         if let ClientWrite::DeleteSpan { .. } = write {
             self.batches.close();
         }
+        if may_continue && self.blocked.has_ready() {
+            return self.continue_pipeline(write, session, executed, inputs);
+        }
         executed
+    }
+
+    /// Goes on with a pipeline that has paused, because a command has changed a key on which others
+    /// are parked. Those run first: in Redis, the push itself serves them.
+    ///
+    /// Each part is logged with the write id and all replies so far. So whichever parts commit, a
+    /// retry learns what has executed.
+    fn continue_pipeline(
+        &mut self,
+        write: &ClientWrite,
+        session: Option<SessionWriteId>,
+        mut executed: Executed,
+        inputs: &Inputs,
+    ) -> Executed {
+        let (ClientWrite::Redis(pipeline), &Executed::Logged(first, _)) = (write, &executed) else {
+            return executed;
+        };
+        for _ in 0..PAUSES_MAX {
+            let earlier = match &executed {
+                Executed::Logged(
+                    _,
+                    Outcome::Applied(Applied { result: Ok(Output::Replies(all)), .. }),
+                ) if all.len() < pipeline.units.len() && self.blocked.has_ready() => all.to_vec(),
+                _ => break,
+            };
+            self.serve_ready(inputs);
+            self.now_us += 1;
+            let count = earlier.len();
+            let (result, writes, _) = self.evaluate(write, earlier, inputs);
+            let result = match result {
+                Ok(Ok(Output::Replies(all))) if all.len() > count => Ok(Output::Replies(all)),
+                _ => break,
+            };
+            let unallocated = writes.unallocated_bytes();
+            let ids = Ids { session, keyed: None, continues: true };
+            match self.commit(Commit::default(), writes, ids, inputs.wall_ms, result) {
+                logged @ Executed::Logged(..) => executed = logged,
+                _ => break,
+            }
+            self.reservations.add_to_batch(self.batches.tip.index(), unallocated);
+        }
+        match executed {
+            Executed::Logged(index, outcome) if index > first => Executed::Spanning(index, outcome),
+            executed => executed,
+        }
+    }
+
+    /// Executes a write on the tip, or the rest of a pipeline that has these replies. Returns its
+    /// result, its changes, and whether it has seen an expiry that the log doesn't show yet.
+    fn evaluate(
+        &mut self,
+        write: &ClientWrite,
+        replies: Vec<Reply>,
+        inputs: &Inputs,
+    ) -> (Result<Result<Output, Decline>, Abort>, WriteSet, bool) {
+        self.redelivered.update(&self.batches.tip.state().settings);
+        let client =
+            if let ClientWrite::Redis(pipeline) = write { Some(&*pipeline.client) } else { None };
+        let saw_expiry = Cell::new(false);
+        let role = ViewRole::Writer { subtxns: &self.subtxns, saw_expiry: &saw_expiry };
+        let tip = &self.batches.tip;
+        let view = View { state: tip.state(), tip: Some(tip), role, client, now_us: self.now_us };
+        let run = |db: &mut Keyspace<'_>| self.run(db, write, replies, inputs);
+        let (result, writes, now_us) = view.run(WriteSet::default(), (inputs.wall_ms, inputs), run);
+        self.now_us = now_us;
+        (result, writes, saw_expiry.get())
     }
 
     fn run(
         &self,
         db: &mut Keyspace<'_>,
         write: &ClientWrite,
+        replies: Vec<Reply>,
         inputs: &Inputs,
     ) -> Result<Result<Output, Decline>, Abort> {
         Ok(match write {
             ClientWrite::Redis(pipeline) => {
                 let access = if pipeline.only_reads { Access::Read } else { Access::Write };
-                let runner = UnitRunner { client: &pipeline.client, inputs };
-                Ok(Output::Replies(Arc::new(runner.pipeline(db, &pipeline.units, access)?)))
+                let redelivered = &self.redelivered.patterns;
+                let runner = UnitRunner { client: &pipeline.client, inputs, redelivered };
+                let pauses = |effect: &_| self.blocked.may_wake(effect);
+                let replies = runner.pipeline(db, &pipeline.units, access, replies, pauses)?;
+                Ok(Output::Replies(Arc::new(replies)))
             }
             ClientWrite::Key(write) => http::key_write(db, write)?.map(Output::Written),
             ClientWrite::Txn(txn) => {
@@ -164,11 +260,17 @@ impl Executor {
     }
 
     /// Deletes the first keys of a span, up to the first locked one. A flush also frees the pages
-    /// that an interrupted restore has left.
+    /// that an interrupted restore has left, and drops the kept pops of its lists.
     fn delete_span(&self, db: &mut Keyspace<'_>, span: &Span, limit: u32) -> Result<Output, Abort> {
         let tip = self.state();
-        let staged = tip.staging_keys(span).filter(|key| tip.check_owned(key).is_ok());
-        for staging in staged.take(SPAN_DELETES_MAX) {
+        let pages = tip
+            .staging_keys(span)
+            .filter(|key| !names::is_kept(key) && tip.check_owned(key).is_ok());
+        let is_flushed = |kept: &Key| {
+            let item = tip.map.get(kept);
+            item.as_ref().and_then(KeptPop::of).is_some_and(|pop| span.holds(&pop.key))
+        };
+        for staging in pages.chain(tip.kept_pops().filter(is_flushed)).take(SPAN_DELETES_MAX) {
             db.unstage(&staging)?;
         }
         // A prepared transaction may create this key.
@@ -199,7 +301,13 @@ impl Executor {
     pub(super) fn evict(&mut self, victims: &[(Key, Version)], inputs: &Inputs) -> Executed {
         let saw_expiry = Cell::new(false);
         let role = ViewRole::Writer { subtxns: &self.subtxns, saw_expiry: &saw_expiry };
-        let view = View { state: self.state(), tip: Some(&self.batches.tip), role, client: None, now_us: self.now_us };
+        let view = View {
+            state: self.state(),
+            tip: Some(&self.batches.tip),
+            role,
+            client: None,
+            now_us: self.now_us,
+        };
         let (result, writes, _) = view.run(WriteSet::default(), (inputs.wall_ms, inputs), |db| {
             for (key, version) in victims {
                 // A key that is locked or has moved stays.
@@ -217,7 +325,7 @@ impl Executor {
 
     /// The outcome of a write that must not be executed (again). It counts only once the current
     /// batch is applied, because the tip may be uncommitted.
-    pub(super) fn recall(&mut self, Ids { session, keyed }: &Ids) -> Option<Executed> {
+    pub(super) fn recall(&mut self, Ids { session, keyed, .. }: &Ids) -> Option<Executed> {
         let dedup = &self.state().dedup;
         let outcome = session.and_then(|write| dedup.look_up(write));
         let outcome = outcome.or_else(|| dedup.look_up_key(keyed.as_ref()?, self.now_ms()))?;
@@ -244,10 +352,12 @@ impl Executor {
         result: Result<Output, Decline>,
     ) -> Executed {
         let (effects, items) = writes.into_parts();
-        let asserted = self.assert_commit(&effects, ids.session, &result);
+        let asserted =
+            self.assert_commit(&effects, ids.session.filter(|_| !ids.continues), &result);
         if let Err(error) = asserted.and_then(|()| check_loggable(self.state().level, &result)) {
             return Executed::Refused(error);
         }
+        self.blocked.observe(&effects);
         let mut commit = Commit { effects, ..commit };
         let mut applied = Applied { index: Index::default(), ts, result };
         let result_bytes = usize::try_from(applied.bytes()).unwrap_or(usize::MAX);

@@ -11,7 +11,7 @@ use anyhow::ensure;
 use crate::protocol::command::{Action, RaftCommand};
 use crate::protocol::cross_shard::{Decision, TxnId};
 use crate::protocol::moves::{HandedOver, MoveStep, Moves};
-use crate::store::apply::{apply_command, finish};
+use crate::store::apply::{apply_command, finish, return_kept};
 use crate::store::state::State;
 use crate::types::ids::GroupId;
 use crate::types::ring::ranges::{intersection, union};
@@ -64,6 +64,7 @@ impl Resolution {
             let action = Action::Move(MoveStep::TakeBack { target, started });
             apply_command(&mut state, &RaftCommand { ts: 0, offset_ms: 0, action });
         }
+        return_kept(&mut state);
         state
     }
 

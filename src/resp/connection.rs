@@ -392,13 +392,15 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespSocket<S> {
 
     /// Closes the connection. Unless the client has been idle for a while, discards what still
     /// arrives: otherwise, the kernel would reset the connection and drop the last replies.
-    pub(super) async fn close(&mut self) {
+    ///
+    /// Returns whether the client has had the time to read them, or has closed its side in turn.
+    pub(super) async fn close(&mut self) -> bool {
         let deadline = self.idle_since() + LINGER_MAX;
         let linger = async {
             self.socket.shutdown().await?;
             copy(&mut (&mut self.socket).take(BODY_LINGER_BYTES_MAX as u64), &mut sink()).await
         };
-        timeout_at(deadline, linger).await.ok();
+        !matches!(timeout_at(deadline, linger).await, Ok(Err(_)))
     }
 }
 

@@ -152,10 +152,12 @@ impl<K: RedisKv, S: AsyncRead + AsyncWrite + Unpin> Driver<K, S> {
             }
         };
         self.link.socket.replies.extend(last_reply);
-        self.link.flush().await?;
+        self.flush().await?;
         self.client.leave();
         self.link.feeds = Feeds::of(&self.client);
-        self.link.socket.close().await;
+        if self.link.socket.close().await {
+            self.client.record_delivered();
+        }
         Ok(())
     }
 
@@ -202,7 +204,7 @@ impl<K: RedisKv, S: AsyncRead + AsyncWrite + Unpin> Driver<K, S> {
             };
             match disconnect {
                 Some(disconnect) => return Ok(disconnect),
-                None => self.link.flush().await?,
+                None => self.flush().await?,
             }
         }
     }
@@ -232,6 +234,7 @@ impl<K: RedisKv, S: AsyncRead + AsyncWrite + Unpin> Driver<K, S> {
         self.node.shard.clone_from(&self.client.shard);
         self.node.has_monitors = self.link.server.activity.has_monitors();
         if let Some(silence) = self.link.socket.take_silence() {
+            self.client.record_delivered();
             self.session.handle(Input::Silence(silence), &self.node);
         }
         self.session.handle(input, &self.node);
@@ -262,6 +265,13 @@ impl<K: RedisKv, S: AsyncRead + AsyncWrite + Unpin> Driver<K, S> {
             Box::pin(self.append_invalidations()).await?;
         }
         Ok(None)
+    }
+
+    /// Sends the replies to all commands that have executed.
+    async fn flush(&mut self) -> io::Result<()> {
+        self.link.flush().await?;
+        self.client.record_sent();
+        Ok(())
     }
 
     fn refresh_users(&mut self) {
@@ -367,7 +377,7 @@ impl<K: RedisKv, S: AsyncRead + AsyncWrite + Unpin> Driver<K, S> {
                 result
             }
             Request::Blocking(call, timeout) => {
-                self.link.flush().await?;
+                self.flush().await?;
                 let cancel = CancellationToken::new();
                 let blocked = pin!(self.client.block(call, timeout, &cancel));
                 let result = self.link.while_blocked(blocked, &cancel).await?;

@@ -6,7 +6,6 @@
 //! session          the rules of a connection, without I/O: login, database, MULTI, refusals
 //! commands         what the node executes itself, and how commands on keys reach their leaders
 //! isolation        whether this node reaches no quorum, and sends its clients elsewhere
-//! wait_queue       clients that wait for elements
 //! pubsub           hands messages to subscribers, and invalidations to clients with caches
 //! libraries        the functions of the cluster
 //! discovery        the nodes, as Sentinel and Redis Cluster describe them
@@ -33,28 +32,26 @@ mod pubsub;
 mod reference;
 mod session;
 mod unsupported;
-mod wait_queue;
 
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::Instant;
 
-use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_util::sync::CancellationToken;
 
 use crate::backend::{Options, RedisKv};
+use crate::protocol::redis::Awaited;
 use crate::resp::activity::ClientActivity;
-use crate::resp::commands::{Client, ClientTable};
+use crate::resp::commands::{Client, ClientTable, Deliveries, WaitQueue};
 use crate::resp::discovery::ClientDiscovery;
 use crate::resp::driver::Driver;
 use crate::resp::info::Samples;
 use crate::resp::isolation::Isolation;
 use crate::resp::libraries::Libraries;
 use crate::resp::pubsub::Broker;
-use crate::resp::wait_queue::WaitQueue;
 use crate::scripts::{self, ScriptCache};
 use crate::types::host;
 use crate::types::key::Key;
@@ -67,8 +64,9 @@ pub(crate) struct RespServer<K> {
     kv: Arc<K>,
     options: Options,
     started: Instant,
-    /// Blocked clients, by key and by what they compete for there.
-    waiting: WaitQueue<(Key, Bytes)>,
+    /// Blocked clients that poll, by key and by what they compete for there.
+    waiting: WaitQueue<(Key, Awaited)>,
+    deliveries: Deliveries,
     /// The scripts that clients can call by their hashes.
     scripts: Mutex<ScriptCache>,
     libraries: Libraries,
@@ -100,6 +98,7 @@ impl<K: RedisKv> RespServer<K> {
             options,
             started: host::now(),
             waiting: WaitQueue::default(),
+            deliveries: Deliveries::default(),
             scripts: Mutex::default(),
             clients: ClientTable::default(),
             last_client: AtomicU64::new(0),
@@ -121,7 +120,8 @@ impl<K: RedisKv> RespServer<K> {
         let announcing = self.discovery.announce(&*self.kv, &self.broker);
         let tracking = self.broker.monitor_tracking();
         let isolation = self.isolation.monitor(&*self.kv);
-        tokio::join!(biased; isolation, announcing, tracking, self.sample(), self.follow_users());
+        let deliveries = self.deliveries.report(&self.kv);
+        tokio::join!(biased; isolation, announcing, tracking, deliveries, self.sample(), self.follow_users());
     }
 
     fn is_isolated(&self) -> bool {
@@ -143,8 +143,13 @@ impl<K: RedisKv> RespServer<K> {
         may_be_silent: Arc<AtomicBool>,
     ) -> io::Result<()> {
         let isolated = self.isolation.next();
-        let stopped = async move { _ = isolated.run_until_cancelled(stopping.cancelled()).await };
-        let mut driver = Driver::new(Client::new(self, endpoint, may_be_silent), socket, stopped);
-        driver.run(admit, refuse).await
+        let stop = stopping.clone();
+        let stopped = async move { _ = isolated.run_until_cancelled(stop.cancelled()).await };
+        let client = Client::new(Arc::clone(&self), endpoint, may_be_silent);
+        let served = Driver::new(client, socket, stopped).run(admit, refuse).await;
+        if stopping.is_cancelled() {
+            self.deliveries.flush(&self.kv).await;
+        }
+        served
     }
 }

@@ -2,6 +2,7 @@
 //! this module handles a reply of the wrong kind.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 
 use crate::documents::{Document, DocumentKind};
 use crate::protocol::command::{Action, Outcome};
@@ -10,6 +11,9 @@ use crate::protocol::kv::{Get, GetAll, KvReply, KvRequest, Read, ReadAll, WriteR
 use crate::protocol::output::PipelineReply;
 use crate::protocol::peer::{Request, Response};
 use crate::protocol::redis::Query;
+use crate::protocol::redis::blocking::{
+    BlockingReply, BlockingRequest, Cancel, Park, Parked, Poll, Polled,
+};
 use crate::protocol::watch::{ServedBy, WatchBatch, WatchRequest};
 use crate::types::error::Error;
 use crate::types::http::members::MemberChange;
@@ -234,6 +238,56 @@ impl Call for WatchRequest {
 
     fn reply(response: Response) -> Option<Result<WatchBatch, Error>> {
         if let Response::Watched(result) = response { Some(result) } else { None }
+    }
+}
+
+/// A call about parked commands, with the kind of its retries.
+macro_rules! blocking_call {
+    ($request:ident, $kind:ident, $variant:ident($reply:ty)) => {
+        impl Call for $request {
+            type Reply = $reply;
+
+            fn kind(&self) -> RequestKind {
+                RequestKind::$kind
+            }
+
+            fn request(&self, attempt: Attempt) -> Request {
+                let request = BlockingRequest::$request(self.to_owned());
+                Request::Blocking { request, timeout_ms: attempt.timeout_ms }
+            }
+
+            fn reply(response: Response) -> Option<Result<$reply, Error>> {
+                match response {
+                    Response::Blocking(Ok(BlockingReply::$variant(reply))) => Some(Ok(reply)),
+                    Response::Blocking(Err(error)) => Some(Err(error)),
+                    _ => None,
+                }
+            }
+        }
+    };
+}
+
+blocking_call!(Park, IdempotentWrite, Parked(Parked));
+blocking_call!(Cancel, IdempotentWrite, Cancelled(Written));
+blocking_call!(Poll, LeaderRead, Polled(Polled));
+
+/// A call that counts its attempts.
+pub(crate) struct Counted<'a, C>(pub(crate) C, pub(crate) &'a AtomicU32);
+
+impl<C: Call> Call for Counted<'_, C> {
+    type Reply = C::Reply;
+
+    fn kind(&self) -> RequestKind {
+        self.0.kind()
+    }
+
+    fn request(&self, attempt: Attempt) -> Request {
+        self.1.fetch_add(1, Relaxed);
+        self.0.request(attempt)
+    }
+
+    fn reply(response: Response) -> Option<Result<C::Reply, Error>> {
+        C::reply(response)
     }
 }
 

@@ -17,7 +17,9 @@
 
 use std::sync::Arc;
 
+use keyspace::collections::{CollectionType, List};
 use keyspace::effect::EffectOp;
+use keyspace::{Effect, KeptPop};
 use serde::{Deserialize, Serialize};
 
 use crate::documents::Document;
@@ -211,5 +213,23 @@ pub(crate) fn finish(state: &mut State, txn: TxnId, decision: Decision) {
         for effect in &prepared.effects {
             effects::apply(state, effect, prepared.ts);
         }
+    }
+}
+
+/// Returns all kept pops to their lists, in a state that becomes a backup.
+pub(crate) fn return_kept(state: &mut State) {
+    for kept in state.kept_pops().collect::<Vec<_>>().into_iter().rev() {
+        let Some(item) = state.map.get(&kept) else { continue };
+        state.map.remove(&kept);
+        let Some(pop) = KeptPop::of(&item) else { continue };
+        let old = state.map.get(&pop.key);
+        let version = old.as_ref().map_or(state.version_floor, |old| old.version) + 1;
+        match old {
+            Some(old) if old.is_expired(state.clock) => state.map.remove(&pop.key),
+            Some(old) if old.value.as_collection().and_then(List::of).is_none() => continue,
+            Some(_) | None => {}
+        }
+        let op = EffectOp::Mutate(pop.push().0.into());
+        effects::apply(state, &Effect { key: pop.key, op, version, event: None }, item.ts);
     }
 }

@@ -20,13 +20,13 @@ use memchr::memmem;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-use crate::types::key::Key;
 use crate::limits::{WATCH_BATCH_BYTES_MAX, WATCH_BATCH_EVENTS_MAX, WATCH_LOOK_EVENTS};
 use crate::protocol::selection::Selection;
 use crate::protocol::watch::{Change, ChangePosition, Event, HistoryEvent, WatchBatch};
 use crate::store::history::payloads::{PayloadClass, Payloads};
 use crate::types::codec;
 use crate::types::ids::Index;
+use crate::types::key::Key;
 
 /// The size of a block, as [`HistoryEvent::bytes`] counts it, unless the window is small.
 const BLOCK_BYTES: usize = 64 * 1024;
@@ -253,7 +253,8 @@ impl ChangeHistory {
         let first = self.blocks.partition_point(|block| block.last.index < from);
         // Searching a block is far cheaper than decoding it.
         let finder = memmem::Finder::new(key.as_bytes());
-        let mut blocks = self.blocks.range(first..).filter(|block| finder.find(&block.encoded).is_some());
+        let mut blocks =
+            self.blocks.range(first..).filter(|block| finder.find(&block.encoded).is_some());
         self.newest.iter().any(writes) || blocks.any(|block| block.events().iter().any(writes))
     }
 

@@ -225,6 +225,12 @@ impl State {
         stored.map(|stored| stored.key).filter(|key| names::staging_token(key).is_some())
     }
 
+    /// The keys of the [kept pops](keyspace::KeptPop) that the group owns, in ascending order.
+    pub(crate) fn kept_pops(&self) -> impl Iterator<Item = Key> + use<'_> {
+        let staged = self.staging_keys(&Span::default());
+        staged.filter(|key| names::is_kept(key) && self.check_owned(key).is_ok())
+    }
+
     /// The partitioner of the group's ring.
     pub fn partitioner(&self) -> &Partitioner {
         static UNCLAIMED: Partitioner = Partitioner::Sha256 { vnodes: VNODES_DEFAULT };

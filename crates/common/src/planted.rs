@@ -191,6 +191,12 @@ bugs! {
     ResumePipeline = "resume-pipeline",
     /// A redirected `WATCH` discards a later, unrelated transaction of a pooled connection.
     KeepRedirect = "keep-redirect",
+    /// A cancelled command keeps its write id. A delayed attempt pops an element after its client
+    /// has got nil, and the element is lost.
+    ForgetCancel = "forget-cancel",
+    /// A node confirms a pop before it has sent the reply. If it dies then, the element is lost
+    /// although `redeliver-keys` has its list.
+    ConfirmEarly = "confirm-early",
     /// The groups of a backup are read one after the other while writes go on. Breaks: a backup
     /// shows one instant. Visible when cross-shard transactions run during a backup: some writes of
     /// one are missing.

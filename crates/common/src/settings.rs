@@ -8,6 +8,7 @@
 
 use std::collections::BTreeMap;
 
+use keyspace::redis::glob::{self, Pattern, Steps};
 use sagedb_types::error::Error;
 use sagedb_types::http::settings::{SettingBody, SettingChanges, SettingsBody};
 use sagedb_types::kv::eviction::MemoryPolicy;
@@ -25,10 +26,15 @@ const VALUE_BYTES_MAX: usize = 4096;
 pub const LEADER_ZONES: &str = "leader-zones";
 /// What happens at the memory limit.
 pub const MAXMEMORY_POLICY: &str = "maxmemory-policy";
+/// The patterns of the lists whose popped elements are kept until delivery, separated by spaces.
+pub const REDELIVER_KEYS: &str = "redeliver-keys";
+/// The most patterns of that setting. Each pop is compared with all of them.
+const PATTERNS_MAX: usize = 64;
 
 const TABLE: &[Setting] = &[
     Setting { name: LEADER_ZONES, default: "", normalize: zones },
     Setting { name: MAXMEMORY_POLICY, default: "noeviction", normalize: policy },
+    Setting { name: REDELIVER_KEYS, default: "", normalize: patterns },
 ];
 
 struct Setting {
@@ -70,6 +76,12 @@ impl Settings {
     /// The effective `leader-zones`; empty for no preference.
     pub fn leader_zones(&self) -> Vec<String> {
         self.get(LEADER_ZONES).split_terminator(',').map(str::to_owned).collect()
+    }
+
+    /// The patterns of `redeliver-keys`.
+    pub fn redelivered_keys(&self) -> Vec<Pattern> {
+        let compile = |source: &str| Pattern::new(source.as_bytes(), &mut Steps::default()).ok();
+        self.get(REDELIVER_KEYS).split_ascii_whitespace().filter_map(compile).collect()
     }
 
     /// The flags that have no effect, because another value is stored.
@@ -154,6 +166,16 @@ fn zones(value: &str) -> Result<String, String> {
     zones.sort_unstable();
     zones.dedup();
     Ok(zones.join(","))
+}
+
+fn patterns(value: &str) -> Result<String, String> {
+    let patterns: Vec<&str> = value.split_ascii_whitespace().collect();
+    if patterns.len() > PATTERNS_MAX
+        || patterns.iter().any(|it| glob::check(it.as_bytes()).is_err())
+    {
+        return Err(format!("at most {PATTERNS_MAX} patterns of 1024 bytes each are allowed"));
+    }
+    Ok(patterns.join(" "))
 }
 
 fn policy(value: &str) -> Result<String, String> {

@@ -26,7 +26,7 @@ pub struct Command {
     /// Who executes it.
     pub run: Run,
     /// Set for a blocking command. Its function never waits: it returns `Reply::Nil` or
-    /// `Reply::NilArray`, and the connection calls it again after one of its keys has changed.
+    /// `Reply::NilArray`, and the server calls it again after one of its keys has changed.
     pub timeout: Option<Timeout>,
     /// If there are any, the first argument must name one of them.
     pub subcommands: &'static [Subcommand],
@@ -55,6 +55,8 @@ pub enum Flag {
     WhileSubscribed,
     /// Outside of transactions and scripts, the node goes through all keys page by page.
     AllKeys,
+    /// It takes elements from a list, and returns them last in its reply.
+    Pops,
 }
 
 /// The name, the arity and the access of a subcommand.

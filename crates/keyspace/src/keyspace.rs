@@ -1,9 +1,11 @@
 //! The data as a request sees it: its own uncommitted writes on top of a read-only state.
 
+mod kept;
 mod listing;
 mod stamps;
 mod writes;
 
+pub use self::kept::KeptPop;
 pub use self::listing::merge_keys;
 
 use std::cell::{Cell, RefCell};

@@ -36,7 +36,8 @@ pub mod value;
 
 pub use crate::effect::Effect;
 pub use crate::keyspace::{
-    Base, Context, Function, Keyspace, Lookups, Permission, Savepoint, WriteSet, merge_keys,
+    Base, Context, Function, KeptPop, Keyspace, Lookups, Permission, Savepoint, WriteSet,
+    merge_keys,
 };
 
 /// Milliseconds since the Unix epoch.

@@ -80,9 +80,9 @@ impl ExpiringFields {
             Work::Redis { work: RedisWork::Units(units), .. } => {
                 for unit in units {
                     match unit {
-                        Unit::Call(call) => self.call(call),
+                        Unit::Call(call) | Unit::Pop(call) => self.call(call),
                         Unit::Exec(_) | Unit::Stamp(_) => self.read_all(),
-                        Unit::LastId(_) => {}
+                        Unit::LastId(_) | Unit::Confirm(_) | Unit::Return(_) => {}
                     }
                 }
             }

@@ -48,14 +48,14 @@ struct Leader {
 impl Leader {
     fn new() -> Self {
         let inputs = Inputs { wall_ms: 1000, group_ms: 1000, ..Inputs::default() };
-        let mut leader = Self { executor: Executor::new(0), state: State::default(), inputs };
+        let mut leader = Self { executor: Executor::new(0, None), state: State::default(), inputs };
         leader.run(&Job::Action(Action::OpenSession { session: SESSION }));
         leader
     }
 
     /// The next leader of the group. It knows only the applied state.
     fn successor(&self) -> Self {
-        let mut executor = Executor::new(self.state.head.0 + (1 << 32));
+        let mut executor = Executor::new(self.state.head.0 + (1 << 32), None);
         executor.rebase(self.state.clone());
         Self { executor, state: self.state.clone(), inputs: self.inputs }
     }
@@ -176,7 +176,7 @@ fn apply_all(state: &mut State, batches: Vec<Batch>) {
 
 /// Executes a job on a new executor, and applies its batch.
 pub(crate) fn submit(state: &mut State, job: &Job, inputs: &Inputs) -> (Index, Outcome) {
-    let mut executor = Executor::new(state.head.0);
+    let mut executor = Executor::new(state.head.0, None);
     executor.rebase(state.clone());
     // A new leader's time would move on to the next millisecond.
     executor.now_us = 0;

@@ -44,8 +44,10 @@ use crate::raft::shared::comparison::DivergenceCheck;
 use crate::raft::shared::disk_reserve::snapshot_margin;
 use crate::raft::shared::group_time::GroupTime;
 use crate::raft::shared::lease::LeaderLease;
+use crate::raft::shared::mailboxes::Mailboxes;
 use crate::raft::shared::memory_budget::MemoryBudget;
 use crate::raft::shared::storage::ReplicaStorage;
+use crate::raft::tasks::redelivery;
 use crate::raft::tasks::scrub::{self, Scrub};
 use crate::raft::tasks::{
     archiving, compaction, comparison, defragmentation, disk_space, elections, eviction, expiry,
@@ -138,6 +140,7 @@ impl Replica {
             siblings,
             health,
             proposals,
+            mailboxes: Mailboxes::default(),
             reads,
             permits: Semaphore::new(REQUESTS_IN_FLIGHT_MAX),
             workload: Workload::default(),
@@ -195,6 +198,7 @@ impl Replica {
         self.spawn(eviction::run(self.clone()));
         self.spawn(expiry::run(self.clone()));
         self.spawn(self.clone().warn_of_overridden_flags());
+        self.spawn(redelivery::run(self.clone()));
         self.spawn(shedding::run(self.clone()));
         self.spawn(formation::found(self.clone()));
         self.spawn(formation::stay_voter(self.clone()));

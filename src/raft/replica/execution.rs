@@ -22,8 +22,8 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::task::yield_now;
 use tokio::time::{MissedTickBehavior, interval, sleep_until, timeout};
 
-use crate::executor::{Executed, Executor, Inputs, Job, TimeLimit};
-use crate::limits::{BATCH_COMMANDS_MAX, EXECUTION_TIME_MAX, INLINE_TIME_MAX};
+use crate::executor::{Executed, Executor, Inputs, Job, TimeLimit, Woken};
+use crate::limits::{BATCH_COMMANDS_MAX, EXECUTION_TIME_MAX, INLINE_TIME_MAX, REQUEST_TIMEOUT_MAX};
 use crate::planted::{self, Bug};
 use crate::protocol::command::{Action, Batch, Outcome};
 use crate::raft::adapter::type_config::{ResultSender, TypeConfig};
@@ -32,9 +32,11 @@ use crate::raft::replica::chain::{Chain, ChainState};
 use crate::raft::replica::proposals::{JobAnswer, JobQueues, QueuedJob};
 use crate::raft::shared::batch_window::BatchWindow;
 use crate::raft::shared::cpu_pressure;
+use crate::raft::shared::mailboxes::Letter;
 use crate::rpc::Gatherer;
 use crate::store::apply::ApplyVerdict;
 use crate::store::blocking::blocking;
+use crate::types::deadline::Deadline;
 use crate::types::error::{Error, Space};
 use crate::types::host;
 use crate::types::ids::Index;
@@ -51,8 +53,12 @@ struct BatchWaiter {
     outcome: Outcome,
     /// See [`Job::clients`].
     clients: usize,
-    sender: oneshot::Sender<Result<JobAnswer, Error>>,
+    /// See [`Executed::Spanning`].
+    is_spanning: bool,
+    sender: AnswerSender,
 }
+
+type AnswerSender = oneshot::Sender<Result<JobAnswer, Error>>;
 
 struct Task {
     replica: Replica,
@@ -271,8 +277,10 @@ impl Task {
         }
         let group = &self.replica.group;
         let executed = if !group.leads() {
+            let leader = group.leader();
             self.executor.resign();
-            Executed::Refused(Error::NotLeader { leader: group.leader() })
+            self.answer_woken();
+            Executed::Refused(Error::NotLeader { leader })
         } else if keys.iter().any(|key| self.executor.is_locked(key))
             || self
                 .executor
@@ -283,67 +291,115 @@ impl Task {
         } else {
             self.execute_now(&proposal.job).await?
         };
-        let answer = match executed {
-            Executed::Logged(index, outcome) if reads_tip(&proposal.job) => {
-                Ok(JobAnswer::Applied(index, outcome, None))
-            }
-            Executed::Logged(index, outcome) => {
-                let pause = proposal.pause.take();
-                self.wait_for_batch(proposal, index, outcome);
-                if let Some(pause) = pause {
-                    self.submit().await?;
-                    timeout(PAUSE_MAX, pause).await.ok();
-                }
-                return Some(());
-            }
-            Executed::Unlogged(tip, outcome) => {
-                self.answer_as_read(proposal, tip, outcome);
-                return Some(());
-            }
+        let QueuedJob { job, sender, pause, .. } = match executed {
             Executed::Blocked(more) => {
                 keys.extend(more);
                 self.parked.wanted.extend(keys.iter().cloned());
                 self.parked.jobs.push_back((proposal, keys));
                 return Some(());
             }
-            Executed::Provisional(reply) => Ok(JobAnswer::Provisional(reply)),
-            Executed::Refused(error) => Err(error),
-            Executed::Slow => Err(Error::unavailable("the request took too long")),
+            Executed::Logged(index, outcome) if reads_tip(&proposal.job) => {
+                proposal.sender.send(Ok(JobAnswer::Applied(index, outcome, None))).ok();
+                return Some(());
+            }
+            _ => proposal,
         };
-        proposal.sender.send(answer).ok();
+        let pause = pause.filter(|_| matches!(executed, Executed::Logged(..)));
+        self.answer(executed, job.clients(), sender);
+        if let Some(pause) = pause {
+            self.submit().await?;
+            timeout(PAUSE_MAX, pause).await.ok();
+        }
         Some(())
     }
 
-    fn wait_for_batch(&mut self, proposal: QueuedJob, index: Index, outcome: Outcome) {
-        let QueuedJob { job, sender, .. } = proposal;
-        self.waiters.push_back(BatchWaiter { index, outcome, clients: job.clients(), sender });
+    /// Answers a job, now or when its batch is applied.
+    fn answer(&mut self, executed: Executed, clients: usize, sender: AnswerSender) {
+        let is_spanning = matches!(executed, Executed::Spanning(..));
+        let answer = match executed {
+            Executed::Logged(index, outcome) | Executed::Spanning(index, outcome) => {
+                return self.wait_for_batch(BatchWaiter {
+                    index,
+                    outcome,
+                    clients,
+                    is_spanning,
+                    sender,
+                });
+            }
+            Executed::Unlogged(index, outcome) => {
+                return self.answer_as_read(BatchWaiter {
+                    index,
+                    outcome,
+                    clients,
+                    is_spanning,
+                    sender,
+                });
+            }
+            Executed::Provisional(reply) => Ok(JobAnswer::Provisional(reply)),
+            Executed::Parked => Ok(JobAnswer::Parked),
+            Executed::Refused(error) => Err(error),
+            Executed::Blocked(_) | Executed::Slow => {
+                Err(Error::unavailable("the request took too long"))
+            }
+        };
+        sender.send(answer).ok();
     }
 
-    /// Answers a job that has only read the tip, which ends with the entry `tip`.
-    fn answer_as_read(&mut self, proposal: QueuedJob, tip: Index, outcome: Outcome) {
+    /// Sends the results of parked commands to their mailboxes, once they may be known.
+    fn answer_woken(&mut self) {
+        for Woken { id, poller, executed } in self.executor.take_woken() {
+            let (sender, answer) = oneshot::channel();
+            self.answer(executed, 1, sender);
+            let replica = self.replica.clone();
+            self.replica.spawn(async move {
+                let (result, bytes) = match answer.await {
+                    Ok(Ok(JobAnswer::Applied(index, outcome, _))) if !replica.is_quarantined() => {
+                        let bytes =
+                            if let Outcome::Applied(it) = &outcome { it.bytes() } else { 0 };
+                        let deadline = Deadline::after(REQUEST_TIMEOUT_MAX);
+                        (replica.written(index, outcome, deadline).await, bytes)
+                    }
+                    _ => (Err(Error::outcome_unknown("the command is no longer parked")), 0),
+                };
+                replica.mailboxes.post(poller, Letter { id, result, bytes });
+            });
+        }
+    }
+
+    fn wait_for_batch(&mut self, waiter: BatchWaiter) {
+        // The commands that a job wakes can be in later batches than the job.
+        let position = self.waiters.partition_point(|earlier| earlier.index <= waiter.index);
+        self.waiters.insert(position, waiter);
+    }
+
+    /// Answers a job that has only read the tip, which ends with the waiter's entry.
+    fn answer_as_read(&mut self, waiter: BatchWaiter) {
+        let tip = waiter.index;
         // A batch that is about to be proposed confirms the job at no cost.
         if self.executor.has_batches() || self.replica.lease_index().is_none_or(|index| index > tip)
         {
             let index = self.executor.confirming_batch();
-            return self.wait_for_batch(proposal, index, outcome);
+            return self.wait_for_batch(BatchWaiter { index, ..waiter });
         }
+        let BatchWaiter { outcome, sender, .. } = waiter;
         let answer = JobAnswer::Applied(tip, outcome, None);
         if self.chain.borrow_watched().state() == ChainState::Applied
             || planted::bug(Bug::EarlyReply)
         {
-            proposal.sender.send(Ok(answer)).ok();
+            sender.send(Ok(answer)).ok();
             return;
         }
         let mut chain = self.chain.subscribe();
         self.replica.spawn(async move {
             let ended = chain.wait_until(|chain| chain.has_applied(tip).is_some()).await;
             let is_applied = ended.is_ok_and(|chain| chain.has_applied(tip) == Some(true));
-            proposal.sender.send(Ok(if is_applied { answer } else { JobAnswer::Rejected })).ok();
+            sender.send(Ok(if is_applied { answer } else { JobAnswer::Rejected })).ok();
         });
     }
 
     async fn execute_now(&mut self, job: &Arc<Job>) -> Option<Executed> {
         let executed = self.executor.execute(job, &self.replica.inputs(inline_limit()));
+        self.answer_woken();
         if !matches!(executed, Executed::Slow) {
             return Some(executed);
         }
@@ -354,6 +410,7 @@ impl Task {
         let (executed, executor) =
             blocking(move || (executor.execute(&job, &inputs), executor)).await.ok()?;
         self.executor = executor;
+        self.answer_woken();
         Some(executed)
     }
 
@@ -409,11 +466,17 @@ impl Task {
                     true
                 });
                 drop(in_flight);
-                for BatchWaiter { index, outcome, sender, .. } in waiters {
-                    let answer = verdict.clone().map(|verdict| match verdict {
-                        ApplyVerdict::Applied => JobAnswer::Applied(index, outcome, Some(progress)),
-                        ApplyVerdict::Rejected => JobAnswer::Rejected,
-                    });
+                for BatchWaiter { index, outcome, is_spanning, sender, .. } in waiters {
+                    let answer = match &verdict {
+                        Ok(ApplyVerdict::Applied) => {
+                            Ok(JobAnswer::Applied(index, outcome, Some(progress)))
+                        }
+                        _ if is_spanning => {
+                            Err(Error::outcome_unknown("a part of it was not logged"))
+                        }
+                        Ok(ApplyVerdict::Rejected) => Ok(JobAnswer::Rejected),
+                        Err(error) => Err(error.clone()),
+                    };
                     sender.send(answer).ok();
                 }
             });

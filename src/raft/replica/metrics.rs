@@ -21,6 +21,8 @@ pub(crate) struct ReplicaCounters {
     pub(crate) leader_changes: Counter,
     /// How often this replica, as the leader, has found that the archive has lost objects.
     pub(crate) archive_losses: Counter,
+    /// Popped elements that this replica, as the leader, has returned to their lists.
+    pub(crate) redeliveries: Counter,
     corruption_found: CorruptFiles,
     corruption_repaired: CorruptFiles,
 }
@@ -57,6 +59,7 @@ impl Default for ReplicaCounters {
             elections: Counter::default(),
             leader_changes: Counter::default(),
             archive_losses: Counter::default(),
+            redeliveries: Counter::default(),
             corruption_found,
             corruption_repaired,
         }
@@ -102,6 +105,8 @@ impl Replica {
         report.add("sage_expired_keys_total", help, self.changes.expired().clone());
         let help = "Keys that were evicted at the memory limit";
         report.add("sage_evicted_keys_total", help, self.changes.evicted().clone());
+        let help = "Popped elements that this replica, as the leader, has returned to their lists";
+        report.add("sage_redelivered_elements_total", help, self.counters.redeliveries.clone());
         let help = "Whether this replica evicts keys at that limit, and so refuses no writes";
         report.gauge("sage_memory_evicting", help, u64::from(status.evicts));
         let help = "The shard's time minus this machine's wall clock";

@@ -44,6 +44,7 @@ use crate::raft::replication::snapshot_stream::{SnapshotReceiver, SnapshotSends}
 use crate::raft::shared::change_feed::ChangeFeed;
 use crate::raft::shared::comparison::DivergenceCheck;
 use crate::raft::shared::group_time::GroupTime;
+use crate::raft::shared::mailboxes::Mailboxes;
 use crate::raft::shared::memory_budget::MemoryBudget;
 use crate::raft::shared::shared_state::SharedState;
 use crate::raft::shared::storage::ReplicaStorage;
@@ -69,6 +70,8 @@ pub(crate) struct ReplicaInner {
 
     /// The queue of jobs for the executor.
     pub(crate) proposals: JobQueues<mpsc::Sender<QueuedJob>>,
+    /// The results of the commands that were parked there.
+    pub(crate) mailboxes: Mailboxes,
     /// Reads that wait for the next `ReadIndex` round.
     pub(crate) reads: mpsc::Sender<ReadWaiter>,
     /// Bounds the number of client requests.

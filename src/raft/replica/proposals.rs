@@ -42,6 +42,8 @@ pub(crate) enum JobAnswer {
     Rejected,
     /// It is a step, which needs no batch.
     Provisional(StepReply),
+    /// It has changed only the parked commands.
+    Parked,
 }
 
 /// One end of the executor's two queues.
@@ -99,7 +101,7 @@ impl Replica {
     ) -> Result<(Index, Outcome), Error> {
         match self.ask_executor(job, None, deadline).await? {
             JobAnswer::Applied(index, outcome, _) => Ok((index, outcome)),
-            JobAnswer::Rejected | JobAnswer::Provisional(_) => {
+            JobAnswer::Rejected | JobAnswer::Provisional(_) | JobAnswer::Parked => {
                 Err(Error::unavailable("the job was not logged"))
             }
         }

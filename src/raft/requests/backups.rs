@@ -24,7 +24,7 @@ use crate::raft::requests::reads::position;
 use crate::raft::requests::scans::count;
 use crate::raft::shared::memory_budget::MemoryBudget;
 use crate::rpc::{FrameReceiver, FrameSender, exchange, from_frame, to_frame};
-use crate::store::apply::finish;
+use crate::store::apply::{finish, return_kept};
 use crate::store::blocking::in_background;
 use crate::store::state::State;
 use crate::types::deadline::Deadline;
@@ -142,6 +142,7 @@ impl Replica {
         for txn in decided {
             finish(&mut state, txn, Decision::Commit);
         }
+        return_kept(&mut state);
         let start = BackupStart {
             state: state.group_state(count(&state, span, deadline).await?),
             cluster: state.claim.as_ref().map(|claim| claim.topology.cluster),

@@ -2,6 +2,7 @@
 
 pub(crate) mod admission;
 pub(crate) mod backups;
+mod blocking;
 pub(crate) mod copies;
 pub(crate) mod leader_wait;
 pub(crate) mod locks;

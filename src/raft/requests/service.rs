@@ -191,6 +191,11 @@ impl Replica {
                 let watched = self.with_leader(deadline, || self.watch(request, deadline));
                 Response::Watched(Box::pin(watched).await)
             }
+            Request::Blocking { request, timeout_ms } => {
+                let deadline = deadline(timeout_ms);
+                let served = self.with_leader(deadline, || self.serve_blocking(request, deadline));
+                Response::Blocking(Box::pin(served).await)
+            }
             Request::Propose { action, timeout_ms } => {
                 let proposed = self.handle_propose(action.clone(), deadline(timeout_ms));
                 Response::Proposed(Box::pin(proposed).await)

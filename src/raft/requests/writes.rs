@@ -2,12 +2,15 @@
 
 use std::sync::Arc;
 
+use keyspace::redis::reply::Reply;
+
 use crate::executor::Job;
 use crate::protocol::command::ClientWrite;
 use crate::protocol::command::Outcome;
 use crate::protocol::cross_shard::{StepReply, TxnMessage, TxnOperation};
 use crate::protocol::kv::{WriteRequest, Written};
-use crate::protocol::output::Applied;
+use crate::protocol::output::{Applied, Output};
+use crate::protocol::redis::Unit;
 use crate::raft::replica::Replica;
 use crate::raft::replica::proposals::JobAnswer;
 use crate::raft::requests::locks::until;
@@ -40,7 +43,20 @@ impl Replica {
             _ => Job::Write(write.clone(), write_id.clone()),
         };
         let (index, outcome) = self.submit(job, deadline).await?;
+        self.count_redeliveries(write, &outcome);
         self.written(index, outcome, deadline).await
+    }
+
+    fn count_redeliveries(&self, write: &ClientWrite, outcome: &Outcome) {
+        let ClientWrite::Redis(pipeline) = write else { return };
+        let Outcome::Applied(Applied { result: Ok(Output::Replies(replies)), .. }) = outcome else {
+            return;
+        };
+        for (unit, reply) in pipeline.units.iter().zip(replies.iter()) {
+            if let (Unit::Return(_), Reply::Integer(elements)) = (unit, reply) {
+                self.counters.redeliveries.inc_by(elements.unsigned_abs());
+            }
+        }
     }
 
     /// Executes a step of a cross-shard transaction.
@@ -58,7 +74,7 @@ impl Replica {
                     self.written(index, outcome, deadline).await?;
                 Ok(StepReply::Recalled { at, ts, output, acks })
             }
-            JobAnswer::Rejected => Ok(StepReply::Lost),
+            JobAnswer::Rejected | JobAnswer::Parked => Ok(StepReply::Lost),
         }
     }
 
@@ -76,7 +92,7 @@ impl Replica {
     }
 
     /// The reply to a write with this outcome, once `--quorum` voters have it.
-    async fn written(
+    pub(crate) async fn written(
         &self,
         index: Index,
         outcome: Outcome,

@@ -13,5 +13,6 @@ pub(crate) mod leader_disk;
 pub(crate) mod leader_failure;
 pub(crate) mod outage;
 pub(crate) mod placement;
+pub(crate) mod redelivery;
 pub(crate) mod scrub;
 pub(crate) mod shedding;

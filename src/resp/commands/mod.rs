@@ -8,6 +8,7 @@ mod blocking;
 mod caching;
 mod clients;
 mod database;
+mod deliveries;
 mod feeds;
 mod functions;
 mod login;
@@ -38,11 +39,14 @@ use crate::resp::pubsub::Subscriber;
 use crate::resp::session::{Change, Context, Notice, Position};
 use crate::resp::{RespServer, reference};
 use crate::types::deadline::Deadline;
+use crate::types::key::Key;
 use crate::users::User;
 
+pub(super) use self::blocking::wait_queue::WaitQueue;
 use self::caching::Caching;
 use self::clients::ClientInfo;
 pub(super) use self::clients::ClientTable;
+pub(super) use self::deliveries::Deliveries;
 pub(super) use self::feeds::Feeds;
 pub(super) use self::pubsub::{Barriers, Boundary};
 pub(super) use self::record::Elapsed;
@@ -58,6 +62,10 @@ pub(super) struct Client<K> {
     subscriber: Arc<Subscriber>,
     /// See [`Origin::published`](crate::backend::Origin::published).
     published: Mutex<Predecessors>,
+    /// The kept pops whose replies are not sent yet.
+    unsent_pops: Mutex<Vec<Key>>,
+    /// Whether [`Deliveries`] may have pops of this client.
+    has_sent_pops: bool,
     /// Set while the client has enabled tracking.
     caching: Option<Caching>,
     /// The replica of a cluster port, as of this batch.
@@ -68,6 +76,7 @@ pub(super) struct Client<K> {
 
 impl<K> Drop for Client<K> {
     fn drop(&mut self) {
+        self.return_pops();
         self.stop_tracking();
         self.server.clients.lock().remove(&self.about.id);
     }
@@ -87,6 +96,8 @@ impl<K: RedisKv> Client<K> {
             changes: Vec::new(),
             about: ClientInfo::new(id, endpoint, may_be_silent),
             published: Mutex::default(),
+            unsent_pops: Mutex::default(),
+            has_sent_pops: false,
             caching: None,
             shard: None,
             deadline: Deadline::after(REQUEST_TIMEOUT_DEFAULT),
@@ -163,8 +174,7 @@ impl<K: RedisKv> Client<K> {
 
     /// Publishes the client's metadata for `CLIENT LIST`.
     fn show(&self) {
-        let may_be_silent =
-            self.is_subscribed() || self.about.unblock.is_some() || self.about.is_monitor;
+        let may_be_silent = self.is_subscribed() || self.about.is_monitor;
         self.about.may_be_silent.store(may_be_silent, Relaxed);
         self.server.clients.lock().insert(self.about.id, self.about());
     }

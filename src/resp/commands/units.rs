@@ -50,6 +50,7 @@ impl<K: RedisKv> Client<K> {
         }
         for (unit, result) in units.iter().zip(&mut executed) {
             if let Some(Ok(reply)) = result {
+                self.receive_pop(reply);
                 self.count_receivers(unit, reply);
             }
         }

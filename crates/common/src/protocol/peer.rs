@@ -26,6 +26,7 @@ use crate::protocol::cross_shard::{OldTxns, StepReply, TxnOperation};
 use crate::protocol::kv::{KvReply, KvRequest};
 use crate::protocol::log::{Entry, StoredMembership};
 use crate::protocol::moves::Moves;
+use crate::protocol::redis::blocking::{BlockingReply, BlockingRequest};
 use crate::protocol::watch::{WatchBatch, WatchRequest};
 use crate::settings::Settings;
 use keyspace::encoding::bounded::bounded;
@@ -197,6 +198,13 @@ pub enum Request {
         /// The encoded request, so that decoding does not recurse.
         request: Vec<u8>,
     },
+    /// A request about parked commands. Since version 3.
+    Blocking {
+        /// The request.
+        request: BlockingRequest,
+        /// The remaining time, in milliseconds.
+        timeout_ms: u32,
+    },
     /// For `Bug::NextVersion`: another request, as a later version might encode it.
     #[cfg(feature = "planted-bugs")]
     Next(#[serde(deserialize_with = "crate::program::next")] Box<Request>),
@@ -239,6 +247,8 @@ pub enum Response {
     Document(Result<Option<Document>, Error>),
     /// To `Ping`.
     Pong(#[serde(with = "as_json")] Pong),
+    /// To `Blocking`.
+    Blocking(Result<BlockingReply, Error>),
 }
 
 /// The health of a replica. It must stay far smaller than a network packet.

@@ -1,11 +1,13 @@
 //! Commands of Redis clients on their way to a leader.
 
+pub mod blocking;
+
 use std::fmt;
 use std::ops::Deref;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use keyspace::command::{Access, Command, Run};
+use keyspace::command::{Access, Command, Keys, Run};
 use keyspace::commands;
 use keyspace::effect::{Message, Predecessors};
 use keyspace::encoding::bounded::bounded;
@@ -73,6 +75,15 @@ pub enum Unit {
     Stamp(Key),
     /// Returns the last id of a stream, which `$` in a blocking `XREAD` stands for.
     LastId(Key),
+    /// A pop from a list. If `redeliver-keys` has that list, the group keeps a copy of the elements,
+    /// and the reply is [`Reply::Several`] with the command's reply and the key of that copy.
+    /// Since version 3.
+    Pop(Invocation),
+    /// Deletes the copies of pops whose replies were delivered. Since version 3.
+    Confirm(#[serde(deserialize_with = "bounded::<_, _, PIPELINE_UNITS_MAX>")] Vec<Key>),
+    /// Returns their elements to the lists instead, and replies with the number of elements. The
+    /// keys are in ascending order. Since version 3.
+    Return(#[serde(deserialize_with = "bounded::<_, _, PIPELINE_UNITS_MAX>")] Vec<Key>),
 }
 
 /// A transaction.
@@ -99,6 +110,29 @@ pub struct Invocation {
     pub script: Option<Bytes>,
     /// What its messages must follow. The coordinator sets this.
     pub after: Predecessors,
+}
+
+/// What a blocking command waits for at a key. Commands that wait for the same thing compete.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum Awaited {
+    /// The elements of a list.
+    Elements,
+    /// The members of a sorted set.
+    Members,
+    /// The entries of a stream. Its readers consume nothing, so they don't compete.
+    Entries {
+        /// Tells the readers apart.
+        reader: u64,
+    },
+    /// The entries of a stream that a consumer group with this name hasn't got.
+    Group(Bytes),
+}
+
+impl Awaited {
+    /// Whether it is [`Awaited::Group`].
+    pub fn is_group(&self) -> bool {
+        matches!(self, Self::Group(_))
+    }
 }
 
 /// The arguments of a call, the first of which names its command. Clones share them.
@@ -196,6 +230,28 @@ impl Invocation {
         Ok([args.take(count).map_err(|_| CommandError::error(text))?, args.rest()])
     }
 
+    /// For a blocking command, the keys on which it waits, and for what. `reader` identifies it.
+    pub fn awaited(&self, reader: u64) -> Option<(Vec<Key>, Awaited)> {
+        let command = self.command().ok().filter(|command| command.timeout.is_some())?;
+        let mut keys = Vec::new();
+        self.add_keys(&mut keys);
+        if command.keys == Keys::TWO {
+            // The target of a move.
+            keys.truncate(1);
+        }
+        let awaited = match command.name {
+            "bzmpop" | "bzpopmax" | "bzpopmin" => Awaited::Members,
+            "xread" => Awaited::Entries { reader },
+            "xreadgroup" => {
+                let mut args =
+                    self.args.iter().skip_while(|arg| !arg.eq_ignore_ascii_case(b"group"));
+                Awaited::Group(args.nth(1)?.clone())
+            }
+            _ => Awaited::Elements,
+        };
+        Some((keys, awaited))
+    }
+
     /// The message, if this is `PUBLISH` or `SPUBLISH`.
     pub fn message(&self) -> Option<Message> {
         let [name, channel, data] = &self.args[..] else { return None };
@@ -227,9 +283,9 @@ impl Unit {
     /// Its commands.
     pub fn calls(&self) -> &[Invocation] {
         match self {
-            Self::Call(call) => std::slice::from_ref(call),
+            Self::Call(call) | Self::Pop(call) => std::slice::from_ref(call),
             Self::Exec(exec) => &exec.calls,
-            Self::Stamp(_) | Self::LastId(_) => &[],
+            Self::Stamp(_) | Self::LastId(_) | Self::Confirm(_) | Self::Return(_) => &[],
         }
     }
 
@@ -238,11 +294,12 @@ impl Unit {
     pub fn map_calls(&self, map: impl Fn(&Invocation) -> Invocation) -> Self {
         match self {
             Self::Call(call) => Self::Call(map(call)),
+            Self::Pop(call) => Self::Pop(map(call)),
             Self::Exec(exec) => {
                 let calls = exec.calls.iter().map(map).collect();
                 Self::Exec(Arc::new(Exec { watched: exec.watched.clone(), calls }))
             }
-            Self::Stamp(_) | Self::LastId(_) => self.clone(),
+            Self::Stamp(_) | Self::LastId(_) | Self::Confirm(_) | Self::Return(_) => self.clone(),
         }
     }
 
@@ -254,7 +311,8 @@ impl Unit {
     /// The keys that the unit declares. Scripts and a few commands can use others, too.
     pub fn keys(&self) -> Vec<Key> {
         let mut keys = match self {
-            Self::Call(_) => Vec::new(),
+            Self::Call(_) | Self::Pop(_) => Vec::new(),
+            Self::Confirm(kept) | Self::Return(kept) => kept.clone(),
             Self::Exec(exec) => exec.watched.iter().map(|(key, _)| key.clone()).collect(),
             Self::Stamp(key) | Self::LastId(key) => vec![key.clone()],
         };
@@ -264,6 +322,9 @@ impl Unit {
 
     /// The most that one of its commands can do.
     pub fn access(&self) -> Access {
+        if let Self::Confirm(_) | Self::Return(_) = self {
+            return Access::Write;
+        }
         let commands = self.calls().iter().filter_map(|call| call.command().ok());
         commands.map(|command| command.access).max().unwrap_or(Access::Read)
     }
@@ -274,6 +335,17 @@ impl Unit {
         let watched = if let Self::Exec(exec) = self { &exec.watched[..] } else { &[] };
         let watched = watched.iter().map(|(key, stamp)| key.as_bytes().len() + stamp.len() + 4);
         let after = self.calls().iter().map(|call| call.after.bytes());
-        args.map(|arg| arg.len() + 4).chain(watched).chain(after).sum()
+        let kept =
+            if let Self::Confirm(kept) | Self::Return(kept) = self { &kept[..] } else { &[] };
+        let kept = kept.iter().map(|key| key.as_bytes().len() + 2);
+        args.map(|arg| arg.len() + 4).chain(watched).chain(after).chain(kept).sum()
+    }
+
+    /// Splits the ascending keys of kept pops into those of one [`Unit::Confirm`] or
+    /// [`Unit::Return`] each.
+    pub fn of_same_list(kept: &[Key]) -> impl DoubleEndedIterator<Item = Vec<Key>> {
+        let lists =
+            kept.chunk_by(|one, next| names::staging_token(one) == names::staging_token(next));
+        lists.flat_map(|kept| kept.chunks(PIPELINE_UNITS_MAX)).map(<[Key]>::to_vec)
     }
 }

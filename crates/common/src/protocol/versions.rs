@@ -40,6 +40,8 @@ use crate::protocol::versions::variants::NewVariant;
 pub const OLDEST: u8 = 2;
 /// The newest version that this program supports.
 pub const NEWEST: u8 = 3;
+/// The first level at which a group parks blocking commands, and keeps popped elements.
+pub const QUEUES_LEVEL: u8 = 3;
 
 /// The versions that this program supports.
 pub fn versions() -> Versions {

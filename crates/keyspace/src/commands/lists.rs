@@ -10,7 +10,7 @@ use bytes::Bytes;
 use crate::Keyspace;
 use crate::collections::list::End;
 use crate::collections::{Element, List, ListMutation};
-use crate::command::{Command, Keys};
+use crate::command::{Command, Flag, Keys};
 use crate::commands::common::{
     at_least, bulks, magnitude, optional, pop_count, resolve_range, signed_count,
 };
@@ -29,11 +29,14 @@ pub(super) const COMMANDS: &[Command] = &[
         blmpop_timeout(&mut { *args })?;
         args.take(1).and_then(|_| lmpop(db, args))
     })
-    .blocking(blmpop_timeout),
+    .blocking(blmpop_timeout)
+    .flagged(&[Flag::Pops]),
     Command::write("blpop", -3, Keys(1, -2, 1), |db, args| blocking_pop(db, args, End::Left))
-        .blocking(last_timeout),
+        .blocking(last_timeout)
+        .flagged(&[Flag::Pops]),
     Command::write("brpop", -3, Keys(1, -2, 1), |db, args| blocking_pop(db, args, End::Right))
-        .blocking(last_timeout),
+        .blocking(last_timeout)
+        .flagged(&[Flag::Pops]),
     Command::grow("brpoplpush", 4, Keys::TWO, |db, args| {
         last_timeout(&mut { *args }).and_then(|_| rpoplpush(db, args))
     })
@@ -42,8 +45,9 @@ pub(super) const COMMANDS: &[Command] = &[
     Command::grow("linsert", 5, Keys::FIRST, linsert),
     Command::read("llen", 2, Keys::FIRST, |db, args| Ok(Reply::count(length(db, &args.key()?)?))),
     Command::grow("lmove", 5, Keys::TWO, lmove),
-    Command::write("lmpop", -4, Keys::NUMBERED, lmpop),
-    Command::write("lpop", -2, Keys::FIRST, |db, args| pop(db, args, End::Left)),
+    Command::write("lmpop", -4, Keys::NUMBERED, lmpop).flagged(&[Flag::Pops]),
+    Command::write("lpop", -2, Keys::FIRST, |db, args| pop(db, args, End::Left))
+        .flagged(&[Flag::Pops]),
     Command::read("lpos", -3, Keys::FIRST, lpos),
     Command::grow("lpush", -3, Keys::FIRST, |db, args| push(db, args, End::Left)),
     Command::grow("lpushx", -3, Keys::FIRST, |db, args| push_if_exists(db, args, End::Left)),
@@ -51,7 +55,8 @@ pub(super) const COMMANDS: &[Command] = &[
     Command::write("lrem", 4, Keys::FIRST, lrem),
     Command::grow("lset", 4, Keys::FIRST, lset),
     Command::write("ltrim", 4, Keys::FIRST, ltrim),
-    Command::write("rpop", -2, Keys::FIRST, |db, args| pop(db, args, End::Right)),
+    Command::write("rpop", -2, Keys::FIRST, |db, args| pop(db, args, End::Right))
+        .flagged(&[Flag::Pops]),
     Command::grow("rpoplpush", 3, Keys::TWO, rpoplpush),
     Command::grow("rpush", -3, Keys::FIRST, |db, args| push(db, args, End::Right)),
     Command::grow("rpushx", -3, Keys::FIRST, |db, args| push_if_exists(db, args, End::Right)),

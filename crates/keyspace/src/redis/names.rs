@@ -37,6 +37,8 @@ const INTERNAL: u8 = 0x11;
 /// The beginning of staging keys, and the number of hex digits after it.
 const STAGING: &str = "\u{10FF12}";
 const STAGING_DIGITS: usize = 48;
+/// What follows the token in the staging key of a kept pop.
+const KEPT: &str = "kept";
 
 /// The database that an argument names.
 pub fn database(word: &[u8]) -> Result<u8, CommandError> {
@@ -128,6 +130,21 @@ pub fn database_of(key: &Key) -> Option<u8> {
 /// Never: it is short.
 pub fn staging(token: u64, id: u128) -> Key {
     Key::new(format!("{STAGING}{token:016x}{id:032x}")).expect("a short text is a key")
+}
+
+/// The staging key of a [kept pop](crate::KeptPop). Those of one list sort by their time.
+///
+/// # Panics
+/// Never: it is short.
+pub fn kept(token: u64, time_us: u64, random: u32) -> Key {
+    Key::new(format!("{STAGING}{token:016x}{KEPT}{time_us:016x}{random:012x}"))
+        .expect("a short text is a key")
+}
+
+/// Whether a key is one of [`kept`].
+pub fn is_kept(key: &Key) -> bool {
+    staging_token(key).is_some()
+        && key.as_bytes()[STAGING.len() + 16..].starts_with(KEPT.as_bytes())
 }
 
 /// The token in a staging key; `None` for any other key.

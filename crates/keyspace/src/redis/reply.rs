@@ -72,6 +72,11 @@ impl Reply {
         Self::Integer(count.try_into().unwrap_or(i64::MAX))
     }
 
+    /// Whether it is nil, as if a pop has found nothing.
+    pub fn is_nil(&self) -> bool {
+        matches!(self, Self::Nil | Self::NilArray)
+    }
+
     /// The memory of the reply.
     pub fn held_bytes(&self) -> usize {
         size_of::<Self>()

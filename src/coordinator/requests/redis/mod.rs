@@ -10,10 +10,13 @@
 //! split      a command with keys in several groups, as several commands with one key
 //! gather     or such a command on copies of its keys
 //! ```
+//!
+//! A blocking command that has found nothing waits at its leader ([`parking`]).
 
 mod gather;
 mod merging;
 mod multiplexing;
+mod parking;
 mod program;
 mod split;
 
@@ -25,24 +28,30 @@ use std::{mem, slice};
 
 use bytes::Bytes;
 use futures::future::join_all;
-use keyspace::command::Access;
+use keyspace::command::{Access, Flag};
 use keyspace::effect::LogPosition;
 use keyspace::redis::error::{Abort, CommandError};
 use keyspace::redis::names;
 use keyspace::redis::reply::Reply;
 use parking_lot::Mutex;
 
-use crate::backend::Origin;
+use crate::backend::{Origin, ParkOutcome, Parking};
 use crate::coordinator::dispatch::Dispatcher;
 use crate::coordinator::peers::Peers;
 use crate::coordinator::requests::redis::merging::Merger;
 use crate::coordinator::requests::redis::multiplexing::{Multiplexer, alone};
+use crate::coordinator::requests::redis::parking::Parker;
 use crate::coordinator::requests::redis::split::{ReplyMerge, Split};
 use crate::coordinator::requests::transaction::not_applied;
 use crate::coordinator::ring_snapshot::RingSnapshot;
-use crate::limits::{PIPELINE_UNITS_MAX, WATCH_SILENCE_MAX, WRITE_BYTES_MAX};
+use crate::limits::{
+    PIPELINE_UNITS_MAX, REQUEST_TIMEOUT_DEFAULT, ROUTE_PAUSE_MAX, WATCH_SILENCE_MAX,
+    WRITE_BYTES_MAX,
+};
 use crate::protocol::output::PipelineReply;
-use crate::protocol::redis::{Invocation, Pipeline, Unit, UnitResult};
+use crate::protocol::redis::{Invocation, Pipeline, RedisClient, Unit, UnitResult};
+use crate::protocol::versions::QUEUES_LEVEL;
+use crate::types::deadline::Deadline;
 use crate::types::error::Error;
 use crate::types::host;
 use crate::types::ids::GroupId;
@@ -65,6 +74,7 @@ pub(crate) struct Router<P> {
     dispatcher: Arc<Dispatcher<P>>,
     merger: Arc<Merger<P>>,
     multiplexer: Arc<Multiplexer<P>>,
+    parker: Arc<Parker<P>>,
     /// When scripts last turned out to use keys of several groups, by their hashes.
     cross_shard_scripts: Mutex<BTreeMap<Bytes, Instant>>,
 }
@@ -86,6 +96,7 @@ impl<P: Peers> Router<P> {
             dispatcher: Arc::clone(dispatcher),
             merger,
             multiplexer: Multiplexer::new(dispatcher),
+            parker: Parker::new(dispatcher),
             cross_shard_scripts,
         }
     }
@@ -123,6 +134,48 @@ impl<P: Peers> Router<P> {
             return self.in_group(origin, route, units).await;
         }
         Box::pin(self.in_ring(&ring, origin, units)).await
+    }
+
+    /// See [`RedisKv::park`](crate::backend::RedisKv::park).
+    pub(crate) async fn park(
+        &self,
+        client: Arc<RedisClient>,
+        call: &Invocation,
+        parking: Parking<'_>,
+    ) -> ParkOutcome {
+        let mut unit = Unit::Call(call.clone());
+        let keys = unit.keys();
+        let (Ok(ring), Some(route)) = (self.dispatcher.ring.active(), keys.first().cloned()) else {
+            return ParkOutcome::NotParked;
+        };
+        let group = ring.owner(&route);
+        if group.level() < QUEUES_LEVEL || keys.iter().any(|key| ring.owner(key).id != group.id) {
+            return ParkOutcome::NotParked;
+        }
+        self.mark_pop(&client, group.id, &mut unit);
+        let only_reads = unit.access() == Access::Read;
+        let pipeline = Pipeline { client, route, units: vec![unit], only_reads, connections: 1 };
+        match self.parker.park(group, pipeline, parking).await {
+            Ok(outcome) => outcome,
+            Err(Error::WrongShard(_)) => {
+                let deadline = Deadline::after(REQUEST_TIMEOUT_DEFAULT);
+                self.dispatcher.ring.refreshed(&ring, ROUTE_PAUSE_MAX, deadline).await.ok();
+                ParkOutcome::Nothing
+            }
+            Err(error) => ParkOutcome::Done(Err(error.into())),
+        }
+    }
+
+    /// Lets the leader keep the elements of a pop, if its group can do that.
+    fn mark_pop(&self, client: &RedisClient, group: GroupId, unit: &mut Unit) {
+        let level = || Some(self.dispatcher.ring.active().ok()?.group(group)?.level());
+        if let Unit::Call(call) = unit
+            && call.args.command().is_some_and(|command| command.has(Flag::Pops))
+            && !client.is_importing
+            && level() >= Some(QUEUES_LEVEL)
+        {
+            *unit = Unit::Pop(call.clone());
+        }
     }
 
     /// Executes the first units that can go out at once: those of one group, independent ones of
@@ -220,6 +273,9 @@ impl<P: Peers> Router<P> {
         let mut may_share = true;
         loop {
             let count = sent.len();
+            for unit in &mut sent {
+                self.mark_pop(client, group, unit);
+            }
             let has_texts = sent.first().is_some_and(|it| scripts(it).next().is_some());
             let pipeline = Pipeline {
                 client: Arc::clone(client),
@@ -247,9 +303,7 @@ impl<P: Peers> Router<P> {
                     return replies.into_iter().take(count).map(Ok).map(Some).collect();
                 }
                 Ok(PipelineReply::RepliesLost(executed)) => {
-                    let lost =
-                        CommandError::error("the command took effect, but its reply was lost");
-                    return vec![Some(Err(lost)); executed.clamp(1, count)];
+                    return vec![Some(Err(reply_lost())); executed.clamp(1, count)];
                 }
                 Ok(PipelineReply::Aborted(abort)) => *abort,
                 Err(error) => {
@@ -262,6 +316,12 @@ impl<P: Peers> Router<P> {
             match abort {
                 Abort::UnknownScript if !has_texts => sent = with_scripts(origin, &units),
                 Abort::Foreign(_) | Abort::ForeignSpan(_) => {
+                    // A transaction would not keep what it pops.
+                    let pops =
+                        |split: &Split| split.merge == ReplyMerge::First && split.calls.len() > 1;
+                    if let Some(split) = loose(units[0]).filter(pops) {
+                        return vec![Some(Box::pin(self.key_by_key(origin, split)).await)];
+                    }
                     self.note_cross_shard(units[0]);
                     return Box::pin(self.transact(origin, slice::from_ref(units[0]))).await;
                 }
@@ -287,10 +347,6 @@ impl<P: Peers> Router<P> {
         origin: Origin<'_>,
         units: &[Unit],
     ) -> Replies {
-        let loose = |unit: &Unit| match unit {
-            Unit::Call(call) => split::split(call).filter(|split| !split.needs_transaction),
-            Unit::Exec(_) | Unit::Stamp(_) | Unit::LastId(_) => None,
-        };
         if let Some(split) = loose(&units[0]) {
             return vec![Some(self.key_by_key(origin, split).await)];
         }
@@ -327,9 +383,7 @@ impl<P: Peers> Router<P> {
             }
             replies.splice(next..next + executed.len(), executed);
             if merge == ReplyMerge::First
-                && replies[next]
-                    .as_ref()
-                    .is_some_and(|it| !it.as_ref().is_ok_and(split::is_nothing))
+                && replies[next].as_ref().is_some_and(|it| !it.as_ref().is_ok_and(Reply::is_nil))
             {
                 break;
             }
@@ -337,6 +391,16 @@ impl<P: Peers> Router<P> {
         }
         merge.apply(replies.into_iter().flatten().collect(), units[0].access())
     }
+}
+
+/// The commands that replace a command with several keys, if they need no transaction.
+fn loose(unit: &Unit) -> Option<Split> {
+    let Unit::Call(call) = unit else { return None };
+    split::split(call).filter(|split| !split.needs_transaction)
+}
+
+fn reply_lost() -> CommandError {
+    CommandError::error("the command took effect, but its reply was lost")
 }
 
 /// The reply to a unit whose request has failed. A read never has an unknown outcome.

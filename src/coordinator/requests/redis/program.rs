@@ -17,7 +17,6 @@ use crate::coordinator::requests::redis::gather::{self, Gathered, Try, has_hidde
 use crate::coordinator::requests::redis::split::{self, ReplyMerge, Split};
 use crate::coordinator::requests::transaction::{GroupStep, TxnAttempt, TxnStop};
 use crate::limits::{EXECUTION_TIME_MAX, INLINE_TIME_MAX, REPLY_BYTES_MAX};
-use crate::planted::{self, Bug};
 use crate::protocol::cross_shard::{RedisWork, Work, WorkResult};
 use crate::protocol::redis::{Exec, Invocation, RedisClient, Unit};
 use crate::scripts::{self, AsyncScript, ScriptEvent};
@@ -114,7 +113,8 @@ impl<'a, P: Peers> Program<'a, P> {
     }
 
     async fn are_unchanged(&mut self, watched: Vec<(Key, Bytes)>) -> Result<bool, TxnStop> {
-        let check = |watched| Unit::Exec(Arc::new(Exec { watched: vec![watched], calls: Vec::new() }));
+        let check =
+            |watched| Unit::Exec(Arc::new(Exec { watched: vec![watched], calls: Vec::new() }));
         let replies = self.scatter(watched.into_iter().map(check).collect()).await?;
         Ok(replies.iter().all(|reply| matches!(reply, Reply::Array(_))))
     }
@@ -209,7 +209,7 @@ impl<'a, P: Peers> Program<'a, P> {
         if merge == ReplyMerge::First {
             for call in calls {
                 if let [reply] = &self.each([call]).await?[..]
-                    && !split::is_nothing(reply)
+                    && !reply.is_nil()
                 {
                     return Ok(reply.clone());
                 }

@@ -80,11 +80,6 @@ fn is_valid(call: &Invocation) -> bool {
     !matches!(gather::without_keys(call), Reply::Error(text) if !text.starts_with("NOGROUP"))
 }
 
-/// Whether a pop has found nothing.
-pub(super) fn is_nothing(reply: &Reply) -> bool {
-    matches!(reply, Reply::Nil | Reply::NilArray)
-}
-
 impl ReplyMerge {
     /// The reply to the whole command, which has this access.
     pub(super) fn apply(self, results: Vec<UnitResult>, access: Access) -> UnitResult {

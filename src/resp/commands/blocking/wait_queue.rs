@@ -1,4 +1,4 @@
-//! FIFO queues of this node's blocked clients, one for each key.
+//! FIFO queues of this node's polling clients, one for each key.
 //!
 //! Only the head of a queue checks its key for elements; a stream has a queue for each consumer
 //! group. When the head leaves, with or without an element, the next client checks. This avoids a
@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-pub(super) struct WaitQueue<T> {
+pub(in crate::resp) struct WaitQueue<T> {
     last: AtomicU64,
     /// The clients of each key, by their numbers.
     clients: Mutex<BTreeMap<T, BTreeMap<u64, Arc<Notify>>>>,

@@ -1,0 +1,303 @@
+//! Parks blocking commands at their leaders, and collects their results; see
+//! [`protocol::redis::blocking`](crate::protocol::redis::blocking).
+//!
+//! While a group has parked commands of this coordinator, a [`Poller`] keeps two calls in flight to
+//! it, however many commands there are.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use tokio::sync::mpsc;
+use tokio::time::sleep;
+
+use crate::backend::{ParkOutcome, Parking};
+use crate::coordinator::dispatch::Dispatcher;
+use crate::coordinator::group_view::GroupView;
+use crate::coordinator::peers::Peers;
+use crate::limits::{
+    REQUEST_TIMEOUT_DEFAULT, ROUTE_PAUSE_MAX, SESSION_IDLE_MAX, SESSION_SLOTS_MAX,
+};
+use crate::protocol::kv::Written;
+use crate::protocol::output::PipelineReply;
+use crate::protocol::redis::Pipeline;
+use crate::protocol::redis::blocking::{Cancel, MailboxId, Park, Parked, Poll, Polled, PollerId};
+use crate::retry::call::Counted;
+use crate::types::deadline::Deadline;
+use crate::types::error::Error;
+use crate::types::host;
+use crate::types::ids::GroupId;
+use crate::types::kv::write_id::SessionWriteId;
+
+use super::reply_lost;
+
+/// The most parked commands in one group. Each holds a slot, and writes need the others.
+const PARKED_MAX: usize = SESSION_SLOTS_MAX as usize / 2;
+/// How often a session with parked commands logs something, so that the group keeps it.
+const SESSION_RENEWAL: Duration = Duration::from_secs(SESSION_IDLE_MAX.as_secs() / 4);
+
+/// The parked commands of a coordinator.
+#[derive(Debug)]
+pub(super) struct Parker<P> {
+    dispatcher: Arc<Dispatcher<P>>,
+    pollers: Mutex<BTreeMap<GroupId, Poller>>,
+    /// When the session with each group was last renewed.
+    renewed: Mutex<BTreeMap<GroupId, Instant>>,
+    created: Instant,
+}
+
+/// The commands that wait in one group. Its task ends when this is removed.
+#[derive(Debug)]
+struct Poller {
+    id: PollerId,
+    waiters: BTreeMap<SessionWriteId, Waiter>,
+}
+
+#[derive(Debug)]
+struct Waiter {
+    /// Gets the result. Closed to make the command park again.
+    result: mpsc::Sender<Result<Written, Error>>,
+    /// Where the leader has promised the result.
+    mailbox: Option<MailboxId>,
+}
+
+/// A command from its first attempt to its outcome.
+struct Ticket<'a, P> {
+    parker: &'a Arc<Parker<P>>,
+    group: &'a Arc<GroupView>,
+    id: SessionWriteId,
+    attempts: AtomicU32,
+    /// Whether an attempt may be parked, or have taken effect.
+    is_in_doubt: bool,
+}
+
+impl<P> Drop for Ticket<'_, P> {
+    fn drop(&mut self) {
+        let mut pollers = self.parker.pollers.lock();
+        if self.is_in_doubt {
+            // The signs of life for other commands would let this one take an element.
+            pollers.remove(&self.group.id);
+        } else if let Some(poller) = pollers.get_mut(&self.group.id) {
+            poller.waiters.remove(&self.id);
+        }
+    }
+}
+
+impl<P: Peers> Parker<P> {
+    pub(super) fn new(dispatcher: &Arc<Dispatcher<P>>) -> Arc<Self> {
+        let (pollers, renewed) = Default::default();
+        Arc::new(Self {
+            dispatcher: Arc::clone(dispatcher),
+            pollers,
+            renewed,
+            created: host::now(),
+        })
+    }
+
+    /// See [`RedisKv::park`](crate::backend::RedisKv::park).
+    pub(super) async fn park(
+        self: &Arc<Self>,
+        group: &Arc<GroupView>,
+        pipeline: Pipeline,
+        Parking { stop, on_parked }: Parking<'_>,
+    ) -> Result<ParkOutcome, Error> {
+        if self.pollers.lock().get(&group.id).is_some_and(|it| it.waiters.len() >= PARKED_MAX) {
+            return Ok(ParkOutcome::NotParked);
+        }
+        let slot = self.dispatcher.slot(group, deadline()).await?;
+        let only_reads = pipeline.only_reads;
+        let attempts = AtomicU32::new(0);
+        let mut ticket =
+            Ticket { parker: self, group, id: slot.write, attempts, is_in_doubt: false };
+        let (result, was_stopped) = tokio::select! {
+            biased;
+            () = stop => (None, true),
+            result = ticket.wait(Arc::new(pipeline), on_parked) => (Some(result), false),
+        };
+        let result = match result {
+            Some(result) => result,
+            None if ticket.is_in_doubt => ticket.cancel().await,
+            None => return Ok(ParkOutcome::Nothing),
+        };
+        if let Err(Error::NoSession) = result {
+            group.session.ended(&slot);
+        }
+        let written = match result {
+            Ok(written) => written,
+            // The group has logged that, which consumes the id.
+            Err(error @ Error::WrongShard(_)) => {
+                ticket.is_in_doubt = false;
+                return Err(error);
+            }
+            Err(_) if ticket.is_in_doubt && only_reads => return Ok(ParkOutcome::Nothing),
+            Err(_) if ticket.is_in_doubt => return Ok(ParkOutcome::Unknown),
+            Err(Error::NoSession) => return Ok(ParkOutcome::Nothing),
+            Err(error) => return Err(error),
+        };
+        ticket.is_in_doubt = false;
+        Ok(match written.typed().map(|written| written.output) {
+            Ok(PipelineReply::Replies(mut replies)) => match replies.pop() {
+                Some(reply) if !reply.is_nil() => ParkOutcome::Done(Ok(reply)),
+                _ if was_stopped => ParkOutcome::Nothing,
+                _ => ParkOutcome::NotParked,
+            },
+            Ok(PipelineReply::RepliesLost(_)) if only_reads => ParkOutcome::Nothing,
+            Ok(PipelineReply::RepliesLost(_)) => ParkOutcome::Done(Err(reply_lost())),
+            // Such as a key of another group. An ordinary attempt deals with that.
+            Ok(PipelineReply::Aborted(_)) => ParkOutcome::NotParked,
+            Err(_) => ParkOutcome::Unknown,
+        })
+    }
+
+    /// Adds a waiter, and starts the group's poller if there is none.
+    fn register(
+        self: &Arc<Self>,
+        group: &Arc<GroupView>,
+        id: SessionWriteId,
+    ) -> (PollerId, mpsc::Receiver<Result<Written, Error>>) {
+        let (result, receiver) = mpsc::channel(1);
+        let mut pollers = self.pollers.lock();
+        let poller = pollers.entry(group.id).or_insert_with(|| {
+            let id = PollerId(host::random());
+            tokio::spawn(Arc::clone(self).run_poller(Arc::clone(group), id));
+            Poller { id, waiters: BTreeMap::new() }
+        });
+        poller.waiters.insert(id, Waiter { result, mailbox: None });
+        (poller.id, receiver)
+    }
+
+    /// Calls `change` if a poller is still the current one of its group.
+    fn with_poller<T>(
+        &self,
+        (group, id): (GroupId, PollerId),
+        change: impl FnOnce(&mut Poller) -> T,
+    ) -> Option<T> {
+        self.pollers.lock().get_mut(&group).filter(|poller| poller.id == id).map(change)
+    }
+
+    async fn run_poller(self: Arc<Self>, group: Arc<GroupView>, poller: PollerId) {
+        let name = (group.id, poller);
+        let collecting = async {
+            let mut received = None;
+            loop {
+                let Some(polled) =
+                    self.poll(&group, Poll { poller, collects: true, received }).await
+                else {
+                    continue;
+                };
+                received = Some((polled.mailbox, polled.first + polled.results.len() as u64));
+                if self.with_poller(name, |poller| poller.distribute(polled)).is_none() {
+                    return;
+                }
+            }
+        };
+        let announcing = async {
+            loop {
+                self.poll(&group, Poll { poller, collects: false, received: None }).await;
+                // The commands of a group that has left the ring must find their keys again.
+                let has_left =
+                    self.dispatcher.ring.active().is_ok_and(|it| it.group(group.id).is_none());
+                let mut pollers = self.pollers.lock();
+                let Some(current) = pollers.get(&group.id).filter(|it| it.id == poller) else {
+                    return;
+                };
+                if current.waiters.is_empty() || has_left {
+                    pollers.remove(&group.id);
+                    return;
+                }
+                drop(pollers);
+                self.renew_session(&group);
+            }
+        };
+        tokio::select! { biased; () = collecting => {}, () = announcing => {} }
+    }
+
+    async fn poll(&self, group: &GroupView, poll: Poll) -> Option<Polled> {
+        let polled = self.dispatcher.send(group, &poll, deadline()).await;
+        if polled.is_err() {
+            sleep(ROUTE_PAUSE_MAX).await;
+        }
+        polled.ok()
+    }
+
+    /// Keeps the group from ending the session as idle: parking logs nothing, but needs its ids.
+    fn renew_session(self: &Arc<Self>, group: &Arc<GroupView>) {
+        let now = host::now();
+        let mut renewed = self.renewed.lock();
+        if now < *renewed.get(&group.id).unwrap_or(&self.created) + SESSION_RENEWAL {
+            return;
+        }
+        let Ok(slot) = group.session.slot() else { return };
+        renewed.insert(group.id, now);
+        let (dispatcher, group) = (Arc::clone(&self.dispatcher), Arc::clone(group));
+        tokio::spawn(async move {
+            let nothing = Cancel { id: slot.write, was_sent_once: false };
+            dispatcher.send(&group, &nothing, deadline()).await.ok();
+            drop(slot);
+        });
+    }
+}
+
+impl Poller {
+    fn distribute(&mut self, Polled { mailbox, results, .. }: Polled) {
+        for (id, result) in results {
+            if let Some(waiter) = self.waiters.get(&id) {
+                waiter.result.try_send(result).ok();
+            }
+        }
+        self.waiters.retain(|_, waiter| waiter.mailbox.is_none_or(|promised| promised == mailbox));
+    }
+}
+
+impl<P: Peers> Ticket<'_, P> {
+    /// Parks the command until it has an outcome, at one leader after the other. Cancel-safe.
+    async fn wait(
+        &mut self,
+        pipeline: Arc<Pipeline>,
+        on_parked: &(dyn Fn() + Sync),
+    ) -> Result<Written, Error> {
+        let Self { parker, group, id, .. } = *self;
+        loop {
+            let (poller, mut results) = parker.register(group, id);
+            let park =
+                Counted(Park { pipeline: Arc::clone(&pipeline), id, poller }, &self.attempts);
+            let was_in_doubt = std::mem::replace(&mut self.is_in_doubt, true);
+            let mailbox = match parker.dispatcher.send(group, &park, deadline()).await {
+                Ok(Parked::Done(written)) => return Ok(written),
+                Ok(Parked::Waiting(mailbox)) => mailbox,
+                Err(error @ (Error::WrongShard(_) | Error::NoSession)) => {
+                    self.is_in_doubt = was_in_doubt;
+                    return Err(error);
+                }
+                Err(error) if !was_in_doubt && !matches!(error, Error::OutcomeUnknown { .. }) => {
+                    self.is_in_doubt = false;
+                    return Err(error);
+                }
+                Err(error) => {
+                    let ring = parker.dispatcher.ring.active()?;
+                    ring.group(group.id).ok_or(error)?;
+                    sleep(ROUTE_PAUSE_MAX).await;
+                    continue;
+                }
+            };
+            parker.with_poller((group.id, poller), |poller| {
+                poller.waiters.entry(id).and_modify(|waiter| waiter.mailbox = Some(mailbox));
+            });
+            on_parked();
+            if let Some(result @ (Ok(_) | Err(Error::WrongShard(_)))) = results.recv().await {
+                return result;
+            }
+        }
+    }
+
+    async fn cancel(&self) -> Result<Written, Error> {
+        let cancel = Cancel { id: self.id, was_sent_once: self.attempts.load(Relaxed) == 1 };
+        self.parker.dispatcher.send(self.group, &cancel, deadline()).await
+    }
+}
+
+fn deadline() -> Deadline {
+    Deadline::after(REQUEST_TIMEOUT_DEFAULT).soft()
+}

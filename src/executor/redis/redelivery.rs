@@ -1,0 +1,93 @@
+//! Keeps popped elements until their node confirms the delivery; see `docs/decisions/blocking.md`.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use keyspace::collections::list::End;
+use keyspace::collections::{ListMutation, Mutation};
+use keyspace::effect::EffectOp;
+use keyspace::redis::error::CommandError;
+use keyspace::redis::glob::{Pattern, Steps};
+use keyspace::redis::names;
+use keyspace::redis::reply::Reply;
+use keyspace::{Effect, KeptPop, Keyspace};
+
+use crate::documents::Document;
+use crate::limits::WRITE_BYTES_MAX;
+use crate::settings::Settings;
+use crate::types::key::Key;
+
+/// The setting `redeliver-keys`, compiled.
+#[derive(Clone, Debug, Default)]
+pub(in crate::executor) struct RedeliveredKeys {
+    settings: Document,
+    pub(in crate::executor) patterns: Arc<[Pattern]>,
+}
+
+impl RedeliveredKeys {
+    pub(in crate::executor) fn update(&mut self, settings: &Document) {
+        if self.settings != *settings {
+            self.settings = settings.clone();
+            let settings = Settings { document: settings.clone(), ..Settings::default() };
+            self.patterns = settings.redelivered_keys().into();
+        }
+    }
+}
+
+/// Keeps what a command has just popped, if a pattern matches its list. The command's effects
+/// begin at index `first`.
+pub(super) fn keep(
+    db: &mut Keyspace<'_>,
+    patterns: &[Pattern],
+    first: usize,
+    reply: Reply,
+) -> Result<Reply, CommandError> {
+    let is_redelivered = |key: &Key| {
+        let matches =
+            |pattern: &Pattern| pattern.matches(&names::split(key).1, &mut Steps::default());
+        patterns.iter().any(matches)
+    };
+    let popped = |effect: &Effect| match effect.op {
+        EffectOp::Mutate(Mutation::List(ListMutation::Trim { left, right }))
+            if is_redelivered(&effect.key) =>
+        {
+            Some((effect.key.clone(), if left > 0 { End::Left } else { End::Right }, left + right))
+        }
+        _ => None,
+    };
+    let Some((key, end, count)) = db.writes().effects()[first..].iter().find_map(popped) else {
+        return Ok(reply);
+    };
+    let mut elements = strings(&reply);
+    let elements = elements.split_off(elements.len().saturating_sub(count));
+    let kept = db.keep(&KeptPop { key, end, elements })?;
+    Ok(Reply::Several(vec![reply, Reply::Bulk(Bytes::copy_from_slice(kept.as_bytes()))]))
+}
+
+/// Deletes kept pops.
+pub(super) fn confirm(db: &mut Keyspace<'_>, kept: &[Key]) -> Result<Reply, CommandError> {
+    kept.iter().filter(|key| names::is_kept(key)).try_for_each(|key| db.unstage(key))?;
+    Ok(Reply::OK)
+}
+
+/// Undoes kept pops, the last one first. The leader returns later those that don't fit into one
+/// request.
+pub(super) fn give_back(db: &mut Keyspace<'_>, kept: &[Key]) -> Result<Reply, CommandError> {
+    let mut elements = 0;
+    for key in kept.iter().rev().filter(|key| names::is_kept(key)) {
+        let bytes = db.fetch(key)?.map_or(0, |item| item.value.data.len());
+        if elements > 0 && db.writes().bytes() + bytes > WRITE_BYTES_MAX / 2 {
+            break;
+        }
+        elements += db.return_kept(key)?;
+    }
+    Ok(Reply::count(elements))
+}
+
+fn strings(reply: &Reply) -> Vec<&[u8]> {
+    match reply {
+        Reply::Bulk(string) => vec![string],
+        Reply::Array(replies) => replies.iter().flat_map(strings).collect(),
+        _ => Vec::new(),
+    }
+}

@@ -1,0 +1,339 @@
+//! Blocking commands that wait in the executor, as in Valkey's `blocked.c`.
+//!
+//! A command that finds nothing is *parked* on its keys. After each command, transaction or script
+//! that changes such a key, the parked commands run in their order of arrival, before the next one.
+//!
+//! # Rules
+//!
+//! 1. Parking is not logged, and doesn't consume the write id. Each attempt looks the id up again.
+//! 2. A command that is cancelled consumes its id, unless its only attempt is parked here.
+//!    Otherwise a delayed attempt could pop an element after its client has got nil.
+//! 3. A node can die unnoticed, and its commands would each take an element. So those of a silent
+//!    node go last, and take nothing after [`SILENT_MS`]. They run again when it is heard.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::mem;
+use std::sync::Arc;
+
+use keyspace::Effect;
+use keyspace::collections::{Collection, Kind, Mutation};
+use keyspace::effect::EffectOp;
+use keyspace::event::KeyEvent;
+use keyspace::redis::reply::Reply;
+
+use crate::executor::writes::{Ids, Logging};
+use crate::executor::{Executed, Executor, Inputs, TimeLimit};
+use crate::planted::{self, Bug};
+use crate::protocol::command::{ClientWrite, Outcome};
+use crate::protocol::output::{Applied, Output};
+use crate::protocol::redis::blocking::{Cancel, Park, PollerId};
+use crate::protocol::redis::{Awaited, Invocation};
+use crate::types::clock::TimestampMs;
+use crate::types::error::Error;
+use crate::types::ids::SessionId;
+use crate::types::key::Key;
+use crate::types::kv::write_id::{SessionWriteId, WriteId};
+
+/// After this much silence of their node, commands go last, take nothing, and are dropped.
+const LATE_MS: u64 = 1000;
+const SILENT_MS: u64 = 3000;
+const GONE_MS: u64 = 60_000;
+/// The most memory of all parked commands of a group, in bytes.
+const PARKED_BYTES_MAX: usize = 64 * 1024 * 1024;
+/// The memory charged for a command and for each of its keys, besides their bytes.
+const OVERHEAD_BYTES: usize = 512;
+
+/// The parked commands of a group.
+#[derive(Clone, Debug, Default)]
+pub(in crate::executor) struct Blocked {
+    commands: BTreeMap<Arrival, ParkedCommand>,
+    /// A slot has one write in flight.
+    by_slot: BTreeMap<(SessionId, u32), Arrival>,
+    /// For each key, the commands that compete for the same thing.
+    queues: BTreeMap<Key, BTreeMap<Awaited, BTreeSet<Arrival>>>,
+    /// When each poller was last heard.
+    heard: BTreeMap<PollerId, TimestampMs>,
+    /// Keys whose commands may find something now.
+    ready: VecDeque<Key>,
+    /// The same for commands that have met a lock.
+    deferred: BTreeSet<Key>,
+    woken: Vec<Woken>,
+    last: Arrival,
+    bytes: usize,
+}
+
+/// The rank of a command in the order of arrival.
+type Arrival = u64;
+
+#[derive(Clone, Debug)]
+struct ParkedCommand {
+    park: Park,
+    keys: Vec<Key>,
+    awaited: Awaited,
+    bytes: usize,
+}
+
+/// A command that is no longer parked.
+#[derive(Clone, Debug)]
+pub(crate) struct Woken {
+    pub(crate) id: SessionWriteId,
+    pub(crate) poller: PollerId,
+    pub(crate) executed: Executed,
+}
+
+impl Blocked {
+    /// Whether an effect may let a parked command end.
+    pub(super) fn may_wake(&self, effect: &Effect) -> bool {
+        use KeyEvent::{Xadd, XgroupDestroy, XgroupSetid, Xsetid};
+        self.queues.contains_key(&effect.key)
+            && (matches!(effect.event, Some(Xadd | XgroupDestroy | XgroupSetid | Xsetid))
+                || !matches!(effect.op, EffectOp::Mutate(Mutation::Stream(_)))
+                    && !effect.op.is_signal())
+    }
+
+    pub(super) fn has_ready(&self) -> bool {
+        !self.ready.is_empty()
+    }
+
+    /// Records the effects of a commit.
+    pub(super) fn observe(&mut self, effects: &[Effect]) {
+        for effect in effects {
+            if self.may_wake(effect) && self.ready.back() != Some(&effect.key) {
+                self.ready.push_back(effect.key.clone());
+            }
+        }
+    }
+
+    /// Records that keys have changed in another way.
+    pub(in crate::executor) fn mark(&mut self, keys: Vec<Key>) {
+        self.ready.extend(keys.into_iter().filter(|key| self.queues.contains_key(key)));
+    }
+
+    /// Records that any key may have changed.
+    pub(in crate::executor) fn mark_all(&mut self) {
+        self.ready = self.queues.keys().cloned().collect();
+    }
+
+    /// Drops the commands that `is_dropped` selects. Their nodes park them again.
+    pub(in crate::executor) fn release(&mut self, is_dropped: impl Fn(PollerId) -> bool) {
+        self.heard.retain(|poller, _| !is_dropped(*poller));
+        let dropped = self.commands.iter().filter(|(_, command)| is_dropped(command.park.poller));
+        for arrival in dropped.map(|(arrival, _)| *arrival).collect::<Vec<_>>() {
+            self.wake(arrival, Executed::Refused(Error::unavailable("the command was unparked")));
+        }
+    }
+
+    /// Records a sign of life.
+    pub(in crate::executor) fn hear(&mut self, poller: PollerId, now: TimestampMs) {
+        let silence = |heard: TimestampMs| now.saturating_sub(heard);
+        if self.heard.insert(poller, now).is_some_and(|heard| silence(heard) >= SILENT_MS) {
+            self.mark_all();
+        }
+    }
+
+    /// Drops the commands of nodes that have been silent for long.
+    pub(in crate::executor) fn release_silent(&mut self, now: TimestampMs) {
+        let gone = self.heard.iter().filter(|(_, heard)| now.saturating_sub(**heard) >= GONE_MS);
+        let gone: BTreeSet<PollerId> = gone.map(|(poller, _)| *poller).collect();
+        if !gone.is_empty() {
+            self.release(|poller| gone.contains(&poller));
+        }
+    }
+
+    /// The command that is parked in the slot of an id.
+    fn in_slot(&self, id: SessionWriteId) -> Option<(Arrival, SessionWriteId)> {
+        let arrival = *self.by_slot.get(&(id.session, id.slot))?;
+        Some((arrival, self.commands[&arrival].park.id))
+    }
+
+    fn insert(&mut self, arrival: Arrival, command: ParkedCommand) {
+        for key in &command.keys {
+            let queues = self.queues.entry(key.clone()).or_default();
+            queues.entry(command.awaited.clone()).or_default().insert(arrival);
+        }
+        self.by_slot.insert((command.park.id.session, command.park.id.slot), arrival);
+        self.bytes += command.bytes;
+        self.commands.insert(arrival, command);
+    }
+
+    fn remove(&mut self, arrival: Arrival) -> Park {
+        let ParkedCommand { park, keys, awaited, bytes } =
+            self.commands.remove(&arrival).expect("the command is parked");
+        for key in keys {
+            let Some(queues) = self.queues.get_mut(&key) else { continue };
+            if queues
+                .get_mut(&awaited)
+                .is_some_and(|queue| queue.remove(&arrival) && queue.is_empty())
+            {
+                queues.remove(&awaited);
+            }
+            if queues.is_empty() {
+                self.queues.remove(&key);
+            }
+        }
+        self.by_slot.remove(&(park.id.session, park.id.slot));
+        self.bytes -= bytes;
+        park
+    }
+
+    fn wake(&mut self, arrival: Arrival, executed: Executed) {
+        let Park { id, poller, .. } = self.remove(arrival);
+        self.woken.push(Woken { id, poller, executed });
+    }
+
+    /// The next command of a queue, apart from those in `skipped` (rule 3).
+    fn next(
+        &self,
+        (key, awaited): (&Key, &Awaited),
+        skipped: &BTreeSet<Arrival>,
+        now: TimestampMs,
+    ) -> Option<Arrival> {
+        let queue = self.queues.get(key)?.get(awaited)?;
+        [LATE_MS, SILENT_MS].into_iter().find_map(|silence_max| {
+            let is_heard = |arrival: &Arrival| {
+                let heard = self.heard.get(&self.commands[arrival].park.poller);
+                heard.is_some_and(|heard| now.saturating_sub(*heard) < silence_max)
+            };
+            queue.difference(skipped).copied().find(is_heard)
+        })
+    }
+}
+
+impl Executor {
+    /// Executes a blocking command, and parks it if it finds nothing.
+    pub(in crate::executor) fn park(&mut self, park: &Park, inputs: &Inputs) -> Executed {
+        let Some((keys, awaited)) =
+            only_call(park).and_then(|call| call.awaited(self.blocked.last))
+        else {
+            return Executed::Refused(Error::BadRequest("the command can't be parked".into()));
+        };
+        self.blocked.hear(park.poller, self.now_ms());
+        // A retry keeps its rank. An older command of the slot has no client any more.
+        let mut arrival = None;
+        if let Some((earlier, id)) = self.blocked.in_slot(park.id) {
+            if id.seq > park.id.seq {
+                return Executed::Refused(Error::unavailable("a later command has the write id"));
+            }
+            self.blocked.remove(earlier);
+            arrival = Some(earlier).filter(|_| id == park.id);
+        }
+        match self.attempt(park, inputs) {
+            Executed::Parked => {}
+            Executed::Blocked(_) => self.blocked.deferred.extend(keys.iter().cloned()),
+            executed => return executed,
+        }
+        let key_bytes = keys.iter().map(|key| key.as_bytes().len() + OVERHEAD_BYTES);
+        let bytes = park.pipeline.units[0].bytes() + OVERHEAD_BYTES + key_bytes.sum::<usize>();
+        if self.blocked.bytes + bytes > PARKED_BYTES_MAX {
+            return self.remember(Ids::new(Some(park.id), None), inputs.wall_ms, Ok(nil()));
+        }
+        self.blocked.last += 1;
+        let command = ParkedCommand { park: park.clone(), keys, awaited, bytes };
+        self.blocked.insert(arrival.unwrap_or(self.blocked.last), command);
+        Executed::Parked
+    }
+
+    /// Ends a command with nil, unless it has a result (rule 2).
+    pub(in crate::executor) fn cancel(&mut self, cancel: Cancel, inputs: &Inputs) -> Executed {
+        let parked = self.blocked.in_slot(cancel.id).filter(|(_, id)| *id == cancel.id);
+        let was_parked = parked.map(|(arrival, _)| self.blocked.remove(arrival)).is_some();
+        let ids = Ids::new(Some(cancel.id), None);
+        let needs_no_entry = was_parked && cancel.was_sent_once;
+        if !needs_no_entry && let Some(recalled) = self.recall(&ids) {
+            return recalled;
+        }
+        if needs_no_entry || planted::bug(Bug::ForgetCancel) {
+            let index = self.batches.tip.index();
+            let applied = Applied { index, ts: inputs.wall_ms, result: Ok(nil()) };
+            return Executed::Unlogged(index, Outcome::Applied(applied));
+        }
+        self.remember(ids, inputs.wall_ms, Ok(nil()))
+    }
+
+    /// The commands that have ended since the last call.
+    pub(crate) fn take_woken(&mut self) -> Vec<Woken> {
+        mem::take(&mut self.blocked.woken)
+    }
+
+    /// Runs the parked commands that the last job, or the end of a lock, may have served.
+    pub(in crate::executor) fn serve_after_job(&mut self, inputs: &Inputs) {
+        if !self.blocked.deferred.is_empty() {
+            self.blocked.ready.extend(mem::take(&mut self.blocked.deferred));
+        }
+        self.serve_ready(inputs);
+    }
+
+    /// Records that keys may have expired. Readers of their consumer groups get an error.
+    pub(in crate::executor) fn mark_expired(&mut self) {
+        let has_group = |queues: &BTreeMap<Awaited, _>| queues.keys().any(Awaited::is_group);
+        let read = self.blocked.queues.iter().filter(|(_, queues)| has_group(queues));
+        let gone = read.map(|(key, _)| key).filter(|key| self.batches.tip.item(key).is_none());
+        let gone = gone.cloned().collect();
+        self.blocked.mark(gone);
+    }
+
+    pub(super) fn serve_ready(&mut self, inputs: &Inputs) {
+        while let Some(key) = self.blocked.ready.pop_front() {
+            let queues = self.blocked.queues.get(&key).into_iter().flat_map(BTreeMap::keys);
+            for awaited in queues.cloned().collect::<Vec<_>>() {
+                self.serve_queue(&key, &awaited, inputs);
+            }
+        }
+    }
+
+    /// Runs the commands of a queue until one finds nothing.
+    fn serve_queue(&mut self, key: &Key, awaited: &Awaited, inputs: &Inputs) {
+        let mut skipped = BTreeSet::new();
+        while self.may_serve(key, awaited)
+            && let Some(arrival) = self.blocked.next((key, awaited), &skipped, self.now_ms())
+        {
+            let park = self.blocked.commands[&arrival].park.clone();
+            match self.attempt(&park, inputs) {
+                Executed::Parked => return,
+                Executed::Blocked(locked) => {
+                    self.subtxns.expire(locked.iter(), self.now_ms());
+                    self.blocked.deferred.insert(key.clone());
+                    if locked.contains(key) {
+                        return;
+                    }
+                    skipped.insert(arrival);
+                }
+                executed => self.blocked.wake(arrival, executed),
+            }
+        }
+    }
+
+    /// Whether a key has what a queue waits for, or has moved. As in Redis, a command goes on
+    /// waiting if its key gets another type, unless its consumer group is gone.
+    fn may_serve(&self, key: &Key, awaited: &Awaited) -> bool {
+        let wanted = match awaited {
+            Awaited::Elements => Kind::List,
+            Awaited::Members => Kind::SortedSet,
+            Awaited::Entries { .. } => Kind::Stream,
+            Awaited::Group(_) => return true,
+        };
+        let item = self.batches.tip.item(key);
+        item.is_some_and(|item| item.value.as_collection().map(Collection::kind) == Some(wanted))
+            || self.state().check_owned(key).is_err()
+    }
+
+    /// Executes a command once. Returns [`Executed::Parked`] if it has found nothing.
+    fn attempt(&mut self, park: &Park, inputs: &Inputs) -> Executed {
+        // A request can't be rolled back for a command that it has woken. The size of a reply
+        // bounds the time.
+        let inputs = Inputs { limit: TimeLimit::None, ..*inputs };
+        self.now_us += 1;
+        let write = ClientWrite::Redis(Arc::clone(&park.pipeline));
+        self.write(&write, Some(&WriteId::Session(park.id)), Logging::IfFound, &inputs)
+    }
+}
+
+fn only_call(park: &Park) -> Option<&Invocation> {
+    let [unit] = &park.pipeline.units[..] else { return None };
+    let [call] = unit.calls() else { return None };
+    Some(call)
+}
+
+fn nil() -> Output {
+    Output::Replies(Arc::new(vec![Reply::NilArray]))
+}

@@ -1,0 +1,100 @@
+//! Requests about blocking commands that wait in the executor; see
+//! [`protocol::redis::blocking`](crate::protocol::redis::blocking).
+
+use std::pin::pin;
+use std::time::Duration;
+
+use tokio::time::timeout;
+
+use crate::executor::Job;
+use crate::limits::REQUEST_TIMEOUT_DEFAULT;
+use crate::protocol::redis::blocking::{
+    BlockingReply, BlockingRequest, Park, Parked, Poll, Polled, PollerId,
+};
+use crate::raft::replica::Replica;
+use crate::raft::replica::proposals::JobAnswer;
+use crate::types::deadline::Deadline;
+use crate::types::error::Error;
+
+/// How long a poll waits. A coordinator takes a leader for slow soon afterwards.
+const POLL_TIME: Duration = Duration::from_millis(400);
+
+/// Unparks the commands of a poller if it is dropped: a call ends early with its connection.
+struct PollGuard<'a> {
+    replica: &'a Replica,
+    poller: Option<PollerId>,
+}
+
+impl Drop for PollGuard<'_> {
+    fn drop(&mut self) {
+        let Some(poller) = self.poller else { return };
+        self.replica.mailboxes.close(poller);
+        let replica = self.replica.clone();
+        self.replica.spawn(async move {
+            let deadline = Deadline::after(REQUEST_TIMEOUT_DEFAULT);
+            replica.ask_executor(Job::Gone(poller), None, deadline).await.ok();
+        });
+    }
+}
+
+impl Replica {
+    pub(super) async fn serve_blocking(
+        &self,
+        request: &BlockingRequest,
+        deadline: Deadline,
+    ) -> Result<BlockingReply, Error> {
+        self.check_formed()?;
+        match request {
+            BlockingRequest::Park(park) => {
+                self.park(park, deadline).await.map(BlockingReply::Parked)
+            }
+            BlockingRequest::Cancel(cancel) => {
+                self.admit()?;
+                let (index, outcome) = self.submit(Job::Cancel(*cancel), deadline).await?;
+                self.written(index, outcome, deadline).await.map(BlockingReply::Cancelled)
+            }
+            BlockingRequest::Poll(poll) => {
+                let mut guard = PollGuard { replica: self, poller: Some(poll.poller) };
+                let polled = self.poll(poll, deadline).await;
+                guard.poller = None;
+                polled.map(BlockingReply::Polled)
+            }
+        }
+    }
+
+    async fn park(&self, park: &Park, deadline: Deadline) -> Result<Parked, Error> {
+        let _permit = self.permit()?;
+        self.admit()?;
+        let (mailbox, _) = self.mailboxes.open(park.poller);
+        match self.ask_executor(Job::Park(park.clone()), None, deadline).await? {
+            JobAnswer::Parked => Ok(Parked::Waiting(mailbox)),
+            JobAnswer::Applied(index, outcome, _) => {
+                self.written(index, outcome, deadline).await.map(Parked::Done)
+            }
+            JobAnswer::Rejected | JobAnswer::Provisional(_) => {
+                Err(Error::unavailable("the job was not logged"))
+            }
+        }
+    }
+
+    async fn poll(&self, poll: &Poll, deadline: Deadline) -> Result<Polled, Error> {
+        // At a deposed leader, the job releases all parked commands.
+        if !poll.collects || !self.group.leads() {
+            self.ask_executor(Job::Heard(poll.poller), None, deadline).await?;
+        }
+        let (_, has_results) = self.mailboxes.open(poll.poller);
+        let collect = || {
+            self.mailboxes.collect(poll).ok_or_else(|| Error::unavailable("the poller has left"))
+        };
+        let mut posted = pin!(has_results.notified());
+        posted.as_mut().enable();
+        let polled = collect()?;
+        if !polled.results.is_empty() {
+            return Ok(polled);
+        }
+        let wanted =
+            async { if poll.collects { posted.await } else { std::future::pending().await } };
+        timeout(POLL_TIME, wanted).await.ok();
+        collect()
+    }
+}

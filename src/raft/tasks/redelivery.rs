@@ -1,0 +1,79 @@
+//! Returns popped elements to their lists if no node confirms their delivery in time.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use keyspace::redis::names;
+use tokio::time::sleep;
+
+use crate::limits::{REQUEST_TIMEOUT_DEFAULT, VALUE_BYTES_MAX};
+use crate::protocol::command::ClientWrite;
+use crate::protocol::kv::WriteRequest;
+use crate::protocol::redis::{Pipeline, RedisClient, Unit};
+use crate::raft::replica::Replica;
+use crate::types::deadline::Deadline;
+use crate::types::host;
+use crate::types::key::Key;
+
+/// How long a leader waits for a confirmation, from the pop or from its own election.
+const CONFIRM_TIMEOUT: Duration = Duration::from_secs(5);
+/// Pops of the same list that are this old return with it, so that they keep their order. A live
+/// node has confirmed them by now.
+const COMPANION_AGE: Duration = Duration::from_secs(2);
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+
+pub(crate) async fn run(replica: Replica) {
+    let mut changes = replica.state.settings_changes();
+    while replica.state.read(|state| state.settings.is_initial()) {
+        changes.changed().await.ok();
+    }
+    // When this leader first saw each kept pop.
+    let mut seen = BTreeMap::new();
+    loop {
+        sleep(CHECK_INTERVAL).await;
+        if !replica.group.leads() {
+            seen.clear();
+            continue;
+        }
+        let now = host::now();
+        let since = |kept: Key| {
+            let since = seen.get(&kept).copied().unwrap_or(now);
+            (kept, since)
+        };
+        seen = replica.state.frozen().kept_pops().map(since).collect();
+        // The last pop returns first.
+        for kept in Unit::of_same_list(&overdue(&seen, now)).rev() {
+            give_back(&replica, kept).await;
+        }
+    }
+}
+
+/// The pops that return now, in ascending order.
+fn overdue(seen: &BTreeMap<Key, Instant>, now: Instant) -> Vec<Key> {
+    let older_than =
+        |age| seen.iter().filter(move |(_, since)| now >= **since + age).map(|(kept, _)| kept);
+    let lists: BTreeSet<_> = older_than(CONFIRM_TIMEOUT).map(names::staging_token).collect();
+    older_than(COMPANION_AGE)
+        .filter(|kept| lists.contains(&names::staging_token(kept)))
+        .cloned()
+        .collect()
+}
+
+async fn give_back(replica: &Replica, kept: Vec<Key>) {
+    let client = RedisClient { user: None, value_bytes_max: VALUE_BYTES_MAX, is_importing: false };
+    let pipeline = Pipeline {
+        client: Arc::new(client),
+        route: kept[0].clone(),
+        units: vec![Unit::Return(kept)],
+        only_reads: false,
+        connections: 1,
+    };
+    let request = WriteRequest { write: ClientWrite::Redis(Arc::new(pipeline)), write_id: None };
+    // The next check tries again.
+    if let Err(error) =
+        replica.write(&request, false, Deadline::after(REQUEST_TIMEOUT_DEFAULT)).await
+    {
+        tracing::debug!(%error, "popped elements were not returned");
+    }
+}

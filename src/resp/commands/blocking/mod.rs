@@ -1,0 +1,214 @@
+//! Blocking commands, such as `BLPOP` and `XREAD`.
+//!
+//! The first attempt is an ordinary request. If it finds nothing, the command is parked at its
+//! leader, where the next push serves it. If that is not possible, it is [repeated](polling).
+
+mod polling;
+pub(in crate::resp) mod wait_queue;
+
+use std::pin::pin;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
+use bytes::Bytes;
+use keyspace::command::Keys;
+use keyspace::commands::claimed_after_ms;
+use keyspace::redis::error::CommandError;
+use keyspace::redis::reply::Reply;
+use tokio::sync::mpsc;
+use tokio::time::{Instant, sleep, sleep_until};
+use tokio_util::sync::CancellationToken;
+
+use crate::backend::{ParkOutcome, Parking, RedisKv};
+use crate::limits::{REQUEST_TIMEOUT_DEFAULT, WATCH_FILTERS_MAX};
+use crate::protocol::redis::{Awaited, Invocation, Unit, UnitResult};
+use crate::resp::RespServer;
+use crate::resp::commands::Client;
+use crate::types::deadline::Deadline;
+use crate::types::key::Key;
+use crate::users::Login;
+
+/// Longer timeouts are clamped to this.
+const TIMEOUT_MAX: Duration = Duration::from_secs(100 * 365 * 24 * 60 * 60);
+/// How long a connection that ends waits for the leader to unpark its command.
+const CANCEL_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// A blocking command that has no reply yet.
+struct BlockedCommand<'a> {
+    call: Invocation,
+    /// The keys on which it waits.
+    keys: Vec<Key>,
+    awaited: Awaited,
+    unblock: mpsc::Sender<Reply>,
+    interrupts: Interrupts<'a>,
+}
+
+/// What can end a wait, besides an element.
+struct Interrupts<'a> {
+    until: Instant,
+    /// The replies of `CLIENT UNBLOCK`.
+    unblocked: mpsc::Receiver<Reply>,
+    /// Cancelled if the connection ends.
+    cancel: &'a CancellationToken,
+}
+
+enum Interrupt {
+    /// The command ends, with this reply or with its connection.
+    End(Option<Reply>),
+    /// The rights of the user have changed.
+    Rights,
+}
+
+impl BlockedCommand<'_> {
+    fn claims(&self) -> bool {
+        self.awaited.is_group() && claimed_after_ms(&self.call.args).is_some()
+    }
+
+    fn moves(&self) -> bool {
+        self.call.args.command().is_some_and(|command| command.keys == Keys::TWO)
+    }
+}
+
+impl Interrupts<'_> {
+    /// Cancel-safe.
+    async fn next<K>(&mut self, server: &RespServer<K>, login: Option<Login>) -> Interrupt {
+        tokio::select! {
+            biased;
+            () = self.cancel.cancelled() => Interrupt::End(None),
+            Some(reply) = self.unblocked.recv() => Interrupt::End(Some(reply)),
+            () = sleep_until(self.until) => Interrupt::End(Some(Reply::NilArray)),
+            () = server.options.users.until_changed(login) => Interrupt::Rights,
+        }
+    }
+}
+
+impl<K: RedisKv> Client<K> {
+    /// Executes a blocking command. Returns `None` if the connection must end without a reply:
+    /// after `cancel`, or because the outcome is unknown.
+    pub(in crate::resp) async fn block(
+        &mut self,
+        mut call: Invocation,
+        timeout: Duration,
+        cancel: &CancellationToken,
+    ) -> Option<UnitResult> {
+        let until = Instant::now() + timeout.min(TIMEOUT_MAX);
+        let Some((keys, awaited)) = call.awaited(self.about.id) else {
+            return self.attempt(&call).await.or(Some(Ok(Reply::NilArray)));
+        };
+        if keys.len() > WATCH_FILTERS_MAX {
+            let most = format!("a client can wait for at most {WATCH_FILTERS_MAX} keys");
+            return Some(Err(CommandError::error(most)));
+        }
+        self.renew_deadline();
+        if let Awaited::Entries { .. } = awaited
+            && let Err(error) = self.pin_last_ids(&mut call, &keys).await
+        {
+            return Some(Err(error));
+        }
+        let (unblock, unblocked) = mpsc::channel(1);
+        let interrupts = Interrupts { until, unblocked, cancel };
+        let mut command = BlockedCommand { call, keys, awaited, unblock, interrupts };
+        self.yield_to_pollers(&command).await?;
+        if let Some(result) = self.attempt(&command.call).await {
+            return Some(result);
+        }
+        let result = self.wait_at_leader(&mut command).await;
+        self.show();
+        result
+    }
+
+    /// Waits after an attempt that has found nothing.
+    async fn wait_at_leader(&mut self, command: &mut BlockedCommand<'_>) -> Option<UnitResult> {
+        while !command.claims() {
+            let (outcome, interrupt) = self.park(command).await;
+            match (outcome, interrupt) {
+                (ParkOutcome::Done(mut result), _) => {
+                    result.iter_mut().for_each(|reply| self.receive_pop(reply));
+                    return Some(result);
+                }
+                (ParkOutcome::Unknown, _) => return None,
+                (_, Some(Interrupt::End(reply))) => return reply.map(Ok),
+                (ParkOutcome::NotParked, _) => break,
+                (ParkOutcome::Nothing, _) => {}
+            }
+            // The keys have moved, or the rights have changed.
+            if let Some(result) = self.attempt(&command.call).await {
+                return Some(result);
+            }
+        }
+        self.poll(command).await
+    }
+
+    /// Parks a command until it ends. Also returns what has stopped it.
+    async fn park(&self, command: &mut BlockedCommand<'_>) -> (ParkOutcome, Option<Interrupt>) {
+        let BlockedCommand { call, unblock, interrupts, .. } = command;
+        let cancel = interrupts.cancel;
+        let mut interrupt = None;
+        let outcome = {
+            let login = self.context.login.clone();
+            let stop = pin!(async { interrupt = Some(interrupts.next(&self.server, login).await) });
+            let on_parked = &|| self.server.show_blocked(self.about.id, unblock);
+            let overdue = async {
+                cancel.cancelled().await;
+                sleep(CANCEL_TIMEOUT).await;
+            };
+            tokio::select! {
+                biased;
+                outcome = self.server.kv.park(self.sender(), call, Parking { stop, on_parked }) => outcome,
+                () = overdue => ParkOutcome::Unknown,
+            }
+        };
+        (outcome, interrupt)
+    }
+
+    /// Executes the command once; `None` if it has found nothing. The command's timeout must not
+    /// interrupt this: an element could be taken without a reply.
+    async fn attempt(&mut self, call: &Invocation) -> Option<UnitResult> {
+        if let Err(denied) = self.authorize_again(call) {
+            return Some(Err(denied));
+        }
+        self.renew_deadline();
+        let replies = self.execute_all(&[Unit::Call(call.clone())]).await;
+        replies.map(|mut replies| replies.pop().filter(|reply| !reply.is_nil())).transpose()
+    }
+
+    fn renew_deadline(&mut self) {
+        self.deadline = Deadline::after(REQUEST_TIMEOUT_DEFAULT);
+    }
+
+    /// Replaces each `$` of an `XREAD` by the last id that its stream has now.
+    async fn pin_last_ids(&self, call: &mut Invocation, keys: &[Key]) -> Result<(), CommandError> {
+        let mut args = call.args.to_vec();
+        let first_id = args.len() - keys.len();
+        let (ids, units): (Vec<&mut Bytes>, Vec<Unit>) = (args[first_id..].iter_mut().zip(keys))
+            .filter(|(id, _)| **id == "$")
+            .map(|(id, key)| (id, Unit::LastId(key.clone())))
+            .unzip();
+        for (id, reply) in ids.into_iter().zip(self.execute_all(&units).await?) {
+            if let Reply::Bulk(last) = reply {
+                *id = last;
+            }
+        }
+        call.args = args.into();
+        Ok(())
+    }
+
+    /// Checks a call with the current rights, which may have changed while the client was blocked.
+    fn authorize_again(&mut self, call: &Invocation) -> Result<(), CommandError> {
+        let Some(login) = &self.context.login else { return Ok(()) };
+        let revoked = || CommandError::Refused("NOAUTH Authentication required.".into());
+        self.context.log_in(self.server.options.users.table().renew(login).ok_or_else(revoked)?);
+        let (Some(user), Some(command)) = (self.user(), call.args.command()) else { return Ok(()) };
+        user.check_call(command, &call.args).map_err(|denial| self.deny(denial))
+    }
+}
+
+impl<K> RespServer<K> {
+    /// Publishes that a client is blocked, until its next [`Client::show`].
+    fn show_blocked(&self, client: u64, unblock: &mpsc::Sender<Reply>) {
+        if let Some(client) = self.clients.lock().get_mut(&client) {
+            client.unblock = Some(unblock.clone());
+            client.may_be_silent.store(true, Relaxed);
+        }
+    }
+}
