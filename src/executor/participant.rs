@@ -55,6 +55,13 @@ impl Executor {
         if inputs.limit.is_inline() && step.lock.len() > INLINE_WORK_MAX {
             return Executed::Slow;
         }
+        // A prepared transaction may have been acknowledged. It waits for no lock, so waiting for
+        // it causes no deadlock.
+        if let Work::Redis { work: RedisWork::List(span), .. } = &step.work
+            && let Some(key) = self.state().open_txns.first_locked(span)
+        {
+            return Executed::Blocked(vec![key.clone()]);
+        }
         if self.subtxns.bytes() > SUBTXNS_BYTES_MAX {
             return Executed::Refused(too_many());
         }
