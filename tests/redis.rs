@@ -16,8 +16,6 @@ pub(crate) mod pubsub;
 pub(crate) mod scripts;
 pub(crate) mod tools;
 
-use std::io::Write;
-use std::net::TcpStream;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
@@ -306,23 +304,6 @@ async fn a_new_client_does_not_overtake_those_that_are_blocked() {
     for client in &mut blocked {
         assert!(matches!(client.recv_response(), Ok(Value::Array(_))));
     }
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_worker_that_has_left_takes_no_job() {
-    let mut world = World::new();
-    let dev = world.start_dev(3).await;
-    let mut client = redis(&dev.url);
-    let mut worker = TcpStream::connect(("127.0.0.1", port_of(&dev.url))).expect("connected");
-    worker.write_all(b"BLPOP jobs 0\r\n").expect("sent");
-    until("the worker waits", async || {
-        let clients: String = cmd("INFO").arg("clients").query(&mut client).expect("a reply");
-        if clients.contains("blocked_clients:1") { Ok(()) } else { Err(clients) }
-    })
-    .await;
-    drop(worker);
-    client.lpush::<_, _, ()>("jobs", "job").expect("pushed");
-    assert_eq!(client.lpop("jobs", None), Ok("job".to_owned()));
 }
 
 /// Cross-shard scripts that wait for the same keys share a transaction.

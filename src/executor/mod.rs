@@ -62,10 +62,10 @@ use crate::executor::subtxns::Subtxns;
 use crate::executor::writes::Logging;
 use crate::executor::writes::blocked::Blocked;
 use crate::planted::{self, Bug};
+use crate::protocol::blocking::{Cancel, Park, PollerId};
 use crate::protocol::command::{Action, Batch, ClientWrite, Outcome, RaftCommand};
 use crate::protocol::cross_shard::{StepReply, TxnMessage, TxnOperation, TxnStep};
 use crate::protocol::redis::Pipeline;
-use crate::protocol::redis::blocking::{Cancel, Park, PollerId};
 use crate::store::apply::moves;
 use crate::store::apply::work::{self, INLINE_WORK_MAX};
 use crate::store::history::SharedHistory;
@@ -98,6 +98,8 @@ pub(crate) enum Job {
     Heard(PollerId),
     /// Its connection has ended.
     Gone(PollerId),
+    /// Goes on with the parked commands that the last job has woken.
+    Serve,
     /// Evicts those of these keys that still have this version and are not locked.
     Evict(Vec<(Key, Version)>),
     /// A change that needs no execution.
@@ -116,6 +118,7 @@ impl Job {
             | Self::Cancel(_)
             | Self::Heard(_)
             | Self::Gone(_)
+            | Self::Serve
             | Self::Evict(_)
             | Self::Action(_) => true,
         }
@@ -129,6 +132,7 @@ impl Job {
             Self::Action(Action::EndTxnAfter(TxnStep::Forget { .. }, _))
             | Self::Heard(_)
             | Self::Gone(_)
+            | Self::Serve
             | Self::Evict(_) => 0,
             Self::Step(_)
             | Self::CrossShard(_)
@@ -147,6 +151,7 @@ impl Job {
             | Self::Cancel(_)
             | Self::Heard(_)
             | Self::Gone(_)
+            | Self::Serve
             | Self::Evict(_)
             | Self::Action(_) => false,
         }
@@ -330,6 +335,7 @@ impl Executor {
                 self.blocked.release(|poller| poller == *gone);
                 Executed::Parked
             }
+            Job::Serve => Executed::Parked,
             Job::Evict(victims) => self.evict(victims, inputs),
             Job::Action(action) if self.is_slow(inputs, work::of_action(self.state(), action)) => {
                 Executed::Slow
@@ -363,8 +369,12 @@ impl Executor {
         }
     }
 
-    /// A job that must precede the next one, so that [expiry] keeps up with the writes.
+    /// A job that must precede the next one, so that parked commands and [expiry] keep up with the
+    /// writes.
     pub(crate) fn owed_job(&mut self) -> Option<Job> {
+        if std::mem::take(&mut self.blocked.is_interrupted) {
+            return Some(Job::Serve);
+        }
         let now = self.now_ms();
         self.batches.expiry_debt.pay(&self.batches.tip, now).map(Job::Action)
     }

@@ -177,6 +177,9 @@ impl Executor {
                 _ => break,
             };
             self.serve_ready(inputs);
+            if self.blocked.has_ready() {
+                break;
+            }
             self.now_us += 1;
             let count = earlier.len();
             let (result, writes, _) = self.evaluate(write, earlier, inputs);

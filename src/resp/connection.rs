@@ -393,7 +393,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespSocket<S> {
     /// Closes the connection. Unless the client has been idle for a while, discards what still
     /// arrives: otherwise, the kernel would reset the connection and drop the last replies.
     ///
-    /// Returns whether the client has had the time to read them, or has closed its side in turn.
+    /// Returns whether the client has had the time to read them, or has closed its own side.
     pub(super) async fn close(&mut self) -> bool {
         let deadline = self.idle_since() + LINGER_MAX;
         let linger = async {

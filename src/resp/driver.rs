@@ -24,21 +24,17 @@ use crate::executor::read::without_state;
 use crate::limits::{REQUEST_TIMEOUT_DEFAULT, REQUEST_TIMEOUT_MAX};
 use crate::protocol::redis::{Argv, UnitResult};
 use crate::resp::commands::{Barriers, Boundary, Client, Elapsed, Feeds};
-use crate::resp::connection::parser::ParserLimits;
 use crate::resp::connection::{CommandBatch, RespSocket};
 use crate::resp::session::{
-    Action, Answer, COMMAND_BYTES_MAX, Check, Disconnect, Input, NodeView, Notice, Position,
-    Request, Session,
+    Action, Answer, Check, Disconnect, Input, NodeView, Notice, Position, Request, Session,
 };
 use crate::resp::{RespServer, errors};
 use crate::runtime::when_woken;
 use crate::types::clock::SystemClock;
 use crate::types::deadline::Deadline;
 use crate::types::host;
-use crate::users::User;
+use crate::users::{Login, User};
 
-/// An argument may have this many bytes, however small `--max-value-size` is.
-const ARGUMENT_BYTES_MIN: usize = 16 * 1024;
 /// After this time, a connection lets other tasks run before it executes more commands.
 const TIME_SLICE: Duration = Duration::from_millis(10);
 /// How long a pipeline may continue once its connection should be closed. If it is cut off, its
@@ -75,6 +71,7 @@ struct Link<K, S> {
     feeds: Feeds,
     /// Copies from the context.
     protocol: Protocol,
+    login: Option<Login>,
     user: Option<Arc<User>>,
     /// The version of the users that allows what the client listens to.
     users_version: u64,
@@ -101,20 +98,15 @@ impl<K: RedisKv, S: AsyncRead + AsyncWrite + Unpin> Driver<K, S> {
             has_loaded_users: users.is_loaded(),
             users_version: users.version(),
             users: users.table(),
-            is_revoked: false,
-            is_isolated: false,
-            is_draining: false,
             is_cluster_port: client.about.endpoint.replica.is_some(),
-            shard: None,
-            has_monitors: false,
-            is_subscribed: false,
-            is_tracking: false,
+            ..NodeView::default()
         };
-        let limits = parser_limits(&server, session.is_known(&node));
+        let limits = server.parser_limits(session.is_known(&node));
         let link = Link {
             socket: RespSocket::new(socket, limits, server.options.unsent.clone()),
             feeds: Feeds::of(&client),
             protocol: Protocol::default(),
+            login: None,
             user: None,
             users_version: node.users_version,
             killed: Box::pin(when_woken(client.about.closing.clone().cancelled_owned())),
@@ -172,7 +164,7 @@ impl<K: RedisKv, S: AsyncRead + AsyncWrite + Unpin> Driver<K, S> {
                 return Ok(Disconnect::Close(None));
             }
             self.refresh_users();
-            let limits = parser_limits(&self.link.server, self.session.is_known(&self.node));
+            let limits = self.link.server.parser_limits(self.session.is_known(&self.node));
             let Some(batch) = self.link.socket.next_batch(limits, self.link.user.as_deref()) else {
                 let is_ending = self.link.close_by.is_some()
                     || self.session.is_refusing()
@@ -258,9 +250,7 @@ impl<K: RedisKv, S: AsyncRead + AsyncWrite + Unpin> Driver<K, S> {
             self.refresh_users();
             self.session.handle(outcome, &self.node);
         }
-        if self.memory.is_some() {
-            RECEIVED.hold(&mut self.memory, None, self.session.held_bytes()).ok();
-        }
+        self.release_memory();
         if self.node.is_tracking {
             Box::pin(self.append_invalidations()).await?;
         }
@@ -272,6 +262,12 @@ impl<K: RedisKv, S: AsyncRead + AsyncWrite + Unpin> Driver<K, S> {
         self.link.flush().await?;
         self.client.record_sent();
         Ok(())
+    }
+
+    fn release_memory(&mut self) {
+        if self.memory.is_some() {
+            RECEIVED.hold(&mut self.memory, None, self.session.held_bytes()).ok();
+        }
     }
 
     fn refresh_users(&mut self) {
@@ -378,9 +374,10 @@ impl<K: RedisKv, S: AsyncRead + AsyncWrite + Unpin> Driver<K, S> {
             }
             Request::Blocking(call, timeout) => {
                 self.flush().await?;
-                let cancel = CancellationToken::new();
-                let blocked = pin!(self.client.block(call, timeout, &cancel));
-                let result = self.link.while_blocked(blocked, &cancel).await?;
+                self.release_memory();
+                let signals = [(); 2].map(|()| CancellationToken::new());
+                let blocked = pin!(self.client.block(call, timeout, signals.each_ref()));
+                let result = self.link.while_blocked(blocked, signals.each_ref()).await?;
                 // Time spent blocked doesn't count for the slow log.
                 begun = host::now();
                 self.is_late = false;
@@ -392,13 +389,14 @@ impl<K: RedisKv, S: AsyncRead + AsyncWrite + Unpin> Driver<K, S> {
     }
 
     async fn notify(&mut self, notice: Notice) -> io::Result<()> {
+        consume_budget().await;
         if let Notice::Context(context) = &notice {
             if context.protocol != self.link.protocol {
                 // The earlier replies have the earlier version of the protocol.
                 self.link.flush().await?;
             }
             self.link.protocol = context.protocol;
-            self.link.user = context.user().cloned();
+            self.link.log_in(context.login.clone());
         }
         self.client.record_notice(notice);
         Ok(())
@@ -443,16 +441,25 @@ impl<K: RedisKv, S: AsyncRead + AsyncWrite + Unpin> Link<K, S> {
         self.socket.flush(self.protocol, self.user.as_deref()).await
     }
 
+    fn log_in(&mut self, login: Option<Login>) {
+        self.user = login.as_ref().and_then(Login::user).cloned();
+        self.login = login;
+    }
+
     /// Buffers messages.
     ///
     /// # Errors
     /// If the client has lost the right to get them.
     fn add(&mut self, messages: Vec<Reply>) -> io::Result<()> {
         let version = self.server.options.users.version();
-        if version != self.users_version && self.server.is_revoked(self.feeds.client) {
-            return Err(io::Error::other("the user was revoked"));
+        if std::mem::replace(&mut self.users_version, version) != version
+            && let Some(login) = &self.login
+        {
+            // The session learns of that only with the next command.
+            let renewed = self.server.options.users.table().renew(login);
+            let renewed = renewed.filter(|_| !self.server.is_revoked(self.feeds.client));
+            self.log_in(Some(renewed.ok_or_else(|| io::Error::other("the user was revoked"))?));
         }
-        self.users_version = version;
         self.socket.replies.extend(messages);
         if self.feeds.has_ended {
             self.close_by = Some(host::now());
@@ -555,11 +562,12 @@ impl<K: RedisKv, S: AsyncRead + AsyncWrite + Unpin> Link<K, S> {
     async fn while_blocked(
         &mut self,
         command: Pin<&mut impl Future<Output = Option<UnitResult>>>,
-        cancel: &CancellationToken,
+        [cancel, left]: [&CancellationToken; 2],
     ) -> io::Result<UnitResult> {
         let done = Notify::new();
         let attending = async {
             let _cancels = cancel.drop_guard_ref();
+            let leaves = left.drop_guard_ref();
             let mut done = pin!(done.notified());
             while self.close_by.is_none() {
                 let user = self.user.as_deref();
@@ -575,6 +583,7 @@ impl<K: RedisKv, S: AsyncRead + AsyncWrite + Unpin> Link<K, S> {
                     }
                 }
             }
+            leaves.disarm();
             Ok(())
         };
         let (attended, result) = tokio::join!(biased; attending, notifying(command, &done));
@@ -587,13 +596,4 @@ async fn notifying<T>(future: impl Future<Output = T>, done: &Notify) -> T {
     let output = future.await;
     done.notify_one();
     output
-}
-
-/// The largest command that a client may send.
-fn parser_limits<K>(server: &RespServer<K>, is_authenticated: bool) -> ParserLimits {
-    ParserLimits {
-        argument_bytes: server.options.max_value_bytes.max(ARGUMENT_BYTES_MIN),
-        bytes: COMMAND_BYTES_MAX,
-        is_authenticated,
-    }
 }

@@ -46,18 +46,23 @@ use crate::backend::{Options, RedisKv};
 use crate::protocol::redis::Awaited;
 use crate::resp::activity::ClientActivity;
 use crate::resp::commands::{Client, ClientTable, Deliveries, WaitQueue};
+use crate::resp::connection::parser::ParserLimits;
 use crate::resp::discovery::ClientDiscovery;
 use crate::resp::driver::Driver;
 use crate::resp::info::Samples;
 use crate::resp::isolation::Isolation;
 use crate::resp::libraries::Libraries;
 use crate::resp::pubsub::Broker;
+use crate::resp::session::COMMAND_BYTES_MAX;
 use crate::scripts::{self, ScriptCache};
 use crate::types::host;
 use crate::types::key::Key;
 
 pub(crate) use self::connection::parser::{INLINE_BYTES_MAX, is_http_request};
 pub(crate) use self::discovery::{ClientEndpoint, DiscoveryOptions};
+
+/// An argument may have this many bytes, however small `--max-value-size` is.
+const ARGUMENT_BYTES_MIN: usize = 16 * 1024;
 
 /// State shared by all Redis connections of a server.
 pub(crate) struct RespServer<K> {
@@ -126,6 +131,15 @@ impl<K: RedisKv> RespServer<K> {
 
     fn is_isolated(&self) -> bool {
         self.isolation.is_isolated(&*self.kv)
+    }
+
+    /// The largest command that a client may send.
+    fn parser_limits(&self, is_authenticated: bool) -> ParserLimits {
+        ParserLimits {
+            argument_bytes: self.options.max_value_bytes.max(ARGUMENT_BYTES_MIN),
+            bytes: COMMAND_BYTES_MAX,
+            is_authenticated,
+        }
     }
 
     /// Serves one client until it leaves. If `stopping` is cancelled or this node becomes isolated,

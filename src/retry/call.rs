@@ -5,15 +5,15 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 
 use crate::documents::{Document, DocumentKind};
+use crate::protocol::blocking::{
+    BlockingReply, BlockingRequest, Cancel, Park, Parked, Poll, Polled,
+};
 use crate::protocol::command::{Action, Outcome};
 use crate::protocol::cross_shard::{StepReply, TxnMessage, TxnOperation};
 use crate::protocol::kv::{Get, GetAll, KvReply, KvRequest, Read, ReadAll, WriteRequest, Written};
 use crate::protocol::output::PipelineReply;
 use crate::protocol::peer::{Request, Response};
 use crate::protocol::redis::Query;
-use crate::protocol::redis::blocking::{
-    BlockingReply, BlockingRequest, Cancel, Park, Parked, Poll, Polled,
-};
 use crate::protocol::watch::{ServedBy, WatchBatch, WatchRequest};
 use crate::types::error::Error;
 use crate::types::http::members::MemberChange;

@@ -72,6 +72,8 @@ struct NetState {
     /// Links on which a firewall refuses new connections.
     refused: BTreeSet<(HostAddr, HostAddr)>,
     slow: BTreeMap<(HostAddr, HostAddr), Delay>,
+    /// How often the link between each host and the clients has had a fault.
+    client_faults: BTreeMap<HostAddr, u64>,
     /// The round-trip time between the two zones other than each, in milliseconds.
     distances: [u64; ZONES],
     /// The host of the clients. It is near all zones.
@@ -114,6 +116,12 @@ impl NetState {
         distance / 2 + self.rng.random_range(min..max.max(min + 1))
     }
 
+    fn count_fault(&mut self, from: HostAddr, to: HostAddr) {
+        if from.max(to) == self.clients {
+            *self.client_faults.entry(from.min(to)).or_default() += 1;
+        }
+    }
+
     fn is_off(&self, addr: HostAddr) -> bool {
         self.hosts.get(&addr).is_some_and(|host| host.off.load(Ordering::SeqCst))
     }
@@ -152,6 +160,7 @@ impl Net {
             blocked: BTreeSet::new(),
             refused: BTreeSet::new(),
             slow: BTreeMap::new(),
+            client_faults: BTreeMap::new(),
             distances: [0; ZONES],
             clients: 0,
             duplicates_percent: 0,
@@ -236,6 +245,7 @@ impl Net {
         let mut state = self.lock();
         if blocked {
             state.blocked.insert((from, to));
+            state.count_fault(from, to);
         } else {
             state.blocked.remove(&(from, to));
         }
@@ -248,7 +258,18 @@ impl Net {
 
     /// Sets the delay of the link from one host to another.
     pub(in crate::sim) fn slow(&self, from: HostAddr, to: HostAddr, delay: Delay) {
-        self.lock().slow.insert((from, to), delay);
+        let mut state = self.lock();
+        state.slow.insert((from, to), delay);
+        state.count_fault(from, to);
+    }
+
+    /// A number that rises with each fault of the link between a host and the clients. `None` while
+    /// the link has one.
+    pub(in crate::sim) fn client_faults(&self, host: HostAddr) -> Option<u64> {
+        let state = self.lock();
+        let links = [(host, state.clients), (state.clients, host)];
+        let is_faulty = |link: &_| state.blocked.contains(link) || state.slow.contains_key(link);
+        (!links.iter().any(is_faulty)).then(|| state.client_faults.get(&host).copied().unwrap_or(0))
     }
 
     /// Sets the round-trip times between the zones, in milliseconds.

@@ -3,7 +3,7 @@
 //! They start and stop as in `server`. Redis clients reach the real server of a coordinator.
 //! Other clients send their requests over `rpc` ([`Front`]).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::future::ready;
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -19,6 +19,7 @@ use tokio_util::task::TaskTracker;
 use crate::backend::{Kv, Options, OutputBuffers};
 use crate::coordinator::{Coordinator, CoordinatorOptions};
 use crate::limits::DRAIN_TIMEOUT;
+use crate::protocol::blocking::BlockingRequest;
 use crate::protocol::command::{Action, ClientWrite};
 use crate::protocol::kv::{Acks, KvReply, KvRequest, WriteRequest, Written};
 use crate::protocol::output::Output;
@@ -34,6 +35,7 @@ use crate::types::ids::NodeId;
 use crate::types::kv::consistency::GroupIndex;
 use crate::types::kv::scan::Span;
 use crate::types::kv::txn::{Op, OpResult, Txn, TxnOutcome};
+use crate::types::kv::write_id::SessionWriteId;
 
 /// The reply to a request may be delayed by up to this time, until its duplicate arrives.
 const REPLY_DELAY_MAX: Duration = Duration::from_millis(70);
@@ -103,7 +105,11 @@ pub(in crate::sim) async fn shard(
         }
     };
     outside.handles().replica = Some(replica.clone());
-    let service = Arc::new(Duplicating { replica: replica.clone(), net: outside.net.clone() });
+    let service = Arc::new(Duplicating {
+        replica: replica.clone(),
+        net: outside.net.clone(),
+        duplicated: Mutex::default(),
+    });
     let listener =
         SimListener::open(&outside, move |io, closing| serve(io, Arc::clone(&service), closing));
     let former = replica.clone();
@@ -211,6 +217,8 @@ async fn serve<S: Service>(io: Box<dyn Transport>, service: Arc<S>, closing: Can
 struct Duplicating {
     replica: Replica,
     net: Net,
+    /// The parked commands that arrive twice.
+    duplicated: Mutex<BTreeSet<SessionWriteId>>,
 }
 
 impl Service for Duplicating {
@@ -226,6 +234,10 @@ impl Service for Duplicating {
                     | KvRequest::CrossShard(_),
                 ..
             } | Request::Step { .. }
+                | Request::Blocking {
+                    request: BlockingRequest::Park(_) | BlockingRequest::Cancel(_),
+                    ..
+                }
                 | Request::Propose { action: Action::EndTxn(_) | Action::EndTxnAfter(..), .. }
         );
         let delay = is_retried.then(|| self.net.duplicate_after()).flatten();
@@ -233,11 +245,25 @@ impl Service for Duplicating {
         if let Request::Kv { is_first_attempt, .. } = &mut request {
             *is_first_attempt &= duplicate.is_none();
         }
+        match &mut request {
+            Request::Blocking { request: BlockingRequest::Park(park), .. }
+                if duplicate.is_some() =>
+            {
+                self.duplicated.lock().insert(park.id);
+            }
+            Request::Blocking { request: BlockingRequest::Cancel(cancel), .. } => {
+                cancel.was_sent_once &= !self.duplicated.lock().contains(&cancel.id);
+            }
+            _ => {}
+        }
         let reply = Service::call(&self.replica, from, request).await;
         // After a refusal, a sender that knows of no other attempt assumes that there is no effect.
         if matches!(
             reply,
-            Response::Kv(Ok(_)) | Response::Stepped(Ok(_)) | Response::Proposed(Ok(_))
+            Response::Kv(Ok(_))
+                | Response::Stepped(Ok(_))
+                | Response::Proposed(Ok(_))
+                | Response::Blocking(Ok(_))
         ) && let Some((duplicate, delay)) = duplicate
         {
             let replica = self.replica.clone();

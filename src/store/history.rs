@@ -30,6 +30,8 @@ use crate::types::key::Key;
 
 /// The size of a block, as [`HistoryEvent::bytes`] counts it, unless the window is small.
 const BLOCK_BYTES: usize = 64 * 1024;
+/// The most blocks that the search for a key decodes. They have its bytes, perhaps in a value.
+const DECODED_BLOCKS_MAX: usize = 32;
 /// See [`EntryChanges::bound_derived`].
 const DERIVED_BYTES_MAX: usize = 16 * 1024 * 1024;
 
@@ -252,10 +254,16 @@ impl ChangeHistory {
         };
         let first = self.blocks.partition_point(|block| block.last.index < from);
         // Searching a block is far cheaper than decoding it.
-        let finder = memmem::Finder::new(key.as_bytes());
+        let encoded = codec::encode(key);
+        let finder = memmem::Finder::new(&encoded);
         let mut blocks =
             self.blocks.range(first..).filter(|block| finder.find(&block.encoded).is_some());
-        self.newest.iter().any(writes) || blocks.any(|block| block.events().iter().any(writes))
+        self.newest.iter().any(writes)
+            || blocks
+                .by_ref()
+                .take(DECODED_BLOCKS_MAX)
+                .any(|block| block.events().iter().any(writes))
+            || blocks.next().is_some()
     }
 
     /// As much of a recorded event as a selection wants.

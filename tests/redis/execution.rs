@@ -30,6 +30,10 @@ macro_rules! with_one_and_three_groups {
 }
 pub(crate) use with_one_and_three_groups;
 
+mod blocking;
+mod redelivery;
+mod watching;
+
 with_one_and_three_groups! {
     scripts_never_see_the_same_time,
     a_script_reads_one_state_and_does_not_starve,

@@ -9,7 +9,7 @@ use crate::common::until::until;
 use crate::common::world::{World, redis};
 use crate::redis::connections::Raw;
 
-async fn key_of(world: &World, url: &str, group: &str) -> u32 {
+pub(super) async fn key_of(world: &World, url: &str, group: &str) -> u32 {
     let mut key = 0;
     while world.http.json(&format!("{url}/route?key={key}")).await["shard"] != group {
         key += 1;

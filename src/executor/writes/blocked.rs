@@ -24,9 +24,9 @@ use keyspace::redis::reply::Reply;
 use crate::executor::writes::{Ids, Logging};
 use crate::executor::{Executed, Executor, Inputs, TimeLimit};
 use crate::planted::{self, Bug};
+use crate::protocol::blocking::{Cancel, Park, PollerId};
 use crate::protocol::command::{ClientWrite, Outcome};
 use crate::protocol::output::{Applied, Output};
-use crate::protocol::redis::blocking::{Cancel, Park, PollerId};
 use crate::protocol::redis::{Awaited, Invocation};
 use crate::types::clock::TimestampMs;
 use crate::types::error::Error;
@@ -57,6 +57,8 @@ pub(in crate::executor) struct Blocked {
     ready: VecDeque<Key>,
     /// The same for commands that have met a lock.
     deferred: BTreeSet<Key>,
+    /// Whether `ready` must be served before the next job.
+    pub(in crate::executor) is_interrupted: bool,
     woken: Vec<Woken>,
     last: Arrival,
     bytes: usize,
@@ -119,7 +121,7 @@ impl Blocked {
         self.heard.retain(|poller, _| !is_dropped(*poller));
         let dropped = self.commands.iter().filter(|(_, command)| is_dropped(command.park.poller));
         for arrival in dropped.map(|(arrival, _)| *arrival).collect::<Vec<_>>() {
-            self.wake(arrival, Executed::Refused(Error::unavailable("the command was unparked")));
+            self.wake(arrival, unparked());
         }
     }
 
@@ -214,7 +216,11 @@ impl Executor {
             if id.seq > park.id.seq {
                 return Executed::Refused(Error::unavailable("a later command has the write id"));
             }
-            self.blocked.remove(earlier);
+            if id == park.id && self.blocked.commands[&earlier].park.poller == park.poller {
+                return Executed::Parked;
+            }
+            // This attempt may be the older one, so the other poller must learn of it.
+            self.blocked.wake(earlier, unparked());
             arrival = Some(earlier).filter(|_| id == park.id);
         }
         match self.attempt(park, inputs) {
@@ -272,11 +278,17 @@ impl Executor {
         self.blocked.mark(gone);
     }
 
+    /// Stops early if the replies take so much memory that the batches must be applied first.
     pub(super) fn serve_ready(&mut self, inputs: &Inputs) {
         while let Some(key) = self.blocked.ready.pop_front() {
             let queues = self.blocked.queues.get(&key).into_iter().flat_map(BTreeMap::keys);
             for awaited in queues.cloned().collect::<Vec<_>>() {
                 self.serve_queue(&key, &awaited, inputs);
+                if self.must_rebase() {
+                    self.blocked.ready.push_front(key);
+                    self.blocked.is_interrupted = true;
+                    return;
+                }
             }
         }
     }
@@ -284,7 +296,8 @@ impl Executor {
     /// Runs the commands of a queue until one finds nothing.
     fn serve_queue(&mut self, key: &Key, awaited: &Awaited, inputs: &Inputs) {
         let mut skipped = BTreeSet::new();
-        while self.may_serve(key, awaited)
+        while !self.must_rebase()
+            && self.may_serve(key, awaited)
             && let Some(arrival) = self.blocked.next((key, awaited), &skipped, self.now_ms())
         {
             let park = self.blocked.commands[&arrival].park.clone();
@@ -332,6 +345,10 @@ fn only_call(park: &Park) -> Option<&Invocation> {
     let [unit] = &park.pipeline.units[..] else { return None };
     let [call] = unit.calls() else { return None };
     Some(call)
+}
+
+fn unparked() -> Executed {
+    Executed::Refused(Error::unavailable("the command was unparked"))
 }
 
 fn nil() -> Output {

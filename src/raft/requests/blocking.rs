@@ -1,5 +1,5 @@
 //! Requests about blocking commands that wait in the executor; see
-//! [`protocol::redis::blocking`](crate::protocol::redis::blocking).
+//! [`protocol::blocking`](crate::protocol::blocking).
 
 use std::pin::pin;
 use std::time::Duration;
@@ -8,7 +8,7 @@ use tokio::time::timeout;
 
 use crate::executor::Job;
 use crate::limits::REQUEST_TIMEOUT_DEFAULT;
-use crate::protocol::redis::blocking::{
+use crate::protocol::blocking::{
     BlockingReply, BlockingRequest, Park, Parked, Poll, Polled, PollerId,
 };
 use crate::raft::replica::Replica;
@@ -62,9 +62,19 @@ impl Replica {
         }
     }
 
+    /// Fails unless this replica leads, and has a quorum. Parking and polls need none, but a
+    /// coordinator takes their success as evidence that the group is up.
+    fn check_leads(&self) -> Result<(), Error> {
+        match self.group.leader() {
+            Some(leader) if leader.node == self.group.me.node => Ok(()),
+            leader => Err(Error::NotLeader { leader }),
+        }
+    }
+
     async fn park(&self, park: &Park, deadline: Deadline) -> Result<Parked, Error> {
         let _permit = self.permit()?;
         self.admit()?;
+        self.check_leads()?;
         let (mailbox, _) = self.mailboxes.open(park.poller);
         match self.ask_executor(Job::Park(park.clone()), None, deadline).await? {
             JobAnswer::Parked => Ok(Parked::Waiting(mailbox)),
@@ -82,6 +92,7 @@ impl Replica {
         if !poll.collects || !self.group.leads() {
             self.ask_executor(Job::Heard(poll.poller), None, deadline).await?;
         }
+        self.check_leads()?;
         let (_, has_results) = self.mailboxes.open(poll.poller);
         let collect = || {
             self.mailboxes.collect(poll).ok_or_else(|| Error::unavailable("the poller has left"))

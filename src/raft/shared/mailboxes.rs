@@ -8,8 +8,8 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use crate::limits::PIPELINE_UNITS_MAX;
+use crate::protocol::blocking::{MailboxId, Poll, Polled, PollerId};
 use crate::protocol::kv::Written;
-use crate::protocol::redis::blocking::{MailboxId, Poll, Polled, PollerId};
 use crate::types::error::Error;
 use crate::types::host;
 use crate::types::kv::write_id::SessionWriteId;

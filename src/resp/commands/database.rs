@@ -24,7 +24,7 @@ use crate::types::kv::consistency::Consistency;
 use crate::types::kv::scan::{Found, Scan, Span, Want};
 use crate::users::{Denial, Right, User};
 
-/// For `ACL DRYRUN`: checks the rights on the keys that a command of this file would list or delete.
+/// For `ACL DRYRUN`: checks the rights on the keys that a command here would list or delete.
 pub(super) fn check_spans(user: &User, command: &str, args: &[Bytes]) -> Result<(), Denial> {
     let spans = match command {
         "flushall" | "flushdb" => {

@@ -3,13 +3,16 @@
 //! A reply counts as *delivered* once it is sent, and its client then sends a command or stays
 //! connected for [`DELIVERED_AFTER`]. If the connection breaks before that, the elements return at
 //! once. If this node says nothing, the leader returns them.
+//!
+//! Other pops have no copy. One that has served a client who had already left is undone by a push.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::mem;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use keyspace::redis::reply::Reply;
+use bytes::Bytes;
+use keyspace::redis::reply::{Reply, show_double};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::sleep;
@@ -17,7 +20,7 @@ use tokio::time::sleep;
 use crate::backend::{Origin, RedisKv};
 use crate::limits::{REQUEST_TIMEOUT_DEFAULT, VALUE_BYTES_MAX};
 use crate::planted::{self, Bug};
-use crate::protocol::redis::{RedisClient, Unit};
+use crate::protocol::redis::{Invocation, RedisClient, Unit};
 use crate::resp::commands::Client;
 use crate::types::deadline::Deadline;
 use crate::types::host;
@@ -95,7 +98,7 @@ impl Pops {
     }
 }
 
-/// Executes units once each. After a failure, the leader returns their elements.
+/// Executes units once each. After a failure, the leader returns the elements that it keeps.
 async fn settle(kv: Arc<impl RedisKv>, mut units: Vec<Unit>) {
     let client = RedisClient { user: None, value_bytes_max: VALUE_BYTES_MAX, is_importing: false };
     let origin = Origin {
@@ -109,6 +112,45 @@ async fn settle(kv: Arc<impl RedisKv>, mut units: Vec<Unit>) {
     while !units.is_empty() {
         let mut results = kv.execute(origin, &units).await.into_iter();
         units.retain(|_| results.next().flatten().is_none());
+    }
+}
+
+/// The command that undoes a blocking pop; `None` for commands that leave their element in a key.
+fn undoing(pop: &Invocation, reply: &Reply) -> Option<Invocation> {
+    fn add_words(reply: &Reply, words: &mut Vec<Bytes>) {
+        match reply {
+            Reply::Array(parts) => parts.iter().for_each(|part| add_words(part, words)),
+            Reply::Bulk(word) => words.push(word.clone()),
+            Reply::Double(score) => words.push(show_double(*score).into()),
+            _ => {}
+        }
+    }
+    let pops_left = || {
+        let keys: usize = str::from_utf8(pop.args.get(2)?).ok()?.parse().ok()?;
+        Some(pop.args.get(3 + keys)?.eq_ignore_ascii_case(b"left"))
+    };
+    let (name, option) = match pop.command().ok()?.name {
+        "blpop" => ("lpush", None),
+        "blmpop" if pops_left()? => ("lpush", None),
+        "brpop" | "blmpop" => ("rpush", None),
+        "bzpopmin" | "bzpopmax" | "bzmpop" => ("zadd", Some("nx".into())),
+        _ => return None,
+    };
+    let mut words = Vec::new();
+    add_words(reply, &mut words);
+    let (key, popped) = words.split_first()?;
+    // In reverse, the last element returns first, and each score precedes its member.
+    let args = [name.into(), key.clone()].into_iter().chain(option);
+    Some(Invocation::new(pop.database, args.chain(popped.iter().rev().cloned()).collect()))
+}
+
+impl<K: RedisKv> Client<K> {
+    /// Puts back what a blocked command has taken, because its reply will never be sent.
+    pub(super) async fn undo_pop(&self, pop: &Invocation, reply: &Reply) {
+        let is_kept = !self.unsent_pops.lock().is_empty();
+        if let Some(push) = undoing(pop, reply).filter(|_| !is_kept) {
+            Box::pin(settle(Arc::clone(&self.server.kv), vec![Unit::Call(push)])).await;
+        }
     }
 }
 

@@ -35,8 +35,9 @@ enum Stage {
 }
 
 impl Admission {
-    pub(super) fn is_authorized(&self) -> bool {
-        self.stage > Stage::Rights
+    /// The command, once its rights are checked.
+    pub(super) fn authorized(&self) -> Option<&Argv> {
+        (self.stage > Stage::Rights).then_some(&self.args)
     }
 
     fn pass(&mut self) {

@@ -18,7 +18,7 @@
 //!    `AUTH`), no later command executes without that context.** Redis never refuses these for a
 //!    reason of its own, so clients don't check their replies. [`Session::refuse`] enforces this.
 //! 3. An error that invites a retry leaves all guards in force.
-//! 4. A command executes with the rights under which it was admitted, or not at all.
+//! 4. A command executes only if the current rights of its user allow it.
 //!
 //! See `docs/decisions/session.md`.
 
@@ -124,7 +124,7 @@ pub(super) struct Context {
 }
 
 /// What a session needs to know of its node.
-#[derive(Clone)]
+#[derive(Clone, Default)]
 pub(super) struct NodeView {
     pub(super) users: Arc<UserTable>,
     pub(super) users_version: u64,
@@ -195,7 +195,7 @@ pub(super) struct Answer {
     pub(super) was_executed: bool,
     /// Whether the client has switched this reply off.
     pub(super) is_muted: bool,
-    /// Whether the command is not part of a pipeline, as far as its commands have arrived.
+    /// Whether a client may resend the command on its own, unless more commands are on their way.
     pub(super) is_alone: bool,
 }
 
@@ -297,7 +297,10 @@ impl Session {
             assert!(self.is_idle(), "commands have arrived while others have no reply");
         }
         match input {
-            Input::Silence(silence) if self.queue.is_none() => self.pipelining.end_burst(silence),
+            Input::Silence(silence) if self.queue.is_none() => {
+                self.pipelining.end_burst(silence);
+                self.redirects.end_pipeline();
+            }
             Input::Silence(_) => {}
             Input::Commands(commands) => {
                 self.redirects.begin_batch(self.queue.is_some() || !self.watch.is_empty());
@@ -320,7 +323,9 @@ impl Session {
                 self.resume(call, outcome, node);
             }
             Input::Done(result, changes) => {
-                changes.into_iter().for_each(|change| self.apply(change));
+                for change in changes {
+                    self.apply(change);
+                }
                 self.finish_request(result);
             }
         }
@@ -409,7 +414,7 @@ impl Session {
                 self.users_version = None;
             }
             Change::Protocol(protocol) => {
-                self.change_context(|context| context.protocol = protocol)
+                self.change_context(|context| context.protocol = protocol);
             }
             Change::Reset => {
                 self.change_context(|context| drop(mem::take(context)));
@@ -427,14 +432,27 @@ impl Session {
         }
         let Some(login) = self.context.login.as_ref().filter(|_| !self.is_closed()) else { return };
         // A client that reads slowly chooses when the rest of its pipeline executes.
-        let has_admitted = self.replies.has_unexecuted()
-            || self.admitting.as_ref().is_some_and(Admission::is_authorized);
-        match node.users.renew(login).filter(|_| !node.is_revoked) {
-            Some(new) if new.user() == login.user() || !has_admitted => {
-                self.change_context(|context| context.log_in(new));
-            }
-            _ if has_admitted => self.close(Disconnect::Drop),
-            _ => self.close(Disconnect::Close(None)),
+        let admitting = self.admitting.iter().filter_map(Admission::authorized);
+        let mut admitted = self.replies.unexecuted_commands().chain(admitting);
+        let Some(new) = node.users.renew(login).filter(|_| !node.is_revoked) else {
+            let has_admitted = admitted.next().is_some();
+            drop(admitted);
+            return self.close(if has_admitted {
+                Disconnect::Drop
+            } else {
+                Disconnect::Close(None)
+            });
+        };
+        let is_allowed = |args: &Argv| match (new.user(), args.command()) {
+            (Some(user), Some(command)) => user.check_call(command, args).is_ok(),
+            _ => true,
+        };
+        let goes_on = admitted.all(is_allowed);
+        drop(admitted);
+        if goes_on {
+            self.change_context(|context| context.log_in(new));
+        } else {
+            self.close(Disconnect::Drop);
         }
     }
 }

@@ -37,7 +37,7 @@ pub(super) struct Redirects {
     ever: Vec<u8>,
     /// The slots of redirected `WATCH`es, until the next transaction ends.
     unwatched: BTreeMap<u16, CommandError>,
-    /// Whether one of those is in this batch.
+    /// Whether one of those is in the current pipeline.
     has_unseen_watch: bool,
 }
 
@@ -45,6 +45,10 @@ impl Redirects {
     pub(super) fn begin_batch(&mut self, is_in_transaction: bool) {
         self.in_batch.clear();
         self.has_foreign_slots &= is_in_transaction;
+    }
+
+    /// Records that the client has got all replies, outside a transaction.
+    pub(super) fn end_pipeline(&mut self) {
         self.has_unseen_watch &= planted::bug(Bug::KeepRedirect);
     }
 

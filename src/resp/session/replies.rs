@@ -71,15 +71,16 @@ impl Replies {
         })
     }
 
-    /// Whether some admitted command has yet to execute.
-    pub(super) fn has_unexecuted(&self) -> bool {
-        let waits = |(_, source): &(Argv, Source)| match source {
-            Source::Known(_) | Source::Done(_) | Source::Unit => false,
-            Source::Exec(committing) => committing.has_local_commands(),
-            Source::Watch(_) | Source::Local(_) | Source::Request(_) => true,
-        };
-        let executed = self.results.iter().skip(self.next).flatten().count();
-        self.next + executed < self.units.len() || self.pending.iter().any(waits)
+    /// The admitted commands that have yet to execute, including those in transactions.
+    pub(super) fn unexecuted_commands(&self) -> impl Iterator<Item = &Argv> {
+        let has_result = |unit: usize| self.results.get(unit).is_some_and(Option::is_some);
+        let units = (self.next..self.units.len()).filter(move |unit| !has_result(*unit));
+        let calls = units.flat_map(|unit| self.units[unit].calls()).map(|call| &call.args);
+        calls.chain(self.pending.iter().flat_map(|(args, source)| match source {
+            Source::Known(_) | Source::Done(_) | Source::Unit => Vec::new(),
+            Source::Exec(committing) => committing.local_commands().collect(),
+            Source::Watch(_) | Source::Local(_) | Source::Request(_) => vec![args],
+        }))
     }
 
     /// The units up to the first one that has executed out of order.
@@ -145,6 +146,9 @@ impl Session {
     /// Takes the next step towards the reply of the first command.
     pub(super) fn advance(&mut self) -> Option<Action> {
         let (args, source) = self.replies.pending.pop_front()?;
+        if self.replies.is_empty() && !matches!(source, Source::Exec(_)) {
+            self.replies.transaction_bytes = 0;
+        }
         let (source, action) = match source {
             Source::Known(result) => return Some(self.answer(args, result, false)),
             Source::Done(result) => return Some(self.answer(args, result, true)),
@@ -156,13 +160,14 @@ impl Session {
             Source::Watch(keys) => {
                 (Source::Watch(keys.clone()), Some(Action::Run(Request::Stamps(keys))))
             }
-            Source::Local(command) => match self.run_here(command, &args) {
-                Some(result) => (Source::Known(result), None),
-                None => {
+            Source::Local(command) => {
+                if let Some(result) = self.run_here(command, &args) {
+                    (Source::Known(result), None)
+                } else {
                     let request = Request::Command(command, args.clone(), Position::Alone);
                     (Source::Local(command), Some(Action::Run(request)))
                 }
-            },
+            }
             Source::Request(request) => (
                 Source::Request(None),
                 Some(Action::Run(*request.expect("a request has no outcome"))),
@@ -227,7 +232,10 @@ impl Session {
     fn answer(&mut self, args: Argv, result: UnitResult, was_executed: bool) -> Action {
         // Clients always get the confirmations of subscriptions.
         let is_muted = self.replies.is_muted() && !matches!(result, Ok(Reply::Several(_)));
-        let is_alone = self.is_idle() && self.pipelining.is_alone();
+        // A client may resend on another connection, which lacks the watch.
+        let is_watched =
+            !self.watch.is_empty() && args.command().is_some_and(|it| it.name == "exec");
+        let is_alone = self.is_idle() && self.pipelining.is_alone() && !is_watched;
         Action::Reply(Answer { args, result, was_executed, is_muted, is_alone })
     }
 }

@@ -1,4 +1,4 @@
-//! Runs sessions against a scripted node, and compares what executes with what the client asked for.
+//! Runs sessions against a scripted node, and compares what executes with what was asked for.
 
 use std::sync::LazyLock;
 
@@ -99,14 +99,8 @@ impl<'a> Run<'a> {
             users: Arc::clone(&USERS),
             users_version: 1,
             has_loaded_users: true,
-            is_revoked: false,
-            is_isolated: false,
-            is_draining: false,
             is_cluster_port: matches!(fault, Some((Fault::Moved, _))),
-            shard: None,
-            has_monitors: false,
-            is_subscribed: false,
-            is_tracking: false,
+            ..NodeView::default()
         };
         let mut run = Self {
             commands,
@@ -242,7 +236,7 @@ impl<'a> Run<'a> {
         let mut intended = vec![None; self.commands.len()];
         let mut context = Write::default();
         // The writes, the database after them, and whether the transaction has failed.
-        let mut queue: Option<(Vec<(usize, u8)>, u8, bool)> = None;
+        let mut queue: Option<(Vec<_>, u8, bool)> = None;
         for (position, args) in self.commands.iter().enumerate() {
             match (&args[0][..], &mut queue) {
                 (b"reset", _) => (context, queue) = (Write::default(), None),

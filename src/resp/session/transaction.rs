@@ -122,8 +122,9 @@ impl Watch {
 }
 
 impl Committing {
-    pub(super) fn has_local_commands(&self) -> bool {
-        self.commands.iter().any(|(_, from)| matches!(from, ReplyFrom::Local(_)))
+    pub(super) fn local_commands(&self) -> impl Iterator<Item = &Argv> {
+        let local = self.commands.iter().filter(|(_, from)| matches!(from, ReplyFrom::Local(_)));
+        local.map(|(args, _)| args)
     }
 
     /// Adds the result of a local command.
@@ -287,7 +288,8 @@ impl Session {
             has_calls,
             sets_context,
         };
-        committing.is_barrier |= committing.has_local_commands();
+        let has_local_commands = committing.local_commands().next().is_some();
+        committing.is_barrier |= has_local_commands;
         (Source::Exec(Box::new(committing)), unit)
     }
 

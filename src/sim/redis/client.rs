@@ -31,7 +31,7 @@ const SHOWN_BYTES_MAX: usize = 1024;
 
 /// What all Redis clients share.
 pub(super) struct ClientContext {
-    net: Net,
+    pub(super) net: Net,
     pub(super) config: SimConfig,
     /// The limits that replies have shown.
     pub(super) reached: Mutex<BTreeSet<Limit>>,
@@ -83,6 +83,10 @@ impl<'a> SimClient<'a> {
     /// A request with a new id.
     pub(super) fn request(&self, method: Method, commands: Vec<String>) -> SimRequest {
         SimRequest { id: self.shared.next_id(), method, commands }
+    }
+
+    pub(super) fn is_connected(&self) -> bool {
+        self.stream.is_some()
     }
 
     /// Closes the connection, which ends its `WATCH`.

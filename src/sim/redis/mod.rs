@@ -5,6 +5,7 @@
 //! client    a connection, and the outcomes of requests
 //! lists     appends and reads, which must be strictly serializable
 //! queues    pushes, pops and moves, also blocking ones
+//! redelivery   pops that no failure of a server may lose
 //! units     random commands that add and remove data, which must take effect atomically
 //! messages  published messages, which keep the order of their connection
 //! time      TIME in scripts
@@ -16,6 +17,7 @@ mod client;
 mod lists;
 mod messages;
 mod queues;
+mod redelivery;
 mod request;
 mod time;
 mod units;
@@ -26,7 +28,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use futures::future::join_all;
+use futures::future::{OptionFuture, join_all};
 use tokio::time::{Instant, sleep};
 
 use crate::sim::config::{Evictions, Limit, SimConfig};
@@ -37,6 +39,7 @@ use crate::sim::redis::client::{ClientContext, SimClient};
 use crate::sim::redis::lists::Lists;
 use crate::sim::redis::messages::Messages;
 use crate::sim::redis::queues::Queues;
+use crate::sim::redis::redelivery::Redelivery;
 use crate::sim::redis::request::{Method, SimOutcome};
 use crate::sim::redis::time::Times;
 use crate::sim::redis::units::Units;
@@ -63,6 +66,7 @@ pub(in crate::sim) struct RedisClients {
     lists: Lists,
     messages: Messages,
     queues: Queues,
+    redelivery: Redelivery,
     times: Times,
     units: Units,
     backlog: JobBacklog,
@@ -84,6 +88,7 @@ impl RedisClients {
             lists: Lists::default(),
             messages: Messages::default(),
             queues: Queues::default(),
+            redelivery: Redelivery::default(),
             times: Times::default(),
             units: Units::default(),
             backlog: JobBacklog::default(),
@@ -102,7 +107,10 @@ impl RedisClients {
             let has_backlog = !only_units && percent(BACKLOG_PERCENT);
             let clients = join_all((0..CLIENTS).map(|_| self.work(units_percent, has_backlog)));
             let messages = self.messages.run(&self.shared, &self.is_ending);
-            tokio::join!(biased; clients, messages, self.read_slowly());
+            // With few steps, a return can fail for ever.
+            let redelivers = !only_units && !self.shared.config.has(Limit::Steps);
+            let workers = redelivers.then(|| self.redelivery.run(&self.shared, &self.is_ending));
+            tokio::join!(biased; clients, messages, self.read_slowly(), OptionFuture::from(workers));
             let mut client = SimClient::new(&self.shared);
             if has_backlog {
                 self.backlog.read_all(&mut client).await;
@@ -113,6 +121,9 @@ impl RedisClients {
                 self.lists.read_all(&mut client).await;
                 self.queues.read_all(&mut client).await;
                 queues::check_wake_up(&self.shared).await;
+            }
+            if redelivers {
+                self.redelivery.check_returns(&mut client).await;
             }
         }
         self.has_ended.store(true, Ordering::SeqCst);

@@ -2,12 +2,13 @@
 //!
 //! - An element is taken at most once, and only if its push may have taken effect.
 //! - An element is lost only to a pop whose outcome is unknown.
-//! - A take returns neither nil nor a later element while an earlier one is in the queue.
+//! - A take returns neither nil nor a later element while an earlier one is in the queue. A
+//!   blocking pop whose client has left may have held that one for a while.
 //!
 //! Unknown pops could hide a lost element. So half of the queues are not popped: each take moves
 //! its element to a key of its own, which shows in the end what the take has really done.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::time::Duration;
 
@@ -48,6 +49,7 @@ struct Take {
     /// What it has taken: at most one element. `None` if that is unknown.
     taken: Option<Vec<u64>>,
     is_done: bool,
+    blocks: bool,
 }
 
 #[derive(Default)]
@@ -102,7 +104,7 @@ impl Queues {
         };
         let target = MOVED.contains(&queue).then_some(target);
         let during = invoked..self.tick();
-        self.0.lock().takes.push(Take { id, queues, target, during, taken, is_done });
+        self.0.lock().takes.push(Take { id, queues, target, during, taken, is_done, blocks });
     }
 
     fn tick(&self) -> Moment {
@@ -158,6 +160,7 @@ impl QueueHistory {
         }
         let pushed =
             || self.pushes.iter().filter(|(_, it)| matches!(it.outcome, SimOutcome::Done(_)));
+        let mut held = BTreeSet::new();
         for take in self.takes.iter().filter(|take| take.is_done) {
             let got = take.taken.iter().flatten().find_map(|element| self.pushes.get(element));
             let (queues, since) = got.map_or((take.queues.clone(), take.during.start), |push| {
@@ -167,7 +170,14 @@ impl QueueHistory {
                 let has_stayed = stayed.get(element).is_some_and(|until| *until > take.during.end);
                 queues.contains(&push.queue) && push.during.end < since && has_stayed
             });
-            found.extend(skipped.map(|(element, _)| format!("r{} has missed {element}", take.id)));
+            let Some((element, push)) = skipped else { continue };
+            let abandoned = self.takes.iter().filter(|pop| {
+                pop.blocks && pop.taken.is_none() && pop.during.start < take.during.end
+            });
+            held.insert(element);
+            if MOVED.contains(&push.queue) || held.len() > abandoned.count() {
+                found.push(format!("r{} has missed {element}", take.id));
+            }
         }
         for queues in [POPPED, MOVED].into_iter().filter(|_| self.left.is_some()) {
             let lost = pushed().filter(|(_, push)| queues.contains(&push.queue));
@@ -223,7 +233,15 @@ mod tests {
             let taken = taken.map(Vec::from);
             let queues = 0..1;
             let during = at..at + 1;
-            history.takes.push(Take { id, queues, target: None, during, taken, is_done });
+            history.takes.push(Take {
+                id,
+                queues,
+                target: None,
+                during,
+                taken,
+                is_done,
+                blocks: false,
+            });
         }
         history.violations()
     }

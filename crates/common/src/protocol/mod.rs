@@ -12,6 +12,7 @@
 
 mod as_json;
 pub mod backup;
+pub mod blocking;
 pub mod command;
 pub mod cross_shard;
 #[cfg(any(test, feature = "fuzzing"))]

@@ -1,7 +1,5 @@
 //! Commands of Redis clients on their way to a leader.
 
-pub mod blocking;
-
 use std::fmt;
 use std::ops::Deref;
 use std::sync::Arc;
@@ -75,9 +73,9 @@ pub enum Unit {
     Stamp(Key),
     /// Returns the last id of a stream, which `$` in a blocking `XREAD` stands for.
     LastId(Key),
-    /// A pop from a list. If `redeliver-keys` has that list, the group keeps a copy of the elements,
-    /// and the reply is [`Reply::Several`] with the command's reply and the key of that copy.
-    /// Since version 3.
+    /// A pop from a list. If `redeliver-keys` has that list, the group keeps a copy of the
+    /// elements, and the reply is [`Reply::Several`] with the command's reply and the key of that
+    /// copy. Since version 3.
     Pop(Invocation),
     /// Deletes the copies of pops whose replies were delivered. Since version 3.
     Confirm(#[serde(deserialize_with = "bounded::<_, _, PIPELINE_UNITS_MAX>")] Vec<Key>),

@@ -60,7 +60,7 @@ const SESSION: &[Command] = &[
     Command::session("cluster", -2, &[]),
     Command::session("command", -1, &[Provisional, Inspects]),
     Command::session("config", -2, &[Inspects]),
-    Command::session("discard", 1, &[Provisional, Immediate]),
+    Command::session("discard", 1, &[Provisional, SetsContext, Immediate]),
     Command::script("eval", Access::Write),
     Command::script("eval_ro", Access::Read),
     Command::script("evalsha", Access::Write),

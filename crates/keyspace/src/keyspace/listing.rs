@@ -9,6 +9,7 @@ use crate::event::KeyEvent;
 use crate::key::Key;
 use crate::keyspace::{Keyspace, Permission};
 use crate::redis::error::Result;
+use crate::redis::names;
 use crate::span::Span;
 
 impl Keyspace<'_> {
@@ -56,6 +57,7 @@ impl Keyspace<'_> {
         let written = self.writes.items.range::<[u8], _>(from);
         let now = self.expiry_time();
         let written = written.take_while(move |(key, _)| span.holds(key));
+        let written = written.filter(|(key, _)| names::staging_token(key).is_none());
         written.map(move |(key, item)| (key, item.as_ref().is_ok_and(|it| !it.is_expired(now))))
     }
 

@@ -17,6 +17,8 @@ use crate::redis::error::Result;
 
 /// The part of a stamp that changes with its key, in bytes.
 const VERSION_BYTES: usize = 16;
+/// The work that a search of the changes counts for, in bytes.
+const SEARCH_BYTES: usize = 1024 * 1024;
 
 impl Keyspace<'_> {
     /// The stamp of a key.
@@ -40,6 +42,7 @@ impl Keyspace<'_> {
         match stamp.as_chunks() {
             ([_, _, group, index], []) if is_untouched => {
                 let [group, index] = [*group, *index].map(u64::from_le_bytes);
+                self.budget.step(SEARCH_BYTES)?;
                 self.base.may_have_existed(key, LogPosition { group, index })
             }
             _ => Ok(true),

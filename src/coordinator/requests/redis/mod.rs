@@ -169,8 +169,8 @@ impl<P: Peers> Router<P> {
     /// Lets the leader keep the elements of a pop, if its group can do that.
     fn mark_pop(&self, client: &RedisClient, group: GroupId, unit: &mut Unit) {
         let level = || Some(self.dispatcher.ring.active().ok()?.group(group)?.level());
-        if let Unit::Call(call) = unit
-            && call.args.command().is_some_and(|command| command.has(Flag::Pops))
+        if is_pop(unit)
+            && let Unit::Call(call) = unit
             && !client.is_importing
             && level() >= Some(QUEUES_LEVEL)
         {
@@ -263,7 +263,7 @@ impl<P: Peers> Router<P> {
     async fn at_leader(
         &self,
         origin: Origin<'_>,
-        (group, route): (GroupId, Key),
+        (group, mut route): (GroupId, Key),
         units: Vec<&Unit>,
         only_reads: bool,
     ) -> Replies {
@@ -271,6 +271,7 @@ impl<P: Peers> Router<P> {
         let bare = || units.iter().map(|unit| without_scripts(origin, unit)).collect();
         let mut sent: Vec<Unit> = bare();
         let mut may_share = true;
+        let mut was_rerouted = false;
         loop {
             let count = sent.len();
             for unit in &mut sent {
@@ -315,13 +316,17 @@ impl<P: Peers> Router<P> {
             };
             match abort {
                 Abort::UnknownScript if !has_texts => sent = with_scripts(origin, &units),
-                Abort::Foreign(_) | Abort::ForeignSpan(_) => {
-                    // A transaction would not keep what it pops.
-                    let pops =
-                        |split: &Split| split.merge == ReplyMerge::First && split.calls.len() > 1;
-                    if let Some(split) = loose(units[0]).filter(pops) {
+                // A transaction would not keep what it pops.
+                Abort::Foreign(key)
+                    if is_pop(units[0]) && !mem::replace(&mut was_rerouted, true) =>
+                {
+                    if let Some(split) = loose(units[0]).filter(|split| split.calls.len() > 1) {
                         return vec![Some(Box::pin(self.key_by_key(origin, split)).await)];
                     }
+                    route = key;
+                    sent = vec![units[0].clone()];
+                }
+                Abort::Foreign(_) | Abort::ForeignSpan(_) => {
                     self.note_cross_shard(units[0]);
                     return Box::pin(self.transact(origin, slice::from_ref(units[0]))).await;
                 }
@@ -397,6 +402,15 @@ impl<P: Peers> Router<P> {
 fn loose(unit: &Unit) -> Option<Split> {
     let Unit::Call(call) = unit else { return None };
     split::split(call).filter(|split| !split.needs_transaction)
+}
+
+/// Whether a unit pops from a list, or settles such a pop.
+fn is_pop(unit: &Unit) -> bool {
+    match unit {
+        Unit::Call(call) => call.args.command().is_some_and(|command| command.has(Flag::Pops)),
+        Unit::Pop(_) | Unit::Confirm(_) | Unit::Return(_) => true,
+        Unit::Exec(_) | Unit::Stamp(_) | Unit::LastId(_) => false,
+    }
 }
 
 fn reply_lost() -> CommandError {

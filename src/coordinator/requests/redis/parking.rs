@@ -1,5 +1,5 @@
 //! Parks blocking commands at their leaders, and collects their results; see
-//! [`protocol::redis::blocking`](crate::protocol::redis::blocking).
+//! [`protocol::blocking`](crate::protocol::blocking).
 //!
 //! While a group has parked commands of this coordinator, a [`Poller`] keeps two calls in flight to
 //! it, however many commands there are.
@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use crate::backend::{ParkOutcome, Parking};
 use crate::coordinator::dispatch::Dispatcher;
@@ -20,10 +20,10 @@ use crate::coordinator::peers::Peers;
 use crate::limits::{
     REQUEST_TIMEOUT_DEFAULT, ROUTE_PAUSE_MAX, SESSION_IDLE_MAX, SESSION_SLOTS_MAX,
 };
+use crate::protocol::blocking::{Cancel, MailboxId, Park, Parked, Poll, Polled, PollerId};
 use crate::protocol::kv::Written;
 use crate::protocol::output::PipelineReply;
 use crate::protocol::redis::Pipeline;
-use crate::protocol::redis::blocking::{Cancel, MailboxId, Park, Parked, Poll, Polled, PollerId};
 use crate::retry::call::Counted;
 use crate::types::deadline::Deadline;
 use crate::types::error::Error;
@@ -69,6 +69,8 @@ struct Ticket<'a, P> {
     group: &'a Arc<GroupView>,
     id: SessionWriteId,
     attempts: AtomicU32,
+    /// Where the poller puts its result.
+    results: Option<mpsc::Receiver<Result<Written, Error>>>,
     /// Whether an attempt may be parked, or have taken effect.
     is_in_doubt: bool,
 }
@@ -109,8 +111,14 @@ impl<P: Peers> Parker<P> {
         let slot = self.dispatcher.slot(group, deadline()).await?;
         let only_reads = pipeline.only_reads;
         let attempts = AtomicU32::new(0);
-        let mut ticket =
-            Ticket { parker: self, group, id: slot.write, attempts, is_in_doubt: false };
+        let mut ticket = Ticket {
+            parker: self,
+            group,
+            id: slot.write,
+            attempts,
+            results: None,
+            is_in_doubt: false,
+        };
         let (result, was_stopped) = tokio::select! {
             biased;
             () = stop => (None, true),
@@ -137,7 +145,7 @@ impl<P: Peers> Parker<P> {
             Err(error) => return Err(error),
         };
         ticket.is_in_doubt = false;
-        Ok(match written.typed().map(|written| written.output) {
+        Ok(match ticket.whole_reply(written).await {
             Ok(PipelineReply::Replies(mut replies)) => match replies.pop() {
                 Some(reply) if !reply.is_nil() => ParkOutcome::Done(Ok(reply)),
                 _ if was_stopped => ParkOutcome::Nothing,
@@ -182,13 +190,13 @@ impl<P: Peers> Parker<P> {
         let collecting = async {
             let mut received = None;
             loop {
-                let Some(polled) =
+                let Some(reply) =
                     self.poll(&group, Poll { poller, collects: true, received }).await
                 else {
                     continue;
                 };
-                received = Some((polled.mailbox, polled.first + polled.results.len() as u64));
-                if self.with_poller(name, |poller| poller.distribute(polled)).is_none() {
+                received = Some((reply.mailbox, reply.first + reply.results.len() as u64));
+                if self.with_poller(name, |poller| poller.distribute(reply)).is_none() {
                     return;
                 }
             }
@@ -260,7 +268,8 @@ impl<P: Peers> Ticket<'_, P> {
     ) -> Result<Written, Error> {
         let Self { parker, group, id, .. } = *self;
         loop {
-            let (poller, mut results) = parker.register(group, id);
+            let (poller, results) = parker.register(group, id);
+            let results = self.results.insert(results);
             let park =
                 Counted(Park { pipeline: Arc::clone(&pipeline), id, poller }, &self.attempts);
             let was_in_doubt = std::mem::replace(&mut self.is_in_doubt, true);
@@ -290,6 +299,18 @@ impl<P: Peers> Ticket<'_, P> {
                 return result;
             }
         }
+    }
+
+    /// The reply of the command. The group remembers only short ones for a retry, or for a
+    /// cancellation that has come too late. A long one may be on its way in a poll.
+    async fn whole_reply(&mut self, written: Written) -> Result<PipelineReply, Error> {
+        let reply = written.typed()?.output;
+        if let (PipelineReply::RepliesLost(_), Some(results)) = (&reply, &mut self.results)
+            && let Ok(Some(Ok(whole))) = timeout(REQUEST_TIMEOUT_DEFAULT, results.recv()).await
+        {
+            return Ok(whole.typed()?.output);
+        }
+        Ok(reply)
     }
 
     async fn cancel(&self) -> Result<Written, Error> {

@@ -84,12 +84,12 @@ impl Interrupts<'_> {
 
 impl<K: RedisKv> Client<K> {
     /// Executes a blocking command. Returns `None` if the connection must end without a reply:
-    /// after `cancel`, or because the outcome is unknown.
+    /// after `cancel`, or because the outcome is unknown. `left` says that the client is gone.
     pub(in crate::resp) async fn block(
         &mut self,
         mut call: Invocation,
         timeout: Duration,
-        cancel: &CancellationToken,
+        [cancel, left]: [&CancellationToken; 2],
     ) -> Option<UnitResult> {
         let until = Instant::now() + timeout.min(TIMEOUT_MAX);
         let Some((keys, awaited)) = call.awaited(self.about.id) else {
@@ -112,7 +112,11 @@ impl<K: RedisKv> Client<K> {
         if let Some(result) = self.attempt(&command.call).await {
             return Some(result);
         }
-        let result = self.wait_at_leader(&mut command).await;
+        let mut result = self.wait_at_leader(&mut command).await;
+        // A push can reach the leader before the cancellation does.
+        if let Some(Ok(reply)) = result.take_if(|_| left.is_cancelled()) {
+            self.undo_pop(&command.call, &reply).await;
+        }
         self.show();
         result
     }
@@ -123,7 +127,9 @@ impl<K: RedisKv> Client<K> {
             let (outcome, interrupt) = self.park(command).await;
             match (outcome, interrupt) {
                 (ParkOutcome::Done(mut result), _) => {
-                    result.iter_mut().for_each(|reply| self.receive_pop(reply));
+                    if let Ok(reply) = &mut result {
+                        self.receive_pop(reply);
+                    }
                     return Some(result);
                 }
                 (ParkOutcome::Unknown, _) => return None,

@@ -1,0 +1,126 @@
+//! With `redeliver-keys`, a popped element returns to its list unless its reply is delivered.
+
+use std::net::TcpStream;
+
+use super::blocking::until_blocked;
+use super::dev;
+use crate::common::resp::{Client, connect};
+use crate::common::until::until;
+use crate::common::world::World;
+
+with_one_and_three_groups! {
+    a_pop_is_undone_if_its_connection_breaks_before_the_delivery,
+}
+
+async fn until_reply(client: &mut Client<TcpStream>, command: &str, expected: &str) {
+    until(command, async || {
+        let reply = client.call(command);
+        if reply == expected { Ok(()) } else { Err(reply) }
+    })
+    .await;
+}
+
+/// A client that has got this reply, and sends nothing more.
+fn popping(url: &str, command: &str, expected: &str) -> Client<TcpStream> {
+    let mut worker = connect(url);
+    assert_eq!(worker.call(command), expected);
+    worker
+}
+
+async fn a_pop_is_undone_if_its_connection_breaks_before_the_delivery(groups: usize) {
+    let mut world = World::new();
+    let dev = dev(&mut world, groups).await;
+    let url = &dev.url;
+    let mut client = connect(url);
+    assert_eq!(client.call("CONFIG SET redeliver-keys queue:*"), "OK");
+    assert_eq!(
+        ["RPUSH queue:a 1 2 3", "RPUSH tickets 1 2"].map(|it| client.call(it)),
+        [":3", ":2"]
+    );
+
+    // These take effect once: another list, a transaction, and pops whose clients go on.
+    drop(popping(url, "LPOP tickets", "1"));
+    assert_eq!(client.call("RPUSH queue:b 1 2 3 4"), ":4");
+    let mut worker = popping(url, "LPOP queue:b", "1");
+    assert_eq!(
+        ["MULTI", "LPOP queue:b", "EXEC"].map(|it| worker.call(it)),
+        ["OK", "QUEUED", "[2]"]
+    );
+    drop(worker);
+    let idle = popping(url, "LPOP queue:b", "3");
+    assert_eq!(client.call("BLPOP time 1.5"), "nil");
+    drop(idle);
+
+    for (pop, reply) in [
+        ("LPOP queue:a", "1"),
+        ("RPOP queue:a 2", "[3 2]"),
+        ("BRPOP none nothing queue:a 0", "[queue:a 3]"),
+        ("LMPOP 2 none queue:a LEFT COUNT 9", "[queue:a [1 2 3]]"),
+    ] {
+        drop(popping(url, pop, reply));
+        until_reply(&mut client, "LRANGE queue:a 0 -1", "[1 2 3]").await;
+    }
+    assert_eq!(
+        ["LRANGE tickets 0 -1", "LRANGE queue:b 0 -1"].map(|it| client.call(it)),
+        ["[2]", "[4]"]
+    );
+    assert_eq!(client.call("DBSIZE"), ":3");
+
+    // A return is an ordinary push.
+    let worker = popping(url, "LPOP queue:b", "4");
+    client.send("BLPOP queue:b 0");
+    until_blocked(url, 1).await;
+    drop(worker);
+    assert_eq!(client.next(), "[queue:b 4]");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_leader_returns_the_pops_of_a_dead_node_unless_their_list_was_flushed_or_replaced() {
+    let mut world = World::new();
+    let ([mut group], coordinator) = world.cluster([1]).await;
+    let url = &coordinator.url;
+    let mut doomed = world.start_coordinator([&group]).await;
+    let mut client = connect(url);
+    assert_eq!(client.call("CONFIG SET redeliver-keys *"), "OK");
+    for list in ["kept", "deleted", "replaced"] {
+        assert_eq!(client.call(&format!("RPUSH {list} 1 2 3")), ":3");
+    }
+    assert_eq!(["SELECT 1", "RPUSH flushed 1"].map(|it| client.call(it)), ["OK", ":1"]);
+    let mut flushed = popping(&doomed.url, "SELECT 1", "OK");
+    assert_eq!(flushed.call("LPOP flushed"), "1");
+    let pops = [("kept", "1"), ("kept", "2"), ("deleted", "1"), ("replaced", "1")];
+    let _workers =
+        pops.map(|(list, element)| popping(&doomed.url, &format!("LPOP {list}"), element));
+    doomed.kill();
+    for change in ["FLUSHDB", "SELECT 0", "SET replaced text"] {
+        assert_eq!(client.call(change), "OK");
+    }
+    assert_eq!(client.call("DEL deleted"), ":1");
+
+    // Backups show the elements as returned, and a restart keeps them.
+    let has_all = |backup: String| {
+        assert!(backup.contains(r#"["1","2","3"]"#) || backup.contains("[1,2,3]"), "{backup}");
+    };
+    has_all(world.shell(url, "sage backup -").await.exited(0));
+    group.kill_all();
+    has_all(
+        world
+            .shell("", &format!("sage backup - --data {}", group.data(0).display()))
+            .await
+            .exited(0),
+    );
+    group.start_all();
+    world.until_ready(url).await;
+
+    let mut client = connect(url);
+    until_reply(&mut client, "LRANGE kept 0 -1", "[1 2 3]").await;
+    until_reply(&mut client, "LRANGE deleted 0 -1", "[1]").await;
+    assert_eq!(
+        ["GET replaced", "SELECT 1", "DBSIZE"].map(|it| client.call(it)),
+        ["text", "OK", ":0"]
+    );
+    let metrics = world.http.call("GET", &format!("{}/metrics", group.url(0)), "").await.text();
+    let counted =
+        |line: &str| line.starts_with("sage_redelivered_elements_total") && line.ends_with(" 3");
+    assert!(metrics.lines().any(counted), "{metrics}");
+}
