@@ -2,7 +2,7 @@
 //!
 //! All `sh` blocks of a page run in one shell against a new cluster. The `text` block after each
 //! contains its output, in which `<n>` stands for any number. Without such a block, the commands
-//! print nothing. A `python` or `js` block is a file, whose name is in its first line.
+//! print nothing. A `python`, `js` or `ruby` block is a file, whose name is in its first line.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -24,7 +24,7 @@ use crate::common::world::{World, port_of};
 pub(crate) mod lock;
 
 /// All pages. Each has a test below.
-const PAGES: [&str; 11] = [
+const PAGES: [&str; 12] = [
     "backup",
     "bullmq",
     "celery",
@@ -33,6 +33,7 @@ const PAGES: [&str; 11] = [
     "lock",
     "redlock",
     "registry",
+    "sidekiq",
     "transactions",
     "undo",
     "web-page",
@@ -55,7 +56,7 @@ struct Block {
 
 impl Block {
     fn is_file(&self) -> bool {
-        matches!(&*self.language, "python" | "js")
+        matches!(&*self.language, "python" | "js" | "ruby")
     }
 }
 
@@ -108,6 +109,13 @@ async fn sessions_of_express_work_as_documented() {
 #[tokio::test]
 async fn celery_works_as_documented() {
     follow_with_packages("celery").await;
+}
+
+#[tokio::test]
+async fn sidekiq_works_as_documented() {
+    if is_installed("sidekiq") {
+        follow("sidekiq").await;
+    }
 }
 
 #[tokio::test]
@@ -342,7 +350,7 @@ fn steps(page: &str) -> Vec<Step> {
             "text" if waits => {
                 steps.last_mut().expect("a step waits for its output").printed = text;
             }
-            "rust" | "console" | "python" | "js" => {}
+            "rust" | "console" | "python" | "js" | "ruby" => {}
             other => panic!("line {line}: no rule for a block of {other}"),
         }
         waits = steps.last().is_some_and(|step| step.line == line);

@@ -8,6 +8,8 @@ pub const WATCH_ALL: &str = "watch-*";
 pub const WATCH_PREFIX: &str = "watch-{";
 /// What the name of every bank that gives credit starts with.
 pub const CREDIT_BANK_PREFIX: &str = "credit-";
+/// What the name of every queue in `redeliver-keys` starts with.
+pub const REDELIVERED_PREFIX: &str = "queue-2-";
 
 /// An enum variant as the command line, the files and the report spell it: `list-append`.
 pub fn name_of(variant: &impl Serialize) -> String {
@@ -38,6 +40,16 @@ pub fn is_credit_bank(key: &str) -> bool {
 /// Whether a key of the history stands for a queue and the jobs that were taken from it.
 pub fn is_queue(key: &str) -> bool {
     key.starts_with("queue-")
+}
+
+/// Whether the jobs of a queue are popped, so that they are nowhere once they are taken.
+pub fn is_popped(queue: &str) -> bool {
+    queue.starts_with("queue-4-") || is_redelivered(queue)
+}
+
+/// Whether `redeliver-keys` has a queue.
+pub fn is_redelivered(queue: &str) -> bool {
+    queue.starts_with(REDELIVERED_PREFIX)
 }
 
 /// The key of the jobs that were taken from a queue. It may belong to another group.

@@ -3,12 +3,16 @@
 //!
 //! Every job that was added must then be done or in one of the lists, and no job may be delivered
 //! to two clients.
+//!
+//! Other queues are only popped. There, each pop with an unknown outcome may lose one job. With
+//! `redeliver-keys` it may lose none, but a job may be delivered again.
 
 use std::collections::{HashMap, HashSet};
 
 use crate::Keys;
 use crate::anomaly::{Anomaly, Kind};
 use crate::event::{Action, Operation, Stage};
+use crate::names::{is_popped, is_redelivered};
 use crate::value::Value;
 
 pub(super) fn check(keys: &Keys<'_>) -> Vec<Anomaly> {
@@ -32,15 +36,24 @@ fn check_queue(queue: &str, operations: &[Operation<'_>]) -> Vec<Anomaly> {
     };
     let mut jobs: HashMap<u64, Job<'_>> = HashMap::new();
     let mut last_read = None;
+    let is_once = !is_redelivered(queue);
+    let mut unknown_pops = 0;
     for operation in operations {
         let number = operation.last_event().value.number();
         match operation.invocation.action {
             Action::Push => jobs.entry(number).or_default().added = Some(operation),
             Action::Take if operation.ok().is_some() && number > 0 => {
                 let job = jobs.entry(number).or_default();
-                if job.taken.replace(operation).is_some() {
+                if job.taken.replace(operation).is_some() && is_once {
                     report(Kind::QueueBroken, format!("{number} was taken twice"), operation);
                 }
+                if is_popped(queue) {
+                    job.ended = true;
+                    job.removed = Some(operation).filter(|_| is_once);
+                }
+            }
+            Action::Take if operation.stage() == Stage::Info && is_popped(queue) && is_once => {
+                unknown_pops += 1;
             }
             Action::Finish => {
                 let job = jobs.entry(number).or_default();
@@ -88,7 +101,10 @@ fn check_queue(queue: &str, operations: &[Operation<'_>]) -> Vec<Anomaly> {
         }
         let is_lost = last_read.is_some() && !present.contains(number) && !job.ended;
         if let Some(added) = job.added.filter(|added| is_lost && added.ok().is_some()) {
-            report(Kind::LostWrite, format!("{number} was added and is missing"), added);
+            if unknown_pops == 0 {
+                report(Kind::LostWrite, format!("{number} was added and is missing"), added);
+            }
+            unknown_pops -= u32::from(unknown_pops > 0);
         }
     }
     let foreign = present.iter().filter(|number| !jobs.contains_key(number));
@@ -110,6 +126,24 @@ mod tests {
         kinds.sort_unstable();
         kinds.dedup();
         kinds
+    }
+
+    #[test]
+    fn a_popped_job_is_delivered_at_most_once_or_with_redelivery_at_least_once() {
+        for (steps, once, redelivered) in [
+            ("p1 t1 f[]", None, None),
+            ("p1 f[]", Some(Kind::LostWrite), Some(Kind::LostWrite)),
+            ("p1 t0? f[]", None, Some(Kind::LostWrite)),
+            ("p1 p2 t0? f[]", Some(Kind::LostWrite), Some(Kind::LostWrite)),
+            ("p1 t1 t1 f[]", Some(Kind::QueueBroken), None),
+            ("p1 t1 f[1]", Some(Kind::QueueBroken), None),
+        ] {
+            for (queue, expected) in [("queue-4-0", once), ("queue-2-0", redelivered)] {
+                let steps: Vec<_> =
+                    steps.split(' ').map(|step| format!("{queue}/{step}")).collect();
+                assert_eq!(kinds(&steps.join(" ")), Vec::from_iter(expected), "{steps:?}");
+            }
+        }
     }
 
     #[test]

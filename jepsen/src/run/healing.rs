@@ -27,6 +27,8 @@ const RECOVER_MAX: Duration = Duration::from_secs(5);
 /// The time from then until all replicas must agree.
 const SETTLE_MAX: Duration = Duration::from_secs(30);
 const READ_MAX: Duration = Duration::from_secs(5);
+/// Popped jobs whose node has died must be back after this time.
+const REDELIVERY_MAX: Duration = Duration::from_secs(10);
 /// Keys for each group that are written to find out whether the cluster serves: once in a million
 /// times a group is missed.
 const PROBES: usize = 20;
@@ -121,6 +123,9 @@ async fn write_watched(writer: &mut Actor, keys: &[Arc<str>]) -> Vec<Event> {
 
 /// Reads this reader's share of the keys. Returns a key that can't be read, with the reason.
 async fn read(mut actor: Actor, keys: Arc<[Arc<str>]>, reader: usize) -> Option<String> {
+    if keys.iter().any(|key| checker::names::is_redelivered(key)) {
+        sleep(REDELIVERY_MAX).await;
+    }
     let mut unreadable = None;
     for key in keys.iter().skip(reader).step_by(READERS as usize) {
         let end = Instant::now() + READ_MAX;

@@ -1,11 +1,13 @@
-//! Queues of jobs, as Redis clients use them. Half of them are lists: `LPUSH` adds a job, `BLMOVE`
-//! takes one and keeps it in a second list, and `LREM` removes it from there when it is done. The
-//! others are streams, with a consumer group.
+//! Queues of jobs, as Redis clients use them. Half of them are streams, with a consumer group. The
+//! others are lists, to which `LPUSH` adds a job. From one, `BLMOVE` takes it and keeps it in a
+//! second list, until `LREM` removes it. From the other two, `BRPOP` takes it, with and without
+//! `redeliver-keys`.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use checker::event::{Action, Stage};
-use checker::names::taken_key;
+use checker::names::{REDELIVERED_PREFIX, is_popped, is_redelivered, taken_key};
 use checker::value::Value;
 use rand::RngExt;
 
@@ -24,11 +26,12 @@ const FINISH: &str =
 #[derive(Clone, Debug)]
 pub(super) struct Queue {
     queues: Arc<Keys>,
+    has_setting: Arc<AtomicBool>,
 }
 
 impl Default for Queue {
     fn default() -> Self {
-        Self { queues: Arc::new(Keys::new("queue", 6, 600)) }
+        Self { queues: Arc::new(Keys::new("queue", 6, 600)), has_setting: Arc::default() }
     }
 }
 
@@ -37,6 +40,15 @@ impl Queue {
         let queue = self.queues.draw(&mut actor.rng);
         let name = &queue.name;
         let is_stream = ["queue-1-", "queue-3-", "queue-5-"].iter().any(|it| name.starts_with(it));
+        if is_redelivered(name) && !self.has_setting.load(Ordering::Relaxed) {
+            // That fails until an upgrade is finalized.
+            let set =
+                command(["CONFIG", "SET", "redeliver-keys", &format!("{REDELIVERED_PREFIX}*")]);
+            let succeeded =
+                queue.completed(&actor.write(Action::Read, name, Value::None, set).await);
+            self.has_setting.fetch_or(succeeded, Ordering::Relaxed);
+            return succeeded;
+        }
         if actor.rng.random_bool(0.5) {
             let job = Value::Number(actor.next_number());
             let number = job.number().to_string();
@@ -52,6 +64,8 @@ impl Queue {
             let consumer = format!("worker-{}", actor.rng.random_range(0..20));
             let group = ["XREADGROUP", "GROUP", GROUP, &consumer, "COUNT", "1"];
             command(group.into_iter().chain(["BLOCK", "300", "STREAMS", name, ">"]))
+        } else if is_popped(name) {
+            command(["BRPOP", name, TIMEOUT])
         } else {
             command(["BLMOVE", name, &taken, "RIGHT", "LEFT", TIMEOUT])
         };
@@ -61,7 +75,7 @@ impl Queue {
             let Some(OpResult::Read(Some((json, _)))) = reply.results.first() else {
                 return Some(Value::Number(0));
             };
-            let job = if is_stream { entry(json) } else { element(json) };
+            let job = if is_stream { entry(json) } else { element(json).or_else(|| popped(json)) };
             let number = job.as_ref().and_then(|(_, number)| number.parse().ok());
             held = job.map(|(held, _)| held).unwrap_or_default();
             Some(number.map_or_else(|| Value::Foreign(json.clone()), Value::Number))
@@ -74,7 +88,11 @@ impl Queue {
         let succeeded = queue.completed(&event);
         let job = event.value;
         // Some workers fail before their job is done.
-        if event.stage == Stage::Ok && job.number() > 0 && actor.rng.random_bool(0.9) {
+        if event.stage == Stage::Ok
+            && job.number() > 0
+            && !is_popped(name)
+            && actor.rng.random_bool(0.9)
+        {
             let finish = if is_stream {
                 command(["EVAL", FINISH, "1", name, GROUP, &held])
             } else {
@@ -90,6 +108,11 @@ impl Queue {
 fn element(json: &str) -> Option<(String, String)> {
     let job: String = serde_json::from_str(json).ok()?;
     Some((job.clone(), job))
+}
+
+/// The job in the reply to `BRPOP`.
+fn popped(json: &str) -> Option<(String, String)> {
+    serde_json::from_str(json).ok()
 }
 
 /// The id of an entry and its job, in the reply to `XREADGROUP`.
