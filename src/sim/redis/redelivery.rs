@@ -42,8 +42,15 @@ struct History {
 impl Redelivery {
     /// Runs a producer and two workers until `is_ending`.
     pub(super) async fn run(&self, shared: &ClientContext, is_ending: &AtomicBool) {
-        let set = ["CONFIG SET redeliver-keys kept-*".to_owned()];
-        SimClient::new(shared).insist(Method::Alone, &set).await;
+        // That never succeeds if all founders of a group restart before it has its level.
+        let mut admin = SimClient::new(shared);
+        while !is_ending.load(Ordering::SeqCst) {
+            let set = admin.request(Method::Alone, vec!["CONFIG SET redeliver-keys kept-*".into()]);
+            if let SimOutcome::Done(_) = admin.send_one(set).await {
+                break;
+            }
+            sleep(millis(&PAUSE_MS)).await;
+        }
         let act = async |is_producer| {
             let mut client = SimClient::new(shared);
             while !is_ending.load(Ordering::SeqCst) {
