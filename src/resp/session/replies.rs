@@ -48,8 +48,11 @@ impl Replies {
         *self = Self { mode: self.mode, ..Self::default() };
     }
 
+    /// As in Redis, that doesn't save a reply from `CLIENT REPLY SKIP`.
     pub(super) fn unmute(&mut self) {
-        self.mode = ReplyMode::On;
+        if self.mode == ReplyMode::Off {
+            self.mode = ReplyMode::On;
+        }
     }
 
     pub(super) fn push(&mut self, args: Argv, source: Source, unit: Option<Unit>) {

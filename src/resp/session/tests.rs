@@ -358,6 +358,7 @@ fn refusals_and_switched_off_replies_look_as_in_redis() {
         ("multi, exec x, exec", None, "ok EXECABORT ERR"),
         ("client reply skip, subscribe news, ping", None, "ok ok"),
         ("client reply skip, ping, ping", None, "ok"),
+        ("client reply skip, reset, ping", None, "ok"),
         ("client reply off, client reply skip, ping, ping, client reply on", None, "ok"),
         ("watch k, multi, publish news 1, set k 3, exec", moved, "MOVED ok ok MOVED EXECABORT"),
         ("watch k, multi, set j 2, set k 3, exec", moved, "MOVED ok ok MOVED EXECABORT"),
