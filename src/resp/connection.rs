@@ -390,17 +390,21 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespSocket<S> {
         }
     }
 
+    /// Whether the client sends something, or stays connected until it has been idle for `time`.
+    pub(super) async fn stays(&mut self, time: Duration) -> bool {
+        let read = timeout_at(self.idle_since() + time, poll_fn(|cx| self.poll_read(cx)));
+        !matches!(read.await, Ok(Ok(0) | Err(_)))
+    }
+
     /// Closes the connection. Unless the client has been idle for a while, discards what still
     /// arrives: otherwise, the kernel would reset the connection and drop the last replies.
-    ///
-    /// Returns whether the client has had the time to read them, or has closed its own side.
-    pub(super) async fn close(&mut self) -> bool {
+    pub(super) async fn close(&mut self) {
         let deadline = self.idle_since() + LINGER_MAX;
         let linger = async {
             self.socket.shutdown().await?;
             copy(&mut (&mut self.socket).take(BODY_LINGER_BYTES_MAX as u64), &mut sink()).await
         };
-        !matches!(timeout_at(deadline, linger).await, Ok(Err(_)))
+        timeout_at(deadline, linger).await.ok();
     }
 }
 

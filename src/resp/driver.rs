@@ -23,7 +23,7 @@ use crate::backend::{Permit, RECEIVED, RedisKv};
 use crate::executor::read::without_state;
 use crate::limits::{REQUEST_TIMEOUT_DEFAULT, REQUEST_TIMEOUT_MAX};
 use crate::protocol::redis::{Argv, UnitResult};
-use crate::resp::commands::{Barriers, Boundary, Client, Elapsed, Feeds};
+use crate::resp::commands::{Barriers, Boundary, Client, DELIVERED_AFTER, Elapsed, Feeds};
 use crate::resp::connection::{CommandBatch, RespSocket};
 use crate::resp::session::{
     Action, Answer, Check, Disconnect, Input, NodeView, Notice, Position, Request, Session,
@@ -147,9 +147,10 @@ impl<K: RedisKv, S: AsyncRead + AsyncWrite + Unpin> Driver<K, S> {
         self.flush().await?;
         self.client.leave();
         self.link.feeds = Feeds::of(&self.client);
-        if self.link.socket.close().await {
+        if self.client.has_sent_pops() && self.link.socket.stays(DELIVERED_AFTER).await {
             self.client.record_delivered();
         }
+        self.link.socket.close().await;
         Ok(())
     }
 

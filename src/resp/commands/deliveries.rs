@@ -27,7 +27,7 @@ use crate::types::host;
 use crate::types::key::Key;
 use crate::types::kv::consistency::Consistency;
 
-const DELIVERED_AFTER: Duration = Duration::from_secs(1);
+pub(in crate::resp) const DELIVERED_AFTER: Duration = Duration::from_secs(1);
 /// The confirmations of this interval share a request. Each of them is a duplicate if the node dies
 /// meanwhile.
 const CONFIRM_INTERVAL: Duration = Duration::from_millis(20);
@@ -183,6 +183,11 @@ impl<K> Client<K> {
                 .or_default()
                 .extend(sent.into_iter().map(|kept| (now, kept)));
         });
+    }
+
+    /// Whether the client has been sent kept pops since its last command.
+    pub(in crate::resp) fn has_sent_pops(&self) -> bool {
+        self.has_sent_pops
     }
 
     /// Records that the client has got the replies that are sent.

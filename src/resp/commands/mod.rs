@@ -46,7 +46,7 @@ pub(super) use self::blocking::wait_queue::WaitQueue;
 use self::caching::Caching;
 use self::clients::ClientInfo;
 pub(super) use self::clients::ClientTable;
-pub(super) use self::deliveries::Deliveries;
+pub(super) use self::deliveries::{DELIVERED_AFTER, Deliveries};
 pub(super) use self::feeds::Feeds;
 pub(super) use self::pubsub::{Barriers, Boundary};
 pub(super) use self::record::Elapsed;
