@@ -165,6 +165,12 @@ impl Actor {
         self.complete(event)
     }
 
+    /// Sends a Redis request that may fail for any reason. Returns whether it has succeeded.
+    pub(super) async fn send_unrecorded(&mut self, request: &Request) -> bool {
+        let redis = self.redis.as_mut().expect("only Redis clients call this");
+        matches!(redis.send(request).await, Outcome::Ok(_))
+    }
+
     /// The method for the next transaction.
     pub(super) fn draw_method(&mut self) -> Method {
         self.methods[self.rng.random_range(0..self.methods.len())]

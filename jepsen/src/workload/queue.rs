@@ -44,8 +44,7 @@ impl Queue {
             // That fails until an upgrade is finalized.
             let set =
                 command(["CONFIG", "SET", "redeliver-keys", &format!("{REDELIVERED_PREFIX}*")]);
-            let succeeded =
-                queue.completed(&actor.write(Action::Read, name, Value::None, set).await);
+            let succeeded = actor.send_unrecorded(&set).await;
             self.has_setting.fetch_or(succeeded, Ordering::Relaxed);
             return succeeded;
         }
