@@ -179,6 +179,8 @@ impl<'a> SimClient<'a> {
 
     /// Repeats commands until they succeed, and returns their replies.
     pub(super) async fn insist(&mut self, method: Method, commands: &[String]) -> Vec<Reply> {
+        // Between distant groups, each attempt takes longer than the shortest timeouts.
+        self.timeout = self.timeout.max(Duration::from_millis(TIMEOUTS_MS.end as u64));
         loop {
             let request = self.request(method, commands.to_vec());
             if let SimOutcome::Done(replies) = self.send_one(request).await {
