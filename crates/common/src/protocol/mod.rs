@@ -5,12 +5,12 @@
 //! ```text
 //! peer          every request and reply between processes
 //! kv, redis     requests of clients on their way to a leader;  output: the result of a write
+//! blocking      commands that wait at their leader
 //! log, command  the entries of a log
 //! cross_shard   two-phase locking and two-phase commit
 //! moves, watch, backup   messages of moves between groups, of watches and of backups
 //! ```
 
-mod as_json;
 pub mod backup;
 pub mod blocking;
 pub mod command;

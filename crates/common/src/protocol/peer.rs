@@ -4,6 +4,8 @@
 //! [`Response`], many in flight) or one stream: a leader's append messages to one follower, or one
 //! snapshot. `protocol::versions` says how messages can change in a rolling upgrade.
 
+mod as_json;
+
 use std::sync::Arc;
 
 use sagedb_types::clock::TimestampMs;
@@ -20,7 +22,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::documents::Document;
 use crate::limits::{APPEND_ENTRIES_MAX, CHECKPOINTS_MAX, MEMBERS_MAX, NODES_MAX};
-use crate::protocol::as_json;
 use crate::protocol::blocking::{BlockingReply, BlockingRequest};
 use crate::protocol::command::{Action, Outcome};
 use crate::protocol::cross_shard::{OldTxns, StepReply, TxnOperation};
