@@ -102,13 +102,18 @@ impl DiskReserve {
         self.free() >= bytes.saturating_add(snapshot_margin(self.reserve).min(bytes))
     }
 
-    /// Records the free space, and what the next snapshot still needs of it, both in bytes.
-    pub(crate) fn update(&self, free: u64, snapshot: u64) {
+    /// Records the free space, the size of the newest snapshot, and how much of the next one is
+    /// written, all in bytes.
+    pub(crate) fn update(&self, free: u64, snapshot: u64, written: u64) {
         self.free.store(free, Ordering::Relaxed);
-        let needed = self.reserve.saturating_add(snapshot);
+        // A snapshot that is being written uses the space that was kept for it.
+        let needed = self.reserve.saturating_add(snapshot.saturating_sub(written));
         let full = free < needed;
         *self.counted.lock() = full.then(|| Arc::clone(&FULL_REPLICAS.get()));
-        self.used_up.store(free < self.reserve.min(DELETE_SPACE_MIN), Ordering::Relaxed);
+        // A snapshot may borrow one segment of the space for deletes. It is aborted before it takes
+        // the other; see `has_space_for_snapshot`.
+        let for_deletes = free.saturating_add(written.min(WAL_SEGMENT_BYTES_DEFAULT));
+        self.used_up.store(for_deletes < self.reserve.min(DELETE_SPACE_MIN), Ordering::Relaxed);
         match (full, self.full.swap(full, Ordering::Relaxed)) {
             (true, false) => tracing::warn!(free, needed, "the disk is nearly full: refusing puts"),
             (false, true) => tracing::warn!(free, needed, "the disk has space again"),
@@ -127,8 +132,20 @@ mod tests {
         for (free, snapshot, full) in
             [(100, 0, false), (99, 0, true), (100, 1, true), (101, 1, false), (0, u64::MAX, true)]
         {
-            reserve.update(free, snapshot);
+            reserve.update(free, snapshot, 0);
             assert_eq!(reserve.is_full(), full, "{free} free, {snapshot} for a snapshot");
+        }
+    }
+
+    #[test]
+    fn a_snapshot_that_will_be_aborted_stops_no_deletes() {
+        const MIB: u64 = 1024 * 1024;
+        let reserve = DiskReserve::new(64 * MIB);
+        for (free, written, is_used_up) in
+            [(32, 0, false), (31, 0, true), (25, 25, false), (16, 16, false), (15, 100, true)]
+        {
+            reserve.update(free * MIB, 0, written * MIB);
+            assert_eq!(reserve.is_used_up(), is_used_up, "{free} MiB free, {written} MiB written");
         }
     }
 }

@@ -22,16 +22,20 @@ pub(crate) async fn run(storage: Arc<ReplicaStorage>) {
         // A simulation has no directory.
         let locked = storage.directory.lock().as_ref().map(|directory| directory.disk.clone());
         let snapshots = storage.snapshots.clone();
-        let look = move || (locked.map(|disk| disk.check()).transpose(), snapshots.free_bytes());
-        // A snapshot that is being written uses the space that was kept for it.
-        let unwritten = storage.snapshot_bytes().saturating_sub(storage.snapshots.temp_bytes());
+        let look = move || {
+            // The snapshot in progress may grow or be removed meanwhile.
+            let written = snapshots.temp_bytes();
+            let free = snapshots.free_bytes();
+            let written = written.max(snapshots.temp_bytes());
+            (locked.map(|disk| disk.check()).transpose(), free, written)
+        };
         // An error means that the runtime is shutting down.
-        let Ok((held, free)) = blocking(look).await else { return };
+        let Ok((held, free, written)) = blocking(look).await else { return };
         if let Err(error) = held {
             return storage.wal.fail(&error);
         }
         match free {
-            Ok(free) => storage.reserve.update(free, unwritten),
+            Ok(free) => storage.reserve.update(free, storage.snapshot_bytes(), written),
             Err(error) => tracing::debug!(%error, "can't determine the free disk space"),
         }
         let is_scarce = !storage.reserve.is_full() && !storage.reserve.has_space_for(SCARCE_BYTES);

@@ -26,9 +26,23 @@ pub(super) struct TempFile {
     path: PathBuf,
     file: FileStream,
     unsynced: u64,
-    written: u64,
+    /// After `file`, because the disk frees the space only when that is closed.
+    written: Written,
     /// Writing fails as on a full disk if less is free than this, and than the file has. In bytes.
     pub(super) margin: u64,
+}
+
+/// The share of one file in [`SnapshotDir::temp_bytes`].
+#[derive(Debug)]
+struct Written {
+    shared: Arc<SnapshotDir>,
+    bytes: u64,
+}
+
+impl Drop for Written {
+    fn drop(&mut self) {
+        self.shared.temp_bytes.fetch_sub(self.bytes, Relaxed);
+    }
 }
 
 impl TempFile {
@@ -37,7 +51,8 @@ impl TempFile {
         let path = shared.dir.join(format!("{:016x}.{EXTENSION}", host::random()));
         let file = shared.enter().and_then(|_open| shared.disk.open(&path, OpenMode::New))?;
         let file = FileStream::new(file);
-        Ok(Self { shared: Arc::clone(shared), path, file, unsynced: 0, written: 0, margin: 0 })
+        let written = Written { shared: Arc::clone(shared), bytes: 0 };
+        Ok(Self { shared: Arc::clone(shared), path, file, unsynced: 0, written, margin: 0 })
     }
 
     pub(super) fn path(&self) -> &Path {
@@ -66,12 +81,12 @@ impl Write for TempFile {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let written = self.shared.enter().and_then(|_open| self.file.write(bytes))?;
         self.unsynced += written as u64;
-        self.written += written as u64;
+        self.written.bytes += written as u64;
         self.shared.temp_bytes.fetch_add(written as u64, Relaxed);
         if self.unsynced >= SNAPSHOT_SYNC_BYTES {
             self.sync()?;
             let free = self.shared.disk.free_bytes(&self.shared.dir);
-            if free.is_ok_and(|free| free < self.margin.min(self.written)) {
+            if free.is_ok_and(|free| free < self.margin.min(self.written.bytes)) {
                 return Err(io::ErrorKind::StorageFull.into());
             }
         }
@@ -85,7 +100,6 @@ impl Write for TempFile {
 
 impl Drop for TempFile {
     fn drop(&mut self) {
-        self.shared.temp_bytes.fetch_sub(self.written, Relaxed);
         let removed = self.shared.enter().and_then(|_open| self.shared.disk.remove(&self.path));
         if let Err(error) = removed
             && error.kind() != io::ErrorKind::NotFound
