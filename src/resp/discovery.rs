@@ -1,10 +1,12 @@
 //! Service discovery, so that clients of Sentinel and Redis Cluster fail over automatically.
 //!
-//! Every main port serves every key, so for these ports the answer is only advice. It names one
-//! *primary*: the node that leads the home group. With one group, that saves clients a hop. During
-//! an election it stays the last leader, and a node that has never known one names none. With
-//! cluster ports, [`cluster`] names each group's leader instead. `docs/decisions/discovery.md` has
-//! the reasons.
+//! A main port is a standalone Redis with a Sentinel. It serves every key, so its answer is only
+//! advice. It names one *primary*: the node that leads the home group. With one group, that saves
+//! clients a hop. During an election it stays the last leader, and a node that has never known one
+//! names none.
+//!
+//! A cluster port is an instance of Redis Cluster, and names each group's leader ([`cluster`]).
+//! `docs/decisions/discovery.md` has the reasons.
 
 mod cluster;
 
@@ -12,12 +14,12 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use bytes::Bytes;
 use keyspace::redis::error::CommandError;
 use keyspace::redis::reply::Reply;
-use keyspace::slot::SLOTS;
 use parking_lot::Mutex;
 use tokio::time::sleep;
 
@@ -38,8 +40,8 @@ const NAME_BYTES_MAX: usize = 256;
 pub(crate) struct DiscoveryOptions {
     /// The URL of this node. A separate coordinator has none, and names only itself.
     pub(crate) url: Option<String>,
-    /// The URL of this node's first replica, if the replicas have cluster ports.
-    pub(crate) first_replica: Option<String>,
+    /// The cluster ports of this node, each with the URL of its replica.
+    pub(crate) cluster_ports: Vec<(u16, Arc<str>)>,
     /// Whether the main port says `slave` while another node is the primary.
     pub(crate) reports_replicas: bool,
     /// The names that `SENTINEL MASTERS` lists from the start.
@@ -68,6 +70,8 @@ pub(super) struct ClientDiscovery {
     pub(super) options: DiscoveryOptions,
     /// The names by which clients know the master.
     names: Mutex<BTreeSet<String>>,
+    /// Whether the log has named the cluster ports.
+    has_advised: AtomicBool,
 }
 
 #[derive(Clone, PartialEq, Eq)]
@@ -78,7 +82,7 @@ struct AdvertisedNode {
     is_own: bool,
 }
 
-/// A primary with its replicas, and the slots that it serves.
+/// A primary with its replicas. Only cluster ports use the id and the slots.
 struct AdvertisedShard {
     id: GroupId,
     slots: Vec<RangeInclusive<u16>>,
@@ -88,7 +92,8 @@ struct AdvertisedShard {
 
 impl ClientDiscovery {
     pub(super) fn new(options: DiscoveryOptions) -> Self {
-        Self { names: Mutex::new(options.master_names.iter().cloned().collect()), options }
+        let names = Mutex::new(options.master_names.iter().cloned().collect());
+        Self { names, options, has_advised: false.into() }
     }
 
     /// Publishes `+switch-master` at this node whenever another node leads. Never returns.
@@ -121,8 +126,7 @@ impl ClientDiscovery {
             let is_own = self.options.url.as_deref() == Some(url);
             AdvertisedNode { host: host.into(), port, is_up: is_up || is_own, is_own }
         };
-        let id = GroupId::default();
-        let slots = vec![0..=SLOTS - 1];
+        let (id, slots) = Default::default();
         let Some(own) = &self.options.url else {
             let host = local.ip().to_canonical().to_string();
             let primary = AdvertisedNode { host, port: local.port(), is_up: true, is_own: true };
@@ -198,8 +202,8 @@ impl ClientDiscovery {
         kv: &impl RedisKv,
         endpoint: &ClientEndpoint,
     ) -> Option<(String, u16)> {
-        let shard = if endpoint.replica.is_some() {
-            let shards = self.shards(kv, endpoint);
+        let shard = if let Some(replica) = &endpoint.replica {
+            let shards = cluster::shards(kv, replica);
             if shards.is_empty() {
                 None
             } else {
@@ -211,6 +215,15 @@ impl ClientDiscovery {
         // Redis shows an unknown address like this.
         let Some(shard) = shard else { return Some(("?".into(), 0)) };
         (!shard.primary.is_own).then_some((shard.primary.host, shard.primary.port))
+    }
+
+    /// Whether the main port says `slave`, and knows its primary.
+    pub(super) fn is_replica(&self, kv: &impl RedisKv) -> bool {
+        let is_elsewhere = |leader: Arc<str>| {
+            let node = node_of(&leader);
+            node != &*leader && self.options.url.as_deref().is_some_and(|own| own != node)
+        };
+        self.options.reports_replicas && kv.primary().is_some_and(is_elsewhere)
     }
 
     /// Remembers a name of the master for `+switch-master`, and returns it.

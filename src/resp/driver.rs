@@ -222,10 +222,8 @@ impl<K: RedisKv, S: AsyncRead + AsyncWrite + Unpin> Driver<K, S> {
             // A client that always has commands to send gets its messages, too.
             Box::pin(self.link.send_backlog()).await?;
         }
-        self.node.is_isolated = self.link.server.is_isolated();
         self.node.is_draining = self.link.close_by.is_some();
-        self.node.shard.clone_from(&self.client.shard);
-        self.node.has_monitors = self.link.server.activity.has_monitors();
+        self.client.describe_node(&mut self.node);
         if let Some(silence) = self.link.socket.take_silence() {
             self.client.record_delivered();
             self.session.handle(Input::Silence(silence), &self.node);

@@ -106,33 +106,27 @@ impl<K: RedisKv> RespServer<K> {
         groups: Option<&[GroupStatistics]>,
     ) -> String {
         let may_list = user.is_none_or(User::reads_all_keys);
-        let sections: [(&str, &dyn Fn() -> Option<InfoFields>); 10] = [
-            ("Server", &|| Some(self.server_fields(endpoint))),
-            ("Clients", &|| Some(self.client_fields())),
-            ("Memory", &|| Some(self.memory_fields())),
-            ("Persistence", &|| {
-                Some(fields!["loading": u8::from(self.is_loading()), "aof_enabled": 1])
-            }),
-            ("Stats", &|| Some(self.stats_fields(groups))),
-            ("Replication", &|| {
-                let primary = endpoint.and_then(|it| self.discovery.primary_of(&*self.kv, it));
-                Some(
-                    primary.map_or_else(
+        let sections: [(&str, &dyn Fn() -> Option<InfoFields>); 10] =
+            [
+                ("Server", &|| Some(self.server_fields(endpoint))),
+                ("Clients", &|| Some(self.client_fields())),
+                ("Memory", &|| Some(self.memory_fields())),
+                ("Persistence", &|| {
+                    Some(fields!["loading": u8::from(self.is_loading()), "aof_enabled": 1])
+                }),
+                ("Stats", &|| Some(self.stats_fields(groups))),
+                ("Replication", &|| {
+                    let primary = endpoint.and_then(|it| self.discovery.primary_of(&*self.kv, it));
+                    Some(primary.map_or_else(
                         || replication_fields(groups),
                         |it| replica_fields(&it, groups),
-                    ),
-                )
-            }),
-            ("Commandstats", &|| Some(self.activity.command_fields().into_iter().collect())),
-            ("Errorstats", &|| Some(self.activity.error_fields().into_iter().collect())),
-            ("Cluster", &|| {
-                let is_cluster = endpoint.is_some_and(|endpoint| endpoint.replica.is_some());
-                Some(
-                    fields!["cluster_enabled": u8::from(is_cluster), "sagedb_isolated": u8::from(self.is_isolated())],
-                )
-            }),
-            ("Keyspace", &|| groups.filter(|_| may_list).map(keyspace_fields)),
-        ];
+                    ))
+                }),
+                ("Commandstats", &|| Some(self.activity.command_fields().into_iter().collect())),
+                ("Errorstats", &|| Some(self.activity.error_fields().into_iter().collect())),
+                ("Cluster", &|| Some(self.cluster_fields(endpoint))),
+                ("Keyspace", &|| groups.filter(|_| may_list).map(keyspace_fields)),
+            ];
         let mut text = String::new();
         for (name, fields) in sections.into_iter().filter(|(name, _)| is_wanted(call, name)) {
             let Some(fields) = fields() else { continue };
@@ -278,6 +272,18 @@ impl<K: RedisKv> RespServer<K> {
             "uptime_in_days": uptime / (24 * 60 * 60),
             "availability_zone": self.discovery.options.zone.as_deref().unwrap_or_default(),
         ]
+    }
+
+    fn cluster_fields(&self, endpoint: Option<&ClientEndpoint>) -> InfoFields {
+        let is_cluster = endpoint.is_some_and(|endpoint| endpoint.replica.is_some());
+        let mut fields = fields![
+            "cluster_enabled": u8::from(is_cluster),
+            "sagedb_isolated": u8::from(self.is_isolated()),
+        ];
+        if let Some((port, _)) = self.discovery.options.cluster_ports.first() {
+            fields.extend(fields!["sagedb_first_shard_port": port]);
+        }
+        fields
     }
 
     fn client_fields(&self) -> InfoFields {

@@ -84,6 +84,20 @@ pub(super) fn explain(args: &[Bytes]) -> Option<CommandError> {
     })
 }
 
+/// The error for a command that this port doesn't have.
+pub(super) fn unknown_command(args: &[Bytes]) -> CommandError {
+    if let Some(explained) = explain(args) {
+        return explained;
+    }
+    let shown = |arg: &Bytes| format!("'{}'", arg[..arg.len().min(128)].escape_ascii());
+    let rest: Vec<String> = args.iter().skip(1).take(8).map(shown).collect();
+    let name = args.first().map(shown).unwrap_or_default();
+    CommandError::error(format!(
+        "unknown command {name}, with args beginning with: {}",
+        rest.join(" ")
+    ))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -55,9 +55,12 @@ pub(crate) fn with_node(
         coordinator.shards.push(replica);
         coordinator.joining = replicas.iter().map(|replica| replica.url.clone()).collect();
     }
-    let first_replica = node.cluster_port.and(replicas.first()).map(|first| first.url.clone());
+    let cluster_ports = replicas.iter();
+    let cluster_ports = cluster_ports
+        .filter_map(|replica| Some((replica.cluster_port?, replica.url.as_str().into())))
+        .collect();
     let discovery =
-        DiscoveryOptions { url: Some(node.url.clone()), first_replica, ..server.discovery };
+        DiscoveryOptions { url: Some(node.url.clone()), cluster_ports, ..server.discovery };
     ServerOptions { replicas, coordinator: Some(coordinator), discovery, ..server }
 }
 

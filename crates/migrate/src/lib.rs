@@ -83,6 +83,11 @@ pub struct Migrated {
     copied: u64,
     /// The keys that both sides have.
     pub equal: u64,
+    /// Whether the source is a Redis Cluster.
+    pub cluster: bool,
+    /// Where clients of the source find the same kind of Redis. Empty if that needs cluster ports,
+    /// and the nodes have none.
+    pub urls: Vec<String>,
 }
 
 impl Migration {
@@ -131,6 +136,12 @@ impl Migration {
             tracing::warn!(
                 "under load, an interruption will need a new copy; to avoid that, run CONFIG SET \
                  repl-backlog-size 256mb on Redis"
+            );
+        }
+        if migration.is_cluster() && migration.target.urls(true).await.is_empty() {
+            tracing::warn!(
+                "the clients of a Redis Cluster need cluster ports; before they switch, restart the \
+                 nodes one by one with --redis-cluster-port"
             );
         }
         Ok(migration)
@@ -203,7 +214,13 @@ impl Migration {
             "the Redis Cluster has changed or doesn't respond; run the command again"
         );
         self.target.end_migration().await?;
-        Ok(Migrated { copied: monitor.sum(|it| &it.copied), equal })
+        let cluster = self.is_cluster();
+        let urls = self.target.urls(cluster).await;
+        Ok(Migrated { copied: monitor.sum(|it| &it.copied), equal, cluster, urls })
+    }
+
+    fn is_cluster(&self) -> bool {
+        !self.nodes.lock().is_empty()
     }
 
     /// Follows the failovers of a Redis Cluster. Returns only if slots move.

@@ -84,6 +84,24 @@ impl MigrationTarget {
         Ok(str::from_utf8(&limit)?.parse()?)
     }
 
+    /// The URLs for the clients of a standalone Redis, or of a Redis Cluster. The latter are missing
+    /// for nodes that have no cluster ports, or don't respond.
+    pub(super) async fn urls(&self, for_cluster: bool) -> Vec<String> {
+        let mut urls = Vec::new();
+        for endpoint in &self.endpoints {
+            let cluster_port = async {
+                let mut connection = endpoint.connect(SILENCE_MAX).await.ok()?;
+                connection.number("cluster", "sagedb_first_shard_port").await.ok()?
+            };
+            let port = if for_cluster { cluster_port.await } else { Some(endpoint.port.into()) };
+            let scheme = if endpoint.tls.is_some() { "rediss" } else { "redis" };
+            let host = &endpoint.host;
+            let host = if host.contains(':') { format!("[{host}]") } else { host.clone() };
+            urls.extend(port.map(|port| format!("{scheme}://{host}:{port}")));
+        }
+        urls
+    }
+
     /// The number of keys in all databases.
     pub(super) async fn keys(&self) -> anyhow::Result<u64> {
         Ok(self.client.count("").await?)

@@ -22,7 +22,7 @@ use crate::tls;
 ///
 /// The cluster must be empty. When the command says that it keeps up, stop the programs that write
 /// to Redis and press Ctrl-C. It applies the last writes, compares all keys of both sides, and
-/// succeeds only if they are equal. Then start the programs with the URL of the cluster.
+/// succeeds only if they are equal. Then start the programs with the URL that it prints.
 ///
 /// After a crash, run the same command again: no write is applied twice. If Redis forbids PSYNC,
 /// its keys are copied once, so stop the writers first.
@@ -64,9 +64,7 @@ impl MigrateArgs {
         let migration = Migration::prepare(&source, self.remote.target()?, self.restart).await?;
         let migrated = Box::pin(migration.run(interrupted, self.export(), reporter())).await;
         end_progress();
-        self.remote.form.output.print(&migrated?, |Migrated { equal, .. }| {
-            format!("the migration is complete: both sides have the same {equal} keys; users, cached scripts and later writes to Redis are not copied")
-        })?;
+        self.remote.form.output.print(&migrated?, conclusion)?;
         Ok(ExitCode::SUCCESS)
     }
 
@@ -105,6 +103,22 @@ impl MigrateArgs {
         )?;
         Ok(if comparison.different == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
     }
+}
+
+/// The result, and the URL for the programs. Some name their keys by the kind of Redis that they
+/// detect, so that kind must stay.
+fn conclusion(Migrated { equal, cluster, urls, .. }: &Migrated) -> String {
+    let next = match (cluster, &urls[..]) {
+        (false, _) => format!("start the programs with {}", urls.join(" or ")),
+        (true, []) => "the programs need a Redis Cluster: restart the nodes one by one with \
+            --redis-cluster-port, and start the programs with that port"
+            .to_owned(),
+        (true, _) => format!("start the programs with the cluster ports {}", urls.join(" ")),
+    };
+    format!(
+        "the migration is complete: both sides have the same {equal} keys; users, cached scripts \
+         and later writes to Redis are not copied\n{next}"
+    )
 }
 
 /// Shows each new kind of status at once, and its figures from time to time.

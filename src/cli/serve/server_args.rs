@@ -45,11 +45,11 @@ pub(crate) struct ShardingArgs {
     #[arg(long, env = "SAGE_COLOCATE", value_name = "RULE,RULE", value_delimiter = ',')]
     pub(crate) colocate: Vec<ColocationRule>,
     /// Give each replica a port for clients of Redis Cluster, from this one upwards. These clients
-    /// then send each command straight to its leader. Use it on all nodes
+    /// can't use the main port. Use it on all nodes
     #[arg(long, env = "SAGE_REDIS_CLUSTER_PORT", value_name = "PORT", value_parser = value_parser!(u16).range(1..))]
     redis_cluster_port: Option<u16>,
     /// Say `role:slave` on the main port of all nodes but the primary, for clients that look for
-    /// replicas. All nodes still accept writes
+    /// replicas. Their reads after `READONLY` may then be stale. All nodes still accept writes
     #[arg(long, env = "SAGE_REDIS_REPLICA_ROLE")]
     redis_replica_role: bool,
 }

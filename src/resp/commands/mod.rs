@@ -36,8 +36,8 @@ use crate::protocol::redis::UnitResult;
 use crate::resp::call::LocalCall;
 use crate::resp::discovery::ClientEndpoint;
 use crate::resp::pubsub::Subscriber;
-use crate::resp::session::{Change, Context, Notice, Position};
-use crate::resp::{RespServer, reference};
+use crate::resp::session::{Change, Context, NodeView, Notice, Position};
+use crate::resp::{RespServer, reference, unsupported};
 use crate::types::deadline::Deadline;
 use crate::types::key::Key;
 use crate::users::User;
@@ -112,6 +112,18 @@ impl<K: RedisKv> Client<K> {
         let mut clients = self.server.clients.lock();
         let shown = clients.entry(self.about.id).or_insert_with(|| self.about());
         (shown.command, shown.active) = (command.name, now);
+    }
+
+    /// Tells the session about the node, for this batch.
+    pub(super) fn describe_node(&self, node: &mut NodeView) {
+        let server = &self.server;
+        node.is_isolated = server.is_isolated();
+        node.has_monitors = server.activity.has_monitors();
+        node.shard.clone_from(&self.shard);
+        node.is_replica = match self.about.endpoint.replica {
+            Some(_) => self.shard.as_ref().is_some_and(|shard| !shard.leads),
+            None => server.discovery.is_replica(&*server.kv),
+        };
     }
 
     fn local_shard(&self) -> Option<LocalShard> {
@@ -206,8 +218,11 @@ impl<K: RedisKv> Client<K> {
     async fn dispatch(&mut self, command: &Command, args: &[Bytes]) -> UnitResult {
         let call = LocalCall { args };
         let server = &self.server;
+        let is_cluster_port = self.about.endpoint.replica.is_some();
         match command.name {
             "acl" => self.acl(&call).await,
+            "asking" if is_cluster_port => Ok(Reply::OK),
+            "asking" => Err(server.discovery.refuse_cluster(&self.about.endpoint)),
             "auth" => self.auth(&call).await,
             "client" if call.is(1, "tracking") => self.set_tracking(&call).await,
             "client" => self.client(&call),
@@ -242,6 +257,7 @@ impl<K: RedisKv> Client<K> {
             "role" => Ok(server.role(&self.about.endpoint).await),
             "scan" => self.scan(args).await,
             "script" => self.script(&call).await,
+            "sentinel" if is_cluster_port => Err(unsupported::unknown_command(args)),
             "sentinel" => server.discovery.sentinel(&*server.kv, self.about.endpoint.local, &call),
             "slowlog" => self.slowlog(&call),
             "wait" | "waitaof" => self.wait(&call).await,

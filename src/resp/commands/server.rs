@@ -157,6 +157,10 @@ impl<K: RedisKv> Client<K> {
             (SLOW_ENTRIES, server.activity.slow_entries.load(Relaxed).to_string()),
             (DENIAL_ENTRIES, denials::LOG_ENTRIES.load(Relaxed).to_string()),
             ("availability-zone", server.discovery.options.zone.clone().unwrap_or_default()),
+            (
+                "cluster-enabled",
+                if self.about.endpoint.replica.is_some() { "yes" } else { "no" }.into(),
+            ),
             ("maxmemory", server.kv.memory().max.to_string()),
             ("proto-max-bulk-len", server.options.max_value_bytes.to_string()),
         ];

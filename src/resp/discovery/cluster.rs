@@ -1,7 +1,8 @@
-//! `CLUSTER`: the slot map in the formats of Redis Cluster.
+//! `CLUSTER`: the slot map in the formats of Redis Cluster. Only cluster ports show it.
 
 use std::fmt::Write;
 use std::ops::RangeInclusive;
+use std::sync::atomic::Ordering::Relaxed;
 
 use keyspace::redis::error::CommandError;
 use keyspace::redis::reply::Reply;
@@ -22,11 +23,12 @@ impl ClientDiscovery {
         endpoint: &ClientEndpoint,
         call: &LocalCall<'_>,
     ) -> Result<Reply, CommandError> {
+        let Some(replica) = &endpoint.replica else { return Err(self.refuse_cluster(endpoint)) };
         if let ([_, _, key], true) = (call.args, call.is(1, "keyslot")) {
             return Ok(Reply::count(slot_of(key)));
         }
         kv.refresh();
-        let shards = self.shards(kv, endpoint);
+        let shards = shards(kv, replica);
         let own = shards.iter().find(|shard| shard.all().any(|node| node.is_own));
         // The group of this port may not be in the ring.
         let unlisted = || sha1(endpoint.local.to_string().as_bytes());
@@ -55,47 +57,47 @@ impl ClientDiscovery {
             }
             (b"info", []) => {
                 // valkey-glide scans a shard again if its epoch has changed meanwhile.
-                let local = endpoint.replica.as_ref().and_then(|replica| kv.local_shard(replica));
-                let epoch = local.map_or(1, |shard| shard.claim.owner_since);
+                let epoch = kv.local_shard(replica).map_or(1, |shard| shard.claim.owner_since);
                 Reply::bulk(info(&shards, kv.ready().ready, epoch))
             }
             _ => return Err(call.unknown_subcommand()),
         })
     }
 
-    /// The groups by their cluster ports. Without those, all main ports form one shard.
-    pub(super) fn shards(
-        &self,
-        kv: &impl RedisKv,
-        endpoint: &ClientEndpoint,
-    ) -> Vec<AdvertisedShard> {
-        let Some(own) = endpoint.replica.as_deref().or(self.options.first_replica.as_deref())
-        else {
-            return self.topology(kv, endpoint.local).into_iter().collect();
-        };
-        let node = |member: &ShardMember| {
-            let (host, main_port) = host_and_port(&member.url);
-            let port = member.cluster_port.unwrap_or(main_port);
-            AdvertisedNode {
-                host: host.into(),
-                port,
-                is_up: member.is_up,
-                is_own: *member.url == *own,
-            }
-        };
-        let shards = kv.shards().into_iter().filter_map(|shard| {
-            // A main port never redirects, so its clients would stay. It is the last resort.
-            let mut nodes = shard.members.iter().filter(|it| it.cluster_port.is_some()).map(node);
-            let primary = nodes.next().or_else(|| shard.members.first().map(node))?;
-            Some(AdvertisedShard {
-                id: shard.id,
-                slots: shard.slots,
-                primary,
-                replicas: nodes.collect(),
-            })
-        });
-        shards.collect()
+    /// The error of a main port for the commands of cluster clients. Other clients send them, too,
+    /// to find out the kind of their server.
+    pub(in crate::resp) fn refuse_cluster(&self, endpoint: &ClientEndpoint) -> CommandError {
+        if !self.has_advised.swap(true, Relaxed) {
+            tracing::info!(
+                from = %endpoint.remote.ip().to_canonical(),
+                cluster_port = self.options.cluster_ports.first().map(|(port, _)| port),
+                "a client has asked for Redis Cluster at the main port, which is a standalone Redis; \
+                 cluster clients need --redis-cluster-port"
+            );
+        }
+        CommandError::error("This instance has cluster support disabled")
     }
+}
+
+/// The groups by their cluster ports, as the port of the replica `own` shows them.
+pub(super) fn shards(kv: &impl RedisKv, own: &str) -> Vec<AdvertisedShard> {
+    let node = |member: &ShardMember| {
+        let (host, main_port) = host_and_port(&member.url);
+        let port = member.cluster_port.unwrap_or(main_port);
+        AdvertisedNode { host: host.into(), port, is_up: member.is_up, is_own: *member.url == *own }
+    };
+    let shards = kv.shards().into_iter().filter_map(|shard| {
+        // While no member has a cluster port, a main port keeps the map free of gaps.
+        let mut nodes = shard.members.iter().filter(|it| it.cluster_port.is_some()).map(node);
+        let primary = nodes.next().or_else(|| shard.members.first().map(node))?;
+        Some(AdvertisedShard {
+            id: shard.id,
+            slots: shard.slots,
+            primary,
+            replicas: nodes.collect(),
+        })
+    });
+    shards.collect()
 }
 
 impl AdvertisedShard {

@@ -147,7 +147,7 @@ impl Session {
 
     /// The command of a call, if it is valid now.
     fn find(&self, args: &Argv, node: &NodeView) -> Result<&'static Command, CommandError> {
-        let command = args.command().ok_or_else(|| unknown_command(args))?;
+        let command = args.command().ok_or_else(|| unsupported::unknown_command(args))?;
         command.check_arity(args)?;
         // In RESP2, a subscriber could not tell a reply from a message.
         let only_listens = node.is_subscribed && self.context.protocol == Protocol::Resp2;
@@ -284,17 +284,4 @@ fn needs_users(command: &Command, args: &[Bytes], node: &NodeView) -> bool {
         _ => false,
     };
     !node.has_loaded_users && !command.flags.iter().any(is_exempt)
-}
-
-fn unknown_command(args: &[Bytes]) -> CommandError {
-    if let Some(explained) = unsupported::explain(args) {
-        return explained;
-    }
-    let shown = |arg: &Bytes| format!("'{}'", arg[..arg.len().min(128)].escape_ascii());
-    let rest: Vec<String> = args.iter().skip(1).take(8).map(shown).collect();
-    let name = args.first().map(shown).unwrap_or_default();
-    CommandError::error(format!(
-        "unknown command {name}, with args beginning with: {}",
-        rest.join(" ")
-    ))
 }

@@ -71,6 +71,9 @@ pub(super) struct Session {
     pipelining: Pipelining,
     /// Whether a client that resends its commands could apply one twice.
     may_have_written: bool,
+    /// Whether the port has called itself a master since the client connected. Then no read is
+    /// stale: clients send `READONLY` to masters too, and learn of a new one only later.
+    has_used_master: bool,
     /// Commands that are not admitted yet.
     received: VecDeque<Argv>,
     /// The command whose check waits for an outcome.
@@ -117,7 +120,7 @@ pub(super) struct Context {
     pub(super) login: Option<Login>,
     pub(super) database: u8,
     pub(super) protocol: Protocol,
-    /// Stale after `READONLY`.
+    /// Stale after `READONLY`, which only a replica follows.
     pub(super) consistency: Consistency,
     /// See [`RedisClient::is_importing`](crate::protocol::redis::RedisClient::is_importing).
     pub(super) is_importing: bool,
@@ -138,6 +141,8 @@ pub(super) struct NodeView {
     pub(super) is_cluster_port: bool,
     /// The replica of that port.
     pub(super) shard: Option<LocalShard>,
+    /// Whether the port, of either kind, calls itself a replica.
+    pub(super) is_replica: bool,
     /// Whether any client has sent `MONITOR`.
     pub(super) has_monitors: bool,
     /// Whether this client has subscriptions.
@@ -304,6 +309,7 @@ impl Session {
             Input::Silence(_) => {}
             Input::Commands(commands) => {
                 self.redirects.begin_batch(self.queue.is_some() || !self.watch.is_empty());
+                self.has_used_master |= !node.is_replica;
                 self.replies.reserve(commands.len());
                 self.received = commands.into();
             }

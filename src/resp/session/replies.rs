@@ -136,6 +136,7 @@ impl Session {
                 && !matches!(unit, Unit::Exec(exec) if !exec.watched.is_empty())
         };
         let may_be_stale = self.context.consistency == Consistency::Stale
+            && !self.has_used_master
             && !node.is_tracking
             && self.watch.is_empty()
             && self.replies.units.iter().all(is_plain_read);
@@ -206,7 +207,6 @@ impl Session {
             args.get(at).is_some_and(|arg| arg.eq_ignore_ascii_case(name.as_bytes()))
         };
         match command.name {
-            "asking" => {}
             "client" if is(1, "reply") => {
                 self.replies.mode = match self.replies.mode {
                     _ if is(2, "on") => ReplyMode::On,
