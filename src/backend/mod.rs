@@ -210,8 +210,8 @@ pub trait RedisKv: CoordinatorApi + Shards {
     /// Whether any group has a leader that this process knows, or responds with all its members.
     fn reaches_a_group(&self) -> bool;
 
-    /// The memory limit and the evictions, as the groups have last reported them.
-    fn memory(&self) -> MemoryReport;
+    /// The memory limit and the evictions, as all groups or one have last reported them.
+    fn memory(&self, group: Option<GroupId>) -> MemoryReport;
 
     /// The newest cluster settings that this process has read, or that a group has reported.
     fn settings(&self) -> Settings;

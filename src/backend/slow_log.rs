@@ -1,6 +1,7 @@
 //! The slow Redis commands of a node, for `SLOWLOG` and the console.
 
-use std::collections::VecDeque;
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,9 +12,15 @@ use parking_lot::Mutex;
 use crate::types::clock::TimestampMs;
 use crate::users::User;
 
-/// The newest commands first. Clones share them.
+/// The log of one port. Clones share it.
 #[derive(Clone, Default)]
-pub struct SlowLog(Arc<Mutex<VecDeque<Arc<SlowCommand>>>>);
+pub struct SlowLog {
+    /// `None` for the main port.
+    port: Option<u16>,
+    ports: Arc<Mutex<BTreeMap<Option<u16>, NewestFirst>>>,
+}
+
+type NewestFirst = VecDeque<Arc<SlowCommand>>;
 
 pub(crate) struct SlowCommand {
     pub(crate) id: u64,
@@ -27,23 +34,39 @@ pub(crate) struct SlowCommand {
 }
 
 impl SlowLog {
+    /// The log of a cluster port of the same node, or of its main port.
+    pub(crate) fn of_port(&self, port: Option<u16>) -> Self {
+        Self { port, ports: Arc::clone(&self.ports) }
+    }
+
     /// Adds a command, and keeps at most `kept`.
     pub(crate) fn add(&self, command: SlowCommand, kept: usize) {
-        let mut commands = self.0.lock();
+        let mut ports = self.ports.lock();
+        let commands = ports.entry(self.port).or_default();
         commands.push_front(Arc::new(command));
         commands.truncate(kept);
     }
 
-    /// The commands that a user may see.
+    /// The commands that a user may see, newest first.
     pub(crate) fn commands(&self, user: Option<&User>) -> Vec<Arc<SlowCommand>> {
         let is_visible = visibility(user);
-        self.0.lock().iter().filter(|command| is_visible(command)).cloned().collect()
+        let ports = self.ports.lock();
+        let commands = ports.get(&self.port).into_iter().flatten();
+        commands.filter(|command| is_visible(command)).cloned().collect()
+    }
+
+    /// The same for all ports of the node.
+    pub(crate) fn of_all_ports(&self, user: Option<&User>) -> Vec<Arc<SlowCommand>> {
+        let ports: Vec<_> = self.ports.lock().keys().map(|port| self.of_port(*port)).collect();
+        let mut commands: Vec<_> = ports.iter().flat_map(|log| log.commands(user)).collect();
+        commands.sort_by_key(|command| Reverse(command.ended));
+        commands
     }
 
     /// Removes the commands that a user may see.
     pub(crate) fn reset(&self, user: Option<&User>) {
         let is_visible = visibility(user);
-        self.0.lock().retain(|command| !is_visible(command));
+        self.ports.lock().entry(self.port).or_default().retain(|command| !is_visible(command));
     }
 }
 

@@ -76,6 +76,7 @@ use crate::types::http::members::{GroupChange, MemberBody, MemberChange};
 use crate::types::http::ring::{RingBody, RingChange};
 use crate::types::http::settings::SettingChanges;
 use crate::types::http::{ClusterBody, ReadyBody, RouteBody};
+use crate::types::ids::GroupId;
 use crate::types::key::Key;
 use crate::types::kv::consistency::Consistency;
 use crate::types::kv::eviction::MemoryReport;
@@ -311,14 +312,10 @@ impl<P: Peers> RedisKv for Coordinator<P> {
         ring.is_ok_and(|ring| ring.groups.iter().any(|group| group.outage().is_none()))
     }
 
-    fn memory(&self) -> MemoryReport {
+    fn memory(&self, only: Option<GroupId>) -> MemoryReport {
         let Ok(active) = self.dispatcher.ring.active() else { return MemoryReport::default() };
-        active
-            .groups
-            .iter()
-            .map(|group| group.memory())
-            .reduce(MemoryReport::and)
-            .unwrap_or_default()
+        let groups = active.groups.iter().filter(|group| only.is_none_or(|id| id == group.id));
+        groups.map(|group| group.memory()).reduce(MemoryReport::and).unwrap_or_default()
     }
 
     fn settings(&self) -> Settings {

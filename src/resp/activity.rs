@@ -1,4 +1,4 @@
-//! Statistics about this node's Redis clients: `INFO` counters, the slow log and the `MONITOR`
+//! Statistics about the Redis clients of a port: `INFO` counters, the slow log and the `MONITOR`
 //! feed.
 
 use std::collections::BTreeMap;
@@ -34,7 +34,7 @@ pub(super) struct ClientActivity {
     commands: FxHashMap<&'static str, CommandCounts>,
     durations: RequestDurations,
     errors: Mutex<BTreeMap<String, u64>>,
-    slow: SlowLog,
+    pub(super) slow: SlowLog,
     /// The number of slow commands so far.
     slow_count: AtomicU64,
     /// `slowlog-log-slower-than`, in microseconds; negative for none.

@@ -1,8 +1,8 @@
 //! `INFO`, `ROLE` and `WAIT`.
 //!
-//! Clients, commands and memory are those of this node. Keys, hits and replicas are those of the
-//! whole cluster, as its leaders report them, or of its group on a cluster port. What isn't known
-//! is left out.
+//! Clients and commands are those of the port, and memory is that of its process. Keys, hits and
+//! replicas are those of the whole cluster, as its leaders report them, or of its group on a
+//! cluster port. What isn't known is left out.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt::Write;
@@ -106,27 +106,28 @@ impl<K: RedisKv> RespServer<K> {
         groups: Option<&[GroupStatistics]>,
     ) -> String {
         let may_list = user.is_none_or(User::reads_all_keys);
-        let sections: [(&str, &dyn Fn() -> Option<InfoFields>); 10] =
-            [
-                ("Server", &|| Some(self.server_fields(endpoint))),
-                ("Clients", &|| Some(self.client_fields())),
-                ("Memory", &|| Some(self.memory_fields())),
-                ("Persistence", &|| {
-                    Some(fields!["loading": u8::from(self.is_loading()), "aof_enabled": 1])
-                }),
-                ("Stats", &|| Some(self.stats_fields(groups))),
-                ("Replication", &|| {
-                    let primary = endpoint.and_then(|it| self.discovery.primary_of(&*self.kv, it));
-                    Some(primary.map_or_else(
+        let sections: [(&str, &dyn Fn() -> Option<InfoFields>); 10] = [
+            ("Server", &|| Some(self.server_fields(endpoint))),
+            ("Clients", &|| Some(self.client_fields())),
+            ("Memory", &|| Some(self.memory_fields())),
+            ("Persistence", &|| {
+                Some(fields!["loading": u8::from(self.is_loading()), "aof_enabled": 1])
+            }),
+            ("Stats", &|| Some(self.stats_fields(endpoint, groups))),
+            ("Replication", &|| {
+                let primary = endpoint.and_then(|it| self.node.discovery.primary_of(&*self.kv, it));
+                Some(
+                    primary.map_or_else(
                         || replication_fields(groups),
                         |it| replica_fields(&it, groups),
-                    ))
-                }),
-                ("Commandstats", &|| Some(self.activity.command_fields().into_iter().collect())),
-                ("Errorstats", &|| Some(self.activity.error_fields().into_iter().collect())),
-                ("Cluster", &|| Some(self.cluster_fields(endpoint))),
-                ("Keyspace", &|| groups.filter(|_| may_list).map(keyspace_fields)),
-            ];
+                    ),
+                )
+            }),
+            ("Commandstats", &|| Some(self.activity.command_fields().into_iter().collect())),
+            ("Errorstats", &|| Some(self.activity.error_fields().into_iter().collect())),
+            ("Cluster", &|| Some(self.cluster_fields(endpoint))),
+            ("Keyspace", &|| groups.filter(|_| may_list).map(keyspace_fields)),
+        ];
         let mut text = String::new();
         for (name, fields) in sections.into_iter().filter(|(name, _)| is_wanted(call, name)) {
             let Some(fields) = fields() else { continue };
@@ -143,7 +144,7 @@ impl<K: RedisKv> RespServer<K> {
         let groups = self.statistics_if_quick(endpoint).await;
         let weakest = groups.as_deref().and_then(weakest);
         let offset = Reply::count(weakest.map_or(0, |it| it.applied));
-        if let Some((host, port)) = self.discovery.primary_of(&*self.kv, endpoint) {
+        if let Some((host, port)) = self.node.discovery.primary_of(&*self.kv, endpoint) {
             let link = Reply::bulk(if groups.is_some() { "connected" } else { "connecting" });
             return Reply::Array(vec![
                 Reply::bulk("slave"),
@@ -253,12 +254,12 @@ impl<K: RedisKv> RespServer<K> {
 
     /// Some clients wait for this before they subscribe. They must not wait at an isolated node.
     fn is_loading(&self) -> bool {
-        let is_new = self.started.elapsed().as_secs() < LOADING_SECS_MAX;
+        let is_new = self.node.started.elapsed().as_secs() < LOADING_SECS_MAX;
         is_new && !self.is_isolated() && self.kv.ready().reason.is_some()
     }
 
     fn server_fields(&self, endpoint: Option<&ClientEndpoint>) -> InfoFields {
-        let uptime = self.started.elapsed().as_secs();
+        let uptime = self.node.started.elapsed().as_secs();
         fields![
             "redis_version": REDIS_VERSION,
             "server_name": "sagedb",
@@ -270,7 +271,7 @@ impl<K: RedisKv> RespServer<K> {
             "run_id": self.run_id,
             "uptime_in_seconds": uptime,
             "uptime_in_days": uptime / (24 * 60 * 60),
-            "availability_zone": self.discovery.options.zone.as_deref().unwrap_or_default(),
+            "availability_zone": self.node.discovery.options.zone.as_deref().unwrap_or_default(),
         ]
     }
 
@@ -280,7 +281,7 @@ impl<K: RedisKv> RespServer<K> {
             "cluster_enabled": u8::from(is_cluster),
             "sagedb_isolated": u8::from(self.is_isolated()),
         ];
-        if let Some((port, _)) = self.discovery.options.cluster_ports.first() {
+        if let Some((port, _)) = self.node.discovery.options.cluster_ports.first() {
             fields.extend(fields!["sagedb_first_shard_port": port]);
         }
         fields
@@ -297,7 +298,7 @@ impl<K: RedisKv> RespServer<K> {
     }
 
     fn memory_fields(&self) -> InfoFields {
-        let max = self.kv.memory().max;
+        let max = self.kv.memory(None).max;
         let policy = self.kv.settings().memory_policy();
         let mut fields = Vec::new();
         for (name, bytes) in [
@@ -308,11 +309,16 @@ impl<K: RedisKv> RespServer<K> {
             fields.extend(bytes.map(|bytes| (name.to_owned(), bytes.to_string())));
             fields.extend(bytes.map(|bytes| (format!("{name}_human"), human(bytes))));
         }
-        fields.extend(fields!["maxmemory_policy": policy.name(), "number_of_cached_scripts": self.scripts.lock().count()]);
+        fields.extend(fields!["maxmemory_policy": policy.name(), "number_of_cached_scripts": self.node.scripts.lock().count()]);
         fields
     }
 
-    fn stats_fields(&self, groups: Option<&[GroupStatistics]>) -> InfoFields {
+    fn stats_fields(
+        &self,
+        endpoint: Option<&ClientEndpoint>,
+        groups: Option<&[GroupStatistics]>,
+    ) -> InfoFields {
+        let shard = endpoint.and_then(|endpoint| self.kv.local_shard(endpoint.replica.as_ref()?));
         let [commands, errors] = self.activity.totals();
         let rate = self.samples.commands.lock().front().and_then(|(at, before)| {
             (u128::from(commands.saturating_sub(*before)) * 1000)
@@ -333,7 +339,7 @@ impl<K: RedisKv> RespServer<K> {
             "pubsub_channels": channels,
             "pubsub_patterns": patterns,
             "tracking_total_keys": self.broker.tracking.keys(),
-            "evicted_keys": self.kv.memory().evicted_keys,
+            "evicted_keys": self.kv.memory(shard.map(|shard| shard.group)).evicted_keys,
         ];
         if let Some(groups) = groups {
             let processes: BTreeMap<_, _> =

@@ -55,6 +55,11 @@ impl Catalog {
         self.0.values().find_map(|library| Some((&**library, library.functions.get(&name)?)))
     }
 
+    /// Whether it has a library with the same code.
+    pub(super) fn has(&self, library: &Library) -> bool {
+        self.0.get(&library.name).is_some_and(|own| own.code == library.code)
+    }
+
     pub(super) fn add(
         &mut self,
         library: &Arc<Library>,

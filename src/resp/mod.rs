@@ -33,11 +33,13 @@ mod reference;
 mod session;
 mod unsupported;
 
+use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::Instant;
 
+use futures::future::join_all;
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_util::sync::CancellationToken;
@@ -64,10 +66,31 @@ pub(crate) use self::discovery::{ClientEndpoint, DiscoveryOptions};
 /// An argument may have this many bytes, however small `--max-value-size` is.
 const ARGUMENT_BYTES_MIN: usize = 16 * 1024;
 
-/// State shared by all Redis connections of a server.
+/// The server of one port. To clients, each port is a Redis of its own, so that what they collect
+/// from several ports adds up as in Redis Cluster.
 pub(crate) struct RespServer<K> {
     kv: Arc<K>,
     options: Options,
+    node: Arc<NodeState>,
+    /// A main port has the servers of the node's cluster ports, by the URLs of their replicas.
+    cluster_ports: BTreeMap<Arc<str>, Arc<Self>>,
+    clients: ClientTable,
+    /// The number of clients so far.
+    last_client: AtomicU64,
+    /// Random, so that the id of a client at another port names no client here. Ids stay below
+    /// 2^53, which JavaScript can count to.
+    client_id_base: u64,
+    /// The commands that a cluster port has served although its replica didn't lead the slot.
+    forwarded: AtomicU64,
+    activity: ClientActivity,
+    broker: Arc<Broker>,
+    samples: Samples,
+    /// Differs after each start.
+    run_id: String,
+}
+
+/// What the ports of a node share.
+struct NodeState {
     started: Instant,
     /// Blocked clients that poll, by key and by what they compete for there.
     waiting: WaitQueue<(Key, Awaited)>,
@@ -75,62 +98,74 @@ pub(crate) struct RespServer<K> {
     /// The scripts that clients can call by their hashes.
     scripts: Mutex<ScriptCache>,
     libraries: Libraries,
-    clients: ClientTable,
-    /// The number of clients so far.
-    last_client: AtomicU64,
-    /// Random, so that the id of a client at another node names no client here. Ids stay below
-    /// 2^53, which JavaScript can count to.
-    client_id_base: u64,
-    /// The commands that cluster ports have served although their replica didn't lead the slot.
-    forwarded: AtomicU64,
-    activity: ClientActivity,
-    broker: Arc<Broker>,
     isolation: Isolation,
     discovery: ClientDiscovery,
-    samples: Samples,
-    /// Differs after each start.
-    run_id: String,
 }
 
 impl<K: RedisKv> RespServer<K> {
+    /// The server of a main port.
     pub(crate) fn new(kv: Arc<K>, options: Options, discovery: DiscoveryOptions) -> Arc<Self> {
-        let server = Arc::new(Self {
-            kv,
-            activity: ClientActivity::new(
-                options.counters.requests.clone(),
-                options.slow_log.clone(),
-            ),
-            options,
+        let node = Arc::new(NodeState {
             started: host::now(),
             waiting: WaitQueue::default(),
             deliveries: Deliveries::default(),
             scripts: Mutex::default(),
+            libraries: Libraries::default(),
+            isolation: Isolation::default(),
+            discovery: ClientDiscovery::new(discovery),
+        });
+        let port = |cluster_port, broker| Self {
+            kv: Arc::clone(&kv),
+            options: options.clone(),
+            node: Arc::clone(&node),
+            cluster_ports: BTreeMap::new(),
             clients: ClientTable::default(),
             last_client: AtomicU64::new(0),
             client_id_base: host::random() >> 16,
             forwarded: AtomicU64::new(0),
-            libraries: Libraries::default(),
-            broker: Arc::default(),
-            isolation: Isolation::default(),
-            discovery: ClientDiscovery::new(discovery),
+            activity: ClientActivity::new(
+                options.counters.requests.clone(),
+                options.slow_log.of_port(cluster_port),
+            ),
+            broker: Arc::new(broker),
             samples: Samples::default(),
             run_id: scripts::sha1(&host::random().to_le_bytes()),
-        });
-        scripts::register(Arc::<Self>::downgrade(&server));
-        server
+        };
+        let mut main = port(None, Broker::default());
+        for (number, replica) in &node.discovery.options.cluster_ports {
+            let server = port(Some(*number), main.broker.for_cluster_port(replica));
+            main.cluster_ports.insert(Arc::clone(replica), Arc::new(server));
+        }
+        let main = Arc::new(main);
+        scripts::register(Arc::<Self>::downgrade(&main));
+        main
     }
 
-    /// Does the server's periodic work. Never returns.
+    /// The server of a replica's cluster port.
+    pub(crate) fn cluster_port(&self, replica: &str) -> Option<Arc<Self>> {
+        self.cluster_ports.get(replica).cloned()
+    }
+
+    /// This port, and the cluster ports of a main port.
+    fn ports(&self) -> impl Iterator<Item = &Self> {
+        [self].into_iter().chain(self.cluster_ports.values().map(Arc::as_ref))
+    }
+
+    /// Does the periodic work of all ports. Never returns.
     pub(crate) async fn maintain(&self) {
-        let announcing = self.discovery.announce(&*self.kv, &self.broker);
-        let tracking = self.broker.monitor_tracking();
-        let isolation = self.isolation.monitor(&*self.kv);
-        let deliveries = self.deliveries.report(&self.kv);
-        tokio::join!(biased; isolation, announcing, tracking, deliveries, self.sample(), self.follow_users());
+        let announcing = self.node.discovery.announce(&*self.kv, &self.broker);
+        let isolation = self.node.isolation.monitor(&*self.kv);
+        let deliveries = self.node.deliveries.report(&self.kv);
+        let ports: Vec<_> = self.ports().map(Self::maintain_port).collect();
+        tokio::join!(biased; isolation, announcing, deliveries, join_all(ports));
+    }
+
+    async fn maintain_port(&self) {
+        tokio::join!(biased; self.broker.monitor_tracking(), self.sample(), self.follow_users());
     }
 
     fn is_isolated(&self) -> bool {
-        self.isolation.is_isolated(&*self.kv)
+        self.node.isolation.is_isolated(&*self.kv)
     }
 
     /// The largest command that a client may send.
@@ -156,13 +191,13 @@ impl<K: RedisKv> RespServer<K> {
         stopping: CancellationToken,
         may_be_silent: Arc<AtomicBool>,
     ) -> io::Result<()> {
-        let isolated = self.isolation.next();
+        let isolated = self.node.isolation.next();
         let stop = stopping.clone();
         let stopped = async move { _ = isolated.run_until_cancelled(stop.cancelled()).await };
         let client = Client::new(Arc::clone(&self), endpoint, may_be_silent);
         let served = Driver::new(client, socket, stopped).run(admit, refuse).await;
         if stopping.is_cancelled() {
-            self.deliveries.flush(&self.kv).await;
+            self.node.deliveries.flush(&self.kv).await;
         }
         served
     }

@@ -47,7 +47,11 @@ impl Site {
 
     /// The server for Redis clients. Only a port with a coordinator has one.
     pub(super) fn redis(&self) -> Option<Arc<Redis>> {
-        self.redis.get().cloned()
+        let main = self.redis.get()?;
+        match &self.replica {
+            Some(replica) => main.cluster_port(replica),
+            None => Some(Arc::clone(main)),
+        }
     }
 
     /// The router for a request. The request loses the path of the router.

@@ -46,6 +46,8 @@ const LEAVE_PAUSE: Duration = Duration::from_secs(1);
 pub(crate) enum Notification {
     Change {
         event: Arc<SharedEvent>,
+        /// The group that has logged it.
+        group: GroupId,
         resume: Resume,
     },
     /// The current position. Nothing has changed for a while, a group has left the ring, or the
@@ -329,7 +331,8 @@ impl Watcher {
             position.next()
         };
         self.due = Instant::now() + WATCH_PROGRESS_INTERVAL;
-        Some(Notification::Change { event, resume: self.resume() })
+        let group = self.cursors[cursor].feed.group;
+        Some(Notification::Change { event, group, resume: self.resume() })
     }
 
     /// Advances one cursor. Returns whether it should advance again at once.

@@ -72,7 +72,7 @@ pub(crate) async fn cluster<C: CoordinatorApi>(
 
 pub(crate) async fn slow_log<K: Kv>(api: Arc<Api<K>>, _: ApiCall) -> Result<Response, Error> {
     api.allow(|user| user.check_command("slowlog|get"))?;
-    let commands = api.options.slow_log.commands(current_user().as_deref());
+    let commands = api.options.slow_log.of_all_ports(current_user().as_deref());
     let entries = commands.iter().take(10).map(|command| SlowEntryBody {
         ts: command.ended,
         micros: command.took.as_micros().try_into().unwrap_or(u64::MAX),

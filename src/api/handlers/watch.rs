@@ -149,7 +149,7 @@ fn render(notification: &Notification) -> Vec<Bytes> {
         {
             Vec::new()
         }
-        Notification::Change { event, resume } => {
+        Notification::Change { event, resume, .. } => {
             let head = format!("id: {}\nevent: {}\n", resume.text(), event.change.name());
             if event.bytes() >= WATCH_SHARED_BYTES_MIN {
                 return vec![head.into(), event.encoded(data)];

@@ -16,6 +16,7 @@ use crate::resp::reference;
 use crate::types::clock::{Clock, SystemClock};
 use crate::types::error::Error;
 use crate::types::host;
+use crate::types::kv::consistency::Consistency;
 use crate::types::ring::hash::hex;
 use crate::users::commands::CATEGORIES;
 use crate::users::denials::{DenialEntry, LOG};
@@ -43,7 +44,15 @@ impl<K: RedisKv> Client<K> {
                     let names = names.iter().filter_map(|name| str::from_utf8(name).ok());
                     names.map(|name| table.delete(name).map(usize::from)).sum::<Result<usize, _>>()
                 };
-                Reply::count(self.change_users(delete).await?)
+                let mut at_port = 0;
+                if self.about.endpoint.replica.is_some() {
+                    let users = &self.server.options.users;
+                    users.refresh(Consistency::Linearizable, self.deadline).await?;
+                    let version = Some(users.version());
+                    let existing = delete(&mut UserTable::clone(&users.table())).unwrap_or(0);
+                    at_port = self.changes_at_port(call.args, existing, version).await;
+                }
+                Reply::count(self.change_users(delete).await?.max(at_port))
             }
             (b"save", []) => Reply::OK,
             (b"log", [_]) if call.is(2, "reset") => {

@@ -1,4 +1,4 @@
-//! The clients of a process: `CLIENT LIST` shows them, and `CLIENT KILL` disconnects them.
+//! The clients of a port: `CLIENT LIST` shows them, and `CLIENT KILL` disconnects them.
 
 use std::collections::BTreeMap;
 use std::fmt;

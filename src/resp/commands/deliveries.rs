@@ -162,7 +162,7 @@ impl<K> Client<K> {
             && let Ok(kept) = Key::new(&kept[..])
         {
             if planted::bug(Bug::ConfirmEarly) {
-                self.server.deliveries.update(|pops| pops.delivered.push(kept.clone()));
+                self.server.node.deliveries.update(|pops| pops.delivered.push(kept.clone()));
             }
             self.unsent_pops.lock().push(kept);
         }
@@ -177,7 +177,7 @@ impl<K> Client<K> {
         }
         self.has_sent_pops = true;
         let now = host::now();
-        self.server.deliveries.update(|pops| {
+        self.server.node.deliveries.update(|pops| {
             pops.sent
                 .entry(self.about.id)
                 .or_default()
@@ -193,7 +193,7 @@ impl<K> Client<K> {
     /// Records that the client has got the replies that are sent.
     pub(in crate::resp) fn record_delivered(&mut self) {
         if mem::take(&mut self.has_sent_pops) {
-            self.server.deliveries.update(|pops| {
+            self.server.node.deliveries.update(|pops| {
                 let sent = pops.take_sent(self.about.id);
                 pops.delivered.extend(sent);
             });
@@ -204,7 +204,7 @@ impl<K> Client<K> {
     pub(super) fn return_pops(&mut self) {
         let unsent = mem::take(self.unsent_pops.get_mut());
         if self.has_sent_pops || !unsent.is_empty() {
-            self.server.deliveries.update(|pops| {
+            self.server.node.deliveries.update(|pops| {
                 let sent = pops.take_sent(self.about.id);
                 pops.undelivered.extend(sent.chain(unsent));
             });

@@ -32,14 +32,17 @@ impl<K: RedisKv> Client<K> {
                     )));
                 }
                 let library = self.catalog().await?.load(vec![code.clone()]).await?.remove(0);
-                self.update(|catalog| catalog.add(&library, !options.is_empty())).await?;
+                let add = |catalog: &mut Catalog| catalog.add(&library, !options.is_empty());
+                self.update_once(call, |catalog| catalog.has(&library), add).await?;
                 Ok(Reply::bulk(library.name.clone()))
             }
             (b"restore", [_] | [_, _]) => self.restore_libraries(call).await,
             (b"delete", [name]) => {
                 let name = String::from_utf8_lossy(name);
                 let missing = || CommandError::error("Library not found");
-                self.update(|catalog| catalog.0.remove(&*name).map(drop).ok_or_else(missing)).await
+                let remove =
+                    |catalog: &mut Catalog| catalog.0.remove(&*name).map(drop).ok_or_else(missing);
+                self.update_once(call, |catalog| !catalog.0.contains_key(&*name), remove).await
             }
             (b"flush", [_]) if !call.is(2, "sync") && !call.is(2, "async") => {
                 Err(CommandError::error("FUNCTION FLUSH only supports SYNC|ASYNC option"))
@@ -80,7 +83,7 @@ impl<K: RedisKv> Client<K> {
         args: &[Bytes],
     ) -> Result<Invocation, CommandError> {
         let mut catalog =
-            self.server.libraries.current(&*self.server.kv, None, self.deadline).await?;
+            self.server.node.libraries.current(&*self.server.kv, None, self.deadline).await?;
         if catalog.find(&args[1]).is_none() {
             // A new library doesn't wait for the lease.
             catalog = self.catalog().await?;
@@ -119,7 +122,10 @@ impl<K: RedisKv> Client<K> {
             _ => CommandError::error(format!("invalid payload {error}")),
         })?;
         let libraries = self.catalog().await?.load(codes).await?;
-        self.update(|catalog| {
+        let is_done = |catalog: &Catalog| {
+            !call.is(3, "flush") && libraries.iter().all(|library| catalog.has(library))
+        };
+        self.update_once(call, is_done, |catalog| {
             let is_replaced = |name: &String| {
                 call.is(3, "replace") && libraries.iter().any(|it| it.name == *name)
             };
@@ -130,7 +136,25 @@ impl<K: RedisKv> Client<K> {
     }
 
     async fn catalog(&self) -> Result<Arc<Catalog>, CommandError> {
-        self.server.libraries.current(&*self.server.kv, Some(host::now()), self.deadline).await
+        self.server.node.libraries.current(&*self.server.kv, Some(host::now()), self.deadline).await
+    }
+
+    /// Makes a change that fails if it is done already, unless the client has just done it through
+    /// [another port](super::broadcasts).
+    async fn update_once(
+        &self,
+        call: &LocalCall<'_>,
+        is_done: impl Fn(&Catalog) -> bool,
+        change: impl Fn(&mut Catalog) -> Result<(), CommandError>,
+    ) -> Result<Reply, CommandError> {
+        let is_new_here = self.about.endpoint.replica.is_some() && {
+            let changes = usize::from(!is_done(&*self.catalog().await?));
+            self.changes_at_port(call.args, changes, None).await > 0
+        };
+        self.update(
+            |catalog| if is_new_here && is_done(catalog) { Ok(()) } else { change(catalog) },
+        )
+        .await
     }
 
     async fn update(
@@ -138,6 +162,7 @@ impl<K: RedisKv> Client<K> {
         change: impl Fn(&mut Catalog) -> Result<(), CommandError>,
     ) -> Result<Reply, CommandError> {
         self.server
+            .node
             .libraries
             .update(&*self.server.kv, self.deadline, change)
             .await

@@ -86,7 +86,7 @@ impl<K: RedisKv> Client<K> {
         }
         self.changes.push(Change::Protocol(protocol));
         let number = if protocol == Protocol::Resp3 { 3 } else { 2 };
-        let primary = self.server.discovery.primary_of(&*self.server.kv, &self.about.endpoint);
+        let primary = self.server.node.discovery.primary_of(&*self.server.kv, &self.about.endpoint);
         let fields = [
             ("server", Reply::bulk("redis")),
             ("version", Reply::bulk(REDIS_VERSION)),
@@ -96,7 +96,7 @@ impl<K: RedisKv> Client<K> {
             ("role", Reply::bulk(if primary.is_some() { "replica" } else { "master" })),
             ("modules", Reply::Array(Vec::new())),
         ];
-        let zone = self.server.discovery.options.zone.as_ref();
+        let zone = self.server.node.discovery.options.zone.as_ref();
         Ok(map(fields.into_iter().chain(zone.map(|zone| ("availability_zone", Reply::bulk(zone))))))
     }
 

@@ -5,6 +5,7 @@
 
 mod acl;
 mod blocking;
+mod broadcasts;
 mod caching;
 mod clients;
 mod database;
@@ -122,7 +123,7 @@ impl<K: RedisKv> Client<K> {
         node.shard.clone_from(&self.shard);
         node.is_replica = match self.about.endpoint.replica {
             Some(_) => self.shard.as_ref().is_some_and(|shard| !shard.leads),
-            None => server.discovery.is_replica(&*server.kv),
+            None => server.node.discovery.is_replica(&*server.kv),
         };
     }
 
@@ -222,11 +223,11 @@ impl<K: RedisKv> Client<K> {
         match command.name {
             "acl" => self.acl(&call).await,
             "asking" if is_cluster_port => Ok(Reply::OK),
-            "asking" => Err(server.discovery.refuse_cluster(&self.about.endpoint)),
+            "asking" => Err(server.node.discovery.refuse_cluster(&self.about.endpoint)),
             "auth" => self.auth(&call).await,
             "client" if call.is(1, "tracking") => self.set_tracking(&call).await,
             "client" => self.client(&call),
-            "cluster" => server.discovery.cluster(&*server.kv, &self.about.endpoint, &call),
+            "cluster" => server.node.discovery.cluster(&*server.kv, &self.about.endpoint, &call),
             "command" => reference::command(&call),
             "config" => self.config(&call).await,
             "dbsize" => self.count().await,
@@ -242,7 +243,7 @@ impl<K: RedisKv> Client<K> {
                 Ok(Reply::OK)
             }
             "ping" => self.ping(args),
-            "pubsub" => self.server.show_subscriptions(&call, self.user()).await,
+            "pubsub" => pubsub::show_subscriptions(&[&server.broker], &call, self.user()).await,
             "quit" => {
                 self.changes.push(Change::Quit);
                 Ok(Reply::OK)
@@ -258,7 +259,9 @@ impl<K: RedisKv> Client<K> {
             "scan" => self.scan(args).await,
             "script" => self.script(&call).await,
             "sentinel" if is_cluster_port => Err(unsupported::unknown_command(args)),
-            "sentinel" => server.discovery.sentinel(&*server.kv, self.about.endpoint.local, &call),
+            "sentinel" => {
+                server.node.discovery.sentinel(&*server.kv, self.about.endpoint.local, &call)
+            }
             "slowlog" => self.slowlog(&call),
             "wait" | "waitaof" => self.wait(&call).await,
             name => self.listen(name, args).await,

@@ -1,5 +1,6 @@
-//! Subscriptions of a client, and `PUBSUB`, which shows those of all clients of this node.
+//! Subscriptions of a client, and `PUBSUB`, which shows those of all clients of its port.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::time::Duration;
 
@@ -8,11 +9,10 @@ use tokio::task::coop::consume_budget;
 
 use crate::backend::RedisKv;
 use crate::limits::REQUEST_TIMEOUT_DEFAULT;
-use crate::resp::RespServer;
 use crate::resp::call::LocalCall;
 use crate::resp::commands::Client;
 use crate::resp::pace::pace;
-use crate::resp::pubsub::{ChannelKind, RelaySource, check_length, is_visible};
+use crate::resp::pubsub::{Broker, ChannelKind, RelaySource, check_length, is_visible};
 use crate::types::deadline::Deadline;
 use crate::users::User;
 use keyspace::redis::error::CommandError;
@@ -157,62 +157,59 @@ impl<K: RedisKv> Client<K> {
     }
 }
 
-impl<K> RespServer<K> {
-    /// `PUBSUB`. It shows only what the user could subscribe to.
-    pub(super) async fn show_subscriptions(
-        &self,
-        call: &LocalCall<'_>,
-        user: Option<&User>,
-    ) -> Result<Reply, CommandError> {
-        let pattern = call.args.get(2).map_or(&b"*"[..], |pattern| pattern);
-        let channels = async |kind| {
-            let names = self.visible_names(user, kind, pattern).await?;
-            Ok(Reply::Array(names.into_iter().map(Reply::Bulk).collect()))
-        };
-        let counts = async |kind| {
-            let mut counts = Vec::new();
-            for name in &call.args[2..] {
-                let count = if is_visible(user, kind, name) {
-                    self.broker.subscribers(kind, name)
-                } else {
-                    0
-                };
-                counts.extend([Reply::Bulk(name.clone()), Reply::count(count)]);
-                consume_budget().await;
-            }
-            Ok(Reply::Array(counts))
-        };
-        match () {
-            () if call.is(1, "channels") => channels(ChannelKind::Channel).await,
-            () if call.is(1, "shardchannels") => channels(ChannelKind::Sharded).await,
-            () if call.is(1, "numsub") => counts(ChannelKind::Channel).await,
-            () if call.is(1, "shardnumsub") => counts(ChannelKind::Sharded).await,
-            () if call.is(1, "numpat") => {
-                Ok(Reply::count(self.visible_names(user, ChannelKind::Pattern, b"*").await?.len()))
-            }
-            () => Err(CommandError::error("unknown subcommand. Try CHANNELS, NUMSUB or NUMPAT.")),
+/// `PUBSUB`, for the subscribers of some ports. It shows only what the user could subscribe to.
+pub(super) async fn show_subscriptions(
+    brokers: &[&Broker],
+    call: &LocalCall<'_>,
+    user: Option<&User>,
+) -> Result<Reply, CommandError> {
+    let pattern = call.args.get(2).map_or(&b"*"[..], |pattern| pattern);
+    let channels = async |kind| {
+        let names = visible_names(brokers, user, kind, pattern).await?;
+        Ok(Reply::Array(names.into_iter().map(Reply::Bulk).collect()))
+    };
+    let counts = async |kind| {
+        let mut counts = Vec::new();
+        for name in &call.args[2..] {
+            let count = || brokers.iter().map(|broker| broker.subscribers(kind, name)).sum();
+            let count: usize = if is_visible(user, kind, name) { count() } else { 0 };
+            counts.extend([Reply::Bulk(name.clone()), Reply::count(count)]);
+            consume_budget().await;
         }
+        Ok(Reply::Array(counts))
+    };
+    match &call.arg(1)?.to_ascii_lowercase()[..] {
+        b"channels" => channels(ChannelKind::Channel).await,
+        b"shardchannels" => channels(ChannelKind::Sharded).await,
+        b"numsub" => counts(ChannelKind::Channel).await,
+        b"shardnumsub" => counts(ChannelKind::Sharded).await,
+        b"numpat" => {
+            Ok(Reply::count(visible_names(brokers, user, ChannelKind::Pattern, b"*").await?.len()))
+        }
+        _ => Err(call.unknown_subcommand()),
     }
+}
 
-    /// The channels or patterns with subscribers that match a pattern, if the user may see them.
-    async fn visible_names(
-        &self,
-        user: Option<&User>,
-        kind: ChannelKind,
-        pattern: &[u8],
-    ) -> Result<Vec<Bytes>, CommandError> {
-        let mut visible = Vec::new();
-        let mut steps = Steps::default();
-        let pattern = Pattern::new(pattern, &mut steps)?;
-        for name in self.broker.names(kind) {
+/// The channels or patterns with subscribers that match a pattern, if the user may see them.
+async fn visible_names(
+    brokers: &[&Broker],
+    user: Option<&User>,
+    kind: ChannelKind,
+    pattern: &[u8],
+) -> Result<BTreeSet<Bytes>, CommandError> {
+    let mut visible = BTreeSet::new();
+    let mut steps = Steps::default();
+    let pattern = Pattern::new(pattern, &mut steps)?;
+    for broker in brokers {
+        for name in broker.names(kind) {
             steps.add(name.len());
             if is_visible(user, kind, &name) && pattern.matches(&name, &mut steps) {
-                visible.push(name);
+                visible.insert(name);
             }
             pace(&mut steps).await;
         }
-        Ok(visible)
     }
+    Ok(visible)
 }
 
 /// The kind of names that a subscription command takes.

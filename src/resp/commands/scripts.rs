@@ -67,7 +67,7 @@ impl<K: RedisKv> Client<K> {
             (b"flush", [] | [_]) => {
                 let delete = ClientWrite::delete(names::scripts());
                 self.server.kv.write_all(delete, self.deadline).await?;
-                *self.server.scripts.lock() = ScriptCache::default();
+                *self.server.node.scripts.lock() = ScriptCache::default();
                 Ok(Reply::OK)
             }
             (b"kill", []) => Self::kill_scripts(),
@@ -107,7 +107,7 @@ impl<K: RedisKv> Client<K> {
         let script = if has_hash {
             self.find_script(&args[1]).await?.ok_or_else(scripts::no_script)?
         } else {
-            let known = self.server.scripts.lock().find(&scripts::sha1(&args[1]));
+            let known = self.server.node.scripts.lock().find(&scripts::sha1(&args[1]));
             match known {
                 Some((script, _)) => script,
                 None => self.compile(&args[1]).await?,
@@ -132,30 +132,30 @@ impl<K: RedisKv> Client<K> {
         let _permit = permit.await.map_err(busy)?;
         let compiled = blocking(move || script.bytecode().map(drop).map(|()| script)).await;
         let script = compiled.map_err(CommandError::error)??;
-        self.server.scripts.lock().add(&script, Origin::Client);
+        self.server.node.scripts.lock().add(&script, Origin::Client);
         Ok(script)
     }
 
     /// The script with a hash, from the cache or from the cluster.
     async fn find_script(&self, sha: &[u8]) -> Result<Option<Arc<Script>>, CommandError> {
         let Some(sha) = scripts::parse_sha(sha) else { return Ok(None) };
-        let cached = self.server.scripts.lock().find(&sha);
+        let cached = self.server.node.scripts.lock().find(&sha);
         match cached {
             None => {
                 let stored = self.stored_script(&sha, self.deadline).await?;
                 let cache = |script: &_| {
-                    self.server.scripts.lock().add(script, Origin::Cluster(host::now()));
+                    self.server.node.scripts.lock().add(script, Origin::Cluster(host::now()));
                 };
                 Ok(stored.inspect(cache))
             }
             Some((script, Origin::Cluster(checked))) if host::now() > checked + RECHECK_AFTER => {
                 // Other clients need not check, too.
-                self.server.scripts.lock().add(&script, Origin::Cluster(host::now()));
+                self.server.node.scripts.lock().add(&script, Origin::Cluster(host::now()));
                 if let Ok(None) = self
                     .stored_script(&sha, Deadline::after(distance::timeout(RECHECK_TIMEOUT)))
                     .await
                 {
-                    self.server.scripts.lock().remove(&sha);
+                    self.server.node.scripts.lock().remove(&sha);
                     return Ok(None);
                 }
                 Ok(Some(script))
@@ -180,7 +180,7 @@ impl<K: RedisKv> Client<K> {
             Err(Error::NoCapacity(_)) => Origin::Client,
             Err(error) => return Err(error.into()),
         };
-        self.server.scripts.lock().add(&script, origin);
+        self.server.node.scripts.lock().add(&script, origin);
         Ok(Reply::bulk(script.sha.clone()))
     }
 

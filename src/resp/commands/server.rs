@@ -22,6 +22,7 @@ use crate::resp::RespServer;
 use crate::resp::activity::SLOW_ENTRIES_MAX;
 use crate::resp::call::{LocalCall, map};
 use crate::resp::commands::Client;
+use crate::resp::commands::pubsub::show_subscriptions;
 use crate::resp::pace::pace;
 use crate::resp::pubsub::check_event_classes;
 use crate::scripts::ScriptHost;
@@ -89,7 +90,7 @@ impl<K: RedisKv> Client<K> {
 
     /// `SLOWLOG`
     pub(super) fn slowlog(&self, call: &LocalCall<'_>) -> Result<Reply, CommandError> {
-        let log = &self.server.options.slow_log;
+        let log = &self.server.activity.slow;
         let count = call.args.get(2).map_or(Some(10), |it| number::integer(it));
         match (&call.arg(1)?.to_ascii_lowercase()[..], &call.args[2..], count) {
             (b"get", [] | [_], Some(count @ -1..)) => {
@@ -156,12 +157,12 @@ impl<K: RedisKv> Client<K> {
             (SLOW_MICROS, server.activity.slow_micros.load(Relaxed).to_string()),
             (SLOW_ENTRIES, server.activity.slow_entries.load(Relaxed).to_string()),
             (DENIAL_ENTRIES, denials::LOG_ENTRIES.load(Relaxed).to_string()),
-            ("availability-zone", server.discovery.options.zone.clone().unwrap_or_default()),
+            ("availability-zone", server.node.discovery.options.zone.clone().unwrap_or_default()),
             (
                 "cluster-enabled",
                 if self.about.endpoint.replica.is_some() { "yes" } else { "no" }.into(),
             ),
-            ("maxmemory", server.kv.memory().max.to_string()),
+            ("maxmemory", server.kv.memory(None).max.to_string()),
             ("proto-max-bulk-len", server.options.max_value_bytes.to_string()),
         ];
         constants.chain(variables).chain(cluster).collect()
@@ -270,7 +271,7 @@ impl<'a> ConfigChanges<'a> {
 
 impl<K: RedisKv> ScriptHost for RespServer<K> {
     fn receivers(&self, message: &Message) -> usize {
-        self.broker.receivers(message)
+        self.ports().map(|port| port.broker.receivers(message)).sum()
     }
 
     fn inspect(
@@ -289,7 +290,8 @@ impl<K: RedisKv> ScriptHost for RespServer<K> {
             )));
         }
         // It only yields now and then, and waits for nothing.
-        let mut shown = pin!(unconstrained(self.show_subscriptions(&call, user)));
+        let brokers: Vec<_> = self.ports().map(|port| &*port.broker).collect();
+        let mut shown = pin!(unconstrained(show_subscriptions(&brokers, &call, user)));
         while deadline.is_none_or(|deadline| Instant::now() < deadline) {
             if let Some(reply) = shown.as_mut().now_or_never() {
                 return reply;

@@ -127,7 +127,7 @@ impl<K: RedisKv> Client<K> {
         Arc::new(RedisClient { user, value_bytes_max, is_importing: self.context.is_importing })
     }
 
-    /// Makes `PUBLISH` return the number of receivers at this node, which the leader doesn't know.
+    /// Makes `PUBLISH` return the number of receivers at this port, which the leader doesn't know.
     fn count_receivers(&self, unit: &Unit, reply: &mut Reply) {
         let replies = match (unit, reply) {
             (Unit::Exec(_), Reply::Array(replies)) => &mut replies[..],

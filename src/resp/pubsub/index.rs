@@ -1,4 +1,4 @@
-//! The subscriptions of all clients of a process, by channel and by the literal prefix of patterns.
+//! The subscriptions of all clients of a port, by channel and by the literal prefix of patterns.
 
 use std::collections::BTreeMap;
 use std::iter::from_fn;
@@ -18,7 +18,7 @@ use keyspace::effect::Message;
 use keyspace::redis::error::CommandError;
 use keyspace::redis::glob::Pattern;
 
-/// The most steps that all distinct patterns of a process take together on the longest channel.
+/// The most steps that all distinct patterns of a port take together on the longest channel.
 /// `PUBLISH` matches them to count the receivers. One user gets half.
 const PATTERN_STEPS_MAX: usize = 32 * 1024 * 1024;
 /// The indexed bytes of a literal prefix. This bounds the lookups for one message.

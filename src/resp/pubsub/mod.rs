@@ -2,11 +2,11 @@
 //!
 //! ```text
 //! PUBLISH ──▶ log of any group ──▶ relay: a feed ───▶ Index ──▶ Inbox ──▶ Subscriber ──▶ client
-//!                                  in each process                        patterns, rights
+//!                                  for each port                          patterns, rights
 //! ```
 //!
 //! A message is an effect that changes no key. The group that executes a command logs its messages,
-//! so none is lost when a leader fails. Each process with subscribers reads all logs once, for
+//! so none is lost when a leader fails. Each port with subscribers reads all logs once, for
 //! their channels ([`MessageFeed`](crate::watch::MessageFeed)). A watch of all keys without their
 //! values gives the keyspace events and the invalidations for [`tracking`], while a client needs
 //! them.
@@ -67,12 +67,14 @@ impl ChannelKind {
     }
 }
 
-/// The subscribers of a process.
+/// The subscribers of a port.
 #[derive(Debug, Default)]
 pub(super) struct Broker {
     index: Mutex<SubscriptionIndex>,
-    /// The memory of all subscriptions and waiting messages.
-    used_bytes: AtomicUsize,
+    /// For a cluster port, the URL of its replica. It reports only the events of that group.
+    replica: Option<Arc<str>>,
+    /// The memory of all subscriptions and waiting messages of the node.
+    used_bytes: Arc<AtomicUsize>,
     /// One for each [`RelaySource`].
     relays: [Relay; 2],
     /// The keyspace events that all patterns match; see [`Broker::set_events`].
@@ -81,7 +83,13 @@ pub(super) struct Broker {
 }
 
 impl Broker {
-    /// How many subscriptions of this process a message reaches now. The index bounds the work.
+    /// The broker of a cluster port of the same node.
+    pub(super) fn for_cluster_port(&self, replica: &Arc<str>) -> Self {
+        let used_bytes = Arc::clone(&self.used_bytes);
+        Self { replica: Some(Arc::clone(replica)), used_bytes, ..Self::default() }
+    }
+
+    /// How many subscriptions of this port a message reaches now. The index bounds the work.
     pub(super) fn receivers(&self, message: &Message) -> usize {
         let (count, mut patterns) = self.index.lock().candidates(message);
         patterns.retain(|(pattern, _)| pattern.matches(&message.channel, &mut Steps::default()));
@@ -103,7 +111,7 @@ impl Broker {
         self.index.lock().counts()
     }
 
-    /// Sends a message to all subscribers of this process, whatever their rights.
+    /// Sends a message to all subscribers of this port, whatever their rights.
     pub(super) fn publish_locally(&self, channel: &'static str, data: Bytes) {
         let message = Message { channel: channel.into(), data, is_sharded: false };
         self.deliver(inbox::LocalMessage { ..inbox::LocalMessage::published(message) });

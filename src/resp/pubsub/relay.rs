@@ -18,6 +18,7 @@ use crate::resp::pubsub::{Broker, ChannelKind, EVENTS};
 use crate::rpc::distance;
 use crate::types::deadline::Deadline;
 use crate::types::error::Error;
+use crate::types::ids::GroupId;
 use crate::watch::{Interest, MessageFeed, Notification, Watch, Watcher};
 use keyspace::effect::Message;
 use keyspace::redis::error::CommandError;
@@ -49,7 +50,13 @@ impl RelaySource {
 /// What reads a source.
 enum RelayReader {
     Messages(MessageFeed),
-    Keys(Box<Watcher>),
+    Keys(Box<KeyReader>),
+}
+
+struct KeyReader {
+    watcher: Watcher,
+    /// The only group whose changes cause keyspace events. All groups cause invalidations.
+    group: Option<GroupId>,
 }
 
 /// A watcher of all keys, at the end of their changes.
@@ -98,7 +105,9 @@ impl Broker {
                         RelayReader::Messages(kv.messages(channels, sink, deadline).await?)
                     }
                     RelaySource::Keys => {
-                        RelayReader::Keys(Box::new(watch_keys(&**kv, deadline).await?))
+                        let watcher = watch_keys(&**kv, deadline).await?;
+                        let group = self.own_group(&**kv)?;
+                        RelayReader::Keys(Box::new(KeyReader { watcher, group }))
                     }
                 };
                 let (barriers, queue) = mpsc::channel(WAITERS_MAX);
@@ -108,6 +117,13 @@ impl Broker {
             Ok(())
         };
         Ok(within(deadline, follow).await?)
+    }
+
+    /// The group of a cluster port.
+    fn own_group(&self, kv: &impl RedisKv) -> Result<Option<GroupId>, Error> {
+        let Some(replica) = &self.replica else { return Ok(None) };
+        let not_ready = || Error::unavailable("the replica of this port has not joined its shard");
+        Ok(Some(kv.local_shard(replica).ok_or_else(not_ready)?.group))
     }
 
     /// Waits until every message of a source that was acknowledged before this call is in the
@@ -212,8 +228,8 @@ impl Broker {
                 RelayReader::Messages(feed) => {
                     self.message_round(feed, &mut queue, &mut waiters).await
                 }
-                RelayReader::Keys(watcher) => {
-                    self.key_round(&*kv, watcher, &mut queue, &mut waiters).await
+                RelayReader::Keys(keys) => {
+                    self.key_round(&*kv, keys, &mut queue, &mut waiters).await
                 }
             };
             let Err(stop) = round else { continue };
@@ -272,18 +288,18 @@ impl Broker {
     async fn key_round<K: Kv>(
         &self,
         kv: &K,
-        watcher: &mut Watcher,
+        reader: &mut KeyReader,
         queue: &mut mpsc::Receiver<BarrierWaiter>,
         waiters: &mut Vec<BarrierWaiter>,
     ) -> Result<(), RelayStop> {
         if waiters.is_empty() {
-            self.deliver_during(watcher, queue.recv_many(waiters, WAITERS_MAX)).await?;
+            self.deliver_during(reader, queue.recv_many(waiters, WAITERS_MAX)).await?;
         }
         let deadline = Deadline::after(REQUEST_TIMEOUT_DEFAULT);
-        let end = self.deliver_during(watcher, watch_keys(kv, deadline)).await?;
-        let mut result = end.map(|end| watcher.set_target(end.resume()));
-        while result.is_ok() && !watcher.has_reached_target() {
-            self.deliver_next(watcher).await?;
+        let end = self.deliver_during(reader, watch_keys(kv, deadline)).await?;
+        let mut result = end.map(|end| reader.watcher.set_target(end.resume()));
+        while result.is_ok() && !reader.watcher.has_reached_target() {
+            self.deliver_next(reader).await?;
             if deadline.has_passed() {
                 result = Err(timed_out());
             }
@@ -296,7 +312,7 @@ impl Broker {
 
     async fn deliver_during<T>(
         &self,
-        watcher: &mut Watcher,
+        reader: &mut KeyReader,
         event: impl Future<Output = T>,
     ) -> Result<T, RelayStop> {
         let mut event = pin!(event);
@@ -304,28 +320,29 @@ impl Broker {
             tokio::select! {
                 biased;
                 event = &mut event => return Ok(event),
-                delivered = self.deliver_next(watcher) => delivered?,
+                delivered = self.deliver_next(reader) => delivered?,
             }
         }
     }
 
     /// Waits for a notification, and delivers its messages. Cancel-safe.
-    async fn deliver_next(&self, watcher: &mut Watcher) -> Result<(), RelayStop> {
+    async fn deliver_next(&self, reader: &mut KeyReader) -> Result<(), RelayStop> {
         consume_budget().await;
-        if let Notification::Change { event, .. } =
-            watcher.next().await.map_err(RelayStop::Failed)?
+        let notification = reader.watcher.next().await.map_err(RelayStop::Failed)?;
+        if let Notification::Change { event, group, .. } = notification
+            && !names::is_internal(&event.key)
+            && event.change.channel().is_none()
         {
-            self.report(&event);
+            self.tracking.invalidate(&event.key);
+            if reader.group.is_none_or(|own| own == group) {
+                self.report(&event);
+            }
         }
         if self.needs(RelaySource::Keys) { Ok(()) } else { Err(RelayStop::Unneeded) }
     }
 
-    /// Sends the invalidations and the events of a change.
+    /// Sends the keyspace events of a change.
     fn report(&self, event: &Event) {
-        if names::is_internal(&event.key) || event.change.channel().is_some() {
-            return;
-        }
-        self.tracking.invalidate(&event.key);
         let Some(notice) = event.notice else { return };
         let class = notice.class();
         let change = notice.name();

@@ -53,7 +53,7 @@ pub(in crate::resp) struct Tracker {
     pub(in crate::resp) target: Arc<Invalidations>,
 }
 
-/// The trackers of a process.
+/// The trackers of a port.
 #[derive(Debug, Default)]
 pub(in crate::resp) struct Tracking(Mutex<TrackingTable>);
 

@@ -55,7 +55,8 @@ impl<K: RedisKv> Client<K> {
             Awaited::Members => "zcard",
             Awaited::Entries { .. } | Awaited::Group(_) => return false,
         };
-        let ahead = keys.iter().map(|key| self.server.waiting.len(&(key.clone(), awaited.clone())));
+        let ahead =
+            keys.iter().map(|key| self.server.node.waiting.len(&(key.clone(), awaited.clone())));
         let ahead: Vec<usize> = ahead.collect();
         if ahead.iter().all(|ahead| *ahead == 0) {
             return false;
@@ -87,8 +88,10 @@ impl<K: RedisKv> Client<K> {
         };
         let keys: BTreeSet<Key> = command.keys.iter().cloned().collect();
         let server = Arc::clone(&self.server);
-        let waiter =
-            server.waiting.join(keys.iter().map(|key| (key.clone(), awaited.clone())).collect());
+        let waiter = server
+            .node
+            .waiting
+            .join(keys.iter().map(|key| (key.clone(), awaited.clone())).collect());
         server.show_blocked(self.about.id, &command.unblock);
         // As in Redis, a client goes on waiting if its key gets another type. A move fails on its
         // target, and a consumer group is gone.

@@ -1,0 +1,84 @@
+//! Commands that change the whole cluster, and that cluster clients send to many ports at once.
+//!
+//! In Redis Cluster, each instance has its own functions and users. So `FUNCTION LOAD`, `FUNCTION
+//! DELETE` and `ACL DELUSER` take effect at each, and clients expect the same reply from all. Here,
+//! only the first copy finds something to do.
+//!
+//! So before a copy takes effect, it leaves a *receipt*: a key that soon expires. A copy that finds
+//! its work done replies as the first did, once for each port. No copy is skipped for a receipt, so
+//! a lost or an old one can change only a reply, and never the data.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use keyspace::redis::names;
+
+use crate::backend::RedisKv;
+use crate::protocol::kv::Get;
+use crate::resp::commands::Client;
+use crate::rpc::distance;
+use crate::scripts::sha1;
+use crate::types::error::{Decline, Error};
+use crate::types::kv::consistency::Consistency;
+use crate::types::kv::write::{Condition, KeyWrite, Lifetime, Write};
+use crate::types::value::Value;
+
+/// Longer than a client needs to reach all ports, one after another.
+const RECEIPT_LIFETIME: Lifetime = Lifetime::Ms(60_000);
+/// A command goes on without its receipt after this time.
+const RECEIPT_TIMEOUT: Duration = Duration::from_secs(1);
+
+impl<K: RedisKv> Client<K> {
+    /// Must be called before such a command executes, with the number of `changes` that it would
+    /// make now. Returns the number that it would make if this port had a state of its own.
+    ///
+    /// Concurrent copies that saw the same `version` of the state share a receipt. Without a version,
+    /// the last one replaces it, and only its port is sure to refuse a repetition.
+    pub(super) async fn changes_at_port(
+        &self,
+        args: &[Bytes],
+        changes: usize,
+        version: Option<u64>,
+    ) -> usize {
+        let Some(port) = &self.about.endpoint.replica else { return changes };
+        self.sign_receipt(args, port, changes, version).await.unwrap_or(changes)
+    }
+
+    /// A receipt has the number of changes and the version, then a line for each port that replied.
+    async fn sign_receipt(
+        &self,
+        args: &[Bytes],
+        port: &str,
+        changes: usize,
+        version: Option<u64>,
+    ) -> Result<usize, Error> {
+        let kv = &self.server.kv;
+        let deadline = self.deadline.at_most(distance::timeout(RECEIPT_TIMEOUT));
+        let key = names::internal(&format!("receipt:{}", sha1(&args.join(&b' '))));
+        let head = format!("{changes} {}\n", version.unwrap_or_default());
+        loop {
+            let read = kv.get(&Get::new(key.clone(), Consistency::Linearizable), deadline).await?;
+            let old = read.item.as_ref().map(|it| it.value.data.bytes()).unwrap_or_default();
+            let old = String::from_utf8_lossy(&old);
+            if changes == 0 && (old.is_empty() || old.lines().any(|line| line == port)) {
+                return Ok(0);
+            }
+            let is_shared = changes == 0 || version.is_some() && old.starts_with(&head);
+            let text = if is_shared { &*old } else { &head };
+            let value = Value::text(format!("{text}{port}\n"));
+            let condition = read
+                .item
+                .as_ref()
+                .map_or(Condition::Absent, |it| Condition::Version(vec![it.version]));
+            let write = Write::Put { value, lifetime: RECEIPT_LIFETIME };
+            let write = KeyWrite { key: key.clone(), condition: Some(condition), write };
+            match kv.write(&write.into(), deadline).await {
+                Err(Error::Declined { why: Decline::VersionMismatch { .. }, .. }) => {}
+                written => {
+                    let first = text.split(' ').next().and_then(|it| it.parse().ok());
+                    return written.map(|_| first.unwrap_or(changes));
+                }
+            }
+        }
+    }
+}
