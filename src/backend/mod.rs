@@ -26,6 +26,7 @@ use std::sync::Arc;
 
 use keyspace::effect::Predecessors;
 use parking_lot::Mutex;
+use tokio::sync::watch;
 
 use crate::metrics::Measured;
 use crate::protocol::command::ClientWrite;
@@ -206,6 +207,14 @@ pub trait RedisKv: CoordinatorApi + Shards {
         sink: MessageSink,
         deadline: Deadline,
     ) -> impl Future<Output = Result<MessageFeed, Error>> + Send;
+
+    /// Keeps raising `replicas` to the number of followers that serve all writes that were
+    /// acknowledged before this call, in one group or in each. Runs until it is dropped.
+    fn count_replicas(
+        &self,
+        group: Option<GroupId>,
+        replicas: &watch::Sender<usize>,
+    ) -> impl Future<Output = ()> + Send;
 
     /// Whether any group has a leader that this process knows, or responds with all its members.
     fn reaches_a_group(&self) -> bool;

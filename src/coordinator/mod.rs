@@ -48,6 +48,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use futures::future::BoxFuture;
+use tokio::sync::watch::Sender;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
@@ -305,6 +306,10 @@ impl<P: Peers> RedisKv for Coordinator<P> {
     ) -> Result<MessageFeed, Error> {
         self.dispatcher.ring.active_by(deadline).await?;
         MessageFeed::start(&self.watchers, channels, sink, deadline).await
+    }
+
+    async fn count_replicas(&self, group: Option<GroupId>, replicas: &Sender<usize>) {
+        requests::replicas::count(&self.dispatcher, group, replicas).await;
     }
 
     fn reaches_a_group(&self) -> bool {

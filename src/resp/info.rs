@@ -1,4 +1,4 @@
-//! `INFO`, `ROLE` and `WAIT`.
+//! `INFO`, `ROLE`, and the count of `WAITAOF`.
 //!
 //! Clients and commands are those of the port, and memory is that of its process. Keys, hits and
 //! replicas are those of the whole cluster, as its leaders report them, or of its group on a
@@ -11,13 +11,15 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
 use futures::future::OptionFuture;
-use keyspace::redis::error::CommandError;
 use keyspace::redis::names::DATABASES;
 use keyspace::redis::reply::Reply;
 use parking_lot::Mutex;
+use tokio::sync::watch;
+use tokio::task::yield_now;
 use tokio::time::sleep;
 
 use crate::backend::RedisKv;
+use crate::limits::REQUEST_TIMEOUT_DEFAULT;
 use crate::metrics::resident_memory;
 use crate::program;
 use crate::resp::RespServer;
@@ -38,10 +40,11 @@ use crate::users::denials::{self, DenialReason};
 
 /// How long `INFO` and `ROLE` wait for the leaders.
 const STATISTICS_TIMEOUT: Duration = Duration::from_millis(300);
-/// How long `WAIT` caches the size of the groups.
-const COPIES_KNOWN: Duration = Duration::from_secs(10);
-/// How often `WAIT` polls the leaders.
-const WAIT_INTERVAL: Duration = Duration::from_millis(2);
+/// How long `WAITAOF` and scripts use the last statistics.
+const STATISTICS_LIFETIME: Duration = Duration::from_secs(10);
+/// The backoff with which `WAITAOF` polls the leaders.
+const WAIT_PAUSE_MIN: Duration = Duration::from_millis(2);
+const WAIT_PAUSE_MAX: Duration = Duration::from_secs(1);
 /// How long after its start a server may say that it is loading. After that, a group without a
 /// leader must not keep clients away from the others.
 const LOADING_SECS_MAX: u64 = 60;
@@ -54,7 +57,7 @@ const SAMPLE_INTERVAL: Duration = Duration::from_millis(250);
 
 type InfoFields = Vec<(String, String)>;
 
-/// State that `INFO` and `WAIT` keep between calls.
+/// State that `INFO` and `WAITAOF` keep between calls.
 #[derive(Default)]
 pub(super) struct Samples {
     /// The last statistics of all groups, and their time.
@@ -165,46 +168,36 @@ impl<K: RedisKv> RespServer<K> {
         Reply::Array(vec![Reply::bulk("master"), offset, Reply::Array(followers.collect())])
     }
 
-    /// The number of followers that have all acknowledged writes on disk, in every group. Waits
-    /// until that is `wanted`, or all that are connected, but not beyond `until`.
-    pub(super) async fn copies(
-        &self,
-        wanted: usize,
-        until: Deadline,
-        deadline: Deadline,
-    ) -> Result<usize, CommandError> {
-        let known =
-            self.samples.groups.lock().clone().filter(|(at, _)| at.elapsed() < COPIES_KNOWN);
+    /// Keeps raising `copies` to the number of followers that have all writes on disk that were
+    /// acknowledged before this call, in every group. Never returns.
+    pub(super) async fn count_disks(&self, copies: &watch::Sender<usize>) {
         let guaranteed =
             |groups: &[GroupStatistics]| groups.iter().map(|it| it.copies).min().unwrap_or(0);
-        if let Some(copies) =
-            known.map(|(_, groups)| guaranteed(&groups)).filter(|it| *it >= wanted)
-        {
-            return Ok(copies);
+        if let Some(groups) = self.last_statistics() {
+            copies.send_replace(guaranteed(&groups));
+            // That is enough for most callers.
+            yield_now().await;
         }
-        let first = self.statistics(deadline).await?;
-        let mut groups = Arc::clone(&first);
+        let mut first: Option<Arc<[GroupStatistics]>> = None;
+        let mut pause = WAIT_PAUSE_MIN;
         loop {
-            let counts = groups.iter().zip(&*first).map(|(now, before)| {
-                now.followers.iter().filter(|it| it.matched >= before.applied).count()
-            });
-            let copies = counts.min().unwrap_or(0).max(guaranteed(&groups));
-            let connected = weakest(&groups).map_or(0, |group| group.followers.len());
-            if copies >= wanted.min(connected) || until.has_passed() {
-                return Ok(copies);
+            if let Ok(groups) = self.statistics(Deadline::after(REQUEST_TIMEOUT_DEFAULT)).await {
+                first.take_if(|first| first.len() != groups.len());
+                let first = first.get_or_insert_with(|| Arc::clone(&groups));
+                let counts = groups.iter().zip(&**first).map(|(now, before)| {
+                    now.followers.iter().filter(|it| it.matched >= before.applied).count()
+                });
+                copies.send_replace(counts.min().unwrap_or(0).max(guaranteed(&groups)));
             }
-            sleep(WAIT_INTERVAL).await;
-            match self.statistics(deadline).await {
-                Ok(next) if next.len() == first.len() => groups = next,
-                Ok(_) | Err(_) => return Ok(copies),
-            }
+            sleep(pause).await;
+            pause = (pause * 2).min(WAIT_PAUSE_MAX);
         }
     }
 
     /// The statistics of the last `INFO`, for scripts, which can't wait.
     pub(super) fn last_statistics(&self) -> Option<Arc<[GroupStatistics]>> {
         let last = self.samples.groups.lock().clone();
-        last.filter(|(at, _)| at.elapsed() < COPIES_KNOWN).map(|(_, groups)| groups)
+        last.filter(|(at, _)| at.elapsed() < STATISTICS_LIFETIME).map(|(_, groups)| groups)
     }
 
     /// Looks for a change of the settings that another node has just made. If that fails, the

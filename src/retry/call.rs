@@ -307,6 +307,25 @@ impl Call for MemberChange {
     }
 }
 
+/// Asks for the entry that a replica must have applied to serve all acknowledged writes.
+pub(crate) struct ReadIndex;
+
+impl Call for ReadIndex {
+    type Reply = Index;
+
+    fn kind(&self) -> RequestKind {
+        RequestKind::LeaderRead
+    }
+
+    fn request(&self, attempt: Attempt) -> Request {
+        Request::ReadIndex { timeout_ms: attempt.timeout_ms }
+    }
+
+    fn reply(response: Response) -> Option<Result<Index, Error>> {
+        if let Response::ReadIndex(result) = response { Some(result) } else { None }
+    }
+}
+
 /// Proposes a change that is not a client's write.
 pub(crate) struct Propose<'a> {
     pub(crate) kind: RequestKind,

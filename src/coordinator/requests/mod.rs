@@ -4,6 +4,7 @@ pub(crate) mod backup;
 pub(crate) mod batch;
 mod read_txn;
 pub(crate) mod redis;
+pub(crate) mod replicas;
 pub(crate) mod scan;
 pub(crate) mod transact;
 mod transaction;

@@ -115,6 +115,8 @@ impl Replica {
         self.check_formed()?;
         self.confirm_read(deadline).await?;
         let index = self.state.applied_index().unwrap_or(0);
+        // Followers must learn of the commit without delay.
+        self.changes.awaited().send_replace(());
         self.check_trusted()?;
         Ok(index)
     }

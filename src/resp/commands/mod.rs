@@ -71,6 +71,8 @@ pub(super) struct Client<K> {
     caching: Option<Caching>,
     /// The replica of a cluster port, as of this batch.
     pub(super) shard: Option<LocalShard>,
+    /// Whether a cluster port has forwarded any of its commands.
+    has_used_other_shards: AtomicBool,
     /// The deadline of the current request.
     pub(super) deadline: Deadline,
 }
@@ -101,6 +103,7 @@ impl<K: RedisKv> Client<K> {
             has_sent_pops: false,
             caching: None,
             shard: None,
+            has_used_other_shards: false.into(),
             deadline: Deadline::after(REQUEST_TIMEOUT_DEFAULT),
         }
     }
@@ -263,7 +266,7 @@ impl<K: RedisKv> Client<K> {
                 server.node.discovery.sentinel(&*server.kv, self.about.endpoint.local, &call)
             }
             "slowlog" => self.slowlog(&call),
-            "wait" | "waitaof" => self.wait(&call).await,
+            "wait" | "waitaof" => self.wait_briefly(args).await,
             name => self.listen(name, args).await,
         }
     }

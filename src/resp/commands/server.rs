@@ -17,7 +17,6 @@ use keyspace::redis::reply::Reply;
 use tokio::task::coop::unconstrained;
 
 use crate::backend::{RedisKv, SlowCommand};
-use crate::limits::REQUEST_TIMEOUT_MAX;
 use crate::resp::RespServer;
 use crate::resp::activity::SLOW_ENTRIES_MAX;
 use crate::resp::call::{LocalCall, map};
@@ -27,7 +26,6 @@ use crate::resp::pace::pace;
 use crate::resp::pubsub::check_event_classes;
 use crate::scripts::ScriptHost;
 use crate::settings;
-use crate::types::deadline::Deadline;
 use crate::types::error::Error;
 use crate::types::http::settings::SettingChanges;
 use crate::users::user::ADMIN_COMMAND;
@@ -70,24 +68,6 @@ struct ConfigChanges<'a> {
 }
 
 impl<K: RedisKv> Client<K> {
-    /// `WAIT replicas timeout`, and `WAITAOF local replicas timeout`. A follower acknowledges only
-    /// what is on its disk, so both count the same.
-    pub(super) async fn wait(&self, call: &LocalCall<'_>) -> Result<Reply, CommandError> {
-        let numbers: Vec<i64> =
-            (1..call.args.len()).map(|at| call.integer(at)).collect::<Result<_, _>>()?;
-        let (local, &[wanted, timeout]) =
-            numbers.split_last_chunk().ok_or_else(CommandError::syntax)?;
-        let timeout =
-            u64::try_from(timeout).map_err(|_| CommandError::error("timeout is negative"))?;
-        let timeout =
-            if timeout == 0 { REQUEST_TIMEOUT_MAX } else { Duration::from_millis(timeout) };
-        let until = Deadline::after(timeout.min(REQUEST_TIMEOUT_MAX));
-        let copies = Reply::count(
-            self.server.copies(wanted.try_into().unwrap_or(0), until, self.deadline).await?,
-        );
-        Ok(if local.is_empty() { copies } else { Reply::Array(vec![Reply::Integer(1), copies]) })
-    }
-
     /// `SLOWLOG`
     pub(super) fn slowlog(&self, call: &LocalCall<'_>) -> Result<Reply, CommandError> {
         let log = &self.server.activity.slow;

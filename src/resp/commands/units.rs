@@ -26,6 +26,9 @@ impl<K: RedisKv> Client<K> {
         &self,
         Execution { units, consistency, is_routed }: Execution<'_>,
     ) -> (Vec<Option<UnitResult>>, Reservation) {
+        if !is_routed {
+            self.has_used_other_shards.store(true, Relaxed);
+        }
         let origin = Origin {
             client: &self.sender(),
             published: &self.published,

@@ -229,21 +229,22 @@ impl Session {
             (Run::Session, "discard") => return known(self.discard()?),
             (Run::Session, "exec") => return Ok(self.exec()),
             (Run::Session, "watch") => return Ok((self.watch(args)?, None)),
-            (Run::Session, _) => return Ok((Source::Local(command), None)),
             (Run::Script, _) => script.expect("the script was looked up")?,
-            (Run::Function(_), _) => Invocation::new(self.context.database, args.clone()),
+            (Run::Session | Run::Function(_), _) => {
+                Invocation::new(self.context.database, args.clone())
+            }
         };
-        if command.has(Flag::AllKeys) {
+        // If the timeout is invalid, the command returns the right one of its errors.
+        if let Some(timeout) = command.timeout.and_then(|parse| parse(&mut call.cursor()).ok()?) {
+            return Ok((Source::request(Request::Blocking(call, timeout)), None));
+        }
+        if matches!(command.run, Run::Session) || command.has(Flag::AllKeys) {
             return Ok((Source::Local(command), None));
         }
         if command.keys == Keys::NONE && command.access == Access::Read {
             return Ok((Source::request(Request::Function(call)), None));
         }
-        // If the timeout is invalid, the command returns the right one of its errors.
-        Ok(match command.timeout.and_then(|parse| parse(&mut call.cursor()).ok()?) {
-            Some(timeout) => (Source::request(Request::Blocking(call, timeout)), None),
-            None => (Source::Unit, Some(Unit::Call(call))),
-        })
+        Ok((Source::Unit, Some(Unit::Call(call))))
     }
 
     fn reject(&mut self, args: Argv, refusal: Refusal, node: &NodeView) {

@@ -152,7 +152,7 @@ impl Session {
 /// The slots of a call's keys, or of its sharded channel.
 fn slots<'a>(command: &Command, args: &'a [Bytes]) -> impl Iterator<Item = u16> + use<'a> {
     let channel = args.get(1).filter(|_| command.name == "spublish");
-    command.keys_of(args).chain(channel).map(|name| slot_of(name))
+    command.keys_of(args).chain(command.store_target(args)).chain(channel).map(|name| slot_of(name))
 }
 
 /// `-MOVED`, or `-UNAVAILABLE` if rule 2 needs a leader and there is none.

@@ -20,6 +20,7 @@ use std::sync::LazyLock;
 
 use rustc_hash::FxHashMap;
 
+pub use self::server::wait_timeout;
 pub use self::streams::claimed_after_ms;
 use crate::command::Flag::{
     Immediate, Inspects, NoAuth, NoMulti, Provisional, ProvisionalFor, SetsContext, WhileSubscribed,
@@ -92,8 +93,8 @@ const SESSION: &[Command] = &[
     Command::session("sunsubscribe", -1, &[NoMulti, WhileSubscribed]),
     Command::session("unsubscribe", -1, &[NoMulti, WhileSubscribed]),
     Command::session("unwatch", 1, &[]),
-    Command::session("wait", 3, &[]),
-    Command::session("waitaof", 4, &[]),
+    Command::session("wait", 3, &[]).blocking(wait_timeout),
+    Command::session("waitaof", 4, &[]).blocking(wait_timeout),
     Command { keys: Keys::ALL, ..Command::session("watch", -2, &[Immediate]) },
 ];
 

@@ -1,6 +1,8 @@
 //! Messages, and the commands about the server whose replies are the same for all clients. Many
 //! programs send some of those when they start, and abort if one fails.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 
 use crate::Keyspace;
@@ -27,6 +29,17 @@ pub(super) const COMMANDS: &[Command] = &[
         Ok(Reply::Array(fields.map(|field| Reply::bulk(field.to_string())).into()))
     }),
 ];
+
+/// The last argument of `WAIT` or `WAITAOF`, in milliseconds.
+pub fn wait_timeout(args: &mut Args<'_>) -> Result<Option<Duration>> {
+    args.take(args.rest().len().saturating_sub(1))?;
+    let invalid = |_| CommandError::error("timeout is not an integer or out of range");
+    match u64::try_from(args.integer().map_err(invalid)?) {
+        Ok(0) => Ok(Some(Duration::MAX)),
+        Ok(millis) => Ok(Some(Duration::from_millis(millis))),
+        Err(_) => Err(CommandError::error("timeout is negative")),
+    }
+}
 
 /// `MEMORY USAGE key [SAMPLES count]`
 fn memory(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {

@@ -4,6 +4,7 @@
 //! leader, where the next push serves it. If that is not possible, it is [repeated](polling).
 
 mod polling;
+mod replicas;
 pub(in crate::resp) mod wait_queue;
 
 use std::pin::pin;
@@ -11,7 +12,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use bytes::Bytes;
-use keyspace::command::Keys;
+use keyspace::command::{Keys, Run};
 use keyspace::commands::claimed_after_ms;
 use keyspace::redis::error::CommandError;
 use keyspace::redis::reply::Reply;
@@ -92,6 +93,11 @@ impl<K: RedisKv> Client<K> {
         [cancel, left]: [&CancellationToken; 2],
     ) -> Option<UnitResult> {
         let until = Instant::now() + timeout.min(TIMEOUT_MAX);
+        if call.args.command().is_some_and(|command| matches!(command.run, Run::Session)) {
+            let waited = self.wait(&call.args, until, cancel).await;
+            self.show();
+            return waited.transpose();
+        }
         let Some((keys, awaited)) = call.awaited(self.about.id) else {
             return self.attempt(&call).await.or(Some(Ok(Reply::NilArray)));
         };
