@@ -47,6 +47,9 @@ pub(crate) fn excluded(command: &Command) -> bool {
         }
         // Values are limited to 8 MiB, and Redis would allocate up to 512 MiB.
         "SETRANGE" | "SETBIT" => large(arg(2)),
+        // Valkey has these forms, and Redis refuses them.
+        "BITCOUNT" => args.len() == 3,
+        "HSETEX" | "HGETEX" => has("NX") || has("XX"),
         // The overflow check of Redis itself overflows, and then saturates upwards.
         "BITFIELD" if has("SAT") && args.iter().any(|arg| within(arg, i64::MIN, -(1 << 62))) => {
             true

@@ -128,7 +128,9 @@ pub(super) fn scan<T: CollectionType>(
         let mut count = 10;
         let mut with_values = true;
         while !args.is_empty() {
-            if args.name() == "hscan" && args.option("novalues") {
+            if args.name() == "hscan" && args.option("novalues")
+                || args.name() == "zscan" && args.option("noscores")
+            {
                 with_values = false;
             } else {
                 parse_option(args, &mut pattern, &mut count)?;

@@ -1,4 +1,5 @@
-//! `replies.txt` has commands, and the replies of Redis as `redis-cli` shows them.
+//! `replies.txt` has commands, and the replies of Redis as `redis-cli` shows them. For options that
+//! only Valkey has, they are those of Valkey.
 
 use std::fmt::Write;
 

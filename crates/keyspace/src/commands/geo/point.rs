@@ -29,6 +29,46 @@ pub(super) enum Shape {
     Rectangle { width: f64, height: f64 },
 }
 
+/// An area whose edges are straight on a map of longitudes and latitudes, as in Valkey. So none
+/// crosses the antimeridian.
+#[derive(Clone, Debug)]
+pub(super) struct Polygon(pub(super) Vec<Point>);
+
+impl Polygon {
+    /// The point from which distances are measured: the direction of the sum of the vertices.
+    pub(super) fn centre(&self) -> Point {
+        let [mut x, mut y, mut z] = [0.0; 3];
+        for Point { longitude, latitude } in &self.0 {
+            let [longitude, latitude] = [longitude.to_radians(), latitude.to_radians()];
+            x += latitude.cos() * longitude.cos();
+            y += latitude.cos() * longitude.sin();
+            z += latitude.sin();
+        }
+        Point { longitude: y.atan2(x).to_degrees(), latitude: z.atan2(x.hypot(y)).to_degrees() }
+    }
+
+    /// The even-odd rule: whether an odd number of edges lie east of a point.
+    pub(super) fn contains(&self, point: Point) -> bool {
+        let edges = self.0.iter().cycle().skip(1).zip(&self.0);
+        let is_east = |(from, to): &(&Point, &Point)| {
+            let east = (to.longitude - from.longitude) * (point.latitude - from.latitude)
+                / (to.latitude - from.latitude);
+            (from.latitude > point.latitude) != (to.latitude > point.latitude)
+                && point.longitude < from.longitude + east
+        };
+        edges.filter(is_east).count() % 2 == 1
+    }
+
+    /// The scores of a few cells that cover it, in ascending order.
+    pub(super) fn cover(&self) -> Vec<Range<f64>> {
+        let bounds = |coordinate: fn(&Point) -> f64| {
+            let all = || self.0.iter().map(coordinate);
+            [all().fold(f64::MAX, f64::min), all().fold(f64::MIN, f64::max)]
+        };
+        cells(bounds(|vertex| vertex.longitude), bounds(|vertex| vertex.latitude))
+    }
+}
+
 #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "rounds to a grid")]
 #[expect(clippy::cast_precision_loss, reason = "a geohash has 52 bits")]
 impl Point {
@@ -88,7 +128,7 @@ impl Point {
     }
 
     /// The scores of a few cells that cover a shape around this point, in ascending order.
-    pub(super) fn cover(self, shape: Shape) -> impl Iterator<Item = Range<f64>> {
+    pub(super) fn cover(self, shape: Shape) -> Vec<Range<f64>> {
         let [across, along] = match shape {
             Shape::Circle { radius } => [radius; 2],
             Shape::Rectangle { width, height } => [width / 2.0, height / 2.0],
@@ -100,20 +140,27 @@ impl Point {
         // By the haversine formula, at the latitude where meridians are closest.
         let ratio = (across / 2.0).sin() / south.abs().max(north.abs()).to_radians().cos();
         let reach = (2.0 * ratio.min(1.0).asin()).to_degrees();
-        let fraction = (reach / 180.0).max(along.to_degrees() / LATITUDE_MAX);
-        let bits = ((CELLS_ACROSS / fraction).log2() as u32).min(BITS);
-        let [west, east] = [-reach, reach].map(|by| grid(self.longitude + by, 180.0, bits));
-        let rows = grid(south, LATITUDE_MAX, bits)..=grid(north, LATITUDE_MAX, bits);
-        let mut cells = BTreeSet::new();
-        for (x, y) in (west..=east).flat_map(|x| rows.clone().map(move |y| (x, y))) {
-            // Longitudes wrap around. Points at exactly 180° have a column of their own.
-            let wrapped = x.rem_euclid(1 << bits);
-            let columns = [wrapped].into_iter().chain((wrapped == 0).then_some(1 << bits));
-            cells.extend(columns.map(|x| interleave(x as u64, y as u64)));
-        }
-        let start = move |cell: u64| (cell << (2 * (BITS - bits))) as f64;
-        cells.into_iter().map(move |cell| start(cell)..start(cell + 1))
+        cells([self.longitude - reach, self.longitude + reach], [south, north])
     }
+}
+
+/// The scores of a few cells that cover a range of longitudes and latitudes, in ascending order.
+#[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "rounds to a grid")]
+#[expect(clippy::cast_precision_loss, reason = "a geohash has 52 bits")]
+fn cells([west, east]: [f64; 2], [south, north]: [f64; 2]) -> Vec<Range<f64>> {
+    let fraction = ((east - west) / 360.0).max((north - south) / (2.0 * LATITUDE_MAX));
+    let bits = ((CELLS_ACROSS / fraction).log2() as u32).min(BITS);
+    let columns = grid(west, 180.0, bits)..=grid(east, 180.0, bits);
+    let rows = grid(south, LATITUDE_MAX, bits)..=grid(north, LATITUDE_MAX, bits);
+    let mut cells = BTreeSet::new();
+    for (x, y) in columns.flat_map(|x| rows.clone().map(move |y| (x, y))) {
+        // Longitudes wrap around. Points at exactly 180° have a column of their own.
+        let wrapped = x.rem_euclid(1 << bits);
+        let columns = [wrapped].into_iter().chain((wrapped == 0).then_some(1 << bits));
+        cells.extend(columns.map(|x| interleave(x as u64, y as u64)));
+    }
+    let start = |cell: u64| (cell << (2 * (BITS - bits))) as f64;
+    cells.into_iter().map(|cell| start(cell)..start(cell + 1)).collect()
 }
 
 /// The index of a coordinate, if the range from `-max` to `max` is divided into 2^`bits` parts.
@@ -160,9 +207,23 @@ mod tests {
             let height = 2.0 * centre.distance(corner);
             let circle = Shape::Circle { radius: centre.distance(point) };
             let shape = if is_circle { circle } else { Shape::Rectangle { width, height } };
-            let cells: Vec<_> = centre.cover(shape).collect();
+            let cells = centre.cover(shape);
             prop_assert!(centre.reaches(point, shape) && cells.len() <= 25);
             prop_assert!(cells.iter().any(|cell| cell.contains(&score)));
+        }
+
+        #[test]
+        fn a_triangle_contains_the_mean_of_its_vertices_and_its_cells_have_that(
+            vertices in [(-179.0..179.0, -85.0..85.0), (-179.0..179.0, -85.0..85.0), (-179.0..179.0, -85.0..85.0)],
+            scale in -3.0..0.0,
+        ) {
+            let [a, b, c] = vertices.map(|(x, y): (f64, f64)| [x, y].map(|it| it * 10_f64.powf(scale)));
+            let point = |[longitude, latitude]: [f64; 2]| Point { longitude, latitude };
+            let triangle = Polygon([a, b, c].map(point).into());
+            let mean = point([0, 1].map(|at| (a[at] + b[at] + c[at]) / 3.0));
+            let outside = point([0, 1].map(|at| a[at] + b[at] - c[at]));
+            prop_assert!(triangle.contains(mean) && !triangle.contains(outside));
+            prop_assert!(triangle.cover().iter().any(|cell| cell.contains(&mean.score())));
         }
     }
 }

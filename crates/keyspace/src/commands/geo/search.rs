@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::point::{Point, Shape};
+use super::point::{Point, Polygon, Shape};
 use super::{coordinates, locate, parse_point, parse_unit, show_distance};
 use crate::Keyspace;
 use crate::collections::{Score, SortedSet};
@@ -33,6 +33,8 @@ struct Search {
     /// The option that has named the centre, and that point.
     centre: Option<(&'static str, Point)>,
     shape: Option<Shape>,
+    /// Instead of a shape. It determines the centre.
+    polygon: Option<Polygon>,
     /// The unit of distances, in metres.
     unit: f64,
     flags: BTreeSet<&'static str>,
@@ -98,7 +100,7 @@ impl Search {
             () if is_search && self.centre.is_none() => {
                 format!("exactly one of FROMMEMBER or FROMLONLAT can be specified for {name}")
             }
-            () if is_search && self.shape.is_none() => {
+            () if is_search && self.shape.is_none() && self.polygon.is_none() => {
                 format!("exactly one of BYRADIUS and BYBOX can be specified for {name}")
             }
             () if self.flags.contains("any") && self.count.is_none() => {
@@ -119,6 +121,7 @@ impl Search {
         let option = args.bytes()?.to_ascii_lowercase();
         let may_store = !is_search && !args.name().ends_with("_ro");
         let is_free = |name| is_search && self.centre.is_none_or(|(earlier, _)| earlier == name);
+        let may_have_shape = is_search && self.polygon.is_none();
         let is_circle = self.shape.map(|shape| matches!(shape, Shape::Circle { .. }));
         match (&option[..], values) {
             (b"asc", _) => self.order = Some(1.0),
@@ -137,10 +140,10 @@ impl Search {
             (b"fromlonlat", 2..) if is_free("point") => {
                 self.centre = Some(("point", parse_point(args)?));
             }
-            (b"byradius", 2..) if is_search && is_circle != Some(false) => {
+            (b"byradius", 2..) if may_have_shape && is_circle != Some(false) => {
                 self.parse_circle(args)?;
             }
-            (b"bybox", 3..) if is_search && is_circle != Some(true) => {
+            (b"bybox", 3..) if may_have_shape && is_circle != Some(true) => {
                 let width = length(args, "width")?;
                 let height = length(args, "height")?;
                 if width.min(height) < 0.0 {
@@ -149,6 +152,12 @@ impl Search {
                 self.unit = parse_unit(args)?;
                 self.shape =
                     Some(Shape::Rectangle { width: width * self.unit, height: height * self.unit });
+            }
+            (b"bypolygon", 2..) if is_free("polygon") && self.shape.is_none() => {
+                let polygon = parse_polygon(args)?;
+                self.centre = Some(("polygon", polygon.centre()));
+                self.polygon = Some(polygon);
+                self.unit = 1.0;
             }
             _ => {
                 let flag = FLAGS.into_iter().find(|flag| flag.as_bytes() == option);
@@ -173,18 +182,20 @@ impl Search {
     }
 
     fn find<'a>(&self, db: &Keyspace<'_>, set: Option<&'a SortedSet>) -> Result<Vec<GeoMatch<'a>>> {
-        let (Some(set), Some((_, centre)), Some(shape)) = (set, self.centre, self.shape) else {
-            return Ok(Vec::new());
-        };
+        let (Some(set), Some((_, centre))) = (set, self.centre) else { return Ok(Vec::new()) };
+        let polygon = self.polygon.as_ref();
+        let cells = self.shape.map(|shape| centre.cover(shape)).or(polygon.map(Polygon::cover));
         let mut found = Vec::new();
         let takes_any = self.flags.contains("any");
         let rank = |score| Score::new(score).map_or(0, |score| set.rank(score, b""));
         let candidates =
-            centre.cover(shape).flat_map(|cell| set.range(rank(cell.start)..rank(cell.end)));
+            cells.iter().flatten().flat_map(|cell| set.range(rank(cell.start)..rank(cell.end)));
         for (member, score) in candidates {
-            db.budget.step(0)?;
+            db.budget.step(polygon.map_or(0, |polygon| size_of_val(&polygon.0[..])))?;
             let point = Point::of_score(score.get());
-            if centre.reaches(point, shape) {
+            if self.shape.is_some_and(|shape| centre.reaches(point, shape))
+                || polygon.is_some_and(|polygon| polygon.contains(point))
+            {
                 db.budget.reserve(0)?;
                 found.push(GeoMatch {
                     member,
@@ -226,6 +237,16 @@ impl Search {
 fn member(args: &mut Args<'_>, set: Option<&SortedSet>) -> Result<Point> {
     let point = locate(set, args.bytes()?).or(set.is_none().then(Point::default));
     point.ok_or_else(|| CommandError::error("could not decode requested zset member"))
+}
+
+/// `count longitude latitude ...`
+fn parse_polygon(args: &mut Args<'_>) -> Result<Polygon> {
+    let count = args.integer().map_err(|_| CommandError::error("invalid number of vertices"))?;
+    let count = usize::try_from(count).unwrap_or(0);
+    if !(3..=args.rest().len() / 2).contains(&count) {
+        return Err(CommandError::error("GEOSEARCH BYPOLYGON must have at least 3 vertices"));
+    }
+    (0..count).map(|_| parse_point(args)).collect::<Result<_>>().map(Polygon)
 }
 
 fn length(args: &mut Args<'_>, name: &str) -> Result<f64> {

@@ -120,11 +120,15 @@ pub(super) fn getex(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply>
     Ok(Reply::Array(values))
 }
 
-/// `HSETEX key [FNX | FXX] [EX s | PX ms | EXAT s | PXAT ms | KEEPTTL] FIELDS count field value...`
+/// `HSETEX key [NX | XX] [FNX | FXX] [EX s | PX ms | EXAT s | PXAT ms | KEEPTTL] FIELDS count field
+/// value...`
 pub(super) fn setex(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
     let key = args.key()?;
     let FieldExpiryArgs { fields, at, flags } = FieldExpiryArgs::parse(db, args, 2, "KEEPTTL")?;
     let hash = db.get::<Hash>(&key)?;
+    if flags.contains(if hash.is_some() { "nx" } else { "xx" }) {
+        return Ok(Reply::Integer(0));
+    }
     let pairs = fields.as_chunks().0;
     for [field, _] in pairs {
         db.budget.step(field.len())?;
@@ -161,7 +165,8 @@ impl<'a> FieldExpiryArgs<'a> {
         // The flags by their classes: those of a class exclude each other.
         let mut flags = BTreeMap::new();
         while !args.is_empty() {
-            let all = [("persist", 0), ("keepttl", 1), ("fnx", 2), ("fxx", 2)];
+            let all =
+                [("persist", 0), ("keepttl", 1), ("fnx", 2), ("fxx", 2), ("nx", 3), ("xx", 3)];
             if let Some(unit) = TimeUnit::parse(args) {
                 if at.is_some() || flags.range(..2).next().is_some() {
                     return Err(conflict());
@@ -172,7 +177,11 @@ impl<'a> FieldExpiryArgs<'a> {
                 at = Some(time(db, args, unit)?);
             } else if let Some((flag, class)) = all.into_iter().find(|it| args.option(it.0)) {
                 if flags.insert(class, flag).is_some() || class < 2 && at.is_some() {
-                    return Err(if class < 2 { conflict() } else { only_one("FXX or FNX") });
+                    return Err(match class {
+                        2 => only_one("FXX or FNX"),
+                        3 => only_one("XX or NX"),
+                        _ => conflict(),
+                    });
                 }
             } else if begins_fields(args, fields)? {
                 if args.is_empty() {

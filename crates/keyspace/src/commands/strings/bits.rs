@@ -80,11 +80,12 @@ fn split(bits: Range<usize>) -> [Range<usize>; 3] {
     [bits.start..first, first / 8..last / 8, last..bits.end]
 }
 
-/// `BITCOUNT key [start end [BYTE | BIT]]`
+/// `BITCOUNT key [start [end [BYTE | BIT]]]`
 fn bitcount(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
     let key = args.key()?;
     let (start, end, unit) = match args.rest().len() {
         0 => (0, -1, 8),
+        1 => (args.integer()?, -1, 8),
         2 | 3 => (args.integer()?, args.integer()?, index_unit(args)?),
         _ => return Err(CommandError::syntax()),
     };
