@@ -318,6 +318,7 @@ impl<K: RedisKv> RespServer<K> {
                 .checked_div(at.elapsed().as_millis())
         });
         let [channels, patterns] = self.broker.counts();
+        let [tracked_keys, tracked_reads, tracked_prefixes] = self.broker.tracking.counts();
         let denied = denials::LOG.lock().counts;
         let mut fields = fields![
             "total_connections_received": self.last_client.load(Relaxed),
@@ -331,7 +332,9 @@ impl<K: RedisKv> RespServer<K> {
             "sagedb_forwarded_commands": self.forwarded.load(Relaxed),
             "pubsub_channels": channels,
             "pubsub_patterns": patterns,
-            "tracking_total_keys": self.broker.tracking.keys(),
+            "tracking_total_keys": tracked_keys,
+            "tracking_total_items": tracked_reads,
+            "tracking_total_prefixes": tracked_prefixes,
             "evicted_keys": self.kv.memory(shard.map(|shard| shard.group)).evicted_keys,
         ];
         if let Some(groups) = groups {

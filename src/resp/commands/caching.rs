@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use keyspace::command::{Access, Run};
-use keyspace::limits::KEY_BYTES_MAX;
 use keyspace::redis::error::CommandError;
 use keyspace::redis::reply::Reply;
 
@@ -14,8 +13,8 @@ use crate::resp::call::{LocalCall, map};
 use crate::resp::commands::Client;
 use crate::resp::pubsub::{RelaySource, Tracker};
 
-/// The most prefixes of a client. Each change of a key is compared with all of them.
-const PREFIXES_MAX: usize = 64;
+/// The most memory of a client's prefixes, in bytes.
+const PREFIXES_BYTES_MAX: usize = 256 * 1024;
 const FLAGS: [&str; 4] = ["bcast", "optin", "optout", "noloop"];
 
 /// A client's tracking options.
@@ -45,7 +44,7 @@ impl Caching {
             if let Some(flag) = FLAGS.into_iter().find(|flag| args.option(flag)) {
                 caching.flags.extend((!caching.has(flag)).then_some(flag));
             } else if args.option("prefix") {
-                caching.prefixes.push(args.bytes()?.clone());
+                caching.prefixes.push(Bytes::copy_from_slice(args.bytes()?));
             } else if !args.option("redirect") {
                 return Err(CommandError::syntax());
             } else if caching.redirect.replace(args.integer()?.cast_unsigned()).is_some() {
@@ -63,7 +62,8 @@ impl Caching {
         let opts_in = self.has("optin");
         let opts_out = self.has("optout");
         let switch = "before disabling tracking for this client, and then re-enabling it with a different mode.";
-        let prefixes = self.prefixes.len() + old.map_or(0, |old| old.prefixes.len());
+        let prefixes = self.prefixes.iter().chain(old.iter().flat_map(|old| &old.prefixes));
+        let bytes: usize = prefixes.clone().map(|prefix| size_of::<Bytes>() + prefix.len()).sum();
         Err(CommandError::error(match () {
             () if !self.has("bcast") && !self.prefixes.is_empty() => {
                 "PREFIX option requires BCAST mode to be enabled".into()
@@ -76,14 +76,30 @@ impl Caching {
             () if is_switched("optin") && is_switched("optout") => {
                 format!("You can't switch OPTIN/OPTOUT mode {switch}")
             }
-            () if prefixes > PREFIXES_MAX
-                || self.prefixes.iter().any(|it| it.len() > KEY_BYTES_MAX) =>
-            {
-                format!("a client can track at most {PREFIXES_MAX} prefixes, each as long as a key")
+            () if bytes > PREFIXES_BYTES_MAX => {
+                format!("the prefixes of a client can have at most {PREFIXES_BYTES_MAX} bytes")
             }
-            () => return Ok(()),
+            () => return check_overlaps(prefixes, self.prefixes.len()),
         }))
     }
+}
+
+/// Fails if a prefix begins with another. The first `new` ones are those of this command.
+fn check_overlaps<'a>(
+    prefixes: impl Iterator<Item = &'a Bytes>,
+    new: usize,
+) -> Result<(), CommandError> {
+    let mut sorted: Vec<(usize, &Bytes)> = prefixes.enumerate().collect();
+    sorted.sort_by_key(|(_, prefix)| *prefix);
+    let Some(pair) = sorted.windows(2).find(|pair| pair[1].1.starts_with(pair[0].1)) else {
+        return Ok(());
+    };
+    let [(_, first), (number, second)] = [pair[0].min(pair[1]), pair[0].max(pair[1])];
+    let kind = if number < new { "another provided" } else { "an existing" };
+    let [first, second] = [first, second].map(|prefix| LocalCall::show(prefix));
+    Err(CommandError::error(format!(
+        "Prefix '{first}' overlaps with {kind} prefix '{second}'. Prefixes for a single client must not overlap."
+    )))
 }
 
 impl<K: RedisKv> Client<K> {
@@ -100,25 +116,24 @@ impl<K: RedisKv> Client<K> {
         if !call.is(2, "on") {
             return Err(CommandError::syntax());
         }
-        let target = match new.redirect {
-            Some(id) => self.visible_client(id).map(|client| client.invalidations),
-            None => Some(Arc::clone(&self.about.invalidations)),
-        };
         let missing = || CommandError::error("The client ID you want redirect to does not exist");
-        let target = target.ok_or_else(missing)?;
+        let target = |id| Some((id, self.visible_client(id)?.invalidations));
+        let redirect = new.redirect.map(|id| target(id).ok_or_else(missing)).transpose()?;
         new.check(self.caching.as_ref())?;
         if new.has("bcast") && new.prefixes.is_empty() {
             new.prefixes.push(Bytes::new());
+        } else {
+            new.prefixes.extend(self.caching.take().into_iter().flat_map(|old| old.prefixes));
+            new.prefixes.sort();
         }
-        new.prefixes.extend(self.caching.take().into_iter().flat_map(|old| old.prefixes));
-        new.prefixes.sort();
-        new.prefixes.dedup();
         let server = Arc::clone(&self.server);
-        let prefixes = new.prefixes.clone();
-        server
-            .broker
-            .tracking
-            .set(self.about.id, Some(Tracker { user: self.shared_user(), prefixes, target }));
+        let tracker = Tracker {
+            user: self.shared_user(),
+            prefixes: new.prefixes.clone(),
+            own: Arc::clone(&self.about.invalidations),
+            redirect,
+        };
+        server.broker.tracking.set(self.about.id, Some(tracker));
         self.caching = Some(new);
         let followed = server.broker.follow(&server.kv, RelaySource::Keys, self.deadline).await;
         followed.inspect_err(|_| self.stop_tracking()).map(|()| Reply::OK)

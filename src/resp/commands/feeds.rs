@@ -65,17 +65,24 @@ impl Feeds {
         self.invalidations.take().map(|pending| self.render(pending, protocol)).unwrap_or_default()
     }
 
-    /// The message for invalidations, if this connection can get one.
+    /// The messages for invalidations, if this connection can get any. As in Redis, there is one
+    /// for each key, or with `BCAST` for each prefix.
     fn render(&mut self, pending: PendingInvalidations, protocol: Protocol) -> Vec<Reply> {
         self.has_ended |= pending.has_ended;
-        let names = Reply::Array(pending.names.into_iter().map(Reply::Bulk).collect());
-        let names = if pending.is_flush { Reply::Nil } else { names };
-        let message = match protocol {
-            Protocol::Resp3 => vec![Reply::bulk("invalidate"), names],
+        let head = match protocol {
+            Protocol::Resp3 => vec![Reply::bulk("invalidate")],
             Protocol::Resp2 if self.subscriber.is_empty() => return Vec::new(),
-            Protocol::Resp2 => vec![Reply::bulk("message"), Reply::bulk(INVALIDATIONS), names],
+            Protocol::Resp2 => vec![Reply::bulk("message"), Reply::bulk(INVALIDATIONS)],
         };
-        vec![Reply::Push(message)]
+        let names = Vec::from_iter(pending.names);
+        let lists = names.chunk_by(|one, next| one.0.is_some() && one.0 == next.0).map(|names| {
+            Reply::Array(names.iter().map(|(_, name)| Reply::Bulk(name.clone())).collect())
+        });
+        let lists = lists.chain(pending.is_flush.then_some(Reply::Nil));
+        let messages = lists.map(|names| [&head[..], &[names]].concat());
+        let broken = pending.broken_redirect.filter(|_| protocol == Protocol::Resp3);
+        let broken = broken.map(|id| vec![Reply::bulk("tracking-redir-broken"), Reply::count(id)]);
+        messages.chain(broken).map(Reply::Push).collect()
     }
 }
 

@@ -81,6 +81,7 @@ impl<K> Drop for Client<K> {
     fn drop(&mut self) {
         self.return_pops();
         self.stop_tracking();
+        self.about.invalidations.close();
         self.server.clients.lock().remove(&self.about.id);
     }
 }
@@ -155,6 +156,7 @@ impl<K: RedisKv> Client<K> {
 
     /// Frees all that the client holds, while its connection is being closed.
     pub(super) fn leave(&mut self) {
+        self.about.invalidations.close();
         self.stop_listening();
         self.server.clients.lock().remove(&self.about.id);
     }

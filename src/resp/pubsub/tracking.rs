@@ -8,6 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::mem;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use bytes::Bytes;
 use keyspace::redis::names;
@@ -30,12 +31,17 @@ const READER_BYTES: usize = 16;
 pub(in crate::resp) struct Invalidations {
     pending: Mutex<PendingInvalidations>,
     wake: Notify,
+    /// Whether its connection has ended.
+    is_closed: AtomicBool,
 }
 
 /// The keys that a client must evict from its cache.
 #[derive(Debug, Default)]
 pub(in crate::resp) struct PendingInvalidations {
-    pub(in crate::resp) names: BTreeSet<Bytes>,
+    /// Each with the prefix of `BCAST` that it has matched.
+    pub(in crate::resp) names: BTreeSet<(Option<Bytes>, Bytes)>,
+    /// The client to which an invalidation was redirected, although it has left.
+    pub(in crate::resp) broken_redirect: Option<u64>,
     /// Everything.
     pub(in crate::resp) is_flush: bool,
     /// No further invalidations will come, so the connection must be closed afterwards.
@@ -47,10 +53,13 @@ pub(in crate::resp) struct PendingInvalidations {
 #[derive(Debug)]
 pub(in crate::resp) struct Tracker {
     pub(in crate::resp) user: Option<Arc<User>>,
-    /// For `BCAST`: the key prefixes for which the client gets invalidations without a read.
+    /// For `BCAST`: the key prefixes for which the client gets invalidations without a read. They
+    /// are sorted, and none begins with another.
     pub(in crate::resp) prefixes: Vec<Bytes>,
-    /// Those of its own connection, or of the one that it redirects to.
-    pub(in crate::resp) target: Arc<Invalidations>,
+    /// Those of its own connection.
+    pub(in crate::resp) own: Arc<Invalidations>,
+    /// The client that gets its invalidations instead.
+    pub(in crate::resp) redirect: Option<(u64, Arc<Invalidations>)>,
 }
 
 /// The trackers of a port.
@@ -66,6 +75,9 @@ struct TrackingTable {
     /// The clients that have read each key since its last change. As in Redis, databases are
     /// ignored.
     readers: HashMap<Bytes, BTreeSet<u64>>,
+    /// The size of all those sets.
+    reads: usize,
+    /// The memory of the keys, in bytes.
     bytes: usize,
 }
 
@@ -73,7 +85,14 @@ impl Invalidations {
     /// Takes the pending invalidations, if there are any.
     pub(in crate::resp) fn take(&self) -> Option<PendingInvalidations> {
         let mut pending = self.pending.lock();
-        (pending.is_flush || !pending.names.is_empty()).then(|| mem::take(&mut *pending))
+        let has_any =
+            pending.is_flush || !pending.names.is_empty() || pending.broken_redirect.is_some();
+        has_any.then(|| mem::take(&mut *pending))
+    }
+
+    /// Records that the connection has ended.
+    pub(in crate::resp) fn close(&self) {
+        self.is_closed.store(true, Relaxed);
     }
 
     /// Waits for invalidations. Cancel-safe.
@@ -87,9 +106,11 @@ impl Invalidations {
     }
 
     /// Adds a name, or with `None` all of them.
-    fn push(&self, name: Option<&Bytes>, has_ended: bool) {
+    fn push(&self, name: Option<(Option<&Bytes>, &Bytes)>, has_ended: bool) {
         let mut pending = self.pending.lock();
-        if let Some(name) = name.filter(|name| pending.names.insert((*name).clone())) {
+        if let Some((prefix, name)) = name
+            && pending.names.insert((prefix.cloned(), name.clone()))
+        {
             pending.bytes += name.len() + KEY_OVERHEAD_BYTES;
         }
         if name.is_none() || pending.is_flush || pending.bytes > PENDING_BYTES_MAX {
@@ -97,10 +118,30 @@ impl Invalidations {
             *pending = PendingInvalidations {
                 is_flush: true,
                 has_ended,
+                broken_redirect: pending.broken_redirect,
                 ..PendingInvalidations::default()
             };
         }
         self.wake.notify_one();
+    }
+}
+
+impl Tracker {
+    /// As [`Invalidations::push`], for the connection that gets this client's invalidations.
+    fn push(&self, name: Option<(Option<&Bytes>, &Bytes)>, has_ended: bool) {
+        match &self.redirect {
+            None => self.own.push(name, has_ended),
+            Some((id, target)) if target.is_closed.load(Relaxed) => {
+                self.own.pending.lock().broken_redirect = Some(*id);
+                self.own.wake.notify_one();
+            }
+            Some((_, target)) => target.push(name, has_ended),
+        }
+    }
+
+    fn prefix_of(&self, name: &Bytes) -> Option<&Bytes> {
+        let after = self.prefixes.partition_point(|prefix| prefix <= name);
+        self.prefixes[..after].last().filter(|prefix| name.starts_with(prefix))
     }
 }
 
@@ -123,18 +164,20 @@ impl Tracking {
     pub(in crate::resp) fn track<'a>(&self, client: u64, names: impl Iterator<Item = &'a Bytes>) {
         let table = &mut *self.0.lock();
         for name in names {
-            if table.bytes > TABLE_BYTES_MAX {
+            if table.bytes + table.reads * READER_BYTES > TABLE_BYTES_MAX {
                 table.flush(false);
             }
             let readers = table.readers.entry(name.clone()).or_default();
             table.bytes += if readers.is_empty() { name.len() + KEY_OVERHEAD_BYTES } else { 0 };
-            table.bytes += if readers.insert(client) { READER_BYTES } else { 0 };
+            table.reads += usize::from(readers.insert(client));
         }
     }
 
-    /// The number of tracked keys.
-    pub(in crate::resp) fn keys(&self) -> usize {
-        self.0.lock().readers.len()
+    /// The numbers of tracked keys, of their readers, and of prefixes.
+    pub(in crate::resp) fn counts(&self) -> [usize; 3] {
+        let table = self.0.lock();
+        let prefixes = table.trackers.values().map(|tracker| tracker.prefixes.len());
+        [table.readers.len(), table.reads, prefixes.sum()]
     }
 
     pub(in crate::resp) fn is_used(&self) -> bool {
@@ -144,7 +187,7 @@ impl Tracking {
     /// Invalidates one client's whole cache, if it has one.
     pub(in crate::resp) fn flush_client(&self, client: u64) {
         if let Some(tracker) = self.0.lock().trackers.get(&client) {
-            tracker.target.push(None, false);
+            tracker.push(None, false);
         }
     }
 
@@ -162,18 +205,18 @@ impl Tracking {
         let name = names::name(key).1;
         let readers = table.readers.remove(&name).unwrap_or_default();
         if !readers.is_empty() {
-            table.bytes -= name.len() + KEY_OVERHEAD_BYTES + readers.len() * READER_BYTES;
+            table.bytes -= name.len() + KEY_OVERHEAD_BYTES;
+            table.reads -= readers.len();
         }
         for id in readers.union(&table.broadcasts) {
-            let Some(Tracker { user, prefixes, target }) = table.trackers.get(id) else { continue };
+            let Some(tracker) = table.trackers.get(id) else { continue };
+            let prefix = tracker.prefix_of(&name);
+            let may_read = |user: &Arc<User>| user.check_key(&[], Right::Read, key).is_ok();
             // A reader knows the name already, and may have read it in another database.
             if readers.contains(id)
-                || prefixes.iter().any(|prefix| name.starts_with(prefix))
-                    && user
-                        .as_ref()
-                        .is_none_or(|user| user.check_key(&[], Right::Read, key).is_ok())
+                || prefix.is_some() && tracker.user.as_ref().is_none_or(may_read)
             {
-                target.push(Some(&name), false);
+                tracker.push(Some((prefix, &name)), false);
             }
         }
     }
@@ -181,8 +224,8 @@ impl Tracking {
 
 impl TrackingTable {
     fn flush(&mut self, has_ended: bool) {
-        (self.readers, self.bytes) = (HashMap::new(), 0);
-        self.trackers.values().for_each(|tracker| tracker.target.push(None, has_ended));
+        (self.readers, self.reads, self.bytes) = Default::default();
+        self.trackers.values().for_each(|tracker| tracker.push(None, has_ended));
     }
 }
 
@@ -194,13 +237,16 @@ mod tests {
     fn a_full_table_or_queue_flushes_the_cache() {
         let tracking = Tracking::default();
         let target = Arc::new(Invalidations::default());
-        let tracker =
-            |prefixes| Some(Tracker { user: None, prefixes, target: Arc::clone(&target) });
+        let tracker = |prefixes| {
+            Some(Tracker { user: None, prefixes, own: Arc::clone(&target), redirect: None })
+        };
         let name = |number: usize| format!("{number:04096}");
         tracking.set(1, tracker(Vec::new()));
         let names: Vec<Bytes> = (0..=TABLE_BYTES_MAX / 4096).map(|it| name(it).into()).collect();
         tracking.track(1, names.iter());
-        assert!(target.take().is_some_and(|pending| pending.is_flush) && tracking.keys() < 1000);
+        assert!(
+            target.take().is_some_and(|pending| pending.is_flush) && tracking.counts()[0] < 1000
+        );
 
         tracking.set(1, tracker(vec![Bytes::new()]));
         (0..1000).for_each(|number| tracking.invalidate(&Key::new(name(number)).expect("a key")));
