@@ -1,6 +1,7 @@
 //! Command introspection: `COMMAND`, and the `HELP` of those with subcommands. `reference.txt` has
 //! the syntax and the summary of each.
 
+use std::borrow::Cow;
 use std::collections::BTreeSet;
 use std::iter::Peekable;
 use std::sync::LazyLock;
@@ -13,7 +14,41 @@ use keyspace::redis::glob::{Pattern, Steps};
 use keyspace::redis::reply::Reply;
 
 use crate::resp::call::{LocalCall, map};
+use crate::users::Right;
 use crate::users::commands::{AclCommand, CATEGORIES};
+
+/// Where cluster clients send a command, and how they combine the replies. These are the tips of
+/// Redis, so clients treat cluster ports as they treat its instances.
+const TIPS: &[(&str, &str, &str)] = &[
+    ("all_nodes", "", "slowlog|get"),
+    ("all_nodes", "agg_sum", "slowlog|len"),
+    (
+        "all_nodes",
+        "all_succeeded",
+        "acl|deluser acl|save acl|setuser client|setinfo client|setname",
+    ),
+    (
+        "all_nodes",
+        "all_succeeded",
+        "config|resetstat config|set script|flush script|load slowlog|reset",
+    ),
+    ("all_shards", "", "keys"),
+    ("all_shards", "agg_logical_and", "script|exists"),
+    ("all_shards", "agg_min", "wait waitaof"),
+    ("all_shards", "agg_sum", "dbsize"),
+    ("all_shards", "all_succeeded", "flushall flushdb memory|purge ping"),
+    (
+        "all_shards",
+        "all_succeeded",
+        "function|delete function|flush function|load function|restore",
+    ),
+    ("all_shards", "one_succeeded", "function|kill script|kill"),
+    ("all_shards", "special", "function|stats info memory|stats randomkey"),
+    ("multi_shard", "", "mget"),
+    ("multi_shard", "agg_sum", "del exists touch unlink"),
+    ("multi_shard", "all_succeeded", "mset msetex"),
+    ("special", "special", "scan"),
+];
 
 /// One line of `reference.txt`.
 struct CommandDoc {
@@ -85,10 +120,7 @@ pub(super) fn command(call: &LocalCall<'_>) -> Result<Reply, CommandError> {
         (b"list", _) => list(call)?,
         (b"info", []) => Reply::Array(commands::all().map(describe).collect()),
         (b"info", _) if names.len() <= 4 * ENTRIES.len() => Reply::Array(
-            names
-                .iter()
-                .map(|name| commands::find(name).map_or(Reply::NilArray, describe))
-                .collect(),
+            names.iter().map(|name| describe_named(name).unwrap_or(Reply::NilArray)).collect(),
         ),
         (b"docs", []) => {
             map(commands::all().filter_map(|it| entry(it.name)).map(|it| (it.name, docs(it))))
@@ -100,14 +132,11 @@ pub(super) fn command(call: &LocalCall<'_>) -> Result<Reply, CommandError> {
                 .filter(|it| known.insert(it.name));
             map(found.filter_map(|it| entry(it.name)).map(|it| (it.name, docs(it))))
         }
-        (b"getkeys", [_, ..]) => Reply::Array(keys(names)?.1),
+        (b"getkeys", [_, ..]) => {
+            Reply::Array(keys(names)?.into_iter().map(|[key, _]| key).collect())
+        }
         (b"getkeysandflags", [_, ..]) => {
-            let (access, keys) = keys(names)?;
-            let flags = if access > Access::Read { ["RW", "update"] } else { ["RO", "access"] };
-            let flags = Reply::Set(flags.map(|flag| Reply::Status(flag.into())).into());
-            Reply::Array(
-                keys.into_iter().map(|key| Reply::Array(vec![key, flags.clone()])).collect(),
-            )
+            Reply::Array(keys(names)?.into_iter().map(|pair| Reply::Array(pair.into())).collect())
         }
         _ => return Err(call.unknown_subcommand()),
     })
@@ -115,7 +144,7 @@ pub(super) fn command(call: &LocalCall<'_>) -> Result<Reply, CommandError> {
 
 /// `COMMAND LIST [FILTERBY PATTERN pattern | ACLCAT category | MODULE name]`
 fn list(call: &LocalCall<'_>) -> Result<Reply, CommandError> {
-    let all = commands::all().map(|command| command.name);
+    let all = ENTRIES.iter().map(|entry| entry.name);
     let mut steps = Steps::default();
     let names: Vec<_> = match &call.args[2..] {
         [] => all.collect(),
@@ -132,51 +161,87 @@ fn list(call: &LocalCall<'_>) -> Result<Reply, CommandError> {
     Ok(Reply::Array(names.into_iter().map(Reply::bulk).collect()))
 }
 
-/// The access and the keys of a call.
-fn keys(args: &[Bytes]) -> Result<(Access, Vec<Reply>), CommandError> {
+/// The keys of a call, each with its flags.
+fn keys(args: &[Bytes]) -> Result<Vec<[Reply; 2]>, CommandError> {
     let command =
         commands::find(&args[0]).ok_or_else(|| CommandError::error("Invalid command specified"))?;
     command
         .check_arity(args)
         .map_err(|_| CommandError::error("Invalid number of arguments specified for command"))?;
-    let keys: Vec<Reply> = command.keys_of(args).cloned().map(Reply::Bulk).collect();
+    let overwrites = command.has_store_option()
+        || command.name.ends_with("store")
+        || ["set", "setex", "psetex", "mset", "msetex", "copy", "bitop"].contains(&command.name);
+    let keys = AclCommand::of(command, args).into_iter().flat_map(|acl| acl.keys(command, args));
+    let keys = keys.map(|(key, right)| {
+        let flags = match right {
+            Right::Any => "RO",
+            Right::Read => "RO access",
+            Right::Write if overwrites => "OW update",
+            Right::Write => "RW update",
+            Right::ReadWrite => "RW access update",
+        };
+        [Reply::Bulk(key.clone()), statuses(flags.split(' '))]
+    });
+    let keys: Vec<_> = keys.collect();
     if keys.is_empty() && command.keys.2 >= 0 {
         return Err(CommandError::error("The command has no key arguments"));
     }
-    Ok((command.access_of(args), keys))
+    Ok(keys)
 }
 
-/// A command as `COMMAND INFO` shows it.
+fn statuses(texts: impl IntoIterator<Item = impl Into<Cow<'static, str>>>) -> Reply {
+    Reply::Set(texts.into_iter().map(|text| Reply::Status(text.into())).collect())
+}
+
+fn describe_named(name: &[u8]) -> Option<Reply> {
+    let name = entry(&str::from_utf8(name).ok()?.to_ascii_lowercase())?.name;
+    Some(describe_as(commands::find(name.split('|').next()?.as_bytes())?, name))
+}
+
 fn describe(command: &'static Command) -> Reply {
+    describe_as(command, command.name)
+}
+
+/// A command or one of its subcommands, as `COMMAND INFO` shows it.
+fn describe_as(command: &'static Command, name: &'static str) -> Reply {
+    let subcommand = name.split_once('|').map(|(_, subcommand)| subcommand);
+    let own = command.subcommands.iter().find(|(own, ..)| Some(*own) == subcommand);
+    let (arity, access) = match (own, subcommand) {
+        (Some((_, arity, access)), _) => (*arity, *access),
+        (None, Some(_)) => (-2, command.access),
+        (None, None) => (command.arity, command.access),
+    };
     // Cluster clients route by these positions. A sharded channel has a slot, too.
-    let Keys(first, last, step) = match command.name {
+    let Keys(first, last, step) = match name {
         "spublish" => Keys(1, 1, 1),
         "ssubscribe" | "sunsubscribe" => Keys::ALL,
+        _ if subcommand.is_some() && entry(name).is_some_and(|it| it.syntax.is_empty()) => {
+            Keys::NONE
+        }
         _ => command.keys,
     };
     let flags = [
-        Some(if command.access > Access::Read { "write" } else { "readonly" }),
-        (command.access == Access::Grow).then_some("denyoom"),
+        Some(if access > Access::Read { "write" } else { "readonly" }),
+        (access == Access::Grow).then_some("denyoom"),
         command.timeout.map(|_| "blocking"),
-        (step < 0).then_some("movablekeys"),
+        (step < 0 || command.has_store_option()).then_some("movablekeys"),
     ];
-    let nothing = || Reply::Array(Vec::new());
+    let tips = TIPS.iter().filter(|(_, _, names)| names.split(' ').any(|other| other == name));
+    let tips = tips.flat_map(|(request, response, _)| {
+        let response = (!response.is_empty()).then(|| format!("response_policy:{response}"));
+        [format!("request_policy:{request}")].into_iter().chain(response)
+    });
     Reply::Array(vec![
-        Reply::bulk(command.name),
-        Reply::Integer(command.arity),
-        Reply::Set(flags.into_iter().flatten().map(|flag| Reply::Status(flag.into())).collect()),
+        Reply::bulk(name),
+        Reply::Integer(arity),
+        statuses(flags.into_iter().flatten()),
         Reply::Integer(first),
         Reply::Integer(last),
         Reply::Integer(if step < 0 { first } else { step }),
-        Reply::Set(
-            categories_of(command.name)
-                .iter()
-                .map(|it| Reply::Status(format!("@{it}").into()))
-                .collect(),
-        ),
-        nothing(),
-        nothing(),
-        nothing(),
+        statuses(categories_of(name).iter().map(|category| format!("@{category}"))),
+        Reply::Set(tips.map(Reply::bulk).collect()),
+        Reply::Set(Vec::new()),
+        Reply::Array(subcommands(name).map(|it| describe_as(command, it.name)).collect()),
     ])
 }
 

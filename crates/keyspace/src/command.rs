@@ -208,7 +208,33 @@ impl Command {
         }
     }
 
-    /// The keys among the arguments of a call.
+    /// Whether an option can name a key, besides those of [`Command::keys_of`].
+    pub fn has_store_option(&self) -> bool {
+        matches!(self.name, "sort" | "georadius" | "georadiusbymember")
+    }
+
+    /// The key of such an option. The last one counts.
+    pub fn store_target<'a>(&self, args: &'a [Bytes]) -> Option<&'a Bytes> {
+        let mut at = match self.name {
+            "sort" => 2,
+            "georadiusbymember" => 5,
+            "georadius" => 6,
+            _ => return None,
+        };
+        let mut target = None;
+        while let Some(option) = args.get(at) {
+            let is = |name: &str| option.eq_ignore_ascii_case(name.as_bytes());
+            let stores = is("store") || is("storedist");
+            if stores {
+                target = args.get(at + 1).or(target);
+            }
+            // A key or a pattern may look like an option.
+            at += if stores || is("by") || is("get") { 2 } else { 1 };
+        }
+        target
+    }
+
+    /// The keys among the arguments of a call, without those of options.
     pub fn keys_of<'a>(&self, args: &'a [Bytes]) -> impl Iterator<Item = &'a Bytes> + use<'a> {
         let Keys(first, last, step) = self.keys;
         let end =

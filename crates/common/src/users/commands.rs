@@ -102,27 +102,22 @@ impl AclCommand {
     }
 
     /// The keys that a call names, with the right that it needs on each.
-    pub(super) fn keys<'a>(
+    pub fn keys<'a>(
         &self,
         command: &Command,
         args: &'a [Bytes],
     ) -> impl Iterator<Item = (&'a Bytes, Right)> {
         let has = |from, names| options(args, from, names).next().is_some();
         let mut first = self.first_key;
-        let mut targets = None;
         match self.name {
             "set" if has(3, &["get", "ifeq", "ifne", "ifdeq", "ifdne"]) => first = Right::ReadWrite,
             "delex" if args.len() > 2 => first = Right::ReadWrite,
             "bitfield" if has(2, &["set", "incrby"]) => first = Right::ReadWrite,
-            "sort" => targets = Some(options(args, 2, &["store"])),
-            "georadius" | "georadiusbymember" => {
-                targets = Some(options(args, 5, &["store", "storedist"]));
-            }
             _ => {}
         }
         let rights = std::iter::once(first).chain(std::iter::repeat(self.other_keys));
-        let targets = targets.into_iter().flatten().flatten().map(|key| (key, Right::Write));
-        command.keys_of(args).zip(rights).chain(targets)
+        let target = command.store_target(args).map(|key| (key, Right::Write));
+        command.keys_of(args).zip(rights).chain(target)
     }
 
     /// Whether a call is a `SORT` that reads keys which it doesn't name.
